@@ -687,8 +687,10 @@ async def follower(directory: Path, leader_url: str) -> AsyncIterator[Rig]:
                 )
                 txn.set_designation(Designation(1, Issuer(b"designat"), LEADER))
             behind_since_ms = time.monotonic_ns() // 1_000_000 - 100_000
-            await r.node.push_readiness(Readiness(True, "", behind_since_ms=behind_since_ms))
-            await until(lambda: r.node_port.readiness.behind_since_ms == behind_since_ms)
+            await r.node.push_readiness(Readiness(True, "", behind_since_ms=1))
+            await until(lambda: r.node_port.readiness.behind_since_ms == 1)
+            # Just after the machine has started, this time is negative, and cannot be sent.
+            r.node_port.readiness = Readiness(True, "", behind_since_ms=behind_since_ms)
             yield r
 
 
