@@ -14,6 +14,7 @@ from __future__ import annotations
 import dataclasses
 import difflib
 import json
+import re
 import socket
 import tomllib
 import types
@@ -28,6 +29,7 @@ from kvp2p.core.machine.settings import ReplicaSettings
 from kvp2p.errors import ConfigError
 from kvp2p.limits import (
     CLOCK_OFFSET_MS_MAX,
+    HISTORY_BYTES_DEFAULT,
     HTTP_BODY_TIMEOUT_SECONDS,
     HTTP_CONNECTIONS_MAX,
     HTTP_HEAD_TIMEOUT_SECONDS,
@@ -57,6 +59,8 @@ GATEWAYS_MAX: Final = 64  # a guess: one gateway for each core of a large machin
 MAP_BYTES_MIN: Final = 1 << 24
 # Half of the address space that Linux gives a process on x86-64 (47 bits).
 MAP_BYTES_MAX: Final = 1 << 46
+_ORIGIN: Final = re.compile(r"[a-z][a-z0-9+.-]*://([a-z0-9_.-]+|\[[0-9a-f:]+\])(:[0-9]{1,5})?")
+_DEFAULT_PORT: Final = re.compile(r"http://.*:80|https://.*:443")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -65,13 +69,16 @@ class StoreSettings:
 
     `map_bytes` is the address space that is reserved for the store's file. It uses no disk space.
     The default is large, because all open readers fail when the address space must grow.
+    `history_bytes_max` limits the earlier versions of keys that the node keeps; 0 keeps none.
     """
 
     map_bytes: int = 1 << 40
+    history_bytes_max: int = HISTORY_BYTES_DEFAULT
 
     def __post_init__(self) -> None:
         """Check all values."""
         _require_range("map_bytes", self.map_bytes, MAP_BYTES_MIN, MAP_BYTES_MAX)
+        _require_range("history_bytes_max", self.history_bytes_max, 0, MAP_BYTES_MAX)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -94,6 +101,8 @@ class HttpSettings:
     key_file: str | None = None
     # How long a read with KV-Min-Version may wait for this version. This number is a guess.
     min_version_wait_ms: int = 2_000
+    # The origins of web pages that may use the data port, such as "https://app.example".
+    cors_origins: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
         """Check all values."""
@@ -104,6 +113,12 @@ class HttpSettings:
         if (self.certificate_file is None) != (self.key_file is None):
             raise ConfigError("certificate_file and key_file must be set together")
         _require_range("min_version_wait_ms", self.min_version_wait_ms, 1, 60_000)
+        for origin in self.cors_origins:
+            if not _ORIGIN.fullmatch(origin) or _DEFAULT_PORT.fullmatch(origin):
+                raise ConfigError(
+                    f"cors_origins has the invalid origin {origin!r}; write it as browsers do: in "
+                    'lower case, without a path or a default port, such as "https://app.example"'
+                )
 
 
 class NamespacePort(NamedTuple):

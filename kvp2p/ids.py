@@ -78,6 +78,12 @@ def version_issuer(version: Version) -> Issuer:
     return Issuer(version[12:20])
 
 
+def moved_version(version: Version, by: int) -> Version:
+    """Return a version with its stamp changed by `by`, but not below 0."""
+    stamp = Stamp(max(0, version_stamp(version) + by))
+    return make_version(version_term(version), stamp, version_issuer(version))
+
+
 def parse_id(text: str, what: str) -> bytes:
     """Parse the 32 hex digits of a 16-byte identifier. `what` is its name in the ValueError."""
     if _ID_FORM.fullmatch(text):

@@ -43,6 +43,37 @@ BULK_BODY_BYTES_MAX: Final = 100 * 1024 * 1024
 # all bulk bodies that the api process holds; guess
 BULK_BYTES_HELD_MAX: Final = 2 * BULK_BODY_BYTES_MAX
 
+# --- Atomic writes, and the history of keys
+
+# With both limits, an atomic write fits into one frame. So every node applies it in one step.
+ATOMIC_OPERATIONS_MAX: Final = 256
+ATOMIC_BYTES_MAX: Final = 192 * 1024  # its keys, values and metadata together
+# The default of `history_bytes_max`. Guess: 200 000 versions with values of 200 bytes.
+HISTORY_BYTES_DEFAULT: Final = 64 * 1024 * 1024
+ATOMIC_BODY_BYTES_MAX: Final = 2 * 1024 * 1024  # its JSON, in which a byte may take six
+HISTORY_PAGE_DEFAULT: Final = 100  # versions on one page, up to LIST_KEYS_MAX
+HISTORY_TRIM_ROWS_MAX: Final = 256  # rows that one trim drops; each may change a page of the file
+# Issuers for which a store remembers where Purges ended. A watcher that has missed the end of more
+# logs than this starts over. Guess.
+PURGED_ISSUERS_MAX: Final = 32
+
+# --- Watches, and reads that wait for a change
+
+# A watch looks this often for a new commit of the store. Guess: people notice no such delay.
+WATCH_POLL_SECONDS: Final = 0.01
+# One step of a watch reads this many rows, or rows of this size. That takes 1 to 5 ms.
+WATCH_STEP_ROWS_MAX: Final = 256
+WATCH_STEP_BYTES_MAX: Final = 64 * 1024
+# A watch waits this long for writes that its node lacks. Guess: a pull from a peer takes less.
+WATCH_WAIT_SECONDS: Final = 5.0
+WATCH_HEARTBEAT_SECONDS: Final = 10.0  # guess: well below the timeouts of usual proxies
+# A position with this many issuers has 3.5 KB. A watcher with more starts over when it returns.
+WATCH_POSITION_ISSUERS_MAX: Final = 128
+KEY_WAIT_SECONDS_MAX: Final = 300  # the greatest value of the header KV-Wait; guess
+URL_TOKEN_SECONDS_MIN: Final = 10  # guess: the clocks of two nodes may differ
+URL_TOKEN_SECONDS_DEFAULT: Final = 600
+URL_TOKEN_SECONDS_MAX: Final = 3_600  # guess: URLs end up in logs
+
 # --- The audit log
 
 # Lines of one process that are not written yet. A bulk write of 10 000 keys has 3 MB of lines.
@@ -50,6 +81,8 @@ AUDIT_BUFFER_BYTES_MAX: Final = 16 * 1024 * 1024
 # Lines about refused attempts (401, 403 and 429) of one process. Guess: more do not help an
 # operator, and a client without a token must not be able to fill the disk.
 AUDIT_REFUSALS_PER_MINUTE_MAX: Final = 60
+# The history of a key looks for its authors in this much of the file: the last 200 000 lines.
+AUDIT_SEARCH_BYTES_MAX: Final = 64 * 1024 * 1024
 
 # --- Limits of tokens
 

@@ -57,6 +57,7 @@ def run(config: NodeConfig, process: ChildProcess) -> None:
         STORE_DIRECTORY, map_bytes=config.store.map_bytes, migration_context=_log_migration
     ) as store:
         store.reader_check()
+        store.history_bytes_max = config.store.history_bytes_max
         with store.read() as txn:
             identity = txn.identity
             stored = {member.node: member.incarnation for member in txn.members}

@@ -36,7 +36,6 @@ from kvp2p.core.data.entry import (
     row_version,
 )
 from kvp2p.core.data.vector import EMPTY_VECTOR
-from kvp2p.core.transaction.apply import state_hash_seed
 from kvp2p.core.transaction.purge_entry import PURGE_MARK
 from kvp2p.core.transaction.store_port import NamespaceTotals
 from kvp2p.errors import RemoteProtocolError, StoreError
@@ -44,23 +43,19 @@ from kvp2p.ids import (
     ID_BYTES,
     ISSUER_BYTES,
     SYSTEM_NAMESPACE,
-    VERSION_ZERO,
     Issuer,
     NamespaceId,
     Stamp,
-    Version,
-    make_version,
-    version_issuer,
     version_stamp,
-    version_term,
 )
+from kvp2p.store.checked_view import CheckedView
 from kvp2p.store.chunk_check import ChunkCheck
 from kvp2p.store.data_keys import NOT_DECRYPTED
 from kvp2p.store.encrypted_tables import UNREADABLE_POSITION, UNREADABLE_ROW
 from kvp2p.store.meta_table import FIELDS
 from kvp2p.store.read_transaction import StoreReadTransaction
-from kvp2p.store.table_layout import MARKER_BYTES, scan_rows, short_hash
-from kvp2p.store.tables import CHUNKS, EXPIRY, LOG, PENDING, TOMBSTONES, ReadableTables
+from kvp2p.store.table_layout import MARKER_BYTES, expiry_key, scan_rows
+from kvp2p.store.tables import CHUNKS, EXPIRY, LOG, PENDING, TOMBSTONES
 
 # Added to the length of each entry, because checking even a short entry takes some time; guess.
 _ENTRY_BYTES: Final = 64
@@ -98,7 +93,7 @@ class StoreCheck:
         # Their totals changed during the check. If a namespace grew to twice its size, its last
         # rows were not read either.
         self.not_compared: list[NamespaceId] = []
-        self._stages: deque[tuple[str, Callable[[_View], Iterator[int]]]] = deque(
+        self._stages: deque[tuple[str, Callable[[CheckedView], Iterator[int]]]] = deque(
             [
                 ("rows", self._rows),
                 ("expiry", self._expiry),
@@ -134,7 +129,7 @@ class StoreCheck:
             return Slice(self.damage, seen)
         self._is_one_transaction = self._is_one_transaction and self._reader in (None, reader)
         self._reader = reader
-        view = _View(reader)
+        view = CheckedView(reader)
         while self._stages:
             for entry_bytes in self._stages[0][1](view):
                 seen += entry_bytes + _ENTRY_BYTES
@@ -167,7 +162,7 @@ class StoreCheck:
 
     # --- rows and totals
 
-    def _rows(self, view: _View) -> Iterator[int]:
+    def _rows(self, view: CheckedView) -> Iterator[int]:
         is_skipped = True
         while is_skipped:
             is_skipped = False
@@ -194,7 +189,7 @@ class StoreCheck:
         self._end_counting(view)
         self._check_other_totals(view)
 
-    def _check_row(self, view: _View, full_key: bytes, row: bytes) -> None:
+    def _check_row(self, view: CheckedView, full_key: bytes, row: bytes) -> None:
         if row == UNREADABLE_ROW:
             self._found("encryption", full_key, f"the row {NOT_DECRYPTED}")
             return
@@ -204,21 +199,20 @@ class StoreCheck:
             self._found("row", full_key, str(error))
             return  # the other fields of a damaged row are not reliable
         expires_at = row_expires_at(row)
-        if expires_at and view.tables.get(EXPIRY, _expiry_key(expires_at, full_key)) != full_key:
+        if expires_at and view.tables.get(EXPIRY, expiry_key(expires_at, full_key)) != full_key:
             self._found(
                 "expiry_missing",
                 full_key,
                 f"the row expires at {expires_at}, but is not in the expiry index",
             )
-        if is_tombstone(row) and view.tables.get(TOMBSTONES, row_version(row)) != full_key:
+        version = row_version(row)
+        if is_tombstone(row) and not view.has_tombstone(version, full_key):
             self._found(
                 "grave_missing", full_key, "the tombstone is not in the table of tombstones"
             )
         self._chunk_check.check_row_chunks(view.reader, full_key, row)
         if view.is_deleted(NamespaceId(full_key[:ID_BYTES])):
             return  # the log has the tombstone of the namespace instead of this row [I7]
-        version = row_version(row)
-        issuer, stamp = version_issuer(version), version_stamp(version)
         if not view.vector.covers(version):
             if not view.has_rows_above:
                 self._found(
@@ -226,17 +220,14 @@ class StoreCheck:
                     full_key,
                     f"the vector does not cover the version {version.hex()} of the row",
                 )
-        elif (
-            view.is_in_log(issuer, stamp)
-            and view.tables.get(LOG, issuer + stamp.to_bytes(8, "big")) != full_key
-        ):
+        elif view.lacks_position(version, full_key):
             self._found(
                 "position_missing",
                 full_key,
                 f"the log does not have the version {version.hex()} of the row",
             )
 
-    def _count(self, view: _View, full_key: bytes, row: bytes) -> _Counting:
+    def _count(self, view: CheckedView, full_key: bytes, row: bytes) -> _Counting:
         namespace = NamespaceId(full_key[:ID_BYTES])
         if self._counting is None or self._counting.namespace != namespace:
             self._end_counting(view)
@@ -244,7 +235,7 @@ class StoreCheck:
         self._counting.add(full_key[ID_BYTES:], row, view.seed)
         return self._counting
 
-    def _end_counting(self, view: _View) -> None:
+    def _end_counting(self, view: CheckedView) -> None:
         counting, self._counting = self._counting, None
         if counting is None:
             return
@@ -261,7 +252,7 @@ class StoreCheck:
                 f"the totals are {_show(stored)}, but the rows have {_show(counting.totals())}",
             )
 
-    def _check_other_totals(self, view: _View) -> None:
+    def _check_other_totals(self, view: CheckedView) -> None:
         """Check the totals of the namespaces in which `_rows` has found no row.
 
         Skip a namespace that got its first row during the check.
@@ -291,10 +282,10 @@ class StoreCheck:
 
     # --- indexes
 
-    def _expiry(self, view: _View) -> Iterator[int]:
+    def _expiry(self, view: CheckedView) -> Iterator[int]:
         def check(entry_key: bytes, full_key: bytes) -> None:
             row = view.row(full_key)
-            if row is None or _expiry_key(row_expires_at(row), full_key) != entry_key:
+            if row is None or expiry_key(row_expires_at(row), full_key) != entry_key:
                 expires_at = int.from_bytes(entry_key[:8], "big")
                 self._found(
                     "expiry_stale",
@@ -304,26 +295,26 @@ class StoreCheck:
 
         return self._entries(view, EXPIRY, check)
 
-    def _tombstones(self, view: _View) -> Iterator[int]:
+    def _tombstones(self, view: CheckedView) -> Iterator[int]:
         def check(entry_key: bytes, full_key: bytes) -> None:
             row = view.row(full_key)
-            if row is None or not is_tombstone(row) or row_version(row) != entry_key:
+            if row is None or not is_tombstone(row) or not entry_key.startswith(row_version(row)):
                 self._found(
                     "grave_stale",
                     full_key,
-                    f"the table of tombstones has the version {entry_key.hex()}, but no row has it",
+                    f"the table of tombstones has the entry {entry_key.hex()}, but no row has it",
                 )
 
         return self._entries(view, TOMBSTONES, check)
 
-    def _pending(self, view: _View) -> Iterator[int]:
+    def _pending(self, view: CheckedView) -> Iterator[int]:
         return self._entries(
             view,
             PENDING,
             lambda entry_key, raw: self._chunk_check.check_pending(view.reader, entry_key, raw),
         )
 
-    def _chunks(self, view: _View) -> Iterator[int]:
+    def _chunks(self, view: CheckedView) -> Iterator[int]:
         def check(entry_key: bytes, raw: bytes) -> None:
             self._chunk_check.check_chunk(
                 view.reader, entry_key, raw, is_one_transaction=self._is_one_transaction
@@ -332,7 +323,7 @@ class StoreCheck:
         return self._entries(view, CHUNKS, check)
 
     def _entries(
-        self, view: _View, table: str, check: Callable[[bytes, bytes], None]
+        self, view: CheckedView, table: str, check: Callable[[bytes, bytes], None]
     ) -> Iterator[int]:
         """Check the entries of a table.
 
@@ -349,7 +340,7 @@ class StoreCheck:
             check(entry_key, content)
             yield len(entry_key) + len(content)
 
-    def _log(self, view: _View) -> Iterator[int]:
+    def _log(self, view: CheckedView) -> Iterator[int]:
         if not self._after:
             self._log_upto = view.vector
         is_new = True
@@ -377,7 +368,9 @@ class StoreCheck:
                 if is_new:
                     break
 
-    def _check_position(self, view: _View, issuer: Issuer, stamp: Stamp, full_key: bytes) -> None:
+    def _check_position(
+        self, view: CheckedView, issuer: Issuer, stamp: Stamp, full_key: bytes
+    ) -> None:
         if full_key.startswith(_PURGE):
             return  # a Purge has no row
         position = f"{issuer.hex()} {stamp:016x}"
@@ -429,57 +422,6 @@ class _Counting:
 
     def totals(self) -> NamespaceTotals:
         return NamespaceTotals(self.state_hash & STATE_HASH_MASK, self.rows, self.live)
-
-
-class _View:
-    """A read transaction, and some of its values, which are decoded only once."""
-
-    def __init__(self, reader: StoreReadTransaction) -> None:
-        self.reader = reader
-        self.tables: ReadableTables = reader.tables
-        self.vector = reader.vector
-        self.floor = reader.log_floor
-        self.has_rows_above = not reader.above.is_empty
-        self.seed = state_hash_seed(reader)
-        self._deleted: dict[NamespaceId, bool] = {}
-
-    def row(self, full_key: bytes) -> bytes | None:
-        """Return a row, or None if it is missing or too short to be a row."""
-        row = self.reader.row(NamespaceId(full_key[:ID_BYTES]), full_key[ID_BYTES:])
-        return row if row is not None and len(row) >= ROW_HEAD_BYTES else None
-
-    def is_deleted(self, namespace: NamespaceId) -> bool:
-        is_deleted = self._deleted.get(namespace)
-        if is_deleted is None:
-            row = self.row(SYSTEM_NAMESPACE + system_rows.namespace_key(namespace))
-            is_deleted = row is not None and namespace != SYSTEM_NAMESPACE and is_tombstone(row)
-            self._deleted[namespace] = is_deleted
-        return is_deleted
-
-    def covers_position(self, issuer: Issuer, stamp: Stamp) -> bool:
-        """Return whether the vector covers a position.
-
-        If the vector does not contain the issuer, the whole log may be below the fence. So the
-        result is True if there is a fence.
-        """
-        top = self.vector.top_of(issuer)
-        return self.vector.fence > VERSION_ZERO if top is None else stamp <= version_stamp(top)
-
-    def is_in_log(self, issuer: Issuer, stamp: Stamp) -> bool:
-        """Return whether the log still has a position that the vector covers."""
-        top = self.vector.top_of(issuer)
-        return top is not None and stamp > self.floor.covered_upto(version_term(top), issuer)
-
-    def version_at(self, issuer: Issuer, stamp: Stamp) -> Version:
-        """Return the version of a position. If its term is unknown, return the lowest possible
-        version.
-        """
-        top = self.vector.top_of(issuer)
-        return make_version(0 if top is None else version_term(top), stamp, issuer)
-
-
-def _expiry_key(expires_at: int, full_key: bytes) -> bytes:
-    return expires_at.to_bytes(8, "big") + short_hash(full_key)
 
 
 def _wins_by_kind(full_key: bytes, row: bytes) -> bool:

@@ -5,6 +5,7 @@ has both while it is being encrypted for the first time. Afterwards, a plain val
 
     table             the encrypted value
     rows, tails       begins with a byte from 0x80; a row begins with its kind, 0 to 2
+    history           begins with a byte from 0x80; a plain entry begins with a row or a stamp
     pending           begins with a byte from 0x80; a plain entry begins with a length below 1 024
     log               begins with LOG_MARK, 8 bytes; a plain entry begins with a random namespace id
     hashes            has more than 32 bytes
@@ -30,7 +31,7 @@ from kvp2p.store.data_keys import ENCRYPTED, NOT_DECRYPTED, DataKeys, KeyRing
 from kvp2p.store.lmdb_tables import LmdbTables
 from kvp2p.store.meta_table import SECRET_PREFIX
 from kvp2p.store.table_layout import CONTENT_MARK, TOTALS_BYTES
-from kvp2p.store.tables import CHUNKS, HASHES, LOG, META, PENDING, ROWS, TAILS
+from kvp2p.store.tables import CHUNKS, HASHES, HISTORY, LOG, META, PENDING, ROWS, TAILS
 
 LOG_MARK: Final = b"\xffcrypted"
 ENCRYPTED_CONTENT_MARK: Final = b"e"
@@ -44,6 +45,7 @@ CONTEXTS: Final = {
     CHUNKS: b"c",
     LOG: b"l",
     HASHES: b"h",
+    HISTORY: b"y",
     META: b"m",
 }
 
@@ -59,6 +61,7 @@ UNREADABLE: Final[dict[str, bytes | None]] = {
     CHUNKS: b"",
     LOG: UNREADABLE_POSITION,
     HASHES: bytes(TOTALS_BYTES),
+    HISTORY: b"",
 }
 
 

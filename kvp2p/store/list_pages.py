@@ -32,7 +32,7 @@ from kvp2p.core.transaction.chunk_rows import shown_of
 from kvp2p.core.transaction.store_port import ReadTransaction
 from kvp2p.errors import RequestError
 from kvp2p.ids import SYSTEM_NAMESPACE, NamespaceId, Version
-from kvp2p.limits import LIST_ROWS_SCANNED_MAX
+from kvp2p.limits import KEY_BYTES_MAX, LIST_ROWS_SCANNED_MAX
 from kvp2p.store.list_cursor import decode_cursor, encode_cursor
 from kvp2p.store.table_layout import NEVER
 
@@ -56,12 +56,13 @@ class ListedKey(NamedTuple):
 @dataclass(frozen=True, slots=True)
 class Page:
     """A page of a list. `keys` are in byte order. `cursor` is for the next page, and None on the
-    last page.
+    last page. Only a list with a delimiter has `prefixes`.
     """
 
     keys: tuple[ListedKey, ...]
     list_complete: bool
     cursor: str | None
+    prefixes: tuple[bytes, ...] = ()
 
 
 def is_hidden(row: bytes, now: Callable[[], float]) -> bool:
@@ -79,6 +80,13 @@ def metadata_of(row: bytes) -> bytes | None:
     return bytes(row[ROW_HEAD_BYTES : ROW_HEAD_BYTES + int.from_bytes(row[2:4], "big")])
 
 
+def require_namespace(transaction: ReadTransaction, namespace: NamespaceId) -> None:
+    """Raise RequestError `namespace_not_found` if a namespace was deleted since it was found."""
+    row = transaction.row(SYSTEM_NAMESPACE, namespace_key(namespace))
+    if row is None or not is_value(row):
+        raise RequestError("namespace_not_found", f"there is no namespace {namespace.hex()!r}")
+
+
 def page_of(
     transaction: ReadTransaction,
     namespace: NamespaceId,
@@ -86,43 +94,59 @@ def page_of(
     limit: int,
     cursor: str | None,
     now: Callable[[], float],
+    delimiter: bytes = b"",
 ) -> Page:
     """Return the next page: up to `limit` keys with the prefix, after the cursor.
 
-    `now` returns the current time in unix seconds, by which rows expire. The transaction may return
-    memoryviews instead of bytes. Raises RequestError `namespace_not_found` or `bad_cursor`.
+    If a key has the `delimiter` after the prefix, its start up to there is listed once, in place of
+    all keys with this start. `now` returns the current time in unix seconds, by which rows expire.
+    The transaction may return memoryviews instead of bytes. Raises RequestError
+    `namespace_not_found` or `bad_cursor`.
     """
     after = None if cursor is None else decode_cursor(namespace, cursor)
     if after is not None and after < prefix:
         after = None  # the cursor is before all keys with this prefix
-    namespace_row = transaction.row(SYSTEM_NAMESPACE, namespace_key(namespace))
-    # deleted since the caller found it [I7]
-    if namespace_row is None or not is_value(namespace_row):
-        raise RequestError("namespace_not_found", f"there is no namespace {namespace.hex()!r}")
+    require_namespace(transaction, namespace)  # [I7]
     keys: list[ListedKey] = []
-    last = b""
-    for scanned, (key, row) in enumerate(transaction.rows(namespace, prefix, after)):
-        if not key.startswith(prefix):
-            break
-        if scanned >= LIST_ROWS_SCANNED_MAX:
-            return Page(tuple(keys), list_complete=False, cursor=encode_cursor(namespace, last))
-        head = bytes(row[:ROW_HEAD_BYTES])  # one copy, because slices of memoryviews are slow
-        listed = (
-            ListedKey(key, None, 0, Version(head[12:32]))
-            if head.startswith(PLAIN_HEAD)
-            else _listed_key(transaction, key, head, row, now)
-        )
-        if listed is not None:
-            if len(keys) == limit:
+    prefixes: list[bytes] = []
+
+    def page(last: bytes | None) -> Page:
+        next_cursor = None if last is None else encode_cursor(namespace, last)
+        return Page(tuple(keys), last is None, next_cursor, tuple(prefixes))
+
+    last_read = last_listed = b""
+    rows_left = LIST_ROWS_SCANNED_MAX
+    while True:
+        for key, row in transaction.rows(namespace, prefix, after):
+            if not key.startswith(prefix):
+                return page(None)
+            if not rows_left:
+                return page(last_read)
+            rows_left -= 1
+            last_read = key
+            head = bytes(row[:ROW_HEAD_BYTES])  # one copy, because slices of memoryviews are slow
+            listed = (
+                ListedKey(key, None, 0, Version(head[12:32]))
+                if head.startswith(PLAIN_HEAD)
+                else _listed_key(transaction, key, head, row, now)
+            )
+            if listed is None:
+                continue
+            if not limit:
                 # The cursor is the last listed key, not the last row that was read. Hidden rows
                 # between that key and `key` are read again for the next page, because they may have
                 # values by then.
-                return Page(
-                    tuple(keys), list_complete=False, cursor=encode_cursor(namespace, keys[-1].key)
-                )
+                return page(last_listed)
+            limit -= 1
+            if delimiter and (at := key.find(delimiter, len(prefix))) >= 0:
+                prefixes.append(key[: at + len(delimiter)])
+                # Go on after the greatest key that can have this start.
+                after = last_read = last_listed = prefixes[-1].ljust(KEY_BYTES_MAX, b"\xff")
+                break
             keys.append(listed)
-        last = key
-    return Page(tuple(keys), list_complete=True, cursor=None)
+            last_listed = key
+        else:
+            return page(None)
 
 
 def _listed_key(

@@ -21,7 +21,7 @@ import os
 import resource
 import threading
 from collections.abc import Callable
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
@@ -32,11 +32,11 @@ from kvp2p.errors import StoreError, StoreFormatError, StoreFull
 from kvp2p.limits import SPARE_TRANSACTIONS_MAX, STORE_READERS_MAX
 from kvp2p.store.meta_table import FORMAT_KEY, OLD_FORMAT, check_format
 from kvp2p.store.migration import migrate
-from kvp2p.store.tables import META, TABLE_NAMES
+from kvp2p.store.tables import HISTORY, META, TABLE_NAMES
 
 DATA_FILE: Final = "data.mdb"
 MAP_BYTES_DEFAULT: Final = 1 << 40
-TABLES_MAX: Final = 16  # a store has ten
+TABLES_MAX: Final = 16  # a store has eleven
 LIB_VERSION: Final = 0  # the number for LMDB 0.9
 # With less free space than this, an I/O error means that the disk is full; guess.
 DISK_FULL_BYTES: Final = 16 * 1024 * 1024
@@ -264,8 +264,13 @@ def _open_tables(environment: Environment, migration_context: MigrationContext) 
             with migration_context():
                 migrate(handle)
         environment.tables = {
-            name: handle.open_db(name.encode(), create=False) for name in TABLE_NAMES
+            name: handle.open_db(name.encode(), create=False)
+            for name in TABLE_NAMES
+            if name != HISTORY
         }
+        with suppress(lmdb.NotFoundError):  # an older store, which this process only reads
+            history = handle.open_db(HISTORY.encode(), create=not environment.is_readonly)
+            environment.tables[HISTORY] = history
     except lmdb.Error as error:
         raise translate(
             error, environment.directory, lambda: free_bytes(environment.directory)

@@ -28,7 +28,7 @@ from kvp2p.atomic_file import sync_directory
 from kvp2p.core.data.messages import Designation
 from kvp2p.core.transaction.store_port import Identity
 from kvp2p.errors import StoreError, StoreFull
-from kvp2p.limits import STORE_RESERVE_BYTES
+from kvp2p.limits import HISTORY_BYTES_DEFAULT, STORE_RESERVE_BYTES
 from kvp2p.store.data_keys import ENCRYPTED_START, RING_NAME, DataKeys, decode_ring
 from kvp2p.store.encrypted_tables import CONTEXTS, EncryptedTables
 from kvp2p.store.lmdb_environment import (
@@ -51,7 +51,12 @@ from kvp2p.store.write_transaction import StoreWriteTransaction, WriteCache, ini
 
 
 class LmdbStore:
-    """An open store. Close it, or use it as a context manager."""
+    """An open store. Close it, or use it as a context manager.
+
+    A node sets `history_bytes_max` from its settings.
+    """
+
+    history_bytes_max = HISTORY_BYTES_DEFAULT
 
     def __init__(
         self, environment: Environment, free: Callable[[], int], *, replaces_damage: bool = True
@@ -248,7 +253,9 @@ class LmdbStore:
                 tables = self.tables(transaction)
                 if isinstance(tables, EncryptedTables):
                     tables.begin_writing()
-                writer = StoreWriteTransaction(tables, cache or WriteCache())
+                writer = StoreWriteTransaction(
+                    tables, cache or WriteCache(), self.history_bytes_max
+                )
                 yield writer
                 cache = writer.flush()
                 is_open = False  # a failed commit also ends the transaction

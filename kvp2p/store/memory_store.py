@@ -19,6 +19,7 @@ from contextlib import contextmanager
 from kvp2p.core.data.messages import Designation
 from kvp2p.core.transaction.store_port import Identity
 from kvp2p.errors import LocalProtocolError
+from kvp2p.limits import HISTORY_BYTES_DEFAULT
 from kvp2p.store.meta_table import Decoded
 from kvp2p.store.read_transaction import StoreReadTransaction
 from kvp2p.store.tables import TABLE_KEY_BYTES_MAX, TABLE_NAMES
@@ -142,6 +143,8 @@ class _Changes(_Tables):
 class MemoryStore:
     """A store in memory. Several threads may use it, with one write transaction at a time."""
 
+    history_bytes_max = HISTORY_BYTES_DEFAULT
+
     def __init__(
         self, identity: Identity, *, complete: bool = True, designation: Designation | None = None
     ) -> None:
@@ -163,6 +166,7 @@ class MemoryStore:
         one of them changes it.
         """
         other = MemoryStore.__new__(MemoryStore)
+        other.history_bytes_max = self.history_bytes_max
         with self._lock:
             for table in self._tables.values():
                 table.is_shared = True
@@ -196,7 +200,7 @@ class MemoryStore:
         cache, self._cache = self._cache or WriteCache(), None
         try:
             changes = _Changes(self._tables)
-            writer = StoreWriteTransaction(changes, cache)
+            writer = StoreWriteTransaction(changes, cache, self.history_bytes_max)
             yield writer
             cache = writer.flush()
             self._commit(changes)

@@ -15,7 +15,7 @@ from typing import Any, Final, Generic, TypeVar
 from kvp2p import __version__
 from kvp2p.core.data.messages import Designation, Member
 from kvp2p.core.data.vector import EMPTY_VECTOR, VersionVector
-from kvp2p.core.transaction.store_port import Identity
+from kvp2p.core.transaction.store_port import NOTHING_PURGED, Identity, Purged
 from kvp2p.credentials import Credentials, decode_credentials, encode_credentials
 from kvp2p.errors import RemoteProtocolError, StoreFormatError, StoreOutdated
 from kvp2p.ids import (
@@ -31,6 +31,7 @@ from kvp2p.ids import (
     NodeId,
     Version,
 )
+from kvp2p.store.history_table import HistoryTotals
 
 T = TypeVar("T")
 
@@ -173,6 +174,18 @@ VECTOR: Final = _vector_field(b"vector")
 FLOOR: Final = _vector_field(b"floor")
 ABOVE: Final = _vector_field(b"above")
 WALK_FENCE: Final[Field[Version]] = Field(b"gone_below", bytes, _decode_version, VERSION_ZERO)
+PURGED: Final[Field[Purged]] = Field(
+    b"purged",
+    lambda purged: purged.expired_s.to_bytes(8, "big") + purged.positions.encode(),
+    lambda raw: Purged(VersionVector.decode(raw[8:]), int.from_bytes(raw[:8], "big")),
+    NOTHING_PURGED,
+)
+HISTORY_TOTALS: Final[Field[HistoryTotals]] = Field(
+    b"history",
+    lambda totals: totals.added.to_bytes(8, "big") + totals.dropped.to_bytes(8, "big"),
+    lambda raw: HistoryTotals(int.from_bytes(raw[:8], "big"), int.from_bytes(raw[8:], "big")),
+    HistoryTotals(),
+)
 COMPLETE: Final[Field[bool]] = Field(b"complete", _encode_flag, _decode_flag, False)
 CLOCK_OFFSET: Final[Field[int]] = Field(
     b"clock_offset_ms",
@@ -203,6 +216,8 @@ FIELDS: Final[dict[str, Field[Any]]] = {
     "log_floor": FLOOR,
     "above": ABOVE,
     "walk_fence": WALK_FENCE,
+    "purged": PURGED,
+    "history_totals": HISTORY_TOTALS,
     "complete": COMPLETE,
     "clock_offset_ms": CLOCK_OFFSET,
     "restored": RESTORED,

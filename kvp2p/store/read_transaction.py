@@ -16,11 +16,21 @@ from kvp2p.core.transaction.store_port import (
     Identity,
     NamespaceTotals,
     PendingRow,
+    Purged,
 )
 from kvp2p.credentials import Credentials
 from kvp2p.errors import StoreFormatError
-from kvp2p.ids import ID_BYTES, ISSUER_BYTES, DiskId, Issuer, NamespaceId, Stamp, Version
-from kvp2p.store import meta_table
+from kvp2p.ids import (
+    ID_BYTES,
+    ISSUER_BYTES,
+    VERSION_BYTES,
+    DiskId,
+    Issuer,
+    NamespaceId,
+    Stamp,
+    Version,
+)
+from kvp2p.store import history_table, meta_table
 from kvp2p.store.meta_table import Decoded, Field, cached_field
 from kvp2p.store.table_layout import (
     CONTENT_MARK,
@@ -95,6 +105,14 @@ class StoreReadTransaction:
         return self._fact(meta_table.WALK_FENCE)
 
     @property
+    def purged(self) -> Purged:
+        return self._fact(meta_table.PURGED)
+
+    @property
+    def history_totals(self) -> history_table.HistoryTotals:
+        return self._fact(meta_table.HISTORY_TOTALS)
+
+    @property
     def complete(self) -> bool:
         return self._fact(meta_table.COMPLETE)
 
@@ -152,6 +170,9 @@ class StoreReadTransaction:
         for full_key, row in scan_rows(self._tables, first, after=after is not None):
             yield NamespaceId(full_key[:ID_BYTES]), full_key[ID_BYTES:], row
 
+    def replaced_rows(self, row_key: RowKey, newest: Version) -> Iterator[bytes]:
+        return history_table.replaced_rows(self._tables, row_key[0] + row_key[1], newest)
+
     def position(self, issuer: Issuer, stamp: Stamp) -> RowKey | None:
         full_key = self._tables.get(LOG, issuer + stamp.to_bytes(8, "big"))
         return None if full_key is None else split_key(full_key)
@@ -179,13 +200,13 @@ class StoreReadTransaction:
     def tombstones(self) -> int:
         return self._tables.count(TOMBSTONES)
 
-    def expiring(self) -> Iterator[tuple[bytes, RowKey]]:
-        for place, full_key in self._tables.scan(EXPIRY):
+    def expiring(self, after: bytes = b"") -> Iterator[tuple[bytes, RowKey]]:
+        for place, full_key in self._tables.scan(EXPIRY, after, after=bool(after)):
             yield bytes(place), split_key(full_key)
 
     def tombstones_by_version(self) -> Iterator[tuple[Version, RowKey]]:
-        for version, full_key in self._tables.scan(TOMBSTONES):
-            yield Version(version), split_key(full_key)
+        for place, full_key in self._tables.scan(TOMBSTONES):
+            yield Version(place[:VERSION_BYTES]), split_key(full_key)
 
     def chunk(self, chunk: ChunkId) -> bytes | None:
         return self._tables.get(CHUNKS, chunk + CONTENT_MARK)

@@ -21,7 +21,7 @@ transaction tells whether there was a commit.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from types import TracebackType
@@ -34,29 +34,31 @@ from kvp2p.core.data.entry import (
     ROW_HEAD_BYTES,
     ChunkList,
     is_chunked,
-    is_value,
     row_digest_holds,
     row_expires_at,
     row_version,
 )
-from kvp2p.core.data.system_rows import NAMESPACE_PREFIX, Namespace, decode_namespace
+from kvp2p.core.data.system_rows import Namespace
 from kvp2p.core.data.vector import VersionVector
 from kvp2p.core.machine.leader_clock import OFFSET_CHANGE_MS_MIN
 from kvp2p.core.transaction.chunk_rows import shown_of
-from kvp2p.core.transaction.store_port import ReadTransaction, system_rows_under
+from kvp2p.core.transaction.store_port import ReadTransaction
 from kvp2p.errors import RequestError, StoreCorrupt
 from kvp2p.ids import SYSTEM_NAMESPACE, AccountId, NamespaceId, Version
 from kvp2p.limits import KEY_BYTES_MAX, LIST_KEYS_MAX
 from kvp2p.store import meta_table
 from kvp2p.store.data_keys import ENCRYPTED_START
+from kvp2p.store.known_namespaces import KnownNamespaces
 from kvp2p.store.large_value_reader import OpenValue, read_whole_value
 from kvp2p.store.list_pages import Page, is_hidden, metadata_of, page_of
 from kvp2p.store.lmdb_environment import DATA_FILE
 from kvp2p.store.lmdb_store import LmdbStore
+from kvp2p.store.local_watch import Change, follow
 from kvp2p.store.meta_table import cached_field
 from kvp2p.store.read_transaction import StoreReadTransaction
 from kvp2p.store.table_layout import LONG_KEY_BYTES_MIN, MARKER_BYTES, tail_key
 from kvp2p.store.tables import HASHES, META, ROWS, TAILS
+from kvp2p.store.watch import Watch
 
 STORE_DIRECTORY: Final = "store"  # inside a node's data directory
 
@@ -89,8 +91,7 @@ class _Known:
     transaction: int
     clock_offset_ms: int
     generation: bytes
-    namespaces: tuple[Namespace, ...]
-    ids: dict[str | bytes, NamespaceId]  # by 16 bytes, by 32 hex digits, by title
+    names: KnownNamespaces
 
 
 def _key_bytes(key: str | bytes) -> bytes:
@@ -125,6 +126,11 @@ class View:
         self._transaction.abort()
         if isinstance(error, lmdb.Error):
             raise self._replica.store.translated(error) from error
+
+    @property
+    def commit(self) -> int:
+        """The number of the last commit that this view sees."""
+        return self._transaction.id()
 
     @property
     def system_generation(self) -> bytes:
@@ -217,8 +223,8 @@ class Replica:
         self.plain_rows_end = ENCRYPTED_START
         self._plain_head_end = _PLAIN_HEAD_END
         self.checked_transaction = -1  # the last one that `update_plain_rows_end` has read
-        self._known = _Known(-1, 0, b"", (), {})
-        self._hot = (self._known.transaction, self._known.ids)
+        self._known = _Known(-1, 0, b"", KnownNamespaces((), {}))
+        self._hot = (self._known.transaction, self._known.names.ids)
 
     def close(self) -> None:
         """Close the file. All views must have ended."""
@@ -354,7 +360,7 @@ class Replica:
                 f"the key has {len(key)} bytes; it must have 1 to {KEY_BYTES_MAX}",
                 KEY_BYTES_MAX,
             )
-        namespace_id = self._find_namespace(self._refresh(transaction), namespace)
+        namespace_id = self._refresh(transaction).names.find(namespace)
         return self.stored_row(transaction, namespace_id + key)
 
     def stored_row(self, transaction: lmdb.Transaction[bytes], full_key: bytes) -> bytes | None:
@@ -398,9 +404,11 @@ class Replica:
         prefix: str | bytes = b"",
         limit: int = LIST_KEYS_MAX,
         cursor: str | None = None,
+        delimiter: str | bytes = b"",
     ) -> Page:
         """Return the next page: up to `limit` keys that start with `prefix`, after `cursor`.
 
+        With a `delimiter` such as `/`, the page has `prefixes` in place of the keys below them.
         Raises RequestError `namespace_not_found`, `bad_cursor`, `bad_limit` or `bad_prefix`.
         """
         prefix = _key_bytes(prefix)
@@ -413,17 +421,37 @@ class Replica:
             raise RequestError("bad_prefix", message, KEY_BYTES_MAX)
         namespace_id = self.resolve(namespace)
         with self.store.read(views=True) as transaction:
-            return page_of(transaction, namespace_id, prefix, limit, cursor, self.now)
+            return page_of(
+                transaction, namespace_id, prefix, limit, cursor, self.now, _key_bytes(delimiter)
+            )
+
+    def watch(
+        self,
+        namespace: str | bytes,
+        prefix: str | bytes = b"",
+        after: str | None = None,
+        *,
+        skip_existing: bool = False,
+    ) -> Iterator[Change]:
+        """Yield a `put` for each key with the prefix, then `ready`, and then every change.
+
+        The iteration blocks until the next change, and has no end. `after` continues from the
+        position of an earlier change, also one of another node. Raises RequestError `bad_position`,
+        and `namespace_not_found`, also when the namespace is deleted later.
+        """
+        namespace_id = self.resolve(namespace)
+        watch = Watch(namespace_id, _key_bytes(prefix), after, skips_existing=skip_existing)
+        return follow(self.store, watch, self._given_now or self.leader_time_from_file)
 
     # --- namespaces
 
     def namespaces(self) -> tuple[Namespace, ...]:
         """Return the namespaces of all accounts, ordered by id."""
-        return self._current().namespaces
+        return self._current().names.namespaces
 
     def resolve(self, namespace: str | bytes) -> NamespaceId:
         """Return the id of a namespace. Raises RequestError `namespace_not_found`."""
-        return self._find_namespace(self._current(), namespace)
+        return self._current().names.find(namespace)
 
     def _current(self) -> _Known:
         try:
@@ -434,17 +462,6 @@ class Replica:
                 transaction.abort()
         except lmdb.Error as error:
             raise self.store.translated(error) from error
-
-    @staticmethod
-    def _find_namespace(known: _Known, namespace: str | bytes) -> NamespaceId:
-        found = known.ids.get(namespace)
-        if found is None and isinstance(namespace, str) and len(namespace) == 32:
-            # An id may be given with upper-case digits. A title cannot look like an id.
-            found = known.ids.get(namespace.lower())
-        if found is None:
-            shown = namespace if isinstance(namespace, str) else namespace.hex()
-            raise RequestError("namespace_not_found", f"there is no namespace {shown[:80]!r}")
-        return found
 
     def update_plain_rows_end(self, transaction: lmdb.Transaction[bytes]) -> None:
         """Check whether the whole store is encrypted. Call this after each commit."""
@@ -461,30 +478,10 @@ class Replica:
         generation = transaction.get(SYSTEM_NAMESPACE, b"", self.tables[HASHES])
         raw_offset = transaction.get(meta_table.CLOCK_OFFSET.name, None, self.tables[META])
         offset_ms = cached_field(meta_table.CLOCK_OFFSET, raw_offset, self.store.decoded)
-        if known.transaction >= 0 and known.generation == generation:
-            known = _Known(number, offset_ms, generation, known.namespaces, known.ids)
-        else:
-            known = self._load(
-                StoreReadTransaction(self.store.tables(transaction), self.store.decoded),
-                number,
-                offset_ms,
-                generation,
-            )
-        self._known = known
-        self._hot = (known.transaction, known.ids)
+        names = known.names
+        if known.transaction < 0 or known.generation != generation:
+            reader = StoreReadTransaction(self.store.tables(transaction), self.store.decoded)
+            names = KnownNamespaces.read(reader, self._account or reader.identity.account)
+        known = self._known = _Known(number, offset_ms, generation, names)
+        self._hot = (number, names.ids)
         return known
-
-    def _load(
-        self, transaction: ReadTransaction, number: int, offset_ms: int, generation: bytes
-    ) -> _Known:
-        account = self._account or transaction.identity.account
-        namespaces = []
-        for key, row in system_rows_under(transaction, NAMESPACE_PREFIX):
-            if is_value(row):
-                namespaces.append(decode_namespace(key, row[ROW_HEAD_BYTES:]))
-        ids: dict[str | bytes, NamespaceId] = {
-            one.title: one.namespace for one in namespaces if one.account == account
-        }
-        for one in namespaces:  # after the titles, so that an id wins over a title
-            ids[one.namespace.hex()] = ids[bytes(one.namespace)] = one.namespace
-        return _Known(number, offset_ms, generation, tuple(namespaces), ids)

@@ -12,6 +12,9 @@ length in bytes.
     log      issuer 8 ‖ stamp 8 → namespace ‖ key, or a Purge (`core/transaction/purge_entry.py`)
     expiry   expires_at 8 ‖ blake2b-16(namespace ‖ key) → namespace ‖ key
     graves   version 20 of a tombstone → namespace ‖ key
+             version 20 ‖ blake2b-16(namespace ‖ key) → the same, if another tombstone of the same
+             atomic write has the shorter key
+    history  rows that newer writes have replaced (`history_table.py`)
     hashes   namespace → state hash 16 ‖ number of rows 8 ‖ number of values among them 8
     meta     name → value that describes the whole store (`meta_table.py`)
     chunks   chunk id 32 ‖ 'c' → content, at most 256 KiB
@@ -40,6 +43,8 @@ attacker needs 2^64 keys to find a collision with a chance of one half.
 Format 3 is an encrypted store. `encrypted_tables.py` says which of these values are encrypted, and
 how.
 
+Older stores of both formats have no table `history`. It is added when they are opened for writing.
+
 Format 1 had no tables graves, pending and staging, and no terms in vectors. `migration.py` upgrades
 it.
 """
@@ -64,6 +69,7 @@ from kvp2p.store.tables import (
     ROWS,
     TABLE_KEY_BYTES_MAX,
     TAILS,
+    TOMBSTONES,
     ReadableTables,
 )
 
@@ -80,6 +86,17 @@ STATE_MARK = b"r"
 def short_hash(data: bytes) -> bytes:
     """Return a 16-byte hash. Tables use it in place of a key that may be too long for them."""
     return blake2b(data, digest_size=HASH_BYTES).digest()
+
+
+def expiry_key(expires_at: int, full_key: bytes) -> bytes:
+    """Return the key of a row in `expiry`."""
+    return expires_at.to_bytes(8, "big") + short_hash(full_key)
+
+
+def tombstone_key(tables: ReadableTables, version: bytes, full_key: bytes) -> bytes:
+    """Return the key under which a stored tombstone is in `graves`."""
+    is_first = tables.get(TOMBSTONES, version) == full_key
+    return version if is_first else version + short_hash(full_key)
 
 
 def tail_key(full_key: bytes) -> bytes:

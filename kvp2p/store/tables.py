@@ -19,8 +19,12 @@ PENDING: Final = "pending"
 STAGING: Final = "staging"
 TOMBSTONES: Final = "graves"
 HASHES: Final = "hashes"
+HISTORY: Final = "history"
 META: Final = "meta"
-TABLE_NAMES: Final = (ROWS, TAILS, LOG, EXPIRY, CHUNKS, PENDING, STAGING, TOMBSTONES, HASHES, META)
+TABLE_NAMES: Final = (
+    *(ROWS, TAILS, LOG, EXPIRY, CHUNKS, PENDING, STAGING, TOMBSTONES),
+    *(HASHES, HISTORY, META),
+)
 
 TABLE_KEY_BYTES_MAX: Final = 511
 

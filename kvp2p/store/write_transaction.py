@@ -16,11 +16,17 @@ from typing import Any, TypeVar
 from kvp2p.core.data.entry import STATE_HASH_MASK, ChunkId, is_tombstone
 from kvp2p.core.data.messages import Designation, Member, RowKey
 from kvp2p.core.data.vector import VersionVector
-from kvp2p.core.transaction.store_port import ChunkState, Identity, NamespaceTotals, PendingRow
+from kvp2p.core.transaction.store_port import (
+    ChunkState,
+    Identity,
+    NamespaceTotals,
+    PendingRow,
+    Purged,
+)
 from kvp2p.credentials import Credentials
 from kvp2p.ids import ID_BYTES, DiskId, Issuer, NamespaceId, Stamp, Version
-from kvp2p.limits import CACHED_ROWS_MAX, KEY_BYTES_MAX
-from kvp2p.store import meta_table
+from kvp2p.limits import CACHED_ROWS_MAX, HISTORY_TRIM_ROWS_MAX, KEY_BYTES_MAX
+from kvp2p.store import history_table, meta_table
 from kvp2p.store.meta_table import Field, decode_field
 from kvp2p.store.read_transaction import StoreReadTransaction
 from kvp2p.store.table_layout import (
@@ -35,6 +41,7 @@ from kvp2p.store.table_layout import (
     short_hash,
     sum_hashes,
     tail_key,
+    tombstone_key,
 )
 from kvp2p.store.tables import (
     CHUNKS,
@@ -69,14 +76,26 @@ class WriteCache:
 
 
 class StoreWriteTransaction(StoreReadTransaction):
-    """A WriteTransaction on the tables of a store. The store calls `flush` before it commits."""
+    """A WriteTransaction on the tables of a store. The store calls `flush` before it commits.
 
-    __slots__ = ("_cache", "_changed_facts", "_changed_totals", "_rows")
+    The history may take `history_bytes_max` bytes.
+    """
 
-    def __init__(self, tables: WritableTables, cache: WriteCache) -> None:
+    __slots__ = (
+        "_cache",
+        "_changed_facts",
+        "_changed_totals",
+        "_history_bytes_max",
+        "_replaced",
+        "_rows",
+    )
+
+    def __init__(self, tables: WritableTables, cache: WriteCache, history_bytes_max: int) -> None:
         super().__init__(tables, {})
         self._tables: WritableTables
         self._cache = cache
+        self._history_bytes_max = history_bytes_max
+        self._replaced: list[tuple[bytes, int]] = []  # in the history, but not in its queue yet
         self._changed_facts: dict[bytes, Field[Any]] = {}
         self._changed_totals: dict[NamespaceId, None] = {}
         # A cache of the rows that this transaction has read or written: applying an entry reads its
@@ -183,9 +202,12 @@ class StoreWriteTransaction(StoreReadTransaction):
     def _index(self, full_key: bytes, before: bytes | None, row: bytes | None) -> None:
         """Update the expiry index and the table of tombstones when `row` replaces `before`."""
         if before is not None and is_tombstone(before):
-            self._tables.delete(TOMBSTONES, before[12:32])
+            self._tables.delete(TOMBSTONES, tombstone_key(self._tables, before[12:32], full_key))
         if row is not None and is_tombstone(row):
-            self._tables.put(TOMBSTONES, row[12:32], full_key)
+            version = row[12:32]  # all tombstones of an atomic write have the same one
+            is_taken = self._tables.get(TOMBSTONES, version) is not None
+            place = version + short_hash(full_key) if is_taken else version
+            self._tables.put(TOMBSTONES, place, full_key)
         old = NEVER if before is None else before[4:12]
         new = NEVER if row is None else row[4:12]
         if old == new:
@@ -194,6 +216,33 @@ class StoreWriteTransaction(StoreReadTransaction):
             self._tables.delete(EXPIRY, old + short_hash(full_key))
         if new != NEVER:
             self._tables.put(EXPIRY, new + short_hash(full_key), full_key)
+
+    def keep_replaced(self, rows: Sequence[tuple[bytes, bytes]]) -> None:
+        if self._history_bytes_max:
+            self._replaced += history_table.put_rows(self._tables, rows)
+
+    def trim_history(self, older_than: Stamp) -> bool:
+        return self._drop_history(self._history_bytes_max, older_than, HISTORY_TRIM_ROWS_MAX)
+
+    def _drop_history(self, bytes_max: int, older_than: Stamp, rows_max: int) -> bool:
+        before = self.history_totals
+        totals, has_more = history_table.drop_oldest(
+            self._tables, before, bytes_max, older_than, rows_max
+        )
+        if totals != before:
+            self._set_fact(meta_table.HISTORY_TOTALS, totals)
+        return has_more
+
+    def _enqueue_replaced(self) -> None:
+        before = self.history_totals
+        stamp = max(self.vector.latest_stamp(), self.above.latest_stamp())
+        totals = history_table.enqueue(self._tables, before, stamp, self._replaced)
+        self._replaced = []
+        self._set_fact(meta_table.HISTORY_TOTALS, totals)
+        # Drop no more than was added. If the limit was lowered, trims drop the rest.
+        bytes_max = max(self._history_bytes_max, before.kept)
+        if totals.kept > bytes_max:
+            self._drop_history(bytes_max, Stamp(0), rows_max=totals.kept)
 
     def put_positions(self, issuer: Issuer, positions: Iterable[tuple[Stamp, RowKey]]) -> None:
         self._tables.put_many(
@@ -257,6 +306,9 @@ class StoreWriteTransaction(StoreReadTransaction):
     def set_walk_fence(self, version: Version) -> None:
         self._set_fact(meta_table.WALK_FENCE, version)
 
+    def set_purged(self, purged: Purged) -> None:
+        self._set_fact(meta_table.PURGED, purged)
+
     def set_complete(self, complete: bool) -> None:
         self._set_fact(meta_table.COMPLETE, complete)
 
@@ -309,10 +361,12 @@ class StoreWriteTransaction(StoreReadTransaction):
         self._changed_totals[namespace] = None
 
     def flush(self) -> WriteCache:
-        """Write the changed values of `meta` and the changed totals.
+        """Write the queue of the history, the changed values of `meta` and the changed totals.
 
         Return the cache for the next transaction.
         """
+        if self._replaced:
+            self._enqueue_replaced()
         for name, field in self._changed_facts.items():
             self._tables.put(META, name, field.encode(self._cache.facts[name]))
         for namespace in self._changed_totals:
@@ -331,7 +385,7 @@ def initialize_store(
 ) -> None:
     """Write the first values of the table `meta` into the empty tables of a new store."""
     tables.put(META, meta_table.FORMAT_KEY, meta_table.encode_format())
-    writer = StoreWriteTransaction(tables, WriteCache())
+    writer = StoreWriteTransaction(tables, WriteCache(), history_bytes_max=0)
     writer.set_identity(identity)
     writer.set_complete(complete)
     if designation is not None:

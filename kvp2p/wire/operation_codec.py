@@ -6,6 +6,8 @@ kind. A number behind the name of a field is the length of the field in bytes.
     Put              [0, namespace 16, key, value, metadata | null, expiry, condition]
     chunked Put      [4, …]  the same fields; the value is a list of chunks
     Delete           [1, namespace 16, key, condition]
+    atomic Put       [8, …]  the fields of a Put
+    atomic Delete    [9, …]  the fields of a Delete
     CreateNamespace  [2, namespace 16, account 16, title]
                      [6, namespace 16, account 16, title, jurisdiction]
     DeleteNamespace  [3, namespace 16]
@@ -139,9 +141,10 @@ def _encode_operation(operation: Operation) -> list[CborValue]:
             if_version,
             expires_in,
             is_chunked,
+            is_atomic,
         ):
             expiry: CborValue = [expires_in] if expires_in else expires_at or None
-            kind = _CHUNKED_PUT if is_chunked else 0
+            kind = _CHUNKED_PUT if is_chunked else _ATOMIC_PUT if is_atomic else 0
             return [
                 kind,
                 namespace,
@@ -151,8 +154,9 @@ def _encode_operation(operation: Operation) -> list[CborValue]:
                 expiry,
                 _encode_condition(condition, if_version),
             ]
-        case Delete(namespace, key, condition, if_version):
-            return [1, namespace, key, _encode_condition(condition, if_version)]
+        case Delete(namespace, key, condition, if_version, is_atomic):
+            kind = _ATOMIC_DELETE if is_atomic else 1
+            return [kind, namespace, key, _encode_condition(condition, if_version)]
         case CreateNamespace(namespace, account, title, jurisdiction):
             if jurisdiction:
                 return [6, namespace, account, title, jurisdiction]
@@ -167,7 +171,7 @@ def _encode_operation(operation: Operation) -> list[CborValue]:
 
 def _decode_operation(value: CborValue) -> Operation:
     kind = number(items(value, "an operation", 7, 2)[0], "the kind of an operation")
-    if kind in (0, _CHUNKED_PUT):
+    if kind in (0, _CHUNKED_PUT, _ATOMIC_PUT):
         _, namespace, key, body, metadata, expiry, condition = record(value, "a Put", _PUT)
         held, if_version = _decode_condition(condition)
         expires_at, expires_in = _decode_expiry(expiry)
@@ -182,11 +186,12 @@ def _decode_operation(value: CborValue) -> Operation:
             if_version=if_version,
             expires_in=expires_in,
             is_chunked=kind == _CHUNKED_PUT,
+            is_atomic=kind == _ATOMIC_PUT,
         )
-    if kind == 1:
+    if kind in (1, _ATOMIC_DELETE):
         _, namespace, key, condition = record(value, "a Delete", _DELETE)
         held, if_version = _decode_condition(condition)
-        return Delete(*_row_key(namespace, key), held, if_version)
+        return Delete(*_row_key(namespace, key), held, if_version, kind == _ATOMIC_DELETE)
     if kind == 2:
         _, namespace, account, title = record(value, "a CreateNamespace", _CREATE)
         return _creation(namespace, account, title)
@@ -206,6 +211,8 @@ def _decode_operation(value: CborValue) -> Operation:
 
 _CHUNKED_PUT = 4
 _PLAIN_PUTS = 7
+_ATOMIC_PUT = 8
+_ATOMIC_DELETE = 9
 _PUT = ("kind", "namespace", "key", "value", "metadata", "expiry", "condition")
 _DELETE = ("kind", "namespace", "key", "condition")
 _CREATE = ("kind", "namespace", "account", "title")

@@ -112,7 +112,7 @@ def test_expired_value_is_removed_some_time_after_its_expiry() -> None:
     cluster, a, _, _ = three_nodes()
     a.write(Put(SYSTEM_NAMESPACE, b"key", b"v", expires_in=60))
     cluster.settle()
-    cluster.pass_ms(60_000 + SETTINGS.purge_skew_ms)
+    cluster.pass_ms(60_000 + SETTINGS.purge_after_ms)
     assert value_at(a.store, b"key") == b"v", "the value is hidden, but not removed"
     cluster.pass_ms(SETTINGS.digest_idle_ms + 2 * INTERVAL_MS)
     for node in cluster.nodes.values():
@@ -126,7 +126,7 @@ def test_earliest_clock_of_the_candidates_decides_which_values_have_expired() ->
     a = alone("b")
     a.write(Put(SYSTEM_NAMESPACE, b"key", b"v", expires_in=60))
     a.cluster.pass_ms(70_000)
-    late = replace(digest_of_follower(a), clock_ms=EPOCH_MS + 60_000 + SETTINGS.purge_skew_ms - 1)
+    late = replace(digest_of_follower(a), clock_ms=EPOCH_MS + 60_000 + SETTINGS.purge_after_ms - 1)
     a.connect_peer("b", late)
     a.cluster.pass_ms(INTERVAL_MS)
     assert value_at(a.store, b"key") == b"v"

@@ -12,7 +12,7 @@ from kvp2p.core.transaction.row_join import RowJoiner
 from kvp2p.ids import SYSTEM_NAMESPACE, NamespaceId
 from kvp2p.limits import CACHED_ROWS_MAX
 from kvp2p.store.memory_store import MemoryStore
-from kvp2p.store.tables import TABLE_NAMES
+from kvp2p.store.tables import HISTORY, META, TABLE_NAMES
 from tests.core.harness import SPACE, new_store, version
 
 NAMESPACES = (SPACE, NamespaceId(b"p" * 16), SYSTEM_NAMESPACE)
@@ -54,8 +54,12 @@ def join_each(joiner: RowJoiner, rows: list[KeyedRow]) -> None:
 
 
 def content(store: MemoryStore) -> dict[str, list[tuple[bytes, bytes]]]:
+    """Return all tables, without the queue of the history, whose order may differ."""
     with store.read() as txn:
-        return {name: list(txn._tables.scan(name)) for name in TABLE_NAMES}
+        tables = {name: list(txn._tables.scan(name)) for name in TABLE_NAMES}
+    tables[HISTORY] = [entry for entry in tables[HISTORY] if entry[0].startswith(b"r")]
+    tables[META] = [entry for entry in tables[META] if entry[0] != b"history"]
+    return tables
 
 
 @settings(max_examples=300)

@@ -307,7 +307,7 @@ INVALID: dict[str, tuple[list[Any], str]] = {
         "chunks are not in pairs",
     ),
     "walk request for too many parts": ([5, 1, None, WALK_PARTS_MAX + 1], "parts must be"),
-    "operation of an unknown kind": (forward([8, NAMESPACE]), "unknown kind"),
+    "operation of an unknown kind": (forward([10, NAMESPACE]), "unknown kind"),
     "unknown jurisdiction": (
         forward([6, NAMESPACE, bytes(16), "t", "moon"]),
         "jurisdiction must be one of eu, fedramp, us",

@@ -50,9 +50,9 @@ class Purge:
 class Frame:
     """A piece of one issuer's log: every position in (after, upto], each with its row.
 
-    `positions` are pairs of a stamp and an index into `rows`, in the order of the stamps. If a key
-    was written several times, `rows` contains only its newest row, and these positions share the
-    row. If there is a `purge`, its position is `upto`. `term` is the term in which the log began.
+    `positions` are pairs of a stamp and an index into `rows`, in the order of the stamps. If the
+    sender lacks the row that was written at a position, it sends the newest row of the same key. If
+    there is a `purge`, its position is `upto`. `term` is the term in which the log began.
     """
 
     term: int

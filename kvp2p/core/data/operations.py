@@ -62,6 +62,9 @@ class Put(NamedTuple):
     `expires_at`. With 0 for both, it never expires. If `is_chunked` is set, `value` is not the
     value itself but the list of its chunks (`encode_chunk_list`). The chunks are staged on the node
     that received the write.
+
+    Each operation of a write gets its own version, unless all have `is_atomic` set. Then they share
+    one version, and every node applies them in one transaction.
     """
 
     namespace: NamespaceId
@@ -73,15 +76,17 @@ class Put(NamedTuple):
     if_version: Version | None = None
     expires_in: int = 0
     is_chunked: bool = False
+    is_atomic: bool = False
 
 
 class Delete(NamedTuple):
-    """Store a tombstone, even if the key does not exist."""
+    """Store a tombstone, even if the key does not exist. `is_atomic` is that of `Put`."""
 
     namespace: NamespaceId
     key: bytes
     condition: Condition = Condition.ALWAYS
     if_version: Version | None = None
+    is_atomic: bool = False
 
 
 class CreateNamespace(NamedTuple):
@@ -146,6 +151,11 @@ def is_plain_put(operation: Operation) -> bool:
     return type(operation) is Put and operation[3:] == _PLAIN_REST
 
 
+def is_atomic(operation: Operation) -> bool:
+    """Return whether an operation belongs to an atomic write."""
+    return isinstance(operation, Put | Delete) and operation.is_atomic
+
+
 def is_large(operations: tuple[Operation, ...]) -> bool:
     """Return whether a write stores a value in chunks."""
     return any(isinstance(operation, Put) and operation.is_chunked for operation in operations)
@@ -184,8 +194,8 @@ class Outcome(NamedTuple):
                 `namespace_not_found`, `no_leader`, `overloaded`, `deadline_passed`, `disk_full`,
                 `outcome_unknown`, `bad_request`, `bad_expiry`, `namespace_limit`, `title_taken`,
                 `too_many_writes` (to one key)
-    version     the greatest version of the write's operations, each of which has its own; for
-                `precondition_failed` the current version of the key, None if the key does not exist
+    version     the greatest version of the write's operations; for `precondition_failed` the
+                current version of the key, None if the key does not exist
     namespace   for CreateNamespace: the id of the new or existing namespace
     created     for CreateNamespace: whether the namespace is new
     visible     False if readers of the client's node do not see the write yet

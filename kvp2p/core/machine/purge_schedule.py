@@ -123,9 +123,7 @@ class PurgeSchedule:
         if writer is None:
             return {}
         limit = self._age_limit(self._old_before_ms(), writer)
-        if not self._has_removable_rows(
-            limit, (shared.clock_ms() - shared.settings.purge_skew_ms) // 1_000
-        ):
+        if not self._has_removable_rows(limit, self._expired_before_s(shared.clock_ms())):
             return {}
         unheard = self.leadership.members.unheard()
         found = {}
@@ -208,7 +206,7 @@ class PurgeSchedule:
 
         def done(result: BatchResult) -> None:
             self._is_trimming = False
-            if result.trimmed == LOG_TRIM_MAX:
+            if result.trimmed == LOG_TRIM_MAX or result.has_old_history:
                 self._trim()
 
         def failed(_: str) -> None:
@@ -239,7 +237,7 @@ class PurgeSchedule:
         keeps_namespaces = len(next_versions) > 1 or not floor.covers_vector(
             self._vector_at_deletion
         )
-        before_s = (clock_ms - settings.purge_skew_ms) // 1_000
+        before_s = self._expired_before_s(clock_ms)
         if fence_max <= shared.vector.fence or not self._has_garbage(fence_max, before_s):
             return
         self._is_purging = True
@@ -327,6 +325,14 @@ class PurgeSchedule:
         The result is 0 if the leader's clock is wrong and shows a time near 1970.
         """
         return max(0, self.shared.clock_ms() - self.shared.settings.purge_after_ms)
+
+    def _expired_before_s(self, clock_ms: int) -> int:
+        """Return the unix second by which a value must have expired to be purged.
+
+        It is kept as long as a tombstone, so that a watcher that returns learns of its expiry.
+        """
+        settings = self.shared.settings
+        return (clock_ms - max(settings.purge_after_ms, settings.purge_skew_ms)) // 1_000
 
     def _age_limit(self, old_ms: int, writer: LeaderWriter) -> Version:
         """Return the greatest version below which everything was written before `old_ms`."""

@@ -46,13 +46,13 @@ class ReplicaSettings:
     # ahead of them by more than this, values still expire by the old time.
     leader_skew_ms_max: int = LEADER_SKEW_MS_MAX
     purge_interval_ms: int = 10_000
-    # A Purge removes only rows that were written at least this long ago. After a longer absence, a
-    # node may have to walk. Guess.
+    # A Purge removes only rows that were deleted or have expired at least this long ago. After a
+    # longer absence, a node may have to walk, and a watcher may have to start over. Guess.
     purge_after_ms: int = 3_600_000
     # A Purge removes a value only if it expired at least this long ago, because nodes only estimate
     # the leader's clock. Guess.
     purge_skew_ms: int = 1_000
-    log_age_ms: int = 86_400_000  # older positions are trimmed; guess: a day
+    log_age_ms: int = 86_400_000  # older positions and history are trimmed; guess: a day
     # if the log has more positions, the oldest are trimmed; guess: about 100 MB
     log_positions_max: int = 1_000_000
     # A leader refuses a write to a key that was written less than this long ago. 0 means no limit;

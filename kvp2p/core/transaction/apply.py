@@ -31,7 +31,7 @@ from kvp2p.core.data.entry import (
 )
 from kvp2p.core.data.messages import Frame, KeyedRow, Purge
 from kvp2p.core.data.operations import Outcome
-from kvp2p.core.data.vector import EMPTY_VECTOR
+from kvp2p.core.data.vector import EMPTY_VECTOR, EVERY_STAMP
 from kvp2p.core.transaction.above_vector import (
     above_with_part,
     has_too_many_issuers,
@@ -85,9 +85,9 @@ def apply_batch(txn: WriteTransaction, batch: Batch, *, is_full: bool = False) -
     """Apply one batch to an open write transaction, and return the new state of the store.
 
     `is_full` means that only the reserve of the disk is left. In that case, writes that store
-    values are refused.
+    values are refused, and the history shrinks.
     """
-    applier = _BatchApplier(txn)
+    applier = _BatchApplier(txn, is_full=is_full)
     outcomes: tuple[Outcome, ...] = ()
     frame: Frame | None = None
     match batch:
@@ -106,7 +106,7 @@ def apply_batch(txn: WriteTransaction, batch: Batch, *, is_full: bool = False) -
         case RevertBatch():
             frame = applier.revert(batch)
         case LogTrim():
-            applier.trim(batch)
+            applier.trim(batch, is_full=is_full)
         case ChunkBatch():
             applier.apply_chunks(batch)
         case _:
@@ -175,14 +175,15 @@ def _garbage(txn: ReadTransaction) -> Garbage:
 class _BatchApplier:
     """Applies one batch to one transaction, and collects the result."""
 
-    def __init__(self, txn: WriteTransaction) -> None:
+    def __init__(self, txn: WriteTransaction, *, is_full: bool) -> None:
         self.txn = txn
-        self.rows = RowJoiner(txn, state_hash_seed(txn))
+        self.rows = RowJoiner(txn, state_hash_seed(txn), keeps_history=not is_full)
         self.next_slice: WalkBatch | None = None
         # whether this store had rows in the range of a walk part, or has removed some of them
         self._has_compared_rows = False
         self.obstacle = Obstacle.NONE
         self.trimmed = 0
+        self.has_old_history = False
         self.chunks_missing: tuple[ChunkId, ...] = ()
         self.chunks_refused: tuple[ChunkId, ...] = ()
 
@@ -211,6 +212,7 @@ class _BatchApplier:
             rows_changed=rows.rows_changed,
             obstacle=self.obstacle,
             trimmed=self.trimmed,
+            has_old_history=self.has_old_history,
             pending=pending_of(txn) if rows.chunks.is_changed else None,
             chunks_missing=self.chunks_missing,
             chunks_refused=self.chunks_refused,
@@ -236,8 +238,8 @@ class _BatchApplier:
         uncovered = [
             (version, row) for row in rows if not vector.covers(version := row_version(row[2]))
         ]
-        # A frame has the newest row of each key. This row may have been written after the end of
-        # the frame or in another log, so the raised vector may not cover it.
+        # If the sender lacks the row of a position, it sends the newest row of the key. This row
+        # may be from after the end of the frame or from another log, so `raised` may not cover it.
         above = raised_to_cover(
             above, (version for version, _ in uncovered if not raised.covers(version))
         )
@@ -319,6 +321,8 @@ class _BatchApplier:
             if vector.fence < batch.end.fence:
                 # rows below the fence may have been removed, so no log can be served from below it
                 floor = floor.fenced(batch.end.fence)
+                purged = self.txn.purged
+                self.txn.set_purged(purged._replace(positions=purged.positions.fenced(floor.fence)))
             self.txn.set_log_floor(floor)
             self.txn.set_vector(end)
             self.txn.set_complete(True)
@@ -448,8 +452,9 @@ class _BatchApplier:
         found = obstacle(purge, self.txn.vector, self.txn.above)
         return Obstacle.SWEEPING if not found and collector.is_sweep_needed(purge.fence) else found
 
-    def trim(self, batch: LogTrim) -> None:
+    def trim(self, batch: LogTrim, *, is_full: bool) -> None:
         self.trimmed = trim_log(self.txn, batch)
+        self.has_old_history = self.txn.trim_history(EVERY_STAMP if is_full else batch.older_than)
 
     # --- chunks
 

@@ -168,6 +168,8 @@ class LogTrim:
     Positions below the log floor or the fence are removed first, even if they are new. After them,
     only positions that `removable` covers are removed, the oldest first. This goes on while their
     stamps are below `older_than`, or while the log has more than `positions_max` positions.
+
+    Rows that were replaced before `older_than` are dropped from the history.
     """
 
     removable: VersionVector
@@ -279,6 +281,7 @@ class BatchResult(NamedTuple):
     # why a frame, its Purge or a part of a walk was not applied
     obstacle: Obstacle = Obstacle.NONE
     trimmed: int = 0  # positions that were removed
+    has_old_history: bool = False  # a LogTrim has left rows of the history for the next one
     pending: PendingSummary | None = None  # None if it has not changed
     # chunks that a ChunkBatch has staged, but whose contents are not stored
     chunks_missing: tuple[ChunkId, ...] = ()

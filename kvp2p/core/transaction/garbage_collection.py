@@ -19,13 +19,18 @@ from collections.abc import Iterator
 from itertools import islice, takewhile
 
 from kvp2p.core.data import system_rows
-from kvp2p.core.data.entry import decode_row, is_value, row_version
+from kvp2p.core.data.entry import decode_row, is_tombstone, is_value, row_version
 from kvp2p.core.data.messages import Purge, RowKey
-from kvp2p.core.data.vector import EVERY_STAMP
+from kvp2p.core.data.vector import EVERY_STAMP, VersionVector
 from kvp2p.core.transaction.batches import LogTrim
 from kvp2p.core.transaction.purge_entry import purge_key
 from kvp2p.core.transaction.row_join import RowJoiner
-from kvp2p.core.transaction.store_port import ReadTransaction, WriteTransaction, system_rows_under
+from kvp2p.core.transaction.store_port import (
+    Purged,
+    ReadTransaction,
+    WriteTransaction,
+    system_rows_under,
+)
 from kvp2p.ids import (
     SYSTEM_NAMESPACE,
     Issuer,
@@ -37,6 +42,7 @@ from kvp2p.ids import (
     version_stamp,
     version_term,
 )
+from kvp2p.limits import PURGED_ISSUERS_MAX
 
 
 class GarbageCollector:
@@ -84,6 +90,9 @@ class GarbageCollector:
             row = txn.row(namespace, key)
             assert row is not None, "an index contains only stored rows"
             self._rows.remove(namespace, key, row)
+            if is_tombstone(row):
+                self._rows.keep(namespace, key, row)  # so that the history still shows the delete
+        txn.set_purged(_including(txn.purged, purge))
         txn.put_positions(version_issuer(at), [(version_stamp(at), purge_key(purge))])
         txn.set_vector(txn.vector.raised(at).fenced(purge.fence))
         txn.set_log_floor(txn.log_floor.fenced(purge.fence))
@@ -101,6 +110,16 @@ class GarbageCollector:
             if row is not None and row_version(row) < fence:
                 yield row_key
         yield from _closed_issuers(txn, fence)
+
+
+def _including(purged: Purged, purge: Purge) -> Purged:
+    """Return what Purges may have removed after one more of them."""
+    below_fence = purge.floor.minimum(VersionVector((), purge.fence))
+    positions = purged.positions.join(VersionVector(below_fence.tops()))
+    tops = sorted(positions.tops())
+    if len(tops) > PURGED_ISSUERS_MAX:
+        positions = positions.fenced(tops[-PURGED_ISSUERS_MAX])
+    return Purged(positions, max(purged.expired_s, int.from_bytes(purge.expired_upto[:8], "big")))
 
 
 def _closed_issuers(txn: ReadTransaction, fence: Version) -> Iterator[RowKey]:

@@ -7,6 +7,7 @@ Keeps true
   batch.
 * I7: the tombstone of a namespace wins over all its entries. As soon as it is stored, the state
   hash no longer counts the namespace, even if its rows are not swept yet.
+* A row of a client that loses against another one is added to the history.
 In and out: rows in; changed rows and totals out. The attributes of `RowJoiner` say what else the
 batch changed, such as the deleted namespaces.
 """
@@ -70,9 +71,13 @@ class _NamespaceState:
 
 
 class RowJoiner:
-    """Joins and removes rows during one batch. It reads the totals of a namespace only once."""
+    """Joins and removes rows during one batch. It reads the totals of a namespace only once.
+
+    Without `keeps_history`, rows that are replaced free their space at once.
+    """
 
     __slots__ = (
+        "_keeps_history",
         "_seed",
         "_states",
         "_txn",
@@ -82,8 +87,9 @@ class RowJoiner:
         "rows_changed",
     )
 
-    def __init__(self, txn: WriteTransaction, seed: int) -> None:
+    def __init__(self, txn: WriteTransaction, seed: int, *, keeps_history: bool = True) -> None:
         self._txn = txn
+        self._keeps_history = keeps_history
         self._seed = seed
         self._states: dict[NamespaceId, _NamespaceState] = {}
         self.chunks = ChunkRows(txn)
@@ -114,6 +120,7 @@ class RowJoiner:
         if stored is None:
             state.rows += 1
         else:
+            self._keep_older(namespace, key, stored, row)
             if (
                 namespace == SYSTEM_NAMESPACE or stored[12:32] >= row[12:32]
             ) and self._stored_row_wins(namespace, key, stored, row):
@@ -146,7 +153,11 @@ class RowJoiner:
             if namespace != last:  # most rows are in the namespace of the row before
                 last, group = namespace, plain.setdefault(namespace, {})
             full_key = namespace + key
-            group[full_key] = join_rows(group[full_key], row) if full_key in group else row
+            if full_key in group:
+                self._keep_older(namespace, key, group[full_key], row)
+                group[full_key] = join_rows(group[full_key], row)
+            else:
+                group[full_key] = row
         for namespace, group in plain.items():
             self._join_plain(namespace, group, are_new=are_new)
 
@@ -159,19 +170,24 @@ class RowJoiner:
         stored_rows = {} if are_new else self._txn.stored_rows(list(rows))
         seed, state_hash, created = self._seed, 0, 0
         newer: dict[bytes, bytes] = {}
+        replaced: list[tuple[bytes, bytes]] = []
         for full_key, row in rows.items():
             stored = stored_rows.get(full_key)
             if stored is None:
                 created += 1
             elif stored.startswith(PLAIN_HEAD):
                 if stored[12:32] >= row[12:32] and join_rows(stored, row) is stored:
+                    self._keep_older(namespace, full_key[ID_BYTES:], stored, row)
                     continue
+                replaced.append((full_key, stored))
                 state_hash -= xxh3_128_intdigest(full_key + stored[12:ROW_HEAD_BYTES], seed)
             else:
                 self.join(namespace, full_key[ID_BYTES:], row)
                 continue
             state_hash += xxh3_128_intdigest(full_key + row[12:ROW_HEAD_BYTES], seed)
             newer[full_key] = row
+        if replaced and self._keeps_history:
+            self._txn.keep_replaced(replaced)
         if newer:
             self._txn.put_plain_rows(newer)
             state.state_hash += state_hash
@@ -179,6 +195,15 @@ class RowJoiner:
             state.live += created
             state.is_changed = True
             self.rows_changed += len(newer)
+
+    def _keep_older(self, namespace: NamespaceId, key: bytes, one: bytes, other: bytes) -> None:
+        if one[12:32] != other[12:32]:
+            self.keep(namespace, key, one if one[12:32] < other[12:32] else other)
+
+    def keep(self, namespace: NamespaceId, key: bytes, row: bytes) -> None:
+        """Add a row to the history, unless it is a system row."""
+        if self._keeps_history and namespace != SYSTEM_NAMESPACE:
+            self._txn.keep_replaced([(namespace + key, row)])
 
     def remove(self, namespace: NamespaceId, key: bytes, row: bytes) -> None:
         """Remove the stored row of a key."""

@@ -4,6 +4,7 @@ Decides: how a log, the rows of the store and a chunk are split into messages.
 Keeps true
 * I3: a frame has all positions in (after, upto]. It ends before the first position that cannot be
   served.
+* An atomic write is not split between two frames, so readers never see a part of it.
 * I6: a part of a walk is sent with the vector of the transaction that read its rows.
 * I7: if a position belongs to a deleted namespace, the peer gets the tombstone of the namespace
   instead of the row.
@@ -15,7 +16,7 @@ In and out: a request in; messages out, each at most FRAME_BYTES_MAX plus one ro
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 from kvp2p.core.data.entry import (
     ChunkId,
@@ -23,6 +24,7 @@ from kvp2p.core.data.entry import (
     is_chunked,
     row_digest_holds,
     row_value_at,
+    row_version,
 )
 from kvp2p.core.data.messages import (
     ChunkMissing,
@@ -43,8 +45,15 @@ from kvp2p.core.transaction.purge_entry import PURGE_BYTES, purge_at
 from kvp2p.core.transaction.store_port import ReadTransaction
 from kvp2p.core.transaction.system_state import is_namespace_deleted
 from kvp2p.core.transaction.write_group import key_to_send
-from kvp2p.ids import VERSION_ZERO, Issuer, NamespaceId, Stamp
-from kvp2p.limits import FRAME_BYTES_MAX, FRAME_POSITIONS_MAX, KEY_BYTES_MAX, WALK_ABOVE_ISSUERS_MAX
+from kvp2p.core.transaction.written_rows import row_to_send
+from kvp2p.ids import VERSION_ZERO, Issuer, NamespaceId, Stamp, make_version
+from kvp2p.limits import (
+    ATOMIC_OPERATIONS_MAX,
+    FRAME_BYTES_MAX,
+    FRAME_POSITIONS_MAX,
+    KEY_BYTES_MAX,
+    WALK_ABOVE_ISSUERS_MAX,
+)
 
 _POSITION_BYTES = 12  # a position in CBOR: a stamp and the index of its row
 # The bytes that a message needs for each row besides its key and content: the namespace id, and the
@@ -82,7 +91,7 @@ def split_frame(frame: Frame) -> Iterator[Frame]:
     builder = _FrameBuilder(frame.term, frame.issuer, frame.after)
     for stamp, index in frame.positions:
         if builder.is_full_for(frame.rows[index]):
-            yield builder.take()
+            yield builder.take_before(frame.rows[index])
         builder.add(stamp, frame.rows[index])
     yield builder.take()
 
@@ -100,7 +109,7 @@ class _FrameBuilder:
     def _clear(self) -> None:
         self.positions: list[tuple[Stamp, int]] = []
         self.rows: list[KeyedRow] = []
-        self.index_of: dict[RowKey, int] = {}
+        self.index_of: dict[KeyedRow, int] = {}
         self.bytes_used = 0
 
     def is_full_for(self, row: KeyedRow) -> bool:
@@ -108,7 +117,7 @@ class _FrameBuilder:
         if not self.positions:
             return False
         more = _POSITION_BYTES
-        if (row[0], row[1]) not in self.index_of:
+        if row not in self.index_of:
             more += _row_bytes(row)
         return (
             self.bytes_used + more > FRAME_BYTES_MAX or len(self.positions) >= FRAME_POSITIONS_MAX
@@ -116,10 +125,9 @@ class _FrameBuilder:
 
     def add(self, stamp: Stamp, row: KeyedRow) -> None:
         """Add a position, and its row unless the frame has it already."""
-        key = (row[0], row[1])
-        index = self.index_of.get(key)
+        index = self.index_of.get(row)
         if index is None:
-            index = self.index_of[key] = len(self.rows)
+            index = self.index_of[row] = len(self.rows)
             self.rows.append(row)
             self.bytes_used += _row_bytes(row)
         self.positions.append((stamp, index))
@@ -128,6 +136,30 @@ class _FrameBuilder:
     def take(self) -> Frame:
         """Return a frame with the collected positions, and start the next frame."""
         return self._take(self.positions[-1][0], None)
+
+    def take_before(self, row: KeyedRow) -> Frame:
+        """Return a full frame, and start the next one, which will get `row`.
+
+        If the last rows belong to the same atomic write as `row`, move them to the next frame.
+        """
+        placed = [(stamp, self.rows[index]) for stamp, index in self.positions]
+        version, start = row_version(row[2]), len(placed)
+        while start and row_version(placed[start - 1][1][2]) == version:
+            start -= 1
+        moved = placed[start:]
+        moved_bytes = sum(_POSITION_BYTES + _row_bytes(one) for _, one in [*moved, (0, row)])
+        # Only a faulty member can make more rows with one version than fit into a frame.
+        if not moved or moved_bytes > FRAME_BYTES_MAX or len(moved) >= ATOMIC_OPERATIONS_MAX:
+            return self.take()
+        self._clear()
+        self._add_all(placed[:start])
+        frame = self.take()
+        self._add_all(moved)
+        return frame
+
+    def _add_all(self, placed: Iterable[tuple[Stamp, KeyedRow]]) -> None:
+        for stamp, row in placed:
+            self.add(stamp, row)
 
     def take_purge(self, stamp: Stamp, purge: Purge) -> Frame:
         """Return a frame that ends with a Purge, and start the next frame."""
@@ -169,11 +201,12 @@ def _serve_pull(txn: ReadTransaction, pull: Pull) -> Iterator[Message]:
         if row is None or not row_digest_holds(row):
             trimmed = True  # the row was removed or is damaged
             break
-        keyed_row = (*key, row)
+        keyed_row = (*key, row_to_send(txn, make_version(pull.term, stamp, pull.issuer), key, row))
         if builder.is_full_for(keyed_row):
-            yield builder.take()
+            yield builder.take_before(keyed_row)
             if builder.bytes_sent >= pull.bytes_max:
-                break
+                yield PullEnd(pull.issuer, builder.after, trimmed=False)
+                return
         builder.add(stamp, keyed_row)
     if builder.positions:
         yield builder.take()

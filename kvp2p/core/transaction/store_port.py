@@ -16,7 +16,7 @@ from typing import NamedTuple, Protocol
 
 from kvp2p.core.data.entry import ChunkId
 from kvp2p.core.data.messages import Designation, KeyedRow, Member, RowKey
-from kvp2p.core.data.vector import VersionVector
+from kvp2p.core.data.vector import EMPTY_VECTOR, VersionVector
 from kvp2p.credentials import Credentials
 from kvp2p.ids import (
     SYSTEM_NAMESPACE,
@@ -101,6 +101,20 @@ class NamespaceTotals:
     live: int
 
 
+class Purged(NamedTuple):
+    """What Purges may have removed. A watcher that has not seen all of it must start over.
+
+    `positions` covers all writes below the fence. Unlike the fence, it says where the log of each
+    issuer ended. Rows that expired by the unix second `expired_s` may be gone, too.
+    """
+
+    positions: VersionVector
+    expired_s: int
+
+
+NOTHING_PURGED = Purged(EMPTY_VECTOR, 0)
+
+
 class ReadTransaction(Protocol):
     """A consistent view of the store."""
 
@@ -130,6 +144,9 @@ class ReadTransaction(Protocol):
         While it is above the fence of the vector, tombstones below the walk fence may be missing.
         """
         ...
+
+    @property
+    def purged(self) -> Purged: ...
 
     @property
     def complete(self) -> bool:
@@ -190,6 +207,10 @@ class ReadTransaction(Protocol):
         """Iterate over all rows after `after`, ordered by (namespace, key)."""
         ...
 
+    def replaced_rows(self, row_key: RowKey, newest: Version) -> Iterator[bytes]:
+        """Iterate over the rows of a key in the history, from the version `newest` downwards."""
+        ...
+
     def position(self, issuer: Issuer, stamp: Stamp) -> RowKey | None:
         """Return the key that was written at this position of the log, or None."""
         ...
@@ -216,8 +237,8 @@ class ReadTransaction(Protocol):
         """Iterate over the tombstones, ordered by version."""
         ...
 
-    def expiring(self) -> Iterator[tuple[bytes, RowKey]]:
-        """Iterate over the index of the rows that expire, soonest first.
+    def expiring(self, after: bytes = b"") -> Iterator[tuple[bytes, RowKey]]:
+        """Iterate over the index of the rows that expire, soonest first, after a key of the index.
 
         Each item is the key of the index and the key of the row. The key of the index consists of
         the expiry in unix seconds (8 bytes) and a hash of the key of the row (16 bytes).
@@ -285,6 +306,17 @@ class WriteTransaction(ReadTransaction, Protocol):
         """Remove a row if it exists. Update the same indexes as `put_row`, but not the totals."""
         ...
 
+    def keep_replaced(self, rows: Sequence[tuple[bytes, bytes]]) -> None:
+        """Add pairs of a full key and a row to the history. The store limits its size."""
+        ...
+
+    def trim_history(self, older_than: Stamp) -> bool:
+        """Drop some rows that were replaced before a stamp, or that exceed the size limit.
+
+        Return whether more such rows are left.
+        """
+        ...
+
     def put_positions(self, issuer: Issuer, positions: Iterable[tuple[Stamp, RowKey]]) -> None:
         """Add positions to an issuer's log."""
         ...
@@ -320,6 +352,8 @@ class WriteTransaction(ReadTransaction, Protocol):
     def set_above(self, above: VersionVector) -> None: ...
 
     def set_walk_fence(self, version: Version) -> None: ...
+
+    def set_purged(self, purged: Purged) -> None: ...
 
     def set_complete(self, complete: bool) -> None: ...
 

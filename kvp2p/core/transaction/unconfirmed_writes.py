@@ -21,6 +21,7 @@ from kvp2p.core.data.system_rows import CANDIDATES_KEY, ISSUER_PREFIX, LEADER_KE
 from kvp2p.core.transaction.purge_entry import is_purge_key
 from kvp2p.core.transaction.store_port import ReadTransaction
 from kvp2p.core.transaction.system_state import issuers_of
+from kvp2p.core.transaction.written_rows import written_row
 from kvp2p.ids import (
     SYSTEM_NAMESPACE,
     NamespaceId,
@@ -53,8 +54,10 @@ def unconfirmed_writes(txn: ReadTransaction, count_max: int) -> list[Unconfirmed
     """Return the newest unconfirmed writes, the newest first."""
     newest = nlargest(count_max, _positions(txn), key=lambda one: version_stamp(one[0]))
     writes = []
-    for version, namespace, key in newest:
+    for position, namespace, key in newest:
         row = txn.row(namespace, key)
+        written = None if row is None else written_row(txn, position, (namespace, key), row)
+        version = position if written is None else row_version(written)
         now = None if row is None else row_version(row)
         writes.append(UnconfirmedWrite(version, namespace, key, now))
     return writes

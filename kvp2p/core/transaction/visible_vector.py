@@ -17,9 +17,8 @@ from kvp2p.core.transaction.chunk_rows import NOTHING_PENDING, PendingSummary
 from kvp2p.core.transaction.store_port import HiddenRange
 from kvp2p.ids import (
     Issuer,
-    Stamp,
     Version,
-    make_version,
+    moved_version,
     version_issuer,
     version_stamp,
     version_term,
@@ -68,7 +67,7 @@ class VisibleVector:
             return self._vector.covers(version)
         if pending.has_more or (pending.is_from_walk and self._floor.covers(version)):
             return False
-        first = _moved(version, 1 - count)
+        first = moved_version(version, 1 - count)
         return all(
             hidden.last < first or version < hidden.first for hidden in self._hidden.get(issuer, ())
         )
@@ -93,10 +92,6 @@ class VisibleVector:
 
     def _lowered(self, top: Version) -> Version:
         hidden = self._hidden.get(version_issuer(top))
-        return top if hidden is None else min(top, _moved(min(one.first for one in hidden), -1))
-
-
-def _moved(version: Version, by: int) -> Version:
-    """Return a version with its stamp changed by `by`, but not below 0."""
-    stamp = Stamp(max(0, version_stamp(version) + by))
-    return make_version(version_term(version), stamp, version_issuer(version))
+        return (
+            top if hidden is None else min(top, moved_version(min(one.first for one in hidden), -1))
+        )

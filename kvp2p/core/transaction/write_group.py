@@ -4,6 +4,7 @@ Decides: which writes of the group are applied, which rows they store, and the f
 Keeps true
 * A write is applied completely or not at all. All its conditions, expiries and chunks are checked
   before any of it is stored.
+* The rows of an atomic write all have the version of its last position.
 * I7: a row that has expired by the leader's clock counts as absent, as it does for readers.
 In and out: a `WriteGroup` in; an outcome for each write and the frame of the group out.
 """
@@ -38,12 +39,15 @@ from kvp2p.core.data.operations import (
     Outcome,
     Put,
     RenameNamespace,
+    is_atomic,
+    is_large,
     is_plain_put,
     refused,
 )
 from kvp2p.core.transaction.batches import StampedWrite, WriteGroup
 from kvp2p.core.transaction.row_join import RowJoiner
 from kvp2p.core.transaction.store_port import WriteTransaction, system_rows_under
+from kvp2p.core.transaction.written_rows import row_to_send
 from kvp2p.errors import RemoteProtocolError
 from kvp2p.ids import (
     SYSTEM_NAMESPACE,
@@ -55,7 +59,7 @@ from kvp2p.ids import (
     make_version,
     version_stamp,
 )
-from kvp2p.limits import NAMESPACES_PER_ACCOUNT_MAX, TTL_SECONDS_MIN
+from kvp2p.limits import ATOMIC_OPERATIONS_MAX, NAMESPACES_PER_ACCOUNT_MAX, TTL_SECONDS_MIN
 
 _DISK_FULL = refused(
     "disk_full", "the leader's disk is full; nothing was applied. Delete something to free space"
@@ -91,7 +95,8 @@ class GroupWriter:
         self._txn.put_positions(group.issuer, positions)
         self._rows.chunks.cover(group.term, group.issuer, positions)
         self._txn.set_vector(self._txn.vector.raised(make_version(group.term, upto, group.issuer)))
-        return outcomes, Frame(group.term, group.issuer, after, upto, *self._rows_at(positions))
+        placed, rows = self._rows_at(group, positions)
+        return outcomes, Frame(group.term, group.issuer, after, upto, placed, rows)
 
     def _write(
         self, group: WriteGroup, write: StampedWrite, positions: list[tuple[Stamp, RowKey]]
@@ -109,14 +114,23 @@ class GroupWriter:
             )
         if not group.key_interval_ms and all(map(is_plain_put, write.operations)):
             return self._write_plain_puts(group, write, positions)
+        has_one_version = any(map(is_atomic, write.operations))
+        if has_one_version and not _may_be_atomic(write.operations):
+            return refused(
+                "bad_request",
+                f"an atomic write must have up to {ATOMIC_OPERATIONS_MAX} puts and deletes of "
+                "different keys, and no value in chunks; nothing was applied",
+            )
         for operation in write.operations:
             refusal = self._refusal(operation, group)
             if refusal is not None:
                 return refusal
         greatest = VERSION_ZERO
         namespace, created = None, False  # the result of the last CreateNamespace
+        last = write.first_stamp + len(write.operations) - 1
         for stamp, operation in enumerate(write.operations, write.first_stamp):
-            version = make_version(group.term, Stamp(stamp), group.issuer)
+            own = Stamp(last if has_one_version else stamp)
+            version = make_version(group.term, own, group.issuer)
             if isinstance(operation, CreateNamespace):
                 current = self._namespaces_of(operation.account).get(operation.title)
                 created = current is None
@@ -235,8 +249,11 @@ class GroupWriter:
                 is_met = current is not None
         if is_met:
             return None
-        what = f"the key has version {current.hex()}" if current else "the key does not exist"
-        return refused("precondition_failed", f"the condition is not met: {what}", current)
+        key = "the key"
+        if operation.is_atomic:
+            key += f" {operation.key.decode(errors='replace')!r}"
+        what = f"has version {current.hex()}" if current else "does not exist"
+        return refused("precondition_failed", f"the condition is not met: {key} {what}", current)
 
     def _rate_refusal(self, operation: Put | Delete, group: WriteGroup) -> Outcome | None:
         """Refuse a write to a key that was written too recently.
@@ -297,9 +314,9 @@ class GroupWriter:
         return namespace, key
 
     def _rows_at(
-        self, positions: list[tuple[Stamp, RowKey]]
+        self, group: WriteGroup, positions: list[tuple[Stamp, RowKey]]
     ) -> tuple[tuple[tuple[Stamp, int], ...], tuple[KeyedRow, ...]]:
-        """Return the positions and rows of the frame. It has only the newest row of each key."""
+        """Return the positions and rows of the frame."""
         if any(map(self._rows.is_deleted, {row_key[0] for _, row_key in positions})):
             positions = [
                 (stamp, key_to_send(row_key, self._rows.is_deleted)) for stamp, row_key in positions
@@ -309,8 +326,16 @@ class GroupWriter:
             for index, row_key in enumerate(dict.fromkeys([key for _, key in positions]))
         }
         stored = self._txn.stored_rows([namespace + key for namespace, key in index_of])
-        rows = tuple([(*row_key, stored[row_key[0] + row_key[1]]) for row_key in index_of])
-        return tuple([(stamp, index_of[row_key]) for stamp, row_key in positions]), rows
+        if len(index_of) == len(positions):  # the usual case: each key was written once
+            rows = tuple([(*row_key, stored[row_key[0] + row_key[1]]) for row_key in index_of])
+            return tuple([(stamp, index_of[row_key]) for stamp, row_key in positions]), rows
+        sent: dict[KeyedRow, int] = {}
+        placed = []
+        for stamp, row_key in positions:
+            position = make_version(group.term, stamp, group.issuer)
+            row = row_to_send(self._txn, position, row_key, stored[row_key[0] + row_key[1]])
+            placed.append((stamp, sent.setdefault((*row_key, row), len(sent))))
+        return tuple(placed), tuple(sent)
 
     def _namespace(self, namespace: NamespaceId) -> system_rows.Namespace | None:
         """Return a namespace if it exists and its system row is valid."""
@@ -329,6 +354,11 @@ class GroupWriter:
             if namespace is not None and namespace.account == account:
                 titles[namespace.title] = (namespace.namespace, entry.version)
         return titles
+
+
+def _may_be_atomic(operations: tuple[Operation, ...]) -> bool:
+    keys = {one[:2] for one in operations if is_atomic(one)}
+    return len(keys) == len(operations) <= ATOMIC_OPERATIONS_MAX and not is_large(operations)
 
 
 def _no_namespace(namespace: NamespaceId) -> Outcome:
