@@ -128,6 +128,12 @@ METRIC_HELP: Final = {
     "kvp2p_gateway_connections_timed_out_total": (
         "Connections that the data port has closed because the client was idle or too slow."
     ),
+    "kvp2p_gateway_watchers": "Clients that watch keys at this node now.",
+    "kvp2p_gateway_watch_events_total": "Events that were sent to watchers, without heartbeats.",
+    "kvp2p_gateway_watch_resets_total": (
+        "Watchers that had to start over, because this node lacked changes after their position."
+    ),
+    "kvp2p_gateway_watchers_cut_total": "Watchers that were cut off because they did not read.",
     "kvp2p_gateway_streams_cut_total": (
         "Downloads of large values that ended early. The client has only a part of the value."
     ),

@@ -27,6 +27,7 @@ from kvp2p.core.data.system_rows import Token
 from kvp2p.http.error_statuses import ERROR_STATUSES
 from kvp2p.http.token_check import TokenChecker
 from kvp2p.http.token_rules import TokenRules
+from kvp2p.ids import Version, moved_version
 from kvp2p.runtime.node_client import NodeClient
 from kvp2p.runtime.shared_rates import SharedRates
 from kvp2p.store.replica_reader import Replica
@@ -39,7 +40,8 @@ class GuardedRequest:
     """A request, with everything that the audit log says about it.
 
     `operation` is None if the request is not logged. `keys` are the keys that still need a line in
-    the log. `body_bytes` is the size of the request's body.
+    the log. `version` is that of the last key, if they were written. `body_bytes` is the size of
+    the request's body.
     """
 
     address: str
@@ -49,6 +51,7 @@ class GuardedRequest:
     namespace: str = ""
     subject: str = ""
     keys: Sequence[bytes] = field(default_factory=tuple)
+    version: Version | None = None
     has_lines: bool = False
     body_bytes: int = 0
     response: Response | None = None
@@ -108,13 +111,14 @@ class RequestGuard:
         entry = guarded(request)
         code = "outcome_unknown" if outcome.ending is Ending.UNKNOWN else outcome.code
         refusal = ERROR_STATUSES.get(code, ERROR_STATUSES["unavailable"])
+        entry.version = outcome.version if outcome.ending is Ending.ACKED else None
         self._record(entry, keys, 200 if outcome.ending is Ending.ACKED else refusal.status)
         entry.has_lines = True
 
     def _record(self, entry: GuardedRequest, keys: Sequence[bytes | None], status: int) -> None:
         if entry.operation is None or not self._log.may_log(entry.operation, status):
             return
-        for key in keys:
+        for index, key in enumerate(keys, 1):
             self._log.record(
                 entry.operation,
                 outcome_of(status),
@@ -124,6 +128,8 @@ class RequestGuard:
                 key=key,
                 subject=entry.subject,
                 status=status,
+                # The keys of one write have consecutive versions.
+                version=entry.version and moved_version(entry.version, index - len(keys)),
             )
 
     def samples(self) -> dict[str, int]:

@@ -34,9 +34,10 @@ import structlog
 from kvp2p.audit.hidden_secrets import hide_secrets
 from kvp2p.audit.operations import BEGIN_LOG, JOIN_MEMBER, REFUSED_STATUSES, Operation
 from kvp2p.audit.outputs import Output, output_of
-from kvp2p.audit.settings import AuditSettings
+from kvp2p.audit.settings import AuditSettings, parse_destination
 from kvp2p.core.data.system_rows import Permission, Token
 from kvp2p.errors import RequestError
+from kvp2p.ids import Version
 from kvp2p.limits import AUDIT_BUFFER_BYTES_MAX, AUDIT_REFUSALS_PER_MINUTE_MAX, KEY_BYTES_MAX
 
 # The longest line that a pipe accepts in one piece (PIPE_BUF on Linux).
@@ -57,7 +58,8 @@ _LOG = structlog.get_logger("kvp2p.audit")
 class AuditLog:
     """The audit log of one process. `node` is the name of the node.
 
-    `logged` contains the permissions whose use on keys is logged.
+    `logged` contains the permissions whose use on keys is logged. `file_with_writes` is the path of
+    the log, if it is a file that has the writes of keys.
     """
 
     def __init__(
@@ -72,6 +74,9 @@ class AuditLog:
             "writes": frozenset({Permission.WRITE}),
             "all": frozenset({Permission.READ, Permission.WRITE}),
         }[settings.keys]
+        destination = parse_destination(settings.to)
+        has_writes = destination.kind == "file" and Permission.WRITE in self.logged
+        self.file_with_writes = directory / destination.path if has_writes else None
         self._stops_writes = settings.when_full == "stop_writes"
         self._node = node
         self._output: Output = output_of(settings, directory)
@@ -107,12 +112,14 @@ class AuditLog:
         key: bytes | None = None,
         subject: str = "",
         status: int = 0,
+        version: Version | None = None,
     ) -> None:
         """Log an operation that has ended. This never waits, and never raises.
 
         `outcome` is `done`, `not_found`, `refused` or `unknown`. `namespace` is an id, or the name
         that the client used. `subject` is what was changed, such as the id of a token or the name
-        of a member. `status` is the HTTP status, or 0 if there was no request.
+        of a member. `status` is the HTTP status, or 0 if there was no request. `version` is that of
+        a key that was written.
         """
         is_stranger = operation is JOIN_MEMBER and outcome != "done"
         if (is_stranger or status in REFUSED_STATUSES) and not self._may_log_refusal():
@@ -128,6 +135,7 @@ class AuditLog:
             "operation": operation.name,
             "namespace": shorten(namespace),
             "key": "" if key is None else _shown_key(key),
+            "version": "" if version is None else version.hex(),
             "subject": shorten(subject, 2 * _NAME_CHARS_MAX),
             "outcome": outcome,
             "status": status,

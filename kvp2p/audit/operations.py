@@ -28,6 +28,9 @@ class Operation(NamedTuple):
 
 GET_KEY: Final = Operation("key.get", Permission.READ, only_reads=True)
 LIST_KEYS: Final = Operation("key.list", Permission.READ, only_reads=True)
+KEY_HISTORY: Final = Operation("key.history", Permission.READ, only_reads=True)
+WATCH_KEYS: Final = Operation("key.watch", Permission.READ, only_reads=True)
+CREATE_URL_TOKEN: Final = Operation("url_token.create", Permission.READ, only_reads=True)
 PUT_KEY: Final = Operation("key.put", Permission.WRITE)
 DELETE_KEY: Final = Operation("key.delete", Permission.WRITE)
 

@@ -190,7 +190,7 @@ class Connection:
         settings, parser, pipeline = self._context.settings, self._parser, self.pipeline
         if self._is_shut or self.is_closed:
             return
-        if parser.phase is Phase.BETWEEN:
+        if parser.phase is Phase.BETWEEN or pipeline.watcher is not None:
             # A busy connection has no deadline here. The node client limits how long it waits for
             # the node, and `ResponseSender` limits how long it waits for the client.
             self.read_deadline = (
@@ -314,7 +314,8 @@ class Connection:
         """Answer and send what is possible now. Shut the connection after its last response."""
         pipeline = self.pipeline
         pipeline.work()
-        if pipeline.is_ending and not (self._is_shut or self._sender.is_sending or self.is_closed):
+        is_sending = self._sender.is_sending or pipeline.watcher is not None
+        if pipeline.is_ending and not (self._is_shut or is_sending or self.is_closed):
             self._shut()
 
     # --- the end
@@ -341,6 +342,7 @@ class Connection:
             self.resume()
             return
         self._context.counters.connections_timed_out += 1
+        self._context.counters.watchers_cut += self.pipeline.watcher is not None
         if (
             self._is_shut
             or self._sender.is_sending
@@ -377,4 +379,6 @@ class Connection:
         self._sender.close()
         self._parser.close()
         self.pipeline.drop_pending()
+        if self.pipeline.watcher is not None:
+            self.pipeline.watcher.close()
         self._on_closed(self)

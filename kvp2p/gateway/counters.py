@@ -82,6 +82,7 @@ class Counters:
         self.connections_timed_out = 0
         self.tls_failed = 0
         self.streams_cut = 0
+        self.watchers_cut = 0
         self.bytes_received = 0
         self.bytes_sent = 0
         self.reads = Histogram("kvp2p_gateway_read_duration")
@@ -108,6 +109,7 @@ class Counters:
         result["kvp2p_gateway_connections_open"] = self.connections_open
         result["kvp2p_gateway_tasks"] = trio.lowlevel.current_statistics().tasks_living
         result["kvp2p_gateway_streams_cut_total"] = self.streams_cut
+        result["kvp2p_gateway_watchers_cut_total"] = self.watchers_cut
         result["kvp2p_gateway_received_bytes_total"] = self.bytes_received
         result["kvp2p_gateway_sent_bytes_total"] = self.bytes_sent
         return {**result, **self.reads.samples(), **self.writes.samples()}

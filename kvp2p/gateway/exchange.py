@@ -11,9 +11,11 @@ from collections.abc import Callable, Sequence
 
 from kvp2p.errors import RequestError
 from kvp2p.gateway.header_fields import HeaderFields
-from kvp2p.gateway.request_target import Target
+from kvp2p.gateway.request_target import Route, Target
+from kvp2p.gateway.watch.watcher import Watcher
 from kvp2p.http.upload import Upload
 from kvp2p.http.value_stream import ValueStream
+from kvp2p.ids import Version
 
 WRITE_METHODS = frozenset({b"PUT", b"DELETE"})
 
@@ -25,8 +27,8 @@ class Exchange:
     length, `body_bytes`. `error` is set if the request turned out to be invalid while its body
     arrived.
 
-    `address` is the client's IP address, and `keys` are the keys of a bulk get. `observers` are
-    called when the response is known, even if the client has gone.
+    `address` is the client's IP address. `keys` are those of a bulk get, or those that an atomic
+    write puts. `observers` are called when the response is known, even if the client has gone.
     """
 
     __slots__ = (
@@ -35,20 +37,25 @@ class Exchange:
         "body",
         "body_bytes",
         "closes",
+        "deleted_keys",
         "error",
         "fields",
         "is_abandoned",
         "is_key_write",
         "is_received",
+        "is_write",
         "keys",
         "method",
         "observers",
         "on_response",
         "received_at",
         "response",
+        "stop_waiting",
         "stream",
         "target",
         "upload",
+        "version",
+        "watcher",
     )
 
     def __init__(
@@ -62,7 +69,10 @@ class Exchange:
         self.error: RequestError | None = None
         self.received_at = received_at  # when this process read the end of the request
         self.arrived_at = received_at  # when the end of the request reached this machine
-        self.is_key_write = method in WRITE_METHODS and bool(target.key)
+        self.is_write = method in WRITE_METHODS or (
+            method == b"POST" and target.route is Route.NAMESPACE
+        )
+        self.is_key_write = self.is_write and bool(target.key)
         self.closes = False  # whether the connection ends after the response
         self.is_abandoned = False
         self.response: bytes | None = None
@@ -72,6 +82,10 @@ class Exchange:
         self.is_received = True
         self.address = ""
         self.keys: Sequence[bytes] = ()
+        self.deleted_keys: Sequence[bytes] = ()
+        self.version: Version | None = None  # of a write that was acknowledged
+        self.watcher: Watcher | None = None  # sends the body that follows `response`
+        self.stop_waiting: Callable[[], None] | None = None  # ends the wait of a read at once
         self.observers: list[Callable[[Exchange], None]] = []
         self.on_response: Callable[[], None] | None = None
 
@@ -93,6 +107,8 @@ class Exchange:
     def abandon(self) -> None:
         """Drop the exchange: the response will not be sent."""
         self.is_abandoned = True
+        if self.stop_waiting is not None:
+            self.stop_waiting()
         if self.stream is not None:
             self.stream.close()
         if self.upload is not None:

@@ -1,7 +1,7 @@
 """Answers GET and HEAD requests of the native API, from the store of this machine.
 
 Keeps true: reads work without the node process. A read asks the node only when it must wait for its
-KV-Min-Version (`router.py`).
+KV-Min-Version (`read_router.py`).
 [I9] A list reads a limited number of rows (`Replica.list`).
 In and out: target and headers of a request in, a response out. Raises RequestError and StoreError.
 """
@@ -19,11 +19,12 @@ from kvp2p.core.data.entry import (
     row_value_at,
     row_version,
 )
+from kvp2p.core.data.messages import RowKey
 from kvp2p.core.data.system_rows import Permission
 from kvp2p.errors import RequestError
 from kvp2p.gateway.current_view import CurrentView
 from kvp2p.gateway.header_fields import HeaderFields
-from kvp2p.gateway.request_target import Target, parse_query, reject_query
+from kvp2p.gateway.request_target import Target, limit_of, parse_query, prefix_of, reject_query
 from kvp2p.gateway.responses import (
     HEADS,
     error_response,
@@ -43,7 +44,7 @@ from kvp2p.limits import KEY_BYTES_MAX, LIST_KEYS_MAX
 from kvp2p.store.list_pages import ListedKey, metadata_of
 from kvp2p.store.replica_reader import View
 
-_LIST_PARAMETERS: Final = frozenset({b"prefix", b"limit", b"cursor"})
+_LIST_PARAMETERS: Final = frozenset({b"prefix", b"limit", b"cursor", b"delimiter"})
 _DOT: Final = ord(".")
 # the ASCII characters that need no escape in a JSON string
 _JSON_PLAIN: Final = bytes(set(range(0x20, 0x7F)) - set(b'"\\'))
@@ -101,25 +102,24 @@ class GetHandler:
         if row is None or view.is_hidden(row):
             return HEADS[404] + _MISSING
         value = row[row_value_at(row) :]
-        return value_response(hexlify(row[12:32]), _header_lines(row), value, len(value))
+        return value_response(hexlify(row[12:32]), header_lines(row), value, len(value))
 
-    def value_head(self, target: Target, fields: HeaderFields) -> bytes:
-        """Answer HEAD of a key. The response may contain the value, which the caller cuts off."""
-        response = self.value(target, fields, wants_body=False)
-        assert isinstance(response, bytes)
-        return response
-
-    def value(
-        self, target: Target, fields: HeaderFields, *, wants_body: bool = True
-    ) -> bytes | ValueStream:
-        """Answer GET of a key."""
+    def row_key(self, target: Target, fields: HeaderFields) -> RowKey:
+        """Return the namespace and the key of a request that may read them."""
         view = self._current_view.open()
         checker = self._token_checker
         # An invalid token is reported before other errors.
         checker.token(view, fields.authorization)
         reject_query(target)
         key = decode_key(target.key)
-        namespace = checker.authorize(view, fields.authorization, target.namespace, Permission.READ)
+        return checker.authorize(view, fields.authorization, target.namespace, Permission.READ), key
+
+    def value(
+        self, target: Target, fields: HeaderFields, *, wants_body: bool = True
+    ) -> bytes | ValueStream:
+        """Answer GET of a key. Without `wants_body`, the caller cuts off the body."""
+        view = self._current_view.open()
+        namespace, key = self.row_key(target, fields)
         expected = fields.if_match()
         row = view.shown_row(namespace, key)
         if row is None or view.is_hidden(row):
@@ -135,7 +135,7 @@ class GetHandler:
         if fields.if_none_match(hexlify(version)):
             return not_modified_response(hexlify(version))
         return self._values.respond(
-            view, (namespace, key), row, _header_lines(row), wants_body=wants_body
+            view, (namespace, key), row, header_lines(row), wants_body=wants_body
         )
 
     def keys(self, target: Target, fields: HeaderFields) -> bytes:
@@ -145,17 +145,14 @@ class GetHandler:
         token = checker.token(view, fields.authorization)
         namespace = checker.namespace(view, token, target.namespace, Permission.READ).namespace
         query = parse_query(target.query, _LIST_PARAMETERS)
-        prefix = query.get(b"prefix", b"")
-        if len(prefix) > KEY_BYTES_MAX:
-            raise RequestError(
-                "prefix_too_long",
-                f"the prefix is {len(prefix)} bytes; the limit is {KEY_BYTES_MAX}",
-                KEY_BYTES_MAX,
-            )
+        prefix, delimiter = prefix_of(query), query.get(b"delimiter", b"")
         cursor = query.get(b"cursor", b"").decode("utf-8", "replace") or None
         replica = self._current_view.replica
-        page = replica.list(namespace, prefix, _limit(query.get(b"limit")), cursor)
+        page = replica.list(namespace, prefix, limit_of(query, LIST_KEYS_MAX), cursor, delimiter)
         end = b"" if page.cursor is None else b',"cursor":"%b"' % page.cursor.encode("ascii")
+        if delimiter:
+            prefixes = [one.decode("utf-8", "replace") for one in page.prefixes]
+            end += b',"prefixes":' + json.dumps(prefixes, separators=(",", ":")).encode("ascii")
         complete = b"true" if page.list_complete else b"false"
         keys = b",".join([_listed(one) for one in page.keys])
         return json_response(b'{"keys":[%b],"list_complete":%b%b}' % (keys, complete, end))
@@ -186,7 +183,7 @@ def no_plain_value(_raw_target: bytes, _authorization: bytes) -> None:
     """Return None. Ports without the native API call this instead of `GetHandler.plain_value`."""
 
 
-def _header_lines(row: bytes) -> bytes:
+def header_lines(row: bytes) -> bytes:
     """Return the header lines for the metadata and the expiry of a row."""
     metadata = metadata_of(row)
     lines = b"" if metadata is None else b"KV-Metadata: %b\r\n" % ascii_metadata(metadata)
@@ -205,13 +202,3 @@ def _listed(one: ListedKey) -> bytes:
         parts.append(b'"metadata":' + one.metadata)  # stored as compact UTF-8 JSON
     parts.append(b'"version":"%b"}' % hexlify(one.version))
     return b",".join(parts)
-
-
-def _limit(raw: bytes | None) -> int:
-    if raw is None:
-        return LIST_KEYS_MAX
-    if not (raw.isdigit() and len(raw) <= 9 and 1 <= int(raw) <= LIST_KEYS_MAX):
-        raise RequestError(
-            "bad_limit", f"limit must be a number from 1 to {LIST_KEYS_MAX}", LIST_KEYS_MAX
-        )
-    return int(raw)

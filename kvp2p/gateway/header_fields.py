@@ -17,14 +17,14 @@ from typing import Final
 
 from kvp2p.core.data.operations import ACKNOWLEDGE_NAMES, Acknowledge
 from kvp2p.errors import RequestError
-from kvp2p.http.metadata import compact_metadata
+from kvp2p.http.metadata import compact_metadata, require_metadata_size
 from kvp2p.ids import Version
 from kvp2p.limits import (
     EXPIRES_AT_MAX,
     EXPIRES_IN_MAX,
     HTTP_HEADER_BYTES_MAX,
     HTTP_HEADERS_MAX,
-    METADATA_BYTES_MAX,
+    KEY_WAIT_SECONDS_MAX,
     TTL_SECONDS_MIN,
 )
 
@@ -33,7 +33,8 @@ Pairs = list[tuple[bytes, bytes]]
 _KNOWN: Final = frozenset(
     b"host authorization content-length transfer-encoding expect connection"
     b" if-match if-none-match kv-metadata kv-min-version kv-expires-in kv-expires-at"
-    b" kv-acknowledge x-kv-namespace cf-kv-metadata mf-url mf-header-cf-kv-metadata".split()
+    b" kv-acknowledge x-kv-namespace cf-kv-metadata mf-url mf-header-cf-kv-metadata"
+    b" kv-wait last-event-id origin".split()
 )
 # These headers are lists (RFC 9110). If one is repeated, its values are added to the list.
 _LISTS: Final = frozenset({b"connection", b"if-none-match", b"if-match"})
@@ -44,6 +45,15 @@ _SPECIAL: Final = _KNOWN - {b"host", b"authorization", b"content-length", b"conn
 _SECONDS_DIGITS_MAX: Final = 32
 _VERSION: Final = re.compile(rb"[0-9a-f]{40}")
 _ENTITY_TAG: Final = re.compile(rb'(?:W/)?"([\x21\x23-\x7e\x80-\xff]*)"')
+
+
+def parse_version(text: bytes) -> Version | None:
+    """Return the version with these 40 lower-case hex digits, or None for any other text."""
+    return Version(bytes.fromhex(text.decode("ascii"))) if _VERSION.fullmatch(text) else None
+
+
+def _quoted_version(text: bytes) -> Version | None:
+    return parse_version(text[1:-1]) if text[:1] == text[-1:] == b'"' else None
 
 
 class HeaderFields:
@@ -121,29 +131,50 @@ class HeaderFields:
         text = self.values.get(b"kv-min-version")
         if text is None:
             return None
-        if not _VERSION.fullmatch(text):
+        version = parse_version(text)
+        if version is None:
             raise RequestError(
                 "bad_version",
                 "KV-Min-Version must be a version as in KV-Version: 40 lower-case hex digits",
             )
-        return Version(bytes.fromhex(text.decode("ascii")))
+        return version
+
+    def wait(self) -> tuple[int, Version | None] | None:
+        """Return the seconds of KV-Wait and the version of If-None-Match, or None without KV-Wait.
+
+        Raises RequestError `bad_request` or `bad_condition`.
+        """
+        text = self.values.get(b"kv-wait")
+        if text is None:
+            return None
+        if not (text.isdigit() and len(text) <= 9 and 1 <= int(text) <= KEY_WAIT_SECONDS_MAX):
+            raise RequestError(
+                "bad_request",
+                f"KV-Wait must be a whole number of seconds from 1 to {KEY_WAIT_SECONDS_MAX}",
+                KEY_WAIT_SECONDS_MAX,
+            )
+        tag = self.values.get(b"if-none-match")
+        known = None if tag is None else _quoted_version(tag.removeprefix(b"W/"))
+        if tag is not None and known is None:
+            raise RequestError(
+                "bad_condition",
+                'with KV-Wait, If-None-Match must be one version in quotes: "40 lower-case hex '
+                'digits". Without it, the request waits until the key exists',
+            )
+        return int(text), known
 
     def if_match(self) -> Version | bool | None:
         """Return the version in If-Match, True for `*`, or None without the header."""
         text = self.values.get(b"if-match")
         if text is None or text == b"*":
             return None if text is None else True
-        if (
-            len(text) != 42
-            or text[:1] != b'"'
-            or text[-1:] != b'"'
-            or not _VERSION.fullmatch(text[1:-1])
-        ):
+        version = _quoted_version(text)
+        if version is None:
             raise RequestError(
                 "bad_condition",
                 'If-Match must be * or one version in quotes: "40 lower-case hex digits"',
             )
-        return Version(bytes.fromhex(text[1:-1].decode("ascii")))
+        return version
 
     def if_none_match(self, version: bytes) -> bool:
         """Return whether If-None-Match is `*` or contains this version (40 hex digits)."""
@@ -211,11 +242,4 @@ class HeaderFields:
             compact = compact_metadata(text)
         except ValueError as error:
             raise RequestError("bad_metadata", "KV-Metadata must be valid JSON in UTF-8") from error
-        if compact is not None and len(compact) > METADATA_BYTES_MAX:
-            raise RequestError(
-                "metadata_too_large",
-                f"the metadata is {len(compact)} bytes as compact JSON; "
-                f"the limit is {METADATA_BYTES_MAX}",
-                METADATA_BYTES_MAX,
-            )
-        return compact
+        return None if compact is None else require_metadata_size(compact)

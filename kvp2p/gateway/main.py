@@ -84,6 +84,7 @@ async def _serve(
             merges_puts=config.replica.key_write_interval_ms == 0,
             audit=audit,
             rates=rates,
+            api_port=config.api_port,
         )
         gateway.start()
         _LOG.info("serving", index=index, url=config.data_url)

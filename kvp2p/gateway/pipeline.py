@@ -11,6 +11,7 @@ Keeps true:
 * I10. If the client leaves, a submitted write continues, and its outcome is dropped. A large value
   that is not submitted yet is written only if it never has to wait for large values of other
   clients.
+* A watch is the last request of its connection. Its response ends when the connection does.
 In and out: requests come from the parser, responses go to a `ResponseSender`.
 Source: RFC 9112 (2022) section 9.3.2.
 """
@@ -21,17 +22,19 @@ import math
 from collections import deque
 from functools import partial
 from time import monotonic
+from typing import Final
 
 from kvp2p.errors import RequestError, StoreError
 from kvp2p.gateway.connection_context import ConnectionContext
 from kvp2p.gateway.error_responses import error_response_for
-from kvp2p.gateway.exchange import WRITE_METHODS, Exchange
+from kvp2p.gateway.exchange import Exchange
 from kvp2p.gateway.get_handler import no_plain_value
 from kvp2p.gateway.header_fields import HeaderFields
 from kvp2p.gateway.request_target import Target
 from kvp2p.gateway.response_sender import ResponseSender
-from kvp2p.gateway.responses import CONTINUE, response_status, with_close, without_body
+from kvp2p.gateway.responses import CONTINUE, response_status, with_close, with_lines, without_body
 from kvp2p.gateway.resume_queue import Resumable
+from kvp2p.gateway.watch.watcher import Watcher
 from kvp2p.http.upload import DRAINING, OVERLOADED, Upload
 from kvp2p.limits import (
     HTTP_PENDING_BODY_BYTES_MAX,
@@ -40,6 +43,8 @@ from kvp2p.limits import (
     HTTP_PLAIN_ANSWERS_PER_TURN_MAX,
     HTTP_RESPONSE_BUFFER_BYTES_MAX,
 )
+
+_STOPPING: Final = RequestError("unavailable", "this node is stopping; use another one, or retry")
 
 
 class Pipeline:
@@ -61,6 +66,7 @@ class Pipeline:
         self._context = context
         self._sender = sender
         self._address = address
+        self._has_native_api = has_native_api
         self._plain_value = context.get_handler.plain_value if has_native_api else no_plain_value
         self._continue_soon = partial(context.resume_queue.resume_soon, connection)
         self._on_response = partial(context.resume_queue.add, connection)
@@ -72,11 +78,13 @@ class Pipeline:
         # The request of `_pending` whose large value is being uploaded or written, if any.
         self._uploading: Exchange | None = None
         self._owes_continue = False  # whether the client waits for "100 Continue"
+        self._may_wait = True
         self._turn_ends = 0.0
         self.awaits_turn = False  # whether this connection has paused to let others run
         self.arrived_at = 0.0  # when the bytes that are parsed now reached this machine
         self.plain_answers = 0  # responses of the hot path that `Counters` does not include yet
         self.is_ending = False  # whether `_sender` has the last response of the connection
+        self.watcher: Watcher | None = None  # set while it adds events to the last response
 
     # --- limits
 
@@ -93,7 +101,7 @@ class Pipeline:
     @property
     def is_busy(self) -> bool:
         """Return whether requests wait for a response, or responses for the client."""
-        return bool(self._pending or self._sender.waiting_bytes)
+        return bool(self._pending or self._sender.waiting_bytes or self.watcher)
 
     @property
     def has_complete_requests(self) -> bool:
@@ -200,6 +208,9 @@ class Pipeline:
             self._started = min(self._started, len(self._pending))
             if exchange is self._uploading:
                 self._uploading = None
+        self._stop_waiting()
+        if self.watcher is not None:
+            self.watcher.close()
         uploads = self._uploads()
         for upload in uploads:
             upload.client_finished()
@@ -212,10 +223,19 @@ class Pipeline:
                 self._pending[-1].closes = True
         elif is_between_requests:
             self.is_ending = True
+        self._stop_waiting()
+        if self.watcher is not None:
+            self.watcher.end(_STOPPING)
         uploads = self._uploads()
         for upload in uploads:
             upload.forbid_waiting(DRAINING)  # a wait could last longer than the drain
         return bool(uploads)
+
+    def _stop_waiting(self) -> None:
+        """Let no read of this connection wait for a change any more."""
+        self._may_wait = False
+        if self._pending and self._pending[0].stop_waiting is not None:
+            self._pending[0].stop_waiting()
 
     def _uploads(self) -> list[Upload]:
         return [one.upload for one in self._pending if one.upload is not None]
@@ -334,6 +354,8 @@ class Pipeline:
         self._context.body_memory.release(body_bytes)  # the node client holds the value now
         if exchange.response is None:
             exchange.on_response = self._on_response
+            if not self._may_wait:
+                self._stop_waiting()
             if exchange.upload is not None:
                 self._uploading = exchange
                 self._context.router.advance_upload(exchange)
@@ -344,6 +366,9 @@ class Pipeline:
         method = exchange.method
         if method == b"HEAD":
             response = without_body(response)
+        fields = exchange.fields
+        if fields is not None and b"origin" in fields.values and self._has_native_api:
+            response = with_lines(response, self._context.router.cors.lines(fields))
         if exchange.closes:
             response = with_close(response)
             self.is_ending = True
@@ -351,10 +376,19 @@ class Pipeline:
         self._sender.add(response)
         if exchange.stream is not None:
             self._sender.add_stream(exchange.stream)
+        if exchange.watcher is not None and self._may_wait:
+            self.watcher = exchange.watcher
+            self._sender.limit_unsent_bytes()
+            self.watcher.start(self._sender, self._on_watch_closed)
         counters = self._context.counters
         counters.count(method, response_status(response))
-        latencies = counters.writes if method in WRITE_METHODS else counters.reads
+        latencies = counters.writes if exchange.is_write else counters.reads
         latencies.observe(monotonic() - exchange.received_at)
+
+    def _on_watch_closed(self) -> None:
+        self.watcher = None
+        if not self._sender.is_closed:
+            self._continue_soon()  # the connection ends when the last event is sent
 
 
 def _upload(exchange: Exchange) -> Upload:

@@ -18,12 +18,15 @@ from urllib.parse import unquote, unquote_to_bytes
 from kvp2p.audit.audit_log import AuditLog
 from kvp2p.audit.operations import (
     CREATE_NAMESPACE,
+    CREATE_URL_TOKEN,
     DELETE_KEY,
     DELETE_NAMESPACE,
     GET_KEY,
+    KEY_HISTORY,
     LIST_KEYS,
     LIST_NAMESPACES,
     PUT_KEY,
+    WATCH_KEYS,
     Operation,
     outcome_of,
 )
@@ -40,6 +43,13 @@ _OPERATIONS: Final = {
     (Route.KEY, b"HEAD"): GET_KEY,
     (Route.KEY, b"PUT"): PUT_KEY,
     (Route.KEY, b"DELETE"): DELETE_KEY,
+    (Route.HISTORY, b"GET"): KEY_HISTORY,
+    (Route.HISTORY, b"HEAD"): KEY_HISTORY,
+    (Route.VERSION, b"GET"): GET_KEY,
+    (Route.VERSION, b"HEAD"): GET_KEY,
+    (Route.WATCH, b"GET"): WATCH_KEYS,
+    (Route.URL_TOKEN, b"POST"): CREATE_URL_TOKEN,
+    (Route.NAMESPACE, b"POST"): PUT_KEY,
     (Route.NAMESPACE, b"GET"): LIST_KEYS,
     (Route.NAMESPACE, b"HEAD"): LIST_KEYS,
     (Route.NAMESPACE, b"PUT"): CREATE_NAMESPACE,
@@ -101,9 +111,11 @@ class RequestGuard:
             subject = unquote(exchange.target.namespace, errors="backslashreplace")
         if operation is CREATE_NAMESPACE and status < 400:
             namespace = json.loads(exchange.response.partition(b"\r\n\r\n")[2])["id"]
-        for key in exchange.keys or (_key_of(exchange.target),):
+        lines: list[tuple[Operation, bytes | None]] = [(operation, key) for key in exchange.keys]
+        lines += [(DELETE_KEY, key) for key in exchange.deleted_keys]
+        for logged, key in lines or [(operation, _key_of(exchange.target))]:
             self.log.record(
-                operation,
+                logged,
                 outcome_of(status),
                 address=exchange.address,
                 token=token,
@@ -111,6 +123,7 @@ class RequestGuard:
                 key=key,
                 subject=subject,
                 status=status,
+                version=None if operation.permission is None else exchange.version,
             )
 
 

@@ -12,13 +12,14 @@ from kvp2p.errors import RequestError, StoreError
 from kvp2p.gateway.current_view import CurrentView
 from kvp2p.gateway.header_fields import HeaderFields
 from kvp2p.gateway.request_target import Route, Target, parse_target
+from kvp2p.gateway.url_token_requests import move_token_to_headers
 from kvp2p.gateway.workers_binding.targets import (
     binding_target,
     require_local_host,
     unwrap_proxy_request,
 )
 from kvp2p.http.token_check import TokenChecker
-from kvp2p.limits import BULK_GET_BODY_BYTES_MAX, VALUE_BYTES_MAX
+from kvp2p.limits import ATOMIC_BODY_BYTES_MAX, BULK_GET_BODY_BYTES_MAX, VALUE_BYTES_MAX
 
 
 class DataPortRules:
@@ -43,6 +44,8 @@ class DataPortRules:
         target = parse_target(raw_target)
         if target.route is Route.PROXY:
             return unwrap_proxy_request(method, target, fields)
+        if target.query is not None:
+            return move_token_to_headers(target, fields)
         return target, fields
 
     def body_bytes_max(self, method: bytes, target: Target, fields: HeaderFields) -> int:
@@ -54,7 +57,7 @@ class DataPortRules:
             token = self._token_checker.token(self._view.open(), fields.authorization)
         except (RequestError, StoreError):
             return 0  # the router will answer with the error
-        permission = Permission.WRITE if method == b"PUT" else Permission.READ
+        permission = Permission.READ if target.route is Route.BINDING_BULK else Permission.WRITE
         may_use = permission in token.permissions or Permission.ADMIN in token.permissions
         return bytes_max if may_use else 0
 
@@ -102,4 +105,6 @@ PortRules = DataPortRules | NamespacePortRules
 def _body_bytes_max(method: bytes, target: Target) -> int:
     if method == b"PUT":
         return VALUE_BYTES_MAX if target.key else 0
+    if method == b"POST" and target.route is Route.NAMESPACE:
+        return ATOMIC_BODY_BYTES_MAX
     return BULK_GET_BODY_BYTES_MAX if target.route is Route.BINDING_BULK else 0

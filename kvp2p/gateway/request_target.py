@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 
 from kvp2p.errors import RequestError
 from kvp2p.http.path_decoding import percent_decode
+from kvp2p.limits import KEY_BYTES_MAX, LIST_KEYS_MAX
 
 ABSOLUTE: Final = re.compile(rb"https?://[^/?#]*", re.IGNORECASE)
 
@@ -22,7 +23,11 @@ class Route(Enum):
     """The routes of the data port."""
 
     KEY = auto()
+    HISTORY = auto()  # a key with `?history`
+    VERSION = auto()  # a key with `?version=`
     NAMESPACE = auto()
+    WATCH = auto()  # a namespace with `?watch`
+    URL_TOKEN = auto()  # a namespace with `?url_token`
     NAMESPACES = auto()
     HEALTH = auto()
     READINESS = auto()
@@ -65,6 +70,9 @@ _FIXED: Final = {
     b"/v1": Route.NAMESPACES,
     b"/proxy": Route.PROXY,
 }
+# Query parameters that select another route.
+_KEY_ROUTES: Final = {b"history": Route.HISTORY, b"version": Route.VERSION}
+_NAMESPACE_ROUTES: Final = {b"watch": Route.WATCH, b"url_token": Route.URL_TOKEN}
 
 
 def parse_target(raw: bytes) -> Target:
@@ -79,14 +87,21 @@ def parse_target(raw: bytes) -> Target:
     parts = path.split(b"/", 3)
     if parts[:2] == [b"", b"v1"]:
         if len(parts) == 3:
-            return Target(Route.NAMESPACE, parts[2], query=query)
-        return Target(Route.KEY, parts[2], parts[3], query)
+            return Target(_route(query, _NAMESPACE_ROUTES, Route.NAMESPACE), parts[2], query=query)
+        return Target(_route(query, _KEY_ROUTES, Route.KEY), parts[2], parts[3], query)
     if parts[:2] == [b"", b"proxy"]:
         return Target(Route.PROXY, parts[2], parts[3] if len(parts) > 3 else b"", query)
     return NO_TARGET
 
 
-def parse_query(raw: bytes | None, names: frozenset[bytes]) -> dict[bytes, bytes]:
+def _route(query: bytes | None, routes: dict[bytes, Route], default: Route) -> Route:
+    if query is None:
+        return default
+    names = (part.partition(b"=")[0] for part in query.split(b"&"))
+    return next((routes[name] for name in names if name in routes), default)
+
+
+def parse_query(raw: bytes | None, names: frozenset[bytes] | None = None) -> dict[bytes, bytes]:
     """Return the decoded parameters of a query; `+` stays `+`.
 
     Raises RequestError `bad_query` for a repeated parameter, and for one that is not in `names`.
@@ -97,12 +112,44 @@ def parse_query(raw: bytes | None, names: frozenset[bytes]) -> dict[bytes, bytes
             continue
         raw_name, _, raw_value = part.partition(b"=")
         name = percent_decode(raw_name, "bad_query", "query")
-        if name not in names or name in result:
+        if name in result or (names is not None and name not in names):
             fault = "repeated" if name in result else "unknown"
             shown = name[:80].decode("utf-8", "replace")
             raise RequestError("bad_query", f"{fault} query parameter {shown!r}")
         result[name] = percent_decode(raw_value, "bad_query", "query")
     return result
+
+
+def prefix_of(query: dict[bytes, bytes]) -> bytes:
+    """Return the parameter `prefix`. Raises RequestError `prefix_too_long`."""
+    prefix = query.get(b"prefix", b"")
+    if len(prefix) > KEY_BYTES_MAX:
+        raise RequestError(
+            "prefix_too_long",
+            f"the prefix is {len(prefix)} bytes; the limit is {KEY_BYTES_MAX}",
+            KEY_BYTES_MAX,
+        )
+    return prefix
+
+
+def limit_of(query: dict[bytes, bytes], default: int) -> int:
+    """Return the parameter `limit`. Raises RequestError `bad_limit`."""
+    raw = query.get(b"limit")
+    if raw is None:
+        return default
+    if not (raw.isdigit() and len(raw) <= 9 and 1 <= int(raw) <= LIST_KEYS_MAX):
+        raise RequestError(
+            "bad_limit", f"limit must be a number from 1 to {LIST_KEYS_MAX}", LIST_KEYS_MAX
+        )
+    return int(raw)
+
+
+def flag_of(query: dict[bytes, bytes], name: bytes) -> bool:
+    """Return a parameter that is on or off. Raises RequestError `bad_query`."""
+    value = query.get(name, b"false")
+    if value not in {b"", b"true", b"false"}:
+        raise RequestError("bad_query", f"{name.decode()} must have no value, or be true or false")
+    return value != b"false"
 
 
 def reject_query(target: Target) -> None:

@@ -104,12 +104,16 @@ class ResponseSender:
     def add_stream(self, stream: ValueStream) -> None:
         """Send a value after the bytes that were added. The sender closes the stream."""
         assert self._stream is None, "a connection has one stream at a time"
+        self.limit_unsent_bytes()
+        self._stream = stream
+        self.waiting_bytes += HTTP_RESPONSE_BUFFER_BYTES_MAX
+
+    def limit_unsent_bytes(self) -> None:
+        """Let the kernel keep few unsent bytes, so that a client that stops reading is noticed."""
         if self._socket.family != socket.AF_UNIX:
             self._socket.setsockopt(
                 socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, HTTP_STREAM_NOT_SENT_BYTES
             )
-        self._stream = stream
-        self.waiting_bytes += HTTP_RESPONSE_BUFFER_BYTES_MAX
 
     def flush(self) -> None:
         """Send all ready bytes in one call. A task sends what the kernel does not accept."""

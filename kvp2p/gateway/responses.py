@@ -150,9 +150,14 @@ def without_body(response: bytes) -> bytes:
     return response[: response.index(b"\r\n\r\n") + 4]
 
 
+def with_lines(response: bytes, lines: bytes) -> bytes:
+    """Add whole header lines to a response."""
+    return response.replace(b"\r\n", b"\r\n" + lines, 1)
+
+
 def with_close(response: bytes) -> bytes:
     """Add the header that announces the end of the connection."""
-    return response.replace(b"\r\n", b"\r\nConnection: close\r\n", 1)
+    return with_lines(response, b"Connection: close\r\n")
 
 
 def response_status(response: bytes) -> int:

@@ -1,8 +1,8 @@
 """Routes each request to its handler.
 
-Decides: which handler answers a route and method, what is sent to the node, and when a read waits
-for a version. The request to put a large value is checked before its chunks are sent to the node,
-and again before the write, because the token may have been revoked meanwhile.
+Decides: which handler answers a route and method, and what is sent to the node. The request to put
+a large value is checked before its chunks are sent to the node, and again before the write, because
+the token may have been revoked meanwhile.
 Keeps true: [I10] each write is submitted once, and its outcome becomes its response.
 In and out: `start(exchange)` sets the response before it returns, or later when the node has
 answered.
@@ -11,33 +11,41 @@ answered.
 from __future__ import annotations
 
 import json
-from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
 from kvp2p import __version__
-from kvp2p.core.data.operations import Acknowledge, Ending, Operation, Put, is_plain_put
+from kvp2p.core.data.operations import Acknowledge, Ending, Operation, Outcome, Put, is_plain_put
 from kvp2p.errors import RequestError, StoreError
-from kvp2p.gateway.delayed_responses import DelayedResponses
+from kvp2p.gateway.cors import Cors
 from kvp2p.gateway.error_responses import error_response_for, outcome_response_for
 from kvp2p.gateway.exchange import Exchange
-from kvp2p.gateway.get_handler import GetHandler
 from kvp2p.gateway.header_fields import HeaderFields
+from kvp2p.gateway.read_router import ReadRouter
 from kvp2p.gateway.request_guard import RequestGuard
 from kvp2p.gateway.request_target import Route, Target, parse_query
 from kvp2p.gateway.responses import error_response, json_response
 from kvp2p.gateway.turn import Turn
+from kvp2p.gateway.url_token_requests import create_url_token, require_allowed_by_url_token
+from kvp2p.gateway.watch.event_stream import stream_head
+from kvp2p.gateway.watch.watch_handler import WatchHandler
 from kvp2p.gateway.workers_binding.handler import BindingHandler
 from kvp2p.gateway.write_handler import ANY_PUT, WriteHandler, without_value
 from kvp2p.http.pause_detector import PauseDetector
 from kvp2p.http.upload import Upload
+from kvp2p.http.url_tokens import IN_URL
 from kvp2p.http.value_stream import ValueStream
 from kvp2p.limits import WRITE_DEADLINE_MS
 from kvp2p.runtime.node_client import NodeClient
 
 _ALLOWED: Final = {
     Route.KEY: (b"GET", b"HEAD", b"PUT", b"DELETE"),
-    Route.NAMESPACE: (b"GET", b"HEAD", b"PUT", b"DELETE"),
+    Route.HISTORY: (b"GET", b"HEAD"),
+    Route.VERSION: (b"GET", b"HEAD"),
+    Route.NAMESPACE: (b"GET", b"HEAD", b"PUT", b"DELETE", b"POST"),
+    Route.WATCH: (b"GET",),
+    Route.URL_TOKEN: (b"POST",),
     Route.NAMESPACES: (b"GET", b"HEAD"),
     Route.HEALTH: (b"GET", b"HEAD"),
     Route.READINESS: (b"GET", b"HEAD"),
@@ -54,19 +62,19 @@ _NO_ENVELOPE: Final = (
 
 @dataclass(frozen=True, slots=True)
 class Router:
-    """Answers requests. A read waits up to `min_version_wait_ms` for its KV-Min-Version."""
+    """Answers requests."""
 
     guard: RequestGuard
-    get_handler: GetHandler
+    cors: Cors
+    reads: ReadRouter
+    watch_handler: WatchHandler
     write_handler: WriteHandler
     binding: BindingHandler
     turn: Turn
     node: NodeClient
     pauses: PauseDetector
-    delayed: DelayedResponses
     data_url: str
     api_url: str
-    min_version_wait_ms: int
     ready_lag_ms_max: int | None
 
     def start(self, exchange: Exchange) -> None:
@@ -95,20 +103,23 @@ class Router:
                 "the data port serves /v1, /healthz and /readyz; administration, metrics and "
                 f"Cloudflare's REST API are on the API port, {self.api_url}",
             )
+        if exchange.method == b"OPTIONS" and b"origin" in fields.values and not target.is_open:
+            return self.cors.preflight(fields)
         if exchange.method not in allowed:
             return error_response(
                 "method_not_allowed",
                 "this path does not support this method; see the Allow header",
                 lines=b"Allow: %b\r\n" % b", ".join(allowed),
             )
-        if exchange.method in {b"GET", b"HEAD", b"POST"}:
-            return (
-                self.binding.read(exchange)
-                if target.route.is_binding
-                else self._read(exchange, fields, target)
-            )
+        if fields.authorization.startswith(IN_URL):
+            require_allowed_by_url_token(exchange.method, target, fields.authorization)
+        if not exchange.is_write:
+            return self._read(exchange, fields, target)
         if exchange.error is not None:
             raise exchange.error
+        if exchange.method == b"POST":
+            self._submit_atomic(exchange, fields)
+            return None
         operation, acknowledge = self._operation(exchange), fields.acknowledge()
         if exchange.upload is not None:
             exchange.upload.begin()
@@ -116,6 +127,40 @@ class Router:
             self._reject_old_write(exchange)
             self._submit(exchange, operation, acknowledge)
         return None
+
+    def _read(
+        self, exchange: Exchange, fields: HeaderFields, target: Target
+    ) -> bytes | ValueStream | None:
+        if target.route.is_binding:
+            return self.binding.read(exchange)
+        if target.route is Route.HEALTH:
+            return self._health()
+        if target.route is Route.READINESS:
+            return self._readiness(target)
+        if target.route is Route.URL_TOKEN:
+            view, checker = self.turn.view.open(), self.guard.token_checker
+            return create_url_token(view, checker, target, fields)
+        if target.route is Route.WATCH:
+            exchange.watcher = self.watch_handler.watcher(target, fields)
+            exchange.closes = True
+            return stream_head()
+        return self.reads.read(exchange, fields)
+
+    def _submit_atomic(self, exchange: Exchange, fields: HeaderFields) -> None:
+        operations = self.write_handler.atomic(
+            exchange.target, fields, exchange.body, exchange.body_bytes
+        )
+        acknowledge = fields.acknowledge()
+        self._reject_old_write(exchange)
+        exchange.keys = [one.key for one in operations if isinstance(one, Put)]
+        exchange.deleted_keys = [one.key for one in operations if not isinstance(one, Put)]
+        self.turn.puts.submit()  # the writes of a connection stay in order
+        self.node.submit_nowait(
+            operations,
+            WRITE_DEADLINE_MS,
+            partial(_end_write, exchange, ANY_PUT),
+            acknowledge=acknowledge,
+        )
 
     def advance_upload(self, exchange: Exchange) -> None:
         """Continue a large value that has begun: send chunks, submit its write, or answer."""
@@ -143,11 +188,7 @@ class Router:
         else:
             assert isinstance(put, Put), "only values are uploaded"
             self.turn.puts.submit()  # the writes of a connection stay in order
-            upload.submit(
-                put,
-                lambda outcome: exchange.end(outcome_response_for(exchange, ANY_PUT, outcome)),
-                acknowledge,
-            )
+            upload.submit(put, partial(_end_write, exchange, ANY_PUT), acknowledge)
 
     def _reject_old_write(self, exchange: Exchange) -> None:
         """Raise RequestError if this process was paused after the write arrived.
@@ -162,40 +203,6 @@ class Router:
                 "the gateway process was paused after the request arrived; "
                 "nothing was written; retry",
             )
-
-    def _read(
-        self, exchange: Exchange, fields: HeaderFields, target: Target
-    ) -> bytes | ValueStream | None:
-        if target.route is Route.HEALTH:
-            return self._health()
-        if target.route is Route.READINESS:
-            return self._readiness(target)
-        handler = self.get_handler
-        read: Callable[[Target, HeaderFields], bytes | ValueStream]
-        if target.route is Route.KEY:
-            read = handler.value if exchange.method == b"GET" else handler.value_head
-        else:
-            read = handler.keys if target.route is Route.NAMESPACE else handler.namespaces
-        version = fields.min_version()
-        if version is None or handler.has_version(version):
-            return read(target, fields)
-        # Check the permission before the wait: read once, and drop the result. For a value, it is
-        # enough to create the response to HEAD.
-        (handler.value_head if target.route is Route.KEY else read)(target, fields)
-
-        async def read_when_covered() -> bytes | ValueStream:
-            outcome = await self.node.await_version(version, self.min_version_wait_ms)
-            # The node and this process use the same store, so a new view covers the version.
-            if outcome.ending == Ending.ACKED or handler.has_version(version):
-                return read(target, fields)
-            raise RequestError(
-                "not_caught_up",
-                f"this node did not reach KV-Min-Version within {self.min_version_wait_ms} ms: "
-                f"{outcome.message}",
-            )
-
-        self.delayed.wait_for(exchange, read_when_covered)
-        return None
 
     def _readiness(self, target: Target) -> bytes:
         wanted = parse_query(target.query, frozenset({b"for"})).get(b"for")
@@ -244,19 +251,22 @@ class Router:
     def _submit(self, exchange: Exchange, operation: Operation, acknowledge: Acknowledge) -> None:
         if is_plain_put(operation) and acknowledge == Acknowledge.DEFAULT:
             assert isinstance(operation, Put), "it is plain"
-            self.turn.puts.add(
-                operation,
-                lambda outcome: exchange.end(outcome_response_for(exchange, ANY_PUT, outcome)),
-            )
+            self.turn.puts.add(operation, partial(_end_write, exchange, ANY_PUT))
             return
         self.turn.puts.submit()  # the writes of a connection stay in order
         answered = without_value(operation)
         self.node.submit_nowait(
             (operation,),
             WRITE_DEADLINE_MS,
-            lambda outcome: exchange.end(outcome_response_for(exchange, answered, outcome)),
+            partial(_end_write, exchange, answered),
             acknowledge=acknowledge,
         )
+
+
+def _end_write(exchange: Exchange, operation: Operation, outcome: Outcome) -> None:
+    if outcome.ending is Ending.ACKED:
+        exchange.version = outcome.version
+    exchange.end(outcome_response_for(exchange, operation, outcome))
 
 
 def _readiness_response(*, is_ready: bool, reason: str) -> bytes:

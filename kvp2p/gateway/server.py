@@ -8,7 +8,8 @@ Keeps true:
   other values are rejected: if the connection were just closed, the client could not know that
   nothing was written.
 
-One task reads from all connections, each listener has a task, and one task checks the time.
+One task reads from all connections, each listener has a task, and one task checks the time. Two
+more tasks serve all watches, and all reads that wait for a change.
 """
 
 from __future__ import annotations
@@ -29,12 +30,16 @@ from kvp2p.config import HttpSettings
 from kvp2p.gateway.client_poll import ClientPoll, RepeatedHandler
 from kvp2p.gateway.connection import Connection
 from kvp2p.gateway.connection_context import ConnectionContext
+from kvp2p.gateway.cors import Cors
 from kvp2p.gateway.counters import Counters
 from kvp2p.gateway.current_view import CurrentView
 from kvp2p.gateway.delayed_responses import DelayedResponses
 from kvp2p.gateway.get_handler import GetHandler
+from kvp2p.gateway.history_handler import HistoryHandler
 from kvp2p.gateway.merged_puts import MergedPuts
 from kvp2p.gateway.new_client import NewClient, reject
+from kvp2p.gateway.node_lag import node_lag_s
+from kvp2p.gateway.read_router import ReadRouter
 from kvp2p.gateway.repeated_requests import RepeatedRequests
 from kvp2p.gateway.request_guard import RequestGuard
 from kvp2p.gateway.request_rules import DataPortRules, NamespacePortRules, PortRules
@@ -43,6 +48,9 @@ from kvp2p.gateway.resume_queue import ResumeQueue
 from kvp2p.gateway.router import Router
 from kvp2p.gateway.turn import Turn
 from kvp2p.gateway.value_responses import ValueResponses
+from kvp2p.gateway.watch.key_waits import KeyWaits
+from kvp2p.gateway.watch.watch_handler import WatchHandler
+from kvp2p.gateway.watch.watchers import Watchers
 from kvp2p.gateway.workers_binding.handler import BindingHandler
 from kvp2p.gateway.write_handler import WriteHandler
 from kvp2p.http.body_memory import BodyMemory
@@ -72,7 +80,7 @@ class Gateway:
 
     `namespace_listeners` are ports and unix sockets that serve one namespace each, by id or title.
     `merges_puts` is False if the leader limits the writes to each key. All gateways of a node share
-    `rates`.
+    `rates`. `api_port` is the port on this machine at which the node serves its console.
     """
 
     def __init__(
@@ -93,6 +101,7 @@ class Gateway:
         *,
         audit: AuditLog,
         rates: SharedRates,
+        api_port: int,
         merges_puts: bool = True,
     ) -> None:
         self.token_checker = TokenChecker(lambda: node.readiness.reason, logged=audit.logged)
@@ -110,7 +119,19 @@ class Gateway:
         node.on_ended = resume_queue.resume_all
         delayed = DelayedResponses(nursery, view, resume_queue.resume_all)
         counters = Counters()
-        get_handler = GetHandler(view, self.token_checker, ValueResponses(view, self.streams))
+        values = ValueResponses(view, self.streams)
+        get_handler = GetHandler(view, self.token_checker, values)
+        self._watchers = Watchers(view, self.token_checker, lambda: node_lag_s(node))
+        self._key_waits = KeyWaits(view)
+        reads = ReadRouter(
+            view,
+            get_handler,
+            HistoryHandler(view, self.token_checker, values, audit.file_with_writes),
+            self._key_waits,
+            node,
+            delayed,
+            settings.min_version_wait_ms,
+        )
         self.context = ConnectionContext(
             nursery=nursery,
             settings=settings,
@@ -123,16 +144,16 @@ class Gateway:
             get_handler=get_handler,
             router=Router(
                 RequestGuard(view, self.token_checker, self._rules, audit),
-                get_handler,
+                Cors(settings.cors_origins, api_url, api_port),
+                reads,
+                WatchHandler(view, self.token_checker, self._rules, self._watchers),
                 WriteHandler(view, self.token_checker),
                 BindingHandler(view, self.token_checker, self.streams, node, replica.now, delayed),
                 turn,
                 node,
                 pauses,
-                delayed,
                 data_url,
                 api_url,
-                settings.min_version_wait_ms,
                 ready_lag_ms_max,
             ),
             resume_queue=resume_queue,
@@ -167,6 +188,8 @@ class Gateway:
             self.context.nursery.start_soon(self._accept, listener)
         self.context.nursery.start_soon(self._serve_clients)
         self.context.nursery.start_soon(self._keep_time)
+        self.context.nursery.start_soon(self._watchers.run)
+        self.context.nursery.start_soon(self._key_waits.run)
 
     async def drain(self) -> None:
         """Accept no more connections, and wait for the open ones to end, but not longer than
@@ -319,5 +342,5 @@ class Gateway:
         self._certificate.refresh()
 
     def _report(self) -> None:
-        counters = self.context.counters.samples()
+        counters = self.context.counters.samples() | self._watchers.samples()
         self.context.node.report({**counters, **self._rules.samples(), **self._audit.samples()})

@@ -1,4 +1,4 @@
-"""Handles PUT and DELETE requests of the native API.
+"""Handles the writes of the native API.
 
 Decides: which writes are rejected before anything is sent, and the response to each outcome.
 Keeps true: [I10] the response says how the write ended: acknowledged, refused (not applied) or
@@ -25,6 +25,7 @@ from kvp2p.core.data.operations import (
 )
 from kvp2p.core.data.system_rows import Permission
 from kvp2p.errors import RequestError
+from kvp2p.gateway.atomic_write import atomic_operations, too_large
 from kvp2p.gateway.current_view import CurrentView
 from kvp2p.gateway.header_fields import HeaderFields
 from kvp2p.gateway.request_target import Target, reject_query
@@ -39,9 +40,11 @@ from kvp2p.http.error_statuses import ERROR_STATUSES, value_too_large
 from kvp2p.http.path_decoding import decode_key, decode_title
 from kvp2p.http.token_check import TokenChecker
 from kvp2p.ids import ID_BYTES, SYSTEM_NAMESPACE, NamespaceId, Version
-from kvp2p.limits import VALUE_BYTES_MAX
+from kvp2p.limits import ATOMIC_BODY_BYTES_MAX, VALUE_BYTES_MAX
 
 _CONDITIONS: Final = (b"if-match", b"if-none-match")
+_HEADERS_OF_PUT: Final = (b"kv-metadata", b"kv-expires-in", b"kv-expires-at")
+_BODY_DROPPED: Final = "the token was unknown when the request began; retry"
 
 
 class WriteHandler:
@@ -71,7 +74,7 @@ class WriteHandler:
         if value is None:
             # When the head of the request arrived, this node did not have the token yet, so it
             # dropped the body. The token has arrived since.
-            raise RequestError("not_ready", "the token was unknown when the request began; retry")
+            raise RequestError("not_ready", _BODY_DROPPED)
         if fields.is_plain:
             return Put(namespace, key, value)
         expires_at, expires_in = fields.expiry()
@@ -85,6 +88,23 @@ class WriteHandler:
         fields.reject_conditions((b"if-none-match",), "has no effect on DELETE")
         condition, version = _condition(fields)
         return Delete(namespace, key, condition, version)
+
+    def atomic(
+        self, target: Target, fields: HeaderFields, body: bytes | None, body_bytes: int
+    ) -> tuple[Put | Delete, ...]:
+        """Return the operations of POST of a namespace. A dropped body is passed as None."""
+        view = self._current_view.open()
+        token = self._token_checker.token(view, fields.authorization)
+        reject_query(target)
+        namespace = self._token_checker.namespace(view, token, target.namespace, Permission.WRITE)
+        fields.reject_conditions(
+            (*_CONDITIONS, *_HEADERS_OF_PUT), "has no effect here; each operation has its own"
+        )
+        if body_bytes > ATOMIC_BODY_BYTES_MAX:
+            raise too_large(f"the body is {body_bytes} bytes")
+        if body is None:
+            raise RequestError("not_ready", _BODY_DROPPED)
+        return atomic_operations(namespace.namespace, body)
 
     def _place(self, target: Target, fields: HeaderFields) -> tuple[NamespaceId, bytes]:
         checker, authorization = self._token_checker, fields.authorization

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import json
 
+from kvp2p.errors import RequestError
 from kvp2p.http.json_text import strict_json
+from kvp2p.limits import METADATA_BYTES_MAX
 
 
 def compact_metadata(text: bytes) -> bytes | None:
@@ -30,6 +32,18 @@ def encode_metadata(value: object) -> bytes:
     # JavaScript strings may contain half a surrogate pair, which UTF-8 cannot express.
     except UnicodeEncodeError:
         return json.dumps(value, separators=(",", ":")).encode("ascii")
+
+
+def require_metadata_size(compact: bytes) -> bytes:
+    """Return compact metadata. Raises RequestError `metadata_too_large`."""
+    if len(compact) > METADATA_BYTES_MAX:
+        raise RequestError(
+            "metadata_too_large",
+            f"the metadata is {len(compact)} bytes as compact JSON; "
+            f"the limit is {METADATA_BYTES_MAX}",
+            METADATA_BYTES_MAX,
+        )
+    return compact
 
 
 def ascii_metadata(metadata: bytes) -> bytes:

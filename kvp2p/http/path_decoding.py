@@ -42,6 +42,11 @@ def decode_key(raw: bytes) -> bytes:
     key = percent_decode(raw, "bad_key", "key")
     if not key:
         raise RequestError("bad_key", "the key is empty: the path ends with a slash")
+    return require_key(key)
+
+
+def require_key(key: bytes) -> bytes:
+    """Return a key that is not empty. Raises RequestError `bad_key` or `key_too_long`."""
     if len(key) > KEY_BYTES_MAX:
         raise RequestError(
             "key_too_long",

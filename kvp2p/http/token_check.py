@@ -37,6 +37,7 @@ from kvp2p.core.data.system_rows import (
 from kvp2p.core.transaction.store_port import system_rows_under
 from kvp2p.errors import RemoteProtocolError, RequestError, StoreCorrupt
 from kvp2p.http.path_decoding import LOOKS_LIKE_ID, decode_name
+from kvp2p.http.url_tokens import IN_URL, parse_url_token
 from kvp2p.ids import SYSTEM_NAMESPACE, AccountId, NamespaceId
 from kvp2p.limits import ACCESS_CACHED_MAX
 from kvp2p.store.replica_reader import View
@@ -132,18 +133,15 @@ class TokenChecker:
         )
 
     def _look_up(self, view: View, authorization: bytes) -> Token:
+        if authorization.startswith(IN_URL):
+            return _look_up_url_token(view, authorization.removeprefix(IN_URL))
         scheme, _, text = authorization.partition(b" ")
         text = text.strip()
         if scheme.lower() == b"bearer" and text:
             key = token_key(hash_token(text.decode("utf-8", "surrogateescape")))
             row = view.stored_row(SYSTEM_NAMESPACE, key)
             if row is not None and is_value(row):
-                try:
-                    return decode_token(key, row[ROW_HEAD_BYTES:])
-                except RemoteProtocolError as error:
-                    raise RequestError(
-                        "unauthorized", "the row of this token is damaged; create another token"
-                    ) from error
+                return _decoded_token(key, row)
         has_tokens = self._has_tokens(view)
         if has_tokens is None:
             raise self._not_arrived()
@@ -292,6 +290,25 @@ class TokenChecker:
                 self._titles[namespace.account, namespace.title] = namespace.namespace
             self._namespaces = table
         return self._namespaces
+
+
+def _decoded_token(key: bytes, row: bytes) -> Token:
+    try:
+        return decode_token(key, row[ROW_HEAD_BYTES:])
+    except RemoteProtocolError as error:
+        raise RequestError(
+            "unauthorized", "the row of this token is damaged; create another token"
+        ) from error
+
+
+def _look_up_url_token(view: View, text: bytes) -> Token:
+    parsed = parse_url_token(text)
+    # The id of a token is the start of its hash.
+    for key, row in system_rows_under(view.transaction, token_key(parsed.parent_id)):
+        token = parsed.token_of(_decoded_token(key, row)) if is_value(row) else None
+        if token is not None:
+            return token
+    raise RequestError("unauthorized", "the URL token is invalid, or its parent token was revoked")
 
 
 def _sees(token: Token, namespace: Namespace) -> bool:

@@ -75,6 +75,13 @@ class TokenRules:
             cost_ns = count * SECOND_NS // token.bytes_per_second
             self._rates.add(token.token_hash, BYTES, cost_ns, self._clock_ns())
 
+    def has_used_its_bytes(self, token: Token) -> bool:
+        """Return whether a token must wait because of its limit for bytes."""
+        return bool(
+            token.bytes_per_second
+            and self._rates.wait_ns(token.token_hash, BYTES, 1, self._clock_ns())
+        )
+
     def samples(self) -> dict[str, int]:
         """Return the metrics of this process."""
         return {

@@ -493,6 +493,7 @@ async def rig(
                     open_unix_listener(namespace_socket, backlog=64, mode=0o600): TITLE
                 },
                 audit=log,
+                api_port=8788,
                 rates=rates or SharedRates(),
             )
             await nursery.start(port.run)

@@ -360,7 +360,7 @@ async def test_body_without_a_token_is_dropped(short_tmp_path: Path) -> None:
     ("method", "target", "status", "code", "allow"),
     [
         ("POST", "/v1/words/k", 405, "method_not_allowed", "GET, HEAD, PUT, DELETE"),
-        ("POST", "/v1/words", 405, "method_not_allowed", "GET, HEAD, PUT, DELETE"),
+        ("PATCH", "/v1/words", 405, "method_not_allowed", "GET, HEAD, PUT, DELETE, POST"),
         ("DELETE", "/v1", 405, "method_not_allowed", "GET, HEAD"),
         ("PUT", "/healthz", 405, "method_not_allowed", "GET, HEAD"),
         ("POST", "/readyz", 405, "method_not_allowed", "GET, HEAD"),

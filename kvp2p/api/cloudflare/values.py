@@ -24,6 +24,7 @@ from kvp2p.api.cloudflare.multipart import ValueForm, boundary_of
 from kvp2p.api.cloudflare.streamed_response import STREAMS_MAX, StreamedResponse
 from kvp2p.api.cloudflare.value_writer import IncomingValue, RequestClient, ValueWriter
 from kvp2p.api.json_responses import begin_write
+from kvp2p.api.request_guard import guarded
 from kvp2p.core.data.entry import is_chunked, row_expires_at, row_value_at
 from kvp2p.core.data.operations import Delete, Ending, Put
 from kvp2p.core.data.system_rows import Permission
@@ -97,12 +98,14 @@ class Values:
             incoming.close()
         if outcome.ending is not Ending.ACKED:
             raise translate_outcome(outcome, "put")
+        guarded(call.request).version = outcome.version
         return result_response({})
 
     async def delete(self, call: Call) -> Response:
         """Delete a key. A missing key is not an error."""
         namespace = self._credentials.writable(call)
-        await call.write(self._writer.node, [Delete(namespace, call.key())], "remove key")
+        outcome = await call.write(self._writer.node, [Delete(namespace, call.key())], "remove key")
+        guarded(call.request).version = outcome.version
         return result_response({})
 
     async def list(self, call: Call) -> Response:

@@ -24,6 +24,7 @@ from kvp2p.client import ClientError, Connection, ConnectionConfig, Response, Re
 from kvp2p.config import CA_FILE
 from kvp2p.errors import ConfigError
 from kvp2p.gateway.current_view import CurrentView
+from kvp2p.gateway.node_lag import node_lag_s
 from kvp2p.limits import HTTP_RESPONSE_BUFFER_BYTES_MAX
 from kvp2p.runtime.node_client import NodeClient
 
@@ -47,9 +48,7 @@ class Freshness:
 
     def lag_s(self) -> float:
         """Return for how many seconds this node has been behind its leader."""
-        behind_since_ms = self._node.readiness.behind_since_ms
-        lag_s = monotonic() - behind_since_ms / 1_000 if behind_since_ms else 0.0
-        return max(lag_s, self._node.lost_ms() / 1_000)
+        return node_lag_s(self._node)
 
     @property
     def may_ask(self) -> bool:

@@ -155,6 +155,7 @@ def start_gateway(nursery: trio.Nursery, node: FakeNode) -> Gateway:
         DATA_URL,
         API_URL,
         audit=audit_log(),
+        api_port=8788,
         rates=SharedRates(),
     )
     gateway.start()

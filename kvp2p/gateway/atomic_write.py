@@ -1,0 +1,147 @@
+"""The body of an atomic write: a JSON list of puts and deletes.
+
+Decides: which lists are rejected before anything is sent. Each operation has the limits and errors
+of a single write.
+Keeps true: I9. The write fits into one frame, so every node applies it in one transaction.
+In and out: the body in, operations out. Raises RequestError, which names the invalid operation.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from kvp2p.core.data.operations import Condition, Delete, Put
+from kvp2p.errors import RequestError
+from kvp2p.gateway.header_fields import parse_version
+from kvp2p.http.cloudflare_bulk_items import value_of
+from kvp2p.http.json_text import strict_json
+from kvp2p.http.metadata import encode_metadata, require_metadata_size
+from kvp2p.http.path_decoding import require_key
+from kvp2p.ids import NamespaceId, Version
+from kvp2p.limits import (
+    ATOMIC_BYTES_MAX,
+    ATOMIC_OPERATIONS_MAX,
+    EXPIRES_AT_MAX,
+    EXPIRES_IN_MAX,
+    TTL_SECONDS_MIN,
+)
+
+_DELETE_FIELDS: Final = ("op", "key", "if_version", "if_exists")
+_FIELDS: Final = {
+    "delete": _DELETE_FIELDS,
+    "put": (*_DELETE_FIELDS, "value", "base64", "metadata", "expires_in", "expires_at"),
+}
+# Each part of metadata takes at least one byte, and an operation has up to 30 parts besides.
+_PARTS_MAX: Final = ATOMIC_BYTES_MAX + 30 * ATOMIC_OPERATIONS_MAX
+
+
+def atomic_operations(namespace: NamespaceId, body: bytes) -> tuple[Put | Delete, ...]:
+    """Return the operations of an atomic write."""
+    try:
+        items = strict_json(body, _PARTS_MAX)
+    except ValueError as error:
+        raise RequestError("bad_request", f"the body is not valid JSON: {error}") from error
+    if not isinstance(items, list) or not 1 <= len(items) <= ATOMIC_OPERATIONS_MAX:
+        raise RequestError(
+            "bad_request",
+            f"the body must be a list of 1 to {ATOMIC_OPERATIONS_MAX} operations, such as "
+            '[{"op": "put", "key": "a", "value": "1"}, {"op": "delete", "key": "b"}]',
+            ATOMIC_OPERATIONS_MAX,
+        )
+    operations: dict[bytes, Put | Delete] = {}
+    for index, item in enumerate(items):
+        try:
+            operation = _operation(namespace, item)
+            if operation.key in operations:
+                raise RequestError("bad_request", "an earlier operation has the same key")
+        except RequestError as error:
+            message = f"the operation at index {index}: {error.message}"
+            raise RequestError(error.code, message, error.limit) from error
+        operations[operation.key] = operation
+    size = sum(map(_size, operations.values()))
+    if size > ATOMIC_BYTES_MAX:
+        raise too_large(f"the keys, values and metadata are {size} bytes")
+    return tuple(operations.values())
+
+
+def too_large(what: str) -> RequestError:
+    """Return the error for an atomic write over the limit. `what` says how large it is."""
+    return RequestError(
+        "value_too_large",
+        f"{what}; an atomic write may store {ATOMIC_BYTES_MAX} bytes. Put large values first, "
+        "under new keys, and then refer to them in an atomic write",
+        ATOMIC_BYTES_MAX,
+    )
+
+
+def _size(operation: Put | Delete) -> int:
+    if isinstance(operation, Delete):
+        return len(operation.key)
+    return len(operation.key) + len(operation.value) + len(operation.metadata or b"")
+
+
+def _operation(namespace: NamespaceId, item: object) -> Put | Delete:
+    if not isinstance(item, dict) or item.get("op") not in ("put", "delete"):
+        raise RequestError("bad_request", 'it must be an object with "op": "put" or "delete"')
+    known = _FIELDS[item["op"]]
+    for name in item:
+        if name not in known:
+            raise RequestError(
+                "bad_request", f"unknown field {name[:40]!r}; the fields are {', '.join(known)}"
+            )
+    key, (condition, version) = _key(item.get("key")), _condition(item)
+    if item["op"] == "delete":
+        return Delete(namespace, key, condition, version, is_atomic=True)
+    expires_in = _seconds(item, "expires_in", TTL_SECONDS_MIN, EXPIRES_IN_MAX)
+    expires_at = _seconds(item, "expires_at", 1, EXPIRES_AT_MAX)
+    return Put(
+        namespace,
+        key,
+        value_of(item),
+        _metadata(item.get("metadata")),
+        0 if expires_in else expires_at,
+        condition,
+        version,
+        expires_in,
+        is_atomic=True,
+    )
+
+
+def _key(text: object) -> bytes:
+    if not isinstance(text, str) or not text:
+        raise RequestError("bad_key", "key must be a string that is not empty")
+    return require_key(text.encode("utf-8", "surrogatepass"))
+
+
+def _condition(item: dict[str, Any]) -> tuple[Condition, Version | None]:
+    text, exists = item.get("if_version"), item.get("if_exists")
+    if text is not None:
+        version = parse_version(text.encode(errors="replace")) if isinstance(text, str) else None
+        if version is None or exists is not None:
+            raise RequestError(
+                "bad_condition", "if_version must be 40 lower-case hex digits, without if_exists"
+            )
+        return Condition.VERSION_IS, version
+    if exists is None:
+        return Condition.ALWAYS, None
+    if not isinstance(exists, bool):
+        raise RequestError("bad_condition", "if_exists must be true or false")
+    return Condition.PRESENT if exists else Condition.ABSENT, None
+
+
+def _seconds(item: dict[str, Any], name: str, least: int, most: int) -> int:
+    seconds = item.get(name)
+    if seconds is None:
+        return 0
+    if type(seconds) is not int or not least <= seconds <= most:
+        raise RequestError("bad_expiry", f"{name} must be a whole number from {least} to {most}")
+    return seconds
+
+
+def _metadata(value: object) -> bytes | None:
+    if value is None:
+        return None
+    try:
+        return require_metadata_size(encode_metadata(value))
+    except ValueError as error:
+        raise RequestError("bad_metadata", f"the metadata cannot be stored: {error}") from error

@@ -1,0 +1,1 @@
+"""Watches and waiting reads: clients that are told when keys change. See ../WATCH.md."""
