@@ -1,0 +1,213 @@
+// The types of kvp2p.js. A namespace is a title or an id. A version is 40 hex digits.
+
+export interface ClientOptions {
+  /** The data port of a node, or of several nodes of one cluster. */
+  url: string | string[];
+  /** A token, a URL token, or a function that returns one. It is called for each request. */
+  token: string | (() => string | Promise<string>);
+  /** The time for one request at one node. Default: 30. */
+  timeoutSeconds?: number;
+  /** How long a call goes on trying when all nodes fail. 0 tries each node once. Default: 10. */
+  retrySeconds?: number;
+}
+
+export interface Abortable {
+  /** Ends the call with the signal's reason. An aborted write may be stored. */
+  signal?: AbortSignal;
+}
+
+export interface GetOptions extends Abortable {
+  /** Return this version from the history, or null if the node no longer has its value. */
+  version?: string;
+  /** Wait up to so long (1 to 300) until the key exists, or differs from `unlessVersion`. */
+  waitSeconds?: number;
+}
+
+export interface Condition {
+  /** Write only if the key has this version. */
+  ifVersion?: string;
+  /** Write only if the key exists (true), or only if it does not (false, for puts). */
+  ifExists?: boolean;
+}
+
+export interface Attributes {
+  /** Any JSON, up to 1024 bytes. */
+  metadata?: unknown;
+  /** Seconds until the key expires, at least 60. */
+  expiresIn?: number;
+  /** The unix time of the expiry, in seconds. */
+  expiresAt?: number | null;
+}
+
+export interface WriteOptions extends Abortable {
+  acknowledge?: "majority" | "leader" | "all";
+}
+
+export type Content = string | ArrayBuffer | ArrayBufferView;
+
+export type Operation =
+  | ({ op: "put"; key: string; value: Content } & Attributes & Condition)
+  | ({ op: "delete"; key: string } & Condition);
+
+export interface KeyInfo {
+  name: string;
+  version: string;
+  metadata?: unknown;
+  expiration?: number;
+}
+
+export interface PageOptions extends Abortable {
+  /** 1 to 1000. */
+  limit?: number;
+  /** The `cursor` of the page before. The last page has none; others may be empty. */
+  cursor?: string | null;
+}
+
+export interface KeyPage {
+  keys: KeyInfo[];
+  /** With a delimiter: the "folders" below the prefix. Their keys are not in `keys`. */
+  prefixes: string[];
+  cursor: string | null;
+}
+
+export interface PastVersion {
+  version: string;
+  event: "put" | "delete";
+  time_ms: number;
+  /** `get` returns this version now. */
+  current: boolean;
+  size?: number;
+  metadata?: unknown;
+  expiration?: number;
+  /** `get` with this version returns the value. */
+  has_value?: boolean;
+  /** The writer, if the audit log of the asked node has the write. */
+  by?: { token: string; token_id: string };
+}
+
+export interface Namespace {
+  id: string;
+  title: string;
+}
+
+export interface WatchOptions {
+  prefix?: string;
+  /** Send values of up to 32 KiB with their events. */
+  values?: boolean;
+  /** Go on after the `position` of an earlier event. */
+  after?: string | null;
+  /** Leave out the keys that exist already. */
+  skipExisting?: boolean;
+  /** Ends the iteration without an error. */
+  signal?: AbortSignal;
+  /** Called when a connection fails and the watch tries again. `ready` follows when it is back. */
+  onBreak?: (error: KvError) => void;
+}
+
+export type WatchEvent = {
+  /** Pass it as `after` to go on behind this event. Inside a group, the whole group comes again. */
+  position: string | null;
+  /** More events of the same atomic write follow at once. */
+  more: boolean;
+} & (
+  | {
+      type: "put";
+      key: string;
+      version: string;
+      size: number;
+      metadata?: unknown;
+      expiration?: number;
+      /** With `values`, unless the value is over 32 KiB. */
+      bytes?: Uint8Array;
+      /** The same as text, if it is UTF-8. */
+      value?: string;
+    }
+  | { type: "delete" | "expired"; key: string; version: string }
+  /** The watch has caught up. */
+  | { type: "ready" }
+  /** Changes were missed. Forget all keys; the current ones and `ready` follow. */
+  | { type: "reset"; message: string }
+);
+
+export class KvError extends Error {
+  /** The node's code, such as `precondition_failed`; or `unreachable`, or `outcome_unknown`. */
+  code: string;
+  /** The HTTP status, or 0 without a response. */
+  status: number;
+  /** `unknown`: the write may be stored. Read the key before you send it again. */
+  applied: "no" | "unknown";
+  /** Nothing was written, and the same call may succeed later. */
+  retryable: boolean;
+  retryAfterSeconds: number;
+}
+
+export class Value {
+  private constructor();
+  bytes: Uint8Array;
+  version: string;
+  /** null without metadata. */
+  metadata: unknown;
+  /** The unix time of the expiry, in seconds. */
+  expiration: number | null;
+  text(): string;
+  json(): unknown;
+}
+
+export class Client {
+  constructor(options: ClientOptions);
+
+  /** Like the next form, but returns "unchanged" if the key still has `unlessVersion`. */
+  get(
+    namespace: string,
+    key: string,
+    options: GetOptions & { unlessVersion: string },
+  ): Promise<Value | "unchanged" | null>;
+  /** Return the value, or null if the key does not exist. */
+  get(namespace: string, key: string, options?: GetOptions): Promise<Value | null>;
+
+  /** Store a value, and return its version. */
+  put(
+    namespace: string,
+    key: string,
+    value: Content | Blob,
+    options?: Attributes & Condition & WriteOptions,
+  ): Promise<string>;
+
+  /** Delete a key, also if it does not exist. Returns the version of the deletion. */
+  delete(namespace: string, key: string, options?: Condition & WriteOptions): Promise<string>;
+
+  /** Apply 1 to 256 operations on different keys, all or none. Returns their common version. */
+  write(namespace: string, operations: Operation[], options?: WriteOptions): Promise<string>;
+
+  /** Yield all keys with a prefix, in byte order. */
+  list(namespace: string, options?: { prefix?: string } & Abortable): AsyncGenerator<KeyInfo, void>;
+
+  listPage(
+    namespace: string,
+    options?: { prefix?: string; delimiter?: string } & PageOptions,
+  ): Promise<KeyPage>;
+
+  /** Return the versions of a key, newest first. */
+  history(
+    namespace: string,
+    key: string,
+    options?: PageOptions,
+  ): Promise<{ versions: PastVersion[]; cursor: string | null }>;
+
+  /**
+   * Yield the existing keys, `ready`, and then every change. After a break, the watch goes on at
+   * the next node, without a time limit. It throws only if the request itself is refused.
+   */
+  watch(namespace: string, options?: WatchOptions): AsyncGenerator<WatchEvent, void>;
+
+  /** Create a token that can only read below a prefix, for 10 to 3600 seconds (default: 600). */
+  urlToken(
+    namespace: string,
+    options?: { prefix?: string; expiresIn?: number } & Abortable,
+  ): Promise<{ token: string; expiresAt: number }>;
+
+  namespaces(options?: Abortable): Promise<Namespace[]>;
+  /** Create a namespace, or return the one that has this title. */
+  createNamespace(title: string, options?: Abortable): Promise<Namespace>;
+  deleteNamespace(namespace: string, options?: Abortable): Promise<void>;
+}

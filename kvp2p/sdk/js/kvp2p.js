@@ -1,0 +1,451 @@
+// The client of kvp2p for browsers and Node.js. kvp2p.d.ts describes each call.
+//
+// Keeps true: this module sends a write again only with proof that it was not applied [I10].
+// A read shows the earlier writes of the same client, also at another node.
+// A watch yields the events of an atomic write only when all of them have arrived.
+
+const SILENCE_MS_MAX = 25_000; // nodes send a heartbeat every 10 s
+const PAUSE_MS_MIN = 100;
+const PAUSE_MS_MAX = 2_000;
+// Node.js reports these causes before it has sent a byte. Browsers report no cause.
+const NOT_SENT =
+  /^(ECONNREFUSED|ENOTFOUND|EAI_AGAIN|UND_ERR_CONNECT_TIMEOUT)$|CERT|^UNABLE_TO_VERIFY/;
+
+export class KvError extends Error {
+  constructor(code, message, details = {}) {
+    super(message, { cause: details.cause });
+    this.name = "KvError";
+    this.code = code;
+    this.status = details.status ?? 0;
+    this.applied = details.applied ?? "no";
+    this.retryable = details.retryable ?? false;
+    this.retryAfterSeconds = details.retryAfterSeconds ?? 0;
+  }
+}
+
+export class Value {
+  constructor(bytes, headers) {
+    this.bytes = bytes;
+    this.version = headers.get("KV-Version");
+    this.metadata = JSON.parse(headers.get("KV-Metadata") ?? "null");
+    this.expiration = Number(headers.get("KV-Expires-At")) || null;
+  }
+
+  text() {
+    return decodeText(this.bytes);
+  }
+
+  json() {
+    return JSON.parse(this.text());
+  }
+}
+
+export class Client {
+  #urls;
+  #token;
+  #timeoutMs;
+  #retryMs;
+  #current = 0; // the index of the node that gets the next request
+  #written = ""; // the newest version that this client has written
+
+  constructor({ url, token, timeoutSeconds = 30, retrySeconds = 10 } = {}) {
+    this.#urls = [url].flat().map(baseUrl);
+    if (this.#urls.length === 0) throw new TypeError("url is an empty list; name a node");
+    if (!token) throw new TypeError("token is missing; pass a token, or a function for one");
+    this.#token = token;
+    this.#timeoutMs = timeoutSeconds * 1000;
+    this.#retryMs = retrySeconds * 1000;
+  }
+
+  async get(namespace, key, { version, waitSeconds, unlessVersion, signal } = {}) {
+    const request = {
+      path: keyPath(namespace, key),
+      query: { version },
+      headers: { "KV-Wait": waitSeconds, "If-None-Match": quoted(unlessVersion) },
+      waitMs: (waitSeconds ?? 0) * 1000,
+    };
+    try {
+      const { status, headers, bytes } = await this.#send(request, signal);
+      return status === 304 ? "unchanged" : new Value(bytes, headers);
+    } catch (error) {
+      if (error.code === "key_not_found" || error.code === "version_not_found") return null;
+      throw error;
+    }
+  }
+
+  async put(namespace, key, value, options = {}) {
+    const headers = {
+      ...conditionHeaders(options),
+      "KV-Metadata": asciiJson(options.metadata),
+      "KV-Expires-In": options.expiresIn,
+      "KV-Expires-At": options.expiresAt,
+    };
+    const body = value instanceof Blob ? value : bytesOf(value);
+    return this.#write({ method: "PUT", path: keyPath(namespace, key), headers, body }, options);
+  }
+
+  async delete(namespace, key, options = {}) {
+    const headers = conditionHeaders(options);
+    return this.#write({ method: "DELETE", path: keyPath(namespace, key), headers }, options);
+  }
+
+  async write(namespace, operations, options = {}) {
+    const body = bytesOf(JSON.stringify(operations.map(operationJson)));
+    return this.#write({ method: "POST", path: namespacePath(namespace), body }, options);
+  }
+
+  async listPage(namespace, { prefix, delimiter, limit, cursor, signal } = {}) {
+    const query = { prefix, delimiter, limit, cursor };
+    const page = await this.#json({ path: namespacePath(namespace), query }, signal);
+    return { keys: page.keys, prefixes: page.prefixes ?? [], cursor: page.cursor ?? null };
+  }
+
+  async *list(namespace, { prefix, signal } = {}) {
+    let cursor = null;
+    do {
+      const page = await this.listPage(namespace, { prefix, cursor, signal });
+      yield* page.keys;
+      cursor = page.cursor;
+    } while (cursor);
+  }
+
+  async history(namespace, key, { limit, cursor, signal } = {}) {
+    const query = { history: true, limit, cursor };
+    const page = await this.#json({ path: keyPath(namespace, key), query }, signal);
+    return { versions: page.versions, cursor: page.cursor ?? null };
+  }
+
+  async namespaces({ signal } = {}) {
+    return (await this.#json({ path: "/v1" }, signal)).namespaces;
+  }
+
+  async createNamespace(title, { signal } = {}) {
+    return this.#json({ method: "PUT", path: namespacePath(title), isWrite: true }, signal);
+  }
+
+  async deleteNamespace(namespace, { signal } = {}) {
+    await this.#write({ method: "DELETE", path: namespacePath(namespace) }, { signal });
+  }
+
+  async urlToken(namespace, { prefix, expiresIn, signal } = {}) {
+    const query = { url_token: true, prefix, expires_in: expiresIn };
+    const made = await this.#json(
+      { method: "POST", path: namespacePath(namespace), query },
+      signal,
+    );
+    return { token: made.token, expiresAt: made.expires_at };
+  }
+
+  async *watch(namespace, { prefix, values, after, skipExisting, signal, onBreak } = {}) {
+    const path = namespacePath(namespace);
+    const state = { position: after ?? null, hasEvents: false };
+    let node = this.#current;
+    let failures = 0; // connections in a row that brought no progress
+    while (!signal?.aborted) {
+      const query = {
+        watch: true,
+        prefix,
+        values,
+        skip_existing: skipExisting,
+        after: state.position,
+      };
+      state.hasEvents = false;
+      try {
+        yield* this.#watchAt(node, { path, query }, state, signal);
+      } catch (error) {
+        if (signal?.aborted) return;
+        // A token function can replace a token that expired while the stream ran.
+        const isRenewable =
+          error.code === "unauthorized" && typeof this.#token === "function" && state.hasEvents;
+        if (!(error instanceof KvError && (error.retryable || isRenewable))) throw error;
+        onBreak?.(error);
+        failures = state.hasEvents ? 0 : failures + 1;
+        if (!isRenewable) node = (node + 1) % this.#urls.length;
+        if (failures % this.#urls.length === 0) {
+          await sleep(pauseMs(failures / this.#urls.length, error), signal);
+        }
+      }
+    }
+  }
+
+  // Yield the events of one connection. It always ends with an error that says why.
+  async *#watchAt(node, request, state, signal) {
+    const target = await this.#target(node, request);
+    const timer = new Timer(signal);
+    try {
+      timer.start(SILENCE_MS_MAX);
+      const response = await fetch(target.url, { ...target.init, signal: timer.signal });
+      if (!response.ok) throw responseError(response, await response.text(), false);
+      let group = [];
+      for await (const { type, id, data } of serverSentEvents(response.body, timer)) {
+        if (type === "end") throw new KvError(data.code, data.message, data);
+        state.hasEvents = true;
+        if (type !== "heartbeat" && type !== "skipped") group.push(eventOf(type, data));
+        if (data.more) continue;
+        const before = state.position;
+        state.position = id ?? before;
+        for (const event of group) {
+          if (signal?.aborted) return;
+          const more = event !== group.at(-1);
+          yield { ...event, more, position: more ? before : state.position };
+        }
+        group = [];
+        if (data.lag_seconds > 0 && this.#urls.length > 1) {
+          const message = `${this.#urls[node]} lags by ${data.lag_seconds} s`;
+          throw new KvError("not_caught_up", message, { retryable: true });
+        }
+      }
+      throw new Error("the node closed the connection");
+    } catch (error) {
+      throw error instanceof KvError ? error : connectionError(this.#urls[node], error, false);
+    } finally {
+      timer.close();
+    }
+  }
+
+  async #write(request, { acknowledge, signal }) {
+    const headers = { ...request.headers, "KV-Acknowledge": acknowledge };
+    const response = await this.#send({ ...request, headers, isWrite: true }, signal);
+    return response.headers.get("KV-Version");
+  }
+
+  async #json(request, signal) {
+    return JSON.parse(decodeText((await this.#send(request, signal)).bytes));
+  }
+
+  // Try each node once, then go on with pauses until the time for retries is over.
+  async #send(request, signal) {
+    const deadline = performance.now() + this.#retryMs;
+    const count = this.#urls.length;
+    let node = this.#current;
+    for (let attempts = 1; ; attempts++) {
+      signal?.throwIfAborted();
+      try {
+        return await this.#sendTo(node, request, signal);
+      } catch (error) {
+        if (!(error instanceof KvError)) throw error;
+        if (error.retryable || error.applied === "unknown") {
+          this.#current = node = (node + 1) % count;
+        }
+        if (!error.retryable) throw error;
+        if (attempts % count === 0) {
+          const ms = pauseMs(attempts / count - 1, error);
+          if (performance.now() + ms >= deadline) throw error;
+          await sleep(ms, signal);
+        }
+      }
+    }
+  }
+
+  async #sendTo(node, request, signal) {
+    const { isWrite = false, waitMs = 0 } = request;
+    const minVersion = request.method || !this.#written ? null : this.#written;
+    const headers = { ...request.headers, "KV-Min-Version": minVersion };
+    const target = await this.#target(node, { ...request, headers });
+    const timer = new Timer(signal);
+    let response, bytes;
+    try {
+      timer.start(this.#timeoutMs + waitMs);
+      response = await fetch(target.url, { ...target.init, signal: timer.signal });
+      bytes = new Uint8Array(await response.arrayBuffer());
+    } catch (error) {
+      signal?.throwIfAborted();
+      throw connectionError(this.#urls[node], error, isWrite);
+    } finally {
+      timer.close();
+    }
+    if (!response.ok && response.status !== 304) {
+      throw responseError(response, decodeText(bytes), isWrite);
+    }
+    const version = response.headers.get("KV-Version") ?? "";
+    if (isWrite && version > this.#written) this.#written = version;
+    return { status: response.status, headers: response.headers, bytes };
+  }
+
+  async #target(node, { method = "GET", path, query = {}, headers = {}, body }) {
+    const token = typeof this.#token === "function" ? await this.#token() : this.#token;
+    if (typeof token !== "string") throw new TypeError("the token must be a string");
+    const isForUrl = token.startsWith("kvu_");
+    // URLSearchParams would write a space as "+", and nodes read "+" as "+".
+    const parameters = present({ ...query, token: isForUrl && token }).map(([name, value]) =>
+      value === true ? name : `${name}=${encodeURIComponent(value)}`,
+    );
+    const fields = present({ ...headers, Authorization: !isForUrl && `Bearer ${token}` });
+    return {
+      url: this.#urls[node] + path + (parameters.length ? `?${parameters.join("&")}` : ""),
+      init: { method, headers: new Headers(fields), body, cache: "no-store", redirect: "error" },
+    };
+  }
+}
+
+// Aborts a request when its time is over, when the caller's signal aborts, or at `close`.
+class Timer {
+  #controller = new AbortController();
+  #outer;
+  #timeout;
+  #abort = () => this.#controller.abort();
+  signal = this.#controller.signal;
+
+  constructor(outer) {
+    this.#outer = outer;
+    if (outer?.aborted) this.#abort();
+    outer?.addEventListener("abort", this.#abort);
+  }
+
+  start(ms) {
+    const abort = () => this.#controller.abort(new Error(`no answer for ${ms / 1000} s`));
+    this.stop();
+    this.#timeout = setTimeout(abort, ms);
+  }
+
+  stop() {
+    clearTimeout(this.#timeout);
+  }
+
+  close() {
+    this.stop();
+    this.#outer?.removeEventListener("abort", this.#abort);
+    this.#abort();
+  }
+}
+
+// Nodes end lines with "\n", and send one line of data in each event.
+async function* serverSentEvents(body, timer) {
+  const reader = body.getReader();
+  const decoder = new TextDecoder();
+  let rest = "";
+  for (;;) {
+    // The time that the caller spends on an event is not silence of the node.
+    timer.start(SILENCE_MS_MAX);
+    const { done, value } = await reader.read();
+    timer.stop();
+    if (done) return;
+    const blocks = (rest + decoder.decode(value, { stream: true })).split("\n\n");
+    rest = blocks.pop();
+    for (const block of blocks) {
+      const fields = {};
+      for (const line of block.split("\n")) {
+        const colon = line.indexOf(":");
+        fields[line.slice(0, colon)] = line.slice(colon + 1).trimStart();
+      }
+      if (fields.data) yield { type: fields.event, id: fields.id, data: JSON.parse(fields.data) };
+    }
+  }
+}
+
+function eventOf(type, { base64, value, ...data }) {
+  if (value === undefined) return { type, ...data };
+  if (!base64) return { type, ...data, value, bytes: bytesOf(value) };
+  return { type, ...data, bytes: Uint8Array.from(atob(value), (char) => char.charCodeAt(0)) };
+}
+
+function responseError({ status, headers }, text, isWrite) {
+  let error;
+  try {
+    error = JSON.parse(text).error;
+  } catch {
+    // The page of a proxy.
+  }
+  // A 5xx that does not say "applied" may come from a proxy that had forwarded the write.
+  const isRefused = error?.applied ? error.applied === "no" : status < 500;
+  const isUnknown = isWrite && (status === 504 || !isRefused);
+  const message = error?.message ?? `status ${status}: ${text.slice(0, 200)}`;
+  return new KvError(isUnknown ? "outcome_unknown" : (error?.code ?? "bad_response"), message, {
+    status,
+    applied: isUnknown ? "unknown" : "no",
+    retryable: !isUnknown && (status === 429 || status >= 500),
+    retryAfterSeconds: Number(headers.get("Retry-After")) || 0,
+  });
+}
+
+function connectionError(url, cause, isWrite) {
+  const message = `no answer from ${url}: ${cause.cause?.message || cause.message}`;
+  if (isWrite && !NOT_SENT.test(cause.cause?.code ?? "")) {
+    const advice = "the write may be stored, so read the key before you send it again";
+    return new KvError("outcome_unknown", `${message}; ${advice}`, { applied: "unknown", cause });
+  }
+  return new KvError("unreachable", message, { retryable: true, cause });
+}
+
+// The random part keeps the clients of a lost node from returning all at once.
+function pauseMs(rounds, error) {
+  const ms = Math.min(PAUSE_MS_MIN * 2 ** rounds, PAUSE_MS_MAX) * (0.5 + Math.random() / 2);
+  return Math.max(ms, error.retryAfterSeconds * 1000);
+}
+
+// Wait for `ms`, or until the signal aborts.
+async function sleep(ms, signal) {
+  const timer = new Timer(signal);
+  timer.start(ms);
+  if (!timer.signal.aborted) {
+    await new Promise((resolve) => timer.signal.addEventListener("abort", resolve));
+  }
+  timer.close();
+}
+
+function baseUrl(url) {
+  if (!/^https?:\/\/[^/?#@\s]+(\/[^?#]*)?$/i.test(url)) {
+    throw new TypeError(`invalid url ${url}: it must look like https://kv.example:8787`);
+  }
+  return new URL(url).href.replace(/\/+$/, "");
+}
+
+// Slashes are escaped too, or the URL parser would shorten a key such as "a/../b".
+function segment(name, code, what) {
+  if (typeof name !== "string" || /^\.{0,2}$/.test(name)) {
+    const rule = `it must be a string other than "", "." and ".."`;
+    throw new KvError(code, `invalid ${what} ${JSON.stringify(name)}: ${rule}`);
+  }
+  return encodeURIComponent(name);
+}
+
+function namespacePath(namespace) {
+  return `/v1/${segment(namespace, "bad_namespace", "namespace")}`;
+}
+
+function keyPath(namespace, key) {
+  return `${namespacePath(namespace)}/${segment(key, "bad_key", "key")}`;
+}
+
+function present(fields) {
+  return Object.entries(fields).filter(([, value]) => value != null && value !== false);
+}
+
+function quoted(version) {
+  return version == null ? null : `"${version}"`;
+}
+
+function conditionHeaders({ ifVersion, ifExists }) {
+  return {
+    "If-Match": quoted(ifVersion) ?? (ifExists === true && "*"),
+    "If-None-Match": ifExists === false && "*",
+  };
+}
+
+function operationJson({ op, key, value, metadata, expiresIn, expiresAt, ifVersion, ifExists }) {
+  const common = { op, key, if_version: ifVersion ?? undefined, if_exists: ifExists };
+  if (op !== "put") return common;
+  const fields = { ...common, metadata, expires_in: expiresIn, expires_at: expiresAt ?? undefined };
+  if (typeof value === "string") return { ...fields, value };
+  const binary = Array.from(bytesOf(value), (byte) => String.fromCharCode(byte)).join("");
+  return { ...fields, value: btoa(binary), base64: true };
+}
+
+// A header cannot carry other characters than ASCII.
+function asciiJson(value) {
+  const escape = (char) => `\\u${char.charCodeAt(0).toString(16).padStart(4, "0")}`;
+  return value == null ? null : JSON.stringify(value).replace(/[\u007f-\uffff]/g, escape);
+}
+
+function bytesOf(value) {
+  if (typeof value === "string") return new TextEncoder().encode(value);
+  if (value instanceof ArrayBuffer) return new Uint8Array(value);
+  if (ArrayBuffer.isView(value)) {
+    return new Uint8Array(value.buffer, value.byteOffset, value.byteLength);
+  }
+  throw new TypeError("a value must be a string or bytes; for an object, use JSON.stringify");
+}
+
+function decodeText(bytes) {
+  return new TextDecoder("utf-8", { ignoreBOM: true }).decode(bytes);
+}
