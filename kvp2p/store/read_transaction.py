@@ -170,6 +170,10 @@ class StoreReadTransaction:
         for full_key, row in scan_rows(self._tables, first, after=after is not None):
             yield NamespaceId(full_key[:ID_BYTES]), full_key[ID_BYTES:], row
 
+    @property
+    def history_bytes(self) -> int:
+        return self.history_totals.kept
+
     def replaced_rows(self, row_key: RowKey, newest: Version) -> Iterator[bytes]:
         return history_table.replaced_rows(self._tables, row_key[0] + row_key[1], newest)
 

@@ -190,7 +190,7 @@ class PurgeSchedule:
 
     def _trim(self) -> None:
         shared, settings = self.shared, self.shared.settings
-        if self._is_trimming or not shared.garbage.log_positions:
+        if self._is_trimming or not (shared.garbage.log_positions or shared.garbage.history_bytes):
             return
         removable = shared.vector
         for candidate in self._candidates():

@@ -169,6 +169,7 @@ def _garbage(txn: ReadTransaction) -> Garbage:
         first_expiry_s,
         txn.log_positions,
         txn.tombstones,
+        txn.history_bytes,
     )
 
 

@@ -218,6 +218,7 @@ class Garbage(NamedTuple):
     first_expiry_s: int = 0
     log_positions: int = 0
     tombstones: int = 0
+    history_bytes: int = 0
 
     @property
     def has_any(self) -> bool:

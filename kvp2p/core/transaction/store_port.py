@@ -207,6 +207,11 @@ class ReadTransaction(Protocol):
         """Iterate over all rows after `after`, ordered by (namespace, key)."""
         ...
 
+    @property
+    def history_bytes(self) -> int:
+        """The size of the rows that the history keeps."""
+        ...
+
     def replaced_rows(self, row_key: RowKey, newest: Version) -> Iterator[bytes]:
         """Iterate over the rows of a key in the history, from the version `newest` downwards."""
         ...
