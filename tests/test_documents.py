@@ -12,7 +12,7 @@ import shlex
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -180,6 +180,52 @@ def test_requests_of_the_http_document_work(five_minutes: FiveMinutes, tmp_path:
     )
     assert 'KV-Metadata: {"unit":"EUR"}' in printed
     assert '"name":"coffee/large"' in printed
+
+
+@contextmanager
+def running(commands: str, environment: dict[str, str]) -> Iterator[Callable[[str], None]]:
+    """Run commands that do not end. Yield a function that waits until they print a text."""
+    with subprocess.Popen(
+        ["timeout", "60", "bash", "-c", commands],
+        env=environment | {"PYTHONUNBUFFERED": "1"},
+        stdout=subprocess.PIPE,
+        text=True,
+    ) as process:
+
+        def wait_for(text: str) -> None:
+            assert any(text in line for line in process.stdout or ()), f"{text!r} is not printed"
+
+        try:
+            yield wait_for
+        finally:
+            process.terminate()  # `timeout` passes the signal on to all its processes
+
+
+@pytest.mark.slow
+def test_documented_watches_see_an_atomic_write(five_minutes: FiveMinutes) -> None:
+    environment = five_minutes.environment
+
+    def run(commands: str) -> str:
+        return run_shell(commands.replace("curl ", "curl -sS --fail "), ROOT, environment)
+
+    document, http = ROOT / "kvp2p/gateway/WATCH.md", ROOT / "kvp2p/gateway/HTTP_API.md"
+    (watch,) = code_blocks(document, "Watch keys")
+    (program,) = code_blocks(document, "On the machine of a node", "python")
+    program = program.replace("/tmp/kv", str(five_minutes.directory))  # noqa: S108
+    with (
+        running(watch, environment) as curl,
+        running(f"python -c {shlex.quote(program)}", environment) as python,
+    ):
+        curl("event: ready")
+        python("ready")
+        version = json.loads(run(*code_blocks(http, "Several keys at once")))["version"]
+        curl(f'"flags/new-checkout","version":"{version}","size":2,"value":"on","more":true')
+        python("delete flags/old-checkout")
+    run("kvp2p put settings theme blue")
+    versions = json.loads(run(*code_blocks(http, "Earlier versions")))["versions"]
+    variables = f"{watch.splitlines()[0]}\nVERSION={versions[1]['version']}\n"
+    assert run(variables + code_blocks(document, "Wait for one key")[0]) == "blue"
+    assert "kvu_" in run(variables + code_blocks(document, "In a browser")[0])
 
 
 @pytest.mark.slow

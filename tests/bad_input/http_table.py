@@ -394,6 +394,43 @@ API_ROUTES: tuple[tuple[str, str, bytes | None], ...] = (
     ("GET", "/metrics", None),
 )
 
+CHANGES: tuple[HttpRow | StoredRow, ...] = (
+    HttpRow(
+        what="a watch that continues after an invalid id",
+        sends=(request("GET", "/v1/words?watch&after=yesterday"),),
+        status=400,
+        code="bad_position",
+    ),
+    HttpRow(
+        what="an atomic write that is not a list of 1 to 256 operations",
+        sends=tuple(
+            request("POST", "/v1/words", body) for body in (b"{}", b"[]", b"[%b1]" % (b"1," * 256))
+        ),
+        status=400,
+        code="bad_request",
+        limit=256,
+    ),
+    HttpRow(
+        what="an atomic write of more than 192 KiB",
+        sends=(
+            request(
+                "POST",
+                "/v1/words",
+                body=b'[{"op":"put","key":"k","value":"%b"}]' % (b"v" * 196_608),
+            ),
+        ),
+        status=413,
+        code="value_too_large",
+        limit=196_608,
+    ),
+    HttpRow(
+        what="a version that the history does not have",
+        sends=(request("GET", "/v1/words/k?version=" + "0" * 40),),
+        status=404,
+        code="version_not_found",
+    ),
+)
+
 TOKENS: tuple[HttpRow | StoredRow, ...] = (
     *_refused_tokens(api=False),
     HttpRow(
@@ -425,7 +462,6 @@ ROUTES: tuple[HttpRow | StoredRow, ...] = (
         sends=(
             request("POST", "/v1/words/good", b"v"),
             request("PATCH", "/v1/words/good", b"v"),
-            request("POST", "/v1/words"),
         ),
         status=405,
         code="method_not_allowed",
@@ -825,6 +861,7 @@ HTTP_GROUPS: dict[str, tuple[HttpRow | StoredRow, ...]] = {
     "Metadata": METADATA,
     "Expiry": EXPIRY,
     "Lists and conditions": LISTS,
+    "Watches, atomic writes and the history": CHANGES,
     "Tokens": TOKENS,
     "Methods and paths": ROUTES,
     "HTTP syntax": FRAMING,
