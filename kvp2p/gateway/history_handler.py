@@ -24,7 +24,7 @@ from kvp2p.gateway.current_view import CurrentView
 from kvp2p.gateway.get_handler import header_lines
 from kvp2p.gateway.header_fields import HeaderFields, parse_version
 from kvp2p.gateway.request_target import Target, limit_of, parse_query
-from kvp2p.gateway.responses import json_response
+from kvp2p.gateway.responses import error_response, json_response
 from kvp2p.gateway.row_json import row_members
 from kvp2p.gateway.value_responses import ValueResponses
 from kvp2p.http.path_decoding import decode_key
@@ -120,7 +120,8 @@ class HistoryHandler:
         else:
             lines = header_lines(found.row)
             return self._values.respond(view, row_key, found.row, lines, wants_body=wants_body)
-        raise RequestError("version_not_found", f"this node has no value of this version: {why}")
+        # Not raised: the version may still arrive while the read waits for its KV-Min-Version.
+        return error_response("version_not_found", f"this node has no value of this version: {why}")
 
     def _now_s(self) -> float:
         return self._view.replica.now()
