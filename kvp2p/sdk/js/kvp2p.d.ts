@@ -147,6 +147,8 @@ export class Value {
   version: string;
   /** null without metadata. */
   metadata: unknown;
+  /** The metadata as JSON, in which integers above 2^53 are not rounded. */
+  metadataText: string | null;
   /** The unix time of the expiry, in seconds. */
   expiration: number | null;
   text(): string;
@@ -196,7 +198,8 @@ export class Client {
 
   /**
    * Yield the existing keys, `ready`, and then every change. After a break, the watch goes on at
-   * the next node, without a time limit. It throws only if the request itself is refused.
+   * the next node. Once it has begun, it retries without a time limit, and throws only if its
+   * token or its namespace is gone.
    */
   watch(namespace: string, options?: WatchOptions): AsyncGenerator<WatchEvent, void>;
 

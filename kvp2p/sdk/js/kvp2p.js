@@ -27,7 +27,8 @@ export class Value {
   constructor(bytes, headers) {
     this.bytes = bytes;
     this.version = headers.get("KV-Version");
-    this.metadata = JSON.parse(headers.get("KV-Metadata") ?? "null");
+    this.metadataText = headers.get("KV-Metadata");
+    this.metadata = JSON.parse(this.metadataText ?? "null");
     this.expiration = Number(headers.get("KV-Expires-At")) || null;
   }
 
@@ -141,6 +142,8 @@ export class Client {
     const state = { position: after ?? null, hasEvents: false };
     let node = this.#current;
     let failures = 0; // connections in a row that brought no progress
+    // Until the first event, the time for retries is limited, so that a wrong address is noticed.
+    let deadline = performance.now() + this.#retryMs;
     while (!signal?.aborted) {
       const query = {
         watch: true,
@@ -160,9 +163,12 @@ export class Client {
         if (!(error instanceof KvError && (error.retryable || isRenewable))) throw error;
         onBreak?.(error);
         failures = state.hasEvents ? 0 : failures + 1;
+        if (state.hasEvents) deadline = Infinity;
         if (!isRenewable) node = (node + 1) % this.#urls.length;
         if (failures % this.#urls.length === 0) {
-          await sleep(pauseMs(failures / this.#urls.length, error), signal);
+          const ms = pauseMs(failures / this.#urls.length, error);
+          if (performance.now() + ms >= deadline) throw error;
+          await sleep(ms, signal);
         }
       }
     }
@@ -293,7 +299,7 @@ class Timer {
   }
 
   start(ms) {
-    const abort = () => this.#controller.abort(new Error(`no answer for ${ms / 1000} s`));
+    const abort = () => this.#controller.abort(new Error(`silent for ${ms / 1000} s`));
     this.stop();
     this.#timeout = setTimeout(abort, ms);
   }
