@@ -3,18 +3,23 @@
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    from kvp2p.sdk import AsyncClient, Client
     from kvp2p.store.replica_reader import Replica
 
-__all__ = ["Replica", "__version__"]
+__all__ = ["AsyncClient", "Client", "Replica", "__version__"]
 __version__ = "0.1.0"
 
 
 def __getattr__(name: str) -> object:
-    """Import `Replica` only when a program uses it. This import loads LMDB, which takes time, and
-    most commands do not need it.
+    """Import a class only when a program uses it. `Replica` loads LMDB, and the clients load httpx.
+    Both take time, and most commands do not need them.
     """
     if name == "Replica":
         from kvp2p.store.replica_reader import Replica
 
         return Replica
+    if name in ("AsyncClient", "Client"):
+        from kvp2p import sdk
+
+        return getattr(sdk, name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -58,10 +58,11 @@ MAY_IMPORT: dict[str, set[str]] = {
     "store": WIRE,
     "tls": CORE,
     **dict.fromkeys(PROCESSES, SERVICES),
-    "cli": PROCESSES | SERVICES,
+    "sdk": {"client", "tls.contexts", *BASE},
+    "cli": {"sdk", *PROCESSES, *SERVICES},
     "sim": WIRE
     | {"runtime", "net", "store.memory_store", "store.read_transaction", "store.list_pages"},
-    "": {"cli", "store", *BASE},
+    "": {"cli", "sdk", "store", *BASE},
 }
 # gateway and api share the package http, but do not import each other.
 for port in ("gateway", "api"):

@@ -23,7 +23,6 @@ from .connection import Connection, ConnectionConfig, Request
 from .failures import ConnectionLost, NotSent
 from .outcomes import (
     Found,
-    KeyInfo,
     KeyPage,
     Namespace,
     Refused,
@@ -31,10 +30,11 @@ from .outcomes import (
     WriteOutcome,
     created,
     is_missing_key,
+    key_page,
     read_failure,
     written,
 )
-from .request import Headers
+from .request import Headers, put_headers
 from .response import Response
 from .streaming import StreamedValue, streamed_get, streamed_put
 
@@ -168,7 +168,7 @@ class Client:
         `if_none_match` is true and the key exists. `expires_in_s` (at least 60) overrides
         `expires_at` (unix seconds).
         """
-        headers = _put_headers(metadata, if_match, if_none_match, expires_in_s, expires_at)
+        headers = put_headers(metadata, if_match, if_none_match, expires_in_s, expires_at)
         return written(await self._write(b"PUT", self._key_path(namespace, key), headers, value))
 
     async def put_from(
@@ -193,7 +193,7 @@ class Client:
         is called just before the last part is sent. If the connection is lost earlier, nothing was
         stored, and the outcome is `Refused`.
         """
-        headers = _put_headers(metadata, if_match, if_none_match, expires_in_s, expires_at)
+        headers = put_headers(metadata, if_match, if_none_match, expires_in_s, expires_at)
         result = await streamed_put(
             self._data_url,
             self._token,
@@ -252,12 +252,7 @@ class Client:
             target += b"&prefix=" + _quoted(prefix, safe="")
         if cursor is not None:
             target += b"&cursor=" + _quoted(cursor, safe="")
-        document = await self._read_json(target)
-        keys = tuple(
-            KeyInfo(key["name"], key["version"], key.get("metadata"), key.get("expiration"))
-            for key in document["keys"]
-        )
-        return KeyPage(keys, None if document["list_complete"] else document["cursor"])
+        return key_page(await self._read_json(target))
 
     async def create_namespace(self, title: str) -> Namespace | Refused | Unknown:
         """Create a namespace, or return the existing one with this title."""
@@ -361,29 +356,6 @@ def _quoted(text: bytes | str, *, safe: str) -> bytes:
     return (quote(text, safe) if isinstance(text, str) else quote_from_bytes(text, safe)).encode(
         "ascii"
     )
-
-
-def _put_headers(
-    metadata: Any,
-    if_match: str | None,
-    if_none_match: bool,
-    expires_in_s: int | None,
-    expires_at: int | None,
-) -> Headers:
-    headers: list[tuple[bytes, bytes]] = []
-    if metadata is not None:
-        headers.append(
-            (b"KV-Metadata", json.dumps(metadata, separators=(",", ":")).encode("ascii"))
-        )
-    if if_match is not None:
-        headers.append((b"If-Match", b'"%s"' % if_match.encode("ascii")))
-    if if_none_match:
-        headers.append((b"If-None-Match", b"*"))
-    if expires_in_s is not None:
-        headers.append((b"KV-Expires-In", b"%d" % expires_in_s))
-    if expires_at is not None:
-        headers.append((b"KV-Expires-At", b"%d" % expires_at))
-    return tuple(headers)
 
 
 def _get(target: bytes, min_version: str | None) -> Request:

@@ -104,11 +104,25 @@ class KeyInfo:
 
 @dataclass(frozen=True, slots=True)
 class KeyPage:
-    """One page of a list. Pass `cursor` to the next call. The last page has no cursor."""
+    """One page of a list. Pass `cursor` to the next call. The last page has no cursor.
+
+    With a delimiter, `prefixes` are the groups of keys that `keys` leaves out.
+    """
 
     outcome: ClassVar[str] = "listed"
     keys: tuple[KeyInfo, ...]
     cursor: str | None
+    prefixes: tuple[str, ...] = ()
+
+
+def key_page(document: dict[str, Any]) -> KeyPage:
+    """Return the page in the response to a list."""
+    keys = tuple(
+        KeyInfo(key["name"], key["version"], key.get("metadata"), key.get("expiration"))
+        for key in document["keys"]
+    )
+    cursor = None if document["list_complete"] else document["cursor"]
+    return KeyPage(keys, cursor, tuple(document.get("prefixes", ())))
 
 
 def read_failure(response: Response) -> ReadRefused:

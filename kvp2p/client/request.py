@@ -6,7 +6,9 @@ ValueError before anything is sent.
 
 from __future__ import annotations
 
+import json
 import re
+from typing import Any
 from urllib.parse import urlsplit
 
 import trio
@@ -74,6 +76,30 @@ def checked_target(target: bytes) -> bytes:
     if _FORBIDDEN_IN_TARGET.search(target):
         raise ValueError(f"a request target must not have spaces or control characters: {target!r}")
     return target
+
+
+def put_headers(
+    metadata: Any,
+    if_match: str | None,
+    if_none_match: bool,
+    expires_in_s: int | None,
+    expires_at: int | None,
+) -> Headers:
+    """Return the headers for the metadata, the condition and the expiry of a write."""
+    headers: list[tuple[bytes, bytes]] = []
+    if metadata is not None:
+        headers.append(
+            (b"KV-Metadata", json.dumps(metadata, separators=(",", ":")).encode("ascii"))
+        )
+    if if_match is not None:
+        headers.append((b"If-Match", b'"%s"' % if_match.encode("ascii")))
+    if if_none_match:
+        headers.append((b"If-None-Match", b"*"))
+    if expires_in_s is not None:
+        headers.append((b"KV-Expires-In", b"%d" % expires_in_s))
+    if expires_at is not None:
+        headers.append((b"KV-Expires-At", b"%d" % expires_at))
+    return tuple(headers)
 
 
 def encode_fields(fields: Headers) -> bytes:

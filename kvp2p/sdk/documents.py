@@ -1,0 +1,151 @@
+"""What the clients send and return as JSON: operations, events, past versions and URL tokens.
+
+A version is 40 hex digits. `expires_at` is a unix time in seconds.
+"""
+
+from __future__ import annotations
+
+from base64 import b64decode, b64encode
+from dataclasses import KW_ONLY, dataclass
+from typing import Any, Literal
+
+EventKind = Literal["put", "delete", "expired", "ready", "reset"]
+
+
+@dataclass(frozen=True, slots=True)
+class Put:
+    """A part of an atomic write. The fields work as the parameters of `Client.put`."""
+
+    key: str
+    value: bytes | str
+    _: KW_ONLY
+    metadata: Any = None
+    expires_in_s: int | None = None
+    expires_at: int | None = None
+    if_version: str | None = None
+    if_exists: bool | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Delete:
+    """A part of an atomic write. The fields work as the parameters of `Client.delete`."""
+
+    key: str
+    _: KW_ONLY
+    if_version: str | None = None
+    if_exists: Literal[True] | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Change:
+    """One event of a watch.
+
+    `put`, `delete` and `expired` have a `key` and a `version`. `ready` means that the watch has
+    caught up. `reset` means that changes were missed: forget all keys; the current ones follow.
+
+    Only a `put` has a `size`. It has a `value` if the watch asked for values, and the value has at
+    most 32 KiB. `has_more` is true if more events of the same atomic write follow at once. To go on
+    behind this event, pass `position` as `after`. Inside a group, the whole group then comes again.
+    """
+
+    event: EventKind
+    key: str = ""
+    version: str = ""
+    value: bytes | None = None
+    size: int | None = None
+    metadata: Any = None
+    expires_at: int | None = None
+    has_more: bool = False
+    position: str | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Author:
+    """The name and the id of the token that made a write."""
+
+    token: str
+    token_id: str
+
+
+@dataclass(frozen=True, slots=True)
+class PastVersion:
+    """One version of a key, written at the unix time `time_ms`.
+
+    `is_current`: reads return this version now. `has_value`: it can be read by its version. `by` is
+    set if the audit log of the asked node has the write, and the token of the client may write.
+    """
+
+    version: str
+    event: Literal["put", "delete"]
+    time_ms: int
+    is_current: bool
+    has_value: bool
+    size: int | None
+    metadata: Any
+    expires_at: int | None
+    by: Author | None
+
+
+@dataclass(frozen=True, slots=True)
+class UrlToken:
+    """A token for the query parameter `token`, which can only read below one prefix."""
+
+    token: str
+    expires_at: int
+
+
+def operation_document(operation: Put | Delete) -> dict[str, Any]:
+    """Return an operation as the body of an atomic write lists it."""
+    document: dict[str, Any] = {
+        "op": "delete",
+        "key": operation.key,
+        "if_version": operation.if_version,
+        "if_exists": operation.if_exists,
+    }
+    if isinstance(operation, Put):
+        value = operation.value
+        document |= {
+            "op": "put",
+            "value": value if isinstance(value, str) else b64encode(value).decode("ascii"),
+            "base64": None if isinstance(value, str) else True,
+            "metadata": operation.metadata,
+            "expires_in": operation.expires_in_s,
+            "expires_at": operation.expires_at,
+        }
+    return {name: field for name, field in document.items() if field is not None}
+
+
+def change_of(
+    kind: EventKind, data: dict[str, Any], position: str | None, *, has_more: bool
+) -> Change:
+    """Return the event with this name and data."""
+    value = data.get("value")
+    if value is not None:
+        value = b64decode(value) if data.get("base64") else value.encode()
+    return Change(
+        kind,
+        data.get("key", ""),
+        data.get("version", ""),
+        value,
+        data.get("size"),
+        data.get("metadata"),
+        data.get("expiration"),
+        has_more,
+        position,
+    )
+
+
+def past_version_of(listed: dict[str, Any]) -> PastVersion:
+    """Return one version of a history."""
+    by = listed.get("by")
+    return PastVersion(
+        listed["version"],
+        listed["event"],
+        listed["time_ms"],
+        listed["current"],
+        listed.get("has_value", False),
+        listed.get("size"),
+        listed.get("metadata"),
+        listed.get("expiration"),
+        None if by is None else Author(by["token"], by["token_id"]),
+    )
