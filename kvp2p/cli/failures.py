@@ -17,6 +17,7 @@ REFUSED: Final = 3
 UNKNOWN: Final = 4
 NOT_PRINTED: Final = 5  # the programs in scripts/ use it too
 READ_ONLY: Final = 6  # only for `status`: no node accepts writes
+EXEC_FAILED: Final = 7  # only for `watch`: the command of --exec has failed
 INTERRUPTED: Final = 130  # 128 + SIGINT, as in shells
 
 _ADVICE: Final = {

@@ -41,6 +41,16 @@ Key = Annotated[
 Encoded = Annotated[
     bool, typer.Option("--encoded", help="KEY is percent-encoded, as in a URL: a%20b.")
 ]
+Prefix = Annotated[str, typer.Option(help="Only keys with this prefix.", show_default=False)]
+ExpiresIn = Annotated[
+    int | None,
+    typer.Option(
+        help="Seconds until the key expires, at least 60.",
+        min=TTL_SECONDS_MIN,
+        max=EXPIRES_IN_MAX,
+        show_default=False,
+    ),
+]
 IfMatch = Annotated[
     str | None,
     typer.Option(
@@ -79,8 +89,8 @@ def get(
       kvp2p get notes --encoded shopping%20list%0A
       kvp2p get notes -- -draft           a key that starts with a dash
     """
-    _check_version("--min-version", min_version)
-    key_bytes = _key_bytes(key, encoded=encoded)
+    check_version("--min-version", min_version)
+    key_bytes = key_bytes_of(key, encoded=encoded)
 
     kept = BytesIO()  # keeps the value if it is printed as JSON
 
@@ -128,15 +138,7 @@ def put(
         str | None,
         typer.Option(help="Any JSON value, up to 1024 bytes.", metavar="JSON", show_default=False),
     ] = None,
-    expires_in: Annotated[
-        int | None,
-        typer.Option(
-            help="Seconds until the key expires, at least 60.",
-            min=TTL_SECONDS_MIN,
-            max=EXPIRES_IN_MAX,
-            show_default=False,
-        ),
-    ] = None,
+    expires_in: ExpiresIn = None,
     expires_at: Annotated[
         int | None,
         typer.Option(
@@ -170,8 +172,8 @@ def put(
         usage("use either --if-match or --if-absent, not both")
     if expires_in is not None and expires_at is not None:
         usage("use either --expires-in or --expires-at, not both")
-    _check_version("--if-match", if_match)
-    key_bytes = _key_bytes(key, encoded=encoded)
+    check_version("--if-match", if_match)
+    key_bytes = key_bytes_of(key, encoded=encoded)
     parsed = _parse_metadata(metadata)
     told: dict[str, Any] = {"if_match": if_match, "if_none_match": if_absent}
     told |= {"expires_in_s": expires_in, "expires_at": expires_at}
@@ -223,8 +225,8 @@ def delete(
       kvp2p delete settings theme
       kvp2p delete settings theme --if-match 000000010193...
     """
-    _check_version("--if-match", if_match)
-    key_bytes = _key_bytes(key, encoded=encoded)
+    check_version("--if-match", if_match)
+    key_bytes = key_bytes_of(key, encoded=encoded)
 
     async def write(client: Client) -> WriteOutcome:
         return await client.delete(namespace, key_bytes, if_match=if_match)
@@ -236,9 +238,7 @@ def delete(
 def list_keys(
     session: Session,
     namespace: Namespace,
-    prefix: Annotated[
-        str, typer.Option(help="Only keys with this prefix.", show_default=False)
-    ] = "",
+    prefix: Prefix = "",
     limit: Annotated[int, typer.Option(help="Keys on a page, 1 to 1000.", min=1, max=1000)] = 1000,
     cursor: Annotated[
         str | None,
@@ -296,7 +296,7 @@ def _print_details(listed: list[KeyInfo]) -> None:
         (
             one.name,
             one.version,
-            "never" if one.expires_at is None else _moment(one.expires_at),
+            "never" if one.expires_at is None else moment(one.expires_at),
             "" if one.metadata is None else json.dumps(one.metadata, ensure_ascii=False),
         )
         for one in listed
@@ -304,7 +304,8 @@ def _print_details(listed: list[KeyInfo]) -> None:
     print_table(("NAME", "VERSION", "EXPIRES", "METADATA"), rows, folds="NAME")
 
 
-def _moment(seconds: int) -> str:
+def moment(seconds: int) -> str:
+    """Return a unix time as text, in UTC."""
     return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(seconds))
 
 
@@ -317,13 +318,18 @@ def _listed(one: KeyInfo) -> dict[str, Any]:
     return document
 
 
+def value_fields(value: bytes) -> dict[str, Any]:
+    """Return a value for a JSON document: as text if it is UTF-8, otherwise as base64."""
+    try:
+        return {"value": value.decode("utf-8")}
+    except UnicodeDecodeError:
+        return {"value": base64.b64encode(value).decode("ascii"), "base64": True}
+
+
 def _described(key: str, found: Found, value: bytes | None) -> dict[str, Any]:
     document: dict[str, Any] = {"key": key}
     if value is not None:
-        try:
-            document["value"] = value.decode("utf-8")
-        except UnicodeDecodeError:
-            document |= {"value": base64.b64encode(value).decode("ascii"), "base64": True}
+        document |= value_fields(value)
     return {
         **document,
         "version": found.version,
@@ -348,7 +354,8 @@ def _print_outcome(session: Session, outcome: WriteOutcome) -> None:
         )
 
 
-def _key_bytes(key: str, *, encoded: bool) -> bytes:
+def key_bytes_of(key: str, *, encoded: bool) -> bytes:
+    """Return the key in the argument KEY. Raises Failure if it is invalid."""
     if not key:
         usage("the key must not be empty")
     if not encoded:
@@ -367,6 +374,7 @@ def _parse_metadata(text: str | None) -> Any:
         usage(f"--metadata is not valid JSON: {error}")
 
 
-def _check_version(option: str, version: str | None) -> None:
+def check_version(option: str, version: str | None) -> None:
+    """Raise Failure if an option is set, but not to a version."""
     if version is not None and (len(version) != 40 or set(version) - set("0123456789abcdef")):
         usage(f"{option} must be a version: 40 lower-case hex digits, as `put` prints it")

@@ -18,6 +18,7 @@ from typing import Annotated
 
 import typer
 
+from kvp2p.addresses import URL_DEFAULT
 from kvp2p.cli import (
     accounts,
     authority,
@@ -26,6 +27,7 @@ from kvp2p.cli import (
     dev,
     encrypt,
     get_put_delete_list,
+    history_restore_key,
     import_export,
     init_serve_config,
     leader,
@@ -33,10 +35,11 @@ from kvp2p.cli import (
     namespaces,
     status,
     tokens,
+    watch,
 )
 from kvp2p.cli.failures import REFUSED, USAGE, Failure
 from kvp2p.cli.output import add_command
-from kvp2p.cli.session import URL_DEFAULT, Session, print_json
+from kvp2p.cli.session import Session, print_json
 from kvp2p.cli.standard_streams import run_program
 from kvp2p.errors import ConfigError, KvError
 
@@ -50,7 +53,7 @@ app = typer.Typer(
     epilog="Exit codes: 0 done, 1 not found (scrub, encrypt: damage found; status: a node has a "
     "problem), 2 wrong usage, 3 refused (nothing was written), 4 unknown (a write was sent but not "
     "confirmed), 5 done, but the output could not be written, 6 no node accepts writes (status), "
-    "130 interrupted before a write was sent.",
+    "7 the command of --exec failed (watch), 130 interrupted before a write was sent.",
 )
 
 add_command(app, "init", init_serve_config.init)
@@ -65,6 +68,9 @@ add_command(app, "get", get_put_delete_list.get, only_reads=True)
 add_command(app, "put", get_put_delete_list.put)
 add_command(app, "delete", get_put_delete_list.delete)
 add_command(app, "list", get_put_delete_list.list_keys, only_reads=True)
+add_command(app, "watch", watch.watch, only_reads=True)
+add_command(app, "history", history_restore_key.history, only_reads=True)
+add_command(app, "restore-key", history_restore_key.restore_key)
 add_command(app, "import", import_export.import_file)
 add_command(app, "export", import_export.export, only_reads=True)
 app.add_typer(namespaces.app, name="namespace")

@@ -5,6 +5,7 @@ those before it, which override the environment.
 Keeps true: no write is sent twice [I10]. Only this module turns errors of the client into failures
 of the command.
 In and out: `Session.run` calls an async function with an open client of the data port.
+`Session.client` opens a `kvp2p.Client`, for commands that need its failover, watch or history.
 `Session.api` sends a request to the API port. `Session.read_each` asks many nodes at once.
 
 A command that needs the API port takes its address from `--api-url`. Without this option, the
@@ -16,14 +17,15 @@ from __future__ import annotations
 import inspect
 import json
 import sys
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cached_property
 from typing import TYPE_CHECKING, Annotated, Any, Final, TypeVar
 
 import typer
 
-from kvp2p.addresses import connection_failure, parse_url
+from kvp2p.addresses import URL_DEFAULT, connection_failure, parse_url
 from kvp2p.cli.failures import (
     REFUSED,
     Failure,
@@ -39,9 +41,9 @@ from kvp2p.tls.contexts import client_context
 if TYPE_CHECKING:
     import httpx
 
+    from kvp2p import sdk
     from kvp2p.client import Client, Refused, Unknown
 
-URL_DEFAULT: Final = "http://127.0.0.1:8787"
 TIMEOUT_S: Final = 15.0  # a node needs at most 6 s for a write
 
 # The advice when no connection to the advertised address of an API port is possible.
@@ -157,6 +159,27 @@ class Session:
                 raise
             may_have_written = writes() if callable(writes) else writes and has_begun
             raise (interrupted_write() if may_have_written else interrupted()) from error
+
+    @contextmanager
+    def client(self, other_urls: Sequence[str] = ()) -> Iterator[sdk.Client]:
+        """Open a client of this node, and of others that may replace it. A call tries each node
+        once. Its errors leave the block as failures.
+        """
+        from kvp2p import sdk
+
+        urls = [self.url, *other_urls]
+        try:
+            with sdk.Client(
+                urls, self.token or "", ca_file=self.ca_file, timeout_s=self.timeout_s, retry_s=0
+            ) as client:
+                yield client
+        except sdk.OutcomeUnknown as error:
+            raise unknown(error.reason) from error
+        except sdk.RequestFailed as error:
+            if error.code in ("not_sent", "connection_lost"):
+                advice = _advice(error.message, None if error.code == "not_sent" else _NO_ANSWER)
+                raise Failure(REFUSED, error.code, error.message, advice) from error
+            raise refused(error.code, error.message) from error
 
     @cached_property
     def health(self) -> dict[str, Any]:
@@ -321,7 +344,7 @@ def session_of(
     """Return the session of this command. Raises Failure for an invalid address or token."""
     root: Session = context.find_root().obj
     session = Session(
-        _address("--url", url or root.url, f"the URL of a data port, such as {URL_DEFAULT}"),
+        data_address("--url", url or root.url),
         token or root.token,
         as_json or root.as_json,
         _address("--api-url", api_url, "the URL of an API port, such as http://127.0.0.1:8788")
@@ -370,6 +393,11 @@ def with_session(command: Callable[..., None]) -> Callable[..., None]:
 def _set_signature(run: Callable[..., None], parameters: list[inspect.Parameter]) -> None:
     named = [one.replace(kind=one.KEYWORD_ONLY) for one in parameters]
     run.__signature__ = inspect.Signature(named)  # type: ignore[attr-defined]
+
+
+def data_address(option: str, url: str) -> str:
+    """Return the address of a data port in an option. Raises Failure if it is invalid."""
+    return _address(option, url, f"the URL of a data port, such as {URL_DEFAULT}")
 
 
 def _address(option: str, url: str, expected: str) -> str:

@@ -1,4 +1,4 @@
-"""`kvp2p token create`, `list`, `revoke` and `recover`.
+"""`kvp2p token create`, `list`, `revoke`, `recover` and `url`.
 
 `create` prints only the token to stdout, so that scripts can read it. The token is shown only once.
 If it cannot be printed, it is revoked.
@@ -14,6 +14,7 @@ from urllib.parse import quote
 import typer
 
 from kvp2p.cli.failures import NOT_PRINTED, USAGE, Failure
+from kvp2p.cli.get_put_delete_list import Namespace, Prefix, moment
 from kvp2p.cli.output import (
     add_command,
     columns_shown,
@@ -22,15 +23,23 @@ from kvp2p.cli.output import (
     undone_if_not_printed,
 )
 from kvp2p.cli.recover_token import recover
-from kvp2p.cli.session import Session, print_json, report, with_api_session
-from kvp2p.limits import TOKEN_BYTES_PER_SECOND_MAX, TOKEN_REQUESTS_PER_SECOND_MAX
+from kvp2p.cli.session import Session, print_json, report, with_api_session, with_session
+from kvp2p.limits import (
+    TOKEN_BYTES_PER_SECOND_MAX,
+    TOKEN_REQUESTS_PER_SECOND_MAX,
+    URL_TOKEN_SECONDS_DEFAULT,
+    URL_TOKEN_SECONDS_MAX,
+    URL_TOKEN_SECONDS_MIN,
+)
 
 # The shortest time for which a token can be valid. A guess: a node whose clock is ahead by more
 # than this time never accepts the token.
 EXPIRES_IN_S_MIN: Final = 60
 
 app = typer.Typer(
-    no_args_is_help=True, help="Create, list, revoke and recover tokens.", rich_markup_mode=None
+    no_args_is_help=True,
+    help="Create, list, revoke and recover tokens; make tokens for URLs.",
+    rich_markup_mode=None,
 )
 
 
@@ -192,6 +201,47 @@ def revoke(
     report(session, {"revoked": token_id}, "Revoked.")
 
 
+@with_session
+def url_token(
+    session: Session,
+    namespace: Namespace,
+    prefix: Prefix = "",
+    expires_in: Annotated[
+        int,
+        typer.Option(
+            help="Seconds until the token expires.",
+            min=URL_TOKEN_SECONDS_MIN,
+            max=URL_TOKEN_SECONDS_MAX,
+        ),
+    ] = URL_TOKEN_SECONDS_DEFAULT,
+    as_url: Annotated[
+        bool, typer.Option("--watch", help="Print the whole URL of a watch with values.")
+    ] = False,
+) -> None:
+    """Print a short-lived token for URLs, as a browser needs it.
+
+    It can only get, list and watch keys, at any node, as the query parameter token=.
+    It is not stored, so `token list` does not show it. It ends early if your token is revoked.
+    Pages of other sites also need their origin in [http] cors_origins of kvp2p.toml.
+
+    Examples:
+      kvp2p token url settings --prefix flags/ --expires-in 300
+      curl -N "$(kvp2p token url settings --prefix flags/ --watch)"
+    """
+    from kvp2p.sdk.failover import target_of
+
+    with session.client() as client:
+        made = client.url_token(namespace, prefix, expires_in_s=expires_in)
+    url = session.url + target_of(
+        namespace, watch=True, values=True, prefix=prefix, token=made.token
+    )
+    if session.as_json:
+        print_json({"token": made.token, "expires_at": made.expires_at, "watch_url": url})
+        return
+    sys.stdout.write((url if as_url else made.token) + "\n")
+    say(f"The token expires at {moment(made.expires_at)}.")
+
+
 def _refuse_last_admin(token_id: str, tokens: list[dict[str, Any]]) -> None:
     """Raise Failure if the token is the last admin token of the cluster."""
     now = time.time()
@@ -244,3 +294,4 @@ add_command(app, "create", create)
 add_command(app, "list", list_tokens, only_reads=True)
 add_command(app, "revoke", revoke)
 add_command(app, "recover", recover)
+add_command(app, "url", url_token, only_reads=True)

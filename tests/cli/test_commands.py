@@ -692,6 +692,9 @@ def test_every_command_has_help_with_an_example(kvp2p: Run) -> None:
         "put",
         "delete",
         "list",
+        "watch",
+        "history",
+        "restore-key",
         "import",
         "export",
         "status",
@@ -708,6 +711,7 @@ def test_every_command_has_help_with_an_example(kvp2p: Run) -> None:
         *groups,
         ("namespace", "delete"),
         ("token", "revoke"),
+        ("token", "url"),
         ("member", "list"),
         ("member", "remove"),
         *(

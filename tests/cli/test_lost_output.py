@@ -77,6 +77,7 @@ def test_only_reading_commands_may_lose_output_without_a_message() -> None:
     assert set(reading(typer.main.get_command(app), "")) == {
         *("serve", "config", "scrub", "get", "list", "export", "status"),
         *(f"{group} list" for group in groups),
+        *("watch", "history", "token url"),
         "leader journal",
         "cluster ca",
     }
