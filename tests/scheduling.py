@@ -5,7 +5,7 @@ from __future__ import annotations
 from xdist.scheduler import LoadScopeScheduling
 
 # All files of one of these folders use the same cluster.
-FOLDERS_OF_ONE_PROCESS = ("tests/bad_input", "tests/cluster", "tests/conformance")
+FOLDERS_OF_ONE_PROCESS = ("tests/bad_input", "tests/cluster", "tests/conformance", "tests/sdk")
 # The tests of these folders share nothing, and some take long. So each may run in any process.
 FOLDERS_OF_ALL_PROCESSES = ("tests/sim", "tests/sim/real_nodes")
 

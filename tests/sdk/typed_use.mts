@@ -1,0 +1,21 @@
+// A program that only the type checker reads: right uses must pass, and wrong ones must not.
+
+import { Client, KvError, type Value } from "kvp2p";
+
+const kv = new Client({ url: ["http://n1:8787"], token: async () => "kvu_" });
+const found: Value | null = await kv.get("n", "k", { waitSeconds: 1 });
+const version: string = await kv.put("n", "k", new Blob([]), { expiresAt: found?.expiration });
+await kv.write("n", [{ op: "put", key: "k", value: new Uint8Array(1), ifVersion: version }]);
+for await (const event of kv.watch("n", { signal: AbortSignal.timeout(1) })) {
+  if (event.type === "put") event.value?.toUpperCase();
+  // @ts-expect-error: `ready` has no key
+  event.key;
+}
+await kv.delete("n", "k").catch((error) => error instanceof KvError && error.applied);
+
+// @ts-expect-error: the result may be "unchanged"
+(await kv.get("n", "k", { unlessVersion: version }))?.text();
+// @ts-expect-error: an object is not a value
+await kv.put("n", "k", { a: 1 });
+// @ts-expect-error: a put needs a value
+await kv.write("n", [{ op: "put", key: "k" }]);
