@@ -233,7 +233,8 @@ def test_backup_restore_and_scrub_work_as_documented(five_minutes: FiveMinutes) 
     document = ROOT / "kvp2p/supervisor/OPERATIONS.md"
     (backup,) = code_blocks(document, "Back up and restore")
     (scrub,) = code_blocks(document, "Find damage on the disk")
-    commands = backup.replace("monday.backup ./n1", "monday.backup ./n1-again") + scrub
+    (read,) = code_blocks(document, "Read a backup")
+    commands = backup.replace("monday.backup ./n1", "monday.backup ./n1-again") + read + scrub
     run_shell(commands, five_minutes.directory, five_minutes.environment)
     assert (five_minutes.directory / "n1-again/store").exists()
 

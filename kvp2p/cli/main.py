@@ -26,9 +26,10 @@ from kvp2p.cli import (
     cluster_settings,
     dev,
     encrypt,
+    export,
     get_put_delete_list,
     history_restore_key,
-    import_export,
+    import_file,
     init_serve_config,
     leader,
     members,
@@ -71,8 +72,8 @@ add_command(app, "list", get_put_delete_list.list_keys, only_reads=True)
 add_command(app, "watch", watch.watch, only_reads=True)
 add_command(app, "history", history_restore_key.history, only_reads=True)
 add_command(app, "restore-key", history_restore_key.restore_key)
-add_command(app, "import", import_export.import_file)
-add_command(app, "export", import_export.export, only_reads=True)
+add_command(app, "import", import_file.import_file)
+add_command(app, "export", export.export, only_reads=True)
 app.add_typer(namespaces.app, name="namespace")
 app.add_typer(accounts.app, name="account")
 app.add_typer(tokens.app, name="token")

@@ -118,6 +118,29 @@ def byte_progress(word: str, *, is_long: bool = True) -> Iterator[OnProgress]:
 
 
 @contextmanager
+def count_progress(word: str, total: int, *, is_shown: bool = True) -> Iterator[Callable[[], None]]:
+    """Show a progress bar if stderr is a terminal and the bar `is_shown`. Yields the function to
+    call after each of `total` steps.
+    """
+    if not is_shown or not sys.stderr.isatty():
+        yield lambda: None
+        return
+    from rich.console import Console
+    from rich.progress import (
+        BarColumn,
+        MofNCompleteColumn,
+        Progress,
+        TextColumn,
+        TimeRemainingColumn,
+    )
+
+    columns = (TextColumn(word), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn())
+    with Progress(*columns, console=Console(stderr=True), redirect_stdout=False) as progress:
+        task = progress.add_task(word, total=total)
+        yield lambda: progress.advance(task)
+
+
+@contextmanager
 def exit_code_kept(code: int, message: str) -> Iterator[None]:
     """If the body of the `with` cannot print, raise Failure with the exit code `code`. If `code` is
     0, raise NotPrinted instead. The error text begins with `message`.

@@ -1,57 +1,48 @@
-"""`kvp2p import` and `export`, in Cloudflare's bulk format.
+"""`kvp2p import`: stores the entries of a file in Cloudflare's bulk format.
 
 Decides: how many writes an import has in flight, and after which errors it stops.
 Keeps true:
 * The whole file is checked before the first write. Expired entries are skipped.
 * Each write is sent once. The final report counts acknowledged, refused, unknown and unsent writes,
   even after Ctrl-C [I10].
-* An import limits the number and the total size of the writes in flight. An export holds one value
-  in memory at a time [I9].
-* An export replaces an existing file only when the new one is complete.
+* An import limits the number and the total size of the writes in flight [I9].
 
 The format is a JSON array of {"key", "value", "metadata"?, "expiration"?, "base64"?}.
 """
 
 from __future__ import annotations
 
-import base64
 import json
 import signal
 import sys
 import time
-from collections.abc import AsyncIterator, Iterator, Mapping
-from contextlib import asynccontextmanager, contextmanager
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from itertools import islice
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Final, TextIO
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
-from kvp2p.atomic_file import replace_atomically
-from kvp2p.cli.failures import REFUSED, UNKNOWN, Failure, not_written, refused, usage
+from kvp2p.cli.failures import REFUSED, UNKNOWN, Failure, refused, usage
 from kvp2p.cli.get_put_delete_list import Namespace
-from kvp2p.cli.output import say, shown
+from kvp2p.cli.output import count_progress, say, shown
 from kvp2p.cli.session import (
     Session,
-    Token,
-    Url,
     print_json,
-    session_of,
     with_session,
 )
-from kvp2p.cli.standard_streams import utf8_text
 from kvp2p.errors import RequestError
 from kvp2p.http.cloudflare_bulk_items import value_of
 from kvp2p.limits import EXPIRES_AT_MAX, EXPIRES_IN_MAX, TTL_SECONDS_MIN
 
 if TYPE_CHECKING:
-    from kvp2p.client import Client, Found, KeyInfo
+    from kvp2p.client import Client
 
 # An import stops after this many failed writes, because the others would probably fail too, for
 # example when there is no leader.
 FAILURES_MAX: Final = 10
-EXPORT_BATCH: Final = 64  # values requested at a time; they arrive one after the other
 # The limit for the total size of the values that an import has in flight. A guess: two values of
 # the greatest allowed size fit.
 UNDERWAY_BYTES_MAX: Final = 64 * 1024 * 1024
@@ -127,7 +118,7 @@ def import_file(
     items = parse_bulk(_read_json(file), time.time())
     tally = Tally()
 
-    with _progress(len(items)) as advance:
+    with count_progress("writing", len(items)) as advance:
 
         async def load(client: Client) -> None:
             import trio
@@ -259,81 +250,6 @@ def _report(tally: Tally, total: int, cut_short: Failure | None, *, as_json: boo
     raise Failure(UNKNOWN if tally.unknown else status, code, message, advice, document)
 
 
-def export(
-    context: typer.Context,
-    namespace: Namespace,
-    prefix: Annotated[
-        str, typer.Option(help="Only keys with this prefix.", show_default=False)
-    ] = "",
-    output: Annotated[
-        Path | None, typer.Option("--output", "-o", help="Write to a file.", show_default=False)
-    ] = None,
-    url: Url = None,
-    token: Token = None,
-) -> None:
-    """Print all keys and values as a file for `kvp2p import`.
-
-    Values that are not UTF-8 are encoded in base64. Keys are read one after the other, so the
-    result is not a snapshot of one moment.
-
-    Examples:
-      kvp2p export settings > dump.json
-      kvp2p export logs --prefix 2026-11- --output november.json
-    """
-    session = session_of(context, url, token, as_json=False)
-
-    async def walk(client: Client, stream: TextIO) -> int:
-        count, cursor, head = 0, None, "["
-        while True:
-            page = await client.list_keys(namespace, prefix, 1000, cursor)
-            # Write the `[` only after the first request has succeeded. So nothing is printed if the
-            # namespace is missing.
-            stream.write(head)
-            head = ""
-            for start in range(0, len(page.keys), EXPORT_BATCH):
-                batch = page.keys[start : start + EXPORT_BATCH]
-
-                def write(
-                    index: int, found: Found | None, batch: tuple[KeyInfo, ...] = batch
-                ) -> None:
-                    nonlocal count
-                    if found is not None:  # None: the key was deleted after it was listed
-                        text = json.dumps(_exported(batch[index], found), ensure_ascii=False)
-                        stream.write((",\n" if count else "\n") + text)
-                        count += 1
-
-                await client.get_each(namespace, [one.name for one in batch], write)
-            cursor = page.cursor
-            if cursor is None:
-                stream.write("\n]\n" if count else "]\n")
-                return count
-
-    try:
-        if output is None:
-            count = session.run(lambda client: walk(client, sys.stdout))
-        else:
-            with replace_atomically(output) as raw:
-                stream = utf8_text(raw)
-                count = session.run(lambda client: walk(client, stream))
-                stream.detach()
-    except OSError as error:
-        raise not_written(output, error) from error
-    say("1 key" if count == 1 else f"{count} keys")
-
-
-def _exported(info: KeyInfo, found: Found) -> dict[str, Any]:
-    document: dict[str, Any] = {"key": info.name}
-    try:
-        document["value"] = found.value.decode("utf-8")
-    except UnicodeDecodeError:
-        document |= {"value": base64.b64encode(found.value).decode("ascii"), "base64": True}
-    if found.metadata is not None:
-        document["metadata"] = found.metadata
-    if found.expires_at is not None:
-        document["expiration"] = found.expires_at
-    return document
-
-
 def _read_json(file: Path) -> object:
     try:
         raw = sys.stdin.buffer.read() if str(file) == "-" else file.read_bytes()
@@ -410,24 +326,3 @@ def _seconds_of(
     if type(seconds) not in (int, float) or not least <= seconds <= most:
         usage(f"{where}: {name} must be a number of seconds from {least} to {most}")
     return int(seconds)
-
-
-@contextmanager
-def _progress(total: int) -> Iterator[Any]:
-    """Show a progress bar if stderr is a terminal. Yields a function to call after each write."""
-    if not sys.stderr.isatty():
-        yield lambda: None
-        return
-    from rich.console import Console
-    from rich.progress import (
-        BarColumn,
-        MofNCompleteColumn,
-        Progress,
-        TextColumn,
-        TimeRemainingColumn,
-    )
-
-    columns = (TextColumn("writing"), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn())
-    with Progress(*columns, console=Console(stderr=True)) as progress:
-        task = progress.add_task("writing", total=total)
-        yield lambda: progress.advance(task)
