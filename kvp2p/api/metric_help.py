@@ -4,7 +4,7 @@ Decides: which metrics a node has. The node process, the gateways and the api pr
 with these names.
 Keeps true: names follow the conventions of Prometheus, and `promtool check metrics` finds no fault.
 A test compares this table with the metrics of a real node. `scripts/docs_tables metrics` shows it
-in OPERATIONS.md.
+in deploy/METRICS.md.
 """
 
 from __future__ import annotations
@@ -22,6 +22,10 @@ METRIC_HELP: Final = {
     "kvp2p_node_takes_writes": "1 if this node accepts writes now: it leads or reaches the leader.",
     "kvp2p_node_term": "Number of the leader's term. It rises each time a node begins to lead.",
     "kvp2p_node_candidates": "Nodes that elect the leader and confirm its writes.",
+    "kvp2p_node_spare_candidates": (
+        "How many more candidates may fail before writes stop, as this node sees it. Below 0, it"
+        " reaches no majority."
+    ),
     "kvp2p_node_terms_led_total": "How often this node has begun to lead since its start.",
     "kvp2p_node_lag_seconds": (
         "For how long the node has been behind the leader, or without a link to it."
