@@ -58,7 +58,9 @@ def test_named_tests_exist(document: Path) -> None:
         assert re.search(rf"def test_\w*{words}", source) or not words, f"{path} has no {words}"
 
 
-def run_shell(commands: str, folder: Path, environment: dict[str, str]) -> str:
+def run_shell(
+    commands: str, folder: Path, environment: dict[str, str], seconds_max: float = 120
+) -> str:
     """Run commands in one shell that stops at the first failure; return what they print."""
     done = subprocess.run(
         ["bash", "-euo", "pipefail", "-c", commands],
@@ -67,7 +69,7 @@ def run_shell(commands: str, folder: Path, environment: dict[str, str]) -> str:
         stdin=subprocess.DEVNULL,
         capture_output=True,
         text=True,
-        timeout=120,
+        timeout=seconds_max,
         check=False,
     )
     assert done.returncode == 0, f"{commands}\n{done.stdout}\n{done.stderr}"

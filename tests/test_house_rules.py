@@ -59,7 +59,8 @@ MAY_IMPORT: dict[str, set[str]] = {
     "tls": CORE,
     **dict.fromkeys(PROCESSES, SERVICES),
     "sdk": {"client", "tls.contexts", *BASE},
-    "cli": {"sdk", *PROCESSES, *SERVICES},
+    "deploy": {"supervisor", *SERVICES},
+    "cli": {"deploy", "sdk", *PROCESSES, *SERVICES},
     "sim": WIRE
     | {"runtime", "net", "store.memory_store", "store.read_transaction", "store.list_pages"},
     "": {"cli", "sdk", "store", *BASE},

@@ -24,6 +24,7 @@ from kvp2p.cli import (
     authority,
     backup_restore_scrub,
     cluster_settings,
+    deploy,
     dev,
     encrypt,
     export,
@@ -60,6 +61,7 @@ app = typer.Typer(
 add_command(app, "init", init_serve_config.init)
 add_command(app, "serve", init_serve_config.serve, only_reads=True)
 add_command(app, "config", init_serve_config.config, only_reads=True)
+add_command(app, "deploy", deploy.deploy, only_reads=True)
 add_command(app, "dev", dev.dev)
 add_command(app, "backup", backup_restore_scrub.backup)
 add_command(app, "restore", backup_restore_scrub.restore)

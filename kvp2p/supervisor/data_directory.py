@@ -235,11 +235,16 @@ def _require_unused(directory: Path) -> None:
         )
 
 
-def _write_settings(path: Path, name: str, given: Mapping[str, object]) -> None:
+def settings_text(name: str, given: Mapping[str, object]) -> str:
+    """Return the text of `kvp2p.toml` for a node with these settings."""
     lines = [f"# Settings of node {name}. All other settings have their defaults."]
     lines += [f"{key} = {toml_value(value)}" for key, value in given.items()]
+    return "\n".join(lines) + "\n"
+
+
+def _write_settings(path: Path, name: str, given: Mapping[str, object]) -> None:
     with path.open("w", encoding="utf-8") as file:
-        file.write("\n".join(lines) + "\n")
+        file.write(settings_text(name, given))
         file.flush()
         os.fsync(file.fileno())
 

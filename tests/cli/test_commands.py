@@ -688,6 +688,7 @@ def test_every_command_has_help_with_an_example(kvp2p: Run) -> None:
         "init",
         "serve",
         "config",
+        "deploy",
         "get",
         "put",
         "delete",

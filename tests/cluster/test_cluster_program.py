@@ -21,6 +21,7 @@ from scripts.programs import ROOT
 from scripts.programs.cluster.node_status import are_equal, http_request
 from scripts.programs.cluster.start_nodes import add_node, start_cluster, wait_until_ready
 from scripts.programs.cluster.state_file import CannotError, Node, State, write_state
+from scripts.programs.docs_tables.metrics_table import type_of
 from tests.api.metric_rules import described_metrics, faults
 from tests.cluster.rig import PROGRAM, SECONDS_MAX, Cluster
 
@@ -144,6 +145,7 @@ def test_metrics_follow_the_conventions_and_match_the_documents(cluster: Cluster
         time.sleep(0.05)
     assert names == METRIC_HELP.keys()
     assert list(faults(text)) == []
+    assert [one.name for one in described_metrics(text) if one.kind != type_of(one.name)] == []
     assert len(set(METRIC_HELP.values())) == len(METRIC_HELP), "each metric has its own help text"
 
 

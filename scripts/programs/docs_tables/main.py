@@ -2,7 +2,7 @@
 
     bad-input      what a node answers to bad input: the rows of tests/bad_input
     compatibility  Cloudflare's behaviour and that of kvp2p: the cases of tests/conformance
-    metrics        the names and help texts of all metrics: kvp2p/api/metric_help.py
+    metrics        all metrics and alerts: kvp2p/api/metric_help.py and kvp2p/deploy/alerts.yml
 
 Exit status: 0 done; 1 the tests of `compatibility` failed, and nothing was written; 2 wrong usage.
 """
@@ -40,7 +40,7 @@ TABLES: Final = {
         compatibility.put_into,
     ),
     "metrics": Table(
-        ROOT / "kvp2p/supervisor/OPERATIONS.md", metrics_table.markdown, metrics_table.put_into
+        ROOT / "kvp2p/deploy/METRICS.md", metrics_table.markdown, metrics_table.put_into
     ),
 }
 

@@ -1,0 +1,261 @@
+# Alert rules for kvp2p. They expect one job of Prometheus for each cluster, with a name that begins
+# with kvp2p. `critical` needs a person now. `warning` can wait for the next working day.
+# The thresholds and waiting times are guesses: change them to fit your cluster.
+
+groups:
+  - name: kvp2p-cluster
+    rules:
+      # This also fires if no node answers. It does not fire if Prometheus cannot reach the leader,
+      # but the other nodes can. It asks `takes_writes`, because a leader that has lost its majority
+      # still reports `leads`. An election usually takes 2 to 4 s.
+      - alert: Kvp2pNoLeader
+        expr: |
+          count by (job) (up{job=~"kvp2p.*"})
+          unless on (job) kvp2p_node_takes_writes == 1
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.job }} has no leader that takes writes"
+          description: >-
+            Writes are refused. Nodes that run still answer reads. Run `kvp2p status`, and start
+            the nodes that are down. Only if most candidates are lost for good, run
+            `kvp2p leader promote NODE`. If `status` finds no fault, Prometheus reaches no node:
+            check its token and certificate.
+
+      - alert: Kvp2pNoSpareCandidate
+        expr: |
+          kvp2p_node_spare_candidates == 0
+          and kvp2p_node_candidates > 1
+          and kvp2p_node_leads == 1
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: "Writes to {{ $labels.job }} stop if one more candidate is lost"
+          description: >-
+            `kvp2p status` names the missing candidate. Start it. If its machine is lost, add a
+            new node, and remove the lost one with `kvp2p member remove NODE`. Do not restart
+            other nodes meanwhile.
+
+      - alert: Kvp2pLeaderChangesOften
+        expr: max by (job) (changes(kvp2p_node_term[30m])) > 5
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The leader of {{ $labels.job }} has changed more than 5 times in 30 minutes"
+          description: >-
+            Writes wait at each change. Look for restarts, a slow disk or lost links in the logs
+            of the candidates. On a slow network, raise `election_timeout_ms` on all nodes.
+
+      - alert: Kvp2pDataDiffers
+        expr: kvp2p_node_diverged == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} and a peer have the same writes, but other state hashes"
+          description: >-
+            One of the two stores is damaged. `kvp2p status` shows which node differs. Run
+            `kvp2p scrub DIR` on both machines, and replace the damaged node by a new one.
+
+      - alert: Kvp2pNodeRunsTwice
+        expr: max by (job) (kvp2p_node_copied_nodes) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Two machines run the same node of {{ $labels.job }}"
+          description: >-
+            A node directory was copied, or a backup was restored beside the original.
+            `kvp2p status` names both addresses. Stop one of the two.
+
+      - alert: Kvp2pPurgeBlocked
+        expr: max by (job) (kvp2p_node_purge_blocked) == 1
+        for: 6h
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} cannot remove deleted keys"
+          description: >-
+            Deleted keys keep using disk space. `kvp2p status` gives the reason. Most often, a
+            lost node must be started, or removed with `kvp2p member remove NODE`.
+
+      - alert: Kvp2pNotScraped
+        expr: absent(up{job=~"kvp2p.*"})
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: Prometheus knows no node of kvp2p
+          description: >-
+            No other alert can fire. Check that the name of the job begins with kvp2p, and that
+            the job finds its targets.
+
+  - name: kvp2p-node
+    rules:
+      - alert: Kvp2pNodeDown
+        expr: up{job=~"kvp2p.*"} == 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} does not answer Prometheus"
+          description: >-
+            Start the node: it catches up by itself. If it runs, read its log, and the error on
+            the page Targets of Prometheus.
+
+      - alert: Kvp2pNodeNotReady
+        expr: kvp2p_node_ready == 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} lacks data that its peers have"
+          description: >-
+            This is normal while a new node copies a large store. Otherwise, `kvp2p status` and
+            `/readyz` of the node give the reason.
+
+      - alert: Kvp2pNodeRefusesWrites
+        expr: |
+          kvp2p_node_takes_writes == 0
+          and on (job) kvp2p_node_takes_writes == 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} refuses writes, but other nodes take them"
+          description: >-
+            Most often, the node cannot reach the leader. `kvp2p status` gives the reason. Send
+            writes to another node meanwhile.
+
+      - alert: Kvp2pNodeLags
+        expr: |
+          kvp2p_node_lag_seconds > 30
+          and on (job) kvp2p_node_leads == 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has been behind the leader for more than 30 s"
+          description: >-
+            The node answers reads with old data. Check its disk, and its link to the leader.
+            `kvp2p status` shows missing links.
+
+      - alert: Kvp2pLinksMissing
+        expr: max by (job) (kvp2p_node_missing_links) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Some nodes of {{ $labels.job }} have no link to each other"
+          description: >-
+            `kvp2p status` names them. Start nodes that are down, and remove lost ones with
+            `kvp2p member remove NODE`. The mesh port must be reachable in both directions.
+
+      - alert: Kvp2pLargeValuesMissing
+        expr: |
+          kvp2p_node_pending_values > 0
+          and rate(kvp2p_node_chunks_pulled_total[5m]) == 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} waits for large values, and receives none"
+          description: >-
+            Readers of this node see the previous values. Check its disk and its links with
+            `kvp2p status`, and start the nodes that are down.
+
+      - alert: Kvp2pDiskFull
+        expr: kvp2p_node_disk_full == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The disk of {{ $labels.instance }} is full"
+          description: >-
+            The node stores no new values. If it leads, all such writes are refused. Free some
+            space, or enlarge the disk. The node continues by itself.
+
+      # The forecast counts only when the store is larger than the free space. Otherwise a short
+      # import into an empty disk would fire the alert.
+      - alert: Kvp2pDiskAlmostFull
+        expr: |
+          kvp2p_node_disk_free_bytes < 1024 * 1024 * 1024
+          or (
+            predict_linear(kvp2p_node_disk_free_bytes[6h], 24 * 3600) < 0
+            and kvp2p_node_disk_free_bytes < kvp2p_node_store_bytes
+          )
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The disk of {{ $labels.instance }} has less than 1 GiB, or one day, left"
+          description: >-
+            Free some space, or enlarge the disk. Every node stores all data, so check the other
+            nodes, too.
+
+      - alert: Kvp2pCertificateExpires
+        expr: kvp2p_node_certificate_expiry_timestamp_seconds - time() < 5 * 24 * 3600
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "A certificate of {{ $labels.instance }} expires in less than 5 days"
+          description: >-
+            If you have set `certificate_file`, replace this file. Otherwise the node has failed
+            to renew its own certificate, and its log gives the reason.
+
+      - alert: Kvp2pMasterKeyLost
+        expr: kvp2p_node_master_key_lost == 1
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "The master key of {{ $labels.instance }} is missing or has changed"
+          description: >-
+            Do not stop the node: it could not start again. Put the right key back. If the key is
+            lost, add a new node while this one still runs.
+
+      - alert: Kvp2pClockWrong
+        expr: |
+          abs(kvp2p_node_clock_skew_seconds) > 1
+          or abs(kvp2p_node_leader_clock_ahead_seconds) > 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The clock of {{ $labels.instance }} is more than 1 s off the cluster's clock"
+          description: >-
+            Values may expire at the wrong time. Check the time service of all machines.
+            `kvp2p status` says whether the nodes must then be restarted.
+
+      - alert: Kvp2pAuditLogFails
+        expr: |
+          kvp2p_audit_failing_processes > 0
+          or increase(kvp2p_audit_dropped_lines_total[10m]) > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} cannot write its audit log"
+          description: >-
+            Lines are lost, or changes are refused, as the setting `when_full` says. Rotate the
+            file, or free some space. The log of the node gives the reason.
+
+      - alert: Kvp2pRequestsFail
+        expr: |
+          sum by (job, instance) (rate(kvp2p_gateway_requests_total{status=~"5.."}[5m]))
+          / sum by (job, instance) (rate(kvp2p_gateway_requests_total[5m])) > 0.05
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} answers more than 5 % of its requests with 5xx"
+          description: >-
+            Run `kvp2p status`. 503 means that the node is not ready, busy or without a leader,
+            504 that writes are not confirmed in time, and 507 that a disk is full.
+
+      - alert: Kvp2pWritesSlow
+        expr: |
+          histogram_quantile(0.99,
+            sum by (job, instance, le) (rate(kvp2p_gateway_write_duration_seconds_bucket[5m]))
+          ) > 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "More than 1 % of the writes to {{ $labels.instance }} take over 1 s"
+          description: >-
+            This is normal for large values. Otherwise check the disks of the candidates, and the
+            links between them and this node.
+
+      - alert: Kvp2pConnectionsRefused
+        expr: rate(kvp2p_gateway_connections_refused_total[5m]) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} refuses connections, because it has too many"
+          description: >-
+            Look for a client that does not close its connections. Otherwise raise `gateways`,
+            or `connections_max` under `[http]`.

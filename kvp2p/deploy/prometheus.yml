@@ -1,0 +1,25 @@
+# Lets Prometheus scrape a cluster of three nodes, and evaluate the alerts. Put beside this file:
+#
+#     kvp2p deploy alerts.yml > alerts.yml
+#     kvp2p token create prometheus --permission read > kvp2p.token
+#     kvp2p cluster ca > kvp2p-ca.pem
+
+global:
+  scrape_interval: 15s
+  evaluation_interval: 15s
+
+rule_files:
+  - alerts.yml
+
+scrape_configs:
+  # One job for each cluster. The alerts expect that its name begins with kvp2p.
+  - job_name: kvp2p
+    scheme: https
+    tls_config:
+      ca_file: kvp2p-ca.pem
+    authorization:
+      credentials_file: kvp2p.token
+    static_configs:
+      # The API port of every node. For kubernetes.yaml in the namespace NS, the first one is
+      # kvp2p-0.kvp2p-nodes.NS.svc:8788.
+      - targets: ["10.0.0.1:8788", "10.0.0.2:8788", "10.0.0.3:8788"]
