@@ -205,14 +205,16 @@ def test_pods_form_one_cluster_even_if_the_first_loses_its_volume(
     until(lambda: all(pod.passes_probes() for pod in pods))
     trust = ssl.create_default_context(cadata=kubernetes.field_of("ca.pem"))
     headers = {"Authorization": f"Bearer {kubernetes.field_of('token')}"}
-    with httpx.Client(verify=trust, headers=headers, timeout=SECONDS_MAX) as client:
+    transport = httpx.HTTPTransport(verify=trust, retries=8)  # the API port opens after the others
+    with httpx.Client(transport=transport, headers=headers, timeout=SECONDS_MAX) as client:
 
         def ask(pod: Pod, port: str, path: str, method: str = "GET", **more: Any) -> httpx.Response:
             return client.request(method, f"https://{pod.address}:{PORTS[port]}{path}", **more)
 
         until(
             lambda: all(
-                ask(pod, "api", "/admin/v1/status").json()["spare_candidates"] == 1 for pod in pods
+                ask(pod, "api", "/admin/v1/status").json().get("spare_candidates") == 1
+                for pod in pods
             )
         )
         until(lambda: ask(third, "data", "/v1/flags", "PUT").is_success)

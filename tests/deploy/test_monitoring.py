@@ -16,7 +16,7 @@ import yaml
 
 from kvp2p.api.metric_help import METRIC_HELP
 from kvp2p.deploy import FOLDER
-from scripts.programs.cluster.node_status import find_leader
+from scripts.programs.cluster.node_status import find_leader, http_request
 from scripts.programs.cluster.ports import choose_ports
 from scripts.programs.docs_tables.metrics_table import alert_rules, metrics_in, unit_of
 from tests.cluster.rig import SECONDS_MAX, Cluster, running_cluster
@@ -239,6 +239,13 @@ def test_prometheus_fills_the_dashboard_and_alerts_when_the_leader_is_lost(tmp_p
             alerts = query(prometheus, 'ALERTS{alertstate="firing"}')
             return {one["metric"]["alertname"] for one in alerts}
 
+        def have_numbers(texts: list[str]) -> bool:
+            for method in ("PUT", "GET"):  # without requests, their durations are NaN
+                path, token = "/v1/flags/theme", cluster.state.admin_token
+                http_request(cluster.node("n2"), "data", path, token, method)
+            results = (query(prometheus, text) for text in texts)
+            return all(found and found[0]["value"][1] != "NaN" for found in results)
+
         def kill_leader() -> None:
             until(lambda: find_leader(cluster.state))
             found = find_leader(cluster.state)
@@ -246,8 +253,8 @@ def test_prometheus_fills_the_dashboard_and_alerts_when_the_leader_is_lost(tmp_p
             cluster.kill(found[0].name)
 
         until(lambda: query(prometheus, "sum(kvp2p_node_spare_candidates) == 3"))
-        for text in QUERIES:
-            until(lambda: query(prometheus, text))  # noqa: B023  called at once
+        cluster.kvp2p("namespace", "create", "flags")
+        until(lambda: have_numbers(QUERIES))
         # The disk of this machine may really be almost full.
         until(lambda: firing() <= {"Kvp2pDiskAlmostFull"})
 
