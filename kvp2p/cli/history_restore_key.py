@@ -56,8 +56,8 @@ def history(
       gone     the value has expired, or was large (over 32 KiB) and has been replaced
       deleted  the key was deleted at this time
 
-    A node keeps old versions for a day, within 64 MiB: see log_age_ms and history_bytes_max
-    under [replica] in kvp2p.toml. The token that wrote a version is shown if the
+    A node keeps old versions for a day, within 64 MiB: see [replica] log_age_ms and
+    [store] history_bytes_max in kvp2p.toml. The token that wrote a version is shown if the
     node that took the write logs keys ([audit] keys = "writes"), and if your token may write.
 
     Examples:

@@ -38,7 +38,7 @@ def watch(
     after: Annotated[
         str | None,
         typer.Option(
-            help="Go on behind the line that had this position.",
+            help="Continue after the line that had this position.",
             metavar="POSITION",
             show_default=False,
         ),
