@@ -46,12 +46,14 @@ class ReadRouter:
         if wait is not None and target.route is not Route.KEY:
             raise RequestError("bad_request", "KV-Wait is for one key; for many keys, use ?watch")
         has_version = version is None or self.get_handler.has_version(version)
-        if target.route is Route.HISTORY:
-            self.history.check(target, fields)
-        elif has_version and wait is None:
+        if has_version and wait is None and target.route is not Route.HISTORY:
             return self._read_now(exchange, fields, wants_body=exchange.method == b"GET")
-        else:
-            self._read_now(exchange, fields, wants_body=False)  # only to check the request
+        try:
+            self._check(exchange, fields)
+        except RequestError as error:
+            # A new namespace may arrive with the version.
+            if has_version or error.code != "namespace_not_found":
+                raise
         done = trio.Event()
         exchange.stop_waiting = done.set
 
@@ -66,6 +68,13 @@ class ReadRouter:
 
         self.delayed.wait_for(exchange, read_later)
         return None
+
+    def _check(self, exchange: Exchange, fields: HeaderFields) -> None:
+        """Raise RequestError if a request is invalid or not allowed, so that it does not wait."""
+        if exchange.target.route is Route.HISTORY:
+            self.history.check(exchange.target, fields)
+        else:
+            self._read_now(exchange, fields, wants_body=False)
 
     def _read_now(self, exchange: Exchange, fields: HeaderFields, *, wants_body: bool) -> Response:
         target = exchange.target

@@ -1,12 +1,23 @@
-"""Reads with KV-Wait."""
+"""Reads that wait: with KV-Wait, or for a namespace with KV-Min-Version."""
 
 import time
 from pathlib import Path
 
 import pytest
 
-from kvp2p.core.data.operations import Delete
-from tests.gateway.rig import NAMESPACE, READER, Rig, Wire, hex_version, request, rig, until
+from kvp2p.core.data.operations import CreateNamespace, Delete, Outcome
+from kvp2p.ids import NamespaceId
+from tests.gateway.rig import (
+    ACCOUNT,
+    NAMESPACE,
+    READER,
+    Rig,
+    Wire,
+    hex_version,
+    request,
+    rig,
+    until,
+)
 
 
 async def begin_wait(r: Rig, version: str | None, seconds: int = 300) -> Wire:
@@ -65,6 +76,17 @@ async def test_node_that_is_behind_the_client_does_not_answer_with_an_older_valu
             r.writer.put(b"k", b"known")
             r.writer.put(b"k", b"newer")
             assert (await wire.reply()).body == b"newer"
+
+
+async def test_read_with_a_minimum_version_waits_for_a_new_namespace(short_tmp_path: Path) -> None:
+    async with rig(short_tmp_path) as r:
+
+        def catch_up(_: object) -> Outcome:
+            return r.writer.write(CreateNamespace(NamespaceId(b"x" * 16), ACCOUNT, "new"))
+
+        r.node.await_answer = catch_up
+        headers = {"KV-Min-Version": hex_version(r.writer.stamp)}
+        assert (await r.ask("GET", "/v1/new", headers=headers)).json["keys"] == []
 
 
 async def test_token_is_checked_again_after_the_wait(short_tmp_path: Path) -> None:
