@@ -36,6 +36,7 @@ from kvp2p.gateway.responses import CONTINUE, response_status, with_close, with_
 from kvp2p.gateway.resume_queue import Resumable
 from kvp2p.gateway.watch.watcher import Watcher
 from kvp2p.http.upload import DRAINING, OVERLOADED, Upload
+from kvp2p.http.url_tokens import IN_URL
 from kvp2p.limits import (
     HTTP_PENDING_BODY_BYTES_MAX,
     HTTP_PENDING_REQUESTS_MAX,
@@ -44,6 +45,7 @@ from kvp2p.limits import (
     HTTP_RESPONSE_BUFFER_BYTES_MAX,
 )
 
+_NOT_SHARED: Final = b"Cache-Control: private, no-cache\r\n"
 _STOPPING: Final = RequestError("unavailable", "this node is stopping; use another one, or retry")
 
 
@@ -369,6 +371,9 @@ class Pipeline:
         fields = exchange.fields
         if fields is not None and b"origin" in fields.values and self._has_native_api:
             response = with_lines(response, self._context.router.cors.lines(fields))
+        if fields is not None and fields.authorization.startswith(IN_URL) and not exchange.watcher:
+            # Without a header Authorization, a shared cache could keep the response.
+            response = with_lines(response, _NOT_SHARED)
         if exchange.closes:
             response = with_close(response)
             self.is_ending = True

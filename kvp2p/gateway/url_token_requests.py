@@ -44,7 +44,7 @@ def create_url_token(
     expires_at = int(time.time()) + seconds
     expires_at = min(expires_at, parent.expires_at or expires_at)
     made = UrlToken(bytes.fromhex(parent.token_id), namespace, expires_at, prefix_of(query))
-    document = {"token": made.text(parent), "expires_at": expires_at}
+    document = {"token": made.text(view, parent), "expires_at": expires_at}
     body = json.dumps(document, separators=(",", ":")).encode("ascii")
     return json_response(body, lines=b"Cache-Control: no-store\r\n")
 

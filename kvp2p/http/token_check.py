@@ -305,7 +305,7 @@ def _look_up_url_token(view: View, text: bytes) -> Token:
     parsed = parse_url_token(text)
     # The id of a token is the start of its hash.
     for key, row in system_rows_under(view.transaction, token_key(parsed.parent_id)):
-        token = parsed.token_of(_decoded_token(key, row)) if is_value(row) else None
+        token = parsed.token_of(view, _decoded_token(key, row)) if is_value(row) else None
         if token is not None:
             return token
     raise RequestError("unauthorized", "the URL token is invalid, or its parent token was revoked")

@@ -6,7 +6,9 @@ Decides: the format. A URL token is `kvu_`, and then base64url of these bytes:
 
     signature 16 ‖ id of the parent token 8 ‖ namespace 16 ‖ expiry in unix seconds 8 ‖ prefix
 
-The signature is HMAC-SHA-256 of the rest, with the stored hash of the parent token as its key.
+The signature is HMAC-SHA-256 of the rest and of the parent's hash. Its key is the sealed key of the
+certificate authority: all nodes have it, an encrypted store hides it, and `rotate-ca` replaces it.
+The hash alone would not do, because it is the key of a row, and keys are not encrypted.
 Keeps true: a URL token is not stored. So creating one needs no leader, and it works at once at
 every node. It never allows more than its parent, and stops working when its parent is revoked.
 """
@@ -19,9 +21,12 @@ import struct
 from dataclasses import replace
 from typing import Final, NamedTuple
 
+from kvp2p.core.data.admission_rows import AUTHORITY_KEY, decode_authority
+from kvp2p.core.data.entry import ROW_HEAD_BYTES
 from kvp2p.core.data.system_rows import Permission, Token
 from kvp2p.errors import RequestError
-from kvp2p.ids import NamespaceId
+from kvp2p.ids import SYSTEM_NAMESPACE, NamespaceId
+from kvp2p.store.replica_reader import View
 
 # The start of the `authorization` of a request that has a URL token. No header can contain a line
 # break. So a URL token works only in the URL, where the gateway also checks its prefix.
@@ -43,17 +48,24 @@ class UrlToken(NamedTuple):
     def _signed_bytes(self) -> bytes:
         return _FIELDS.pack(self.parent_id, self.namespace, self.expires_at) + self.prefix
 
-    def _signature(self, parent: Token) -> bytes:
-        return hmac.digest(parent.token_hash, self._signed_bytes(), "sha256")[:_SIGNATURE_BYTES]
+    def _signature(self, view: View, parent: Token) -> bytes:
+        row = view.stored_row(SYSTEM_NAMESPACE, AUTHORITY_KEY)
+        authority = None if row is None else decode_authority(row[ROW_HEAD_BYTES:])
+        if authority is None:
+            raise RequestError(
+                "not_ready", "URL tokens need the certificate authority, which this node lacks"
+            )
+        signed = parent.token_hash + self._signed_bytes()
+        return hmac.digest(authority.sealed_key, signed, "sha256")[:_SIGNATURE_BYTES]
 
-    def text(self, parent: Token) -> str:
+    def text(self, view: View, parent: Token) -> str:
         """Return the signed token."""
-        content = self._signature(parent) + self._signed_bytes()
+        content = self._signature(view, parent) + self._signed_bytes()
         return (_START + base64.urlsafe_b64encode(content).rstrip(b"=")).decode("ascii")
 
-    def token_of(self, parent: Token) -> Token | None:
+    def token_of(self, view: View, parent: Token) -> Token | None:
         """Return what the URL token allows, or None if `parent` has not signed it."""
-        if not hmac.compare_digest(self.signature, self._signature(parent)):
+        if not hmac.compare_digest(self.signature, self._signature(view, parent)):
             return None
         if not parent.allows(Permission.READ, self.namespace, None):
             return None

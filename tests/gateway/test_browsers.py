@@ -7,9 +7,11 @@ import pytest
 
 from kvp2p.audit.hidden_secrets import hide_secrets
 from kvp2p.config import HttpSettings
+from kvp2p.core.data.admission_rows import AUTHORITY_KEY, Authority, encode_authority
 from kvp2p.core.data.operations import Delete, Put
 from kvp2p.core.data.system_rows import Permission
 from kvp2p.errors import ConfigError
+from kvp2p.ids import SYSTEM_NAMESPACE
 from kvp2p.limits import LIST_ROWS_SCANNED_MAX
 from tests.gateway.event_streams import watching
 from tests.gateway.rig import ADMIN, NAMESPACE, READER, WRITER, Rig, request, rig
@@ -63,7 +65,13 @@ def test_origin_that_no_browser_sends_is_rejected(origin: str) -> None:
         HttpSettings(cors_origins=(origin,))
 
 
+def set_authority(r: Rig, sealed_key: bytes = b"secret") -> None:
+    row = encode_authority(Authority("certificate", sealed_key))
+    r.writer.write(Put(SYSTEM_NAMESPACE, AUTHORITY_KEY, row))
+
+
 async def url_token(r: Rig, query: str = "&prefix=f/", parent: str = ADMIN) -> str:
+    set_authority(r)
     return str((await r.ask("POST", f"/v1/words?url_token{query}", token=parent)).json["token"])
 
 
@@ -90,6 +98,19 @@ async def test_url_token_may_only_read_the_keys_with_its_prefix(short_tmp_path: 
             reply = await r.ask(method, f"{target}token={token}", token=None)
             assert reply.status == status, (method, target)
         assert (await r.ask("GET", "/v1/words/g", token=token)).status == 401
+
+
+async def test_url_token_cannot_be_made_without_the_secret_of_the_cluster(
+    short_tmp_path: Path,
+) -> None:
+    async with rig(short_tmp_path) as r:
+        assert (await r.ask("POST", "/v1/words?url_token")).code == "not_ready"
+        r.writer.put(b"f/a", b"1")
+        target = f"/v1/words/f/a?token={await url_token(r)}"
+        reply = await r.ask("GET", target, token=None)
+        assert (reply.status, reply.headers["cache-control"]) == (200, "private, no-cache")
+        set_authority(r, b"replaced by rotate-ca")
+        assert (await r.ask("GET", target, token=None)).status == 401
 
 
 async def test_url_token_is_not_kept_for_the_next_request(short_tmp_path: Path) -> None:
@@ -132,6 +153,7 @@ async def test_watch_ends_with_its_url_token(short_tmp_path: Path) -> None:
 
 async def test_url_token_has_the_limits_of_its_parent(short_tmp_path: Path) -> None:
     async with rig(short_tmp_path) as r:
+        set_authority(r)
         soon = int(time.time()) + 100
         r.writer.add_token("soon", Permission.READ, expires_at=soon, requests_per_second=1)
         made = (await r.ask("POST", "/v1/words?url_token", token="soon")).json
