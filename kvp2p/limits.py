@@ -83,6 +83,7 @@ AUDIT_BUFFER_BYTES_MAX: Final = 16 * 1024 * 1024
 AUDIT_REFUSALS_PER_MINUTE_MAX: Final = 60
 # The history of a key looks for its authors in this much of the file: the last 200 000 lines.
 AUDIT_SEARCH_BYTES_MAX: Final = 64 * 1024 * 1024
+AUDIT_SEARCHES_MAX: Final = 8  # that wait in one gateway; each takes up to 0.2 s (measured)
 
 # --- Limits of tokens
 

@@ -31,7 +31,7 @@ from kvp2p.http.path_decoding import decode_key
 from kvp2p.http.token_check import TokenChecker
 from kvp2p.http.value_stream import ValueStream
 from kvp2p.ids import Version, version_stamp
-from kvp2p.limits import HISTORY_PAGE_DEFAULT
+from kvp2p.limits import AUDIT_SEARCHES_MAX, HISTORY_PAGE_DEFAULT
 from kvp2p.store.key_history import NEWEST, KeyVersion, versions_of
 
 _PARAMETERS: Final = frozenset({b"history", b"limit", b"cursor"})
@@ -76,6 +76,10 @@ class HistoryHandler:
         self._view.close()
         authors: dict[Version, Author] = {}
         if self._audit_file is not None and page.may_write and page.members:
+            if self._one_search.statistics().tasks_waiting >= AUDIT_SEARCHES_MAX:
+                raise RequestError(
+                    "overloaded", "too many requests wait for a search of the audit log; retry"
+                )
             authors = await trio.to_thread.run_sync(
                 find_authors, self._audit_file, page.members, limiter=self._one_search
             )

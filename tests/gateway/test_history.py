@@ -8,7 +8,8 @@ import pytest
 from kvp2p.audit import authors
 from kvp2p.audit.settings import AuditSettings
 from kvp2p.core.data.operations import Delete
-from tests.gateway.rig import ADMIN, NAMESPACE, READER, WRITER, hex_version, rig, until
+from kvp2p.limits import AUDIT_SEARCHES_MAX
+from tests.gateway.rig import ADMIN, NAMESPACE, READER, WRITER, hex_version, request, rig, until
 
 
 async def test_history_lists_the_versions_of_a_key_page_by_page(short_tmp_path: Path) -> None:
@@ -74,6 +75,18 @@ async def test_history_shows_the_authors_to_tokens_that_may_write(
         assert await authors_for(READER) == [None] * 4
         (short_tmp_path / "audit.log").unlink()
         assert await authors_for(ADMIN) == [None] * 4
+
+
+async def test_only_a_few_requests_wait_for_a_search_of_the_audit_log(short_tmp_path: Path) -> None:
+    async with rig(short_tmp_path, audit=AuditSettings(keys="writes")) as r:
+        r.writer.put(b"k", b"1")
+        search = r.gateway.context.router.reads.history._one_search
+        async with search:
+            for _ in range(AUDIT_SEARCHES_MAX):
+                async with await r.connect() as wire:
+                    await wire.send(request("GET", "/v1/words/k?history"))
+            await until(lambda: search.statistics().tasks_waiting == AUDIT_SEARCHES_MAX)
+            assert (await r.ask("GET", "/v1/words/k?history")).code == "overloaded"
 
 
 @pytest.mark.parametrize(
