@@ -133,7 +133,8 @@ class Connection:
             self._unparsed = data[HTTP_REQUESTS_BYTES_PER_TURN:]
             data = data[:HTTP_REQUESTS_BYTES_PER_TURN]
         self._parse_part(data)
-        if self._unparsed and self._parser.phase is Phase.BODY and not self._parser.is_over:
+        is_over = self._parser.is_over or self.pipeline.is_ending
+        if self._unparsed and self._parser.phase is Phase.BODY and not is_over:
             self._parse()
 
     def _parse_part(self, data: bytes) -> None:

@@ -109,3 +109,7 @@ class ReadRouter:
             self.view.close()
             await self.key_waits.wait(row_key, known, seconds, done)
             exchange.received_at = monotonic()  # the wait does not count as latency
+            if self.key_waits.is_behind(row_key, known):
+                raise RequestError(
+                    "not_caught_up", "this node has not received the version in If-None-Match"
+                )

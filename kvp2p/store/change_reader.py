@@ -19,7 +19,7 @@ from enum import Enum, StrEnum, auto
 from itertools import islice
 from typing import NamedTuple
 
-from kvp2p.core.data.entry import is_tombstone, row_expires_at, row_version
+from kvp2p.core.data.entry import is_tombstone, is_value, row_expires_at, row_value_at, row_version
 from kvp2p.core.data.messages import RowKey
 from kvp2p.core.data.vector import EMPTY_VECTOR
 from kvp2p.core.transaction.chunk_rows import shown_of
@@ -37,7 +37,12 @@ from kvp2p.ids import (
     version_stamp,
     version_term,
 )
-from kvp2p.limits import WATCH_STEP_BYTES_MAX, WATCH_STEP_ROWS_MAX, WATCH_WAIT_SECONDS
+from kvp2p.limits import (
+    INLINE_VALUE_BYTES_MAX,
+    WATCH_STEP_BYTES_MAX,
+    WATCH_STEP_ROWS_MAX,
+    WATCH_WAIT_SECONDS,
+)
 from kvp2p.store.table_layout import expiry_key
 from kvp2p.store.watch_position import Position, expiries_upto, has_changes_after
 
@@ -61,6 +66,14 @@ class Event(NamedTuple):
     key: bytes = b""
     version: Version = VERSION_ZERO
     row: bytes = b""
+
+    @property
+    def small_value(self) -> bytes | None:
+        """The value of a `put`, unless it is larger than INLINE_VALUE_BYTES_MAX."""
+        if not (self.row and is_value(self.row)):
+            return None
+        value = self.row[row_value_at(self.row) :]
+        return value if len(value) <= INLINE_VALUE_BYTES_MAX else None
 
 
 class EventGroup(NamedTuple):

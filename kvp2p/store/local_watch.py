@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
-from kvp2p.core.data.entry import is_value, row_expires_at, row_value_at
+from kvp2p.core.data.entry import row_expires_at
 from kvp2p.ids import VERSION_ZERO, Version
 from kvp2p.limits import WATCH_POLL_SECONDS
 from kvp2p.store.change_reader import Event, EventKind, Progress
@@ -64,5 +64,5 @@ def _change(event: Event, position: str | None) -> Change:
     version = None if event.version == VERSION_ZERO else event.version
     if not row:
         return Change(event.kind, key, version, None, None, 0, position)
-    value = row[row_value_at(row) :] if is_value(row) else None
+    value = event.small_value
     return Change(event.kind, key, version, value, metadata_of(row), row_expires_at(row), position)

@@ -76,6 +76,9 @@ async def test_node_that_is_behind_the_client_does_not_answer_with_an_older_valu
             r.writer.put(b"k", b"known")
             r.writer.put(b"k", b"newer")
             assert (await wire.reply()).body == b"newer"
+        async with await begin_wait(r, hex_version(r.writer.stamp)) as wire:
+            await wire.stream.send_eof()  # this ends the wait
+            assert (await wire.reply()).code == "not_caught_up"
 
 
 async def test_read_with_a_minimum_version_waits_for_a_new_namespace(short_tmp_path: Path) -> None:

@@ -18,9 +18,9 @@ from kvp2p.core.transaction.batches import FrameBatch, LogTrim
 from kvp2p.gateway.watch import watchers
 from kvp2p.ids import Stamp
 from kvp2p.store import change_reader
-from kvp2p.store.watch_position import decode_position, encode_position
+from kvp2p.store.watch_position import Position, decode_position, encode_position
 from kvp2p.wire.local_messages import Readiness
-from tests.gateway.event_streams import watching
+from tests.gateway.event_streams import EventStream, watching
 from tests.gateway.rig import (
     ISSUER,
     NAMESPACE,
@@ -29,6 +29,7 @@ from tests.gateway.rig import (
     WRITER,
     Rig,
     hex_version,
+    request,
     rig,
     until,
     version_of,
@@ -254,6 +255,33 @@ async def test_watch_ends_at_a_node_that_stays_behind_its_position(
         ahead = position._replace(vector=position.vector.raised(version_of(hex_version(2**40))))
         async with watching(r, f"&after={encode_position(ahead, NAMESPACE, b'')}") as stream:
             assert await stream.summaries(1) == ["end not_caught_up"]
+
+
+async def test_position_from_the_future_does_not_keep_others_from_sharing_a_reader(
+    short_tmp_path: Path,
+) -> None:
+    async with rig(short_tmp_path) as r:
+        with r.writer.store.read() as txn:
+            forged = encode_position(Position(txn.vector, b"\xff" * 24), NAMESPACE, b"")
+        async with watching(r, f"&after={forged}") as first:
+            await first.until_ready()
+            async with watching(r) as second:
+                await second.until_ready()
+                alone = r.gateway._watchers._alone
+                assert [one.watch.position for one in alone] == [
+                    decode_position(forged, NAMESPACE, b"")
+                ]
+
+
+async def test_requests_that_follow_a_watch_are_ignored(short_tmp_path: Path) -> None:
+    async with rig(short_tmp_path) as r, await r.connect() as wire:
+        await wire.send(
+            request("GET", "/v1/words?watch&values") + request("PUT", "/v1/words/k", bytes(50_000))
+        )
+        stream = EventStream(wire, (await wire.reply(is_head=True)).headers)
+        assert await stream.until_ready() == []
+        r.writer.put(b"in its row, but over 32 KiB", b"x" * 40_000)
+        assert await stream.summaries(1) == ["put in its row, but over 32 KiB"]
 
 
 @pytest.mark.parametrize(

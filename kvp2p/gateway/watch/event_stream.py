@@ -13,7 +13,6 @@ from binascii import hexlify
 from collections.abc import Sequence
 from typing import Final
 
-from kvp2p.core.data.entry import is_value, row_value_at
 from kvp2p.gateway.responses import HEADS
 from kvp2p.gateway.row_json import row_members
 from kvp2p.store.change_reader import Event, EventKind
@@ -67,8 +66,8 @@ def _data(event: Event, has_values: bool, more: bytes) -> bytes:
     if not event.key:
         return _DATA_WITHOUT_KEY[event.kind]
     members = row_members(event.row) if event.row else b""
-    if has_values and event.row and is_value(event.row):
-        members += _value_members(event.row[row_value_at(event.row) :])
+    if has_values and (value := event.small_value) is not None:
+        members += _value_members(value)
     key = json.dumps(event.key.decode("utf-8", "replace")).encode("ascii")
     return b'{"key":%b,"version":"%b"%b%b}' % (key, hexlify(event.version), members, more)
 

@@ -36,6 +36,12 @@ class KeyWaits:
         view = self._view.open()
         return _differs(view, _version_of(view, row_key), known)
 
+    def is_behind(self, row_key: RowKey, known: Version | None) -> bool:
+        """Return whether this node has an older state of a key than the client."""
+        view = self._view.open()
+        version = _version_of(view, row_key)
+        return version != known and not _differs(view, version, known)
+
     async def wait(
         self, row_key: RowKey, known: Version | None, seconds: int, done: trio.Event
     ) -> None:

@@ -18,7 +18,7 @@ from kvp2p.gateway.watch.event_stream import encode_group
 from kvp2p.gateway.watch.watcher import Watcher
 from kvp2p.ids import NamespaceId
 from kvp2p.store.change_reader import ChangeReader, Event, EventGroup, Progress
-from kvp2p.store.watch_position import Position
+from kvp2p.store.watch_position import Position, expiries_upto
 
 
 class LiveWatchers:
@@ -40,10 +40,12 @@ class LiveWatchers:
         """The position of all these watchers."""
         return None if self._reader is None else self._reader.position
 
-    def try_to_add(self, watcher: Watcher) -> bool:
+    def try_to_add(self, watcher: Watcher, now_s: float) -> bool:
         """Add a watcher that has caught up. Return False if the others have another position."""
         position = watcher.watch.position
         assert position is not None, "the watcher has read all existing keys"
+        if position.expired_upto > expiries_upto(now_s):
+            return False  # no other watcher could reach the position of a clock that is ahead
         if self._reader is None:
             self._reader = ChangeReader(position, self._is_watched, self._leave_waiting)
         elif self._reader.position != position:

@@ -185,7 +185,7 @@ class Watchers:
             watcher.end(_BEHIND)
         elif watch.progress is Progress.CAUGHT_UP and watcher.accepts_more:
             self._read_live(view, now_s)  # so that all have read the same transaction
-            if self._live.try_to_add(watcher):
+            if self._live.try_to_add(watcher, now_s):
                 del self._alone[watcher]
         return has_more
 
