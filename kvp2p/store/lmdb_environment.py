@@ -141,6 +141,13 @@ class Environment:
         )
         return pages * trees[0]["psize"]
 
+    def open_history(self) -> None:
+        """Open the table `history`. An older store lacks it until it is opened for writing."""
+        if HISTORY not in self.tables:
+            with suppress(lmdb.NotFoundError):
+                table = self.handle.open_db(HISTORY.encode(), create=not self.is_readonly)
+                self.tables[HISTORY] = table
+
     def release(self) -> None:
         """End one use of the file in this process. The last use closes the file."""
         with _lock:
@@ -268,9 +275,7 @@ def _open_tables(environment: Environment, migration_context: MigrationContext) 
             for name in TABLE_NAMES
             if name != HISTORY
         }
-        with suppress(lmdb.NotFoundError):  # an older store, which this process only reads
-            history = handle.open_db(HISTORY.encode(), create=not environment.is_readonly)
-            environment.tables[HISTORY] = history
+        environment.open_history()
     except lmdb.Error as error:
         raise translate(
             error, environment.directory, lambda: free_bytes(environment.directory)

@@ -299,11 +299,15 @@ class LmdbStore:
             raise self.translated(error) from error
 
     def check_in_place(self) -> None:
-        """Raise StoreError if the open file was removed or replaced."""
+        """Raise StoreError if the open file was removed or replaced.
+
+        Also notice if an upgraded node has added the history since the file was opened.
+        """
         if self._is_closed or file_key(self.directory) != self._environment.file:
             raise StoreError(
                 f"{self.directory / DATA_FILE} was removed or replaced; open the store again"
             )
+        self._environment.open_history()
 
     def used_bytes(self) -> int:
         """Return the size of all pages that were ever in use: the size of the file."""

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 import threading
 from itertools import islice
 from pathlib import Path
@@ -13,8 +15,16 @@ from kvp2p import Replica
 from kvp2p.core.data.operations import Delete, DeleteNamespace, Put
 from kvp2p.errors import RequestError
 from kvp2p.store.key_history import versions_of
-from kvp2p.store.lmdb_store import LmdbStore
-from tests.gateway.rig import MAP_BYTES, NAMESPACE, Writer, make_store, version_of
+from tests.gateway.rig import NAMESPACE, Writer, make_store, version_of
+
+ROOT = Path(__file__).parents[2]
+OVERWRITE = """
+import sys
+from tests.gateway.rig import MAP_BYTES, LmdbStore, Writer
+writer = Writer(LmdbStore.open(sys.argv[1], map_bytes=MAP_BYTES))
+writer.stamp = int(sys.argv[2])
+writer.put(b"k", b"2")
+"""
 
 
 def test_replica_watch_blocks_until_the_next_change(tmp_path: Path) -> None:
@@ -43,6 +53,7 @@ def test_replica_watch_blocks_until_the_next_change(tmp_path: Path) -> None:
             next(changes)
 
 
+@pytest.mark.slow
 def test_store_without_the_table_of_the_history_is_read_and_gets_it_later(tmp_path: Path) -> None:
     with make_store(tmp_path) as store:
         writer = Writer(store)
@@ -52,10 +63,12 @@ def test_store_without_the_table_of_the_history_is_read_and_gets_it_later(tmp_pa
         txn.drop(file.open_db(b"history", txn=txn))
 
     def versions() -> int:
-        with Replica(tmp_path) as replica, replica.store.read() as reader:
+        replica.check()
+        with replica.store.read() as reader:
             return len(list(versions_of(reader, (NAMESPACE, b"k"), 0)))
 
-    assert versions() == 1
-    with LmdbStore.open(tmp_path / "store", map_bytes=MAP_BYTES) as writer.store:
-        writer.put(b"k", b"2")
-    assert versions() == 2
+    with Replica(tmp_path) as replica:
+        assert versions() == 1
+        command = [sys.executable, "-c", OVERWRITE, str(tmp_path / "store"), str(writer.stamp)]
+        subprocess.run(command, cwd=ROOT, check=True)
+        assert versions() == 2
