@@ -23,7 +23,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, NamedTuple, Union, get_args, get_origin, get_type_hints
 
-from kvp2p.addresses import dial_problem, is_loopback, parse_mesh_url
+from kvp2p.addresses import CONSOLE_PATH, dial_problem, is_loopback, parse_mesh_url
 from kvp2p.audit.settings import AuditSettings
 from kvp2p.core.machine.settings import ReplicaSettings
 from kvp2p.errors import ConfigError
@@ -260,6 +260,11 @@ class NodeConfig:
     def api_url(self) -> str:
         """The advertised URL of the API port, without a slash at the end."""
         return f"{self._scheme}://{self._advertised}:{self.advertise_api_port or self.api_port}"
+
+    @property
+    def console_url(self) -> str:
+        """The advertised URL of the console."""
+        return self.api_url + CONSOLE_PATH
 
     @property
     def mesh_url(self) -> str:

@@ -60,7 +60,8 @@ MAY_IMPORT: dict[str, set[str]] = {
     **dict.fromkeys(PROCESSES, SERVICES),
     "sdk": {"client", "tls.contexts", *BASE},
     "deploy": {"supervisor", *SERVICES},
-    "cli": {"deploy", "sdk", *PROCESSES, *SERVICES},
+    "diagnosis": {"tls", *BASE},
+    "cli": {"deploy", "diagnosis", "sdk", *PROCESSES, *SERVICES},
     "sim": WIRE
     | {"runtime", "net", "store.memory_store", "store.read_transaction", "store.list_pages"},
     "": {"cli", "sdk", "store", *BASE},
@@ -68,6 +69,8 @@ MAY_IMPORT: dict[str, set[str]] = {
 # gateway and api share the package http, but do not import each other.
 for port in ("gateway", "api"):
     MAY_IMPORT[port] = MAY_IMPORT[port] | {"http"}
+# The console shows the same sentences as `kvp2p status`.
+MAY_IMPORT["api"] = MAY_IMPORT["api"] | {"diagnosis"}
 # A gateway may have to ask the leader's gateway for a newer value. For this it uses `client`.
 MAY_IMPORT["gateway"] = MAY_IMPORT["gateway"] | {"client"}
 

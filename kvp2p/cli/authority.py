@@ -11,8 +11,9 @@ import sys
 import typer
 
 from kvp2p.addresses import is_loopback, parse_mesh_url
-from kvp2p.cli.output import add_command, listed, say
+from kvp2p.cli.output import add_command, say
 from kvp2p.cli.session import Session, print_json, report, with_api_session
+from kvp2p.diagnosis.wording import listed
 
 join_token_app = typer.Typer(
     no_args_is_help=True, help="Let new machines join the cluster.", rich_markup_mode=None

@@ -12,8 +12,9 @@ import typer
 
 from kvp2p.cli.failures import usage
 from kvp2p.cli.nodes import find_member, members_of
-from kvp2p.cli.output import add_command, listed, say
+from kvp2p.cli.output import add_command, say
 from kvp2p.cli.session import Session, print_json, with_api_session
+from kvp2p.diagnosis.wording import listed
 
 _PATH = "/admin/v1/settings"
 

@@ -25,9 +25,10 @@ from kvp2p.atomic_file import replace_atomically
 from kvp2p.cli.failures import NOT_FOUND, Failure, not_written, usage
 from kvp2p.cli.get_put_delete_list import Namespace
 from kvp2p.cli.init_serve_config import MasterKey, absolute_key_file
-from kvp2p.cli.output import byte_progress, count_progress, listed, say, shown
+from kvp2p.cli.output import byte_progress, count_progress, say, shown
 from kvp2p.cli.session import Token, Url, session_of
 from kvp2p.cli.standard_streams import utf8_text
+from kvp2p.diagnosis.wording import listed
 from kvp2p.errors import RequestError
 from kvp2p.limits import LIST_KEYS_MAX
 

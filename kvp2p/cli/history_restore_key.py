@@ -30,8 +30,9 @@ from kvp2p.cli.get_put_delete_list import (
     moment,
 )
 from kvp2p.cli.other_urls import OtherUrls, other_data_urls
-from kvp2p.cli.output import columns_shown, listed, print_table, say, shown
+from kvp2p.cli.output import columns_shown, print_table, say, shown
 from kvp2p.cli.session import Session, print_json, with_api_session, with_session
+from kvp2p.diagnosis.wording import listed
 
 if TYPE_CHECKING:
     from kvp2p.sdk import Author, Client, Found, PastVersion

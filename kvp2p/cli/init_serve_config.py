@@ -129,6 +129,7 @@ def init(
       kvp2p init --dir ./n1 --host 10.0.0.1
       kvp2p init --dir ./n2 --join TOKEN
     """
+    from kvp2p.config import CONFIG_FILE, load_config
     from kvp2p.supervisor.data_directory import create_cluster, create_member
 
     settings: dict[str, object] = {
@@ -159,6 +160,7 @@ def init(
         "node_id": created.node_id.hex(),
         "directory": str(created.directory),
         "ca_file": str(created.ca_file),
+        "console_url": load_config(created.directory / CONFIG_FILE).console_url,
         "admin_token": created.admin_token or None,
     }
     lines = [
@@ -166,6 +168,7 @@ def init(
         f"account id   {document['account_id']}",
         f"node id      {document['node_id']}  ({name})",
         f"CA file      {created.ca_file}  (HTTPS clients need it; it is not secret)",
+        f"console      {document['console_url']}  (when the node runs)",
     ]
     if created.admin_token:
         lines.append(f"admin token  {created.admin_token}  (store it now: it is shown only once)")

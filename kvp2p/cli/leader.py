@@ -8,7 +8,6 @@ log of a silent node, and never lets a node lead without a majority [I8].
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Sequence
 from time import sleep as wait
 from typing import Annotated, Any, Final
 from urllib.parse import quote
@@ -27,6 +26,7 @@ from kvp2p.cli.nodes import (
 )
 from kvp2p.cli.output import add_command, confirm, print_table, say
 from kvp2p.cli.session import Session, Yes, print_json, report, with_api_session
+from kvp2p.diagnosis.leadership_summary import possible_losses
 from kvp2p.limits import JOURNAL_WRITES_MAX
 
 app = typer.Typer(
@@ -122,26 +122,6 @@ def _ask_after_election(session: Session) -> list[dict[str, Any]]:
         ):
             return results
         wait(POLL_SECONDS)
-
-
-def possible_losses(results: Sequence[dict[str, Any]], chosen: dict[str, Any]) -> Iterator[str]:
-    """Yield a line for each node that may have writes that the chosen node lacks."""
-    purged = chosen["status"]["purge"]["fence"][8:24]  # the stamp of the fence
-    held = chosen["status"]["vector"]
-    for one in results:
-        if one["status"] is None:
-            yield (
-                f"{one['name']} ({one['node_id'][:8]}) does not answer. "
-                f"Writes that only {one['name']} has may be lost."
-            )
-        elif any(
-            stamp > max(held.get(issuer, ""), purged)
-            for issuer, stamp in one["status"]["vector"].items()
-        ):
-            yield (
-                f"{one['name']} has writes that {chosen['name']} lacks. Wait until "
-                f"{chosen['name']} has them, or promote {one['name']} instead."
-            )
 
 
 def _report_leader(session: Session, chosen: dict[str, Any], began: float) -> None:

@@ -1,8 +1,6 @@
 """The nodes of the cluster, for commands that are about nodes.
 
 Decides: which node an argument names, and how to reach it.
-Keeps true: members that do not answer delay a command by 2 s in total, however many they are. A
-status is used only if it has the member's node id, because another node may now use the address.
 In and out: one node lists the members. Then each of them can be asked at its advertised address.
 """
 
@@ -15,12 +13,9 @@ from typing import Annotated, Any, Final
 import typer
 
 from kvp2p.cli.failures import REFUSED, UNKNOWN, Failure, usage
-from kvp2p.cli.missing_links import missing_links
 from kvp2p.cli.session import Session
+from kvp2p.diagnosis.member_statuses import ask_for_statuses
 
-# This number is a guess. A healthy node answers within milliseconds.
-ANSWER_TIMEOUT_S: Final = 2.0
-ANOTHER: Final = "a different node answers at the advertised address"
 SHORT_ID_CHARS: Final = 8  # tables show this many digits of a node id
 
 Node = Annotated[
@@ -103,26 +98,8 @@ def send_order(session: Session, path: str, document: object = None) -> None:
 
 
 def ask_members(session: Session, members: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
-    """Return the members, each with its `status`, or with an `error`.
-
-    `no_link_to` lists the other members to which a member has no link.
-    """
+    """Return the members, each with its status or an error (see `ask_for_statuses`)."""
     # --api-url is the address of one node only. Ask the others at their advertised addresses.
     own = {session.health["node_id"]: session.api_url} if session.api_url else {}
-    answers = replace(session, timeout_s=ANSWER_TIMEOUT_S).read_each(
-        [
-            own.get(member["node_id"], session.advertised(member["api_url"])) + "/admin/v1/status"
-            for member in members
-        ]
-    )
-    results = []
-    for member, status in zip(members, answers, strict=True):
-        found: dict[str, Any]
-        if isinstance(status, Failure):
-            found = {"status": None, "no_link_to": None, "error": status.message}
-        elif status.get("node_id") != member["node_id"]:
-            found = {"status": None, "no_link_to": None, "error": ANOTHER}
-        else:
-            found = {"status": status, "no_link_to": missing_links(status), "error": None}
-        results.append({**member, **found})
-    return results
+    urls = [own.get(one["node_id"], session.advertised(one["api_url"])) for one in members]
+    return session.read(lambda headers: ask_for_statuses(members, urls, headers, session.ca_file))

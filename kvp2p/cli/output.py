@@ -32,12 +32,6 @@ def shown(text: str) -> str:
     )
 
 
-def listed(names: Iterable[str]) -> str:
-    """Return names in alphabetical order, such as "a, b and c"."""
-    *first, last = sorted(names)
-    return f"{', '.join(first)} and {last}" if first else last
-
-
 def say(text: str) -> None:
     """Print a remark to stderr. Only results go to stdout.
 

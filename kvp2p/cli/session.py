@@ -6,7 +6,7 @@ Keeps true: no write is sent twice [I10]. Only this module turns errors of the c
 of the command.
 In and out: `Session.run` calls an async function with an open client of the data port.
 `Session.client` opens a `kvp2p.Client`, for commands that need its failover, watch or history.
-`Session.api` sends a request to the API port. `Session.read_each` asks many nodes at once.
+`Session.api` sends a request to the API port.
 
 A command that needs the API port takes its address from `--api-url`. Without this option, the
 command asks the data port for the address.
@@ -87,7 +87,7 @@ class Session:
     """The addresses and the token that a command uses.
 
     Without an `api_url`, the session asks the node at `url` for the address of its API port.
-    `timeout_s` limits each request of `api` and `read_each`. For HTTPS, the certificates in
+    `timeout_s` limits each request of `api`. For HTTPS, the certificates in
     `ca_file` are trusted, besides those of this machine.
     """
 
@@ -202,58 +202,16 @@ class Session:
         """
         return url.replace("http:", "https:", 1) if self.url.startswith("https:") else url
 
-    def read_each(self, urls: Sequence[str]) -> list[dict[str, Any] | Failure]:
-        """Read from all addresses at the same time, and return the JSON documents. For a node that
-        does not answer correctly within `timeout_s`, the result contains a Failure instead.
-        """
-        import httpx
+    def read(self, work: Callable[[dict[str, str]], Awaitable[T]]) -> T:
+        """Run an async function that only reads. It gets the headers with the token."""
         import trio
 
-        answers: list[dict[str, Any] | Failure] = [
-            Failure(
-                REFUSED,
-                "no_answer",
-                f"no answer from {url} in {self.timeout_s:g} s",
-                "Ask another node.",
-            )
-            for url in urls
-        ]
-
-        async def read(client: httpx.AsyncClient, number: int) -> None:
-            try:
-                answers[number] = _document("GET", urls[number], await client.get(urls[number]))
-            except httpx.ConnectError as error:
-                answers[number] = Failure(
-                    REFUSED, "not_sent", f"cannot reach {urls[number]}: {connection_failure(error)}"
-                )
-            except (httpx.HTTPError, httpx.InvalidURL) as error:
-                answers[number] = Failure(
-                    REFUSED, "connection_lost", f"no answer from {urls[number]}: {error}", ""
-                )
-            except Failure as failure:
-                answers[number] = failure
-
-        async def run() -> None:
-            limits = httpx.Limits(max_connections=None)
-            client = httpx.AsyncClient(
-                headers=self._headers,
-                timeout=None,  # noqa: S113  one limit for all requests, below
-                limits=limits,
-                verify=client_context(self.ca_file),
-                trust_env=False,
-            )
-            with trio.move_on_after(self.timeout_s):
-                async with client, trio.open_nursery() as nursery:
-                    for number in range(len(urls)):
-                        nursery.start_soon(read, client, number)
-
         try:
-            trio.run(run)
+            return trio.run(work, self._headers)
         except (KeyboardInterrupt, BaseExceptionGroup) as error:
             if not _is_interruption(error):
                 raise
             raise interrupted() from error
-        return answers
 
     @property
     def _headers(self) -> dict[str, str]:

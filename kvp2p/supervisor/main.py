@@ -75,6 +75,7 @@ def serve(config: NodeConfig) -> int:
             data_url=config.data_url,
             api_url=config.api_url,
             mesh_url=config.mesh_url,
+            console_url=config.console_url,
             open_files=open_files,
         )
         if config.answers_plain_http_to_others:

@@ -387,6 +387,7 @@ def test_status_shows_members_with_and_without_an_answer(kvp2p: Run, node: Node)
             "1 of 2 nodes does not answer. To remove a node that is lost for good, run "
             "`kvp2p member remove NODE`.\n"
             "n1 leads. Writes stop if it is lost; with a third node, they would go on.\n"
+            f"The console is at {node.url}/console/\n"
         )
         node.members[1]["linked"] = True
         assert "So only the API port cannot be reached from here." in kvp2p("status").err
@@ -415,9 +416,10 @@ def test_status_ignores_the_answer_of_a_node_with_another_id(kvp2p: Run, node: N
 def test_status_says_that_nodes_with_the_same_data_are_equal(kvp2p: Run, node: Node) -> None:
     one = {"name": "n1", "api_url": node.url, "data_url": node.url, "node_id": "1" * 32}
     node.members = [one]
-    assert kvp2p("status").err == f"The only node answers.\n{ALONE}\n"
+    console = f"The console is at {node.url}/console/\n"
+    assert kvp2p("status").err == f"The only node answers.\n{ALONE}\n{console}"
     node.members = [{**one, "name": "n0"}, one]
-    assert kvp2p("status").err == f"All 2 nodes answer.\n{ALONE}\nAll nodes are equal.\n"
+    assert kvp2p("status").err == f"All 2 nodes answer.\n{ALONE}\nAll nodes are equal.\n{console}"
 
 
 @pytest.mark.slow
@@ -428,7 +430,7 @@ def test_status_does_not_call_nodes_equal_while_large_values_are_missing(
     node.members = [one, {**one, "name": "n2"}]
     node.says = {"pending_values": 2}
     told = kvp2p("status").err.splitlines()
-    assert told[2:] == [
+    assert told[2:-1] == [
         f"{name} still lacks parts of 2 large values, and shows the previous values until they "
         "arrive."
         for name in ("n1", "n2")
@@ -441,7 +443,7 @@ def test_status_reports_diverged_nodes_and_a_missing_leader(kvp2p: Run, node: No
     node.members = [one, {**one, "name": "n2"}]
     node.says = {"leader": False, "takes_writes": False, "write_refusal": "no leader is known"}
     node.has_other_hash_each_time = True
-    assert kvp2p("status").err.splitlines()[1:] == [
+    assert kvp2p("status").err.splitlines()[1:-1] == [
         "n1 and n2 take no writes: no leader is known.",
         "No node accepts writes. Reads still work.",
         "Nodes with the same VECTOR have a different H: their data differs. This is a bug.",
@@ -453,7 +455,7 @@ def test_status_says_when_nodes_have_different_data(kvp2p: Run, node: Node) -> N
     node.members = [one, {**one, "name": "n2"}]
     node.has_writes_between_answers = True
     told = kvp2p("status").err.splitlines()
-    assert told[2:] == [
+    assert told[2:-1] == [
         "The nodes are not equal at this moment. LAG shows which ones are behind.",
     ]
 

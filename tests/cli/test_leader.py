@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from kvp2p.cli.leader import possible_losses
+from kvp2p.diagnosis.leadership_summary import possible_losses
 
 Run = Callable[..., Any]
 Node = Any  # the fake node of conftest.py

@@ -13,6 +13,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from kvp2p.addresses import CONSOLE_PATH
 from scripts.programs.cluster.state_file import HOST, Node, State, read_state
 
 # How long to wait for the next byte of an answer. A node that is starting accepts connections some
@@ -194,6 +195,7 @@ def print_document(document: dict[str, Any], *, as_json: bool) -> None:
     # After the loss of a node, clients go on with the first of the others.
     nodes = document["nodes"]
     first = next((node for node in nodes if node.get("ready", True)), nodes[0])
+    print(f"console {first['api_url']}{CONSOLE_PATH}  (sign in with KVP2P_TOKEN)")
     if "ca_file" in first:
         # Node.js programs read the second variable, and Python programs the third.
         names = ("KVP2P_CA_FILE", "NODE_EXTRA_CA_CERTS", "SSL_CERT_FILE")

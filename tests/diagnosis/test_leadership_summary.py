@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from kvp2p.cli.leadership_summary import are_writes_possible, describe_leadership
+from kvp2p.diagnosis.leadership_summary import are_writes_possible, describe_leadership
 
 
 def answered(

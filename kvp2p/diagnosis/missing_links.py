@@ -1,4 +1,4 @@
-"""Find the nodes that have no link to each other, for `kvp2p status`.
+"""Find the nodes that have no link to each other.
 
 Decides: how to describe all missing links in as few lines as possible.
 Keeps true: each missing link is reported once, even if only one of the two nodes has noticed it.
@@ -13,7 +13,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from kvp2p.cli.output import listed
+from kvp2p.diagnosis.wording import listed
 
 
 def missing_links(node_status: Mapping[str, Any]) -> list[dict[str, str]]:

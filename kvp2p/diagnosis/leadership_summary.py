@@ -1,4 +1,4 @@
-"""Which node leads, and how many losses writes survive, for `kvp2p status`.
+"""Which node leads, and how many losses writes survive.
 
 Decides: whether writes are possible, and how to describe the leader, the candidates and their
 possible losses in one or two lines.
@@ -11,7 +11,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from kvp2p.cli.output import listed
+from kvp2p.diagnosis.wording import listed
 
 
 def are_writes_possible(answered: Sequence[Mapping[str, Any]]) -> bool:
@@ -83,3 +83,23 @@ def _what_writes_survive(
         return f"{leader} leads, and is the only candidate: writes stop if it is lost."
     third = "a third node" if members == 2 else "three nodes"
     return f"{leader} leads. Writes stop if it is lost; with {third}, they would go on."
+
+
+def possible_losses(results: Sequence[dict[str, Any]], chosen: dict[str, Any]) -> Iterator[str]:
+    """Yield a line for each node that may have writes that the chosen node lacks."""
+    purged = chosen["status"]["purge"]["fence"][8:24]  # the stamp of the fence
+    held = chosen["status"]["vector"]
+    for one in results:
+        if one["status"] is None:
+            yield (
+                f"{one['name']} ({one['node_id'][:8]}) does not answer. "
+                f"Writes that only {one['name']} has may be lost."
+            )
+        elif any(
+            stamp > max(held.get(issuer, ""), purged)
+            for issuer, stamp in one["status"]["vector"].items()
+        ):
+            yield (
+                f"{one['name']} has writes that {chosen['name']} lacks. Wait until "
+                f"{chosen['name']} has them, or promote {one['name']} instead."
+            )

@@ -1,0 +1,91 @@
+"""Asks all members for their status at the same time.
+
+Keeps true: members that do not answer delay the result by 2 s in total, however many they are. A
+status is used only if it has the member's node id, because another node may now use the address.
+In and out: members and their addresses in. Each member comes out with three more fields: `status`,
+or else `error`; and `no_link_to`, the other members to which it has no link.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final
+
+from kvp2p.addresses import connection_failure
+from kvp2p.diagnosis.missing_links import missing_links
+from kvp2p.tls.contexts import client_context
+
+if TYPE_CHECKING:
+    import httpx
+
+# This number is a guess. A healthy node answers within milliseconds.
+ANSWER_TIMEOUT_S: Final = 2.0
+ANOTHER: Final = "a different node answers at the advertised address"
+
+
+def client_for_members(headers: Mapping[str, str], ca_file: str | None) -> httpx.AsyncClient:
+    """Return a client for API ports. It has no timeout. Raises ConfigError for a bad `ca_file`."""
+    import httpx
+
+    return httpx.AsyncClient(
+        headers=headers,
+        timeout=None,  # noqa: S113  callers set one limit for all their requests
+        limits=httpx.Limits(max_connections=None),
+        verify=client_context(ca_file),
+        trust_env=False,
+    )
+
+
+async def ask_for_statuses(
+    members: Sequence[Mapping[str, Any]],
+    api_urls: Sequence[str],
+    headers: Mapping[str, str],
+    ca_file: str | None,
+) -> list[dict[str, Any]]:
+    """Ask each member at its address in `api_urls`. `headers` contain the token."""
+    import trio
+
+    urls = [f"{url}/admin/v1/status" for url in api_urls]
+    answers: list[dict[str, Any] | str] = [
+        f"no answer from {url} in {ANSWER_TIMEOUT_S:g} s" for url in urls
+    ]
+
+    async def ask(number: int) -> None:
+        answers[number] = await read_document(client, urls[number])
+
+    async with client_for_members(headers, ca_file) as client:
+        with trio.move_on_after(ANSWER_TIMEOUT_S):
+            async with trio.open_nursery() as nursery:
+                for number in range(len(urls)):
+                    nursery.start_soon(ask, number)
+    return [with_status(*pair) for pair in zip(members, answers, strict=True)]
+
+
+def with_status(member: Mapping[str, Any], answer: dict[str, Any] | str) -> dict[str, Any]:
+    """Return a member with its answer, which is a status or the reason why there is none."""
+    if isinstance(answer, str) or answer.get("node_id") != member["node_id"]:
+        error = answer if isinstance(answer, str) else ANOTHER
+        return {**member, "status": None, "no_link_to": None, "error": error}
+    return {**member, "status": answer, "no_link_to": missing_links(answer), "error": None}
+
+
+async def read_document(client: httpx.AsyncClient, url: str) -> dict[str, Any] | str:
+    """Return the JSON object at an address, or the reason why there is none."""
+    import httpx
+
+    try:
+        answer = await client.get(url)
+    except httpx.ConnectError as error:
+        return f"cannot reach {url}: {connection_failure(error)}"
+    except (httpx.HTTPError, httpx.InvalidURL) as error:
+        return f"no answer from {url}: {error}"
+    try:
+        document = answer.json()
+    except ValueError:
+        document = None
+    if isinstance(document, dict):
+        if answer.is_success:
+            return document
+        if isinstance(document.get("error"), dict) and document["error"]:
+            return str(document["error"].get("message"))
+    return f"{url} answered {answer.status_code}, but not like a kvp2p node"

@@ -1,0 +1,300 @@
+"""What is to say about a cluster, and what needs attention.
+
+Decides: the sentences, their order, which of them describe a problem, and the state of the whole
+cluster.
+In and out: the members with their status in (`member_statuses.py`), sentences out. Commands in a
+sentence stand between backticks.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import defaultdict
+from collections.abc import Iterator
+from enum import StrEnum
+from typing import Any, Final, NamedTuple
+
+from kvp2p.diagnosis.leadership_summary import are_writes_possible, describe_leadership
+from kvp2p.diagnosis.member_statuses import ANOTHER
+from kvp2p.diagnosis.missing_links import cuts
+from kvp2p.diagnosis.wording import listed
+
+# A node renews its certificate when 7 days are left. With fewer days, something is wrong.
+EXPIRY_WARNING_SECONDS: Final = 5 * 86_400
+_REMOVAL: Final = " To remove a node that is lost for good, run `kvp2p member remove NODE`."
+
+
+class State(StrEnum):
+    """The state of a whole cluster."""
+
+    WELL = "well"  # all nodes are ready and accept writes
+    NOT_WELL = "not_well"  # writes are possible, but a node has a problem
+    READ_ONLY = "read_only"  # no node accepts writes
+    UNKNOWN = "unknown"  # no node answers
+
+
+class Remark(NamedTuple):
+    """A few sentences about the cluster. If `is_problem`, they need the operator's attention."""
+
+    text: str
+    is_problem: bool = True
+
+
+def _fact(text: str) -> Remark:
+    return Remark(text, is_problem=False)
+
+
+def state_of(results: list[dict[str, Any]]) -> State:
+    """Return the state of the cluster."""
+    answered = [one for one in results if one["status"] is not None]
+    if not answered:
+        return State.UNKNOWN
+    if not are_writes_possible(answered):
+        return State.READ_ONLY
+    are_well = len(answered) == len(results) and all(
+        one["status"]["takes_writes"]
+        and one["status"].get("ready")
+        and not one["status"].get("diverged")
+        and not one["status"].get("copied_nodes")
+        and not one["status"].get("encryption", {}).get("problem")
+        for one in answered
+    )
+    return State.WELL if are_well and not _are_different(_hashes(answered)) else State.NOT_WELL
+
+
+def remarks_about(results: list[dict[str, Any]]) -> Iterator[Remark]:
+    """Yield all remarks about the cluster."""
+    answered = [one for one in results if one["status"] is not None]
+    names = {one["node_id"]: one["name"] for one in results}
+    originals = [one for one in answered if not _is_refused_copy(one["status"])]
+    missing = list(cuts(answered))
+    copied = {
+        node: f"{text[:1].upper()}{text[1:]}."
+        for one in answered
+        for node, text in one["status"].get("copied_nodes", {}).items()
+    }
+    unseen = sorted({node for one in answered for node in one["status"].get("unseen_members", ())})
+    yield from _answers(results, answered, lacks_links=bool(missing))
+    yield from map(
+        Remark, (*copied.values(), *map(_unseen, unseen), *_namesakes(results), *missing)
+    )
+    are_writes_refused = not all(one["status"]["takes_writes"] for one in answered)
+    for line in describe_leadership(answered, names):
+        yield Remark(line, is_problem=are_writes_refused)
+    for one in originals:
+        yield from map(Remark, _remarks_of(one["name"], one["status"], names))
+    yield from _disk_encryption(answered)
+    yield from map(_fact, _next_expiry(answered))
+    if answered and not are_writes_possible(answered):
+        yield Remark("No node accepts writes. Reads still work.")
+    yield from _comparison(originals, are_all=len(originals) == len(results))
+
+
+def _answers(
+    results: list[dict[str, Any]], answered: list[dict[str, Any]], *, lacks_links: bool
+) -> Iterator[Remark]:
+    """Yield remarks that say which nodes answer."""
+    for one in results:
+        if one["error"] is not None:
+            where = f", {one['api_url']}" if one["error"] == ANOTHER else ""
+            yield Remark(f"{one['name']} ({one['node_id'][:8]}): {one['error']}{where}.")
+    silent = len(results) - len(answered)
+    if silent:
+        linked = {
+            member["node_id"]
+            for one in answered
+            for member in one["status"]["members"]
+            if member["linked"]
+        }
+        runs = [one["name"] for one in results if not one["status"] and one["node_id"] in linked]
+        is_lost = len(runs) < silent and are_writes_possible(answered)
+        yield Remark(
+            f"{silent} of {_nodes(len(results))} {'does' if silent == 1 else 'do'} not answer."
+            + (_REMOVAL if is_lost else "")
+        )
+        if runs:
+            yield Remark(
+                f"Other nodes have links to {listed(runs)}. So only the API port cannot be reached "
+                "from here."
+            )
+    elif len(results) == 1:
+        yield _fact("The only node answers.")
+    elif lacks_links:
+        yield Remark(f"All {_nodes(len(results))} answer, but some links are missing.")
+    else:
+        yield _fact(f"All {_nodes(len(results))} answer.")
+
+
+def _is_refused_copy(node_status: dict[str, Any]) -> bool:
+    """Return whether a node takes no part because another process runs with its id."""
+    is_copied = node_status["node_id"] in node_status.get("copied_nodes", ())
+    return is_copied and not node_status.get("ready")
+
+
+def _nodes(count: int) -> str:
+    return "1 node" if count == 1 else f"{count} nodes"
+
+
+def _next_expiry(answered: list[dict[str, Any]]) -> Iterator[str]:
+    """Yield a line that says when the first certificate expires."""
+    ends = [(one["status"].get("certificate_expires_at"), one["name"]) for one in answered]
+    expires_at, name = min((one for one in ends if one[0]), default=(0, ""))
+    if expires_at:
+        yield (
+            f"The certificate of {name} expires first, on {_day(expires_at)}. `status` warns if it "
+            "is not renewed in time."
+        )
+
+
+def _day(seconds: int) -> str:
+    return time.strftime("%Y-%m-%d", time.gmtime(seconds))
+
+
+def _disk_encryption(answered: list[dict[str, Any]]) -> Iterator[Remark]:
+    """Yield remarks about encrypted stores, if there are any."""
+    states = {one["name"]: one["status"].get("encryption") or {} for one in answered}
+    encrypted = [name for name, state in states.items() if state.get("is_encrypted")]
+    plain = states.keys() - encrypted
+    if encrypted:
+        yield _fact(
+            f"The store is encrypted on {listed(encrypted)}"
+            + (f", but not on {listed(plain)}." if plain else ".")
+        )
+    for name, state in states.items():
+        if state.get("problem"):
+            yield Remark(f"{name}: {state['problem']}.")
+        if state.get("bytes_left"):
+            yield Remark(
+                f"{name} has about {state['bytes_left'] >> 20} MiB left to encrypt or to "
+                "overwrite. If `kvp2p encrypt` was interrupted, run it again."
+            )
+
+
+def _unseen(node: str) -> str:
+    return (
+        f"A machine has joined with a join token, but its node has not been started. If you do not "
+        f"know of it: kvp2p member remove {node}"
+    )
+
+
+def _namesakes(results: list[dict[str, Any]]) -> Iterator[str]:
+    """Yield a line for each name that several nodes have."""
+    ids: defaultdict[str, set[str]] = defaultdict(set)
+    for one in results:
+        ids[one["name"]].add(one["node_id"][:8])
+    for name, same in ids.items():
+        if len(same) > 1:
+            yield f"{len(same)} nodes have the name {name}: {', '.join(sorted(same))}."
+
+
+def _remarks_of(name: str, node_status: dict[str, Any], names: dict[str, str]) -> Iterator[str]:
+    """Yield a line for each problem of a node."""
+    for lack in node_status.get("lacks", ()):
+        yield (
+            f"{name} cannot lead yet: it has the log {lack['issuer']} only up to {lack['held']}, "
+            f"but {names.get(lack['from'], lack['from'])} has it up to {lack['wanted']}."
+        )
+    if node_status.get("waiting"):
+        yield f"{name} is to become the leader, but is {node_status['waiting']}."
+    purge = node_status.get("purge") or {}
+    if purge.get("blocked_by") and purge["tombstones"]:
+        blocker = names.get(purge["blocked_by"], purge["blocked_by"])
+        other = "" if blocker == name else f"it needs the candidate {blocker}, and "
+        yield (
+            f"{name} cannot free the space of {purge['tombstones']} deleted keys: "
+            f"{other}{purge['blocked_why']}."
+        )
+    for log in purge.get("open_logs", ()):
+        yield from _open_log(name, log, purge["tombstones"], names)
+    yield from _traffic_encryption(name, node_status, names)
+    if node_status.get("ready") and node_status.get("ready_reason"):
+        yield f"{name}: {node_status['ready_reason']}."
+    if node_status.get("audit_log"):
+        yield f"{name}: {node_status['audit_log']}."
+    if node_status.get("disk_full"):
+        yield f"The disk of {name} is full: {node_status['disk_full']}"
+    if node_status.get("waits_for_walk"):
+        yield (
+            f"{name} cannot catch up: the node that it was copying data from is gone. Start that "
+            f"node again. If it is lost for good, replace {name} by a new node."
+        )
+    elif not (node_status.get("ready") or node_status.get("disk_full")):
+        yield f"{name} is not ready: {node_status.get('ready_reason')}."
+    if node_status.get("pending_values"):
+        yield (
+            f"{name} still lacks parts of {node_status['pending_values']} large values, and shows "
+            "the previous values until they arrive."
+        )
+
+
+def _traffic_encryption(
+    name: str, node_status: dict[str, Any], names: dict[str, str]
+) -> Iterator[str]:
+    """Yield a line for each part of the traffic that is not encrypted, or will soon not be."""
+    plain = [names.get(node, node[:8]) for node in node_status.get("links_without_tls", ())]
+    if plain:
+        yield (
+            f"{name} has links without encryption to {listed(plain)}. They are encrypted when all "
+            "nodes run this version of kvp2p."
+        )
+    if node_status.get("plain_http"):
+        yield (
+            f"{name} answers plain HTTP from other machines, so tokens and values may travel "
+            'without encryption. When all clients use https, remove plain_http = "always".'
+        )
+    if node_status.get("certificate_problem"):
+        yield f"{name} cannot use its new certificate: {node_status['certificate_problem']}."
+    expires_at = node_status.get("certificate_expires_at")
+    if expires_at and expires_at - time.time() < EXPIRY_WARNING_SECONDS:
+        yield (
+            f"A certificate of {name} expires on {_day(expires_at)}. If you have set "
+            "certificate_file, replace that file. Otherwise see the log of the node."
+        )
+
+
+def _open_log(
+    name: str, log: dict[str, Any], tombstones: int, names: dict[str, str]
+) -> Iterator[str]:
+    """Yield two lines: why an open log keeps the leader from purging, and what to do about it."""
+    # Include the ids: a new node may have the same name as the missing one.
+    unheard = ", ".join(f"{names.get(node, 'a node')} ({node[:8]})" for node in log["unheard"])
+    yield (
+        f"{name} cannot free the space of {tombstones} deleted keys: the end of the log "
+        f"{log['issuer']} is unknown"
+        + (f". These nodes may know it, but are missing: {unheard}." if unheard else ".")
+    )
+    yield (
+        f"{'If they are lost for good' if unheard else 'If no node writes to it any more'}, run "
+        f"`kvp2p leader close-log {log['issuer']}`. Its --help explains what may be lost."
+    )
+
+
+def _hashes(answered: list[dict[str, Any]]) -> dict[str, set[str]]:
+    """Return the state hashes of the nodes, by their vectors."""
+    hashes: dict[str, set[str]] = {}
+    for one in answered:
+        vector = repr(sorted(one["status"]["vector"].items()))
+        hashes.setdefault(vector, set()).add(one["status"]["state_hash"])
+    return hashes
+
+
+def _are_different(hashes: dict[str, set[str]]) -> bool:
+    """Return whether nodes with the same vector have different data."""
+    return any(len(same_vector) > 1 for same_vector in hashes.values())
+
+
+def _comparison(answered: list[dict[str, Any]], *, are_all: bool) -> Iterator[Remark]:
+    """Yield a remark that says whether the nodes have the same data."""
+    hashes = _hashes(answered)
+    if _are_different(hashes):
+        yield Remark(
+            "Nodes with the same VECTOR have a different H: their data differs. This is a bug."
+        )
+    elif len(hashes) > 1:
+        yield _fact("The nodes are not equal at this moment. LAG shows which ones are behind.")
+    elif (
+        are_all
+        and len(answered) > 1
+        and not any(one["status"].get("pending_values") for one in answered)
+    ):
+        yield _fact("All nodes are equal.")
