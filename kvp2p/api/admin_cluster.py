@@ -78,7 +78,7 @@ class AdminCluster:
         """Return the members of the cluster."""
         with self._permissions.view(request, Permission.ADMIN) as (view, _):
             members, designation = view.transaction.members, view.transaction.designation
-        return json_response({"members": [_member_as_json(one, designation) for one in members]})
+        return json_response({"members": [member_as_json(one, designation) for one in members]})
 
     async def remove_member(self, request: Request) -> Response:
         """Remove the member whose id is in the path, unless it is the leader or this node."""
@@ -98,7 +98,7 @@ class AdminCluster:
         shown = (
             {"node_id": designation.node.hex()}
             if known is None
-            else _member_as_json(known, designation)
+            else member_as_json(known, designation)
         )
         return json_response({"term": designation.term, "leader": shown})
 
@@ -310,7 +310,8 @@ def _write_as_json(write: UnconfirmedWrite, titles: Mapping[NamespaceId, str]) -
     }
 
 
-def _member_as_json(member: Member, designation: Designation | None) -> dict[str, object]:
+def member_as_json(member: Member, designation: Designation | None) -> dict[str, object]:
+    """Return a member as the API shows it."""
     return {
         "node_id": member.node.hex(),
         "name": member.name,

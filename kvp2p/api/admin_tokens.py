@@ -80,7 +80,7 @@ class AdminTokens:
         """Return all tokens, the oldest first, without their texts and hashes."""
         with self._permissions.view(request, Permission.ADMIN) as (view, _):
             tokens = sorted(all_tokens(view), key=lambda one: (one.created_ms, one.token_id))
-        return json_response({"tokens": [_as_json(one) for one in tokens]})
+        return json_response({"tokens": [token_as_json(one) for one in tokens]})
 
     async def create(self, request: Request) -> Response:
         """Create a token. Only this response contains its text."""
@@ -94,7 +94,7 @@ class AdminTokens:
         if outcome.ending is not Ending.ACKED:
             return outcome_response(outcome)
         version = "" if outcome.version is None else outcome.version.hex()
-        return json_response({**_as_json(token), "token": text, "version": version}, 201)
+        return json_response({**token_as_json(token), "token": text, "version": version}, 201)
 
     async def revoke(self, request: Request) -> Response:
         """Revoke the token whose id is in the path, unless it is the last admin token."""
@@ -189,7 +189,8 @@ def _administers(token: Token, account: AccountId, now: float) -> bool:
     return token.allows(Permission.ADMIN, None, account) and not 0 < token.expires_at <= now
 
 
-def _as_json(token: Token) -> dict[str, object]:
+def token_as_json(token: Token) -> dict[str, object]:
+    """Return a token as the API shows it, without its text and its hash."""
     return {
         "id": token.token_id,
         "name": token.name,

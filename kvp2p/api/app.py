@@ -7,9 +7,15 @@ In and out: Starlette's requests in, responses out. `NodeClient` connects to the
 reads the store.
 
     path                                      permission  response
+    GET    /, /console/...                    none        the console; see `console_files.py`
+    GET    /kvp2p.js                          none        the client for browsers
     GET    /healthz                           none        the same document as on the data port
     GET    /metrics                           read        the metrics of all processes of this node
     GET    /admin/v1/status                   admin       the node's status, and all namespaces
+    GET    /admin/v1/cluster                  admin       the status of all nodes, also in words
+    GET    /admin/v1/traffic                  admin       reads and writes of the last hour
+    GET    /admin/v1/self                     any         the token, and what it may see and do
+    any    /admin/v1/nodes/{node_id}/...      admin       sends a request on to another node
     GET    /admin/v1/members                  admin       the members that this node knows
     DELETE /admin/v1/members/{node_id}        admin       removes a member
     GET    /admin/v1/leader                   admin       the newest designation that the node knows
@@ -40,22 +46,28 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from kvp2p import __version__
+from kvp2p.addresses import CONSOLE_PATH
 from kvp2p.api.admin_accounts import AdminAccounts
 from kvp2p.api.admin_authority import AdminAuthority
 from kvp2p.api.admin_cluster import AdminCluster
+from kvp2p.api.admin_nodes import AdminNodes
+from kvp2p.api.admin_self import describe_token
 from kvp2p.api.admin_tokens import AdminTokens
 from kvp2p.api.cloudflare.envelope import internal_error_response
 from kvp2p.api.cloudflare.path_matching import is_cloudflare
 from kvp2p.api.cloudflare.route_table import cloudflare_routes
 from kvp2p.api.cluster_permissions import ClusterPermissions
+from kvp2p.api.console_files import ConsoleFiles
 from kvp2p.api.endpoints import Endpoints, Handler
 from kvp2p.api.json_responses import json_response
 from kvp2p.api.metric_help import CERTIFICATE_EXPIRY
 from kvp2p.api.request_arrival import ArrivalMiddleware, IdleClock
 from kvp2p.api.request_guard import RequestGuard
+from kvp2p.api.traffic_history import TrafficHistory
 from kvp2p.audit import operations
 from kvp2p.audit.audit_log import AuditLog
 from kvp2p.audit.operations import SHOW_CLUSTER, Operation
+from kvp2p.config import CA_FILE, NodeConfig
 from kvp2p.core.data.system_rows import Permission
 from kvp2p.errors import NodeUnavailable, RemoteProtocolError
 from kvp2p.http.pause_detector import PauseDetector
@@ -66,7 +78,7 @@ from kvp2p.store.replica_reader import Replica
 
 
 class Api:
-    """The handlers of the API port. /healthz shows `data_url` and `api_url`.
+    """The handlers of the API port.
 
     The gateways of the node use the same `rates`.
     """
@@ -75,8 +87,7 @@ class Api:
         self,
         replica: Replica,
         node: NodeClient,
-        data_url: str,
-        api_url: str,
+        config: NodeConfig,
         certificate: PortCertificate,
         audit: AuditLog,
         rates: SharedRates,
@@ -84,15 +95,16 @@ class Api:
         self._replica = replica
         self._certificate = certificate
         self._node = node
-        self._data_url = data_url
-        self._api_url = api_url
+        self._config = config
         self._permissions = ClusterPermissions(replica, node)
-        self.endpoints = Endpoints(data_url, RequestGuard(replica, node, audit, rates))
+        self.endpoints = Endpoints(config.data_url, RequestGuard(replica, node, audit, rates))
         self.pauses = PauseDetector(IdleClock())
         self.accounts = AdminAccounts(self._permissions, node)
         self.tokens = AdminTokens(self._permissions, node)
         self.cluster = AdminCluster(self._permissions, node)
         self.authority = AdminAuthority(self._permissions, node)
+        self.nodes = AdminNodes(self._permissions, self._status, str(config.directory / CA_FILE))
+        self.traffic = TrafficHistory(self._permissions, lambda: self._query_node("metrics"))
 
     def application(self) -> Starlette:
         """Return the ASGI application."""
@@ -115,10 +127,23 @@ class Api:
             return Route(path, endpoint, methods=["GET", method])
 
         cluster, tokens, accounts = self.cluster, self.tokens, self.accounts
+        files, relayed = ConsoleFiles(self._config), "/admin/v1/nodes/{node_id}/{route:path}"
         routes = [
+            route("/", files.redirect, operation=None),
+            route(CONSOLE_PATH.rstrip("/"), files.redirect, operation=None),
+            route(CONSOLE_PATH + "{name:path}", files.console, operation=None),
+            route("/kvp2p.js", files.client, operation=None),
             route("/healthz", self.health, operation=None),
             route("/metrics", self.metrics),
             route("/admin/v1/status", self.status),
+            route("/admin/v1/cluster", self.nodes.cluster),
+            route("/admin/v1/traffic", self.traffic.show),
+            route("/admin/v1/self", self.own_token),
+            Route(
+                relayed,
+                self.endpoints.endpoint(relayed, self.nodes.relay, SHOW_CLUSTER),
+                methods=["GET", "POST", "DELETE"],
+            ),
             route("/admin/v1/members", cluster.members),
             route(
                 "/admin/v1/members/{node_id}",
@@ -201,8 +226,8 @@ class Api:
                 "node_id": identity.node.hex(),
                 "cluster_id": identity.cluster.hex(),
                 "version": __version__,
-                "data_url": self._data_url,
-                "api_url": self._api_url,
+                "data_url": self._config.data_url,
+                "api_url": self._config.api_url,
             }
         )
 
@@ -221,9 +246,16 @@ class Api:
         except RemoteProtocolError as error:
             raise NodeUnavailable(f"the node sent invalid metrics: {error}") from error
 
+    async def own_token(self, request: Request) -> Response:  # async is required by Endpoints
+        """Return the token of the request, and what it may see and do."""
+        return json_response(describe_token(self._permissions, request))
+
     async def status(self, request: Request) -> Response:
         """Return the node's status, and the totals of each namespace."""
         self._permissions.require(request, Permission.ADMIN)
+        return json_response(await self._status())
+
+    async def _status(self) -> dict[str, Any]:
         document = await self._query_node("status")
         namespaces = []
         known = self._replica.namespaces()
@@ -244,7 +276,7 @@ class Api:
             document.get("certificate_expires_at")
         )
         document["certificate_problem"] = self._certificate.problem
-        return json_response({**document, "namespaces": namespaces})
+        return {**document, "namespaces": namespaces}
 
     def _earliest_expiry(self, own: int | None) -> int | None:
         """Return when the first certificate of this node expires: its own, or the operator's."""

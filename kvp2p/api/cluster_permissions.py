@@ -20,7 +20,7 @@ from contextlib import contextmanager
 
 from starlette.requests import Request
 
-from kvp2p.core.data.system_rows import Permission, Token
+from kvp2p.core.data.system_rows import Namespace, Permission, Token
 from kvp2p.errors import RequestError
 from kvp2p.http.token_check import TokenChecker
 from kvp2p.runtime.node_client import NodeClient
@@ -39,11 +39,7 @@ class ClusterPermissions:
         """Open a view of the store. Raises RequestError unless the token of the request has
         `permission` on the whole cluster.
         """
-        with self.replica.view() as view:
-            self._token_checker.refresh(view)
-            token = self._token_checker.token(
-                view, request.headers.get("authorization", "").encode("latin-1")
-            )
+        with self.view_for_any_token(request) as (view, token):
             if not token.allows(permission, None, view.transaction.identity.account):
                 raise RequestError(
                     "forbidden",
@@ -51,6 +47,18 @@ class ClusterPermissions:
                     "on the whole cluster",
                 )
             yield view, token
+
+    @contextmanager
+    def view_for_any_token(self, request: Request) -> Iterator[tuple[View, Token]]:
+        """Open a view of the store. Raises RequestError unless the request has a valid token."""
+        with self.replica.view() as view:
+            self._token_checker.refresh(view)
+            authorization = request.headers.get("authorization", "").encode("latin-1")
+            yield view, self._token_checker.token(view, authorization)
+
+    def namespaces(self, view: View, token: Token) -> list[Namespace]:
+        """Return the namespaces that a token may see."""
+        return self._token_checker.namespaces(view, token)
 
     def require(self, request: Request, permission: Permission) -> Token:
         """Return the token of a request. Raises RequestError unless it has `permission` on the

@@ -81,7 +81,7 @@ class Endpoints:
             404: (
                 "route_not_found",
                 (
-                    "the API port serves /healthz, /metrics, /admin/v1 and /client/v4; "
+                    "the API port serves /console/, /healthz, /metrics, /admin/v1 and /client/v4; "
                     f"keys are on the data port, {self._data_url}"
                 ),
             ),

@@ -98,6 +98,11 @@ def outcome_response(outcome: Outcome) -> Response:
 
 async def read_object(request: Request) -> dict[str, object]:
     """Read the body of a request. Raises RequestError unless it is a JSON object."""
+    return parse_object(await read_body(request))
+
+
+async def read_body(request: Request) -> bytes:
+    """Read the body of a request. Raises RequestError if it is too long."""
     parts: list[bytes] = []
     size = 0
     async with aclosing(request.stream()) as stream:
@@ -110,7 +115,7 @@ async def read_object(request: Request) -> dict[str, object]:
                     API_BODY_BYTES_MAX,
                 )
             parts.append(part)
-    return parse_object(b"".join(parts))
+    return b"".join(parts)
 
 
 def parse_object(body: bytes) -> dict[str, object]:

@@ -58,12 +58,13 @@ async def serve(
         replica.use_clock(ExpiryClock(node, replica.leader_time_from_file).now)
         certificate = PortCertificate(client_port_context(), config.http, replica)
         certificate.refresh()
-        api = Api(replica, node, config.data_url, config.api_url, certificate, audit, rates)
+        api = Api(replica, node, config, certificate, audit, rates)
         ignore_upgrades()
         encrypt_connections(certificate)
         async with trio.open_nursery() as nursery:
             await nursery.start(node.run)
             nursery.start_soon(_report, api, node, replica, certificate)
+            nursery.start_soon(api.traffic.run)
 
             async def serve_http(task_status: trio.TaskStatus[list[str]]) -> None:
                 await hypercorn.trio.serve(

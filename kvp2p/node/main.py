@@ -139,6 +139,8 @@ async def _serve(
             "plain_http": config.answers_plain_http_to_others,
             "audit_log": audit_log_problem(sums()),
             "encryption": encryption.status(),
+            "store_bytes": store.used_bytes(),
+            "disk_free_bytes": store.free_bytes(),
         },
         "metrics": lambda: {
             **sums(),

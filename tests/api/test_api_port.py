@@ -92,7 +92,7 @@ class FakeNode:
     orders: list[MoveLeader | Promote] = field(default_factory=list)
     reports: list[Report] = field(default_factory=list)
     documents: dict[str, bytes] = field(
-        default_factory=lambda: {"status": b'{"name":"n1","leader":true}'}
+        default_factory=lambda: {"status": b'{"name":"n1","leader":true}', "metrics": b"{}"}
     )
     _clock: HybridClock = field(default_factory=HybridClock)
     _issuer: Issuer = Issuer(b"issuer01")

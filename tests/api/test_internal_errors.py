@@ -10,7 +10,7 @@ import trio
 from kvp2p.api.app import Api
 from kvp2p.audit.audit_log import AuditLog
 from kvp2p.audit.settings import AuditSettings
-from kvp2p.config import HttpSettings
+from kvp2p.config import HttpSettings, NodeConfig
 from kvp2p.core.data.hybrid_clock import HybridClock
 from kvp2p.core.data.operations import Put
 from kvp2p.core.data.system_rows import Permission, Token, encode_token
@@ -46,7 +46,8 @@ async def error_of(directory: Path, method: str, path: str, node: FaultyNode) ->
     with Replica(created.directory) as replica:
         certificate = PortCertificate(client_port_context(), HttpSettings(), replica)
         audit = AuditLog(AuditSettings(), directory, "n1")
-        api = Api(replica, node, "http://n1:1", "http://n1:2", certificate, audit, SharedRates())  # type: ignore[arg-type]
+        config = NodeConfig(directory=Path("/n1"))
+        api = Api(replica, node, config, certificate, audit, SharedRates())  # type: ignore[arg-type]
         application = api.application()
         transport = httpx.ASGITransport(application, raise_app_exceptions=False)
         headers = {"Authorization": f"Bearer {created.admin_token}"}

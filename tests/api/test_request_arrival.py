@@ -3,11 +3,13 @@ pause.
 """
 
 import time
+from pathlib import Path
 from typing import Any, cast
 
 import pytest
 
 from kvp2p.api.app import Api
+from kvp2p.config import NodeConfig
 from kvp2p.http.pause_detector import PAUSE_SECONDS_MIN
 
 
@@ -19,7 +21,9 @@ def test_parsing_for_seconds_does_not_count_as_a_pause(monkeypatch: pytest.Monke
     )
     monkeypatch.setattr(time, "thread_time_ns", lambda: computed_ns)
     nothing = cast("Any", None)
-    pauses = Api(nothing, nothing, "", "", nothing, nothing, nothing).pauses
+    pauses = Api(
+        nothing, nothing, NodeConfig(directory=Path("/n1")), nothing, nothing, nothing
+    ).pauses
     passed_ns = computed_ns = 10_000_000_000
     pauses.check()
     assert pauses.ended_at < 0

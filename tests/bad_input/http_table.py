@@ -768,7 +768,7 @@ API: tuple[HttpRow | StoredRow, ...] = (
         sends=tuple(
             request("GET", one)
             for one in (
-                "/",
+                "/console/missing.js",
                 "/admin",
                 "/admin/v1/status/",
                 "/admin/v1/../v1/status",

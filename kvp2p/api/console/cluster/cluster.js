@@ -1,0 +1,85 @@
+// `kvp2p status`, live, and the plots. The node writes the sentences and the cells of the table.
+
+import { el, fill, patch } from "../dom.js";
+import { number, size } from "../format.js";
+import { poll } from "../live.js";
+import { problemArea } from "../problems.js";
+import { admin } from "../session.js";
+import { badge, heading, note, table, withCode } from "../widgets.js";
+import { trafficSection } from "./traffic.js";
+
+export const CLUSTER_POLL_MS = 2_000;
+const STATES = {
+  well: ["good", "All nodes are ready and accept writes"],
+  not_well: ["warn", "Writes are possible, but a node has a problem"],
+  read_only: ["bad", "No node accepts writes"],
+  unknown: ["bad", "No answer, so the state is unknown"],
+};
+const LEGEND =
+  "Lag: how far a node is behind the leader. Skew: difference between its clock and the " +
+  "leader's. Vector: number of logs, and the newest position. H: hash of all data.";
+
+export function clusterPage(root, signal) {
+  const problem = problemArea();
+  const summary = el("section", { "aria-label": "State" });
+  const nodes = el("div");
+  const traffic = trafficSection(signal);
+  const state = el("div.stale-after-problem", {}, summary, nodes);
+  fill(root, heading(1, "Cluster"), problem.element, state, traffic.element);
+  poll(load, CLUSTER_POLL_MS, problem, signal);
+
+  async function load() {
+    const cluster = await admin("GET", "cluster", { signal });
+    patch(summary, summaryOf(cluster));
+    patch(nodes, nodeTable(cluster.members), note(LEGEND));
+    traffic.setMembers(cluster.members);
+  }
+}
+
+function summaryOf({ state, remarks }) {
+  const problems = remarks.filter((one) => one.is_problem);
+  const others = remarks.filter((one) => !one.is_problem);
+  const [kind, words] = STATES[state];
+  const needsLook = state === "well" && problems.length > 0;
+  const item = ({ text }) => el("li", {}, withCode(text));
+  return el(
+    `div.summary.${needsLook ? "warn" : kind}`,
+    {},
+    el("h2", { "aria-live": "polite" }, words, needsLook && ", but something needs attention"),
+    problems.length > 0 && el("ul", { "aria-label": "Needs attention" }, problems.map(item)),
+    others.length > 0 && el("ul.note", { "aria-label": "Remarks" }, others.map(item)),
+  );
+}
+
+export function roleOf({ cells }) {
+  return cells.ROLE === "leader" ? badge("leader", "accent") : cells.ROLE;
+}
+
+function nodeTable(members) {
+  const ofStatus = (cell) => (one) => (one.status ? cell(one.status) : "-");
+  const links = ({ cells, no_link_to: missing }) =>
+    missing?.length ? badge(cells.LINKS, "warn") : cells.LINKS;
+  const keys = ({ namespaces }) => number(namespaces.reduce((sum, one) => sum + one.keys, 0));
+  const disk = (status) => {
+    if (status.store_bytes === undefined) return "-"; // a node of an older version
+    const free = `${size(status.disk_free_bytes)} free`;
+    return [size(status.store_bytes), " ", status.disk_full ? badge("full", "bad") : dim(free)];
+  };
+  return table("Nodes", members, {
+    Node: ({ name, cells }) => [el("strong", {}, name), " ", el("span.id", {}, cells.ID)],
+    Role: roleOf,
+    Ready: ({ cells }) => (cells.READY === "yes" ? "yes" : badge(cells.READY, "bad")),
+    Links: links,
+    Lag: ({ cells }) => cells.LAG,
+    Skew: ({ cells }) => cells.SKEW,
+    Keys: ofStatus(keys),
+    Disk: ofStatus(disk),
+    Version: ofStatus((status) => status.version),
+    Vector: ({ cells }) => el("span.id", {}, cells.VECTOR),
+    H: ({ cells }) => el("span.id", {}, cells.H),
+  });
+}
+
+function dim(text) {
+  return el("span.note", {}, text);
+}

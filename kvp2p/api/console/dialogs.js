@@ -1,0 +1,65 @@
+// Modal dialogs. The browser keeps the focus inside, and returns it when they close.
+
+import { el } from "./dom.js";
+import { problemArea } from "./problems.js";
+import { button, newId } from "./widgets.js";
+
+// Open a dialog. `closed` resolves when it has closed.
+export function openDialog(title, content, { isWide = false } = {}) {
+  const id = newId();
+  const dialog = el(isWide ? "dialog.wide" : "dialog", { "aria-labelledby": id });
+  dialog.append(el("h2", { id }, title), content);
+  document.body.append(dialog);
+  dialog.showModal();
+  const closed = new Promise((resolve) => dialog.addEventListener("close", resolve));
+  return { dialog, closed: closed.then(() => dialog.remove()) };
+}
+
+// Show something, with a button that closes it.
+export function inform(title, body, options) {
+  const close = button("Close", () => dialog.close());
+  const content = el("div.content", {}, body, el("div.actions", {}, close));
+  const { dialog, closed } = openDialog(title, content, options);
+  return closed;
+}
+
+// Show a form. `submit` gets its FormData. If `submit` throws, the form stays and shows the error.
+// Resolves to the result of `submit` (true if it has none), or to false if the person cancels.
+export async function ask({ title, body, action, submit = () => {}, isDangerous, isWide }) {
+  let result = false;
+  let isBusy = false;
+  let hasDraft = false;
+  const problem = problemArea();
+  const cancel = button("Cancel", () => isBusy || dialog.close());
+  const confirm = el(isDangerous ? "button.danger" : "button.primary", {}, action);
+  const actions = el("div.actions", {}, cancel, confirm);
+  const form = el("form.content", {}, body, problem.element, actions);
+  const { dialog, closed } = openDialog(title, form, { isWide });
+
+  form.onsubmit = async (event) => {
+    event.preventDefault();
+    if (isBusy) return;
+    confirm.ariaDisabled = isBusy = true;
+    problem.clear();
+    try {
+      result = (await submit(new FormData(form))) ?? true;
+      dialog.close();
+    } catch (error) {
+      problem.show(error);
+      actions.scrollIntoView({ block: "nearest" });
+    }
+    confirm.ariaDisabled = isBusy = false;
+  };
+  form.oninput = ({ target }) => {
+    hasDraft ||= target instanceof HTMLTextAreaElement;
+  };
+  dialog.onkeydown = (event) => {
+    if (event.key === "Enter" && (event.ctrlKey || event.metaKey)) form.requestSubmit();
+    if (event.key !== "Escape" || !(isBusy || hasDraft)) return;
+    event.preventDefault();
+    if (!isBusy) problem.show(new Error("press Escape again to discard your changes"));
+    hasDraft = false;
+  };
+  await closed;
+  return result;
+}

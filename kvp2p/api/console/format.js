@@ -1,0 +1,53 @@
+// Numbers, times and names as texts for people.
+
+export function number(value) {
+  return value.toLocaleString("en-US");
+}
+
+export function count(value, unit) {
+  return `${number(value)} ${unit}${value === 1 ? "" : "s"}`;
+}
+
+// At most three digits: 0.25, 12.5, 1.25K.
+export function rounded(value) {
+  return value.toLocaleString("en-US", { maximumSignificantDigits: 3, notation: "compact" });
+}
+
+export function size(bytes) {
+  if (bytes < 1024) return count(bytes, "byte");
+  const power = Math.min(4, Math.floor(Math.log2(bytes) / 10));
+  const value = bytes / 1024 ** power;
+  return `${value.toFixed(value < 10 ? 1 : 0)} ${"KMGT"[power - 1]}iB`;
+}
+
+export function latency(seconds) {
+  if (seconds === 0) return "0";
+  if (seconds < 0.001) return `${Math.round(seconds * 1e6)} µs`;
+  return seconds < 1 ? `${rounded(seconds * 1e3)} ms` : `${rounded(seconds)} s`;
+}
+
+// In the browser's time zone: 2026-11-05 14:03:59. Swedish dates follow ISO 8601.
+export function dateTime(ms) {
+  const date = new Date(ms);
+  return Number.isNaN(date.getTime()) ? "after the year 275760" : date.toLocaleString("sv-SE");
+}
+
+export function fromNow(ms) {
+  const seconds = (ms - Date.now()) / 1000;
+  const units = [["year", 31_536_000], ["day", 86_400], ["hour", 3_600], ["minute", 60]];
+  const [unit, length] = units.find(([, one]) => Math.abs(seconds) >= 1.5 * one) ?? ["second", 1];
+  return new Intl.RelativeTimeFormat("en").format(Math.round(seconds / length), unit);
+}
+
+// Escape the characters of a name that are invisible or change the direction of the text.
+export function shown(name) {
+  return name.replace(/[\p{Cc}\p{Cf}\p{Zl}\p{Zp}]/gu, (char) => {
+    const short = { "\n": "\\n", "\r": "\\r", "\t": "\\t" }[char];
+    return short ?? `\\u${char.codePointAt(0).toString(16).padStart(4, "0")}`;
+  });
+}
+
+// Messages of nodes begin in lower case, and have no full stop. Names of nodes stay as they are.
+export function sentence(message) {
+  return message.replace(/^[a-z](?=[a-z]*[ ,])/, (one) => one.toUpperCase()).replace(/\.?$/, ".");
+}

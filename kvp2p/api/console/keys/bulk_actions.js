@@ -1,0 +1,126 @@
+// Deletes, copies or expires the selected keys. Each function resolves to whether all went well.
+
+import { ask } from "../dialogs.js";
+import { el } from "../dom.js";
+import { expiresIn, expiryField } from "../duration.js";
+import { count, number, shown } from "../format.js";
+import { admin, session } from "../session.js";
+import { choice, field, input, note, select } from "../widgets.js";
+import { batchesOf, oneByOne, runJob } from "./job.js";
+import { byteLength, keptOf } from "./values.js";
+
+const NAMES_SHOWN_MAX = 8;
+const GONE = "Keys that no longer exist were skipped.";
+
+export function summaryOf(selection) {
+  const prefixes = selection.filter((one) => one.isPrefix).length;
+  const keys = selection.length - prefixes;
+  if (selection[0].name === "") return "All keys";
+  const ofPrefixes = `${number(prefixes)} ${prefixes === 1 ? "prefix" : "prefixes"}`;
+  return [keys && count(keys, "key"), prefixes && ofPrefixes].filter(Boolean).join(", ");
+}
+
+function listOf(namespace, selection) {
+  const item = ({ name, isPrefix }) =>
+    name === ""
+      ? el("li", {}, `all keys of ${shown(namespace.title)}`)
+      : el("li", {}, isPrefix && "all keys that begin with ", el("code", {}, shown(name)));
+  const more = selection.length - NAMES_SHOWN_MAX;
+  const first = selection.slice(0, NAMES_SHOWN_MAX);
+  return el("ul", {}, first.map(item), more > 0 && el("li", {}, `and ${number(more)} more`));
+}
+
+export async function deleteKeys(namespace, selection) {
+  const body = listOf(namespace, selection);
+  if (!(await ask({ title: "Delete these keys?", body, action: "Delete", isDangerous: true }))) {
+    return false;
+  }
+  return runJob("Delete", "deleted", async (job) => {
+    const keys = await job.keysOf(namespace, selection);
+    await job.each(batchesOf(keys, byteLength), async (batch) => {
+      await session.client.write(namespace.id, batch.map((key) => ({ op: "delete", key })));
+    });
+  });
+}
+
+export async function copyKeys(namespace, selection) {
+  const { client } = session;
+  const { namespaces } = await admin("GET", "self").catch(() => ({ namespaces: [namespace] }));
+  const targets = namespaces.map(({ id, title }) => [id, shown(title)]);
+  const old = commonPrefix(selection);
+  const hint = old ? `It replaces \`${shown(old)}\`.` : "It is put before each key.";
+  const wish = await ask({
+    title: "Copy these keys",
+    body: [
+      listOf(namespace, selection),
+      field("To the namespace", select({ name: "target" }, targets, namespace.id)),
+      field("New prefix", input({ name: "prefix", value: old, class: "mono" }), hint),
+      choice({ name: "overwrite" }, "Overwrite keys that exist"),
+    ],
+    action: "Copy",
+    submit(form) {
+      const { target, prefix, overwrite } = Object.fromEntries(form);
+      if (target !== namespace.id || prefix !== old) return { target, prefix, overwrite };
+      throw new Error("choose another namespace or another prefix");
+    },
+  });
+  if (!wish) return false;
+  return runJob("Copy", "copied", async (job) => {
+    const keys = await job.keysOf(namespace, selection);
+    const copyOf = (key) => wish.prefix + key.slice(old.length);
+    // Otherwise the result would depend on the order of the writes.
+    const originals = new Set(wish.target === namespace.id ? keys : []);
+    await job.each(oneByOne(keys), async ([key]) => {
+      if (originals.has(copyOf(key))) return "Copies that would replace an original were skipped.";
+      const value = await client.get(namespace.id, key);
+      if (!value) return GONE;
+      const options = { ...keptOf(value), ifExists: wish.overwrite ? undefined : false };
+      return client.put(wish.target, copyOf(key), value.bytes, options).then(
+        () => null,
+        skipping({
+          precondition_failed: "Keys that exist already were skipped.",
+          bad_expiry: "Keys that expire within a minute were skipped.",
+        }),
+      );
+    });
+  });
+}
+
+export async function expireKeys(namespace, selection) {
+  const { client } = session;
+  const wish = await ask({
+    title: "Change when these keys expire",
+    body: [
+      listOf(namespace, selection),
+      expiryField({ chosen: "in" }),
+      note("Each key is written again, with its value and its metadata."),
+    ],
+    action: "Change",
+    submit: (form) => ({ expiresIn: expiresIn(form), expiresAt: null }),
+  });
+  if (!wish) return false;
+  return runJob("Expire", "changed", async (job) => {
+    await job.each(oneByOne(await job.keysOf(namespace, selection)), async ([key]) => {
+      const value = await client.get(namespace.id, key);
+      if (!value) return GONE;
+      const options = { ...keptOf(value), ...wish, ifVersion: value.version };
+      return client.put(namespace.id, key, value.bytes, options).then(
+        () => null,
+        skipping({ precondition_failed: "Keys that changed meanwhile were skipped." }),
+      );
+    });
+  });
+}
+
+// Return a handler that turns the errors with these codes into reasons for skipping a key.
+function skipping(reasons) {
+  return (error) => reasons[error.code] ?? Promise.reject(error);
+}
+
+// Return a selected prefix if it is the only entry. Otherwise the folder that contains all entries.
+function commonPrefix(selection) {
+  let prefix = selection[0].name;
+  if (selection.length === 1 && selection[0].isPrefix) return prefix;
+  while (!selection.every(({ name }) => name.startsWith(prefix))) prefix = prefix.slice(0, -1);
+  return prefix.slice(0, prefix.lastIndexOf("/") + 1);
+}

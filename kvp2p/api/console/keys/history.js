@@ -1,0 +1,84 @@
+// `kvp2p history` and `restore-key`.
+
+import { ask, inform } from "../dialogs.js";
+import { el, patch } from "../dom.js";
+import { dateTime, size } from "../format.js";
+import { session } from "../session.js";
+import { badge, button, heading, note, table, toast } from "../widgets.js";
+import { valueView } from "./value_view.js";
+import { keptOf, unchangedSince } from "./values.js";
+
+const PAGE_VERSIONS = 10;
+const REQUEST_VERSIONS_MAX = 1_000;
+
+// `load(present)` takes the value that the page shows, or null. `refresh` must call it.
+export function historyView(namespace, key, refresh, signal) {
+  const { client, may } = session;
+  const element = el("section.content.history");
+  let wanted = PAGE_VERSIONS;
+
+  async function load(present) {
+    const versions = [];
+    let cursor = null;
+    do {
+      const limit = Math.min(wanted - versions.length, REQUEST_VERSIONS_MAX);
+      const page = await client.history(namespace.id, key, { limit, cursor, signal });
+      versions.push(...page.versions);
+      cursor = page.cursor;
+    } while (cursor && versions.length < wanted);
+    const open = (one) => {
+      const label = `Show the version of ${dateTime(one.time_ms)}`;
+      return button("Show", () => showVersion(one, present), { kind: "quiet", label });
+    };
+    const columns = {
+      Time: (one) => el("time", {}, dateTime(one.time_ms)),
+      Event: (one) => [one.event, " ", one.current && badge("current", "accent")],
+      Size: (one) => (one.size === undefined ? "-" : size(one.size)),
+      By: versions.some((one) => one.by) && ((one) => one.by?.token ?? "-"),
+      "": (one) =>
+        one.event === "put" &&
+        !one.current &&
+        (one.has_value ? open(one) : el("span.note", {}, "not kept")),
+    };
+    const more = () => {
+      wanted *= 3;
+      refresh();
+    };
+    patch(
+      element,
+      heading(3, "History"),
+      versions.length
+        ? table("History", versions, columns)
+        : note("The log of this node has no version of this key."),
+      cursor && button("Show older versions", more),
+    );
+  }
+
+  async function showVersion({ version, time_ms: time }, present) {
+    const title = `Version of ${dateTime(time)}`;
+    let old;
+    try {
+      old = await client.get(namespace.id, key, { version, signal });
+    } catch (error) {
+      return signal.aborted || inform(title, note(error.message));
+    }
+    if (!old) return inform(title, note("This node no longer has this version."));
+    if (!may.write) return inform(title, valueView(old), { isWide: true });
+    const options = { ...keptOf(old), ...unchangedSince(present) };
+    const isRestored = await ask({
+      title,
+      body: valueView(old),
+      action: "Restore this version",
+      isWide: true,
+      submit: () =>
+        client.put(namespace.id, key, old.bytes, options).catch((error) => {
+          if (error.code !== "precondition_failed") throw error;
+          throw new Error("the key has changed, so nothing was restored. Cancel, and look again");
+        }),
+    });
+    if (isRestored) toast("Restored.");
+    refresh();
+  }
+
+  return { element, load };
+}

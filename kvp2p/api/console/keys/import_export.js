@@ -1,0 +1,128 @@
+// `kvp2p import` and `export`, with the same files: a JSON array of
+// {"key", "value", "base64"?, "metadata"?, "expiration"?, "expiration_ttl"?}.
+//
+// Keeps true: the whole file is checked before the first write. An incomplete export is not saved.
+
+import { ask } from "../dialogs.js";
+import { download, el } from "../dom.js";
+import { number, shown } from "../format.js";
+import { session } from "../session.js";
+import { field } from "../widgets.js";
+import { batchesOf, oneByOne, runJob } from "./job.js";
+import { base64Of, byteLength, keptOf, parseExact, textOf } from "./values.js";
+
+const FIELDS = ["key", "value", "base64", "metadata", "expiration", "expiration_ttl"];
+const TTL_SECONDS_MIN = 60;
+const BATCHED_BYTES_MAX = 16 * 1024;
+const HINT = "In the format of `kvp2p export` and of Cloudflare. Keys that exist are overwritten.";
+
+export function exportKeys(namespace, selection) {
+  return runJob("Export", "read", async (job) => {
+    const keys = await job.keysOf(namespace, selection);
+    const lines = new Map();
+    await job.each(oneByOne(keys), async ([key]) => {
+      const value = await session.client.get(namespace.id, key);
+      if (!value) return "Keys that were deleted meanwhile were skipped.";
+      lines.set(key, JSON.stringify(entryOf(key, value)));
+    });
+    const name = `${namespace.title}.json`;
+    job.notes.push(job.isComplete ? `The file is ${shown(name)}.` : "No file was saved.");
+    if (!job.isComplete) return;
+    const found = keys.map((key) => lines.get(key)).filter(Boolean);
+    download(name, ["[", ...found.map((line, at) => (at ? ",\n" : "\n") + line), "\n]\n"]);
+  });
+}
+
+function entryOf(key, value) {
+  const text = textOf(value.bytes);
+  const content = text === null ? { value: base64Of(value.bytes), base64: true } : { value: text };
+  const { metadata, expiresAt } = keptOf(value);
+  return { key, ...content, metadata, expiration: expiresAt ?? undefined };
+}
+
+export async function importKeys(namespace) {
+  const { client } = session;
+  const file = el("input", { type: "file", accept: ".json", required: true });
+  const parsed = await ask({
+    title: "Import keys",
+    body: field("JSON file", file, HINT),
+    action: "Import",
+    submit: async () => parseFile(await file.files[0].text()),
+  });
+  if (!parsed) return;
+  await runJob("Import", "written", async (job) => {
+    job.notes.push(...parsed.notes);
+    await job.each(batchesOf(parsed.puts, bytesInBatch), async (batch) => {
+      const [first] = batch;
+      if (batch.length > 1) await client.write(namespace.id, batch);
+      else await client.put(namespace.id, first.key, first.value, first);
+    });
+  });
+}
+
+// Large values go alone. So do keys that expire soon, because the node may refuse them.
+function bytesInBatch({ key, value, metadata, expiresAt }) {
+  const valueBytes = typeof value === "string" ? byteLength(value) : value.length;
+  const bytes = valueBytes + byteLength(key + (JSON.stringify(metadata) ?? ""));
+  const endsSoon = expiresAt && expiresAt < Date.now() / 1000 + 3_600;
+  return bytes > BATCHED_BYTES_MAX || endsSoon ? Infinity : bytes;
+}
+
+// If a key occurs twice, the last entry wins. Expired entries are skipped.
+function parseFile(text) {
+  let entries;
+  try {
+    entries = parseExact(text);
+  } catch (error) {
+    throw new Error(`the file is not valid JSON: ${error.message}`);
+  }
+  if (!Array.isArray(entries)) {
+    throw new Error("the file must contain a JSON array of objects with key and value");
+  }
+  const byKey = new Map(entries.map(putOf).map((put) => [put.key, put]));
+  const puts = [...byKey.values()].filter((put) => !(put.expiresAt <= Date.now() / 1000));
+  const unknown = [...new Set(entries.flatMap(Object.keys))].filter((one) => !FIELDS.includes(one));
+  const [repeated, expired] = [entries.length - byKey.size, byKey.size - puts.length];
+  const notes = [
+    unknown.length && `Unknown fields were ignored: ${shown(unknown.slice(0, 5).join(", "))}.`,
+    repeated && `Skipped, because a later entry has the same key: ${number(repeated)}.`,
+    expired && `Skipped, because they have expired: ${number(expired)}.`,
+  ];
+  return { puts, notes: notes.filter(Boolean) };
+}
+
+function putOf(entry, index) {
+  const { key, value, base64, metadata } = entry ?? {};
+  if (typeof key !== "string" || !key || typeof value !== "string") {
+    const rule = "both are strings, and the key is not empty";
+    throw new Error(`entry ${index} must have a key and a value; ${rule}`);
+  }
+  const reject = (reason) => {
+    throw new Error(`entry ${index}, key ${shown(key)}: ${reason}`);
+  };
+  const seconds = (name, least) => {
+    const found = JSON.isRawJSON?.(entry[name]) ? Number(entry[name].rawJSON) : entry[name];
+    if (found == null) return undefined;
+    if (typeof found === "number" && found >= least) return Math.floor(found);
+    reject(`${name} must be a number of seconds, at least ${least}`);
+  };
+  if (!key.isWellFormed()) reject("unpaired surrogates are not valid Unicode");
+  if (base64 != null && typeof base64 !== "boolean") reject("base64 must be true or false");
+  const expiresAt = seconds("expiration", 1);
+  const expiresIn = seconds("expiration_ttl", TTL_SECONDS_MIN);
+  return {
+    op: "put",
+    key,
+    value: base64 ? (bytesOf(value) ?? reject("value is not valid base64")) : value.toWellFormed(),
+    metadata: metadata ?? undefined,
+    ...(expiresIn ? { expiresIn } : { expiresAt }),
+  };
+}
+
+function bytesOf(base64) {
+  try {
+    return Uint8Array.from(atob(base64), (char) => char.charCodeAt(0));
+  } catch {
+    return null;
+  }
+}

@@ -1,0 +1,116 @@
+// The form that creates or changes a key.
+//
+// Keeps true: a write replaces only the version that the person has seen. After a conflict, the
+// form shows the newer value and keeps the draft. Bytes that the person has not edited stay the same.
+
+import { ask } from "../dialogs.js";
+import { el, fill } from "../dom.js";
+import { expiresIn, expiryField } from "../duration.js";
+import { shown, size } from "../format.js";
+import { session } from "../session.js";
+import { button, choice, field, input, note, toast } from "../widgets.js";
+import { valueView } from "./value_view.js";
+import {
+  formatJson, jsonProblem, looksLikeJson, metadataText, parseExact, textOf, unchangedSince,
+} from "./values.js";
+
+const EDITED_BYTES_MAX = 1024 * 1024; // typing in a longer text is slow
+
+// With `key`, edit it; `present` is its value or null. Otherwise ask for a key, beginning with
+// `prefix`. Without a `namespace`, ask for that too. Resolves to the key, or to false.
+export async function editKey(namespace, { key, prefix = "", present = null }) {
+  const { client, may } = session;
+  const keyInput = input({ name: "key", value: prefix, required: true, class: "mono" });
+  const value = valueEditor(present);
+  const conflict = el("div.conflict.content");
+  const metadata = input({ name: "metadata", class: "mono" });
+  metadata.value = present ? metadataText(present) : "";
+  keyInput.setSelectionRange(prefix.length, prefix.length);
+  keyInput.addEventListener("input", () => fill(conflict));
+
+  async function submit(form) {
+    const [where, name] = [namespace?.id ?? form.get("namespace"), key ?? keyInput.value];
+    const problem = metadata.value.trim() && jsonProblem(metadata.value);
+    if (problem) throw new Error(`the metadata is not valid JSON: ${problem}`);
+    const options = {
+      metadata: metadata.value.trim() ? parseExact(metadata.value) : undefined,
+      expiresIn: expiresIn(form),
+      expiresAt: form.get("expiry") === "kept" ? present.expiration : null,
+    };
+    try {
+      const condition = form.has("overwrite") ? overwriting : unchangedSince(present);
+      await client.put(where, name, value.content(), { ...options, ...condition });
+      return name;
+    } catch (error) {
+      if (error.code !== "precondition_failed") throw error;
+      throw new Error(await showConflict(where, name));
+    }
+  }
+
+  let overwriting; // the condition that replaces the value that `conflict` shows
+  async function showConflict(where, name) {
+    const newer = may.read ? await client.get(where, name) : undefined;
+    overwriting = may.read ? unchangedSince(newer) : {};
+    fill(
+      conflict,
+      newer && [el("h3", {}, "The key now has this value"), valueView(newer)],
+      choice({ name: "overwrite" }, newer === null ? "Create it again" : "Overwrite it with mine"),
+    );
+    if (!present) return "this key exists already. Nothing was written";
+    return `the key was ${newer ? "changed" : "deleted"} while you edited it. Nothing was written`;
+  }
+
+  const written = await ask({
+    title: key === undefined ? "New key" : ["Edit ", el("span.mono", {}, shown(key))],
+    body: [
+      !namespace && field("Namespace", input({ name: "namespace", required: true })),
+      key === undefined && field("Key", keyInput),
+      value.element,
+      field("Metadata", metadata, "Any JSON, up to 1024 bytes."),
+      expiryField({ kept: present?.expiration }),
+      conflict,
+    ],
+    action: "Save",
+    isWide: true,
+    submit,
+  });
+  if (written) toast("Saved.");
+  return written;
+}
+
+function valueEditor(present) {
+  const bytes = present?.bytes ?? new Uint8Array();
+  const text = bytes.length <= EDITED_BYTES_MAX ? textOf(bytes) : null;
+  // A textarea turns all line ends into "\n". That can be undone only if they were all alike.
+  const hasCrLf = text?.includes("\r");
+  const isEditable = text !== null && !(hasCrLf && /\r(?!\n)|(?<!\r)\n/.test(text));
+  const area = el("textarea.mono", { rows: 12, spellcheck: "false", oninput: check });
+  const verdict = el("span");
+  const format = button("Format JSON", () => {
+    area.value = formatJson(area.value);
+  });
+  const file = el("input", { type: "file", onchange: check });
+  const typed = isEditable
+    ? el("div", {}, field("Value", area), el("div.verdict", {}, verdict, format))
+    : note(`This value (${size(bytes.length)}) cannot be edited here. A file can replace it.`);
+  area.value = isEditable ? text : "";
+  const original = area.value;
+
+  function check() {
+    const isJson = looksLikeJson(area.value);
+    const problem = isJson && jsonProblem(area.value);
+    verdict.className = problem ? "warning" : "note";
+    verdict.textContent = problem ? `Not valid JSON. ${problem}` : isJson ? "Valid JSON" : "";
+    format.hidden = !isJson || problem;
+    typed.hidden = file.files.length > 0;
+  }
+
+  function content() {
+    if (file.files.length) return file.files[0];
+    if (area.value === original) return bytes;
+    return hasCrLf ? area.value.replaceAll("\n", "\r\n") : area.value;
+  }
+
+  check();
+  return { element: [typed, field("Value from a file", file)], content };
+}

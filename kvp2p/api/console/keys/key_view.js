@@ -1,0 +1,69 @@
+// One key: its value, its history, and the buttons that change it. It follows the key's changes.
+
+import { ask } from "../dialogs.js";
+import { download, el, fill, patch } from "../dom.js";
+import { shown } from "../format.js";
+import { refresher, watch } from "../live.js";
+import { problemArea } from "../problems.js";
+import { session } from "../session.js";
+import { button, empty, heading, toast } from "../widgets.js";
+import { historyView } from "./history.js";
+import { editKey } from "./key_editor.js";
+import { valueView } from "./value_view.js";
+
+export function keyView(namespace, key, signal) {
+  const { client, may } = session;
+  let value; // undefined until it is loaded; null if the key does not exist
+  const choice = {};
+  const problem = problemArea();
+  const actions = el("div.actions");
+  const content = el("div.content");
+  const refresh = refresher(load, problem, signal);
+  const history = historyView(namespace, key, refresh, signal);
+  refresh();
+  watch(namespace.id, key, signal, (changed) => (changed ?? key) === key && refresh());
+
+  async function load() {
+    const unlessVersion = value?.version;
+    const found = await client.get(namespace.id, key, { unlessVersion, signal });
+    if (found !== "unchanged") {
+      value = found;
+      draw();
+    }
+    await history.load(value);
+  }
+
+  function draw() {
+    const edit = () => editKey(namespace, { key, present: value }).then(refresh);
+    const save = () => download(key.split("/").findLast(Boolean) ?? "value", [value.bytes]);
+    patch(
+      actions,
+      may.write && button(value ? "Edit" : "Create", edit, { kind: "primary" }),
+      value && button("Download", save),
+      value && may.write && button("Delete", remove),
+    );
+    const hadFocus = content.contains(document.activeElement);
+    fill(content, value ? valueView(value, choice) : empty("This key does not exist"));
+    if (hadFocus) content.querySelector(":checked")?.focus();
+  }
+
+  async function remove() {
+    const ifVersion = value.version;
+    const isDeleted = await ask({
+      title: "Delete this key?",
+      body: el("p.mono", {}, shown(key)),
+      action: "Delete",
+      isDangerous: true,
+      submit: () =>
+        client.delete(namespace.id, key, { ifVersion }).catch((error) => {
+          if (error.code !== "precondition_failed") throw error;
+          throw new Error("the key has changed, and was not deleted. Cancel, and look at it again");
+        }),
+    });
+    if (isDeleted) toast("Deleted.");
+    refresh();
+  }
+
+  const title = heading(2, el("span.mono", {}, shown(key)), actions);
+  return el("div.content", {}, title, problem.element, content, history.element);
+}

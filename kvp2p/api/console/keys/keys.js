@@ -1,0 +1,191 @@
+// One namespace: its keys on the left, the open key on the right. The query of the address has
+// `prefix`, `view` and `key`, so that links and the back button work.
+
+import { el, fill, patch } from "../dom.js";
+import { count, shown } from "../format.js";
+import { partOf, poll, watch } from "../live.js";
+import { problemArea } from "../problems.js";
+import { admin, session } from "../session.js";
+import { button, choice, empty, heading, input, segments } from "../widgets.js";
+import { copyKeys, deleteKeys, expireKeys, summaryOf } from "./bulk_actions.js";
+import { exportKeys, importKeys } from "./import_export.js";
+import { editKey } from "./key_editor.js";
+import { KeyList } from "./key_list.js";
+import { keyView } from "./key_view.js";
+
+const COUNT_POLL_MS = 5_000;
+const TYPING_PAUSE_MS = 120;
+
+export function keysPage(root, signal, title) {
+  const problem = problemArea();
+  const size = el("span.note");
+  const actions = el("div.actions");
+  const content = el("div");
+  const path = [el("a", { href: "#/keys" }, "Namespaces"), " / ", shown(title)];
+  const refresh = poll(load, COUNT_POLL_MS, problem, signal);
+  let shownId;
+  let part = partOf(signal);
+  fill(root, heading(1, path, size, actions), problem.element, content);
+
+  async function load() {
+    const { namespaces } = await admin("GET", "self", { signal });
+    const namespace = namespaces.find((one) => one.title === title);
+    size.textContent = namespace ? count(namespace.keys, "key") : "";
+    if ((namespace?.id ?? null) === shownId) return;
+    shownId = namespace?.id ?? null;
+    part.abort();
+    part = partOf(signal);
+    fill(actions);
+    if (namespace) browse(namespace, { actions, content, onChange: refresh }, part.signal);
+    else fill(content, empty("This token sees no namespace with this title"));
+  }
+}
+
+function queryNow() {
+  return Object.fromEntries(new URLSearchParams(location.hash.split("?")[1]));
+}
+
+function hrefWith(changes) {
+  const entries = Object.entries({ ...queryNow(), ...changes }).filter(([, value]) => value);
+  const query = String(new URLSearchParams(entries)).replaceAll("%2F", "/");
+  return location.hash.split("?")[0] + (query && `?${query}`);
+}
+
+function browse(namespace, { actions, content, onChange }, signal) {
+  const { may } = session;
+  const path = location.hash.split("?")[0];
+  let list, typing;
+  let query = null;
+  let [listPart, keyPart] = [partOf(signal), partOf(signal)];
+  const problem = problemArea();
+  const search = input({
+    type: "search",
+    "aria-label": "Prefix",
+    "aria-keyshortcuts": "/",
+    placeholder: "Keys that begin with …",
+    oninput() {
+      clearTimeout(typing);
+      const apply = () => signal.aborted || change({ prefix: search.value });
+      typing = setTimeout(apply, TYPING_PAUSE_MS);
+    },
+  });
+  const views = segments("Show keys as", ["Tree", "List"], "Tree", (name) =>
+    change({ view: name === "List" && "list" }),
+  );
+  const everything = () => ({ name: list.prefix, isPrefix: true });
+  const all = choice({ onchange: ({ target }) => list.select(everything(), target.checked) }, "");
+  const live = el("span.live");
+  const bulk = el("div.actions");
+  const rows = el("div.rows");
+  const open = el("section.panel.open", { "aria-label": "Open key" });
+  const keys = el(
+    "section.panel.found",
+    { "aria-label": "Keys" },
+    el("div.search", { role: "search" }, search, views),
+    el("div.selection", {}, all, live, bulk),
+    rows,
+  );
+  const panes = el("div.panes", {}, keys, open);
+  fill(content, problem.element, panes);
+  fill(
+    actions,
+    button("Export", () => exportKeys(namespace, [{ name: "", isPrefix: true }])),
+    may.write && button("Import", () => importKeys(namespace)),
+    may.write && button("New key", create, { kind: "primary" }),
+  );
+  addEventListener("hashchange", follow, { signal });
+  addEventListener("keydown", onShortcut, { signal });
+  follow();
+
+  function change(changes) {
+    history.replaceState(null, "", hrefWith(changes));
+    follow();
+  }
+
+  function follow() {
+    if (location.hash.split("?")[0] !== path) return;
+    const before = query;
+    query = queryNow();
+    if (!before || before.prefix !== query.prefix || before.view !== query.view) showList();
+    if (!before || before.key !== query.key) showKey(Boolean(before));
+  }
+
+  function showList() {
+    const { prefix = "", view, key: openKey } = query;
+    listPart.abort();
+    listPart = partOf(signal);
+    list = new KeyList({
+      namespace,
+      prefix,
+      openKey,
+      problem,
+      isTree: view !== "list",
+      hrefOf: (key) => hrefWith({ key }),
+      onSelect: showSelection,
+      signal: listPart.signal,
+    });
+    const onKey = (key) => {
+      list.changed(key);
+      onChange();
+    };
+    watch(namespace.id, prefix, listPart.signal, onKey, (isLive) => {
+      live.textContent = isLive ? "live" : "not live";
+      live.classList.toggle("connected", isLive);
+    });
+    if (search.value !== prefix) search.value = prefix;
+    views.querySelectorAll("input")[list.isTree ? 0 : 1].checked = true;
+    fill(rows, list.element);
+    showSelection();
+  }
+
+  function showSelection() {
+    const { selection } = list;
+    const acted = list;
+    const act = (text, action) =>
+      button(text, async () => {
+        if (await action(namespace, selection)) acted.select({ name: "", isPrefix: true }, false);
+      });
+    list.markSelected(all.firstChild, everything());
+    all.lastChild.textContent = selection.length ? summaryOf(selection) : "Select all";
+    all.firstChild.ariaLabel = "Select all";
+    patch(
+      bulk,
+      selection.length > 0 && [
+        act("Export selection", exportKeys),
+        may.write && [act("Copy", copyKeys), act("Expire", expireKeys), act("Delete", deleteKeys)],
+      ],
+    );
+  }
+
+  function showKey(takesFocus) {
+    const { key } = query;
+    const previous = keys.querySelector("[aria-current]");
+    keyPart.abort();
+    keyPart = partOf(signal);
+    list.markOpen(key);
+    panes.classList.toggle("has-key", Boolean(key));
+    const back = button("Back to the keys", closeKey, { kind: "quiet back" });
+    const help = "Press `/` to search, the arrow keys to move, and `Esc` to close a key.";
+    if (key) fill(open, back, keyView(namespace, key, keyPart.signal));
+    else fill(open, empty("No key is open", help));
+    if (takesFocus) (key ? open.querySelector("h2") : (previous ?? search)).focus();
+  }
+
+  function closeKey() {
+    location.hash = hrefWith({ key: null });
+  }
+
+  async function create() {
+    const key = await editKey(namespace, { prefix: list.prefix });
+    if (key) location.hash = hrefWith({ key });
+  }
+
+  function onShortcut(event) {
+    if (event.target.closest("dialog") || event.target === search) return;
+    if (event.key === "Escape" && query.key) closeKey();
+    if (event.key === "/") {
+      event.preventDefault();
+      search.focus();
+    }
+  }
+}

@@ -1,0 +1,88 @@
+// The start of the console: signs in, draws the bar, and shows the page that the address names.
+//
+// A page is a function `(root, signal, name)`. It fills `root`, and stops all its work when
+// `signal` aborts. Addresses look like #/keys/NAMESPACE?prefix=a/&key=a/b.
+
+import { accountsPage } from "./accounts.js";
+import { clusterPage } from "./cluster/cluster.js";
+import { membersPage } from "./cluster/members.js";
+import { el, fill } from "./dom.js";
+import { keysPage } from "./keys/keys.js";
+import { namespacesPage } from "./keys/namespaces.js";
+import { session, signIn, signOut } from "./session.js";
+import { signInPage } from "./sign_in.js";
+import { tokensPage } from "./tokens.js";
+import { button } from "./widgets.js";
+
+const PAGES = {
+  keys: (root, signal, name) => (name ? keysPage : namespacesPage)(root, signal, name),
+  cluster: clusterPage,
+  members: membersPage,
+  tokens: tokensPage,
+  accounts: accountsPage,
+};
+const root = document.getElementById("page");
+let shownPath = null;
+let page = new AbortController();
+
+function leavePage() {
+  page.abort();
+  page = new AbortController();
+  for (const dialog of document.querySelectorAll("dialog")) dialog.close();
+  root.replaceChildren();
+  scrollTo(0, 0);
+}
+
+function showPage() {
+  const path = location.hash.split("?")[0];
+  if (!session.token || path === shownPath) return; // a page follows its own query
+  shownPath = path;
+  const sections = session.may.administer_cluster ? Object.keys(PAGES) : ["keys"];
+  const [, wanted, escaped = ""] = path.split("/");
+  const section = sections.includes(wanted) ? wanted : "keys";
+  const name = new URLSearchParams(`name=${escaped}`).get("name"); // accepts any escapes
+  leavePage();
+  drawBar(sections, section);
+  document.title = `${name || titleOf(section)} · kvp2p ${session.node.name}`;
+  PAGES[section](root, page.signal, name);
+  root.querySelector("h1").focus();
+}
+
+function showSignIn(reason) {
+  shownPath = null;
+  leavePage();
+  fill(document.getElementById("bar"));
+  document.title = "Sign in · kvp2p";
+  signInPage(root, reason, showPage);
+}
+
+function drawBar(sections, current) {
+  const link = (section) => {
+    const attributes = { href: `#/${section}`, "aria-current": section === current && "page" };
+    return el("a", attributes, titleOf(section));
+  };
+  const { node, token } = session;
+  const who = `${token.name} (${token.permissions.join(", ")})`;
+  fill(
+    document.getElementById("bar"),
+    el(
+      "div.brand",
+      { title: `Node ${node.name}, kvp2p ${node.version}` },
+      el("img", { src: "icon.svg", alt: "" }),
+      el("strong", {}, "kvp2p"),
+      el("span", {}, node.name),
+    ),
+    el("nav", { "aria-label": "Pages" }, sections.map(link)),
+    el("span.who", { title: who }, who),
+    button("Sign out", () => signOut(), { kind: "quiet" }),
+  );
+}
+
+function titleOf(section) {
+  return section[0].toUpperCase() + section.slice(1);
+}
+
+addEventListener("hashchange", showPage);
+addEventListener("signedout", ({ detail }) => showSignIn(detail));
+if (session.secret) signIn(session.secret).then(showPage, (error) => showSignIn(error.message));
+else showSignIn();

@@ -1,0 +1,70 @@
+// The token, and the two ports of the node. The token is kept only in sessionStorage, so it is gone
+// when the tab closes.
+
+import { Client, KvError } from "/kvp2p.js";
+
+const STORED = "kvp2p.token";
+const TIMEOUT_MS = 15_000; // a node needs at most 6 s for a write
+const dataPort = document.querySelector("meta[name=data-port]").content;
+
+export const session = {
+  dataUrl: `${location.protocol}//${location.hostname}:${dataPort}`,
+  secret: sessionStorage.getItem(STORED),
+  node: null, // the response to /healthz
+  token: null, // this and `may` come from /admin/v1/self
+  may: null,
+  client: null, // for the data port
+};
+
+export async function signIn(secret) {
+  if (!/^[!-~]+$/.test(secret)) throw new Error("this is not a token; tokens begin with kv_");
+  const { token, may } = await request("GET", "/admin/v1/self", { secret });
+  const client = new Client({ url: session.dataUrl, token: secret, retrySeconds: 3 });
+  Object.assign(session, { secret, token, may, client, node: await request("GET", "/healthz") });
+  sessionStorage.setItem(STORED, secret);
+}
+
+export function signOut(reason = "") {
+  sessionStorage.removeItem(STORED);
+  Object.assign(session, { secret: null, token: null, may: null, client: null });
+  dispatchEvent(new CustomEvent("signedout", { detail: reason }));
+}
+
+// Sign out if an error says that the token was revoked or has expired.
+export function noticeEndOfToken(error) {
+  if (error.code === "unauthorized" && session.token) signOut(error.message);
+}
+
+// Send a request below /admin/v1. With `at`, this node sends it on to the node with that id.
+export function admin(method, path, { body, at, signal } = {}) {
+  const relay = at && at !== session.node.node_id ? `nodes/${at}/` : "";
+  return request(method, `/admin/v1/${relay}${path}`, { body, signal, secret: session.secret });
+}
+
+// Errors have the same form as those of the client. No request is sent twice [I10].
+async function request(method, path, { body, secret, signal } = {}) {
+  const lost = (reason) =>
+    method === "GET"
+      ? new KvError("node_unreachable", reason)
+      : new KvError("outcome_unknown", reason, { applied: "unknown" });
+  let response, text;
+  try {
+    response = await fetch(path, {
+      method,
+      headers: secret ? { Authorization: `Bearer ${secret}` } : {},
+      body: body && JSON.stringify(body),
+      signal: AbortSignal.any([AbortSignal.timeout(TIMEOUT_MS), ...(signal ? [signal] : [])]),
+    });
+    text = await response.text();
+  } catch {
+    signal?.throwIfAborted();
+    throw lost(`the node at ${location.host} does not answer`);
+  }
+  if (response.status === 204) return null;
+  const isJson = response.headers.get("Content-Type") === "application/json";
+  const answer = isJson ? JSON.parse(text) : {};
+  if (response.ok && isJson) return answer;
+  if (!answer.error) throw lost(`${location.host} answered ${response.status}, unlike a node`);
+  const { code, message, ...details } = answer.error;
+  throw new KvError(code, message, { ...details, status: response.status });
+}

@@ -1,0 +1,155 @@
+// `kvp2p token list`, `create` and `revoke`.
+
+import { ask, inform } from "./dialogs.js";
+import { el, fill, patch } from "./dom.js";
+import { expiresIn, expiryField } from "./duration.js";
+import { dateTime, number, shown } from "./format.js";
+import { poll } from "./live.js";
+import { problemArea } from "./problems.js";
+import { admin, session } from "./session.js";
+import {
+  badge, button, choice, field, group, heading, input, note, rowButton, secretField, select, table,
+  toast,
+} from "./widgets.js";
+
+const POLL_MS = 10_000;
+const PERMISSIONS = {
+  read: "get and list keys, read metrics",
+  write: "put and delete keys; does not include read",
+  admin: "all of this, and namespaces, tokens and status",
+};
+
+export function tokensPage(root, signal) {
+  const problem = problemArea();
+  const actions = el("div");
+  const list = el("div");
+  const refresh = poll(load, POLL_MS, problem, signal);
+  fill(root, heading(1, "Tokens", actions), problem.element, list);
+
+  async function load() {
+    const read = (path) => admin("GET", path, { signal });
+    const [{ tokens }, { accounts }, { namespaces }] = await Promise.all([
+      read("tokens"),
+      read("accounts"),
+      // Only the status has the namespaces of other accounts, but it needs the node process.
+      read("status").catch(() => read("self")),
+    ]);
+    const titles = new Map(namespaces.map(({ id, title }) => [id, shown(title)]));
+    const titleOf = (id) => titles.get(id) ?? id.slice(0, 8);
+    const accountOf = (token) => accounts.find(({ id }) => id === token.account)?.name;
+    const admins = tokens.filter(administers);
+    const revokeButton = (token) =>
+      admins.length === 1 && admins[0] === token
+        ? el("span.note", {}, "last admin token")
+        : rowButton("Revoke", token.name, () => revoke(token).then(refresh));
+    const columns = {
+      Name: ({ id, name }) => [name, " ", id === session.token.id && badge("yours")],
+      ID: ({ id }) => el("span.id", {}, id),
+      Account: accounts.length > 1 && accountOf,
+      Permissions: ({ permissions }) => permissions.join(", "),
+      Namespaces: (token) => token.namespaces?.map(titleOf).join(", ") ?? "all",
+      Expires: expiry,
+      Limits: limits,
+      "": revokeButton,
+    };
+    const onCreate = () => create(accounts, namespaces).then(refresh);
+    patch(actions, button("Create token", onCreate, { kind: "primary" }));
+    patch(list, table("Tokens", tokens, columns));
+  }
+}
+
+function isOver(token) {
+  return token.expires_at !== null && token.expires_at * 1000 <= Date.now();
+}
+
+function administers(token) {
+  const isOwn = token.account === session.token.account;
+  return isOwn && token.permissions.includes("admin") && !token.namespaces && !isOver(token);
+}
+
+function expiry(token) {
+  if (token.expires_at === null) return "never";
+  return [el("time", {}, dateTime(token.expires_at * 1000)), isOver(token) && badge("over", "bad")];
+}
+
+function limits({ requests_per_second: requests, bytes_per_second: bytes, addresses }) {
+  const rates = [requests && `${number(requests)} requests/s`, bytes && `${number(bytes)} bytes/s`];
+  return [...rates, ...(addresses ?? [])].filter(Boolean).join(", ") || "none";
+}
+
+async function create(accounts, namespaces) {
+  const own = session.token.account;
+  const boxes = el("div.choices");
+  const showNamespaces = (account) => {
+    const ofAccount = namespaces.filter((one) => (one.account ?? own) === account);
+    fill(boxes, ofAccount.map((one) => choice({ name: "in", value: one.id }, shown(one.title))));
+  };
+  const account = select(
+    { name: "account", onchange: () => showNamespaces(account.value) },
+    accounts.map(({ id, name }) => [id, name]),
+    own,
+  );
+  const permission = ([value, hint]) =>
+    choice({ name: "permission", value, checked: value === "read" }, value, hint);
+  const rate = (name) => input({ type: "number", name, min: 1 });
+  showNamespaces(own);
+  const created = await ask({
+    title: "Create token",
+    body: [
+      field("Name", input({ name: "name", required: true })),
+      group("Permissions", Object.entries(PERMISSIONS).map(permission)),
+      accounts.length > 1 && field("Account", account),
+      group(
+        "Namespaces",
+        boxes,
+        note("Choose none for all. A token for some namespaces cannot administer the cluster."),
+      ),
+      expiryField(),
+      el(
+        "details",
+        {},
+        el("summary", {}, "Limits"),
+        field("Requests per second", rate("requests"), "At each node."),
+        field("Bytes per second", rate("bytes"), "Requests and responses together, at each node."),
+        field(
+          "Addresses",
+          input({ name: "addresses", placeholder: "10.0.0.0/8, !10.0.0.1" }),
+          "Ranges that may use the token. With a `!` before it, a range that may not.",
+        ),
+      ),
+    ],
+    action: "Create",
+    submit: (form) => admin("POST", "tokens", { body: fieldsOf(form) }),
+  });
+  if (!created) return;
+  const hint = "Store the token now: it cannot be shown again.";
+  await inform(`Created ${created.name}`, secretField("Token", created.token, hint));
+}
+
+function fieldsOf(form) {
+  const seconds = expiresIn(form);
+  return {
+    name: form.get("name"),
+    permissions: form.getAll("permission"),
+    account: form.get("account"),
+    namespaces: form.has("in") ? form.getAll("in") : null,
+    expires_at: seconds && Math.floor(Date.now() / 1000) + seconds,
+    requests_per_second: Number(form.get("requests")) || null,
+    bytes_per_second: Number(form.get("bytes")) || null,
+    addresses: form.get("addresses").match(/[^\s,]+/g),
+  };
+}
+
+async function revoke(token) {
+  const isRevoked = await ask({
+    title: `Revoke ${token.name}?`,
+    body: [
+      el("p", {}, "Each node refuses the token as soon as it has received the revocation."),
+      token.id === session.token.id && el("p", {}, "You use this token, and will be signed out."),
+    ],
+    action: "Revoke",
+    isDangerous: true,
+    submit: () => admin("DELETE", `tokens/${token.id}`),
+  });
+  if (isRevoked) toast("Revoked.");
+}
