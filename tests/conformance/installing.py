@@ -25,6 +25,8 @@ from pathlib import Path
 HERE = Path(__file__).resolve().parent
 CLIENTS = HERE.parents[1] / ".clients"
 NPM = "npm"
+AXE = "axe"  # checks the accessibility of the console
+NPM_FOLDERS = {NPM: HERE, AXE: HERE.parent / "console"}
 NPM_FILES = ("package.json", "package-lock.json", ".npmrc")
 SDKS = {
     "cloudflare-5": "requirements-cloudflare-5.txt",
@@ -38,21 +40,22 @@ def has_node() -> bool:
 
 
 def installed(client: str) -> Path:
-    """Return the folder of a client, `npm` or one of the SDKs, after installing it if needed."""
+    """Return the folder of a client, `npm`, `axe` or an SDK, after installing it if needed."""
     folder = CLIENTS / client
-    names = NPM_FILES if client == NPM else (SDKS[client],)
+    source = NPM_FOLDERS.get(client, HERE)
+    names = NPM_FILES if client in NPM_FOLDERS else (SDKS[client],)
     # The hash includes the path of the folder, because a virtual environment works only where it
     # was created. So a client is installed again after its folder was moved.
     made_from = hashlib.sha256(
-        b"\0".join([os.fsencode(folder), *((HERE / name).read_bytes() for name in names)])
+        b"\0".join([os.fsencode(folder), *((source / name).read_bytes() for name in names)])
     )
     ready = folder / "ready"
     with _alone(client):
         if not ready.is_file() or ready.read_text() != made_from.hexdigest():
             shutil.rmtree(folder, ignore_errors=True)
             folder.mkdir()
-            if client == NPM:
-                _install_npm(folder)
+            if client in NPM_FOLDERS:
+                _install_npm(folder, source)
             else:
                 _install_sdk(folder, HERE / SDKS[client])
             ready.write_text(made_from.hexdigest())
@@ -67,9 +70,9 @@ def _alone(client: str) -> Iterator[None]:
         yield
 
 
-def _install_npm(folder: Path) -> None:
+def _install_npm(folder: Path, source: Path) -> None:
     for name in NPM_FILES:
-        shutil.copy(HERE / name, folder)
+        shutil.copy(source / name, folder)
     _run("npm", "ci", "--loglevel=error", cwd=folder)
 
 
@@ -89,7 +92,7 @@ def _run(*command: str, cwd: Path) -> None:
 
 def main() -> None:
     for client in sys.argv[1:]:
-        if client != NPM or has_node():
+        if client not in NPM_FOLDERS or has_node():
             installed(client)
 
 

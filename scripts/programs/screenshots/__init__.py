@@ -1,0 +1,1 @@
+"""Screenshots of the console. The tests of the console use its browser and its data, too."""

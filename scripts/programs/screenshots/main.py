@@ -1,0 +1,208 @@
+"""Make screenshots of the console, to look at after a change.
+
+Starts a cluster of three nodes, and shows it empty, with usual data, and very full with a lost
+node. Each picture is made at three widths, light and dark: DIR/usual-keys-390-dark.png. All data is
+real, except the plots of the full cluster: an hour of traffic is invented for them.
+
+Needs Chromium. Fails if a page is wider than its window, or if a script of the page fails.
+"""
+
+from __future__ import annotations
+
+import argparse
+import math
+import random
+import sys
+import tempfile
+import time
+from contextlib import closing
+from pathlib import Path
+from typing import Final
+from urllib.parse import quote
+
+from playwright.sync_api import Page, Route, expect
+
+from kvp2p.cli.standard_streams import run_program
+from scripts.programs.cluster.signals import SIGNALS, signal_node, stop_cluster
+from scripts.programs.cluster.start_nodes import start_cluster
+from scripts.programs.cluster.state_file import CannotError, State
+from scripts.programs.screenshots.browser import WAIT_MS_MAX, button, chromium, link, sign_in
+from scripts.programs.screenshots.sample_data import HOSTILE, USUAL, Node, many_keys
+
+WINDOWS: Final = ((390, 800), (900, 800), (1400, 860))
+
+
+class Camera:
+    """Takes pictures of a page, and collects its faults."""
+
+    def __init__(self, page: Page, folder: Path) -> None:
+        self.page = page
+        self.faults: list[str] = []
+        self._folder = folder
+        page.set_default_timeout(WAIT_MS_MAX)
+        page.on("pageerror", lambda error: self.faults.append(str(error)))
+
+    def visit(self, name: str, path: str, text: str) -> None:
+        """Open a path of the console, wait for a text, and take pictures."""
+        self.page.goto(f"{self.page.url.partition('#')[0]}#/{path}")
+        self.page.reload()
+        self.take(name, text)
+
+    def take(self, name: str, text: str) -> None:
+        page = self.page
+        expect(page.get_by_text(text).first).to_be_attached()
+        expect(page.get_by_text("Loading …")).to_have_count(0)
+        is_dialog = page.get_by_role("dialog").count() > 0
+        for width, height in WINDOWS:
+            page.set_viewport_size({"width": width, "height": height})
+            if page.evaluate("document.documentElement.scrollWidth") > width:
+                self.faults.append(f"{name} is wider than {width} pixels")
+            full = page.evaluate("document.documentElement.scrollHeight")
+            shown = height if is_dialog else min(full, 2 * height)
+            for scheme in ("light", "dark"):
+                page.emulate_media(color_scheme="dark" if scheme == "dark" else "light")
+                page.screenshot(
+                    path=self._folder / f"{name}-{width}-{scheme}.png",
+                    full_page=not is_dialog,
+                    clip={"x": 0, "y": 0, "width": width, "height": shown},
+                )
+        print(name, flush=True)
+
+
+def show_empty(camera: Camera, node: Node) -> None:
+    camera.page.goto(node.api_url)
+    camera.take("empty-sign-in", "Sign in to kvp2p")
+    sign_in(camera.page, node.api_url, node.token)
+    camera.take("empty-namespaces", "no namespaces")
+    camera.visit("empty-cluster", "cluster", "Requests to the data ports")
+    node.create_namespace("settings")
+    camera.visit("empty-keys", "keys/settings", "has no keys")
+
+
+def show_usual(camera: Camera, node: Node) -> None:
+    page = camera.page
+    node.put("settings", "flags/checkout", '{"enabled": false}')
+    node.put_many("settings", USUAL.items())
+    checkout = USUAL["flags/checkout"]
+    node.put("settings", "flags/checkout", checkout, metadata='{"by":"ada"}', expires_in="259200")
+    node.create_namespace("sessions")
+    node.create_token("web", "read", namespaces=["settings"], requests_per_second=500)
+    node.create_token("deploy", "read", "write", expires_at=int(time.time()) + 86_400)
+    camera.visit("usual-namespaces", "keys", "sessions")
+    camera.visit("usual-image", "keys/settings?key=images/logo.svg", "History")
+    camera.visit("usual-hex", "keys/settings?key=keys/signing.bin&view=list", "History")
+    camera.visit("usual-key", "keys/settings?key=flags/checkout", "History")
+    button(page, "Edit").click()
+    camera.take("usual-editor", "Valid JSON")
+    node.put("settings", "flags/checkout", '{"enabled": false}')
+    button(page, "Save").click()
+    camera.take("usual-conflict", "Nothing was written")
+    camera.visit("usual-keys", "keys/settings", "theme")
+    button(page, "flags/").click()
+    page.get_by_label("Select flags/", exact=True).check()
+    page.get_by_label("Select theme").check()
+    camera.take("usual-selection", "dark-mode")
+    button(page, "Copy").click()
+    camera.take("usual-copy", "New prefix")
+    camera.visit("usual-cluster", "cluster", "Requests to the data ports")
+    camera.visit("usual-members", "members", "Fingerprint")
+    button(page, "Change settings").click()
+    camera.take("usual-settings", "Replace after")
+    camera.visit("usual-accounts", "accounts", "yours")
+    camera.visit("usual-tokens", "tokens", "deploy")
+    button(page, "Create token").click()
+    camera.take("usual-new-token", "Choose none for all")
+
+
+def show_full(camera: Camera, node: Node, state: State, keys: int) -> None:
+    page = camera.page
+    print(f"writing {keys} keys", flush=True)
+    node.create_namespace("big", HOSTILE)
+    node.put_many("big", many_keys(keys))
+    for title in ("<b>bold</b>", "W" * 512, *(f"tenant-{number:02}" for number in range(40))):
+        node.create_namespace(title)
+        node.create_token(title[:100], "read", namespaces=[title], addresses=["10.0.0.0/8"])
+    node.admin("POST", "accounts", {"name": "W" * 100})
+    camera.visit("full-namespaces", "keys", "tenant-39")
+    camera.visit("full-tokens", "tokens", "tenant-39")
+    for name, begin in (("html", "<img"), ("long", "long"), ("deep", "deep")):
+        key = next(one for one in HOSTILE if one.startswith(begin))
+        camera.visit(f"full-{name}", f"keys/big?key={quote(key, safe='')}", "History")
+    camera.visit("full-list", "keys/big?view=list", "Show more")
+    camera.visit("full-tree", "keys/big", "sessions/")
+    began = time.monotonic()
+    button(page, "users/").click()
+    button(page, "00001/").click()
+    expect(link(page, "99")).to_be_attached()
+    print(f"two levels of the tree opened in {time.monotonic() - began:.2f} s")
+    camera.take("full-tree-open", "00001/")
+    page.route("**/traffic?*", invent_traffic)
+    signal_node(state.nodes[-1], SIGNALS["KILL"])
+    camera.visit("full-cluster", "cluster", "Requests to the data ports")
+    camera.visit("full-members", "members", "Fingerprint")
+    page.route(f"{node.data_url}/**", lambda route: route.abort())
+    camera.visit("full-unreachable", "keys/settings", "cannot reach the data port")
+
+
+def invent_traffic(route: Route) -> None:
+    """Replace the intervals of a response by an hour with waves, and a gap."""
+    answer = route.fetch()
+    document = answer.json()
+    if answer.ok:
+        step, buckets = document["interval_s"], range(len(document["bounds_s"]) + 1)
+
+        def counts(rate: float, usual: int, end: int) -> list[int]:
+            middle, size = usual + random.gauss(0, 0.1), rate * (2 + math.sin(end / 300))
+            return [round(size * math.exp(-((one - middle) ** 2))) for one in buckets]
+
+        last = document["now"] // step * step
+        document["intervals"] = [
+            {"end": end, "reads": counts(20_000, 1, end), "writes": counts(300, 6, end + 700)}
+            for end in range(last - 3_600, last + 1, step)
+            if not 900 < last - end < 1_000
+        ]
+    route.fulfill(response=answer, json=document)
+
+
+def main() -> int:
+    summary, _, rest = (__doc__ or "").partition("\n")
+    parser = argparse.ArgumentParser(
+        prog="scripts/screenshots",
+        description=summary,
+        epilog=rest,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+        allow_abbrev=False,
+    )
+    parser.add_argument("--dir", type=Path, default="screenshots", help="default: screenshots")
+    parser.add_argument(
+        "--keys", type=int, default=1_000_000, help="in the full cluster (default: 1000000)"
+    )
+    arguments = parser.parse_args()
+    if arguments.keys < 1_000:
+        parser.error("--keys must be at least 1000")
+    try:
+        faults = take_all(arguments.dir, arguments.keys)
+    except CannotError as error:
+        faults = [str(error)]
+    for fault in faults:
+        print(f"screenshots: {fault}", file=sys.stderr)
+    return 1 if faults else 0
+
+
+def take_all(folder: Path, keys: int) -> list[str]:
+    """Take all pictures, and return the faults of the pages."""
+    with chromium() as browser, tempfile.TemporaryDirectory(prefix="kvp2p-") as name:
+        state = start_cluster(Path(name), 3, gateways=1)
+        try:
+            first, camera = state.nodes[0], Camera(browser.new_page(), folder)
+            with closing(Node(first.data_url, first.api_url, state.admin_token)) as node:
+                show_empty(camera, node)
+                show_usual(camera, node)
+                show_full(camera, node, state, keys)
+        finally:
+            stop_cluster(Path(name))
+    return camera.faults
+
+
+if __name__ == "__main__":
+    run_program("screenshots", main)
