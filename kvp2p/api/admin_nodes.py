@@ -77,13 +77,14 @@ class AdminNodes:
                 results.append(with_status(one, str(error)))
         results.sort(key=lambda one: (one["name"], one["node_id"]))
         statuses = [one["status"] for one in results if one["status"] is not None]
-        is_led = any(status["leader"] and status["takes_writes"] for status in statuses)
+        # With a majority, the candidates elect a leader by themselves, and nothing is lost.
+        has_majority = any(one["takes_writes"] or one["spare_candidates"] >= 0 for one in statuses)
         members = [
             {
                 **one,
                 "cells": dict(zip(COLUMNS, row_of(one), strict=True)),
                 "losses_if_promoted": None
-                if is_led or one["status"] is None
+                if has_majority or one["status"] is None
                 else list(possible_losses(results, one)),
             }
             for one in results

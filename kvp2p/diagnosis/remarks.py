@@ -78,9 +78,9 @@ def remarks_about(results: list[dict[str, Any]]) -> Iterator[Remark]:
     yield from map(
         Remark, (*copied.values(), *map(_unseen, unseen), *_namesakes(results), *missing)
     )
-    are_writes_refused = not all(one["status"]["takes_writes"] for one in answered)
+    are_writes_at_risk = any(_are_writes_at_risk(one["status"]) for one in answered)
     for line in describe_leadership(answered, names):
-        yield Remark(line, is_problem=are_writes_refused)
+        yield Remark(line, is_problem=are_writes_at_risk)
     for one in originals:
         yield from map(Remark, _remarks_of(one["name"], one["status"], names))
     yield from _disk_encryption(answered)
@@ -123,6 +123,12 @@ def _answers(
         yield Remark(f"All {_nodes(len(results))} answer, but some links are missing.")
     else:
         yield _fact(f"All {_nodes(len(results))} answer.")
+
+
+def _are_writes_at_risk(node_status: dict[str, Any]) -> bool:
+    """Return whether a node takes no writes, or has lost all its spare candidates."""
+    has_no_spare = len(node_status["candidates"]) > 1 and node_status["spare_candidates"] <= 0
+    return has_no_spare or not node_status["takes_writes"]
 
 
 def _is_refused_copy(node_status: dict[str, Any]) -> bool:

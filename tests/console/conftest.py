@@ -35,8 +35,8 @@ def cluster() -> Iterator[Cluster]:
 @pytest.fixture
 def node(cluster: Cluster) -> Iterator[Node]:
     """The node n1, with the admin token."""
-    first = cluster.node("n1")
-    with closing(Node(first.data_url, first.api_url, cluster.state.admin_token)) as opened:
+    first, token = cluster.node("n1"), cluster.state.admin_token
+    with closing(Node(first.data_url, first.api_url, token, first.ca_file)) as opened:
         yield opened
 
 

@@ -20,7 +20,8 @@ pytestmark = pytest.mark.long
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[Cluster]:
-    with running_cluster(3) as running:
+    """Three nodes that answer only HTTPS, as on several machines."""
+    with running_cluster(3, settings={"http.plain_http": "never"}) as running:
         yield running
 
 
@@ -90,9 +91,11 @@ def test_lost_nodes_are_explained_as_by_kvp2p_status_and_can_be_replaced(
     sign_in(page, node.api_url, node.token, "cluster")
     expect(page.get_by_role("heading", name="All nodes are ready")).to_be_visible()
     expect(row_with(page, "n3")).to_contain_text(re.compile(r"leader.*yes.*2/2.*iB free"))
-    cluster.kill("n3")
-    cluster.kill("n2")
     problems = page.get_by_role("list", name="Needs attention")
+    expect(problems).to_have_count(0)
+    cluster.kill("n2")
+    expect(problems).to_contain_text("n2 is missing, and writes stop if another one is lost.")
+    cluster.kill("n3")
     expect(problems).to_contain_text("No node can lead, because too few candidates can vote")
     expect(page.get_by_role("heading", name="No node accepts writes")).to_be_visible()
     *printed, last = cluster.kvp2p("status", status=6).replace("`", "").splitlines()

@@ -260,6 +260,6 @@ def test_console_and_command_line_read_each_others_files(
     page.get_by_label("JSON file").set_input_files(file)
     finish_job(page, "Import", f"{count} of {count} keys written.")
     with page.expect_download() as download:
-        button(page, "Export").click()
+        button(page, "Export all").click()
     finish_job(page, None, "The file is imported.json.")
     assert json.loads(download.value.path().read_bytes()) == json.loads(exported)

@@ -15,10 +15,15 @@ export function openDialog(title, content, { isWide = false } = {}) {
   return { dialog, closed: closed.then(() => dialog.remove()) };
 }
 
+// The end of a dialog. It stays visible while the rest scrolls.
+export function foot(problem, ...buttons) {
+  return el("div.foot.content", {}, problem?.element, el("div.actions", {}, buttons));
+}
+
 // Show something, with a button that closes it.
 export function inform(title, body, options) {
   const close = button("Close", () => dialog.close());
-  const content = el("div.content", {}, body, el("div.actions", {}, close));
+  const content = el("div.content", {}, body, foot(null, close));
   const { dialog, closed } = openDialog(title, content, options);
   return closed;
 }
@@ -32,8 +37,7 @@ export async function ask({ title, body, action, submit = () => {}, isDangerous,
   const problem = problemArea();
   const cancel = button("Cancel", () => isBusy || dialog.close());
   const confirm = el(isDangerous ? "button.danger" : "button.primary", {}, action);
-  const actions = el("div.actions", {}, cancel, confirm);
-  const form = el("form.content", {}, body, problem.element, actions);
+  const form = el("form.content", {}, body, foot(problem, cancel, confirm));
   const { dialog, closed } = openDialog(title, form, { isWide });
 
   form.onsubmit = async (event) => {
@@ -46,7 +50,7 @@ export async function ask({ title, body, action, submit = () => {}, isDangerous,
       dialog.close();
     } catch (error) {
       problem.show(error);
-      actions.scrollIntoView({ block: "nearest" });
+      dialog.scrollTop = dialog.scrollHeight;
     }
     confirm.ariaDisabled = isBusy = false;
   };

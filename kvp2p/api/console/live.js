@@ -4,6 +4,7 @@
 import { noticeEndOfToken, session } from "./session.js";
 
 const REFRESH_PAUSE_MS = 250; // under constant writes, a view is loaded this often
+const WATCH_PAUSE_MS = 2_000; // between the failure of a watch and the next attempt
 
 // Return a function that runs `load`. All calls during a run cause one more run, after a pause.
 // Errors appear in `problem` until a run succeeds.
@@ -41,15 +42,18 @@ export function watch(namespace, prefix, signal, onChange, onState = () => {}) {
   whileVisible(signal, async (visible) => {
     const onBreak = () => onState(false);
     const options = { prefix, skipExisting: true, signal: visible, onBreak };
-    try {
-      for await (const event of session.client.watch(namespace, options)) {
-        if (event.type === "ready") onState(true);
-        onChange(event.key ?? null);
+    while (!visible.aborted) {
+      try {
+        for await (const event of session.client.watch(namespace, options)) {
+          if (event.type === "ready") onState(true);
+          onChange(event.key ?? null);
+        }
+      } catch (error) {
+        noticeEndOfToken(error);
+        onState(false);
+        onChange(null); // loading the view shows the reason, such as a deleted namespace
+        await sleep(WATCH_PAUSE_MS);
       }
-    } catch (error) {
-      noticeEndOfToken(error);
-      onState(false);
-      onChange(null); // loading the view shows the reason, such as a deleted namespace
     }
   });
 }

@@ -8,8 +8,8 @@ import { poll } from "./live.js";
 import { problemArea } from "./problems.js";
 import { admin, session } from "./session.js";
 import {
-  badge, button, choice, field, group, heading, input, note, rowButton, secretField, select, table,
-  toast,
+  badge, button, choice, clamped, field, group, heading, input, note, rowButton, secretField,
+  select, table, toast,
 } from "./widgets.js";
 
 const POLL_MS = 10_000;
@@ -36,18 +36,21 @@ export function tokensPage(root, signal) {
     ]);
     const titles = new Map(namespaces.map(({ id, title }) => [id, shown(title)]));
     const titleOf = (id) => titles.get(id) ?? id.slice(0, 8);
-    const accountOf = (token) => accounts.find(({ id }) => id === token.account)?.name;
+    const names = new Map(accounts.map(({ id, name }) => [id, name]));
     const admins = tokens.filter(administers);
     const revokeButton = (token) =>
       admins.length === 1 && admins[0] === token
         ? el("span.note", {}, "last admin token")
         : rowButton("Revoke", token.name, () => revoke(token).then(refresh));
     const columns = {
-      Name: ({ id, name }) => [name, " ", id === session.token.id && badge("yours")],
-      ID: ({ id }) => el("span.id", {}, id),
-      Account: accounts.length > 1 && accountOf,
+      Name: ({ id, name }) => [
+        clamped(name),
+        el("span.id", {}, id, " "),
+        id === session.token.id && badge("yours"),
+      ],
+      Account: accounts.length > 1 && (({ account }) => clamped(names.get(account) ?? account)),
       Permissions: ({ permissions }) => permissions.join(", "),
-      Namespaces: (token) => token.namespaces?.map(titleOf).join(", ") ?? "all",
+      Namespaces: (token) => clamped(token.namespaces?.map(titleOf).join(", ") ?? "all"),
       Expires: expiry,
       Limits: limits,
       "": revokeButton,
@@ -69,7 +72,7 @@ function administers(token) {
 
 function expiry(token) {
   if (token.expires_at === null) return "never";
-  return [el("time", {}, dateTime(token.expires_at * 1000)), isOver(token) && badge("over", "bad")];
+  return [dateTime(token.expires_at * 1000), " ", isOver(token) && badge("over", "bad")];
 }
 
 function limits({ requests_per_second: requests, bytes_per_second: bytes, addresses }) {

@@ -67,6 +67,11 @@ export function badge(text, kind) {
   return el(kind ? `span.badge.${kind}` : "span.badge", {}, text);
 }
 
+// At most three lines of a text that may be very long.
+export function clamped(text) {
+  return el("span.clamped", { title: text }, text);
+}
+
 export function field(label, control, hint) {
   control.id = newId();
   const help = hint && el("p.note", { id: newId() }, withCode(hint));

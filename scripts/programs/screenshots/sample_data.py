@@ -11,6 +11,8 @@ from urllib.parse import quote
 
 import httpx
 
+from kvp2p.tls.contexts import client_context
+
 WRITE_KEYS_MAX: Final = 256
 # If any hostile text runs as code, it sets this variable.
 ATTACK: Final = "window.hacked=1"
@@ -51,10 +53,16 @@ HOSTILE: Final[dict[str, str | bytes]] = {
 class Node:
     """The two ports of a node, used with one token. Each method raises unless it succeeds."""
 
-    def __init__(self, data_url: str, api_url: str, token: str) -> None:
+    def __init__(self, data_url: str, api_url: str, token: str, ca_file: str | None = None) -> None:
         self.data_url, self.api_url, self.token = data_url, api_url, token
         headers = {"Authorization": f"Bearer {token}"}
-        self.http = httpx.Client(base_url=data_url, headers=headers, timeout=60, trust_env=False)
+        self.http = httpx.Client(
+            base_url=data_url,
+            headers=headers,
+            timeout=60,
+            verify=client_context(ca_file),
+            trust_env=False,
+        )
 
     def close(self) -> None:
         self.http.close()

@@ -42,18 +42,7 @@ export async function moveLeader({ node_id, name }, members) {
   if (isMoved) toast(`${name} leads.`);
 }
 
-export async function promote({ node_id: at, name }) {
-  // The dialog may stay open for long, so both steps ask the nodes again.
-  const losses = async () => {
-    const { members } = await admin("GET", "cluster");
-    const member = members.find((one) => one.node_id === at);
-    if (!member?.losses_if_promoted) throw new Error(`a node leads, or ${name} does not answer`);
-    if (members.some((one) => one.status?.spare_candidates >= 0)) {
-      throw new Error("most candidates are there, and elect a leader within seconds. Wait for it");
-    }
-    return member.losses_if_promoted;
-  };
-  const accepted = await losses().catch(() => []);
+export async function promote({ node_id: at, name, losses_if_promoted: accepted }) {
   const isPromoted = await ask({
     title: `Make ${name} the leader, and accept these losses?`,
     body: [
@@ -63,7 +52,10 @@ export async function promote({ node_id: at, name }) {
     action: "Promote",
     isDangerous: true,
     async submit() {
-      if (String(await losses()) !== String(accepted)) {
+      // The dialog may have been open for long, so ask the nodes again.
+      const { members } = await admin("GET", "cluster");
+      const losses = members.find((one) => one.node_id === at)?.losses_if_promoted;
+      if (String(losses) !== String(accepted)) {
         throw new Error("the state of the cluster has changed. Cancel, and look again");
       }
       await admin("POST", "leader/promote", { at });

@@ -54,7 +54,7 @@ function memberTable(members, refresh) {
   };
   return table("Members", [...members, ...unseen], {
     Node: ({ name }) => el("strong", {}, name),
-    ID: (one) => el("span.id", {}, one.node_id),
+    ID: (one) => el("span.id", { title: one.node_id }, one.node_id.slice(0, 8)),
     Address: (one) => one.data_url ?? "-",
     Role: roleOf,
     Connected: (one) => (linked.includes(one.node_id) ? "yes" : badge("no", "bad")),

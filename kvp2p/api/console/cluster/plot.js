@@ -1,4 +1,4 @@
-// A plot of one hour. The pointer or the arrow keys choose the moment whose values are shown.
+// A plot over time. The pointer or the arrow keys choose the moment whose values are shown.
 
 import { el, fill, patch } from "../dom.js";
 import { dateTime } from "../format.js";
@@ -17,15 +17,9 @@ export function plot(title, names, format) {
   const blank = el("div.blank", {}, "Nothing measured yet");
   const slider = { role: "slider", tabindex: 0, "aria-label": title, "aria-valuenow": 0 };
   const area = el("div.area", slider, lines, cursor, blank);
-  const times = ["60 min ago", "30 min ago", "now"].map((text) => el("span", {}, text));
-  const element = el(
-    "figure.plot",
-    {},
-    el("figcaption", {}, el("strong", {}, title), readout),
-    axis,
-    area,
-    el("div.times", { "aria-hidden": "true" }, times),
-  );
+  const times = el("div.times", { "aria-hidden": "true" });
+  const caption = el("figcaption", {}, el("strong", {}, title), readout);
+  const element = el("figure.plot", {}, caption, axis, area, times);
 
   area.onpointermove = ({ clientX }) => {
     const { left, width } = area.getBoundingClientRect();
@@ -63,6 +57,9 @@ export function plot(title, names, format) {
     const known = points.flatMap((one) => one.values ?? []);
     const top = roundUp(Math.max(0, ...known));
     const path = (_, line) => el(`path.line${line}`, { d: pathOf(points, line, top) });
+    const minutes = Math.round((points.at(-1).end - points[0].end) / 60);
+    const labels = [`${minutes} min ago`, `${minutes / 2} min ago`, "now"];
+    fill(times, labels.map((text) => el("span", {}, text)));
     blank.hidden = known.length > 0;
     fill(axis, known.length > 0 && [top, top / 2, 0].map((one) => el("span", {}, format(one))));
     lines.setAttribute("viewBox", `0 0 ${points.length - 1} ${HEIGHT}`);

@@ -11,6 +11,7 @@ import { plot } from "./plot.js";
 
 const POLL_MS = 10_000;
 const HOUR_S = 3_600;
+const YOUNG_S = 600; // until nodes have run for longer than this, the plots show only this time
 
 export function trafficSection(signal) {
   const histories = new Map(); // the intervals of each node, by its id
@@ -47,7 +48,7 @@ export function trafficSection(signal) {
     const asked = members;
     const results = await Promise.allSettled(asked.map((one) => loadNode(one.node_id)));
     silent = asked.filter((_, index) => results[index].status === "rejected");
-    if (scale) draw();
+    draw();
   }
 
   async function loadNode(at) {
@@ -59,13 +60,16 @@ export function trafficSection(signal) {
   }
 
   function draw() {
+    if (!scale) return;
     const ids = chosen.value ? [chosen.value] : [...histories.keys()];
     // Leave out the newest interval while some nodes may not have it yet.
     const last = Math.floor((scale.now - 1) / scale.interval_s) * scale.interval_s;
+    const intervals = ids.flatMap((id) => histories.get(id) ?? []);
+    const span = intervals.some(({ end }) => end <= last - YOUNG_S) ? HOUR_S : YOUNG_S;
     const ends = [];
-    for (let end = last; end > last - HOUR_S; end -= scale.interval_s) ends.unshift(end);
+    for (let end = last; end > last - span; end -= scale.interval_s) ends.unshift(end);
     for (const [kind, one, valuesOf] of plots) {
-      const sums = added(ids.flatMap((id) => histories.get(id) ?? []), kind);
+      const sums = added(intervals, kind);
       const pointAt = (end) => ({ end, values: sums.has(end) ? valuesOf(sums.get(end)) : null });
       one.draw(ends.map(pointAt));
     }
@@ -99,7 +103,7 @@ function total(counts) {
 }
 
 // Assume that the requests of a bucket are spread evenly, as Prometheus does.
-export function quantile(counts, bounds, part) {
+function quantile(counts, bounds, part) {
   let rank = part * total(counts);
   for (const [index, upper] of bounds.entries()) {
     const lower = bounds[index - 1] ?? 0;

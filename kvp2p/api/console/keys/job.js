@@ -3,7 +3,7 @@
 // Keeps true: no write is sent twice. The last line counts every key: done, skipped, refused, of
 // unknown outcome, or not sent [I10].
 
-import { openDialog } from "../dialogs.js";
+import { foot, openDialog } from "../dialogs.js";
 import { el, fill } from "../dom.js";
 import { count, number, shown } from "../format.js";
 import { problemArea } from "../problems.js";
@@ -24,7 +24,7 @@ export async function runJob(title, verb, work) {
   const result = el("div.content", { role: "status" });
   let isOver = false;
   const stop = button("Stop", () => (isOver ? dialog.close() : job.stop()));
-  const parts = [job.progress, job.text, result, problem.element, el("div.actions", {}, stop)];
+  const parts = [job.progress, job.text, result, foot(problem, stop)];
   const { dialog, closed } = openDialog(title, el("div.content", {}, parts));
   const warn = (event) => event.preventDefault();
   dialog.oncancel = (event) => {

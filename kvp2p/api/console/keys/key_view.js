@@ -11,6 +11,8 @@ import { historyView } from "./history.js";
 import { editKey } from "./key_editor.js";
 import { valueView } from "./value_view.js";
 
+const LONG_KEY_CHARS = 80;
+
 export function keyView(namespace, key, signal) {
   const { client, may } = session;
   let value; // undefined until it is loaded; null if the key does not exist
@@ -64,6 +66,7 @@ export function keyView(namespace, key, signal) {
     refresh();
   }
 
-  const title = heading(2, el("span.mono", {}, shown(key)), actions);
+  const name = el(key.length > LONG_KEY_CHARS ? "span.mono.long" : "span.mono", {}, shown(key));
+  const title = heading(2, name, actions);
   return el("div.content", {}, title, problem.element, content, history.element);
 }

@@ -75,21 +75,22 @@ function browse(namespace, { actions, content, onChange }, signal) {
   const everything = () => ({ name: list.prefix, isPrefix: true });
   const all = choice({ onchange: ({ target }) => list.select(everything(), target.checked) }, "");
   const live = el("span.live");
-  const bulk = el("div.actions");
+  const bulk = el("div.actions.bulk", { role: "group", "aria-label": "Selected keys" });
   const rows = el("div.rows");
   const open = el("section.panel.open", { "aria-label": "Open key" });
   const keys = el(
     "section.panel.found",
     { "aria-label": "Keys" },
     el("div.search", { role: "search" }, search, views),
-    el("div.selection", {}, all, live, bulk),
+    el("div.selection", {}, all, live),
+    bulk,
     rows,
   );
   const panes = el("div.panes", {}, keys, open);
   fill(content, problem.element, panes);
   fill(
     actions,
-    button("Export", () => exportKeys(namespace, [{ name: "", isPrefix: true }])),
+    button("Export all", () => exportKeys(namespace, [{ name: "", isPrefix: true }])),
     may.write && button("Import", () => importKeys(namespace)),
     may.write && button("New key", create, { kind: "primary" }),
   );
@@ -151,7 +152,7 @@ function browse(namespace, { actions, content, onChange }, signal) {
     patch(
       bulk,
       selection.length > 0 && [
-        act("Export selection", exportKeys),
+        act("Export", exportKeys),
         may.write && [act("Copy", copyKeys), act("Expire", expireKeys), act("Delete", deleteKeys)],
       ],
     );

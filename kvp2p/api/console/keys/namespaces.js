@@ -6,7 +6,9 @@ import { count, number, shown } from "../format.js";
 import { poll } from "../live.js";
 import { problemArea } from "../problems.js";
 import { admin, session } from "../session.js";
-import { button, empty, field, heading, input, rowButton, table, toast } from "../widgets.js";
+import {
+  button, clamped, empty, field, heading, input, rowButton, table, toast,
+} from "../widgets.js";
 import { editKey } from "./key_editor.js";
 
 const POLL_MS = 5_000;
@@ -36,7 +38,7 @@ export function namespacesPage(root, signal) {
     const rows = namespaces.filter(({ title }) => title.toLowerCase().includes(wanted));
     const removeButton = (one) => rowButton("Delete", shown(one.title), () => remove(one));
     const columns = {
-      Title: ({ title }) => el("a", { href: hrefOf(title) }, shown(title)),
+      Title: ({ title }) => el("a", { href: hrefOf(title) }, clamped(shown(title))),
       Keys: ({ keys }) => number(keys),
       ID: ({ id }) => el("span.id", {}, id),
       "": may.delete_namespaces && removeButton,

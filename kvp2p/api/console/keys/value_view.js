@@ -32,11 +32,10 @@ export function valueView(value, choice = {}) {
   const first = names.includes(choice.form) ? choice.form : best;
   const content = el("div", {}, forms[first]());
   const show = (name) => fill(content, forms[(choice.form = name)]());
+  const tabs = names.length > 1 && segments("Show the value as", names, first, show);
   const expiry = value.expiration * 1000;
   return [
-    bytes.length === 0
-      ? note("The value is empty.")
-      : el("div.content", {}, segments("Show the value as", names, first, show), content),
+    bytes.length === 0 ? note("The value is empty.") : [tabs, content],
     facts({
       Size: size(bytes.length),
       Metadata: value.metadataText ? el("span.mono", {}, metadataText(value)) : "none",
