@@ -62,6 +62,20 @@ def test_operator_moves_the_leadership_and_changes_settings(
     expect(dialog(page)).to_contain_text("No such writes")
 
 
+def test_open_log_is_closed_at_the_leader(page: Page, node: Node, cluster: Cluster) -> None:
+    """The open log is invented, so the leader refuses. tests/cluster has real open logs."""
+    cluster.let_lead("n3")
+    issuer, leader = "ab" * 8, cluster.status_of("n3")["node_id"]
+    document = node.admin("GET", "cluster")
+    document["members"][2]["status"]["purge"]["open_logs"] = [{"issuer": issuer}]
+    page.route("**/admin/v1/cluster", lambda route: route.fulfill(json=document))
+    sign_in(page, node.api_url, node.token, "members")
+    button(page, f"Close the log {issuer}").click()
+    with page.expect_request(f"**/admin/v1/nodes/{leader}/issuers/{issuer}/close"):
+        button(dialog(page), "Close the log").click()
+    expect(dialog(page).get_by_role("alert")).to_contain_text(issuer)
+
+
 def test_join_token_admits_a_machine_that_can_be_removed_again(
     page: Page, node: Node, cluster: Cluster, short_tmp_path: Path
 ) -> None:

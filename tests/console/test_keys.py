@@ -8,7 +8,7 @@ from pathlib import Path
 from urllib.parse import quote
 
 import pytest
-from playwright.sync_api import Page, expect
+from playwright.sync_api import Page, Route, expect
 
 from scripts.programs.screenshots.browser import button, link, sign_in
 from scripts.programs.screenshots.sample_data import HOSTILE, LOGO, USUAL, Node, many_keys
@@ -236,12 +236,42 @@ def test_write_without_an_answer_is_reported_as_unknown_and_not_sent_again(
     assert len(posts) == 1
 
 
+def test_stop_waits_for_the_writes_on_their_way_and_sends_no_more(
+    page: Page, node: Node, namespace: str
+) -> None:
+    node.put_many(namespace, ((f"key{number}", "") for number in range(20)))
+    held: list[Route] = []
+
+    def hold_writes(route: Route) -> None:
+        if route.request.method == "PUT":
+            held.append(route)
+        else:
+            route.continue_()
+
+    page.route(f"{node.data_url}/v1/*/copy*", hold_writes)
+    open_keys(page, node, namespace)
+    page.get_by_label("Select all").check()
+    button(page, "Copy").click()
+    page.get_by_label("New prefix").fill("copy-")
+    button(dialog(page), "Copy").click()
+    deadline = time.monotonic() + 60
+    while len(held) < 4:
+        assert time.monotonic() < deadline, "the console does not send four writes at a time"
+        page.wait_for_timeout(20)
+    button(page, "Stop").click()
+    for route in held:
+        route.continue_()
+    finish_job(page, None, "4 of 20 keys copied, 16 not sent.")
+    assert len(node.keys(namespace)) == 24
+
+
 def test_console_and_command_line_read_each_others_files(
     page: Page, node: Node, cluster: Cluster, namespace: str, tmp_path: Path
 ) -> None:
     node.put_many(namespace, {**USUAL, **HOSTILE, "mark": "\ufeffbyte order"}.items())
     node.put(namespace, "large", bytes(range(256)) * 1_000, metadata=EXACT, expires_in="7200")
     node.put(namespace, "small", "", metadata=EXACT, expires_in="7200")
+    node.put(namespace, "usual", "", metadata='{"by":["Zo\\u00eb",1.5]}', expires_in="7200")
     exported = cluster.printed_by("export", namespace)
     count = len(json.loads(exported))
     node.create_namespace("imported")

@@ -18,12 +18,20 @@ const HINT = "In the format of `kvp2p export` and of Cloudflare. Keys that exist
 
 export function exportKeys(namespace, selection) {
   return runJob("Export", "read", async (job) => {
-    const keys = await job.keysOf(namespace, selection);
-    const lines = new Map();
-    await job.each(oneByOne(keys), async ([key]) => {
+    const lines = new Map(); // by key; null until the value is known
+    for (const { name, isPrefix } of selection) {
+      if (isPrefix) await readPrefix(namespace, name, lines, job);
+      else lines.set(name, null);
+    }
+    const keys = [...lines.keys()].sort();
+    const known = keys.filter((key) => lines.get(key));
+    const missing = keys.filter((key) => !lines.get(key));
+    await job.each([known, ...oneByOne(missing)], async (batch) => {
+      if (batch === known) return;
+      const [key] = batch;
       const value = await session.client.get(namespace.id, key);
       if (!value) return "Keys that were deleted meanwhile were skipped.";
-      lines.set(key, JSON.stringify(entryOf(key, value)));
+      lines.set(key, lineOf(key, value.bytes, keptOf(value).metadata, value.expiration));
     });
     const name = `${namespace.title}.json`;
     job.notes.push(job.isComplete ? `The file is ${shown(name)}.` : "No file was saved.");
@@ -33,11 +41,35 @@ export function exportKeys(namespace, selection) {
   });
 }
 
-function entryOf(key, value) {
-  const text = textOf(value.bytes);
-  const content = text === null ? { value: base64Of(value.bytes), base64: true } : { value: text };
-  const { metadata, expiresAt } = keptOf(value);
-  return { key, ...content, metadata, expiration: expiresAt ?? undefined };
+// A watch sends all small values in one response, which is much faster than a request for each.
+// Its metadata is parsed already. So keys whose numbers may have been rounded are left for GET.
+async function readPrefix(namespace, prefix, lines, job) {
+  const options = { prefix, values: true, signal: job.stopped };
+  for await (const event of session.client.watch(namespace.id, options)) {
+    const { type, key, bytes, metadata, expiration } = event;
+    if (type === "ready") return;
+    if (type === "put") {
+      const isExact = bytes && !mayBeRounded(metadata);
+      lines.set(key, isExact ? lineOf(key, bytes, metadata, expiration) : null);
+    } else if (type === "reset") {
+      for (const one of lines.keys()) if (one.startsWith(prefix)) lines.delete(one);
+    } else {
+      lines.delete(key);
+    }
+    job.showFound(lines.size);
+  }
+}
+
+function mayBeRounded(value) {
+  if (typeof value === "number") return Math.abs(value) > Number.MAX_SAFE_INTEGER;
+  return typeof value === "object" && Object.values(value ?? {}).some(mayBeRounded);
+}
+
+function lineOf(key, bytes, metadata, expiration) {
+  const text = textOf(bytes);
+  const content = text === null ? { value: base64Of(bytes), base64: true } : { value: text };
+  const more = { metadata: metadata ?? undefined, expiration: expiration ?? undefined };
+  return JSON.stringify({ key, ...content, ...more });
 }
 
 export async function importKeys(namespace) {

@@ -49,7 +49,8 @@ class Job {
   text = el("p", {}, "Starting …");
   notes = [];
   error = null;
-  #isStopped = false;
+  #stopping = new AbortController();
+  stopped = this.#stopping.signal;
   #total = 0;
   #tally = { done: 0, skipped: 0, refused: 0, unknown: 0 };
   #failures = [];
@@ -59,12 +60,12 @@ class Job {
   }
 
   get isComplete() {
-    return !this.#isStopped && this.#failures.length === 0;
+    return !this.stopped.aborted && this.#failures.length === 0;
   }
 
   // Requests that are on their way still end, so that their outcome is known.
   stop(error) {
-    this.#isStopped = true;
+    this.#stopping.abort();
     this.error ??= error;
   }
 
@@ -74,13 +75,15 @@ class Job {
     for (const { name, isPrefix } of selection) {
       const found = isPrefix ? session.client.list(namespace.id, { prefix: name }) : [{ name }];
       for await (const key of found) {
-        if (this.#isStopped) return keys;
-        if (keys.push(key.name) % 1_000 === 0) {
-          this.text.textContent = `Listing: ${count(keys.length, "key")}`;
-        }
+        if (this.stopped.aborted) return keys;
+        this.showFound(keys.push(key.name));
       }
     }
     return keys;
+  }
+
+  showFound(keys) {
+    if (keys % 1_000 === 0) this.text.textContent = `Found ${count(keys, "key")} …`;
   }
 
   // Call `send` for each batch, which is a list of keys or of objects with a `key`. If `send`
@@ -91,7 +94,7 @@ class Job {
     const waiting = batches.values();
     const work = async () => {
       for (const batch of waiting) {
-        if (this.#isStopped) return;
+        if (this.stopped.aborted) return;
         await this.#sendOne(batch, send);
         this.progress.value = this.#ended();
         this.text.textContent = `${number(this.#ended())} of ${count(this.#total, "key")}`;

@@ -51,11 +51,11 @@ export async function editKey(namespace, { key, prefix = "", present = null }) {
   async function showConflict(where, name) {
     const newer = may.read ? await client.get(where, name) : undefined;
     overwriting = may.read ? unchangedSince(newer) : {};
-    fill(
-      conflict,
-      newer && [el("h3", {}, "The key now has this value"), valueView(newer)],
-      choice({ name: "overwrite" }, newer === null ? "Create it again" : "Overwrite it with mine"),
-    );
+    const wish = newer === null ? "Create it again" : "Overwrite it with mine";
+    const overwrite = choice({ name: "overwrite" }, wish);
+    const theirs = newer && [el("h3", {}, "The key now has this value"), valueView(newer)];
+    fill(conflict, theirs, overwrite);
+    overwrite.firstChild.focus();
     if (!present) return "this key exists already. Nothing was written";
     return `the key was ${newer ? "changed" : "deleted"} while you edited it. Nothing was written`;
   }
