@@ -1,4 +1,4 @@
-"""Installs Cloudflare's clients for these tests, into `.clients` beside `.venv`.
+"""Installs Cloudflare's clients and axe-core for the tests, into `.clients` beside `.venv`.
 
 Decides: whether to install a client again. It does so if the pinned versions have changed, or if
 the last installation did not finish. The last step of an installation writes a hash of the pinned

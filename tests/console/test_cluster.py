@@ -112,13 +112,14 @@ def test_lost_nodes_are_explained_as_by_kvp2p_status_and_can_be_replaced(
     cluster.kill("n3")
     expect(problems).to_contain_text("No node can lead, because too few candidates can vote")
     expect(page.get_by_role("heading", name="No node accepts writes")).to_be_visible()
-    *printed, last = cluster.kvp2p("status", status=6).replace("`", "").splitlines()
-    assert last == f"The console is at {node.api_url}/console/"
     shown = page.get_by_role("region", name="State").get_by_role("listitem")
-    expect(shown).to_have_count(len(printed))
-    for line in printed:
-        # The reason why n1 takes no writes changes with the time.
-        expect(shown.filter(has_text=line.partition("no writes: ")[0])).to_have_count(1)
+    deadline = time.monotonic() + 60
+    while True:  # the sentences change for some seconds after the loss
+        *printed, last = cluster.kvp2p("status", status=6).replace("`", "").splitlines()
+        if sorted(shown.all_inner_texts()) == sorted(printed):
+            break
+        assert time.monotonic() < deadline, (shown.all_inner_texts(), printed)
+    assert last == f"The console is at {node.api_url}/console/"
     assert accessibility_faults(page) == []
 
     link(page, "Members").click()

@@ -1,7 +1,7 @@
 // The form that creates or changes a key.
 //
 // Keeps true: a write replaces only the version that the person has seen. After a conflict, the
-// form shows the newer value and keeps the draft. Bytes that the person has not edited stay the same.
+// form shows the newer value and keeps the draft. An unedited value keeps its exact bytes.
 
 import { ask } from "../dialogs.js";
 import { el, fill } from "../dom.js";
