@@ -77,7 +77,7 @@ def test_only_reading_commands_may_lose_output_without_a_message() -> None:
     assert set(reading(typer.main.get_command(app), "")) == {
         *("serve", "config", "scrub", "get", "list", "export", "status"),
         *(f"{group} list" for group in groups),
-        *("watch", "history", "token url"),
+        *("watch", "history", "token url", "deploy"),
         "leader journal",
         "cluster ca",
     }
