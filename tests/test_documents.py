@@ -204,6 +204,19 @@ def running(commands: str, environment: dict[str, str]) -> Iterator[Callable[[st
 
 
 @pytest.mark.slow
+def test_readme_watches_a_flag_in_a_shell_and_in_python(five_minutes: FiveMinutes) -> None:
+    readme, heading = ROOT / "README.md", "Be told when a key changes"
+    (program,) = code_blocks(readme, heading, "python")
+    with (
+        running(f"python -c {shlex.quote(program)}", five_minutes.environment) as python,
+        running(code_blocks(readme, heading)[1] + "wait", five_minutes.environment) as shell,
+    ):
+        shell('{"event":"put","key":"flags/beta"')
+        python("put flags/beta b'on'")
+    run_shell("kvp2p delete settings flags/beta", ROOT, five_minutes.environment)
+
+
+@pytest.mark.slow
 def test_documented_watches_see_an_atomic_write(five_minutes: FiveMinutes) -> None:
     environment = five_minutes.environment
 
@@ -215,7 +228,7 @@ def test_documented_watches_see_an_atomic_write(five_minutes: FiveMinutes) -> No
     (program,) = code_blocks(document, "On the machine of a node", "python")
     program = program.replace("/tmp/kv", str(five_minutes.directory))  # noqa: S108
     with (
-        running(watch, environment) as curl,
+        running(watch.replace("curl ", "curl -sS "), environment) as curl,
         running(f"python -c {shlex.quote(program)}", environment) as python,
     ):
         curl("event: ready")
@@ -223,7 +236,7 @@ def test_documented_watches_see_an_atomic_write(five_minutes: FiveMinutes) -> No
         version = json.loads(run(*code_blocks(http, "Several keys at once")))["version"]
         curl(f'"flags/new-checkout","version":"{version}","size":2,"value":"on","more":true')
         python("delete flags/old-checkout")
-    run("kvp2p put settings theme blue")
+    run("kvp2p put settings theme red; kvp2p put settings theme blue")
     versions = json.loads(run(*code_blocks(http, "Earlier versions")))["versions"]
     variables = f"{watch.splitlines()[0]}\nVERSION={versions[1]['version']}\n"
     assert run(variables + code_blocks(document, "Wait for one key")[0]) == "blue"
