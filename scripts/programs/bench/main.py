@@ -12,6 +12,8 @@ figures:
     https           what HTTPS costs a gateway, for each request and for each connection
     failover        how long writes stop when the leader is killed or moves, or all nodes restart
     propagation     from the acknowledgement of a write until all 5 nodes show it
+    watch           1000 watchers: from a write until the last one has it, and what each one costs
+    history         overwrites with the history of keys, against a node that keeps none
     bootstrap       an empty node joins: MB/s, against a plain websocket
     catch-up        a node restarts and fetches what it missed: entries/s
     catch-up-bytes  a node was cut off: the bytes that it receives, against the bytes that it missed
@@ -49,6 +51,7 @@ from scripts.programs.bench.figures import (
     encryption,
     failover,
     get_put,
+    history,
     https,
     large_value_memory,
     large_values,
@@ -57,6 +60,7 @@ from scripts.programs.bench.figures import (
     propagation,
     replica,
     start,
+    watch,
 )
 from scripts.programs.bench.results import Figure, document_head
 from scripts.programs.cluster.state_file import CannotError
@@ -69,6 +73,8 @@ FIGURES: dict[str, Callable[[Effort], Figure]] = {
     "https": https.measure,
     "failover": failover.measure,
     "propagation": propagation.measure,
+    "watch": watch.measure,
+    "history": history.measure,
     "bootstrap": bootstrap.measure,
     "catch-up": catch_up.measure,
     "catch-up-bytes": catch_up_bytes.measure,
