@@ -72,6 +72,7 @@ class GroupWriter:
     def __init__(self, txn: WriteTransaction, rows: RowJoiner) -> None:
         self._txn = txn
         self._rows = rows
+        self._plain_rows: dict[int, KeyedRow] = {}  # by stamp; saves reading them from the history
 
     def write(
         self, group: WriteGroup, *, is_full: bool
@@ -162,6 +163,7 @@ class GroupWriter:
             rows.append((namespace, key, encode_plain_row(put.value, version)))
             positions.append((Stamp(stamp), (namespace, key)))
         self._rows.join_all(rows)
+        self._plain_rows.update(enumerate(rows, write.first_stamp))
         return Outcome(Ending.ACKED, version=row_version(rows[-1][2]))
 
     def _refusal(self, operation: Operation, group: WriteGroup) -> Outcome | None:
@@ -332,9 +334,12 @@ class GroupWriter:
         sent: dict[KeyedRow, int] = {}
         placed = []
         for stamp, row_key in positions:
-            position = make_version(group.term, stamp, group.issuer)
-            row = row_to_send(self._txn, position, row_key, stored[row_key[0] + row_key[1]])
-            placed.append((stamp, sent.setdefault((*row_key, row), len(sent))))
+            row = self._plain_rows.get(stamp)
+            if row is None or row[:2] != row_key:  # the keys differ if the namespace was deleted
+                position = make_version(group.term, stamp, group.issuer)
+                newest = stored[row_key[0] + row_key[1]]
+                row = (*row_key, row_to_send(self._txn, position, row_key, newest))
+            placed.append((stamp, sent.setdefault(row, len(sent))))
         return tuple(placed), tuple(sent)
 
     def _namespace(self, namespace: NamespaceId) -> system_rows.Namespace | None:
