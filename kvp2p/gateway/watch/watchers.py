@@ -12,7 +12,7 @@ In and out: watchers in, events out. The store is polled, so watches go on witho
 from __future__ import annotations
 
 from collections.abc import Callable
-from time import monotonic
+from time import monotonic, thread_time
 from typing import Final
 
 import structlog
@@ -93,7 +93,7 @@ class Watchers:
         while True:
             if not self._all:
                 await self._idle.park()
-            began_at, has_more = monotonic(), False
+            used_s, has_more = thread_time(), False
             try:
                 has_more = await self._serve_all()
             except Exception as error:  # noqa: BLE001  this may end the watches, but not the gateway
@@ -103,9 +103,10 @@ class Watchers:
                     _LOG.exception("watch_failed")
                 for watcher in list(self._all):
                     watcher.end(_FAILED)
-            # With many watchers, pause for as long as the round took. Then each gets several events
-            # in one piece, and half of the processor time is left for other requests.
-            await trio.sleep(0 if has_more else max(WATCH_POLL_SECONDS, monotonic() - began_at))
+            # With many watchers, pause for the processor time of the round. Then each gets several
+            # events in one piece, and half of this time is left for other requests. Waits for a
+            # processor do not count, or a busy machine would delay the events twice.
+            await trio.sleep(0 if has_more else max(WATCH_POLL_SECONDS, thread_time() - used_s))
 
     async def _serve_all(self) -> bool:
         """Serve the live watchers, then the others for a while. Return whether work is left."""
