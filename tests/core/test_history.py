@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvp2p.core.data.operations import Delete, Put
+from kvp2p.core.data.operations import Delete, DeleteNamespace, Put
 from kvp2p.core.machine.settings import ReplicaSettings
 from kvp2p.core.transaction.apply import apply_batch
 from kvp2p.core.transaction.batches import StampedWrite, WriteGroup
@@ -47,6 +47,12 @@ def test_followers_get_every_version_from_frames_and_from_pulls() -> None:
         follower = receive(new_store("b"), *frames)
         assert value_at(follower, b"k", SPACE) == b"3"
         assert replaced_values(follower, b"k") == [b"2", b"1", b"0"]
+
+
+def test_frame_has_no_values_of_a_namespace_that_its_group_deletes() -> None:
+    log = Log()
+    log.group((put(b"k", b"1", SPACE), put(b"k", b"2", SPACE)), (DeleteNamespace(SPACE),))
+    assert [namespace for namespace, _, _ in log.frames[-1].rows] == [SYSTEM_NAMESPACE]
 
 
 def test_pull_has_the_newest_row_in_place_of_a_replaced_large_value() -> None:
