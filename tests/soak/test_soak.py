@@ -35,6 +35,7 @@ async def test_short_soak_samples_every_process_and_fails_without_a_verdict(
             assert series[node, f"{name} descriptors"]["last"] > 3
             assert series[node, f"{name} threads"]["last"] >= 1
         assert series[node, "store file"]["last"] > 0
+        assert series[node, "history"]["last"] < series[node, "store file"]["last"]
         assert series[node, "node tasks"]["last"] > 1
         assert series[node, "log positions"]["last"] > 0
     assert {row["verdict"] for row in document["series"]} == {"too short"}

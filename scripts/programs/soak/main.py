@@ -3,8 +3,9 @@
 Clients write, delete and read at a steady rate; most values expire after a minute. One node stops
 and starts again and again. Everything that is added is removed at the same pace. So after the first
 values have expired, nothing may grow: not the memory, open files and threads of any process, not
-the tasks of nodes and gateways, not the store's file, values, tombstones and log. For each of these
-the report shows the growth per hour, its confidence interval (Theil and Sen), and a verdict:
+the tasks of nodes and gateways, not the store's file, values, tombstones, log and history. For each
+of these the report shows the growth per hour, its confidence interval (Theil and Sen), and a
+verdict:
 
   flat       the whole interval is below the bound
   unclear    the bound is inside the interval; a longer run may decide

@@ -88,7 +88,9 @@ class Samples:
             self.add(node.name, "store file", MEMORY, 0, at_s, file_mb)
             with Replica(node.directory) as replica, replica.store.read() as txn:
                 values = sum(totals.live for _, totals in txn.all_totals())
+                history_mb = txn.history_totals.kept / 1e6
             self.add(node.name, "values", ROWS, 0, at_s, values)
+            self.add(node.name, "history", MEMORY, 0, at_s, history_mb)
             answer = http_request(node, "api", "/metrics", state.admin_token)
             for metric, value in METRIC.findall(answer[1].decode()) if answer is not None else ():
                 if metric in GAUGES:
