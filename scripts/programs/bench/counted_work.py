@@ -19,7 +19,7 @@ from typing import Any, Final
 import trio
 
 import kvp2p
-from kvp2p.core.data.messages import WalkPart, WalkRequest
+from kvp2p.core.data.messages import Pull, WalkPart, WalkRequest
 from kvp2p.core.data.operations import CreateNamespace, Put
 from kvp2p.core.data.vector import VersionVector
 from kvp2p.core.transaction.apply import apply_batch
@@ -131,10 +131,20 @@ def _puts(count: int) -> tuple[Put, ...]:
     return tuple(Put(_SPACE, b"key/%d" % number, _VALUE) for number in range(count))
 
 
-def _write(store: MemoryStore, count: int) -> None:
-    with store.write() as txn:
-        group = WriteGroup(1, _ISSUER, (StampedWrite(Stamp(2), _puts(count)),), 1)
-        apply_batch(txn, group)
+def _write(store: MemoryStore, *writes: tuple[Put, ...]) -> None:
+    """Store each write in a group of its own."""
+    stamp = Stamp(2)
+    for puts in writes:
+        with store.write() as txn:
+            apply_batch(txn, WriteGroup(1, _ISSUER, (StampedWrite(stamp, puts),), 1))
+        stamp = Stamp(stamp + len(puts))
+
+
+def _pull(count: int) -> None:
+    store = _store()
+    _write(store, _puts(count))
+    with store.read() as reader:
+        list(serve(reader, Pull(1, _ISSUER, Stamp(1), 1 << 20)))
 
 
 def _pass_to_node(count: int) -> None:
@@ -143,7 +153,7 @@ def _pass_to_node(count: int) -> None:
 
 def _join(count: int) -> None:
     sender, receiver = _store(), _store()
-    _write(sender, count)
+    _write(sender, _puts(count))
     with sender.read() as reader:
         (part,) = serve(reader, WalkRequest(1, None))
     (received,) = unpack(pack([encode_message(part)]))
@@ -158,6 +168,9 @@ WORK: Final[dict[str, Callable[[int], None]]] = {
     "PUT that repeats the one before": _ask_gateway(_PUT, _SAME),
     "PUT with other headers": _ask_gateway(_PUT, _OTHER),
     "a put on its way to the node": _pass_to_node,
-    "a put in the store": lambda count: _write(_store(), count),
+    "a put in the store": lambda count: _write(_store(), _puts(count)),
+    "a put and its overwrite": lambda count: _write(_store(), _puts(count), _puts(count)),
+    "an overwrite within one group": lambda count: _write(_store(), _puts(1) * count),
+    "a put that a peer pulls": _pull,
     "a row for a new node": _join,
 }
