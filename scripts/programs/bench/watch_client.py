@@ -87,7 +87,9 @@ class WatchClient:
         url = urlsplit(data_url)
         self._address = url.hostname, url.port
         self._path = f"/v1/{namespace}".encode()
-        self._lines = f"HTTP/1.1\r\nHost: {url.netloc}\r\nAuthorization: Bearer {token}\r\n".encode()
+        self._lines = (
+            f"HTTP/1.1\r\nHost: {url.netloc}\r\nAuthorization: Bearer {token}\r\n".encode()
+        )
         self._prefixes = prefixes
         self._connections: dict[int, tuple[socket.socket, Recording]] = {}
         self._watchers: list[Recording] = []
@@ -159,7 +161,10 @@ class WatchClient:
             raise CannotMeasure(f"the responses have the statuses {sorted(statuses)}")
         self._wait_until(lambda: all(one.has(_PUT_EVENT, len(wanted)) for one, wanted in watchers))
         return Times(
-            [(at - self._writes_at[number]) * 1e3 for number, at in last_arrivals(watchers).items()],
+            [
+                (at - self._writes_at[number]) * 1e3
+                for number, at in last_arrivals(watchers).items()
+            ],
             [(at - sent) * 1e3 for (_, at), sent in zip(responses, self._gets_at, strict=True)],
         )
 

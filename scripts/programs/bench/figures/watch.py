@@ -46,7 +46,7 @@ class Measured(NamedTuple):
 def measure(effort: Effort, watchers: int = WATCHERS) -> Figure:
     raise_open_files_limit()
     blocked = watchers // 10
-    alone, *others = cases = (
+    alone, shared, apart, with_blocked = cases = (
         Case("no watchers", 0),
         Case("one prefix", watchers),
         Case(f"{watchers} prefixes", watchers, prefixes=watchers),
@@ -59,7 +59,11 @@ def measure(effort: Effort, watchers: int = WATCHERS) -> Figure:
             runs[case].append(_measure_once(case, effort.seconds))
     rows = (
         *(_time_row(case, runs[case]) for case in cases),
-        *(_cost_row(case, runs[case], runs[alone]) for case in others),
+        *(_cost_row(case, runs[case], runs[alone]) for case in (shared, apart)),
+        Row(
+            "for each watcher that does not read",
+            {"memory_kb": _memory_kb(runs[with_blocked], runs[shared], blocked)},
+        ),
     )
     method = (
         f"one node, one gateway, {watchers} watchers with values. For {effort.seconds:g} s, one "
@@ -68,7 +72,7 @@ def measure(effort: Effort, watchers: int = WATCHERS) -> Figure:
         "write, so before its commit, until the last of its watchers has received it. Each watcher "
         "must get each of its events once, in order. Watchers that do not read have full buffers. "
         "The percentages are of one core. The costs of a watcher are what the gateway needs more "
-        "than without watchers, in the same repetition: processor time for each second, and "
+        "than without them, in the same repetition: processor time for each second, and "
         "RssAnon in kB (1000 bytes), which leaves out the sockets in the kernel."
     )
     return Figure("watch", method, effort.repetitions, rows)
@@ -108,11 +112,15 @@ def _time_row(case: Case, runs: Sequence[Measured]) -> Row:
 
 
 def _cost_row(case: Case, runs: Sequence[Measured], alone: Sequence[Measured]) -> Row:
-    pairs, count = list(zip(runs, alone, strict=True)), case.watchers + case.blocked
-    shares = [(run.gateway_share - other.gateway_share) / count for run, other in pairs]
-    sizes_mb = [(run.gateway_mb - other.gateway_mb) / count for run, other in pairs]
+    shares = [one.gateway_share - two.gateway_share for one, two in zip(runs, alone, strict=True)]
     cells = {
-        "gateway_µs_per_s": Spread.of([share * 1e6 for share in shares]),
-        "memory_kb": Spread.of([mb * 1e3 for mb in sizes_mb]),
+        "gateway_µs_per_s": Spread.of([share * 1e6 / case.watchers for share in shares]),
+        "memory_kb": _memory_kb(runs, alone, case.watchers),
     }
     return Row(f"for each watcher: {case.name}", cells)
+
+
+def _memory_kb(runs: Sequence[Measured], without: Sequence[Measured], watchers: int) -> Spread:
+    """Return the memory for each of the watchers that `runs` has more than `without`."""
+    pairs = zip(runs, without, strict=True)
+    return Spread.of([(one.gateway_mb - two.gateway_mb) * 1e3 / watchers for one, two in pairs])
