@@ -20,6 +20,7 @@ from typing import Any, Final, TypeVar
 import trio
 
 from kvp2p.client import Client, ClientConfig, ClientError, Namespace, open_client, run_open_loop
+from scripts.programs.cluster.members import remove_member
 from scripts.programs.cluster.signals import signal_node, stop_node
 from scripts.programs.cluster.start_nodes import add_node, restart_node
 from scripts.programs.cluster.state_file import CannotError, Node, read_state
@@ -128,10 +129,11 @@ class SteadyUse:
     async def _come_and_go(self, guest: Node, until: float) -> None:
         """Replace the guest by a new node, then stop and start this new node again and again.
 
-        The guest is replaced only once, because kvp2p never removes a member from the roster. With
-        each further replacement, the other nodes would dial one more dead address for ever.
+        The first guest is removed from the members. It may be a candidate, and a candidate that is
+        gone delays all Purges for an hour.
         """
         await self._try(signal_node, guest, signal.SIGKILL)
+        await self._try(remove_member, self.directory, guest.name)
         added = await self._try(add_node, self.directory)
         if added is not None:
             guest = added
