@@ -213,6 +213,18 @@ test("a watch leaves a node that lags or is silent", async (context) => {
   assert.deepEqual(breaks, ["http://a lags by 10 s", "no answer from http://b: silent for 25 s"]);
 });
 
+test("a watch that has begun outlives a failure of its token function", async () => {
+  let calls = 0;
+  const offline = async () => (++calls === 2 ? (await fetch(nowhere)).text() : token);
+  const events = connect([cutsGroups, urls[1]], { token: offline }).watch(space, { prefix: "5/" });
+  await events.next();
+  await kv.put(space, "5/4/middle", ""); // the relay cuts the connection at this key
+  assert.equal((await changes(events, 1))[0].key, "5/4/middle");
+  await events.return();
+  const never = connect(urls[0], { token: () => fetch(nowhere), retrySeconds: 0 });
+  await assert.rejects(never.watch(space).next(), { code: "no_token" });
+});
+
 test("the types declare the methods that exist", () => {
   const types = readFileSync(new URL("../../kvp2p/sdk/js/kvp2p.d.ts", import.meta.url), "utf8");
   const declared = types.split("export class Client")[1].match(/(?<=^ {2})\w+(?=\()/gm);

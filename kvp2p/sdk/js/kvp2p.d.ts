@@ -197,9 +197,9 @@ export class Client {
   ): Promise<{ versions: PastVersion[]; cursor: string | null }>;
 
   /**
-   * Yield the existing keys, `ready`, and then every change. After a break, the watch goes on at
-   * the next node. Once it has begun, it retries without a time limit, and throws only if its
-   * token or its namespace is gone.
+   * Yield the existing keys, `ready`, and then every change. After a break, the watch continues at
+   * the next node. Once it has begun, it retries without a time limit, also while the token
+   * function throws (`no_token`). It throws if a node refuses its token or lacks its namespace.
    */
   watch(namespace: string, options?: WatchOptions): AsyncGenerator<WatchEvent, void>;
 

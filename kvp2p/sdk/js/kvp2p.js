@@ -176,7 +176,10 @@ export class Client {
 
   // Yield the events of one connection. It always ends with an error that says why.
   async *#watchAt(node, request, state, signal) {
-    const target = await this.#target(node, request);
+    // The outage that breaks a watch often makes its token function fail, too.
+    const target = await this.#target(node, request).catch((cause) => {
+      throw new KvError("no_token", `no usable token: ${cause}`, { retryable: true, cause });
+    });
     const timer = new Timer(signal);
     try {
       timer.start(SILENCE_MS_MAX);
