@@ -191,6 +191,16 @@ test("a write is repeated only with proof that it was not applied", async (conte
   assert.deepEqual(asked(), ["a", "b", "a"]);
 });
 
+test("a write goes to the next node if a machine is unreachable", async (context) => {
+  const fails = (syscall) => () => {
+    throw new TypeError("fetch failed", { cause: { code: "EHOSTUNREACH", syscall } });
+  };
+  const asked = answerWith(context, fails("connect"), fails("read"));
+  const client = connect(["http://a", "http://b"]);
+  await assert.rejects(client.put(space, "k", ""), { applied: "unknown" });
+  assert.deepEqual(asked(), ["a", "b"]);
+});
+
 test("a watch leaves a node that lags or is silent", async (context) => {
   const open = (text) => (init) => {
     const start = (stream) => {

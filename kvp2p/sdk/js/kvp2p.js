@@ -369,7 +369,8 @@ function responseError({ status, headers }, text, isWrite) {
 
 function connectionError(url, cause, isWrite) {
   const message = `no answer from ${url}: ${cause.cause?.message || cause.message}`;
-  if (isWrite && !NOT_SENT.test(cause.cause?.code ?? "")) {
+  const { code = "", syscall } = cause.cause ?? {};
+  if (isWrite && syscall !== "connect" && !NOT_SENT.test(code)) {
     const advice = "the write may be stored, so read the key before you send it again";
     return new KvError("outcome_unknown", `${message}; ${advice}`, { applied: "unknown", cause });
   }
