@@ -145,6 +145,11 @@ test("a request that was not sent goes to the next node", async () => {
   await assert.rejects(alone.watch(space).next(), { code: "unreachable" });
 });
 
+test("an endless timeout does not end a request", async () => {
+  const patient = connect(urls[0], { timeoutSeconds: Infinity, retrySeconds: 0 });
+  assert.equal(await patient.get(space, "no", { waitSeconds: 1 }), null);
+});
+
 test("a write whose answer is lost is not repeated", async () => {
   const client = connect([losesAnswers, urls[0]]);
   const unknown = { code: "outcome_unknown", applied: "unknown" };

@@ -304,7 +304,7 @@ class Timer {
   start(ms) {
     const abort = () => this.#controller.abort(new Error(`silent for ${ms / 1000} s`));
     this.stop();
-    this.#timeout = setTimeout(abort, ms);
+    this.#timeout = setTimeout(abort, Math.min(ms, 2 ** 31 - 1)); // a longer one fires at once
   }
 
   stop() {
