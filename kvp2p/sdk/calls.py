@@ -96,10 +96,13 @@ class Calls:
         key: str,
         *,
         if_version: str | None = None,
-        if_exists: Literal[True] | None = None,
+        if_exists: bool | None = None,
     ) -> Plan[str]:
-        """Delete a key, and return the version of the deletion. Conditions work as in `put`."""
-        headers = put_headers(None, if_version, False, None, None)
+        """Delete a key, and return the version of the deletion.
+
+        Conditions work as in `put`, but nodes reject `if_exists=False`.
+        """
+        headers = put_headers(None, if_version, if_exists is False, None, None)
         headers += _exists_header(if_version, if_exists)
         return _version((yield from self._write("DELETE", target_of(namespace, key), headers)))
 

@@ -55,6 +55,7 @@ def test_refused_requests_raise_the_code_of_the_node(connect: Connect, space: st
         ("bad_position", lambda: next(client.watch(space, after="?"))),
         ("unauthorized", lambda: connect(token="kv_wrong").put(space, "k", "v")),
         ("bad_expiry", lambda: client.put(space, "k", "v", expires_in_s=1)),
+        ("bad_condition", lambda: client.delete(space, "k", if_exists=False)),
         # Without escapes, these two would delete the namespace.
         ("bad_key", lambda: client.delete(space, ".")),
         ("namespace_not_found", lambda: client.delete(".", space)),
