@@ -84,10 +84,13 @@ class Rounds:
         self._urls = nodes.urls
         self._node = nodes.current
         self.start_again(retry_s)
+        self._failures = 0
 
     def start_again(self, retry_s: float) -> None:
-        """Forget the failures so far, and allow retries for `retry_s` from now."""
-        self._failures = 0
+        """Allow retries for `retry_s` from now. The next failure ends a round, with the shortest
+        pause. So a watch pauses even if each of its connections brings an event before it ends.
+        """
+        self._failures = -1
         self._pause_s = PAUSE_S_MIN
         self._deadline = time.monotonic() + retry_s
 

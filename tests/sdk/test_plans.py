@@ -10,8 +10,8 @@ import pytest
 from kvp2p.client import Response
 from kvp2p.sdk import OutcomeUnknown, RequestFailed, Unavailable
 from kvp2p.sdk.failover import Nodes
-from kvp2p.sdk.steps import Pause, Send
-from kvp2p.sdk.watching import EVENT_BYTES_MAX, EventStream
+from kvp2p.sdk.steps import Deliver, Pause, Receive, Send
+from kvp2p.sdk.watching import EVENT_BYTES_MAX, EventStream, watch_events
 
 STORED = Response(200, [], b"", closes=False)
 
@@ -67,6 +67,12 @@ def test_events_are_the_same_wherever_the_stream_is_split() -> None:
             ("put", "é", False, "p1"),
             ("expired", "c", False, "p2"),
         ]
+
+
+def test_watch_pauses_when_each_connection_ends_after_an_event() -> None:
+    plan = watch_events(Nodes(["a", "b"], 1, 0), lambda _: "/", None, None)
+    answers = [None, STORED, b"event: ready\ndata: {}\n\n", None, b""] * 2
+    assert [type(plan.send(one)) for one in answers] == [Send, Receive, Deliver, Receive, Pause] * 2
 
 
 def test_only_a_watch_with_other_nodes_leaves_on_lag() -> None:
