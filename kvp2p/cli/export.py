@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import base64
 import json
+import signal
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -106,7 +107,7 @@ def export(
             usage("--from-backup asks no node; remove --url and --token")
         if output is not None and output.resolve() == from_backup.resolve():
             usage(f"--output would replace the backup {from_backup}; choose another file")
-        with _bulk_file(output) as bulk:
+        with _exiting_on_signals(), _bulk_file(output) as bulk:
             _copy_backup(from_backup, absolute_key_file(master_key), namespace, prefix, bulk)
         return
     if master_key is not None:
@@ -114,6 +115,22 @@ def export(
     session = session_of(context, url, token, as_json=False)
     with _bulk_file(output) as bulk:
         session.run(lambda client: _copy_node(client, namespace, prefix, bulk))
+
+
+@contextmanager
+def _exiting_on_signals() -> Iterator[None]:
+    """Turn SIGTERM and SIGHUP into an exception, so that the block removes its temporary files."""
+    # A signal that is ignored, as under nohup, must stay ignored.
+    deadly = [
+        one for one in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(one) is signal.SIG_DFL
+    ]
+    for one in deadly:
+        signal.signal(one, lambda number, _: sys.exit(128 + number))
+    try:
+        yield
+    finally:
+        for one in deadly:
+            signal.signal(one, signal.SIG_DFL)
 
 
 @contextmanager

@@ -4,6 +4,9 @@ import errno
 import json
 import os
 import secrets
+import signal
+import subprocess
+import sys
 import tempfile
 import time
 from collections.abc import Callable
@@ -173,3 +176,19 @@ def test_terminal_shows_progress_beside_an_unchanged_output(
     assert result.out == backups.exported
     assert "unpacking" in result.err
     assert f"{len(ENTRIES) - 1}/{len(ENTRIES) - 1}" in result.err
+
+
+@pytest.mark.parametrize("ending", [signal.SIGTERM, signal.SIGHUP])
+def test_signal_leaves_no_unpacked_copy(
+    backups: Backups, temporary: Path, ending: signal.Signals
+) -> None:
+    # The command for the master key runs when the backup is unpacked.
+    key = f"--master-key=command:kill -{ending.value} $PPID"
+    options = ("--from-backup", backups.encrypted, key, "-o", str(temporary / "out.json"))
+    done = subprocess.run(
+        [Path(sys.executable).with_name("kvp2p"), "export", "settings", *options],
+        env=os.environ | {"TMPDIR": str(temporary)},
+        preexec_fn=lambda: signal.signal(ending, signal.SIG_DFL),  # nohup may have ignored it
+        check=False,
+    )
+    assert (list(temporary.iterdir()), done.returncode) == ([], 128 + ending)
