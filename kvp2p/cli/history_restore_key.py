@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import json
 import sys
-import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, replace
 from itertools import islice, takewhile
@@ -33,6 +32,7 @@ from kvp2p.cli.other_urls import OtherUrls, other_data_urls
 from kvp2p.cli.output import columns_shown, print_table, say, shown
 from kvp2p.cli.session import Session, print_json, with_api_session, with_session
 from kvp2p.diagnosis.wording import listed
+from kvp2p.limits import INLINE_VALUE_BYTES_MAX
 
 if TYPE_CHECKING:
     from kvp2p.sdk import Author, Client, Found, PastVersion
@@ -244,10 +244,10 @@ def _old_value(client: Client, namespace: str, key: str, version: str) -> Found:
     if known.event == "delete":
         advice = "Restore the version before it, or delete the key with `kvp2p delete`."
         raise Failure(REFUSED, "version_is_deletion", "this version is a deletion", advice)
-    if known.expires_at is not None and known.expires_at <= time.time():
+    if known.expires_at is not None and (known.size or 0) <= INLINE_VALUE_BYTES_MAX:
         reason = f"it expired at {moment(known.expires_at)}"
     else:
-        reason = f"it had {known.size} bytes, and large values are dropped when they are replaced"
+        reason = f"it had {known.size} bytes, and large values are dropped when replaced or expired"
     message = f"the value of this version is gone: {reason}"
     raise Failure(NOT_FOUND, "version_not_found", message, "A backup may still have it.")
 

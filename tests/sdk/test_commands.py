@@ -21,8 +21,8 @@ from kvp2p.cli.watch import _with_whole_states
 from kvp2p.sdk import Change, Delete, Put
 from tests.cli.conftest import Result
 from tests.cli.test_lost_output import FULL, closed_pipe, descriptor_replaced, full_disk
-from tests.cluster.rig import Cluster, until_equal
-from tests.sdk.rig import KVP2P, NOWHERE, Relay, changes
+from tests.cluster.rig import Cluster, running_cluster, until_equal
+from tests.sdk.rig import KVP2P, NOWHERE, Relay, changes, json_lines
 
 pytestmark = pytest.mark.slow
 
@@ -197,6 +197,28 @@ def test_restore_key_explains_versions_without_a_value(
         result = run_command("restore-key", space, "k", version)
         assert (result.status, message in result.err) == (status, True), result.err
     assert admin.get(space, "k") is None
+
+
+def test_expired_value_reaches_watches_and_cannot_be_restored(
+    run_command: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # The shared cluster must keep its clock.
+    follows_jumps: dict[str, object] = {"replica.leader_skew_ms_max": 3_600_000}
+    with running_cluster(nodes=1, has_faults=True, settings=follows_jumps) as alone:
+        monkeypatch.setenv("KVP2P_URL", alone.node("n1").data_url)
+        monkeypatch.setenv("KVP2P_TOKEN", alone.state.admin_token)
+        with Client(retry_s=60) as client:
+            client.create_namespace("s")
+            version = client.put("s", "k", "v", expires_in_s=600)
+            events = client.watch("s", skip_existing=True)
+            with json_lines(KVP2P, "watch", "s", "--skip-existing") as lines:
+                assert (next(events).event, next(lines)["event"]) == ("ready", "ready")
+                alone.shift_clock("n1", 700_000)
+                change, line = next(events), next(lines)
+        assert (change.event, change.key, change.version) == ("expired", "k", version)
+        assert (line["event"], line["key"], line["version"]) == ("expired", "k", version)
+        result = run_command("restore-key", "s", "k", version)
+    assert (result.status, "is gone: it expired at" in result.err) == (1, True), result.err
 
 
 @pytest.mark.parametrize("is_deleted", [False, True])
