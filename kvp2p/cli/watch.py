@@ -78,7 +78,7 @@ def watch(
     Examples:
       kvp2p watch settings --prefix flags/
       kvp2p watch settings --skip-existing --exec 'echo "$KVP2P_KEY: $KVP2P_EVENT $(cat)"'
-      kvp2p watch settings --other-url http://10.0.0.2:8787
+      kvp2p watch settings --other-url https://10.0.0.2:8787
     """
     if command is not None and not command.strip():
         usage("--exec must not be empty")
