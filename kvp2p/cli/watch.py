@@ -67,12 +67,12 @@ def watch(
       ready    the watch has caught up: at the start, and after each break
       reset    changes were missed: forget all keys; the current ones follow
     "more": true means that the next line belongs to the same atomic write.
-    After a break, the watch goes on by itself and misses nothing, also at another node.
+    After a break, the watch reconnects and misses nothing, also at another node.
 
     With --exec, the command runs for each event but ready, one after another. It gets the
     value on stdin, and the variables KVP2P_EVENT, KVP2P_NAMESPACE, KVP2P_KEY, KVP2P_VERSION,
     KVP2P_METADATA (JSON), KVP2P_EXPIRES_AT and KVP2P_POSITION. Some may be empty.
-    If it fails, the watch ends with exit code 7, and says how to go on with the same change.
+    If it fails, the watch ends with exit code 7, and says how to repeat this change.
     To ignore failures, end the command with `|| true`.
 
     Examples:
@@ -113,7 +113,7 @@ class _Outage:
     def follow(self, events: Iterable[Change]) -> Iterator[Change]:
         for change in events:
             if self._is_reported:
-                say("The watch goes on.")
+                say("The watch has reconnected.")
             self._is_reported = False
             yield change
 
@@ -153,7 +153,7 @@ def _run_for_each(
                     EXEC_FAILED,
                     "exec_failed",
                     f"the command {problem} for the {change.event}{where}",
-                    f"To go on with this change, use --after {after}" if after else "",
+                    f"To repeat this change, use --after {after}" if after else "",
                     {"position": after},
                 )
         after = change.position

@@ -168,7 +168,7 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
-          # Ready for reads. A node stays ready without a leader, so reads go on.
+          # Ready for reads. A node stays ready without a leader, so reads continue.
           readinessProbe:
             httpGet: {scheme: HTTPS, port: data, path: /readyz}
             periodSeconds: 2

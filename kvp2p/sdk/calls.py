@@ -165,10 +165,10 @@ class Calls:
     ) -> Series[Change]:
         """Yield a `put` for each key with a prefix, then `ready`, then every change in order.
 
-        `values` adds values of up to 32 KiB. `after` is the `position` of an earlier event: go on
-        behind it. `skip_existing` leaves out the keys that exist already.
+        `values` adds values of up to 32 KiB. With `after`, the watch continues after the event that
+        had this `position`. `skip_existing` leaves out the keys that exist already.
 
-        After a break, the watch calls `on_break` for each failed connection, and goes on at the
+        After a break, the watch calls `on_break` for each failed connection, and continues at the
         next node. `ready` follows when it has caught up. Once it has begun, it retries without a
         time limit. It raises RequestFailed if its token or its namespace is gone.
         """

@@ -68,7 +68,7 @@ class _Base(Generic[Http]):
         token        default: KVP2P_TOKEN
         ca_file      certificates to trust besides those of this machine. Default: KVP2P_CA_FILE
         timeout_s    how long a node may be silent during a request. A write takes at most 6 s
-        retry_s      how long a call goes on trying when all nodes fail. 0 tries each node once
+        retry_s      how long a call retries when all nodes fail. 0 tries each node once
         acknowledge  when writes are acknowledged. Default: the setting of the cluster
         """
         url = (os.environ.get("KVP2P_URL") or URL_DEFAULT) if url is None else url
@@ -178,7 +178,7 @@ class _AsyncRun:
 
 
 async def _close_stream(response: httpx.Response, parts: AsyncIterator[bytes]) -> None:
-    """Close the connection, and let the nested generators of httpx run into its end. Closing only
+    """Close the connection, and read the nested generators of httpx to their end. Closing only
     the outermost would leave the others to the garbage collector, which trio warns about.
     """
     with anyio.CancelScope(shield=True), suppress(httpx.RequestError, httpx.StreamError):

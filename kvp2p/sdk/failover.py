@@ -78,7 +78,7 @@ class Nodes:
 
 
 class Rounds:
-    """The way of one call through the nodes, from the client's current node on."""
+    """The attempts of one call. They begin at the client's current node."""
 
     def __init__(self, nodes: Nodes, retry_s: float) -> None:
         self._urls = nodes.urls
@@ -103,7 +103,7 @@ class Rounds:
         return (self._node + 1) % len(self._urls)
 
     def move_on(self, failure: RequestFailed) -> Plan[None]:
-        """Go to the next node. When all nodes have failed, pause first, or raise `failure` if the
+        """Move to the next node. When all nodes have failed, pause first, or raise `failure` if the
         time for retries is over.
         """
         self._node = self.next_node

@@ -1,7 +1,7 @@
 """A watch that outlives its connections.
 
 Decides: when to leave a node: when its stream ends, when it is silent, and when it reports that it
-lags. The watch then goes on at the next node, behind the last position.
+lags. The watch then continues at the next node, after the last position.
 Keeps true: the events of an atomic write are delivered only when all of them have arrived. So a
 break never makes the caller see a part of a group, or a group twice.
 In and out: the query of a watch in; steps (`steps.py`) and events out.
@@ -69,7 +69,7 @@ def _follow(stream: EventStream, target: str) -> Series[Change]:
 
 
 class EventStream:
-    """Turns the bytes of one connection into events. `position` is behind the last whole group."""
+    """Turns the bytes of one connection into events. `position` is after the last whole group."""
 
     def __init__(self, url: str, position: str | None, *, leaves_on_lag: bool) -> None:
         self.url = url

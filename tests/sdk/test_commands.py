@@ -60,7 +60,7 @@ def test_watch_prints_each_line_at_once_until_ctrl_c(
     assert watch.returncode == 130
     assert remarks == [
         f"The watch was cut off, and tries again: {relay.url} closed the connection",
-        "The watch goes on.",
+        "The watch has reconnected.",
     ]
 
 

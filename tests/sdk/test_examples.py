@@ -20,7 +20,7 @@ COMMANDS = ROOT / "kvp2p/cli/COMMANDS.md"
 
 
 def printed_in_comments(program: str) -> list[str]:
-    """Return the comments behind the lines that print."""
+    """Return the comments on the lines that print."""
     return re.findall(r"(?:print|console\.log)\(.*(?:  #| //) (.*)", program)
 
 

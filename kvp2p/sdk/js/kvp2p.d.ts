@@ -7,7 +7,7 @@ export interface ClientOptions {
   token: string | (() => string | Promise<string>);
   /** The time for one request at one node. Default: 30. */
   timeoutSeconds?: number;
-  /** How long a call goes on trying when all nodes fail. 0 tries each node once. Default: 10. */
+  /** How long a call retries when all nodes fail. 0 tries each node once. Default: 10. */
   retrySeconds?: number;
 }
 
@@ -94,7 +94,7 @@ export interface WatchOptions {
   prefix?: string;
   /** Send values of up to 32 KiB with their events. */
   values?: boolean;
-  /** Go on after the `position` of an earlier event. */
+  /** Continue after the `position` of an earlier event. */
   after?: string | null;
   /** Leave out the keys that exist already. */
   skipExisting?: boolean;
@@ -105,7 +105,7 @@ export interface WatchOptions {
 }
 
 export type WatchEvent = {
-  /** Pass it as `after` to go on behind this event. Inside a group, the whole group comes again. */
+  /** Pass it as `after` to continue after this event. With `more`, the whole write comes again. */
   position: string | null;
   /** More events of the same atomic write follow at once. */
   more: boolean;

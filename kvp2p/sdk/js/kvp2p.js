@@ -222,7 +222,7 @@ export class Client {
     return JSON.parse(decodeText((await this.#send(request, signal)).bytes));
   }
 
-  // Try each node once, then go on with pauses until the time for retries is over.
+  // Try each node once, then retry with pauses until the time for retries is over.
   async #send(request, signal) {
     const deadline = performance.now() + this.#retryMs;
     const count = this.#urls.length;
