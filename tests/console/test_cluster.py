@@ -134,3 +134,4 @@ def test_lost_nodes_are_explained_as_by_kvp2p_status_and_can_be_replaced(
     expect(page.get_by_text("The only node answers.")).to_be_visible()
     cluster.kill("n1")
     expect(page.get_by_role("alert").first).to_contain_text("does not answer")
+    expect(page.get_by_text("No answer, so the state is unknown")).to_be_visible()

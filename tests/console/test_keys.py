@@ -111,6 +111,51 @@ def test_edit_does_not_overwrite_a_newer_write_unless_the_person_says_so(
     expect(dialog(page).get_by_role("alert")).to_contain_text("exists already")
 
 
+def test_leaving_the_page_asks_before_it_discards_an_edit(
+    page: Page, node: Node, namespace: str
+) -> None:
+    node.put(namespace, "large", "x" * 40_000)
+    open_keys(page, node, namespace, "large")
+    button(page, "Edit").click()
+    expect(dialog(page)).to_contain_text("it cannot be restored")
+    draft = dialog(page).get_by_role("textbox", name="Value", exact=True)
+    draft.fill("mine")
+    address = page.url
+    with page.expect_event("dialog") as asked:
+        page.once("dialog", lambda question: question.dismiss())
+        page.evaluate("location.hash = '#/cluster'")
+    assert asked.value.message == "Discard your changes?"
+    expect(page).to_have_url(address)
+    expect(draft).to_have_value("mine")
+
+
+def test_keys_that_differ_invisibly_look_different(page: Page, node: Node, namespace: str) -> None:
+    for key in ("a\nb", "a\\nb", "a ", "a"):
+        node.put(namespace, key, "1")
+    open_keys(page, node, namespace)
+    for text in (r"a\nb", r"a\\nb", r"a\u0020", "a"):
+        expect(link(page, text)).to_have_count(1)
+
+
+def test_invalid_file_is_rejected_before_any_key_is_imported(
+    page: Page, node: Node, namespace: str, tmp_path: Path
+) -> None:
+    open_keys(page, node, namespace)
+    button(page, "Import").click()
+    good = {"key": "good", "value": "1"}
+    for entry, encoding, message in (
+        ({"key": "café", "value": "1"}, "latin-1", "not UTF-8"),
+        ({"key": "é" * 300, "value": "1"}, "utf-8", "the key is 600 bytes"),
+        ({"key": "k", "value": "1", "metadata": "m" * 1_023}, "utf-8", "metadata is 1025 bytes"),
+    ):
+        file = tmp_path / f"{message}.json"
+        file.write_text(json.dumps([good, entry], ensure_ascii=False), encoding=encoding)
+        page.get_by_label("JSON file").set_input_files(file)
+        button(dialog(page), "Import").click()
+        expect(dialog(page).get_by_role("alert")).to_contain_text(message)
+    assert node.get(namespace, "good").status_code == 404
+
+
 def test_history_restores_a_deleted_value_with_its_metadata(
     page: Page, node: Node, namespace: str
 ) -> None:

@@ -15,6 +15,11 @@ export function openDialog(title, content, { isWide = false } = {}) {
   return { dialog, closed: closed.then(() => dialog.remove()) };
 }
 
+// Return whether a dialog has a text that was typed and is not saved.
+export function hasDraft() {
+  return document.querySelector("dialog.draft[open]") !== null;
+}
+
 // The end of a dialog. It stays visible while the rest scrolls.
 export function foot(problem, ...buttons) {
   return el("div.foot.content", {}, problem?.element, el("div.actions", {}, buttons));
@@ -33,7 +38,6 @@ export function inform(title, body, options) {
 export async function ask({ title, body, action, submit = () => {}, isDangerous, isWide }) {
   let result = false;
   let isBusy = false;
-  let hasDraft = false;
   const problem = problemArea();
   const cancel = button("Cancel", () => isBusy || dialog.close());
   const confirm = el(isDangerous ? "button.danger" : "button.primary", {}, action);
@@ -55,14 +59,14 @@ export async function ask({ title, body, action, submit = () => {}, isDangerous,
     confirm.ariaDisabled = isBusy = false;
   };
   form.oninput = ({ target }) => {
-    hasDraft ||= target instanceof HTMLTextAreaElement;
+    if (target instanceof HTMLTextAreaElement) dialog.classList.add("draft");
   };
   dialog.onkeydown = (event) => {
     if (event.key === "Enter" && (event.ctrlKey || event.metaKey)) form.requestSubmit();
-    if (event.key !== "Escape" || !(isBusy || hasDraft)) return;
+    if (event.key !== "Escape" || !(isBusy || hasDraft())) return;
     event.preventDefault();
     if (!isBusy) problem.show(new Error("press Escape again to discard your changes"));
-    hasDraft = false;
+    dialog.classList.remove("draft");
   };
   await closed;
   return result;

@@ -39,10 +39,11 @@ export function fromNow(ms) {
   return new Intl.RelativeTimeFormat("en").format(Math.round(seconds / length), unit);
 }
 
-// Escape the characters of a name that are invisible or change the direction of the text.
+// Escape the characters of a name that are invisible or change the direction of the text, spaces at
+// its ends, and backslashes that would look like such an escape.
 export function shown(name) {
-  return name.replace(/[\p{Cc}\p{Cf}\p{Zl}\p{Zp}]/gu, (char) => {
-    const short = { "\n": "\\n", "\r": "\\r", "\t": "\\t" }[char];
+  return name.replace(/[\p{Cc}\p{Cf}\p{Zl}\p{Zp}]|^ | $|\\(?=[\\nrtu\p{C}])/gu, (char) => {
+    const short = { "\n": "\\n", "\r": "\\r", "\t": "\\t", "\\": "\\\\" }[char];
     return short ?? `\\u${char.codePointAt(0).toString(16).padStart(4, "0")}`;
   });
 }

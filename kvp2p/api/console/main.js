@@ -6,13 +6,14 @@
 import { accountsPage } from "./accounts.js";
 import { clusterPage } from "./cluster/cluster.js";
 import { membersPage } from "./cluster/members.js";
+import { hasDraft } from "./dialogs.js";
 import { el, fill } from "./dom.js";
 import { keysPage } from "./keys/keys.js";
 import { namespacesPage } from "./keys/namespaces.js";
 import { session, signIn, signOut } from "./session.js";
 import { signInPage } from "./sign_in.js";
 import { tokensPage } from "./tokens.js";
-import { button } from "./widgets.js";
+import { button, toast } from "./widgets.js";
 
 const PAGES = {
   keys: (root, signal, name) => (name ? keysPage : namespacesPage)(root, signal, name),
@@ -46,6 +47,9 @@ function showPage() {
   document.title = `${name || titleOf(section)} · kvp2p ${session.node.name}`;
   PAGES[section](root, page.signal, name);
   root.querySelector("h1").focus();
+  if (section !== wanted && Object.hasOwn(PAGES, wanted ?? "")) {
+    toast("That page needs an admin token for the whole cluster.");
+  }
 }
 
 function showSignIn(reason) {
@@ -82,7 +86,14 @@ function titleOf(section) {
   return section[0].toUpperCase() + section.slice(1);
 }
 
-addEventListener("hashchange", showPage);
+addEventListener("hashchange", ({ oldURL }) => {
+  const isLeaving = location.hash.split("?")[0] !== shownPath;
+  if (isLeaving && hasDraft() && !confirm("Discard your changes?")) location.href = oldURL;
+  else showPage();
+});
+addEventListener("beforeunload", (event) => {
+  if (hasDraft()) event.preventDefault();
+});
 addEventListener("signedout", ({ detail }) => showSignIn(detail));
 if (session.secret) signIn(session.secret).then(showPage, (error) => showSignIn(error.message));
 else showSignIn();

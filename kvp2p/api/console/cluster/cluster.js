@@ -1,7 +1,7 @@
 // `kvp2p status`, live, and the plots. The node writes the sentences and the cells of the table.
 
 import { el, fill, patch } from "../dom.js";
-import { number, size } from "../format.js";
+import { dateTime, number, size } from "../format.js";
 import { poll } from "../live.js";
 import { problemArea } from "../problems.js";
 import { admin } from "../session.js";
@@ -17,19 +17,24 @@ const STATES = {
 };
 const LEGEND =
   "Lag: how far a node is behind the leader. Skew: difference between its clock and the " +
-  "leader's. Vector: number of logs, and the newest position. H: hash of all data.";
+  "leader's. Data hash: the same on nodes that have the same data.";
 
 export function clusterPage(root, signal) {
   const problem = problemArea();
   const summary = el("section", { "aria-label": "State" });
-  const nodes = el("div");
+  const nodes = el("div.stale-after-problem");
   const traffic = trafficSection(signal);
-  const state = el("div.stale-after-problem", {}, summary, nodes);
-  fill(root, heading(1, "Cluster"), problem.element, state, traffic.element);
+  let seenAt = null;
+  fill(root, heading(1, "Cluster"), problem.element, summary, nodes, traffic.element);
   poll(load, CLUSTER_POLL_MS, problem, signal);
 
   async function load() {
-    const cluster = await admin("GET", "cluster", { signal });
+    const cluster = await admin("GET", "cluster", { signal }).catch((error) => {
+      const remarks = seenAt ? [{ text: `The table is from ${dateTime(seenAt)}.` }] : [];
+      patch(summary, summaryOf({ state: "unknown", remarks }));
+      throw error;
+    });
+    seenAt = Date.now();
     patch(summary, summaryOf(cluster));
     patch(nodes, nodeTable(cluster.members), note(LEGEND));
     traffic.setMembers(cluster.members);
@@ -75,8 +80,7 @@ function nodeTable(members) {
     Keys: ofStatus(keys),
     Disk: ofStatus(disk),
     Version: ofStatus((status) => status.version),
-    Vector: ({ cells }) => el("span.id", {}, cells.VECTOR),
-    H: ({ cells }) => el("span.id", {}, cells.H),
+    "Data hash": ({ cells }) => el("span.id", {}, cells.H),
   });
 }
 

@@ -15,7 +15,7 @@ const GONE = "Keys that no longer exist were skipped.";
 export function summaryOf(selection) {
   const prefixes = selection.filter((one) => one.isPrefix).length;
   const keys = selection.length - prefixes;
-  if (selection[0].name === "") return "All keys";
+  if (selection[0].name === "") return "all keys";
   const ofPrefixes = `${number(prefixes)} ${prefixes === 1 ? "prefix" : "prefixes"}`;
   return [keys && count(keys, "key"), prefixes && ofPrefixes].filter(Boolean).join(", ");
 }
@@ -31,7 +31,7 @@ function listOf(namespace, selection) {
 }
 
 export async function deleteKeys(namespace, selection) {
-  const body = listOf(namespace, selection);
+  const body = [listOf(namespace, selection), note("Values over 32 KiB cannot be restored.")];
   if (!(await ask({ title: "Delete these keys?", body, action: "Delete", isDangerous: true }))) {
     return false;
   }

@@ -13,6 +13,7 @@ import { base64Of, byteLength, keptOf, parseExact, textOf } from "./values.js";
 
 const FIELDS = ["key", "value", "base64", "metadata", "expiration", "expiration_ttl"];
 const TTL_SECONDS_MIN = 60;
+const BYTES_MAX = { key: 512, metadata: 1024 };
 const BATCHED_BYTES_MAX = 16 * 1024;
 const HINT = "In the format of `kvp2p export` and of Cloudflare. Keys that exist are overwritten.";
 
@@ -79,7 +80,7 @@ export async function importKeys(namespace) {
     title: "Import keys",
     body: field("JSON file", file, HINT),
     action: "Import",
-    submit: async () => parseFile(await file.files[0].text()),
+    submit: async () => parseFile(new Uint8Array(await file.files[0].arrayBuffer())),
   });
   if (!parsed) return;
   await runJob("Import", "written", async (job) => {
@@ -101,8 +102,14 @@ function bytesInBatch({ key, value, metadata, expiresAt }) {
 }
 
 // If a key occurs twice, the last entry wins. Expired entries are skipped.
-function parseFile(text) {
+function parseFile(bytes) {
   let entries;
+  let text;
+  try {
+    text = new TextDecoder("utf-8", { fatal: true }).decode(bytes);
+  } catch {
+    throw new Error("the file is not UTF-8. Convert it, for example with iconv");
+  }
   try {
     entries = parseExact(text);
   } catch (error) {
@@ -130,7 +137,7 @@ function putOf(entry, index) {
     throw new Error(`entry ${index} must have a key and a value; ${rule}`);
   }
   const reject = (reason) => {
-    throw new Error(`entry ${index}, key ${shown(key)}: ${reason}`);
+    throw new Error(`entry ${index}, key ${shown(key.slice(0, 80).toWellFormed())}: ${reason}`);
   };
   const seconds = (name, least) => {
     const found = JSON.isRawJSON?.(entry[name]) ? Number(entry[name].rawJSON) : entry[name];
@@ -139,6 +146,11 @@ function putOf(entry, index) {
     reject(`${name} must be a number of seconds, at least ${least}`);
   };
   if (!key.isWellFormed()) reject("unpaired surrogates are not valid Unicode");
+  if (key === "." || key === "..") reject('a key must not be "." or ".."');
+  for (const [name, text] of Object.entries({ key, metadata: JSON.stringify(metadata) ?? "" })) {
+    const [bytes, limit] = [byteLength(text), BYTES_MAX[name]];
+    if (bytes > limit) reject(`the ${name} is ${bytes} bytes; the limit is ${limit}`);
+  }
   if (base64 != null && typeof base64 !== "boolean") reject("base64 must be true or false");
   const expiresAt = seconds("expiration", 1);
   const expiresIn = seconds("expiration_ttl", TTL_SECONDS_MIN);

@@ -147,8 +147,7 @@ function browse(namespace, { actions, content, onChange }, signal) {
         if (await action(namespace, selection)) acted.select({ name: "", isPrefix: true }, false);
       });
     list.markSelected(all.firstChild, everything());
-    all.lastChild.textContent = selection.length ? summaryOf(selection) : "Select all";
-    all.firstChild.ariaLabel = "Select all";
+    all.lastChild.textContent = `Select all${selection.length ? ` (${summaryOf(selection)})` : ""}`;
     patch(
       bulk,
       selection.length > 0 && [
