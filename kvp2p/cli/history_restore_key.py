@@ -114,6 +114,8 @@ def _with_authors(
     silent = [url for url, found in answers.items() if found is None]
     if silent and not all(one.by for one in merged):
         return merged, f"Some authors may be missing: no history came from {listed(silent)}."
+    if not any(one.by for one in merged):
+        return merged, 'To see who writes, set keys = "writes" under [audit] in kvp2p.toml.'
     return merged, ""
 
 

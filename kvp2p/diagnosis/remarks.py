@@ -147,8 +147,8 @@ def _next_expiry(answered: list[dict[str, Any]]) -> Iterator[str]:
     expires_at, name = min((one for one in ends if one[0]), default=(0, ""))
     if expires_at:
         yield (
-            f"The certificate of {name} expires first, on {_day(expires_at)}. `status` warns if it "
-            "is not renewed in time."
+            f"The certificate of {name} expires first, on {_day(expires_at)}. Certificates of the "
+            "cluster renew themselves; `status` warns if one is late."
         )
 
 
@@ -303,4 +303,4 @@ def _comparison(answered: list[dict[str, Any]], *, are_all: bool) -> Iterator[Re
         and len(answered) > 1
         and not any(one["status"].get("pending_values") for one in answered)
     ):
-        yield _fact("All nodes are equal.")
+        yield _fact("All nodes have the same data.")

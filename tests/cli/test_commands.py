@@ -419,7 +419,8 @@ def test_status_says_that_nodes_with_the_same_data_are_equal(kvp2p: Run, node: N
     console = f"The console is at {node.url}/console/\n"
     assert kvp2p("status").err == f"The only node answers.\n{ALONE}\n{console}"
     node.members = [{**one, "name": "n0"}, one]
-    assert kvp2p("status").err == f"All 2 nodes answer.\n{ALONE}\nAll nodes are equal.\n{console}"
+    same = "All nodes have the same data."
+    assert kvp2p("status").err == f"All 2 nodes answer.\n{ALONE}\n{same}\n{console}"
 
 
 @pytest.mark.slow
