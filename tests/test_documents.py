@@ -236,11 +236,13 @@ def test_documented_watches_see_an_atomic_write(five_minutes: FiveMinutes) -> No
         version = json.loads(run(*code_blocks(http, "Several keys at once")))["version"]
         curl(f'"flags/new-checkout","version":"{version}","size":2,"value":"on","more":true')
         python("delete flags/old-checkout")
-    run("kvp2p put settings theme red; kvp2p put settings theme blue")
+    authorization = watch.splitlines()[0]
+    put, wait = code_blocks(document, "Wait for one key")[0].splitlines()
+    change = "(sleep 0.1; kvp2p put settings theme blue >/dev/null) &"
+    assert run("\n".join([authorization, put, change, wait, "wait"])) == "blue"
     versions = json.loads(run(*code_blocks(http, "Earlier versions")))["versions"]
-    variables = f"{watch.splitlines()[0]}\nVERSION={versions[1]['version']}\n"
-    assert run(variables + code_blocks(document, "Wait for one key")[0]) == "blue"
-    assert "kvu_" in run(variables + code_blocks(document, "In a browser")[0])
+    assert [one["current"] for one in versions[:2]] == [True, False]
+    assert "kvu_" in run(f"{authorization}\n{code_blocks(document, 'In a browser')[0]}")
 
 
 @pytest.mark.slow
