@@ -97,7 +97,8 @@ class ChangeReader:
     """Reads the changes of the keys that `wants` accepts.
 
     If a value lacks chunks, `must_wait` is called with its key. The reader passes over the value if
-    the result is False. `progress` says why the last call of `read` has ended.
+    the result is False. `progress` says why the last call of `read` has ended. One call reads up
+    to `step_rows` rows.
     """
 
     def __init__(
@@ -105,11 +106,13 @@ class ChangeReader:
         position: Position,
         wants: Callable[[RowKey], bool],
         must_wait: Callable[[RowKey], bool] = lambda _: True,
+        step_rows: int = WATCH_STEP_ROWS_MAX,
     ) -> None:
         self.position = position
         self.progress = Progress.MORE
         self._wants = wants
         self._must_wait = must_wait
+        self._step_rows = step_rows
         # Rows that were left out, because the store has them before their positions in the log.
         self._expected = EMPTY_VECTOR
         self._waits_since: tuple[bytes, float] | None = None  # for which vector, and since when
@@ -130,7 +133,7 @@ class ChangeReader:
             return
         self.position = self.position._replace(vector=seen.fenced(vector.fence))
         self.progress = Progress.CAUGHT_UP
-        self._rows_left, self._bytes_left = WATCH_STEP_ROWS_MAX, WATCH_STEP_BYTES_MAX
+        self._rows_left, self._bytes_left = self._step_rows, WATCH_STEP_BYTES_MAX
         for top in sorted(vector.tops()):
             if self.position.vector.covers(top):
                 continue

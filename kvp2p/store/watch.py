@@ -28,7 +28,7 @@ class Watch:
     """The state of one watcher. Call `read` again and again; `progress` says why it has stopped.
 
     `after` is the text of the position from which the watch continues. With `skips_existing`, it
-    reports only changes. Raises RequestError `bad_position`.
+    reports only changes. One step reads up to `step_rows` rows. Raises RequestError `bad_position`.
     """
 
     def __init__(
@@ -38,11 +38,13 @@ class Watch:
         after: str | None = None,
         *,
         skips_existing: bool = False,
+        step_rows: int = WATCH_STEP_ROWS_MAX,
     ) -> None:
         self.namespace = namespace
         self.prefix = prefix
         self.progress = Progress.MORE
         self._skips_existing = skips_existing
+        self._step_rows = step_rows
         self._reader: ChangeReader | None = None
         # While the existing keys are read: the last one so far, or b"" before the first.
         self._listed_upto: bytes | None = None
@@ -63,7 +65,7 @@ class Watch:
 
     def continue_after(self, position: Position) -> None:
         """Go on from a position. The watcher has all changes up to there."""
-        self._reader = ChangeReader(position, self._wants)
+        self._reader = ChangeReader(position, self._wants, step_rows=self._step_rows)
 
     def _wants(self, row_key: RowKey) -> bool:
         return row_key[0] == self.namespace and row_key[1].startswith(self.prefix)
@@ -77,9 +79,10 @@ class Watch:
             self.progress = Progress.WAITING
             return []
         if self._reader is None:
-            self._reader = ChangeReader(Position(txn.vector, expiries_upto(now_s)), self._wants)
+            self.continue_after(Position(txn.vector, expiries_upto(now_s)))
             self._listed_upto = None if self._skips_existing else b""
         reader = self._reader
+        assert reader is not None, "the watch has a position now"
         groups = [] if self._listed_upto is None else list(self._existing(txn, reader, now_s))
         if self._listed_upto is not None:
             return groups
@@ -100,7 +103,7 @@ class Watch:
         for count, (key, row) in enumerate(rows):
             if not key.startswith(self.prefix):
                 break
-            if count == WATCH_STEP_ROWS_MAX or bytes_left <= 0:
+            if count == self._step_rows or bytes_left <= 0:
                 self.progress = Progress.MORE
                 return
             version = row_version(row)
