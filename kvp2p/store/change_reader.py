@@ -131,6 +131,10 @@ class ChangeReader:
         if not vector.covers_vector(seen):
             self.progress = self._progress_when_behind(txn, now_s)
             return
+        if self._is_clock_behind(txn, now_s):
+            is_close = self.position.expired_upto <= expiries_upto(now_s + WATCH_WAIT_SECONDS)
+            self.progress = Progress.WAITING if is_close else Progress.LOST
+            return
         self.position = self.position._replace(vector=seen.fenced(vector.fence))
         self.progress = Progress.CAUGHT_UP
         self._rows_left, self._bytes_left = self._step_rows, WATCH_STEP_BYTES_MAX
@@ -238,14 +242,19 @@ class ChangeReader:
         if is_tombstone(row):
             return Event(EventKind.DELETE, *row_key, version)
         expires_at = row_expires_at(row)
-        if expires_at:
+        if 0 < expires_at <= now_s:
             if expiry_key(expires_at, b"".join(row_key)) <= self.position.expired_upto:
                 return Event(EventKind.EXPIRED, *row_key, version)
-            if expires_at <= now_s:  # `_read_expiries` reports it, unless it was replaced
-                return Event(EventKind.SKIPPED, *row_key, version)
+            # `_read_expiries` reports it, unless it was replaced.
+            return Event(EventKind.SKIPPED, *row_key, version)
         return Event(EventKind.PUT, *row_key, version, row)
 
     # --- expiries
+
+    def _is_clock_behind(self, txn: ReadTransaction, now_s: float) -> bool:
+        """Return whether a value has expired for the watcher, but not for readers of this node."""
+        last, seen = expiries_upto(now_s), self.position.expired_upto
+        return last < seen and any(key <= seen for key, _ in islice(txn.expiring(last), 1))
 
     def _read_expiries(self, txn: ReadTransaction, now_s: float) -> Iterator[EventGroup]:
         vector, read_upto = self.position
