@@ -166,13 +166,16 @@ class ChangeReader:
     def _progress_when_behind(self, txn: ReadTransaction, now_s: float) -> Progress:
         if not self._has_waited(now_s):
             return Progress.WAITING
-        vector = txn.vector
-        missing = max(
-            (top for top in self.position.vector.tops() if not vector.covers(top)),
-            default=self.position.vector.fence,
+        vector, seen = txn.vector, self.position.vector
+        missing = max((top for top in seen.tops() if not vector.covers(top)), default=seen.fence)
+        latest = seen.latest_stamp()
+        # If a later leader has written here, the missing writes are lost. A leader that started
+        # from a backup may not have a greater term, but it is new to the watcher and writes later.
+        is_replaced = any(
+            version_term(top) > version_term(missing)
+            or (seen.top_of(version_issuer(top)) is None and version_stamp(top) > latest)
+            for top in vector.tops()
         )
-        # If a later leader has written here, the missing writes were never confirmed.
-        is_replaced = any(version_term(top) > version_term(missing) for top in vector.tops())
         return Progress.LOST if is_replaced else Progress.BEHIND
 
     def _lacks_previous_log(self, txn: ReadTransaction, top: Version) -> bool:

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from kvp2p.core.data.hybrid_clock import first_stamp_at
+from kvp2p.limits import WATCH_WAIT_SECONDS
 from kvp2p.store.change_reader import Progress
-from tests.core.logs import Log
-from tests.store.test_watch import NOW_S, ready_client
+from tests.core.harness import EPOCH_MS, new_store
+from tests.core.logs import Log, receive
+from tests.store.test_watch import NOW_S, next_leader, ready_client
 
 
 def test_position_from_a_node_with_a_fast_clock_does_not_expire_values_early() -> None:
@@ -26,3 +29,24 @@ def test_node_whose_clock_is_a_little_behind_waits_for_an_expiry_that_the_watche
     client = client.move_to(log.store)
     assert (client.read(NOW_S + 59.9), client.watch.progress) == ([], Progress.WAITING)
     assert client.read(NOW_S + 60) == ["ready"]
+
+
+def test_watcher_starts_over_after_the_cluster_was_restored_from_an_older_term() -> None:
+    first = Log()
+    backup = receive(new_store("c"), *first.frames)
+    second = next_leader(first, first.put(b"k"))
+    client = ready_client(second.store).move_to(backup)
+    restored = Log(backup, "z", term=2)
+    restored.next_stamp = first_stamp_at(EPOCH_MS + 60_000)
+    restored.put(b"new")
+    assert client.read() == []
+    assert client.read(NOW_S + WATCH_WAIT_SECONDS) == ["reset", "put new v", "ready"]
+
+
+def test_deposed_leader_that_goes_on_writing_does_not_reset_a_watcher_of_its_successor() -> None:
+    old = Log()
+    client = ready_client(next_leader(old, old.put(b"k")).store).move_to(old.store)
+    old.next_stamp = first_stamp_at(EPOCH_MS + 60_000)
+    old.put(b"late")
+    assert client.read() == client.read(NOW_S + WATCH_WAIT_SECONDS) == []
+    assert client.watch.progress is Progress.BEHIND
