@@ -5,9 +5,10 @@ from __future__ import annotations
 from kvp2p.core.data.hybrid_clock import first_stamp_at
 from kvp2p.limits import WATCH_WAIT_SECONDS
 from kvp2p.store.change_reader import Progress
-from tests.core.harness import EPOCH_MS, new_store
+from kvp2p.store.watch_position import encode_position
+from tests.core.harness import EPOCH_MS, SPACE, new_store
 from tests.core.logs import Log, receive
-from tests.store.test_watch import NOW_S, next_leader, ready_client
+from tests.store.test_watch import NOW_S, Client, next_leader, ready_client
 
 
 def test_position_from_a_node_with_a_fast_clock_does_not_expire_values_early() -> None:
@@ -50,3 +51,15 @@ def test_deposed_leader_that_goes_on_writing_does_not_reset_a_watcher_of_its_suc
     old.put(b"late")
     assert client.read() == client.read(NOW_S + WATCH_WAIT_SECONDS) == []
     assert client.watch.progress is Progress.BEHIND
+
+
+def test_watcher_starts_over_if_it_has_missed_one_of_the_purged_expiries_of_a_second() -> None:
+    log = Log()
+    log.put(b"a", expires_at=NOW_S + 60)
+    log.put(b"b", expires_at=NOW_S + 60)
+    watch = ready_client(log.store).watch
+    with log.store.read() as txn:
+        first, _ = watch.read(txn, NOW_S + 60)
+    log.purge(before_s=NOW_S + 60)
+    client = Client(log.store, after=encode_position(first.position, SPACE, b""))
+    assert client.read(NOW_S + 99) == ["reset", "ready"]
