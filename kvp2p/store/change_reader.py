@@ -138,10 +138,14 @@ class ChangeReader:
         self.position = self.position._replace(vector=seen.fenced(vector.fence))
         self.progress = Progress.CAUGHT_UP
         self._rows_left, self._bytes_left = self._step_rows, WATCH_STEP_BYTES_MAX
-        for top in sorted(vector.tops()):
+        tops = sorted(vector.tops())
+        for top in tops:
             if self.position.vector.covers(top):
                 continue
-            if self._lacks_previous_log(txn, top) and not self._has_waited(now_s):
+            # The latest leader has the missing writes. Those that an earlier one had may be lost.
+            if self._lacks_previous_log(txn, top) and (
+                top == tops[-1] or not self._has_waited(now_s)
+            ):
                 self.progress = Progress.WAITING
                 return
             yield from self._read_log(txn, top, now_s)

@@ -232,6 +232,7 @@ def test_log_of_a_new_leader_waits_for_the_end_of_the_previous_log() -> None:
     new = next_leader(old, old.put(b"k", b"old"))
     new.put(b"k", b"new")
     receive(follower, *new.frames)
+    Log(follower, "z", term=3).write(Put(SYSTEM_NAMESPACE, b"row of a third leader", b""))
     assert client.read() == impatient.read() == []
     assert impatient.read(NOW_S + WATCH_WAIT_SECONDS) == ["put k new"]
     receive(follower, *old.frames)

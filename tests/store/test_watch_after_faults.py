@@ -63,3 +63,15 @@ def test_watcher_starts_over_if_it_has_missed_one_of_the_purged_expiries_of_a_se
     log.purge(before_s=NOW_S + 60)
     client = Client(log.store, after=encode_position(first.position, SPACE, b""))
     assert client.read(NOW_S + 99) == ["reset", "ready"]
+
+
+def test_log_of_the_latest_leader_waits_for_the_previous_log_without_a_limit() -> None:
+    old = Log()
+    follower = receive(new_store("c"), *old.frames)
+    client = ready_client(follower)
+    new = next_leader(old, old.put(b"a"))
+    new.put(b"b")
+    receive(follower, *new.frames)
+    assert client.read() == client.read(NOW_S + 10 * WATCH_WAIT_SECONDS) == []
+    receive(follower, *old.frames)
+    assert client.read(NOW_S + 10 * WATCH_WAIT_SECONDS) == ["put a v", "put b v"]
