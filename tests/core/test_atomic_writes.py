@@ -7,6 +7,7 @@ import pytest
 from kvp2p.core.data.entry import row_version
 from kvp2p.core.data.messages import Frame
 from kvp2p.core.data.operations import Condition, Operation, Put
+from kvp2p.core.transaction.chunk_rows import shown_row
 from kvp2p.core.transaction.serve import split_frame
 from kvp2p.ids import Stamp
 from kvp2p.limits import ATOMIC_BYTES_MAX, ATOMIC_OPERATIONS_MAX, FRAME_BYTES_MAX, PULL_BYTES_MAX
@@ -97,3 +98,14 @@ def test_invented_rows_with_one_version_are_split_when_they_do_not_fit() -> None
     positions = tuple((Stamp(index + 1), index) for index in range(4))
     frame = Frame(1, issuer_of("x"), Stamp(0), Stamp(4), positions, rows)
     assert [len(part.rows) for part in split_frame(frame)] == [2, 2]
+
+
+def test_atomic_write_is_shown_whole_while_a_later_large_value_of_its_key_lacks_chunks() -> None:
+    log = Log()
+    log.put(b"b", b"old")
+    version = log.write(*atomic(a=b"1", b=b"1"))
+    log.put_large(b"b", bytes(range(250)))
+    with receive(new_store("b"), *log.pulled()).read() as txn:
+        shown = [shown_row(txn, SPACE, key) for key in (b"a", b"b")]
+        assert [row and row_version(row) for row in shown] == [version, version]
+        assert StoreCheck().go_on(txn).damage == []

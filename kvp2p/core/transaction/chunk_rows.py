@@ -170,6 +170,19 @@ class ChunkRows:
         hidden = _including(hidden, version)
         self._txn.put_pending(PendingRow(version, namespace, key, shown, hidden, is_from_walk))
 
+    def show_if_newer(self, stored: bytes, row: bytes) -> None:
+        """Let readers see a row that has lost against `stored`, as long as `stored` is pending.
+
+        So the order in which rows are joined does not hide a part of an atomic write.
+        """
+        pending = self._txn.pending(row_version(stored))
+        if pending is None or is_chunked(row) or row_version(row) >= pending.version:
+            return
+        if not pending.shown or row_version(pending.shown) < row_version(row):
+            self.is_changed = True
+            self._drop_references(pending.shown)
+            self._txn.put_pending(replace(pending, shown=row))
+
     def cover(self, term: int, issuer: Issuer, positions: Iterable[tuple[Stamp, RowKey]]) -> None:
         """Record that the vector covers these positions now.
 

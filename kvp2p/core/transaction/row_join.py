@@ -124,6 +124,8 @@ class RowJoiner:
             if (
                 namespace == SYSTEM_NAMESPACE or stored[12:32] >= row[12:32]
             ) and self._stored_row_wins(namespace, key, stored, row):
+                if is_chunked(stored):
+                    self.chunks.show_if_newer(stored, row)
                 return
             state.state_hash -= row_state_hash(namespace, key, stored, self._seed)
             state.live -= not is_tombstone(stored)
