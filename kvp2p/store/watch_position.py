@@ -46,7 +46,8 @@ def has_changes_after(txn: ReadTransaction, position: Position) -> bool:
     return (
         all(map(seen.covers, txn.log_floor.tops()))
         and seen.covers_vector(purged.positions)
-        and position.expired_upto >= expiries_upto(purged.expired_s)
+        # A position that has the fence of the last Purge has missed nothing that it has removed.
+        and (seen.fence >= fence or position.expired_upto >= expiries_upto(purged.expired_s))
         # The watcher may have seen late writes of a lost leader, which the fence has dropped here.
         and all(purged.positions.covers(top) for top in seen.tops() if top < fence)
     )

@@ -75,3 +75,13 @@ def test_log_of_the_latest_leader_waits_for_the_previous_log_without_a_limit() -
     assert client.read() == client.read(NOW_S + 10 * WATCH_WAIT_SECONDS) == []
     receive(follower, *old.frames)
     assert client.read(NOW_S + 10 * WATCH_WAIT_SECONDS) == ["put a v", "put b v"]
+
+
+def test_watch_starts_at_a_node_whose_clock_is_behind_the_last_purge() -> None:
+    log = Log()
+    log.put(b"gone", expires_at=NOW_S + 60)
+    log.put(b"k")
+    log.purge(before_s=NOW_S + 7_200)
+    client = Client(log.store)
+    assert client.step() == ["put k v", "ready"]
+    assert client.step(NOW_S + 1) == []
