@@ -63,7 +63,8 @@ MAY_IMPORT: dict[str, set[str]] = {
     "diagnosis": {"tls", *BASE},
     "cli": {"deploy", "diagnosis", "sdk", *PROCESSES, *SERVICES},
     "sim": WIRE
-    | {"runtime", "net", "store.memory_store", "store.read_transaction", "store.list_pages"},
+    | {"runtime", "net", "store.memory_store", "store.read_transaction", "store.list_pages"}
+    | {"store.watch", "store.watch_position", "store.change_reader"},
     "": {"cli", "sdk", "store", *BASE},
 }
 # gateway and api share the package http, but do not import each other.

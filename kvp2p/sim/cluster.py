@@ -37,7 +37,7 @@ from kvp2p.ids import (
     Stamp,
     Version,
 )
-from kvp2p.limits import REPLACE_CANDIDATE_S, WRITE_DEADLINE_MS
+from kvp2p.limits import HISTORY_BYTES_DEFAULT, REPLACE_CANDIDATE_S, WRITE_DEADLINE_MS
 from kvp2p.sim.chunked_uploads import PART_BYTES, UPLOAD_MS_MAX, Upload, is_chunked
 from kvp2p.sim.client_reads import AckedOperation, Readers
 from kvp2p.sim.clocks import Oscillator
@@ -69,6 +69,7 @@ class ClusterPlan:
     replace_after_s: int = REPLACE_CANDIDATE_S
     joining: int = 0
     sync_ms: float = 2.0
+    history_bytes_max: int = HISTORY_BYTES_DEFAULT
     clock_offsets_ms: tuple[int, ...] = ()
     drifts_ppm: tuple[int, ...] = ()
     network: NetworkProfile = field(default_factory=NetworkProfile)
@@ -117,6 +118,7 @@ class Cluster:
             self.cluster, self.account, NodeId(own.random("id").randbytes(16)), name
         )
         store = MemoryStore(identity, complete=name == "n1")
+        store.history_bytes_max = plan.history_bytes_max
         url = f"ws://{name}:8789"
         member = Member(identity.node, 0, name, url, "", "")
         disk = Disk(self.schedule, own.random("disk"), store, plan.sync_ms)
@@ -222,7 +224,7 @@ class Cluster:
         versions: tuple[Version, ...] = ()
         is_stored = False
         if outcome is not None and outcome.ending is Ending.ACKED and outcome.version is not None:
-            versions = operation_versions(outcome.version, len(operations))
+            versions = operation_versions(outcome.version, operations)
             acked = [
                 AckedOperation(version, operation.namespace, operation.key)
                 for version, operation in zip(versions, operations, strict=True)

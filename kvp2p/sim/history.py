@@ -1,8 +1,8 @@
 """The history of a run: a list of records, from which the checkers judge the run.
 
 Decides: what a checker may know. No record shows the inner state of a replica machine. The records
-contain requests and outcomes as clients saw them, reads as a gateway answered them, writes that
-became durable on a disk, and all stores at the end of the run.
+contain requests and outcomes as clients saw them, reads and watches as a gateway answered them,
+writes that became durable on a disk, and all stores at the end of the run.
 Keeps true: a record contains only numbers, text, booleans, null and lists. So it does not change
 when it is written to a file and read again.
 In and out: `to_line` and `from_line` convert records to lines of JSON and back. Ids, keys, versions
@@ -24,6 +24,7 @@ from kvp2p.core.data.operations import (
     Operation,
     Put,
     RenameNamespace,
+    is_atomic,
 )
 from kvp2p.ids import Stamp, Version, make_version, version_issuer, version_stamp, version_term
 from kvp2p.limits import WRITE_DEADLINE_MS
@@ -43,7 +44,7 @@ class Requested:
 
     Operations on namespaces have no `key`, and only puts have `content`. With 0 for `expires_in_s`,
     the value never expires. `condition` is "absent", "present", the version that the key must have,
-    or "" for no condition.
+    or "" for no condition. A value that `is_large` is stored in chunks.
     """
 
     kind: Literal["put", "delete", "create", "rename", "drop"]
@@ -52,6 +53,8 @@ class Requested:
     content: str
     expires_in_s: int = 0
     condition: str = ""
+    is_atomic: bool = False
+    is_large: bool = False
 
 
 def _condition_of(operation: Put | Delete) -> str:
@@ -71,11 +74,11 @@ def to_requested(operation: Operation) -> Requested:
             namespace=namespace, key=key, value=value, metadata=metadata, expires_in=expires_in_s
         ):
             content, condition = content_of(value, metadata), _condition_of(operation)
-            return Requested("put", namespace.hex(), key.hex(), content, expires_in_s, condition)
+            what = (namespace.hex(), key.hex(), content, expires_in_s, condition)
+            return Requested("put", *what, operation.is_atomic, operation.is_chunked)
         case Delete(namespace=namespace, key=key):
-            return Requested(
-                "delete", namespace.hex(), key.hex(), ABSENT_CONTENT, 0, _condition_of(operation)
-            )
+            what = (namespace.hex(), key.hex(), ABSENT_CONTENT, 0, _condition_of(operation))
+            return Requested("delete", *what, operation.is_atomic)
         case CreateNamespace(namespace=namespace):
             return Requested("create", namespace.hex(), "", ABSENT_CONTENT)
         case RenameNamespace(namespace=namespace):
@@ -84,11 +87,15 @@ def to_requested(operation: Operation) -> Requested:
             return Requested("drop", namespace.hex(), "", ABSENT_CONTENT)
 
 
-def operation_versions(last: Version, count: int) -> tuple[Version, ...]:
+def operation_versions(last: Version, operations: tuple[Operation, ...]) -> tuple[Version, ...]:
     """Return the versions of a write's operations.
 
-    `last` is the version of the last operation. The stamps of the operations are consecutive.
+    `last` is the version of the last operation. The stamps of the operations are consecutive,
+    except in an atomic write: its operations all have the same version.
     """
+    count = len(operations)
+    if is_atomic(operations[0]):
+        return (last,) * count
     term, stamp, issuer = version_term(last), version_stamp(last), version_issuer(last)
     return tuple(
         make_version(term, Stamp(stamp - before), issuer) for before in reversed(range(count))
@@ -175,6 +182,55 @@ class Listing:
 
 
 @dataclass(frozen=True, slots=True)
+class WatchOpened:
+    """A watcher connected to a node. It resumes if it has connected before. `prefix` is hex."""
+
+    at_ns: int
+    watcher: int
+    node: str
+    namespace: str
+    prefix: str
+
+
+@dataclass(frozen=True, slots=True)
+class WatchEvent:
+    """An event of a watch. Only a `put` has `content`, and that of a large value may be unknown."""
+
+    kind: str
+    key: str = ""
+    version: str = ""
+    content: str = ABSENT_CONTENT
+
+
+@dataclass(frozen=True, slots=True)
+class Watched:
+    """A watcher received a group of events. The keys of the first state come without a position.
+
+    When the node read the events, the clock by which its values expire was between `clock_ms` and
+    `clock_ms_max`. A bound that is not known is 0.
+    """
+
+    at_ns: int
+    watcher: int
+    events: tuple[WatchEvent, ...]
+    has_position: bool = True
+    clock_ms: int = 0
+    clock_ms_max: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class WatchFinished:
+    """At the end of the run, a watcher has received all events that its node has.
+
+    That was at most `within_ms` before or after the `StoreState` of this node was read.
+    """
+
+    at_ns: int
+    watcher: int
+    within_ms: int = 0
+
+
+@dataclass(frozen=True, slots=True)
 class Measured:
     """A number that was measured, such as the length of a queue.
 
@@ -205,12 +261,15 @@ class Expected:
     """What must have happened in a run. Otherwise the run has tested too little.
 
     Each of `faults` must have had at least `fired_min` effects, and at least `acked_min` writes
-    must have been acknowledged.
+    must have been acknowledged. Watchers must have received at least `changes_min` changes. With
+    `keeps_history`, no node has a reason to drop replaced rows during the run.
     """
 
     faults: tuple[str, ...]
     fired_min: int
     acked_min: int
+    changes_min: int = 0
+    keeps_history: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -227,6 +286,7 @@ class Elected:
 class Issued:
     """An operation became durable on the disk of a leader, at a position of the leader's log.
 
+    All operations of an atomic write have the `stamp` of its last position, as their rows do.
     `clock_ms` is the leader's clock at the time of the write. The expiry of the value is counted
     from this time. `disk` counts how often the node's disk had been replaced before.
     """
@@ -336,6 +396,9 @@ Record = (
     | Ended
     | Read
     | Listing
+    | WatchOpened
+    | Watched
+    | WatchFinished
     | Measured
     | Issued
     | Alarm
@@ -351,6 +414,9 @@ _NAMES: dict[type, str] = {
     Ended: "Ended",
     Read: "Seen",
     Listing: "Walked",
+    WatchOpened: "WatchOpened",
+    Watched: "Watched",
+    WatchFinished: "WatchFinished",
     Measured: "Measured",
     Issued: "Issued",
     Alarm: "Told",
@@ -363,6 +429,7 @@ _TYPES = {name: kind for kind, name in _NAMES.items()}
 _NESTED: dict[str, type] = {
     "operations": Requested,
     "operation": Requested,
+    "events": WatchEvent,
     "rows": StoredRow,
     "log": StoredPosition,
     "issuers": StoredIssuer,

@@ -50,7 +50,9 @@ from kvp2p.sim.disk import Disk
 from kvp2p.sim.network import Network
 from kvp2p.sim.trace import Trace, show_batch, show_event, show_outcome
 from kvp2p.sim.virtual_time import MS, Schedule
+from kvp2p.store.change_reader import EventGroup
 from kvp2p.store.list_pages import Page, page_of
+from kvp2p.store.watch import Watch
 
 EPOCH_MS = 1_790_000_000_000  # wall clocks start on a day in 2026
 CHECK_EVERY = 16  # number of events between two checks of the machine's invariants
@@ -372,6 +374,16 @@ class Host:
     ) -> Page:
         """Return a page of a list of keys."""
         return page_of(txn, namespace, prefix, limit, cursor, now)
+
+    def open_watch(
+        self, namespace: NamespaceId, prefix: bytes, after: str | None, step_rows: int
+    ) -> Watch:
+        """Return the watch of a client that connects. `after` is the text of its position."""
+        return Watch(namespace, prefix, after, step_rows=step_rows)
+
+    def read_watch(self, watch: Watch, txn: ReadTransaction, now_s: float) -> list[EventGroup]:
+        """Return the next events of a watch."""
+        return watch.read(txn, now_s)
 
     def note(self, text: str) -> None:
         """Add a line about this host to the trace."""

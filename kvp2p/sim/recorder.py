@@ -8,10 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 
-from kvp2p.core.data.operations import CreateNamespace, Ending, Operation, Outcome
+from kvp2p.core.data.operations import CreateNamespace, Ending, Operation, Outcome, is_atomic
 from kvp2p.core.machine.events import Notice
 from kvp2p.core.transaction.batches import Batch, BatchResult, FrameBatch, WriteGroup
 from kvp2p.ids import Version
+from kvp2p.sim.atomic_views import AtomicViews
 from kvp2p.sim.clocks import LeaderClocks
 from kvp2p.sim.history import (
     Alarm,
@@ -40,6 +41,7 @@ class Recorder:
         # at this moment
         self.on_election: Callable[[Host, str], None] = lambda _host, _kind: None
         self._schedule = schedule
+        self._atomic_views = AtomicViews()
         self._positions = {"issued": 0, "delivered": 0}
 
     # --- clients
@@ -94,8 +96,11 @@ class Recorder:
 
     def on_applied(self, host: Host, batch: Batch, result: BatchResult) -> None:
         """Record each operation that became durable on the disk of a leader. Count the log
-        positions that other nodes received in frames.
+        positions that other nodes received in frames. Check that readers see no part of an atomic
+        write.
         """
+        for text in self._atomic_views.on_applied(host, batch, result):
+            self.alarm(host, "C17", text)
         if isinstance(batch, FrameBatch):
             self._positions["delivered"] += len(batch.frame.positions)
         if not isinstance(batch, WriteGroup):
@@ -103,6 +108,7 @@ class Recorder:
         for write, outcome in zip(batch.writes, result.outcomes, strict=True):
             if outcome.ending is not Ending.ACKED:
                 continue
+            last = len(write.operations) - 1
             for index, operation in enumerate(write.operations):
                 if isinstance(operation, CreateNamespace) and not outcome.created:
                     # The namespace existed already, so nothing was written at this position.
@@ -113,7 +119,7 @@ class Recorder:
                         self._schedule.now_ns,
                         host.name,
                         batch.issuer.hex(),
-                        write.first_stamp + index,
+                        write.first_stamp + (last if is_atomic(operation) else index),
                         to_requested(operation),
                         batch.wall_ms,
                         host.disk.generation,
@@ -149,12 +155,14 @@ class Recorder:
 
     def measurements(self, queued_max: int, queue_messages_max: int) -> Iterator[Measured]:
         """Yield the length of the longest queue [C10], and how many log positions leaders have
-        written and other nodes have received [C12].
+        written and other nodes have received [C12]. Also yield how nodes have shown atomic writes.
         """
         now_ns = self._schedule.now_ns
         yield Measured(now_ns, "", "messages queued for one peer", queued_max, queue_messages_max)
         for what, count in self._positions.items():
             yield Measured(now_ns, "", f"positions {what}", count, 0)
+        for what, count in self._atomic_views.counts.items():
+            yield Measured(now_ns, "", what, count, 0)
 
 
 def _silent_ms(host: Host) -> int:

@@ -15,7 +15,7 @@ from random import Random
 from typing import Final
 
 from kvp2p.core.machine.settings import ReplicaSettings
-from kvp2p.limits import LEADER_SKEW_MS_MAX, PEERS_MAX
+from kvp2p.limits import HISTORY_BYTES_DEFAULT, LEADER_SKEW_MS_MAX, PEERS_MAX
 from kvp2p.sim.cluster import ClusterPlan
 from kvp2p.sim.faults.all_faults import FAULTS, SCENARIOS
 from kvp2p.sim.faults.disk_faults import UNMARKED_PURGE_AFTER_MS
@@ -56,6 +56,8 @@ CLIENTS_OF_MANY_NODES: Final = WorkloadPlan(sessions=12, think_ms=50.0)
 # The chance that a run has a given scenario. With 50 runs, the chance to miss it is only 8 %.
 SCENARIO_CHANCE: Final = 0.05
 DRIFT_PPM_MAX: Final = 200  # the drift of a poor quartz clock
+# The sizes of the history: enough for a whole run, enough for about ten rows, and none.
+HISTORY_BYTES: Final = (HISTORY_BYTES_DEFAULT, HISTORY_BYTES_DEFAULT, 2_000, 0)
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,6 +68,15 @@ class RunPlan:
     workload: WorkloadPlan
     faults: tuple[FaultPlan, ...]
     safety_s: float
+
+    @property
+    def keeps_history(self) -> bool:
+        """Return whether no node has a reason to drop replaced rows during the run."""
+        return (
+            self.cluster.history_bytes_max == HISTORY_BYTES_DEFAULT
+            and self.cluster.settings.log_age_ms == ReplicaSettings().log_age_ms
+            and all(fault.kind != "disk_full" for fault in self.faults)
+        )
 
 
 def draw_plan(seeds: Seeds) -> RunPlan:
@@ -96,6 +107,7 @@ def _draw_swarm(seeds: Seeds, nodes: int, kinds_max: int) -> RunPlan:
             replace_after_s=random.choice((2, 3_600)),
             joining=int("join" in kinds),
             sync_ms=random.choice((0.3, 2.0, 10.0, 60.0)),
+            history_bytes_max=seeds.random("history").choice(HISTORY_BYTES),
             clock_offsets_ms=tuple(
                 random.randint(-offsets_ms_max, offsets_ms_max) for _ in range(nodes)
             ),

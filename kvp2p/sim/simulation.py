@@ -27,9 +27,11 @@ from kvp2p.sim.host import Host, MachineFailed
 from kvp2p.sim.run_plan import RunPlan, draw_plan
 from kvp2p.sim.seeds import Seeds
 from kvp2p.sim.virtual_time import SECOND, EndlessRun
+from kvp2p.sim.watchers import Watchers
 from kvp2p.sim.workload import Act, Workload
 
 ACKED_MIN = 200
+CHANGES_MIN = 10  # that watchers receive; usually they receive some hundred
 SAFETY_S_MAX = 600.0  # a run fails if too little has happened by then
 CHECK_EVERY_S = 20  # between checks while the safety phase is extended
 BOOT_S_MAX = 30.0
@@ -109,6 +111,7 @@ class Simulation:
         self.part = part
         acts, strikes = (None, None) if part is None else (part.acts, part.strikes)
         self.workload = Workload(self.cluster, seeds.child("workload"), self.plan.workload, acts)
+        self.watchers = Watchers(self.cluster, seeds.child("watchers"), self.workload.namespaces)
         self.nemesis = Nemesis(
             self.cluster, seeds.child("faults"), self.plan.faults, FAULTS | SCENARIOS, strikes
         )
@@ -131,7 +134,9 @@ class Simulation:
                 )
             )
             if self.part is None:
-                self.cluster.history.append(Expected(tuple(self.nemesis.fired), 1, ACKED_MIN))
+                faults, keeps_history = tuple(self.nemesis.fired), self.plan.keeps_history
+                expected = Expected(faults, 1, ACKED_MIN, CHANGES_MIN, keeps_history)
+                self.cluster.history.append(expected)
             self._violations.extend(check(self.cluster.history))
         except MachineFailed as failure:
             where = (
@@ -156,6 +161,7 @@ class Simulation:
         if self.plan.cluster.candidates > 1 and not kinds & RIVAL_LEADERS:
             cluster.history.append(Elected(cluster.schedule.now_ns))
         self.workload.start()
+        self.watchers.start()
         self.nemesis.start()
         if self.part is not None:
             cluster.run_for(self.part.safety_s)
@@ -183,6 +189,7 @@ class Simulation:
         cluster.note("liveness phase: all faults have ended")
         self._safety_ended_ns = cluster.schedule.now_ns
         self.workload.stop()
+        self.watchers.slow_down()
         self.nemesis.stop()
         began_ns = cluster.schedule.now_ns
         is_equal = self._reach("every write ends", 15.0, self.workload.is_idle) and self._reach(
@@ -196,7 +203,7 @@ class Simulation:
         if not self._has_failed():  # a run that has failed need not wait for this
             self._purge()
         self._wait("all values are whole", WHOLE_S_MAX, cluster.are_values_whole)
-        return self._settle()
+        return self._settle() and self._finish_watchers()
 
     def _probe(self) -> bool:
         """Write through every node until each one has acknowledged a write."""
@@ -256,6 +263,15 @@ class Simulation:
             "all nodes are equal at rest",
             CONVERGE_S_MAX,
             lambda: self.cluster.are_equal(self.cluster.hosts),
+        )
+
+    def _finish_watchers(self) -> bool:
+        """Let all watchers catch up, at a moment when the nodes are equal."""
+        cluster = self.cluster
+        return self._reach(
+            "all watchers have caught up",
+            CONVERGE_S_MAX,
+            lambda: cluster.are_equal(cluster.hosts) and self.watchers.try_to_finish(),
         )
 
     def _reach(self, what: str, seconds: float, condition: Callable[[], bool]) -> bool:

@@ -22,9 +22,11 @@ from kvp2p.core.data.operations import (
     Outcome,
     Put,
     RenameNamespace,
+    is_large,
+    operation_bytes,
 )
 from kvp2p.ids import NamespaceId, Version
-from kvp2p.limits import TTL_SECONDS_MIN, WRITE_DEADLINE_MS
+from kvp2p.limits import ATOMIC_BYTES_MAX, TTL_SECONDS_MIN, WRITE_DEADLINE_MS
 from kvp2p.sim.chunked_uploads import CHUNK_BYTES, is_chunked
 from kvp2p.sim.cluster import Cluster
 from kvp2p.sim.host import Host
@@ -58,6 +60,7 @@ class WorkloadPlan:
     delete_share: float = 0.15
     conditional_share: float = 0.1
     bulk_share: float = 0.05
+    atomic_share: float = 0.7  # share of those writes of several operations that may be atomic
     namespace_share: float = 0.02
     rename_share: float = 0.005
     expiry_share: float = 0.0
@@ -129,6 +132,18 @@ class Workload:
         return not any(session.is_waiting for session in self.sessions)
 
 
+def _atomic_if_possible(operations: tuple[Operation, ...]) -> tuple[Operation, ...]:
+    """Return the operations as an atomic write, or unchanged if a gateway would reject that."""
+    changes = [one for one in operations if isinstance(one, Put | Delete)]
+    if (
+        len({(one.namespace, one.key) for one in changes}) < len(operations)
+        or is_large(operations)
+        or sum(map(operation_bytes, operations)) > ATOMIC_BYTES_MAX
+    ):
+        return operations
+    return tuple(one._replace(is_atomic=True) for one in changes)
+
+
 class _Session:
     """One client.
 
@@ -180,6 +195,10 @@ class _Session:
         operations = self._operations()
         if self.workload.namespaces and self._renames.random() < self.workload.plan.rename_share:
             operations = (self._rename(),)
+        if len(operations) > 1:
+            chance = self._seeds.random(f"atomicity of act {self._acts}").random()
+            if chance < self.workload.plan.atomic_share:
+                operations = _atomic_if_possible(operations)
 
         def on_outcome(outcome: Outcome | None) -> None:
             self.is_waiting = False

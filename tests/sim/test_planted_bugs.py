@@ -13,7 +13,7 @@ import pytest
 
 from kvp2p.core.transaction.batches import Batch
 from kvp2p.sim import simulation as simulation_module
-from kvp2p.sim.checkers import CHECKERS
+from kvp2p.sim.checkers import CHECKERS, watches
 from kvp2p.sim.faults.nemesis import FaultPlan
 from kvp2p.sim.host import Host
 from kvp2p.sim.planted_bugs import PLANTED_BUGS
@@ -45,7 +45,7 @@ SEEDS: dict[str, tuple[int, str]] = {
     "expiry five seconds late": (33, "check_leader_clock_estimates"),
     "abandoned walk keeps the fence of its peer": (7, ""),
     "fence above an open issuer": (848, ""),
-    "walk leaves the log floor behind": (195, ""),
+    "walk leaves the log floor behind": (195, "check_convergence"),
     "forwarded write retried as new": (41, "check_writes_are_applied_once"),
     "repeated frame counted twice in H": (18, ""),
     "frame skips a missing row": (44, ""),
@@ -56,7 +56,7 @@ SEEDS: dict[str, tuple[int, str]] = {
     "all leaders share one issuer": (1, "check_positions_issued_once"),
     "last arrival wins": (77, ""),
     "write applied after its deadline": (15, "check_no_write_applied_after_its_deadline"),
-    "log indexed by row stamps": (195, "check_convergence"),
+    "log indexed by row stamps": (195, ""),
     "waiting reader never woken": (118, "check_no_alarm"),
     "crash leaves part of a write": (0, "check_unknown_writes_are_atomic"),
     "purge applied before its floor is reached": (43, ""),
@@ -72,7 +72,7 @@ SEEDS: dict[str, tuple[int, str]] = {
     "unbounded queue to a slow peer": (197, "check_bounds_hold"),
     "ended upload keeps its chunks": (40, ""),
     "value purged before it expires": (2, "check_no_acknowledged_write_lost"),
-    "walk ends at the vector of its last part": (41, ""),
+    "walk ends at the vector of its last part": (15, ""),
     "vector stored before its rows": (181, ""),
     "vote told before persist": (1115, "check_terms_have_one_leader"),
     "voter confirms for its old leader": (79, ""),
@@ -82,8 +82,21 @@ SEEDS: dict[str, tuple[int, str]] = {
     "candidates replaced in one step": (74, ""),
     "acknowledge before a majority has it": (86, ""),
     "reply with a version too low": (15, "check_versions_follow_real_time"),
+    "watch ignores the log floor": (33, "check_watchers_miss_no_write"),
+    "watch ignores purges": (41, ""),
+    "watch does not wait for the previous log": (927, "check_watched_writes_are_in_order"),
+    "watch ignores the history": (147, "check_skips_have_a_reason"),
+    "watch ignores expiries": (45, "check_watchers_end_with_the_stored_keys"),
+    "watch reports expiries early": (45, "check_watched_expiries_are_on_time"),
+    "watch delivers a late write": (574, "check_watched_versions_rise"),
+    "watch splits an atomic write": (33, "check_atomic_writes_are_one_group"),
+    "watch always resets": (33, ""),
+    "frame cut inside an atomic write": (41, ""),
 }
-
+WATCH_CHECKERS = {
+    "check_watched_expiries_are_on_time",
+    *(checker.__name__ for checker in CHECKERS if checker.__module__ == watches.__name__),
+}
 
 # The default run tests only these bugs. They concern durability, reading and purging.
 QUICK = {
@@ -108,7 +121,9 @@ def test_planted_bug_is_found(name: str, record_property: Callable[[str, object]
     seed, only_checker = SEEDS[name]
     seeds = iter((seed, *range(GRADE_SEEDS)))
     found = find(name, seeds)
-    while found.seeds and only_checker and found.finders != (only_checker,):
+    # Some runs have no watchers, so their checkers do not make another checker unnecessary.
+    ignored = set() if only_checker in WATCH_CHECKERS else WATCH_CHECKERS
+    while found.seeds and only_checker and set(found.finders) - ignored != {only_checker}:
         found = find(name, seeds)
     by_whom = f"by {only_checker} alone" if only_checker else ""
     assert found.seeds, f"no seed finds the bug {name!r} {by_whom}"

@@ -1,5 +1,6 @@
 """Whole runs: fixed seeds that keep all promises, and how a run fails."""
 
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace
 
@@ -9,13 +10,16 @@ from kvp2p.core.machine.events import Effect, Event
 from kvp2p.core.machine.shared_state import SharedState
 from kvp2p.ids import Now
 from kvp2p.sim import simulation as simulation_module
+from kvp2p.sim.atomic_views import WHOLE
+from kvp2p.sim.cluster import ClusterPlan
 from kvp2p.sim.faults.all_faults import FAULTS, SCENARIOS
 from kvp2p.sim.faults.nemesis import FaultPlan
 from kvp2p.sim.history import from_line, to_line
 from kvp2p.sim.host import Host, Machine
-from kvp2p.sim.run_plan import CANDIDATES, MANY_NODES, NODES, draw_plan
+from kvp2p.sim.run_plan import CANDIDATES, HISTORY_BYTES, MANY_NODES, NODES, RunPlan, draw_plan
 from kvp2p.sim.seeds import Seeds
 from kvp2p.sim.simulation import ACKED_MIN, Report, Simulation
+from kvp2p.sim.workload import WorkloadPlan
 from kvp2p.store.consistency_check import Damage, StoreCheck
 
 # The runs of these seeds together contain every fault, every scenario and every size of cluster.
@@ -63,7 +67,20 @@ def test_seeds_cover_every_fault_and_cluster_size() -> None:
     assert {fault.kind for plan in plans for fault in plan.faults} == set(FAULTS | SCENARIOS)
     assert {plan.cluster.nodes for plan in plans} == {*NODES, MANY_NODES}
     assert {plan.cluster.network.is_encoded for plan in plans} == {True, False}
+    assert {plan.cluster.history_bytes_max for plan in plans} == {*HISTORY_BYTES}
     assert {plan.cluster.candidates for plan in plans} == {*CANDIDATES}
+
+
+@pytest.mark.slow
+def test_watchers_of_a_calm_cluster_get_every_write_without_a_reset() -> None:
+    cluster, workload = ClusterPlan(candidates=3), WorkloadPlan(keys=4, bulk_share=0.3)
+    report = Simulation(1, plan=RunPlan(cluster, workload, (), 12.0)).run()
+    assert report.is_good, explain(report)
+    watching = Counter(report.figures.watching)
+    assert watching["resumes at another node"] > 0
+    assert watching["groups"] > 0
+    assert (watching["resets"], watching["skipped"]) == (0, 0)
+    assert report.figures.total(WHOLE) > 0
 
 
 def test_different_seeds_give_different_runs() -> None:

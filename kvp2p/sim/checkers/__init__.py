@@ -27,6 +27,7 @@ from kvp2p.sim.checkers.durability import check_no_acknowledged_write_lost, chec
 from kvp2p.sim.checkers.expiry import (
     check_leader_clock_estimates,
     check_nothing_is_shown_after_its_expiry,
+    check_watched_expiries_are_on_time,
 )
 from kvp2p.sim.checkers.invented_values import check_nothing_invented
 from kvp2p.sim.checkers.log_positions import (
@@ -45,6 +46,14 @@ from kvp2p.sim.checkers.unknown_outcomes import (
     check_writes_are_applied_once,
 )
 from kvp2p.sim.checkers.violations import Checker, Violation
+from kvp2p.sim.checkers.watches import (
+    check_atomic_writes_are_one_group,
+    check_skips_have_a_reason,
+    check_watched_versions_rise,
+    check_watched_writes_are_in_order,
+    check_watchers_end_with_the_stored_keys,
+    check_watchers_miss_no_write,
+)
 from kvp2p.sim.checkers.write_outcomes import check_no_alarm, check_outcomes_are_honest
 from kvp2p.sim.history import Record
 
@@ -69,6 +78,13 @@ CHECKERS: tuple[Checker, ...] = (
     check_versions_follow_real_time,
     check_conditions_held,
     check_refusals_were_right,
+    check_watched_versions_rise,
+    check_watched_writes_are_in_order,
+    check_watchers_miss_no_write,
+    check_skips_have_a_reason,
+    check_watchers_end_with_the_stored_keys,
+    check_watched_expiries_are_on_time,
+    check_atomic_writes_are_one_group,
     check_bounds_hold,
     check_positions_issued_once,
     check_stamps_grow,

@@ -21,8 +21,8 @@ from itertools import accumulate, chain, islice
 
 from kvp2p.sim.checkers.acknowledged_writes import issuer_of, term_of
 from kvp2p.sim.checkers.possible_changes import may_remove
-from kvp2p.sim.checkers.violations import Key, Violation, show_key, show_time
-from kvp2p.sim.history import Elected, Ended, Invoked, Read, Record, Requested
+from kvp2p.sim.checkers.violations import Key, Violation, is_elected, show_key, show_time
+from kvp2p.sim.history import Ended, Invoked, Read, Record, Requested
 
 REJECTED = "precondition_failed"
 VERSION_DIGITS = 40
@@ -155,16 +155,12 @@ def check_conditions_held(history: Sequence[Record]) -> Iterator[Violation]:
             log.append(index)
 
 
-def _is_elected(history: Sequence[Record]) -> bool:
-    return any(isinstance(record, Elected) for record in history)
-
-
 def _order_of(history: Sequence[Record]) -> Callable[[str], str]:
     """Return a function that names the group of a version. Compare only versions of one group.
 
     If a majority has elected all leaders, they form one group. Otherwise each issuer has its own.
     """
-    return (lambda _: "all leaders") if _is_elected(history) else issuer_of
+    return (lambda _: "all leaders") if is_elected(history) else issuer_of
 
 
 def _may_have_held(key_history: _KeyHistory, before: int, index: int) -> bool:
@@ -195,7 +191,7 @@ def check_refusals_were_right(history: Sequence[Record]) -> Iterator[Violation]:
     has_rivals = len(terms) > 1 or any(
         isinstance(record, Ended | Read) and record.disk for record in history
     )
-    if has_rivals and not _is_elected(history):
+    if has_rivals and not is_elected(history):
         return
     writes = {record.write: record for record in history if isinstance(record, Invoked)}
     for record in history:

@@ -10,12 +10,12 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from kvp2p.sim.checkers.violations import SYSTEM, Violation, show_key
-from kvp2p.sim.history import Ended, Invoked, Read, Record, StoreState
+from kvp2p.sim.history import Ended, Invoked, Read, Record, StoreState, Watched, WatchOpened
 
 
 def check_nothing_invented(history: Sequence[Record]) -> Iterator[Violation]:
-    """C5: each value that was read or stored comes from a write to the same key, and this write was
-    not refused [I10].
+    """C5: each value that was read, watched or stored comes from a write to the same key, and this
+    write was not refused [I10].
     """
     refused = {
         record.write
@@ -37,12 +37,20 @@ def check_nothing_invented(history: Sequence[Record]) -> Iterator[Violation]:
 
 
 def _contents(history: Sequence[Record]) -> Iterator[tuple[str, str, str, str]]:
-    """Yield (node, namespace, key, content) for all values that were read or stored.
+    """Yield (node, namespace, key, content) for all values that were read, watched or stored.
 
     System rows are left out, because replica machines write them too.
     """
+    opened: dict[int, WatchOpened] = {}
     for record in history:
-        if isinstance(record, Read):
+        if isinstance(record, WatchOpened):
+            opened[record.watcher] = record
+        elif isinstance(record, Watched):
+            watch = opened[record.watcher]
+            for event in record.events:
+                if event.content:
+                    yield watch.node, watch.namespace, event.key, event.content
+        elif isinstance(record, Read):
             if record.content and record.namespace != SYSTEM:
                 yield record.node, record.namespace, record.key, record.content
         elif isinstance(record, StoreState):

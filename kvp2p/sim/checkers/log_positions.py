@@ -20,12 +20,15 @@ def check_positions_issued_once(history: Sequence[Record]) -> Iterator[Violation
     """C11: no log position is used for two different operations, and no issuer is used by two nodes
     [I2].
     """
-    issued: dict[tuple[str, int], Issued] = {}
+    issued: dict[tuple[str, int, str], Issued] = {}
     nodes: dict[str, str] = {}
     for record in history:
         if not isinstance(record, Issued):
             continue
-        before = issued.setdefault((record.issuer, record.stamp), record)
+        # The operations of an atomic write have the same stamp, but different keys.
+        operation = record.operation
+        part = operation.namespace + operation.key if operation.is_atomic else ""
+        before = issued.setdefault((record.issuer, record.stamp, part), record)
         if before.operation != record.operation:
             yield Violation(
                 "C11",

@@ -12,12 +12,13 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 
 from kvp2p.sim.checkers.violations import Violation, states_of
+from kvp2p.sim.checkers.watch_streams import count_watching
 from kvp2p.sim.history import Ended, Expected, FaultEffect, Read, Record
 
 
 def check_run_exercised_enough(history: Sequence[Record]) -> Iterator[Violation]:
-    """Check that enough writes were acknowledged, that clients have read, and that every kind of
-    fault had enough effects.
+    """Check that enough writes were acknowledged, that clients have read and watched, and that
+    every kind of fault had enough effects.
     """
     endings = Counter(record.ending for record in history if isinstance(record, Ended))
     effects = Counter(record.kind for record in history if isinstance(record, FaultEffect))
@@ -35,6 +36,8 @@ def check_run_exercised_enough(history: Sequence[Record]) -> Iterator[Violation]
             yield Violation("harness", "no client read anything")
         if not states_of(history):
             yield Violation("harness", "the history has no state of a store")
+        if expected.changes_min:
+            yield from _check_watching(count_watching(history), expected.changes_min)
         for kind in expected.faults:
             if effects[kind] < expected.fired_min:
                 yield Violation(
@@ -42,3 +45,12 @@ def check_run_exercised_enough(history: Sequence[Record]) -> Iterator[Violation]
                     f"the fault {kind} had {effects[kind]} effects; the minimum is "
                     f"{expected.fired_min}",
                 )
+
+
+def _check_watching(counts: Counter[str], changes_min: int) -> Iterator[Violation]:
+    if counts["changes"] < changes_min:
+        text = f"watchers got {counts['changes']} changes; the minimum is {changes_min}"
+        yield Violation("harness", text)
+    if not counts["resumes"]:
+        # A node that answers each position with `reset` would pass all other checks.
+        yield Violation("harness", "no watcher resumed without a reset")

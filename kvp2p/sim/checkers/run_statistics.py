@@ -14,6 +14,7 @@ from dataclasses import dataclass
 
 from kvp2p.sim.checkers.possible_changes import in_order_of_time
 from kvp2p.sim.checkers.violations import Key
+from kvp2p.sim.checkers.watch_streams import count_watching
 from kvp2p.sim.history import Ended, FaultEffect, Invoked, Listing, Measured, Read, Record
 
 
@@ -22,6 +23,7 @@ class Figures:
     """What happened in a run, in numbers.
 
     `measured` has, for each `Measured.what`, the sum of all measured values and the greatest one.
+    `watching` is explained at `count_watching`.
     """
 
     endings: dict[str, int]
@@ -33,6 +35,7 @@ class Figures:
     stale_ms_max: float
     faults: dict[str, int]
     measured: dict[str, tuple[int, int]]
+    watching: dict[str, int]
 
     def total(self, what: str) -> int:
         """Return the sum of all values that were measured as `what`, or 0 if there are none."""
@@ -57,6 +60,7 @@ def figures(history: Sequence[Record]) -> Figures:
         stale_ms_max=_percentile(stale, 1.0),
         faults=dict(Counter(record.kind for record in history if isinstance(record, FaultEffect))),
         measured=measured,
+        watching=dict(count_watching(history)),
     )
 
 

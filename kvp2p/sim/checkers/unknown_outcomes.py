@@ -70,7 +70,8 @@ def check_unknown_writes_are_atomic(history: Sequence[Record]) -> Iterator[Viola
                 if version is None:
                     is_applied = key in may_be_gone or operation.namespace not in state.namespaces
                 else:
-                    is_applied = version >= f"{terms[issuer]}{stamp + index:016x}{issuer}"
+                    own = stamp if operation.is_atomic else stamp + index
+                    is_applied = version >= f"{terms[issuer]}{own:016x}{issuer}"
                 if not is_applied:
                     yield Violation(
                         "C6",
@@ -168,13 +169,13 @@ def _first_position(write: Invoked, positions: dict[_Content, set[_Position]]) -
     """Return the log position of a write's first operation, or None if nothing of the write was
     seen.
 
-    The operations of a write have successive stamps. So the position of the first operation can be
-    computed from the position of any other.
+    The operations of a write have successive stamps, or the same one if the write is atomic. So the
+    position of the first operation can be computed from the position of any other.
     """
     for index, operation in enumerate(write.operations):
         content = (operation.namespace, operation.key, operation.content)
         for issuer, stamp in sorted(positions.get(content, ())):
-            return issuer, stamp - index
+            return issuer, stamp if operation.is_atomic else stamp - index
     return None
 
 

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 
 from kvp2p.ids import SYSTEM_NAMESPACE
-from kvp2p.sim.history import Record, StoreState
+from kvp2p.sim.history import Elected, Record, StoreState
 
 SYSTEM = SYSTEM_NAMESPACE.hex()
 
@@ -33,6 +33,11 @@ Checker = Callable[[Sequence[Record]], Iterator[Violation]]
 def states_of(history: Sequence[Record]) -> list[StoreState]:
     """Return the states of all stores at the end of the run."""
     return [record for record in history if isinstance(record, StoreState)]
+
+
+def is_elected(history: Sequence[Record]) -> bool:
+    """Return whether a majority has elected each leader of the run."""
+    return any(isinstance(record, Elected) for record in history)
 
 
 def show_key(key: Key) -> str:

@@ -75,6 +75,18 @@ from kvp2p.sim.planted_bugs.reader_bugs import (
     PreviousValueShown,
 )
 from kvp2p.sim.planted_bugs.store_rules import host_with_rules
+from kvp2p.sim.planted_bugs.watch_bugs import (
+    AlwaysReset,
+    ExpiriesIgnored,
+    FrameCutInsideWrite,
+    GroupSplit,
+    HistoryIgnored,
+    LateWriteDelivered,
+    LogFloorIgnored,
+    PreviousLogIgnored,
+    PurgesIgnored,
+    WatchClockAhead,
+)
 
 PLANTED_BUGS: dict[str, type[Host]] = {
     # disks
@@ -123,6 +135,17 @@ PLANTED_BUGS: dict[str, type[Host]] = {
     "one gateway shows a deleted value": DeletedValueShown,
     "cursor skips a key after a delete": CursorSkips,
     "cursor repeats its key": CursorRepeats,
+    # watches and atomic writes
+    "watch ignores the log floor": LogFloorIgnored,
+    "watch ignores purges": PurgesIgnored,
+    "watch does not wait for the previous log": PreviousLogIgnored,
+    "watch ignores the history": HistoryIgnored,
+    "watch ignores expiries": ExpiriesIgnored,
+    "watch reports expiries early": WatchClockAhead,
+    "watch delivers a late write": LateWriteDelivered,
+    "watch splits an atomic write": GroupSplit,
+    "watch always resets": AlwaysReset,
+    "frame cut inside an atomic write": FrameCutInsideWrite,
     # expiry, purging and walks
     "expiry by the node's own clock": ExpiryByOwnClock,
     "expiry five seconds late": ExpiryLate,

@@ -8,6 +8,8 @@ from collections import Counter
 from collections.abc import Sequence
 from statistics import median
 
+from kvp2p.sim.atomic_views import PART_IN_WALK, PART_WITHOUT_HISTORY, WHOLE
+from kvp2p.sim.checkers.watch_streams import describe_watching
 from kvp2p.sim.simulation import Report
 from scripts.programs import ROOT
 from scripts.programs.simulate.run_seeds import AnyReport
@@ -56,8 +58,10 @@ def show_failure(
 def show_totals(reports: Sequence[Report], seconds: float) -> None:
     """Print figures over all runs, which took `seconds` together."""
     faults: Counter[str] = Counter()
+    watching: Counter[str] = Counter()
     for report in reports:
         faults.update(report.fired)
+        watching.update(report.figures.watching)
     processor_s = sum(report.real_s for report in reports)
     hours = sum(report.virtual_s for report in reports) / 3600
     node_hours = sum(report.virtual_s * report.nodes for report in reports) / 3600
@@ -73,6 +77,8 @@ def show_totals(reports: Sequence[Report], seconds: float) -> None:
         f"{sum(one.unknown for one in reports)} unknown; "
         f"{sum(one.hidden for one in reports)} reads found an expired value",
         "readers": _describe_readers(reports),
+        "watchers": describe_watching(watching),
+        "atomic": _describe_atomic_views(reports),
         "faults": f"{faults.total()}: "
         f"{', '.join(f'{kind} {count}' for kind, count in sorted(faults.items()))}",
         "recovery": f"until all nodes were equal: median {median(recoveries_s):.1f} s, "
@@ -83,6 +89,18 @@ def show_totals(reports: Sequence[Report], seconds: float) -> None:
     }
     for name, text in lines.items():
         print(f"{name:<12} {text}")
+
+
+def _describe_atomic_views(reports: Sequence[Report]) -> str:
+    """Return how often nodes have shown all of an atomic write, and how often a part [C17]."""
+    whole, in_walk, without_history = (
+        sum(report.figures.total(what) for report in reports)
+        for what in (WHOLE, PART_IN_WALK, PART_WITHOUT_HISTORY)
+    )
+    return (
+        f"nodes showed a received write {whole} times as a whole; in part {in_walk} times during "
+        f"a walk, and {without_history} times because the sender lacked a replaced row"
+    )
 
 
 def _describe_readers(reports: Sequence[Report]) -> str:

@@ -8,7 +8,7 @@ import pytest
 
 from kvp2p.sim.checkers import CHECKERS, VIOLATIONS_MAX, Checker, check, figures
 from kvp2p.sim.history import FaultEffect, Issued, Listing, Measured, Record
-from tests.sim.checkers import read_histories, store_histories, write_histories
+from tests.sim.checkers import read_histories, store_histories, watch_histories, write_histories
 from tests.sim.checkers.record_builders import (
     BLUE,
     ISSUER,
@@ -24,8 +24,9 @@ from tests.sim.checkers.record_builders import (
     was_read,
 )
 
-BAD = [*store_histories.BAD, *read_histories.BAD, *write_histories.BAD]
-HARMLESS = [*store_histories.HARMLESS, *read_histories.HARMLESS, *write_histories.HARMLESS]
+HISTORIES = (store_histories, read_histories, watch_histories, write_histories)
+BAD = [bad for module in HISTORIES for bad in module.BAD]
+HARMLESS = [history for module in HISTORIES for history in module.HARMLESS]
 
 GOOD: list[Record] = [
     invoked(1, put(RED)),
