@@ -195,6 +195,7 @@ def puts(draw: st.DrawFn) -> Put:
         if_version=if_version,
         expires_in=expires_in,
         is_chunked=is_chunked,
+        is_atomic=not is_chunked and draw(st.booleans()),  # large values cannot be atomic
     )
 
 
@@ -202,7 +203,12 @@ conditions: st.SearchStrategy[tuple[Condition, Version | None]] = st.one_of(
     st.tuples(st.sampled_from([Condition.ALWAYS, Condition.ABSENT, Condition.PRESENT]), st.none()),
     st.tuples(st.just(Condition.VERSION_IS), versions),
 )
-deletes = st.builds(lambda place, held: Delete(*place, *held), places, conditions)
+deletes = st.builds(
+    lambda place, held, is_atomic: Delete(*place, *held)._replace(is_atomic=is_atomic),
+    places,
+    conditions,
+    st.booleans(),
+)
 titles = st.text(min_size=1, max_size=512)
 creates = st.builds(
     CreateNamespace, namespaces, id16.map(AccountId), titles, st.sampled_from(JURISDICTIONS)

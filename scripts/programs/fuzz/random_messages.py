@@ -423,7 +423,12 @@ class MessageGenerator:
 
     def operations(self) -> tuple[Operation, ...]:
         """Return the operations of a write."""
-        return tuple(self._operation() for _ in range(1 + int(self.random.random() * 3)))
+        operations = [self._operation() for _ in range(1 + int(self.random.random() * 3))]
+        share = self.one_of(0.0, 0.0, 0.5, 1.0)  # only a write that is all atomic is valid
+        return tuple(
+            one._replace(is_atomic=self.chance(share)) if isinstance(one, Put | Delete) else one
+            for one in operations
+        )
 
     def _operation(self) -> Operation:
         condition = self.one_of(
