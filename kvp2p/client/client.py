@@ -11,7 +11,7 @@ Paths are never normalised: a key with `.`, `..` or `//` reaches the node unchan
 from __future__ import annotations
 
 import json
-from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from typing import Any
@@ -235,6 +235,13 @@ class Client:
             () if if_match is None else ((b"If-Match", b'"%s"' % if_match.encode("ascii")),)
         )
         return written(await self._write(b"DELETE", self._key_path(namespace, key), headers, b""))
+
+    async def write_atomically(
+        self, namespace: str, operations: Sequence[Mapping[str, object]]
+    ) -> WriteOutcome:
+        """Apply all operations or none. `gateway/HTTP_API.md` describes their fields."""
+        body = json.dumps(operations).encode("ascii")
+        return written(await self._write(b"POST", self._namespace_path(namespace), (), body))
 
     async def list_keys(
         self,

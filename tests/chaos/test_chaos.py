@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from scripts.programs.chaos.chaos_run import run
+from scripts.programs.chaos.chaos_run import WATCHERS, run
 from scripts.programs.chaos.fault_plan import (
     KINDS,
     Kind,
@@ -66,6 +66,8 @@ async def test_promises_hold_when_nodes_are_killed_lost_and_cut_off_and_links_re
     assert document["violations"] == []
     assert document["faults"] == dict.fromkeys(kinds, 1)
     assert document["rows_compared"] > 0
+    assert document["watching"]["finished"] == WATCHERS
+    assert document["watching"]["resumes at another node"] > 0
 
 
 @pytest.mark.long

@@ -14,6 +14,7 @@ from typing import Any
 
 from kvp2p.sim.checkers import Violation
 from kvp2p.sim.checkers.acknowledged_writes import term_of
+from kvp2p.sim.checkers.watch_streams import count_watching, describe_watching
 from kvp2p.sim.history import (
     Ended,
     Expected,
@@ -52,6 +53,7 @@ def describe(history: Sequence[Record], violations: Sequence[Violation]) -> dict
         "outcomes": dict(Counter(one.ending for one in ended)),
         "reads": sum(isinstance(one, Read) for one in history),
         "walks": sum(isinstance(one, Listing) for one in history),
+        "watching": dict(count_watching(history)),
         "faults": {kind: effects[kind] for kind in KINDS if kind in enabled},
         "without_effect": dict(
             Counter(
@@ -125,6 +127,7 @@ def print_table(document: Mapping[str, Any]) -> None:
         ("operations", f"{document['operations']} in {document['seconds']:g} s"),
         ("writes", _show(dict(sorted(document["outcomes"].items())))),
         ("reads", f"{document['reads']} of single keys, {document['walks']} of whole lists"),
+        *([("watchers", describe_watching(document["watching"]))] if document["watching"] else []),
         *load_lines(document.get("load")),
         ("faults with an effect", _show(document["faults"])),
         ("without an effect", _show(document["without_effect"])),

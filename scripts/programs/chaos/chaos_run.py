@@ -31,11 +31,14 @@ from scripts.programs.chaos.steady_load import (
     judged_seconds,
 )
 from scripts.programs.chaos.target_cluster import TargetCluster
+from scripts.programs.chaos.watching_clients import WatchingClient
 from scripts.programs.cluster.start_nodes import start_cluster
 from scripts.programs.cluster_clients import create_namespace, open_clients
 from scripts.programs.progress import Progress, elapsed, progress
 
 SESSIONS = 10
+WATCHERS = 12  # more than there are gateways, so that some share one
+CHANGES_MIN = 10  # that watchers receive
 LOAD_CLIENT = replace(CLIENT, connections=4)  # each connection can have 64 writes under way
 LONG_MINUTES = 10
 # In a long run, at least this many faults of each kind must have an effect. In a shorter run 1 is
@@ -74,7 +77,9 @@ async def run(preset: Preset, seed: int, directory: Path) -> dict[str, Any]:
     ):
         fired_min = FIRED_MIN if preset.minutes >= LONG_MINUTES else 1
         acked_per_s = ACKED_SHARE_MIN * preset.writes_per_s or ACKED_PER_S_MIN
-        journal.add(Expected(tuple(kinds), fired_min, round(acked_per_s * seconds)))
+        # A steady load has no watchers, because they would lower the rate that it measures.
+        changes_min = 0 if preset.writes_per_s else CHANGES_MIN
+        journal.add(Expected(tuple(kinds), fired_min, round(acked_per_s * seconds), changes_min))
         # No fault lets a node lead without a majority, as `kvp2p leader promote` does.
         journal.add(Elected(journal.now_ns()))
         target = TargetCluster(directory, journal)
@@ -107,23 +112,45 @@ async def run(preset: Preset, seed: int, directory: Path) -> dict[str, Any]:
                     target, preset, make_session, inject, probes, shown
                 )
             else:
-                await _run_sessions(target, make_session, inject)
-                await _finish(target, probes, preset, shown)
+                watchers = [
+                    WatchingClient(
+                        number, namespace, target, random.Random(f"{seed}/watcher/{number}")
+                    )
+                    for number in range(WATCHERS)
+                ]
+                finish = partial(_finish, target, probes, preset, shown)
+                await _run_sessions(target, make_session, watchers, inject, finish)
         shown.begin(lambda: f"judging {show_counts(journal)}")
         return {**figures, **describe(journal.records, check(journal.records))}
 
 
 async def _run_sessions(
-    target: TargetCluster, make_session: MakeSession, inject: Callable[[], Awaitable[None]]
+    target: TargetCluster,
+    make_session: MakeSession,
+    watchers: Sequence[WatchingClient],
+    inject: Callable[[], Awaitable[None]],
+    finish: Callable[[], Awaitable[None]],
 ) -> None:
-    """Let sessions work during all faults, and until the nodes have recovered from them."""
+    """Let sessions work during all faults, and until the nodes have recovered from them.
+
+    The watchers go on until the nodes are equal, and then catch up.
+    """
     sessions = [await make_session(number + 1, target.names) for number in range(SESSIONS)]
     ended = trio.Event()
+    async with trio.open_nursery() as watching:
+        for watcher in watchers:
+            watching.start_soon(watcher.run)
+        async with trio.open_nursery() as nursery:
+            for session in sessions:
+                nursery.start_soon(session.run, ended)
+            await inject()
+            ended.set()
+        since_ns = target.journal.now_ns()
+        await finish()
+        watching.cancel_scope.cancel()
     async with trio.open_nursery() as nursery:
-        for session in sessions:
-            nursery.start_soon(session.run, ended)
-        await inject()
-        ended.set()
+        for watcher in watchers:
+            nursery.start_soon(watcher.finish, since_ns)
 
 
 async def _run_load(

@@ -78,6 +78,11 @@ def _mib(value_bytes: int) -> int:
     return -(-value_bytes // _MIB) if value_bytes > INLINE_VALUE_BYTES_MAX else 0
 
 
+def stored_metadata(metadata: object) -> bytes | None:
+    """Return metadata as a node stores it."""
+    return None if metadata is None else json.dumps(metadata, separators=(",", ":")).encode()
+
+
 class Session:
     """The session of one client, with a connection to each of its nodes.
 
@@ -120,6 +125,7 @@ class Session:
             self._put_expiring: 2,
             self._put_large: 3,
             self._put_many: 1,
+            self._write_atomically: 5,
             self._list_shared: 2,
             self._drop_namespace: 1,
         }
@@ -156,6 +162,29 @@ class Session:
             for key in self._random.sample(LASTING, BULK_WRITES):
                 nursery.start_soon(self.put, key)
 
+    async def _write_atomically(self) -> None:
+        """Put some keys and delete another one, in one atomic write."""
+        keys = [*self._random.sample(LASTING, 3), self._random.choice(self._own)]
+        values = {key: self._unique_text() for key in keys}
+        deleted = self._random.choice(PASSING)
+        sent = [{"op": "put", "key": key, "value": value} for key, value in values.items()]
+        sent.append({"op": "delete", "key": deleted})
+        contents = {key: content_of(value.encode(), None) for key, value in values.items()}
+        requested = tuple(
+            Requested(
+                "put" if content else "delete",
+                *(self._namespace, key.encode().hex(), content),
+                is_atomic=True,
+            )
+            for key, content in {**contents, deleted: ABSENT_CONTENT}.items()
+        )
+        await self._write(
+            requested, 0, lambda client: client.write_atomically(self._namespace, sent)
+        )
+
+    def _unique_text(self) -> str:
+        return f"{self.number}.{self._random.getrandbits(64):016x}"
+
     async def _write_if(self) -> None:
         """Read a key, then write it on the condition that no other client has changed it."""
         key = self._random.choice(CONTESTED)
@@ -165,7 +194,7 @@ class Session:
     async def _delete(self) -> None:
         key = self._random.choice([*PASSING, *self._own])
         requested = Requested("delete", self._namespace, key.encode().hex(), ABSENT_CONTENT)
-        await self._write(requested, 0, lambda client: client.delete(self._namespace, key))
+        await self._write((requested,), 0, lambda client: client.delete(self._namespace, key))
 
     async def _drop_namespace(self) -> None:
         """Create a namespace, write a few keys to it, and delete it.
@@ -180,7 +209,7 @@ class Session:
             for index in range(3):
                 await self.put(f"key/{index}", namespace=made.id)
             requested = Requested("drop", made.id, "", ABSENT_CONTENT)
-            await self._write(requested, 0, lambda client: client.delete_namespace(made.id))
+            await self._write((requested,), 0, lambda client: client.delete_namespace(made.id))
 
     async def put(
         self,
@@ -196,12 +225,10 @@ class Session:
         `condition` is "absent" (the key must not exist), or the version that the key must have.
         """
         place = namespace or self._namespace
-        value = body + f"{self.number}.{self._random.getrandbits(64):016x}".encode()
+        value = body + self._unique_text().encode()
         metadata = {"by": self.number} if self._random.random() < 0.2 else None
-        stored = None if metadata is None else json.dumps(metadata, separators=(",", ":")).encode()
-        requested = Requested(
-            "put", place, key.encode().hex(), content_of(value, stored), expires_in_s, condition
-        )
+        what = (place, key.encode().hex(), content_of(value, stored_metadata(metadata)))
+        requested = Requested("put", *what, expires_in_s, condition, is_large=_mib(len(value)) > 0)
 
         async def send(client: Client) -> WriteOutcome:
             return await client.put(
@@ -214,11 +241,11 @@ class Session:
                 expires_in_s=expires_in_s or None,
             )
 
-        return await self._write(requested, len(value), send)
+        return await self._write((requested,), len(value), send)
 
     async def _write(
         self,
-        requested: Requested,
+        requested: tuple[Requested, ...],
         value_bytes: int,
         send: Callable[[Client], Awaitable[WriteOutcome]],
     ) -> WriteOutcome:
@@ -231,12 +258,12 @@ class Session:
             + WRITE_DEADLINE_MS
             + WRITE_LARGE_MS_PER_MIB * _mib(value_bytes)
         )
-        journal.add(Invoked(journal.now_ns(), number, self.number, node, (requested,), deadline_ms))
+        journal.add(Invoked(journal.now_ns(), number, self.number, node, requested, deadline_ms))
         outcome = await send(self._clients[node])
         versions: tuple[str, ...] = ()
         code, is_visible = "", False
         if isinstance(outcome, Acked):
-            versions, is_visible = (outcome.version,), outcome.is_visible
+            versions, is_visible = (outcome.version,) * len(requested), outcome.is_visible
             self.newest = max(self.newest, outcome.version)
         else:
             code = outcome.code if isinstance(outcome, Refused) else outcome.reason
@@ -314,11 +341,8 @@ class Session:
             self._caught_up = node, disk
         version, content = None, ABSENT_CONTENT
         if found is not None:
-            metadata = found.metadata
-            stored = (
-                None if metadata is None else json.dumps(metadata, separators=(",", ":")).encode()
-            )
-            version, content = found.version, content_of(found.value, stored)
+            version = found.version
+            content = content_of(found.value, stored_metadata(found.metadata))
         session = self.number if is_own else 0
         place = self._namespace, key.encode().hex()
         journal.add(
