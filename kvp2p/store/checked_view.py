@@ -87,6 +87,6 @@ class CheckedView:
             found = self.tables.get(LOG, issuer + stamp.to_bytes(8, "big"))
             if found == full_key:
                 return False
-            if found is None or self.row(found) is None:
+            if found is None:
                 break
         return True
