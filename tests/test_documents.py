@@ -239,7 +239,7 @@ def test_documented_watches_see_an_atomic_write(five_minutes: FiveMinutes) -> No
     authorization = watch.splitlines()[0]
     put, wait = code_blocks(document, "Wait for one key")[0].splitlines()
     change = "(sleep 0.1; kvp2p put settings theme blue >/dev/null) &"
-    assert run("\n".join([authorization, put, change, wait, "wait"])) == "blue"
+    assert run(f"{authorization}\n{put}\n{change}\n{wait}\nwait") == "blue"
     versions = json.loads(run(*code_blocks(http, "Earlier versions")))["versions"]
     assert [one["current"] for one in versions[:2]] == [True, False]
     assert "kvu_" in run(f"{authorization}\n{code_blocks(document, 'In a browser')[0]}")

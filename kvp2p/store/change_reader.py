@@ -152,11 +152,9 @@ class ChangeReader:
             if not self.position.vector.covers(top):
                 return
         yield from self._read_expiries(txn, now_s)
-        if not vector.covers_vector(self._expected):
-            if self._has_waited(now_s):
-                self._expected = EMPTY_VECTOR
-            elif self.progress is Progress.CAUGHT_UP:
-                self.progress = Progress.WAITING
+        # There is no timeout here: a key that exists must not be missing at `ready`.
+        if self.progress is Progress.CAUGHT_UP and not vector.covers_vector(self._expected):
+            self.progress = Progress.WAITING
 
     # --- writes that this node lacks. They may never arrive, because their leader may be lost.
 

@@ -49,6 +49,7 @@ class Watch:
         # While the existing keys are read: the last one so far, or b"" before the first.
         self._listed_upto: bytes | None = None
         self._is_ready = False
+        self._lacks_keys = False  # from the first of the existing keys until `ready`
         if after is not None:
             position = decode_position(after, namespace, prefix)
             if position is None:
@@ -58,8 +59,8 @@ class Watch:
 
     @property
     def position(self) -> Position | None:
-        """The position after the last event. There is none until all existing keys were read."""
-        if self._reader is None or self._listed_upto is not None:
+        """The position after the last event. There is none until the watcher has all keys."""
+        if self._reader is None or self._lacks_keys:
             return None
         return self._reader.position
 
@@ -81,15 +82,17 @@ class Watch:
         if self._reader is None:
             self.continue_after(Position(txn.vector, expiries_upto(now_s)))
             self._listed_upto = None if self._skips_existing else b""
+            self._lacks_keys = not self._skips_existing
         reader = self._reader
         assert reader is not None, "the watch has a position now"
         groups = [] if self._listed_upto is None else list(self._existing(txn, reader, now_s))
         if self._listed_upto is not None:
             return groups
-        groups += reader.read(txn, now_s)
+        for group in reader.read(txn, now_s):
+            groups.append(group._replace(position=None) if self._lacks_keys else group)
         self.progress = reader.progress
         if self.progress is Progress.CAUGHT_UP and not self._is_ready:
-            self._is_ready = True
+            self._is_ready, self._lacks_keys = True, False
             groups.append(EventGroup((Event(EventKind.READY),), reader.position))
         return groups
 

@@ -276,7 +276,8 @@ def test_ready_waits_for_a_key_whose_row_has_arrived_before_its_position() -> No
     )
     follower = receive(new_store("b"), first)
     client = Client(follower)
-    assert client.read() == []
+    assert client.read() == client.read(NOW_S + 3_600) == []
+    assert client.move_to(follower).read() == ["reset"]
     receive(follower, frame)
     assert client.read() == ["put k 2", "ready"]
 
