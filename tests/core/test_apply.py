@@ -169,7 +169,7 @@ def test_log_has_the_positions_of_the_frame() -> None:
     writer = Writer()
     writer.group((put(b"k", b"1"), put(b"k", b"2")), (put(b"l"),))
     (frame,) = writer.frames
-    assert [index for _, index in frame.positions] == [0, 0, 1]
+    assert [index for _, index in frame.positions] == [0, 1, 2]
     follower = new_store()
     apply(follower, FrameBatch(frame))
     apply(follower, FrameBatch(frame))

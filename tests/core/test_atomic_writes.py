@@ -7,6 +7,7 @@ import pytest
 from kvp2p.core.data.entry import row_version
 from kvp2p.core.data.messages import Frame
 from kvp2p.core.data.operations import Condition, Operation, Put
+from kvp2p.core.transaction.batches import FrameBatch
 from kvp2p.core.transaction.chunk_rows import shown_row
 from kvp2p.core.transaction.serve import split_frame
 from kvp2p.ids import Stamp
@@ -14,7 +15,19 @@ from kvp2p.limits import ATOMIC_BYTES_MAX, ATOMIC_OPERATIONS_MAX, FRAME_BYTES_MA
 from kvp2p.store.consistency_check import StoreCheck
 from kvp2p.wire.mesh_encoder import encode_message
 from kvp2p.wire.operation_codec import decode_operations, encode_operations
-from tests.core.harness import SPACE, all_rows, issuer_of, large_put, new_store, put, value_row
+from tests.core.harness import (
+    SPACE,
+    all_rows,
+    apply,
+    chunked_row,
+    frame_with,
+    issuer_of,
+    large_put,
+    new_store,
+    put,
+    shown_value,
+    value_row,
+)
 from tests.core.logs import Log, atomic, receive
 
 
@@ -109,3 +122,13 @@ def test_atomic_write_is_shown_whole_while_a_later_large_value_of_its_key_lacks_
         shown = [shown_row(txn, SPACE, key) for key in (b"a", b"b")]
         assert [row and row_version(row) for row in shown] == [version, version]
         assert StoreCheck().go_on(txn).damage == []
+
+
+def test_late_row_replaces_only_an_older_shown_row_of_a_pending_value() -> None:
+    store = new_store()
+    apply(store, FrameBatch(frame_with(0, 3, key=b"k", row=value_row(3, b"shown"))))
+    apply(store, FrameBatch(frame_with(3, 9, key=b"k", row=chunked_row(9, bytes(250)))))
+    late = {"y": value_row(2, b"older", "y"), "z": chunked_row(5, b"large" * 50, "z")}
+    for (issuer, row), stamp in zip(late.items(), (2, 5), strict=True):
+        apply(store, FrameBatch(frame_with(0, stamp, key=b"k", row=row, issuer=issuer)))
+        assert shown_value(store, b"k") == b"shown"
