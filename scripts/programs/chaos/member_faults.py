@@ -6,15 +6,24 @@ Each function makes a planned change, and returns its effect.
 from __future__ import annotations
 
 import signal
+from collections.abc import Callable
+from functools import partial
+from typing import TypeVar
 
 import trio
 
 from scripts.programs.chaos.fault_plan import Strike
 from scripts.programs.chaos.target_cluster import READY_SECONDS, Effect, TargetCluster, in_thread
+from scripts.programs.cluster.data_directories import add_member
 from scripts.programs.cluster.members import move_leader, remove_node, replace_node
 from scripts.programs.cluster.signals import signal_node
-from scripts.programs.cluster.start_nodes import add_node
+from scripts.programs.cluster.start_nodes import restart_node
 from scripts.programs.cluster.state_file import CannotError
+
+Result = TypeVar("Result")
+
+JOIN_SECONDS_MAX = 60.0  # how long other faults may keep a new node from joining
+RETRY_SECONDS = 0.5
 
 
 async def lose(target: TargetCluster, strike: Strike) -> Effect:
@@ -26,7 +35,7 @@ async def lose(target: TargetCluster, strike: Strike) -> Effect:
         await in_thread(signal_node, target.node(name), signal.SIGKILL)
         await trio.sleep(strike.hold_s)
         mending_at = trio.current_time()
-        await in_thread(replace_node, target.directory, name)
+        await _retry(partial(replace_node, target.directory, name))
         target.journal.disks[name] += 1
         await target.start(name, strike.amount)
     return Effect(f"replaced after {strike.hold_s:.1f} s", mending_at)
@@ -50,8 +59,25 @@ async def move(target: TargetCluster, _: Strike) -> Effect:
 
 async def join(target: TargetCluster, strike: Strike) -> Effect:
     """Add a node to the cluster, and remove it again."""
-    added = await in_thread(add_node, target.directory, READY_SECONDS)
+    name = await _retry(partial(add_member, target.directory))
+    await in_thread(restart_node, target.directory, name, READY_SECONDS)
     await trio.sleep(strike.hold_s)
     mending_at = trio.current_time()
-    await in_thread(remove_node, target.directory, added.name)
-    return Effect(f"{added.name} for {strike.hold_s:.1f} s", mending_at)
+    await in_thread(remove_node, target.directory, name)
+    return Effect(f"{name} for {strike.hold_s:.1f} s", mending_at)
+
+
+async def _retry(let_join: Callable[[], Result]) -> Result:
+    """Let a new node join, and try again if that fails, as an operator would.
+
+    Joining needs a leader, and other faults may leave the cluster without one for some seconds.
+    Raises the last CannotError after JOIN_SECONDS_MAX.
+    """
+    deadline = trio.current_time() + JOIN_SECONDS_MAX
+    while True:
+        try:
+            return await in_thread(let_join)
+        except CannotError:
+            if trio.current_time() > deadline:
+                raise
+        await trio.sleep(RETRY_SECONDS)
