@@ -37,6 +37,7 @@ if TYPE_CHECKING:
     from hypercorn.typing import ASGIFramework
 
 REPORT_INTERVAL_S: Final = 1.0
+NODE_WAIT_S = 0.5  # at the start. If the node process is down, reads are served without it
 
 
 async def serve(
@@ -63,6 +64,9 @@ async def serve(
         encrypt_connections(certificate)
         async with trio.open_nursery() as nursery:
             await nursery.start(node.run)
+            # Requests may already wait at the listener. Without the node they would get 503.
+            with trio.move_on_after(NODE_WAIT_S):
+                await node.wait_connected()
             nursery.start_soon(_report, api, node, replica, certificate)
             nursery.start_soon(api.traffic.run)
 
