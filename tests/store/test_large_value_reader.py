@@ -192,7 +192,7 @@ def test_damaged_or_missing_chunk_raises_store_corrupt(node: Follower, damage: s
             writer.set_chunk_state(chunks.ids[1], None)
     else:
         content = LARGE[CHUNK_BYTES : 2 * CHUNK_BYTES]
-        node.damage(chunks.ids[1], b"!" + content[1:] if damage == "changed" else content[:-1])
+        node.damage(chunks.ids[1], content[::-1] if damage == "changed" else content[:-1])
     with pytest.raises(StoreCorrupt, match=chunks.ids[1].hex()):
         node.replica.get("things", "key")
     with node.replica.view() as view:
