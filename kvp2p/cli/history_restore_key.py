@@ -233,7 +233,7 @@ _RESTORE_ADVICE: Final = {
 
 
 def _old_value(client: Client, namespace: str, key: str, version: str) -> Found:
-    """Return the value of a version. Raises Failure with the reason if there is none."""
+    """Return the value that a key had at a version. Raises Failure if it cannot be read."""
     found = client.find(namespace, key, version=version)
     if found is not None:
         return found

@@ -62,7 +62,7 @@ async def ask_for_statuses(
 
 
 def with_status(member: Mapping[str, Any], answer: dict[str, Any] | str) -> dict[str, Any]:
-    """Return a member with its answer, which is a status or the reason why there is none."""
+    """Add a member's status to its entry. `answer` is the status, or an error message."""
     if isinstance(answer, str) or answer.get("node_id") != member["node_id"]:
         error = answer if isinstance(answer, str) else ANOTHER
         return {**member, "status": None, "no_link_to": None, "error": error}
@@ -70,7 +70,7 @@ def with_status(member: Mapping[str, Any], answer: dict[str, Any] | str) -> dict
 
 
 async def read_document(client: httpx.AsyncClient, url: str) -> dict[str, Any] | str:
-    """Return the JSON object at an address, or the reason why there is none."""
+    """Fetch a JSON object from a URL. If that fails, return an error message."""
     import httpx
 
     try:

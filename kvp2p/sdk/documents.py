@@ -139,7 +139,8 @@ def change_of(
 
 def past_version_of(listed: dict[str, Any]) -> PastVersion:
     """Return one version of a history."""
-    by = listed.get("by")
+    writer = listed.get("by")
+    author = None if writer is None else Author(writer["token"], writer["token_id"])
     return PastVersion(
         listed["version"],
         listed["event"],
@@ -149,5 +150,5 @@ def past_version_of(listed: dict[str, Any]) -> PastVersion:
         listed.get("size"),
         listed.get("metadata"),
         listed.get("expiration"),
-        None if by is None else Author(by["token"], by["token_id"]),
+        author,
     )

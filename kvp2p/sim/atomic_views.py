@@ -89,6 +89,8 @@ def _is_older(txn: ReadTransaction, row_key: RowKey, version: Version) -> bool:
     shown = shown_row(txn, *row_key)
     if is_namespace_deleted(txn, row_key[0]):
         return False
-    if shown is None:  # below a fence, a Purge may have removed this row or a newer one
+    if shown is None:
+        # A missing row proves nothing if the version is older than a fence. A Purge may have
+        # removed the row since then.
         return version >= max(txn.vector.fence, txn.walk_fence)
     return row_version(shown) < version

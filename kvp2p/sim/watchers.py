@@ -94,7 +94,7 @@ class _Client:
         self._numbers = numbers
         self._is_finishing = False
         # the watcher
-        self._number = 0  # 0 while there is none
+        self._number = 0  # the watcher's number, or 0 if no watcher is active
         self._namespace, self._prefix = NamespaceId(b""), b""
         self._position: str | None = None
         # its connection

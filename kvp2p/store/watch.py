@@ -59,7 +59,7 @@ class Watch:
 
     @property
     def position(self) -> Position | None:
-        """The position after the last event. There is none until the watcher has all keys."""
+        """The position after the last event, or None while existing keys are still being sent."""
         if self._reader is None or self._lacks_keys:
             return None
         return self._reader.position

@@ -335,7 +335,8 @@ class GroupWriter:
         placed = []
         for stamp, row_key in positions:
             row = self._plain_rows.get(stamp)
-            if row is None or row[:2] != row_key:  # the keys differ if the namespace was deleted
+            # If the namespace was deleted, the position has another key than the written row.
+            if row is None or row[:2] != row_key:
                 position = make_version(group.term, stamp, group.issuer)
                 newest = stored[row_key[0] + row_key[1]]
                 row = (*row_key, row_to_send(self._txn, position, row_key, newest))

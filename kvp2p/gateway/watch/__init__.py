@@ -1,1 +1,1 @@
-"""Watches and waiting reads: clients that are told when keys change. See ../WATCH.md."""
+"""Tells clients when keys change, through `?watch` streams and `KV-Wait`. See ../WATCH.md."""
