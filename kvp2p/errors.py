@@ -10,8 +10,7 @@
     ├── ConfigError              a setting, flag or file is wrong
     ├── StoreError               the data directory cannot be used
     │   ├── StoreLocked          another node uses the data directory
-    │   ├── StoreFormatError     the store has an unknown format, or belongs to another cluster
-    │   │   └── StoreOutdated    the store has the previous format; its node upgrades it
+    │   ├── StoreFormatError     the store has another format, or is not a store of kvp2p
     │   ├── StoreCorrupt         a row or chunk does not match its hash, or cannot be decrypted
     │   ├── MasterKeyError       the master key of an encrypted store is wrong or not configured
     │   │   └── MasterKeyUnavailable  the master key cannot be read at this moment
@@ -129,13 +128,7 @@ class StoreLocked(StoreError):
 
 
 class StoreFormatError(StoreError):
-    """The store has an unknown format, or belongs to another cluster."""
-
-
-class StoreOutdated(StoreFormatError):
-    """A reader opened a store of the previous format. A starting node upgrades the store."""
-
-    retryable = True
+    """The store has another format, or is not a store of kvp2p."""
 
 
 class StoreCorrupt(StoreError):

@@ -368,8 +368,7 @@ LAG_REPORT_MS_MIN: Final = 10_000
 
 # A longer value is split into chunks, and its row lists them.
 INLINE_VALUE_BYTES_MAX: Final = 32 * 1024
-# Format 1 of the store kept values up to this size in their rows, and old stores still have these
-# rows. With a value of this size, a row is smaller than 256 KiB.
+# The longest value that a row or an operation may hold. Such a row is smaller than 256 KiB.
 ROW_VALUE_BYTES_MAX: Final = 192 * 1024
 CHUNK_BYTES: Final = 256 * 1024  # the size of each chunk of a value except the last
 CHUNKS_PER_VALUE_MAX: Final = VALUE_BYTES_MAX // CHUNK_BYTES  # 100; the row has 3 200 bytes of ids

@@ -12,9 +12,7 @@ NODE_DRAIN_SECONDS.
 from __future__ import annotations
 
 import sys
-import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from typing import Any
 
 import structlog
@@ -53,9 +51,7 @@ def run(config: NodeConfig, process: ChildProcess) -> None:
     """Run the node until SIGTERM. The working directory must be the node's data directory."""
     sys.setswitchinterval(_SWITCH_INTERVAL_S)
     clock = WallClock(config.clock_offset_ms)
-    with LmdbStore.open(
-        STORE_DIRECTORY, map_bytes=config.store.map_bytes, migration_context=_log_migration
-    ) as store:
+    with LmdbStore.open(STORE_DIRECTORY, map_bytes=config.store.map_bytes) as store:
         store.reader_check()
         store.history_bytes_max = config.store.history_bytes_max
         with store.read() as txn:
@@ -84,18 +80,6 @@ def run(config: NodeConfig, process: ChildProcess) -> None:
             )
         finally:
             audit.close()
-
-
-@contextmanager
-def _log_migration() -> Iterator[None]:
-    """Log the start and the end of a migration of the store to a newer format."""
-    log.warning(
-        "store_migration_begins",
-        check="the node serves nothing until the migration has ended; do not stop it",
-    )
-    began = time.monotonic()
-    yield
-    log.info("store_migration_ended", took_ms=round(1_000 * (time.monotonic() - began)))
 
 
 async def _serve(

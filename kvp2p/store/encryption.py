@@ -45,7 +45,6 @@ from kvp2p.store.data_keys import (
 )
 from kvp2p.store.encrypted_tables import CONTEXTS, EncryptedTables
 from kvp2p.store.lmdb_store import LmdbStore
-from kvp2p.store.meta_table import ENCRYPTED_FORMAT, FORMAT_KEY, encode_format
 from kvp2p.store.read_transaction import StoreReadTransaction
 from kvp2p.store.tables import META, ReadableTables, WritableTables
 
@@ -134,7 +133,6 @@ def begin(store: LmdbStore, masters: Sequence[MasterKey]) -> Progress:
         if current is None or progress is None:
             current, data_keys = add_data_key(data_keys, current)
         progress = progress or Progress(ENCRYPT, _TABLES[0], b"", 0, 0, bytes_total, 0)
-        tables.put(META, FORMAT_KEY, encode_format(ENCRYPTED_FORMAT))
         made = make_ring(data_keys, current, masters, has_plain=has_plain)
         tables.put(META, RING_NAME, made.encode())
         tables.put(META, _RECORD_NAME, progress.encode())

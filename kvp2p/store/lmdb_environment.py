@@ -21,7 +21,6 @@ import os
 import resource
 import threading
 from collections.abc import Callable
-from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
@@ -30,9 +29,8 @@ import lmdb
 
 from kvp2p.errors import StoreError, StoreFormatError, StoreFull
 from kvp2p.limits import SPARE_TRANSACTIONS_MAX, STORE_READERS_MAX
-from kvp2p.store.meta_table import FORMAT_KEY, OLD_FORMAT, check_format
-from kvp2p.store.migration import migrate
-from kvp2p.store.tables import HISTORY, META, TABLE_NAMES
+from kvp2p.store.meta_table import FORMAT_KEY, check_format
+from kvp2p.store.tables import META, TABLE_NAMES
 
 DATA_FILE: Final = "data.mdb"
 MAP_BYTES_DEFAULT: Final = 1 << 40
@@ -42,8 +40,6 @@ LIB_VERSION: Final = 0  # the number for LMDB 0.9
 DISK_FULL_BYTES: Final = 16 * 1024 * 1024
 
 FileKey = tuple[int, int]
-MigrationContext = Callable[[], AbstractContextManager[object]]
-"""Creates the context manager in which a store is upgraded to the current format."""
 
 _FULL = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}
 _FORBIDDEN = {errno.EROFS, errno.EACCES, errno.EPERM}
@@ -141,13 +137,6 @@ class Environment:
         )
         return pages * trees[0]["psize"]
 
-    def open_history(self) -> None:
-        """Open the table `history`. An older store lacks it until it is opened for writing."""
-        if HISTORY not in self.tables:
-            with suppress(lmdb.NotFoundError):
-                table = self.handle.open_db(HISTORY.encode(), create=not self.is_readonly)
-                self.tables[HISTORY] = table
-
     def release(self) -> None:
         """End one use of the file in this process. The last use closes the file."""
         with _lock:
@@ -190,16 +179,10 @@ def make_environment(directory: Path, map_bytes: int) -> Environment:
     return Environment(directory, file, handle, is_readonly=False)
 
 
-def open_environment(
-    directory: Path, map_bytes: int, *, readonly: bool, migration_context: MigrationContext
-) -> Environment:
+def open_environment(directory: Path, map_bytes: int, *, readonly: bool) -> Environment:
     """Open the store in a directory. If this process has already opened it, share the open file.
 
-    Opening a store of the previous format for writing upgrades it in one transaction, inside
-    `migration_context`. Older versions of kvp2p cannot open it afterwards.
-
-    Raises StoreOutdated for a store of the previous format that is opened for reading,
-    StoreFormatError for an unknown format, and StoreError when there is no complete store.
+    Raises StoreFormatError for another format, and StoreError when there is no complete store.
     """
     file = file_key(directory)
     if file is None:
@@ -218,7 +201,7 @@ def open_environment(
         handle = _open_file(directory, map_bytes, readonly=readonly)
         environment = Environment(directory, file, handle, readonly)
         try:
-            _open_tables(environment, migration_context)
+            _open_tables(environment)
             if file_key(directory) != file:
                 raise StoreError(
                     f"the store in {directory} was replaced while it was opened; open it again"
@@ -253,7 +236,7 @@ def _open_file(directory: Path, map_bytes: int, *, readonly: bool) -> lmdb.Envir
         raise translate(error, directory, lambda: free_bytes(directory)) from error
 
 
-def _open_tables(environment: Environment, migration_context: MigrationContext) -> None:
+def _open_tables(environment: Environment) -> None:
     handle, where = environment.handle, str(environment.directory)
     try:
         if not handle.stat()["entries"]:
@@ -265,17 +248,10 @@ def _open_tables(environment: Environment, migration_context: MigrationContext) 
                 f"{where} has an LMDB file that is not a store of kvp2p"
             ) from error
         with handle.begin(db=table) as transaction:
-            older = None if environment.is_readonly else OLD_FORMAT
-            made = check_format(transaction.get(FORMAT_KEY), where, older=older)
-        if made == OLD_FORMAT:
-            with migration_context():
-                migrate(handle)
+            check_format(transaction.get(FORMAT_KEY), where)
         environment.tables = {
-            name: handle.open_db(name.encode(), create=False)
-            for name in TABLE_NAMES
-            if name != HISTORY
+            name: handle.open_db(name.encode(), create=False) for name in TABLE_NAMES
         }
-        environment.open_history()
     except lmdb.Error as error:
         raise translate(
             error, environment.directory, lambda: free_bytes(environment.directory)

@@ -17,7 +17,7 @@ killed during a transaction, LMDB cannot reuse the pages that the transaction co
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Self, cast
@@ -35,7 +35,6 @@ from kvp2p.store.lmdb_environment import (
     DATA_FILE,
     MAP_BYTES_DEFAULT,
     Environment,
-    MigrationContext,
     file_key,
     free_bytes,
     full_disk_advice,
@@ -128,21 +127,18 @@ class LmdbStore:
         map_bytes: int = MAP_BYTES_DEFAULT,
         readonly: bool = False,
         free: Callable[[], int] | None = None,
-        migration_context: MigrationContext = nullcontext,
     ) -> LmdbStore:
         """Open the store in a directory.
 
         `map_bytes` has no effect with `readonly`: readers use the map size of the writer.
-        `open_environment` describes errors and upgrades. Raises MasterKeyError if the store is
+        `open_environment` describes the errors. Raises MasterKeyError if the store is
         encrypted and its master key cannot be read.
 
         With `readonly`, reading a damaged encrypted value raises StoreCorrupt. Otherwise the caller
         gets another value in its place, because a node must be able to replace it.
         """
         directory = Path(path).absolute()
-        environment = open_environment(
-            directory, map_bytes, readonly=readonly, migration_context=migration_context
-        )
+        environment = open_environment(directory, map_bytes, readonly=readonly)
         store = cls(
             environment, free or (lambda: free_bytes(directory)), replaces_damage=not readonly
         )
@@ -299,15 +295,11 @@ class LmdbStore:
             raise self.translated(error) from error
 
     def check_in_place(self) -> None:
-        """Raise StoreError if the open file was removed or replaced.
-
-        Also notice if an upgraded node has added the history since the file was opened.
-        """
+        """Raise StoreError if the open file was removed or replaced."""
         if self._is_closed or file_key(self.directory) != self._environment.file:
             raise StoreError(
                 f"{self.directory / DATA_FILE} was removed or replaced; open the store again"
             )
-        self._environment.open_history()
 
     def used_bytes(self) -> int:
         """Return the size of all pages that were ever in use: the size of the file."""

@@ -29,8 +29,6 @@ class LmdbTables:
     def scan(
         self, table: str, start: bytes = b"", *, after: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
-        if table not in self._handles:  # older stores have no table `history`
-            return iter(())
         cursor = self._transaction.cursor(self._handles[table])
         if not cursor.set_range(start):
             return iter(())

@@ -17,7 +17,7 @@ from kvp2p.core.data.messages import Designation, Member
 from kvp2p.core.data.vector import EMPTY_VECTOR, VersionVector
 from kvp2p.core.transaction.store_port import NOTHING_PURGED, Identity, Purged
 from kvp2p.credentials import Credentials, decode_credentials, encode_credentials
-from kvp2p.errors import RemoteProtocolError, StoreFormatError, StoreOutdated
+from kvp2p.errors import RemoteProtocolError, StoreFormatError
 from kvp2p.ids import (
     DISK_BYTES,
     FIRST_DISK,
@@ -35,9 +35,7 @@ from kvp2p.store.history_table import HistoryTotals
 
 T = TypeVar("T")
 
-FORMAT_VERSION: Final = 2
-ENCRYPTED_FORMAT: Final = 3  # a store that has been encrypted; all other stores keep format 2
-OLD_FORMAT: Final = 1  # `migration.py` upgrades it
+FORMAT_VERSION: Final = 4  # raise it with each change of the layout or of an encoding
 FORMAT_KEY: Final = b"format"
 
 SECRET_PREFIX: Final = b"secret_"
@@ -63,17 +61,13 @@ def _compact(value: object) -> bytes:
     return json.dumps(value, separators=(",", ":"), sort_keys=True).encode()
 
 
-def encode_format(version: int = FORMAT_VERSION) -> bytes:
+def encode_format() -> bytes:
     """Return the value of `format`: the format version, and the version of kvp2p."""
-    return _compact({"format": version, "made_by": __version__})
+    return _compact({"format": FORMAT_VERSION, "made_by": __version__})
 
 
-def check_format(raw: bytes | None, where: str, *, older: int | None = None) -> int:
-    """Return the format version of a store. `raw` is the value of its key `format`.
-
-    The current formats are accepted, and also the format `older` if it is given. For every other
-    format, this raises StoreOutdated if a node can upgrade it, and StoreFormatError if not.
-    """
+def check_format(raw: bytes | None, where: str) -> None:
+    """Raise StoreFormatError unless `raw`, the value of `format`, names the current format."""
     try:
         fields = json.loads(raw or b"")
         made, made_by = int(fields["format"]), str(fields["made_by"])
@@ -82,19 +76,12 @@ def check_format(raw: bytes | None, where: str, *, older: int | None = None) -> 
             f"{where} is not a store of kvp2p: its format is missing. Use a directory that "
             "`kvp2p init` created"
         ) from error
-    if made not in (FORMAT_VERSION, ENCRYPTED_FORMAT, older):
-        if made > ENCRYPTED_FORMAT:
-            advice = f"Use kvp2p {made_by} or newer"
-        elif made == OLD_FORMAT:
-            advice = "Start its node once (`kvp2p serve`) to upgrade it"
-        else:
-            advice = f"Export it with kvp2p {made_by}, or join the cluster with an empty directory"
-        kind = StoreOutdated if made == OLD_FORMAT else StoreFormatError
-        raise kind(
-            f"{where} has format {made}, made by kvp2p {made_by}; kvp2p {__version__} reads "
-            f"formats {FORMAT_VERSION} and {ENCRYPTED_FORMAT}. {advice}"
+    if made != FORMAT_VERSION:
+        raise StoreFormatError(
+            f"{where} has format {made}, made by kvp2p {made_by}; kvp2p {__version__} reads only "
+            f"format {FORMAT_VERSION}. Use the kvp2p that made it, or create a new node with "
+            "`kvp2p init`"
         )
-    return made
 
 
 def _encode_identity(identity: Identity) -> bytes:

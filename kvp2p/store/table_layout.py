@@ -1,4 +1,4 @@
-"""The layout of a store, formats 2 and 3: the key and the value of every entry in its tables.
+"""The layout of a store: the key and the value of every entry in its tables.
 
 Keeps true: `scan_rows` returns rows in the byte order of (namespace, key), for keys of every
 length.
@@ -40,13 +40,7 @@ first 511 bytes, the marker, and `tails` has the rest. This keeps the byte order
 The rows of two markers mix in `tails` only when the 128-bit hashes of the markers collide. An
 attacker needs 2^64 keys to find a collision with a chance of one half.
 
-Format 3 is an encrypted store. `encrypted_tables.py` says which of these values are encrypted, and
-how.
-
-Older stores of both formats have no table `history`. It is added when they are opened for writing.
-
-Format 1 had no tables graves, pending and staging, and no terms in vectors. `migration.py` upgrades
-it.
+`encrypted_tables.py` says which of these values an encrypted store encrypts, and how.
 """
 
 from __future__ import annotations

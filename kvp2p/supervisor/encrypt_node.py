@@ -15,7 +15,6 @@ the work in the store.
 from __future__ import annotations
 
 import fcntl
-import json
 import os
 import pwd
 import re
@@ -31,7 +30,6 @@ from kvp2p.atomic_file import replace_atomically, sync_directory
 from kvp2p.config import (
     CONFIG_FILE,
     LOCK_FILE,
-    PIDS_FILE,
     STORE_DIRECTORY,
     NodeConfig,
     load_config,
@@ -210,15 +208,6 @@ def _require_owner(directory: Path) -> None:
 
 def _require_able_node(directory: Path, process: int, setting: str) -> None:
     """Raise ConfigError if the running node could not read the encrypted store."""
-    try:
-        pids = json.loads((directory / PIDS_FILE).read_text(encoding="ascii"))
-    except (OSError, ValueError):
-        pids = {}
-    if not pids.get("reads_encrypted_stores"):
-        raise ConfigError(
-            f"the running node in {directory} is starting, or has an older version of kvp2p that"
-            " cannot read an encrypted store; restart it first"
-        )
     kind, _, name = setting.partition(":")
     if kind != "environment":
         return

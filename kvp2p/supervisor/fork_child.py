@@ -3,9 +3,7 @@
 Keeps true:
 * A child has none of the supervisor's pipe ends and signal handlers. It ends when the supervisor
   ends.
-* An error that a restart cannot solve leads to EXIT_FATAL, every other error to EXIT_FAILED. A
-  gateway that finds an older store format is restarted until the node process has migrated the
-  store.
+* An error that a restart cannot solve leads to EXIT_FATAL, every other error to EXIT_FAILED.
 In and out: a `ChildSpec` in. Out: a process id, and the *ready pipe*, through which the child
 reports that it is ready to serve. The calling process must have only one thread and no event loop,
 because other threads and event loops do not survive a fork.

@@ -297,7 +297,6 @@ class Supervisor:
             "node": node,
             "api": api,
             "gateways": of("gateway"),
-            "reads_encrypted_stores": True,  # `encrypt_node.py` checks this
         }
         new = self._pids_file.with_suffix(".new")
         try:

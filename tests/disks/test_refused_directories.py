@@ -48,7 +48,7 @@ def serve(directory: Path, environment: dict[str, str] | None = None) -> str:
     return done.stderr
 
 
-def test_newer_format_is_refused_with_the_version_to_use(directory: Path) -> None:
+def test_other_format_is_refused_with_the_next_step(directory: Path) -> None:
     with lmdb.open(str(directory / "store"), max_dbs=16, lib_version=0) as environment:
         table = environment.open_db(META.encode())
         with environment.begin(write=True) as transaction:
@@ -56,7 +56,7 @@ def test_newer_format_is_refused_with_the_version_to_use(directory: Path) -> Non
     stderr = serve(directory)
     assert "child_cannot_start" in stderr
     assert "store has format 99, made by kvp2p 7.1.0" in stderr
-    assert "Use kvp2p 7.1.0 or newer" in stderr
+    assert "Use the kvp2p that made it" in stderr
 
 
 def test_key_of_another_cluster_is_refused_with_the_ids_of_both_clusters(

@@ -435,14 +435,6 @@ def test_new_store_can_be_encrypted_from_its_first_row(tmp_path: Path, master: M
     assert check_store(tmp_path / "store") == []
 
 
-def test_encrypted_store_has_format_3_and_other_stores_keep_format_2(
-    store: LmdbStore, master: MasterKey
-) -> None:
-    assert json.loads(stored(store, META)[b"format"])["format"] == 2
-    encrypt_all(store, master)
-    assert json.loads(stored(store, META)[b"format"])["format"] == 3
-
-
 def test_writers_change_their_value_key_in_the_first_transaction_after_its_limit(
     store: LmdbStore, master: MasterKey, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -21,7 +21,7 @@ from kvp2p.limits import STORE_RESERVE_BYTES
 from kvp2p.store import lmdb_store
 from kvp2p.store.lmdb_environment import DISK_FULL_BYTES, translate
 from kvp2p.store.lmdb_store import LmdbStore
-from kvp2p.store.meta_table import FIELDS, FORMAT_KEY
+from kvp2p.store.meta_table import FIELDS, FORMAT_KEY, FORMAT_VERSION
 from kvp2p.store.tables import META
 
 MakeRow = Callable[..., bytes]
@@ -132,28 +132,18 @@ def test_unusable_path_raises_a_store_error(tmp_path: Path, identity: Identity) 
 
 
 @pytest.mark.parametrize("readonly", [True, False])
-def test_newer_format_is_rejected_with_the_version_of_kvp2p_that_reads_it(
-    directory: Path, *, readonly: bool
+@pytest.mark.parametrize("made", [FORMAT_VERSION - 1, FORMAT_VERSION + 1])
+def test_other_format_is_rejected_with_the_next_step(
+    directory: Path, made: int, *, readonly: bool
 ) -> None:
-    write_meta(directory, FORMAT_KEY, b'{"format":4,"made_by":"7.1.0"}')
+    write_meta(directory, FORMAT_KEY, b'{"format":%d,"made_by":"7.1.0"}' % made)
     with pytest.raises(StoreFormatError) as caught:
         LmdbStore.open(directory, readonly=readonly)
-    message = str(caught.value)
-    for part in (
-        "format 4",
-        "made by kvp2p 7.1.0",
-        f"kvp2p {__version__} reads formats 2 and 3",
-        "Use kvp2p 7.1.0 or newer",
-    ):
-        assert part in message
-
-
-def test_old_unsupported_format_is_rejected_with_the_next_step(directory: Path) -> None:
-    write_meta(directory, FORMAT_KEY, b'{"format":0,"made_by":"0.0.1"}')
-    with pytest.raises(
-        StoreFormatError, match=r"format 0, made by kvp2p 0\.0\.1.*Export it with kvp2p 0\.0\.1"
-    ):
-        LmdbStore.open(directory)
+    assert str(caught.value) == (
+        f"{directory} has format {made}, made by kvp2p 7.1.0; kvp2p {__version__} reads only "
+        f"format {FORMAT_VERSION}. Use the kvp2p that made it, or create a new node with "
+        "`kvp2p init`"
+    )
 
 
 @pytest.mark.parametrize(

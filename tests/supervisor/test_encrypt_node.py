@@ -1,7 +1,6 @@
 """`kvp2p encrypt`: the settings, changes of the master key, crashes, backups and errors."""
 
 import errno
-import json
 import os
 import tomllib
 from collections.abc import Iterator
@@ -241,14 +240,11 @@ def test_second_command_at_the_same_time_is_refused(directory: Path, setting: st
     encrypt_node(directory, setting, on_progress=encrypt_again)
 
 
-def test_running_node_must_have_the_variable_and_support_encryption(
+def test_running_node_must_have_the_variable_of_the_master_key(
     directory: Path, setting: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     lock = lock_directory(directory / "lock")  # this process is the running node
     try:
-        with pytest.raises(ConfigError, match=r"older version of kvp2p .* restart it first"):
-            encrypt_node(directory, setting)
-        (directory / "pids.json").write_text(json.dumps({"reads_encrypted_stores": True}))
         monkeypatch.setenv("KV_KEY", "00" * 32)  # not visible in /proc, as for another process
         with pytest.raises(ConfigError, match="does not have the environment variable KV_KEY"):
             encrypt_node(directory, "environment:KV_KEY")
@@ -263,7 +259,6 @@ def test_running_node_must_have_the_variable_and_support_encryption(
 def test_running_node_gets_as_much_time_for_its_writes_as_the_command_takes(
     directory: Path, setting: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    (directory / "pids.json").write_text(json.dumps({"reads_encrypted_stores": True}))
     now = [0.0]
     monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: now[0]))
 
@@ -297,7 +292,6 @@ def test_node_that_has_the_key_of_a_command_can_be_encrypted_again(
     encrypt_node(directory, command)
     lock = lock_directory(directory / "lock")  # this process is the running node
     try:
-        (directory / "pids.json").write_text(json.dumps({"reads_encrypted_stores": True}))
         assert encrypt_node(directory, sleep=lambda _: None).was_encrypted
     finally:
         os.close(lock)

@@ -8,7 +8,7 @@ store and on the wire.
 
 Layout of a row, big-endian. The first 48 bytes are its head:
 
-    0   kind (1)           0 tombstone, 1 value, 2 value in chunks (since format 2 of the store)
+    0   kind (1)           0 tombstone, 1 value, 2 value in chunks
     1   flags (1)          bit 0 has metadata, bit 1 metadata is ASCII
     2   metadata length (2)
     4   expires_at (8)     unix seconds, 0 = never
