@@ -42,7 +42,6 @@ from kvp2p.net.mesh_settings import MeshSettings
 # The files in a data directory. This directory is the working directory of all processes of a node.
 # So they can use a relative path for the unix socket, whose path may have at most 107 bytes.
 CONFIG_FILE: Final = "kvp2p.toml"
-KEY_FILE: Final = "cluster.key"  # only in directories of versions without TLS
 CA_FILE: Final = "ca.pem"
 LOCK_FILE: Final = "lock"
 STORE_DIRECTORY: Final = "store"

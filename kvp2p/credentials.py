@@ -18,10 +18,9 @@ class Credentials:
 
     cluster_key    32 random bytes that all members know. The private key of the certificate
                    authority is encrypted with it. Members also prove to each other that they know
-                   it, as they did before links had TLS
+                   it
     private_key    the node's own key, in PEM. It never changes
-    certificate    the certificate for it, in PEM, with the bridges of `tls/authority.py` behind it.
-                   "" if the cluster has no certificate authority yet
+    certificate    the certificate for it, in PEM, with the bridges of `tls/authority.py` behind it
     expires_at     when the certificate expires, in unix seconds
     names          the host names and addresses in the certificate
     authority      the row of the authority that has issued it, see `core/data/admission_rows.py`
@@ -29,8 +28,8 @@ class Credentials:
 
     cluster_key: bytes = field(repr=False)
     private_key: str = field(repr=False)
-    certificate: str = field(default="", repr=False)
-    expires_at: int = 0
+    certificate: str = field(repr=False)
+    expires_at: int
     names: tuple[str, ...] = ()
     authority: bytes = field(default=b"", repr=False)
 

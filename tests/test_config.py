@@ -5,15 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from kvp2p.cluster_key import read_cluster_key
 from kvp2p.config import HttpSettings, NodeConfig, StoreSettings, dump, load_config
 from kvp2p.errors import ConfigError
-from kvp2p.ids import AccountId, ClusterId
 from kvp2p.limits import CLOCK_OFFSET_MS_MAX
-from tests.supervisor.members import old_key_file
-
-CLUSTER, ACCOUNT = ClusterId(bytes(range(16))), AccountId(bytes(range(16, 32)))
-KEY = bytes(range(100, 132))
 
 
 def write(directory: Path, text: str) -> Path:
@@ -223,24 +217,3 @@ def test_advertised_ports_may_differ_from_the_local_ports(tmp_path: Path) -> Non
         *("https://n1.example:9787", "https://n1.example:9788", "wss://n1.example:443"),
     )
     assert (config.data_port, config.api_port, config.mesh_port) == (8787, 8788, 8789)
-
-
-def test_old_key_file_is_read_without_showing_the_key(tmp_path: Path) -> None:
-    path = old_key_file(tmp_path / "cluster.key", CLUSTER, ACCOUNT, KEY)
-    read = read_cluster_key(path)
-    assert (read.cluster, read.account, read.key) == (CLUSTER, ACCOUNT, KEY)
-    assert KEY.hex() not in repr(read)
-
-
-@pytest.mark.parametrize("damage", ["key ", "cluster", "\nextra 00", "é", "account"])
-def test_damaged_key_file_is_rejected_without_showing_its_contents(
-    tmp_path: Path, damage: str
-) -> None:
-    path = old_key_file(tmp_path / "cluster.key", CLUSTER, ACCOUNT, KEY)
-    text = path.read_text()
-    path.write_text(text.replace(damage, "") if damage in text else text + damage)
-    with pytest.raises(ConfigError, match="cluster key file") as caught:
-        read_cluster_key(path)
-    assert KEY.hex() not in str(caught.value)
-    with pytest.raises(ConfigError, match="Put it back"):
-        read_cluster_key(tmp_path / "nowhere")

@@ -83,7 +83,7 @@ class AdminAuthority:
                     "a removed node is still a candidate. Wait until `kvp2p status` names another "
                     "candidate in its place, then try again",
                 )
-        assert credentials is not None, "the node process has created them before it served"
+        assert credentials is not None, "`kvp2p init` has created them"
 
         def create() -> Authority:
             from kvp2p.tls.authority import create_authority

@@ -47,9 +47,6 @@ METRIC_HELP: Final = {
     "kvp2p_node_members": "Nodes that belong to the cluster, whether they run or not.",
     "kvp2p_node_links": "Members to which this node has a link.",
     "kvp2p_node_missing_links": "Members to which this node has no link.",
-    "kvp2p_node_links_without_tls": (
-        "Links that are not encrypted, because the other node still runs an older version."
-    ),
     CERTIFICATE_EXPIRY: (
         "When the first certificate of this node expires, in unix seconds. A node renews its own"
         " certificate when 7 days are left. If you have set certificate_file, replace it in time."

@@ -15,7 +15,6 @@ from typing import Annotated, Any
 
 import typer
 
-from kvp2p.cli.failures import usage
 from kvp2p.cli.output import say, undone_if_not_printed
 from kvp2p.cli.session import Json, print_json
 
@@ -105,9 +104,6 @@ def init(
             show_default=False,
         ),
     ] = None,
-    cluster_key_file: Annotated[
-        Path | None, typer.Option("--cluster-key-file", hidden=True, show_default=False)
-    ] = None,
     host: Host = None,
     advertise: Advertise = None,
     data_port: DataPort = None,
@@ -144,11 +140,6 @@ def init(
         "gateways": gateways,
         "master_key": absolute_key_file(master_key),
     }
-    if cluster_key_file is not None:
-        usage(
-            "--cluster-key-file is not needed any more: run `kvp2p join-token create` on a machine "
-            "of the cluster, and pass its output to --join"
-        )
     name = name or directory.absolute().name
     if join is None:
         created = create_cluster(directory, name, settings)

@@ -212,7 +212,7 @@ def _remarks_of(name: str, node_status: dict[str, Any], names: dict[str, str]) -
         )
     for log in purge.get("open_logs", ()):
         yield from _open_log(name, log, purge["tombstones"], names)
-    yield from _traffic_encryption(name, node_status, names)
+    yield from _traffic_encryption(name, node_status)
     if node_status.get("ready") and node_status.get("ready_reason"):
         yield f"{name}: {node_status['ready_reason']}."
     if node_status.get("audit_log"):
@@ -233,16 +233,8 @@ def _remarks_of(name: str, node_status: dict[str, Any], names: dict[str, str]) -
         )
 
 
-def _traffic_encryption(
-    name: str, node_status: dict[str, Any], names: dict[str, str]
-) -> Iterator[str]:
+def _traffic_encryption(name: str, node_status: dict[str, Any]) -> Iterator[str]:
     """Yield a line for each part of the traffic that is not encrypted, or will soon not be."""
-    plain = [names.get(node, node[:8]) for node in node_status.get("links_without_tls", ())]
-    if plain:
-        yield (
-            f"{name} has links without encryption to {listed(plain)}. They are encrypted when all "
-            "nodes run this version of kvp2p."
-        )
     if node_status.get("plain_http"):
         yield (
             f"{name} answers plain HTTP from other machines, so tokens and values may travel "

@@ -56,7 +56,7 @@ class PortCertificate:
         if credentials == self._seen:
             return
         self._seen = credentials
-        if credentials is not None and credentials.certificate:
+        if credentials is not None:
             load_certificate(self.context, credentials.certificate, credentials.private_key)
             self.is_loaded = True
 

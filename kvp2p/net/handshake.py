@@ -79,8 +79,7 @@ class Refusal(StrEnum):
     # the cluster has not admitted this node, or has admitted it with another key
     NOT_ADMITTED = "not_admitted"
     LACKS_ADMISSIONS = "lacks_admissions"  # a new or restored node; it dials the others itself
-    # the link has no TLS, and this node belongs to the members that must use it
-    NOT_ENCRYPTED = "not_encrypted"
+    NOT_ENCRYPTED = "not_encrypted"  # the connection has no TLS
     # a machine without a certificate has sent something else than a request to join
     NO_CERTIFICATE = "no_certificate"
 
@@ -103,10 +102,7 @@ CHECKS: Final[dict[str, str]] = {
         " not copied or restored from elsewhere, create a new node: `kvp2p join-token create`, then"
         " `kvp2p init --join`"
     ),
-    Refusal.NOT_ENCRYPTED: (
-        "links in this cluster are encrypted, but one of the two nodes has tried without: run the"
-        " same release of kvp2p on both"
-    ),
+    Refusal.NOT_ENCRYPTED: "links need TLS: check that no proxy between the nodes removes it",
     Refusal.SELF: "the URL leads to this node itself: `join` needs the URL of another node",
 }
 

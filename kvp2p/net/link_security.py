@@ -1,8 +1,8 @@
 """Encrypts new connections between nodes, before the websocket upgrade.
 
-Decides: which connections use TLS, and which problems with certificates are reported how.
-Keeps true: an attacker cannot make a node fall back to an unencrypted link. The node that dials
-decides by what it knows of the peer, and the peer checks it again (`objection`).
+Decides: how problems with certificates are reported.
+Keeps true: a node always dials with TLS. It reads an incoming connection without TLS only to say
+what is wrong: `objection` refuses the link.
 In and out: TCP connections in, encrypted streams out. `node/certificates.py` implements
 `LinkSecurity`. Simulated meshes have none, and use no TLS.
 """
@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import socket
 import ssl
-from typing import Final, Protocol
+from typing import Protocol
 
 import trio
 
@@ -22,19 +22,17 @@ from kvp2p.net.http_answer import reject_http_client
 from kvp2p.net.tcp_stream import PeerCertificate, TcpStream
 from kvp2p.tls.contexts import TLS_FIRST_BYTE
 
-_NO_AUTHORITY: Final = "this node has no certificate yet"
-
 
 class LinkSecurity(Protocol):
     """What the cluster has decided about certificates, as far as this node knows."""
 
     @property
-    def server_context(self) -> ssl.SSLContext | None:
-        """The settings for incoming links. None while this node has no certificate."""
+    def server_context(self) -> ssl.SSLContext:
+        """The settings for incoming links."""
         ...
 
-    def client_context(self, node: NodeId | None) -> ssl.SSLContext | None:
-        """Return the settings for a link to a node, or None if the node does not support TLS yet.
+    def client_context(self, node: NodeId | None) -> ssl.SSLContext:
+        """Return the settings for a link to a node.
 
         `node` is None if only a URL is known, and not which node has it.
         """
@@ -82,11 +80,8 @@ async def secure_incoming(
         raise LinkClosed("the connection was lost before the upgrade") from error
     tcp = TcpStream(stream)
     try:
-        if first == TLS_FIRST_BYTE:
-            context = None if security is None else security.server_context
-            if context is None:
-                raise LinkClosed(f"the other side demands TLS, but {_NO_AUTHORITY}")
-            await _start_tls(tcp, context, server_side=True)
+        if first == TLS_FIRST_BYTE and security is not None:
+            await _start_tls(tcp, security.server_context, server_side=True)
         await reject_http_client(tcp, other_ports)
     except BaseException:
         await trio.aclose_forcefully(tcp)
@@ -97,7 +92,10 @@ async def secure_incoming(
 async def secure_outgoing(
     stream: trio.abc.Stream, context: ssl.SSLContext | None
 ) -> trio.abc.Stream:
-    """Return the stream for a connection that this node has opened. Raises LinkClosed."""
+    """Return the stream for a connection that this node has opened. Raises LinkClosed.
+
+    `context` is None only in simulations and tests.
+    """
     if not isinstance(stream, trio.SocketStream):
         return stream
     tcp = TcpStream(stream)

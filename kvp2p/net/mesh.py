@@ -73,7 +73,7 @@ class MeshHost(Protocol):
 class Mesh:
     """All links of a node. `port` is the port on which the node listens, or 0 before it listens.
 
-    Links use TLS as `security` says. Without it, no link is encrypted: only simulations do that.
+    With `security`, every link has TLS. Only simulations and tests leave it out.
 
     `other_ports` tells HTTP clients that use the mesh port by mistake where the other ports are.
     `random` is used for back-off only; nonces come from `token_bytes`. A simulation passes its own
@@ -196,14 +196,6 @@ class Mesh:
         return {
             session.peer.node: session.link for session in self._registry.all() if session.is_up
         }
-
-    def peers_without_tls(self) -> list[NodeId]:
-        """Return the peers whose links are up, but not encrypted."""
-        return [
-            session.peer.node
-            for session in self._registry.all()
-            if session.is_up and session.certificate is None
-        ]
 
     def close_links_without_admission(self) -> None:
         """Close the links that would not be admitted now."""

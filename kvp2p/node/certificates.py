@@ -1,26 +1,17 @@
 """The certificate of this node, and who may have a link to it.
 
-Decides: when the certificate is renewed, and whether a node may have a link, with TLS or without.
+Decides: when the certificate is renewed, and whether a node may have a link.
 Keeps true:
-* Each link has TLS with certificates on both sides. The only exceptions are members of a cluster
-  that is older than TLS. Each of them may use links without TLS until it has moved over: until it
-  has a certificate, and the cluster has admitted its key.
+* Each link has TLS with certificates on both sides.
 * A renewal ends no link and no process. Gateways and the api process read the new certificate from
   the store.
-In and out: system rows in. The certificate, the admission of this node, and in an old cluster the
-first certificate authority go into the store.
-
-How an old cluster moves over: its nodes are upgraded one by one. The first one creates the
-certificate authority. Each upgraded node issues its certificate, and writes its public key into the
-system namespace. From then on it uses TLS with all nodes that have done the same, and accepts
-nothing else from them.
+In and out: system rows in. The certificate and the admissions of new nodes go into the store.
 """
 
 from __future__ import annotations
 
 import ssl
 import time
-from collections.abc import Sequence
 from dataclasses import replace
 from itertools import islice
 from pathlib import Path
@@ -33,26 +24,22 @@ from kvp2p.addresses import plain_address
 from kvp2p.atomic_file import replace_atomically
 from kvp2p.audit.audit_log import AuditLog
 from kvp2p.audit.operations import JOIN_MEMBER, OUTCOMES
-from kvp2p.cluster_key import read_cluster_key
-from kvp2p.config import CA_FILE, KEY_FILE, NodeConfig
+from kvp2p.config import CA_FILE, NodeConfig
 from kvp2p.core.data.admission_rows import (
     ADMITTED_PREFIX,
     AUTHORITY_KEY,
     Authority,
-    admission,
     admission_by_token,
     admitted_key,
     admitted_node,
     admitted_with,
     decode_authority,
-    encode_authority,
     key_hash,
 )
 from kvp2p.core.data.entry import ROW_HEAD_BYTES, is_value
-from kvp2p.core.data.operations import Condition, Ending, Operation, Outcome, Put
+from kvp2p.core.data.operations import Ending, Operation, Outcome
 from kvp2p.core.transaction.store_port import Identity, ReadTransaction, system_rows_under
 from kvp2p.core.transaction.system_state import removed_members_of
-from kvp2p.credentials import Credentials
 from kvp2p.errors import RequestError, StoreError, StoreFormatError
 from kvp2p.ids import SYSTEM_NAMESPACE, NodeId
 from kvp2p.limits import WRITE_DEADLINE_MS
@@ -98,36 +85,38 @@ class Certificates:
         self._audit = audit
         self.driver: ReplicaDriver | None = None  # set by the node before the mesh starts
         self._warnings = RateLimitedLog()  # any machine can send join requests
-        self._authority: Authority | None = None
-        self.server_context: ssl.SSLContext | None = None
-        self._client_context: ssl.SSLContext | None = None
-        self._strict_context: ssl.SSLContext | None = None
         with store.read() as txn:
-            stored, authority = txn.credentials, _authority_row(txn)
+            credentials, authority = txn.credentials, _authority_row(txn)
             self._has_rows = _has_rows(txn)
-        self.credentials = stored or _from_key_file(config, identity)
-        authority = authority or self.credentials.authority
-        if stored is None or self._needs_renewal(authority):
+        if credentials is None:
+            raise StoreFormatError(
+                f"the store in {config.directory} has no credentials; restore a backup, or create"
+                " a new node with `kvp2p init`"
+            )
+        self.credentials = credentials
+        authority = authority or credentials.authority
+        if self._needs_renewal(authority):
             self._renew(authority)
         self._use()
         self._write_ca_file()  # it may be missing, for example after a restore
-        Path(KEY_FILE).unlink(missing_ok=True)  # the store has this key now
 
     @property
     def authority_certificate(self) -> str:
         """The certificate of the cluster's authority, in PEM."""
-        assert self._authority is not None, "a node can join only if there is an authority"
-        return self._authority.certificate
+        return self._authority_certificate
+
+    @property
+    def _authority(self) -> Authority:
+        """The authority that has issued the certificate of this node."""
+        authority = decode_authority(self.credentials.authority)
+        assert authority is not None, "only a valid authority issues a certificate"
+        return authority
 
     # --- the rules for links
 
-    def client_context(self, node: NodeId | None) -> ssl.SSLContext | None:
-        """Return the settings for a link to a node, or None for a link without TLS."""
+    def client_context(self, node: NodeId | None) -> ssl.SSLContext:
+        """Return the settings for a link to a node."""
         with self._store.read() as txn:
-            if self._is_moving(txn, self._identity.node) or (
-                node is not None and self._is_moving(txn, node)
-            ):
-                return None
             is_known = node is not None and _key_of(txn, node) is not None
         return self._client_context if self._has_rows or is_known else self._strict_context
 
@@ -135,10 +124,9 @@ class Certificates:
         self, node: NodeId, certificate: PeerCertificate | None, *, is_dialled: bool
     ) -> Refusal | None:
         """Return why a node may not have a link, or None if it may."""
+        if certificate is None:
+            return Refusal.NOT_ENCRYPTED
         with self._store.read() as txn:
-            if certificate is None:
-                is_plain = self._is_moving(txn, self._identity.node) or self._is_moving(txn, node)
-                return None if is_plain else Refusal.NOT_ENCRYPTED
             admitted = _key_of(txn, node)
         if certificate.name != node.hex():
             return Refusal.NOT_ADMITTED
@@ -146,16 +134,6 @@ class Certificates:
             # This node can rely only on the addresses that it knows. So it must dial itself.
             return None if is_dialled else Refusal.LACKS_ADMISSIONS
         return None if admitted == key_hash(certificate.public_key) else Refusal.NOT_ADMITTED
-
-    def _is_moving(self, txn: ReadTransaction, node: NodeId) -> bool:
-        """Return whether a member of an old cluster has not moved over to TLS yet."""
-        if self._authority is None:
-            return True  # no member has
-        return (
-            node in self._authority.plain_members
-            and node not in removed_members_of(txn)
-            and _key_of(txn, node) is None
-        )
 
     async def admit(
         self, secret: bytes, node: NodeId, public_key: bytes, remote: str
@@ -183,11 +161,10 @@ class Certificates:
             raise RequestError("bad_request", _USED)
         raise RequestError(outcome.code, f"{outcome.message}. {_TRY_AGAIN}")
 
-    def status(self, mesh: Mesh) -> dict[str, Any]:
+    def status(self) -> dict[str, Any]:
         """Return the fields of the status document about certificates."""
         return {
-            "certificate_expires_at": self.credentials.expires_at or None,
-            "links_without_tls": [peer.hex() for peer in mesh.peers_without_tls()],
+            "certificate_expires_at": self.credentials.expires_at,
             "unseen_members": [node.hex() for node in self._unseen_members()],
         }
 
@@ -199,17 +176,14 @@ class Certificates:
             seen = {one.node for one in txn.members} | removed_members_of(txn)
         return sorted(node for node in admitted - seen if node is not None)
 
-    def gauges(self, mesh: Mesh) -> dict[str, int]:
+    def gauges(self) -> dict[str, int]:
         """Return the metrics about certificates."""
-        return {
-            "kvp2p_node_certificate_expiry_timestamp_seconds": self.credentials.expires_at,
-            "kvp2p_node_links_without_tls": len(mesh.peers_without_tls()),
-        }
+        return {"kvp2p_node_certificate_expiry_timestamp_seconds": self.credentials.expires_at}
 
     # --- renewal
 
     async def run(self, mesh: Mesh) -> None:
-        """Renew the certificate in time, and move this node over to TLS, until cancelled."""
+        """Renew the certificate in time, until cancelled."""
         while True:
             try:
                 await self._check(mesh)
@@ -221,37 +195,12 @@ class Certificates:
         with self._store.read() as txn:
             self._has_rows = _has_rows(txn)
             authority = _authority_row(txn) or self.credentials.authority
-            members = [member.node for member in txn.members]
-            is_moving = self._is_moving(txn, self._identity.node)
         if self._has_rows:
-            # Close links without TLS to members that have moved over, and links from the time
-            # before this node knew who was admitted.
+            # Close links from the time before this node knew who was admitted.
             mesh.close_links_without_admission()
-        if authority and self._needs_renewal(authority):
+        if self._needs_renewal(authority):
             await trio.to_thread.run_sync(self._renew, authority)
             self._use()
-        elif self._has_rows and not authority:
-            await self._create_authority(members)
-        elif self._has_rows and is_moving:
-            public_key = await trio.to_thread.run_sync(_public_key_of, self.credentials)
-            await self._submit((admission(self._identity.node, public_key),))
-
-    async def _create_authority(self, members: Sequence[NodeId]) -> None:
-        """Create the authority of a cluster that is older than TLS between nodes."""
-
-        def create() -> bytes:
-            from kvp2p.tls.authority import create_authority
-
-            key = self.credentials.cluster_key
-            return encode_authority(
-                create_authority(self._identity.cluster, key, self._now(), plain_members=members)
-            )
-
-        value = await trio.to_thread.run_sync(create)
-        # Another node may do the same at this moment. The first one wins.
-        put = Put(SYSTEM_NAMESPACE, AUTHORITY_KEY, value, condition=Condition.ABSENT)
-        if (await self._submit((put,))).ending is Ending.ACKED:
-            log.info("authority_created", members_without_tls=len(members))
 
     def _needs_renewal(self, authority: bytes) -> bool:
         present = self.credentials
@@ -265,34 +214,33 @@ class Certificates:
         ) and decode_authority(authority) is not None
 
     def _renew(self, authority: bytes) -> None:
-        """Issue a certificate, if there is an authority, and store it.
+        """Issue a certificate, and store it.
 
         If the store fails, nothing changes, and the next check tries again.
         """
-        decoded, renewed = decode_authority(authority), self.credentials
-        if decoded is not None:
-            from kvp2p.tls.authority import issue
+        from kvp2p.tls.authority import issue
 
-            issued = issue(
-                decoded,
-                renewed.cluster_key,
-                self._identity.node,
-                renewed.private_key,
-                self._names,
-                self._now(),
-            )
-            renewed = replace(
-                renewed,
-                certificate=issued.chain,
-                expires_at=issued.expires_at,
-                names=self._names,
-                authority=authority,
-            )
+        decoded, present = decode_authority(authority), self.credentials
+        assert decoded is not None, "`_needs_renewal` has checked it"
+        issued = issue(
+            decoded,
+            present.cluster_key,
+            self._identity.node,
+            present.private_key,
+            self._names,
+            self._now(),
+        )
+        renewed = replace(
+            present,
+            certificate=issued.chain,
+            expires_at=issued.expires_at,
+            names=self._names,
+            authority=authority,
+        )
         with self._store.write(may_use_reserve=True) as txn:
             txn.set_credentials(renewed)
         self.credentials = renewed
-        if decoded is not None:
-            log.info("certificate_issued", expires_at=renewed.expires_at)
+        log.info("certificate_issued", expires_at=renewed.expires_at)
         self._write_ca_file()
 
     def _write_ca_file(self) -> None:
@@ -300,10 +248,7 @@ class Certificates:
 
         It has only the newest authority: a removed member may know the keys of the older ones.
         """
-        authority, path = decode_authority(self.credentials.authority), Path(CA_FILE)
-        if authority is None:
-            return
-        content = authority.certificate.encode()
+        path, content = Path(CA_FILE), self._authority.certificate.encode()
         try:
             if not path.exists() or path.read_bytes() != content:
                 with replace_atomically(path) as file:
@@ -313,15 +258,14 @@ class Certificates:
 
     def _use(self) -> None:
         """Use the present certificate for new links."""
-        self._authority = decode_authority(self.credentials.authority)
-        if self._authority is not None:
-            credentials, authority = self.credentials, self._authority
-            material = (credentials.certificate, credentials.private_key)
-            self.server_context = link_server_context(*material, authority.trusted)
-            self._client_context = link_client_context(*material, authority.trusted)
-            # For nodes that may not have been admitted. A removed member still has the keys of the
-            # older authorities, so trust only the newest one.
-            self._strict_context = link_client_context(*material, authority.certificate)
+        authority = self._authority
+        material = (self.credentials.certificate, self.credentials.private_key)
+        self._authority_certificate = authority.certificate
+        self.server_context = link_server_context(*material, authority.trusted)
+        self._client_context = link_client_context(*material, authority.trusted)
+        # For nodes that may not have been admitted. A removed member still has the keys of the
+        # older authorities, so trust only the newest one.
+        self._strict_context = link_client_context(*material, authority.certificate)
 
     def _now(self) -> float:
         return self._clock.now_ms() / 1_000
@@ -356,27 +300,7 @@ def _has_rows(txn: ReadTransaction) -> bool:
     return txn.complete and not txn.restored
 
 
-def _public_key_of(credentials: Credentials) -> bytes:
-    from kvp2p.tls.authority import public_key_of
-
-    return public_key_of(credentials.private_key)
-
-
-def _from_key_file(config: NodeConfig, identity: Identity) -> Credentials:
-    """Return the credentials of a node whose directory is older than TLS between nodes."""
-    from kvp2p.tls.authority import create_private_key
-
-    key = read_cluster_key(Path(KEY_FILE))
-    if identity.cluster != key.cluster:
-        raise StoreFormatError(
-            f"the store in {config.directory} belongs to cluster {identity.cluster.hex()},"
-            f" but {KEY_FILE} to cluster {key.cluster.hex()}."
-            f" Put back the {KEY_FILE} of this node, or create a new node: kvp2p init --join"
-        )
-    return Credentials(key.key, create_private_key())
-
-
 def _authority_row(txn: ReadTransaction) -> bytes:
-    """Return the stored authority, still encoded. b"" if the cluster has none yet."""
+    """Return the stored authority, still encoded. b"" if this node lacks the row."""
     row = txn.row(SYSTEM_NAMESPACE, AUTHORITY_KEY)
     return b"" if row is None or not is_value(row) else row[ROW_HEAD_BYTES:]

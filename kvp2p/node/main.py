@@ -119,7 +119,7 @@ async def _serve(
     documents: dict[str, Callable[[], dict[str, Any]]] = {
         "status": lambda: {
             **status_document(driver, identity, config.ready_lag_ms_max, mesh.failed_dials),
-            **certificates.status(mesh),
+            **certificates.status(),
             "plain_http": config.answers_plain_http_to_others,
             "audit_log": audit_log_problem(sums()),
             "encryption": encryption.status(),
@@ -131,7 +131,7 @@ async def _serve(
             **own_counters(driver),
             **store_gauges(store),
             **mesh_counters(mesh.traffic.sums()),
-            **certificates.gauges(mesh),
+            **certificates.gauges(),
             **encryption.gauges(),
         },
         "spans": tracer.take,

@@ -88,11 +88,6 @@ def make_backup(
         LmdbStore.open(directory / STORE_DIRECTORY, readonly=True) as store,
         open_snapshot(store) as snapshot,
     ):
-        if snapshot.reader.credentials is None:
-            raise ConfigError(
-                f"an older version of kvp2p has used {directory} last; start the node once with"
-                " this version, then repeat the backup"
-            )
         try:
             with replace_atomically(file, is_secret=True) as stream:
                 manifest = _write(stream, settings, snapshot, on_progress)

@@ -14,7 +14,7 @@ import re
 from dataclasses import asdict, dataclass
 from typing import Any, Final
 
-from kvp2p.config import CONFIG_FILE, KEY_FILE
+from kvp2p.config import CONFIG_FILE
 from kvp2p.errors import StoreFormatError
 from kvp2p.store.encryption import encryption_state
 from kvp2p.store.read_transaction import StoreReadTransaction
@@ -137,10 +137,10 @@ def decode_manifest(raw: bytes, where: str) -> Manifest:
 
 
 def _files(document: dict[str, Any]) -> dict[str, StoredFile]:
-    if not {CONFIG_FILE, STORE_FILE} <= set(document) <= {CONFIG_FILE, KEY_FILE, STORE_FILE}:
+    if set(document) != {CONFIG_FILE, STORE_FILE}:
         raise ValueError(
             f"the files are {', '.join(map(ascii, document))[:200] or 'missing'};"
-            " a backup has kvp2p.toml, store.mdb and perhaps cluster.key"
+            " a backup has kvp2p.toml and store.mdb"
         )
     files = {}
     for name, fields in document.items():

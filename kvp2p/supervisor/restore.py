@@ -28,7 +28,7 @@ from pathlib import Path
 from typing import IO
 
 from kvp2p.atomic_file import sync_directory
-from kvp2p.config import CONFIG_FILE, KEY_FILE, STORE_DIRECTORY, load_config
+from kvp2p.config import CONFIG_FILE, STORE_DIRECTORY, load_config
 from kvp2p.core.transaction.apply import mark_restored
 from kvp2p.errors import (
     ConfigError,
@@ -59,7 +59,6 @@ from kvp2p.supervisor.encrypt_node import write_setting
 _CHUNK_BYTES = 1 << 20
 _PLACES = {
     CONFIG_FILE: CONFIG_FILE,
-    KEY_FILE: KEY_FILE,
     STORE_FILE: f"{STORE_DIRECTORY}/{DATA_FILE}",
 }
 

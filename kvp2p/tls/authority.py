@@ -82,12 +82,8 @@ def create_authority(
     cluster_key: bytes,
     now: float,
     replaced: Authority | None = None,
-    plain_members: Iterable[NodeId] = (),
 ) -> Authority:
-    """Create an authority for a cluster, or the successor of `replaced`.
-
-    `plain_members` are the nodes that may still use links without TLS.
-    """
+    """Create an authority for a cluster, or the successor of `replaced`."""
     key = ec.generate_private_key(ec.SECP256R1())
     # Each authority has its own name. Otherwise a client that trusts several of them could not tell
     # which one has issued a certificate.
@@ -105,10 +101,9 @@ def create_authority(
             bridge = _sign(older_key, older.subject, key, name)
             bridges = (bridge, *replaced.bridges)[:PREVIOUS_MAX]
         previous = (replaced.certificate, *replaced.previous)[:PREVIOUS_MAX]
-        plain_members = replaced.plain_members
     nonce = os.urandom(_NONCE_BYTES)
     sealed = nonce + AESGCM(cluster_key).encrypt(nonce, _private_pem(key).encode(), _SEAL)
-    return Authority(certificate, sealed, bridges, previous, tuple(sorted(plain_members)))
+    return Authority(certificate, sealed, bridges, previous)
 
 
 def unseal(authority: Authority, cluster_key: bytes) -> str:

@@ -34,7 +34,7 @@ async def test_authority_is_not_replaced_while_a_removed_node_is_a_candidate(
             CANDIDATES_KEY: encode_candidates([Seat(REMOVED)]),
         }
         with served.node.store.write() as txn:
-            txn.set_credentials(Credentials(b"k" * 32, create_private_key()))
+            txn.set_credentials(Credentials(b"k" * 32, create_private_key(), "", 0))
             for key, value in rows.items():
                 txn.put_row(SYSTEM_NAMESPACE, key, value_row(1, value))
         refused = await served.client.post("/admin/v1/authority/rotate")

@@ -592,14 +592,12 @@ def test_status_reports_traffic_without_encryption_and_certificates_that_end(
     node.says = {
         "certificate_expires_at": int(time.time()) + 86_400,
         "certificate_problem": "the key is missing",
-        "links_without_tls": ["2" * 32],
         "plain_http": True,
     }
     told = kvp2p("status").err
     for words in (
         "replace that file",
         "n1 cannot use its new certificate: the key is missing.",
-        "n1 has links without encryption to 22222222.",
         "n1 answers plain HTTP from other machines",
     ):
         assert words in told

@@ -45,12 +45,9 @@ def test_name_of_the_directory_is_the_default_name_of_the_node(kvp2p: Run, tmp_p
         assert view.transaction.identity.name == "office-3"
 
 
-def test_copied_key_file_is_refused_with_the_new_way_to_join(kvp2p: Run, tmp_path: Path) -> None:
-    join = ["--join", "ws://127.0.0.1:8789", "--cluster-key-file", "cluster.key"]
+def test_address_is_refused_as_a_join_token(kvp2p: Run, tmp_path: Path) -> None:
+    join = ["--join", "ws://127.0.0.1:8789"]
     result = kvp2p("init", "--dir", str(tmp_path / "n2"), "--name", "n2", *join)
-    assert result.status == 2
-    assert "run `kvp2p join-token create` on a machine of the cluster" in result.err
-    result = kvp2p("init", "--dir", str(tmp_path / "n2"), "--name", "n2", *join[:2])
     assert result.status == 2
     assert "ws://127.0.0.1:8789 is only an address" in result.err
     assert not (tmp_path / "n2").exists()
@@ -63,7 +60,7 @@ def test_copied_key_file_is_refused_with_the_new_way_to_join(kvp2p: Run, tmp_pat
         ["--name", "n 1"],
         ["--name", "n1", "--data-port", "70000"],
         ["--name", "n1", "--data-port", "9000", "--api-port", "9000"],
-        ["--name", "n1", "--join", "http://127.0.0.1:1", "--cluster-key-file", "nowhere"],
+        ["--name", "n1", "--join", "http://127.0.0.1:1"],
     ],
     ids=" ".join,
 )

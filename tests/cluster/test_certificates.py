@@ -1,4 +1,4 @@
-"""Certificates of real nodes: joining, rotation, removal, and moving over from older versions."""
+"""Certificates of real nodes: joining, rotation and removal."""
 
 import json
 import socket
@@ -8,15 +8,10 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-import lmdb
 import pytest
 
 from kvp2p import Replica
-from kvp2p.core.data.admission_rows import AUTHORITY_KEY, admitted_key
-from kvp2p.core.data.operations import Delete, Ending
 from kvp2p.errors import ConfigError
-from kvp2p.ids import SYSTEM_NAMESPACE, NodeId
-from kvp2p.store.meta_table import CREDENTIALS
 from kvp2p.supervisor.data_directory import create_member
 from kvp2p.tls.contexts import client_context
 from scripts.programs.cluster.node_status import http_request
@@ -25,7 +20,6 @@ from scripts.programs.cluster.start_nodes import restart_node
 from scripts.programs.cluster.state_file import CannotError
 from tests.audit.logs import lines_of, wait_until
 from tests.cluster.rig import (
-    SECONDS_MAX,
     Cluster,
     clients_of,
     in_thread,
@@ -33,7 +27,6 @@ from tests.cluster.rig import (
     until,
     until_equal,
 )
-from tests.supervisor.members import old_key_file
 
 pytestmark = [pytest.mark.slow, pytest.mark.deadline_s(120)]
 ROOT = Path(__file__).parents[2]
@@ -110,42 +103,6 @@ def test_machine_that_joined_but_never_started_is_shown_and_can_be_removed(
     assert f"kvp2p member remove {node}" in cluster.kvp2p("status")
     cluster.kvp2p("member", "remove", node, "--yes")
     assert node not in cluster.kvp2p("status")
-
-
-def test_old_cluster_moves_over_to_tls() -> None:
-    with running_cluster() as cluster:
-        ids = {name: NodeId(bytes.fromhex(cluster.status_of(name)["node_id"])) for name in NODES}
-        rows = [AUTHORITY_KEY, *map(admitted_key, ids.values())]
-        outcome = cluster.submit("n1", *(Delete(SYSTEM_NAMESPACE, key) for key in rows))
-        assert outcome.ending is Ending.ACKED
-        cluster.run("stop")
-        for name in NODES:
-            make_old(cluster, name)
-        cluster.start()
-        deadline = time.monotonic() + SECONDS_MAX
-        while any(
-            cluster.status_of(name)["links_without_tls"]
-            or not cluster.status_of(name)["certificate_expires_at"]
-            or len(cluster.status_of(name)["peers"]) < 2
-            for name in NODES
-        ):
-            assert time.monotonic() < deadline, "the links are still not encrypted"
-            time.sleep(0.1)
-        assert cluster.metric("n1", "kvp2p_node_links_without_tls") == 0
-
-
-def make_old(cluster: Cluster, name: str) -> None:
-    """Change a directory into one of an older version, which had its key in a file."""
-    directory = cluster.node(name).directory
-    with Replica(directory) as replica, replica.view() as view:
-        identity, credentials = view.transaction.identity, view.transaction.credentials
-    assert credentials is not None
-    with lmdb.open(str(directory / "store"), max_dbs=16, map_size=1 << 30) as environment:
-        table = environment.open_db(b"meta")
-        with environment.begin(write=True) as transaction:
-            transaction.delete(CREDENTIALS.name, db=table)
-    key_file = directory / "cluster.key"
-    old_key_file(key_file, identity.cluster, identity.account, credentials.cluster_key)
 
 
 def test_removed_node_gets_nothing_but_the_news(cluster: Cluster) -> None:

@@ -24,7 +24,7 @@ from kvp2p.core.data.system_rows import removed_key
 from kvp2p.ids import VERSION_ZERO, NodeId
 
 NODE = NodeId(b"n" * 16)
-AUTHORITY = Authority("newest", b"key", ("bridge",), ("older", "oldest"), (NODE,))
+AUTHORITY = Authority("newest", b"key", ("bridge",), ("older", "oldest"))
 
 
 def test_authority_is_the_same_after_storing_it() -> None:

@@ -10,12 +10,11 @@ from pathlib import Path
 import lmdb
 import pytest
 
-from kvp2p.store.meta_table import CREDENTIALS, FORMAT_KEY
+from kvp2p.store.meta_table import FORMAT_KEY
 from kvp2p.store.tables import META
 from kvp2p.supervisor.data_directory import create_cluster
 from kvp2p.supervisor.startup_checks import lock_directory
 from tests.store.disk_shim import shim_environment
-from tests.supervisor.members import old_key_file
 
 pytestmark = pytest.mark.slow
 
@@ -57,21 +56,6 @@ def test_other_format_is_refused_with_the_next_step(directory: Path) -> None:
     assert "child_cannot_start" in stderr
     assert "store has format 99, made by kvp2p 7.1.0" in stderr
     assert "Use the kvp2p that made it" in stderr
-
-
-def test_key_of_another_cluster_is_refused_with_the_ids_of_both_clusters(
-    directory: Path, short_tmp_path: Path
-) -> None:
-    other = create_cluster(short_tmp_path / "other", "n1")
-    # A directory of an older version has no credentials in its store.
-    with lmdb.open(str(directory / "store"), max_dbs=16, lib_version=0) as environment:
-        table = environment.open_db(META.encode())
-        with environment.begin(write=True) as transaction:
-            transaction.delete(CREDENTIALS.name, db=table)
-    old_key_file(directory / "cluster.key", other.cluster_id, other.account_id, bytes(32))
-    stderr = serve(directory)
-    assert f"but cluster.key to cluster {other.cluster_id.hex()}" in stderr
-    assert "Put back the cluster.key of this node, or create a new node" in stderr
 
 
 def test_directory_of_a_running_node_is_refused_with_the_process_id(directory: Path) -> None:

@@ -36,7 +36,7 @@ class Security:
     """Admits one node that has SECRET."""
 
     def __init__(self, authority: Authority = AUTHORITY, shown: Authority = AUTHORITY) -> None:
-        self.server_context: ssl.SSLContext | None = contexts(node_id("a"), authority)[0]
+        self.server_context: ssl.SSLContext = contexts(node_id("a"), authority)[0]
         self.authority_certificate = shown.certificate
         self.admitted: dict[NodeId, bytes] = {}
         self.asked = 0

@@ -17,7 +17,7 @@ class Security:
     def __init__(self, name: str) -> None:
         self.refused: set[NodeId] = set()
         self.authority_certificate = AUTHORITY.certificate
-        self.server_context: ssl.SSLContext | None
+        self.server_context: ssl.SSLContext
         self.server_context, self._client_context = contexts(node_id(name))
 
     def client_context(self, node: NodeId | None) -> ssl.SSLContext | None:

@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import NoReturn
 
 import pytest
-import trio
 
 from kvp2p.config import load_config
 from kvp2p.core.data.admission_rows import (
@@ -20,10 +19,8 @@ from kvp2p.core.data.admission_rows import (
     encode_authority,
 )
 from kvp2p.core.data.entry import Kind, encode_row
-from kvp2p.core.data.operations import Condition, Ending, Operation, Outcome, Put
-from kvp2p.core.data.system_rows import encode_removed, removed_key
 from kvp2p.core.transaction.apply import mark_restored
-from kvp2p.errors import RequestError, StoreFull
+from kvp2p.errors import RequestError, StoreFormatError, StoreFull
 from kvp2p.ids import DISK_BYTES, SYSTEM_NAMESPACE, DiskId, NodeId, Version
 from kvp2p.net.handshake import Refusal
 from kvp2p.net.tcp_stream import PeerCertificate
@@ -38,7 +35,7 @@ from kvp2p.supervisor.data_directory import Created, create_cluster
 from kvp2p.tls.authority import create_authority, create_private_key, public_key_of
 from tests.audit.logs import opened as audit_log
 from tests.audit.logs import wait_until
-from tests.supervisor.members import member_of, old_key_file
+from tests.supervisor.members import member_of
 
 OTHER = NodeId(b"o" * 16)
 OTHER_KEY = public_key_of(create_private_key())
@@ -94,7 +91,6 @@ def test_link_needs_the_key_with_which_the_cluster_has_admitted_the_node(first: 
         stranger = NodeId(b"x" * 16)
         assert incoming(certificates, stranger, shown(stranger)) is Refusal.NOT_ADMITTED
         assert incoming(certificates, OTHER, None) is Refusal.NOT_ENCRYPTED
-        assert certificates.client_context(OTHER) is not None
 
 
 def test_new_member_links_only_to_nodes_that_it_dials_until_it_has_the_rows(
@@ -129,7 +125,6 @@ def test_new_member_trusts_only_the_newest_authority(first: Created, tmp_path: P
     for created, count in ((first, 2), (member_of(first, tmp_path / "n2"), 1)):
         with opened(created) as certificates:
             context = certificates.client_context(OTHER)
-            assert context is not None
             assert len(context.get_ca_certs()) == count
 
 
@@ -184,24 +179,6 @@ async def test_nobody_joins_if_the_log_must_have_it_and_cannot_be_written(
     assert caught.value.code == "audit_log_unavailable"
 
 
-async def test_first_authority_of_an_old_cluster_wins(
-    first: Created, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    submitted: list[Operation] = []
-
-    async def submit(_self: Certificates, operations: tuple[Operation, ...]) -> Outcome:
-        await trio.lowlevel.checkpoint()
-        submitted.extend(operations)
-        return Outcome(Ending.ACKED)
-
-    monkeypatch.setattr(Certificates, "_submit", submit)
-    with opened(first) as certificates:
-        await certificates._create_authority([OTHER])
-    (put,) = submitted
-    assert isinstance(put, Put)
-    assert (put.key, put.condition) == (AUTHORITY_KEY, Condition.ABSENT)
-
-
 def test_missing_ca_file_is_written_again_and_a_full_disk_does_no_harm(
     first: Created, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -239,37 +216,8 @@ def test_new_authority_or_another_host_name_gives_a_new_certificate(first: Creat
         assert certificates.authority_certificate == authority.certificate
 
 
-def test_old_directory_keeps_its_key_and_uses_links_without_tls(first: Created) -> None:
+def test_store_without_credentials_is_rejected(first: Created) -> None:
     with LmdbStore.open(first.directory / "store") as store, store.write() as txn:
         txn.tables.delete(META, CREDENTIALS.name)
-        txn.delete_row(SYSTEM_NAMESPACE, AUTHORITY_KEY)
-    path = old_key_file(first.directory / "cluster.key", first.cluster_id, first.account_id, KEY)
-    with opened(first) as certificates:
-        assert certificates.credentials.cluster_key == KEY
-        assert certificates.server_context is None
-        assert certificates.client_context(OTHER) is None
-        assert incoming(certificates, OTHER, None) is None
-        own = certificates.credentials
-    assert not path.exists(), "the store has the key now"
-    # The first upgraded node has created an authority. Both nodes may still use plain links.
-    authority = create_authority(first.cluster_id, KEY, 0, plain_members=[OTHER, first.node_id])
-    put(first, AUTHORITY_KEY, encode_authority(authority))
-    with opened(first) as certificates:
-        assert certificates.credentials.private_key == own.private_key
-        assert incoming(certificates, OTHER, None) is None
-        assert certificates.client_context(OTHER) is None
-        stranger = NodeId(b"x" * 16)
-        assert incoming(certificates, stranger, shown(stranger)) is Refusal.NOT_ADMITTED
-    put(first, *admission(first.node_id, public_key_of(own.private_key))[1:3])
-    with opened(first) as certificates:
-        assert incoming(certificates, OTHER, None) is None
-    put(first, removed_key(OTHER), encode_removed("n9", 1))
-    with opened(first) as certificates:
-        assert incoming(certificates, OTHER, None) is Refusal.NOT_ENCRYPTED
-    put(first, *admission(OTHER, OTHER_KEY)[1:3])
-    with opened(first) as certificates:
-        assert incoming(certificates, OTHER, None) is Refusal.NOT_ENCRYPTED
-        assert certificates.client_context(OTHER) is not None
-
-
-KEY = b"k" * 32
+    with pytest.raises(StoreFormatError, match="has no credentials"), opened(first):
+        pass

@@ -1,9 +1,8 @@
-"""Members of a cluster that does not run, and key files of older versions."""
+"""Members of a cluster that does not run."""
 
 from collections.abc import Mapping
 from pathlib import Path
 
-from kvp2p.ids import AccountId, ClusterId
 from kvp2p.net.joining import Welcome
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.supervisor.data_directory import Created, NewCluster, _create
@@ -21,9 +20,3 @@ def member_of(
     welcome = Welcome(identity.cluster, identity.account, known.cluster_key, known.authority)
     join = {"join": ["wss://127.0.0.1:1"]}
     return _create(directory, directory.name, {**join, **(settings or {})}, NewCluster(welcome, ""))
-
-
-def old_key_file(path: Path, cluster: ClusterId, account: AccountId, key: bytes) -> Path:
-    """Write the key file that older versions of kvp2p had in each data directory."""
-    path.write_text(f"cluster {cluster.hex()}\nkey {key.hex()}\naccount {account.hex()}\n")
-    return path

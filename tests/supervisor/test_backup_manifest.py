@@ -19,7 +19,6 @@ VALID = Manifest(
     other_members=2,
     files={
         "kvp2p.toml": StoredFile(bytes=0, blake2b="1a" * 32),
-        "cluster.key": StoredFile(bytes=150, blake2b="2b" * 32),
         "store.mdb": StoredFile(bytes=1 << 40, blake2b="3c" * 32),
     },
 )

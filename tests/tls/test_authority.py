@@ -119,11 +119,6 @@ def test_private_key_of_the_authority_needs_the_key_of_the_cluster() -> None:
         unseal(authority, os.urandom(32))
 
 
-def test_successor_keeps_the_members_that_may_use_links_without_tls() -> None:
-    first = create_authority(CLUSTER, KEY, 0, plain_members=[NODE])
-    assert create_authority(CLUSTER, KEY, 0, replaced=first).plain_members == (NODE,)
-
-
 def test_authority_row_can_be_decoded_and_stays_small() -> None:
     for authority in successors(PREVIOUS_MAX + 2):
         row = encode_authority(authority)

@@ -7,10 +7,8 @@ has admitted the node. So a removed member, which still knows how to issue certi
 as another member.
 In and out: typed values in, (key, compact JSON) out, and back. An invalid row counts as missing.
 
-    tls/authority        {"certificate", "sealed_key", "bridges", "previous", "plain"}
-                         The certificate authority, see `tls/authority.py`. `plain` lists members of
-                         a cluster that is older than TLS. They may use links without TLS until they
-                         are admitted.
+    tls/authority        {"certificate", "sealed_key", "bridges", "previous"}
+                         The certificate authority, see `tls/authority.py`.
     admitted/{32 hex}    {"key"}: the public key of a member, as the SHA-256 hash of its
                          SubjectPublicKeyInfo (64 hex).
     join/{64 hex}        {}: a join token that was not used yet, as the SHA-256 hash of its secret.
@@ -51,7 +49,6 @@ class Authority:
     sealed_key: bytes
     bridges: tuple[str, ...] = ()
     previous: tuple[str, ...] = ()
-    plain_members: tuple[NodeId, ...] = ()
 
     @property
     def trusted(self) -> str:
@@ -67,7 +64,6 @@ def encode_authority(authority: Authority) -> bytes:
             "sealed_key": authority.sealed_key.hex(),
             "bridges": authority.bridges,
             "previous": authority.previous,
-            "plain": [node.hex() for node in authority.plain_members],
         }
     )
 
@@ -84,7 +80,6 @@ def decode_authority(value: bytes) -> Authority | None:
             bytes.fromhex(fields["sealed_key"]),
             tuple(fields["bridges"]),
             tuple(fields["previous"]),
-            tuple(NodeId(bytes.fromhex(node)) for node in fields["plain"]),
         )
     except _UNREADABLE:
         return None

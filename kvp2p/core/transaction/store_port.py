@@ -190,7 +190,7 @@ class ReadTransaction(Protocol):
 
     @property
     def credentials(self) -> Credentials | None:
-        """The secrets of this node. None if an older version of kvp2p has created the store."""
+        """The secrets of this node. None in a simulation, and until `kvp2p init` stores them."""
         ...
 
     def row(self, namespace: NamespaceId, key: bytes) -> bytes | None:
