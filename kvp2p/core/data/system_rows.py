@@ -92,7 +92,7 @@ class Permission(StrEnum):
 class Namespace:
     """A namespace that is not deleted.
 
-    The stored row has no field `jurisdiction` if it is "". Rows of older versions never have it.
+    The stored row has no field `jurisdiction` if it is "".
     """
 
     namespace: NamespaceId
@@ -121,8 +121,7 @@ class Token:
     `expires_at` is in unix seconds. 0 means that the token never expires. A limit of 0 means that
     there is none. `addresses` are the IP ranges from which the token may be used, such as
     `10.0.0.0/8`. A range that begins with "!" is excluded. Without ranges, every address may use
-    the token. The stored row has only the limits and ranges that are set. Rows of older versions
-    never have them.
+    the token. The stored row has only the limits and ranges that are set.
     """
 
     # SHA-256 of the token. A token has 256 random bits, so it needs no salt.

@@ -66,7 +66,6 @@ function nodeTable(members) {
     missing?.length ? badge(cells.LINKS, "warn") : cells.LINKS;
   const keys = ({ namespaces }) => number(namespaces.reduce((sum, one) => sum + one.keys, 0));
   const disk = (status) => {
-    if (status.store_bytes === undefined) return "-"; // a node of an older version
     const free = `${size(status.disk_free_bytes)} free`;
     return [size(status.store_bytes), " ", status.disk_full ? badge("full", "bad") : dim(free)];
   };
