@@ -112,8 +112,7 @@ def _authority_of(view: View) -> tuple[Authority, Version]:
     if row is None or authority is None:
         raise RequestError(
             "not_ready",
-            "the cluster has no certificate authority yet; a node creates it some seconds after its"
-            " start. Try again",
+            "this node has not received the certificate authority yet. Try again",
         )
     return authority, row_version(row)
 

@@ -119,16 +119,9 @@ def create(
         "namespaces": namespace or None,
         "account": account,
         "expires_at": None if expires_in is None else int(time.time()) + expires_in,
-    }
-    # Older nodes do not know these fields. So send only those that are set.
-    document |= {
-        name: value
-        for name, value in (
-            ("requests_per_second", requests_per_second),
-            ("bytes_per_second", bytes_per_second),
-            ("addresses", address),
-        )
-        if value
+        "requests_per_second": requests_per_second,
+        "bytes_per_second": bytes_per_second,
+        "addresses": address or None,
     }
     created = session.api("POST", "/admin/v1/tokens", document)
     with undone_if_not_printed(lambda: _revoke_unseen(session, created["id"])):

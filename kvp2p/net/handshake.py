@@ -59,7 +59,7 @@ ADDRESS_CHARS_MAX: Final = 64
 _DOMAIN: Final = b"kvp2p link"
 _HELLO, _PROOF, _ACCEPT, _REFUSE = 1, 2, 3, 4
 _COPY_FIELDS: Final = 5  # of a refusal with the reason `copied_node_id`
-_HELLO_FIELDS: Final = 8  # later versions may add fields: they are ignored, but the MAC covers them
+_HELLO_FIELDS: Final = 9  # later versions may add fields: they are ignored, but the MAC covers them
 
 
 class Refusal(StrEnum):
@@ -303,7 +303,7 @@ class Handshake:
         if (node, instance) == (local.node, local.instance):
             raise HandshakeRefused(Refusal.SELF, "this node has dialled itself")
         self._other_hello = data
-        self._peer = Peer(node, instance, is_copy=fields[8:9] == [True])
+        self._peer = Peer(node, instance, is_copy=fields[8] is True)
 
     def _check_proof(self, fields: list[CborValue]) -> None:
         try:

@@ -123,7 +123,7 @@ def _encrypt(
     path, present = directory / CONFIG_FILE, config.master_key
     process = running_supervisor(directory / LOCK_FILE)
     if process is not None:
-        _require_able_node(directory, process, chosen)
+        _require_able_node(process, chosen)
     with LmdbStore.open(directory / STORE_DIRECTORY, map_bytes=config.store.map_bytes) as store:
         ring = key_ring(store)
         accepted = [] if ring is None else ring.fingerprints()
@@ -206,7 +206,7 @@ def _require_owner(directory: Path) -> None:
         raise ConfigError(f"{directory} belongs to the user {name}; run the command as this user")
 
 
-def _require_able_node(directory: Path, process: int, setting: str) -> None:
+def _require_able_node(process: int, setting: str) -> None:
     """Raise ConfigError if the running node could not read the encrypted store."""
     kind, _, name = setting.partition(":")
     if kind != "environment":

@@ -202,6 +202,7 @@ async def no_hello(cluster: Cluster) -> str:
             NODE_PREFIX * 2,
             b"byhand.1",
             b"1" * 32,
+            False,
         ]
     )
     endings = set()

@@ -326,7 +326,7 @@ def test_token_is_created_with_limits_and_listed_with_them(kvp2p: Run, node: Nod
         "addresses": ["10.0.0.0/8", "!10.0.0.1"],
     }
     assert limited.items() >= limits.items()
-    assert free.keys().isdisjoint(limits)
+    assert free.items() >= dict.fromkeys(limits).items()
     node.tokens[0] |= limits
     lines = kvp2p("token", "list").out.decode().splitlines()
     assert lines[0].endswith("\tLIMITS")

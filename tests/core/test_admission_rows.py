@@ -33,7 +33,7 @@ def test_authority_is_the_same_after_storing_it() -> None:
 
 
 @pytest.mark.parametrize(
-    "fields", [{"certificate": ""}, {"sealed_key": "no hex"}, {"previous": [5]}, {"plain": None}]
+    "fields", [{"certificate": ""}, {"sealed_key": "no hex"}, {"previous": [5]}, {"bridges": None}]
 )
 def test_invalid_authority_counts_as_missing(fields: dict[str, object]) -> None:
     assert decode_authority(b"[") is None

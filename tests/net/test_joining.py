@@ -43,8 +43,8 @@ class Security:
         self.takes_seconds = 0.0
         self.refusal = "the join token was used already"
 
-    def client_context(self, node: NodeId | None) -> ssl.SSLContext | None:
-        return None
+    def client_context(self, node: NodeId | None) -> ssl.SSLContext:
+        raise AssertionError("this mesh dials no node")
 
     def objection(
         self, node: NodeId, certificate: PeerCertificate | None, *, is_dialled: bool

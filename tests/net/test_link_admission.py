@@ -20,7 +20,7 @@ class Security:
         self.server_context: ssl.SSLContext
         self.server_context, self._client_context = contexts(node_id(name))
 
-    def client_context(self, node: NodeId | None) -> ssl.SSLContext | None:
+    def client_context(self, node: NodeId | None) -> ssl.SSLContext:
         return self._client_context
 
     def objection(

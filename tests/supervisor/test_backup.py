@@ -20,7 +20,6 @@ from kvp2p.core.transaction.apply import apply_batch
 from kvp2p.errors import ConfigError, StoreCorrupt, StoreError, StoreFormatError
 from kvp2p.ids import DiskId, Issuer, NamespaceId, NodeId, Stamp, make_version
 from kvp2p.store.lmdb_store import LmdbStore
-from kvp2p.store.read_transaction import StoreReadTransaction
 from kvp2p.store.scrub import check_store
 from kvp2p.supervisor.backup import make_backup
 from kvp2p.supervisor.backup_manifest import MANIFEST_BYTES
@@ -245,14 +244,6 @@ def test_backup_of_a_directory_without_a_node_is_refused(tmp_path: Path) -> None
     with pytest.raises(ConfigError, match="kvp2p init"):
         make_backup(tmp_path, tmp_path / "backup")
     assert list(tmp_path.iterdir()) == []
-
-
-def test_backup_of_a_node_that_is_older_than_tls_is_refused(
-    node: Created, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(StoreReadTransaction, "credentials", None)
-    with pytest.raises(ConfigError, match="start the node once with this version"):
-        make_backup(node.directory, tmp_path / "backup")
 
 
 class StopError(Exception):
