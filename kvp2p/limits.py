@@ -210,7 +210,7 @@ CLOCK_OFFSET_MS_MAX: Final = 366 * 86_400_000
 # --- Messages between nodes
 
 MESH_MESSAGE_BYTES_MAX: Final = 256 * 1024  # one websocket message; larger ones would delay pings
-FRAME_BYTES_MAX: Final = 224 * 1024  # rows in one frame or walk part, before encoding
+FRAME_BYTES_MAX: Final = 224 * 1024  # rows in one frame or snapshot part, before encoding
 FRAME_POSITIONS_MAX: Final = 4_096
 CBOR_DEPTH_MAX: Final = 8  # nested arrays; the deepest message has 5 levels
 HANDSHAKE_BYTES_MAX: Final = 512  # one message of a handshake; a hello has 88 bytes
@@ -241,13 +241,13 @@ SHARED_PAYLOAD_BYTES_MAX: Final = 16 * 1024
 # largest message. Guess.
 LINK_PROGRESS_BYTES_MIN: Final = 16 * 1024
 
-# --- Candidates: the nodes that elect the leader and confirm its writes
+# --- Voters: the nodes that elect the leader and acknowledge its writes
 
-CANDIDATES_DEFAULT: Final = 3  # writes go on when one of them is lost
-CANDIDATES_MAX: Final = 9  # each write waits for most of them; guess
-# A candidate that is gone for this long is replaced by another node. Guess: longer than a reboot,
+VOTERS_DEFAULT: Final = 3  # writes go on when one of them is lost
+VOTERS_MAX: Final = 9  # each write waits for most of them; guess
+# A voter that is gone for this long is replaced by another node. Guess: longer than a reboot,
 # shorter than a night.
-REPLACE_CANDIDATE_S: Final = 3_600
+REPLACE_VOTER_S: Final = 3_600
 REMOVED_MEMBERS_MAX: Final = 4_096  # removed members that a node knows; guess
 # A leader that hands over continues to lead if no other node leads after this time. Guess.
 HANDOVER_MS_MAX: Final = 5_000
@@ -255,7 +255,7 @@ HANDOVER_MS_MAX: Final = 5_000
 # once. An election takes 2 to 6 s.
 LEADERLESS_MS_MAX: Final = 10_000
 
-# --- Anti-entropy: pulls and walks
+# --- Anti-entropy: pulls and snapshots
 
 PULL_BYTES_MAX: Final = 2 * 1024 * 1024
 PULLS_MAX: Final = 4  # pulls in flight
@@ -266,22 +266,22 @@ PERSIST_BYTES_IN_FLIGHT_MAX: Final = 16 * 1024 * 1024
 # A smaller batch of received rows counts as this many bytes towards PERSIST_BYTES_IN_FLIGHT_MAX. So
 # at most 256 batches are ahead of a client's write. They keep the disk busy for about 10 ms. Guess.
 BATCH_BYTES_MIN: Final = 64 * 1024
-# Parts of a walk that a peer sends for one request. They take 2 MiB of this node's memory. Guess:
-# the time between two requests is then a small part of the walk.
-WALK_PARTS_MAX: Final = 8
-# Local rows that one transaction compares with a part of a walk; guess.
-WALK_ROWS_COMPARED_MAX: Final = 4_096
+# Parts of a snapshot that a peer sends for one request. They take 2 MiB of this node's memory.
+# Guess: the time between two requests is then a small part of the snapshot.
+SNAPSHOT_PARTS_MAX: Final = 8
+# Local rows that one transaction compares with a part of a snapshot; guess.
+SNAPSHOT_ROWS_COMPARED_MAX: Final = 4_096
 
 # --- Issuers: one for each start of a leader, until a Purge removes it
 
-# A walk part must have room for the largest row and the whole vector. A value takes 196 608 bytes,
-# metadata 1 024, the row's key and the keys at both ends of the part 528 each, the vector
+# A snapshot part must have room for the largest row and the whole vector. A value takes 196 608
+# bytes, metadata 1 024, the row's key and the keys at both ends of the part 528 each, the vector
 # 20 + 20 * 2 048, and the CBOR heads about 100. Together these are 240 300 bytes of the 262 139
 # that fit.
 VECTOR_ISSUERS_MAX: Final = 2_048
-# A walk part also lists the issuers of rows above the vector. They take up to 10 260 bytes of the
+# A snapshot part also lists the issuers of uncovered rows. They take up to 10 260 bytes of the
 # room that is left.
-WALK_ABOVE_ISSUERS_MAX: Final = 512
+UNCOVERED_ISSUERS_MAX: Final = 512
 ISSUER_ROWS_MAX: Final = 2 * VECTOR_ISSUERS_MAX  # system rows of issuers that a node reads; guess
 # If the vector has this many issuers or more, each start of a leader logs a warning; guess.
 ISSUERS_WARNING_AT: Final = VECTOR_ISSUERS_MAX // 2

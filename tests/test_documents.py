@@ -275,7 +275,7 @@ def test_readme_writes_without_the_first_leader(five_minutes: FiveMinutes) -> No
     printed = run_shell(commands, ROOT, five_minutes.environment)
     assert "\ndark" in printed
     assert [line.split()[2] for line in printed.splitlines() if line.startswith("n1\t")] == [
-        "candidate"
+        "voter"
     ]
     (program,) = code_blocks(ROOT / "README.md", "Five minutes", "python")
     program = program.replace("/tmp/kv", str(five_minutes.directory))  # noqa: S108
@@ -296,13 +296,13 @@ def test_documented_commands_keep_a_cluster_alive_that_loses_its_machines(
 
     def run(commands: str) -> str:
         # Without a terminal, the commands cannot ask. `status` reports problems by its exit code.
-        commands = re.sub(r"(kvp2p \w+ (remove|promote) \w+)", r"\1 --yes", commands)
+        commands = re.sub(r"(kvp2p \w+ (remove|force) \w+)", r"\1 --yes", commands)
         commands = re.sub(r"(kvp2p status) ", r"\1 || true ", commands)
         return run_shell(f"exec 2>&1\n{commands}", directory, environment)
 
-    candidates, acknowledge = code_blocks(document, "Choose the candidates")
+    voters, acknowledge = code_blocks(document, "Choose the voters")
     *_, ready = code_blocks(document, "Watch it")
-    run((candidates + acknowledge + ready).replace("curl ", "curl -sS --fail "))
+    run((voters + acknowledge + ready).replace("curl ", "curl -sS --fail "))
     wait, move = code_blocks(document, "Planned maintenance")
     assert "n2 leads. It took" in run(wait + move)
     one_lost, most_lost, journal = code_blocks(document, "A machine is lost")

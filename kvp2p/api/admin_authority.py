@@ -32,7 +32,7 @@ from kvp2p.core.data.admission_rows import (
 from kvp2p.core.data.entry import ROW_HEAD_BYTES, is_value, row_version
 from kvp2p.core.data.operations import Condition, Ending, Put
 from kvp2p.core.data.system_rows import Permission
-from kvp2p.core.transaction.system_state import candidates_of, removed_members_of
+from kvp2p.core.transaction.system_state import removed_members_of, voters_of
 from kvp2p.errors import RequestError
 from kvp2p.ids import SYSTEM_NAMESPACE, Version
 from kvp2p.limits import WRITE_DEADLINE_MS
@@ -76,12 +76,12 @@ class AdminAuthority:
             authority, version = _authority_of(view)
             transaction = view.transaction
             identity, credentials = transaction.identity, transaction.credentials
-            if removed_members_of(transaction) & candidates_of(transaction).nodes():
+            if removed_members_of(transaction) & voters_of(transaction).nodes():
                 # It still gets all data, so it would also get the key of the new authority.
                 raise RequestError(
                     "bad_request",
-                    "a removed node is still a candidate. Wait until `kvp2p status` names another "
-                    "candidate in its place, then try again",
+                    "a removed node is still a voter. Wait until `kvp2p status` names another "
+                    "voter in its place, then try again",
                 )
         assert credentials is not None, "`kvp2p init` has created them"
 

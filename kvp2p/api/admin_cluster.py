@@ -2,8 +2,8 @@
 
 Decides: which changes are rejected before anything is written.
 Keeps true: a change of the settings, and the removal of a member, is a write to the system
-namespace. It reaches every node like any other write. Orders about the leader go to the node
-process, which knows whether they are possible.
+namespace. It reaches every node like any other write. Admin commands about the leader go to the
+node process, which knows whether they are possible.
 In and out: requests of an admin of the cluster in, JSON out.
 """
 
@@ -45,7 +45,7 @@ from kvp2p.core.data.system_rows import (
     settings_as_json,
 )
 from kvp2p.core.transaction.system_state import settings_of
-from kvp2p.core.transaction.unconfirmed_writes import UnconfirmedWrite, unconfirmed_writes
+from kvp2p.core.transaction.unacked_writes import UnackedWrite, unacked_writes
 from kvp2p.errors import RequestError
 from kvp2p.ids import (
     ID_BYTES,
@@ -56,11 +56,11 @@ from kvp2p.ids import (
     NodeId,
     version_stamp,
 )
-from kvp2p.limits import CANDIDATES_MAX, JOURNAL_WRITES_MAX, WRITE_DEADLINE_MS
+from kvp2p.limits import JOURNAL_WRITES_MAX, VOTERS_MAX, WRITE_DEADLINE_MS
 from kvp2p.runtime.node_client import NodeClient
-from kvp2p.runtime.node_client_requests import Order
+from kvp2p.runtime.node_client_requests import AdminCommand
 from kvp2p.store.replica_reader import View
-from kvp2p.wire.local_messages import CloseIssuer, MoveLeader, Promote
+from kvp2p.wire.local_messages import CloseIssuer, ForceLeader, MoveLeader
 
 _REPLACE_AFTER_S_MAX: Final = 365 * 86_400  # guess: a year is longer than any useful setting
 
@@ -107,15 +107,15 @@ class AdminCluster:
         self._permissions.require(request, Permission.ADMIN)
         successor = _parse_node((await read_object(request)).get("node_id"))
         guarded(request).subject = successor.hex()
-        return await self._order(request, lambda number: MoveLeader(number, successor))
+        return await self._admin_command(request, lambda number: MoveLeader(number, successor))
 
-    async def promote(self, request: Request) -> Response:
-        """Make this node the leader and the only candidate, without asking the others.
+    async def force_leader(self, request: Request) -> Response:
+        """Make this node the leader and the only voter, without asking the others.
 
         The operator who sends this request accepts that writes of missing nodes may be lost.
         """
         self._permissions.require(request, Permission.ADMIN)
-        return await self._order(request, Promote)
+        return await self._admin_command(request, ForceLeader)
 
     async def close_issuer(self, request: Request) -> Response:
         """Close an issuer. The operator who sends this request promises that no node will add to
@@ -123,17 +123,17 @@ class AdminCluster:
         """
         self._permissions.require(request, Permission.ADMIN)
         issuer = Issuer(_parse_hex(request.path_params["issuer"], ISSUER_BYTES, "issuer"))
-        return await self._order(request, lambda number: CloseIssuer(number, issuer))
+        return await self._admin_command(request, lambda number: CloseIssuer(number, issuer))
 
     async def journal(self, request: Request) -> Response:
-        """Return the newest writes of deposed leaders that no majority had confirmed."""
+        """Return the newest writes of deposed leaders that no majority had acknowledged."""
         self._permissions.require(request, Permission.ADMIN)
         count_max = _parse_limit(request.query_params.get("limit", "100"))
         replica = self._permissions.replica
 
-        def read() -> list[UnconfirmedWrite]:
+        def read() -> list[UnackedWrite]:
             with replica.view() as view:
-                return unconfirmed_writes(view.transaction, count_max)
+                return unacked_writes(view.transaction, count_max)
 
         # A leader that was away for long may have a million of these writes. Finding the newest
         # then takes seconds, in which this process must serve other requests.
@@ -175,7 +175,7 @@ class AdminCluster:
     # --- sending
 
     async def _write(self, request: Request, operation: Operation) -> Response:
-        """Write a system row. A majority is enough, even if the settings ask for all candidates:
+        """Write a system row. A majority is enough, even if the settings ask for all voters:
         when one is lost, an operator must be able to change the settings and to remove it.
         """
         begin_write(request)
@@ -183,10 +183,14 @@ class AdminCluster:
             await self._node.submit([operation], WRITE_DEADLINE_MS, Acknowledge.MAJORITY)
         )
 
-    async def _order(self, request: Request, make: Callable[[int], Order]) -> Response:
-        """Send an order to the node process. `make` creates it from the number of the request."""
+    async def _admin_command(
+        self, request: Request, make: Callable[[int], AdminCommand]
+    ) -> Response:
+        """Send an admin command to the node process. `make` creates it from the number of the
+        request.
+        """
         begin_write(request)
-        return _response(await self._node.order(make, WRITE_DEADLINE_MS))
+        return _response(await self._node.admin_command(make, WRITE_DEADLINE_MS))
 
 
 def _response(outcome: Outcome) -> Response:
@@ -199,13 +203,13 @@ def parse_settings(
     fields: Mapping[str, object], settings: ClusterSettings, members: set[NodeId]
 ) -> ClusterSettings:
     """Return the settings with the changes of a request. Raises RequestError for a wrong field."""
-    names = ("acknowledge", "candidates", "replace_after_s")
+    names = ("acknowledge", "voters", "replace_after_s")
     unknown = sorted(set(fields) - set(names))
     if unknown or not fields:
         wrong = f"unknown setting {unknown[0][:80]!r}" if unknown else "the request has no setting"
         raise RequestError("bad_request", f"{wrong}; the settings are {', '.join(names)}")
-    if "candidates" in fields:
-        settings = replace(settings, candidates=_parse_candidates(fields["candidates"], members))
+    if "voters" in fields:
+        settings = replace(settings, voters=_parse_voters(fields["voters"], members))
     if "acknowledge" in fields:
         wanted = fields["acknowledge"]
         if not isinstance(wanted, str) or wanted not in ACKNOWLEDGE_NAMES:
@@ -224,12 +228,12 @@ def parse_settings(
     return settings
 
 
-def _parse_candidates(value: object, members: set[NodeId]) -> int | tuple[NodeId, ...]:
+def _parse_voters(value: object, members: set[NodeId]) -> int | tuple[NodeId, ...]:
     count = len(value) if isinstance(value, list) else value
-    if type(count) is not int or not 1 <= count <= CANDIDATES_MAX or count % 2 == 0:
+    if type(count) is not int or not 1 <= count <= VOTERS_MAX or count % 2 == 0:
         raise RequestError(
             "bad_request",
-            f"the number of candidates must be odd, from 1 to {CANDIDATES_MAX}. Four candidates, "
+            f"the number of voters must be odd, from 1 to {VOTERS_MAX}. Four voters, "
             "for example, survive only one loss, as three do",
         )
     if not isinstance(value, list):
@@ -239,7 +243,7 @@ def _parse_candidates(value: object, members: set[NodeId]) -> int | tuple[NodeId
         if node not in members:
             raise RequestError("member_not_found", f"no member has the id {node.hex()}")
     if len(set(nodes)) < len(nodes):
-        raise RequestError("bad_request", "a node is listed twice in candidates")
+        raise RequestError("bad_request", "a node is listed twice in voters")
     return nodes
 
 
@@ -256,19 +260,19 @@ def _removal(view: View, node: NodeId) -> Operation:
         raise RequestError(
             "bad_request",
             f"{name} is the leader. Move the leadership first: kvp2p leader move NODE. If "
-            f"{name} is lost and no other node leads: kvp2p leader promote NODE",
+            f"{name} is lost and no other node leads: kvp2p leader force NODE",
         )
     if node == transaction.identity.node:
         raise RequestError(
             "bad_request", "a node cannot remove itself; send the request to another node"
         )
-    wanted = settings_of(transaction).candidates
+    wanted = settings_of(transaction).voters
     if isinstance(wanted, tuple) and node in wanted:
-        # The other chosen nodes would remain candidates, and their number would be even.
+        # The other chosen nodes would remain voters, and their number would be even.
         raise RequestError(
             "bad_request",
-            f"{name} was chosen as a candidate by name. First choose others, or let the "
-            f"leader choose: kvp2p leader candidates {len(wanted)}",
+            f"{name} was chosen as a voter by name. First choose others, or let the "
+            f"leader choose: kvp2p leader voters {len(wanted)}",
         )
     removed_ms = time.time_ns() // 1_000_000
     return Put(SYSTEM_NAMESPACE, removed_key(node), encode_removed(name, removed_ms))
@@ -298,7 +302,7 @@ def _parse_limit(text: str) -> int:
     return int(text[:9])
 
 
-def _write_as_json(write: UnconfirmedWrite, titles: Mapping[NamespaceId, str]) -> dict[str, object]:
+def _write_as_json(write: UnackedWrite, titles: Mapping[NamespaceId, str]) -> dict[str, object]:
     return {
         "time_ms": stamp_wall_ms(version_stamp(write.version)),
         "namespace_id": write.namespace.hex(),

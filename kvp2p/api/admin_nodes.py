@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 
 # The requests below /admin/v1 that only one particular node can answer.
 _RELAYED: Final = re.compile(
-    r"GET traffic|POST leader/(move|promote)|POST issuers/\w+/close|DELETE members/\w+", re.ASCII
+    r"GET traffic|POST leader/(move|force)|POST issuers/\w+/close|DELETE members/\w+", re.ASCII
 )
 _CHANGE_TIMEOUT_S: Final = WRITE_DEADLINE_MS / 1_000 + ANSWER_TIMEOUT_S
 
@@ -77,13 +77,13 @@ class AdminNodes:
                 results.append(with_status(one, str(error)))
         results.sort(key=lambda one: (one["name"], one["node_id"]))
         statuses = [one["status"] for one in results if one["status"] is not None]
-        # With a majority, the candidates elect a leader by themselves, and nothing is lost.
-        has_majority = any(one["takes_writes"] or one["spare_candidates"] >= 0 for one in statuses)
+        # With a majority, the voters elect a leader by themselves, and nothing is lost.
+        has_majority = any(one["takes_writes"] or one["spare_voters"] >= 0 for one in statuses)
         members = [
             {
                 **one,
                 "cells": dict(zip(COLUMNS, row_of(one), strict=True)),
-                "losses_if_promoted": None
+                "losses_if_forced": None
                 if has_majority or one["status"] is None
                 else list(possible_losses(results, one)),
             }
@@ -100,7 +100,7 @@ class AdminNodes:
             raise RequestError(
                 "route_not_found",
                 "only these requests are sent on to a node: GET traffic, POST leader/move, "
-                "POST leader/promote, POST issuers/ID/close and DELETE members/ID",
+                "POST leader/force, POST issuers/ID/close and DELETE members/ID",
             )
         member = next((one for one in me + others if one["node_id"] == node_id), None)
         if member is None:

@@ -20,8 +20,8 @@ reads the store.
     DELETE /admin/v1/members/{node_id}        admin       removes a member
     GET    /admin/v1/leader                   admin       the newest designation that the node knows
     POST   /admin/v1/leader/move              admin       hands over; only the leader does it
-    POST   /admin/v1/leader/promote           admin       makes this node lead without a majority
-    GET    /admin/v1/leader/journal           admin       unconfirmed writes of deposed leaders
+    POST   /admin/v1/leader/force             admin       makes this node lead without a majority
+    GET    /admin/v1/leader/journal           admin       unacked writes of deposed leaders
     POST   /admin/v1/issuers/{issuer}/close   admin       closes an issuer; only the leader does it
     GET    /admin/v1/settings                 admin       settings of the cluster; PUT changes them
     GET    /admin/v1/accounts                 admin       all accounts; POST creates one
@@ -153,7 +153,7 @@ class Api:
             ),
             route("/admin/v1/leader", cluster.leader),
             route("/admin/v1/leader/move", cluster.move_leader, "POST", operations.MOVE_LEADER),
-            route("/admin/v1/leader/promote", cluster.promote, "POST", operations.PROMOTE_LEADER),
+            route("/admin/v1/leader/force", cluster.force_leader, "POST", operations.FORCE_LEADER),
             route("/admin/v1/leader/journal", cluster.journal),
             route(
                 "/admin/v1/issuers/{issuer}/close",

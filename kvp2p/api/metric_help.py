@@ -21,9 +21,9 @@ METRIC_HELP: Final = {
     "kvp2p_node_leads": "1 if this node is the leader. Without a leader, no node accepts writes.",
     "kvp2p_node_takes_writes": "1 if this node accepts writes now: it leads or reaches the leader.",
     "kvp2p_node_term": "Number of the leader's term. It rises each time a node begins to lead.",
-    "kvp2p_node_candidates": "Nodes that elect the leader and confirm its writes.",
-    "kvp2p_node_spare_candidates": (
-        "How many more candidates may fail before writes stop, as this node sees it. Below 0, it"
+    "kvp2p_node_voters": "Nodes that elect the leader and acknowledge its writes.",
+    "kvp2p_node_spare_voters": (
+        "How many more voters may fail before writes stop, as this node sees it. Below 0, it"
         " reaches no majority."
     ),
     "kvp2p_node_terms_led_total": "How often this node has begun to lead since its start.",

@@ -1,4 +1,4 @@
-"""`kvp2p leader candidates` and `acknowledge`: settings that hold for the whole cluster.
+"""`kvp2p leader voters` and `acknowledge`: settings that hold for the whole cluster.
 
 Without arguments, both commands print the present settings.
 """
@@ -20,13 +20,13 @@ _PATH = "/admin/v1/settings"
 
 
 @with_api_session
-def candidates(
+def voters(
     session: Session,
     wanted: Annotated[
         list[str] | None,
         typer.Argument(
             metavar="NUMBER|NODE",
-            help="How many candidates, or which nodes by name or id.",
+            help="How many voters, or which nodes by name or id.",
             show_default=False,
         ),
     ] = None,
@@ -34,30 +34,30 @@ def candidates(
         int | None,
         typer.Option(
             metavar="SECONDS",
-            help="Replace a candidate that is gone for this long. Default: an hour.",
+            help="Replace a voter that is gone for this long. Default: an hour.",
             min=1,
             show_default=False,
         ),
     ] = None,
 ) -> None:
-    """Show or choose the candidates: the nodes that elect the leader and confirm its writes.
+    """Show or choose the voters: the nodes that elect the leader and acknowledge its writes.
 
-    Writes go on while most candidates work: two of three, or three of five. So their number
-    is odd, 9 at most. More candidates survive more losses, but each write waits for more nodes.
+    Writes go on while most voters work: two of three, or three of five. So their number
+    is odd, 9 at most. More voters survive more losses, but each write waits for more nodes.
 
-    With a number, the leader chooses the nodes, and replaces a candidate that is gone for
-    too long if it finds another node. With names, the candidates are these nodes and no others.
+    With a number, the leader chooses the nodes, and replaces a voter that is gone for
+    too long if it finds another node. With names, the voters are these nodes and no others.
 
     Examples:
-      kvp2p leader candidates
-      kvp2p leader candidates 5
-      kvp2p leader candidates n1 n2 n3
-      kvp2p leader candidates --replace-after 600
+      kvp2p leader voters
+      kvp2p leader voters 5
+      kvp2p leader voters n1 n2 n3
+      kvp2p leader voters --replace-after 600
     """
     change: dict[str, Any] = {}
     if wanted:
         is_number = len(wanted) == 1 and wanted[0].isdecimal() and len(wanted[0]) < 8
-        change["candidates"] = int(wanted[0]) if is_number else _ids(session, wanted)
+        change["voters"] = int(wanted[0]) if is_number else _ids(session, wanted)
     if replace_after is not None:
         change["replace_after_s"] = replace_after
     settings = _settings(session, change)
@@ -66,18 +66,18 @@ def candidates(
         return
     status = session.api("GET", "/admin/v1/status")
     names: dict[str, str] = {one["node_id"]: one["name"] for one in status["members"]}
-    present = sorted(names.get(node, node) for node in status["candidates"])
+    present = sorted(names.get(node, node) for node in status["voters"])
     sys.stdout.write("\n".join(present) + "\n")
-    chosen = settings["candidates"]
+    chosen = settings["voters"]
     if isinstance(chosen, list):
         say(f"Wanted: {listed(names.get(str(node), str(node)) for node in chosen)}.")
     else:
         say(
-            f"Wanted: {chosen}, or fewer while the cluster has fewer nodes. A candidate that is "
+            f"Wanted: {chosen}, or fewer while the cluster has fewer nodes. A voter that is "
             f"gone for {settings['replace_after_s']} s is replaced."
         )
     if wanted:
-        say("The leader changes the candidates within seconds, when the new ones have all data.")
+        say("The leader changes the voters within seconds, when the new ones have all data.")
 
 
 def _ids(session: Session, wanted: list[str]) -> list[str]:
@@ -99,10 +99,10 @@ def acknowledge(
 ) -> None:
     """Show or choose when a write is acknowledged.
 
-    majority  when most candidates have it on their disks. It survives the loss of any minority
+    majority  when most voters have it on their disks. It survives the loss of any minority
     leader    when the leader has it on its disk. Faster, but the writes of the last moments
               may be lost with the leader's machine
-    all       when all candidates have it. While one is missing, writes are refused
+    all       when all voters have it. While one is missing, writes are refused
 
     A single write can differ from this setting, with the HTTP header KV-Acknowledge.
 
@@ -129,5 +129,5 @@ def _settings(session: Session, change: dict[str, Any]) -> dict[str, Any]:
 
 def add_commands(app: typer.Typer) -> None:
     """Add the commands to `kvp2p leader`."""
-    add_command(app, "candidates", candidates)
+    add_command(app, "voters", voters)
     add_command(app, "acknowledge", acknowledge)

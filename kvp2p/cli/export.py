@@ -91,7 +91,7 @@ def export(
     """Print all keys and values as a file for `kvp2p import`.
 
     Values that are not UTF-8 are encoded in base64. Keys of a node are read one after the
-    other, so the result is not a snapshot of one moment.
+    other, so the result does not show one moment.
 
     --from-backup prints the keys as of the time of a backup, and needs no node and no token.
     It unpacks the backup into TMPDIR. An encrypted backup needs its --master-key, unless the

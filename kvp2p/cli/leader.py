@@ -1,8 +1,8 @@
 """`kvp2p leader`: move the leadership, replace a lost leader, and find out what was lost.
 
-Most orders go to the leader, even if `--url` names another node. `promote` goes to the node that
-shall lead. Only an operator can confirm that a node is lost for good. kvp2p itself never closes the
-log of a silent node, and never lets a node lead without a majority [I8].
+Most admin commands go to the leader, even if `--url` names another node. `force` goes to the node
+that shall lead. Only an operator can confirm that a node is lost for good. kvp2p itself never
+closes the log of a silent node, and never lets a node lead without a majority [I8].
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from kvp2p.cli.nodes import (
     find_member,
     leader_session,
     members_of,
-    send_order,
+    send_admin_command,
     session_with,
 )
 from kvp2p.cli.output import add_command, confirm, print_table, say
@@ -31,7 +31,7 @@ from kvp2p.limits import JOURNAL_WRITES_MAX
 
 app = typer.Typer(
     no_args_is_help=True,
-    help="Move the leadership, choose candidates, and repair the cluster after nodes were lost.",
+    help="Move the leadership, choose voters, and repair the cluster after nodes were lost.",
     rich_markup_mode=None,
 )
 
@@ -45,7 +45,7 @@ def move(session: Session, node: Node) -> None:
     """Move the leadership to another node, for example before maintenance.
 
     No write is lost or refused. Writes wait until the other node leads, usually for less than
-    a second. The other node must be a candidate, unless the leader is the only one.
+    a second. The other node must be a voter, unless the leader is the only one.
 
     `kvp2p serve` does the same by itself when you stop the leader with SIGTERM.
 
@@ -55,13 +55,13 @@ def move(session: Session, node: Node) -> None:
     chosen = find_member(members_of(session), node)
     leader = leader_session(session)
     began = time.monotonic()
-    send_order(leader, "move", {"node_id": chosen["node_id"]})
+    send_admin_command(leader, "move", {"node_id": chosen["node_id"]})
     _report_leader(session, chosen, began)
 
 
 @with_api_session
-def promote(session: Session, node: Node, yes: Yes = False) -> None:
-    """Make a node the leader although most candidates are lost for good.
+def force(session: Session, node: Node, yes: Yes = False) -> None:
+    """Make a node the leader although most voters are lost for good.
 
     Use it when the leader of two nodes is lost, or two of three nodes. If they can return,
     start them instead: they then elect a leader, and nothing is lost.
@@ -71,8 +71,8 @@ def promote(session: Session, node: Node, yes: Yes = False) -> None:
     `kvp2p leader journal` lists them.
 
     Examples:
-      kvp2p leader promote n2
-      kvp2p leader promote n2 --yes     in scripts
+      kvp2p leader force n2
+      kvp2p leader force n2 --yes       in scripts
     """
     results = _ask_after_election(session)
     chosen = find_member(results, node)
@@ -85,7 +85,7 @@ def promote(session: Session, node: Node, yes: Yes = False) -> None:
             raise Failure(
                 REFUSED,
                 "bad_request",
-                f"{one['name']} leads and takes writes, so no node needs to be promoted",
+                f"{one['name']} leads and takes writes, so no node needs to be forced to lead",
                 f"To make {chosen['name']} the leader without losing writes: "
                 f"kvp2p leader move {chosen['name']}",
             )
@@ -93,8 +93,8 @@ def promote(session: Session, node: Node, yes: Yes = False) -> None:
         raise Failure(
             REFUSED,
             "not_sent",
-            f"{chosen['name']} cannot be promoted: {chosen['error']}",
-            "Start that node, or promote another one.",
+            f"{chosen['name']} cannot be forced to lead: {chosen['error']}",
+            "Start that node, or force another one to lead.",
         )
     for line in possible_losses(results, chosen):
         say(line)
@@ -103,13 +103,13 @@ def promote(session: Session, node: Node, yes: Yes = False) -> None:
             f"Make {chosen['name']} the leader, and accept these losses?", "nothing was changed"
         )
     began = time.monotonic()
-    send_order(session_with(session, chosen), "promote")
+    send_admin_command(session_with(session, chosen), "force")
     _report_leader(session, chosen, began)
 
 
 def _ask_after_election(session: Session) -> list[dict[str, Any]]:
-    """Return the members with their status. If most candidates are there, give them time to elect
-    a leader: then no node needs to be promoted.
+    """Return the members with their status. If most voters are there, give them time to elect
+    a leader: then no node needs to be forced to lead.
     """
     deadline = time.monotonic() + ELECTION_SECONDS
     while True:
@@ -117,7 +117,7 @@ def _ask_after_election(session: Session) -> list[dict[str, Any]]:
         statuses = [one["status"] for one in results if one["status"] is not None]
         if (
             any(status["takes_writes"] for status in statuses)
-            or all(status["spare_candidates"] < 0 for status in statuses)
+            or all(status["spare_voters"] < 0 for status in statuses)
             or time.monotonic() > deadline
         ):
             return results
@@ -140,7 +140,7 @@ def journal(
         int, typer.Option(help="Number of writes.", min=1, max=JOURNAL_WRITES_MAX)
     ] = JOURNAL_WRITES,
 ) -> None:
-    """List writes that a lost leader had stored, but no majority had confirmed.
+    """List writes that a lost leader had stored, but no majority had acknowledged.
 
     When the lost leader returns, these writes are merged. Each is kept, unless its key has a
     newer write by then. The newest are listed first.
@@ -213,6 +213,6 @@ def close_log(
 
 
 add_command(app, "move", move)
-add_command(app, "promote", promote)
+add_command(app, "force", force)
 add_command(app, "journal", journal, only_reads=True)
 add_command(app, "close-log", close_log)

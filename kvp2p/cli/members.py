@@ -21,7 +21,7 @@ app = typer.Typer(
 def list_members(session: Session) -> None:
     """List the nodes of the cluster, as one node sees them.
 
-    ROLE       the leader, a candidate that may become the leader, or a replica
+    ROLE       the leader, a voter that may become the leader, or a non-voter
     CONNECTED  whether the node that answers has a link to it
 
     `kvp2p status` asks every node, and explains problems.
@@ -37,9 +37,9 @@ def list_members(session: Session) -> None:
             "data_url": one["data_url"],
             "role": "leader"
             if one["node_id"] == status["leader_node_id"]
-            else "candidate"
-            if one["node_id"] in status["candidates"]
-            else "replica",
+            else "voter"
+            if one["node_id"] in status["voters"]
+            else "non-voter",
             "connected": one["linked"],
         }
         for one in sorted(status["members"], key=lambda one: (one["name"], one["node_id"]))
@@ -88,11 +88,11 @@ def remove(session: Session, node: Node, yes: Yes = False) -> None:
             "nothing was removed",
         )
     asked.api("DELETE", f"/admin/v1/members/{chosen['node_id']}")
-    # A candidate stays in the list until another has replaced it, for about half a second.
+    # A voter stays in the list until another has replaced it, for about half a second.
     deadline = time.monotonic() + LEAVING_SECONDS_MAX
     while chosen["node_id"] in {one["node_id"] for one in members_of(asked)}:
         if time.monotonic() > deadline:
-            break  # the removal is stored, and completes when most candidates are connected
+            break  # the removal is stored, and completes when most voters are connected
         time.sleep(0.1)
     report(session, {"removed": chosen["node_id"]}, f"Removed {chosen['name']}.")
 

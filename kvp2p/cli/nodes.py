@@ -75,8 +75,8 @@ def leader_session(session: Session) -> Session:
         raise Failure(REFUSED, "no_leader", f"the leader {failure.message}") from failure
 
 
-def send_order(session: Session, path: str, document: object = None) -> None:
-    """Send an order about the leader to the node of this session."""
+def send_admin_command(session: Session, path: str, document: object = None) -> None:
+    """Send an admin command about the leader to the node of this session."""
     try:
         session.api("POST", f"/admin/v1/leader/{path}", document)
     except Failure as failure:

@@ -65,7 +65,7 @@ def _send(directory: Path, token_hash: bytes, *, is_undone: bool = False) -> Non
     _require_node(directory)
     # The path of a socket may have 107 bytes. So use its name, which is relative.
     with contextlib.chdir(directory):
-        outcome = trio.run(_order, token_hash, is_undone)
+        outcome = trio.run(_admin_command, token_hash, is_undone)
     if outcome.ending is Ending.UNKNOWN:
         raise unknown(f"{outcome.message}. Run the command again")
     if outcome.ending is Ending.REFUSED:
@@ -107,7 +107,7 @@ def _require_node(directory: Path) -> None:
         ) from error
 
 
-async def _order(token_hash: bytes, is_undone: bool) -> Outcome:
+async def _admin_command(token_hash: bytes, is_undone: bool) -> Outcome:
     import trio
 
     from kvp2p.config import SOCKET_FILE
@@ -123,7 +123,7 @@ async def _order(token_hash: bytes, is_undone: bool) -> Outcome:
         with trio.move_on_after(CONNECT_SECONDS):
             await node.wait_connected()
         if node.connected:
-            outcome = await node.order(
+            outcome = await node.admin_command(
                 lambda number: RecoverToken(number, token_hash, is_undone), WRITE_DEADLINE_MS
             )
         nursery.cancel_scope.cancel()

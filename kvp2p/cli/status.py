@@ -34,7 +34,7 @@ _EXIT_CODES: Final = {
 def status(session: Session) -> None:
     """Show all nodes, and what is wrong with the cluster.
 
-    ROLE    the leader, a candidate that may become the leader, or a replica
+    ROLE    the leader, a voter that may become the leader, or a non-voter
     LINKS   connected nodes / other nodes
     LAG     how far the node is behind the leader
     SKEW    difference between the node's clock and the leader's

@@ -18,7 +18,7 @@ from .response import Response
 
 @dataclass(frozen=True, slots=True)
 class Acked:
-    """The write is on the disks of most candidates, or of those that it asked for.
+    """The write is on the disks of most voters, or of those that it asked for.
 
     `version` (40 hex digits) can be passed as `if_match` or `min_version`. Some responses have no
     version; then it is "". `is_visible` is false if reads from this node do not show the write yet

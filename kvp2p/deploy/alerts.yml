@@ -18,21 +18,21 @@ groups:
           summary: "{{ $labels.job }} has no leader that takes writes"
           description: >-
             Writes are refused. Nodes that run still answer reads. Run `kvp2p status`, and start
-            the nodes that are down. Only if most candidates are lost for good, run
-            `kvp2p leader promote NODE`. If `status` finds no fault, Prometheus reaches no node:
+            the nodes that are down. Only if most voters are lost for good, run
+            `kvp2p leader force NODE`. If `status` finds no fault, Prometheus reaches no node:
             check its token and certificate.
 
-      - alert: Kvp2pNoSpareCandidate
+      - alert: Kvp2pNoSpareVoter
         expr: |
-          kvp2p_node_spare_candidates == 0
-          and kvp2p_node_candidates > 1
+          kvp2p_node_spare_voters == 0
+          and kvp2p_node_voters > 1
           and kvp2p_node_leads == 1
         for: 10m
         labels: {severity: critical}
         annotations:
-          summary: "Writes to {{ $labels.job }} stop if one more candidate is lost"
+          summary: "Writes to {{ $labels.job }} stop if one more voter is lost"
           description: >-
-            `kvp2p status` names the missing candidate. Start it. If its machine is lost, add a
+            `kvp2p status` names the missing voter. Start it. If its machine is lost, add a
             new node, and remove the lost one with `kvp2p member remove NODE`. Do not restart
             other nodes meanwhile.
 
@@ -44,7 +44,7 @@ groups:
           summary: "The leader of {{ $labels.job }} has changed more than 5 times in 30 minutes"
           description: >-
             Writes wait at each change. Look for restarts, a slow disk or lost links in the logs
-            of the candidates. On a slow network, raise `election_timeout_ms` on all nodes.
+            of the voters. On a slow network, raise `election_timeout_ms` on all nodes.
 
       - alert: Kvp2pDataDiffers
         expr: kvp2p_node_diverged == 1
@@ -235,7 +235,7 @@ groups:
           summary: "{{ $labels.instance }} answers more than 5 % of its requests with 5xx"
           description: >-
             Run `kvp2p status`. 503 means that the node is not ready, busy or without a leader,
-            504 that writes are not confirmed in time, and 507 that a disk is full.
+            504 that writes are not acknowledged in time, and 507 that a disk is full.
 
       - alert: Kvp2pWritesSlow
         expr: |
@@ -247,7 +247,7 @@ groups:
         annotations:
           summary: "More than 1 % of the writes to {{ $labels.instance }} take over 1 s"
           description: >-
-            This is normal for large values. Otherwise check the disks of the candidates, and the
+            This is normal for large values. Otherwise check the disks of the voters, and the
             links between them and this node.
 
       - alert: Kvp2pConnectionsRefused

@@ -1,6 +1,6 @@
 """Which node leads, and how many losses writes survive.
 
-Decides: whether writes are possible, and how to describe the leader, the candidates and their
+Decides: whether writes are possible, and how to describe the leader, the voters and their
 possible losses in one or two lines.
 In and out: the status of the nodes that answer in, lines of text out.
 """
@@ -24,39 +24,39 @@ def are_writes_possible(answered: Sequence[Mapping[str, Any]]) -> bool:
 def describe_leadership(
     answered: Sequence[Mapping[str, Any]], names: Mapping[str, str]
 ) -> Iterator[str]:
-    """Yield the lines about the leader and the candidates, and about nodes that take no writes.
+    """Yield the lines about the leader and the voters, and about nodes that take no writes.
 
     `names` has the names of all members by their ids.
     """
     if not answered:
         return
-    # A leader that takes writes knows best. Without one, use the node that reaches most candidates.
+    # A leader that takes writes knows best. Without one, use the node that reaches most voters.
     best = max(
         answered,
         key=lambda one: (
             one["status"]["leader"] and one["status"]["takes_writes"],
             one["status"]["takes_writes"],
-            one["status"]["spare_candidates"],
+            one["status"]["spare_voters"],
         ),
     )
     status = best["status"]
-    candidates = [names.get(node, node[:8]) for node in status["candidates"]]
+    voters = [names.get(node, node[:8]) for node in status["voters"]]
     leader = names.get(status["leader_node_id"] or "", "an unknown node")
-    spare = status["spare_candidates"]
+    spare = status["spare_voters"]
     if status["takes_writes"]:
         linked = {member["node_id"] for member in status["members"] if member["linked"]}
-        missing = [names.get(node, node[:8]) for node in status["candidates"] if node not in linked]
-        yield _what_writes_survive(leader, candidates, missing, spare, len(names))
-    elif spare < 0 and len(candidates) == 1:
+        missing = [names.get(node, node[:8]) for node in status["voters"] if node not in linked]
+        yield _what_writes_survive(leader, voters, missing, spare, len(names))
+    elif spare < 0 and len(voters) == 1:
         yield (
-            f"No node can lead without {candidates[0]}, the only candidate. Start it. If it is "
-            f"lost for good, run `kvp2p leader promote {best['name']}`."
+            f"No node can lead without {voters[0]}, the only voter. Start it. If it is "
+            f"lost for good, run `kvp2p leader force {best['name']}`."
         )
     elif spare < 0:
         yield (
-            "No node can lead, because too few candidates can vote. The candidates are "
-            f"{listed(candidates)}. Start the missing ones. If they are lost for good, or were "
-            f"restored from a backup, run `kvp2p leader promote {best['name']}`."
+            "No node can lead, because too few voters can vote. The voters are "
+            f"{listed(voters)}. Start the missing ones. If they are lost for good, or were "
+            f"restored from a backup, run `kvp2p leader force {best['name']}`."
         )
     refusals: defaultdict[str, list[str]] = defaultdict(list)
     for one in answered:
@@ -69,10 +69,10 @@ def describe_leadership(
 
 
 def _what_writes_survive(
-    leader: str, candidates: Sequence[str], missing: Sequence[str], spare: int, members: int
+    leader: str, voters: Sequence[str], missing: Sequence[str], spare: int, members: int
 ) -> str:
-    if len(candidates) > 1:
-        begin = f"{leader} leads. The candidates are {listed(candidates)}: "
+    if len(voters) > 1:
+        begin = f"{leader} leads. The voters are {listed(voters)}: "
         if spare > 0:
             which = "any one of them is" if spare == 1 else f"any {spare} of them are"
             return f"{begin}writes go on if {which} lost."
@@ -80,14 +80,14 @@ def _what_writes_survive(
         problem = f"{listed(missing)} {verb} missing" if missing else "one of them has a new disk"
         return f"{begin}{problem}, and writes stop if another one is lost."
     if members > 2:
-        return f"{leader} leads, and is the only candidate: writes stop if it is lost."
+        return f"{leader} leads, and is the only voter: writes stop if it is lost."
     third = "a third node" if members == 2 else "three nodes"
     return f"{leader} leads. Writes stop if it is lost; with {third}, they would go on."
 
 
 def possible_losses(results: Sequence[dict[str, Any]], chosen: dict[str, Any]) -> Iterator[str]:
     """Yield a line for each node that may have writes that the chosen node lacks."""
-    purged = chosen["status"]["purge"]["fence"][8:24]  # the stamp of the fence
+    purged = chosen["status"]["purge"]["gc_horizon"][8:24]  # the stamp of the GC horizon
     held = chosen["status"]["vector"]
     for one in results:
         if one["status"] is None:
@@ -101,5 +101,5 @@ def possible_losses(results: Sequence[dict[str, Any]], chosen: dict[str, Any]) -
         ):
             yield (
                 f"{one['name']} has writes that {chosen['name']} lacks. Wait until "
-                f"{chosen['name']} has them, or promote {one['name']} instead."
+                f"{chosen['name']} has them, or force {one['name']} to lead instead."
             )

@@ -51,8 +51,8 @@ def row_of(one: dict[str, Any]) -> tuple[str, ...]:
 def _role(node_status: dict[str, Any]) -> str:
     if node_status["leader"]:
         return "leader"
-    is_candidate = node_status["node_id"] in node_status["candidates"]
-    return _DESIGNATED.get(node_status["role"], "candidate" if is_candidate else "replica")
+    is_voter = node_status["node_id"] in node_status["voters"]
+    return _DESIGNATED.get(node_status["role"], "voter" if is_voter else "non-voter")
 
 
 def _milliseconds(value: object) -> str:

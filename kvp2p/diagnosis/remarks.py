@@ -126,8 +126,8 @@ def _answers(
 
 
 def _are_writes_at_risk(node_status: dict[str, Any]) -> bool:
-    """Return whether a node takes no writes, or has lost all its spare candidates."""
-    has_no_spare = len(node_status["candidates"]) > 1 and node_status["spare_candidates"] <= 0
+    """Return whether a node takes no writes, or has lost all its spare voters."""
+    has_no_spare = len(node_status["voters"]) > 1 and node_status["spare_voters"] <= 0
     return has_no_spare or not node_status["takes_writes"]
 
 
@@ -205,7 +205,7 @@ def _remarks_of(name: str, node_status: dict[str, Any], names: dict[str, str]) -
     purge = node_status.get("purge") or {}
     if purge.get("blocked_by") and purge["tombstones"]:
         blocker = names.get(purge["blocked_by"], purge["blocked_by"])
-        other = "" if blocker == name else f"it needs the candidate {blocker}, and "
+        other = "" if blocker == name else f"it needs the voter {blocker}, and "
         yield (
             f"{name} cannot free the space of {purge['tombstones']} deleted keys: "
             f"{other}{purge['blocked_why']}."
@@ -219,7 +219,7 @@ def _remarks_of(name: str, node_status: dict[str, Any], names: dict[str, str]) -
         yield f"{name}: {node_status['audit_log']}."
     if node_status.get("disk_full"):
         yield f"The disk of {name} is full: {node_status['disk_full']}"
-    if node_status.get("waits_for_walk"):
+    if node_status.get("waits_for_snapshot"):
         yield (
             f"{name} cannot catch up: the node that it was copying data from is gone. Start that "
             f"node again. If it is lost for good, replace {name} by a new node."

@@ -176,7 +176,7 @@ class GetHandler:
         """Return whether readers at this node see the write with this version, and all earlier
         writes of the same issuer [I3].
         """
-        return self._current_view.open().has_whole(version)
+        return self._current_view.open().has_all_chunks(version)
 
 
 def no_plain_value(_raw_target: bytes, _authorization: bytes) -> None:

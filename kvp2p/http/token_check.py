@@ -64,7 +64,7 @@ class TokenChecker:
         self._logged = logged
         self._wall_s = wall_s
         self._generation = b""
-        self._is_complete = False
+        self._is_bootstrapped = False
         self._tokens: dict[bytes, Token] = {}
         self._first_expiry = 0  # the earliest expiry of a cached token in unix seconds; 0: none
         self._namespaces: dict[NamespaceId, Namespace] | None = None
@@ -84,8 +84,8 @@ class TokenChecker:
             self._generation = generation
             self._clear()
             self._namespaces = None
-        if not self._is_complete:
-            self._is_complete = view.transaction.complete
+        if not self._is_bootstrapped:
+            self._is_bootstrapped = view.transaction.bootstrapped
 
     def forget_expired(self) -> None:
         """Clear the caches if a cached token has expired. Call this every second."""
@@ -102,7 +102,7 @@ class TokenChecker:
 
         Raises RequestError `unauthorized`, or `not_ready` if this node has no tokens yet.
         """
-        if not self._is_complete:
+        if not self._is_bootstrapped:
             raise self._not_arrived()
         known = self._tokens.get(authorization)
         token = self._look_up(view, authorization) if known is None else known
@@ -251,7 +251,7 @@ class TokenChecker:
         names its namespace by id, the namespace may be in any account. A title is looked up in the
         first account of the cluster.
         """
-        if not self._is_complete:
+        if not self._is_bootstrapped:
             raise self._not_arrived()
         text = decode_name(segment)
         named = (

@@ -297,7 +297,7 @@ def _has_rows(txn: ReadTransaction) -> bool:
 
     A new member does not, and a restored node does not know who has joined since its backup.
     """
-    return txn.complete and not txn.restored
+    return txn.bootstrapped and not txn.restored
 
 
 def _authority_row(txn: ReadTransaction) -> bytes:

@@ -42,11 +42,11 @@ from kvp2p.wire.local_messages import (
     AwaitVersion,
     CloseIssuer,
     EndUpload,
+    ForceLeader,
     Hello,
     LocalMessage,
     LocalOutcome,
     MoveLeader,
-    Promote,
     Query,
     QueryAnswer,
     Readiness,
@@ -209,8 +209,8 @@ class LocalServer:
                     self._driver.end_upload(connection.uploads.pop(upload))
             case CloseIssuer(request=request, issuer=issuer):
                 await self._driver.close_issuer(issuer, _answer(connection, request))
-            case Promote(request=request):
-                await self._driver.promote(_answer(connection, request))
+            case ForceLeader(request=request):
+                await self._driver.force_leader(_answer(connection, request))
             case MoveLeader(request=request, successor=successor):
                 await self._driver.move_leader(successor, _answer(connection, request))
             case RecoverToken(request=request):

@@ -16,7 +16,7 @@ import trio
 from kvp2p.core.data.messages import Lane
 from kvp2p.core.machine.role import Role
 from kvp2p.net.link import Traffic
-from kvp2p.node.status_document import spare_candidates, write_refusal
+from kvp2p.node.status_document import spare_voters, write_refusal
 from kvp2p.runtime.replica_driver import ReplicaDriver
 from kvp2p.store.lmdb_store import LmdbStore
 
@@ -80,8 +80,8 @@ def own_counters(driver: ReplicaDriver) -> dict[str, float]:
         "kvp2p_node_leads": int(driver.machine.leadership.role is Role.LEADING),
         "kvp2p_node_takes_writes": int(not write_refusal(driver.machine)),
         "kvp2p_node_term": 0 if shared.designation is None else shared.designation.term,
-        "kvp2p_node_candidates": len(shared.candidates.nodes()),
-        "kvp2p_node_spare_candidates": spare_candidates(shared),
+        "kvp2p_node_voters": len(shared.voters.nodes()),
+        "kvp2p_node_spare_voters": spare_voters(shared),
         "kvp2p_node_terms_led_total": driver.machine.leadership.terms_led,
         "kvp2p_node_lag_seconds": readiness.lag_ms() / 1_000,
         "kvp2p_node_clock_skew_seconds": (readiness.skew_ms or 0) / 1_000,

@@ -22,9 +22,9 @@ from kvp2p.ids import version_stamp
 from kvp2p.limits import CLOCK_JUMP_WAIT_MS, VECTOR_ISSUERS_MAX
 from kvp2p.runtime.replica_driver import ReplicaDriver
 
-# `waits_for_walk` is true only if the node is at least this far behind. Guess: shorter waits for a
-# walk are normal.
-_WALK_AWAITED_MS = 10_000
+# `waits_for_snapshot` is true only if the node is at least this far behind. Guess: shorter waits
+# for a snapshot are normal.
+_SNAPSHOT_AWAITED_MS = 10_000
 # `lacks` shows at most this many logs. Guess: a node that is catching up usually lacks parts of
 # only one or two logs.
 _LACKS_SHOWN_MAX = 16
@@ -34,7 +34,7 @@ _FAILED_DIALS_SHOWN_MAX = 3
 # delay its closing. When an operator has closed these logs, it shows others.
 _OPEN_LOGS_SHOWN_MAX = 16
 _NEEDS_ALL = (
-    "writes need all candidates, but one is missing. Start it, or run "
+    "writes need all voters, but one is missing. Start it, or run "
     "`kvp2p leader acknowledge majority`"
 )
 
@@ -92,7 +92,7 @@ def write_refusal(machine: ReplicaMachine) -> str:
         return shared.exclusion
     if machine.takes_writes:
         needs_all = shared.cluster_settings.acknowledge is Acknowledge.ALL
-        return _NEEDS_ALL if needs_all and shared.lacks_candidate() else ""
+        return _NEEDS_ALL if needs_all and shared.lacks_voter() else ""
     if shared.is_stopping:
         return "this node is stopping"
     return machine.forwarder.why_no_leader() or (
@@ -100,13 +100,13 @@ def write_refusal(machine: ReplicaMachine) -> str:
     )
 
 
-def spare_candidates(shared: SharedState) -> int:
-    """Return how many more candidates may fail before writes stop.
+def spare_voters(shared: SharedState) -> int:
+    """Return how many more voters may fail before writes stop.
 
-    A candidate counts only if this node has a link to it, and if it still has its disk. A number
+    A voter counts only if this node has a link to it, and if it still has its disk. A number
     below 0 means that there is no majority.
     """
-    return shared.candidates.spare(shared.connected_seats())
+    return shared.voters.spare(shared.connected_voter_ids())
 
 
 def _clock_warning(driver: ReplicaDriver) -> str:
@@ -193,9 +193,9 @@ def status_document(
         "ready_reason": reason,
         "disk_full": shared.disk_full_reason,
         "pending_values": len(shared.pending.versions),
-        "complete": shared.complete,
-        "waits_for_walk": machine.anti_entropy.walk.waits_for_peer
-        and machine.readiness.lag_ms() >= _WALK_AWAITED_MS,
+        "bootstrapped": shared.bootstrapped,
+        "waits_for_snapshot": machine.anti_entropy.snapshot.waits_for_peer
+        and machine.readiness.lag_ms() >= _SNAPSHOT_AWAITED_MS,
         "restored": shared.restored,
         "copied_nodes": {node.hex(): text for node, text in machine.copied_nodes.texts().items()},
         "lag_ms": machine.readiness.lag_ms(),
@@ -207,8 +207,8 @@ def status_document(
         "issuers": len(shared.vector),
         "issuers_max": VECTOR_ISSUERS_MAX,
         "diverged": machine.readiness.is_diverged,
-        "candidates": sorted(node.hex() for node in shared.candidates.nodes()),
-        "spare_candidates": spare_candidates(shared),
+        "voters": sorted(node.hex() for node in shared.voters.nodes()),
+        "spare_voters": spare_voters(shared),
         "purge": _purge_document(machine.purge_schedule),
         "peers": peers,
         "members": [
@@ -229,10 +229,10 @@ def status_document(
 
 def _purge_document(purge_schedule: PurgeSchedule) -> dict[str, Any]:
     shared, blocker = purge_schedule.shared, purge_schedule.blocked_by
-    fence = shared.vector.fence
+    gc_horizon = shared.vector.gc_horizon
     return {
-        "fence": fence.hex(),
-        "fence_ms": stamp_wall_ms(version_stamp(fence)),
+        "gc_horizon": gc_horizon.hex(),
+        "gc_horizon_ms": stamp_wall_ms(version_stamp(gc_horizon)),
         "tombstones": shared.garbage.tombstones,
         "log_positions": shared.garbage.log_positions,
         "blocked_by": None if blocker is None else blocker.hex(),

@@ -43,7 +43,7 @@ from kvp2p.limits import (
     WRITE_BYTES_MAX,
 )
 from kvp2p.runtime.node_client_chunks import UPLOAD_LOST, ChunkQueue
-from kvp2p.runtime.node_client_requests import MS, Order, OutcomeCallback, OutcomeWaiter, Request
+from kvp2p.runtime.node_client_requests import AdminCommand, OutcomeCallback, OutcomeWaiter, Request
 from kvp2p.runtime.unix_stream import UnixStream
 from kvp2p.wire.local_codec import LocalDecoder, encode_local
 from kvp2p.wire.local_messages import (
@@ -59,6 +59,7 @@ from kvp2p.wire.local_messages import (
     SubmitWrite,
 )
 
+MS = 1_000_000
 BACK_OFF_MIN_S = 0.02
 BACK_OFF_MAX_S = 1.0
 QUERY_TIMEOUT_MS = 5_000
@@ -240,11 +241,8 @@ class NodeClient:
         request = Request(message, deadline_ns, WAIT_GRACE_MS, 64, waiter)
         return await self._submit_and_wait(request, waiter)
 
-    async def order(self, make: Callable[[int], Order], deadline_ms: int) -> Outcome:
-        """Send an order of an operator, and return its outcome.
-
-        `make` creates the order from the number of the request.
-        """
+    async def admin_command(self, make: Callable[[int], AdminCommand], deadline_ms: int) -> Outcome:
+        """Send an admin command, and return its outcome. `make` gets the request's number."""
         deadline_ns = time.monotonic_ns() + deadline_ms * MS
         waiter = OutcomeWaiter()
         request = Request(make(self._number()), deadline_ns, ANSWER_GRACE_MS, 64, waiter)

@@ -1,7 +1,7 @@
 """The requests that a local process sends to its node, and how they end.
 
 Keeps true:
-* I10. A write, or an order of an operator, ends as *unknown* if it was sent and not answered.
+* I10. A write, or an admin command, ends as *unknown* if it was sent and not answered.
   Every other unanswered request ends as *refused*.
 * I9. A request drops its message when it is sent. So a value does not take up memory while this
   process waits for the answer.
@@ -17,9 +17,9 @@ from kvp2p.core.data.operations import Outcome, refused, unknown
 from kvp2p.wire.local_messages import (
     AwaitVersion,
     CloseIssuer,
+    ForceLeader,
     LocalMessage,
     MoveLeader,
-    Promote,
     Query,
     RecoverToken,
     StageChunk,
@@ -28,7 +28,7 @@ from kvp2p.wire.local_messages import (
 
 MS = 1_000_000
 
-Order = CloseIssuer | Promote | MoveLeader | RecoverToken  # an order of an operator
+AdminCommand = CloseIssuer | ForceLeader | MoveLeader | RecoverToken  # an admin command
 OutcomeCallback = Callable[[Outcome], None]
 
 _PENDING = unknown("the request is under way")
@@ -55,7 +55,7 @@ class Request:
 
     def __init__(
         self,
-        message: SubmitWrite | StageChunk | Order | AwaitVersion | Query,
+        message: SubmitWrite | StageChunk | AdminCommand | AwaitVersion | Query,
         deadline_ns: int,
         grace_ms: int,
         estimated_bytes: int,
@@ -87,7 +87,7 @@ class Request:
         """
         # All other requests change nothing that matters. The node may have stored a chunk that
         # counts as refused here. But the node removes chunks that no write names.
-        is_write = self.kind in (SubmitWrite, CloseIssuer, Promote, MoveLeader, RecoverToken)
+        is_write = self.kind in (SubmitWrite, CloseIssuer, ForceLeader, MoveLeader, RecoverToken)
         self.callback(unknown(message) if is_write else refused("node_unavailable", message))
 
 

@@ -24,7 +24,7 @@ import structlog
 import trio
 
 from kvp2p.core.data.entry import ChunkId, is_value
-from kvp2p.core.data.messages import ChunkPull, Forward, Member, Message, Pull, WalkRequest
+from kvp2p.core.data.messages import ChunkPull, Forward, Member, Message, Pull, SnapshotRequest
 from kvp2p.core.data.operations import Acknowledge, Operation, Outcome
 from kvp2p.core.data.system_rows import removed_key
 from kvp2p.core.machine.events import (
@@ -36,6 +36,7 @@ from kvp2p.core.machine.events import (
     Effect,
     EndUpload,
     Event,
+    ForceLeader,
     MoveLeader,
     Notice,
     PeerDown,
@@ -43,7 +44,6 @@ from kvp2p.core.machine.events import (
     Persist,
     Persisted,
     PersistFailed,
-    Promote,
     Received,
     Reply,
     Send,
@@ -60,9 +60,9 @@ from kvp2p.core.machine.events import (
 from kvp2p.core.machine.replica import ReplicaMachine
 from kvp2p.core.machine.settings import ReplicaSettings
 from kvp2p.core.transaction.apply import summarize
-from kvp2p.core.transaction.serve import next_walk_request, serve
+from kvp2p.core.transaction.serve import next_snapshot_request, serve
 from kvp2p.core.transaction.store_port import ReadTransaction
-from kvp2p.core.transaction.system_state import candidates_of
+from kvp2p.core.transaction.system_state import voters_of
 from kvp2p.errors import LinkClosed
 from kvp2p.ids import SYSTEM_NAMESPACE, Issuer, NodeId, Now, Version
 from kvp2p.limits import INBOX_EVENTS_MAX, INBOX_EVENTS_PER_PEER_MAX, STORE_REQUESTS_PER_PEER_MAX
@@ -141,7 +141,9 @@ class ReplicaDriver:
         self._new_links: deque[Link] = deque()
         # The requests of each peer for stored data, in two queues: one for chunks (with True in its
         # key) and one for all others. So other requests never wait for a large value.
-        self._store_requests: dict[tuple[NodeId, bool], deque[Pull | WalkRequest | ChunkPull]] = {}
+        self._store_requests: dict[
+            tuple[NodeId, bool], deque[Pull | SnapshotRequest | ChunkPull]
+        ] = {}
         self._callbacks: dict[int, OutcomeCallback] = {}
         self._next_request = 1
         self._next_upload = 1
@@ -193,10 +195,10 @@ class ReplicaDriver:
         await self._wait_for_room()
         self._inbox.append(CloseIssuer(self._register(callback), issuer))
 
-    async def promote(self, callback: OutcomeCallback) -> None:
-        """Make this node the leader and only candidate. `callback` is called with the outcome."""
+    async def force_leader(self, callback: OutcomeCallback) -> None:
+        """Make this node the leader and only voter. `callback` is called with the outcome."""
         await self._wait_for_room()
-        self._inbox.append(Promote(self._register(callback)))
+        self._inbox.append(ForceLeader(self._register(callback)))
 
     async def move_leader(self, successor: NodeId, callback: OutcomeCallback) -> None:
         """Hand over the leadership to another node. `callback` is called with the outcome."""
@@ -267,7 +269,7 @@ class ReplicaDriver:
         longer than `patience_s`.
 
         This includes forwarded writes and held replies. If this node leads, also wait until another
-        candidate does.
+        voter does.
         """
         with trio.move_on_after(patience_s):
             await self.post(Stop())
@@ -426,7 +428,7 @@ class ReplicaDriver:
 
     # --- answers from the store
 
-    def _queue_request(self, peer: NodeId, request: Pull | WalkRequest | ChunkPull) -> None:
+    def _queue_request(self, peer: NodeId, request: Pull | SnapshotRequest | ChunkPull) -> None:
         assert self._nursery is not None
         queue_key = (peer, isinstance(request, ChunkPull))
         requests = self._store_requests.get(queue_key)
@@ -444,7 +446,7 @@ class ReplicaDriver:
             )
 
     async def _answer_requests(
-        self, queue_key: tuple[NodeId, bool], requests: deque[Pull | WalkRequest | ChunkPull]
+        self, queue_key: tuple[NodeId, bool], requests: deque[Pull | SnapshotRequest | ChunkPull]
     ) -> None:
         link = self._links.get(queue_key[0])
         while link is not None and requests:
@@ -460,9 +462,9 @@ class ReplicaDriver:
                     await link.send(message)
                 except LinkClosed:
                     return  # PeerDown follows, and the peer will repeat its request
-            rest = next_walk_request(request, messages)
-            # A peer that has begun a newer walk ignores the rest of this one.
-            if rest is not None and not any(isinstance(one, WalkRequest) for one in requests):
+            rest = next_snapshot_request(request, messages)
+            # A peer that has begun a newer snapshot ignores the rest of this one.
+            if rest is not None and not any(isinstance(one, SnapshotRequest) for one in requests):
                 requests.appendleft(rest)
             await trio.lowlevel.checkpoint()
         if self._store_requests.get(queue_key) is requests:
@@ -470,9 +472,9 @@ class ReplicaDriver:
 
 
 def _is_removed(txn: ReadTransaction, peer: NodeId) -> bool:
-    """Return whether a peer was removed, and does not take part any more as a candidate."""
+    """Return whether a peer was removed, and does not take part any more as a voter."""
     row = txn.row(SYSTEM_NAMESPACE, removed_key(peer))
-    return row is not None and is_value(row) and peer not in candidates_of(txn).nodes()
+    return row is not None and is_value(row) and peer not in voters_of(txn).nodes()
 
 
 def _result_of(ticket: int, outcome: BatchOutcome) -> Event:

@@ -1,7 +1,7 @@
-"""Looks at a store after each frame and walk part: do its readers see all of an atomic write?
+"""Looks at a store after each frame and snapshot part: do its readers see all of an atomic write?
 
 Decides: when a part of an atomic write is a violation of C17, and when it is only counted.
-Keeps true: a part is allowed in two cases. A walk copies rows in the order of their keys. And a
+Keeps true: a part is allowed in two cases. A snapshot copies rows in the order of their keys. And a
 sender that lacks the row of a position sends the newest row of that key instead, which may belong
 to a later atomic write.
 In and out: the batches that disks have stored in; texts of violations and counts out.
@@ -16,7 +16,7 @@ from typing import Final
 from kvp2p.core.data.entry import row_version
 from kvp2p.core.data.messages import Frame, RowKey
 from kvp2p.core.data.operations import Delete, Ending, Put, is_atomic
-from kvp2p.core.transaction.batches import Batch, BatchResult, FrameBatch, WalkBatch, WriteGroup
+from kvp2p.core.transaction.batches import Batch, BatchResult, FrameBatch, SnapshotBatch, WriteGroup
 from kvp2p.core.transaction.chunk_rows import shown_row
 from kvp2p.core.transaction.store_port import ReadTransaction
 from kvp2p.core.transaction.system_state import is_namespace_deleted
@@ -25,7 +25,7 @@ from kvp2p.sim.host import Host
 
 # The names of the counts.
 WHOLE: Final = "atomic writes shown whole"
-PART_IN_WALK: Final = "atomic writes shown in part during a walk"
+PART_IN_SNAPSHOT: Final = "atomic writes shown in part during a snapshot"
 PART_WITHOUT_HISTORY: Final = "atomic writes shown in part for lack of history"
 
 
@@ -47,8 +47,8 @@ class AtomicViews:
             excuse = "" if self._has_written_rows(batch.frame) else PART_WITHOUT_HISTORY
             if not result.vector.covers(_end_of(batch.frame)):
                 return  # the frame was not applied
-        elif isinstance(batch, WalkBatch) and result.complete:
-            rows, excuse = batch.part.rows, PART_IN_WALK
+        elif isinstance(batch, SnapshotBatch) and result.bootstrapped:
+            rows, excuse = batch.part.rows, PART_IN_SNAPSHOT
         else:
             return
         for version in sorted(self._keys.keys() & {row_version(row) for _, _, row in rows}):
@@ -90,7 +90,7 @@ def _is_older(txn: ReadTransaction, row_key: RowKey, version: Version) -> bool:
     if is_namespace_deleted(txn, row_key[0]):
         return False
     if shown is None:
-        # A missing row proves nothing if the version is older than a fence. A Purge may have
+        # A missing row proves nothing if the version is older than a GC horizon. A Purge may have
         # removed the row since then.
-        return version >= max(txn.vector.fence, txn.walk_fence)
+        return version >= max(txn.vector.gc_horizon, txn.snapshot_gc_horizon)
     return row_version(shown) < version

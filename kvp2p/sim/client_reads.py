@@ -26,8 +26,8 @@ from kvp2p.sim.history import ABSENT_CONTENT, Listing, Read
 from kvp2p.sim.host import Host
 from kvp2p.sim.recorder import Recorder
 from kvp2p.sim.store_inspection import (
-    are_values_whole,
     content_of_row,
+    has_all_chunks,
     has_all_until,
     shows,
 )
@@ -148,7 +148,7 @@ class Readers:
             nonlocal is_there
             with host.disk.store.read() as txn:
                 is_there = (
-                    not host.is_paused and has_all_until(txn, version) and are_values_whole(txn)
+                    not host.is_paused and has_all_until(txn, version) and has_all_chunks(txn)
                 )
 
         def ended(outcome: Outcome | None) -> None:

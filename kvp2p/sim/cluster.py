@@ -15,13 +15,13 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 
 from kvp2p.core.data import system_rows
-from kvp2p.core.data.candidates import Seat, Seats
 from kvp2p.core.data.entry import STATE_HASH_MASK, row_version
 from kvp2p.core.data.hybrid_clock import HybridClock, stamp_wall_ms
 from kvp2p.core.data.messages import Designation, Member
 from kvp2p.core.data.operations import Delete, Ending, Operation, Outcome, Put
 from kvp2p.core.data.system_rows import ClusterSettings, IssuerRow
-from kvp2p.core.machine.events import CloseIssuer, MoveLeader, Promote, Write
+from kvp2p.core.data.voters import VoterId, VoterIds
+from kvp2p.core.machine.events import CloseIssuer, ForceLeader, MoveLeader, Write
 from kvp2p.core.machine.settings import ReplicaSettings
 from kvp2p.core.transaction.apply import apply_batch, summarize
 from kvp2p.core.transaction.batches import StampedWrite, WriteGroup
@@ -37,7 +37,7 @@ from kvp2p.ids import (
     Stamp,
     Version,
 )
-from kvp2p.limits import HISTORY_BYTES_DEFAULT, REPLACE_CANDIDATE_S, WRITE_DEADLINE_MS
+from kvp2p.limits import HISTORY_BYTES_DEFAULT, REPLACE_VOTER_S, WRITE_DEADLINE_MS
 from kvp2p.sim.chunked_uploads import PART_BYTES, UPLOAD_MS_MAX, Upload, is_chunked
 from kvp2p.sim.client_reads import AckedOperation, Readers
 from kvp2p.sim.clocks import Oscillator
@@ -47,7 +47,7 @@ from kvp2p.sim.host import EPOCH_MS, Host, World
 from kvp2p.sim.network_links import Direction, NetworkProfile
 from kvp2p.sim.recorder import Recorder
 from kvp2p.sim.seeds import Seeds
-from kvp2p.sim.store_inspection import are_values_whole, state_of
+from kvp2p.sim.store_inspection import has_all_chunks, state_of
 from kvp2p.sim.trace import Trace
 from kvp2p.sim.virtual_time import MS, SECOND
 from kvp2p.store.memory_store import MemoryStore
@@ -58,15 +58,15 @@ FIRST_TERM = 1
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClusterPlan:
     """What a simulated cluster consists of. `nodes` is the number of all nodes. The first
-    `candidates` of them are the first candidates, and the cluster keeps this number. If
+    `voters` of them are the first voters, and the cluster keeps this number. If
     `are_named` is set, it keeps these nodes instead. The last `joining` nodes do not start with the
     others: the fault `join` starts them later.
     """
 
     nodes: int = 3
-    candidates: int = 1
+    voters: int = 1
     are_named: bool = False
-    replace_after_s: int = REPLACE_CANDIDATE_S
+    replace_after_s: int = REPLACE_VOTER_S
     joining: int = 0
     sync_ms: float = 2.0
     history_bytes_max: int = HISTORY_BYTES_DEFAULT
@@ -117,7 +117,7 @@ class Cluster:
         identity = Identity(
             self.cluster, self.account, NodeId(own.random("id").randbytes(16)), name
         )
-        store = MemoryStore(identity, complete=name == "n1")
+        store = MemoryStore(identity, bootstrapped=name == "n1")
         store.history_bytes_max = plan.history_bytes_max
         url = f"ws://{name}:8789"
         member = Member(identity.node, 0, name, url, "", "")
@@ -139,9 +139,9 @@ class Cluster:
         rows.
         """
         first = self.hosts[0]
-        candidates = tuple(host.node for host in self.hosts[: self.plan.candidates])
+        voters = tuple(host.node for host in self.hosts[: self.plan.voters])
         settings = ClusterSettings(
-            candidates if self.plan.are_named else self.plan.candidates,
+            voters if self.plan.are_named else self.plan.voters,
             replace_after_s=self.plan.replace_after_s,
         )
         puts: tuple[Put, ...] = (
@@ -153,8 +153,8 @@ class Cluster:
             ),
             Put(
                 SYSTEM_NAMESPACE,
-                system_rows.CANDIDATES_KEY,
-                system_rows.encode_candidates(map(Seat, candidates)),
+                system_rows.VOTERS_KEY,
+                system_rows.encode_voters(map(VoterId, voters)),
             ),
         )
         stamp = HybridClock().tick(EPOCH_MS - 1)
@@ -238,9 +238,9 @@ class Cluster:
         """Read a key as a gateway of `host` would. The read belongs to no session."""
         return self.readers.read(host, namespace, key)
 
-    def promote(self, host: Host, on_outcome: Callable[[Outcome | None], None]) -> None:
-        """Order a node to lead without the other candidates. Its process must be running."""
-        host.request(Promote, on_outcome)
+    def force_leader(self, host: Host, on_outcome: Callable[[Outcome | None], None]) -> None:
+        """Order a node to lead without the other voters. Its process must be running."""
+        host.request(ForceLeader, on_outcome)
 
     def move_leader(
         self, leader: Host, successor: Host, on_outcome: Callable[[Outcome | None], None]
@@ -384,29 +384,29 @@ class Cluster:
         ]
         return max(leaders)[-1] if leaders else None
 
-    def candidates_of(self, host: Host) -> tuple[Seats, ...]:
-        """Return the sets of candidates according to a host's store."""
+    def voters_of(self, host: Host) -> tuple[VoterIds, ...]:
+        """Return the sets of voters according to a host's store."""
         with host.disk.store.read() as txn:
-            return summarize(txn).candidates.sets
+            return summarize(txn).voters.sets
 
     def are_equal(self, hosts: list[Host]) -> bool:
-        """Return whether the stores of these hosts are complete and have equal vectors and equal
-        state hashes.
+        """Return whether the stores of these hosts are bootstrapped and have equal vectors and
+        equal state hashes.
         """
         facts = []
         for host in hosts:
             with host.disk.store.read() as txn:
                 hashes = sum(totals.state_hash for _, totals in txn.all_totals()) & STATE_HASH_MASK
-                facts.append((txn.complete, txn.vector, hashes))
+                facts.append((txn.bootstrapped, txn.vector, hashes))
         return bool(facts) and facts[0][0] and all(fact == facts[0] for fact in facts)
 
-    def are_values_whole(self) -> bool:
+    def has_all_chunks(self) -> bool:
         """Return whether every store has all chunks that its rows name, and no chunks of unfinished
         uploads.
         """
         for host in self.hosts:
             with host.disk.store.read() as txn:
-                if not are_values_whole(txn):
+                if not has_all_chunks(txn):
                     return False
         return True
 

@@ -144,7 +144,7 @@ class Disk:
     def wipe(self, disk: DiskId) -> None:
         """Replace the data by an empty store with another disk id. The node keeps its identity."""
         with self.store.read() as txn:
-            store = MemoryStore(txn.identity, complete=False)
+            store = MemoryStore(txn.identity, bootstrapped=False)
         store.history_bytes_max = self.store.history_bytes_max
         with store.write() as txn:
             txn.set_disk(disk)

@@ -355,7 +355,7 @@ class StoreState:
     Rows of deleted namespaces are left out, because the state hash does not contain them [I7].
 
     `state_hash` is the hash that the store keeps, and `recount` the same hash computed from the
-    rows. `vector` and `floor`, the log floor, consist of pairs (issuer, stamp). `namespaces` lists
+    rows. `vector` and `log_start` consist of pairs (issuer, stamp). `namespaces` lists
     the namespaces that are not deleted. `clock_ms` is the node's estimate of the leader's clock, or
     that clock itself if the node `leads`.
 
@@ -370,10 +370,10 @@ class StoreState:
     """
 
     node: str
-    complete: bool
+    bootstrapped: bool
     vector: tuple[tuple[str, int], ...]
-    fence: str
-    floor: tuple[tuple[str, int], ...]
+    gc_horizon: str
+    log_start: tuple[tuple[str, int], ...]
     state_hash: str
     recount: str
     namespaces: tuple[str, ...]

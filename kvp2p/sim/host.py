@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 from random import Random
 from typing import Protocol
 
-from kvp2p.core.data.messages import ChunkPull, Member, Message, Pull, WalkRequest
+from kvp2p.core.data.messages import ChunkPull, Member, Message, Pull, SnapshotRequest
 from kvp2p.core.data.operations import Outcome
 from kvp2p.core.machine.events import (
     Connect,
@@ -40,7 +40,7 @@ from kvp2p.core.machine.shared_state import SharedState
 from kvp2p.core.transaction.apply import summarize
 from kvp2p.core.transaction.batches import Batch, BatchResult
 from kvp2p.core.transaction.chunk_rows import shown_row
-from kvp2p.core.transaction.serve import next_walk_request, serve
+from kvp2p.core.transaction.serve import next_snapshot_request, serve
 from kvp2p.core.transaction.store_port import ReadTransaction
 from kvp2p.core.transaction.system_state import is_namespace_deleted
 from kvp2p.ids import NamespaceId, NodeId, Now
@@ -314,7 +314,7 @@ class Host:
 
         return deliver
 
-    def _serve(self, peer: NodeId, request: Pull | WalkRequest | ChunkPull) -> None:
+    def _serve(self, peer: NodeId, request: Pull | SnapshotRequest | ChunkPull) -> None:
         link = self.world.network.link_number(self, peer)
 
         def answer() -> None:
@@ -325,18 +325,18 @@ class Host:
             ):
                 with self.disk.store.read() as txn:
                     messages = list(self.answer(txn, request))
-                self._send_next(link, peer, messages, next_walk_request(request, messages))
+                self._send_next(link, peer, messages, next_snapshot_request(request, messages))
 
         self.world.schedule.after(self.random.random() * 2 * MS, answer)
 
     def answer(
-        self, txn: ReadTransaction, request: Pull | WalkRequest | ChunkPull
+        self, txn: ReadTransaction, request: Pull | SnapshotRequest | ChunkPull
     ) -> Iterator[Message]:
         """Yield the messages that answer a peer's request. `txn` is an open transaction."""
         return serve(txn, request)
 
     def _send_next(
-        self, link: int, peer: NodeId, messages: list[Message], rest: WalkRequest | None
+        self, link: int, peer: NodeId, messages: list[Message], rest: SnapshotRequest | None
     ) -> None:
         """Send the rest of an answer, one message per millisecond, until the link ends. Then answer
         the request `rest`, if there is one.

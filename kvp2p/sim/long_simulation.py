@@ -87,7 +87,7 @@ class LongSimulation:
         nodes = random.choice((3, 4, 5))
         plan = ClusterPlan(
             nodes=nodes,
-            candidates=random.choice((1, 3)),
+            voters=random.choice((1, 3)),
             drifts_ppm=tuple(random.randint(-DRIFT_PPM_MAX, DRIFT_PPM_MAX) for _ in range(nodes)),
             network=NetworkProfile(redial_ms_max=IDLE_MS),
             settings=SETTINGS,
@@ -157,7 +157,7 @@ class LongSimulation:
             "every write has ended": clients.is_idle,
             "all nodes are equal": lambda: cluster.are_equal(cluster.hosts),
             "only one issuer is open": cluster.are_issuers_closed,
-            "all values are whole": cluster.are_values_whole,
+            "all values have all chunks": cluster.has_all_chunks,
             "all garbage is purged": cluster.is_purged,
         }
         for _ in range(int(REST_S_MAX / STEP_S)):

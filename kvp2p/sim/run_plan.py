@@ -44,8 +44,8 @@ NODES: Final = (
     7,
     9,
 )
-# Most clusters elect their leader. The others have one candidate, as small clusters do.
-CANDIDATES: Final = (1, 3, 3, 3, 3, 5, 5, 7)
+# Most clusters elect their leader. The others have one voter, as small clusters do.
+VOTERS: Final = (1, 3, 3, 3, 3, 5, 5, 7)
 # the largest cluster in which every node has a link to every other
 MANY_NODES: Final = PEERS_MAX + 1
 MANY_NODES_CHANCE: Final = 0.01
@@ -103,7 +103,7 @@ def _draw_swarm(seeds: Seeds, nodes: int, kinds_max: int) -> RunPlan:
     return RunPlan(
         cluster=ClusterPlan(
             nodes=nodes,
-            candidates=random.choice([size for size in CANDIDATES if size <= nodes]),
+            voters=random.choice([size for size in VOTERS if size <= nodes]),
             replace_after_s=random.choice((2, 3_600)),
             joining=int("join" in kinds),
             sync_ms=random.choice((0.3, 2.0, 10.0, 60.0)),
@@ -138,7 +138,7 @@ def _draw_faults(seeds: Seeds, nodes: int, count: int) -> tuple[FaultPlan, ...]:
     """
     lots = []
     for name, kind in FAULTS.items():
-        random = seeds.random(f"lot of {name}")
+        random = seeds.random(f"lot of {kind.generator or name}")
         if nodes >= kind.nodes_min:
             lots.append(
                 (
@@ -194,7 +194,7 @@ def _draw_settings(random: Random) -> ReplicaSettings:
         digest_idle_ms=max(digest_busy_ms, random.choice((500, 2_000, 5_000))),
         pull_grace_ms=random.choice((1, 50, 500, 3_000)),
         pull_timeout_ms=random.choice((100, 500, 10_000)),
-        walk_timeout_ms=random.choice((200, 1_000, 10_000)),
+        snapshot_timeout_ms=random.choice((200, 1_000, 10_000)),
         first_contact_ms=random.choice((200, 1_000, 5_000)),
         hold_ms=random.choice((1, 20, 1_000)),
         election_timeout_ms=random.choice((1_500, 1_500, 4_000)),

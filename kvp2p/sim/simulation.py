@@ -35,11 +35,11 @@ CHANGES_MIN = 10  # that watchers receive; usually they receive some hundred
 SAFETY_S_MAX = 600.0  # a run fails if too little has happened by then
 CHECK_EVERY_S = 20  # between checks while the safety phase is extended
 BOOT_S_MAX = 30.0
-CONVERGE_S_MAX = 60.0  # enough for link timeouts, retries and a walk; guess
+CONVERGE_S_MAX = 60.0  # enough for link timeouts, retries and a snapshot; guess
 PROBE_S_MAX = 30.0
-# The time until all large values are whole. A node with an empty disk may have to pull a few
+# The time until all large values have all chunks. A node with an empty disk may have to pull a few
 # thousand chunks, each with a round trip of 80 ms.
-WHOLE_S_MAX = 180.0
+ALL_CHUNKS_S_MAX = 180.0
 PURGE_S_MAX = 180.0
 # How long a run waits for its values to expire. In half of the runs all values have expired by
 # then.
@@ -158,7 +158,7 @@ class Simulation:
         cluster.note(f"safety phase: {', '.join(plan.kind for plan in self.plan.faults)}")
         self._safety_began_ns = cluster.schedule.now_ns
         kinds = {fault.kind for fault in self.plan.faults}
-        if self.plan.cluster.candidates > 1 and not kinds & RIVAL_LEADERS:
+        if self.plan.cluster.voters > 1 and not kinds & RIVAL_LEADERS:
             cluster.history.append(Elected(cluster.schedule.now_ns))
         self.workload.start()
         self.watchers.start()
@@ -202,7 +202,7 @@ class Simulation:
         self._wait("only one issuer is open", CONVERGE_S_MAX, cluster.are_issuers_closed)
         if not self._has_failed():  # a run that has failed need not wait for this
             self._purge()
-        self._wait("all values are whole", WHOLE_S_MAX, cluster.are_values_whole)
+        self._wait("all values have all chunks", ALL_CHUNKS_S_MAX, cluster.has_all_chunks)
         return self._settle() and self._finish_watchers()
 
     def _probe(self) -> bool:

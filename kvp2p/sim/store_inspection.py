@@ -78,10 +78,10 @@ def state_of(txn: StoreReadTransaction, node: str, clock_ms: int) -> StoreState:
     counted, named = chunk_counts(txn)
     return StoreState(
         node=node,
-        complete=txn.complete,
+        bootstrapped=txn.bootstrapped,
         vector=tuple((issuer.hex(), stamp) for issuer, stamp in txn.vector.items()),
-        fence=txn.vector.fence.hex(),
-        floor=tuple((issuer.hex(), stamp) for issuer, stamp in _floor(txn)),
+        gc_horizon=txn.vector.gc_horizon.hex(),
+        log_start=tuple((issuer.hex(), stamp) for issuer, stamp in _log_start(txn)),
         state_hash=_hex(sum(totals.state_hash for _, totals in txn.all_totals())),
         recount=_hex(recount),
         namespaces=_live_namespaces(txn),
@@ -114,16 +114,16 @@ def _live_namespaces(txn: ReadTransaction) -> tuple[str, ...]:
     return tuple(live)
 
 
-def _floor(txn: ReadTransaction) -> Iterator[tuple[Issuer, Stamp]]:
-    """Iterate over the log floor of each issuer in the vector."""
+def _log_start(txn: ReadTransaction) -> Iterator[tuple[Issuer, Stamp]]:
+    """Iterate over the log start of each issuer in the vector."""
     for top in txn.vector.tops():
         issuer = version_issuer(top)
-        yield issuer, txn.log_floor.covered_upto(version_term(top), issuer)
+        yield issuer, txn.log_start.covered_upto(version_term(top), issuer)
 
 
 def _log(txn: ReadTransaction) -> list[StoredPosition]:
     positions = []
-    for issuer, unserved in _floor(txn):
+    for issuer, unserved in _log_start(txn):
         for stamp, row_key in txn.positions(issuer, unserved):
             if purge_at(row_key) is not None:
                 continue
@@ -151,15 +151,15 @@ def content_of_row(txn: ReadTransaction, namespace: NamespaceId, key: bytes, row
 def shows(txn: ReadTransaction, namespace: NamespaceId, key: bytes, version: Version) -> bool:
     """Return whether readers see this version of a key, or a newer version.
 
-    If the key has no row, the result is True: a Purge has removed a newer write, or a walk has
+    If the key has no row, the result is True: a Purge has removed a newer write, or a snapshot has
     removed the row because its namespace is deleted. If the key has only a pending row, readers see
-    nothing. Then the result is True if the version is below the fence, because a Purge may have
-    removed its row.
+    nothing. Then the result is True if the version is below the GC horizon, because a Purge may
+    have removed its row.
     """
     if txn.row(namespace, key) is None:
         return True
     shown = shown_row(txn, namespace, key)
-    return version < txn.vector.fence if shown is None else row_version(shown) >= version
+    return version < txn.vector.gc_horizon if shown is None else row_version(shown) >= version
 
 
 def chunk_counts(
@@ -196,6 +196,6 @@ def has_all_until(txn: ReadTransaction, version: Version) -> bool:
     )
 
 
-def are_values_whole(txn: StoreReadTransaction) -> bool:
+def has_all_chunks(txn: StoreReadTransaction) -> bool:
     """Return whether no chunk is staged and no row lacks chunks."""
     return next(txn.staged(), None) is None and next(txn.pending_rows(), None) is None

@@ -71,8 +71,9 @@ def show_batch(batch: batches.Batch) -> str:
             return f"WriteGroup term {term} {issuer.hex()[:4]} {len(writes)} writes"
         case batches.FrameBatch(frame=frame):
             return f"FrameBatch {show_message(frame)}"
-        case batches.WalkBatch(part=part, end=end):
-            return f"WalkBatch {show_message(part)}{' end ' + repr(end) if end is not None else ''}"
+        case batches.SnapshotBatch(part=part, end=end):
+            ending = "" if end is None else f" end {end!r}"
+            return f"SnapshotBatch {show_message(part)}{ending}"
         case batches.NodeStateBatch(designation=designation, promise=promise, restored=restored):
             mark = "" if restored is None else f" restored {restored}"
             promised = "" if promise is None else f" promise {show_designation(promise)}"
@@ -112,8 +113,8 @@ def _show_frame(frame: messages.Frame) -> str:
 
 def _show_digest(digest: messages.Digest) -> str:
     leads = "" if digest.leads is None else f" leads as {digest.leads.hex()[:4]}"
-    above = "" if digest.comparable else " with rows above"
-    state = f"{digest.vector!r} H {digest.state_hash.hex()[:6]}{above}{leads}"
+    uncovered = "" if digest.comparable else " with uncovered rows"
+    state = f"{digest.vector!r} H {digest.state_hash.hex()[:6]}{uncovered}{leads}"
     return (
         f"Digest {state}, {show_designation(digest.designation)}{_show_election(digest.election)}"
     )
@@ -132,11 +133,12 @@ _MESSAGES: dict[type, Callable[[Any], str]] = {
     messages.PullEnd: lambda end: (
         f"PullEnd {end.issuer.hex()[:4]} {end.upto:x}{' trimmed' if end.trimmed else ''}"
     ),
-    messages.WalkRequest: lambda walk: (
-        f"WalkRequest {walk.walk} after {walk.after and walk.after[1][:24]!r}"
+    messages.SnapshotRequest: lambda snapshot: (
+        f"SnapshotRequest {snapshot.snapshot} after {snapshot.after and snapshot.after[1][:24]!r}"
     ),
-    messages.WalkPart: lambda part: (
-        f"WalkPart {part.walk} {len(part.rows)} rows {part.vector!r}{'' if part.upto else ' last'}"
+    messages.SnapshotPart: lambda part: (
+        f"SnapshotPart {part.snapshot} {len(part.rows)} rows {part.vector!r}"
+        f"{'' if part.upto else ' last'}"
     ),
     messages.Forward: lambda forward: (
         f"Forward {forward.request} ({len(forward.operations)} operations)"
@@ -150,8 +152,8 @@ _MESSAGES: dict[type, Callable[[Any], str]] = {
     ),
     messages.ChunkMissing: lambda missing: f"ChunkMissing {missing.chunk.hex()[:4]}",
     messages.Roster: lambda roster: f"Roster of {len(roster.members)}",
-    messages.Confirmation: lambda one: (
-        f"Confirmation {one.issuer.hex()[:4]} {one.upto:x} {one.whole:x} heard {one.heard_ns}"
+    messages.Ack: lambda one: (
+        f"Ack {one.issuer.hex()[:4]} {one.upto:x} {one.chunks_upto:x} heard {one.heard_ns}"
     ),
 }
 
@@ -177,6 +179,6 @@ _EVENTS: dict[type, Callable[[Any], str]] = {
     events.Persisted: lambda done: f"Persisted {done.ticket} {done.result.vector!r}",
     events.PersistFailed: lambda failed: f"PersistFailed {failed.ticket}",
     events.CloseIssuer: lambda close: f"CloseIssuer {close.request} {close.issuer.hex()[:4]}",
-    events.Promote: lambda promote: f"Promote {promote.request}",
+    events.ForceLeader: lambda force_leader: f"ForceLeader {force_leader.request}",
     events.MoveLeader: lambda move: f"MoveLeader {move.request} to {move.successor.hex()[:4]}",
 }

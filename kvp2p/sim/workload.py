@@ -68,7 +68,7 @@ class WorkloadPlan:
     large_share: float = 0.0
     chunked_share: float = 0.0
     give_up_share: float = 0.05  # share of uploads in which the client leaves before the end
-    large_bytes: int = 40_000  # only a few of these values fit into a part of a walk
+    large_bytes: int = 40_000  # only a few of these values fit into a part of a snapshot
     # The share of acknowledged writes after which the session chooses a node, waits until this node
     # has the version of the write, and reads there.
     wait_share: float = 0.1

@@ -135,7 +135,7 @@ class ChangeReader:
             is_close = self.position.expired_upto <= expiries_upto(now_s + WATCH_WAIT_SECONDS)
             self.progress = Progress.WAITING if is_close else Progress.LOST
             return
-        self.position = self.position._replace(vector=seen.fenced(vector.fence))
+        self.position = self.position._replace(vector=seen.with_gc_horizon(vector.gc_horizon))
         self.progress = Progress.CAUGHT_UP
         self._rows_left, self._bytes_left = self._step_rows, WATCH_STEP_BYTES_MAX
         tops = sorted(vector.tops())
@@ -169,7 +169,9 @@ class ChangeReader:
         if not self._has_waited(now_s):
             return Progress.WAITING
         vector, seen = txn.vector, self.position.vector
-        missing = max((top for top in seen.tops() if not vector.covers(top)), default=seen.fence)
+        missing = max(
+            (top for top in seen.tops() if not vector.covers(top)), default=seen.gc_horizon
+        )
         latest = seen.latest_stamp()
         # If a later leader has written here, the missing writes are lost. A leader that started
         # from a backup may not have a greater term, but it is new to the watcher and writes later.

@@ -31,8 +31,8 @@ class CheckedView:
         self.reader = reader
         self.tables: ReadableTables = reader.tables
         self.vector = reader.vector
-        self.floor = reader.log_floor
-        self.has_rows_above = not reader.above.is_empty
+        self.log_start = reader.log_start
+        self.has_uncovered_rows = not reader.uncovered.is_empty
         self.seed = state_hash_seed(reader)
         self._deleted: dict[NamespaceId, bool] = {}
 
@@ -52,16 +52,16 @@ class CheckedView:
     def covers_position(self, issuer: Issuer, stamp: Stamp) -> bool:
         """Return whether the vector covers a position.
 
-        If the vector does not contain the issuer, the whole log may be below the fence. So the
-        result is True if there is a fence.
+        If the vector does not contain the issuer, the whole log may be below the GC horizon. So the
+        result is True if there is a GC horizon.
         """
         top = self.vector.top_of(issuer)
-        return self.vector.fence > VERSION_ZERO if top is None else stamp <= version_stamp(top)
+        return self.vector.gc_horizon > VERSION_ZERO if top is None else stamp <= version_stamp(top)
 
     def is_in_log(self, issuer: Issuer, stamp: Stamp) -> bool:
         """Return whether the log still has a position that the vector covers."""
         top = self.vector.top_of(issuer)
-        return top is not None and stamp > self.floor.covered_upto(version_term(top), issuer)
+        return top is not None and stamp > self.log_start.covered_upto(version_term(top), issuer)
 
     def version_at(self, issuer: Issuer, stamp: Stamp) -> Version:
         """Return the version of a position. If its term is unknown, return the lowest possible

@@ -5,7 +5,7 @@ What each entry must satisfy:
 * A chunked row, whose value is in chunks, refers only to chunks that are in the table `chunks`. The
   row is pending if the content of one of them is not stored.
 * An entry of the table `pending` belongs to a stored row, which has the same version and refers to
-  chunks. The row that readers see until all chunks have arrived has a valid digest.
+  chunks. The row that readers see until all chunks have arrived has a valid checksum.
 * The content of a chunk matches the chunk's id. The chunk's state says correctly whether the
   content is stored. A row refers to the chunk, or the chunk is staged.
 
@@ -50,11 +50,11 @@ class ChunkCheck:
 
     def check_row_chunks(self, reader: StoreReadTransaction, full_key: bytes, row: bytes) -> None:
         """Check the chunks that a row refers to. The caller has already checked the row's
-        digest.
+        checksum.
         """
         if not is_chunked(row):
             return
-        is_whole = True
+        has_all_chunks = True
         for chunk in row_chunks(row):
             self._count_reference(chunk, full_key)
             state = reader.chunk_state(chunk)
@@ -64,8 +64,8 @@ class ChunkCheck:
                     full_key,
                     f"the row refers to the unknown chunk {chunk.hex()}",
                 )
-            is_whole = is_whole and state is not None and state.is_stored
-        if not is_whole and reader.pending(row_version(row)) is None:
+            has_all_chunks = has_all_chunks and state is not None and state.is_stored
+        if not has_all_chunks and reader.pending(row_version(row)) is None:
             self._report(
                 "chunk_missing",
                 full_key,

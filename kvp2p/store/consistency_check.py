@@ -7,13 +7,13 @@ In and out: read transactions in, `Damage` out. `scrub.py` opens the file and li
 
 What each entry must satisfy:
 
-* A row has a valid format and digest. The vector covers the row, except during a walk and for a
-  while afterwards. The row's position is in the log, unless the log was trimmed there. A row that
+* A row has a valid format and checksum. The vector covers the row, except during a snapshot and for
+  a while afterwards. The row's position is in the log, unless the log was trimmed there. A row that
   expires is in the expiry index, and a tombstone is in the table of tombstones.
 * A marker of long keys (`table_layout.py`) has at least one row.
 * The vector covers each position of the log. The key at the position has a row, which is not older
   than the position. The row may be missing if the namespace is deleted, or if the log cannot serve
-  the position: below the log floor, below the fence, or during a walk.
+  the position: below the log start, below the GC horizon, or during a snapshot.
 * An entry of the expiry index or of the table of tombstones has a matching row.
 * The totals of a namespace are the count and hash of its rows. Deleted namespaces have none.
 * `chunk_check.py` says what the entries of large values must satisfy.
@@ -214,9 +214,9 @@ class StoreCheck:
         if view.is_deleted(NamespaceId(full_key[:ID_BYTES])):
             return  # the log has the tombstone of the namespace instead of this row [I7]
         if not view.vector.covers(version):
-            if not view.has_rows_above:
+            if not view.has_uncovered_rows:
                 self._found(
-                    "row_above_vector",
+                    "uncovered_row",
                     full_key,
                     f"the vector does not cover the version {version.hex()} of the row",
                 )
@@ -360,7 +360,7 @@ class StoreCheck:
                     stamp > version_stamp(top)
                     if top is not None
                     # The log began after the start of the stage if the vector has it now. If not,
-                    # the whole log is below the fence, and does not grow.
+                    # the whole log is below the GC horizon, and does not grow.
                     else view.vector.top_of(issuer) is not None
                 )
                 self._after = issuer + _LAST_STAMP if is_new else entry_key
@@ -379,14 +379,14 @@ class StoreCheck:
             return
         if not view.covers_position(issuer, stamp):
             self._found(
-                "position_above_vector",
+                "uncovered_position",
                 full_key,
                 f"the vector does not cover the position {position} of the log",
             )
             return
         row = view.row(full_key)
         if row is None:
-            is_served = view.is_in_log(issuer, stamp) and not view.has_rows_above
+            is_served = view.is_in_log(issuer, stamp) and not view.has_uncovered_rows
             if is_served and not view.is_deleted(NamespaceId(full_key[:ID_BYTES])):
                 self._found(
                     "position_without_row",

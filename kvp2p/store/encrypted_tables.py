@@ -51,7 +51,7 @@ CONTEXTS: Final = {
 
 # What a node gets in place of a damaged value. A node must not stop at such a value: it must still
 # be able to replace it, and to tell its peers that it is damaged. So it gets a row with an invalid
-# digest, and at a damaged position of the log the key of a row that cannot exist.
+# checksum, and at a damaged position of the log the key of a row that cannot exist.
 UNREADABLE_ROW: Final = bytes([Kind.VALUE]) + bytes(47)
 UNREADABLE_POSITION: Final = SYSTEM_NAMESPACE + b"\xff"
 UNREADABLE: Final[dict[str, bytes | None]] = {

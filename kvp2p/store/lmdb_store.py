@@ -83,13 +83,13 @@ class LmdbStore:
         path: Path | str,
         identity: Identity,
         *,
-        complete: bool,
+        bootstrapped: bool,
         designation: Designation | None = None,
         map_bytes: int = MAP_BYTES_DEFAULT,
     ) -> LmdbStore:
         """Create a durable store, and open it for writing.
 
-        `complete` is False for a node that joins a cluster and still needs the cluster's data.
+        `bootstrapped` is False for a node that joins a cluster and still needs the cluster's data.
         Raises StoreError when the directory already has a store.
         """
         directory = Path(path).absolute()
@@ -104,7 +104,7 @@ class LmdbStore:
                 initialize_store(
                     LmdbTables(transaction, handles),
                     identity,
-                    complete=complete,
+                    bootstrapped=bootstrapped,
                     designation=designation,
                 )
             # LMDB has synced the file, but not the directories that lead to it. If these are not

@@ -2,11 +2,11 @@
 
 Keeps true: the guarantees of LMDB. A write transaction is visible completely or not at all, and a
 read transaction always sees the state at its own start.
-In and out: the store port. `snapshot` returns an independent store with the committed state.
+In and out: the store port. `copy` returns an independent store with the committed state.
 
 A write transaction collects its changes and applies them when it commits. It changes a table in
-place, or copies it first if a read transaction or a snapshot uses it. In a simulation, no read
-transaction is open during a commit, so tables are copied only after a snapshot.
+place, or copies it first if a read transaction or a copy of the store uses it. In a simulation, no
+read transaction is open during a commit, so tables are copied only after a copy of the store.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from kvp2p.store.write_transaction import StoreWriteTransaction, WriteCache, ini
 
 
 class _Table:
-    """A sorted table. If `is_shared`, a snapshot uses it too, so do not change it."""
+    """A sorted table. If `is_shared`, a copy of the store uses it too, so do not change it."""
 
     __slots__ = ("is_shared", "keys", "values")
 
@@ -146,10 +146,14 @@ class MemoryStore:
     history_bytes_max = HISTORY_BYTES_DEFAULT
 
     def __init__(
-        self, identity: Identity, *, complete: bool = True, designation: Designation | None = None
+        self,
+        identity: Identity,
+        *,
+        bootstrapped: bool = True,
+        designation: Designation | None = None,
     ) -> None:
         first = _Changes({name: _Table([], {}) for name in TABLE_NAMES})
-        initialize_store(first, identity, complete=complete, designation=designation)
+        initialize_store(first, identity, bootstrapped=bootstrapped, designation=designation)
         self._begin({name: _Table([], {}) for name in TABLE_NAMES})
         self._commit(first)
 
@@ -161,7 +165,7 @@ class MemoryStore:
         self._decoded: Decoded = {}
         self._lock = threading.Lock()
 
-    def snapshot(self) -> MemoryStore:
+    def copy(self) -> MemoryStore:
         """Return an independent store with the committed state. Both stores share each table until
         one of them changes it.
         """

@@ -35,7 +35,7 @@ from kvp2p.store.history_table import HistoryTotals
 
 T = TypeVar("T")
 
-FORMAT_VERSION: Final = 4  # raise it with each change of the layout or of an encoding
+FORMAT_VERSION: Final = 5  # raise it with each change of the layout or of an encoding
 FORMAT_KEY: Final = b"format"
 
 SECRET_PREFIX: Final = b"secret_"
@@ -158,9 +158,11 @@ IDENTITY: Final[Field[Identity | None]] = Field(
     b"identity", lambda one: _encode_identity(one) if one else b"", _decode_identity, None
 )
 VECTOR: Final = _vector_field(b"vector")
-FLOOR: Final = _vector_field(b"floor")
-ABOVE: Final = _vector_field(b"above")
-WALK_FENCE: Final[Field[Version]] = Field(b"gone_below", bytes, _decode_version, VERSION_ZERO)
+LOG_START: Final = _vector_field(b"log_start")
+UNCOVERED: Final = _vector_field(b"uncovered")
+SNAPSHOT_GC_HORIZON: Final[Field[Version]] = Field(
+    b"gone_below", bytes, _decode_version, VERSION_ZERO
+)
 PURGED: Final[Field[Purged]] = Field(
     b"purged",
     lambda purged: purged.expired_s.to_bytes(8, "big") + purged.positions.encode(),
@@ -173,7 +175,7 @@ HISTORY_TOTALS: Final[Field[HistoryTotals]] = Field(
     lambda raw: HistoryTotals(int.from_bytes(raw[:8], "big"), int.from_bytes(raw[8:], "big")),
     HistoryTotals(),
 )
-COMPLETE: Final[Field[bool]] = Field(b"complete", _encode_flag, _decode_flag, False)
+BOOTSTRAPPED: Final[Field[bool]] = Field(b"bootstrapped", _encode_flag, _decode_flag, False)
 CLOCK_OFFSET: Final[Field[int]] = Field(
     b"clock_offset_ms",
     lambda offset_ms: offset_ms.to_bytes(8, "big", signed=True),
@@ -200,12 +202,12 @@ CREDENTIALS: Final[Field[Credentials | None]] = Field(
 FIELDS: Final[dict[str, Field[Any]]] = {
     "identity": IDENTITY,
     "vector": VECTOR,
-    "log_floor": FLOOR,
-    "above": ABOVE,
-    "walk_fence": WALK_FENCE,
+    "log_start": LOG_START,
+    "uncovered": UNCOVERED,
+    "snapshot_gc_horizon": SNAPSHOT_GC_HORIZON,
     "purged": PURGED,
     "history_totals": HISTORY_TOTALS,
-    "complete": COMPLETE,
+    "bootstrapped": BOOTSTRAPPED,
     "clock_offset_ms": CLOCK_OFFSET,
     "restored": RESTORED,
     "leads_alone": LEADS_ALONE,

@@ -93,16 +93,16 @@ class StoreReadTransaction:
         return self._fact(meta_table.VECTOR)
 
     @property
-    def log_floor(self) -> VersionVector:
-        return self._fact(meta_table.FLOOR)
+    def log_start(self) -> VersionVector:
+        return self._fact(meta_table.LOG_START)
 
     @property
-    def above(self) -> VersionVector:
-        return self._fact(meta_table.ABOVE)
+    def uncovered(self) -> VersionVector:
+        return self._fact(meta_table.UNCOVERED)
 
     @property
-    def walk_fence(self) -> Version:
-        return self._fact(meta_table.WALK_FENCE)
+    def snapshot_gc_horizon(self) -> Version:
+        return self._fact(meta_table.SNAPSHOT_GC_HORIZON)
 
     @property
     def purged(self) -> Purged:
@@ -113,8 +113,8 @@ class StoreReadTransaction:
         return self._fact(meta_table.HISTORY_TOTALS)
 
     @property
-    def complete(self) -> bool:
-        return self._fact(meta_table.COMPLETE)
+    def bootstrapped(self) -> bool:
+        return self._fact(meta_table.BOOTSTRAPPED)
 
     @property
     def clock_offset_ms(self) -> int:

@@ -34,7 +34,7 @@ from kvp2p.core.data.entry import (
     ROW_HEAD_BYTES,
     ChunkList,
     is_chunked,
-    row_digest_holds,
+    row_checksum_holds,
     row_expires_at,
     row_version,
 )
@@ -66,8 +66,8 @@ STORE_DIRECTORY: Final = "store"  # inside a node's data directory
 # recognises such a row by comparing it with a lower and an upper bound. This is faster than
 # comparing a slice.
 _PLAIN_HEAD_END = PLAIN_HEAD[:-1] + b"\x01"
-# `View.has_whole` reads at most this many pending rows (the number is a guess). If there are more,
-# the caller must ask the node.
+# `View.has_all_chunks` reads at most this many pending rows (the number is a guess). If there are
+# more, the caller must ask the node.
 _PENDING_ROWS_READ_MAX = 16
 
 
@@ -168,7 +168,7 @@ class View:
         """Return whether a row is a tombstone or has expired."""
         return is_hidden(row, self._replica.now)
 
-    def has_whole(self, version: Version) -> bool:
+    def has_all_chunks(self, version: Version) -> bool:
         """Return whether readers see the write with this version and all earlier writes of its
         issuer.
 
@@ -335,7 +335,7 @@ class Replica:
         """Return the value of a key with metadata, expiry and version, or None if readers see no
         value.
 
-        With `verify`, a row that does not match its digest raises StoreCorrupt. Chunks of large
+        With `verify`, a row that does not match its checksum raises StoreCorrupt. Chunks of large
         values are always checked.
         """
         raw_key = _key_bytes(key)
@@ -383,9 +383,9 @@ class Replica:
     def _shown(
         self, row: bytes, reader: ReadTransaction | None = None, *, verify: bool
     ) -> Found | None:
-        if verify and not row_digest_holds(row):
+        if verify and not row_checksum_holds(row):
             raise StoreCorrupt(
-                f"the row of version {row_version(row).hex()} does not match its digest"
+                f"the row of version {row_version(row).hex()} does not match its checksum"
             )
         if is_hidden(row, self.now):
             return None

@@ -29,9 +29,9 @@ from kvp2p.errors import RemoteProtocolError, StoreError
 from kvp2p.ids import ID_BYTES, SYSTEM_NAMESPACE, NamespaceId
 from kvp2p.limits import SCRUB_DAMAGE_MAX, SCRUB_SLICE_BYTES
 from kvp2p.store.consistency_check import Damage, StoreCheck
+from kvp2p.store.file_copy import FileCopy, open_file_copy
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.read_transaction import StoreReadTransaction
-from kvp2p.store.snapshot import Snapshot, open_snapshot
 
 _SLICE_SECONDS: Final = 0.1  # a slice reads at most what the speed limit allows in this time
 _PROGRESS_SECONDS: Final = 0.1
@@ -92,11 +92,11 @@ def scrub(
         store.replaces_damage = True  # go on after a damaged value
         while state.check.stage:
             store.check_in_place()
-            with open_snapshot(store) as snapshot:
-                state.take_slice(snapshot)
+            with open_file_copy(store) as file_copy:
+                state.take_slice(file_copy)
                 while is_consistent and state.check.stage:
                     state.pause()
-                    state.take_slice(snapshot)
+                    state.take_slice(file_copy)
             state.pause()
     check = state.check
     return Summary(state.damaged, check.rows_seen, check.positions_seen, check.not_compared)
@@ -126,9 +126,9 @@ class _Scrub:
         self._bytes_seen = 0
         self._pause_s = 0.0
 
-    def take_slice(self, snapshot: Snapshot) -> None:
+    def take_slice(self, file_copy: FileCopy) -> None:
         begun = time.monotonic()
-        check, reader, bytes_in_use = self.check, snapshot.reader, snapshot.bytes_in_use
+        check, reader, bytes_in_use = self.check, file_copy.reader, file_copy.bytes_in_use
         try:
             damage, bytes_seen = check.go_on(reader, self._slice_bytes)
         except lmdb.Error as error:

@@ -21,8 +21,8 @@ length in bytes.
              chunk id 32 ‖ 'r' → number of rows that refer to the chunk 8 ‖ is stored 1
     staging  chunk id 32 → empty, for a chunk that an unfinished write keeps
     pending  version 20 of a row that lacks chunks → length of namespace and key 2 ‖ namespace ‖
-             key ‖ is from a walk 1 ‖ number of hidden ranges 2 ‖ first version 20 and last version
-             20 of each hidden range ‖ the row that readers see meanwhile
+             key ‖ is from a snapshot 1 ‖ number of hidden ranges 2 ‖ first version 20 and last
+             version 20 of each hidden range ‖ the row that readers see meanwhile
 
 A chunk id is the blake2b-256 hash of the content. The content and the number of rows are separate
 entries, so changing the number does not write the content again. If there is a number but no

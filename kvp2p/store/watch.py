@@ -76,7 +76,7 @@ class Watch:
         if self.progress is Progress.LOST:
             self.progress, self._reader, self._is_ready = Progress.MORE, None, False
             return [EventGroup((Event(EventKind.RESET),), None)]
-        if not txn.complete:
+        if not txn.bootstrapped:
             self.progress = Progress.WAITING
             return []
         if self._reader is None:

@@ -42,14 +42,19 @@ def expiries_upto(now_s: float) -> bytes:
 
 def has_changes_after(txn: ReadTransaction, position: Position) -> bool:
     """Return whether the store still has all changes that follow a position."""
-    seen, purged, fence = position.vector, txn.purged, txn.vector.fence
+    seen, purged, gc_horizon = position.vector, txn.purged, txn.vector.gc_horizon
     return (
-        all(map(seen.covers, txn.log_floor.tops()))
+        all(map(seen.covers, txn.log_start.tops()))
         and seen.covers_vector(purged.positions)
-        # A position that has the fence of the last Purge has missed nothing that it has removed.
-        and (seen.fence >= fence or position.expired_upto >= expiries_upto(purged.expired_s))
-        # The watcher may have seen late writes of a lost leader, which the fence has dropped here.
-        and all(purged.positions.covers(top) for top in seen.tops() if top < fence)
+        # A position that has the GC horizon of the last Purge has missed nothing that it has
+        # removed.
+        and (
+            seen.gc_horizon >= gc_horizon
+            or position.expired_upto >= expiries_upto(purged.expired_s)
+        )
+        # The watcher may have seen late writes of a lost leader, which the GC horizon has dropped
+        # here.
+        and all(purged.positions.covers(top) for top in seen.tops() if top < gc_horizon)
     )
 
 

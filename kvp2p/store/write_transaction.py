@@ -235,7 +235,7 @@ class StoreWriteTransaction(StoreReadTransaction):
 
     def _enqueue_replaced(self) -> None:
         before = self.history_totals
-        stamp = max(self.vector.latest_stamp(), self.above.latest_stamp())
+        stamp = max(self.vector.latest_stamp(), self.uncovered.latest_stamp())
         totals = history_table.enqueue(self._tables, before, stamp, self._replaced)
         self._replaced = []
         self._set_fact(meta_table.HISTORY_TOTALS, totals)
@@ -278,7 +278,7 @@ class StoreWriteTransaction(StoreReadTransaction):
         head = (
             len(full_key).to_bytes(2, "big")
             + full_key
-            + bytes([row.is_from_walk])
+            + bytes([row.is_from_snapshot])
             + len(row.hidden).to_bytes(2, "big")
         )
         self._tables.put(
@@ -297,20 +297,20 @@ class StoreWriteTransaction(StoreReadTransaction):
     def set_vector(self, vector: VersionVector) -> None:
         self._set_fact(meta_table.VECTOR, vector)
 
-    def set_log_floor(self, log_floor: VersionVector) -> None:
-        self._set_fact(meta_table.FLOOR, log_floor)
+    def set_log_start(self, log_start: VersionVector) -> None:
+        self._set_fact(meta_table.LOG_START, log_start)
 
-    def set_above(self, above: VersionVector) -> None:
-        self._set_fact(meta_table.ABOVE, above)
+    def set_uncovered(self, uncovered: VersionVector) -> None:
+        self._set_fact(meta_table.UNCOVERED, uncovered)
 
-    def set_walk_fence(self, version: Version) -> None:
-        self._set_fact(meta_table.WALK_FENCE, version)
+    def set_snapshot_gc_horizon(self, version: Version) -> None:
+        self._set_fact(meta_table.SNAPSHOT_GC_HORIZON, version)
 
     def set_purged(self, purged: Purged) -> None:
         self._set_fact(meta_table.PURGED, purged)
 
-    def set_complete(self, complete: bool) -> None:
-        self._set_fact(meta_table.COMPLETE, complete)
+    def set_bootstrapped(self, bootstrapped: bool) -> None:
+        self._set_fact(meta_table.BOOTSTRAPPED, bootstrapped)
 
     def set_clock_offset_ms(self, offset_ms: int) -> None:
         self._set_fact(meta_table.CLOCK_OFFSET, offset_ms)
@@ -381,13 +381,17 @@ class StoreWriteTransaction(StoreReadTransaction):
 
 
 def initialize_store(
-    tables: WritableTables, identity: Identity, *, complete: bool, designation: Designation | None
+    tables: WritableTables,
+    identity: Identity,
+    *,
+    bootstrapped: bool,
+    designation: Designation | None,
 ) -> None:
     """Write the first values of the table `meta` into the empty tables of a new store."""
     tables.put(META, meta_table.FORMAT_KEY, meta_table.encode_format())
     writer = StoreWriteTransaction(tables, WriteCache(), history_bytes_max=0)
     writer.set_identity(identity)
-    writer.set_complete(complete)
+    writer.set_bootstrapped(bootstrapped)
     if designation is not None:
         writer.set_designation(designation)
     writer.flush()

@@ -31,8 +31,8 @@ import kvp2p
 from kvp2p.atomic_file import replace_atomically, sync_directory
 from kvp2p.config import CONFIG_FILE, STORE_DIRECTORY, load_config
 from kvp2p.errors import ConfigError, StoreError
+from kvp2p.store.file_copy import FileCopy, open_file_copy
 from kvp2p.store.lmdb_store import LmdbStore
-from kvp2p.store.snapshot import Snapshot, open_snapshot
 from kvp2p.supervisor.backup_manifest import (
     DIGEST_BYTES,
     MANIFEST_BYTES,
@@ -86,11 +86,11 @@ def make_backup(
     settings = _small_file(directory / CONFIG_FILE)
     with (
         LmdbStore.open(directory / STORE_DIRECTORY, readonly=True) as store,
-        open_snapshot(store) as snapshot,
+        open_file_copy(store) as file_copy,
     ):
         try:
             with replace_atomically(file, is_secret=True) as stream:
-                manifest = _write(stream, settings, snapshot, on_progress)
+                manifest = _write(stream, settings, file_copy, on_progress)
                 if file.exists() and not overwrites:
                     raise ConfigError(
                         f"another program has created {file} in the meantime; choose another name"
@@ -112,25 +112,25 @@ def make_backup(
 def _write(
     stream: IO[bytes],
     settings: bytes,
-    snapshot: Snapshot,
+    file_copy: FileCopy,
     on_progress: OnProgress | None,
 ) -> Manifest:
     made_at = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
     stream.write(bytes(tarfile.BLOCKSIZE + MANIFEST_BYTES))  # reserved for the manifest
     files = {CONFIG_FILE: _add(stream, CONFIG_FILE, [settings])}
-    files[STORE_FILE] = _add(stream, STORE_FILE, _with_progress(snapshot, on_progress))
+    files[STORE_FILE] = _add(stream, STORE_FILE, _with_progress(file_copy, on_progress))
     stream.write(bytes(2 * tarfile.BLOCKSIZE))  # marks the end of a tar
     manifest = describe_store(
-        snapshot.reader, made_by=kvp2p.__version__, made_at=made_at, files=files
+        file_copy.reader, made_by=kvp2p.__version__, made_at=made_at, files=files
     )
     stream.seek(0)
     stream.write(_header(MANIFEST_FILE, MANIFEST_BYTES) + manifest.encode())
     return manifest
 
 
-def _with_progress(snapshot: Snapshot, on_progress: OnProgress | None) -> Iterator[bytes]:
-    done, total = 0, snapshot.bytes_in_use
-    for chunk in snapshot.chunks():
+def _with_progress(file_copy: FileCopy, on_progress: OnProgress | None) -> Iterator[bytes]:
+    done, total = 0, file_copy.bytes_in_use
+    for chunk in file_copy.chunks():
         yield chunk
         done += len(chunk)
         if on_progress is not None:

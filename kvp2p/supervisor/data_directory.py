@@ -5,9 +5,9 @@ Keeps true:
 * A directory is complete or does not exist. It is created under another name and then renamed.
 * The first rows of a new cluster are written like all later rows: in a group of the leader, with
   term 1. So they are also in the log [I4], and reach all members in the same way. These rows are
-  `leader`, `candidates`, the certificate authority, the admission of the node, the account, the
+  `leader`, `voters`, the certificate authority, the admission of the node, the account, the
   first admin token and the issuer.
-* A new member starts with an empty store, which is not complete. Its peers send it all data.
+* A new member starts with an empty store, which is not bootstrapped. Its peers send it all data.
 In and out: a directory, a name and settings in, and the join token of a new member. Out: ids, and
 the text of the admin token, of which the store keeps only a hash.
 """
@@ -42,10 +42,10 @@ from kvp2p.core.data.admission_rows import (
     decode_authority,
     encode_authority,
 )
-from kvp2p.core.data.candidates import Seat
 from kvp2p.core.data.hybrid_clock import HybridClock
 from kvp2p.core.data.messages import Designation
 from kvp2p.core.data.operations import Ending, Put
+from kvp2p.core.data.voters import VoterId
 from kvp2p.core.transaction.apply import apply_batch
 from kvp2p.core.transaction.batches import StampedWrite, WriteGroup
 from kvp2p.core.transaction.store_port import Identity
@@ -180,8 +180,8 @@ def _create(
         with LmdbStore.create(
             new / STORE_DIRECTORY,
             identity,
-            # A member is complete only after it has copied its peers' data.
-            complete=bool(admin_token),
+            # A member is bootstrapped only after it has copied its peers' data.
+            bootstrapped=bool(admin_token),
             map_bytes=config.store.map_bytes,
         ) as store:
             if master is not None:  # before the first secret is written
@@ -280,7 +280,7 @@ def _first_group(identity: Identity, credentials: Credentials, admin_token: str)
         (system_rows.LEADER_KEY, system_rows.encode_leader(identity.node, FIRST_TERM)),
         (AUTHORITY_KEY, credentials.authority),
         admission(identity.node, public_key_of(credentials.private_key))[1:3],
-        (system_rows.CANDIDATES_KEY, system_rows.encode_candidates([Seat(identity.node)])),
+        (system_rows.VOTERS_KEY, system_rows.encode_voters([VoterId(identity.node)])),
         (
             system_rows.account_key(identity.account),
             system_rows.encode_account(f"cluster of {identity.name}"),

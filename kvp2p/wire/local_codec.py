@@ -15,7 +15,7 @@ name of a field is its length in bytes.
      9  StageChunk    request, upload, chunk 32, content
     10  EndUpload     upload
     11  CloseIssuer   request, issuer 8
-    12  Promote       request
+    12  ForceLeader   request
     13  MoveLeader    request, successor 16
     14  RecoverToken  request, token_hash 32, is_undone
     20  SetClock      request, behind, milliseconds
@@ -60,11 +60,11 @@ from kvp2p.wire.local_messages import (
     AwaitVersion,
     CloseIssuer,
     EndUpload,
+    ForceLeader,
     Hello,
     LocalMessage,
     LocalOutcome,
     MoveLeader,
-    Promote,
     Query,
     QueryAnswer,
     Readiness,
@@ -197,7 +197,7 @@ def _to_raw(message: LocalMessage) -> CborValue:
             return [10, upload]
         case CloseIssuer(request, issuer):
             return [11, request, issuer]
-        case Promote(request):
+        case ForceLeader(request):
             return [12, request]
         case MoveLeader(request, successor):
             return [13, request, successor]
@@ -311,8 +311,8 @@ def _decode_close_issuer(value: CborValue) -> CloseIssuer:
     return CloseIssuer(number(request, "request"), Issuer(fixed(issuer, ISSUER_BYTES, "issuer")))
 
 
-def _decode_promote(value: CborValue) -> Promote:
-    return Promote(number(record(value, "a Promote", ("12", "request"))[1], "request"))
+def _decode_force_leader(value: CborValue) -> ForceLeader:
+    return ForceLeader(number(record(value, "a ForceLeader", ("12", "request"))[1], "request"))
 
 
 def _decode_move_leader(value: CborValue) -> MoveLeader:
@@ -353,7 +353,7 @@ _DECODERS: dict[int, Callable[[CborValue], LocalMessage]] = {
     9: _decode_stage_chunk,
     10: _decode_end_upload,
     11: _decode_close_issuer,
-    12: _decode_promote,
+    12: _decode_force_leader,
     13: _decode_move_leader,
     14: _decode_recover_token,
     20: _decode_set_clock,  # numbers from 20 on are for tests

@@ -71,8 +71,8 @@ class CloseIssuer:
 
 
 @dataclass(frozen=True, slots=True)
-class Promote:
-    """Make this node the leader and the only candidate, because most candidates are lost.
+class ForceLeader:
+    """Make this node the leader and the only voter, because most voters are lost.
 
     The node answers with a LocalOutcome when it leads.
     """
@@ -136,7 +136,7 @@ class Query:
 
 @dataclass(slots=True)
 class LocalOutcome:
-    """The outcome of a SubmitWrite, StageChunk, CloseIssuer, Promote, MoveLeader, RecoverToken,
+    """The outcome of a SubmitWrite, StageChunk, CloseIssuer, ForceLeader, MoveLeader, RecoverToken,
     AwaitVersion or SetClock.
     """
 
@@ -193,7 +193,7 @@ LocalMessage = (
     | StageChunk
     | EndUpload
     | CloseIssuer
-    | Promote
+    | ForceLeader
     | MoveLeader
     | RecoverToken
     | AwaitVersion

@@ -18,10 +18,10 @@ from kvp2p.core.data.entry import (
     row_version,
 )
 from kvp2p.core.data.messages import (
+    Ack,
     ChunkMissing,
     ChunkPart,
     ChunkPull,
-    Confirmation,
     Designation,
     Digest,
     ElectionState,
@@ -36,8 +36,8 @@ from kvp2p.core.data.messages import (
     PullEnd,
     Roster,
     RowKey,
-    WalkPart,
-    WalkRequest,
+    SnapshotPart,
+    SnapshotRequest,
 )
 from kvp2p.core.data.vector import VersionVector
 from kvp2p.core.transaction.purge_entry import PURGE_BYTES, decode_purge, is_purge_key
@@ -57,7 +57,6 @@ from kvp2p.ids import (
     version_stamp,
 )
 from kvp2p.limits import (
-    CANDIDATES_MAX,
     CHUNK_BYTES,
     CHUNK_PART_BYTES,
     CHUNK_PART_BYTES_MIN,
@@ -68,11 +67,12 @@ from kvp2p.limits import (
     MEMBERS_MAX,
     MESH_MESSAGE_BYTES_MAX,
     PULL_BYTES_MAX,
+    SNAPSHOT_PARTS_MAX,
     STAMP_MAX,
+    UNCOVERED_ISSUERS_MAX,
     URL_CHARS_MAX,
     VECTOR_ISSUERS_MAX,
-    WALK_ABOVE_ISSUERS_MAX,
-    WALK_PARTS_MAX,
+    VOTERS_MAX,
     WALL_MS_MAX,
 )
 from kvp2p.wire.cbor import CborValue, decode
@@ -142,8 +142,8 @@ def _decode_frame(value: CborValue) -> Frame:
     if placed and placed[-1][0] == end:
         raise RemoteProtocolError("a row and a Purge have the same position")
     decoded = decode_purge(blob(purge, "a Purge", PURGE_BYTES + _VECTOR_BYTES_MAX))
-    if decoded.fence > make_version(own_term, end, _issuer(issuer)):
-        raise RemoteProtocolError("the fence of a Purge is above its own position")
+    if decoded.gc_horizon > make_version(own_term, end, _issuer(issuer)):
+        raise RemoteProtocolError("the GC horizon of a Purge is above its own position")
     return Frame(own_term, _issuer(issuer), start, end, placed, keyed_rows, decoded)
 
 
@@ -206,10 +206,10 @@ def _decode_digest(value: CborValue) -> Digest:
         vector,
         state_hash,
         comparable,
-        log_floor,
+        log_start,
         designation,
         leads,
-        complete,
+        bootstrapped,
         wall_ms,
         clock_ms,
         visible,
@@ -219,10 +219,10 @@ def _decode_digest(value: CborValue) -> Digest:
         vector=_vector(vector),
         state_hash=fixed(state_hash, STATE_HASH_BYTES, "state_hash"),
         comparable=flag(comparable, "comparable"),
-        log_floor=_vector(log_floor),
+        log_start=_vector(log_start),
         designation=None if designation is None else _decode_designation(designation),
         leads=None if leads is None else _issuer(leads),
-        complete=flag(complete, "complete"),
+        bootstrapped=flag(bootstrapped, "bootstrapped"),
         wall_ms=number(wall_ms, "wall_ms", WALL_MS_MAX),
         clock_ms=number(clock_ms, "clock_ms", WALL_MS_MAX),
         visible=None if visible is None else _vector(visible),
@@ -240,19 +240,19 @@ def _decode_election(value: CborValue) -> ElectionState:
         asks=flag(asks, "asks"),
         serves=flag(serves, "serves"),
         misses=flag(misses, "misses"),
-        hears=tuple(map(_node, items(hears, "hears", 2 * CANDIDATES_MAX))),
+        hears=tuple(map(_node, items(hears, "hears", 2 * VOTERS_MAX))),
         released=None if released is None else _decode_designation(released),
         successor=None if successor is None else _node(successor),
         sent_ns=number(sent_ns, "sent_ns", INT64_MAX),
     )
 
 
-def _decode_confirmation(value: CborValue) -> Confirmation:
-    _, issuer, upto, whole, heard_ns = record(value, "a Confirmation", FIELDS[13])
-    return Confirmation(
+def _decode_ack(value: CborValue) -> Ack:
+    _, issuer, upto, chunks_upto, heard_ns = record(value, "an Ack", FIELDS[13])
+    return Ack(
         _issuer(issuer),
         _stamp(upto, "upto"),
-        _stamp(whole, "whole"),
+        _stamp(chunks_upto, "chunks_upto"),
         number(heard_ns, "heard_ns", INT64_MAX),
     )
 
@@ -273,39 +273,41 @@ def _decode_pull_end(value: CborValue) -> PullEnd:
     return PullEnd(_issuer(issuer), _stamp(upto, "upto"), flag(trimmed, "trimmed"))
 
 
-def _decode_walk_request(value: CborValue) -> WalkRequest:
-    _, walk, after, parts = record(value, "a WalkRequest", FIELDS[5])
-    wanted = number(parts, "parts", WALK_PARTS_MAX, 1)
-    return WalkRequest(number(walk, "walk"), _decode_row_key(after), wanted)
+def _decode_snapshot_request(value: CborValue) -> SnapshotRequest:
+    _, snapshot, after, parts = record(value, "a SnapshotRequest", FIELDS[5])
+    wanted = number(parts, "parts", SNAPSHOT_PARTS_MAX, 1)
+    return SnapshotRequest(number(snapshot, "snapshot"), _decode_row_key(after), wanted)
 
 
-def _decode_walk_part(value: CborValue) -> WalkPart:
-    _, walk, after, upto, rows, vector, above, chunks = record(value, "a WalkPart", FIELDS[6])
+def _decode_snapshot_part(value: CborValue) -> SnapshotPart:
+    _, snapshot, after, upto, rows, vector, uncovered, chunks = record(
+        value, "a SnapshotPart", FIELDS[6]
+    )
     start, end, keyed_rows = _decode_row_key(after), _decode_row_key(upto), _decode_rows(rows)
     before = start
     for namespace, key, _ in keyed_rows:
         if before is not None and (namespace, key) <= before:
-            raise RemoteProtocolError("the rows of a WalkPart do not ascend")
+            raise RemoteProtocolError("the rows of a SnapshotPart do not ascend")
         before = (namespace, key)
     # The next part has the rows after `end`. So no row of this part may be beyond `end`, and `end`
-    # must be beyond `start`, or the walk would not advance.
+    # must be beyond `start`, or the snapshot would not advance.
     if end is not None and (
         (before is not None and before > end) or (start is not None and end <= start)
     ):
-        raise RemoteProtocolError("a WalkPart ends before its last row or before its start")
-    above_vector = _vector(above)
-    if len(above_vector) > WALK_ABOVE_ISSUERS_MAX:
+        raise RemoteProtocolError("a SnapshotPart ends before its last row or before its start")
+    uncovered_vector = _vector(uncovered)
+    if len(uncovered_vector) > UNCOVERED_ISSUERS_MAX:
         raise RemoteProtocolError(
-            f"a WalkPart has {len(above_vector)} issuers above its vector; "
-            f"the limit is {WALK_ABOVE_ISSUERS_MAX}"
+            f"a SnapshotPart has {len(uncovered_vector)} issuers of uncovered rows; "
+            f"the limit is {UNCOVERED_ISSUERS_MAX}"
         )
-    return WalkPart(
-        number(walk, "walk"),
+    return SnapshotPart(
+        number(snapshot, "snapshot"),
         start,
         end,
         keyed_rows,
         _vector(vector),
-        above_vector,
+        uncovered_vector,
         _decode_chunks(chunks),
     )
 
@@ -427,15 +429,15 @@ _DECODERS: dict[int, Callable[[CborValue], Message | LinkMessage]] = {
     2: _decode_digest,
     3: _decode_pull,
     4: _decode_pull_end,
-    5: _decode_walk_request,
-    6: _decode_walk_part,
+    5: _decode_snapshot_request,
+    6: _decode_snapshot_part,
     7: _decode_forward,
     8: _decode_forward_outcome,
     9: _decode_roster,
     10: _decode_chunk_pull,
     11: _decode_chunk_part,
     12: _decode_chunk_missing,
-    13: _decode_confirmation,
+    13: _decode_ack,
     32: _decode_ping,
     33: _decode_pong,
     34: _decode_credit,

@@ -10,10 +10,10 @@ from collections.abc import Sequence
 from typing import Final, assert_never
 
 from kvp2p.core.data.messages import (
+    Ack,
     ChunkMissing,
     ChunkPart,
     ChunkPull,
-    Confirmation,
     Designation,
     Digest,
     ElectionState,
@@ -27,8 +27,8 @@ from kvp2p.core.data.messages import (
     PullEnd,
     Roster,
     RowKey,
-    WalkPart,
-    WalkRequest,
+    SnapshotPart,
+    SnapshotRequest,
 )
 from kvp2p.core.transaction.purge_entry import encode_purge
 from kvp2p.errors import LocalProtocolError, RemoteProtocolError
@@ -47,7 +47,7 @@ from kvp2p.wire.operation_codec import (
 # Messages that are not checked here, because their contents were checked before: rows by the store,
 # writes and outcomes when they arrived. These messages are so frequent that a second check took a
 # quarter of a busy node's processor time.
-_CHECKED_BEFORE: Final = (Frame, WalkPart, Forward, ForwardOutcome, Confirmation, ChunkPart)
+_CHECKED_BEFORE: Final = (Frame, SnapshotPart, Forward, ForwardOutcome, Ack, ChunkPart)
 
 
 def encode_message(message: Message | LinkMessage) -> bytes:
@@ -84,8 +84,8 @@ def _to_raw(message: Message | LinkMessage) -> CborValue:
             return [7, request, deadline_ns, encode_operations(operations), int(acknowledge)]
         case ForwardOutcome(request, outcome):
             return [8, request, encode_outcome(outcome)]
-        case Confirmation(issuer, upto, whole, heard_ns):
-            return [13, issuer, upto, whole, heard_ns]
+        case Ack(issuer, upto, chunks_upto, heard_ns):
+            return [13, issuer, upto, chunks_upto, heard_ns]
         case Frame(term, issuer, after, upto, positions, rows, purge):
             encoded = None if purge is None else encode_purge(purge)
             return [
@@ -102,10 +102,10 @@ def _to_raw(message: Message | LinkMessage) -> CborValue:
             vector,
             state_hash,
             comparable,
-            log_floor,
+            log_start,
             designation,
             leads,
-            complete,
+            bootstrapped,
             wall_ms,
             clock_ms,
             visible,
@@ -115,10 +115,10 @@ def _to_raw(message: Message | LinkMessage) -> CborValue:
                 vector.encode(),
                 state_hash,
                 comparable,
-                log_floor.encode(),
+                log_start.encode(),
                 _encode_designation(designation),
                 leads,
-                complete,
+                bootstrapped,
                 wall_ms,
                 clock_ms,
             )
@@ -128,13 +128,13 @@ def _to_raw(message: Message | LinkMessage) -> CborValue:
             return [3, term, issuer, after, bytes_max]
         case PullEnd(issuer, upto, trimmed):
             return [4, issuer, upto, trimmed]
-        case WalkRequest(walk, after_key, parts):
-            return [5, walk, _encode_row_key(after_key), parts]
-        case WalkPart(walk, after_key, upto_key, rows, vector, above, chunks):
+        case SnapshotRequest(snapshot, after_key, parts):
+            return [5, snapshot, _encode_row_key(after_key), parts]
+        case SnapshotPart(snapshot, after_key, upto_key, rows, vector, uncovered, chunks):
             ends = (_encode_row_key(after_key), _encode_row_key(upto_key))
-            vectors = (vector.encode(), above.encode())
+            vectors = (vector.encode(), uncovered.encode())
             contents: list[CborValue] = [part for chunk in chunks for part in chunk]
-            return [6, walk, *ends, _encode_rows(rows), *vectors, contents]
+            return [6, snapshot, *ends, _encode_rows(rows), *vectors, contents]
         case Roster(members, removed):
             return [9, [_encode_member(member) for member in members], removed]
         case ChunkPull(chunk, offset, part_bytes):

@@ -5,23 +5,23 @@ number of its kind, then these fields. A number behind the name of a field is it
 
      1  Frame           term, issuer 8, after, upto, [step, row index, …],
                         [namespace 16, key, row, …], purge | null
-     2  Digest          vector, state hash 16, comparable, log floor,
-                        [term, first issuer 8, node 16] | null, leads 8 | null, complete,
+     2  Digest          vector, state hash 16, comparable, log start,
+                        [term, first issuer 8, node 16] | null, leads 8 | null, bootstrapped,
                         wall_ms, clock_ms, visible vector | null,
                         [disk 8, promise | null, asks, serves, misses, [node 16, …],
                          released | null, successor 16 | null, sent_ns]
      3  Pull            term, issuer 8, after, bytes_max
      4  PullEnd         issuer 8, upto, trimmed
-     5  WalkRequest     walk, [namespace 16, key] | null, parts
-     6  WalkPart        walk, after, upto, [namespace 16, key, row, …], vector, above vector,
-                        [chunk 32, content, …]
+     5  SnapshotRequest  snapshot, [namespace 16, key] | null, parts
+     6  SnapshotPart    snapshot, after, upto, [namespace 16, key, row, …], vector,
+                        uncovered vector, [chunk 32, content, …]
      7  Forward         request, deadline_ns, [operation, …], acknowledge
      8  ForwardOutcome  request, outcome
      9  Roster          [[node 16, incarnation, name, mesh_url, data_url, api_url], …], removed
     10  ChunkPull       chunk 32, offset, part_bytes
     11  ChunkPart       chunk 32, offset, total_bytes, data
     12  ChunkMissing    chunk 32
-    13  Confirmation    issuer 8, upto, whole, heard_ns
+    13  Ack             issuer 8, upto, chunks_upto, heard_ns
     32  Ping            number
     33  Pong            number, clock_ns
     34  Credit          lane, taken_bytes
@@ -48,7 +48,7 @@ from typing import Final
 
 from kvp2p.limits import MESH_MESSAGE_BYTES_MAX
 
-WIRE_VERSION: Final = 5
+WIRE_VERSION: Final = 6
 STATE_HASH_BYTES: Final = 16
 PACK_HEAD_BYTES: Final = 5  # the longest head that `pack` adds
 ELEMENT_BYTES_MAX: Final = MESH_MESSAGE_BYTES_MAX - PACK_HEAD_BYTES
@@ -56,20 +56,20 @@ ELEMENT_BYTES_MAX: Final = MESH_MESSAGE_BYTES_MAX - PACK_HEAD_BYTES
 FIELDS: Final[dict[int, tuple[str, ...]]] = {
     1: ("1", "term", "issuer", "after", "upto", "positions", "rows", "purge"),
     2: (
-        *("2", "vector", "state_hash", "comparable", "log_floor", "designation", "leads"),
-        *("complete", "wall_ms", "clock_ms", "visible", "election"),
+        *("2", "vector", "state_hash", "comparable", "log_start", "designation", "leads"),
+        *("bootstrapped", "wall_ms", "clock_ms", "visible", "election"),
     ),
     3: ("3", "term", "issuer", "after", "bytes_max"),
     4: ("4", "issuer", "upto", "trimmed"),
-    5: ("5", "walk", "after", "parts"),
-    6: ("6", "walk", "after", "upto", "rows", "vector", "above", "chunks"),
+    5: ("5", "snapshot", "after", "parts"),
+    6: ("6", "snapshot", "after", "upto", "rows", "vector", "uncovered", "chunks"),
     7: ("7", "request", "deadline_ns", "operations", "acknowledge"),
     8: ("8", "request", "outcome"),
     9: ("9", "members", "removed"),
     10: ("10", "chunk", "offset", "part_bytes"),
     11: ("11", "chunk", "offset", "total_bytes", "data"),
     12: ("12", "chunk"),
-    13: ("13", "issuer", "upto", "whole", "heard_ns"),
+    13: ("13", "issuer", "upto", "chunks_upto", "heard_ns"),
     32: ("32", "number"),
     33: ("33", "number", "clock_ns"),
     34: ("34", "lane", "taken_bytes"),

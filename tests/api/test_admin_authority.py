@@ -5,14 +5,14 @@ from collections.abc import Callable
 from pathlib import Path
 
 from kvp2p.core.data.admission_rows import AUTHORITY_KEY, decode_authority, encode_authority
-from kvp2p.core.data.candidates import Seat
 from kvp2p.core.data.operations import Condition, Put
 from kvp2p.core.data.system_rows import (
-    CANDIDATES_KEY,
-    encode_candidates,
+    VOTERS_KEY,
     encode_removed,
+    encode_voters,
     removed_key,
 )
+from kvp2p.core.data.voters import VoterId
 from kvp2p.credentials import Credentials
 from kvp2p.ids import SYSTEM_NAMESPACE, NodeId
 from kvp2p.tls.authority import create_authority, create_private_key
@@ -22,16 +22,16 @@ from tests.core.harness import value_row
 REMOVED = NodeId(b"r" * 16)
 
 
-async def test_authority_is_not_replaced_while_a_removed_node_is_a_candidate(
+async def test_authority_is_not_replaced_while_a_removed_node_is_a_voter(
     short_tmp_path: Path, free_ports: Callable[[int], list[int]]
 ) -> None:
-    """A candidate gets all data. So it would get the new authority, too."""
+    """A voter gets all data. So it would get the new authority, too."""
     async with serving_api(short_tmp_path, free_ports(1)[0]) as served:
         older = create_authority(served.identity.cluster, b"k" * 32, time.time())
         rows = {
             AUTHORITY_KEY: encode_authority(older),
             removed_key(REMOVED): encode_removed("n3", 1),
-            CANDIDATES_KEY: encode_candidates([Seat(REMOVED)]),
+            VOTERS_KEY: encode_voters([VoterId(REMOVED)]),
         }
         with served.node.store.write() as txn:
             txn.set_credentials(Credentials(b"k" * 32, create_private_key(), "", 0))
@@ -39,11 +39,11 @@ async def test_authority_is_not_replaced_while_a_removed_node_is_a_candidate(
                 txn.put_row(SYSTEM_NAMESPACE, key, value_row(1, value))
         refused = await served.client.post("/admin/v1/authority/rotate")
         assert refused.status_code == 400
-        assert "a removed node is still a candidate" in refused.json()["error"]["message"]
+        assert "a removed node is still a voter" in refused.json()["error"]["message"]
         assert served.node.writes == []
         with served.node.store.write() as txn:
-            others = encode_candidates([Seat(served.identity.node)])
-            txn.put_row(SYSTEM_NAMESPACE, CANDIDATES_KEY, value_row(2, others))
+            others = encode_voters([VoterId(served.identity.node)])
+            txn.put_row(SYSTEM_NAMESPACE, VOTERS_KEY, value_row(2, others))
         assert (await served.client.post("/admin/v1/authority/rotate")).status_code == 200
         ((put,),) = [write.operations for write in served.node.writes]
         assert isinstance(put, Put)

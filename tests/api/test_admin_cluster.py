@@ -1,4 +1,4 @@
-"""Orders about the leader, members and settings of the cluster, with a real store."""
+"""Admin commands about the leader, members and settings of the cluster, with a real store."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -19,7 +19,7 @@ from kvp2p.core.transaction.apply import apply_batch
 from kvp2p.core.transaction.batches import FrameBatch, NodeStateBatch
 from kvp2p.errors import RequestError
 from kvp2p.ids import SYSTEM_NAMESPACE, Issuer, NodeId, Stamp, make_version
-from kvp2p.wire.local_messages import MoveLeader, Promote
+from kvp2p.wire.local_messages import ForceLeader, MoveLeader
 from tests.api.test_api_port import NAMESPACE, Served, serving_api
 from tests.core.harness import value_row
 
@@ -37,21 +37,21 @@ def add_members(served: Served, leader: NodeId) -> None:
         apply_batch(txn, NodeStateBatch(designation=designation, members=members))
 
 
-async def test_orders_about_the_leader_go_to_the_node_process(
+async def test_admin_commands_about_the_leader_go_to_the_node_process(
     short_tmp_path: Path, free_ports: Ports
 ) -> None:
     async with serving_api(short_tmp_path, free_ports(1)[0]) as served:
         move = await served.client.post("/admin/v1/leader/move", json={"node_id": N2.hex()})
-        promote = await served.client.post("/admin/v1/leader/promote")
-        assert (move.status_code, promote.status_code) == (204, 204)
-        orders = served.node.orders
-        assert [type(one) for one in orders] == [MoveLeader, Promote]
-        assert isinstance(orders[0], MoveLeader)
-        assert orders[0].successor == N2
+        force_leader = await served.client.post("/admin/v1/leader/force")
+        assert (move.status_code, force_leader.status_code) == (204, 204)
+        admin_commands = served.node.admin_commands
+        assert [type(one) for one in admin_commands] == [MoveLeader, ForceLeader]
+        assert isinstance(admin_commands[0], MoveLeader)
+        assert admin_commands[0].successor == N2
         for body in ({}, {"node_id": "n2"}, {"node_id": "A" * 32}, {"node_id": 7}):
             answer = await served.client.post("/admin/v1/leader/move", json=body)
             assert (answer.status_code, answer.json()["error"]["code"]) == (400, "bad_request")
-        assert len(orders) == 2
+        assert len(admin_commands) == 2
 
 
 async def test_member_is_removed_unless_it_leads_or_answers_the_request(
@@ -79,13 +79,13 @@ async def test_settings_can_be_changed_one_by_one(short_tmp_path: Path, free_por
     async with serving_api(short_tmp_path, free_ports(1)[0]) as served:
         add_members(served, leader=N2)
         path = "/admin/v1/settings"
-        settings = {"candidates": 3, "acknowledge": "majority", "replace_after_s": 3_600}
+        settings = {"voters": 3, "acknowledge": "majority", "replace_after_s": 3_600}
         assert (await served.client.get(path)).json() == settings
         assert (await served.client.head(path)).status_code == 200
         changes: tuple[dict[str, Any], ...] = (
-            {"candidates": 5},
+            {"voters": 5},
             {"acknowledge": "leader"},
-            {"replace_after_s": 60, "candidates": [N3.hex()]},
+            {"replace_after_s": 60, "voters": [N3.hex()]},
         )
         for change in changes:
             settings |= change
@@ -95,21 +95,21 @@ async def test_settings_can_be_changed_one_by_one(short_tmp_path: Path, free_por
         assert {acknowledge for acknowledge, _ in writes} == {Acknowledge.MAJORITY}
         conditions = [put.condition for _, put in writes if isinstance(put, Put)]
         assert conditions == [Condition.ABSENT, Condition.VERSION_IS, Condition.VERSION_IS]
-        refused = await served.client.put(path, json={"candidates": 2})
+        refused = await served.client.put(path, json={"voters": 2})
         assert (refused.status_code, refused.json()["error"]["applied"]) == (400, "no")
 
 
-async def test_member_that_the_settings_name_as_a_candidate_is_not_removed(
+async def test_member_that_the_settings_name_as_a_voter_is_not_removed(
     short_tmp_path: Path, free_ports: Ports
 ) -> None:
     async with serving_api(short_tmp_path, free_ports(1)[0]) as served:
         add_members(served, leader=N2)
         named = [served.identity.node.hex(), N2.hex(), N3.hex()]
-        await served.client.put("/admin/v1/settings", json={"candidates": named})
+        await served.client.put("/admin/v1/settings", json={"voters": named})
         answer = await served.client.delete(f"/admin/v1/members/{N3.hex()}")
         told = answer.json()["error"]["message"]
-        assert (answer.status_code, "kvp2p leader candidates 3" in told) == (400, True)
-        await served.client.put("/admin/v1/settings", json={"candidates": 3})
+        assert (answer.status_code, "kvp2p leader voters 3" in told) == (400, True)
+        await served.client.put("/admin/v1/settings", json={"voters": 3})
         assert (await served.client.delete(f"/admin/v1/members/{N3.hex()}")).status_code == 204
 
 
@@ -117,15 +117,15 @@ async def test_member_that_the_settings_name_as_a_candidate_is_not_removed(
     ("fields", "told"),
     [
         ({}, "the request has no setting"),
-        ({"candidate": 3}, "unknown setting 'candidate'"),
-        ({"candidates": 4}, "must be odd, from 1 to 9"),
-        ({"candidates": 11}, "must be odd, from 1 to 9"),
-        ({"candidates": True}, "must be odd"),
-        ({"candidates": []}, "must be odd"),
-        ({"candidates": [N2.hex(), N3.hex()]}, "must be odd"),
-        ({"candidates": ["n2"]}, "invalid node id 'n2'"),
-        ({"candidates": [STRANGER.hex()]}, "no member has the id 7373"),
-        ({"candidates": [N2.hex(), N3.hex(), N2.hex()]}, "listed twice"),
+        ({"voter": 3}, "unknown setting 'voter'"),
+        ({"voters": 4}, "must be odd, from 1 to 9"),
+        ({"voters": 11}, "must be odd, from 1 to 9"),
+        ({"voters": True}, "must be odd"),
+        ({"voters": []}, "must be odd"),
+        ({"voters": [N2.hex(), N3.hex()]}, "must be odd"),
+        ({"voters": ["n2"]}, "invalid node id 'n2'"),
+        ({"voters": [STRANGER.hex()]}, "no member has the id 7373"),
+        ({"voters": [N2.hex(), N3.hex(), N2.hex()]}, "listed twice"),
         ({"acknowledge": "most"}, "must be one of majority, leader, all"),
         ({"acknowledge": ["all"]}, "must be one of majority, leader, all"),
         ({"replace_after_s": 0}, "must be a whole number from 1"),
@@ -143,9 +143,7 @@ def test_wrong_setting_is_rejected_with_the_allowed_values(
 
 def test_setting_that_is_not_named_keeps_its_value() -> None:
     before = ClusterSettings(5, Acknowledge.ALL, 77)
-    assert parse_settings({"candidates": 1}, before, set()) == ClusterSettings(
-        1, Acknowledge.ALL, 77
-    )
+    assert parse_settings({"voters": 1}, before, set()) == ClusterSettings(1, Acknowledge.ALL, 77)
 
 
 async def test_journal_shows_what_became_of_the_writes_of_a_deposed_leader(

@@ -40,10 +40,10 @@ from kvp2p.supervisor.data_directory import create_cluster
 from kvp2p.wire.local_codec import LocalDecoder, encode_local
 from kvp2p.wire.local_messages import (
     CloseIssuer,
+    ForceLeader,
     LocalMessage,
     LocalOutcome,
     MoveLeader,
-    Promote,
     Query,
     QueryAnswer,
     Readiness,
@@ -89,7 +89,7 @@ class FakeNode:
     socket: Path
     script: Callable[[SubmitWrite], LocalOutcome | None] | None = None
     writes: list[SubmitWrite] = field(default_factory=list)
-    orders: list[MoveLeader | Promote] = field(default_factory=list)
+    admin_commands: list[MoveLeader | ForceLeader] = field(default_factory=list)
     reports: list[Report] = field(default_factory=list)
     documents: dict[str, bytes] = field(
         default_factory=lambda: {"status": b'{"name":"n1","leader":true}', "metrics": b"{}"}
@@ -138,8 +138,8 @@ class FakeNode:
                     number,
                     Outcome(Ending.ACKED) if is_known else refused("no_leader", "it follows"),
                 )
-            case MoveLeader(number) | Promote(number):
-                self.orders.append(message)
+            case MoveLeader(number) | ForceLeader(number):
+                self.admin_commands.append(message)
                 return LocalOutcome(number, Outcome(Ending.ACKED))
             case Query(number, what):
                 return QueryAnswer(number, self.documents[what])

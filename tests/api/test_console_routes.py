@@ -142,16 +142,16 @@ async def test_order_is_sent_once_and_only_to_the_named_member(
 
     async with serving_api(short_tmp_path, own_port) as served:
         async with other_member(served, other_port, health) as requests:
-            assert await error_of("leader/promote") == ("unavailable", "no")
+            assert await error_of("leader/force") == ("unavailable", "no")
             health["node_id"] = OTHER.hex()
             assert await error_of("tokens") == ("route_not_found", "no")
-            assert await error_of("leader/promote", "33" * 16) == ("member_not_found", "no")
+            assert await error_of("leader/force", "33" * 16) == ("member_not_found", "no")
             assert requests == []
-            assert await error_of("leader/promote") == ("outcome_unknown", "unknown")
+            assert await error_of("leader/force") == ("outcome_unknown", "unknown")
             (request,) = requests
-            assert request.startswith(b"POST /admin/v1/leader/promote ")
+            assert request.startswith(b"POST /admin/v1/leader/force ")
             assert served.client.headers["authorization"].encode() in request
-        assert await error_of("leader/promote") == ("unavailable", "no")
+        assert await error_of("leader/force") == ("unavailable", "no")
         cluster = (await served.client.get("/admin/v1/cluster")).json()
         assert cluster["state"] == "unknown"
         assert cluster["remarks"][0]["text"].endswith("/admin/v1/status: connection refused.")

@@ -381,10 +381,10 @@ API_ROUTES: tuple[tuple[str, str, bytes | None], ...] = (
     ("GET", "/admin/v1/leader", None),
     ("GET", "/admin/v1/leader/journal", None),
     ("GET", "/admin/v1/settings", None),
-    ("PUT", "/admin/v1/settings", b'{"candidates":1}'),
+    ("PUT", "/admin/v1/settings", b'{"voters":1}'),
     ("DELETE", f"/admin/v1/members/{'0' * 32}", None),
     ("POST", "/admin/v1/leader/move", b"{}"),
-    ("POST", "/admin/v1/leader/promote", b""),
+    ("POST", "/admin/v1/leader/force", b""),
     ("POST", f"/admin/v1/issuers/{'0' * 16}/close", b""),
     ("GET", "/admin/v1/accounts", None),
     ("POST", "/admin/v1/accounts", b'{"name":"bad"}'),
@@ -836,14 +836,14 @@ API: tuple[HttpRow | StoredRow, ...] = (
         api=True,
     ),
     HttpRow(
-        what="an even or too large number of candidates, and other invalid settings",
+        what="an even or too large number of voters, and other invalid settings",
         sends=tuple(
             request("PUT", "/admin/v1/settings", body)
             for body in (
                 b"{}",
-                b'{"candidates":2}',
-                b'{"candidates":11}',
-                b'{"candidates":["n1"]}',
+                b'{"voters":2}',
+                b'{"voters":11}',
+                b'{"voters":["n1"]}',
                 b'{"acknowledge":"most"}',
                 b'{"replace_after_s":0}',
                 b'{"leader":"n1"}',

@@ -23,7 +23,7 @@ from kvp2p.core.data.messages import (
     Message,
     Pull,
     Roster,
-    WalkPart,
+    SnapshotPart,
 )
 from kvp2p.core.data.messages import Member as Row
 from kvp2p.core.data.operations import Ending, Put
@@ -457,7 +457,7 @@ async def member_bad_frames(cluster: Cluster) -> str:
         {
             _altered(
                 frame, rows=[WORDS, b"victim", row[:-1] + b"!"]
-            ): "a row does not match its digest",
+            ): "a row does not match its checksum",
             _altered(
                 frame, positions=[1, 0, 0, 0], upto=9
             ): "the positions of a Frame do not ascend",
@@ -543,7 +543,7 @@ async def impossible_stamps(cluster: Cluster) -> str:
             _altered(digest, vector=vector): "the latest stamp of a version vector must be",
             _altered(digest, wall_ms=WALL_MS_MAX + 1): "wall_ms must be a number",
             _altered(
-                WalkPart(1, None, None, (), VersionVector()), vector=vector
+                SnapshotPart(1, None, None, (), VersionVector()), vector=vector
             ): "the latest stamp of a version vector must be",
         },
     )

@@ -26,7 +26,7 @@ GOOD = CatchUp(
     overtaking_bytes=5_000,
     received_bytes=320_000,
     control_bytes=9_000,
-    walks=0,
+    snapshots=0,
     lost_writes=0,
     caught_up_s=0.3,
     equal_s=0.1,
@@ -49,7 +49,7 @@ def test_good_result_keeps_all_budgets() -> None:
         ({"equal_s": 6.0}, "equal_s"),
         ({"lost_writes": 1}, "lost_writes"),
         ({"received_bytes": 340_000}, "received_to_sent"),
-        ({"walks": 1}, "walks"),
+        ({"snapshots": 1}, "snapshots"),
         ({"received_bytes": 299_999}, "received_to_missed"),
     ],
 )

@@ -113,8 +113,8 @@ def test_error_of_a_nested_task_is_raised_without_its_groups() -> None:
 def test_time_of_an_event_is_read_from_the_log() -> None:
     first = time_in_log(LOG, "link_up", 0)
     assert time_in_log(LOG, "link_up", first + 1) == first + 1.25
-    with pytest.raises(CannotMeasure, match="walk_started"):
-        time_in_log(LOG, "walk_started", 0)
+    with pytest.raises(CannotMeasure, match="snapshot_started"):
+        time_in_log(LOG, "snapshot_started", 0)
 
 
 def test_unknown_figure_is_wrong_usage(capsys: pytest.CaptureFixture[str]) -> None:

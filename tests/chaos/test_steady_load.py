@@ -10,7 +10,7 @@ from scripts.programs.chaos.target_cluster import Outage
 
 RATE = 100
 SECONDS = 20
-CANDIDATES = {"n1", "n2", "n3"}
+VOTERS = {"n1", "n2", "n3"}
 KILL_OF_LEADER = Outage("kill", ("n1",), 4.2, 6.4, "n1")
 PARTITION = Outage("cut", ("n3",), 2.0, 5.2, "n1")
 
@@ -31,7 +31,7 @@ def samples(*, failing: range = range(0), node: str = "") -> list[Sample]:
 
 
 def judge(writes: list[Sample], *outages: Outage) -> dict[int, Second]:
-    return judged_seconds(writes, outages, CANDIDATES, SECONDS)
+    return judged_seconds(writes, outages, VOTERS, SECONDS)
 
 
 def violations(writes: list[Sample], *outages: Outage) -> list[str]:
@@ -47,7 +47,7 @@ def test_nodes_have_6_seconds_to_replace_a_lost_leader() -> None:
     assert list(judge(samples(), for_good)) == list(judged)
 
 
-def test_nodes_have_6_seconds_to_elect_a_leader_when_most_candidates_are_back() -> None:
+def test_nodes_have_6_seconds_to_elect_a_leader_when_most_voters_are_back() -> None:
     others = [Outage("kill", (name,), 4.2, 6.4, "n1") for name in ("n2", "n3")]
     assert list(judge(samples(), *others)) == [0, 1, 2, 3, *range(13, SECONDS)]
 
@@ -82,7 +82,7 @@ def test_partition_without_the_leader_is_judged_after_an_election() -> None:
     assert list(judge(samples(), long)) == [0, *range(8, 13), 19]
 
 
-def test_second_without_most_candidates_is_not_judged_during_a_partition() -> None:
+def test_second_without_most_voters_is_not_judged_during_a_partition() -> None:
     kill = Outage("kill", ("n2",), 4.5, 6.0, "n1")
     assert list(judge(samples(), PARTITION, kill)) == [0, 1, 3, *range(12, SECONDS)]
 

@@ -44,10 +44,10 @@ class FakeNode:
     members: list[dict[str, Any]] = field(default_factory=list)
     leader: dict[str, Any] | None = None
     journal: list[dict[str, Any]] = field(default_factory=list)
-    orders: list[tuple[str, Any]] = field(default_factory=list)  # about the leader
+    admin_commands: list[tuple[str, Any]] = field(default_factory=list)  # about the leader
     settings: dict[str, Any] = field(
         default_factory=lambda: {
-            "candidates": 3,
+            "voters": 3,
             "acknowledge": "majority",
             "replace_after_s": 3_600,
         }
@@ -255,8 +255,8 @@ class Handler(BaseHTTPRequestHandler):
             case "GET" | "PUT", ["settings"]:
                 self.node.settings |= json.loads(body or b"{}")
                 self.answer(200, self.node.settings)
-            case "POST", ["leader", "move" | "promote" as order]:
-                self.node.orders.append((order, json.loads(body or b"null")))
+            case "POST", ["leader", "move" | "force" as command]:
+                self.node.admin_commands.append((command, json.loads(body or b"null")))
                 self.answer(204)
             case "GET", ["leader", "journal"]:
                 self.answer(200, {"writes": self.node.journal})
@@ -271,8 +271,8 @@ class Handler(BaseHTTPRequestHandler):
                     "leader": True,
                     "role": "leading",
                     "leader_node_id": "1" * 32,
-                    "candidates": ["1" * 32],
-                    "spare_candidates": 0,
+                    "voters": ["1" * 32],
+                    "spare_voters": 0,
                     "takes_writes": True,
                     "write_refusal": "",
                     "ready": True,

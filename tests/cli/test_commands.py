@@ -630,7 +630,7 @@ def test_status_shows_why_a_restored_leader_waits(kvp2p: Run, node: Node) -> Non
 def test_status_reports_a_node_that_cannot_finish_copying_data(kvp2p: Run, node: Node) -> None:
     node.members = [{"name": "n1", "api_url": node.url, "data_url": node.url, "node_id": "1" * 32}]
     assert "is gone" not in kvp2p("status").err
-    node.says = {"waits_for_walk": True}
+    node.says = {"waits_for_snapshot": True}
     assert "replace n1 by a new node." in kvp2p("status").err
 
 
@@ -655,7 +655,7 @@ def test_status_reports_a_full_disk(kvp2p: Run, node: Node) -> None:
 
 
 @pytest.mark.slow
-def test_status_names_the_candidate_that_blocks_purging(kvp2p: Run, node: Node) -> None:
+def test_status_names_the_voter_that_blocks_purging(kvp2p: Run, node: Node) -> None:
     gone = {
         "name": "n2",
         "api_url": "http://127.0.0.1:1",
@@ -672,7 +672,7 @@ def test_status_names_the_candidate_that_blocks_purging(kvp2p: Run, node: Node) 
         "purge": {"tombstones": 7, "blocked_by": "2" * 32, "blocked_why": "it is not reachable"}
     }
     problem = "n1 cannot free the space of 7 deleted keys: "
-    reason = "it needs the candidate n2, and it is not reachable."
+    reason = "it needs the voter n2, and it is not reachable."
     assert problem + reason in kvp2p("status").err
     node.says = {
         "purge": {
@@ -720,8 +720,8 @@ def test_every_command_has_help_with_an_example(kvp2p: Run) -> None:
             ("leader", command)
             for command in (
                 "move",
-                "promote",
-                "candidates",
+                "force",
+                "voters",
                 "acknowledge",
                 "journal",
                 "close-log",

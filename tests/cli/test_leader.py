@@ -115,7 +115,7 @@ def test_move_sends_the_id_of_the_node_to_the_leader(kvp2p: Run, node: Node) -> 
     add_members(node)
     result = kvp2p("leader", "move", "n2")
     assert (result.status, result.err.startswith("n2 leads. It took ")) == (0, True)
-    assert node.orders == [("move", {"node_id": "2" * 32})]
+    assert node.admin_commands == [("move", {"node_id": "2" * 32})]
     node.refusal = (504, "outcome_unknown", "no answer")
     result = kvp2p("leader", "move", "n2")
     assert (result.status, "`kvp2p status` shows which node leads" in result.err) == (4, True)
@@ -130,75 +130,75 @@ def test_node_is_named_by_a_unique_name_or_by_its_id(kvp2p: Run, node: Node) -> 
     result = kvp2p("leader", "move", "n3")
     assert (result.status, "the members are n1, n2" in result.err) == (2, True)
     assert [kvp2p("leader", "move", digits * "2").status for digits in (7, 8, 32)] == [2, 0, 0]
-    node.orders.clear()
+    node.admin_commands.clear()
     node.members[0]["name"] = "n2"
     result = kvp2p("leader", "move", "n2")
     assert (result.status, "use the id: 11111111 or 22222222" in result.err) == (2, True)
-    assert node.orders == []
+    assert node.admin_commands == []
 
 
 @pytest.mark.slow
-def test_promote_says_what_may_be_lost_and_asks(kvp2p: Run, node: Node) -> None:
+def test_force_says_what_may_be_lost_and_asks(kvp2p: Run, node: Node) -> None:
     add_members(node)
     node.says = {
         "leader": False,
         "takes_writes": False,
-        "spare_candidates": -1,
-        "purge": {"fence": "00" * 20},
+        "spare_voters": -1,
+        "purge": {"gc_horizon": "00" * 20},
     }
-    result = kvp2p("leader", "promote", "n1")  # n2 does not answer with its own id
+    result = kvp2p("leader", "force", "n1")  # n2 does not answer with its own id
     assert (result.status, "use --yes" in result.err) == (2, True)
     assert "n2 (22222222) does not answer. Writes that only n2 has may be lost." in result.err
-    assert node.orders == []
-    assert kvp2p("leader", "promote", "n1", "--yes").status == 0
-    assert node.orders == [("promote", None)]
-    result = kvp2p("leader", "promote", "n2", "--yes")
-    assert (result.status, "n2 cannot be promoted" in result.err) == (3, True)
+    assert node.admin_commands == []
+    assert kvp2p("leader", "force", "n1", "--yes").status == 0
+    assert node.admin_commands == [("force", None)]
+    result = kvp2p("leader", "force", "n2", "--yes")
+    assert (result.status, "n2 cannot be forced to lead" in result.err) == (3, True)
 
 
-def test_promote_is_refused_while_a_leader_takes_writes(kvp2p: Run, node: Node) -> None:
+def test_force_is_refused_while_a_leader_takes_writes(kvp2p: Run, node: Node) -> None:
     add_members(node)
-    result = kvp2p("leader", "promote", "n2", "--yes")
+    result = kvp2p("leader", "force", "n2", "--yes")
     assert (result.status, "kvp2p leader move n2" in result.err) == (3, True)
-    result = kvp2p("leader", "promote", "n1", "--yes")
+    result = kvp2p("leader", "force", "n1", "--yes")
     assert (result.status, result.err) == (3, "kvp2p: n1 leads already, and takes writes\n")
-    assert node.orders == []
+    assert node.admin_commands == []
 
 
-def test_promote_waits_for_an_election_if_most_candidates_are_there(
+def test_force_waits_for_an_election_if_most_voters_are_there(
     kvp2p: Run, node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     add_members(node)
-    node.says = {"leader": False, "takes_writes": False, "spare_candidates": 0}
+    node.says = {"leader": False, "takes_writes": False, "spare_voters": 0}
     monkeypatch.setattr("kvp2p.cli.leader.wait", lambda _: node.says.clear())  # n1 is elected
-    result = kvp2p("leader", "promote", "n2", "--yes")
+    result = kvp2p("leader", "force", "n2", "--yes")
     assert (result.status, "n1 leads and takes writes" in result.err) == (3, True)
-    assert node.orders == []
+    assert node.admin_commands == []
 
 
-def test_promote_names_a_node_that_has_more_writes() -> None:
+def test_force_names_a_node_that_has_more_writes() -> None:
     def result(name: str, **vector: str) -> dict[str, Any]:
-        status = {"vector": vector, "purge": {"fence": "00" * 4 + "03" * 8 + "00" * 8}}
+        status = {"vector": vector, "purge": {"gc_horizon": "00" * 4 + "03" * 8 + "00" * 8}}
         return {"name": name, "node_id": name * 16, "status": status}
 
     chosen = result("n1", x="05" * 8)
     results = [chosen, result("n2", x="05" * 8, old="02" * 8), result("n3", x="06" * 8)]
     assert list(possible_losses(results, chosen)) == [
-        "n3 has writes that n1 lacks. Wait until n1 has them, or promote n3 instead."
+        "n3 has writes that n1 lacks. Wait until n1 has them, or force n3 to lead instead."
     ]
 
 
 @pytest.mark.slow
-def test_candidates_and_acknowledgement_are_shown_and_changed(kvp2p: Run, node: Node) -> None:
+def test_voters_and_acknowledgement_are_shown_and_changed(kvp2p: Run, node: Node) -> None:
     add_members(node)
     node.says = {"members": [{**one, "linked": True} for one in node.members]}
-    result = kvp2p("leader", "candidates")
+    result = kvp2p("leader", "voters")
     assert (result.out, "Wanted: 3" in result.err) == (b"n1\n", True)
-    assert kvp2p("leader", "candidates", "5", "--replace-after", "60").status == 0
-    assert (node.settings["candidates"], node.settings["replace_after_s"]) == (5, 60)
-    result = kvp2p("leader", "candidates", "n2")
-    assert (node.settings["candidates"], "Wanted: n2." in result.err) == (["2" * 32], True)
-    assert kvp2p("leader", "candidates", "n1", "n7").status == 2
+    assert kvp2p("leader", "voters", "5", "--replace-after", "60").status == 0
+    assert (node.settings["voters"], node.settings["replace_after_s"]) == (5, 60)
+    result = kvp2p("leader", "voters", "n2")
+    assert (node.settings["voters"], "Wanted: n2." in result.err) == (["2" * 32], True)
+    assert kvp2p("leader", "voters", "n1", "n7").status == 2
     assert kvp2p("leader", "acknowledge").out == b"majority\n"
     assert kvp2p("leader", "acknowledge", "all").out == b"all\n"
     assert node.settings["acknowledge"] == "all"

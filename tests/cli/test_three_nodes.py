@@ -1,4 +1,4 @@
-"""An operator moves the leadership, removes a member and promotes the last node."""
+"""An operator moves the leadership, removes a member and forces the last node to lead."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ def readiness(cluster: Cluster, name: str, query: str = "") -> tuple[int, str]:
     return answer.status_code, answer.json()["reason"]
 
 
-def test_writes_go_on_after_a_move_a_removal_and_a_promotion(
+def test_writes_go_on_after_a_move_a_removal_and_a_forced_leader(
     run_command: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with running_cluster() as cluster:
         cli = Cli(cluster, run_command, monkeypatch)
-        trio.run(until, lambda: len(cluster.status_of("n3")["candidates"]) == 3)
+        trio.run(until, lambda: len(cluster.status_of("n3")["voters"]) == 3)
         moved = cli("leader", "move", "n2", node="n3")
         assert (moved.status, moved.err.startswith("n2 leads. It took ")) == (0, True)
         assert cli("namespace", "create", "things").status == 0
@@ -41,15 +41,15 @@ def test_writes_go_on_after_a_move_a_removal_and_a_promotion(
         assert readiness(cluster, "n3", "?for=writes")[0] == 503
         trio.run(
             until,
-            lambda: cluster.status_of("n1")["candidates"] == [cluster.status_of("n2")["node_id"]],
+            lambda: cluster.status_of("n1")["voters"] == [cluster.status_of("n2")["node_id"]],
         )
         shown = cli("status")
         assert (shown.status, b"n3" in shown.out) == (0, False), shown.err
 
         cluster.kill("n2")
         trio.run(until, lambda: readiness(cluster, "n1", "?for=writes")[0] == 503)
-        assert "`kvp2p leader promote n1`" in cli("status", node="n1").err
-        promoted = cli("leader", "promote", "n1", "--yes", node="n1")
-        assert (promoted.status, "only n2 has may be lost" in promoted.err) == (0, True)
+        assert "`kvp2p leader force n1`" in cli("status", node="n1").err
+        forced = cli("leader", "force", "n1", "--yes", node="n1")
+        assert (forced.status, "only n2 has may be lost" in forced.err) == (0, True)
         assert cli("put", "things", "k", "v", node="n1").status == 0
         assert readiness(cluster, "n1", "?for=writes") == (200, "")

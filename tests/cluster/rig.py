@@ -122,21 +122,21 @@ class Cluster:
 
     # --- commands as functions
 
-    def choose_candidates(self, *names: str) -> None:
-        """Make these nodes the candidates, and wait until they are."""
+    def choose_voters(self, *names: str) -> None:
+        """Make these nodes the voters, and wait until they are."""
         state = self.state
         found = find_leader(state)
         assert found is not None
         leader, status = found
         ids = sorted(one["node_id"] for one in status["members"] if one["name"] in names)
-        body = json.dumps({"candidates": ids}).encode()
+        body = json.dumps({"voters": ids}).encode()
         path, token = "/admin/v1/settings", state.admin_token
         answer = http_request(leader, "api", path, token, "PUT", body)
         assert answer is not None
         assert answer[0] == 200, answer
         deadline = time.monotonic() + SECONDS_MAX
-        while (ask_status(state, leader) or {}).get("candidates") != ids:
-            assert time.monotonic() < deadline, f"{names} did not become the candidates in time"
+        while (ask_status(state, leader) or {}).get("voters") != ids:
+            assert time.monotonic() < deadline, f"{names} did not become the voters in time"
             time.sleep(POLL_S)
 
     def start(self) -> None:

@@ -105,7 +105,7 @@ async def test_nodes_without_the_leader_serve_reads_and_refuse_writes_until_link
         assert told.splitlines()[:4] == [
             "All 3 nodes answer, but some links are missing.",
             "n3 has no link to n1 and n2.",
-            f"n1 leads. The candidates are n1, n2 and n3: {risk}.",
+            f"n1 leads. The voters are n1, n2 and n3: {risk}.",
             "n3 takes no writes: there is no leader, because this node cannot reach n1 and n2.",
         ]
         await in_thread(cluster.heal)

@@ -1,6 +1,6 @@
 """Expiry, purges and log trimming on three real nodes. In one test, two of them have wrong clocks.
 
-The first node is the only candidate, because purges wait for candidates that are away.
+The first node is the only voter, because purges wait for voters that are away.
 
 Nodes remove only data that is old enough. Instead of waiting, the tests set the leader's clock
 forward.
@@ -60,7 +60,7 @@ def cluster() -> Iterator[Cluster]:
         "log_level": "debug",
     }
     with running_cluster(has_faults=True, settings=settings) as cluster:
-        cluster.choose_candidates("n1")
+        cluster.choose_voters("n1")
         yield cluster
 
 
@@ -116,8 +116,8 @@ def tombstones(cluster: Cluster) -> int:
     return number
 
 
-def walks(cluster: Cluster, name: str) -> int:
-    return cluster.node(name).log.read_text().count("walk_received")
+def snapshots(cluster: Cluster, name: str) -> int:
+    return cluster.node(name).log.read_text().count("snapshot_received")
 
 
 async def assert_shows_only(
@@ -136,7 +136,7 @@ async def test_node_that_missed_a_purge_and_a_log_trim_brings_no_deleted_key_bac
         await put_all(nodes["n2"], "away", [*names("stays", 20), *names("goes", 10)])
         await put_all(nodes["n2"], "away", names("ends", 10), expires_in_s=TTL_S)
         await until_equal(cluster)
-        before = walks(cluster, "n3")
+        before = snapshots(cluster, "n3")
         await in_thread(cluster.kill, "n3")
         await delete_all(nodes["n2"], "away", names("goes", 10))
         left = [*names("stays", 20), *names("new", 5)]
@@ -152,7 +152,7 @@ async def test_node_that_missed_a_purge_and_a_log_trim_brings_no_deleted_key_bac
         assert len(cluster.stored("n3", "away").keys) == 40, "n3 was down"
         await in_thread(cluster.restart, "n3")
         await assert_shows_only(cluster, nodes, "away", left)
-        assert walks(cluster, "n3") == before + 1
+        assert snapshots(cluster, "n3") == before + 1
         assert (
             "reason='no log reaches back to the missing entries'"
             in cluster.node("n3").log.read_text()
@@ -168,29 +168,29 @@ async def test_node_that_was_down_for_a_moment_pulls_only_the_log_that_it_missed
     async with clients(cluster, "moment") as nodes:
         await put_all(nodes["n2"], "moment", [*names("stays", 100), *names("goes", 5)])
         await until_equal(cluster)
-        before = walks(cluster, "n3")
+        before = snapshots(cluster, "n3")
         await in_thread(cluster.kill, "n3")
         await delete_all(nodes["n2"], "moment", names("goes", 5))
         await in_thread(cluster.restart, "n3")
         await assert_shows_only(cluster, nodes, "moment", names("stays", 100))
-        assert walks(cluster, "n3") == before
+        assert snapshots(cluster, "n3") == before
         received = cluster.metric("n3", 'kvp2p_node_mesh_received_bytes_total{lane="data"}')
         assert 0 < received < 5_000, "five tombstones, and none of the 100 values"
 
 
 @pytest.mark.long
-async def test_candidate_that_is_down_blocks_purges_and_status_names_it(
+async def test_voter_that_is_down_blocks_purges_and_status_names_it(
     cluster: Cluster,
 ) -> None:
-    async with clients(cluster, "candidates") as nodes:
+    async with clients(cluster, "voters") as nodes:
         lost = cluster.status_of("n3")["node_id"]
-        await in_thread(cluster.choose_candidates, *NODES)
+        await in_thread(cluster.choose_voters, *NODES)
         try:
-            await put_all(nodes["n2"], "candidates", [*names("stays", 3), *names("goes", 7)])
+            await put_all(nodes["n2"], "voters", [*names("stays", 3), *names("goes", 7)])
             await until_equal(cluster)
             await in_thread(cluster.kill, "n3")
             before = tombstones(cluster)
-            await delete_all(nodes["n2"], "candidates", names("goes", 7))
+            await delete_all(nodes["n2"], "voters", names("goes", 7))
             purges = cluster.metric("n1", "kvp2p_node_purges_total")
             await advance(cluster, LONG_MS)
             await until(lambda: cluster.status_of("n1")["purge"]["blocked_by"] == lost)
@@ -202,14 +202,14 @@ async def test_candidate_that_is_down_blocks_purges_and_status_names_it(
             )
             assert cluster.metric("n1", "kvp2p_node_purges_total") == purges
             assert cluster.metric("n1", "kvp2p_node_purge_blocked") == 1
-            assert len(cluster.stored("n2", "candidates").keys) == 10
+            assert len(cluster.stored("n2", "voters").keys) == 10
             await in_thread(cluster.restart, "n3")
             for name in NODES:
-                await until(partial(has_only, cluster, name, "candidates", names("stays", 3)))
+                await until(partial(has_only, cluster, name, "voters", names("stays", 3)))
             # The leader learns from the next digest of n3 that n3 no longer blocks purges.
             await until(lambda: cluster.status_of("n1")["purge"]["blocked_by"] is None)
         finally:
-            await in_thread(cluster.choose_candidates, "n1")
+            await in_thread(cluster.choose_voters, "n1")
 
 
 # --- expiry

@@ -56,7 +56,7 @@ def test_operator_moves_the_leadership_and_changes_settings(
     page.get_by_role("radio", name=re.compile(r"^leader")).check()
     confirm(page, "Save")
     expect(page.get_by_text("gone for 600 s")).to_be_visible()
-    settings = {"acknowledge": "leader", "candidates": 3, "replace_after_s": 600}
+    settings = {"acknowledge": "leader", "voters": 3, "replace_after_s": 600}
     assert node.admin("GET", "settings") == settings
     button(page, "Journal").click()
     expect(dialog(page)).to_contain_text("No such writes")
@@ -110,7 +110,7 @@ def test_lost_nodes_are_explained_as_by_kvp2p_status_and_can_be_replaced(
     cluster.kill("n2")
     expect(problems).to_contain_text("n2 is missing, and writes stop if another one is lost.")
     cluster.kill("n3")
-    expect(problems).to_contain_text("No node can lead, because too few candidates can vote")
+    expect(problems).to_contain_text("No node can lead, because too few voters can vote")
     expect(page.get_by_role("heading", name="No node accepts writes")).to_be_visible()
     shown = page.get_by_role("region", name="State").get_by_role("listitem")
     deadline = time.monotonic() + 60
@@ -123,9 +123,9 @@ def test_lost_nodes_are_explained_as_by_kvp2p_status_and_can_be_replaced(
     assert accessibility_faults(page) == []
 
     link(page, "Members").click()
-    button(page, "Promote n1").click()
+    button(page, "Force to lead n1").click()
     expect(dialog(page)).to_contain_text("Writes that only n3 has may be lost.")
-    confirm(page, "Promote")
+    confirm(page, "Force to lead")
     for name in ("n2", "n3"):
         button(page, f"Remove {name}").click()
         confirm(page, "Remove")

@@ -12,7 +12,6 @@ from collections import deque
 from random import Random
 from typing import TypeVar
 
-from kvp2p.core.data.candidates import Seat
 from kvp2p.core.data.entry import (
     STATE_HASH_MASK,
     ChunkId,
@@ -27,8 +26,8 @@ from kvp2p.core.data.entry import (
     row_state_hash,
 )
 from kvp2p.core.data.messages import (
+    Ack,
     ChunkPull,
-    Confirmation,
     Designation,
     Digest,
     ElectionState,
@@ -37,21 +36,22 @@ from kvp2p.core.data.messages import (
     Message,
     Pull,
     RowKey,
-    WalkPart,
-    WalkRequest,
+    SnapshotPart,
+    SnapshotRequest,
 )
 from kvp2p.core.data.operations import Acknowledge, CreateNamespace, Ending, Operation, Outcome, Put
 from kvp2p.core.data.system_rows import (
-    CANDIDATES_KEY,
     SETTINGS_KEY,
+    VOTERS_KEY,
     ClusterSettings,
     IssuerRow,
-    encode_candidates,
     encode_removed,
     encode_settings,
+    encode_voters,
     removed_key,
 )
 from kvp2p.core.data.vector import EMPTY_VECTOR, VersionVector
+from kvp2p.core.data.voters import VoterId
 from kvp2p.core.machine.events import (
     Await,
     CloseIssuer,
@@ -60,6 +60,7 @@ from kvp2p.core.machine.events import (
     Effect,
     EndUpload,
     Event,
+    ForceLeader,
     MoveLeader,
     Notice,
     PeerDown,
@@ -67,7 +68,6 @@ from kvp2p.core.machine.events import (
     Persist,
     Persisted,
     PersistFailed,
-    Promote,
     Received,
     Reply,
     Send,
@@ -84,7 +84,7 @@ from kvp2p.core.machine.settings import ReplicaSettings
 from kvp2p.core.transaction.apply import apply_batch, state_hash_seed, summarize
 from kvp2p.core.transaction.batches import Batch, BatchResult
 from kvp2p.core.transaction.chunk_rows import shown_row
-from kvp2p.core.transaction.serve import next_walk_request, serve
+from kvp2p.core.transaction.serve import next_snapshot_request, serve
 from kvp2p.core.transaction.store_port import Identity
 from kvp2p.core.transaction.system_state import is_namespace_deleted, issuers_of
 from kvp2p.ids import (
@@ -190,19 +190,19 @@ def frame_of(after: int, *stamps: int, issuer: str = "x", key: bytes = b"key%d")
     return Frame(1, issuer_of(issuer), Stamp(after), Stamp(stamps[-1]), positions, rows)
 
 
-def walk_part(
-    walk: int,
+def snapshot_part(
+    snapshot: int,
     key: bytes | None,
     after: bytes | None = None,
     *,
     last: bool = False,
     has: VersionVector = EMPTY_VECTOR,
-) -> WalkPart:
-    """Return a part of a walk with one row. Without a `key`, the part is empty."""
+) -> SnapshotPart:
+    """Return a part of a snapshot with one row. Without a `key`, the part is empty."""
     rows = () if key is None else ((SYSTEM_NAMESPACE, key, value_row(1)),)
     row_after: RowKey | None = None if after is None else (SYSTEM_NAMESPACE, after)
-    return WalkPart(
-        walk, row_after, None if last or key is None else (SYSTEM_NAMESPACE, key), rows, has
+    return SnapshotPart(
+        snapshot, row_after, None if last or key is None else (SYSTEM_NAMESPACE, key), rows, has
     )
 
 
@@ -211,10 +211,10 @@ def digest_of(
     *,
     state_hash: int = 0,
     comparable: bool = True,
-    log_floor: VersionVector = EMPTY_VECTOR,
+    log_start: VersionVector = EMPTY_VECTOR,
     designation: Designation | None = None,
     leads: Issuer | None = None,
-    complete: bool = True,
+    bootstrapped: bool = True,
     wall_ms: int = EPOCH_MS,
     clock_ms: int = 0,
     visible: VersionVector | None = None,
@@ -225,10 +225,10 @@ def digest_of(
         vector=has,
         state_hash=state_hash.to_bytes(16, "big"),
         comparable=comparable,
-        log_floor=log_floor,
+        log_start=log_start,
         designation=designation,
         leads=leads,
-        complete=complete,
+        bootstrapped=bootstrapped,
         wall_ms=wall_ms,
         clock_ms=clock_ms,
         visible=visible,
@@ -236,10 +236,10 @@ def digest_of(
     )
 
 
-def put_candidates(*names: str) -> Put:
-    """Return a write of the candidates row. Each name has one letter."""
-    seats = [Seat(node_id(name)) for name in "".join(names)]
-    return put(CANDIDATES_KEY, encode_candidates(seats))
+def put_voters(*names: str) -> Put:
+    """Return a write of the voters row. Each name has one letter."""
+    voter_ids = [VoterId(node_id(name)) for name in "".join(names)]
+    return put(VOTERS_KEY, encode_voters(voter_ids))
 
 
 def put_removal(name: str) -> Put:
@@ -247,13 +247,13 @@ def put_removal(name: str) -> Put:
     return put(removed_key(node_id(name)), encode_removed(name, EPOCH_MS))
 
 
-def fix_candidates(*names: str) -> tuple[Put, Put]:
-    """Return the rows of an operator's list of candidates. Without it, the leader would soon change
-    the candidates by itself.
+def fix_voters(*names: str) -> tuple[Put, Put]:
+    """Return the rows of an operator's list of voters. Without it, the leader would soon change
+    the voters by itself.
     """
     nodes = tuple(map(node_id, "".join(names)))
     settings = put(SETTINGS_KEY, encode_settings(ClusterSettings(nodes)))
-    return settings, put_candidates(*names)
+    return settings, put_voters(*names)
 
 
 def designated(name: str, term: int = 1, first_issuer: str = "d") -> Designation:
@@ -265,14 +265,16 @@ def acked(stamp: int) -> Outcome:
 
 
 def new_store(
-    name: str = "a", *, complete: bool = True, designation: Designation | None = None
+    name: str = "a", *, bootstrapped: bool = True, designation: Designation | None = None
 ) -> MemoryStore:
     return MemoryStore(
-        Identity(CLUSTER, ACCOUNT, node_id(name), name), complete=complete, designation=designation
+        Identity(CLUSTER, ACCOUNT, node_id(name), name),
+        bootstrapped=bootstrapped,
+        designation=designation,
     )
 
 
-def answer(store: MemoryStore, request: Pull | WalkRequest | ChunkPull) -> list[Message]:
+def answer(store: MemoryStore, request: Pull | SnapshotRequest | ChunkPull) -> list[Message]:
     with store.read() as txn:
         return list(serve(txn, request))
 
@@ -424,12 +426,12 @@ class Node:
                 self.cluster.post(self, peer, message)
             case Serve():
                 self.served.append(effect)
-                rest: Pull | WalkRequest | ChunkPull | None = effect.request
+                rest: Pull | SnapshotRequest | ChunkPull | None = effect.request
                 while rest is not None:
                     messages = answer(self.store, rest)
                     for message in messages:
                         self.cluster.post(self, effect.peer, message)
-                    rest = next_walk_request(rest, messages)
+                    rest = next_snapshot_request(rest, messages)
             case SetTimer(token=token, at_ns=at_ns):
                 assert token not in self.timers
                 self.timers[token] = at_ns
@@ -505,9 +507,9 @@ class Node:
         self.handle(Await(request, wanted, self.cluster.mono_ns + deadline_ms * MS))
         return request
 
-    def promote(self) -> int:
+    def force_leader(self) -> int:
         request, self.next_request = self.next_request, self.next_request + 1
-        self.handle(Promote(request))
+        self.handle(ForceLeader(request))
         return request
 
     def move_leader(self, successor: str) -> int:
@@ -533,10 +535,10 @@ class Node:
     def receive(self, name: str, message: Message) -> None:
         self.handle(Received(node_id(name), message))
 
-    def confirm(self, name: str) -> None:
-        """Play a candidate that confirms everything that this leader has issued."""
+    def ack(self, name: str) -> None:
+        """Play a voter that acks everything that this leader has issued."""
         issuer, top = self.machine.leadership.issued or (Issuer(b""), Stamp(0))
-        self.receive(name, Confirmation(issuer, top, top, self.now().uptime_ns))
+        self.receive(name, Ack(issuer, top, top, self.now().uptime_ns))
 
     def sent_to(self, name: str, kind: type[AnyMessage]) -> list[AnyMessage]:
         return [
@@ -550,10 +552,10 @@ class Node:
         return self.machine.leadership.role
 
     @property
-    def candidates(self) -> list[str]:
-        """The letters of all candidates, such as ["abc"]. While they change, there are two sets."""
-        sets = self.machine.shared.candidates.sets
-        return ["".join(sorted(chr(seat.node[0]) for seat in one)) for one in sets]
+    def voters(self) -> list[str]:
+        """The letters of all voters, such as ["abc"]. While they change, there are two sets."""
+        sets = self.machine.shared.voters.sets
+        return ["".join(sorted(chr(voter_id.node[0]) for voter_id in one)) for one in sets]
 
 
 class Cluster:
@@ -572,14 +574,14 @@ class Cluster:
         name: str,
         *,
         leads: bool = False,
-        complete: bool = True,
+        bootstrapped: bool = True,
         knows: str = "",
         store: MemoryStore | None = None,
         settings: ReplicaSettings = SETTINGS,
     ) -> Node:
         """Start a node. `knows` contains one letter for each member in its roster."""
         store = store or new_store(
-            name, complete=complete, designation=designated(name) if leads else None
+            name, bootstrapped=bootstrapped, designation=designated(name) if leads else None
         )
         with store.write() as txn:
             txn.set_members((*txn.members, *(member(other) for other in knows)))
@@ -594,10 +596,10 @@ class Cluster:
             self.link(one, other)
         return a, b, c
 
-    def add_candidates(
+    def add_voters(
         self, names: str = "abc", others: str = "", *, settings: ReplicaSettings = SETTINGS
     ) -> list[Node]:
-        """Start the candidates `names` and the ordinary replicas `others`, all linked. The first
+        """Start the voters `names` and the ordinary replicas `others`, all linked. The first
         one leads.
         """
         everyone = names + others
@@ -613,7 +615,7 @@ class Cluster:
         for index, name in enumerate(everyone):
             for other in everyone[:index]:
                 self.link(other, name)
-        nodes[0].write(*fix_candidates(names))
+        nodes[0].write(*fix_voters(names))
         self.settle()
         return nodes
 
@@ -661,9 +663,9 @@ class Cluster:
         self.settle()
 
     def replace_leader(self, old: Node, new: Node) -> None:
-        """Promote a node while the leader is cut off from it. Then connect them again."""
+        """Force a node to lead while the leader is cut off from it. Then connect them again."""
         self.cut(old.name, new.name)
-        request = new.promote()
+        request = new.force_leader()
         self.pass_ms(new.settings.first_contact_ms)
         assert new.replies[request].ending is Ending.ACKED
         self.link(old.name, new.name)

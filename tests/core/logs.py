@@ -71,13 +71,13 @@ class Log:
         return version
 
     def purge(self, before_s: int = 0, gap: int = 0) -> None:
-        """Purge everything so far. The fence is `gap` stamps after the end of the log."""
+        """Purge everything so far. The GC horizon is `gap` stamps after the end of the log."""
         self._stamps(gap)
         stamp = self._stamps(1)
         with self.store.read() as txn:
             floor = txn.vector
-        fence = make_version(self.term, stamp, issuer_of("\0"))
-        batch = PurgeBatch(self.term, self.issuer, stamp, floor, fence, before_s, 4_096)
+        gc_horizon = make_version(self.term, stamp, issuer_of("\0"))
+        batch = PurgeBatch(self.term, self.issuer, stamp, floor, gc_horizon, before_s, 4_096)
         frame = apply(self.store, batch).frame
         assert frame is not None, "there is something to purge"
         self.frames.append(frame)

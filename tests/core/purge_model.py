@@ -2,9 +2,9 @@
 
 The model uses the real rules that change and read stores, and the real `PurgeSchedule` and
 `IssuerCloser`. It replaces the host and the other parts of the machine: it decides which node pulls
-or walks from which, which messages arrive, and which node is promoted. The ledger contains every
-write. So the model knows at any time what each store must contain, and which deleted entries must
-not return.
+or fetches a snapshot from which, which messages arrive, and which node is forced to lead. The
+ledger contains every write. So the model knows at any time what each store must contain, and which
+deleted entries must not return.
 """
 
 from __future__ import annotations
@@ -15,7 +15,6 @@ from random import Random
 from typing import cast
 
 from kvp2p.core.data import system_rows
-from kvp2p.core.data.candidates import Seat
 from kvp2p.core.data.entry import is_tombstone, row_expires_at, row_version
 from kvp2p.core.data.hybrid_clock import HybridClock
 from kvp2p.core.data.messages import (
@@ -26,11 +25,12 @@ from kvp2p.core.data.messages import (
     Pull,
     PullEnd,
     RowKey,
-    WalkPart,
-    WalkRequest,
+    SnapshotPart,
+    SnapshotRequest,
 )
 from kvp2p.core.data.operations import Delete, Operation, Put
 from kvp2p.core.data.vector import VersionVector
+from kvp2p.core.data.voters import VoterId
 from kvp2p.core.machine.events import CloseIssuer, Persist
 from kvp2p.core.machine.issuer_closing import IssuerCloser, opening_rows
 from kvp2p.core.machine.leader_writer import LeaderWriter
@@ -46,8 +46,8 @@ from kvp2p.core.transaction.batches import (
     FrameBatch,
     NodeStateBatch,
     PurgeBatch,
+    SnapshotBatch,
     StampedWrite,
-    WalkBatch,
     WriteGroup,
 )
 from kvp2p.core.transaction.purge_entry import Obstacle
@@ -66,14 +66,14 @@ from kvp2p.sim.planted_bugs.store_rules import StoreRules
 from tests.core.harness import EPOCH_MS, MS, all_rows, member, new_store, node_id, recounted_hash
 
 NAMES = "abc"
-# Possible groups of candidates. Each play draws one. Its other nodes are ordinary replicas.
-CANDIDATES = ("ab", "ab", "a")
+# Possible groups of voters. Each play draws one. Its other nodes are ordinary replicas.
+VOTERS = ("ab", "ab", "a")
 KEYS = tuple(b"k%d" % number for number in range(5))
 MESSAGES_MAX = 40
 ROUNDS_MAX = 60
 # `heal` closes the issuers without a system row after this many rounds of repair.
 OPERATOR_COMES_AFTER = 8
-NEED_WALKS = (Obstacle.UNKNOWN_ENTRIES, Obstacle.BEHIND, Obstacle.MAYBE_DELETED)
+NEED_SNAPSHOTS = (Obstacle.UNKNOWN_ENTRIES, Obstacle.BEHIND, Obstacle.MAYBE_DELETED)
 
 
 class Broken(AssertionError):
@@ -89,9 +89,9 @@ def claim(is_so: object, what: str) -> None:
 class Written:
     """A write in the ledger. With 0 for `expires_at`, the value never expires.
 
-    `is_promised` is False for writes of a leader that was not a candidate: they may be lost. An
-    operator can promote such a node, but a Purge waits only for candidates. So the Purge may put
-    its fence above writes that only this leader has [I8].
+    `is_promised` is False for writes of a leader that was not a voter: they may be lost. An
+    operator can force such a node, but a Purge waits only for voters. So the Purge may put
+    its GC horizon above writes that only this leader has [I8].
     """
 
     version: Version
@@ -104,14 +104,16 @@ class Written:
 
 
 @dataclass
-class Walk:
-    """A walk from a peer. `part` is a part that the peer has sent, but that has not arrived yet."""
+class Snapshot:
+    """A snapshot from a peer. `part` is a part that the peer has sent, but that has not arrived
+    yet.
+    """
 
     peer: str
     number: int
     after: RowKey | None = None
     first: VersionVector | None = None
-    part: WalkPart | None = None
+    part: SnapshotPart | None = None
 
 
 @dataclass
@@ -141,21 +143,22 @@ class Node:
         self.designation = designation
         self.clock = HybridClock()
         self.issuer: Issuer | None = None  # None unless the node leads
-        self.walk: Walk | None = None
+        self.snapshot: Snapshot | None = None
         self.heard: dict[str, Digest] = {}
-        # True during a walk and for a while afterwards, when the rows do not match the vector yet.
-        self.has_above = False
+        # True during a snapshot and for a while afterwards, when the rows do not match the vector
+        # yet.
+        self.has_uncovered = False
 
 
 class Model:
     """Three nodes and the ledger. Each step checks the stores that it has changed."""
 
     def __init__(
-        self, seed: int, rules: StoreRules | None = None, candidates: str | None = None
+        self, seed: int, rules: StoreRules | None = None, voters: str | None = None
     ) -> None:
         self.random = Random(seed)
         self.rules = rules or StoreRules()
-        self.candidates = candidates or self.random.choice(CANDIDATES)
+        self.voters = voters or self.random.choice(VOTERS)
         self.settings = ReplicaSettings(
             purge_after_ms=5,
             purge_skew_ms=1,
@@ -167,7 +170,7 @@ class Model:
         # For each message: the receiver, the frame, and the designation that the sender followed.
         self.messages: list[tuple[str, Frame, Designation]] = []
         self.cut: tuple[tuple[str, str], ...] = ()  # pairs without a link
-        self.walks = self.purged = self.obstacles = 0
+        self.snapshots = self.purged = self.obstacles = 0
         first = Designation(1, Issuer(b"first   "), node_id("a"))
         self.nodes = {name: Node(name, first) for name in NAMES}
         self.write(self.lead(self.nodes["a"]), self._founding())
@@ -175,8 +178,8 @@ class Model:
         self.purged = 0
 
     def _founding(self) -> tuple[Operation, ...]:
-        row = system_rows.encode_candidates(Seat(node_id(name)) for name in self.candidates)
-        return (Put(SYSTEM_NAMESPACE, system_rows.CANDIDATES_KEY, row),)
+        row = system_rows.encode_voters(VoterId(node_id(name)) for name in self.voters)
+        return (Put(SYSTEM_NAMESPACE, system_rows.VOTERS_KEY, row),)
 
     @property
     def now_ms(self) -> int:
@@ -216,10 +219,10 @@ class Model:
             shared.vector,
             shared.state_hash.to_bytes(16, "big"),
             shared.is_comparable,
-            shared.log_floor,
+            shared.log_start,
             node.designation,
             node.issuer,
-            shared.complete,
+            shared.bootstrapped,
             self.now_ms,
             self.now_ms - late_ms,
             election=ElectionState(promise=node.designation),
@@ -230,7 +233,7 @@ class Model:
     def lead(self, node: Node) -> Node:
         """Let a node start to lead, under a new issuer."""
         shared = self.shared(node)
-        for seen in (shared.vector, shared.above):
+        for seen in (shared.vector, shared.uncovered):
             node.clock.observe(seen.latest_stamp())
         node.issuer = Issuer(self.random.randbytes(8))
         self.write(node, opening_rows(shared, self.writer(node), None))
@@ -240,9 +243,9 @@ class Model:
         assert node.issuer is not None
         return cast(LeaderWriter, Writer(node.designation, node.issuer, node.clock, self.now_ms))
 
-    def promote(self, node: Node) -> None:
-        """Promote a node, which may not know the latest designation."""
-        node.walk = None
+    def force_leader(self, node: Node) -> None:
+        """Force a node to lead, which may not know the latest designation."""
+        node.snapshot = None
         node.designation = Designation(
             node.designation.term + 1, Issuer(self.random.randbytes(8)), node_id(node.name)
         )
@@ -280,7 +283,7 @@ class Model:
                 expires_at = -(-self.now_ms // 1_000) + operation.expires_in
             version = make_version(term, Stamp(stamp + number), node.issuer)
             written = Written(
-                version, isinstance(operation, Delete), expires_at, node.name in self.candidates
+                version, isinstance(operation, Delete), expires_at, node.name in self.voters
             )
             self.ledger.setdefault(operation.key, []).append(written)
         group = WriteGroup(term, node.issuer, (StampedWrite(stamp, operations),), self.now_ms)
@@ -373,45 +376,45 @@ class Model:
             for frame in frames:
                 self.post(node.name, frame, other.designation)
 
-    # --- walks
+    # --- snapshots
 
     @staticmethod
-    def may_walk_from(node: Node, other: Node) -> bool:
+    def may_fetch_snapshot_from(node: Node, other: Node) -> bool:
         with node.store.read() as txn, other.store.read() as others:
-            return others.vector.fence >= txn.walk_fence
+            return others.vector.gc_horizon >= txn.snapshot_gc_horizon
 
-    def advance_walk(self, node: Node, other: Node) -> None:
-        """Let the peer send a part of the walk, or deliver the part that it has sent.
+    def advance_snapshot(self, node: Node, other: Node) -> None:
+        """Let the peer send a part of the snapshot, or deliver the part that it has sent.
 
-        If the node is not walking, start a walk from `other`.
+        If the node is not fetching a snapshot, start a snapshot from `other`.
         """
-        walk = node.walk
-        if walk is None:
-            if not self.may_walk_from(node, other):
+        snapshot = node.snapshot
+        if snapshot is None:
+            if not self.may_fetch_snapshot_from(node, other):
                 return
-            self.walks += 1
-            walk = node.walk = Walk(other.name, self.walks)
-        if walk.part is None:
-            self.learn(node, self.nodes[walk.peer].designation)
-            with self.nodes[walk.peer].store.read() as txn:
-                (part,) = self.rules.serve(txn, WalkRequest(walk.number, walk.after))
-            assert isinstance(part, WalkPart)
-            walk.part = part
-            walk.first = walk.first or part.vector
+            self.snapshots += 1
+            snapshot = node.snapshot = Snapshot(other.name, self.snapshots)
+        if snapshot.part is None:
+            self.learn(node, self.nodes[snapshot.peer].designation)
+            with self.nodes[snapshot.peer].store.read() as txn:
+                (part,) = self.rules.serve(txn, SnapshotRequest(snapshot.number, snapshot.after))
+            assert isinstance(part, SnapshotPart)
+            snapshot.part = part
+            snapshot.first = snapshot.first or part.vector
             return
-        part, walk.part = walk.part, None
-        walk.after = part.upto
+        part, snapshot.part = snapshot.part, None
+        snapshot.after = part.upto
         if part.upto is None:
-            node.walk = None
-        self.apply(node, WalkBatch(part, walk.first if part.upto is None else None))
+            node.snapshot = None
+        self.apply(node, SnapshotBatch(part, snapshot.first if part.upto is None else None))
 
     # --- the ledger
 
     def check_store(self, node: Node) -> None:
         """Check that each key has the last write that the vector covers, or a newer write."""
         with node.store.read() as txn:
-            vector, has_above = txn.vector, not txn.above.is_empty
-            node.has_above = has_above
+            vector, has_uncovered = txn.vector, not txn.uncovered.is_empty
+            node.has_uncovered = has_uncovered
             rows = {key: txn.row(SYSTEM_NAMESPACE, key) for key in self.ledger}
             state_hash = txn.state_hash
         for key, row in rows.items():
@@ -425,9 +428,9 @@ class Model:
                 continue
             last = max(covered, key=lambda one: one.version)
             if row is None:
-                # A walk may remove a row before the vector covers the delete of that row.
+                # A snapshot may remove a row before the vector covers the delete of that row.
                 is_right = key.startswith(system_rows.ISSUER_PREFIX) or self._may_be_gone(
-                    key, last, vector, has_above
+                    key, last, vector, has_uncovered
                 )
             else:
                 is_right = row_version(row) >= last.version
@@ -436,18 +439,20 @@ class Model:
         claim(state_hash == recounted_hash(node.store), f"{node.name} has a wrong state hash")
         for other in self.nodes.values():
             with other.store.read() as txn:
-                is_equal = txn.vector == vector and txn.above.is_empty and not has_above
+                is_equal = txn.vector == vector and txn.uncovered.is_empty and not has_uncovered
                 claim(
                     not is_equal or txn.state_hash == state_hash,
                     f"the state hashes of {node.name} and {other.name} differ",
                 )
 
     def _may_be_gone(
-        self, key: bytes, last: Written, vector: VersionVector, has_above: bool
+        self, key: bytes, last: Written, vector: VersionVector, has_uncovered: bool
     ) -> bool:
         later = [one for one in self.ledger[key] if one.version >= last.version]
         return any(
-            one.may_be_gone(self.now_ms) for one in later if has_above or vector.covers(one.version)
+            one.may_be_gone(self.now_ms)
+            for one in later
+            if has_uncovered or vector.covers(one.version)
         )
 
     # --- repair
@@ -455,12 +460,12 @@ class Model:
     def heal(self) -> None:
         """Connect all nodes, and check all stores when they have become equal.
 
-        Until then the nodes pull, walk, purge and trim.
+        Until then the nodes pull, snapshot, purge and trim.
         """
         self.messages.clear()
         self.cut = ()
         for node in self.nodes.values():
-            node.walk = None
+            node.snapshot = None
         for number in range(ROUNDS_MAX):
             self.mono_ms += 60_000
             for node in self.nodes.values():
@@ -501,8 +506,8 @@ class Model:
     def close_unknown_issuers(self, node: Node) -> None:
         """Close the issuers that have no system row, as an operator would.
 
-        A Purge waits only for candidates. So the system row of an issuer can be lost if its node
-        was not a candidate.
+        A Purge waits only for voters. So the system row of an issuer can be lost if its node
+        was not a voter.
         """
         writer = self.writer(node)
         closer = self.closer(node, writer)
@@ -514,16 +519,16 @@ class Model:
         if rows:
             self.write(node, tuple(rows))
 
-    def catch_up(self, node: Node, other: Node, *, may_walk: bool = True) -> None:
-        """Pull everything that the node lacks, and walk if that is not enough."""
+    def catch_up(self, node: Node, other: Node, *, may_fetch_snapshot: bool = True) -> None:
+        """Pull everything that the node lacks, and fetch a snapshot if that is not enough."""
         is_stuck = False
         for top in self.lacking(node, other):
             frames, is_trimmed = self.pull(node, other, version_issuer(top), version_term(top))
             obstacles = [self.take(node, frame) for frame in frames]
-            is_stuck = is_stuck or is_trimmed or any(one in NEED_WALKS for one in obstacles)
-        while is_stuck and may_walk:
-            self.advance_walk(node, other)
-            is_stuck = node.walk is not None
+            is_stuck = is_stuck or is_trimmed or any(one in NEED_SNAPSHOTS for one in obstacles)
+        while is_stuck and may_fetch_snapshot:
+            self.advance_snapshot(node, other)
+            is_stuck = node.snapshot is not None
 
     def is_at_rest(self) -> bool:
         """Return whether all stores are equal and contain nothing that could be purged."""
@@ -534,7 +539,12 @@ class Model:
                 is_clean = not any(is_tombstone(row) or row_expires_at(row) for _, _, row in rows)
                 issuers = [key for _, key, _ in rows if key.startswith(system_rows.ISSUER_PREFIX)]
                 counts = (txn.tombstones, sum(1 for _ in txn.expiring()))
-                if not is_clean or counts != (0, 0) or len(issuers) > 1 or not txn.above.is_empty:
+                if (
+                    not is_clean
+                    or counts != (0, 0)
+                    or len(issuers) > 1
+                    or not txn.uncovered.is_empty
+                ):
                     return False
                 facts.append((txn.vector, txn.state_hash))
         return len(set(facts)) == 1

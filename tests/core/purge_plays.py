@@ -1,8 +1,8 @@
 """Random plays on the model of purging: late, lost, repeated and reordered messages, cut links,
-abandoned walks and promotions.
+abandoned snapshots and forced leaders.
 
 The seed decides everything that happens in a play. Each play draws a weight for every action, so
-some plays have hardly any walks, and others have hardly anything else.
+some plays have hardly any snapshots, and others have hardly anything else.
 """
 
 from __future__ import annotations
@@ -17,16 +17,16 @@ from tests.core.harness import node_id
 from tests.core.purge_model import KEYS, NAMES, Model, Node
 
 PAIRS = (("a", "b"), ("a", "c"), ("b", "c"))
-PART_BYTES = 400  # a part of a walk then has only one or two rows
+PART_BYTES = 400  # a part of a snapshot then has only one or two rows
 WEIGHTS: dict[str, tuple[float, ...]] = {  # each play draws one of these weights for each action
     "write": (10, 20),
     "arrive": (5, 20),
     "hear": (5, 10),
     "exchange": (6, 16),
     "ask": (3, 10),
-    "walk": (2, 10, 30),
+    "snapshot": (2, 10, 30),
     "run schedules": (10, 20),
-    "promote": (0, 2, 5),
+    "force_leader": (0, 2, 5),
     "restart": (0, 2),
 }
 
@@ -40,7 +40,7 @@ class Play(Model):
 
     def play(self, steps: int) -> None:
         """Do random steps. Then connect all nodes, and check that their stores become equal."""
-        if self.candidates == "a":
+        if self.voters == "a":
             self.cut_off_replicas()
         for _ in range(steps):
             self.step()
@@ -76,40 +76,40 @@ class Play(Model):
             self.arrive()
         elif act == "run schedules":
             self.run_schedules(node)
-        elif act == "walk":
-            self.continue_walk(node, other)
-        elif act == "promote":
-            if node.name in self.candidates or random.random() < 0.3:
-                self.promote(node)
+        elif act == "snapshot":
+            self.continue_snapshot(node, other)
+        elif act == "force_leader":
+            if node.name in self.voters or random.random() < 0.3:
+                self.force_leader(node)
         elif act == "restart":
             if node.designation.node == node_id(node.name):
-                node.walk = None
+                node.snapshot = None
                 self.lead(node)
         elif is_linked:
             self.hear(node, other)
             if act == "ask":
                 self.ask(node, other)
-            elif act == "exchange" and node.walk is None:
+            elif act == "exchange" and node.snapshot is None:
                 self.hear(other, node)
-                self.catch_up(node, other, may_walk=False)
+                self.catch_up(node, other, may_fetch_snapshot=False)
 
     def pair(self) -> tuple[Node, Node]:
-        """Return two random nodes. The second one is often a node that is walking."""
+        """Return two random nodes. The second one is often a node that is fetching a snapshot."""
         node, other, third = (self.nodes[name] for name in self.random.sample(NAMES, 3))
-        is_odd = third.has_above and self.random.random() < 0.6
+        is_odd = third.has_uncovered and self.random.random() < 0.6
         return node, third if is_odd else other
 
-    def continue_walk(self, node: Node, other: Node) -> None:
-        walk = node.walk
-        if walk is None:
+    def continue_snapshot(self, node: Node, other: Node) -> None:
+        snapshot = node.snapshot
+        if snapshot is None:
             if not self.is_linked(node, other) or self.random.random() < 0.6:
                 return
-        elif not self.is_linked(node, self.nodes[walk.peer]) or self.random.random() < 0.2:
-            node.walk = None  # the link closed
+        elif not self.is_linked(node, self.nodes[snapshot.peer]) or self.random.random() < 0.2:
+            node.snapshot = None  # the link closed
             return
         for _ in range(self.random.choice((2, 3, 4, 40))):
-            self.advance_walk(node, other)
-            if node.walk is None:
+            self.advance_snapshot(node, other)
+            if node.snapshot is None:
                 break
 
     def operation(self) -> Operation:

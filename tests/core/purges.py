@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.entry import Kind, encode_row
-from kvp2p.core.data.messages import Frame, KeyedRow, Purge, WalkPart
+from kvp2p.core.data.messages import Frame, KeyedRow, Purge, SnapshotPart
 from kvp2p.core.data.vector import VersionVector
 from kvp2p.core.transaction.batches import BatchResult, FrameBatch, PurgeBatch
 from kvp2p.core.transaction.purge_entry import EXPIRY_KEY_BYTES
@@ -19,7 +19,9 @@ NOTHING = bytes(EXPIRY_KEY_BYTES)
 
 
 def below(stamp: int) -> Version:
-    """Return the fence that covers all versions of term 1 whose stamps are less than `stamp`."""
+    """Return the GC horizon that covers all versions of term 1 whose stamps are less than
+    `stamp`.
+    """
     return make_version(1, Stamp(stamp), NOBODY)
 
 
@@ -29,12 +31,12 @@ def upto(second: int) -> bytes:
 
 
 def purge_of(
-    fence: Version,
+    gc_horizon: Version,
     floor: VersionVector,
     base: Version = VERSION_ZERO,
     expired_upto: bytes = NOTHING,
 ) -> Purge:
-    return Purge(expired_upto, floor, fence, base)
+    return Purge(expired_upto, floor, gc_horizon, base)
 
 
 def purge_frame(after: int, at: int, purge: Purge, issuer: str = "x") -> Frame:
@@ -49,7 +51,7 @@ def give(store: MemoryStore, after: int, at: int, purge: Purge) -> BatchResult:
 def order(
     store: MemoryStore,
     at: int,
-    fence_max: Version,
+    gc_horizon_max: Version,
     floor: VersionVector,
     *,
     before_s: int = 0,
@@ -57,7 +59,7 @@ def order(
 ) -> BatchResult:
     """Issue a Purge at the position `at`, as the leader of issuer x."""
     return apply(
-        store, PurgeBatch(1, issuer_of("x"), Stamp(at), floor, fence_max, before_s, rows_max)
+        store, PurgeBatch(1, issuer_of("x"), Stamp(at), floor, gc_horizon_max, before_s, rows_max)
     )
 
 
@@ -99,10 +101,12 @@ def issuer_row(stamp: int, issuer: str, closed: int | None) -> KeyedRow:
     return SYSTEM_NAMESPACE, key, encode_row(Kind.VALUE, text, None, 0, version(stamp))
 
 
-def part_of(has: VersionVector, *rows: KeyedRow, to: bytes | None = None) -> WalkPart:
-    """Make the first part of a walk. It ends at the key `to`. Without `to`, it is the only part."""
-    return WalkPart(1, None, None if to is None else (SYSTEM_NAMESPACE, to), rows, has)
+def part_of(has: VersionVector, *rows: KeyedRow, to: bytes | None = None) -> SnapshotPart:
+    """Make the first part of a snapshot. It ends at the key `to`. Without `to`, it is the only
+    part.
+    """
+    return SnapshotPart(1, None, None if to is None else (SYSTEM_NAMESPACE, to), rows, has)
 
 
-def fenced(fence: Version, **stamps: int) -> VersionVector:
-    return vector(**stamps).fenced(fence)
+def with_gc_horizon(gc_horizon: Version, **stamps: int) -> VersionVector:
+    return vector(**stamps).with_gc_horizon(gc_horizon)

@@ -1,4 +1,6 @@
-"""What batches do to a store: frames in any order, gaps, conditions, namespaces, sweeps, walks."""
+"""What batches do to a store: frames in any order, gaps, conditions, namespaces, sweeps,
+snapshots.
+"""
 
 from __future__ import annotations
 
@@ -10,9 +12,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvp2p.core.data import system_rows
-from kvp2p.core.data.candidates import Candidates, Seat
 from kvp2p.core.data.entry import Kind, encode_row, row_version
-from kvp2p.core.data.messages import Frame, RowKey, WalkPart
+from kvp2p.core.data.messages import Frame, RowKey, SnapshotPart
 from kvp2p.core.data.operations import (
     Condition,
     CreateNamespace,
@@ -25,14 +26,15 @@ from kvp2p.core.data.operations import (
     RenameNamespace,
 )
 from kvp2p.core.data.vector import EMPTY_VECTOR, VersionVector
+from kvp2p.core.data.voters import VoterId, Voters
 from kvp2p.core.transaction.apply import apply_batch, summarize
 from kvp2p.core.transaction.batches import (
     BatchResult,
     FrameBatch,
     NamespaceSweep,
     NodeStateBatch,
+    SnapshotBatch,
     StampedWrite,
-    WalkBatch,
     WriteGroup,
 )
 from kvp2p.core.transaction.system_state import is_namespace_deleted
@@ -97,8 +99,8 @@ def part(
     has: VersionVector,
     after: RowKey | None = None,
     upto: RowKey | None = None,
-) -> WalkPart:
-    return WalkPart(1, after, upto, rows, has)
+) -> SnapshotPart:
+    return SnapshotPart(1, after, upto, rows, has)
 
 
 # --- frames
@@ -142,7 +144,7 @@ def test_frames_in_any_order_and_number_give_the_same_state(
         with store.read() as txn:
             assert summarize(txn).state_hash == recounted_hash(store)
             assert dict(txn.vector.items()).get(issuer_of("x"), 0) == one.frames[-1].upto
-            assert not len(txn.above)
+            assert not len(txn.uncovered)
     assert all_rows(stores[0]) == all_rows(stores[1]) == all_rows(stores[2])
     assert len({recounted_hash(store) for store in stores}) == 1
 
@@ -178,17 +180,17 @@ def test_log_has_the_positions_of_the_frame() -> None:
         assert txn.position(issuer_of("x"), Stamp(1)) == (SYSTEM_NAMESPACE, b"k")
 
 
-def test_above_is_kept_until_the_vector_covers_it() -> None:
+def test_uncovered_is_kept_until_the_vector_covers_it() -> None:
     store = new_store()
     newer = value_row(7, issuer="y", term=2)
     frame = Frame(
         1, issuer_of("x"), Stamp(0), Stamp(1), ((Stamp(1), 0),), ((SYSTEM_NAMESPACE, b"k", newer),)
     )
-    assert apply(store, FrameBatch(frame)).above == VersionVector([version(7, "y", 2)])
+    assert apply(store, FrameBatch(frame)).uncovered == VersionVector([version(7, "y", 2)])
     same = Frame(
         2, issuer_of("y"), Stamp(0), Stamp(7), ((Stamp(7), 0),), ((SYSTEM_NAMESPACE, b"k", newer),)
     )
-    assert apply(store, FrameBatch(same)).above == EMPTY_VECTOR
+    assert apply(store, FrameBatch(same)).uncovered == EMPTY_VECTOR
 
 
 # --- writes
@@ -466,24 +468,22 @@ def test_system_namespace_cannot_be_deleted() -> None:
     assert value_at(writer.store, b"k") == b"value"
 
 
-def test_result_has_the_candidates_when_their_row_changes() -> None:
+def test_result_has_the_voters_when_their_row_changes() -> None:
     writer = Writer()
-    row = put(system_rows.CANDIDATES_KEY, system_rows.encode_candidates([Seat(node_id("a"))]))
-    only_a = Candidates((frozenset({Seat(node_id("a"))}),), version(1))
-    assert writer.group((row,)).candidates == only_a
-    assert writer.group((put(b"k"),)).candidates is None
-    deletion = Delete(SYSTEM_NAMESPACE, system_rows.CANDIDATES_KEY)
-    assert writer.group((deletion,)).candidates == Candidates((frozenset(),), version(3)), (
+    row = put(system_rows.VOTERS_KEY, system_rows.encode_voters([VoterId(node_id("a"))]))
+    only_a = Voters((frozenset({VoterId(node_id("a"))}),), version(1))
+    assert writer.group((row,)).voters == only_a
+    assert writer.group((put(b"k"),)).voters is None
+    deletion = Delete(SYSTEM_NAMESPACE, system_rows.VOTERS_KEY)
+    assert writer.group((deletion,)).voters == Voters((frozenset(),), version(3)), (
         "no node can be elected"
     )
 
 
-def test_result_has_the_candidates_when_a_walk_removes_their_row() -> None:
+def test_result_has_the_voters_when_a_snapshot_removes_their_row() -> None:
     writer = Writer()
-    writer.write(
-        put(system_rows.CANDIDATES_KEY, system_rows.encode_candidates([Seat(node_id("a"))]))
-    )
-    assert apply(writer.store, WalkBatch(part((), vector(x=9)), None)).candidates == Candidates()
+    writer.write(put(system_rows.VOTERS_KEY, system_rows.encode_voters([VoterId(node_id("a"))])))
+    assert apply(writer.store, SnapshotBatch(part((), vector(x=9)), None)).voters == Voters()
 
 
 def test_result_has_all_issuers_when_one_row_changes() -> None:
@@ -504,69 +504,76 @@ def test_result_has_all_issuers_when_one_row_changes() -> None:
         assert summarize(txn).issuers == (begun,)
 
 
-# --- walks
+# --- snapshots
 
 
-def test_walk_removes_missing_rows_that_its_vector_covers() -> None:
+def test_snapshot_removes_missing_rows_that_its_vector_covers() -> None:
     store = new_store()
     apply(store, FrameBatch(frame_of(0, 1, 2, 3)))
     apply(store, FrameBatch(frame_of(0, 5, issuer="y")))
     after, upto = (SYSTEM_NAMESPACE, b"key1"), (SYSTEM_NAMESPACE, b"key5")
-    walk = part(((SYSTEM_NAMESPACE, b"key3", value_row(3)),), vector(x=9), after, upto)
-    result = apply(store, WalkBatch(walk, None))
+    snapshot = part(((SYSTEM_NAMESPACE, b"key3", value_row(3)),), vector(x=9), after, upto)
+    result = apply(store, SnapshotBatch(snapshot, None))
     assert [key for _, key, _ in all_rows(store)] == [b"key1", b"key3", b"key5"]
     assert result.state_hash == recounted_hash(store)
     last = part((), vector(x=9, y=9), after=(SYSTEM_NAMESPACE, b"key2"))
-    result = apply(store, WalkBatch(last, None))
+    result = apply(store, SnapshotBatch(last, None))
     assert [key for _, key, _ in all_rows(store)] == [b"key1"]
     assert result.state_hash == recounted_hash(store)
 
 
-def test_part_of_a_walk_removes_no_rows_behind_its_end() -> None:
+def test_part_of_a_snapshot_removes_no_rows_behind_its_end() -> None:
     store = new_store()
     apply(store, FrameBatch(frame_of(0, 1, 2)))
-    apply(store, WalkBatch(part((), vector(x=9), None, (SYSTEM_NAMESPACE, b"key1")), None))
+    apply(store, SnapshotBatch(part((), vector(x=9), None, (SYSTEM_NAMESPACE, b"key1")), None))
     assert [key for _, key, _ in all_rows(store)] == [b"key2"]
 
 
-def test_vector_rises_at_the_end_of_a_walk_to_that_of_the_first_part() -> None:
-    store = new_store(complete=False)
+def test_vector_rises_at_the_end_of_a_snapshot_to_that_of_the_first_part() -> None:
+    store = new_store(bootstrapped=False)
     first = part(
         ((SYSTEM_NAMESPACE, b"a", value_row(1)),), vector(x=5), None, (SYSTEM_NAMESPACE, b"a")
     )
-    result = apply(store, WalkBatch(first, None))
-    assert (result.vector, result.above, result.complete) == (EMPTY_VECTOR, vector(x=5), False)
-    last = part(((SYSTEM_NAMESPACE, b"b", value_row(7)),), vector(x=8), (SYSTEM_NAMESPACE, b"a"))
-    result = apply(store, WalkBatch(last, vector(x=5)))
-    assert (result.vector, result.log_floor, result.complete) == (vector(x=5), vector(x=5), True)
-    assert result.above == vector(x=8), (
-        "a later part may have rows above the vector of the first part"
+    result = apply(store, SnapshotBatch(first, None))
+    assert (result.vector, result.uncovered, result.bootstrapped) == (
+        EMPTY_VECTOR,
+        vector(x=5),
+        False,
     )
-    assert apply(store, FrameBatch(frame_of(5, 8))).above == EMPTY_VECTOR
+    last = part(((SYSTEM_NAMESPACE, b"b", value_row(7)),), vector(x=8), (SYSTEM_NAMESPACE, b"a"))
+    result = apply(store, SnapshotBatch(last, vector(x=5)))
+    assert (result.vector, result.log_start, result.bootstrapped) == (
+        vector(x=5),
+        vector(x=5),
+        True,
+    )
+    assert result.uncovered == vector(x=8), "a later part may have uncovered rows of the first part"
+    assert apply(store, FrameBatch(frame_of(5, 8))).uncovered == EMPTY_VECTOR
 
 
 def test_rows_above_the_senders_vector_are_above_the_receivers_vector_too() -> None:
-    """Another replica with an equal vector may lack these rows. `above` shows this, so different
-    state hashes do not count as damage.
+    """Another replica with an equal vector may lack these rows. `uncovered` shows this, so
+    different state hashes do not count as damage.
     """
-    store = new_store(complete=False)
-    walked = part(((SYSTEM_NAMESPACE, b"a", value_row(9)),), vector(x=5))
-    assert apply(store, WalkBatch(walked, vector(x=5))).above == vector(x=9)
-    assert apply(store, FrameBatch(frame_of(5, 9))).above == EMPTY_VECTOR
+    store = new_store(bootstrapped=False)
+    fetched = part(((SYSTEM_NAMESPACE, b"a", value_row(9)),), vector(x=5))
+    assert apply(store, SnapshotBatch(fetched, vector(x=5))).uncovered == vector(x=9)
+    assert apply(store, FrameBatch(frame_of(5, 9))).uncovered == EMPTY_VECTOR
 
 
-def test_walk_does_not_restore_covered_rows_and_keeps_the_log() -> None:
+def test_snapshot_does_not_restore_covered_rows_and_keeps_the_log() -> None:
     store = new_store()
     with store.write() as txn:
         txn.set_vector(vector(x=9))
     result = apply(
-        store, WalkBatch(part(((SYSTEM_NAMESPACE, b"a", value_row(3)),), vector(x=5)), vector(x=5))
+        store,
+        SnapshotBatch(part(((SYSTEM_NAMESPACE, b"a", value_row(3)),), vector(x=5)), vector(x=5)),
     )
     assert all_rows(store) == []
-    assert (result.vector, result.log_floor) == (vector(x=9), EMPTY_VECTOR)
+    assert (result.vector, result.log_start) == (vector(x=9), EMPTY_VECTOR)
 
 
-def test_walk_also_removes_tombstones_and_rows_of_deleted_namespaces() -> None:
+def test_snapshot_also_removes_tombstones_and_rows_of_deleted_namespaces() -> None:
     writer = Writer().with_namespace()
     writer.write(Put(SPACE, b"k", b"v"), Delete(SYSTEM_NAMESPACE, b"gone"))
     writer.write(DeleteNamespace(SPACE))
@@ -574,7 +581,7 @@ def test_walk_also_removes_tombstones_and_rows_of_deleted_namespaces() -> None:
         tombstone = txn.row(SYSTEM_NAMESPACE, system_rows.namespace_key(SPACE))
     assert tombstone is not None
     kept = (SYSTEM_NAMESPACE, system_rows.namespace_key(SPACE), tombstone)
-    result = apply(writer.store, WalkBatch(part((kept,), vector(x=99)), None))
+    result = apply(writer.store, SnapshotBatch(part((kept,), vector(x=99)), None))
     with writer.store.read() as txn:
         assert list(txn.all_rows()) == [kept]
         totals = txn.totals(SYSTEM_NAMESPACE)

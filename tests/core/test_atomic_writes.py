@@ -43,7 +43,7 @@ def test_all_keys_of_an_atomic_write_have_its_version() -> None:
             version
         ] * 4
         with store.read() as txn:
-            assert (txn.tombstones, txn.above.is_empty) == (2, True)
+            assert (txn.tombstones, txn.uncovered.is_empty) == (2, True)
             assert StoreCheck().go_on(txn).damage == []
 
 

@@ -4,7 +4,15 @@ from __future__ import annotations
 
 import pytest
 
-from kvp2p.core.data.messages import Digest, Frame, KeyedRow, Pull, PullEnd, WalkPart, WalkRequest
+from kvp2p.core.data.messages import (
+    Digest,
+    Frame,
+    KeyedRow,
+    Pull,
+    PullEnd,
+    SnapshotPart,
+    SnapshotRequest,
+)
 from kvp2p.core.data.operations import CreateNamespace, Delete, Ending, Put
 from kvp2p.core.data.system_rows import namespace_key
 from kvp2p.core.data.vector import VersionVector
@@ -13,7 +21,7 @@ from kvp2p.core.machine.settings import ReplicaSettings
 from kvp2p.core.machine.shared_state import SharedState
 from kvp2p.core.transaction.batches import FrameBatch, StampedWrite, WriteGroup
 from kvp2p.ids import SYSTEM_NAMESPACE, VERSION_ZERO, Stamp
-from kvp2p.limits import WALK_PARTS_MAX
+from kvp2p.limits import SNAPSHOT_PARTS_MAX
 from tests.core.harness import (
     ACCOUNT,
     SETTINGS,
@@ -33,11 +41,11 @@ from tests.core.harness import (
     vector,
     version,
 )
-from tests.core.purges import below, fenced, filled, purge_frame, purge_of
+from tests.core.purges import below, filled, purge_frame, purge_of, with_gc_horizon
 
 X, Y = issuer_of("x"), issuer_of("y")
 ALL = below(11)
-PURGED = fenced(ALL, x=20)  # the vector after the Purge at position 20 of x
+PURGED = with_gc_horizon(ALL, x=20)  # the vector after the Purge at position 20 of x
 
 
 def replica(*frames: Frame) -> Node:
@@ -51,12 +59,15 @@ def replica(*frames: Frame) -> Node:
 
 
 def digest_with(
-    *tops: tuple[int, str], fence: int = 0, floor: VersionVector | None = None
+    *tops: tuple[int, str], gc_horizon: int = 0, floor: VersionVector | None = None
 ) -> Digest:
     has = VersionVector(
-        [version(stamp, name) for stamp, name in tops], below(fence) if fence else VERSION_ZERO
+        [version(stamp, name) for stamp, name in tops],
+        below(gc_horizon) if gc_horizon else VERSION_ZERO,
     )
-    return digest_of(has, log_floor=floor if floor is not None else VersionVector((), has.fence))
+    return digest_of(
+        has, log_start=floor if floor is not None else VersionVector((), has.gc_horizon)
+    )
 
 
 def pass_grace(a: Node) -> None:
@@ -81,11 +92,11 @@ def live_rows(a: Node) -> tuple[KeyedRow, ...]:
 def test_missing_entries_under_the_purge_floor_are_pulled_and_then_the_purge_again() -> None:
     a = replica()
     a.connect_peer("z", digest_with((10, "x"), (3, "y")))
-    a.connect_peer("l", digest_with((20, "x"), fence=11))
+    a.connect_peer("l", digest_with((20, "x"), gc_horizon=11))
     a.receive("l", purge_x(vector(x=10, y=3)))
     assert a.machine.shared.vector == vector(x=19)
     assert [pull for pull in a.sent_to("z", Pull) if pull.issuer == Y] != []
-    assert a.sent_to("l", WalkRequest) == []
+    assert a.sent_to("l", SnapshotRequest) == []
     a.receive("z", of_y(0, 3))
     a.receive("z", PullEnd(Y, Stamp(3), trimmed=False))
     a.receive("l", PullEnd(X, Stamp(20), trimmed=False))
@@ -94,20 +105,20 @@ def test_missing_entries_under_the_purge_floor_are_pulled_and_then_the_purge_aga
     a.receive("l", purge_x(vector(x=10, y=3)))
     assert a.machine.shared.vector == PURGED
     assert value_at(a.store, b"of y 3") == b"value"
-    assert a.sent_to("l", WalkRequest) == []
+    assert a.sent_to("l", SnapshotRequest) == []
 
 
-def test_replica_walks_for_entries_that_no_log_has_any_more() -> None:
-    """The log of y ended below the fence. So the vectors of peers no longer list y, and no peer
-    serves its log.
+def test_replica_fetches_a_snapshot_for_entries_that_no_log_has_any_more() -> None:
+    """The log of y ended below the GC horizon. So the vectors of peers no longer list y, and no
+    peer serves its log.
     """
     a = replica()
-    a.connect_peer("l", digest_with((20, "x"), fence=11))
+    a.connect_peer("l", digest_with((20, "x"), gc_horizon=11))
     a.receive("l", purge_x(vector(x=10, y=3)))
-    assert a.sent_to("l", WalkRequest) == [WalkRequest(1, None, WALK_PARTS_MAX)]
-    assert "log_needs_walk" in a.notices
+    assert a.sent_to("l", SnapshotRequest) == [SnapshotRequest(1, None, SNAPSHOT_PARTS_MAX)]
+    assert "log_needs_snapshot" in a.notices
     of_y_3 = (SYSTEM_NAMESPACE, b"of y 3", value_row(3, issuer="y"))
-    a.receive("l", WalkPart(1, None, None, (*live_rows(a), of_y_3), PURGED))
+    a.receive("l", SnapshotPart(1, None, None, (*live_rows(a), of_y_3), PURGED))
     assert a.machine.shared.vector == PURGED
     assert [key for _, key, _ in all_rows(a.store)] == [
         b"key1",
@@ -119,126 +130,130 @@ def test_replica_walks_for_entries_that_no_log_has_any_more() -> None:
     ]
 
 
-def test_replica_does_not_walk_for_a_log_that_ended_below_the_fence_of_a_peer() -> None:
+def test_log_that_ended_below_the_gc_horizon_of_a_peer_needs_no_snapshot() -> None:
     """The vector of peer l no longer lists y, so it does not show what this replica lacks of y.
 
     The replica can learn that only from the Purge, which has not arrived yet.
     """
     a = replica()
     a.connect_peer("z", digest_with((10, "x"), (3, "y")))
-    a.connect_peer("l", digest_with((10, "x"), fence=9))
+    a.connect_peer("l", digest_with((10, "x"), gc_horizon=9))
     a.receive("z", of_y(0, 3))
     a.receive("z", PullEnd(Y, Stamp(3), trimmed=False))
     pass_grace(a)
-    assert a.sent_to("l", WalkRequest) == []
+    assert a.sent_to("l", SnapshotRequest) == []
     assert a.machine.shared.vector == vector(x=10, y=3)
 
 
-def test_peer_that_lacks_the_same_entries_does_not_keep_a_replica_from_walking() -> None:
+def test_peer_that_lacks_the_same_entries_does_not_keep_a_replica_from_fetching_a_snapshot() -> (
+    None
+):
     """The replica lacks the end of a closed log. Its peer q lacks it too, so a pull cannot help."""
     a = replica(of_y(0, 2))
     a.connect_peer("q", digest_with((10, "x"), (2, "y")))
-    a.connect_peer("l", digest_with((20, "x"), fence=11))
+    a.connect_peer("l", digest_with((20, "x"), gc_horizon=11))
     a.receive("l", purge_x(vector(x=10, y=3)))
-    assert a.sent_to("l", WalkRequest) == [WalkRequest(1, None, WALK_PARTS_MAX)]
+    assert a.sent_to("l", SnapshotRequest) == [SnapshotRequest(1, None, SNAPSHOT_PARTS_MAX)]
 
 
-def test_replica_walks_when_it_has_entries_below_the_fence_that_the_leader_did_not_know() -> None:
+def test_entries_below_the_gc_horizon_that_the_leader_did_not_know_need_a_snapshot() -> None:
     a = replica(of_y(0, 3, 5))
     a.connect_peer("q", digest_with((10, "x"), (5, "y")))
-    a.connect_peer("l", digest_with((20, "x"), fence=11))
+    a.connect_peer("l", digest_with((20, "x"), gc_horizon=11))
     a.receive("l", purge_x(vector(x=10)))
     assert a.machine.shared.vector == vector(x=19, y=5)
-    assert (a.sent_to("q", WalkRequest), a.sent_to("l", WalkRequest)) == (
+    assert (a.sent_to("q", SnapshotRequest), a.sent_to("l", SnapshotRequest)) == (
         [],
-        [WalkRequest(1, None, WALK_PARTS_MAX)],
+        [SnapshotRequest(1, None, SNAPSHOT_PARTS_MAX)],
     )
     kept = (SYSTEM_NAMESPACE, b"of y 3", value_row(3, issuer="y"))
-    a.receive("l", WalkPart(1, None, None, (*live_rows(a), kept), PURGED))
+    a.receive("l", SnapshotPart(1, None, None, (*live_rows(a), kept), PURGED))
     assert a.machine.shared.vector == PURGED
     assert (value_at(a.store, b"of y 3"), value_at(a.store, b"of y 5")) == (b"value", None)
 
 
-def test_replica_walks_only_from_a_peer_that_has_applied_the_purge() -> None:
+def test_replica_fetches_a_snapshot_only_from_a_peer_that_has_applied_the_purge() -> None:
     a = replica(of_y(0, 5))
     a.connect_peer("q", digest_with((20, "x"), floor=vector()))
     a.receive("q", purge_x(vector(x=10)))
-    assert a.sent_to("q", WalkRequest) == []
+    assert a.sent_to("q", SnapshotRequest) == []
     pass_grace(a)
-    a.receive("q", digest_with((20, "x"), fence=11))
+    a.receive("q", digest_with((20, "x"), gc_horizon=11))
     a.receive("q", purge_x(vector(x=10)))
-    assert a.sent_to("q", WalkRequest) == [WalkRequest(1, None, WALK_PARTS_MAX)]
+    assert a.sent_to("q", SnapshotRequest) == [SnapshotRequest(1, None, SNAPSHOT_PARTS_MAX)]
 
 
-def test_entry_below_the_walk_fence_needs_a_walk_from_a_peer_that_has_purged_as_much() -> None:
-    """An interrupted walk has removed keys that were purged. A walk from a peer that has purged
-    less would bring them back.
+def test_entry_below_the_snapshot_gc_horizon_needs_a_peer_that_has_purged_as_much() -> None:
+    """An interrupted snapshot has removed keys that were purged. A snapshot from a peer that has
+    purged less would bring them back.
     """
     a = replica()
     with a.store.write() as txn:
-        txn.set_walk_fence(ALL)
+        txn.set_snapshot_gc_horizon(ALL)
     a.cluster.add("a", store=a.store, knows="lq")
     a = a.cluster.nodes[a.id]
     a.connect_peer("q", digest_with((10, "x"), (3, "y")))
     a.receive("q", of_y(0, 3))
     assert value_at(a.store, b"of y 3") is None
-    assert a.sent_to("q", WalkRequest) == []
+    assert a.sent_to("q", SnapshotRequest) == []
     pass_grace(a)
     a.receive("q", PullEnd(Y, Stamp(0), trimmed=True))
-    assert a.sent_to("q", WalkRequest) == [], (
-        "it does not walk from q even when q has trimmed its log"
+    assert a.sent_to("q", SnapshotRequest) == [], (
+        "it does not fetch a snapshot from q even when q has trimmed its log"
     )
-    a.connect_peer("l", digest_with((20, "x"), fence=11))
+    a.connect_peer("l", digest_with((20, "x"), gc_horizon=11))
     pass_grace(a)
     a.receive("q", of_y(0, 3))
-    assert (a.sent_to("q", WalkRequest), a.sent_to("l", WalkRequest)) == (
+    assert (a.sent_to("q", SnapshotRequest), a.sent_to("l", SnapshotRequest)) == (
         [],
-        [WalkRequest(1, None, WALK_PARTS_MAX)],
+        [SnapshotRequest(1, None, SNAPSHOT_PARTS_MAX)],
     )
 
 
-def test_replica_walks_when_no_member_has_reached_the_walk_fence() -> None:
+def test_replica_fetches_a_snapshot_when_no_member_has_reached_the_snapshot_gc_horizon() -> None:
     a = replica()
     with a.store.write() as txn:
-        txn.set_walk_fence(ALL)
+        txn.set_snapshot_gc_horizon(ALL)
     a.start()
     a.connect_peer("q", digest_with((10, "x"), (3, "y")))
     a.receive("q", of_y(0, 3))
-    assert a.sent_to("q", WalkRequest) == [WalkRequest(1, None, WALK_PARTS_MAX)], (
+    assert a.sent_to("q", SnapshotRequest) == [SnapshotRequest(1, None, SNAPSHOT_PARTS_MAX)], (
         "no other member exists"
     )
 
 
-def test_replica_does_not_walk_from_a_peer_that_has_purged_less_than_another(
+def test_replica_does_not_fetch_a_snapshot_from_a_peer_that_has_purged_less_than_another(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """A walk from q, the first peer, would bring back keys that l, the other peer, has purged."""
+    """A snapshot from q, the first peer, would bring back keys that l, the other peer, has
+    purged.
+    """
     monkeypatch.setattr(SharedState, "choose", lambda _, items: items[0])
     a = replica()
     with a.store.write() as txn:
-        txn.set_walk_fence(ALL)
+        txn.set_snapshot_gc_horizon(ALL)
     a.start()
     a.connect_peer("q", digest_with((10, "x"), (3, "y")))
-    a.connect_peer("l", digest_with(fence=11))
+    a.connect_peer("l", digest_with(gc_horizon=11))
     a.receive("q", of_y(0, 3))
-    assert (a.sent_to("q", WalkRequest), a.sent_to("l", WalkRequest)) == (
+    assert (a.sent_to("q", SnapshotRequest), a.sent_to("l", SnapshotRequest)) == (
         [],
-        [WalkRequest(1, None, WALK_PARTS_MAX)],
+        [SnapshotRequest(1, None, SNAPSHOT_PARTS_MAX)],
     )
 
 
-def test_repeated_purge_causes_only_one_walk() -> None:
+def test_repeated_purge_causes_only_one_snapshot() -> None:
     a = replica(of_y(0, 5))
-    a.connect_peer("l", digest_with((20, "x"), fence=11))
+    a.connect_peer("l", digest_with((20, "x"), gc_horizon=11))
     for _ in range(3):
         a.receive("l", purge_x(vector(x=10)))
-    assert len(a.sent_to("l", WalkRequest)) == 1
-    assert a.notices.count("log_needs_walk") == 1
+    assert len(a.sent_to("l", SnapshotRequest)) == 1
+    assert a.notices.count("log_needs_snapshot") == 1
 
 
-def test_replica_with_a_full_disk_does_not_walk_for_a_purge() -> None:
+def test_replica_with_a_full_disk_does_not_fetch_a_snapshot_for_a_purge() -> None:
     a = replica(of_y(0, 5))
-    a.connect_peer("l", digest_with((20, "x"), fence=11))
+    a.connect_peer("l", digest_with((20, "x"), gc_horizon=11))
     a.hold_disk()
     for issuer in ("v", "w"):
         a.receive("l", frame_of(0, 1, issuer=issuer))
@@ -247,7 +262,7 @@ def test_replica_with_a_full_disk_does_not_walk_for_a_purge() -> None:
     a.fail()
     a.release_disk()
     assert a.machine.shared.vector == vector(x=19, y=5), "the Purge was not applied"
-    assert a.sent_to("l", WalkRequest) == []
+    assert a.sent_to("l", SnapshotRequest) == []
 
 
 def test_purge_waits_for_a_sweep_and_is_pulled_again() -> None:
@@ -258,7 +273,7 @@ def test_purge_waits_for_a_sweep_and_is_pulled_again() -> None:
     ):
         apply(a.store, WriteGroup(1, X, (StampedWrite(Stamp(stamp), (operation,)),), 0))
     a.start()
-    a.connect_peer("l", digest_with((20, "x"), fence=4, floor=vector()))
+    a.connect_peer("l", digest_with((20, "x"), gc_horizon=4, floor=vector()))
     deleted = (SYSTEM_NAMESPACE, namespace_key(SPACE), tombstone_row(3))
     order = purge_frame(3, 20, purge_of(below(4), vector(x=3)))
     a.hold_disk()
@@ -269,11 +284,11 @@ def test_purge_waits_for_a_sweep_and_is_pulled_again() -> None:
     assert a.machine.shared.vector == vector(x=19)
     a.receive("l", PullEnd(X, Stamp(20), trimmed=False))
     a.release_disk()
-    assert a.sent_to("l", WalkRequest) == [], "the replica lacks no entries"
+    assert a.sent_to("l", SnapshotRequest) == [], "the replica lacks no entries"
     pass_grace(a)
     assert a.sent_to("l", Pull)[-1].after == 19
     a.receive("l", order)
-    assert a.machine.shared.vector == fenced(below(4), x=20)
+    assert a.machine.shared.vector == with_gc_horizon(below(4), x=20)
     with a.store.read() as txn:
         assert list(txn.all_rows()) == []
 
@@ -295,13 +310,14 @@ def test_frames_in_flight_behind_a_blocked_purge_are_pulled_again() -> None:
 
 
 def blocked_replica() -> Node:
-    """Make a replica that must walk before it can apply the log of y, but has no peer to walk from.
+    """Make a replica that must fetch a snapshot before it can apply the log of y, but has no peer
+    to fetch a snapshot from.
 
     Its only peer q has the log, but has purged less than this replica.
     """
     a = replica()
     with a.store.write() as txn:
-        txn.set_walk_fence(ALL)
+        txn.set_snapshot_gc_horizon(ALL)
     a = a.cluster.add("a", store=a.store, knows="lq")
     a.connect_peer("q", digest_with((10, "x"), (3, "y")))
     return a
@@ -326,10 +342,10 @@ def test_blocked_log_is_pulled_seldom_and_one_frame_at_a_time() -> None:
     assert answer_pulls(a, 20 * SETTINGS.digest_idle_ms) <= 25
     assert answer_pulls(a, 20 * SETTINGS.digest_idle_ms) <= 20
     assert a.sent_to("q", Pull)[-1].bytes_max == 1
-    a.connect_peer("l", digest_with((20, "x"), fence=11))
+    a.connect_peer("l", digest_with((20, "x"), gc_horizon=11))
     answer_pulls(a, 2 * SETTINGS.digest_busy_ms)
-    assert a.sent_to("l", WalkRequest) == [WalkRequest(1, None, WALK_PARTS_MAX)], (
-        "it walks as soon as l connects"
+    assert a.sent_to("l", SnapshotRequest) == [SnapshotRequest(1, None, SNAPSHOT_PARTS_MAX)], (
+        "it fetches a snapshot as soon as l connects"
     )
 
 
@@ -341,18 +357,18 @@ def test_blocked_log_is_pulled_at_once_when_another_peer_connects() -> None:
     assert len(a.sent_to("q", Pull)) + len(a.sent_to("r", Pull)) > asked
 
 
-def test_replica_reports_that_it_waits_for_a_peer_to_walk_from() -> None:
+def test_replica_reports_that_it_waits_for_a_peer_to_fetch_a_snapshot_from() -> None:
     a = blocked_replica()
-    assert a.machine.anti_entropy.walk.waits_for_peer
-    a.connect_peer("l", digest_with((20, "x"), fence=11))
-    assert not a.machine.anti_entropy.walk.waits_for_peer
+    assert a.machine.anti_entropy.snapshot.waits_for_peer
+    a.connect_peer("l", digest_with((20, "x"), gc_horizon=11))
+    assert not a.machine.anti_entropy.snapshot.waits_for_peer
     a.disconnect_peer("l")
     a.receive("q", digest_with((10, "x")))
-    assert not a.machine.anti_entropy.walk.waits_for_peer, "no peer has more rows"
+    assert not a.machine.anti_entropy.snapshot.waits_for_peer, "no peer has more rows"
 
 
 @pytest.mark.parametrize("is_all_known", [True, False])
-def test_replica_with_an_interrupted_walk_continues_when_the_next_leader_has_purged_as_much(
+def test_replica_with_an_interrupted_snapshot_continues_when_the_next_leader_has_purged_as_much(
     is_all_known: bool,
 ) -> None:
     settings = ReplicaSettings(purge_after_ms=500, purge_interval_ms=200)
@@ -373,17 +389,20 @@ def test_replica_with_an_interrupted_walk_continues_when_the_next_leader_has_pur
         a.write(Delete(SYSTEM_NAMESPACE, b"lost"))
     cluster.pass_ms(2_000)
     with c.store.write() as txn:
-        # Node c keeps this fence from the first part of a walk from node a. The walk cannot end,
-        # because node a is lost.
-        txn.set_walk_fence(a.machine.shared.vector.fence)
+        # Node c keeps this GC horizon from the first part of a snapshot from node a. The snapshot
+        # cannot end, because node a is lost.
+        txn.set_snapshot_gc_horizon(a.machine.shared.vector.gc_horizon)
     c.start()
     del cluster.nodes[a.id]
     cluster.link("b", "c")
     cluster.pass_ms(SETTINGS.digest_idle_ms)
-    assert (value_at(c.store, b"kept"), c.machine.anti_entropy.walk.waits_for_peer) == (None, True)
-    assert b.replies[b.promote()].ending is Ending.ACKED
+    assert (value_at(c.store, b"kept"), c.machine.anti_entropy.snapshot.waits_for_peer) == (
+        None,
+        True,
+    )
+    assert b.replies[b.force_leader()].ending is Ending.ACKED
     cluster.pass_ms(10 * SETTINGS.digest_idle_ms)
-    assert c.machine.anti_entropy.walk.waits_for_peer, (
+    assert c.machine.anti_entropy.snapshot.waits_for_peer, (
         "the new leader purges nothing, because node a may still lead"
     )
     b.write(put_removal("a"))
@@ -396,7 +415,7 @@ def test_unblocked_log_is_pulled_at_full_speed_again() -> None:
     a = blocked_replica()
     answer_pulls(a, 20 * SETTINGS.digest_idle_ms)
     with a.store.write() as txn:
-        txn.set_vector(txn.vector.fenced(ALL))  # as a Purge in another log would do
+        txn.set_vector(txn.vector.with_gc_horizon(ALL))  # as a Purge in another log would do
     for stamp, frames_asked_for in ((40, "one"), (50, "many")):
         a.cluster.pass_ms(SETTINGS.digest_idle_ms)
         a.receive("q", digest_with((stamp, "y")))
@@ -412,5 +431,5 @@ def test_number_of_remembered_blocked_logs_is_limited(monkeypatch: pytest.Monkey
     a = blocked_replica()
     for issuer in "bcdefgh":
         a.receive("q", frame_of(0, 3, issuer=issuer, key=issuer.encode() + b"%d"))
-    assert a.sent_to("q", WalkRequest) == []
+    assert a.sent_to("q", SnapshotRequest) == []
     assert len(a.machine.anti_entropy.pulls.blocked) == 3

@@ -1,4 +1,4 @@
-"""Blocked purging: which candidate delays the leader's Purges, and why [I8]."""
+"""Blocked purging: which voter delays the leader's Purges, and why [I8]."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.core.harness import (
     chunked_row,
     designated,
     digest_of,
-    fix_candidates,
+    fix_voters,
     frame_with,
     issuer_of,
     new_store,
@@ -34,12 +34,12 @@ QUICK = ReplicaSettings(purge_after_ms=500, purge_interval_ms=200)
 KEYS = [b"key%d" % number for number in range(3)]
 
 
-def leader_after_deletes(*candidates: str) -> Node:
-    """Start a leader whose tombstones are old enough for a Purge. `candidates` are the candidates
+def leader_after_deletes(*voters: str) -> Node:
+    """Start a leader whose tombstones are old enough for a Purge. `voters` are the voters
     besides the leader.
     """
     a = Cluster().add("a", store=new_store(designation=designated("a")), settings=QUICK)
-    a.write(*fix_candidates("a", *candidates))
+    a.write(*fix_voters("a", *voters))
     a.write(*map(put, KEYS))
     a.write(*(Delete(SYSTEM_NAMESPACE, key) for key in KEYS))
     a.cluster.pass_ms(2_000)
@@ -53,18 +53,18 @@ def tombstones(node: Node) -> int:
 
 
 def digest_of_follower(node: Node) -> Digest:
-    """Make the digest of a candidate that has all data of the leader and follows it."""
+    """Make the digest of a voter that has all data of the leader and follows it."""
     shared = node.machine.shared
     return digest_of(shared.vector, designation=shared.designation, clock_ms=EPOCH_MS)
 
 
-def test_leader_that_is_the_only_candidate_purges_alone() -> None:
+def test_leader_that_is_the_only_voter_purges_alone() -> None:
     a = leader_after_deletes()
     assert (tombstones(a), a.machine.purge_schedule.purges) == (0, 1)
     assert a.machine.purge_schedule.blocked_by is None
 
 
-def test_candidate_that_is_gone_blocks_purging_until_it_is_back() -> None:
+def test_voter_that_is_gone_blocks_purging_until_it_is_back() -> None:
     a = leader_after_deletes("b")
     purge_schedule = a.machine.purge_schedule
     assert (tombstones(a), purge_schedule.purges) == (len(KEYS), 0)
@@ -86,7 +86,7 @@ def test_candidate_that_is_gone_blocks_purging_until_it_is_back() -> None:
 @pytest.mark.parametrize(
     ("told", "why"),
     [
-        ({"complete": False}, "it has not received all rows yet"),
+        ({"bootstrapped": False}, "it has not received all rows yet"),
         ({"designation": None}, "it does not follow this leader yet"),
         ({"leads": issuer_of("b")}, "it does not follow this leader yet"),
         ({"vector": VersionVector((), version(1))}, "it has not applied the last purge"),
@@ -97,7 +97,7 @@ def test_candidate_that_is_gone_blocks_purging_until_it_is_back() -> None:
         ),
     ],
 )
-def test_candidate_whose_digest_does_not_count_blocks_purging(
+def test_voter_whose_digest_does_not_count_blocks_purging(
     told: dict[str, object], why: str
 ) -> None:
     a = leader_after_deletes("b")
@@ -110,15 +110,15 @@ def test_candidate_whose_digest_does_not_count_blocks_purging(
     ) == (node_id("b"), why)
 
 
-def test_follower_reports_no_blocking_candidate() -> None:
+def test_follower_reports_no_blocking_voter() -> None:
     b = Cluster().add("b", store=new_store("b", designation=designated("a")), settings=QUICK)
     assert b.machine.purge_schedule.blocked_by is None
 
 
-def test_leader_with_rows_of_an_unfinished_walk_blocks_purging() -> None:
+def test_leader_with_rows_of_an_unfinished_snapshot_blocks_purging() -> None:
     store = new_store(designation=designated("a"))
     with store.write() as txn:
-        txn.set_above(VersionVector((version(1, "z"),)))
+        txn.set_uncovered(VersionVector((version(1, "z"),)))
     a = Cluster().add("a", store=store, settings=QUICK)
     a.write(*map(put, KEYS))
     a.write(*(Delete(SYSTEM_NAMESPACE, key) for key in KEYS))
@@ -129,15 +129,15 @@ def test_leader_with_rows_of_an_unfinished_walk_blocks_purging() -> None:
     assert "no connected peer shows their log" in a.machine.purge_schedule.blocking_reason(me)
 
 
-def test_candidate_without_chunks_blocks_purging_once_their_rows_are_old() -> None:
+def test_voter_without_chunks_blocks_purging_once_their_rows_are_old() -> None:
     a = leader_after_deletes()
-    a.write(*fix_candidates("ab"))
+    a.write(*fix_voters("ab"))
     before = a.machine.shared.vector
     a.write(put(b"large"), Delete(SYSTEM_NAMESPACE, b"small"))
     purge_schedule, b = a.machine.purge_schedule, node_id("b")
 
     def b_says(visible: VersionVector | None) -> None:
-        a.confirm("b")
+        a.ack("b")
         a.receive("b", replace(digest_of_follower(a), visible=visible))
 
     a.connect_peer("b")
@@ -161,9 +161,9 @@ def test_candidate_without_chunks_blocks_purging_once_their_rows_are_old() -> No
     assert tombstones(a) == 0
 
 
-def test_candidate_that_is_only_behind_is_not_reported_to_lack_chunks() -> None:
+def test_voter_that_is_only_behind_is_not_reported_to_lack_chunks() -> None:
     a = leader_after_deletes()
-    a.write(*fix_candidates("ab"))
+    a.write(*fix_voters("ab"))
     before = digest_of_follower(a)
     a.write(put(b"new"), Delete(SYSTEM_NAMESPACE, b"new"))
     a.connect_peer("b")
@@ -189,20 +189,20 @@ def test_leader_without_chunks_blocks_purging() -> None:
     assert purge_schedule.blocking_reason(me) == ""
 
 
-def test_promoted_leader_purges_nothing_until_it_has_met_all_members() -> None:
-    """Another node may still lead, and have writes that the promoted node has never heard of."""
+def test_forced_leader_purges_nothing_until_it_has_met_all_members() -> None:
+    """Another node may still lead, and have writes that the forced node has never heard of."""
     cluster = Cluster()
-    a, b, c = cluster.add_candidates("abc", settings=QUICK)
+    a, b, c = cluster.add_voters("abc", settings=QUICK)
     cluster.crash(a)
     cluster.crash(b)
-    request = c.promote()
+    request = c.force_leader()
     cluster.pass_ms(QUICK.first_contact_ms)
     assert c.replies[request].ending is Ending.ACKED
     c.write(Delete(SYSTEM_NAMESPACE, b"k"))
     cluster.pass_ms(2_000)
     schedule = c.machine.purge_schedule
     assert (tombstones(c), schedule.blocked_by) == (1, c.id)
-    assert "it was promoted without a majority" in schedule.blocking_reason(c.id)
+    assert "it was forced to lead without a majority" in schedule.blocking_reason(c.id)
     assert "Start a and b, or remove" in schedule.blocking_reason(c.id)
     cluster.restart(a)
     c.write(put_removal("b"))
@@ -210,11 +210,11 @@ def test_promoted_leader_purges_nothing_until_it_has_met_all_members() -> None:
     assert (tombstones(c), schedule.blocked_by) == (0, None)
 
 
-def test_promoted_leader_purges_when_the_only_other_member_was_removed() -> None:
+def test_forced_leader_purges_when_the_only_other_member_was_removed() -> None:
     cluster = Cluster()
-    a, b = cluster.add_candidates("ab", settings=QUICK)
+    a, b = cluster.add_voters("ab", settings=QUICK)
     cluster.crash(a)
-    request = b.promote()
+    request = b.force_leader()
     cluster.pass_ms(QUICK.first_contact_ms)
     assert b.replies[request].ending is Ending.ACKED
     b.write(put_removal("a"))

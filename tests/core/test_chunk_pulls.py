@@ -53,7 +53,7 @@ LARGE_IDS = tuple(chunk_id(content) for content in chunks_of_value(LARGE))
 
 
 def follower(*peers: str) -> Node:
-    """Start a follower. The test plays its leader z and `peers`, other complete nodes."""
+    """Start a follower. The test plays its leader z and `peers`, other bootstrapped nodes."""
     a = Cluster().add("a")
     a.connect_peer("z", digest_of(designation=designated("z")))
     for peer in peers:
@@ -168,7 +168,7 @@ def test_peer_without_a_chunk_is_asked_again_only_after_a_pause() -> None:
 def test_chunk_is_requested_from_a_new_peer_when_no_other_has_it() -> None:
     a = follower_without_chunks(b"content")
     a.receive("z", ChunkMissing(chunk_id(b"content")))
-    a.connect_peer("x", digest_of(complete=False))
+    a.connect_peer("x", digest_of(bootstrapped=False))
     a.connect_peer("y", digest_of())
     assert requested_chunks(a, "x") == []
     assert requested_chunks(a, "y") == [chunk_id(b"content")]
@@ -350,7 +350,7 @@ def test_value_whose_chunks_are_lost_does_not_hold_up_later_ones(
     assert shown_value(a.store, b"k") is None
 
 
-# --- waiting until values are whole
+# --- waiting until values have all chunks
 
 
 def test_readers_wait_for_all_chunks_up_to_their_version() -> None:
@@ -366,7 +366,7 @@ def test_readers_wait_for_all_chunks_up_to_their_version() -> None:
     assert a.replies[early].ending == a.replies[late].ending == Ending.ACKED
 
 
-def test_new_node_is_ready_when_its_values_are_whole() -> None:
+def test_new_node_is_ready_when_its_values_have_all_chunks() -> None:
     a = Cluster().add("a", knows="z")
     a.connect_peer("z", digest_of(vector(x=1), designation=designated("z")))
     a.receive("z", frame_with(0, 1, key=b"k", row=chunked_row(1, VALUE)))

@@ -18,11 +18,11 @@ from kvp2p.core.data.entry import (
     encode_chunk_list,
     row_version,
 )
-from kvp2p.core.data.messages import Frame, KeyedRow, WalkPart, WalkRequest
+from kvp2p.core.data.messages import Frame, KeyedRow, SnapshotPart, SnapshotRequest
 from kvp2p.core.data.vector import EMPTY_VECTOR, VersionVector
 from kvp2p.core.transaction import apply as apply_module
 from kvp2p.core.transaction import chunk_rows
-from kvp2p.core.transaction.batches import ChunkBatch, FrameBatch, NamespaceSweep, WalkBatch
+from kvp2p.core.transaction.batches import ChunkBatch, FrameBatch, NamespaceSweep, SnapshotBatch
 from kvp2p.core.transaction.chunk_rows import PendingSummary, pending_of, shown_row
 from kvp2p.core.transaction.store_port import HiddenRange, PendingRow
 from kvp2p.core.transaction.visible_vector import VisibleVector
@@ -74,7 +74,7 @@ def pending(store: MemoryStore) -> PendingSummary:
 
 def visible(store: MemoryStore) -> VisibleVector:
     with store.read() as txn:
-        return VisibleVector(txn.vector, txn.log_floor, pending_of(txn))
+        return VisibleVector(txn.vector, txn.log_start, pending_of(txn))
 
 
 def chunk_ids(value: bytes) -> tuple[ChunkId, ...]:
@@ -254,7 +254,7 @@ def test_pending_row_knows_which_versions_it_may_hide() -> None:
     assert [row.may_hide_upto(version(stamp)) for stamp in (2, 3, 9)] == [False, True, True]
     assert [row.may_hide_upto(version(stamp, "y")) for stamp in (4, 5)] == [False, True]
     assert not row.may_hide_upto(version(9, "z"))
-    assert replace(row, is_from_walk=True).may_hide_upto(version(1, "z"))
+    assert replace(row, is_from_snapshot=True).may_hide_upto(version(1, "z"))
 
 
 def test_pending_row_hides_older_versions_of_other_issuers() -> None:
@@ -273,19 +273,19 @@ def test_pending_row_hides_older_versions_of_other_issuers() -> None:
     assert visible(store).vector() == VersionVector([version(4), version(5, "y", term=2)])
 
 
-def walk(store: MemoryStore, rows: tuple[KeyedRow, ...], peer: VersionVector) -> None:
-    apply(store, WalkBatch(WalkPart(1, None, None, rows, peer), peer))
+def snapshot(store: MemoryStore, rows: tuple[KeyedRow, ...], peer: VersionVector) -> None:
+    apply(store, SnapshotBatch(SnapshotPart(1, None, None, rows, peer), peer))
 
 
-def test_pending_row_from_a_walk_hides_everything_up_to_the_log_floor() -> None:
+def test_pending_row_from_a_snapshot_hides_everything_up_to_the_log_start() -> None:
     store = new_store()
     frame(store, 1, value_row(1, b"first"))
-    walk(
+    snapshot(
         store,
         ((SPACE, b"k", chunked_row(7, NEW)), (SPACE, b"other", value_row(4, issuer="z"))),
         vector(x=9, z=4),
     )
-    assert pending(store).is_from_walk
+    assert pending(store).is_from_snapshot
     assert visible(store).vector() == EMPTY_VECTOR
     assert not visible(store).covers(version(1))
     assert not visible(store).shows(version(8))
@@ -293,25 +293,25 @@ def test_pending_row_from_a_walk_hides_everything_up_to_the_log_floor() -> None:
     assert visible(store).shows(version(10))
     assert not visible(store).covers(version(10))
     frame(store, 11, chunked_row(11, OLD))
-    assert pending(store).is_from_walk, "the next pending row hides the same versions"
+    assert pending(store).is_from_snapshot, "the next pending row hides the same versions"
     give(store, OLD)
     assert visible(store).vector() == vector(x=11, z=4)
 
 
 @pytest.mark.parametrize("looked_at_max", [1, 100])
-def test_row_that_was_pending_before_a_walk_hides_what_the_walk_covers(
+def test_row_that_was_pending_before_a_snapshot_hides_what_the_snapshot_covers(
     looked_at_max: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(apply_module, "WALK_ROWS_COMPARED_MAX", looked_at_max)
+    monkeypatch.setattr(apply_module, "SNAPSHOT_ROWS_COMPARED_MAX", looked_at_max)
     store = new_store()
     frame(store, 5, chunked_row(5, NEW, "y", term=2), issuer="y")
     frame(store, 6, value_row(6, issuer="y", term=2), b"l", issuer="y")
     peer = VersionVector([version(9), version(5, "y", term=2)])
     rows = ((SPACE, b"k", chunked_row(5, NEW, "y", term=2)),)
-    result = apply(store, WalkBatch(WalkPart(1, None, None, rows, peer), peer))
+    result = apply(store, SnapshotBatch(SnapshotPart(1, None, None, rows, peer), peer))
     while result.next_slice is not None:
         result = apply(store, result.next_slice)
-    assert pending(store).is_from_walk
+    assert pending(store).is_from_snapshot
     assert not visible(store).shows(version(3))
     give(store, NEW)
     assert visible(store).vector() == VersionVector([version(9), version(6, "y", term=2)])
@@ -327,12 +327,14 @@ def test_nothing_counts_as_visible_if_not_all_pending_rows_are_known() -> None:
     assert not seen.covers(version(1, "y"))
 
 
-def test_visible_vector_is_empty_if_a_pending_row_is_below_the_fence() -> None:
-    fence = version(50, "z", term=1)
+def test_visible_vector_is_empty_if_a_pending_row_is_below_the_gc_horizon() -> None:
+    gc_horizon = version(50, "z", term=1)
     behind = PendingSummary((version(60),), hidden=(HiddenRange(version(60), version(60)),))
     below = PendingSummary((version(40),), hidden=(HiddenRange(version(40), version(40)),))
-    has = VersionVector([version(70)], fence)
-    assert VisibleVector(has, EMPTY_VECTOR, behind).vector() == VersionVector([version(59)], fence)
+    has = VersionVector([version(70)], gc_horizon)
+    assert VisibleVector(has, EMPTY_VECTOR, behind).vector() == VersionVector(
+        [version(59)], gc_horizon
+    )
     assert VisibleVector(has, EMPTY_VECTOR, below).vector() == EMPTY_VECTOR
     for summary, is_there in ((behind, True), (below, False)):
         assert VisibleVector(has, EMPTY_VECTOR, summary).covers(version(41)) is is_there
@@ -408,23 +410,23 @@ def test_invalid_chunk_list_is_refused(body: bytes, message: str) -> None:
 SMALL = Random(3).randbytes(80)  # one chunk
 
 
-def walk_part(value: bytes) -> WalkPart:
-    """Return the only part of a walk from a store that has this value and a longer one."""
+def snapshot_part(value: bytes) -> SnapshotPart:
+    """Return the only part of a snapshot from a store that has this value and a longer one."""
     store = new_store()
     frame(store, 1, chunked_row(1, value))
     frame(store, 2, chunked_row(2, OLD), b"l")
     give(store, value)
     give(store, OLD)
-    (part,) = answer(store, WalkRequest(1, None))
-    assert isinstance(part, WalkPart)
+    (part,) = answer(store, SnapshotRequest(1, None))
+    assert isinstance(part, SnapshotPart)
     return part
 
 
-def test_walk_brings_a_value_of_one_chunk_with_its_row() -> None:
-    part = walk_part(SMALL)
+def test_snapshot_brings_a_value_of_one_chunk_with_its_row() -> None:
+    part = snapshot_part(SMALL)
     assert part.chunks == ((chunk_id(SMALL), SMALL),)
-    store = new_store(complete=False)
-    apply(store, WalkBatch(part, part.vector))
+    store = new_store(bootstrapped=False)
+    apply(store, SnapshotBatch(part, part.vector))
     assert shown_value(store, b"k") == SMALL
     assert shown_value(store, b"l") is None, "its chunks are pulled later"
     assert chunks_in(store) == [chunk_id(SMALL)]
@@ -432,21 +434,21 @@ def test_walk_brings_a_value_of_one_chunk_with_its_row() -> None:
         assert list(txn.staged()) == []
 
 
-def test_wrong_chunk_in_a_walk_is_dropped_and_pulled() -> None:
-    part = replace(walk_part(SMALL), chunks=((chunk_id(SMALL), b"something else"),))
-    store = new_store(complete=False)
-    apply(store, WalkBatch(part, part.vector))
+def test_wrong_chunk_in_a_snapshot_is_dropped_and_pulled() -> None:
+    part = replace(snapshot_part(SMALL), chunks=((chunk_id(SMALL), b"something else"),))
+    store = new_store(bootstrapped=False)
+    apply(store, SnapshotBatch(part, part.vector))
     assert shown_value(store, b"k") is None
     assert chunk_id(SMALL) in pending(store).wanted
     assert chunks_in(store) == []
 
 
-def test_walk_keeps_a_chunk_that_is_staged_for_a_write() -> None:
-    part = walk_part(SMALL)
+def test_snapshot_keeps_a_chunk_that_is_staged_for_a_write() -> None:
+    part = snapshot_part(SMALL)
     store = new_store()
     frame(store, 3, value_row(3, b"newer"))
     apply(store, ChunkBatch(stage=(chunk_id(SMALL),), contents=((chunk_id(SMALL), SMALL),)))
-    apply(store, WalkBatch(part, part.vector))
+    apply(store, SnapshotBatch(part, part.vector))
     assert shown_value(store, b"k") == b"newer"
     assert chunk_id(SMALL) in chunks_in(store)
     with store.read() as txn:
@@ -455,13 +457,13 @@ def test_walk_keeps_a_chunk_that_is_staged_for_a_write() -> None:
     assert chunk_id(SMALL) not in chunks_in(store), "no row lists it"
 
 
-def test_walk_part_with_many_tiny_chunks_fits_into_a_message() -> None:
+def test_snapshot_part_with_many_tiny_chunks_fits_into_a_message() -> None:
     store = new_store()
     for number in range(1, 2_001):
         value = b"%08d" % number
         frame(store, number, chunked_row(number, value), key=b"%05d" % number)
         give(store, value)
-    (part,) = answer(store, WalkRequest(1, None))
-    assert isinstance(part, WalkPart)
+    (part,) = answer(store, SnapshotRequest(1, None))
+    assert isinstance(part, SnapshotPart)
     assert len(part.chunks) > 1_000
     assert len(encode_message(part)) <= ELEMENT_BYTES_MAX

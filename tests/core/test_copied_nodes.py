@@ -69,17 +69,17 @@ def test_leader_that_is_refused_while_it_takes_over_does_not_lead() -> None:
     a.release_disk()
     a.cluster.pass_ms(SETTINGS.digest_idle_ms)
     assert a.role == "hearing"
-    assert a.replies[a.promote()].message == TEXT
+    assert a.replies[a.force_leader()].message == TEXT
 
 
 @pytest.mark.parametrize("is_storing", [True, False])
-def test_promotion_of_a_refused_node_is_rejected_unless_it_may_take_effect_later(
+def test_force_of_a_refused_node_is_rejected_unless_it_may_take_effect_later(
     is_storing: bool,
 ) -> None:
     cluster = Cluster()
     b = cluster.add("b", knows="a")
     b.hold_disk()
-    request = b.promote()
+    request = b.force_leader()
     b.finish()
     if is_storing:
         cluster.pass_ms(SETTINGS.first_contact_ms)

@@ -11,7 +11,7 @@ from kvp2p.core.data.operations import Ending
 from kvp2p.core.data.system_rows import namespace_key
 from kvp2p.core.data.vector import VersionVector
 from kvp2p.core.machine.settings import ReplicaSettings
-from kvp2p.core.transaction.batches import FrameBatch, WalkBatch
+from kvp2p.core.transaction.batches import FrameBatch, SnapshotBatch
 from kvp2p.core.transaction.purge_entry import Obstacle
 from kvp2p.ids import SYSTEM_NAMESPACE, Stamp, make_version
 from tests.core.harness import (
@@ -20,7 +20,7 @@ from tests.core.harness import (
     Node,
     apply,
     digest_of,
-    fix_candidates,
+    fix_voters,
     frame_with,
     issuer_of,
     new_store,
@@ -30,7 +30,7 @@ from tests.core.harness import (
     value_row,
     vector,
 )
-from tests.core.purges import below, fenced, filled, part_of
+from tests.core.purges import below, filled, part_of, with_gc_horizon
 
 SETTINGS = ReplicaSettings(purge_interval_ms=1_000, purge_after_ms=2_000, purge_skew_ms=500)
 OLD_MS = SETTINGS.purge_after_ms + 2 * SETTINGS.purge_interval_ms
@@ -52,7 +52,7 @@ def leader() -> tuple[Node, VersionVector]:
     a.receive("z", Frame(1, issuer_of("x"), Stamp(0), AT, ((AT, 0),), (row,)))
     a.disconnect_peer("z")
     assert value_at(a.store, b"key", SPACE) is None
-    a.write(*fix_candidates("ab"))
+    a.write(*fix_voters("ab"))
     return a, before.join(vector(x=AT))
 
 
@@ -78,8 +78,8 @@ def test_tombstone_of_a_namespace_stays_while_another_issuer_is_open() -> None:
     assert not has_tombstone(a)
 
 
-def test_tombstone_of_a_namespace_stays_while_a_candidate_lacks_an_entry_of_it() -> None:
-    """Without the tombstone, the candidate would keep an entry that all others have dropped."""
+def test_tombstone_of_a_namespace_stays_while_a_voter_lacks_an_entry_of_it() -> None:
+    """Without the tombstone, the voter would keep an entry that all others have dropped."""
     a, before = leader()
     assert a.replies[a.close_issuer(issuer_of("x"))].ending is Ending.ACKED
     a.connect_peer("b", replace(seen_by(a), vector=before))
@@ -91,14 +91,14 @@ def test_tombstone_of_a_namespace_stays_while_a_candidate_lacks_an_entry_of_it()
     assert not has_tombstone(a)
 
 
-def test_frame_does_not_restore_a_namespace_that_a_walk_has_removed() -> None:
+def test_frame_does_not_restore_a_namespace_that_a_snapshot_has_removed() -> None:
     store = filled(new_store())
     newer = frame_with(0, 30, key=b"key", row=value_row(30, issuer="y"), issuer="y")
-    assert apply(store.snapshot(), FrameBatch(newer)).obstacle is Obstacle.NONE, (
+    assert apply(store.copy(), FrameBatch(newer)).obstacle is Obstacle.NONE, (
         "the row of its namespace may arrive later"
     )
-    peers = fenced(below(11), x=20).raised(make_version(1, Stamp(30), issuer_of("y")))
-    apply(store, WalkBatch(part_of(peers, to=b"key3"), None))
+    peers = with_gc_horizon(below(11), x=20).raised(make_version(1, Stamp(30), issuer_of("y")))
+    apply(store, SnapshotBatch(part_of(peers, to=b"key3"), None))
     assert apply(store, FrameBatch(newer)).obstacle is Obstacle.MAYBE_DELETED
     assert value_at(store, b"key", SPACE) is None
     made = (SYSTEM_NAMESPACE, namespace_key(SPACE), value_row(29, issuer="y"))

@@ -1,14 +1,14 @@
-"""Elections: another candidate leads soon after the leader is lost, and one at most in a term."""
+"""Elections: another voter leads soon after the leader is lost, and one at most in a term."""
 
 from __future__ import annotations
 
 import pytest
 
-from kvp2p.core.data.candidates import Seat
 from kvp2p.core.data.entry import Kind, encode_row
-from kvp2p.core.data.messages import Confirmation, Digest, ElectionState, Frame
+from kvp2p.core.data.messages import Ack, Digest, ElectionState, Frame
 from kvp2p.core.data.operations import Ending
-from kvp2p.core.data.system_rows import CANDIDATES_KEY, encode_candidates
+from kvp2p.core.data.system_rows import VOTERS_KEY, encode_voters
+from kvp2p.core.data.voters import VoterId
 from kvp2p.core.transaction.apply import mark_restored
 from kvp2p.ids import FIRST_DISK, SYSTEM_NAMESPACE, DiskId
 from tests.core.harness import (
@@ -61,9 +61,9 @@ def has_vote(voter: Node, name: str) -> bool:
 
 
 def voter_without_leader() -> Node:
-    """Return the candidate b. The test plays the other candidates, a and c."""
+    """Return the voter b. The test plays the other voters, a and c."""
     cluster = Cluster()
-    a, b, c = cluster.add_candidates()
+    a, b, c = cluster.add_voters()
     cluster.crash(a)
     cluster.crash(c)
     cluster.pass_ms(5_000)
@@ -74,9 +74,9 @@ def voter_without_leader() -> Node:
 
 
 @pytest.mark.parametrize("names", ["abc", "abcde"])
-def test_another_candidate_leads_soon_after_the_leader_is_lost(names: str) -> None:
+def test_another_voter_leads_soon_after_the_leader_is_lost(names: str) -> None:
     cluster = Cluster()
-    a, b, *_ = cluster.add_candidates(names)
+    a, b, *_ = cluster.add_voters(names)
     request = b.write(put(b"k"))
     cluster.settle()
     assert b.replies[request].ending is Ending.ACKED
@@ -94,7 +94,7 @@ def test_another_candidate_leads_soon_after_the_leader_is_lost(names: str) -> No
 
 def test_minority_elects_no_leader() -> None:
     cluster = Cluster()
-    a, b, c = cluster.add_candidates()
+    a, b, c = cluster.add_voters()
     cluster.crash(a)
     cluster.crash(c)
     cluster.pass_ms(20_000)
@@ -106,7 +106,7 @@ def test_minority_elects_no_leader() -> None:
 def test_restarted_leader_is_replaced_at_once() -> None:
     """Its log has ended with its process, and its digests say so."""
     cluster = Cluster()
-    a, *_ = cluster.add_candidates()
+    a, *_ = cluster.add_voters()
     before = term_of(a)
     cluster.crash(a)
     cluster.restart(a)
@@ -114,9 +114,9 @@ def test_restarted_leader_is_replaced_at_once() -> None:
     assert term_of(a) > before
 
 
-def test_leader_that_most_candidates_hear_is_not_replaced() -> None:
+def test_leader_that_most_voters_hear_is_not_replaced() -> None:
     cluster = Cluster()
-    a, b, c = cluster.add_candidates()
+    a, b, c = cluster.add_voters()
     before = term_of(a)
     cluster.cut("a", "b")
     for _ in range(20):
@@ -125,12 +125,12 @@ def test_leader_that_most_candidates_hear_is_not_replaced() -> None:
     assert (term_of(a), term_of(b), term_of(c)) == (before,) * 3
 
 
-def test_leader_that_most_candidates_have_lost_takes_no_writes() -> None:
+def test_leader_that_most_voters_have_lost_takes_no_writes() -> None:
     cluster = Cluster()
-    a, *_ = cluster.add_candidates()
+    a, *_ = cluster.add_voters()
     cluster.cut("a", "b")
     cluster.cut("a", "c")
-    cluster.pass_ms(int(SETTINGS.lease_ms) + 1)
+    cluster.pass_ms(int(SETTINGS.check_quorum_ms) + 1)
     assert cluster.leader() is None
     assert ms_until_leader(cluster) < FAILOVER_MS
     assert a.role == "leading", "it does not know the new leader yet"
@@ -140,7 +140,7 @@ def test_leader_that_most_candidates_have_lost_takes_no_writes() -> None:
 
 def test_leader_that_takes_no_writes_votes_at_once() -> None:
     cluster = Cluster()
-    a, b, c = cluster.add_candidates()
+    a, b, c = cluster.add_voters()
     cluster.crash(c)
     b.pause()
     cluster.pass_ms(1_000)
@@ -155,7 +155,7 @@ def test_leader_that_takes_no_writes_votes_at_once() -> None:
 @pytest.mark.parametrize("how", ["paused", "suspended", "disk"])
 def test_leader_that_stands_still_is_replaced_and_steps_down(how: str) -> None:
     cluster = Cluster()
-    a, b, _ = cluster.add_candidates()
+    a, b, _ = cluster.add_voters()
     if how == "disk":
         a.hold_disk()
         a.write(put(b"late"))
@@ -178,16 +178,16 @@ def test_leader_that_stands_still_is_replaced_and_steps_down(how: str) -> None:
 # --- votes
 
 
-def test_candidate_does_not_vote_while_it_hears_the_leader() -> None:
+def test_voter_does_not_vote_while_it_hears_the_leader() -> None:
     cluster = Cluster()
-    a, b, _ = cluster.add_candidates()
+    a, b, _ = cluster.add_voters()
     cluster.pass_ms(1_000)
     b.receive("c", wants_vote("c", term_of(a) + 5, b))
     assert not has_vote(b, "c")
     assert b.machine.shared.promise == a.machine.shared.designation
 
 
-def test_candidate_votes_once_in_a_term_also_after_a_restart() -> None:
+def test_voter_votes_once_in_a_term_also_after_a_restart() -> None:
     b = voter_without_leader()
     b.connect_peer("c", wants_vote("c", 9, b))
     assert has_vote(b, "c")
@@ -201,7 +201,7 @@ def test_candidate_votes_once_in_a_term_also_after_a_restart() -> None:
     assert has_vote(b, "a")
 
 
-def test_restarted_candidate_waits_for_the_leader_before_it_votes() -> None:
+def test_restarted_voter_waits_for_the_leader_before_it_votes() -> None:
     b = voter_without_leader()
     b.start()
     b.connect_peer("c", wants_vote("c", 9, b))
@@ -264,7 +264,7 @@ def test_elected_candidate_catches_up_with_its_voters_before_it_leads() -> None:
     assert b.role == "leading"
 
 
-def test_candidate_that_the_others_do_not_hear_asks_for_no_votes() -> None:
+def test_voter_that_the_others_do_not_hear_asks_for_no_votes() -> None:
     """They could not follow it. So it must not end the term of a leader that they still hear."""
     b = voter_without_leader()
     own = b.machine.shared
@@ -275,7 +275,7 @@ def test_candidate_that_the_others_do_not_hear_asks_for_no_votes() -> None:
         assert b.role == role
 
 
-def test_candidate_that_hears_the_leader_again_does_not_ask_for_votes() -> None:
+def test_voter_that_hears_the_leader_again_does_not_ask_for_votes() -> None:
     b = voter_without_leader()
     own = b.machine.shared
     misses = ElectionState(misses=True, hears=(b.id,))
@@ -287,16 +287,16 @@ def test_candidate_that_hears_the_leader_again_does_not_ask_for_votes() -> None:
     assert (b.role, own.has_timer("ask")) == ("follower", False)
 
 
-def test_promotion_is_refused_when_the_node_votes_for_another_candidate() -> None:
+def test_force_is_refused_when_the_node_votes_for_another_candidate() -> None:
     b = voter_without_leader()
-    request = b.promote()
+    request = b.force_leader()
     assert request not in b.replies
     b.connect_peer("c", wants_vote("c", 99, b))
     assert has_vote(b, "c")
     assert b.replies[request].code == "unavailable"
 
 
-def test_candidate_asks_on_when_it_learns_of_an_earlier_leader() -> None:
+def test_voter_asks_on_when_it_learns_of_an_earlier_leader() -> None:
     b = voter_without_leader()
     own = b.machine.shared
     misses = ElectionState(misses=True, hears=(b.id,), promise=designated("a", 90))
@@ -310,10 +310,10 @@ def test_candidate_asks_on_when_it_learns_of_an_earlier_leader() -> None:
     assert own.designation == designated("a", 90)
 
 
-def elected_while_the_candidates_change() -> tuple[Node, ElectionState]:
+def elected_while_the_voters_change() -> tuple[Node, ElectionState]:
     """Return a node that stores its first entries as the leader, and the vote of c.
 
-    The node does not know yet that d and e have replaced c as candidates.
+    The node does not know yet that d and e have replaced c as voters.
     """
     b = voter_without_leader()
     own = b.machine.shared
@@ -322,28 +322,26 @@ def elected_while_the_candidates_change() -> tuple[Node, ElectionState]:
     b.cluster.pass_ms(100)
     b.hold_disk()
     row = encode_row(
-        Kind.VALUE, encode_candidates(map(Seat, map(node_id, "bde"))), None, 0, version(1, term=90)
+        Kind.VALUE, encode_voters(map(VoterId, map(node_id, "bde"))), None, 0, version(1, term=90)
     )
-    b.receive(
-        "c", frame_with(0, 1, key=CANDIDATES_KEY, row=row, term=90, namespace=SYSTEM_NAMESPACE)
-    )
+    b.receive("c", frame_with(0, 1, key=VOTERS_KEY, row=row, term=90, namespace=SYSTEM_NAMESPACE))
     vote = ElectionState(promise=own.promise, misses=True, hears=(b.id,))
     b.receive("c", digest_of(own.vector, designation=own.designation, election=vote))
     assert b.role == "taking_over"
     return b, vote
 
 
-def test_elected_candidate_counts_its_votes_again_when_the_candidates_have_changed() -> None:
-    b, _ = elected_while_the_candidates_change()
+def test_elected_candidate_counts_its_votes_again_when_the_voters_have_changed() -> None:
+    b, _ = elected_while_the_voters_change()
     b.release_disk()
-    assert (b.role, b.candidates) == ("hearing", ["bde"])
+    assert (b.role, b.voters) == ("hearing", ["bde"])
     b.cluster.pass_ms(5_000)
-    assert b.role == "follower", "c is no candidate any more"
+    assert b.role == "follower", "c is no voter any more"
 
 
 def test_vote_that_arrives_during_a_takeover_also_shows_what_the_node_must_have() -> None:
-    """The takeover fails, because the candidates have changed. Then this vote decides."""
-    b, vote = elected_while_the_candidates_change()
+    """The takeover fails, because the voters have changed. Then this vote decides."""
+    b, vote = elected_while_the_voters_change()
     own = b.machine.shared
     more = own.vector.join(vector(y=1))
     b.connect_peer("d", digest_of(more, designation=own.designation, election=vote))
@@ -365,7 +363,7 @@ def test_vote_that_fails_after_a_later_one_changes_nothing() -> None:
     assert has_vote(b, "c")
 
 
-def test_candidate_gives_up_when_it_gets_too_few_votes() -> None:
+def test_voter_gives_up_when_it_gets_too_few_votes() -> None:
     b = voter_without_leader()
     own = b.machine.shared
     misses = ElectionState(misses=True, hears=(b.id,))
@@ -378,9 +376,9 @@ def test_candidate_gives_up_when_it_gets_too_few_votes() -> None:
     assert has_vote(b, "a"), "it votes for a later term"
 
 
-def test_one_of_two_candidates_that_ask_at_once_leads_in_a_later_term() -> None:
+def test_one_of_two_voters_that_ask_at_once_leads_in_a_later_term() -> None:
     cluster = Cluster()
-    a, b, c = cluster.add_candidates()
+    a, b, c = cluster.add_voters()
     cluster.crash(a)
     b.hold_disk()
     c.hold_disk()
@@ -398,7 +396,7 @@ def test_one_of_two_candidates_that_ask_at_once_leads_in_a_later_term() -> None:
 def test_better_candidate_leads(fault: str) -> None:
     """Without a fault, b would lead, because its id is lower."""
     cluster = Cluster()
-    a, b, c, _ = cluster.add_candidates("abc", "d")
+    a, b, c, _ = cluster.add_voters("abc", "d")
     if fault == "behind":
         for other in "acd":
             cluster.cut("b", other)
@@ -424,7 +422,7 @@ def test_better_candidate_leads(fault: str) -> None:
 def test_node_with_a_full_disk_leads_if_all_disks_are_full(how: str) -> None:
     """A leader with a full disk still takes deletes, and these make room."""
     cluster = Cluster()
-    a, b, c = cluster.add_candidates()
+    a, b, c = cluster.add_voters()
     for node in (a, b, c):
         node.hold_disk()
         node.stage(1, b"chunk")
@@ -446,9 +444,9 @@ def test_node_with_a_full_disk_leads_if_all_disks_are_full(how: str) -> None:
 # --- disks
 
 
-def test_restored_disk_neither_votes_nor_confirms_until_it_has_a_new_seat() -> None:
+def test_restored_disk_neither_votes_nor_acks_until_it_has_a_new_voter_id() -> None:
     cluster = Cluster()
-    a, b, c = cluster.add_candidates()
+    a, b, c = cluster.add_voters()
     cluster.crash(a)
     cluster.crash(c)
     with c.store.write() as txn:
@@ -458,17 +456,17 @@ def test_restored_disk_neither_votes_nor_confirms_until_it_has_a_new_seat() -> N
     assert cluster.leader() is None, "b alone is no majority"
     cluster.restart(a)
     assert ms_until_leader(cluster) < FAILOVER_MS
-    assert c.sent_to("a", Confirmation) == c.sent_to("b", Confirmation) == []
+    assert c.sent_to("a", Ack) == c.sent_to("b", Ack) == []
     cluster.pass_ms(3_000)
-    assert Seat(c.id, DiskId(b"new disk")) in b.machine.shared.candidates.seats()
-    assert c.sent_to("a", Confirmation) + c.sent_to("b", Confirmation) != []
+    assert VoterId(c.id, DiskId(b"new disk")) in b.machine.shared.voters.voter_ids()
+    assert c.sent_to("a", Ack) + c.sent_to("b", Ack) != []
     cluster.crash(a)
     assert ms_until_leader(cluster) < FAILOVER_MS, "it votes again"
 
 
-def test_write_is_refused_with_the_reason_when_most_candidates_were_restored() -> None:
+def test_write_is_refused_with_the_reason_when_most_voters_were_restored() -> None:
     cluster = Cluster()
-    a, b, c = cluster.add_candidates()
+    a, b, c = cluster.add_voters()
     for node in (a, c):
         cluster.crash(node)
         with node.store.write() as txn:
@@ -481,11 +479,11 @@ def test_write_is_refused_with_the_reason_when_most_candidates_were_restored() -
     assert "because a and c cannot vote after a restore" in outcome.message
 
 
-def test_disk_that_was_set_back_loses_its_seat() -> None:
+def test_disk_that_was_set_back_loses_its_voter_id() -> None:
     """Its peers remember a promise of this node that the old copy lacks."""
     cluster = Cluster()
-    a, b, _ = cluster.add_candidates()
-    copy = b.store.snapshot()
+    a, b, _ = cluster.add_voters()
+    copy = b.store.copy()
     cluster.crash(a)
     ms_until_leader(cluster)
     assert cluster.leader() is b
@@ -496,10 +494,10 @@ def test_disk_that_was_set_back_loses_its_seat() -> None:
     assert b.machine.shared.disk != FIRST_DISK
 
 
-def test_leader_takes_a_new_term_when_a_candidate_has_promised_a_later_one() -> None:
-    """The candidate voted in an election that came to nothing. It cannot confirm older terms."""
+def test_leader_takes_a_new_term_when_a_voter_has_promised_a_later_one() -> None:
+    """The voter voted in an election that came to nothing. It cannot ack older terms."""
     cluster = Cluster()
-    a, _, c = cluster.add_candidates()
+    a, _, c = cluster.add_voters()
     cluster.crash(c)
     with c.store.write() as txn:
         txn.set_promise(designated("z", 50))

@@ -252,7 +252,7 @@ def test_expired_value_does_not_return_under_a_new_leader_with_a_slow_clock() ->
 # --- a leader with a wrong clock
 
 
-def test_node_with_a_wrong_clock_is_not_promoted() -> None:
+def test_node_with_a_wrong_clock_is_not_forced_to_lead() -> None:
     settings = ReplicaSettings(leader_skew_ms_max=60_000)
     cluster = Cluster()
     _, b, _ = cluster.add_three(settings)
@@ -260,13 +260,13 @@ def test_node_with_a_wrong_clock_is_not_promoted() -> None:
     for offset_ms, where in ((24 * HOUR_MS, "ahead of"), (-24 * HOUR_MS, "behind")):
         b.wall_offset_ms = offset_ms
         cluster.pass_ms(5_000)
-        refused = b.replies[b.promote()]
+        refused = b.replies[b.force_leader()]
         assert (refused.ending, refused.code) == (Ending.REFUSED, "bad_request")
         assert f"ms {where} its peers' clocks; the limit is 60000 ms" in refused.message
         assert b.role == "follower"
     b.wall_offset_ms = 50_000
     cluster.pass_ms(5_000)
-    accepted = b.promote()
+    accepted = b.force_leader()
     cluster.settle()
     assert b.replies[accepted].ending is Ending.ACKED, "within the limit"
 

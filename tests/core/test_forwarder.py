@@ -6,7 +6,7 @@ import pytest
 
 from kvp2p.core.data.messages import Digest, ElectionState, Forward, ForwardOutcome
 from kvp2p.core.data.operations import Ending, Outcome
-from kvp2p.core.data.system_rows import CANDIDATES_KEY
+from kvp2p.core.data.system_rows import VOTERS_KEY
 from kvp2p.core.machine import forwarder
 from kvp2p.core.machine.events import SendFailed, Stop, Write
 from kvp2p.core.transaction.apply import mark_restored
@@ -179,9 +179,9 @@ def test_stopping_node_refuses_the_writes_that_wait_for_a_leader() -> None:
     assert "stopping" in a.replies[request].message
 
 
-def test_writes_are_refused_at_once_when_most_candidates_are_unreachable() -> None:
+def test_writes_are_refused_at_once_when_most_voters_are_unreachable() -> None:
     cluster = Cluster()
-    a, b, c = cluster.add_candidates()
+    a, b, c = cluster.add_voters()
     cluster.crash(a)
     waiting = b.write(put(b"k"))
     assert waiting not in b.replies
@@ -190,9 +190,9 @@ def test_writes_are_refused_at_once_when_most_candidates_are_unreachable() -> No
     assert outcome.message.startswith("there is no leader, because this node cannot reach a and c")
 
 
-def test_refused_write_names_candidates_that_cannot_vote_after_a_restore() -> None:
+def test_refused_write_names_voters_that_cannot_vote_after_a_restore() -> None:
     cluster = Cluster()
-    a, b, c = cluster.add_candidates()
+    a, b, c = cluster.add_voters()
     for node in (a, b, c):
         cluster.crash(node)
         with node.store.write() as txn:
@@ -206,17 +206,17 @@ def test_refused_write_names_candidates_that_cannot_vote_after_a_restore() -> No
     )
 
 
-def test_refused_write_says_that_the_list_of_candidates_is_invalid() -> None:
+def test_refused_write_says_that_the_list_of_voters_is_invalid() -> None:
     a = Cluster().add("a", leads=True)
-    a.write(put(CANDIDATES_KEY, b"no candidates"))
+    a.write(put(VOTERS_KEY, b"no voters"))
     a.start()
     a.cluster.pass_ms(1_000)
-    assert "because the list of candidates is invalid" in a.replies[a.write(put(b"k"))].message
+    assert "because the list of voters is invalid" in a.replies[a.write(put(b"k"))].message
 
 
 def test_writes_are_refused_at_once_when_no_node_leads_for_long() -> None:
     cluster = Cluster()
-    a, b, c = cluster.add_candidates()
+    a, b, c = cluster.add_voters()
     cluster.crash(a)
     cluster.crash(c)
     b.connect_peer("c", digest_of(election=ElectionState()))

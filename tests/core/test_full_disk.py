@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvp2p.core.data.messages import Frame, KeyedRow, WalkPart
+from kvp2p.core.data.messages import Frame, KeyedRow, SnapshotPart
 from kvp2p.core.data.operations import (
     Condition,
     CreateNamespace,
@@ -19,8 +19,8 @@ from kvp2p.core.transaction.batches import (
     FrameBatch,
     NamespaceSweep,
     NodeStateBatch,
+    SnapshotBatch,
     StampedWrite,
-    WalkBatch,
     WriteGroup,
 )
 from kvp2p.ids import SYSTEM_NAMESPACE, Stamp
@@ -64,8 +64,8 @@ def frame(*rows: KeyedRow) -> FrameBatch:
     return FrameBatch(Frame(1, X, Stamp(0), Stamp(len(rows)), positions, rows))
 
 
-def walk(*rows: KeyedRow) -> WalkBatch:
-    return WalkBatch(WalkPart(1, None, None, rows, vector(x=9)), None)
+def snapshot(*rows: KeyedRow) -> SnapshotBatch:
+    return SnapshotBatch(SnapshotPart(1, None, None, rows, vector(x=9)), None)
 
 
 @pytest.mark.parametrize(
@@ -83,8 +83,8 @@ def walk(*rows: KeyedRow) -> WalkBatch:
         ),
         (frame(TOMBSTONE), True),
         (frame(TOMBSTONE, VALUE), False),
-        (walk(), True),
-        (walk(TOMBSTONE), False),
+        (snapshot(), True),
+        (snapshot(TOMBSTONE), False),
         (NodeStateBatch(designated("a")), True),
         (NamespaceSweep(SPACE, 1), True),
     ],
@@ -184,12 +184,12 @@ def test_replica_whose_disk_has_room_again_is_ready_when_it_has_caught_up() -> N
     assert (a.notices.count("disk_full"), a.notices.count("disk_has_room")) == (1, 1)
 
 
-def test_new_node_that_cannot_store_a_walk_has_not_fallen_behind() -> None:
-    a = Cluster().add("a", complete=False, knows="z")
+def test_new_node_that_cannot_store_a_snapshot_has_not_fallen_behind() -> None:
+    a = Cluster().add("a", bootstrapped=False, knows="z")
     a.connect_peer("z", digest_of(vector(x=2)))
-    a.connect_peer("y", digest_of(vector(x=7), complete=False))
+    a.connect_peer("y", digest_of(vector(x=7), bootstrapped=False))
     a.hold_disk()
-    a.receive("z", WalkPart(1, None, (SYSTEM_NAMESPACE, b"a"), (VALUE,), vector(x=2)))
+    a.receive("z", SnapshotPart(1, None, (SYSTEM_NAMESPACE, b"a"), (VALUE,), vector(x=2)))
     a.fail()
     assert (a.machine.readiness.is_ready, a.machine.readiness.has_fallen_behind) == (False, False)
 
@@ -216,7 +216,7 @@ def test_leader_with_a_full_disk_stays_ready_and_reports_why_it_refuses_writes()
     assert (a.notices.count("disk_full"), a.notices.count("disk_has_room")) == (1, 1)
 
 
-def test_only_candidate_leads_when_its_disk_has_room_for_a_new_term_again() -> None:
+def test_only_voter_leads_when_its_disk_has_room_for_a_new_term_again() -> None:
     """Not even the reserve of the disk has room when the node starts."""
     cluster = Cluster()
     a = cluster.add("a", leads=True)
@@ -230,27 +230,27 @@ def test_only_candidate_leads_when_its_disk_has_room_for_a_new_term_again() -> N
     assert a.role == "leading"
 
 
-def test_promotion_is_refused_when_the_disk_has_no_room_for_a_new_term() -> None:
+def test_force_is_refused_when_the_disk_has_no_room_for_a_new_term() -> None:
     cluster = Cluster()
-    a, b, c = cluster.add_candidates()
+    a, b, c = cluster.add_voters()
     cluster.crash(a)
     cluster.crash(c)
     b.hold_disk()
-    request = b.promote()
+    request = b.force_leader()
     while b.disk:
         b.fail()
     assert (b.replies[request].ending, b.replies[request].code) == (Ending.REFUSED, "disk_full")
     b.release_disk()
     cluster.pass_ms(10_000)
     assert b.role == "follower"
-    request = b.promote()
+    request = b.force_leader()
     cluster.pass_ms(SETTINGS.first_contact_ms)
     assert b.replies[request].ending is Ending.ACKED
 
 
-def test_leader_with_a_full_disk_hands_over_to_another_candidate() -> None:
+def test_leader_with_a_full_disk_hands_over_to_another_voter() -> None:
     cluster = Cluster()
-    a, *_ = cluster.add_candidates()
+    a, *_ = cluster.add_voters()
     a.hold_disk()
     request = a.write(put(b"k"))
     a.fail()

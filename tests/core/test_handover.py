@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from kvp2p.core.data.messages import Frame, Roster, WalkPart
+from kvp2p.core.data.messages import Frame, Roster, SnapshotPart
 from kvp2p.core.data.operations import Acknowledge, Ending
 from kvp2p.core.machine.events import Stop
 from kvp2p.limits import (
@@ -22,7 +22,7 @@ from tests.core.harness import (
     digest_of,
     member,
     put,
-    put_candidates,
+    put_voters,
     value_at,
 )
 
@@ -52,7 +52,7 @@ def write_while(cluster: Cluster, is_over: Callable[[], bool]) -> int:
 
 def test_leadership_moves_under_load_without_a_refused_write() -> None:
     cluster = Cluster()
-    a, b, _ = cluster.add_candidates()
+    a, b, _ = cluster.add_voters()
     request = a.move_leader("b")
     assert write_while(cluster, lambda: request in a.replies) < 500
     assert a.replies[request].ending is Ending.ACKED
@@ -60,20 +60,20 @@ def test_leadership_moves_under_load_without_a_refused_write() -> None:
     cluster.assert_equal()
 
 
-def test_only_candidate_moves_the_leadership_and_its_seat() -> None:
+def test_only_voter_moves_the_leadership_and_its_voter_id() -> None:
     cluster = Cluster()
     a, b = cluster.add("a", leads=True), cluster.add("b", knows="a")
-    a.write(put_candidates("a"))
+    a.write(put_voters("a"))
     cluster.link("a", "b")
     request = a.move_leader("b")
     write_while(cluster, lambda: request in a.replies)
     assert a.replies[request].ending is Ending.ACKED
-    assert (cluster.leader(), b.candidates) == (b, ["b"])
+    assert (cluster.leader(), b.voters) == (b, ["b"])
 
 
 def test_stopping_leader_hands_over() -> None:
     cluster = Cluster()
-    a, b, c = cluster.add_candidates()
+    a, b, c = cluster.add_voters()
     a.handle(Stop())
     for _ in range(20):
         if not a.machine.leadership.is_handing_over:
@@ -91,7 +91,7 @@ def test_only_node_stops_without_a_handover() -> None:
 
 def test_rolling_restart_refuses_no_write() -> None:
     cluster = Cluster()
-    nodes = cluster.add_candidates()
+    nodes = cluster.add_voters()
     for node in nodes:
         node.handle(Stop())
         while node.machine.leadership.is_handing_over:
@@ -105,7 +105,7 @@ def test_rolling_restart_refuses_no_write() -> None:
 
 def test_successor_gets_all_entries_before_it_leads() -> None:
     cluster = Cluster()
-    a, b, c = cluster.add_candidates()
+    a, b, c = cluster.add_voters()
     cluster.lost = (Frame,)
     a.write(put(b"k"), acknowledge=Acknowledge.LEADER)
     request = a.move_leader("b")
@@ -120,7 +120,7 @@ def test_successor_gets_all_entries_before_it_leads() -> None:
 
 def test_leader_leads_on_when_its_successor_does_not_take_over() -> None:
     cluster = Cluster()
-    a, b, _ = cluster.add_candidates()
+    a, b, _ = cluster.add_voters()
     b.pause()
     request = a.move_leader("b")
     waiting = a.write(put(b"k"), deadline_ms=60_000)
@@ -133,7 +133,7 @@ def test_leader_leads_on_when_its_successor_does_not_take_over() -> None:
 
 def test_write_at_a_leader_that_hands_over_after_a_long_time_waits_for_the_successor() -> None:
     cluster = Cluster()
-    a, b, _ = cluster.add_candidates()
+    a, b, _ = cluster.add_voters()
     cluster.pass_ms(LEADERLESS_MS_MAX + 1_000)
     a.move_leader("b")
     request = a.write(put(b"k"))
@@ -146,7 +146,7 @@ def test_write_at_a_leader_that_hands_over_after_a_long_time_waits_for_the_succe
 
 def test_order_to_move_is_answered_if_the_disk_becomes_full_meanwhile() -> None:
     cluster = Cluster()
-    a, b, _ = cluster.add_candidates()
+    a, b, _ = cluster.add_voters()
     b.pause()
     request = a.move_leader("b")
     a.hold_disk()
@@ -159,7 +159,7 @@ def test_order_to_move_is_answered_if_the_disk_becomes_full_meanwhile() -> None:
 
 def test_leadership_moves_to_the_chosen_node_and_not_to_one_with_a_lower_id() -> None:
     cluster = Cluster()
-    a, b, c = cluster.add_candidates()
+    a, b, c = cluster.add_voters()
     for leader, successor, name in ((a, c, "c"), (c, b, "b"), (b, c, "c")):
         request = leader.move_leader(name)
         cluster.settle()
@@ -168,12 +168,12 @@ def test_leadership_moves_to_the_chosen_node_and_not_to_one_with_a_lower_id() ->
         assert leader.replies[request].ending is Ending.ACKED
 
 
-def test_only_candidate_leads_on_when_its_successor_does_not_catch_up() -> None:
+def test_only_voter_leads_on_when_its_successor_does_not_catch_up() -> None:
     cluster = Cluster()
     a, b = cluster.add("a", leads=True), cluster.add("b", knows="a")
-    a.write(put_candidates("a"))
+    a.write(put_voters("a"))
     cluster.link("a", "b")
-    cluster.lost = (Frame, WalkPart)
+    cluster.lost = (Frame, SnapshotPart)
     a.write(put(b"k"))
     request = a.move_leader("b")
     cluster.pass_ms(HANDOVER_MS_MAX)
@@ -181,26 +181,26 @@ def test_only_candidate_leads_on_when_its_successor_does_not_catch_up() -> None:
     assert a.replies[a.write(put(b"l"))].ending is Ending.ACKED
     cluster.lost = ()
     cluster.pass_ms(SETTINGS.pull_timeout_ms)
-    assert (cluster.leader(), b.candidates) == (a, ["a"])
+    assert (cluster.leader(), b.voters) == (a, ["a"])
 
 
-# --- rejected orders
+# --- rejected admin commands
 
 
 def test_follower_cannot_hand_over() -> None:
-    _, b, _ = Cluster().add_candidates()
+    _, b, _ = Cluster().add_voters()
     outcome = b.replies[b.move_leader("a")]
     assert (outcome.code, "only the leader" in outcome.message) == ("no_leader", True)
 
 
 def test_move_to_the_leader_itself_is_done_at_once() -> None:
-    a, *_ = Cluster().add_candidates()
+    a, *_ = Cluster().add_voters()
     assert a.replies[a.move_leader("a")].ending is Ending.ACKED
 
 
 def test_second_move_is_rejected_while_the_first_is_in_progress() -> None:
     cluster = Cluster()
-    a, b, _ = cluster.add_candidates()
+    a, b, _ = cluster.add_voters()
     first, second = a.move_leader("b"), a.move_leader("c")
     assert "already moves to b" in a.replies[second].message
     cluster.pass_ms(1_000)
@@ -213,15 +213,15 @@ def test_second_move_is_rejected_while_the_first_is_in_progress() -> None:
     [
         ("x", "is not a member"),
         ("c", "the leader cannot reach c"),
-        ("d", "d is not a candidate; the candidates are a, b, c"),
+        ("d", "d is not a voter; the voters are a, b, c"),
         ("e", "e has not received the cluster's data yet"),
     ],
 )
 def test_leadership_does_not_move_to_an_unsuitable_node(successor: str, reason: str) -> None:
     cluster = Cluster()
-    a, _, c, _ = cluster.add_candidates("abc", "d")
+    a, _, c, _ = cluster.add_voters("abc", "d")
     cluster.crash(c)
-    a.connect_peer("e", digest_of(complete=False))
+    a.connect_peer("e", digest_of(bootstrapped=False))
     a.receive("e", Roster((member("e"),)))
     assert reason in a.replies[a.move_leader(successor)].message
 
@@ -234,10 +234,10 @@ def test_stopping_leader_accepts_no_order_to_move() -> None:
 
 def test_only_the_chosen_successor_asks_for_votes() -> None:
     cluster = Cluster()
-    nodes = {node.name: node for node in cluster.add_candidates()}
+    nodes = {node.name: node for node in cluster.add_voters()}
     leader = nodes["a"]
     for successor in (ISSUER_STARTS_MAX + 2) * "cba":
-        cluster.pass_ms(230)  # so that heartbeats come at different times after the order
+        cluster.pass_ms(230)  # so that heartbeats come at different times after the command
         request = leader.move_leader(successor)
         cluster.pass_ms(300)
         assert leader.replies[request].ending is Ending.ACKED, leader.replies[request]
@@ -247,7 +247,7 @@ def test_only_the_chosen_successor_asks_for_votes() -> None:
 
 def test_cluster_whose_leaders_often_crash_soon_has_a_leader_again() -> None:
     cluster = Cluster()
-    cluster.add_candidates()
+    cluster.add_voters()
     longest_ms = 0
     for _ in range(3 * ISSUER_STARTS_MAX + 10):
         leader = cluster.leader()

@@ -1,5 +1,5 @@
-"""A faulty member must not fill the vector with invented issuers, or raise the fence above the log
-of a leader.
+"""A faulty member must not fill the vector with invented issuers, or raise the GC horizon above the
+log of a leader.
 """
 
 from __future__ import annotations
@@ -7,12 +7,12 @@ from __future__ import annotations
 import pytest
 
 from kvp2p.core.data import vector
-from kvp2p.core.data.messages import Frame, PullEnd, WalkPart, WalkRequest
+from kvp2p.core.data.messages import Frame, PullEnd, SnapshotPart, SnapshotRequest
 from kvp2p.core.data.operations import Ending
 from kvp2p.core.data.vector import EMPTY_VECTOR, VersionVector
 from kvp2p.core.machine import anti_entropy, log_pulls
-from kvp2p.core.transaction import above_vector, system_state
-from kvp2p.core.transaction.batches import FrameBatch, WalkBatch
+from kvp2p.core.transaction import system_state, uncovered_rows
+from kvp2p.core.transaction.batches import FrameBatch, SnapshotBatch
 from kvp2p.core.transaction.purge_entry import Obstacle
 from kvp2p.core.transaction.system_state import issuers_of
 from kvp2p.ids import VERSION_ZERO, Issuer, Stamp, Version, make_version, version_term
@@ -43,7 +43,7 @@ MANY = vector_of(**dict.fromkeys(NAMES[:ISSUERS_MAX], 1))
 
 @pytest.fixture(autouse=True)
 def _short_vectors(monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in (anti_entropy, log_pulls, above_vector, vector):
+    for module in (anti_entropy, log_pulls, uncovered_rows, vector):
         monkeypatch.setattr(module, "VECTOR_ISSUERS_MAX", ISSUERS_MAX)
 
 
@@ -81,11 +81,11 @@ def test_full_vector_still_rises_for_the_issuers_that_it_has() -> None:
 
 
 @pytest.mark.parametrize("is_end", [False, True])
-def test_walk_part_that_would_make_the_vector_too_long_is_not_stored(is_end: bool) -> None:
-    store = new_store(complete=False)
-    part = WalkPart(1, None, None, (), EMPTY_VECTOR if is_end else MANY)
-    result = apply_to(store, WalkBatch(part, MANY if is_end else None))
-    assert (result.obstacle, result.vector, result.above, result.complete) == (
+def test_snapshot_part_that_would_make_the_vector_too_long_is_not_stored(is_end: bool) -> None:
+    store = new_store(bootstrapped=False)
+    part = SnapshotPart(1, None, None, (), EMPTY_VECTOR if is_end else MANY)
+    result = apply_to(store, SnapshotBatch(part, MANY if is_end else None))
+    assert (result.obstacle, result.vector, result.uncovered, result.bootstrapped) == (
         Obstacle.TOO_MANY_ISSUERS, EMPTY_VECTOR, EMPTY_VECTOR, False,
     )  # fmt: skip
 
@@ -119,29 +119,29 @@ def test_frames_of_too_many_issuers_are_dropped_and_logged_once() -> None:
     assert a.machine.shared.vector.covers(make_version(1, Stamp(2), Issuer(b"a" * 8)))
 
 
-def test_frame_that_the_store_refuses_changes_nothing_and_causes_no_walk() -> None:
+def test_frame_that_the_store_refuses_changes_nothing_and_causes_no_snapshot() -> None:
     a = Cluster().add("a")
     a.connect_peer("z", digest_of())
     rows = tuple((SPACE, key, row) for key, row in rows_of_many())
     a.receive("z", Frame(1, Issuer(b"x" * 8), Stamp(0), Stamp(1), ((Stamp(1), 0),), rows))
     assert a.machine.shared.accepted == a.machine.shared.vector == EMPTY_VECTOR
     assert "issuers_made_up" in a.notices
-    assert "walk_started" not in a.notices
+    assert "snapshot_started" not in a.notices
 
 
-def test_walk_with_too_many_issuers_is_abandoned_and_repeated_later() -> None:
-    a = Cluster().add("a", complete=False)
+def test_snapshot_with_too_many_issuers_is_abandoned_and_repeated_later() -> None:
+    a = Cluster().add("a", bootstrapped=False)
     a.connect_peer("z", digest_of())
-    (request,) = a.sent_to("z", WalkRequest)
+    (request,) = a.sent_to("z", SnapshotRequest)
     to = (SPACE, b"key")
-    a.receive("z", WalkPart(request.walk, None, to, (), MANY))
-    assert "walk_abandoned" in a.notices
+    a.receive("z", SnapshotPart(request.snapshot, None, to, (), MANY))
+    assert "snapshot_abandoned" in a.notices
     a.cluster.pass_ms(SETTINGS.digest_idle_ms)
-    (*_, request) = a.sent_to("z", WalkRequest)
-    a.receive("z", WalkPart(request.walk, None, None, (), MANY))
-    assert not a.machine.shared.complete
+    (*_, request) = a.sent_to("z", SnapshotRequest)
+    a.receive("z", SnapshotPart(request.snapshot, None, None, (), MANY))
+    assert not a.machine.shared.bootstrapped
     a.cluster.pass_ms(SETTINGS.digest_idle_ms)
-    assert a.sent_to("z", WalkRequest)[-1].walk > request.walk
+    assert a.sent_to("z", SnapshotRequest)[-1].snapshot > request.snapshot
 
 
 def test_state_from_many_digests_stays_within_the_limit_of_a_vector() -> None:
@@ -165,14 +165,14 @@ def test_number_of_remembered_trimmed_logs_is_limited() -> None:
     assert trimmed_at == {issuer_of("p"): Stamp(0)}
 
 
-# --- fences above a leader's log
+# --- GC horizons above a leader's log
 
 
 def written_by(a: Node) -> Version | None:
     return a.replies[a.write(put(b"key"))].version
 
 
-def test_leader_ignores_a_fence_above_its_own_log() -> None:
+def test_leader_ignores_a_gc_horizon_above_its_own_log() -> None:
     a = Cluster().add("a", leads=True)
     a.connect_peer("z", digest_of())
     before = a.machine.shared.vector
@@ -184,87 +184,99 @@ def test_leader_ignores_a_fence_above_its_own_log() -> None:
 
 
 @pytest.mark.parametrize("term", [1, 5])
-def test_node_starts_a_new_term_when_a_fence_has_passed_its_own(term: int) -> None:
+def test_node_starts_a_new_term_when_a_gc_horizon_has_passed_its_own(term: int) -> None:
     store = new_store(designation=designated("a"))
-    fence = make_version(term, Stamp(STAMP_MAX), Issuer(bytes(8)))
+    gc_horizon = make_version(term, Stamp(STAMP_MAX), Issuer(bytes(8)))
     with store.write() as txn:
-        txn.set_vector(EMPTY_VECTOR.fenced(fence))
+        txn.set_vector(EMPTY_VECTOR.with_gc_horizon(gc_horizon))
     a = Cluster().add("a", store=store)
     written = written_by(a)
     assert written is not None
     assert version_term(written) == term + 1
 
 
-def test_node_does_not_lead_when_a_fence_has_passed_the_last_term() -> None:
+def test_node_does_not_lead_when_a_gc_horizon_has_passed_the_last_term() -> None:
     store = new_store(designation=designated("a"))
     with store.write() as txn:
-        txn.set_vector(EMPTY_VECTOR.fenced(make_version(TERM_MAX, Stamp(1), Issuer(bytes(8)))))
+        txn.set_vector(
+            EMPTY_VECTOR.with_gc_horizon(make_version(TERM_MAX, Stamp(1), Issuer(bytes(8))))
+        )
     a = Cluster().add("a", store=store)
     request = a.write(put(b"key"))
     a.cluster.pass_ms(5_000)
     assert a.replies[request].ending is Ending.REFUSED
     assert a.notices.count("cannot_lead") == 1
-    assert a.replies[a.promote()].ending is Ending.REFUSED
+    assert a.replies[a.force_leader()].ending is Ending.REFUSED
 
 
-LAST_FENCE = make_version(TERM_MAX, Stamp(1), Issuer(bytes(8)))
+LAST_GC_HORIZON = make_version(TERM_MAX, Stamp(1), Issuer(bytes(8)))
 
 
-def test_invented_fence_that_the_store_refuses_does_not_keep_a_node_from_leading() -> None:
+def test_invented_gc_horizon_that_the_store_refuses_does_not_keep_a_node_from_leading() -> None:
     a = Cluster().add("a")
     a.connect_peer("z", digest_of(vector_of(x=1)))
     a.receive("z", frame_of(0, 1))
-    made_up = purge_of(LAST_FENCE, EMPTY_VECTOR)
+    made_up = purge_of(LAST_GC_HORIZON, EMPTY_VECTOR)
     a.receive("z", purge_frame(1, 2, made_up))
     a.receive("z", purge_frame(5, 6, made_up))
     assert a.machine.shared.vector == vector_of(x=1), (
         "the store refuses one Purge, and the other follows a gap"
     )
-    assert a.replies[a.promote()].ending is Ending.ACKED
+    assert a.replies[a.force_leader()].ending is Ending.ACKED
     assert written_by(a) is not None
 
 
-def test_new_leader_starts_above_a_fence_that_is_being_stored() -> None:
+def test_new_leader_starts_above_a_gc_horizon_that_is_being_stored() -> None:
     a = Cluster().add("a")
     a.connect_peer("z", digest_of())
     a.hold_disk()
     a.receive(
         "z", purge_frame(0, 1, purge_of(make_version(5, Stamp(1), Issuer(bytes(8))), EMPTY_VECTOR))
     )
-    a.promote()
+    a.force_leader()
     a.release_disk()
     written = written_by(a)
     assert written is not None
     assert version_term(written) == 6
 
 
-def test_node_takes_a_later_term_when_a_fence_rises_before_it_leads() -> None:
+def test_node_takes_a_later_term_when_a_gc_horizon_rises_before_it_leads() -> None:
     a = Cluster().add("a", leads=True, knows="z")
     a.connect_peer("z", digest_of(vector_of(x=1)))
     assert a.role == "catching_up"
-    fence = make_version(5, Stamp(1), Issuer(bytes(8)))
-    a.receive("z", purge_frame(0, 1, purge_of(fence, EMPTY_VECTOR)))
+    gc_horizon = make_version(5, Stamp(1), Issuer(bytes(8)))
+    a.receive("z", purge_frame(0, 1, purge_of(gc_horizon, EMPTY_VECTOR)))
     written = written_by(a)
     assert written is not None
     assert version_term(written) == 6
 
 
 @pytest.mark.parametrize("is_durable", [True, False])
-@pytest.mark.parametrize("fence", [LAST_FENCE, VERSION_ZERO], ids=["still there", "gone back"])
-def test_fence_of_a_walk_does_not_pass_the_log_of_a_node_that_was_promoted_during_it(
-    fence: Version, is_durable: bool
+@pytest.mark.parametrize(
+    "gc_horizon", [LAST_GC_HORIZON, VERSION_ZERO], ids=["still there", "gone back"]
+)
+def test_gc_horizon_of_a_snapshot_does_not_pass_the_log_of_a_node_that_was_forced_to_lead_during_it(
+    gc_horizon: Version, is_durable: bool
 ) -> None:
     a = Cluster().add("a")
-    a.connect_peer("z", digest_of(vector_of(x=5), log_floor=vector_of(x=5)))
-    (request,) = a.sent_to("z", WalkRequest)
+    a.connect_peer("z", digest_of(vector_of(x=5), log_start=vector_of(x=5)))
+    (request,) = a.sent_to("z", SnapshotRequest)
     upto = (SPACE, b"key")
-    a.receive("z", WalkPart(request.walk, None, upto, (), EMPTY_VECTOR.fenced(LAST_FENCE)))
-    a.promote()
+    a.receive(
+        "z",
+        SnapshotPart(
+            request.snapshot, None, upto, (), EMPTY_VECTOR.with_gc_horizon(LAST_GC_HORIZON)
+        ),
+    )
+    a.force_leader()
     if not is_durable:
         a.hold_disk()
     a.cluster.pass_ms(SETTINGS.first_contact_ms)
     assert a.role == ("leading" if is_durable else "taking_over")
-    a.receive("z", WalkPart(request.walk, upto, None, (), EMPTY_VECTOR.fenced(fence)))
+    a.receive(
+        "z",
+        SnapshotPart(request.snapshot, upto, None, (), EMPTY_VECTOR.with_gc_horizon(gc_horizon)),
+    )
     a.release_disk()
-    assert a.machine.shared.vector.fence == VERSION_ZERO
+    assert a.machine.shared.vector.gc_horizon == VERSION_ZERO
     assert written_by(a) is not None

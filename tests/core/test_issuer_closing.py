@@ -123,13 +123,13 @@ def test_restarted_leader_closes_its_earlier_issuer() -> None:
     assert closed_at(a, earlier) == ended, "the earlier row does not change"
 
 
-def test_promoted_node_closes_its_earlier_issuers_in_its_first_group() -> None:
+def test_forced_node_closes_its_earlier_issuers_in_its_first_group() -> None:
     a = leader()
     earlier = own_issuer(a)
     a.connect_peer("b", digest_of(designation=designated("b", 4)))
     a.disconnect_peer("b")
     a.hold_disk()
-    a.promote()
+    a.force_leader()
     a.finish()
     (persist,) = a.disk
     a.release_disk()
@@ -226,13 +226,15 @@ def test_leader_closes_the_issuer_of_a_node_that_has_stepped_down() -> None:
     assert a.machine.shared.vector == positions, "a closed issuer is not written again"
 
 
-@pytest.mark.parametrize("why", ["leads", "another designation", "incomplete", "another node"])
+@pytest.mark.parametrize(
+    "why", ["leads", "another designation", "not bootstrapped", "another node"]
+)
 def test_leader_keeps_an_issuer_open_that_may_still_grow(why: str) -> None:
     a = leader(frame_of_issuer(issuer_row_of("b"), 5))
     designation = designated("a", 2, "c") if why == "another designation" else designated("a", 2)
     leads = X if why == "leads" else None
     digest = digest_of(
-        vector(x=5), designation=designation, leads=leads, complete=why != "incomplete"
+        vector(x=5), designation=designation, leads=leads, bootstrapped=why != "not bootstrapped"
     )
     a.connect_peer("c" if why == "another node" else "b", digest)
     assert closed_at(a) is None
@@ -248,9 +250,9 @@ def test_leader_closes_an_issuer_only_when_it_has_everything_that_peers_show() -
     assert closed_at(a) == 6
 
 
-def test_leader_does_not_wait_for_entries_that_an_incomplete_peer_shows() -> None:
+def test_leader_does_not_wait_for_entries_that_a_peer_that_is_not_bootstrapped_shows() -> None:
     a = leader(frame_of_issuer(issuer_row_of("b"), 5))
-    a.connect_peer("c", digest_of(vector(x=9), complete=False))
+    a.connect_peer("c", digest_of(vector(x=9), bootstrapped=False))
     a.connect_peer("b", digest_of_follower(a, x=5))
     assert closed_at(a) == 5
 
@@ -329,7 +331,7 @@ def test_deposed_or_stopping_node_closes_no_issuer() -> None:
         assert closed_at(a) is None
 
 
-def test_issuer_of_the_old_leader_is_closed_on_all_nodes_after_a_promotion() -> None:
+def test_issuer_of_the_old_leader_is_closed_on_all_nodes_after_a_forced_leader() -> None:
     cluster = Cluster()
     a, b = cluster.add("a", leads=True), cluster.add("b", knows="a")
     cluster.link("a", "b")
@@ -384,7 +386,7 @@ def test_open_issuer_of_an_unknown_node_is_closed_when_every_member_was_heard() 
     assert a.role == "leading"
     a.receive("b", digest_of_follower(a, x=5))
     assert closed_at(a) is None, "c may have more"
-    a.connect_peer("c", digest_of(complete=False))
+    a.connect_peer("c", digest_of(bootstrapped=False))
     assert closed_at(a) is None, "c has not sent a digest yet"
     a.receive("c", digest_of_follower(a, x=5))
     assert closed_at(a) == 5

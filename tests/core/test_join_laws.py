@@ -19,7 +19,7 @@ from kvp2p.core.data.entry import (
     is_tombstone,
     is_value,
     join_rows,
-    row_digest_holds,
+    row_checksum_holds,
     row_expires_at,
     row_kind,
     row_version,
@@ -112,7 +112,7 @@ def test_vector_that_covers_another_covers_its_versions(
     if a.covers_vector(b) and b.covers(v):
         assert a.covers(v)
     else:
-        assert a.covers_vector(b) == all(map(a.covers, b.tops())) & (a.fence >= b.fence)
+        assert a.covers_vector(b) == all(map(a.covers, b.tops())) & (a.gc_horizon >= b.gc_horizon)
     assert not EMPTY_VECTOR.covers(v)
 
 
@@ -132,10 +132,12 @@ def test_raised_vector_covers_the_version(a: VersionVector, version: Version) ->
 
 
 @given(vectors, versions)
-def test_fenced_vector_covers_everything_below_its_fence(a: VersionVector, fence: Version) -> None:
-    fenced = a.fenced(fence)
+def test_vector_covers_everything_below_its_gc_horizon(
+    a: VersionVector, gc_horizon: Version
+) -> None:
+    with_gc_horizon = a.with_gc_horizon(gc_horizon)
     for version in every_version:
-        assert fenced.covers(version) == (a.covers(version) or version < fence)
+        assert with_gc_horizon.covers(version) == (a.covers(version) or version < gc_horizon)
 
 
 @given(vectors)
@@ -204,10 +206,10 @@ def test_malformed_vector_is_refused(data: bytes) -> None:
         VersionVector.decode(data)
 
 
-def test_repr_of_a_vector_shows_issuers_and_fence() -> None:
+def test_repr_of_a_vector_shows_issuers_and_gc_horizon() -> None:
     assert repr(EMPTY_VECTOR) == "<empty>"
     assert repr(vector(a=16)) == "<6161:1.10>"
-    assert "fence" in repr(VersionVector((), Version(b"\1" * 20)))
+    assert "GC horizon" in repr(VersionVector((), Version(b"\1" * 20)))
     assert EMPTY_VECTOR != "<empty>"
 
 
@@ -246,7 +248,7 @@ def test_clock_ignores_stamps_close_to_the_last_valid_one() -> None:
 @given(st.binary(min_size=1, max_size=9), rows)
 def test_encoded_row_is_valid_and_is_decoded_again(key: bytes, row: bytes) -> None:
     check_row(key, row)
-    assert row_digest_holds(row)
+    assert row_checksum_holds(row)
     entry = decode_row(SPACE, key, row)
     assert (
         encode_row(entry.kind, entry.value, entry.metadata, entry.expires_at, entry.version) == row

@@ -56,10 +56,10 @@ def test_number_of_operations_in_a_group_is_limited() -> None:
     assert len(a.replies) == 3
 
 
-def test_frames_are_sent_to_complete_peers_when_the_group_is_durable() -> None:
+def test_frames_are_sent_to_bootstrapped_peers_when_the_group_is_durable() -> None:
     a = leading()
     a.connect_peer("b", digest_of())
-    a.connect_peer("c", digest_of(complete=False))
+    a.connect_peer("c", digest_of(bootstrapped=False))
     a.connect_peer("d")
     a.hold_disk()
     a.write(put(b"k"))
@@ -104,10 +104,10 @@ def test_full_queue_refuses_writes(monkeypatch: pytest.MonkeyPatch, limit: str) 
 
 
 @pytest.mark.parametrize("limit", ["WRITE_QUEUE_MAX", "WRITE_QUEUE_BYTES_MAX"])
-def test_unconfirmed_writes_count_towards_the_limit_of_the_queue(
+def test_unacked_writes_count_towards_the_limit_of_the_queue(
     monkeypatch: pytest.MonkeyPatch, limit: str
 ) -> None:
-    a, b, c = Cluster().add_candidates()
+    a, b, c = Cluster().add_voters()
     b.pause()
     c.pause()
     monkeypatch.setattr(leader_writer, limit, 1 if limit == "WRITE_QUEUE_MAX" else 80)

@@ -35,7 +35,7 @@ from tests.core.harness import (
     issuer_rows,
     node_id,
     put,
-    put_candidates,
+    put_voters,
     value_at,
     vector,
 )
@@ -48,8 +48,8 @@ def leader_with_follower() -> tuple[Cluster, Node, Node]:
     return cluster, a, b
 
 
-def make_candidate(leader: Node, name: str) -> None:
-    leader.write(put_candidates(name))
+def make_voter(leader: Node, name: str) -> None:
+    leader.write(put_voters(name))
     leader.cluster.settle()
 
 
@@ -77,33 +77,35 @@ def test_designated_node_leads_without_a_digest_after_first_contact_ms() -> None
     assert a.role == "leading"
 
 
-def test_incomplete_peer_neither_lets_a_node_lead_nor_delays_it() -> None:
+def test_unbootstrapped_peer_neither_lets_a_node_lead_nor_delays_it() -> None:
     cluster = Cluster()
     a = cluster.add("a", leads=True, knows="b")
-    a.connect_peer("c", digest_of(vector(x=9), complete=False))
+    a.connect_peer("c", digest_of(vector(x=9), bootstrapped=False))
     assert a.role == "hearing"
     cluster.pass_ms(SETTINGS.first_contact_ms - 1)
     assert a.role == "hearing"
     cluster.pass_ms(1)
-    assert a.role == "leading", "the node does not wait for entries of an incomplete peer"
+    assert a.role == "leading", (
+        "the node does not wait for entries of a peer that is not bootstrapped"
+    )
 
 
-def test_complete_peer_counts_after_an_incomplete_one() -> None:
+def test_bootstrapped_peer_counts_after_an_incomplete_one() -> None:
     a = Cluster().add("a", leads=True, knows="b")
-    a.connect_peer("c", digest_of(complete=False))
+    a.connect_peer("c", digest_of(bootstrapped=False))
     a.connect_peer("b", digest_of(vector(x=1)))
     assert a.role == "catching_up"
-    a.receive("c", digest_of(vector(x=9), complete=False))
+    a.receive("c", digest_of(vector(x=9), bootstrapped=False))
     a.receive("b", frame_of(0, 1))
     assert a.role == "leading"
 
 
-def test_promotion_does_not_count_an_incomplete_peer() -> None:
+def test_force_does_not_count_a_peer_that_is_not_bootstrapped() -> None:
     cluster, a, b = leader_with_follower()
-    make_candidate(a, "b")
+    make_voter(a, "b")
     cluster.cut("a", "b")
-    b.connect_peer("c", digest_of(complete=False))
-    request = b.promote()
+    b.connect_peer("c", digest_of(bootstrapped=False))
+    request = b.force_leader()
     assert (b.role, request in b.replies) == ("hearing", False)
     cluster.pass_ms(SETTINGS.first_contact_ms)
     assert (b.role, b.replies[request].ending) == ("leading", Ending.ACKED)
@@ -179,7 +181,8 @@ def test_stamps_of_a_leader_exceed_every_stamp_that_it_has_seen() -> None:
 
 
 def test_new_write_wins_over_an_entry_of_another_leader_of_the_same_term() -> None:
-    """The nodes a and b were promoted at the same time. Node b gave way, but its clock is ahead.
+    """The nodes a and b were forced to lead at the same time. Node b gave way, but its clock is
+    ahead.
 
     A frame of node b arrives at node a before any digest has shown node a the stamps of node b.
     """
@@ -199,7 +202,7 @@ def test_leader_rolled_back_to_before_it_had_peers_issues_greater_stamps_after_t
 ):
     cluster = Cluster()
     a = cluster.add("a", leads=True)
-    lonely = a.store.snapshot()
+    lonely = a.store.copy()
     forgotten = a.machine.leadership.issuer
     b = cluster.add("b", knows="a")
     cluster.link("a", "b")
@@ -269,9 +272,9 @@ def test_follower_learns_from_digests_which_node_leads() -> None:
 
 
 def with_issuers(count: int, *, knows: str | None = None) -> Node:
-    """Start the only candidate of a cluster. Its vector has `count` issuers."""
+    """Start the only voter of a cluster. Its vector has `count` issuers."""
     a = Cluster().add("a", leads=True)
-    a.write(put_candidates("a"))
+    a.write(put_voters("a"))
     with a.store.write() as txn:
         txn.set_vector(
             VersionVector(
@@ -312,22 +315,22 @@ def test_node_with_a_nearly_full_vector_retries_to_lead_at_a_digest(
 
 
 @pytest.mark.parametrize("leads", [True, False])
-def test_promotion_is_refused_when_the_vector_has_no_room_for_an_issuer(leads: bool) -> None:
+def test_force_is_refused_when_the_vector_has_no_room_for_an_issuer(leads: bool) -> None:
     a = with_issuers(VECTOR_ISSUERS_MAX - 64)
     if not leads:
         a.connect_peer("b", digest_of(designation=designated("b", 9)))
         a.disconnect_peer("b")
-    request = a.promote()
+    request = a.force_leader()
     assert (a.replies[request].ending, a.replies[request].code) == (Ending.REFUSED, "bad_request")
     assert "no room" in a.replies[request].message
     assert a.role == "follower"
 
 
-# --- promotions
+# --- forced leaders
 
 
 @pytest.mark.parametrize("heard", [True, False])
-def test_promotion_after_the_last_term_is_refused(heard: bool) -> None:
+def test_force_after_the_last_term_is_refused(heard: bool) -> None:
     a = Cluster().add("a", leads=not heard)
     if heard:
         a.connect_peer("b", digest_of(designation=designated("b", TERM_MAX)))
@@ -337,20 +340,20 @@ def test_promotion_after_the_last_term_is_refused(heard: bool) -> None:
             txn.set_designation(designated("a", TERM_MAX))
             txn.set_promise(designated("a", TERM_MAX))
         a.start()
-    outcome = a.replies[a.promote()]
+    outcome = a.replies[a.force_leader()]
     assert (outcome.ending, outcome.code) == (Ending.REFUSED, "bad_request")
     assert str(TERM_MAX) in outcome.message
     assert a.role == "follower"
 
 
-def test_promotion_is_durable_before_it_is_announced() -> None:
+def test_force_is_durable_before_it_is_announced() -> None:
     cluster, a, b = leader_with_follower()
     old = a.machine.shared.designation
     cluster.cut("a", "b")
     b.connect_peer("c", digest_of(b.machine.shared.vector, designation=old, election=NO_ELECTION))
     b.hold_disk()
     told = len(b.sent)
-    request = b.promote()
+    request = b.force_leader()
     (persist,) = b.disk
     assert persist.batch == NodeStateBatch(promise=b.machine.shared.promise)
     b.finish()
@@ -358,7 +361,7 @@ def test_promotion_is_durable_before_it_is_announced() -> None:
     assert isinstance(persist.batch, WriteGroup)
     assert b.role == "taking_over"
     assert (request in b.replies, b.sent[told:]) == (False, [])
-    assert b.machine.shared.designation == old, "peers do not know the promotion yet"
+    assert b.machine.shared.designation == old, "peers do not know the force command yet"
     b.finish()
     assert (b.role, b.replies[request].ending) == ("leading", Ending.ACKED)
     b.release_disk()
@@ -374,22 +377,22 @@ def test_promotion_is_durable_before_it_is_announced() -> None:
         b.id, old.term + 1
     )
     cluster.assert_equal()
-    assert b.replies[b.promote()].ending == Ending.ACKED, "it already leads"
+    assert b.replies[b.force_leader()].ending == Ending.ACKED, "it already leads"
 
 
-def test_promotion_is_refused_while_another_node_leads() -> None:
+def test_force_is_refused_while_another_node_leads() -> None:
     _, _, b = leader_with_follower()
-    outcome = b.replies[b.promote()]
+    outcome = b.replies[b.force_leader()]
     assert (outcome.code, "a leads and takes writes" in outcome.message) == ("bad_request", True)
     assert "kvp2p leader move" in outcome.message
 
 
-def test_promotion_on_a_full_disk_is_refused_and_changes_nothing() -> None:
+def test_force_on_a_full_disk_is_refused_and_changes_nothing() -> None:
     cluster, a, b = leader_with_follower()
-    make_candidate(a, "a")
+    make_voter(a, "a")
     cluster.cut("a", "b")
     b.hold_disk()
-    request = b.promote()
+    request = b.force_leader()
     b.finish()
     cluster.pass_ms(SETTINGS.first_contact_ms)
     b.fail()
@@ -404,11 +407,11 @@ def test_promotion_on_a_full_disk_is_refused_and_changes_nothing() -> None:
     assert a.role == "leading"
 
 
-def test_only_candidate_leads_after_its_promotion_has_failed() -> None:
+def test_only_voter_leads_after_its_force_command_has_failed() -> None:
     cluster = Cluster()
     a = cluster.add("a", leads=True, knows="b")
     a.hold_disk()
-    request = a.promote()
+    request = a.force_leader()
     a.release_disk()
     a.hold_disk()
     cluster.pass_ms(SETTINGS.first_contact_ms)
@@ -420,66 +423,66 @@ def test_only_candidate_leads_after_its_promotion_has_failed() -> None:
     assert a.role == "leading"
 
 
-def test_promotion_waits_for_a_digest() -> None:
+def test_force_waits_for_a_digest() -> None:
     cluster = Cluster()
     a = cluster.add("a", knows="b")
-    row = put_candidates("a")
+    row = put_voters("a")
     other = Cluster().add("b", leads=True)
     other.connect_peer("a", digest_of())
     other.write(row)
     (frame,) = other.sent_to("a", Frame)
     a.connect_peer("b")
     a.receive("b", replace(frame, after=Stamp(0)))
-    request = a.promote()
+    request = a.force_leader()
     assert a.role == "hearing"
-    second = a.promote()
+    second = a.force_leader()
     assert "in progress" in a.replies[second].message
     a.receive("b", digest_of(vector(x=1), designation=designated("z", 4)))
     assert a.role == "follower", "a higher designation than its own has arrived"
     assert a.replies[request].ending == Ending.REFUSED
     a.receive("b", frame_of(0, 1))
-    again = a.promote()
+    again = a.force_leader()
     assert a.replies[again].ending == Ending.ACKED
     assert a.machine.shared.designation is not None
     assert a.machine.shared.designation.term == 5
 
 
-def test_promoted_node_waits_for_missing_entries_only_for_a_moment() -> None:
+def test_forced_node_waits_for_missing_entries_only_for_a_moment() -> None:
     a = Cluster().add("a", knows="b")
-    request = a.promote()
+    request = a.force_leader()
     a.connect_peer("b", digest_of(vector(x=9)))
     assert (a.role, request in a.replies) == ("catching_up", False)
     a.cluster.pass_ms(SETTINGS.first_contact_ms)
     assert (a.role, a.replies[request].ending) == ("leading", Ending.ACKED)
 
 
-def test_incomplete_node_is_not_promoted() -> None:
-    a = Cluster().add("a", complete=False)
-    assert "has not received" in a.replies[a.promote()].message
+def test_unbootstrapped_node_is_not_forced_to_lead() -> None:
+    a = Cluster().add("a", bootstrapped=False)
+    assert "has not received" in a.replies[a.force_leader()].message
 
 
-def test_stopping_node_is_not_promoted() -> None:
+def test_stopping_node_is_not_forced_to_lead() -> None:
     a = Cluster().add("a", leads=True, knows="b")
     a.handle(Stop())
-    assert "stopping" in a.replies[a.promote()].message
+    assert "stopping" in a.replies[a.force_leader()].message
 
 
-def test_waiting_promotion_is_refused_when_the_node_stops() -> None:
+def test_waiting_force_command_is_refused_when_the_node_stops() -> None:
     cluster = Cluster()
     a = cluster.add("a", leads=True)
-    a.write(put_candidates("a"))
+    a.write(put_voters("a"))
     with a.store.write() as txn:
         txn.set_designation(designated("b"))
     a.start(seeds=("ws://b",))
-    request = a.promote()
+    request = a.force_leader()
     a.handle(Stop())
     assert (a.role, "stopping" in a.replies[request].message) == ("follower", True)
 
 
-def test_promotion_that_is_being_stored_ends_after_the_node_has_stopped() -> None:
+def test_force_that_is_being_stored_ends_after_the_node_has_stopped() -> None:
     a = Cluster().add("a")
     a.hold_disk()
-    request = a.promote()
+    request = a.force_leader()
     a.finish()
     assert a.role == "taking_over"
     a.handle(Stop())
@@ -494,7 +497,7 @@ def test_higher_designation_ends_a_takeover(ends: str) -> None:
     a = Cluster().add("a")
     a.connect_peer("b", digest_of())
     a.hold_disk()
-    request = a.promote()
+    request = a.force_leader()
     a.finish()
     a.receive("b", digest_of(designation=Designation(1, issuer_of("\0"), node_id("b"))))
     assert a.role == "taking_over", "the own designation is higher, though it is not announced yet"
@@ -561,7 +564,7 @@ def test_older_designation_does_not_overwrite_one_that_is_being_stored(ends: str
     a.connect_peer("b", digest_of(designation=designated("b")))
     a.fail()
     a.disconnect_peer("b")
-    a.promote()
+    a.force_leader()
     a.finish()
     assert a.role == "taking_over"
     cluster.pass_ms(SETTINGS.digest_idle_ms)

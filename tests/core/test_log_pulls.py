@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from kvp2p.core.data.messages import Frame, Pull, PullEnd, WalkRequest
+from kvp2p.core.data.messages import Frame, Pull, PullEnd, SnapshotRequest
 from kvp2p.core.machine import anti_entropy
 from kvp2p.ids import Stamp
-from kvp2p.limits import BATCH_BYTES_MIN, PERSIST_BYTES_IN_FLIGHT_MAX, PULLS_MAX, WALK_PARTS_MAX
+from kvp2p.limits import BATCH_BYTES_MIN, PERSIST_BYTES_IN_FLIGHT_MAX, PULLS_MAX, SNAPSHOT_PARTS_MAX
 from tests.core.harness import (
     SETTINGS,
     Cluster,
@@ -17,16 +17,16 @@ from tests.core.harness import (
     frame_of,
     issuer_of,
     put,
+    snapshot_part,
     value_at,
     vector,
-    walk_part,
 )
 
 X = issuer_of("x")
 
 
-def alone(*, complete: bool = True) -> Node:
-    return Cluster().add("a", complete=complete)
+def alone(*, bootstrapped: bool = True) -> Node:
+    return Cluster().add("a", bootstrapped=bootstrapped)
 
 
 def end(upto: int, *, trimmed: bool = False, issuer: str = "x") -> PullEnd:
@@ -165,8 +165,8 @@ def test_pull_moves_to_another_peer_when_its_link_closes() -> None:
     a.disconnect_peer("z")
     assert pulls(a, "y") == [("y", 0)]
     a.disconnect_peer("y")
-    a.connect_peer("w", digest_of(vector(x=5), complete=False))
-    assert pulls(a, "w") == [], "an incomplete peer is not asked"
+    a.connect_peer("w", digest_of(vector(x=5), bootstrapped=False))
+    assert pulls(a, "w") == [], "a peer that is not bootstrapped is not asked"
 
 
 def test_next_pull_starts_when_one_of_the_greatest_number_ends() -> None:
@@ -245,21 +245,21 @@ def test_replica_with_a_full_disk_pulls_only_after_pauses() -> None:
     assert a.machine.shared.vector == vector(x=2)
 
 
-def test_new_node_with_a_full_disk_walks_only_after_pauses() -> None:
-    a = alone(complete=False)
+def test_new_node_with_a_full_disk_snapshots_only_after_pauses() -> None:
+    a = alone(bootstrapped=False)
     a.connect_peer("z", digest_of(vector(x=2)))
     a.hold_disk()
-    a.receive("z", walk_part(1, b"k"))
+    a.receive("z", snapshot_part(1, b"k"))
     a.fail()
-    a.receive("z", walk_part(2, b"k"))
-    a.receive("z", walk_part(2, b"l", after=b"k"))
+    a.receive("z", snapshot_part(2, b"k"))
+    a.receive("z", snapshot_part(2, b"l", after=b"k"))
     a.fail()
     a.fail()
-    asked = len(a.sent_to("z", WalkRequest))
+    asked = len(a.sent_to("z", SnapshotRequest))
     a.receive("z", digest_of(vector(x=3)))
-    assert len(a.sent_to("z", WalkRequest)) == asked
+    assert len(a.sent_to("z", SnapshotRequest)) == asked
     a.cluster.pass_ms(SETTINGS.digest_idle_ms + 100)
-    assert a.sent_to("z", WalkRequest)[asked:] == [WalkRequest(3, None, WALK_PARTS_MAX)]
+    assert a.sent_to("z", SnapshotRequest)[asked:] == [SnapshotRequest(3, None, SNAPSHOT_PARTS_MAX)]
 
 
 # --- trimmed logs
@@ -282,23 +282,23 @@ def test_gap_is_not_pulled_again_from_a_peer_that_could_not_serve_it() -> None:
     a = alone()
     a.connect_peer("z", digest_of(vector(x=5)))
     a.receive("z", end(0, trimmed=True))
-    assert len(a.sent_to("z", WalkRequest)) == 1
+    assert len(a.sent_to("z", SnapshotRequest)) == 1
     a.disconnect_peer("z")
-    a.connect_peer("z", digest_of(vector(x=5), log_floor=vector(x=5)))
+    a.connect_peer("z", digest_of(vector(x=5), log_start=vector(x=5)))
     assert pulls(a, "z") == [("z", 0)]
-    assert len(a.sent_to("z", WalkRequest)) == 2
+    assert len(a.sent_to("z", SnapshotRequest)) == 2
 
 
-def test_replica_walks_when_every_peer_has_trimmed_its_log() -> None:
+def test_replica_fetches_a_snapshot_when_every_peer_has_trimmed_its_log() -> None:
     cluster = Cluster()
-    a, b = cluster.add("a", leads=True), cluster.add("b", complete=False)
+    a, b = cluster.add("a", leads=True), cluster.add("b", bootstrapped=False)
     a.write(put(b"k"))
     cluster.link("a", "b")
-    assert b.machine.shared.complete
+    assert b.machine.shared.bootstrapped
     cluster.cut("a", "b")
     c = cluster.add("c")
     cluster.link("b", "c")
-    assert c.sent_to("b", WalkRequest)
+    assert c.sent_to("b", SnapshotRequest)
     assert not c.sent_to("b", Pull)
     assert all_rows(c.store) == all_rows(a.store)
     cluster.link("a", "c")
@@ -307,15 +307,15 @@ def test_replica_walks_when_every_peer_has_trimmed_its_log() -> None:
     assert value_at(c.store, b"l") == b"value"
 
 
-def test_replica_applies_frames_during_a_walk_and_pulls_gaps_afterwards() -> None:
+def test_replica_applies_frames_during_a_snapshot_and_pulls_gaps_afterwards() -> None:
     a = alone()
-    a.connect_peer("z", digest_of(vector(x=5, y=2), log_floor=vector(x=5)))
-    assert a.sent_to("z", WalkRequest) == [WalkRequest(1, None, WALK_PARTS_MAX)]
+    a.connect_peer("z", digest_of(vector(x=5, y=2), log_start=vector(x=5)))
+    assert a.sent_to("z", SnapshotRequest) == [SnapshotRequest(1, None, SNAPSHOT_PARTS_MAX)]
     asked = len(a.sent_to("z", Pull))
     a.receive("z", frame_of(1, 2, issuer="w"))
     assert len(a.sent_to("z", Pull)) == asked
-    a.receive("z", digest_of(vector(x=5, y=2, w=2), log_floor=vector(x=5)))
-    a.receive("z", walk_part(1, b"k", last=True, has=vector(x=5)))
+    a.receive("z", digest_of(vector(x=5, y=2, w=2), log_start=vector(x=5)))
+    a.receive("z", snapshot_part(1, b"k", last=True, has=vector(x=5)))
     assert a.machine.shared.vector.covers_vector(vector(x=5))
     a.cluster.pass_ms(SETTINGS.pull_grace_ms)
     assert {pull.issuer for pull in a.sent_to("z", Pull)} == {issuer_of("y"), issuer_of("w")}

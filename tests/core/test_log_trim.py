@@ -1,4 +1,4 @@
-"""Trimming the log: old and surplus positions are removed, unless a candidate still lacks them."""
+"""Trimming the log: old and surplus positions are removed, unless a voter still lacks them."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from tests.core.harness import (
     issuer_of,
     new_store,
     put,
-    put_candidates,
+    put_voters,
     value_at,
     vector,
 )
@@ -71,7 +71,7 @@ def test_trim_removes_old_positions_and_keeps_the_rows(two_logs: MemoryStore) ->
     before = all_rows(two_logs)
     result = trim(two_logs, vector(x=5, y=6), older_than=4)
     assert (log_of(two_logs), log_of(two_logs, Y)) == ([4, 5], [4, 6])
-    assert (result.trimmed, result.log_floor) == (4, vector(x=3, y=2))
+    assert (result.trimmed, result.log_start) == (4, vector(x=3, y=2))
     assert all_rows(two_logs) == before
     assert result.garbage.log_positions == 4
 
@@ -85,16 +85,16 @@ def test_trimmed_positions_are_not_served(two_logs: MemoryStore) -> None:
     assert end == PullEnd(X, Stamp(5), trimmed=False)
 
 
-def test_trim_keeps_positions_that_a_candidate_lacks(two_logs: MemoryStore) -> None:
+def test_trim_keeps_positions_that_a_voter_lacks(two_logs: MemoryStore) -> None:
     result = trim(two_logs, vector(x=2), older_than=100, positions_max=1)
     assert (log_of(two_logs), log_of(two_logs, Y)) == ([3, 4, 5], [2, 4, 6])
-    assert result.log_floor == vector(x=2)
+    assert result.log_start == vector(x=2)
 
 
 def test_trim_removes_the_oldest_positions_of_a_long_log(two_logs: MemoryStore) -> None:
     result = trim(two_logs, vector(x=5, y=6), positions_max=3)
     assert (log_of(two_logs), log_of(two_logs, Y)) == ([5], [4, 6])
-    assert (result.trimmed, result.log_floor) == (5, vector(x=4, y=2))
+    assert (result.trimmed, result.log_start) == (5, vector(x=4, y=2))
 
 
 def test_one_trim_removes_a_limited_number_of_positions(two_logs: MemoryStore) -> None:
@@ -104,20 +104,20 @@ def test_one_trim_removes_a_limited_number_of_positions(two_logs: MemoryStore) -
     assert counts == [3, 3, 2, 0]
     assert (log_of(two_logs), log_of(two_logs, Y)) == ([], [])
     with two_logs.read() as txn:
-        assert (txn.log_positions, txn.log_floor) == (0, vector(x=5, y=6))
+        assert (txn.log_positions, txn.log_start) == (0, vector(x=5, y=6))
 
 
-def test_trim_removes_positions_below_the_log_floor_first() -> None:
+def test_trim_removes_positions_below_the_log_start_first() -> None:
     """No peer can pull these positions. So the trim removes them first, even if they are new."""
     store = filled(new_store())
     apply(store, FrameBatch(frame_of(0, 6, issuer="y", key=b"of y %d")))
     give(store, 10, 20, purge_of(below(9), vector(x=10, y=6)))
-    assert store_vector(store).top_of(Y) is None, "all of its log is below the fence"
+    assert store_vector(store).top_of(Y) is None, "all of its log is below the GC horizon"
     first = trim(store, EMPTY_VECTOR, count_max=5)
     assert (first.trimmed, log_of(store), log_of(store, Y)) == (5, [6, 7, 8, 9, 10, 20], [6])
     second = trim(store, EMPTY_VECTOR)
     assert (second.trimmed, log_of(store), log_of(store, Y)) == (4, [9, 10, 20], [])
-    assert second.log_floor == first.log_floor
+    assert second.log_start == first.log_start
     assert trim(store, EMPTY_VECTOR).trimmed == 0
 
 
@@ -128,7 +128,7 @@ def store_vector(store: MemoryStore) -> VersionVector:
 
 def test_trim_without_old_positions_changes_nothing(two_logs: MemoryStore) -> None:
     result = trim(two_logs, vector(x=5, y=6), older_than=1)
-    assert (result.trimmed, result.log_floor, result.garbage.log_positions) == (0, EMPTY_VECTOR, 8)
+    assert (result.trimmed, result.log_start, result.garbage.log_positions) == (0, EMPTY_VECTOR, 8)
 
 
 # --- when a node trims
@@ -136,7 +136,7 @@ def test_trim_without_old_positions_changes_nothing(two_logs: MemoryStore) -> No
 
 def leader(*names: str, settings: ReplicaSettings = SETTINGS) -> Node:
     a = Cluster().add("a", leads=True, settings=settings)
-    a.write(put_candidates("a", *names))
+    a.write(put_voters("a", *names))
     return a
 
 
@@ -157,7 +157,7 @@ def test_leader_and_followers_trim_old_positions() -> None:
     cluster.settle()
     cluster.pass_ms(2 * SETTINGS.purge_interval_ms + SETTINGS.digest_idle_ms)
     assert positions(a) == positions(b) == 1
-    assert a.machine.shared.log_floor == b.machine.shared.log_floor
+    assert a.machine.shared.log_start == b.machine.shared.log_start
     assert (value_at(b.store, b"old"), value_at(b.store, b"new")) == (b"value", b"value")
     cluster.assert_equal()
 
@@ -194,7 +194,7 @@ def test_node_has_one_trim_at_a_time_and_retries_after_a_failure() -> None:
     assert positions(a) == 1
 
 
-def test_log_keeps_what_a_connected_candidate_lacks() -> None:
+def test_log_keeps_what_a_connected_voter_lacks() -> None:
     a = leader("b")
     has = a.machine.shared.vector
     a.write(put(b"key"))
@@ -206,7 +206,7 @@ def test_log_keeps_what_a_connected_candidate_lacks() -> None:
     assert positions(a) == 0
 
 
-def test_trim_waits_for_the_first_digest_of_a_connected_candidate() -> None:
+def test_trim_waits_for_the_first_digest_of_a_connected_voter() -> None:
     a = leader("b")
     a.write(put(b"key"))
     a.connect_peer("b")
@@ -215,8 +215,8 @@ def test_trim_waits_for_the_first_digest_of_a_connected_candidate() -> None:
     assert positions(a) == before
 
 
-def test_log_keeps_nothing_for_an_absent_or_incomplete_candidate() -> None:
-    for digest in (None, digest_of(complete=False)):
+def test_log_keeps_nothing_for_an_absent_or_unbootstrapped_voter() -> None:
+    for digest in (None, digest_of(bootstrapped=False)):
         a = leader("b")
         a.write(put(b"key"))
         if digest is not None:
@@ -225,7 +225,7 @@ def test_log_keeps_nothing_for_an_absent_or_incomplete_candidate() -> None:
         assert positions(a) == 0
 
 
-def test_log_keeps_nothing_for_members_that_are_not_candidates() -> None:
+def test_log_keeps_nothing_for_members_that_are_not_voters() -> None:
     a = leader("b")
     a.connect_peer("b", digest_of(a.machine.shared.vector))
     a.write(put(b"key"))
@@ -244,7 +244,7 @@ def test_empty_log_is_not_trimmed() -> None:
     assert LogTrim not in [type(persist.batch) for persist in a.disk]
 
 
-def test_replica_behind_a_trimmed_log_walks_and_loses_deleted_keys() -> None:
+def test_replica_behind_a_trimmed_log_snapshots_and_loses_deleted_keys() -> None:
     cluster = Cluster()
     a, b = (cluster.add(name, leads=name == "a", settings=SETTINGS) for name in "ab")
     cluster.link("a", "b")
@@ -258,7 +258,7 @@ def test_replica_behind_a_trimmed_log_walks_and_loses_deleted_keys() -> None:
     assert value_at(b.store, b"deleted") == b"value"
     cluster.link("a", "b")
     cluster.pass_ms(SETTINGS.digest_idle_ms)
-    assert "walk_received" in b.notices
+    assert "snapshot_received" in b.notices
     assert [value_at(b.store, key) for key in (b"kept", b"deleted", b"new")] == [
         b"value",
         None,
@@ -268,5 +268,5 @@ def test_replica_behind_a_trimmed_log_walks_and_loses_deleted_keys() -> None:
         row = txn.row(SYSTEM_NAMESPACE, b"deleted")
         assert row is not None
         assert is_tombstone(row), "the tombstone is not purged yet"
-        assert txn.log_floor == txn.vector
+        assert txn.log_start == txn.vector
     cluster.assert_equal()

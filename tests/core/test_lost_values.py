@@ -29,7 +29,7 @@ def leader_lost_with_chunks(*, has_old: bool) -> tuple[Cluster, Node, Node]:
     had them, is gone.
     """
     cluster = Cluster()
-    a, b, c = cluster.add_candidates()
+    a, b, c = cluster.add_voters()
     a.write(CreateNamespace(SPACE, ACCOUNT, "space"))
     cluster.settle()
     if has_old:
@@ -77,7 +77,7 @@ def test_last_node_of_a_cluster_gives_up_lost_values_too() -> None:
     cluster, b, c = leader_lost_with_chunks(has_old=True)
     cluster.crash(c)
     cluster.pass_ms(4_000)
-    b.promote()
+    b.force_leader()
     cluster.pass_ms(4_000)
     for name in "ac":
         b.write(put_removal(name))

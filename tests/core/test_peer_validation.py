@@ -6,7 +6,14 @@ from collections.abc import Callable
 
 import pytest
 
-from kvp2p.core.data.messages import Designation, Frame, KeyedRow, Pull, WalkPart, WalkRequest
+from kvp2p.core.data.messages import (
+    Designation,
+    Frame,
+    KeyedRow,
+    Pull,
+    SnapshotPart,
+    SnapshotRequest,
+)
 from kvp2p.core.data.operations import Delete, Ending
 from kvp2p.core.data.vector import EMPTY_VECTOR, VersionVector
 from kvp2p.core.machine.settings import ReplicaSettings
@@ -66,7 +73,7 @@ def own_frame(node: Node, *steps: int) -> Frame:
 def value_row_of(issuer: Issuer, stamp: int) -> bytes:
     row = value_row(stamp)
     version = make_version(1, Stamp(stamp), issuer)
-    return row[:12] + version + row[32:]  # the row digest does not depend on the version
+    return row[:12] + version + row[32:]  # the row checksum does not depend on the version
 
 
 def state_of(node: Node) -> object:
@@ -84,16 +91,18 @@ def next_row(node: Node) -> KeyedRow:
     return SYSTEM_NAMESPACE, b"k", value_row_of(issuer, last + 1)
 
 
-MADE_UP: dict[str, Callable[[Node], Frame | WalkPart]] = {
+MADE_UP: dict[str, Callable[[Node], Frame | SnapshotPart]] = {
     "a frame of its log": lambda node: own_frame(node, 1, 2),
     "a row of it in another log": lambda node: Frame(
         1, issuer_of("x"), Stamp(0), Stamp(1), ((Stamp(1), 0),), (next_row(node),)
     ),
-    "a walk to its position": lambda node: WalkPart(1, None, None, (), next_of(node)),
-    "a walk to above its position": lambda node: WalkPart(
+    "a snapshot to its position": lambda node: SnapshotPart(1, None, None, (), next_of(node)),
+    "a snapshot to above its position": lambda node: SnapshotPart(
         1, None, None, (), EMPTY_VECTOR, next_of(node)
     ),
-    "a row of it in a walk": lambda node: WalkPart(1, None, None, (next_row(node),), EMPTY_VECTOR),
+    "a row of it in a snapshot": lambda node: SnapshotPart(
+        1, None, None, (next_row(node),), EMPTY_VECTOR
+    ),
 }
 
 
@@ -185,7 +194,7 @@ def test_leader_gets_lost_entries_of_its_earlier_issuer_back_from_peers() -> Non
     cluster = Cluster()
     a, b = cluster.add("a", leads=True), cluster.add("b")
     cluster.link("a", "b")
-    rolled_back = a.store.snapshot()
+    rolled_back = a.store.copy()
     a.write(put(b"forgotten"))
     cluster.settle()
     cluster.cut("a", "b")
@@ -200,7 +209,7 @@ def test_leader_with_a_rolled_back_disk_and_clock_accepts_the_purge_that_it_lost
     settings = ReplicaSettings(purge_after_ms=500, purge_interval_ms=200)
     cluster = Cluster()
     a = cluster.add("a", leads=True, settings=settings)
-    lonely = a.store.snapshot()
+    lonely = a.store.copy()
     cluster.add("b", knows="a", settings=settings)
     cluster.link("a", "b")
     a.write(put(b"kept"), Delete(SYSTEM_NAMESPACE, b"k"))
@@ -214,7 +223,7 @@ def test_leader_with_a_rolled_back_disk_and_clock_accepts_the_purge_that_it_lost
     cluster.pass_ms(2 * SETTINGS.digest_idle_ms)
     cluster.assert_equal()
     assert value_at(a.store, b"kept") == b"value"
-    assert len(a.sent_to("b", WalkRequest)) == 1
+    assert len(a.sent_to("b", SnapshotRequest)) == 1
 
 
 def test_deposed_leader_rejects_invented_positions_until_its_last_group_has_ended() -> None:
@@ -248,8 +257,8 @@ def far_frame() -> Frame:
 AHEAD = {
     "frame": frame_of(0, FAR),
     "row in a frame": far_frame(),
-    "walk": WalkPart(1, None, None, (), vector(x=FAR)),
-    "walk above": WalkPart(1, None, None, (), EMPTY_VECTOR, vector(x=FAR)),
+    "snapshot": SnapshotPart(1, None, None, (), vector(x=FAR)),
+    "snapshot above": SnapshotPart(1, None, None, (), EMPTY_VECTOR, vector(x=FAR)),
     "digest": digest_of(vector(x=FAR)),
 }
 
@@ -285,10 +294,10 @@ def test_stamps_within_the_limit_are_not_logged() -> None:
     assert "stamps_ahead" not in a.notices
 
 
-def test_incomplete_node_accepts_a_walk_with_any_positions() -> None:
-    a = Cluster().add("a", complete=False)
+def test_unbootstrapped_node_accepts_a_snapshot_with_any_positions() -> None:
+    a = Cluster().add("a", bootstrapped=False)
     a.connect_peer("z", digest_of(vector(x=1)))
-    (asked,) = a.sent_to("z", WalkRequest)
+    (asked,) = a.sent_to("z", SnapshotRequest)
     row = (SYSTEM_NAMESPACE, b"key", value_row(1))
-    a.receive("z", WalkPart(asked.walk, None, None, (row,), vector(x=1)))
+    a.receive("z", SnapshotPart(asked.snapshot, None, None, (row,), vector(x=1)))
     assert (value_at(a.store, b"key"), a.disconnects) == (b"value", [])

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.entry import is_tombstone
-from kvp2p.core.data.messages import Frame, Message, Pull, PullEnd, WalkPart, WalkRequest
+from kvp2p.core.data.messages import Frame, Message, Pull, PullEnd, SnapshotPart, SnapshotRequest
 from kvp2p.core.data.operations import CreateNamespace, DeleteNamespace, Ending, Operation, Put
 from kvp2p.core.data.vector import EMPTY_VECTOR
 from kvp2p.core.transaction import serve as serving
@@ -16,8 +16,8 @@ from kvp2p.core.transaction.apply import summarize
 from kvp2p.core.transaction.batches import (
     FrameBatch,
     NamespaceSweep,
+    SnapshotBatch,
     StampedWrite,
-    WalkBatch,
     WriteGroup,
 )
 from kvp2p.core.transaction.purge_entry import (
@@ -52,7 +52,6 @@ from tests.core.harness import (
 )
 from tests.core.purges import (
     below,
-    fenced,
     filled,
     frame,
     give,
@@ -62,10 +61,11 @@ from tests.core.purges import (
     purge_frame,
     purge_of,
     upto,
+    with_gc_horizon,
 )
 
 FLOOR = vector(x=10)
-ALL = below(11)  # a fence above all entries of `filled`
+ALL = below(11)  # a GC horizon above all entries of `filled`
 
 
 def keys(store: MemoryStore) -> list[bytes]:
@@ -94,9 +94,9 @@ def write(store: MemoryStore, stamp: int, *operations: Operation) -> None:
     st.dictionaries(st.sampled_from("xyz"), st.integers(1, 9)),
 )
 def test_purge_is_decoded_from_its_key_in_the_log(
-    place: bytes, fence: int, base: int, floor: dict[str, int]
+    place: bytes, gc_horizon: int, base: int, floor: dict[str, int]
 ) -> None:
-    purge = purge_of(below(base + fence), vector(**floor), below(base), place)
+    purge = purge_of(below(base + gc_horizon), vector(**floor), below(base), place)
     assert purge_at(purge_key(purge)) == purge
 
 
@@ -116,13 +116,13 @@ def test_keys_of_rows_contain_no_purge() -> None:
 # --- what it removes
 
 
-def test_purge_removes_only_tombstones_and_expired_rows_below_the_fence() -> None:
+def test_purge_removes_only_tombstones_and_expired_rows_below_the_gc_horizon() -> None:
     store = filled(new_store())
     result = give(store, 10, 20, purge_of(below(7), FLOOR, expired_upto=upto(150)))
     assert keys(store) == [b"key1", b"key10", b"key5", b"key7", b"key8", b"key9"], (
-        "the tombstones 8 and 10 are above the fence"
+        "the tombstones 8 and 10 are above the GC horizon"
     )
-    assert result.vector == fenced(below(7), x=20)
+    assert result.vector == with_gc_horizon(below(7), x=20)
     assert result.rows_changed == 4
     assert result.state_hash == recounted_hash(store)
 
@@ -134,7 +134,7 @@ def test_row_that_expires_after_the_time_of_the_purge_stays() -> None:
     assert b"key3" not in keys(store)
 
 
-def test_expired_row_above_the_fence_stays() -> None:
+def test_expired_row_above_the_gc_horizon_stays() -> None:
     store = filled(new_store())
     give(store, 10, 20, purge_of(below(9), FLOOR, expired_upto=upto(300)))
     assert b"key9" in keys(store)
@@ -157,7 +157,7 @@ def test_purge_updates_totals_and_indexes() -> None:
         assert garbage.log_positions == 11, "the log has ten positions and the Purge"
 
 
-def test_purge_removes_rows_of_issuers_that_ended_below_the_fence() -> None:
+def test_purge_removes_rows_of_issuers_that_ended_below_the_gc_horizon() -> None:
     store = new_store()
     rows = (
         issuer_row(1, "e", closed=4),
@@ -172,8 +172,8 @@ def test_purge_removes_rows_of_issuers_that_ended_below_the_fence() -> None:
     positions = tuple(sorted((Stamp(stamp), index) for index, stamp in enumerate(stamps)))
     apply(store, FrameBatch(Frame(1, issuer_of("x"), Stamp(0), Stamp(10), positions, rows)))
     result = give(store, 10, 20, purge_of(below(8), FLOOR))
-    # These issuer rows stay: o is open, l ended above the fence, and the row of n itself is above
-    # the fence.
+    # These issuer rows stay: o is open, l ended above the GC horizon, and the row of n itself is
+    # above the GC horizon.
     left = {issuer_of(name) for name in "oln"}
     assert set(issuer_rows(store)) == left
     assert result.issuers is not None
@@ -186,31 +186,31 @@ def test_purge_removes_rows_of_issuers_that_ended_below_the_fence() -> None:
 
 
 def test_purge_waits_until_the_vector_covers_the_purge_floor() -> None:
-    """Otherwise the vector would cover entries below the fence that this replica lacks."""
+    """Otherwise the vector would cover entries below the GC horizon that this replica lacks."""
     store = filled(new_store())
     before = all_rows(store)
     purge = purge_of(ALL, vector(x=10, y=3))
     result = give(store, 10, 20, purge)
     assert result.obstacle is Obstacle.BEHIND
     assert result.vector == vector(x=19), "the vector ends before the Purge"
-    assert result.vector.fence == VERSION_ZERO
+    assert result.vector.gc_horizon == VERSION_ZERO
     assert all_rows(store) == before
     apply(store, FrameBatch(frame_of(0, 3, issuer="y", key=b"of y %d")))
     result = give(store, 10, 20, purge)
-    assert (result.obstacle, result.vector) == (Obstacle.NONE, fenced(ALL, x=20))
+    assert (result.obstacle, result.vector) == (Obstacle.NONE, with_gc_horizon(ALL, x=20))
     assert value_at(store, b"of y 3") == b"value"
 
 
 def test_purge_waits_for_the_previous_purge() -> None:
     store = filled(new_store())
-    assert give(store.snapshot(), 10, 20, purge_of(ALL, FLOOR)).obstacle is Obstacle.NONE
+    assert give(store.copy(), 10, 20, purge_of(ALL, FLOOR)).obstacle is Obstacle.NONE
     later = purge_of(ALL, FLOOR, base=below(5))
-    assert give(store.snapshot(), 10, 20, later).obstacle is Obstacle.BEHIND
+    assert give(store.copy(), 10, 20, later).obstacle is Obstacle.BEHIND
     give(store, 10, 15, purge_of(below(5), FLOOR))
     assert give(store, 15, 20, later).obstacle is Obstacle.NONE
 
 
-def test_purge_waits_while_the_replica_has_unknown_entries_below_the_fence() -> None:
+def test_purge_waits_while_the_replica_has_unknown_entries_below_the_gc_horizon() -> None:
     """The leader that purges does not know these entries, so all other replicas may lack them."""
     store = filled(new_store())
     apply(store, FrameBatch(frame_of(0, 5, issuer="y", key=b"of y %d")))
@@ -219,14 +219,14 @@ def test_purge_waits_while_the_replica_has_unknown_entries_below_the_fence() -> 
     assert value_at(store, b"of y 5") == b"value"
 
 
-def test_purge_ignores_unknown_entries_above_the_fence() -> None:
+def test_purge_ignores_unknown_entries_above_the_gc_horizon() -> None:
     store = filled(new_store())
     apply(store, FrameBatch(frame_of(0, 15, issuer="y", key=b"of y %d")))
-    # The leader does not know the entry of y at 15, but this entry is above the fence.
+    # The leader does not know the entry of y at 15, but this entry is above the GC horizon.
     floor = vector(x=10, y=12)
     apply(store, FrameBatch(Frame(1, issuer_of("x"), Stamp(10), Stamp(15), (), ())))
     result = give(store, 15, 20, purge_of(ALL, floor))
-    assert (result.obstacle, result.vector) == (Obstacle.NONE, fenced(ALL, x=20, y=15))
+    assert (result.obstacle, result.vector) == (Obstacle.NONE, with_gc_horizon(ALL, x=20, y=15))
     assert value_at(store, b"of y 15") == b"value"
 
 
@@ -240,30 +240,30 @@ def test_purge_waits_for_an_unknown_row_above_the_vector() -> None:
         store, FrameBatch(Frame(1, issuer_of("w"), Stamp(0), Stamp(1), ((Stamp(1), 0),), (newer,)))
     )
     result = give(store, 10, 20, purge_of(ALL, vector(x=10, w=1)))
-    assert result.above == vector(y=5)
+    assert result.uncovered == vector(y=5)
     assert result.obstacle is Obstacle.UNKNOWN_ENTRIES
 
 
-@pytest.mark.parametrize("is_above", [False, True])
-def test_abandoned_walk_does_not_let_a_purge_pass_unknown_entries(is_above: bool) -> None:
-    """The replica takes over the peer's fence only at the end of a walk. So the Purge still waits
-    when a walk was abandoned.
+@pytest.mark.parametrize("is_uncovered", [False, True])
+def test_abandoned_snapshot_does_not_let_a_purge_pass_unknown_entries(is_uncovered: bool) -> None:
+    """The replica takes over the peer's GC horizon only at the end of a snapshot. So the Purge
+    still waits when a snapshot was abandoned.
     """
     store = filled(new_store())
     rows = ((SYSTEM_NAMESPACE, b"of y", value_row(5, issuer="y")),)
-    issuer, floor = ("w", vector(x=10, w=5)) if is_above else ("y", FLOOR)
+    issuer, floor = ("w", vector(x=10, w=5)) if is_uncovered else ("y", FLOOR)
     apply(
         store, FrameBatch(Frame(1, issuer_of(issuer), Stamp(0), Stamp(5), ((Stamp(5), 0),), rows))
     )
     purge = purge_of(ALL, floor)
     assert give(store, 10, 20, purge).obstacle is Obstacle.UNKNOWN_ENTRIES
-    peers = fenced(ALL, x=20)
+    peers = with_gc_horizon(ALL, x=20)
     living = [row for row in all_rows(store) if not is_tombstone(row[2])]
-    apply(store, WalkBatch(part_of(peers, living[0], to=living[0][1]), None))
+    apply(store, SnapshotBatch(part_of(peers, living[0], to=living[0][1]), None))
     assert give(store, 10, 20, purge).obstacle is Obstacle.UNKNOWN_ENTRIES
     assert value_at(store, b"of y") == b"value"
-    result = apply(store, WalkBatch(part_of(peers, *living[:-1]), peers))
-    assert (result.vector, result.above) == (peers, EMPTY_VECTOR)
+    result = apply(store, SnapshotBatch(part_of(peers, *living[:-1]), peers))
+    assert (result.vector, result.uncovered) == (peers, EMPTY_VECTOR)
     assert value_at(store, b"of y") is None, (
         "the sender covers it and lacks it, so it was removed there [I6]"
     )
@@ -298,16 +298,16 @@ def test_purge_does_not_wait_for_a_namespace_whose_tombstone_stays() -> None:
     assert give(store, 13, 20, purge_of(ALL, FLOOR)).obstacle is Obstacle.NONE
 
 
-def test_purge_below_the_present_fence_removes_its_rows_without_conditions() -> None:
-    """This replica has already applied a Purge with a greater fence. It must also remove the rows
-    of this Purge, because all other replicas do.
+def test_purge_below_the_present_gc_horizon_removes_its_rows_without_conditions() -> None:
+    """This replica has already applied a Purge with a greater GC horizon. It must also remove the
+    rows of this Purge, because all other replicas do.
     """
     store = filled(new_store())
     give(store, 10, 20, purge_of(ALL, FLOOR, expired_upto=upto(100)))
     assert b"key9" in keys(store)
     older = purge_of(below(10), vector(z=99), base=VERSION_ZERO, expired_upto=upto(200))
     result = apply(store, FrameBatch(purge_frame(0, 30, older, issuer="y")))
-    assert (result.obstacle, result.vector) == (Obstacle.NONE, fenced(ALL, x=20, y=30))
+    assert (result.obstacle, result.vector) == (Obstacle.NONE, with_gc_horizon(ALL, x=20, y=30))
     assert keys(store) == [b"key1", b"key5", b"key7"]
 
 
@@ -337,7 +337,7 @@ def purged() -> MemoryStore:
     return store
 
 
-def test_late_copy_of_a_row_below_the_fence_is_dropped(purged: MemoryStore) -> None:
+def test_late_copy_of_a_row_below_the_gc_horizon_is_dropped(purged: MemoryStore) -> None:
     before = all_rows(purged)
     late = (SYSTEM_NAMESPACE, b"key2", value_row(1))
     frames = [
@@ -348,7 +348,7 @@ def test_late_copy_of_a_row_below_the_fence_is_dropped(purged: MemoryStore) -> N
     for one in frames:
         apply(purged, FrameBatch(one))
         assert all_rows(purged) == before
-    apply(purged, WalkBatch(part_of(vector(x=3), *before, late), vector(x=3)))
+    apply(purged, SnapshotBatch(part_of(vector(x=3), *before, late), vector(x=3)))
     assert all_rows(purged) == before
 
 
@@ -361,14 +361,14 @@ def test_entry_of_a_deposed_leader_does_not_return_after_its_tombstone_was_purge
     assert result.vector.covers(version(9, "y"))
 
 
-def test_issuer_without_an_entry_is_covered_up_to_the_fence(
+def test_issuer_without_an_entry_is_covered_up_to_the_gc_horizon(
     purged: MemoryStore,
 ) -> None:
     other = new_store()
     apply(other, FrameBatch(frame_of(0, 4, 6, issuer="y", key=b"of y %d")))
-    peers = fenced(ALL, x=20)
+    peers = with_gc_horizon(ALL, x=20)
     assert peers.top_of(issuer_of("y")) is None
-    apply(other, WalkBatch(part_of(peers), peers))
+    apply(other, SnapshotBatch(part_of(peers), peers))
     assert all_rows(other) == [], (
         "the sender covers them and lacks them, so they were removed there [I6]"
     )
@@ -376,70 +376,77 @@ def test_issuer_without_an_entry_is_covered_up_to_the_fence(
     assert pull(purged, 4, issuer="y") == [PullEnd(issuer_of("y"), Stamp(4), trimmed=True)]
 
 
-def test_walk_replaces_a_covered_row_by_the_senders_older_one() -> None:
-    """A leader whose disk was rolled back wrote the newer row below a fence that it no longer knew.
+def test_snapshot_replaces_a_covered_row_by_the_senders_older_one() -> None:
+    """A leader whose disk was rolled back wrote the newer row below a GC horizon that it no longer
+    knew.
 
     All other replicas have dropped the newer row, so this one must do the same.
     """
     store = new_store()
     apply(store, FrameBatch(frame_of(0, 9, issuer="y")))
-    peers = fenced(ALL, x=20)
+    peers = with_gc_horizon(ALL, x=20)
     older = (SYSTEM_NAMESPACE, b"key9", value_row(3, b"older"))
-    result = apply(store, WalkBatch(part_of(peers, older), peers))
+    result = apply(store, SnapshotBatch(part_of(peers, older), peers))
     assert value_at(store, b"key9") == b"older"
     assert result.state_hash == recounted_hash(store)
 
 
-def test_walk_keeps_a_newer_row_that_the_sender_does_not_cover() -> None:
+def test_snapshot_keeps_a_newer_row_that_the_sender_does_not_cover() -> None:
     store = new_store()
     apply(store, FrameBatch(frame_of(0, 15, issuer="y")))
     older = (SYSTEM_NAMESPACE, b"key15", value_row(3, b"older"))
-    apply(store, WalkBatch(part_of(fenced(ALL, x=20), older), fenced(ALL, x=20)))
+    apply(
+        store, SnapshotBatch(part_of(with_gc_horizon(ALL, x=20), older), with_gc_horizon(ALL, x=20))
+    )
     assert value_at(store, b"key15") == b"value"
 
 
-def test_log_is_not_served_below_a_fence_from_a_walk() -> None:
+def test_log_is_not_served_below_a_gc_horizon_from_a_snapshot() -> None:
     store = filled(new_store())
-    peers = fenced(below(7), x=20)
+    peers = with_gc_horizon(below(7), x=20)
     living = tuple(row for row in all_rows(store) if not is_tombstone(row[2]))
-    result = apply(store, WalkBatch(part_of(peers, *living), peers))
-    assert result.log_floor == fenced(below(7), x=20)
+    result = apply(store, SnapshotBatch(part_of(peers, *living), peers))
+    assert result.log_start == with_gc_horizon(below(7), x=20)
     assert pull(store, 8) == [PullEnd(issuer_of("x"), Stamp(8), trimmed=True)]
 
 
-def test_walk_from_a_node_that_is_behind_its_own_walk_is_not_comparable() -> None:
-    """The sender's own walk has removed a row before the Purge of this row arrived.
+def test_snapshot_from_a_node_that_is_behind_its_own_snapshot_is_not_comparable() -> None:
+    """The sender's own snapshot has removed a row before the Purge of this row arrived.
 
     So the sender lacks rows that its vector covers, and its state hash may differ without damage.
     """
-    walked = filled(new_store())
-    later = fenced(ALL, x=20)
-    apply(walked, WalkBatch(part_of(vector(x=10), *all_rows(walked)[:1], to=b"key1"), None))
-    rest = WalkPart(1, (SYSTEM_NAMESPACE, b"key1"), None, (), later)
-    result = apply(walked, WalkBatch(rest, vector(x=10)))
-    assert (result.vector, result.above, keys(walked)) == (vector(x=10), vector(x=20), [b"key1"])
-    (part,) = answer(walked, WalkRequest(1, None))
-    assert isinstance(part, WalkPart)
-    assert (part.vector, part.above) == (vector(x=10), fenced(ALL, x=20))
-    third = new_store(complete=False)
-    result = apply(third, WalkBatch(part, part.vector))
-    assert (result.vector, result.above) == (vector(x=10), vector(x=20))
-    assert give(third, 10, 20, purge_of(ALL, FLOOR)).above == EMPTY_VECTOR
+    fetched = filled(new_store())
+    later = with_gc_horizon(ALL, x=20)
+    apply(fetched, SnapshotBatch(part_of(vector(x=10), *all_rows(fetched)[:1], to=b"key1"), None))
+    rest = SnapshotPart(1, (SYSTEM_NAMESPACE, b"key1"), None, (), later)
+    result = apply(fetched, SnapshotBatch(rest, vector(x=10)))
+    assert (result.vector, result.uncovered, keys(fetched)) == (
+        vector(x=10),
+        vector(x=20),
+        [b"key1"],
+    )
+    (part,) = answer(fetched, SnapshotRequest(1, None))
+    assert isinstance(part, SnapshotPart)
+    assert (part.vector, part.uncovered) == (vector(x=10), with_gc_horizon(ALL, x=20))
+    third = new_store(bootstrapped=False)
+    result = apply(third, SnapshotBatch(part, part.vector))
+    assert (result.vector, result.uncovered) == (vector(x=10), vector(x=20))
+    assert give(third, 10, 20, purge_of(ALL, FLOOR)).uncovered == EMPTY_VECTOR
 
 
-def test_node_with_too_many_issuers_above_its_vector_serves_no_walk(
+def test_node_with_too_many_issuers_of_uncovered_rows_serves_no_snapshot(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(serving, "WALK_ABOVE_ISSUERS_MAX", 1)
+    monkeypatch.setattr(serving, "UNCOVERED_ISSUERS_MAX", 1)
     store = filled(new_store())
     with store.write() as txn:
-        txn.set_above(vector(x=10, y=5))
-    (part,) = answer(store, WalkRequest(1, None))
-    assert isinstance(part, WalkPart)
-    assert part.above == vector(y=5), "x is covered already"
+        txn.set_uncovered(vector(x=10, y=5))
+    (part,) = answer(store, SnapshotRequest(1, None))
+    assert isinstance(part, SnapshotPart)
+    assert part.uncovered == vector(y=5), "x is covered already"
     with store.write() as txn:
-        txn.set_above(vector(y=5, z=5))
-    assert answer(store, WalkRequest(1, None)) == []
+        txn.set_uncovered(vector(y=5, z=5))
+    assert answer(store, SnapshotRequest(1, None)) == []
 
 
 # --- how a log with Purges is served
@@ -465,7 +472,7 @@ def test_pull_returns_purges_at_their_positions() -> None:
     assert all_rows(follower) == all_rows(store)
 
 
-def test_positions_below_the_fence_are_not_served() -> None:
+def test_positions_below_the_gc_horizon_are_not_served() -> None:
     """A Purge has removed the rows of some of these positions."""
     store = filled(new_store())
     give(store, 10, 20, purge_of(below(7), FLOOR))
@@ -474,10 +481,10 @@ def test_positions_below_the_fence_are_not_served() -> None:
 
 
 def test_frame_ends_before_a_position_whose_row_was_removed() -> None:
-    """An abandoned walk has removed the row before the Purge of the row arrived here."""
+    """An abandoned snapshot has removed the row before the Purge of the row arrived here."""
     store = filled(new_store())
-    peers = fenced(ALL, x=20)
-    apply(store, WalkBatch(part_of(peers, to=b"key3"), None))
+    peers = with_gc_horizon(ALL, x=20)
+    apply(store, SnapshotBatch(part_of(peers, to=b"key3"), None))
     *frames, end = pull(store, 0)
     assert frames == []
     assert end == PullEnd(issuer_of("x"), Stamp(0), trimmed=True)
@@ -502,13 +509,13 @@ def test_answer_with_many_purges_has_a_size_limit() -> None:
     assert end == PullEnd(issuer_of("x"), Stamp(13), trimmed=False)
 
 
-def test_walk_also_copies_the_fence() -> None:
+def test_snapshot_also_copies_the_gc_horizon() -> None:
     store = filled(new_store())
     give(store, 10, 20, purge_of(ALL, FLOOR))
-    (part,) = answer(store, WalkRequest(1, None))
-    assert isinstance(part, WalkPart)
-    empty = new_store(complete=False)
-    result = apply(empty, WalkBatch(part, part.vector))
-    assert result.vector == fenced(ALL, x=20)
+    (part,) = answer(store, SnapshotRequest(1, None))
+    assert isinstance(part, SnapshotPart)
+    empty = new_store(bootstrapped=False)
+    result = apply(empty, SnapshotBatch(part, part.vector))
+    assert result.vector == with_gc_horizon(ALL, x=20)
     assert result.state_hash == recounted_hash(store)
-    assert result.log_floor == result.vector
+    assert result.log_start == result.vector

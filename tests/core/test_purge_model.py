@@ -19,11 +19,11 @@ from tests.core.purge_plays import PART_BYTES, run
 
 FAILING = {  # the first seed whose play finds the planted bug
     "covered entry applied again": 3,
-    "fence above an open issuer": 3,
-    "issuer below the fence read as unknown": 2,
+    "GC horizon above an open issuer": 3,
+    "issuer below the GC horizon read as unknown": 2,
     "vector passes an unapplied purge": 30,
-    "walk leaves the log floor behind": 12,
-    "walk ends at the vector of its last part": 13,
+    "snapshot leaves the log start behind": 12,
+    "snapshot ends at the vector of its last part": 13,
     "log indexed by row stamps": 11,
     "purge applied before its floor is reached": 25,
 }
@@ -62,8 +62,8 @@ def purge(model: Model, leader: Node) -> None:
     assert model.purged == before + 1
 
 
-def play_row_removed_by_a_walk(model: Model) -> None:
-    """An abandoned walk removes a row from c, but not its log position. Then b pulls from c."""
+def play_row_removed_by_a_snapshot(model: Model) -> None:
+    """An abandoned snapshot removes a row from c, but not its log position. Then b pulls from c."""
     a, b, c = model.nodes.values()
     model.write(a, put(1))
     follow(model, b, a)
@@ -73,9 +73,9 @@ def play_row_removed_by_a_walk(model: Model) -> None:
     model.write(a, delete(2))
     purge(model, a)
     while value_at(c.store, b"k2") is not None:
-        model.advance_walk(c, a)
-    assert c.walk is not None
-    c.walk = None
+        model.advance_snapshot(c, a)
+    assert c.snapshot is not None
+    c.snapshot = None
     for frame in pull(model, b, c, a):
         model.take(b, frame)
     model.heal()
@@ -86,10 +86,10 @@ def give_unknown_entry(model: Model) -> tuple[Node, Node, Node]:
     this entry, and purges.
     """
     a, b, c = model.nodes.values()
-    model.promote(c)
+    model.force_leader(c)
     model.write(c, put(3))
     model.mono_ms += 100
-    model.promote(a)
+    model.force_leader(a)
     model.write(a, (*put(1), *put(2)))
     for frame in pull(model, b, c, c):
         model.take(b, frame)
@@ -99,27 +99,27 @@ def give_unknown_entry(model: Model) -> tuple[Node, Node, Node]:
     return a, b, c
 
 
-def play_unknown_entry_below_the_fence(model: Model) -> None:
+def play_unknown_entry_below_the_gc_horizon(model: Model) -> None:
     a, b, _ = give_unknown_entry(model)
     assert Obstacle.UNKNOWN_ENTRIES in follow(model, b, a) or model.rules is not PLAIN
     model.heal()
 
 
-def play_abandoned_walk_and_unknown_entry(model: Model) -> None:
+def play_abandoned_snapshot(model: Model) -> None:
     a, b, _ = give_unknown_entry(model)
-    model.advance_walk(b, a)
-    model.advance_walk(b, a)
-    assert b.walk is not None
-    b.walk = None
+    model.advance_snapshot(b, a)
+    model.advance_snapshot(b, a)
+    assert b.snapshot is not None
+    b.snapshot = None
     follow(model, b, a)
     model.heal()
 
 
 PLAIN = StoreRules()
 PLAYS: dict[str, Callable[[Model], None]] = {
-    "frame skips a missing row": play_row_removed_by_a_walk,
-    "purge ignores rows of unknown leaders": play_unknown_entry_below_the_fence,
-    "abandoned walk keeps the fence of its peer": play_abandoned_walk_and_unknown_entry,
+    "frame skips a missing row": play_row_removed_by_a_snapshot,
+    "purge ignores rows of unknown leaders": play_unknown_entry_below_the_gc_horizon,
+    "abandoned snapshot keeps the GC horizon of its peer": play_abandoned_snapshot,
 }
 
 
@@ -131,9 +131,9 @@ def _small_parts(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.usefixtures("_small_parts")
 @pytest.mark.parametrize("name", PLAYS)
 def test_scripted_play_passes_with_the_rule_and_fails_without_it(name: str) -> None:
-    PLAYS[name](Model(1, PLAIN, candidates="a"))
+    PLAYS[name](Model(1, PLAIN, voters="a"))
     with pytest.raises(Broken):
-        PLAYS[name](Model(1, BROKEN_RULES[name], candidates="a"))
+        PLAYS[name](Model(1, BROKEN_RULES[name], voters="a"))
 
 
 @pytest.fixture
@@ -141,11 +141,13 @@ def _parts_of_a_row(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(serving, "FRAME_BYTES_MAX", 150)
 
 
-def walk_until_removed(model: Model, node: Node, other: Node, key: bytes) -> None:
-    """Let a node walk until the walk has removed the row of a key. Leave the walk unfinished."""
+def fetch_snapshot_until_removed(model: Model, node: Node, other: Node, key: bytes) -> None:
+    """Let a node snapshot until the snapshot has removed the row of a key. Leave the snapshot
+    unfinished.
+    """
     while value_row(node, key) is not None:
-        model.advance_walk(node, other)
-    assert node.walk is not None
+        model.advance_snapshot(node, other)
+    assert node.snapshot is not None
 
 
 def value_row(node: Node, key: bytes) -> bytes | None:
@@ -154,8 +156,8 @@ def value_row(node: Node, key: bytes) -> bytes | None:
 
 
 @pytest.mark.usefixtures("_parts_of_a_row")
-def test_late_frame_does_not_restore_a_deleted_key_during_a_walk() -> None:
-    model = Model(1, candidates="a")
+def test_late_frame_does_not_restore_a_deleted_key_during_a_snapshot() -> None:
+    model = Model(1, voters="a")
     a, b, c = model.nodes.values()
     for number in range(1, 6):
         model.write(a, put(number))
@@ -166,23 +168,23 @@ def test_late_frame_does_not_restore_a_deleted_key_during_a_walk() -> None:
     late_frames = pull(model, c, b, a)
     model.write(a, delete(1))
     purge(model, a)
-    walk_until_removed(model, c, a, b"k1")
+    fetch_snapshot_until_removed(model, c, a, b"k1")
     assert [model.take(c, frame) for frame in late_frames] == [Obstacle.MAYBE_DELETED]
     assert value_row(c, b"k1") is None
     model.heal()
 
 
 @pytest.mark.usefixtures("_parts_of_a_row")
-def test_late_frame_does_not_restore_a_key_whose_tombstone_an_abandoned_walk_removed() -> None:
+def test_late_frame_does_not_restore_a_key_whose_tombstone_an_abandoned_snapshot_removed() -> None:
     """Node c has the new leader's tombstone of a key, but has never received the deleted entry."""
-    model = Model(1, candidates="ab")
+    model = Model(1, voters="ab")
     a, b, c = model.nodes.values()
     model.write(a, put(1))
     for number in range(2, 6):
         model.write(a, put(number))
     follow(model, b, a)
     late_frames = pull(model, c, a, a)
-    model.promote(b)
+    model.force_leader(b)
     model.write(b, delete(1))
     follow(model, c, b)
     while value_row(b, b"k1") is not None:
@@ -191,8 +193,8 @@ def test_late_frame_does_not_restore_a_key_whose_tombstone_an_abandoned_walk_rem
         model.catch_up(a, b)
         model.hear(b, a)
         model.run_schedules(b)
-    walk_until_removed(model, c, b, b"k1")
-    c.walk = None
+    fetch_snapshot_until_removed(model, c, b, b"k1")
+    c.snapshot = None
     assert model.take(c, late_frames[0]) is Obstacle.MAYBE_DELETED
     assert value_row(c, b"k1") is None
     model.heal()
@@ -208,7 +210,7 @@ def test_late_frame_does_not_restore_a_key_whose_tombstone_an_abandoned_walk_rem
 def test_stores_match_the_ledger_in_random_plays(seeds: range) -> None:
     models = [run(seed) for seed in seeds]
     assert sum(model.purged for model in models) > len(seeds), "the plays include Purges"
-    assert sum(model.walks for model in models) > len(seeds), "the plays include walks"
+    assert sum(model.snapshots for model in models) > len(seeds), "the plays include snapshots"
 
 
 @pytest.mark.slow

@@ -16,10 +16,10 @@ from tests.core.harness import (
     vector,
     version,
 )
-from tests.core.purges import below, expiring_row, fenced, filled, frame, order
+from tests.core.purges import below, expiring_row, filled, frame, order, with_gc_horizon
 
 FLOOR = vector(x=10)
-ALL = below(11)  # a fence above all entries of `filled`
+ALL = below(11)  # a GC horizon above all entries of `filled`
 
 
 def test_purge_removes_the_same_rows_on_the_leader_and_on_replicas() -> None:
@@ -27,12 +27,12 @@ def test_purge_removes_the_same_rows_on_the_leader_and_on_replicas() -> None:
     ordered = order(leader, 20, below(8), FLOOR, before_s=150)
     assert ordered.frame is not None
     assert (ordered.frame.after, ordered.frame.upto, ordered.frame.rows) == (10, 20, ())
-    assert ordered.vector == fenced(below(8), x=20)
+    assert ordered.vector == with_gc_horizon(below(8), x=20)
     taken = apply(replica, FrameBatch(ordered.frame))
     assert all_rows(replica) == all_rows(leader)
-    assert (taken.vector, taken.log_floor, taken.state_hash) == (
+    assert (taken.vector, taken.log_start, taken.state_hash) == (
         ordered.vector,
-        ordered.log_floor,
+        ordered.log_start,
         ordered.state_hash,
     )
 
@@ -45,7 +45,7 @@ def test_purge_without_garbage_is_not_issued() -> None:
     assert order(store, 20, below(3), vector(x=3), before_s=100).frame is not None
 
 
-def test_purge_is_not_issued_unless_it_raises_the_fence() -> None:
+def test_purge_is_not_issued_unless_it_raises_the_gc_horizon() -> None:
     store = filled(new_store())
     assert order(store, 20, below(7), FLOOR).frame is not None
     assert order(store, 21, below(7), FLOOR, before_s=300).frame is None
@@ -54,12 +54,12 @@ def test_purge_is_not_issued_unless_it_raises_the_fence() -> None:
 def test_next_purge_removes_the_tombstones_above_the_limit() -> None:
     store = filled(new_store())
     purges = [order(store, 20 + number, ALL, FLOOR, rows_max=2) for number in range(4)]
-    fences = [
-        one.frame.purge.fence
+    gc_horizons = [
+        one.frame.purge.gc_horizon
         for one in purges
         if one.frame is not None and one.frame.purge is not None
     ]
-    assert fences == [version(6), version(10), ALL]
+    assert gc_horizons == [version(6), version(10), ALL]
     assert [one.rows_changed for one in purges] == [2, 2, 1, 0]
     assert purges[-1].frame is None
 
@@ -94,4 +94,4 @@ def test_purge_can_be_the_first_position_of_a_log() -> None:
     apply(store, FrameBatch(frame(tombstone_row(3, "y"), first=3, issuer="y")))
     ordered = order(store, 20, below(4), VersionVector([version(3, "y")]))
     assert ordered.frame is not None
-    assert (ordered.frame.after, ordered.vector) == (0, fenced(below(4), x=20))
+    assert (ordered.frame.after, ordered.vector) == (0, with_gc_horizon(below(4), x=20))

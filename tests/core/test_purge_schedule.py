@@ -23,13 +23,13 @@ from tests.core.harness import (
     chunked_row,
     designated,
     digest_of,
-    fix_candidates,
+    fix_voters,
     frame_of,
     frame_with,
     issuer_of,
     node_id,
     put,
-    put_candidates,
+    put_voters,
     value_at,
     vector,
     version,
@@ -50,23 +50,23 @@ def tombstones_by_version(node: Node) -> int:
         return txn.tombstones
 
 
-def fence(node: Node) -> bytes:
-    return node.machine.shared.vector.fence
+def gc_horizon(node: Node) -> bytes:
+    return node.machine.shared.vector.gc_horizon
 
 
 def three_nodes() -> tuple[Cluster, Node, Node, Node]:
-    """Start the leader a, the candidate b and the ordinary replica c."""
+    """Start the leader a, the voter b and the ordinary replica c."""
     cluster = Cluster()
     a, b, c = cluster.add_three(SETTINGS)
-    a.write(*fix_candidates("ab"))
+    a.write(*fix_voters("ab"))
     cluster.settle()
     return cluster, a, b, c
 
 
 def alone(*names: str) -> Node:
-    """Start a leader. `names` are the other candidates, which the test plays."""
+    """Start a leader. `names` are the other voters, which the test plays."""
     a = Cluster().add("a", leads=True, settings=SETTINGS)
-    a.write(*fix_candidates("a", *names))
+    a.write(*fix_voters("a", *names))
     return a
 
 
@@ -88,7 +88,7 @@ def batches(a: Node) -> list[str]:
 # --- when
 
 
-def test_old_tombstone_is_removed_everywhere_when_all_candidates_have_it() -> None:
+def test_old_tombstone_is_removed_everywhere_when_all_voters_have_it() -> None:
     cluster, a, _, _ = three_nodes()
     a.write(put(b"key"))
     a.write(delete(b"key"))
@@ -99,7 +99,7 @@ def test_old_tombstone_is_removed_everywhere_when_all_candidates_have_it() -> No
     cluster.pass_ms(OLD_MS)
     for node in cluster.nodes.values():
         assert tombstones_by_version(node) == 0
-        assert fence(node) != VERSION_ZERO
+        assert gc_horizon(node) != VERSION_ZERO
         with node.store.read() as txn:
             rows = list(txn.all_rows())
             assert len(rows) == sum(totals.live for _, totals in txn.all_totals()), (
@@ -122,7 +122,7 @@ def test_expired_value_is_removed_some_time_after_its_expiry() -> None:
     cluster.assert_equal()
 
 
-def test_earliest_clock_of_the_candidates_decides_which_values_have_expired() -> None:
+def test_earliest_clock_of_the_voters_decides_which_values_have_expired() -> None:
     a = alone("b")
     a.write(Put(SYSTEM_NAMESPACE, b"key", b"v", expires_in=60))
     a.cluster.pass_ms(70_000)
@@ -233,9 +233,9 @@ def test_purge_of_a_leader_that_is_being_deposed_still_counts() -> None:
 # --- which nodes a Purge waits for
 
 
-def test_candidate_that_is_gone_blocks_purging_and_nothing_else() -> None:
+def test_voter_that_is_gone_blocks_purging_and_nothing_else() -> None:
     cluster = Cluster()
-    a, b, c = cluster.add_candidates("abc", settings=SETTINGS)
+    a, b, c = cluster.add_voters("abc", settings=SETTINGS)
     cluster.cut("a", "b")
     cluster.cut("b", "c")
     written = a.write(delete(b"key"))
@@ -271,7 +271,7 @@ def test_ordinary_replica_never_delays_a_purge() -> None:
     cluster.link("b", "c")
     cluster.pass_ms(OLD_MS)
     assert value_at(c.store, b"key") is None
-    assert "walk_received" in c.notices, "the positions that it lacks are below the fence"
+    assert "snapshot_received" in c.notices, "the positions that it lacks are below the GC horizon"
     cluster.assert_equal()
 
 
@@ -280,13 +280,13 @@ def test_ordinary_replica_that_shows_purged_issuers_does_not_delay_a_purge() -> 
     a = alone()
     a.write(delete(b"key"))
     a.cluster.pass_ms(OLD_MS)
-    first = fence(a)
+    first = gc_horizon(a)
     assert first != VERSION_ZERO
     a.connect_peer("z", digest_of(vector(x=5), designation=a.machine.shared.designation))
     a.write(delete(b"key"))
     a.cluster.pass_ms(OLD_MS)
     assert tombstones_by_version(a) == 0
-    assert fence(a) > first
+    assert gc_horizon(a) > first
 
 
 @pytest.mark.parametrize(
@@ -294,12 +294,12 @@ def test_ordinary_replica_that_shows_purged_issuers_does_not_delay_a_purge() -> 
     [
         ("it does not follow this leader", {"designation": designated("b")}),
         ("it may still add to a log", {"leads": issuer_of("b")}),
-        ("it is incomplete", {"complete": False}),
-        ("it has another fence", {"vector": EMPTY_VECTOR}),
+        ("it is not bootstrapped", {"bootstrapped": False}),
+        ("it has another GC horizon", {"vector": EMPTY_VECTOR}),
         ("it does not know the leader's clock", {"clock_ms": 0}),
     ],
 )
-def test_purge_waits_for_a_candidate_whose_digest_does_not_count(
+def test_purge_waits_for_a_voter_whose_digest_does_not_count(
     what: str, changes: dict[str, object]
 ) -> None:
     a = alone("b")
@@ -308,8 +308,8 @@ def test_purge_waits_for_a_candidate_whose_digest_does_not_count(
     a.cluster.pass_ms(INTERVAL_MS)
     a.receive("b", digest_of_follower(a))
     a.cluster.pass_ms(OLD_MS)
-    assert (tombstones_by_version(a), fence(a) != VERSION_ZERO) == (0, True)
-    a.confirm("b")
+    assert (tombstones_by_version(a), gc_horizon(a) != VERSION_ZERO) == (0, True)
+    a.ack("b")
     a.write(delete(b"second"))
     a.receive("b", replace(digest_of_follower(a), **changes))  # type: ignore[arg-type]
     a.cluster.pass_ms(OLD_MS)
@@ -319,11 +319,11 @@ def test_purge_waits_for_a_candidate_whose_digest_does_not_count(
     a.receive("b", digest_of_follower(a))
     a.cluster.pass_ms(INTERVAL_MS)
     assert tombstones_by_version(a) == 0
-    a.receive("b", digest_of_follower(a))  # the candidate has applied the Purge, too
+    a.receive("b", digest_of_follower(a))  # the voter has applied the Purge, too
     assert a.machine.purge_schedule.blocked_by is None
 
 
-def test_tombstone_that_a_candidate_lacks_stays() -> None:
+def test_tombstone_that_a_voter_lacks_stays() -> None:
     a = alone("b")
     a.write(delete(b"first"))
     has_first = digest_of_follower(a)
@@ -334,7 +334,7 @@ def test_tombstone_that_a_candidate_lacks_stays() -> None:
     assert [key for _, key, _ in all_rows(a.store) if key in (b"first", b"second")] == [b"second"]
 
 
-def test_tombstone_above_a_candidates_missing_chunks_stays() -> None:
+def test_tombstone_above_a_voters_missing_chunks_stays() -> None:
     a = alone("b")
     a.write(delete(b"first"))
     visible = a.machine.shared.vector
@@ -345,7 +345,7 @@ def test_tombstone_above_a_candidates_missing_chunks_stays() -> None:
     assert [key for _, key, _ in all_rows(a.store) if key in (b"first", b"second")] == [b"second"]
 
 
-# --- limits of the fence
+# --- limits of the GC horizon
 
 
 def with_issuer(closed: int | None) -> Node:
@@ -364,24 +364,24 @@ def with_issuer(closed: int | None) -> Node:
     return a
 
 
-def test_fence_stays_below_everything_that_an_open_issuer_may_add() -> None:
+def test_gc_horizon_stays_below_everything_that_an_open_issuer_may_add() -> None:
     a = with_issuer(None)
     a.write(delete(b"key"))
     a.cluster.pass_ms(OLD_MS)
-    assert (tombstones_by_version(a), fence(a)) == (1, VERSION_ZERO), (
-        "the next entry of x could be below the fence"
+    assert (tombstones_by_version(a), gc_horizon(a)) == (1, VERSION_ZERO), (
+        "the next entry of x could be below the GC horizon"
     )
     assert a.replies[a.close_issuer(X)].ending is Ending.ACKED
     a.cluster.pass_ms(OLD_MS)
     assert tombstones_by_version(a) == 0
     assert X not in a.machine.shared.issuers, (
-        "the issuer ended below the fence, so its row is removed"
+        "the issuer ended below the GC horizon, so its row is removed"
     )
 
 
-def test_fence_stays_below_the_end_of_a_closed_log_that_a_candidate_lacks() -> None:
+def test_gc_horizon_stays_below_the_end_of_a_closed_log_that_a_voter_lacks() -> None:
     a = with_issuer(5)
-    a.write(put_candidates("a", "b"))
+    a.write(put_voters("a", "b"))
     a.write(delete(b"key"))
     lacks = VersionVector(
         [*(top for top in a.machine.shared.vector.tops() if top != version(5)), version(4)]
@@ -394,10 +394,10 @@ def test_fence_stays_below_the_end_of_a_closed_log_that_a_candidate_lacks() -> N
     assert tombstones_by_version(a) == 0
 
 
-def test_fence_stays_below_late_entries_of_a_closed_issuer_until_candidates_have_them() -> None:
+def test_gc_horizon_stays_below_late_entries_of_a_closed_issuer_until_voters_have_them() -> None:
     """An operator closed the issuer at position 3, but its node had written up to position 5."""
     a = with_issuer(3)
-    a.write(put_candidates("a", "b"))
+    a.write(put_voters("a", "b"))
     a.write(delete(b"key"))
     # Otherwise the leader would close the issuer again at once, at position 5.
     term = a.machine.leadership.term
@@ -414,8 +414,10 @@ def test_fence_stays_below_late_entries_of_a_closed_issuer_until_candidates_have
     assert tombstones_by_version(a) == 0
 
 
-def test_fence_stays_below_late_entries_of_a_closed_issuer_that_only_a_peer_shows() -> None:
-    """These entries were acknowledged. Below a fence they would count as covered and be lost."""
+def test_gc_horizon_stays_below_late_entries_of_a_closed_issuer_that_only_a_peer_shows() -> None:
+    """These entries were acknowledged. Below a GC horizon they would count as covered and be
+    lost.
+    """
     a = with_issuer(None)
     a.write(delete(b"key"))
     assert a.replies[a.close_issuer(X)].ending is Ending.ACKED
@@ -430,9 +432,9 @@ def test_fence_stays_below_late_entries_of_a_closed_issuer_that_only_a_peer_show
     assert value_at(a.store, b"key7") == b"value"
 
 
-def test_fence_stays_below_an_issuer_that_only_a_digest_shows() -> None:
-    """The leader that uses this issuer is cut off. If the fence were above its next entries, these
-    would count as covered, and be lost.
+def test_gc_horizon_stays_below_an_issuer_that_only_a_digest_shows() -> None:
+    """The leader that uses this issuer is cut off. If the GC horizon were above its next entries,
+    these would count as covered, and be lost.
     """
     a = alone()
     a.write(delete(b"key"))
@@ -443,8 +445,10 @@ def test_fence_stays_below_an_issuer_that_only_a_digest_shows() -> None:
     assert tombstones_by_version(a) == 1
 
 
-def test_fence_stays_below_young_entries_of_all_terms() -> None:
-    """Young entries stay in the log, so a node that was away for a short time need not walk."""
+def test_gc_horizon_stays_below_young_entries_of_all_terms() -> None:
+    """Young entries stay in the log, so a node that was away for a short time need not fetch a
+    snapshot.
+    """
     cluster, a, b, c = three_nodes()
     a.write(delete(b"old"))
     cluster.pass_ms(SETTINGS.purge_after_ms - 200)
@@ -458,7 +462,7 @@ def test_fence_stays_below_young_entries_of_all_terms() -> None:
     assert tombstones_by_version(c) == 0
 
 
-def test_leader_issues_no_purge_that_would_not_raise_the_fence() -> None:
+def test_leader_issues_no_purge_that_would_not_raise_the_gc_horizon() -> None:
     a = alone("b")
     a.write(delete(b"key"))
     a.cluster.pass_ms(OLD_MS)

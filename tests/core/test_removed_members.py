@@ -46,7 +46,7 @@ def names(node: Node) -> str:
 
 def test_removed_member_leaves_all_rosters_and_is_told_so() -> None:
     cluster = Cluster()
-    a, b, c, d = cluster.add_candidates("abc", "d")
+    a, b, c, d = cluster.add_voters("abc", "d")
     remove(a, "d")
     assert [names(node) for node in (a, b, c)] == ["abc"] * 3
     assert "member_removed" in a.notices
@@ -61,7 +61,7 @@ def test_removed_member_leaves_all_rosters_and_is_told_so() -> None:
 
 def test_member_that_was_away_learns_of_its_removal_when_it_connects() -> None:
     cluster = Cluster()
-    a, b, _, d = cluster.add_candidates("abc", "d")
+    a, b, _, d = cluster.add_voters("abc", "d")
     cluster.crash(d)
     remove(a, "d")
     cluster.restart(d)
@@ -73,7 +73,7 @@ def test_member_that_was_away_learns_of_its_removal_when_it_connects() -> None:
 
 def test_removed_member_that_has_the_row_dials_nobody_after_a_restart() -> None:
     cluster = Cluster()
-    a, _, _, d = cluster.add_candidates("abc", "d")
+    a, _, _, d = cluster.add_voters("abc", "d")
     remove(a, "d")
     with d.store.write() as txn:
         apply_batch(txn, FrameBatch(removal_frame("d")))
@@ -131,7 +131,7 @@ def test_removed_member_that_is_in_no_roster_is_refused_too() -> None:
 def test_removed_member_does_not_delay_purging_and_its_log_is_closed() -> None:
     settings = ReplicaSettings(purge_interval_ms=200, purge_after_ms=500, purge_skew_ms=100)
     cluster = Cluster()
-    a, b, *_ = cluster.add_candidates("abc", "d", settings=settings)
+    a, b, *_ = cluster.add_voters("abc", "d", settings=settings)
     a.write(put(SETTINGS_KEY, encode_settings(ClusterSettings())))
     cluster.settle()
     first = a.machine.leadership.issuer
@@ -147,12 +147,12 @@ def test_removed_member_does_not_delay_purging_and_its_log_is_closed() -> None:
     assert leader.machine.purge_schedule.blocked_by is None
     assert first is not None
     assert first not in leader.machine.shared.issuers, "its log was closed and purged"
-    assert b.candidates == ["bcd"]
+    assert b.voters == ["bcd"]
 
 
 def test_removed_leader_leads_no_more() -> None:
     cluster = Cluster()
-    a, b, c, _ = cluster.add_candidates("abc", "d")
+    a, b, c, _ = cluster.add_voters("abc", "d")
     remove(a, "a")
     cluster.pass_ms(3_500)
     assert cluster.leader() in (b, c)

@@ -248,7 +248,7 @@ def test_node_without_first_contact_is_ready_after_a_timeout() -> None:
     a, b, c = (
         cluster.add("a", knows="z"),
         cluster.add("b", knows="z"),
-        cluster.add("c", knows="z", complete=False),
+        cluster.add("c", knows="z", bootstrapped=False),
     )
     b.connect_peer("z", digest_of(vector(x=1)))
     cluster.pass_ms(SETTINGS.first_contact_ms)

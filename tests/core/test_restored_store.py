@@ -53,7 +53,7 @@ def test_restored_leader_waits_for_a_peer_without_a_timeout(knows: str) -> None:
     assert a.role == "hearing"
     a.cluster.pass_ms(SETTINGS.first_contact_ms)
     assert a.notices.count("leader_waits_restored") == 1
-    a.connect_peer("c", digest_of(complete=False))
+    a.connect_peer("c", digest_of(bootstrapped=False))
     a.cluster.pass_ms(20 * SETTINGS.first_contact_ms)
     assert (a.role, is_marked(a)) == ("hearing", True)
     refusal = a.replies[a.write(put(b"k"))]
@@ -73,7 +73,7 @@ def test_restored_leader_catches_up_with_a_peer_and_loses_its_mark() -> None:
     assert (a.role, is_marked(a)) == ("leading", False)
     designation = a.machine.shared.designation
     assert designation is not None
-    assert designation.term == 2, "a new term is above any fence that the backup has lost [I8]"
+    assert designation.term == 2, "a new term is above any GC horizon that the backup has lost [I8]"
     a.start()
     a.cluster.pass_ms(SETTINGS.first_contact_ms)
     assert a.role == "leading", "without the mark, the node relies on its own store"
@@ -85,11 +85,11 @@ def test_restored_leader_that_lacks_nothing_leads_after_the_first_digest() -> No
     assert (a.role, is_marked(a), a.machine.shared.restored) == ("leading", False, False)
 
 
-def test_restored_leader_leads_alone_after_a_promotion() -> None:
+def test_restored_leader_leads_alone_after_a_forced_leader() -> None:
     a = restored(knows="b")
     a.cluster.pass_ms(SETTINGS.first_contact_ms)
     assert a.role == "hearing"
-    request = a.promote()
+    request = a.force_leader()
     a.cluster.pass_ms(SETTINGS.first_contact_ms)
     assert (a.replies[request].ending, a.role, is_marked(a)) == (Ending.ACKED, "leading", False)
 

@@ -4,9 +4,17 @@ from __future__ import annotations
 
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.entry import Kind, encode_row
-from kvp2p.core.data.messages import ChunkPull, Frame, Message, Pull, PullEnd, WalkPart, WalkRequest
-from kvp2p.core.transaction.batches import FrameBatch, WalkBatch
-from kvp2p.core.transaction.serve import next_walk_request, split_frame
+from kvp2p.core.data.messages import (
+    ChunkPull,
+    Frame,
+    Message,
+    Pull,
+    PullEnd,
+    SnapshotPart,
+    SnapshotRequest,
+)
+from kvp2p.core.transaction.batches import FrameBatch, SnapshotBatch
+from kvp2p.core.transaction.serve import next_snapshot_request, split_frame
 from kvp2p.ids import SYSTEM_NAMESPACE, NamespaceId, Stamp
 from kvp2p.limits import FRAME_BYTES_MAX, FRAME_POSITIONS_MAX, PULL_BYTES_MAX
 from kvp2p.store.memory_store import MemoryStore
@@ -36,11 +44,11 @@ def pull(
     return [frame for frame in frames if isinstance(frame, Frame)], end
 
 
-def walk(store: MemoryStore) -> list[WalkPart]:
-    parts: list[WalkPart] = []
+def snapshot(store: MemoryStore) -> list[SnapshotPart]:
+    parts: list[SnapshotPart] = []
     while not parts or parts[-1].upto is not None:
-        (part,) = answer(store, WalkRequest(1, parts[-1].upto if parts else None))
-        assert isinstance(part, WalkPart)
+        (part,) = answer(store, SnapshotRequest(1, parts[-1].upto if parts else None))
+        assert isinstance(part, SnapshotPart)
         parts.append(part)
     return parts
 
@@ -104,11 +112,11 @@ def test_frame_has_each_row_once_and_a_limited_number_of_positions() -> None:
     assert (second.after, second.upto, len(second.rows)) == (FRAME_POSITIONS_MAX, count, 1)
 
 
-def test_pull_below_the_log_floor_returns_trimmed() -> None:
-    store = new_store(complete=False)
-    assert pull(store)[1].trimmed, "an incomplete replica does not serve its log"
+def test_pull_below_the_log_start_returns_trimmed() -> None:
+    store = new_store(bootstrapped=False)
+    assert pull(store)[1].trimmed, "a replica that is not bootstrapped does not serve its log"
     row = (SYSTEM_NAMESPACE, b"k", value_row(5))
-    apply(store, WalkBatch(WalkPart(1, None, None, (row,), vector(x=5)), vector(x=5)))
+    apply(store, SnapshotBatch(SnapshotPart(1, None, None, (row,), vector(x=5)), vector(x=5)))
     assert pull(store, after=4) == ([], PullEnd(X, Stamp(4), trimmed=True))
     assert pull(store, after=5) == ([], PullEnd(X, Stamp(5), trimmed=False))
 
@@ -134,19 +142,19 @@ def test_peers_get_the_tombstone_instead_of_a_deleted_namespace() -> None:
     ((frame,), _) = pull(store)
     assert frame.rows == (namespace_row,)
     assert frame.positions == ((1, 0), (2, 0), (3, 0))
-    (part,) = walk(store)
+    (part,) = snapshot(store)
     assert part.rows == (namespace_row,)
 
 
-def test_walk_returns_every_row_once_in_order() -> None:
+def test_snapshot_returns_every_row_once_in_order() -> None:
     store = big_store(5)
-    parts = walk(store)
+    parts = snapshot(store)
     assert [len(part.rows) for part in parts] == [2, 2, 1]
     assert [row for part in parts for row in part.rows] == all_rows(store)
     assert all(part.vector == vector(x=5) for part in parts)
 
 
-def test_number_of_rows_in_a_part_of_a_walk_is_limited() -> None:
+def test_number_of_rows_in_a_part_of_a_snapshot_is_limited() -> None:
     """A part has a limit only for its bytes. This also limits its rows, because even the smallest
     row takes more than 80 bytes.
     """
@@ -156,36 +164,40 @@ def test_number_of_rows_in_a_part_of_a_walk_is_limited() -> None:
             txn.put_row(
                 NamespaceId(b"N" * 16), b"%d" % n, encode_row(Kind.VALUE, b"", None, 0, version(1))
             )
-    parts = walk(store)
+    parts = snapshot(store)
     assert sum(len(part.rows) for part in parts) == FRAME_POSITIONS_MAX
     assert all(sum(len(row) for _, _, row in part.rows) <= FRAME_BYTES_MAX for part in parts)
     assert len(parts) == 2
 
 
-def test_walk_of_an_empty_store_is_one_empty_part() -> None:
-    assert [part.rows for part in walk(new_store())] == [()]
+def test_snapshot_of_an_empty_store_is_one_empty_part() -> None:
+    assert [part.rows for part in snapshot(new_store())] == [()]
 
 
-def test_walk_ends_before_a_damaged_row() -> None:
+def test_snapshot_ends_before_a_damaged_row() -> None:
     store = new_store()
     apply(store, FrameBatch(frame_of(0, 1, 2, 3)))
     damage(store, b"key2")
-    (part,) = answer(store, WalkRequest(1, None))
-    assert isinstance(part, WalkPart)
+    (part,) = answer(store, SnapshotRequest(1, None))
+    assert isinstance(part, SnapshotPart)
     assert part.upto == (SYSTEM_NAMESPACE, b"key1")
-    assert answer(store, WalkRequest(1, part.upto)) == []
+    assert answer(store, SnapshotRequest(1, part.upto)) == []
 
 
 def test_request_for_several_parts_goes_on_after_each_part() -> None:
     store = big_store(5)
-    whole = walk(store)
-    request: Pull | WalkRequest | ChunkPull | None = WalkRequest(1, None, 2)
+    whole = snapshot(store)
+    request: Pull | SnapshotRequest | ChunkPull | None = SnapshotRequest(1, None, 2)
     parts: list[Message] = []
     while request is not None:
         messages = answer(store, request)
         parts += messages
-        request = next_walk_request(request, messages)
+        request = next_snapshot_request(request, messages)
     assert parts == whole[:2]
-    assert next_walk_request(WalkRequest(1, None, 8), whole[-1:]) is None, "it was the last part"
-    assert next_walk_request(WalkRequest(1, None, 8), []) is None, "the request was not answered"
-    assert next_walk_request(Pull(1, X, Stamp(0), 1), whole) is None
+    assert next_snapshot_request(SnapshotRequest(1, None, 8), whole[-1:]) is None, (
+        "it was the last part"
+    )
+    assert next_snapshot_request(SnapshotRequest(1, None, 8), []) is None, (
+        "the request was not answered"
+    )
+    assert next_snapshot_request(Pull(1, X, Stamp(0), 1), whole) is None

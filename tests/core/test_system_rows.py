@@ -8,7 +8,6 @@ from dataclasses import replace
 import pytest
 
 from kvp2p.core.data import system_rows
-from kvp2p.core.data.candidates import Candidates, Seat
 from kvp2p.core.data.operations import Acknowledge
 from kvp2p.core.data.system_rows import (
     Account,
@@ -18,9 +17,10 @@ from kvp2p.core.data.system_rows import (
     Permission,
     Token,
 )
+from kvp2p.core.data.voters import VoterId, Voters
 from kvp2p.errors import RemoteProtocolError
 from kvp2p.ids import SYSTEM_NAMESPACE, AccountId, DiskId, NamespaceId, NodeId, Stamp
-from kvp2p.limits import CANDIDATES_MAX, STAMP_MAX
+from kvp2p.limits import STAMP_MAX, VOTERS_MAX
 from tests.core.harness import ACCOUNT, SPACE, issuer_of, node_id, version
 
 OTHER_ACCOUNT = AccountId(b"B" * 16)
@@ -150,14 +150,14 @@ def test_token_for_a_namespace_grants_nothing_else() -> None:
     assert not reader.allows(Permission.READ, None, ACCOUNT)
 
 
-def test_candidates_row_is_decoded_again() -> None:
-    old = frozenset({Seat(node_id("a")), Seat(node_id("b"), DiskId(b"new disk"))})
-    new = frozenset({Seat(node_id("c"))})
+def test_voters_row_is_decoded_again() -> None:
+    old = frozenset({VoterId(node_id("a")), VoterId(node_id("b"), DiskId(b"new disk"))})
+    new = frozenset({VoterId(node_id("c"))})
     for sets in ((old,), (old, new)):
-        for is_promoted in (False, True):
-            value = system_rows.encode_candidates(*sets, is_promoted=is_promoted)
-            candidates = Candidates(sets, version(1), is_promoted)
-            assert system_rows.decode_candidates(value, version(1)) == candidates
+        for is_forced in (False, True):
+            value = system_rows.encode_voters(*sets, is_forced=is_forced)
+            voters = Voters(sets, version(1), is_forced)
+            assert system_rows.decode_voters(value, version(1)) == voters
 
 
 @pytest.mark.parametrize(
@@ -169,16 +169,14 @@ def test_candidates_row_is_decoded_again() -> None:
         b'{"nodes":[]}',
         b'{"nodes":["61"]}',
         b'{"nodes":["%s/61"]}' % (b"61" * 16),
-        system_rows.encode_candidates(
-            Seat(node_id(chr(97 + n))) for n in range(CANDIDATES_MAX + 1)
-        ),
+        system_rows.encode_voters(VoterId(node_id(chr(97 + n))) for n in range(VOTERS_MAX + 1)),
     ],
 )
-def test_invalid_candidates_row_has_no_majority(value: bytes) -> None:
-    candidates = system_rows.decode_candidates(value, version(1))
-    assert candidates.sets == (frozenset(),)
-    assert not candidates.is_majority({Seat(node_id("a"))})
-    assert not candidates.is_alone(node_id("a"))
+def test_invalid_voters_row_has_no_majority(value: bytes) -> None:
+    voters = system_rows.decode_voters(value, version(1))
+    assert voters.sets == (frozenset(),)
+    assert not voters.is_majority({VoterId(node_id("a"))})
+    assert not voters.is_alone(node_id("a"))
 
 
 @pytest.mark.parametrize(
@@ -199,10 +197,10 @@ def test_settings_row_is_decoded_again(settings: ClusterSettings) -> None:
         b"{}",
         b"[]",
         b"[" * 100_000,
-        b'{"candidates":0}',
-        b'{"candidates":true}',
-        b'{"candidates":[]}',
-        b'{"candidates":["61"]}',
+        b'{"voters":0}',
+        b'{"voters":true}',
+        b'{"voters":[]}',
+        b'{"voters":["61"]}',
         b'{"acknowledge":"some"}',
         b'{"acknowledge":"default"}',
         b'{"acknowledge":["all"]}',

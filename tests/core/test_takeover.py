@@ -54,7 +54,7 @@ def test_digests_name_the_issuer_of_a_lost_takeover_until_its_group_has_ended(en
 
 
 def deposed_with_a_write_in_flight() -> tuple[Node, Issuer]:
-    """Return a node that was deposed and is now promoted again, and its old issuer.
+    """Return a node that was deposed and is now forced to lead again, and its old issuer.
 
     The last group of the old issuer is still being stored.
     """
@@ -65,7 +65,7 @@ def deposed_with_a_write_in_flight() -> tuple[Node, Issuer]:
     a.write(put(b"k"))
     a.connect_peer("b", digest_of(designation=designated("b", 3)))
     a.disconnect_peer("b")
-    request = a.promote()
+    request = a.force_leader()
     assert (a.role, request in a.replies) == ("hearing", False)
     assert [type(persist.batch) for persist in a.disk] == [
         WriteGroup,
@@ -75,7 +75,7 @@ def deposed_with_a_write_in_flight() -> tuple[Node, Issuer]:
     return a, issuer
 
 
-def test_deposed_node_that_is_promoted_closes_its_old_issuer_after_its_last_group() -> None:
+def test_deposed_node_that_is_forced_to_lead_closes_its_old_issuer_after_its_last_group() -> None:
     a, issuer = deposed_with_a_write_in_flight()
     before = dict(a.machine.shared.vector.items()).get(issuer, 0)
     for _ in range(3):
@@ -92,7 +92,7 @@ def test_deposed_node_that_is_promoted_closes_its_old_issuer_after_its_last_grou
     assert issuer_rows(a.store)[issuer].closed == ended
 
 
-def test_deposed_node_that_is_promoted_leads_after_its_last_group_has_failed() -> None:
+def test_deposed_node_that_is_forced_to_lead_leads_after_its_last_group_has_failed() -> None:
     a, issuer = deposed_with_a_write_in_flight()
     a.fail()
     a.release_disk()
@@ -186,9 +186,9 @@ def test_node_that_has_stopped_crashing_leads_at_once() -> None:
     assert leads_after_restart(a)
 
 
-def test_promotion_does_not_wait_for_the_pause_of_a_crash_loop() -> None:
+def test_force_does_not_wait_for_the_pause_of_a_crash_loop() -> None:
     _, a = node_in_a_crash_loop()
-    request = a.promote()
+    request = a.force_leader()
     assert (a.role, a.replies[request].ending) == ("leading", Ending.ACKED)
 
 
@@ -199,7 +199,7 @@ def test_issuers_of_other_nodes_do_not_count_as_a_crash_loop() -> None:
     cluster.pass_ms(ISSUER_START_PAUSE_MS)
     cluster.cut("a", "b")
     assert len(issuer_rows(b.store)) > ISSUER_STARTS_MAX
-    request = b.promote()
+    request = b.force_leader()
     cluster.pass_ms(SETTINGS.first_contact_ms)
     assert b.replies[request].ending == Ending.ACKED
     b.start()

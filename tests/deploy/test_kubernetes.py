@@ -213,8 +213,7 @@ def test_pods_form_one_cluster_even_if_the_first_loses_its_volume(
 
         until(
             lambda: all(
-                ask(pod, "api", "/admin/v1/status").json().get("spare_candidates") == 1
-                for pod in pods
+                ask(pod, "api", "/admin/v1/status").json().get("spare_voters") == 1 for pod in pods
             )
         )
         until(lambda: ask(third, "data", "/v1/flags", "PUT").is_success)

@@ -33,8 +33,8 @@ SOUND: dict[str, float | str] = {
     "up": 1,
     "kvp2p_node_ready": 1,
     "kvp2p_node_takes_writes": 1,
-    "kvp2p_node_candidates": 3,
-    "kvp2p_node_spare_candidates": 1,
+    "kvp2p_node_voters": 3,
+    "kvp2p_node_spare_voters": 1,
     "kvp2p_node_disk_free_bytes": 5e10,
     "kvp2p_node_store_bytes": 1e9,
     "kvp2p_node_certificate_expiry_timestamp_seconds": 7 * 86_400,
@@ -65,16 +65,14 @@ CASES = {
     "no majority": Case("NoLeader", NO_WRITES, NODES, 1),
     "no majority for long": Case("NoLeader", NO_WRITES, NODES),
     "leader alone": Case(
-        "NoLeader", {"kvp2p_node_takes_writes": 0, "kvp2p_node_spare_candidates": -1}, NODES
+        "NoLeader", {"kvp2p_node_takes_writes": 0, "kvp2p_node_spare_voters": -1}, NODES
     ),
     "election": Case("", {"kvp2p_node_takes_writes": "1 0 1+0"}, NODES, 1),
     "all down": Case("NoLeader NodeDown", {"up": 0}, NODES),
     "leader not scraped": Case("NodeDown", {"up": 0}, ("n1",)),
     "no targets": Case("NotScraped", {"up": None}, NODES),
-    "candidate lost": Case("NoSpareCandidate", {"kvp2p_node_spare_candidates": 0}, ("n1",)),
-    "one candidate": Case(
-        "", {"kvp2p_node_spare_candidates": 0, "kvp2p_node_candidates": 1}, NODES
-    ),
+    "voter lost": Case("NoSpareVoter", {"kvp2p_node_spare_voters": 0}, ("n1",)),
+    "one voter": Case("", {"kvp2p_node_spare_voters": 0, "kvp2p_node_voters": 1}, NODES),
     "elections": Case("LeaderChangesOften", {"kvp2p_node_term": "1+1"}, NODES),
     "rolling restart": Case("", {"kvp2p_node_term": "1 2 3 4+0"}, NODES),
     "damage": Case("DataDiffers", {"kvp2p_node_diverged": 1}),
@@ -252,14 +250,14 @@ def test_prometheus_fills_the_dashboard_and_alerts_when_the_leader_is_lost(tmp_p
             assert found is not None
             cluster.kill(found[0].name)
 
-        until(lambda: query(prometheus, "sum(kvp2p_node_spare_candidates) == 3"))
+        until(lambda: query(prometheus, "sum(kvp2p_node_spare_voters) == 3"))
         cluster.kvp2p("namespace", "create", "flags")
         until(lambda: have_numbers(QUERIES))
         # The disk of this machine may really be almost full.
         until(lambda: firing() <= {"Kvp2pDiskAlmostFull"})
 
         kill_leader()
-        until(lambda: firing() >= {"Kvp2pNodeDown", "Kvp2pNoSpareCandidate", "Kvp2pLinksMissing"})
+        until(lambda: firing() >= {"Kvp2pNodeDown", "Kvp2pNoSpareVoter", "Kvp2pLinksMissing"})
         until(lambda: "Kvp2pNoLeader" not in firing())
 
         kill_leader()

@@ -1,4 +1,4 @@
-"""What `kvp2p status` says about the leader, the candidates and the losses that writes survive."""
+"""What `kvp2p status` says about the leader, the voters and the losses that writes survive."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -9,7 +9,7 @@ from kvp2p.diagnosis.leadership_summary import are_writes_possible, describe_lea
 
 
 def answered(
-    names: str, *, candidates: str, spare: int, leader: str = "a", **more: Mapping[str, Any]
+    names: str, *, voters: str, spare: int, leader: str = "a", **more: Mapping[str, Any]
 ) -> list[dict[str, Any]]:
     """Return the status of nodes with one letter each. `more` has other fields for some of them."""
     return [
@@ -21,9 +21,9 @@ def answered(
                 "takes_writes": True,
                 "write_refusal": "",
                 "ready_reason": "",
-                "candidates": list(candidates),
-                "spare_candidates": spare,
-                "members": [{"node_id": one, "linked": one in names} for one in candidates],
+                "voters": list(voters),
+                "spare_voters": spare,
+                "members": [{"node_id": one, "linked": one in names} for one in voters],
                 **more.get(name, {}),
             },
         }
@@ -32,7 +32,7 @@ def answered(
 
 
 @pytest.mark.parametrize(
-    ("nodes", "candidates", "spare", "told"),
+    ("nodes", "voters", "spare", "told"),
     [
         ("a", "a", 0, "Writes stop if it is lost; with three nodes, they would go on."),
         ("ab", "a", 0, "Writes stop if it is lost; with a third node, they would go on."),
@@ -49,36 +49,36 @@ def answered(
     ],
 )
 def test_status_says_how_many_losses_writes_survive(
-    nodes: str, candidates: str, spare: int, told: str
+    nodes: str, voters: str, spare: int, told: str
 ) -> None:
     names = {name: name for name in nodes}
-    (line,) = describe_leadership(answered(nodes, candidates=candidates, spare=spare), names)
+    (line,) = describe_leadership(answered(nodes, voters=voters, spare=spare), names)
     assert line.startswith("a leads")
     assert line.endswith(told)
 
 
-def test_status_names_missing_candidates_and_the_last_resort() -> None:
+def test_status_names_missing_voters_and_the_last_resort() -> None:
     refusal = "there is no leader, because this node cannot reach a and b"
     alone = answered(
-        "c", candidates="abc", spare=-1, c={"takes_writes": False, "write_refusal": refusal}
+        "c", voters="abc", spare=-1, c={"takes_writes": False, "write_refusal": refusal}
     )
     first, second = describe_leadership(alone, dict(zip("abc", ("n1", "n2", "n3"), strict=True)))
-    assert "The candidates are n1, n2 and n3" in first
-    assert "`kvp2p leader promote c`" in first
+    assert "The voters are n1, n2 and n3" in first
+    assert "`kvp2p leader force c`" in first
     assert second == f"c takes no writes: {refusal}."
     assert not are_writes_possible(alone)
 
 
 def test_status_of_two_nodes_says_what_to_do_without_the_leader() -> None:
-    nodes = answered("b", candidates="a", spare=-1, b={"takes_writes": False})
+    nodes = answered("b", voters="a", spare=-1, b={"takes_writes": False})
     (line,) = describe_leadership(nodes, {"a": "n1", "b": "n2"})
-    assert line.startswith("No node can lead without n1, the only candidate. Start it.")
-    assert line.endswith("`kvp2p leader promote b`.")
+    assert line.startswith("No node can lead without n1, the only voter. Start it.")
+    assert line.endswith("`kvp2p leader force b`.")
 
 
 def test_status_names_a_node_that_takes_no_writes_beside_a_working_leader() -> None:
     cut_off = {"takes_writes": False, "write_refusal": "it is cut off"}
-    nodes = answered("abc", candidates="abc", spare=1, c=cut_off)
+    nodes = answered("abc", voters="abc", spare=1, c=cut_off)
     _, line = describe_leadership(nodes, {})
     assert line == "c takes no writes: it is cut off."
     assert are_writes_possible(nodes)
@@ -86,5 +86,5 @@ def test_status_names_a_node_that_takes_no_writes_beside_a_working_leader() -> N
 
 def test_writes_are_impossible_while_the_disk_of_the_leader_is_full() -> None:
     assert not are_writes_possible(
-        answered("abc", candidates="abc", spare=1, a={"disk_full": "free some space"})
+        answered("abc", voters="abc", spare=1, a={"disk_full": "free some space"})
     )

@@ -1,4 +1,4 @@
-"""The only candidate was restored from a backup. It catches up before it leads, and no acknowledged
+"""The only voter was restored from a backup. It catches up before it leads, and no acknowledged
 write is lost [I2].
 """
 
@@ -59,7 +59,7 @@ def test_restored_leader_catches_up_before_it_leads_and_loses_no_write(
     short_tmp_path: Path,
 ) -> None:
     with running_nodes(short_tmp_path, 3) as nodes:
-        Cluster(nodes.directory).choose_candidates("n1")
+        Cluster(nodes.directory).choose_voters("n1")
         place, file = nodes.directory / "n1", short_tmp_path / "backup"
         with (place / "kvp2p.toml").open("a") as settings:
             # A node that hears from no complete peer leads after this time. The default is 3 s.

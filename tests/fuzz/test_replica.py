@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from kvp2p.core.data.messages import Confirmation, Digest, ElectionState
+from kvp2p.core.data.messages import Ack, Digest, ElectionState
 from kvp2p.core.data.vector import EMPTY_VECTOR
 from kvp2p.core.machine.replica import ReplicaMachine
 from kvp2p.ids import FIRST_DISK, DiskId, Stamp
@@ -57,8 +57,8 @@ def test_container_without_a_limit_is_a_failure(monkeypatch: pytest.MonkeyPatch)
     assert "has no limit" in run_case([HEAD])
 
 
-def test_leader_forgets_the_earlier_disks_of_a_candidate() -> None:
-    harness = ReplicaHarness({**HEAD, "candidates": ["me", 0], "members": [0]})
+def test_leader_forgets_the_earlier_disks_of_a_voter() -> None:
+    harness = ReplicaHarness({**HEAD, "voters": ["me", 0], "members": [0]})
     shared, leadership = harness.machine.shared, harness.machine.leadership
 
     def hear(disk: bytes) -> None:
@@ -67,7 +67,7 @@ def test_leader_forgets_the_earlier_disks_of_a_candidate() -> None:
             *(shared.vector, bytes(16), False, EMPTY_VECTOR, shared.designation, None, True, 0),
             election=state,
         )
-        answer = Confirmation(leadership.issuer or DESIGNATED, Stamp(1), Stamp(1), 0)
+        answer = Ack(leadership.issuer or DESIGNATED, Stamp(1), Stamp(1), 0)
         harness.perform(["hear", 0, pack([encode_message(digest), encode_message(answer)]).hex()])
 
     harness.perform(["up", 0])

@@ -425,27 +425,29 @@ async def until(holds: Callable[[], bool]) -> None:
         await trio.sleep(0.002)
 
 
-def make_store(directory: Path, *, complete: bool = True) -> LmdbStore:
+def make_store(directory: Path, *, bootstrapped: bool = True) -> LmdbStore:
     identity = Identity(ClusterId(b"c" * 16), ACCOUNT, NodeId(b"1" * 16), "n1")
-    return LmdbStore.create(directory / "store", identity, complete=complete, map_bytes=MAP_BYTES)
+    return LmdbStore.create(
+        directory / "store", identity, bootstrapped=bootstrapped, map_bytes=MAP_BYTES
+    )
 
 
 @cache
-def _store_file(*, complete: bool, populated: bool) -> tuple[bytes, int]:
+def _store_file(*, bootstrapped: bool, populated: bool) -> tuple[bytes, int]:
     """Return the file of a new store, and the next stamp of its writer.
 
     Each test copies this file, because creating a new store would take seven syncs of the disk.
     """
     with TemporaryDirectory() as directory:
-        with make_store(Path(directory), complete=complete) as store:
+        with make_store(Path(directory), bootstrapped=bootstrapped) as store:
             writer = Writer(store)
             if populated:
                 writer.populate()
         return (Path(directory) / "store" / DATA_FILE).read_bytes(), writer.stamp
 
 
-def _open_store(directory: Path, *, complete: bool, populated: bool) -> Writer:
-    content, stamp = _store_file(complete=complete, populated=populated)
+def _open_store(directory: Path, *, bootstrapped: bool, populated: bool) -> Writer:
+    content, stamp = _store_file(bootstrapped=bootstrapped, populated=populated)
     (directory / "store").mkdir()
     (directory / "store" / DATA_FILE).write_bytes(content)
     writer = Writer(LmdbStore.open(directory / "store", map_bytes=MAP_BYTES))
@@ -459,7 +461,7 @@ async def rig(
     settings: HttpSettings | None = None,
     *,
     populated: bool = True,
-    complete: bool = True,
+    bootstrapped: bool = True,
     node_runs: bool = True,
     ready_lag_ms_max: int | None = None,
     clock: MonotonicClock = MONOTONIC_CLOCK,
@@ -469,7 +471,7 @@ async def rig(
     """Run a gateway during a `with` block."""
     settings = settings or HttpSettings()
     log = AuditLog(audit or AuditSettings(), directory, "n1")
-    writer = _open_store(directory, complete=complete, populated=populated)
+    writer = _open_store(directory, bootstrapped=bootstrapped, populated=populated)
     with writer.store, Replica(directory) as replica:
         async with trio.open_nursery() as nursery:
             node = FakeNode(str(directory / "node.sock"), writer)

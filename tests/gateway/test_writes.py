@@ -739,11 +739,13 @@ async def test_scheme_is_case_insensitive(short_tmp_path: Path) -> None:
         ).status == 200
 
 
-@pytest.mark.parametrize(("populated", "complete"), [(False, True), (True, False), (False, False)])
+@pytest.mark.parametrize(
+    ("populated", "bootstrapped"), [(False, True), (True, False), (False, False)]
+)
 async def test_node_without_system_rows_returns_503_and_not_401(
-    short_tmp_path: Path, populated: bool, complete: bool
+    short_tmp_path: Path, populated: bool, bootstrapped: bool
 ) -> None:
-    async with rig(short_tmp_path, populated=populated, complete=complete) as r:
+    async with rig(short_tmp_path, populated=populated, bootstrapped=bootstrapped) as r:
         for method, token in (("GET", ADMIN), ("PUT", ADMIN), ("GET", None)):
             reply = await r.ask(method, "/v1/words/k", b"v", token=token)
             assert (reply.status, reply.code, reply.error["applied"]) == (503, "not_ready", "no")

@@ -42,7 +42,7 @@ QUICK = ReplicaSettings(
     busy_ms=200,
     pull_grace_ms=20,
     pull_timeout_ms=300,
-    walk_timeout_ms=1_000,
+    snapshot_timeout_ms=1_000,
     first_contact_ms=100,
     hold_ms=10_000,  # long, so that no test depends on the speed of the machine
     leader_skew_ms_max=10_000_000,  # the leader's clock follows the jumps that a test makes
@@ -88,13 +88,17 @@ def make_store(
     node: NodeId,
     *,
     leader: NodeId | None = None,
-    complete: bool = True,
+    bootstrapped: bool = True,
     free: Callable[[], int] | None = None,
 ) -> GatedStore:
     """Create a store. `leader` is the designated node, or None for a store without designation."""
     designation = None if leader is None else Designation(1, Issuer(b"\x01" * 8), leader)
     LmdbStore.create(
-        path, identity_of(node), complete=complete, designation=designation, map_bytes=MAP_BYTES
+        path,
+        identity_of(node),
+        bootstrapped=bootstrapped,
+        designation=designation,
+        map_bytes=MAP_BYTES,
     ).close()
     store = GatedStore.open(path, map_bytes=MAP_BYTES, free=free)
     assert isinstance(store, GatedStore)

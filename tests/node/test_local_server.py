@@ -19,12 +19,12 @@ import trio.testing
 from kvp2p.api.metrics import families
 from kvp2p.audit.audit_log import AuditLog
 from kvp2p.audit.settings import AuditSettings
-from kvp2p.core.data.candidates import Seat
 from kvp2p.core.data.entry import Kind, encode_row
 from kvp2p.core.data.messages import ChunkPart, Digest, Frame, Lane
 from kvp2p.core.data.operations import Ending, Outcome, Put
-from kvp2p.core.data.system_rows import CANDIDATES_KEY, IssuerRow, encode_candidates, encode_issuer
+from kvp2p.core.data.system_rows import VOTERS_KEY, IssuerRow, encode_issuer, encode_voters
 from kvp2p.core.data.vector import EMPTY_VECTOR, VersionVector
+from kvp2p.core.data.voters import VoterId
 from kvp2p.core.machine.leader_clock import LeaderClock
 from kvp2p.core.transaction.apply import apply_batch
 from kvp2p.core.transaction.batches import FrameBatch, NodeStateBatch
@@ -48,7 +48,7 @@ from kvp2p.node.node_metrics import Counters, mesh_counters, own_counters, store
 from kvp2p.node.status_document import readiness, status_document
 from kvp2p.node.token_recovery import TokenRecovery
 from kvp2p.runtime.listeners import open_unix_listener
-from kvp2p.runtime.node_client_requests import Order
+from kvp2p.runtime.node_client_requests import AdminCommand
 from kvp2p.runtime.replica_driver import MS, ReplicaDriver
 from kvp2p.runtime.wall_clock import WallClock
 from kvp2p.wire.local_codec import LocalDecoder, encode_local
@@ -111,7 +111,7 @@ class LocalProcess:
 
     async def outcome(
         self,
-        message: SubmitWrite | AwaitVersion | StageChunk | Order | SetClock,
+        message: SubmitWrite | AwaitVersion | StageChunk | AdminCommand | SetClock,
     ) -> Outcome:
         await self.send(message)
         answer = await self._answer()
@@ -371,14 +371,14 @@ async def test_status_describes_the_state_of_the_node(
     assert status["node_id"] == status["leader_node_id"] == NODE.hex()
     assert status["cluster_id"] == (b"c" * 16).hex()
     assert (status["leader"], status["role"], status["term"]) == (True, "leading", 2)
-    assert (status["ready"], status["ready_reason"], status["complete"]) == (True, "", True)
+    assert (status["ready"], status["ready_reason"], status["bootstrapped"]) == (True, "", True)
     assert status["disk_full"] == ""
     assert (status["lag_ms"], status["skew_ms"], status["diverged"]) == (0, None, False)
     assert status["vector"] == {version_issuer(version).hex(): f"{version_stamp(version):016x}"}
     assert (status["issuers"], status["issuers_max"]) == (1, VECTOR_ISSUERS_MAX)
     assert len(status["state_hash"]) == 32
     assert int(status["state_hash"], 16) != 0
-    assert (status["candidates"], status["peers"]) == ([], [])
+    assert (status["voters"], status["peers"]) == ([], [])
     purge: dict[str, Any] = {
         "tombstones": 0,
         "log_positions": 4,
@@ -386,7 +386,7 @@ async def test_status_describes_the_state_of_the_node(
         "blocked_why": "",
         "open_logs": [],
     }
-    assert status["purge"] == {"fence": "00" * 20, "fence_ms": 0, **purge}
+    assert status["purge"] == {"gc_horizon": "00" * 20, "gc_horizon_ms": 0, **purge}
     assert status["members"] == [
         {
             "node_id": NODE.hex(),
@@ -400,13 +400,13 @@ async def test_status_describes_the_state_of_the_node(
     ]
 
 
-async def test_status_names_the_candidate_that_blocks_purging(
+async def test_status_names_the_voter_that_blocks_purging(
     store: GatedStore, short_tmp_path: Path
 ) -> None:
     other = NodeId(b"o" * 16)
-    candidates = Put(SYSTEM_NAMESPACE, CANDIDATES_KEY, encode_candidates([Seat(NODE), Seat(other)]))
+    voters = Put(SYSTEM_NAMESPACE, VOTERS_KEY, encode_voters([VoterId(NODE), VoterId(other)]))
     async with serving(store, short_tmp_path / "node.sock") as node, node.process() as process:
-        await process.send(SubmitWrite(1, in_ms(5_000), (candidates,)))
+        await process.send(SubmitWrite(1, in_ms(5_000), (voters,)))
         await until(lambda: own_counters(node.driver)["kvp2p_node_purge_blocked"] == 1)
         status = await process.query("status")
     purge = status["purge"]

@@ -1,4 +1,4 @@
-"""Two or three complete replicas, linked in memory: forwarded writes, lost leaders, and joining
+"""Two or three bootstrapped replicas, linked in memory: forwarded writes, lost leaders, and joining
 nodes.
 """
 
@@ -11,7 +11,7 @@ from random import Random
 import pytest
 import trio
 
-from kvp2p.core.data.messages import Forward, ForwardOutcome, Frame, Message, WalkPart
+from kvp2p.core.data.messages import Forward, ForwardOutcome, Frame, Message, SnapshotPart
 from kvp2p.core.data.operations import Ending, Outcome
 from kvp2p.core.machine.settings import ReplicaSettings
 from kvp2p.ids import NodeId
@@ -226,24 +226,26 @@ def frames_from_the_leader_are_lost(source: NodeId, target: NodeId, message: Mes
 
 
 @pytest.mark.slow
-async def test_empty_node_joins_by_a_walk_during_writes(tmp_path: Path) -> None:
+async def test_empty_node_joins_by_a_snapshot_during_writes(tmp_path: Path) -> None:
     async with cluster(tmp_path) as (mesh, [leader]):
         for number in range(30):
             await write(
                 leader.driver,
                 tuple(a_put(b"%d-%d" % (number, one), bytes(2_000))[0] for one in range(20)),
             )
-        store = make_store(tmp_path / "joining", C, complete=False)
+        store = make_store(tmp_path / "joining", C, bootstrapped=False)
         joining = await mesh.start(store, C, A)
         assert not joining.driver.machine.readiness.is_ready
         for number in range(20):
             await write(leader.driver, a_put(b"0-%d" % number, b"newer"))
-        await until(lambda: joining.driver.machine.shared.complete and are_equal([leader, joining]))
+        await until(
+            lambda: joining.driver.machine.shared.bootstrapped and are_equal([leader, joining])
+        )
         await until(lambda: joining.driver.machine.readiness.is_ready)
         parts = [
             message
             for _, target, message in mesh.delivered
-            if target == C and isinstance(message, WalkPart)
+            if target == C and isinstance(message, SnapshotPart)
         ]
         assert len(parts) >= 4
         outcome = await write(joining.driver, a_put(b"from the new node"))

@@ -267,25 +267,31 @@ async def test_unanswered_version_wait_is_refused(
         assert (outcome.ending, outcome.code) == (Ending.REFUSED, "node_unavailable")
 
 
-@pytest.mark.parametrize("order", [CloseIssuer(0, Issuer(b"issuer01")), RecoverToken(0, bytes(32))])
+@pytest.mark.parametrize(
+    "admin_command", [CloseIssuer(0, Issuer(b"issuer01")), RecoverToken(0, bytes(32))]
+)
 async def test_unanswered_order_is_unknown(
-    short_tmp_path: Path, order: CloseIssuer | RecoverToken
+    short_tmp_path: Path, admin_command: CloseIssuer | RecoverToken
 ) -> None:
     node = FakeNode(short_tmp_path / "node.sock", acknowledge)
     outcomes: list[Outcome] = []
 
     async def send() -> None:
-        outcomes.append(await client.order(lambda number: replace(order, request=number), 60_000))
+        outcomes.append(
+            await client.admin_command(
+                lambda number: replace(admin_command, request=number), 60_000
+            )
+        )
 
     async with running_client(node.path) as client, trio.open_nursery() as nursery, node.serving():
         await client.wait_connected()
         await send()
         node.answer = stay_silent
         nursery.start_soon(send)
-        await until(lambda: len(node.of_type(type(order))) == 2)
+        await until(lambda: len(node.of_type(type(admin_command))) == 2)
     assert [one.ending for one in outcomes] == [Ending.ACKED, Ending.UNKNOWN]
     sent = [one for one in node.received if isinstance(one, CloseIssuer | RecoverToken)]
-    assert {replace(one, request=0) for one in sent} == {order}
+    assert {replace(one, request=0) for one in sent} == {admin_command}
 
 
 async def test_sent_write_releases_its_value(short_tmp_path: Path) -> None:

@@ -26,8 +26,8 @@ from kvp2p.core.data.messages import (
     Pull,
     PullEnd,
     Roster,
-    WalkPart,
-    WalkRequest,
+    SnapshotPart,
+    SnapshotRequest,
 )
 from kvp2p.core.data.operations import Ending, Outcome
 from kvp2p.core.data.system_rows import encode_removed, removed_key
@@ -411,7 +411,9 @@ async def test_removed_peer_gets_no_answers_and_cannot_report_copies(
         assert not await driver.on_copy(NODE, ("10.0.0.1", "10.0.0.2"), PEER)
 
 
-async def test_rest_of_a_walk_is_not_sent_after_a_newer_request(leader_store: GatedStore) -> None:
+async def test_rest_of_a_snapshot_is_not_sent_after_a_newer_request(
+    leader_store: GatedStore,
+) -> None:
     driver, _ = make_driver(leader_store)
     link = FakeLink()
     async with running(driver):
@@ -420,12 +422,12 @@ async def test_rest_of_a_walk_is_not_sent_after_a_newer_request(leader_store: Ga
             await write(driver, a_put(b"%03d" % number, bytes(20_000)))
         await driver.on_link_up(PEER, link)
         link.room = trio.Event()  # the link has no room, so the first part waits
-        await driver.on_messages(PEER, [WalkRequest(1, None, 8), WalkRequest(2, None, 2)])
+        await driver.on_messages(PEER, [SnapshotRequest(1, None, 8), SnapshotRequest(2, None, 2)])
         await trio.testing.wait_all_tasks_blocked()
         link.room.set()
-        await until(lambda: len(link.sent_of(WalkPart)) == 3)
-    parts = [part for part in link.sent if isinstance(part, WalkPart)]
-    assert [part.walk for part in parts] == [1, 2, 2]
+        await until(lambda: len(link.sent_of(SnapshotPart)) == 3)
+    parts = [part for part in link.sent if isinstance(part, SnapshotPart)]
+    assert [part.snapshot for part in parts] == [1, 2, 2]
     assert parts[2].after == parts[1].upto is not None
 
 

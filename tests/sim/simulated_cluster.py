@@ -19,15 +19,15 @@ SETTINGS = ReplicaSettings()
 class SimulatedCluster:
     """A cluster of nodes n1, n2 and so on. n1 leads first.
 
-    The first `candidates` nodes are the candidates. If n1 is the only one, it leads until an
-    operator moves the leadership or promotes another node.
+    The first `voters` nodes are the voters. If n1 is the only one, it leads until an
+    operator moves the leadership or forces another node to lead.
     """
 
     def __init__(
         self,
         nodes: int = 3,
         *,
-        candidates: int = 1,
+        voters: int = 1,
         joining: int = 0,
         delay_ms: float = 1.0,
         seed: int = 1,
@@ -37,7 +37,7 @@ class SimulatedCluster:
     ) -> None:
         plan = ClusterPlan(
             nodes=nodes,
-            candidates=candidates,
+            voters=voters,
             joining=joining,
             network=NetworkProfile(delay_ms=delay_ms, jitter_ms=0.1),
             sync_ms=SYNC_MS,
@@ -77,22 +77,24 @@ class SimulatedCluster:
     def delete(self, host: Host, key: bytes) -> Ending | None:
         return self.write(host, Delete(NAMESPACE, key))
 
-    def promote(self, host: Host) -> Ending | None:
-        """Order a node to lead without the other candidates."""
-        return self._order(lambda on_outcome: self.cluster.promote(host, on_outcome))
+    def force_leader(self, host: Host) -> Ending | None:
+        """Order a node to lead without the other voters."""
+        return self._command(lambda on_outcome: self.cluster.force_leader(host, on_outcome))
 
     def move_leader(self, successor: Host) -> Ending | None:
         """Order the leader to hand over to another node."""
         leader = self.cluster.running_leader()
         assert leader is not None, "no node leads"
-        return self._order(
+        return self._command(
             lambda on_outcome: self.cluster.move_leader(leader, successor, on_outcome)
         )
 
-    def _order(self, order: Callable[[Callable[[Outcome | None], None]], None]) -> Ending | None:
-        """Give an order, and return how it ended."""
+    def _command(
+        self, command: Callable[[Callable[[Outcome | None], None]], None]
+    ) -> Ending | None:
+        """Give an admin command, and return how it ended."""
         ended: list[Outcome | None] = []
-        order(ended.append)
+        command(ended.append)
         self.until(lambda: bool(ended))
         return ended[0].ending if ended[0] is not None else None
 

@@ -125,7 +125,7 @@ def test_disk_can_be_replaced_by_an_older_copy() -> None:
     disk_under_test = DiskUnderTest()
     disk_under_test.submit(1)
     disk_under_test.run()
-    copy = disk_under_test.disk.store.snapshot()
+    copy = disk_under_test.disk.store.copy()
     disk_under_test.submit(2)
     disk_under_test.run()
     disk_under_test.disk.replace(copy)

@@ -1,4 +1,4 @@
-"""What a cluster with three or more candidates promises when nodes are lost, also their disks."""
+"""What a cluster with three or more voters promises when nodes are lost, also their disks."""
 
 from itertools import combinations
 
@@ -28,7 +28,7 @@ def seconds_until_writes_work(sim: SimulatedCluster, host: Host) -> float:
 
 
 @pytest.mark.parametrize(
-    ("candidates", "step"),  # of all minorities of the candidates, lose each `step`-th one
+    ("voters", "step"),  # of all minorities of the voters, lose each `step`-th one
     [
         (3, 1),
         pytest.param(5, 3, marks=pytest.mark.slow),
@@ -36,12 +36,12 @@ def seconds_until_writes_work(sim: SimulatedCluster, host: Host) -> float:
     ],
 )
 def test_acknowledged_write_survives_the_loss_of_a_minority_of_disks(
-    candidates: int, step: int
+    voters: int, step: int
 ) -> None:
     """Only the lost nodes and one other node have the write when it is acknowledged."""
-    sim = SimulatedCluster(candidates, candidates=candidates)
+    sim = SimulatedCluster(voters, voters=voters)
     hosts = sim.cluster.hosts
-    for number, lost in enumerate([*combinations(hosts, candidates // 2)][::step]):
+    for number, lost in enumerate([*combinations(hosts, voters // 2)][::step]):
         leader, key = leader_of(sim), b"key %d" % number
         rest = [host for host in hosts if host not in lost]
         witness = leader if leader in rest else rest[0]
@@ -56,14 +56,14 @@ def test_acknowledged_write_survives_the_loss_of_a_minority_of_disks(
         assert all(sim.shows(host, key) for host in rest)
         for host in lost:
             host.start()
-        # The next loss may be another minority only when these nodes are candidates again.
-        sim.until(lambda: sim.cluster.are_equal(hosts) and are_all_candidates(sim))
+        # The next loss may be another minority only when these nodes are voters again.
+        sim.until(lambda: sim.cluster.are_equal(hosts) and are_all_voters(sim))
     sim.assert_recovered()
 
 
-def are_all_candidates(sim: SimulatedCluster) -> bool:
-    """Return whether each node is a candidate with the disk that it has now."""
-    (*sets,) = sim.cluster.candidates_of(leader_of(sim))
+def are_all_voters(sim: SimulatedCluster) -> bool:
+    """Return whether each node is a voter with the disk that it has now."""
+    (*sets,) = sim.cluster.voters_of(leader_of(sim))
     disks = set()
     for host in sim.cluster.hosts:
         with host.disk.store.read() as txn:
@@ -72,7 +72,7 @@ def are_all_candidates(sim: SimulatedCluster) -> bool:
 
 
 def test_writes_go_on_soon_after_each_loss_of_a_leader() -> None:
-    sim = SimulatedCluster(candidates=3)
+    sim = SimulatedCluster(voters=3)
     for notice_ms in (5.0, 200.0, 3_000.0):  # the process ends, or its machine loses its power
         leader = leader_of(sim)
         other = next(host for host in sim.cluster.hosts if host is not leader)
@@ -85,7 +85,7 @@ def test_writes_go_on_soon_after_each_loss_of_a_leader() -> None:
 
 def test_election_is_the_same_in_two_runs_with_one_seed() -> None:
     def run() -> str:
-        sim = SimulatedCluster(candidates=3)
+        sim = SimulatedCluster(voters=3)
         sim.cluster.crash(sim.node(1))
         seconds_until_writes_work(sim, sim.node(2))
         return sim.cluster.trace.digest()

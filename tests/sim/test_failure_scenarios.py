@@ -108,7 +108,7 @@ def test_no_write_is_lost_when_both_sides_of_a_cut_have_a_leader() -> None:
     old, new, follower = sim.node(1), sim.node(2), sim.node(3)
     cut = sim.cluster.cut_off([old])
     sim.run(8)
-    assert sim.promote(new) is Ending.ACKED
+    assert sim.force_leader(new) is Ending.ACKED
     sim.run(1)
     assert sim.put(follower, b"contested", b"of the new leader") is Ending.ACKED
     winner = sim.cluster.read(new, NAMESPACE, b"contested")
@@ -162,7 +162,7 @@ def test_write_interrupted_by_a_crash_is_unknown_and_atomic() -> None:
 def test_leader_with_an_older_disk_repeats_no_version() -> None:
     sim = SimulatedCluster()
     leader = sim.node(1)
-    backup = leader.disk.store.snapshot()
+    backup = leader.disk.store.copy()
     assert sim.put(leader, b"key", b"written after the backup") is Ending.ACKED
     sim.run(1)
     sim.cluster.crash(leader)
@@ -182,7 +182,7 @@ def test_leader_with_an_older_disk_repeats_no_version() -> None:
 def test_restored_leader_leads_only_after_it_has_caught_up() -> None:
     sim = SimulatedCluster()
     leader = sim.node(1)
-    backup = leader.disk.store.snapshot()
+    backup = leader.disk.store.copy()
     with backup.write() as txn:
         mark_restored(txn, DiskId(bytes(DISK_BYTES - 1) + b"2"))
     assert sim.put(leader, b"key", b"written after the backup") is Ending.ACKED
@@ -201,13 +201,13 @@ def test_restored_leader_leads_only_after_it_has_caught_up() -> None:
     sim.assert_recovered()
 
 
-def test_promoted_node_leads_again_after_its_disk_lost_the_promotion() -> None:
+def test_forced_node_leads_again_after_its_disk_lost_the_force_command() -> None:
     sim = SimulatedCluster()
     new = sim.node(2)
-    backup = new.disk.store.snapshot()
+    backup = new.disk.store.copy()
     cut = sim.cluster.cut_off([sim.node(1)])
     sim.run(8)
-    assert sim.promote(new) is Ending.ACKED
+    assert sim.force_leader(new) is Ending.ACKED
     sim.run(1)
     sim.cluster.crash(new)
     new.disk.replace(backup)
@@ -224,7 +224,7 @@ def test_issuer_that_was_closed_too_early_is_closed_again_at_its_end() -> None:
     (row,) = sim.cluster.open_issuers(new)
     cut = sim.cluster.cut_off([old])
     sim.run(8)
-    assert sim.promote(new) is Ending.ACKED
+    assert sim.force_leader(new) is Ending.ACKED
     sim.run(2)
     assert row in sim.cluster.open_issuers(new), "an issuer stays open while its node is silent"
     ended: list[Outcome | None] = []
@@ -253,7 +253,7 @@ def test_new_node_copies_all_rows() -> None:
 
 
 @pytest.mark.slow
-def test_walk_continues_with_another_peer_after_a_crash() -> None:
+def test_snapshot_continues_with_another_peer_after_a_crash() -> None:
     sim = SimulatedCluster(nodes=4, joining=1)
     for number in range(60):
         assert sim.put(sim.node(2), b"key %d" % number, b"." * 20_000) is Ending.ACKED
@@ -262,10 +262,10 @@ def test_walk_continues_with_another_peer_after_a_crash() -> None:
 
     def has_some() -> bool:
         with late.disk.store.read() as txn:
-            return next(txn.rows(NAMESPACE), None) is not None and not txn.complete
+            return next(txn.rows(NAMESPACE), None) is not None and not txn.bootstrapped
 
     sim.until(has_some)
-    sim.cluster.crash(sim.node(1))  # the new node was walking from this peer
+    sim.cluster.crash(sim.node(1))  # the new node was fetching a snapshot from this peer
     sim.until(lambda: sim.cluster.are_equal([sim.node(2), sim.node(3), late]))
     sim.node(1).start()
     sim.assert_recovered()
@@ -276,7 +276,7 @@ def test_namespace_stays_deleted_although_a_deposed_leader_wrote_to_it() -> None
     old, new = sim.node(1), sim.node(2)
     cut = sim.cluster.cut_off([old])
     sim.run(8)
-    assert sim.promote(new) is Ending.ACKED
+    assert sim.force_leader(new) is Ending.ACKED
     assert sim.write(new, DeleteNamespace(NAMESPACE)) is Ending.ACKED
     assert sim.put(old, b"key", b"the deposed leader does not know yet") is Ending.ACKED
     sim.cluster.heal(cut)
@@ -284,13 +284,13 @@ def test_namespace_stays_deleted_although_a_deposed_leader_wrote_to_it() -> None
     assert not any(sim.shows(host, b"key") for host in sim.cluster.hosts)
 
 
-def test_leader_that_was_paused_during_a_promotion_steps_down() -> None:
+def test_leader_that_was_paused_during_a_forced_leader_steps_down() -> None:
     sim = SimulatedCluster()
     old, new = sim.node(1), sim.node(2)
     old.pause()
     sim.cluster.network.host_silent(old)
     sim.run(3)
-    assert sim.promote(new) is Ending.ACKED
+    assert sim.force_leader(new) is Ending.ACKED
     sim.run(1)
     assert sim.put(sim.node(3), b"key", b"of the new leader") is Ending.ACKED
     old.resume()
@@ -334,7 +334,7 @@ def test_restarted_replica_pulls_only_the_missing_chunks() -> None:
     sim.cluster.write(leader, large_put(b"k", 2), on_outcome=ended.append)
     sim.until(lambda: pulled(replica) >= 9)
     assert sim.cluster.read(replica, NAMESPACE, b"k").content == before, (
-        "readers see the old value until the new one is whole"
+        "readers see the old value until the new one has all chunks"
     )
     replica.crash(1.0, 5)
     assert sim.cluster.read(replica, NAMESPACE, b"k").content == before
@@ -342,7 +342,7 @@ def test_restarted_replica_pulls_only_the_missing_chunks() -> None:
         missing = sum(not state.is_stored for _, state, _ in txn.chunk_states())
     assert 0 < missing <= 11
     replica.start()
-    sim.until(sim.cluster.are_values_whole)
+    sim.until(sim.cluster.has_all_chunks)
     assert pulled(replica) == missing, "no chunk is pulled twice"
     assert sim.cluster.read(replica, NAMESPACE, b"k").content not in {before, ""}
     assert check([*sim.cluster.history, *sim.cluster.store_states()]) == []
@@ -361,7 +361,7 @@ def test_readers_see_the_old_value_until_a_crashed_leader_can_send_the_new_one()
     sim.run(20)
     assert sim.cluster.read(replica, NAMESPACE, b"k").content == before
     leader.start()
-    sim.until(sim.cluster.are_values_whole)
+    sim.until(sim.cluster.has_all_chunks)
     sim.run(10)
     assert sim.cluster.read(replica, NAMESPACE, b"k").content not in {before, ""}
     assert check([*sim.cluster.history, *sim.cluster.store_states()]) == []
@@ -385,7 +385,7 @@ def test_abandoned_upload_leaves_no_chunks() -> None:
     sim.cluster.write(sim.node(3), large_put(b"k"), on_outcome=ended.append, gives_up_after=7)
     sim.until(lambda: bool(ended))
     sim.run(1)
-    assert sim.cluster.are_values_whole()
+    assert sim.cluster.has_all_chunks()
     assert all(not state.chunks for state in sim.cluster.store_states())
 
 
@@ -415,5 +415,5 @@ def test_replica_stops_pulling_a_value_that_was_replaced() -> None:
     sim.put(leader, b"k", b"small")
     sim.run(2)
     assert pulled(replica) < 12
-    assert sim.cluster.are_values_whole()
+    assert sim.cluster.has_all_chunks()
     assert all(not state.chunks for state in sim.cluster.store_states())

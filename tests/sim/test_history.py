@@ -52,10 +52,10 @@ RECORDS: tuple[Record, ...] = (
     Elected(10),
     StoreState(
         node="n1",
-        complete=True,
+        bootstrapped=True,
         vector=((ISSUER, 7),),
-        fence="00" * 20,
-        floor=((ISSUER, 0),),
+        gc_horizon="00" * 20,
+        log_start=((ISSUER, 0),),
         state_hash="0",
         recount="0",
         namespaces=("aa",),

@@ -19,5 +19,5 @@ def test_week_of_restarts_and_absences_violates_no_promise() -> None:
     report = LongSimulation(1, weeks=1).run()
     assert report.violations == ()
     assert report.days >= 7
-    assert {"restart_leader", "away", "set_clock", "promote", "cut"} <= report.struck.keys()
+    assert {"restart_leader", "away", "set_clock", "force_leader", "cut"} <= report.struck.keys()
     assert report.acked > 20

@@ -28,7 +28,7 @@ SETTINGS = ReplicaSettings(
     purge_after_ms=3_000,
     pull_timeout_ms=60_000,  # long, so that a node keeps waiting for a paused peer
 )
-PART_BYTES = 400  # one or two rows, so that walks have many parts
+PART_BYTES = 400  # one or two rows, so that snapshots have many parts
 
 
 def put(sim: SimulatedCluster, host: Host, *keys: bytes) -> None:
@@ -36,15 +36,15 @@ def put(sim: SimulatedCluster, host: Host, *keys: bytes) -> None:
         assert sim.put(host, key, b"value of " + key) is Ending.ACKED
 
 
-def fence(host: Host) -> Version:
+def gc_horizon(host: Host) -> Version:
     with host.disk.store.read() as txn:
-        return txn.vector.fence
+        return txn.vector.gc_horizon
 
 
-def is_walking(host: Host) -> bool:
-    """Return whether a node has stored parts of a walk, but not the last one."""
+def is_fetching_snapshot(host: Host) -> bool:
+    """Return whether a node has stored parts of a snapshot, but not the last one."""
     with host.disk.store.read() as txn:
-        return not txn.above.is_empty
+        return not txn.uncovered.is_empty
 
 
 def purge(sim: SimulatedCluster, leader: Host, key: bytes) -> None:
@@ -56,9 +56,9 @@ def purge(sim: SimulatedCluster, leader: Host, key: bytes) -> None:
 
 
 def replaced_leader_has_acknowledged_a_write_alone(sim: SimulatedCluster) -> None:
-    """n1 is cut off, and acknowledges a write without the other candidates, as a setting allows.
+    """n1 is cut off, and acknowledges a write without the other voters, as a setting allows.
 
-    n4 becomes a candidate in its place, so the next leader purges without n1.
+    n4 becomes a voter in its place, so the next leader purges without n1.
     """
     n1, n2, n3, n4 = sim.cluster.hosts
     settings = ClusterSettings(3, Acknowledge.LEADER, replace_after_s=1)
@@ -100,11 +100,11 @@ def purge_arrives_before_the_log_below_it(sim: SimulatedCluster) -> None:
 
 
 def log_has_a_position_whose_row_was_removed(sim: SimulatedCluster) -> None:
-    """n4 has the log position of a delete, but an unfinished walk has removed the tombstone.
+    """n4 has the log position of a delete, but an unfinished snapshot has removed the tombstone.
 
     n3, which still has the deleted key, pulls the log from n4. n3 gets the rest of the log from n5,
-    which does not know the Purge. From a node that knows the Purge, n3 would have to walk, and the
-    walk would remove the key.
+    which does not know the Purge. From a node that knows the Purge, n3 would have to fetch a
+    snapshot, and the snapshot would remove the key.
     """
     n1, n2, n3, n4, n5 = sim.cluster.hosts
     put(sim, n1, b"a gone", *(b"filler %d" % number for number in range(10)))
@@ -124,7 +124,7 @@ def log_has_a_position_whose_row_was_removed(sim: SimulatedCluster) -> None:
     sim.connect_only([n1, n2], [n3, n4], [n5])
     sim.cluster.crash(n4)
     n4.start()
-    assert is_walking(n4)
+    assert is_fetching_snapshot(n4)
     assert sim.shows(n3, b"a gone")
     sim.until(lambda: sim.shows(n3, b"second"))
     sim.connect_only([n1, n2], [n4], [n3, n5])
@@ -134,14 +134,14 @@ def log_has_a_position_whose_row_was_removed(sim: SimulatedCluster) -> None:
 def store_row_of_unknown_leader(sim: SimulatedCluster) -> None:
     """Let n3 store a row that n4 wrote while n4 led. Then n3 gets a Purge of the leader n1.
 
-    An operator promoted n4 while it was cut off, and n4 crashed before it could send its write.
-    Messages from n3 to n1 are lost, so n1 does not learn that n4 has led.
+    An operator forced n4 to lead while it was cut off, and n4 crashed before it could send its
+    write. Messages from n3 to n1 are lost, so n1 does not learn that n4 has led.
     """
     n1, n2, n3, n4 = sim.cluster.hosts
     put(sim, n1, b"gone")
     sim.connect_only([n1, n2, n3], [n4])
     sim.run(5)  # until n4 misses its leader
-    assert sim.promote(n4) is Ending.ACKED
+    assert sim.force_leader(n4) is Ending.ACKED
     sim.cluster.write(n4, Put(NAMESPACE, b"foreign", b"value"))
     sim.cluster.crash(n4, share_kept=1)
     assert sim.shows(n4, b"foreign")
@@ -164,20 +164,20 @@ def replica_has_a_row_of_an_unknown_leader(sim: SimulatedCluster) -> None:
     store_row_of_unknown_leader(sim)
 
 
-def replica_with_such_a_row_abandons_a_walk(sim: SimulatedCluster) -> None:
-    """n3 has a row of n4, a leader that n1 does not know. It stores parts of a walk, crashes, and
-    gets the Purge of n1 again.
+def replica_with_such_a_row_abandons_a_snapshot(sim: SimulatedCluster) -> None:
+    """n3 has a row of n4, a leader that n1 does not know. It stores parts of a snapshot, crashes,
+    and gets the Purge of n1 again.
     """
     store_row_of_unknown_leader(sim)
     n1, n2, n3, n4 = sim.cluster.hosts
     assert sim.shows(n3, b"foreign")
     sim.connect_only([n1, n2, n3], [n4])
-    sim.until(lambda: is_walking(n3))
+    sim.until(lambda: is_fetching_snapshot(n3))
     sim.cluster.crash(n3)
     n3.start()
-    assert is_walking(n3)
+    assert is_fetching_snapshot(n3)
     assert sim.shows(n3, b"foreign")
-    sim.until(lambda: fence(n3) == fence(n1))
+    sim.until(lambda: gc_horizon(n3) == gc_horizon(n1))
 
 
 @dataclass(frozen=True, slots=True)
@@ -185,28 +185,28 @@ class Scenario:
     nodes: int
     run: Callable[[SimulatedCluster], None]
     claim: str  # the promise that the bug breaks
-    candidates: int = 1
+    voters: int = 1
 
 
 SCENARIOS = {
-    "fence above an open issuer": Scenario(
-        4, replaced_leader_has_acknowledged_a_write_alone, "C2", candidates=3
+    "GC horizon above an open issuer": Scenario(
+        4, replaced_leader_has_acknowledged_a_write_alone, "C2", voters=3
     ),
     "frame skips a missing row": Scenario(5, log_has_a_position_whose_row_was_removed, "C3"),
     "purge applied before its floor is reached": Scenario(
-        5, purge_arrives_before_the_log_below_it, "C2", candidates=3
+        5, purge_arrives_before_the_log_below_it, "C2", voters=3
     ),
     "purge ignores rows of unknown leaders": Scenario(
         4, replica_has_a_row_of_an_unknown_leader, "C1"
     ),
-    "abandoned walk keeps the fence of its peer": Scenario(
-        4, replica_with_such_a_row_abandons_a_walk, "C1"
+    "abandoned snapshot keeps the GC horizon of its peer": Scenario(
+        4, replica_with_such_a_row_abandons_a_snapshot, "C1"
     ),
 }
 
 
 # The default run tests only this bug, which loses an acknowledged write.
-QUICK = "fence above an open issuer"
+QUICK = "GC horizon above an open issuer"
 
 
 @pytest.mark.slow
@@ -223,7 +223,7 @@ def test_planted_purge_bug_breaks_a_promise_in_its_scenario(
     for host_type in (Host, PLANTED_BUGS[name]):
         sim = SimulatedCluster(
             scenario.nodes,
-            candidates=scenario.candidates,
+            voters=scenario.voters,
             settings=SETTINGS,
             host_type=host_type,
         )

@@ -31,11 +31,11 @@ def notices(host: Host) -> list[str]:
 
 
 def cluster_of(
-    nodes: int = 3, *, candidates: int = 1, drifts_ppm: tuple[int, ...] = ()
+    nodes: int = 3, *, voters: int = 1, drifts_ppm: tuple[int, ...] = ()
 ) -> SimulatedCluster:
     return SimulatedCluster(
         nodes,
-        candidates=candidates,
+        voters=voters,
         settings=SETTINGS,
         drifts_ppm=drifts_ppm,
         host_type=NoticeKeeper,
@@ -80,7 +80,7 @@ def test_returning_node_loses_keys_whose_tombstones_were_purged_meanwhile() -> N
         range(1, 30, 2)
     )
     assert sim.shows(away, b"new")
-    assert "walk_received" in notices(away)
+    assert "snapshot_received" in notices(away)
     sim.until(sim.cluster.is_purged)
     sim.assert_recovered()
 
@@ -110,21 +110,21 @@ def test_two_returning_nodes_do_not_revive_deleted_keys() -> None:
     sim.until(sim.cluster.is_purged)
 
 
-def test_missing_candidate_delays_only_purging() -> None:
-    sim = cluster_of(candidates=3)
-    leader, candidate = sim.node(1), sim.node(2)
+def test_missing_voter_delays_only_purging() -> None:
+    sim = cluster_of(voters=3)
+    leader, voter = sim.node(1), sim.node(2)
     assert sim.put(leader, b"key", b"value") is Ending.ACKED
-    sim.cluster.crash(candidate)
+    sim.cluster.crash(voter)
     assert sim.delete(leader, b"key") is Ending.ACKED
     sim.run(60)
     with leader.disk.store.read() as txn:
         assert txn.tombstones == 1
     assert log_length(leader) == 0, "the log is not kept for a node that is down"
     assert sim.put(sim.node(3), b"other", b"value") is Ending.ACKED
-    candidate.start()
+    voter.start()
     sim.until(sim.cluster.is_purged)
     sim.assert_recovered()
-    assert not sim.shows(candidate, b"key")
+    assert not sim.shows(voter, b"key")
 
 
 def test_older_version_of_a_deposed_leader_does_not_return_after_a_purge() -> None:
@@ -132,7 +132,7 @@ def test_older_version_of_a_deposed_leader_does_not_return_after_a_purge() -> No
 
     When n4 returns, the other nodes have purged the tombstone of the key.
     """
-    sim = cluster_of(4, candidates=3)
+    sim = cluster_of(4, voters=3)
     old, new, other, late = (sim.node(number) for number in (1, 2, 3, 4))
     cut = sim.cluster.cut_off([old, late])
     assert sim.put(old, b"key", b"of the deposed leader") is Ending.UNKNOWN
@@ -155,14 +155,14 @@ def test_older_version_of_a_deposed_leader_does_not_return_after_a_purge() -> No
     sim.until(sim.cluster.is_purged)
 
 
-def test_promoted_leader_purges_only_after_it_has_met_the_old_one() -> None:
+def test_forced_leader_purges_only_after_it_has_met_the_old_one() -> None:
     """The old leader writes while it is cut off. No Purge may pass its acknowledged write."""
     sim = cluster_of()
     old, new = sim.node(1), sim.node(2)
     assert sim.put(old, b"gone", b"value") is Ending.ACKED
     cut = sim.cluster.cut_off([old])
     sim.run(5)
-    assert sim.promote(new) is Ending.ACKED
+    assert sim.force_leader(new) is Ending.ACKED
     assert sim.put(old, b"kept", b"of the old leader") is Ending.ACKED
     assert sim.delete(new, b"gone") is Ending.ACKED
     sim.run(20)
@@ -295,18 +295,18 @@ def test_clocks_that_are_a_day_ahead_are_reported_and_stamps_never_go_back() -> 
     sim.assert_recovered()
 
 
-def test_node_whose_clock_is_a_day_ahead_is_promoted_only_after_a_correction() -> None:
+def test_node_whose_clock_is_a_day_ahead_is_forced_to_lead_only_after_a_correction() -> None:
     sim = cluster_of()
     new = sim.node(2)
     new.clock_offset_ms = DAY_MS
     sim.run(5)
     sim.cluster.crash(sim.node(1))
     sim.run(5)
-    assert sim.promote(new) is Ending.REFUSED
+    assert sim.force_leader(new) is Ending.REFUSED
     assert sim.put(sim.node(3), b"key", b"value") is Ending.REFUSED
     new.clock_offset_ms = 0
     sim.run(5)
-    assert sim.promote(new) is Ending.ACKED
+    assert sim.force_leader(new) is Ending.ACKED
     sim.run(1)
     assert sim.put(sim.node(3), b"key", b"value") is Ending.ACKED
     sim.node(1).start()
@@ -367,7 +367,7 @@ def test_replica_paused_for_a_minute_keeps_no_deleted_or_expired_key() -> None:
     sim.until(sim.cluster.is_purged)
 
 
-def test_version_below_the_fence_counts_as_covered() -> None:
+def test_version_below_the_gc_horizon_counts_as_covered() -> None:
     """A reader that waits for a purged version gets an answer, although no row has that version."""
     sim = cluster_of()
     leader = sim.node(1)
@@ -381,5 +381,5 @@ def test_version_below_the_fence_counts_as_covered() -> None:
     assert answers == [Outcome(Ending.ACKED, version=top)]
     with sim.node(3).disk.store.read() as txn:
         assert txn.vector.covers(top)
-        assert version_stamp(txn.vector.fence) > version_stamp(top)
+        assert version_stamp(txn.vector.gc_horizon) > version_stamp(top)
     sim.assert_recovered()

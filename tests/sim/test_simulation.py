@@ -16,7 +16,7 @@ from kvp2p.sim.faults.all_faults import FAULTS, SCENARIOS
 from kvp2p.sim.faults.nemesis import FaultPlan
 from kvp2p.sim.history import from_line, to_line
 from kvp2p.sim.host import Host, Machine
-from kvp2p.sim.run_plan import CANDIDATES, HISTORY_BYTES, MANY_NODES, NODES, RunPlan, draw_plan
+from kvp2p.sim.run_plan import HISTORY_BYTES, MANY_NODES, NODES, VOTERS, RunPlan, draw_plan
 from kvp2p.sim.seeds import Seeds
 from kvp2p.sim.simulation import ACKED_MIN, Report, Simulation
 from kvp2p.sim.workload import WorkloadPlan
@@ -68,12 +68,12 @@ def test_seeds_cover_every_fault_and_cluster_size() -> None:
     assert {plan.cluster.nodes for plan in plans} == {*NODES, MANY_NODES}
     assert {plan.cluster.network.is_encoded for plan in plans} == {True, False}
     assert {plan.cluster.history_bytes_max for plan in plans} == {*HISTORY_BYTES}
-    assert {plan.cluster.candidates for plan in plans} == {*CANDIDATES}
+    assert {plan.cluster.voters for plan in plans} == {*VOTERS}
 
 
 @pytest.mark.slow
 def test_watchers_of_a_calm_cluster_get_every_write_without_a_reset() -> None:
-    cluster, workload = ClusterPlan(candidates=3), WorkloadPlan(keys=4, bulk_share=0.3)
+    cluster, workload = ClusterPlan(voters=3), WorkloadPlan(keys=4, bulk_share=0.3)
     report = Simulation(1, plan=RunPlan(cluster, workload, (), 12.0)).run()
     assert report.is_good, explain(report)
     watching = Counter(report.figures.watching)

@@ -42,7 +42,7 @@ def standing(store: MemoryStore | LmdbStore) -> StoreState:
 
 
 def test_real_store_and_simulated_store_have_the_same_state(tmp_path: Path) -> None:
-    with LmdbStore.create(tmp_path / "store", IDENTITY, complete=True) as store:
+    with LmdbStore.create(tmp_path / "store", IDENTITY, bootstrapped=True) as store:
         on_disk = standing(store)
     assert on_disk == standing(MemoryStore(IDENTITY))
     assert on_disk.state_hash == on_disk.recount

@@ -156,8 +156,8 @@ class _Generator:
 
     def purge(self) -> PurgeBatch:
         """Remove the tombstones and expired rows of the former leader, whose log has ended."""
-        fence = make_version(1, Stamp(self.other_stamp), OTHER)
-        return PurgeBatch(2, OWN, Stamp(self.stamp), self.vector(), fence, EXPIRES_AT, 8)
+        gc_horizon = make_version(1, Stamp(self.other_stamp), OTHER)
+        return PurgeBatch(2, OWN, Stamp(self.stamp), self.vector(), gc_horizon, EXPIRES_AT, 8)
 
 
 def draw_batches(seed: int) -> Iterator[Batch]:

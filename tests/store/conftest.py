@@ -26,7 +26,7 @@ def store(request: pytest.FixtureRequest, tmp_path: Path, identity: Identity) ->
     """An empty store. Each test with this fixture runs on both kinds of stores."""
     made: Store
     if request.param == "lmdb":
-        made = LmdbStore.create(tmp_path / "store", identity, complete=True)
+        made = LmdbStore.create(tmp_path / "store", identity, bootstrapped=True)
     else:
         made = MemoryStore(identity)
     yield made

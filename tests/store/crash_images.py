@@ -102,7 +102,7 @@ def record(directory: Path, shim: Path, seed: int, batches: int) -> Recording:
 
 def _record(directory: Path, trace: Path, seed: int, batches: int) -> None:
     states = []
-    with LmdbStore.create(directory, IDENTITY, complete=True, map_bytes=MAP_BYTES) as store:
+    with LmdbStore.create(directory, IDENTITY, bootstrapped=True, map_bytes=MAP_BYTES) as store:
         states.append(_state(store))
         add_mark(trace, ACKNOWLEDGED, 0)
         for number, batch in enumerate(islice(draw_batches(seed), batches), 1):

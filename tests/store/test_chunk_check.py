@@ -31,7 +31,7 @@ Found = list[tuple[str, NamespaceId | None, bytes | None]]
 @pytest.fixture
 def store(tmp_path: Path) -> Iterator[LmdbStore]:
     """A store with a large value, a row that lacks its chunks, and a tombstone."""
-    with LmdbStore.create(tmp_path / "store", IDENTITY, complete=True) as store:
+    with LmdbStore.create(tmp_path / "store", IDENTITY, bootstrapped=True) as store:
         operations: tuple[Operation, ...] = (
             CreateNamespace(SPACE, IDENTITY.account, "one"),
             Put(SPACE, b"large", CHUNK_LIST, is_chunked=True),
@@ -158,7 +158,7 @@ def test_references_are_not_compared_across_transactions(
 
 
 def test_check_of_an_index_ends_although_the_index_keeps_growing(tmp_path: Path) -> None:
-    with LmdbStore.create(tmp_path / "store", IDENTITY, complete=True) as store:
+    with LmdbStore.create(tmp_path / "store", IDENTITY, bootstrapped=True) as store:
         for batch in islice(draw_batches(2), 40):
             apply(store, batch)
         check, stamp = StoreCheck(), 1_000_000

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from kvp2p.core.data.entry import STATE_HASH_MASK, Kind, encode_row, is_tombstone, row_state_hash
-from kvp2p.core.data.messages import Frame, WalkPart
+from kvp2p.core.data.messages import Frame, SnapshotPart
 from kvp2p.core.data.operations import CreateNamespace, Delete, DeleteNamespace, Operation, Put
 from kvp2p.core.data.system_rows import namespace_key
 from kvp2p.core.data.vector import VersionVector
@@ -15,8 +15,8 @@ from kvp2p.core.transaction.apply import apply_batch, state_hash_seed
 from kvp2p.core.transaction.batches import (
     FrameBatch,
     NamespaceSweep,
+    SnapshotBatch,
     StampedWrite,
-    WalkBatch,
     WriteGroup,
 )
 from kvp2p.core.transaction.store_port import NamespaceTotals
@@ -60,7 +60,7 @@ def store(tmp_path: Path) -> Iterator[LmdbStore]:
     """A store with short, long, expiring and deleted keys, and a deleted namespace that still has
     rows.
     """
-    with LmdbStore.create(tmp_path / "store", IDENTITY, complete=True) as store:
+    with LmdbStore.create(tmp_path / "store", IDENTITY, bootstrapped=True) as store:
         writes = tuple(
             StampedWrite(Stamp(stamp), (one,)) for stamp, one in enumerate(OPERATIONS, 1)
         )
@@ -120,7 +120,7 @@ DAMAGES: dict[str, tuple[Damaging, list[tuple[str, NamespaceId | None, bytes | N
     ),
     "row with a version above the vector": (
         lambda writer: writer._tables.put(ROWS, SPACE + b"plain", row(99)),
-        [("row_above_vector", SPACE, b"plain"), ("totals", SPACE, None)],
+        [("uncovered_row", SPACE, b"plain"), ("totals", SPACE, None)],
     ),
     "missing marker of a long key": (
         lambda writer: writer._tables.delete(ROWS, (SPACE + LONG)[:511]),
@@ -152,11 +152,11 @@ DAMAGES: dict[str, tuple[Damaging, list[tuple[str, NamespaceId | None, bytes | N
     ),
     "position above the vector": (
         lambda writer: writer._tables.put(LOG, position(99), SPACE + b"plain"),
-        [("position_above_vector", SPACE, b"plain")],
+        [("uncovered_position", SPACE, b"plain")],
     ),
     "position of an unknown issuer": (
         lambda writer: writer._tables.put(LOG, OTHER + position(3)[8:], SPACE + b"plain"),
-        [("position_above_vector", SPACE, b"plain")],
+        [("uncovered_position", SPACE, b"plain")],
     ),
     "position with an unknown key": (
         lambda writer: writer._tables.put(LOG, position(3), SPACE + b"nothing"),
@@ -205,7 +205,7 @@ def test_check_reports_each_kind_of_damage_with_its_key(store: LmdbStore, name: 
     "seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.long) for seed in (2, 3, 4))]
 )
 def test_check_reports_no_damage_after_any_batch(tmp_path: Path, seed: int) -> None:
-    with LmdbStore.create(tmp_path / "store", IDENTITY, complete=True) as store:
+    with LmdbStore.create(tmp_path / "store", IDENTITY, bootstrapped=True) as store:
         for batch in islice(draw_batches(seed), 150):
             apply(store, batch)
             assert check_store(store.directory) == []
@@ -239,7 +239,7 @@ def test_check_in_slices_finds_the_same_damage_as_in_one_transaction(store: Lmdb
 def test_check_reports_no_damage_when_the_store_changes_between_slices(
     tmp_path: Path, bytes_max: int
 ) -> None:
-    with LmdbStore.create(tmp_path / "store", IDENTITY, complete=True) as store:
+    with LmdbStore.create(tmp_path / "store", IDENTITY, bootstrapped=True) as store:
         batches = draw_batches(11)
         for batch in islice(batches, 60):
             apply(store, batch)
@@ -302,19 +302,19 @@ def test_position_without_a_row_is_valid_when_the_log_cannot_serve_it(store: Lmd
         writer.set_totals(SPACE, recounted(writer))
     assert what(check_store(store.directory)) == [("position_without_row", SPACE, b"plain")]
     facts: list[Damaging] = [
-        lambda writer: writer.set_log_floor(VersionVector([make_version(2, Stamp(3), OWN)])),
-        lambda writer: writer.set_above(VersionVector([make_version(3, Stamp(3), OTHER)])),
+        lambda writer: writer.set_log_start(VersionVector([make_version(2, Stamp(3), OWN)])),
+        lambda writer: writer.set_uncovered(VersionVector([make_version(3, Stamp(3), OTHER)])),
         lambda writer: writer.set_vector(VersionVector((), make_version(3, Stamp(1), OTHER))),
     ]
     for change in facts:
         with store.write() as writer:
-            before = (writer.vector, writer.log_floor, writer.above)
+            before = (writer.vector, writer.log_start, writer.uncovered)
             change(writer)
         assert check_store(store.directory) == []
         with store.write() as writer:
             writer.set_vector(before[0])
-            writer.set_log_floor(before[1])
-            writer.set_above(before[2])
+            writer.set_log_start(before[1])
+            writer.set_uncovered(before[2])
 
 
 def recounted(writer: StoreWriteTransaction) -> NamespaceTotals:
@@ -325,17 +325,17 @@ def recounted(writer: StoreWriteTransaction) -> NamespaceTotals:
     )
 
 
-def test_positions_of_an_unknown_issuer_are_covered_only_below_a_fence(
+def test_positions_of_an_unknown_issuer_are_covered_only_below_a_gc_horizon(
     store: LmdbStore,
 ) -> None:
     with store.write() as writer:
         writer._tables.put(LOG, position(99), SPACE + b"plain")
         writer._tables.put(LOG, OTHER + position(3)[8:], SPACE + b"plain")
-    assert ("position_above_vector", SPACE, b"plain") in what(check_store(store.directory))
+    assert ("uncovered_position", SPACE, b"plain") in what(check_store(store.directory))
     with store.write() as writer:
         writer.set_vector(VersionVector((), make_version(9, Stamp(60), OTHER)))
     assert check_store(store.directory) == [], (
-        "no issuer is in the vector any more, so the fence covers both positions"
+        "no issuer is in the vector any more, so the GC horizon covers both positions"
     )
 
 
@@ -356,14 +356,14 @@ def test_tombstone_of_a_namespace_is_valid_with_a_newer_position_in_the_log(
     assert check_store(store.directory) == []
 
 
-def test_check_reports_no_damage_during_a_walk(tmp_path: Path) -> None:
-    with LmdbStore.create(tmp_path / "store", IDENTITY, complete=False) as store:
+def test_check_reports_no_damage_during_a_snapshot(tmp_path: Path) -> None:
+    with LmdbStore.create(tmp_path / "store", IDENTITY, bootstrapped=False) as store:
         vector = VersionVector([make_version(2, Stamp(9), OWN)])
-        part = WalkPart(1, None, (SPACE, b"plain"), ((SPACE, b"plain", row(3)),), vector)
-        apply(store, WalkBatch(part, None))
+        part = SnapshotPart(1, None, (SPACE, b"plain"), ((SPACE, b"plain", row(3)),), vector)
+        apply(store, SnapshotBatch(part, None))
         assert check_store(store.directory) == []
-        end = WalkPart(1, part.upto, None, ((SPACE, b"z", row(4)),), vector)
-        apply(store, WalkBatch(end, vector))
+        end = SnapshotPart(1, part.upto, None, ((SPACE, b"z", row(4)),), vector)
+        apply(store, SnapshotBatch(end, vector))
         assert check_store(store.directory) == []
 
 

@@ -72,8 +72,8 @@ class Boom(Exception):
 def test_new_store_has_its_identity_and_no_rows(store: Store, identity: Identity) -> None:
     with store.read() as transaction:
         assert transaction.identity == identity
-        assert transaction.vector == transaction.log_floor == transaction.above == EMPTY_VECTOR
-        assert transaction.complete is True
+        assert transaction.vector == transaction.log_start == transaction.uncovered == EMPTY_VECTOR
+        assert transaction.bootstrapped is True
         assert transaction.designation is transaction.promise is None
         assert transaction.disk == FIRST_DISK
         assert transaction.restored is transaction.leads_alone is False
@@ -96,10 +96,10 @@ def test_facts_are_visible_to_the_writer_and_to_later_transactions(store: Store)
     totals = NamespaceTotals(2**128 - 1, 2**63, 5)
     with store.write() as writer:
         writer.set_vector(vector)
-        writer.set_log_floor(vector.raised(make_version(2**31, Stamp(1), Issuer(b"issuer-3"))))
-        writer.set_above(EMPTY_VECTOR)
-        writer.set_complete(False)
-        writer.set_walk_fence(Version(b"g" * 20))
+        writer.set_log_start(vector.raised(make_version(2**31, Stamp(1), Issuer(b"issuer-3"))))
+        writer.set_uncovered(EMPTY_VECTOR)
+        writer.set_bootstrapped(False)
+        writer.set_snapshot_gc_horizon(Version(b"g" * 20))
         writer.set_restored(True)
         writer.set_leads_alone(True)
         writer.set_disk(DiskId(b"new disk"))
@@ -113,10 +113,10 @@ def test_facts_are_visible_to_the_writer_and_to_later_transactions(store: Store)
     for opened in (store.read, store.write):
         with opened() as transaction:
             assert transaction.vector == vector
-            assert dict(transaction.log_floor.items()).get(Issuer(b"issuer-3"), 0) == 1
-            assert transaction.above == EMPTY_VECTOR
-            assert transaction.complete is False
-            assert transaction.walk_fence == Version(b"g" * 20)
+            assert dict(transaction.log_start.items()).get(Issuer(b"issuer-3"), 0) == 1
+            assert transaction.uncovered == EMPTY_VECTOR
+            assert transaction.bootstrapped is False
+            assert transaction.snapshot_gc_horizon == Version(b"g" * 20)
             assert transaction.restored is transaction.leads_alone is True
             assert transaction.disk == b"new disk"
             assert (transaction.designation, transaction.promise) == (designation, promise)
@@ -380,11 +380,11 @@ def test_readers_in_other_threads_see_complete_transactions(
     assert inconsistent == []
 
 
-def test_snapshot_of_a_memory_store_is_independent(identity: Identity, make_row: MakeRow) -> None:
+def test_copy_of_a_memory_store_is_independent(identity: Identity, make_row: MakeRow) -> None:
     store = MemoryStore(identity)
     with store.write() as writer:
         writer.put_row(FIRST, b"a", make_row(b"a"))
-    copy = store.snapshot()
+    copy = store.copy()
     for changed, value in ((store, b"b"), (copy, b"c")):
         with changed.write() as writer:
             writer.put_row(FIRST, value, make_row(value))
@@ -400,5 +400,5 @@ def test_memory_store_rejects_a_second_write_transaction(identity: Identity) -> 
     with store.write(), pytest.raises(LocalProtocolError), store.write():
         raise AssertionError("two writers")
     with store.write() as writer:
-        writer.set_complete(True)
+        writer.set_bootstrapped(True)
     assert store.reader_check() == 0

@@ -15,7 +15,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvp2p import Replica, master_key
-from kvp2p.core.data.entry import Kind, encode_row, row_digest_holds
+from kvp2p.core.data.entry import Kind, encode_row, row_checksum_holds
 from kvp2p.core.data.messages import KeyedRow
 from kvp2p.core.transaction.apply import apply_batch
 from kvp2p.errors import StoreCorrupt, StoreFormatError
@@ -74,7 +74,7 @@ def master(tmp_path: Path) -> MasterKey:
 @pytest.fixture
 def store(tmp_path: Path) -> Iterator[LmdbStore]:
     """A plain store with entries in all tables."""
-    with LmdbStore.create(tmp_path / "store", IDENTITY, complete=True) as store:
+    with LmdbStore.create(tmp_path / "store", IDENTITY, bootstrapped=True) as store:
         fill(store, *EXAMPLE)
         yield store
 
@@ -146,7 +146,7 @@ def test_writes_during_the_encryption_have_the_same_effect_as_in_a_plain_store(
     batches, more = draw_batches(EXAMPLE[0]), draw_batches(EXAMPLE[0])
     for series in (batches, more):
         list(islice(series, EXAMPLE[1]))
-    with LmdbStore.create(tmp_path / "plain", IDENTITY, complete=True) as plain:
+    with LmdbStore.create(tmp_path / "plain", IDENTITY, bootstrapped=True) as plain:
         fill(plain, *EXAMPLE)
 
         def write() -> None:
@@ -197,7 +197,7 @@ def test_file_has_no_old_values_after_the_encryption(
 ) -> None:
     monkeypatch.setattr(encryption, "ENCRYPTION_SLICE_BYTES", slice_bytes)
     directory = tmp_path / "store"
-    with LmdbStore.create(directory, IDENTITY, complete=True) as store:
+    with LmdbStore.create(directory, IDENTITY, bootstrapped=True) as store:
         for seed in range(3):  # rows that are replaced leave free pages
             with store.write() as writer:
                 for number in range(rows):
@@ -258,7 +258,7 @@ def test_replica_reads_plain_converted_and_new_values(
     tmp_path: Path, master: MasterKey, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(encryption, "ENCRYPTION_SLICE_BYTES", 20_000)
-    with LmdbStore.create(tmp_path / "store", IDENTITY, complete=True) as store:
+    with LmdbStore.create(tmp_path / "store", IDENTITY, bootstrapped=True) as store:
         fill(store, *EXAMPLE)
         with Replica(tmp_path, now=lambda: 0.0) as replica:
 
@@ -376,7 +376,7 @@ def test_damaged_namespace_does_not_hide_the_others(store: LmdbStore, master: Ma
         found = dict(reader.rows(SYSTEM_NAMESPACE))
     assert len(found) == len(system_rows)
     assert found[full_key[16:]] == UNREADABLE_ROW
-    assert not row_digest_holds(UNREADABLE_ROW)
+    assert not row_checksum_holds(UNREADABLE_ROW)
 
 
 def test_node_can_replace_a_damaged_row(store: LmdbStore, master: MasterKey) -> None:
@@ -426,7 +426,7 @@ def test_secret_field_is_encrypted_and_other_fields_are_not(
 
 
 def test_new_store_can_be_encrypted_from_its_first_row(tmp_path: Path, master: MasterKey) -> None:
-    with LmdbStore.create(tmp_path / "store", IDENTITY, complete=True) as store:
+    with LmdbStore.create(tmp_path / "store", IDENTITY, bootstrapped=True) as store:
         encrypt_new_store(store, master)
         fill(store, 1, 40)
         with store.read() as reader:
@@ -566,7 +566,7 @@ def test_interrupted_overwriting_can_be_finished_on_a_full_disk(
     tmp_path: Path, master: MasterKey
 ) -> None:
     free = [1 << 30]
-    LmdbStore.create(tmp_path / "store", IDENTITY, complete=True).close()
+    LmdbStore.create(tmp_path / "store", IDENTITY, bootstrapped=True).close()
     with LmdbStore.open(tmp_path / "store", free=lambda: free[0]) as store:
         fill(store, *EXAMPLE)
         progress = begin(store, [master])

@@ -87,7 +87,7 @@ class Follower:
 @pytest.fixture
 def node(tmp_path: Path, identity: Identity) -> Iterator[Follower]:
     """A replica with the namespace `things`."""
-    with LmdbStore.create(tmp_path / "store", identity, complete=True) as store:
+    with LmdbStore.create(tmp_path / "store", identity, bootstrapped=True) as store:
         made = Follower(store, tmp_path)
         yield made
         made.replica.close()
@@ -126,15 +126,15 @@ def test_old_value_is_visible_until_all_chunks_of_the_new_one_arrive(
             row = view.shown_row(SPACE, key)
             assert row is not None
             assert row[12:32] == old.version
-            assert not view.has_whole(version)
-            assert view.has_whole(old.version)
+            assert not view.has_all_chunks(version)
+            assert view.has_all_chunks(old.version)
         node.pull(LARGE, index)
     assert node.replica.get("things", key) == LARGE
     (listed,) = node.replica.list("things").keys
     assert (listed.metadata, listed.version) == (b'"new"', version)
     with node.replica.view() as view:
-        assert view.has_whole(version)
-        assert not view.has_whole(make_version(1, Stamp(node.stamp + 1), ISSUER))
+        assert view.has_all_chunks(version)
+        assert not view.has_all_chunks(make_version(1, Stamp(node.stamp + 1), ISSUER))
 
 
 def test_new_key_is_not_visible_until_all_its_chunks_arrive(node: Follower) -> None:
@@ -254,18 +254,18 @@ def test_view_reports_a_version_as_missing_when_a_pending_row_replaced_it(
     with node.store.write() as writer:
         apply_batch(writer, FrameBatch(frame))
     with node.replica.view() as view:
-        assert not view.has_whole(make_version(1, first, ISSUER))
-        assert view.has_whole(make_version(1, Stamp(node.stamp), ISSUER))
+        assert not view.has_all_chunks(make_version(1, first, ISSUER))
+        assert view.has_all_chunks(make_version(1, Stamp(node.stamp), ISSUER))
     node.pull(LARGE, 0, 1, 2)
     with node.replica.view() as view:
-        assert view.has_whole(make_version(1, first, ISSUER))
+        assert view.has_all_chunks(make_version(1, first, ISSUER))
 
 
 def test_view_reports_a_version_as_missing_when_there_are_many_pending_rows(node: Follower) -> None:
     before = make_version(1, Stamp(node.stamp), ISSUER)
     for number in range(17):
         with node.replica.view() as view:
-            assert view.has_whole(before)
+            assert view.has_all_chunks(before)
         node.receive(b"%d" % number, LARGE)
     with node.replica.view() as view:
-        assert not view.has_whole(before)
+        assert not view.has_all_chunks(before)

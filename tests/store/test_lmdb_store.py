@@ -35,7 +35,7 @@ GIBIBYTES = 1 << 30
 @pytest.fixture
 def directory(tmp_path: Path, identity: Identity) -> Path:
     """The directory of a closed store."""
-    LmdbStore.create(tmp_path / "store", identity, complete=False).close()
+    LmdbStore.create(tmp_path / "store", identity, bootstrapped=False).close()
     return tmp_path / "store"
 
 
@@ -68,7 +68,7 @@ def test_reopened_store_has_all_committed_data(
 ) -> None:
     designation = Designation(1, ISSUER, NodeId(b"n" * 16))
     with LmdbStore.create(
-        tmp_path / "deep" / "store", identity, complete=True, designation=designation
+        tmp_path / "deep" / "store", identity, bootstrapped=True, designation=designation
     ) as store:
         with store.write() as writer:
             for key in (b"\x00", b"k" * 512, b"\xff"):
@@ -82,7 +82,7 @@ def test_reopened_store_has_all_committed_data(
         ):
             assert reader.identity == identity
             assert reader.designation == designation
-            assert reader.complete is True
+            assert reader.bootstrapped is True
             assert [key for key, _ in reader.rows(SPACE)] == [b"\x00", b"k" * 512, b"\xff"]
             assert reader.vector == VersionVector([make_version(1, Stamp(3), ISSUER)])
 
@@ -92,7 +92,7 @@ def test_creating_a_store_does_not_overwrite_another(directory: Path, identity: 
         LmdbStore.create(
             directory,
             Identity(identity.cluster, identity.account, identity.node, "n2"),
-            complete=True,
+            bootstrapped=True,
         )
     with LmdbStore.open(directory) as store, store.read() as reader:
         assert reader.identity.name == "n1"
@@ -105,7 +105,7 @@ def test_interrupted_creation_can_be_repeated(tmp_path: Path, identity: Identity
         with pytest.raises(StoreError, match="not complete") as caught:
             LmdbStore.open(tmp_path, readonly=readonly)
         assert not isinstance(caught.value, StoreFormatError)
-    with LmdbStore.create(tmp_path, identity, complete=True) as store, store.read() as reader:
+    with LmdbStore.create(tmp_path, identity, bootstrapped=True) as store, store.read() as reader:
         assert reader.identity == identity
 
 
@@ -126,7 +126,7 @@ def test_error_for_a_missing_store_names_the_command_that_creates_one(tmp_path: 
 def test_unusable_path_raises_a_store_error(tmp_path: Path, identity: Identity) -> None:
     (tmp_path / "file").write_text("")
     with pytest.raises(StoreError, match="no store can be created"):
-        LmdbStore.create(tmp_path / "file" / "store", identity, complete=True)
+        LmdbStore.create(tmp_path / "file" / "store", identity, bootstrapped=True)
     with pytest.raises(StoreError):
         LmdbStore.open(tmp_path / "file" / "store")
 
@@ -208,7 +208,7 @@ def test_reader_process_sees_committed_data_only(
     map_bytes = 1 << 30
     directory = tmp_path / "store"
     with (
-        LmdbStore.create(directory, identity, complete=True, map_bytes=map_bytes) as store,
+        LmdbStore.create(directory, identity, bootstrapped=True, map_bytes=map_bytes) as store,
         start_process(READER, directory) as process,
     ):
         assert line_of(process) == "ready"
@@ -299,7 +299,7 @@ def test_replaced_file_is_detected(directory: Path, tmp_path: Path, identity: Id
         with pytest.raises(StoreError, match="removed or replaced"):
             store.check_in_place()
         other = Identity(identity.cluster, identity.account, identity.node, "n2")
-        with LmdbStore.create(directory, other, complete=True) as new:
+        with LmdbStore.create(directory, other, bootstrapped=True) as new:
             with pytest.raises(StoreError, match="removed or replaced"):
                 store.check_in_place()
             new.check_in_place()
@@ -317,18 +317,20 @@ def test_only_readers_with_views_return_memoryviews(directory: Path, make_row: M
                 assert isinstance(reader.row(SPACE, key), bytes)
                 view: object = viewer.row(SPACE, key)
                 assert isinstance(view, memoryview)
-            walked: list[tuple[bytes, object]] = list(viewer.rows(SPACE))
-            assert [(key, bytes(row)) for key, row in walked if isinstance(row, memoryview)] == [
+            fetched: list[tuple[bytes, object]] = list(viewer.rows(SPACE))
+            assert [(key, bytes(row)) for key, row in fetched if isinstance(row, memoryview)] == [
                 (b"a", make_row(b"a")),
                 (b"k" * 512, make_row(b"k" * 512)),
             ]
-            assert all(isinstance(key, bytes) for key, _ in walked)
+            assert all(isinstance(key, bytes) for key, _ in fetched)
 
 
 def test_full_map_raises_store_full_and_changes_nothing(
     tmp_path: Path, identity: Identity, make_row: MakeRow
 ) -> None:
-    with LmdbStore.create(tmp_path / "store", identity, complete=True, map_bytes=1 << 20) as store:
+    with LmdbStore.create(
+        tmp_path / "store", identity, bootstrapped=True, map_bytes=1 << 20
+    ) as store:
         with store.write() as writer:
             writer.put_row(SPACE, b"kept", make_row(b"kept"))
         with pytest.raises(StoreFull, match="map"), store.write() as writer:

@@ -109,6 +109,6 @@ def stores(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Store]:
     identity = Identity(ClusterId(b"c" * 16), AccountId(b"a" * 16), NodeId(b"n" * 16), "n1")
     directory = tmp_path_factory.mktemp("order") / "store"
     return {
-        "lmdb": LmdbStore.create(directory, identity, complete=True),
+        "lmdb": LmdbStore.create(directory, identity, bootstrapped=True),
         "memory": MemoryStore(identity),
     }

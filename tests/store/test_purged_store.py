@@ -67,8 +67,10 @@ class Leader:
         with self.store.read() as txn:
             floor = txn.vector
         self.stamp += 1
-        fence = make_version(1, Stamp(self.stamp), NOBODY)
-        return self.apply(PurgeBatch(1, ISSUER, Stamp(self.stamp), floor, fence, before_s, 1_000))
+        gc_horizon = make_version(1, Stamp(self.stamp), NOBODY)
+        return self.apply(
+            PurgeBatch(1, ISSUER, Stamp(self.stamp), floor, gc_horizon, before_s, 1_000)
+        )
 
     def trim(self) -> BatchResult:
         with self.store.read() as txn:
@@ -162,7 +164,7 @@ def test_deleted_namespaces_leave_no_entries_after_a_purge(store: Store) -> None
         totals = txn.totals(SYSTEM_NAMESPACE)
         assert totals is not None
         assert (totals.rows, totals.live, totals.state_hash, txn.state_hash) == (0, 0, 0, 0)
-        assert txn.above == EMPTY_VECTOR
+        assert txn.uncovered == EMPTY_VECTOR
 
 
 def test_purged_key_can_be_written_deleted_and_purged_again(store: Store) -> None:

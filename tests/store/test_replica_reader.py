@@ -11,7 +11,7 @@ import pytest
 
 import kvp2p
 from kvp2p import Replica
-from kvp2p.core.data.entry import row_digest_holds
+from kvp2p.core.data.entry import row_checksum_holds
 from kvp2p.core.data.operations import (
     CreateNamespace,
     Delete,
@@ -70,7 +70,7 @@ class Node:
 @pytest.fixture
 def node(tmp_path: Path, identity: Identity) -> Iterator[Node]:
     """A node with the namespace `things`."""
-    store = LmdbStore.create(tmp_path / "store", identity, complete=True)
+    store = LmdbStore.create(tmp_path / "store", identity, bootstrapped=True)
     made = Node(store, tmp_path)
     made.write(CreateNamespace(SPACE, ACCOUNT, "things"))
     yield made
@@ -452,7 +452,7 @@ def test_view_has_one_state_and_a_generation_of_system_rows(node: Node) -> None:
 
 
 def test_new_store_has_no_namespaces(tmp_path: Path, identity: Identity) -> None:
-    with LmdbStore.create(tmp_path, identity, complete=False), Replica(tmp_path) as replica:
+    with LmdbStore.create(tmp_path, identity, bootstrapped=False), Replica(tmp_path) as replica:
         assert replica.namespaces() == ()
         with replica.view() as view:
             assert view.system_generation == b""
@@ -465,12 +465,12 @@ def test_find_with_verify_detects_a_damaged_row(node: Node) -> None:
     with node.store.write() as writer:
         row = writer.row(SPACE, b"key")
         assert row is not None
-        assert row_digest_holds(row)
+        assert row_checksum_holds(row)
         writer.put_row(SPACE, b"key", row[:-1] + b"E")
     found = node.replica.find("things", "key")
     assert found is not None
     assert found.value == b"valuE"
-    with pytest.raises(StoreCorrupt, match="does not match its digest"):
+    with pytest.raises(StoreCorrupt, match="does not match its checksum"):
         node.replica.find("things", "key", verify=True)
     node.put(b"sound")
     sound = node.replica.find("things", "sound", verify=True)
@@ -501,7 +501,7 @@ def test_missing_store_and_closed_replica_raise_store_errors(
 ) -> None:
     with pytest.raises(StoreError, match="kvp2p init"):
         Replica(tmp_path / "nothing")
-    with LmdbStore.create(tmp_path / "apart", identity, complete=True):
+    with LmdbStore.create(tmp_path / "apart", identity, bootstrapped=True):
         pass
     replica = Replica(tmp_path / "apart")
     replica.check()
@@ -526,7 +526,7 @@ def test_check_of_a_replica_detects_a_replaced_store(
     with pytest.raises(StoreError, match="open the store again"):
         node.replica.check()
     with (
-        LmdbStore.create(tmp_path / "store", identity, complete=True),
+        LmdbStore.create(tmp_path / "store", identity, bootstrapped=True),
         Replica(node.directory) as replica,
     ):
         replica.check()

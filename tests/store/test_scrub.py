@@ -24,7 +24,7 @@ KEYS = 500
 @pytest.fixture
 def store(tmp_path: Path) -> Iterator[LmdbStore]:
     """A store with 500 rows of 1 kB in the namespace "things"."""
-    with LmdbStore.create(tmp_path / "store", IDENTITY, complete=True) as store:
+    with LmdbStore.create(tmp_path / "store", IDENTITY, bootstrapped=True) as store:
         operations: list[Operation] = [CreateNamespace(SPACE, IDENTITY.account, "things")]
         operations += [Put(SPACE, b"%04d" % number, bytes(1_000)) for number in range(KEYS)]
         writes = tuple(
@@ -131,7 +131,7 @@ def test_scrub_reports_a_limited_number_of_damaged_places_and_counts_the_rest(
 def test_only_a_consistent_scrub_compares_totals_that_change(
     tmp_path: Path,
 ) -> None:
-    with LmdbStore.create(tmp_path / "store", IDENTITY, complete=True) as store:
+    with LmdbStore.create(tmp_path / "store", IDENTITY, bootstrapped=True) as store:
         batches = draw_batches(4)
         for batch in islice(batches, 60):
             apply(store, batch)

@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 
 from kvp2p.core.data.entry import row_value_at
-from kvp2p.core.data.messages import WalkPart, WalkRequest
+from kvp2p.core.data.messages import SnapshotPart, SnapshotRequest
 from kvp2p.core.data.operations import Put
 from kvp2p.core.data.system_rows import IssuerRow, encode_issuer
 from kvp2p.core.data.vector import VersionVector
-from kvp2p.core.transaction.batches import WalkBatch
+from kvp2p.core.transaction.batches import SnapshotBatch
 from kvp2p.errors import RequestError
 from kvp2p.ids import SYSTEM_NAMESPACE, Stamp, Version, make_version
 from kvp2p.limits import WATCH_POSITION_ISSUERS_MAX, WATCH_STEP_ROWS_MAX, WATCH_WAIT_SECONDS
@@ -193,9 +193,9 @@ def test_watcher_starts_over_when_its_node_has_copied_all_rows() -> None:
     follower = receive(new_store("b"), *log.frames)
     client = ready_client(follower)
     log.put(b"k")
-    (part,) = answer(log.store, WalkRequest(1, None))
-    assert isinstance(part, WalkPart)
-    apply(follower, WalkBatch(part, part.vector))
+    (part,) = answer(log.store, SnapshotRequest(1, None))
+    assert isinstance(part, SnapshotPart)
+    apply(follower, SnapshotBatch(part, part.vector))
     assert client.read() == ["reset", "put k v", "ready"]
 
 
@@ -222,7 +222,7 @@ def test_watcher_that_has_seen_a_lost_write_starts_over() -> None:
     assert client.read(NOW_S + WATCH_WAIT_SECONDS) == ["reset", "put k kept", "ready"]
     new.delete(b"other")
     new.purge()
-    assert late.read() == ["reset", "put k kept", "ready"], "the fence covers the lost write"
+    assert late.read() == ["reset", "put k kept", "ready"], "the GC horizon covers the lost write"
 
 
 def test_log_of_a_new_leader_waits_for_the_end_of_the_previous_log() -> None:

@@ -121,8 +121,8 @@ def test_restored_directory_waits_for_a_peer_or_leads_alone(backup: Path, tmp_pa
 def test_each_restored_directory_counts_as_a_new_disk(
     node: Created, backup: Path, tmp_path: Path
 ) -> None:
-    # A candidate with an older copy of its disk has forgotten its votes. So it must not count as a
-    # candidate before the leader has added it again.
+    # A voter with an older copy of its disk has forgotten its votes. So it must not count as a
+    # voter before the leader has added it again.
     restored = [restore_backup(backup, tmp_path / name).directory for name in ("one", "two")]
     assert len({disk_of(directory) for directory in (node.directory, *restored)}) == 3
 
@@ -160,7 +160,7 @@ def test_backup_during_writes_is_one_committed_state(node: Created, tmp_path: Pa
                     for name in (b"first", b"second"):
                         writer.put_row(SPACE, name, b"%d" % number + value)
                     writer.put_row(SPACE, b"row %d" % (number % 50), value)
-                    writer.set_log_floor(
+                    writer.set_log_start(
                         writer.vector.raised(make_version(9, Stamp(number), Issuer(b"issuer-9")))
                     )
                 number += 1
@@ -184,7 +184,7 @@ def test_backup_during_writes_is_one_committed_state(node: Created, tmp_path: Pa
             first, second = reader.row(SPACE, b"first"), reader.row(SPACE, b"second")
             assert first == second
             assert first is not None
-            assert int(first[: -len(value)]) == dict(reader.log_floor.items())[Issuer(b"issuer-9")]
+            assert int(first[: -len(value)]) == dict(reader.log_start.items())[Issuer(b"issuer-9")]
             seen.append(int(first[: -len(value)]))
     assert seen == sorted(seen)
     assert seen[0] < seen[-1], "the store changed between the backups"

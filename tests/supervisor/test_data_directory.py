@@ -7,8 +7,8 @@ import pytest
 
 from kvp2p.config import load_config
 from kvp2p.core.data import system_rows
-from kvp2p.core.data.candidates import Seat
 from kvp2p.core.data.entry import decode_row
+from kvp2p.core.data.voters import VoterId
 from kvp2p.core.transaction.apply import summarize
 from kvp2p.errors import ConfigError, MasterKeyError
 from kvp2p.ids import SYSTEM_NAMESPACE, version_stamp
@@ -39,7 +39,7 @@ def test_first_node_is_the_leader_of_its_cluster(tmp_path: Path) -> None:
         with store.read() as txn:
             summary = summarize(txn)
         values = values_of(store)
-    assert summary.complete
+    assert summary.bootstrapped
     assert (summary.identity.cluster, summary.identity.node) == (
         created.cluster_id,
         created.node_id,
@@ -47,7 +47,7 @@ def test_first_node_is_the_leader_of_its_cluster(tmp_path: Path) -> None:
     assert (summary.identity.account, summary.identity.name) == (created.account_id, "n1")
     assert summary.designation is not None
     assert (summary.designation.term, summary.designation.node) == (1, created.node_id)
-    assert summary.candidates.sets == (frozenset({Seat(created.node_id)}),)
+    assert summary.voters.sets == (frozenset({VoterId(created.node_id)}),)
     (issuer,) = summary.issuers
     assert (issuer.node, issuer.term) == (created.node_id, 1)
     assert issuer.closed == dict(summary.vector.items()).get(issuer.issuer, 0), (
@@ -96,7 +96,7 @@ def test_new_member_is_empty_and_knows_the_keys_of_its_cluster(tmp_path: Path) -
     assert own is not None
     assert own.cluster_key == known.cluster_key
     assert own.private_key != known.private_key
-    assert not summary.complete
+    assert not summary.bootstrapped
     assert summary.designation is None
     assert summary.identity.cluster == first.cluster_id
 

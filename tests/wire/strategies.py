@@ -4,10 +4,10 @@ from hypothesis import strategies as st
 
 from kvp2p.core.data.entry import ChunkId, ChunkList, Kind, encode_chunk_list, encode_row
 from kvp2p.core.data.messages import (
+    Ack,
     ChunkMissing,
     ChunkPart,
     ChunkPull,
-    Confirmation,
     Designation,
     Digest,
     ElectionState,
@@ -23,8 +23,8 @@ from kvp2p.core.data.messages import (
     Purge,
     Roster,
     RowKey,
-    WalkPart,
-    WalkRequest,
+    SnapshotPart,
+    SnapshotRequest,
 )
 from kvp2p.core.data.operations import (
     JURISDICTIONS,
@@ -69,11 +69,11 @@ from kvp2p.wire.local_messages import (
     AwaitVersion,
     CloseIssuer,
     EndUpload,
+    ForceLeader,
     Hello,
     LocalMessage,
     LocalOutcome,
     MoveLeader,
-    Promote,
     Query,
     QueryAnswer,
     Readiness,
@@ -108,15 +108,17 @@ def vectors(draw: st.DrawFn) -> VersionVector:
 
 @st.composite
 def purges(draw: st.DrawFn, at: Version) -> Purge | None:
-    """Generate a Purge at the position `at`. Its fence is at most `at`, and above its base. Return
-    None if the drawn versions do not allow that.
+    """Generate a Purge at the position `at`. Its GC horizon is at most `at`, and above its base.
+    Return None if the drawn versions do not allow that.
     """
-    fences = sorted(
+    gc_horizons = sorted(
         {version for version in (draw(row_versions), draw(row_versions), at) if version <= at}
     )
-    if len(fences) < 2:
+    if len(gc_horizons) < 2:
         return None
-    return Purge(draw(st.binary(min_size=24, max_size=24)), draw(vectors()), fences[1], fences[0])
+    return Purge(
+        draw(st.binary(min_size=24, max_size=24)), draw(vectors()), gc_horizons[1], gc_horizons[0]
+    )
 
 
 chunk_ids = st.binary(min_size=32, max_size=32).map(ChunkId)
@@ -169,12 +171,12 @@ def frames(draw: st.DrawFn) -> Frame:
 
 
 @st.composite
-def walk_parts(draw: st.DrawFn) -> WalkPart:
+def snapshot_parts(draw: st.DrawFn) -> SnapshotPart:
     start, *inner, end = sorted(draw(st.sets(places, min_size=2, max_size=6)))
     part = tuple((namespace, key, draw(rows())) for namespace, key in inner)
     after = draw(st.sampled_from([None, start]))
     upto = draw(st.sampled_from([None, end]))
-    return WalkPart(draw(u64), after, upto, part, draw(vectors()), draw(vectors()))
+    return SnapshotPart(draw(u64), after, upto, part, draw(vectors()), draw(vectors()))
 
 
 @st.composite
@@ -247,10 +249,10 @@ digests = st.builds(
     vector=vectors(),
     state_hash=id16,
     comparable=st.booleans(),
-    log_floor=vectors(),
+    log_start=vectors(),
     designation=designations,
     leads=st.none() | issuers,
-    complete=st.booleans(),
+    bootstrapped=st.booleans(),
     wall_ms=st.integers(0, WALL_MS_MAX),
     clock_ms=st.integers(0, WALL_MS_MAX),
     visible=st.none() | vectors(),
@@ -270,11 +272,11 @@ def chunk_parts(draw: st.DrawFn) -> ChunkPart:
 messages: st.SearchStrategy[Message] = st.one_of(
     frames(),
     digests,
-    st.builds(Confirmation, issuers, stamps, stamps, u63),
+    st.builds(Ack, issuers, stamps, stamps, u63),
     st.builds(Pull, u32, issuers, stamps, st.integers(1, PULL_BYTES_MAX)),
     st.builds(PullEnd, issuers, stamps, st.booleans()),
-    st.builds(WalkRequest, u64, st.none() | row_keys),
-    walk_parts(),
+    st.builds(SnapshotRequest, u64, st.none() | row_keys),
+    snapshot_parts(),
     st.builds(Forward, u64, u63, operations, st.sampled_from(Acknowledge)),
     st.builds(ForwardOutcome, u64, outcomes),
     st.builds(Roster, st.lists(members, max_size=5).map(tuple), st.booleans()),
@@ -304,7 +306,7 @@ local_messages: st.SearchStrategy[LocalMessage] = st.one_of(
     st.builds(StageChunk, u64, u64, chunk_ids, st.binary(min_size=1, max_size=300)),
     st.builds(EndUpload, u64),
     st.builds(CloseIssuer, u64, issuers),
-    st.builds(Promote, u64),
+    st.builds(ForceLeader, u64),
     st.builds(MoveLeader, u64, nodes),
     st.builds(SetClock, u64, st.integers(-CLOCK_OFFSET_MS_MAX, CLOCK_OFFSET_MS_MAX)),
 )

@@ -14,7 +14,6 @@ from kvp2p.ids import (
     make_version,
 )
 from kvp2p.limits import (
-    CANDIDATES_MAX,
     CHUNK_BYTES,
     CHUNK_PART_BYTES,
     EXPIRES_AT_MAX,
@@ -24,9 +23,10 @@ from kvp2p.limits import (
     OPS_PER_WRITE_MAX,
     PULL_BYTES_MAX,
     ROW_VALUE_BYTES_MAX,
+    SNAPSHOT_PARTS_MAX,
     STAMP_MAX,
-    WALK_ABOVE_ISSUERS_MAX,
-    WALK_PARTS_MAX,
+    UNCOVERED_ISSUERS_MAX,
+    VOTERS_MAX,
     WALL_MS_MAX,
 )
 from kvp2p.wire.mesh_decoder import unpack_link
@@ -58,10 +58,10 @@ def digest(**changes: object) -> list[Any]:
         "vector": VECTOR,
         "state_hash": bytes(16),
         "comparable": True,
-        "log_floor": VECTOR,
+        "log_start": VECTOR,
         "designation": None,
     }
-    given |= {"leads": None, "complete": True, "wall_ms": 0, "clock_ms": 0, "visible": None}
+    given |= {"leads": None, "bootstrapped": True, "wall_ms": 0, "clock_ms": 0, "visible": None}
     given |= {"election": election()}
     return [2, *(given | changes).values()]
 
@@ -98,8 +98,8 @@ LATE_VERSION = make_version(1, Stamp(LATE_STAMP), ISSUER)
 ZERO_ROW = encode_row(Kind.VALUE, b"value", None, 0, make_version(1, Stamp(0), ISSUER))
 LATE_ROW = encode_row(Kind.VALUE, b"value", None, 0, LATE_VERSION)
 LATE_VECTOR = bytes(20) + LATE_VERSION
-FENCE = make_version(1, Stamp(8), ISSUER)
-PURGE = bytes(24) + FENCE + bytes(20) + VECTOR
+GC_HORIZON = make_version(1, Stamp(8), ISSUER)
+PURGE = bytes(24) + GC_HORIZON + bytes(20) + VECTOR
 ROW_KEY = [NAMESPACE, b"m"]
 KEYED_ROW = [NAMESPACE, b"k", ROW]
 MEMBER = [b"i" * 16, 1, "n1", "ws://a:1", "http://a:2", "http://a:3"]
@@ -160,22 +160,22 @@ INVALID: dict[str, tuple[list[Any], str]] = {
     ),
     "damaged row": (
         frame(positions=[1, 0], rows=[NAMESPACE, b"k", ROW[:-1] + b"!"]),
-        "does not match its digest",
+        "does not match its checksum",
     ),
     "truncated purge": (frame(purge=PURGE[:-1]), "a Purge cannot have"),
     "purge with a damaged floor": (
         frame(purge=PURGE + b"1"),
         "a version vector cannot have 21 bytes",
     ),
-    "purge that does not raise the fence": (
-        frame(purge=bytes(24) + FENCE * 2 + VECTOR),
+    "purge that does not raise the GC horizon": (
+        frame(purge=bytes(24) + GC_HORIZON * 2 + VECTOR),
         "is not above its base",
     ),
     "purge at the position of a row": (
         frame(positions=[4, 0], rows=KEYED_ROW, purge=PURGE),
         "have the same position",
     ),
-    "purge with a fence above its position": (
+    "purge with a GC horizon above its position": (
         frame(upto=7, purge=PURGE),
         "is above its own position",
     ),
@@ -228,8 +228,8 @@ INVALID: dict[str, tuple[list[Any], str]] = {
         "node must be 16 bytes",
     ),
     "election state that hears too many nodes": (
-        digest(election=election(hears=[bytes(16)] * (2 * CANDIDATES_MAX + 1))),
-        f"hears must be an array of 0 to {2 * CANDIDATES_MAX} items",
+        digest(election=election(hears=[bytes(16)] * (2 * VOTERS_MAX + 1))),
+        f"hears must be an array of 0 to {2 * VOTERS_MAX} items",
     ),
     "election state that released a term of 33 bits": (
         digest(election=election(released=[1 << 32, ISSUER, bytes(16)])),
@@ -243,28 +243,28 @@ INVALID: dict[str, tuple[list[Any], str]] = {
         digest(election=election(sent_ns=1 << 63)),
         "sent_ns must be a number",
     ),
-    "confirmation with a missing field": ([13, ISSUER, 5, 5], "a Confirmation must be an array of"),
-    "confirmation with a short issuer": ([13, bytes(7), 5, 5, 0], "issuer must be 8 bytes"),
-    "confirmation of a position after 2262": ([13, ISSUER, LATE_STAMP, 5, 0], "upto must be"),
-    "confirmation of chunks after 2262": ([13, ISSUER, 5, LATE_STAMP, 0], "whole must be"),
-    "confirmation with a clock of 64 bits": ([13, ISSUER, 5, 5, 1 << 63], "heard_ns must be"),
+    "ack with a missing field": ([13, ISSUER, 5, 5], "an Ack must be an array of"),
+    "ack with a short issuer": ([13, bytes(7), 5, 5, 0], "issuer must be 8 bytes"),
+    "ack of a position after 2262": ([13, ISSUER, LATE_STAMP, 5, 0], "upto must be"),
+    "ack of chunks after 2262": ([13, ISSUER, 5, LATE_STAMP, 0], "chunks_upto must be"),
+    "ack with a clock of 64 bits": ([13, ISSUER, 5, 5, 1 << 63], "heard_ns must be"),
     "pull of 0 bytes": ([3, 1, ISSUER, 5, 0], "bytes_max must be a number from 1"),
     "pull of too many bytes": ([3, 1, ISSUER, 5, PULL_BYTES_MAX + 1], "bytes_max must be a number"),
-    "walk after a long key": ([5, 1, [NAMESPACE, b"k" * 513], 1], "key must be 0 to 512"),
-    "walk after a namespace without a key": ([5, 1, [NAMESPACE], 1], "a row key must be"),
-    "walk part with a repeated row": (
+    "snapshot after a long key": ([5, 1, [NAMESPACE, b"k" * 513], 1], "key must be 0 to 512"),
+    "snapshot after a namespace without a key": ([5, 1, [NAMESPACE], 1], "a row key must be"),
+    "snapshot part with a repeated row": (
         [6, 1, None, None, [NAMESPACE, b"k", ROW] * 2, VECTOR, VECTOR, []],
         "do not ascend",
     ),
-    "walk part with a row before its start": (
+    "snapshot part with a row before its start": (
         [6, 1, ROW_KEY, None, KEYED_ROW, VECTOR, VECTOR, []],
         "do not ascend",
     ),
-    "walk part with a row after its end": (
+    "snapshot part with a row after its end": (
         [6, 1, None, [NAMESPACE, b"j"], KEYED_ROW, VECTOR, VECTOR, []],
         "ends before its last row",
     ),
-    "walk part that ends at its start": (
+    "snapshot part that ends at its start": (
         [6, 1, ROW_KEY, ROW_KEY, [], VECTOR, VECTOR, []],
         "before its start",
     ),
@@ -306,7 +306,7 @@ INVALID: dict[str, tuple[list[Any], str]] = {
         [6, 1, None, None, [], VECTOR, VECTOR, [bytes(32)]],
         "chunks are not in pairs",
     ),
-    "walk request for too many parts": ([5, 1, None, WALK_PARTS_MAX + 1], "parts must be"),
+    "snapshot request for too many parts": ([5, 1, None, SNAPSHOT_PARTS_MAX + 1], "parts must be"),
     "operation of an unknown kind": (forward([10, NAMESPACE]), "unknown kind"),
     "unknown jurisdiction": (
         forward([6, NAMESPACE, bytes(16), "t", "moon"]),
@@ -426,25 +426,25 @@ INVALID: dict[str, tuple[list[Any], str]] = {
         frame(positions=[1, 0], rows=[NAMESPACE, b"k", LATE_ROW]),
         "the stamp of a row must be",
     ),
-    "walk part with a row after 2262": (
+    "snapshot part with a row after 2262": (
         [6, 1, None, None, [NAMESPACE, b"k", LATE_ROW], VECTOR, VECTOR, []],
         "the stamp of a row must be",
     ),
-    "walk part with an above vector after 2262": (
+    "snapshot part with an uncovered vector after 2262": (
         [6, 1, None, None, [], VECTOR, LATE_VECTOR, []],
         "the latest stamp of a version vector",
     ),
-    "walk part with too many issuers above its vector": (
-        [6, 1, None, None, [], VECTOR, largest_vector(WALK_ABOVE_ISSUERS_MAX + 1).encode(), []],
-        "has 513 issuers above its vector; the limit is 512",
+    "snapshot part with too many issuers of uncovered rows": (
+        [6, 1, None, None, [], VECTOR, largest_vector(UNCOVERED_ISSUERS_MAX + 1).encode(), []],
+        "has 513 issuers of uncovered rows; the limit is 512",
     ),
-    "walk part with a vector after 2262": (
+    "snapshot part with a vector after 2262": (
         [6, 1, None, None, [], LATE_VECTOR, VECTOR, []],
         "the latest stamp of a version vector",
     ),
     "digest with a vector after 2262": (digest(vector=LATE_VECTOR), "the latest stamp"),
-    "digest with a fence after 2262": (digest(vector=LATE_VERSION), "the latest stamp"),
-    "digest with a log floor after 2262": (digest(log_floor=LATE_VECTOR), "the latest stamp"),
+    "digest with a GC horizon after 2262": (digest(vector=LATE_VERSION), "the latest stamp"),
+    "digest with a log start after 2262": (digest(log_start=LATE_VECTOR), "the latest stamp"),
     "member with an incarnation of 64 bits": (
         roster([MEMBER[0], 1 << 63, *MEMBER[2:]]),
         "incarnation must be a number",

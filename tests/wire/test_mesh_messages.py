@@ -9,9 +9,9 @@ from hypothesis import strategies as st
 
 from kvp2p.core.data.entry import ChunkId, Kind, encode_row
 from kvp2p.core.data.messages import (
+    Ack,
     ChunkPart,
     ChunkPull,
-    Confirmation,
     Designation,
     Digest,
     ElectionState,
@@ -25,8 +25,8 @@ from kvp2p.core.data.messages import (
     PullEnd,
     Purge,
     Roster,
-    WalkPart,
-    WalkRequest,
+    SnapshotPart,
+    SnapshotRequest,
 )
 from kvp2p.core.data.operations import (
     Acknowledge,
@@ -51,7 +51,6 @@ from kvp2p.ids import (
     make_version,
 )
 from kvp2p.limits import (
-    CANDIDATES_MAX,
     CHUNK_BYTES,
     CHUNK_PART_BYTES,
     CHUNK_PART_BYTES_MIN,
@@ -62,8 +61,9 @@ from kvp2p.limits import (
     ROW_VALUE_BYTES_MAX,
     STAMP_MAX,
     TERM_MAX,
+    UNCOVERED_ISSUERS_MAX,
     VECTOR_ISSUERS_MAX,
-    WALK_ABOVE_ISSUERS_MAX,
+    VOTERS_MAX,
     WALL_MS_MAX,
     WRITE_BYTES_MAX,
 )
@@ -153,22 +153,24 @@ LAST = Stamp(STAMP_MAX)
 AT_LIMITS: list[Message] = [
     Frame(1, ISSUER, Stamp(0), LAST, ((LAST, 0),), ((NAMESPACE, b"k" * 512, ROW),)),
     Frame(1, ISSUER, Stamp(0), Stamp(1), (), ()),
-    WalkPart(0, None, None, (), EMPTY_VECTOR),
-    WalkPart(0, (NAMESPACE, b""), (NEXT_NAMESPACE, b""), ((NAMESPACE, b"k", ROW),), EMPTY_VECTOR),
-    WalkPart(0, (NAMESPACE, b"j"), (NAMESPACE, b"k"), ((NAMESPACE, b"k", ROW),), EMPTY_VECTOR),
-    WalkRequest(0, (NAMESPACE, b"")),
+    SnapshotPart(0, None, None, (), EMPTY_VECTOR),
+    SnapshotPart(
+        0, (NAMESPACE, b""), (NEXT_NAMESPACE, b""), ((NAMESPACE, b"k", ROW),), EMPTY_VECTOR
+    ),
+    SnapshotPart(0, (NAMESPACE, b"j"), (NAMESPACE, b"k"), ((NAMESPACE, b"k", ROW),), EMPTY_VECTOR),
+    SnapshotRequest(0, (NAMESPACE, b"")),
     Forward(0, 0, (Put(NAMESPACE, b"k", bytes(ROW_VALUE_BYTES_MAX), bytes(METADATA_BYTES_MAX)),)),
     Forward(0, 0, (Put(NAMESPACE, b"k", b"", b"", 0, Condition.VERSION_IS, VERSION),)),
     Forward(0, 0, (DeleteNamespace(NAMESPACE),), Acknowledge.ALL),
-    Confirmation(ISSUER, LAST, Stamp(0), (1 << 63) - 1),
+    Ack(ISSUER, LAST, Stamp(0), (1 << 63) - 1),
     Roster(()),
     Roster((), removed=True),
     Roster((Member(NodeId(b"i" * 16), (1 << 63) - 1, "n1", "", "", ""),)),
     PullEnd(ISSUER, LAST, trimmed=False),
     ChunkPull(CHUNK, CHUNK_BYTES - 1, CHUNK_PART_BYTES_MIN),
     ChunkPart(CHUNK, CHUNK_BYTES - CHUNK_PART_BYTES, CHUNK_BYTES, bytes(CHUNK_PART_BYTES)),
-    WalkPart(0, None, None, (), VersionVector([make_version(TERM_MAX, LAST, ISSUER)])),
-    WalkPart(0, None, None, (), EMPTY_VECTOR, largest_vector(WALK_ABOVE_ISSUERS_MAX)),
+    SnapshotPart(0, None, None, (), VersionVector([make_version(TERM_MAX, LAST, ISSUER)])),
+    SnapshotPart(0, None, None, (), EMPTY_VECTOR, largest_vector(UNCOVERED_ISSUERS_MAX)),
 ]
 
 
@@ -270,13 +272,13 @@ FULL_ROW = encode_row(
 )
 FULL_DESIGNATION = Designation(TERM_MAX, ISSUER, NodeId(bytes(16)))
 LARGEST: dict[str, Message] = {
-    "part of a walk": WalkPart(
+    "part of a snapshot": SnapshotPart(
         (1 << 64) - 1,
         (NAMESPACE, FULL_KEY[1]),
         FULL_KEY,
         ((*FULL_KEY, FULL_ROW),),
         FULL_VECTOR,
-        largest_vector(WALK_ABOVE_ISSUERS_MAX),
+        largest_vector(UNCOVERED_ISSUERS_MAX),
     ),
     "digest": Digest(
         FULL_VECTOR,
@@ -292,7 +294,7 @@ LARGEST: dict[str, Message] = {
         ElectionState(
             DiskId(bytes(8)),
             FULL_DESIGNATION,
-            hears=(NodeId(bytes(16)),) * 2 * CANDIDATES_MAX,
+            hears=(NodeId(bytes(16)),) * 2 * VOTERS_MAX,
             released=FULL_DESIGNATION,
             successor=NodeId(bytes(16)),
             sent_ns=(1 << 63) - 1,

@@ -1,7 +1,7 @@
 """Entries, the rows that store them, and the join of two rows.
 
-Decides: the byte layout and the digest of a row, the number that it adds to the state hash, the ids
-of chunks, and which of two rows with the same key is kept.
+Decides: the byte layout and the checksum of a row, the number that it adds to the state hash, the
+ids of chunks, and which of two rows with the same key is kept.
 Keeps true: I1: `join_rows` is commutative, associative and idempotent.
 In and out: an `Entry` in, the bytes of its row out, and the reverse. The layout is the same in the
 store and on the wire.
@@ -13,7 +13,7 @@ Layout of a row, big-endian. The first 48 bytes are its head:
     2   metadata length (2)
     4   expires_at (8)     unix seconds, 0 = never
     12  version (20)
-    32  row digest (16)    xxh3-128 over bytes 0..12 ‖ metadata ‖ body
+    32  row checksum (16)  xxh3-128 over bytes 0..12 ‖ metadata ‖ body
     48  metadata (compact JSON in UTF-8) ‖ body
 
 The body of a value in chunks: length of the value (8) ‖ length of a chunk (4) ‖ chunk ids (32
@@ -101,7 +101,7 @@ class Entry:
 def encode_row(
     kind: Kind, value: bytes, metadata: bytes | None, expires_at: int, version: Version
 ) -> bytes:
-    """Encode a row, including its digest."""
+    """Encode a row, including its checksum."""
     if metadata is None:
         head, body = _HEAD.pack(kind, 0, 0, expires_at), value
     else:
@@ -207,8 +207,8 @@ def row_expires_at(row: bytes) -> int:
     return int.from_bytes(row[4:12], "big")
 
 
-def row_digest_holds(row: bytes) -> bool:
-    """Return whether a row matches its digest."""
+def row_checksum_holds(row: bytes) -> bool:
+    """Return whether a row matches its checksum."""
     return row[32:ROW_HEAD_BYTES] == xxh3_128_digest(row[:_HEAD_BYTES] + row[ROW_HEAD_BYTES:])
 
 
@@ -228,7 +228,7 @@ def is_valid_plain_row(key: bytes, row: bytes) -> bool:
 def check_row(key: bytes, row: bytes) -> None:
     """Check a key and a row that a peer has sent.
 
-    Raises RemoteProtocolError when a length, the kind, the flags or the digest is wrong.
+    Raises RemoteProtocolError when a length, the kind, the flags or the checksum is wrong.
     """
     if not 1 <= len(key) <= KEY_BYTES_MAX:
         raise RemoteProtocolError(
@@ -257,8 +257,8 @@ def check_row(key: bytes, row: bytes) -> None:
         raise RemoteProtocolError("the flags or the kind of a row do not fit its content")
     if kind == _CHUNKED:
         decode_chunk_list(row[ROW_HEAD_BYTES + metadata_bytes :])
-    if not row_digest_holds(row):
-        raise RemoteProtocolError("a row does not match its digest")
+    if not row_checksum_holds(row):
+        raise RemoteProtocolError("a row does not match its checksum")
 
 
 def join_rows(stored: bytes | None, received: bytes) -> bytes:
@@ -276,5 +276,5 @@ def join_rows(stored: bytes | None, received: bytes) -> bytes:
 
 def row_state_hash(namespace: NamespaceId, key: bytes, row: bytes, seed: int) -> int:
     """Return the number that a row adds to the state hash. It is below 2**128."""
-    # Bytes 12 to 48 of the row are its version and its digest.
+    # Bytes 12 to 48 of the row are its version and its checksum.
     return xxh3_128_intdigest(namespace + key + row[12:ROW_HEAD_BYTES], seed)

@@ -31,18 +31,18 @@ class Lane(IntEnum):
 class Purge:
     """A log entry that removes old data on every replica [I8].
 
-    It removes the tombstones below `fence`, and the system rows of closed issuers whose logs ended
-    below it. It also removes the rows below `fence` whose key in the expiry index is at most
-    `expired_upto`. This index key is the same on every replica: the unix second of the expiry (8
-    bytes), then a hash of the row's key (16 bytes).
+    It removes the tombstones below `gc_horizon`, and the system rows of closed issuers whose logs
+    ended below it. It also removes the rows below `gc_horizon` whose key in the expiry index is at
+    most `expired_upto`. This index key is the same on every replica: the unix second of the expiry
+    (8 bytes), then a hash of the row's key (16 bytes).
 
-    `floor` is the purge floor, and `base` is the fence before this Purge. After the Purge, a
-    replica counts every version below `fence` as covered.
+    `floor` is the purge floor, and `base` is the GC horizon before this Purge. After the Purge, a
+    replica counts every version below `gc_horizon` as covered.
     """
 
     expired_upto: bytes
     floor: VersionVector
-    fence: Version
+    gc_horizon: Version
     base: Version
 
 
@@ -68,8 +68,8 @@ class Frame:
 class Designation:
     """The record that says which node leads.
 
-    The designation with the greater term wins. If two nodes were promoted to the same term, the
-    greater `first_issuer` wins: the first issuer that the node drew in this term.
+    The designation with the greater term wins. If two nodes were forced to lead in the same term,
+    the greater `first_issuer` wins: the first issuer that the node drew in this term.
     """
 
     term: int
@@ -91,10 +91,10 @@ class ElectionState:
     asks      the node asks for votes for `promise`
     serves    the node leads and takes writes
     misses    the node has not heard a leader that takes writes for some time
-    hears     the candidates from which the node has received a digest lately
+    hears     the voters from which the node has received a digest lately
     released  the newest designation whose leader has ended its term
     successor the node to which that leader has handed over, or None
-    sent_ns   the sender's `Now.uptime_ns`. Confirmations repeat it
+    sent_ns   the sender's `Now.uptime_ns`. Acks repeat it
     """
 
     disk: DiskId = FIRST_DISK
@@ -118,9 +118,9 @@ class Digest:
     state_hash   H over all namespaces, 16 bytes
     comparable   True if the vector covers all rows of the sender. Only then must a replica with an
                  equal vector have an equal state hash
-    log_floor    the sender can serve the log positions that this vector does not cover
+    log_start    the sender can serve the log positions that this vector does not cover
     leads        the issuer of the log to which the sender may still add entries, or None
-    complete     False until a new node has finished its first walk
+    bootstrapped  False until a new node has finished its first snapshot
     wall_ms      the sender's wall clock
     clock_ms     the sender's estimate of the leader's clock, never ahead of it; 0 if unknown
     visible      the visible vector; None if it equals `vector` [I3]
@@ -131,10 +131,10 @@ class Digest:
     vector: VersionVector
     state_hash: bytes
     comparable: bool
-    log_floor: VersionVector
+    log_start: VersionVector
     designation: Designation | None
     leads: Issuer | None
-    complete: bool
+    bootstrapped: bool
     wall_ms: int
     clock_ms: int = 0
     visible: VersionVector | None = None
@@ -142,18 +142,18 @@ class Digest:
 
 
 @fast_dataclass
-class Confirmation:
-    """A candidate tells its leader how much of the leader's log it has on its disk.
+class Ack:
+    """A voter tells its leader how much of the leader's log it has on its disk.
 
     issuer    the issuer of the leader's log. The sender has voted for no later leader
     upto      the last position that the sender has
-    whole     the last position up to which the sender also has all chunks of large values
+    chunks_upto  the last position up to which the sender also has all chunks of large values
     heard_ns  `sent_ns` of the leader's latest digest
     """
 
     issuer: Issuer
     upto: Stamp
-    whole: Stamp
+    chunks_upto: Stamp
     heard_ns: int
 
 
@@ -176,7 +176,7 @@ class PullEnd:
 
     The frames went up to the position `upto`. If `trimmed` is true, the sender cannot serve the
     next position. Either it has trimmed the log, or the position's row was removed or is damaged,
-    or the sender is not complete.
+    or the sender is not bootstrapped.
     """
 
     issuer: Issuer
@@ -185,37 +185,38 @@ class PullEnd:
 
 
 @fast_dataclass
-class WalkRequest:
-    """Ask for the next parts of a walk: the rows that follow the key `after`.
+class SnapshotRequest:
+    """Ask for the next parts of a snapshot: the rows that follow the key `after`.
 
-    The peer sends up to `parts` messages, with rows in the order of (namespace, key). A walk begins
-    with `after` None. The requester numbers its walks, and the answer repeats the number `walk`.
+    The peer sends up to `parts` messages, with rows in the order of (namespace, key). A snapshot
+    begins with `after` None. The requester numbers its snapshots, and the answer repeats the number
+    `snapshot`.
     """
 
-    walk: int
+    snapshot: int
     after: RowKey | None
     parts: int = 1
 
 
 @fast_dataclass
-class WalkPart:
+class SnapshotPart:
     """All rows with keys in (after, upto], and the sender's vector when it read them [I6].
 
-    The last part has no `upto`: it reaches to the end of the store. `above` is an upper bound of
-    the sender's rows that `vector` does not cover. The fence of `above` is the sender's walk fence
-    if that is greater than the fence of `vector`, and otherwise zero. The sender may lack
-    tombstones below its walk fence.
+    The last part has no `upto`: it reaches to the end of the store. `uncovered` is an upper bound
+    of the sender's rows that `vector` does not cover. The GC horizon of `uncovered` is the sender's
+    snapshot GC horizon if that is greater than the GC horizon of `vector`, and otherwise zero. The
+    sender may lack tombstones below its snapshot GC horizon.
 
     `chunks` has the contents of chunks that the rows list, if they fit into the message. The
     receiver pulls all others later.
     """
 
-    walk: int
+    snapshot: int
     after: RowKey | None
     upto: RowKey | None
     rows: tuple[KeyedRow, ...]
     vector: VersionVector
-    above: VersionVector = EMPTY_VECTOR
+    uncovered: VersionVector = EMPTY_VECTOR
     chunks: tuple[tuple[ChunkId, bytes], ...] = ()
 
 
@@ -302,11 +303,11 @@ class ChunkMissing:
 Message = (
     Frame
     | Digest
-    | Confirmation
+    | Ack
     | Pull
     | PullEnd
-    | WalkRequest
-    | WalkPart
+    | SnapshotRequest
+    | SnapshotPart
     | Forward
     | ForwardOutcome
     | Roster
@@ -318,11 +319,11 @@ Message = (
 LANE_OF: dict[type, Lane] = {
     Frame: Lane.DATA,
     Digest: Lane.CONTROL,
-    Confirmation: Lane.CONTROL,
+    Ack: Lane.CONTROL,
     Pull: Lane.CONTROL,
     PullEnd: Lane.DATA,  # the same lane as frames, so that it arrives after them
-    WalkRequest: Lane.CONTROL,
-    WalkPart: Lane.DATA,
+    SnapshotRequest: Lane.CONTROL,
+    SnapshotPart: Lane.DATA,
     Forward: Lane.DATA,
     ForwardOutcome: Lane.CONTROL,
     Roster: Lane.CONTROL,

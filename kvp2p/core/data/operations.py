@@ -37,8 +37,8 @@ class Acknowledge(IntEnum):
 
     DEFAULT   as the settings of the cluster say
     LEADER    at once: if the leader's machine is lost, the write may be lost with it
-    MAJORITY  when most candidates have it on their disks
-    ALL       when all candidates have it on their disks
+    MAJORITY  when most voters have it on their disks
+    ALL       when all voters have it on their disks
     """
 
     DEFAULT = 0

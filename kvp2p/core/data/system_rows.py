@@ -1,4 +1,4 @@
-"""System rows: namespaces, tokens, accounts, issuers, the leader, the candidates, removed members
+"""System rows: namespaces, tokens, accounts, issuers, the leader, the voters, removed members
 and the settings of the cluster. They are stored in the system namespace, and replicated like all
 other rows.
 
@@ -14,16 +14,16 @@ In and out: converts typed values to (key, compact JSON), and back.
                          The 64 digits are the SHA-256 hash of the token.
     account/{32 hex}     {"name"}
     leader               {"node", "term"}
-    candidates           {"nodes": [seat, ...], "next": [seat, ...]?, "promoted"?}
-                         A seat is the node in 32 hex digits. After the node's disk was replaced,
-                         "/" and the disk in 16 hex digits follow. `next` exists while the
-                         candidates change.
+    voters               {"nodes": [voter id, ...], "next": [voter id, ...]?, "forced"?}
+                         A voter id is the node in 32 hex digits. After the node's disk was
+                         replaced, "/" and the disk in 16 hex digits follow. `next` exists while the
+                         voters change.
     issuer/{16 hex}      {"node", "term", "closed", "after"?}
                          `closed` is the last stamp (16 hex), or null while the issuer is open.
                          `after` is where this log took over from the previous leader's log: a
                          version (40 hex).
     removed/{32 hex}     {"name", "removed_ms"}: a member that an operator has removed.
-    settings             {"candidates": number or [32 hex, ...], "acknowledge", "replace_after_s"}
+    settings             {"voters": number or [32 hex, ...], "acknowledge", "replace_after_s"}
                          Fields that are missing have their defaults.
 """
 
@@ -37,8 +37,8 @@ from functools import lru_cache
 from hashlib import sha256
 from typing import Any
 
-from kvp2p.core.data.candidates import Candidates, Seat
 from kvp2p.core.data.operations import ACKNOWLEDGE_NAMES, Acknowledge
+from kvp2p.core.data.voters import VoterId, Voters
 from kvp2p.errors import RemoteProtocolError
 from kvp2p.ids import (
     DISK_BYTES,
@@ -56,12 +56,12 @@ from kvp2p.ids import (
     Version,
 )
 from kvp2p.limits import (
-    CANDIDATES_DEFAULT,
-    CANDIDATES_MAX,
-    REPLACE_CANDIDATE_S,
+    REPLACE_VOTER_S,
     STAMP_MAX,
     TERM_MAX,
     VECTOR_ISSUERS_MAX,
+    VOTERS_DEFAULT,
+    VOTERS_MAX,
 )
 
 NAMESPACE_PREFIX = b"namespace/"
@@ -72,7 +72,7 @@ REMOVED_PREFIX = b"removed/"
 TOKEN_HASH_BYTES = 32
 SETTINGS_KEY = b"settings"
 LEADER_KEY = b"leader"
-CANDIDATES_KEY = b"candidates"
+VOTERS_KEY = b"voters"
 # The exceptions that decoding an invalid row can raise. A faulty member can send any bytes: JSON
 # that is nested too deeply raises RecursionError, and a number out of range raises OverflowError.
 _UNREADABLE = (ValueError, KeyError, TypeError, RecursionError, OverflowError)
@@ -167,8 +167,8 @@ class IssuerRow:
     `closed` to the last stamp of the log that it knows. An open issuer has no such stamp.
 
     `after` is the last version of the previous leader's log that this leader had when it took over.
-    If it had nothing of that log, the stamp is 0. Later entries of that log were never confirmed by
-    a majority, unless this leader was promoted without votes.
+    If it had nothing of that log, the stamp is 0. Later entries of that log were never acknowledged
+    by a majority, unless this leader was forced to lead without votes.
     """
 
     issuer: Issuer
@@ -182,14 +182,14 @@ class IssuerRow:
 class ClusterSettings:
     """Settings that hold for the whole cluster.
 
-    candidates       how many candidates the cluster should have, or which nodes
+    voters           how many voters the cluster should have, or which nodes
     acknowledge      when a write is acknowledged, if the write itself does not say
-    replace_after_s  a candidate that is gone for this long is replaced by another node
+    replace_after_s  a voter that is gone for this long is replaced by another node
     """
 
-    candidates: int | tuple[NodeId, ...] = CANDIDATES_DEFAULT
+    voters: int | tuple[NodeId, ...] = VOTERS_DEFAULT
     acknowledge: Acknowledge = Acknowledge.MAJORITY
-    replace_after_s: int = REPLACE_CANDIDATE_S
+    replace_after_s: int = REPLACE_VOTER_S
 
 
 def _compact(value: dict[str, Any]) -> bytes:
@@ -333,41 +333,43 @@ def encode_leader(node: NodeId, term: int) -> bytes:
     return _compact({"node": node.hex(), "term": term})
 
 
-def encode_candidates(*sets: Iterable[Seat], is_promoted: bool = False) -> bytes:
-    """Return the value of the candidates row. While the candidates change, there are two sets."""
+def encode_voters(*sets: Iterable[VoterId], is_forced: bool = False) -> bytes:
+    """Return the value of the voters row. While the voters change, there are two sets."""
     names = ("nodes", "next")[: len(sets)]
     fields: dict[str, Any] = {
-        name: sorted(map(_seat_text, one)) for name, one in zip(names, sets, strict=True)
+        name: sorted(map(_voter_id_text, one)) for name, one in zip(names, sets, strict=True)
     }
-    return _compact({**fields, "promoted": True} if is_promoted else fields)
+    return _compact({**fields, "forced": True} if is_forced else fields)
 
 
-def decode_candidates(value: bytes, version: Version) -> Candidates:
-    """Decode the candidates row. An invalid row has one empty set."""
+def decode_voters(value: bytes, version: Version) -> Voters:
+    """Decode the voters row. An invalid row has one empty set."""
     try:
         fields = json.loads(value)
         sets = tuple(
-            frozenset(map(_parse_seat, fields[name]))
+            frozenset(map(_parse_voter_id, fields[name]))
             for name in ("nodes", "next")
             if name in fields
         )
-        is_promoted = fields.get("promoted") is True
+        is_forced = fields.get("forced") is True
     except (*_UNREADABLE, AttributeError):
-        return Candidates((frozenset(),), version)
-    is_valid = sets and all(0 < len(one) <= CANDIDATES_MAX for one in sets)
-    return Candidates(sets if is_valid else (frozenset(),), version, is_promoted)
+        return Voters((frozenset(),), version)
+    is_valid = sets and all(0 < len(one) <= VOTERS_MAX for one in sets)
+    return Voters(sets if is_valid else (frozenset(),), version, is_forced)
 
 
-def _seat_text(seat: Seat) -> str:
-    return seat.node.hex() + ("" if seat.disk == FIRST_DISK else f"/{seat.disk.hex()}")
+def _voter_id_text(voter_id: VoterId) -> str:
+    return voter_id.node.hex() + ("" if voter_id.disk == FIRST_DISK else f"/{voter_id.disk.hex()}")
 
 
-def _parse_seat(text: str) -> Seat:
+def _parse_voter_id(text: str) -> VoterId:
     node, _, disk = text.partition("/")
-    seat = Seat(NodeId(bytes.fromhex(node)), DiskId(bytes.fromhex(disk)) if disk else FIRST_DISK)
-    if len(seat.node) != ID_BYTES or len(seat.disk) != DISK_BYTES:
+    voter_id = VoterId(
+        NodeId(bytes.fromhex(node)), DiskId(bytes.fromhex(disk)) if disk else FIRST_DISK
+    )
+    if len(voter_id.node) != ID_BYTES or len(voter_id.disk) != DISK_BYTES:
         raise ValueError(text)
-    return seat
+    return voter_id
 
 
 def removed_key(node: NodeId) -> bytes:
@@ -396,9 +398,9 @@ def node_in_key(key: bytes, prefix: bytes) -> NodeId | None:
 
 def settings_as_json(settings: ClusterSettings) -> dict[str, Any]:
     """Return the settings as JSON values."""
-    wanted = settings.candidates
+    wanted = settings.voters
     return {
-        "candidates": wanted if isinstance(wanted, int) else [node.hex() for node in wanted],
+        "voters": wanted if isinstance(wanted, int) else [node.hex() for node in wanted],
         "acknowledge": settings.acknowledge.name.lower(),
         "replace_after_s": settings.replace_after_s,
     }
@@ -413,17 +415,15 @@ def decode_settings(value: bytes) -> ClusterSettings:
     """Decode the settings row. An invalid row counts as one without fields."""
     try:
         fields = json.loads(value)
-        wanted = fields.get("candidates", CANDIDATES_DEFAULT)
+        wanted = fields.get("voters", VOTERS_DEFAULT)
         if isinstance(wanted, list):
             wanted = tuple(NodeId(bytes.fromhex(node)) for node in wanted)
-            is_valid = 0 < len(wanted) <= CANDIDATES_MAX and {len(one) for one in wanted} == {
-                ID_BYTES
-            }
+            is_valid = 0 < len(wanted) <= VOTERS_MAX and {len(one) for one in wanted} == {ID_BYTES}
         else:
-            is_valid = type(wanted) is int and 0 < wanted <= CANDIDATES_MAX
+            is_valid = type(wanted) is int and 0 < wanted <= VOTERS_MAX
         acknowledge = ACKNOWLEDGE_NAMES[fields.get("acknowledge", "majority")]
         settings = ClusterSettings(
-            wanted, acknowledge, int(fields.get("replace_after_s", REPLACE_CANDIDATE_S))
+            wanted, acknowledge, int(fields.get("replace_after_s", REPLACE_VOTER_S))
         )
     except (*_UNREADABLE, AttributeError):
         return ClusterSettings()

@@ -4,15 +4,15 @@ Decides: whether the vector covers a version or a position.
 Keeps true: the meaning of *covered* in I1 and I3. `join` returns the least vector that covers both
 of two vectors. `minimum` returns the greatest vector that both of them cover. Two vectors are equal
 exactly when they cover the same versions. To keep this true, an issuer has no entry if its last
-covered version is below the fence: the fence covers that version already.
-In and out: immutable values. The encoding is the fence, then the last covered version of each
+covered version is below the GC horizon: the GC horizon covers that version already.
+In and out: immutable values. The encoding is the GC horizon, then the last covered version of each
 issuer, in the byte order of the issuers. Each of these versions takes 20 bytes.
 Source: Parker et al., *Detection of Mutual Inconsistency* (1983). The vectors here have stamps
-instead of counters. They also have a fence, which covers everything below it.
+instead of counters. They also have a GC horizon, which covers everything below it.
 
 An entry is a whole version, (term, stamp, issuer), and not only a stamp. So it can be compared with
-the fence of another vector. The comparison shows whether the other vector covers the entry, even if
-the other vector has no entry for the same issuer.
+the GC horizon of another vector. The comparison shows whether the other vector covers the entry,
+even if the other vector has no entry for the same issuer.
 """
 
 from __future__ import annotations
@@ -37,45 +37,47 @@ EVERY_STAMP = Stamp((1 << 64) - 1)
 
 
 class VersionVector:
-    """An immutable vector: a fence, and entries for the issuers.
+    """An immutable vector: a GC horizon, and entries for the issuers.
 
     The entry of an issuer is its last covered version. Issuers whose last covered version is below
-    the fence have no entry.
+    the GC horizon have no entry.
     """
 
-    __slots__ = ("_tops", "fence")
+    __slots__ = ("_tops", "gc_horizon")
 
-    def __init__(self, tops: Iterable[Version] = (), fence: Version = VERSION_ZERO) -> None:
+    def __init__(self, tops: Iterable[Version] = (), gc_horizon: Version = VERSION_ZERO) -> None:
         """Create a vector. `tops` has the last covered version of each issuer."""
-        kept = sorted((version_issuer(top), top) for top in tops if top >= fence)
+        kept = sorted((version_issuer(top), top) for top in tops if top >= gc_horizon)
         self._tops: dict[Issuer, Version] = dict(kept)
-        self.fence = fence
+        self.gc_horizon = gc_horizon
 
     @classmethod
-    def _of_sorted(cls, tops: dict[Issuer, Version], fence: Version) -> VersionVector:
-        """Create a vector from entries that are sorted by issuer and not below the fence."""
+    def _of_sorted(cls, tops: dict[Issuer, Version], gc_horizon: Version) -> VersionVector:
+        """Create a vector from entries that are sorted by issuer and not below the GC horizon."""
         made = cls.__new__(cls)
         made._tops = tops  # noqa: SLF001  the same class
-        made.fence = fence
+        made.gc_horizon = gc_horizon
         return made
 
     def __eq__(self, other: object) -> bool:
         return (
             isinstance(other, VersionVector)
             and self._tops == other._tops
-            and self.fence == other.fence
+            and self.gc_horizon == other.gc_horizon
         )
 
     def __hash__(self) -> int:
-        return hash((self.fence, tuple(self._tops.values())))
+        return hash((self.gc_horizon, tuple(self._tops.values())))
 
     def __repr__(self) -> str:
         inner = " ".join(
             f"{issuer.hex()[:4]}:{version_term(top)}.{version_stamp(top):x}"
             for issuer, top in self._tops.items()
         )
-        fence = "" if self.fence == VERSION_ZERO else f" fence {self.fence.hex()}"
-        return f"<{inner or 'empty'}{fence}>"
+        gc_horizon = (
+            "" if self.gc_horizon == VERSION_ZERO else f" GC horizon {self.gc_horizon.hex()}"
+        )
+        return f"<{inner or 'empty'}{gc_horizon}>"
 
     def __len__(self) -> int:
         return len(self._tops)
@@ -83,7 +85,7 @@ class VersionVector:
     @property
     def is_empty(self) -> bool:
         """Return whether the vector covers nothing."""
-        return not self._tops and self.fence == VERSION_ZERO
+        return not self._tops and self.gc_horizon == VERSION_ZERO
 
     def tops(self) -> Iterator[Version]:
         """Iterate over the entries: the last covered version of each issuer, in issuer order."""
@@ -92,7 +94,7 @@ class VersionVector:
     def items(self) -> Iterator[tuple[Issuer, Stamp]]:
         """Iterate over the entries as (issuer, stamp), for `status` and the simulator.
 
-        Issuers that are covered only by the fence are left out.
+        Issuers that are covered only by the GC horizon are left out.
         """
         for issuer, top in self._tops.items():
             yield issuer, version_stamp(top)
@@ -101,12 +103,12 @@ class VersionVector:
         """Return the entry of an issuer, or None.
 
         None means that the vector covers nothing of the issuer's log, or that the last covered
-        version is below the fence. `covered_upto` tells the two cases apart.
+        version is below the GC horizon. `covered_upto` tells the two cases apart.
         """
         return self._tops.get(issuer)
 
     def only(self, issuer: Issuer) -> VersionVector:
-        """Return a vector that has only the entry of this issuer, and no fence."""
+        """Return a vector that has only the entry of this issuer, and no GC horizon."""
         top = self._tops.get(issuer)
         return VersionVector() if top is None else VersionVector((top,))
 
@@ -114,33 +116,35 @@ class VersionVector:
         """Return the last covered stamp of an issuer, or 0 if none is covered.
 
         `term` is the term of the issuer. If the issuer has no entry, the term shows how much of its
-        log the fence covers. The result is `EVERY_STAMP` if the fence covers the whole log.
+        log the GC horizon covers. The result is `EVERY_STAMP` if the GC horizon covers the whole
+        log.
         """
         top = self._tops.get(issuer)
         if top is not None:
             return version_stamp(top)
-        fence = self.fence
-        fence_term = version_term(fence)
-        if term != fence_term:
-            return EVERY_STAMP if term < fence_term else Stamp(0)
-        stamp = version_stamp(fence)
-        return stamp if issuer < version_issuer(fence) else Stamp(max(0, stamp - 1))
+        gc_horizon = self.gc_horizon
+        gc_horizon_term = version_term(gc_horizon)
+        if term != gc_horizon_term:
+            return EVERY_STAMP if term < gc_horizon_term else Stamp(0)
+        stamp = version_stamp(gc_horizon)
+        return stamp if issuer < version_issuer(gc_horizon) else Stamp(max(0, stamp - 1))
 
     def covers(self, version: Version) -> bool:
         """Return whether this vector covers a version, and thus all earlier ones of its issuer."""
         return (
-            version <= self._tops.get(version_issuer(version), VERSION_ZERO) or version < self.fence
+            version <= self._tops.get(version_issuer(version), VERSION_ZERO)
+            or version < self.gc_horizon
         )
 
     def covers_vector(self, other: VersionVector) -> bool:
         """Return whether this vector covers everything that `other` covers."""
         if self is other:
             return True
-        if self.fence < other.fence:
+        if self.gc_horizon < other.gc_horizon:
             return False
-        tops, fence = self._tops, self.fence
+        tops, gc_horizon = self._tops, self.gc_horizon
         return all(
-            top <= tops.get(issuer, VERSION_ZERO) or top < fence
+            top <= tops.get(issuer, VERSION_ZERO) or top < gc_horizon
             for issuer, top in other._tops.items()
         )
 
@@ -157,12 +161,16 @@ class VersionVector:
         # Entries must stay sorted by issuer. A known issuer keeps its place in the dict. Only a new
         # issuer, which is rare, makes sorting necessary.
         if issuer in self._tops:
-            return self._of_sorted(raised, self.fence)
-        return VersionVector(raised.values(), self.fence)
+            return self._of_sorted(raised, self.gc_horizon)
+        return VersionVector(raised.values(), self.gc_horizon)
 
-    def fenced(self, fence: Version) -> VersionVector:
-        """Return this vector, extended to cover everything below `fence`."""
-        return self if fence <= self.fence else VersionVector(self._tops.values(), fence)
+    def with_gc_horizon(self, gc_horizon: Version) -> VersionVector:
+        """Return this vector, extended to cover everything below `gc_horizon`."""
+        return (
+            self
+            if gc_horizon <= self.gc_horizon
+            else VersionVector(self._tops.values(), gc_horizon)
+        )
 
     def join(self, other: VersionVector) -> VersionVector:
         """Return the least vector that covers both this vector and `other`."""
@@ -170,11 +178,11 @@ class VersionVector:
         higher = [
             top for issuer, top in other._tops.items() if top > tops.get(issuer, VERSION_ZERO)
         ]
-        fence = max(self.fence, other.fence)
-        if fence == self.fence and all(top < fence for top in higher):
+        gc_horizon = max(self.gc_horizon, other.gc_horizon)
+        if gc_horizon == self.gc_horizon and all(top < gc_horizon for top in higher):
             return self
         joined = {**tops, **{version_issuer(top): top for top in higher}}
-        return VersionVector(joined.values(), fence)
+        return VersionVector(joined.values(), gc_horizon)
 
     def join_limited(self, other: VersionVector) -> VersionVector:
         """Return the join with a peer's vector.
@@ -191,16 +199,18 @@ class VersionVector:
             term = version_term(top)
             stamp = min(self.covered_upto(term, issuer), other.covered_upto(term, issuer))
             tops.append(make_version(term, stamp, issuer))
-        fence = min(self.fence, other.fence)
-        return VersionVector((top for top in tops if version_stamp(top)), fence)
+        gc_horizon = min(self.gc_horizon, other.gc_horizon)
+        return VersionVector((top for top in tops if version_stamp(top)), gc_horizon)
 
     def latest_stamp(self) -> Stamp:
-        """Return the greatest stamp of all entries and the fence, or 0 if the vector is empty."""
-        return max([version_stamp(self.fence), *map(version_stamp, self._tops.values())])
+        """Return the greatest stamp of all entries and the GC horizon, or 0 if the vector is
+        empty.
+        """
+        return max([version_stamp(self.gc_horizon), *map(version_stamp, self._tops.values())])
 
     def encode(self) -> bytes:
-        """Return the vector as bytes: the fence, then the entries, with 20 bytes each."""
-        return self.fence + b"".join(self._tops.values())
+        """Return the vector as bytes: the GC horizon, then the entries, with 20 bytes each."""
+        return self.gc_horizon + b"".join(self._tops.values())
 
     @classmethod
     def decode(cls, data: bytes) -> VersionVector:
@@ -209,7 +219,7 @@ class VersionVector:
             1 + VECTOR_ISSUERS_MAX
         ):
             raise RemoteProtocolError(f"a version vector cannot have {len(data)} bytes")
-        fence = Version(data[:VERSION_BYTES])
+        gc_horizon = Version(data[:VERSION_BYTES])
         tops: dict[Issuer, Version] = {}
         before = b""
         for at in range(VERSION_BYTES, len(data), VERSION_BYTES):
@@ -217,13 +227,13 @@ class VersionVector:
             issuer = version_issuer(top)
             if tops and issuer <= before:
                 raise RemoteProtocolError("the issuers of a version vector are not in order")
-            if top < fence or not version_stamp(top):
+            if top < gc_horizon or not version_stamp(top):
                 raise RemoteProtocolError(
-                    "a version vector has an entry below its fence, or with stamp 0"
+                    "a version vector has an entry below its GC horizon, or with stamp 0"
                 )
             tops[issuer] = top
             before = issuer
-        return cls._of_sorted(tops, fence)
+        return cls._of_sorted(tops, gc_horizon)
 
 
 EMPTY_VECTOR = VersionVector()

@@ -2,11 +2,11 @@
 
 Decides: when a node that wants to lead has enough votes and enough data, and when it gives up.
 Keeps true
-* I2. A candidate leads after most candidates have voted for it, and after it has everything that
-  these voters had. The only candidate of a cluster waits for the digest of a complete peer instead.
+* I2. A candidate leads after most voters have voted for it, and after it has everything that
+  these voters had. The only voter of a cluster waits for the digest of a bootstrapped peer instead.
   If no peer answers for `first_contact_ms`, it relies on its own store, unless that was restored
   from a backup.
-* I5. Before a node leads, it stores its designation, the candidates, the row that opens its new
+* I5. Before a node leads, it stores its designation, the voters, the row that opens its new
   issuer and the rows that close its earlier issuers. Peers and clients see none of this until it is
   durable.
 * I9. A node that keeps crashing starts at most one log in ISSUER_START_PAUSE_MS.
@@ -22,7 +22,7 @@ from kvp2p.core.data.messages import Designation, Digest
 from kvp2p.core.data.operations import Outcome, refused, unknown
 from kvp2p.core.machine.catch_up import CatchUpTarget, MissingLog
 from kvp2p.core.machine.election import Election
-from kvp2p.core.machine.events import Promote, Reply
+from kvp2p.core.machine.events import ForceLeader, Reply
 from kvp2p.core.machine.first_entries import (
     leadership_rows,
     log_taken_over,
@@ -53,16 +53,16 @@ class Candidature:
         self.send_digests: Callable[[Iterable[NodeId]], None] = lambda _: None
         # set while the first rows of this node's new log are being stored
         self.starting: LeaderWriter | None = None
-        self.promotion: Promote | None = None  # an operator's order to lead without votes
+        self.force: ForceLeader | None = None  # an admin command to lead without votes
         self._target = CatchUpTarget()
-        self._has_heard = False  # a complete peer has sent a digest, or no digest is needed
+        self._has_heard = False  # a bootstrapped peer has sent a digest, or no digest is needed
         # True while the timer `open` runs, after a full disk or too many starts as the leader.
         self._is_waiting = False
         self._has_paused = False
         self._begin_later = False  # the new term could not be stored; the timer `open` tries again
         self._is_limit_reported = False
-        # the greatest fence that is stored here or that a batch in flight may store
-        self._fence = shared.vector.fence
+        # the greatest GC horizon that is stored here or that a batch in flight may store
+        self._gc_horizon = shared.vector.gc_horizon
 
     @property
     def is_preparing(self) -> bool:
@@ -71,11 +71,11 @@ class Candidature:
 
     @property
     def needs_votes(self) -> bool:
-        """Return whether other candidates decide whether this node leads."""
+        """Return whether other voters decide whether this node leads."""
         return not (
-            self.promotion is not None
+            self.force is not None
             or self.shared.leads_alone
-            or self.shared.candidates.is_alone(self.shared.me.node)
+            or self.shared.voters.is_alone(self.shared.me.node)
         )
 
     @property
@@ -102,10 +102,10 @@ class Candidature:
             return ()
         return self._target.missing(self.shared.vector)
 
-    def observe(self, stamp: Stamp, fence: Version) -> None:
-        """Make sure that this node issues only versions above a stamp and a fence [I2]."""
+    def observe(self, stamp: Stamp, gc_horizon: Version) -> None:
+        """Make sure that this node issues only versions above a stamp and a GC horizon [I2]."""
         self.clock.observe(stamp)
-        self._fence = max(self._fence, fence)
+        self._gc_horizon = max(self._gc_horizon, gc_horizon)
 
     # --- preparing
 
@@ -129,11 +129,11 @@ class Candidature:
             if shared.promise == designation and self.role is Role.HEARING:
                 if self.needs_votes:
                     shared.notice("asks_for_votes", term=designation.term)
-                    self.send_digests(shared.candidates.nodes())
+                    self.send_digests(shared.voters.nodes())
                 self.advance()
 
         def failed(reason: str) -> None:
-            self.refuse_promotion("disk_full", f"the new term could not be stored: {reason}")
+            self.refuse_force("disk_full", f"the new term could not be stored: {reason}")
             self._begin_later = True
             shared.set_timer("open", shared.settings.digest_idle_ms)
 
@@ -143,13 +143,13 @@ class Candidature:
         """Return a designation for a new term, or None if terms or issuers are used up."""
         shared = self.shared
         if not shared.batches_in_flight():
-            # No batch is on its way to the disk. So the store has rejected every observed fence
-            # that it does not have. Forget those fences.
-            self._fence = shared.vector.fence
+            # No batch is on its way to the disk. So the store has rejected every observed GC
+            # horizon that it does not have. Forget those GC horizons.
+            self._gc_horizon = shared.vector.gc_horizon
         try:
-            return next_designation(shared, self._fence)
+            return next_designation(shared, self._gc_horizon)
         except LocalProtocolError as error:
-            self.refuse_promotion("bad_request", str(error))
+            self.refuse_force("bad_request", str(error))
             if not self._is_limit_reported:
                 self._is_limit_reported = True
                 shared.notice("cannot_lead", "error", reason=str(error))
@@ -158,14 +158,14 @@ class Candidature:
     def on_digest(self, peer: NodeId, digest: Digest) -> None:
         """Record what this node must have before it leads.
 
-        A node that needs votes must have everything that its voters have, because that includes
-        every write that a majority has confirmed. Any other node must have everything that its
-        complete peers have.
+        A node that needs votes must have everything that the voters who elected it have, because
+        that includes every write that a majority has acknowledged. Any other node must have
+        everything that its bootstrapped peers have.
         """
         is_voter = digest.election.promise == self.shared.promise
         # A digest that arrives during a takeover matters if the takeover fails.
         is_awaited = self.role is not Role.FOLLOWER and (is_voter or not self.needs_votes)
-        if digest.complete and is_awaited:
+        if digest.bootstrapped and is_awaited:
             self._has_heard = True
             self._target.add(peer, digest.vector)
 
@@ -178,7 +178,7 @@ class Candidature:
             shared.set_timer("candidature", self.election.candidature_ms())
         if self._is_waiting or shared.exclusion or not self._is_elected():
             return
-        if shared.complete and shared.vector.covers_vector(self._target.vector):
+        if shared.bootstrapped and shared.vector.covers_vector(self._target.vector):
             # The previous log of this node has ended, because its last group was stored before the
             # promise. So the first rows of the new log can record where it ended.
             if self._has_paused or not self._must_pause():
@@ -202,14 +202,14 @@ class Candidature:
         if not self.needs_votes:
             return self._has_heard
         promise = self.shared.promise
-        voters = self.shared.seats_where(lambda _, digest: digest.election.promise == promise)
-        return self.shared.candidates.is_majority(voters | {self.shared.seat})
+        voters = self.shared.voter_ids_where(lambda _, digest: digest.election.promise == promise)
+        return self.shared.voters.is_majority(voters | {self.shared.voter_id})
 
     def _must_pause(self) -> bool:
         """Return whether this node has started too many logs lately. If so, set a retry timer."""
         lately = starts_lately(self.shared)
-        # An order and an election need no pause: they do not come from a crash loop.
-        if lately <= ISSUER_STARTS_MAX or self.promotion is not None or self.needs_votes:
+        # An admin command and an election need no pause: they do not come from a crash loop.
+        if lately <= ISSUER_STARTS_MAX or self.force is not None or self.needs_votes:
             return False
         self._has_paused = self._is_waiting = True
         self.shared.set_timer("open", ISSUER_START_PAUSE_MS)
@@ -239,7 +239,7 @@ class Candidature:
         """Rely on this node's own store, unless it was restored from a backup [I2]."""
         if not self.is_preparing or self.needs_votes:
             return
-        if self.promotion is not None:
+        if self.force is not None:
             self._target = CatchUpTarget()  # the operator knows that other nodes may have more
         elif self._has_heard:
             return
@@ -255,10 +255,10 @@ class Candidature:
         """Store the designation and the first entries of the issuer; lead once they are durable."""
         shared, designation = self.shared, self.shared.promise
         assert designation is not None, "an elected node has promised to lead"
-        if designation.term <= version_term(self._fence):
-            self.begin()  # a fence has risen meanwhile, and would cover the new log
+        if designation.term <= version_term(self._gc_horizon):
+            self.begin()  # a GC horizon has risen meanwhile, and would cover the new log
             return
-        for seen in (shared.vector, shared.accepted, shared.above, self._target.vector):
+        for seen in (shared.vector, shared.accepted, shared.uncovered, self._target.vector):
             self.clock.observe(seen.latest_stamp())
         self.role = Role.TAKING_OVER
         writer = self.starting = LeaderWriter(shared, self.clock, designation)
@@ -273,13 +273,13 @@ class Candidature:
             if self.starting is not writer:
                 return
             self.starting = None
-            self.refuse_promotion("disk_full", f"the new designation could not be stored: {reason}")
-            # The disk is full, or the candidates have changed since the votes were counted.
+            self.refuse_force("disk_full", f"the new designation could not be stored: {reason}")
+            # The disk is full, or the voters have changed since the votes were counted.
             self.role = Role.HEARING
             self._is_waiting = True
             shared.set_timer("open", shared.settings.heartbeat_ms)
 
-        is_forced = self.promotion is not None or shared.leads_alone
+        is_forced = self.force is not None or shared.leads_alone
         rows = leadership_rows(shared, designation, is_forced=is_forced)
         rows += opening_rows(shared, writer, log_taken_over(shared))
         writer.begin_term(rows, done, failed)
@@ -290,20 +290,20 @@ class Candidature:
         starting, self.starting = self.starting, None
         return starting
 
-    def refuse_promotion(self, code: str, message: str) -> None:
-        """Reject the operator's order, if there is one.
+    def refuse_force(self, code: str, message: str) -> None:
+        """Reject the admin command, if there is one.
 
         Its outcome is unknown if the first entries of the new log are on their way to the disk.
         """
         is_storing = self.starting is not None
-        self.end_promotion(
+        self.end_force(
             unknown(f"{message}. This node may lead later")
             if is_storing
             else refused(code, message)
         )
 
-    def end_promotion(self, outcome: Outcome) -> None:
-        """Answer the operator's order, if there is one."""
-        promotion, self.promotion = self.promotion, None
-        if promotion is not None:
-            self.shared.emit(Reply(promotion.request, outcome))
+    def end_force(self, outcome: Outcome) -> None:
+        """Answer the admin command, if there is one."""
+        force, self.force = self.force, None
+        if force is not None:
+            self.shared.emit(Reply(force.request, outcome))

@@ -1,7 +1,7 @@
 """Catching up before leading: which entries a node still lacks.
 
-Keeps true: I2. A node leads only when it has everything that its voters have. If no votes are
-needed, it must have everything that its complete peers have.
+Keeps true: I2. A node leads only when it has everything that the voters who elected it have. If no
+votes are needed, it must have everything that its bootstrapped peers have.
 In and out: vectors from digests in; the missing logs out, for `status`.
 """
 

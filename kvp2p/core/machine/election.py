@@ -1,16 +1,16 @@
 """Elections: find out whether the leader is missing, and choose the candidate to vote for.
 
-Decides: when a node misses its leader, when it may ask the other candidates for their votes, and
+Decides: when a node misses its leader, when it may ask the other voters for their votes, and
 when it votes for another candidate.
 Keeps true
 * I2. A node votes for one candidate in a term at most, and never for a lower term than before. It
   answers only after its vote is on its disk. A node that has lost its disk cannot vote until the
-  leader makes it a candidate again.
-* A leader that most candidates hear is not replaced. A candidate asks for votes only if most
-  candidates miss the leader too, and hear this candidate.
+  leader makes it a voter again.
+* A leader that most voters hear is not replaced. A voter asks for votes only if most
+  voters miss the leader too, and hear this candidate.
 In and out: digests in; answers for `leadership.py` out. Votes are digests, too: see
 `messages.ElectionState`.
-Source: Ongaro and Ousterhout, *Raft* (2014). The rule that other candidates must also miss the
+Source: Ongaro and Ousterhout, *Raft* (2014). The rule that other voters must also miss the
 leader is the *PreVote* of Ongaro's thesis (2014).
 """
 
@@ -24,7 +24,7 @@ from kvp2p.core.machine.shared_state import MS, SharedState
 from kvp2p.ids import NodeId
 from kvp2p.limits import ISSUER_START_PAUSE_MS, ISSUER_STARTS_MAX
 
-# Before a candidate asks for votes, it waits this long for each other candidate that has a smaller
+# Before a voter asks for votes, it waits this long for each other voter that has a smaller
 # node id and also misses the leader. It waits longer if another node has more entries, if its own
 # clock is wrong or its disk is full, or if the former leader has chosen another successor. So two
 # candidates seldom ask at the same time, and the better one asks first.
@@ -94,7 +94,7 @@ class Election:
             and wanted is not None
             and wanted.node == peer
             and (promise is None or wanted.term > promise.term)
-            and self.shared.is_candidate
+            and self.shared.is_voter
         )
 
     def on_voted(self) -> None:
@@ -102,7 +102,7 @@ class Election:
         self._ask_later(self.shared.settings.election_timeout_ms / 2)
 
     def on_failed(self) -> None:
-        """Wait for a random time after too few candidates have voted for this node."""
+        """Wait for a random time after too few voters have voted for this node."""
         self._failures = min(self._failures + 1, _FAILURES_MAX)
         self._ask_later(self.candidature_ms() * self.shared.random.random() / 2)
 
@@ -112,19 +112,19 @@ class Election:
 
     def may_ask(self) -> bool:
         """Return whether this follower may ask for votes now."""
-        shared, candidates = self.shared, self.shared.candidates
-        # The only candidate may lead even with another disk, because no other node could give it a
-        # new seat.
-        is_only_one = bool(candidates.sets) and candidates.is_alone(shared.me.node)
+        shared, voters = self.shared, self.shared.voters
+        # The only voter may lead even with another disk, because no other node could give it a
+        # new voter id.
+        is_only_one = bool(voters.sets) and voters.is_alone(shared.me.node)
         if (
             shared.now.uptime_ns < self._asks_from_ns
-            or not (shared.is_candidate or is_only_one)
-            or not shared.complete
+            or not (shared.is_voter or is_only_one)
+            or not shared.bootstrapped
             or not self.needs_leader()
         ):
             return False
-        ready = shared.seats_where(self._would_vote) | {shared.seat}
-        return is_only_one or candidates.is_majority(ready)
+        ready = shared.voter_ids_where(self._would_vote) | {shared.voter_id}
+        return is_only_one or voters.is_majority(ready)
 
     def _would_vote(self, node: NodeId, digest: Digest) -> bool:
         return (
@@ -134,17 +134,17 @@ class Election:
         )
 
     def ask_after_ms(self) -> int:
-        """Return how long to wait before asking, so that not all candidates ask at once."""
-        shared, candidates = self.shared, self.shared.candidates.nodes()
+        """Return how long to wait before asking, so that not all voters ask at once."""
+        shared, voters = self.shared, self.shared.voters.nodes()
         before = sum(
             node < shared.me.node
             and self.is_recent(node)
-            and node in candidates
+            and node in voters
             and _needs_leader(digest)
             for node, digest in shared.digests()
         )
         is_behind = any(
-            digest.complete and not shared.vector.covers_vector(digest.vector)
+            digest.bootstrapped and not shared.vector.covers_vector(digest.vector)
             for _, digest in shared.digests()
         )
         # A leader with a wrong clock would issue wrong stamps and expiry times.
@@ -156,13 +156,13 @@ class Election:
             if self.successor == shared.me.node:
                 return 0
             rank += 4
-        # Candidates that crash in turn must not use up the issuers. But one of them must lead.
+        # Voters that crash in turn must not use up the issuers. But one of them must lead.
         starts_often = starts_lately(shared) > ISSUER_STARTS_MAX
         return RANK_MS * rank + ISSUER_START_PAUSE_MS * starts_often
 
     def hears(self) -> tuple[NodeId, ...]:
-        """Return the candidates from which a digest has arrived lately."""
-        return tuple(sorted(filter(self.is_recent, self.shared.candidates.nodes())))
+        """Return the voters from which a digest has arrived lately."""
+        return tuple(sorted(filter(self.is_recent, self.shared.voters.nodes())))
 
     def is_recent(self, node: NodeId) -> bool:
         """Return whether a digest of this peer has arrived lately."""

@@ -25,7 +25,7 @@ from __future__ import annotations
 from dataclasses import field
 
 from kvp2p.core.data.entry import ChunkId
-from kvp2p.core.data.messages import ChunkPull, Forward, Member, Message, Pull, WalkRequest
+from kvp2p.core.data.messages import ChunkPull, Forward, Member, Message, Pull, SnapshotRequest
 from kvp2p.core.data.operations import Acknowledge, Operation, Outcome
 from kvp2p.core.transaction.batches import Batch, BatchResult, StoreSummary
 from kvp2p.fast_dataclass import fast_dataclass
@@ -171,10 +171,10 @@ class PersistFailed:
 
 
 @fast_dataclass
-class Promote:
-    """Make this node the leader and the only candidate, without asking the other candidates.
+class ForceLeader:
+    """Make this node the leader and the only voter, without asking the other voters.
 
-    An operator does this when most candidates are lost. Writes that only they have may be lost.
+    An operator does this when most voters are lost. Writes that only they have may be lost.
     """
 
     request: int
@@ -217,7 +217,7 @@ Event = (
     | Await
     | Persisted
     | PersistFailed
-    | Promote
+    | ForceLeader
     | MoveLeader
     | CloseIssuer
 )
@@ -235,10 +235,10 @@ class Send:
 
 @fast_dataclass
 class Serve:
-    """Answer a peer's Pull, WalkRequest or ChunkPull from the store."""
+    """Answer a peer's Pull, SnapshotRequest or ChunkPull from the store."""
 
     peer: NodeId
-    request: Pull | WalkRequest | ChunkPull
+    request: Pull | SnapshotRequest | ChunkPull
 
 
 @fast_dataclass
@@ -259,7 +259,7 @@ class Persist:
 
 @fast_dataclass
 class Reply:
-    """Answer a Write, StageChunk, Await, Promote, MoveLeader or CloseIssuer."""
+    """Answer a Write, StageChunk, Await, ForceLeader, MoveLeader or CloseIssuer."""
 
     request: int
     outcome: Outcome

@@ -2,7 +2,8 @@
 
 Decides: the number of a new term, and which system rows a new leader stores before it takes writes.
 Keeps true
-* I2. A new term is greater than every term that this node has seen, and than that of every fence.
+* I2. A new term is greater than every term that this node has seen, and than that of every GC
+  horizon.
 * I9. No node starts a log that would make the vector too long to be read again. A node that keeps
   crashing is noticed by the logs that it has started lately.
 In and out: the state of the machine in; a `Designation` and the operations of the first group out.
@@ -13,11 +14,11 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from kvp2p.core.data import system_rows
-from kvp2p.core.data.candidates import Seat
 from kvp2p.core.data.hybrid_clock import stamp_wall_ms
 from kvp2p.core.data.messages import Designation
 from kvp2p.core.data.operations import Condition, Operation, Put
 from kvp2p.core.data.vector import EVERY_STAMP
+from kvp2p.core.data.voters import VoterId
 from kvp2p.core.machine.shared_state import SharedState
 from kvp2p.errors import LocalProtocolError
 from kvp2p.ids import (
@@ -32,8 +33,9 @@ from kvp2p.ids import (
 from kvp2p.limits import ISSUER_STARTS_PERIOD_MS, ISSUERS_RESERVED, TERM_MAX, VECTOR_ISSUERS_MAX
 
 
-def next_designation(shared: SharedState, fence: Version) -> Designation:
-    """Return a designation of this node at a new term. `fence` is the greatest known fence.
+def next_designation(shared: SharedState, gc_horizon: Version) -> Designation:
+    """Return a designation of this node at a new term. `gc_horizon` is the greatest known GC
+    horizon.
 
     Raises LocalProtocolError if there is no term left, or no room for another issuer.
     """
@@ -42,7 +44,7 @@ def next_designation(shared: SharedState, fence: Version) -> Designation:
     seen = [shared.designation, shared.promise]
     for _, digest in shared.digests():
         seen += [digest.designation, digest.election.promise]
-    term = 1 + max([version_term(fence), *(one.term for one in seen if one is not None)])
+    term = 1 + max([version_term(gc_horizon), *(one.term for one in seen if one is not None)])
     if term > TERM_MAX:
         raise LocalProtocolError(f"the last term, {TERM_MAX}, is already used")
     # the issuer is random, so no two logs have the same one [I2]
@@ -52,33 +54,33 @@ def next_designation(shared: SharedState, fence: Version) -> Designation:
 def leadership_rows(
     shared: SharedState, designation: Designation, *, is_forced: bool
 ) -> tuple[Operation, ...]:
-    """Return the rows of the leader and of the candidates.
+    """Return the rows of the leader and of the voters.
 
-    An elected leader stores the candidates again. So a change that an earlier leader has stored,
+    An elected leader stores the voters again. So a change that an earlier leader has stored,
     but that no majority has, cannot replace them later. If their row has changed since the votes
     were counted, both rows are refused.
 
     If an operator has ordered this node to lead without votes (`is_forced`), it becomes the only
-    candidate. The only candidate always gets a new seat, because its disk may have been replaced.
+    voter. The only voter always gets a new voter id, because its disk may have been replaced.
     """
     value = system_rows.encode_leader(designation.node, designation.term)
     leader = Put(SYSTEM_NAMESPACE, system_rows.LEADER_KEY, value)
-    key, candidates = system_rows.CANDIDATES_KEY, shared.candidates
-    sets: tuple[Iterable[Seat], ...] = candidates.sets
+    key, voters = system_rows.VOTERS_KEY, shared.voters
+    sets: tuple[Iterable[VoterId], ...] = voters.sets
 
-    if is_forced or candidates.is_alone(shared.me.node):
-        sets = ([shared.seat],)
+    if is_forced or voters.is_alone(shared.me.node):
+        sets = ([shared.voter_id],)
     if is_forced:
-        value = system_rows.encode_candidates(*sets, is_promoted=True)
+        value = system_rows.encode_voters(*sets, is_forced=True)
         return (leader, Put(SYSTEM_NAMESPACE, key, value))
-    if candidates.version is None:
+    if voters.version is None:
         return (leader,)
     same = Put(
         SYSTEM_NAMESPACE,
         key,
-        system_rows.encode_candidates(*sets, is_promoted=candidates.is_promoted),
+        system_rows.encode_voters(*sets, is_forced=voters.is_forced),
         condition=Condition.VERSION_IS,
-        if_version=candidates.version,
+        if_version=voters.version,
     )
     return (leader, same)
 

@@ -15,9 +15,9 @@ from __future__ import annotations
 
 from collections.abc import Set as AbstractSet
 
-from kvp2p.core.data.candidates import Seat
 from kvp2p.core.data.messages import Digest, Forward, ForwardOutcome
 from kvp2p.core.data.operations import Ending, chunked_value_bytes, refused, unknown
+from kvp2p.core.data.voters import VoterId
 from kvp2p.core.machine.events import Reply, Write
 from kvp2p.core.machine.held_replies import HeldReplies
 from kvp2p.core.machine.leadership import Leadership
@@ -113,35 +113,35 @@ class Forwarder:
             return "no leader is known"
         if self.leadership.candidature.waiting:
             return f"this node is {self.leadership.description}"
-        if shared.candidates.is_alone(designation.node):
+        if shared.voters.is_alone(designation.node):
             is_reachable = designation.node == shared.me.node or designation.node in shared.peers
             return (
                 ""
                 if is_reachable
                 else f"the leader {self.name_of(designation.node)} is not reachable"
             )
-        connected = shared.connected_seats()
-        if not shared.candidates.is_majority(connected):
+        connected = shared.connected_voter_ids()
+        if not shared.voters.is_majority(connected):
             return f"there is no leader, because {self._why_no_majority(connected)}"
         silent_ms = self.leadership.election.silent_ms()
         if self.leadership.term is None and silent_ms > LEADERLESS_MS_MAX:
             return f"no node has led for {silent_ms // 1_000} s"
         return ""
 
-    def _why_no_majority(self, connected: AbstractSet[Seat]) -> str:
-        """Return which candidates cannot vote, and why."""
+    def _why_no_majority(self, connected: AbstractSet[VoterId]) -> str:
+        """Return which voters cannot vote, and why."""
         names_of = self.leadership.members.names_of
-        lost = {seat.node for seat in self.shared.candidates.seats() - connected}
-        # These nodes run, but with another disk than the candidates had.
-        restored = lost & {seat.node for seat in connected}
+        lost = {voter_id.node for voter_id in self.shared.voters.voter_ids() - connected}
+        # These nodes run, but with another disk than the voters had.
+        restored = lost & {voter_id.node for voter_id in connected}
         reasons = []
         if lost - restored:
             reasons.append(f"this node cannot reach {names_of(lost - restored)}")
         if restored:
             reasons.append(f"{names_of(restored)} cannot vote after a restore")
-        # If there is no reason, the stored list of candidates is damaged.
+        # If there is no reason, the stored list of voters is damaged.
         return ", and ".join(reasons) or (
-            "the list of candidates is invalid. Run `kvp2p leader promote` for one node"
+            "the list of voters is invalid. Run `kvp2p leader force` for one node"
         )
 
     @property

@@ -1,19 +1,19 @@
 """Closing issuers: the leader records which logs have ended, and where.
 
 Decides: when the leader closes an issuer, and at which stamp.
-Keeps true: I8. A fence may rise above a log only when that log can no longer grow. The
+Keeps true: I8. A GC horizon may rise above a log only when that log can no longer grow. The
 leader closes an issuer in one of these cases:
 * A digest of the issuer's node shows that the node follows this leader and can add nothing to a log
   of its own.
 * The issuer's node starts to lead again, under a new issuer.
 * An operator confirms that the issuer's node is gone for ever, or has removed the node.
-* All members are connected and complete, and the issuer's node is unknown or no longer knows where
-  the log ended.
+* All members are connected and bootstrapped, and the issuer's node is unknown or no longer knows
+  where the log ended.
 A closed issuer is never opened again. The leader writes the issuer's row as an entry of its own
 log, so every node receives the row.
 In and out: issuer rows and digests in; groups of the leader's own entries out.
 
-The leader closes an issuer only when no complete peer has more of the log than the leader. The
+The leader closes an issuer only when no bootstrapped peer has more of the log than the leader. The
 issuer's row then names the last position that the leader has of this log. A later position may
 still exist on a disk that is out of reach, if the issuer's node is gone for ever or its disk was
 replaced by an older copy. If such a position turns up, replicas apply its entry like any other
@@ -61,7 +61,7 @@ def opening_rows(
     before this node's promise to lead. But a store that was made by `kvp2p restore` may lack the
     last entries of the old logs. So a restored node leaves its old issuers open, and removes its id
     from their rows. The leader closes them later, when all other members are connected and
-    complete.
+    bootstrapped.
     """
     me = shared.me.node
     earlier = [
@@ -188,13 +188,13 @@ class IssuerCloser:
         return self._has_all_of(row.issuer)
 
     def _has_all_of(self, issuer: Issuer) -> bool:
-        """Return whether this leader has all entries of a log that complete peers have shown.
+        """Return whether this leader has all entries of a log that bootstrapped peers have shown.
 
         If it lacked some, it would close the issuer at too low a stamp. A Purge could then remove
         the later entries.
         """
         return all(
-            not digest.complete or self.shared.vector.covers_vector(digest.vector.only(issuer))
+            not digest.bootstrapped or self.shared.vector.covers_vector(digest.vector.only(issuer))
             for _, digest in self.shared.digests()
         )
 
@@ -202,7 +202,7 @@ class IssuerCloser:
         """Return whether a node follows this leader and can add nothing to any log of its own."""
         return any(
             peer == node
-            and digest.complete
+            and digest.bootstrapped
             and digest.leads is None
             and digest.designation == self.writer.designation
             for peer, digest in self.shared.digests()
@@ -211,7 +211,7 @@ class IssuerCloser:
     def _write(
         self, rows: list[IssuerRow], done: Callable[[], None], failed: Callable[[str], None]
     ) -> None:
-        for seen in (self.shared.vector, self.shared.above):
+        for seen in (self.shared.vector, self.shared.uncovered):
             # Make the next stamp greater than all stored stamps, so that the new row wins [I2].
             self.writer.clock.observe(seen.latest_stamp())
 
@@ -227,8 +227,8 @@ class IssuerCloser:
 def _last_stamp(shared: SharedState, row: IssuerRow) -> Stamp:
     """Return the last position of an issuer that this replica covers, or 0.
 
-    If the whole log is below the fence, the vector has no entry for the issuer. Then the issuer is
-    already closed, and its row has the stamp.
+    If the whole log is below the GC horizon, the vector has no entry for the issuer. Then the
+    issuer is already closed, and its row has the stamp.
     """
     top = shared.vector.top_of(row.issuer)
     return (row.closed or Stamp(0)) if top is None else version_stamp(top)

@@ -3,7 +3,7 @@
 Decides: which writes share a group, and which are refused before they are stored.
 Keeps true
 * I5. Replies and frames are sent when `Persisted` is handled, so a write is durable before anyone
-  sees it. `confirmations.py` decides when its client gets the outcome.
+  sees it. `acks.py` decides when its client gets the outcome.
 * I9. The queue of the leader has a limit.
 * I10. If the deadline of a waiting write passes or its link closes, the write is dropped.
 In and out: submitted writes in; `WriteGroup`, replies and frames out.
@@ -19,7 +19,7 @@ from collections.abc import Callable
 from kvp2p.core.data.hybrid_clock import HybridClock
 from kvp2p.core.data.messages import Designation
 from kvp2p.core.data.operations import Ending, Operation, Outcome, refused
-from kvp2p.core.machine.confirmations import Confirmations
+from kvp2p.core.machine.acks import Acks
 from kvp2p.core.machine.shared_state import SharedState
 from kvp2p.core.machine.submitted_write import SubmittedWrite
 from kvp2p.core.transaction.batches import (
@@ -47,7 +47,7 @@ class LeaderWriter:
         self.clock = clock
         self.designation = designation
         self.issuer = designation.first_issuer
-        self.confirmations = Confirmations(shared, designation)
+        self.acks = Acks(shared, designation)
         self.issued = Stamp(0)  # the last stamp issued, durable or not
         self._queue: deque[SubmittedWrite] = deque()
         self._queue_bytes = 0
@@ -62,15 +62,15 @@ class LeaderWriter:
         """Add a write to the queue, or refuse it because the queue is full."""
         assert not self.is_closed, "a closed log gets no writes"
         if (
-            len(self._queue) + len(self.confirmations) >= WRITE_QUEUE_MAX
-            or self._queue_bytes + self.confirmations.waiting_bytes + write.bytes_used
+            len(self._queue) + len(self.acks) >= WRITE_QUEUE_MAX
+            or self._queue_bytes + self.acks.waiting_bytes + write.bytes_used
             > WRITE_QUEUE_BYTES_MAX
         ):
             self._end(
                 write,
                 refused("overloaded", "the leader's queue of writes is full; nothing was applied"),
             )
-        elif refusal := self.confirmations.refusal(write.acknowledge):
+        elif refusal := self.acks.refusal(write.acknowledge):
             self._end(write, refusal)
         else:
             self._queue.append(write)
@@ -112,9 +112,9 @@ class LeaderWriter:
 
     @property
     def is_idle(self) -> bool:
-        """Return whether no write is waiting, being stored or being confirmed."""
+        """Return whether no write is waiting, being stored or being acked."""
         is_storing = self._is_persisting or self._own_groups > 0
-        return not (self._queue or is_storing or len(self.confirmations))
+        return not (self._queue or is_storing or len(self.acks))
 
     @property
     def may_add(self) -> bool:
@@ -223,12 +223,12 @@ class LeaderWriter:
 
         def done(result: BatchResult) -> None:
             self._is_persisting = False
-            # The writes are durable here. Their clients get the outcomes when enough candidates
-            # have confirmed them [I5].
+            # The writes are durable here. Their clients get the outcomes when enough voters
+            # have acked them [I5].
             for waiting, outcome in zip(group, result.outcomes, strict=True):
-                self.confirmations.answer(waiting, outcome)
+                self.acks.answer(waiting, outcome)
             self._send_frame(result)
-            self.confirmations.answer_confirmed()
+            self.acks.answer_acked()
             self._flush()
 
         def failed(reason: str) -> None:
@@ -246,7 +246,7 @@ class LeaderWriter:
         self.shared.persist(batch, done, failed)
 
     def _send_frame(self, result: BatchResult) -> None:
-        peers = [peer for peer, digest in self.shared.digests() if digest.complete]
+        peers = [peer for peer, digest in self.shared.digests() if digest.bootstrapped]
         if result.frame is not None and peers:
             for frame in split_frame(result.frame):
                 for peer in peers:

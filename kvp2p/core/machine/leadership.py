@@ -4,7 +4,7 @@ Decides: when a node asks for the leadership, when a leader steps down, and when
 Keeps true
 * I2. At most one node is elected in a term. Each start to lead has a new term and a new issuer.
 * I2. When a node receives a greater designation than its own, it accepts that designation.
-In and out: digests, and orders of operators, in; while leading, a `LeaderTerm` out.
+In and out: digests, and admin commands, in; while leading, a `LeaderTerm` out.
 Source: Ongaro and Ousterhout, *Raft* (2014). There, a new leader makes all logs equal to its own.
 Here, entries are merged by their versions, so no log is ever cut short.
 """
@@ -15,14 +15,14 @@ from collections.abc import Callable, Iterable
 
 from kvp2p.core.data.messages import Designation, Digest, ElectionState
 from kvp2p.core.data.operations import Ending, Outcome, refused
+from kvp2p.core.machine.admin_commands import force_refusal, move_refusal
 from kvp2p.core.machine.candidature import Candidature
 from kvp2p.core.machine.election import Election
-from kvp2p.core.machine.events import CloseIssuer, MoveLeader, Promote, Reply
+from kvp2p.core.machine.events import CloseIssuer, ForceLeader, MoveLeader, Reply
 from kvp2p.core.machine.handover import Handover
 from kvp2p.core.machine.leader_term import LeaderTerm
 from kvp2p.core.machine.leader_writer import LeaderWriter
 from kvp2p.core.machine.membership import Membership
-from kvp2p.core.machine.orders import move_refusal, promotion_refusal
 from kvp2p.core.machine.role import Role
 from kvp2p.core.machine.shared_state import SharedState
 from kvp2p.core.transaction.batches import BatchResult, NodeStateBatch
@@ -141,13 +141,13 @@ class Leadership:
         else:
             self._begin_if_alone()
 
-    def observe(self, stamp: Stamp, fence: Version) -> None:
-        """Make sure that this node issues only versions above a stamp and a fence [I2].
+    def observe(self, stamp: Stamp, gc_horizon: Version) -> None:
+        """Make sure that this node issues only versions above a stamp and a GC horizon [I2].
 
         Call this before received entries are sent to the store, because the next writes may get
         their stamps before these entries are durable.
         """
-        self.candidature.observe(stamp, fence)
+        self.candidature.observe(stamp, gc_horizon)
 
     def on_digest(self, peer: NodeId, digest: Digest) -> None:
         """Accept the peer's designation if it is greater than this node's, and vote if it asks."""
@@ -177,12 +177,12 @@ class Leadership:
         if self.term is not None:
             row = self.shared.issuers.get(self.term.writer.issuer)
             if row is not None and row.closed is not None:
-                # A fence may rise above a closed log. Other replicas would then drop all entries
-                # that this node still adds to it [I8].
+                # A GC horizon may rise above a closed log. Other replicas would then drop all
+                # entries that this node still adds to it [I8].
                 self.shared.notice("issuer_closed_by_others", "warning", issuer=row.issuer.hex())
                 self._renew_term()
         elif self.role is Role.FOLLOWER:
-            # After a restore, this node may only now learn that it is the only candidate.
+            # After a restore, this node may only now learn that it is the only voter.
             self._begin_if_alone()
         self.advance_handover()
         self.candidature.advance()
@@ -229,17 +229,17 @@ class Leadership:
     def pause(self) -> None:
         """Stop leading or taking over, because this node may not take part (`exclusion`).
 
-        The only candidate prepares to lead again, and leads when `exclusion` is empty.
+        The only voter prepares to lead again, and leads when `exclusion` is empty.
         """
-        self.candidature.refuse_promotion("bad_request", self.shared.exclusion)
+        self.candidature.refuse_force("bad_request", self.shared.exclusion)
         self._end_term(f"{self.shared.exclusion}. Nothing was applied")
         self._begin_if_alone()
 
     def stop(self) -> None:
-        """Refuse the waiting writes, and hand over to another candidate if there is one."""
+        """Refuse the waiting writes, and hand over to another voter if there is one."""
         if self.candidature.starting is None:
             self.candidature.abandon()
-            self.candidature.refuse_promotion("bad_request", "this node is stopping")
+            self.candidature.refuse_force("bad_request", "this node is stopping")
         if self.term is None:
             return
         self.term.writer.close("the leader is stopping; nothing was applied")
@@ -247,33 +247,33 @@ class Leadership:
         if successor is not None:
             self._hand_over(successor, None)
 
-    # --- orders of operators
+    # --- admin commands
 
-    def on_order(self, event: Promote | MoveLeader | CloseIssuer) -> None:
-        """Handle an order of an operator. The answer may come later."""
+    def on_admin_command(self, event: ForceLeader | MoveLeader | CloseIssuer) -> None:
+        """Handle an admin command. The answer may come later."""
         match event:
-            case Promote():
-                self._promote(event)
+            case ForceLeader():
+                self._force_leader(event)
             case MoveLeader():
                 self._move(event)
             case _:
                 self._close_issuer(event)
 
-    def _promote(self, event: Promote) -> None:
-        """Make this node the leader and the only candidate, or reject the order."""
-        if self.candidature.promotion is not None:
-            self._reply(event, refused("bad_request", "another promotion is in progress"))
+    def _force_leader(self, event: ForceLeader) -> None:
+        """Make this node the leader and the only voter, or reject the command."""
+        if self.candidature.force is not None:
+            self._reply(event, refused("bad_request", "another `leader force` is in progress"))
         elif self.takes_writes and self.shared.decides_alone:
             self._reply(event, Outcome(Ending.ACKED))
-        elif refusal := promotion_refusal(self.shared, self.members, self.election):
+        elif refusal := force_refusal(self.shared, self.members, self.election):
             self._reply(event, refusal)
         else:
             self._end_term("the leader is taking a new term; nothing was applied")
-            self.candidature.promotion = event
+            self.candidature.force = event
             self.candidature.begin()
 
     def _move(self, event: MoveLeader) -> None:
-        """Hand over the leadership to another node, or reject the order."""
+        """Hand over the leadership to another node, or reject the command."""
         if self.term is None:
             message = f"this node is {self.description}; only the leader can hand over"
             self._reply(event, refused("no_leader", message))
@@ -297,7 +297,7 @@ class Leadership:
         else:
             self.term.closer.close(event)
 
-    def _reply(self, event: Promote | MoveLeader | CloseIssuer, outcome: Outcome) -> None:
+    def _reply(self, event: ForceLeader | MoveLeader | CloseIssuer, outcome: Outcome) -> None:
         self.shared.emit(Reply(event.request, outcome))
 
     # --- leading
@@ -311,7 +311,7 @@ class Leadership:
         self.terms_led += 1
         shared.clock_ms()  # this call makes values expire by this node's own clock from now on
         self.term = LeaderTerm(shared, self.members, writer)
-        writer.confirmations.on_question = lambda: self.send_digests(shared.candidates.nodes())
+        writer.acks.on_question = lambda: self.send_digests(shared.voters.nodes())
         shared.notice("leading", term=writer.designation.term, issuer=writer.issuer.hex())
         if shared.restored or shared.leads_alone:
             shared.clear_restored()
@@ -319,19 +319,19 @@ class Leadership:
         if issuers >= ISSUERS_WARNING_AT:
             limits = {"issuers": issuers, "issuers_max": VECTOR_ISSUERS_MAX}
             shared.notice("many_issuers", "warning", **limits)
-        self.candidature.end_promotion(Outcome(Ending.ACKED))
+        self.candidature.end_force(Outcome(Ending.ACKED))
         self.term.on_digest()
 
     def _successor(self) -> NodeId | None:
-        """Return the best node to hand over to, or None if no other candidate is reachable."""
+        """Return the best node to hand over to, or None if no other voter is reachable."""
         assert self.term is not None, "only the leader hands over"
         reachable = [node for node in self.election.hears() if node != self.shared.me.node]
-        has_all = self.term.writer.confirmations.has_all
+        has_all = self.term.writer.acks.has_all
         return next(filter(has_all, reachable), reachable[0] if reachable else None)
 
-    def _hand_over(self, successor: NodeId, order: MoveLeader | None) -> None:
+    def _hand_over(self, successor: NodeId, command: MoveLeader | None) -> None:
         assert self.term is not None, "only the leader hands over"
-        self._handover = Handover(self.shared, successor, order)
+        self._handover = Handover(self.shared, successor, command)
         if self.shared.decides_alone:
             self.term.changes.only = successor
             self.term.on_heartbeat()
@@ -365,7 +365,7 @@ class Leadership:
         """End this node's term or candidature. The next digests tell the others, so that they can
         vote at once.
         """
-        self.candidature.refuse_promotion("unavailable", message)
+        self.candidature.refuse_force("unavailable", message)
         if self.term is not None:
             self.election.release(self.term.writer.designation, successor)
         self._end_log(message)
@@ -379,7 +379,7 @@ class Leadership:
         for writer in (self.candidature.abandon(), self.writer):
             if writer is not None:
                 writer.close(message)
-                writer.confirmations.end_all("the leader has changed")
+                writer.acks.end_all("the leader has changed")
                 self._deposed = writer
         self.term = None
         self.shared.leads = False
@@ -387,9 +387,9 @@ class Leadership:
     # --- elections
 
     def _begin_if_alone(self) -> None:
-        """Prepare to lead if this node is the designated leader and the only candidate."""
+        """Prepare to lead if this node is the designated leader and the only voter."""
         me = self.shared.me.node
-        if self.shared.is_leader(me) and self.shared.candidates.is_alone(me):
+        if self.shared.is_leader(me) and self.shared.voters.is_alone(me):
             self.candidature.begin()
 
     def _may_ask(self) -> bool:
@@ -424,14 +424,14 @@ class Leadership:
         self.election.on_voted()
         self.shared.notice(
             "voted",
-            candidate=self.members.name_of(peer),
+            voter=self.members.name_of(peer),
             term=wanted.term,
             why="the leader has ended its term" if is_released else "the leader is silent",
         )
         self.shared.store_promise(wanted, lambda: self.send_digests((peer,)))
 
     def _notice_old_disk(self, digest: Digest) -> None:
-        """Give up this node's seat if a peer remembers a promise that this node has forgotten.
+        """Give up this node's voter id if a peer remembers a promise that this node has forgotten.
 
         This happens if the disk was replaced by an older copy without `kvp2p restore`.
         """
@@ -459,16 +459,16 @@ class Leadership:
             self.candidature.is_preparing
             and promise is not None
             and promise.term > designation.term
-            and (self.candidature.needs_votes or self.candidature.promotion is not None)
+            and (self.candidature.needs_votes or self.candidature.force is not None)
         )
         # A node that is ahead goes on: it may still become the leader at a greater term.
         if not is_ahead:
             self._end_log("a newer designation replaces this leader; nothing was applied")
             if role is not Role.FOLLOWER:
                 shared.notice("stepped_down", "warning", term=designation.term, leader=leader)
-            self.candidature.refuse_promotion("bad_request", f"{leader} leads at a higher term")
+            self.candidature.refuse_force("bad_request", f"{leader} leads at a higher term")
         if promise is None or designation.term >= promise.term:
-            # Most candidates have elected this leader, so no other one is elected in its term.
+            # Most voters have elected this leader, so no other one is elected in its term.
             shared.promise = designation
         self._store_designation()
         self.election.hear_leader()

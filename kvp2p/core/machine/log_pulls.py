@@ -2,7 +2,7 @@
 
 Decides: when a gap is pulled, from which peer, and when another peer is asked instead.
 Keeps true: I9. The numbers of open pulls, grace periods and blocked logs are limited.
-In and out: digests and PullEnd in; Pull out. If no peer's log reaches back far enough, a walk
+In and out: digests and PullEnd in; Pull out. If no peer's log reaches back far enough, a snapshot
 starts.
 
 Every peer serves pulls for the logs of all issuers. So when a leader is lost, the other nodes get
@@ -15,10 +15,10 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from kvp2p.core.data.messages import Digest, Frame, Pull, PullEnd
-from kvp2p.core.machine.full_copy_walk import Walk
 from kvp2p.core.machine.leadership import Leadership
 from kvp2p.core.machine.received_rows import ReceivedRows
 from kvp2p.core.machine.shared_state import MS, SharedState
+from kvp2p.core.machine.snapshot_transfer import Snapshot
 from kvp2p.ids import Issuer, NodeId, Stamp, Version, version_issuer, version_stamp, version_term
 from kvp2p.limits import PULL_BYTES_MAX, PULLS_MAX, VECTOR_ISSUERS_MAX
 
@@ -36,7 +36,7 @@ class _OpenPull:
 
 @dataclass(slots=True)
 class _BlockedLog:
-    """A log whose next frame needs a walk first, but no peer allows a walk yet."""
+    """A log whose next frame needs a snapshot first, but no peer allows a snapshot yet."""
 
     pause_ms: int
     until_ns: int  # do not pull the log before this time
@@ -46,12 +46,16 @@ class LogPulls:
     """Pulls missing pieces of logs from peers, with at most one open pull for each issuer."""
 
     def __init__(
-        self, shared: SharedState, leadership: Leadership, received: ReceivedRows, walk: Walk
+        self,
+        shared: SharedState,
+        leadership: Leadership,
+        received: ReceivedRows,
+        snapshot: Snapshot,
     ) -> None:
         self.shared = shared
         self.leadership = leadership
         self.received = received
-        self.walk = walk
+        self.snapshot = snapshot
         self.open: dict[Issuer, _OpenPull] = {}
         self.blocked: dict[Issuer, _BlockedLog] = {}
         # Positions that only a digest has shown. Their frames may still be on their way, so they
@@ -65,7 +69,7 @@ class LogPulls:
         period, because frames may be on their way.
         """
         if is_first:
-            self.blocked.clear()  # the new peer may allow the walk that blocked logs need
+            self.blocked.clear()  # the new peer may allow the snapshot that blocked logs need
         for top in self._missing_from(digest):
             if is_first:
                 self.pull(version_term(top), version_issuer(top))
@@ -134,13 +138,13 @@ class LogPulls:
     ) -> None:
         """Pull a log from where this replica's copy of it ends.
 
-        If no peer's log reaches back that far, start a walk. The peer `prefer` is asked if it can
-        serve the log. The peer `avoid` is asked only if no other peer can.
+        If no peer's log reaches back that far, start a snapshot. The peer `prefer` is asked if it
+        can serve the log. The peer `avoid` is asked only if no other peer can.
         """
         shared = self.shared
-        if issuer in self.open or not shared.complete:
+        if issuer in self.open or not shared.bootstrapped:
             return
-        if self.walk.is_active or self.received.is_paused:
+        if self.snapshot.is_active or self.received.is_paused:
             return
         if len(self.open) >= PULLS_MAX:
             return  # `pull_missing` tries again later
@@ -161,9 +165,9 @@ class LogPulls:
             source = shared.choose(others)
         else:
             if without_log:
-                # Choose a peer at random: if a peer has a damaged row, every walk from that peer
-                # may fail.
-                self.walk.start(
+                # Choose a peer at random: if a peer has a damaged row, every snapshot from that
+                # peer may fail.
+                self.snapshot.start(
                     shared.choose(without_log), "no log reaches back to the missing entries"
                 )
             return
@@ -197,9 +201,10 @@ class LogPulls:
                 self.pull_after_grace(top)
 
     def block(self, issuer: Issuer) -> None:
-        """Pull a log less and less often, because its next frame cannot be applied before a walk.
+        """Pull a log less and less often, because its next frame cannot be applied before a
+        snapshot.
 
-        Until a walk is possible, each pull only brings the same frame again.
+        Until a snapshot is possible, each pull only brings the same frame again.
         """
         settings, blocked = self.shared.settings, self.blocked.get(issuer)
         pause_ms = (
@@ -228,21 +233,22 @@ class LogPulls:
     def _sources(
         self, term: int, issuer: Issuer, after: Stamp
     ) -> tuple[list[NodeId], list[NodeId]]:
-        """Return the peers that can serve a log from a position, and those that only allow a walk.
+        """Return the peers that can serve a log from a position, and those that only allow a
+        snapshot.
 
-        A peer that covers the issuer only by its fence is in neither list, because its vector does
-        not show whether entries are missing here. This replica finds out when it receives the Purge
-        that raised the fence.
+        A peer that covers the issuer only by its GC horizon is in neither list, because its vector
+        does not show whether entries are missing here. This replica finds out when it receives the
+        Purge that raised the GC horizon.
         """
         with_log: list[NodeId] = []
         without_log: list[NodeId] = []
         for peer, digest in self.shared.digests():
             top = digest.vector.top_of(issuer)
-            if digest.complete and top is not None and version_stamp(top) > after:
-                has_log = digest.log_floor.covered_upto(term, issuer) <= after
+            if digest.bootstrapped and top is not None and version_stamp(top) > after:
+                has_log = digest.log_start.covered_upto(term, issuer) <= after
                 if has_log and not self.shared.peers[peer].is_trimmed(issuer, after):
                     with_log.append(peer)
-                elif self.walk.may_walk_from(digest):
+                elif self.snapshot.may_fetch_snapshot_from(digest):
                     without_log.append(peer)
         return with_log, without_log
 

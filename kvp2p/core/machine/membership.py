@@ -7,7 +7,7 @@ Keeps true
 * I9. A roster has at most MEMBERS_MAX rows and MEMBERS_BYTES_MAX bytes, so it fits into one
   message.
 * A member that an operator has removed is never added again. If it connects, it gets a roster that
-  says so. A removed candidate stays a member until the candidates have changed.
+  says so. A removed voter stays a member until the voters have changed.
 In and out: rosters in; Connect, rosters and NodeStateBatch out. A new node needs to reach only one
 member, which sends it the whole roster.
 """
@@ -84,19 +84,19 @@ class Membership:
         return not self.others() and not self.seeds
 
     def are_all_heard(self) -> bool:
-        """Return whether all other members are connected and complete.
+        """Return whether all other members are connected and bootstrapped.
 
         In that case, digests show all entries that any member has.
         """
         return not self.unheard()
 
     def unheard(self) -> tuple[NodeId, ...]:
-        """Return the members that are not connected or not complete.
+        """Return the members that are not connected or not bootstrapped.
 
         They may have entries that no digest shows.
         """
-        complete = {node for node, digest in self.shared.digests() if digest.complete}
-        return tuple(member.node for member in self.others() if member.node not in complete)
+        bootstrapped = {node for node, digest in self.shared.digests() if digest.bootstrapped}
+        return tuple(member.node for member in self.others() if member.node not in bootstrapped)
 
     def greet(self, peer: NodeId) -> None:
         """Send all known members to a new peer. Tell a removed peer of its removal instead."""

@@ -1,12 +1,12 @@
 """Peer validation: detect positions that a peer has invented, and stamps far in the future.
 
-Decides: which frames and walk parts are rejected, and which claims of a peer are logged.
+Decides: which frames and snapshot parts are rejected, and which claims of a peer are logged.
 Keeps true
-* Only this node issues positions under its current issuer. If a frame or walk part has positions of
-  this issuer that this node has not issued, the peer has invented them. Then this node ignores the
-  message, closes the link and ignores what still arrives over it.
+* Only this node issues positions under its current issuer. If a frame or snapshot part has
+  positions of this issuer that this node has not issued, the peer has invented them. Then this node
+  ignores the message, closes the link and ignores what still arrives over it.
 * I9. Each kind of log line appears at most once for each link.
-In and out: frames, walk parts and digests in; Disconnect and log lines out.
+In and out: frames, snapshot parts and digests in; Disconnect and log lines out.
 
 A *digest* with invented positions does not close the link. Its sender may have received these
 positions from a faulty peer, and needs this node's true log to recover. So this node only logs the
@@ -26,7 +26,7 @@ from __future__ import annotations
 
 from kvp2p.core.data.entry import row_version
 from kvp2p.core.data.hybrid_clock import stamp_wall_ms
-from kvp2p.core.data.messages import Digest, Frame, WalkPart
+from kvp2p.core.data.messages import Digest, Frame, SnapshotPart
 from kvp2p.core.data.vector import VersionVector
 from kvp2p.core.machine.events import Disconnect
 from kvp2p.core.machine.leadership import Leadership
@@ -42,7 +42,7 @@ class PeerValidation:
         self.shared = shared
         self.leadership = leadership
 
-    def accepts(self, peer: NodeId, message: Frame | WalkPart) -> bool:
+    def accepts(self, peer: NodeId, message: Frame | SnapshotPart) -> bool:
         """Return whether a message may be applied. Close the link if its positions are invented."""
         issued = self.leadership.issued
         if issued is not None and (reason := _invented(message, *issued)) is not None:
@@ -53,14 +53,14 @@ class PeerValidation:
             )
             shared.emit(Disconnect(peer, reason))
             return False
-        latest, fence = _latest_stamp(message), _fence(message)
+        latest, gc_horizon = _latest_stamp(message), _gc_horizon(message)
         next_version = self.leadership.next_version
-        if next_version is not None and fence > next_version:
-            # Ignore the message, because its fence covers versions that this leader may still
-            # issue. Either a later leader has raised the fence, and a digest will show that leader,
-            # or the peer has invented the fence.
+        if next_version is not None and gc_horizon > next_version:
+            # Ignore the message, because its GC horizon covers versions that this leader may still
+            # issue. Either a later leader has raised the GC horizon, and a digest will show that
+            # leader, or the peer has invented the GC horizon.
             return False
-        self.leadership.observe(latest, fence)
+        self.leadership.observe(latest, gc_horizon)
         self._check_clock(peer, latest)
         # Ignore frames of this node's own log. This node never pulls them, and their entries may
         # still be on the way to its disk.
@@ -100,12 +100,12 @@ class PeerValidation:
             )
 
 
-def _invented(message: Frame | WalkPart, issuer: Issuer, last: Stamp) -> str | None:
+def _invented(message: Frame | SnapshotPart, issuer: Issuer, last: Stamp) -> str | None:
     """Return an error text if a message has positions of an issuer after `last`, else None."""
     if isinstance(message, Frame):
         shown = message.upto if message.issuer == issuer else Stamp(0)
     else:
-        shown = max(_shown(message.vector, issuer), _shown(message.above, issuer))
+        shown = max(_shown(message.vector, issuer), _shown(message.uncovered, issuer))
     if shown <= last:
         versions = [row_version(row) for _, _, row in message.rows]
         shown = max(
@@ -119,11 +119,11 @@ def _invented(message: Frame | WalkPart, issuer: Issuer, last: Stamp) -> str | N
     )
 
 
-def _fence(message: Frame | WalkPart) -> Version:
-    """Return the greatest fence in a message."""
-    if isinstance(message, WalkPart):
-        return max(message.vector.fence, message.above.fence)
-    return VERSION_ZERO if message.purge is None else message.purge.fence
+def _gc_horizon(message: Frame | SnapshotPart) -> Version:
+    """Return the greatest GC horizon in a message."""
+    if isinstance(message, SnapshotPart):
+        return max(message.vector.gc_horizon, message.uncovered.gc_horizon)
+    return VERSION_ZERO if message.purge is None else message.purge.gc_horizon
 
 
 def _shown(vector: VersionVector, issuer: Issuer) -> Stamp:
@@ -131,11 +131,11 @@ def _shown(vector: VersionVector, issuer: Issuer) -> Stamp:
     return Stamp(0) if top is None else version_stamp(top)
 
 
-def _latest_stamp(message: Frame | WalkPart) -> Stamp:
+def _latest_stamp(message: Frame | SnapshotPart) -> Stamp:
     if isinstance(message, Frame):
         whole = message.upto
     else:
-        whole = max(message.vector.latest_stamp(), message.above.latest_stamp())
+        whole = max(message.vector.latest_stamp(), message.uncovered.latest_stamp())
     # Stamps are compared as bytes, because converting each of them to an integer takes longer.
     latest = max([row[16:24] for _, _, row in message.rows], default=b"")
     return max(whole, Stamp(int.from_bytes(latest, "big")))

@@ -1,30 +1,30 @@
 """The purge schedule: when a leader removes tombstones and expired rows, and nodes trim their logs.
 
-Decides: purge floor, fence and time of the next Purge; how much of the log a node keeps.
+Decides: purge floor, GC horizon and time of the next Purge; how much of the log a node keeps.
 Keeps true
-* I8. The purge floor covers what all candidates have on their disks, with all chunks. A Purge waits
-  until all candidates follow this leader and have the same fence as the leader. The new fence stays
-  below everything that any issuer could still add, and below entries that a peer shows and this
-  node lacks. An issuer whose whole log is under the floor does not limit the fence.
-* I8. After a promotion without a majority, nothing is purged until all other members follow the
+* I8. The purge floor covers what all voters have on their disks, with all chunks. A Purge waits
+  until all voters follow this leader and have the same GC horizon as the leader. The new GC horizon
+  stays below everything that any issuer could still add, and below entries that a peer shows and
+  this node lacks. An issuer whose whole log is under the floor does not limit the GC horizon.
+* I8. After `leader force`, nothing is purged until all other members follow the
   leader, and it has all their data.
   One of them may still lead, or may have entries of a leader that this node has never heard of.
-* A candidate that is gone delays Purges, and nothing else.
-* A trim keeps the positions that a connected candidate lacks.
+* A voter that is gone delays Purges, and nothing else.
+* A trim keeps the positions that a connected voter lacks.
 * I9. One Purge removes about PURGE_ROWS_MAX rows, and one trim at most LOG_TRIM_MAX positions. If
   more is left, the next Purge or trim follows soon.
-In and out: issuers, candidates and digests in; `PurgeBatch` and `LogTrim` out.
+In and out: issuers, voters and digests in; `PurgeBatch` and `LogTrim` out.
 
-Positions below the fence can no longer be pulled, so a replica that lacks them has to walk. That is
-why the fence stays `purge_after_ms` behind the leader's clock.
+Positions below the GC horizon can no longer be pulled, so a replica that lacks them has to fetch a
+snapshot. That is why the GC horizon stays `purge_after_ms` behind the leader's clock.
 """
 
 from __future__ import annotations
 
-from kvp2p.core.data.candidates import Seat
 from kvp2p.core.data.hybrid_clock import first_stamp_at
 from kvp2p.core.data.messages import Digest
 from kvp2p.core.data.vector import EVERY_STAMP, VersionVector
+from kvp2p.core.data.voters import VoterId
 from kvp2p.core.machine.leader_writer import LeaderWriter
 from kvp2p.core.machine.leadership import Leadership
 from kvp2p.core.machine.shared_state import MS, SharedState
@@ -73,38 +73,36 @@ class PurgeSchedule:
         """Record the current vector, because a namespace was deleted.
 
         The logs may contain entries of the namespace that are newer than its tombstone. The
-        recorded vector covers them. The tombstone is kept until all candidates have them.
+        recorded vector covers them. The tombstone is kept until all voters have them.
         """
         self._vector_at_deletion = self.shared.vector
 
     @property
     def blocked_by(self) -> NodeId | None:
-        """Return a node that delays purging (a candidate or this node), or None."""
+        """Return a node that delays purging (a voter or this node), or None."""
         if self.leadership.writer is None:
             return None
         return next(
-            (
-                node
-                for node in (*self._candidates(), self.shared.me.node)
-                if self.blocking_reason(node)
-            ),
+            (node for node in (*self._voters(), self.shared.me.node) if self.blocking_reason(node)),
             None,
         )
 
-    def blocking_reason(self, candidate: NodeId) -> str:
-        """Return why a candidate, or this node, delays purging; "" if it does not."""
-        shared, digest = self.shared, self._digest_of(candidate)
-        if candidate == shared.me.node and shared.candidates.is_promoted:
+    def blocking_reason(self, voter: NodeId) -> str:
+        """Return why a voter, or this node, delays purging; "" if it does not."""
+        shared, digest = self.shared, self._digest_of(voter)
+        if voter == shared.me.node and shared.voters.is_forced:
             members = self.leadership.members
             missing = members.unheard()
-            return "it was promoted without a majority, and not all members follow it yet" + (
+            return "it was forced to lead without a majority, and not all members follow it yet" + (
                 f". Start {members.names_of(missing)}, or remove the nodes that are lost for good"
                 if missing
                 else ""
             )
-        if candidate == shared.me.node:
+        if voter == shared.me.node:
             if not shared.is_comparable:
-                return "it has rows from an unfinished walk, and no connected peer shows their log"
+                return (
+                    "it has rows from an unfinished snapshot, and no connected peer shows their log"
+                )
             return self._missing_chunks_reason(shared.vector, shared.visible_vector.vector())
         if digest is None:
             return "it is not reachable"
@@ -116,8 +114,8 @@ class PurgeSchedule:
         """Return the issuers that delay purging and that the leader cannot close now.
 
         For each issuer, list the members that may have more of its log, but are not connected or
-        not complete. When these members return, the leader can close the issuer. An operator can
-        close it if they are gone for ever, or if the issuer has no row.
+        not bootstrapped. When these members return, the leader can close the issuer. An operator
+        can close it if they are gone for ever, or if the issuer has no row.
         """
         shared, writer = self.shared, self.leadership.writer
         if writer is None:
@@ -133,7 +131,7 @@ class PurgeSchedule:
                 continue
             if row is None and shared.vector.top_of(issuer) is not None:
                 # The leader closes only issuers that have a row. An issuer without a row stays open
-                # until an operator closes it, even when all members are connected and complete.
+                # until an operator closes it, even when all members are connected and bootstrapped.
                 found[issuer] = unheard
             elif row is not None and row.closed is None:
                 silent = tuple(node for node in unheard if row.node in (None, node))
@@ -142,22 +140,22 @@ class PurgeSchedule:
         return found
 
     def _unusable_reason(self, digest: Digest) -> str:
-        """Return why a candidate's digest cannot be used for a Purge, or ""."""
-        if not digest.complete:
+        """Return why a voter's digest cannot be used for a Purge, or ""."""
+        if not digest.bootstrapped:
             return "it has not received all rows yet"
         designation = self.shared.designation
         if digest.designation != designation or digest.leads is not None:
             return "it does not follow this leader yet"
         if digest.election.promise != designation:
             return "it has voted for another leader"
-        if digest.vector.fence != self.shared.vector.fence:
+        if digest.vector.gc_horizon != self.shared.vector.gc_horizon:
             return "it has not applied the last purge"
         return "" if digest.clock_ms else "it does not know the leader's clock"
 
     def _missing_chunks_reason(self, vector: VersionVector, visible: VersionVector) -> str:
         """Return why missing chunks delay a Purge, or "".
 
-        The fence may rise above a node's old rows only when the node has all their chunks.
+        The GC horizon may rise above a node's old rows only when the node has all their chunks.
         """
         writer = self.leadership.writer
         if writer is None:
@@ -181,7 +179,7 @@ class PurgeSchedule:
     def _set_timer(self) -> None:
         settings = self.shared.settings
         is_busy = self.shared.now.mono_ns < self._busy_until_ns
-        # Before the next Purge, a digest of every candidate must show that it has applied the last
+        # Before the next Purge, a digest of every voter must show that it has applied the last
         # one. So check again as often as digests arrive.
         soon_ms = min(settings.digest_busy_ms, settings.purge_interval_ms)
         self.shared.set_timer("purge", soon_ms if is_busy else settings.purge_interval_ms)
@@ -193,11 +191,11 @@ class PurgeSchedule:
         if self._is_trimming or not (shared.garbage.log_positions or shared.garbage.history_bytes):
             return
         removable = shared.vector
-        for candidate in self._candidates():
-            digest = self._digest_of(candidate)
-            if digest is None and candidate in shared.peers:
-                return  # the candidate has just connected: its digest will show what it lacks
-            if digest is not None and digest.complete:
+        for voter in self._voters():
+            digest = self._digest_of(voter)
+            if digest is None and voter in shared.peers:
+                return  # the voter has just connected: its digest will show what it lacks
+            if digest is not None and digest.bootstrapped:
                 removable = removable.minimum(digest.vector)
         age_ms = max(0, shared.clock_ms() - settings.log_age_ms)
         trim = LogTrim(removable, first_stamp_at(age_ms), settings.log_positions_max, LOG_TRIM_MAX)
@@ -218,7 +216,7 @@ class PurgeSchedule:
 
     def _purge(self) -> None:
         shared, writer = self.shared, self.leadership.writer
-        if writer is None or not self._is_due() or shared.candidates.is_promoted:
+        if writer is None or not self._is_due() or shared.voters.is_forced:
             return
         held = self._common_state()
         if held is None:
@@ -229,16 +227,18 @@ class PurgeSchedule:
         if not old_ms:
             return
         next_versions = self._next_versions(floor, writer)
-        fence_max = min(self._age_limit(old_ms, writer), *next_versions.values())
+        gc_horizon_max = min(self._age_limit(old_ms, writer), *next_versions.values())
 
-        # The tombstone of a namespace must also hide entries above the fence. Keep it while
-        # another issuer could still add entries to the namespace, and until all candidates have
+        # The tombstone of a namespace must also hide entries above the GC horizon. Keep it while
+        # another issuer could still add entries to the namespace, and until all voters have
         # them.
         keeps_namespaces = len(next_versions) > 1 or not floor.covers_vector(
             self._vector_at_deletion
         )
         before_s = self._expired_before_s(clock_ms)
-        if fence_max <= shared.vector.fence or not self._has_garbage(fence_max, before_s):
+        if gc_horizon_max <= shared.vector.gc_horizon or not self._has_garbage(
+            gc_horizon_max, before_s
+        ):
             return
         self._is_purging = True
 
@@ -249,7 +249,7 @@ class PurgeSchedule:
                 issuer,
                 stamp,
                 floor,
-                fence_max,
+                gc_horizon_max,
                 max(0, before_s),
                 PURGE_ROWS_MAX,
                 keeps_namespaces,
@@ -261,7 +261,10 @@ class PurgeSchedule:
             if result.frame is not None:
                 self.purges += 1
                 shared.notice(
-                    "purged", "debug", rows=result.rows_changed, fence=result.vector.fence.hex()
+                    "purged",
+                    "debug",
+                    rows=result.rows_changed,
+                    gc_horizon=result.vector.gc_horizon.hex(),
                 )
                 self._busy_until_ns = shared.now.mono_ns + settings.purge_interval_ms * MS
                 self._set_timer()
@@ -276,48 +279,48 @@ class PurgeSchedule:
             row.closed is not None for row in self.shared.issuers.values()
         )
 
-    def _has_garbage(self, fence: Version, before_s: int) -> bool:
-        return self._has_removable_rows(fence, before_s) or any(
-            row.closed is not None and make_version(row.term, row.closed, row.issuer) < fence
+    def _has_garbage(self, gc_horizon: Version, before_s: int) -> bool:
+        return self._has_removable_rows(gc_horizon, before_s) or any(
+            row.closed is not None and make_version(row.term, row.closed, row.issuer) < gc_horizon
             for row in self.shared.issuers.values()
         )
 
-    def _has_removable_rows(self, fence: Version, before_s: int) -> bool:
-        """Return whether a tombstone is below `fence`, or a row has expired by `before_s`."""
+    def _has_removable_rows(self, gc_horizon: Version, before_s: int) -> bool:
+        """Return whether a tombstone is below `gc_horizon`, or a row has expired by `before_s`."""
         garbage = self.shared.garbage
-        if garbage.oldest_tombstone is not None and garbage.oldest_tombstone < fence:
+        if garbage.oldest_tombstone is not None and garbage.oldest_tombstone < gc_horizon:
             return True
         return 0 < garbage.first_expiry_s <= before_s
 
     def _common_state(self) -> tuple[VersionVector, int] | None:
-        """Return what all candidates have, and the least of their estimates of the leader's clock.
+        """Return what all voters have, and the least of their estimates of the leader's clock.
 
-        Return None while a candidate's digest cannot be used.
+        Return None while a voter's digest cannot be used.
         """
         shared = self.shared
         floor = shared.visible_vector.vector()
         clock_ms = shared.clock_ms()
-        for candidate in self._candidates():
-            digest = self._digest_of(candidate)
+        for voter in self._voters():
+            digest = self._digest_of(voter)
             if digest is None or self._unusable_reason(digest):
                 return None
             floor = floor.minimum(_visible(digest))
             clock_ms = min(clock_ms, digest.clock_ms)
         return floor, clock_ms
 
-    def _candidates(self) -> list[NodeId]:
-        """Return the candidates except this node."""
-        return sorted(self.shared.candidates.nodes() - {self.shared.me.node})
+    def _voters(self) -> list[NodeId]:
+        """Return the voters except this node."""
+        return sorted(self.shared.voters.nodes() - {self.shared.me.node})
 
     def _digest_of(self, node: NodeId) -> Digest | None:
-        """Return the latest digest of a candidate, if it still has the same disk."""
+        """Return the latest digest of a voter, if it still has the same disk."""
         peer = self.shared.peers.get(node)
         digest = None if peer is None else peer.digest
-        has_seat = (
+        has_voter_id = (
             digest is not None
-            and Seat(node, digest.election.disk) in self.shared.candidates.seats()
+            and VoterId(node, digest.election.disk) in self.shared.voters.voter_ids()
         )
-        return digest if has_seat else None
+        return digest if has_voter_id else None
 
     def _old_before_ms(self) -> int:
         """Return the time before which a write is old enough to be purged.

@@ -80,7 +80,7 @@ class Readiness:
         if (
             self.shared.restored
             and is_follower
-            and digest.complete
+            and digest.bootstrapped
             and self.shared.vector.covers_vector(digest.vector)
         ):
             self.shared.clear_restored()
@@ -98,7 +98,7 @@ class Readiness:
         The node still answers reads.
         """
         for _, digest in self.shared.digests():
-            if digest.complete:
+            if digest.bootstrapped:
                 self._target = self._target.join_limited(digest.vector)
         if self.is_ready and not self.shared.vector.covers_vector(self._target):
             self.is_ready = False
@@ -114,7 +114,7 @@ class Readiness:
             self._behind_since_ns = None
         elif self._behind_since_ns is None:
             self._behind_since_ns = shared.now.mono_ns
-        if self.is_ready or not self._has_heard or not shared.complete or self.is_diverged:
+        if self.is_ready or not self._has_heard or not shared.bootstrapped or self.is_diverged:
             return
         if shared.exclusion:
             return
@@ -168,7 +168,7 @@ class Readiness:
             digest.comparable
             and shared.is_comparable
             and digest.vector == shared.vector
-            and digest.complete
+            and digest.bootstrapped
         ):
             return
         is_diverged = digest.state_hash != shared.state_hash.to_bytes(16, "big")

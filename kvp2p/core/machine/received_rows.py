@@ -2,7 +2,7 @@
 
 Decides: when a node with a full disk stops asking peers for more.
 Keeps true: I9. `bytes_in_flight` counts each batch until the store has applied or refused it.
-In and out: `AntiEntropy` and `Walk` count their batches here.
+In and out: `AntiEntropy` and `Snapshot` count their batches here.
 """
 
 from __future__ import annotations

@@ -11,10 +11,10 @@ from __future__ import annotations
 from typing import assert_never
 
 from kvp2p.core.data.messages import (
+    Ack,
     ChunkMissing,
     ChunkPart,
     ChunkPull,
-    Confirmation,
     Digest,
     Forward,
     ForwardOutcome,
@@ -23,8 +23,8 @@ from kvp2p.core.data.messages import (
     Pull,
     PullEnd,
     Roster,
-    WalkPart,
-    WalkRequest,
+    SnapshotPart,
+    SnapshotRequest,
 )
 from kvp2p.core.data.operations import is_large, refused
 from kvp2p.core.machine.anti_entropy import AntiEntropy
@@ -37,12 +37,12 @@ from kvp2p.core.machine.events import (
     Effect,
     EndUpload,
     Event,
+    ForceLeader,
     MoveLeader,
     PeerDown,
     PeerUp,
     Persisted,
     PersistFailed,
-    Promote,
     Received,
     Reply,
     SendFailed,
@@ -130,8 +130,8 @@ class ReplicaMachine:
                 self.readiness.on_disk_full()
             case SendFailed(message=forward):
                 self.forwarder.on_send_failed(forward)
-            case Promote() | MoveLeader() | CloseIssuer():
-                self.leadership.on_order(event)
+            case ForceLeader() | MoveLeader() | CloseIssuer():
+                self.leadership.on_admin_command(event)
             case Stop():
                 self.shared.is_stopping = True
                 self.leadership.stop()
@@ -192,17 +192,17 @@ class ReplicaMachine:
                 self.forwarder.on_outcome(peer, message)
             case Digest():
                 self._on_digest(peer, message)
-            case Confirmation():
+            case Ack():
                 if self.leadership.writer is not None:
-                    self.leadership.writer.confirmations.on_confirmation(peer, message)
+                    self.leadership.writer.acks.on_ack(peer, message)
                     self.leadership.advance_handover()
-            case Pull() | WalkRequest() | ChunkPull():
+            case Pull() | SnapshotRequest() | ChunkPull():
                 self.shared.emit(Serve(peer, message))
             case PullEnd():
                 self.anti_entropy.pulls.on_end(peer, message)
-            case WalkPart():
+            case SnapshotPart():
                 if self.validation.accepts(peer, message):
-                    self.anti_entropy.walk.on_part(peer, message)
+                    self.anti_entropy.snapshot.on_part(peer, message)
             case ChunkPart():
                 self.large_values.pulls.on_part(peer, message)
             case ChunkMissing():
@@ -229,7 +229,7 @@ class ReplicaMachine:
         if was_leading != (self.leadership.role is Role.LEADING):
             self.digests.send()
         if self.shared.is_leader(peer):
-            self.digests.confirm()
+            self.digests.ack()
 
     def _on_peer_down(self, peer: NodeId) -> None:
         if self.shared.peers.pop(peer, None) is None:
@@ -303,21 +303,21 @@ class ReplicaMachine:
     def _on_persisted(self, ticket: int, result: BatchResult) -> None:
         shared = self.shared
         is_moved = result.vector != shared.vector
-        is_new = result.complete != shared.complete
+        is_new = result.bootstrapped != shared.bootstrapped
         was_leading = self.leadership.role is Role.LEADING
         own, before = self.leadership.writer, shared.vector
         shared.on_persisted(ticket, result)
         if own is not None and is_moved:
-            own.confirmations.on_vector(before)
+            own.acks.on_vector(before)
         self._sweep(result.namespaces_to_sweep)
         if result.namespaces_to_sweep:
             self.purge_schedule.on_deleted_namespace()
-        if result.removed is not None or result.candidates is not None:
+        if result.removed is not None or result.voters is not None:
             self.members.on_removed()
             self.large_values.lost.forget()
             if self.leadership.term is not None:
                 self.leadership.term.closer.on_digest()  # close the logs of the removed members
-        self.digests.confirm()
+        self.digests.ack()
         if result.pending is not None:
             self.large_values.pulls.on_pending()
             self.readiness.on_vector()
@@ -329,7 +329,7 @@ class ReplicaMachine:
             self.digests.on_change()
         if is_new or was_leading != (self.leadership.role is Role.LEADING):
             self.digests.send()
-        if result.candidates is not None:
+        if result.voters is not None:
             self.digests.ensure_heartbeat()
 
     def _sweep(self, namespaces: tuple[NamespaceId, ...]) -> None:
@@ -369,7 +369,7 @@ class ReplicaMachine:
                 self.forwarder.on_timer()
             case "hold":
                 self.held_replies.on_timer()
-            case "grace" | "pull" | "walk" | "rest":
+            case "grace" | "pull" | "snapshot" | "rest":
                 self.anti_entropy.on_timer(name, key)
             case "hear" | "ask" | "candidature" | "handover" | "open" | "settle" | "close":
                 self.leadership.on_timer(name)
@@ -402,8 +402,8 @@ class ReplicaMachine:
             "both vectors are equal when no batch is in flight"
         )
         assert shared.me.node not in shared.peers, "no node is its own peer"
-        assert shared.complete or not shared.garbage.log_positions, (
-            "an incomplete replica has no log to trim"
+        assert shared.bootstrapped or not shared.garbage.log_positions, (
+            "a replica that is not bootstrapped has no log to trim"
         )
         self.anti_entropy.check()
         self.large_values.check()

@@ -9,7 +9,7 @@ class Role(StrEnum):
     """The steps, in their order. `leadership.py` decides when a node takes the next one."""
 
     FOLLOWER = "follower"
-    HEARING = "hearing"  # waits for votes; the only candidate waits for a complete peer
+    HEARING = "hearing"  # waits for votes; the only voter waits for a bootstrapped peer
     CATCHING_UP = "catching_up"  # lacks entries that a peer has
     TAKING_OVER = "taking_over"  # stores the first rows of its new log
     LEADING = "leading"

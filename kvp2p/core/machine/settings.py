@@ -31,23 +31,24 @@ class ReplicaSettings:
     # on its way. Guess.
     pull_grace_ms: int = 200
     pull_timeout_ms: int = 5_000  # after this time without a useful frame, another peer is asked
-    # after this time without the requested part, the walk starts over
-    walk_timeout_ms: int = 10_000
+    # after this time without the requested part, the snapshot starts over
+    snapshot_timeout_ms: int = 10_000
     # After this time without an answer from a peer, a node relies on its own store [I2].
     first_contact_ms: int = 3_000
     # A node without news from its leader waits this long, or up to two thirds longer, before it
-    # takes part in an election. Candidates send each other six digests in this time.
+    # takes part in an election. Voters send each other six digests in this time.
     election_timeout_ms: int = 1_500
     hold_ms: int = 1_000
     hold_ms_per_mib: int = 1_000
     skew_alarm_ms: int = 1_000
-    # If a node's wall clock differs from its peers' clocks by more than this, other candidates ask
-    # for votes first, and an operator cannot promote the node. If the clock of the leader jumps
-    # ahead of them by more than this, values still expire by the old time.
+    # If a node's wall clock differs from its peers' clocks by more than this, other voters ask
+    # for votes first, and an operator cannot force the node to lead. If the clock of the leader
+    # jumps ahead of them by more than this, values still expire by the old time.
     leader_skew_ms_max: int = LEADER_SKEW_MS_MAX
     purge_interval_ms: int = 10_000
     # A Purge removes only rows that were deleted or have expired at least this long ago. After a
-    # longer absence, a node may have to walk, and a watcher may have to start over. Guess.
+    # longer absence, a node may have to fetch a snapshot, and a watcher may have to start over.
+    # Guess.
     purge_after_ms: int = 3_600_000
     # A Purge removes a value only if it expired at least this long ago, because nodes only estimate
     # the leader's clock. Guess.
@@ -61,12 +62,12 @@ class ReplicaSettings:
 
     @property
     def heartbeat_ms(self) -> float:
-        """The time between two digests to another candidate."""
+        """The time between two digests to another voter."""
         return self.election_timeout_ms / 6
 
     @property
-    def lease_ms(self) -> float:
-        """A leader that most candidates have not answered for this long refuses writes."""
+    def check_quorum_ms(self) -> float:
+        """A leader that most voters have not answered for this long refuses writes."""
         return 0.8 * self.election_timeout_ms
 
     def __post_init__(self) -> None:

@@ -15,8 +15,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol, TypeVar
 
-from kvp2p.core.data.candidates import Candidates, Seat
 from kvp2p.core.data.messages import Designation, Digest, Member, Message
+from kvp2p.core.data.voters import VoterId, Voters
 from kvp2p.core.machine.events import Effect, Notice, Persist, Send, SetTimer
 from kvp2p.core.machine.leader_clock import LeaderClock
 from kvp2p.core.machine.settings import ReplicaSettings
@@ -86,11 +86,11 @@ class SharedState:
         self.effects: list[Effect] = []
         self.vector = store.vector
         self.accepted = store.vector
-        self.log_floor = store.log_floor
-        self.above = store.above
-        self.walk_fence = store.walk_fence
+        self.log_start = store.log_start
+        self.uncovered = store.uncovered
+        self.snapshot_gc_horizon = store.snapshot_gc_horizon
         self.state_hash = store.state_hash
-        self.complete = store.complete
+        self.bootstrapped = store.bootstrapped
         self.garbage = store.garbage
         self.clock = LeaderClock(store.clock_offset_ms, now, settings.leader_skew_ms_max)
         self.leads = False
@@ -102,10 +102,10 @@ class SharedState:
         # one on the disk, and only that one is sent to peers.
         # A store of an older version has no promise, but the node has followed its designation.
         self.promise = self.durable_promise = store.promise or store.designation
-        self.visible_vector = VisibleVector(store.vector, store.log_floor, store.pending)
-        self.candidates = store.candidates
-        self._known_candidates: Candidates | None = None
-        self._decides_alone = self._is_candidate = False
+        self.visible_vector = VisibleVector(store.vector, store.log_start, store.pending)
+        self.voters = store.voters
+        self._known_voters: Voters | None = None
+        self._decides_alone = self._is_voter = False
         self.removals = store.removed  # the members that an operator has removed
         self.cluster_settings = store.settings
         self.issuers = {row.issuer: row for row in store.issuers}
@@ -194,19 +194,19 @@ class SharedState:
         """Record the new state of the store, then call the batch's callback."""
         waiting = self._tickets.pop(ticket)
         self.vector = result.vector
-        self.log_floor = result.log_floor
-        self.above = result.above
-        self.walk_fence = result.walk_fence
+        self.log_start = result.log_start
+        self.uncovered = result.uncovered
+        self.snapshot_gc_horizon = result.snapshot_gc_horizon
         self.state_hash = result.state_hash
-        self.complete = result.complete
+        self.bootstrapped = result.bootstrapped
         self.garbage = result.garbage
         if result.pending is not None:
             self.pending = result.pending
-            self.visible_vector = VisibleVector(result.vector, result.log_floor, result.pending)
+            self.visible_vector = VisibleVector(result.vector, result.log_start, result.pending)
         else:
-            self.visible_vector = self.visible_vector.at(result.vector, result.log_floor)
-        if result.candidates is not None:
-            self.candidates = result.candidates
+            self.visible_vector = self.visible_vector.at(result.vector, result.log_start)
+        if result.voters is not None:
+            self.voters = result.voters
         if result.removed is not None:
             self.removals = result.removed
         if result.settings is not None:
@@ -259,7 +259,7 @@ class SharedState:
         node's promises.
         """
         self.disk = DiskId(self.random.randbytes(DISK_BYTES))
-        self._known_candidates = None
+        self._known_voters = None
         self.drop_timer("restored")  # it would clear the mark that is set now
         self.restored = True
         self.persist(NodeStateBatch(restored=True, disk=self.disk))
@@ -288,7 +288,7 @@ class SharedState:
 
         This is the case if the vector covers all stored rows.
         """
-        return self.above.is_empty
+        return self.uncovered.is_empty
 
     # --- time
 
@@ -336,53 +336,53 @@ class SharedState:
     # --- peers
 
     @property
-    def seat(self) -> Seat:
+    def voter_id(self) -> VoterId:
         """This node with its disk."""
-        return Seat(self.me.node, self.disk)
+        return VoterId(self.me.node, self.disk)
 
     @property
     def removed(self) -> frozenset[NodeId]:
         """Return the removed members that take no part in the cluster any more.
 
-        A removed candidate takes part until it is no candidate any more. Without it, there may be
-        no majority that could change the candidates.
+        A removed voter takes part until it is no voter any more. Without it, there may be
+        no majority that could change the voters.
         """
-        return self.removals - self.candidates.nodes()
+        return self.removals - self.voters.nodes()
 
     @property
     def decides_alone(self) -> bool:
-        """Return whether this node is a majority of the candidates by itself."""
+        """Return whether this node is a majority of the voters by itself."""
         self._find_own_part()
         return self._decides_alone
 
     @property
-    def is_candidate(self) -> bool:
-        """Return whether this node is a candidate, with the disk that it has now."""
+    def is_voter(self) -> bool:
+        """Return whether this node is a voter, with the disk that it has now."""
         self._find_own_part()
-        return self._is_candidate
+        return self._is_voter
 
     def _find_own_part(self) -> None:
-        # Every write needs these answers, so compute them only when the candidates have changed.
-        if self._known_candidates is not self.candidates:
-            self._known_candidates = self.candidates
-            self._decides_alone = self.candidates.is_majority({self.seat})
-            self._is_candidate = self.seat in self.candidates.seats()
+        # Every write needs these answers, so compute them only when the voters have changed.
+        if self._known_voters is not self.voters:
+            self._known_voters = self.voters
+            self._decides_alone = self.voters.is_majority({self.voter_id})
+            self._is_voter = self.voter_id in self.voters.voter_ids()
 
-    def seats_where(self, accepts: Callable[[NodeId, Digest], bool]) -> set[Seat]:
+    def voter_ids_where(self, accepts: Callable[[NodeId, Digest], bool]) -> set[VoterId]:
         """Return the connected nodes, with their disks, whose latest digest is accepted."""
         return {
-            Seat(node, digest.election.disk)
+            VoterId(node, digest.election.disk)
             for node, digest in self.digests()
             if accepts(node, digest)
         }
 
-    def connected_seats(self) -> set[Seat]:
+    def connected_voter_ids(self) -> set[VoterId]:
         """Return this node and all connected ones, with their disks."""
-        return self.seats_where(lambda _node, _digest: True) | {self.seat}
+        return self.voter_ids_where(lambda _node, _digest: True) | {self.voter_id}
 
-    def lacks_candidate(self) -> bool:
-        """Return whether a candidate is not connected, or has another disk."""
-        return not self.candidates.seats() <= self.connected_seats()
+    def lacks_voter(self) -> bool:
+        """Return whether a voter is not connected, or has another disk."""
+        return not self.voters.voter_ids() <= self.connected_voter_ids()
 
     def is_leader(self, node: NodeId) -> bool:
         """Return whether a node is the designated leader."""

@@ -1,18 +1,18 @@
 """Apply a batch to the store, inside one write transaction. No other code changes a store.
 
-Decides: how each batch changes rows, log, vector, log floor and state hash.
+Decides: how each batch changes rows, log, vector, log start and state hash.
 Keeps true
 * I1: if the vector already covers a received entry, it is dropped. Otherwise it is joined with the
   stored row of its key.
 * I3: a frame behind a gap changes nothing. The vector rises in the same transaction that stores the
   rows.
 * I4: the caller commits all changes of a batch, or none.
-* I6: a walk also removes rows. If a stored row is missing in the part that covers its key, and the
-  sender's vector covers the row's version, then the sender has removed the row, and it is removed
-  here too. The vector rises only at the end of the walk.
-* I8: a Purge removes rows in the transaction that raises the fence, on the leader and on all other
-  replicas. While a replica cannot apply a Purge yet, its vector ends just before the Purge.
-* I9: a part of a walk is compared with a limited number of stored rows in one transaction.
+* I6: a snapshot also removes rows. If a stored row is missing in the part that covers its key, and
+  the sender's vector covers the row's version, then the sender has removed the row, and it is
+  removed here too. The vector rises only at the end of the snapshot.
+* I8: a Purge removes rows in the transaction that raises the GC horizon, on the leader and on all
+  other replicas. While a replica cannot apply a Purge yet, its vector ends just before the Purge.
+* I9: a part of a snapshot is compared with a limited number of stored rows in one transaction.
 In and out: a `Batch` in, a `BatchResult` out. `write_group.py` applies the leader's writes,
 `garbage_collection.py` removes rows for good.
 """
@@ -32,12 +32,6 @@ from kvp2p.core.data.entry import (
 from kvp2p.core.data.messages import Frame, KeyedRow, Purge
 from kvp2p.core.data.operations import Outcome
 from kvp2p.core.data.vector import EMPTY_VECTOR, EVERY_STAMP
-from kvp2p.core.transaction.above_vector import (
-    above_with_part,
-    has_too_many_issuers,
-    newest_versions,
-    raised_to_cover,
-)
 from kvp2p.core.transaction.batches import (
     Batch,
     BatchResult,
@@ -49,9 +43,9 @@ from kvp2p.core.transaction.batches import (
     NodeStateBatch,
     PurgeBatch,
     RevertBatch,
+    SnapshotBatch,
     StampedWrite,
     StoreSummary,
-    WalkBatch,
     WriteGroup,
 )
 from kvp2p.core.transaction.chunk_rows import pending_of, pending_with, previous_value
@@ -60,11 +54,17 @@ from kvp2p.core.transaction.purge_entry import EXPIRY_KEY_BYTES, Obstacle, obsta
 from kvp2p.core.transaction.row_join import RowJoiner
 from kvp2p.core.transaction.store_port import ReadTransaction, WriteTransaction
 from kvp2p.core.transaction.system_state import (
-    candidates_of,
     deleted_namespaces_with_rows,
     issuers_of,
     removed_members_of,
     settings_of,
+    voters_of,
+)
+from kvp2p.core.transaction.uncovered_rows import (
+    has_too_many_issuers,
+    newest_versions,
+    raised_to_cover,
+    uncovered_with_part,
 )
 from kvp2p.core.transaction.write_group import GroupWriter
 from kvp2p.ids import (
@@ -77,7 +77,7 @@ from kvp2p.ids import (
 )
 from kvp2p.limits import (
     CHUNKS_SWEPT_MAX,
-    WALK_ROWS_COMPARED_MAX,
+    SNAPSHOT_ROWS_COMPARED_MAX,
 )
 
 
@@ -95,8 +95,8 @@ def apply_batch(txn: WriteTransaction, batch: Batch, *, is_full: bool = False) -
             outcomes, frame = GroupWriter(txn, applier.rows).write(batch, is_full=is_full)
         case FrameBatch(frame=received):
             applier.apply_frame(received)
-        case WalkBatch():
-            applier.apply_walk_part(batch)
+        case SnapshotBatch():
+            applier.apply_snapshot_part(batch)
         case NodeStateBatch():
             applier.store_node_state(batch)
         case NamespaceSweep(namespace=namespace, rows_max=rows_max):
@@ -118,18 +118,18 @@ def summarize(txn: ReadTransaction) -> StoreSummary:
     """Return the state of the store that a starting machine needs."""
     return StoreSummary(
         vector=txn.vector,
-        log_floor=txn.log_floor,
-        above=txn.above,
-        walk_fence=txn.walk_fence,
+        log_start=txn.log_start,
+        uncovered=txn.uncovered,
+        snapshot_gc_horizon=txn.snapshot_gc_horizon,
         state_hash=txn.state_hash,
-        complete=txn.complete,
+        bootstrapped=txn.bootstrapped,
         clock_offset_ms=txn.clock_offset_ms,
         designation=txn.designation,
         promise=txn.promise,
         disk=txn.disk,
         identity=txn.identity,
         members=txn.members,
-        candidates=candidates_of(txn),
+        voters=voters_of(txn),
         issuers=issuers_of(txn),
         removed=removed_members_of(txn),
         settings=settings_of(txn),
@@ -145,9 +145,9 @@ def summarize(txn: ReadTransaction) -> StoreSummary:
 def mark_restored(txn: WriteTransaction, disk: DiskId, *, leads_alone: bool = False) -> None:
     """Prepare a store that was restored from a backup. `disk` is its new random id.
 
-    The node of this store must hear from a complete peer before it leads [I2]. With `leads_alone`
-    it leads without asking any other node. The stored clock offset is reset, because it belongs to
-    another time, and perhaps to another machine.
+    The node of this store must hear from a bootstrapped peer before it leads [I2]. With
+    `leads_alone` it leads without asking any other node. The stored clock offset is reset, because
+    it belongs to another time, and perhaps to another machine.
     """
     txn.set_disk(disk)
     txn.set_restored(not leads_alone)
@@ -179,8 +179,8 @@ class _BatchApplier:
     def __init__(self, txn: WriteTransaction, *, is_full: bool) -> None:
         self.txn = txn
         self.rows = RowJoiner(txn, state_hash_seed(txn), keeps_history=not is_full)
-        self.next_slice: WalkBatch | None = None
-        # whether this store had rows in the range of a walk part, or has removed some of them
+        self.next_slice: SnapshotBatch | None = None
+        # whether this store had rows in the range of a snapshot part, or has removed some of them
         self._has_compared_rows = False
         self.obstacle = Obstacle.NONE
         self.trimmed = 0
@@ -190,23 +190,23 @@ class _BatchApplier:
 
     def result(self, outcomes: tuple[Outcome, ...], frame: Frame | None) -> BatchResult:
         txn, rows = self.txn, self.rows
-        rows.chunks.show_whole_rows()
+        rows.chunks.show_rows_with_all_chunks()
         rows.finish()
         changed = rows.changed_settings
-        if not txn.above.is_empty and txn.vector.covers_vector(txn.above):
-            txn.set_above(EMPTY_VECTOR)
+        if not txn.uncovered.is_empty and txn.vector.covers_vector(txn.uncovered):
+            txn.set_uncovered(EMPTY_VECTOR)
         return BatchResult(
             vector=txn.vector,
-            log_floor=txn.log_floor,
-            above=txn.above,
-            walk_fence=txn.walk_fence,
+            log_start=txn.log_start,
+            uncovered=txn.uncovered,
+            snapshot_gc_horizon=txn.snapshot_gc_horizon,
             state_hash=txn.state_hash,
-            complete=txn.complete,
+            bootstrapped=txn.bootstrapped,
             garbage=_garbage(txn),
             outcomes=outcomes,
             frame=frame,
             namespaces_to_sweep=tuple(rows.deleted_namespaces),
-            candidates=candidates_of(txn) if system_rows.CANDIDATES_KEY in changed else None,
+            voters=voters_of(txn) if system_rows.VOTERS_KEY in changed else None,
             issuers=issuers_of(txn) if system_rows.ISSUER_PREFIX in changed else None,
             removed=removed_members_of(txn) if system_rows.REMOVED_PREFIX in changed else None,
             settings=settings_of(txn) if system_rows.SETTINGS_KEY in changed else None,
@@ -224,11 +224,11 @@ class _BatchApplier:
 
     def apply_frame(self, frame: Frame) -> None:
         term, issuer, upto = frame.term, frame.issuer, frame.upto
-        vector, above = self.txn.vector, self.txn.above
+        vector, uncovered = self.txn.vector, self.txn.uncovered
         covered = vector.covered_upto(term, issuer)
         if covered < frame.after:
             return  # a gap: the missing positions are pulled first [I3]
-        if self.txn.walk_fence > vector.fence and self._may_revive_deleted(frame):
+        if self.txn.snapshot_gc_horizon > vector.gc_horizon and self._may_revive_deleted(frame):
             self.obstacle = Obstacle.MAYBE_DELETED
             return
         if frame.purge is not None:
@@ -236,46 +236,50 @@ class _BatchApplier:
         raised = vector.raised(make_version(term, upto, issuer))
         rows = frame.rows
         # Drop rows that the vector already covers [I1].
-        uncovered = [
+        new_rows = [
             (version, row) for row in rows if not vector.covers(version := row_version(row[2]))
         ]
         # If the sender lacks the row of a position, it sends the newest row of the key. This row
         # may be from after the end of the frame or from another log, so `raised` may not cover it.
-        above = raised_to_cover(
-            above, (version for version, _ in uncovered if not raised.covers(version))
+        uncovered = raised_to_cover(
+            uncovered, (version for version, _ in new_rows if not raised.covers(version))
         )
-        if has_too_many_issuers(vector, raised) or has_too_many_issuers(self.txn.above, above):
+        if has_too_many_issuers(vector, raised) or has_too_many_issuers(
+            self.txn.uncovered, uncovered
+        ):
             self.obstacle = Obstacle.TOO_MANY_ISSUERS
             return
-        self.rows.join_all(row for _, row in uncovered)
+        self.rows.join_all(row for _, row in new_rows)
         positions = [
             (stamp, rows[index][:2]) for stamp, index in frame.positions if stamp > covered
         ]
         self.txn.put_positions(issuer, positions)
         self.rows.chunks.cover(frame.term, issuer, positions)
-        if above is not self.txn.above:
-            self.txn.set_above(above)
+        if uncovered is not self.txn.uncovered:
+            self.txn.set_uncovered(uncovered)
         self.txn.set_vector(raised)
         if frame.purge is not None and covered < frame.upto:
             self._apply_purge(frame.purge, make_version(term, frame.upto, issuer))
 
-    def apply_walk_part(self, batch: WalkBatch) -> None:
+    def apply_snapshot_part(self, batch: SnapshotBatch) -> None:
         part, vector = batch.part, self.txn.vector
         # Until this replica has caught up with the sender, it may have rows that its vector does
-        # not cover, and lack rows that its vector covers. So `above` is raised now: while it is not
-        # empty, the state hash is not compared.
-        above = above_with_part(self.txn.above, part, vector.fence)
+        # not cover, and lack rows that its vector covers. So `uncovered` is raised now: while it is
+        # not empty, the state hash is not compared.
+        uncovered = uncovered_with_part(self.txn.uncovered, part, vector.gc_horizon)
         # The part may also have rows that the sender's vector does not cover.
-        above = raised_to_cover(above, newest_versions(part.rows))
+        uncovered = raised_to_cover(uncovered, newest_versions(part.rows))
         end = vector if batch.end is None else vector.join(batch.end)
-        if has_too_many_issuers(vector, end) or has_too_many_issuers(self.txn.above, above):
+        if has_too_many_issuers(vector, end) or has_too_many_issuers(self.txn.uncovered, uncovered):
             self.obstacle = Obstacle.TOO_MANY_ISSUERS
             return
-        self.txn.set_above(above)
-        # The walk now removes rows that the sender has purged. The vector gets the sender's fence
-        # only at the end of the walk. Until then, the walk fence records below which version rows
-        # may have been removed.
-        self.txn.set_walk_fence(max(self.txn.walk_fence, part.vector.fence, part.above.fence))
+        self.txn.set_uncovered(uncovered)
+        # The snapshot now removes rows that the sender has purged. The vector gets the sender's GC
+        # horizon only at the end of the snapshot. Until then, the snapshot GC horizon records below
+        # which version rows may have been removed.
+        self.txn.set_snapshot_gc_horizon(
+            max(self.txn.snapshot_gc_horizon, part.vector.gc_horizon, part.uncovered.gc_horizon)
+        )
         if not self._remove_absent_rows(batch):
             return  # the last slice of the part stores its rows
         # Store the chunks first, so that their rows are visible at once. They are staged meanwhile,
@@ -290,7 +294,7 @@ class _BatchApplier:
             if self._has_compared_rows
             else {}
         )
-        uncovered: list[KeyedRow] = []
+        new_rows: list[KeyedRow] = []
         for keyed_row in part.rows:
             namespace, key, row = keyed_row
             stored = stored_rows.get(namespace + key) if stored_rows else None
@@ -301,53 +305,58 @@ class _BatchApplier:
             ):
                 # The sender's vector covers the stored row, but the sender has an older row of this
                 # key. This happens only if the disk of a leader was replaced by an older copy. The
-                # leader then did not know the latest fence, and wrote the stored row below it. All
-                # other replicas have dropped that row, so remove it here too.
+                # leader then did not know the latest GC horizon, and wrote the stored row below it.
+                # All other replicas have dropped that row, so remove it here too.
                 self.rows.remove(namespace, key, stored)
                 self.rows.join(namespace, key, row)
             elif vector.is_empty or not vector.covers(row_version(row)):
-                uncovered.append(keyed_row)  # covered rows are dropped [I1]
-        self.rows.join_all(uncovered, are_new=not self._has_compared_rows)
+                new_rows.append(keyed_row)  # covered rows are dropped [I1]
+        self.rows.join_all(new_rows, are_new=not self._has_compared_rows)
         for keyed_row in part.rows:
             if is_chunked(keyed_row[2]):
-                self.rows.chunks.mark_from_walk(*keyed_row)
+                self.rows.chunks.mark_from_snapshot(*keyed_row)
         self.rows.chunks.release(newly_staged)
         if batch.end is not None:
-            floor = self.txn.log_floor
+            log_start = self.txn.log_start
             for top in batch.end.tops():
                 if not vector.covers(top):
-                    # A walk brings rows, but not their positions in the log. So this replica cannot
-                    # serve the log up to `top`.
-                    floor = floor.raised(top)
-            if vector.fence < batch.end.fence:
-                # rows below the fence may have been removed, so no log can be served from below it
-                floor = floor.fenced(batch.end.fence)
+                    # A snapshot brings rows, but not their positions in the log. So this replica
+                    # cannot serve the log up to `top`.
+                    log_start = log_start.raised(top)
+            if vector.gc_horizon < batch.end.gc_horizon:
+                # rows below the GC horizon may have been removed, so no log can be served from
+                # below it
+                log_start = log_start.with_gc_horizon(batch.end.gc_horizon)
                 purged = self.txn.purged
-                self.txn.set_purged(purged._replace(positions=purged.positions.fenced(floor.fence)))
-            self.txn.set_log_floor(floor)
+                self.txn.set_purged(
+                    purged._replace(
+                        positions=purged.positions.with_gc_horizon(log_start.gc_horizon)
+                    )
+                )
+            self.txn.set_log_start(log_start)
             self.txn.set_vector(end)
-            self.txn.set_complete(True)
+            self.txn.set_bootstrapped(True)
 
     def _may_revive_deleted(self, frame: Frame) -> bool:
-        """Return whether a frame could bring back something that a walk has removed [I6].
+        """Return whether a frame could bring back something that a snapshot has removed [I6].
 
-        Uncovered entries below the walk fence can do that. So can entries of an unknown namespace:
-        the namespace may have been deleted, and its tombstone purged.
+        Uncovered entries below the snapshot GC horizon can do that. So can entries of an unknown
+        namespace: the namespace may have been deleted, and its tombstone purged.
         """
-        vector, walk_fence = self.txn.vector, self.txn.walk_fence
+        vector, snapshot_gc_horizon = self.txn.vector, self.txn.snapshot_gc_horizon
         namespaces_in_frame = {
             system_rows.namespace_of_key(key)
             for namespace, key, _ in frame.rows
             if namespace == SYSTEM_NAMESPACE
         }
         return any(
-            row_version(row) < walk_fence
+            row_version(row) < snapshot_gc_horizon
             or not (namespace in namespaces_in_frame or self.rows.is_known(namespace))
             for namespace, _, row in frame.rows
             if not vector.covers(row_version(row))
         )
 
-    def _remove_absent_rows(self, batch: WalkBatch) -> bool:
+    def _remove_absent_rows(self, batch: SnapshotBatch) -> bool:
         """Remove the stored rows that the sender has removed [I6].
 
         Return False if the transaction reached its limit before it had compared all stored rows
@@ -368,13 +377,13 @@ class _BatchApplier:
                 absent.append((namespace, key, row))
             elif is_chunked(row):
                 chunked_rows.append((namespace, key, row))
-            if compared == WALK_ROWS_COMPARED_MAX:
-                self.next_slice = WalkBatch(part, batch.end, row_key)
+            if compared == SNAPSHOT_ROWS_COMPARED_MAX:
+                self.next_slice = SnapshotBatch(part, batch.end, row_key)
                 break
         for namespace, key, row in absent:
             self.rows.remove(namespace, key, row)
         for namespace, key, row in chunked_rows:
-            self.rows.chunks.mark_from_walk(namespace, key, row)
+            self.rows.chunks.mark_from_snapshot(namespace, key, row)
         return self.next_slice is None
 
     # --- state of this node, and sweeps
@@ -416,24 +425,24 @@ class _BatchApplier:
         Return None if it cannot be applied yet, or would remove nothing.
         """
         txn = self.txn
-        base, fence = txn.vector.fence, batch.fence_max
+        base, gc_horizon = txn.vector.gc_horizon, batch.gc_horizon_max
         due = [
             version
             for version, _ in islice(txn.tombstones_by_version(), batch.rows_max + 1)
-            if version < fence
+            if version < gc_horizon
         ]
         if len(due) > batch.rows_max:
-            fence = due[-1]  # the next Purge removes the rest
+            gc_horizon = due[-1]  # the next Purge removes the rest
         collector = GarbageCollector(txn, self.rows)
         if batch.keeps_namespaces:
-            fence = collector.fence_below_namespaces(fence)
-        if fence <= base:
+            gc_horizon = collector.gc_horizon_below_namespaces(gc_horizon)
+        if gc_horizon <= base:
             return None
         last = batch.before_s.to_bytes(8, "big") + b"\xff" * (EXPIRY_KEY_BYTES - 8)
         expired = [place for place, _ in islice(txn.expiring(), batch.rows_max)]
         if len(expired) == batch.rows_max:
             last = min(last, expired[-1])
-        purge = Purge(last, batch.floor, fence, base)
+        purge = Purge(last, batch.floor, gc_horizon, base)
         if not collector.has_work(purge) or self._find_obstacle(purge, collector):
             return None
         at = make_version(batch.term, batch.stamp, batch.issuer)
@@ -443,15 +452,19 @@ class _BatchApplier:
 
     def _apply_purge(self, purge: Purge, at: Version) -> None:
         collector = GarbageCollector(self.txn, self.rows)
-        if purge.fence > self.txn.vector.fence:
+        if purge.gc_horizon > self.txn.vector.gc_horizon:
             self.obstacle = self._find_obstacle(purge, collector)
         if not self.obstacle:
             collector.apply(purge, at)
 
     def _find_obstacle(self, purge: Purge, collector: GarbageCollector) -> Obstacle:
         """Return why this store cannot apply a Purge yet, or `Obstacle.NONE`."""
-        found = obstacle(purge, self.txn.vector, self.txn.above)
-        return Obstacle.SWEEPING if not found and collector.is_sweep_needed(purge.fence) else found
+        found = obstacle(purge, self.txn.vector, self.txn.uncovered)
+        return (
+            Obstacle.SWEEPING
+            if not found and collector.is_sweep_needed(purge.gc_horizon)
+            else found
+        )
 
     def trim(self, batch: LogTrim, *, is_full: bool) -> None:
         self.trimmed = trim_log(self.txn, batch)

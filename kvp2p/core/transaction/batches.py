@@ -13,12 +13,12 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from kvp2p.core.data.candidates import Candidates
 from kvp2p.core.data.entry import ChunkId, is_tombstone
-from kvp2p.core.data.messages import Designation, Frame, Member, RowKey, WalkPart
+from kvp2p.core.data.messages import Designation, Frame, Member, RowKey, SnapshotPart
 from kvp2p.core.data.operations import Delete, DeleteNamespace, Operation, Outcome
 from kvp2p.core.data.system_rows import ClusterSettings, IssuerRow
 from kvp2p.core.data.vector import VersionVector
+from kvp2p.core.data.voters import Voters
 from kvp2p.core.transaction.chunk_rows import PendingSummary
 from kvp2p.core.transaction.purge_entry import Obstacle
 from kvp2p.core.transaction.store_port import Identity
@@ -76,8 +76,8 @@ class FrameBatch:
 
 
 @dataclass(frozen=True, slots=True)
-class WalkBatch:
-    """A part of a walk.
+class SnapshotBatch:
+    """A part of a snapshot.
 
     `end` is set only for the last part: it is the vector that came with the first part [I6].
 
@@ -85,7 +85,7 @@ class WalkBatch:
     last key that the previous transaction has compared.
     """
 
-    part: WalkPart
+    part: SnapshotPart
     end: VersionVector | None
     compared_upto: RowKey | None = None
 
@@ -126,16 +126,16 @@ class NamespaceSweep:
 class PurgeBatch:
     """Issue a Purge at `stamp`, unless it cannot be applied yet or would remove nothing.
 
-    `floor` is the purge floor. The fence is `fence_max`, or lower if the Purge would otherwise
-    remove more than about `rows_max` rows. Rows that expired by the unix second `before_s` are
-    removed.
+    `floor` is the purge floor. The GC horizon is `gc_horizon_max`, or lower if the Purge would
+    otherwise remove more than about `rows_max` rows. Rows that expired by the unix second
+    `before_s` are removed.
     """
 
     term: int
     issuer: Issuer
     stamp: Stamp
     floor: VersionVector
-    fence_max: Version
+    gc_horizon_max: Version
     before_s: int
     rows_max: int
     # Whether to keep the tombstones of namespaces, because entries of a deleted namespace may
@@ -165,9 +165,9 @@ class RevertBatch:
 class LogTrim:
     """Remove old positions from the log, at most `count_max` in this transaction.
 
-    Positions below the log floor or the fence are removed first, even if they are new. After them,
-    only positions that `removable` covers are removed, the oldest first. This goes on while their
-    stamps are below `older_than`, or while the log has more than `positions_max` positions.
+    Positions below the log start or the GC horizon are removed first, even if they are new. After
+    them, only positions that `removable` covers are removed, the oldest first. This goes on while
+    their stamps are below `older_than`, or while the log has more than `positions_max` positions.
 
     Rows that were replaced before `older_than` are dropped from the history.
     """
@@ -197,7 +197,7 @@ class ChunkBatch:
 Batch = (
     WriteGroup
     | FrameBatch
-    | WalkBatch
+    | SnapshotBatch
     | NodeStateBatch
     | NamespaceSweep
     | PurgeBatch
@@ -231,18 +231,18 @@ class StoreSummary:
     """The state of the store when a machine starts."""
 
     vector: VersionVector
-    log_floor: VersionVector
-    above: VersionVector
-    walk_fence: Version
+    log_start: VersionVector
+    uncovered: VersionVector
+    snapshot_gc_horizon: Version
     state_hash: int
-    complete: bool
+    bootstrapped: bool
     clock_offset_ms: int
     designation: Designation | None
     promise: Designation | None
     disk: DiskId
     identity: Identity
     members: tuple[Member, ...]
-    candidates: Candidates
+    voters: Voters
     issuers: tuple[IssuerRow, ...]
     removed: frozenset[NodeId]
     settings: ClusterSettings
@@ -261,11 +261,11 @@ class BatchResult(NamedTuple):
     """The state of the store after a batch, and what the batch did."""
 
     vector: VersionVector
-    log_floor: VersionVector
-    above: VersionVector
-    walk_fence: Version
+    log_start: VersionVector
+    uncovered: VersionVector
+    snapshot_gc_horizon: Version
     state_hash: int
-    complete: bool
+    bootstrapped: bool
     garbage: Garbage
     outcomes: tuple[Outcome, ...] = ()  # one for each write of a WriteGroup
     # The frame to send to peers after a WriteGroup, PurgeBatch or RevertBatch. None if nothing was
@@ -274,12 +274,12 @@ class BatchResult(NamedTuple):
     # namespaces that this batch has deleted, or has swept only in part
     namespaces_to_sweep: tuple[NamespaceId, ...] = ()
     # Each of the next four fields is None if the batch has not changed it.
-    candidates: Candidates | None = None
+    voters: Voters | None = None
     issuers: tuple[IssuerRow, ...] | None = None  # the rows of all issuers
     removed: frozenset[NodeId] | None = None
     settings: ClusterSettings | None = None
     rows_changed: int = 0
-    # why a frame, its Purge or a part of a walk was not applied
+    # why a frame, its Purge or a part of a snapshot was not applied
     obstacle: Obstacle = Obstacle.NONE
     trimmed: int = 0  # positions that were removed
     has_old_history: bool = False  # a LogTrim has left rows of the history for the next one
@@ -287,6 +287,6 @@ class BatchResult(NamedTuple):
     # chunks that a ChunkBatch has staged, but whose contents are not stored
     chunks_missing: tuple[ChunkId, ...] = ()
     chunks_refused: tuple[ChunkId, ...] = ()  # contents that do not match their ids
-    # The batch that continues a WalkBatch in another transaction, or None if the part is finished.
-    # Only the last transaction stores the rows of the part.
-    next_slice: WalkBatch | None = None
+    # The batch that continues a SnapshotBatch in another transaction, or None if the part is
+    # finished. Only the last transaction stores the rows of the part.
+    next_slice: SnapshotBatch | None = None

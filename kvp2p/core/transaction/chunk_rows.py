@@ -54,16 +54,16 @@ class PendingSummary(NamedTuple):
     """The first pending rows, by version, and some of the chunks that they lack.
 
     `wanted` has the chunks to pull. It is never empty while there are pending rows. `hidden` has
-    the versions that these rows hide from readers. With `is_from_walk`, the rows may also hide any
-    version up to the log floor. With `has_more`, the store has more pending rows, which may hide
-    any version.
+    the versions that these rows hide from readers. With `is_from_snapshot`, the rows may also hide
+    any version up to the log start. With `has_more`, the store has more pending rows, which may
+    hide any version.
     """
 
     versions: tuple[Version, ...] = ()
     has_more: bool = False
     wanted: tuple[ChunkId, ...] = ()
     hidden: tuple[HiddenRange, ...] = ()
-    is_from_walk: bool = False
+    is_from_snapshot: bool = False
 
 
 NOTHING_PENDING = PendingSummary()
@@ -79,14 +79,14 @@ def pending_of(txn: ReadTransaction) -> PendingSummary:
     versions: list[Version] = []
     wanted: dict[ChunkId, None] = {}
     hidden: list[HiddenRange] = []
-    is_from_walk = has_more = False
+    is_from_snapshot = has_more = False
     for pending in txn.pending_rows():
         if len(versions) == PENDING_VERSIONS_MAX:
             has_more = True
             break
         versions.append(pending.version)
         hidden += pending.hidden
-        is_from_walk = is_from_walk or pending.is_from_walk
+        is_from_snapshot = is_from_snapshot or pending.is_from_snapshot
         if len(wanted) < MISSING_CHUNKS_MAX and len(versions) <= MISSING_CHUNK_ROWS_MAX:
             row = txn.row(pending.namespace, pending.key)
             assert row is not None, "a pending row is stored"
@@ -94,7 +94,7 @@ def pending_of(txn: ReadTransaction) -> PendingSummary:
             wanted.update(
                 dict.fromkeys(islice(missing, max(1, MISSING_CHUNKS_FIRST_MAX - len(wanted))))
             )
-    return PendingSummary(tuple(versions), has_more, tuple(wanted), tuple(hidden), is_from_walk)
+    return PendingSummary(tuple(versions), has_more, tuple(wanted), tuple(hidden), is_from_snapshot)
 
 
 def pending_with(txn: ReadTransaction, chunk: ChunkId) -> PendingRow | None:
@@ -161,14 +161,14 @@ class ChunkRows:
         """
         self.is_changed = True
         # Add the new references before removing the old ones: both rows may list the same chunk.
-        is_whole = self._add_references(row)
-        shown, hidden, is_from_walk = self._detach(old_row)
-        if is_whole:
+        has_all_chunks = self._add_references(row)
+        shown, hidden, is_from_snapshot = self._detach(old_row)
+        if has_all_chunks:
             self._drop_references(shown)
             return
         version = row_version(row)
         hidden = _including(hidden, version)
-        self._txn.put_pending(PendingRow(version, namespace, key, shown, hidden, is_from_walk))
+        self._txn.put_pending(PendingRow(version, namespace, key, shown, hidden, is_from_snapshot))
 
     def show_if_newer(self, stored: bytes, row: bytes) -> None:
         """Let readers see a row that has lost against `stored`, as long as `stored` is pending.
@@ -198,15 +198,15 @@ class ChunkRows:
                     self._txn.put_pending(replace(pending, hidden=hidden))
                     self.is_changed = True
 
-    def mark_from_walk(self, namespace: NamespaceId, key: bytes, row: bytes) -> None:
-        """Record that a walk has brought or confirmed a row.
+    def mark_from_snapshot(self, namespace: NamespaceId, key: bytes, row: bytes) -> None:
+        """Record that a snapshot has brought or confirmed a row.
 
-        A row of a walk comes without its positions in the log. So if the row is pending, it may
-        hide any position up to the log floor.
+        A row of a snapshot comes without its positions in the log. So if the row is pending, it may
+        hide any position up to the log start.
         """
         pending = self._pending_at(namespace, key) if is_chunked(row) else None
-        if pending is not None and not pending.is_from_walk:
-            self._txn.put_pending(replace(pending, is_from_walk=True))
+        if pending is not None and not pending.is_from_snapshot:
+            self._txn.put_pending(replace(pending, is_from_snapshot=True))
             self.is_changed = True
 
     def _pending_at(self, namespace: NamespaceId, key: bytes) -> PendingRow | None:
@@ -220,10 +220,10 @@ class ChunkRows:
             self._drop_references(self._detach(row)[0])
 
     def _detach(self, row: bytes | None) -> tuple[bytes, tuple[HiddenRange, ...], bool]:
-        """End the pending state of `row`. Return (shown, hidden, is_from_walk).
+        """End the pending state of `row`. Return (shown, hidden, is_from_snapshot).
 
         `shown` is the row that readers saw at this key, or empty if they saw none. Its references
-        to chunks are kept. `hidden` and `is_from_walk` are the fields of the pending row.
+        to chunks are kept. `hidden` and `is_from_snapshot` are the fields of the pending row.
         """
         if row is None:
             return b"", (), False
@@ -232,15 +232,15 @@ class ChunkRows:
             return row, (), False
         self._txn.delete_pending(pending.version)
         self._drop_references(row)
-        return pending.shown, pending.hidden, pending.is_from_walk
+        return pending.shown, pending.hidden, pending.is_from_snapshot
 
     def _add_references(self, row: bytes) -> bool:
-        is_whole = True
+        has_all_chunks = True
         for chunk in row_chunks(row):
             state = _state(self._txn, chunk)
             self._txn.set_chunk_state(chunk, ChunkState(state.references + 1, state.is_stored))
-            is_whole = is_whole and state.is_stored
-        return is_whole
+            has_all_chunks = has_all_chunks and state.is_stored
+        return has_all_chunks
 
     def _drop_references(self, row: bytes) -> None:
         for chunk in row_chunks(row) if row else ():
@@ -283,7 +283,7 @@ class ChunkRows:
         """Return the chunks whose contents are not stored."""
         return tuple(chunk for chunk in chunks if not _state(self._txn, chunk).is_stored)
 
-    def show_whole_rows(self) -> None:
+    def show_rows_with_all_chunks(self) -> None:
         """Make the pending rows visible that have all their chunks now.
 
         This runs at the end of each batch that changed rows or chunks of large values. It checks

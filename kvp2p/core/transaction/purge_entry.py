@@ -1,17 +1,18 @@
 """Purges: their bytes in the log, and when a replica can apply one.
 
 Decides: the encoding of a Purge, and what prevents a replica from applying it.
-Keeps true: I8. The leader chooses the fence so that all versions below it are under the purge floor
-(`core/machine/purge_schedule.py`). So a replica that covers the floor has received all of them.
-Once it has applied the Purge, it counts them as covered, and drops late copies.
+Keeps true: I8. The leader chooses the GC horizon so that all versions below it are under the purge
+floor (`core/machine/purge_schedule.py`). So a replica that covers the floor has received all of
+them. Once it has applied the Purge, it counts them as covered, and drops late copies.
 In and out: values and bytes; the vectors of a replica in, an `Obstacle` out.
-Source: the fence uses causal stability for garbage collection, like Baquero, Almeida and Shoker
-(2014).
+Source: the GC horizon uses causal stability for garbage collection, like Baquero, Almeida and
+Shoker (2014).
 
 At each position, the log stores the key of a row. A Purge has no row, so the log stores a special
 key of the system namespace, which contains the Purge itself. The numbers are sizes in bytes:
 
-    PURGE_MARK (1) ‖ expired_upto (24) ‖ fence (20) ‖ base (20) ‖ floor (as `VersionVector.encode`)
+    PURGE_MARK (1) ‖ expired_upto (24) ‖ GC horizon (20) ‖ base (20) ‖ floor (as
+    `VersionVector.encode`)
 """
 
 from __future__ import annotations
@@ -43,17 +44,17 @@ PURGE_BYTES = _FLOOR_AT  # the length of a Purge without its floor
 
 
 class Obstacle(StrEnum):
-    """Why a replica cannot yet apply a frame, the Purge at its end, or a part of a walk."""
+    """Why a replica cannot yet apply a frame, the Purge at its end, or a part of a snapshot."""
 
     NONE = ""
     # An earlier Purge or an entry under the purge floor is missing. The replica must pull it
-    # first, or walk if no log has it any more.
+    # first, or snapshot if no log has it any more.
     BEHIND = "behind"
-    # The replica has entries below the new fence that the purge floor does not cover. Only a walk
-    # can show whether other replicas have removed them.
+    # The replica has entries below the new GC horizon that the purge floor does not cover. Only a
+    # snapshot can show whether other replicas have removed them.
     UNKNOWN_ENTRIES = "unknown_entries"
-    # A walk may have removed entries of this frame. Only another walk can show whether they are
-    # deleted.
+    # A snapshot may have removed entries of this frame. Only another snapshot can show whether they
+    # are deleted.
     MAYBE_DELETED = "maybe_deleted"
     # The vector would get too many issuers. A faulty member has invented some.
     TOO_MANY_ISSUERS = "too_many_issuers"
@@ -62,22 +63,22 @@ class Obstacle(StrEnum):
 
 def encode_purge(purge: Purge) -> bytes:
     """Encode a Purge, without PURGE_MARK."""
-    return purge.expired_upto + purge.fence + purge.base + purge.floor.encode()
+    return purge.expired_upto + purge.gc_horizon + purge.base + purge.floor.encode()
 
 
 def decode_purge(data: bytes) -> Purge:
     """Decode a Purge, without PURGE_MARK.
 
-    Raises RemoteProtocolError if the bytes are invalid, or if the fence is not above `base`, the
-    fence before this Purge.
+    Raises RemoteProtocolError if the bytes are invalid, or if the GC horizon is not above `base`,
+    the GC horizon before this Purge.
     """
     if len(data) < _FLOOR_AT + VERSION_BYTES:
         raise RemoteProtocolError(f"a Purge cannot have {len(data)} bytes")
-    fence = Version(data[EXPIRY_KEY_BYTES:_BASE_AT])
+    gc_horizon = Version(data[EXPIRY_KEY_BYTES:_BASE_AT])
     base = Version(data[_BASE_AT:_FLOOR_AT])
-    if fence <= base:
-        raise RemoteProtocolError("the fence of a Purge is not above its base")
-    return Purge(data[:EXPIRY_KEY_BYTES], VersionVector.decode(data[_FLOOR_AT:]), fence, base)
+    if gc_horizon <= base:
+        raise RemoteProtocolError("the GC horizon of a Purge is not above its base")
+    return Purge(data[:EXPIRY_KEY_BYTES], VersionVector.decode(data[_FLOOR_AT:]), gc_horizon, base)
 
 
 def purge_key(purge: Purge) -> RowKey:
@@ -98,11 +99,11 @@ def purge_at(row_key: RowKey) -> Purge | None:
     return decode_purge(key[len(PURGE_MARK) :])
 
 
-def obstacle(purge: Purge, vector: VersionVector, above: VersionVector) -> Obstacle:
+def obstacle(purge: Purge, vector: VersionVector, uncovered: VersionVector) -> Obstacle:
     """Return why a replica with these vectors cannot apply a Purge yet, or `Obstacle.NONE`."""
-    if vector.fence < purge.base or not vector.covers_vector(purge.floor):
+    if vector.gc_horizon < purge.base or not vector.covers_vector(purge.floor):
         return Obstacle.BEHIND
-    if least_uncovered(purge.floor, vector.join(above)) < purge.fence:
+    if least_uncovered(purge.floor, vector.join(uncovered)) < purge.gc_horizon:
         return Obstacle.UNKNOWN_ENTRIES
     return Obstacle.NONE
 

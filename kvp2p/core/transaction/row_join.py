@@ -37,7 +37,7 @@ from kvp2p.ids import ID_BYTES, SYSTEM_NAMESPACE, NamespaceId
 
 # Keys and prefixes of the system rows that a replica machine needs to know.
 _SETTINGS: Final = (
-    system_rows.CANDIDATES_KEY,
+    system_rows.VOTERS_KEY,
     system_rows.ISSUER_PREFIX,
     system_rows.REMOVED_PREFIX,
     system_rows.SETTINGS_KEY,

@@ -1,16 +1,16 @@
-"""Answer the Pull, WalkRequest or ChunkPull of a peer, from one read transaction.
+"""Answer the Pull, SnapshotRequest or ChunkPull of a peer, from one read transaction.
 
 Decides: how a log, the rows of the store and a chunk are split into messages.
 Keeps true
 * I3: a frame has all positions in (after, upto]. It ends before the first position that cannot be
   served.
 * An atomic write is not split between two frames, so readers never see a part of it.
-* I6: a part of a walk is sent with the vector of the transaction that read its rows.
+* I6: a part of a snapshot is sent with the vector of the transaction that read its rows.
 * I7: if a position belongs to a deleted namespace, the peer gets the tombstone of the namespace
   instead of the row.
-* A damaged row is not sent: the frame or walk part ends before it. If a walk part skipped the row,
-  the receiver would remove its own copy. Chunks are not checked here: the receiver checks their
-  hash, and hashing them here would delay other answers.
+* A damaged row is not sent: the frame or snapshot part ends before it. If a snapshot part skipped
+  the row, the receiver would remove its own copy. Chunks are not checked here: the receiver checks
+  their hash, and hashing them here would delay other answers.
 In and out: a request in; messages out, each at most FRAME_BYTES_MAX plus one row and its chunk.
 """
 
@@ -22,7 +22,7 @@ from kvp2p.core.data.entry import (
     ChunkId,
     decode_chunk_list,
     is_chunked,
-    row_digest_holds,
+    row_checksum_holds,
     row_value_at,
     row_version,
 )
@@ -37,8 +37,8 @@ from kvp2p.core.data.messages import (
     PullEnd,
     Purge,
     RowKey,
-    WalkPart,
-    WalkRequest,
+    SnapshotPart,
+    SnapshotRequest,
 )
 from kvp2p.core.data.vector import VersionVector
 from kvp2p.core.transaction.purge_entry import PURGE_BYTES, purge_at
@@ -52,29 +52,32 @@ from kvp2p.limits import (
     FRAME_BYTES_MAX,
     FRAME_POSITIONS_MAX,
     KEY_BYTES_MAX,
-    WALK_ABOVE_ISSUERS_MAX,
+    UNCOVERED_ISSUERS_MAX,
 )
 
 _POSITION_BYTES = 12  # a position in CBOR: a stamp and the index of its row
 # The bytes that a message needs for each row besides its key and content: the namespace id, and the
-# CBOR heads of three byte strings. A walk also counts these bytes for each deleted namespace that
-# it skips, so that one part skips only a limited number of namespaces.
+# CBOR heads of three byte strings. A snapshot also counts these bytes for each deleted namespace
+# that it skips, so that one part skips only a limited number of namespaces.
 _ROW_OVERHEAD_BYTES = 32
-# Larger values would not fit into a part of a walk beside the longest row and the longest vectors.
+# Larger values would not fit into a part of a snapshot beside the longest row and the longest
+# vectors.
 _SENT_VALUE_BYTES_MAX = 160 * 1024
 _CHUNK_OVERHEAD_BYTES = 40  # the id of a chunk, and the CBOR heads of two byte strings
 _LAST_KEY = b"\xff" * KEY_BYTES_MAX
 
 
-def serve(txn: ReadTransaction, request: Pull | WalkRequest | ChunkPull) -> Iterator[Message]:
-    """Yield the answer to a request: frames and one PullEnd, one WalkPart, or the parts of a chunk.
+def serve(txn: ReadTransaction, request: Pull | SnapshotRequest | ChunkPull) -> Iterator[Message]:
+    """Yield the answer to a request: frames and one PullEnd, one SnapshotPart, or the parts of a
+    chunk.
 
-    A WalkRequest that cannot be served gets no answer. After a timeout, the peer asks another node.
+    A SnapshotRequest that cannot be served gets no answer. After a timeout, the peer asks another
+    node.
     """
     if isinstance(request, Pull):
         yield from _serve_pull(txn, request)
-    elif isinstance(request, WalkRequest):
-        yield from _serve_walk(txn, request)
+    elif isinstance(request, SnapshotRequest):
+        yield from _serve_snapshot(txn, request)
     else:
         yield from _serve_chunk(txn, request)
 
@@ -181,7 +184,7 @@ def _row_bytes(row: KeyedRow) -> int:
 
 
 def _serve_pull(txn: ReadTransaction, pull: Pull) -> Iterator[Message]:
-    if txn.log_floor.covered_upto(pull.term, pull.issuer) > pull.after or not txn.complete:
+    if txn.log_start.covered_upto(pull.term, pull.issuer) > pull.after or not txn.bootstrapped:
         yield PullEnd(pull.issuer, pull.after, trimmed=True)
         return
     builder = _FrameBuilder(pull.term, pull.issuer, pull.after)
@@ -198,7 +201,7 @@ def _serve_pull(txn: ReadTransaction, pull: Pull) -> Iterator[Message]:
             continue
         key = key_to_send(row_key, deleted.has)
         row = txn.row(*key)
-        if row is None or not row_digest_holds(row):
+        if row is None or not row_checksum_holds(row):
             trimmed = True  # the row was removed or is damaged
             break
         keyed_row = (*key, row_to_send(txn, make_version(pull.term, stamp, pull.issuer), key, row))
@@ -213,18 +216,22 @@ def _serve_pull(txn: ReadTransaction, pull: Pull) -> Iterator[Message]:
     yield PullEnd(pull.issuer, builder.after, trimmed)
 
 
-def _serve_walk(txn: ReadTransaction, request: WalkRequest) -> Iterator[Message]:
+def _serve_snapshot(txn: ReadTransaction, request: SnapshotRequest) -> Iterator[Message]:
     vector = txn.vector
-    walk_fence = txn.walk_fence if txn.walk_fence > vector.fence else VERSION_ZERO
-    above = VersionVector((top for top in txn.above.tops() if not vector.covers(top)), walk_fence)
-    if len(above) > WALK_ABOVE_ISSUERS_MAX:
-        return  # `above` has too many issuers for a message: the peer will ask another node
+    snapshot_gc_horizon = (
+        txn.snapshot_gc_horizon if txn.snapshot_gc_horizon > vector.gc_horizon else VERSION_ZERO
+    )
+    uncovered = VersionVector(
+        (top for top in txn.uncovered.tops() if not vector.covers(top)), snapshot_gc_horizon
+    )
+    if len(uncovered) > UNCOVERED_ISSUERS_MAX:
+        return  # `uncovered` has too many issuers for a message: the peer will ask another node
     rows: list[KeyedRow] = []
     chunks: dict[ChunkId, bytes] = {}
-    bytes_used = len(vector.encode()) + len(above.encode())  # both are sent with the rows
+    bytes_used = len(vector.encode()) + len(uncovered.encode())  # both are sent with the rows
     reached, upto = request.after, None
-    for row_key, row in _rows_to_walk(txn, request.after):
-        is_intact = row is None or row_digest_holds(row)
+    for row_key, row in _rows_of_snapshot(txn, request.after):
+        is_intact = row is None or row_checksum_holds(row)
         more = _ROW_OVERHEAD_BYTES if row is None else _row_bytes((*row_key, row))
         chunk = None
         if row is not None and is_intact and is_chunked(row):
@@ -244,8 +251,8 @@ def _serve_walk(txn: ReadTransaction, request: WalkRequest) -> Iterator[Message]
                 chunks[chunk[0]] = chunk[1]
         bytes_used += more
         reached = row_key
-    yield WalkPart(
-        request.walk, request.after, upto, tuple(rows), vector, above, tuple(chunks.items())
+    yield SnapshotPart(
+        request.snapshot, request.after, upto, tuple(rows), vector, uncovered, tuple(chunks.items())
     )
 
 
@@ -261,19 +268,19 @@ def _small_chunk(txn: ReadTransaction, row: bytes) -> tuple[ChunkId, bytes] | No
     return None if content is None else (listed.ids[0], content)
 
 
-def next_walk_request(
-    request: Pull | WalkRequest | ChunkPull, answer: Sequence[Message]
-) -> WalkRequest | None:
-    """Return a request for the next part of a walk, after the peer got `answer`.
+def next_snapshot_request(
+    request: Pull | SnapshotRequest | ChunkPull, answer: Sequence[Message]
+) -> SnapshotRequest | None:
+    """Return a request for the next part of a snapshot, after the peer got `answer`.
 
     Return None when the request is answered. Each part is read in a transaction of its own.
     """
     last = answer[-1] if answer else None
-    if not isinstance(request, WalkRequest) or not isinstance(last, WalkPart):
+    if not isinstance(request, SnapshotRequest) or not isinstance(last, SnapshotPart):
         return None
     if last.upto is None or request.parts == 1:
         return None
-    return WalkRequest(request.walk, last.upto, request.parts - 1)
+    return SnapshotRequest(request.snapshot, last.upto, request.parts - 1)
 
 
 def _serve_chunk(txn: ReadTransaction, pull: ChunkPull) -> Iterator[Message]:
@@ -287,7 +294,7 @@ def _serve_chunk(txn: ReadTransaction, pull: ChunkPull) -> Iterator[Message]:
         )
 
 
-def _rows_to_walk(
+def _rows_of_snapshot(
     txn: ReadTransaction, after: RowKey | None
 ) -> Iterator[tuple[RowKey, bytes | None]]:
     """Iterate over the rows after a key, without those of deleted namespaces.

@@ -69,8 +69,9 @@ class PendingRow:
     empty and readers find nothing. `hidden` has the versions of this key that readers cannot see
     until then, as one range for each issuer.
 
-    If a walk has brought or confirmed the row (`is_from_walk`), it may hide any version that the
-    log floor covers, because the rows of a walk come without their positions in the logs.
+    If a snapshot has brought or confirmed the row (`is_from_snapshot`), it may hide any version
+    that the log start covers, because the rows of a snapshot come without their positions in the
+    logs.
     """
 
     version: Version
@@ -78,12 +79,12 @@ class PendingRow:
     key: bytes
     shown: bytes
     hidden: tuple[HiddenRange, ...]
-    is_from_walk: bool = False
+    is_from_snapshot: bool = False
 
     def may_hide_upto(self, version: Version) -> bool:
         """Return whether this row may hide this version, or an earlier one of the same issuer."""
         issuer = version_issuer(version)
-        return self.is_from_walk or any(
+        return self.is_from_snapshot or any(
             hidden.first <= version and version_issuer(hidden.first) == issuer
             for hidden in self.hidden
         )
@@ -104,8 +105,8 @@ class NamespaceTotals:
 class Purged(NamedTuple):
     """What Purges may have removed. A watcher that has not seen all of it must start over.
 
-    `positions` covers all writes below the fence. Unlike the fence, it says where the log of each
-    issuer ended. Rows that expired by the unix second `expired_s` may be gone, too.
+    `positions` covers all writes below the GC horizon. Unlike the GC horizon, it says where the log
+    of each issuer ended. Rows that expired by the unix second `expired_s` may be gone, too.
     """
 
     positions: VersionVector
@@ -125,23 +126,24 @@ class ReadTransaction(Protocol):
     def vector(self) -> VersionVector: ...
 
     @property
-    def log_floor(self) -> VersionVector:
+    def log_start(self) -> VersionVector:
         """For each issuer, the last position that this replica cannot serve from its log."""
         ...
 
     @property
-    def above(self) -> VersionVector:
+    def uncovered(self) -> VersionVector:
         """An upper bound of the stored versions that the vector does not cover.
 
-        Walks and frames can bring them. The bound is empty again when the vector covers it.
+        Snapshots and frames can bring them. The bound is empty again when the vector covers it.
         """
         ...
 
     @property
-    def walk_fence(self) -> Version:
-        """The greatest fence of the peers that this replica has walked from.
+    def snapshot_gc_horizon(self) -> Version:
+        """The greatest GC horizon of the peers that this replica has fetched a snapshot from.
 
-        While it is above the fence of the vector, tombstones below the walk fence may be missing.
+        While it is above the GC horizon of the vector, tombstones below the snapshot GC horizon may
+        be missing.
         """
         ...
 
@@ -149,8 +151,8 @@ class ReadTransaction(Protocol):
     def purged(self) -> Purged: ...
 
     @property
-    def complete(self) -> bool:
-        """Whether this replica has finished its first walk, or started the cluster."""
+    def bootstrapped(self) -> bool:
+        """Whether this replica has finished its first snapshot, or started the cluster."""
         ...
 
     @property
@@ -352,15 +354,15 @@ class WriteTransaction(ReadTransaction, Protocol):
 
     def set_vector(self, vector: VersionVector) -> None: ...
 
-    def set_log_floor(self, log_floor: VersionVector) -> None: ...
+    def set_log_start(self, log_start: VersionVector) -> None: ...
 
-    def set_above(self, above: VersionVector) -> None: ...
+    def set_uncovered(self, uncovered: VersionVector) -> None: ...
 
-    def set_walk_fence(self, version: Version) -> None: ...
+    def set_snapshot_gc_horizon(self, version: Version) -> None: ...
 
     def set_purged(self, purged: Purged) -> None: ...
 
-    def set_complete(self, complete: bool) -> None: ...
+    def set_bootstrapped(self, bootstrapped: bool) -> None: ...
 
     def set_clock_offset_ms(self, offset_ms: int) -> None: ...
 

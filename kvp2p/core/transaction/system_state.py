@@ -2,7 +2,7 @@
 
 Decides: what a missing or invalid row means.
 Keeps true: I9. A faulty member can write any number of system rows, so only some are read.
-In and out: a transaction in; candidates, settings, removed members, issuers and deleted namespaces
+In and out: a transaction in; voters, settings, removed members, issuers and deleted namespaces
 out. `core/data/system_rows.py` has the formats of the rows.
 """
 
@@ -11,8 +11,8 @@ from __future__ import annotations
 from itertools import islice
 
 from kvp2p.core.data import system_rows
-from kvp2p.core.data.candidates import Candidates
 from kvp2p.core.data.entry import decode_row, is_tombstone, is_value, row_version
+from kvp2p.core.data.voters import Voters
 from kvp2p.core.transaction.store_port import ReadTransaction, system_rows_under
 from kvp2p.ids import SYSTEM_NAMESPACE, NamespaceId, NodeId
 from kvp2p.limits import ISSUER_ROWS_MAX, REMOVED_MEMBERS_MAX
@@ -40,13 +40,13 @@ def deleted_namespaces_with_rows(txn: ReadTransaction) -> tuple[NamespaceId, ...
     return tuple(deleted)
 
 
-def candidates_of(txn: ReadTransaction) -> Candidates:
-    """Return the candidates of the cluster."""
-    row = txn.row(SYSTEM_NAMESPACE, system_rows.CANDIDATES_KEY)
+def voters_of(txn: ReadTransaction) -> Voters:
+    """Return the voters of the cluster."""
+    row = txn.row(SYSTEM_NAMESPACE, system_rows.VOTERS_KEY)
     if row is None:
-        return Candidates()
-    value = decode_row(SYSTEM_NAMESPACE, system_rows.CANDIDATES_KEY, row).value
-    return system_rows.decode_candidates(value, row_version(row))
+        return Voters()
+    value = decode_row(SYSTEM_NAMESPACE, system_rows.VOTERS_KEY, row).value
+    return system_rows.decode_voters(value, row_version(row))
 
 
 def settings_of(txn: ReadTransaction) -> system_rows.ClusterSettings:

@@ -5,9 +5,9 @@ are visible.
 Keeps true: I3: the vector covers a pending row, but readers see an older row until the chunks of
 the pending one have arrived. So `KV-Min-Version`, held replies, readiness and the purge floor
 depend on the visible vector, not on the plain one.
-In and out: the durable vector, the log floor and a summary of the pending rows in; answers out. The
+In and out: the durable vector, the log start and a summary of the pending rows in; answers out. The
 summary lists a limited number of pending rows. If more rows are pending, no covered version counts
-as visible. A pending row from a walk may hide any version that the log floor covers.
+as visible. A pending row from a snapshot may hide any version that the log start covers.
 """
 
 from __future__ import annotations
@@ -28,24 +28,27 @@ from kvp2p.ids import (
 class VisibleVector:
     """A vector, and the versions that it covers but that pending rows hide from readers."""
 
-    __slots__ = ("_floor", "_hidden", "_pending", "_vector")
+    __slots__ = ("_hidden", "_log_start", "_pending", "_vector")
 
     def __init__(
-        self, vector: VersionVector, floor: VersionVector, pending: PendingSummary = NOTHING_PENDING
+        self,
+        vector: VersionVector,
+        log_start: VersionVector,
+        pending: PendingSummary = NOTHING_PENDING,
     ) -> None:
         self._vector = vector
-        self._floor = floor
+        self._log_start = log_start
         self._pending = pending
         self._hidden: dict[Issuer, list[HiddenRange]] = {}
         for hidden in pending.hidden:
             self._hidden.setdefault(version_issuer(hidden.first), []).append(hidden)
 
-    def at(self, vector: VersionVector, floor: VersionVector) -> VisibleVector:
-        """Return a copy with the same pending rows, but another vector and log floor."""
+    def at(self, vector: VersionVector, log_start: VersionVector) -> VisibleVector:
+        """Return a copy with the same pending rows, but another vector and log start."""
         if not self._pending.versions:
-            return VisibleVector(vector, floor)
+            return VisibleVector(vector, log_start)
         moved = VisibleVector.__new__(VisibleVector)
-        moved._vector, moved._floor = vector, floor  # noqa: SLF001  the same class
+        moved._vector, moved._log_start = vector, log_start  # noqa: SLF001  the same class
         moved._pending, moved._hidden = self._pending, self._hidden  # noqa: SLF001  the same class
         return moved
 
@@ -55,7 +58,7 @@ class VisibleVector:
         if not pending.versions or not self._vector.covers(version):
             return self._vector.covers(version)
         if pending.has_more or (
-            pending.is_from_walk and self._floor.covered_upto(version_term(version), issuer)
+            pending.is_from_snapshot and self._log_start.covered_upto(version_term(version), issuer)
         ):
             return False
         return all(version < hidden.first for hidden in self._hidden.get(issuer, ()))
@@ -65,7 +68,7 @@ class VisibleVector:
         pending, issuer = self._pending, version_issuer(version)
         if not pending.versions or not self._vector.covers(version):
             return self._vector.covers(version)
-        if pending.has_more or (pending.is_from_walk and self._floor.covers(version)):
+        if pending.has_more or (pending.is_from_snapshot and self._log_start.covers(version)):
             return False
         first = moved_version(version, 1 - count)
         return all(
@@ -75,20 +78,20 @@ class VisibleVector:
     def vector(self) -> VersionVector:
         """Return the visible vector: for each issuer everything before the first hidden version.
 
-        If the store does not know all hidden versions, or one of them is below the fence, return an
-        empty vector, which promises nothing.
+        If the store does not know all hidden versions, or one of them is below the GC horizon,
+        return an empty vector, which promises nothing.
         """
-        pending, fence = self._pending, self._vector.fence
+        pending, gc_horizon = self._pending, self._vector.gc_horizon
         if not pending.versions:
             return self._vector
         if (
             pending.has_more
-            or pending.is_from_walk
-            or any(hidden.first < fence for hidden in pending.hidden)
+            or pending.is_from_snapshot
+            or any(hidden.first < gc_horizon for hidden in pending.hidden)
         ):
             return EMPTY_VECTOR
         tops = [self._lowered(top) for top in self._vector.tops()]
-        return VersionVector((top for top in tops if version_stamp(top)), fence)
+        return VersionVector((top for top in tops if version_stamp(top)), gc_horizon)
 
     def _lowered(self, top: Version) -> Version:
         hidden = self._hidden.get(version_issuer(top))

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from itertools import takewhile
 
-from kvp2p.core.data.entry import is_chunked, row_digest_holds, row_version
+from kvp2p.core.data.entry import is_chunked, row_checksum_holds, row_version
 from kvp2p.core.data.messages import RowKey
 from kvp2p.core.transaction.store_port import ReadTransaction
 from kvp2p.ids import Version, moved_version, version_issuer
@@ -48,6 +48,6 @@ def row_to_send(txn: ReadTransaction, position: Version, row_key: RowKey, stored
     A large value that was replaced is not sent, because its chunks are gone.
     """
     row = written_row(txn, position, row_key, stored)
-    if row is None or row is stored or is_chunked(row) or not row_digest_holds(row):
+    if row is None or row is stored or is_chunked(row) or not row_checksum_holds(row):
         return stored
     return row

@@ -95,4 +95,4 @@ def _differs(view: View, version: Version | None, known: Version | None) -> bool
     if version == known or known is None:
         return version != known
     # The client may have its version from a node that is ahead of this one.
-    return (version is not None and version > known) or view.has_whole(known)
+    return (version is not None and version > known) or view.has_all_chunks(known)

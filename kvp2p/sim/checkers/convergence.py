@@ -18,8 +18,8 @@ def check_convergence(history: Sequence[Record]) -> Iterator[Violation]:
     """C1: at the end all nodes have equal vectors, state hashes, rows and logs."""
     states = states_of(history)
     for state in states:
-        if not state.complete:
-            yield Violation("C1", f"{state.node} never became complete")
+        if not state.bootstrapped:
+            yield Violation("C1", f"{state.node} was never bootstrapped")
         if state.state_hash != state.recount:
             yield Violation(
                 "C1",
@@ -32,7 +32,7 @@ def check_convergence(history: Sequence[Record]) -> Iterator[Violation]:
 
 def _compare(first: StoreState, other: StoreState) -> Iterator[Violation]:
     pair = f"{first.node} and {other.node}"
-    if (first.vector, first.fence) != (other.vector, other.fence):
+    if (first.vector, first.gc_horizon) != (other.vector, other.gc_horizon):
         yield Violation("C1", f"vectors of {pair} differ: {first.vector} and {other.vector}")
     if first.state_hash != other.state_hash:
         yield Violation(
@@ -53,17 +53,17 @@ def _compare(first: StoreState, other: StoreState) -> Iterator[Violation]:
 
 
 def _compare_logs(first: StoreState, other: StoreState) -> Iterator[Violation]:
-    """Compare the logs of two nodes, but only above both log floors. A node may lack the positions
-    below its own log floor.
+    """Compare the logs of two nodes, but only above both log starts. A node may lack the positions
+    below its own log start.
     """
-    floors: dict[str, int] = {}
-    for issuer, stamp in (*first.floor, *other.floor):
-        floors[issuer] = max(stamp, floors.get(issuer, 0))
+    log_starts: dict[str, int] = {}
+    for issuer, stamp in (*first.log_start, *other.log_start):
+        log_starts[issuer] = max(stamp, log_starts.get(issuer, 0))
     logs = [
         {
             (position.issuer, position.stamp): (position.namespace, position.key)
             for position in state.log
-            if position.stamp > floors.get(position.issuer, 0)
+            if position.stamp > log_starts.get(position.issuer, 0)
         }
         for state in (first, other)
     ]

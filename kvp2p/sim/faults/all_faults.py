@@ -16,6 +16,7 @@ from kvp2p.sim.faults.disk_faults import (
     wipe,
 )
 from kvp2p.sim.faults.elections import disturb_election, regroup
+from kvp2p.sim.faults.forced_leaders import force_leader, force_two_leaders, move_leader
 from kvp2p.sim.faults.link_faults import datagrams, drop, reset, slow
 from kvp2p.sim.faults.nemesis import FaultKind
 from kvp2p.sim.faults.network_partitions import bridge, cut, flap, isolate, one_way_cut, swizzle
@@ -27,7 +28,6 @@ from kvp2p.sim.faults.process_faults import (
     pause,
     replace_node,
 )
-from kvp2p.sim.faults.promotions import move_leader, promote, promote_two
 from kvp2p.sim.faults.scenarios.election_scenarios import (
     elected_node_lacks_writes,
     last_writes_arrive_after_vote,
@@ -76,8 +76,11 @@ FAULTS: Final[dict[str, FaultKind]] = {
         FaultKind(regroup, every_s=10.0, chance=0.6, nodes_min=3),
         FaultKind(disturb_election, every_s=10.0, chance=0.6, nodes_min=3),
         FaultKind(move_leader, every_s=4.0, chance=0.5),
-        FaultKind(promote, every_s=12.0, chance=0.2),
-        FaultKind(promote_two, every_s=14.0, chance=0.1, nodes_min=3),
+        # The names of the random generators are fixed, so that recorded seeds stay valid.
+        FaultKind(force_leader, every_s=12.0, chance=0.2, generator="promote"),
+        FaultKind(
+            force_two_leaders, every_s=14.0, chance=0.1, nodes_min=3, generator="promote_two"
+        ),
     )
 }
 
@@ -104,5 +107,5 @@ SCENARIOS: Final[dict[str, FaultKind]] = {
 
 # With these faults, two leaders may take writes at the same time.
 RIVAL_LEADERS: Final = frozenset(
-    {"promote", "promote_two", *SCENARIOS}.difference(WITH_THREE_NODES)
+    {"force_leader", "force_two_leaders", *SCENARIOS}.difference(WITH_THREE_NODES)
 )

@@ -19,8 +19,8 @@ from kvp2p.sim.virtual_time import SECOND
 
 # Only runs that keep deletes for at least four hours use copies without the mark of a restore. A
 # leader that starts from an unmarked copy and reaches no peer takes writes again, although its copy
-# may lack the latest fence [I2]. Its writes are still above that fence: the fence is four hours
-# behind the leader's clock, and no fault sets a clock back so far.
+# may lack the latest GC horizon [I2]. Its writes are still above that GC horizon: the GC horizon is
+# four hours behind the leader's clock, and no fault sets a clock back so far.
 UNMARKED_PURGE_AFTER_MS = 14_400_000
 
 
@@ -89,14 +89,14 @@ def restore(nemesis: Nemesis, random: Random) -> None:
             # The node has not caught up since it was last restored. If it were restored again and
             # again, it could never lead.
             return
-    copy, generation = victim.disk.store.snapshot(), victim.disk.generation
+    copy, generation = victim.disk.store.copy(), victim.disk.generation
     cluster.note(f"back up the disk of {victim.name}")
     is_isolated = random.random() < 0.6
 
     def put_back() -> None:
         is_marked = (
             cluster.plan.settings.purge_after_ms < UNMARKED_PURGE_AFTER_MS
-            or cluster.plan.candidates > 1
+            or cluster.plan.voters > 1
         )
         if is_marked or random.random() < 0.5:
             with copy.write() as txn:

@@ -1,5 +1,5 @@
-"""Faults that a cluster meets in weeks: restarts, long absences, cuts, promotions, drifting clocks
-and old backups.
+"""Faults that a cluster meets in weeks: restarts, long absences, cuts, forced leaders, drifting
+clocks and old backups.
 
 The faults of `nemesis.py` strike every few seconds. The faults of this module show problems that
 need more time: while a node is away, the others trim their logs, purge deletes and close issuers.
@@ -33,7 +33,7 @@ RHYTHMS_S: Final = {
     "restart_leader": 0.8 * DAY_S,
     "away": 1.5 * DAY_S,
     "cut": 2.5 * DAY_S,
-    "promote": 2.5 * DAY_S,
+    "force_leader": 2.5 * DAY_S,
     "set_clock": 0.5 * DAY_S,
     "restore": 4.0 * DAY_S,
 }
@@ -58,7 +58,7 @@ class LongTermFaults:
             "restart_leader": self._restart_leader,
             "away": self._away,
             "cut": self._cut,
-            "promote": self._promote,
+            "force_leader": self._force_leader,
             "set_clock": self._set_clock,
             "restore": self._restore,
         }
@@ -148,8 +148,10 @@ class LongTermFaults:
 
         self._after(hours * HOUR_S, heal)
 
-    def _promote(self, random: Random) -> None:
-        """Stop the leader for hours. If no other node can be elected, an operator promotes one."""
+    def _force_leader(self, random: Random) -> None:
+        """Stop the leader for hours. If no other node can be elected, an operator forces one to
+        lead.
+        """
         leader = self.cluster.leader()
         others = [host for host in self.cluster.alive() if host is not leader]
         if leader is None or not leader.is_alive or not others:
@@ -159,13 +161,13 @@ class LongTermFaults:
 
         def on_outcome(outcome: Outcome | None) -> None:
             if outcome is not None and outcome.ending is Ending.ACKED:
-                self._struck("promote", successor, f"after {leader.name}")
+                self._struck("force_leader", successor, f"after {leader.name}")
 
-        def promote() -> None:
+        def force_leader() -> None:
             if successor.is_alive:
-                self.cluster.promote(successor, on_outcome)
+                self.cluster.force_leader(successor, on_outcome)
 
-        self._after(random.uniform(0.5, 1) * HOUR_S, promote)
+        self._after(random.uniform(0.5, 1) * HOUR_S, force_leader)
 
     def _set_clock(self, random: Random) -> None:
         """Correct a drifted clock, as a time server does.
@@ -185,12 +187,12 @@ class LongTermFaults:
     def _restore(self, random: Random) -> None:
         """Restore a node from a backup that is up to four days old, as `kvp2p restore` does."""
         host = random.choice(self.cluster.hosts)
-        copy, generation = host.disk.store.snapshot(), host.disk.generation
+        copy, generation = host.disk.store.copy(), host.disk.generation
         days = random.choice((0.1, 1, 3)) * random.uniform(0.7, 1.3)
 
         def put_back() -> None:
             has_copies = (
-                self.cluster.are_equal(self.cluster.hosts) and self.cluster.are_values_whole()
+                self.cluster.are_equal(self.cluster.hosts) and self.cluster.has_all_chunks()
             )
             if host.disk.generation != generation or not has_copies:
                 return

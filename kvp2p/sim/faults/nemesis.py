@@ -14,7 +14,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from random import Random
 
-from kvp2p.core.data.candidates import Seat
+from kvp2p.core.data.voters import VoterId
 from kvp2p.ids import DiskId
 from kvp2p.sim.cluster import Cluster
 from kvp2p.sim.history import FaultEffect
@@ -109,7 +109,7 @@ class Nemesis:
     def strike_missing_only(self) -> None:
         """From now on, start only kinds of faults that have not had an effect yet.
 
-        All clocks are corrected, because a node with a wrong clock cannot be promoted.
+        All clocks are corrected, because a node with a wrong clock cannot be forced to lead.
         """
         self._only_missing = True
         for host in self.cluster.hosts:
@@ -192,20 +192,20 @@ class Nemesis:
         """Return whether kvp2p promises that the loss of this disk loses no acknowledged write.
 
         That is the case if this disk and all other lost disks belong to a minority of the
-        candidates. A disk counts as lost until its node is a candidate again. The only candidate
+        voters. A disk counts as lost until its node is a voter again. The only voter
         may lose its disk only if another disk has all its data.
         """
         whole = {
-            Seat(host.node, disk)
+            VoterId(host.node, disk)
             for host in self.cluster.hosts
             if host is not victim and (disk := _disk_of(host)) is not None
         }
         for host in self.cluster.hosts:
-            for seats in self.cluster.candidates_of(host):
-                if {seat.node for seat in seats} == {victim.node}:
+            for voter_ids in self.cluster.voters_of(host):
+                if {voter_id.node for voter_id in voter_ids} == {victim.node}:
                     if not self.has_copy_elsewhere(victim):
                         return False
-                elif 2 * len(seats & whole) <= len(seats):
+                elif 2 * len(voter_ids & whole) <= len(voter_ids):
                     return False
         return True
 
@@ -216,8 +216,8 @@ class Nemesis:
         for host in self.cluster.hosts:
             if host is not victim:
                 with host.disk.store.read() as txn:
-                    is_whole = txn.complete and next(txn.pending_rows(), None) is None
-                    if is_whole and txn.vector.covers_vector(vector):
+                    has_all_chunks = txn.bootstrapped and next(txn.pending_rows(), None) is None
+                    if has_all_chunks and txn.vector.covers_vector(vector):
                         return True
         return False
 
@@ -225,4 +225,4 @@ class Nemesis:
 def _disk_of(host: Host) -> DiskId | None:
     """Return the id of a host's disk, or None if the disk lacks data since its loss."""
     with host.disk.store.read() as txn:
-        return txn.disk if txn.complete else None
+        return txn.disk if txn.bootstrapped else None

@@ -95,9 +95,9 @@ def replace_node(nemesis: Nemesis, random: Random) -> None:
     """
     victim = random.choice(nemesis.cluster.hosts)
     is_only = any(
-        {seat.node for seat in seats} == {victim.node}
+        {voter_id.node for voter_id in voter_ids} == {victim.node}
         for host in nemesis.cluster.hosts
-        for seats in nemesis.cluster.candidates_of(host)
+        for voter_ids in nemesis.cluster.voters_of(host)
     )
     if is_only or not victim.is_alive or nemesis.kept_down or not nemesis.may_lose_disk(victim):
         return

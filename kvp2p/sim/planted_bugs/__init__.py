@@ -31,11 +31,11 @@ from kvp2p.sim.planted_bugs.disk_bugs import (
 )
 from kvp2p.sim.planted_bugs.election_bugs import (
     AcknowledgedAlone,
-    CandidatesReplacedAtOnce,
-    ConfirmsAfterVote,
+    AcksAfterVote,
     LeadsBehind,
     RestoredDiskVotes,
     VoteBeforePersist,
+    VotersReplacedAtOnce,
     VotesAfterRestart,
 )
 from kvp2p.sim.planted_bugs.expiry_bugs import ExpiryByOwnClock, ExpiryLate
@@ -71,7 +71,7 @@ from kvp2p.sim.planted_bugs.reader_bugs import (
     DeletedValueShown,
     ExpiryIgnored,
     NeverWoken,
-    OldSnapshot,
+    OldView,
     PreviousValueShown,
 )
 from kvp2p.sim.planted_bugs.store_rules import host_with_rules
@@ -82,7 +82,7 @@ from kvp2p.sim.planted_bugs.watch_bugs import (
     GroupSplit,
     HistoryIgnored,
     LateWriteDelivered,
-    LogFloorIgnored,
+    LogStartIgnored,
     PreviousLogIgnored,
     PurgesIgnored,
     WatchClockAhead,
@@ -108,11 +108,11 @@ PLANTED_BUGS: dict[str, type[Host]] = {
     "two leaders of one term both go on": EqualTermIgnored,
     # elections
     "vote told before persist": VoteBeforePersist,
-    "voter confirms for its old leader": ConfirmsAfterVote,
+    "voter acks for its old leader": AcksAfterVote,
     "elected node leads without catching up": LeadsBehind,
     "restarted node votes at once": VotesAfterRestart,
     "restored disk votes twice": RestoredDiskVotes,
-    "candidates replaced in one step": CandidatesReplacedAtOnce,
+    "voters replaced in one step": VotersReplacedAtOnce,
     "acknowledge before a majority has it": AcknowledgedAlone,
     # writes
     "write applied in part": host_with_rules(PartialWrite()),
@@ -130,13 +130,13 @@ PLANTED_BUGS: dict[str, type[Host]] = {
     "ended upload keeps its chunks": UploadKeepsChunks,
     # readers
     "waiting reader never woken": NeverWoken,
-    "waiting reader gets an old snapshot": OldSnapshot,
+    "waiting reader gets an old view": OldView,
     "one gateway shows the previous value": PreviousValueShown,
     "one gateway shows a deleted value": DeletedValueShown,
     "cursor skips a key after a delete": CursorSkips,
     "cursor repeats its key": CursorRepeats,
     # watches and atomic writes
-    "watch ignores the log floor": LogFloorIgnored,
+    "watch ignores the log start": LogStartIgnored,
     "watch ignores purges": PurgesIgnored,
     "watch does not wait for the previous log": PreviousLogIgnored,
     "watch ignores the history": HistoryIgnored,
@@ -146,7 +146,7 @@ PLANTED_BUGS: dict[str, type[Host]] = {
     "watch splits an atomic write": GroupSplit,
     "watch always resets": AlwaysReset,
     "frame cut inside an atomic write": FrameCutInsideWrite,
-    # expiry, purging and walks
+    # expiry, purging and snapshots
     "expiry by the node's own clock": ExpiryByOwnClock,
     "expiry five seconds late": ExpiryLate,
     "expiry ignored by a gateway": ExpiryIgnored,

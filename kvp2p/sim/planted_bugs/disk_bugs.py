@@ -27,7 +27,7 @@ class AcknowledgeBeforePersist(Host):
     _unsynced: list[Batch]
 
     def start(self) -> None:
-        self._synced = self.disk.store.snapshot()
+        self._synced = self.disk.store.copy()
         self._unsynced = []
         super().start()
 

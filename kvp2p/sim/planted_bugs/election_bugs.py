@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from kvp2p.core.data import system_rows
-from kvp2p.core.data.messages import Confirmation
+from kvp2p.core.data.messages import Ack
 from kvp2p.core.data.operations import Acknowledge, Operation, Outcome, Put
 from kvp2p.core.data.vector import VersionVector
 from kvp2p.core.machine.catch_up import CatchUpTarget
@@ -36,15 +36,15 @@ class VoteBeforePersist(_ReplicaHost):
                 self.perform(effect)
 
 
-class ConfirmsAfterVote(_ReplicaHost):
-    """A node confirms writes of its old leader after it has voted for another candidate [I2]."""
+class AcksAfterVote(_ReplicaHost):
+    """A node acks writes of its old leader after it has voted for another candidate [I2]."""
 
     def deliver(self, event: Event) -> None:
         super().deliver(event)
         if not self.is_paused and isinstance(event, Received | Persisted):
-            self._confirm()
+            self._ack()
 
-    def _confirm(self) -> None:
+    def _ack(self) -> None:
         shared = self.replica.shared
         leader = shared.designation
         if leader is None or leader.node not in shared.peers or leader == shared.durable_promise:
@@ -52,8 +52,8 @@ class ConfirmsAfterVote(_ReplicaHost):
         top, digest = shared.vector.top_of(leader.first_issuer), shared.peers[leader.node].digest
         if top is not None and digest is not None:
             stamp, heard_ns = version_stamp(top), digest.election.sent_ns
-            confirmation = Confirmation(leader.first_issuer, stamp, stamp, heard_ns)
-            self.perform(Send(leader.node, confirmation))
+            ack = Ack(leader.first_issuer, stamp, stamp, heard_ns)
+            self.perform(Send(leader.node, ack))
 
 
 class _NoTarget(CatchUpTarget):
@@ -87,8 +87,8 @@ class RestoredDiskVotes(Host):
         super().start()
 
 
-class CandidatesReplacedAtOnce(Host):
-    """A leader replaces the candidates in one step [I2]."""
+class VotersReplacedAtOnce(Host):
+    """A leader replaces the voters in one step [I2]."""
 
     def persist(self, ticket: int, batch: Batch) -> None:
         if isinstance(batch, WriteGroup):
@@ -101,14 +101,14 @@ class CandidatesReplacedAtOnce(Host):
 
 
 def _without_old_set(operation: Operation) -> Operation:
-    if isinstance(operation, Put) and operation.key == system_rows.CANDIDATES_KEY:
-        newest = system_rows.decode_candidates(operation.value, VERSION_ZERO).sets[-1]
-        return operation._replace(value=system_rows.encode_candidates(newest))
+    if isinstance(operation, Put) and operation.key == system_rows.VOTERS_KEY:
+        newest = system_rows.decode_voters(operation.value, VERSION_ZERO).sets[-1]
+        return operation._replace(value=system_rows.encode_voters(newest))
     return operation
 
 
 class AcknowledgedAlone(Host):
-    """A write is acknowledged before most candidates have it [I5]."""
+    """A write is acknowledged before most voters have it [I5]."""
 
     def request(
         self, make_event: Callable[[int], Event], reply: Callable[[Outcome | None], None]

@@ -1,4 +1,4 @@
-"""Planted bugs of purging, walks and logs.
+"""Planted bugs of purging, snapshots and logs.
 
 In and out: `BROKEN_RULES` contains these bugs by name. The simulator and the model of
 `tests/core/purge_model.py` both use them.
@@ -11,11 +11,19 @@ from dataclasses import replace
 from typing import ClassVar
 
 from kvp2p.core.data.entry import row_version
-from kvp2p.core.data.messages import ChunkPull, Frame, KeyedRow, Message, Pull, PullEnd, WalkRequest
+from kvp2p.core.data.messages import (
+    ChunkPull,
+    Frame,
+    KeyedRow,
+    Message,
+    Pull,
+    PullEnd,
+    SnapshotRequest,
+)
 from kvp2p.core.data.vector import VersionVector
 from kvp2p.core.machine.events import Event, Received
 from kvp2p.core.transaction.apply import apply_batch, state_hash_seed
-from kvp2p.core.transaction.batches import Batch, BatchResult, FrameBatch, PurgeBatch, WalkBatch
+from kvp2p.core.transaction.batches import Batch, BatchResult, FrameBatch, PurgeBatch, SnapshotBatch
 from kvp2p.core.transaction.garbage_collection import GarbageCollector
 from kvp2p.core.transaction.purge_entry import Obstacle, next_version
 from kvp2p.core.transaction.row_join import RowJoiner
@@ -29,13 +37,13 @@ class MissingRowSkipped(StoreRules):
     """A node that answers a pull leaves out log positions whose rows are gone [I3]."""
 
     def serve(
-        self, txn: ReadTransaction, request: Pull | WalkRequest | ChunkPull
+        self, txn: ReadTransaction, request: Pull | SnapshotRequest | ChunkPull
     ) -> Iterator[Message]:
         if not isinstance(request, Pull):
             yield from serve(txn, request)
             return
         reached = after = request.after
-        is_below_floor = txn.log_floor.covered_upto(request.term, request.issuer) > after
+        is_below_log_start = txn.log_start.covered_upto(request.term, request.issuer) > after
         while True:
             *frames, end = serve(txn, replace(request, after=after))
             for frame in frames:
@@ -44,7 +52,7 @@ class MissingRowSkipped(StoreRules):
                 reached = frame.upto
             assert isinstance(end, PullEnd), "the last message is the end"
             missing = next(txn.positions(request.issuer, end.upto), None)
-            if not end.trimmed or missing is None or is_below_floor:
+            if not end.trimmed or missing is None or is_below_log_start:
                 yield end
                 return
             after = missing[0]
@@ -62,7 +70,7 @@ class CoveredEntryApplied(StoreRules):
             and vector.covered_upto(batch.frame.term, batch.frame.issuer) >= batch.frame.after
         ):
             rows = batch.frame.rows
-        elif isinstance(batch, WalkBatch) and result.next_slice is None:
+        elif isinstance(batch, SnapshotBatch) and result.next_slice is None:
             rows = batch.part.rows
         _join(txn, (row for row in rows if vector.covers(row_version(row[2]))))
         return refreshed_result(txn, result)
@@ -90,20 +98,22 @@ def _join(txn: WriteTransaction, rows: Iterable[KeyedRow]) -> None:
     joining.finish()
 
 
-class FenceAboveOpenIssuer(StoreRules):
-    """A Purge raises the fence above entries that an open issuer may still add [I8]."""
+class GcHorizonAboveOpenIssuer(StoreRules):
+    """A Purge raises the GC horizon above entries that an open issuer may still add [I8]."""
 
     def apply(self, txn: WriteTransaction, batch: Batch, *, is_full: bool = False) -> BatchResult:
         if isinstance(batch, PurgeBatch):
-            batch = replace(batch, fence_max=next_version(batch.floor, batch.term, batch.issuer))
+            batch = replace(
+                batch, gc_horizon_max=next_version(batch.floor, batch.term, batch.issuer)
+            )
         return apply_batch(txn, batch, is_full=is_full)
 
 
-class IssuerBelowFenceUnknown(StoreRules):
-    """A walk ignores the fence of the peer, so rows that the peer has purged can stay [I6]."""
+class IssuerBelowGcHorizonUnknown(StoreRules):
+    """A snapshot ignores the peer's GC horizon, so rows that the peer has purged can stay [I6]."""
 
     def apply(self, txn: WriteTransaction, batch: Batch, *, is_full: bool = False) -> BatchResult:
-        if isinstance(batch, WalkBatch):
+        if isinstance(batch, SnapshotBatch):
             batch = replace(
                 batch, part=replace(batch.part, vector=VersionVector(batch.part.vector.tops()))
             )
@@ -122,22 +132,22 @@ class PurgePassedUnapplied(StoreRules):
         return refreshed_result(txn, result._replace(obstacle=Obstacle.NONE))
 
 
-class FloorLeftByWalk(StoreRules):
-    """A walk raises the vector but not the log floor, so a node serves logs with gaps [I6]."""
+class LogStartLeftBySnapshot(StoreRules):
+    """A snapshot raises the vector but not the log start, so a node serves logs with gaps [I6]."""
 
     def apply(self, txn: WriteTransaction, batch: Batch, *, is_full: bool = False) -> BatchResult:
-        floor = txn.log_floor
+        floor = txn.log_start
         result = apply_batch(txn, batch, is_full=is_full)
-        if isinstance(batch, WalkBatch):
-            txn.set_log_floor(floor)
+        if isinstance(batch, SnapshotBatch):
+            txn.set_log_start(floor)
         return refreshed_result(txn, result)
 
 
-class WalkEndsAtLastVector(StoreRules):
-    """After a walk, a node has the vector of the walk's last part, not of its first [I6]."""
+class SnapshotEndsAtLastVector(StoreRules):
+    """After a snapshot, a node has the vector of the last part, not of the first [I6]."""
 
     def apply(self, txn: WriteTransaction, batch: Batch, *, is_full: bool = False) -> BatchResult:
-        if isinstance(batch, WalkBatch) and batch.end is not None:
+        if isinstance(batch, SnapshotBatch) and batch.end is not None:
             batch = replace(batch, end=batch.part.vector)
         return apply_batch(txn, batch, is_full=is_full)
 
@@ -165,13 +175,13 @@ class LogByRowStamps(StoreRules):
         return result
 
 
-class AbandonedWalkFence(StoreRules):
-    """After an unfinished walk, a Purge overlooks the node's rows below the peer's fence [I8]."""
+class AbandonedSnapshotGcHorizon(StoreRules):
+    """After an unfinished snapshot, a Purge overlooks rows below the peer's GC horizon [I8]."""
 
     def apply(self, txn: WriteTransaction, batch: Batch, *, is_full: bool = False) -> BatchResult:
         result = apply_batch(txn, batch, is_full=is_full)
-        if isinstance(batch, WalkBatch) and not txn.above.is_empty:
-            txn.set_above(txn.above.fenced(batch.part.vector.fence))
+        if isinstance(batch, SnapshotBatch) and not txn.uncovered.is_empty:
+            txn.set_uncovered(txn.uncovered.with_gc_horizon(batch.part.vector.gc_horizon))
         return refreshed_result(txn, result)
 
 
@@ -220,20 +230,20 @@ class NeverPurged(StoreRules):
 
     def apply(self, txn: WriteTransaction, batch: Batch, *, is_full: bool = False) -> BatchResult:
         if isinstance(batch, PurgeBatch):
-            batch = replace(batch, fence_max=txn.vector.fence)
+            batch = replace(batch, gc_horizon_max=txn.vector.gc_horizon)
         return apply_batch(txn, batch, is_full=is_full)
 
 
 BROKEN_RULES: dict[str, StoreRules] = {
     "frame skips a missing row": MissingRowSkipped(),
     "covered entry applied again": CoveredEntryApplied(),
-    "fence above an open issuer": FenceAboveOpenIssuer(),
-    "issuer below the fence read as unknown": IssuerBelowFenceUnknown(),
+    "GC horizon above an open issuer": GcHorizonAboveOpenIssuer(),
+    "issuer below the GC horizon read as unknown": IssuerBelowGcHorizonUnknown(),
     "vector passes an unapplied purge": PurgePassedUnapplied(),
-    "walk leaves the log floor behind": FloorLeftByWalk(),
-    "walk ends at the vector of its last part": WalkEndsAtLastVector(),
+    "snapshot leaves the log start behind": LogStartLeftBySnapshot(),
+    "snapshot ends at the vector of its last part": SnapshotEndsAtLastVector(),
     "log indexed by row stamps": LogByRowStamps(),
     "purge applied before its floor is reached": PurgedBeforeFloor(),
     "purge ignores rows of unknown leaders": UnknownRowsIgnored(),
-    "abandoned walk keeps the fence of its peer": AbandonedWalkFence(),
+    "abandoned snapshot keeps the GC horizon of its peer": AbandonedSnapshotGcHorizon(),
 }

@@ -68,20 +68,20 @@ class _Waiters(Host):
         self._replying_to = 0
 
 
-class OldSnapshot(_Waiters):
+class OldView(_Waiters):
     """After a wait for a version, a reader gets the data from before the wait [C4]."""
 
     @cached_property
-    def _snapshots(self) -> dict[int, MemoryStore]:
+    def _views(self) -> dict[int, MemoryStore]:
         return {}
 
     def deliver(self, event: Event) -> None:
         if isinstance(event, Await):
-            self._snapshots[event.request] = self.disk.store.snapshot()
+            self._views[event.request] = self.disk.store.copy()
         super().deliver(event)
 
     def read_row(self, txn: ReadTransaction, namespace: NamespaceId, key: bytes) -> bytes | None:
-        view = self._snapshots.get(self._replying_to)
+        view = self._views.get(self._replying_to)
         if view is None:
             return super().read_row(txn, namespace, key)
         with view.read() as old:

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from kvp2p.core.data.messages import ChunkPull, Message, Pull, WalkRequest
+from kvp2p.core.data.messages import ChunkPull, Message, Pull, SnapshotRequest
 from kvp2p.core.transaction.apply import apply_batch
 from kvp2p.core.transaction.batches import Batch, BatchResult, NodeStateBatch
 from kvp2p.core.transaction.serve import serve
@@ -26,7 +26,7 @@ class StoreRules:
         return apply_batch(txn, batch, is_full=is_full)
 
     def serve(
-        self, txn: ReadTransaction, request: Pull | WalkRequest | ChunkPull
+        self, txn: ReadTransaction, request: Pull | SnapshotRequest | ChunkPull
     ) -> Iterator[Message]:
         """Answer a peer's request."""
         return serve(txn, request)
@@ -42,7 +42,7 @@ class HostWithRules(Host):
         super().start()
 
     def answer(
-        self, txn: ReadTransaction, request: Pull | WalkRequest | ChunkPull
+        self, txn: ReadTransaction, request: Pull | SnapshotRequest | ChunkPull
     ) -> Iterator[Message]:
         return self.rules.serve(txn, request)
 
@@ -61,8 +61,8 @@ def refreshed_result(txn: WriteTransaction, result: BatchResult) -> BatchResult:
     now = apply_batch(txn, NodeStateBatch())
     return result._replace(
         vector=now.vector,
-        log_floor=now.log_floor,
-        above=now.above,
+        log_start=now.log_start,
+        uncovered=now.uncovered,
         state_hash=now.state_hash,
         garbage=now.garbage,
     )

@@ -42,11 +42,11 @@ class _Misinformed(Host):
         return watch.read(cast("ReadTransaction", _Changed(txn, self.replaced(txn))), now_s)
 
 
-class LogFloorIgnored(_Misinformed):
-    """A watch continues from a position below the log floor, so it misses writes [C15]."""
+class LogStartIgnored(_Misinformed):
+    """A watch continues from a position below the log start, so it misses writes [C15]."""
 
     def replaced(self, txn: ReadTransaction) -> dict[str, object]:
-        return {"log_floor": EMPTY_VECTOR}
+        return {"log_start": EMPTY_VECTOR}
 
 
 class _NoneMissed(VersionVector):

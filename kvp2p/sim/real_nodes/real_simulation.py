@@ -47,7 +47,7 @@ def draw_real_plan(seeds: Seeds) -> RunPlan:
         cluster=replace(
             plan.cluster,
             nodes=nodes,
-            candidates=min(plan.cluster.candidates, nodes),
+            voters=min(plan.cluster.voters, nodes),
             network=network,
         ),
         workload=replace(plan.workload, chunked_share=plan.workload.chunked_share * CHUNKED_SHARE),

@@ -19,11 +19,11 @@ from typing import Any, Final
 import trio
 
 import kvp2p
-from kvp2p.core.data.messages import Pull, WalkPart, WalkRequest
+from kvp2p.core.data.messages import Pull, SnapshotPart, SnapshotRequest
 from kvp2p.core.data.operations import CreateNamespace, Put
 from kvp2p.core.data.vector import VersionVector
 from kvp2p.core.transaction.apply import apply_batch
-from kvp2p.core.transaction.batches import StampedWrite, WalkBatch, WriteGroup
+from kvp2p.core.transaction.batches import SnapshotBatch, StampedWrite, WriteGroup
 from kvp2p.core.transaction.serve import serve
 from kvp2p.core.transaction.store_port import Identity
 from kvp2p.gateway.request_rules import DataPortRules
@@ -119,7 +119,7 @@ _SAME, _OTHER = (b"X-Id: 1",), (b"X-Id: 1", b"X-Id: 2")
 
 def _store() -> MemoryStore:
     store = MemoryStore(
-        Identity(ClusterId(b"c" * 16), _ACCOUNT, NodeId(b"n" * 16), "n1"), complete=True
+        Identity(ClusterId(b"c" * 16), _ACCOUNT, NodeId(b"n" * 16), "n1"), bootstrapped=True
     )
     create = StampedWrite(Stamp(1), (CreateNamespace(_SPACE, _ACCOUNT, "words"),))
     with store.write() as txn:
@@ -155,11 +155,11 @@ def _join(count: int) -> None:
     sender, receiver = _store(), _store()
     _write(sender, _puts(count))
     with sender.read() as reader:
-        (part,) = serve(reader, WalkRequest(1, None))
+        (part,) = serve(reader, SnapshotRequest(1, None))
     (received,) = unpack(pack([encode_message(part)]))
-    assert isinstance(received, WalkPart), "it was encoded"
+    assert isinstance(received, SnapshotPart), "it was encoded"
     with receiver.write() as writer:
-        apply_batch(writer, WalkBatch(received, VersionVector()))
+        apply_batch(writer, SnapshotBatch(received, VersionVector()))
 
 
 WORK: Final[dict[str, Callable[[int], None]]] = {

@@ -80,7 +80,7 @@ async def run(preset: Preset, seed: int, directory: Path) -> dict[str, Any]:
         # A steady load has no watchers, because they would lower the rate that it measures.
         changes_min = 0 if preset.writes_per_s else CHANGES_MIN
         journal.add(Expected(tuple(kinds), fired_min, round(acked_per_s * seconds), changes_min))
-        # No fault lets a node lead without a majority, as `kvp2p leader promote` does.
+        # No fault lets a node lead without a majority, as `kvp2p leader force` does.
         journal.add(Elected(journal.now_ns()))
         target = TargetCluster(directory, journal)
         figures: dict[str, Any] = {"seed": seed, "obstacles": impossible}
@@ -168,13 +168,13 @@ async def _run_load(
     seconds = 60 * preset.minutes
     _, status = await target.leader()
     names = {member["node_id"]: member["name"] for member in status["members"]}
-    candidates = {names[node] for node in status["candidates"]}
+    voters = {names[node] for node in status["voters"]}
     writers = {name: await make_session(0, [name]) for name in target.names}
     load = SteadyLoad(target, writers, preset.writes_per_s)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(inject)
         nursery.start_soon(load.run, seconds)
-    judged = judged_seconds(load.samples, load.outages(), candidates, int(seconds))
+    judged = judged_seconds(load.samples, load.outages(), voters, int(seconds))
     for violation in find_violations(judged):
         target.journal.add_alarm("the cluster", "rate", violation)
     await _finish(target, probes, preset, shown)

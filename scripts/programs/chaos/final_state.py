@@ -70,7 +70,7 @@ async def wait_for_final_state(
     states: list[StoreState] = []
     with trio.move_on_after(WAIT_SECONDS_MAX):
         # A Purge may change some stores while they are read. Then read all of them again.
-        while len({(one.vector, one.fence) for one in states}) != 1:
+        while len({(one.vector, one.gc_horizon) for one in states}) != 1:
             states = [
                 replace(await in_thread(_read_store, target, name), leads=name == leader)
                 for name in target.names

@@ -42,10 +42,10 @@ async def lose(target: TargetCluster, strike: Strike) -> Effect:
 
 
 async def move(target: TargetCluster, _: Strike) -> Effect:
-    """Let the leader hand over to another candidate. Other faults may prevent this."""
+    """Let the leader hand over to another voter. Other faults may prevent this."""
     leader, status = await target.leader()
     names = {member["node_id"]: member["name"] for member in status["members"]}
-    others = [names[node] for node in status["candidates"] if names.get(node, leader) != leader]
+    others = [names[node] for node in status["voters"] if names.get(node, leader) != leader]
     mending_at = trio.current_time()
     if not others:
         return Effect("", mending_at)

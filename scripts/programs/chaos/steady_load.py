@@ -1,8 +1,8 @@
 """A steady load of writes, and how many of them are acknowledged in each second.
 
-Decides: which seconds are judged. When the leader is lost, or most candidates were away, the nodes
+Decides: which seconds are judged. When the leader is lost, or most voters were away, the nodes
 have 6 s to elect a leader. These seconds are not judged. During a partition, only writes on the
-side with most candidates count. The first second of a partition and the 5 s after it are not
+side with most voters count. The first second of a partition and the 5 s after it are not
 judged. At all other times every write counts.
 Keeps true: writes are due at fixed times, whatever the pace of the nodes. So when a node stalls,
 the writes that are due meanwhile wait too, and their latency shows this.
@@ -114,8 +114,8 @@ class SteadyLoad:
         names = list(self._sessions)
         running = [name for name in names if not self._target.locks[name].locked()] or names
         free = [name for name in running if self._under_way[name] < WRITES_PER_NODE_MAX]
-        candidates = free or running
-        return candidates[number % len(candidates)]
+        voters = free or running
+        return voters[number % len(voters)]
 
     def outages(self) -> list[Outage]:
         """Return the faults of the run, in seconds since the load began."""
@@ -130,18 +130,18 @@ class SteadyLoad:
 def judged_seconds(
     samples: Sequence[Sample],
     outages: Sequence[Outage],
-    candidates: AbstractSet[str],
+    voters: AbstractSet[str],
     seconds: int,
 ) -> dict[int, Second]:
-    """Return the writes of each second that is judged. `candidates` are names of nodes."""
+    """Return the writes of each second that is judged. `voters` are names of nodes."""
     # the nodes whose writes count in each second; None means all nodes
     nodes_of: dict[int, AbstractSet[str] | None] = {}
-    everyone = candidates | {sample.node for sample in samples}
+    everyone = voters | {sample.node for sample in samples}
     # times without a leader
     elections = [
         (one.began_at - ON_THE_WAY_SECONDS, one.began_at + ELECTION_SECONDS_MAX)
         for one in outages
-        if _hits_the_leader(one, candidates)
+        if _hits_the_leader(one, voters)
     ]
     for second in range(seconds):
         begun = [one for one in outages if one.began_at < second + 1]
@@ -150,8 +150,8 @@ def judged_seconds(
         side: AbstractSet[str] = everyone - down
         for cut in active:
             if cut.kind == "cut":
-                side &= _greater_side(cut, everyone, candidates)
-        if 2 * len(side & candidates) <= len(candidates):
+                side &= _greater_side(cut, everyone, voters)
+        if 2 * len(side & voters) <= len(voters):
             elections.append((second, second + 1 + ELECTION_SECONDS_MAX))
         if any(began_at < second + 1 and second < ended_at for began_at, ended_at in elections):
             continue
@@ -182,18 +182,18 @@ def judged_seconds(
 
 
 def _greater_side(
-    cut: Outage, everyone: AbstractSet[str], candidates: AbstractSet[str]
+    cut: Outage, everyone: AbstractSet[str], voters: AbstractSet[str]
 ) -> AbstractSet[str]:
-    """Return the nodes on the side of a partition that has most candidates."""
+    """Return the nodes on the side of a partition that has most voters."""
     side = frozenset(cut.nodes)
-    return side if 2 * len(side & candidates) > len(candidates) else everyone - side
+    return side if 2 * len(side & voters) > len(voters) else everyone - side
 
 
-def _hits_the_leader(outage: Outage, candidates: AbstractSet[str]) -> bool:
-    """Return whether a fault takes the leader away from most candidates."""
+def _hits_the_leader(outage: Outage, voters: AbstractSet[str]) -> bool:
+    """Return whether a fault takes the leader away from most voters."""
     if outage.kind == "cut":
-        everyone = candidates | {outage.leader, *outage.nodes}
-        return outage.leader not in _greater_side(outage, everyone, candidates)
+        everyone = voters | {outage.leader, *outage.nodes}
+        return outage.leader not in _greater_side(outage, everyone, voters)
     return outage.leader in outage.nodes
 
 
@@ -204,7 +204,7 @@ def find_violations(judged: Mapping[int, Second]) -> Iterator[str]:
             where = " on the greater side of a partition" if second.is_cut else ""
             yield (
                 f"{second.acked} of {second.offered} writes{where} were acknowledged in second "
-                f"{number}; most candidates were ready, so at least {ACKED_SHARE_MIN:.0%} are "
+                f"{number}; most voters were ready, so at least {ACKED_SHARE_MIN:.0%} are "
                 "required"
             )
     if len(judged) < 2:

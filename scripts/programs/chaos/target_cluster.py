@@ -2,7 +2,7 @@
 
 Keeps true: the processes of a node have at most one fault at a time. There is also never more than
 one `cut`, one `stall`, one `slow` and one new member at a time. So the repair of one fault never
-ends another one. A node loses its disk only while all other candidates still have theirs: more
+ends another one. A node loses its disk only while all other voters still have theirs: more
 could cost acknowledged writes. Blocking calls run in threads, so that the clients can work
 meanwhile.
 """
@@ -134,15 +134,15 @@ class TargetCluster:
     async def losing_a_disk(self, strike: Strike) -> AsyncIterator[None]:
         """Let a node lose its disk during the `with` block, and record this outage.
 
-        Afterwards wait until the leader has enough candidates for the loss of another disk.
+        Afterwards wait until the leader has enough voters for the loss of another disk.
         """
         async with self.locks["disk"], self.outage(strike):
             yield
             with trio.move_on_after(READY_SECONDS):
-                while (await self.leader())[1]["spare_candidates"] < 1:  # noqa: ASYNC110  there is no event to wait for
+                while (await self.leader())[1]["spare_voters"] < 1:  # noqa: ASYNC110  there is no event to wait for
                     await trio.sleep(POLL_SECONDS)
                 return
-            text = f"{READY_SECONDS:.0f} s after its new disk, the cluster lacks a candidate"
+            text = f"{READY_SECONDS:.0f} s after its new disk, the cluster lacks a voter"
             self.journal.add_alarm(strike.nodes[0], "L", text)
 
     async def until(self, condition: Callable[[], bool], seconds: float) -> bool:

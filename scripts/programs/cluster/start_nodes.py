@@ -63,7 +63,7 @@ def start_cluster(
     """Start a new cluster, or the nodes of an existing one that do not run.
 
     Return when every node is ready and one leads. A new cluster of three nodes or more then also
-    has enough candidates to go on without its leader. After an error, kill the nodes that were
+    has enough voters to go on without its leader. After an error, kill the nodes that were
     started.
     """
     try:
@@ -112,7 +112,7 @@ def start_cluster(
                 launches[node.name] = launch(directory, node.name)
         state = read_state(directory)
         wait_until_ready(state.nodes, launches)
-        wait_for_leader(state, spare_candidates=int(is_new and len(state.nodes) >= 3))
+        wait_for_leader(state, spare_voters=int(is_new and len(state.nodes) >= 3))
     except (CannotError, KeyboardInterrupt):
         for one in launches.values():
             signal_node(one.node, signal.SIGKILL)
@@ -224,17 +224,15 @@ def wait_until_ready(
         time.sleep(POLL_SECONDS)
 
 
-def wait_for_leader(
-    state: State, seconds: float = READY_SECONDS, *, spare_candidates: int = 0
-) -> None:
-    """Wait until a node leads, and would still have a majority without `spare_candidates`."""
+def wait_for_leader(state: State, seconds: float = READY_SECONDS, *, spare_voters: int = 0) -> None:
+    """Wait until a node leads, and would still have a majority without `spare_voters`."""
     deadline = time.monotonic() + seconds
     while True:
         found = find_leader(state)
         if found is not None and found[1]["takes_writes"]:
-            if found[1]["spare_candidates"] >= spare_candidates:
+            if found[1]["spare_voters"] >= spare_voters:
                 return
-            reason = f"{found[0].name} leads, but the cluster has too few candidates"
+            reason = f"{found[0].name} leads, but the cluster has too few voters"
         else:
             reason = "no node leads"
         if time.monotonic() > deadline:

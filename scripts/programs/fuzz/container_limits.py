@@ -14,7 +14,6 @@ from typing import Any, Final
 
 from kvp2p.core.data.vector import VersionVector
 from kvp2p.limits import (
-    CANDIDATES_MAX,
     CHUNK_PULLS_MAX,
     CHUNKS_PER_VALUE_MAX,
     CHUNKS_PER_WRITE_MAX,
@@ -32,6 +31,7 @@ from kvp2p.limits import (
     REMOVED_MEMBERS_MAX,
     UPLOADS_MAX,
     VECTOR_ISSUERS_MAX,
+    VOTERS_MAX,
     WRITE_CHUNK_PULLS_MAX,
     WRITE_QUEUE_MAX,
 )
@@ -47,8 +47,8 @@ _TIMERS_MAX: Final = 4 * VECTOR_ISSUERS_MAX
 # stays in the heap until its deadline.
 _FOR_EACH_REQUEST: Final = 2 * (HELD_REPLIES_MAX + FORWARDS_IN_FLIGHT_MAX)
 # The limit of the leader's queue does not include the group that is being stored. So this many
-# writes can wait for confirmations.
-_CONFIRMED_MAX: Final = WRITE_QUEUE_MAX + GROUP_OPS_MAX
+# writes can wait for acks.
+_AWAITING_ACKS_MAX: Final = WRITE_QUEUE_MAX + GROUP_OPS_MAX
 
 # The greatest allowed length of each container, by its name. `Class.attribute` is a container, and
 # `Class.attribute[]` is each container inside it.
@@ -59,10 +59,10 @@ LIMITS: Final[dict[str, int]] = {
     "SharedState._armed": _TIMERS_MAX,
     "SharedState._tickets": INBOX_EVENTS_MAX,
     "SharedState._timers": _TIMERS_MAX,
-    "SharedState.above": VECTOR_ISSUERS_MAX,
+    "SharedState.uncovered": VECTOR_ISSUERS_MAX,
     "SharedState.accepted": VECTOR_ISSUERS_MAX,
     "SharedState.effects": 0,
-    "SharedState.log_floor": VECTOR_ISSUERS_MAX,
+    "SharedState.log_start": VECTOR_ISSUERS_MAX,
     "SharedState.issuers": 2 * VECTOR_ISSUERS_MAX,
     "SharedState.peers": PEERS_MAX,
     "SharedState.removals": REMOVED_MEMBERS_MAX,
@@ -70,10 +70,10 @@ LIMITS: Final[dict[str, int]] = {
     "SharedState.pending.versions": PENDING_VERSIONS_MAX,
     "SharedState.pending.wanted": MISSING_CHUNKS_MAX + MISSING_CHUNK_ROWS_MAX,
     "SharedState.vector": VECTOR_ISSUERS_MAX,
-    "CandidateChanges._earlier": VECTOR_ISSUERS_MAX,
-    "CandidateChanges._heard_ns": 2 * CANDIDATES_MAX,
-    "Candidates.sets": 2,
-    "Candidates.sets[]": CANDIDATES_MAX,
+    "VoterChanges._earlier": VECTOR_ISSUERS_MAX,
+    "VoterChanges._heard_ns": 2 * VOTERS_MAX,
+    "Voters.sets": 2,
+    "Voters.sets[]": VOTERS_MAX,
     "ChunkDiskQueue._waiting": UPLOADS_MAX * CHUNKS_PER_VALUE_MAX,
     "ChunkPulls._requests": PEERS_MAX,
     "ChunkPulls._requests[]": CHUNK_PULLS_MAX + WRITE_CHUNK_PULLS_MAX,
@@ -82,12 +82,12 @@ LIMITS: Final[dict[str, int]] = {
     "ChunkPulls._waits": PEERS_MAX,
     "ChunkPulls._waits[]": LARGE_WRITES_MAX * CHUNKS_PER_WRITE_MAX,
     "ChunkPulls._waits[][]": LARGE_WRITES_MAX,
-    "ClusterSettings.candidates": CANDIDATES_MAX,
-    "Confirmations._base": VECTOR_ISSUERS_MAX,
-    "Confirmations._latest": 2 * CANDIDATES_MAX,
-    "Confirmations._refused": _CONFIRMED_MAX,
-    "Confirmations._stored": 4,
-    "Confirmations._stored[]": _CONFIRMED_MAX,
+    "ClusterSettings.voters": VOTERS_MAX,
+    "Acks._base": VECTOR_ISSUERS_MAX,
+    "Acks._latest": 2 * VOTERS_MAX,
+    "Acks._refused": _AWAITING_ACKS_MAX,
+    "Acks._stored": 4,
+    "Acks._stored[]": _AWAITING_ACKS_MAX,
     "CopiedNodes._reports": MEMBERS_MAX,
     "Deadlines._heap": _FOR_EACH_REQUEST,
     "Forwarder._sent": FORWARDS_IN_FLIGHT_MAX,
@@ -120,7 +120,7 @@ LIMITS: Final[dict[str, int]] = {
     "ChunkReferences._unused": _CHUNKS_KEPT_MAX,
     "Uploads._uploads": UPLOADS_MAX,
     "Uploads._uploads[]": CHUNKS_PER_VALUE_MAX,
-    "VisibleVector._floor": VECTOR_ISSUERS_MAX,
+    "VisibleVector._log_start": VECTOR_ISSUERS_MAX,
     "VisibleVector._pending.hidden": PENDING_VERSIONS_MAX * VECTOR_ISSUERS_MAX,
     "VisibleVector._pending.versions": PENDING_VERSIONS_MAX,
     "VisibleVector._pending.wanted": MISSING_CHUNKS_MAX + MISSING_CHUNK_ROWS_MAX,
@@ -132,8 +132,8 @@ LIMITS: Final[dict[str, int]] = {
     "_ChunkPull.vector": VECTOR_ISSUERS_MAX,
     "_LargeWrite.chunks": CHUNKS_PER_WRITE_MAX,
     "_LargeWrite.missing": CHUNKS_PER_WRITE_MAX,
-    "_CurrentWalk.after": 2,
-    "_CurrentWalk.first_vector": VECTOR_ISSUERS_MAX,
+    "_CurrentSnapshot.after": 2,
+    "_CurrentSnapshot.first_vector": VECTOR_ISSUERS_MAX,
 }
 # `container_lengths` does not look inside objects of these modules. They are immutable values that
 # the codec or the store has checked, or they belong to the host.

@@ -13,13 +13,12 @@ from random import Random
 from typing import Final, TypeVar
 
 from kvp2p.core.data import system_rows
-from kvp2p.core.data.candidates import Seat
 from kvp2p.core.data.entry import ChunkId, ChunkList, Kind, chunk_id, encode_chunk_list, encode_row
 from kvp2p.core.data.messages import (
+    Ack,
     ChunkMissing,
     ChunkPart,
     ChunkPull,
-    Confirmation,
     Designation,
     Digest,
     ElectionState,
@@ -34,8 +33,8 @@ from kvp2p.core.data.messages import (
     Purge,
     Roster,
     RowKey,
-    WalkPart,
-    WalkRequest,
+    SnapshotPart,
+    SnapshotRequest,
 )
 from kvp2p.core.data.operations import (
     Acknowledge,
@@ -50,6 +49,7 @@ from kvp2p.core.data.operations import (
     RenameNamespace,
 )
 from kvp2p.core.data.vector import EMPTY_VECTOR, VersionVector
+from kvp2p.core.data.voters import VoterId
 from kvp2p.ids import (
     DISK_BYTES,
     FIRST_DISK,
@@ -117,14 +117,20 @@ class MessageGenerator:
                 lambda: self.digest(peer),
                 lambda: self.digest(peer),
                 self._vote,
-                self._confirmation,
+                self._ack,
                 self.frame,
                 self.frame,
                 self.frame,
                 self.forward,
                 self.roster,
             ),
-            *(self._make_request, self._pull_end, self._chunk_part, self._outcome, self._walk_part),
+            *(
+                self._make_request,
+                self._pull_end,
+                self._chunk_part,
+                self._outcome,
+                self._snapshot_part,
+            ),
         )
         return self.one_of(*makers)()
 
@@ -164,13 +170,15 @@ class MessageGenerator:
         """Return a vector: one of the machine's, or a similar one."""
         shared = self.harness.machine.shared
         if self.chance(0.3):
-            return self.one_of(shared.vector, shared.accepted, shared.log_floor, EMPTY_VECTOR)
+            return self.one_of(shared.vector, shared.accepted, shared.log_start, EMPTY_VECTOR)
         tops = {version_issuer(top): top for top in shared.vector.tops() if self.chance(0.7)}
         for _ in range(int(self.random.random() * 3)):
             version = self.version()
             tops[version_issuer(version)] = version
-        fence = self.one_of(shared.vector.fence, shared.vector.fence, VERSION_ZERO, self.version())
-        return VersionVector(tops.values(), fence)
+        gc_horizon = self.one_of(
+            shared.vector.gc_horizon, shared.vector.gc_horizon, VERSION_ZERO, self.version()
+        )
+        return VersionVector(tops.values(), gc_horizon)
 
     # --- rows
 
@@ -240,7 +248,7 @@ class MessageGenerator:
                     self.one_of(None, self.stamp()),
                 )
             ),
-            (system_rows.CANDIDATES_KEY, system_rows.encode_candidates(*self._candidates())),
+            (system_rows.VOTERS_KEY, system_rows.encode_voters(*self._voters())),
             (system_rows.LEADER_KEY, system_rows.encode_leader(self.node(), self.term())),
             (system_rows.SETTINGS_KEY, system_rows.encode_settings(self._settings())),
             (system_rows.removed_key(peer_id(PEERS)), system_rows.encode_removed("n", 1)),
@@ -271,10 +279,10 @@ class MessageGenerator:
             self.one_of(text, issuer_text, issuer_text, b"", _NEST),
         )
 
-    def _candidates(self) -> list[list[Seat]]:
-        """Return one or two sets of candidates."""
+    def _voters(self) -> list[list[VoterId]]:
+        """Return one or two sets of voters."""
         return [
-            [Seat(self.node(), self._disk()) for _ in range(self.one_of(1, 2, 3))]
+            [VoterId(self.node(), self._disk()) for _ in range(self.one_of(1, 2, 3))]
             for _ in range(self.one_of(1, 1, 2))
         ]
 
@@ -333,10 +341,10 @@ class MessageGenerator:
             election=ElectionState(promise=shared.promise, misses=True, hears=(ME,)),
         )
 
-    def _confirmation(self) -> Message:
-        """Return a confirmation, mostly of the log that the machine leads."""
+    def _ack(self) -> Message:
+        """Return an ack, mostly of the log that the machine leads."""
         heard_ns = self.one_of(0, self.harness.mono_ns, self.harness.mono_ns, (1 << 63) - 1)
-        return Confirmation(
+        return Ack(
             self.harness.machine.leadership.issuer or self.issuer(),
             self.stamp(),
             self.stamp(),
@@ -358,10 +366,10 @@ class MessageGenerator:
             vector=self.vector(),
             state_hash=self.one_of(state_hash, bytes(16)),
             comparable=self.chance(0.8),
-            log_floor=self.one_of(EMPTY_VECTOR, EMPTY_VECTOR, self.vector()),
+            log_start=self.one_of(EMPTY_VECTOR, EMPTY_VECTOR, self.vector()),
             designation=designation,
             leads=self.one_of(None, None, self.issuer()),
-            complete=self.chance(0.8),
+            bootstrapped=self.chance(0.8),
             wall_ms=self.one_of(wall_ms, wall_ms, wall_ms, 0, WALL_MS_MAX),
             clock_ms=self.one_of(wall_ms, wall_ms, wall_ms, 0, 1, WALL_MS_MAX),
             visible=self.one_of(None, None, self.vector()),
@@ -389,12 +397,12 @@ class MessageGenerator:
         return Frame(term, issuer, after, upto, positions, rows, purge)
 
     def _purge(self, at: Version) -> Purge | None:
-        fence = min(self.one_of(at, self.version()), at)
-        base = self.one_of(self.harness.machine.shared.vector.fence, VERSION_ZERO)
+        gc_horizon = min(self.one_of(at, self.version()), at)
+        base = self.one_of(self.harness.machine.shared.vector.gc_horizon, VERSION_ZERO)
         last = (self.harness.now().wall_ms // 1000).to_bytes(8, "big") + bytes(16)
         return (
-            Purge(self.one_of(last, b"\xff" * 24, bytes(24)), self.vector(), fence, base)
-            if base < fence
+            Purge(self.one_of(last, b"\xff" * 24, bytes(24)), self.vector(), gc_horizon, base)
+            if base < gc_horizon
             else None
         )
 
@@ -499,15 +507,16 @@ class MessageGenerator:
             self.one_of(1, PULL_BYTES_MAX),
         )
         chunk = chunk_id(self.one_of(*CONTENTS))
-        walk = WalkRequest(1, self.one_of(None, self.row_key()))
-        choices: tuple[Message, ...] = (pull, walk, ChunkPull(chunk, self.one_of(0, 50), 256))
+        snapshot = SnapshotRequest(1, self.one_of(None, self.row_key()))
+        choices: tuple[Message, ...] = (pull, snapshot, ChunkPull(chunk, self.one_of(0, 50), 256))
         return self.one_of(*choices)
 
     def _answer(self, peer: NodeId) -> Message | None:
         requests = [
             message
             for receiver, message in self.harness.sent
-            if receiver == peer and isinstance(message, Pull | WalkRequest | ChunkPull | Forward)
+            if receiver == peer
+            and isinstance(message, Pull | SnapshotRequest | ChunkPull | Forward)
         ]
         if not requests:
             return None
@@ -517,8 +526,8 @@ class MessageGenerator:
                 return PullEnd(
                     issuer, self.one_of(after, after, self.stamp()), trimmed=self.chance(0.3)
                 )
-            case WalkRequest(walk=walk, after=after_key):
-                return self._walk_part(walk, after_key)
+            case SnapshotRequest(snapshot=snapshot, after=after_key):
+                return self._snapshot_part(snapshot, after_key)
             case ChunkPull():
                 return self._chunk_part(request)
             case _:
@@ -527,7 +536,7 @@ class MessageGenerator:
     def _pull_end(self) -> Message:
         return PullEnd(self.issuer(), self.stamp(), trimmed=self.chance(0.5))
 
-    def _walk_part(self, walk: int = 1, after: RowKey | None = None) -> Message:
+    def _snapshot_part(self, snapshot: int = 1, after: RowKey | None = None) -> Message:
         vector = self.vector()
         versions = [
             self.one_of(self.version(), *vector.tops())
@@ -535,8 +544,8 @@ class MessageGenerator:
         ]
         rows = tuple(sorted(row for row in self.rows(versions) if after is None or row[:2] > after))
         last = rows[-1][:2] if rows else (self.one_of(*SPACES), b"zz")
-        return WalkPart(
-            walk,
+        return SnapshotPart(
+            snapshot,
             after,
             self.one_of(None, last),
             rows,

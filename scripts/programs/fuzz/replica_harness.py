@@ -14,23 +14,23 @@ from collections.abc import Iterable, Iterator
 from random import Random
 from typing import Any, Final
 
-from kvp2p.core.data.candidates import Seat
 from kvp2p.core.data.entry import Kind, encode_row
 from kvp2p.core.data.messages import Designation, Forward, Frame, Member, Message
-from kvp2p.core.data.system_rows import CANDIDATES_KEY, encode_candidates
+from kvp2p.core.data.system_rows import VOTERS_KEY, encode_voters
+from kvp2p.core.data.voters import VoterId
 from kvp2p.core.machine.events import (
     Await,
     CloseIssuer,
     Effect,
     EndUpload,
     Event,
+    ForceLeader,
     MoveLeader,
     PeerDown,
     PeerUp,
     Persist,
     Persisted,
     PersistFailed,
-    Promote,
     Received,
     Reply,
     Send,
@@ -94,10 +94,10 @@ NOTICES_PER_EVENT_MAX: Final = 64
 # cause them with a made-up log, and receivers cannot detect that.
 LOG_LIES: Final = frozenset(
     {
-        "position_above_vector",
+        "uncovered_position",
         "position_missing",
         "position_without_row",
-        "row_above_vector",
+        "uncovered_row",
         "row_too_old",
     }
 )
@@ -136,13 +136,13 @@ class ReplicaHarness:
             designation = Designation(1, DESIGNATED, node_of(head["leader"]))
         identity = Identity(CLUSTER, ACCOUNT, ME, "me")
         self.store = MemoryStore(
-            identity, complete=head.get("complete", True), designation=designation
+            identity, bootstrapped=head.get("bootstrapped", True), designation=designation
         )
         with self.store.write() as txn:
             txn.set_members(tuple(_member(peer_id(number)) for number in head.get("members", ())))
             txn.set_restored(head.get("restored", False))
-            if head.get("candidates"):
-                apply_batch(txn, FrameBatch(_candidates(map(node_of, head["candidates"]))))
+            if head.get("voters"):
+                apply_batch(txn, FrameBatch(_voters(map(node_of, head["voters"]))))
         self.mono_ns = START_NS
         self.wall_offset_ms = 0
         self.incarnation = 0
@@ -162,7 +162,7 @@ class ReplicaHarness:
         self.is_stopping = False
         self.incarnation += 1
         # Copy the store, so that the machine decodes all rows again, like a new process.
-        self.store = self.store.snapshot()
+        self.store = self.store.copy()
         try:
             with self.store.read() as txn:
                 summary = summarize(txn)
@@ -216,8 +216,8 @@ class ReplicaHarness:
     def _operate(self, word: str, what: Step) -> None:
         """Perform a step that an operator causes."""
         match word:
-            case "promote":
-                self._handle(Promote(self._request()))
+            case "force_leader":
+                self._handle(ForceLeader(self._request()))
             case "move":
                 self._handle(MoveLeader(self._request(), peer_id(what[0])))
             case "close":
@@ -392,11 +392,11 @@ class ReplicaHarness:
             raise Failure(f"{what} that peers reject: {type(error).__name__}: {error}") from error
 
 
-def _candidates(nodes: Iterable[NodeId]) -> Frame:
-    """Return a frame with the row of the candidates."""
-    value = encode_candidates(map(Seat, nodes))
+def _voters(nodes: Iterable[NodeId]) -> Frame:
+    """Return a frame with the row of the voters."""
+    value = encode_voters(map(VoterId, nodes))
     row = encode_row(Kind.VALUE, value, None, 0, make_version(1, Stamp(1), DESIGNATED))
-    rows = ((SYSTEM_NAMESPACE, CANDIDATES_KEY, row),)
+    rows = ((SYSTEM_NAMESPACE, VOTERS_KEY, row),)
     return Frame(1, DESIGNATED, Stamp(0), Stamp(1), ((Stamp(1), 0),), rows)
 
 

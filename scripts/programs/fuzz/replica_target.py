@@ -113,9 +113,9 @@ def _head(random: Random, seed: int) -> dict[str, Any]:
         "leader": random.choice([None, "me", "me", "me", 0, 0]),
     }
     if random.random() < 0.2:
-        head["complete"] = False
+        head["bootstrapped"] = False
     elif random.random() < 0.6:
-        head["candidates"] = random.choice([["me"], ["me", 0, 1], ["me", 0, 1], [0, 1, 2]])
+        head["voters"] = random.choice([["me"], ["me", 0, 1], ["me", 0, 1], [0, 1, 2]])
     if random.random() < 0.3:
         head["liar"] = True
     if random.random() < 0.1:
@@ -159,8 +159,8 @@ def _step(harness: ReplicaHarness, generator: MessageGenerator, random: Random) 
     if dice < 0.97:
         return ["clock", random.choice([0, -3_600_000, 3_600_000, 40_000_000_000])]
     if dice < 0.98:
-        orders: list[Step] = [["promote"], ["move", number], ["unsent", 0]]
-        return random.choice(orders)
+        admin_commands: list[Step] = [["force_leader"], ["move", number], ["unsent", 0]]
+        return random.choice(admin_commands)
     if dice < 0.99:
         tops = [version_issuer(top) for top in harness.machine.shared.vector.tops()]
         return ["close", generator.one_of(generator.issuer(), *tops).hex()]

@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Sequence
 from statistics import median
 
-from kvp2p.sim.atomic_views import PART_IN_WALK, PART_WITHOUT_HISTORY, WHOLE
+from kvp2p.sim.atomic_views import PART_IN_SNAPSHOT, PART_WITHOUT_HISTORY, WHOLE
 from kvp2p.sim.checkers.watch_streams import describe_watching
 from kvp2p.sim.simulation import Report
 from scripts.programs import ROOT
@@ -93,13 +93,13 @@ def show_totals(reports: Sequence[Report], seconds: float) -> None:
 
 def _describe_atomic_views(reports: Sequence[Report]) -> str:
     """Return how often nodes have shown all of an atomic write, and how often a part [C17]."""
-    whole, in_walk, without_history = (
+    whole, in_snapshot, without_history = (
         sum(report.figures.total(what) for report in reports)
-        for what in (WHOLE, PART_IN_WALK, PART_WITHOUT_HISTORY)
+        for what in (WHOLE, PART_IN_SNAPSHOT, PART_WITHOUT_HISTORY)
     )
     return (
-        f"nodes showed a received write {whole} times as a whole; in part {in_walk} times during "
-        f"a walk, and {without_history} times because the sender lacked a replaced row"
+        f"nodes showed a received write {whole} times as a whole; in part {in_snapshot} times "
+        f"during a snapshot, and {without_history} times because the sender lacked a replaced row"
     )
 
 

@@ -43,7 +43,7 @@ from tests.sim.checkers.record_builders import (
 )
 
 BAD: list[Bad] = [
-    (check_convergence, "never became complete", [replace(state("n1"), complete=False)]),
+    (check_convergence, "was never bootstrapped", [replace(state("n1"), bootstrapped=False)]),
     (check_convergence, "its rows have", [replace(state("n1"), recount="00" * 16)]),
     (
         check_convergence,
@@ -53,7 +53,7 @@ BAD: list[Bad] = [
     (
         check_convergence,
         "vectors of n1 and n2 differ",
-        [state("n1"), replace(state("n2"), fence=version(1))],
+        [state("n1"), replace(state("n2"), gc_horizon=version(1))],
     ),
     (
         check_convergence,
@@ -230,11 +230,11 @@ HARMLESS: list[list[Record]] = [
     # A deleted key may still be shown by a node that is behind, or by a node with an older disk.
     [*PUT_AND_DELETE, was_read("", 6), was_read(RED, 5, node="n2"), *both(row("", 6))],
     [*PUT_AND_DELETE, was_read("", 6), was_read(RED, 5, disk=1), *both(row("", 6))],
-    # A node that received rows by a walk has no log positions for them. They are below its log
-    # floor.
+    # A node that received rows by a snapshot has no log positions for them. They are below its log
+    # start.
     [
         state("n1", log=(position(1), position(9))),
-        replace(state("n2", log=(position(9),)), floor=((ISSUER, 8),)),
+        replace(state("n2", log=(position(9),)), log_start=((ISSUER, 8),)),
     ],
     # An issuer may be closed at its last position, or at a later one.
     closed_at(9),

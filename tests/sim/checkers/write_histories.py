@@ -328,7 +328,7 @@ HARMLESS: list[list[Record]] = [
         *(invoked(4, only("present", delete())), by(LATER, acked(4, 3), term=3)),
         *(invoked(5, only("absent", put(RED))), by(ISSUER, acked(5, 2), term=4)),
     ],
-    # Operators promoted two nodes at the same time.
+    # Operators forced two nodes to lead at the same time.
     RIVALS,
     # The old leader may have stored a write whose outcome its client does not know.
     [

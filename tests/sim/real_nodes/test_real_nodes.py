@@ -17,7 +17,7 @@ from kvp2p.sim.workload import WorkloadPlan
 FOUND_WITHIN = 30  # the test tries up to this many seeds for each planted bug
 
 
-def short_plan(faults: dict[str, float], nodes: int = 3, candidates: int = 1) -> RunPlan:
+def short_plan(faults: dict[str, float], nodes: int = 3, voters: int = 1) -> RunPlan:
     """Return a plan with 3 s of busy clients.
 
     `faults` maps each kind of fault to the seconds between two faults of this kind.
@@ -26,7 +26,7 @@ def short_plan(faults: dict[str, float], nodes: int = 3, candidates: int = 1) ->
     settings = ReplicaSettings(purge_after_ms=14_400_000)
     return RunPlan(
         cluster=ClusterPlan(
-            nodes=nodes, candidates=candidates, sync_ms=20.0, network=network, settings=settings
+            nodes=nodes, voters=voters, sync_ms=20.0, network=network, settings=settings
         ),
         workload=WorkloadPlan(sessions=6, think_ms=20.0),
         faults=tuple(FaultPlan(kind, every_s) for kind, every_s in faults.items()),
@@ -46,7 +46,7 @@ def short_plan(faults: dict[str, float], nodes: int = 3, candidates: int = 1) ->
     ],
 )
 def test_real_nodes_keep_all_promises_under_faults(seed: int, faults: dict[str, float]) -> None:
-    report = simulate(seed, plan=short_plan(faults, candidates=3))
+    report = simulate(seed, plan=short_plan(faults, voters=3))
     assert report.violations == ()
     assert report.acked >= 200
     assert all(report.fired[kind] for kind in faults)

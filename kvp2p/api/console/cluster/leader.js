@@ -1,4 +1,4 @@
-// `kvp2p leader move`, `promote`, `candidates`, `acknowledge`, `journal` and `close-log`.
+// `kvp2p leader move`, `force`, `voters`, `acknowledge`, `journal` and `close-log`.
 
 import { ask, inform } from "../dialogs.js";
 import { el, fill } from "../dom.js";
@@ -10,11 +10,11 @@ import {
 } from "../widgets.js";
 
 const ACKNOWLEDGE = {
-  majority: "when most candidates have it on their disks. It survives the loss of any minority",
+  majority: "when most voters have it on their disks. It survives the loss of any minority",
   leader:
     "when the leader has it on its disk. Faster, but the writes of the last moments may be lost " +
     "with the leader's machine",
-  all: "when all candidates have it. While one is missing, writes are refused",
+  all: "when all voters have it. While one is missing, writes are refused",
 };
 
 // A deposed leader may not know yet that it was deposed. The newest term wins.
@@ -23,12 +23,12 @@ export function leaderOf(members) {
   return leaders.sort((one, other) => other.status.term - one.status.term)[0];
 }
 
-// The successor must be a candidate, unless the leader is the only one.
+// The successor must be a voter, unless the leader is the only one.
 export function mayLead(member, members) {
   const leader = leaderOf(members);
   if (!leader?.status.takes_writes || member === leader || !member.status) return false;
-  const { candidates } = leader.status;
-  return candidates.length === 1 || candidates.includes(member.node_id);
+  const { voters } = leader.status;
+  return voters.length === 1 || voters.includes(member.node_id);
 }
 
 export async function moveLeader({ node_id, name }, members) {
@@ -42,31 +42,31 @@ export async function moveLeader({ node_id, name }, members) {
   if (isMoved) toast(`${name} leads.`);
 }
 
-export async function promote({ node_id: at, name, losses_if_promoted: accepted }) {
-  const isPromoted = await ask({
+export async function forceLeader({ node_id: at, name, losses_if_forced: accepted }) {
+  const isForced = await ask({
     title: `Make ${name} the leader, and accept these losses?`,
     body: [
       el("ul", {}, accepted.map((line) => el("li", {}, line))),
       el("p", {}, "If the missing nodes can return, start them instead. Then nothing is lost."),
     ],
-    action: "Promote",
+    action: "Force to lead",
     isDangerous: true,
     async submit() {
       // The dialog may have been open for long, so ask the nodes again.
       const { members } = await admin("GET", "cluster");
-      const losses = members.find((one) => one.node_id === at)?.losses_if_promoted;
+      const losses = members.find((one) => one.node_id === at)?.losses_if_forced;
       if (String(losses) !== String(accepted)) {
         throw new Error("the state of the cluster has changed. Cancel, and look again");
       }
-      await admin("POST", "leader/promote", { at });
+      await admin("POST", "leader/force", { at });
     },
   });
-  if (isPromoted) toast(`${name} leads.`);
+  if (isForced) toast(`${name} leads.`);
 }
 
 export function leaderSection(members, settings, refresh) {
   const nameOf = (id) => members.find((one) => one.node_id === id)?.name ?? id.slice(0, 8);
-  const { candidates, acknowledge, replace_after_s: seconds } = settings;
+  const { voters, acknowledge, replace_after_s: seconds } = settings;
   const leader = leaderOf(members);
   const openLog = ({ issuer }) =>
     button(`Close the log ${issuer}`, () => closeLog(issuer, leader).then(refresh));
@@ -79,9 +79,9 @@ export function leaderSection(members, settings, refresh) {
       button("Change settings", () => changeSettings(members, settings).then(refresh)),
     ),
     facts({
-      Candidates: Array.isArray(candidates)
-        ? candidates.map(nameOf).sort().join(", ")
-        : `${candidates}, or fewer while the cluster has fewer nodes. A candidate that is gone ` +
+      Voters: Array.isArray(voters)
+        ? voters.map(nameOf).sort().join(", ")
+        : `${voters}, or fewer while the cluster has fewer nodes. A voter that is gone ` +
           `for ${number(seconds)} s is replaced.`,
       Acknowledge: `${acknowledge}: ${ACKNOWLEDGE[acknowledge]}.`,
     }),
@@ -89,12 +89,12 @@ export function leaderSection(members, settings, refresh) {
 }
 
 async function changeSettings(members, settings) {
-  const named = Array.isArray(settings.candidates) ? settings.candidates : null;
+  const named = Array.isArray(settings.voters) ? settings.voters : null;
   const counts = [1, 3, 5, 7, 9].map((count) => [count, `${count}, chosen by the leader`]);
   const wanted = select(
     { name: "count", onchange: () => (nodes.hidden = wanted.value !== "") },
     [...counts, ["", "these nodes and no others"]],
-    named ? "" : settings.candidates,
+    named ? "" : settings.voters,
   );
   const box = ({ node_id: value, name }) =>
     choice({ name: "node", value, checked: named?.includes(value) }, name);
@@ -108,15 +108,15 @@ async function changeSettings(members, settings) {
   const isChanged = await ask({
     title: "Settings of the leader",
     body: [
-      field("Candidates", wanted, "They elect the leader and confirm writes. Their number is odd."),
+      field("Voters", wanted, "They elect the leader and acknowledge writes. Their number is odd."),
       nodes,
-      field("Replace after", input(seconds), "Seconds for which a candidate may be gone."),
+      field("Replace after", input(seconds), "Seconds for which a voter may be gone."),
       group("A write is acknowledged", Object.entries(ACKNOWLEDGE).map(radio)),
     ],
     action: "Save",
     async submit(form) {
       const entered = Object.entries({
-        candidates: Number(form.get("count")) || form.getAll("node"),
+        voters: Number(form.get("count")) || form.getAll("node"),
         replace_after_s: Number(form.get("seconds")),
         acknowledge: form.get("acknowledge"),
       });
@@ -145,7 +145,8 @@ async function closeLog(issuer, leader) {
 function showJournal() {
   const problem = problemArea();
   const list = el("div");
-  const about = "The newest writes that a lost leader had stored, but no majority had confirmed.";
+  const about =
+    "The newest writes that a lost leader had stored, but no majority had acknowledged.";
   const result = ({ kept, version_now: now }) =>
     kept ? "kept" : `lost: ${now ? `replaced by ${now}` : "the key was removed"}`;
   const columns = {

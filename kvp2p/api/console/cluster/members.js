@@ -1,4 +1,4 @@
-// `kvp2p member`, `join-token` and `cluster`, and the orders of `kvp2p leader`.
+// `kvp2p member`, `join-token` and `cluster`, and the admin commands of `kvp2p leader`.
 
 import { ask, inform } from "../dialogs.js";
 import { download, el, fill, patch } from "../dom.js";
@@ -7,7 +7,7 @@ import { problemArea } from "../problems.js";
 import { admin, session } from "../session.js";
 import { badge, button, heading, note, rowButton, secretField, table, toast } from "../widgets.js";
 import { CLUSTER_POLL_MS, roleOf } from "./cluster.js";
-import { leaderSection, leaderOf, mayLead, moveLeader, promote } from "./leader.js";
+import { leaderSection, leaderOf, mayLead, moveLeader, forceLeader } from "./leader.js";
 
 export function membersPage(root, signal) {
   const problem = problemArea();
@@ -48,7 +48,7 @@ function memberTable(members, refresh) {
     const isLeader = one.leader || one === leaderOf(members);
     return [
       mayLead(one, members) && act("Make leader", moveLeader),
-      one.losses_if_promoted && act("Promote", promote),
+      one.losses_if_forced && act("Force to lead", forceLeader),
       !isLeader && act("Remove", remove),
     ];
   };

@@ -15,8 +15,8 @@ Keeps true
 In and out: missing chunks and parts in; ChunkPull, and chunks for the disk queue, out.
 
 For rows, this node asks the leader first, which has every chunk of its own writes. If that is not
-possible, it asks any complete peer. For a write, the leader asks only the node that forwarded it,
-because that node has staged the chunks.
+possible, it asks any bootstrapped peer. For a write, the leader asks only the node that forwarded
+it, because that node has staged the chunks.
 
 Chunks for rows give way to other work. If other entries arrived while a chunk was on its way, fewer
 chunks are pulled at a time, and each pull is followed by a pause of the same length. So chunks use
@@ -184,7 +184,7 @@ class ChunkPulls:
         sources = [
             peer
             for peer, digest in self.shared.digests()
-            if digest.complete and self._may_ask(chunk, peer)
+            if digest.bootstrapped and self._may_ask(chunk, peer)
         ]
         leaders = [peer for peer in sources if self.shared.is_leader(peer)]
         if leaders or not sources:

@@ -1,4 +1,4 @@
-"""Scenarios in which two of three candidates elect a leader, and the third one or the winner lacks
+"""Scenarios in which two of three voters elect a leader, and the third one or the winner lacks
 something.
 """
 
@@ -15,7 +15,7 @@ from kvp2p.sim.faults.scenarios.scenario import Control, Steps, either
 from kvp2p.sim.host import Host
 
 
-class _Candidates(NamedTuple):
+class _Voters(NamedTuple):
     old: Host  # the leader at the beginning
     voter: Host
     elected: Host  # the node that should be elected
@@ -81,7 +81,7 @@ def elected_node_lacks_writes(nemesis: Nemesis, random: Random) -> Steps:
 
 
 @contextmanager
-def _roles(nemesis: Nemesis, random: Random) -> Iterator[_Candidates]:
+def _roles(nemesis: Nemesis, random: Random) -> Iterator[_Voters]:
     """Choose a voter and the node that should be elected.
 
     The voter has a wrong clock during the `with` block. So it asks for votes later than the other.
@@ -91,7 +91,7 @@ def _roles(nemesis: Nemesis, random: Random) -> Iterator[_Candidates]:
     voter, elected = random.sample([host for host in cluster.hosts if host is not old], 2)
     voter.clock_offset_ms = 3_600_000
     try:
-        yield _Candidates(old, voter, elected)
+        yield _Voters(old, voter, elected)
     finally:
         voter.clock_offset_ms = 0
         cluster.recorder.on_election = lambda _host, _kind: None

@@ -9,13 +9,13 @@ from kvp2p.sim.faults.scenarios.scenario import Control, Steps
 
 
 def two_leaders_of_one_term(nemesis: Nemesis, random: Random) -> Steps:
-    """A cut splits the cluster, and operators promote one node in each half. Both nodes lead at the
-    same term.
+    """A cut splits the cluster, and operators force one node to lead in each half. Both nodes lead
+    at the same term.
     """
     cluster = nemesis.cluster
     old = cluster.leader()
-    one, other = [host for host in cluster.hosts[: cluster.plan.candidates] if host is not old]
-    first, second = random.sample(cluster.hosts[cluster.plan.candidates :], 2)
+    one, other = [host for host in cluster.hosts[: cluster.plan.voters] if host is not old]
+    first, second = random.sample(cluster.hosts[cluster.plan.voters :], 2)
     with Control(nemesis) as control:
         control.connect_only([one, first], [other, second])
         yield (
@@ -27,8 +27,8 @@ def two_leaders_of_one_term(nemesis: Nemesis, random: Random) -> Steps:
                 )
             )
         )
-        are_promoted = [control.promote(one), control.promote(other)]
-        yield lambda: all(is_promoted() for is_promoted in are_promoted)
+        are_forced = [control.force_leader(one), control.force_leader(other)]
+        yield lambda: all(is_forced() for is_forced in are_forced)
         yield control.wait(1 + 2 * random.random())
         control.connect_only(cluster.hosts)
         yield control.wait(1 + random.random())
@@ -41,8 +41,8 @@ def leader_rolled_back(nemesis: Nemesis, random: Random) -> Steps:
     lacks writes, and leads again.
     """
     leader = nemesis.cluster.leader()
-    assert leader is not None, "a candidate leads"
-    copy = leader.disk.store.snapshot()
+    assert leader is not None, "a voter leads"
+    copy = leader.disk.store.copy()
     with Control(nemesis) as control:
         yield control.wait(1 + 2 * random.random())
         yield lambda: nemesis.has_copy_elsewhere(leader)

@@ -1,7 +1,7 @@
 """Runs scenarios. A scenario is a generator that yields conditions. It continues when the condition
 that it has yielded becomes true.
 
-Clients work as usual while a scenario cuts links, stops nodes and promotes leaders.
+Clients work as usual while a scenario cuts links, stops nodes and forces leaders.
 
 Keeps true: a scenario is the only fault of its run, so nothing disturbs the order of its steps. The
 run counts it as a fault that had an effect only if it reaches its last step. At its end, all nodes
@@ -34,7 +34,7 @@ Steps = Generator[Condition, None, None]
 def play(
     name: str, steps: Callable[[Nemesis, Random], Steps], nemesis: Nemesis, random: Random
 ) -> None:
-    """Start a scenario if all nodes are connected, none is paused and a candidate leads. Otherwise
+    """Start a scenario if all nodes are connected, none is paused and a voter leads. Otherwise
     do nothing.
     """
     hosts = nemesis.cluster.hosts
@@ -46,7 +46,7 @@ def play(
     )
     if (
         is_connected
-        and leader in hosts[: nemesis.cluster.plan.candidates]
+        and leader in hosts[: nemesis.cluster.plan.voters]
         and not any(host.is_paused for host in hosts)
     ):
         _Running(nemesis, name, steps(nemesis, random))
@@ -79,7 +79,7 @@ class _Running:
 
 
 class Control:
-    """Lets a scenario choose which nodes can reach each other, and promote nodes.
+    """Lets a scenario choose which nodes can reach each other, and force nodes to lead.
 
     At the end of the `with` block all nodes are connected, and none is paused.
     """
@@ -145,32 +145,34 @@ class Control:
             if other is not host
         )
 
-    def promote(self, host: Host) -> Condition:
+    def force_leader(self, host: Host) -> Condition:
         """Order a node to lead without a majority. Return a condition that is true as soon as the
-        order is acknowledged.
+        command is acknowledged.
         """
         cluster = self._nemesis.cluster
-        return self._order(lambda: host, lambda on_outcome: cluster.promote(host, on_outcome))
+        return self._command(
+            lambda: host, lambda on_outcome: cluster.force_leader(host, on_outcome)
+        )
 
     def move_to(self, successor: Host) -> Condition:
         """Order the leader to hand over to another node. Return a condition that is true as soon as
-        the order is acknowledged.
+        the command is acknowledged.
         """
         cluster = self._nemesis.cluster
 
         def send(on_outcome: Callable[[Outcome | None], None]) -> None:
             leader = cluster.running_leader()
-            assert leader is not None, "the order is given only if a node leads"
+            assert leader is not None, "the command is given only if a node leads"
             cluster.move_leader(leader, successor, on_outcome)
 
-        return self._order(cluster.running_leader, send)
+        return self._command(cluster.running_leader, send)
 
-    def _order(
+    def _command(
         self,
         receiver: Callable[[], Host | None],
-        order: Callable[[Callable[[Outcome | None], None]], None],
+        command: Callable[[Callable[[Outcome | None], None]], None],
     ) -> Condition:
-        """Give an order again and again until it is acknowledged."""
+        """Give an admin command again and again until it is acknowledged."""
         acked: list[Outcome] = []
 
         def on_outcome(outcome: Outcome | None) -> None:
@@ -184,7 +186,7 @@ class Control:
             if self._nemesis.is_stopped:
                 return
             if host is not None and host.is_alive:
-                order(on_outcome)
+                command(on_outcome)
             else:
                 on_outcome(None)
 
@@ -213,9 +215,9 @@ def vector_of(host: Host) -> VersionVector:
         return txn.vector
 
 
-def fence_of(host: Host) -> Version:
-    """Return the fence of a node's store."""
-    return vector_of(host).fence
+def gc_horizon_of(host: Host) -> Version:
+    """Return the GC horizon of a node's store."""
+    return vector_of(host).gc_horizon
 
 
 def row_of(host: Host, namespace: NamespaceId, key: bytes) -> bytes | None:
@@ -230,12 +232,12 @@ def has_garbage(host: Host) -> bool:
         return txn.tombstones > 0 or len(issuers_of(txn)) > 1
 
 
-def is_walking(host: Host) -> bool:
-    """Return whether a node's store may have rows above its vector, as during a walk and for a
+def is_fetching_snapshot(host: Host) -> bool:
+    """Return whether a node's store may have uncovered rows, as during a snapshot and for a
     while afterwards.
     """
     with host.disk.store.read() as txn:
-        return not txn.above.is_empty
+        return not txn.uncovered.is_empty
 
 
 def namespace_of(host: Host) -> NamespaceId:

@@ -11,9 +11,9 @@ from kvp2p.sim.faults.disk_faults import UNMARKED_PURGE_AFTER_MS
 from kvp2p.sim.workload import WorkloadPlan
 
 NODES: Final = 6
-CANDIDATES: Final = 3
+VOTERS: Final = 3
 # In these scenarios the leader crashes, and must lead again.
-WITH_ONE_CANDIDATE: Final = ("leader_rolled_back", "crash_during_bulk_write")
+WITH_ONE_VOTER: Final = ("leader_rolled_back", "crash_during_bulk_write")
 # In these scenarios, two of three nodes elect a leader while the third one lacks something.
 WITH_THREE_NODES: Final = (
     "elected_node_lacks_writes",
@@ -39,7 +39,7 @@ def adapt_plan(
         pull_timeout_ms=20_000,
     )
     timeout_ms = 5_000.0
-    if name == "return_after_purge":  # short logs, so a node that was away must walk
+    if name == "return_after_purge":  # short logs, so a node that was away must fetch a snapshot
         settings = replace(settings, log_positions_max=20)
         timeout_ms = 1_000.0
     if name == "late_frames":  # short timeout, after which a node pulls from another peer
@@ -53,7 +53,7 @@ def adapt_plan(
     cluster = replace(
         cluster,
         nodes=NODES,
-        candidates=1 if name in WITH_ONE_CANDIDATE else CANDIDATES,
+        voters=1 if name in WITH_ONE_VOTER else VOTERS,
         are_named=True,
         joining=0,
         sync_ms=2.0,
@@ -73,7 +73,7 @@ def adapt_plan(
         chunked_share=0.0,
     )
     if name in ("row_of_unknown_leader", "position_without_row", "return_after_purge"):
-        # rows of 40 kB, so that a walk has many parts
+        # rows of 40 kB, so that a snapshot has many parts
         workload = replace(workload, large_share=0.5)
     if name == "position_without_row":  # only the scenario deletes a key
         workload = replace(workload, delete_share=0.0, expiry_share=0.0)
@@ -81,6 +81,6 @@ def adapt_plan(
         workload = replace(workload, bulk_share=0.4)
     if name in WITH_THREE_NODES:
         # Many conditional writes to few keys notice a leader that does not know the newest value.
-        cluster = replace(cluster, nodes=CANDIDATES, sync_ms=20.0)
+        cluster = replace(cluster, nodes=VOTERS, sync_ms=20.0)
         workload = replace(workload, sessions=30, keys=2, conditional_share=0.7, delete_share=0.1)
     return cluster, workload

@@ -7,7 +7,7 @@ from random import Random
 from kvp2p.core.transaction.batches import WriteGroup
 from kvp2p.sim.faults.nemesis import Nemesis
 from kvp2p.sim.faults.scenarios.scenario import Steps, wait
-from kvp2p.sim.faults.scenarios.scenario_plan import CANDIDATES
+from kvp2p.sim.faults.scenarios.scenario_plan import VOTERS
 
 
 def late_frames(nemesis: Nemesis, random: Random) -> Steps:
@@ -15,9 +15,9 @@ def late_frames(nemesis: Nemesis, random: Random) -> Steps:
     frames and newer ones.
     """
     leader = nemesis.cluster.leader()
-    assert leader is not None, "a candidate leads"
+    assert leader is not None, "a voter leads"
     for _ in range(4):
-        late = random.choice(nemesis.cluster.hosts[CANDIDATES:])
+        late = random.choice(nemesis.cluster.hosts[VOTERS:])
         cut_s = 1.5 + 3 * random.random()  # short enough that the link does not time out
         nemesis.cut_for(cut_s, [(leader.node, late.node)])
         yield wait(nemesis, cut_s + 0.3)
@@ -26,7 +26,7 @@ def late_frames(nemesis: Nemesis, random: Random) -> Steps:
 def crash_during_bulk_write(nemesis: Nemesis, random: Random) -> Steps:
     """The leader crashes again and again while a write of several operations is being synced."""
     leader = nemesis.cluster.leader()
-    assert leader is not None, "a candidate leads"
+    assert leader is not None, "a voter leads"
 
     def is_syncing_bulk_write() -> bool:
         batches = [one.batch for one in leader.disk.waiting]

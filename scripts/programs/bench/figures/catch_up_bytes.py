@@ -59,12 +59,12 @@ BYTES_COLUMNS = (
     "received_to_missed",
     "received_to_sent",
 )
-NODE_COLUMNS = ("walks", "lost_writes", "caught_up_s", "equal_s")
+NODE_COLUMNS = ("snapshots", "lost_writes", "caught_up_s", "equal_s")
 BUDGETS: tuple[Budget, ...] = (
     at_least(1.0, "received_to_missed"),  # a lower ratio would mean that bytes were not counted
     # Besides entries, the payloads have headers, positions and digests: 3 to 5 % in earlier runs.
     at_most(1.1, "received_to_sent"),
-    at_most(0, "walks"),
+    at_most(0, "snapshots"),
     at_most(0, "lost_writes"),
     at_most(CAUGHT_UP_SECONDS_MAX, "caught_up_s"),
     at_most(EQUAL_SECONDS_MAX, "equal_s"),
@@ -85,7 +85,7 @@ class CatchUp:
     overtaking_bytes: int
     received_bytes: int
     control_bytes: int
-    walks: int
+    snapshots: int
     lost_writes: int
     caught_up_s: float
     equal_s: float  # after the load had ended and the node had caught up, until all were equal
@@ -103,7 +103,7 @@ class CatchUp:
             "control_mb": self.control_bytes / 1e6,
             "received_to_missed": self.received_bytes / self.missed_bytes,
             "received_to_sent": self.received_bytes / (self.missed_bytes + self.overtaking_bytes),
-            "walks": self.walks,
+            "snapshots": self.snapshots,
             "lost_writes": self.lost_writes,
             "caught_up_s": self.caught_up_s,
             "equal_s": self.equal_s,
@@ -207,7 +207,7 @@ class _Cuts:
             nursery.start_soon(self.write, prefix, cut_s + 1.0)
             await trio.sleep(cut_s)
             had = (await self._status(self._cut_off))["vector"]
-            received, walks = await self._received(), self._count_walks()
+            received, snapshots = await self._received(), self._count_snapshots()
             wanted = (await self._status(self._leader))["vector"]
             await trio.to_thread.run_sync(heal, self._directory)
             healed_at = trio.current_time()
@@ -230,7 +230,7 @@ class _Cuts:
             overtaking_bytes=sum(map(entry_bytes, overtaking)),
             received_bytes=now["data"] - received["data"],
             control_bytes=now["control"] - received["control"],
-            walks=self._count_walks() - walks,
+            snapshots=self._count_snapshots() - snapshots,
             lost_writes=await self._count_lost(),
             caught_up_s=caught_up_s,
             equal_s=equal_s,
@@ -255,9 +255,9 @@ class _Cuts:
             raise CannotMeasure(f"{self._cut_off.name} does not report what it has received")
         return {lane: int(float(count)) for lane, count in found}
 
-    def _count_walks(self) -> int:
+    def _count_snapshots(self) -> int:
         log = self._cut_off.log.read_text(encoding="utf-8", errors="replace")
-        return log.count("walk_started")
+        return log.count("snapshot_started")
 
     async def _wait_until_covered(self, wanted: Mapping[str, str], since: float) -> float:
         """Wait until the node has all entries of a vector. Return the seconds since `since`."""

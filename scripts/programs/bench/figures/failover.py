@@ -132,13 +132,13 @@ def kill_leader(directory: Path) -> None:
     signal_node(read_state(directory).node(leader), signal.SIGKILL)
     wait_for_leader(read_state(directory))
     restart_node(directory, leader)
-    wait_for_leader(read_state(directory), spare_candidates=1)
+    wait_for_leader(read_state(directory), spare_voters=1)
 
 
 def move_to_next(directory: Path) -> None:
     """Let the leader hand over to the next node.
 
-    On a busy machine, another candidate may be faster than the next node. That is a move, too.
+    On a busy machine, another voter may be faster than the next node. That is a move, too.
     """
     names, leader = [node.name for node in read_state(directory).nodes], _leader(directory)
     try:
@@ -147,7 +147,7 @@ def move_to_next(directory: Path) -> None:
         wait_for_leader(read_state(directory))
         if _leader(directory) == leader:
             raise
-    wait_for_leader(read_state(directory), spare_candidates=1)
+    wait_for_leader(read_state(directory), spare_voters=1)
     time.sleep(0.2)  # so that the writes that waited can end
 
 
@@ -155,7 +155,7 @@ def restart_all(directory: Path) -> None:
     """Restart all nodes, one after the other."""
     for node in read_state(directory).nodes:
         restart_node(directory, node.name)
-        wait_for_leader(read_state(directory), spare_candidates=1)
+        wait_for_leader(read_state(directory), spare_voters=1)
 
 
 def _leader(directory: Path) -> str:

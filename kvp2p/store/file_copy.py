@@ -21,7 +21,7 @@ from kvp2p.store.read_transaction import StoreReadTransaction
 _CHUNK_BYTES = 1 << 20
 
 
-class Snapshot:
+class FileCopy:
     """One committed state of a store. `reader` reads it, and `chunks` copies it."""
 
     def __init__(self, store: LmdbStore, transaction: lmdb.Transaction[bytes]) -> None:
@@ -70,15 +70,15 @@ class Snapshot:
 
 
 @contextmanager
-def open_snapshot(store: LmdbStore) -> Iterator[Snapshot]:
-    """Yield a snapshot of a store. Writes during the block do not change the snapshot."""
+def open_file_copy(store: LmdbStore) -> Iterator[FileCopy]:
+    """Yield a file copy of a store. Writes during the block do not change the file copy."""
     try:
-        snapshot = Snapshot(store, store.environment.handle.begin())
+        file_copy = FileCopy(store, store.environment.handle.begin())
     except lmdb.Error as error:
         raise store.translated(error) from error
     try:
-        yield snapshot
+        yield file_copy
     except lmdb.Error as error:
         raise store.translated(error) from error
     finally:
-        snapshot.close()
+        file_copy.close()

@@ -1,10 +1,10 @@
-"""Confirmations: a write is acknowledged when enough candidates have it on their disks."""
+"""Acks: a write is acknowledged when enough voters have it on their disks."""
 
 from __future__ import annotations
 
 import pytest
 
-from kvp2p.core.data.messages import ChunkPart, Confirmation, Digest, ElectionState
+from kvp2p.core.data.messages import Ack, ChunkPart, Digest, ElectionState
 from kvp2p.core.data.operations import Acknowledge, Condition, CreateNamespace, Ending
 from kvp2p.core.data.system_rows import SETTINGS_KEY, ClusterSettings, encode_settings
 from kvp2p.core.machine import leader_writer
@@ -18,7 +18,7 @@ from tests.core.harness import (
     Node,
     designated,
     digest_of,
-    fix_candidates,
+    fix_voters,
     frame_of,
     issuer_of,
     node_id,
@@ -28,30 +28,30 @@ from tests.core.harness import (
 
 
 def leader() -> Node:
-    """Start the leader a. The test plays the other candidates, b and c."""
+    """Start the leader a. The test plays the other voters, b and c."""
     a = Cluster().add("a", leads=True, knows="bc")
     for name in "bc":
         a.connect_peer(name, digest_of())
     a.make_space()
-    a.write(*fix_candidates("abc"))
+    a.write(*fix_voters("abc"))
     for name in "bc":
         follow(a, name)
-        a.confirm(name)
+        a.ack(name)
     return a
 
 
 def follow(a: Node, name: str, *, disk: DiskId = FIRST_DISK) -> None:
-    """Play the digest of a candidate that follows a and has all its data."""
+    """Play the digest of a voter that follows a and has all its data."""
     designation = a.machine.shared.designation
     election = ElectionState(disk=disk, promise=designation)
     a.receive(name, digest_of(a.machine.shared.vector, designation=designation, election=election))
 
 
-def test_write_is_acknowledged_when_most_candidates_have_it() -> None:
+def test_write_is_acknowledged_when_most_voters_have_it() -> None:
     a = leader()
     request = a.write(put(b"k"))
     assert (value_at(a.store, b"k"), request in a.replies) == (b"value", False)
-    a.confirm("b")
+    a.ack("b")
     assert a.replies[request].ending is Ending.ACKED
 
 
@@ -60,19 +60,19 @@ def test_writes_are_acknowledged_in_the_order_of_the_log() -> None:
     first = a.write(put(b"k"))
     issuer, upto = a.machine.leadership.issued or (Issuer(b""), Stamp(0))
     second = a.write(put(b"l"))
-    a.receive("b", Confirmation(issuer, upto, upto, a.now().uptime_ns))
+    a.receive("b", Ack(issuer, upto, upto, a.now().uptime_ns))
     assert (first in a.replies, second in a.replies) == (True, False)
-    a.confirm("c")
+    a.ack("c")
     assert a.replies[second].ending is Ending.ACKED
 
 
 @pytest.mark.parametrize(
-    ("acknowledge", "confirmations"),
+    ("acknowledge", "acks"),
     [(Acknowledge.LEADER, 0), (Acknowledge.MAJORITY, 1), (Acknowledge.ALL, 2)],
 )
 @pytest.mark.parametrize("from_settings", [True, False])
-def test_write_or_settings_choose_how_many_candidates_must_confirm(
-    acknowledge: Acknowledge, confirmations: int, from_settings: bool
+def test_write_or_settings_choose_how_many_voters_must_ack(
+    acknowledge: Acknowledge, acks: int, from_settings: bool
 ) -> None:
     a = leader()
     if from_settings:
@@ -81,31 +81,31 @@ def test_write_or_settings_choose_how_many_candidates_must_confirm(
         request = a.write(put(b"k"))
     else:
         request = a.write(put(b"k"), acknowledge=acknowledge)
-    for name in "bc"[:confirmations]:
+    for name in "bc"[:acks]:
         assert request not in a.replies
-        a.confirm(name)
+        a.ack(name)
     assert a.replies[request].ending is Ending.ACKED
 
 
-def test_write_that_needs_all_candidates_is_refused_while_one_is_missing() -> None:
+def test_write_that_needs_all_voters_is_refused_while_one_is_missing() -> None:
     cluster = Cluster()
-    _, b, c = cluster.add_candidates()
+    _, b, c = cluster.add_voters()
     cluster.crash(c)
     majority, everyone = b.write(put(b"k")), b.write(put(b"l"), acknowledge=Acknowledge.ALL)
     cluster.settle()
     assert b.replies[majority].ending is Ending.ACKED
-    assert "needs all candidates" in b.replies[everyone].message
+    assert "needs all voters" in b.replies[everyone].message
     assert value_at(b.store, b"l") is None
 
 
-def test_settings_can_be_changed_while_all_candidates_are_needed_and_one_is_lost() -> None:
+def test_settings_can_be_changed_while_all_voters_are_needed_and_one_is_lost() -> None:
     cluster = Cluster()
-    a, b, c = cluster.add_candidates()
+    a, b, c = cluster.add_voters()
     named = tuple(map(node_id, "abc"))
     a.write(put(SETTINGS_KEY, encode_settings(ClusterSettings(named, Acknowledge.ALL))))
     cluster.settle()
     cluster.crash(c)
-    assert all("need all candidates" in write_refusal(node.machine) for node in (a, b))
+    assert all("need all voters" in write_refusal(node.machine) for node in (a, b))
     change = put(SETTINGS_KEY, encode_settings(ClusterSettings(named)))
     refused, changed = b.write(change), b.write(change, acknowledge=Acknowledge.MAJORITY)
     cluster.settle()
@@ -116,20 +116,20 @@ def test_settings_can_be_changed_while_all_candidates_are_needed_and_one_is_lost
 def test_leader_asks_once_for_all_refusals_of_a_group() -> None:
     a = leader()
     a.write(put(b"k"))
-    a.confirm("b")
+    a.ack("b")
     a.hold_disk()
     a.write(put(b"first"))
     requests = [a.write(put(b"k")._replace(condition=Condition.ABSENT)) for _ in range(3)]
     before = len(a.sent_to("c", Digest))
     a.release_disk()
     assert len(a.sent_to("c", Digest)) == before + 1
-    a.confirm("b")
+    a.ack("b")
     assert [a.replies[one].code for one in requests] == ["precondition_failed"] * 3
 
 
 def test_forwarded_write_names_its_own_acknowledgement() -> None:
     cluster = Cluster()
-    _, b, c = cluster.add_candidates()
+    _, b, c = cluster.add_voters()
     c.hold_disk()
     majority, everyone = b.write(put(b"k")), b.write(put(b"l"), acknowledge=Acknowledge.ALL)
     cluster.settle()
@@ -139,32 +139,32 @@ def test_forwarded_write_names_its_own_acknowledgement() -> None:
     assert b.replies[everyone].ending is Ending.ACKED
 
 
-def test_confirmation_of_another_log_or_another_disk_does_not_count() -> None:
+def test_ack_of_another_log_or_another_disk_does_not_count() -> None:
     a = leader()
     request = a.write(put(b"k"))
     upto = a.machine.shared.vector.latest_stamp()
-    a.receive("b", Confirmation(issuer_of("x"), upto, upto, a.now().uptime_ns))
+    a.receive("b", Ack(issuer_of("x"), upto, upto, a.now().uptime_ns))
     follow(a, "b", disk=DiskId(b"new disk"))
-    a.confirm("b")
+    a.ack("b")
     assert request not in a.replies
-    a.confirm("c")
+    a.ack("c")
     assert a.replies[request].ending is Ending.ACKED
 
 
-def test_large_value_is_acknowledged_when_most_candidates_have_its_chunks() -> None:
+def test_large_value_is_acknowledged_when_most_voters_have_its_chunks() -> None:
     a = leader()
     issuer, before = a.machine.leadership.issued or (Issuer(b""), Stamp(0))
     large, small = a.write_large(b"large", bytes(250)), a.write(put(b"small"))
     _, top = a.machine.leadership.issued or (issuer, before)
-    a.receive("b", Confirmation(issuer, top, before, a.now().uptime_ns))
+    a.receive("b", Ack(issuer, top, before, a.now().uptime_ns))
     assert (large in a.replies, small in a.replies) == (False, True)
-    a.confirm("b")
+    a.ack("b")
     assert a.replies[large].ending is Ending.ACKED
 
 
-def test_candidate_confirms_a_large_value_when_it_has_the_chunks() -> None:
+def test_voter_acks_a_large_value_when_it_has_the_chunks() -> None:
     cluster = Cluster()
-    a, *_ = cluster.add_candidates()
+    a, *_ = cluster.add_voters()
     request = a.write(CreateNamespace(SPACE, ACCOUNT, "space"))
     cluster.settle()
     assert a.replies[request].created
@@ -178,43 +178,43 @@ def test_candidate_confirms_a_large_value_when_it_has_the_chunks() -> None:
     assert a.replies[request].ending is Ending.ACKED
 
 
-def test_confirmation_never_repeats_the_time_of_an_earlier_leader() -> None:
-    """The new leader would believe for hours that most candidates have just answered it."""
+def test_ack_never_repeats_the_time_of_an_earlier_leader() -> None:
+    """The new leader would believe for hours that most voters have just answered it."""
     cluster = Cluster()
-    a, _, c = cluster.add_candidates()
+    a, _, c = cluster.add_voters()
     a.slept_ms = 3_600_000
     cluster.pass_ms(3_000)
     cluster.cut("a", "c")
     later = designated("b", 9)
     c.connect_peer("z", digest_of(c.machine.shared.vector, designation=later))
-    told = c.sent_to("b", Confirmation)[-1]
+    told = c.sent_to("b", Ack)[-1]
     assert (told.issuer, told.heard_ns) == (later.first_issuer, 0), "b itself has sent nothing yet"
     c.receive("b", digest_of(designation=later, election=ElectionState(sent_ns=5)))
-    assert c.sent_to("b", Confirmation)[-1].heard_ns == 5
+    assert c.sent_to("b", Ack)[-1].heard_ns == 5
 
 
 # --- refusals
 
 
-def test_refusal_waits_until_most_candidates_still_follow_this_leader() -> None:
+def test_refusal_waits_until_most_voters_still_follow_this_leader() -> None:
     """Otherwise a new leader might have deleted the key already."""
     a = leader()
     a.write(put(b"k"))
-    a.confirm("b")
+    a.ack("b")
     a.cluster.pass_ms(10)
     asked = len(a.sent_to("c", Digest))
     request = a.write(put(b"k")._replace(condition=Condition.ABSENT))
     assert len(a.sent_to("c", Digest)) == asked + 1, "the leader asks at once"
     issuer, upto = a.machine.leadership.issued or (Issuer(b""), Stamp(0))
-    a.receive("c", Confirmation(issuer, upto, upto, a.now().uptime_ns - 5 * MS))
-    assert request not in a.replies, "this confirmation answers an earlier digest"
-    a.confirm("c")
+    a.receive("c", Ack(issuer, upto, upto, a.now().uptime_ns - 5 * MS))
+    assert request not in a.replies, "this ack answers an earlier digest"
+    a.ack("c")
     assert a.replies[request].code == "precondition_failed"
 
 
-def test_refusal_waits_until_most_candidates_have_entries_of_an_earlier_leader() -> None:
+def test_refusal_waits_until_most_voters_have_entries_of_an_earlier_leader() -> None:
     cluster = Cluster()
-    a, b, c = cluster.add_candidates()
+    a, b, c = cluster.add_voters()
     for node in (b, c):
         node.hold_disk()
     a.connect_peer("z")
@@ -228,14 +228,14 @@ def test_refusal_waits_until_most_candidates_have_entries_of_an_earlier_leader()
     assert a.replies[refusal].code == "precondition_failed"
 
 
-def test_refusal_of_the_only_candidate_is_passed_on_at_once() -> None:
+def test_refusal_of_the_only_voter_is_passed_on_at_once() -> None:
     a = Cluster().add("a", leads=True)
     a.write(put(b"k"))
     request = a.write(put(b"k")._replace(condition=Condition.ABSENT))
     assert a.replies[request].code == "precondition_failed"
 
 
-# --- writes that get no confirmation
+# --- writes that get no ack
 
 
 def test_outcomes_of_waiting_writes_when_the_leader_is_deposed() -> None:
@@ -250,16 +250,16 @@ def test_outcomes_of_waiting_writes_when_the_leader_is_deposed() -> None:
     assert (a.replies[judged].ending, a.replies[judged].code) == (Ending.REFUSED, "no_leader")
 
 
-def test_write_that_is_not_confirmed_in_time_has_an_unknown_outcome() -> None:
+def test_write_that_is_not_acked_in_time_has_an_unknown_outcome() -> None:
     a = leader()
     early, late = a.write(put(b"k"), deadline_ms=500), a.write(put(b"l"), deadline_ms=60_000)
     a.cluster.pass_ms(1_000)
     assert (a.replies[early].ending, late in a.replies) == (Ending.UNKNOWN, False)
-    a.confirm("b")
+    a.ack("b")
     assert a.replies[late].ending is Ending.ACKED
 
 
-def test_writes_that_wait_for_confirmations_count_towards_the_queue(
+def test_writes_that_wait_for_acks_count_towards_the_queue(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(leader_writer, "WRITE_QUEUE_MAX", 2)
@@ -267,5 +267,5 @@ def test_writes_that_wait_for_confirmations_count_towards_the_queue(
     waiting = [a.write(put(b"k")), a.write(put(b"l"))]
     refused = a.write(put(b"m"))
     assert a.replies[refused].code == "overloaded"
-    a.confirm("b")
+    a.ack("b")
     assert [a.replies[request].ending for request in waiting] == [Ending.ACKED] * 2

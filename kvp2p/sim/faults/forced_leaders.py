@@ -1,6 +1,6 @@
-"""What operators do: they move the leadership, or promote a node that cannot reach the leader.
+"""Admin commands: move the leadership, or force a node that is cut off from the leader to lead.
 
-Keeps true: an order counts as an effect only if it was acknowledged.
+Keeps true: an admin command counts as an effect only if it was acknowledged.
 """
 
 from __future__ import annotations
@@ -39,17 +39,17 @@ def _kill_for_a_moment(nemesis: Nemesis, host: Host, random: Random) -> None:
         nemesis.after(1.0, lambda: nemesis.restart(host))
 
 
-def promote(nemesis: Nemesis, random: Random) -> None:
+def force_leader(nemesis: Nemesis, random: Random) -> None:
     """Cut some nodes off from the leader, and make one of them lead without a majority."""
-    _promote_cut_off(nemesis, "promote", random, 1)
+    _force_cut_off(nemesis, "force_leader", random, 1)
 
 
-def promote_two(nemesis: Nemesis, random: Random) -> None:
-    """Let two operators promote different nodes at the same time."""
-    _promote_cut_off(nemesis, "promote_two", random, 2)
+def force_two_leaders(nemesis: Nemesis, random: Random) -> None:
+    """Let two operators force different nodes to lead at the same time."""
+    _force_cut_off(nemesis, "force_two_leaders", random, 2)
 
 
-def _promote_cut_off(nemesis: Nemesis, kind: str, random: Random, count: int) -> None:
+def _force_cut_off(nemesis: Nemesis, kind: str, random: Random, count: int) -> None:
     leader = nemesis.cluster.leader()
     others = [host for host in nemesis.cluster.alive() if host is not leader]
     if leader is None or len(others) < count:
@@ -59,11 +59,13 @@ def _promote_cut_off(nemesis: Nemesis, kind: str, random: Random, count: int) ->
     nemesis.cut_off_for(cut_s, group, random.choice(("", "", "out", "in")))
     later_s = random.choice((0.0, 0.01, 0.5))
     for number, host in enumerate(group[:count]):
-        nemesis.after(3 + number * later_s, _promoter(nemesis, kind, host, random))
+        nemesis.after(3 + number * later_s, _force_action(nemesis, kind, host, random))
 
 
-def _promoter(nemesis: Nemesis, kind: str, host: Host, random: Random) -> Callable[[], None]:
-    """Return an action that promotes a host, and tries again while the host hears its leader."""
+def _force_action(nemesis: Nemesis, kind: str, host: Host, random: Random) -> Callable[[], None]:
+    """Return an action that forces a host to lead, and tries again while the host hears its
+    leader.
+    """
     tries = iter(range(_TRIES_MAX))
 
     def on_outcome(outcome: Outcome | None) -> None:
@@ -72,14 +74,14 @@ def _promoter(nemesis: Nemesis, kind: str, host: Host, random: Random) -> Callab
             if random.random() < 0.4:
                 nemesis.after(2 * random.random(), lambda: _close_other_issuers(nemesis, host))
         elif next(tries, None) is not None:
-            nemesis.after(0.5, order)
+            nemesis.after(0.5, command)
 
-    def order() -> None:
+    def command() -> None:
         if host.is_alive and not nemesis.is_stopped:
-            nemesis.cluster.note(f"promote {host.name}")
-            nemesis.cluster.promote(host, on_outcome)
+            nemesis.cluster.note(f"force {host.name}")
+            nemesis.cluster.force_leader(host, on_outcome)
 
-    return order
+    return command
 
 
 def _close_other_issuers(nemesis: Nemesis, host: Host) -> None:

@@ -1,27 +1,27 @@
-"""Changes of the candidates: the leader adds new ones, and replaces those that are gone.
+"""Changes of the voters: the leader adds new ones, and replaces those that are gone.
 
-Decides: which nodes should be candidates, and when the leader changes them.
-Keeps true: I2. The candidates change in two steps. First the leader writes the old and the new
+Decides: which nodes should be voters, and when the leader changes them.
+Keeps true: I2. The voters change in two steps. First the leader writes the old and the new
 ones into the row, and from then on a majority of both is needed. When most of both have everything
 that the leader had, it writes the new ones alone. So no old majority can elect another leader
 without knowing of the change.
-In and out: digests and the settings of the cluster in; the row `candidates` out.
+In and out: digests and the settings of the cluster in; the row `voters` out.
 Source: joint consensus, Ongaro and Ousterhout, *Raft* (2014).
 """
 
 from __future__ import annotations
 
 from kvp2p.core.data import system_rows
-from kvp2p.core.data.candidates import Seat, Seats
 from kvp2p.core.data.operations import Put
+from kvp2p.core.data.voters import VoterId, VoterIds
 from kvp2p.core.machine.leader_writer import LeaderWriter
 from kvp2p.core.machine.membership import Membership
 from kvp2p.core.machine.shared_state import MS, SharedState
 from kvp2p.ids import SYSTEM_NAMESPACE, DiskId, NodeId
 
 
-class CandidateChanges:
-    """Changes the candidates to those that the settings of the cluster ask for.
+class VoterChanges:
+    """Changes the voters to those that the settings of the cluster ask for.
 
     It exists only while this node leads.
     """
@@ -30,37 +30,37 @@ class CandidateChanges:
         self.shared = shared
         self.members = members
         self.writer = writer
-        # The node that shall become the only candidate, or None. It is set while the leadership of
-        # a cluster with one candidate moves.
+        # The node that shall become the only voter, or None. It is set while the leadership of
+        # a cluster with one voter moves.
         self.only: NodeId | None = None
         self._is_writing = False
         # The vector of this leader at the last heartbeat. Only nodes that cover it can become
-        # candidates.
+        # voters.
         self._earlier = shared.vector
-        # when this leader has last heard each candidate; at first, when it began to lead
-        self._heard_ns = dict.fromkeys(shared.candidates.nodes(), shared.now.uptime_ns)
+        # when this leader has last heard each voter; at first, when it began to lead
+        self._heard_ns = dict.fromkeys(shared.voters.nodes(), shared.now.uptime_ns)
 
     def on_heartbeat(self) -> None:
         """Take the next step of a change, or start a change if one is needed."""
-        shared, candidates = self.shared, self.shared.candidates
+        shared, voters = self.shared, self.shared.voters
         now_ns = shared.now.uptime_ns
         self._heard_ns = {
             node: now_ns if node in shared.peers else self._heard_ns.get(node, now_ns)
-            for node in candidates.nodes()
+            for node in voters.nodes()
         }
         near = self._near()
         self._earlier = shared.vector
         if (
             self._is_writing
             or self.writer.is_closed
-            or candidates.version is None
-            or not self.writer.confirmations.is_settled
+            or voters.version is None
+            or not self.writer.acks.is_settled
         ):
             return
-        current = candidates.sets[-1]
-        if candidates.is_promoted and self._has_met_all():
-            self._write(*candidates.sets)
-        elif len(candidates.sets) > 1:
+        current = voters.sets[-1]
+        if voters.is_forced and self._has_met_all():
+            self._write(*voters.sets)
+        elif len(voters.sets) > 1:
             self._write(current)
         elif (wanted := self._wanted(current, near)) != current:
             self._write(current, wanted)
@@ -73,7 +73,7 @@ class CandidateChanges:
         following = {
             node
             for node, digest in self.shared.digests()
-            if digest.complete
+            if digest.bootstrapped
             and digest.designation == self.writer.designation
             and digest.leads is None
             and self.shared.vector.covers_vector(digest.vector)
@@ -87,17 +87,19 @@ class CandidateChanges:
             node: digest.election.disk
             for node, digest in self.shared.digests()
             if node in members  # operators can see and remove only members
-            and digest.complete
+            and digest.bootstrapped
             and digest.designation == self.writer.designation
             and digest.vector.covers_vector(self._earlier)
         }
-        me = self.shared.seat
+        me = self.shared.voter_id
         return near | ({me.node: me.disk} if me.node in members else {})
 
-    def _wanted(self, current: Seats, near: dict[NodeId, DiskId]) -> Seats:
-        """Return the candidates that the cluster should have now."""
-        settings, removed = self.shared.cluster_settings.candidates, self.shared.removals
-        present = {seat.node: seat.disk for seat in current if seat.node not in removed}
+    def _wanted(self, current: VoterIds, near: dict[NodeId, DiskId]) -> VoterIds:
+        """Return the voters that the cluster should have now."""
+        settings, removed = self.shared.cluster_settings.voters, self.shared.removals
+        present = {
+            voter_id.node: voter_id.disk for voter_id in current if voter_id.node not in removed
+        }
         if self.only is not None:
             nodes = [self.only] if self.only in near else list(present)
         elif isinstance(settings, tuple):
@@ -106,10 +108,10 @@ class CandidateChanges:
             nodes = named if is_known else list(present)
         else:
             nodes = self._chosen(settings, present, near)
-        # A node that is near gets a seat with the disk that it has now.
+        # A node that is near gets a voter id with the disk that it has now.
         disks = present | near
-        seats = frozenset(Seat(node, disks[node]) for node in nodes)
-        return seats or current
+        voter_ids = frozenset(VoterId(node, disks[node]) for node in nodes)
+        return voter_ids or current
 
     def _chosen(
         self, size: int, present: dict[NodeId, DiskId], near: dict[NodeId, DiskId]
@@ -122,8 +124,8 @@ class CandidateChanges:
         for node in gone[: len(spare)]:
             kept.remove(node)
         nodes = [*kept, *spare]
-        # A node that is away for a moment stays a candidate. So only spare nodes, removed members
-        # and the settings change the number of candidates.
+        # A node that is away for a moment stays a voter. So only spare nodes, removed members
+        # and the settings change the number of voters.
         count = min(size, len(nodes))
         return nodes[: count - (count + 1) % 2]
 
@@ -131,17 +133,17 @@ class CandidateChanges:
         silent_ms = (self.shared.now.uptime_ns - self._heard_ns[node]) // MS
         return silent_ms > self.shared.cluster_settings.replace_after_s * 1_000
 
-    def _write(self, *sets: Seats) -> None:
+    def _write(self, *sets: VoterIds) -> None:
         self._is_writing = True
-        is_promoted = self.shared.candidates.is_promoted and not self._has_met_all()
-        value = system_rows.encode_candidates(*sets, is_promoted=is_promoted)
-        row = Put(SYSTEM_NAMESPACE, system_rows.CANDIDATES_KEY, value)
+        is_forced = self.shared.voters.is_forced and not self._has_met_all()
+        value = system_rows.encode_voters(*sets, is_forced=is_forced)
+        row = Put(SYSTEM_NAMESPACE, system_rows.VOTERS_KEY, value)
 
         def done() -> None:
             self._is_writing = False
-            self.writer.confirmations.expect_all()
-            names = sorted(self.members.name_of(seat.node) for seat in sets[-1])
-            self.shared.notice("candidates_changed", nodes=names, done=len(sets) == 1)
+            self.writer.acks.expect_all()
+            names = sorted(self.members.name_of(voter_id.node) for voter_id in sets[-1])
+            self.shared.notice("voters_changed", nodes=names, done=len(sets) == 1)
 
         def failed(_: str) -> None:
             self._is_writing = False  # the disk is full; the next heartbeat tries again

@@ -1,4 +1,4 @@
-"""Changes of the candidates: the leader adds new ones, and replaces those that are gone."""
+"""Changes of the voters: the leader adds new ones, and replaces those that are gone."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from tests.core.harness import (
     digest_of,
     node_id,
     put,
-    put_candidates,
     put_removal,
+    put_voters,
 )
 
 
@@ -33,11 +33,11 @@ def configure(leader: Node, settings: ClusterSettings) -> None:
     leader.cluster.settle()
 
 
-def from_one_candidate(names: str) -> tuple[Cluster, list[Node]]:
-    """Start a cluster as `kvp2p init` makes it: its first node is the only candidate."""
+def from_one_voter(names: str) -> tuple[Cluster, list[Node]]:
+    """Start a cluster as `kvp2p init` makes it: its first node is the only voter."""
     cluster = Cluster()
     a = cluster.add("a", leads=True)
-    a.write(put_candidates("a"))
+    a.write(put_voters("a"))
     others = [cluster.add(name, knows="a") for name in names]
     nodes = [a, *others]
     for index, node in enumerate(nodes):
@@ -46,38 +46,38 @@ def from_one_candidate(names: str) -> tuple[Cluster, list[Node]]:
     return cluster, nodes
 
 
-def test_leader_makes_three_candidates_when_three_nodes_are_complete() -> None:
-    cluster, nodes = from_one_candidate("bc")
-    assert [node.candidates for node in nodes] == [["a"]] * 3
+def test_leader_makes_three_voters_when_three_nodes_are_bootstrapped() -> None:
+    cluster, nodes = from_one_voter("bc")
+    assert [node.voters for node in nodes] == [["a"]] * 3
     pass_a_while(cluster)
-    assert [node.candidates for node in nodes] == [["abc"]] * 3
-    assert nodes[0].notices.count("candidates_changed") == 2, "both steps are logged"
+    assert [node.voters for node in nodes] == [["abc"]] * 3
+    assert nodes[0].notices.count("voters_changed") == 2, "both steps are logged"
 
 
-def test_writes_go_on_while_candidates_are_added() -> None:
-    cluster, (a, b, _) = from_one_candidate("bc")
-    while a.candidates != ["abc"]:
+def test_writes_go_on_while_voters_are_added() -> None:
+    cluster, (a, b, _) = from_one_voter("bc")
+    while a.voters != ["abc"]:
         requests = [(node, node.write(put(b"k"))) for node in (a, b)]
         cluster.settle()
         assert [node.replies[request].ending for node, request in requests] == [Ending.ACKED] * 2
         cluster.pass_ms(50)
 
 
-def test_two_nodes_have_one_candidate() -> None:
-    """With two candidates, the loss of either would stop all writes."""
-    cluster, (a, _) = from_one_candidate("b")
+def test_two_nodes_have_one_voter() -> None:
+    """With two voters, the loss of either would stop all writes."""
+    cluster, (a, _) = from_one_voter("b")
     pass_a_while(cluster)
-    assert a.candidates == ["a"]
+    assert a.voters == ["a"]
 
 
-def test_incomplete_node_does_not_become_a_candidate() -> None:
-    cluster, (a, _) = from_one_candidate("b")
-    a.connect_peer("z", digest_of(designation=a.machine.shared.designation, complete=False))
+def test_unbootstrapped_node_does_not_become_a_voter() -> None:
+    cluster, (a, _) = from_one_voter("b")
+    a.connect_peer("z", digest_of(designation=a.machine.shared.designation, bootstrapped=False))
     pass_a_while(cluster)
-    assert a.candidates == ["a"]
+    assert a.voters == ["a"]
 
 
-def test_old_and_new_candidates_are_needed_until_the_new_ones_have_everything() -> None:
+def test_old_and_new_voters_are_needed_until_the_new_ones_have_everything() -> None:
     a = Cluster().add("a", leads=True, knows="bc")
 
     def follow(vector: VersionVector) -> None:
@@ -86,116 +86,116 @@ def test_old_and_new_candidates_are_needed_until_the_new_ones_have_everything() 
 
     for name in "bc":
         a.connect_peer(name, digest_of())
-    a.write(put_candidates("a"))
+    a.write(put_voters("a"))
     follow(a.machine.shared.vector)
     a.cluster.pass_ms(500)
-    assert a.candidates == ["a", "abc"]
-    a.confirm("b")
+    assert a.voters == ["a", "abc"]
+    a.ack("b")
     before = a.machine.shared.vector
     request = a.write(put(b"k"))
-    assert request not in a.replies, "a majority of the new candidates is needed, too"
-    a.confirm("b")
+    assert request not in a.replies, "a majority of the new voters is needed, too"
+    a.ack("b")
     assert a.replies[request].ending is Ending.ACKED
     a.cluster.pass_ms(500)
-    assert a.candidates == ["a", "abc"], "no new candidate has shown that it has everything"
+    assert a.voters == ["a", "abc"], "no new voter has shown that it has everything"
     follow(before)
     a.cluster.pass_ms(500)
-    assert a.candidates == ["abc"]
+    assert a.voters == ["abc"]
 
 
 @pytest.mark.parametrize("spare", ["d", ""])
-def test_candidate_that_is_gone_for_long_is_replaced_if_there_is_another_node(spare: str) -> None:
+def test_voter_that_is_gone_for_long_is_replaced_if_there_is_another_node(spare: str) -> None:
     cluster = Cluster()
-    a, _, c, *_ = cluster.add_candidates("abc", spare)
+    a, _, c, *_ = cluster.add_voters("abc", spare)
     configure(a, ClusterSettings(replace_after_s=10))
     cluster.crash(c)
     cluster.pass_ms(9_000)
-    assert a.candidates == ["abc"]
+    assert a.voters == ["abc"]
     cluster.pass_ms(3_000)
-    assert a.candidates == (["abd"] if spare else ["abc"])
+    assert a.voters == (["abd"] if spare else ["abc"])
 
 
-def test_leader_that_is_no_candidate_any_more_hands_over() -> None:
+def test_leader_that_is_no_voter_any_more_hands_over() -> None:
     cluster = Cluster()
-    a, *_ = cluster.add_candidates("abc", "d")
+    a, *_ = cluster.add_voters("abc", "d")
     configure(a, ClusterSettings(tuple(map(node_id, "bcd"))))
     pass_a_while(cluster)
     leader = cluster.leader()
     assert leader is not None
-    assert (leader.candidates, leader is a) == (["bcd"], False)
+    assert (leader.voters, leader is a) == (["bcd"], False)
 
 
 def test_removed_member_is_replaced_at_once() -> None:
     cluster = Cluster()
-    a, *_ = cluster.add_candidates("abc", "d")
+    a, *_ = cluster.add_voters("abc", "d")
     configure(a, ClusterSettings())
     a.write(put_removal("c"))
     cluster.settle()
     pass_a_while(cluster)
-    assert a.candidates == ["abd"]
+    assert a.voters == ["abd"]
 
 
-def test_one_candidate_is_left_when_one_of_three_members_is_removed() -> None:
+def test_one_voter_is_left_when_one_of_three_members_is_removed() -> None:
     cluster = Cluster()
-    a, *_ = cluster.add_candidates("abc")
+    a, *_ = cluster.add_voters("abc")
     configure(a, ClusterSettings())
     a.write(put_removal("c"))
     cluster.settle()
     pass_a_while(cluster)
-    assert a.candidates == ["a"]
+    assert a.voters == ["a"]
 
 
 def test_two_of_three_members_are_removed_one_right_after_the_other() -> None:
     """The vote of the second one is needed to replace the first one."""
     cluster = Cluster()
-    a, _, c = cluster.add_candidates("abc")
+    a, _, c = cluster.add_voters("abc")
     configure(a, ClusterSettings())
     for name in "bc":
         a.write(put_removal(name))
         cluster.settle()
-    assert not c.machine.shared.exclusion, "it is still a candidate"
+    assert not c.machine.shared.exclusion, "it is still a voter"
     pass_a_while(cluster)
-    assert a.candidates == ["a"]
+    assert a.voters == ["a"]
     assert a.replies[a.write(put(b"k"))].ending is Ending.ACKED
     assert "an operator has removed this node" in c.machine.shared.exclusion
 
 
 @pytest.mark.parametrize(("wanted", "chosen"), [(1, "a"), (2, "a"), (4, "abc"), (5, "abcde")])
-def test_number_of_candidates_is_odd_and_not_above_the_setting(wanted: int, chosen: str) -> None:
+def test_number_of_voters_is_odd_and_not_above_the_setting(wanted: int, chosen: str) -> None:
     cluster = Cluster()
-    a, *_ = cluster.add_candidates("abc", "de")
+    a, *_ = cluster.add_voters("abc", "de")
     configure(a, ClusterSettings(wanted))
     pass_a_while(cluster)
-    assert a.candidates == [chosen]
+    assert a.voters == [chosen]
 
 
-def test_operator_chooses_the_candidates() -> None:
+def test_operator_chooses_the_voters() -> None:
     cluster = Cluster()
-    a, b, *_ = cluster.add_candidates("abc", "de")
+    a, b, *_ = cluster.add_voters("abc", "de")
     configure(a, ClusterSettings(tuple(map(node_id, "ade"))))
     pass_a_while(cluster)
-    assert (a.candidates, b.candidates) == (["ade"], ["ade"])
+    assert (a.voters, b.voters) == (["ade"], ["ade"])
 
 
 def test_chosen_node_is_awaited_until_it_has_the_data() -> None:
     cluster = Cluster()
-    a, *_ = cluster.add_candidates("abc")
+    a, *_ = cluster.add_voters("abc")
     configure(a, ClusterSettings(tuple(map(node_id, "abd"))))
     pass_a_while(cluster)
-    assert a.candidates == ["abc"]
+    assert a.voters == ["abc"]
     cluster.add("d", knows="a")
     cluster.link("a", "d")
     pass_a_while(cluster)
-    assert a.candidates == ["abd"]
+    assert a.voters == ["abd"]
 
 
 def test_change_is_repeated_after_a_full_disk() -> None:
-    cluster, (a, *_) = from_one_candidate("bc")
+    cluster, (a, *_) = from_one_voter("bc")
     a.hold_disk()
     cluster.pass_ms(SETTINGS.digest_idle_ms)
     while a.disk:
         a.fail()
-    assert a.candidates == ["a"]
+    assert a.voters == ["a"]
     a.release_disk()
     pass_a_while(cluster)
-    assert a.candidates == ["abc"]
+    assert a.voters == ["abc"]

@@ -1,6 +1,6 @@
-"""Orders of an operator: which node may get the leadership.
+"""Admin commands: which node may get the leadership.
 
-Decides: whether an order is rejected before it starts, and why.
+Decides: whether an admin command is rejected before it starts, and why.
 Keeps true: I2. A node without the cluster's data never leads, whatever an operator says.
 """
 
@@ -13,13 +13,11 @@ from kvp2p.core.machine.shared_state import SharedState
 from kvp2p.ids import NodeId
 
 
-def promotion_refusal(
-    shared: SharedState, members: Membership, election: Election
-) -> Outcome | None:
-    """Return why this node cannot be promoted, or None if it can."""
+def force_refusal(shared: SharedState, members: Membership, election: Election) -> Outcome | None:
+    """Return why this node cannot be forced to lead, or None if it can."""
     if shared.is_stopping:
         return refused("bad_request", "this node is stopping")
-    if not shared.complete:
+    if not shared.bootstrapped:
         return refused("bad_request", "this node has not received the cluster's data yet")
     if shared.exclusion:
         return refused("bad_request", shared.exclusion)
@@ -53,13 +51,13 @@ def move_refusal(shared: SharedState, members: Membership, successor: NodeId) ->
         return refused("bad_request", f"{name} is not a member of this cluster")
     if peer is None or peer.digest is None:
         return refused("unavailable", f"the leader cannot reach {name}")
-    if not peer.digest.complete:
+    if not peer.digest.bootstrapped:
         return refused("unavailable", f"{name} has not received the cluster's data yet")
-    if successor not in shared.candidates.nodes() and not shared.decides_alone:
-        names = sorted(map(members.name_of, shared.candidates.nodes()))
+    if successor not in shared.voters.nodes() and not shared.decides_alone:
+        names = sorted(map(members.name_of, shared.voters.nodes()))
         return refused(
             "bad_request",
-            f"{name} is not a candidate; the candidates are {', '.join(names)}. To change them, "
-            "use `kvp2p leader candidates`",
+            f"{name} is not a voter; the voters are {', '.join(names)}. To change them, "
+            "use `kvp2p leader voters`",
         )
     return None

@@ -1,8 +1,8 @@
-"""The writes of a deposed leader that no majority had confirmed, and what became of them."""
+"""The writes of a deposed leader that no majority had acknowledged, and what became of them."""
 
 from kvp2p.core.data.system_rows import LEADER_KEY, IssuerRow, encode_issuer
 from kvp2p.core.transaction.batches import FrameBatch, StampedWrite, WriteGroup
-from kvp2p.core.transaction.unconfirmed_writes import UnconfirmedWrite, unconfirmed_writes
+from kvp2p.core.transaction.unacked_writes import UnackedWrite, unacked_writes
 from kvp2p.ids import SYSTEM_NAMESPACE, Stamp, Version
 from kvp2p.store.memory_store import MemoryStore
 from tests.core.harness import (
@@ -18,9 +18,9 @@ from tests.core.harness import (
 )
 
 
-def found_in(store: MemoryStore, count_max: int = 100) -> list[UnconfirmedWrite]:
+def found_in(store: MemoryStore, count_max: int = 100) -> list[UnackedWrite]:
     with store.read() as txn:
-        return unconfirmed_writes(txn, count_max)
+        return unacked_writes(txn, count_max)
 
 
 def write(store: MemoryStore, stamp: int, *, key: bytes, value: bytes, term: int = 2) -> None:
@@ -45,9 +45,9 @@ def test_writes_that_came_back_with_a_deposed_leader_are_listed_newest_first() -
     apply(store, FrameBatch(frame_of(2, 3, 4, 5)))
     found = found_in(store)
     assert found == [
-        UnconfirmedWrite(version(5), SYSTEM_NAMESPACE, b"key5", version(5)),
-        UnconfirmedWrite(version(4), SYSTEM_NAMESPACE, b"key4", version(11, "y", 2)),
-        UnconfirmedWrite(version(3), SYSTEM_NAMESPACE, b"key3", version(3)),
+        UnackedWrite(version(5), SYSTEM_NAMESPACE, b"key5", version(5)),
+        UnackedWrite(version(4), SYSTEM_NAMESPACE, b"key4", version(11, "y", 2)),
+        UnackedWrite(version(3), SYSTEM_NAMESPACE, b"key3", version(3)),
     ]
     assert [one.is_kept for one in found] == [True, False, True]
     assert found_in(store, 1) == found[:1]

@@ -1,4 +1,4 @@
-"""Orders about the leader over the unix socket, and what the node says about writes."""
+"""Admin commands about the leader over the unix socket, and what the node says about writes."""
 
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -9,7 +9,7 @@ from kvp2p.core.data.operations import Acknowledge, Ending, Operation, Outcome
 from kvp2p.ids import NodeId
 from kvp2p.node.node_metrics import own_counters
 from kvp2p.node.status_document import readiness, status_document
-from kvp2p.wire.local_messages import MoveLeader, Promote, Readiness, SubmitWrite
+from kvp2p.wire.local_messages import ForceLeader, MoveLeader, Readiness, SubmitWrite
 from tests.node.fake_mesh import GatedStore, a_put, identity_of, in_ms, make_store
 from tests.node.test_local_server import NODE, serving
 
@@ -21,12 +21,12 @@ def store(tmp_path: Path) -> Iterator[GatedStore]:
     made.close()
 
 
-async def test_leader_answers_orders_to_move_and_to_promote(
+async def test_leader_answers_admin_commands_to_move_and_to_force(
     store: GatedStore, short_tmp_path: Path
 ) -> None:
     async with serving(store, short_tmp_path / "node.sock") as node, node.process() as process:
         assert (await process.outcome(MoveLeader(1, NODE))).ending is Ending.ACKED
-        assert (await process.outcome(Promote(2))).ending is Ending.ACKED
+        assert (await process.outcome(ForceLeader(2))).ending is Ending.ACKED
         refused = await process.outcome(MoveLeader(3, NodeId(b"s" * 16)))
         assert (refused.ending, "is not a member" in refused.message) == (Ending.REFUSED, True)
         counters = own_counters(node.driver)
