@@ -240,6 +240,7 @@ class Cluster:
 
     def force_leader(self, host: Host, on_outcome: Callable[[Outcome | None], None]) -> None:
         """Order a node to lead without the other voters. Its process must be running."""
+        self.recorder.on_fork()
         host.request(ForceLeader, on_outcome)
 
     def move_leader(
@@ -253,6 +254,12 @@ class Cluster:
     ) -> None:
         """Order a node to close an issuer. Its process must be running."""
         host.request(lambda request: CloseIssuer(request, issuer), on_outcome)
+
+    def before_disk_loss(self, victim: Host) -> None:
+        """Record a fork if any store names this node as the only voter."""
+        sets = [one for host in self.hosts for one in self.voters_of(host)]
+        if any({voter.node for voter in one} == {victim.node} for one in sets):
+            self.recorder.on_fork()
 
     def replace(self, lost: Host) -> Host:
         """Replace a lost node by a new one, which has an empty disk and another identity. Return

@@ -30,6 +30,7 @@ from kvp2p.ids import Stamp, Version, make_version, version_issuer, version_stam
 from kvp2p.limits import WRITE_DEADLINE_MS
 
 ABSENT_CONTENT = ""  # the content of a tombstone or an expired value
+NAMESPACES = "namespaces"  # in place of a namespace's id: the list of all namespaces
 
 
 def content_of(value: bytes, metadata: bytes | None) -> str:
@@ -45,6 +46,9 @@ class Requested:
     Operations on namespaces have no `key`, and only puts have `content`. With 0 for `expires_in_s`,
     the value never expires. `condition` is "absent", "present", the version that the key must have,
     or "" for no condition. A value that `is_large` is stored in chunks.
+
+    Only `create` and `rename` have a `title`. A `create` has no `namespace` if its client does not
+    know which id the node has drawn.
     """
 
     kind: Literal["put", "delete", "create", "rename", "drop"]
@@ -55,6 +59,7 @@ class Requested:
     condition: str = ""
     is_atomic: bool = False
     is_large: bool = False
+    title: str = ""
 
 
 def _condition_of(operation: Put | Delete) -> str:
@@ -79,10 +84,10 @@ def to_requested(operation: Operation) -> Requested:
         case Delete(namespace=namespace, key=key):
             what = (namespace.hex(), key.hex(), ABSENT_CONTENT, 0, _condition_of(operation))
             return Requested("delete", *what, operation.is_atomic)
-        case CreateNamespace(namespace=namespace):
-            return Requested("create", namespace.hex(), "", ABSENT_CONTENT)
-        case RenameNamespace(namespace=namespace):
-            return Requested("rename", namespace.hex(), "", ABSENT_CONTENT)
+        case CreateNamespace(namespace=namespace, title=title):
+            return Requested("create", namespace.hex(), "", ABSENT_CONTENT, title=title)
+        case RenameNamespace(namespace=namespace, title=title):
+            return Requested("rename", namespace.hex(), "", ABSENT_CONTENT, title=title)
         case DeleteNamespace(namespace=namespace):
             return Requested("drop", namespace.hex(), "", ABSENT_CONTENT)
 
@@ -119,11 +124,16 @@ class Invoked:
 
 @dataclass(frozen=True, slots=True)
 class Ended:
-    """A write ended: acked, refused, unknown, or lost when the node's process ended first.
+    """A write ended: acked, refused, unknown, or lost. With `unknown`, the node answered that it
+    does not know the outcome. With `lost`, the client got no answer from the node.
 
     `versions` has one version for each operation of an acknowledged write. `visible` is true if the
     node told the client that the write is visible there. `covered` is true if it really was. `disk`
     counts how often the node's disk had been replaced before.
+
+    `current` is the version of the key that a 412 reported, if any. If a `create` found a namespace
+    with its title, it wrote nothing. Then `existing` is that namespace, and `versions` has the
+    version of that namespace.
     """
 
     at_ns: int
@@ -134,6 +144,8 @@ class Ended:
     visible: bool
     covered: bool
     disk: int = 0
+    current: str = ""
+    existing: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -179,6 +191,39 @@ class Listing:
     prefix: str
     keys: tuple[str, ...]
     is_whole: bool
+
+
+@dataclass(frozen=True, slots=True)
+class FoundKey:
+    """A key that has a value. `version` or `content` is "" if the answer does not contain it."""
+
+    key: str
+    version: str = ""
+    content: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class LinearizableRead:
+    """A client got the answer to a linearizable GET, or one page of a linearizable list.
+
+    The answer covers the keys that start with `prefix`, from `first` to `last`, both included. Of
+    these keys, exactly those in `found` have a value. For a GET, `first` and `last` are its key. A
+    page that follows the key k has k + "00" as `first`. The last page has None as `last`.
+    `has_namespace` is False if the node answered that the namespace does not exist.
+
+    In a list of NAMESPACES, the keys are ids and the contents are titles. The final reads of a run
+    are recorded in this form too: when all nodes are equal and at rest, every read is linearizable.
+    """
+
+    at_ns: int
+    began_ns: int
+    node: str
+    namespace: str
+    found: tuple[FoundKey, ...]
+    prefix: str = ""
+    first: str = ""
+    last: str | None = None
+    has_namespace: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -277,6 +322,16 @@ class Elected:
     """A majority elects each leader of this run, and no fault breaks this rule.
 
     So all acknowledged writes of the run have one order, whichever node led.
+    """
+
+    at_ns: int
+
+
+@dataclass(frozen=True, slots=True)
+class Forked:
+    """An operator began to force a leader, or the only voter lost its disk.
+
+    Writes are not serializable across this moment.
     """
 
     at_ns: int
@@ -396,6 +451,7 @@ Record = (
     | Ended
     | Read
     | Listing
+    | LinearizableRead
     | WatchOpened
     | Watched
     | WatchFinished
@@ -405,6 +461,7 @@ Record = (
     | FaultEffect
     | Expected
     | Elected
+    | Forked
     | StoreState
 )
 # The names of the record types in files. They stay the same when a class is renamed, so that old
@@ -414,6 +471,7 @@ _NAMES: dict[type, str] = {
     Ended: "Ended",
     Read: "Seen",
     Listing: "Walked",
+    LinearizableRead: "LinearizableRead",
     WatchOpened: "WatchOpened",
     Watched: "Watched",
     WatchFinished: "WatchFinished",
@@ -423,6 +481,7 @@ _NAMES: dict[type, str] = {
     FaultEffect: "Struck",
     Expected: "Expected",
     Elected: "Elected",
+    Forked: "Forked",
     StoreState: "StoreState",
 }
 _TYPES = {name: kind for kind, name in _NAMES.items()}
@@ -430,6 +489,7 @@ _NESTED: dict[str, type] = {
     "operations": Requested,
     "operation": Requested,
     "events": WatchEvent,
+    "found": FoundKey,
     "rows": StoredRow,
     "log": StoredPosition,
     "issuers": StoredIssuer,

@@ -17,6 +17,7 @@ from kvp2p.sim.clocks import LeaderClocks
 from kvp2p.sim.history import (
     Alarm,
     Ended,
+    Forked,
     Invoked,
     Issued,
     Measured,
@@ -79,6 +80,8 @@ class Recorder:
             self.history.append(Ended(now_ns, write, "lost", "", (), visible=False, covered=False))
             return
         self.acked += bool(versions)
+        current = outcome.version if outcome.code == "precondition_failed" else None
+        existing = None if outcome.created else outcome.namespace
         self.history.append(
             Ended(
                 now_ns,
@@ -89,8 +92,14 @@ class Recorder:
                 outcome.visible,
                 is_stored,
                 host.disk.generation,
+                current="" if current is None else current.hex(),
+                existing="" if existing is None else existing.hex(),
             )
         )
+
+    def on_fork(self) -> None:
+        """Record that an operator forces a leader, or that the only voter loses its disk."""
+        self.history.append(Forked(self._schedule.now_ns))
 
     # --- hosts
 

@@ -172,6 +172,7 @@ def _take_disk(nemesis: Nemesis, victim: Host, random: Random, then: Callable[[]
             # again.
             if nemesis.may_lose_disk(victim):
                 nemesis.kept_down.append(victim)
+                nemesis.cluster.before_disk_loss(victim)
                 then()
                 return
             nemesis.after(0.2, lambda: nemesis.restart(victim))

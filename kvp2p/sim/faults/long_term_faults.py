@@ -200,6 +200,7 @@ class LongTermFaults:
                 self.cluster.crash(host, 0.0, NOTICE_MS)
             with copy.write() as txn:
                 mark_restored(txn, DiskId(random.randbytes(DISK_BYTES)))
+            self.cluster.before_disk_loss(host)
             host.disk.replace(copy)
             self._struck("restore", host, f"a backup of {days:.1f} days ago")
             self._start(host)

@@ -47,6 +47,7 @@ def leader_rolled_back(nemesis: Nemesis, random: Random) -> Steps:
         yield control.wait(1 + 2 * random.random())
         yield lambda: nemesis.has_copy_elsewhere(leader)
         nemesis.cluster.crash(leader)
+        nemesis.cluster.before_disk_loss(leader)
         leader.disk.replace(copy)
         leader.clock_offset_ms -= 5_000
         control.connect_only([host for host in nemesis.cluster.hosts if host is not leader])
