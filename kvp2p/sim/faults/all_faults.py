@@ -15,7 +15,7 @@ from kvp2p.sim.faults.disk_faults import (
     restore,
     wipe,
 )
-from kvp2p.sim.faults.elections import disturb_election, regroup
+from kvp2p.sim.faults.elections import cut_off_leader, disturb_election, regroup
 from kvp2p.sim.faults.forced_leaders import force_leader, force_two_leaders, move_leader
 from kvp2p.sim.faults.link_faults import datagrams, drop, reset, slow
 from kvp2p.sim.faults.nemesis import FaultKind
@@ -74,6 +74,7 @@ FAULTS: Final[dict[str, FaultKind]] = {
         FaultKind(wipe, chance=0.25),
         FaultKind(lose_leader_disk, every_s=12.0, chance=0.25),
         FaultKind(regroup, every_s=10.0, chance=0.6, nodes_min=3),
+        FaultKind(cut_off_leader, every_s=10.0, chance=0.8, nodes_min=3),
         FaultKind(disturb_election, every_s=10.0, chance=0.6, nodes_min=3),
         FaultKind(move_leader, every_s=4.0, chance=0.5),
         # The names of the random generators are fixed, so that recorded seeds stay valid.

@@ -39,6 +39,27 @@ def regroup(nemesis: Nemesis, random: Random) -> None:
     cut(random.randint(2, 5))
 
 
+def cut_off_leader(nemesis: Nemesis, random: Random) -> None:
+    """Cut the leader off while clients write to it, until another leader has taken many writes.
+
+    Sometimes the leader also crashes, and returns only after the cut.
+    """
+    leader = nemesis.cluster.running_leader()
+    if leader is None:
+        return
+    seconds = 4 + 6 * random.random()
+    nemesis.count_effect("cut_off_leader")
+    nemesis.cut_off_for(seconds, [leader])
+
+    def kill() -> None:
+        if leader.is_alive and not nemesis.is_stopped:
+            nemesis.kill(leader, random)
+            nemesis.after(seconds, lambda: nemesis.restart(leader))
+
+    if random.random() < 0.4:
+        nemesis.after(2 * random.random(), kill)
+
+
 def disturb_election(nemesis: Nemesis, random: Random) -> None:
     """Kill the leader. When other nodes vote, and when one begins to lead, strike them too."""
     cluster = nemesis.cluster
