@@ -16,13 +16,20 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from kvp2p.core.data import system_rows
-from kvp2p.core.data.entry import Kind, is_tombstone, row_expires_at, row_kind, row_version
+from kvp2p.core.data.entry import (
+    Kind,
+    decode_row,
+    is_tombstone,
+    row_expires_at,
+    row_kind,
+    row_version,
+)
 from kvp2p.core.data.operations import DeleteNamespace, Ending, Operation, Outcome
 from kvp2p.core.machine.events import Await
-from kvp2p.core.transaction.store_port import ReadTransaction
+from kvp2p.core.transaction.store_port import ReadTransaction, system_rows_under
 from kvp2p.errors import RequestError
 from kvp2p.ids import SYSTEM_NAMESPACE, NamespaceId, Version, version_issuer
-from kvp2p.sim.history import ABSENT_CONTENT, Listing, Read
+from kvp2p.sim.history import ABSENT_CONTENT, NAMESPACES, FoundKey, LinearizableRead, Listing, Read
 from kvp2p.sim.host import Host
 from kvp2p.sim.recorder import Recorder
 from kvp2p.sim.store_inspection import (
@@ -245,3 +252,33 @@ class Readers:
                 self._schedule.after(pause_ms() * MS, lambda: read_page(page.cursor))
 
         read_page(None)
+
+    # --- the final reads
+
+    def read_everything(self, host: Host) -> None:
+        """List all namespaces, tokens and keys at a node, with their values.
+
+        All nodes must be equal and at rest, because the reads are recorded as linearizable.
+        """
+        now_ns, clock_ms = self._schedule.now_ns, self._clocks.estimated_clock_ms(host)
+        found: dict[str, list[FoundKey]] = {NAMESPACES: [], SYSTEM_NAMESPACE.hex(): []}
+        with host.disk.store.read() as txn:
+            for key, row in system_rows_under(txn, system_rows.NAMESPACE_PREFIX):
+                if not is_tombstone(row):
+                    entry = decode_row(SYSTEM_NAMESPACE, key, row)
+                    one = system_rows.decode_namespace(key, entry.value)
+                    listed = FoundKey(one.namespace.hex(), entry.version.hex(), one.title)
+                    found[NAMESPACES].append(listed)
+                    found[listed.key] = []
+            for namespace, key, _ in txn.all_rows():
+                shown = host.read_row(txn, namespace, key) if namespace.hex() in found else None
+                if shown is None or is_tombstone(shown):
+                    continue
+                if not 0 < row_expires_at(shown) * 1_000 <= clock_ms:
+                    content = content_of_row(txn, namespace, key, shown)
+                    listed = FoundKey(key.hex(), row_version(shown).hex(), content)
+                    found[namespace.hex()].append(listed)
+        self._recorder.history.extend(
+            LinearizableRead(now_ns, now_ns, host.name, place, tuple(keys))
+            for place, keys in found.items()
+        )

@@ -164,6 +164,8 @@ class LongSimulation:
             if all(condition() for condition in conditions.values()):
                 break
             cluster.run_for(STEP_S)
+        if all(condition() for condition in conditions.values()):
+            cluster.readers.read_everything(cluster.hosts[0])
         for what, condition in conditions.items():
             if not condition():
                 text = f"after {REST_S_MAX / HOUR_S:g} hours of rest this is still not true: {what}"

@@ -170,6 +170,7 @@ def _draw_workload(random: Random) -> WorkloadPlan:
         bulk_share=random.choice((0.05, 0.3)),
         # With 75 s, all values have expired at the end of a run. With 245 s, only some have.
         expires_in_s_max=random.choice((75, 245)),
+        contend_ms=random.choice((0.0, 40.0, 100.0)),
     )
 
 

@@ -203,7 +203,11 @@ class Simulation:
         if not self._has_failed():  # a run that has failed need not wait for this
             self._purge()
         self._wait("all values have all chunks", ALL_CHUNKS_S_MAX, cluster.has_all_chunks)
-        return self._settle() and self._finish_watchers()
+        if not (self._settle() and self._finish_watchers()):
+            return False
+        cluster.readers.read_everything(cluster.hosts[0])
+        self.workload.contenders.check_total()
+        return True
 
     def _probe(self) -> bool:
         """Write through every node until each one has acknowledged a write."""

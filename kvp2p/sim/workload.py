@@ -29,6 +29,7 @@ from kvp2p.ids import NamespaceId, Version
 from kvp2p.limits import ATOMIC_BYTES_MAX, TTL_SECONDS_MIN, WRITE_DEADLINE_MS
 from kvp2p.sim.chunked_uploads import CHUNK_BYTES, is_chunked
 from kvp2p.sim.cluster import Cluster
+from kvp2p.sim.contending_clients import ContendingClients
 from kvp2p.sim.host import Host
 from kvp2p.sim.seeds import Seeds
 from kvp2p.sim.virtual_time import MS, SECOND
@@ -74,6 +75,8 @@ class WorkloadPlan:
     wait_share: float = 0.1
     list_share: float = 0.1  # share of all actions in which the session also lists keys
     hurried_share: float = 0.3  # writes with a deadline that is shorter than most cuts
+    # The mean time between two actions of `contending_clients.py`. With 0, they do nothing.
+    contend_ms: float = 0.0
 
 
 class Workload:
@@ -100,6 +103,8 @@ class Workload:
         self.is_stopped = False
         self.only = only
         self.acted: list[Act] = []  # in the order of time
+        self.contenders = ContendingClients(cluster)
+        self._seeds = seeds
         self._observers = seeds.random("observers")
         self.sessions = [
             _Session(self, number, seeds.child(f"session {number}"))
@@ -110,6 +115,22 @@ class Workload:
         """Start all sessions."""
         for session in self.sessions:
             session.act_later()
+        if self.plan.contend_ms:
+            self._contend_later(1)
+
+    def _contend_later(self, number: int) -> None:
+        """Schedule an action of the contending clients. They count as session 0."""
+        random = self._seeds.random(f"contended act {number}")
+
+        def act() -> None:
+            if self.is_stopped:
+                return
+            if self.only is None or (0, number) in self.only:
+                self.acted.append((0, number))
+                self.contenders.act(random)
+            self._contend_later(number + 1)
+
+        self.cluster.schedule.after(random.expovariate(1.0) * self.plan.contend_ms * MS, act)
 
     def stop(self) -> None:
         """Let the sessions send no more writes.
@@ -128,8 +149,8 @@ class Workload:
             self.cluster.schedule.after((put.expires_in + after_s) * SECOND, look)
 
     def is_idle(self) -> bool:
-        """Return whether no session waits for an outcome."""
-        return not any(session.is_waiting for session in self.sessions)
+        """Return whether no client waits for an outcome."""
+        return not self.contenders.waiting and not any(one.is_waiting for one in self.sessions)
 
 
 def _atomic_if_possible(operations: tuple[Operation, ...]) -> tuple[Operation, ...]:

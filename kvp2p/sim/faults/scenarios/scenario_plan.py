@@ -71,6 +71,7 @@ def adapt_plan(
         delete_share=0.3,
         namespace_share=0.0,
         chunked_share=0.0,
+        contend_ms=workload.contend_ms if name in WITH_THREE_NODES else 0.0,
     )
     if name in ("row_of_unknown_leader", "position_without_row", "return_after_purge"):
         # rows of 40 kB, so that a snapshot has many parts
