@@ -8,7 +8,7 @@ their attribute `outcome`.
 from __future__ import annotations
 
 import json
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any, ClassVar
 
@@ -54,12 +54,16 @@ WriteOutcome = Acked | Refused | Unknown
 
 @dataclass(frozen=True, slots=True)
 class Namespace:
-    """A namespace. `created` is true only if this request created it."""
+    """A namespace. `created` is true only if this request created it.
+
+    Only the outcome of `Client.create_namespace` has a `version`.
+    """
 
     outcome: ClassVar[str] = "acked"
     id: str
     title: str
     created: bool = False
+    version: str = field(default="", compare=False)
 
 
 class Found:
@@ -170,7 +174,8 @@ def created(result: Response | ConnectionLost) -> Namespace | Refused | Unknown:
     """Return the outcome of the creation of a namespace."""
     if isinstance(result, Response) and 200 <= result.status < 300:
         body = _object_of(result.body)
-        return Namespace(_text(body, "id"), _text(body, "title"), created=result.status == 201)
+        version = result.headers.get(b"kv-version", b"").decode("ascii", "replace")
+        return Namespace(_text(body, "id"), _text(body, "title"), result.status == 201, version)
     return failed_write(result)
 
 
