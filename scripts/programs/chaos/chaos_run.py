@@ -17,8 +17,10 @@ from kvp2p.sim.checkers import check
 from kvp2p.sim.history import Elected, Expected
 from scripts.programs.chaos.chaos_report import describe, show_counts
 from scripts.programs.chaos.client_sessions import CLIENT, Probes, Session
+from scripts.programs.chaos.contending_sessions import ContendingSession
 from scripts.programs.chaos.fault_injection import inject_faults
 from scripts.programs.chaos.fault_plan import last_partition, plan
+from scripts.programs.chaos.final_reads import read_everything
 from scripts.programs.chaos.final_state import wait_for_final_state
 from scripts.programs.chaos.impossible_faults import find_impossible_faults
 from scripts.programs.chaos.journal import Journal, journal_at
@@ -37,6 +39,7 @@ from scripts.programs.cluster_clients import create_namespace, open_clients
 from scripts.programs.progress import Progress, elapsed, progress
 
 SESSIONS = 10
+CONTENDING_SESSIONS = 3  # of them
 WATCHERS = 12  # more than there are gateways, so that some share one
 CHANGES_MIN = 10  # that watchers receive
 LOAD_CLIENT = replace(CLIENT, connections=4)  # each connection can have 64 writes under way
@@ -93,6 +96,8 @@ async def run(preset: Preset, seed: int, directory: Path) -> dict[str, Any]:
                 nodes = [state.node(name) for name in names]
                 own = await open_clients(stack, state, nodes, config)
                 randomness = random.Random(f"{seed}/session/{number}")
+                if 0 < number <= CONTENDING_SESSIONS:
+                    return ContendingSession(number, namespace, own, journal, randomness, state)
                 return Session(number, namespace, own, journal, randomness)
 
             probes = Probes(
@@ -120,6 +125,7 @@ async def run(preset: Preset, seed: int, directory: Path) -> dict[str, Any]:
                 ]
                 finish = partial(_finish, target, probes, preset, shown)
                 await _run_sessions(target, make_session, watchers, inject, finish)
+            await read_everything(journal, state, clients, namespace)
         shown.begin(lambda: f"judging {show_counts(journal)}")
         return {**figures, **describe(journal.records, check(journal.records))}
 

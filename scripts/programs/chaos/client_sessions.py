@@ -12,8 +12,10 @@ from __future__ import annotations
 
 import json
 import random
+import re
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
+from dataclasses import replace
 from typing import Final
 
 import trio
@@ -24,7 +26,7 @@ from kvp2p.client import (
     ClientConfig,
     ClientError,
     ConnectionConfig,
-    Namespace,
+    Found,
     Refused,
     WriteOutcome,
 )
@@ -64,6 +66,7 @@ BULK_WRITES = 25
 BLOCKS: Final = tuple(random.Random(number).randbytes(CHUNK_BYTES) for number in range(4))
 LARGE_BYTES_MAX = 3 * CHUNK_BYTES
 _MIB = 1024 * 1024
+_CURRENT_VERSION: Final = re.compile("has version ([0-9a-f]{40})")  # in the message of a 412
 
 # Every fourth of the shared keys may be deleted or expire. The others exist from their first write
 # on, so listings must contain them.
@@ -113,7 +116,16 @@ class Session:
 
     async def run(self, ended: trio.Event) -> None:
         """Work until the run has ended."""
-        weights: dict[Callable[[], Awaitable[None]], int] = {
+        weights = self._weights()
+        while not ended.is_set():
+            (operation,) = self._random.choices(list(weights), list(weights.values()))
+            with suppress(ClientError):  # a failed read gives the checkers nothing to judge
+                await operation()
+            await trio.sleep(self._random.uniform(0, PAUSE_SECONDS_MAX))
+
+    def _weights(self) -> dict[Callable[[], Awaitable[None]], int]:
+        """Return how often the session does each operation."""
+        return {
             self._put_own: 25,
             self._put_shared: 12,
             self._read_own: 20,
@@ -127,13 +139,7 @@ class Session:
             self._put_many: 1,
             self._write_atomically: 5,
             self._list_shared: 2,
-            self._drop_namespace: 1,
         }
-        while not ended.is_set():
-            (operation,) = self._random.choices(list(weights), list(weights.values()))
-            with suppress(ClientError):  # a failed read gives the checkers nothing to judge
-                await operation()
-            await trio.sleep(self._random.uniform(0, PAUSE_SECONDS_MAX))
 
     def _change_node(self) -> None:
         others = [name for name in self._clients if name != self._node]
@@ -188,28 +194,13 @@ class Session:
     async def _write_if(self) -> None:
         """Read a key, then write it on the condition that no other client has changed it."""
         key = self._random.choice(CONTESTED)
-        version = await self._read(self._node, key)
-        await self.put(key, condition="absent" if version is None else version)
+        found = await self._read(self._node, key)
+        await self.put(key, condition="absent" if found is None else found.version)
 
     async def _delete(self) -> None:
         key = self._random.choice([*PASSING, *self._own])
         requested = Requested("delete", self._namespace, key.encode().hex(), ABSENT_CONTENT)
         await self._write((requested,), 0, lambda client: client.delete(self._namespace, key))
-
-    async def _drop_namespace(self) -> None:
-        """Create a namespace, write a few keys to it, and delete it.
-
-        The creation is not recorded, because the id of the namespace is not known before the
-        answer.
-        """
-        made = await self._clients[self._node].create_namespace(
-            f"short/{self.number}/{self._random.getrandbits(32):x}"
-        )
-        if isinstance(made, Namespace):
-            for index in range(3):
-                await self.put(f"key/{index}", namespace=made.id)
-            requested = Requested("drop", made.id, "", ABSENT_CONTENT)
-            await self._write((requested,), 0, lambda client: client.delete_namespace(made.id))
 
     async def put(
         self,
@@ -249,42 +240,50 @@ class Session:
         value_bytes: int,
         send: Callable[[Client], Awaitable[WriteOutcome]],
     ) -> WriteOutcome:
-        journal, node, number = self._journal, self._node, self._journal.next_write()
-        disk = journal.disks[node]
+        node, disk = self._node, self._journal.disks[self._node]
+        number = self._record_request(self._journal.now_ns(), node, requested, value_bytes)
+        outcome = await send(self._clients[node])
+        self._journal.add(self._end_of(number, len(requested), outcome, disk))
+        if isinstance(outcome, Acked):
+            self.newest = max(self.newest, outcome.version)
+        elif node == self._node and not (isinstance(outcome, Refused) and outcome.status == 412):
+            self._change_node()
+        return outcome
+
+    def _record_request(
+        self, at_ns: int, node: str, requested: tuple[Requested, ...], value_bytes: int = 0
+    ) -> int:
+        """Record that a write was sent at a time. Return its number."""
+        number = self._journal.next_write()
         # The gateway sets the write's deadline when it starts the write. That is at most
-        # PAUSE_SECONDS_MIN from now: a gateway that was paused for longer refuses the write.
+        # PAUSE_SECONDS_MIN later: a gateway that was paused for longer refuses the write.
         deadline_ms = (
             round(1_000 * PAUSE_SECONDS_MIN)
             + WRITE_DEADLINE_MS
             + WRITE_LARGE_MS_PER_MIB * _mib(value_bytes)
         )
-        journal.add(Invoked(journal.now_ns(), number, self.number, node, requested, deadline_ms))
-        outcome = await send(self._clients[node])
-        versions: tuple[str, ...] = ()
-        code, is_visible = "", False
-        if isinstance(outcome, Acked):
-            versions, is_visible = (outcome.version,) * len(requested), outcome.is_visible
-            self.newest = max(self.newest, outcome.version)
-        else:
-            code = outcome.code if isinstance(outcome, Refused) else outcome.reason
-        # The second `is_visible` is for the field `covered`, which says whether the node really has
-        # the write on its disk. A client cannot know this, so it trusts the node here. Later reads
-        # of the session check it.
-        journal.add(
-            Ended(
-                journal.now_ns(),
-                number,
-                outcome.outcome,
-                code,
-                versions,
-                is_visible,
-                is_visible,
-                disk,
-            )
+        self._journal.add(Invoked(at_ns, number, self.number, node, requested, deadline_ms))
+        return number
+
+    def _end_of(self, number: int, operations: int, outcome: WriteOutcome, disk: int) -> Ended:
+        """Return the record of a write that has just ended."""
+        now_ns = self._journal.now_ns()
+        end = Ended(
+            now_ns, number, outcome.outcome, "", (), visible=False, covered=False, disk=disk
         )
-        if not isinstance(outcome, Acked) and code != "precondition_failed" and node == self._node:
-            self._change_node()
-        return outcome
+        if isinstance(outcome, Acked):
+            # `covered` says whether the node really has the write on its disk. A client cannot know
+            # this, so it trusts the node here. Later reads of the session check it.
+            versions, is_visible = (outcome.version,) * operations, outcome.is_visible
+            return replace(end, versions=versions, visible=is_visible, covered=is_visible)
+        if not isinstance(outcome, Refused):
+            is_answered = outcome.reason.startswith("504 ")
+            return replace(end, ending="unknown" if is_answered else "lost", code=outcome.reason)
+        if outcome.code == "namespace_not_found":
+            # A gateway looks for the namespace in its own store, which may be behind the leader's.
+            return replace(end, code="namespace_not_found_at_node")
+        current = _CURRENT_VERSION.search(outcome.message) if outcome.status == 412 else None
+        return replace(end, code=outcome.code, current=current[1] if current else "")
 
     # --- reads
 
@@ -319,8 +318,8 @@ class Session:
             count += 1
         return count
 
-    async def _read(self, node: str, key: str, *, is_own: bool = True) -> str | None:
-        """Read a key at a node. Return its version, or None if the node has no such key.
+    async def _read(self, node: str, key: str, *, is_own: bool = True) -> Found | None:
+        """Read a key at a node. Return None if the node has no such key.
 
         When the session has changed its node, or the node has a new disk, the read waits until the
         node has everything that the session has seen. An observer's read (`is_own` is false) never
@@ -361,7 +360,7 @@ class Session:
         )
         if is_own and version is not None:
             self.newest = max(self.newest, version)
-        return version
+        return found
 
     async def _list_shared(self) -> None:
         with suppress(ClientError):

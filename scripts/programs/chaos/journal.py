@@ -88,7 +88,7 @@ def issued_positions(history: Sequence[Record], ahead_ms: int = 0) -> list[Issue
     acknowledged = [
         (version, record.at_ns, operation)
         for record in history
-        if isinstance(record, Ended)
+        if isinstance(record, Ended) and not record.existing
         # Only acknowledged writes have versions.
         for operation, version in zip(
             writes[record.write].operations, record.versions, strict=False
