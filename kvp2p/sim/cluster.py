@@ -42,10 +42,10 @@ from kvp2p.sim.chunked_uploads import PART_BYTES, UPLOAD_MS_MAX, Upload, is_chun
 from kvp2p.sim.client_reads import AckedOperation, Readers
 from kvp2p.sim.clocks import Oscillator
 from kvp2p.sim.disk import Disk
-from kvp2p.sim.history import Read, StoreState, operation_versions
+from kvp2p.sim.history import Read, StoreState
 from kvp2p.sim.host import EPOCH_MS, Host, World
 from kvp2p.sim.network_links import Direction, NetworkProfile
-from kvp2p.sim.recorder import Recorder
+from kvp2p.sim.recorder import Recorder, operation_versions
 from kvp2p.sim.seeds import Seeds
 from kvp2p.sim.store_inspection import has_all_chunks, state_of
 from kvp2p.sim.trace import Trace

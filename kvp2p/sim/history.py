@@ -16,17 +16,6 @@ from dataclasses import asdict, dataclass, fields
 from hashlib import blake2b
 from typing import Any, Literal
 
-from kvp2p.core.data.operations import (
-    Condition,
-    CreateNamespace,
-    Delete,
-    DeleteNamespace,
-    Operation,
-    Put,
-    RenameNamespace,
-    is_atomic,
-)
-from kvp2p.ids import Stamp, Version, make_version, version_issuer, version_stamp, version_term
 from kvp2p.limits import WRITE_DEADLINE_MS
 
 ABSENT_CONTENT = ""  # the content of a tombstone or an expired value
@@ -60,51 +49,6 @@ class Requested:
     is_atomic: bool = False
     is_large: bool = False
     title: str = ""
-
-
-def _condition_of(operation: Put | Delete) -> str:
-    """Return the condition of an operation in the form that `Requested` describes."""
-    if operation.condition is Condition.VERSION_IS:
-        assert operation.if_version is not None, "the condition names a version"
-        return operation.if_version.hex()
-    return {Condition.ALWAYS: "", Condition.ABSENT: "absent", Condition.PRESENT: "present"}[
-        operation.condition
-    ]
-
-
-def to_requested(operation: Operation) -> Requested:
-    """Return an operation as the history records it."""
-    match operation:
-        case Put(
-            namespace=namespace, key=key, value=value, metadata=metadata, expires_in=expires_in_s
-        ):
-            content, condition = content_of(value, metadata), _condition_of(operation)
-            what = (namespace.hex(), key.hex(), content, expires_in_s, condition)
-            return Requested("put", *what, operation.is_atomic, operation.is_chunked)
-        case Delete(namespace=namespace, key=key):
-            what = (namespace.hex(), key.hex(), ABSENT_CONTENT, 0, _condition_of(operation))
-            return Requested("delete", *what, operation.is_atomic)
-        case CreateNamespace(namespace=namespace, title=title):
-            return Requested("create", namespace.hex(), "", ABSENT_CONTENT, title=title)
-        case RenameNamespace(namespace=namespace, title=title):
-            return Requested("rename", namespace.hex(), "", ABSENT_CONTENT, title=title)
-        case DeleteNamespace(namespace=namespace):
-            return Requested("drop", namespace.hex(), "", ABSENT_CONTENT)
-
-
-def operation_versions(last: Version, operations: tuple[Operation, ...]) -> tuple[Version, ...]:
-    """Return the versions of a write's operations.
-
-    `last` is the version of the last operation. The stamps of the operations are consecutive,
-    except in an atomic write: its operations all have the same version.
-    """
-    count = len(operations)
-    if is_atomic(operations[0]):
-        return (last,) * count
-    term, stamp, issuer = version_term(last), version_stamp(last), version_issuer(last)
-    return tuple(
-        make_version(term, Stamp(stamp - before), issuer) for before in reversed(range(count))
-    )
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,13 +8,25 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 
-from kvp2p.core.data.operations import CreateNamespace, Ending, Operation, Outcome, is_atomic
+from kvp2p.core.data.operations import (
+    Condition,
+    CreateNamespace,
+    Delete,
+    DeleteNamespace,
+    Ending,
+    Operation,
+    Outcome,
+    Put,
+    RenameNamespace,
+    is_atomic,
+)
 from kvp2p.core.machine.events import Notice
 from kvp2p.core.transaction.batches import Batch, BatchResult, FrameBatch, WriteGroup
-from kvp2p.ids import Version
+from kvp2p.ids import Stamp, Version, make_version, version_issuer, version_stamp, version_term
 from kvp2p.sim.atomic_views import AtomicViews
 from kvp2p.sim.clocks import LeaderClocks
 from kvp2p.sim.history import (
+    ABSENT_CONTENT,
     Alarm,
     Ended,
     Forked,
@@ -22,13 +34,59 @@ from kvp2p.sim.history import (
     Issued,
     Measured,
     Record,
-    to_requested,
+    Requested,
+    content_of,
 )
 from kvp2p.sim.host import Host
 from kvp2p.sim.virtual_time import Schedule
 
 # Notices of a machine that report a broken rule, each with the number of the rule.
 ALARMS = {"diverged": "I7"}
+
+
+def _condition_of(operation: Put | Delete) -> str:
+    """Return the condition of an operation in the form that `Requested` describes."""
+    if operation.condition is Condition.VERSION_IS:
+        assert operation.if_version is not None, "the condition names a version"
+        return operation.if_version.hex()
+    return {Condition.ALWAYS: "", Condition.ABSENT: "absent", Condition.PRESENT: "present"}[
+        operation.condition
+    ]
+
+
+def to_requested(operation: Operation) -> Requested:
+    """Return an operation as the history records it."""
+    match operation:
+        case Put(
+            namespace=namespace, key=key, value=value, metadata=metadata, expires_in=expires_in_s
+        ):
+            content, condition = content_of(value, metadata), _condition_of(operation)
+            what = (namespace.hex(), key.hex(), content, expires_in_s, condition)
+            return Requested("put", *what, operation.is_atomic, operation.is_chunked)
+        case Delete(namespace=namespace, key=key):
+            what = (namespace.hex(), key.hex(), ABSENT_CONTENT, 0, _condition_of(operation))
+            return Requested("delete", *what, operation.is_atomic)
+        case CreateNamespace(namespace=namespace, title=title):
+            return Requested("create", namespace.hex(), "", ABSENT_CONTENT, title=title)
+        case RenameNamespace(namespace=namespace, title=title):
+            return Requested("rename", namespace.hex(), "", ABSENT_CONTENT, title=title)
+        case DeleteNamespace(namespace=namespace):
+            return Requested("drop", namespace.hex(), "", ABSENT_CONTENT)
+
+
+def operation_versions(last: Version, operations: tuple[Operation, ...]) -> tuple[Version, ...]:
+    """Return the versions of a write's operations.
+
+    `last` is the version of the last operation. The stamps of the operations are consecutive,
+    except in an atomic write: its operations all have the same version.
+    """
+    count = len(operations)
+    if is_atomic(operations[0]):
+        return (last,) * count
+    term, stamp, issuer = version_term(last), version_stamp(last), version_issuer(last)
+    return tuple(
+        make_version(term, Stamp(stamp - before), issuer) for before in reversed(range(count))
+    )
 
 
 class Recorder:

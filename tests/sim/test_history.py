@@ -32,8 +32,8 @@ from kvp2p.sim.history import (
     WatchOpened,
     from_line,
     to_line,
-    to_requested,
 )
+from kvp2p.sim.recorder import to_requested
 
 ISSUER = "69" * 8
 VERSION = make_version(1, Stamp(7), Issuer(bytes.fromhex(ISSUER)))
