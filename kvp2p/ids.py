@@ -20,24 +20,25 @@ AccountId = NewType("AccountId", bytes)  # 16 bytes
 # 8 bytes. A node gets a new one when its store was replaced by an older copy, because the copy has
 # forgotten the node's latest promises.
 DiskId = NewType("DiskId", bytes)
-Issuer = NewType("Issuer", bytes)  # 8 random bytes, new each time a node starts to lead [I2]
+EpochId = NewType("EpochId", bytes)  # 8 bytes, see `core/data/epoch.py`
 # 64-bit hybrid logical clock reading: 48 bits of ms, 16 bits of counter
 Stamp = NewType("Stamp", int)
-Version = NewType("Version", bytes)  # 20 bytes: term (4) ‖ stamp (8) ‖ issuer (8), big-endian
+# 20 bytes: term (4) ‖ stamp (8) ‖ epoch (8), big-endian. A position in the log is a version, too.
+Version = NewType("Version", bytes)
 
 ID_BYTES = 16
 DISK_BYTES = 8
-ISSUER_BYTES = 8
+EPOCH_BYTES = 8
 VERSION_BYTES = 20
 
 SYSTEM_NAMESPACE = NamespaceId(bytes(ID_BYTES))  # has the rows of namespaces, tokens and settings
 FIRST_DISK = DiskId(bytes(DISK_BYTES))  # the disk of each node until it is replaced
+FIRST_EPOCH = EpochId(bytes(EPOCH_BYTES))  # the epoch in which each cluster begins
 _ID_FORM = re.compile(r"[0-9a-fA-F]{32}", re.ASCII)  # bytes.fromhex would also accept spaces
 
 VERSION_ZERO = Version(bytes(VERSION_BYTES))
-# Every row is parsed with these objects, because slices and int.from_bytes take five times as long.
+# Versions are made with this object, because int.to_bytes takes five times as long.
 _VERSION = struct.Struct(">IQ8s")
-_POSITION = struct.Struct(">Q8s")
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,9 +59,9 @@ class Now:
         return self.mono_ns + self.slept_ms * 1_000_000
 
 
-def make_version(term: int, stamp: Stamp, issuer: Issuer) -> Version:
+def make_version(term: int, stamp: Stamp, epoch: EpochId) -> Version:
     """Return the 20 bytes of a version."""
-    return Version(_VERSION.pack(term, stamp, issuer))
+    return Version(_VERSION.pack(term, stamp, epoch))
 
 
 def version_term(version: Version) -> int:
@@ -73,15 +74,19 @@ def version_stamp(version: Version) -> Stamp:
     return Stamp(int.from_bytes(version[4:12], "big"))
 
 
-def version_issuer(version: Version) -> Issuer:
-    """Return the issuer of a version."""
-    return Issuer(version[12:20])
+def version_epoch(version: Version) -> EpochId:
+    """Return the epoch of a version."""
+    return EpochId(version[12:20])
+
+
+def with_stamp(version: Version, stamp: int) -> Version:
+    """Return the version with the same term and epoch, and another stamp."""
+    return Version(version[:4] + stamp.to_bytes(8, "big") + version[12:])
 
 
 def moved_version(version: Version, by: int) -> Version:
     """Return a version with its stamp changed by `by`, but not below 0."""
-    stamp = Stamp(max(0, version_stamp(version) + by))
-    return make_version(version_term(version), stamp, version_issuer(version))
+    return with_stamp(version, max(0, version_stamp(version) + by))
 
 
 def parse_id(text: str, what: str) -> bytes:

@@ -45,7 +45,7 @@ BULK_BYTES_HELD_MAX: Final = 2 * BULK_BODY_BYTES_MAX
 
 # --- Atomic writes, and the history of keys
 
-# With both limits, an atomic write fits into one frame. So every node applies it in one step.
+# With both limits, an atomic write fits into one log entry. So every node applies it in one step.
 ATOMIC_OPERATIONS_MAX: Final = 256
 ATOMIC_BYTES_MAX: Final = 192 * 1024  # its keys, values and metadata together
 # The default of `history_bytes_max`. Guess: 200 000 versions with values of 200 bytes.
@@ -53,9 +53,6 @@ HISTORY_BYTES_DEFAULT: Final = 64 * 1024 * 1024
 ATOMIC_BODY_BYTES_MAX: Final = 2 * 1024 * 1024  # its JSON, in which a byte may take six
 HISTORY_PAGE_DEFAULT: Final = 100  # versions on one page, up to LIST_KEYS_MAX
 HISTORY_TRIM_ROWS_MAX: Final = 256  # rows that one trim drops; each may change a page of the file
-# Issuers for which a store remembers where Purges ended. A watcher that has missed the end of more
-# logs than this starts over. Guess.
-PURGED_ISSUERS_MAX: Final = 32
 
 # --- Watches, and reads that wait for a change
 
@@ -67,8 +64,6 @@ WATCH_STEP_BYTES_MAX: Final = 64 * 1024
 # A watch waits this long for writes that its node lacks. Guess: a pull from a peer takes less.
 WATCH_WAIT_SECONDS: Final = 5.0
 WATCH_HEARTBEAT_SECONDS: Final = 10.0  # guess: well below the timeouts of usual proxies
-# A position with this many issuers has 3.5 KB. A watcher with more starts over when it returns.
-WATCH_POSITION_ISSUERS_MAX: Final = 128
 KEY_WAIT_SECONDS_MAX: Final = 300  # the greatest value of the header KV-Wait; guess
 URL_TOKEN_SECONDS_MIN: Final = 10  # guess: the clocks of two nodes may differ
 URL_TOKEN_SECONDS_DEFAULT: Final = 600
@@ -174,7 +169,9 @@ HTTP_STREAM_NOT_SENT_BYTES: Final = 256 * 1024
 
 # --- API port
 
-JOURNAL_WRITES_MAX: Final = 1_000  # writes in one response of `leader/journal`; enough to read
+# One request lists or merges about this many rows of the journal, or values of this size. Guess.
+JOURNAL_STEP_ROWS_MAX: Final = 256
+JOURNAL_STEP_BYTES_MAX: Final = 8 * 1024 * 1024
 API_BACKLOG_MAX: Final = 100  # connections that wait in the kernel; the default of hypercorn
 API_BODY_BYTES_MAX: Final = 64 * 1024  # bodies other than values and bulk requests; guess
 
@@ -210,8 +207,8 @@ CLOCK_OFFSET_MS_MAX: Final = 366 * 86_400_000
 # --- Messages between nodes
 
 MESH_MESSAGE_BYTES_MAX: Final = 256 * 1024  # one websocket message; larger ones would delay pings
-FRAME_BYTES_MAX: Final = 224 * 1024  # rows in one frame or snapshot part, before encoding
-FRAME_POSITIONS_MAX: Final = 4_096
+ENTRY_BYTES_MAX: Final = 224 * 1024  # rows in one log entry or snapshot part, before encoding
+ENTRY_POSITIONS_MAX: Final = 4_096
 CBOR_DEPTH_MAX: Final = 8  # nested arrays; the deepest message has 5 levels
 HANDSHAKE_BYTES_MAX: Final = 512  # one message of a handshake; a hello has 88 bytes
 MEMBERS_MAX: Final = 1_024
@@ -228,6 +225,9 @@ PEERS_MAX: Final = 32  # each node has a link to every other node, up to this nu
 UNAUTHENTICATED_LINKS_MAX: Final = 64
 CONTROL_QUEUE_BYTES_MAX: Final = 1024 * 1024
 DATA_QUEUE_BYTES_MAX: Final = 4 * 1024 * 1024
+# The end of each queue is kept for messages that may not be dropped. So a burst of entries does not
+# end the link at the next StageChunks. Guess: those of 40 of the largest values.
+QUEUE_RESERVE_BYTES: Final = 128 * 1024
 DATA_CREDIT_BYTES_MAX: Final = 2 * 1024 * 1024  # data that is sent and not yet consumed by the peer
 # The receiver returns credit each time it has consumed an eighth of a lane's credit bytes.
 CREDITS_PER_WINDOW: Final = 8
@@ -258,10 +258,10 @@ LEADERLESS_MS_MAX: Final = 10_000
 # --- Anti-entropy: pulls and snapshots
 
 PULL_BYTES_MAX: Final = 2 * 1024 * 1024
-PULLS_MAX: Final = 4  # pulls in flight
-STORE_REQUESTS_PER_PEER_MAX: Final = 2 * PULLS_MAX + 1  # unanswered requests of one peer
+# Unanswered requests of one peer. It may ask for eight chunks at once.
+STORE_REQUESTS_PER_PEER_MAX: Final = 9
 # Total size of the received rows that are not durable yet. When it is reached, the node drops
-# further frames, and pulls them later.
+# further entries, and pulls them later.
 PERSIST_BYTES_IN_FLIGHT_MAX: Final = 16 * 1024 * 1024
 # A smaller batch of received rows counts as this many bytes towards PERSIST_BYTES_IN_FLIGHT_MAX. So
 # at most 256 batches are ahead of a client's write. They keep the disk busy for about 10 ms. Guess.
@@ -272,33 +272,25 @@ SNAPSHOT_PARTS_MAX: Final = 8
 # Local rows that one transaction compares with a part of a snapshot; guess.
 SNAPSHOT_ROWS_COMPARED_MAX: Final = 4_096
 
-# --- Issuers: one for each start of a leader, until a Purge removes it
+# --- Epochs
 
-# A snapshot part must have room for the largest row and the whole vector. A value takes 196 608
-# bytes, metadata 1 024, the row's key and the keys at both ends of the part 528 each, the vector
-# 20 + 20 * 2 048, and the CBOR heads about 100. Together these are 240 300 bytes of the 262 139
-# that fit.
-VECTOR_ISSUERS_MAX: Final = 2_048
-# A snapshot part also lists the issuers of uncovered rows. They take up to 10 260 bytes of the
-# room that is left.
-UNCOVERED_ISSUERS_MAX: Final = 512
-ISSUER_ROWS_MAX: Final = 2 * VECTOR_ISSUERS_MAX  # system rows of issuers that a node reads; guess
-# If the vector has this many issuers or more, each start of a leader logs a warning; guess.
-ISSUERS_WARNING_AT: Final = VECTOR_ISSUERS_MAX // 2
-# Places in the vector that a new leader leaves free, for issuers that it does not know yet. Guess.
-ISSUERS_RESERVED: Final = 64
-# Each start of a leader takes a new issuer, and a leader in a crash loop must not use up all of
-# them. After more than 8 starts within 100 s it pauses 10 s before each further start. The 100 s
-# are longer than 9 such pauses, so a leader that keeps crashing also keeps pausing. A leader that
-# crashes only every 25 s never pauses. All three numbers are guesses.
-ISSUER_STARTS_MAX: Final = 8
-ISSUER_STARTS_PERIOD_MS: Final = 100_000
-ISSUER_START_PAUSE_MS: Final = 10_000
+EPOCH_FORKS_MAX: Final = 16  # forks that an epoch remembers; each digest has them. Guess.
+JOURNAL_SLICE_ROWS_MAX: Final = 4_096  # rows that one transaction checks for the journal; guess
+
+# --- The tail: entries that are not known to be committed
+
+# A leader with a tail of this size waits for acks before it adds more. With one more group, the
+# tail fits into DATA_QUEUE_BYTES_MAX, so a link can take all of it at once.
+TAIL_BYTES_MAX: Final = 2 * 1024 * 1024
+TAIL_ENTRIES_MAX: Final = 256  # guess: a group each millisecond, with a round trip of 250 ms
+# A follower learns of commits later than its leader, so its tail may be this many times as long.
+# It keeps as much in memory for entries that it cannot append yet. Guess.
+FOLLOWER_TAIL_FACTOR: Final = 4
 
 # --- Writes
 
 OPS_PER_WRITE_MAX: Final = 10_000  # the bulk limit of Cloudflare
-WRITE_BYTES_MAX: Final = 224 * 1024  # a forwarded write fits into one mesh message
+WRITE_BYTES_MAX: Final = ENTRY_BYTES_MAX  # a write is one log entry, and fits into one message
 WRITE_DEADLINE_MS: Final = 5_000
 WRITE_LARGE_MS_PER_MIB: Final = 1_000  # added to the deadline: the leader must pull the chunks
 # The longest deadline of a write. If a request asks for a longer one, the node shortens it to this.
@@ -307,8 +299,8 @@ WRITE_TIMEOUT_MS_MAX: Final = 60_000
 WRITE_QUEUE_MAX: Final = 16_384  # writes that wait at the leader
 WRITE_QUEUE_BYTES_MAX: Final = 64 * 1024 * 1024
 FORWARDS_IN_FLIGHT_MAX: Final = 16_384  # writes of one node that wait for their outcome
-GROUP_OPS_MAX: Final = 4_096  # operations that the leader stores in one transaction
-GROUP_BYTES_MAX: Final = 4 * 1024 * 1024
+GROUP_OPS_MAX: Final = 4_096  # operations that the leader judges together
+GROUP_BYTES_MAX: Final = 1024 * 1024
 # Batches that one sync to the disk covers. The limit exists because the first batch must wait until
 # the last one is written. Guess.
 BATCHES_PER_SYNC_MAX: Final = 256
@@ -368,7 +360,8 @@ LAG_REPORT_MS_MIN: Final = 10_000
 
 # A longer value is split into chunks, and its row lists them.
 INLINE_VALUE_BYTES_MAX: Final = 32 * 1024
-# The longest value that a row or an operation may hold. Such a row is smaller than 256 KiB.
+# The longest value that a row or an operation may hold. Only atomic writes, which have no chunks,
+# go beyond INLINE_VALUE_BYTES_MAX.
 ROW_VALUE_BYTES_MAX: Final = 192 * 1024
 CHUNK_BYTES: Final = 256 * 1024  # the size of each chunk of a value except the last
 CHUNKS_PER_VALUE_MAX: Final = VALUE_BYTES_MAX // CHUNK_BYTES  # 100; the row has 3 200 bytes of ids

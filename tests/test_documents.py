@@ -303,9 +303,11 @@ def test_documented_commands_keep_a_cluster_alive_that_loses_its_machines(
     voters, acknowledge = code_blocks(document, "Choose the voters")
     *_, ready = code_blocks(document, "Watch it")
     run((voters + acknowledge + ready).replace("curl ", "curl -sS --fail "))
+    run("kvp2p leader acknowledge majority")
     wait, move = code_blocks(document, "Planned maintenance")
     assert "n2 leads. It took" in run(wait + move)
-    one_lost, most_lost, journal = code_blocks(document, "A machine is lost")
+    one_lost, most_lost = code_blocks(document, "A machine is lost")
+    (journal,) = code_blocks(document, "Merge lost writes")
     printed = run(kill("n3") + one_lost)
     assert "n3 (" in printed
     assert "Removed n3." in printed
@@ -315,7 +317,7 @@ def test_documented_commands_keep_a_cluster_alive_that_loses_its_machines(
     assert "Writes that only n2 has may be lost." in printed
     assert "n1 leads. It took" in printed
     assert "Removed n2." in printed
-    assert "No such writes" in printed
+    assert "No journal has rows." in printed
     for heading in ("A machine is lost", "Planned maintenance"):
         short, full = (code_blocks(one, heading) for one in (ROOT / "README.md", document))
         assert all(line in "".join(full) for line in "".join(short).splitlines())

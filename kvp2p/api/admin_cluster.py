@@ -15,7 +15,6 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Final
 
-import trio
 from starlette.requests import Request
 from starlette.responses import Response
 
@@ -23,9 +22,8 @@ from kvp2p.api.cluster_permissions import ClusterPermissions
 from kvp2p.api.json_responses import begin_write, json_response, outcome_response, read_object
 from kvp2p.api.request_guard import guarded
 from kvp2p.core.data.admission_rows import admitted_key, admitted_with
-from kvp2p.core.data.entry import row_version
-from kvp2p.core.data.hybrid_clock import stamp_wall_ms
-from kvp2p.core.data.messages import Designation, Member
+from kvp2p.core.data.entry import row_value_at, row_version
+from kvp2p.core.data.messages import Member
 from kvp2p.core.data.operations import (
     ACKNOWLEDGE_NAMES,
     Acknowledge,
@@ -36,6 +34,7 @@ from kvp2p.core.data.operations import (
     Put,
 )
 from kvp2p.core.data.system_rows import (
+    LEADER_KEY,
     SETTINGS_KEY,
     ClusterSettings,
     Permission,
@@ -44,29 +43,21 @@ from kvp2p.core.data.system_rows import (
     removed_key,
     settings_as_json,
 )
+from kvp2p.core.transaction.store_port import ReadTransaction
 from kvp2p.core.transaction.system_state import settings_of
-from kvp2p.core.transaction.unacked_writes import UnackedWrite, unacked_writes
 from kvp2p.errors import RequestError
-from kvp2p.ids import (
-    ID_BYTES,
-    ISSUER_BYTES,
-    SYSTEM_NAMESPACE,
-    Issuer,
-    NamespaceId,
-    NodeId,
-    version_stamp,
-)
-from kvp2p.limits import JOURNAL_WRITES_MAX, VOTERS_MAX, WRITE_DEADLINE_MS
+from kvp2p.ids import ID_BYTES, SYSTEM_NAMESPACE, NodeId, version_term
+from kvp2p.limits import VOTERS_MAX, WRITE_DEADLINE_MS
 from kvp2p.runtime.node_client import NodeClient
 from kvp2p.runtime.node_client_requests import AdminCommand
 from kvp2p.store.replica_reader import View
-from kvp2p.wire.local_messages import CloseIssuer, ForceLeader, MoveLeader
+from kvp2p.wire.local_messages import ForceLeader, MoveLeader, Rejoin
 
 _REPLACE_AFTER_S_MAX: Final = 365 * 86_400  # guess: a year is longer than any useful setting
 
 
 class AdminCluster:
-    """The routes under /admin/v1/leader, members, settings and issuers."""
+    """The routes under /admin/v1/leader, members and settings."""
 
     def __init__(self, permissions: ClusterPermissions, node: NodeClient) -> None:
         self._permissions = permissions
@@ -77,8 +68,7 @@ class AdminCluster:
     async def members(self, request: Request) -> Response:  # async is required by Endpoints
         """Return the members of the cluster."""
         with self._permissions.view(request, Permission.ADMIN) as (view, _):
-            members, designation = view.transaction.members, view.transaction.designation
-        return json_response({"members": [member_as_json(one, designation) for one in members]})
+            return json_response({"members": members_as_json(view.transaction)})
 
     async def remove_member(self, request: Request) -> Response:
         """Remove the member whose id is in the path, unless it is the leader or this node."""
@@ -89,57 +79,41 @@ class AdminCluster:
     # --- the leader
 
     async def leader(self, request: Request) -> Response:  # async is required by Endpoints
-        """Return the newest designation. `leader` is null if this node knows no designation."""
+        """Return the last leader whose first entry this node has applied, and its term."""
         with self._permissions.view(request, Permission.ADMIN) as (view, _):
-            members, designation = view.transaction.members, view.transaction.designation
-        if designation is None:
-            return json_response({"term": 0, "leader": None})
-        known = next((one for one in members if one.node == designation.node), None)
-        shown = (
-            {"node_id": designation.node.hex()}
-            if known is None
-            else member_as_json(known, designation)
-        )
-        return json_response({"term": designation.term, "leader": shown})
+            transaction = view.transaction
+            members, leader = transaction.members, _last_leader(transaction)
+            term = version_term(transaction.position)
+        if leader is None:
+            return json_response({"term": term, "leader": None})
+        known = next((one for one in members if one.node == leader), None)
+        shown = {"node_id": leader.hex()} if known is None else _member_as_json(known, leader)
+        return json_response({"term": term, "leader": shown})
 
     async def move_leader(self, request: Request) -> Response:
         """Hand over the leadership to another node. Only the leader can do this."""
-        self._permissions.require(request, Permission.ADMIN)
-        successor = _parse_node((await read_object(request)).get("node_id"))
-        guarded(request).subject = successor.hex()
+        successor = await self._named_node(request)
         return await self._admin_command(request, lambda number: MoveLeader(number, successor))
 
     async def force_leader(self, request: Request) -> Response:
-        """Make this node the leader and the only voter, without asking the others.
+        """Start a new epoch in which this node is the leader and the only voter.
 
         The operator who sends this request accepts that writes of missing nodes may be lost.
         """
         self._permissions.require(request, Permission.ADMIN)
         return await self._admin_command(request, ForceLeader)
 
-    async def close_issuer(self, request: Request) -> Response:
-        """Close an issuer. The operator who sends this request promises that no node will add to
-        the log of this issuer.
-        """
+    async def rejoin(self, request: Request) -> Response:
+        """Change this node to the epoch of a peer. The journal keeps the rows that it loses."""
+        peer = await self._named_node(request)
+        return await self._admin_command(request, lambda number: Rejoin(number, peer))
+
+    async def _named_node(self, request: Request) -> NodeId:
+        """Return the node in the body of an admin command, and note it for the audit log."""
         self._permissions.require(request, Permission.ADMIN)
-        issuer = Issuer(_parse_hex(request.path_params["issuer"], ISSUER_BYTES, "issuer"))
-        return await self._admin_command(request, lambda number: CloseIssuer(number, issuer))
-
-    async def journal(self, request: Request) -> Response:
-        """Return the newest writes of deposed leaders that no majority had acknowledged."""
-        self._permissions.require(request, Permission.ADMIN)
-        count_max = _parse_limit(request.query_params.get("limit", "100"))
-        replica = self._permissions.replica
-
-        def read() -> list[UnackedWrite]:
-            with replica.view() as view:
-                return unacked_writes(view.transaction, count_max)
-
-        # A leader that was away for long may have a million of these writes. Finding the newest
-        # then takes seconds, in which this process must serve other requests.
-        writes = await trio.to_thread.run_sync(read)
-        titles = {one.namespace: one.title for one in replica.namespaces()}
-        return json_response({"writes": [_write_as_json(one, titles) for one in writes]})
+        node = _parse_node((await read_object(request)).get("node_id"))
+        guarded(request).subject = node.hex()
+        return node
 
     # --- settings
 
@@ -179,7 +153,7 @@ class AdminCluster:
         when one is lost, an operator must be able to change the settings and to remove it.
         """
         begin_write(request)
-        return _response(
+        return empty_response(
             await self._node.submit([operation], WRITE_DEADLINE_MS, Acknowledge.MAJORITY)
         )
 
@@ -190,10 +164,11 @@ class AdminCluster:
         request.
         """
         begin_write(request)
-        return _response(await self._node.admin_command(make, WRITE_DEADLINE_MS))
+        return empty_response(await self._node.admin_command(make, WRITE_DEADLINE_MS))
 
 
-def _response(outcome: Outcome) -> Response:
+def empty_response(outcome: Outcome) -> Response:
+    """Return status 204 for an acknowledged write or admin command, or else the error."""
     if outcome.ending is Ending.ACKED:
         return Response(status_code=204)
     return outcome_response(outcome)
@@ -256,7 +231,7 @@ def _removal(view: View, node: NodeId) -> Operation:
     if member is None and admitted is None:
         raise RequestError("member_not_found", f"no member has the id {node.hex()}")
     name = node.hex() if member is None else member.name
-    if transaction.designation is not None and transaction.designation.node == node:
+    if _last_leader(transaction) == node:
         raise RequestError(
             "bad_request",
             f"{name} is the leader. Move the leadership first: kvp2p leader move NODE. If "
@@ -279,10 +254,10 @@ def _removal(view: View, node: NodeId) -> Operation:
 
 
 def _parse_node(value: object) -> NodeId:
-    return NodeId(_parse_hex(value, ID_BYTES, "node id"))
+    return NodeId(parse_hex(value, ID_BYTES, "node id"))
 
 
-def _parse_hex(value: object, count: int, what: str) -> bytes:
+def parse_hex(value: object, count: int, what: str) -> bytes:
     """Return the bytes of lower-case hex digits. Raises RequestError for anything else."""
     try:
         parsed = bytes.fromhex(value) if isinstance(value, str) else b""
@@ -296,26 +271,22 @@ def _parse_hex(value: object, count: int, what: str) -> bytes:
     return parsed
 
 
-def _parse_limit(text: str) -> int:
-    if not (text.isascii() and text.isdigit() and 1 <= int(text[:9]) <= JOURNAL_WRITES_MAX):
-        raise RequestError("bad_limit", f"limit must be from 1 to {JOURNAL_WRITES_MAX}")
-    return int(text[:9])
+def _last_leader(transaction: ReadTransaction) -> NodeId | None:
+    """Return the node that the row `leader` names, or None if the row is missing or invalid."""
+    row = transaction.row(SYSTEM_NAMESPACE, LEADER_KEY) or b""
+    try:
+        return NodeId(bytes.fromhex(json.loads(row[row_value_at(row) :])["node"]))
+    except (ValueError, KeyError, TypeError, RecursionError):
+        return None
 
 
-def _write_as_json(write: UnackedWrite, titles: Mapping[NamespaceId, str]) -> dict[str, object]:
-    return {
-        "time_ms": stamp_wall_ms(version_stamp(write.version)),
-        "namespace_id": write.namespace.hex(),
-        "namespace": titles.get(write.namespace),
-        "key": write.key.decode("utf-8", "replace"),
-        "version": write.version.hex(),
-        "kept": write.is_kept,
-        "version_now": None if write.now is None else write.now.hex(),
-    }
+def members_as_json(transaction: ReadTransaction) -> list[dict[str, object]]:
+    """Return the members as the API shows them."""
+    leader = _last_leader(transaction)
+    return [_member_as_json(one, leader) for one in transaction.members]
 
 
-def member_as_json(member: Member, designation: Designation | None) -> dict[str, object]:
-    """Return a member as the API shows it."""
+def _member_as_json(member: Member, leader: NodeId | None) -> dict[str, object]:
     return {
         "node_id": member.node.hex(),
         "name": member.name,
@@ -323,5 +294,5 @@ def member_as_json(member: Member, designation: Designation | None) -> dict[str,
         "data_url": member.data_url,
         "api_url": member.api_url,
         "mesh_url": member.mesh_url,
-        "leader": designation is not None and member.node == designation.node,
+        "leader": member.node == leader,
     }

@@ -19,11 +19,12 @@ import trio
 from starlette.requests import Request
 from starlette.responses import Response
 
-from kvp2p.api.admin_cluster import member_as_json
+from kvp2p.api.admin_cluster import members_as_json
 from kvp2p.api.cluster_permissions import ClusterPermissions
 from kvp2p.api.json_responses import begin_write, error_response, json_response, read_body
 from kvp2p.core.data.system_rows import Permission
-from kvp2p.diagnosis.leadership_summary import possible_losses
+from kvp2p.diagnosis.epoch_summary import epochs_of
+from kvp2p.diagnosis.leadership_summary import may_elect, possible_losses
 from kvp2p.diagnosis.member_statuses import (
     ANOTHER,
     ANSWER_TIMEOUT_S,
@@ -42,7 +43,7 @@ if TYPE_CHECKING:
 
 # The requests below /admin/v1 that only one particular node can answer.
 _RELAYED: Final = re.compile(
-    r"GET traffic|POST leader/(move|force)|POST issuers/\w+/close|DELETE members/\w+", re.ASCII
+    r"GET (traffic|leader/journal)|POST leader/(move|force|rejoin)|DELETE members/\w+", re.ASCII
 )
 _CHANGE_TIMEOUT_S: Final = WRITE_DEADLINE_MS / 1_000 + ANSWER_TIMEOUT_S
 
@@ -76,9 +77,12 @@ class AdminNodes:
             except NodeUnavailable as error:
                 results.append(with_status(one, str(error)))
         results.sort(key=lambda one: (one["name"], one["node_id"]))
-        statuses = [one["status"] for one in results if one["status"] is not None]
+        answered = [one for one in results if one["status"] is not None]
         # With a majority, the voters elect a leader by themselves, and nothing is lost.
-        has_majority = any(one["takes_writes"] or one["spare_voters"] >= 0 for one in statuses)
+        has_majority = any(
+            epoch.has_leader or (epoch.answered and may_elect(epoch.answered))
+            for epoch in epochs_of(answered)
+        )
         members = [
             {
                 **one,
@@ -99,8 +103,8 @@ class AdminNodes:
         if not _RELAYED.fullmatch(f"{request.method} {route}"):
             raise RequestError(
                 "route_not_found",
-                "only these requests are sent on to a node: GET traffic, POST leader/move, "
-                "POST leader/force, POST issuers/ID/close and DELETE members/ID",
+                "only these requests are sent on to a node: GET traffic, GET leader/journal, "
+                "POST leader/move, POST leader/force, POST leader/rejoin and DELETE members/ID",
             )
         member = next((one for one in me + others if one["node_id"] == node_id), None)
         if member is None:
@@ -119,7 +123,7 @@ class AdminNodes:
         with self._permissions.view(request, Permission.ADMIN) as (view, _):
             transaction = view.transaction
             own_id = transaction.identity.node.hex()
-            members = [member_as_json(one, transaction.designation) for one in transaction.members]
+            members = members_as_json(transaction)
         return (
             [one for one in members if one["node_id"] == own_id],
             [one for one in members if one["node_id"] != own_id],

@@ -18,11 +18,13 @@ reads the store.
     any    /admin/v1/nodes/{node_id}/...      admin       sends a request on to another node
     GET    /admin/v1/members                  admin       the members that this node knows
     DELETE /admin/v1/members/{node_id}        admin       removes a member
-    GET    /admin/v1/leader                   admin       the newest designation that the node knows
+    GET    /admin/v1/leader                   admin       the last leader that the node knows
     POST   /admin/v1/leader/move              admin       hands over; only the leader does it
     POST   /admin/v1/leader/force             admin       makes this node lead without a majority
-    GET    /admin/v1/leader/journal           admin       unacked writes of deposed leaders
-    POST   /admin/v1/issuers/{issuer}/close   admin       closes an issuer; only the leader does it
+    POST   /admin/v1/leader/rejoin            admin       changes this node to the epoch of a peer
+    GET    /admin/v1/leader/journal           admin       rows that this node lost with an epoch
+    POST   /admin/v1/leader/journal/merge     admin       writes the oldest of them again
+    POST   /admin/v1/leader/journal/forget    admin       removes rows from the journal
     GET    /admin/v1/settings                 admin       settings of the cluster; PUT changes them
     GET    /admin/v1/accounts                 admin       all accounts; POST creates one
     GET    /admin/v1/tokens                   admin       all tokens; POST creates one
@@ -59,6 +61,7 @@ from kvp2p.api.cloudflare.route_table import cloudflare_routes
 from kvp2p.api.cluster_permissions import ClusterPermissions
 from kvp2p.api.console_files import ConsoleFiles
 from kvp2p.api.endpoints import Endpoints, Handler
+from kvp2p.api.journal.routes import JournalRoutes
 from kvp2p.api.json_responses import json_response
 from kvp2p.api.metric_help import CERTIFICATE_EXPIRY
 from kvp2p.api.request_arrival import ArrivalMiddleware, IdleClock
@@ -102,6 +105,7 @@ class Api:
         self.accounts = AdminAccounts(self._permissions, node)
         self.tokens = AdminTokens(self._permissions, node)
         self.cluster = AdminCluster(self._permissions, node)
+        self.journal = JournalRoutes(self._permissions, node)
         self.authority = AdminAuthority(self._permissions, node)
         self.nodes = AdminNodes(self._permissions, self._status, str(config.directory / CA_FILE))
         self.traffic = TrafficHistory(self._permissions, lambda: self._query_node("metrics"))
@@ -126,7 +130,7 @@ class Api:
             endpoint = self.endpoints.endpoint(path, handle, *logged)
             return Route(path, endpoint, methods=["GET", method])
 
-        cluster, tokens, accounts = self.cluster, self.tokens, self.accounts
+        cluster, tokens, accounts, journal = self.cluster, self.tokens, self.accounts, self.journal
         files, relayed = ConsoleFiles(self._config), "/admin/v1/nodes/{node_id}/{route:path}"
         routes = [
             route("/", files.redirect, operation=None),
@@ -154,12 +158,13 @@ class Api:
             route("/admin/v1/leader", cluster.leader),
             route("/admin/v1/leader/move", cluster.move_leader, "POST", operations.MOVE_LEADER),
             route("/admin/v1/leader/force", cluster.force_leader, "POST", operations.FORCE_LEADER),
-            route("/admin/v1/leader/journal", cluster.journal),
+            route("/admin/v1/leader/rejoin", cluster.rejoin, "POST", operations.REJOIN),
+            route("/admin/v1/leader/journal", journal.show),
             route(
-                "/admin/v1/issuers/{issuer}/close",
-                cluster.close_issuer,
-                "POST",
-                operations.CLOSE_LOG,
+                "/admin/v1/leader/journal/merge", journal.merge, "POST", operations.MERGE_JOURNAL
+            ),
+            route(
+                "/admin/v1/leader/journal/forget", journal.forget, "POST", operations.FORGET_JOURNAL
             ),
             two_routes(
                 "/admin/v1/settings",

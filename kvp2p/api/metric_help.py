@@ -11,8 +11,6 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvp2p.limits import ISSUERS_RESERVED, VECTOR_ISSUERS_MAX
-
 CERTIFICATE_EXPIRY: Final = "kvp2p_node_certificate_expiry_timestamp_seconds"
 
 METRIC_HELP: Final = {
@@ -20,7 +18,7 @@ METRIC_HELP: Final = {
     "kvp2p_node_ready": "1 if the node has the data that its peers have, 0 if it lacks some.",
     "kvp2p_node_leads": "1 if this node is the leader. Without a leader, no node accepts writes.",
     "kvp2p_node_takes_writes": "1 if this node accepts writes now: it leads or reaches the leader.",
-    "kvp2p_node_term": "Number of the leader's term. It rises each time a node begins to lead.",
+    "kvp2p_node_term": "Number of the leader's term. It rises with each election.",
     "kvp2p_node_voters": "Nodes that elect the leader and acknowledge its writes.",
     "kvp2p_node_spare_voters": (
         "How many more voters may fail before writes stop, as this node sees it. Below 0, it"
@@ -43,6 +41,9 @@ METRIC_HELP: Final = {
     ),
     "kvp2p_node_copied_nodes": (
         "Nodes that run twice now, because someone has copied a node directory."
+    ),
+    "kvp2p_node_other_epoch_peers": (
+        "Linked members that are in another epoch. This node exchanges no data with them."
     ),
     "kvp2p_node_members": "Nodes that belong to the cluster, whether they run or not.",
     "kvp2p_node_links": "Members to which this node has a link.",
@@ -78,12 +79,12 @@ METRIC_HELP: Final = {
     "kvp2p_node_purges_total": (
         "How often this node, as the leader, has ordered the removal of deleted and expired keys."
     ),
-    "kvp2p_node_purge_blocked": (
-        "1 if deleted keys cannot be removed from the store. `kvp2p status` gives the reason."
+    "kvp2p_node_tail_entries": (
+        "Log entries on this node's disk that it does not know to be committed. The number stays"
+        " above 0 while the leader reaches no majority."
     ),
-    "kvp2p_node_issuers": (
-        "Starts of leaders that the node remembers until the next removal of deleted keys."
-        f" With {VECTOR_ISSUERS_MAX - ISSUERS_RESERVED} or more, no node can start to lead."
+    "kvp2p_node_journal_rows": (
+        "Rows that this node lost when it changed its epoch. `kvp2p leader journal` lists them."
     ),
     # --- large values
     "kvp2p_node_uploads": "Large values that clients are sending to this node.",
@@ -98,7 +99,7 @@ METRIC_HELP: Final = {
         "Bytes of large values that have arrived from peers, including repeated ones."
     ),
     # --- messages between nodes
-    "kvp2p_node_frames_dropped_total": (
+    "kvp2p_node_messages_dropped_total": (
         "Messages with new writes that were not sent, because the link was full or had ended. The"
         " peer asks for these writes later."
     ),

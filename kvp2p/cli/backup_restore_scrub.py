@@ -88,8 +88,8 @@ def restore(
     The original node must not run any more. The restored node cannot lead until it has copied the
     newer writes of another node. Otherwise these writes would be lost.
 
-    WARNING: with --lead-alone, the node leads at once. Newer writes that other nodes have may be
-    lost. Use it only if there is no other node.
+    WARNING: with --lead-alone, the node starts a new epoch and leads at once. It gets no newer
+    writes from other nodes. Use it only if there is no other node.
 
     Examples:
       kvp2p restore n1-monday.backup ./n1

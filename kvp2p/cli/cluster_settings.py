@@ -91,7 +91,7 @@ def acknowledge(
     when: Annotated[
         str | None,
         typer.Argument(
-            metavar="majority|leader|all",
+            metavar="majority|all",
             help="When to answer writes.",
             show_default=False,
         ),
@@ -100,18 +100,16 @@ def acknowledge(
     """Show or choose when a write is acknowledged.
 
     majority  when most voters have it on their disks. It survives the loss of any minority
-    leader    when the leader has it on its disk. Faster, but the writes of the last moments
-              may be lost with the leader's machine
     all       when all voters have it. While one is missing, writes are refused
 
     A single write can differ from this setting, with the HTTP header KV-Acknowledge.
 
     Examples:
       kvp2p leader acknowledge
-      kvp2p leader acknowledge leader
+      kvp2p leader acknowledge all
     """
-    if when not in (None, "majority", "leader", "all"):
-        usage(f"unknown choice {when!r}; use majority, leader or all")
+    if when not in (None, "majority", "all"):
+        usage(f"unknown choice {when!r}; use majority or all")
     settings = _settings(session, {} if when is None else {"acknowledge": when})
     if session.as_json:
         print_json(settings)

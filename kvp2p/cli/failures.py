@@ -38,7 +38,7 @@ _ADVICE: Final = {
     "not_sent": "Nothing was sent. Start the node, or use another one (--url or KVP2P_URL).",
     "namespace_not_found": "`kvp2p namespace list` shows the existing namespaces.",
     "precondition_failed": "Nothing was written. Read the key again before you retry.",
-    "outcome_unknown": "Read the key before you repeat the write: kvp2p does not repeat it.",
+    "outcome_unknown": "Wait 10 s, and check with `kvp2p get --linearizable` before you retry.",
 }
 _NOT_FOUND_CODES: Final = frozenset(
     {"key_not_found", "namespace_not_found", "token_not_found", "member_not_found"}

@@ -41,6 +41,10 @@ Key = Annotated[
 Encoded = Annotated[
     bool, typer.Option("--encoded", help="KEY is percent-encoded, as in a URL: a%20b.")
 ]
+Linearizable = Annotated[
+    bool,
+    typer.Option("--linearizable", help="Show every write that has ended. This needs the leader."),
+]
 Prefix = Annotated[str, typer.Option(help="Only keys with this prefix.", show_default=False)]
 ExpiresIn = Annotated[
     int | None,
@@ -77,6 +81,7 @@ def get(
             help="Wait until the node has this version.", metavar="VERSION", show_default=False
         ),
     ] = None,
+    linearizable: Linearizable = False,
     encoded: Encoded = False,
 ) -> None:
     """Print a value, exactly as it was stored.
@@ -85,6 +90,7 @@ def get(
       kvp2p get settings theme
       kvp2p get images logo.png > logo.png
       kvp2p get settings theme --json     value, metadata, version and expiry
+      kvp2p get locks job --linearizable  never an old value, at any node
       kvp2p get notes 'shopping list'
       kvp2p get notes --encoded shopping%20list%0A
       kvp2p get notes -- -draft           a key that starts with a dash
@@ -95,7 +101,9 @@ def get(
     kept = BytesIO()  # keeps the value if it is printed as JSON
 
     async def read(client: Client) -> Found | None:
-        async with client.open_value(namespace, key_bytes, min_version=min_version) as value:
+        async with client.open_value(
+            namespace, key_bytes, min_version=min_version, linearizable=linearizable
+        ) as value:
             if value is None:
                 return None
             is_printed = session.as_json and output is None
@@ -156,7 +164,7 @@ def put(
 ) -> None:
     """Store a value, and print its version.
 
-    The version appears when the value is on the disks of most nodes that can lead.
+    The version appears when a majority of the voters has the value on disk.
 
     Examples:
       kvp2p put settings theme dark
@@ -248,6 +256,7 @@ def list_keys(
     is_long: Annotated[
         bool, typer.Option("--long", "-l", help="Also print versions, expiry and metadata.")
     ] = False,
+    linearizable: Linearizable = False,
 ) -> None:
     """List keys in byte order, one on each line.
 
@@ -261,7 +270,9 @@ def list_keys(
     async def read(client: Client) -> KeyPage:
         at = cursor
         while True:
-            page = await client.list_keys(namespace, os.fsencode(prefix), limit, at)
+            page = await client.list_keys(
+                namespace, os.fsencode(prefix), limit, at, linearizable=linearizable
+            )
             listed.extend(page.keys)
             at = page.cursor
             if at is None or not everything:

@@ -1,20 +1,21 @@
-"""`kvp2p leader`: move the leadership, replace a lost leader, and find out what was lost.
+"""`kvp2p leader`: move the leadership, replace a lost leader, and bring a node back from another
+epoch.
 
-Most admin commands go to the leader, even if `--url` names another node. `force` goes to the node
-that shall lead. Only an operator can confirm that a node is lost for good. kvp2p itself never
-closes the log of a silent node, and never lets a node lead without a majority [I8].
+`move` goes to the leader, even if `--url` names another node. `force` and `rejoin` go to the node
+that they name. Only an operator can confirm that a node is lost for good, or that its rows may go.
+kvp2p itself never lets a node lead without a majority [I11].
 """
 
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 from time import sleep as wait
 from typing import Annotated, Any, Final
-from urllib.parse import quote
 
 import typer
 
-from kvp2p.cli.failures import REFUSED, Failure
+from kvp2p.cli.failures import REFUSED, UNKNOWN, Failure, usage
 from kvp2p.cli.nodes import (
     Node,
     ask_members,
@@ -24,10 +25,10 @@ from kvp2p.cli.nodes import (
     send_admin_command,
     session_with,
 )
-from kvp2p.cli.output import add_command, confirm, print_table, say
-from kvp2p.cli.session import Session, Yes, print_json, report, with_api_session
-from kvp2p.diagnosis.leadership_summary import possible_losses
-from kvp2p.limits import JOURNAL_WRITES_MAX
+from kvp2p.cli.output import add_command, confirm, say
+from kvp2p.cli.session import Session, Yes, report, with_api_session
+from kvp2p.diagnosis.leadership_summary import may_elect, possible_losses
+from kvp2p.diagnosis.wording import counted
 
 app = typer.Typer(
     no_args_is_help=True,
@@ -35,9 +36,10 @@ app = typer.Typer(
     rich_markup_mode=None,
 )
 
-JOURNAL_WRITES: Final = 100
 ELECTION_SECONDS: Final = 8.0  # an election takes up to 6 s
 POLL_SECONDS: Final = 0.5
+PROGRESS_SECONDS: Final = 5.0  # between two lines of progress
+STALLED_SECONDS: Final = 60.0  # without progress, a command stops waiting; guess
 
 
 @with_api_session
@@ -66,18 +68,19 @@ def force(session: Session, node: Node, yes: Yes = False) -> None:
     Use it when the leader of two nodes is lost, or two of three nodes. If they can return,
     start them instead: they then elect a leader, and nothing is lost.
 
-    The command asks all nodes what they have, and prints which writes may be lost. When a
-    lost node returns, its writes are merged, unless their keys have newer ones.
-    `kvp2p leader journal` lists them.
+    The command prints which writes may be lost. The node then fetches what the nodes that it
+    reaches have, and starts a new epoch as the only voter. These nodes follow by themselves.
+
+    Nodes of different epochs exchange no data. If a lost node returns with writes that the new
+    epoch lacks, `kvp2p leader rejoin` and `kvp2p leader journal --merge` bring them back.
 
     Examples:
       kvp2p leader force n2
       kvp2p leader force n2 --yes       in scripts
     """
-    results = _ask_after_election(session)
-    chosen = find_member(results, node)
-    for one in results:
-        if one["status"] is not None and one["status"]["leader"] and one["status"]["takes_writes"]:
+    results, chosen = _ask_after_election(session, node)
+    for one in _same_epoch(results, chosen):
+        if one["status"]["leader"] and one["status"]["takes_writes"]:
             if one is chosen:
                 raise Failure(
                     REFUSED, "bad_request", f"{one['name']} leads already, and takes writes"
@@ -96,6 +99,10 @@ def force(session: Session, node: Node, yes: Yes = False) -> None:
             f"{chosen['name']} cannot be forced to lead: {chosen['error']}",
             "Start that node, or force another one to lead.",
         )
+    say(
+        f"{chosen['name']} will fetch what the nodes that it reaches have, and start a new epoch "
+        "as the only voter. Make sure that the missing nodes do not run."
+    )
     for line in possible_losses(results, chosen):
         say(line)
     if not yes:
@@ -103,24 +110,34 @@ def force(session: Session, node: Node, yes: Yes = False) -> None:
             f"Make {chosen['name']} the leader, and accept these losses?", "nothing was changed"
         )
     began = time.monotonic()
-    send_admin_command(session_with(session, chosen), "force")
+    asked = session_with(session, chosen)
+    if not _is_confirmed(asked, "force"):
+        _wait_for(asked, chosen, "lead", lambda status: status["leader"] and status["takes_writes"])
     _report_leader(session, chosen, began)
 
 
-def _ask_after_election(session: Session) -> list[dict[str, Any]]:
-    """Return the members with their status. If most voters are there, give them time to elect
-    a leader: then no node needs to be forced to lead.
+def _same_epoch(results: list[dict[str, Any]], chosen: dict[str, Any]) -> list[dict[str, Any]]:
+    """Return the members that answer, without those in another epoch than the chosen one."""
+    answered, own = [one for one in results if one["status"]], chosen["status"]
+    return [one for one in answered if own is None or one["status"]["epoch"] == own["epoch"]]
+
+
+def _ask_after_election(session: Session, node: str) -> tuple[list[dict[str, Any]], dict[str, Any]]:
+    """Return all members with their status, and the chosen one. If most voters are there, give
+    them time to elect a leader: then no node needs to be forced to lead.
     """
     deadline = time.monotonic() + ELECTION_SECONDS
     while True:
         results = ask_members(session, members_of(session))
-        statuses = [one["status"] for one in results if one["status"] is not None]
+        chosen = find_member(results, node)
+        peers = _same_epoch(results, chosen)
         if (
-            any(status["takes_writes"] for status in statuses)
-            or all(status["spare_voters"] < 0 for status in statuses)
+            not peers
+            or any(one["status"]["takes_writes"] for one in peers)
+            or not may_elect(peers)
             or time.monotonic() > deadline
         ):
-            return results
+            return results, chosen
         wait(POLL_SECONDS)
 
 
@@ -134,85 +151,132 @@ def _report_leader(session: Session, chosen: dict[str, Any], began: float) -> No
 
 
 @with_api_session
-def journal(
+def rejoin(
     session: Session,
-    limit: Annotated[
-        int, typer.Option(help="Number of writes.", min=1, max=JOURNAL_WRITES_MAX)
-    ] = JOURNAL_WRITES,
-) -> None:
-    """List writes that a lost leader had stored, but no majority had acknowledged.
-
-    When the lost leader returns, these writes are merged. Each is kept, unless its key has a
-    newer write by then. The newest are listed first.
-
-    Their clients got the answer "outcome unknown", or had asked for an acknowledgement by the
-    leader alone. The list goes back as far as the log of the node: a day, unless the setting
-    log_age_ms says otherwise.
-
-    Example:
-      kvp2p leader journal
-    """
-    document = session.api("GET", f"/admin/v1/leader/journal?limit={limit}")
-    if session.as_json:
-        print_json(document)
-        return
-    rows = [
-        (
-            time.strftime("%Y-%m-%d %H:%M:%SZ", time.gmtime(one["time_ms"] // 1_000)),
-            one["namespace"] or one["namespace_id"][:8],
-            one["key"],
-            one["version"],
-            _result(one),
-        )
-        for one in document["writes"]
-    ]
-    if rows:
-        print_table(("TIME", "NAMESPACE", "KEY", "VERSION", "RESULT"), rows, folds="KEY")
-    else:
-        say("No such writes are in the log of this node.")
-
-
-def _result(write: dict[str, Any]) -> str:
-    if write["kept"]:
-        return "kept"
-    now = write["version_now"]
-    return "lost: the key was removed" if now is None else f"lost: replaced by {now}"
-
-
-@with_api_session
-def close_log(
-    session: Session,
-    issuer: Annotated[
-        str, typer.Argument(help="Id of the log, from `kvp2p status`.", show_default=False)
+    node: Node,
+    peer: Annotated[
+        str,
+        typer.Option(
+            "--with", metavar="NODE", help="A node of the epoch to keep.", show_default=False
+        ),
     ],
     yes: Yes = False,
 ) -> None:
-    """Close the log of a restored leader when nodes are lost for good.
+    """Bring a node back from another epoch, when `kvp2p status` recommends it.
 
-    A leader that was restored from a backup does not know the end of its old log. Any other
-    node may have more of this log. Until the leader has reached every node once, deleted and
-    expired keys keep using disk space. `kvp2p status` names the log and the missing nodes.
+    `leader force` and `restore --lead-alone` start a new epoch. Nodes of different epochs
+    exchange no data. A node that has a leader, or writes that the other epoch lacks, changes
+    its epoch only with this command.
 
-    If the missing nodes can return, start them: the log closes by itself, and nothing is
-    lost. Use this command if their disks are lost.
-
-    You may lose acknowledged writes that only the missing nodes have. If such a node returns
-    later, it drops these writes. This cannot be undone. Closing a log twice is harmless.
+    The node replaces its data with that of the other epoch, and is not ready meanwhile. It
+    keeps the rows that it loses in its journal: see `kvp2p leader journal`. Tokens that only
+    its old epoch had stop working.
 
     Example:
-      kvp2p leader close-log 9c0d11e84b57aa01
+      kvp2p leader rejoin n1 --with n2
     """
-    leader = leader_session(session)
-    if not yes:
-        confirm(
-            f"Close the log {issuer}, and give up writes that only missing nodes have?",
-            "nothing was closed",
+    chosen = find_member(members_of(session), node)
+    asked, name = session_with(session, chosen), chosen["name"]
+    before = asked.api("GET", "/admin/v1/status")
+    kept = _peer_of(before, peer)
+    other = next((one for one in before["other_epochs"] if one["node_id"] == kept["node_id"]), None)
+    if other is None:
+        raise Failure(
+            REFUSED,
+            "bad_request",
+            f"{name} has no link to {kept['name']}, or both are in the same epoch",
+            "`kvp2p status` shows the links, and says if nodes are in different epochs.",
         )
-    leader.api("POST", f"/admin/v1/issuers/{quote(issuer, safe='')}/close")
-    report(session, {"closed": issuer}, "Closed.")
+    if before["takes_writes"]:
+        say(f"The epoch of {name} takes writes. It may stop doing so when {name} leaves.")
+    if not other["has_leader"]:
+        say(f"The epoch of {kept['name']} has no leader, so it takes no writes.")
+    if other["would_lose_rows"]:
+        say(f"{name} has writes that {kept['name']} lacks. They move to the journal of {name}.")
+    if not yes:
+        confirm(f"Replace the data of {name} with that of {kept['name']}?", "nothing was changed")
+    _is_confirmed(asked, "rejoin", {"node_id": kept["node_id"]})
+    after = _wait_for(
+        asked,
+        chosen,
+        f"get the data of {kept['name']}",
+        lambda status: status["epoch"] == other["epoch"] and status["bootstrapped"],
+    )
+    rows = after["journal_rows"]
+    report(
+        session,
+        {"node_id": chosen["node_id"], "epoch": after["epoch"], "journal_rows": rows},
+        f"{name} is in the epoch of {kept['name']}, and has its data. "
+        + (
+            f"Its journal has {counted(rows, 'row')}: see `kvp2p leader journal`."
+            if rows
+            else "It has lost nothing."
+        ),
+    )
+
+
+def _peer_of(status: dict[str, Any], text: str) -> dict[str, Any]:
+    """Return a peer of a node. One that has joined another epoch may be known only by its id."""
+    members = {one["node_id"]: one for one in status["members"]}
+    for one in status["other_epochs"]:
+        members.setdefault(one["node_id"], {"node_id": one["node_id"], "name": one["node_id"][:8]})
+    peer = find_member(list(members.values()), text)
+    if peer["node_id"] == status["node_id"]:
+        usage(f"--with must name a node of another epoch, not {text} itself")
+    return peer
+
+
+def _is_confirmed(session: Session, command: str, document: object = None) -> bool:
+    """Send an admin command. Return False if the node has not finished it in time."""
+    try:
+        session.api("POST", f"/admin/v1/leader/{command}", document)
+    except Failure as failure:
+        if failure.status != UNKNOWN or isinstance(failure.__cause__, KeyboardInterrupt):
+            raise
+        return False
+    return True
+
+
+def _wait_for(
+    session: Session, member: dict[str, Any], goal: str, is_done: Callable[[dict[str, Any]], bool]
+) -> dict[str, Any]:
+    """Return the status of a member as soon as it `is_done`, and print its progress meanwhile.
+
+    Raises Failure if its data has stopped changing, or if it does not answer.
+    """
+    name, progress, problem = member["name"], None, "it makes no progress"
+    changed_at = printed_at = time.monotonic()
+    while time.monotonic() - changed_at < STALLED_SECONDS:
+        try:
+            status: dict[str, Any] = session.api("GET", "/admin/v1/status")
+        except Failure as failure:
+            problem = failure.message
+            if failure.code in ("unauthorized", "interrupted"):
+                break
+        else:
+            if is_done(status):
+                return status
+            seen = [status[field] for field in ("state_hash", "last", "journal_rows")]
+            if seen != progress:
+                progress, changed_at = seen, time.monotonic()
+            if time.monotonic() - printed_at >= PROGRESS_SECONDS:
+                printed_at, keys = (
+                    time.monotonic(),
+                    sum(one["keys"] for one in status["namespaces"]),
+                )
+                say(
+                    f"Waiting for {name} to {goal}. It has {counted(keys, 'key')}, and "
+                    f"{counted(status['journal_rows'], 'row')} in its journal."
+                )
+        wait(POLL_SECONDS)
+    raise Failure(
+        UNKNOWN,
+        "outcome_unknown",
+        f"stopped waiting for {name} to {goal}: {problem}",
+        f"{name} may still finish. `kvp2p status` shows its state; use a token of its new epoch.",
+    )
 
 
 add_command(app, "move", move)
 add_command(app, "force", force)
-add_command(app, "journal", journal, only_reads=True)
-add_command(app, "close-log", close_log)
+add_command(app, "rejoin", rejoin)

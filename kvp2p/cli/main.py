@@ -32,6 +32,7 @@ from kvp2p.cli import (
     history_restore_key,
     import_file,
     init_serve_config,
+    journal,
     leader,
     members,
     namespaces,
@@ -79,6 +80,7 @@ add_command(app, "export", export.export, only_reads=True)
 app.add_typer(namespaces.app, name="namespace")
 app.add_typer(accounts.app, name="account")
 app.add_typer(tokens.app, name="token")
+journal.add_commands(leader.app)
 cluster_settings.add_commands(leader.app)
 app.add_typer(leader.app, name="leader")
 app.add_typer(members.app, name="member")

@@ -93,7 +93,7 @@ def send_admin_command(session: Session, path: str, document: object = None) -> 
             UNKNOWN,
             failure.code,
             "the node did not answer in time, so the leader may have changed or not",
-            "`kvp2p status` shows which node leads.",
+            "`kvp2p status` shows which node leads. If none does, it says what to do.",
         ) from failure
 
 

@@ -63,10 +63,16 @@ def columns_shown() -> int | None:
     return shutil.get_terminal_size().columns if sys.stdout.isatty() else None
 
 
-def print_table(columns: Sequence[str], rows: Iterable[Sequence[str]], *, folds: str) -> None:
-    """Print a table. On a narrow terminal, the text in the column `folds` is wrapped."""
+def print_table(
+    columns: Sequence[str], rows: Iterable[Sequence[str]], *, folds: str, has_header: bool = True
+) -> None:
+    """Print a table. On a narrow terminal, the text in the column `folds` is wrapped.
+
+    Without `has_header`, the rows continue an earlier table. A terminal shows the header anyway,
+    because the widths of the columns may differ.
+    """
     if not sys.stdout.isatty():
-        for row in (columns, *rows):
+        for row in (columns, *rows) if has_header else rows:
             sys.stdout.write("\t".join(map(shown, row)) + "\n")
         return
     from rich.console import Console

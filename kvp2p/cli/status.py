@@ -34,12 +34,12 @@ _EXIT_CODES: Final = {
 def status(session: Session) -> None:
     """Show all nodes, and what is wrong with the cluster.
 
-    ROLE    the leader, a voter that may become the leader, or a non-voter
-    LINKS   connected nodes / other nodes
-    LAG     how far the node is behind the leader
-    SKEW    difference between the node's clock and the leader's
-    VECTOR  number of logs, and the last digits of the newest position
-    H       hash of all data. Nodes with the same VECTOR must have the same H
+    ROLE      the leader, a voter that may become the leader, or a non-voter
+    LINKS     connected nodes / other nodes
+    LAG       how far the node is behind the leader
+    SKEW      difference between the node's clock and the leader's
+    POSITION  term and last digits of the last write that the node has applied
+    H         hash of all data. Nodes at the same position must have the same H
 
     Problems are explained below the table. --json prints all fields.
 

@@ -34,7 +34,7 @@ from .outcomes import (
     read_failure,
     written,
 )
-from .request import Headers, put_headers
+from .request import LINEARIZABLE, Headers, put_headers
 from .response import Response
 from .streaming import StreamedValue, streamed_get, streamed_put
 
@@ -48,8 +48,8 @@ class ClientConfig:
     `reconnect` is called: reads on it raise `NotSent`, and writes end as `Refused`.
     read_attempts_max: how often the client sends a read before it raises the failure. Values above
     1 need `reconnects`.
-    acknowledge: when the cluster acknowledges the writes of this client: "majority", "leader" or
-    "all" (the header KV-Acknowledge). None means the setting of the cluster.
+    acknowledge: when the cluster acknowledges the writes of this client: "majority" or "all" (the
+    header KV-Acknowledge). None means the setting of the cluster.
     """
 
     connections: int = 1
@@ -98,14 +98,21 @@ class Client:
                 connection.close()
 
     async def get(
-        self, namespace: str, key: bytes | str, *, min_version: str | None = None
+        self,
+        namespace: str,
+        key: bytes | str,
+        *,
+        min_version: str | None = None,
+        linearizable: bool = False,
     ) -> Found | None:
         """Return the value of a key, or None if the key does not exist.
 
-        With `min_version`, the node first waits until it has that version. Raises
-        `ReadUnavailable` if this takes too long.
+        With `min_version`, the node first waits until it has that version. With `linearizable`, it
+        waits until it has every write that ended before this call. Raises `ReadUnavailable` if
+        this takes too long.
         """
-        return _found(await self._read(_get(self._key_path(namespace, key), min_version)))
+        request = _get(self._key_path(namespace, key), min_version, linearizable=linearizable)
+        return _found(await self._read(request))
 
     async def get_many(
         self, namespace: str, keys: Sequence[bytes | str], *, min_version: str | None = None
@@ -208,15 +215,20 @@ class Client:
 
     @asynccontextmanager
     async def open_value(
-        self, namespace: str, key: bytes | str, *, min_version: str | None = None
+        self,
+        namespace: str,
+        key: bytes | str,
+        *,
+        min_version: str | None = None,
+        linearizable: bool = False,
     ) -> AsyncIterator[StreamedValue | None]:
         """Open a value, to read it part by part over a separate connection. Yields None if the key
         does not exist.
 
         `next_part` raises `ConnectionLost` if the node closes the connection before the end of the
-        value. `min_version` works as in `get`.
+        value. `min_version` and `linearizable` work as in `get`.
         """
-        request = _get(self._key_path(namespace, key), min_version)
+        request = _get(self._key_path(namespace, key), min_version, linearizable=linearizable)
         reading = streamed_get(
             self._data_url, self._token, request.target, request.headers, self._config.connection
         )
@@ -249,17 +261,19 @@ class Client:
         prefix: bytes | str = b"",
         limit: int = 1000,
         cursor: str | None = None,
+        *,
+        linearizable: bool = False,
     ) -> KeyPage:
         """Return one page: up to `limit` keys that start with `prefix`.
 
-        For the next page, pass the `cursor` of the previous page.
+        For the next page, pass the `cursor` of the previous page. `linearizable` works as in `get`.
         """
         target = self._namespace_path(namespace) + b"?limit=%d" % limit
         if prefix:
             target += b"&prefix=" + _quoted(prefix, safe="")
         if cursor is not None:
             target += b"&cursor=" + _quoted(cursor, safe="")
-        return key_page(await self._read_json(target))
+        return key_page(await self._read_json(_get(target, None, linearizable=linearizable)))
 
     async def create_namespace(self, title: str) -> Namespace | Refused | Unknown:
         """Create a namespace, or return the existing one with this title."""
@@ -271,7 +285,7 @@ class Client:
 
     async def list_namespaces(self) -> tuple[Namespace, ...]:
         """Return all namespaces that the token may see."""
-        document = await self._read_json(b"/v1")
+        document = await self._read_json(Request(b"GET", b"/v1"))
         return tuple(Namespace(item["id"], item["title"]) for item in document["namespaces"])
 
     def _namespace_path(self, namespace: str) -> bytes:
@@ -322,8 +336,8 @@ class Client:
                 continue  # safe to repeat: a read changes nothing
         return await (await self._connection()).request(*request)
 
-    async def _read_json(self, target: bytes) -> Any:
-        response = await self._read(Request(b"GET", target))
+    async def _read_json(self, request: Request) -> Any:
+        response = await self._read(request)
         if response.status != 200:
             raise read_failure(response)
         return json.loads(response.body)
@@ -365,12 +379,11 @@ def _quoted(text: bytes | str, *, safe: str) -> bytes:
     )
 
 
-def _get(target: bytes, min_version: str | None) -> Request:
-    return Request(
-        b"GET",
-        target,
-        () if min_version is None else ((b"KV-Min-Version", min_version.encode("ascii")),),
-    )
+def _get(target: bytes, min_version: str | None, *, linearizable: bool = False) -> Request:
+    headers = LINEARIZABLE if linearizable else ()
+    if min_version is not None:
+        headers += ((b"KV-Min-Version", min_version.encode("ascii")),)
+    return Request(b"GET", target, headers)
 
 
 def _found(response: Response) -> Found | None:

@@ -18,7 +18,7 @@ from .response import Response
 
 @dataclass(frozen=True, slots=True)
 class Acked:
-    """The write is on the disks of most voters, or of those that it asked for.
+    """The write is committed: a majority of the voters has it on disk, or all if it asked for that.
 
     `version` (40 hex digits) can be passed as `if_match` or `min_version`. Some responses have no
     version; then it is "". `is_visible` is false if reads from this node do not show the write yet
@@ -43,10 +43,15 @@ class Refused:
 
 @dataclass(frozen=True, slots=True)
 class Unknown:
-    """The write was sent, but may or may not have been applied. The client does not repeat it."""
+    """The write was sent, but may or may not have been applied. The client does not repeat it.
+
+    `is_settled` is true after the 504 of a node: a linearizable read now shows the final outcome.
+    Otherwise the write may still be applied until its deadline.
+    """
 
     outcome: ClassVar[str] = "unknown"
     reason: str
+    is_settled: bool = field(default=False, compare=False)
 
 
 WriteOutcome = Acked | Refused | Unknown
@@ -155,7 +160,8 @@ def failed_write(result: Response | ConnectionLost) -> Refused | Unknown:
     # proxy that had already forwarded the write.
     is_certain = applied == "no" or (applied == "" and 400 <= status < 500)
     if status == 504 or not is_certain:
-        return Unknown(f"{status} {error['code']}: {error['message']}")
+        reason = f"{status} {error['code']}: {error['message']}"
+        return Unknown(reason, is_settled=status == 504 and applied == "unknown")
     return Refused(status, error["code"], error["message"], _retry_after_s(result))
 
 

@@ -21,6 +21,7 @@ from kvp2p.tls.contexts import client_context
 from .failures import NotSent
 
 Headers = tuple[tuple[bytes, bytes], ...]
+LINEARIZABLE: Headers = ((b"KV-Consistency", b"linearizable"),)
 
 _FORBIDDEN_IN_TARGET = re.compile(rb"[\x00-\x20\x7f]")
 _FORBIDDEN_IN_HEADER = re.compile(rb"[\x00\r\n]")

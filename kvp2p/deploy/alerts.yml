@@ -66,15 +66,26 @@ groups:
             A node directory was copied, or a backup was restored beside the original.
             `kvp2p status` names both addresses. Stop one of the two.
 
-      - alert: Kvp2pPurgeBlocked
-        expr: max by (job) (kvp2p_node_purge_blocked) == 1
-        for: 6h
+      - alert: Kvp2pEpochsDiffer
+        expr: max by (job) (kvp2p_node_other_epoch_peers) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Nodes of {{ $labels.job }} are in different epochs, and exchange no data"
+          description: >-
+            Clients may see different data at different nodes. A node was forced to lead, or a
+            backup was restored. `kvp2p status` says which node leads in which epoch. Bring the
+            others back with `kvp2p leader rejoin NODE --with NODE`.
+
+      - alert: Kvp2pJournalHasRows
+        expr: kvp2p_node_journal_rows > 0
+        for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.job }} cannot remove deleted keys"
+          summary: "{{ $labels.instance }} has lost writes when it changed its epoch"
           description: >-
-            Deleted keys keep using disk space. `kvp2p status` gives the reason. Most often, a
-            lost node must be started, or removed with `kvp2p member remove NODE`.
+            `kvp2p leader journal` lists them. Write them again with `--merge`, or drop them with
+            `--discard`. Merge soon: later, deletes are forgotten, and rows are too old to judge.
 
       - alert: Kvp2pNotScraped
         expr: absent(up{job=~"kvp2p.*"})

@@ -11,6 +11,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
+from kvp2p.diagnosis.epoch_summary import epochs_of
 from kvp2p.diagnosis.wording import listed
 
 
@@ -30,34 +31,18 @@ def describe_leadership(
     """
     if not answered:
         return
-    # A leader that takes writes knows best. Without one, use the node that reaches most voters.
-    best = max(
-        answered,
-        key=lambda one: (
-            one["status"]["leader"] and one["status"]["takes_writes"],
-            one["status"]["takes_writes"],
-            one["status"]["spare_voters"],
-        ),
-    )
-    status = best["status"]
-    voters = [names.get(node, node[:8]) for node in status["voters"]]
-    leader = names.get(status["leader_node_id"] or "", "an unknown node")
-    spare = status["spare_voters"]
-    if status["takes_writes"]:
+    main = epochs_of(answered)[0]
+    # A leader that takes writes knows best.
+    best = max(main.answered, key=_knowledge_of_leader, default=None)
+    if best is not None and best["status"]["takes_writes"]:
+        status = best["status"]
+        voters = [names.get(node, node[:8]) for node in status["voters"]]
+        leader = names.get(status["leader_node_id"] or "", "an unknown node")
         linked = {member["node_id"] for member in status["members"] if member["linked"]}
         missing = [names.get(node, node[:8]) for node in status["voters"] if node not in linked]
-        yield _what_writes_survive(leader, voters, missing, spare, len(names))
-    elif spare < 0 and len(voters) == 1:
-        yield (
-            f"No node can lead without {voters[0]}, the only voter. Start it. If it is "
-            f"lost for good, run `kvp2p leader force {best['name']}`."
-        )
-    elif spare < 0:
-        yield (
-            "No node can lead, because too few voters can vote. The voters are "
-            f"{listed(voters)}. Start the missing ones. If they are lost for good, or were "
-            f"restored from a backup, run `kvp2p leader force {best['name']}`."
-        )
+        yield _what_writes_survive(leader, voters, missing, status["spare_voters"], len(names))
+    elif main.answered and not main.has_leader:
+        yield from _why_no_node_leads(main.answered, names)
     refusals: defaultdict[str, list[str]] = defaultdict(list)
     for one in answered:
         refusal = one["status"]["write_refusal"]
@@ -66,6 +51,56 @@ def describe_leadership(
     for refusal, refusing in refusals.items():
         verb = "takes" if len(refusing) == 1 else "take"
         yield f"{listed(refusing)} {verb} no writes: {refusal}."
+
+
+def _knowledge_of_leader(one: Mapping[str, Any]) -> tuple[bool, bool, int]:
+    status = one["status"]
+    return status["takes_writes"], status["leader"], status["spare_voters"]
+
+
+def may_elect(members: Sequence[Mapping[str, Any]]) -> bool:
+    """Return whether a node reaches a majority of the voters. All `members` have one epoch."""
+    # The node with the newest log knows the voters best. They may have changed in its tail.
+    voters = _newest(members)["status"]["voters"]
+    statuses = [one["status"] for one in members]
+    return any(
+        one["takes_writes"] or (one["voters"] == voters and one["spare_voters"] >= 0)
+        for one in statuses
+    )
+
+
+def _newest(members: Sequence[Mapping[str, Any]]) -> Mapping[str, Any]:
+    return max(members, key=lambda one: (one["status"]["bootstrapped"], one["status"]["last"]))
+
+
+def _why_no_node_leads(
+    members: Sequence[Mapping[str, Any]], names: Mapping[str, str]
+) -> Iterator[str]:
+    """Yield what the operator must do, unless the voters can elect a leader by themselves."""
+    newest = _newest(members)
+    status, force = newest["status"], f"run `kvp2p leader force {newest['name']}`"
+    if may_elect(members) or not status["voters"]:
+        return
+    voters = [names.get(node, node[:8]) for node in status["voters"]]
+    restored = [one["name"] for one in members if one["status"]["restored"]]
+    if len(voters) == 1 and restored == voters:
+        yield (
+            f"{voters[0]} is the only voter, but its data directory was restored or copied. It "
+            f"leads when it reaches another node. If all others are lost for good, {force}."
+        )
+    elif len(voters) == 1:
+        yield (
+            f"No node can lead without {voters[0]}, the only voter. Start it. If it is "
+            f"lost for good, {force}."
+        )
+    else:
+        successors = [names.get(node, node[:8]) for node in status["next_voters"] or ()]
+        change = f", during a change to {listed(successors)}" if successors else ""
+        yield (
+            "No node can lead, because too few voters can vote. The voters are "
+            f"{listed(voters)}{change}. Start the missing ones. If they are lost for good, or were "
+            f"restored from a backup, {force}."
+        )
 
 
 def _what_writes_survive(
@@ -86,20 +121,24 @@ def _what_writes_survive(
 
 
 def possible_losses(results: Sequence[dict[str, Any]], chosen: dict[str, Any]) -> Iterator[str]:
-    """Yield a line for each node that may have writes that the chosen node lacks."""
-    purged = chosen["status"]["purge"]["gc_horizon"][8:24]  # the stamp of the GC horizon
-    held = chosen["status"]["vector"]
+    """Yield what may be lost if the chosen node is forced to lead, and what it fetches first."""
+    name, own = chosen["name"], chosen["status"]
+    linked = {member["node_id"] for member in own["members"] if member["linked"]}
     for one in results:
-        if one["status"] is None:
+        other, status = one["name"], one["status"]
+        if status is None:
             yield (
-                f"{one['name']} ({one['node_id'][:8]}) does not answer. "
-                f"Writes that only {one['name']} has may be lost."
+                f"{other} ({one['node_id'][:8]}) does not answer. "
+                f"Writes that only {other} has may be lost."
             )
-        elif any(
-            stamp > max(held.get(issuer, ""), purged)
-            for issuer, stamp in one["status"]["vector"].items()
-        ):
+        elif status["epoch"] != own["epoch"]:
+            yield f"{other} is in another epoch, so {name} gets no writes from it."
+        elif status["last"] <= own["last"]:
+            continue
+        elif one["node_id"] in linked:
+            yield f"{other} has writes that {name} lacks. {name} fetches them first."
+        else:
             yield (
-                f"{one['name']} has writes that {chosen['name']} lacks. Wait until "
-                f"{chosen['name']} has them, or force {one['name']} to lead instead."
+                f"{other} has writes that {name} lacks, and {name} has no link to it. "
+                f"Repair the link, or force {other} to lead instead."
             )

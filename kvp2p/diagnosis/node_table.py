@@ -11,14 +11,7 @@ from typing import Any, Final
 from kvp2p.diagnosis.member_statuses import ANOTHER
 from kvp2p.diagnosis.missing_links import show_links
 
-COLUMNS: Final = ("NODE", "ID", "ROLE", "READY", "LINKS", "LAG", "SKEW", "KEYS", "VECTOR", "H")
-
-# What the column ROLE shows for a node that is becoming the leader. The keys are values of `role`.
-_DESIGNATED: Final = {
-    "hearing": "preparing",
-    "catching_up": "catching up",
-    "taking_over": "taking over",
-}
+COLUMNS: Final = ("NODE", "ID", "ROLE", "READY", "LINKS", "LAG", "SKEW", "KEYS", "POSITION", "H")
 
 
 def row_of(one: dict[str, Any]) -> tuple[str, ...]:
@@ -43,7 +36,7 @@ def row_of(one: dict[str, Any]) -> tuple[str, ...]:
         _milliseconds(node_status.get("lag_ms")),
         _milliseconds(node_status.get("skew_ms")),
         str(keys),
-        _vector(node_status.get("vector") or {}),
+        _position(node_status["position"]),
         (node_status.get("state_hash") or "-")[:8],
     )
 
@@ -51,16 +44,16 @@ def row_of(one: dict[str, Any]) -> tuple[str, ...]:
 def _role(node_status: dict[str, Any]) -> str:
     if node_status["leader"]:
         return "leader"
-    is_voter = node_status["node_id"] in node_status["voters"]
-    return _DESIGNATED.get(node_status["role"], "voter" if is_voter else "non-voter")
+    if node_status["role"] == "candidate":
+        return "candidate"
+    return "voter" if node_status["node_id"] in node_status["voters"] else "non-voter"
 
 
 def _milliseconds(value: object) -> str:
     return f"{value} ms" if isinstance(value, int | float) else "-"
 
 
-def _vector(vector: dict[str, str]) -> str:
-    if not vector:
-        return "-"
-    # Show only the last digits, because the first digits hardly change.
-    return f"{len(vector)}@{max(vector.values())[-8:]}"
+def _position(position: str) -> str:
+    term, stamp = int(position[:8], 16), position[8:24]
+    # Show only the last digits of the stamp, because the first digits hardly change.
+    return f"{term}:{stamp[-8:]}" if term else "-"

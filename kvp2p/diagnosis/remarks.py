@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from enum import StrEnum
 from typing import Any, Final, NamedTuple
 
+from kvp2p.diagnosis.epoch_summary import describe_epochs, describe_journals, epochs_of
 from kvp2p.diagnosis.leadership_summary import are_writes_possible, describe_leadership
 from kvp2p.diagnosis.member_statuses import ANOTHER
 from kvp2p.diagnosis.missing_links import cuts
@@ -59,7 +60,8 @@ def state_of(results: list[dict[str, Any]]) -> State:
         and not one["status"].get("encryption", {}).get("problem")
         for one in answered
     )
-    return State.WELL if are_well and not _are_different(_hashes(answered)) else State.NOT_WELL
+    are_one = len(epochs_of(answered)) == 1 and not _are_different(_hashes(answered))
+    return State.WELL if are_well and are_one else State.NOT_WELL
 
 
 def remarks_about(results: list[dict[str, Any]]) -> Iterator[Remark]:
@@ -78,11 +80,13 @@ def remarks_about(results: list[dict[str, Any]]) -> Iterator[Remark]:
     yield from map(
         Remark, (*copied.values(), *map(_unseen, unseen), *_namesakes(results), *missing)
     )
+    yield from map(Remark, describe_epochs(answered, names))
     are_writes_at_risk = any(_are_writes_at_risk(one["status"]) for one in answered)
     for line in describe_leadership(answered, names):
         yield Remark(line, is_problem=are_writes_at_risk)
     for one in originals:
-        yield from map(Remark, _remarks_of(one["name"], one["status"], names))
+        yield from map(Remark, _remarks_of(one["name"], one["status"]))
+    yield from map(Remark, describe_journals(answered))
     yield from _disk_encryption(answered)
     yield from map(_fact, _next_expiry(answered))
     if answered and not are_writes_possible(answered):
@@ -193,25 +197,10 @@ def _namesakes(results: list[dict[str, Any]]) -> Iterator[str]:
             yield f"{len(same)} nodes have the name {name}: {', '.join(sorted(same))}."
 
 
-def _remarks_of(name: str, node_status: dict[str, Any], names: dict[str, str]) -> Iterator[str]:
+def _remarks_of(name: str, node_status: dict[str, Any]) -> Iterator[str]:
     """Yield a line for each problem of a node."""
-    for lack in node_status.get("lacks", ()):
-        yield (
-            f"{name} cannot lead yet: it has the log {lack['issuer']} only up to {lack['held']}, "
-            f"but {names.get(lack['from'], lack['from'])} has it up to {lack['wanted']}."
-        )
     if node_status.get("waiting"):
         yield f"{name} is to become the leader, but is {node_status['waiting']}."
-    purge = node_status.get("purge") or {}
-    if purge.get("blocked_by") and purge["tombstones"]:
-        blocker = names.get(purge["blocked_by"], purge["blocked_by"])
-        other = "" if blocker == name else f"it needs the voter {blocker}, and "
-        yield (
-            f"{name} cannot free the space of {purge['tombstones']} deleted keys: "
-            f"{other}{purge['blocked_why']}."
-        )
-    for log in purge.get("open_logs", ()):
-        yield from _open_log(name, log, purge["tombstones"], names)
     yield from _traffic_encryption(name, node_status)
     if node_status.get("ready") and node_status.get("ready_reason"):
         yield f"{name}: {node_status['ready_reason']}."
@@ -219,12 +208,7 @@ def _remarks_of(name: str, node_status: dict[str, Any], names: dict[str, str]) -
         yield f"{name}: {node_status['audit_log']}."
     if node_status.get("disk_full"):
         yield f"The disk of {name} is full: {node_status['disk_full']}"
-    if node_status.get("waits_for_snapshot"):
-        yield (
-            f"{name} cannot catch up: the node that it was copying data from is gone. Start that "
-            f"node again. If it is lost for good, replace {name} by a new node."
-        )
-    elif not (node_status.get("ready") or node_status.get("disk_full")):
+    if not (node_status.get("ready") or node_status.get("disk_full")):
         yield f"{name} is not ready: {node_status.get('ready_reason')}."
     if node_status.get("pending_values"):
         yield (
@@ -250,35 +234,21 @@ def _traffic_encryption(name: str, node_status: dict[str, Any]) -> Iterator[str]
         )
 
 
-def _open_log(
-    name: str, log: dict[str, Any], tombstones: int, names: dict[str, str]
-) -> Iterator[str]:
-    """Yield two lines: why an open log keeps the leader from purging, and what to do about it."""
-    # Include the ids: a new node may have the same name as the missing one.
-    unheard = ", ".join(f"{names.get(node, 'a node')} ({node[:8]})" for node in log["unheard"])
-    yield (
-        f"{name} cannot free the space of {tombstones} deleted keys: the end of the log "
-        f"{log['issuer']} is unknown"
-        + (f". These nodes may know it, but are missing: {unheard}." if unheard else ".")
-    )
-    yield (
-        f"{'If they are lost for good' if unheard else 'If no node writes to it any more'}, run "
-        f"`kvp2p leader close-log {log['issuer']}`. Its --help explains what may be lost."
-    )
-
-
-def _hashes(answered: list[dict[str, Any]]) -> dict[str, set[str]]:
-    """Return the state hashes of the nodes, by their vectors."""
-    hashes: dict[str, set[str]] = {}
+def _hashes(answered: list[dict[str, Any]]) -> dict[tuple[str, str], set[str]]:
+    """Return the state hashes of the nodes, by their epochs and positions."""
+    hashes: dict[tuple[str, str], set[str]] = {}
     for one in answered:
-        vector = repr(sorted(one["status"]["vector"].items()))
-        hashes.setdefault(vector, set()).add(one["status"]["state_hash"])
+        status = one["status"]
+        # The rows of a node that is catching up are not those of any position.
+        is_covered = status["bootstrapped"] and not status["uncovered"]
+        place = (status["epoch"], status["position"] if is_covered else one["node_id"])
+        hashes.setdefault(place, set()).add(status["state_hash"])
     return hashes
 
 
-def _are_different(hashes: dict[str, set[str]]) -> bool:
-    """Return whether nodes with the same vector have different data."""
-    return any(len(same_vector) > 1 for same_vector in hashes.values())
+def _are_different(hashes: dict[tuple[str, str], set[str]]) -> bool:
+    """Return whether nodes at the same position have different data."""
+    return any(len(same_position) > 1 for same_position in hashes.values())
 
 
 def _comparison(answered: list[dict[str, Any]], *, are_all: bool) -> Iterator[Remark]:
@@ -286,8 +256,10 @@ def _comparison(answered: list[dict[str, Any]], *, are_all: bool) -> Iterator[Re
     hashes = _hashes(answered)
     if _are_different(hashes):
         yield Remark(
-            "Nodes with the same VECTOR have a different H: their data differs. This is a bug."
+            "Nodes at the same POSITION have a different H: their data differs. This is a bug."
         )
+    elif len(epochs_of(answered)) > 1:
+        return
     elif len(hashes) > 1:
         yield _fact("The nodes are not equal at this moment. LAG shows which ones are behind.")
     elif (

@@ -2,7 +2,7 @@
 
 Decides: which lists are rejected before anything is sent. Each operation has the limits and errors
 of a single write.
-Keeps true: I9. The write fits into one frame, so every node applies it in one transaction.
+Keeps true: I9. The write fits into one log entry, so every node applies it in one transaction.
 In and out: the body in, operations out. Raises RequestError, which names the invalid operation.
 """
 

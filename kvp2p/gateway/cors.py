@@ -25,8 +25,8 @@ _ALLOWED: Final = (
 _PREFLIGHT: Final = (
     b"Access-Control-Allow-Methods: GET, HEAD, PUT, POST, DELETE\r\n"
     b"Access-Control-Allow-Headers: Authorization, Cache-Control, Content-Type, If-Match, "
-    b"If-None-Match, Last-Event-ID, KV-Acknowledge, KV-Expires-At, KV-Expires-In, KV-Metadata, "
-    b"KV-Min-Version, KV-Wait\r\nAccess-Control-Max-Age: 600\r\n"
+    b"If-None-Match, Last-Event-ID, KV-Acknowledge, KV-Consistency, KV-Expires-At, KV-Expires-In, "
+    b"KV-Metadata, KV-Min-Version, KV-Wait\r\nAccess-Control-Max-Age: 600\r\n"
 )
 _PORT: Final = re.compile(rb":\d+\Z")
 

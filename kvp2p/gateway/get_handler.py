@@ -1,8 +1,8 @@
 """Answers GET and HEAD requests of the native API, from the store of this machine.
 
 Keeps true: reads work without the node process. A read asks the node only when it must wait for its
-KV-Min-Version (`read_router.py`).
-[I9] A list reads a limited number of rows (`Replica.list`).
+KV-Min-Version, or is linearizable (`read_router.py`).
+[I9] A list reads a limited number of rows (`list_pages.py`).
 In and out: target and headers of a request in, a response out. Raises RequestError and StoreError.
 """
 
@@ -19,12 +19,19 @@ from kvp2p.core.data.entry import (
     row_value_at,
     row_version,
 )
-from kvp2p.core.data.messages import RowKey
+from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.system_rows import Permission
 from kvp2p.errors import RequestError
 from kvp2p.gateway.current_view import CurrentView
 from kvp2p.gateway.header_fields import HeaderFields
-from kvp2p.gateway.request_target import Target, limit_of, parse_query, prefix_of, reject_query
+from kvp2p.gateway.request_target import (
+    Route,
+    Target,
+    limit_of,
+    parse_query,
+    prefix_of,
+    reject_query,
+)
 from kvp2p.gateway.responses import (
     HEADS,
     error_response,
@@ -39,9 +46,9 @@ from kvp2p.http.metadata import ascii_metadata
 from kvp2p.http.path_decoding import decode_key
 from kvp2p.http.token_check import TokenChecker
 from kvp2p.http.value_stream import ValueStream
-from kvp2p.ids import Version
-from kvp2p.limits import KEY_BYTES_MAX, LIST_KEYS_MAX
-from kvp2p.store.list_pages import ListedKey, metadata_of
+from kvp2p.ids import VERSION_ZERO, Version
+from kvp2p.limits import KEY_BYTES_MAX, LIST_KEYS_MAX, PENDING_VERSIONS_MAX
+from kvp2p.store.list_pages import ListedKey, metadata_of, page_of
 from kvp2p.store.replica_reader import View
 
 _LIST_PARAMETERS: Final = frozenset({b"prefix", b"limit", b"cursor", b"delimiter"})
@@ -148,7 +155,14 @@ class GetHandler:
         prefix, delimiter = prefix_of(query), query.get(b"delimiter", b"")
         cursor = query.get(b"cursor", b"").decode("utf-8", "replace") or None
         replica = self._current_view.replica
-        page = replica.list(namespace, prefix, limit_of(query, LIST_KEYS_MAX), cursor, delimiter)
+        limit = limit_of(query, LIST_KEYS_MAX)
+        if fields.is_linearizable():
+            # `Replica.list` is faster, but opens a transaction that `why_incomplete` has not seen.
+            page = page_of(
+                view.transaction, namespace, prefix, limit, cursor, replica.now, delimiter
+            )
+        else:
+            page = replica.list(namespace, prefix, limit, cursor, delimiter)
         end = b"" if page.cursor is None else b',"cursor":"%b"' % page.cursor.encode("ascii")
         if delimiter:
             prefixes = [one.decode("utf-8", "replace") for one in page.prefixes]
@@ -172,9 +186,29 @@ class GetHandler:
             json.dumps({"namespaces": listed}, separators=(",", ":")).encode("ascii")
         )
 
+    def require_token(self, fields: HeaderFields) -> None:
+        """Raise RequestError unless a request has a valid token."""
+        self._token_checker.token(self._current_view.open(), fields.authorization)
+
+    def why_incomplete(self, target: Target, fields: HeaderFields) -> str:
+        """Return why the view may show a read some writes without the earlier ones, or else ""."""
+        view, checker = self._current_view.open(), self._token_checker
+        transaction = view.transaction
+        if not transaction.bootstrapped or transaction.uncovered != VERSION_ZERO:
+            return "it is still catching up with the log"
+        if target.route is not Route.NAMESPACE:
+            return ""
+        namespace = checker.authorize(view, fields.authorization, target.namespace, Permission.READ)
+        prefix = prefix_of(parse_query(target.query, _LIST_PARAMETERS))
+        for count, row in enumerate(transaction.pending_rows()):
+            is_listed = row.namespace == namespace and row.key.startswith(prefix)
+            if is_listed or count == PENDING_VERSIONS_MAX:
+                return "it is still receiving a large value that the list may contain"
+        return ""
+
     def has_version(self, version: Version) -> bool:
         """Return whether readers at this node see the write with this version, and all earlier
-        writes of the same issuer [I3].
+        writes [I3].
         """
         return self._current_view.open().has_all_chunks(version)
 

@@ -34,7 +34,7 @@ _KNOWN: Final = frozenset(
     b"host authorization content-length transfer-encoding expect connection"
     b" if-match if-none-match kv-metadata kv-min-version kv-expires-in kv-expires-at"
     b" kv-acknowledge x-kv-namespace cf-kv-metadata mf-url mf-header-cf-kv-metadata"
-    b" kv-wait last-event-id origin".split()
+    b" kv-consistency kv-wait last-event-id origin".split()
 )
 # These headers are lists (RFC 9110). If one is repeated, its values are added to the list.
 _LISTS: Final = frozenset({b"connection", b"if-none-match", b"if-match"})
@@ -139,6 +139,24 @@ class HeaderFields:
             )
         return version
 
+    def is_linearizable(self) -> bool:
+        """Return whether KV-Consistency asks for a linearizable read. Raises RequestError."""
+        value = self.values.get(b"kv-consistency", b"local")
+        if value not in (b"local", b"linearizable"):
+            text = value[:40].decode("ascii", "backslashreplace")
+            raise RequestError(
+                "bad_request", f"KV-Consistency must be local or linearizable, not {text!r}"
+            )
+        return value == b"linearizable"
+
+    def require_local(self, what: str) -> None:
+        """Raise RequestError if a request that cannot be linearizable asks for it."""
+        if self.is_linearizable():
+            raise RequestError(
+                "bad_request",
+                f"{what} cannot be linearizable; send KV-Consistency with a plain GET under /v1",
+            )
+
     def wait(self) -> tuple[int, Version | None] | None:
         """Return the seconds of KV-Wait and the version of If-None-Match, or None without KV-Wait.
 
@@ -226,7 +244,9 @@ class HeaderFields:
         text = value.decode("ascii", "backslashreplace")
         if text not in ACKNOWLEDGE_NAMES:
             raise RequestError(
-                "bad_request", f"KV-Acknowledge must be majority, leader or all, not {text[:40]!r}"
+                "bad_request",
+                f"KV-Acknowledge must be majority or all, not {text[:40]!r}; "
+                "no write is acknowledged before a majority of the voters has it",
             )
         return ACKNOWLEDGE_NAMES[text]
 

@@ -17,7 +17,7 @@ import trio
 from kvp2p.audit.authors import Author, find_authors
 from kvp2p.core.data.entry import is_tombstone, row_version
 from kvp2p.core.data.hybrid_clock import stamp_wall_ms
-from kvp2p.core.data.messages import RowKey
+from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.system_rows import Permission
 from kvp2p.errors import RequestError
 from kvp2p.gateway.current_view import CurrentView

@@ -3,7 +3,7 @@
 Decides: which puts share a write: those to one namespace that arrive in one turn and have neither
 metadata, expiry, condition nor KV-Acknowledge. The node then handles one message instead of dozens.
 Keeps true:
-* I10. Each client gets the outcome of its own put, with the version of its own entry. All puts of a
+* I10. Each client gets the outcome of its own put, with the version of its own row. All puts of a
   write are applied, or none. If this process was paused since the first put arrived, none is sent.
 * Writes are sent in the order in which they were added.
 In and out: puts in; one `SubmitWrite` for the node out. Later its outcome in, and an outcome for
@@ -23,10 +23,16 @@ from typing import Final
 
 import structlog
 
-from kvp2p.core.data.entry import ROW_HEAD_BYTES
-from kvp2p.core.data.operations import Ending, Outcome, Put, refused, unknown
+from kvp2p.core.data.operations import (
+    OPERATION_OVERHEAD_BYTES,
+    Ending,
+    Outcome,
+    Put,
+    refused,
+    unknown,
+)
 from kvp2p.http.pause_detector import PauseDetector
-from kvp2p.ids import Stamp, make_version, version_issuer, version_stamp, version_term
+from kvp2p.ids import Stamp, make_version, version_epoch, version_stamp, version_term
 from kvp2p.limits import WRITE_BYTES_MAX, WRITE_DEADLINE_MS
 from kvp2p.runtime.node_client import NodeClient
 from kvp2p.runtime.node_client_requests import OutcomeCallback
@@ -61,7 +67,7 @@ class MergedPuts:
 
     def add(self, put: Put, callback: OutcomeCallback) -> None:
         """Add a plain put. `callback` gets its outcome once, after `submit` was called."""
-        put_bytes = ROW_HEAD_BYTES + len(put.key) + len(put.value)
+        put_bytes = OPERATION_OVERHEAD_BYTES + len(put.key) + len(put.value)
         puts = self._puts
         if puts and (
             put.namespace != puts[0].namespace or self._bytes + put_bytes > WRITE_BYTES_MAX
@@ -106,11 +112,11 @@ class MergedPuts:
             for callback in callbacks:
                 callback(outcome)
         else:
-            # The outcome has the version of the last entry. The entries have successive stamps.
-            term, issuer, visible = version_term(version), version_issuer(version), outcome.visible
+            # The outcome has the version of the last row. The rows have successive stamps.
+            term, epoch, visible = version_term(version), version_epoch(version), outcome.visible
             first = version_stamp(version) - len(callbacks) + 1
             for stamp, callback in enumerate(callbacks, first):
-                own = make_version(term, Stamp(stamp), issuer)
+                own = make_version(term, Stamp(stamp), epoch)
                 callback(Outcome(Ending.ACKED, "", "", own, None, False, visible))
         if self._is_submitting:
             self.on_ended_at_once()

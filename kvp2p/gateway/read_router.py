@@ -1,15 +1,20 @@
-"""Routes the reads of the native API, and lets them wait for a version or for a change.
+"""Routes the reads of the native API, and lets them wait for a version, a change or the leader.
 
 Decides: which handler answers a read, and when.
-Keeps true: a read waits only after its token was checked. The token is checked again afterwards.
+Keeps true:
+* A read waits only after its token was checked. The token is checked again afterwards.
+* A linearizable read looks up its namespace and its keys only after the node has reached the
+  leader's position. It uses one view, which shows a state that the log has had.
 In and out: an exchange in. Its response is returned, or set later. Raises RequestError and
 StoreError.
+Source: ReadIndex; Ongaro, *Consensus: Bridging Theory and Practice* (2014), section 6.4.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 from time import monotonic
+from typing import Final
 
 import trio
 
@@ -24,7 +29,11 @@ from kvp2p.gateway.history_handler import HistoryHandler
 from kvp2p.gateway.request_target import Route
 from kvp2p.gateway.watch.key_waits import KeyWaits
 from kvp2p.ids import Version
+from kvp2p.limits import WRITE_DEADLINE_MS
 from kvp2p.runtime.node_client import NodeClient
+
+_ASK_AGAIN_SECONDS: Final = 0.02  # guess: time for the node to store some chunks or rows
+_REFUSALS: Final = frozenset({"no_leader", "not_caught_up", "node_unavailable", "overloaded"})
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,11 +54,22 @@ class ReadRouter:
         version, wait = fields.min_version(), fields.wait()
         if wait is not None and target.route is not Route.KEY:
             raise RequestError("bad_request", "KV-Wait is for one key; for many keys, use ?watch")
+        if wait is not None:
+            fields.require_local("a read with KV-Wait")
+        is_linearizable = fields.is_linearizable()
         has_version = version is None or self.get_handler.has_version(version)
-        if has_version and wait is None and target.route is not Route.HISTORY:
+        if (
+            has_version
+            and wait is None
+            and not is_linearizable
+            and target.route is not Route.HISTORY
+        ):
             return self._read_now(exchange, fields, wants_body=exchange.method == b"GET")
         try:
-            self._check(exchange, fields)
+            if is_linearizable:
+                self.get_handler.require_token(fields)
+            else:
+                self._check(exchange, fields)
         except RequestError as error:
             # A new namespace may arrive with the version.
             if has_version or error.code != "namespace_not_found":
@@ -62,6 +82,8 @@ class ReadRouter:
                 await self._wait_for_version(version)
             if wait is not None:
                 await self._wait_for_change(exchange, fields, *wait, done)
+            if is_linearizable:
+                await self._wait_for_leader(exchange, fields)
             if target.route is Route.HISTORY:
                 return await self.history.versions(target, fields)
             return self._read_now(exchange, fields, wants_body=exchange.method == b"GET")
@@ -96,6 +118,27 @@ class ReadRouter:
                 f"{outcome.message}",
             )
 
+    async def _wait_for_leader(self, exchange: Exchange, fields: HeaderFields) -> None:
+        """Return with an open view that shows every write that had ended before this call."""
+        deadline = monotonic() + WRITE_DEADLINE_MS / 1_000
+        why = ""  # why the last view could not be used
+        while (left_ms := int((deadline - monotonic()) * 1_000)) > 0:
+            self.view.close()
+            outcome = await self.node.read_index(left_ms)
+            if outcome.ending is not Ending.ACKED:
+                if why and monotonic() >= deadline - _ASK_AGAIN_SECONDS:
+                    break
+                code = outcome.code if outcome.code in _REFUSALS else "unavailable"
+                raise _not_linearizable(code, outcome.message)
+            self.view.close()  # a view that is open now may be older than the node's answer
+            # The node may have stored more since its answer, such as a part of a snapshot.
+            why = self.get_handler.why_incomplete(exchange.target, fields)
+            if not why:
+                return
+            self.view.close()
+            await trio.sleep(_ASK_AGAIN_SECONDS)
+        raise _not_linearizable("not_caught_up", why)
+
     async def _wait_for_change(
         self,
         exchange: Exchange,
@@ -113,3 +156,9 @@ class ReadRouter:
                 raise RequestError(
                     "not_caught_up", "this node has not received the version in If-None-Match"
                 )
+
+
+def _not_linearizable(code: str, why: str) -> RequestError:
+    return RequestError(
+        code, f"this node cannot serve a linearizable read now; retry, or use another node: {why}"
+    )

@@ -132,6 +132,7 @@ class Router:
         self, exchange: Exchange, fields: HeaderFields, target: Target
     ) -> bytes | ValueStream | None:
         if target.route.is_binding:
+            fields.require_local("a read of a Workers binding")
             return self.binding.read(exchange)
         if target.route is Route.HEALTH:
             return self._health()
@@ -141,6 +142,7 @@ class Router:
             view, checker = self.turn.view.open(), self.guard.token_checker
             return create_url_token(view, checker, target, fields)
         if target.route is Route.WATCH:
+            fields.require_local("a watch")
             exchange.watcher = self.watch_handler.watcher(target, fields)
             exchange.closes = True
             return stream_head()

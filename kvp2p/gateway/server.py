@@ -193,7 +193,7 @@ class Gateway:
 
     async def drain(self) -> None:
         """Accept no more connections, and wait for the open ones to end, but not longer than
-        REQUESTS_DRAIN_SECONDS.
+        REQUESTS_DRAIN_SECONDS. Then close the others.
         """
         self.context.is_draining = True
         for listener in self._listeners:
@@ -214,6 +214,8 @@ class Gateway:
                 self._all_closed = trio.Event()
                 await self._all_closed.wait()
         _LOG.info("drained", connections_cut=len(self._connections))
+        for connection in list(self._connections):
+            connection.abort()  # a 504 must not be sent before the deadline of its write [I10]
         self._report()
 
     # --- tasks

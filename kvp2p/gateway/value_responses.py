@@ -13,7 +13,7 @@ from typing import Final
 import structlog
 
 from kvp2p.core.data.entry import is_chunked, row_value_at
-from kvp2p.core.data.messages import RowKey
+from kvp2p.core.data.log_entry import RowKey
 from kvp2p.errors import RequestError, StoreCorrupt
 from kvp2p.gateway.current_view import CurrentView
 from kvp2p.gateway.responses import value_response

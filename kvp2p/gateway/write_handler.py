@@ -36,7 +36,7 @@ from kvp2p.gateway.responses import (
     stored_response,
     version_lines,
 )
-from kvp2p.http.error_statuses import ERROR_STATUSES, value_too_large
+from kvp2p.http.error_statuses import ERROR_STATUSES, unknown_outcome_text, value_too_large
 from kvp2p.http.path_decoding import decode_key, decode_title
 from kvp2p.http.token_check import TokenChecker
 from kvp2p.ids import ID_BYTES, SYSTEM_NAMESPACE, NamespaceId, Version
@@ -195,7 +195,7 @@ def outcome_response(operation: Operation, outcome: Outcome) -> bytes:
 def _not_acked_response(outcome: Outcome) -> bytes:
     status = ERROR_STATUSES.get(outcome.code)
     if outcome.ending == Ending.UNKNOWN:
-        return error_response("outcome_unknown", outcome.message)
+        return error_response("outcome_unknown", unknown_outcome_text(outcome.message))
     if status is None or status.applied != "no":
         # The leader may run a newer kvp2p, and send a code that this node does not know. The write
         # was refused, so nothing was applied.

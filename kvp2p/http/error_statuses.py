@@ -85,6 +85,14 @@ ERROR_STATUSES: Final[dict[str, ErrorStatus]] = {
 }
 
 
+def unknown_outcome_text(reason: str) -> str:
+    """Return the message of the 504 for a write."""
+    return (
+        f"{reason}. To learn whether it was applied, read the key under /v1 with the header "
+        "KV-Consistency: linearizable"
+    )
+
+
 def value_too_large(value_bytes: int, *, is_all: bool = True) -> RequestError:
     """Return the error for a value over the limit.
 

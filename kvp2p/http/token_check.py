@@ -84,6 +84,7 @@ class TokenChecker:
             self._generation = generation
             self._clear()
             self._namespaces = None
+            self._is_bootstrapped = False  # a node that changes its epoch takes a new snapshot
         if not self._is_bootstrapped:
             self._is_bootstrapped = view.transaction.bootstrapped
 

@@ -19,7 +19,7 @@ from collections.abc import Callable
 from time import monotonic
 from typing import Protocol
 
-from kvp2p.core.data.messages import RowKey
+from kvp2p.core.data.log_entry import RowKey
 from kvp2p.errors import RequestError
 from kvp2p.limits import HTTP_STREAM_SECONDS_MAX, HTTP_STREAMS_MAX, STORE_STREAMS_MAX
 

@@ -8,6 +8,7 @@ In and out: no I/O. The caller passes the random generator.
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, field
 from random import Random
 
@@ -30,6 +31,7 @@ class Backoff:
         self._settings = settings
         self._random = random
         self._next_ms = settings.backoff_ms_min
+        self._hurried_at = -math.inf
 
     def next_seconds(self) -> float:
         """Return the time to wait before the next attempt."""
@@ -40,6 +42,15 @@ class Backoff:
     def reset(self) -> None:
         """Start again with the shortest waiting time."""
         self._next_ms = self._settings.backoff_ms_min
+
+    def hurry(self, now_seconds: float) -> None:
+        """Reset the waiting time, but only once in `link_settled_ms`.
+
+        So a node that closes every new link at once still waits longer and longer.
+        """
+        if now_seconds - self._hurried_at > self._settings.link_settled_ms / 1_000:
+            self._hurried_at = now_seconds
+            self.reset()
 
 
 @dataclass(slots=True)
@@ -66,6 +77,10 @@ class Targets:
     def all(self) -> list[Target]:
         """Return all targets."""
         return list(self._by_key.values())
+
+    def get(self, node: NodeId) -> Target | None:
+        """Return the target with this node id, if there is one."""
+        return self._by_key.get(node)
 
     def add(self, target: Target) -> bool:
         """Add a target. Return False if it was not added.

@@ -38,6 +38,7 @@ from kvp2p.limits import (
     DATA_CREDIT_BYTES_MAX,
     DATA_QUEUE_BYTES_MAX,
     MESH_MESSAGE_BYTES_MAX,
+    QUEUE_RESERVE_BYTES,
     SHARED_PAYLOAD_BYTES_MAX,
 )
 from kvp2p.net.monotonic_clock import MONOTONIC_CLOCK, MonotonicClock
@@ -83,13 +84,22 @@ class SendLanes:
         """Return the number of bytes that were sent in a lane but not yet processed by the peer."""
         return self._in_flight[lane]
 
-    def push(self, lane: Lane, element: bytes, expires_ns: int | None = None) -> bool:
+    def push(
+        self,
+        lane: Lane,
+        element: bytes,
+        expires_ns: int | None = None,
+        *,
+        may_use_reserve: bool = True,
+    ) -> bool:
         """Queue an encoded message. Return False when the lane is full.
 
         A message that is still queued when CLOCK_MONOTONIC reaches `expires_ns` is never sent.
+        Without `may_use_reserve`, the lane is full QUEUE_RESERVE_BYTES earlier.
         """
         more = len(element) + MESSAGE_OVERHEAD_BYTES
-        if self._waiting[lane] + more > QUEUE_BYTES_MAX[lane]:
+        reserve = 0 if may_use_reserve else QUEUE_RESERVE_BYTES
+        if self._waiting[lane] + more > QUEUE_BYTES_MAX[lane] - reserve:
             return False
         self._queues[lane].append((element, expires_ns))
         self._waiting[lane] += more

@@ -30,7 +30,7 @@ from typing import Final, Protocol
 
 import trio
 
-from kvp2p.core.data.messages import Forward, Lane, Message
+from kvp2p.core.data.messages import DROPPABLE, Forward, Lane, Message
 from kvp2p.errors import LinkClosed, RemoteProtocolError
 from kvp2p.ids import NodeId
 from kvp2p.limits import LINK_PROGRESS_BYTES_MIN, MESH_MESSAGE_BYTES_MAX
@@ -70,7 +70,7 @@ class Pipe(Protocol):
 
 
 class Encoder:
-    """Encodes messages. A frame is often sent to several peers in a row, so the encoder keeps the
+    """Encodes messages. An entry is often sent to several peers in a row, so the encoder keeps the
     last result and does not encode the same message again.
     """
 
@@ -184,19 +184,20 @@ class Link:
     def try_send(self, message: Message) -> bool:
         """Queue a message. Return False when its lane is full or the link has ended.
 
-        A Forward that is still queued at its deadline is dropped. A full control lane ends the
-        link, because digests and outcomes must not be lost silently.
+        A full lane rejects a Forward and the messages of DROPPABLE. For any other message it ends
+        the link, so that both nodes notice the loss. A Forward that is still queued at its deadline
+        is dropped.
         """
         element = self._encoder.encode(message)
         lane = lane_of(message)
         if self.reason is not None:
             return False
-        if not self._outgoing.push(
-            lane, element, message.deadline_ns if isinstance(message, Forward) else None
-        ):
+        expires_ns = message.deadline_ns if isinstance(message, Forward) else None
+        may_fail = expires_ns is not None or isinstance(message, DROPPABLE)
+        if not self._outgoing.push(lane, element, expires_ns, may_use_reserve=not may_fail):
             self.traffic[lane].dropped_messages += 1
-            if lane is Lane.CONTROL:
-                self.close("the peer reads control messages too slowly")
+            if not may_fail:
+                self.close(f"the peer reads {lane.name.lower()} messages too slowly")
             return False
         self._can_send.unpark()
         return True

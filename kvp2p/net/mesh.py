@@ -180,8 +180,12 @@ class Mesh:
     def disconnect(self, peer: NodeId, reason: str) -> None:
         """Close the link to a peer, if there is one. The mesh then calls `on_link_down`.
 
-        The mesh dials the peer again unless `stop_dialling` was called before.
+        The mesh dials the peer again unless `stop_dialling` was called before. It does so soon,
+        because a node closes all its links when it changes its epoch.
         """
+        target = self._dialler.targets.get(peer)
+        if target is not None:
+            target.backoff.hurry(trio.current_time())
         session = self._registry.get(peer)
         if session is not None:
             session.link.close(reason)

@@ -38,8 +38,9 @@ from kvp2p.core.data.admission_rows import (
 )
 from kvp2p.core.data.entry import ROW_HEAD_BYTES, is_value
 from kvp2p.core.data.operations import Ending, Operation, Outcome
+from kvp2p.core.data.voters import VoterId
 from kvp2p.core.transaction.store_port import Identity, ReadTransaction, system_rows_under
-from kvp2p.core.transaction.system_state import removed_members_of
+from kvp2p.core.transaction.system_state import removed_members_of, voters_of
 from kvp2p.errors import RequestError, StoreError, StoreFormatError
 from kvp2p.ids import SYSTEM_NAMESPACE, NodeId
 from kvp2p.limits import WRITE_DEADLINE_MS
@@ -297,7 +298,9 @@ def _has_rows(txn: ReadTransaction) -> bool:
 
     A new member does not, and a restored node does not know who has joined since its backup.
     """
-    return txn.bootstrapped and not txn.restored
+    voters, node = voters_of(txn), txn.identity.node
+    is_restored = node in voters.nodes() and VoterId(node, txn.disk) not in voters.voter_ids()
+    return txn.bootstrapped and not is_restored
 
 
 def _authority_row(txn: ReadTransaction) -> bytes:

@@ -18,8 +18,7 @@ class LeadershipRecord:
     def update(self) -> None:
         """Record a change of the role."""
         shared = self._driver.machine.shared
-        designation = shared.designation if shared.leads else None
-        self._set(0 if designation is None else designation.term)
+        self._set(shared.term if shared.leads else 0)
 
     def end(self) -> None:
         """Record that this node stops to lead, because its process ends."""

@@ -40,9 +40,9 @@ from kvp2p.runtime.unix_stream import UnixStream
 from kvp2p.wire.local_codec import LocalDecoder, encode_local
 from kvp2p.wire.local_messages import (
     AwaitVersion,
-    CloseIssuer,
     EndUpload,
     ForceLeader,
+    ForgetJournal,
     Hello,
     LocalMessage,
     LocalOutcome,
@@ -51,6 +51,7 @@ from kvp2p.wire.local_messages import (
     QueryAnswer,
     Readiness,
     RecoverToken,
+    Rejoin,
     Report,
     SetClock,
     StageChunk,
@@ -207,8 +208,10 @@ class LocalServer:
             case EndUpload(upload=upload):
                 if upload in connection.uploads:
                     self._driver.end_upload(connection.uploads.pop(upload))
-            case CloseIssuer(request=request, issuer=issuer):
-                await self._driver.close_issuer(issuer, _answer(connection, request))
+            case Rejoin(request=request, peer=peer):
+                await self._driver.rejoin(peer, _answer(connection, request))
+            case ForgetJournal(request=request, upto=upto):
+                await self._driver.forget_journal(upto, _answer(connection, request))
             case ForceLeader(request=request):
                 await self._driver.force_leader(_answer(connection, request))
             case MoveLeader(request=request, successor=successor):

@@ -34,6 +34,7 @@ from kvp2p.node.write_tracing import WriteTracer
 from kvp2p.runtime.child_process import NODE_DRAIN_SECONDS, ChildProcess
 from kvp2p.runtime.replica_driver import ReplicaDriver
 from kvp2p.runtime.wall_clock import WallClock
+from kvp2p.store.damaged_tail import drop_damaged_tail
 from kvp2p.store.lmdb_store import LmdbStore
 
 # How often the store looks for read transactions of dead processes, and removes them. As long as a
@@ -54,6 +55,13 @@ def run(config: NodeConfig, process: ChildProcess) -> None:
     with LmdbStore.open(STORE_DIRECTORY, map_bytes=config.store.map_bytes) as store:
         store.reader_check()
         store.history_bytes_max = config.store.history_bytes_max
+        if damage := drop_damaged_tail(store):
+            log.error(
+                "tail_damaged",
+                damage=damage,
+                advice="this node has dropped the rest of its tail, and does not count as a voter "
+                "until it has caught up; run `kvp2p scrub`, and check the disk",
+            )
         with store.read() as txn:
             identity = txn.identity
             stored = {member.node: member.incarnation for member in txn.members}

@@ -14,9 +14,8 @@ from dataclasses import asdict
 import trio
 
 from kvp2p.core.data.messages import Lane
-from kvp2p.core.machine.role import Role
 from kvp2p.net.link import Traffic
-from kvp2p.node.status_document import spare_voters, write_refusal
+from kvp2p.node.status_document import other_epochs, spare_voters, write_refusal
 from kvp2p.runtime.replica_driver import ReplicaDriver
 from kvp2p.store.lmdb_store import LmdbStore
 
@@ -70,34 +69,33 @@ def own_counters(driver: ReplicaDriver) -> dict[str, float]:
     members = {member.node for member in driver.machine.members.all()}
     return {
         "kvp2p_node_syncs_total": driver.writer.syncs,
-        "kvp2p_node_frames_dropped_total": driver.frames_dropped,
+        "kvp2p_node_messages_dropped_total": driver.messages_dropped,
         "kvp2p_node_members": len(members),
         "kvp2p_node_links": len(shared.peers),
         "kvp2p_node_missing_links": len(members - shared.peers.keys() - {shared.me.node}),
         "kvp2p_node_tasks": trio.lowlevel.current_statistics().tasks_living,
         "kvp2p_node_batches_in_flight": shared.batches_in_flight(),
         "kvp2p_node_ready": int(readiness.is_ready),
-        "kvp2p_node_leads": int(driver.machine.leadership.role is Role.LEADING),
+        "kvp2p_node_leads": int(shared.leads),
         "kvp2p_node_takes_writes": int(not write_refusal(driver.machine)),
-        "kvp2p_node_term": 0 if shared.designation is None else shared.designation.term,
+        "kvp2p_node_term": shared.term,
         "kvp2p_node_voters": len(shared.voters.nodes()),
         "kvp2p_node_spare_voters": spare_voters(shared),
-        "kvp2p_node_terms_led_total": driver.machine.leadership.terms_led,
+        "kvp2p_node_terms_led_total": driver.machine.election.terms_led,
         "kvp2p_node_lag_seconds": readiness.lag_ms() / 1_000,
         "kvp2p_node_clock_skew_seconds": (readiness.skew_ms or 0) / 1_000,
         "kvp2p_node_leader_clock_ahead_seconds": (shared.leader_clock_ahead_ms() or 0) / 1_000,
         "kvp2p_node_diverged": int(readiness.is_diverged),
         "kvp2p_node_copied_nodes": len(driver.machine.copied_nodes.texts()),
         "kvp2p_node_disk_full": int(bool(shared.disk_full_reason)),
-        "kvp2p_node_issuers": len(shared.vector),
-        "kvp2p_node_tombstones": shared.garbage.tombstones,
-        "kvp2p_node_log_positions": shared.garbage.log_positions,
+        "kvp2p_node_tail_entries": len(shared.store.tail.entries),
+        "kvp2p_node_other_epoch_peers": len(other_epochs(driver.machine)),
+        "kvp2p_node_journal_rows": shared.store.journal_size,
+        "kvp2p_node_tombstones": shared.store.garbage.tombstones,
+        "kvp2p_node_log_positions": shared.store.garbage.log_positions,
         "kvp2p_node_purges_total": purge_schedule.purges,
-        "kvp2p_node_purge_blocked": int(
-            purge_schedule.blocked_by is not None or bool(purge_schedule.open_logs())
-        ),
         "kvp2p_node_uploads": len(large_values.uploads),
-        "kvp2p_node_pending_values": len(shared.pending.versions),
+        "kvp2p_node_pending_values": len(shared.pending.since),
         "kvp2p_node_chunks_pulled_total": large_values.pulls.pulled,
         "kvp2p_node_chunk_received_bytes_total": large_values.pulls.received_bytes,
         "kvp2p_node_chunks_refused_total": large_values.pulls.refused,

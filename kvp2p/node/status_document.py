@@ -12,36 +12,19 @@ from typing import Any
 import kvp2p
 from kvp2p.core.data.hybrid_clock import stamp_wall_ms
 from kvp2p.core.data.operations import Acknowledge
-from kvp2p.core.data.vector import VersionVector
-from kvp2p.core.machine.purge_schedule import PurgeSchedule
 from kvp2p.core.machine.replica import ReplicaMachine
-from kvp2p.core.machine.role import Role
 from kvp2p.core.machine.shared_state import SharedState
 from kvp2p.core.transaction.store_port import Identity
-from kvp2p.ids import version_stamp
-from kvp2p.limits import CLOCK_JUMP_WAIT_MS, VECTOR_ISSUERS_MAX
+from kvp2p.ids import VERSION_ZERO, version_stamp
+from kvp2p.limits import CLOCK_JUMP_WAIT_MS
 from kvp2p.runtime.replica_driver import ReplicaDriver
 
-# `waits_for_snapshot` is true only if the node is at least this far behind. Guess: shorter waits
-# for a snapshot are normal.
-_SNAPSHOT_AWAITED_MS = 10_000
-# `lacks` shows at most this many logs. Guess: a node that is catching up usually lacks parts of
-# only one or two logs.
-_LACKS_SHOWN_MAX = 16
 # The reason why a node is not ready names at most this many URLs that it cannot dial. Guess.
 _FAILED_DIALS_SHOWN_MAX = 3
-# `open_logs` shows at most this many logs, and for each log at most this many of the members that
-# delay its closing. When an operator has closed these logs, it shows others.
-_OPEN_LOGS_SHOWN_MAX = 16
 _NEEDS_ALL = (
     "writes need all voters, but one is missing. Start it, or run "
     "`kvp2p leader acknowledge majority`"
 )
-
-
-def show_vector(vector: VersionVector) -> dict[str, str]:
-    """Return a vector as a mapping from issuer to stamp, each in 16 hex digits."""
-    return {issuer.hex(): f"{stamp:016x}" for issuer, stamp in vector.items()}
 
 
 def readiness(
@@ -109,6 +92,23 @@ def spare_voters(shared: SharedState) -> int:
     return shared.voters.spare(shared.connected_voter_ids())
 
 
+def other_epochs(machine: ReplicaMachine) -> list[dict[str, Any]]:
+    """Return the linked peers that have data in another epoch.
+
+    `would_lose_rows` says whether this node has something that the peer's epoch lacks.
+    """
+    return [
+        {
+            "node_id": node.hex(),
+            "epoch": digest.epoch.id.hex(),
+            "has_leader": digest.leader is not None,
+            "would_lose_rows": machine.epochs.has_more_than(digest.epoch),
+        }
+        for node, peer in machine.shared.peers.items()
+        if (digest := peer.foreign) is not None and digest.bootstrapped
+    ]
+
+
 def _clock_warning(driver: ReplicaDriver) -> str:
     """Return what is wrong with the clock by which values expire, or "". Only the leader knows."""
     shared = driver.machine.shared
@@ -155,13 +155,11 @@ def status_document(
     shared.now = driver.now()
     is_ready, reason = readiness(driver, lag_ms_max, failed_dials)
     refusal = write_refusal(machine)
-    designation = shared.designation
+    store, sets = shared.store, shared.voters.sets
     peers = [
         {
             "node_id": node.hex(),
-            # Do not add the peer's vector. The vectors of 30 peers, each with thousands of issuers,
-            # would not fit into one local message. Each peer shows its vector in its own status.
-            "covered": peer.digest is not None and shared.vector.covers_vector(peer.digest.vector),
+            "covered": peer.digest is not None and shared.position >= peer.digest.position,
             "state_hash": peer.digest.state_hash.hex() if peer.digest is not None else None,
             "diverged": peer.diverged,
         }
@@ -173,43 +171,43 @@ def status_document(
         "cluster_id": identity.cluster.hex(),
         "account_id": identity.account.hex(),
         "version": kvp2p.__version__,
-        "leader": machine.leadership.role is Role.LEADING,
-        "role": str(machine.leadership.role),
-        "waiting": machine.leadership.candidature.waiting,
-        "lacks": [
-            {
-                "issuer": one.issuer.hex(),
-                "held": f"{one.held:016x}",
-                "wanted": f"{one.wanted:016x}",
-                "from": one.peer.hex(),
-            }
-            for one in machine.leadership.candidature.missing_logs()[:_LACKS_SHOWN_MAX]
-        ],
-        "leader_node_id": designation.node.hex() if designation is not None else None,
-        "term": designation.term if designation is not None else None,
+        "leader": shared.leads,
+        "role": str(machine.election.role),
+        "waiting": machine.epochs.waiting,
+        "leader_node_id": None if shared.leader is None else shared.leader.hex(),
+        "term": shared.term,
         "takes_writes": not refusal,
         "write_refusal": refusal,
         "ready": is_ready,
         "ready_reason": reason,
         "disk_full": shared.disk_full_reason,
-        "pending_values": len(shared.pending.versions),
-        "bootstrapped": shared.bootstrapped,
-        "waits_for_snapshot": machine.anti_entropy.snapshot.waits_for_peer
-        and machine.readiness.lag_ms() >= _SNAPSHOT_AWAITED_MS,
-        "restored": shared.restored,
+        "pending_values": len(shared.pending.since),
+        "bootstrapped": store.bootstrapped,
+        "restored": not shared.is_voter and identity.node in shared.voters.nodes(),
         "copied_nodes": {node.hex(): text for node, text in machine.copied_nodes.texts().items()},
         "lag_ms": machine.readiness.lag_ms(),
         "skew_ms": machine.readiness.skew_ms,
         "leader_clock_ahead_ms": shared.leader_clock_ahead_ms(),
         "clock_offset_ms": driver.wall_clock.offset_ms if driver.wall_clock.is_adjustable else None,
-        "state_hash": f"{shared.state_hash:032x}",
-        "vector": show_vector(shared.vector),
-        "issuers": len(shared.vector),
-        "issuers_max": VECTOR_ISSUERS_MAX,
+        "state_hash": f"{store.state_hash:032x}",
+        "position": shared.position.hex(),
+        "last": store.tail.last.hex(),
+        "uncovered": None if store.uncovered == VERSION_ZERO else store.uncovered.hex(),
+        "tail_entries": len(store.tail.entries),
+        "epoch": store.epoch.id.hex(),
+        "fork": store.epoch.forks[-1].hex() if store.epoch.forks else None,
+        "other_epochs": other_epochs(machine),
+        "journal_rows": store.journal_size,
         "diverged": machine.readiness.is_diverged,
         "voters": sorted(node.hex() for node in shared.voters.nodes()),
+        "next_voters": sorted(one.node.hex() for one in sets[1]) if len(sets) > 1 else None,
         "spare_voters": spare_voters(shared),
-        "purge": _purge_document(machine.purge_schedule),
+        "purge": {
+            "gc_horizon": store.gc_horizon.hex(),
+            "gc_horizon_ms": stamp_wall_ms(version_stamp(store.gc_horizon)),
+            "tombstones": store.garbage.tombstones,
+            "log_positions": store.garbage.log_positions,
+        },
         "peers": peers,
         "members": [
             {
@@ -223,25 +221,5 @@ def status_document(
             }
             for member in machine.members.all()
             if member.node not in shared.removals
-        ],
-    }
-
-
-def _purge_document(purge_schedule: PurgeSchedule) -> dict[str, Any]:
-    shared, blocker = purge_schedule.shared, purge_schedule.blocked_by
-    gc_horizon = shared.vector.gc_horizon
-    return {
-        "gc_horizon": gc_horizon.hex(),
-        "gc_horizon_ms": stamp_wall_ms(version_stamp(gc_horizon)),
-        "tombstones": shared.garbage.tombstones,
-        "log_positions": shared.garbage.log_positions,
-        "blocked_by": None if blocker is None else blocker.hex(),
-        "blocked_why": "" if blocker is None else purge_schedule.blocking_reason(blocker),
-        "open_logs": [
-            {
-                "issuer": issuer.hex(),
-                "unheard": [node.hex() for node in unheard[:_OPEN_LOGS_SHOWN_MAX]],
-            }
-            for issuer, unheard in list(purge_schedule.open_logs().items())[:_OPEN_LOGS_SHOWN_MAX]
         ],
     }

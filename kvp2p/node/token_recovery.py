@@ -17,7 +17,6 @@ from kvp2p.audit.audit_log import AuditLog
 from kvp2p.audit.operations import OUTCOMES, RECOVER_TOKEN, REVOKE_TOKEN
 from kvp2p.core.data.operations import Condition, Delete, Operation, Outcome, Put, refused
 from kvp2p.core.data.system_rows import Permission, Token, encode_token, token_key
-from kvp2p.core.machine.role import Role
 from kvp2p.core.transaction.store_port import Identity
 from kvp2p.errors import RequestError
 from kvp2p.ids import SYSTEM_NAMESPACE
@@ -36,24 +35,24 @@ class TokenRecovery:
         self._identity = identity
         self._audit = audit
 
-    async def handle(self, order: RecoverToken, callback: Callable[[Outcome], None]) -> None:
+    async def handle(self, command: RecoverToken, callback: Callable[[Outcome], None]) -> None:
         """Store the new token, or revoke it again. `callback` is called with the outcome."""
-        token = self._token(order.token_hash)
+        token = self._token(command.token_hash)
         operation: Operation = (
-            Delete(SYSTEM_NAMESPACE, token_key(order.token_hash))
-            if order.is_undone
+            Delete(SYSTEM_NAMESPACE, token_key(command.token_hash))
+            if command.is_undone
             else Put(SYSTEM_NAMESPACE, *encode_token(token), condition=Condition.ABSENT)
         )
 
         def end(outcome: Outcome) -> None:
             self._audit.record(
-                REVOKE_TOKEN if order.is_undone else RECOVER_TOKEN,
+                REVOKE_TOKEN if command.is_undone else RECOVER_TOKEN,
                 OUTCOMES[outcome.ending],
                 subject=token.token_id,
             )
             callback(outcome)
 
-        if self._driver.machine.leadership.role is not Role.LEADING:
+        if not self._driver.machine.shared.leads:
             end(refused("not_leader", self._name_leader()))
             return
         try:
@@ -77,8 +76,8 @@ class TokenRecovery:
         )
 
     def _name_leader(self) -> str:
-        designation = self._driver.machine.shared.designation
-        if designation is None or designation.node == self._identity.node:
-            return f"{self._identity.name} does not lead at this moment, and neither does another"
-        leader = self._driver.name_of(designation.node)
+        node = self._driver.machine.shared.leader
+        if node is None:
+            return f"{self._identity.name} does not lead, and knows no leader at this moment"
+        leader = self._driver.name_of(node)
         return f"{self._identity.name} does not lead; {leader} does"

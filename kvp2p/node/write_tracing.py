@@ -10,17 +10,19 @@ is `{"marks": [...], "lost": n}`, with the marks since the previous request.
 
 Times are CLOCK_MONOTONIC in nanoseconds. All processes of a machine share this clock, so marks of
 several nodes on one machine can be compared. The time of an event is taken before the machine
-handles the event, and the time of an effect afterwards. Stamps have 16 hex digits, so they can be
-compared as strings.
+handles the event, and the time of an effect afterwards. Positions have 40 hex digits, so they can
+be compared as strings.
 
     ["write", at, request, deadline]       a local process submitted a write
     ["forward", at, peer, request]         a peer forwarded a write; `request` is the number that
                                            the peer has given to it
-    ["stored", at, issuer, upto, since]    the log up to the stamp `upto` is durable; the store
-                                           received the batch at the time `since`
+    ["judged", at, position, since]        the leader made the entries up to `position`; it formed
+                                           their group at the time `since`
+    ["entry", at, position]                an entry arrived from a peer
+    ["stored", at, position, since]        readers see the log up to `position`; the store received
+                                           the committed entries at the time `since`
     ["outcome", at, request]               the leader's answer arrived
     ["reply", at, request, version]        the write is acknowledged to the local process
-    ["frame", at, issuer, upto]            a frame arrived from a peer
     ["digest", at, peer, age_ms]           a digest arrived; its age is only correct if both nodes
                                            run on the same machine, because it compares wall clocks
 """
@@ -31,10 +33,13 @@ import time
 from collections import deque
 from typing import Any, cast
 
-from kvp2p.core.data.messages import Digest, Forward, ForwardOutcome, Frame
+from kvp2p.core.data.log_entry import LogEntry
+from kvp2p.core.data.messages import Append, Digest, Forward, ForwardOutcome
 from kvp2p.core.machine.events import (
     Effect,
     Event,
+    Judge,
+    Judged,
     Persist,
     Persisted,
     PersistFailed,
@@ -43,8 +48,8 @@ from kvp2p.core.machine.events import (
     Write,
 )
 from kvp2p.core.machine.replica import ReplicaMachine
-from kvp2p.core.transaction.batches import FrameBatch, WriteGroup
-from kvp2p.ids import Issuer, Now, Stamp, version_stamp
+from kvp2p.core.transaction.batches import ApplyBatch
+from kvp2p.ids import Now
 from kvp2p.limits import SPAN_MARKS_MAX
 from kvp2p.runtime.replica_driver import ReplicaDriver
 
@@ -60,9 +65,9 @@ class WriteTracer:
         self._driver = driver
         self._marks: deque[_Mark] = deque(maxlen=SPAN_MARKS_MAX)
         self._recorded = 0  # number of marks since the last `take`, including lost ones
-        # The batches that the store has not finished, by ticket: the issuer of the batch, and the
-        # time when the store received the batch.
-        self._at_store: dict[int, tuple[Issuer, int]] = {}
+        # When the store received each ApplyBatch that it has not finished, by ticket.
+        self._at_store: dict[int, int] = {}
+        self._formed_ns = 0  # when the group that is being judged was formed
         self._machine_before: ReplicaMachine | None = None
         self._until_ns = 0
 
@@ -85,11 +90,10 @@ class WriteTracer:
         now_ns = time.monotonic_ns()
         for effect in effects:
             match effect:
-                case Persist(
-                    ticket=ticket,
-                    batch=WriteGroup(issuer=issuer) | FrameBatch(frame=Frame(issuer=issuer)),
-                ):
-                    self._at_store[ticket] = (issuer, now_ns)
+                case Judge():
+                    self._formed_ns = now_ns
+                case Persist(ticket=ticket, batch=ApplyBatch()):
+                    self._at_store[ticket] = now_ns
                 case Reply(request=request, outcome=outcome) if outcome.version is not None:
                     self._add("reply", now_ns, request, outcome.version.hex())
                 case _:
@@ -105,17 +109,16 @@ class WriteTracer:
                 self._add("forward", at_ns, peer.hex(), request)
             case Received(message=ForwardOutcome(request=request)):
                 self._add("outcome", at_ns, request)
-            case Received(message=Frame(issuer=issuer, upto=upto)):
-                self._add("frame", at_ns, issuer.hex(), f"{upto:016x}")
+            case Judged(judgement=judgement) if judgement.entries and self._formed_ns:
+                self._add("judged", at_ns, judgement.entries[-1].position.hex(), self._formed_ns)
+            case Received(message=Append(entry=entry) | (LogEntry() as entry)) if entry.rows:
+                self._add("entry", at_ns, entry.position.hex())
             case Received(peer=peer, message=Digest(wall_ms=wall_ms)):
                 self._add("digest", at_ns, peer.hex(), self._driver.wall_clock.now_ms() - wall_ms)
             case Persisted(ticket=ticket, result=result):
-                submitted = self._at_store.pop(ticket, None)
-                if submitted is not None:
-                    issuer, submitted_ns = submitted
-                    top = result.vector.top_of(issuer)
-                    upto = Stamp(0) if top is None else version_stamp(top)
-                    self._add("stored", at_ns, issuer.hex(), f"{upto:016x}", submitted_ns)
+                submitted_ns = self._at_store.pop(ticket, None)
+                if submitted_ns is not None:
+                    self._add("stored", at_ns, result.state.tail.position.hex(), submitted_ns)
             case PersistFailed(ticket=ticket):
                 self._at_store.pop(ticket, None)
             case _:
@@ -132,7 +135,7 @@ class WriteTracer:
         self._driver.machine, self._machine_before = self._machine_before, None
         self._marks.clear()
         self._at_store.clear()
-        self._recorded = 0
+        self._recorded = self._formed_ns = 0
 
 
 class _TracedMachine:

@@ -4,13 +4,13 @@ unix socket.
 Decides: when bytes are sent, and what a lost connection means for each request.
 Keeps true:
 * I10. A write is sent at most once. A write that was never sent ends as *refused*. A write that was
-  sent ends as *unknown* if the connection ends, or if no answer comes in time.
+  sent and not answered ends as *unknown*, but not before its deadline unless this process stops.
 * I9. The queued bytes and the open requests are limited.
 * Chunks of large values are sent one at a time, and only when no other message waits. So a small
   write waits for one chunk at most.
-In and out: `submit` and its faster form `submit_nowait`, `await_version`, `query` and `report`;
-`open_upload`, `stage_nowait` and `end_upload` for the chunks that a write names. The caller runs
-the task `run`. All calls come from one trio thread.
+In and out: `submit` and its faster form `submit_nowait`, `read_index`, `await_version`, `query` and
+`report`; `open_upload`, `stage_nowait` and `end_upload` for the chunks that a write names. The
+caller runs the task `run`. All calls come from one trio thread.
 
 A gateway can serve reads even while the node process does not run. So `run` reports at once that it
 has started, and does not wait for the first connection.
@@ -41,6 +41,7 @@ from kvp2p.limits import (
     LOCAL_SEND_BYTES_MAX,
     LOCAL_VERSION_WAITS_MAX,
     WRITE_BYTES_MAX,
+    WRITE_DEADLINE_MS,
 )
 from kvp2p.runtime.node_client_chunks import UPLOAD_LOST, ChunkQueue
 from kvp2p.runtime.node_client_requests import AdminCommand, OutcomeCallback, OutcomeWaiter, Request
@@ -74,6 +75,7 @@ TIMEOUT_CHECK_INTERVAL_MS = 100  # a timeout is noticed at most this late; guess
 # long as a gateway works on one write.
 SHARED_SEND_NS = MS // 2
 TOO_LATE = "the node process was too busy to accept the request; nothing was sent; retry"
+TOO_MANY = "this node has too many open requests; nothing was sent; retry later"
 NOT_RUNNING = "the node process of this machine is not running; nothing was sent; retry"
 NOT_REACHED = "this process has not reached the node process yet"
 
@@ -94,8 +96,7 @@ class NodeClient:
         self._queue_bytes = 0
         # writes and queries without an outcome, by request number
         self._requests: dict[int, Request] = {}
-        # Readers that wait for a version, by request number. They have a limit of their own, so
-        # that many waiting readers do not block writes.
+        # Waiting readers. They have a limit of their own, so that they do not block writes.
         self._waits: dict[int, Request] = {}
         self._chunks = ChunkQueue()
         self._next_number = 0
@@ -143,7 +144,7 @@ class NodeClient:
                     )
                     await trio.sleep(back_off_s)
         finally:
-            self._end_all("this process is stopping")
+            self._end_all("this process is stopping", holds_writes=False)
 
     async def wait_connected(self) -> None:
         """Wait until there is a connection to the node process."""
@@ -228,9 +229,13 @@ class NodeClient:
         request = self._write(operations, deadline_ms, waiter, acknowledge=acknowledge)
         return await self._submit_and_wait(request, waiter)
 
+    async def read_index(self, deadline_ms: int = WRITE_DEADLINE_MS) -> Outcome:
+        """Return *acked* when this node shows every write that had ended before this call."""
+        return await self.submit((), deadline_ms)
+
     async def await_version(self, version: Version, timeout_ms: int) -> Outcome:
         """Wait until this node shows the write with this version, and return *acked*. It then also
-        shows all earlier writes of the same issuer.
+        shows all earlier writes.
 
         Return *refused* after `timeout_ms`, or if this client cannot ask the node. The code of the
         outcome says why.
@@ -290,10 +295,9 @@ class NodeClient:
         if stream is None:
             request.end_unsent("node_unavailable", NOT_RUNNING)
             return
-        is_wait = request.kind is AwaitVersion
         table, table_max = (
             (self._waits, LOCAL_VERSION_WAITS_MAX)
-            if is_wait
+            if request.is_reader
             else (self._requests, FORWARDS_IN_FLIGHT_MAX)
         )
         if request.estimated_bytes > WRITE_BYTES_MAX:
@@ -306,10 +310,7 @@ class NodeClient:
             len(table) >= table_max
             or self._queue_bytes + request.estimated_bytes > LOCAL_QUEUE_BYTES_MAX
         ):
-            request.end_unsent(
-                "overloaded",
-                "this node has too many open requests; nothing was sent; retry later",
-            )
+            request.end_unsent("overloaded", TOO_MANY)
         else:
             table[request.number] = request
             self._queue.append(request)
@@ -341,7 +342,7 @@ class NodeClient:
         if request.kind is StageChunk:
             self._chunks.pop(request.number)
         else:
-            table = self._waits if request.kind is AwaitVersion else self._requests
+            table = self._waits if request.is_reader else self._requests
             table.pop(request.number, None)
 
     async def _run_timeouts(self) -> None:
@@ -372,12 +373,12 @@ class NodeClient:
         for request in overdue:
             self._abandon(request)
             if request.is_sent:
-                request.end_unanswered("the node did not answer in time")
+                request.end_unanswered()
             else:
                 request.end_unsent("deadline_passed", TOO_LATE)
         self.on_ended()
 
-    def _end_all(self, reason: str) -> None:
+    def _end_all(self, reason: str, *, holds_writes: bool) -> None:
         requests = [*self._requests.values(), *self._waits.values(), *self._chunks.clear()]
         self._requests.clear()
         self._waits.clear()
@@ -385,19 +386,17 @@ class NodeClient:
         self._queue_bytes = 0
         self._latest_notes.clear()
         for request in requests:
-            if request.is_sent:
-                request.end_unanswered(f"{reason} after the request was sent")
+            if request.hold(reason) and holds_writes:
+                self._requests[request.number] = request
+                self._schedule_timeout(request)
             else:
-                request.end_unsent("node_unavailable", f"{reason}; nothing was sent; retry")
+                request.end(reason)
         self.on_ended()
 
     # --- the connection
 
     async def _connect_and_serve(self) -> None:
-        """Connect, and serve the connection until it ends.
-
-        Afterwards `_has_received` says whether the node has sent anything on this connection.
-        """
+        """Connect, and serve the connection until it ends. Set `_has_received` for it."""
         self._has_received = False
         connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         connection.setblocking(False)
@@ -424,7 +423,7 @@ class NodeClient:
         finally:
             self._lost_at = time.monotonic()
             self._set_stream(None)
-            self._end_all("the connection to the node process ended")
+            self._end_all("the connection to the node process ended", holds_writes=True)
         _LOG.warning("node_lost", reason=reason)
 
     def _set_stream(self, stream: UnixStream | None) -> None:

@@ -3,6 +3,8 @@
 Keeps true:
 * I10. A write, or an admin command, ends as *unknown* if it was sent and not answered.
   Every other unanswered request ends as *refused*.
+* I10. A write ends as *unknown* only after its deadline, also if its connection is lost earlier.
+  Until then the write may still enter a tail, so a linearizable read could miss it.
 * I9. A request drops its message when it is sent. So a value does not take up memory while this
   process waits for the answer.
 """
@@ -16,19 +18,20 @@ import trio
 from kvp2p.core.data.operations import Outcome, refused, unknown
 from kvp2p.wire.local_messages import (
     AwaitVersion,
-    CloseIssuer,
     ForceLeader,
+    ForgetJournal,
     LocalMessage,
     MoveLeader,
     Query,
     RecoverToken,
+    Rejoin,
     StageChunk,
     SubmitWrite,
 )
 
 MS = 1_000_000
 
-AdminCommand = CloseIssuer | ForceLeader | MoveLeader | RecoverToken  # an admin command
+AdminCommand = ForceLeader | MoveLeader | Rejoin | ForgetJournal | RecoverToken
 OutcomeCallback = Callable[[Outcome], None]
 
 _PENDING = unknown("the request is under way")
@@ -48,7 +51,9 @@ class Request:
         "callback",
         "deadline_ns",
         "estimated_bytes",
+        "is_reader",
         "kind",
+        "lost_reason",
         "message",
         "number",
     )
@@ -63,6 +68,11 @@ class Request:
     ) -> None:
         self.number = message.request
         self.kind = type(message)
+        # A SubmitWrite without operations is a linearizable read.
+        self.is_reader = (
+            not message.operations if type(message) is SubmitWrite else self.kind is AwaitVersion
+        )
+        self.lost_reason = ""  # why no answer can come
         # None after the request was sent
         self.message: LocalMessage | None = message
         self.deadline_ns = deadline_ns
@@ -76,18 +86,32 @@ class Request:
         """Return whether the request was sent. If so, the node may have acted on it."""
         return self.message is None
 
+    def hold(self, reason: str) -> bool:
+        """Note that no answer can come. Return whether the request must wait for its deadline."""
+        self.lost_reason = self.lost_reason or f"{reason} after the request was sent"
+        self.answer_by_ns = self.deadline_ns
+        return self.is_sent and self.kind is SubmitWrite and not self.is_reader
+
+    def end(self, reason: str) -> None:
+        """End a request whose connection is lost, whether it was sent or not."""
+        if self.is_sent:
+            self.end_unanswered()
+        else:
+            self.end_unsent("node_unavailable", f"{reason}; nothing was sent; retry")
+
     def end_unsent(self, code: str, message: str) -> None:
         """End a request that was never sent. Its outcome is *refused*."""
         self.callback(refused(code, message))
 
-    def end_unanswered(self, message: str) -> None:
+    def end_unanswered(self) -> None:
         """End a request that was sent but not answered.
 
         The outcome of a write is *unknown*, because the node may have received the write.
         """
         # All other requests change nothing that matters. The node may have stored a chunk that
         # counts as refused here. But the node removes chunks that no write names.
-        is_write = self.kind in (SubmitWrite, CloseIssuer, ForceLeader, MoveLeader, RecoverToken)
+        is_write = issubclass(self.kind, SubmitWrite | AdminCommand) and not self.is_reader
+        message = self.lost_reason or "the node did not answer in time"
         self.callback(unknown(message) if is_write else refused("node_unavailable", message))
 
 

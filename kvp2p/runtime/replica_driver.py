@@ -29,7 +29,6 @@ from kvp2p.core.data.operations import Acknowledge, Operation, Outcome
 from kvp2p.core.data.system_rows import removed_key
 from kvp2p.core.machine.events import (
     Await,
-    CloseIssuer,
     Connect,
     CopyFound,
     Disconnect,
@@ -37,6 +36,9 @@ from kvp2p.core.machine.events import (
     EndUpload,
     Event,
     ForceLeader,
+    ForgetJournal,
+    Judge,
+    Judged,
     MoveLeader,
     Notice,
     PeerDown,
@@ -45,6 +47,7 @@ from kvp2p.core.machine.events import (
     Persisted,
     PersistFailed,
     Received,
+    Rejoin,
     Reply,
     Send,
     SendFailed,
@@ -60,11 +63,12 @@ from kvp2p.core.machine.events import (
 from kvp2p.core.machine.replica import ReplicaMachine
 from kvp2p.core.machine.settings import ReplicaSettings
 from kvp2p.core.transaction.apply import summarize
+from kvp2p.core.transaction.judge import judge
 from kvp2p.core.transaction.serve import next_snapshot_request, serve
 from kvp2p.core.transaction.store_port import ReadTransaction
 from kvp2p.core.transaction.system_state import voters_of
 from kvp2p.errors import LinkClosed
-from kvp2p.ids import SYSTEM_NAMESPACE, Issuer, NodeId, Now, Version
+from kvp2p.ids import SYSTEM_NAMESPACE, NodeId, Now, Version
 from kvp2p.limits import INBOX_EVENTS_MAX, INBOX_EVENTS_PER_PEER_MAX, STORE_REQUESTS_PER_PEER_MAX
 from kvp2p.net.monotonic_clock import MONOTONIC_CLOCK, MonotonicClock
 from kvp2p.runtime.store_writer import BatchOutcome, Store, StoreWriter, Writer
@@ -124,7 +128,7 @@ class ReplicaDriver:
         # Called at the end of each turn. In one turn the machine handles up to _EVENTS_PER_TURN
         # events.
         self.on_turn_end: Callable[[], None] = lambda: None
-        self.frames_dropped = 0
+        self.messages_dropped = 0
         self._slept_ns = 0
         self._me = me
         self._seeds = seeds
@@ -190,10 +194,15 @@ class ReplicaDriver:
         await self._wait_for_room()
         self._inbox.append(StageChunk(self._register(callback), upload, chunk, content))
 
-    async def close_issuer(self, issuer: Issuer, callback: OutcomeCallback) -> None:
-        """Close an issuer for an operator. `callback` is called with the outcome."""
+    async def rejoin(self, peer: NodeId, callback: OutcomeCallback) -> None:
+        """Change to the epoch of a peer. `callback` is called with the outcome."""
         await self._wait_for_room()
-        self._inbox.append(CloseIssuer(self._register(callback), issuer))
+        self._inbox.append(Rejoin(self._register(callback), peer))
+
+    async def forget_journal(self, upto: Version, callback: OutcomeCallback) -> None:
+        """Remove rows from the journal. `callback` is called with the outcome."""
+        await self._wait_for_room()
+        self._inbox.append(ForgetJournal(self._register(callback), upto))
 
     async def force_leader(self, callback: OutcomeCallback) -> None:
         """Make this node the leader and only voter. `callback` is called with the outcome."""
@@ -279,7 +288,7 @@ class ReplicaDriver:
                     self._inbox
                     or self._callbacks
                     or self.machine.shared.batches_in_flight()
-                    or self.machine.leadership.is_handing_over
+                    or self.machine.election.is_handing_over
                 )
                 # Also sleep after the last answer, so that it can be sent before this process ends.
                 await trio.sleep(0.01)
@@ -342,10 +351,12 @@ class ReplicaDriver:
         if self._failure is not None:
             return
         try:
-            # Read the clocks only once. That is enough, because all events in the inbox happened
-            # before this reading.
+            # Read the clocks only once. That is enough, because all events from outside
+            # happened before this reading.
             now = self.now()
-            for _ in range(min(len(self._inbox), _EVENTS_PER_TURN)):
+            for _ in range(_EVENTS_PER_TURN):
+                if not self._inbox:
+                    break
                 self._handle(self._inbox.popleft(), now)
             self._room.unpark_all()
             self.on_turn_end()
@@ -395,6 +406,9 @@ class ReplicaDriver:
                 self._send(peer, message)
             case Persist(ticket=ticket, batch=batch):
                 self.writer.submit(ticket, batch)
+            case Judge(group=group):
+                with self.store.read() as txn:
+                    self._post(Judged(group, judge(txn, group)))
             case Reply(request=request, outcome=outcome):
                 self._callbacks.pop(request)(outcome)
             case SetTimer(token=token, at_ns=at_ns):
@@ -422,9 +436,9 @@ class ReplicaDriver:
         if isinstance(message, Forward):
             self._post(SendFailed(peer, message))
         else:
-            # The link has ended, or the lane is full. If a frame is dropped because its lane is
+            # The link has ended, or the lane is full. If an entry is dropped because its lane is
             # full, the peer notices the gap, and pulls the missing positions when it can [I3, I9].
-            self.frames_dropped += 1
+            self.messages_dropped += 1
 
     # --- answers from the store
 

@@ -29,7 +29,7 @@ from .failures import RequestFailed, Unavailable
 from .steps import Deliver, Plan, Series
 from .watching import watch_events
 
-Acknowledge = Literal["majority", "leader", "all"]
+Acknowledge = Literal["majority", "all"]
 
 
 class Calls:
@@ -41,9 +41,13 @@ class Calls:
             ((b"KV-Acknowledge", acknowledge.encode("ascii")),) if acknowledge else ()
         )
 
-    def get(self, namespace: str, key: str) -> Plan[bytes | None]:
-        """Return the value of a key, or None if the key does not exist."""
-        found = yield from self.find(namespace, key)
+    def get(self, namespace: str, key: str, *, linearizable: bool = False) -> Plan[bytes | None]:
+        """Return the value of a key, or None if the key does not exist.
+
+        With `linearizable`, the read shows every write of any client that ended before this call.
+        It needs the leader, and takes a round trip to it.
+        """
+        found = yield from self.find(namespace, key, linearizable=linearizable)
         return None if found is None else found.value
 
     def find(
@@ -53,15 +57,18 @@ class Calls:
         *,
         version: str | None = None,
         min_version: str | None = None,
+        linearizable: bool = False,
     ) -> Plan[Found | None]:
         """Return the value of a key with its version, metadata and expiry, or None.
 
         With `version`, return that version from the history, or None if its value is gone. With
         `min_version`, the node first waits until it has that write, such as one of another client.
+        `linearizable` works as in `get`.
         """
         try:
             target = target_of(namespace, key, version=version)
-            return Found((yield from self._nodes.read(target, min_version)))
+            response = yield from self._nodes.read(target, min_version, linearizable=linearizable)
+            return Found(response)
         except RequestFailed as failure:
             if failure.code in ("key_not_found", "version_not_found"):
                 return None
@@ -115,11 +122,18 @@ class Calls:
         body = json.dumps([operation_document(one) for one in operations]).encode("ascii")
         return _version((yield from self._write("POST", target_of(namespace), (), body)))
 
-    def list(self, namespace: str, prefix: str = "") -> Series[KeyInfo]:
-        """Yield all keys with a prefix, in byte order."""
+    def list(
+        self, namespace: str, prefix: str = "", *, linearizable: bool = False
+    ) -> Series[KeyInfo]:
+        """Yield all keys with a prefix, in byte order.
+
+        `linearizable` works as in `get`, for each page of 1000 keys by itself.
+        """
         cursor = None
         while True:
-            page: KeyPage = yield from self.list_page(namespace, prefix, cursor=cursor)
+            page: KeyPage = yield from self.list_page(
+                namespace, prefix, cursor=cursor, linearizable=linearizable
+            )
             for key in page.keys:
                 yield Deliver(key)
             if (cursor := page.cursor) is None:
@@ -133,13 +147,16 @@ class Calls:
         delimiter: str | None = None,
         limit: int | None = None,
         cursor: str | None = None,
+        linearizable: bool = False,
     ) -> Plan[KeyPage]:
         """Return up to `limit` keys (at most 1000). Pass the page's `cursor` for the next page.
 
         With a `delimiter` such as "/", keys that have it after `prefix` are grouped in `prefixes`.
+        `linearizable` works as in `get`.
         """
         query = {"prefix": prefix, "delimiter": delimiter, "limit": limit, "cursor": cursor}
-        return key_page(_document((yield from self._nodes.read(target_of(namespace, **query)))))
+        target = target_of(namespace, **query)
+        return key_page(_document((yield from self._nodes.read(target, linearizable=linearizable))))
 
     def history(self, namespace: str, key: str) -> Series[PastVersion]:
         """Yield the versions of a key that the node still knows, newest first."""
@@ -189,9 +206,9 @@ class Calls:
         document = _document((yield from self._nodes.ask("POST", target)))  # it stores nothing
         return UrlToken(document["token"], document["expires_at"])
 
-    def namespaces(self) -> Plan[tuple[Namespace, ...]]:
-        """Return the namespaces that the token may see."""
-        document = _document((yield from self._nodes.read("/v1")))
+    def namespaces(self, *, linearizable: bool = False) -> Plan[tuple[Namespace, ...]]:
+        """Return the namespaces that the token may see. `linearizable` works as in `get`."""
+        document = _document((yield from self._nodes.read("/v1", linearizable=linearizable)))
         return tuple(Namespace(one["id"], one["title"]) for one in document["namespaces"])
 
     def create_namespace(self, title: str) -> Plan[Namespace]:

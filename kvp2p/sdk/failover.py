@@ -17,7 +17,7 @@ from typing import Final
 from urllib.parse import quote
 
 from kvp2p.client import ConnectionLost, Response
-from kvp2p.client.request import Headers, encode_fields
+from kvp2p.client.request import LINEARIZABLE, Headers, encode_fields
 
 from .failures import OutcomeUnknown, RequestFailed, Unavailable, failure_of
 from .steps import Pause, Plan, Send
@@ -38,11 +38,13 @@ class Nodes:
         self._written = b""  # versions are hex digits of one length, so they compare as text
         self._lock = threading.Lock()
 
-    def read(self, target: str, min_version: str | None = None) -> Plan[Response]:
+    def read(
+        self, target: str, min_version: str | None = None, *, linearizable: bool = False
+    ) -> Plan[Response]:
         """Send a GET. Raises RequestFailed."""
-        version = max(self._written, (min_version or "").encode("ascii"))
-        headers = ((b"KV-Min-Version", version),) if version else ()
-        return self.ask("GET", target, headers)
+        version = max(b"" if linearizable else self._written, (min_version or "").encode("ascii"))
+        headers: Headers = ((b"KV-Min-Version", version),) if version else ()
+        return self.ask("GET", target, headers + LINEARIZABLE if linearizable else headers)
 
     def write(self, method: str, target: str, headers: Headers, body: bytes) -> Plan[Response]:
         """Send a write. Raises RequestFailed and OutcomeUnknown."""
@@ -69,7 +71,7 @@ class Nodes:
             )
             if isinstance(result, Response) and 200 <= result.status < 300:
                 return result
-            failure = failure_of(result, is_write=is_write)
+            failure = failure_of(result, is_write=is_write, body_bytes=len(body))
             if isinstance(failure, Unavailable | OutcomeUnknown):
                 self.current = rounds.next_node
             if not isinstance(failure, Unavailable):

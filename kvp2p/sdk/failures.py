@@ -19,6 +19,7 @@ from typing import ClassVar
 from kvp2p.client import ConnectionLost, NotSent, Response, Unknown
 from kvp2p.client.outcomes import failed_write, read_failure
 from kvp2p.errors import Blame, KvError
+from kvp2p.limits import WRITE_DEADLINE_MS, WRITE_LARGE_MS_PER_MIB
 
 
 class RequestFailed(KvError):
@@ -54,13 +55,18 @@ class Unavailable(RequestFailed):
 
 
 class OutcomeUnknown(KvError):
-    """The write may or may not have been applied. Read the key before you send it again."""
+    """The write may or may not have been applied. To learn which, wait for `wait_s` seconds, and
+    then read the key with `linearizable=True`.
+
+    `wait_s` is 0 after the 504 of a node. Without one, the write may be applied until its deadline.
+    """
 
     applied = "unknown"
     blame = "world"
 
-    def __init__(self, reason: str) -> None:
+    def __init__(self, reason: str, wait_s: float = 0.0) -> None:
         super().__init__(reason)
+        self.wait_s = wait_s
         self.reason = reason
 
     def __str__(self) -> str:
@@ -68,11 +74,13 @@ class OutcomeUnknown(KvError):
 
 
 def failure_of(
-    result: Response | ConnectionLost, *, is_write: bool
+    result: Response | ConnectionLost, *, is_write: bool, body_bytes: int = 0
 ) -> RequestFailed | OutcomeUnknown:
     """Return the error for an error response, or for a lost connection."""
     if is_write and isinstance(outcome := failed_write(result), Unknown):
-        return OutcomeUnknown(outcome.reason)
+        # Twice the deadline, because the request may not have reached the node yet. Guess.
+        wait_ms = 2 * WRITE_DEADLINE_MS + WRITE_LARGE_MS_PER_MIB * (body_bytes >> 20)
+        return OutcomeUnknown(outcome.reason, 0.0 if outcome.is_settled else wait_ms / 1_000)
     if isinstance(result, ConnectionLost):
         code = "not_sent" if isinstance(result, NotSent) else "connection_lost"
         return Unavailable(code, result.reason)

@@ -1,7 +1,7 @@
-"""Client reads in a simulated cluster: single keys, keys after a wait for a version, and lists.
+"""Client reads in a simulated cluster: local and linearizable, of single keys and of lists.
 
 Decides: what the gateways of a node answer. They read from the node's disk, even if the node
-process does not run.
+process does not run. A node that is not bootstrapped answers no read.
 Keeps true: whether a value has expired depends on the node's estimate of the leader's clock. Lists
 are read with the code of real gateways (`store/list_pages.py`). Three mistakes raise an alarm
 during the run: a gateway hides a value before it has expired [I7], a node says that a version is
@@ -12,7 +12,8 @@ In and out: reads of clients in; records and alarms out.
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import partial
 from typing import Protocol
 
 from kvp2p.core.data import system_rows
@@ -25,17 +26,18 @@ from kvp2p.core.data.entry import (
     row_version,
 )
 from kvp2p.core.data.operations import DeleteNamespace, Ending, Operation, Outcome
-from kvp2p.core.machine.events import Await
+from kvp2p.core.machine.events import Await, Write
 from kvp2p.core.transaction.store_port import ReadTransaction, system_rows_under
+from kvp2p.core.transaction.system_state import is_namespace_deleted
 from kvp2p.errors import RequestError
-from kvp2p.ids import SYSTEM_NAMESPACE, NamespaceId, Version, version_issuer
+from kvp2p.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NamespaceId, Version
+from kvp2p.limits import WRITE_DEADLINE_MS
 from kvp2p.sim.history import ABSENT_CONTENT, NAMESPACES, FoundKey, LinearizableRead, Listing, Read
 from kvp2p.sim.host import Host
 from kvp2p.sim.recorder import Recorder
 from kvp2p.sim.store_inspection import (
     content_of_row,
     has_all_chunks,
-    has_all_until,
     shows,
 )
 from kvp2p.sim.virtual_time import MS, Schedule
@@ -43,6 +45,7 @@ from kvp2p.sim.virtual_time import MS, Schedule
 # When a version becomes visible at a node, the node must answer the readers that wait for it within
 # this time.
 WAKE_UP_MS_MAX = 500
+RETRY_MS = 20  # before a linearizable read asks the leader again
 
 
 class Clocks(Protocol):
@@ -81,10 +84,16 @@ class Readers:
             one.namespace for one in operations if isinstance(one, DeleteNamespace)
         }
 
-    def on_acked(self, txn: ReadTransaction, acked: list[AckedOperation]) -> bool:
-        """Remember acknowledged operations. Return whether readers of the store see all of them."""
+    def on_acked(self, txn: ReadTransaction, acked: list[AckedOperation], last: Version) -> bool:
+        """Remember acknowledged operations. Return whether readers of the store see all of them.
+
+        `last` is the version of the write.
+        """
         self._acked += acked
-        return all(self._shows(txn, one) for one in acked)
+        return self._has(txn, last) and all(self._shows(txn, one) for one in acked)
+
+    def _has(self, txn: ReadTransaction, version: Version) -> bool:
+        return self._recorder.ledger.is_on_branch(version, txn.position)
 
     # --- single keys
 
@@ -99,7 +108,8 @@ class Readers:
     ) -> Read:
         """Read a key as a gateway of the node `host` would, and record the result."""
         with host.disk.store.read() as txn:
-            row = host.read_row(txn, namespace, key)
+            is_answered = txn.bootstrapped
+            row = host.read_row(txn, namespace, key) if is_answered else None
             content = ABSENT_CONTENT if row is None else content_of_row(txn, namespace, key, row)
         version = None if row is None else row_version(row).hex()
         if row is not None and self._is_hidden(host, row):
@@ -112,7 +122,8 @@ class Readers:
             *what,
             clock_ms=self._clocks.least_leader_clock_ms(host),
         )
-        self._recorder.history.append(read)
+        if is_answered:
+            self._recorder.history.append(read)
         return read
 
     def _is_hidden(self, host: Host, row: bytes) -> bool:
@@ -154,9 +165,7 @@ class Readers:
         def look() -> None:
             nonlocal is_there
             with host.disk.store.read() as txn:
-                is_there = (
-                    not host.is_paused and has_all_until(txn, version) and has_all_chunks(txn)
-                )
+                is_there = not host.is_paused and self._has(txn, version) and has_all_chunks(txn)
 
         def ended(outcome: Outcome | None) -> None:
             if outcome is not None and outcome.ending is Ending.ACKED:
@@ -176,19 +185,18 @@ class Readers:
         """Check a node that has reported `version` as visible.
 
         Raise an alarm if the node lacks the version. Also raise an alarm for each acknowledged
-        write of the same issuer, up to this version, that readers of the node do not see.
+        write up to this version that readers of the node do not see.
         """
-        issuer = version_issuer(version)
         with host.disk.store.read() as txn:
-            if not has_all_until(txn, version):
+            if not self._has(txn, version):
                 self._recorder.alarm(
                     host, "I3", f"told a reader that {version.hex()} is visible, and lacks it"
                 )
             for one in self._acked:
                 if (
-                    version_issuer(one.version) == issuer
-                    and one.version <= version
+                    one.version <= version
                     and not self._shows(txn, one)
+                    and self._has(txn, one.version)
                 ):
                     text = (
                         f"told a reader that {version.hex()} is visible, but {one.key!r} shows "
@@ -236,8 +244,9 @@ class Readers:
             )
 
         def read_page(cursor: str | None) -> None:
-            if host.disk.generation != disk:
-                return
+            with host.disk.store.read() as txn:
+                if host.disk.generation != disk or not txn.bootstrapped:
+                    return
             now_s = self._clocks.estimated_clock_ms(host) / 1_000
             try:
                 with host.disk.store.read() as txn:
@@ -252,6 +261,77 @@ class Readers:
                 self._schedule.after(pause_ms() * MS, lambda: read_page(page.cursor))
 
         read_page(None)
+
+    # --- linearizable reads
+
+    def get_linearizably(self, host: Host, namespace: NamespaceId, key: bytes) -> None:
+        """Read a key with `KV-Consistency: linearizable`. The node's process must run."""
+
+        def answer(txn: ReadTransaction, read: LinearizableRead) -> LinearizableRead:
+            row = host.read_row(txn, namespace, key)
+            if row is None or is_tombstone(row) or self._is_hidden(host, row):
+                return read
+            content = content_of_row(txn, namespace, key, row)
+            return replace(read, found=(FoundKey(key.hex(), row_version(row).hex(), content),))
+
+        asked = LinearizableRead(0, 0, host.name, namespace.hex(), (), "", key.hex(), key.hex())
+        self._after_read_index(host, asked, answer)
+
+    def list_linearizably(
+        self, host: Host, namespace: NamespaceId, prefix: bytes, limit: int
+    ) -> None:
+        """Read the first page of a linearizable list. The node's process must run."""
+
+        def answer(txn: ReadTransaction, read: LinearizableRead) -> LinearizableRead | None:
+            if any(pending.namespace == namespace for pending in txn.pending_rows()):
+                return None
+            now_s = self._clocks.estimated_clock_ms(host) / 1_000
+            page = host.list_page(txn, namespace, prefix, limit, None, lambda: now_s)
+            found = tuple(FoundKey(one.key.hex(), one.version.hex()) for one in page.keys)
+            last = None if page.cursor is None else max((one.key for one in found), default="")
+            return replace(read, found=found, last=last)
+
+        asked = LinearizableRead(0, 0, host.name, namespace.hex(), (), prefix.hex())
+        self._after_read_index(host, asked, answer)
+
+    def _after_read_index(
+        self,
+        host: Host,
+        asked: LinearizableRead,
+        answer: Callable[[ReadTransaction, LinearizableRead], LinearizableRead | None],
+    ) -> None:
+        """Wait until the node has the leader's position. Then record the `answer` of its store.
+
+        Ask again if the store is not the state of one position, or if `answer` returns None.
+        """
+        began_ns, life = self._schedule.now_ns, host.life
+        deadline_ns = host.now().mono_ns + WRITE_DEADLINE_MS * MS
+
+        def ask() -> None:
+            if host.is_alive and host.life == life and host.now().mono_ns < deadline_ns:
+                host.request(lambda request: Write(request, (), deadline_ns), ended)
+
+        def ended(outcome: Outcome | None) -> None:
+            if outcome is not None and outcome.ending is Ending.ACKED:
+                # The gateway is another process, so the store may change before it reads.
+                self._schedule.after(MS, partial(look, host.disk.generation))
+
+        def look(disk: int) -> None:
+            read: LinearizableRead | None
+            read = replace(asked, at_ns=self._schedule.now_ns, began_ns=began_ns)
+            with host.disk.store.read() as txn:
+                if txn.uncovered != VERSION_ZERO or host.disk.generation != disk:
+                    read = None
+                elif is_namespace_deleted(txn, NamespaceId(bytes.fromhex(asked.namespace))):
+                    read = replace(read, has_namespace=False)
+                else:
+                    read = answer(txn, read)
+            if read is None:
+                self._schedule.after(RETRY_MS * MS, ask)
+            else:
+                self._recorder.history.append(read)
+
+        ask()
 
     # --- the final reads
 

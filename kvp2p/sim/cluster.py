@@ -15,34 +15,33 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 
 from kvp2p.core.data import system_rows
-from kvp2p.core.data.entry import STATE_HASH_MASK, row_version
-from kvp2p.core.data.hybrid_clock import HybridClock, stamp_wall_ms
-from kvp2p.core.data.messages import Designation, Member
+from kvp2p.core.data.entry import STATE_HASH_MASK
+from kvp2p.core.data.hybrid_clock import stamp_wall_ms
+from kvp2p.core.data.messages import Member
 from kvp2p.core.data.operations import Delete, Ending, Operation, Outcome, Put
-from kvp2p.core.data.system_rows import ClusterSettings, IssuerRow
+from kvp2p.core.data.system_rows import ClusterSettings
 from kvp2p.core.data.voters import VoterId, VoterIds
-from kvp2p.core.machine.events import CloseIssuer, ForceLeader, MoveLeader, Write
+from kvp2p.core.machine.events import ForceLeader, MoveLeader, Rejoin, Write
 from kvp2p.core.machine.settings import ReplicaSettings
-from kvp2p.core.transaction.apply import apply_batch, summarize
-from kvp2p.core.transaction.batches import StampedWrite, WriteGroup
-from kvp2p.core.transaction.store_port import Identity, ReadTransaction
-from kvp2p.core.transaction.system_state import issuers_of
+from kvp2p.core.transaction.apply import write_alone
+from kvp2p.core.transaction.store_port import Identity
+from kvp2p.core.transaction.system_state import voters_in, voters_of
 from kvp2p.ids import (
     SYSTEM_NAMESPACE,
     AccountId,
     ClusterId,
-    Issuer,
+    EpochId,
     NamespaceId,
     NodeId,
-    Stamp,
     Version,
+    version_stamp,
 )
 from kvp2p.limits import HISTORY_BYTES_DEFAULT, REPLACE_VOTER_S, WRITE_DEADLINE_MS
 from kvp2p.sim.chunked_uploads import PART_BYTES, UPLOAD_MS_MAX, Upload, is_chunked
 from kvp2p.sim.client_reads import AckedOperation, Readers
 from kvp2p.sim.clocks import Oscillator
 from kvp2p.sim.disk import Disk
-from kvp2p.sim.history import Read, StoreState
+from kvp2p.sim.history import Read, Record, Reunited, StoreState
 from kvp2p.sim.host import EPOCH_MS, Host, World
 from kvp2p.sim.network_links import Direction, NetworkProfile
 from kvp2p.sim.recorder import Recorder, operation_versions
@@ -98,6 +97,8 @@ class Cluster:
         self.history = self.recorder.history
         self.readers = Readers(self.schedule, self.recorder, self)
         self.hosts: list[Host] = []
+        # The only voter began a handover, and its operator has not learnt the outcome.
+        self.has_unknown_handover = False
         self._writes = 0
         self._seeds = seeds
         self._host_type = host_type
@@ -107,7 +108,7 @@ class Cluster:
         self.account = AccountId(identities.randbytes(16))
         for index in range(plan.nodes):
             self.hosts.append(self._make_host(index, f"n{index + 1}"))
-        self._store_first_entries(Issuer(identities.randbytes(8)))
+        self._store_first_entries()
 
     def _make_host(self, index: int, name: str) -> Host:
         """Return a new node with an empty disk. `index` is its place in the plan's lists of clock
@@ -134,10 +135,8 @@ class Cluster:
         self.network.hosts[url] = host
         return host
 
-    def _store_first_entries(self, issuer: Issuer) -> None:
-        """Store in the first node what `kvp2p init` writes: the designation and the first system
-        rows.
-        """
+    def _store_first_entries(self) -> None:
+        """Store in the first node the system rows that `kvp2p init` writes."""
         first = self.hosts[0]
         voters = tuple(host.node for host in self.hosts[: self.plan.voters])
         settings = ClusterSettings(
@@ -157,15 +156,10 @@ class Cluster:
                 system_rows.encode_voters(map(VoterId, voters)),
             ),
         )
-        stamp = HybridClock().tick(EPOCH_MS - 1)
-        closed = IssuerRow(issuer, first.node, FIRST_TERM, Stamp(stamp + len(puts)))
-        puts = (*puts, Put(SYSTEM_NAMESPACE, *system_rows.encode_issuer(closed)))
-        write = StampedWrite(stamp, puts)
-        group = WriteGroup(
-            FIRST_TERM, issuer, (write,), EPOCH_MS, Designation(FIRST_TERM, issuer, first.node)
-        )
         with first.disk.store.write() as txn:
-            apply_batch(txn, group)
+            write_alone(txn, puts, EPOCH_MS - 1)
+        self.recorder.ledger.start(first.disk.store)
+        self.recorder.on_first_term(self.epoch_of(first), FIRST_TERM)
 
     # --- actions
 
@@ -231,7 +225,7 @@ class Cluster:
                 if isinstance(operation, Put | Delete)
             ]
             with host.disk.store.read() as txn:
-                is_stored = self.readers.on_acked(txn, acked) and _has_stored(txn, outcome)
+                is_stored = self.readers.on_acked(txn, acked, outcome.version)
         self.recorder.on_ended(number, host, outcome, versions, is_stored=is_stored)
 
     def read(self, host: Host, namespace: NamespaceId, key: bytes) -> Read:
@@ -247,19 +241,30 @@ class Cluster:
         self, leader: Host, successor: Host, on_outcome: Callable[[Outcome | None], None]
     ) -> None:
         """Order the leader to hand over to another node. Its process must be running."""
-        leader.request(lambda request: MoveLeader(request, successor.node), on_outcome)
 
-    def close_issuer(
-        self, host: Host, issuer: Issuer, on_outcome: Callable[[Outcome | None], None]
-    ) -> None:
-        """Order a node to close an issuer. Its process must be running."""
-        host.request(lambda request: CloseIssuer(request, issuer), on_outcome)
+        def ended(outcome: Outcome | None) -> None:
+            if is_only_voter and (outcome is None or outcome.ending is Ending.UNKNOWN):
+                self.has_unknown_handover = True
+            on_outcome(outcome)
+
+        is_only_voter = self.is_only_voter(leader)
+        leader.request(lambda request: MoveLeader(request, successor.node), ended)
+
+    def rejoin(self, host: Host, peer: Host, on_outcome: Callable[[Outcome | None], None]) -> None:
+        """Order a node to change to the epoch of a peer. Its process must be running."""
+        self.note(f"{host.name} rejoins {peer.name}")
+        host.request(lambda request: Rejoin(request, peer.node), on_outcome)
 
     def before_disk_loss(self, victim: Host) -> None:
         """Record a fork if any store names this node as the only voter."""
-        sets = [one for host in self.hosts for one in self.voters_of(host)]
-        if any({voter.node for voter in one} == {victim.node} for one in sets):
+        if self.is_only_voter(victim):
             self.recorder.on_fork()
+
+    def roll_back(self, victim: Host, copy: MemoryStore) -> None:
+        """Replace a disk by an older copy that lacks the mark of a restore."""
+        victim.disk.replace(copy)
+        self.recorder.on_fork()
+        self.recorder.ledger.on_rolled_back(self.epoch_of(victim))
 
     def replace(self, lost: Host) -> Host:
         """Replace a lost node by a new one, which has an empty disk and another identity. Return
@@ -333,7 +338,7 @@ class Cluster:
         if host.machine is not None:
             host.machine.shared.now = host.now()
             # record the leader's clock again: a fault may have set it
-            self.recorder.on_handled(host)
+            self.recorder.note_clock(host)
             return host.machine.shared.clock_ms()
         with host.disk.store.read() as txn:
             return host.now().wall_ms + txn.clock_offset_ms
@@ -356,7 +361,7 @@ class Cluster:
         The result is negative if the stamp is behind.
         """
         with self.hosts[0].disk.store.read() as txn:
-            return stamp_wall_ms(txn.vector.latest_stamp()) - self.estimated_clock_ms(
+            return stamp_wall_ms(version_stamp(txn.position)) - self.estimated_clock_ms(
                 self.leader() or self.hosts[0]
             )
 
@@ -367,44 +372,51 @@ class Cluster:
         return [host for host in self.hosts if host.is_alive]
 
     def leader(self) -> Host | None:
-        """Return the node that leads according to the newest designation in any store. Its
-        process may be down.
-        """
-        found: Designation | None = None
-        for host in self.hosts:
-            with host.disk.store.read() as txn:
-                own = txn.designation
-            if own is not None and (found is None or own.order() > found.order()):
-                found = own
-        return next(
-            (host for host in self.hosts if found is not None and host.node == found.node), None
-        )
+        """Return the node that leads, or else the last one that has led. It may be down."""
+        last = self.recorder.last_leader
+        return self.running_leader() or (last if last in self.hosts else None)
 
     def running_leader(self) -> Host | None:
         """Return the running node that leads at the greatest term, or None."""
         leaders = [
-            (host.machine.shared.designation.term, host.name, host)
-            for host in self.alive()
-            if host.machine is not None
-            and host.machine.shared.leads
-            and host.machine.shared.designation is not None
+            (host.machine.shared.term, host.name, host)
+            for host in self.hosts
+            if host.machine is not None and host.machine.shared.leads
         ]
         return max(leaders)[-1] if leaders else None
 
-    def voters_of(self, host: Host) -> tuple[VoterIds, ...]:
-        """Return the sets of voters according to a host's store."""
+    def epoch_of(self, host: Host) -> EpochId:
+        """Return the epoch of a host's store."""
         with host.disk.store.read() as txn:
-            return summarize(txn).voters.sets
+            return txn.epoch.id
+
+    def has_one_epoch(self) -> bool:
+        """Return whether all stores have the same epoch."""
+        return len(set(map(self.epoch_of, self.hosts))) == 1
+
+    def voters_of(self, host: Host) -> tuple[VoterIds, ...]:
+        """Return the sets of voters that a host's store, tail and process name."""
+        key = (SYSTEM_NAMESPACE, system_rows.VOTERS_KEY)
+        with host.disk.store.read() as txn:
+            rows = [row for entry in txn.tail.entries for row in entry.rows if row[:2] == key]
+            found = [voters_of(txn), *(voters_in(row) for _, _, row in rows)]
+        found += [] if host.machine is None else [host.machine.shared.voters]
+        return tuple(dict.fromkeys(one for voters in found for one in voters.sets if one))
+
+    def is_only_voter(self, host: Host) -> bool:
+        """Return whether any node names this one as the only voter."""
+        sets = [one for other in self.hosts for one in self.voters_of(other)]
+        return any({voter.node for voter in one} == {host.node} for one in sets)
 
     def are_equal(self, hosts: list[Host]) -> bool:
-        """Return whether the stores of these hosts are bootstrapped and have equal vectors and
-        equal state hashes.
+        """Return whether the stores of these hosts are bootstrapped, and have the same epoch,
+        position and state hash.
         """
         facts = []
         for host in hosts:
             with host.disk.store.read() as txn:
                 hashes = sum(totals.state_hash for _, totals in txn.all_totals()) & STATE_HASH_MASK
-                facts.append((txn.bootstrapped, txn.vector, hashes))
+                facts.append((txn.bootstrapped, txn.epoch.id, txn.position, hashes))
         return bool(facts) and facts[0][0] and all(fact == facts[0] for fact in facts)
 
     def has_all_chunks(self) -> bool:
@@ -417,29 +429,6 @@ class Cluster:
                     return False
         return True
 
-    def open_issuers(self, host: Host) -> list[IssuerRow]:
-        """Return the issuers that are open according to a host's store."""
-        with host.disk.store.read() as txn:
-            return [row for row in issuers_of(txn) if row.closed is None]
-
-    def are_issuers_closed(self) -> bool:
-        """Return whether every store has the system rows of all issuers, and only one issuer is
-        open.
-        """
-        for host in self.hosts:
-            with host.disk.store.read() as txn:
-                rows = {row.issuer: row for row in issuers_of(txn)}
-                vector = txn.vector
-            closed = {row.issuer: row.closed for row in rows.values() if row.closed is not None}
-            if (
-                any(issuer not in rows for issuer, _ in vector.items())
-                or len(closed) != len(rows) - 1
-            ):
-                return False
-            if any(stamp > closed.get(issuer, stamp) for issuer, stamp in vector.items()):
-                return False
-        return True
-
     def is_purged(self) -> bool:
         """Return whether a Purge would find nothing to remove in any store."""
         for host in self.hosts:
@@ -449,40 +438,31 @@ class Cluster:
                 has_expired = (
                     expiring is not None and int.from_bytes(expiring[0][:8], "big") <= clock_s
                 )
-                if txn.tombstones or has_expired or len(issuers_of(txn)) > 1:
+                if txn.tombstones or has_expired:
                     return False
                 rows = sum(1 for _ in txn.all_rows())
                 if rows != sum(totals.live for _, totals in txn.all_totals()):
                     return False
         return True
 
-    def store_states(self, *, is_purged: bool = False) -> list[StoreState]:
-        """Return the state of every store. Each state has two state hashes: the stored one, and one
-        that is computed from the rows.
+    def final_records(self, reunited_ns: int | None, *, is_purged: bool = False) -> list[Record]:
+        """Return the state of every store and, after a fork, the positions that were abandoned.
+
+        `reunited_ns` is the time since which all nodes have had one log, or None if they have not.
         """
-        leader = self.leader()
-        states = []
+        ledger, records = self.recorder.ledger, list[Record](self.store_states(is_purged=is_purged))
+        if ledger.may_fork and reunited_ns is not None:
+            with (self.leader() or self.hosts[0]).disk.store.read() as txn:
+                records += ledger.abandoned(txn.position, [one.disk.store for one in self.hosts])
+            records.append(Reunited(reunited_ns, ledger.is_exact, tuple(ledger.reverted)))
+        return records
+
+    def store_states(self, *, is_purged: bool = False) -> list[StoreState]:
+        """Return the state of every store."""
+        leader, states = self.leader(), []
         for host in self.hosts:
             clock_ms = self.estimated_clock_ms(host)
             with host.disk.store.read() as txn:
                 state = state_of(txn, host.name, clock_ms)
             states.append(replace(state, leads=host is leader, is_purged=is_purged))
         return states
-
-
-def _has_stored(txn: ReadTransaction, outcome: Outcome) -> bool:
-    """Return whether a store has the write that `outcome` acknowledges.
-
-    When a client creates a namespace that exists already, the outcome has the version of the
-    existing row. The vector may not cover that version yet, so it is also enough if the store has
-    the row.
-    """
-    assert outcome.version is not None
-    if txn.vector.covers(outcome.version):
-        return True
-    row = (
-        None
-        if outcome.namespace is None
-        else txn.row(SYSTEM_NAMESPACE, system_rows.namespace_key(outcome.namespace))
-    )
-    return row is not None and row_version(row) >= outcome.version

@@ -27,7 +27,6 @@ from kvp2p.core.data.operations import (
 )
 from kvp2p.ids import SYSTEM_NAMESPACE, NamespaceId, Version
 from kvp2p.sim.cluster import Cluster
-from kvp2p.sim.history import Forked
 from kvp2p.sim.host import Host
 from kvp2p.sim.virtual_time import SECOND
 
@@ -69,7 +68,7 @@ class ContendingClients:
     def check_total(self) -> None:
         """Raise an alarm if the total of the accounts has changed. All nodes must be equal."""
         cluster = self._cluster
-        if self._bank is None or any(isinstance(one, Forked) for one in cluster.history):
+        if self._bank is None or not cluster.recorder.ledger.is_exact:
             return
         found = [self._read_account(cluster.hosts[0], key) for key in ACCOUNTS]
         total, opened = sum(one[0] for one in found if one), OPENING_BALANCE * len(ACCOUNTS)
@@ -156,6 +155,7 @@ class ContendingClients:
         def then(outcome: Outcome) -> None:
             if outcome.ending is Ending.UNKNOWN:
                 self._cluster.read(host, put.namespace, put.key)
+                self._cluster.readers.get_linearizably(host, put.namespace, put.key)
 
         if random.random() < 0.6:
             self._write(host, put._replace(condition=Condition.ABSENT), then=then)

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from random import Random
 
 from kvp2p.core.transaction.apply import apply_batch
-from kvp2p.core.transaction.batches import Batch, BatchResult
+from kvp2p.core.transaction.batches import Batch, BatchResult, EpochBatch
 from kvp2p.ids import DiskId
 from kvp2p.sim.virtual_time import MS, Schedule
 from kvp2p.store.memory_store import MemoryStore
@@ -38,7 +38,8 @@ class Waiting:
 class Disk:
     """One disk. It keeps its data when the process of its node ends.
 
-    `generation` counts how often the data was replaced by an older copy or an empty store.
+    `generation` counts how often the data was replaced by an older copy, by an empty store, or by
+    the data of another epoch.
     """
 
     def __init__(
@@ -62,6 +63,8 @@ class Disk:
         self.is_full = False
         self.failed = 0
         self.apply_batch = apply_batch  # planted bugs replace this function
+        # called right after each transaction, also for one that ends during a crash
+        self.on_applied: Callable[[Batch, BatchResult], None] = lambda _batch, _result: None
         self._is_syncing = False
         self._crashes = 0  # a sync gives up if this number has changed
 
@@ -115,7 +118,11 @@ class Disk:
     def apply(self, batch: Batch) -> BatchResult:
         """Apply a batch in one transaction of the store."""
         with self.store.write() as txn:
-            return self.apply_batch(txn, batch, is_full=self.is_full)
+            result = self.apply_batch(txn, batch, is_full=self.is_full)
+        if isinstance(batch, EpochBatch) and batch.discards:
+            self.generation += 1
+        self.on_applied(batch, result)
+        return result
 
     def _result_of(self, batch: Batch) -> BatchResult | None:
         return self.apply(batch) if batch.may_use_reserve or not self.is_full else None

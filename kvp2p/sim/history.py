@@ -14,7 +14,7 @@ from __future__ import annotations
 import json
 from dataclasses import asdict, dataclass, fields
 from hashlib import blake2b
-from typing import Any, Literal
+from typing import Any, Literal, get_args
 
 from kvp2p.limits import WRITE_DEADLINE_MS
 
@@ -262,16 +262,6 @@ class Expected:
 
 
 @dataclass(frozen=True, slots=True)
-class Elected:
-    """A majority elects each leader of this run, and no fault breaks this rule.
-
-    So all acknowledged writes of the run have one order, whichever node led.
-    """
-
-    at_ns: int
-
-
-@dataclass(frozen=True, slots=True)
 class Forked:
     """An operator began to force a leader, or the only voter lost its disk.
 
@@ -282,22 +272,50 @@ class Forked:
 
 
 @dataclass(frozen=True, slots=True)
-class Issued:
-    """An operation became durable on the disk of a leader, at a position of the leader's log.
+class Reunited:
+    """After the last fork, all nodes have had one epoch and one log since this moment.
 
-    All operations of an atomic write have the `stamp` of its last position, as their rows do.
+    `is_exact` is False if a node began an epoch while it had uncovered or pending rows. Its store
+    was then not the result of any sequence of writes. `reverted` has the namespace and key of each
+    such pending row. The row went to the journal, and the key kept the value that readers saw.
+    """
+
+    at_ns: int
+    is_exact: bool = True
+    reverted: tuple[tuple[str, str], ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Abandoned:
+    """A position that was committed on a branch which the final log has left.
+
+    `after` is the position before it. A Purge has a `horizon` instead of a key. `has_disk` is False
+    if all disks that ever had the position were lost.
+    """
+
+    version: str
+    after: str
+    namespace: str
+    key: str
+    is_delete: bool = False
+    horizon: str = ""
+    has_disk: bool = True
+
+
+@dataclass(frozen=True, slots=True)
+class Issued:
+    """An operation that the leader `node` has accepted became durable, in a tail or in a store.
+
     `clock_ms` is the leader's clock at the time of the write. The expiry of the value is counted
-    from this time. `disk` counts how often the node's disk had been replaced before.
+    from this time. `disk` counts how often the node's data had been replaced before.
     """
 
     at_ns: int
     node: str
-    issuer: str
-    stamp: int
+    version: str
     operation: Requested
     clock_ms: int = 0
     disk: int = 0
-    term: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -329,22 +347,9 @@ class StoredPosition:
     If the namespace was deleted, `namespace` and `key` are those of the namespace's tombstone.
     """
 
-    issuer: str
-    stamp: int
+    version: str
     namespace: str
     key: str
-
-
-@dataclass(frozen=True, slots=True)
-class StoredIssuer:
-    """The system row of an issuer at the end of a run.
-
-    `closed` is the last stamp of its log, or None if the issuer is open.
-    """
-
-    issuer: str
-    node: str
-    closed: int | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -354,31 +359,31 @@ class StoreState:
     Rows of deleted namespaces are left out, because the state hash does not contain them [I7].
 
     `state_hash` is the hash that the store keeps, and `recount` the same hash computed from the
-    rows. `vector` and `log_start` consist of pairs (issuer, stamp). `namespaces` lists
-    the namespaces that are not deleted. `clock_ms` is the node's estimate of the leader's clock, or
-    that clock itself if the node `leads`.
+    rows. `namespaces` lists the namespaces that are not deleted. `clock_ms` is the node's estimate
+    of the leader's clock, or that clock itself if the node `leads`.
 
     `tombstones` and `expiring` count the entries of the table of tombstones and of the expiry
     index. `is_purged` is true if the run waited until nothing was left to purge.
 
     `chunks` has for each chunk its id, the number of references that the store has counted, and
     whether the content is there and correct. `chunks_named` has for each chunk its id and the
-    number of references that the rows really contain. This includes rows of deleted namespaces, and
-    rows that readers see in place of a pending row. `staged` and `pending` count staged chunks and
-    pending rows.
+    number of references that the rows really contain. This includes rows of deleted namespaces and
+    of the `journal`, and rows that readers see in place of a pending row. `staged` and `pending`
+    count staged chunks and pending rows.
     """
 
     node: str
     bootstrapped: bool
-    vector: tuple[tuple[str, int], ...]
+    epoch: str
+    position: str
     gc_horizon: str
-    log_start: tuple[tuple[str, int], ...]
+    log_start: str
     state_hash: str
     recount: str
     namespaces: tuple[str, ...]
     rows: tuple[StoredRow, ...]
     log: tuple[StoredPosition, ...]
-    issuers: tuple[StoredIssuer, ...]
+    journal: tuple[StoredPosition, ...] = ()
     clock_ms: int = 0
     leads: bool = False
     tombstones: int = 0
@@ -404,31 +409,12 @@ Record = (
     | Alarm
     | FaultEffect
     | Expected
-    | Elected
     | Forked
+    | Reunited
+    | Abandoned
     | StoreState
 )
-# The names of the record types in files. They stay the same when a class is renamed, so that old
-# files can still be read.
-_NAMES: dict[type, str] = {
-    Invoked: "Invoked",
-    Ended: "Ended",
-    Read: "Seen",
-    Listing: "Walked",
-    LinearizableRead: "LinearizableRead",
-    WatchOpened: "WatchOpened",
-    Watched: "Watched",
-    WatchFinished: "WatchFinished",
-    Measured: "Measured",
-    Issued: "Issued",
-    Alarm: "Told",
-    FaultEffect: "Struck",
-    Expected: "Expected",
-    Elected: "Elected",
-    Forked: "Forked",
-    StoreState: "StoreState",
-}
-_TYPES = {name: kind for kind, name in _NAMES.items()}
+_TYPES = {kind.__name__: kind for kind in get_args(Record)}
 _NESTED: dict[str, type] = {
     "operations": Requested,
     "operation": Requested,
@@ -436,13 +422,13 @@ _NESTED: dict[str, type] = {
     "found": FoundKey,
     "rows": StoredRow,
     "log": StoredPosition,
-    "issuers": StoredIssuer,
+    "journal": StoredPosition,
 }
 
 
 def to_line(record: Record) -> str:
     """Return a record as one line of JSON."""
-    return json.dumps({"record": _NAMES[type(record)], **asdict(record)}, separators=(",", ":"))
+    return json.dumps({"record": type(record).__name__, **asdict(record)}, separators=(",", ":"))
 
 
 def from_line(line: str) -> Record:

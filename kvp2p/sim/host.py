@@ -2,26 +2,31 @@
 
 Decides: how effects are performed, what a crash leaves on the disk, and how a process restarts.
 Keeps true: the host's part of the contract in `core/machine/events.py`. Effects are performed in
-order. Timers fire once. A `Serve` is answered from a new transaction. A process that has ended
-receives nothing. If the machine raises an exception or breaks one of its invariants, the run ends.
+order. Timers fire once. A `Serve` or a `Judge` is answered from a new transaction. A process that
+has ended receives nothing. If the machine raises an exception or breaks an invariant, the run ends.
 In and out: events from the network, the disk and clients in; effects out. A crash ends the process.
 Its disk, identity and clocks stay.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from random import Random
 from typing import Protocol
 
 from kvp2p.core.data.messages import ChunkPull, Member, Message, Pull, SnapshotRequest
 from kvp2p.core.data.operations import Outcome
+from kvp2p.core.machine.election import Election
 from kvp2p.core.machine.events import (
     Connect,
     Disconnect,
     Effect,
     Event,
+    Judge,
+    Judged,
     Notice,
     Persist,
     Persisted,
@@ -40,6 +45,7 @@ from kvp2p.core.machine.shared_state import SharedState
 from kvp2p.core.transaction.apply import summarize
 from kvp2p.core.transaction.batches import Batch, BatchResult
 from kvp2p.core.transaction.chunk_rows import shown_row
+from kvp2p.core.transaction.judge import Judgement, WriteGroup, judge
 from kvp2p.core.transaction.serve import next_snapshot_request, serve
 from kvp2p.core.transaction.store_port import ReadTransaction
 from kvp2p.core.transaction.system_state import is_namespace_deleted
@@ -68,6 +74,9 @@ class Machine(Protocol):
     @property
     def shared(self) -> SharedState: ...
 
+    @property
+    def election(self) -> Election: ...
+
     def handle(self, event: Event, now: Now) -> list[Effect]: ...
 
     def check(self) -> None: ...
@@ -80,7 +89,7 @@ class Observer(Protocol):
 
     def on_notice(self, host: Host, notice: Notice) -> None: ...
 
-    def on_handled(self, host: Host) -> None: ...
+    def on_handled(self, host: Host, event: Event, effects: Sequence[Effect]) -> None: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,6 +123,7 @@ class Host:
         self.url = member.mesh_url
         self.member = member
         self.disk = disk
+        disk.on_applied = partial(world.observer.on_applied, self)
         self.settings = settings
         self.random = random
         self.seeds = seeds
@@ -131,6 +141,7 @@ class Host:
         self._waiting: dict[int, Callable[[Outcome | None], None]] = {}
         # events that wait while the process is paused; None if it is not paused
         self._late: list[Event] | None = None
+        self._effects: deque[Effect] = deque()  # the first one is being performed
 
     # --- the process
 
@@ -164,6 +175,7 @@ class Host:
         self.is_alive = False
         self.machine = None
         self._late = None
+        self._effects = deque()
         kept, lost = self.disk.crash(share_kept)
         self.note(f"crash: {len(kept)} batches in flight reached the disk, {len(lost)} are lost")
         self.on_crashed(kept, lost)
@@ -213,6 +225,14 @@ class Host:
         self._waiting[request] = reply
         self.deliver(make_event(request))
 
+    @property
+    def serves(self) -> bool:
+        """Return whether this node's process runs, leads and takes writes."""
+        if self.machine is None or self.is_paused:
+            return False
+        self.machine.shared.now = self.now()
+        return self.machine.election.serves
+
     def requests_waiting(self) -> int:
         """Return how many clients wait for an outcome."""
         return len(self._waiting)
@@ -254,9 +274,14 @@ class Host:
             ) from error
         if self.events_handled % CHECK_EVERY == 0:
             self.check()
-        self.world.observer.on_handled(self)
-        for effect in effects:
-            self.perform(effect)
+        self.world.observer.on_handled(self, event, effects)
+        # A client that gets a reply may send its next request at once. The effects of that request
+        # must not overtake those that are left.
+        queue, is_nested = self._effects, bool(self._effects)
+        queue += effects
+        while queue and queue is self._effects and not is_nested:
+            self.perform(queue[0])
+            queue.popleft()
 
     def check(self) -> None:
         """Let the machine check its invariants."""
@@ -280,6 +305,8 @@ class Host:
                 self._waiting.pop(request)(outcome)
             case Serve(peer=peer, request=request):
                 self._serve(peer, request)
+            case Judge(group=group):
+                self._judge_soon(group)
             case Connect(url=url):
                 self.world.network.connect(self, url)
             case StopDialling(node=node):
@@ -297,8 +324,7 @@ class Host:
         self.disk.submit(ticket, batch, self.on_persisted, self.on_persist_failed)
 
     def on_persisted(self, ticket: int, batch: Batch, result: BatchResult) -> None:
-        """Report a durable batch to the observer and the machine."""
-        self.world.observer.on_applied(self, batch, result)
+        """Report a durable batch to the machine."""
         self.deliver(Persisted(ticket, result))
 
     def on_persist_failed(self, ticket: int) -> None:
@@ -313,6 +339,22 @@ class Host:
                 self.deliver(event)
 
         return deliver
+
+    def _judge_soon(self, group: WriteGroup) -> None:
+        life = self.life
+
+        def answer() -> None:
+            if self.is_alive and self.life == life:
+                with self.disk.store.read() as txn:
+                    judgement = self.judge(txn, group)
+                self.deliver(Judged(group, judgement))
+
+        # Other events may come first, and batches may become durable meanwhile.
+        self.world.schedule.after(self.random.random() ** 4 * MS, answer)
+
+    def judge(self, txn: ReadTransaction, group: WriteGroup) -> Judgement:
+        """Judge a group of writes. `txn` is an open transaction."""
+        return judge(txn, group)
 
     def _serve(self, peer: NodeId, request: Pull | SnapshotRequest | ChunkPull) -> None:
         link = self.world.network.link_number(self, peer)
@@ -344,7 +386,7 @@ class Host:
         While the queue of the link is full, wait longer.
         """
         network = self.world.network
-        if not self.is_alive or link != network.link_number(self, peer):
+        if not messages or not self.is_alive or link != network.link_number(self, peer):
             return
         has_room = network.has_room(self, peer, messages[0])
         if has_room:

@@ -23,6 +23,7 @@ from typing import Final
 
 from kvp2p.core.machine.settings import ReplicaSettings
 from kvp2p.ids import NamespaceId
+from kvp2p.sim.administrator import Administrator
 from kvp2p.sim.checkers import Violation, check
 from kvp2p.sim.cluster import Cluster, ClusterPlan
 from kvp2p.sim.faults.long_term_faults import DAY_S, HOUR_S, LongTermFaults
@@ -46,6 +47,7 @@ SETTINGS: Final = ReplicaSettings(
 # the clock that measures this hour may have been set back.
 REST_S_MAX: Final = 5 * HOUR_S
 STEP_S: Final = 20.0
+LOOK_S: Final = 300.0  # how often the administrator looks at the cluster
 DRIFT_PPM_MAX: Final = 100
 
 
@@ -111,12 +113,12 @@ class LongSimulation:
         began = time.process_time()
         try:
             self.cluster.start()
+            Administrator(self.cluster, self._seeds.random("administrator"), LOOK_S).start()
             self.cluster.history.append(Expected(("restart_leader", "set_clock"), 1, ACKED_MIN))
             for week in range(self.weeks):
                 self._live(week)
-                self._violations += check(
-                    [*self.cluster.history, *self.cluster.store_states(is_purged=True)]
-                )
+                final = self.cluster.final_records(self.cluster.schedule.now_ns, is_purged=True)
+                self._violations += check([*self.cluster.history, *final])
                 if self._violations:
                     break
         except MachineFailed as failure:
@@ -156,7 +158,6 @@ class LongSimulation:
         conditions: dict[str, Callable[[], bool]] = {
             "every write has ended": clients.is_idle,
             "all nodes are equal": lambda: cluster.are_equal(cluster.hosts),
-            "only one issuer is open": cluster.are_issuers_closed,
             "all values have all chunks": cluster.has_all_chunks,
             "all garbage is purged": cluster.is_purged,
         }

@@ -22,16 +22,17 @@ from random import Random
 from typing import Final
 
 from kvp2p.core.data.messages import (
+    DROPPABLE,
     LANE_OF,
     ChunkMissing,
     ChunkPart,
     ChunkPull,
-    Digest,
+    ChunksStaged,
     Forward,
-    Frame,
     Lane,
     Message,
-    Roster,
+    ReleaseChunks,
+    StageChunks,
 )
 from kvp2p.core.machine.events import Event, PeerDown, PeerUp, Received, SendFailed
 from kvp2p.ids import NodeId
@@ -52,7 +53,10 @@ from kvp2p.wire.mesh_encoder import encode_message, pack
 # These messages are never treated as datagrams, because each of them must arrive once and in order:
 # the machine counts the parts of a chunk, and a Forward that arrives twice would be two writes
 # [I10].
-_NEVER_STRAYED: Final = (Forward, ChunkPull, ChunkPart, ChunkMissing)
+_NEVER_STRAYED: Final = (
+    *(Forward, ChunkPull, ChunkPart, ChunkMissing),
+    *(StageChunks, ChunksStaged, ReleaseChunks),
+)
 _LOSE_ALL: Final = -1  # `lost_after_ns` of an end that is down: all messages to it are lost
 
 
@@ -240,7 +244,7 @@ class Network:
             self.schedule.after(
                 0, self._deliver_later(link.ends[host.node], SendFailed(peer, message))
             )
-        elif not isinstance(message, Frame | Digest | Roster):
+        elif not isinstance(message, DROPPABLE):
             # For all other messages, a full queue ends the link. This is rare on real links. So if
             # a fault only pretends that the queue is full, send most of these messages.
             if not is_full and self.random.random() < 0.7:

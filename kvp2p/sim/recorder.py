@@ -6,8 +6,11 @@ In and out: calls from the cluster and its hosts in; `history` out.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
 
+from kvp2p.core.data.log_entry import LogEntry
+from kvp2p.core.data.messages import Append, Heartbeat, Message, RequestVote, TimeoutNow, Vote
 from kvp2p.core.data.operations import (
     Condition,
     CreateNamespace,
@@ -20,11 +23,13 @@ from kvp2p.core.data.operations import (
     RenameNamespace,
     is_atomic,
 )
-from kvp2p.core.machine.events import Notice
-from kvp2p.core.transaction.batches import Batch, BatchResult, FrameBatch, WriteGroup
-from kvp2p.ids import Stamp, Version, make_version, version_issuer, version_stamp, version_term
+from kvp2p.core.machine.events import Effect, Event, Judged, Notice, Received, Send
+from kvp2p.core.machine.shared_state import SharedState
+from kvp2p.core.transaction.batches import AppendBatch, ApplyBatch, Batch, BatchResult
+from kvp2p.ids import EpochId, Version, moved_version
 from kvp2p.sim.atomic_views import AtomicViews
 from kvp2p.sim.clocks import LeaderClocks
+from kvp2p.sim.commit_ledger import CommitLedger
 from kvp2p.sim.history import (
     ABSENT_CONTENT,
     Alarm,
@@ -38,7 +43,7 @@ from kvp2p.sim.history import (
     content_of,
 )
 from kvp2p.sim.host import Host
-from kvp2p.sim.virtual_time import Schedule
+from kvp2p.sim.virtual_time import MS, Schedule
 
 # Notices of a machine that report a broken rule, each with the number of the rule.
 ALARMS = {"diverged": "I7"}
@@ -83,10 +88,7 @@ def operation_versions(last: Version, operations: tuple[Operation, ...]) -> tupl
     count = len(operations)
     if is_atomic(operations[0]):
         return (last,) * count
-    term, stamp, issuer = version_term(last), version_stamp(last), version_issuer(last)
-    return tuple(
-        make_version(term, Stamp(stamp - before), issuer) for before in reversed(range(count))
-    )
+    return tuple(moved_version(last, -before) for before in reversed(range(count)))
 
 
 class Recorder:
@@ -99,7 +101,15 @@ class Recorder:
         # called when a node asks for votes, has voted or begins to lead, so that a fault can strike
         # at this moment
         self.on_election: Callable[[Host, str], None] = lambda _host, _kind: None
+        self.ledger = CommitLedger()
+        self.last_leader: Host | None = None
         self._schedule = schedule
+        # by position: the entries that leaders have made, and that no disk has yet
+        self._judged: dict[Version, tuple[LogEntry, list[Issued]]] = {}
+        self._terms: dict[EpochId, int] = {}  # the latest term of each epoch
+        # by process: the term and the time of the latest heartbeat of a healthy leader
+        self._heard: dict[tuple[str, int], tuple[int, int]] = {}
+        self._may_ask: set[str] = set()  # nodes that have got a pre-vote or a TimeoutNow
         self._atomic_views = AtomicViews()
         self._positions = {"issued": 0, "delivered": 0}
 
@@ -158,60 +168,105 @@ class Recorder:
     def on_fork(self) -> None:
         """Record that an operator forces a leader, or that the only voter loses its disk."""
         self.history.append(Forked(self._schedule.now_ns))
+        self.ledger.may_fork = True
 
     # --- hosts
 
+    def on_first_term(self, epoch: EpochId, term: int) -> None:
+        """Record the term of the first entries. An empty node may start before their node does."""
+        self._terms[epoch] = term
+
     def on_applied(self, host: Host, batch: Batch, result: BatchResult) -> None:
-        """Record each operation that became durable on the disk of a leader. Count the log
-        positions that other nodes received in frames. Check that readers see no part of an atomic
-        write.
-        """
+        """Check a store after a batch. Record the operations that became durable with it."""
+        for claim, text in self.ledger.on_applied(host.disk.store, batch):
+            self.alarm(host, claim, text)
         for text in self._atomic_views.on_applied(host, batch, result):
             self.alarm(host, "C17", text)
-        if isinstance(batch, FrameBatch):
-            self._positions["delivered"] += len(batch.frame.positions)
-        if not isinstance(batch, WriteGroup):
-            return
-        for write, outcome in zip(batch.writes, result.outcomes, strict=True):
-            if outcome.ending is not Ending.ACKED:
-                continue
-            last = len(write.operations) - 1
-            for index, operation in enumerate(write.operations):
-                if isinstance(operation, CreateNamespace) and not outcome.created:
-                    # The namespace existed already, so nothing was written at this position.
-                    continue
-                self._positions["issued"] += 1
-                self.history.append(
-                    Issued(
-                        self._schedule.now_ns,
-                        host.name,
-                        batch.issuer.hex(),
-                        write.first_stamp + (last if is_atomic(operation) else index),
-                        to_requested(operation),
-                        batch.wall_ms,
-                        host.disk.generation,
-                        batch.term,
-                    )
-                )
+        for entry in batch.entries if isinstance(batch, AppendBatch | ApplyBatch) else ():
+            judged = self._judged.get(entry.position)
+            if judged is not None and judged[0] == entry:
+                del self._judged[entry.position]
+                self._positions["issued"] += len(entry.positions)
+                self.history += [replace(one, at_ns=self._schedule.now_ns) for one in judged[1]]
 
-    def on_handled(self, host: Host) -> None:
+    def on_handled(self, host: Host, event: Event, effects: Sequence[Effect]) -> None:
+        """Check a machine after an event, and remember what its leader has accepted."""
+        assert host.machine is not None, "a running process has handled the event"
+        shared = host.machine.shared
+        self.note_clock(host)
+        self._check_term(host, shared)
+        if isinstance(event, Judged):
+            self._on_judged(host, event)
+        elif isinstance(event, Received):
+            self._on_received(host, shared, event, effects)
+
+    def note_clock(self, host: Host) -> None:
         """Record the node's clock if the node leads."""
         if host.machine is not None and host.machine.shared.leads:
-            clock_ms = host.machine.shared.clock_ms()
+            self.last_leader, clock_ms = host, host.machine.shared.clock_ms()
             self.leader_clocks.note(
                 host.name, host.life, host.oscillator, clock_ms, self._schedule.now_ns
             )
 
+    def _check_term(self, host: Host, shared: SharedState) -> None:
+        """Within an epoch, only a node that stands begins a term, and it takes the next one."""
+        epoch = shared.store.epoch.id
+        latest = self._terms.setdefault(epoch, shared.term)
+        if shared.term > latest:
+            self._terms[epoch] = shared.term
+            if shared.term > latest + 1 or shared.voted_for != host.node:
+                text = f"has the term {shared.term}, but its epoch has only reached {latest}"
+                self.alarm(host, "I11", text)
+
+    def _on_judged(self, host: Host, event: Judged) -> None:
+        group, (outcomes, entries) = event.group, event.judgement
+        accepted = [
+            (version, to_requested(operation))
+            for write, outcome in zip(group.writes, outcomes, strict=True)
+            if write and outcome.ending is Ending.ACKED and outcome.version is not None
+            if outcome.created or not isinstance(write[0], CreateNamespace)
+            for version, operation in zip(
+                operation_versions(outcome.version, write), write, strict=True
+            )
+        ]
+        for entry in entries:
+            issued = [
+                Issued(0, host.name, version.hex(), operation, group.wall_ms, host.disk.generation)
+                for version, operation in accepted
+                if entry.after < version <= entry.position
+            ]
+            self._judged[entry.position] = (entry, issued)
+
+    def _on_received(
+        self, host: Host, shared: SharedState, event: Received, effects: Sequence[Effect]
+    ) -> None:
+        message, process = event.message, (host.name, host.life)
+        if isinstance(message, Heartbeat):
+            if message.is_healthy and (shared.term, shared.leader) == (message.term, event.peer):
+                self._heard[process] = (shared.term, shared.now.mono_ns)
+        elif isinstance(message, LogEntry):
+            self._positions["delivered"] += len(message.positions)
+        elif isinstance(message, Append):
+            self._positions["delivered"] += len(message.entry.positions)
+        elif isinstance(message, TimeoutNow) or _is_pre_vote(message):
+            self._may_ask.add(host.name)
+        elif isinstance(message, RequestVote) and shared.leader is not None:
+            term, heard_ns = self._heard.get(process, (0, 0))
+            silent_ms = (shared.now.mono_ns - heard_ns) // MS
+            has_leader = term == shared.term and silent_ms < host.settings.check_quorum_ms
+            sent = [effect.message for effect in effects if isinstance(effect, Send)]
+            if has_leader and any(map(_is_pre_vote, sent)):
+                self.alarm(host, "C13", f"granted a pre-vote {silent_ms} ms after a heartbeat")
+
     def on_notice(self, host: Host, notice: Notice) -> None:
-        """Record an alarm if the notice reports a broken rule, or a vote against a good leader."""
+        """Record an alarm if the notice reports a broken rule, or an election without a reason."""
         if notice.kind in ALARMS:
             self.alarm(host, ALARMS[notice.kind], f"{notice.kind} {notice.fields}")
         elif notice.kind in ("asks_for_votes", "voted", "leading"):
-            if notice.fields.get("why") == "the leader is silent":
-                silent_ms, timeout_ms = _silent_ms(host), host.settings.election_timeout_ms
-                if silent_ms < timeout_ms:
-                    text = f"it voted after {silent_ms} ms without its leader, not {timeout_ms} ms"
-                    self.alarm(host, "C13", text)
+            if notice.kind == "asks_for_votes":
+                if host.name not in self._may_ask:
+                    self.alarm(host, "C13", "asks for votes without a pre-vote or a handover")
+                self._may_ask.discard(host.name)
             self.on_election(host, notice.kind)
 
     def alarm(self, host: Host, claim: str, text: str) -> None:
@@ -232,13 +287,5 @@ class Recorder:
             yield Measured(now_ns, "", what, count, 0)
 
 
-def _silent_ms(host: Host) -> int:
-    """Return for how long a process has run without hearing from a leader that takes writes."""
-    assert host.machine is not None, "a running process has voted"
-    shared = host.machine.shared
-    heard_ns = host.started_ns
-    for node, digest in shared.digests():
-        is_leader = shared.is_leader(node) and digest.designation == shared.designation
-        if is_leader and digest.election.serves:
-            heard_ns = max(heard_ns, shared.peers[node].digest_ns)
-    return (shared.now.uptime_ns - heard_ns) // 1_000_000
+def _is_pre_vote(message: Message) -> bool:
+    return isinstance(message, Vote) and message.is_pre_vote

@@ -53,8 +53,8 @@ MANY_NODES_CHANCE: Final = 0.01
 # thousand messages. With these settings, a run still needs only a few seconds of processor time.
 SETTINGS_OF_MANY_NODES: Final = ReplicaSettings(digest_busy_ms=1_000, digest_idle_ms=5_000)
 CLIENTS_OF_MANY_NODES: Final = WorkloadPlan(sessions=12, think_ms=50.0)
-# The chance that a run has a given scenario. With 50 runs, the chance to miss it is only 8 %.
-SCENARIO_CHANCE: Final = 0.05
+# The chance that a run has a given scenario. With 50 runs, the chance to miss it is 13 %.
+SCENARIO_CHANCE: Final = 0.04
 DRIFT_PPM_MAX: Final = 200  # the drift of a poor quartz clock
 # The sizes of the history: enough for a whole run, enough for about ten rows, and none.
 HISTORY_BYTES: Final = (HISTORY_BYTES_DEFAULT, HISTORY_BYTES_DEFAULT, 2_000, 0)
@@ -138,7 +138,7 @@ def _draw_faults(seeds: Seeds, nodes: int, count: int) -> tuple[FaultPlan, ...]:
     """
     lots = []
     for name, kind in FAULTS.items():
-        random = seeds.random(f"lot of {kind.generator or name}")
+        random = seeds.random(f"lot of {name}")
         if nodes >= kind.nodes_min:
             lots.append(
                 (

@@ -18,11 +18,12 @@ from dataclasses import dataclass, field
 
 from kvp2p.core.data.operations import Ending, Outcome, Put
 from kvp2p.ids import NamespaceId
+from kvp2p.sim.administrator import Administrator
 from kvp2p.sim.checkers import Figures, Violation, check, figures
 from kvp2p.sim.cluster import Cluster
-from kvp2p.sim.faults.all_faults import FAULTS, RIVAL_LEADERS, SCENARIOS
+from kvp2p.sim.faults.all_faults import FAULTS, SCENARIOS
 from kvp2p.sim.faults.nemesis import Nemesis, Strike
-from kvp2p.sim.history import Elected, Expected, Record
+from kvp2p.sim.history import Expected, Record
 from kvp2p.sim.host import Host, MachineFailed
 from kvp2p.sim.run_plan import RunPlan, draw_plan
 from kvp2p.sim.seeds import Seeds
@@ -115,6 +116,8 @@ class Simulation:
         self.nemesis = Nemesis(
             self.cluster, seeds.child("faults"), self.plan.faults, FAULTS | SCENARIOS, strikes
         )
+        self._administrator = Administrator(self.cluster, seeds.random("administrator"))
+        self._reunited_ns: int | None = None
         self._safety_began_ns = 0
         self._safety_ended_ns: int | None = None
         self._violations: list[Violation] = []
@@ -126,7 +129,9 @@ class Simulation:
         began = time.perf_counter()
         try:
             self._boot() and self._safety() and self._liveness()
-            self.cluster.history.extend(self.cluster.store_states(is_purged=self._is_purged))
+            self.cluster.history.extend(
+                self.cluster.final_records(self._reunited_ns, is_purged=self._is_purged)
+            )
             self.cluster.history.extend(
                 self.cluster.recorder.measurements(
                     self.cluster.network.counts["queued_max"],
@@ -157,9 +162,7 @@ class Simulation:
         cluster = self.cluster
         cluster.note(f"safety phase: {', '.join(plan.kind for plan in self.plan.faults)}")
         self._safety_began_ns = cluster.schedule.now_ns
-        kinds = {fault.kind for fault in self.plan.faults}
-        if self.plan.cluster.voters > 1 and not kinds & RIVAL_LEADERS:
-            cluster.history.append(Elected(cluster.schedule.now_ns))
+        self._administrator.start()
         self.workload.start()
         self.watchers.start()
         self.nemesis.start()
@@ -170,7 +173,9 @@ class Simulation:
         self.nemesis.strike_missing_only()
         waited_s = 0
         while cluster.schedule.now_ns < SAFETY_S_MAX * SECOND and (
-            cluster.recorder.acked < ACKED_MIN or self.nemesis.missing()
+            cluster.recorder.acked < ACKED_MIN
+            or self.watchers.changes() < CHANGES_MIN
+            or self.nemesis.missing()
         ):
             cluster.run_for(1.0)
             waited_s += 1
@@ -198,8 +203,12 @@ class Simulation:
         self._recovery_s = (cluster.schedule.now_ns - began_ns) / SECOND
         if not is_equal or not self._probe():
             return False
-        # These three waits may time out. The checkers then find the problem in the stores.
-        self._wait("only one issuer is open", CONVERGE_S_MAX, cluster.are_issuers_closed)
+        if not self._reach(
+            "all have one log", CONVERGE_S_MAX, lambda: cluster.are_equal(cluster.hosts)
+        ):
+            return False
+        self._reunited_ns = cluster.schedule.now_ns
+        # These two waits may time out. The checkers then find the problem in the stores.
         if not self._has_failed():  # a run that has failed need not wait for this
             self._purge()
         self._wait("all values have all chunks", ALL_CHUNKS_S_MAX, cluster.has_all_chunks)

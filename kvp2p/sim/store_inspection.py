@@ -8,13 +8,12 @@ In and out: a read transaction of a simulated store or of a real node's file in;
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator
-from functools import partial
 
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.entry import (
     STATE_HASH_MASK,
-    ChunkId,
     Kind,
     chunk_id,
     decode_chunk_list,
@@ -25,29 +24,13 @@ from kvp2p.core.data.entry import (
     row_state_hash,
     row_version,
 )
-from kvp2p.core.transaction.apply import state_hash_seed
 from kvp2p.core.transaction.chunk_rows import shown_row
-from kvp2p.core.transaction.purge_entry import purge_at
+from kvp2p.core.transaction.garbage_collection import purge_at
+from kvp2p.core.transaction.row_join import state_hash_seed
 from kvp2p.core.transaction.store_port import ReadTransaction, system_rows_under
-from kvp2p.core.transaction.system_state import is_namespace_deleted, issuers_of
-from kvp2p.core.transaction.write_group import key_to_send
-from kvp2p.ids import (
-    Issuer,
-    NamespaceId,
-    Stamp,
-    Version,
-    version_issuer,
-    version_stamp,
-    version_term,
-)
-from kvp2p.sim.history import (
-    ABSENT_CONTENT,
-    StoredIssuer,
-    StoredPosition,
-    StoredRow,
-    StoreState,
-    content_of,
-)
+from kvp2p.core.transaction.system_state import is_namespace_deleted
+from kvp2p.ids import SYSTEM_NAMESPACE, NamespaceId, Version
+from kvp2p.sim.history import ABSENT_CONTENT, StoredPosition, StoredRow, StoreState, content_of
 from kvp2p.store.read_transaction import StoreReadTransaction
 
 MISSING_CHUNK = b"<a chunk that is missing>"
@@ -79,17 +62,18 @@ def state_of(txn: StoreReadTransaction, node: str, clock_ms: int) -> StoreState:
     return StoreState(
         node=node,
         bootstrapped=txn.bootstrapped,
-        vector=tuple((issuer.hex(), stamp) for issuer, stamp in txn.vector.items()),
-        gc_horizon=txn.vector.gc_horizon.hex(),
-        log_start=tuple((issuer.hex(), stamp) for issuer, stamp in _log_start(txn)),
+        epoch=txn.epoch.id.hex(),
+        position=txn.position.hex(),
+        gc_horizon=txn.gc_horizon.hex(),
+        log_start=txn.log_start.hex(),
         state_hash=_hex(sum(totals.state_hash for _, totals in txn.all_totals())),
         recount=_hex(recount),
         namespaces=_live_namespaces(txn),
         rows=tuple(rows),
         log=tuple(_log(txn)),
-        issuers=tuple(
-            StoredIssuer(row.issuer.hex(), "" if row.node is None else row.node.hex(), row.closed)
-            for row in issuers_of(txn)
+        journal=tuple(
+            StoredPosition(row_version(row).hex(), namespace.hex(), key.hex())
+            for namespace, key, row in txn.journal_rows()
         ),
         clock_ms=clock_ms,
         tombstones=txn.tombstones,
@@ -114,23 +98,16 @@ def _live_namespaces(txn: ReadTransaction) -> tuple[str, ...]:
     return tuple(live)
 
 
-def _log_start(txn: ReadTransaction) -> Iterator[tuple[Issuer, Stamp]]:
-    """Iterate over the log start of each issuer in the vector."""
-    for top in txn.vector.tops():
-        issuer = version_issuer(top)
-        yield issuer, txn.log_start.covered_upto(version_term(top), issuer)
-
-
-def _log(txn: ReadTransaction) -> list[StoredPosition]:
-    positions = []
-    for issuer, unserved in _log_start(txn):
-        for stamp, row_key in txn.positions(issuer, unserved):
-            if purge_at(row_key) is not None:
-                continue
+def _log(txn: ReadTransaction) -> Iterator[StoredPosition]:
+    for position, (namespace, key) in txn.positions(txn.log_start):
+        if purge_at((namespace, key)) is not None:
+            continue
+        if is_namespace_deleted(txn, namespace):
             # In a deleted namespace, all positions name the namespace's tombstone [I7].
-            namespace, key = key_to_send(row_key, partial(is_namespace_deleted, txn))
-            positions.append(StoredPosition(issuer.hex(), stamp, namespace.hex(), key.hex()))
-    return positions
+            tombstone = system_rows.namespace_key(namespace)
+            yield StoredPosition(position.hex(), SYSTEM_NAMESPACE.hex(), tombstone.hex())
+        else:
+            yield StoredPosition(position.hex(), namespace.hex(), key.hex())
 
 
 def content_of_row(txn: ReadTransaction, namespace: NamespaceId, key: bytes, row: bytes) -> str:
@@ -159,7 +136,7 @@ def shows(txn: ReadTransaction, namespace: NamespaceId, key: bytes, version: Ver
     if txn.row(namespace, key) is None:
         return True
     shown = shown_row(txn, namespace, key)
-    return version < txn.vector.gc_horizon if shown is None else row_version(shown) >= version
+    return version <= txn.gc_horizon if shown is None else row_version(shown) >= version
 
 
 def chunk_counts(
@@ -171,29 +148,18 @@ def chunk_counts(
     The first result has the entries (id, references, whether the content is there and correct), the
     second result (id, references).
     """
+    rows = [row for _, _, row in txn.all_rows()]
+    rows += [pending.shown for pending in txn.pending_rows() if pending.shown]
+    needed = Counter(chunk for row in rows for chunk in row_chunks(row))
+    named = needed + Counter(chunk for _, _, row in txn.journal_rows() for chunk in row_chunks(row))
     counted = []
     for chunk, state, content in txn.chunk_states():
-        is_sound = state.is_stored and content is not None and chunk_id(content) == chunk
+        # A row that was still pending has entered the journal without its chunks.
+        is_sound = chunk in named and chunk not in needed
+        if state.is_stored:
+            is_sound = content is not None and chunk_id(content) == chunk
         counted.append((chunk.hex(), state.references, is_sound))
-    named: dict[ChunkId, int] = {}
-    rows = [row for _, _, row in txn.all_rows()] + [
-        pending.shown for pending in txn.pending_rows() if pending.shown
-    ]
-    for row in rows:
-        for chunk in row_chunks(row):
-            named[chunk] = named.get(chunk, 0) + 1
     return tuple(counted), tuple((chunk.hex(), named[chunk]) for chunk in sorted(named))
-
-
-def has_all_until(txn: ReadTransaction, version: Version) -> bool:
-    """Return whether a store has a version and all that its leader had when it began to lead."""
-    if not txn.vector.covers(version):
-        return False
-    befores = (row.after for row in issuers_of(txn) if row.issuer == version_issuer(version))
-    return all(
-        before is None or not version_stamp(before) or txn.vector.covers(before)
-        for before in befores
-    )
 
 
 def has_all_chunks(txn: StoreReadTransaction) -> bool:

@@ -13,8 +13,10 @@ from hashlib import blake2b
 from typing import Any
 
 from kvp2p.core.data import messages, operations
+from kvp2p.core.data.log_entry import LogEntry
 from kvp2p.core.machine import events
 from kvp2p.core.transaction import batches
+from kvp2p.ids import FIRST_EPOCH, Version, version_epoch, version_stamp, version_term
 from kvp2p.sim.virtual_time import SECOND
 
 LINES_KEPT_MAX = 400
@@ -53,7 +55,7 @@ class Trace:
 
 
 def show_message(message: messages.Message) -> str:
-    """Describe a message in a few words. Issuers are shown by their first four hex digits."""
+    """Describe a message in a few words."""
     show = _MESSAGES.get(type(message))
     return show(message) if show is not None else type(message).__name__
 
@@ -67,17 +69,15 @@ def show_event(event: events.Event) -> str:
 def show_batch(batch: batches.Batch) -> str:
     """Describe a batch in a few words."""
     match batch:
-        case batches.WriteGroup(issuer=issuer, writes=writes, term=term):
-            return f"WriteGroup term {term} {issuer.hex()[:4]} {len(writes)} writes"
-        case batches.FrameBatch(frame=frame):
-            return f"FrameBatch {show_message(frame)}"
+        case batches.AppendBatch(entries=entries) | batches.ApplyBatch(entries=entries):
+            return f"{type(batch).__name__} {', '.join(map(_show_entry, entries))}"
         case batches.SnapshotBatch(part=part, end=end):
-            ending = "" if end is None else f" end {end!r}"
+            ending = "" if end is None else f" end {show_version(end)}"
             return f"SnapshotBatch {show_message(part)}{ending}"
-        case batches.NodeStateBatch(designation=designation, promise=promise, restored=restored):
-            mark = "" if restored is None else f" restored {restored}"
-            promised = "" if promise is None else f" promise {show_designation(promise)}"
-            return f"NodeStateBatch {show_designation(designation)}{promised}{mark}"
+        case batches.NodeStateBatch(term_vote=term_vote) if term_vote is not None:
+            return f"NodeStateBatch term {term_vote.term} for {_show_id(term_vote.voted_for)}"
+        case batches.EpochBatch(epoch=epoch, discards=discards):
+            return f"EpochBatch {_show_id(epoch.id)}{' discards' if discards else ''}"
         case batches.ChunkBatch(stage=stage, contents=contents, release=release):
             stored = _show_chunks([chunk for chunk, _ in contents])
             return (
@@ -94,50 +94,68 @@ def _show_chunks(chunks: Sequence[bytes]) -> str:
 
 def show_outcome(outcome: operations.Outcome) -> str:
     """Describe an outcome in a few words."""
-    version = "" if outcome.version is None else f" {outcome.version.hex()[6:24]}"
+    version = "" if outcome.version is None else f" {show_version(outcome.version)}"
     return f"{outcome.ending.name}{version} {outcome.code}{'' if outcome.visible else ' pending'}"
 
 
-def show_designation(designation: messages.Designation | None) -> str:
-    """Describe a designation in a few words."""
-    if designation is None:
-        return "no leader"
-    issuer, node = designation.first_issuer.hex()[:4], designation.node.hex()[:4]
-    return f"term {designation.term} {issuer} to {node}"
+def show_version(version: Version) -> str:
+    """Describe a version by its term, the end of its stamp and, after a fork, its epoch."""
+    epoch = version_epoch(version)
+    suffix = "" if epoch == FIRST_EPOCH else f"@{_show_id(epoch)}"
+    return f"{version_term(version)}:{version_stamp(version) & 0xFF_FFFF_FFFF:x}{suffix}"
 
 
-def _show_frame(frame: messages.Frame) -> str:
-    positions = f"({frame.after:x}, {frame.upto:x}] {len(frame.positions)} of {len(frame.rows)}"
-    return f"Frame {frame.issuer.hex()[:4]} {positions}"
+def _show_id(one: bytes | None) -> str:
+    return "-" if one is None else one.hex()[:4]
+
+
+def _show_entry(entry: LogEntry) -> str:
+    what = "Purge" if entry.purge else f"{len(entry.positions)} of {len(entry.rows)}"
+    return f"({show_version(entry.after)}, {show_version(entry.position)}] {what}"
+
+
+def _show_state(state: batches.StoreState) -> str:
+    return _show_positions(state.tail.position, state.tail.last, state.uncovered)
+
+
+def _show_positions(position: Version, last: Version, uncovered: Version) -> str:
+    tail = "" if last == position else f" tail {show_version(last)}"
+    beyond = f" uncovered {show_version(uncovered)}" if any(uncovered) else ""
+    return f"{show_version(position)}{tail}{beyond}"
 
 
 def _show_digest(digest: messages.Digest) -> str:
-    leads = "" if digest.leads is None else f" leads as {digest.leads.hex()[:4]}"
-    uncovered = "" if digest.comparable else " with uncovered rows"
-    state = f"{digest.vector!r} H {digest.state_hash.hex()[:6]}{uncovered}{leads}"
+    positions = _show_positions(digest.position, digest.last, digest.uncovered)
     return (
-        f"Digest {state}, {show_designation(digest.designation)}{_show_election(digest.election)}"
+        f"Digest epoch {_show_id(digest.epoch.id)} {positions} H {digest.state_hash.hex()[:6]} "
+        f"term {digest.term} leader {_show_id(digest.leader)}{' serves' if digest.serves else ''}"
+        f"{'' if digest.bootstrapped else ' not bootstrapped'}"
     )
 
 
-def _show_election(election: messages.ElectionState) -> str:
-    words = [name for name in ("asks", "serves", "misses") if getattr(election, name)]
-    heard = " ".join(node.hex()[:4] for node in election.hears)
-    return f", promised {show_designation(election.promise)} {' '.join(words)} hears {heard}"
-
-
 _MESSAGES: dict[type, Callable[[Any], str]] = {
-    messages.Frame: _show_frame,
-    messages.Digest: _show_digest,
-    messages.Pull: lambda pull: f"Pull {pull.issuer.hex()[:4]} after {pull.after:x}",
-    messages.PullEnd: lambda end: (
-        f"PullEnd {end.issuer.hex()[:4]} {end.upto:x}{' trimmed' if end.trimmed else ''}"
+    LogEntry: lambda entry: f"LogEntry {_show_entry(entry)}",
+    messages.TailEntry: lambda one: f"TailEntry {_show_entry(one.entry)}",
+    messages.Append: lambda append: (
+        f"Append {_show_entry(append.entry)} commit {show_version(append.commit)}"
     ),
+    messages.Heartbeat: lambda beat: (
+        f"Heartbeat term {beat.term} commit {show_version(beat.commit)}"
+        f"{'' if beat.is_healthy else ' not healthy'}"
+    ),
+    messages.RequestVote: lambda request: (
+        f"RequestVote term {request.term} last {show_version(request.last)}"
+        f"{' pre-vote' if request.is_pre_vote else ''}"
+    ),
+    messages.Vote: lambda vote: f"Vote term {vote.term}{' pre-vote' if vote.is_pre_vote else ''}",
+    messages.Digest: _show_digest,
+    messages.Pull: lambda pull: f"Pull after {show_version(pull.after)}",
+    messages.PullEnd: lambda end: f"PullEnd {show_version(end.upto)} {end.result.name}",
     messages.SnapshotRequest: lambda snapshot: (
         f"SnapshotRequest {snapshot.snapshot} after {snapshot.after and snapshot.after[1][:24]!r}"
     ),
     messages.SnapshotPart: lambda part: (
-        f"SnapshotPart {part.snapshot} {len(part.rows)} rows {part.vector!r}"
+        f"SnapshotPart {part.snapshot} {len(part.rows)} rows {show_version(part.position)}"
         f"{'' if part.upto else ' last'}"
     ),
     messages.Forward: lambda forward: (
@@ -153,13 +171,15 @@ _MESSAGES: dict[type, Callable[[Any], str]] = {
     messages.ChunkMissing: lambda missing: f"ChunkMissing {missing.chunk.hex()[:4]}",
     messages.Roster: lambda roster: f"Roster of {len(roster.members)}",
     messages.Ack: lambda one: (
-        f"Ack {one.issuer.hex()[:4]} {one.upto:x} {one.chunks_upto:x} heard {one.heard_ns}"
+        f"Ack term {one.term} {show_version(one.position)}{' gap' if one.has_gap else ''}"
+        f"{'' if one.has_room else ' full'}"
     ),
 }
 
 _EVENTS: dict[type, Callable[[Any], str]] = {
     events.Start: lambda start: (
-        f"Start {start.store.vector!r}, {show_designation(start.store.designation)}"
+        f"Start as {_show_id(start.me.node)} in epoch {_show_id(start.store.state.epoch.id)} "
+        f"{_show_state(start.store.state)} term {start.store.term_vote.term}"
     ),
     events.PeerUp: lambda up: f"PeerUp {up.peer.hex()[:4]}",
     events.PeerDown: lambda down: f"PeerDown {down.peer.hex()[:4]} {down.reason}",
@@ -175,10 +195,10 @@ _EVENTS: dict[type, Callable[[Any], str]] = {
         f"StageChunk {stage.request} of upload {stage.upload} {stage.chunk.hex()[:4]}"
     ),
     events.EndUpload: lambda end: f"EndUpload {end.upload}",
-    events.Await: lambda wait: f"Await {wait.request} {wait.version.hex()[6:24]}",
-    events.Persisted: lambda done: f"Persisted {done.ticket} {done.result.vector!r}",
+    events.Await: lambda wait: f"Await {wait.request} {show_version(wait.version)}",
+    events.Persisted: lambda done: f"Persisted {done.ticket} {_show_state(done.result.state)}",
     events.PersistFailed: lambda failed: f"PersistFailed {failed.ticket}",
-    events.CloseIssuer: lambda close: f"CloseIssuer {close.request} {close.issuer.hex()[:4]}",
+    events.Rejoin: lambda rejoin: f"Rejoin {rejoin.request} {_show_id(rejoin.peer)}",
     events.ForceLeader: lambda force_leader: f"ForceLeader {force_leader.request}",
     events.MoveLeader: lambda move: f"MoveLeader {move.request} to {move.successor.hex()[:4]}",
 }

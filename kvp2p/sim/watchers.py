@@ -58,6 +58,10 @@ class Watchers:
         for client in self._clients:
             client.act_after(0.0)
 
+    def changes(self) -> int:
+        """Return how many changes the watchers have got."""
+        return sum(client.changes for client in self._clients)
+
     def slow_down(self) -> None:
         """Let the watchers read less often, and replace none of them without need."""
         for client in self._clients:
@@ -88,6 +92,7 @@ class _Client:
         numbers: Iterator[int],
     ) -> None:
         self.is_slow = False
+        self.changes = 0
         self._cluster = cluster
         self._random = random
         self._namespaces = namespaces
@@ -158,6 +163,7 @@ class _Client:
                 what = (self._number, received, position is not None, clock_ms, clock_ms)
                 cluster.history.append(Watched(cluster.schedule.now_ns, *what))
                 self._remember(position)
+                self.changes += sum(bool(one.key) for one in events) if position else 0
         if breaks or watch.progress is Progress.BEHIND:
             self._watch = None
         elif self._random.random() < HEARTBEAT_CHANCE:

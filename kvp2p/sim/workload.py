@@ -74,6 +74,7 @@ class WorkloadPlan:
     # has the version of the write, and reads there.
     wait_share: float = 0.1
     list_share: float = 0.1  # share of all actions in which the session also lists keys
+    linearizable_share: float = 0.2  # share of all actions that begin with a linearizable read
     hurried_share: float = 0.3  # writes with a deadline that is shorter than most cuts
     # The mean time between two actions of `contending_clients.py`. With 0, they do nothing.
     contend_ms: float = 0.0
@@ -212,6 +213,7 @@ class _Session:
         if not alive:
             self.act_later(BACK_OFF_MS)
             return
+        self._read_linearizably(self._seeds.random(f"linearizable read of act {self._acts}"))
         host = self.random.choice(alive)
         operations = self._operations()
         if self.workload.namespaces and self._renames.random() < self.workload.plan.rename_share:
@@ -421,6 +423,17 @@ class _Session:
                 )
 
         self.cluster.readers.wait(host, version, WAIT_MS, read)
+
+    def _read_linearizably(self, random: Random) -> None:
+        """Sometimes read a key that is often written, or a page of a list."""
+        namespaces, readers = self.workload.namespaces, self.cluster.readers
+        if not namespaces or random.random() >= self.workload.plan.linearizable_share:
+            return
+        host, namespace = random.choice(self.cluster.alive()), random.choice(namespaces)
+        if random.random() < 0.6:
+            readers.get_linearizably(host, namespace, b"key %d" % random.randrange(RACED_KEYS))
+        else:
+            readers.list_linearizably(host, namespace, b"key ", random.choice((3, 100)))
 
     def _list(self) -> None:
         random = self._habits

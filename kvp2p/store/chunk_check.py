@@ -6,6 +6,8 @@ What each entry must satisfy:
   row is pending if the content of one of them is not stored.
 * An entry of the table `pending` belongs to a stored row, which has the same version and refers to
   chunks. The row that readers see until all chunks have arrived has a valid checksum.
+* The chunks of a row of the tail are staged and stored. The tail does not count as a reference.
+* A row of the journal counts as a reference to its chunks. Their contents may be missing.
 * The content of a chunk matches the chunk's id. The chunk's state says correctly whether the
   content is stored. A row refers to the chunk, or the chunk is staged.
 
@@ -52,8 +54,16 @@ class ChunkCheck:
         """Check the chunks that a row refers to. The caller has already checked the row's
         checksum.
         """
-        if not is_chunked(row):
-            return
+        has_all_chunks = self.check_references(reader, full_key, row)
+        if not has_all_chunks and reader.pending(row_version(row)) is None:
+            self._report(
+                "chunk_missing",
+                full_key,
+                "a chunk of the value is missing, and the row is not pending",
+            )
+
+    def check_references(self, reader: StoreReadTransaction, full_key: bytes, row: bytes) -> bool:
+        """Count and check the references of a row. Return whether all its chunks are stored."""
         has_all_chunks = True
         for chunk in row_chunks(row):
             self._count_reference(chunk, full_key)
@@ -65,12 +75,15 @@ class ChunkCheck:
                     f"the row refers to the unknown chunk {chunk.hex()}",
                 )
             has_all_chunks = has_all_chunks and state is not None and state.is_stored
-        if not has_all_chunks and reader.pending(row_version(row)) is None:
-            self._report(
-                "chunk_missing",
-                full_key,
-                "a chunk of the value is missing, and the row is not pending",
-            )
+        return has_all_chunks
+
+    def check_tail_row(self, reader: StoreReadTransaction, full_key: bytes, row: bytes) -> None:
+        """Check that the store keeps the chunks of a row of the tail."""
+        for chunk in row_chunks(row):
+            state = reader.chunk_state(chunk)
+            if state is None or not state.is_stored or not reader.is_staged(chunk):
+                message = f"the chunk {chunk.hex()} of a row of the tail is missing or not staged"
+                self._report("tail_chunk", full_key, message)
 
     def check_pending(self, reader: StoreReadTransaction, entry_key: bytes, raw: bytes) -> None:
         """Check an entry of the table `pending`."""

@@ -1,4 +1,4 @@
-"""Checks whether the rows, log, indexes, totals and vector of a store agree.
+"""Checks whether the rows, log, tail, indexes, totals and position of a store agree.
 
 Keeps true: a running node causes no false reports. The check may use several transactions, but it
 compares only entries that were read in the same transaction. It compares the totals of a namespace
@@ -7,13 +7,16 @@ In and out: read transactions in, `Damage` out. `scrub.py` opens the file and li
 
 What each entry must satisfy:
 
-* A row has a valid format and checksum. The vector covers the row, except during a snapshot and for
-  a while afterwards. The row's position is in the log, unless the log was trimmed there. A row that
-  expires is in the expiry index, and a tombstone is in the table of tombstones.
+* A row has a valid format and checksum. Its version is not beyond the position of the store, unless
+  the store says that it has uncovered rows. The row's position is in the log, unless the log was
+  trimmed there or the namespace is deleted. A row that expires is in the expiry index, and a
+  tombstone is in the table of tombstones.
 * A marker of long keys (`table_layout.py`) has at least one row.
-* The vector covers each position of the log. The key at the position has a row, which is not older
-  than the position. The row may be missing if the namespace is deleted, or if the log cannot serve
-  the position: below the log start, below the GC horizon, or during a snapshot.
+* No position of the log is beyond that of the store. The key at the position has a row, which is
+  not older than the position. The row may be missing if the namespace is deleted, or if the log
+  cannot serve the position: up to the log start, or during a snapshot.
+* The entries of the tail match their checksums, and follow the position of the store without a gap.
+* A row of the journal has a valid format and checksum, and is stored under its version and key.
 * An entry of the expiry index or of the table of tombstones has a matching row.
 * The totals of a namespace are the count and hash of its rows. Deleted namespaces have none.
 * `chunk_check.py` says what the entries of large values must satisfy.
@@ -25,7 +28,6 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 
-from kvp2p.core.data import system_rows
 from kvp2p.core.data.entry import (
     ROW_HEAD_BYTES,
     STATE_HASH_MASK,
@@ -35,32 +37,29 @@ from kvp2p.core.data.entry import (
     row_state_hash,
     row_version,
 )
-from kvp2p.core.data.vector import EMPTY_VECTOR
-from kvp2p.core.transaction.purge_entry import PURGE_MARK
+from kvp2p.core.transaction.garbage_collection import PURGE_MARK
 from kvp2p.core.transaction.store_port import NamespaceTotals
 from kvp2p.errors import RemoteProtocolError, StoreError
-from kvp2p.ids import (
-    ID_BYTES,
-    ISSUER_BYTES,
-    SYSTEM_NAMESPACE,
-    Issuer,
-    NamespaceId,
-    Stamp,
-    version_stamp,
-)
+from kvp2p.ids import ID_BYTES, SYSTEM_NAMESPACE, VERSION_BYTES, VERSION_ZERO, NamespaceId
 from kvp2p.store.checked_view import CheckedView
 from kvp2p.store.chunk_check import ChunkCheck
+from kvp2p.store.damaged_tail import check_tail
 from kvp2p.store.data_keys import NOT_DECRYPTED
 from kvp2p.store.encrypted_tables import UNREADABLE_POSITION, UNREADABLE_ROW
 from kvp2p.store.meta_table import FIELDS
 from kvp2p.store.read_transaction import StoreReadTransaction
-from kvp2p.store.table_layout import MARKER_BYTES, expiry_key, scan_rows
-from kvp2p.store.tables import CHUNKS, EXPIRY, LOG, PENDING, TOMBSTONES
+from kvp2p.store.table_layout import (
+    MARKER_BYTES,
+    decode_keyed_row,
+    expiry_key,
+    journal_key,
+    scan_rows,
+)
+from kvp2p.store.tables import CHUNKS, EXPIRY, JOURNAL, LOG, PENDING, TOMBSTONES
 
 # Added to the length of each entry, because checking even a short entry takes some time; guess.
 _ENTRY_BYTES: Final = 64
 _NO_TOTALS: Final = NamespaceTotals(0, 0, 0)
-_LAST_STAMP: Final = b"\xff" * 8
 _AFTER_ALL_KEYS: Final = b"\xff"  # keys are UTF-8, which has no such byte
 _PURGE: Final = SYSTEM_NAMESPACE + PURGE_MARK
 
@@ -99,6 +98,8 @@ class StoreCheck:
                 ("expiry", self._expiry),
                 ("tombstones", self._tombstones),
                 ("log", self._log),
+                ("tail", self._tail),
+                ("journal", self._journal),
                 ("pending", self._pending),
                 ("chunks", self._chunks),
             ]
@@ -109,13 +110,13 @@ class StoreCheck:
         self._has_facts = False
         self._after = b""  # the key of the last entry that the stage has checked
         self._entries_left = 0  # entries that the stage may still read
-        self._log_upto = EMPTY_VECTOR  # the vector at the start of the stage `log`
+        self._log_upto = VERSION_ZERO  # the position of the store at the start of the stage `log`
         self._counting: _Counting | None = None
         self._counted: set[NamespaceId] = set()
 
     @property
     def stage(self) -> str:
-        """The current stage: rows, expiry, tombstones, log, pending or chunks; "" at the end."""
+        """The current stage, such as "rows" or "log"; "" at the end."""
         return self._stages[0][0] if self._stages else ""
 
     def go_on(self, reader: StoreReadTransaction, bytes_max: int | None = None) -> Slice:
@@ -213,12 +214,12 @@ class StoreCheck:
         self._chunk_check.check_row_chunks(view.reader, full_key, row)
         if view.is_deleted(NamespaceId(full_key[:ID_BYTES])):
             return  # the log has the tombstone of the namespace instead of this row [I7]
-        if not view.vector.covers(version):
-            if not view.has_uncovered_rows:
+        if version > view.position:
+            if not view.may_be_uncovered(version):
                 self._found(
                     "uncovered_row",
                     full_key,
-                    f"the vector does not cover the version {version.hex()} of the row",
+                    f"the version {version.hex()} of the row is beyond the position of the store",
                 )
         elif view.lacks_position(version, full_key):
             self._found(
@@ -340,63 +341,64 @@ class StoreCheck:
             check(entry_key, content)
             yield len(entry_key) + len(content)
 
+    # --- log, tail and journal
+
     def _log(self, view: CheckedView) -> Iterator[int]:
         if not self._after:
-            self._log_upto = view.vector
-        is_new = True
-        while is_new:
-            is_new = False
-            for entry_key, full_key in view.tables.scan(LOG, self._after, after=bool(self._after)):
-                issuer, stamp = (
-                    Issuer(entry_key[:ISSUER_BYTES]),
-                    Stamp(int.from_bytes(entry_key[ISSUER_BYTES:], "big")),
-                )
-                self.positions_seen += 1
-                self._check_position(view, issuer, stamp, full_key)
-                # Of the positions that were added to a log since the start of this stage, check
-                # only the first. Otherwise the check would never end while a node keeps writing.
-                top = self._log_upto.top_of(issuer)
-                is_new = (
-                    stamp > version_stamp(top)
-                    if top is not None
-                    # The log began after the start of the stage if the vector has it now. If not,
-                    # the whole log is below the GC horizon, and does not grow.
-                    else view.vector.top_of(issuer) is not None
-                )
-                self._after = issuer + _LAST_STAMP if is_new else entry_key
-                yield len(entry_key) + len(full_key)
-                if is_new:
-                    break
+            self._log_upto = view.position
+        for position, full_key in view.tables.scan(LOG, self._after, after=bool(self._after)):
+            self._after = position
+            self.positions_seen += 1
+            self._check_position(view, position, full_key)
+            # Of the positions that were added since the start of this stage, check only the first.
+            # Otherwise the check would never end while a node keeps writing.
+            if position > self._log_upto:
+                return
+            yield len(position) + len(full_key)
 
-    def _check_position(
-        self, view: CheckedView, issuer: Issuer, stamp: Stamp, full_key: bytes
-    ) -> None:
-        if full_key.startswith(_PURGE):
-            return  # a Purge has no row
-        position = f"{issuer.hex()} {stamp:016x}"
+    def _check_position(self, view: CheckedView, position: bytes, full_key: bytes) -> None:
+        place = f"position {position.hex()} of the log"
         if full_key == UNREADABLE_POSITION:
-            self._found("encryption", None, f"the position {position} of the log {NOT_DECRYPTED}")
-            return
-        if not view.covers_position(issuer, stamp):
-            self._found(
-                "uncovered_position",
-                full_key,
-                f"the vector does not cover the position {position} of the log",
-            )
-            return
-        row = view.row(full_key)
-        if row is None:
-            is_served = view.is_in_log(issuer, stamp) and not view.has_uncovered_rows
+            self._found("encryption", None, f"the {place} {NOT_DECRYPTED}")
+        elif position > view.position:
+            self._found("uncovered_position", full_key, f"the {place} is beyond that of the store")
+        elif full_key.startswith(_PURGE):
+            pass  # a Purge has no row
+        elif (row := view.row(full_key)) is None:
+            is_served = position > view.log_start and not view.has_uncovered_rows
             if is_served and not view.is_deleted(NamespaceId(full_key[:ID_BYTES])):
-                self._found(
-                    "position_without_row",
-                    full_key,
-                    f"the key at the position {position} of the log has no row",
-                )
-        elif row_version(row) < view.version_at(issuer, stamp) and not _wins_by_kind(full_key, row):
-            self._found(
-                "row_too_old", full_key, f"the row is older than its position {position} in the log"
-            )
+                self._found("position_without_row", full_key, f"the key at the {place} has no row")
+        elif row_version(row) < position and not view.is_deleted(NamespaceId(full_key[:ID_BYTES])):
+            self._found("row_too_old", full_key, f"the row is older than the {place}")
+
+    def _tail(self, view: CheckedView) -> Iterator[int]:
+        """Check the tail in one piece. It is short, and changes with each write."""
+        if self._after:
+            return
+        self._after = _AFTER_ALL_KEYS
+        intact, damage = check_tail(view.reader)
+        if damage:
+            self._found("tail", None, f"{damage}; restart the node to repair this")
+        for entry in intact:
+            for namespace, key, row in entry.rows:
+                self._chunk_check.check_tail_row(view.reader, namespace + key, row)
+        yield sum(entry.size() for entry in intact)
+
+    def _journal(self, view: CheckedView) -> Iterator[int]:
+        def check(entry_key: bytes, raw: bytes) -> None:
+            namespace, key, row = keyed_row = decode_keyed_row(raw)
+            place = f"the row {entry_key[:VERSION_BYTES].hex()} of the journal"
+            if journal_key(keyed_row) != entry_key:
+                self._found("journal", None, f"{place} cannot be read")
+                return
+            try:
+                check_row(key, row)
+            except RemoteProtocolError as error:
+                self._found("journal", namespace + key, f"{place}: {error}")
+                return
+            self._chunk_check.check_references(view.reader, namespace + key, row)
+
+        return self._entries(view, JOURNAL, check)
 
 
 class _Counting:
@@ -422,18 +424,6 @@ class _Counting:
 
     def totals(self) -> NamespaceTotals:
         return NamespaceTotals(self.state_hash & STATE_HASH_MASK, self.rows, self.live)
-
-
-def _wins_by_kind(full_key: bytes, row: bytes) -> bool:
-    """Return whether a row is the tombstone of a namespace. This tombstone wins even over rows with
-    a greater version [I7].
-    """
-    is_system = full_key[:ID_BYTES] == SYSTEM_NAMESPACE
-    return (
-        is_system
-        and is_tombstone(row)
-        and system_rows.namespace_of_key(full_key[ID_BYTES:]) is not None
-    )
 
 
 def _show(totals: NamespaceTotals | None) -> str:

@@ -4,9 +4,10 @@ Decides: which values are encrypted, and how an encrypted value differs from a p
 has both while it is being encrypted for the first time. Afterwards, a plain value is damage.
 
     table             the encrypted value
-    rows, tails       begins with a byte from 0x80; a row begins with its kind, 0 to 2
+    rows, long_keys   begins with a byte from 0x80; a row begins with its kind, 0 to 2
     history           begins with a byte from 0x80; a plain entry begins with a row or a stamp
-    pending           begins with a byte from 0x80; a plain entry begins with a length below 1 024
+    tail              begins with a byte from 0x80; a plain entry begins with 0x00
+    pending, journal  begins with a byte from 0x80; a plain entry begins with a length below 1 024
     log               begins with LOG_MARK, 8 bytes; a plain entry begins with a random namespace id
     hashes            has more than 32 bytes
     chunks            the content has the key chunk id ‖ 'e' instead of chunk id ‖ 'c'
@@ -31,7 +32,18 @@ from kvp2p.store.data_keys import ENCRYPTED, NOT_DECRYPTED, DataKeys, KeyRing
 from kvp2p.store.lmdb_tables import LmdbTables
 from kvp2p.store.meta_table import SECRET_PREFIX
 from kvp2p.store.table_layout import CONTENT_MARK, TOTALS_BYTES
-from kvp2p.store.tables import CHUNKS, HASHES, HISTORY, LOG, META, PENDING, ROWS, TAILS
+from kvp2p.store.tables import (
+    CHUNKS,
+    HASHES,
+    HISTORY,
+    JOURNAL,
+    LOG,
+    LONG_KEYS,
+    META,
+    PENDING,
+    ROWS,
+    TAIL,
+)
 
 LOG_MARK: Final = b"\xffcrypted"
 ENCRYPTED_CONTENT_MARK: Final = b"e"
@@ -40,10 +52,12 @@ ENCRYPTED_CONTENT_MARK: Final = b"e"
 # byte is the first one of the context with which the values of the table are encrypted.
 CONTEXTS: Final = {
     ROWS: b"r",
-    TAILS: b"t",
+    LONG_KEYS: b"t",
     PENDING: b"p",
     CHUNKS: b"c",
     LOG: b"l",
+    TAIL: b"a",
+    JOURNAL: b"j",
     HASHES: b"h",
     HISTORY: b"y",
     META: b"m",
@@ -52,14 +66,17 @@ CONTEXTS: Final = {
 # What a node gets in place of a damaged value. A node must not stop at such a value: it must still
 # be able to replace it, and to tell its peers that it is damaged. So it gets a row with an invalid
 # checksum, and at a damaged position of the log the key of a row that cannot exist.
+# In the tail and the journal it gets an empty entry, which is invalid.
 UNREADABLE_ROW: Final = bytes([Kind.VALUE]) + bytes(47)
 UNREADABLE_POSITION: Final = SYSTEM_NAMESPACE + b"\xff"
 UNREADABLE: Final[dict[str, bytes | None]] = {
     ROWS: UNREADABLE_ROW,
-    TAILS: UNREADABLE_ROW,
+    LONG_KEYS: UNREADABLE_ROW,
     PENDING: None,
     CHUNKS: b"",
     LOG: UNREADABLE_POSITION,
+    TAIL: b"",
+    JOURNAL: b"",
     HASHES: bytes(TOTALS_BYTES),
     HISTORY: b"",
 }

@@ -14,7 +14,7 @@ from itertools import groupby
 from typing import Final, NamedTuple
 
 from kvp2p.core.data.entry import is_chunked, row_version
-from kvp2p.core.data.messages import RowKey
+from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.transaction.chunk_rows import shown_row
 from kvp2p.core.transaction.store_port import ReadTransaction
 from kvp2p.ids import VERSION_BYTES, Version

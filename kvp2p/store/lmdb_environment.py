@@ -34,7 +34,7 @@ from kvp2p.store.tables import META, TABLE_NAMES
 
 DATA_FILE: Final = "data.mdb"
 MAP_BYTES_DEFAULT: Final = 1 << 40
-TABLES_MAX: Final = 16  # a store has eleven
+TABLES_MAX: Final = 16  # a store has thirteen
 LIB_VERSION: Final = 0  # the number for LMDB 0.9
 # With less free space than this, an I/O error means that the disk is full; guess.
 DISK_FULL_BYTES: Final = 16 * 1024 * 1024

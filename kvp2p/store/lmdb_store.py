@@ -25,7 +25,6 @@ from typing import Any, Self, cast
 import lmdb
 
 from kvp2p.atomic_file import sync_directory
-from kvp2p.core.data.messages import Designation
 from kvp2p.core.transaction.store_port import Identity
 from kvp2p.errors import StoreError, StoreFull
 from kvp2p.limits import HISTORY_BYTES_DEFAULT, STORE_RESERVE_BYTES
@@ -84,7 +83,6 @@ class LmdbStore:
         identity: Identity,
         *,
         bootstrapped: bool,
-        designation: Designation | None = None,
         map_bytes: int = MAP_BYTES_DEFAULT,
     ) -> LmdbStore:
         """Create a durable store, and open it for writing.
@@ -105,7 +103,6 @@ class LmdbStore:
                     LmdbTables(transaction, handles),
                     identity,
                     bootstrapped=bootstrapped,
-                    designation=designation,
                 )
             # LMDB has synced the file, but not the directories that lead to it. If these are not
             # synced, a crash can lose the file.

@@ -16,7 +16,6 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
-from kvp2p.core.data.messages import Designation
 from kvp2p.core.transaction.store_port import Identity
 from kvp2p.errors import LocalProtocolError
 from kvp2p.limits import HISTORY_BYTES_DEFAULT
@@ -150,10 +149,9 @@ class MemoryStore:
         identity: Identity,
         *,
         bootstrapped: bool = True,
-        designation: Designation | None = None,
     ) -> None:
         first = _Changes({name: _Table([], {}) for name in TABLE_NAMES})
-        initialize_store(first, identity, bootstrapped=bootstrapped, designation=designation)
+        initialize_store(first, identity, bootstrapped=bootstrapped)
         self._begin({name: _Table([], {}) for name in TABLE_NAMES})
         self._commit(first)
 

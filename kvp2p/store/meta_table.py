@@ -1,4 +1,4 @@
-"""The table `meta`: values that describe the whole store, such as its vector and its format.
+"""The table `meta`: values that describe the whole store, such as its position and its format.
 
 Decides: the name and encoding of each value. JSON is compact with sorted keys, integers are
 big-endian.
@@ -13,21 +13,22 @@ from dataclasses import asdict, dataclass
 from typing import Any, Final, Generic, TypeVar
 
 from kvp2p import __version__
-from kvp2p.core.data.messages import Designation, Member
-from kvp2p.core.data.vector import EMPTY_VECTOR, VersionVector
-from kvp2p.core.transaction.store_port import NOTHING_PURGED, Identity, Purged
+from kvp2p.core.data.epoch import Epoch
+from kvp2p.core.data.messages import Member
+from kvp2p.core.transaction.store_port import Identity, Purged, TermVote
 from kvp2p.credentials import Credentials, decode_credentials, encode_credentials
 from kvp2p.errors import RemoteProtocolError, StoreFormatError
 from kvp2p.ids import (
     DISK_BYTES,
+    EPOCH_BYTES,
     FIRST_DISK,
-    ISSUER_BYTES,
+    ID_BYTES,
     VERSION_BYTES,
     VERSION_ZERO,
     AccountId,
     ClusterId,
     DiskId,
-    Issuer,
+    EpochId,
     NodeId,
     Version,
 )
@@ -35,12 +36,10 @@ from kvp2p.store.history_table import HistoryTotals
 
 T = TypeVar("T")
 
-FORMAT_VERSION: Final = 5  # raise it with each change of the layout or of an encoding
+FORMAT_VERSION: Final = 6  # raise it with each change of the layout or of an encoding
 FORMAT_KEY: Final = b"format"
 
 SECRET_PREFIX: Final = b"secret_"
-
-_DESIGNATION_BYTES = 4 + ISSUER_BYTES + 16
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,18 +104,17 @@ def _decode_identity(raw: bytes) -> Identity:
     )
 
 
-def _encode_designation(designation: Designation | None) -> bytes:
-    if designation is None:
-        return b""
-    return designation.term.to_bytes(4, "big") + designation.first_issuer + designation.node
+def _decode_term_vote(raw: bytes) -> TermVote:
+    if len(raw) not in (4, 4 + ID_BYTES):
+        raise ValueError(f"a term with a vote cannot have {len(raw)} bytes")
+    return TermVote(int.from_bytes(raw[:4], "big"), NodeId(raw[4:]) or None)
 
 
-def _decode_designation(raw: bytes) -> Designation | None:
-    if not raw:
-        return None
-    if len(raw) != _DESIGNATION_BYTES:
-        raise ValueError(f"a designation has {len(raw)} bytes, not {_DESIGNATION_BYTES}")
-    return Designation(int.from_bytes(raw[:4], "big"), Issuer(raw[4:12]), NodeId(raw[12:]))
+def _decode_epoch(raw: bytes) -> Epoch:
+    if len(raw) % VERSION_BYTES != EPOCH_BYTES:
+        raise ValueError(f"an epoch cannot have {len(raw)} bytes")
+    forks = (raw[at : at + VERSION_BYTES] for at in range(EPOCH_BYTES, len(raw), VERSION_BYTES))
+    return Epoch(EpochId(raw[:EPOCH_BYTES]), tuple(map(Version, forks)))
 
 
 def _encode_members(members: tuple[Member, ...]) -> bytes:
@@ -150,24 +148,25 @@ def _decode_disk(raw: bytes) -> DiskId:
     return DiskId(raw)
 
 
-def _vector_field(name: bytes) -> Field[VersionVector]:
-    return Field(name, VersionVector.encode, VersionVector.decode, EMPTY_VECTOR)
+def _version_field(name: bytes) -> Field[Version]:
+    return Field(name, bytes, _decode_version, VERSION_ZERO)
 
 
 IDENTITY: Final[Field[Identity | None]] = Field(
     b"identity", lambda one: _encode_identity(one) if one else b"", _decode_identity, None
 )
-VECTOR: Final = _vector_field(b"vector")
-LOG_START: Final = _vector_field(b"log_start")
-UNCOVERED: Final = _vector_field(b"uncovered")
-SNAPSHOT_GC_HORIZON: Final[Field[Version]] = Field(
-    b"gone_below", bytes, _decode_version, VERSION_ZERO
+EPOCH: Final[Field[Epoch]] = Field(
+    b"epoch", lambda epoch: epoch.id + b"".join(epoch.forks), _decode_epoch, Epoch()
 )
+POSITION: Final = _version_field(b"position")
+LOG_START: Final = _version_field(b"log_start")
+UNCOVERED: Final = _version_field(b"uncovered")
+GC_HORIZON: Final = _version_field(b"gc_horizon")
 PURGED: Final[Field[Purged]] = Field(
     b"purged",
-    lambda purged: purged.expired_s.to_bytes(8, "big") + purged.positions.encode(),
-    lambda raw: Purged(VersionVector.decode(raw[8:]), int.from_bytes(raw[:8], "big")),
-    NOTHING_PURGED,
+    lambda purged: purged.expired_s.to_bytes(8, "big") + purged.position,
+    lambda raw: Purged(_decode_version(raw[8:]), int.from_bytes(raw[:8], "big")),
+    Purged(),
 )
 HISTORY_TOTALS: Final[Field[HistoryTotals]] = Field(
     b"history",
@@ -182,14 +181,12 @@ CLOCK_OFFSET: Final[Field[int]] = Field(
     lambda raw: int.from_bytes(raw, "big", signed=True),
     0,
 )
-RESTORED: Final[Field[bool]] = Field(b"restored", _encode_flag, _decode_flag, False)
-DESIGNATION: Final[Field[Designation | None]] = Field(
-    b"designation", _encode_designation, _decode_designation, None
+TERM_VOTE: Final[Field[TermVote]] = Field(
+    b"term_vote",
+    lambda vote: vote.term.to_bytes(4, "big") + (vote.voted_for or b""),
+    _decode_term_vote,
+    TermVote(),
 )
-PROMISE: Final[Field[Designation | None]] = Field(
-    b"promise", _encode_designation, _decode_designation, None
-)
-LEADS_ALONE: Final[Field[bool]] = Field(b"leads_alone", _encode_flag, _decode_flag, False)
 DISK: Final[Field[DiskId]] = Field(b"disk", bytes, _decode_disk, FIRST_DISK)
 MEMBERS: Final[Field[tuple[Member, ...]]] = Field(b"members", _encode_members, _decode_members, ())
 CREDENTIALS: Final[Field[Credentials | None]] = Field(
@@ -201,19 +198,17 @@ CREDENTIALS: Final[Field[Credentials | None]] = Field(
 
 FIELDS: Final[dict[str, Field[Any]]] = {
     "identity": IDENTITY,
-    "vector": VECTOR,
+    "epoch": EPOCH,
+    "position": POSITION,
     "log_start": LOG_START,
     "uncovered": UNCOVERED,
-    "snapshot_gc_horizon": SNAPSHOT_GC_HORIZON,
+    "gc_horizon": GC_HORIZON,
     "purged": PURGED,
     "history_totals": HISTORY_TOTALS,
     "bootstrapped": BOOTSTRAPPED,
     "clock_offset_ms": CLOCK_OFFSET,
-    "restored": RESTORED,
-    "leads_alone": LEADS_ALONE,
+    "term_vote": TERM_VOTE,
     "disk": DISK,
-    "designation": DESIGNATION,
-    "promise": PROMISE,
     "members": MEMBERS,
     "credentials": CREDENTIALS,
 }

@@ -9,51 +9,56 @@ from collections.abc import Iterator
 from typing import TypeVar
 
 from kvp2p.core.data.entry import ChunkId
-from kvp2p.core.data.messages import Designation, KeyedRow, Member, RowKey
-from kvp2p.core.data.vector import VersionVector
+from kvp2p.core.data.epoch import Epoch
+from kvp2p.core.data.log_entry import KeyedRow, RowKey, Tail
+from kvp2p.core.data.messages import Member
 from kvp2p.core.transaction.store_port import (
     ChunkState,
     Identity,
     NamespaceTotals,
     PendingRow,
     Purged,
+    TermVote,
 )
 from kvp2p.credentials import Credentials
 from kvp2p.errors import StoreFormatError
 from kvp2p.ids import (
     ID_BYTES,
-    ISSUER_BYTES,
     VERSION_BYTES,
+    VERSION_ZERO,
     DiskId,
-    Issuer,
     NamespaceId,
-    Stamp,
     Version,
 )
 from kvp2p.store import history_table, meta_table
 from kvp2p.store.meta_table import Decoded, Field, cached_field
 from kvp2p.store.table_layout import (
     CONTENT_MARK,
+    HASH_BYTES,
     MARKER_BYTES,
     STATE_MARK,
     decode_chunk_state,
+    decode_keyed_row,
     decode_pending,
+    decode_tail_entry,
     decode_totals,
+    long_key,
     scan_rows,
     split_key,
     sum_hashes,
-    tail_key,
 )
 from kvp2p.store.tables import (
     CHUNKS,
     EXPIRY,
     HASHES,
+    JOURNAL,
     LOG,
+    LONG_KEYS,
     META,
     PENDING,
     ROWS,
     STAGING,
-    TAILS,
+    TAIL,
     TOMBSTONES,
     ReadableTables,
 )
@@ -89,20 +94,29 @@ class StoreReadTransaction:
         return identity
 
     @property
-    def vector(self) -> VersionVector:
-        return self._fact(meta_table.VECTOR)
+    def epoch(self) -> Epoch:
+        return self._fact(meta_table.EPOCH)
 
     @property
-    def log_start(self) -> VersionVector:
+    def position(self) -> Version:
+        return self._fact(meta_table.POSITION)
+
+    @property
+    def tail(self) -> Tail:
+        entries = tuple(decode_tail_entry(*stored) for stored in self._tables.scan(TAIL))
+        return Tail(self.position, entries, sum(entry.size() for entry in entries))
+
+    @property
+    def log_start(self) -> Version:
         return self._fact(meta_table.LOG_START)
 
     @property
-    def uncovered(self) -> VersionVector:
+    def uncovered(self) -> Version:
         return self._fact(meta_table.UNCOVERED)
 
     @property
-    def snapshot_gc_horizon(self) -> Version:
-        return self._fact(meta_table.SNAPSHOT_GC_HORIZON)
+    def gc_horizon(self) -> Version:
+        return self._fact(meta_table.GC_HORIZON)
 
     @property
     def purged(self) -> Purged:
@@ -121,24 +135,12 @@ class StoreReadTransaction:
         return self._fact(meta_table.CLOCK_OFFSET)
 
     @property
-    def restored(self) -> bool:
-        return self._fact(meta_table.RESTORED)
-
-    @property
-    def leads_alone(self) -> bool:
-        return self._fact(meta_table.LEADS_ALONE)
+    def term_vote(self) -> TermVote:
+        return self._fact(meta_table.TERM_VOTE)
 
     @property
     def disk(self) -> DiskId:
         return self._fact(meta_table.DISK)
-
-    @property
-    def promise(self) -> Designation | None:
-        return self._fact(meta_table.PROMISE)
-
-    @property
-    def designation(self) -> Designation | None:
-        return self._fact(meta_table.DESIGNATION)
 
     @property
     def members(self) -> tuple[Member, ...]:
@@ -154,7 +156,7 @@ class StoreReadTransaction:
     def _row_at(self, full_key: bytes) -> bytes | None:
         if len(full_key) < MARKER_BYTES:
             return self._tables.get(ROWS, full_key)
-        return self._tables.get(TAILS, tail_key(full_key))
+        return self._tables.get(LONG_KEYS, long_key(full_key))
 
     def rows(
         self, namespace: NamespaceId, start: bytes = b"", after: bytes | None = None
@@ -177,24 +179,18 @@ class StoreReadTransaction:
     def replaced_rows(self, row_key: RowKey, newest: Version) -> Iterator[bytes]:
         return history_table.replaced_rows(self._tables, row_key[0] + row_key[1], newest)
 
-    def position(self, issuer: Issuer, stamp: Stamp) -> RowKey | None:
-        full_key = self._tables.get(LOG, issuer + stamp.to_bytes(8, "big"))
-        return None if full_key is None else split_key(full_key)
+    def positions(self, after: Version) -> Iterator[tuple[Version, RowKey]]:
+        for position, full_key in self._tables.scan(LOG, after, after=True):
+            yield Version(bytes(position)), split_key(full_key)
 
-    def positions(self, issuer: Issuer, after: Stamp) -> Iterator[tuple[Stamp, RowKey]]:
-        for place, full_key in self._tables.scan(
-            LOG, issuer + after.to_bytes(8, "big"), after=True
-        ):
-            if place[:ISSUER_BYTES] != issuer:
-                return
-            yield Stamp(int.from_bytes(place[ISSUER_BYTES:], "big")), split_key(full_key)
+    def journal_rows(self, after: Version = VERSION_ZERO) -> Iterator[KeyedRow]:
+        for _, raw in self._tables.scan(JOURNAL, after + b"\xff" * HASH_BYTES, after=True):
+            if raw:  # an encrypted row that is damaged reads as empty
+                yield decode_keyed_row(raw)
 
-    def log_issuers(self) -> Iterator[Issuer]:
-        before = b""
-        while (found := next(self._tables.scan(LOG, before), None)) is not None:
-            issuer = Issuer(found[0][:ISSUER_BYTES])
-            yield issuer
-            before = issuer + b"\xff" * 9  # greater than all log keys of this issuer
+    @property
+    def journal_size(self) -> int:
+        return self._tables.count(JOURNAL)
 
     @property
     def log_positions(self) -> int:

@@ -39,7 +39,6 @@ from kvp2p.core.data.entry import (
     row_version,
 )
 from kvp2p.core.data.system_rows import Namespace
-from kvp2p.core.data.vector import VersionVector
 from kvp2p.core.machine.leader_clock import OFFSET_CHANGE_MS_MIN
 from kvp2p.core.transaction.chunk_rows import shown_of
 from kvp2p.core.transaction.store_port import ReadTransaction
@@ -56,8 +55,8 @@ from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.local_watch import Change, follow
 from kvp2p.store.meta_table import cached_field
 from kvp2p.store.read_transaction import StoreReadTransaction
-from kvp2p.store.table_layout import LONG_KEY_BYTES_MIN, MARKER_BYTES, tail_key
-from kvp2p.store.tables import HASHES, META, ROWS, TAILS
+from kvp2p.store.table_layout import LONG_KEY_BYTES_MIN, MARKER_BYTES, long_key
+from kvp2p.store.tables import HASHES, LONG_KEYS, META, ROWS
 from kvp2p.store.watch import Watch
 
 STORE_DIRECTORY: Final = "store"  # inside a node's data directory
@@ -138,10 +137,10 @@ class View:
         return self._transaction.get(SYSTEM_NAMESPACE, b"", self._replica.tables[HASHES])
 
     @property
-    def vector(self) -> VersionVector:
-        """The vector of the store."""
-        raw = self._transaction.get(meta_table.VECTOR.name, None, self._replica.tables[META])
-        return cached_field(meta_table.VECTOR, raw, self._replica.store.decoded)
+    def position(self) -> Version:
+        """The last position of the log that the store has applied."""
+        raw = self._transaction.get(meta_table.POSITION.name, None, self._replica.tables[META])
+        return cached_field(meta_table.POSITION, raw, self._replica.store.decoded)
 
     @property
     def transaction(self) -> ReadTransaction:
@@ -169,16 +168,15 @@ class View:
         return is_hidden(row, self._replica.now)
 
     def has_all_chunks(self, version: Version) -> bool:
-        """Return whether readers see the write with this version and all earlier writes of its
-        issuer.
+        """Return whether readers see the write with this version and all earlier writes.
 
         The result is also False if there are too many pending rows to check. The node can give the
         exact answer.
         """
-        if not self.vector.covers(version):
+        if self.position < version or self.transaction.epoch.excludes(version):
             return False
         for rows_read, pending in enumerate(self.transaction.pending_rows()):
-            if rows_read == _PENDING_ROWS_READ_MAX or pending.may_hide_upto(version):
+            if rows_read == _PENDING_ROWS_READ_MAX or pending.since < version:
                 return False
         return True
 
@@ -366,7 +364,7 @@ class Replica:
     def stored_row(self, transaction: lmdb.Transaction[bytes], full_key: bytes) -> bytes | None:
         """Return the stored row of a key, or None. `full_key` is the namespace id and the key."""
         if len(full_key) >= MARKER_BYTES:  # the store splits this key (`table_layout.py`)
-            return self.store.tables(transaction).get(TAILS, tail_key(full_key))
+            return self.store.tables(transaction).get(LONG_KEYS, long_key(full_key))
         row = transaction.get(full_key, None, self._rows)
         if row is None or row < self.plain_rows_end:
             return row

@@ -8,8 +8,12 @@ length in bytes.
 
     rows     namespace ‖ key → row, for a key below 495 bytes
              namespace ‖ first 495 bytes of the key → empty, for all other keys: a marker
-    tails    blake2b-16(marker) ‖ rest of the key → row
-    log      issuer 8 ‖ stamp 8 → namespace ‖ key, or a Purge (`core/transaction/purge_entry.py`)
+    long_keys
+             blake2b-16(marker) ‖ rest of the key → row
+    log      position 20 → namespace ‖ key, or a Purge (`core/transaction/garbage_collection.py`)
+    tail     position 20 → an entry that is not known to be committed (`encode_tail_entry`)
+    journal  version 20 ‖ blake2b-16(namespace ‖ key) → length of namespace and key 2 ‖ namespace ‖
+             key ‖ a row that this node lost when it changed its epoch
     expiry   expires_at 8 ‖ blake2b-16(namespace ‖ key) → namespace ‖ key
     graves   version 20 of a tombstone → namespace ‖ key
              version 20 ‖ blake2b-16(namespace ‖ key) → the same, if another tombstone of the same
@@ -21,23 +25,19 @@ length in bytes.
              chunk id 32 ‖ 'r' → number of rows that refer to the chunk 8 ‖ is stored 1
     staging  chunk id 32 → empty, for a chunk that an unfinished write keeps
     pending  version 20 of a row that lacks chunks → length of namespace and key 2 ‖ namespace ‖
-             key ‖ is from a snapshot 1 ‖ number of hidden ranges 2 ‖ first version 20 and last
-             version 20 of each hidden range ‖ the row that readers see meanwhile
+             key ‖ since 20 ‖ the row that readers see meanwhile
 
 A chunk id is the blake2b-256 hash of the content. The content and the number of rows are separate
 entries, so changing the number does not write the content again. If there is a number but no
 content, the chunk must still be pulled. A chunk is removed when no row refers to it and no write
 keeps it.
 
-A hidden range spans the versions of the key, by one issuer, that readers cannot see until the
-chunks arrive.
-
 Long keys: LMDB allows 511 bytes for a key, but namespace and key have up to 528. So `rows` has the
-first 511 bytes, the marker, and `tails` has the rest. This keeps the byte order:
+first 511 bytes, the marker, and `long_keys` has the rest. This keeps the byte order:
 * `rows` orders keys that differ in their first 511 bytes.
-* `tails` orders keys with the same marker.
+* `long_keys` orders keys with the same marker.
 * A shorter key sorts before a marker exactly when it sorts before the long keys of that marker.
-The rows of two markers mix in `tails` only when the 128-bit hashes of the markers collide. An
+The rows of two markers mix in `long_keys` only when the 128-bit hashes of the markers collide. An
 attacker needs 2^64 keys to find a collision with a chance of one half.
 
 `encrypted_tables.py` says which of these values an encrypted store encrypts, and how.
@@ -50,19 +50,17 @@ from collections.abc import Iterable, Iterator
 from hashlib import blake2b
 from typing import Final
 
+from xxhash import xxh3_64_digest, xxh3_64_intdigest
+
 from kvp2p.core.data.entry import STATE_HASH_MASK
-from kvp2p.core.data.messages import RowKey
-from kvp2p.core.transaction.store_port import (
-    ChunkState,
-    HiddenRange,
-    NamespaceTotals,
-    PendingRow,
-)
-from kvp2p.ids import ID_BYTES, NamespaceId, Version
+from kvp2p.core.data.log_entry import EXPIRY_KEY_BYTES, KeyedRow, LogEntry, Purge, RowKey
+from kvp2p.core.transaction.store_port import ChunkState, NamespaceTotals, PendingRow
+from kvp2p.errors import StoreCorrupt
+from kvp2p.ids import ID_BYTES, VERSION_BYTES, NamespaceId, Version
 from kvp2p.store.tables import (
+    LONG_KEYS,
     ROWS,
     TABLE_KEY_BYTES_MAX,
-    TAILS,
     TOMBSTONES,
     ReadableTables,
 )
@@ -72,7 +70,9 @@ LONG_KEY_BYTES_MIN: Final = MARKER_BYTES - ID_BYTES  # 495
 HASH_BYTES = 16
 TOTALS_BYTES = 32  # the totals of a namespace
 NEVER = bytes(8)  # the expiry of a row that does not expire
-HIDDEN_RANGE = struct.Struct(">20s20s")
+_ENTRY_HEAD = struct.Struct(">20sHH")
+_ENTRY_POSITION = struct.Struct(">QH")
+_ENTRY_ROW = struct.Struct(">16sHI")
 CONTENT_MARK = b"c"
 STATE_MARK = b"r"
 
@@ -93,8 +93,8 @@ def tombstone_key(tables: ReadableTables, version: bytes, full_key: bytes) -> by
     return version if is_first else version + short_hash(full_key)
 
 
-def tail_key(full_key: bytes) -> bytes:
-    """Return the key of a row in `tails`. `full_key` is namespace ‖ key, 511 bytes or more."""
+def long_key(full_key: bytes) -> bytes:
+    """Return the key of a row in `long_keys`. `full_key` is namespace ‖ key, 511 bytes or more."""
     return short_hash(full_key[:MARKER_BYTES]) + full_key[MARKER_BYTES:]
 
 
@@ -131,18 +131,68 @@ def decode_chunk_state(raw: bytes) -> ChunkState:
     return ChunkState(int.from_bytes(raw[:8], "big"), raw[8] == 1)
 
 
+def encode_keyed_row(namespace: NamespaceId, key: bytes, row: bytes) -> bytes:
+    """Encode an entry of the table `journal`."""
+    return (ID_BYTES + len(key)).to_bytes(2, "big") + namespace + key + row
+
+
+def decode_keyed_row(raw: bytes) -> KeyedRow:
+    """Decode an entry of the table `journal`."""
+    end = 2 + int.from_bytes(raw[:2], "big")
+    return *split_key(raw[2:end]), raw[end:]
+
+
+def journal_key(keyed_row: KeyedRow) -> bytes:
+    """Return the key of a row in `journal`."""
+    namespace, key, row = keyed_row
+    return row[12:32] + short_hash(namespace + key)
+
+
 def decode_pending(version: bytes, raw: bytes) -> PendingRow:
     """Decode an entry of the table `pending`."""
-    end = 2 + int.from_bytes(raw[:2], "big")
-    first = end + 3
-    shown_at = first + int.from_bytes(raw[end + 1 : first], "big") * HIDDEN_RANGE.size
-    hidden = [
-        HiddenRange(Version(least), Version(greatest))
-        for least, greatest in HIDDEN_RANGE.iter_unpack(raw[first:shown_at])
-    ]
-    return PendingRow(
-        Version(version), *split_key(raw[2:end]), raw[shown_at:], tuple(hidden), raw[end] == 1
-    )
+    namespace, key, rest = decode_keyed_row(bytes(raw))  # `raw` may be a view of the file
+    since = Version(rest[:VERSION_BYTES])
+    return PendingRow(Version(version), namespace, key, rest[VERSION_BYTES:], since)
+
+
+def encode_tail_entry(entry: LogEntry) -> bytes:
+    """Encode an entry of the table `tail`.
+
+    0x00 ‖ checksum of the position and the rest 8 ‖
+    after 20 ‖ number of positions 2 ‖ number of rows 2 ‖
+    for each position: stamp 8 ‖ index of its row 2 ‖
+    for each row: namespace 16 ‖ length of the key 2 ‖ length of the row 4 ‖ key ‖ row ‖
+    for a Purge: horizon 20 ‖ expired_upto 24
+    """
+    parts = [_ENTRY_HEAD.pack(entry.after, len(entry.positions), len(entry.rows))]
+    parts += [_ENTRY_POSITION.pack(*position) for position in entry.positions]
+    for namespace, key, row in entry.rows:
+        parts += (_ENTRY_ROW.pack(namespace, len(key), len(row)), key, row)
+    body = b"".join([*parts, *(entry.purge or ())])
+    return b"\x00" + _entry_checksum(entry.position, body) + body
+
+
+def _entry_checksum(position: bytes, body: bytes) -> bytes:
+    return xxh3_64_digest(body, xxh3_64_intdigest(position))
+
+
+def decode_tail_entry(position: bytes, raw: bytes) -> LogEntry:
+    """Decode an entry of the table `tail`. Raises StoreCorrupt if it is damaged."""
+    body = bytes(raw[9:])
+    if raw[1:9] != _entry_checksum(position, body):
+        raise StoreCorrupt(f"the entry {position.hex()} of the tail does not match its checksum")
+    after, position_count, row_count = _ENTRY_HEAD.unpack_from(body)
+    at = _ENTRY_HEAD.size + position_count * _ENTRY_POSITION.size
+    positions = tuple(_ENTRY_POSITION.iter_unpack(body[_ENTRY_HEAD.size : at]))
+    rows = []
+    for _ in range(row_count):
+        namespace, key_bytes, row_bytes = _ENTRY_ROW.unpack_from(body, at)
+        key_at = at + _ENTRY_ROW.size
+        at = key_at + key_bytes + row_bytes
+        rows.append((namespace, body[key_at : at - row_bytes], body[at - row_bytes : at]))
+    rest = body[at:]
+    purge = Purge(Version(rest[:VERSION_BYTES]), rest[-EXPIRY_KEY_BYTES:]) if rest else None
+    return LogEntry(after, Version(bytes(position)), positions, tuple(rows), purge)
 
 
 def split_key(full_key: bytes) -> RowKey:
@@ -155,9 +205,9 @@ def scan_rows(
 ) -> Iterator[tuple[bytes, bytes]]:
     """Iterate over (namespace ‖ key, row) of all namespaces in byte order, from `start` on.
 
-    With `after`, leave out `start` itself. A marker without rows in `tails` is damage. Normally it
-    is skipped. With `include_empty_markers` it is returned with an empty row, so that a check can
-    report it.
+    With `after`, leave out `start` itself. A marker without rows in `long_keys` is damage. Normally
+    it is skipped. With `include_empty_markers` it is returned with an empty row, so that a check
+    can report it.
     """
     head = start[:MARKER_BYTES]
     for physical, row in tables.scan(ROWS, head, after=after and len(start) < MARKER_BYTES):
@@ -169,7 +219,7 @@ def scan_rows(
         is_first = marker == head
         first = prefix + start[MARKER_BYTES:] if is_first else prefix
         has_rows = is_first  # the rows of the first marker may all be before `start`
-        for tail, tail_row in tables.scan(TAILS, first, after=after and is_first):
+        for tail, tail_row in tables.scan(LONG_KEYS, first, after=after and is_first):
             if tail[:HASH_BYTES] != prefix:
                 break
             has_rows = True

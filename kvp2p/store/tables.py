@@ -11,7 +11,9 @@ from collections.abc import Iterator, Sequence
 from typing import Final, Protocol
 
 ROWS: Final = "rows"
-TAILS: Final = "tails"
+LONG_KEYS: Final = "long_keys"
+TAIL: Final = "tail"
+JOURNAL: Final = "journal"
 LOG: Final = "log"
 EXPIRY: Final = "expiry"
 CHUNKS: Final = "chunks"
@@ -22,8 +24,8 @@ HASHES: Final = "hashes"
 HISTORY: Final = "history"
 META: Final = "meta"
 TABLE_NAMES: Final = (
-    *(ROWS, TAILS, LOG, EXPIRY, CHUNKS, PENDING, STAGING, TOMBSTONES),
-    *(HASHES, HISTORY, META),
+    *(ROWS, LONG_KEYS, LOG, EXPIRY, CHUNKS, PENDING, STAGING, TOMBSTONES),
+    *(TAIL, JOURNAL, HASHES, HISTORY, META),
 )
 
 TABLE_KEY_BYTES_MAX: Final = 511

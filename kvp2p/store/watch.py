@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from kvp2p.core.data.entry import row_version
-from kvp2p.core.data.messages import RowKey
+from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.transaction.chunk_rows import shown_of
 from kvp2p.core.transaction.store_port import ReadTransaction
 from kvp2p.ids import NamespaceId
@@ -80,7 +80,7 @@ class Watch:
             self.progress = Progress.WAITING
             return []
         if self._reader is None:
-            self.continue_after(Position(txn.vector, expiries_upto(now_s)))
+            self.continue_after(Position(txn.position, expiries_upto(now_s)))
             self._listed_upto = None if self._skips_existing else b""
             self._lacks_keys = not self._skips_existing
         reader = self._reader
@@ -100,7 +100,6 @@ class Watch:
         self, txn: ReadTransaction, reader: ChangeReader, now_s: float
     ) -> Iterator[EventGroup]:
         """Yield the next keys that have not changed since the position of the reader."""
-        seen, stored = reader.position.vector, txn.vector
         bytes_left = WATCH_STEP_BYTES_MAX
         rows = txn.rows(self.namespace, self.prefix, self._listed_upto or None)
         for count, (key, row) in enumerate(rows):
@@ -110,13 +109,11 @@ class Watch:
                 self.progress = Progress.MORE
                 return
             version = row_version(row)
-            if not seen.covers(version):
-                if not stored.covers(version):
-                    reader.expect(version)
-            elif shown_of(txn, row) is not row:
+            is_unchanged = version <= reader.position.version
+            if is_unchanged and shown_of(txn, row) is not row:
                 self.progress = Progress.WAITING  # for the chunks of this value [I3]
                 return
-            elif not is_hidden(row, lambda: now_s):
+            if is_unchanged and not is_hidden(row, lambda: now_s):
                 bytes_left -= len(key) + len(row)
                 yield EventGroup((Event(EventKind.PUT, self.namespace, key, version, row),), None)
             self._listed_upto = key

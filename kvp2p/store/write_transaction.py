@@ -1,11 +1,11 @@
 """The write transaction of a store (`core/transaction/store_port.py`), for LMDB and for memory.
 
 Keeps true
-* I4: rows, indexes, vector and totals change in one transaction.
+* I4: rows, indexes, position and totals change in one transaction.
 * The expiry index has one entry for each row that expires, and the table of tombstones one for each
   tombstone.
-In and out: rows and indexes are written at once. Changed values of the table `meta` and changed
-totals of namespaces stay in memory until `flush` writes them.
+In and out: rows and indexes are written at once. The tail, changed values of the table `meta`
+and changed totals of namespaces stay in memory until `flush` writes them.
 """
 
 from __future__ import annotations
@@ -14,17 +14,19 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, TypeVar
 
 from kvp2p.core.data.entry import STATE_HASH_MASK, ChunkId, is_tombstone
-from kvp2p.core.data.messages import Designation, Member, RowKey
-from kvp2p.core.data.vector import VersionVector
+from kvp2p.core.data.epoch import Epoch
+from kvp2p.core.data.log_entry import KeyedRow, RowKey, Tail
+from kvp2p.core.data.messages import Member
 from kvp2p.core.transaction.store_port import (
     ChunkState,
     Identity,
     NamespaceTotals,
     PendingRow,
     Purged,
+    TermVote,
 )
 from kvp2p.credentials import Credentials
-from kvp2p.ids import ID_BYTES, DiskId, Issuer, NamespaceId, Stamp, Version
+from kvp2p.ids import ID_BYTES, DiskId, NamespaceId, Stamp, Version, version_stamp
 from kvp2p.limits import CACHED_ROWS_MAX, HISTORY_TRIM_ROWS_MAX, KEY_BYTES_MAX
 from kvp2p.store import history_table, meta_table
 from kvp2p.store.meta_table import Field, decode_field
@@ -32,27 +34,31 @@ from kvp2p.store.read_transaction import StoreReadTransaction
 from kvp2p.store.table_layout import (
     CONTENT_MARK,
     HASH_BYTES,
-    HIDDEN_RANGE,
     MARKER_BYTES,
     NEVER,
     STATE_MARK,
     encode_chunk_state,
+    encode_keyed_row,
+    encode_tail_entry,
     encode_totals,
+    journal_key,
+    long_key,
     short_hash,
     sum_hashes,
-    tail_key,
     tombstone_key,
 )
 from kvp2p.store.tables import (
     CHUNKS,
     EXPIRY,
     HASHES,
+    JOURNAL,
     LOG,
+    LONG_KEYS,
     META,
     PENDING,
     ROWS,
     STAGING,
-    TAILS,
+    TAIL,
     TOMBSTONES,
     WritableTables,
 )
@@ -61,17 +67,18 @@ T = TypeVar("T")
 
 
 class WriteCache:
-    """The decoded values of the table `meta`, and the totals of the namespaces.
+    """The decoded values of the table `meta`, the tail, and the totals of the namespaces.
 
     Each write transaction passes them to the next one. When a transaction fails, the store drops
     the cache, because it may hold uncommitted changes.
     """
 
-    __slots__ = ("facts", "state_hash", "totals")
+    __slots__ = ("facts", "state_hash", "tail", "totals")
 
     def __init__(self) -> None:
         self.facts: dict[bytes, Any] = {}
         self.totals: dict[NamespaceId, NamespaceTotals] | None = None  # in byte order
+        self.tail: Tail | None = None
         self.state_hash = 0  # the sum of the hashes in `totals`
 
 
@@ -88,6 +95,7 @@ class StoreWriteTransaction(StoreReadTransaction):
         "_history_bytes_max",
         "_replaced",
         "_rows",
+        "_stored_tail",
     )
 
     def __init__(self, tables: WritableTables, cache: WriteCache, history_bytes_max: int) -> None:
@@ -97,6 +105,7 @@ class StoreWriteTransaction(StoreReadTransaction):
         self._history_bytes_max = history_bytes_max
         self._replaced: list[tuple[bytes, int]] = []  # in the history, but not in its queue yet
         self._changed_facts: dict[bytes, Field[Any]] = {}
+        self._stored_tail: Tail | None = None  # what the table has, if the tail has changed since
         self._changed_totals: dict[NamespaceId, None] = {}
         # A cache of the rows that this transaction has read or written: applying an entry reads its
         # row, and the row of its namespace, several times.
@@ -149,7 +158,7 @@ class StoreWriteTransaction(StoreReadTransaction):
         else:
             if before is None:
                 self._tables.put(ROWS, full_key[:MARKER_BYTES], b"")
-            self._tables.put(TAILS, tail_key(full_key), row)
+            self._tables.put(LONG_KEYS, long_key(full_key), row)
         rows[full_key] = row
         # Most rows have the same expiry as before, and are no tombstones.
         if (
@@ -188,14 +197,14 @@ class StoreWriteTransaction(StoreReadTransaction):
         if len(full_key) < MARKER_BYTES:
             self._tables.delete(ROWS, full_key)
         else:
-            self._delete_tail(full_key)
+            self._delete_long_key(full_key)
         self._rows[full_key] = None
         self._index(full_key, before, None)
 
-    def _delete_tail(self, full_key: bytes) -> None:
-        key = tail_key(full_key)
-        self._tables.delete(TAILS, key)
-        remaining = next(self._tables.scan(TAILS, key[:HASH_BYTES]), None)
+    def _delete_long_key(self, full_key: bytes) -> None:
+        key = long_key(full_key)
+        self._tables.delete(LONG_KEYS, key)
+        remaining = next(self._tables.scan(LONG_KEYS, key[:HASH_BYTES]), None)
         if remaining is None or remaining[0][:HASH_BYTES] != key[:HASH_BYTES]:
             self._tables.delete(ROWS, full_key[:MARKER_BYTES])
 
@@ -235,7 +244,7 @@ class StoreWriteTransaction(StoreReadTransaction):
 
     def _enqueue_replaced(self) -> None:
         before = self.history_totals
-        stamp = max(self.vector.latest_stamp(), self.uncovered.latest_stamp())
+        stamp = version_stamp(max(self.position, self.uncovered))
         totals = history_table.enqueue(self._tables, before, stamp, self._replaced)
         self._replaced = []
         self._set_fact(meta_table.HISTORY_TOTALS, totals)
@@ -244,18 +253,22 @@ class StoreWriteTransaction(StoreReadTransaction):
         if totals.kept > bytes_max:
             self._drop_history(bytes_max, Stamp(0), rows_max=totals.kept)
 
-    def put_positions(self, issuer: Issuer, positions: Iterable[tuple[Stamp, RowKey]]) -> None:
-        self._tables.put_many(
-            LOG,
-            [
-                (issuer + stamp.to_bytes(8, "big"), namespace + key)
-                for stamp, (namespace, key) in positions
-            ],
-        )
+    def put_positions(self, positions: Iterable[tuple[Version, RowKey]]) -> None:
+        self._tables.put_many(LOG, [(at, namespace + key) for at, (namespace, key) in positions])
 
-    def remove_positions(self, issuer: Issuer, stamps: Iterable[Stamp]) -> None:
-        for stamp in stamps:
-            self._tables.delete(LOG, issuer + stamp.to_bytes(8, "big"))
+    def remove_positions(self, positions: Iterable[Version]) -> None:
+        for position in positions:
+            self._tables.delete(LOG, position)
+
+    def put_journal_row(self, keyed_row: KeyedRow) -> bool:
+        key = journal_key(keyed_row)
+        is_new = self._tables.get(JOURNAL, key) is None
+        if is_new:
+            self._tables.put(JOURNAL, key, encode_keyed_row(*keyed_row))
+        return is_new
+
+    def delete_journal_row(self, keyed_row: KeyedRow) -> None:
+        self._tables.delete(JOURNAL, journal_key(keyed_row))
 
     def put_chunk(self, chunk: ChunkId, content: bytes) -> None:
         self._tables.put(CHUNKS, chunk + CONTENT_MARK, content)
@@ -274,18 +287,8 @@ class StoreWriteTransaction(StoreReadTransaction):
             self._tables.delete(STAGING, chunk)
 
     def put_pending(self, row: PendingRow) -> None:
-        full_key = row.namespace + row.key
-        head = (
-            len(full_key).to_bytes(2, "big")
-            + full_key
-            + bytes([row.is_from_snapshot])
-            + len(row.hidden).to_bytes(2, "big")
-        )
-        self._tables.put(
-            PENDING,
-            row.version,
-            head + b"".join(HIDDEN_RANGE.pack(*one) for one in row.hidden) + row.shown,
-        )
+        raw = encode_keyed_row(row.namespace, row.key, row.since + row.shown)
+        self._tables.put(PENDING, row.version, raw)
 
     def delete_pending(self, version: Version) -> None:
         self._tables.delete(PENDING, version)
@@ -294,17 +297,46 @@ class StoreWriteTransaction(StoreReadTransaction):
         """Set the identity of a new store."""
         self._set_fact(meta_table.IDENTITY, identity)
 
-    def set_vector(self, vector: VersionVector) -> None:
-        self._set_fact(meta_table.VECTOR, vector)
+    @property
+    def tail(self) -> Tail:
+        if self._cache.tail is None:
+            self._cache.tail = super().tail
+        return self._cache.tail
 
-    def set_log_start(self, log_start: VersionVector) -> None:
-        self._set_fact(meta_table.LOG_START, log_start)
+    def set_tail(self, tail: Tail) -> None:
+        before = self.tail
+        if self._stored_tail is None:
+            self._stored_tail = before
+        if tail.position != before.position:
+            self._set_fact(meta_table.POSITION, tail.position)
+        self._cache.tail = tail
 
-    def set_uncovered(self, uncovered: VersionVector) -> None:
-        self._set_fact(meta_table.UNCOVERED, uncovered)
+    def cut_tail(self, kept: int) -> None:
+        """Keep only the first entries of the stored tail. The others are not decoded."""
+        assert self._stored_tail is None, "this transaction has not changed the tail"
+        for position, _ in list(self._tables.scan(TAIL))[kept:]:
+            self._tables.delete(TAIL, position)
+        self._cache.tail = None
 
-    def set_snapshot_gc_horizon(self, version: Version) -> None:
-        self._set_fact(meta_table.SNAPSHOT_GC_HORIZON, version)
+    def _flush_tail(self, stored: Tail) -> None:
+        entries = {entry.position: entry for entry in self.tail.entries}
+        for entry in stored.entries:
+            if entries.pop(entry.position, None) is None:
+                self._tables.delete(TAIL, entry.position)
+        for position, entry in entries.items():
+            self._tables.put(TAIL, position, encode_tail_entry(entry))
+
+    def set_epoch(self, epoch: Epoch) -> None:
+        self._set_fact(meta_table.EPOCH, epoch)
+
+    def set_log_start(self, position: Version) -> None:
+        self._set_fact(meta_table.LOG_START, position)
+
+    def set_uncovered(self, position: Version) -> None:
+        self._set_fact(meta_table.UNCOVERED, position)
+
+    def set_gc_horizon(self, version: Version) -> None:
+        self._set_fact(meta_table.GC_HORIZON, version)
 
     def set_purged(self, purged: Purged) -> None:
         self._set_fact(meta_table.PURGED, purged)
@@ -315,20 +347,11 @@ class StoreWriteTransaction(StoreReadTransaction):
     def set_clock_offset_ms(self, offset_ms: int) -> None:
         self._set_fact(meta_table.CLOCK_OFFSET, offset_ms)
 
-    def set_restored(self, restored: bool) -> None:
-        self._set_fact(meta_table.RESTORED, restored)
-
-    def set_leads_alone(self, leads_alone: bool) -> None:
-        self._set_fact(meta_table.LEADS_ALONE, leads_alone)
+    def set_term_vote(self, term_vote: TermVote) -> None:
+        self._set_fact(meta_table.TERM_VOTE, term_vote)
 
     def set_disk(self, disk: DiskId) -> None:
         self._set_fact(meta_table.DISK, disk)
-
-    def set_designation(self, designation: Designation) -> None:
-        self._set_fact(meta_table.DESIGNATION, designation)
-
-    def set_promise(self, promise: Designation) -> None:
-        self._set_fact(meta_table.PROMISE, promise)
 
     def set_members(self, members: tuple[Member, ...]) -> None:
         self._set_fact(meta_table.MEMBERS, members)
@@ -361,10 +384,13 @@ class StoreWriteTransaction(StoreReadTransaction):
         self._changed_totals[namespace] = None
 
     def flush(self) -> WriteCache:
-        """Write the queue of the history, the changed values of `meta` and the changed totals.
+        """Write the tail, the queue of the history, and the changed values of `meta` and totals.
 
         Return the cache for the next transaction.
         """
+        if self._stored_tail is not None:
+            self._flush_tail(self._stored_tail)
+            self._stored_tail = None
         if self._replaced:
             self._enqueue_replaced()
         for name, field in self._changed_facts.items():
@@ -385,13 +411,10 @@ def initialize_store(
     identity: Identity,
     *,
     bootstrapped: bool,
-    designation: Designation | None,
 ) -> None:
     """Write the first values of the table `meta` into the empty tables of a new store."""
     tables.put(META, meta_table.FORMAT_KEY, meta_table.encode_format())
     writer = StoreWriteTransaction(tables, WriteCache(), history_bytes_max=0)
     writer.set_identity(identity)
     writer.set_bootstrapped(bootstrapped)
-    if designation is not None:
-        writer.set_designation(designation)
     writer.flush()

@@ -5,8 +5,8 @@ Keeps true:
 * A directory is complete or does not exist. It is created under another name and then renamed.
 * The first rows of a new cluster are written like all later rows: in a group of the leader, with
   term 1. So they are also in the log [I4], and reach all members in the same way. These rows are
-  `leader`, `voters`, the certificate authority, the admission of the node, the account, the
-  first admin token and the issuer.
+  `voters`, the certificate authority, the admission of the node, the account and the first admin
+  token.
 * A new member starts with an empty store, which is not bootstrapped. Its peers send it all data.
 In and out: a directory, a name and settings in, and the join token of a new member. Out: ids, and
 the text of the admin token, of which the store keeps only a hash.
@@ -42,24 +42,18 @@ from kvp2p.core.data.admission_rows import (
     decode_authority,
     encode_authority,
 )
-from kvp2p.core.data.hybrid_clock import HybridClock
-from kvp2p.core.data.messages import Designation
 from kvp2p.core.data.operations import Ending, Put
 from kvp2p.core.data.voters import VoterId
-from kvp2p.core.transaction.apply import apply_batch
-from kvp2p.core.transaction.batches import StampedWrite, WriteGroup
+from kvp2p.core.transaction.apply import write_alone
 from kvp2p.core.transaction.store_port import Identity
 from kvp2p.credentials import Credentials
 from kvp2p.errors import ConfigError
 from kvp2p.ids import (
     ID_BYTES,
-    ISSUER_BYTES,
     SYSTEM_NAMESPACE,
     AccountId,
     ClusterId,
-    Issuer,
     NodeId,
-    Stamp,
 )
 from kvp2p.master_key import read_master_key
 from kvp2p.net.handshake import KEY_BYTES
@@ -69,7 +63,6 @@ from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.tls.authority import create_authority, create_private_key, issue, public_key_of
 
 NAME_FORM = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
-FIRST_TERM = 1
 TOKEN_MARK = "kv_"
 TOKEN_RANDOM_BYTES = 32
 
@@ -255,15 +248,16 @@ def _write_first_rows(
     with store.write() as txn:
         txn.set_credentials(credentials)
         if admin_token:
-            result = apply_batch(txn, _first_group(identity, credentials, admin_token))
-            assert all(outcome.ending is Ending.ACKED for outcome in result.outcomes)
+            wall_ms = time.time_ns() // 1_000_000
+            outcome = write_alone(
+                txn, _first_rows(identity, credentials, admin_token, wall_ms), wall_ms
+            )
+            assert outcome.ending is Ending.ACKED
 
 
-def _first_group(identity: Identity, credentials: Credentials, admin_token: str) -> WriteGroup:
-    wall_ms = time.time_ns() // 1_000_000
-    # This issuer is used only for this group: when the node starts to lead, it draws a new issuer
-    # [I2].
-    issuer = Issuer(secrets.token_bytes(ISSUER_BYTES))
+def _first_rows(
+    identity: Identity, credentials: Credentials, admin_token: str, wall_ms: int
+) -> list[Put]:
     token_hash = system_rows.hash_token(admin_token)
     token = system_rows.Token(
         token_hash=token_hash,
@@ -277,7 +271,6 @@ def _first_group(identity: Identity, credentials: Credentials, admin_token: str)
     )
     rows: tuple[tuple[bytes, bytes], ...] = (
         system_rows.encode_token(token),
-        (system_rows.LEADER_KEY, system_rows.encode_leader(identity.node, FIRST_TERM)),
         (AUTHORITY_KEY, credentials.authority),
         admission(identity.node, public_key_of(credentials.private_key))[1:3],
         (system_rows.VOTERS_KEY, system_rows.encode_voters([VoterId(identity.node)])),
@@ -286,16 +279,4 @@ def _first_group(identity: Identity, credentials: Credentials, admin_token: str)
             system_rows.encode_account(f"cluster of {identity.name}"),
         ),
     )
-    first = HybridClock().tick(wall_ms)
-    # The last entry of this log is the issuer's system row, which says that the log ends with this
-    # entry.
-    last = Stamp(first + len(rows))
-    rows = (
-        *rows,
-        system_rows.encode_issuer(system_rows.IssuerRow(issuer, identity.node, FIRST_TERM, last)),
-    )
-    puts = tuple(Put(SYSTEM_NAMESPACE, key, value) for key, value in rows)
-    write = StampedWrite(first, puts)
-    return WriteGroup(
-        FIRST_TERM, issuer, (write,), wall_ms, Designation(FIRST_TERM, issuer, identity.node)
-    )
+    return [Put(SYSTEM_NAMESPACE, key, value) for key, value in rows]

@@ -21,6 +21,7 @@ import os
 import secrets
 import shlex
 import tarfile
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -29,7 +30,8 @@ from typing import IO
 
 from kvp2p.atomic_file import sync_directory
 from kvp2p.config import CONFIG_FILE, STORE_DIRECTORY, load_config
-from kvp2p.core.transaction.apply import mark_restored
+from kvp2p.core.transaction.apply import apply_batch, mark_restored
+from kvp2p.core.transaction.batches import ForkBatch
 from kvp2p.errors import (
     ConfigError,
     MasterKeyError,
@@ -37,8 +39,9 @@ from kvp2p.errors import (
     StoreError,
     StoreFormatError,
 )
-from kvp2p.ids import DISK_BYTES, DiskId
+from kvp2p.ids import DISK_BYTES, EPOCH_BYTES, DiskId, EpochId
 from kvp2p.master_key import setting_of
+from kvp2p.store.damaged_tail import drop_damaged_tail
 from kvp2p.store.lmdb_environment import DATA_FILE
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.read_transaction import StoreReadTransaction
@@ -213,12 +216,15 @@ def _chunks(content: IO[bytes], file: Path, name: str) -> Iterator[bytes]:
 
 def _mark(new: Path, file: Path, manifest: Manifest, *, leads_alone: bool) -> None:
     config = load_config(new / CONFIG_FILE)
-    with (
-        LmdbStore.open(new / STORE_DIRECTORY, map_bytes=config.store.map_bytes) as store,
-        store.write(may_use_reserve=True) as writer,
-    ):
-        _compare(file, manifest, writer)
-        mark_restored(writer, DiskId(secrets.token_bytes(DISK_BYTES)), leads_alone=leads_alone)
+    with LmdbStore.open(new / STORE_DIRECTORY, map_bytes=config.store.map_bytes) as store:
+        drop_damaged_tail(store)  # `mark_restored` reads the tail to drop it
+        with store.write(may_use_reserve=True) as writer:
+            _compare(file, manifest, writer)
+            disk = DiskId(secrets.token_bytes(DISK_BYTES))
+            mark_restored(writer, disk)
+            if leads_alone:
+                epoch = EpochId(secrets.token_bytes(EPOCH_BYTES))
+                apply_batch(writer, ForkBatch(epoch, disk, time.time_ns() // 1_000_000))
     sync_directory(new / STORE_DIRECTORY)
 
 

@@ -14,10 +14,11 @@ name of a field is its length in bytes.
      8  Readiness     ready, reason, clock_ahead_ms, behind_since_ms, write_refusal
      9  StageChunk    request, upload, chunk 32, content
     10  EndUpload     upload
-    11  CloseIssuer   request, issuer 8
+    11  Rejoin        request, peer 16
     12  ForceLeader   request
     13  MoveLeader    request, successor 16
     14  RecoverToken  request, token_hash 32, is_undone
+    15  ForgetJournal request, upto 20
     20  SetClock      request, behind, milliseconds
 
 Keeps true: I9, a packet has at most LOCAL_MESSAGE_BYTES_MAX bytes, and a decoder buffers at most
@@ -34,7 +35,7 @@ from typing import assert_never
 from kvp2p.core.data.entry import CHUNK_ID_BYTES, ChunkId
 from kvp2p.core.data.system_rows import TOKEN_HASH_BYTES
 from kvp2p.errors import LocalProtocolError, RemoteProtocolError
-from kvp2p.ids import ID_BYTES, ISSUER_BYTES, Issuer, NodeId
+from kvp2p.ids import ID_BYTES, VERSION_BYTES, NodeId, Version
 from kvp2p.limits import (
     CHUNK_BYTES,
     CLOCK_OFFSET_MS_MAX,
@@ -58,9 +59,9 @@ from kvp2p.wire.field_checks import (
 )
 from kvp2p.wire.local_messages import (
     AwaitVersion,
-    CloseIssuer,
     EndUpload,
     ForceLeader,
+    ForgetJournal,
     Hello,
     LocalMessage,
     LocalOutcome,
@@ -69,6 +70,7 @@ from kvp2p.wire.local_messages import (
     QueryAnswer,
     Readiness,
     RecoverToken,
+    Rejoin,
     Report,
     SetClock,
     StageChunk,
@@ -195,8 +197,10 @@ def _to_raw(message: LocalMessage) -> CborValue:
             return [9, request, upload, chunk, content]
         case EndUpload(upload):
             return [10, upload]
-        case CloseIssuer(request, issuer):
-            return [11, request, issuer]
+        case Rejoin(request, peer):
+            return [11, request, peer]
+        case ForgetJournal(request, upto):
+            return [15, request, upto]
         case ForceLeader(request):
             return [12, request]
         case MoveLeader(request, successor):
@@ -306,9 +310,14 @@ def _decode_end_upload(value: CborValue) -> EndUpload:
     return EndUpload(number(record(value, "an EndUpload", ("10", "upload"))[1], "upload"))
 
 
-def _decode_close_issuer(value: CborValue) -> CloseIssuer:
-    _, request, issuer = record(value, "a CloseIssuer", ("11", "request", "issuer"))
-    return CloseIssuer(number(request, "request"), Issuer(fixed(issuer, ISSUER_BYTES, "issuer")))
+def _decode_rejoin(value: CborValue) -> Rejoin:
+    _, request, peer = record(value, "a Rejoin", ("11", "request", "peer"))
+    return Rejoin(number(request, "request"), NodeId(fixed(peer, ID_BYTES, "peer")))
+
+
+def _decode_forget_journal(value: CborValue) -> ForgetJournal:
+    _, request, upto = record(value, "a ForgetJournal", ("15", "request", "upto"))
+    return ForgetJournal(number(request, "request"), Version(fixed(upto, VERSION_BYTES, "upto")))
 
 
 def _decode_force_leader(value: CborValue) -> ForceLeader:
@@ -352,9 +361,10 @@ _DECODERS: dict[int, Callable[[CborValue], LocalMessage]] = {
     8: _decode_readiness,
     9: _decode_stage_chunk,
     10: _decode_end_upload,
-    11: _decode_close_issuer,
+    11: _decode_rejoin,
     12: _decode_force_leader,
     13: _decode_move_leader,
     14: _decode_recover_token,
+    15: _decode_forget_journal,
     20: _decode_set_clock,  # numbers from 20 on are for tests
 }

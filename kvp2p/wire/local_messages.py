@@ -15,7 +15,7 @@ from dataclasses import dataclass
 
 from kvp2p.core.data.entry import ChunkId
 from kvp2p.core.data.operations import Acknowledge, Operation, Outcome
-from kvp2p.ids import Issuer, NodeId, Version
+from kvp2p.ids import NodeId, Version
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,14 +60,19 @@ class EndUpload:
 
 
 @dataclass(frozen=True, slots=True)
-class CloseIssuer:
-    """Close the log of an issuer, because an operator knows that its node is gone for ever.
-
-    The node answers with a LocalOutcome. Only the leader can close a log.
-    """
+class Rejoin:
+    """Change to the epoch of a linked peer. The journal keeps the rows that this node loses."""
 
     request: int
-    issuer: Issuer
+    peer: NodeId
+
+
+@dataclass(frozen=True, slots=True)
+class ForgetJournal:
+    """Remove the rows with versions up to `upto` from this node's journal."""
+
+    request: int
+    upto: Version
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,7 +111,7 @@ class RecoverToken:
 
 @dataclass(frozen=True, slots=True)
 class AwaitVersion:
-    """Wait until readers of this node see a version and all earlier versions of its issuer.
+    """Wait until readers of this node see all writes up to a version.
 
     The node answers with a LocalOutcome: acked, or refused with the code `not_caught_up`.
     """
@@ -136,9 +141,7 @@ class Query:
 
 @dataclass(slots=True)
 class LocalOutcome:
-    """The outcome of a SubmitWrite, StageChunk, CloseIssuer, ForceLeader, MoveLeader, RecoverToken,
-    AwaitVersion or SetClock.
-    """
+    """The outcome of a SubmitWrite, StageChunk, AwaitVersion, SetClock or an admin command."""
 
     request: int
     outcome: Outcome
@@ -192,7 +195,8 @@ LocalMessage = (
     | SubmitWrite
     | StageChunk
     | EndUpload
-    | CloseIssuer
+    | Rejoin
+    | ForgetJournal
     | ForceLeader
     | MoveLeader
     | RecoverToken

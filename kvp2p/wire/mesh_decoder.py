@@ -9,6 +9,7 @@ Keeps true
 from __future__ import annotations
 
 from collections.abc import Callable
+from itertools import pairwise
 
 from kvp2p.core.data.entry import (
     CHUNK_ID_BYTES,
@@ -17,50 +18,61 @@ from kvp2p.core.data.entry import (
     is_valid_plain_row,
     row_version,
 )
+from kvp2p.core.data.epoch import Epoch
+from kvp2p.core.data.log_entry import EXPIRY_KEY_BYTES, KeyedRow, LogEntry, Purge, RowKey
 from kvp2p.core.data.messages import (
     Ack,
+    Append,
     ChunkMissing,
     ChunkPart,
     ChunkPull,
-    Designation,
+    ChunksStaged,
     Digest,
-    ElectionState,
     Forward,
     ForwardOutcome,
-    Frame,
-    KeyedRow,
+    Heartbeat,
     Lane,
     Member,
     Message,
     Pull,
     PullEnd,
+    PullResult,
+    ReleaseChunks,
+    RequestVote,
     Roster,
-    RowKey,
     SnapshotPart,
     SnapshotRequest,
+    StageChunks,
+    TailEntry,
+    TailPull,
+    TimeoutNow,
+    Vote,
 )
-from kvp2p.core.data.vector import VersionVector
-from kvp2p.core.transaction.purge_entry import PURGE_BYTES, decode_purge, is_purge_key
+from kvp2p.core.transaction.garbage_collection import is_purge_key
 from kvp2p.errors import RemoteProtocolError
 from kvp2p.ids import (
     DISK_BYTES,
+    EPOCH_BYTES,
     ID_BYTES,
-    ISSUER_BYTES,
     SYSTEM_NAMESPACE,
     VERSION_BYTES,
     DiskId,
-    Issuer,
+    EpochId,
     NamespaceId,
     NodeId,
     Stamp,
-    make_version,
+    Version,
     version_stamp,
+    version_term,
+    with_stamp,
 )
 from kvp2p.limits import (
     CHUNK_BYTES,
     CHUNK_PART_BYTES,
     CHUNK_PART_BYTES_MIN,
-    FRAME_POSITIONS_MAX,
+    CHUNKS_PER_WRITE_MAX,
+    ENTRY_POSITIONS_MAX,
+    EPOCH_FORKS_MAX,
     INCARNATION_MAX,
     KEY_BYTES_MAX,
     MEMBER_NAME_CHARS_MAX,
@@ -69,10 +81,8 @@ from kvp2p.limits import (
     PULL_BYTES_MAX,
     SNAPSHOT_PARTS_MAX,
     STAMP_MAX,
-    UNCOVERED_ISSUERS_MAX,
+    TERM_MAX,
     URL_CHARS_MAX,
-    VECTOR_ISSUERS_MAX,
-    VOTERS_MAX,
     WALL_MS_MAX,
 )
 from kvp2p.wire.cbor import CborValue, decode
@@ -88,7 +98,7 @@ from kvp2p.wire.field_checks import (
     text,
 )
 from kvp2p.wire.link_messages import Credit, LinkMessage, Ping, Pong
-from kvp2p.wire.mesh_format import ELECTION, FIELDS, MEMBER, STATE_HASH_BYTES
+from kvp2p.wire.mesh_format import KINDS, MEMBER, STATE_HASH_BYTES
 from kvp2p.wire.operation_codec import (
     decode_acknowledge,
     decode_operations,
@@ -97,7 +107,10 @@ from kvp2p.wire.operation_codec import (
 
 _ROW_VERSION_AT = 12  # where the version begins in a row
 _FIRST_STAMP, _LAST_STAMP = (1).to_bytes(8, "big"), STAMP_MAX.to_bytes(8, "big")
-_VECTOR_BYTES_MAX = VERSION_BYTES * (1 + VECTOR_ISSUERS_MAX)
+_FIELDS_MAX = max(len(fields) for _, fields in KINDS.values())
+
+# A message as an array. It has the right number of fields, and the first is its kind.
+_Fields = list[CborValue]
 
 
 def unpack(payload: bytes) -> list[Message]:
@@ -120,59 +133,117 @@ def unpack_link(payload: bytes) -> list[Message | LinkMessage]:
 
 def decode_one(value: CborValue) -> Message | LinkMessage:
     """Decode one message from its CBOR array. Raises RemoteProtocolError."""
-    fields = items(value, "a message", 12, 2)
-    tag = fields[0]
+    tag = items(value, "a message", _FIELDS_MAX, 1)[0]
     # `tag` must not be True, because a dictionary treats True as 1.
-    decoder = _DECODERS.get(tag) if type(tag) is int else None
-    if decoder is None:
+    if type(tag) is not int or tag not in KINDS:
         raise RemoteProtocolError("a message has an unknown kind")
-    return decoder(fields)
+    return _DECODERS[tag](record(value, *KINDS[tag]))
 
 
-def _decode_frame(value: CborValue) -> Frame:
-    _, term, issuer, after, upto, positions, rows, purge = record(value, "a Frame", FIELDS[1])
-    start, end = _stamp(after, "after"), _stamp(upto, "upto")
+def _decode_append(fields: _Fields) -> Append:
+    _, term, round_number, commit, after, position, positions, rows, purge = fields
+    if after == position and positions == [] and rows == [] and purge is None:
+        probed = _position(position, "position")
+        entry = LogEntry(probed, probed)
+    else:
+        entry = _decode_entry(fields)
+    own_term, committed = _term(term), _position(commit, "commit")
+    if version_term(max(entry.position, committed)) > own_term:
+        raise RemoteProtocolError("an Append has a position of a later term than its own")
+    return Append(own_term, number(round_number, "round", INT64_MAX), committed, entry)
+
+
+def _decode_heartbeat(fields: _Fields) -> Heartbeat:
+    _, term, round_number, commit, is_healthy = fields
+    own_term, committed = _term(term), _position(commit, "commit")
+    if version_term(committed) > own_term:
+        raise RemoteProtocolError("a Heartbeat has a position of a later term than its own")
+    own_round = number(round_number, "round", INT64_MAX)
+    return Heartbeat(own_term, own_round, committed, flag(is_healthy, "is_healthy"))
+
+
+def _decode_ack(fields: _Fields) -> Ack:
+    _, term, disk, position, round_number, has_room, has_gap = fields
+    return Ack(
+        _term(term),
+        _disk(disk),
+        _position(position, "position"),
+        number(round_number, "round", INT64_MAX),
+        flag(has_room, "has_room"),
+        flag(has_gap, "has_gap"),
+    )
+
+
+def _decode_request_vote(fields: _Fields) -> RequestVote:
+    _, term, last, is_pre_vote = fields
+    return RequestVote(_term(term), _position(last, "last"), flag(is_pre_vote, "is_pre_vote"))
+
+
+def _decode_vote(fields: _Fields) -> Vote:
+    _, term, disk, is_pre_vote = fields
+    return Vote(_term(term), _disk(disk), flag(is_pre_vote, "is_pre_vote"))
+
+
+def _decode_stage_chunks(fields: _Fields) -> StageChunks:
+    _, request, chunks = fields
+    listed = tuple(map(_chunk, items(chunks, "chunks", CHUNKS_PER_WRITE_MAX, 1)))
+    if len(set(listed)) != len(listed):
+        raise RemoteProtocolError("a StageChunks lists a chunk twice")
+    return StageChunks(number(request, "request"), listed)
+
+
+def _decode_entry(fields: _Fields) -> LogEntry:
+    """Decode the last five fields of a message."""
+    after, position, positions, rows, purge = fields[-5:]
+    start, end = _position(after, "after"), _position(position, "position")
     if start >= end:
-        raise RemoteProtocolError("a Frame ends at or before its start")
-    keyed_rows = _decode_rows(rows)
-    placed = _decode_positions(positions, start, end, len(keyed_rows))
-    own_term = number(term, "term", UINT32_MAX)
+        raise RemoteProtocolError("an entry ends at or before its start")
     if purge is None:
-        return Frame(own_term, _issuer(issuer), start, end, placed, keyed_rows)
-    if placed and placed[-1][0] == end:
-        raise RemoteProtocolError("a row and a Purge have the same position")
-    decoded = decode_purge(blob(purge, "a Purge", PURGE_BYTES + _VECTOR_BYTES_MAX))
-    if decoded.gc_horizon > make_version(own_term, end, _issuer(issuer)):
-        raise RemoteProtocolError("the GC horizon of a Purge is above its own position")
-    return Frame(own_term, _issuer(issuer), start, end, placed, keyed_rows, decoded)
+        keyed_rows = _decode_rows(rows)
+        placed = _decode_positions(positions, start, end, keyed_rows)
+        return LogEntry(start, end, placed, keyed_rows)
+    if positions != [] or rows != []:
+        raise RemoteProtocolError("an entry has both rows and a Purge")
+    horizon, expired_upto = record(purge, "a Purge", Purge._fields)
+    decoded = Purge(
+        _position(horizon, "horizon"), fixed(expired_upto, EXPIRY_KEY_BYTES, "expired_upto")
+    )
+    if decoded.horizon > start:
+        raise RemoteProtocolError("the GC horizon of a Purge is beyond the position before it")
+    return LogEntry(start, end, purge=decoded)
 
 
 def _decode_positions(
-    value: CborValue, after: int, upto: int, rows: int
+    value: CborValue, after: Version, position: Version, rows: tuple[KeyedRow, ...]
 ) -> tuple[tuple[Stamp, int], ...]:
-    flat = items(value, "the positions of a Frame", 2 * FRAME_POSITIONS_MAX)
+    flat = items(value, "the positions of an entry", 2 * ENTRY_POSITIONS_MAX, 2)
     if len(flat) % 2:
-        raise RemoteProtocolError("the positions of a Frame are not in pairs")
+        raise RemoteProtocolError("the positions of an entry are not in pairs")
     positions: list[tuple[Stamp, int]] = []
-    used: set[int] = set()
-    stamp = after
+    stamp, count = 0, len(rows)
+    last_stamps = [0] * count  # for each row: the stamp of its last position
     for step, index in zip(flat[::2], flat[1::2], strict=True):
-        if type(step) is not int or step < 1 or type(index) is not int or index >= rows:
+        if type(step) is not int or step < 1 or type(index) is not int or index >= count:
             raise RemoteProtocolError(
-                "the positions of a Frame do not ascend, or one refers to a missing row"
+                "the positions of an entry do not ascend, or one refers to a missing row"
             )
-        stamp += step
+        last_stamps[index] = stamp = stamp + step
         positions.append((Stamp(stamp), index))
-        used.add(index)
-    if stamp > upto:
-        raise RemoteProtocolError("a position of a Frame is above its end")
-    if len(used) != rows:
-        raise RemoteProtocolError("a Frame has a row without a position")
+    if stamp != version_stamp(position):
+        raise RemoteProtocolError("the positions of an entry do not end at its last position")
+    if with_stamp(position, positions[0][0]) <= after:
+        raise RemoteProtocolError("a position of an entry is at or before its start")
+    if 0 in last_stamps:
+        raise RemoteProtocolError("an entry has a row without a position")
+    term, epoch = position[:4], position[12:]
+    for (_, _, row), last in zip(rows, last_stamps, strict=True):
+        if row[12:32] < term + last.to_bytes(8, "big") + epoch:
+            raise RemoteProtocolError("the version of a row is below its position")
     return tuple(positions)
 
 
 def _decode_rows(value: CborValue) -> tuple[KeyedRow, ...]:
-    flat = items(value, "rows", 3 * FRAME_POSITIONS_MAX)
+    flat = items(value, "rows", 3 * ENTRY_POSITIONS_MAX)
     if len(flat) % 3:
         raise RemoteProtocolError("rows are not in groups of three")
     rows: list[KeyedRow] = []
@@ -191,8 +262,7 @@ def _decode_rows(value: CborValue) -> tuple[KeyedRow, ...]:
         if type(key) is not bytes or type(row) is not bytes:
             raise RemoteProtocolError("a key or a row is not a byte string")
         check_row(key, row)  # also checks the lengths
-        if not _stamp(version_stamp(row_version(row)), "the stamp of a row"):
-            raise RemoteProtocolError("a row has the invalid stamp 0")
+        number(version_stamp(row_version(row)), "the stamp of a row", STAMP_MAX, 1)
         space = NamespaceId(fixed(namespace, ID_BYTES, "namespace"))
         if is_purge_key(space, key):
             raise RemoteProtocolError("a row has a key that is reserved for Purges")
@@ -200,89 +270,49 @@ def _decode_rows(value: CborValue) -> tuple[KeyedRow, ...]:
     return tuple(rows)
 
 
-def _decode_digest(value: CborValue) -> Digest:
-    (
-        _,
-        vector,
-        state_hash,
-        comparable,
-        log_start,
-        designation,
-        leads,
-        bootstrapped,
-        wall_ms,
-        clock_ms,
-        visible,
-        election,
-    ) = record(value, "a Digest", FIELDS[2])
+def _decode_digest(fields: _Fields) -> Digest:
+    epoch, forks, position, last, uncovered, log_start, state_hash = fields[1:8]
+    bootstrapped, disk, term, leader, serves, wall_ms, clock_ms = fields[8:]
+    versions = tuple(_position(one, "a fork") for one in items(forks, "forks", EPOCH_FORKS_MAX))
+    if any(one >= following for one, following in pairwise(versions)):
+        raise RemoteProtocolError("the forks of an epoch do not ascend")
     return Digest(
-        vector=_vector(vector),
+        epoch=Epoch(_epoch(epoch), versions),
+        position=_position(position, "position"),
+        last=_position(last, "last"),
+        uncovered=_position(uncovered, "uncovered"),
+        log_start=_position(log_start, "log_start"),
         state_hash=fixed(state_hash, STATE_HASH_BYTES, "state_hash"),
-        comparable=flag(comparable, "comparable"),
-        log_start=_vector(log_start),
-        designation=None if designation is None else _decode_designation(designation),
-        leads=None if leads is None else _issuer(leads),
         bootstrapped=flag(bootstrapped, "bootstrapped"),
+        disk=_disk(disk),
+        term=_term(term),
+        leader=None if leader is None else _node(leader),
+        serves=flag(serves, "serves"),
         wall_ms=number(wall_ms, "wall_ms", WALL_MS_MAX),
         clock_ms=number(clock_ms, "clock_ms", WALL_MS_MAX),
-        visible=None if visible is None else _vector(visible),
-        election=_decode_election(election),
     )
 
 
-def _decode_election(value: CborValue) -> ElectionState:
-    disk, promise, asks, serves, misses, hears, released, successor, sent_ns = record(
-        value, "an election state", ELECTION
-    )
-    return ElectionState(
-        disk=DiskId(fixed(disk, DISK_BYTES, "disk")),
-        promise=None if promise is None else _decode_designation(promise),
-        asks=flag(asks, "asks"),
-        serves=flag(serves, "serves"),
-        misses=flag(misses, "misses"),
-        hears=tuple(map(_node, items(hears, "hears", 2 * VOTERS_MAX))),
-        released=None if released is None else _decode_designation(released),
-        successor=None if successor is None else _node(successor),
-        sent_ns=number(sent_ns, "sent_ns", INT64_MAX),
+def _decode_pull(fields: _Fields) -> Pull:
+    _, after, bytes_max = fields
+    return Pull(_position(after, "after"), number(bytes_max, "bytes_max", PULL_BYTES_MAX, 1))
+
+
+def _decode_pull_end(fields: _Fields) -> PullEnd:
+    _, upto, result = fields
+    return PullEnd(
+        _position(upto, "upto"), PullResult(number(result, "result", len(PullResult) - 1))
     )
 
 
-def _decode_ack(value: CborValue) -> Ack:
-    _, issuer, upto, chunks_upto, heard_ns = record(value, "an Ack", FIELDS[13])
-    return Ack(
-        _issuer(issuer),
-        _stamp(upto, "upto"),
-        _stamp(chunks_upto, "chunks_upto"),
-        number(heard_ns, "heard_ns", INT64_MAX),
-    )
-
-
-def _decode_designation(value: CborValue) -> Designation:
-    term, first_issuer, node = record(value, "a designation", ("term", "first_issuer", "node"))
-    return Designation(number(term, "term", UINT32_MAX), _issuer(first_issuer), _node(node))
-
-
-def _decode_pull(value: CborValue) -> Pull:
-    _, term, issuer, after, bytes_max = record(value, "a Pull", FIELDS[3])
-    wanted = number(bytes_max, "bytes_max", PULL_BYTES_MAX, 1)
-    return Pull(number(term, "term", UINT32_MAX), _issuer(issuer), _stamp(after, "after"), wanted)
-
-
-def _decode_pull_end(value: CborValue) -> PullEnd:
-    _, issuer, upto, trimmed = record(value, "a PullEnd", FIELDS[4])
-    return PullEnd(_issuer(issuer), _stamp(upto, "upto"), flag(trimmed, "trimmed"))
-
-
-def _decode_snapshot_request(value: CborValue) -> SnapshotRequest:
-    _, snapshot, after, parts = record(value, "a SnapshotRequest", FIELDS[5])
+def _decode_snapshot_request(fields: _Fields) -> SnapshotRequest:
+    _, snapshot, after, parts = fields
     wanted = number(parts, "parts", SNAPSHOT_PARTS_MAX, 1)
     return SnapshotRequest(number(snapshot, "snapshot"), _decode_row_key(after), wanted)
 
 
-def _decode_snapshot_part(value: CborValue) -> SnapshotPart:
-    _, snapshot, after, upto, rows, vector, uncovered, chunks = record(
-        value, "a SnapshotPart", FIELDS[6]
-    )
+def _decode_snapshot_part(fields: _Fields) -> SnapshotPart:
+    _, snapshot, after, upto, rows, position, uncovered, gc_horizon, chunks = fields
     start, end, keyed_rows = _decode_row_key(after), _decode_row_key(upto), _decode_rows(rows)
     before = start
     for namespace, key, _ in keyed_rows:
@@ -295,19 +325,14 @@ def _decode_snapshot_part(value: CborValue) -> SnapshotPart:
         (before is not None and before > end) or (start is not None and end <= start)
     ):
         raise RemoteProtocolError("a SnapshotPart ends before its last row or before its start")
-    uncovered_vector = _vector(uncovered)
-    if len(uncovered_vector) > UNCOVERED_ISSUERS_MAX:
-        raise RemoteProtocolError(
-            f"a SnapshotPart has {len(uncovered_vector)} issuers of uncovered rows; "
-            f"the limit is {UNCOVERED_ISSUERS_MAX}"
-        )
     return SnapshotPart(
         number(snapshot, "snapshot"),
         start,
         end,
         keyed_rows,
-        _vector(vector),
-        uncovered_vector,
+        _position(position, "position"),
+        _position(uncovered, "uncovered"),
+        _position(gc_horizon, "gc_horizon"),
         _decode_chunks(chunks),
     )
 
@@ -330,25 +355,26 @@ def _decode_row_key(value: CborValue) -> RowKey | None:
     return NamespaceId(fixed(namespace, ID_BYTES, "namespace")), blob(key, "key", KEY_BYTES_MAX)
 
 
-def _decode_forward(value: CborValue) -> Forward:
-    _, request, deadline_ns, operations, acknowledge = record(value, "a Forward", FIELDS[7])
+def _decode_forward(fields: _Fields) -> Forward:
+    _, request, term, deadline_ns, operations, acknowledge = fields
     return Forward(
         number(request, "request"),
+        _term(term),
         number(deadline_ns, "deadline_ns", INT64_MAX),
         decode_operations(operations),
         decode_acknowledge(acknowledge),
     )
 
 
-def _decode_forward_outcome(value: CborValue) -> ForwardOutcome:
-    _, request, outcome = record(value, "a ForwardOutcome", FIELDS[8])
+def _decode_forward_outcome(fields: _Fields) -> ForwardOutcome:
+    _, request, outcome = fields
     return ForwardOutcome(number(request, "request"), decode_outcome(outcome))
 
 
-def _decode_roster(value: CborValue) -> Roster:
-    _, members, removed = record(value, "a Roster", FIELDS[9])
+def _decode_roster(fields: _Fields) -> Roster:
+    _, members, removed, epoch = fields
     rows = tuple(map(_decode_member, items(members, "members", MEMBERS_MAX)))
-    return Roster(rows, flag(removed, "removed"))
+    return Roster(rows, flag(removed, "removed"), _epoch(epoch))
 
 
 def _decode_member(value: CborValue) -> Member:
@@ -363,8 +389,8 @@ def _decode_member(value: CborValue) -> Member:
     )
 
 
-def _decode_chunk_pull(value: CborValue) -> ChunkPull:
-    _, chunk, offset, part_bytes = record(value, "a ChunkPull", FIELDS[10])
+def _decode_chunk_pull(fields: _Fields) -> ChunkPull:
+    _, chunk, offset, part_bytes = fields
     return ChunkPull(
         _chunk(chunk),
         number(offset, "offset", CHUNK_BYTES - 1),
@@ -372,8 +398,8 @@ def _decode_chunk_pull(value: CborValue) -> ChunkPull:
     )
 
 
-def _decode_chunk_part(value: CborValue) -> ChunkPart:
-    _, chunk, offset, total_bytes, data = record(value, "a ChunkPart", FIELDS[11])
+def _decode_chunk_part(fields: _Fields) -> ChunkPart:
+    _, chunk, offset, total_bytes, data = fields
     total = number(total_bytes, "total_bytes", CHUNK_BYTES, 1)
     start, piece = number(offset, "offset", total - 1), blob(data, "data", CHUNK_PART_BYTES, 1)
     if start + len(piece) > total:
@@ -381,39 +407,36 @@ def _decode_chunk_part(value: CborValue) -> ChunkPart:
     return ChunkPart(_chunk(chunk), start, total, piece)
 
 
-def _decode_chunk_missing(value: CborValue) -> ChunkMissing:
-    return ChunkMissing(_chunk(record(value, "a ChunkMissing", FIELDS[12])[1]))
-
-
-def _decode_ping(value: CborValue) -> Ping:
-    return Ping(number(record(value, "a Ping", FIELDS[32])[1], "number"))
-
-
-def _decode_pong(value: CborValue) -> Pong:
-    _, serial, clock_ns = record(value, "a Pong", FIELDS[33])
+def _decode_pong(fields: _Fields) -> Pong:
+    _, serial, clock_ns = fields
     return Pong(number(serial, "number"), number(clock_ns, "clock_ns", INT64_MAX))
 
 
-def _decode_credit(value: CborValue) -> Credit:
-    _, lane, taken_bytes = record(value, "a Credit", FIELDS[34])
+def _decode_credit(fields: _Fields) -> Credit:
+    _, lane, taken_bytes = fields
     return Credit(
         Lane(number(lane, "lane", Lane.CHUNKS, Lane.DATA)),
         number(taken_bytes, "taken_bytes", UINT32_MAX, 1),
     )
 
 
-def _vector(value: CborValue) -> VersionVector:
-    vector = VersionVector.decode(blob(value, "a version vector", _VECTOR_BYTES_MAX))
-    _stamp(vector.latest_stamp(), "the latest stamp of a version vector")
-    return vector
+def _position(value: CborValue, what: str) -> Version:
+    position = fixed(value, VERSION_BYTES, what)
+    if position[4:12] > _LAST_STAMP:
+        raise RemoteProtocolError(f"the stamp of {what} is above the limit of {STAMP_MAX}")
+    return Version(position)
 
 
-def _stamp(value: CborValue, what: str) -> Stamp:
-    return Stamp(number(value, what, STAMP_MAX))
+def _term(value: CborValue) -> int:
+    return number(value, "term", TERM_MAX)
 
 
-def _issuer(value: CborValue) -> Issuer:
-    return Issuer(fixed(value, ISSUER_BYTES, "issuer"))
+def _disk(value: CborValue) -> DiskId:
+    return DiskId(fixed(value, DISK_BYTES, "disk"))
+
+
+def _epoch(value: CborValue) -> EpochId:
+    return EpochId(fixed(value, EPOCH_BYTES, "epoch"))
 
 
 def _chunk(value: CborValue) -> ChunkId:
@@ -424,8 +447,8 @@ def _node(value: CborValue) -> NodeId:
     return NodeId(fixed(value, ID_BYTES, "node"))
 
 
-_DECODERS: dict[int, Callable[[CborValue], Message | LinkMessage]] = {
-    1: _decode_frame,
+_DECODERS: dict[int, Callable[[_Fields], Message | LinkMessage]] = {
+    1: _decode_entry,
     2: _decode_digest,
     3: _decode_pull,
     4: _decode_pull_end,
@@ -436,9 +459,19 @@ _DECODERS: dict[int, Callable[[CborValue], Message | LinkMessage]] = {
     9: _decode_roster,
     10: _decode_chunk_pull,
     11: _decode_chunk_part,
-    12: _decode_chunk_missing,
+    12: lambda fields: ChunkMissing(_chunk(fields[1])),
     13: _decode_ack,
-    32: _decode_ping,
+    14: _decode_append,
+    15: _decode_heartbeat,
+    16: _decode_request_vote,
+    17: _decode_vote,
+    18: lambda fields: TimeoutNow(_term(fields[1])),
+    19: _decode_stage_chunks,
+    20: lambda fields: ChunksStaged(number(fields[1], "request")),
+    21: lambda fields: ReleaseChunks(number(fields[1], "request")),
+    22: lambda _: TailPull(),
+    23: lambda fields: TailEntry(_decode_entry(fields)),
+    32: lambda fields: Ping(number(fields[1], "number")),
     33: _decode_pong,
     34: _decode_credit,
 }

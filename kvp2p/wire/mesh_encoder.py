@@ -9,32 +9,34 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final, assert_never
 
+from kvp2p.core.data.log_entry import KeyedRow, LogEntry, RowKey
 from kvp2p.core.data.messages import (
     Ack,
+    Append,
     ChunkMissing,
     ChunkPart,
     ChunkPull,
-    Designation,
+    ChunksStaged,
     Digest,
-    ElectionState,
     Forward,
     ForwardOutcome,
-    Frame,
-    KeyedRow,
+    Heartbeat,
     Member,
     Message,
     Pull,
     PullEnd,
+    ReleaseChunks,
+    RequestVote,
     Roster,
-    RowKey,
     SnapshotPart,
     SnapshotRequest,
+    StageChunks,
+    TailEntry,
+    TailPull,
+    TimeoutNow,
+    Vote,
 )
-from kvp2p.core.transaction.purge_entry import encode_purge
 from kvp2p.errors import LocalProtocolError, RemoteProtocolError
-from kvp2p.ids import (
-    Stamp,
-)
 from kvp2p.wire.cbor import CborValue, array_head, encode
 from kvp2p.wire.link_messages import Credit, LinkMessage, Ping, Pong
 from kvp2p.wire.mesh_decoder import decode_one
@@ -47,7 +49,9 @@ from kvp2p.wire.operation_codec import (
 # Messages that are not checked here, because their contents were checked before: rows by the store,
 # writes and outcomes when they arrived. These messages are so frequent that a second check took a
 # quarter of a busy node's processor time.
-_CHECKED_BEFORE: Final = (Frame, SnapshotPart, Forward, ForwardOutcome, Ack, ChunkPart)
+_CHECKED_BEFORE: Final = frozenset(
+    (Append, Ack, Heartbeat, LogEntry, SnapshotPart, Forward, ForwardOutcome, ChunkPart)
+)
 
 
 def encode_message(message: Message | LinkMessage) -> bytes:
@@ -62,7 +66,7 @@ def encode_message(message: Message | LinkMessage) -> bytes:
             f"an encoded {type(message).__name__} has {len(element)} bytes; "
             f"the limit is {ELEMENT_BYTES_MAX}"
         )
-    if not isinstance(message, _CHECKED_BEFORE):
+    if type(message) not in _CHECKED_BEFORE:
         try:
             decode_one(raw)
         except RemoteProtocolError as error:
@@ -77,72 +81,60 @@ def pack(elements: Sequence[bytes]) -> bytes:
     return array_head(len(elements)) + b"".join(elements)
 
 
-def _to_raw(message: Message | LinkMessage) -> CborValue:
+def _to_raw(message: Message | LinkMessage) -> CborValue:  # noqa: C901 - one case for each kind
+    # Frequent messages come first. Their patterns have no fields, which would be slower.
     match message:
-        # frequent messages first
-        case Forward(request, deadline_ns, operations, acknowledge):
-            return [7, request, deadline_ns, encode_operations(operations), int(acknowledge)]
-        case ForwardOutcome(request, outcome):
-            return [8, request, encode_outcome(outcome)]
-        case Ack(issuer, upto, chunks_upto, heard_ns):
-            return [13, issuer, upto, chunks_upto, heard_ns]
-        case Frame(term, issuer, after, upto, positions, rows, purge):
-            encoded = None if purge is None else encode_purge(purge)
-            return [
-                1,
-                term,
-                issuer,
-                after,
-                upto,
-                _encode_positions(after, positions),
-                _encode_rows(rows),
-                encoded,
-            ]
-        case Digest(
-            vector,
-            state_hash,
-            comparable,
-            log_start,
-            designation,
-            leads,
-            bootstrapped,
-            wall_ms,
-            clock_ms,
-            visible,
-            election,
-        ):
-            fields = (
-                vector.encode(),
-                state_hash,
-                comparable,
-                log_start.encode(),
-                _encode_designation(designation),
-                leads,
-                bootstrapped,
-                wall_ms,
-                clock_ms,
-            )
-            shown = None if visible is None else visible.encode()
-            return [2, *fields, shown, _encode_election(election)]
-        case Pull(term, issuer, after, bytes_max):
-            return [3, term, issuer, after, bytes_max]
-        case PullEnd(issuer, upto, trimmed):
-            return [4, issuer, upto, trimmed]
+        case Ack():
+            flags = (message.has_room, message.has_gap)
+            return [13, message.term, message.disk, message.position, message.round, *flags]
+        case Append():
+            return [14, message.term, message.round, message.commit, *_encode_entry(message.entry)]
+        case Heartbeat():
+            return [15, message.term, message.round, message.commit, message.is_healthy]
+        case Forward():
+            write = (encode_operations(message.operations), int(message.acknowledge))
+            return [7, message.request, message.term, message.deadline_ns, *write]
+        case ForwardOutcome():
+            return [8, message.request, encode_outcome(message.outcome)]
+        case LogEntry():
+            return [1, *_encode_entry(message)]
+        case Digest():
+            return _encode_digest(message)
+        case Pull(after, bytes_max):
+            return [3, after, bytes_max]
+        case PullEnd(upto, result):
+            return [4, upto, int(result)]
         case SnapshotRequest(snapshot, after_key, parts):
             return [5, snapshot, _encode_row_key(after_key), parts]
-        case SnapshotPart(snapshot, after_key, upto_key, rows, vector, uncovered, chunks):
-            ends = (_encode_row_key(after_key), _encode_row_key(upto_key))
-            vectors = (vector.encode(), uncovered.encode())
-            contents: list[CborValue] = [part for chunk in chunks for part in chunk]
-            return [6, snapshot, *ends, _encode_rows(rows), *vectors, contents]
-        case Roster(members, removed):
-            return [9, [_encode_member(member) for member in members], removed]
+        case SnapshotPart():
+            ends = (_encode_row_key(message.after), _encode_row_key(message.upto))
+            state = (message.position, message.uncovered, message.gc_horizon)
+            contents: list[CborValue] = [part for chunk in message.chunks for part in chunk]
+            return [6, message.snapshot, *ends, _encode_rows(message.rows), *state, contents]
+        case Roster(members, removed, epoch):
+            return [9, [_encode_member(member) for member in members], removed, epoch]
         case ChunkPull(chunk, offset, part_bytes):
             return [10, chunk, offset, part_bytes]
         case ChunkPart(chunk, offset, total_bytes, data):
             return [11, chunk, offset, total_bytes, data]
         case ChunkMissing(chunk):
             return [12, chunk]
+        case RequestVote(term, last, is_pre_vote):
+            return [16, term, last, is_pre_vote]
+        case Vote(term, disk, is_pre_vote):
+            return [17, term, disk, is_pre_vote]
+        case TimeoutNow(term):
+            return [18, term]
+        case StageChunks(request, chunks):
+            return [19, request, list(chunks)]
+        case ChunksStaged(request):
+            return [20, request]
+        case ReleaseChunks(request):
+            return [21, request]
+        case TailPull():
+            return [22]
+        case TailEntry(entry):
+            return [23, *_encode_entry(entry)]
         case Ping(serial):
             return [32, serial]
         case Pong(serial, clock_ns):
@@ -153,37 +145,38 @@ def _to_raw(message: Message | LinkMessage) -> CborValue:
             assert_never(message)
 
 
-def _encode_designation(designation: Designation | None) -> CborValue:
-    if designation is None:
-        return None
-    return [designation.term, designation.first_issuer, designation.node]
-
-
-def _encode_election(election: ElectionState) -> CborValue:
-    return [
-        election.disk,
-        _encode_designation(election.promise),
-        election.asks,
-        election.serves,
-        election.misses,
-        list(election.hears),
-        _encode_designation(election.released),
-        election.successor,
-        election.sent_ns,
-    ]
-
-
-def _encode_positions(after: Stamp, positions: tuple[tuple[Stamp, int], ...]) -> list[CborValue]:
-    flat: list[CborValue] = []
-    before = after
-    for stamp, index in positions:
+def _encode_entry(entry: LogEntry) -> list[CborValue]:
+    steps: list[CborValue] = []
+    before = 0
+    for stamp, index in entry.positions:
         if stamp <= before:
             raise LocalProtocolError(
-                f"the positions of a Frame do not ascend: {stamp:x} after {before:x}"
+                f"the positions of an entry do not ascend: {stamp:x} after {before:x}"
             )
-        flat += (stamp - before, index)
+        steps += (stamp - before, index)
         before = stamp
-    return flat
+    purge: CborValue = None if entry.purge is None else list(entry.purge)
+    return [entry.after, entry.position, steps, _encode_rows(entry.rows), purge]
+
+
+def _encode_digest(digest: Digest) -> list[CborValue]:
+    return [
+        2,
+        digest.epoch.id,
+        list(digest.epoch.forks),
+        digest.position,
+        digest.last,
+        digest.uncovered,
+        digest.log_start,
+        digest.state_hash,
+        digest.bootstrapped,
+        digest.disk,
+        digest.term,
+        digest.leader,
+        digest.serves,
+        digest.wall_ms,
+        digest.clock_ms,
+    ]
 
 
 def _encode_rows(rows: tuple[KeyedRow, ...]) -> list[CborValue]:

@@ -46,7 +46,7 @@ from kvp2p.core.data.operations import (
     is_plain_put,
     operation_bytes,
 )
-from kvp2p.core.transaction.purge_entry import is_purge_key
+from kvp2p.core.transaction.garbage_collection import is_purge_key
 from kvp2p.errors import LocalProtocolError, RemoteProtocolError
 from kvp2p.ids import ID_BYTES, SYSTEM_NAMESPACE, VERSION_BYTES, AccountId, NamespaceId, Version
 from kvp2p.limits import (
@@ -85,10 +85,13 @@ def _namespace_of_plain_put(operation: Operation) -> NamespaceId | None:
 
 
 def decode_operations(value: CborValue) -> tuple[Operation, ...]:
-    """Decode the operations of one write, of at most WRITE_BYTES_MAX bytes."""
+    """Decode the operations of one write, of at most WRITE_BYTES_MAX bytes.
+
+    A write without operations is a linearizable read.
+    """
     operations: list[Operation] = []
     last_plain: NamespaceId | None = None
-    for one in items(value, "operations", OPS_PER_WRITE_MAX, 1):
+    for one in items(value, "operations", OPS_PER_WRITE_MAX):
         if type(one) is list and one and one[0] == _PLAIN_PUTS:
             decoded = _decode_plain_puts(one)
         else:

@@ -7,21 +7,20 @@ from typing import Any
 import pytest
 
 from kvp2p.api.admin_cluster import parse_settings
-from kvp2p.core.data.messages import Designation, Frame, Member
-from kvp2p.core.data.operations import Acknowledge, Condition, CreateNamespace, Put
+from kvp2p.core.data.messages import Member
+from kvp2p.core.data.operations import Acknowledge, Condition, Put
 from kvp2p.core.data.system_rows import (
+    LEADER_KEY,
     ClusterSettings,
-    IssuerRow,
-    encode_issuer,
+    encode_leader,
     removed_key,
 )
 from kvp2p.core.transaction.apply import apply_batch
-from kvp2p.core.transaction.batches import FrameBatch, NodeStateBatch
+from kvp2p.core.transaction.batches import NodeStateBatch
 from kvp2p.errors import RequestError
-from kvp2p.ids import SYSTEM_NAMESPACE, Issuer, NodeId, Stamp, make_version
-from kvp2p.wire.local_messages import ForceLeader, MoveLeader
-from tests.api.test_api_port import NAMESPACE, Served, serving_api
-from tests.core.harness import value_row
+from kvp2p.ids import SYSTEM_NAMESPACE, NodeId
+from kvp2p.wire.local_messages import ForceLeader, MoveLeader, Rejoin
+from tests.api.test_api_port import Served, serving_api
 
 Ports = Callable[[int], list[int]]
 N2, N3, STRANGER = (NodeId(name * 16) for name in (b"2", b"3", b"s"))
@@ -32,9 +31,9 @@ def add_members(served: Served, leader: NodeId) -> None:
         Member(node, 1, name, f"ws://{name}", "", "")
         for node, name in ((served.identity.node, "n1"), (N2, "n2"), (N3, "n3"))
     )
-    designation = Designation(9, Issuer(b"abcdefgh"), leader)
+    served.node.apply((Put(SYSTEM_NAMESPACE, LEADER_KEY, encode_leader(leader, 1)),))
     with served.node.store.write() as txn:
-        apply_batch(txn, NodeStateBatch(designation=designation, members=members))
+        apply_batch(txn, NodeStateBatch(members=members))
 
 
 async def test_admin_commands_about_the_leader_go_to_the_node_process(
@@ -52,6 +51,25 @@ async def test_admin_commands_about_the_leader_go_to_the_node_process(
             answer = await served.client.post("/admin/v1/leader/move", json=body)
             assert (answer.status_code, answer.json()["error"]["code"]) == (400, "bad_request")
         assert len(admin_commands) == 2
+        rejoin = await served.client.post("/admin/v1/leader/rejoin", json={"node_id": N3.hex()})
+        assert (rejoin.status_code, admin_commands[2]) == (
+            204,
+            Rejoin(admin_commands[2].request, N3),
+        )
+
+
+async def test_only_an_admin_changes_the_epoch_or_the_journal(
+    short_tmp_path: Path, free_ports: Ports
+) -> None:
+    async with serving_api(short_tmp_path, free_ports(1)[0]) as served:
+        writer = await served.new_token(permissions=["read", "write"])
+        assert await served.status_for("/admin/v1/leader/journal", writer) == 403
+        for route in ("force", "rejoin", "journal/merge", "journal/forget"):
+            for header, status in (("", 401), (f"Bearer {writer}", 403)):
+                answer = await served.client.post(
+                    f"/admin/v1/leader/{route}", json={}, headers={"Authorization": header}
+                )
+                assert answer.status_code == status
 
 
 async def test_member_is_removed_unless_it_leads_or_answers_the_request(
@@ -84,7 +102,7 @@ async def test_settings_can_be_changed_one_by_one(short_tmp_path: Path, free_por
         assert (await served.client.head(path)).status_code == 200
         changes: tuple[dict[str, Any], ...] = (
             {"voters": 5},
-            {"acknowledge": "leader"},
+            {"acknowledge": "all"},
             {"replace_after_s": 60, "voters": [N3.hex()]},
         )
         for change in changes:
@@ -126,8 +144,8 @@ async def test_member_that_the_settings_name_as_a_voter_is_not_removed(
         ({"voters": ["n2"]}, "invalid node id 'n2'"),
         ({"voters": [STRANGER.hex()]}, "no member has the id 7373"),
         ({"voters": [N2.hex(), N3.hex(), N2.hex()]}, "listed twice"),
-        ({"acknowledge": "most"}, "must be one of majority, leader, all"),
-        ({"acknowledge": ["all"]}, "must be one of majority, leader, all"),
+        ({"acknowledge": "leader"}, "must be one of majority, all"),
+        ({"acknowledge": ["all"]}, "must be one of majority, all"),
         ({"replace_after_s": 0}, "must be a whole number from 1"),
         ({"replace_after_s": 1.5}, "must be a whole number from 1"),
         ({"replace_after_s": 365 * 86_400 + 1}, "must be a whole number from 1"),
@@ -144,36 +162,3 @@ def test_wrong_setting_is_rejected_with_the_allowed_values(
 def test_setting_that_is_not_named_keeps_its_value() -> None:
     before = ClusterSettings(5, Acknowledge.ALL, 77)
     assert parse_settings({"voters": 1}, before, set()) == ClusterSettings(1, Acknowledge.ALL, 77)
-
-
-async def test_journal_shows_what_became_of_the_writes_of_a_deposed_leader(
-    short_tmp_path: Path, free_ports: Ports
-) -> None:
-    async with serving_api(short_tmp_path, free_ports(1)[0]) as served:
-        served.node.apply((CreateNamespace(NAMESPACE, served.identity.account, "settings"),))
-        old = Issuer(b"x" * 8)
-        row = IssuerRow(Issuer(b"y" * 8), N2, 2, None, make_version(1, Stamp(1 << 16), old))
-        served.node.apply((Put(SYSTEM_NAMESPACE, *encode_issuer(row)),))
-        stamps = (Stamp(1 << 16), Stamp(2 << 16), Stamp(3 << 16))
-        rows = tuple((NAMESPACE, b"k%d" % stamp, value_row(stamp)) for stamp in stamps)
-        positions = tuple((stamp, index) for index, stamp in enumerate(stamps))
-        frame = Frame(1, old, Stamp(0), stamps[-1], positions, rows)
-        with served.node.store.write() as txn:
-            apply_batch(txn, FrameBatch(frame))
-        document = (await served.client.get("/admin/v1/leader/journal")).json()
-        version = make_version(1, stamps[-1], old).hex()
-        assert [one["time_ms"] for one in document["writes"]] == [3, 2]
-        assert document["writes"][0] == {
-            "time_ms": 3,
-            "namespace_id": NAMESPACE.hex(),
-            "namespace": "settings",
-            "key": f"k{3 << 16}",
-            "version": version,
-            "kept": True,
-            "version_now": version,
-        }
-        one = (await served.client.get("/admin/v1/leader/journal?limit=1")).json()["writes"]
-        assert one == document["writes"][:1]
-        for limit in ("0", "x", "1001"):
-            answer = await served.client.get(f"/admin/v1/leader/journal?limit={limit}")
-            assert answer.json()["error"]["code"] == "bad_limit"

@@ -15,8 +15,7 @@ import trio
 import kvp2p
 from kvp2p.api import server
 from kvp2p.config import load_config
-from kvp2p.core.data.hybrid_clock import HybridClock
-from kvp2p.core.data.messages import Designation, Member
+from kvp2p.core.data.messages import Member
 from kvp2p.core.data.operations import (
     CreateNamespace,
     Delete,
@@ -27,11 +26,19 @@ from kvp2p.core.data.operations import (
     refused,
     unknown,
 )
-from kvp2p.core.data.system_rows import Permission, Token, encode_token, hash_token, token_key
-from kvp2p.core.transaction.apply import apply_batch
-from kvp2p.core.transaction.batches import NodeStateBatch, StampedWrite, WriteGroup
+from kvp2p.core.data.system_rows import (
+    LEADER_KEY,
+    Permission,
+    Token,
+    encode_leader,
+    encode_token,
+    hash_token,
+    token_key,
+)
+from kvp2p.core.transaction.apply import apply_batch, write_alone
+from kvp2p.core.transaction.batches import JournalTrim, NodeStateBatch
 from kvp2p.core.transaction.store_port import Identity
-from kvp2p.ids import SYSTEM_NAMESPACE, AccountId, Issuer, NamespaceId, NodeId
+from kvp2p.ids import SYSTEM_NAMESPACE, AccountId, NamespaceId, NodeId
 from kvp2p.runtime.listeners import open_listener
 from kvp2p.runtime.shared_rates import SharedRates
 from kvp2p.store.lmdb_store import LmdbStore
@@ -39,14 +46,15 @@ from kvp2p.store.replica_reader import Replica
 from kvp2p.supervisor.data_directory import create_cluster
 from kvp2p.wire.local_codec import LocalDecoder, encode_local
 from kvp2p.wire.local_messages import (
-    CloseIssuer,
     ForceLeader,
+    ForgetJournal,
     LocalMessage,
     LocalOutcome,
     MoveLeader,
     Query,
     QueryAnswer,
     Readiness,
+    Rejoin,
     Report,
     SubmitWrite,
 )
@@ -89,20 +97,15 @@ class FakeNode:
     socket: Path
     script: Callable[[SubmitWrite], LocalOutcome | None] | None = None
     writes: list[SubmitWrite] = field(default_factory=list)
-    admin_commands: list[MoveLeader | ForceLeader] = field(default_factory=list)
+    admin_commands: list[MoveLeader | ForceLeader | Rejoin] = field(default_factory=list)
     reports: list[Report] = field(default_factory=list)
     documents: dict[str, bytes] = field(
         default_factory=lambda: {"status": b'{"name":"n1","leader":true}', "metrics": b"{}"}
     )
-    _clock: HybridClock = field(default_factory=HybridClock)
-    _issuer: Issuer = Issuer(b"issuer01")
 
     def apply(self, operations: tuple[Operation, ...]) -> Any:
-        wall_ms = time.time_ns() // 1_000_000
-        stamps = [self._clock.tick(wall_ms) for _ in operations]
-        write = StampedWrite(stamps[0], operations)
         with self.store.write() as txn:
-            return apply_batch(txn, WriteGroup(1, self._issuer, (write,), wall_ms)).outcomes[0]
+            return write_alone(txn, operations, time.time_ns() // 1_000_000)
 
     @asynccontextmanager
     async def serving(self) -> AsyncIterator[None]:
@@ -132,13 +135,11 @@ class FakeNode:
                     if self.script
                     else LocalOutcome(number, self.apply(operations))
                 )
-            case CloseIssuer(number, issuer):
-                is_known = issuer == self._issuer
-                return LocalOutcome(
-                    number,
-                    Outcome(Ending.ACKED) if is_known else refused("no_leader", "it follows"),
-                )
-            case MoveLeader(number) | ForceLeader(number):
+            case ForgetJournal(number, upto):
+                with self.store.write() as txn:
+                    apply_batch(txn, JournalTrim(upto))
+                return LocalOutcome(number, Outcome(Ending.ACKED))
+            case MoveLeader(number) | ForceLeader(number) | Rejoin(number):
                 self.admin_commands.append(message)
                 return LocalOutcome(number, Outcome(Ending.ACKED))
             case Query(number, what):
@@ -397,28 +398,6 @@ async def test_response_reports_the_outcome_of_a_write(
         assert len(served.node.writes) == 2
 
 
-async def test_admin_closes_an_issuer_through_the_node(
-    short_tmp_path: Path, free_ports: Ports
-) -> None:
-    async with serving_api(short_tmp_path, free_ports(1)[0]) as served:
-        path = f"/admin/v1/issuers/{b'issuer01'.hex()}/close"
-        writer = await served.new_token(permissions=["read", "write"])
-        for token, status in ((None, 401), (writer, 403)):
-            headers = {"Authorization": "" if token is None else f"Bearer {token}"}
-            assert (await served.client.post(path, headers=headers)).status_code == status
-        assert (await served.client.post(path)).status_code == 204
-        errors = [
-            (answer.status_code, answer.json()["error"]["code"], answer.json()["error"]["applied"])
-            for issuer in ("ab" * 8, "ab", "AB" * 8)
-            for answer in [await served.client.post(f"/admin/v1/issuers/{issuer}/close")]
-        ]
-        assert errors == [
-            (503, "no_leader", "no"),
-            (400, "bad_request", "no"),
-            (400, "bad_request", "no"),
-        ]
-
-
 async def test_status_contains_the_document_of_the_node_and_the_namespaces(
     short_tmp_path: Path, free_ports: Ports
 ) -> None:
@@ -445,11 +424,11 @@ async def test_members_and_leader_come_from_the_store(
         member = Member(
             own_id, 3, "n1", "ws://127.0.0.1:1", "http://127.0.0.1:2", "http://127.0.0.1:3"
         )
-        designation = Designation(4, Issuer(b"abcdefgh"), own_id)
+        served.node.apply((Put(SYSTEM_NAMESPACE, LEADER_KEY, encode_leader(own_id, 1)),))
         with served.node.store.write() as txn:
-            apply_batch(txn, NodeStateBatch(designation=designation, members=(member,)))
+            apply_batch(txn, NodeStateBatch(members=(member,)))
         document = (await served.client.get("/admin/v1/leader")).json()
-        assert document["term"] == 4
+        assert document["term"] == 1
         assert (document["leader"]["node_id"], document["leader"]["name"]) == (own_id.hex(), "n1")
         (shown,) = (await served.client.get("/admin/v1/members")).json()["members"]
         assert (shown["incarnation"], shown["data_url"], shown["leader"]) == (
@@ -457,11 +436,8 @@ async def test_members_and_leader_come_from_the_store(
             "http://127.0.0.1:2",
             True,
         )
-        with served.node.store.write() as txn:
-            apply_batch(
-                txn,
-                NodeStateBatch(designation=Designation(5, Issuer(b"abcdefgh"), NodeId(b"x" * 16))),
-            )
+        stranger = encode_leader(NodeId(b"x" * 16), 1)
+        served.node.apply((Put(SYSTEM_NAMESPACE, LEADER_KEY, stranger),))
         assert (await served.client.get("/admin/v1/leader")).json()["leader"] == {
             "node_id": (b"x" * 16).hex()
         }

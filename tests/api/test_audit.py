@@ -36,7 +36,7 @@ async def test_changes_by_administrators_are_logged(
         await client.get("/admin/v1/tokens")
         await client.delete(f"/admin/v1/tokens/{created['id']}")
         account = (await client.post("/admin/v1/accounts", json={"name": "shop"})).json()
-        await client.put("/admin/v1/settings", json={"acknowledge": "leader"})
+        await client.put("/admin/v1/settings", json={"acknowledge": "all"})
         await client.get("/admin/v1/tokens", headers={"Authorization": "Bearer wrong"})
         await client.post("/admin/v1/tokens", json={}, headers={"Authorization": "Bearer reader"})
         await client.delete(f"/admin/v1/members/{'0' * 32}")
@@ -45,7 +45,7 @@ async def test_changes_by_administrators_are_logged(
             ("token.create", created["id"], 201),
             ("token.revoke", created["id"], 204),
             ("account.create", account["id"], 201),
-            ("settings.change", '{"acknowledge": "leader"}', 200),
+            ("settings.change", '{"acknowledge": "all"}', 200),
             ("token.list", None, 401),
             ("token.create", None, 403),
             ("member.remove", "0" * 32, 404),

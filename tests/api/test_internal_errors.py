@@ -11,13 +11,11 @@ from kvp2p.api.app import Api
 from kvp2p.audit.audit_log import AuditLog
 from kvp2p.audit.settings import AuditSettings
 from kvp2p.config import HttpSettings, NodeConfig
-from kvp2p.core.data.hybrid_clock import HybridClock
 from kvp2p.core.data.operations import Put
 from kvp2p.core.data.system_rows import Permission, Token, encode_token
-from kvp2p.core.transaction.apply import apply_batch
-from kvp2p.core.transaction.batches import StampedWrite, WriteGroup
+from kvp2p.core.transaction.apply import write_alone
 from kvp2p.http.port_certificate import PortCertificate
-from kvp2p.ids import SYSTEM_NAMESPACE, Issuer
+from kvp2p.ids import SYSTEM_NAMESPACE
 from kvp2p.runtime.shared_rates import SharedRates
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.replica_reader import Replica
@@ -71,8 +69,7 @@ def add_token(store: Path) -> None:
         token = Token(
             b"t" * 32, TOKEN_ID, "t", txn.identity.account, frozenset({Permission.READ}), None, 0, 0
         )
-        write = StampedWrite(HybridClock().tick(1), (Put(SYSTEM_NAMESPACE, *encode_token(token)),))
-        apply_batch(txn, WriteGroup(1, Issuer(b"issuer01"), (write,), 1))
+        write_alone(txn, [Put(SYSTEM_NAMESPACE, *encode_token(token))], 1)
 
 
 @pytest.mark.parametrize(

@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
+from itertools import groupby
 from typing import TypeVar, cast
 
 import trio
@@ -22,7 +23,7 @@ from trio_websocket import (
 
 from kvp2p.core.data.messages import Digest, Message
 from kvp2p.errors import HandshakeRefused
-from kvp2p.ids import Version
+from kvp2p.net.flow_control import lane_of
 from kvp2p.net.handshake import Handshake, Identity, Phase
 from kvp2p.net.link_security import secure_outgoing
 from kvp2p.net.tcp_stream import TcpStream
@@ -206,7 +207,8 @@ class Member:
             self.ended.set()
 
     async def say(self, *messages: Message | LinkMessage) -> None:
-        await self.link.send(pack([encode_message(message) for message in messages]))
+        for _, of_one_lane in groupby(messages, lane_of):
+            await self.link.send(pack([encode_message(message) for message in of_one_lane]))
 
     async def hears(self, kind: type[AnyMessage]) -> AnyMessage:
         """Wait for a message of this kind, and remove it from `heard`."""
@@ -216,13 +218,14 @@ class Member:
         self.heard.remove(message)
         return message
 
-    async def leader_position(self) -> Version:
-        """Return the last position of the leader's log, from its next digest."""
+    async def greets(self) -> Digest:
+        """Send the digest of a new node of this epoch, and return the digest of the leader.
+
+        Before that, the leader ignores all messages but rosters.
+        """
         digest = await self.hears(Digest)
-        assert digest.leads is not None
-        last = digest.vector.top_of(digest.leads)
-        assert last is not None
-        return last
+        await self.say(Digest(digest.epoch, bootstrapped=False, wall_ms=digest.wall_ms))
+        return digest
 
     async def ending(self) -> str:
         """Wait until the link ends, and return the reason that the node gives."""

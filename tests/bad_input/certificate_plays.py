@@ -125,10 +125,12 @@ async def certificate_with_another_key(cluster: Cluster) -> str:
 
 
 async def removed_member(cluster: Cluster) -> str:
+    async with member(cluster) as good:
+        term = (await good.greets()).term
     async with member(cluster, replace(identity(cluster), node=cluster.removed)) as bad:
         assert (await bad.hears(Roster)).removed
         deadline_ns = time.monotonic_ns() + 5_000_000_000
-        await bad.say(Forward(1, deadline_ns, (Put(WORDS, b"victim", b"bad"),)))
+        await bad.say(Forward(1, term, deadline_ns, (Put(WORDS, b"victim", b"bad"),)))
         ending = await bad.ending()
         assert not [one for one in bad.heard if isinstance(one, ForwardOutcome)]
     return ending

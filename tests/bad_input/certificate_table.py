@@ -160,7 +160,7 @@ JOINING: tuple[PlayRow, ...] = (
         log="join_refused precondition_failed",
         note="the member keeps its key",
     ),
-    # The last row, because the leader then purges it, and later ignores entries with old stamps.
+    # The last row, because it waits until the cluster is a minute old.
     PlayRow(
         what="an expired join token",
         play="expired_token",

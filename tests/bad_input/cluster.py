@@ -23,6 +23,7 @@ from typing import Any
 import trio
 
 from kvp2p.client.load import percentile
+from kvp2p.core.data.admission_rows import join_token_key
 from kvp2p.core.data.operations import CreateNamespace, Delete, Ending, Operation, Put
 from kvp2p.core.data.system_rows import (
     Permission,
@@ -36,8 +37,9 @@ from kvp2p.core.data.system_rows import (
     token_key,
 )
 from kvp2p.credentials import Credentials
-from kvp2p.ids import SYSTEM_NAMESPACE, AccountId, ClusterId, Issuer, NamespaceId, NodeId, Stamp
-from kvp2p.net.joining import Welcome
+from kvp2p.ids import SYSTEM_NAMESPACE, AccountId, ClusterId, EpochId, NamespaceId, NodeId
+from kvp2p.limits import TTL_SECONDS_MIN
+from kvp2p.net.joining import SECRET_BYTES, Welcome
 from kvp2p.runtime.node_client import NodeClient
 from kvp2p.store.list_cursor import encode_cursor
 from kvp2p.store.replica_reader import Replica
@@ -59,6 +61,9 @@ WINDOW_S_MIN = 1.5  # enough for 60 requests of the witness
 
 HEAD_TIMEOUT_S, BODY_TIMEOUT_S, IDLE_TIMEOUT_S = 1.5, 2.0, 5.0
 HANDSHAKE_TIMEOUT_S, LINK_TIMEOUT_S = 2.0, 3.0
+# A join token that expires as soon as the leader allows.
+EXPIRING_SECRET = b"e" * SECRET_BYTES
+EXPIRING_KEY = join_token_key(EXPIRING_SECRET)
 SETTINGS = {
     "log_format": "json",
     "http.head_timeout_seconds": HEAD_TIMEOUT_S,
@@ -77,13 +82,13 @@ P99_MS_MAX = 2_500.0
 
 @dataclass(frozen=True, slots=True)
 class NodeState:
-    """The totals, keys and vector of a store, without the totals and keys of the witness's
+    """The totals, keys and epoch of a store, without the totals and keys of the witness's
     namespace.
     """
 
     totals: dict[NamespaceId, Any]
     keys: tuple[tuple[NamespaceId, bytes], ...]
-    vector: dict[Issuer, Stamp]
+    epoch: EpochId
 
 
 @dataclass(frozen=True, slots=True)
@@ -170,7 +175,7 @@ class Cluster:
             keys = tuple(
                 (namespace, key) for namespace, key, _ in txn.all_rows() if namespace != HONEST
             )
-            return NodeState(totals, keys, dict(txn.vector.items()))
+            return NodeState(totals, keys, txn.epoch.id)
 
     def row(self, name: str, namespace: NamespaceId, key: bytes) -> bytes | None:
         """Return the stored row of a key."""
@@ -181,11 +186,11 @@ class Cluster:
         return {name: self.look(name) for name in self.replicas}
 
     def equal_hashes(self) -> bool:
-        """Return whether all nodes have the same vector and state hash."""
+        """Return whether all nodes have the same position and state hash."""
         seen = set()
         for replica in self.replicas.values():
             with replica.view() as view:
-                seen.add((view.vector.encode(), view.transaction.state_hash))
+                seen.add((view.transaction.position, view.transaction.state_hash))
         return len(seen) == 1
 
     def statuses(self) -> dict[str, dict[str, Any]]:
@@ -331,7 +336,7 @@ def _fill(cluster: Cluster) -> None:
     revoked = token_key(hash_token(words["revoked"].decode()))
     writes: list[Iterable[Operation]] = [
         spaces,
-        [*keys, *tokens],
+        [*keys, *tokens, Put(SYSTEM_NAMESPACE, EXPIRING_KEY, b"{}", expires_in=TTL_SECONDS_MIN)],
         cluster.nodes.admissions(),
         [
             Delete(SYSTEM_NAMESPACE, revoked),

@@ -325,11 +325,25 @@ LISTS: tuple[HttpRow | StoredRow, ...] = (
         code="bad_condition",
     ),
     HttpRow(
-        what="a `KV-Acknowledge` other than `majority`, `leader` and `all`",
+        what="a `KV-Acknowledge` other than `majority` and `all`",
         sends=(
+            put("bad", ("KV-Acknowledge", "leader")),
             put("bad", ("KV-Acknowledge", "most")),
             put("bad", ("KV-Acknowledge", "")),
             request("DELETE", "/v1/words/good", headers=(("KV-Acknowledge", "2"),)),
+        ),
+        status=400,
+        code="bad_request",
+    ),
+    HttpRow(
+        what="a `KV-Consistency` other than `local` and `linearizable`, or a linearizable watch",
+        sends=tuple(
+            request("GET", target, headers=(("KV-Consistency", value),))
+            for target, value in (
+                ("/v1/words/good", "strong"),
+                ("/v1/words", ""),
+                ("/v1/words?watch", "linearizable"),
+            )
         ),
         status=400,
         code="bad_request",
@@ -385,7 +399,9 @@ API_ROUTES: tuple[tuple[str, str, bytes | None], ...] = (
     ("DELETE", f"/admin/v1/members/{'0' * 32}", None),
     ("POST", "/admin/v1/leader/move", b"{}"),
     ("POST", "/admin/v1/leader/force", b""),
-    ("POST", f"/admin/v1/issuers/{'0' * 16}/close", b""),
+    ("POST", "/admin/v1/leader/rejoin", b"{}"),
+    ("POST", "/admin/v1/leader/journal/merge", b"{}"),
+    ("POST", "/admin/v1/leader/journal/forget", b"{}"),
     ("GET", "/admin/v1/accounts", None),
     ("POST", "/admin/v1/accounts", b'{"name":"bad"}'),
     ("GET", "/admin/v1/tokens", None),
@@ -845,6 +861,7 @@ API: tuple[HttpRow | StoredRow, ...] = (
                 b'{"voters":11}',
                 b'{"voters":["n1"]}',
                 b'{"acknowledge":"most"}',
+                b'{"acknowledge":"leader"}',
                 b'{"replace_after_s":0}',
                 b'{"leader":"n1"}',
             )

@@ -10,11 +10,11 @@ import time
 
 import trio
 
-from kvp2p.core.data.admission_rows import admitted_key, join_token_creation, join_token_key
-from kvp2p.core.data.entry import Kind, encode_row
-from kvp2p.core.data.messages import Frame, Pull
+from kvp2p.core.data.admission_rows import admitted_key, join_token_creation
+from kvp2p.core.data.entry import row_expires_at
+from kvp2p.core.data.messages import Pull
 from kvp2p.errors import ConfigError
-from kvp2p.ids import SYSTEM_NAMESPACE, Issuer, NodeId, Stamp
+from kvp2p.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NodeId
 from kvp2p.net.handshake import PROTOCOL
 from kvp2p.net.joining import (
     _ASK,
@@ -31,8 +31,8 @@ from kvp2p.tls.contexts import joining_context
 from kvp2p.wire.cbor import encode
 from kvp2p.wire.mesh_encoder import encode_message, pack
 from tests.bad_input.by_hand import identity, shake_hands, upgraded
-from tests.bad_input.cluster import Cluster, write
-from tests.bad_input.mesh_plays import Play, one_of, send_rows, version
+from tests.bad_input.cluster import EXPIRING_KEY, EXPIRING_SECRET, Cluster, write
+from tests.bad_input.mesh_plays import Play, one_of
 
 MACHINES = 10
 
@@ -81,22 +81,10 @@ async def token_used_by_many_at_once(cluster: Cluster) -> str:
 
 
 async def expired_token(cluster: Cluster) -> str:
-    # The leader accepts no write that expires within a minute. So send the rows as a member.
-    issuer, expires_at = Issuer(os.urandom(8)), int(time.time()) + 5
-    secrets = [os.urandom(SECRET_BYTES) for _ in range(2)]
-    rows = tuple(
-        (
-            SYSTEM_NAMESPACE,
-            join_token_key(secret),
-            encode_row(Kind.VALUE, b"{}", None, expires_at, version(issuer, stamp)),
-        )
-        for stamp, secret in enumerate(secrets, 1)
-    )
-    positions = tuple((Stamp(stamp), stamp - 1) for stamp in (1, 2))
-    await send_rows(cluster, Frame(1, issuer, Stamp(0), Stamp(2), positions, rows))
-    assert await _answer(_token(cluster, secrets[0])) == "joined", "it is valid until it expires"
-    await trio.sleep(expires_at + 1 - time.time())
-    return await _answer(_token(cluster, secrets[1]))
+    row = cluster.row("n1", SYSTEM_NAMESPACE, EXPIRING_KEY)
+    assert row is not None, "the token is still stored"
+    await trio.sleep(max(0, row_expires_at(row) + 1 - time.time()))
+    return await _answer(_token(cluster, EXPIRING_SECRET))
 
 
 async def damaged_token(cluster: Cluster) -> str:
@@ -149,7 +137,7 @@ async def link_without_a_certificate(cluster: Cluster) -> str:
     async with upgraded(cluster, joining_context()) as link:
         refused = await shake_hands(link, identity(cluster))
     async with upgraded(cluster, joining_context()) as link:
-        await link.send(pack([encode_message(Pull(1, Issuer(b"halfhalf"), Stamp(0), 1))]))
+        await link.send(pack([encode_message(Pull(VERSION_ZERO, 1))]))
         return one_of({refused, await link.ending()})
 
 
@@ -166,6 +154,4 @@ PLAYS: dict[str, Play] = {
         link_without_a_certificate,
     )
 }
-CHANGING = frozenset(
-    {"token_used_twice", "token_used_by_many_at_once", "expired_token", "join_as_another_member"}
-)
+CHANGING = frozenset({"token_used_twice", "token_used_by_many_at_once", "join_as_another_member"})

@@ -15,36 +15,41 @@ import trio
 from trio_websocket import ConnectionClosed
 
 from kvp2p.core.data.entry import Kind, encode_row
+from kvp2p.core.data.epoch import Epoch
+from kvp2p.core.data.log_entry import LogEntry, entry_of
 from kvp2p.core.data.messages import (
+    Ack,
+    Append,
     Digest,
     Forward,
     ForwardOutcome,
-    Frame,
     Message,
     Pull,
+    PullEnd,
+    RequestVote,
     Roster,
     SnapshotPart,
+    Vote,
 )
 from kvp2p.core.data.messages import Member as Row
 from kvp2p.core.data.operations import Ending, Put
-from kvp2p.core.data.vector import VersionVector
 from kvp2p.errors import LinkClosed
 from kvp2p.ids import (
-    ISSUER_BYTES,
-    Issuer,
+    FIRST_DISK,
+    FIRST_EPOCH,
+    VERSION_ZERO,
+    EpochId,
     NamespaceId,
     NodeId,
     Stamp,
     Version,
     make_version,
-    version_issuer,
+    moved_version,
     version_stamp,
-    version_term,
 )
 from kvp2p.limits import (
     MESH_MESSAGE_BYTES_MAX,
     STAMP_MAX,
-    STAMP_OBSERVED_MAX,
     UNAUTHENTICATED_LINKS_MAX,
     WALL_MS_MAX,
 )
@@ -57,6 +62,7 @@ from tests.bad_input.by_hand import (
     ENDS_WITHIN_S,
     PROOF,
     UPGRADE,
+    Member,
     accepted,
     dialled,
     fields_of,
@@ -72,12 +78,10 @@ from tests.bad_input.by_hand import (
 from tests.bad_input.certificates import NODE_PREFIX, Certificate
 from tests.bad_input.cluster import HANDSHAKE_TIMEOUT_S, WORDS, Cluster
 from tests.bad_input.rows import request
-from tests.gateway.rig import Wire, until
+from tests.gateway.rig import until
 
 Play = Callable[[Cluster], Awaitable[str]]
 UNKNOWN = NamespaceId(b"nowhere-nowhere-")
-DAY_MS = 86_400_000
-HALF = Issuer(b"halfhalf")  # no node has this issuer
 MASK = b"mask"
 TRAP_NODE = NodeId(NODE_PREFIX + b"00000001")  # an admitted node, as which the trap answers
 TIMED_OUT = "closed after the handshake timeout"
@@ -357,7 +361,7 @@ async def _break(cluster: Cluster, payloads: Mapping[str | bytes, str]) -> str:
 def _altered(message: Message, **changes: CborValue) -> bytes:
     """Change some fields of a message, and return it as a payload."""
     fields = fields_of(encode_message(message))
-    names = mesh_format.FIELDS[int(str(fields[0]))]
+    names = mesh_format.KINDS[int(str(fields[0]))][1]
     for name, value in changes.items():
         fields[names.index(name)] = value
     return encode([fields])
@@ -384,7 +388,7 @@ async def member_oversize(cluster: Cluster) -> str:
 
 
 async def member_half_item(cluster: Cluster) -> str:
-    payload = pack([encode_message(made_frame(version(HALF, 2)))])
+    payload = pack([encode_message(made_entry(version(1)))])
     return one_of(
         {
             await _ending_of(cluster, payload[:length])
@@ -420,139 +424,126 @@ async def member_mute(cluster: Cluster) -> str:
         bad.is_mute = True
         with suppress(ConnectionClosed):
             while bad.is_open:
-                await bad.say(Pull(1, HALF, Stamp(0), 1))
+                await bad.say(Pull(VERSION_ZERO, 1))
                 await trio.sleep(0.2)
         return await bad.ending()
 
 
-def version(issuer: Issuer, stamp: int, term: int = 1) -> Version:
-    return make_version(term, Stamp(stamp), issuer)
+def version(stamp: int, term: int = 1) -> Version:
+    return make_version(term, Stamp(stamp), FIRST_EPOCH)
 
 
 def made_row(at: Version) -> bytes:
     return encode_row(Kind.VALUE, b"made up", None, 0, at)
 
 
-def made_frame(
-    upto: Version,
-    *,
-    after: int | None = None,
-    namespace: NamespaceId = WORDS,
-    row: bytes | None = None,
-) -> Frame:
-    """Return a frame from `after` up to the position `upto`. Its only row is `row`, or else a
-    made-up row with the version `upto`.
-    """
-    end = version_stamp(upto)
-    keyed = (namespace, b"victim", made_row(upto) if row is None else row)
-    start = Stamp(end - 1 if after is None else after)
-    return Frame(version_term(upto), version_issuer(upto), start, end, ((end, 0),), (keyed,))
+def made_entry(after: Version, ahead: int = 1) -> LogEntry:
+    """Return an entry with one made-up row, which is `ahead` stamps behind a position."""
+    position = moved_version(after, ahead)
+    return entry_of(
+        after, position, {version_stamp(position): (WORDS, b"victim", made_row(position))}
+    )
 
 
-async def member_bad_frames(cluster: Cluster) -> str:
-    frame = made_frame(version(HALF, 2))
-    row = made_row(version(HALF, 2))
+async def member_bad_entries(cluster: Cluster) -> str:
+    entry, row = made_entry(version(1)), made_row(version(2))
     return await _break(
         cluster,
         {
             _altered(
-                frame, rows=[WORDS, b"victim", row[:-1] + b"!"]
-            ): "a row does not match its checksum",
-            _altered(
-                frame, positions=[1, 0, 0, 0], upto=9
-            ): "the positions of a Frame do not ascend",
-            _altered(frame, positions=[9, 0]): "a position of a Frame is above its end",
-            _altered(frame, positions=[1, 1]): "refers to a missing row",
-            _altered(frame, after=2): "a Frame ends at or before its start",
-            _altered(frame, rows=[WORDS, b"v" * 513, row]): "a key has 513 bytes",
-            _altered(frame, rows=[WORDS[:-1], b"victim", row]): "namespace must be 16 bytes",
-            _altered(frame, issuer=b"short"): "issuer must be 8 bytes",
+                entry, rows=[WORDS, b"victim", row[:-1] + b"!"]
+            ): "does not match its checksum",
+            _altered(entry, positions=[2, 0, 0, 0]): "the positions of an entry do not ascend",
+            _altered(entry, positions=[9, 0]): "do not end at its last position",
+            _altered(entry, positions=[2, 1]): "refers to a missing row",
+            _altered(entry, after=entry.position): "an entry ends at or before its start",
+            _altered(entry, rows=[WORDS, b"victim", made_row(entry.after)]): "below its position",
+            _altered(entry, rows=[WORDS, b"v" * 513, row]): "a key has 513 bytes",
+            _altered(entry, rows=[WORDS[:-1], b"victim", row]): "namespace must be 16 bytes",
+            _altered(entry, position=b"short"): "position must be 20 bytes",
         },
     )
 
 
 async def member_asks_too_much(cluster: Cluster) -> str:
     async with member(cluster) as bad:
-        last = await bad.leader_position()
-        await bad.say(
-            *(Pull(version_term(last), version_issuer(last), Stamp(0), 1 << 20) for _ in range(100))
-        )
+        await bad.greets()
+        await bad.say(*[Pull(VERSION_ZERO, 1 << 20)] * 100)
         return await bad.ending()
 
 
-async def _to_leader(cluster: Cluster, make: Callable[[Version], Frame]) -> str:
-    async with member(cluster) as bad:
-        await bad.say(make(await bad.leader_position()))
-        return await bad.ending()
-
-
-def _later(last: Version, by_ms: int) -> Version:
-    return version(version_issuer(last), version_stamp(last) + (by_ms << 16), version_term(last))
-
-
-async def made_up_positions(cluster: Cluster) -> str:
-    # The made-up positions are ten minutes above the last real one, so that the writes of honest
-    # clients do not reach them.
-    far_ms = 600_000
-    endings = {
-        await _to_leader(
-            cluster, lambda last: made_frame(_later(last, far_ms), after=version_stamp(last))
-        ),
-        await _to_leader(cluster, lambda last: made_frame(_later(last, far_ms), after=0)),
-        await _to_leader(
-            cluster, lambda last: made_frame(version(HALF, 1), row=made_row(_later(last, far_ms)))
-        ),
-    }
-    assert all("this node has issued" in one for one in endings), endings
-    return min(endings)
-
-
-async def made_up_digest(cluster: Cluster) -> str:
-    async with member(cluster) as bad:
-        digest = await bad.hears(Digest)
-        assert digest.leads is not None
-        last = digest.vector.top_of(digest.leads)
-        assert last is not None
-        await bad.say(replace(digest, vector=digest.vector.raised(_later(last, 500)), leads=None))
-        await trio.sleep(0.8)  # by now the node would have sent a pull
-        assert bad.is_open
-        assert not [
-            one for one in bad.heard if isinstance(one, Pull) and one.issuer == digest.leads
-        ]
+async def _assert_still_leads(cluster: Cluster, bad: Member, before: Digest) -> str:
+    """Check that the node leads in the same term, and has kept the key `victim`."""
+    bad.heard.clear()
+    await bad.hears(Digest)  # this one may have been on its way
+    digest = await bad.hears(Digest)
+    assert (digest.epoch, digest.term, digest.serves) == (before.epoch, before.term, True)
+    for name in cluster.replicas:
+        assert (cluster.row(name, WORDS, b"victim") or b"").endswith(b"good")
+    assert bad.is_open
     return "the link stays open"
 
 
+async def made_up_positions(cluster: Cluster) -> str:
+    async with member(cluster) as bad:
+        digest = await bad.greets()
+        # The made-up position is ten minutes ahead, so honest writes do not reach it.
+        entry = made_entry(digest.position, 600_000 << 16)
+        ack = Ack(digest.term, FIRST_DISK, entry.position, 1)
+        await bad.say(entry, Append(digest.term, 1, entry.position, entry), ack)
+        return await _assert_still_leads(cluster, bad, digest)
+
+
+async def needless_election(cluster: Cluster) -> str:
+    async with member(cluster) as bad:
+        digest = await bad.greets()
+        await bad.say(RequestVote(digest.term + 1, version(1, digest.term + 1), is_pre_vote=True))
+        await bad.say(Pull(digest.position, 1))
+        await bad.hears(PullEnd)
+        assert not [one for one in bad.heard if isinstance(one, Vote)]
+        return await _assert_still_leads(cluster, bad, digest)
+
+
+async def other_epoch(cluster: Cluster) -> str:
+    who = identity(cluster)
+    async with member(cluster, who) as bad:
+        digest = await bad.hears(Digest)
+        epoch, term = Epoch(EpochId(b"another!"), (digest.position,)), digest.term + 9
+        position = make_version(term, Stamp(1), epoch.id)
+        entry = entry_of(
+            digest.position, position, {Stamp(1): (WORDS, b"victim", made_row(position))}
+        )
+        await bad.say(
+            replace(digest, epoch=epoch, position=position, term=term, leader=who.node),
+            RequestVote(term, position, is_pre_vote=False),
+            Roster((), removed=True, epoch=epoch.id),
+            Append(term, 1, position, entry),
+            entry,
+        )
+        return await _assert_still_leads(cluster, bad, digest)
+
+
 async def impossible_stamps(cluster: Cluster) -> str:
-    far = STAMP_MAX + 1
-    frame = made_frame(version(HALF, 1))
-    digest = Digest(VersionVector(), bytes(16), False, VersionVector(), None, None, True, 0)
-    vector = VersionVector((version(HALF, far),)).encode()
-    return await _break(
-        cluster,
-        {
-            _altered(
-                frame, rows=[WORDS, b"victim", made_row(version(HALF, 0))]
-            ): "a row has the invalid stamp 0",
-            _altered(frame, upto=far, positions=[far, 0]): "upto must be a number from 0",
-            _altered(
-                frame, rows=[WORDS, b"victim", made_row(version(HALF, far))]
-            ): "the stamp of a row must be",
-            _altered(
-                frame, rows=[WORDS, b"victim", made_row(version(HALF, (1 << 64) - 1))]
-            ): "the stamp of a row must be",
-            _altered(digest, vector=vector): "the latest stamp of a version vector must be",
-            _altered(digest, wall_ms=WALL_MS_MAX + 1): "wall_ms must be a number",
-            _altered(
-                SnapshotPart(1, None, None, (), VersionVector()), vector=vector
-            ): "the latest stamp of a version vector must be",
-        },
-    )
+    far = version(STAMP_MAX + 1)
+    entry, part = made_entry(version(1)), SnapshotPart(1, None, None, (), VERSION_ZERO)
+    rows = {
+        _altered(entry, rows=[WORDS, b"victim", made_row(one)]): "the stamp of a row must be"
+        for one in (version(0), far, version((1 << 64) - 1))
+    }
+    positions = {
+        _altered(one, position=far): "the stamp of position is above the limit"
+        for one in (entry, Digest(), part)
+    }
+    clock = {_altered(Digest(), wall_ms=WALL_MS_MAX + 1): "wall_ms must be a number"}
+    return await _break(cluster, dict([*rows.items(), *positions.items(), *clock.items()]))
 
 
 async def forward_to_unknown_namespace(cluster: Cluster) -> str:
     async with member(cluster) as bad:
-        await bad.hears(Digest)
-        await bad.say(Forward(1, time.monotonic_ns() + 5_000_000_000, (Put(UNKNOWN, b"k", b"v"),)))
+        term = (await bad.greets()).term
+        await bad.say(
+            Forward(1, term, time.monotonic_ns() + 5_000_000_000, (Put(UNKNOWN, b"k", b"v"),))
+        )
         outcome = (await bad.hears(ForwardOutcome)).outcome
         assert outcome.ending is Ending.REFUSED
         return outcome.code
@@ -588,100 +579,11 @@ async def second_link(cluster: Cluster) -> str:
     return ending
 
 
-async def _reads(
-    cluster: Cluster, name: str, target: str, *headers: tuple[str, str]
-) -> tuple[int, bytes]:
-    async with Wire(await trio.open_tcp_stream("127.0.0.1", cluster.node(name).data_port)) as wire:
-        reply = await wire.ask(cluster.spell(request("GET", target, headers=headers)))
-        return reply.status, reply.body
-
-
-async def _writes_victim_everywhere(cluster: Cluster) -> Version:
-    """Overwrite the key `victim` through the follower, and read the new value at every node."""
-    target = "/v1/words/victim"
-    async with Wire(await trio.open_tcp_stream("127.0.0.1", cluster.node("n2").data_port)) as wire:
-        reply = await wire.ask(cluster.spell(request("PUT", target, b"good")))
-    assert reply.status == 200, reply.body
-    written = reply.json["version"]
-    for name in cluster.replicas:
-        assert await _reads(cluster, name, target, ("KV-Min-Version", written)) == (200, b"good")
-    return Version(bytes.fromhex(written))
-
-
-async def _until_everywhere(
-    cluster: Cluster, namespace: NamespaceId, key: bytes, row: bytes
-) -> None:
-    with trio.fail_after(ENDS_WITHIN_S):
-        await until(
-            lambda: all(cluster.row(name, namespace, key) == row for name in cluster.replicas)
-        )
-
-
-def _new_issuer(name: bytes) -> Issuer:
-    return Issuer(name.ljust(ISSUER_BYTES, b"."))
-
-
-async def send_rows(cluster: Cluster, frame: Frame) -> None:
-    """Send a frame of an unknown log, and wait until every node has its rows."""
-    async with member(cluster) as bad:
-        await bad.hears(Digest)
-        await bad.say(frame)
-        for keyed in frame.rows:
-            await _until_everywhere(cluster, *keyed)
-        assert bad.is_open
-
-
-async def entries_of_unknown_namespace(cluster: Cluster) -> str:
-    await send_rows(cluster, made_frame(version(_new_issuer(b"nowhere"), 1), namespace=UNKNOWN))
-    for name in cluster.replicas:
-        assert (await _reads(cluster, name, f"/v1/{UNKNOWN.hex()}/victim"))[0] == 404
-        status, listed = await _reads(cluster, name, "/v1")
-        assert (status, UNKNOWN.hex().encode() in listed) == (200, False)
-    return "the link stays open"
-
-
 async def two_with_one_name(cluster: Cluster) -> str:
     async with member(cluster) as bad:
         await bad.hears(Digest)
         await bad.say(Roster((Row(NodeId(b"\xfe" * 16), 1, "n1", "", "", ""),)))
         await trio.sleep(0.3)
-        assert bad.is_open
-    return "the link stays open"
-
-
-async def stamps_a_day_ahead(cluster: Cluster) -> str:
-    stamp = (time.time_ns() // 1_000_000 + DAY_MS) << 16
-    async with member(cluster) as bad:
-        term = version_term(await bad.leader_position())
-    tomorrow = version(_new_issuer(b"tomorrow"), stamp, term)
-    await send_rows(cluster, made_frame(tomorrow, after=0))
-    for name in cluster.replicas:
-        assert await _reads(cluster, name, "/v1/words/victim") == (200, b"made up")
-    async with member(cluster) as bad:
-        await bad.hears(Digest)
-        await bad.say(
-            Digest(
-                VersionVector((tomorrow,)), bytes(16), False, VersionVector(), None, None, True, 0
-            )
-        )
-        await trio.sleep(0.3)
-    written = await _writes_victim_everywhere(cluster)
-    assert version_stamp(written) > stamp
-    return "the link stays open"
-
-
-async def latest_stamp_in_a_digest(cluster: Cluster) -> str:
-    latest = version(_new_issuer(b"latest"), STAMP_MAX)
-    since = cluster.log_end("n1")
-    async with member(cluster) as bad:
-        await bad.hears(Digest)
-        await bad.say(
-            Digest(VersionVector((latest,)), bytes(16), False, VersionVector(), None, None, True, 0)
-        )
-        with trio.fail_after(ENDS_WITHIN_S):
-            await until(lambda: "stamps_ahead" in cluster.log_lines("n1", since))
-        written = await _writes_victim_everywhere(cluster)
-        assert version_stamp(written) <= STAMP_OBSERVED_MAX
         assert bad.is_open
     return "the link stays open"
 
@@ -710,22 +612,17 @@ PLAYS: dict[str, Play] = {
         member_half_frame,
         member_drip,
         member_mute,
-        member_bad_frames,
+        member_bad_entries,
         member_asks_too_much,
         made_up_positions,
-        made_up_digest,
+        needless_election,
+        other_epoch,
         impossible_stamps,
         forward_to_unknown_namespace,
         copied_member,
         restarted_member,
         second_link,
-        entries_of_unknown_namespace,
         two_with_one_name,
-        stamps_a_day_ahead,
-        latest_stamp_in_a_digest,
     )
 }
 SLOW = frozenset({"silence", "drip_upgrade", "member_half_frame", "member_drip", "member_mute"})
-CHANGING = frozenset(
-    {"entries_of_unknown_namespace", "stamps_a_day_ahead", "latest_stamp_in_a_digest"}
-)

@@ -99,7 +99,6 @@ async def test_bad_request_gets_the_documented_response_and_changes_nothing(
     after = cluster.look_everywhere()
     for name, state in before.items():
         assert (after[name].totals, after[name].keys) == (state.totals, state.keys), name
-        assert after[name].vector.keys() == state.vector.keys()
 
 
 @pytest.mark.parametrize("row", STORED)

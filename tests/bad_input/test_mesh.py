@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import time
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 import pytest
 import trio
@@ -24,7 +24,7 @@ ROWS = [
 ]
 PLAYS = mesh_plays.PLAYS | certificate_plays.PLAYS | join_plays.PLAYS
 SLOW = mesh_plays.SLOW | certificate_plays.SLOW
-CHANGING = mesh_plays.CHANGING | join_plays.CHANGING
+CHANGING = join_plays.CHANGING
 # By how much the memory of a process may grow. This is an estimate: the process needs memory for
 # the bytes that a peer may send ahead, and for the data that the peer requests.
 GROWN_MIB_MAX = 32.0
@@ -121,10 +121,7 @@ async def test_link_of_a_bad_peer_ends_as_documented_and_changes_nothing(
         with trio.fail_after(30):
             await until(cluster.equal_hashes)  # later rows must not see the changes arrive
     else:
-        for name, state in acted.before.items():
-            after = acted.after[name]
-            assert replace(after, vector={}) == replace(state, vector={})
-            assert after.vector.keys() == state.vector.keys()
+        assert acted.after == acted.before
 
 
 async def test_nodes_are_equal_and_linked_and_no_process_has_ended(

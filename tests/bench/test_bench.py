@@ -12,7 +12,8 @@ import pytest
 from scripts.programs.bench import main as bench
 from scripts.programs.bench.bench_report import text_of
 from scripts.programs.bench.effort import Effort
-from scripts.programs.bench.figures import catch_up, failover, propagation, replica, start
+from scripts.programs.bench.figures import catch_up, commit, failover, propagation, replica, start
+from scripts.programs.bench.figures.get_put import Case
 from scripts.programs.bench.write_hops import TO_A_PEER, TO_THE_CLIENT
 from scripts.programs.cluster.state_file import CannotError
 
@@ -55,6 +56,14 @@ def test_start_is_measured_with_all_keys_in_the_store() -> None:
 def test_node_that_restarts_fetches_all_missed_entries() -> None:
     (row,) = catch_up.measure(Effort(repetitions=1, is_quick=True), entries=500).rows
     assert row.cells["entries_per_s"].least > 0
+
+
+@pytest.mark.long
+def test_delayed_put_takes_at_least_one_round_trip() -> None:
+    effort = Effort(seconds=1.0, repetitions=1, is_quick=True)
+    _, _, single, crowd = commit.measure_round_trip(effort, Case("PUT", 4, 4)).rows
+    assert single.cells["round_trips"].least >= 1
+    assert crowd.cells["per_s_ratio"].least > 0
 
 
 def test_move_counts_if_a_third_node_becomes_the_leader(monkeypatch: pytest.MonkeyPatch) -> None:

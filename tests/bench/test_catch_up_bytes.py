@@ -8,13 +8,12 @@ from typing import Any
 import pytest
 
 from kvp2p.core.data.entry import Kind, encode_row
-from kvp2p.ids import Issuer, Stamp, make_version
+from kvp2p.ids import VERSION_ZERO
 from scripts.programs.bench.effort import Effort
 from scripts.programs.bench.figures.catch_up_bytes import (
     BUDGETS,
     VALUE,
     CatchUp,
-    covers,
     entry_bytes,
     measure,
 )
@@ -57,29 +56,19 @@ def test_each_fault_breaks_its_budget(change: dict[str, Any], column: str) -> No
     assert broken_budgets(replace(GOOD, **change)) == [column]
 
 
-def test_vector_covers_a_version_up_to_the_stamp_of_its_issuer() -> None:
-    version = make_version(1, Stamp(0x1234), Issuer(b"issuer-a")).hex()
-    for vector, is_covered in (
-        ({b"issuer-a": 0x1234}, True),
-        ({b"issuer-a": 0x1233}, False),
-        ({b"issuer-b": 9}, False),
-    ):
-        shown = {issuer.hex(): f"{stamp:016x}" for issuer, stamp in vector.items()}
-        assert covers(shown, version) is is_covered
-
-
 def test_entry_takes_the_bytes_of_namespace_key_and_row() -> None:
-    row = encode_row(Kind.VALUE, VALUE, None, 0, make_version(1, Stamp(1), Issuer(b"issuer-a")))
+    row = encode_row(Kind.VALUE, VALUE, None, 0, VERSION_ZERO)
     assert entry_bytes("ä") == 16 + 2 + len(row)
 
 
 @pytest.mark.long
 def test_node_that_was_cut_off_receives_only_what_it_missed() -> None:
     # With this short timeout, nodes give up their links during the cut. So after the cut no bytes
-    # of an old link arrive.
+    # of an old link arrive. The cut is not shorter, because the writes of the second after it come
+    # one by one, each with the head of an entry.
     settings = {"mesh.ping_interval_ms": 200, "mesh.link_timeout_ms": 1_000}
     effort = Effort(repetitions=1, is_quick=True)
-    figure = measure(effort, nodes=3, cut_s=2, settings=settings)
+    figure = measure(effort, nodes=3, cut_s=8, settings=settings)
     cells = {name: spread for row in figure.rows for name, spread in row.cells.items()}
     times = ("caught_up_s", "equal_s")  # these depend on the speed of this machine
     for budget in BUDGETS:

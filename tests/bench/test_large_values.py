@@ -26,7 +26,7 @@ class SlowNode:
 
     async def query(self, what: str) -> bytes:
         assert what == "spans"
-        marks = [["frame", number, "", ""] for number in range(self.marks)]
+        marks = [["entry", number, ""] for number in range(self.marks)]
         self.marks = 0
         self.is_asked.set()
         await trio.sleep(0.05)

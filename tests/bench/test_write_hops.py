@@ -16,13 +16,12 @@ from scripts.programs.bench.write_hops import (
     stored_everywhere_ms,
 )
 
-ISSUER = "aa" * 8
-VERSION = "00000001" + f"{7:016x}" + ISSUER
+EARLIER, VERSION, LATER = (f"00000001{stamp:016x}{'aa' * 8}" for stamp in (6, 7, 9))
 NODE_IDS = {"n1": "01" * 16, "n2": "02" * 16, "n3": "03" * 16}
 # The times at which the hops of the write begin and end. The first hop takes 1 ms, and each further
 # one takes 1 ms more than the one before it.
-SENT, GATEWAY, TAKEN, FORWARDED, FORMED, SYNCED, ANSWERED, REPLIED, ACKED = (
-    at * MS for at in (0, 1, 3, 6, 10, 15, 21, 28, 36)
+SENT, GATEWAY, TAKEN, FORWARDED, FORMED, JUDGED, COMMITTED, SYNCED, ANSWERED, REPLIED, ACKED = (
+    at * MS for at in (0, 1, 3, 6, 10, 15, 21, 28, 36, 45, 55)
 )
 Marks = dict[str, list[tuple[str | int, ...]]]
 
@@ -31,15 +30,16 @@ def marks_of_a_write() -> Marks:
     """Return the marks of one write, among the marks of other writes. A client has sent this write
     to n2 while n1 leads.
     """
-    stamp, earlier, later = (f"{position:016x}" for position in (7, 6, 9))
     return {
         "n1": [
             # A write that n3 has forwarded. It happens to have the same request number.
             ("forward", FORWARDED - MS, NODE_IDS["n3"], 5),
             ("forward", FORWARDED, NODE_IDS["n2"], 5),
-            ("stored", 8 * MS, ISSUER, earlier, 7 * MS),
-            ("stored", SYNCED, ISSUER, stamp, FORMED),
-            ("stored", 90 * MS, ISSUER, later, 80 * MS),
+            ("judged", 7 * MS, EARLIER, 6 * MS),
+            ("stored", 9 * MS, EARLIER, 8 * MS),
+            ("judged", JUDGED, VERSION, FORMED),
+            ("stored", SYNCED, VERSION, COMMITTED),
+            ("stored", 90 * MS, LATER, 80 * MS),
             ("digest", 1, NODE_IDS["n2"], 0),
         ],
         "n2": [
@@ -49,12 +49,11 @@ def marks_of_a_write() -> Marks:
             ("reply", 70 * MS, 9, VERSION),  # the reply to a reader that waited for this version
         ],
         "n3": [
-            ("frame", 9 * MS, ISSUER, earlier),
-            # This frame has several positions. One of them is that of the write.
-            ("frame", SYNCED + 2 * MS, ISSUER, later),
-            ("frame", SYNCED + 30 * MS, ISSUER, stamp),  # a pull brings the write once more
-            ("stored", SYNCED + 5 * MS, ISSUER, later, SYNCED + 3 * MS),
-            ("stored", 16 * MS, "bb" * 8, later, 15 * MS),
+            ("entry", 9 * MS, EARLIER),
+            # This entry has several positions. One of them is that of the write.
+            ("entry", JUDGED + 2 * MS, LATER),
+            ("entry", JUDGED + 30 * MS, VERSION),  # a pull brings the write once more
+            ("stored", JUDGED + 5 * MS, LATER, JUDGED + 3 * MS),
         ],
     }
 
@@ -67,7 +66,7 @@ def hops_of(marks: Marks, *, seen_ns: int) -> dict[str, list[float]]:
 
 def test_hops_add_up_to_the_time_that_the_client_waited() -> None:
     hops = hops_of(marks_of_a_write(), seen_ns=ACKED + 4 * MS)
-    assert [hops[name] for name in TO_THE_CLIENT] == [[float(ms)] for ms in range(1, 9)]
+    assert [hops[name] for name in TO_THE_CLIENT] == [[float(ms)] for ms in range(1, 11)]
     assert sum(hops[name][0] for name in TO_THE_CLIENT) == (ACKED - SENT) / MS
     # The peer stored the write before the client got its acknowledgement. In this case the last hop
     # begins with the acknowledgement.
@@ -76,7 +75,7 @@ def test_hops_add_up_to_the_time_that_the_client_waited() -> None:
 
 def test_read_hop_begins_when_the_peer_has_stored_the_write() -> None:
     marks = marks_of_a_write()
-    marks["n3"][3] = ("stored", ACKED + 10 * MS, ISSUER, f"{9:016x}", SYNCED + 3 * MS)
+    marks["n3"][3] = ("stored", ACKED + 10 * MS, LATER, SYNCED + 3 * MS)
     assert hops_of(marks, seen_ns=ACKED + 11 * MS)[TO_A_PEER[2]] == [1.0]
 
 
@@ -98,7 +97,7 @@ def test_missing_marks_of_a_peer_do_not_affect_the_hops_to_the_client() -> None:
 def test_write_is_stored_everywhere_when_the_last_node_has_it() -> None:
     marks = marks_of_a_write()
     # n2 stored the write together with later ones, so its mark has the last of their positions.
-    marks["n2"].append(("stored", SYNCED + 40 * MS, ISSUER, f"{8:016x}", SYNCED))
+    marks["n2"].append(("stored", SYNCED + 40 * MS, LATER, SYNCED))
     node_marks = {name: NodeMarks(found) for name, found in marks.items()}
     trace = Trace("n2", VERSION, SENT, ACKED)
     assert stored_everywhere_ms([trace], node_marks) == [(SYNCED + 40 * MS - SENT) / MS]
@@ -110,9 +109,7 @@ def test_digest_gaps_are_counted_for_each_pair_of_nodes() -> None:
         ("digest", at * MS, peer, 0)
         for at, peer in ((1, "a"), (2, "b"), (251, "a"), (292, "b"), (501, "a"))
     ]
-    assert digest_gaps_ms(
-        [digests, [("frame", 3 * MS, ISSUER, ""), ("digest", 9 * MS, "a", 0)]]
-    ) == [
+    assert digest_gaps_ms([digests, [("entry", 3 * MS, VERSION), ("digest", 9 * MS, "a", 0)]]) == [
         250.0,
         290.0,
         250.0,

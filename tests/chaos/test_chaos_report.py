@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from kvp2p.ids import Issuer, Stamp, make_version
+from kvp2p.ids import FIRST_EPOCH, VERSION_ZERO, Stamp, make_version
 from kvp2p.sim.history import (
     Ended,
     Expected,
@@ -30,7 +30,7 @@ PLACE = ("0a" * 16, b"shared/001".hex())
 
 
 def version(number: int) -> str:
-    return make_version(1, Stamp(number << 16), Issuer(b"issuer 1")).hex()
+    return make_version(1, Stamp(number << 16), FIRST_EPOCH).hex()
 
 
 def good_history() -> list[Record]:
@@ -64,10 +64,9 @@ def good_history() -> list[Record]:
     ]
     row = StoredRow(*PLACE, version(5), f"{5:024x}", is_tombstone=False)
     for node in ("n1", "n2"):
-        state = StoreState(
-            node, True, (), "", (), "0", "0", (PLACE[0],), (row,), (), (), 1, leads=node == "n1"
-        )
-        records.append(state)
+        log = (FIRST_EPOCH.hex(), version(5), VERSION_ZERO.hex(), version(5))
+        state = StoreState(node, True, *log, "0", "0", (PLACE[0],), (row,), (), clock_ms=1)
+        records.append(replace(state, leads=node == "n1"))
     return records
 
 

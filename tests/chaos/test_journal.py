@@ -23,12 +23,11 @@ def test_acknowledgements_give_the_leaders_log_in_its_order() -> None:
         Ended(8, 3, "refused", "no_leader", (), visible=False, covered=False),
     ]
     issued = issued_positions([*acked(1, version(5)), *refused, *acked(2, version(4))])
-    assert [(one.stamp, one.operation.content) for one in issued] == [
-        (4, "content 2"),
-        (5, "content 1"),
+    assert [(one.version, one.operation.content) for one in issued] == [
+        (version(4), "content 2"),
+        (version(5), "content 1"),
     ]
     assert list(check_positions_issued_once(issued)) == []
-    assert {one.term for one in issued} == {1}
 
 
 def test_version_that_two_writes_got_is_found() -> None:

@@ -14,6 +14,7 @@ from urllib.parse import parse_qs, unquote_to_bytes, urlsplit
 import pytest
 
 from kvp2p.cli.main import main
+from tests.diagnosis.statuses import PLACE
 
 TOKEN = "kv_secret"
 CLOCK = 4_000_000_000  # the time at the fake node, in unix seconds
@@ -43,7 +44,7 @@ class FakeNode:
     page_keys_max: int = 1000
     members: list[dict[str, Any]] = field(default_factory=list)
     leader: dict[str, Any] | None = None
-    journal: list[dict[str, Any]] = field(default_factory=list)
+    journal: list[dict[str, Any]] = field(default_factory=list)  # a step returns one row
     admin_commands: list[tuple[str, Any]] = field(default_factory=list)  # about the leader
     settings: dict[str, Any] = field(
         default_factory=lambda: {
@@ -54,7 +55,7 @@ class FakeNode:
     )
     says: dict[str, Any] = field(default_factory=dict)  # more fields for its status document
     is_status_late: bool = False
-    has_writes_between_answers: bool = False  # then each `status` shows another vector
+    has_writes_between_answers: bool = False  # then each `status` shows another position
     has_other_hash_each_time: bool = False
     tokens: list[dict[str, Any]] = field(
         default_factory=lambda: [
@@ -229,6 +230,18 @@ class Handler(BaseHTTPRequestHandler):
         more = {"cursor": names[limit - 1].decode()} if len(names) > limit else {}
         self.answer(200, {"keys": keys, "list_complete": not more, **more})
 
+    def journal(self, action: list[str], fields: dict[str, str]) -> None:
+        rows = self.node.journal
+        if action == ["forget"]:
+            self.node.journal = [one for one in rows if one["version"] > fields["upto"]]
+            self.answer(204)
+            return
+        after = self.path.partition("?after=")[2]
+        due = [one for one in rows if one["version"] > after]
+        step = {"rows": due[:1], "more": len(due) > 1, "journal_rows": len(rows), "epoch": "e"}
+        upto, last = (due[0]["version"], due[-1]["version"]) if due else ("", "")
+        self.answer(200, {**step, "upto": upto, "last": last})
+
     def admin(self, path: str, body: bytes) -> None:
         match self.command, path.removeprefix("/admin/v1/").split("/"):
             case "POST", ["tokens"]:
@@ -244,8 +257,6 @@ class Handler(BaseHTTPRequestHandler):
                     self.answer(204)
                 else:
                     self.error(404, "token_not_found")
-            case "POST", ["issuers", _, "close"]:
-                self.answer(204)
             case "GET", ["leader"]:
                 self.answer(200, {"term": 1, "leader": self.node.leader})
             case "POST", ["accounts"]:
@@ -255,11 +266,11 @@ class Handler(BaseHTTPRequestHandler):
             case "GET" | "PUT", ["settings"]:
                 self.node.settings |= json.loads(body or b"{}")
                 self.answer(200, self.node.settings)
-            case "POST", ["leader", "move" | "force" as command]:
+            case "POST", ["leader", "move" | "force" | "rejoin" as command]:
                 self.node.admin_commands.append((command, json.loads(body or b"null")))
                 self.answer(204)
-            case "GET", ["leader", "journal"]:
-                self.answer(200, {"writes": self.node.journal})
+            case _, ["leader", "journal", *action]:
+                self.journal(action, json.loads(body or b"{}"))
             case "DELETE", ["members", _]:
                 self.answer(204)
             case "GET", ["status"]:
@@ -268,8 +279,9 @@ class Handler(BaseHTTPRequestHandler):
                     self.close_connection = True
                     return
                 status = {
+                    **PLACE,
                     "leader": True,
-                    "role": "leading",
+                    "role": "leader",
                     "leader_node_id": "1" * 32,
                     "voters": ["1" * 32],
                     "spare_voters": 0,
@@ -287,14 +299,9 @@ class Handler(BaseHTTPRequestHandler):
                 namespaces = [{"keys": len(self.node.values)}]
                 if self.node.has_other_hash_each_time:
                     status["state_hash"] = f"{len(self.node.requests):032x}"
-                position = (
-                    f"{len(self.node.requests):016x}"
-                    if self.node.has_writes_between_answers
-                    else "22" * 8
-                )
-                self.answer(
-                    200, {**status, "vector": {"11" * 8: position}, "namespaces": namespaces}
-                )
+                if self.node.has_writes_between_answers:
+                    status["position"] = f"{1:08x}{len(self.node.requests):016x}{0:016x}"
+                self.answer(200, {**status, "namespaces": namespaces})
             case method, names if (method, *names) in ANSWERS:
                 self.answer(200, ANSWERS[method, *names])
             case _:

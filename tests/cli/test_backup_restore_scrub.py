@@ -10,6 +10,7 @@ import pytest
 
 from kvp2p.cli.standard_streams import Stderr
 from kvp2p.core.data.messages import Member
+from kvp2p.core.transaction.system_state import voters_of
 from kvp2p.ids import SYSTEM_NAMESPACE, NodeId
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.tables import ROWS
@@ -25,7 +26,7 @@ def directory(tmp_path: Path) -> Path:
 
 def is_marked(directory: Path) -> bool:
     with LmdbStore.open(directory / "store", readonly=True) as store, store.read() as reader:
-        return reader.restored
+        return reader.disk not in {voter.disk for voter in voters_of(reader).voter_ids()}
 
 
 @pytest.mark.slow
@@ -126,28 +127,28 @@ def spoil(directory: Path, key: bytes) -> None:
 def test_scrub_of_an_undamaged_store_prints_what_it_read(kvp2p: Run, directory: Path) -> None:
     result = kvp2p("scrub", str(directory))
     assert (result.status, result.out) == (0, b"")
-    assert result.err == "7 rows and 7 log entries: no damage found.\n"
+    assert result.err == "5 rows and 5 log entries: no damage found.\n"
     document = kvp2p(
         "scrub", str(directory), "--consistent", "--mib-per-second", "0", "--json"
     ).document
-    assert document == {"damage": [], "damaged": 0, "rows": 7, "positions": 7, "not_compared": []}
+    assert document == {"damage": [], "damaged": 0, "rows": 5, "positions": 5, "not_compared": []}
 
 
 @pytest.mark.slow
 def test_scrub_names_the_damaged_row_and_exits_with_1(kvp2p: Run, directory: Path) -> None:
-    spoil(directory, b"leader")
+    spoil(directory, b"voters")
     result = kvp2p("scrub", str(directory))
     assert result.status == 1
     assert (
         result.out.decode()
-        == f"row\t{SYSTEM_NAMESPACE.hex()}/leader\ta row does not match its digest\n"
+        == f"row\t{SYSTEM_NAMESPACE.hex()}/voters\ta row does not match its checksum\n"
     )
     assert "damage in 1 place" in result.err
     assert "Restore a backup" in result.err
     asked_for_json = kvp2p("scrub", str(directory), "--json")
     assert asked_for_json.status == 1
     (damage,) = asked_for_json.document["damage"]
-    assert (damage["what"], damage["key"], damage["title"]) == ("row", "leader", "")
+    assert (damage["what"], damage["key"], damage["title"]) == ("row", "voters", "")
 
 
 @pytest.mark.slow

@@ -206,7 +206,7 @@ def test_write_with_a_lost_connection_is_unknown_and_is_sent_once(kvp2p: Run, no
     ):
         result = kvp2p(*command)
         assert result.status == 4, command
-        assert "Read the key before you repeat the write" in result.err
+        assert "check with `kvp2p get --linearizable`" in result.err
     assert len(node.writes()) == 3
 
 
@@ -447,7 +447,7 @@ def test_status_reports_diverged_nodes_and_a_missing_leader(kvp2p: Run, node: No
     assert kvp2p("status").err.splitlines()[1:-1] == [
         "n1 and n2 take no writes: no leader is known.",
         "No node accepts writes. Reads still work.",
-        "Nodes with the same VECTOR have a different H: their data differs. This is a bug.",
+        "Nodes at the same POSITION have a different H: their data differs. This is a bug.",
     ]
 
 
@@ -505,11 +505,11 @@ def test_tables_keep_ids_whole_on_a_narrow_terminal(
         "LAG",
         "SKEW",
         "KEYS",
-        "VECTOR",
+        "POSITION",
         "H",
     ]
     assert (
-        " ".join(row.split()) == "node-1 11111111 leader yes 0/0 1234 ms 3 ms 0 1@22222222 abababab"
+        " ".join(row.split()) == "node-1 11111111 leader yes 0/0 1234 ms 3 ms 0 1:22222222 abababab"
     )
     node.tokens = [
         {
@@ -609,29 +609,10 @@ def test_status_reports_two_nodes_with_one_name(kvp2p: Run, node: Node) -> None:
     assert "2 nodes have the name n1: 11111111, 22222222." in kvp2p("status").err
 
 
-def test_status_shows_which_log_a_future_leader_lacks(kvp2p: Run, node: Node) -> None:
-    node.members = [{"name": "n1", "api_url": node.url, "data_url": node.url, "node_id": "1" * 32}]
-    lack = {"issuer": "ab" * 8, "held": "00" * 8, "wanted": "12" * 8, "from": "2" * 32}
-    node.says = {"leader": False, "role": "catching_up", "lacks": [lack]}
-    result = kvp2p("status")
-    heads, first = (line.split("\t") for line in result.out.decode().splitlines())
-    assert dict(zip(heads, first, strict=True))["ROLE"] == "catching up"
-    for word in ("n1 cannot lead yet", "ab" * 8, "00" * 8, "12" * 8, "2" * 32):
-        assert word in result.err
-
-
 def test_status_shows_why_a_restored_leader_waits(kvp2p: Run, node: Node) -> None:
     node.members = [{"name": "n1", "api_url": node.url, "data_url": node.url, "node_id": "1" * 32}]
-    node.says = {"leader": False, "role": "hearing", "waiting": "waiting for a peer"}
+    node.says = {"leader": False, "role": "follower", "waiting": "waiting for a peer"}
     assert "n1 is to become the leader, but is waiting for a peer." in kvp2p("status").err
-
-
-@pytest.mark.slow
-def test_status_reports_a_node_that_cannot_finish_copying_data(kvp2p: Run, node: Node) -> None:
-    node.members = [{"name": "n1", "api_url": node.url, "data_url": node.url, "node_id": "1" * 32}]
-    assert "is gone" not in kvp2p("status").err
-    node.says = {"waits_for_snapshot": True}
-    assert "replace n1 by a new node." in kvp2p("status").err
 
 
 def test_status_reports_a_problem_of_the_audit_log(kvp2p: Run, node: Node) -> None:
@@ -652,36 +633,6 @@ def test_status_reports_a_full_disk(kvp2p: Run, node: Node) -> None:
     assert "is full" not in kvp2p("status").err
     node.says = {"disk_full": "the store in ./n1 is on a full disk; free some space there"}
     assert "The disk of n1 is full: the store in ./n1" in kvp2p("status").err
-
-
-@pytest.mark.slow
-def test_status_names_the_voter_that_blocks_purging(kvp2p: Run, node: Node) -> None:
-    gone = {
-        "name": "n2",
-        "api_url": "http://127.0.0.1:1",
-        "data_url": "http://127.0.0.1:1",
-        "node_id": "2" * 32,
-    }
-    node.members = [
-        {"name": "n1", "api_url": node.url, "data_url": node.url, "node_id": "1" * 32},
-        gone,
-    ]
-    node.says = {"purge": {"tombstones": 7, "blocked_by": None, "blocked_why": ""}}
-    assert "deleted keys" not in kvp2p("status").err
-    node.says = {
-        "purge": {"tombstones": 7, "blocked_by": "2" * 32, "blocked_why": "it is not reachable"}
-    }
-    problem = "n1 cannot free the space of 7 deleted keys: "
-    reason = "it needs the voter n2, and it is not reachable."
-    assert problem + reason in kvp2p("status").err
-    node.says = {
-        "purge": {
-            "tombstones": 7,
-            "blocked_by": "1" * 32,
-            "blocked_why": "it lacks chunks of large values",
-        }
-    }
-    assert f"{problem}it lacks chunks of large values." in kvp2p("status").err
 
 
 def test_every_command_has_help_with_an_example(kvp2p: Run) -> None:
@@ -724,7 +675,7 @@ def test_every_command_has_help_with_an_example(kvp2p: Run) -> None:
                 "voters",
                 "acknowledge",
                 "journal",
-                "close-log",
+                "rejoin",
             )
         ),
     ]:

@@ -73,9 +73,9 @@ def test_encrypt_exits_with_1_when_values_are_damaged(kvp2p: Run, directory: Pat
     with LmdbStore.open(directory / "store") as store:
         table = store.environment.tables[ROWS]
         with store.environment.handle.begin(db=table, write=True) as transaction:
-            row = transaction.get(SYSTEM_NAMESPACE + b"leader")
+            row = transaction.get(SYSTEM_NAMESPACE + b"voters")
             assert row is not None
-            transaction.put(SYSTEM_NAMESPACE + b"leader", row[:-1] + bytes([row[-1] ^ 1]))
+            transaction.put(SYSTEM_NAMESPACE + b"voters", row[:-1] + bytes([row[-1] ^ 1]))
     done = kvp2p("encrypt", "--dir", "n1")
     assert done.status == 1
     assert "1 damaged value could not be encrypted again" in done.err

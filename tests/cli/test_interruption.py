@@ -70,7 +70,7 @@ def test_interrupted_write_exits_with_4_if_it_was_sent(
     status, out, err = interrupted(node, *arguments)
     assert (status, out) == (4, b"")
     assert "the write may or may not have been applied: interrupted before the answer came" in err
-    assert "Read the key before you repeat the write" in err
+    assert "check with `kvp2p get --linearizable`" in err
 
 
 @pytest.mark.slow

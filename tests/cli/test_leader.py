@@ -1,48 +1,21 @@
-"""`kvp2p leader` and `kvp2p member`, and the advice of `status` to close a log."""
+"""`kvp2p leader` and `kvp2p member`, with a fake node."""
 
 import io
+import json
 from collections.abc import Callable
 from typing import Any
 
 import pytest
 
-from kvp2p.diagnosis.leadership_summary import possible_losses
+from tests.cli.test_lost_output import closed_pipe, descriptor_replaced
 
 Run = Callable[..., Any]
 Node = Any  # the fake node of conftest.py
-LOG = "9c0d11e84b57aa01"
 
 
 class Terminal(io.TextIOWrapper):
     def isatty(self) -> bool:
         return True
-
-
-@pytest.mark.slow
-def test_close_log_always_asks_the_leader(kvp2p: Run, node: Node) -> None:
-    node.leader = {"name": "n2", "node_id": "2" * 32, "api_url": node.url}
-    result = kvp2p(
-        "leader", "close-log", LOG, "--yes", "--url", node.url.replace("127.0.0.1", "localhost")
-    )
-    assert (result.status, result.out, result.err) == (0, b"", "Closed.\n")
-    assert node.writes() == [("POST", f"/admin/v1/issuers/{LOG}/close")]
-    assert kvp2p("leader", "close-log", LOG, "--yes", "--json").document == {"closed": LOG}
-
-
-@pytest.mark.slow
-def test_close_log_needs_a_confirmation(
-    kvp2p: Run, node: Node, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    node.leader = {"name": "n1", "node_id": "1" * 32, "api_url": node.url}
-    result = kvp2p("leader", "close-log", LOG)
-    assert (result.status, "use --yes" in result.err) == (2, True)
-    # `run_command` creates stdin with this class
-    monkeypatch.setattr(io, "TextIOWrapper", Terminal)
-    result = kvp2p("leader", "close-log", LOG, stdin=b"\n")
-    assert (result.status, "nothing was closed" in result.err) == (3, True)
-    assert node.writes() == []
-    assert kvp2p("leader", "close-log", LOG, stdin=b"y\n").status == 0
-    assert len(node.writes()) == 1
 
 
 @pytest.mark.parametrize(
@@ -56,49 +29,14 @@ def test_close_log_needs_a_confirmation(
         ),
     ],
 )
-def test_close_log_fails_without_a_leader(
+def test_move_fails_without_a_leader(
     kvp2p: Run, node: Node, leader: dict[str, str] | None, told: str
 ) -> None:
+    add_members(node)
     node.leader = leader
-    result = kvp2p("leader", "close-log", LOG, "--yes")
+    result = kvp2p("leader", "move", "n2")
     assert (result.status, told in result.err) == (3, True)
     assert node.writes() == []
-
-
-def test_close_log_prints_the_error_of_the_leader(kvp2p: Run, node: Node) -> None:
-    node.leader = {"name": "n1", "node_id": "1" * 32, "api_url": node.url}
-    node.refusal = (400, "bad_request", f"issuer {LOG} is unknown")
-    result = kvp2p("leader", "close-log", LOG, "--yes")
-    assert (result.status, result.err) == (3, f"kvp2p: issuer {LOG} is unknown\n")
-
-
-@pytest.mark.slow
-def test_status_names_the_log_that_blocks_purging_and_the_command_to_close_it(
-    kvp2p: Run, node: Node
-) -> None:
-    gone = {
-        "name": "n2",
-        "api_url": "http://127.0.0.1:1",
-        "data_url": "http://127.0.0.1:1",
-        "node_id": "2" * 32,
-    }
-    node.members = [
-        {"name": "n1", "api_url": node.url, "data_url": node.url, "node_id": "1" * 32},
-        gone,
-    ]
-    log = {"issuer": LOG, "unheard": ["2" * 32]}
-    node.says = {
-        "purge": {"tombstones": 7, "blocked_by": None, "blocked_why": "", "open_logs": [log]}
-    }
-    told = kvp2p("status").err
-    assert f"n1 cannot free the space of 7 deleted keys: the end of the log {LOG}" in told
-    assert "n2 (22222222)" in told
-    assert f"If they are lost for good, run `kvp2p leader close-log {LOG}`" in told
-    log["unheard"] = []
-    assert (
-        f"If no node writes to it any more, run `kvp2p leader close-log {LOG}`"
-        in kvp2p("status").err
-    )
 
 
 def add_members(node: Node) -> None:
@@ -144,7 +82,6 @@ def test_force_says_what_may_be_lost_and_asks(kvp2p: Run, node: Node) -> None:
         "leader": False,
         "takes_writes": False,
         "spare_voters": -1,
-        "purge": {"gc_horizon": "00" * 20},
     }
     result = kvp2p("leader", "force", "n1")  # n2 does not answer with its own id
     assert (result.status, "use --yes" in result.err) == (2, True)
@@ -176,16 +113,58 @@ def test_force_waits_for_an_election_if_most_voters_are_there(
     assert node.admin_commands == []
 
 
-def test_force_names_a_node_that_has_more_writes() -> None:
-    def result(name: str, **vector: str) -> dict[str, Any]:
-        status = {"vector": vector, "purge": {"gc_horizon": "00" * 4 + "03" * 8 + "00" * 8}}
-        return {"name": name, "node_id": name * 16, "status": status}
+def test_force_waits_for_a_node_that_still_fetches(
+    kvp2p: Run, node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    add_members(node)
+    node.says = {"leader": False, "takes_writes": False, "spare_voters": -1}
+    node.refusal = (504, "outcome_unknown", "no answer")
+    monkeypatch.setattr("kvp2p.cli.leader.wait", lambda _: node.says.clear())
+    result = kvp2p("leader", "force", "n1", "--yes")
+    assert (result.status, "n1 leads. It took" in result.err) == (0, True)
 
-    chosen = result("n1", x="05" * 8)
-    results = [chosen, result("n2", x="05" * 8, old="02" * 8), result("n3", x="06" * 8)]
-    assert list(possible_losses(results, chosen)) == [
-        "n3 has writes that n1 lacks. Wait until n1 has them, or force n3 to lead instead."
-    ]
+
+def add_other_epoch(node: Node) -> None:
+    add_members(node)
+    peer = {"node_id": "2" * 32, "epoch": "e" * 16, "has_leader": True, "would_lose_rows": True}
+    node.says = {"other_epochs": [peer]}
+
+
+@pytest.mark.slow
+def test_rejoin_asks_and_waits_until_the_node_has_the_data(
+    kvp2p: Run, node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    add_other_epoch(node)
+    command = ("leader", "rejoin", "n1", "--with", "n2")
+    result = kvp2p(*command)
+    assert (result.status, "They move to the journal of n1." in result.err) == (2, True)
+    monkeypatch.setattr(io, "TextIOWrapper", Terminal)  # `run_command` creates stdin with it
+    assert (kvp2p(*command, stdin=b"\n").status, node.admin_commands) == (3, [])
+    states = [{"bootstrapped": True}, {"epoch": "e" * 16, "bootstrapped": False, "journal_rows": 2}]
+    monkeypatch.setattr("kvp2p.cli.leader.wait", lambda _: node.says.update(states.pop()))
+    monkeypatch.setattr("kvp2p.cli.leader.PROGRESS_SECONDS", 0)
+    result = kvp2p(*command, stdin=b"y\n")
+    assert (result.status, states) == (0, [])
+    assert node.admin_commands == [("rejoin", {"node_id": "2" * 32})]
+    assert "Waiting for n1 to get the data of n2. It has 0 keys, and 2 rows" in result.err
+    assert result.err.endswith("Its journal has 2 rows: see `kvp2p leader journal`.\n")
+
+
+def test_rejoin_stops_waiting_for_a_node_that_makes_no_progress(
+    kvp2p: Run, node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    add_other_epoch(node)
+    monkeypatch.setattr("kvp2p.cli.leader.STALLED_SECONDS", 0)
+    result = kvp2p("leader", "rejoin", "n1", "--with", "n2", "--yes")
+    assert (result.status, "n1 may still finish" in result.err) == (4, True)
+
+
+def test_rejoin_needs_a_linked_node_of_another_epoch(kvp2p: Run, node: Node) -> None:
+    add_members(node)
+    result = kvp2p("leader", "rejoin", "n1", "--with", "n2", "--yes")
+    assert (result.status, "both are in the same epoch" in result.err) == (3, True)
+    assert kvp2p("leader", "rejoin", "n1", "--with", "n1", "--yes").status == 2
+    assert node.admin_commands == []
 
 
 @pytest.mark.slow
@@ -202,24 +181,53 @@ def test_voters_and_acknowledgement_are_shown_and_changed(kvp2p: Run, node: Node
     assert kvp2p("leader", "acknowledge").out == b"majority\n"
     assert kvp2p("leader", "acknowledge", "all").out == b"all\n"
     assert node.settings["acknowledge"] == "all"
-    assert kvp2p("leader", "acknowledge", "most").status == 2
+    assert kvp2p("leader", "acknowledge", "leader").status == 2
+
+
+def fill_journal(node: Node) -> None:
+    add_members(node)
+    node.says = {"journal_rows": 2}
+    one = {"time_ms": 1_000, "namespace": "s", "namespace_id": "0" * 32, "key": "k"}
+    node.journal = [
+        {**one, "version": "1", "deleted": False, "result": "merged", "reason": ""},
+        {**one, "version": "2", "deleted": True, "result": "too_old", "reason": "why"},
+    ]
 
 
 @pytest.mark.slow
-def test_journal_shows_what_became_of_each_write(kvp2p: Run, node: Node) -> None:
-    assert "No such writes" in kvp2p("leader", "journal").err
-    one = {"time_ms": 1_000, "namespace": "s", "namespace_id": "0" * 32, "key": "k", "version": "v"}
-    node.journal = [
-        {**one, "kept": True, "version_now": "v"},
-        {**one, "kept": False, "version_now": "w"},
-        {**one, "kept": False, "version_now": None, "namespace": None},
+def test_journal_lists_all_steps_and_changes_nothing(kvp2p: Run, node: Node) -> None:
+    assert kvp2p("leader", "journal").err == "No journal has rows.\n"
+    fill_journal(node)
+    assert "The journal of n1 has 2 rows" in kvp2p("status").err
+    result = kvp2p("leader", "journal")
+    assert result.out.decode().splitlines()[1:] == [
+        "n1\t1970-01-01 00:00:01Z\ts\tk\tput\tmerged",
+        "n1\t1970-01-01 00:00:01Z\ts\tk\tdelete\ttoo old: why",
     ]
-    lines = kvp2p("leader", "journal").out.decode().splitlines()
-    assert lines[1] == "1970-01-01 00:00:01Z\ts\tk\tv\tkept"
-    assert [line.split("\t")[-1] for line in lines[2:]] == [
-        "lost: replaced by w",
-        "lost: the key was removed",
-    ]
+    assert "The journal of n2 is unknown" in result.err
+    assert "2 rows: 1 merged, 1 too old." in result.err
+    assert node.writes() == []
+
+
+@pytest.mark.slow
+def test_merged_rows_leave_the_journal_only_after_they_were_printed(kvp2p: Run, node: Node) -> None:
+    fill_journal(node)
+    assert kvp2p("leader", "journal", "--merge").status == 2
+    with descriptor_replaced(1, closed_pipe()):
+        assert kvp2p("leader", "journal", "n1", "--merge", "--yes").status == 5
+    assert len(node.journal) == 2
+    result = kvp2p("leader", "journal", "--merge", "--yes", "--json")
+    assert [json.loads(line)["version"] for line in result.out.splitlines()] == ["1", "2"]
+    assert node.journal == []
+
+
+@pytest.mark.slow
+def test_journal_is_discarded_after_a_confirmation(kvp2p: Run, node: Node) -> None:
+    fill_journal(node)
+    for wrong in (("--discard",), ("--discard", "--merge", "--yes"), ("--include-old",)):
+        assert kvp2p("leader", "journal", *wrong).status == 2
+    assert kvp2p("leader", "journal", "--discard", "--yes", "--json").document == {"discarded": 2}
+    assert node.journal == []
 
 
 @pytest.mark.slow
@@ -229,7 +237,7 @@ def test_members_are_listed_and_removed(kvp2p: Run, node: Node) -> None:
     lines = kvp2p("member", "list").out.decode().splitlines()
     assert lines[1:] == [
         f"n1\t{'1' * 32}\t{node.url}\tleader\tyes",
-        f"n2\t{'2' * 32}\t{node.url}\treplica\tno",
+        f"n2\t{'2' * 32}\t{node.url}\tnon-voter\tno",
     ]
     result = kvp2p("member", "remove", "n2")
     assert (result.status, "use --yes" in result.err) == (2, True)

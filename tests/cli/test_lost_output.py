@@ -78,7 +78,6 @@ def test_only_reading_commands_may_lose_output_without_a_message() -> None:
         *("serve", "config", "scrub", "get", "list", "export", "status"),
         *(f"{group} list" for group in groups),
         *("watch", "history", "token url", "deploy"),
-        "leader journal",
         "cluster ca",
     }
 

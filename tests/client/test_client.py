@@ -94,6 +94,17 @@ async def test_every_write_says_when_it_is_to_be_acknowledged() -> None:
     assert [one.headers.get(b"kv-acknowledge") for one in seen] == [b"all", b"all", None]
 
 
+async def test_linearizable_reads_send_their_header() -> None:
+    seen: list[Seen] = []
+    said = [answer(200, b'{"keys":[],"list_complete":true}', HAS_VERSION)] * 3
+    async with fake_server(saying(*said, seen=seen)) as url, open_client(url) as client:
+        await client.get("n", "k", linearizable=True)
+        await client.list_keys("n", linearizable=True)
+        await client.list_keys("n")
+    wanted = [b"linearizable", b"linearizable", None]
+    assert [one.headers.get(b"kv-consistency") for one in seen] == wanted
+
+
 async def test_conditions_metadata_and_expiry_are_sent_as_headers() -> None:
     seen: list[Seen] = []
     said = [answer(200, b"{}", HAS_VERSION)] * 4

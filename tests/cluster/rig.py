@@ -22,7 +22,7 @@ from typing import Any, NamedTuple, ParamSpec, TypeVar
 import trio
 
 from kvp2p import Replica
-from kvp2p.client import Client, ClientConfig, Namespace, open_client
+from kvp2p.client import Acked, Client, ClientConfig, Namespace, open_client
 from kvp2p.core.data.entry import ChunkId
 from kvp2p.core.data.operations import Operation, Outcome
 from kvp2p.limits import WRITE_DEADLINE_MS
@@ -300,3 +300,18 @@ async def until_equal(cluster: Cluster) -> list[dict[str, Any]]:
 
     await until(is_so)
     return statuses
+
+
+async def value_of(client: Client, namespace: str, key: str) -> bytes | None:
+    found = await client.get(namespace, key)
+    return None if found is None else found.value
+
+
+async def until_acked(client: Client, namespace: str, key: str, value: bytes) -> str:
+    """Repeat a write until it is acknowledged, and return its version."""
+    with trio.fail_after(SECONDS_MAX):
+        while True:
+            outcome = await client.put(namespace, key, value)
+            if isinstance(outcome, Acked):
+                return outcome.version
+            await trio.sleep(0.05)

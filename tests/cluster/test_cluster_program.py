@@ -31,7 +31,7 @@ STATUS_FIELDS = NODE_FIELDS | {
     "ready",
     "lag_ms",
     "state_hash",
-    "vector",
+    "position",
     "pending_values",
     "pids",
 }
@@ -122,7 +122,7 @@ def test_status_describes_each_node(cluster: Cluster) -> None:
         assert node["alive"] is node["ready"] is True
         assert isinstance(node["lag_ms"], int | float)
         assert len(bytes.fromhex(node["state_hash"])) == 16
-        assert {(len(issuer), len(stamp)) for issuer, stamp in node["vector"].items()} == {(16, 16)}
+        assert len(node["position"]) == 40
         assert node["pids"]["supervisor"] == node["pid"]
         assert all(
             read_process(pid)
@@ -177,7 +177,7 @@ def test_kill_ends_all_processes_of_a_node_and_restart_keeps_its_ports(cluster: 
     assert cluster.run("kill", "n2").stdout == "n2 did not run\n"
     dead = cluster.nodes()["n2"]
     assert (dead["alive"], dead["ready"], dead["leader"]) == (False, False, False)
-    assert {dead[name] for name in ("pid", "lag_ms", "state_hash", "vector", "pids")} == {None}
+    assert {dead[name] for name in ("pid", "lag_ms", "state_hash", "position", "pids")} == {None}
     with pytest.raises(CannotError, match=r"n2 has ended; its log says\n"):
         wait_until_ready(cluster.state.nodes, {}, seconds=5)
     cluster.run("restart", "n2")
@@ -211,7 +211,7 @@ def test_stopped_node_is_alive_and_not_ready_until_it_continues(cluster: Cluster
         assert all(process.is_stopped for process in group_members(pid, cluster.directory / "n2"))
     stopped = cluster.nodes()["n2"]
     assert (stopped["alive"], stopped["ready"], stopped["pid"]) == (True, False, pid)
-    assert {stopped[name] for name in ("lag_ms", "state_hash", "vector", "pids")} == {None}
+    assert {stopped[name] for name in ("lag_ms", "state_hash", "position", "pids")} == {None}
     cluster.run("kill", "n2", "--signal", "CONT")
     assert not any(process.is_stopped for process in group_members(pid, cluster.directory / "n2"))
     assert wait_for_node(cluster, "n2")["pid"] == pid
@@ -398,7 +398,7 @@ def test_start_stops_the_nodes_that_it_started_when_one_fails() -> None:
 
 
 def test_nodes_are_equal_only_if_one_answers_and_all_have_the_same_data() -> None:
-    status = {"ready": True, "pending_values": 0, "state_hash": "1a", "vector": {}}
+    status = {"ready": True, "pending_values": 0, "state_hash": "1a", "position": "01"}
     assert are_equal([status, dict(status)])
     assert not are_equal([])
     assert not are_equal([status, {**status, "state_hash": "2b"}])

@@ -24,7 +24,16 @@ from scripts.programs.cluster.ports import choose_ports
 from scripts.programs.cluster.proxy_process import end_proxy
 from scripts.programs.cluster.start_nodes import add_node, launch
 from scripts.programs.cluster.state_file import CannotError, Node, State, write_state
-from tests.cluster.rig import SECONDS_MAX, Cluster, clients_of, in_thread, until, until_equal
+from tests.cluster.rig import (
+    SECONDS_MAX,
+    Cluster,
+    clients_of,
+    in_thread,
+    until,
+    until_acked,
+    until_equal,
+    value_of,
+)
 
 HOUR_MS = 3_600_000
 # The addresses depend on which node has dialled the other.
@@ -53,21 +62,6 @@ async def clients(cluster: Cluster, namespace: str) -> AsyncIterator[dict[str, C
     await until_equal(cluster)
     async with clients_of(cluster, namespace) as opened:
         yield opened
-
-
-async def value_of(client: Client, namespace: str, key: str) -> bytes | None:
-    found = await client.get(namespace, key)
-    return None if found is None else found.value
-
-
-async def until_acked(client: Client, namespace: str, key: str, value: bytes) -> str:
-    """Repeat a write until it is acknowledged, and return its version."""
-    with trio.fail_after(SECONDS_MAX):
-        while True:
-            outcome = await client.put(namespace, key, value)
-            if isinstance(outcome, Acked):
-                return outcome.version
-            await trio.sleep(0.05)
 
 
 @pytest.mark.slow
@@ -183,7 +177,7 @@ async def test_delayed_link_delays_writes_and_a_reset_link_is_replaced(cluster: 
         assert isinstance(await nodes["n2"].put("slow", "key", b""), Acked)
         assert trio.current_time() - began > 0.235
         await in_thread(cluster.heal)
-        vector = (await until_equal(cluster))[0]["vector"]
+        position = (await until_equal(cluster))[0]["position"]
         log = cluster.node("n2").log
         before = log.read_text().count("link_down")
         await in_thread(cluster.run, "link", "n1", "n2", "--reset", "--both")
@@ -191,7 +185,7 @@ async def test_delayed_link_delays_writes_and_a_reset_link_is_replaced(cluster: 
             while log.read_text().count("link_down") == before:  # noqa: ASYNC110
                 await trio.sleep(0.02)
         await until_acked(nodes["n2"], "slow", "key", b"after")
-        assert (await until_equal(cluster))[0]["vector"] != vector
+        assert (await until_equal(cluster))[0]["position"] > position
 
 
 @pytest.mark.long

@@ -1,6 +1,6 @@
 """Expiry, purges and log trimming on three real nodes. In one test, two of them have wrong clocks.
 
-The first node is the only voter, because purges wait for voters that are away.
+The first node is the only voter, so it stays the leader.
 
 Nodes remove only data that is old enough. Instead of waiting, the tests set the leader's clock
 forward.
@@ -36,7 +36,7 @@ from tests.cluster.rig import (
 TTL_S = 60
 HOUR_MS = 3_600_000
 PURGE_AFTER_MS = 100_000
-LONG_MS = 120_000  # longer than PURGE_AFTER_MS and TTL_S
+LONG_MS = 180_000  # longer than PURGE_AFTER_MS and TTL_S together
 # How late a node may hide an expired value. It learns the leader's clock from digests, which arrive
 # late on a busy machine.
 HIDDEN_LATE_S_MAX = 10.0
@@ -147,8 +147,7 @@ async def test_node_that_missed_a_purge_and_a_log_trim_brings_no_deleted_key_bac
             await until(partial(has_only, cluster, name, "away", left))
         # The log is trimmed, but not empty: it keeps the new Purge.
         await until(lambda: cluster.status_of("n1")["purge"]["log_positions"] < 5)
-        purge = cluster.status_of("n1")["purge"]
-        assert (purge["tombstones"], purge["blocked_by"]) == (0, None)
+        assert tombstones(cluster) == 0
         assert len(cluster.stored("n3", "away").keys) == 40, "n3 was down"
         await in_thread(cluster.restart, "n3")
         await assert_shows_only(cluster, nodes, "away", left)
@@ -179,35 +178,23 @@ async def test_node_that_was_down_for_a_moment_pulls_only_the_log_that_it_missed
 
 
 @pytest.mark.long
-async def test_voter_that_is_down_blocks_purges_and_status_names_it(
+async def test_voter_that_is_down_delays_no_purge_and_brings_no_deleted_key_back(
     cluster: Cluster,
 ) -> None:
     async with clients(cluster, "voters") as nodes:
-        lost = cluster.status_of("n3")["node_id"]
         await in_thread(cluster.choose_voters, *NODES)
         try:
             await put_all(nodes["n2"], "voters", [*names("stays", 3), *names("goes", 7)])
             await until_equal(cluster)
             await in_thread(cluster.kill, "n3")
-            before = tombstones(cluster)
             await delete_all(nodes["n2"], "voters", names("goes", 7))
-            purges = cluster.metric("n1", "kvp2p_node_purges_total")
             await advance(cluster, LONG_MS)
-            await until(lambda: cluster.status_of("n1")["purge"]["blocked_by"] == lost)
-            await trio.sleep(0.6)  # in this time the leader would purge three times if it could
-            purge = cluster.status_of("n1")["purge"]
-            assert (purge["tombstones"], purge["blocked_why"]) == (
-                before + 7,
-                "it is not reachable",
-            )
-            assert cluster.metric("n1", "kvp2p_node_purges_total") == purges
-            assert cluster.metric("n1", "kvp2p_node_purge_blocked") == 1
-            assert len(cluster.stored("n2", "voters").keys) == 10
+            for name in ("n1", "n2"):
+                await until(partial(has_only, cluster, name, "voters", names("stays", 3)))
+            assert len(cluster.stored("n3", "voters").keys) == 10
             await in_thread(cluster.restart, "n3")
             for name in NODES:
                 await until(partial(has_only, cluster, name, "voters", names("stays", 3)))
-            # The leader learns from the next digest of n3 that n3 no longer blocks purges.
-            await until(lambda: cluster.status_of("n1")["purge"]["blocked_by"] is None)
         finally:
             await in_thread(cluster.choose_voters, "n1")
 
@@ -341,8 +328,10 @@ async def test_gateway_that_starts_while_its_node_is_stopped_still_hides_expired
         await until_equal(cluster)
         offset_ms = await advance(cluster, 1_000 * (TTL_S + 3))
         # Wait until n2 has stored the new offset of the leader's clock. While the node process is
-        # stopped, a new gateway can read the offset only from the store.
-        await until(lambda: cluster.stored("n2", "stuck").clock_offset_ms > offset_ms - 1_000)
+        # stopped, a new gateway can read the offset only from the store. An earlier test may have
+        # left a much greater offset there.
+        near = range(offset_ms - 1_000, offset_ms + 10_000)
+        await until(lambda: cluster.stored("n2", "stuck").clock_offset_ms in near)
         pids = cluster.pids("n2")
         os.kill(pids["node"], signal.SIGSTOP)
         try:

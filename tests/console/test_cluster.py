@@ -46,34 +46,42 @@ def test_operator_moves_the_leadership_and_changes_settings(
 ) -> None:
     cluster.let_lead("n1")
     sign_in(page, node.api_url, node.token, "members")
-    for name in ("n2", "n3"):  # n1 sends the second order on to n2
+    for name in ("n2", "n3"):  # n1 sends the second command on to n2
         button(page, f"Make leader {name}").click()
         confirm(page, "Move")
         expect(row_with(page, name).get_by_text("leader", exact=True)).to_be_visible()
         assert cluster.status_of(name)["leader"]
     button(page, "Change settings").click()
     page.get_by_label("Replace after").fill("600")
-    page.get_by_role("radio", name=re.compile(r"^leader")).check()
+    page.get_by_role("radio", name=re.compile(r"^all")).check()
     confirm(page, "Save")
     expect(page.get_by_text("gone for 600 s")).to_be_visible()
-    settings = {"acknowledge": "leader", "voters": 3, "replace_after_s": 600}
+    settings = {"acknowledge": "all", "voters": 3, "replace_after_s": 600}
     assert node.admin("GET", "settings") == settings
+    node.admin("PUT", "settings", {"acknowledge": "majority"})
     button(page, "Journal").click()
-    expect(dialog(page)).to_contain_text("No such writes")
+    expect(dialog(page)).to_contain_text("No journal has rows.")
 
 
-def test_open_log_is_closed_at_the_leader(page: Page, node: Node, cluster: Cluster) -> None:
-    """The open log is invented, so the leader refuses. tests/cluster has real open logs."""
-    cluster.let_lead("n3")
-    issuer, leader = "ab" * 8, cluster.status_of("n3")["node_id"]
+def test_node_of_another_epoch_rejoins_and_shows_its_journal(page: Page, node: Node) -> None:
+    """The epoch and the journal are invented. tests/cli has real ones."""
     document = node.admin("GET", "cluster")
-    document["members"][2]["status"]["purge"]["open_logs"] = [{"issuer": issuer}]
+    _, peer, left = document["members"]
+    other = {"node_id": peer["node_id"], "has_leader": True, "would_lose_rows": True}
+    left["status"] |= {"other_epochs": [other], "journal_rows": 1}
     page.route("**/admin/v1/cluster", lambda route: route.fulfill(json=document))
     sign_in(page, node.api_url, node.token, "members")
-    button(page, f"Close the log {issuer}").click()
-    with page.expect_request(f"**/admin/v1/nodes/{leader}/issuers/{issuer}/close"):
-        button(dialog(page), "Close the log").click()
-    expect(dialog(page).get_by_role("alert")).to_contain_text(issuer)
+    button(page, "Rejoin n3").click()
+    expect(dialog(page)).to_contain_text("It has writes that n2 lacks.")
+    with page.expect_response(f"**/admin/v1/nodes/{left['node_id']}/leader/rejoin") as answer:
+        confirm(page, "Rejoin")
+    assert answer.value.status == 204
+
+    row = {"time_ms": 1, "namespace": "s", "key": "k", "result": "too_old", "reason": "why"}
+    step = node.admin("GET", f"nodes/{left['node_id']}/leader/journal") | {"rows": [row]}
+    page.route("**/leader/journal", lambda route: route.fulfill(json=step))
+    button(page, "Journal").click()
+    expect(dialog(page)).to_contain_text("too old: why")
 
 
 def test_join_token_admits_a_machine_that_can_be_removed_again(

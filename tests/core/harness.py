@@ -2,15 +2,16 @@
 
 A test reads like a script: `cluster.link("a", "b")`, `a.write(put(b"k", b"v"))`,
 `cluster.settle()`. The test can also play a peer that is not in the cluster: `a.receive("z",
-message)` delivers a message from z, and `a.sent_to("z", Frame)` returns the frames that a has sent
-to z.
+message)` delivers a message from z, and `a.sent_to("z", Pull)` returns the pulls that a has sent to
+z.
 """
 
 from __future__ import annotations
 
 from collections import deque
+from itertools import combinations
 from random import Random
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from kvp2p.core.data.entry import (
     STATE_HASH_MASK,
@@ -25,17 +26,14 @@ from kvp2p.core.data.entry import (
     row_chunks,
     row_state_hash,
 )
+from kvp2p.core.data.log_entry import LogEntry, RowKey
 from kvp2p.core.data.messages import (
     Ack,
     ChunkPull,
-    Designation,
     Digest,
-    ElectionState,
-    Frame,
     Member,
     Message,
     Pull,
-    RowKey,
     SnapshotPart,
     SnapshotRequest,
 )
@@ -44,23 +42,23 @@ from kvp2p.core.data.system_rows import (
     SETTINGS_KEY,
     VOTERS_KEY,
     ClusterSettings,
-    IssuerRow,
     encode_removed,
     encode_settings,
     encode_voters,
     removed_key,
 )
-from kvp2p.core.data.vector import EMPTY_VECTOR, VersionVector
 from kvp2p.core.data.voters import VoterId
 from kvp2p.core.machine.events import (
     Await,
-    CloseIssuer,
     Connect,
     Disconnect,
     Effect,
     EndUpload,
     Event,
     ForceLeader,
+    ForgetJournal,
+    Judge,
+    Judged,
     MoveLeader,
     Notice,
     PeerDown,
@@ -69,6 +67,7 @@ from kvp2p.core.machine.events import (
     Persisted,
     PersistFailed,
     Received,
+    Rejoin,
     Reply,
     Send,
     Serve,
@@ -81,23 +80,29 @@ from kvp2p.core.machine.events import (
 )
 from kvp2p.core.machine.replica import ReplicaMachine
 from kvp2p.core.machine.settings import ReplicaSettings
-from kvp2p.core.transaction.apply import apply_batch, state_hash_seed, summarize
+from kvp2p.core.transaction.apply import apply_batch, summarize, write_alone
 from kvp2p.core.transaction.batches import Batch, BatchResult
 from kvp2p.core.transaction.chunk_rows import shown_row
+from kvp2p.core.transaction.judge import judge
+from kvp2p.core.transaction.row_join import state_hash_seed
 from kvp2p.core.transaction.serve import next_snapshot_request, serve
 from kvp2p.core.transaction.store_port import Identity
-from kvp2p.core.transaction.system_state import is_namespace_deleted, issuers_of
+from kvp2p.core.transaction.system_state import is_namespace_deleted
 from kvp2p.ids import (
+    FIRST_DISK,
+    FIRST_EPOCH,
     SYSTEM_NAMESPACE,
+    VERSION_ZERO,
     AccountId,
     ClusterId,
-    Issuer,
+    EpochId,
     NamespaceId,
     NodeId,
     Now,
     Stamp,
     Version,
     make_version,
+    version_term,
 )
 from kvp2p.store.memory_store import MemoryStore
 
@@ -117,10 +122,6 @@ AnyMessage = TypeVar("AnyMessage")
 
 def node_id(name: str) -> NodeId:
     return NodeId(name.encode()[:1] * 16)
-
-
-def issuer_of(name: str) -> Issuer:
-    return Issuer(name.encode()[:1] * 8)
 
 
 def member(name: str, incarnation: int = 1) -> Member:
@@ -146,48 +147,54 @@ def large_put(key: bytes, value: bytes, namespace: NamespaceId = SPACE) -> Put:
     return Put(namespace, key, chunk_list(value), is_chunked=True)
 
 
-def chunked_row(stamp: int, value: bytes, issuer: str = "x", term: int = 1) -> bytes:
-    return encode_row(Kind.CHUNKED, chunk_list(value), None, 0, version(stamp, issuer, term))
+def version(stamp: int, term: int = 1, epoch: EpochId = FIRST_EPOCH) -> Version:
+    """Return a version. The stamp 0 is the position of an empty log."""
+    return make_version(term, Stamp(stamp), epoch) if stamp else VERSION_ZERO
 
 
-def frame_with(
-    after: int,
+def value_row(stamp: int, value: bytes = b"value", term: int = 1) -> bytes:
+    return encode_row(Kind.VALUE, value, None, 0, version(stamp, term))
+
+
+def tombstone_row(stamp: int, term: int = 1) -> bytes:
+    return encode_row(Kind.TOMBSTONE, b"", None, 0, version(stamp, term))
+
+
+def chunked_row(stamp: int, value: bytes, term: int = 1) -> bytes:
+    return encode_row(Kind.CHUNKED, chunk_list(value), None, 0, version(stamp, term))
+
+
+def _position(after: int | Version, term: int) -> Version:
+    return version(after, term) if isinstance(after, int) else after
+
+
+def entry_with(
+    after: int | Version,
     *stamps: int,
     key: bytes,
     row: bytes,
-    issuer: str = "x",
     term: int = 1,
     namespace: NamespaceId = SPACE,
-) -> Frame:
-    """Return a frame in which all positions have the same row."""
+) -> LogEntry:
+    """Return an entry in which all positions have the same row."""
     positions = tuple((Stamp(stamp), 0) for stamp in stamps)
     rows = ((namespace, key, row),)
-    return Frame(term, issuer_of(issuer), Stamp(after), Stamp(stamps[-1]), positions, rows)
+    return LogEntry(_position(after, term), version(stamps[-1], term), positions, rows)
 
 
-def version(stamp: int, issuer: str = "x", term: int = 1) -> Version:
-    return make_version(term, Stamp(stamp), issuer_of(issuer))
-
-
-def value_row(stamp: int, value: bytes = b"value", issuer: str = "x", term: int = 1) -> bytes:
-    return encode_row(Kind.VALUE, value, None, 0, version(stamp, issuer, term))
-
-
-def tombstone_row(stamp: int, issuer: str = "x", term: int = 1) -> bytes:
-    return encode_row(Kind.TOMBSTONE, b"", None, 0, version(stamp, issuer, term))
-
-
-def vector(**stamps: int) -> VersionVector:
-    return VersionVector(version(stamp, name) for name, stamp in stamps.items())
-
-
-def frame_of(after: int, *stamps: int, issuer: str = "x", key: bytes = b"key%d") -> Frame:
-    """Return a frame in which every position has its own key."""
-    rows = tuple(
-        (SYSTEM_NAMESPACE, key % stamp, value_row(stamp, issuer=issuer)) for stamp in stamps
-    )
+def log_entry(
+    after: int | Version,
+    *stamps: int,
+    term: int = 1,
+    key: bytes = b"key%d",
+    namespace: NamespaceId = SYSTEM_NAMESPACE,
+) -> LogEntry:
+    """Return an entry in which every position has its own key. `after` is a stamp of the same term,
+    or a position.
+    """
+    rows = tuple((namespace, key % stamp, value_row(stamp, term=term)) for stamp in stamps)
     positions = tuple((Stamp(stamp), index) for index, stamp in enumerate(stamps))
-    return Frame(1, issuer_of(issuer), Stamp(after), Stamp(stamps[-1]), positions, rows)
+    return LogEntry(_position(after, term), version(stamps[-1], term), positions, rows)
 
 
 def snapshot_part(
@@ -196,44 +203,33 @@ def snapshot_part(
     after: bytes | None = None,
     *,
     last: bool = False,
-    has: VersionVector = EMPTY_VECTOR,
+    position: Version = VERSION_ZERO,
 ) -> SnapshotPart:
     """Return a part of a snapshot with one row. Without a `key`, the part is empty."""
     rows = () if key is None else ((SYSTEM_NAMESPACE, key, value_row(1)),)
     row_after: RowKey | None = None if after is None else (SYSTEM_NAMESPACE, after)
-    return SnapshotPart(
-        snapshot, row_after, None if last or key is None else (SYSTEM_NAMESPACE, key), rows, has
-    )
+    upto = None if last or key is None else (SYSTEM_NAMESPACE, key)
+    return SnapshotPart(snapshot, row_after, upto, rows, position)
 
 
 def digest_of(
-    has: VersionVector = EMPTY_VECTOR,
-    *,
-    state_hash: int = 0,
-    comparable: bool = True,
-    log_start: VersionVector = EMPTY_VECTOR,
-    designation: Designation | None = None,
-    leads: Issuer | None = None,
-    bootstrapped: bool = True,
-    wall_ms: int = EPOCH_MS,
-    clock_ms: int = 0,
-    visible: VersionVector | None = None,
-    election: ElectionState | None = None,
+    position: int | Version = VERSION_ZERO, *, state_hash: int = 0, leader: str = "", **fields: Any
 ) -> Digest:
-    """Return a digest. By default, its sender follows `designation` and takes writes."""
-    return Digest(
-        vector=has,
-        state_hash=state_hash.to_bytes(16, "big"),
-        comparable=comparable,
-        log_start=log_start,
-        designation=designation,
-        leads=leads,
-        bootstrapped=bootstrapped,
-        wall_ms=wall_ms,
-        clock_ms=clock_ms,
-        visible=visible,
-        election=election or ElectionState(promise=designation, serves=True),
-    )
+    """Return a digest at a position, or at a stamp of the term 1. `fields` are those of `Digest`.
+
+    With a `leader`, the term is at least 1, and the digest says that its sender takes writes.
+    """
+    at = _position(position, 1)
+    defaults: dict[str, Any] = {
+        "position": at,
+        "last": at,
+        "state_hash": state_hash.to_bytes(16, "big"),
+        "term": max(version_term(at), bool(leader) + 0),
+        "leader": node_id(leader) if leader else None,
+        "serves": bool(leader),
+        "wall_ms": EPOCH_MS,
+    }
+    return Digest(**(defaults | fields))
 
 
 def put_voters(*names: str) -> Put:
@@ -256,22 +252,22 @@ def fix_voters(*names: str) -> tuple[Put, Put]:
     return settings, put_voters(*names)
 
 
-def designated(name: str, term: int = 1, first_issuer: str = "d") -> Designation:
-    return Designation(term, issuer_of(first_issuer), node_id(name))
-
-
 def acked(stamp: int) -> Outcome:
     return Outcome(Ending.ACKED, version=version(stamp))
 
 
-def new_store(
-    name: str = "a", *, bootstrapped: bool = True, designation: Designation | None = None
-) -> MemoryStore:
-    return MemoryStore(
-        Identity(CLUSTER, ACCOUNT, node_id(name), name),
-        bootstrapped=bootstrapped,
-        designation=designation,
-    )
+def new_store(name: str = "a", *, bootstrapped: bool = True, leads: bool = False) -> MemoryStore:
+    """Return an empty store. With `leads`, it has one row: its node is the only voter."""
+    store = MemoryStore(Identity(CLUSTER, ACCOUNT, node_id(name), name), bootstrapped=bootstrapped)
+    if leads:
+        write(store, put_voters(name))
+    return store
+
+
+def write(store: MemoryStore, *operations: Operation, clock_ms: int = EPOCH_MS) -> Outcome:
+    """Judge and apply one write, in a store that no node runs with."""
+    with store.write() as txn:
+        return write_alone(txn, operations, clock_ms)
 
 
 def answer(store: MemoryStore, request: Pull | SnapshotRequest | ChunkPull) -> list[Message]:
@@ -327,7 +323,7 @@ def chunks_in(store: MemoryStore) -> list[ChunkId]:
         rows = [row for _, _, row in txn.all_rows()] + [
             shown for shown in pending.values() if shown
         ]
-        for row in rows:
+        for row in rows + [row for _, _, row in txn.journal_rows()]:
             for chunk in row_chunks(row):
                 listed[chunk] = listed.get(chunk, 0) + 1
         stored = []
@@ -340,11 +336,6 @@ def chunks_in(store: MemoryStore) -> list[ChunkId]:
                 stored.append(chunk)
         assert listed == {}
     return stored
-
-
-def issuer_rows(store: MemoryStore) -> dict[Issuer, IssuerRow]:
-    with store.read() as txn:
-        return {row.issuer: row for row in issuers_of(txn)}
 
 
 def recounted_hash(store: MemoryStore) -> int:
@@ -365,6 +356,8 @@ class Node:
         self.store = store
         self.settings = settings
         self.is_disk_held = False
+        self.is_disk_full = False  # only batches that may use the reserve succeed
+        self.is_judge_held = False
         self.is_paused = False
         self.inbox: list[Event] = []  # events that wait until a paused node goes on
         self.next_request = 1
@@ -374,6 +367,7 @@ class Node:
     def make_space(self) -> None:
         """Create the namespace SPACE, which large values need. This node must be the leader."""
         request = self.write(CreateNamespace(SPACE, ACCOUNT, "space"))
+        self.cluster.settle()
         assert self.replies[request].created
 
     def start(self, seeds: tuple[str, ...] = (), me: Member | None = None) -> None:
@@ -386,6 +380,7 @@ class Node:
         self.served: list[Serve] = []
         self.timers: dict[int, int] = {}
         self.disk: deque[Persist] = deque()
+        self.groups: deque[Judge] = deque()  # groups that wait to be judged
         with self.store.read() as txn:
             summary = summarize(txn)
         self.handle(Start(summary, me or member(self.name), seeds))
@@ -407,6 +402,15 @@ class Node:
             self._perform(effect)
         while self.disk and not self.is_disk_held:
             self.finish()
+        while self.groups and not self.is_judge_held:
+            self.judge()
+
+    def judge(self) -> None:
+        """Judge the first waiting group."""
+        group = self.groups.popleft().group
+        with self.store.read() as txn:
+            judgement = judge(txn, group)
+        self.handle(Judged(group, judgement))
 
     def pause(self) -> None:
         """Stop the process without ending it, as a debugger or an overloaded host does."""
@@ -437,6 +441,8 @@ class Node:
                 self.timers[token] = at_ns
             case Persist():
                 self.disk.append(effect)
+            case Judge():
+                self.groups.append(effect)
             case Reply(request=request, outcome=outcome):
                 assert request not in self.replies, "a request gets one reply"
                 self.replies[request] = outcome
@@ -448,13 +454,19 @@ class Node:
                 self.notices.append(kind)
             case Disconnect(peer=peer, reason=reason):
                 self.disconnects.append((peer, reason))
+                self.cluster.closing.append((self.id, peer))
 
     # --- the disk
 
     def finish(self) -> None:
         """Apply the first waiting batch."""
+        if self.is_disk_full and not self.disk[0].batch.may_use_reserve:
+            self.fail()
+            return
         persist = self.disk.popleft()
-        self.handle(Persisted(persist.ticket, apply(self.store, persist.batch)))
+        with self.store.write() as txn:
+            result = apply_batch(txn, persist.batch, is_full=self.is_disk_full)
+        self.handle(Persisted(persist.ticket, result))
 
     def fail(self) -> None:
         """Let the first waiting batch fail because of a full disk."""
@@ -517,10 +529,24 @@ class Node:
         self.handle(MoveLeader(request, node_id(successor)))
         return request
 
-    def close_issuer(self, issuer: Issuer) -> int:
+    def rejoin(self, peer: str) -> int:
         request, self.next_request = self.next_request, self.next_request + 1
-        self.handle(CloseIssuer(request, issuer))
+        self.handle(Rejoin(request, node_id(peer)))
         return request
+
+    def forget_journal(self, upto: Version) -> int:
+        request, self.next_request = self.next_request, self.next_request + 1
+        self.handle(ForgetJournal(request, upto))
+        return request
+
+    def commit(self, *operations: Operation) -> Version:
+        """Write, deliver all messages, and return the version of the acknowledged write."""
+        request = self.write(*operations)
+        self.cluster.settle()
+        outcome = self.replies[request]
+        assert outcome.ending is Ending.ACKED, outcome
+        assert outcome.version is not None
+        return outcome.version
 
     # --- peers that are not in the cluster
 
@@ -536,9 +562,11 @@ class Node:
         self.handle(Received(node_id(name), message))
 
     def ack(self, name: str) -> None:
-        """Play a voter that acks everything that this leader has issued."""
-        issuer, top = self.machine.leadership.issued or (Issuer(b""), Stamp(0))
-        self.receive(name, Ack(issuer, top, top, self.now().uptime_ns))
+        """Play a voter that acks this leader's whole log, and its latest round."""
+        shared, leader = self.machine.shared, self.machine.election.leader
+        assert leader is not None
+        last, number = self.machine.log.tail.last, leader.replication.round
+        self.receive(name, Ack(shared.term, FIRST_DISK, last, number))
 
     def sent_to(self, name: str, kind: type[AnyMessage]) -> list[AnyMessage]:
         return [
@@ -549,7 +577,15 @@ class Node:
 
     @property
     def role(self) -> str:
-        return self.machine.leadership.role
+        return self.machine.election.role
+
+    @property
+    def position(self) -> Version:
+        return self.machine.shared.position
+
+    @property
+    def term(self) -> int:
+        return self.machine.shared.term
 
     @property
     def voters(self) -> list[str]:
@@ -567,7 +603,8 @@ class Cluster:
         self.nodes: dict[NodeId, Node] = {}
         self.links: dict[tuple[NodeId, NodeId], bool] = {}
         self.messages: deque[tuple[NodeId, NodeId, Message]] = deque()
-        self.lost: tuple[type, ...] = ()
+        self.lost: tuple[type, ...] = ()  # messages of these types are not delivered
+        self.closing: deque[tuple[NodeId, NodeId]] = deque()  # links that a node has closed
 
     def add(
         self,
@@ -580,9 +617,7 @@ class Cluster:
         settings: ReplicaSettings = SETTINGS,
     ) -> Node:
         """Start a node. `knows` contains one letter for each member in its roster."""
-        store = store or new_store(
-            name, bootstrapped=bootstrapped, designation=designated(name) if leads else None
-        )
+        store = store or new_store(name, bootstrapped=bootstrapped, leads=leads)
         with store.write() as txn:
             txn.set_members((*txn.members, *(member(other) for other in knows)))
         node = self.nodes[node_id(name)] = Node(self, name, store, settings)
@@ -599,7 +634,7 @@ class Cluster:
     def add_voters(
         self, names: str = "abc", others: str = "", *, settings: ReplicaSettings = SETTINGS
     ) -> list[Node]:
-        """Start the voters `names` and the ordinary replicas `others`, all linked. The first
+        """Start the voters `names` and the non-voters `others`, all linked. The first
         one leads.
         """
         everyone = names + others
@@ -615,8 +650,7 @@ class Cluster:
         for index, name in enumerate(everyone):
             for other in everyone[:index]:
                 self.link(other, name)
-        nodes[0].write(*fix_voters(names))
-        self.settle()
+        nodes[0].commit(*fix_voters(names))
         return nodes
 
     def crash(self, node: Node) -> None:
@@ -642,7 +676,7 @@ class Cluster:
         running = [node for node in self.nodes.values() if not node.is_paused]
         for node in running:
             node.machine.shared.now = node.now()
-        leaders = [node for node in running if node.machine.leadership.takes_writes]
+        leaders = [node for node in running if node.machine.election.serves]
         assert len(leaders) <= 1, "two nodes take writes at the same time"
         return leaders[0] if leaders else None
 
@@ -662,22 +696,37 @@ class Cluster:
         self.nodes[pair[1]].disconnect_peer(one)
         self.settle()
 
-    def replace_leader(self, old: Node, new: Node) -> None:
-        """Force a node to lead while the leader is cut off from it. Then connect them again."""
-        self.cut(old.name, new.name)
-        request = new.force_leader()
-        self.pass_ms(new.settings.first_contact_ms)
-        assert new.replies[request].ending is Ending.ACKED
-        self.link(old.name, new.name)
+    def isolate(self, node: Node) -> None:
+        """Cut all links of a node."""
+        for here, there in list(self.links):
+            if here == node.id and (here, there) in self.links:
+                self.cut(node.name, self.nodes[there].name)
+
+    def heal(self) -> None:
+        """Link all nodes that have no link. A node that changes its epoch closes them again."""
+        for one, other in combinations(list(self.nodes.values()), 2):
+            if (one.id, other.id) not in self.links:
+                self.link(one.name, other.name)
+
+    def elect(self) -> Node:
+        """Let time pass until a node takes writes, and return it."""
+        for _ in range(200):
+            if (leader := self.leader()) is not None:
+                return leader
+            self.pass_ms(100)
+        raise AssertionError("no node leads after 20 s")
 
     def post(self, sender: Node, peer: NodeId, message: Message) -> None:
         if (sender.id, peer) in self.links and not isinstance(message, self.lost):
             self.messages.append((sender.id, peer, message))
 
     def settle(self) -> None:
-        """Deliver messages until no message is waiting."""
+        """Deliver messages until no message is waiting. Then end the links that were closed."""
         for _ in range(STEPS_MAX):
             if not self.messages:
+                while self.closing:
+                    if (pair := self.closing.popleft()) in self.links:
+                        self.cut(self.nodes[pair[0]].name, self.nodes[pair[1]].name)
                 return
             sender, receiver, message = self.messages.popleft()
             if (sender, receiver) in self.links:
@@ -693,7 +742,7 @@ class Cluster:
                 for node in self.nodes.values()
                 for token, at_ns in node.timers.items()
             ]
-            at_ns, name, token = min(due)
+            at_ns, name, token = min(due, default=(end_ns + 1, "", 0))
             if at_ns > end_ns:
                 self.mono_ns = end_ns
                 return
@@ -705,17 +754,17 @@ class Cluster:
         raise AssertionError("too many timers fired")
 
     def assert_equal(self) -> None:
-        """Assert that all nodes have the same rows, vector and state hash."""
+        """Assert that all nodes have the same rows, position and state hash."""
         states = [node.machine.shared for node in self.nodes.values()]
-        assert len({shared.vector for shared in states}) == 1
-        assert len({shared.state_hash for shared in states}) == 1
+        assert len({shared.position for shared in states}) == 1
+        assert len({shared.store.state_hash for shared in states}) == 1
         for node in self.nodes.values():
             assert all_rows(node.store) == all_rows(next(iter(self.nodes.values())).store)
-            assert node.machine.shared.state_hash == recounted_hash(node.store)
+            assert node.machine.shared.store.state_hash == recounted_hash(node.store)
 
 
 def follower() -> Node:
     """Start the follower a. The test plays its leader z."""
     a = Cluster().add("a")
-    a.connect_peer("z", digest_of(designation=designated("z")))
+    a.connect_peer("z", digest_of(leader="z"))
     return a

@@ -1,59 +1,76 @@
-"""A leader's store without its machine, for tests of the history, atomic writes and watches."""
+"""Stores without their machines: a leader's log, and what other stores get from it."""
 
 from __future__ import annotations
 
-from kvp2p.core.data.entry import chunk_id, decode_row
+from kvp2p.core.data import system_rows
+from kvp2p.core.data.entry import Kind, chunk_id, decode_row, encode_row
 from kvp2p.core.data.hybrid_clock import first_stamp_at
-from kvp2p.core.data.messages import Frame, Pull
+from kvp2p.core.data.log_entry import KeyedRow, LogEntry, entry_of
+from kvp2p.core.data.messages import Pull, PullEnd, SnapshotPart, SnapshotRequest
 from kvp2p.core.data.operations import CreateNamespace, Delete, Operation, Outcome, Put
+from kvp2p.core.transaction.apply import state_of
 from kvp2p.core.transaction.batches import (
+    ApplyBatch,
+    Batch,
+    BatchResult,
     ChunkBatch,
-    FrameBatch,
     LogTrim,
-    PurgeBatch,
-    StampedWrite,
-    WriteGroup,
+    PurgeLimits,
+    StoreState,
 )
-from kvp2p.ids import Stamp, Version, make_version
-from kvp2p.limits import PULL_BYTES_MAX
+from kvp2p.core.transaction.judge import WriteGroup, judge
+from kvp2p.core.transaction.row_join import RowJoiner
+from kvp2p.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NamespaceId, Stamp, Version, version_stamp
+from kvp2p.limits import PULL_BYTES_MAX, STAMP_MAX
 from kvp2p.store.key_history import NEWEST
 from kvp2p.store.memory_store import MemoryStore
 from tests.core.harness import (
     ACCOUNT,
     EPOCH_MS,
     SPACE,
+    all_rows,
     answer,
     apply,
     chunks_of_value,
-    issuer_of,
     large_put,
     new_store,
+    version,
 )
 
 
 class Log:
-    """Adds to the log of one issuer. Without a `store`, it begins one with the namespace SPACE."""
+    """Judges and applies writes as the leader of `term`, whose clock shows `clock_ms`.
 
-    def __init__(self, store: MemoryStore | None = None, issuer: str = "x", term: int = 1) -> None:
+    Without a `store`, it begins one with the namespace SPACE.
+    """
+
+    def __init__(self, store: MemoryStore | None = None, term: int = 1) -> None:
         self.store = store or new_store()
-        self.issuer, self.term = issuer_of(issuer), term
-        self.next_stamp = first_stamp_at(EPOCH_MS + term)
-        self.frames: list[Frame] = []
+        self.term = term
+        self.clock_ms = EPOCH_MS
+        self.entries: list[LogEntry] = []
         if store is None:
             self.write(CreateNamespace(SPACE, ACCOUNT, "space"))
 
-    def _stamps(self, count: int) -> Stamp:
-        first, self.next_stamp = self.next_stamp, Stamp(self.next_stamp + count)
-        return first
+    @property
+    def position(self) -> Version:
+        return state(self.store).tail.position
 
-    def group(self, *writes: tuple[Operation, ...]) -> tuple[Outcome, ...]:
-        stamped = tuple(StampedWrite(self._stamps(len(one)), one) for one in writes)
-        result = apply(self.store, WriteGroup(self.term, self.issuer, stamped, EPOCH_MS))
-        self.frames += filter(None, [result.frame])
-        return result.outcomes
+    def group(
+        self, *writes: tuple[Operation, ...], purge: PurgeLimits | None = None
+    ) -> tuple[Outcome, ...]:
+        with self.store.read() as txn:
+            group = WriteGroup(self.term, txn.tail, writes, self.clock_ms, purge=purge)
+            outcomes, entries = judge(txn, group)
+        self.result = apply(self.store, ApplyBatch(entries, may_use_reserve=False))
+        self.entries += entries
+        return outcomes
+
+    def outcome(self, *operations: Operation) -> Outcome:
+        return self.group(operations)[0]
 
     def write(self, *operations: Operation) -> Version:
-        (outcome,) = self.group(operations)
+        outcome = self.outcome(*operations)
         assert outcome.version is not None and not outcome.code, outcome  # noqa: PT018
         return outcome.version
 
@@ -66,30 +83,22 @@ class Log:
     def put_large(self, key: bytes, value: bytes) -> Version:
         batch = chunk_batch(value)
         apply(self.store, batch)
-        version = self.write(large_put(key, value))
+        written = self.write(large_put(key, value))
         apply(self.store, ChunkBatch(release=batch.stage))
-        return version
+        return written
 
-    def purge(self, before_s: int = 0, gap: int = 0) -> None:
-        """Purge everything so far. The GC horizon is `gap` stamps after the end of the log."""
-        self._stamps(gap)
-        stamp = self._stamps(1)
-        with self.store.read() as txn:
-            floor = txn.vector
-        gc_horizon = make_version(self.term, stamp, issuer_of("\0"))
-        batch = PurgeBatch(self.term, self.issuer, stamp, floor, gc_horizon, before_s, 4_096)
-        frame = apply(self.store, batch).frame
-        assert frame is not None, "there is something to purge"
-        self.frames.append(frame)
+    def purge(self, before_s: int = 0, rows_max: int = 4_096) -> None:
+        """Purge all tombstones, and the values that have expired by the unix second `before_s`."""
+        self.group(purge=PurgeLimits(Stamp(STAMP_MAX), before_s, rows_max))
+        assert self.entries[-1].purge is not None, "there is something to purge"
 
     def trim_batch(self, older_than: int | None = None) -> LogTrim:
         """Return a trim of everything so far, or of what is older than a stamp."""
-        with self.store.read() as txn:
-            return LogTrim(txn.vector, Stamp(older_than or self.next_stamp), 10**6, 4_096)
+        after_all = max(version_stamp(self.position) + 1, first_stamp_at(self.clock_ms))
+        return LogTrim(self.position, Stamp(older_than or after_all), 10**6, 4_096)
 
-    def pulled(self, bytes_max: int = PULL_BYTES_MAX) -> list[Frame]:
-        messages = answer(self.store, Pull(self.term, self.issuer, Stamp(0), bytes_max))
-        return [one for one in messages if isinstance(one, Frame)]
+    def pulled(self, bytes_max: int = PULL_BYTES_MAX) -> list[LogEntry]:
+        return pull(self.store, bytes_max=bytes_max)[0]
 
 
 def chunk_batch(value: bytes) -> ChunkBatch:
@@ -107,10 +116,65 @@ def atomic(**values: bytes | None) -> tuple[Put | Delete, ...]:
     )
 
 
-def receive(store: MemoryStore, *frames: Frame) -> MemoryStore:
-    for frame in frames:
-        apply(store, FrameBatch(frame))
+def entry_at(after: int, *rows: KeyedRow) -> LogEntry:
+    """Return an entry with these rows at the stamps that follow `after`."""
+    stamped = {Stamp(stamp): row for stamp, row in enumerate(rows, after + 1)}
+    return entry_of(version(after), version(after + len(rows)), stamped)
+
+
+def receive(store: MemoryStore, *entries: LogEntry) -> MemoryStore:
+    """Apply committed entries, each in a transaction of its own."""
+    for entry in entries:
+        apply(store, ApplyBatch((entry,), may_use_reserve=False))
     return store
+
+
+def apply_all(store: MemoryStore, batch: Batch) -> BatchResult:
+    """Apply a batch, and all that continue it."""
+    result = apply(store, batch)
+    while result.rest is not None:
+        result = apply(store, result.rest)
+    return result
+
+
+def store_with_space(*namespaces: NamespaceId, bootstrapped: bool = True) -> MemoryStore:
+    """Return a store with an empty log, in which SPACE and these namespaces exist."""
+    store = new_store(bootstrapped=bootstrapped)
+    with store.write() as txn:
+        joiner = RowJoiner(txn)
+        for namespace in (SPACE, *namespaces):
+            row = encode_row(Kind.VALUE, b"{}", None, 0, VERSION_ZERO)
+            joiner.join(SYSTEM_NAMESPACE, system_rows.namespace_key(namespace), row)
+        joiner.finish()
+    return store
+
+
+def state(store: MemoryStore) -> StoreState:
+    with store.read() as txn:
+        return state_of(txn)
+
+
+def keys_in(store: MemoryStore, namespace: NamespaceId = SYSTEM_NAMESPACE) -> list[bytes]:
+    """Return the keys of a namespace that have a row, tombstones included."""
+    return [key for owner, key, _ in all_rows(store) if owner == namespace]
+
+
+def pull(
+    store: MemoryStore, after: Version = VERSION_ZERO, bytes_max: int = PULL_BYTES_MAX
+) -> tuple[list[LogEntry], PullEnd]:
+    *entries, end = answer(store, Pull(after, bytes_max))
+    assert isinstance(end, PullEnd)
+    return [entry for entry in entries if isinstance(entry, LogEntry)], end
+
+
+def snapshot(store: MemoryStore) -> list[SnapshotPart]:
+    """Return all parts of a snapshot."""
+    parts: list[SnapshotPart] = []
+    while not parts or parts[-1].upto is not None:
+        (part,) = answer(store, SnapshotRequest(1, parts[-1].upto if parts else None))
+        assert isinstance(part, SnapshotPart)
+        parts.append(part)
+    return parts
 
 
 def replaced_values(store: MemoryStore, key: bytes) -> list[bytes]:

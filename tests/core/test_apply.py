@@ -1,10 +1,7 @@
-"""What batches do to a store: frames in any order, gaps, conditions, namespaces, sweeps,
-snapshots.
-"""
+"""What batches do to a store: entries, gaps, the tail, deleted namespaces and snapshots."""
 
 from __future__ import annotations
 
-from dataclasses import replace
 from random import Random
 
 import pytest
@@ -12,622 +9,275 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvp2p.core.data import system_rows
-from kvp2p.core.data.entry import Kind, encode_row, row_version
-from kvp2p.core.data.messages import Frame, RowKey, SnapshotPart
-from kvp2p.core.data.operations import (
-    Condition,
-    CreateNamespace,
-    Delete,
-    DeleteNamespace,
-    Ending,
-    Operation,
-    Outcome,
-    Put,
-    RenameNamespace,
-)
-from kvp2p.core.data.vector import EMPTY_VECTOR, VersionVector
+from kvp2p.core.data.log_entry import EXPIRY_KEY_BYTES, LogEntry, Purge, Tail
+from kvp2p.core.data.messages import SnapshotPart
+from kvp2p.core.data.operations import CreateNamespace, Delete, DeleteNamespace, Operation, Put
 from kvp2p.core.data.voters import VoterId, Voters
-from kvp2p.core.transaction.apply import apply_batch, summarize
+from kvp2p.core.transaction.apply import apply_batch, mark_restored, summarize
 from kvp2p.core.transaction.batches import (
+    AppendBatch,
+    ApplyBatch,
     BatchResult,
-    FrameBatch,
     NamespaceSweep,
     NodeStateBatch,
     SnapshotBatch,
-    StampedWrite,
-    WriteGroup,
 )
-from kvp2p.core.transaction.system_state import is_namespace_deleted
-from kvp2p.ids import SYSTEM_NAMESPACE, AccountId, DiskId, NamespaceId, Stamp, version_stamp
-from kvp2p.limits import NAMESPACES_PER_ACCOUNT_MAX
+from kvp2p.core.transaction.store_port import TermVote
+from kvp2p.ids import SYSTEM_NAMESPACE, VERSION_ZERO, DiskId, NamespaceId
 from kvp2p.store.memory_store import MemoryStore
 from tests.core.harness import (
     ACCOUNT,
-    EPOCH_MS,
     SPACE,
     all_rows,
     apply,
-    designated,
-    frame_of,
-    issuer_of,
+    entry_with,
+    log_entry,
     member,
     new_store,
     node_id,
     put,
+    put_voters,
     recounted_hash,
     tombstone_row,
     value_at,
     value_row,
-    vector,
     version,
+    write,
 )
+from tests.core.logs import Log, entry_at, keys_in, receive, snapshot, state, store_with_space
 
 OTHER = NamespaceId(b"T" * 16)
 
 
-class Writer:
-    """The store of a leader, and the frames of all its writes."""
+def take(store: MemoryStore, *entries: LogEntry) -> BatchResult:
+    return apply(store, ApplyBatch(entries, may_use_reserve=False))
 
-    def __init__(self, issuer: str = "x", store: MemoryStore | None = None, term: int = 1) -> None:
-        self.store = store or new_store()
-        self.issuer = issuer_of(issuer)
-        self.term = term
-        self.stamp = 0
-        self.frames: list[Frame] = []
 
-    def group(self, *writes: tuple[Operation, ...]) -> BatchResult:
-        stamped = []
-        for operations in writes:
-            stamped.append(StampedWrite(Stamp(self.stamp + 1), operations))
-            self.stamp += len(operations)
-        result = apply(self.store, WriteGroup(self.term, self.issuer, tuple(stamped), EPOCH_MS))
-        if result.frame is not None:
-            self.frames.append(result.frame)
-        assert result.state_hash == recounted_hash(self.store)
-        return result
-
-    def write(self, *operations: Operation) -> Outcome:
-        return self.group(operations).outcomes[0]
-
-    def with_namespace(self, namespace: NamespaceId = SPACE, title: str = "t") -> Writer:
-        assert self.write(CreateNamespace(namespace, ACCOUNT, title)).created
-        return self
+def append(store: MemoryStore, *entries: LogEntry) -> Tail:
+    return apply(store, AppendBatch(entries, may_use_reserve=False)).state.tail
 
 
 def part(
-    rows: tuple[tuple[NamespaceId, bytes, bytes], ...],
-    has: VersionVector,
-    after: RowKey | None = None,
-    upto: RowKey | None = None,
+    position: int, *stamps: int, after: bytes = b"", upto: bytes = b"", horizon: int = 0
 ) -> SnapshotPart:
-    return SnapshotPart(1, after, upto, rows, has)
+    """Return a part of a snapshot with the rows that `log_entry` has at these stamps."""
+    rows = tuple((SYSTEM_NAMESPACE, b"key%d" % stamp, value_row(stamp)) for stamp in stamps)
+    start, end = ((SYSTEM_NAMESPACE, key) if key else None for key in (after, upto))
+    return SnapshotPart(1, start, end, rows, version(position), gc_horizon=version(horizon))
 
 
-# --- frames
+# --- entries
 
 keys = st.sampled_from([b"a", b"b", b"c"])
 operations = st.one_of(
     st.builds(put, keys, st.binary(max_size=2), st.sampled_from([SPACE, OTHER])),
     keys.map(lambda key: Delete(SPACE, key)),
+    st.just(DeleteNamespace(OTHER)),
 )
 
 
-@pytest.mark.slow
 @settings(max_examples=25)
 @given(
-    st.lists(st.lists(operations, min_size=1, max_size=3), min_size=1, max_size=5),
-    st.lists(st.lists(operations, min_size=1, max_size=3), min_size=1, max_size=5),
-    st.integers(0, 3),
+    st.lists(st.lists(operations, min_size=1, max_size=3), max_size=8),
     st.randoms(use_true_random=False),
 )
-def test_frames_in_any_order_and_number_give_the_same_state(
-    first: list[list[Operation]], second: list[list[Operation]], deleted_at: int, random: Random
+def test_entries_in_any_order_and_number_give_the_same_state(
+    writes: list[list[Operation]], random: Random
 ) -> None:
-    """One leader deletes a namespace while another leader, which is cut off, writes to it."""
-    one = Writer("x").with_namespace(SPACE, "s").with_namespace(OTHER, "o")
-    other = Writer("y", term=2)
-    for frame in one.frames:
-        apply(other.store, FrameBatch(frame))
-    for index, writes in enumerate(first):
-        if index == deleted_at:
-            one.write(DeleteNamespace(SPACE))
-        one.group(tuple(writes))
-    for writes in second:
-        other.group(tuple(writes))
-    frames = (one.frames + other.frames) * 2
-    random.shuffle(frames)
-    stores = [new_store(), one.store, other.store]
-    for store in stores:
-        has, had = EMPTY_VECTOR, None
-        while has != had:  # frames behind a gap were dropped, so apply all frames again
-            had, has = has, [apply(store, FrameBatch(frame)) for frame in frames][-1].vector
-        with store.read() as txn:
-            assert summarize(txn).state_hash == recounted_hash(store)
-            assert dict(txn.vector.items()).get(issuer_of("x"), 0) == one.frames[-1].upto
-            assert not len(txn.uncovered)
-    assert all_rows(stores[0]) == all_rows(stores[1]) == all_rows(stores[2])
-    assert len({recounted_hash(store) for store in stores}) == 1
-
-
-def test_frame_behind_a_gap_changes_nothing() -> None:
+    log = Log()
+    log.store.history_bytes_max = random.choice((0, 10_000))
+    log.write(CreateNamespace(OTHER, ACCOUNT, "other"))
+    entries = []
+    for one in writes:
+        log.term += random.random() < 0.2
+        log.outcome(*one)
+        entries += log.pulled()
+    entries += log.entries
+    random.shuffle(entries)
     store = new_store()
-    result = apply(store, FrameBatch(frame_of(5, 6)))
-    assert result.vector == EMPTY_VECTOR
-    assert result.rows_changed == 0
+    for _ in log.entries:  # entries behind a gap are dropped, so all are applied again
+        receive(store, *entries)
+    assert (state(store).tail, state(store).uncovered) == (Tail(log.position), VERSION_ZERO)
+    assert all_rows(store) == all_rows(log.store)
+    assert state(store).state_hash == state(log.store).state_hash == recounted_hash(store)
+
+
+def test_entry_behind_a_gap_changes_nothing() -> None:
+    store = new_store()
+    assert take(store, log_entry(5, 6)).state.tail == Tail()
     assert all_rows(store) == []
 
 
-def test_covered_entry_is_dropped() -> None:
-    """Otherwise a late frame could bring back a row that was removed."""
+def test_positions_that_are_applied_already_are_skipped() -> None:
+    """Otherwise a late entry could bring back a row that was removed."""
     store = new_store()
-    with store.write() as txn:
-        txn.set_vector(vector(x=9))
-    result = apply(store, FrameBatch(frame_of(0, 3)))
-    assert result.rows_changed == 0
-    assert all_rows(store) == []
-
-
-def test_log_has_the_positions_of_the_frame() -> None:
-    writer = Writer()
-    writer.group((put(b"k", b"1"), put(b"k", b"2")), (put(b"l"),))
-    (frame,) = writer.frames
-    assert [index for _, index in frame.positions] == [0, 1, 2]
-    follower = new_store()
-    apply(follower, FrameBatch(frame))
-    apply(follower, FrameBatch(frame))
-    with follower.read() as txn:
-        assert [stamp for stamp, _ in txn.positions(issuer_of("x"), Stamp(0))] == [1, 2, 3]
-        assert txn.position(issuer_of("x"), Stamp(1)) == (SYSTEM_NAMESPACE, b"k")
-
-
-def test_uncovered_is_kept_until_the_vector_covers_it() -> None:
-    store = new_store()
-    newer = value_row(7, issuer="y", term=2)
-    frame = Frame(
-        1, issuer_of("x"), Stamp(0), Stamp(1), ((Stamp(1), 0),), ((SYSTEM_NAMESPACE, b"k", newer),)
-    )
-    assert apply(store, FrameBatch(frame)).uncovered == VersionVector([version(7, "y", 2)])
-    same = Frame(
-        2, issuer_of("y"), Stamp(0), Stamp(7), ((Stamp(7), 0),), ((SYSTEM_NAMESPACE, b"k", newer),)
-    )
-    assert apply(store, FrameBatch(same)).uncovered == EMPTY_VECTOR
-
-
-# --- writes
-
-PUT, DELETE = put(b"k", b"new"), Delete(SYSTEM_NAMESPACE, b"k")
-
-
-@pytest.mark.parametrize("state", ["value", "expired", "tombstone", "nothing"])
-@pytest.mark.parametrize("condition", Condition)
-def test_conditions_see_what_readers_see(state: str, condition: Condition) -> None:
-    writer = Writer()
-    if state != "nothing":
-        writer.write(
-            Put(
-                SYSTEM_NAMESPACE,
-                b"k",
-                b"old",
-                expires_at=EPOCH_MS // 1000 if state == "expired" else 0,
-            )
-        )
-    if state == "tombstone":
-        writer.write(DELETE)
-    with writer.store.read() as txn:
-        row = txn.row(SYSTEM_NAMESPACE, b"k")
-    if_version = row_version(row) if row is not None else version(1)
-    outcome = writer.write(Put(SYSTEM_NAMESPACE, b"k", b"new", None, 0, condition, if_version))
-    is_there = state == "value"
-    may = condition == Condition.ALWAYS or is_there != (condition == Condition.ABSENT)
-    assert outcome.ending == (Ending.ACKED if may else Ending.REFUSED)
-    if not may:
-        assert outcome.code == "precondition_failed"
-        assert outcome.version == (if_version if is_there else None)
-    assert (value_at(writer.store, b"k") == b"new") == may
-
-
-def test_condition_on_another_version_fails() -> None:
-    writer = Writer()
-    writer.write(put(b"k"))
-    delete = Delete(SYSTEM_NAMESPACE, b"k", Condition.VERSION_IS, version(9))
-    assert writer.write(delete).code == "precondition_failed"
-    assert (
-        writer.write(Delete(SYSTEM_NAMESPACE, b"k", Condition.VERSION_IS, version(1))).ending
-        == Ending.ACKED
-    )
-    assert value_at(writer.store, b"k") is None
-
-
-def test_write_applies_all_of_its_operations_or_none() -> None:
-    writer = Writer()
-    writer.write(put(b"k", b"old"))
-    refused = Put(SYSTEM_NAMESPACE, b"k", b"new", condition=Condition.ABSENT)
-    result = writer.group((put(b"l"), refused), (put(b"m"), put(b"n")))
-    assert [outcome.ending for outcome in result.outcomes] == [Ending.REFUSED, Ending.ACKED]
-    assert value_at(writer.store, b"l") is None
-    assert value_at(writer.store, b"n") == b"value"
-    assert result.outcomes[1].version == version(5)
-    assert result.vector == vector(x=5)
-
-
-def test_group_of_refused_writes_has_no_frame() -> None:
-    result = Writer().group(
-        (Put(SPACE, b"k", b"v"),), (DeleteNamespace(SPACE),), (DeleteNamespace(SYSTEM_NAMESPACE),)
-    )
-    assert [outcome.code for outcome in result.outcomes] == ["namespace_not_found"] * 3
-    assert result.frame is None
-    assert result.vector == EMPTY_VECTOR
-
-
-@pytest.mark.parametrize("is_applied", [True, False])
-def test_first_group_of_a_log_stores_its_designation_if_it_is_applied(is_applied: bool) -> None:
-    store = new_store()
-    row = put(b"k") if is_applied else put(b"k")._replace(condition=Condition.PRESENT)
-    write = StampedWrite(Stamp(1), (row,))
-    apply(store, WriteGroup(2, issuer_of("x"), (write,), EPOCH_MS, designated("a", 2)))
+    apply(store, SnapshotBatch(part(2), version(2)))
+    receive(store, log_entry(0, 1, 2), log_entry(0, 1, 2, 3))
+    assert keys_in(store) == [b"key3"]
     with store.read() as txn:
-        assert summarize(txn).designation == (designated("a", 2) if is_applied else None)
+        assert list(txn.positions(VERSION_ZERO)) == [(version(3), (SYSTEM_NAMESPACE, b"key3"))]
 
 
-# --- namespaces
+def test_entry_without_rows_only_moves_the_position() -> None:
+    assert take(new_store(), LogEntry(VERSION_ZERO, version(1))).state.tail == Tail(version(1))
 
 
-def test_creation_with_an_existing_title_returns_the_existing_namespace() -> None:
-    writer = Writer().with_namespace()
-    again = writer.write(CreateNamespace(OTHER, ACCOUNT, "t"))
-    assert (again.ending, again.namespace, again.created) == (Ending.ACKED, SPACE, False)
-    assert again.version == version(1)
-    elsewhere = writer.write(CreateNamespace(OTHER, AccountId(b"B" * 16), "t"))
-    assert elsewhere.namespace == OTHER
-
-
-def test_two_creations_with_one_title_in_one_write_create_one_namespace() -> None:
-    writer = Writer()
-    outcome = writer.write(
-        CreateNamespace(SPACE, ACCOUNT, "t"), CreateNamespace(OTHER, ACCOUNT, "t")
-    )
-    assert outcome.namespace == SPACE
-
-
-def test_write_returns_the_greatest_version_that_it_wrote_or_found() -> None:
-    """A reader that waits for this version sees the whole write."""
-    writer = Writer().with_namespace()
-    outcome = writer.write(put(b"a"), put(b"b"), CreateNamespace(OTHER, ACCOUNT, "t"))
-    assert (outcome.version, outcome.namespace, outcome.created) == (version(3), SPACE, False)
-    outcome = writer.write(CreateNamespace(OTHER, ACCOUNT, "u"), put(b"c"))
-    assert (outcome.version, outcome.namespace, outcome.created) == (version(6), OTHER, True)
-    follower = Writer("y", writer.store, term=0)
-    assert follower.write(CreateNamespace(OTHER, ACCOUNT, "t")).version == version(1), (
-        "the namespace has a version of a higher term"
-    )
-
-
-def test_namespace_id_is_never_used_again() -> None:
-    writer = Writer().with_namespace()
-    writer.write(DeleteNamespace(SPACE))
-    assert writer.write(CreateNamespace(SPACE, ACCOUNT, "u")).code == "bad_request"
-    assert writer.write(CreateNamespace(SYSTEM_NAMESPACE, ACCOUNT, "u")).code == "bad_request"
-
-
-def test_rename_changes_only_the_title() -> None:
-    writer = Writer()
-    writer.write(CreateNamespace(SPACE, ACCOUNT, "t", "eu"))
-    writer.write(Put(SPACE, b"k", b"v"))
-    key = system_rows.namespace_key(SPACE)
-    before = system_rows.decode_namespace(key, value_at(writer.store, key) or b"")
-    assert writer.write(RenameNamespace(SPACE, "u")) == Outcome(Ending.ACKED, version=version(3))
-    after = system_rows.decode_namespace(key, value_at(writer.store, key) or b"")
-    assert (before.jurisdiction, after) == ("eu", replace(before, title="u"))
-    assert value_at(writer.store, b"k", SPACE) == b"v"
-    assert writer.write(CreateNamespace(OTHER, ACCOUNT, "t")).created, (
-        "the old title can be used again"
-    )
-
-
-def test_title_is_unique_in_an_account() -> None:
-    writer = Writer().with_namespace().with_namespace(OTHER, "u")
-    assert writer.write(RenameNamespace(SPACE, "u")).code == "title_taken"
-    assert writer.write(RenameNamespace(SPACE, "t")).ending is Ending.ACKED, "its own title"
-    elsewhere = NamespaceId(b"E" * 16)
-    writer.write(CreateNamespace(elsewhere, AccountId(b"B" * 16), "v"))
-    assert writer.write(RenameNamespace(elsewhere, "u")).ending is Ending.ACKED, (
-        "another account may use the title"
-    )
-
-
-def test_first_of_two_renames_to_one_title_wins() -> None:
-    writer = Writer().with_namespace().with_namespace(OTHER, "u")
-    result = writer.group((RenameNamespace(SPACE, "v"),), (RenameNamespace(OTHER, "v"),))
-    assert [outcome.code for outcome in result.outcomes] == ["", "title_taken"]
-
-
-def test_missing_or_invalid_namespace_cannot_be_renamed() -> None:
-    writer = Writer().with_namespace()
-    writer.write(put(system_rows.namespace_key(OTHER), b"not JSON"))
-    writer.write(DeleteNamespace(SPACE))
-    for namespace in (SPACE, OTHER, SYSTEM_NAMESPACE, NamespaceId(b"N" * 16)):
-        assert writer.write(RenameNamespace(namespace, "u")).code == "namespace_not_found"
-
-
-def test_rename_is_refused_beside_other_operations() -> None:
-    """The leader checks all operations of a write before it applies the first. So two renames in
-    one write could give two namespaces the same title.
-    """
-    writer = Writer().with_namespace().with_namespace(OTHER, "u")
+def test_row_beyond_the_position_is_uncovered_until_the_log_reaches_it() -> None:
+    store, row = store_with_space(), value_row(7, term=2)
+    assert take(store, entry_with(0, 1, key=b"k", row=row)).state.uncovered == version(7, 2)
     assert (
-        writer.write(RenameNamespace(SPACE, "v"), RenameNamespace(OTHER, "v")).code == "bad_request"
+        take(store, entry_with(version(1), 7, key=b"k", row=row, term=2)).state.uncovered
+        == VERSION_ZERO
     )
 
 
-def test_number_of_namespaces_is_limited_and_ignores_invalid_rows() -> None:
-    writer = Writer()
-    writer.group((put(system_rows.namespace_key(OTHER), b"not JSON"), put(b"zzz")))
-    creations = tuple(
-        CreateNamespace(NamespaceId(n.to_bytes(16, "big")), ACCOUNT, f"{n}")
-        for n in range(1, NAMESPACES_PER_ACCOUNT_MAX)
-    )
-    writer.group(*[(creation,) for creation in creations[:2]])
-    with writer.store.write() as txn:
-        for creation in creations[2:]:
-            key, text = system_rows.encode_namespace(
-                system_rows.Namespace(creation.namespace, ACCOUNT, creation.title, 1)
-            )
-            txn.put_row(SYSTEM_NAMESPACE, key, encode_row(Kind.VALUE, text, None, 0, version(9)))
-    more = [NamespaceId(b"Y" * 16), NamespaceId(b"Z" * 16)]
-    result = apply(
-        writer.store,
-        WriteGroup(
-            1,
-            issuer_of("x"),
-            tuple(
-                StampedWrite(Stamp(5_000 + n), (CreateNamespace(one, ACCOUNT, f"more{n}"),))
-                for n, one in enumerate(more)
-            ),
-            EPOCH_MS,
-        ),
-    )
-    assert [outcome.code for outcome in result.outcomes] == ["", "namespace_limit"]
+def test_matching_entry_removes_only_its_part_of_the_tail_and_a_conflict_removes_the_rest() -> None:
+    store, entries = new_store(), (log_entry(0, 1), log_entry(1, 2, 3), log_entry(3, 4))
+    assert append(store, *entries).entries == entries
+    assert all_rows(store) == []
+    assert take(store, log_entry(0, 1, 2)).state.tail.entries == entries[1:]
+    assert take(store, log_entry(version(2), 5, term=2)).state.tail == Tail(version(5, 2))
+    assert keys_in(store) == [b"key1", b"key2", b"key5"]
 
 
-def test_tombstone_of_a_namespace_wins_over_late_and_newer_entries() -> None:
-    leader = Writer("x").with_namespace()
-    other = Writer("y", term=9)
-    apply(other.store, FrameBatch(leader.frames[0]))
-    other.write(Put(SPACE, b"newer", b"v"))
-    other.write(Put(SPACE, b"with metadata", b"v", b"{}"))
-    leader.write(Put(SPACE, b"k", b"v"))
-    deleted = leader.group((DeleteNamespace(SPACE),))
-    assert deleted.namespaces_to_sweep == (SPACE,)
-    assert leader.write(Put(SPACE, b"k", b"v")).code == "namespace_not_found"
-    for store, frames in ((leader.store, other.frames), (other.store, leader.frames)):
-        for frame in frames:
-            apply(store, FrameBatch(frame))
-    assert all_rows(leader.store) == all_rows(other.store)
-    assert recounted_hash(leader.store) == recounted_hash(other.store)
-    # The tombstone also wins over a newer system row of the namespace, from a leader of a higher
-    # term.
-    newer = value_row(99, issuer="z", term=99)
-    row_key = system_rows.namespace_key(SPACE)
-    late = Frame(
-        1,
-        issuer_of("z"),
-        Stamp(0),
-        Stamp(99),
-        ((Stamp(99), 0),),
-        ((SYSTEM_NAMESPACE, row_key, newer),),
-    )
-    apply(leader.store, FrameBatch(late))
-    with leader.store.read() as txn:
-        assert is_namespace_deleted(txn, SPACE)
-        assert summarize(txn).namespaces_to_sweep == (SPACE,)
-    # The tombstone also wins when the newer system row was stored first.
-    fresh = new_store()
-    apply(fresh, FrameBatch(late))
-    for frame in leader.frames:
-        apply(fresh, FrameBatch(frame))
-    assert all_rows(fresh) == all_rows(leader.store)
+def test_batch_that_raises_changes_nothing() -> None:
+    store = new_store()
+    with pytest.raises(ZeroDivisionError), store.write() as txn:
+        apply_batch(txn, ApplyBatch((log_entry(0, 1),), may_use_reserve=False))
+        _ = 1 // 0
+    assert (all_rows(store), state(store).tail) == ([], Tail())
 
 
-def test_frame_has_the_tombstone_of_a_deleted_namespace_once() -> None:
-    writer = Writer().with_namespace()
-    frame = writer.group(
-        (Put(SPACE, b"a", b"v"), Put(SPACE, b"b", b"v")), (DeleteNamespace(SPACE),)
-    ).frame
-    assert frame is not None
-    assert [index for _, index in frame.positions] == [0, 0, 0]
-    assert [key for _, key, _ in frame.rows] == [system_rows.namespace_key(SPACE)]
+# --- namespaces and system rows
+
+
+def test_rows_of_a_missing_or_deleted_namespace_are_dropped() -> None:
+    store = receive(new_store(), log_entry(0, 1, namespace=SPACE))
+    receive(store, entry_with(1, 2, key=b"k", row=tombstone_row(2)))
+    with store.read() as txn:
+        assert (txn.position, list(txn.all_rows())) == (version(2), [])
 
 
 def test_sweep_removes_a_limited_number_of_rows() -> None:
-    writer = Writer().with_namespace()
-    writer.write(*[Put(SPACE, b"%d" % n, b"v") for n in range(5)])
-    assert apply(writer.store, NamespaceSweep(SPACE, 9)).rows_changed == 0, (
-        "the namespace is not deleted"
-    )
-    hash_before = writer.group((DeleteNamespace(SPACE),)).state_hash
-    first = apply(writer.store, NamespaceSweep(SPACE, 3))
+    log = Log()
+    log.write(*[Put(SPACE, b"%d" % n, b"v") for n in range(5)])
+    assert apply(log.store, NamespaceSweep(SPACE, 9)).rows_changed == 0, "it is not deleted"
+    log.write(DeleteNamespace(SPACE))
+    assert log.result.namespaces_to_sweep == (SPACE,)
+    first, second = (apply(log.store, NamespaceSweep(SPACE, 3)) for _ in range(2))
     assert (first.rows_changed, first.namespaces_to_sweep) == (3, (SPACE,))
-    second = apply(writer.store, NamespaceSweep(SPACE, 3))
     assert (second.rows_changed, second.namespaces_to_sweep) == (2, ())
-    assert second.state_hash == hash_before
-    with writer.store.read() as txn:
-        assert next(txn.rows(SPACE), None) is None
-        assert summarize(txn).namespaces_to_sweep == ()
+    assert second.state.state_hash == log.result.state.state_hash == recounted_hash(log.store)
 
 
-def test_summary_lists_only_deleted_namespaces_for_the_sweep() -> None:
-    writer = Writer().with_namespace()
-    writer.write(put(b"namespace/x"), put(b"zzz"))
-    with writer.store.read() as txn:
+def test_deleted_namespace_is_swept_even_if_its_tombstone_was_purged_first() -> None:
+    log = Log()
+    log.write(CreateNamespace(OTHER, ACCOUNT, "other"))
+    log.write(put(b"k", namespace=SPACE), put(b"k", namespace=OTHER))
+    log.write(DeleteNamespace(SPACE))
+    log.purge()
+    with log.store.read() as txn:
+        assert summarize(txn).namespaces_to_sweep == (SPACE,)
+    assert apply(log.store, NamespaceSweep(SPACE, 3)).rows_changed == 1
+    with log.store.read() as txn:
         assert summarize(txn).namespaces_to_sweep == ()
 
 
 def test_system_namespace_cannot_be_deleted() -> None:
-    writer = Writer()
-    writer.write(Delete(SYSTEM_NAMESPACE, system_rows.namespace_key(SYSTEM_NAMESPACE)), put(b"k"))
-    assert value_at(writer.store, b"k") == b"value"
+    store = new_store()
+    write(store, Delete(SYSTEM_NAMESPACE, system_rows.namespace_key(SYSTEM_NAMESPACE)), put(b"k"))
+    assert value_at(store, b"k") == b"value"
 
 
 def test_result_has_the_voters_when_their_row_changes() -> None:
-    writer = Writer()
-    row = put(system_rows.VOTERS_KEY, system_rows.encode_voters([VoterId(node_id("a"))]))
-    only_a = Voters((frozenset({VoterId(node_id("a"))}),), version(1))
-    assert writer.group((row,)).voters == only_a
-    assert writer.group((put(b"k"),)).voters is None
-    deletion = Delete(SYSTEM_NAMESPACE, system_rows.VOTERS_KEY)
-    assert writer.group((deletion,)).voters == Voters((frozenset(),), version(3)), (
-        "no node can be elected"
-    )
+    log = Log()
+    written = log.write(put_voters("a"))
+    assert log.result.voters == Voters((frozenset({VoterId(node_id("a"))}),), written)
+    log.put(b"k")
+    assert log.result.voters is None
+    deleted = log.write(Delete(SYSTEM_NAMESPACE, system_rows.VOTERS_KEY))
+    assert log.result.voters == Voters((frozenset(),), deleted), "no node can be elected"
+    assert apply(log.store, SnapshotBatch(part(9), None)).voters == Voters()
 
 
-def test_result_has_the_voters_when_a_snapshot_removes_their_row() -> None:
-    writer = Writer()
-    writer.write(put(system_rows.VOTERS_KEY, system_rows.encode_voters([VoterId(node_id("a"))])))
-    assert apply(writer.store, SnapshotBatch(part((), vector(x=9)), None)).voters == Voters()
-
-
-def test_result_has_all_issuers_when_one_row_changes() -> None:
-    writer = Writer()
-    begun = system_rows.IssuerRow(issuer_of("x"), node_id("a"), 1, None)
-    other = system_rows.IssuerRow(issuer_of("y"), node_id("b"), 2, Stamp(9))
-    assert writer.group((put(*system_rows.encode_issuer(other)),)).issuers == (other,)
-    assert writer.group((put(*system_rows.encode_issuer(begun)), put(b"k"))).issuers == (
-        begun,
-        other,
-    )
-    assert writer.group((put(b"k"),)).issuers is None
-    assert writer.group((put(b"issuer/", b"not one"),)).issuers == (begun, other)
-    assert writer.group(
-        (Delete(SYSTEM_NAMESPACE, system_rows.issuer_key(issuer_of("y"))),)
-    ).issuers == (begun,)
-    with writer.store.read() as txn:
-        assert summarize(txn).issuers == (begun,)
+def test_totals_count_rows_and_live_rows() -> None:
+    log = Log()
+    log.write(Put(SPACE, b"a", b"v"), Put(SPACE, b"b", b"v"))
+    log.write(Delete(SPACE, b"a"), Delete(SPACE, b"c"))
+    with log.store.read() as txn:
+        totals = txn.totals(SPACE)
+    assert totals is not None
+    assert (totals.rows, totals.live) == (3, 1)
 
 
 # --- snapshots
 
 
-def test_snapshot_removes_missing_rows_that_its_vector_covers() -> None:
-    store = new_store()
-    apply(store, FrameBatch(frame_of(0, 1, 2, 3)))
-    apply(store, FrameBatch(frame_of(0, 5, issuer="y")))
-    after, upto = (SYSTEM_NAMESPACE, b"key1"), (SYSTEM_NAMESPACE, b"key5")
-    snapshot = part(((SYSTEM_NAMESPACE, b"key3", value_row(3)),), vector(x=9), after, upto)
-    result = apply(store, SnapshotBatch(snapshot, None))
-    assert [key for _, key, _ in all_rows(store)] == [b"key1", b"key3", b"key5"]
-    assert result.state_hash == recounted_hash(store)
-    last = part((), vector(x=9, y=9), after=(SYSTEM_NAMESPACE, b"key2"))
-    result = apply(store, SnapshotBatch(last, None))
-    assert [key for _, key, _ in all_rows(store)] == [b"key1"]
-    assert result.state_hash == recounted_hash(store)
+def test_part_of_a_snapshot_removes_the_rows_of_its_range_that_the_sender_lacks() -> None:
+    store = receive(new_store(), log_entry(0, 1, 2, 3, 4, 5))
+    result = apply(store, SnapshotBatch(part(9, 3, after=b"key1", upto=b"key4"), None))
+    assert keys_in(store) == [b"key1", b"key3", b"key5"]
+    assert result.state.state_hash == recounted_hash(store)
+    apply(store, SnapshotBatch(part(9, after=b"key2"), None))
+    assert keys_in(store) == [b"key1"]
 
 
-def test_part_of_a_snapshot_removes_no_rows_behind_its_end() -> None:
-    store = new_store()
-    apply(store, FrameBatch(frame_of(0, 1, 2)))
-    apply(store, SnapshotBatch(part((), vector(x=9), None, (SYSTEM_NAMESPACE, b"key1")), None))
-    assert [key for _, key, _ in all_rows(store)] == [b"key2"]
-
-
-def test_vector_rises_at_the_end_of_a_snapshot_to_that_of_the_first_part() -> None:
+def test_position_rises_at_the_end_of_a_snapshot_to_that_of_the_first_part() -> None:
     store = new_store(bootstrapped=False)
-    first = part(
-        ((SYSTEM_NAMESPACE, b"a", value_row(1)),), vector(x=5), None, (SYSTEM_NAMESPACE, b"a")
+    now = apply(store, SnapshotBatch(part(5, 1, upto=b"key1"), None)).state
+    assert (now.tail, now.uncovered, now.bootstrapped) == (Tail(), version(5), False)
+    now = apply(store, SnapshotBatch(part(8, 7, after=b"key1"), version(5))).state
+    assert (now.tail, now.log_start, now.bootstrapped) == (Tail(version(5)), version(5), True)
+    assert now.uncovered == version(8)
+    assert take(store, log_entry(5, 7, 8)).state.uncovered == VERSION_ZERO
+
+
+def test_rows_that_are_uncovered_at_the_sender_are_uncovered_at_the_receiver() -> None:
+    sender = receive(store_with_space(), entry_with(0, 5, key=b"k", row=value_row(9)))
+    (only,) = snapshot(sender)
+    assert apply(new_store(), SnapshotBatch(only, only.position)).state.uncovered == version(9)
+
+
+@pytest.mark.parametrize(("end", "kept"), [(2, 2), (3, 2), (4, 1), (5, 0), (6, 0)])
+def test_snapshot_keeps_the_tail_that_follows_its_position(end: int, kept: int) -> None:
+    store, entries = new_store(), (log_entry(0, 1, 2), log_entry(2, 3, 4), log_entry(4, 6))
+    append(store, *entries)
+    tail = apply(store, SnapshotBatch(part(end), version(end))).state.tail
+    assert (tail.position, tail.entries) == (version(end), entries[3 - kept :])
+
+
+def test_key_that_a_snapshot_has_removed_does_not_return_with_the_log() -> None:
+    """The key is written at 2 and deleted at 3. The sender has purged its tombstone at 4."""
+    store, key = receive(new_store(), log_entry(0, 1)), (SYSTEM_NAMESPACE, b"key1")
+    apply(store, SnapshotBatch(part(4, upto=b"key1", horizon=3), None))
+    rest = (
+        entry_at(1, (*key, value_row(2))),
+        entry_at(2, (*key, tombstone_row(3))),
+        LogEntry(version(3), version(4), purge=Purge(version(3), bytes(EXPIRY_KEY_BYTES))),
     )
-    result = apply(store, SnapshotBatch(first, None))
-    assert (result.vector, result.uncovered, result.bootstrapped) == (
-        EMPTY_VECTOR,
-        vector(x=5),
-        False,
-    )
-    last = part(((SYSTEM_NAMESPACE, b"b", value_row(7)),), vector(x=8), (SYSTEM_NAMESPACE, b"a"))
-    result = apply(store, SnapshotBatch(last, vector(x=5)))
-    assert (result.vector, result.log_start, result.bootstrapped) == (
-        vector(x=5),
-        vector(x=5),
-        True,
-    )
-    assert result.uncovered == vector(x=8), "a later part may have uncovered rows of the first part"
-    assert apply(store, FrameBatch(frame_of(5, 8))).uncovered == EMPTY_VECTOR
+    assert take(store, rest[0]).state.tail.position == version(1)
+    assert keys_in(store) == []
+    assert take(store, *rest).state.tail.position == version(4), "all at once, they do no harm"
+    assert (keys_in(store), state(store).uncovered) == ([], VERSION_ZERO)
 
 
-def test_rows_above_the_senders_vector_are_above_the_receivers_vector_too() -> None:
-    """Another replica with an equal vector may lack these rows. `uncovered` shows this, so
-    different state hashes do not count as damage.
-    """
-    store = new_store(bootstrapped=False)
-    fetched = part(((SYSTEM_NAMESPACE, b"a", value_row(9)),), vector(x=5))
-    assert apply(store, SnapshotBatch(fetched, vector(x=5))).uncovered == vector(x=9)
-    assert apply(store, FrameBatch(frame_of(5, 9))).uncovered == EMPTY_VECTOR
-
-
-def test_snapshot_does_not_restore_covered_rows_and_keeps_the_log() -> None:
-    store = new_store()
-    with store.write() as txn:
-        txn.set_vector(vector(x=9))
-    result = apply(
-        store,
-        SnapshotBatch(part(((SYSTEM_NAMESPACE, b"a", value_row(3)),), vector(x=5)), vector(x=5)),
-    )
-    assert all_rows(store) == []
-    assert (result.vector, result.log_start) == (vector(x=9), EMPTY_VECTOR)
-
-
-def test_snapshot_also_removes_tombstones_and_rows_of_deleted_namespaces() -> None:
-    writer = Writer().with_namespace()
-    writer.write(Put(SPACE, b"k", b"v"), Delete(SYSTEM_NAMESPACE, b"gone"))
-    writer.write(DeleteNamespace(SPACE))
-    with writer.store.read() as txn:
-        tombstone = txn.row(SYSTEM_NAMESPACE, system_rows.namespace_key(SPACE))
-    assert tombstone is not None
-    kept = (SYSTEM_NAMESPACE, system_rows.namespace_key(SPACE), tombstone)
-    result = apply(writer.store, SnapshotBatch(part((kept,), vector(x=99)), None))
-    with writer.store.read() as txn:
-        assert list(txn.all_rows()) == [kept]
-        totals = txn.totals(SYSTEM_NAMESPACE)
-    assert totals is not None
-    assert (totals.rows, totals.live) == (1, 0)
-    assert result.state_hash == recounted_hash(writer.store)
-
-
-# --- state of the node, and totals
+# --- the state of the node
 
 
 def test_node_state_is_stored() -> None:
-    store = new_store()
-    apply(
-        store,
-        NodeStateBatch(
-            designation=designated("a"),
-            promise=designated("b", 2),
-            disk=DiskId(b"new disk"),
-            members=(member("a"),),
-            clock_offset_ms=5,
-            restored=True,
-        ),
-    )
+    store, vote, disk = new_store(), TermVote(2, node_id("b")), DiskId(b"new disk")
+    apply(store, NodeStateBatch(vote, disk, (member("a"),), 5))
     apply(store, NodeStateBatch())
     with store.read() as txn:
         summary = summarize(txn)
-    assert (summary.designation, summary.members) == (designated("a"), (member("a"),))
-    assert (summary.promise, summary.disk) == (designated("b", 2), b"new disk")
-    assert (summary.clock_offset_ms, summary.restored) == (5, True)
+    assert (summary.term_vote, summary.disk) == (vote, disk)
+    assert (summary.members, summary.clock_offset_ms) == ((member("a"),), 5)
 
 
-def test_batch_that_raises_changes_nothing() -> None:
-    writer = Writer()
-    with pytest.raises(ZeroDivisionError), writer.store.write() as txn:
-        apply_batch(txn, WriteGroup(1, issuer_of("x"), (StampedWrite(Stamp(1), (PUT,)),), EPOCH_MS))
-        _ = 1 // 0
-    assert all_rows(writer.store) == []
-
-
-def test_totals_count_rows_and_live_rows() -> None:
-    writer = Writer().with_namespace()
-    writer.write(Put(SPACE, b"a", b"v"), Put(SPACE, b"b", b"v"))
-    writer.write(Delete(SPACE, b"a"), Delete(SPACE, b"c"))
-    with writer.store.read() as txn:
-        totals = txn.totals(SPACE)
-    assert totals is not None
-    assert (totals.rows, totals.live) == (3, 1)
-    assert version_stamp(row_version(tombstone_row(4))) == 4
+def test_restored_store_has_a_new_disk_and_neither_tail_nor_clock_offset() -> None:
+    store = receive(new_store(), log_entry(0, 1))
+    append(store, log_entry(1, 2))
+    apply(store, NodeStateBatch(clock_offset_ms=5))
+    with store.write() as txn:
+        mark_restored(txn, DiskId(b"new disk"))
+        assert (txn.disk, txn.tail, txn.clock_offset_ms) == (b"new disk", Tail(version(1)), 0)

@@ -1,49 +1,45 @@
-"""Atomic writes: all or nothing, one version, and one frame."""
+"""Atomic writes: all or nothing, one version, and one entry."""
 
 from __future__ import annotations
 
 import pytest
 
 from kvp2p.core.data.entry import row_version
-from kvp2p.core.data.messages import Frame
+from kvp2p.core.data.log_entry import LogEntry
 from kvp2p.core.data.operations import Condition, Operation, Put
-from kvp2p.core.transaction.batches import FrameBatch
 from kvp2p.core.transaction.chunk_rows import shown_row
-from kvp2p.core.transaction.serve import split_frame
-from kvp2p.ids import Stamp
-from kvp2p.limits import ATOMIC_BYTES_MAX, ATOMIC_OPERATIONS_MAX, FRAME_BYTES_MAX, PULL_BYTES_MAX
+from kvp2p.ids import SYSTEM_NAMESPACE, VERSION_ZERO
+from kvp2p.limits import ATOMIC_BYTES_MAX, ATOMIC_OPERATIONS_MAX, ENTRY_BYTES_MAX, PULL_BYTES_MAX
 from kvp2p.store.consistency_check import StoreCheck
 from kvp2p.wire.mesh_encoder import encode_message
 from kvp2p.wire.operation_codec import decode_operations, encode_operations
 from tests.core.harness import (
     SPACE,
     all_rows,
-    apply,
     chunked_row,
-    frame_with,
-    issuer_of,
+    entry_with,
     large_put,
     new_store,
     put,
     shown_value,
     value_row,
 )
-from tests.core.logs import Log, atomic, receive
+from tests.core.logs import Log, atomic, entry_at, pull, receive, store_with_space
 
 
-def keys_of(frame: Frame) -> list[bytes]:
-    return [key for namespace, key, _ in frame.rows if namespace == SPACE]
+def keys_of(entry: LogEntry) -> list[bytes]:
+    return [key for namespace, key, _ in entry.rows if namespace == SPACE]
 
 
 def test_all_keys_of_an_atomic_write_have_its_version() -> None:
     log = Log()
     version = log.write(*atomic(a=b"1", b=None, c=None, d=b"2"))
-    for store in (log.store, receive(new_store("b"), *log.frames)):
+    for store in (log.store, receive(new_store("b"), *log.entries)):
         assert [row_version(row) for space, _, row in all_rows(store) if space == SPACE] == [
             version
         ] * 4
         with store.read() as txn:
-            assert (txn.tombstones, txn.uncovered.is_empty) == (2, True)
+            assert (txn.tombstones, txn.uncovered) == (2, VERSION_ZERO)
             assert StoreCheck().go_on(txn).damage == []
 
 
@@ -89,28 +85,28 @@ def test_atomic_write_stays_atomic_on_the_wire() -> None:
     assert decode_operations(encode_operations(operations)) == operations
 
 
-def test_largest_atomic_write_is_never_split_between_frames() -> None:
+def test_largest_atomic_write_is_never_split_between_entries() -> None:
     keys = [f"k{number:03}" for number in range(ATOMIC_OPERATIONS_MAX)]
     value = bytes(ATOMIC_BYTES_MAX // ATOMIC_OPERATIONS_MAX - 4)
     log = Log()
     log.group((put(b"before", bytes(30_000), SPACE),), atomic(**dict.fromkeys(keys, value)))
-    live = list(split_frame(log.frames[-1]))
+    live = log.entries[-2:]
     log.put(b"k100", b"replaced since")
-    for frames in (live, log.pulled()):
-        assert keys_of(frames[0]) == [b"before"]
-        assert keys_of(frames[1])[: len(keys)] == [key.encode() for key in keys]
-        assert len({row_version(row) for _, _, row in frames[1].rows[: len(keys)]}) == 1
-        assert all(map(encode_message, frames))
-    assert [keys_of(frame) for frame in log.pulled(bytes_max=1)] == [[b"before"]]
+    for entries in (live, log.pulled()):
+        assert keys_of(entries[0]) == [b"before"]
+        assert keys_of(entries[1])[: len(keys)] == [key.encode() for key in keys]
+        assert len({row_version(row) for _, _, row in entries[1].rows[: len(keys)]}) == 1
+        assert all(map(encode_message, entries))
+    assert [keys_of(entry) for entry in log.pulled(bytes_max=1)] == [[b"before"]]
     assert len(log.pulled(PULL_BYTES_MAX)) == 2
 
 
-def test_invented_rows_with_one_version_are_split_when_they_do_not_fit() -> None:
-    row = value_row(9, bytes(FRAME_BYTES_MAX // 3))
-    rows = tuple((SPACE, b"k%d" % number, row) for number in range(4))
-    positions = tuple((Stamp(index + 1), index) for index in range(4))
-    frame = Frame(1, issuer_of("x"), Stamp(0), Stamp(4), positions, rows)
-    assert [len(part.rows) for part in split_frame(frame)] == [2, 2]
+def test_rows_that_share_a_version_are_split_when_they_do_not_fit() -> None:
+    row = value_row(4, bytes(ENTRY_BYTES_MAX // 3))
+    store = receive(
+        new_store(), entry_at(0, *((SYSTEM_NAMESPACE, b"k%d" % n, row) for n in range(4)))
+    )
+    assert [len(entry.rows) for entry in pull(store)[0]] == [2, 2]
 
 
 def test_atomic_write_is_shown_whole_while_a_later_large_value_of_its_key_lacks_chunks() -> None:
@@ -125,10 +121,8 @@ def test_atomic_write_is_shown_whole_while_a_later_large_value_of_its_key_lacks_
 
 
 def test_late_row_replaces_only_an_older_shown_row_of_a_pending_value() -> None:
-    store = new_store()
-    apply(store, FrameBatch(frame_with(0, 3, key=b"k", row=value_row(3, b"shown"))))
-    apply(store, FrameBatch(frame_with(3, 9, key=b"k", row=chunked_row(9, bytes(250)))))
-    late = {"y": value_row(2, b"older", "y"), "z": chunked_row(5, b"large" * 50, "z")}
-    for (issuer, row), stamp in zip(late.items(), (2, 5), strict=True):
-        apply(store, FrameBatch(frame_with(0, stamp, key=b"k", row=row, issuer=issuer)))
+    store = store_with_space()
+    rows = (value_row(8, b"shown"), chunked_row(9, bytes(250)), value_row(3), chunked_row(4, b"l"))
+    for stamp, row in enumerate(rows, 1):
+        receive(store, entry_with(stamp - 1, stamp, key=b"k", row=row))
         assert shown_value(store, b"k") == b"shown"

@@ -7,15 +7,9 @@ from random import Random
 import pytest
 
 from kvp2p.core.data.entry import ChunkId, ChunkList, Kind, chunk_id, encode_chunk_list, encode_row
-from kvp2p.core.data.messages import (
-    ChunkMissing,
-    ChunkPart,
-    ChunkPull,
-    Digest,
-    ForwardOutcome,
-    Frame,
-)
-from kvp2p.core.data.operations import Ending, Outcome, Put
+from kvp2p.core.data.log_entry import LogEntry
+from kvp2p.core.data.messages import ChunkMissing, ChunkPart, ChunkPull, ForwardOutcome
+from kvp2p.core.data.operations import Ending, Put
 from kvp2p.core.machine.large_values import chunk_pulls
 from kvp2p.core.transaction import chunk_rows
 from kvp2p.core.transaction.batches import ChunkBatch
@@ -29,21 +23,21 @@ from tests.core.harness import (
     SPACE,
     Cluster,
     Node,
+    acked,
     apply,
     chunked_row,
     chunks_in,
     chunks_of_value,
-    designated,
     digest_of,
-    frame_of,
-    frame_with,
+    entry_with,
     large_put,
+    log_entry,
     new_store,
     put,
     shown_value,
-    vector,
     version,
 )
+from tests.core.logs import store_with_space
 
 VALUE = Random(1).randbytes(250)
 LARGE = Random(2).randbytes(950)
@@ -54,8 +48,8 @@ LARGE_IDS = tuple(chunk_id(content) for content in chunks_of_value(LARGE))
 
 def follower(*peers: str) -> Node:
     """Start a follower. The test plays its leader z and `peers`, other bootstrapped nodes."""
-    a = Cluster().add("a")
-    a.connect_peer("z", digest_of(designation=designated("z")))
+    a = Cluster().add("a", store=store_with_space())
+    a.connect_peer("z", digest_of(leader="z"))
     for peer in peers:
         a.connect_peer(peer, digest_of())
     return a
@@ -63,7 +57,7 @@ def follower(*peers: str) -> Node:
 
 def follower_without_chunks(value: bytes, *peers: str) -> Node:
     a = follower(*peers)
-    a.receive("z", frame_with(0, 1, key=b"k", row=chunked_row(1, value)))
+    a.receive("z", entry_with(0, 1, key=b"k", row=chunked_row(1, value)))
     return a
 
 
@@ -92,7 +86,7 @@ def test_large_value_reaches_every_replica() -> None:
     for node in (a, b, c):
         assert shown_value(node.store, b"k") == LARGE
         assert set(chunks_in(node.store)) == set(LARGE_IDS)
-        assert node.machine.shared.pending.versions == ()
+        assert node.machine.shared.pending.since == ()
     assert b.machine.large_values.pulls.pulled == 10
     assert b.machine.large_values.pulls.received_bytes == len(LARGE)
     cluster.assert_equal()
@@ -123,10 +117,7 @@ def test_restarted_node_pulls_only_the_missing_chunks() -> None:
     answer(a, "z", second)
     answer(a, "z", first, upto=PART_BYTES)
     a.start()
-    a.connect_peer("z", digest_of(vector(x=1), designation=designated("z")))
-    a.sent = [
-        (peer, message) for peer, message in a.sent if isinstance(message, ChunkPull | Digest)
-    ]
+    a.connect_peer("z", digest_of(1, leader="z"))
     assert requested_chunks(a) == [IDS[0], IDS[2]]
     answer(a, "z", first)
     answer(a, "z", third)
@@ -137,7 +128,7 @@ def test_pulls_for_an_overwritten_value_stop_and_late_parts_are_dropped() -> Non
     a = follower_without_chunks(VALUE)
     first = chunks_of_value(VALUE)[0]
     answer(a, "z", first, upto=PART_BYTES)
-    a.receive("z", frame_with(1, 2, key=b"k", row=chunked_row(2, LARGE)))
+    a.receive("z", entry_with(1, 2, key=b"k", row=chunked_row(2, LARGE)))
     assert requested_chunks(a) == [*IDS, *LARGE_IDS[:5]], (
         "the limit of open requests at one peer is reached"
     )
@@ -272,7 +263,7 @@ def test_fewer_chunks_are_pulled_and_their_slots_rest_while_other_entries_arrive
     contents = chunks_of_value(HUGE)
     assert len(requested_chunks(a)) == CHUNK_PULLS_MAX
     a.cluster.mono_ns += 20 * MS
-    a.receive("z", frame_of(1, 2))
+    a.receive("z", log_entry(1, 2))
     for content in contents[:CHUNK_PULLS_MAX]:
         answer(a, "z", content)
     a.cluster.pass_ms(19)
@@ -280,7 +271,7 @@ def test_fewer_chunks_are_pulled_and_their_slots_rest_while_other_entries_arrive
     a.cluster.pass_ms(1)
     assert len(requested_chunks(a)) == CHUNK_PULLS_MAX + CHUNK_PULLS_BUSY_MAX
     a.cluster.mono_ns += 4_000 * MS
-    a.receive("z", frame_of(2, 3))
+    a.receive("z", log_entry(2, 3))
     answer(a, "z", contents[CHUNK_PULLS_MAX])
     assert len(requested_chunks(a)) == CHUNK_PULLS_MAX + CHUNK_PULLS_BUSY_MAX
     a.cluster.pass_ms(CHUNK_PAUSE_MS_MAX)
@@ -299,7 +290,7 @@ def test_large_value_arrives_during_a_steady_stream_of_small_writes() -> None:
     ms = answered = 0
     while shown_value(a.store, b"k") is None:
         ms += 1
-        a.receive("z", frame_of(ms, ms + 1))
+        a.receive("z", log_entry(ms, ms + 1))
         a.cluster.pass_ms(1)
         while answered < len(asked_at) and asked_at[answered][0] + took_ms <= ms:
             answer(a, "z", contents[asked_at[answered][1]])
@@ -318,9 +309,10 @@ def test_pulls_continue_for_chunks_that_a_full_list_of_missing_ones_omits(
     for module in (chunk_rows, chunk_pulls):
         monkeypatch.setattr(module, "MISSING_CHUNKS_FIRST_MAX", 2)
     monkeypatch.setattr(chunk_rows, "MISSING_CHUNKS_MAX", 2)
-    a = follower_without_chunks(VALUE)
+    a = follower()
+    a.receive("z", entry_with(0, 1, key=b"k", row=chunked_row(3, VALUE)))
     assert requested_chunks(a) == list(IDS[:2])
-    a.receive("z", frame_with(0, 1, key=b"l", row=chunked_row(1, LARGE, "b"), issuer="b"))
+    a.receive("z", entry_with(1, 2, key=b"l", row=chunked_row(2, LARGE)))
     assert a.machine.shared.pending.wanted == LARGE_IDS[:2]
     answer(a, "z", chunks_of_value(VALUE)[0])
     assert chunks_in(a.store) == [IDS[0]]
@@ -335,7 +327,7 @@ def test_value_whose_chunks_are_lost_does_not_hold_up_later_ones(
     monkeypatch.setattr(chunk_rows, "MISSING_CHUNKS_MAX", len(LARGE_IDS))
     a = follower_without_chunks(LARGE)
     contents = {chunk_id(content): content for content in chunks_of_value(VALUE)}
-    a.receive("z", frame_with(1, 2, key=b"l", row=chunked_row(2, VALUE)))
+    a.receive("z", entry_with(1, 2, key=b"l", row=chunked_row(2, VALUE)))
     answered = 0
     for _ in range(2 * len(IDS)):
         while answered < len(requested_chunks(a)):
@@ -355,7 +347,7 @@ def test_value_whose_chunks_are_lost_does_not_hold_up_later_ones(
 
 def test_readers_wait_for_all_chunks_up_to_their_version() -> None:
     a = follower_without_chunks(VALUE)
-    a.receive("z", frame_with(1, 2, key=b"l", row=chunked_row(2, VALUE[:100])))
+    a.receive("z", entry_with(1, 2, key=b"l", row=chunked_row(2, VALUE[:100])))
     first, second, third = chunks_of_value(VALUE)
     early, late = a.wait_for(version(1)), a.wait_for(version(2))
     answer(a, "z", first)
@@ -367,9 +359,9 @@ def test_readers_wait_for_all_chunks_up_to_their_version() -> None:
 
 
 def test_new_node_is_ready_when_its_values_have_all_chunks() -> None:
-    a = Cluster().add("a", knows="z")
-    a.connect_peer("z", digest_of(vector(x=1), designation=designated("z")))
-    a.receive("z", frame_with(0, 1, key=b"k", row=chunked_row(1, VALUE)))
+    a = Cluster().add("a", knows="z", store=store_with_space())
+    a.connect_peer("z", digest_of(1, leader="z"))
+    a.receive("z", entry_with(0, 1, key=b"k", row=chunked_row(1, VALUE)))
     assert not a.machine.readiness.is_ready
     for content in chunks_of_value(VALUE):
         assert not a.machine.readiness.is_ready
@@ -409,25 +401,21 @@ def test_writer_of_a_large_value_gets_its_reply_when_its_own_node_shows_it() -> 
     assert shown_value(b.store, b"k") == LARGE
     assert b.machine.large_values.pulls.pulled == 0, "it had staged all chunks"
     assert a.machine.large_values.pulls.pulled == 10
-    assert sum(len(row) for frame in a.sent_to("b", Frame) for _, _, row in frame.rows) < 1_000
+    assert sum(len(row) for entry in a.sent_to("b", LogEntry) for _, _, row in entry.rows) < 1_000
     b.end_upload(request)
     assert set(chunks_in(b.store)) == set(LARGE_IDS)
-
-
-def acked(stamp: int) -> Outcome:
-    return Outcome(Ending.ACKED, version=version(stamp))
 
 
 def test_writer_waits_only_for_its_own_rows() -> None:
     a = follower_without_chunks(LARGE)
     small = a.write(put(b"small"))
     large = a.write(large_put(b"l", VALUE[:100]), put(b"with it"))
-    a.receive("z", frame_of(1, 2))
+    a.receive("z", log_entry(1, 2))
     a.receive("z", ForwardOutcome(small, acked(2)))
     assert a.replies[small].visible, "the large value of another client does not delay it"
     a.receive("z", ForwardOutcome(large, acked(4)))
-    a.receive("z", frame_with(2, 3, key=b"l", row=chunked_row(3, VALUE[:100])))
-    a.receive("z", frame_of(3, 4))
+    a.receive("z", entry_with(2, 3, key=b"l", row=chunked_row(3, VALUE[:100])))
+    a.receive("z", log_entry(3, 4))
     assert large not in a.replies
     for content in chunks_of_value(LARGE)[:5]:
         answer(a, "z", content)
@@ -444,7 +432,7 @@ def test_reply_to_a_large_write_is_held_for_longer_but_not_for_ever() -> None:
     request = a.write(Put(SPACE, b"k", body, is_chunked=True))
     a.receive("z", ForwardOutcome(request, acked(1)))
     a.receive(
-        "z", frame_with(0, 1, key=b"k", row=encode_row(Kind.CHUNKED, body, None, 0, version(1)))
+        "z", entry_with(0, 1, key=b"k", row=encode_row(Kind.CHUNKED, body, None, 0, version(1)))
     )
     a.cluster.pass_ms(SETTINGS.hold_ms + 3 * SETTINGS.hold_ms_per_mib - 1)
     assert request not in a.replies
@@ -457,9 +445,9 @@ def test_no_version_counts_as_visible_while_the_list_of_pending_rows_is_incomple
 ) -> None:
     monkeypatch.setattr(chunk_rows, "PENDING_VERSIONS_MAX", 1)
     a = follower_without_chunks(VALUE[:100])
-    a.receive("z", frame_with(1, 2, key=b"l", row=chunked_row(2, VALUE[100:200])))
+    a.receive("z", entry_with(1, 2, key=b"l", row=chunked_row(2, VALUE[100:200])))
     request = a.write(put(b"small"))
-    a.receive("z", frame_of(2, 3))
+    a.receive("z", log_entry(2, 3))
     a.receive("z", ForwardOutcome(request, acked(3)))
     assert request not in a.replies
     answer(a, "z", VALUE[:100])

@@ -13,7 +13,6 @@ from tests.core.harness import (
     MS,
     SETTINGS,
     Cluster,
-    Node,
     digest_of,
     node_id,
     put,
@@ -27,65 +26,51 @@ def refused_by(peer: str) -> CopyFound:
     return CopyFound(node_id("a"), ADDRESSES, node_id(peer))
 
 
-def is_marked(node: Node) -> bool:
-    with node.store.read() as txn:
-        return txn.restored
-
-
 def test_refused_leader_takes_no_writes_until_the_peer_accepts_its_link() -> None:
     a = Cluster().add("a", leads=True, knows="bc")
     a.connect_peer("b", digest_of())
-    assert a.role == "leading"
-    before = a.machine.shared.designation
+    term = a.term
     a.handle(refused_by("c"))
     a.receive("b", digest_of())
     refusal = a.replies[a.write(put(b"k"))]
     assert (refusal.ending, refusal.code) == (Ending.REFUSED, "no_leader")
     assert refusal.message == f"{TEXT}. Nothing was applied; reads still work"
-    a.receive("b", Forward(1, a.cluster.mono_ns + 1_000 * MS, (put(b"k"),)))
+    a.receive("b", Forward(1, term, a.cluster.mono_ns + 1_000 * MS, (put(b"k"),)))
     assert a.sent_to("b", ForwardOutcome)[-1].outcome.ending is Ending.REFUSED
-    assert (a.role, a.machine.shared.leads) == ("hearing", False)
-    assert not a.machine.readiness.is_ready
+    assert (a.role, a.machine.readiness.is_ready) == ("follower", False)
     assert a.machine.copied_nodes.texts() == {a.id: TEXT}
+    assert a.replies[a.force_leader()].message == TEXT
     a.connect_peer("c", digest_of())
-    assert a.replies[a.write(put(b"k"))].ending is Ending.ACKED
-    designation = a.machine.shared.designation
-    assert designation is not None
-    assert before is not None
-    assert designation.term > before.term
-    assert a.machine.shared.disk != FIRST_DISK, (
-        "the store may be the older copy, so it has forgotten its promises"
-    )
+    a.commit(put(b"k"))
+    assert a.term > term
+    assert a.machine.shared.disk != FIRST_DISK, "the store may be the older copy"
     assert a.machine.copied_nodes.texts() == {}
     assert a.machine.readiness.is_ready
 
 
-def test_leader_that_is_refused_while_it_takes_over_does_not_lead() -> None:
+def test_candidate_that_is_refused_does_not_lead() -> None:
     a = Cluster().add("a", leads=True, knows="b")
     a.hold_disk()
     a.connect_peer("b", digest_of())
-    assert a.role == "taking_over"
+    assert a.role == "candidate"
     a.handle(refused_by("c"))
     a.release_disk()
     a.cluster.pass_ms(SETTINGS.digest_idle_ms)
-    assert a.role == "hearing"
-    assert a.replies[a.force_leader()].message == TEXT
+    assert a.role == "follower"
 
 
 @pytest.mark.parametrize("is_storing", [True, False])
-def test_force_of_a_refused_node_is_rejected_unless_it_may_take_effect_later(
-    is_storing: bool,
-) -> None:
+def test_force_of_a_refused_node_is_rejected_unless_its_epoch_is_stored(is_storing: bool) -> None:
     cluster = Cluster()
     b = cluster.add("b", knows="a")
     b.hold_disk()
     request = b.force_leader()
-    b.finish()
     if is_storing:
         cluster.pass_ms(SETTINGS.first_contact_ms)
-        assert b.role == "taking_over"
     b.handle(CopyFound(b.id, ADDRESSES, node_id("c")))
+    b.release_disk()
     assert b.replies[request].ending is (Ending.UNKNOWN if is_storing else Ending.REFUSED)
+    assert b.role == "follower"
 
 
 def test_copy_of_a_leader_never_leads_without_a_peer() -> None:
@@ -94,10 +79,10 @@ def test_copy_of_a_leader_never_leads_without_a_peer() -> None:
     a.handle(refused_by("c"))
     assert a.notices.count("copied_node") == 1
     a.cluster.pass_ms(2 * COPY_REPORT_MS)
-    assert (a.role, is_marked(a), a.machine.readiness.is_ready) == ("hearing", True, False)
+    assert (a.role, a.machine.readiness.is_ready) == ("follower", False)
     assert a.machine.copied_nodes.texts() == {}
     a.connect_peer("b", digest_of())
-    assert (a.role, is_marked(a)) == ("leading", False)
+    assert a.role == "leader"
 
 
 @pytest.mark.parametrize("ends_by", ["time", "link"])

@@ -1,10 +1,10 @@
 """Rows: their kind, and which of two rows of a key stays."""
 
 from kvp2p.core.data.entry import Kind, encode_row, join_rows, row_kind
-from kvp2p.ids import Issuer, Stamp, make_version
+from kvp2p.ids import FIRST_EPOCH, Stamp, make_version
 
 OLDER, NEWER = (
-    encode_row(Kind.VALUE, b"value", None, 0, make_version(1, Stamp(stamp), Issuer(b"issuer00")))
+    encode_row(Kind.VALUE, b"value", None, 0, make_version(1, Stamp(stamp), FIRST_EPOCH))
     for stamp in (1, 2)
 )
 

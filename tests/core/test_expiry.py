@@ -24,10 +24,8 @@ from kvp2p.core.data.operations import (
     Put,
 )
 from kvp2p.core.machine.settings import ReplicaSettings
-from kvp2p.core.transaction.batches import StampedWrite, WriteGroup
-from kvp2p.ids import SYSTEM_NAMESPACE, Stamp, Version
+from kvp2p.ids import SYSTEM_NAMESPACE, Version, version_stamp
 from kvp2p.limits import TTL_SECONDS_MIN
-from kvp2p.store.memory_store import MemoryStore
 from tests.core.harness import (
     ACCOUNT,
     EPOCH_MS,
@@ -35,11 +33,10 @@ from tests.core.harness import (
     Cluster,
     Node,
     all_rows,
-    apply,
-    issuer_of,
     new_store,
     put,
     value_at,
+    write,
 )
 
 NOW_S = EPOCH_MS // 1_000
@@ -51,16 +48,11 @@ class Leader:
     """The store and the clock of a leader."""
 
     def __init__(self) -> None:
-        self.store: MemoryStore = new_store()
-        self.stamp = 0
+        self.store = new_store()
         self.wall_ms = EPOCH_MS
 
     def write(self, *operations: Operation) -> Outcome:
-        group = WriteGroup(
-            1, issuer_of("x"), (StampedWrite(Stamp(self.stamp + 1), operations),), self.wall_ms
-        )
-        self.stamp += len(operations)
-        return apply(self.store, group).outcomes[0]
+        return write(self.store, *operations, clock_ms=self.wall_ms)
 
     def put(
         self, *, expires_in: int = 0, expires_at: int = 0, condition: Condition = Condition.ALWAYS
@@ -242,11 +234,10 @@ def test_expired_value_does_not_return_under_a_new_leader_with_a_slow_clock() ->
     b.wall_offset_ms = -HOUR_MS
     a.write(Put(SYSTEM_NAMESPACE, KEY, b"v", expires_in=60))
     cluster.pass_ms(61_000)
-    cluster.replace_leader(a, b)
-    assert (
-        b.replies[b.write(Put(SYSTEM_NAMESPACE, KEY, b"v", condition=Condition.ABSENT))].ending
-        is Ending.ACKED
-    )
+    a.move_leader("b")
+    cluster.pass_ms(2_000)
+    assert cluster.elect() is b
+    b.commit(Put(SYSTEM_NAMESPACE, KEY, b"v", condition=Condition.ABSENT))
 
 
 # --- a leader with a wrong clock
@@ -267,7 +258,7 @@ def test_node_with_a_wrong_clock_is_not_forced_to_lead() -> None:
     b.wall_offset_ms = 50_000
     cluster.pass_ms(5_000)
     accepted = b.force_leader()
-    cluster.settle()
+    cluster.pass_ms(settings.first_contact_ms)
     assert b.replies[accepted].ending is Ending.ACKED, "within the limit"
 
 
@@ -288,7 +279,7 @@ def test_jump_of_the_leaders_clock_is_reported_and_changes_neither_expiry_nor_st
     ahead_ms = a.machine.shared.leader_clock_ahead_ms()
     assert ahead_ms is not None
     assert abs(ahead_ms + HOUR_MS) < 10
-    latest_ms = stamp_wall_ms(a.machine.shared.vector.latest_stamp())
+    latest_ms = stamp_wall_ms(version_stamp(a.position))
     assert abs(latest_ms - true_ms) < 10_000
 
 
@@ -302,19 +293,20 @@ def test_clocks_a_day_ahead_are_reported_by_all_nodes_and_later_stamps_stay_abov
     cluster.pass_ms(5_000)
     assert "clock_skewed" in c.notices
     assert "stamps_ahead" in c.notices
-    ahead = a.machine.shared.vector.latest_stamp()
+    ahead = version_stamp(a.position)
     a.wall_offset_ms = b.wall_offset_ms = 0
     a.write(put(KEY, b"set right"))
     cluster.settle()
-    assert a.machine.shared.vector.latest_stamp() > ahead
+    assert version_stamp(a.position) > ahead
     assert value_at(c.store, KEY) == b"set right"
     cluster.pass_ms(60_000)
     assert "clock_skew_over" in c.notices
-    cluster.replace_leader(a, b)
-    b.write(put(KEY, b"of the next leader"))
-    cluster.settle()
+    a.move_leader("b")
+    cluster.pass_ms(2_000)
+    assert cluster.elect() is b
+    b.commit(put(KEY, b"of the next leader"))
     assert value_at(a.store, KEY) == b"of the next leader"
-    assert b.machine.shared.vector.latest_stamp() > ahead
+    assert version_stamp(b.position) > ahead
 
 
 def test_leader_ignores_the_wrong_clock_of_one_peer() -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvp2p.core.data.messages import Digest, ElectionState, Forward, ForwardOutcome
+from kvp2p.core.data.messages import Digest, Forward, ForwardOutcome
 from kvp2p.core.data.operations import Ending, Outcome
 from kvp2p.core.data.system_rows import VOTERS_KEY
 from kvp2p.core.machine import forwarder
@@ -17,12 +17,16 @@ from tests.core.harness import (
     Cluster,
     Node,
     acked,
-    designated,
     digest_of,
     follower,
+    log_entry,
+    new_store,
     node_id,
     put,
+    put_voters,
+    write,
 )
+from tests.core.plays import started
 
 
 def test_refusal_of_the_leader_is_passed_on_at_once() -> None:
@@ -32,17 +36,35 @@ def test_refusal_of_the_leader_is_passed_on_at_once() -> None:
     assert a.replies[request].code == "precondition_failed"
 
 
-def test_outcome_of_a_forward_is_unknown_when_its_link_closes() -> None:
+@pytest.mark.parametrize("what_passes", ["deadline", "term"])
+def test_forward_whose_link_closes_is_unknown_only_when_it_can_no_longer_enter_a_tail(
+    what_passes: str,
+) -> None:
     a = follower()
     a.connect_peer("y", digest_of())
     request = a.write(put(b"k"))
     a.receive("y", ForwardOutcome(request, acked(1)))
-    a.disconnect_peer("y")
-    assert request not in a.replies, "an answer from another peer is ignored"
     a.disconnect_peer("z")
+    a.receive("y", told_by("y", 2))
+    a.receive("y", log_entry(0, 1))
+    a.cluster.pass_ms(4_999)
+    assert request not in a.replies
+    if what_passes == "deadline":
+        a.cluster.pass_ms(1)
+    else:
+        a.receive("y", log_entry(a.position, 2, term=2))
     assert a.replies[request].ending == Ending.UNKNOWN
+    assert a.sent_to("y", Forward) == []
+
+
+def test_read_is_sent_again_when_its_link_closes_and_is_never_unknown() -> None:
+    a = follower()
+    request = a.write()
+    a.connect_peer("y", told_by("y", 2))
     a.disconnect_peer("z")
-    a.receive("z", ForwardOutcome(request, acked(1)))
+    assert [forward.request for forward in a.sent_to("y", Forward)] == [request]
+    a.cluster.pass_ms(5_000)
+    assert a.replies[request].ending is Ending.REFUSED
 
 
 def test_outcome_of_a_forward_is_unknown_after_its_deadline() -> None:
@@ -115,15 +137,15 @@ def test_write_past_its_deadline_is_refused_and_not_forwarded() -> None:
 
 def without_leader(*, serves: bool = False) -> Node:
     """Return the follower a, whose leader z takes no writes at the moment."""
-    a = follower()
-    a.receive("z", told_by("z", serves=serves))
+    store = new_store()
+    write(store, put_voters("z"))
+    a = Cluster().add("a", store=store)
+    a.connect_peer("z", told_by("z", 2, serves=serves))
     return a
 
 
 def told_by(leader: str, term: int = 1, *, serves: bool = True) -> Digest:
-    designation = designated(leader, term)
-    election = ElectionState(promise=designation, serves=serves)
-    return digest_of(designation=designation, election=election)
+    return digest_of(leader=leader, term=term, serves=serves)
 
 
 def no_leader(request: int) -> ForwardOutcome:
@@ -134,19 +156,19 @@ def test_writes_wait_until_a_leader_takes_writes_and_keep_their_order() -> None:
     a = without_leader()
     requests = [a.write(put(b"%d" % number)) for number in range(3)]
     assert a.sent_to("z", Forward) == []
-    a.connect_peer("y", told_by("y", 2))
+    a.connect_peer("y", told_by("y", 3))
     assert [forward.request for forward in a.sent_to("y", Forward)] == requests
 
 
 def test_write_is_sent_again_only_after_a_refusal_without_effect() -> None:
-    a = follower()
+    a = without_leader(serves=True)
     refused, lost, full = (a.write(put(b"%d" % number)) for number in range(3))
     a.receive("z", no_leader(refused))
     a.receive("z", ForwardOutcome(full, Outcome(Ending.REFUSED, "disk_full")))
     assert a.replies[full].code == "disk_full"
     a.disconnect_peer("z")
-    assert a.replies[lost].ending is Ending.UNKNOWN
-    a.connect_peer("y", told_by("y", 2))
+    a.connect_peer("y", told_by("y", 3))
+    assert lost not in a.replies
     assert [forward.request for forward in a.sent_to("y", Forward)] == [refused]
     a.receive("y", ForwardOutcome(refused, Outcome(Ending.REFUSED, "overloaded")))
     assert a.replies[refused].code == "overloaded"
@@ -154,12 +176,14 @@ def test_write_is_sent_again_only_after_a_refusal_without_effect() -> None:
 
 def test_refused_write_waits_for_a_newer_digest_of_the_same_node() -> None:
     """Otherwise it would go back and forth while the leader hands over."""
-    a = follower()
+    a = without_leader(serves=True)
     request = a.write(put(b"k"))
     a.receive("z", no_leader(request))
     assert len(a.sent_to("z", Forward)) == 1
-    a.receive("z", told_by("z"))
-    assert [forward.request for forward in a.sent_to("z", Forward)] == [request] * 2
+    a.receive("z", told_by("z", 2))
+    a.receive("z", told_by("z", 3))
+    a.receive("z", no_leader(request))
+    assert [forward.term for forward in a.sent_to("z", Forward)] == [2, 2, 3]
 
 
 def test_write_that_waits_for_a_leader_is_refused_at_its_deadline() -> None:
@@ -180,8 +204,7 @@ def test_stopping_node_refuses_the_writes_that_wait_for_a_leader() -> None:
 
 
 def test_writes_are_refused_at_once_when_most_voters_are_unreachable() -> None:
-    cluster = Cluster()
-    a, b, c = cluster.add_voters()
+    cluster, (a, b, c) = started()
     cluster.crash(a)
     waiting = b.write(put(b"k"))
     assert waiting not in b.replies
@@ -191,8 +214,7 @@ def test_writes_are_refused_at_once_when_most_voters_are_unreachable() -> None:
 
 
 def test_refused_write_names_voters_that_cannot_vote_after_a_restore() -> None:
-    cluster = Cluster()
-    a, b, c = cluster.add_voters()
+    cluster, (a, b, c) = started()
     for node in (a, b, c):
         cluster.crash(node)
         with node.store.write() as txn:
@@ -215,10 +237,16 @@ def test_refused_write_says_that_the_list_of_voters_is_invalid() -> None:
 
 
 def test_writes_are_refused_at_once_when_no_node_leads_for_long() -> None:
-    cluster = Cluster()
-    a, b, c = cluster.add_voters()
+    cluster, (a, b, c) = started()
     cluster.crash(a)
     cluster.crash(c)
-    b.connect_peer("c", digest_of(election=ElectionState()))
+    b.connect_peer("c", digest_of())
     cluster.pass_ms(LEADERLESS_MS_MAX + 3_000)
     assert "no node has led for" in b.replies[b.write(put(b"k"))].message
+
+
+def test_write_is_refused_at_once_without_data_or_without_a_link_to_the_only_voter() -> None:
+    a, b = without_leader(), Cluster().add("b", bootstrapped=False)
+    a.disconnect_peer("z")
+    assert "is not reachable" in a.replies[a.write(put(b"k"))].message
+    assert "no leader is known" in b.replies[b.write(put(b"k"))].message

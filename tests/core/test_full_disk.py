@@ -2,137 +2,96 @@
 
 from __future__ import annotations
 
-import pytest
-
-from kvp2p.core.data.messages import Frame, KeyedRow, SnapshotPart
-from kvp2p.core.data.operations import (
-    Condition,
-    CreateNamespace,
-    Delete,
-    DeleteNamespace,
-    Ending,
-    Operation,
-)
-from kvp2p.core.transaction.apply import apply_batch
-from kvp2p.core.transaction.batches import (
-    Batch,
-    FrameBatch,
-    NamespaceSweep,
-    NodeStateBatch,
-    SnapshotBatch,
-    StampedWrite,
-    WriteGroup,
-)
-from kvp2p.ids import SYSTEM_NAMESPACE, Stamp
+from kvp2p.core.data.operations import Delete, Ending, Operation, Outcome
+from kvp2p.core.machine.settings import ReplicaSettings
+from kvp2p.core.transaction.batches import SnapshotBatch
 from tests.core.harness import (
-    ACCOUNT,
-    EPOCH_MS,
     SETTINGS,
     SPACE,
     Cluster,
     Node,
-    apply,
-    designated,
     digest_of,
-    frame_of,
-    issuer_of,
-    new_store,
+    log_entry,
     put,
-    recounted_hash,
-    tombstone_row,
+    snapshot_part,
     value_at,
-    value_row,
-    vector,
     version,
 )
+from tests.core.logs import keys_in
 
-X = issuer_of("x")
-DELETE = Delete(SYSTEM_NAMESPACE, b"k")
-VALUE: KeyedRow = (SYSTEM_NAMESPACE, b"a", value_row(1))
-TOMBSTONE: KeyedRow = (SYSTEM_NAMESPACE, b"b", tombstone_row(2))
-
-
-def group(*writes: tuple[Operation, ...], first: int = 1) -> WriteGroup:
-    stamped = tuple(
-        StampedWrite(Stamp(first + 10 * number), write) for number, write in enumerate(writes)
-    )
-    return WriteGroup(1, X, stamped, EPOCH_MS)
+DELETE = Delete(SPACE, b"k")
+PUT = put(b"k", namespace=SPACE)
 
 
-def frame(*rows: KeyedRow) -> FrameBatch:
-    positions = tuple((Stamp(index + 1), index) for index in range(len(rows)))
-    return FrameBatch(Frame(1, X, Stamp(0), Stamp(len(rows)), positions, rows))
+def outcome_of(node: Node, *operations: Operation) -> Outcome:
+    request = node.write(*operations)
+    node.cluster.settle()
+    return node.replies[request]
 
 
-def snapshot(*rows: KeyedRow) -> SnapshotBatch:
-    return SnapshotBatch(SnapshotPart(1, None, None, rows, vector(x=9)), None)
+def test_only_voter_with_a_full_disk_stores_the_deletes_of_a_group_and_refuses_its_puts() -> None:
+    a = Cluster().add("a", leads=True)
+    a.make_space()
+    a.commit(PUT)
+    a.hold_disk()
+    a.is_disk_full = True
+    requests = [a.write(*write) for write in ((PUT,), (DELETE,), (DELETE, PUT), ())]
+    a.release_disk()
+    assert [a.replies[one].code for one in requests] == ["disk_full", "", "disk_full", ""]
+    assert value_at(a.store, b"k", SPACE) is None
+    assert a.machine.readiness.is_ready
+    a.is_disk_full = False
+    a.commit(PUT)
+    assert (a.notices.count("disk_full"), a.notices.count("disk_has_room")) == (1, 1)
 
 
-@pytest.mark.parametrize(
-    ("batch", "may"),
-    [
-        (group((DELETE,), (put(b"l"),)), True),
-        (group((DeleteNamespace(SPACE), DELETE)), True),
-        (group((DELETE, put(b"l"))), False),
-        (group((CreateNamespace(SPACE, ACCOUNT, "t"),)), False),
-        (
-            WriteGroup(
-                2, X, (StampedWrite(Stamp(1), (put(b"leader"),)),), EPOCH_MS, designated("a", 2)
-            ),
-            True,
-        ),
-        (frame(TOMBSTONE), True),
-        (frame(TOMBSTONE, VALUE), False),
-        (snapshot(), True),
-        (snapshot(TOMBSTONE), False),
-        (NodeStateBatch(designated("a")), True),
-        (NamespaceSweep(SPACE, 1), True),
-    ],
-)
-def test_full_disk_stores_deletes_and_designations(batch: Batch, may: bool) -> None:
-    assert batch.may_use_reserve is may
+def test_only_voter_with_a_full_disk_purges_and_takes_large_values_when_it_has_room_again() -> None:
+    a = Cluster().add("a", leads=True, settings=ReplicaSettings(purge_after_ms=1))
+    a.make_space()
+    a.commit(DELETE)
+    a.is_disk_full = True
+    a.cluster.pass_ms(SETTINGS.purge_interval_ms)
+    assert keys_in(a.store, SPACE) == []
+    a.is_disk_full = False
+    assert a.replies[a.write_large(b"k", bytes(250))].ending is Ending.ACKED
 
 
-def test_group_on_a_full_disk_stores_its_deletes_and_refuses_its_puts() -> None:
-    store = new_store()
-    apply(store, group((put(b"k"),), (put(b"keep"),)))
-    mixed = group(
-        (put(b"l"),),
-        (DELETE,),
-        (DELETE, put(b"m")),
-        (Delete(SYSTEM_NAMESPACE, b"n", Condition.PRESENT),),
-        first=100,
-    )
-    with store.write() as txn:
-        result = apply_batch(txn, mixed, is_full=True)
-    endings = [(outcome.ending, outcome.code) for outcome in result.outcomes]
-    assert endings == [
-        (Ending.REFUSED, "disk_full"),
-        (Ending.ACKED, ""),
-        (Ending.REFUSED, "disk_full"),
-        (Ending.REFUSED, "precondition_failed"),
-    ]
-    assert result.outcomes[1].version == version(110)
-    assert result.frame is not None
-    assert [stamp for stamp, _ in result.frame.positions] == [110]
-    assert (result.vector, result.state_hash) == (vector(x=110), recounted_hash(store))
-    assert [value_at(store, key) for key in (b"k", b"keep", b"l", b"m")] == [
-        None,
-        b"value",
-        None,
-        None,
-    ]
+def test_cluster_with_full_disks_elects_a_leader_and_deletes_but_refuses_puts() -> None:
+    cluster = Cluster()
+    a, b, c = cluster.add_voters()
+    a.make_space()
+    a.commit(PUT)
+    cluster.crash(a)
+    b.is_disk_full = c.is_disk_full = True
+    leader = cluster.elect()
+    assert outcome_of(leader, PUT).code == "disk_full"
+    leader.commit(DELETE)
+    assert [value_at(node.store, b"k", SPACE) for node in (b, c)] == [None, None]
+    b.is_disk_full = c.is_disk_full = False
+    cluster.pass_ms(2_000)
+    cluster.elect().commit(PUT)
 
 
-def test_full_disk_stores_the_first_rows_of_a_new_term() -> None:
-    store = new_store()
-    begun = WriteGroup(
-        2, X, (StampedWrite(Stamp(1), (put(b"leader"),)),), EPOCH_MS, designated("a", 2)
-    )
-    with store.write() as txn:
-        result = apply_batch(txn, begun, is_full=True)
-    assert [outcome.ending for outcome in result.outcomes] == [Ending.ACKED]
-    assert value_at(store, b"leader") == b"value"
+def test_leader_takes_puts_while_a_majority_has_room() -> None:
+    cluster = Cluster()
+    a, b, c = cluster.add_voters()
+    a.make_space()
+    c.is_disk_full = True
+    for _ in range(2):
+        a.commit(PUT)
+    b.is_disk_full = True
+    last = a.write(PUT)
+    cluster.pass_ms(1_000)
+    assert last in a.replies, "a put that was accepted just before does not hold up deletes"
+    assert outcome_of(a, PUT).code == "disk_full"
+    b.is_disk_full = False
+    cluster.pass_ms(2_000)
+    a.commit(PUT)
+
+
+def test_only_a_part_of_a_snapshot_without_rows_may_use_the_reserve() -> None:
+    assert SnapshotBatch(snapshot_part(1, None), None).may_use_reserve
+    assert not SnapshotBatch(snapshot_part(1, b"k"), None).may_use_reserve
 
 
 # --- readiness
@@ -141,17 +100,12 @@ def test_full_disk_stores_the_first_rows_of_a_new_term() -> None:
 def replica_with_a_full_disk() -> Node:
     """Start a ready replica whose disk is too full for a new entry of its leader z."""
     a = Cluster().add("a", knows="z")
-    a.connect_peer("z", digest_of(vector(x=1), designation=designated("z")))
-    a.receive("z", frame_of(0, 1))
+    a.connect_peer("z", digest_of(1, leader="z"))
+    a.receive("z", log_entry(0, 1))
     assert a.machine.readiness.is_ready
-    a.hold_disk()
-    finds_no_room(a, 1, 2)
+    a.is_disk_full = True
+    a.receive("z", log_entry(1, 2, namespace=SPACE))
     return a
-
-
-def finds_no_room(a: Node, *stamps: int) -> None:
-    a.receive("z", frame_of(*stamps))
-    a.fail()
 
 
 def test_replica_with_a_full_disk_becomes_unready_when_a_digest_shows_entries_that_it_lacks() -> (
@@ -160,7 +114,7 @@ def test_replica_with_a_full_disk_becomes_unready_when_a_digest_shows_entries_th
     a = replica_with_a_full_disk()
     readiness = a.machine.readiness
     assert readiness.is_ready, "no peer has shown the entry in a digest yet"
-    a.receive("z", digest_of(vector(x=2)))
+    a.receive("z", digest_of(2))
     assert (readiness.is_ready, readiness.has_fallen_behind) == (False, True)
     assert a.notices.count("fallen_behind") == 1
     assert value_at(a.store, b"key1") == b"value", "reads go on"
@@ -170,14 +124,13 @@ def test_replica_whose_disk_has_room_again_is_ready_when_it_has_caught_up() -> N
     a = replica_with_a_full_disk()
     readiness = a.machine.readiness
     for stamp in (3, 4):
-        finds_no_room(a, 1, 2)
-        a.receive("z", digest_of(vector(x=stamp)))
+        a.receive("z", digest_of(stamp))
         a.cluster.pass_ms(SETTINGS.digest_idle_ms)
-    a.release_disk()
-    a.receive("z", frame_of(1, 2))
+    a.is_disk_full = False
+    a.receive("z", log_entry(1, 2))
     assert (a.machine.shared.disk_full_reason, readiness.is_ready) == ("", False)
-    a.receive("z", digest_of(vector(x=9)))
-    a.receive("z", frame_of(2, 3, 4))
+    a.receive("z", digest_of(9))
+    a.receive("z", log_entry(2, 3, 4))
     assert (readiness.is_ready, readiness.has_fallen_behind) == (True, False), (
         "later entries do not count"
     )
@@ -186,34 +139,12 @@ def test_replica_whose_disk_has_room_again_is_ready_when_it_has_caught_up() -> N
 
 def test_new_node_that_cannot_store_a_snapshot_has_not_fallen_behind() -> None:
     a = Cluster().add("a", bootstrapped=False, knows="z")
-    a.connect_peer("z", digest_of(vector(x=2)))
-    a.connect_peer("y", digest_of(vector(x=7), bootstrapped=False))
+    a.connect_peer("z", digest_of(2))
+    a.connect_peer("y", digest_of(7, bootstrapped=False))
     a.hold_disk()
-    a.receive("z", SnapshotPart(1, None, (SYSTEM_NAMESPACE, b"a"), (VALUE,), vector(x=2)))
+    a.receive("z", snapshot_part(1, b"a", position=version(2)))
     a.fail()
     assert (a.machine.readiness.is_ready, a.machine.readiness.has_fallen_behind) == (False, False)
-
-
-def test_leader_with_a_full_disk_stays_ready_and_reports_why_it_refuses_writes() -> None:
-    a = Cluster().add("a", leads=True)
-    a.connect_peer("b", digest_of())
-    a.hold_disk()
-    requests = []
-    for _ in range(3):
-        requests.append(a.write(put(b"k")))
-        a.fail()
-    a.receive("b", digest_of())
-    assert a.machine.readiness.is_ready
-    assert {a.replies[request].code for request in requests} == {"disk_full"}
-    assert a.machine.shared.disk_full_reason == "disk full"
-    a.release_disk()
-    a.write(DELETE)
-    assert a.machine.shared.disk_full_reason, (
-        "a stored delete does not prove that the disk has room: it may use the reserve"
-    )
-    a.write(put(b"k"))
-    assert a.machine.shared.disk_full_reason == ""
-    assert (a.notices.count("disk_full"), a.notices.count("disk_has_room")) == (1, 1)
 
 
 def test_only_voter_leads_when_its_disk_has_room_for_a_new_term_again() -> None:
@@ -224,10 +155,10 @@ def test_only_voter_leads_when_its_disk_has_room_for_a_new_term_again() -> None:
     a.start()
     while a.disk:
         a.fail()
-    assert a.role == "hearing"
+    assert a.role != "leader"
     a.release_disk()
     cluster.pass_ms(SETTINGS.digest_idle_ms)
-    assert a.role == "leading"
+    assert a.role == "leader"
 
 
 def test_force_is_refused_when_the_disk_has_no_room_for_a_new_term() -> None:
@@ -251,15 +182,9 @@ def test_force_is_refused_when_the_disk_has_no_room_for_a_new_term() -> None:
 def test_leader_with_a_full_disk_hands_over_to_another_voter() -> None:
     cluster = Cluster()
     a, *_ = cluster.add_voters()
-    a.hold_disk()
-    request = a.write(put(b"k"))
-    a.fail()
-    a.release_disk()
-    assert a.replies[request].code == "disk_full"
+    a.is_disk_full = True
+    a.commit(put(b"k"))
     cluster.pass_ms(2_000)
-    leader = cluster.leader()
-    assert leader is not None
+    leader = cluster.elect()
     assert leader is not a
-    request = leader.write(put(b"k"))
-    cluster.settle()
-    assert leader.replies[request].ending == Ending.ACKED
+    leader.commit(put(b"k"))

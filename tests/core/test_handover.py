@@ -6,13 +6,12 @@ from collections.abc import Callable
 
 import pytest
 
-from kvp2p.core.data.messages import Frame, Roster, SnapshotPart
-from kvp2p.core.data.operations import Acknowledge, Ending
+from kvp2p.core.data.log_entry import LogEntry
+from kvp2p.core.data.messages import Append, Roster, SnapshotPart, TimeoutNow
+from kvp2p.core.data.operations import Ending
 from kvp2p.core.machine.events import Stop
 from kvp2p.limits import (
     HANDOVER_MS_MAX,
-    ISSUER_START_PAUSE_MS,
-    ISSUER_STARTS_MAX,
     LEADERLESS_MS_MAX,
 )
 from tests.core.harness import (
@@ -22,9 +21,9 @@ from tests.core.harness import (
     digest_of,
     member,
     put,
-    put_voters,
     value_at,
 )
+from tests.core.plays import deliver_one, started
 
 
 def write_while(cluster: Cluster, is_over: Callable[[], bool]) -> int:
@@ -51,8 +50,7 @@ def write_while(cluster: Cluster, is_over: Callable[[], bool]) -> int:
 
 
 def test_leadership_moves_under_load_without_a_refused_write() -> None:
-    cluster = Cluster()
-    a, b, _ = cluster.add_voters()
+    cluster, (a, b, _) = started()
     request = a.move_leader("b")
     assert write_while(cluster, lambda: request in a.replies) < 500
     assert a.replies[request].ending is Ending.ACKED
@@ -63,7 +61,6 @@ def test_leadership_moves_under_load_without_a_refused_write() -> None:
 def test_only_voter_moves_the_leadership_and_its_voter_id() -> None:
     cluster = Cluster()
     a, b = cluster.add("a", leads=True), cluster.add("b", knows="a")
-    a.write(put_voters("a"))
     cluster.link("a", "b")
     request = a.move_leader("b")
     write_while(cluster, lambda: request in a.replies)
@@ -72,29 +69,27 @@ def test_only_voter_moves_the_leadership_and_its_voter_id() -> None:
 
 
 def test_stopping_leader_hands_over() -> None:
-    cluster = Cluster()
-    a, b, c = cluster.add_voters()
+    cluster, (a, b, c) = started()
     a.handle(Stop())
     for _ in range(20):
-        if not a.machine.leadership.is_handing_over:
+        if not a.machine.election.is_handing_over:
             break
         cluster.pass_ms(50)
-    assert not a.machine.leadership.is_handing_over, "the process can end"
+    assert not a.machine.election.is_handing_over, "the process can end"
     assert cluster.leader() in (b, c)
 
 
 def test_only_node_stops_without_a_handover() -> None:
     a = Cluster().add("a", leads=True)
     a.handle(Stop())
-    assert not a.machine.leadership.is_handing_over
+    assert not a.machine.election.is_handing_over
 
 
 def test_rolling_restart_refuses_no_write() -> None:
-    cluster = Cluster()
-    nodes = cluster.add_voters()
+    cluster, nodes = started()
     for node in nodes:
         node.handle(Stop())
-        while node.machine.leadership.is_handing_over:
+        while node.machine.election.is_handing_over:
             cluster.pass_ms(10)
         cluster.crash(node)
         write_while(cluster, lambda: True)
@@ -104,36 +99,35 @@ def test_rolling_restart_refuses_no_write() -> None:
 
 
 def test_successor_gets_all_entries_before_it_leads() -> None:
-    cluster = Cluster()
-    a, b, c = cluster.add_voters()
-    cluster.lost = (Frame,)
-    a.write(put(b"k"), acknowledge=Acknowledge.LEADER)
+    cluster, (a, b, c) = started()
+    cluster.lost = (Append,)
+    a.write(put(b"k"))
     request = a.move_leader("b")
     cluster.pass_ms(500)
-    assert (a.role, request in a.replies) == ("leading", False)
+    assert (a.role, request in a.replies) == ("leader", False)
     cluster.lost = ()
     cluster.pass_ms(SETTINGS.pull_timeout_ms)
     assert cluster.leader() is b
     assert value_at(b.store, b"k") == b"value"
-    assert c.machine.shared.is_leader(b.id)
+    assert c.machine.shared.leader == b.id
 
 
-def test_leader_leads_on_when_its_successor_does_not_take_over() -> None:
-    cluster = Cluster()
-    a, b, _ = cluster.add_voters()
+@pytest.mark.parametrize("is_behind", [True, False])
+def test_writes_go_on_when_the_successor_does_not_take_over(is_behind: bool) -> None:
+    cluster, (a, b, _) = started()
     b.pause()
+    if is_behind:
+        a.commit(put(b"l"))
     request = a.move_leader("b")
     waiting = a.write(put(b"k"), deadline_ms=60_000)
     cluster.pass_ms(HANDOVER_MS_MAX + 5_000)
-    outcome = a.replies[request]
-    assert (outcome.ending, outcome.code) == (Ending.REFUSED, "unavailable")
+    assert a.replies[request].code == ("unavailable" if is_behind else "outcome_unknown")
     assert cluster.leader() is not None
     assert a.replies[waiting].ending is Ending.ACKED
 
 
 def test_write_at_a_leader_that_hands_over_after_a_long_time_waits_for_the_successor() -> None:
-    cluster = Cluster()
-    a, b, _ = cluster.add_voters()
+    cluster, (a, b, _) = started()
     cluster.pass_ms(LEADERLESS_MS_MAX + 1_000)
     a.move_leader("b")
     request = a.write(put(b"k"))
@@ -145,9 +139,9 @@ def test_write_at_a_leader_that_hands_over_after_a_long_time_waits_for_the_succe
 
 
 def test_order_to_move_is_answered_if_the_disk_becomes_full_meanwhile() -> None:
-    cluster = Cluster()
-    a, b, _ = cluster.add_voters()
+    cluster, (a, b, _) = started()
     b.pause()
+    a.commit(put(b"k"))
     request = a.move_leader("b")
     a.hold_disk()
     a.stage(1, b"chunk")
@@ -158,22 +152,20 @@ def test_order_to_move_is_answered_if_the_disk_becomes_full_meanwhile() -> None:
 
 
 def test_leadership_moves_to_the_chosen_node_and_not_to_one_with_a_lower_id() -> None:
-    cluster = Cluster()
-    a, b, c = cluster.add_voters()
+    cluster, (a, b, c) = started()
     for leader, successor, name in ((a, c, "c"), (c, b, "b"), (b, c, "c")):
         request = leader.move_leader(name)
         cluster.settle()
         cluster.pass_ms(700)
-        assert successor.machine.leadership.takes_writes
+        assert successor.machine.election.serves
         assert leader.replies[request].ending is Ending.ACKED
 
 
 def test_only_voter_leads_on_when_its_successor_does_not_catch_up() -> None:
     cluster = Cluster()
     a, b = cluster.add("a", leads=True), cluster.add("b", knows="a")
-    a.write(put_voters("a"))
     cluster.link("a", "b")
-    cluster.lost = (Frame, SnapshotPart)
+    cluster.lost = (Append, LogEntry, SnapshotPart)
     a.write(put(b"k"))
     request = a.move_leader("b")
     cluster.pass_ms(HANDOVER_MS_MAX)
@@ -182,6 +174,63 @@ def test_only_voter_leads_on_when_its_successor_does_not_catch_up() -> None:
     cluster.lost = ()
     cluster.pass_ms(SETTINGS.pull_timeout_ms)
     assert (cluster.leader(), b.voters) == (a, ["a"])
+
+
+@pytest.mark.parametrize("fate", ["successor dies", "successor stands still", "leader restarts"])
+@pytest.mark.parametrize("steps", range(16))
+def test_only_voter_refuses_a_move_only_if_it_goes_on_leading(steps: int, fate: str) -> None:
+    cluster = Cluster()
+    a, b = cluster.add("a", leads=True), cluster.add("b", knows="a")
+    cluster.link("a", "b")
+    a.commit(put(b"k"))
+    cluster.pass_ms(1_000)
+    request = a.move_leader("b")
+    for _ in range(steps):
+        if cluster.messages:
+            deliver_one(cluster)
+    if fate == "successor stands still":
+        b.pause()
+        cluster.settle()
+    else:
+        cluster.crash(b if fate == "successor dies" else a)
+    has_made_way = a.voters == ["b"]
+    if fate == "leader restarts":
+        cluster.restart(a)
+    cluster.pass_ms(HANDOVER_MS_MAX)
+    if fate != "leader restarts":
+        assert (a.replies[request].ending is Ending.REFUSED) == (not has_made_way)
+        assert cluster.leader() is (None if has_made_way else a)
+    if fate == "successor dies":
+        cluster.restart(b)
+    b.go_on()
+    cluster.pass_ms(6_000)
+    assert cluster.leader() is (b if has_made_way else a) or fate == "leader restarts"
+    b.commit(put(b"m"))
+    cluster.assert_equal()
+
+
+def test_only_voter_sends_the_second_step_only_when_it_can_no_longer_undo_the_first() -> None:
+    cluster = Cluster()
+    a, b = cluster.add("a", leads=True), cluster.add("b", knows="a")
+    cluster.link("a", "b")
+    cluster.pass_ms(1_000)
+    a.hold_disk()
+    a.move_leader("b")
+    while a.voters != ["b"]:
+        cluster.settle()
+        a.finish()
+    cluster.settle()
+    assert b.voters == ["a", "b"]
+
+
+def test_move_is_unknown_if_another_node_becomes_the_leader() -> None:
+    cluster, (a, b, c) = started()
+    cluster.lost = (TimeoutNow,)
+    request = a.move_leader("b")
+    c.receive("a", TimeoutNow(a.term))
+    cluster.settle()
+    assert "c has become the leader instead" in a.replies[request].message
+    assert b.machine.shared.leader == c.id
 
 
 # --- rejected admin commands
@@ -199,8 +248,8 @@ def test_move_to_the_leader_itself_is_done_at_once() -> None:
 
 
 def test_second_move_is_rejected_while_the_first_is_in_progress() -> None:
-    cluster = Cluster()
-    a, b, _ = cluster.add_voters()
+    cluster, (a, b, _) = started()
+    a.write(put(b"k"))
     first, second = a.move_leader("b"), a.move_leader("c")
     assert "already moves to b" in a.replies[second].message
     cluster.pass_ms(1_000)
@@ -236,20 +285,20 @@ def test_only_the_chosen_successor_asks_for_votes() -> None:
     cluster = Cluster()
     nodes = {node.name: node for node in cluster.add_voters()}
     leader = nodes["a"]
-    for successor in (ISSUER_STARTS_MAX + 2) * "cba":
+    for successor in 2 * "cba":
         cluster.pass_ms(230)  # so that heartbeats come at different times after the command
         request = leader.move_leader(successor)
         cluster.pass_ms(300)
         assert leader.replies[request].ending is Ending.ACKED, leader.replies[request]
         leader = nodes[successor]
-        assert leader.machine.leadership.takes_writes
+        assert leader.machine.election.serves
 
 
 def test_cluster_whose_leaders_often_crash_soon_has_a_leader_again() -> None:
     cluster = Cluster()
     cluster.add_voters()
     longest_ms = 0
-    for _ in range(3 * ISSUER_STARTS_MAX + 10):
+    for _ in range(20):
         leader = cluster.leader()
         assert leader is not None
         cluster.crash(leader)
@@ -259,8 +308,4 @@ def test_cluster_whose_leaders_often_crash_soon_has_a_leader_again() -> None:
             cluster.pass_ms(100)
             passed_ms += 100
         longest_ms = max(longest_ms, passed_ms)
-    assert longest_ms < ISSUER_START_PAUSE_MS + 3_000
-    elections = [node.machine.leadership.election for node in cluster.nodes.values()]
-    assert all(one.ask_after_ms() >= ISSUER_START_PAUSE_MS for one in elections), (
-        "a node that has started many logs lately waits before it asks for votes"
-    )
+    assert longest_ms < 3_000

@@ -6,26 +6,22 @@ from dataclasses import replace
 
 import pytest
 
-from kvp2p.core.data.entry import Kind, encode_row
-from kvp2p.core.data.messages import ForwardOutcome, Frame
+from kvp2p.core.data.messages import ForwardOutcome
 from kvp2p.core.data.operations import Ending
-from kvp2p.core.data.system_rows import IssuerRow, encode_issuer
 from kvp2p.core.machine import held_replies
-from kvp2p.ids import SYSTEM_NAMESPACE, VERSION_ZERO, Stamp
+from kvp2p.ids import SYSTEM_NAMESPACE, VERSION_ZERO, EpochId
 from kvp2p.limits import HELD_REPLY_MS
 from tests.core.harness import (
     SETTINGS,
     Cluster,
     acked,
-    designated,
     digest_of,
+    entry_with,
     follower,
-    frame_of,
-    issuer_of,
-    node_id,
+    log_entry,
     put,
     value_at,
-    vector,
+    value_row,
     version,
 )
 
@@ -53,12 +49,19 @@ def test_acknowledgement_is_marked_as_not_visible_when_the_hold_ends() -> None:
     assert request not in a.replies
     a.cluster.pass_ms(2)
     assert (a.replies[request].ending, a.replies[request].visible) == (Ending.ACKED, False)
-    a.receive("z", frame_of(0, 1))
+
+
+def test_reader_that_was_refused_gets_no_second_reply_when_its_version_arrives() -> None:
+    a = follower()
+    late, patient = a.wait_for(version(1), deadline_ms=10), a.wait_for(version(1))
+    a.cluster.pass_ms(10)
+    a.receive("z", log_entry(0, 1))
+    assert (a.replies[late].code, a.replies[patient]) == ("not_caught_up", acked(1))
 
 
 def test_reply_is_not_held_for_longer_than_the_client_waits() -> None:
     a = Cluster().add("a", settings=replace(SETTINGS, hold_ms=60_000))
-    a.connect_peer("z", digest_of(designation=designated("z")))
+    a.connect_peer("z", digest_of(leader="z"))
     request = a.write(put(b"k"), deadline_ms=5_000)
     a.receive("z", ForwardOutcome(request, acked(1)))
     a.cluster.pass_ms(5_000 + HELD_REPLY_MS - 1)
@@ -72,11 +75,11 @@ def test_reader_waits_for_a_version() -> None:
     first, second, other = (
         a.wait_for(version(1)),
         a.wait_for(version(2)),
-        a.wait_for(version(1, "y")),
+        a.wait_for(version(1, term=2)),
     )
-    a.receive("z", frame_of(0, 1))
+    a.receive("z", log_entry(0, 1))
     assert list(a.replies) == [first]
-    a.receive("z", frame_of(1, 2))
+    a.receive("z", log_entry(1, 2))
     assert a.replies[second] == acked(2)
     a.cluster.pass_ms(5_000)
     assert a.replies[other].code == "not_caught_up"
@@ -84,21 +87,6 @@ def test_reader_waits_for_a_version() -> None:
     assert a.replies[a.wait_for(VERSION_ZERO)].ending == Ending.ACKED, (
         "everything before the first version is visible"
     )
-
-
-def test_reader_waits_for_what_the_leader_had_from_the_previous_leader() -> None:
-    a = Cluster().add("a")
-    before, opening = version(3, "x"), version(1, "y")
-    row = IssuerRow(issuer_of("y"), node_id("b"), 1, None, after=before)
-    key, value = encode_issuer(row)
-    entry = encode_row(Kind.VALUE, value, None, 0, opening)
-    rows = ((SYSTEM_NAMESPACE, key, entry),)
-    a.connect_peer("b")
-    a.receive("b", Frame(1, issuer_of("y"), Stamp(0), Stamp(1), ((Stamp(1), 0),), rows))
-    request = a.wait_for(opening)
-    assert request not in a.replies, "the entries of the previous leader are missing"
-    a.receive("b", frame_of(0, 1, 2, 3))
-    assert a.replies[request].ending == Ending.ACKED
 
 
 def test_number_of_waiting_readers_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -111,11 +99,30 @@ def test_number_of_waiting_readers_is_limited(monkeypatch: pytest.MonkeyPatch) -
 
 def test_readers_of_versions_that_never_come_are_removed() -> None:
     a = follower()
-    kept = a.wait_for(version(1, "x"), deadline_ms=60_000)
-    for n in range(100):
-        a.wait_for(version(5, "x" if n % 2 else "y"), deadline_ms=10)
+    kept = a.wait_for(version(1), deadline_ms=60_000)
+    for _ in range(100):
+        a.wait_for(version(5, term=9), deadline_ms=10)
     a.cluster.pass_ms(200)
-    assert sum(len(heap) for heap in a.machine.held_replies._readers.values()) < 70
-    a.receive("z", frame_of(0, 1, 5))
+    assert len(a.machine.held_replies._ahead) == 1
+    a.receive("z", log_entry(0, 1, 5))
     assert a.replies[kept].ending == Ending.ACKED
-    assert a.machine.shared.vector == vector(x=5)
+    assert a.position == version(5)
+
+
+def test_linearizable_read_waits_while_the_node_has_uncovered_rows() -> None:
+    """Such a row may be a part of an atomic write."""
+    a = follower()
+    a.receive("z", entry_with(0, 1, key=b"k", row=value_row(2), namespace=SYSTEM_NAMESPACE))
+    read, local = a.write(), a.wait_for(version(1))
+    a.receive("z", ForwardOutcome(read, acked(1)))
+    assert list(a.replies) == [local]
+    a.receive("z", entry_with(1, 2, key=b"k", row=value_row(2), namespace=SYSTEM_NAMESPACE))
+    assert a.replies[read] == acked(1)
+
+
+def test_reader_of_a_version_of_another_epoch_is_refused() -> None:
+    a = follower()
+    a.receive("z", log_entry(0, 5))
+    request = a.wait_for(version(1, epoch=EpochId(b"another!")), deadline_ms=10)
+    a.cluster.pass_ms(10)
+    assert a.replies[request].code == "not_caught_up"

@@ -4,17 +4,26 @@ from __future__ import annotations
 
 import pytest
 
-from kvp2p.core.data.operations import Delete, DeleteNamespace, Put
+from kvp2p.core.data.operations import Delete, Put
 from kvp2p.core.machine.settings import ReplicaSettings
 from kvp2p.core.transaction.apply import apply_batch
-from kvp2p.core.transaction.batches import StampedWrite, WriteGroup
+from kvp2p.core.transaction.batches import ApplyBatch
 from kvp2p.ids import SYSTEM_NAMESPACE, version_stamp
-from kvp2p.limits import HISTORY_TRIM_ROWS_MAX, PURGED_ISSUERS_MAX
+from kvp2p.limits import HISTORY_TRIM_ROWS_MAX
 from kvp2p.store.history_table import ROW_OVERHEAD_BYTES
 from kvp2p.store.memory_store import MemoryStore
 from kvp2p.store.tables import HISTORY
-from tests.core.harness import EPOCH_MS, SPACE, Cluster, apply, new_store, put, value_at
-from tests.core.logs import Log, receive, replaced_values
+from tests.core.harness import (
+    SPACE,
+    Cluster,
+    apply,
+    entry_with,
+    new_store,
+    put,
+    value_at,
+    value_row,
+)
+from tests.core.logs import Log, receive, replaced_values, store_with_space
 
 
 def history_entries(store: MemoryStore) -> int:
@@ -39,20 +48,14 @@ def test_system_rows_have_no_history() -> None:
     assert history_entries(log.store) == 0
 
 
-def test_followers_get_every_version_from_frames_and_from_pulls() -> None:
+def test_followers_get_every_version_from_the_leader_and_from_pulls() -> None:
     log = Log()
     log.group(*((put(b"k", b"%d" % number, SPACE),) for number in range(3)))
     log.put(b"k", b"3")
-    for frames in (log.frames, log.pulled()):
-        follower = receive(new_store("b"), *frames)
+    for entries in (log.entries, log.pulled()):
+        follower = receive(new_store("b"), *entries)
         assert value_at(follower, b"k", SPACE) == b"3"
         assert replaced_values(follower, b"k") == [b"2", b"1", b"0"]
-
-
-def test_frame_has_no_values_of_a_namespace_that_its_group_deletes() -> None:
-    log = Log()
-    log.group((put(b"k", b"1", SPACE), put(b"k", b"2", SPACE)), (DeleteNamespace(SPACE),))
-    assert [namespace for namespace, _, _ in log.frames[-1].rows] == [SYSTEM_NAMESPACE]
 
 
 def test_pull_has_the_newest_row_in_place_of_a_replaced_large_value() -> None:
@@ -63,16 +66,10 @@ def test_pull_has_the_newest_row_in_place_of_a_replaced_large_value() -> None:
     assert (value_at(follower, b"k", SPACE), replaced_values(follower, b"k")) == (b"small", [])
 
 
-def test_late_write_that_loses_is_in_the_history() -> None:
-    old = Log()
-    new = Log(receive(new_store("b"), *old.frames), "y", term=2)
-    old.put(b"k", b"late")
-    new.put(b"k", b"new")
-    receive(new.store, old.frames[-1])
-    assert (value_at(new.store, b"k", SPACE), replaced_values(new.store, b"k")) == (
-        b"new",
-        [b"late"],
-    )
+def test_row_that_arrives_after_a_newer_one_is_in_the_history() -> None:
+    store = receive(store_with_space(), entry_with(0, 1, key=b"k", row=value_row(3, b"new")))
+    receive(store, entry_with(1, 2, key=b"k", row=value_row(2, b"late")))
+    assert (value_at(store, b"k", SPACE), replaced_values(store, b"k")) == (b"new", [b"late"])
 
 
 def test_history_drops_the_rows_that_were_replaced_first_when_it_is_full() -> None:
@@ -106,8 +103,8 @@ def test_trims_shrink_the_history_when_its_limit_was_lowered() -> None:
     log = Log()
     log.write(*[put(b"k", b"v", SPACE)] * (HISTORY_TRIM_ROWS_MAX + 10))
     log.store.history_bytes_max = 0
-    assert apply(log.store, log.trim_batch(older_than=1)).has_old_history
-    assert not apply(log.store, log.trim_batch(older_than=1)).has_old_history
+    assert apply(log.store, log.trim_batch(older_than=1)).rest
+    assert not apply(log.store, log.trim_batch(older_than=1)).rest
     assert history_entries(log.store) == 0
 
 
@@ -116,8 +113,8 @@ def test_node_drops_its_whole_history_when_the_log_age_has_passed() -> None:
     cluster = Cluster()
     a, _, _ = cluster.add_three(ReplicaSettings(log_age_ms=5_000))
     a.make_space()
-    a.write(*[put(b"k", b"v", SPACE)] * (3 * HISTORY_TRIM_ROWS_MAX))
-    cluster.settle()
+    for _ in range(3):
+        a.commit(*[put(b"k", b"v", SPACE)] * HISTORY_TRIM_ROWS_MAX)
     assert all(history_entries(node.store) for node in cluster.nodes.values())
     cluster.pass_ms(12_000)
     assert [history_entries(node.store) for node in cluster.nodes.values()] == [0, 0, 0]
@@ -127,9 +124,10 @@ def test_full_disk_frees_deleted_values_and_the_history() -> None:
     log = Log()
     log.put(b"k", b"1")
     log.put(b"k", b"2")
-    write = StampedWrite(log.next_stamp, (Delete(SPACE, b"k"),))
+    deletion = Log(log.store.copy())
+    deletion.delete(b"k")
     with log.store.write() as txn:
-        apply_batch(txn, WriteGroup(1, log.issuer, (write,), EPOCH_MS), is_full=True)
+        apply_batch(txn, ApplyBatch(tuple(deletion.entries), may_use_reserve=True), is_full=True)
     assert replaced_values(log.store, b"k") == [b"1"]
     trim = log.trim_batch(older_than=1)
     with log.store.write() as txn:
@@ -143,15 +141,3 @@ def test_history_shows_a_delete_after_its_tombstone_was_purged() -> None:
     log.delete(b"k")
     log.purge()
     assert replaced_values(log.store, b"k") == [b"", b"1"]
-
-
-def test_store_remembers_the_ends_of_a_limited_number_of_purged_logs() -> None:
-    log = Log()
-    last = log.put(b"k")
-    for term in range(2, PURGED_ISSUERS_MAX + 10):
-        log = Log(log.store, chr(40 + term), term)
-        last = log.delete(b"k")
-        log.purge()
-    with log.store.read() as txn:
-        assert len(txn.purged.positions) == PURGED_ISSUERS_MAX
-        assert txn.purged.positions.top_of(log.issuer) == last

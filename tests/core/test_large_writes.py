@@ -11,7 +11,7 @@ from kvp2p.core.data.messages import ChunkMissing, ChunkPart, ChunkPull, Forward
 from kvp2p.core.data.operations import Ending, Operation
 from kvp2p.core.machine.events import Stop
 from kvp2p.core.machine.large_values import large_writes
-from kvp2p.core.transaction.batches import ChunkBatch, WriteGroup
+from kvp2p.core.transaction.batches import ApplyBatch, ChunkBatch
 from kvp2p.ids import SYSTEM_NAMESPACE, NamespaceId
 from kvp2p.limits import CHUNK_PULLS_MAX, WRITE_CHUNK_PULLS_MAX
 from tests.core.harness import (
@@ -21,12 +21,9 @@ from tests.core.harness import (
     SPACE,
     Cluster,
     Node,
-    chunked_row,
     chunks_in,
     chunks_of_value,
-    designated,
     digest_of,
-    frame_with,
     large_put,
     put,
     shown_value,
@@ -50,7 +47,7 @@ def refusal(node: Node, request: int) -> tuple[str, str]:
 
 
 def forward(node: Node, request: int, *operations: Operation, left_ms: int = 5_000) -> None:
-    node.receive("b", Forward(request, node.cluster.mono_ns + left_ms * MS, operations))
+    node.receive("b", Forward(request, node.term, node.cluster.mono_ns + left_ms * MS, operations))
 
 
 def test_leader_stores_a_large_value_of_its_own_client() -> None:
@@ -75,7 +72,7 @@ def test_large_write_takes_two_batches() -> None:
     request = a.write(large_put(b"k", value))
     assert [type(persist.batch) for persist in a.disk] == [ChunkBatch]
     a.finish()
-    assert [type(persist.batch) for persist in a.disk] == [WriteGroup]
+    assert [type(persist.batch) for persist in a.disk] == [ApplyBatch]
     a.finish()
     assert a.replies[request].ending == Ending.ACKED
 
@@ -181,10 +178,10 @@ def test_deposed_leader_refuses_waiting_large_writes() -> None:
     a.connect_peer("b", digest_of())
     a.hold_disk()
     request = a.write(large_put(b"l", VALUE))
-    a.receive("b", digest_of(designation=designated("b", term=9)))
+    a.receive("b", digest_of(leader="b", term=9))
     assert refusal(a, request) == (
         "no_leader",
-        "a newer designation replaces this leader; nothing was applied",
+        "a later term has begun; nothing was applied",
     )
     a.release_disk()
     assert shown_value(a.store, b"l") is None
@@ -251,23 +248,6 @@ def test_leader_pulls_the_chunks_of_a_forwarded_write_from_the_forwarding_node()
     assert staged_in(a.store) == []
 
 
-def test_chunks_for_writes_do_not_make_the_slots_of_rows_rest() -> None:
-    a = leading()
-    a.connect_peer("b", digest_of())
-    forward(a, 1, large_put(b"k", VALUE))
-    a.write(put(b"other"))
-    a.cluster.mono_ns += 20 * MS
-    contents = chunks_of_value(Random(1).randbytes(2 * CHUNK_PULLS_MAX * CHUNK_BYTES))
-    row = chunked_row(1, b"".join(contents))
-    a.receive("b", frame_with(0, 1, key=b"large", row=row))
-    send_chunk(a, "b", VALUE[:CHUNK_BYTES])
-    send_chunk(a, "b", contents[0])
-    asked = [pull.chunk for pull in a.sent_to("b", ChunkPull)]
-    assert [chunk for chunk in asked if chunk not in IDS] == list(
-        map(chunk_id, contents[: CHUNK_PULLS_MAX + 1])
-    )
-
-
 def test_leader_pulls_only_the_missing_chunks() -> None:
     a = leading()
     a.connect_peer("b", digest_of())
@@ -302,11 +282,15 @@ def test_two_writes_with_the_same_chunk_wait_for_one_pull() -> None:
     a.connect_peer("b", digest_of())
     a.connect_peer("c", digest_of())
     forward(a, 1, large_put(b"k", VALUE[:100]))
-    a.receive("c", Forward(1, a.cluster.mono_ns + 100 * MS, (large_put(b"l", VALUE[:100]),)))
+    a.receive(
+        "c", Forward(1, a.term, a.cluster.mono_ns + 100 * MS, (large_put(b"l", VALUE[:100]),))
+    )
     assert (len(a.sent_to("b", ChunkPull)), len(a.sent_to("c", ChunkPull))) == (1, 0)
     a.cluster.pass_ms(100)
     assert a.sent_to("c", ForwardOutcome)[0].outcome.code == "deadline_passed"
-    a.receive("c", Forward(2, a.cluster.mono_ns + 1_000 * MS, (large_put(b"l", VALUE[:100]),)))
+    a.receive(
+        "c", Forward(2, a.term, a.cluster.mono_ns + 1_000 * MS, (large_put(b"l", VALUE[:100]),))
+    )
     send_chunk(a, "b", VALUE[:100])
     assert a.sent_to("b", ForwardOutcome)[0].outcome.ending == Ending.ACKED
     assert a.sent_to("c", ForwardOutcome)[1].outcome.ending == Ending.ACKED
@@ -317,7 +301,9 @@ def test_pull_for_two_writes_continues_at_the_other_node_when_one_disconnects() 
     a.connect_peer("b", digest_of())
     a.connect_peer("c", digest_of())
     forward(a, 1, large_put(b"k", VALUE[:100]))
-    a.receive("c", Forward(1, a.cluster.mono_ns + 100 * MS, (large_put(b"l", VALUE[:100]),)))
+    a.receive(
+        "c", Forward(1, a.term, a.cluster.mono_ns + 100 * MS, (large_put(b"l", VALUE[:100]),))
+    )
     a.disconnect_peer("b")
     assert len(a.sent_to("c", ChunkPull)) == 1
     send_chunk(a, "c", VALUE[:100])
@@ -346,7 +332,7 @@ def test_deposed_leader_refuses_writes_that_wait_for_chunks() -> None:
     a.connect_peer("b", digest_of())
     a.connect_peer("c", digest_of())
     forward(a, 1, large_put(b"k", VALUE))
-    a.receive("c", digest_of(designation=designated("c", term=9)))
+    a.receive("c", digest_of(leader="c", term=9))
     assert a.sent_to("b", ForwardOutcome)[0].outcome.code == "no_leader"
     assert staged_in(a.store) == []
     send_chunk(a, "b", VALUE[:100])

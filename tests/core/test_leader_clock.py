@@ -20,7 +20,6 @@ from tests.core.harness import (
     START_NS,
     Cluster,
     Node,
-    designated,
     digest_of,
 )
 
@@ -376,7 +375,8 @@ def test_digest_has_no_clock_before_the_first_reading() -> None:
 
 def test_leader_ignores_readings_of_its_own_clock_from_peers() -> None:
     a = Cluster().add("a", leads=True)
-    a.connect_peer("b", digest_of(designation=designated("a"), clock_ms=EPOCH_MS + HOUR_MS))
+    a.connect_peer("b", digest_of(clock_ms=EPOCH_MS + HOUR_MS))
+    assert a.machine.shared.leader_clock_ahead_ms() == 0
     assert believed(a) < EPOCH_MS + HOUR_MS
 
 
@@ -384,7 +384,7 @@ def test_offset_of_the_leaders_clock_is_stored_and_survives_a_restart() -> None:
     cluster = Cluster()
     b = cluster.add("b")
     b.wall_offset_ms = 7_000
-    b.connect_peer("a", digest_of(designation=designated("a"), clock_ms=EPOCH_MS))
+    b.connect_peer("a", digest_of(leader="a", clock_ms=EPOCH_MS))
     cluster.pass_ms(2 * SETTINGS.digest_idle_ms)
 
     def written() -> int:

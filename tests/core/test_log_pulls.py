@@ -4,56 +4,48 @@ from __future__ import annotations
 
 import pytest
 
-from kvp2p.core.data.messages import Frame, Pull, PullEnd, SnapshotRequest
-from kvp2p.core.machine import anti_entropy
-from kvp2p.ids import Stamp
-from kvp2p.limits import BATCH_BYTES_MIN, PERSIST_BYTES_IN_FLIGHT_MAX, PULLS_MAX, SNAPSHOT_PARTS_MAX
+from kvp2p.core.data.log_entry import LogEntry
+from kvp2p.core.data.messages import Pull, PullEnd, PullResult, SnapshotRequest
+from kvp2p.core.machine import log
+from kvp2p.ids import VERSION_ZERO, version_stamp
+from kvp2p.limits import BATCH_BYTES_MIN, PERSIST_BYTES_IN_FLIGHT_MAX
 from tests.core.harness import (
     SETTINGS,
+    SPACE,
     Cluster,
     Node,
     all_rows,
     digest_of,
-    frame_of,
-    issuer_of,
+    log_entry,
+    new_store,
     put,
-    snapshot_part,
     value_at,
-    vector,
+    version,
 )
-
-X = issuer_of("x")
+from tests.core.logs import keys_in, receive
 
 
 def alone(*, bootstrapped: bool = True) -> Node:
     return Cluster().add("a", bootstrapped=bootstrapped)
 
 
-def end(upto: int, *, trimmed: bool = False, issuer: str = "x") -> PullEnd:
-    return PullEnd(issuer_of(issuer), Stamp(upto), trimmed)
+def end(upto: int, *, trimmed: bool = False) -> PullEnd:
+    return PullEnd(version(upto), PullResult.TRIMMED if trimmed else PullResult.SERVED)
 
 
 def pulls(node: Node, *peers: str) -> list[tuple[str, int]]:
-    """Return the pulls of the log X that the node has sent to these peers.
-
-    Each is a pair: the peer, and the position after which the node asked for the log.
-    """
-    return [
-        (peer, pull.after)
-        for peer in peers
-        for pull in node.sent_to(peer, Pull)
-        if pull.issuer == X
-    ]
+    """Return the pulls that the node has sent to these peers: the peer and the stamp of each."""
+    return [(peer, version_stamp(one.after)) for peer in peers for one in node.sent_to(peer, Pull)]
 
 
 # --- gaps
 
 
-def test_next_frame_reveals_a_gap_and_the_lost_frame_is_pulled() -> None:
+def test_next_entry_reveals_a_gap_and_the_lost_entry_is_pulled() -> None:
     cluster = Cluster()
     a, b = cluster.add("a", leads=True), cluster.add("b")
     cluster.link("a", "b")
-    cluster.lost = (Frame,)
+    cluster.lost = (LogEntry,)
     a.write(put(b"lost"))
     cluster.settle()
     cluster.lost = ()
@@ -63,11 +55,11 @@ def test_next_frame_reveals_a_gap_and_the_lost_frame_is_pulled() -> None:
     cluster.assert_equal()
 
 
-def test_digest_reveals_a_lost_last_frame_and_it_is_pulled() -> None:
+def test_digest_reveals_a_lost_last_entry_and_it_is_pulled() -> None:
     cluster = Cluster()
     a, b = cluster.add("a", leads=True), cluster.add("b")
     cluster.link("a", "b")
-    cluster.lost = (Frame,)
+    cluster.lost = (LogEntry,)
     a.write(put(b"lost"))
     cluster.settle()
     cluster.lost = ()
@@ -91,39 +83,37 @@ def test_survivors_of_a_lost_leader_become_equal() -> None:
 
 def test_first_digest_of_a_link_causes_a_pull_at_once_and_later_ones_after_a_grace() -> None:
     a = alone()
-    a.connect_peer("z", digest_of(vector(x=1)))
+    a.connect_peer("z", digest_of(1))
     assert pulls(a, "z") == [("z", 0)]
-    a.receive("z", frame_of(0, 1))
+    a.receive("z", log_entry(0, 1))
     a.receive("z", end(1))
-    a.receive("z", digest_of(vector(x=2)))
-    a.receive("z", digest_of(vector(x=3)))
+    a.receive("z", digest_of(2))
+    a.receive("z", digest_of(3))
     assert pulls(a, "z") == [("z", 0)]
     a.cluster.pass_ms(SETTINGS.pull_grace_ms)
     assert pulls(a, "z") == [("z", 0), ("z", 1)]
-    a.receive("z", frame_of(1, 2))
+    a.receive("z", log_entry(1, 2))
     a.receive("z", end(2))
     assert pulls(a, "z") == [("z", 0), ("z", 1), ("z", 2)], (
-        "the pull brought a frame, so the next one follows at once"
+        "the pull brought an entry, so the next one follows at once"
     )
 
 
 def test_position_that_arrives_during_its_grace_is_not_pulled() -> None:
     a = alone()
     a.connect_peer("z", digest_of())
-    a.receive("z", digest_of(vector(x=1)))
-    a.receive("z", frame_of(0, 1))
-    a.receive("z", frame_of(0, 1))
+    a.receive("z", digest_of(1))
+    a.receive("z", log_entry(0, 1))
+    a.receive("z", log_entry(0, 1))
     a.cluster.pass_ms(SETTINGS.pull_grace_ms)
     assert pulls(a, "z") == []
 
 
 def test_pull_that_brings_nothing_is_repeated_only_after_a_grace() -> None:
     a = alone()
-    a.connect_peer("z", digest_of(vector(x=1)))
-    a.receive("z", frame_of(0, 1, issuer="w"))
-    a.receive("z", digest_of(vector(w=1, x=1)))
+    a.connect_peer("z", digest_of(1))
+    a.connect_peer("y", digest_of())
     a.receive("y", end(0))
-    a.receive("z", end(0, issuer="y"))
     a.receive("z", end(0))
     assert pulls(a, "z") == [("z", 0)]
     a.cluster.pass_ms(SETTINGS.pull_grace_ms)
@@ -133,13 +123,13 @@ def test_pull_that_brings_nothing_is_repeated_only_after_a_grace() -> None:
 def test_pull_moves_from_a_silent_peer_to_another() -> None:
     a = alone()
     a.connect_peer("y")
-    a.connect_peer("z", digest_of(vector(x=5)))
-    a.receive("y", digest_of(vector(x=5)))
+    a.connect_peer("z", digest_of(5))
+    a.receive("y", digest_of(5))
     assert pulls(a, "y", "z") == [("z", 0)]
     a.cluster.pass_ms(SETTINGS.pull_timeout_ms - 1)
-    a.receive("z", frame_of(0, 1))
+    a.receive("z", log_entry(0, 1))
     a.cluster.pass_ms(SETTINGS.pull_timeout_ms - 1)
-    assert pulls(a, "y", "z") == [("z", 0)], "each frame extends the timeout"
+    assert pulls(a, "y", "z") == [("z", 0)], "each entry extends the timeout"
     a.cluster.pass_ms(1)
     assert pulls(a, "y", "z") == [("y", 1), ("z", 0)]
     a.disconnect_peer("z")
@@ -147,119 +137,69 @@ def test_pull_moves_from_a_silent_peer_to_another() -> None:
     assert pulls(a, "y") == [("y", 1), ("y", 1)], "there is no other peer"
 
 
-def test_frames_beyond_a_gap_do_not_extend_the_timeout_of_a_pull() -> None:
+def test_entries_beyond_a_gap_do_not_extend_the_timeout_of_a_pull() -> None:
     a = alone()
-    a.connect_peer("z", digest_of(vector(x=5)))
-    a.receive("z", frame_of(0, 5))
+    a.connect_peer("z", digest_of(5))
+    a.receive("z", log_entry(0, 5))
     assert pulls(a, "z") == [("z", 0)], "the end of the pull was lost"
     for stamp in range(7, 18):
-        a.receive("z", frame_of(stamp - 1, stamp))  # frame 6 was lost, too
+        a.receive("z", log_entry(stamp - 1, stamp))  # entry 6 was lost, too
         a.cluster.pass_ms(SETTINGS.pull_timeout_ms // 10)
     assert pulls(a, "z") == [("z", 0), ("z", 5)]
 
 
 def test_pull_moves_to_another_peer_when_its_link_closes() -> None:
     a = alone()
-    a.connect_peer("z", digest_of(vector(x=5)))
-    a.connect_peer("y", digest_of(vector(x=5)))
+    a.connect_peer("z", digest_of(5))
+    a.connect_peer("y", digest_of(5))
     a.disconnect_peer("z")
     assert pulls(a, "y") == [("y", 0)]
     a.disconnect_peer("y")
-    a.connect_peer("w", digest_of(vector(x=5), bootstrapped=False))
+    a.connect_peer("w", digest_of(5, bootstrapped=False))
     assert pulls(a, "w") == [], "a peer that is not bootstrapped is not asked"
 
 
-def test_next_pull_starts_when_one_of_the_greatest_number_ends() -> None:
-    a = alone()
-    a.connect_peer("z", digest_of(vector(p=1, q=1, r=1, s=1, t=1, u=1)))
-    assert len(a.sent_to("z", Pull)) == PULLS_MAX
-    a.receive("z", frame_of(0, 1, issuer="p"))
-    a.receive("z", end(1, issuer="p"))
-    assert a.sent_to("z", Pull)[-1].issuer == issuer_of("t")
-    a.receive("z", digest_of(vector(p=1, q=1, r=1, s=1, t=1, u=1, v=1)))
-    a.receive("z", frame_of(0, 1, issuer="q"))
-    a.receive("z", end(1, issuer="q"))
-    assert len(a.sent_to("z", Pull)) == PULLS_MAX + 1, "v is still in its grace"
-    a.cluster.pass_ms(SETTINGS.pull_grace_ms)
-    assert len(a.sent_to("z", Pull)) == PULLS_MAX + 2
-
-
-def test_frames_that_a_slow_disk_has_no_time_for_are_pulled_later(
+def test_entries_that_a_slow_disk_has_no_time_for_are_pulled_later(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(anti_entropy, "PERSIST_BYTES_IN_FLIGHT_MAX", BATCH_BYTES_MIN)
+    monkeypatch.setattr(log, "PERSIST_BYTES_IN_FLIGHT_MAX", BATCH_BYTES_MIN)
     a = alone()
-    a.connect_peer("z", digest_of())
+    a.connect_peer("z", digest_of(term=1))
     a.hold_disk()
-    a.receive("z", frame_of(0, 1))
-    a.receive("z", frame_of(1, 2))
-    a.receive("z", digest_of(vector(x=2)))
+    a.receive("z", log_entry(0, 1))
+    a.receive("z", log_entry(1, 2))
+    a.receive("z", digest_of(2))
     assert len(a.disk) == 1
     a.release_disk()
     a.cluster.pass_ms(SETTINGS.pull_grace_ms)
     assert pulls(a, "z") == [("z", 1)]
 
 
-def test_empty_frames_count_against_the_bytes_in_flight() -> None:
+def test_empty_entries_count_against_the_bytes_in_flight() -> None:
     a = alone()
-    a.connect_peer("z", digest_of())
+    a.connect_peer("z", digest_of(term=1))
     a.hold_disk()
     for stamp in range(2_000):
-        a.receive("z", Frame(1, issuer_of("x"), Stamp(stamp), Stamp(stamp + 1), (), ()))
+        a.receive("z", LogEntry(version(stamp), version(stamp + 1)))
     assert len(a.disk) == PERSIST_BYTES_IN_FLIGHT_MAX // BATCH_BYTES_MIN
 
 
-def test_frames_in_flight_behind_a_failed_batch_are_pulled_again() -> None:
-    """The pull must not wait until the disk is idle, because under steady traffic it never is."""
+def test_replica_with_a_full_disk_pulls_one_entry_after_each_pause() -> None:
     a = alone()
-    a.connect_peer("z", digest_of())
+    a.connect_peer("z", digest_of(term=1))
     a.hold_disk()
-    a.receive("z", frame_of(0, 1))
-    a.receive("z", frame_of(1, 2))
-    a.fail()
-    a.receive("z", frame_of(2, 3))
-    assert pulls(a, "z") == [("z", 0)]
+    a.is_disk_full = True
+    for stamp in range(3):
+        a.receive("z", log_entry(stamp, stamp + 1, namespace=SPACE))
     a.release_disk()
-    assert all_rows(a.store) == []
-    a.receive("z", frame_of(0, 1, 2, 3))
-    assert a.machine.shared.vector == vector(x=3)
-
-
-def test_replica_with_a_full_disk_pulls_only_after_pauses() -> None:
-    a = alone()
-    a.connect_peer("z", digest_of(vector(x=2)))
-    a.hold_disk()
-    for _ in range(2):
-        a.receive("z", frame_of(0, 1, 2))
-        a.fail()
-    asked = len(a.sent_to("z", Pull))
-    a.receive("z", frame_of(0, 1, 2))
-    a.receive("z", end(0))
-    assert not a.disk, "frames are dropped while the disk is full"
-    a.cluster.pass_ms(SETTINGS.digest_idle_ms - 100)
-    assert len(a.sent_to("z", Pull)) == asked
-    a.cluster.pass_ms(200)
-    assert len(a.sent_to("z", Pull)) == asked + 1
-    a.release_disk()
-    a.receive("z", frame_of(0, 1, 2))
-    assert a.machine.shared.vector == vector(x=2)
-
-
-def test_new_node_with_a_full_disk_snapshots_only_after_pauses() -> None:
-    a = alone(bootstrapped=False)
-    a.connect_peer("z", digest_of(vector(x=2)))
-    a.hold_disk()
-    a.receive("z", snapshot_part(1, b"k"))
-    a.fail()
-    a.receive("z", snapshot_part(2, b"k"))
-    a.receive("z", snapshot_part(2, b"l", after=b"k"))
-    a.fail()
-    a.fail()
-    asked = len(a.sent_to("z", SnapshotRequest))
-    a.receive("z", digest_of(vector(x=3)))
-    assert len(a.sent_to("z", SnapshotRequest)) == asked
-    a.cluster.pass_ms(SETTINGS.digest_idle_ms + 100)
-    assert a.sent_to("z", SnapshotRequest)[asked:] == [SnapshotRequest(3, None, SNAPSHOT_PARTS_MAX)]
+    a.receive("z", log_entry(0, 1))
+    a.cluster.pass_ms(SETTINGS.digest_idle_ms - 1)
+    assert (a.position, pulls(a, "z")) == (VERSION_ZERO, [])
+    a.cluster.pass_ms(SETTINGS.pull_grace_ms + 1)
+    assert a.sent_to("z", Pull) == [Pull(VERSION_ZERO, 1)]
+    a.is_disk_full = False
+    a.receive("z", log_entry(0, 1, 2, 3, namespace=SPACE))
+    assert a.position == version(3)
 
 
 # --- trimmed logs
@@ -267,11 +207,11 @@ def test_new_node_with_a_full_disk_snapshots_only_after_pauses() -> None:
 
 def test_pull_moves_to_another_peer_when_a_log_is_trimmed() -> None:
     a = alone()
-    a.connect_peer("z", digest_of(vector(x=5)))
-    a.connect_peer("y", digest_of(vector(x=5)))
+    a.connect_peer("z", digest_of(5))
+    a.connect_peer("y", digest_of(5))
     a.receive("z", end(0, trimmed=True))
     assert pulls(a, "z", "y") == [("z", 0), ("y", 0)]
-    a.receive("y", frame_of(0, 1))
+    a.receive("y", log_entry(0, 1))
     a.receive("y", end(1, trimmed=True))
     assert pulls(a, "z", "y") == [("z", 0), ("z", 1), ("y", 0)], (
         "a peer may still serve later positions"
@@ -280,11 +220,11 @@ def test_pull_moves_to_another_peer_when_a_log_is_trimmed() -> None:
 
 def test_gap_is_not_pulled_again_from_a_peer_that_could_not_serve_it() -> None:
     a = alone()
-    a.connect_peer("z", digest_of(vector(x=5)))
+    a.connect_peer("z", digest_of(5))
     a.receive("z", end(0, trimmed=True))
     assert len(a.sent_to("z", SnapshotRequest)) == 1
     a.disconnect_peer("z")
-    a.connect_peer("z", digest_of(vector(x=5), log_start=vector(x=5)))
+    a.connect_peer("z", digest_of(5, log_start=version(5)))
     assert pulls(a, "z") == [("z", 0)]
     assert len(a.sent_to("z", SnapshotRequest)) == 2
 
@@ -294,7 +234,7 @@ def test_replica_fetches_a_snapshot_when_every_peer_has_trimmed_its_log() -> Non
     a, b = cluster.add("a", leads=True), cluster.add("b", bootstrapped=False)
     a.write(put(b"k"))
     cluster.link("a", "b")
-    assert b.machine.shared.bootstrapped
+    assert b.machine.shared.store.bootstrapped
     cluster.cut("a", "b")
     c = cluster.add("c")
     cluster.link("b", "c")
@@ -307,15 +247,12 @@ def test_replica_fetches_a_snapshot_when_every_peer_has_trimmed_its_log() -> Non
     assert value_at(c.store, b"l") == b"value"
 
 
-def test_replica_applies_frames_during_a_snapshot_and_pulls_gaps_afterwards() -> None:
-    a = alone()
-    a.connect_peer("z", digest_of(vector(x=5, y=2), log_start=vector(x=5)))
-    assert a.sent_to("z", SnapshotRequest) == [SnapshotRequest(1, None, SNAPSHOT_PARTS_MAX)]
-    asked = len(a.sent_to("z", Pull))
-    a.receive("z", frame_of(1, 2, issuer="w"))
-    assert len(a.sent_to("z", Pull)) == asked
-    a.receive("z", digest_of(vector(x=5, y=2, w=2), log_start=vector(x=5)))
-    a.receive("z", snapshot_part(1, b"k", last=True, has=vector(x=5)))
-    assert a.machine.shared.vector.covers_vector(vector(x=5))
+def test_node_leaves_its_epoch_when_its_position_is_not_in_a_peers_log() -> None:
+    a = Cluster().add("a", store=receive(new_store(), log_entry(0, 1, 2)))
+    a.connect_peer("z", digest_of(5))
+    a.receive("z", PullEnd(version(2), PullResult.FORKED))
+    assert "log_forked" not in a.notices, "this answer contradicts itself"
     a.cluster.pass_ms(SETTINGS.pull_grace_ms)
-    assert {pull.issuer for pull in a.sent_to("z", Pull)} == {issuer_of("y"), issuer_of("w")}
+    a.receive("z", PullEnd(version(1), PullResult.FORKED))
+    assert a.machine.shared.store.epoch.forks == (version(1),)
+    assert keys_in(a.store) == [b"key1", b"key2"]

@@ -4,33 +4,24 @@ from __future__ import annotations
 
 import pytest
 
-from kvp2p.core.data.entry import Kind, encode_row
-from kvp2p.core.data.messages import Frame, Roster
-from kvp2p.core.data.operations import Delete
-from kvp2p.core.data.system_rows import (
-    SETTINGS_KEY,
-    ClusterSettings,
-    encode_removed,
-    encode_settings,
-    removed_key,
-)
-from kvp2p.core.machine.settings import ReplicaSettings
+from kvp2p.core.data.log_entry import LogEntry
+from kvp2p.core.data.messages import Roster
+from kvp2p.core.data.system_rows import encode_removed, removed_key
 from kvp2p.core.transaction import system_state
-from kvp2p.core.transaction.apply import apply_batch
-from kvp2p.core.transaction.batches import FrameBatch
-from kvp2p.ids import SYSTEM_NAMESPACE
+from kvp2p.ids import SYSTEM_NAMESPACE, EpochId
 from tests.core.harness import (
     Cluster,
     Node,
     digest_of,
-    frame_of,
-    frame_with,
+    entry_with,
+    follower,
+    log_entry,
     member,
     node_id,
     put,
     put_removal,
-    value_at,
-    version,
+    value_row,
+    write,
 )
 
 
@@ -75,17 +66,10 @@ def test_removed_member_that_has_the_row_dials_nobody_after_a_restart() -> None:
     cluster = Cluster()
     a, _, _, d = cluster.add_voters("abc", "d")
     remove(a, "d")
-    with d.store.write() as txn:
-        apply_batch(txn, FrameBatch(removal_frame("d")))
+    write(d.store, put_removal("d"))
     d.start()
     assert d.connects == []
     assert "an operator has removed this node" in d.machine.shared.exclusion
-
-
-def removal_frame(name: str) -> Frame:
-    key = removed_key(node_id(name))
-    row = encode_row(Kind.VALUE, encode_removed(name, 1), None, 0, version(1))
-    return frame_with(0, 1, key=key, row=row, namespace=SYSTEM_NAMESPACE)
 
 
 def test_store_reports_a_limited_number_of_removed_members(
@@ -107,13 +91,13 @@ def test_link_of_a_removed_member_that_does_not_react_is_closed() -> None:
     a.disconnect_peer("z")
     a.connect_peer("z")
     assert a.sent_to("z", Roster)[-1].removed
-    frames = a.sent_to("z", Frame)
-    a.receive("z", frame_of(0, 1))
-    assert value_at(a.store, b"key1") is None, "what it sends is ignored"
+    entries = a.sent_to("z", LogEntry)
+    a.receive("z", log_entry(a.position, 1, term=9))
+    assert a.role == "leader", "what it sends is ignored"
     a.receive("z", digest_of())
     a.write(put(b"k"))
     a.cluster.settle()
-    assert a.sent_to("z", Frame) == frames, "it gets no new data"
+    assert a.sent_to("z", LogEntry) == entries, "it gets no new data"
     a.cluster.pass_ms(3_000)
     assert [node for node, _ in a.disconnects] == [node_id("z")]
 
@@ -128,35 +112,13 @@ def test_removed_member_that_is_in_no_roster_is_refused_too() -> None:
     assert [node for node, _ in a.disconnects] == [node_id("z")]
 
 
-def test_removed_member_does_not_delay_purging_and_its_log_is_closed() -> None:
-    settings = ReplicaSettings(purge_interval_ms=200, purge_after_ms=500, purge_skew_ms=100)
-    cluster = Cluster()
-    a, b, *_ = cluster.add_voters("abc", "d", settings=settings)
-    a.write(put(SETTINGS_KEY, encode_settings(ClusterSettings())))
-    cluster.settle()
-    first = a.machine.leadership.issuer
-    cluster.crash(a)
-    cluster.pass_ms(3_500)
-    leader = cluster.leader()
-    assert leader is not None
-    leader.write(Delete(SYSTEM_NAMESPACE, b"k"))
-    cluster.pass_ms(1_000)
-    assert leader.machine.purge_schedule.blocked_by == a.id
-    remove(leader, "a")
-    cluster.pass_ms(3_000)
-    assert leader.machine.purge_schedule.blocked_by is None
-    assert first is not None
-    assert first not in leader.machine.shared.issuers, "its log was closed and purged"
-    assert b.voters == ["bcd"]
-
-
 def test_removed_leader_leads_no_more() -> None:
     cluster = Cluster()
     a, b, c, _ = cluster.add_voters("abc", "d")
     remove(a, "a")
     cluster.pass_ms(3_500)
     assert cluster.leader() in (b, c)
-    assert a.role == "follower"
+    assert (a.role, b.voters, "removed" in a.notices) == ("follower", ["bc"], True)
 
 
 def test_removed_member_that_closes_its_link_is_not_disconnected_again() -> None:
@@ -168,3 +130,18 @@ def test_removed_member_that_closes_its_link_is_not_disconnected_again() -> None
     a.disconnect_peer("z")
     a.cluster.pass_ms(3_000)
     assert a.disconnects == []
+
+
+def test_peer_of_another_epoch_can_neither_remove_nor_add_members() -> None:
+    a = Cluster().add("a", leads=True)
+    a.connect_peer("z")
+    a.receive("z", Roster((member("z"),), epoch=EpochId(b"an epoch")))
+    a.receive("z", Roster((), removed=True, epoch=EpochId(b"an epoch")))
+    assert (names(a), a.role, a.notices[-1]) == ("a", "leader", "removed_in_other_epoch")
+
+
+def test_member_that_applies_its_own_removal_leaves() -> None:
+    a = follower()
+    key, row = removed_key(a.id), value_row(1, encode_removed("a", 1))
+    a.receive("z", entry_with(0, 1, key=key, row=row, namespace=SYSTEM_NAMESPACE))
+    assert ("removed" in a.notices, len(a.disconnects)) == (True, 1)

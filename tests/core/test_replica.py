@@ -11,8 +11,9 @@ from kvp2p.core.data.messages import LANE_OF, Digest, Lane, Member, PullEnd, Ros
 from kvp2p.core.data.operations import CreateNamespace, DeleteNamespace, Put
 from kvp2p.core.machine import membership
 from kvp2p.core.machine.events import Connect, TimerFired
-from kvp2p.core.transaction.batches import FrameBatch, NamespaceSweep
-from kvp2p.ids import NodeId, Stamp
+from kvp2p.core.transaction.batches import NamespaceSweep
+from kvp2p.errors import ConfigError
+from kvp2p.ids import NodeId
 from kvp2p.limits import INCARNATION_MAX, INCARNATION_OBSERVED_MAX, URL_CHARS_MAX
 from kvp2p.wire.mesh_encoder import encode_message
 from tests.core.harness import (
@@ -22,17 +23,13 @@ from tests.core.harness import (
     SPACE,
     Cluster,
     Node,
-    apply,
-    designated,
     digest_of,
-    frame_of,
-    issuer_of,
+    log_entry,
     member,
-    new_store,
     node_id,
     put,
     value_row,
-    vector,
+    version,
 )
 
 
@@ -212,34 +209,34 @@ def test_node_without_other_members_is_ready_at_once() -> None:
 
 def test_node_is_ready_when_it_has_what_its_peers_showed_at_first_contact() -> None:
     a = Cluster().add("a", knows="b")
-    a.connect_peer("b", digest_of(vector(x=1)))
+    a.connect_peer("b", digest_of(1))
     assert not a.machine.readiness.is_ready
-    a.receive("b", frame_of(0, 1))
+    a.receive("b", log_entry(0, 1))
     assert a.machine.readiness.is_ready
-    a.receive("b", digest_of(vector(x=2)))
+    a.receive("b", digest_of(2))
     a.disconnect_peer("b")
     assert a.machine.readiness.is_ready, "a ready node logs it once"
 
 
 def test_readiness_does_not_wait_for_entries_shown_after_first_contact() -> None:
     a = Cluster().add("a", knows="b")
-    a.connect_peer("b", digest_of(vector(x=1)))
-    a.receive("b", digest_of(vector(x=2)))
+    a.connect_peer("b", digest_of(1))
+    a.receive("b", digest_of(2))
     a.disconnect_peer("b")
-    a.connect_peer("b", digest_of(vector(x=3)))
-    a.connect_peer("c", digest_of(vector(x=1)))
+    a.connect_peer("b", digest_of(3))
+    a.connect_peer("c", digest_of(1))
     assert not a.machine.readiness.is_ready
-    a.receive("c", frame_of(0, 1))
+    a.receive("c", log_entry(0, 1))
     assert a.machine.readiness.is_ready
 
 
 def test_readiness_waits_for_the_first_digest_of_each_peer() -> None:
     a = Cluster().add("a", knows="b")
-    a.connect_peer("b", digest_of(vector(x=1)))
-    a.connect_peer("c", digest_of(vector(x=2)))
-    a.receive("b", frame_of(0, 1))
+    a.connect_peer("b", digest_of(1))
+    a.connect_peer("c", digest_of(2))
+    a.receive("b", log_entry(0, 1))
     assert not a.machine.readiness.is_ready
-    a.receive("c", frame_of(1, 2))
+    a.receive("c", log_entry(1, 2))
     assert a.machine.readiness.is_ready
 
 
@@ -250,7 +247,7 @@ def test_node_without_first_contact_is_ready_after_a_timeout() -> None:
         cluster.add("b", knows="z"),
         cluster.add("c", knows="z", bootstrapped=False),
     )
-    b.connect_peer("z", digest_of(vector(x=1)))
+    b.connect_peer("z", digest_of(1))
     cluster.pass_ms(SETTINGS.first_contact_ms)
     assert [node.machine.readiness.is_ready for node in (a, b, c)] == [True, False, False]
 
@@ -262,8 +259,8 @@ def test_different_state_hash_is_logged_once_and_keeps_a_node_unready() -> None:
     assert a.notices.count("diverged") == 1
     assert a.machine.readiness.is_diverged
     assert not a.machine.readiness.is_ready
-    a.receive("b", digest_of(state_hash=6, comparable=False))
-    assert a.machine.readiness.is_diverged, "state hashes at different vectors are not compared"
+    a.receive("b", digest_of(state_hash=6, uncovered=version(1)))
+    assert a.machine.readiness.is_diverged, "a store with uncovered rows is not compared"
     a.receive("b", digest_of())
     assert a.machine.readiness.is_ready
 
@@ -275,14 +272,14 @@ def test_lag_starts_when_an_entry_is_missing() -> None:
     cluster = Cluster()
     a = cluster.add("a")
     readiness = a.machine.readiness
-    a.connect_peer("z", digest_of(designation=designated("z")))
+    a.connect_peer("z", digest_of(leader="z"))
     assert readiness.lag_ms() == 0
-    a.receive("z", digest_of(vector(x=1), designation=designated("z")))
+    a.receive("z", digest_of(1, leader="z"))
     cluster.pass_ms(100)
-    a.receive("z", digest_of(vector(x=2), designation=designated("z")))
+    a.receive("z", digest_of(2, leader="z"))
     assert readiness.lag_ms() == 100
-    a.receive("z", frame_of(0, 1, 2))
-    a.receive("z", digest_of(vector(x=2), designation=designated("z"), wall_ms=EPOCH_MS + 100))
+    a.receive("z", log_entry(0, 1, 2))
+    a.receive("z", digest_of(2, leader="z", wall_ms=EPOCH_MS + 100))
     assert readiness.lag_ms() == 0
     a.disconnect_peer("z")
     cluster.pass_ms(50)
@@ -312,11 +309,11 @@ def test_suspension_of_a_node_causes_no_clock_skew() -> None:
 def test_clock_skew_is_logged_when_it_begins_and_when_it_ends() -> None:
     a = Cluster().add("a")
     assert a.machine.readiness.skew_ms is None
-    behind = digest_of(designation=designated("z"), wall_ms=EPOCH_MS - 5_000)
+    behind = digest_of(leader="z", wall_ms=EPOCH_MS - 5_000)
     a.connect_peer("z", behind)
     a.receive("z", behind)
     assert a.notices.count("clock_skewed") == 1
-    a.receive("z", digest_of(designation=designated("z"), wall_ms=EPOCH_MS - 3))
+    a.receive("z", digest_of(leader="z", wall_ms=EPOCH_MS - 3))
     assert a.notices.count("clock_skew_over") == 1
     assert a.machine.readiness.skew_ms == -3, "the sample with the shortest delay counts"
 
@@ -351,7 +348,19 @@ def test_leader_reports_clock_skew_only_when_most_peers_show_it(
     )
 
 
+def test_node_counts_the_batches_that_wait_for_its_disk() -> None:
+    a = Cluster().add("a", leads=True)
+    a.hold_disk()
+    a.write(put(b"k"))
+    assert a.machine.shared.batches_in_flight() == 1
+
+
 # --- digests
+
+
+def test_busy_digests_cannot_be_rarer_than_idle_ones() -> None:
+    with pytest.raises(ConfigError, match="digest_busy_ms must not exceed digest_idle_ms"):
+        replace(SETTINGS, digest_busy_ms=SETTINGS.digest_idle_ms + 1)
 
 
 def test_digests_are_sent_often_while_data_changes_and_seldom_otherwise() -> None:
@@ -367,7 +376,7 @@ def test_digests_are_sent_often_while_data_changes_and_seldom_otherwise() -> Non
     a.write(put(b"l"))
     cluster.pass_ms(SETTINGS.busy_ms - 1)
     assert len(a.sent_to("b", Digest)) == (SETTINGS.busy_ms - 1) // SETTINGS.digest_busy_ms
-    assert a.sent_to("b", Digest)[-1].vector == a.machine.shared.vector
+    assert a.sent_to("b", Digest)[-1].position == a.position
 
 
 def test_timer_with_an_old_token_is_ignored() -> None:
@@ -378,9 +387,9 @@ def test_timer_with_an_old_token_is_ignored() -> None:
 
 def test_message_of_a_peer_without_a_link_is_ignored() -> None:
     a = Cluster().add("a")
-    a.receive("b", frame_of(0, 1))
+    a.receive("b", log_entry(0, 1))
     a.disconnect_peer("b")
-    assert a.machine.shared.vector == vector()
+    assert a.position == version(0)
 
 
 # --- deleted namespaces
@@ -403,12 +412,7 @@ def test_deleted_namespace_is_swept_in_slices_and_again_after_a_failure() -> Non
 
 
 def test_sweep_continues_after_a_restart() -> None:
-    store = new_store()
-    cluster = Cluster()
-    a = cluster.add("a", leads=True, store=store)
-    with store.write() as txn:
-        txn.set_designation(designated("a"))
-    a.start()
+    a = Cluster().add("a", leads=True)
     a.write(CreateNamespace(SPACE, ACCOUNT, "t"))
     a.write(Put(SPACE, b"k", b"v"))
     a.hold_disk()
@@ -416,11 +420,8 @@ def test_sweep_continues_after_a_restart() -> None:
     a.finish()
     a.start()
     assert [type(persist.batch) for persist in a.disk].count(NamespaceSweep) == 1
-    late = frame_of(0, 1, issuer="y")
-    a.connect_peer("b", digest_of())
-    a.receive("b", late)
     a.release_disk()
-    with store.read() as read:
+    with a.store.read() as read:
         assert next(read.rows(SPACE), None) is None
 
 
@@ -439,12 +440,9 @@ def test_namespace_has_only_one_sweep_at_a_time() -> None:
 
 def test_control_messages_are_sent_before_data() -> None:
     assert LANE_OF[Digest] is Lane.CONTROL
-    assert LANE_OF[PullEnd] is Lane.DATA, "a PullEnd must not overtake its frames"
+    assert LANE_OF[PullEnd] is Lane.DATA, "a PullEnd must not overtake its entries"
 
 
 def test_of_two_rows_with_equal_versions_the_greater_bytes_win() -> None:
     one, other = value_row(1, b"1"), value_row(1, b"2")
     assert join_rows(one, other) == join_rows(other, one) == max(one, other)
-    assert dict(apply(new_store(), FrameBatch(frame_of(0, 1))).vector.items()).get(
-        issuer_of("x"), 0
-    ) == Stamp(1)

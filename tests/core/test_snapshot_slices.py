@@ -11,13 +11,13 @@ from typing import Any
 import pytest
 
 from kvp2p.core.data import system_rows
-from kvp2p.core.data.messages import Frame, KeyedRow, RowKey, SnapshotPart, SnapshotRequest
-from kvp2p.core.data.vector import EMPTY_VECTOR
+from kvp2p.core.data.log_entry import KeyedRow, RowKey
+from kvp2p.core.data.messages import SnapshotPart, SnapshotRequest
 from kvp2p.core.transaction import apply as applying
-from kvp2p.core.transaction.batches import FrameBatch, SnapshotBatch
+from kvp2p.core.transaction.batches import SnapshotBatch
 from kvp2p.core.transaction.serve import serve
-from kvp2p.ids import SYSTEM_NAMESPACE, NamespaceId, Stamp
-from kvp2p.limits import FRAME_BYTES_MAX, KEY_BYTES_MAX, SNAPSHOT_PARTS_MAX
+from kvp2p.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NamespaceId
+from kvp2p.limits import ENTRY_BYTES_MAX, KEY_BYTES_MAX, SNAPSHOT_PARTS_MAX
 from kvp2p.store.memory_store import MemoryStore
 from tests.core.harness import (
     SPACE,
@@ -25,21 +25,17 @@ from tests.core.harness import (
     all_rows,
     apply,
     digest_of,
-    frame_of,
-    issuer_of,
+    log_entry,
     new_store,
     recounted_hash,
-    tombstone_row,
     value_row,
-    vector,
+    version,
 )
+from tests.core.logs import keys_in, receive
 
 SENT: KeyedRow = (SYSTEM_NAMESPACE, b"key4", value_row(4))
+LAST_SPACE = NamespaceId(b"\xff" * 16)
 LAST_KEY = b"\xff" * KEY_BYTES_MAX
-
-
-def keys_in(store: MemoryStore) -> list[bytes]:
-    return [key for _, key, _ in all_rows(store)]
 
 
 @pytest.fixture
@@ -48,60 +44,73 @@ def _two_rows_a_slice(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("_two_rows_a_slice")
-def test_part_of_a_snapshot_is_applied_in_slices_and_the_last_one_raises_the_vector() -> None:
+def test_part_of_a_snapshot_is_applied_in_slices_and_the_last_one_raises_the_position() -> None:
     store = new_store()
-    apply(store, FrameBatch(frame_of(0, 1, 2, 3, 4, 5)))
-    batch = SnapshotBatch(SnapshotPart(1, None, None, (SENT,), vector(x=5, y=9)), vector(x=5, y=9))
+    receive(store, log_entry(0, 1, 2, 3, 4, 5))
+    batch = SnapshotBatch(SnapshotPart(1, None, None, (SENT,), version(9)), version(9))
     first = apply(store, batch)
     assert keys_in(store) == [b"key3", b"key4", b"key5"]
-    assert first.next_slice == SnapshotBatch(batch.part, batch.end, (SYSTEM_NAMESPACE, b"key2"))
-    assert (first.vector, first.uncovered) == (vector(x=5), vector(x=5, y=9)), (
-        "the replica lacks rows that its vector covers"
+    assert first.rest == SnapshotBatch(batch.part, batch.end, (SYSTEM_NAMESPACE, b"key2"))
+    assert (first.state.tail.position, first.state.uncovered) == (version(5), version(9)), (
+        "the replica lacks rows that its position covers"
     )
-    assert first.state_hash == recounted_hash(store)
-    second = apply(store, first.next_slice)
+    assert first.state.state_hash == recounted_hash(store)
+    second = apply(store, first.rest)
     assert keys_in(store) == [b"key4", b"key5"]
-    assert second.next_slice is not None
-    third = apply(store, second.next_slice)
+    assert second.rest is not None
+    third = apply(store, second.rest)
     assert keys_in(store) == [b"key4"]
-    assert (third.next_slice, third.vector, third.uncovered) == (
+    assert (third.rest, third.state.tail.position, third.state.uncovered) == (
         None,
-        vector(x=5, y=9),
-        EMPTY_VECTOR,
+        version(9),
+        VERSION_ZERO,
     )
-    assert third.state_hash == recounted_hash(store)
+    assert third.state.state_hash == recounted_hash(store)
 
 
 @pytest.mark.usefixtures("_two_rows_a_slice")
 def test_slice_ends_at_the_end_of_its_part() -> None:
     store = new_store()
-    apply(store, FrameBatch(frame_of(0, 1, 2, 3)))
-    part = SnapshotPart(1, None, (SYSTEM_NAMESPACE, b"key2"), (), vector(x=9))
+    receive(store, log_entry(0, 1, 2, 3))
+    part = SnapshotPart(1, None, (SYSTEM_NAMESPACE, b"key2"), (), version(9))
     result = apply(store, SnapshotBatch(part, None))
-    assert result.next_slice is not None
-    assert apply(store, result.next_slice).next_slice is None
+    assert result.rest is not None
+    assert apply(store, result.rest).rest is None
     assert keys_in(store) == [b"key3"]
 
 
 @pytest.mark.usefixtures("_two_rows_a_slice")
-def test_node_applies_all_slices_of_a_part_before_the_vector_rises() -> None:
+def test_node_applies_all_slices_of_a_part_before_the_position_rises() -> None:
     cluster = Cluster()
     a = cluster.add("a")
-    apply(a.store, FrameBatch(frame_of(0, 1, 2, 3, 4, 5)))
+    receive(a.store, log_entry(0, 1, 2, 3, 4, 5))
     a.start()
-    a.connect_peer("z", digest_of(vector(x=9), log_start=vector(x=9)))
+    a.connect_peer("z", digest_of(version(9), log_start=version(9)))
     assert a.sent_to("z", SnapshotRequest) == [SnapshotRequest(1, None, SNAPSHOT_PARTS_MAX)]
     a.hold_disk()
-    a.receive("z", SnapshotPart(1, None, None, (SENT,), vector(x=9)))
+    a.receive("z", SnapshotPart(1, None, None, (SENT,), version(9)))
     for left in ([b"key3", b"key4", b"key5"], [b"key4", b"key5"]):
         a.finish()
         assert keys_in(a.store) == left
         assert len(a.disk) == 1, "the next slice follows"
-        assert a.machine.shared.vector == vector(x=5)
+        assert a.position == version(5)
     a.finish()
     assert keys_in(a.store) == [b"key4"]
-    assert a.machine.shared.vector == vector(x=9)
-    assert not a.disk
+    assert a.position == version(9)
+
+
+@pytest.mark.usefixtures("_two_rows_a_slice")
+def test_rows_of_a_new_namespace_are_stored_while_the_part_before_is_still_compared() -> None:
+    a = Cluster().add("a", store=receive(new_store(), log_entry(0, 1, 2, 3, 4, 5)))
+    a.connect_peer("z", digest_of(9, log_start=version(9)))
+    made = (SYSTEM_NAMESPACE, system_rows.namespace_key(SPACE), value_row(6))
+    row = (SPACE, b"k", value_row(7))
+    a.hold_disk()
+    a.receive("z", SnapshotPart(1, None, made[:2], (made,), version(9)))
+    a.receive("z", SnapshotPart(1, made[:2], row[:2], (row,), version(9)))
+    a.receive("z", SnapshotPart(1, row[:2], None, (), version(9)))
+    a.release_disk()
+    assert (a.position, all_rows(a.store)) == (version(9), [made, row])
 
 
 class Counting:
@@ -133,13 +142,6 @@ def space(number: int) -> NamespaceId:
 def store_with_deleted(namespaces: list[NamespaceId], rows: int) -> MemoryStore:
     """Return a store with deleted namespaces that are not swept yet."""
     store = new_store()
-    tombstones = tuple(
-        (SYSTEM_NAMESPACE, system_rows.namespace_key(one), tombstone_row(1)) for one in namespaces
-    )
-    apply(
-        store,
-        FrameBatch(Frame(1, issuer_of("x"), Stamp(0), Stamp(1), ((Stamp(1), 0),), tombstones)),
-    )
     with store.write() as txn:
         for one in namespaces:
             for number in range(rows):
@@ -151,12 +153,13 @@ def store_with_deleted(namespaces: list[NamespaceId], rows: int) -> MemoryStore:
 def test_snapshot_skips_a_deleted_namespace_in_one_step() -> None:
     store = store_with_deleted([SPACE], 500)
     with store.write() as txn:
-        txn.put_row(NamespaceId(b"\xff" * 16), b"k", value_row(1))
+        txn.put_row(SYSTEM_NAMESPACE, system_rows.namespace_key(LAST_SPACE), value_row(1))
+        txn.put_row(LAST_SPACE, b"k", value_row(1))
     with counted(store) as txn:
         (part,) = serve(txn, SnapshotRequest(1, None))
         assert txn.rows_read == 3
     assert isinstance(part, SnapshotPart)
-    assert [key for _, key, _ in part.rows] == [system_rows.namespace_key(SPACE), b"k"]
+    assert [key for _, key, _ in part.rows] == [system_rows.namespace_key(LAST_SPACE), b"k"]
     assert part.upto is None
 
 
@@ -165,7 +168,7 @@ def test_part_of_a_snapshot_skips_a_limited_number_of_deleted_namespaces() -> No
     """Skipping a namespace takes time too. So each skipped namespace uses up some bytes of the
     limit of a part.
     """
-    count = FRAME_BYTES_MAX // 32 + 100
+    count = ENTRY_BYTES_MAX // 32 + 100
     namespaces = [space(number) for number in range(1, count)]
     store = store_with_deleted(namespaces, 0)
     after: RowKey | None = (SYSTEM_NAMESPACE, LAST_KEY)
@@ -186,7 +189,8 @@ def test_part_of_a_snapshot_skips_a_limited_number_of_deleted_namespaces() -> No
 def test_part_of_a_snapshot_ends_between_a_deleted_namespace_and_a_damaged_row() -> None:
     store = store_with_deleted([SPACE], 3)
     with store.write() as txn:
-        txn.put_row(NamespaceId(b"\xff" * 16), b"k", value_row(1)[:-1] + b"!")
+        txn.put_row(SYSTEM_NAMESPACE, system_rows.namespace_key(LAST_SPACE), value_row(1))
+        txn.put_row(LAST_SPACE, b"k", value_row(1)[:-1] + b"!")
     after = (SYSTEM_NAMESPACE, LAST_KEY)
     with store.read() as txn:
         (part,) = serve(txn, SnapshotRequest(1, after))

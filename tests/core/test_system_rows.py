@@ -12,16 +12,15 @@ from kvp2p.core.data.operations import Acknowledge
 from kvp2p.core.data.system_rows import (
     Account,
     ClusterSettings,
-    IssuerRow,
     Namespace,
     Permission,
     Token,
 )
 from kvp2p.core.data.voters import VoterId, Voters
 from kvp2p.errors import RemoteProtocolError
-from kvp2p.ids import SYSTEM_NAMESPACE, AccountId, DiskId, NamespaceId, NodeId, Stamp
-from kvp2p.limits import STAMP_MAX, VOTERS_MAX
-from tests.core.harness import ACCOUNT, SPACE, issuer_of, node_id, version
+from kvp2p.ids import SYSTEM_NAMESPACE, AccountId, DiskId, NamespaceId
+from kvp2p.limits import VOTERS_MAX
+from tests.core.harness import ACCOUNT, SPACE, node_id, version
 
 OTHER_ACCOUNT = AccountId(b"B" * 16)
 OTHER_SPACE = NamespaceId(b"T" * 16)
@@ -154,10 +153,8 @@ def test_voters_row_is_decoded_again() -> None:
     old = frozenset({VoterId(node_id("a")), VoterId(node_id("b"), DiskId(b"new disk"))})
     new = frozenset({VoterId(node_id("c"))})
     for sets in ((old,), (old, new)):
-        for is_forced in (False, True):
-            value = system_rows.encode_voters(*sets, is_forced=is_forced)
-            voters = Voters(sets, version(1), is_forced)
-            assert system_rows.decode_voters(value, version(1)) == voters
+        value = system_rows.encode_voters(*sets)
+        assert system_rows.decode_voters(value, version(1)) == Voters(sets, version(1))
 
 
 @pytest.mark.parametrize(
@@ -184,7 +181,7 @@ def test_invalid_voters_row_has_no_majority(value: bytes) -> None:
     [
         ClusterSettings(),
         ClusterSettings(5, Acknowledge.ALL, 60),
-        ClusterSettings((node_id("a"), node_id("b")), Acknowledge.LEADER, 1),
+        ClusterSettings((node_id("a"), node_id("b")), Acknowledge.ALL, 1),
     ],
 )
 def test_settings_row_is_decoded_again(settings: ClusterSettings) -> None:
@@ -201,7 +198,7 @@ def test_settings_row_is_decoded_again(settings: ClusterSettings) -> None:
         b'{"voters":true}',
         b'{"voters":[]}',
         b'{"voters":["61"]}',
-        b'{"acknowledge":"some"}',
+        b'{"acknowledge":"leader"}',
         b'{"acknowledge":"default"}',
         b'{"acknowledge":["all"]}',
         b'{"replace_after_s":0}',
@@ -225,36 +222,7 @@ def test_account_and_leader_rows_are_compact_json() -> None:
     assert system_rows.encode_leader(bytes(1), 3) == b'{"node":"00","term":3}'  # type: ignore[arg-type]
 
 
-@pytest.mark.parametrize("node", [None, node_id("a")])
-@pytest.mark.parametrize("closed", [None, Stamp(0), Stamp(STAMP_MAX)])
-def test_issuer_row_is_decoded_again(node: NodeId | None, closed: Stamp | None) -> None:
-    row = IssuerRow(issuer_of("x"), node, 3, closed)
-    assert system_rows.decode_issuer(*system_rows.encode_issuer(row)) == row
-
-
-def test_issuer_row_is_compact_json() -> None:
-    key, value = system_rows.encode_issuer(IssuerRow(issuer_of("x"), node_id("a"), 3, Stamp(255)))
-    assert key == b"issuer/" + b"78" * 8
-    assert value == b'{"closed":"00000000000000ff","node":"' + b"61" * 16 + b'","term":3}'
-
-
-@pytest.mark.parametrize(
-    ("key", "value"),
-    [
-        (b"issuer/zz", b'{"closed":null,"node":null,"term":1}'),
-        (b"issuer/7878", b'{"closed":null,"node":null,"term":1}'),
-        (b"issuer/" + b"78" * 8, b'{"closed":null,"node":"61","term":1}'),
-        (b"issuer/" + b"78" * 8, b'{"closed":"ff","node":null,"term":1}'),
-        (b"issuer/" + b"78" * 8, b'{"closed":"ff","node":null}'),
-        (b"issuer/" + b"78" * 8, b'{"closed":null,"node":null,"term":true}'),
-        (b"issuer/" + b"78" * 8, b'{"closed": null,"node":null,"term":1}'),
-        (b"issuer/" + b"78" * 8, b'{"closed":null,"node":null,"term":4294967296}'),
-        (b"issuer/" + b"78" * 8, b'{"closed":null,"node":null,"term":-1}'),
-        (b"issuer/" + b"78" * 8, b'{"closed":"7fffffffffffffff","node":null,"term":1}'),
-        (b"issuer/" + b"78" * 8, b'{"closed":null,"node":' + b"[" * 100_000),
-        (b"issuer/" + b"78" * 8, b"[]"),
-        (b"issuer/" + b"78" * 8, b""),
-    ],
-)
-def test_invalid_issuer_row_is_none(key: bytes, value: bytes) -> None:
-    assert system_rows.decode_issuer(key, value) is None
+def test_leader_row_names_its_node_unless_it_is_invalid() -> None:
+    assert system_rows.decode_leader(system_rows.encode_leader(node_id("a"), 3)) == node_id("a")
+    for value in (b"", b"[]", b"{}", b'{"node":1}', b'{"node":"z"}'):
+        assert system_rows.decode_leader(value) is None

@@ -4,23 +4,29 @@ from __future__ import annotations
 
 import pytest
 
+from kvp2p.core.data.messages import Ack, Roster
 from kvp2p.core.data.operations import Ending
 from kvp2p.core.data.system_rows import (
-    SETTINGS_KEY,
+    VOTERS_KEY,
     ClusterSettings,
-    encode_settings,
 )
-from kvp2p.core.data.vector import VersionVector
+from kvp2p.ids import SYSTEM_NAMESPACE
 from tests.core.harness import (
     SETTINGS,
     Cluster,
     Node,
     digest_of,
+    entry_with,
+    fix_voters,
+    log_entry,
+    member,
     node_id,
     put,
     put_removal,
     put_voters,
+    value_row,
 )
+from tests.core.plays import append, configure, played_leader, played_voter, started
 
 
 def pass_a_while(cluster: Cluster) -> None:
@@ -28,16 +34,10 @@ def pass_a_while(cluster: Cluster) -> None:
     cluster.pass_ms(2 * SETTINGS.digest_idle_ms + 1_000)
 
 
-def configure(leader: Node, settings: ClusterSettings) -> None:
-    leader.write(put(SETTINGS_KEY, encode_settings(settings)))
-    leader.cluster.settle()
-
-
 def from_one_voter(names: str) -> tuple[Cluster, list[Node]]:
     """Start a cluster as `kvp2p init` makes it: its first node is the only voter."""
     cluster = Cluster()
     a = cluster.add("a", leads=True)
-    a.write(put_voters("a"))
     others = [cluster.add(name, knows="a") for name in names]
     nodes = [a, *others]
     for index, node in enumerate(nodes):
@@ -72,35 +72,72 @@ def test_two_nodes_have_one_voter() -> None:
 
 def test_unbootstrapped_node_does_not_become_a_voter() -> None:
     cluster, (a, _) = from_one_voter("b")
-    a.connect_peer("z", digest_of(designation=a.machine.shared.designation, bootstrapped=False))
+    a.connect_peer("z", digest_of(bootstrapped=False))
     pass_a_while(cluster)
     assert a.voters == ["a"]
 
 
-def test_old_and_new_voters_are_needed_until_the_new_ones_have_everything() -> None:
-    a = Cluster().add("a", leads=True, knows="bc")
+def test_old_and_new_voters_are_needed_until_the_first_step_is_committed() -> None:
+    b = played_leader()
+    b.write(fix_voters("bde")[0])
+    b.ack("a")
+    for name in "de":
+        b.connect_peer(name, digest_of(b.position))
+        b.receive(name, Roster((member(name),)))
+    b.cluster.pass_ms(250)
+    request = b.write(put(b"k"))
+    b.ack("a")
+    b.ack("c")
+    assert (b.voters, request in b.replies) == (["abc", "bde"], False)
+    b.ack("d")
+    assert (b.voters, b.replies[request].ending) == (["bde"], Ending.ACKED)
 
-    def follow(vector: VersionVector) -> None:
-        for name in "bc":
-            a.receive(name, digest_of(vector, designation=a.machine.shared.designation))
 
-    for name in "bc":
-        a.connect_peer(name, digest_of())
-    a.write(put_voters("a"))
-    follow(a.machine.shared.vector)
-    a.cluster.pass_ms(500)
-    assert a.voters == ["a", "abc"]
-    a.ack("b")
-    before = a.machine.shared.vector
-    request = a.write(put(b"k"))
-    assert request not in a.replies, "a majority of the new voters is needed, too"
-    a.ack("b")
+def test_voters_of_a_tail_count_at_once_and_after_a_restart_until_it_is_dropped() -> None:
+    b = played_voter()
+    row = value_row(1, put_voters("bde").value, term=2)
+    entry = entry_with(b.position, 1, key=VOTERS_KEY, row=row, term=2, namespace=SYSTEM_NAMESPACE)
+    b.receive("a", append(entry))
+    assert b.voters == ["bde"]
+    b.start()
+    assert b.voters == ["bde"]
+    b.connect_peer("c", digest_of())
+    b.hold_disk()
+    b.receive("c", append(log_entry(b.position, 2, term=3), 3))
+    assert b.voters == ["abc"]
+
+
+@pytest.mark.parametrize("restarts", [True, False])
+def test_only_voter_goes_on_alone_if_the_new_voters_die_during_the_first_step(
+    restarts: bool,
+) -> None:
+    cluster, (a, b, c) = from_one_voter("bc")
+    cluster.lost = (Ack,)
+    while a.voters == ["a"]:
+        cluster.pass_ms(50)
+    cluster.crash(b)
+    cluster.crash(c)
+    if restarts:
+        a.start()
+    cluster.pass_ms(SETTINGS.first_contact_ms)
+    a.commit(put(b"k"))
+    assert a.voters == ["a"]
+
+
+def test_leader_that_is_no_voter_begins_no_change() -> None:
+    """The only voter may undo a first step. That is safe only if no other node takes the second."""
+    cluster, (a, b, _) = started()
+    a.commit(fix_voters("b")[0])
+    cluster.lost = (Ack,)
+    cluster.pass_ms(250)
+    request = a.write(fix_voters("a")[0])
+    cluster.lost = ()
+    while a.role == "leader":
+        assert a.voters in (["abc", "b"], ["b"])
+        cluster.pass_ms(10)
     assert a.replies[request].ending is Ending.ACKED
-    a.cluster.pass_ms(500)
-    assert a.voters == ["a", "abc"], "no new voter has shown that it has everything"
-    follow(before)
-    a.cluster.pass_ms(500)
-    assert a.voters == ["abc"]
+    pass_a_while(cluster)
+    assert (cluster.leader(), b.voters) == (a, ["a"])
 
 
 @pytest.mark.parametrize("spare", ["d", ""])

@@ -1,34 +1,15 @@
 """What `kvp2p status` says about the leader, the voters and the losses that writes survive."""
 
-from collections.abc import Mapping
-from typing import Any
-
 import pytest
 
-from kvp2p.diagnosis.leadership_summary import are_writes_possible, describe_leadership
+from kvp2p.diagnosis.leadership_summary import (
+    are_writes_possible,
+    describe_leadership,
+    possible_losses,
+)
+from tests.diagnosis.statuses import answered
 
-
-def answered(
-    names: str, *, voters: str, spare: int, leader: str = "a", **more: Mapping[str, Any]
-) -> list[dict[str, Any]]:
-    """Return the status of nodes with one letter each. `more` has other fields for some of them."""
-    return [
-        {
-            "name": name,
-            "status": {
-                "leader": name == leader,
-                "leader_node_id": leader,
-                "takes_writes": True,
-                "write_refusal": "",
-                "ready_reason": "",
-                "voters": list(voters),
-                "spare_voters": spare,
-                "members": [{"node_id": one, "linked": one in names} for one in voters],
-                **more.get(name, {}),
-            },
-        }
-        for name in names
-    ]
+NO_WRITES = {"takes_writes": False, "leader": False}
 
 
 @pytest.mark.parametrize(
@@ -88,3 +69,40 @@ def test_writes_are_impossible_while_the_disk_of_the_leader_is_full() -> None:
     assert not are_writes_possible(
         answered("abc", voters="abc", spare=1, a={"disk_full": "free some space"})
     )
+
+
+def test_status_advises_when_the_successor_of_the_only_voter_is_lost() -> None:
+    """A has sent the entry that names only c. b has not got it, and still reaches its voter a."""
+    handed_over = {**NO_WRITES, "voters": ["c"], "spare_voters": -1, "last": "f" * 40}
+    nodes = answered("ba", voters="a", spare=0, a=handed_over, b=NO_WRITES)
+    assert list(describe_leadership(nodes, {})) == [
+        (
+            "No node can lead without c, the only voter. Start it. If it is lost for good, run "
+            "`kvp2p leader force a`."
+        )
+    ]
+
+
+def test_status_names_the_change_of_voters_that_was_under_way() -> None:
+    nodes = answered("b", voters="ab", spare=-1, b={**NO_WRITES, "next_voters": ["b"]})
+    (line,) = describe_leadership(nodes, {})
+    assert "The voters are a and b, during a change to b. Start the missing ones." in line
+
+
+def test_status_does_not_tell_to_start_a_restored_voter_that_runs() -> None:
+    nodes = answered("a", voters="a", spare=-1, a={**NO_WRITES, "restored": True})
+    (line,) = describe_leadership(nodes, {})
+    assert line.startswith("a is the only voter, but its data directory was restored")
+
+
+def test_losses_of_a_forced_leader_depend_on_links_logs_and_epochs() -> None:
+    ahead = {"last": "f" * 40}
+    nodes = answered("abcde", voters="abc", spare=-1, c=ahead, d=ahead, e={**ahead, "epoch": "e"})
+    assert list(possible_losses(nodes, nodes[0])) == [
+        "c has writes that a lacks. a fetches them first.",
+        (
+            "d has writes that a lacks, and a has no link to it. Repair the link, or force d to "
+            "lead instead."
+        ),
+        "e is in another epoch, so a gets no writes from it.",
+    ]

@@ -69,7 +69,7 @@ def test_restored_leader_catches_up_before_it_leads_and_loses_no_write(
         assert nodes.put("large", os.urandom(2 * MIB)).status == 200
         ends = {f"ends-{number}": b"in ten minutes" for number in range(2)}
         assert nodes.put("ends-0", ends["ends-0"], KV_Expires_In="600").status == 200
-        term = nodes.status()["term"]
+        before = nodes.status()
         with Writer(nodes) as writer:
             until(lambda: len(writer.acked) >= 10)
             kvp2p("backup", place, file)
@@ -97,11 +97,11 @@ def test_restored_leader_catches_up_before_it_leads_and_loses_no_write(
         nodes.restart(1)
         assert nodes.get("early").body == b"before the backup"
         assert nodes.get("late-1").status == 404
-        until(lambda: "leader_waits_restored" in nodes.log())
+        until(lambda: "made by restore" in nodes.status()["waiting"])
         refused = nodes.put("alone", b"by the restored leader")
         assert (refused.status, refused.code) == (503, "no_leader")
         assert "made by restore" in refused.document["error"]["message"]
-        assert (nodes.status()["role"], nodes.status()["restored"]) == ("hearing", True)
+        assert (nodes.status()["role"], nodes.status()["restored"]) == ("follower", True)
 
         nodes.restart(2)
         nodes.restart(3)
@@ -117,11 +117,8 @@ def test_restored_leader_catches_up_before_it_leads_and_loses_no_write(
         assert nodes.get("alone", node=2).status == 404
         status = nodes.status()
         assert (status["leader"], status["restored"], status["waiting"]) == (True, False, "")
-        assert status["term"] == term + 1, "entries after the backup may have the old term"
+        assert status["term"] > before["term"], "entries after the backup may have the old term"
+        assert status["epoch"] != before["epoch"]
+        assert {nodes.status(node)["epoch"] for node in (2, 3)} == {status["epoch"]}
+        assert [nodes.status(node)["journal_rows"] for node in (1, 2, 3)] == [0, 0, 0]
         until(lambda: [nodes.damage(node) for node in (1, 2, 3)] == [[], [], []])
-        log = nodes.log()
-        assert (
-            log.index("leader_waits_restored")
-            < log.index("leader_catching_up")
-            < log.index(" leading ")
-        )

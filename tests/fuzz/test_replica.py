@@ -4,17 +4,16 @@ from pathlib import Path
 
 import pytest
 
-from kvp2p.core.data.messages import Ack, Digest, ElectionState
-from kvp2p.core.data.vector import EMPTY_VECTOR
+from kvp2p.core.data.messages import Digest, Vote
 from kvp2p.core.machine.replica import ReplicaMachine
-from kvp2p.ids import FIRST_DISK, DiskId, Stamp
+from kvp2p.ids import FIRST_DISK
 from kvp2p.wire.mesh_decoder import unpack
 from kvp2p.wire.mesh_encoder import encode_message, pack
-from scripts.programs.fuzz.replica_harness import DESIGNATED, ME, ReplicaHarness
+from scripts.programs.fuzz.replica_harness import ReplicaHarness
 from scripts.programs.fuzz.replica_target import dump, load, run_case, run_seed, shorten_case
 
 CORPUS = Path(__file__).parent / "corpus" / "replica"
-HEAD = {"seed": 1, "leader": "me", "members": [0]}
+HEAD = {"seed": 1, "members": [0]}
 
 
 def test_codec_accepts_the_messages_of_all_saved_cases() -> None:
@@ -57,35 +56,33 @@ def test_container_without_a_limit_is_a_failure(monkeypatch: pytest.MonkeyPatch)
     assert "has no limit" in run_case([HEAD])
 
 
-def test_leader_forgets_the_earlier_disks_of_a_voter() -> None:
-    harness = ReplicaHarness({**HEAD, "voters": ["me", 0], "members": [0]})
-    shared, leadership = harness.machine.shared, harness.machine.leadership
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["acks", "appends", "entries", "stagings", "votes", "writes"])
+@pytest.mark.parametrize("votes", [0, 1, 2], ids=["pre-candidate", "candidate", "leader"])
+def test_flood_of_a_voter_leaves_all_containers_within_their_limits(kind: str, votes: int) -> None:
+    harness = ReplicaHarness({**HEAD, "voters": ["me", 0, 1, 2], "members": [0, 1, 2]})
 
-    def hear(disk: bytes) -> None:
-        state = ElectionState(DiskId(disk), shared.promise, misses=True, hears=(ME,))
-        digest = Digest(
-            *(shared.vector, bytes(16), False, EMPTY_VECTOR, shared.designation, None, True, 0),
-            election=state,
-        )
-        answer = Ack(leadership.issuer or DESIGNATED, Stamp(1), Stamp(1), 0)
-        harness.perform(["hear", 0, pack([encode_message(digest), encode_message(answer)]).hex()])
+    def hear(number: int, message: Digest | Vote) -> None:
+        harness.perform(["hear", number, pack([encode_message(message)]).hex()])
+        harness.settle()
 
-    harness.perform(["up", 0])
+    for number in (0, 1):
+        harness.perform(["up", number])
+        hear(number, Digest())
     harness.perform(["pass", 3_000])
-    while not leadership.takes_writes:
-        hear(FIRST_DISK)
-        harness.perform(["disk", 9])
-        harness.perform(["pass", 10])
-    for number in range(100):
-        hear(number.to_bytes(8, "big"))
-    harness.check_containers()
+    for is_pre_vote in (True, False)[:votes]:
+        for number in (0, 1):
+            hear(number, Vote(2, FIRST_DISK, is_pre_vote))
+    assert harness.machine.election.role == ("pre_candidate", "candidate", "leader")[votes]
+    harness.perform(["flood", 0, kind, 100])
+    harness.end()
 
 
 @pytest.mark.long
 def test_machine_survives_valid_messages_in_random_order() -> None:
-    assert {seed: failure for seed in range(40) if (failure := run_seed(seed)[1])} == {}
+    assert {seed: failure for seed in range(200) if (failure := run_seed(seed)[1])} == {}
 
 
 @pytest.mark.long
 def test_machine_survives_many_more_random_messages() -> None:
-    assert {seed: failure for seed in range(40, 130) if (failure := run_seed(seed)[1])} == {}
+    assert {seed: failure for seed in range(200, 600) if (failure := run_seed(seed)[1])} == {}

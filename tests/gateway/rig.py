@@ -22,22 +22,24 @@ from kvp2p.audit.audit_log import AuditLog
 from kvp2p.audit.settings import AuditSettings
 from kvp2p.config import HttpSettings
 from kvp2p.core.data.entry import ChunkId, ChunkList, chunk_id, encode_chunk_list
+from kvp2p.core.data.hybrid_clock import next_stamp
 from kvp2p.core.data.operations import CreateNamespace, Delete, Ending, Operation, Outcome, Put
 from kvp2p.core.data.system_rows import Permission, Token, encode_token, hash_token, token_key
-from kvp2p.core.transaction.apply import apply_batch
-from kvp2p.core.transaction.batches import ChunkBatch, StampedWrite, WriteGroup
+from kvp2p.core.transaction.apply import apply_batch, write_alone
+from kvp2p.core.transaction.batches import ChunkBatch
 from kvp2p.core.transaction.store_port import Identity
 from kvp2p.gateway.server import Gateway
 from kvp2p.http.port_certificate import PortCertificate
 from kvp2p.ids import (
+    FIRST_EPOCH,
     SYSTEM_NAMESPACE,
     AccountId,
     ClusterId,
-    Issuer,
     NamespaceId,
     NodeId,
     Stamp,
     Version,
+    make_version,
 )
 from kvp2p.limits import CHUNK_BYTES
 from kvp2p.net.monotonic_clock import MONOTONIC_CLOCK, MonotonicClock
@@ -74,7 +76,6 @@ ADMIN, READER, WRITER, RESTRICTED = (
 )
 DATA_URL, API_URL = "http://127.0.0.1:8787", "http://127.0.0.1:8788"
 MAP_BYTES = 1 << 30
-ISSUER = Issuer(b"issuer!!")
 
 
 class Writer:
@@ -82,14 +83,17 @@ class Writer:
 
     def __init__(self, store: LmdbStore) -> None:
         self.store = store
-        self.stamp = 1 << 16
         self.wall_ms = 1
 
+    @property
+    def stamp(self) -> Stamp:
+        """Return the stamp that the next write will get."""
+        with self.store.read() as txn:
+            return next_stamp(txn.position, 1, self.wall_ms)
+
     def write(self, *operations: Operation) -> Outcome:
-        write = StampedWrite(Stamp(self.stamp), operations)
-        self.stamp += len(operations)
         with self.store.write() as txn:
-            return apply_batch(txn, WriteGroup(1, ISSUER, (write,), self.wall_ms)).outcomes[0]
+            return write_alone(txn, operations, self.wall_ms)
 
     def put(
         self, key: bytes, value: bytes, metadata: bytes | None = None, expires_at: int = 0
@@ -433,26 +437,23 @@ def make_store(directory: Path, *, bootstrapped: bool = True) -> LmdbStore:
 
 
 @cache
-def _store_file(*, bootstrapped: bool, populated: bool) -> tuple[bytes, int]:
-    """Return the file of a new store, and the next stamp of its writer.
+def _store_file(*, bootstrapped: bool, populated: bool) -> bytes:
+    """Return the file of a new store.
 
     Each test copies this file, because creating a new store would take seven syncs of the disk.
     """
     with TemporaryDirectory() as directory:
         with make_store(Path(directory), bootstrapped=bootstrapped) as store:
-            writer = Writer(store)
             if populated:
-                writer.populate()
-        return (Path(directory) / "store" / DATA_FILE).read_bytes(), writer.stamp
+                Writer(store).populate()
+        return (Path(directory) / "store" / DATA_FILE).read_bytes()
 
 
 def _open_store(directory: Path, *, bootstrapped: bool, populated: bool) -> Writer:
-    content, stamp = _store_file(bootstrapped=bootstrapped, populated=populated)
+    content = _store_file(bootstrapped=bootstrapped, populated=populated)
     (directory / "store").mkdir()
     (directory / "store" / DATA_FILE).write_bytes(content)
-    writer = Writer(LmdbStore.open(directory / "store", map_bytes=MAP_BYTES))
-    writer.stamp = stamp
-    return writer
+    return Writer(LmdbStore.open(directory / "store", map_bytes=MAP_BYTES))
 
 
 @asynccontextmanager
@@ -512,7 +513,7 @@ async def rig(
 
 def hex_version(stamp: int) -> str:
     """Return the version that a write with this stamp would get, in hex."""
-    return (b"\x00\x00\x00\x01" + stamp.to_bytes(8, "big") + ISSUER).hex()
+    return make_version(1, Stamp(stamp), FIRST_EPOCH).hex()
 
 
 def version_of(text: str) -> Version:

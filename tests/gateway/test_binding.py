@@ -10,10 +10,11 @@ from typing import Any
 import pytest
 import trio
 
-from kvp2p.core.data.messages import Designation, Member
-from kvp2p.core.data.operations import DeleteNamespace, Ending, Outcome
-from kvp2p.core.data.system_rows import Permission
-from kvp2p.ids import AccountId, Issuer, NodeId
+from kvp2p.core.data.messages import Member
+from kvp2p.core.data.operations import DeleteNamespace, Ending, Outcome, Put
+from kvp2p.core.data.system_rows import LEADER_KEY, Permission, encode_leader
+from kvp2p.http.error_statuses import unknown_outcome_text
+from kvp2p.ids import SYSTEM_NAMESPACE, AccountId, NodeId
 from kvp2p.limits import CHUNK_BYTES, VALUE_BYTES_MAX
 from kvp2p.wire.local_messages import Readiness
 from tests.gateway.rig import (
@@ -326,7 +327,7 @@ async def test_reason_phrase_has_the_outcome_of_a_write(short_tmp_path: Path) ->
         r.node.answer = lambda _: Outcome(Ending.UNKNOWN, "outcome_unknown", "the link ended")
         assert error_text(await ask(r, "DELETE", "/k?urlencoded=true", b"")) == (
             504,
-            "the link ended",
+            unknown_outcome_text("the link ended"),
         )
 
 
@@ -685,7 +686,7 @@ async def follower(directory: Path, leader_url: str) -> AsyncIterator[Rig]:
                 txn.set_members(
                     (Member(LEADER, 1, "leader", "ws://127.0.0.1:1", leader_url, leader_url),)
                 )
-                txn.set_designation(Designation(1, Issuer(b"designat"), LEADER))
+            r.writer.write(Put(SYSTEM_NAMESPACE, LEADER_KEY, encode_leader(LEADER, 1)))
             behind_since_ms = time.monotonic_ns() // 1_000_000 - 100_000
             await r.node.push_readiness(Readiness(True, "", behind_since_ms=1))
             await until(lambda: r.node_port.readiness.behind_since_ms == 1)

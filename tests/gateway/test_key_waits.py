@@ -6,7 +6,8 @@ from pathlib import Path
 import pytest
 
 from kvp2p.core.data.operations import CreateNamespace, Delete, Outcome
-from kvp2p.ids import NamespaceId
+from kvp2p.core.transaction.batches import ForkBatch
+from kvp2p.ids import FIRST_DISK, EpochId, NamespaceId
 from tests.gateway.rig import (
     ACCOUNT,
     NAMESPACE,
@@ -18,6 +19,7 @@ from tests.gateway.rig import (
     rig,
     until,
 )
+from tests.store.batches import apply, at
 
 
 async def begin_wait(r: Rig, version: str | None, seconds: int = 300) -> Wire:
@@ -79,6 +81,16 @@ async def test_node_that_is_behind_the_client_does_not_answer_with_an_older_valu
         async with await begin_wait(r, hex_version(r.writer.stamp)) as wire:
             await wire.stream.send_eof()  # this ends the wait
             assert (await wire.reply()).code == "not_caught_up"
+
+
+async def test_version_that_a_new_epoch_has_left_behind_counts_as_changed(
+    short_tmp_path: Path,
+) -> None:
+    async with rig(short_tmp_path) as r:
+        r.writer.put(b"k", b"kept")
+        async with await begin_wait(r, at(1, term=9).hex()) as wire:
+            apply(r.writer.store, ForkBatch(EpochId(b"epoch id"), FIRST_DISK, 0))
+            assert (await wire.reply()).body == b"kept"
 
 
 async def test_read_with_a_minimum_version_waits_for_a_new_namespace(short_tmp_path: Path) -> None:

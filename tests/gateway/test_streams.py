@@ -10,7 +10,7 @@ import trio
 from kvp2p.config import HttpSettings
 from kvp2p.core.data.entry import chunk_id
 from kvp2p.core.data.operations import Ending, Outcome, refused
-from kvp2p.core.transaction.store_port import HiddenRange, PendingRow
+from kvp2p.core.transaction.store_port import PendingRow
 from kvp2p.http import value_stream as streams_module
 from kvp2p.http.value_stream import ValueStream, streams_max
 from kvp2p.limits import (
@@ -453,8 +453,9 @@ async def test_version_is_not_covered_while_its_value_lacks_chunks(short_tmp_pat
         version = r.writer.put_large(b"k", os.urandom(MIB))
         later = r.writer.put(b"s", b"w")
         with r.writer.store.write() as txn:
-            hidden = HiddenRange(version_of(version), version_of(version))
-            txn.put_pending(PendingRow(version_of(version), NAMESPACE, b"k", b"", (hidden,)))
+            txn.put_pending(
+                PendingRow(version_of(version), NAMESPACE, b"k", b"", version_of(small))
+            )
         for wanted, is_here in ((small, True), (version, False), (later, False)):
             await wire.ask(request("GET", "/v1/words/s", headers={"KV-Min-Version": wanted}))
             assert bool(r.node.awaited) is not is_here

@@ -9,12 +9,11 @@ import pytest
 import trio
 
 from kvp2p.config import HttpSettings
-from kvp2p.core.data.entry import ChunkList, Kind, chunk_id, encode_chunk_list, encode_row
-from kvp2p.core.data.messages import Frame
+from kvp2p.core.data.entry import ChunkList, chunk_id, encode_chunk_list
 from kvp2p.core.data.operations import Delete, DeleteNamespace, Put
 from kvp2p.core.data.system_rows import Permission
 from kvp2p.core.transaction.apply import apply_batch
-from kvp2p.core.transaction.batches import FrameBatch, LogTrim
+from kvp2p.core.transaction.batches import LogTrim
 from kvp2p.gateway.watch import watchers
 from kvp2p.ids import Stamp
 from kvp2p.store import change_reader
@@ -22,18 +21,17 @@ from kvp2p.store.watch_position import Position, decode_position, encode_positio
 from kvp2p.wire.local_messages import Readiness
 from tests.gateway.event_streams import EventStream, watching
 from tests.gateway.rig import (
-    ISSUER,
     NAMESPACE,
     OTHER_NAMESPACE,
     READER,
     WRITER,
     Rig,
-    hex_version,
     request,
     rig,
     until,
     version_of,
 )
+from tests.store.batches import apply, at, row_without_chunks
 
 
 def metric(r: Rig, name: str) -> int:
@@ -116,7 +114,7 @@ async def test_live_watcher_starts_over_when_the_log_has_lost_its_changes(
         await stream.until_ready()
         r.writer.put(b"k", b"1")
         with r.writer.store.write() as txn:
-            apply_batch(txn, LogTrim(txn.vector, Stamp(2**60), 0, 100))
+            apply_batch(txn, LogTrim(txn.position, Stamp(2**60), 0, 100))
         assert await stream.until_ready() == ["reset", "put k"]
         assert metric(r, "watch_resets_total") == 1
 
@@ -134,15 +132,9 @@ async def test_value_without_its_chunks_delays_only_its_own_watchers(short_tmp_p
     async with rig(short_tmp_path) as r, watching(r) as all_keys, watching(r, "&prefix=f") as flags:
         await all_keys.until_ready()
         await flags.until_ready()
-        stamp, chunk = Stamp(r.writer.stamp), chunk_id(b"content")
+        chunk = chunk_id(b"content")
         chunks = encode_chunk_list(ChunkList(7, 7, (chunk,)))
-        row = encode_row(Kind.CHUNKED, chunks, None, 0, version_of(hex_version(stamp)))
-        frame = Frame(
-            1, ISSUER, Stamp(stamp - 1), stamp, ((stamp, 0),), ((NAMESPACE, b"big", row),)
-        )
-        with r.writer.store.write() as txn:
-            apply_batch(txn, FrameBatch(frame))
-        r.writer.stamp += 1
+        apply(r.writer.store, row_without_chunks(r.writer.store, NAMESPACE, b"big", chunks))
         r.writer.put(b"flag", b"1")
         assert await flags.summaries(1) == ["put flag"]
         assert metric(r, "watch_events_total") == 3
@@ -161,7 +153,7 @@ async def test_heartbeat_has_the_position_and_the_lag(
         while True:
             event = await stream.next()
             position = decode_position(stream.last_id, NAMESPACE, b"f")
-            if position is not None and position.vector.covers(version):
+            if position is not None and position.version >= version:
                 break
     assert event.event == "heartbeat"
     assert event.data["lag_seconds"] >= 12
@@ -252,7 +244,7 @@ async def test_watch_ends_at_a_node_that_stays_behind_its_position(
             await stream.until_ready()
         position = decode_position(stream.last_id, NAMESPACE, b"")
         assert position is not None
-        ahead = position._replace(vector=position.vector.raised(version_of(hex_version(2**40))))
+        ahead = position._replace(version=at(2**40))
         async with watching(r, f"&after={encode_position(ahead, NAMESPACE, b'')}") as stream:
             assert await stream.summaries(1) == ["end not_caught_up"]
 
@@ -262,7 +254,7 @@ async def test_position_from_the_future_does_not_keep_others_from_sharing_a_read
 ) -> None:
     async with rig(short_tmp_path) as r:
         with r.writer.store.read() as txn:
-            forged = encode_position(Position(txn.vector, b"\xff" * 24), NAMESPACE, b"")
+            forged = encode_position(Position(txn.position, b"\xff" * 24), NAMESPACE, b"")
         async with watching(r, f"&after={forged}") as first:
             await first.until_ready()
             async with watching(r) as second:

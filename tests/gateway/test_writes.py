@@ -332,27 +332,26 @@ async def test_readyz_for_writes_says_whether_the_node_accepts_writes(short_tmp_
 
 async def test_write_says_when_it_is_to_be_acknowledged(short_tmp_path: Path) -> None:
     async with rig(short_tmp_path) as r, await r.connect() as wire:
-        values = ("leader", "majority", "all")
+        values = ("majority", "all")
         for method in ("PUT", "DELETE"):
             lines = [{"KV-Acknowledge": value} for value in values]
             await wire.send(
                 b"".join(request(method, "/v1/words/k", headers=line) for line in lines)
                 + request(method, "/v1/words/k")
             )
-            assert {(await wire.reply()).status for _ in range(4)} <= {200, 204}
-            assert [one.acknowledge for one in r.node.submitted[-4:]] == [
-                Acknowledge.LEADER,
+            assert {(await wire.reply()).status for _ in range(3)} <= {200, 204}
+            assert [one.acknowledge for one in r.node.submitted[-3:]] == [
                 Acknowledge.MAJORITY,
                 Acknowledge.ALL,
                 Acknowledge.DEFAULT,
             ]
         sent = len(r.node.submitted)
-        for value in ("most", "", "Leader"):
+        for value in ("leader", "most", "", "All"):
             reply = await wire.ask(
                 request("PUT", "/v1/words/k", b"v", headers={"KV-Acknowledge": value})
             )
             assert (reply.status, reply.code) == (400, "bad_request")
-            assert "must be majority, leader or all" in reply.error["message"]
+            assert "must be majority or all" in reply.error["message"]
         assert len(r.node.submitted) == sent
 
 

@@ -12,7 +12,7 @@ from random import Random
 import trio
 
 from kvp2p.core.data.messages import Message, Pull
-from kvp2p.ids import ClusterId, Issuer, NodeId, Stamp
+from kvp2p.ids import VERSION_ZERO, ClusterId, NodeId, with_stamp
 from kvp2p.net.link import Link
 from kvp2p.net.link_security import LinkSecurity
 from kvp2p.net.mesh import Mesh
@@ -37,7 +37,7 @@ def node_id(name: str) -> NodeId:
 
 
 def numbered(number: int) -> Pull:
-    return Pull(1, Issuer(b"issuer00"), Stamp(number), 1)
+    return Pull(with_stamp(VERSION_ZERO, number), 1)
 
 
 async def until(is_so: Callable[[], bool]) -> None:

@@ -10,6 +10,7 @@ from kvp2p.ids import NodeId
 from kvp2p.limits import MEMBERS_MAX
 from kvp2p.net.dial_targets import Backoff, Target, Targets
 from kvp2p.net.mesh_settings import MeshSettings
+from tests.net.hosts import Node, running, until
 
 SETTINGS = MeshSettings()
 A, B = NodeId(b"a" * 16), NodeId(b"b" * 16)
@@ -106,3 +107,27 @@ def test_number_of_targets_is_limited() -> None:
 def test_invalid_settings_are_rejected(wrong: dict[str, Any]) -> None:
     with pytest.raises(ConfigError, match=next(iter(wrong))):
         MeshSettings(**wrong)
+
+
+def test_backoff_is_hurried_only_once_until_a_link_has_settled() -> None:
+    backoff = Backoff(MeshSettings(), Random(1))
+    waits = []
+    for now_seconds in (0, 9, 11):
+        for _ in range(9):
+            backoff.next_seconds()
+        backoff.hurry(now_seconds)
+        waits.append(backoff.next_seconds())
+    assert [wait <= 0.1 for wait in waits] == [True, False, True]
+
+
+async def test_peer_that_was_long_unreachable_is_dialled_soon_after_a_disconnect() -> None:
+    a, b = Node("a", settings=MeshSettings()), Node("b", settings=MeshSettings())
+    async with running(a, b):
+        a.mesh.connect(b.id, b.url)
+        await until(lambda: a.host.ups == 1)
+        (target,) = a.mesh._dialler.targets.all()
+        for _ in range(9):
+            target.backoff.next_seconds()  # as if many dials had failed
+        a.mesh.disconnect(b.id, "this node is changing its epoch")
+        await until(lambda: a.host.ups == 2)
+        assert target.backoff.next_seconds() < 1

@@ -5,9 +5,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvp2p.core.data.entry import ChunkId
-from kvp2p.core.data.messages import LANE_OF, ChunkPart, Lane, Pull, PullEnd
+from kvp2p.core.data.messages import LANE_OF, ChunkPart, Lane, Pull, PullEnd, PullResult
 from kvp2p.errors import RemoteProtocolError
-from kvp2p.ids import Issuer, Stamp
+from kvp2p.ids import VERSION_ZERO
 from kvp2p.limits import (
     CHUNK_BYTES,
     CHUNK_PART_BYTES,
@@ -30,8 +30,8 @@ from kvp2p.wire.link_messages import Credit, Ping
 from kvp2p.wire.mesh_encoder import encode_message
 from kvp2p.wire.mesh_format import ELEMENT_BYTES_MAX
 
-CONTROL = Pull(1, Issuer(b"i" * 8), Stamp(1), 1)
-DATA = PullEnd(Issuer(b"i" * 8), Stamp(1), trimmed=False)
+CONTROL = Pull(VERSION_ZERO, 1)
+DATA = PullEnd(VERSION_ZERO, PullResult.SERVED)
 
 
 def test_messages_about_the_link_itself_use_the_control_lane() -> None:

@@ -9,15 +9,16 @@ import pytest
 import trio
 import trio.testing
 
-from kvp2p.core.data.messages import Forward, Frame, Lane, Message, Pull, PullEnd, Roster
+from kvp2p.core.data.messages import Forward, Lane, Message, Pull, ReleaseChunks, Roster
 from kvp2p.core.data.operations import Acknowledge, DeleteNamespace, Put
 from kvp2p.errors import LinkClosed, LocalProtocolError
-from kvp2p.ids import Issuer, NamespaceId, NodeId, Stamp
+from kvp2p.ids import VERSION_ZERO, NamespaceId, NodeId
 from kvp2p.limits import (
     CONTROL_QUEUE_BYTES_MAX,
     DATA_CREDIT_BYTES_MAX,
     DATA_QUEUE_BYTES_MAX,
     LINK_PROGRESS_BYTES_MIN,
+    QUEUE_RESERVE_BYTES,
 )
 from kvp2p.net.link import SEND_WAITS_ABOVE_BYTES, Encoder, Link
 from kvp2p.net.mesh_settings import MeshSettings
@@ -29,8 +30,7 @@ from tests.net.pipes import Consumer, MemoryPipe, pipe_pair
 
 PEER = NodeId(b"p" * 16)
 NAMESPACE = NamespaceId(b"n" * 16)
-ISSUER = Issuer(b"issuer00")
-CONTROL = Pull(1, ISSUER, Stamp(1), 1)
+CONTROL = Pull(VERSION_ZERO, 1)
 SETTINGS = MeshSettings()
 SLOW_PINGS = MeshSettings(ping_interval_ms=1_000_000, link_timeout_ms=2_000_000)
 
@@ -40,7 +40,7 @@ def in_ms(milliseconds: int) -> int:
 
 
 def big(number: int, deadline_ns: int | None = None) -> Forward:
-    return Forward(number, deadline_ns or in_ms(60_000), (Put(NAMESPACE, b"k", bytes(190_000)),))
+    return Forward(number, 1, deadline_ns or in_ms(60_000), (Put(NAMESPACE, b"k", bytes(190_000)),))
 
 
 @asynccontextmanager
@@ -78,12 +78,12 @@ async def test_messages_of_a_lane_arrive_in_order_and_are_counted() -> None:
     async with links() as (a, b, _, _):
         consumer = Consumer(b)
         await trio.testing.wait_all_tasks_blocked()  # the first ping is sent
-        sent: list[Message] = [PullEnd(ISSUER, Stamp(at), trimmed=False) for at in range(1, 200)]
+        sent: list[Message] = [ReleaseChunks(at) for at in range(1, 200)]
         for message in sent:
             assert a.try_send(message)
         assert [await consumer.receive() for _ in sent] == sent
         assert a.traffic[Lane.DATA].sent_messages == b.traffic[Lane.DATA].received_messages == 199
-        assert a.traffic[Lane.DATA].sent_bytes == b.traffic[Lane.DATA].received_bytes > 199 * 10
+        assert a.traffic[Lane.DATA].sent_bytes == b.traffic[Lane.DATA].received_bytes > 199 * 3
 
 
 async def test_waiting_messages_share_one_payload() -> None:
@@ -91,7 +91,7 @@ async def test_waiting_messages_share_one_payload() -> None:
         await trio.testing.wait_all_tasks_blocked()
         before = len(mine.sent)
         for at in range(1, 200):
-            a.try_send(PullEnd(ISSUER, Stamp(at), trimmed=False))
+            a.try_send(ReleaseChunks(at))
         await b.receive()
         assert len(mine.sent) == before + 1
 
@@ -100,7 +100,7 @@ async def test_control_messages_share_a_payload_with_small_data_messages() -> No
     async with links() as (a, b, mine, _):
         await trio.testing.wait_all_tasks_blocked()
         before = len(mine.sent)
-        data = PullEnd(ISSUER, Stamp(1), trimmed=False)
+        data = ReleaseChunks(1)
         assert a.try_send(data)
         assert a.try_send(CONTROL)
         assert await b.receive() == [CONTROL, data]
@@ -115,7 +115,7 @@ async def test_control_message_waits_for_one_big_message_at_most() -> None:
         await trio.testing.wait_all_tasks_blocked()
         mine.hold()
         is_queued = [a.try_send(big(number)) for number in range(25)]
-        assert is_queued.count(True) == DATA_QUEUE_BYTES_MAX // 190_500
+        assert is_queued.count(True) == (DATA_QUEUE_BYTES_MAX - QUEUE_RESERVE_BYTES) // 190_500
         await trio.testing.wait_all_tasks_blocked()
         before = len(mine.sent)  # the first big message is being sent, and blocks the socket
         assert a.try_send(CONTROL)
@@ -133,7 +133,7 @@ async def test_forward_is_not_sent_after_its_deadline() -> None:
         assert a.try_send(big(0))  # blocks the socket
         await trio.testing.wait_all_tasks_blocked()
         assert a.try_send(big(1, in_ms(10)))
-        assert a.try_send(Forward(2, in_ms(30_000), (DeleteNamespace(NAMESPACE),)))
+        assert a.try_send(Forward(2, 1, in_ms(30_000), (DeleteNamespace(NAMESPACE),)))
         assert a.try_send(big(3))
         time.sleep(0.02)  # noqa: ASYNC251  the lanes' clock is the machine's, not trio's
         mine.may_send.set()
@@ -275,7 +275,7 @@ async def test_first_closing_reason_is_kept() -> None:
         assert mine.closed_with == (CODE_NORMAL, "first")
 
 
-DATA = encode_message(PullEnd(ISSUER, Stamp(1), trimmed=False))
+DATA = encode_message(ReleaseChunks(1))
 BAD_PAYLOADS = {
     "garbage": (b"\xff\x00garbage", "not allowed"),
     "no message": (b"\x80", "a payload must be"),
@@ -320,18 +320,15 @@ async def test_peer_that_exceeds_its_credit_loses_the_link() -> None:
 async def test_invalid_outgoing_message_raises_and_keeps_the_link() -> None:
     async with links() as (a, _, _, _):
         with pytest.raises(LocalProtocolError):
-            a.try_send(Pull(1, ISSUER, Stamp(1), 0))
+            a.try_send(Pull(VERSION_ZERO, 0))
         assert a.reason is None
 
 
 def test_message_for_several_peers_is_encoded_once() -> None:
     encoder = Encoder()
-    frame, same = (
-        Frame(1, ISSUER, Stamp(1), Stamp(2), (), ()),
-        Frame(1, ISSUER, Stamp(1), Stamp(2), (), ()),
-    )
-    assert encoder.encode(frame) is encoder.encode(frame)
-    assert encoder.encode(frame) is not encoder.encode(same)
+    message, same = ReleaseChunks(1), ReleaseChunks(1)
+    assert encoder.encode(message) is encoder.encode(message)
+    assert encoder.encode(message) is not encoder.encode(same)
     assert encoder.encode(Roster(())) == encode_message(Roster(()))
 
 
@@ -394,7 +391,7 @@ async def test_forward_waits_for_the_peers_clock_and_gets_a_local_deadline() -> 
             pack(
                 [
                     encode_message(
-                        Forward(1, far_ahead_ns + 60_000_000_000, (DeleteNamespace(NAMESPACE),))
+                        Forward(1, 1, far_ahead_ns + 60_000_000_000, (DeleteNamespace(NAMESPACE),))
                     )
                 ]
             )
@@ -490,7 +487,7 @@ async def test_cancelled_link_closes_its_connection() -> None:
 async def test_forwarded_write_arrives_unchanged_except_for_its_deadline() -> None:
     async with links() as (a, b, _, _):
         consumer = Consumer(b)
-        sent = Forward(1, in_ms(60_000), (DeleteNamespace(NAMESPACE),), Acknowledge.ALL)
+        sent = Forward(1, 1, in_ms(60_000), (DeleteNamespace(NAMESPACE),), Acknowledge.ALL)
         a.try_send(sent)
         received = await consumer.receive()
         assert isinstance(received, Forward)

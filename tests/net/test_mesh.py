@@ -41,6 +41,7 @@ def warnings(logs: list[MutableMapping[str, Any]]) -> list[tuple[Any, Any]]:
 def big(number: int) -> Forward:
     return Forward(
         number,
+        1,
         time.monotonic_ns() + 60_000_000_000,
         (Put(NamespaceId(b"n" * 16), b"k", bytes(190_000)),),
     )
@@ -280,7 +281,7 @@ async def test_large_message_arrives_over_a_slow_connection() -> None:
         proxy.rate_bytes = 6 * LINK_PROGRESS_BYTES_MIN  # three times the required rate
         began = trio.current_time()
         value = Put(NamespaceId(b"n" * 16), b"k", bytes(190_000))
-        assert a.mesh.try_send(B, Forward(1, time.monotonic_ns() + 60_000_000_000, (value,)))
+        assert a.mesh.try_send(B, Forward(1, 1, time.monotonic_ns() + 60_000_000_000, (value,)))
         await b.host.until_messages(1)
         assert trio.current_time() - began > 3 * 0.5
         assert a.host.reasons == b.host.reasons == []

@@ -20,14 +20,22 @@ from kvp2p.core.data.entry import (
     encode_chunk_list,
     is_chunked,
 )
-from kvp2p.core.data.messages import Designation, Member, Message
+from kvp2p.core.data.messages import Member, Message
 from kvp2p.core.data.operations import CreateNamespace, Ending, Operation, Outcome, Put
-from kvp2p.core.data.vector import VersionVector
+from kvp2p.core.data.system_rows import (
+    SETTINGS_KEY,
+    VOTERS_KEY,
+    ClusterSettings,
+    encode_settings,
+    encode_voters,
+)
+from kvp2p.core.data.voters import VoterId
 from kvp2p.core.machine.settings import ReplicaSettings
+from kvp2p.core.transaction.apply import write_alone
 from kvp2p.core.transaction.chunk_rows import shown_row
 from kvp2p.core.transaction.store_port import Identity
 from kvp2p.errors import LinkClosed
-from kvp2p.ids import AccountId, ClusterId, Issuer, NamespaceId, NodeId
+from kvp2p.ids import SYSTEM_NAMESPACE, AccountId, ClusterId, NamespaceId, NodeId, Version
 from kvp2p.limits import CHUNK_BYTES
 from kvp2p.runtime.replica_driver import ReplicaDriver
 from kvp2p.store.lmdb_store import LmdbStore
@@ -88,18 +96,26 @@ def make_store(
     node: NodeId,
     *,
     leader: NodeId | None = None,
+    voters: int = 1,
     bootstrapped: bool = True,
     free: Callable[[], int] | None = None,
 ) -> GatedStore:
-    """Create a store. `leader` is the designated node, or None for a store without designation."""
-    designation = None if leader is None else Designation(1, Issuer(b"\x01" * 8), leader)
-    LmdbStore.create(
-        path,
-        identity_of(node),
-        bootstrapped=bootstrapped,
-        designation=designation,
-        map_bytes=MAP_BYTES,
-    ).close()
+    """Create a store. `leader` is its only voter, and adds others until there are `voters`.
+
+    Stores with the same `leader` and `voters` have the same log. Without a leader it is empty.
+    """
+    with (
+        LmdbStore.create(
+            path, identity_of(node), bootstrapped=bootstrapped, map_bytes=MAP_BYTES
+        ) as created,
+        created.write() as txn,
+    ):
+        if leader is not None:
+            rows = (
+                Put(SYSTEM_NAMESPACE, VOTERS_KEY, encode_voters([VoterId(leader)])),
+                Put(SYSTEM_NAMESPACE, SETTINGS_KEY, encode_settings(ClusterSettings(voters))),
+            )
+            write_alone(txn, rows, 1)
     store = GatedStore.open(path, map_bytes=MAP_BYTES, free=free)
     assert isinstance(store, GatedStore)
     store.gate = threading.Event()
@@ -140,7 +156,7 @@ async def write(
 
 async def make_namespace(driver: ReplicaDriver) -> Outcome:
     """Wait until the node leads and may write, then create the test namespace."""
-    await until(lambda: driver.machine.leadership.writer is not None)
+    await until(lambda: driver.machine.election.serves)
     return await write(driver, (CreateNamespace(NAMESPACE, ACCOUNT, "things"),))
 
 
@@ -149,10 +165,10 @@ def has_key(store: LmdbStore, key: bytes) -> bool:
         return txn.row(NAMESPACE, key) is not None
 
 
-def state_of(store: LmdbStore) -> tuple[VersionVector, list[tuple[NamespaceId, bytes, bytes]]]:
-    """Return the vector and all rows."""
+def state_of(store: LmdbStore) -> tuple[Version, list[tuple[NamespaceId, bytes, bytes]]]:
+    """Return the position and all rows."""
     with store.read() as txn:
-        return txn.vector, list(txn.all_rows())
+        return txn.position, list(txn.all_rows())
 
 
 class FakeDialler:
@@ -226,7 +242,7 @@ class Node:
 
     @property
     def leads(self) -> bool:
-        return self.driver.machine.leadership.writer is not None
+        return self.driver.machine.election.serves
 
 
 class _NodeDialler:

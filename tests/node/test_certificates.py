@@ -107,7 +107,7 @@ def test_restored_node_links_to_nodes_that_have_joined_since_its_backup(first: C
     with opened(first) as certificates:
         assert incoming(certificates, OTHER, shown(OTHER)) is Refusal.NOT_ADMITTED
     with LmdbStore.open(first.directory / "store") as store, store.write() as txn:
-        mark_restored(txn, DiskId(b"d" * DISK_BYTES), leads_alone=False)
+        mark_restored(txn, DiskId(b"d" * DISK_BYTES))
     with opened(first) as certificates:
         assert certificates.objection(OTHER, shown(OTHER), is_dialled=True) is None
         assert incoming(certificates, OTHER, shown(OTHER)) is Refusal.LACKS_ADMISSIONS

@@ -20,27 +20,22 @@ from kvp2p.api.metrics import families
 from kvp2p.audit.audit_log import AuditLog
 from kvp2p.audit.settings import AuditSettings
 from kvp2p.core.data.entry import Kind, encode_row
-from kvp2p.core.data.messages import ChunkPart, Digest, Frame, Lane
-from kvp2p.core.data.operations import Ending, Outcome, Put
-from kvp2p.core.data.system_rows import VOTERS_KEY, IssuerRow, encode_issuer, encode_voters
-from kvp2p.core.data.vector import EMPTY_VECTOR, VersionVector
-from kvp2p.core.data.voters import VoterId
+from kvp2p.core.data.log_entry import entry_of
+from kvp2p.core.data.messages import ChunkPart, Digest, Lane
+from kvp2p.core.data.operations import CreateNamespace, Ending, Outcome, Put
 from kvp2p.core.machine.leader_clock import LeaderClock
-from kvp2p.core.transaction.apply import apply_batch
-from kvp2p.core.transaction.batches import FrameBatch, NodeStateBatch
+from kvp2p.core.transaction.apply import mark_restored, write_alone
 from kvp2p.ids import (
-    SYSTEM_NAMESPACE,
-    Issuer,
+    FIRST_EPOCH,
+    DiskId,
     NodeId,
     Now,
     Stamp,
-    Version,
     make_version,
-    version_issuer,
+    moved_version,
     version_stamp,
-    version_term,
 )
-from kvp2p.limits import CHUNK_BYTES, CLOCK_REPORT_MS_MIN, VECTOR_ISSUERS_MAX
+from kvp2p.limits import CHUNK_BYTES, CLOCK_REPORT_MS_MIN
 from kvp2p.net.link import Traffic
 from kvp2p.node import local_server
 from kvp2p.node.local_server import LocalServer
@@ -54,7 +49,6 @@ from kvp2p.runtime.wall_clock import WallClock
 from kvp2p.wire.local_codec import LocalDecoder, encode_local
 from kvp2p.wire.local_messages import (
     AwaitVersion,
-    CloseIssuer,
     EndUpload,
     Hello,
     LocalMessage,
@@ -68,6 +62,7 @@ from kvp2p.wire.local_messages import (
     SubmitWrite,
 )
 from tests.node.fake_mesh import (
+    ACCOUNT,
     NAMESPACE,
     QUICK,
     FakeDialler,
@@ -204,7 +199,7 @@ async def test_write_returns_a_version_that_can_be_awaited(
         awaited = await process.outcome(AwaitVersion(2, version, in_ms(1_000)))
         assert (awaited.ending, awaited.version) == (Ending.ACKED, version)
     with store.read() as txn:
-        assert txn.vector.covers(version)
+        assert txn.position == version
 
 
 async def test_readiness_names_the_urls_that_cannot_be_dialled(
@@ -312,7 +307,7 @@ async def test_wait_for_an_unknown_version_ends_at_its_deadline(
     store: GatedStore, short_tmp_path: Path
 ) -> None:
     async with serving(store, short_tmp_path / "node.sock") as node, node.process() as process:
-        never = make_version(1, Stamp(1), Issuer(b"nobody's"))
+        never = make_version(99, Stamp(1), FIRST_EPOCH)
         with trio.fail_after(10):
             outcome = await process.outcome(AwaitVersion(9, never, in_ms(50)))
     assert (outcome.ending, outcome.code) == (Ending.REFUSED, "not_caught_up")
@@ -328,12 +323,7 @@ async def test_wait_for_a_future_version_ends_when_it_is_written(
     ):
         first = (await writer.outcome(SubmitWrite(1, in_ms(5_000), a_put(b"k")))).version
         assert first is not None
-        # The vector covers this version only after the next write.
-        ahead = Version(
-            make_version(
-                version_term(first), Stamp(version_stamp(first) + 1), version_issuer(first)
-            )
-        )
+        ahead = moved_version(first, 1)  # the store reaches it only with the next write
         await reader.send(AwaitVersion(5, ahead, in_ms(5_000)))
         with trio.move_on_after(0.05) as waited:
             await reader.receive()
@@ -370,22 +360,17 @@ async def test_status_describes_the_state_of_the_node(
     assert status["name"] == "n"
     assert status["node_id"] == status["leader_node_id"] == NODE.hex()
     assert status["cluster_id"] == (b"c" * 16).hex()
-    assert (status["leader"], status["role"], status["term"]) == (True, "leading", 2)
+    assert (status["leader"], status["role"], status["term"]) == (True, "leader", 2)
     assert (status["ready"], status["ready_reason"], status["bootstrapped"]) == (True, "", True)
     assert status["disk_full"] == ""
     assert (status["lag_ms"], status["skew_ms"], status["diverged"]) == (0, None, False)
-    assert status["vector"] == {version_issuer(version).hex(): f"{version_stamp(version):016x}"}
-    assert (status["issuers"], status["issuers_max"]) == (1, VECTOR_ISSUERS_MAX)
+    assert status["position"] == status["last"] == version.hex()
+    assert (status["uncovered"], status["tail_entries"], status["journal_rows"]) == (None, 0, 0)
+    assert (status["epoch"], status["fork"], status["other_epochs"]) == ("00" * 8, None, [])
     assert len(status["state_hash"]) == 32
     assert int(status["state_hash"], 16) != 0
-    assert (status["voters"], status["peers"]) == ([], [])
-    purge: dict[str, Any] = {
-        "tombstones": 0,
-        "log_positions": 4,
-        "blocked_by": None,
-        "blocked_why": "",
-        "open_logs": [],
-    }
+    assert (status["voters"], status["next_voters"], status["peers"]) == ([NODE.hex()], None, [])
+    purge = {"tombstones": 0, "log_positions": 5}
     assert status["purge"] == {"gc_horizon": "00" * 20, "gc_horizon_ms": 0, **purge}
     assert status["members"] == [
         {
@@ -400,88 +385,34 @@ async def test_status_describes_the_state_of_the_node(
     ]
 
 
-async def test_status_names_the_voter_that_blocks_purging(
+async def test_write_without_operations_returns_the_position(
     store: GatedStore, short_tmp_path: Path
 ) -> None:
-    other = NodeId(b"o" * 16)
-    voters = Put(SYSTEM_NAMESPACE, VOTERS_KEY, encode_voters([VoterId(NODE), VoterId(other)]))
     async with serving(store, short_tmp_path / "node.sock") as node, node.process() as process:
-        await process.send(SubmitWrite(1, in_ms(5_000), (voters,)))
-        await until(lambda: own_counters(node.driver)["kvp2p_node_purge_blocked"] == 1)
-        status = await process.query("status")
-    purge = status["purge"]
-    assert (purge["blocked_by"], purge["blocked_why"]) == (other.hex(), "it is not reachable")
-
-
-async def test_status_lists_an_open_log_until_it_is_closed(
-    store: GatedStore, short_tmp_path: Path
-) -> None:
-    lost, away = Issuer(b"lost-log"), NodeId(b"o" * 16)
-    row = IssuerRow(lost, away, 0, None)  # its term is earlier than the leader's
-    tombstone = encode_row(Kind.TOMBSTONE, b"", None, 0, make_version(0, Stamp(9), lost))
-    with store.write() as txn:
-        apply_batch(txn, NodeStateBatch(members=(member_of(away),)))
-        # Add an old tombstone, so that the leader can purge something when the log is closed.
-        apply_batch(
-            txn,
-            FrameBatch(
-                Frame(
-                    0, lost, Stamp(0), Stamp(9), ((Stamp(9), 0),), ((NAMESPACE, b"k", tombstone),)
-                )
-            ),
-        )
-    async with serving(store, short_tmp_path / "node.sock") as node, node.process() as process:
-        await process.outcome(
-            SubmitWrite(1, in_ms(5_000), (Put(SYSTEM_NAMESPACE, *encode_issuer(row)),))
-        )
-        status = await process.query("status")
-        assert status["purge"]["open_logs"] == [{"issuer": lost.hex(), "unheard": [away.hex()]}]
-        assert own_counters(node.driver)["kvp2p_node_purge_blocked"] == 1
-        unknown = await process.outcome(CloseIssuer(2, Issuer(b"no-such!")))
-        assert (unknown.ending, unknown.code) == (Ending.REFUSED, "bad_request")
-        assert (await process.outcome(CloseIssuer(3, lost))).ending is Ending.ACKED
-        assert (await process.query("status"))["purge"]["open_logs"] == []
-        assert own_counters(node.driver)["kvp2p_node_purge_blocked"] == 0
-
-
-async def test_status_shows_which_log_entries_a_designated_node_lacks(store: GatedStore) -> None:
-    driver = ReplicaDriver(store, QUICK, member_of(NODE), ("ws://p/mesh",))
-    driver.dialler = FakeDialler()
-    peer, issuer = NodeId(b"p" * 16), Issuer(b"issuer-p")
-    async with running(driver):
-        await driver.on_link_up(peer, FakeLink())
-        shown = VersionVector([make_version(1, Stamp(9), issuer)])
-        await driver.on_messages(
-            peer, [Digest(shown, bytes(16), True, EMPTY_VECTOR, None, None, True, 0)]
-        )
-        await until(
-            lambda: status_document(driver, identity_of(NODE), None, {})["role"] == "catching_up"
-        )
-        status = status_document(driver, identity_of(NODE), None, {})
-    assert status["lacks"] == [
-        {"issuer": issuer.hex(), "held": f"{0:016x}", "wanted": f"{9:016x}", "from": peer.hex()}
-    ]
+        written = await process.outcome(SubmitWrite(1, in_ms(5_000), a_put(b"k")))
+        read = await process.outcome(SubmitWrite(2, in_ms(5_000), ()))
+    assert (read.ending, read.version) == (Ending.ACKED, written.version)
 
 
 async def test_status_shows_that_a_restored_leader_waits_for_a_peer(store: GatedStore) -> None:
     with store.write() as txn:
-        txn.set_restored(True)
+        mark_restored(txn, DiskId(b"d" * 8))
     driver = ReplicaDriver(store, QUICK, member_of(NODE), ())
     driver.dialler = FakeDialler()
     peer = NodeId(b"p" * 16)
     async with running(driver):
         status = status_document(driver, identity_of(NODE), None, {})
-        assert (status["role"], status["restored"]) == ("hearing", True)
+        assert (status["role"], status["restored"]) == ("follower", True)
         assert status["waiting"].startswith("waiting for a peer that has the cluster's data")
         await driver.on_link_up(peer, FakeLink())
-        await driver.on_messages(
-            peer, [Digest(EMPTY_VECTOR, bytes(16), True, EMPTY_VECTOR, None, None, True, 0)]
-        )
+        await driver.on_messages(peer, [Digest(wall_ms=driver.now().wall_ms)])
         await until(
-            lambda: status_document(driver, identity_of(NODE), None, {})["role"] == "leading"
+            lambda: status_document(driver, identity_of(NODE), None, {})["role"] == "leader"
         )
         status = status_document(driver, identity_of(NODE), None, {})
     assert (status["restored"], status["waiting"]) == (False, "")
+    assert status["epoch"] != FIRST_EPOCH.hex()
+    assert status["fork"] is not None
 
 
 async def test_metrics_are_summed_and_keep_the_counters_of_ended_processes(
@@ -737,19 +668,19 @@ async def test_node_without_all_chunks_is_not_ready(tmp_path: Path) -> None:
     (operation,), ((chunk, content), *_) = chunked_put(b"k", b"content", 7)
     assert isinstance(operation, Put)
     peer = NodeId(b"p" * 16)
-    at = make_version(1, Stamp(5), Issuer(b"issuer-p"))
-    row = encode_row(Kind.CHUNKED, operation.value, None, 0, at)
-    frame = Frame(
-        1, Issuer(b"issuer-p"), Stamp(0), Stamp(5), ((Stamp(5), 0),), ((NAMESPACE, b"k", row),)
-    )
     follower = make_store(tmp_path / "follower", NODE, leader=peer)
+    with follower.write() as txn:
+        write_alone(txn, (CreateNamespace(NAMESPACE, ACCOUNT, "things"),), 1)
+        after = txn.position
+    at = moved_version(after, 1)
+    row = encode_row(Kind.CHUNKED, operation.value, None, 0, at)
+    entry = entry_of(after, at, {version_stamp(at): (NAMESPACE, b"k", row)})
     driver = ReplicaDriver(follower, QUICK, member_of(NODE), (member_of(peer).mesh_url,))
     driver.dialler = FakeDialler()
     async with running(driver):
         await driver.on_link_up(peer, FakeLink())
-        digest = Digest(VersionVector([at]), bytes(16), False, EMPTY_VECTOR, None, None, True, 1, 0)
-        await driver.on_messages(peer, [digest, frame])
-        await until(lambda: driver.machine.shared.vector.covers(at))
+        await driver.on_messages(peer, [Digest(position=at, last=at, term=1), entry])
+        await until(lambda: driver.machine.shared.position == at)
         assert readiness(driver, None, {}) == (
             False,
             (

@@ -11,10 +11,11 @@ from random import Random
 import pytest
 import trio
 
-from kvp2p.core.data.messages import Forward, ForwardOutcome, Frame, Message, SnapshotPart
+from kvp2p.core.data.log_entry import LogEntry
+from kvp2p.core.data.messages import Forward, ForwardOutcome, Message, SnapshotPart
 from kvp2p.core.data.operations import Ending, Outcome
 from kvp2p.core.machine.settings import ReplicaSettings
-from kvp2p.ids import NodeId
+from kvp2p.ids import NodeId, version_term
 from kvp2p.limits import CHUNK_BYTES
 from tests.node.fake_mesh import (
     QUICK,
@@ -44,8 +45,8 @@ def nothing_is_lost(source: NodeId, target: NodeId, message: Message) -> bool:
     return False
 
 
-def frames_are_lost(source: NodeId, target: NodeId, message: Message) -> bool:
-    return isinstance(message, Frame)
+def entries_are_lost(source: NodeId, target: NodeId, message: Message) -> bool:
+    return isinstance(message, LogEntry)
 
 
 def has_delivered(mesh: FakeMesh, kind: type, target: NodeId) -> bool:
@@ -54,11 +55,12 @@ def has_delivered(mesh: FakeMesh, kind: type, target: NodeId) -> bool:
 
 @asynccontextmanager
 async def cluster(
-    tmp_path: Path, *followers: NodeId, settings: ReplicaSettings = QUICK
+    tmp_path: Path, *followers: NodeId, voters: int = 1, settings: ReplicaSettings = QUICK
 ) -> AsyncIterator[tuple[FakeMesh, list[Node]]]:
     """Run a leader with one namespace, and followers that have it too."""
     stores = {
-        node: make_store(tmp_path / node[:1].decode(), node, leader=A) for node in (A, *followers)
+        node: make_store(tmp_path / node[:1].decode(), node, leader=A, voters=voters)
+        for node in (A, *followers)
     }
     try:
         async with fake_mesh(settings) as mesh:
@@ -72,6 +74,8 @@ async def cluster(
             await until(
                 lambda: (
                     are_equal(nodes)
+                    and [len(one) for one in first.driver.machine.shared.voters.sets] == [voters]
+                    and all(node.driver.machine.takes_writes for node in nodes)
                     and all(
                         len(node.driver.machine.shared.peers) == len(followers) for node in nodes
                     )
@@ -87,7 +91,7 @@ async def cluster(
 
 def are_equal(nodes: list[Node]) -> bool:
     states = [state_of(node.store) for node in nodes]
-    return all(state == states[0] for state in states) and len(states[0][0]) > 0
+    return all(state == states[0] for state in states)
 
 
 async def test_write_through_a_follower_is_acknowledged_after_the_follower_stored_it(
@@ -102,7 +106,7 @@ async def test_write_through_a_follower_is_acknowledged_after_the_follower_store
         follower.store.close_gate()
         await follower.driver.write(a_put(b"k"), in_ms(5_000), take_outcome)
         await until(
-            lambda: has_delivered(mesh, ForwardOutcome, B) and has_delivered(mesh, Frame, B)
+            lambda: has_delivered(mesh, ForwardOutcome, B) and has_delivered(mesh, LogEntry, B)
         )
         assert has_key(leader.store, b"k")
         await trio.sleep(0.05)
@@ -115,7 +119,7 @@ async def test_write_through_a_follower_is_acknowledged_after_the_follower_store
     assert has_leader
 
 
-async def test_write_is_visible_when_its_frame_arrived_before_the_leader_ended(
+async def test_write_is_visible_when_its_entry_arrived_before_the_leader_ended(
     tmp_path: Path,
 ) -> None:
     async with cluster(tmp_path, B) as (mesh, (leader, follower)):
@@ -129,7 +133,7 @@ async def test_write_is_visible_when_its_frame_arrived_before_the_leader_ended(
         follower.store.close_gate()
         await follower.driver.write(a_put(b"k"), in_ms(5_000), take_outcome)
         await until(
-            lambda: has_delivered(mesh, ForwardOutcome, B) and has_delivered(mesh, Frame, B)
+            lambda: has_delivered(mesh, ForwardOutcome, B) and has_delivered(mesh, LogEntry, B)
         )
         await mesh.stop(leader)
         assert outcomes == []
@@ -140,12 +144,12 @@ async def test_write_is_visible_when_its_frame_arrived_before_the_leader_ended(
 
 
 @pytest.mark.slow
-async def test_write_is_acknowledged_as_pending_when_its_frame_is_lost_with_the_leader(
+async def test_write_is_acknowledged_as_pending_when_its_entry_is_lost_with_the_leader(
     tmp_path: Path,
 ) -> None:
     short_hold = replace(QUICK, hold_ms=300)
     async with cluster(tmp_path, B, settings=short_hold) as (mesh, (leader, follower)):
-        mesh.loses = frames_are_lost
+        mesh.loses = entries_are_lost
         outcomes: list[Outcome] = []
         await follower.driver.write(a_put(b"k"), in_ms(5_000), outcomes.append)
         await until(lambda: has_delivered(mesh, ForwardOutcome, B))
@@ -164,7 +168,7 @@ async def test_write_is_unknown_when_the_leader_ends_before_its_answer(
     async with cluster(tmp_path, B) as (mesh, (leader, follower)):
         leader.store.close_gate()
         outcomes: list[Outcome] = []
-        await follower.driver.write(a_put(b"k"), in_ms(5_000), outcomes.append)
+        await follower.driver.write(a_put(b"k"), in_ms(1_000), outcomes.append)
         await until(lambda: has_delivered(mesh, Forward, A))
         leader.is_up = False
         mesh.cut(A, B)
@@ -175,17 +179,17 @@ async def test_write_is_unknown_when_the_leader_ends_before_its_answer(
     assert (refused.ending, refused.code) == (Ending.REFUSED, "no_leader")
 
 
-async def test_lost_frame_is_pulled_from_the_leader(tmp_path: Path) -> None:
+async def test_lost_entry_is_pulled_from_the_leader(tmp_path: Path) -> None:
     async with cluster(tmp_path, B) as (mesh, (leader, follower)):
         lost: list[Message] = []
 
-        def the_first_frame_is_lost(source: NodeId, target: NodeId, message: Message) -> bool:
-            if isinstance(message, Frame) and not lost:
+        def the_first_entry_is_lost(source: NodeId, target: NodeId, message: Message) -> bool:
+            if isinstance(message, LogEntry) and not lost:
                 lost.append(message)
                 return True
             return False
 
-        mesh.loses = the_first_frame_is_lost
+        mesh.loses = the_first_entry_is_lost
         outcome = await write(follower.driver, a_put(b"k"))
         await until(lambda: are_equal([leader, follower]))
     assert len(lost) == 1
@@ -199,7 +203,7 @@ async def test_followers_become_equal_after_the_leader_ended_during_writes(
     async with cluster(tmp_path, B, C) as (mesh, (leader, *survivors)):
         ahead_node = {node.node: node for node in survivors}[ahead]
         mesh.loses = lambda source, target, message: (
-            isinstance(message, Frame) and target != ahead and source == A
+            isinstance(message, LogEntry) and target != ahead and source == A
         )
         acked: list[bytes] = []
         for number in range(40):
@@ -207,7 +211,7 @@ async def test_followers_become_equal_after_the_leader_ended_during_writes(
             if (await write(leader.driver, a_put(key))).ending is Ending.ACKED:
                 acked.append(key)
             if number == 20:
-                mesh.loses = frames_from_the_leader_are_lost
+                mesh.loses = entries_from_the_leader_are_lost
         await until(lambda: has_key(ahead_node.store, b"key-20"))
         await mesh.stop(leader)
         mesh.loses = nothing_is_lost
@@ -221,8 +225,35 @@ async def test_followers_become_equal_after_the_leader_ended_during_writes(
         assert all(not node.driver.machine.readiness.is_diverged for node in survivors)
 
 
-def frames_from_the_leader_are_lost(source: NodeId, target: NodeId, message: Message) -> bool:
-    return isinstance(message, Frame) and source == A
+async def test_linearizable_read_waits_until_the_follower_shows_the_last_write(
+    tmp_path: Path,
+) -> None:
+    async with cluster(tmp_path, B, C, voters=3) as (mesh, (leader, follower, _)):
+        follower.store.close_gate()
+        written = await write(leader.driver, a_put(b"k"))
+        outcomes: list[Outcome] = []
+        await follower.driver.write((), in_ms(5_000), outcomes.append)
+        await until(lambda: has_delivered(mesh, ForwardOutcome, B))
+        await trio.sleep(0.05)
+        assert outcomes == []
+        follower.store.open_gate()
+        await until(lambda: bool(outcomes))
+        assert has_key(follower.store, b"k")
+    assert (outcomes[0].ending, outcomes[0].version) == (Ending.ACKED, written.version)
+
+
+async def test_leader_without_a_majority_shows_no_write_and_answers_no_linearizable_read(
+    tmp_path: Path,
+) -> None:
+    async with cluster(tmp_path, B, C, voters=3) as (mesh, (leader, *_)):
+        mesh.loses = lambda source, target, message: A in (source, target)
+        assert (await write(leader.driver, a_put(b"k"), 300)).ending is Ending.UNKNOWN
+        assert (await write(leader.driver, (), 300)).ending is Ending.REFUSED
+        assert not has_key(leader.store, b"k")
+
+
+def entries_from_the_leader_are_lost(source: NodeId, target: NodeId, message: Message) -> bool:
+    return isinstance(message, LogEntry) and source == A
 
 
 @pytest.mark.slow
@@ -239,7 +270,9 @@ async def test_empty_node_joins_by_a_snapshot_during_writes(tmp_path: Path) -> N
         for number in range(20):
             await write(leader.driver, a_put(b"0-%d" % number, b"newer"))
         await until(
-            lambda: joining.driver.machine.shared.bootstrapped and are_equal([leader, joining])
+            lambda: (
+                joining.driver.machine.shared.store.bootstrapped and are_equal([leader, joining])
+            )
         )
         await until(lambda: joining.driver.machine.readiness.is_ready)
         parts = [
@@ -255,7 +288,7 @@ async def test_empty_node_joins_by_a_snapshot_during_writes(tmp_path: Path) -> N
         store.close()
 
 
-async def test_restarted_leader_uses_a_new_issuer(
+async def test_restarted_leader_uses_a_new_term(
     tmp_path: Path,
 ) -> None:
     async with cluster(tmp_path, B) as (mesh, (leader, follower)):
@@ -269,7 +302,7 @@ async def test_restarted_leader_uses_a_new_issuer(
     assert before.version is not None
     assert after.version is not None
     assert before.version < after.version
-    assert before.version[12:] != after.version[12:], "each start to lead has a new issuer [I2]"
+    assert version_term(before.version) < version_term(after.version)
 
 
 # --- large values
@@ -297,7 +330,7 @@ async def test_large_write_leaves_no_chunks_when_the_leader_is_lost(tmp_path: Pa
         number = await upload(follower.driver, chunks)
         leader.store.close_gate()
         outcomes: list[Outcome] = []
-        await follower.driver.write(operations, in_ms(10_000), outcomes.append)
+        await follower.driver.write(operations, in_ms(1_000), outcomes.append)
         await until(lambda: has_delivered(mesh, Forward, A))
         mesh.cut(A, B)
         await until(lambda: bool(outcomes))

@@ -8,6 +8,7 @@ import pytest
 from kvp2p.audit.audit_log import AuditLog
 from kvp2p.audit.settings import AuditSettings
 from kvp2p.core.data.entry import ROW_HEAD_BYTES, is_value
+from kvp2p.core.data.messages import Digest
 from kvp2p.core.data.operations import Ending, Outcome
 from kvp2p.core.data.system_rows import Permission, decode_token, hash_token, token_key
 from kvp2p.core.transaction.store_port import system_rows_under
@@ -17,7 +18,7 @@ from kvp2p.node.status_document import audit_log_problem
 from kvp2p.node.token_recovery import TokenRecovery
 from kvp2p.wire.local_messages import RecoverToken
 from tests.audit.logs import lines_of, opened, wait_until
-from tests.node.fake_mesh import GatedStore, identity_of, make_store
+from tests.node.fake_mesh import FakeLink, GatedStore, identity_of, make_store, until
 from tests.node.test_local_server import NODE, serving
 
 OTHER = NodeId(b"o" * 16)
@@ -82,11 +83,18 @@ async def test_node_that_does_not_lead_creates_no_token(
     async with serving(follower, path, has_namespace=False) as node, node.process() as process:
         outcome = await process.outcome(RecoverToken(1, HASH))
         assert (outcome.ending, outcome.code) == (Ending.REFUSED, "not_leader")
+        assert "knows no leader" in outcome.message
+        await node.driver.on_link_up(OTHER, FakeLink())
+        await node.driver.on_messages(OTHER, [Digest(term=1, leader=OTHER, serves=True)])
+        await until(lambda: node.driver.machine.takes_writes)
+        outcome = await process.outcome(RecoverToken(2, HASH))
         assert outcome.message.endswith(f"does not lead; {OTHER.hex()} does")
     assert stored_tokens(follower) == {}
     follower.close()
-    (line,) = lines_of(short_tmp_path / "audit.log")
-    assert (line["operation"], line["outcome"]) == ("token.recover", "refused")
+    lines = lines_of(short_tmp_path / "audit.log")
+    assert [(one["operation"], one["outcome"]) for one in lines] == [
+        ("token.recover", "refused")
+    ] * 2
 
 
 async def test_log_says_when_a_node_leads(store: GatedStore, short_tmp_path: Path) -> None:

@@ -5,13 +5,21 @@ from pathlib import Path
 
 from kvp2p.core.data.messages import Digest, ForwardOutcome
 from kvp2p.core.data.operations import Ending, Outcome
-from kvp2p.core.data.vector import EMPTY_VECTOR
 from kvp2p.core.machine.events import Received, Write
 from kvp2p.ids import NodeId
 from kvp2p.limits import LOCAL_MESSAGE_BYTES_MAX, SPAN_MARKS_MAX
 from kvp2p.node.write_tracing import WriteTracer
 from kvp2p.runtime.wall_clock import WallClock
-from tests.node.fake_mesh import a_put, fake_mesh, in_ms, make_namespace, make_store, until, write
+from tests.node.fake_mesh import (
+    a_put,
+    fake_mesh,
+    in_ms,
+    make_namespace,
+    make_store,
+    state_of,
+    until,
+    write,
+)
 
 A, B = NodeId(b"a" * 16), NodeId(b"b" * 16)
 UINT64_MAX = 2**64 - 1
@@ -26,7 +34,7 @@ async def test_forwarded_write_leaves_a_mark_at_each_step(tmp_path: Path) -> Non
         await make_namespace(leader.driver)
         await until(
             lambda: (
-                A in via.driver.machine.shared.peers and len(via.driver.machine.shared.vector) > 0
+                via.driver.machine.takes_writes and state_of(via.store) == state_of(leader.store)
             )
         )
         tracer = [WriteTracer(leader.driver), WriteTracer(via.driver)]
@@ -40,25 +48,25 @@ async def test_forwarded_write_leaves_a_mark_at_each_step(tmp_path: Path) -> Non
         at_leader, at_via = ({mark[0]: mark for mark in one.take()["marks"]} for one in tracer)
     for store in stores:
         store.close()
-    stamp, issuer = version[4:12].hex(), version[12:].hex()
     request = at_via["write"][2]
     assert at_via["write"][3] == deadline_ns
     assert at_leader["forward"][2:] == (B.hex(), request)
-    assert (
-        at_leader["stored"][2:4] == at_via["stored"][2:4] == at_via["frame"][2:] == (issuer, stamp)
-    )
+    steps = (at_leader["judged"], at_leader["stored"], at_via["entry"], at_via["stored"])
+    assert {mark[2] for mark in steps} == {version.hex()}
     assert at_via["outcome"][2] == request
     assert at_via["reply"][2:] == (request, version.hex())
     to_leader = [
         at_via["write"][1],
         at_leader["forward"][1],
-        at_leader["stored"][4],
+        at_leader["judged"][3],
+        at_leader["judged"][1],
+        at_leader["stored"][3],
         at_leader["stored"][1],
     ]
     reply_path = [*to_leader, at_via["outcome"][1], at_via["reply"][1]]
-    frame_path = [*to_leader, at_via["frame"][1], at_via["stored"][4], at_via["stored"][1]]
+    entry_path = [*to_leader, at_via["entry"][1], at_via["stored"][3], at_via["stored"][1]]
     assert reply_path == sorted(reply_path)
-    assert frame_path == sorted(frame_path)
+    assert entry_path == sorted(entry_path)
     # The client gets its reply only after this replica has stored the write.
     assert at_via["stored"][1] <= at_via["reply"][1]
 
@@ -89,7 +97,7 @@ async def test_age_of_a_digest_uses_the_shifted_wall_clock(tmp_path: Path) -> No
         tracer = WriteTracer(driver)
         tracer.take()
         made_ms = driver.wall_clock.now_ms() - 40
-        digest = Digest(EMPTY_VECTOR, bytes(16), True, EMPTY_VECTOR, None, None, True, made_ms)
+        digest = Digest(wall_ms=made_ms)
         tracer.record(Received(B, digest), [], 5)
         (mark,) = [mark for mark in tracer.take()["marks"] if mark[0] == "digest"]
     store.close()
@@ -104,7 +112,7 @@ async def test_number_of_marks_is_limited_and_lost_ones_are_counted(tmp_path: Pa
         tracer.take()
         for _ in range(SPAN_MARKS_MAX // 2):
             tracer._add("forward", UINT64_MAX, A.hex(), UINT64_MAX)
-            tracer._add("stored", UINT64_MAX, "f" * 16, "f" * 16, UINT64_MAX)
+            tracer._add("stored", UINT64_MAX, "f" * 40, UINT64_MAX)
         tracer.record(Write(7, a_put(b"k"), UINT64_MAX), [], 5)
         tracer.record(Received(B, ForwardOutcome(7, Outcome(Ending.ACKED))), [], 6)
         document = tracer.take()

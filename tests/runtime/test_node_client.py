@@ -17,13 +17,12 @@ import trio.testing
 from kvp2p import limits
 from kvp2p.core.data.operations import Ending, Outcome, Put, refused
 from kvp2p.errors import NodeUnavailable
-from kvp2p.ids import Issuer, NamespaceId, Version
+from kvp2p.ids import NamespaceId, NodeId, Version
 from kvp2p.runtime import node_client
 from kvp2p.runtime.node_client import NodeClient
 from kvp2p.wire.local_codec import LocalDecoder, encode_local
 from kvp2p.wire.local_messages import (
     AwaitVersion,
-    CloseIssuer,
     Hello,
     LocalMessage,
     LocalOutcome,
@@ -31,6 +30,7 @@ from kvp2p.wire.local_messages import (
     QueryAnswer,
     Readiness,
     RecoverToken,
+    Rejoin,
     Report,
     SubmitWrite,
 )
@@ -105,9 +105,7 @@ async def until(condition: Callable[[], bool]) -> None:
 
 def acknowledge(message: LocalMessage) -> LocalMessage | None:
     match message:
-        case (
-            SubmitWrite(number) | AwaitVersion(number) | CloseIssuer(number) | RecoverToken(number)
-        ):
+        case SubmitWrite(number) | AwaitVersion(number) | Rejoin(number) | RecoverToken(number):
             return LocalOutcome(number, ACKED)
         case Query(number, what):
             return QueryAnswer(number, b'{"asked":"%s"}' % what.encode())
@@ -181,27 +179,53 @@ async def test_write_without_a_node_is_refused_and_never_sent(
             assert node.of_type(SubmitWrite) == []
 
 
-async def test_sent_write_is_unknown_when_the_node_ends_and_is_not_repeated(
-    short_tmp_path: Path,
+@pytest.mark.parametrize("large_ms", [0, 300])
+async def test_sent_write_is_unknown_at_its_deadline_when_the_node_ends_and_is_not_repeated(
+    short_tmp_path: Path, large_ms: int
 ) -> None:
     first = FakeNode(short_tmp_path / "node.sock", stay_silent)
     second = FakeNode(short_tmp_path / "node.sock", acknowledge)
-    outcomes: list[Outcome] = []
+    outcomes: list[tuple[Outcome, int]] = []
     async with running_client(first.path) as client:
         async with first.serving():
             await client.wait_connected()
-            client.submit_nowait(a_put(b"lost"), 5_000, outcomes.append)
+            client.submit_nowait(
+                a_put(b"lost"),
+                500,
+                lambda outcome: outcomes.append((outcome, time.monotonic_ns())),
+                large_ms=large_ms,
+            )
             await until(lambda: bool(first.of_type(SubmitWrite)))
-            assert outcomes == []
         await until(lambda: not client.connected)
-        assert [one.ending for one in outcomes] == [Ending.UNKNOWN]
         assert client.readiness.ready  # reads need only the store, which is still complete
         async with second.serving():
             await client.wait_connected()
             assert await client.submit(a_put(b"after"), 5_000) == ACKED
-    assert [
-        write.operations for write in second.of_type(SubmitWrite) if isinstance(write, SubmitWrite)
-    ] == [a_put(b"after")]
+        await until(lambda: bool(outcomes))  # a second lost connection does not end it either
+    [(outcome, ended_ns)] = outcomes
+    [lost, after] = [one for one in first.received + second.received if type(one) is SubmitWrite]
+    assert (outcome.ending, "connection" in outcome.message) == (Ending.UNKNOWN, True)
+    assert ended_ns > lost.deadline_ns
+    assert after.operations == a_put(b"after")
+
+
+async def test_read_index_is_refused_at_once_when_the_node_ends(short_tmp_path: Path) -> None:
+    node = FakeNode(short_tmp_path / "node.sock", acknowledge)
+    outcomes: list[Outcome] = []
+
+    async def read() -> None:
+        outcomes.append(await client.read_index(600_000))
+
+    async with running_client(node.path) as client, trio.open_nursery() as nursery, node.serving():
+        await client.wait_connected()
+        await read()
+        node.answer = stay_silent
+        nursery.start_soon(read)
+        await until(lambda: len(node.of_type(SubmitWrite)) == 2)
+    assert [(one.ending, one.code) for one in outcomes] == [
+        (Ending.ACKED, ""),
+        (Ending.REFUSED, "node_unavailable"),
+    ]
 
 
 async def test_queued_writes_are_sent_in_order_and_all_answered(
@@ -250,6 +274,7 @@ async def test_waiting_readers_do_not_block_writes(
             nursery.start_soon(client.await_version, VERSION, 60_000)
         await until(lambda: len(node.of_type(AwaitVersion)) == 3)
         assert (await client.await_version(VERSION, 60_000)).code == "overloaded"
+        assert (await client.read_index()).code == "overloaded"
         monkeypatch.setattr(node_client, "FORWARDS_IN_FLIGHT_MAX", 1)
         assert await client.submit(a_put(), 5_000) == ACKED
         client.submit_nowait(a_put(), 5_000, lambda _: None)
@@ -268,10 +293,10 @@ async def test_unanswered_version_wait_is_refused(
 
 
 @pytest.mark.parametrize(
-    "admin_command", [CloseIssuer(0, Issuer(b"issuer01")), RecoverToken(0, bytes(32))]
+    "admin_command", [Rejoin(0, NodeId(b"p" * 16)), RecoverToken(0, bytes(32))]
 )
-async def test_unanswered_order_is_unknown(
-    short_tmp_path: Path, admin_command: CloseIssuer | RecoverToken
+async def test_unanswered_admin_command_is_unknown(
+    short_tmp_path: Path, admin_command: Rejoin | RecoverToken
 ) -> None:
     node = FakeNode(short_tmp_path / "node.sock", acknowledge)
     outcomes: list[Outcome] = []
@@ -290,7 +315,7 @@ async def test_unanswered_order_is_unknown(
         nursery.start_soon(send)
         await until(lambda: len(node.of_type(type(admin_command))) == 2)
     assert [one.ending for one in outcomes] == [Ending.ACKED, Ending.UNKNOWN]
-    sent = [one for one in node.received if isinstance(one, CloseIssuer | RecoverToken)]
+    sent = [one for one in node.received if isinstance(one, Rejoin | RecoverToken)]
     assert {replace(one, request=0) for one in sent} == {admin_command}
 
 

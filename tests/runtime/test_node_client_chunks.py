@@ -83,7 +83,7 @@ def test_sent_chunk_counts_until_the_node_answers() -> None:
     assert not queue.has_next, "the node has not answered yet"
     ended = queue.pop(0)
     assert ended is not None
-    ended.end_unanswered("the connection ended")
+    ended.end_unanswered()
     assert not outcomes, "no callback after the end of the upload"
     assert sent_numbers(queue) == [numbers[-1]]
 

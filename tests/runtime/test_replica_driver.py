@@ -12,26 +12,24 @@ import trio
 import trio.testing
 
 from kvp2p.core.data.entry import Kind, chunk_id, encode_row
+from kvp2p.core.data.log_entry import LogEntry
 from kvp2p.core.data.messages import (
     ChunkMissing,
     ChunkPart,
     ChunkPull,
-    Designation,
     Digest,
-    ElectionState,
     Forward,
     ForwardOutcome,
-    Frame,
     Message,
     Pull,
     PullEnd,
+    PullResult,
     Roster,
     SnapshotPart,
     SnapshotRequest,
 )
 from kvp2p.core.data.operations import Ending, Outcome
 from kvp2p.core.data.system_rows import encode_removed, removed_key
-from kvp2p.core.data.vector import EMPTY_VECTOR
 from kvp2p.core.machine.events import (
     Await,
     Effect,
@@ -46,8 +44,8 @@ from kvp2p.core.machine.events import (
     TimerFired,
 )
 from kvp2p.core.machine.replica import ReplicaMachine
-from kvp2p.ids import SYSTEM_NAMESPACE, VERSION_ZERO, Issuer, NodeId, Now, Stamp, version_issuer
-from kvp2p.limits import INBOX_EVENTS_MAX, INBOX_EVENTS_PER_PEER_MAX, PULLS_MAX
+from kvp2p.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NodeId, Now
+from kvp2p.limits import INBOX_EVENTS_MAX, INBOX_EVENTS_PER_PEER_MAX, STORE_REQUESTS_PER_PEER_MAX
 from kvp2p.runtime.replica_driver import ReplicaDriver
 from tests.node.fake_mesh import (
     NAMESPACE,
@@ -68,7 +66,6 @@ from tests.node.fake_mesh import (
 
 NODE = NodeId(b"n" * 16)
 PEER = NodeId(b"p" * 16)
-ISSUER = Issuer(b"issuer-p")
 MS = 1_000_000
 
 
@@ -112,18 +109,13 @@ def make_driver(store: GatedStore) -> tuple[ReplicaDriver, FakeDialler]:
 
 def a_digest(leader: NodeId) -> Digest:
     """Return a digest of PEER. If PEER is the leader, it takes writes."""
-    designation = Designation(1, Issuer(b"\x01" * 8), leader)
-    return Digest(
-        EMPTY_VECTOR,
-        bytes(16),
-        True,
-        EMPTY_VECTOR,
-        designation,
-        None,
-        True,
-        0,
-        election=ElectionState(serves=leader == PEER),
-    )
+    return Digest(term=1, leader=leader, serves=leader == PEER)
+
+
+async def link_peer(driver: ReplicaDriver, link: FakeLink) -> None:
+    """Link PEER as a follower. The machine serves only peers whose digest it has."""
+    await driver.on_link_up(PEER, link)
+    await driver.on_messages(PEER, [Digest()])
 
 
 def test_peer_has_its_id_as_its_name_before_the_machine_starts(follower_store: GatedStore) -> None:
@@ -309,34 +301,38 @@ async def test_forwarded_write_gets_the_outcome_of_the_leader(follower_store: Ga
     assert outcomes == [answer]
 
 
-async def test_forwarded_write_is_unknown_when_the_link_ends(follower_store: GatedStore) -> None:
+async def test_forwarded_write_is_unknown_at_its_deadline_when_the_link_ends(
+    follower_store: GatedStore,
+) -> None:
     driver, _ = make_driver(follower_store)
     link = FakeLink()
     outcomes: list[Outcome] = []
     async with running(driver):
         await driver.on_link_up(PEER, link)
         await driver.on_messages(PEER, [a_digest(PEER)])
-        await driver.write(a_put(b"k"), in_ms(5_000), outcomes.append)
+        deadline_ns = in_ms(500)
+        await driver.write(a_put(b"k"), deadline_ns, outcomes.append)
         await until(lambda: bool(link.sent_of(Forward)))
         link.is_closed = True
         await driver.on_link_down(PEER, "cut")
         await until(lambda: bool(outcomes))
+        assert time.monotonic_ns() >= deadline_ns
     assert outcomes[0].ending is Ending.UNKNOWN
 
 
-async def test_frame_for_a_full_link_is_dropped_and_counted(
+async def test_entry_for_a_full_link_is_dropped_and_counted(
     leader_store: GatedStore,
 ) -> None:
     driver, _ = make_driver(leader_store)
-    link = FakeLink(Frame)
+    link = FakeLink(LogEntry)
     async with running(driver):
         await make_namespace(driver)
         await driver.on_link_up(PEER, link)
         await driver.on_messages(PEER, [a_digest(NODE)])
-        assert driver.frames_dropped == 0
+        assert driver.messages_dropped == 0
         outcome = await write(driver, a_put(b"k"))
     assert outcome.ending is Ending.ACKED
-    assert driver.frames_dropped == 1
+    assert driver.messages_dropped == 1
 
 
 async def test_outcome_for_an_ended_link_is_not_sent_on_the_next_link(
@@ -380,14 +376,12 @@ async def test_pull_is_answered_from_the_store(leader_store: GatedStore) -> None
         await make_namespace(driver)
         outcome = await write(driver, a_put(b"k", b"value"))
         assert outcome.version is not None
-        issuer = version_issuer(outcome.version)
-        await driver.on_link_up(PEER, link)
-        await driver.on_messages(PEER, [Pull(1, issuer, Stamp(0), 1_000_000)])
+        await link_peer(driver, link)
+        await driver.on_messages(PEER, [Pull(VERSION_ZERO, 1_000_000)])
         await until(lambda: bool(link.sent_of(PullEnd)))
-        frame, end = [message for message in link.sent if isinstance(message, Frame | PullEnd)]
-    assert isinstance(frame, Frame)
-    assert [key for namespace, key, _ in frame.rows if namespace == NAMESPACE] == [b"k"]
-    assert end == PullEnd(issuer, frame.upto, trimmed=False)
+    rows = [row for one in link.sent if isinstance(one, LogEntry) for row in one.rows]
+    assert [key for namespace, key, _ in rows if namespace == NAMESPACE] == [b"k"]
+    assert link.sent_of(PullEnd) == [PullEnd(outcome.version, PullResult.SERVED)]
 
 
 async def test_removed_peer_gets_no_answers_and_cannot_report_copies(
@@ -397,14 +391,14 @@ async def test_removed_peer_gets_no_answers_and_cannot_report_copies(
     driver, _ = make_driver(leader_store)
     link = FakeLink()
     async with running(driver):
-        await driver.on_link_up(PEER, link)
+        await link_peer(driver, link)
         assert await driver.on_copy(NODE, ("10.0.0.1", "10.0.0.2"), PEER)
         await driver.on_link_down(PEER, "the report has ended")
-        await driver.on_link_up(PEER, link)
+        await link_peer(driver, link)
         removal = encode_row(Kind.VALUE, encode_removed("p", 1), None, 0, VERSION_ZERO)
         with leader_store.write() as txn:  # the machine does not know it yet
             txn.put_row(SYSTEM_NAMESPACE, removed_key(PEER), removal)
-        await driver.on_messages(PEER, [Pull(1, ISSUER, Stamp(0), 1_000_000)])
+        await driver.on_messages(PEER, [Pull(VERSION_ZERO, 1_000_000)])
         await trio.testing.wait_all_tasks_blocked(0.05)
         assert not link.sent_of(PullEnd)
         driver.machine.shared.removals = frozenset({PEER})
@@ -420,7 +414,7 @@ async def test_rest_of_a_snapshot_is_not_sent_after_a_newer_request(
         await make_namespace(driver)
         for number in range(40):
             await write(driver, a_put(b"%03d" % number, bytes(20_000)))
-        await driver.on_link_up(PEER, link)
+        await link_peer(driver, link)
         link.room = trio.Event()  # the link has no room, so the first part waits
         await driver.on_messages(PEER, [SnapshotRequest(1, None, 8), SnapshotRequest(2, None, 2)])
         await trio.testing.wait_all_tasks_blocked()
@@ -437,10 +431,10 @@ async def test_peer_with_too_many_requests_is_disconnected(
     driver, dialler = make_driver(leader_store)
     link = FakeLink()
     link.room = trio.Event()  # the link has no room, so every answer waits
-    pull = Pull(1, ISSUER, Stamp(0), 1_000)
-    allowed = 1 + 2 * PULLS_MAX + 1
+    pull = Pull(VERSION_ZERO, 1_000)
+    allowed = 1 + STORE_REQUESTS_PER_PEER_MAX
     async with running(driver):
-        await driver.on_link_up(PEER, link)
+        await link_peer(driver, link)
         await driver.on_messages(PEER, [pull])
         await until(
             lambda: (
@@ -464,15 +458,15 @@ async def test_link_that_ends_during_an_answer_loses_only_that_answer(
     driver, _ = make_driver(leader_store)
     first, second = FakeLink(), FakeLink()
     first.room = trio.Event()
-    pull = Pull(1, ISSUER, Stamp(0), 1_000)
+    pull = Pull(VERSION_ZERO, 1_000)
     async with running(driver):
-        await driver.on_link_up(PEER, first)
+        await link_peer(driver, first)
         await driver.on_messages(PEER, [pull])
         await until(lambda: (PEER, False) in driver._store_requests)
         first.is_closed = True
         first.room.set()
         await driver.on_link_down(PEER, "cut")
-        await driver.on_link_up(PEER, second)
+        await link_peer(driver, second)
         await driver.on_messages(PEER, [pull])
         await until(lambda: bool(second.sent_of(PullEnd)))
     assert first.sent_of(PullEnd) == []
@@ -481,7 +475,7 @@ async def test_link_that_ends_during_an_answer_loses_only_that_answer(
 async def test_request_of_an_ended_link_is_dropped(
     follower_store: GatedStore,
 ) -> None:
-    pull = Pull(1, ISSUER, Stamp(0), 1_000)
+    pull = Pull(VERSION_ZERO, 1_000)
     driver, dialler = make_driver(follower_store)
     machine = ScriptedMachine(
         lambda event, now: [Serve(PEER, pull)] if isinstance(event, PeerDown) else []
@@ -513,9 +507,9 @@ async def test_pulls_do_not_wait_for_chunks(leader_store: GatedStore) -> None:
     link.room = trio.Event()
     content = bytes(range(256)) * 8
     chunk = chunk_id(content)
-    allowed = 2 * PULLS_MAX + 1
+    allowed = STORE_REQUESTS_PER_PEER_MAX
     async with running(driver):
-        await driver.on_link_up(PEER, link)
+        await link_peer(driver, link)
         await driver.stage_chunk(driver.new_upload(), chunk, content, lambda _: None)
         await until(lambda: not driver.machine.shared.batches_in_flight())
         await driver.on_messages(PEER, [ChunkPull(chunk, 0, 1_000)])
@@ -525,7 +519,7 @@ async def test_pulls_do_not_wait_for_chunks(leader_store: GatedStore) -> None:
             )
         )
         for _ in range(allowed):
-            await driver.on_messages(PEER, [Pull(1, ISSUER, Stamp(0), 1_000)])
+            await driver.on_messages(PEER, [Pull(VERSION_ZERO, 1_000)])
         await until(lambda: len(link.sent_of(PullEnd)) == allowed)
         assert link.sent_of(ChunkPart) == []
         await driver.on_messages(PEER, [ChunkPull(chunk_id(b"another"), 0, 1_000)] * allowed)
@@ -602,7 +596,9 @@ async def test_stop_returns_after_its_time_limit_when_the_disk_is_slow(
     async with running(driver):
         await make_namespace(driver)
         leader_store.close_gate()
+        began = leader_store.began
         await driver.write(a_put(b"k"), in_ms(5_000), outcomes.append)
+        await until(lambda: leader_store.began > began)
         with trio.fail_after(10):
             await driver.stop(0.1)
         assert outcomes == []

@@ -5,22 +5,31 @@ failing.
 import threading
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager
+from itertools import repeat
 from pathlib import Path
 from typing import NoReturn
 
 import pytest
 import trio
 
-from kvp2p.core.data.operations import Delete, Put
+from kvp2p.core.data.entry import Kind, encode_row
+from kvp2p.core.data.log_entry import entry_of
 from kvp2p.core.transaction.batches import (
+    ApplyBatch,
     Batch,
     BatchResult,
     NodeStateBatch,
-    StampedWrite,
-    WriteGroup,
 )
 from kvp2p.errors import StoreError, StoreFull
-from kvp2p.ids import SYSTEM_NAMESPACE, Issuer, NodeId, Stamp
+from kvp2p.ids import (
+    FIRST_EPOCH,
+    SYSTEM_NAMESPACE,
+    VERSION_ZERO,
+    NodeId,
+    Stamp,
+    Version,
+    make_version,
+)
 from kvp2p.runtime.store_writer import BatchOutcome, StoreWriter
 from tests.node.fake_mesh import GatedStore, make_store, until
 
@@ -59,14 +68,21 @@ def disk() -> Disk:
 
 @pytest.fixture
 def store(tmp_path: Path, disk: Disk) -> Iterator[GatedStore]:
-    made = make_store(tmp_path / "store", NODE, leader=NODE, free=disk.free)
+    made = make_store(tmp_path / "store", NODE, free=disk.free)
     yield made
     made.close()
 
 
-def a_group(number: int) -> Batch:
-    write = StampedWrite(Stamp(number), (Put(SYSTEM_NAMESPACE, b"key-%d" % number, b"value"),))
-    return WriteGroup(1, Issuer(b"issuer-1"), (write,), 1)
+def position(number: int) -> Version:
+    return make_version(1, Stamp(number), FIRST_EPOCH) if number else VERSION_ZERO
+
+
+def a_batch(number: int, after: int = 0, kind: Kind = Kind.VALUE) -> Batch:
+    """Return a batch that applies the position `number`, which follows `after`."""
+    version = position(number)
+    row = (SYSTEM_NAMESPACE, b"key-%d" % number, encode_row(kind, b"", None, 0, version))
+    entry = entry_of(position(after), version, {Stamp(number): row})
+    return ApplyBatch((entry,), may_use_reserve=kind is Kind.TOMBSTONE)
 
 
 def keys_in(store: GatedStore) -> list[bytes]:
@@ -86,10 +102,10 @@ async def submit_while_the_disk_is_busy(writer: StoreWriter, store: GatedStore, 
     """Submit batch 0, wait until the disk is busy with it, then submit batches 1 to `count`."""
     store.close_gate()
     began = store.began
-    writer.submit(0, a_group(1_000))
+    writer.submit(0, a_batch(1_000))
     await until(lambda: store.began > began)
     for number in range(1, count + 1):
-        writer.submit(number, a_group(1_000 + number))
+        writer.submit(number, a_batch(1_000 + number, 999 + number))
 
 
 async def test_batches_queued_during_a_sync_share_the_next_sync(store: GatedStore) -> None:
@@ -110,7 +126,7 @@ async def test_result_is_reported_after_readers_can_see_the_rows(store: GatedSto
     seen: list[bool] = []
     writer = StoreWriter(store, lambda _: seen.append(b"key-7" in keys_in(store)))
     async with running(writer):
-        writer.submit(1, a_group(7))
+        writer.submit(1, a_batch(7))
         await until(lambda: bool(seen))
     assert seen == [True]
 
@@ -132,12 +148,13 @@ async def test_full_disk_fails_only_the_batch_that_does_not_fit(
     results = Results()
     writer = StoreWriter(store, results)
     async with running(writer):
-        await submit_while_the_disk_is_busy(writer, store, 3)
+        await submit_while_the_disk_is_busy(writer, store, 2)
+        writer.submit(3, a_batch(1_003, 1_001))
         # Batch 0 fits. Batches 1 to 3 do not fit together. Alone, 1 fits, 2 does not, 3 fits.
         disk.answers = iter((ROOM, 0, ROOM, 0, ROOM))
         store.open_gate()
         await until(lambda: len(results.items) == 4)
-        writer.submit(4, a_group(2_000))
+        writer.submit(4, a_batch(2_000, 1_003))
         await until(lambda: len(results.items) == 5)
     assert results.tickets == [0, 1, 2, 3, 4]
     assert [isinstance(outcome, StoreFull) for _, outcome in results.items] == [
@@ -150,28 +167,23 @@ async def test_full_disk_fails_only_the_batch_that_does_not_fit(
     assert keys_in(store) == [b"key-1000", b"key-1001", b"key-1003", b"key-2000"]
 
 
-async def test_full_disk_accepts_deletes_and_refuses_puts_of_one_group(
+async def test_full_disk_accepts_only_batches_that_may_use_the_reserve(
     store: GatedStore, disk: Disk
 ) -> None:
     results = Results()
     writer = StoreWriter(store, results)
-    delete = StampedWrite(Stamp(2_000), (Delete(SYSTEM_NAMESPACE, b"key-1"),))
-    put = StampedWrite(Stamp(2_001), (Put(SYSTEM_NAMESPACE, b"key-2", b"value"),))
+    disk.answers = repeat(0)
     async with running(writer):
-        writer.submit(0, a_group(1))
-        await until(lambda: len(results.items) == 1)
-        disk.answers = iter([0] * 3)
-        writer.submit(1, WriteGroup(1, Issuer(b"issuer-1"), (delete, put), 1))
-        await until(lambda: len(results.items) == 2)
-        writer.submit(2, a_group(3_000))
+        for ticket, batch in enumerate(
+            (a_batch(1, 0, Kind.TOMBSTONE), a_batch(2, 1), NodeStateBatch())
+        ):
+            writer.submit(ticket, batch)
         await until(lambda: len(results.items) == 3)
-        writer.submit(3, NodeStateBatch(restored=False))
-        await until(lambda: len(results.items) == 4)
-    result = results.items[1][1]
-    assert isinstance(result, BatchResult)
-    assert [outcome.code for outcome in result.outcomes] == ["", "disk_full"]
-    assert isinstance(results.items[2][1], StoreFull)
-    assert isinstance(results.items[3][1], BatchResult)
+    (_, delete), (_, put), (_, state) = results.items
+    assert isinstance(delete, BatchResult)
+    assert delete.is_full
+    assert isinstance(put, StoreFull)
+    assert isinstance(state, BatchResult)
     assert keys_in(store) == [b"key-1"], "the tombstone of the deleted key"
 
 
@@ -182,7 +194,7 @@ async def test_delete_fails_when_the_reserve_is_full_too(
     writer = StoreWriter(store, results)
     monkeypatch.setattr(store, "write", _always_full)
     async with running(writer):
-        writer.submit(0, NodeStateBatch(restored=False))
+        writer.submit(0, NodeStateBatch())
         await until(lambda: len(results.items) == 1)
     assert isinstance(results.items[0][1], StoreFull)
 

@@ -67,7 +67,7 @@ test("namespaces are created, listed and deleted", async () => {
 
 test("conditions guard single and atomic writes", async () => {
   const old = await kv.put(space, "c", "1", { ifExists: false });
-  const ifVersion = await kv.put(space, "c", "2", { ifVersion: old, acknowledge: "leader" });
+  const ifVersion = await kv.put(space, "c", "2", { ifVersion: old, acknowledge: "all" });
   const put = { op: "put", key: "d", value: new Uint8Array([255]), metadata: 0, expiresIn: 600 };
   for (const write of [
     () => kv.put(space, "c", "x", { ifExists: false }),
@@ -160,6 +160,18 @@ test("a write whose answer is lost is not repeated", async () => {
   assert.equal((await connect([losesAnswers, urls[0]]).get(space, "l")).text(), "2");
 });
 
+test("a linearizable read shows the write of another client", async (context) => {
+  const [other, options] = [connect(urls[2]), { linearizable: true }];
+  const { id } = await kv.createNamespace(`${space} new`);
+  await kv.put(id, "k", "1");
+  const { mock } = context.mock.method(globalThis, "fetch");
+  assert.equal((await other.get(id, "k", options)).text(), "1");
+  assert.equal((await all(other.list(id, options))).length, 1);
+  assert.ok((await other.namespaces(options)).some((one) => one.id === id));
+  const sent = mock.calls.map((call) => call.arguments[1].headers.get("KV-Consistency"));
+  assert.deepEqual(new Set(sent), new Set(["linearizable"]));
+});
+
 test("a read asks for the newest own write", async (context) => {
   const version = await kv.put(space, "m", "1");
   const spy = context.mock.method(globalThis, "fetch");
@@ -188,11 +200,12 @@ function answerWith(context, ...responses) {
 
 test("a write is repeated only with proof that it was not applied", async (context) => {
   const error = (status, applied) => () => Response.json({ error: { applied } }, { status });
-  const page = () => new Response("<html>", { status: 502 });
+  const page = () => new Response("<html>", { status: 502, waitSeconds: 10 });
   const asked = answerWith(context, error(503, "no"), error(504, "unknown"), page);
   const client = connect(["http://a", "http://b"]);
-  await assert.rejects(client.put(space, "k", ""), { applied: "unknown", status: 504 });
-  await assert.rejects(client.put(space, "k", ""), { applied: "unknown", status: 502 });
+  const put = () => client.put(space, "k", "");
+  await assert.rejects(put(), { applied: "unknown", status: 504, waitSeconds: 0 });
+  await assert.rejects(put(), { applied: "unknown", status: 502, waitSeconds: 10 });
   assert.deepEqual(asked(), ["a", "b", "a"]);
 });
 

@@ -6,6 +6,7 @@ import asyncio
 import subprocess
 import sys
 import time
+import uuid
 from typing import Any, assert_type
 
 import anyio
@@ -45,6 +46,20 @@ def test_keys_values_and_metadata_arrive_unchanged(connect: Connect, space: str)
     assert found.expires_at == pytest.approx(time.time() + 600, abs=200)
     client.delete(space, "large")
     assert assert_type(client.get(space, "large"), bytes | None) is None
+
+
+def test_linearizable_reads_show_the_writes_of_another_client(
+    connect: Connect, admin: Client, urls: list[str]
+) -> None:
+    reader, title = connect(urls[2]), uuid.uuid4().hex[:12]
+    admin.create_namespace(title)
+    assert title in [one.title for one in reader.namespaces(linearizable=True)]
+    for value in (b"1", bytes(1 << 20), b"2"):
+        version = admin.put(title, "k", value)
+        assert reader.get(title, "k", linearizable=True) == value
+        assert [one.version for one in reader.list(title, linearizable=True)] == [version]
+    admin.delete(title, "k")
+    assert reader.find(title, "k", linearizable=True) is None
 
 
 def test_refused_requests_raise_the_code_of_the_node(connect: Connect, space: str) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import ExitStack
 from itertools import islice
 
@@ -10,6 +11,7 @@ import trio
 
 from kvp2p import Client
 from kvp2p.sdk import OutcomeUnknown, Put, Unavailable
+from tests.cli.conftest import Result
 from tests.cluster.rig import Cluster, until_equal
 from tests.sdk.conftest import Connect
 from tests.sdk.rig import (
@@ -89,6 +91,27 @@ def test_read_after_failover_waits_for_the_own_write(
             cluster.heal()
         trio.run(until_equal, cluster)
         assert [client.get(space, "k") for client in clients] == [b"new"] * len(KINDS)
+
+
+def test_node_that_is_cut_off_answers_no_linearizable_read(
+    cluster: Cluster, admin: Client, space: str, urls: list[str], run_command: Callable[..., Result]
+) -> None:
+    admin.put(space, "k", "old")
+    trio.run(until_equal, cluster)
+    get, keys = ("get", space, "k", "--url", urls[2]), ("list", space, "--url", urls[2])
+    cluster.let_lead("n1")
+    cluster.partition("n1,n2", "n3")
+    try:
+        admin.put(space, "k", "new")
+        assert run_command(*get).out == b"old"
+        for command in (get, keys):
+            refused = run_command(*command, "--linearizable")
+            assert (refused.out, "linearizable read" in refused.err) == (b"", True)
+    finally:
+        cluster.heal()
+    with Client(urls[2], retry_s=60) as client:
+        assert client.get(space, "k", linearizable=True) == b"new"
+    assert run_command(*get, "--linearizable").out == b"new"
 
 
 @pytest.mark.parametrize("stays_silent", [False, pytest.param(True, marks=pytest.mark.long)])

@@ -45,10 +45,14 @@ def test_refused_write_goes_round_the_nodes_with_the_requested_pause(refusal: Re
         steps_of_a_write([refusal, refusal, STORED], retry_s=2)
 
 
-@pytest.mark.parametrize("answer", [error(504, "unknown"), error(502, None), error(503, None)])
-def test_write_is_not_repeated_without_proof(answer: Response) -> None:
-    with pytest.raises(OutcomeUnknown):
+@pytest.mark.parametrize(
+    ("answer", "wait_s"),
+    [(error(504, "unknown"), 0), (error(504, None), 10), (error(503, None), 10)],
+)
+def test_write_is_not_repeated_without_proof(answer: Response, wait_s: int) -> None:
+    with pytest.raises(OutcomeUnknown) as raised:
         steps_of_a_write([answer, STORED])
+    assert raised.value.wait_s == wait_s
 
 
 def test_events_are_the_same_wherever_the_stream_is_split() -> None:

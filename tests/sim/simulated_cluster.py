@@ -89,6 +89,23 @@ class SimulatedCluster:
             lambda on_outcome: self.cluster.move_leader(leader, successor, on_outcome)
         )
 
+    def rejoin(self, host: Host, peer: Host) -> None:
+        """Order a node to change to the epoch of a peer, and wait until it has its data."""
+
+        def command(on_outcome: Callable[[Outcome | None], None]) -> None:
+            self.cluster.rejoin(host, peer, on_outcome)
+
+        self.until(lambda: self.are_linked(host, peer))
+        self.run(1)  # until it has a digest of the peer
+        assert self._command(command) is Ending.ACKED
+        self.until(lambda: self.cluster.are_equal([host, peer]))
+        self.run(1)  # until all its links are up again
+
+    def journal_keys(self, host: Host) -> list[bytes]:
+        """Return the keys of clients in the journal of a node."""
+        with host.disk.store.read() as txn:
+            return [key for namespace, key, _ in txn.journal_rows() if namespace == NAMESPACE]
+
     def _command(
         self, command: Callable[[Callable[[Outcome | None], None]], None]
     ) -> Ending | None:
@@ -134,5 +151,5 @@ class SimulatedCluster:
         self.connect_only(self.cluster.hosts)
         self.cluster.run_for(30, lambda: self.cluster.are_equal(self.cluster.hosts))
         self.run(5)
-        self.cluster.history.extend(self.cluster.store_states())
+        self.cluster.history.extend(self.cluster.final_records(self.cluster.schedule.now_ns))
         return check(self.cluster.history)

@@ -3,21 +3,21 @@
 from kvp2p.core.data.operations import DeleteNamespace, refused
 from kvp2p.core.machine.events import Await, Event, Reply
 from kvp2p.ids import Version
-from kvp2p.sim.history import Alarm, Listing, Read
+from kvp2p.sim.history import Alarm, LinearizableRead, Listing, Read
 from kvp2p.sim.host import Host
 from tests.sim.simulated_cluster import NAMESPACE, SimulatedCluster
 
 KEYS = tuple(b"key %d" % number for number in range(7))
 
 
-def walks(sim: SimulatedCluster) -> list[Listing]:
+def listings(sim: SimulatedCluster) -> list[Listing]:
     return [record for record in sim.cluster.history if isinstance(record, Listing)]
 
 
 def newest(sim: SimulatedCluster, host: Host) -> Version:
     """Return the newest version that a node has."""
     with host.disk.store.read() as txn:
-        return max(txn.vector.tops())
+        return txn.position
 
 
 def test_listing_has_all_keys_that_existed_throughout() -> None:
@@ -29,12 +29,12 @@ def test_listing_has_all_keys_that_existed_throughout() -> None:
         sim.node(2), NAMESPACE, b"key", 2, session=1, pause_ms=lambda: 200
     )
     sim.delete(sim.node(1), KEYS[2])  # the first page ended before this key
-    sim.put(sim.node(1), b"key 00", b"behind the walk")
+    sim.put(sim.node(1), b"key 00", b"behind the listing")
     sim.run(5)
-    (walk,) = walks(sim)
-    assert [bytes.fromhex(key) for key in walk.keys] == [*KEYS[:2], *KEYS[3:]]
-    assert walk.is_whole
-    assert walk.at_ns > walk.began_ns
+    (listing,) = listings(sim)
+    assert [bytes.fromhex(key) for key in listing.keys] == [*KEYS[:2], *KEYS[3:]]
+    assert listing.is_whole
+    assert listing.at_ns > listing.began_ns
     sim.assert_recovered()
 
 
@@ -47,10 +47,10 @@ def test_listing_ends_when_its_namespace_is_deleted() -> None:
     sim.cluster.readers.list_keys(host, NAMESPACE, b"", 2, session=1, pause_ms=lambda: 5_000)
     sim.write(sim.node(1), DeleteNamespace(NAMESPACE))
     sim.run(10)
-    assert [(len(walk.keys), walk.is_whole) for walk in walks(sim)] == [(2, False)]
+    assert [(len(listing.keys), listing.is_whole) for listing in listings(sim)] == [(2, False)]
     sim.cluster.readers.list_keys(host, NAMESPACE, b"", 2, session=1, pause_ms=lambda: 5_000)
-    assert len(walks(sim)) == 2
-    assert walks(sim)[1].keys == ()
+    assert len(listings(sim)) == 2
+    assert listings(sim)[1].keys == ()
 
 
 class SleepyHost(Host):
@@ -93,3 +93,30 @@ def test_reader_sees_the_version_that_it_waited_for() -> None:
     ]
     assert [record.version for record in seen] == [version.hex()]
     sim.assert_recovered()
+
+
+def test_linearizable_reads_see_a_write_that_a_local_read_misses() -> None:
+    sim = SimulatedCluster(delay_ms=50)
+    host = sim.node(3)
+    sim.put(sim.node(1), KEYS[0], b"there")
+    assert not sim.shows(host, KEYS[0])
+    sim.cluster.readers.get_linearizably(host, NAMESPACE, KEYS[0])
+    sim.cluster.readers.list_linearizably(host, NAMESPACE, b"key", 5)
+    sim.run(1)
+    reads = [record for record in sim.cluster.history if isinstance(record, LinearizableRead)]
+    assert [[one.key for one in read.found] for read in reads] == [[KEYS[0].hex()]] * 2
+    sim.assert_recovered()
+
+
+def test_reader_waits_in_vain_for_a_version_of_another_branch() -> None:
+    sim = SimulatedCluster()
+    old, new = sim.node(1), sim.node(2)
+    sim.cluster.cut_off([old])
+    sim.put(old, KEYS[0], b"only here")
+    sim.run(8)
+    sim.force_leader(new)
+    assert newest(sim, new) > newest(sim, old)
+    woken: list[bool] = []
+    sim.cluster.readers.wait(new, newest(sim, old), 2_000, lambda: woken.append(True))
+    sim.run(3)
+    assert not woken

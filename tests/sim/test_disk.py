@@ -2,22 +2,17 @@
 
 import pytest
 
-from kvp2p.core.data.operations import Put
 from kvp2p.core.transaction.batches import (
     Batch,
     BatchResult,
     NodeStateBatch,
-    StampedWrite,
-    WriteGroup,
 )
-from kvp2p.core.transaction.store_port import Identity
-from kvp2p.ids import SYSTEM_NAMESPACE, AccountId, ClusterId, Issuer, NodeId, Stamp
+from kvp2p.core.transaction.store_port import Identity, TermVote
+from kvp2p.ids import AccountId, ClusterId, NodeId
 from kvp2p.sim.disk import Disk
 from kvp2p.sim.seeds import Seeds
 from kvp2p.sim.virtual_time import SECOND, Schedule
 from kvp2p.store.memory_store import MemoryStore
-
-ISSUER = Issuer(b"issuer 1")
 
 
 class DiskUnderTest:
@@ -32,20 +27,16 @@ class DiskUnderTest:
 
     def submit(self, *numbers: int) -> None:
         for number in numbers:
-            write = StampedWrite(Stamp(number), (Put(SYSTEM_NAMESPACE, b"key", b"%d" % number),))
-            self.disk.submit(
-                number, WriteGroup(1, ISSUER, (write,), 1), self.on_persisted, self.failed.append
-            )
+            batch = NodeStateBatch(TermVote(number), may_use_reserve=False)
+            self.disk.submit(number, batch, self.on_persisted, self.failed.append)
 
     def on_persisted(self, ticket: int, batch: Batch, result: BatchResult) -> None:
         self.reported.append(ticket)
-        assert dict(result.vector.items()).get(ISSUER, 0) == ticket, (
-            "the result belongs to this batch"
-        )
+        assert batch == NodeStateBatch(TermVote(ticket), may_use_reserve=False)
 
     def stored(self) -> int:
         with self.disk.store.read() as txn:
-            return dict(txn.vector.items()).get(ISSUER, 0)
+            return txn.term_vote.term
 
     def run(self) -> None:
         self.schedule.run_until(self.schedule.now_ns + SECOND)

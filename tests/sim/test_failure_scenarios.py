@@ -30,6 +30,7 @@ def late_forward(host_type: type[Host]) -> tuple[SimulatedCluster, Ending]:
             deadline_ms=500,
         )
         sim.until(lambda: bool(outcomes), 1)
+        sim.run(0.01)
         assert sim.put(sim.node(2), b"key", b"newer") is Ending.ACKED
     sim.run(2)
     assert outcomes[0] is not None
@@ -55,6 +56,7 @@ def test_deadline_that_counts_from_the_arrival_applies_a_late_write() -> None:
     older = content(sim)
     assert sim.put(sim.node(2), b"key", b"newer") is Ending.ACKED
     assert content(sim) != older, "with the planted bug the late write had won"
+    assert any("ended as unknown" in violation.text for violation in sim.violations())
 
 
 def test_resumed_leader_drops_a_write_whose_deadline_has_passed() -> None:
@@ -76,12 +78,12 @@ def test_resumed_leader_drops_a_write_whose_deadline_has_passed() -> None:
 def test_other_nodes_become_equal_while_a_killed_leader_is_down() -> None:
     sim = SimulatedCluster()
     leader, witness, other = sim.node(1), sim.node(2), sim.node(3)
-    # The leader's last frames reach only n2. Then the leader dies.
+    # The leader's last entries reach only n2. Then the leader dies.
     with sim.cluster.network.cut_during([(leader.node, other.node)]):
         for number in range(20):
             assert sim.put(witness, b"last %d" % number, b"of n1") is Ending.ACKED
         assert not sim.shows(other, b"last 0")
-        sim.cluster.crash(leader)  # the frames on the link to n3 are lost
+        sim.cluster.crash(leader)  # the entries on the link to n3 are lost
     assert not sim.shows(other, b"last 19")
     sim.until(lambda: sim.cluster.are_equal([witness, other]))
     assert sim.shows(other, b"last 19")
@@ -103,23 +105,25 @@ def test_writes_are_refused_and_reads_continue_while_the_leader_is_down() -> Non
     sim.assert_recovered()
 
 
-def test_no_write_is_lost_when_both_sides_of_a_cut_have_a_leader() -> None:
+def test_writes_of_a_replaced_leader_end_in_its_journal() -> None:
     sim = SimulatedCluster()
     old, new, follower = sim.node(1), sim.node(2), sim.node(3)
     cut = sim.cluster.cut_off([old])
     sim.run(8)
     assert sim.force_leader(new) is Ending.ACKED
-    sim.run(1)
+    sim.run(5)
     assert sim.put(follower, b"contested", b"of the new leader") is Ending.ACKED
     winner = sim.cluster.read(new, NAMESPACE, b"contested")
-    assert sim.put(old, b"contested", b"of the deposed leader, and later") is Ending.ACKED
-    assert sim.put(old, b"untouched elsewhere", b"of the deposed leader") is Ending.ACKED
+    assert sim.put(old, b"contested", b"of the old leader, and later") is Ending.ACKED
+    assert sim.put(old, b"untouched elsewhere", b"of the old leader") is Ending.ACKED
     sim.cluster.heal(cut)
-    sim.until(lambda: sim.cluster.are_equal(sim.cluster.hosts))
-    contested = sim.cluster.read(old, NAMESPACE, b"contested")
-    assert contested.version == winner.version, "the new term wins"
-    assert sim.shows(new, b"untouched elsewhere"), "no acknowledged write is lost"
-    assert sim.put(old, b"key", b"value") is Ending.ACKED, "the deposed leader forwards the write"
+    sim.run(10)
+    assert not sim.shows(new, b"untouched elsewhere"), "epochs exchange no rows"
+    assert (old.serves, new.serves) == (True, True), "epochs exchange no terms"
+    sim.rejoin(old, new)
+    assert sim.cluster.read(old, NAMESPACE, b"contested").version == winner.version
+    assert sim.journal_keys(old) == [b"contested", b"untouched elsewhere"]
+    assert sim.put(old, b"key", b"value") is Ending.ACKED, "the old leader forwards the write"
     sim.assert_recovered()
 
 
@@ -166,7 +170,7 @@ def test_leader_with_an_older_disk_repeats_no_version() -> None:
     assert sim.put(leader, b"key", b"written after the backup") is Ending.ACKED
     sim.run(1)
     sim.cluster.crash(leader)
-    leader.disk.replace(backup)
+    sim.cluster.roll_back(leader, backup)
     leader.clock_offset_ms = -60_000
     leader.start()
     sim.run(8)
@@ -188,6 +192,7 @@ def test_restored_leader_leads_only_after_it_has_caught_up() -> None:
     assert sim.put(leader, b"key", b"written after the backup") is Ending.ACKED
     sim.run(1)
     sim.cluster.crash(leader)
+    sim.cluster.before_disk_loss(leader)
     leader.disk.replace(backup)
     cut = sim.cluster.cut_off([leader])
     leader.start()
@@ -196,47 +201,6 @@ def test_restored_leader_leads_only_after_it_has_caught_up() -> None:
     sim.cluster.heal(cut)
     sim.until(lambda: sim.shows(leader, b"key"))
     sim.until(lambda: sim.put(leader, b"key", b"newer") is Ending.ACKED)
-    with leader.disk.store.read() as reader:
-        assert not reader.restored
-    sim.assert_recovered()
-
-
-def test_forced_node_leads_again_after_its_disk_lost_the_force_command() -> None:
-    sim = SimulatedCluster()
-    new = sim.node(2)
-    backup = new.disk.store.copy()
-    cut = sim.cluster.cut_off([sim.node(1)])
-    sim.run(8)
-    assert sim.force_leader(new) is Ending.ACKED
-    sim.run(1)
-    sim.cluster.crash(new)
-    new.disk.replace(backup)
-    new.start()
-    sim.run(10)
-    assert sim.put(sim.node(3), b"key", b"value") is Ending.ACKED
-    sim.cluster.heal(cut)
-    sim.assert_recovered()
-
-
-def test_issuer_that_was_closed_too_early_is_closed_again_at_its_end() -> None:
-    sim = SimulatedCluster()
-    old, new = sim.node(1), sim.node(2)
-    (row,) = sim.cluster.open_issuers(new)
-    cut = sim.cluster.cut_off([old])
-    sim.run(8)
-    assert sim.force_leader(new) is Ending.ACKED
-    sim.run(2)
-    assert row in sim.cluster.open_issuers(new), "an issuer stays open while its node is silent"
-    ended: list[Outcome | None] = []
-    sim.cluster.close_issuer(new, row.issuer, ended.append)
-    sim.until(lambda: bool(ended))
-    assert ended[0] is not None
-    assert ended[0].ending is Ending.ACKED
-    assert row not in sim.cluster.open_issuers(new)
-    assert sim.put(old, b"key", b"of the node that was given up") is Ending.ACKED
-    sim.cluster.heal(cut)
-    sim.until(lambda: sim.shows(new, b"key"))
-    sim.until(sim.cluster.are_issuers_closed)
     sim.assert_recovered()
 
 
@@ -277,24 +241,27 @@ def test_namespace_stays_deleted_although_a_deposed_leader_wrote_to_it() -> None
     cut = sim.cluster.cut_off([old])
     sim.run(8)
     assert sim.force_leader(new) is Ending.ACKED
+    sim.until(lambda: sim.cluster.are_equal([new, sim.node(3)]))
     assert sim.write(new, DeleteNamespace(NAMESPACE)) is Ending.ACKED
     assert sim.put(old, b"key", b"the deposed leader does not know yet") is Ending.ACKED
     sim.cluster.heal(cut)
+    sim.rejoin(old, new)
     sim.assert_recovered()
     assert not any(sim.shows(host, b"key") for host in sim.cluster.hosts)
 
 
-def test_leader_that_was_paused_during_a_forced_leader_steps_down() -> None:
+def test_leader_that_was_paused_during_a_forced_leader_rejoins_without_a_loss() -> None:
     sim = SimulatedCluster()
     old, new = sim.node(1), sim.node(2)
     old.pause()
     sim.cluster.network.host_silent(old)
     sim.run(3)
     assert sim.force_leader(new) is Ending.ACKED
-    sim.run(1)
+    sim.run(5)
     assert sim.put(sim.node(3), b"key", b"of the new leader") is Ending.ACKED
     old.resume()
-    sim.run(5)
+    sim.rejoin(old, new)
+    assert sim.journal_keys(old) == []
     assert sim.put(old, b"key", b"forwarded by the old one") is Ending.ACKED
     assert sim.cluster.running_leader() is new
     sim.assert_recovered()

@@ -5,10 +5,10 @@ from typing import get_args
 import pytest
 
 from kvp2p.core.data.operations import Condition, Delete, Operation, Put
-from kvp2p.ids import Issuer, NamespaceId, Stamp, make_version
+from kvp2p.ids import FIRST_EPOCH, NamespaceId, Stamp, make_version
 from kvp2p.sim.history import (
+    Abandoned,
     Alarm,
-    Elected,
     Ended,
     Expected,
     FaultEffect,
@@ -22,7 +22,7 @@ from kvp2p.sim.history import (
     Read,
     Record,
     Requested,
-    StoredIssuer,
+    Reunited,
     StoredPosition,
     StoredRow,
     StoreState,
@@ -35,8 +35,7 @@ from kvp2p.sim.history import (
 )
 from kvp2p.sim.recorder import to_requested
 
-ISSUER = "69" * 8
-VERSION = make_version(1, Stamp(7), Issuer(bytes.fromhex(ISSUER)))
+VERSION = make_version(1, Stamp(7), FIRST_EPOCH)
 HEX = VERSION.hex()
 PUT = Requested("put", "aa", "01", "c0ffee", 60, "absent")
 RECORDS: tuple[Record, ...] = (
@@ -49,24 +48,26 @@ RECORDS: tuple[Record, ...] = (
     Watched(5, 1, (WatchEvent("put", "01", HEX, "c0ffee"), WatchEvent("delete", "0102", HEX))),
     WatchFinished(5, 1, 1_000),
     Measured(6, "n1", "data queue bytes", 10, 20),
-    Issued(7, "n1", ISSUER, 7, PUT, 1_790_000_000_000),
+    Issued(7, "n1", HEX, PUT, 1_790_000_000_000),
     Alarm(8, "n1", "I7", "diverged"),
     FaultEffect(9, "cut", "", "n1 from n2 n3"),
     Expected(("cut",), 1, 200),
-    Elected(10),
+    Reunited(12),
+    Abandoned(HEX, HEX, "aa", "01"),
     Forked(11),
     StoreState(
         node="n1",
         bootstrapped=True,
-        vector=((ISSUER, 7),),
+        epoch=FIRST_EPOCH.hex(),
+        position=HEX,
         gc_horizon="00" * 20,
-        log_start=((ISSUER, 0),),
+        log_start=HEX,
         state_hash="0",
         recount="0",
         namespaces=("aa",),
         rows=(StoredRow("aa", "01", HEX, "c0ffee", is_tombstone=False, expires_at_s=9),),
-        log=(StoredPosition(ISSUER, 7, "aa", "01"),),
-        issuers=(StoredIssuer(ISSUER, "n1", None),),
+        log=(StoredPosition(HEX, "aa", "01"),),
+        journal=(StoredPosition(HEX, "aa", "01"),),
         chunks=(("ab", 1, True),),
         chunks_named=(("ab", 1),),
     ),
@@ -86,8 +87,8 @@ def test_record_of_every_kind_is_equal_after_it_was_written_and_read() -> None:
         "[]",
         "null",
         '{"record":"Rumour"}',
-        '{"record":"Told"}',
-        '{"record":"Told","at_ns":1,"node":"n1","x":2}',
+        '{"record":"Alarm"}',
+        '{"record":"Alarm","at_ns":1,"node":"n1","x":2}',
     ],
 )
 def test_invalid_line_of_a_history_is_rejected(line: str) -> None:

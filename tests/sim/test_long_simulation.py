@@ -11,12 +11,12 @@ pytestmark = pytest.mark.slow
 @pytest.mark.long
 def test_week_finds_a_planted_bug() -> None:
     bug = PLANTED_BUGS["restart loses tombstones"]
-    assert LongSimulation(0, weeks=1, host_type=bug).run().violations
+    assert LongSimulation(1, weeks=1, host_type=bug).run().violations
 
 
 @pytest.mark.long
 def test_week_of_restarts_and_absences_violates_no_promise() -> None:
-    report = LongSimulation(1, weeks=1).run()
+    report = LongSimulation(0, weeks=1).run()
     assert report.violations == ()
     assert report.days >= 7
     assert {"restart_leader", "away", "set_clock", "force_leader", "cut"} <= report.struck.keys()

@@ -4,17 +4,15 @@ from collections.abc import Callable
 
 import pytest
 
-from kvp2p.core.data.messages import Forward, Pull, PullEnd, Roster
+from kvp2p.core.data.messages import Forward, Pull, PullEnd, PullResult, Roster
 from kvp2p.core.data.operations import DeleteNamespace
 from kvp2p.core.machine.events import Event, PeerDown, Received, SendFailed
-from kvp2p.ids import Issuer, NamespaceId, NodeId, Stamp
+from kvp2p.ids import VERSION_ZERO, NamespaceId, NodeId, version_stamp, with_stamp
 from kvp2p.sim.clocks import Oscillator
 from kvp2p.sim.network import Network
 from kvp2p.sim.network_links import NetworkProfile
 from kvp2p.sim.seeds import Seeds
 from kvp2p.sim.virtual_time import MS, SECOND, Schedule
-
-ISSUER = Issuer(b"issuer 1")
 
 
 class FakeHost:
@@ -38,12 +36,18 @@ class FakeHost:
 
     def control(self) -> list[int]:
         """Return the numbers of the control messages that have arrived."""
-        return [event.message.after for event in self.received() if isinstance(event.message, Pull)]
+        return [
+            version_stamp(event.message.after)
+            for event in self.received()
+            if isinstance(event.message, Pull)
+        ]
 
     def data(self) -> list[int]:
         """Return the numbers of the data messages that have arrived."""
         return [
-            event.message.upto for event in self.received() if isinstance(event.message, PullEnd)
+            version_stamp(event.message.upto)
+            for event in self.received()
+            if isinstance(event.message, PullEnd)
         ]
 
     def received(self) -> list[Received]:
@@ -72,8 +76,10 @@ class Pair:
 
     def send(self, number: int) -> None:
         """Send one control message and one data message with this number."""
-        self.network.send(self.one, self.other.node, Pull(1, ISSUER, Stamp(number), 1))
-        self.network.send(self.one, self.other.node, PullEnd(ISSUER, Stamp(number), trimmed=False))
+        self.network.send(self.one, self.other.node, Pull(with_stamp(VERSION_ZERO, number), 1))
+        self.network.send(
+            self.one, self.other.node, PullEnd(with_stamp(VERSION_ZERO, number), PullResult.SERVED)
+        )
 
     def send_some(self, count: int = 50, every_ms: float = 1.0) -> None:
         for number in range(count):
@@ -98,8 +104,10 @@ def test_control_message_may_overtake_data() -> None:
     overtaken = 0
     for seed in range(20):
         pair = Pair(NetworkProfile(delay_ms=1, jitter_ms=10), seed)
-        pair.network.send(pair.one, pair.other.node, PullEnd(ISSUER, Stamp(1), trimmed=False))
-        pair.network.send(pair.one, pair.other.node, Pull(1, ISSUER, Stamp(1), 1))
+        pair.network.send(
+            pair.one, pair.other.node, PullEnd(with_stamp(VERSION_ZERO, 1), PullResult.SERVED)
+        )
+        pair.network.send(pair.one, pair.other.node, Pull(with_stamp(VERSION_ZERO, 1), 1))
         pair.run_for(5)
         overtaken += isinstance(pair.other.received()[0].message, Pull)
     assert 0 < overtaken < 20
@@ -129,7 +137,7 @@ def test_short_cut_delays_messages_and_loses_none() -> None:
     with pair.network.cut_during(pair.directions()):
         pair.run_for(2)
         assert len(pair.other.control()) < 50
-        pair.network.send(pair.other, pair.one.node, Pull(1, ISSUER, Stamp(99), 1))
+        pair.network.send(pair.other, pair.one.node, Pull(with_stamp(VERSION_ZERO, 99), 1))
         pair.run_for(0.5)
         assert pair.one.control() == [99], "the other direction is open"
     pair.run_for(2)
@@ -202,7 +210,7 @@ def test_full_queue_drops_a_roster_and_returns_a_forward() -> None:
     pair = Pair()
     pair.network.drop_chance = 1.0
     pair.network.send(pair.one, pair.other.node, Roster(()))
-    forward = Forward(5, 1_000, ())
+    forward = Forward(5, 1, 1_000, ())
     pair.network.send(pair.one, pair.other.node, forward)
     pair.run_for(1)
     assert not pair.other.received()
@@ -223,7 +231,7 @@ def test_deadline_arrives_as_a_time_of_the_receivers_clock(is_encoded: bool) -> 
     pair.network.send(
         pair.one,
         pair.other.node,
-        Forward(1, 170 * SECOND, (DeleteNamespace(NamespaceId(bytes(16))),)),
+        Forward(1, 1, 170 * SECOND, (DeleteNamespace(NamespaceId(bytes(16))),)),
     )
     pair.run_for(1)
     (forward,) = [event.message for event in pair.other.received()]

@@ -1,6 +1,4 @@
-"""Each planted bug has a seed that finds it, and each checker rejects a run that all others
-accept.
-"""
+"""Each planted bug has a seed or a scenario in which the right checker finds it."""
 
 from __future__ import annotations
 
@@ -13,7 +11,7 @@ import pytest
 
 from kvp2p.core.transaction.batches import Batch
 from kvp2p.sim import simulation as simulation_module
-from kvp2p.sim.checkers import CHECKERS, watches
+from kvp2p.sim.checkers import CHECKERS
 from kvp2p.sim.faults.nemesis import FaultPlan
 from kvp2p.sim.host import Host
 from kvp2p.sim.planted_bugs import PLANTED_BUGS
@@ -21,95 +19,127 @@ from kvp2p.sim.run_plan import draw_plan
 from kvp2p.sim.seeds import Seeds
 from kvp2p.sim.simulation import Simulation
 from scripts.programs.simulate.grading import GRADE_SEEDS, find, finders_of
+from tests.sim import bug_scenarios as scenarios
 
 DESIGN = Path(simulation_module.__file__).parent / "planted_bugs/DESIGN.md"
-# For each bug, a seed that finds it in a short run. If a checker is named, no other checker finds
-# the bug in this run, which shows that the checker is needed. After a change of the simulator, a
-# seed may miss its bug. Then the test tries other seeds.
-SEEDS: dict[str, tuple[int, str]] = {
-    "stamps restart below the last ones": (9, "check_stamps_grow"),
-    "expiry by the node's own clock": (10, ""),
-    "acknowledge before persist": (121, ""),
-    "chunk counted twice": (170, "check_chunk_counts"),
-    "chunk freed while referenced": (40, ""),
-    "condition checked against a cache": (124, "check_conditions_held"),
-    "condition checked by a replica": (4, "check_refusals_were_right"),
-    "covered entry applied again": (32, ""),
-    "wait ends before the chunks arrive": (170, ""),
-    "cursor repeats its key": (125, "check_listings_are_in_order"),
-    "cursor skips a key after a delete": (202, "check_listings_are_complete"),
-    "one gateway shows a deleted value": (118, "check_no_resurrection"),
-    "deposed leader keeps its log open": (9, "check_issuers_are_closed"),
-    "issuer below the GC horizon read as unknown": (117, ""),
-    "expiry ignored by a gateway": (10, "check_nothing_is_shown_after_its_expiry"),
-    "expiry five seconds late": (33, "check_leader_clock_estimates"),
-    "abandoned snapshot keeps the GC horizon of its peer": (7, ""),
-    "GC horizon above an open issuer": (848, ""),
-    "snapshot leaves the log start behind": (195, "check_convergence"),
-    "forwarded write retried as new": (41, "check_writes_are_applied_once"),
-    "repeated frame counted twice in H": (18, ""),
-    "frame skips a missing row": (44, ""),
-    "log gap ignored": (41, ""),
-    "one gateway shows the previous value": (4, "check_sessions_go_forward"),
-    "write applied in part": (118, "check_nothing_invented"),
-    "issuer reused after restart": (35, ""),
-    "all leaders share one issuer": (1, "check_positions_issued_once"),
-    "last arrival wins": (77, ""),
-    "write applied after its deadline": (15, "check_no_write_applied_after_its_deadline"),
-    "log indexed by row stamps": (195, ""),
-    "waiting reader never woken": (118, "check_no_alarm"),
-    "crash leaves part of a write": (0, "check_unknown_writes_are_atomic"),
-    "purge applied before its floor is reached": (43, ""),
-    "purge ignores rows of unknown leaders": (7, ""),
-    "waiting reader gets an old view": (118, "check_waiting_readers_see_all"),
-    "value shown before its chunks arrive": (170, ""),
-    "deposed leader accepts writes": (129, ""),
-    "two leaders of one term both go on": (18, ""),
-    "write reported visible too early": (195, "check_outcomes_are_honest"),
-    "restart loses tombstones": (195, ""),
-    "tombstones never purged": (33, "check_garbage_is_collected"),
-    "vector passes an unapplied purge": (117, ""),
-    "unbounded queue to a slow peer": (197, "check_bounds_hold"),
-    "ended upload keeps its chunks": (40, ""),
-    "value purged before it expires": (2, "check_no_acknowledged_write_lost"),
-    "snapshot ends at the vector of its last part": (15, ""),
-    "vector stored before its rows": (181, ""),
-    "vote told before persist": (1115, "check_terms_have_one_leader"),
-    "voter acks for its old leader": (79, ""),
-    "elected node leads without catching up": (111, ""),
-    "restarted node votes at once": (86, ""),
-    "restored disk votes twice": (1, ""),
-    "voters replaced in one step": (74, ""),
-    "acknowledge before a majority has it": (86, ""),
-    "reply with a version too low": (15, "check_versions_follow_real_time"),
-    "watch ignores the log start": (33, "check_watchers_miss_no_write"),
-    "watch ignores purges": (41, ""),
-    "watch does not wait for the previous log": (927, "check_watched_writes_are_in_order"),
-    "watch ignores the history": (147, "check_skips_have_a_reason"),
-    "watch ignores expiries": (45, "check_watchers_end_with_the_stored_keys"),
-    "watch reports expiries early": (45, "check_watched_expiries_are_on_time"),
-    "watch delivers a late write": (574, "check_watched_versions_rise"),
-    "watch splits an atomic write": (33, "check_atomic_writes_are_one_group"),
-    "watch always resets": (33, ""),
-    "frame cut inside an atomic write": (41, ""),
+ALONE, AMONG_OTHERS = True, False
+# For each bug: the seed of a short run, the checker that must find the bug, and whether no other
+# checker does. After a change of the simulator, a seed may miss its bug. Then the test tries other
+# seeds.
+SEEDS: dict[str, tuple[int, str, bool]] = {
+    "entry shown before its commit": (195, "check_no_alarm", ALONE),
+    "conditions ignore the tail": (195, "check_serializability", AMONG_OTHERS),
+    "linearizable read without the leader": (195, "check_serializability", ALONE),
+    "log gap ignored": (167, "check_convergence", AMONG_OTHERS),
+    "acknowledge before persist": (323, "check_sessions_go_forward", AMONG_OTHERS),
+    "position stored before its rows": (323, "check_outcomes_are_honest", AMONG_OTHERS),
+    "unbounded queue to a slow peer": (11, "check_bounds_hold", ALONE),
+    "write applied in part": (327, "check_nothing_invented", AMONG_OTHERS),
+    "condition checked against a cache": (327, "check_serializability", AMONG_OTHERS),
+    "reply with a version too low": (167, "check_serializability", AMONG_OTHERS),
+    "forwarded write retried as new": (167, "check_writes_are_applied_once", AMONG_OTHERS),
+    "write reported visible too early": (167, "check_outcomes_are_honest", AMONG_OTHERS),
+    "chunk freed while referenced": (323, "check_chunk_counts", AMONG_OTHERS),
+    "chunk counted twice": (327, "check_chunk_counts", ALONE),
+    "value shown before its chunks arrive": (196, "check_nothing_invented", AMONG_OTHERS),
+    "wait ends before the chunks arrive": (196, "check_waiting_readers_see_all", AMONG_OTHERS),
+    "ended upload keeps its chunks": (327, "check_chunk_counts", ALONE),
+    "waiting reader never woken": (167, "check_no_alarm", ALONE),
+    "waiting reader gets an old view": (167, "check_waiting_readers_see_all", ALONE),
+    "one gateway shows the previous value": (327, "check_sessions_go_forward", AMONG_OTHERS),
+    "one gateway shows a deleted value": (327, "check_no_resurrection", ALONE),
+    "cursor skips a key after a delete": (167, "check_listings_are_complete", ALONE),
+    "cursor repeats its key": (167, "check_listings_are_in_order", ALONE),
+    "watch ignores the log start": (54, "check_watchers_miss_no_write", AMONG_OTHERS),
+    "watch ignores the history": (196, "check_skips_have_a_reason", ALONE),
+    "watch ignores expiries": (124, "check_watchers_end_with_the_stored_keys", ALONE),
+    "watch reports expiries early": (190, "check_watched_expiries_are_on_time", ALONE),
+    "watch repeats its events": (327, "check_watched_versions_rise", AMONG_OTHERS),
+    "watch splits an atomic write": (327, "check_atomic_writes_are_one_group", ALONE),
+    "watch always resets": (327, "check_run_exercised_enough", ALONE),
+    "entry cut inside an atomic write": (167, "check_no_alarm", ALONE),
+    "expiry by the node's own clock": (371, "check_leader_clock_estimates", ALONE),
+    "expiry five seconds late": (340, "check_leader_clock_estimates", ALONE),
+    "expiry ignored by a gateway": (190, "check_nothing_is_shown_after_its_expiry", ALONE),
+    "value purged before it expires": (2, "check_no_acknowledged_write_lost", ALONE),
+    "tombstones never purged": (327, "check_garbage_is_collected", ALONE),
+    "snapshot removes nothing": (54, "check_convergence", AMONG_OTHERS),
 }
-WATCH_CHECKERS = {
-    "check_watched_expiries_are_on_time",
-    *(checker.__name__ for checker in CHECKERS if checker.__module__ == watches.__name__),
+# The same for bugs that few seeds find.
+SCENARIOS: dict[str, tuple[scenarios.Scenario, str, bool]] = {
+    "old term committed by counting": (
+        scenarios.old_entry_reaches_a_majority,
+        "check_no_alarm",
+        AMONG_OTHERS,
+    ),
+    "restart drops the tail": (
+        scenarios.voter_restarts_with_a_tail,
+        "check_no_acknowledged_write_lost",
+        AMONG_OTHERS,
+    ),
+    "committed entry drops the whole tail": (
+        scenarios.follower_learns_of_one_commit,
+        "check_no_acknowledged_write_lost",
+        AMONG_OTHERS,
+    ),
+    "vote for an older log": (
+        scenarios.voter_without_a_write_stands,
+        "check_no_acknowledged_write_lost",
+        AMONG_OTHERS,
+    ),
+    "two votes in one term": (
+        scenarios.two_voters_stand,
+        "check_no_acknowledged_write_lost",
+        AMONG_OTHERS,
+    ),
+    "restored disk votes twice": (
+        scenarios.voter_is_restored,
+        "check_no_acknowledged_write_lost",
+        AMONG_OTHERS,
+    ),
+    "deposed leader goes on": (scenarios.deposed_leader_returns, "check_convergence", ALONE),
+    "restart loses tombstones": (
+        scenarios.node_restarts_after_a_delete,
+        "check_convergence",
+        AMONG_OTHERS,
+    ),
+    "condition checked by a replica": (
+        scenarios.lagging_node_gets_a_condition,
+        "check_serializability",
+        ALONE,
+    ),
+    "write applied after its deadline": (
+        scenarios.write_arrives_late,
+        "check_serializability",
+        ALONE,
+    ),
+    "snapshot leaves the log start behind": (
+        scenarios.snapshot_is_passed_on,
+        "check_no_acknowledged_write_lost",
+        AMONG_OTHERS,
+    ),
+    "snapshot ends at its last position": (
+        scenarios.writes_go_on_during_a_snapshot,
+        "check_no_acknowledged_write_lost",
+        AMONG_OTHERS,
+    ),
 }
 
-# The default run tests only these bugs. They concern durability, reading and purging.
+# Of the bugs with a seed, the default run tests only these.
 QUICK = {
+    "entry shown before its commit",
+    "conditions ignore the tail",
     "acknowledge before persist",
     "one gateway shows the previous value",
-    "restart loses tombstones",
 }
 
 
-def test_every_planted_bug_has_a_seed_and_every_checker_has_its_bug() -> None:
-    assert set(SEEDS) == set(PLANTED_BUGS)
-    needed = {checker for _, checker in SEEDS.values() if checker}
-    assert {checker.__name__ for checker in CHECKERS} == {*needed, "check_run_exercised_enough"}
+def is_found(finders: tuple[str, ...], checker: str, *, is_alone: bool) -> bool:
+    return finders == (checker,) if is_alone else checker in finders
+
+
+def test_every_planted_bug_has_a_seed_or_a_scenario() -> None:
+    assert sorted([*SEEDS, *SCENARIOS]) == sorted(PLANTED_BUGS)
 
 
 @pytest.mark.slow
@@ -118,18 +148,39 @@ def test_every_planted_bug_has_a_seed_and_every_checker_has_its_bug() -> None:
     [pytest.param(name, marks=() if name in QUICK else pytest.mark.long) for name in SEEDS],
 )
 def test_planted_bug_is_found(name: str, record_property: Callable[[str, object], None]) -> None:
-    seed, only_checker = SEEDS[name]
+    seed, checker, is_alone = SEEDS[name]
     seeds = iter((seed, *range(GRADE_SEEDS)))
     found = find(name, seeds)
-    # Some runs have no watchers, so their checkers do not make another checker unnecessary.
-    ignored = set() if only_checker in WATCH_CHECKERS else WATCH_CHECKERS
-    while found.seeds and only_checker and set(found.finders) - ignored != {only_checker}:
+    while found.seeds and not is_found(found.finders, checker, is_alone=is_alone):
         found = find(name, seeds)
-    by_whom = f"by {only_checker} alone" if only_checker else ""
-    assert found.seeds, f"no seed finds the bug {name!r} {by_whom}"
+    assert found.seeds, f"no seed finds the bug {name!r} by {checker}"
     record_property(
         "planted bug", f"{name}: found by seed {found.seed}, by {', '.join(found.finders)}"
     )
+
+
+@pytest.mark.slow
+@pytest.mark.long
+@pytest.mark.parametrize("seed", sorted({seed for seed, _, _ in SEEDS.values()}))
+def test_seed_shows_no_violation_without_its_bugs(seed: int) -> None:
+    assert Simulation(seed).run().violations == ()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", SCENARIOS)
+def test_scenario_breaks_a_promise_only_with_its_bug(name: str) -> None:
+    scenario, checker, is_alone = SCENARIOS[name]
+    assert scenario(Host).violations() == []
+    sim = scenario(PLANTED_BUGS[name])
+    assert sim.violations()
+    finders = tuple(one.__name__ for one in CHECKERS if any(one(sim.cluster.history)))
+    assert is_found(finders, checker, is_alone=is_alone), finders
+
+
+@pytest.mark.slow
+def test_ledger_finds_that_a_counted_entry_of_an_old_term_is_replaced() -> None:
+    sim = scenarios.old_entry_reaches_a_majority(PLANTED_BUGS["old term committed by counting"])
+    assert any("but the log of its epoch went to" in one.text for one in sim.violations())
 
 
 class NeverFull(Host):
@@ -152,8 +203,12 @@ def test_only_the_coverage_check_finds_a_fault_without_effect(
 
 
 def test_every_planted_bug_is_documented() -> None:
-    design = DESIGN.read_text()
+    rows = []
     for name, host_type in PLANTED_BUGS.items():
         summary = (host_type.__doc__ or "").splitlines()[0]
         assert re.search(r"\[[IC]\d+a?\]\.$", summary), f"{name}: {summary}"
-        assert f"| {name} | {summary} |" in design
+        _, checker, is_alone = SEEDS[name] if name in SEEDS else SCENARIOS[name]
+        run, alone = "seed" if name in SEEDS else "scenario", "yes" if is_alone else "no"
+        finder = checker.removeprefix("check_").replace("_", " ")
+        rows.append(f"| {name} | {summary} | {run} | {finder} | {alone} |")
+    assert [line for line in DESIGN.read_text().splitlines() if line.startswith("|")][2:] == rows

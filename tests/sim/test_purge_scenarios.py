@@ -53,7 +53,7 @@ def log_length(host: Host) -> int:
 
 def latest_stamp(host: Host) -> int:
     with host.disk.store.read() as txn:
-        return txn.vector.latest_stamp()
+        return version_stamp(txn.position)
 
 
 # --- purges while a node is away
@@ -110,7 +110,7 @@ def test_two_returning_nodes_do_not_revive_deleted_keys() -> None:
     sim.until(sim.cluster.is_purged)
 
 
-def test_missing_voter_delays_only_purging() -> None:
+def test_missing_voter_does_not_delay_purging() -> None:
     sim = cluster_of(voters=3)
     leader, voter = sim.node(1), sim.node(2)
     assert sim.put(leader, b"key", b"value") is Ending.ACKED
@@ -118,7 +118,7 @@ def test_missing_voter_delays_only_purging() -> None:
     assert sim.delete(leader, b"key") is Ending.ACKED
     sim.run(60)
     with leader.disk.store.read() as txn:
-        assert txn.tombstones == 1
+        assert txn.tombstones == 0
     assert log_length(leader) == 0, "the log is not kept for a node that is down"
     assert sim.put(sim.node(3), b"other", b"value") is Ending.ACKED
     voter.start()
@@ -127,49 +127,38 @@ def test_missing_voter_delays_only_purging() -> None:
     assert not sim.shows(voter, b"key")
 
 
-def test_older_version_of_a_deposed_leader_does_not_return_after_a_purge() -> None:
-    """n4 was cut off together with the deposed leader, and has a write of that leader.
-
-    When n4 returns, the other nodes have purged the tombstone of the key.
-    """
+def test_write_of_a_deposed_leader_does_not_appear_after_a_purge() -> None:
+    """The write stays in its tail, until the others have purged the tombstone of the key."""
     sim = cluster_of(4, voters=3)
     old, new, other, late = (sim.node(number) for number in (1, 2, 3, 4))
     cut = sim.cluster.cut_off([old, late])
     assert sim.put(old, b"key", b"of the deposed leader") is Ending.UNKNOWN
-    assert sim.shows(late, b"key")
+    assert not sim.has_row(old, b"key")
+    assert not sim.has_row(late, b"key")
     assert sim.put(other, b"key", b"of the new leader") is Ending.ACKED
     assert sim.delete(other, b"key") is Ending.ACKED
-    sim.run(20)
-    with new.disk.store.read() as txn:
-        assert txn.tombstones > 0, "the log of the old leader is still open"
-    still_cut = sim.cluster.cut_off([late])
+    sim.until(lambda: not sim.has_row(new, b"key"))
     sim.cluster.heal(cut)
-    sim.run(30)
-    for host in (old, new, other):
-        assert not sim.has_row(host, b"key")
-    assert sim.shows(late, b"key"), "it does not know of the newer write"
-    sim.cluster.heal(still_cut)
     sim.assert_recovered()
-    for host in sim.cluster.hosts:
-        assert not sim.has_row(host, b"key")
+    assert not any(sim.has_row(host, b"key") for host in sim.cluster.hosts)
     sim.until(sim.cluster.is_purged)
 
 
-def test_forced_leader_purges_only_after_it_has_met_the_old_one() -> None:
-    """The old leader writes while it is cut off. No Purge may pass its acknowledged write."""
+def test_purge_of_a_forced_leader_removes_no_write_of_the_old_one() -> None:
     sim = cluster_of()
     old, new = sim.node(1), sim.node(2)
     assert sim.put(old, b"gone", b"value") is Ending.ACKED
+    sim.run(1)
     cut = sim.cluster.cut_off([old])
     sim.run(5)
     assert sim.force_leader(new) is Ending.ACKED
     assert sim.put(old, b"kept", b"of the old leader") is Ending.ACKED
     assert sim.delete(new, b"gone") is Ending.ACKED
-    sim.run(20)
-    assert sim.has_row(new, b"gone")
+    sim.until(lambda: not sim.has_row(new, b"gone"))
     sim.cluster.heal(cut)
-    sim.until(sim.cluster.is_purged)
-    assert sim.shows(new, b"kept")
+    sim.rejoin(old, new)
+    assert not sim.has_row(old, b"gone")
+    assert sim.journal_keys(old) == [b"kept"]
     sim.assert_recovered()
 
 
@@ -307,7 +296,7 @@ def test_node_whose_clock_is_a_day_ahead_is_forced_to_lead_only_after_a_correcti
     new.clock_offset_ms = 0
     sim.run(5)
     assert sim.force_leader(new) is Ending.ACKED
-    sim.run(1)
+    sim.run(5)
     assert sim.put(sim.node(3), b"key", b"value") is Ending.ACKED
     sim.node(1).start()
     sim.assert_recovered()
@@ -380,6 +369,5 @@ def test_version_below_the_gc_horizon_counts_as_covered() -> None:
     reader.request(lambda request: Await(request, top, reader.now().mono_ns), answers.append)
     assert answers == [Outcome(Ending.ACKED, version=top)]
     with sim.node(3).disk.store.read() as txn:
-        assert txn.vector.covers(top)
-        assert version_stamp(txn.vector.gc_horizon) > version_stamp(top)
+        assert txn.gc_horizon >= top
     sim.assert_recovered()

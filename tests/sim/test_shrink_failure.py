@@ -41,7 +41,7 @@ def test_routine_events_are_left_out() -> None:
     lines = [
         "   1.000000 n1 < TimerFired 7",
         "   1.000000 n1 > Persist 3 LogTrim",
-        "   1.000000 n1 > Persist 4 WriteGroup term 1 6e77 1 writes",
+        "   1.000000 n1 > Persist 4 AppendBatch (1:1, 1:2] 1 of 1",
         "   1.000000 n2 < 41ee: Digest <6e77:1> H 252c49",
         "   1.000000 n3 < 41ee: Digest <6e77:1> H 252c49",
         "   2.000000 n1 < Persisted 3 <6e77:1>",

@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 
+from kvp2p.core.machine.election import Election
 from kvp2p.core.machine.events import Effect, Event
 from kvp2p.core.machine.shared_state import SharedState
 from kvp2p.ids import Now
@@ -24,8 +25,8 @@ from kvp2p.store.consistency_check import Damage, StoreCheck
 
 # The runs of these seeds together contain every fault, every scenario and every size of cluster.
 QUICK_SEED = 2
-DEFAULT_SEEDS = (41, 77)
-LONG_SEEDS = (0, 15, 19, 26, 42, 44, 52, 57, 64, 71, 73, 74, 75, 81, 91, 93, 94, 104)
+DEFAULT_SEEDS = (4, 19)
+LONG_SEEDS = (0, 3, 7, 9, 17, 20, 25, 32, 36, 43, 49, 64, 93, 97, 188, 231, 451, 493)
 
 
 def explain(report: Report) -> str:
@@ -143,6 +144,10 @@ class _Failing:
     @property
     def shared(self) -> SharedState:
         return self._machine.shared
+
+    @property
+    def election(self) -> Election:
+        return self._machine.election
 
     def check(self) -> None:
         if self._in_check:

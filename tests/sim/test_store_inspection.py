@@ -3,10 +3,9 @@
 from pathlib import Path
 
 from kvp2p.core.data.operations import CreateNamespace, Delete, Operation, Put
-from kvp2p.core.transaction.apply import apply_batch
-from kvp2p.core.transaction.batches import StampedWrite, WriteGroup
+from kvp2p.core.transaction.apply import write_alone
 from kvp2p.core.transaction.store_port import Identity
-from kvp2p.ids import AccountId, ClusterId, Issuer, NamespaceId, NodeId, Stamp
+from kvp2p.ids import AccountId, ClusterId, NamespaceId, NodeId
 from kvp2p.sim.history import StoreState, content_of
 from kvp2p.sim.store_inspection import state_of
 from kvp2p.store.lmdb_store import LmdbStore
@@ -19,24 +18,14 @@ CLOCK_MS = 1_790_000_000_000
 
 def standing(store: MemoryStore | LmdbStore) -> StoreState:
     """Fill a store and return its state."""
-    created = StampedWrite(
-        Stamp(1 << 16), (CreateNamespace(NAMESPACE, IDENTITY.account, "settings"),)
-    )
     operations: tuple[Operation, ...] = (
         Put(NAMESPACE, b"theme", b"dark", b'{"by":1}'),
         Put(NAMESPACE, b"k" * 500, b"a key that LMDB takes in two pieces", expires_in=60),
         Delete(NAMESPACE, b"gone"),
     )
     with store.write() as txn:
-        apply_batch(
-            txn,
-            WriteGroup(
-                1,
-                Issuer(b"issuer-1"),
-                (created, StampedWrite(Stamp(2 << 16), operations)),
-                CLOCK_MS,
-            ),
-        )
+        write_alone(txn, [CreateNamespace(NAMESPACE, IDENTITY.account, "settings")], CLOCK_MS)
+        write_alone(txn, operations, CLOCK_MS)
     with store.read() as txn:
         return state_of(txn, "n1", CLOCK_MS)
 

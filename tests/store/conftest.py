@@ -7,7 +7,7 @@ import pytest
 
 from kvp2p.core.data.entry import Kind, encode_row
 from kvp2p.core.transaction.store_port import Identity
-from kvp2p.ids import AccountId, ClusterId, Issuer, NodeId, Stamp, make_version
+from kvp2p.ids import FIRST_EPOCH, AccountId, ClusterId, NodeId, Stamp, make_version
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.memory_store import MemoryStore
 
@@ -40,7 +40,7 @@ def make_row() -> MakeRow:
     def make(
         value: bytes | None, *, metadata: bytes | None = None, expires_at: int = 0, stamp: int = 1
     ) -> bytes:
-        version = make_version(1, Stamp(stamp), Issuer(b"issuer-1"))
+        version = make_version(1, Stamp(stamp), FIRST_EPOCH)
         if value is None:
             return encode_row(Kind.TOMBSTONE, b"", None, 0, version)
         return encode_row(Kind.VALUE, value, metadata, expires_at, version)

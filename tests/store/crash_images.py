@@ -1,7 +1,8 @@
 """Simulated power failures: files of a store as a disk may contain them after a crash.
 
 1. A process writes a store. The library `disk_shim.c` records its system calls, and the process
-   adds a mark for each acknowledged batch.
+   adds a mark for each acknowledged batch. The batches append to the tail, replace its end, apply
+   from it, and do everything else that a node does (`batches.py`).
 2. A random point of this trace is the moment of the crash. The rebuilt file, the *image*, has
    everything that was synced before. Each page of 4 KiB that was not synced is kept, dropped or
    torn. In a torn page, only some of the sectors of 512 bytes are new. The image ends after the
@@ -36,7 +37,7 @@ from kvp2p.errors import StoreError
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.scrub import check_store
 from kvp2p.store.tables import TABLE_NAMES
-from tests.store.batches import IDENTITY, apply, batches_of_next_leader, draw_batches
+from tests.store.batches import IDENTITY, apply, draw_batches, lead_after_a_crash
 from tests.store.disk_shim import (
     SYNC,
     TRUNCATE,
@@ -300,8 +301,7 @@ def _open(directory: Path) -> dict[str, Any]:
             return {"damage": [str(one) for one in damage[:5]]}
         with LmdbStore.open(directory, map_bytes=MAP_BYTES) as store:
             state = _state(store)
-            for batch in batches_of_next_leader():
-                apply(store, batch)
+            lead_after_a_crash(store)
         damage = check_store(directory)
         return (
             {"damage after writing": [str(one) for one in damage[:5]]}

@@ -7,24 +7,35 @@ from pathlib import Path
 import pytest
 
 from kvp2p.core.data.entry import ChunkId, Kind, chunk_id, encode_row
-from kvp2p.core.data.messages import Frame
+from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.operations import CreateNamespace, Delete, Operation, Put
-from kvp2p.core.transaction.batches import ChunkBatch, FrameBatch, StampedWrite, WriteGroup
+from kvp2p.core.transaction.batches import ChunkBatch, EpochBatch, JournalTrim
 from kvp2p.core.transaction.store_port import ChunkState
-from kvp2p.ids import Issuer, NamespaceId, Stamp, make_version
+from kvp2p.ids import FIRST_DISK, EpochId, NamespaceId
 from kvp2p.store.consistency_check import StoreCheck
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.scrub import check_store
 from kvp2p.store.table_layout import CONTENT_MARK, STATE_MARK, encode_chunk_state
 from kvp2p.store.tables import CHUNKS, PENDING, TOMBSTONES
 from kvp2p.store.write_transaction import StoreWriteTransaction
-from tests.store.batches import IDENTITY, NAMESPACES, OTHER, OWN, VALUES, apply, draw_batches, split
+from tests.store.batches import (
+    IDENTITY,
+    NAMESPACES,
+    VALUES,
+    append,
+    apply,
+    at,
+    draw_batches,
+    row_without_chunks,
+    split,
+    write,
+)
 
 SPACE = NAMESPACES[0]
 CHUNK_LIST, CONTENTS = split(VALUES[0])
 MISSING, _ = split(VALUES[1])
 FIRST, SECOND = CONTENTS[0][0], CONTENTS[1][0]
-PENDING_AT = make_version(1, Stamp(1), OTHER)
+PENDING_AT = at(5)
 Found = list[tuple[str, NamespaceId | None, bytes | None]]
 
 
@@ -39,13 +50,10 @@ def store(tmp_path: Path) -> Iterator[LmdbStore]:
             Delete(SPACE, b"deleted"),
         )
         apply(store, ChunkBatch(stage=tuple(chunk for chunk, _ in CONTENTS), contents=CONTENTS))
-        writes = tuple(
-            StampedWrite(Stamp(stamp), (one,)) for stamp, one in enumerate(operations, 1)
-        )
-        apply(store, WriteGroup(2, OWN, writes, 0))
+        for operation in operations:
+            write(store, operation)
         apply(store, ChunkBatch(release=tuple(chunk for chunk, _ in CONTENTS)))
-        waits = (SPACE, b"waits too", encode_row(Kind.CHUNKED, MISSING, None, 0, PENDING_AT))
-        apply(store, FrameBatch(Frame(1, OTHER, Stamp(0), Stamp(1), ((Stamp(1), 0),), (waits,))))
+        apply(store, row_without_chunks(store, SPACE, b"waits too", MISSING))
         yield store
 
 
@@ -105,13 +113,11 @@ DAMAGES: dict[str, tuple[Callable[[StoreWriteTransaction], object], Found]] = {
         ],
     ),
     "tombstone that is missing in its table": (
-        lambda writer: writer._tables.delete(TOMBSTONES, make_version(2, Stamp(4), OWN)),
+        lambda writer: writer._tables.delete(TOMBSTONES, at(4)),
         [("grave_missing", SPACE, b"deleted")],
     ),
     "value in the table of tombstones": (
-        lambda writer: writer._tables.put(
-            TOMBSTONES, make_version(2, Stamp(3), OWN), SPACE + b"waits"
-        ),
+        lambda writer: writer._tables.put(TOMBSTONES, at(3), SPACE + b"waits"),
         [("grave_stale", SPACE, b"waits")],
     ),
 }
@@ -129,20 +135,48 @@ def test_check_reports_each_kind_of_chunk_damage_with_its_key(store: LmdbStore, 
 def test_check_includes_the_row_that_readers_see_while_chunks_are_missing(
     store: LmdbStore,
 ) -> None:
-    at = make_version(3, Stamp(2), Issuer(b"issuer-4"))
-    newer = (SPACE, b"large", encode_row(Kind.CHUNKED, MISSING, None, 0, at))
-    apply(
-        store,
-        FrameBatch(Frame(3, Issuer(b"issuer-4"), Stamp(0), Stamp(2), ((Stamp(2), 0),), (newer,))),
-    )
+    apply(store, row_without_chunks(store, SPACE, b"large", MISSING))
     assert check_store(store.directory) == [], "the chunks of the shown row are counted"
     with store.write() as writer:
-        raw = writer.tables.get(PENDING, at)
+        raw = writer.tables.get(PENDING, at(6))
         assert raw is not None
-        writer._tables.put(PENDING, at, raw[:-1] + b"?")
+        writer._tables.put(PENDING, at(6), raw[:-1] + b"?")
     found = check_store(store.directory)
     assert (found[0].what, found[0].namespace, found[0].key) == ("row", SPACE, b"large")
     assert "that readers see" in found[0].message
+
+
+def append_large(store: LmdbStore) -> tuple[ChunkId, ...]:
+    listed, contents = split(VALUES[2])
+    ids = tuple(chunk for chunk, _ in contents)
+    apply(store, ChunkBatch(ids, contents))
+    append(store, Put(SPACE, b"new", listed, is_chunked=True))
+    assert check_store(store.directory) == []
+    return ids
+
+
+def found_in(store: LmdbStore) -> Found:
+    return [(one.what, one.namespace, one.key) for one in check_store(store.directory)]
+
+
+def test_chunks_of_the_tail_must_be_staged(store: LmdbStore) -> None:
+    apply(store, ChunkBatch(release=append_large(store)[:1]))
+    assert found_in(store) == [("tail_chunk", SPACE, b"new")]
+
+
+def test_rows_of_the_journal_count_as_references(store: LmdbStore) -> None:
+    ids = append_large(store)
+    apply(store, EpochBatch(Epoch().forked(EpochId(b"epoch id"), PENDING_AT), FIRST_DISK))
+    apply(store, ChunkBatch(release=ids))
+    assert found_in(store) == []
+    with store.write() as writer:
+        put_state(writer, ids[0], 2, is_stored=True)
+    assert found_in(store) == [("chunk_references", SPACE, b"new")]
+    with store.write() as writer:
+        put_state(writer, ids[0], 1, is_stored=True)
+    apply(store, JournalTrim(at(6)))
+    with store.read() as reader:
+        assert (reader.chunk(ids[0]), found_in(store)) == (None, [])
 
 
 def test_references_are_not_compared_across_transactions(
@@ -173,9 +207,7 @@ def test_check_of_an_index_ends_although_the_index_keeps_growing(tmp_path: Path)
                     writer.put_row(
                         SPACE,
                         b"%d" % stamp,
-                        encode_row(
-                            Kind.TOMBSTONE, b"", None, 0, make_version(9, Stamp(stamp), OWN)
-                        ),
+                        encode_row(Kind.TOMBSTONE, b"", None, 0, at(stamp, term=999)),
                     )
             with store.read() as reader:
                 check.go_on(reader, 1)

@@ -1,47 +1,50 @@
 """The consistency check reports every kind of damage, and none in a sound store."""
 
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from itertools import islice
 from pathlib import Path
 
 import pytest
 
 from kvp2p.core.data.entry import STATE_HASH_MASK, Kind, encode_row, is_tombstone, row_state_hash
-from kvp2p.core.data.messages import Frame, SnapshotPart
+from kvp2p.core.data.epoch import Epoch
+from kvp2p.core.data.messages import SnapshotPart, SnapshotRequest
 from kvp2p.core.data.operations import CreateNamespace, Delete, DeleteNamespace, Operation, Put
-from kvp2p.core.data.system_rows import namespace_key
-from kvp2p.core.data.vector import VersionVector
-from kvp2p.core.transaction.apply import apply_batch, state_hash_seed
-from kvp2p.core.transaction.batches import (
-    FrameBatch,
-    NamespaceSweep,
-    SnapshotBatch,
-    StampedWrite,
-    WriteGroup,
-)
+from kvp2p.core.transaction.batches import EpochBatch, JournalBatch, NamespaceSweep, SnapshotBatch
+from kvp2p.core.transaction.row_join import state_hash_seed
+from kvp2p.core.transaction.serve import serve
 from kvp2p.core.transaction.store_port import NamespaceTotals
 from kvp2p.errors import StoreError
-from kvp2p.ids import SYSTEM_NAMESPACE, Issuer, NamespaceId, Stamp, make_version
+from kvp2p.ids import FIRST_DISK, VERSION_ZERO, EpochId, NamespaceId
 from kvp2p.store.consistency_check import Damage, StoreCheck
 from kvp2p.store.lmdb_store import LmdbStore
-from kvp2p.store.meta_table import VECTOR
+from kvp2p.store.memory_store import MemoryStore
+from kvp2p.store.meta_table import POSITION
 from kvp2p.store.scrub import check_store
-from kvp2p.store.table_layout import encode_totals, short_hash, tail_key
-from kvp2p.store.tables import EXPIRY, HASHES, LOG, META, ROWS, TAILS
+from kvp2p.store.table_layout import (
+    encode_keyed_row,
+    encode_totals,
+    journal_key,
+    long_key,
+    short_hash,
+)
+from kvp2p.store.tables import EXPIRY, HASHES, JOURNAL, LOG, LONG_KEYS, META, ROWS, TAIL
 from kvp2p.store.write_transaction import StoreWriteTransaction
 from tests.store.batches import (
     EXPIRES_AT,
     IDENTITY,
     LONG,
     NAMESPACES,
-    OTHER,
-    OWN,
+    append,
     apply,
+    at,
     draw_batches,
+    purge,
+    write,
 )
 
 SPACE, GONE = NAMESPACES[:2]
-NEW = Issuer(b"issuer-9")
 # The positions of these operations in the log are 1, 2, 3 and so on.
 OPERATIONS: tuple[Operation, ...] = (
     CreateNamespace(SPACE, IDENTITY.account, "one"),
@@ -61,15 +64,9 @@ def store(tmp_path: Path) -> Iterator[LmdbStore]:
     rows.
     """
     with LmdbStore.create(tmp_path / "store", IDENTITY, bootstrapped=True) as store:
-        writes = tuple(
-            StampedWrite(Stamp(stamp), (one,)) for stamp, one in enumerate(OPERATIONS, 1)
-        )
-        apply(store, WriteGroup(2, OWN, writes, 0))
+        for operation in OPERATIONS:
+            write(store, operation)
         yield store
-
-
-def position(stamp: int) -> bytes:
-    return OWN + stamp.to_bytes(8, "big")
 
 
 def expiry(key: bytes, expires_at: int = EXPIRES_AT) -> bytes:
@@ -77,7 +74,7 @@ def expiry(key: bytes, expires_at: int = EXPIRES_AT) -> bytes:
 
 
 def row(stamp: int, value: bytes = b"value", expires_at: int = 0) -> bytes:
-    return encode_row(Kind.VALUE, value, None, expires_at, make_version(2, Stamp(stamp), OWN))
+    return encode_row(Kind.VALUE, value, None, expires_at, at(stamp))
 
 
 def damaged(writer: StoreWriteTransaction, key: bytes) -> bytes:
@@ -95,7 +92,7 @@ DAMAGES: dict[str, tuple[Damaging, list[tuple[str, NamespaceId | None, bytes | N
         [("row", SPACE, b"plain")],
     ),
     "changed bit in a value with a long key": (
-        lambda writer: writer._tables.put(TAILS, tail_key(SPACE + LONG), damaged(writer, LONG)),
+        lambda writer: writer._tables.put(LONG_KEYS, long_key(SPACE + LONG), damaged(writer, LONG)),
         [("row", SPACE, LONG)],
     ),
     "truncated row": (
@@ -118,7 +115,7 @@ DAMAGES: dict[str, tuple[Damaging, list[tuple[str, NamespaceId | None, bytes | N
             ("row_too_old", SPACE, b"plain"),
         ],
     ),
-    "row with a version above the vector": (
+    "row with a version beyond that of the store": (
         lambda writer: writer._tables.put(ROWS, SPACE + b"plain", row(99)),
         [("uncovered_row", SPACE, b"plain"), ("totals", SPACE, None)],
     ),
@@ -127,7 +124,7 @@ DAMAGES: dict[str, tuple[Damaging, list[tuple[str, NamespaceId | None, bytes | N
         [("totals", SPACE, None)],
     ),
     "marker without a long key": (
-        lambda writer: writer._tables.delete(TAILS, tail_key(SPACE + LONG)),
+        lambda writer: writer._tables.delete(LONG_KEYS, long_key(SPACE + LONG)),
         [
             ("marker_without_rows", SPACE, (SPACE + LONG)[16:511]),
             ("totals", SPACE, None),
@@ -147,19 +144,29 @@ DAMAGES: dict[str, tuple[Damaging, list[tuple[str, NamespaceId | None, bytes | N
         [("expiry_stale", SPACE, b"expires")],
     ),
     "missing position": (
-        lambda writer: writer._tables.delete(LOG, position(3)),
+        lambda writer: writer._tables.delete(LOG, at(3)),
         [("position_missing", SPACE, b"plain")],
     ),
-    "position above the vector": (
-        lambda writer: writer._tables.put(LOG, position(99), SPACE + b"plain"),
+    "position beyond that of the store": (
+        lambda writer: writer._tables.put(LOG, at(99), SPACE + b"plain"),
         [("uncovered_position", SPACE, b"plain")],
     ),
-    "position of an unknown issuer": (
-        lambda writer: writer._tables.put(LOG, OTHER + position(3)[8:], SPACE + b"plain"),
-        [("uncovered_position", SPACE, b"plain")],
+    "changed bit in a row of the journal": (
+        lambda writer: writer.put_journal_row((SPACE, b"plain", damaged(writer, b"plain"))),
+        [("journal", SPACE, b"plain")],
+    ),
+    "changed key in the journal": (
+        lambda writer: writer._tables.put(
+            JOURNAL, journal_key((SPACE, b"a", row(3))), encode_keyed_row(SPACE, b"b", row(3))
+        ),
+        [("journal", None, None)],
+    ),
+    "invalid entry of the tail": (
+        lambda writer: writer._tables.put(TAIL, at(9), bytes(50)),
+        [("tail", None, None)],
     ),
     "position with an unknown key": (
-        lambda writer: writer._tables.put(LOG, position(3), SPACE + b"nothing"),
+        lambda writer: writer._tables.put(LOG, at(3), SPACE + b"nothing"),
         [("position_missing", SPACE, b"plain"), ("position_without_row", SPACE, b"nothing")],
     ),
     "wrong totals": (
@@ -180,8 +187,8 @@ DAMAGES: dict[str, tuple[Damaging, list[tuple[str, NamespaceId | None, bytes | N
         lambda writer: writer.set_totals(GONE, NamespaceTotals(1, 1, 1)),
         [("totals", GONE, None)],
     ),
-    "invalid vector": (
-        lambda writer: writer._tables.put(META, VECTOR.name, b"?"),
+    "invalid position of the store": (
+        lambda writer: writer._tables.put(META, POSITION.name, b"?"),
         [("fact", None, None)],
     ),
 }
@@ -240,14 +247,15 @@ def test_check_reports_no_damage_when_the_store_changes_between_slices(
     tmp_path: Path, bytes_max: int
 ) -> None:
     with LmdbStore.create(tmp_path / "store", IDENTITY, bootstrapped=True) as store:
-        batches = draw_batches(11)
-        for batch in islice(batches, 60):
+        batches = draw_batches(13)
+        for batch in islice(batches, 120):
             apply(store, batch)
         check = StoreCheck()
         while check.stage:
             with store.read() as reader:
                 assert check.go_on(reader, bytes_max).damage == []
-            apply(store, next(batches))
+            for batch in islice(batches, 1 + bytes_max // 5_000):  # appends change no totals
+                apply(store, batch)
         assert check.not_compared, "totals changed while their rows were read"
 
 
@@ -256,14 +264,14 @@ def test_check_skips_the_totals_of_a_namespace_that_got_its_first_row_meanwhile(
 ) -> None:
     check = StoreCheck()
     new = NAMESPACES[2]
+    write(store, CreateNamespace(new, IDENTITY.account, "three"))
+    write(store, CreateNamespace(NamespaceId(b"Z" * 16), IDENTITY.account, "last"))
     with store.write() as writer:
-        apply_batch(writer, group(20, CreateNamespace(new, IDENTITY.account, "three")))
         writer.put_row(NamespaceId(b"Z" * 16), b"k", row(3))
     with store.read() as reader:
         while check._after[:16] != b"Z" * 16:
             check.go_on(reader, 1)
-    with store.write() as writer:
-        apply_batch(writer, group(40, Put(new, b"k", b"v")))
+    write(store, Put(new, b"k", b"v"))
     with store.read() as reader:
         rest = check.go_on(reader)
     assert new in check.not_compared
@@ -280,18 +288,10 @@ def test_check_ends_while_a_leader_writes_faster_than_it_reads(store: LmdbStore)
             damage += check.go_on(reader, bytes_max=1_000).damage
         if not check.stage:
             break
-        # A new leader begins while the check reads the log. Its log is the last one.
-        issuer = NEW if check.positions_seen else OWN
-        puts = [Put(SPACE, b"z%d/%d" % (number, one), b"v") for one in range(30)]
-        with store.write() as writer:
-            apply_batch(writer, group(30 * number, *puts, issuer=issuer))
+        write(store, *(Put(SPACE, b"z%d/%d" % (number, one), b"v") for one in range(30)))
     assert check.stage == ""
     assert ("row", last, b"k") in what(damage), "the next namespace is checked"
     assert SPACE in check.not_compared
-
-
-def group(stamp: int, *operations: Operation, issuer: Issuer = OWN) -> WriteGroup:
-    return WriteGroup(2, issuer, (StampedWrite(Stamp(stamp), operations),), 0)
 
 
 def test_position_without_a_row_is_valid_when_the_log_cannot_serve_it(store: LmdbStore) -> None:
@@ -301,20 +301,11 @@ def test_position_without_a_row_is_valid_when_the_log_cannot_serve_it(store: Lmd
         writer.delete_row(SPACE, b"plain")
         writer.set_totals(SPACE, recounted(writer))
     assert what(check_store(store.directory)) == [("position_without_row", SPACE, b"plain")]
-    facts: list[Damaging] = [
-        lambda writer: writer.set_log_start(VersionVector([make_version(2, Stamp(3), OWN)])),
-        lambda writer: writer.set_uncovered(VersionVector([make_version(3, Stamp(3), OTHER)])),
-        lambda writer: writer.set_vector(VersionVector((), make_version(3, Stamp(1), OTHER))),
-    ]
-    for change in facts:
+    for log_start, uncovered in ((at(3), VERSION_ZERO), (VERSION_ZERO, at(99))):
         with store.write() as writer:
-            before = (writer.vector, writer.log_start, writer.uncovered)
-            change(writer)
+            writer.set_log_start(log_start)
+            writer.set_uncovered(uncovered)
         assert check_store(store.directory) == []
-        with store.write() as writer:
-            writer.set_vector(before[0])
-            writer.set_log_start(before[1])
-            writer.set_uncovered(before[2])
 
 
 def recounted(writer: StoreWriteTransaction) -> NamespaceTotals:
@@ -325,46 +316,34 @@ def recounted(writer: StoreWriteTransaction) -> NamespaceTotals:
     )
 
 
-def test_positions_of_an_unknown_issuer_are_covered_only_below_a_gc_horizon(
-    store: LmdbStore,
-) -> None:
-    with store.write() as writer:
-        writer._tables.put(LOG, position(99), SPACE + b"plain")
-        writer._tables.put(LOG, OTHER + position(3)[8:], SPACE + b"plain")
-    assert ("uncovered_position", SPACE, b"plain") in what(check_store(store.directory))
-    with store.write() as writer:
-        writer.set_vector(VersionVector((), make_version(9, Stamp(60), OTHER)))
-    assert check_store(store.directory) == [], (
-        "no issuer is in the vector any more, so the GC horizon covers both positions"
-    )
-
-
-def test_tombstone_of_a_namespace_is_valid_with_a_newer_position_in_the_log(
-    store: LmdbStore,
-) -> None:
-    key = namespace_key(GONE)
-    late = (
-        SYSTEM_NAMESPACE,
-        key,
-        encode_row(Kind.VALUE, b"{}", None, 0, make_version(3, Stamp(5), OTHER)),
-    )
-    apply(store, FrameBatch(Frame(3, OTHER, Stamp(0), Stamp(5), ((Stamp(5), 0),), (late,))))
+def test_rows_of_a_namespace_whose_tombstone_is_purged_are_only_unswept(store: LmdbStore) -> None:
+    apply(store, purge(store))
     with store.read() as reader:
-        assert reader.row(SYSTEM_NAMESPACE, key) != late[2], (
-            "the tombstone wins over the newer version"
-        )
+        assert (reader.tombstones, len(list(reader.rows(GONE)))) == (0, 1)
     assert check_store(store.directory) == []
 
 
-def test_check_reports_no_damage_during_a_snapshot(tmp_path: Path) -> None:
-    with LmdbStore.create(tmp_path / "store", IDENTITY, bootstrapped=False) as store:
-        vector = VersionVector([make_version(2, Stamp(9), OWN)])
-        part = SnapshotPart(1, None, (SPACE, b"plain"), ((SPACE, b"plain", row(3)),), vector)
-        apply(store, SnapshotBatch(part, None))
+def test_check_reports_no_damage_while_a_node_joins_another_epoch(store: LmdbStore) -> None:
+    peer = MemoryStore(IDENTITY)
+    for operation in OPERATIONS[:3]:
+        write(peer, operation)
+    with peer.read() as reader:
+        (part,) = serve(reader, SnapshotRequest(1, None))
+    assert isinstance(part, SnapshotPart)
+    first = replace(part, upto=part.rows[0][:2], rows=part.rows[:1])
+    last = replace(part, after=first.upto, rows=part.rows[1:])
+    append(store, Put(SPACE, b"in the tail", b"v"))
+    for batch in (
+        JournalBatch(at(3)),
+        JournalBatch(at(3)),  # the first one has only emptied the log
+        EpochBatch(Epoch().forked(EpochId(b"epoch id"), at(3)), FIRST_DISK, discards=True),
+        SnapshotBatch(first, None),
+        SnapshotBatch(last, part.position),
+    ):
+        apply(store, batch)
         assert check_store(store.directory) == []
-        end = SnapshotPart(1, part.upto, None, ((SPACE, b"z", row(4)),), vector)
-        apply(store, SnapshotBatch(end, vector))
-        assert check_store(store.directory) == []
+    with store.read() as reader, peer.read() as other:
+        assert (reader.state_hash, reader.journal_size) == (other.state_hash, 5)
 
 
 def remove_page_of_value(file: Path, full_key: bytes) -> None:
@@ -385,7 +364,7 @@ def remove_page_of_value(file: Path, full_key: bytes) -> None:
 def test_missing_page_is_damage_and_a_missing_store_is_an_error(
     store: LmdbStore, tmp_path: Path
 ) -> None:
-    apply(store, group(20, Put(SPACE, b"m", bytes(20_000))))
+    write(store, Put(SPACE, b"m", bytes(20_000)))
     with store.write() as writer:
         DAMAGES["missing expiry entry"][0](writer)
     store.close()

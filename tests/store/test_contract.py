@@ -5,23 +5,25 @@ from collections.abc import Callable
 
 import pytest
 
-from kvp2p.core.data.messages import Designation, Member
-from kvp2p.core.data.vector import EMPTY_VECTOR, VersionVector
-from kvp2p.core.transaction.store_port import Identity, NamespaceTotals
+from kvp2p.core.data.epoch import Epoch
+from kvp2p.core.data.log_entry import LogEntry, Purge, Tail, entry_of
+from kvp2p.core.data.messages import Member
+from kvp2p.core.transaction.store_port import Identity, NamespaceTotals, Purged, TermVote
 from kvp2p.errors import LocalProtocolError
 from kvp2p.ids import (
     FIRST_DISK,
+    VERSION_ZERO,
     DiskId,
-    Issuer,
+    EpochId,
     NamespaceId,
     NodeId,
     Stamp,
-    Version,
-    make_version,
+    version_stamp,
 )
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.memory_store import MemoryStore
-from kvp2p.store.tables import CHUNKS, EXPIRY, ROWS, TABLE_NAMES, TAILS
+from kvp2p.store.tables import CHUNKS, EXPIRY, LONG_KEYS, ROWS, TABLE_NAMES
+from tests.store.batches import at
 
 Store = LmdbStore | MemoryStore
 MakeRow = Callable[..., bytes]
@@ -29,8 +31,6 @@ MakeRow = Callable[..., bytes]
 FIRST = NamespaceId(b"1" * 16)
 SECOND = NamespaceId(b"2" * 16)
 LAST = NamespaceId(b"\xff" * 16)
-ISSUER = Issuer(b"issuer-1")
-OTHER = Issuer(b"issuer-2")
 # All kinds of keys: the first and last in byte order, the longest, and keys that share 511 bytes.
 # Some are about 495 bytes long, because the store splits keys from this length on.
 LONG = b"k" * 494
@@ -72,54 +72,50 @@ class Boom(Exception):
 def test_new_store_has_its_identity_and_no_rows(store: Store, identity: Identity) -> None:
     with store.read() as transaction:
         assert transaction.identity == identity
-        assert transaction.vector == transaction.log_start == transaction.uncovered == EMPTY_VECTOR
+        assert (
+            transaction.position == transaction.log_start == transaction.uncovered == VERSION_ZERO
+        )
         assert transaction.bootstrapped is True
-        assert transaction.designation is transaction.promise is None
+        assert (transaction.term_vote, transaction.epoch) == (TermVote(), Epoch())
         assert transaction.disk == FIRST_DISK
-        assert transaction.restored is transaction.leads_alone is False
+        assert (transaction.tail, transaction.journal_size) == (Tail(), 0)
         assert transaction.members == ()
         assert list(transaction.all_rows()) == []
         assert list(transaction.all_totals()) == []
         assert transaction.row(FIRST, b"a") is None
-        assert transaction.position(ISSUER, Stamp(1)) is None
+        assert list(transaction.positions(VERSION_ZERO)) == []
         assert transaction.totals(FIRST) is None
 
 
 def test_facts_are_visible_to_the_writer_and_to_later_transactions(store: Store) -> None:
-    vector = VersionVector(
-        [make_version(2**31, Stamp(9), OTHER), make_version(2**31, Stamp(2**64 - 1), ISSUER)],
-        Version(b"f" * 20),
-    )
-    designation = Designation(7, ISSUER, NodeId(b"n" * 16))
-    promise = Designation(8, OTHER, NodeId(b"o" * 16))
+    position = at(2**64 - 1, 2**31)
+    epoch = Epoch(EpochId(b"epoch id"), (at(1), at(2)))
+    term_vote = TermVote(7, NodeId(b"n" * 16))
     members = (Member(NodeId(b"m" * 16), 3, "naïve", "ws://h:1", "http://h:2", ""),)
     totals = NamespaceTotals(2**128 - 1, 2**63, 5)
     with store.write() as writer:
-        writer.set_vector(vector)
-        writer.set_log_start(vector.raised(make_version(2**31, Stamp(1), Issuer(b"issuer-3"))))
-        writer.set_uncovered(EMPTY_VECTOR)
+        writer.set_tail(Tail(position))
+        writer.set_log_start(at(3))
+        writer.set_uncovered(at(4))
+        writer.set_gc_horizon(at(5))
+        writer.set_purged(Purged(at(6), 7))
         writer.set_bootstrapped(False)
-        writer.set_snapshot_gc_horizon(Version(b"g" * 20))
-        writer.set_restored(True)
-        writer.set_leads_alone(True)
         writer.set_disk(DiskId(b"new disk"))
-        writer.set_designation(designation)
-        writer.set_promise(promise)
+        writer.set_epoch(epoch)
+        writer.set_term_vote(term_vote)
         writer.set_members(members)
         writer.set_totals(SECOND, NamespaceTotals(1, 2, 1))
         writer.set_totals(FIRST, totals)
-        assert writer.vector == vector
+        assert writer.position == position
         assert [namespace for namespace, _ in writer.all_totals()] == [FIRST, SECOND]
     for opened in (store.read, store.write):
         with opened() as transaction:
-            assert transaction.vector == vector
-            assert dict(transaction.log_start.items()).get(Issuer(b"issuer-3"), 0) == 1
-            assert transaction.uncovered == EMPTY_VECTOR
+            assert (transaction.position, transaction.log_start) == (position, at(3))
+            assert (transaction.uncovered, transaction.gc_horizon) == (at(4), at(5))
+            assert transaction.purged == (at(6), 7)
             assert transaction.bootstrapped is False
-            assert transaction.snapshot_gc_horizon == Version(b"g" * 20)
-            assert transaction.restored is transaction.leads_alone is True
             assert transaction.disk == b"new disk"
-            assert (transaction.designation, transaction.promise) == (designation, promise)
+            assert (transaction.epoch, transaction.term_vote) == (epoch, term_vote)
             assert transaction.members == members
             assert transaction.totals(FIRST) == totals
             assert list(transaction.all_totals()) == [
@@ -131,9 +127,9 @@ def test_facts_are_visible_to_the_writer_and_to_later_transactions(store: Store)
 def test_new_reader_sees_the_latest_value_of_a_fact(store: Store) -> None:
     for stamp in (1, 2, 3):
         with store.write() as writer:
-            writer.set_vector(writer.vector.raised(make_version(1, Stamp(stamp), ISSUER)))
+            writer.set_tail(Tail(at(stamp)))
         with store.read() as reader:
-            assert dict(reader.vector.items()).get(ISSUER, 0) == stamp
+            assert version_stamp(reader.position) == stamp
 
 
 def test_removed_totals_are_gone(store: Store) -> None:
@@ -216,12 +212,12 @@ def test_marker_is_removed_with_its_last_long_key(store: Store, make_row: MakeRo
             writer.put_row(FIRST, key, make_row(key))
             writer.put_row(FIRST, key, make_row(key + b"again"))
         assert writer._tables.count(ROWS) == 1
-        assert writer._tables.count(TAILS) == 3
+        assert writer._tables.count(LONG_KEYS) == 3
     for left in (2, 1, 0):
         with store.write() as writer:
             writer.delete_row(FIRST, keys[left])
             writer.delete_row(FIRST, keys[left])
-            assert writer._tables.count(TAILS) == left
+            assert writer._tables.count(LONG_KEYS) == left
             assert writer._tables.count(ROWS) == min(left, 1)
             assert [key for key, _ in writer.rows(FIRST)] == keys[:left]
 
@@ -254,33 +250,58 @@ def test_expiry_index_has_one_entry_for_each_row_that_expires(
         assert writer._tables.count(EXPIRY) == 0
 
 
-def test_log_of_each_issuer_is_read_in_the_order_of_stamps(store: Store) -> None:
+def test_log_is_read_in_the_order_of_positions(store: Store) -> None:
+    log = [(at(stamp), (FIRST, b"key-%d" % stamp)) for stamp in (1, 2, 300, 2**64 - 1)]
+    log.append((at(2, term=2), (SECOND, b"\xff" * 512)))
     with store.write() as writer:
-        for stamp in (300, 1, 2, 2**64 - 1):
-            writer.put_positions(ISSUER, [(Stamp(stamp), (FIRST, b"key-%d" % stamp))])
-        writer.put_positions(OTHER, [(Stamp(2), (SECOND, b"\xff" * 512))])
+        for one in reversed(log):
+            writer.put_positions([one])
     with store.read() as reader:
-        assert [stamp for stamp, _ in reader.positions(ISSUER, Stamp(0))] == [1, 2, 300, 2**64 - 1]
-        assert list(reader.positions(ISSUER, Stamp(300))) == [
-            (2**64 - 1, (FIRST, b"key-%d" % (2**64 - 1)))
-        ]
-        assert list(reader.positions(OTHER, Stamp(1))) == [(2, (SECOND, b"\xff" * 512))]
-        assert list(reader.positions(OTHER, Stamp(2))) == []
-        assert reader.position(ISSUER, Stamp(300)) == (FIRST, b"key-300")
-        assert reader.position(ISSUER, Stamp(3)) is None
+        assert list(reader.positions(VERSION_ZERO)) == log
+        assert list(reader.positions(at(3))) == log[2:]
+        assert list(reader.positions(at(300))) == log[3:]
+        assert list(reader.positions(at(2, term=2))) == []
+
+
+def test_tail_is_read_back_after_each_change(store: Store, make_row: MakeRow) -> None:
+    rows = {Stamp(1): (FIRST, b"k" * 512, make_row(b"v")), Stamp(2): (LAST, b"k", make_row(None))}
+    first = Tail().appended(entry_of(VERSION_ZERO, at(2), rows))
+    both = first.appended(LogEntry(at(2), at(3), purge=Purge(at(2), b"e" * 24)))
+    other = both.appended(entry_of(at(2), at(1, term=2), {Stamp(1): rows[Stamp(1)]}))
+    for tail in (first, both, other, other.advanced(at(2)), Tail(at(1, term=2))):
+        with store.write() as writer:
+            writer.set_tail(tail)
+        for opened in (store.read, store.write):
+            with opened() as transaction:
+                assert transaction.tail == tail
+                assert list(transaction.all_rows()) == []
+
+
+def test_journal_has_each_row_once_in_the_order_of_versions(
+    store: Store, make_row: MakeRow
+) -> None:
+    old, new = (SECOND, b"k" * 512, make_row(b"old")), (FIRST, b"a", make_row(None, stamp=2))
+    with store.write() as writer:
+        assert [writer.put_journal_row(row) for row in (new, old, new)] == [True, True, False]
+    with store.read() as reader:
+        assert list(reader.journal_rows()) == [old, new]
+        assert list(reader.journal_rows(at(1))) == [new]
+    with store.write() as writer:
+        writer.delete_journal_row(old)
+        assert writer.journal_size == 1
 
 
 def test_write_transaction_that_raises_changes_nothing(store: Store, make_row: MakeRow) -> None:
     with store.write() as writer:
         writer.put_row(FIRST, b"kept", make_row(b"kept"))
-        writer.set_vector(VersionVector([make_version(1, Stamp(1), ISSUER)]))
+        writer.set_tail(Tail(at(1)))
         writer.set_totals(FIRST, NamespaceTotals(1, 1, 1))
     with pytest.raises(Boom), store.write() as writer:
         writer.put_row(FIRST, b"kept", make_row(b"lost", expires_at=9))
         writer.put_row(FIRST, b"k" * 512, make_row(b"lost"))
         writer.delete_row(FIRST, b"kept")
-        writer.put_positions(ISSUER, [(Stamp(2), (FIRST, b"kept"))])
-        writer.set_vector(VersionVector([make_version(1, Stamp(2), ISSUER)]))
+        writer.put_positions([(at(2), (FIRST, b"kept"))])
+        writer.set_tail(Tail(at(2)).appended(LogEntry(at(2), at(3))))
         writer.set_totals(FIRST, NamespaceTotals(2, 2, 2))
         writer.set_totals(SECOND, NamespaceTotals(2, 2, 2))
         raise Boom
@@ -288,8 +309,8 @@ def test_write_transaction_that_raises_changes_nothing(store: Store, make_row: M
         with opened() as transaction:
             assert list(transaction.all_rows()) == [(FIRST, b"kept", make_row(b"kept"))]
             assert list(transaction.expiring()) == []
-            assert transaction.position(ISSUER, Stamp(2)) is None
-            assert transaction.vector == VersionVector([make_version(1, Stamp(1), ISSUER)])
+            assert transaction.log_positions == 0
+            assert transaction.tail == Tail(at(1))
             assert list(transaction.all_totals()) == [(FIRST, NamespaceTotals(1, 1, 1))]
             assert transaction.state_hash == 1
 
@@ -305,13 +326,13 @@ def test_reader_sees_only_the_state_at_its_start(store: Store, make_row: MakeRow
             writer.put_row(FIRST, b"aa", make_row(b"new"))
             writer.delete_row(FIRST, b"b")
             writer.put_row(FIRST, b"c", make_row(b"new"))
-            writer.set_vector(VersionVector([make_version(1, Stamp(2), ISSUER)]))
+            writer.set_tail(Tail(at(2)))
             # Another reader does not see the open write transaction.
             with store.read() as during:
                 assert [key for key, _ in during.rows(FIRST)] == [b"a", b"b", b"c"]
         assert list(walk) == [(b"b", make_row(b"old")), (b"c", make_row(b"old"))]
         assert reader.row(FIRST, b"aa") is None
-        assert reader.vector == EMPTY_VECTOR
+        assert reader.position == VERSION_ZERO
     with store.read() as reader:
         assert [key for key, _ in reader.rows(FIRST)] == [b"a", b"aa", b"c"]
 
@@ -359,7 +380,7 @@ def test_readers_in_other_threads_see_complete_transactions(
     def read_repeatedly() -> None:
         while not done.is_set():
             with store.read() as reader:
-                stamp = dict(reader.vector.items()).get(ISSUER, 0)
+                stamp = version_stamp(reader.position)
                 rows = [row for _, row in reader.rows(FIRST)]
                 if rows != [make_row(b"%d" % stamp)] * (2 if stamp else 0):
                     inconsistent.append((stamp, rows))
@@ -372,7 +393,7 @@ def test_readers_in_other_threads_see_complete_transactions(
             with store.write() as writer:
                 for key in (b"a", b"k" * 512):
                     writer.put_row(FIRST, key, make_row(b"%d" % stamp))
-                writer.set_vector(VersionVector([make_version(1, Stamp(stamp), ISSUER)]))
+                writer.set_tail(Tail(at(stamp)))
     finally:
         done.set()
         for thread in threads:
@@ -388,11 +409,11 @@ def test_copy_of_a_memory_store_is_independent(identity: Identity, make_row: Mak
     for changed, value in ((store, b"b"), (copy, b"c")):
         with changed.write() as writer:
             writer.put_row(FIRST, value, make_row(value))
-            writer.set_vector(VersionVector([make_version(1, Stamp(1), Issuer(value * 8))]))
+            writer.set_tail(Tail(at(value[0])))
     with store.read() as reader, copy.read() as other:
         assert [key for key, _ in reader.rows(FIRST)] == [b"a", b"b"]
         assert [key for key, _ in other.rows(FIRST)] == [b"a", b"c"]
-        assert reader.vector != other.vector
+        assert reader.position != other.position
 
 
 def test_memory_store_rejects_a_second_write_transaction(identity: Identity) -> None:

@@ -4,19 +4,40 @@
 """
 
 from collections import Counter
+from itertools import islice
 from pathlib import Path
 
 import pytest
 
+from kvp2p.core.data.log_entry import Tail
+from kvp2p.core.transaction.batches import AppendBatch, ApplyBatch, EpochBatch
+from kvp2p.store.memory_store import MemoryStore
+from tests.store.batches import IDENTITY, apply, draw_batches
 from tests.store.crash_images import ACKNOWLEDGED, MODES, Recording, draw_images, opener, record
 from tests.store.disk_shim import SYNC, WRITE
 
-BATCHES = 60
+SEED, BATCHES = 13, 80
 
 
 @pytest.fixture(scope="module")
 def recording(tmp_path_factory: pytest.TempPathFactory, disk_shim: Path) -> Recording:
-    return record(tmp_path_factory.mktemp("recording"), disk_shim, seed=1, batches=BATCHES)
+    return record(tmp_path_factory.mktemp("recording"), disk_shim, seed=SEED, batches=BATCHES)
+
+
+def test_recorded_batches_change_the_tail_in_every_way() -> None:
+    store, before, changes = MemoryStore(IDENTITY), Tail(), set()
+    for batch in islice(draw_batches(SEED), BATCHES):
+        tail = apply(store, batch).state.tail
+        has_lost_entries = any(one not in tail.entries for one in before.entries)
+        changes.add((type(batch), has_lost_entries, bool(tail.entries)))
+        before = tail
+    assert changes >= {
+        (AppendBatch, False, True),  # an append
+        (AppendBatch, True, True),  # an append that replaces the end
+        (ApplyBatch, True, True),  # a part is applied
+        (ApplyBatch, True, False),  # all of it is applied
+        (EpochBatch, True, False),  # it moves to the journal
+    }
 
 
 @pytest.mark.slow

@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 
 from kvp2p import Replica, master_key
 from kvp2p.core.data.entry import Kind, encode_row, row_checksum_holds
-from kvp2p.core.data.messages import KeyedRow
+from kvp2p.core.data.log_entry import KeyedRow
 from kvp2p.core.transaction.apply import apply_batch
 from kvp2p.errors import StoreCorrupt, StoreFormatError
 from kvp2p.ids import SYSTEM_NAMESPACE
@@ -41,17 +41,19 @@ from kvp2p.store.table_layout import TOTALS_BYTES
 from kvp2p.store.tables import (
     CHUNKS,
     HASHES,
+    JOURNAL,
     LOG,
+    LONG_KEYS,
     META,
     PENDING,
     ROWS,
     TABLE_NAMES,
-    TAILS,
+    TAIL,
 )
 from tests.store.batches import IDENTITY, NAMESPACES, draw_batches
 
 SPACE = NAMESPACES[0]
-EXAMPLE = 2, 150  # a seed and a number of batches that leave several entries in each table
+EXAMPLE = 13, 150  # a seed and a number of batches that leave several entries in each table
 SECRET = Field(b"secret_note", str.encode, bytes.decode, "")
 Contents = dict[str, list[tuple[bytes, bytes]]]
 
@@ -166,7 +168,7 @@ def test_every_value_in_the_file_is_encrypted_with_the_newest_key(
     for number in (0, 1):
         encrypt_all(store, master)
         first = bytes([data_keys.ENCRYPTED + number])
-        for table in (ROWS, TAILS, PENDING):
+        for table in (ROWS, LONG_KEYS, PENDING, TAIL, JOURNAL):
             values = [value for value in stored(store, table).values() if value]
             assert values
             assert all(value.startswith(first) for value in values)
@@ -293,7 +295,7 @@ def rows_of(store: LmdbStore) -> list[KeyedRow]:
         return list(reader.all_rows())
 
 
-@pytest.mark.parametrize("table", [ROWS, TAILS, PENDING, CHUNKS, LOG, HASHES])
+@pytest.mark.parametrize("table", [ROWS, LONG_KEYS, PENDING, CHUNKS, LOG, HASHES, TAIL, JOURNAL])
 def test_damaged_and_swapped_values_are_errors_and_scrub_finds_them(
     store: LmdbStore, master: MasterKey, table: str
 ) -> None:
@@ -346,11 +348,11 @@ def test_plain_row_in_an_encrypted_store_is_an_error(store: LmdbStore, master: M
 def test_value_of_one_table_is_an_error_in_another_one(store: LmdbStore, master: MasterKey) -> None:
     encrypt_all(store, master)
     (key, value) = next(one for one in stored(store, ROWS).items() if one[1])
-    change_file(store, TAILS, key, value)
+    change_file(store, LONG_KEYS, key, value)
     with LmdbStore.open(store.directory, readonly=True) as reading, reading.read() as reader:
         assert reader.tables.get(ROWS, key)
         with pytest.raises(StoreCorrupt):
-            reader.tables.get(TAILS, key)
+            reader.tables.get(LONG_KEYS, key)
 
 
 def test_scrub_names_the_key_of_a_damaged_row(store: LmdbStore, master: MasterKey) -> None:

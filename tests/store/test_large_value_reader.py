@@ -16,18 +16,19 @@ from kvp2p.core.data.entry import (
     encode_row,
     is_tombstone,
 )
-from kvp2p.core.data.messages import Frame
-from kvp2p.core.data.operations import CreateNamespace, Delete, Ending, Operation, Put
+from kvp2p.core.data.log_entry import LogEntry
+from kvp2p.core.data.operations import CreateNamespace, Delete, Operation, Put
 from kvp2p.core.transaction.apply import apply_batch
-from kvp2p.core.transaction.batches import ChunkBatch, FrameBatch, StampedWrite, WriteGroup
+from kvp2p.core.transaction.batches import ApplyBatch, ChunkBatch
 from kvp2p.core.transaction.store_port import Identity
 from kvp2p.errors import StoreCorrupt
-from kvp2p.ids import AccountId, Issuer, NamespaceId, Stamp, Version, make_version
+from kvp2p.ids import AccountId, NamespaceId, Stamp, Version
 from kvp2p.limits import CHUNK_BYTES
 from kvp2p.store.large_value_reader import chunk_list_of
 from kvp2p.store.lmdb_store import LmdbStore
+from tests.store import batches
+from tests.store.batches import row_without_chunks, write
 
-ISSUER = Issuer(b"issuer-1")
 SPACE = NamespaceId(b"s" * 16)
 KEYS = (b"key", b"k" * 512)
 
@@ -38,7 +39,7 @@ def cut(value: bytes) -> tuple[list[bytes], ChunkList]:
 
 
 class Follower:
-    """The store of a replica. Tests apply frames and chunks to it separately."""
+    """The store of a replica. Tests apply entries and chunks to it separately."""
 
     def __init__(self, store: LmdbStore, directory: Path) -> None:
         self.store = store
@@ -48,27 +49,16 @@ class Follower:
 
     def apply(self, operation: Operation) -> None:
         self.stamp += 1
-        with self.store.write() as writer:
-            write = StampedWrite(Stamp(self.stamp), (operation,))
-            (outcome,) = apply_batch(writer, WriteGroup(1, ISSUER, (write,), 5_000)).outcomes
-        assert outcome.ending == Ending.ACKED
+        write(self.store, operation)
 
     def receive(
         self, key: bytes, value: bytes, metadata: bytes | None = None, expires_at: int = 0
     ) -> Version:
-        """Apply a frame with the row of a large value, and return its version. Store no chunks."""
-        version = make_version(1, Stamp(self.stamp + 1), ISSUER)
-        row = encode_row(
-            Kind.CHUNKED, encode_chunk_list(cut(value)[1]), metadata, expires_at, version
-        )
-        after, stamp = Stamp(self.stamp), Stamp(self.stamp + 1)
-        with self.store.write() as writer:
-            apply_batch(
-                writer,
-                FrameBatch(Frame(1, ISSUER, after, stamp, ((stamp, 0),), ((SPACE, key, row),))),
-            )
-        self.stamp = stamp
-        return version
+        """Apply an entry with the row of a large value, and return its version. Store no chunks."""
+        listed = encode_chunk_list(cut(value)[1])
+        batch = row_without_chunks(self.store, SPACE, key, listed, metadata, expires_at)
+        self.stamp += 1
+        return batches.apply(self.store, batch).state.tail.position
 
     def pull(self, value: bytes, *indexes: int) -> None:
         """Store the chunks of a value that have these indexes."""
@@ -122,6 +112,7 @@ def test_old_value_is_visible_until_all_chunks_of_the_new_one_arrive(
         assert node.replica.get("things", key) == b"old"
         (listed,) = node.replica.list("things").keys
         assert (listed.key, listed.metadata, listed.version) == (key, b'"old"', old.version)
+        assert type(listed.version) is bytes, "a view of the file ends with its transaction"
         with node.replica.view() as view:
             row = view.shown_row(SPACE, key)
             assert row is not None
@@ -134,7 +125,7 @@ def test_old_value_is_visible_until_all_chunks_of_the_new_one_arrive(
     assert (listed.metadata, listed.version) == (b'"new"', version)
     with node.replica.view() as view:
         assert view.has_all_chunks(version)
-        assert not view.has_all_chunks(make_version(1, Stamp(node.stamp + 1), ISSUER))
+        assert not view.has_all_chunks(batches.at(node.stamp + 1))
 
 
 def test_new_key_is_not_visible_until_all_its_chunks_arrive(node: Follower) -> None:
@@ -242,27 +233,26 @@ def test_open_value_is_read_to_its_end_after_it_was_replaced(node: Follower) -> 
 def test_view_reports_a_version_as_missing_when_a_pending_row_replaced_it(
     node: Follower,
 ) -> None:
-    """Both positions of the frame refer to the newest row of the key. This replica never had the
+    """Both positions of the entry refer to the newest row of the key. This replica never had the
     value of the first position.
     """
     body = encode_chunk_list(cut(LARGE)[1])
     first, second = (Stamp(node.stamp + number) for number in (1, 2))
-    row = encode_row(Kind.CHUNKED, body, None, 0, make_version(1, second, ISSUER))
-    frame = Frame(
-        1, ISSUER, Stamp(node.stamp), second, ((first, 0), (second, 0)), ((SPACE, b"key", row),)
-    )
+    row = encode_row(Kind.CHUNKED, body, None, 0, batches.at(second))
+    rows = ((SPACE, b"key", row),)
+    entry = LogEntry(batches.at(node.stamp), batches.at(second), ((first, 0), (second, 0)), rows)
     with node.store.write() as writer:
-        apply_batch(writer, FrameBatch(frame))
+        apply_batch(writer, ApplyBatch((entry,), may_use_reserve=False))
     with node.replica.view() as view:
-        assert not view.has_all_chunks(make_version(1, first, ISSUER))
-        assert view.has_all_chunks(make_version(1, Stamp(node.stamp), ISSUER))
+        assert not view.has_all_chunks(batches.at(first))
+        assert view.has_all_chunks(batches.at(node.stamp))
     node.pull(LARGE, 0, 1, 2)
     with node.replica.view() as view:
-        assert view.has_all_chunks(make_version(1, first, ISSUER))
+        assert view.has_all_chunks(batches.at(first))
 
 
 def test_view_reports_a_version_as_missing_when_there_are_many_pending_rows(node: Follower) -> None:
-    before = make_version(1, Stamp(node.stamp), ISSUER)
+    before = batches.at(node.stamp)
     for number in range(17):
         with node.replica.view() as view:
             assert view.has_all_chunks(before)

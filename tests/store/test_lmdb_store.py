@@ -12,23 +12,22 @@ import lmdb
 import pytest
 
 from kvp2p import __version__
-from kvp2p.core.data.messages import Designation
-from kvp2p.core.data.vector import VersionVector
-from kvp2p.core.transaction.store_port import Identity
+from kvp2p.core.data.log_entry import Tail
+from kvp2p.core.transaction.store_port import Identity, TermVote
 from kvp2p.errors import StoreError, StoreFormatError, StoreFull
-from kvp2p.ids import Issuer, NamespaceId, NodeId, Stamp, make_version
+from kvp2p.ids import NamespaceId, NodeId
 from kvp2p.limits import STORE_RESERVE_BYTES
 from kvp2p.store import lmdb_store
 from kvp2p.store.lmdb_environment import DISK_FULL_BYTES, translate
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.meta_table import FIELDS, FORMAT_KEY, FORMAT_VERSION
 from kvp2p.store.tables import META
+from tests.store.batches import at
 
 MakeRow = Callable[..., bytes]
 
 ROOT = Path(__file__).resolve().parents[2]
 SPACE = NamespaceId(b"1" * 16)
-ISSUER = Issuer(b"issuer-1")
 GIBIBYTES = 1 << 30
 
 
@@ -66,14 +65,13 @@ def write_meta(directory: Path, key: bytes, value: bytes) -> None:
 def test_reopened_store_has_all_committed_data(
     tmp_path: Path, identity: Identity, make_row: MakeRow
 ) -> None:
-    designation = Designation(1, ISSUER, NodeId(b"n" * 16))
-    with LmdbStore.create(
-        tmp_path / "deep" / "store", identity, bootstrapped=True, designation=designation
-    ) as store:
+    term_vote = TermVote(1, NodeId(b"n" * 16))
+    with LmdbStore.create(tmp_path / "deep" / "store", identity, bootstrapped=True) as store:
         with store.write() as writer:
             for key in (b"\x00", b"k" * 512, b"\xff"):
                 writer.put_row(SPACE, key, make_row(key))
-            writer.set_vector(VersionVector([make_version(1, Stamp(3), ISSUER)]))
+            writer.set_tail(Tail(at(3)))
+            writer.set_term_vote(term_vote)
         assert store.used_bytes() > 8192
     for readonly in (True, False):
         with (
@@ -81,10 +79,10 @@ def test_reopened_store_has_all_committed_data(
             store.read() as reader,
         ):
             assert reader.identity == identity
-            assert reader.designation == designation
+            assert reader.term_vote == term_vote
             assert reader.bootstrapped is True
             assert [key for key, _ in reader.rows(SPACE)] == [b"\x00", b"k" * 512, b"\xff"]
-            assert reader.vector == VersionVector([make_version(1, Stamp(3), ISSUER)])
+            assert reader.position == at(3)
 
 
 def test_creating_a_store_does_not_overwrite_another(directory: Path, identity: Identity) -> None:
@@ -176,7 +174,7 @@ def test_files_of_other_programs_are_rejected(tmp_path: Path) -> None:
                 LmdbStore.open(tmp_path / name, readonly=readonly)
 
 
-@pytest.mark.parametrize("name", ["vector", "disk", "promise"])
+@pytest.mark.parametrize("name", ["position", "disk", "term_vote", "epoch"])
 def test_damaged_fact_raises_when_it_is_read(directory: Path, name: str) -> None:
     write_meta(directory, FIELDS[name].name, b"short")
     with LmdbStore.open(directory) as store:
@@ -241,10 +239,12 @@ def test_slot_of_a_killed_reader_is_freed_by_reader_check(directory: Path) -> No
 OTHER_WRITER = """
 import sys
 from kvp2p.store.lmdb_store import LmdbStore
-from kvp2p.core.data.vector import VersionVector
-from kvp2p.ids import Issuer, Stamp, make_version
+from kvp2p.core.data.log_entry import LogEntry
+from kvp2p.ids import moved_version
 with LmdbStore.open(sys.argv[1]) as store, store.write() as writer:
-    writer.set_vector(writer.vector.raised(make_version(1, Stamp(5), Issuer(b"issuer-2"))))
+    entry = LogEntry(writer.position, moved_version(writer.position, 4))
+    writer.set_tail(writer.tail.appended(entry))
+    writer.set_log_start(writer.position)
 """
 
 
@@ -252,13 +252,11 @@ with LmdbStore.open(sys.argv[1]) as store, store.write() as writer:
 def test_writer_sees_a_commit_by_another_process(directory: Path) -> None:
     with LmdbStore.open(directory) as store:
         with store.write() as writer:
-            writer.set_vector(VersionVector([make_version(1, Stamp(1), ISSUER)]))
+            writer.set_tail(Tail(at(1)))
         with start_process(OTHER_WRITER, directory) as process:
             assert process.wait(20) == 0
         with store.write() as writer:
-            assert writer.vector == VersionVector(
-                [make_version(1, Stamp(1), ISSUER), make_version(1, Stamp(5), Issuer(b"issuer-2"))]
-            )
+            assert (writer.log_start, writer.tail.last) == (at(1), at(5))
 
 
 def test_store_that_a_process_opens_twice_is_shared(directory: Path, make_row: MakeRow) -> None:

@@ -12,8 +12,8 @@ from kvp2p.core.transaction.store_port import Identity
 from kvp2p.ids import AccountId, ClusterId, NamespaceId, NodeId
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.memory_store import MemoryStore
-from kvp2p.store.table_layout import LONG_KEY_BYTES_MIN, MARKER_BYTES, short_hash, tail_key
-from kvp2p.store.tables import EXPIRY, ROWS, TAILS
+from kvp2p.store.table_layout import LONG_KEY_BYTES_MIN, MARKER_BYTES, long_key, short_hash
+from kvp2p.store.tables import EXPIRY, LONG_KEYS, ROWS
 from kvp2p.store.write_transaction import StoreWriteTransaction
 
 Store = LmdbStore | MemoryStore
@@ -55,8 +55,8 @@ def check_layout(
     rows = {key: row for key, row in full.items() if len(key) < MARKER_BYTES}
     rows |= {key[:MARKER_BYTES]: b"" for key in full if len(key) >= MARKER_BYTES}
     assert dict(tables.scan(ROWS)) == rows
-    assert dict(tables.scan(TAILS)) == {
-        tail_key(key): row for key, row in full.items() if len(key) >= MARKER_BYTES
+    assert dict(tables.scan(LONG_KEYS)) == {
+        long_key(key): row for key, row in full.items() if len(key) >= MARKER_BYTES
     }
     expiring = {
         row[4:12] + short_hash(key): key for key, row in full.items() if row[4:12] != bytes(8)

@@ -6,42 +6,30 @@ from kvp2p.core.data.operations import (
     CreateNamespace,
     Delete,
     DeleteNamespace,
-    Ending,
     Operation,
     Put,
 )
-from kvp2p.core.data.vector import EMPTY_VECTOR
-from kvp2p.core.transaction.apply import apply_batch
-from kvp2p.core.transaction.batches import (
-    Batch,
-    BatchResult,
-    LogTrim,
-    NamespaceSweep,
-    PurgeBatch,
-    StampedWrite,
-    WriteGroup,
-)
-from kvp2p.ids import SYSTEM_NAMESPACE, AccountId, Issuer, NamespaceId, Stamp, make_version
+from kvp2p.core.transaction.batches import ApplyBatch, Batch, BatchResult, NamespaceSweep
+from kvp2p.ids import SYSTEM_NAMESPACE, VERSION_ZERO, AccountId, NamespaceId
 from kvp2p.store.consistency_check import StoreCheck
 from kvp2p.store.tables import (
     CHUNKS,
     EXPIRY,
     HASHES,
     LOG,
+    LONG_KEYS,
     PENDING,
     ROWS,
     STAGING,
-    TAILS,
     TOMBSTONES,
 )
-from tests.store.conftest import Store
+from tests.store.batches import Store, apply, judged, purge, trim
 
-ISSUER, NOBODY = Issuer(b"issuer-1"), Issuer(bytes(8))
 ACCOUNT = AccountId(b"a" * 16)
 KEPT, DELETED = NamespaceId(b"K" * 16), NamespaceId(b"D" * 16)
 WALL_MS = 1_790_000_000_000
-LONG = b"long/" + b"k" * 500  # a key that is split between `rows` and `tails`
-TABLES = (ROWS, TAILS, LOG, EXPIRY, TOMBSTONES, HASHES, CHUNKS, PENDING, STAGING)
+LONG = b"long/" + b"k" * 500  # a key that is split between `rows` and `long_keys`
+TABLES = (ROWS, LONG_KEYS, LOG, EXPIRY, TOMBSTONES, HASHES, CHUNKS, PENDING, STAGING)
 
 
 class Leader:
@@ -49,33 +37,27 @@ class Leader:
 
     def __init__(self, store: Store) -> None:
         self.store = store
-        self.stamp = 0
 
     def apply(self, batch: Batch) -> BatchResult:
-        with self.store.write() as txn:
-            result = apply_batch(txn, batch)
-        with self.store.read() as txn:
-            assert StoreCheck().go_on(txn).damage == []
+        result = apply(self.store, batch)
+        self.check()
         return result
 
+    def check(self) -> None:
+        with self.store.read() as txn:
+            assert StoreCheck().go_on(txn).damage == []
+
     def write(self, *operations: Operation) -> None:
-        group = WriteGroup(1, ISSUER, (StampedWrite(Stamp(self.stamp + 1), operations),), WALL_MS)
-        self.stamp += len(operations)
-        assert self.apply(group).outcomes[0].ending is Ending.ACKED
+        entries = judged(self.store, *operations, clock_ms=WALL_MS)
+        assert entries
+        self.apply(ApplyBatch(entries, may_use_reserve=False))
 
     def purge(self, before_s: int) -> BatchResult:
-        with self.store.read() as txn:
-            floor = txn.vector
-        self.stamp += 1
-        gc_horizon = make_version(1, Stamp(self.stamp), NOBODY)
-        return self.apply(
-            PurgeBatch(1, ISSUER, Stamp(self.stamp), floor, gc_horizon, before_s, 1_000)
-        )
+        return self.apply(purge(self.store, before_s))
 
-    def trim(self) -> BatchResult:
-        with self.store.read() as txn:
-            removable = txn.vector
-        return self.apply(LogTrim(removable, Stamp(self.stamp + 1), 0, 1_000))
+    def trim(self) -> None:
+        trim(self.store)
+        self.check()
 
     def counts(self) -> dict[str, int]:
         with self.store.read() as txn:
@@ -141,7 +123,7 @@ def test_purge_and_trim_leave_only_live_rows_in_all_tables(
     assert leader.counts() == {
         # 8 rows with short keys, and one marker for all long keys
         ROWS: 9,
-        TAILS: 5,
+        LONG_KEYS: 5,
         LOG: 0,
         EXPIRY: 1,
         TOMBSTONES: 0,
@@ -164,7 +146,7 @@ def test_deleted_namespaces_leave_no_entries_after_a_purge(store: Store) -> None
         totals = txn.totals(SYSTEM_NAMESPACE)
         assert totals is not None
         assert (totals.rows, totals.live, totals.state_hash, txn.state_hash) == (0, 0, 0, 0)
-        assert txn.uncovered == EMPTY_VECTOR
+        assert txn.uncovered == VERSION_ZERO
 
 
 def test_purged_key_can_be_written_deleted_and_purged_again(store: Store) -> None:

@@ -16,22 +16,20 @@ from kvp2p.core.data.operations import (
     CreateNamespace,
     Delete,
     DeleteNamespace,
-    Ending,
     Operation,
     Put,
 )
-from kvp2p.core.data.vector import VersionVector
 from kvp2p.core.machine.leader_clock import OFFSET_CHANGE_MS_MIN
 from kvp2p.core.transaction.apply import apply_batch
-from kvp2p.core.transaction.batches import NamespaceSweep, StampedWrite, WriteGroup
+from kvp2p.core.transaction.batches import NamespaceSweep
 from kvp2p.core.transaction.store_port import Identity
 from kvp2p.errors import RequestError, StoreCorrupt, StoreError
-from kvp2p.ids import SYSTEM_NAMESPACE, AccountId, Issuer, NamespaceId, Stamp, make_version
+from kvp2p.ids import SYSTEM_NAMESPACE, AccountId, NamespaceId
 from kvp2p.store.list_pages import Page, is_hidden
 from kvp2p.store.lmdb_store import LmdbStore
+from tests.store.batches import append, at, write
 
 ROOT = Path(__file__).resolve().parents[2]
-ISSUER = Issuer(b"issuer-1")
 SPACE = NamespaceId(bytes.fromhex("ab" * 16))
 OTHER = NamespaceId(bytes.fromhex("cd" * 16))
 ACCOUNT = AccountId(b"a" * 16)
@@ -44,7 +42,6 @@ class Node:
 
     store: LmdbStore
     directory: Path
-    stamp: int = 0
     seconds: float = 1000.0
     replica: Replica = field(init=False)
 
@@ -53,13 +50,7 @@ class Node:
 
     def write(self, *operations: Operation) -> bytes:
         """Apply operations in one group. Return the version of the last operation."""
-        first = Stamp(self.stamp + 1)
-        self.stamp += len(operations)
-        with self.store.write() as writer:
-            group = WriteGroup(1, ISSUER, (StampedWrite(first, operations),), 5_000)
-            (outcome,) = apply_batch(writer, group).outcomes
-        assert outcome.ending == Ending.ACKED, outcome
-        return make_version(1, Stamp(self.stamp), ISSUER)
+        return write(self.store, *operations)
 
     def put(self, *keys: bytes, expires_at: int = 0, namespace: NamespaceId = SPACE) -> None:
         self.write(
@@ -292,7 +283,7 @@ def test_titles_of_namespaces_are_looked_up_in_one_account(node: Node) -> None:
     found = [
         (one.namespace, one.title, one.account, one.created_ms) for one in node.replica.namespaces()
     ]
-    assert found == [(SPACE, "things", ACCOUNT, 5_000), (OTHER, "theirs", OTHER_ACCOUNT, 5_000)]
+    assert found == [(SPACE, "things", ACCOUNT, 0), (OTHER, "theirs", OTHER_ACCOUNT, 0)]
     assert node.replica.resolve("cd" * 16) == OTHER
     with pytest.raises(RequestError):
         node.replica.resolve("theirs")
@@ -430,6 +421,17 @@ def test_list_with_many_hidden_rows_has_short_pages_and_ends(
     assert any(not page.keys for page in pages)
 
 
+def test_readers_do_not_see_the_tail(node: Node) -> None:
+    node.put(b"a")
+    append(node.store, CreateNamespace(OTHER, ACCOUNT, "others"))
+    version = append(node.store, Delete(SPACE, b"a"), Put(SPACE, b"b", b"not committed"))
+    assert [node.replica.get("things", key) for key in "ab"] == [b"value of a", None]
+    assert names(node.replica.list("things")) == [b"a"]
+    assert [one.title for one in node.replica.namespaces()] == ["things"]
+    with node.replica.view() as view:
+        assert not view.has_all_chunks(version)
+
+
 def test_view_has_one_state_and_a_generation_of_system_rows(node: Node) -> None:
     node.put(b"a")
     with node.replica.view() as view:
@@ -437,14 +439,14 @@ def test_view_has_one_state_and_a_generation_of_system_rows(node: Node) -> None:
         node.put(b"b")
         node.write(CreateNamespace(OTHER, ACCOUNT, "others"))
         assert view.system_generation == generation
-        assert view.vector == VersionVector([make_version(1, Stamp(2), ISSUER)])
+        assert view.position == at(2)
         assert view.stored_row(SPACE, b"b") is None
         assert view.transaction.row(SPACE, b"a") == view.stored_row(SPACE, b"a")
         assert [key for key, _ in view.transaction.rows(SPACE)] == [b"a"]
     with node.replica.view() as view:
         changed = view.system_generation
         assert changed != generation
-        assert view.vector == VersionVector([make_version(1, Stamp(4), ISSUER)])
+        assert view.position == at(4)
         assert type(view.stored_row(SPACE, b"b")) is bytes
     node.put(b"c")
     with node.replica.view() as view:

@@ -6,16 +6,15 @@ from pathlib import Path
 
 import pytest
 
-from kvp2p.core.data.operations import CreateNamespace, Operation, Put
-from kvp2p.core.transaction.batches import StampedWrite, WriteGroup
+from kvp2p.core.data.operations import CreateNamespace, Put
 from kvp2p.errors import StoreError
-from kvp2p.ids import NamespaceId, Stamp
+from kvp2p.ids import NamespaceId
 from kvp2p.limits import SCRUB_DAMAGE_MAX
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.scrub import Found, Progress, Summary, scrub
 from kvp2p.store.table_layout import encode_totals
 from kvp2p.store.tables import HASHES, ROWS
-from tests.store.batches import IDENTITY, NAMESPACES, OWN, apply, draw_batches
+from tests.store.batches import IDENTITY, NAMESPACES, apply, draw_batches, write
 
 SPACE = NAMESPACES[0]
 KEYS = 500
@@ -25,12 +24,8 @@ KEYS = 500
 def store(tmp_path: Path) -> Iterator[LmdbStore]:
     """A store with 500 rows of 1 kB in the namespace "things"."""
     with LmdbStore.create(tmp_path / "store", IDENTITY, bootstrapped=True) as store:
-        operations: list[Operation] = [CreateNamespace(SPACE, IDENTITY.account, "things")]
-        operations += [Put(SPACE, b"%04d" % number, bytes(1_000)) for number in range(KEYS)]
-        writes = tuple(
-            StampedWrite(Stamp(stamp), (one,)) for stamp, one in enumerate(operations, 1)
-        )
-        apply(store, WriteGroup(2, OWN, writes, 0))
+        write(store, CreateNamespace(SPACE, IDENTITY.account, "things"))
+        write(store, *(Put(SPACE, b"%04d" % one, bytes(1_000)) for one in range(KEYS)))
         yield store
 
 
@@ -87,7 +82,7 @@ def test_scrub_uses_a_transaction_for_each_slice_unless_it_is_consistent(
     """The test writes damage during each pause. A consistent scrub must not see it."""
     writes = iter(range(KEYS))
 
-    def write(_seconds: float) -> None:
+    def meanwhile(_seconds: float) -> None:
         with store.write() as writer:
             writer.put_row(NamespaceId(b"Z" * 16), b"%d" % next(writes), b"invalid row")
 
@@ -97,7 +92,7 @@ def test_scrub_uses_a_transaction_for_each_slice_unless_it_is_consistent(
         on_found=found.append,
         bytes_per_second=200_000,
         is_consistent=is_consistent,
-        sleep=write,
+        sleep=meanwhile,
     )
     assert next(writes) > 10
     assert bool(found) is not is_consistent
@@ -136,7 +131,7 @@ def test_only_a_consistent_scrub_compares_totals_that_change(
         for batch in islice(batches, 60):
             apply(store, batch)
 
-        def write(_seconds: float) -> None:
+        def meanwhile(_seconds: float) -> None:
             apply(store, next(batches))
 
         for is_consistent in (False, True):
@@ -146,7 +141,7 @@ def test_only_a_consistent_scrub_compares_totals_that_change(
                 on_found=found.append,
                 bytes_per_second=100_000,
                 is_consistent=is_consistent,
-                sleep=write,
+                sleep=meanwhile,
             )
             assert (done.damaged, found, bool(done.not_compared)) == (0, [], not is_consistent)
 

@@ -5,23 +5,83 @@ from __future__ import annotations
 import pytest
 
 from kvp2p.core.data.entry import row_value_at
-from kvp2p.core.data.messages import SnapshotPart, SnapshotRequest
-from kvp2p.core.data.operations import Put
-from kvp2p.core.data.system_rows import IssuerRow, encode_issuer
-from kvp2p.core.data.vector import VersionVector
-from kvp2p.core.transaction.batches import SnapshotBatch
+from kvp2p.core.data.log_entry import LogEntry
+from kvp2p.core.data.messages import Pull, SnapshotPart, SnapshotRequest
+from kvp2p.core.data.operations import CreateNamespace, Delete, Operation, Put
+from kvp2p.core.transaction.batches import ApplyBatch, ChunkBatch, SnapshotBatch
+from kvp2p.core.transaction.serve import serve
 from kvp2p.errors import RequestError
-from kvp2p.ids import SYSTEM_NAMESPACE, Stamp, Version, make_version
-from kvp2p.limits import WATCH_POSITION_ISSUERS_MAX, WATCH_STEP_ROWS_MAX, WATCH_WAIT_SECONDS
+from kvp2p.ids import VERSION_ZERO, Version
+from kvp2p.limits import WATCH_STEP_ROWS_MAX, WATCH_WAIT_SECONDS
 from kvp2p.store.change_reader import Event, Progress
 from kvp2p.store.memory_store import MemoryStore
 from kvp2p.store.watch import Watch
-from kvp2p.store.watch_position import NO_POSITION, Position, encode_position, expiries_upto
-from tests.core.harness import EPOCH_MS, SPACE, answer, apply, new_store, put
-from tests.core.logs import Log, atomic, chunk_batch, receive
+from kvp2p.store.watch_position import encode_position
+from tests.store.batches import (
+    IDENTITY,
+    NAMESPACES,
+    VALUES,
+    WALL_MS,
+    append,
+    apply,
+    at,
+    purge,
+    row_without_chunks,
+    split,
+    trim,
+    write,
+)
 
-NOW_S = EPOCH_MS // 1_000
-LARGE = bytes(range(250))
+SPACE = NAMESPACES[0]
+NOW_S = WALL_MS // 1_000
+
+
+class Log:
+    """The store of a leader, with one namespace."""
+
+    def __init__(self, store: MemoryStore | None = None) -> None:
+        self.store = store or MemoryStore(IDENTITY)
+        if store is None:
+            self.write(CreateNamespace(SPACE, IDENTITY.account, "things"))
+
+    def write(self, *operations: Operation) -> Version:
+        return write(self.store, *operations)
+
+    def put(self, key: bytes, value: bytes = b"v", expires_at: int = 0) -> Version:
+        return self.write(Put(SPACE, key, value, None, expires_at))
+
+    def delete(self, key: bytes) -> Version:
+        return self.write(Delete(SPACE, key))
+
+    def purge(self, before_s: int = 0) -> None:
+        apply(self.store, purge(self.store, before_s))
+
+    def pulled(self) -> tuple[LogEntry, ...]:
+        with self.store.read() as txn:
+            return tuple(
+                one for one in serve(txn, Pull(VERSION_ZERO, 1 << 20)) if isinstance(one, LogEntry)
+            )
+
+    def replicate(self, follower: MemoryStore | None = None) -> MemoryStore:
+        """Bring a follower up to date, by default a new one."""
+        follower = follower or MemoryStore(IDENTITY)
+        apply(follower, ApplyBatch(self.pulled(), may_use_reserve=False))
+        return follower
+
+    def snapshot(self) -> SnapshotPart:
+        with self.store.read() as txn:
+            (part,) = serve(txn, SnapshotRequest(1, None))
+        assert isinstance(part, SnapshotPart)
+        return part
+
+
+def atomic(**values: bytes | None) -> list[Operation]:
+    return [
+        Delete(SPACE, key.encode(), is_atomic=True)
+        if value is None
+        else Put(SPACE, key.encode(), value, is_atomic=True)
+        for key, value in values.items()
+    ]
 
 
 def shown(event: Event) -> str:
@@ -59,13 +119,6 @@ def ready_client(store: MemoryStore, prefix: bytes = b"") -> Client:
     return client
 
 
-def next_leader(old: Log, after: Version) -> Log:
-    """Return the leader of term 2, which has the old log so far."""
-    new = Log(receive(new_store("b"), *old.frames), "y", term=2)
-    new.write(Put(SYSTEM_NAMESPACE, *encode_issuer(IssuerRow(new.issuer, None, 2, None, after))))
-    return new
-
-
 def test_watch_has_the_existing_keys_then_every_change_in_order() -> None:
     log = Log()
     for key in (b"f/b", b"f/a", b"f/gone", b"e", b"g"):
@@ -82,6 +135,17 @@ def test_watch_has_the_existing_keys_then_every_change_in_order() -> None:
     assert client.read() == []
 
 
+def test_write_is_reported_only_when_it_is_committed() -> None:
+    log = Log()
+    client = ready_client(log.store)
+    append(log.store, Put(SPACE, b"k", b"v"))
+    assert (client.read(), Client(log.store).read()) == ([], ["ready"])
+    with log.store.read() as txn:
+        entries = txn.tail.entries
+    apply(log.store, ApplyBatch(entries, may_use_reserve=False))
+    assert client.read() == ["put k v"]
+
+
 def test_watch_can_skip_the_existing_keys() -> None:
     log = Log()
     log.put(b"a")
@@ -95,7 +159,7 @@ def test_watch_can_skip_the_existing_keys() -> None:
 def test_keys_that_change_while_the_existing_ones_are_read_arrive_before_ready() -> None:
     log = Log()
     keys = [b"%04d" % number for number in range(WATCH_STEP_ROWS_MAX + 2)]
-    log.write(*(put(key, b"old", SPACE) for key in keys))
+    log.write(*(Put(SPACE, key, b"old") for key in keys))
     client = Client(log.store)
     assert len(client.step()) == WATCH_STEP_ROWS_MAX
     assert client.move_to(log.store).step() == ["reset"], "the client has only some keys"
@@ -108,9 +172,9 @@ def test_watcher_continues_at_another_node_and_misses_no_version() -> None:
     log = Log()
     client = ready_client(log.store)
     count = 2 * WATCH_STEP_ROWS_MAX + 1
-    log.write(*(put(b"k", b"%d" % number, SPACE) for number in range(count)))
+    log.write(*(Put(SPACE, b"k", b"%d" % number) for number in range(count)))
     first = client.step()
-    rest = client.move_to(receive(new_store("b"), *log.pulled())).read()
+    rest = client.move_to(log.replicate()).read()
     assert first + rest == [*(f"put k {number}" for number in range(count)), "ready"]
 
 
@@ -144,7 +208,7 @@ def test_value_is_reported_as_expired_once_and_not_early() -> None:
     assert len(client.read()) == 3
     assert client.read(NOW_S + 59.9) == []
     assert client.read(NOW_S + 60) == ["expired before"]
-    moved = client.move_to(receive(new_store("b"), *log.frames))
+    moved = client.move_to(log.replicate())
     assert moved.read(NOW_S + 99) == ["expired after", "ready"]
 
 
@@ -162,7 +226,7 @@ def test_watcher_starts_over_when_the_log_was_trimmed() -> None:
     behind, current = ready_client(log.store), ready_client(log.store)
     log.put(b"k")
     current.read()
-    apply(log.store, log.trim_batch())
+    trim(log.store)
     assert behind.read() == ["reset", "put k v", "ready"]
     assert current.read() == []
 
@@ -173,7 +237,7 @@ def test_watcher_starts_over_only_if_it_has_missed_a_purged_delete() -> None:
     behind, current = ready_client(log.store), ready_client(log.store)
     log.delete(b"k")
     current.read()
-    log.purge(gap=1_000)
+    log.purge()
     assert behind.read() == ["reset", "ready"]
     assert current.move_to(log.store).read() == ["ready"]
 
@@ -190,77 +254,38 @@ def test_watcher_starts_over_if_it_has_missed_the_expiry_of_a_purged_value() -> 
 
 def test_watcher_starts_over_when_its_node_has_copied_all_rows() -> None:
     log = Log()
-    follower = receive(new_store("b"), *log.frames)
+    follower = log.replicate()
     client = ready_client(follower)
     log.put(b"k")
-    (part,) = answer(log.store, SnapshotRequest(1, None))
-    assert isinstance(part, SnapshotPart)
-    apply(follower, SnapshotBatch(part, part.vector))
+    part = log.snapshot()
+    apply(follower, SnapshotBatch(part, part.position))
     assert client.read() == ["reset", "put k v", "ready"]
 
 
 def test_node_that_is_behind_the_watcher_sends_nothing_until_it_has_caught_up() -> None:
     log = Log()
-    follower = receive(new_store("b"), *log.frames)
+    follower = log.replicate()
     log.put(b"k", b"1")
     client = ready_client(log.store).move_to(follower)
     assert (client.read(), client.watch.progress) == ([], Progress.WAITING)
     assert client.read(NOW_S + WATCH_WAIT_SECONDS) == []
     assert client.watch.progress is Progress.BEHIND
     log.put(b"k", b"2")
-    receive(follower, *log.frames)
+    log.replicate(follower)
     assert client.read() == ["put k 2", "ready"]
-
-
-def test_watcher_that_has_seen_a_lost_write_starts_over() -> None:
-    old = Log()
-    new = next_leader(old, old.put(b"k", b"kept"))
-    old.put(b"k", b"lost")
-    client = ready_client(old.store).move_to(new.store)
-    late = client.move_to(new.store)
-    assert client.read() == []
-    assert client.read(NOW_S + WATCH_WAIT_SECONDS) == ["reset", "put k kept", "ready"]
-    new.delete(b"other")
-    new.purge()
-    assert late.read() == ["reset", "put k kept", "ready"], "the GC horizon covers the lost write"
-
-
-def test_log_of_a_new_leader_waits_for_the_end_of_the_previous_log() -> None:
-    old = Log()
-    follower = receive(new_store("c"), *old.frames)
-    client, impatient = ready_client(follower), ready_client(follower)
-    new = next_leader(old, old.put(b"k", b"old"))
-    new.put(b"k", b"new")
-    receive(follower, *new.frames)
-    Log(follower, "z", term=3).write(Put(SYSTEM_NAMESPACE, b"row of a third leader", b""))
-    assert client.read() == impatient.read() == []
-    assert impatient.read(NOW_S + WATCH_WAIT_SECONDS) == ["put k new"]
-    receive(follower, *old.frames)
-    assert client.read() == ["put k old", "put k new"]
-    assert impatient.read() == ["skipped k"]
-
-
-def test_late_write_of_a_deposed_leader_is_reported_unless_its_key_has_a_newer_one() -> None:
-    old = Log()
-    new = next_leader(old, old.put(b"a"))
-    new.put(b"a", b"new")
-    client = ready_client(new.store)
-    old.put(b"a", b"late")
-    old.put(b"b", b"late")
-    receive(new.store, *old.frames)
-    assert client.read() == ["skipped a", "put b late"]
 
 
 def test_large_value_is_reported_when_readers_see_it() -> None:
     log = Log()
-    follower = receive(new_store("b"), *log.frames)
+    follower = log.replicate()
     client, other = ready_client(follower), ready_client(follower, b"small")
-    log.put_large(b"large", LARGE)
+    listed, contents = split(VALUES[0])
+    apply(log.store, row_without_chunks(log.store, SPACE, b"large", listed))
     log.put(b"small")
-    receive(follower, *log.frames)
+    log.replicate(follower)
     new = Client(follower)
     assert (client.read(), new.read(), other.read()) == ([], [], ["put small v"])
-    apply(follower, chunk_batch(LARGE))
+    apply(follower, ChunkBatch(contents=contents))
     assert client.read() == ["put large", "put small v"]
     assert new.read() == ["put large", "put small v", "ready"]
 
@@ -270,15 +295,14 @@ def test_ready_waits_for_a_key_whose_row_has_arrived_before_its_position() -> No
     log.store.history_bytes_max = 0
     log.put(b"k", b"1")
     log.put(b"k", b"2")
-    (frame,) = log.pulled()
-    first = type(frame)(
-        1, log.issuer, frame.after, frame.positions[1][0], frame.positions[:2], frame.rows
-    )
-    follower = receive(new_store("b"), first)
+    (entry,) = log.pulled()
+    first = LogEntry(entry.after, at(2), entry.positions[:2], entry.rows)
+    follower = MemoryStore(IDENTITY)
+    apply(follower, ApplyBatch((first,), may_use_reserve=False))
     client = Client(follower)
     assert client.read() == client.read(NOW_S + 3_600) == []
     assert client.move_to(follower).read() == ["reset"]
-    receive(follower, frame)
+    log.replicate(follower)
     assert client.read() == ["put k 2", "ready"]
 
 
@@ -292,12 +316,3 @@ def test_position_of_another_prefix_starts_over() -> None:
 def test_invalid_position_is_rejected(text: str) -> None:
     with pytest.raises(RequestError, match="invalid position"):
         Watch(SPACE, b"", text)
-
-
-def test_position_is_never_too_long_for_a_url() -> None:
-    def text(issuers: int) -> str:
-        tops = (make_version(1, Stamp(1), b"%08d" % one) for one in range(issuers))  # type: ignore[arg-type]
-        return encode_position(Position(VersionVector(tops), expiries_upto(NOW_S)), SPACE, b"")
-
-    assert 3_000 < len(text(WATCH_POSITION_ISSUERS_MAX)) < 4_000
-    assert text(WATCH_POSITION_ISSUERS_MAX + 1) == NO_POSITION

@@ -1,14 +1,24 @@
-"""Watches after rare faults: wrong clocks, restored clusters, and breaks at a bad moment."""
+"""Watches after rare faults: wrong clocks, new epochs, and breaks at a bad moment."""
 
 from __future__ import annotations
 
-from kvp2p.core.data.hybrid_clock import first_stamp_at
+from dataclasses import replace
+
+from kvp2p.core.data.log_entry import Tail
+from kvp2p.core.transaction.batches import ForkBatch, SnapshotBatch
+from kvp2p.ids import FIRST_DISK, EpochId
 from kvp2p.limits import WATCH_WAIT_SECONDS
 from kvp2p.store.change_reader import Progress
+from kvp2p.store.memory_store import MemoryStore
 from kvp2p.store.watch_position import encode_position
-from tests.core.harness import EPOCH_MS, SPACE, new_store
-from tests.core.logs import Log, receive
-from tests.store.test_watch import NOW_S, Client, next_leader, ready_client
+from tests.store.batches import apply, at
+from tests.store.test_watch import NOW_S, SPACE, Client, Log, ready_client
+
+
+def forked(store: MemoryStore, epoch: bytes = b"epoch id") -> Log:
+    """Start a new epoch, as `leader force` does."""
+    apply(store, ForkBatch(EpochId(epoch), FIRST_DISK, 0))
+    return Log(store)
 
 
 def test_position_from_a_node_with_a_fast_clock_does_not_expire_values_early() -> None:
@@ -32,25 +42,44 @@ def test_node_whose_clock_is_a_little_behind_waits_for_an_expiry_that_the_watche
     assert client.read(NOW_S + 60) == ["ready"]
 
 
-def test_watcher_starts_over_after_the_cluster_was_restored_from_an_older_term() -> None:
-    first = Log()
-    backup = receive(new_store("c"), *first.frames)
-    second = next_leader(first, first.put(b"k"))
-    client = ready_client(second.store).move_to(backup)
-    restored = Log(backup, "z", term=2)
-    restored.next_stamp = first_stamp_at(EPOCH_MS + 60_000)
-    restored.put(b"new")
-    assert client.read() == []
-    assert client.read(NOW_S + WATCH_WAIT_SECONDS) == ["reset", "put new v", "ready"]
-
-
-def test_deposed_leader_that_goes_on_writing_does_not_reset_a_watcher_of_its_successor() -> None:
+def test_watcher_continues_in_a_new_epoch_unless_it_has_seen_a_write_beyond_the_fork() -> None:
     old = Log()
-    client = ready_client(next_leader(old, old.put(b"k")).store).move_to(old.store)
-    old.next_stamp = first_stamp_at(EPOCH_MS + 60_000)
-    old.put(b"late")
-    assert client.read() == client.read(NOW_S + WATCH_WAIT_SECONDS) == []
-    assert client.watch.progress is Progress.BEHIND
+    old.put(b"k", b"kept")
+    before, backup = ready_client(old.store), old.replicate()
+    old.put(b"k", b"lost")
+    beyond = ready_client(old.store)
+    forked(backup).put(b"new")
+    assert before.move_to(backup).read() == ["put new v", "ready"]
+    assert beyond.move_to(backup).read() == ["reset", "put k kept", "put new v", "ready"]
+
+
+def test_watcher_starts_over_at_once_after_the_cluster_was_restored_from_an_older_term() -> None:
+    old = Log()
+    backup = old.replicate()
+    with old.store.write() as txn:
+        txn.set_tail(Tail(at(1, term=9)))
+    client = ready_client(old.store).move_to(forked(backup).store)
+    assert client.read() == ["reset", "ready"]
+
+
+def test_watcher_from_an_unknown_epoch_waits_and_then_starts_over() -> None:
+    old = Log()
+    new = forked(old.replicate())
+    new.put(b"k")
+    client = ready_client(new.store).move_to(old.store)
+    assert (client.read(), client.watch.progress) == ([], Progress.WAITING)
+    assert client.read(NOW_S + WATCH_WAIT_SECONDS) == ["reset", "ready"]
+
+
+def test_watcher_does_not_pass_an_expiry_whose_row_a_snapshot_has_removed() -> None:
+    log = Log()
+    log.put(b"k", expires_at=NOW_S + 60)
+    follower = log.replicate()
+    client = ready_client(follower)
+    log.purge(before_s=NOW_S + 60)
+    apply(follower, SnapshotBatch(replace(log.snapshot(), upto=(SPACE, b"z")), None))
+    assert client.read(NOW_S + 99) == []
+    assert client.move_to(log.store).read(NOW_S + 99) == ["reset", "ready"]
 
 
 def test_watcher_starts_over_if_it_has_missed_one_of_the_purged_expiries_of_a_second() -> None:
@@ -63,18 +92,6 @@ def test_watcher_starts_over_if_it_has_missed_one_of_the_purged_expiries_of_a_se
     log.purge(before_s=NOW_S + 60)
     client = Client(log.store, after=encode_position(first.position, SPACE, b""))
     assert client.read(NOW_S + 99) == ["reset", "ready"]
-
-
-def test_log_of_the_latest_leader_waits_for_the_previous_log_without_a_limit() -> None:
-    old = Log()
-    follower = receive(new_store("c"), *old.frames)
-    client = ready_client(follower)
-    new = next_leader(old, old.put(b"a"))
-    new.put(b"b")
-    receive(follower, *new.frames)
-    assert client.read() == client.read(NOW_S + 10 * WATCH_WAIT_SECONDS) == []
-    receive(follower, *old.frames)
-    assert client.read(NOW_S + 10 * WATCH_WAIT_SECONDS) == ["put a v", "put b v"]
 
 
 def test_watch_starts_at_a_node_whose_clock_is_behind_the_last_purge() -> None:

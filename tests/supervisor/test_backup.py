@@ -15,17 +15,24 @@ from pathlib import Path
 
 import pytest
 
+from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.messages import Member
+from kvp2p.core.data.operations import CreateNamespace, Delete, Put
+from kvp2p.core.data.voters import VoterId
 from kvp2p.core.transaction.apply import apply_batch
+from kvp2p.core.transaction.system_state import voters_of
 from kvp2p.errors import ConfigError, StoreCorrupt, StoreError, StoreFormatError
-from kvp2p.ids import DiskId, Issuer, NamespaceId, NodeId, Stamp, make_version
+from kvp2p.ids import FIRST_EPOCH, DiskId, NamespaceId, NodeId, Stamp, make_version, version_stamp
 from kvp2p.store.lmdb_store import LmdbStore
+from kvp2p.store.replica_reader import Replica
 from kvp2p.store.scrub import check_store
+from kvp2p.store.tables import TAIL
 from kvp2p.supervisor.backup import make_backup
 from kvp2p.supervisor.backup_manifest import MANIFEST_BYTES
+from kvp2p.supervisor.backup_reader import open_backup
 from kvp2p.supervisor.data_directory import Created, create_cluster
 from kvp2p.supervisor.restore import restore_backup
-from tests.store.batches import draw_batches
+from tests.store.batches import NAMESPACES, append, draw_batches, write
 
 SPACE = NamespaceId(b"1" * 16)
 BLOCK = 512
@@ -36,7 +43,7 @@ def node(tmp_path: Path) -> Created:
     """Create a leader's directory whose store has rows of all kinds."""
     created = create_cluster(tmp_path / "n1", "n1", {"data_port": 20_001})
     with LmdbStore.open(created.directory / "store") as store, store.write() as txn:
-        for batch in islice(draw_batches(1), 40):
+        for batch in islice(draw_batches(1, txn.position), 40):
             apply_batch(txn, batch)
         txn.set_clock_offset_ms(-1_234)
         txn.set_members(
@@ -58,17 +65,22 @@ def contents(directory: Path) -> dict[str, dict[bytes, bytes]]:
     with LmdbStore.open(directory / "store", readonly=True) as store, store.read() as reader:
         tables = {
             name: dict(reader.tables.scan(name))
-            for name in ("rows", "tails", "log", "expiry", "hashes", "meta")
+            for name in ("rows", "long_keys", "log", "journal", "expiry", "hashes", "meta")
         }
-    for name in (b"restored", b"leads_alone", b"disk", b"clock_offset_ms"):
+    for name in (b"disk", b"clock_offset_ms"):
         tables["meta"].pop(name, None)
     return tables
 
 
-def marks(directory: Path) -> tuple[bool, bool]:
-    """Return the marks `restored` and `leads_alone` of a store. It has at most one of them."""
+def is_only_voter(directory: Path) -> bool:
+    """Return whether the only voter is the node of a directory, with the disk that it has now."""
     with LmdbStore.open(directory / "store", readonly=True) as store, store.read() as reader:
-        return reader.restored, reader.leads_alone
+        return voters_of(reader).sets == (frozenset({VoterId(reader.identity.node, reader.disk)}),)
+
+
+def epoch_of(directory: Path) -> Epoch:
+    with LmdbStore.open(directory / "store", readonly=True) as store, store.read() as reader:
+        return reader.epoch
 
 
 def disk_of(directory: Path) -> DiskId:
@@ -90,8 +102,8 @@ def test_restored_directory_equals_the_original_except_for_its_mark(
     assert settings[0].read_bytes() == settings[1].read_bytes()
     assert restored.directory.stat().st_mode & 0o777 == 0o700
     assert restored.is_marked
-    assert marks(restored.directory) == (True, False)
-    assert marks(node.directory) == (False, False)
+    assert not is_only_voter(restored.directory)
+    assert is_only_voter(node.directory)
     assert check_store(restored.directory / "store") == []
     assert sorted(one.name for one in tmp_path.iterdir()) == ["again", "backup", "n1"]
 
@@ -114,8 +126,29 @@ def test_restored_directory_waits_for_a_peer_or_leads_alone(backup: Path, tmp_pa
     second = make_backup(waits, tmp_path / "second").file
     alone = restore_backup(second, tmp_path / "alone", leads_alone=True).directory
     third = make_backup(alone, tmp_path / "third").file
-    assert marks(alone) == (False, True)
-    assert marks(restore_backup(third, tmp_path / "waits again").directory) == (True, False)
+    assert is_only_voter(alone)
+    assert epoch_of(waits).id != epoch_of(alone).id
+    assert not is_only_voter(restore_backup(third, tmp_path / "waits again").directory)
+
+
+@pytest.mark.parametrize("is_damaged", [False, True])
+def test_backup_never_shows_a_row_of_the_tail(tmp_path: Path, is_damaged: bool) -> None:
+    node, space = create_cluster(tmp_path / "n1", "n1"), NAMESPACES[0]
+    with LmdbStore.open(node.directory / "store") as store:
+        write(store, CreateNamespace(space, node.account_id, "things"))
+        write(store, Put(space, b"a", b"committed"), Put(space, b"b", b"committed"))
+        append(store, Put(space, b"a", b"in the tail"), Delete(space, b"b"))
+        last = append(store, Put(space, b"c", b"in the tail"))
+        if is_damaged:
+            with store.write() as writer:
+                writer.tables.put(TAIL, last, b"damaged")
+    file = make_backup(node.directory, tmp_path / "backup").file
+    waits = restore_backup(file, tmp_path / "waits").directory
+    alone = restore_backup(file, tmp_path / "alone", leads_alone=True).directory
+    for replica in (Replica(waits), Replica(alone), open_backup(file)[0]):
+        with replica, replica.view() as view:
+            assert [replica.get("things", key) for key in "abc"] == [b"committed"] * 2 + [None]
+            assert (view.transaction.tail.entries, view.transaction.journal_size) == ((), 0)
 
 
 def test_each_restored_directory_counts_as_a_new_disk(
@@ -153,20 +186,18 @@ def test_backup_during_writes_is_one_committed_state(node: Created, tmp_path: Pa
     value = b"\x01" + bytes(60_000)
     with LmdbStore.open(node.directory / "store") as store:
 
-        def write() -> None:
+        def keep_writing() -> None:
             number = 1
             while not stop.is_set():
                 with store.write() as writer:
                     for name in (b"first", b"second"):
                         writer.put_row(SPACE, name, b"%d" % number + value)
                     writer.put_row(SPACE, b"row %d" % (number % 50), value)
-                    writer.set_log_start(
-                        writer.vector.raised(make_version(9, Stamp(number), Issuer(b"issuer-9")))
-                    )
+                    writer.set_log_start(make_version(9, Stamp(number), FIRST_EPOCH))
                 number += 1
                 begun.set()
 
-        thread = threading.Thread(target=write)
+        thread = threading.Thread(target=keep_writing)
         thread.start()
         begun.wait(10)
         try:
@@ -184,7 +215,7 @@ def test_backup_during_writes_is_one_committed_state(node: Created, tmp_path: Pa
             first, second = reader.row(SPACE, b"first"), reader.row(SPACE, b"second")
             assert first == second
             assert first is not None
-            assert int(first[: -len(value)]) == dict(reader.log_start.items())[Issuer(b"issuer-9")]
+            assert int(first[: -len(value)]) == version_stamp(reader.log_start)
             seen.append(int(first[: -len(value)]))
     assert seen == sorted(seen)
     assert seen[0] < seen[-1], "the store changed between the backups"
@@ -363,7 +394,7 @@ def test_truncated_backup_is_refused(backup: Path, tmp_path: Path) -> None:
 def test_flipped_bit_is_refused_or_harmless(node: Created, backup: Path, tmp_path: Path) -> None:
     whole = backup.read_bytes()
     refused = 0
-    for at in [*range(0, 12_000, 997), *range(12_000, len(whole), 30_011)]:
+    for at in [*range(0, 12_000, 997), *range(12_000, len(whole), len(whole) // 20 + 1)]:
         damaged = bytearray(whole)
         damaged[at] ^= 4
         backup.write_bytes(damaged)

@@ -1,6 +1,5 @@
 """Data directories as `kvp2p init` creates them."""
 
-import json
 from pathlib import Path
 
 import pytest
@@ -39,21 +38,15 @@ def test_first_node_is_the_leader_of_its_cluster(tmp_path: Path) -> None:
         with store.read() as txn:
             summary = summarize(txn)
         values = values_of(store)
-    assert summary.bootstrapped
+    assert summary.state.bootstrapped
     assert (summary.identity.cluster, summary.identity.node) == (
         created.cluster_id,
         created.node_id,
     )
     assert (summary.identity.account, summary.identity.name) == (created.account_id, "n1")
-    assert summary.designation is not None
-    assert (summary.designation.term, summary.designation.node) == (1, created.node_id)
+    assert summary.term_vote == (1, created.node_id)
     assert summary.voters.sets == (frozenset({VoterId(created.node_id)}),)
-    (issuer,) = summary.issuers
-    assert (issuer.node, issuer.term) == (created.node_id, 1)
-    assert issuer.closed == dict(summary.vector.items()).get(issuer.issuer, 0), (
-        "the first issuer is closed at its last position"
-    )
-    assert json.loads(values[b"leader"]) == {"node": created.node_id.hex(), "term": 1}
+    assert summary.state.tail.entries == ()
     assert system_rows.account_key(created.account_id) in values
     config = load_config(created.directory / "kvp2p.toml")
     assert (config.data_port, config.api_port, config.join) == (20_001, 8788, ())
@@ -96,8 +89,8 @@ def test_new_member_is_empty_and_knows_the_keys_of_its_cluster(tmp_path: Path) -
     assert own is not None
     assert own.cluster_key == known.cluster_key
     assert own.private_key != known.private_key
-    assert not summary.bootstrapped
-    assert summary.designation is None
+    assert not summary.state.bootstrapped
+    assert summary.term_vote == (0, None)
     assert summary.identity.cluster == first.cluster_id
 
 

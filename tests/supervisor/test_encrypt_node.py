@@ -60,7 +60,7 @@ def directory(tmp_path: Path) -> Path:
     """The data directory of a plain node with rows of all kinds."""
     created = create_cluster(tmp_path / "n1", "n1", {"data_port": 20_001})
     with LmdbStore.open(created.directory / "store") as store, store.write() as writer:
-        for batch in islice(draw_batches(2), 150):
+        for batch in islice(draw_batches(13, writer.position), 150):
             apply_batch(writer, batch)
     return created.directory
 

@@ -3,28 +3,35 @@
 from hypothesis import strategies as st
 
 from kvp2p.core.data.entry import ChunkId, ChunkList, Kind, encode_chunk_list, encode_row
+from kvp2p.core.data.epoch import Epoch
+from kvp2p.core.data.log_entry import KeyedRow, LogEntry, Purge, RowKey
 from kvp2p.core.data.messages import (
     Ack,
+    Append,
     ChunkMissing,
     ChunkPart,
     ChunkPull,
-    Designation,
+    ChunksStaged,
     Digest,
-    ElectionState,
     Forward,
     ForwardOutcome,
-    Frame,
-    KeyedRow,
+    Heartbeat,
     Lane,
     Member,
     Message,
     Pull,
     PullEnd,
-    Purge,
+    PullResult,
+    ReleaseChunks,
+    RequestVote,
     Roster,
-    RowKey,
     SnapshotPart,
     SnapshotRequest,
+    StageChunks,
+    TailEntry,
+    TailPull,
+    TimeoutNow,
+    Vote,
 )
 from kvp2p.core.data.operations import (
     JURISDICTIONS,
@@ -39,19 +46,19 @@ from kvp2p.core.data.operations import (
     Put,
     RenameNamespace,
 )
-from kvp2p.core.data.vector import VersionVector
-from kvp2p.core.transaction.purge_entry import is_purge_key
+from kvp2p.core.transaction.garbage_collection import is_purge_key
 from kvp2p.ids import (
     AccountId,
     DiskId,
-    Issuer,
+    EpochId,
     NamespaceId,
     NodeId,
     Stamp,
     Version,
     make_version,
-    version_issuer,
     version_stamp,
+    version_term,
+    with_stamp,
 )
 from kvp2p.limits import (
     CHUNK_BYTES,
@@ -67,9 +74,9 @@ from kvp2p.limits import (
 from kvp2p.wire.link_messages import Credit, LinkMessage, Ping, Pong
 from kvp2p.wire.local_messages import (
     AwaitVersion,
-    CloseIssuer,
     EndUpload,
     ForceLeader,
+    ForgetJournal,
     Hello,
     LocalMessage,
     LocalOutcome,
@@ -77,6 +84,7 @@ from kvp2p.wire.local_messages import (
     Query,
     QueryAnswer,
     Readiness,
+    Rejoin,
     Report,
     SetClock,
     StageChunk,
@@ -88,38 +96,17 @@ u64 = st.integers(0, (1 << 64) - 1)
 id16 = st.binary(min_size=16, max_size=16)
 namespaces = id16.map(NamespaceId)
 nodes = id16.map(NodeId)
-issuers = st.binary(min_size=8, max_size=8).map(Issuer)
+epoch_ids = st.binary(min_size=8, max_size=8).map(EpochId)
+disks = st.binary(min_size=8, max_size=8).map(DiskId)
 u63 = st.integers(0, (1 << 63) - 1)
 stamp_numbers = st.integers(0, STAMP_MAX)
 stamps = stamp_numbers.map(Stamp)
-row_versions = st.builds(make_version, u32, stamps, issuers)
+positions = st.builds(make_version, u32, stamps, epoch_ids)
 versions = st.binary(min_size=20, max_size=20).map(Version)
 keys = st.binary(min_size=1, max_size=512)
 places = st.tuples(namespaces, keys).filter(lambda place: not is_purge_key(*place))
 metadata = st.none() | st.binary(max_size=1024)
 texts = st.text(max_size=64)
-
-
-@st.composite
-def vectors(draw: st.DrawFn) -> VersionVector:
-    tops = draw(st.lists(row_versions.filter(version_stamp), max_size=4, unique_by=version_issuer))
-    return VersionVector(tops, draw(row_versions))
-
-
-@st.composite
-def purges(draw: st.DrawFn, at: Version) -> Purge | None:
-    """Generate a Purge at the position `at`. Its GC horizon is at most `at`, and above its base.
-    Return None if the drawn versions do not allow that.
-    """
-    gc_horizons = sorted(
-        {version for version in (draw(row_versions), draw(row_versions), at) if version <= at}
-    )
-    if len(gc_horizons) < 2:
-        return None
-    return Purge(
-        draw(st.binary(min_size=24, max_size=24)), draw(vectors()), gc_horizons[1], gc_horizons[0]
-    )
-
 
 chunk_ids = st.binary(min_size=32, max_size=32).map(ChunkId)
 chunk_lists = st.lists(chunk_ids, min_size=1, max_size=5).map(
@@ -129,7 +116,7 @@ chunk_lists = st.lists(chunk_ids, min_size=1, max_size=5).map(
 
 @st.composite
 def rows(draw: st.DrawFn) -> bytes:
-    expires_at, version = draw(u64), draw(row_versions.filter(version_stamp))
+    expires_at, version = draw(u64), draw(positions.filter(version_stamp))
     if draw(st.booleans()):
         return encode_row(Kind.TOMBSTONE, b"", None, expires_at, version)
     if draw(st.booleans()):
@@ -148,26 +135,35 @@ row_keys: st.SearchStrategy[RowKey] = st.tuples(namespaces, st.binary(max_size=5
 
 
 @st.composite
-def frames(draw: st.DrawFn) -> Frame:
-    marks = sorted(draw(st.sets(stamp_numbers, min_size=2, max_size=9)))
-    after, *inner, upto = marks
-    if draw(st.booleans()):
-        inner.append(upto)  # the frame may end at its last position
-    held = draw(st.lists(keyed_rows, min_size=min(1, len(inner)), max_size=len(inner)))
+def entries(draw: st.DrawFn) -> LogEntry:
+    first, *marks = sorted(draw(st.sets(stamps, min_size=2, max_size=9)))
+    position = make_version(draw(u32), marks[-1], draw(epoch_ids))
+    after = draw(positions)
+    if version_term(after) >= version_term(position):  # in an earlier term, any stamp is valid
+        after = with_stamp(position, first)
+    if draw(st.integers(0, 4)) == 0:
+        purge = Purge(min(after, draw(positions)), draw(st.binary(min_size=24, max_size=24)))
+        return LogEntry(after, position, purge=purge)
     # Each row has at least one position. The other positions refer to random rows.
-    indexes = list(range(len(held))) + draw(
-        st.lists(
-            st.integers(0, max(0, len(held) - 1)),
-            min_size=len(inner) - len(held),
-            max_size=len(inner) - len(held),
-        )
-    )
-    positions = tuple(zip(map(Stamp, inner), draw(st.permutations(indexes)), strict=True))
-    term, issuer = draw(u32), draw(issuers)
-    purge = None
-    if upto not in inner and draw(st.booleans()):
-        purge = draw(purges(make_version(term, Stamp(upto), issuer)))
-    return Frame(term, issuer, Stamp(after), Stamp(upto), positions, tuple(held), purge)
+    held = draw(st.lists(keyed_rows, min_size=1, max_size=len(marks)))
+    more = [draw(st.integers(0, len(held) - 1)) for _ in marks[len(held) :]]
+    indexes = draw(st.permutations([*range(len(held)), *more]))
+    # The checksum of a row does not include its version.
+    newest = [(*one[:2], one[2][:12] + max(one[2][12:32], position) + one[2][32:]) for one in held]
+    return LogEntry(after, position, tuple(zip(marks, indexes, strict=True)), tuple(newest))
+
+
+@st.composite
+def appends(draw: st.DrawFn) -> Append:
+    entry = draw(entries() | positions.map(lambda last: LogEntry(last, last)))
+    commit = draw(positions)
+    return Append(version_term(max(entry.position, commit)), draw(u63), commit, entry)
+
+
+@st.composite
+def heartbeats(draw: st.DrawFn) -> Heartbeat:
+    commit = draw(positions)
+    return Heartbeat(max(draw(u32), version_term(commit)), draw(u63), commit, draw(st.booleans()))
 
 
 @st.composite
@@ -176,7 +172,9 @@ def snapshot_parts(draw: st.DrawFn) -> SnapshotPart:
     part = tuple((namespace, key, draw(rows())) for namespace, key in inner)
     after = draw(st.sampled_from([None, start]))
     upto = draw(st.sampled_from([None, end]))
-    return SnapshotPart(draw(u64), after, upto, part, draw(vectors()), draw(vectors()))
+    return SnapshotPart(
+        draw(u64), after, upto, part, draw(positions), draw(positions), draw(positions)
+    )
 
 
 @st.composite
@@ -218,7 +216,6 @@ creates = st.builds(
 renames = st.builds(RenameNamespace, namespaces, titles)
 operations: st.SearchStrategy[tuple[Operation, ...]] = st.lists(
     st.one_of(puts(), deletes, creates, renames, st.builds(DeleteNamespace, namespaces)),
-    min_size=1,
     max_size=5,
 ).map(tuple)
 outcomes = st.builds(
@@ -231,32 +228,22 @@ outcomes = st.builds(
     created=st.booleans(),
     visible=st.booleans(),
 )
-designations = st.none() | st.builds(Designation, u32, issuers, nodes)
-elections = st.builds(
-    ElectionState,
-    disk=st.binary(min_size=8, max_size=8).map(DiskId),
-    promise=designations,
-    asks=st.booleans(),
-    serves=st.booleans(),
-    misses=st.booleans(),
-    hears=st.lists(nodes, max_size=3).map(tuple),
-    released=designations,
-    successor=st.none() | nodes,
-    sent_ns=u63,
-)
+epochs = st.builds(Epoch, epoch_ids, st.sets(positions, max_size=3).map(sorted).map(tuple))
 digests = st.builds(
     Digest,
-    vector=vectors(),
+    epoch=epochs,
+    position=positions,
+    last=positions,
+    uncovered=positions,
+    log_start=positions,
     state_hash=id16,
-    comparable=st.booleans(),
-    log_start=vectors(),
-    designation=designations,
-    leads=st.none() | issuers,
     bootstrapped=st.booleans(),
+    disk=disks,
+    term=u32,
+    leader=st.none() | nodes,
+    serves=st.booleans(),
     wall_ms=st.integers(0, WALL_MS_MAX),
     clock_ms=st.integers(0, WALL_MS_MAX),
-    visible=st.none() | vectors(),
-    election=elections,
 )
 members = st.builds(Member, nodes, u63, texts, texts, texts, texts)
 
@@ -270,16 +257,26 @@ def chunk_parts(draw: st.DrawFn) -> ChunkPart:
 
 
 messages: st.SearchStrategy[Message] = st.one_of(
-    frames(),
+    entries(),
+    appends(),
+    heartbeats(),
     digests,
-    st.builds(Ack, issuers, stamps, stamps, u63),
-    st.builds(Pull, u32, issuers, stamps, st.integers(1, PULL_BYTES_MAX)),
-    st.builds(PullEnd, issuers, stamps, st.booleans()),
+    st.builds(Ack, u32, disks, positions, u63, st.booleans(), st.booleans()),
+    st.builds(RequestVote, u32, positions, st.booleans()),
+    st.builds(Vote, u32, disks, st.booleans()),
+    st.builds(TimeoutNow, u32),
+    st.builds(StageChunks, u64, st.lists(chunk_ids, min_size=1, unique=True).map(tuple)),
+    st.builds(ChunksStaged, u64),
+    st.builds(ReleaseChunks, u64),
+    st.builds(TailPull),
+    st.builds(TailEntry, entries()),
+    st.builds(Pull, positions, st.integers(1, PULL_BYTES_MAX)),
+    st.builds(PullEnd, positions, st.sampled_from(PullResult)),
     st.builds(SnapshotRequest, u64, st.none() | row_keys),
     snapshot_parts(),
-    st.builds(Forward, u64, u63, operations, st.sampled_from(Acknowledge)),
+    st.builds(Forward, u64, u32, u63, operations, st.sampled_from(Acknowledge)),
     st.builds(ForwardOutcome, u64, outcomes),
-    st.builds(Roster, st.lists(members, max_size=5).map(tuple), st.booleans()),
+    st.builds(Roster, st.lists(members, max_size=5).map(tuple), st.booleans(), epoch_ids),
     st.builds(
         ChunkPull,
         chunk_ids,
@@ -305,7 +302,8 @@ local_messages: st.SearchStrategy[LocalMessage] = st.one_of(
     st.builds(Readiness, st.booleans(), texts, u63, u64, texts),
     st.builds(StageChunk, u64, u64, chunk_ids, st.binary(min_size=1, max_size=300)),
     st.builds(EndUpload, u64),
-    st.builds(CloseIssuer, u64, issuers),
+    st.builds(Rejoin, u64, nodes),
+    st.builds(ForgetJournal, u64, versions),
     st.builds(ForceLeader, u64),
     st.builds(MoveLeader, u64, nodes),
     st.builds(SetClock, u64, st.integers(-CLOCK_OFFSET_MS_MAX, CLOCK_OFFSET_MS_MAX)),

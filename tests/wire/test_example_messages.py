@@ -2,7 +2,36 @@
 
 import pytest
 
-from kvp2p.core.data.messages import ChunkMissing
+from kvp2p.core.data.epoch import Epoch
+from kvp2p.core.data.log_entry import LogEntry, Purge, entry_of
+from kvp2p.core.data.messages import (
+    LANE_OF,
+    Ack,
+    Append,
+    ChunkMissing,
+    ChunkPart,
+    ChunkPull,
+    ChunksStaged,
+    Digest,
+    Forward,
+    ForwardOutcome,
+    Heartbeat,
+    Member,
+    Message,
+    Pull,
+    PullEnd,
+    PullResult,
+    ReleaseChunks,
+    RequestVote,
+    Roster,
+    SnapshotPart,
+    SnapshotRequest,
+    StageChunks,
+    TailEntry,
+    TailPull,
+    TimeoutNow,
+    Vote,
+)
 from kvp2p.core.data.operations import (
     JURISDICTIONS,
     Acknowledge,
@@ -17,14 +46,14 @@ from kvp2p.core.data.operations import (
     RenameNamespace,
 )
 from kvp2p.errors import RemoteProtocolError
-from kvp2p.ids import AccountId, NodeId
+from kvp2p.ids import AccountId, NodeId, Stamp
 from kvp2p.wire.link_messages import Ping
 from kvp2p.wire.local_codec import LocalDecoder, encode_local
 from kvp2p.wire.local_messages import (
     AwaitVersion,
-    CloseIssuer,
     EndUpload,
     ForceLeader,
+    ForgetJournal,
     Hello,
     LocalMessage,
     LocalOutcome,
@@ -33,6 +62,7 @@ from kvp2p.wire.local_messages import (
     QueryAnswer,
     Readiness,
     RecoverToken,
+    Rejoin,
     Report,
     SetClock,
     StageChunk,
@@ -41,7 +71,7 @@ from kvp2p.wire.local_messages import (
 from kvp2p.wire.mesh_decoder import unpack
 from kvp2p.wire.mesh_encoder import encode_message, pack
 from kvp2p.wire.operation_codec import decode_operations, encode_operations
-from tests.wire.examples import CHUNK, ISSUER, NAMESPACE, VERSION
+from tests.wire.examples import CHUNK, DISK, EPOCH, NAMESPACE, ROW, VERSION, at
 
 ACCOUNT = AccountId(b"a" * 16)
 NODE = NodeId(b"m" * 16)
@@ -60,7 +90,9 @@ LOCAL_MESSAGES: list[LocalMessage] = [
     SubmitWrite(1, 2, (OPERATIONS[0],), Acknowledge.ALL),
     StageChunk(1, 2, CHUNK, b"content"),
     EndUpload(2),
-    CloseIssuer(1, ISSUER),
+    SubmitWrite(1, 2, ()),
+    Rejoin(1, NODE),
+    ForgetJournal(1, VERSION),
     ForceLeader(1),
     MoveLeader(1, NODE),
     RecoverToken(1, b"h" * 32),
@@ -73,6 +105,50 @@ LOCAL_MESSAGES: list[LocalMessage] = [
     Readiness(False, "it catches up", 5, 6, "there is no leader"),
     SetClock(1, 5),
     SetClock(1, -5),
+]
+ENTRY = entry_of(at(1), at(3), {Stamp(2): (NAMESPACE, b"j", ROW), Stamp(3): (NAMESPACE, b"k", ROW)})
+MESH_MESSAGES: list[Message] = [
+    RequestVote(2, at(1), is_pre_vote=True),
+    Vote(2, DISK, is_pre_vote=False),
+    TimeoutNow(2),
+    Heartbeat(2, 3, at(1), is_healthy=True),
+    Append(2, 3, at(1), ENTRY),
+    Append(2, 3, at(1), LogEntry(at(3), at(3))),
+    Ack(2, DISK, at(1), 3, has_room=False, has_gap=True),
+    StageChunks(1, (CHUNK,)),
+    ChunksStaged(1),
+    ReleaseChunks(1),
+    TailPull(),
+    TailEntry(ENTRY),
+    ENTRY,
+    LogEntry(at(2), at(3), purge=Purge(at(2), b"e" * 24)),
+    Digest(),
+    Digest(
+        Epoch(EPOCH, (at(1), at(2))),
+        at(4),
+        at(5),
+        at(6),
+        at(3),
+        b"h" * 16,
+        False,
+        DISK,
+        7,
+        NODE,
+        True,
+        8,
+        9,
+    ),
+    Pull(at(1), 2),
+    PullEnd(at(1), PullResult.FORKED),
+    SnapshotRequest(1, None, 2),
+    SnapshotPart(1, None, None, ENTRY.rows, at(2), at(3), at(1), ((CHUNK, b"content"),)),
+    Forward(1, 2, 3, (OPERATIONS[0],), Acknowledge.ALL),
+    Forward(1, 2, 3, ()),
+    ForwardOutcome(1, Outcome(Ending.ACKED, version=VERSION)),
+    Roster((Member(NODE, 1, "n1", "ws://a:1", "", ""),), True, EPOCH),
+    ChunkPull(CHUNK, 1, 256),
+    ChunkPart(CHUNK, 1, 9, b"part"),
+    ChunkMissing(CHUNK),
 ]
 
 
@@ -89,8 +165,12 @@ def test_local_message_is_decoded_when_its_last_byte_arrives(message: LocalMessa
     assert decoder.feed(stream[-1:]) == [message]
 
 
-def test_decoded_mesh_message_is_equal() -> None:
-    message = ChunkMissing(CHUNK)
+def test_every_kind_of_mesh_message_has_an_example() -> None:
+    assert {type(message) for message in MESH_MESSAGES} == LANE_OF.keys()
+
+
+@pytest.mark.parametrize("message", MESH_MESSAGES, ids=lambda message: type(message).__name__)
+def test_decoded_mesh_message_is_equal(message: Message) -> None:
     assert unpack(pack([encode_message(message)])) == [message]
 
 

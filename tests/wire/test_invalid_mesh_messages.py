@@ -9,13 +9,11 @@ from kvp2p.core.data.entry import Kind, encode_row
 from kvp2p.core.data.messages import Pull
 from kvp2p.core.data.operations import Acknowledge
 from kvp2p.errors import RemoteProtocolError
-from kvp2p.ids import (
-    Stamp,
-    make_version,
-)
 from kvp2p.limits import (
     CHUNK_BYTES,
     CHUNK_PART_BYTES,
+    CHUNKS_PER_WRITE_MAX,
+    EPOCH_FORKS_MAX,
     EXPIRES_AT_MAX,
     EXPIRES_IN_MAX,
     KEY_BYTES_MAX,
@@ -25,52 +23,34 @@ from kvp2p.limits import (
     ROW_VALUE_BYTES_MAX,
     SNAPSHOT_PARTS_MAX,
     STAMP_MAX,
-    UNCOVERED_ISSUERS_MAX,
-    VOTERS_MAX,
     WALL_MS_MAX,
 )
 from kvp2p.wire.mesh_decoder import unpack_link
 from kvp2p.wire.mesh_encoder import encode_message
-from tests.wire.examples import (
-    CHUNK,
-    ISSUER,
-    NAMESPACE,
-    ROW,
-    largest_vector,
-)
+from tests.wire.examples import CHUNK, DISK, EPOCH, NAMESPACE, ROW, at
 
-VECTOR = bytes(20)
+AT = at(5)
+KEYED_ROW = [NAMESPACE, b"k", ROW]
 
 
-def frame(
-    *,
-    after: object = 5,
-    upto: object = 9,
-    positions: object = (),
-    rows: object = (),
-    purge: object = None,
-) -> list[Any]:
-    return [1, 1, ISSUER, after, upto, positions, rows, purge]
+def entry(**changes: object) -> list[Any]:
+    given = {"after": AT, "position": at(9), "positions": [9, 0], "rows": KEYED_ROW, "purge": None}
+    return [1, *(given | changes).values()]
+
+
+def purge(*fields: object) -> list[Any]:
+    return entry(positions=[], rows=[], purge=fields)
+
+
+def append(term: object = 1, commit: object = AT, **changes: object) -> list[Any]:
+    return [14, term, 1, commit, *entry(**changes)[1:]]
 
 
 def digest(**changes: object) -> list[Any]:
-    given = {
-        "vector": VECTOR,
-        "state_hash": bytes(16),
-        "comparable": True,
-        "log_start": VECTOR,
-        "designation": None,
-    }
-    given |= {"leads": None, "bootstrapped": True, "wall_ms": 0, "clock_ms": 0, "visible": None}
-    given |= {"election": election()}
+    given: dict[str, object] = {"epoch": EPOCH, "forks": [], "position": AT, "last": AT}
+    given |= {"uncovered": AT, "log_start": AT, "state_hash": bytes(16), "bootstrapped": True}
+    given |= {"disk": DISK, "term": 1, "leader": None, "serves": False, "wall_ms": 0, "clock_ms": 0}
     return [2, *(given | changes).values()]
-
-
-def election(**changes: object) -> list[Any]:
-    given: dict[str, object] = {"disk": bytes(8), "promise": None}
-    given |= {"asks": False, "serves": False, "misses": False}
-    given |= {"hears": [], "released": None, "successor": None, "sent_ns": 0}
-    return [*(given | changes).values()]
 
 
 def put(**changes: object) -> list[Any]:
@@ -86,204 +66,121 @@ def put(**changes: object) -> list[Any]:
 
 
 def forward(*operations: object) -> list[Any]:
-    return [7, 1, 1_000, list(operations), 0]
+    return [7, 1, 1, 1_000, list(operations), 0]
 
 
 def roster(*members: object) -> list[Any]:
-    return [9, list(members), False]
+    return [9, list(members), False, EPOCH]
 
 
-LATE_STAMP = STAMP_MAX + 1
-LATE_VERSION = make_version(1, Stamp(LATE_STAMP), ISSUER)
-ZERO_ROW = encode_row(Kind.VALUE, b"value", None, 0, make_version(1, Stamp(0), ISSUER))
-LATE_ROW = encode_row(Kind.VALUE, b"value", None, 0, LATE_VERSION)
-LATE_VECTOR = bytes(20) + LATE_VERSION
-GC_HORIZON = make_version(1, Stamp(8), ISSUER)
-PURGE = bytes(24) + GC_HORIZON + bytes(20) + VECTOR
+def row_at(stamp: int) -> list[Any]:
+    return [NAMESPACE, b"k", encode_row(Kind.VALUE, b"value", None, 0, at(stamp))]
+
+
+LATE = at(STAMP_MAX + 1)
 ROW_KEY = [NAMESPACE, b"m"]
-KEYED_ROW = [NAMESPACE, b"k", ROW]
 MEMBER = [b"i" * 16, 1, "n1", "ws://a:1", "http://a:2", "http://a:3"]
 OUTCOME = [0, "", "", None, None, False, True]
 
 INVALID: dict[str, tuple[list[Any], str]] = {
     "empty message": ([], "a message must be an array"),
-    "number without fields": ([3], "a message must be an array"),
+    "number without fields": ([3], "a Pull must be an array of"),
     "unknown number": ([31, 1], "unknown kind"),
-    "True as the number": ([True, ISSUER, 5, 9, [], []], "unknown kind"),
+    "True as the number": ([True, *entry()[1:]], "unknown kind"),
     "array as the number": ([[], 1], "unknown kind"),
-    "missing field": ([1, ISSUER, 5, 9, []], "a Frame must be an array of"),
-    "additional field": ([3, 1, ISSUER, 5, 9, 9], "a Pull must be an array of"),
-    "short issuer": ([4, b"issuer0", 5, True], "issuer must be 8 bytes"),
-    "stamp of 65 bits": (frame(upto=b"\x01" + bytes(8)), "upto must be a number"),
-    "frame that ends at its start": (frame(after=9), "ends at or before its start"),
-    "positions not in pairs": (frame(positions=[1]), "pairs"),
-    "too many positions": (
-        frame(upto=1 << 59, positions=[1, 0] * 4_097, rows=KEYED_ROW),
-        "array of 0 to 8192 items",
+    "missing field": (entry()[:-1], "a LogEntry must be an array of"),
+    "additional field": ([3, AT, 9, 9], "a Pull must be an array of"),
+    "short position": ([4, AT[1:], 0], "upto must be 20 bytes"),
+    "unknown result of a pull": ([4, AT, 3], "result must be a number from 0 to 2"),
+    "entry that ends at its start": (entry(after=at(9)), "ends at or before its start"),
+    "entry without positions": (entry(positions=[], rows=[]), "array of 2 to 8192 items"),
+    "probe that is not in an append": (entry(position=AT, positions=[], rows=[]), "before its"),
+    "probe with rows": (append(position=AT, positions=[5, 0]), "ends at or before its start"),
+    "positions not in pairs": (entry(positions=[8, 0, 1]), "pairs"),
+    "too many positions": (entry(positions=[1, 0] * 4_097), "array of 2 to 8192 items"),
+    "repeated position": (entry(positions=[9, 0, 0, 0]), "do not ascend"),
+    "position as bytes": (entry(positions=[b"\x09", 0]), "do not ascend"),
+    "row index as a boolean": (entry(positions=[9, False]), "refers to a missing row"),
+    "row index above the number of rows": (entry(positions=[9, 1]), "refers to a missing row"),
+    "position above the end": (entry(positions=[10, 0]), "do not end at its last position"),
+    "positions that end early": (entry(positions=[8, 0]), "do not end at its last position"),
+    "position at the start": (entry(positions=[5, 0, 4, 0]), "position of an entry is at or"),
+    "row without a position": (entry(rows=KEYED_ROW * 2), "a row without a position"),
+    "row below its position": (entry(rows=row_at(8)), "below its position"),
+    "row below its second position": (entry(positions=[8, 0, 1, 0], rows=row_at(8)), "below its"),
+    "incomplete group of a row": (entry(rows=[NAMESPACE, b"k"]), "groups of three"),
+    "row in a short namespace": (entry(rows=[b"n", b"k", ROW]), "namespace must be 16 bytes"),
+    "row with an empty key": (entry(rows=[NAMESPACE, b"", ROW]), "a key has 0 bytes"),
+    "row with a long key": (entry(rows=[NAMESPACE, b"k" * 513, ROW]), "a key has 513 bytes"),
+    "row with a text key": (entry(rows=[NAMESPACE, "k", ROW]), "is not a byte string"),
+    "number as a row": (entry(rows=[NAMESPACE, b"k", 1]), "is not a byte string"),
+    "row with a key reserved for Purges": (entry(rows=[bytes(16), b"\x00k", ROW]), "reserved for"),
+    "damaged row": (entry(rows=[NAMESPACE, b"k", ROW[:-1] + b"!"]), "does not match its checksum"),
+    "truncated purge": (purge(AT, bytes(23)), "expired_upto must be 24 bytes"),
+    "purge with a missing field": (purge(AT), "a Purge must be"),
+    "purge with rows": (entry(purge=[AT, bytes(24)]), "both rows and a Purge"),
+    "purge with a GC horizon above its start": (purge(at(6), bytes(24)), "GC horizon of a Purge"),
+    "append with an entry of a later term": (append(0, bytes(20)), "position of a later term"),
+    "append with a commit of a later term": (append(1, at(1, 2)), "position of a later term"),
+    "append with a term of 33 bits": (append(1 << 32), "term must be"),
+    "heartbeat with a commit of a later term": ([15, 0, 1, AT, True], "position of a later term"),
+    "heartbeat with a round of 64 bits": ([15, 1, 1 << 63, AT, True], "round must be"),
+    "request for a vote with a number as a flag": ([16, 1, AT, 1], "is_pre_vote must be true or"),
+    "vote with a short disk": ([17, 1, DISK[1:], True], "disk must be 8 bytes"),
+    "handover without a term": ([18, None], "term must be"),
+    "staging of no chunks": ([19, 1, []], "chunks must be an array of 1 to"),
+    "staging of a chunk twice": ([19, 1, [CHUNK] * 2], "lists a chunk twice"),
+    "staging of too many chunks": ([19, 1, [CHUNK] * (CHUNKS_PER_WRITE_MAX + 1)], "chunks must be"),
+    "tail pull with a field": ([22, 1], "a TailPull must be"),
+    "digest with a wall clock after 2262": (digest(wall_ms=WALL_MS_MAX + 1), "wall_ms must be"),
+    "digest with a leader clock after 2262": (digest(clock_ms=WALL_MS_MAX + 1), "clock_ms must be"),
+    "digest with a short epoch": (digest(epoch=EPOCH[1:]), "epoch must be 8 bytes"),
+    "digest with forks that do not ascend": (digest(forks=[AT, AT]), "forks of an epoch do not"),
+    "digest with too many forks": (
+        digest(forks=[at(stamp) for stamp in range(EPOCH_FORKS_MAX + 1)]),
+        f"forks must be an array of 0 to {EPOCH_FORKS_MAX}",
     ),
-    "repeated position": (frame(positions=[1, 0, 0, 0], rows=KEYED_ROW), "do not ascend"),
-    "position as bytes": (frame(positions=[b"\x01", 0], rows=KEYED_ROW), "do not ascend"),
-    "row index as a boolean": (
-        frame(positions=[1, False], rows=KEYED_ROW),
-        "refers to a missing row",
-    ),
-    "row index above the number of rows": (
-        frame(positions=[1, 1], rows=KEYED_ROW),
-        "refers to a missing row",
-    ),
-    "position above the end": (frame(positions=[5, 0], rows=KEYED_ROW), "above its end"),
-    "row without a position": (frame(rows=KEYED_ROW), "a row without a position"),
-    "incomplete group of a row": (
-        frame(positions=[1, 0], rows=[NAMESPACE, b"k"]),
-        "groups of three",
-    ),
-    "row in a short namespace": (
-        frame(positions=[1, 0], rows=[b"n", b"k", ROW]),
-        "namespace must be 16 bytes",
-    ),
-    "row with an empty key": (
-        frame(positions=[1, 0], rows=[NAMESPACE, b"", ROW]),
-        "a key has 0 bytes",
-    ),
-    "row with a long key": (
-        frame(positions=[1, 0], rows=[NAMESPACE, b"k" * 513, ROW]),
-        "a key has 513 bytes",
-    ),
-    "row with a text key": (
-        frame(positions=[1, 0], rows=[NAMESPACE, "k", ROW]),
-        "is not a byte string",
-    ),
-    "number as a row": (frame(positions=[1, 0], rows=[NAMESPACE, b"k", 1]), "is not a byte string"),
-    "row with a key reserved for Purges": (
-        frame(positions=[1, 0], rows=[bytes(16), b"\x00k", ROW]),
-        "reserved for Purges",
-    ),
-    "damaged row": (
-        frame(positions=[1, 0], rows=[NAMESPACE, b"k", ROW[:-1] + b"!"]),
-        "does not match its checksum",
-    ),
-    "truncated purge": (frame(purge=PURGE[:-1]), "a Purge cannot have"),
-    "purge with a damaged floor": (
-        frame(purge=PURGE + b"1"),
-        "a version vector cannot have 21 bytes",
-    ),
-    "purge that does not raise the GC horizon": (
-        frame(purge=bytes(24) + GC_HORIZON * 2 + VECTOR),
-        "is not above its base",
-    ),
-    "purge at the position of a row": (
-        frame(positions=[4, 0], rows=KEYED_ROW, purge=PURGE),
-        "have the same position",
-    ),
-    "purge with a GC horizon above its position": (
-        frame(upto=7, purge=PURGE),
-        "is above its own position",
-    ),
-    "number as a purge": (frame(purge=1), "a Purge must be"),
-    "digest with a wall clock after 2262": (
-        digest(wall_ms=WALL_MS_MAX + 1),
-        "wall_ms must be a number",
-    ),
-    "digest with a leader clock after 2262": (
-        digest(clock_ms=WALL_MS_MAX + 1),
-        "clock_ms must be a number",
-    ),
-    "digest with a truncated visible vector": (
-        digest(visible=bytes(10)),
-        "version vector cannot have 10 bytes",
-    ),
-    "truncated vector": (digest(vector=bytes(19)), "version vector cannot have 19 bytes"),
-    "vector that is too long": (digest(vector=bytes(70_000)), "version vector must be"),
+    "digest with a short leader": (digest(leader=bytes(15)), "node must be 16 bytes"),
     "short state hash": (digest(state_hash=bytes(15)), "state_hash must be 16"),
-    "number as a flag": (digest(comparable=1), "comparable must be true or false"),
-    "designation with a missing field": (digest(designation=[1, ISSUER]), "designation must be"),
-    "term of 33 bits": (digest(designation=[1 << 32, ISSUER, bytes(16)]), "term must be"),
-    "digest without an election state": (digest()[:-1], "a Digest must be an array of"),
-    "election state with a missing field": (
-        digest(election=election()[:-1]),
-        "an election state must be an array of disk, promise",
-    ),
-    "election state with a short disk": (
-        digest(election=election(disk=bytes(7))),
-        "disk must be 8 bytes",
-    ),
-    "election state with a number as its promise": (
-        digest(election=election(promise=1)),
-        "a designation must be",
-    ),
-    "election state with a number for asks": (
-        digest(election=election(asks=1)),
-        "asks must be true or false",
-    ),
-    "election state with null for serves": (
-        digest(election=election(serves=None)),
-        "serves must be true or false",
-    ),
-    "election state with a number for misses": (
-        digest(election=election(misses=0)),
-        "misses must be true or false",
-    ),
-    "election state that hears a node with a short id": (
-        digest(election=election(hears=[bytes(15)])),
-        "node must be 16 bytes",
-    ),
-    "election state that hears too many nodes": (
-        digest(election=election(hears=[bytes(16)] * (2 * VOTERS_MAX + 1))),
-        f"hears must be an array of 0 to {2 * VOTERS_MAX} items",
-    ),
-    "election state that released a term of 33 bits": (
-        digest(election=election(released=[1 << 32, ISSUER, bytes(16)])),
-        "term must be",
-    ),
-    "election state that names a successor with a short id": (
-        digest(election=election(successor=bytes(15))),
-        "node must be 16 bytes",
-    ),
-    "election state with a clock of 64 bits": (
-        digest(election=election(sent_ns=1 << 63)),
-        "sent_ns must be a number",
-    ),
-    "ack with a missing field": ([13, ISSUER, 5, 5], "an Ack must be an array of"),
-    "ack with a short issuer": ([13, bytes(7), 5, 5, 0], "issuer must be 8 bytes"),
-    "ack of a position after 2262": ([13, ISSUER, LATE_STAMP, 5, 0], "upto must be"),
-    "ack of chunks after 2262": ([13, ISSUER, 5, LATE_STAMP, 0], "chunks_upto must be"),
-    "ack with a clock of 64 bits": ([13, ISSUER, 5, 5, 1 << 63], "heard_ns must be"),
-    "pull of 0 bytes": ([3, 1, ISSUER, 5, 0], "bytes_max must be a number from 1"),
-    "pull of too many bytes": ([3, 1, ISSUER, 5, PULL_BYTES_MAX + 1], "bytes_max must be a number"),
+    "number as a flag": (digest(serves=1), "serves must be true or false"),
+    "ack with a missing field": ([13, 1, DISK, AT, 1, True], "an Ack must be an array of"),
+    "ack of a position after 2262": ([13, 1, DISK, LATE, 1, True, False], "stamp of position"),
+    "ack with a round of 64 bits": ([13, 1, DISK, AT, 1 << 63, True, False], "round must be"),
+    "pull of 0 bytes": ([3, AT, 0], "bytes_max must be a number from 1"),
+    "pull of too many bytes": ([3, AT, PULL_BYTES_MAX + 1], "bytes_max must be a number"),
     "snapshot after a long key": ([5, 1, [NAMESPACE, b"k" * 513], 1], "key must be 0 to 512"),
     "snapshot after a namespace without a key": ([5, 1, [NAMESPACE], 1], "a row key must be"),
     "snapshot part with a repeated row": (
-        [6, 1, None, None, [NAMESPACE, b"k", ROW] * 2, VECTOR, VECTOR, []],
+        [6, 1, None, None, [NAMESPACE, b"k", ROW] * 2, AT, AT, AT, []],
         "do not ascend",
     ),
     "snapshot part with a row before its start": (
-        [6, 1, ROW_KEY, None, KEYED_ROW, VECTOR, VECTOR, []],
+        [6, 1, ROW_KEY, None, KEYED_ROW, AT, AT, AT, []],
         "do not ascend",
     ),
     "snapshot part with a row after its end": (
-        [6, 1, None, [NAMESPACE, b"j"], KEYED_ROW, VECTOR, VECTOR, []],
+        [6, 1, None, [NAMESPACE, b"j"], KEYED_ROW, AT, AT, AT, []],
         "ends before its last row",
     ),
     "snapshot part that ends at its start": (
-        [6, 1, ROW_KEY, ROW_KEY, [], VECTOR, VECTOR, []],
+        [6, 1, ROW_KEY, ROW_KEY, [], AT, AT, AT, []],
         "before its start",
     ),
-    "forward without operations": (forward(), "operations must be an array of 1"),
     "forward with too many operations": (
         forward(*[[3, NAMESPACE]] * 10_001),
-        f"1 to {OPS_PER_WRITE_MAX}",
+        f"0 to {OPS_PER_WRITE_MAX}",
     ),
     "forward with too many bytes": (
         forward(put(value=bytes(ROW_VALUE_BYTES_MAX)), put(value=bytes(40_000), expiry=1)),
         "the limit is 229376",
     ),
-    "forward with a deadline of 64 bits": ([7, 1, 1 << 63, [[3, NAMESPACE]], 0], "deadline_ns"),
+    "forward with a deadline of 64 bits": ([7, 1, 1, 1 << 63, [[3, NAMESPACE]], 0], "deadline_ns"),
     "forward with an unknown acknowledgement": (
-        [7, 1, 1_000, [[3, NAMESPACE]], max(Acknowledge) + 1],
-        "acknowledge must be a number from 0 to 3",
+        [7, 1, 1, 1_000, [[3, NAMESPACE]], max(Acknowledge) + 1],
+        "acknowledge must be a number from 0 to 2",
     ),
     "forward with a boolean as its acknowledgement": (
-        [7, 1, 1_000, [[3, NAMESPACE]], True],
+        [7, 1, 1, 1_000, [[3, NAMESPACE]], True],
         "acknowledge must be a number",
     ),
     "pong with a clock of 64 bits": ([33, 1, 1 << 63], "clock_ns"),
@@ -303,7 +200,7 @@ INVALID: dict[str, tuple[list[Any], str]] = {
     ),
     "puts that are not in one list": (forward(put(), put()), "must be in one list"),
     "chunks that are not in pairs": (
-        [6, 1, None, None, [], VECTOR, VECTOR, [bytes(32)]],
+        [6, 1, None, None, [], AT, AT, AT, [bytes(32)]],
         "chunks are not in pairs",
     ),
     "snapshot request for too many parts": ([5, 1, None, SNAPSHOT_PARTS_MAX + 1], "parts must be"),
@@ -369,8 +266,8 @@ INVALID: dict[str, tuple[list[Any], str]] = {
         [8, 1, [1, "c", "", bytes(10), *OUTCOME[4:]]],
         "version must be",
     ),
-    "bytes as members": ([9, b"m", False], "members must be"),
-    "roster with null for removed": ([9, [], None], "removed must be true or false"),
+    "bytes as members": ([9, b"m", False, EPOCH], "members must be"),
+    "roster with null for removed": ([9, [], None, EPOCH], "removed must be true or false"),
     "too many members": (roster(*[MEMBER] * 1_025), "members must be"),
     "member with a long URL": (roster([*MEMBER[:3], "u" * 513, *MEMBER[4:]]), "mesh_url must be"),
     "member without a name": (roster([*MEMBER[:2], None, *MEMBER[3:]]), "name must be"),
@@ -411,40 +308,23 @@ INVALID: dict[str, tuple[list[Any], str]] = {
     "pong with an additional field": ([33, 1, 2, 3], "a Pong must be"),
     "credit for the control lane": ([34, 0, 1], "lane must be a number from 1 to 2"),
     "credit of 0 bytes": ([34, 1, 0], "taken_bytes must be"),
-    "frame that ends after 2262": (frame(upto=LATE_STAMP), "upto must be a number"),
-    "frame that begins after 2262": (
-        frame(after=LATE_STAMP, upto=LATE_STAMP + 1),
-        "after must be a number",
-    ),
-    "pull from after 2262": ([3, 1, ISSUER, LATE_STAMP, 1], "after must be a number"),
-    "pull that ended after 2262": ([4, ISSUER, LATE_STAMP, True], "upto must be a number"),
-    "row with the stamp 0": (
-        frame(positions=[1, 0], rows=[NAMESPACE, b"k", ZERO_ROW]),
-        "the invalid stamp 0",
-    ),
-    "row with a stamp after 2262": (
-        frame(positions=[1, 0], rows=[NAMESPACE, b"k", LATE_ROW]),
-        "the stamp of a row must be",
-    ),
+    "entry that ends after 2262": (entry(position=LATE), "the stamp of position is above"),
+    "entry that begins after 2262": (entry(after=LATE, position=at(9, 2)), "the stamp of after"),
+    "pull from after 2262": ([3, LATE, 1], "the stamp of after"),
+    "pull that ended after 2262": ([4, LATE, 0], "the stamp of upto"),
+    "row with the stamp 0": (entry(rows=row_at(0)), "the stamp of a row must be a number from 1"),
+    "row with a stamp after 2262": (entry(rows=row_at(STAMP_MAX + 1)), "the stamp of a row must"),
     "snapshot part with a row after 2262": (
-        [6, 1, None, None, [NAMESPACE, b"k", LATE_ROW], VECTOR, VECTOR, []],
+        [6, 1, None, None, row_at(STAMP_MAX + 1), AT, AT, AT, []],
         "the stamp of a row must be",
     ),
-    "snapshot part with an uncovered vector after 2262": (
-        [6, 1, None, None, [], VECTOR, LATE_VECTOR, []],
-        "the latest stamp of a version vector",
+    "snapshot part with uncovered rows after 2262": (
+        [6, 1, None, None, [], AT, LATE, AT, []],
+        "the stamp of uncovered",
     ),
-    "snapshot part with too many issuers of uncovered rows": (
-        [6, 1, None, None, [], VECTOR, largest_vector(UNCOVERED_ISSUERS_MAX + 1).encode(), []],
-        "has 513 issuers of uncovered rows; the limit is 512",
-    ),
-    "snapshot part with a vector after 2262": (
-        [6, 1, None, None, [], LATE_VECTOR, VECTOR, []],
-        "the latest stamp of a version vector",
-    ),
-    "digest with a vector after 2262": (digest(vector=LATE_VECTOR), "the latest stamp"),
-    "digest with a GC horizon after 2262": (digest(vector=LATE_VERSION), "the latest stamp"),
-    "digest with a log start after 2262": (digest(log_start=LATE_VECTOR), "the latest stamp"),
+    "digest with a position after 2262": (digest(position=LATE), "the stamp of position"),
+    "digest with a fork after 2262": (digest(forks=[LATE]), "the stamp of a fork"),
+    "digest with a log start after 2262": (digest(log_start=LATE), "the stamp of log_start"),
     "member with an incarnation of 64 bits": (
         roster([MEMBER[0], 1 << 63, *MEMBER[2:]]),
         "incarnation must be a number",
@@ -454,6 +334,6 @@ INVALID: dict[str, tuple[list[Any], str]] = {
 
 @pytest.mark.parametrize(("message", "error"), INVALID.values(), ids=INVALID.keys())
 def test_invalid_field_is_rejected_with_its_name(message: list[Any], error: str) -> None:
-    good = cbor2.loads(encode_message(Pull(1, ISSUER, Stamp(1), 1)))
+    good = cbor2.loads(encode_message(Pull(AT, 1)))
     with pytest.raises(RemoteProtocolError, match=error):
         unpack_link(cbor2.dumps([good, message]))

@@ -1,5 +1,6 @@
 """Messages between nodes: encoding, decoding and limits."""
 
+from collections.abc import Callable
 from typing import Any
 
 import cbor2
@@ -8,25 +9,24 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvp2p.core.data.entry import ChunkId, Kind, encode_row
+from kvp2p.core.data.log_entry import LogEntry, Tail, entry_of
 from kvp2p.core.data.messages import (
     Ack,
+    Append,
     ChunkPart,
     ChunkPull,
-    Designation,
-    Digest,
-    ElectionState,
     Forward,
     ForwardOutcome,
-    Frame,
     Lane,
     Member,
     Message,
     Pull,
     PullEnd,
-    Purge,
+    PullResult,
     Roster,
     SnapshotPart,
     SnapshotRequest,
+    StageChunks,
 )
 from kvp2p.core.data.operations import (
     Acknowledge,
@@ -34,50 +34,54 @@ from kvp2p.core.data.operations import (
     CreateNamespace,
     Delete,
     DeleteNamespace,
+    Ending,
     Operation,
     Outcome,
     Put,
-    RenameNamespace,
+    operation_bytes,
     refused,
 )
-from kvp2p.core.data.vector import EMPTY_VECTOR, VersionVector
+from kvp2p.core.transaction.apply import write_alone
+from kvp2p.core.transaction.judge import WriteGroup, judge
+from kvp2p.core.transaction.store_port import Identity
 from kvp2p.errors import LocalProtocolError, RemoteProtocolError
 from kvp2p.ids import (
     VERSION_ZERO,
     AccountId,
-    DiskId,
+    ClusterId,
+    NamespaceId,
     NodeId,
     Stamp,
-    make_version,
 )
 from kvp2p.limits import (
     CHUNK_BYTES,
     CHUNK_PART_BYTES,
     CHUNK_PART_BYTES_MIN,
+    CHUNKS_PER_WRITE_MAX,
+    ENTRY_POSITIONS_MAX,
     KEY_BYTES_MAX,
     MESH_MESSAGE_BYTES_MAX,
     METADATA_BYTES_MAX,
+    NAMESPACE_TITLE_CHARS_MAX,
     OPS_PER_WRITE_MAX,
     ROW_VALUE_BYTES_MAX,
     STAMP_MAX,
     TERM_MAX,
-    UNCOVERED_ISSUERS_MAX,
-    VECTOR_ISSUERS_MAX,
-    VOTERS_MAX,
     WALL_MS_MAX,
     WRITE_BYTES_MAX,
 )
+from kvp2p.store.memory_store import MemoryStore
 from kvp2p.wire.link_messages import Credit, LinkMessage, Ping, Pong
 from kvp2p.wire.mesh_decoder import unpack, unpack_link
 from kvp2p.wire.mesh_encoder import encode_message, pack
 from tests.wire.examples import (
     CHUNK,
-    ISSUER,
+    DISK,
     NAMESPACE,
     NEXT_NAMESPACE,
     ROW,
     VERSION,
-    largest_vector,
+    at,
 )
 from tests.wire.strategies import link_messages, messages
 
@@ -149,28 +153,35 @@ def test_payload_that_is_not_an_array_of_messages_is_rejected(payload: bytes) ->
         unpack(payload)
 
 
-LAST = Stamp(STAMP_MAX)
+LAST = at(STAMP_MAX, TERM_MAX)
+KEYED_ROW = (NAMESPACE, b"k", ROW)
+LAST_ROW = encode_row(Kind.VALUE, b"", None, 0, LAST)
 AT_LIMITS: list[Message] = [
-    Frame(1, ISSUER, Stamp(0), LAST, ((LAST, 0),), ((NAMESPACE, b"k" * 512, ROW),)),
-    Frame(1, ISSUER, Stamp(0), Stamp(1), (), ()),
-    SnapshotPart(0, None, None, (), EMPTY_VECTOR),
-    SnapshotPart(
-        0, (NAMESPACE, b""), (NEXT_NAMESPACE, b""), ((NAMESPACE, b"k", ROW),), EMPTY_VECTOR
+    entry_of(VERSION_ZERO, LAST, {Stamp(STAMP_MAX): (NAMESPACE, b"k" * 512, LAST_ROW)}),
+    entry_of(at(STAMP_MAX), at(1, term=2), {Stamp(1): KEYED_ROW}),  # stamps fall across terms
+    LogEntry(
+        at(0),
+        at(ENTRY_POSITIONS_MAX),
+        tuple((Stamp(stamp + 1), 0) for stamp in range(ENTRY_POSITIONS_MAX)),
+        (KEYED_ROW,),
     ),
-    SnapshotPart(0, (NAMESPACE, b"j"), (NAMESPACE, b"k"), ((NAMESPACE, b"k", ROW),), EMPTY_VECTOR),
+    StageChunks(0, tuple(ChunkId(one.to_bytes(32, "big")) for one in range(CHUNKS_PER_WRITE_MAX))),
+    SnapshotPart(0, None, None, (), VERSION_ZERO),
+    SnapshotPart(0, (NAMESPACE, b""), (NEXT_NAMESPACE, b""), (KEYED_ROW,), LAST, LAST, LAST),
+    SnapshotPart(0, (NAMESPACE, b"j"), (NAMESPACE, b"k"), (KEYED_ROW,), LAST),
     SnapshotRequest(0, (NAMESPACE, b"")),
-    Forward(0, 0, (Put(NAMESPACE, b"k", bytes(ROW_VALUE_BYTES_MAX), bytes(METADATA_BYTES_MAX)),)),
-    Forward(0, 0, (Put(NAMESPACE, b"k", b"", b"", 0, Condition.VERSION_IS, VERSION),)),
-    Forward(0, 0, (DeleteNamespace(NAMESPACE),), Acknowledge.ALL),
-    Ack(ISSUER, LAST, Stamp(0), (1 << 63) - 1),
+    Forward(
+        0, 0, 0, (Put(NAMESPACE, b"k", bytes(ROW_VALUE_BYTES_MAX), bytes(METADATA_BYTES_MAX)),)
+    ),
+    Forward(0, 0, 0, (Put(NAMESPACE, b"k", b"", b"", 0, Condition.VERSION_IS, VERSION),)),
+    Forward(0, 0, 0, (DeleteNamespace(NAMESPACE),), Acknowledge.ALL),
+    Ack(TERM_MAX, DISK, LAST, (1 << 63) - 1),
     Roster(()),
     Roster((), removed=True),
     Roster((Member(NodeId(b"i" * 16), (1 << 63) - 1, "n1", "", "", ""),)),
-    PullEnd(ISSUER, LAST, trimmed=False),
+    PullEnd(LAST, PullResult.SERVED),
     ChunkPull(CHUNK, CHUNK_BYTES - 1, CHUNK_PART_BYTES_MIN),
     ChunkPart(CHUNK, CHUNK_BYTES - CHUNK_PART_BYTES, CHUNK_BYTES, bytes(CHUNK_PART_BYTES)),
-    SnapshotPart(0, None, None, (), VersionVector([make_version(TERM_MAX, LAST, ISSUER)])),
-    SnapshotPart(0, None, None, (), EMPTY_VECTOR, largest_vector(UNCOVERED_ISSUERS_MAX)),
 ]
 
 
@@ -181,24 +192,22 @@ def test_message_at_its_limits_is_accepted(message: Message) -> None:
 
 INVALID: dict[str, tuple[Message, str]] = {
     "positions that descend": (
-        Frame(
-            1, ISSUER, Stamp(0), Stamp(9), ((Stamp(3), 0), (Stamp(2), 0)), ((NAMESPACE, b"k", ROW),)
-        ),
+        LogEntry(at(0), at(2), ((Stamp(3), 0), (Stamp(2), 0)), (KEYED_ROW,)),
         "do not ascend: 2 after 3",
     ),
     "condition without its version": (
-        Forward(1, 1, (Delete(NAMESPACE, b"k", Condition.VERSION_IS),)),
+        Forward(1, 1, 1, (Delete(NAMESPACE, b"k", Condition.VERSION_IS),)),
         "condition VERSION_IS contradicts if_version None",
     ),
     "version without its condition": (
-        Forward(1, 1, (Put(NAMESPACE, b"k", b"", if_version=VERSION),)),
+        Forward(1, 1, 1, (Put(NAMESPACE, b"k", b"", if_version=VERSION),)),
         "condition ALWAYS contradicts",
     ),
     "chunk pull with a short id": (
         ChunkPull(ChunkId(b"c"), 0, 300),
         "peers would reject this ChunkPull: chunk must be",
     ),
-    "pull of 0 bytes": (Pull(1, ISSUER, Stamp(0), 0), "peers would reject this Pull: bytes_max"),
+    "pull of 0 bytes": (Pull(at(0), 0), "peers would reject this Pull: bytes_max"),
     "roster that is too long": (
         Roster((Member(NodeId(bytes(16)), 1, "n", *["u" * 512] * 3),) * 200),
         "an encoded Roster has .* bytes; the limit is 262139",
@@ -219,115 +228,97 @@ def test_long_explanation_of_an_outcome_is_cut() -> None:
     ]
 
 
-FULL_WRITES: dict[str, list[Operation]] = {
-    "tiny puts": [Put(NAMESPACE, b"k", b"", None, 0)],
-    "tiny conditional puts that expire": [
-        Put(NAMESPACE, b"k", b"", b"", 1 << 40, Condition.VERSION_IS, VERSION)
-    ],
-    "puts of long keys": [
-        Put(NAMESPACE, b"k" * 512, b"v" * 300, b"m" * 300, 1 << 40, Condition.VERSION_IS, VERSION)
-    ],
-    "deletes of long keys": [Delete(NAMESPACE, b"k" * 512, Condition.VERSION_IS, VERSION)],
-    "namespaces with titles of 4-byte characters": [
-        CreateNamespace(NAMESPACE, AccountId(bytes(16)), "\U0001f600" * 512, "fedramp")
-    ],
-    "namespaces with short titles in a jurisdiction": [
-        CreateNamespace(NAMESPACE, AccountId(bytes(16)), "t", "fedramp")
-    ],
-    "renamed namespaces": [RenameNamespace(NAMESPACE, "t")],
-    "namespaces with short titles": [CreateNamespace(NAMESPACE, AccountId(bytes(16)), "t")],
-    "deleted namespaces": [DeleteNamespace(NAMESPACE)],
+ACCOUNT = AccountId(bytes(16))
+LONG_TITLE = "\U0001f600" * (NAMESPACE_TITLE_CHARS_MAX - 4)
+EXPIRES_AT = 1 << 40
+
+
+def numbered(number: int) -> NamespaceId:
+    return NamespaceId((number + 1).to_bytes(16, "big"))
+
+
+# For each kind of write: a function that returns its operation with a number.
+FULL_WRITES: dict[str, Callable[[int], Operation]] = {
+    "tiny puts": lambda _: Put(NAMESPACE, b"k", b""),
+    "tiny deletes": lambda _: Delete(NAMESPACE, b"k"),
+    "tiny conditional puts that expire": lambda _: Put(
+        NAMESPACE, b"k", b"", b"", EXPIRES_AT, Condition.VERSION_IS, at(0)
+    ),
+    "puts whose lengths need long heads": lambda _: Put(NAMESPACE, b"k" * 256, b"v" * 256, b"m"),
+    "the largest puts": lambda _: Put(
+        NAMESPACE,
+        b"k" * KEY_BYTES_MAX,
+        bytes(WRITE_BYTES_MAX // 2 - 2_048),
+        b"m" * METADATA_BYTES_MAX,
+    ),
+    "deletes of long keys": lambda _: Delete(NAMESPACE, b"k" * 512),
+    "namespaces with titles of 4-byte characters": lambda number: CreateNamespace(
+        numbered(number), ACCOUNT, f"{LONG_TITLE}{number}", "fedramp"
+    ),
+    "namespaces of many accounts": lambda number: CreateNamespace(
+        numbered(number), AccountId(numbered(number)), "\U0001f600" * 100, "fedramp"
+    ),
+    "deleted namespaces": lambda _: DeleteNamespace(NAMESPACE),
 }
 
 
-@pytest.mark.parametrize("operations", FULL_WRITES.values(), ids=FULL_WRITES.keys())
-def test_every_write_within_the_limits_fits_into_one_message(operations: list[Operation]) -> None:
-    from kvp2p.core.data.operations import operation_bytes
+def largest_write(make: Callable[[int], Operation]) -> tuple[Operation, ...]:
+    """Return as many operations as the limits of a write allow."""
+    operations: list[Operation] = []
+    size = 0
+    for operation in map(make, range(OPS_PER_WRITE_MAX)):
+        size += operation_bytes(operation)
+        if size > WRITE_BYTES_MAX:
+            break
+        operations.append(operation)
+    return tuple(operations)
 
-    count = min(OPS_PER_WRITE_MAX, WRITE_BYTES_MAX // operation_bytes(operations[0]))
-    assert (
-        len(encode_message(Forward((1 << 64) - 1, 5_000, tuple(operations * count))))
-        < MESH_MESSAGE_BYTES_MAX
-    )
+
+@pytest.mark.parametrize("make", FULL_WRITES.values(), ids=FULL_WRITES.keys())
+def test_largest_write_fits_into_one_forward(make: Callable[[int], Operation]) -> None:
+    forward = Forward((1 << 64) - 1, TERM_MAX, (1 << 63) - 1, largest_write(make))
+    assert unpack(pack([encode_message(forward)])) == [forward]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("make", FULL_WRITES.values(), ids=FULL_WRITES.keys())
+def test_largest_write_fits_into_one_append(make: Callable[[int], Operation]) -> None:
+    store = MemoryStore(Identity(ClusterId(bytes(16)), ACCOUNT, NodeId(bytes(16)), "n1"))
+    wall_ms = WALL_MS_MAX - 1
+    with store.write() as txn:
+        write_alone(txn, [CreateNamespace(NAMESPACE, ACCOUNT, "title")], wall_ms)
+        # Conditions take no room in an entry.
+        write = tuple(
+            one._replace(condition=Condition.ALWAYS) if isinstance(one, Put) else one
+            for one in largest_write(make)
+        )
+        judged = judge(txn, WriteGroup(TERM_MAX, Tail(txn.position), (write,), wall_ms))
+    assert judged.outcomes[0].ending is Ending.ACKED
+    (entry,) = judged.entries
+    assert len(entry.rows) == len(write)
+    assert entry.size() <= sum(map(operation_bytes, write))
+    append = Append(TERM_MAX, (1 << 63) - 1, entry.after, entry)
+    assert unpack(pack([encode_message(append)])) == [append]
 
 
 def test_successive_plain_puts_share_a_list() -> None:
     plain = [Put(NAMESPACE, b"%d" % number, b"v") for number in range(4)]
     other = Put(NAMESPACE, b"k", b"v", b"{}")
-    message = Forward(1, 5_000, (*plain[:3], other, plain[3]))
+    message = Forward(1, 1, 5_000, (*plain[:3], other, plain[3]))
     encoded = encode_message(message)
     assert unpack(pack([encoded])) == [message]
-    kinds = [operation[0] for operation in cbor2.loads(encoded)[3]]
+    kinds = [operation[0] for operation in cbor2.loads(encoded)[4]]
     assert kinds == [7, 0, 0]
 
 
-FULL_VECTOR = largest_vector(VECTOR_ISSUERS_MAX)
-FULL_KEY = (NEXT_NAMESPACE, b"k" * KEY_BYTES_MAX)
-FULL_ROW = encode_row(
-    Kind.VALUE,
-    bytes(ROW_VALUE_BYTES_MAX),
-    b"m" * METADATA_BYTES_MAX,
-    (1 << 40) - 1,
-    make_version(9, LAST, ISSUER),
-)
-FULL_DESIGNATION = Designation(TERM_MAX, ISSUER, NodeId(bytes(16)))
-LARGEST: dict[str, Message] = {
-    "part of a snapshot": SnapshotPart(
-        (1 << 64) - 1,
-        (NAMESPACE, FULL_KEY[1]),
-        FULL_KEY,
-        ((*FULL_KEY, FULL_ROW),),
-        FULL_VECTOR,
-        largest_vector(UNCOVERED_ISSUERS_MAX),
-    ),
-    "digest": Digest(
-        FULL_VECTOR,
-        bytes(16),
-        True,
-        FULL_VECTOR,
-        FULL_DESIGNATION,
-        ISSUER,
-        True,
-        WALL_MS_MAX,
-        WALL_MS_MAX,
-        FULL_VECTOR,
-        ElectionState(
-            DiskId(bytes(8)),
-            FULL_DESIGNATION,
-            hears=(NodeId(bytes(16)),) * 2 * VOTERS_MAX,
-            released=FULL_DESIGNATION,
-            successor=NodeId(bytes(16)),
-            sent_ns=(1 << 63) - 1,
-        ),
-    ),
-    "purge": Frame(
-        TERM_MAX,
-        ISSUER,
-        Stamp(0),
-        LAST,
-        (),
-        (),
-        Purge(bytes(24), FULL_VECTOR, VERSION, VERSION_ZERO),
-    ),
-}
-
-
-@pytest.mark.parametrize("message", LARGEST.values(), ids=LARGEST.keys())
-def test_messages_with_the_largest_vector_fit_into_one_message(message: Message) -> None:
-    element = encode_message(message)
-    assert len(element) < MESH_MESSAGE_BYTES_MAX - 4096, "at least 4 KiB remain"
-    assert unpack(pack([element])) == [message]
+def test_snapshot_part_with_the_largest_row_fits_into_one_message() -> None:
+    key = (NEXT_NAMESPACE, b"k" * KEY_BYTES_MAX)
+    row = encode_row(Kind.VALUE, bytes(ROW_VALUE_BYTES_MAX), b"m" * METADATA_BYTES_MAX, 0, LAST)
+    part = SnapshotPart((1 << 64) - 1, (NAMESPACE, key[1]), key, ((*key, row),), LAST)
+    assert unpack(pack([encode_message(part)])) == [part]
 
 
 def test_credit_and_pings_are_small() -> None:
     # An idle node of a cluster with 100 nodes may send at most 1 KB of control messages a second.
     for message in (Ping(1 << 20), Pong(1 << 20, 1 << 62), Credit(Lane.DATA, 1 << 20)):
         assert len(pack([encode_message(message)])) <= 18
-
-
-@pytest.mark.parametrize("designation", [None, Designation(3, ISSUER, NodeId(bytes(16)))])
-def test_digest_may_lack_a_designation(
-    designation: Designation | None,
-) -> None:
-    digest = Digest(EMPTY_VECTOR, bytes(16), True, EMPTY_VECTOR, designation, None, True, 1)
-    assert unpack(pack([encode_message(digest)])) == [digest]

@@ -38,6 +38,13 @@ class Call:
         self.query = read_query(request.scope["query_string"])
         self.body = Body(request.receive)
 
+    def require_local(self) -> None:
+        """Raise RequestError if the client asks for a linearizable read, which this API lacks."""
+        if self.request.headers.get("kv-consistency", "local") != "local":
+            raise RequestError(
+                "bad_request", "KV-Consistency must be local here; use /v1 on the data port"
+            )
+
     def key(self) -> bytes:
         """Return the key in the path, percent-decoded."""
         raw = self.path_parameters["key"]

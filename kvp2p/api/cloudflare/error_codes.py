@@ -19,7 +19,7 @@ from typing import Final
 from kvp2p.core.data.operations import Ending, Outcome
 from kvp2p.errors import KvError, RequestError
 from kvp2p.http.cloudflare_rules import cloudflare_text
-from kvp2p.http.error_statuses import ERROR_STATUSES
+from kvp2p.http.error_statuses import ERROR_STATUSES, unknown_outcome_text
 
 AUTHENTICATION: Final = 10000
 GENERIC: Final = 10001
@@ -108,7 +108,8 @@ def translate_error(error: RequestError, operation: str, address: str = "") -> C
 def translate_outcome(outcome: Outcome, operation: str) -> CloudflareError:
     """Return the CloudflareError for a write that was not acknowledged [I10]."""
     if outcome.ending is Ending.UNKNOWN:
-        return CloudflareError(504, GENERIC, with_operation(operation, outcome.message))
+        text = unknown_outcome_text(outcome.message)
+        return CloudflareError(504, GENERIC, with_operation(operation, text))
     meaning = ERROR_STATUSES.get(outcome.code)
     if meaning is None or meaning.applied != "no":
         return CloudflareError(

@@ -130,6 +130,7 @@ class CloudflareRoutes(BaseRoute):
         _describe(call)
         try:
             self._endpoints.guard.check(call.request, route.logged)
+            call.require_local()
             return await route.handler(call)
         except CloudflareError as error:
             return failure_response(error)

@@ -1,7 +1,8 @@
 """The messages that peers exchange. `kvp2p/wire` encodes and decodes them.
 
 Decides: which messages exist, and what each contains.
-Keeps true: a message means the same, whichever peer sends it. No message contains a secret.
+Keeps true: no message contains a secret. Only `Append` and `TailEntry` contain rows that may not
+be committed [I5].
 In and out: `Message` is the union of all messages. `LANE_OF` gives the lane of each.
 """
 
@@ -10,13 +11,11 @@ from __future__ import annotations
 from enum import IntEnum
 
 from kvp2p.core.data.entry import ChunkId
+from kvp2p.core.data.epoch import Epoch
+from kvp2p.core.data.log_entry import KeyedRow, LogEntry, RowKey
 from kvp2p.core.data.operations import Acknowledge, Operation, Outcome
-from kvp2p.core.data.vector import EMPTY_VECTOR, VersionVector
 from kvp2p.fast_dataclass import fast_dataclass
-from kvp2p.ids import FIRST_DISK, DiskId, Issuer, NamespaceId, NodeId, Stamp, Version
-
-RowKey = tuple[NamespaceId, bytes]
-KeyedRow = tuple[NamespaceId, bytes, bytes]  # namespace, key, row (layout: core/data/entry.py)
+from kvp2p.ids import FIRST_DISK, FIRST_EPOCH, VERSION_ZERO, DiskId, EpochId, NodeId, Version
 
 
 class Lane(IntEnum):
@@ -27,161 +26,191 @@ class Lane(IntEnum):
     CHUNKS = 2
 
 
-@fast_dataclass
-class Purge:
-    """A log entry that removes old data on every replica [I8].
-
-    It removes the tombstones below `gc_horizon`, and the system rows of closed issuers whose logs
-    ended below it. It also removes the rows below `gc_horizon` whose key in the expiry index is at
-    most `expired_upto`. This index key is the same on every replica: the unix second of the expiry
-    (8 bytes), then a hash of the row's key (16 bytes).
-
-    `floor` is the purge floor, and `base` is the GC horizon before this Purge. After the Purge, a
-    replica counts every version below `gc_horizon` as covered.
-    """
-
-    expired_upto: bytes
-    floor: VersionVector
-    gc_horizon: Version
-    base: Version
+# --- elections and commits, between the voters
 
 
 @fast_dataclass
-class Frame:
-    """A piece of one issuer's log: every position in (after, upto], each with its row.
+class RequestVote:
+    """A candidate asks for a vote in `term`. `last` is the last position of its log.
 
-    `positions` are pairs of a stamp and an index into `rows`, in the order of the stamps. If the
-    sender lacks the row that was written at a position, it sends the newest row of the same key. If
-    there is a `purge`, its position is `upto`. `term` is the term in which the log began.
+    With `is_pre_vote`, it only asks whether it would get the vote, and no term changes.
     """
 
     term: int
-    issuer: Issuer
-    after: Stamp
-    upto: Stamp
-    positions: tuple[tuple[Stamp, int], ...]
-    rows: tuple[KeyedRow, ...]
-    purge: Purge | None = None
+    last: Version
+    is_pre_vote: bool
 
 
 @fast_dataclass
-class Designation:
-    """The record that says which node leads.
+class Vote:
+    """The answer to a RequestVote that is granted. `disk` is that of the sender."""
 
-    The designation with the greater term wins. If two nodes were forced to lead in the same term,
-    the greater `first_issuer` wins: the first issuer that the node drew in this term.
+    term: int
+    disk: DiskId
+    is_pre_vote: bool
+
+
+@fast_dataclass
+class TimeoutNow:
+    """The leader of `term` has stepped down. Its successor asks for votes at once."""
+
+    term: int
+
+
+@fast_dataclass
+class Heartbeat:
+    """The leader of `term` tells a voter that the log is committed up to `commit`.
+
+    `round` rises with the leader's clock, and acks repeat it. Without `is_healthy`, the leader
+    hears no majority or its disk stands still, so the voters may elect another one.
     """
 
     term: int
-    first_issuer: Issuer
-    node: NodeId
-
-    def order(self) -> tuple[int, Issuer]:
-        """Return the key by which designations are compared."""
-        return (self.term, self.first_issuer)
+    round: int
+    commit: Version
+    is_healthy: bool
 
 
 @fast_dataclass
-class ElectionState:
-    """What a node says about the leader and about elections.
+class Append:
+    """The leader sends a voter an entry for its tail. The other fields are those of a Heartbeat.
 
-    disk      the id of the node's disk
-    promise   the newest designation that the node has voted for or followed. If a candidate that
-              asks for votes finds its own designation here, the digest is a vote for it
-    asks      the node asks for votes for `promise`
-    serves    the node leads and takes writes
-    misses    the node has not heard a leader that takes writes for some time
-    hears     the voters from which the node has received a digest lately
-    released  the newest designation whose leader has ended its term
-    successor the node to which that leader has handed over, or None
-    sent_ns   the sender's `Now.uptime_ns`. Acks repeat it
+    An entry with `after` equal to `position` is a probe: it only asks whether the voter has
+    received everything up to there.
     """
 
-    disk: DiskId = FIRST_DISK
-    promise: Designation | None = None
-    asks: bool = False
-    serves: bool = False
-    misses: bool = False
-    hears: tuple[NodeId, ...] = ()
-    released: Designation | None = None
-    successor: NodeId | None = None
-    sent_ns: int = 0
+    term: int
+    round: int
+    commit: Version
+    entry: LogEntry
 
 
-NO_ELECTION = ElectionState()
+@fast_dataclass
+class Ack:
+    """A voter answers the leader of `term`. It has not voted in a later term.
+
+    position    the last position on its disk up to which it has all chunks, or VERSION_ZERO
+    round       the latest round that it has received
+    has_room    False if only the reserve of its disk is left
+    has_gap     an Append was lost, so the leader must send its tail again
+    """
+
+    term: int
+    disk: DiskId
+    position: Version
+    round: int
+    has_room: bool = True
+    has_gap: bool = False
+
+
+@fast_dataclass
+class StageChunks:
+    """The leader asks a voter to pull and keep the chunks of a write, before its row is appended.
+
+    The voter answers with ChunksStaged, and keeps them until ReleaseChunks or the end of the link.
+    """
+
+    request: int
+    chunks: tuple[ChunkId, ...]
+
+
+@fast_dataclass
+class ChunksStaged:
+    """All chunks of a StageChunks are on the sender's disk."""
+
+    request: int
+
+
+@fast_dataclass
+class ReleaseChunks:
+    """The write of a StageChunks has ended."""
+
+    request: int
+
+
+@fast_dataclass
+class TailPull:
+    """A node that an operator forces to lead asks for the receiver's tail."""
+
+
+@fast_dataclass
+class TailEntry:
+    """One entry of the answer to a TailPull."""
+
+    entry: LogEntry
+
+
+# --- gossip, between all nodes. A `LogEntry` that is sent by itself is committed.
 
 
 @fast_dataclass
 class Digest:
     """The state of the sender. It is sent at least every 250 ms while data changes, else every 2 s.
 
-    state_hash   H over all namespaces, 16 bytes
-    comparable   True if the vector covers all rows of the sender. Only then must a replica with an
-                 equal vector have an equal state hash
-    log_start    the sender can serve the log positions that this vector does not cover
-    leads        the issuer of the log to which the sender may still add entries, or None
+    position      the last position that its store has applied
+    last          the last position of its tail, or `position`
+    uncovered     an upper bound of its rows beyond `position`; VERSION_ZERO if it has none
+    log_start     it can serve the log after this position
+    state_hash    H over all namespaces, 16 bytes
     bootstrapped  False until a new node has finished its first snapshot
-    wall_ms      the sender's wall clock
-    clock_ms     the sender's estimate of the leader's clock, never ahead of it; 0 if unknown
-    visible      the visible vector; None if it equals `vector` [I3]
-
-    A digest describes one moment, and contains only what was durable then.
+    leader        the node that leads in `term`, if the sender knows it
+    serves        the sender leads and takes writes
+    wall_ms       its wall clock
+    clock_ms      its estimate of the leader's clock, never ahead of it; 0 if unknown
     """
 
-    vector: VersionVector
-    state_hash: bytes
-    comparable: bool
-    log_start: VersionVector
-    designation: Designation | None
-    leads: Issuer | None
-    bootstrapped: bool
-    wall_ms: int
+    epoch: Epoch = Epoch()
+    position: Version = VERSION_ZERO
+    last: Version = VERSION_ZERO
+    uncovered: Version = VERSION_ZERO
+    log_start: Version = VERSION_ZERO
+    state_hash: bytes = bytes(16)
+    bootstrapped: bool = True
+    disk: DiskId = FIRST_DISK
+    term: int = 0
+    leader: NodeId | None = None
+    serves: bool = False
+    wall_ms: int = 0
     clock_ms: int = 0
-    visible: VersionVector | None = None
-    election: ElectionState = NO_ELECTION
 
-
-@fast_dataclass
-class Ack:
-    """A voter tells its leader how much of the leader's log it has on its disk.
-
-    issuer    the issuer of the leader's log. The sender has voted for no later leader
-    upto      the last position that the sender has
-    chunks_upto  the last position up to which the sender also has all chunks of large values
-    heard_ns  `sent_ns` of the leader's latest digest
-    """
-
-    issuer: Issuer
-    upto: Stamp
-    chunks_upto: Stamp
-    heard_ns: int
+    @property
+    def is_covered(self) -> bool:
+        """Whether the sender's store is exactly the state of the log at `position`."""
+        return self.bootstrapped and self.uncovered == VERSION_ZERO
 
 
 @fast_dataclass
 class Pull:
-    """Ask for the part of an issuer's log that follows the position `after`.
+    """Ask for the committed entries after a position.
 
-    The peer answers with any number of Frames, even 0, and then one PullEnd.
+    The peer answers with any number of LogEntry messages, even 0, and then one PullEnd.
     """
 
-    term: int
-    issuer: Issuer
-    after: Stamp
+    after: Version
     bytes_max: int
+
+
+class PullResult(IntEnum):
+    """How the answer to a Pull has ended."""
+
+    SERVED = 0
+    # The sender cannot serve the next position. It has trimmed the log, or the position's row was
+    # removed or is damaged, or the sender is not bootstrapped.
+    TRIMMED = 1
+    # The log of the sender has gone past the requested position without having it. This happens
+    # only if the disk of the only voter went back to an older state.
+    FORKED = 2
 
 
 @fast_dataclass
 class PullEnd:
-    """The end of the answer to a Pull.
+    """The end of the answer to a Pull. The entries went up to the position `upto`.
 
-    The frames went up to the position `upto`. If `trimmed` is true, the sender cannot serve the
-    next position. Either it has trimmed the log, or the position's row was removed or is damaged,
-    or the sender is not bootstrapped.
+    With FORKED, `upto` is the sender's last position before the requested one.
     """
 
-    issuer: Issuer
-    upto: Stamp
-    trimmed: bool
+    upto: Version
+    result: PullResult
 
 
 @fast_dataclass
@@ -200,12 +229,10 @@ class SnapshotRequest:
 
 @fast_dataclass
 class SnapshotPart:
-    """All rows with keys in (after, upto], and the sender's vector when it read them [I6].
+    """All rows with keys in (after, upto], and the sender's state when it read them [I6].
 
-    The last part has no `upto`: it reaches to the end of the store. `uncovered` is an upper bound
-    of the sender's rows that `vector` does not cover. The GC horizon of `uncovered` is the sender's
-    snapshot GC horizon if that is greater than the GC horizon of `vector`, and otherwise zero. The
-    sender may lack tombstones below its snapshot GC horizon.
+    The last part has no `upto`: it reaches to the end of the store. `position`, `uncovered` and
+    `gc_horizon` are those of the sender's store.
 
     `chunks` has the contents of chunks that the rows list, if they fit into the message. The
     receiver pulls all others later.
@@ -215,20 +242,25 @@ class SnapshotPart:
     after: RowKey | None
     upto: RowKey | None
     rows: tuple[KeyedRow, ...]
-    vector: VersionVector
-    uncovered: VersionVector = EMPTY_VECTOR
+    position: Version
+    uncovered: Version = VERSION_ZERO
+    gc_horizon: Version = VERSION_ZERO
     chunks: tuple[tuple[ChunkId, bytes], ...] = ()
 
 
 @fast_dataclass
 class Forward:
-    """A client's write that a follower sends to the leader, once [I10].
+    """A client's write that a follower sends to the leader of `term`, once [I10].
+
+    Without operations it is a linearizable read, and the outcome has the version that the reader
+    must wait for (ReadIndex).
 
     The follower gives up at `deadline_ns`, a time on its CLOCK_MONOTONIC. The receiving link
     converts it to the receiver's clock. This can make the deadline earlier, but never later.
     """
 
     request: int
+    term: int
     deadline_ns: int
     operations: tuple[Operation, ...]
     acknowledge: Acknowledge = Acknowledge.DEFAULT
@@ -261,11 +293,13 @@ class Member:
 class Roster:
     """The members that the sender knows, including itself.
 
-    If `removed` is true, an operator has removed the receiver from the cluster.
+    If `removed` is true, an operator has removed the receiver from the cluster. `epoch` is the
+    sender's.
     """
 
     members: tuple[Member, ...]
     removed: bool = False
+    epoch: EpochId = FIRST_EPOCH
 
 
 @fast_dataclass
@@ -300,10 +334,46 @@ class ChunkMissing:
     chunk: ChunkId
 
 
+LANE_OF: dict[type, Lane] = {
+    RequestVote: Lane.CONTROL,
+    Vote: Lane.CONTROL,
+    TimeoutNow: Lane.CONTROL,
+    Heartbeat: Lane.CONTROL,
+    Append: Lane.DATA,
+    Ack: Lane.CONTROL,
+    StageChunks: Lane.DATA,
+    ChunksStaged: Lane.CONTROL,
+    ReleaseChunks: Lane.DATA,  # so that it arrives after the Append with the row
+    TailPull: Lane.CONTROL,
+    TailEntry: Lane.DATA,
+    LogEntry: Lane.DATA,
+    Digest: Lane.CONTROL,
+    Pull: Lane.CONTROL,
+    PullEnd: Lane.DATA,  # so that it arrives after the entries
+    SnapshotRequest: Lane.CONTROL,
+    SnapshotPart: Lane.DATA,
+    Forward: Lane.DATA,
+    ForwardOutcome: Lane.CONTROL,
+    Roster: Lane.CONTROL,
+    ChunkPull: Lane.CONTROL,
+    ChunkPart: Lane.CHUNKS,
+    ChunkMissing: Lane.CONTROL,
+}
+
 Message = (
-    Frame
-    | Digest
+    RequestVote
+    | Vote
+    | TimeoutNow
+    | Heartbeat
+    | Append
     | Ack
+    | StageChunks
+    | ChunksStaged
+    | ReleaseChunks
+    | TailPull
+    | TailEntry
+    | LogEntry
+    | Digest
     | Pull
     | PullEnd
     | SnapshotRequest
@@ -316,18 +386,5 @@ Message = (
     | ChunkMissing
 )
 
-LANE_OF: dict[type, Lane] = {
-    Frame: Lane.DATA,
-    Digest: Lane.CONTROL,
-    Ack: Lane.CONTROL,
-    Pull: Lane.CONTROL,
-    PullEnd: Lane.DATA,  # the same lane as frames, so that it arrives after them
-    SnapshotRequest: Lane.CONTROL,
-    SnapshotPart: Lane.DATA,
-    Forward: Lane.DATA,
-    ForwardOutcome: Lane.CONTROL,
-    Roster: Lane.CONTROL,
-    ChunkPull: Lane.CONTROL,
-    ChunkPart: Lane.CHUNKS,
-    ChunkMissing: Lane.CONTROL,
-}
+# The host may drop these when a link has no room, because the receiver gets their content later.
+DROPPABLE = (Append, LogEntry, TailEntry, Digest, Roster)

@@ -33,24 +33,21 @@ class Condition(IntEnum):
 
 
 class Acknowledge(IntEnum):
-    """When a write is acknowledged. Its entry is always on the leader's disk by then.
+    """When a write is acknowledged. It is always committed by then.
 
     DEFAULT   as the settings of the cluster say
-    LEADER    at once: if the leader's machine is lost, the write may be lost with it
-    MAJORITY  when most voters have it on their disks
-    ALL       when all voters have it on their disks
+    MAJORITY  when a majority of the voters has it on disk
+    ALL       when all voters have it on disk
     """
 
     DEFAULT = 0
-    LEADER = 1
-    MAJORITY = 2
-    ALL = 3
+    MAJORITY = 1
+    ALL = 2
 
 
 # The names of the choices, as operators and clients write them.
 ACKNOWLEDGE_NAMES: Final = {
     "majority": Acknowledge.MAJORITY,
-    "leader": Acknowledge.LEADER,
     "all": Acknowledge.ALL,
 }
 
@@ -125,22 +122,34 @@ Operation = Put | Delete | CreateNamespace | RenameNamespace | DeleteNamespace
 JURISDICTIONS = ("", "eu", "fedramp", "us")  # Cloudflare's names; "" means none
 
 
+# What a row takes in a log entry besides key, value and metadata: its head, the id of its
+# namespace, its position and the heads of CBOR.
+OPERATION_OVERHEAD_BYTES: Final = ROW_HEAD_BYTES + 32
+_NAMESPACE_ROW_BYTES: Final = 320  # the system row of a namespace, without the title
+_TITLE_BYTES_PER_CHAR_MAX: Final = 12  # JSON writes a character as up to two escapes
+
+
 def operation_bytes(operation: Operation) -> int:
-    """Return the approximate size of an operation in bytes, in a queue, a row or a frame."""
+    """Return an upper bound of the size of an operation in a queue, a message or a log entry."""
     match operation:
         case Put():
             return (
-                ROW_HEAD_BYTES
+                OPERATION_OVERHEAD_BYTES
                 + len(operation.key)
                 + len(operation.value)
                 + len(operation.metadata or b"")
             )
         case Delete():
-            return 2 * ROW_HEAD_BYTES + len(operation.key)
+            return OPERATION_OVERHEAD_BYTES + len(operation.key)
         case CreateNamespace() | RenameNamespace():
-            return ROW_HEAD_BYTES + 4 * len(operation.title)
+            return _NAMESPACE_ROW_BYTES + _TITLE_BYTES_PER_CHAR_MAX * len(operation.title)
         case _:
-            return 2 * ROW_HEAD_BYTES
+            return _NAMESPACE_ROW_BYTES
+
+
+def write_bytes(operations: tuple[Operation, ...]) -> int:
+    """Return an upper bound of the size of a write."""
+    return sum(map(operation_bytes, operations))
 
 
 _PLAIN_REST: Final = Put(NamespaceId(b""), b"", b"")[3:]

@@ -1,4 +1,4 @@
-"""System rows: namespaces, tokens, accounts, issuers, the leader, the voters, removed members
+"""System rows: namespaces, tokens, accounts, the leader, the voters, removed members
 and the settings of the cluster. They are stored in the system namespace, and replicated like all
 other rows.
 
@@ -8,20 +8,16 @@ deleted namespace is never used again. Only the hash of a token is stored, not t
 In and out: converts typed values to (key, compact JSON), and back.
 
     namespace/{32 hex}   {"account", "title", "created_ms", "jurisdiction"?}
-                         A tombstone here wins over every entry of the namespace.
+                         Without this value, the rows of the namespace count as deleted.
     token/{64 hex}       {"id", "name", "account", "permissions", "namespaces", "expires_at",
                           "created_ms", "requests_per_second"?, "bytes_per_second"?, "addresses"?}
                          The 64 digits are the SHA-256 hash of the token.
     account/{32 hex}     {"name"}
     leader               {"node", "term"}
-    voters               {"nodes": [voter id, ...], "next": [voter id, ...]?, "forced"?}
+    voters               {"nodes": [voter id, ...], "next": [voter id, ...]?}
                          A voter id is the node in 32 hex digits. After the node's disk was
                          replaced, "/" and the disk in 16 hex digits follow. `next` exists while the
                          voters change.
-    issuer/{16 hex}      {"node", "term", "closed", "after"?}
-                         `closed` is the last stamp (16 hex), or null while the issuer is open.
-                         `after` is where this log took over from the previous leader's log: a
-                         version (40 hex).
     removed/{32 hex}     {"name", "removed_ms"}: a member that an operator has removed.
     settings             {"voters": number or [32 hex, ...], "acknowledge", "replace_after_s"}
                          Fields that are missing have their defaults.
@@ -33,7 +29,6 @@ import json
 from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import StrEnum
-from functools import lru_cache
 from hashlib import sha256
 from typing import Any
 
@@ -44,22 +39,15 @@ from kvp2p.ids import (
     DISK_BYTES,
     FIRST_DISK,
     ID_BYTES,
-    ISSUER_BYTES,
     SYSTEM_NAMESPACE,
-    VERSION_BYTES,
     AccountId,
     DiskId,
-    Issuer,
     NamespaceId,
     NodeId,
-    Stamp,
     Version,
 )
 from kvp2p.limits import (
     REPLACE_VOTER_S,
-    STAMP_MAX,
-    TERM_MAX,
-    VECTOR_ISSUERS_MAX,
     VOTERS_DEFAULT,
     VOTERS_MAX,
 )
@@ -67,7 +55,6 @@ from kvp2p.limits import (
 NAMESPACE_PREFIX = b"namespace/"
 TOKEN_PREFIX = b"token/"
 ACCOUNT_PREFIX = b"account/"
-ISSUER_PREFIX = b"issuer/"
 REMOVED_PREFIX = b"removed/"
 TOKEN_HASH_BYTES = 32
 SETTINGS_KEY = b"settings"
@@ -157,25 +144,6 @@ class Token:
         if account is not None and account != self.account:
             return False
         return self.namespaces is None or (namespace is not None and namespace in self.namespaces)
-
-
-@dataclass(frozen=True, slots=True)
-class IssuerRow:
-    """An issuer, with the node that drew it and the term in which its log began.
-
-    An issuer from a restored backup belongs to no node. When the leader closes an issuer, it sets
-    `closed` to the last stamp of the log that it knows. An open issuer has no such stamp.
-
-    `after` is the last version of the previous leader's log that this leader had when it took over.
-    If it had nothing of that log, the stamp is 0. Later entries of that log were never acknowledged
-    by a majority, unless this leader was forced to lead without votes.
-    """
-
-    issuer: Issuer
-    node: NodeId | None
-    term: int
-    closed: Stamp | None
-    after: Version | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -333,13 +301,21 @@ def encode_leader(node: NodeId, term: int) -> bytes:
     return _compact({"node": node.hex(), "term": term})
 
 
-def encode_voters(*sets: Iterable[VoterId], is_forced: bool = False) -> bytes:
+def decode_leader(value: bytes) -> NodeId | None:
+    """Return the node that the leader row names, or None if the row is invalid."""
+    try:
+        return NodeId(bytes.fromhex(json.loads(value)["node"]))
+    except _UNREADABLE:
+        return None
+
+
+def encode_voters(*sets: Iterable[VoterId]) -> bytes:
     """Return the value of the voters row. While the voters change, there are two sets."""
     names = ("nodes", "next")[: len(sets)]
     fields: dict[str, Any] = {
         name: sorted(map(_voter_id_text, one)) for name, one in zip(names, sets, strict=True)
     }
-    return _compact({**fields, "forced": True} if is_forced else fields)
+    return _compact(fields)
 
 
 def decode_voters(value: bytes, version: Version) -> Voters:
@@ -351,11 +327,10 @@ def decode_voters(value: bytes, version: Version) -> Voters:
             for name in ("nodes", "next")
             if name in fields
         )
-        is_forced = fields.get("forced") is True
     except (*_UNREADABLE, AttributeError):
         return Voters((frozenset(),), version)
     is_valid = sets and all(0 < len(one) <= VOTERS_MAX for one in sets)
-    return Voters(sets if is_valid else (frozenset(),), version, is_forced)
+    return Voters(sets if is_valid else (frozenset(),), version)
 
 
 def _voter_id_text(voter_id: VoterId) -> str:
@@ -429,49 +404,3 @@ def decode_settings(value: bytes) -> ClusterSettings:
         return ClusterSettings()
     is_valid = is_valid and acknowledge != Acknowledge.DEFAULT and settings.replace_after_s > 0
     return settings if is_valid else ClusterSettings()
-
-
-def issuer_key(issuer: Issuer) -> bytes:
-    """Return the key of an issuer's row."""
-    return ISSUER_PREFIX + issuer.hex().encode()
-
-
-def encode_issuer(row: IssuerRow) -> tuple[bytes, bytes]:
-    """Return the key and the value of an issuer's row."""
-    value = {
-        "node": None if row.node is None else row.node.hex(),
-        "term": row.term,
-        "closed": None if row.closed is None else f"{row.closed:016x}",
-    }
-    if row.after is not None:
-        value["after"] = row.after.hex()
-    return issuer_key(row.issuer), _compact(value)
-
-
-# Cached, because all issuers' rows are decoded again whenever one of them changes.
-@lru_cache(maxsize=VECTOR_ISSUERS_MAX)
-def decode_issuer(key: bytes, value: bytes) -> IssuerRow | None:
-    """Decode an issuer's row. Return None if the row is invalid: its issuer then counts as open."""
-    try:
-        issuer = Issuer(bytes.fromhex(key.removeprefix(ISSUER_PREFIX).decode("ascii")))
-        fields = json.loads(value)
-        node = None if fields["node"] is None else NodeId(bytes.fromhex(fields["node"]))
-        closed = (
-            None
-            if fields["closed"] is None
-            else Stamp(int.from_bytes(bytes.fromhex(fields["closed"]), "big"))
-        )
-        after = Version(bytes.fromhex(fields["after"])) if "after" in fields else None
-        row = IssuerRow(issuer, node, fields["term"], closed, after)
-    except _UNREADABLE:
-        return None
-    has_valid_fields = (
-        len(issuer) == ISSUER_BYTES
-        and (node is None or len(node) == ID_BYTES)
-        and (after is None or len(after) == VERSION_BYTES)
-        and type(row.term) is int
-    )
-    # A valid row has exactly the bytes that `encode_issuer` returns. Leaders never use terms above
-    # TERM_MAX or stamps above STAMP_MAX, so a row with a greater number comes from a faulty member.
-    is_valid = has_valid_fields and encode_issuer(row) == (key, value) and 0 <= row.term <= TERM_MAX
-    return row if is_valid and (closed is None or closed <= STAMP_MAX) else None

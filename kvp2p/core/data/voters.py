@@ -11,11 +11,14 @@ joint consensus of Ongaro and Ousterhout, *Raft* (2014).
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
-from kvp2p.ids import FIRST_DISK, DiskId, NodeId, Version
+from kvp2p.ids import FIRST_DISK, VERSION_ZERO, DiskId, NodeId, Version
+
+_Value = TypeVar("_Value", int, Version)
 
 
 class VoterId(NamedTuple):
@@ -33,17 +36,12 @@ class Voters:
     """The content of the row `voters`.
 
     While the voters change, `sets` has the old and the new ones, and a majority of both is
-    needed. `version` is that of the row. A store without the row has no sets: only tests make such
-    stores. A row that cannot be read counts as one empty set, which has no majority.
-
-    After an operator has forced a node to lead without a majority, another node may still lead. So
-    `is_forced` is true until all other members follow the forced node, or a later leader, and
-    that leader has all their data.
+    needed. `version` is that of the row. A node that has not received the row yet has one empty
+    set, which has no majority. So has a row that cannot be read.
     """
 
-    sets: tuple[VoterIds, ...] = ()
-    version: Version | None = None
-    is_forced: bool = False
+    sets: tuple[VoterIds, ...] = (frozenset(),)
+    version: Version = VERSION_ZERO
 
     def is_majority(self, voter_ids: AbstractSet[VoterId]) -> bool:
         """Return whether these voter ids are more than half of each set."""
@@ -54,7 +52,16 @@ class Voters:
 
         A number below 0 means that they are none now.
         """
-        return min((len(one & voter_ids) - len(one) // 2 - 1 for one in self.sets), default=0)
+        return min(len(one & voter_ids) - len(one) // 2 - 1 for one in self.sets)
+
+    def reached(self, values: Mapping[VoterId, _Value], default: _Value) -> _Value:
+        """Return the greatest value that a majority of each set has reached."""
+        return min(
+            sorted([values.get(one, default) for one in voters] or [default])[
+                (len(voters) - 1) // 2
+            ]
+            for voters in self.sets
+        )
 
     def voter_ids(self) -> VoterIds:
         """Return all voters."""
@@ -66,4 +73,4 @@ class Voters:
 
     def is_alone(self, node: NodeId) -> bool:
         """Return whether a node is the only voter, whatever its disk is."""
-        return all(one and {voter_id.node for voter_id in one} == {node} for one in self.sets)
+        return all({voter_id.node for voter_id in one} == {node} for one in self.sets)

@@ -2,8 +2,7 @@
 
 Decides: what this node reports about copied nodes, and whether it must stop serving writes itself.
 Keeps true: I2. While a peer refuses this node because another process has its id, this node does
-not lead and takes no writes. Afterwards it counts as restored from a backup, because its store may
-be the older copy. So it catches up with a peer before it leads again.
+not lead and takes no writes. It also takes a new disk id, because its store may be the older copy.
 In and out: `CopyFound` in, each time that the refused process tries to open a link. Notices and
 texts for `status` and `/readyz` out. A report ends when the peer in question opens a new link,
 or after COPY_REPORT_MS without another event.
@@ -13,11 +12,11 @@ from __future__ import annotations
 
 from typing import Final
 
+from kvp2p.core.machine.election import Election
 from kvp2p.core.machine.events import CopyFound
-from kvp2p.core.machine.leadership import Leadership
 from kvp2p.core.machine.membership import Membership
 from kvp2p.core.machine.readiness import Readiness
-from kvp2p.core.machine.shared_state import SharedState
+from kvp2p.core.machine.shared_state import SharedState, Timer
 from kvp2p.ids import NodeId
 from kvp2p.limits import MEMBERS_MAX
 
@@ -32,12 +31,12 @@ class CopiedNodes:
         self,
         shared: SharedState,
         members: Membership,
-        leadership: Leadership,
+        election: Election,
         readiness: Readiness,
     ) -> None:
         self.shared = shared
         self.members = members
-        self.leadership = leadership
+        self.election = election
         self.readiness = readiness
         # The key is the peer whose next link ends the report.
         self._reports: dict[NodeId, CopyFound] = {}
@@ -55,13 +54,13 @@ class CopiedNodes:
             if event.node not in self.texts():
                 self.shared.notice("copied_node", "error", reason=self._text(event))
         self._reports[key] = event
-        self.shared.set_timer("copy", COPY_REPORT_MS, key)
+        self.shared.set_timer(Timer.COPY, COPY_REPORT_MS, key)
         self._update()
 
     def forget(self, peer: NodeId) -> None:
         """End a report, because the peer has opened a link or the report is too old."""
         if self._reports.pop(peer, None) is not None:
-            self.shared.drop_timer("copy", peer)
+            self.shared.drop_timer(Timer.COPY, peer)
             self._update()
 
     def _update(self) -> None:
@@ -74,11 +73,10 @@ class CopiedNodes:
         )
         if shared.exclusion and not before:
             # If the disk is full, the new disk id is lost when this process ends.
-            shared.store_new_disk()
+            self.election.distrust_disk()
             self.members.on_excluded()
         elif before and not shared.exclusion:
-            self.leadership.on_vector()
-            self.readiness.on_vector()
+            self.readiness.on_store_changed()
 
     def _text(self, report: CopyFound) -> str:
         first, second = report.addresses

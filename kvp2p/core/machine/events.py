@@ -1,8 +1,8 @@
 """Events that go into a replica machine, and effects that come out of it.
 
 Decides: the contract between the machine and its host: a node, the simulator or a test.
-Keeps true: I5. The host performs effects in order. The machine acknowledges a write only when it
-handles `Persisted`, so the write is durable before the client gets its answer.
+Keeps true: I5. The host performs effects in order. The machine sends a vote or an ack only when it
+handles `Persisted`, so what it promises is durable.
 In and out: `machine.handle(event, now) -> list[Effect]`.
 
 What the host promises
@@ -11,9 +11,9 @@ What the host promises
   `PersistFailed`, in the same order.
 * `PeerUp` and `PeerDown` of a peer alternate. `Received` comes only while the link is up.
 * Messages of one lane arrive in order. When a link ends, the last messages may be lost.
-* When a link's queue is full, the host may drop a Frame, Digest or Roster, because peers get their
-  content later in another way. A Forward goes back to the machine as `SendFailed`. For any other
-  message, the host closes the link.
+* When a link's queue is full, the host may drop the messages of `messages.DROPPABLE`. A Forward
+  goes back to the machine as `SendFailed`. For any other message, the host closes the link.
+* It answers `Judge` with one `Judged`, from `core.transaction.judge` and a new read transaction.
 * It answers `Serve` with `core.transaction.serve` and a new read transaction, as fast as the link
   allows. The answer to a ChunkPull does not delay the answers to other requests.
 * A timer fires once, and never early. The host never cancels a timer: the machine ignores the
@@ -28,8 +28,9 @@ from kvp2p.core.data.entry import ChunkId
 from kvp2p.core.data.messages import ChunkPull, Forward, Member, Message, Pull, SnapshotRequest
 from kvp2p.core.data.operations import Acknowledge, Operation, Outcome
 from kvp2p.core.transaction.batches import Batch, BatchResult, StoreSummary
+from kvp2p.core.transaction.judge import Judgement, WriteGroup
 from kvp2p.fast_dataclass import fast_dataclass
-from kvp2p.ids import Issuer, NodeId, Version
+from kvp2p.ids import NodeId, Version
 
 # --- events
 
@@ -52,7 +53,7 @@ class Start:
 class Stop:
     """The node stops. The machine refuses the writes that wait.
 
-    Writes that are already on their way to the disk are answered when the disk has finished.
+    A leader still answers the writes that are in its tail, and then hands over.
     """
 
 
@@ -112,7 +113,8 @@ class TimerFired:
 class Write:
     """A write of a local client. The answer is one Reply with the same `request`.
 
-    `deadline_ns` is a time on the monotonic clock.
+    `deadline_ns` is a time on the monotonic clock. A Write without operations is a linearizable
+    read: it is acknowledged when readers of this node see every write that had ended before it.
     """
 
     request: int
@@ -142,13 +144,21 @@ class EndUpload:
 class Await:
     """A local reader waits for a version (`KV-Min-Version`).
 
-    The answer is one Reply, when this version and all earlier versions of its issuer are visible
-    here. If the deadline passes first, the Reply is a refusal with the code `not_caught_up`.
+    The answer is one Reply, when all writes up to this version are visible here.
+    If the deadline passes first, the Reply is a refusal with the code `not_caught_up`.
     """
 
     request: int
     version: Version
     deadline_ns: int
+
+
+@fast_dataclass
+class Judged:
+    """The host has judged the group of a `Judge`."""
+
+    group: WriteGroup
+    judgement: Judgement
 
 
 @fast_dataclass
@@ -172,9 +182,9 @@ class PersistFailed:
 
 @fast_dataclass
 class ForceLeader:
-    """Make this node the leader and the only voter, without asking the other voters.
+    """Start a new epoch in which this node is the leader and the only voter.
 
-    An operator does this when most voters are lost. Writes that only they have may be lost.
+    An operator does this when a majority of the voters is lost. The Reply comes when it leads.
     """
 
     request: int
@@ -192,14 +202,22 @@ class MoveLeader:
 
 
 @fast_dataclass
-class CloseIssuer:
-    """Close an issuer whose node is gone for ever, as an operator has confirmed.
+class Rejoin:
+    """Change to the epoch of a connected peer, and save in the journal what this node loses.
 
-    Only the leader can do this.
+    The Reply comes when the epoch is stored. The snapshot, if one is needed, follows.
     """
 
     request: int
-    issuer: Issuer
+    peer: NodeId
+
+
+@fast_dataclass
+class ForgetJournal:
+    """Remove the rows with versions up to `upto` from this node's journal."""
+
+    request: int
+    upto: Version
 
 
 Event = (
@@ -215,11 +233,13 @@ Event = (
     | StageChunk
     | EndUpload
     | Await
+    | Judged
     | Persisted
     | PersistFailed
     | ForceLeader
     | MoveLeader
-    | CloseIssuer
+    | Rejoin
+    | ForgetJournal
 )
 
 # --- effects
@@ -250,6 +270,13 @@ class SetTimer:
 
 
 @fast_dataclass
+class Judge:
+    """Judge a group of writes against the store, and report `Judged`. Nothing is stored."""
+
+    group: WriteGroup
+
+
+@fast_dataclass
 class Persist:
     """Apply a batch to the store, and report `Persisted` or `PersistFailed`."""
 
@@ -259,7 +286,7 @@ class Persist:
 
 @fast_dataclass
 class Reply:
-    """Answer a Write, StageChunk, Await, ForceLeader, MoveLeader or CloseIssuer."""
+    """Answer an event that has a `request`."""
 
     request: int
     outcome: Outcome
@@ -301,4 +328,6 @@ class Notice:
     fields: dict[str, object] = field(default_factory=dict)
 
 
-Effect = Send | Serve | SetTimer | Persist | Reply | Connect | StopDialling | Disconnect | Notice
+Effect = (
+    Send | Serve | Judge | SetTimer | Persist | Reply | Connect | StopDialling | Disconnect | Notice
+)

@@ -1,10 +1,11 @@
-"""Forwarding: a follower sends the writes of its clients to the leader.
+"""Forwarding: a follower sends the writes and linearizable reads of its clients to the leader.
 
 Decides: which writes are sent, which wait for a leader, and which are refused.
 Keeps true
 * I9. The number of unanswered writes has a limit.
-* I10. A write is sent again only after a refusal that applied nothing. If the link closes or the
-  deadline passes before the answer arrives, the outcome is `unknown`.
+* I10. A write is sent again only after a refusal that applied nothing. Without an answer, its
+  outcome is `unknown`. The client learns that only when the write can no longer enter a tail: its
+  deadline has passed, or an entry of a later term is committed.
 In and out: `Write` events and outcomes from the leader in; forwards and replies out.
 
 While the leadership moves from one node to another, writes wait here. So their clients notice a
@@ -14,131 +15,117 @@ delay, but no error.
 from __future__ import annotations
 
 from collections.abc import Set as AbstractSet
+from typing import NamedTuple
 
 from kvp2p.core.data.messages import Digest, Forward, ForwardOutcome
-from kvp2p.core.data.operations import Ending, chunked_value_bytes, refused, unknown
+from kvp2p.core.data.operations import Ending, chunked_value_bytes, refused, unknown, write_bytes
 from kvp2p.core.data.voters import VoterId
+from kvp2p.core.machine.epochs import Epochs
 from kvp2p.core.machine.events import Reply, Write
 from kvp2p.core.machine.held_replies import HeldReplies
-from kvp2p.core.machine.leadership import Leadership
-from kvp2p.core.machine.shared_state import MS, Deadlines, SharedState
-from kvp2p.core.machine.submitted_write import write_bytes
-from kvp2p.fast_dataclass import fast_dataclass
-from kvp2p.ids import NodeId
+from kvp2p.core.machine.shared_state import MS, Deadlines, SharedState, Timer
+from kvp2p.ids import NodeId, version_term
 from kvp2p.limits import FORWARDS_IN_FLIGHT_MAX, HELD_REPLY_MS, LEADERLESS_MS_MAX
 
 _MIB = 1024 * 1024
 
 
-@fast_dataclass
-class _Forwarded:
-    peer: NodeId
+class _Forwarded(NamedTuple):
+    peer: NodeId | None  # None after the link has closed
+    term: int
     write: Write
 
 
 class Forwarder:
-    """The writes of local clients that another node must apply."""
+    """The writes of local clients that another node must judge."""
 
-    def __init__(
-        self, shared: SharedState, held_replies: HeldReplies, leadership: Leadership
-    ) -> None:
+    def __init__(self, shared: SharedState, held_replies: HeldReplies, epochs: Epochs) -> None:
         self.shared = shared
         self.held_replies = held_replies
-        self.leadership = leadership
-        self.name_of = leadership.members.name_of
+        self.epochs = epochs
         self._sent: dict[int, _Forwarded] = {}
         self._waiting: dict[int, Write] = {}  # writes that wait for a leader
+        self._has_unanswerable = False  # the link of some sent write has closed
         # The latest digest of a leader that has refused a write because it takes none now. It gets
         # no more writes until its next digest arrives.
         self._outdated: Digest | None = None
         self._deadlines = Deadlines(
-            shared, "forward", lambda request: request in self._sent or request in self._waiting
+            shared, Timer.FORWARD, lambda request: request in self._sent or request in self._waiting
         )
 
     def submit(self, write: Write) -> None:
         """Forward a write to the leader, let it wait for a leader, or refuse it."""
-        shared = self.shared
+        shared, request = self.shared, write.request
         leader = self.reachable_leader()
         if shared.is_stopping:
-            self._refuse(write.request, "no_leader", "this node is stopping; nothing was applied")
+            self._refuse(request, "no_leader", "this node is stopping")
         elif len(self._sent) + len(self._waiting) >= FORWARDS_IN_FLIGHT_MAX:
-            self._refuse(
-                write.request,
-                "overloaded",
-                "too many writes wait for the leader's answer; nothing was applied",
-            )
+            self._refuse(request, "overloaded", "too many writes wait for the leader's answer")
         elif write.deadline_ns <= shared.now.mono_ns:
             self._refuse(
-                write.request,
-                "deadline_passed",
-                "the write's deadline had passed before it was sent; nothing was applied",
+                request, "deadline_passed", "the write's deadline had passed before it was sent"
             )
         elif leader is not None:
-            self._sent[write.request] = _Forwarded(leader, write)
-            self._deadlines.add(write.deadline_ns, write.request)
-            shared.send(
-                leader,
-                Forward(write.request, write.deadline_ns, write.operations, write.acknowledge),
-            )
+            self._sent[request] = _Forwarded(leader, shared.term, write)
+            self._deadlines.add(write.deadline_ns, request)
+            fields = (write.deadline_ns, write.operations, write.acknowledge)
+            shared.send(leader, Forward(request, shared.term, *fields))
         elif reason := self.why_no_leader():
-            self._refuse(
-                write.request, "no_leader", f"{reason}; nothing was applied. Reads still work"
-            )
+            message = f"{reason}; nothing was applied. Local reads still work"
+            shared.emit(Reply(request, refused("no_leader", message)))
         else:
-            self._waiting[write.request] = write
-            self._deadlines.add(write.deadline_ns, write.request)
+            self._waiting[request] = write
+            self._deadlines.add(write.deadline_ns, request)
 
     def reachable_leader(self) -> NodeId | None:
         """Return the leader, if it is another node that is connected and takes writes."""
-        designation = self.shared.designation
-        peer = None if designation is None else self.shared.peers.get(designation.node)
-        if (
-            designation is None
-            or peer is None
-            or peer.digest is None
-            or not peer.digest.election.serves
-            or peer.digest.designation != designation
-            or peer.digest is self._outdated
-        ):
+        shared = self.shared
+        peer = None if shared.leader is None else shared.peers.get(shared.leader)
+        digest = None if peer is None else peer.digest
+        if digest is None or not digest.serves or digest.term != shared.term:
             return None
-        return designation.node
+        return None if digest is self._outdated else shared.leader
 
     def why_no_leader(self) -> str:
         """Return why no node will take writes soon, or "" if one probably will.
 
         Call this only while neither this node nor a reachable leader takes writes.
         """
-        shared, designation = self.shared, self.shared.designation
-        if designation is None:
+        shared, epochs, voters = self.shared, self.epochs, self.shared.voters
+        if epochs.waiting:
+            return f"this node is {epochs.waiting}"
+        if epochs.is_changing or not shared.store.bootstrapped:
             return "no leader is known"
-        if self.leadership.candidature.waiting:
-            return f"this node is {self.leadership.description}"
-        if shared.voters.is_alone(designation.node):
-            is_reachable = designation.node == shared.me.node or designation.node in shared.peers
-            return (
-                ""
-                if is_reachable
-                else f"the leader {self.name_of(designation.node)} is not reachable"
-            )
         connected = shared.connected_voter_ids()
-        if not shared.voters.is_majority(connected):
+        if len(voters.nodes()) == 1:
+            (only,) = voters.nodes()
+            is_reachable = only in {voter_id.node for voter_id in connected}
+            return "" if is_reachable else f"the leader {self._absent(only)}"
+        if not voters.is_majority(connected):
             return f"there is no leader, because {self._why_no_majority(connected)}"
-        silent_ms = self.leadership.election.silent_ms()
-        if self.leadership.term is None and silent_ms > LEADERLESS_MS_MAX:
+        silent_ms = epochs.election.silent_ms()
+        if not shared.leads and silent_ms > LEADERLESS_MS_MAX:
             return f"no node has led for {silent_ms // 1_000} s"
         return ""
 
+    def _absent(self, node: NodeId) -> str:
+        peer, name = self.shared.peers.get(node), self.epochs.members.name_of(node)
+        return f"{name} is {'in another epoch' if peer and peer.foreign else 'not reachable'}"
+
     def _why_no_majority(self, connected: AbstractSet[VoterId]) -> str:
         """Return which voters cannot vote, and why."""
-        names_of = self.leadership.members.names_of
-        lost = {voter_id.node for voter_id in self.shared.voters.voter_ids() - connected}
+        shared, names_of = self.shared, self.epochs.members.names_of
+        lost = {voter_id.node for voter_id in shared.voters.voter_ids() - connected}
         # These nodes run, but with another disk than the voters had.
         restored = lost & {voter_id.node for voter_id in connected}
+        foreign = {node for node in lost if node in shared.peers and shared.peers[node].foreign}
         reasons = []
-        if lost - restored:
-            reasons.append(f"this node cannot reach {names_of(lost - restored)}")
+        if lost - restored - foreign:
+            reasons.append(f"this node cannot reach {names_of(lost - restored - foreign)}")
         if restored:
             reasons.append(f"{names_of(restored)} cannot vote after a restore")
+        if foreign:
+            reasons.append(f"{names_of(foreign)} cannot vote from another epoch")
         # If there is no reason, the stored list of voters is damaged.
         return ", and ".join(reasons) or (
             "the list of voters is invalid. Run `kvp2p leader force` for one node"
@@ -157,9 +144,7 @@ class Forwarder:
     def on_send_failed(self, forward: Forward) -> None:
         """Refuse a write that was not sent because the link is full."""
         if self._sent.pop(forward.request, None) is not None:
-            self._refuse(
-                forward.request, "overloaded", "the link to the leader is full; nothing was applied"
-            )
+            self._refuse(forward.request, "overloaded", "the link to the leader is full")
 
     def on_outcome(self, peer: NodeId, answer: ForwardOutcome) -> None:
         """Pass on the leader's answer; hold an acknowledgement until the write is visible here."""
@@ -167,64 +152,75 @@ class Forwarder:
         if sent is None or sent.peer != peer:
             return  # too late: the client already has the outcome `unknown`
         del self._sent[answer.request]
-        outcome = answer.outcome
+        outcome, write = answer.outcome, sent.write
         if outcome.ending is Ending.REFUSED and outcome.code == "no_leader":
-            # That node has applied nothing and leads no more. Send the write to the next leader.
-            self._outdated = shared.peers[peer].digest
-            self.submit(sent.write)
-            return
-        if outcome.ending is not Ending.ACKED or outcome.version is None:
-            shared.emit(Reply(answer.request, outcome))
-            return
-        # The size of the write with its chunks: the larger it is, the longer the reply may be held.
-        operations = sent.write.operations
-        held_bytes = write_bytes(operations) + chunked_value_bytes(operations)
-        settings = shared.settings
-        hold_ms = settings.hold_ms + settings.hold_ms_per_mib * held_bytes // _MIB
-        # The client stops waiting soon after this limit. If the reply came later, the client would
-        # report *unknown* for a write that was acknowledged.
-        deadline_ns = min(
-            shared.now.mono_ns + hold_ms * MS, sent.write.deadline_ns + HELD_REPLY_MS * MS
-        )
-        self.held_replies.hold(
-            answer.request, outcome.version, outcome, None, deadline_ns, len(operations)
-        )
+            # That node has applied nothing. Send the write to the next leader.
+            digest = shared.peers[peer].digest
+            if digest is not None and digest.term == sent.term:
+                self._outdated = digest
+            self.submit(write)
+        elif outcome.ending is not Ending.ACKED or outcome.version is None:
+            shared.emit(Reply(write.request, outcome))
+        elif not write.operations:
+            self.held_replies.hold_reader(
+                write.request, outcome.version, write.deadline_ns, is_linearizable=True
+            )
+        else:
+            # The larger the write is with its chunks, the longer the reply may be held.
+            held_bytes = write_bytes(write.operations) + chunked_value_bytes(write.operations)
+            hold_ms = shared.settings.hold_ms + shared.settings.hold_ms_per_mib * held_bytes // _MIB
+            # The client stops waiting soon after this limit. If the reply came later, the client
+            # would report *unknown* for a write that was acknowledged.
+            deadline_ns = min(
+                shared.now.mono_ns + hold_ms * MS, write.deadline_ns + HELD_REPLY_MS * MS
+            )
+            shown = outcome if outcome.visible else outcome._replace(visible=True)
+            self.held_replies.hold_writer(write.request, shown, write.operations, deadline_ns)
 
     def on_peer_down(self, peer: NodeId) -> None:
-        """End the writes whose answer can no longer arrive: their outcome is unknown."""
-        for request in [request for request, sent in self._sent.items() if sent.peer == peer]:
-            del self._sent[request]
-            self.shared.emit(
-                Reply(
-                    request,
-                    unknown(
-                        "the link to the leader closed before its answer; the write may be applied"
-                    ),
-                )
-            )
+        """Give up the answers of a closed link. A read can simply be sent again."""
+        for request, sent in [one for one in self._sent.items() if one[1].peer == peer]:
+            if sent.write.operations:
+                self._sent[request], self._has_unanswerable = sent._replace(peer=None), True
+            else:
+                self.submit(self._sent.pop(request).write)
+        self.on_store_changed()
+
+    def on_store_changed(self) -> None:
+        """End the writes without a link that were sent for a term which is over."""
+        if not self._has_unanswerable:
+            return
+        unanswerable = [one for one in self._sent.values() if one.peer is None]
+        self._has_unanswerable = bool(unanswerable)
+        for sent in unanswerable:
+            if sent.term < version_term(self.shared.position):
+                self._give_up(sent.write.request)
 
     def on_timer(self) -> None:
-        """End the writes whose deadline has passed.
-
-        A write that was sent ends as unknown. A write that still waits for a leader is refused.
-        """
+        """End the writes whose deadline has passed."""
         # A write that was sent twice is also listed twice.
         for request in dict.fromkeys(self._deadlines.pop_due()):
             if self._waiting.pop(request, None) is not None:
-                self._refuse(
-                    request,
-                    "no_leader",
-                    "no node has become the leader in time; nothing was applied",
-                )
+                self._refuse(request, "no_leader", "no node has become the leader in time")
             else:
-                del self._sent[request]
-                reason = "the leader did not answer in time; the write may be applied"
-                self.shared.emit(Reply(request, unknown(reason)))
+                self._give_up(request)
+
+    def _give_up(self, request: int) -> None:
+        sent = self._sent.pop(request)
+        reason = (
+            "the link to the leader closed before its answer"
+            if sent.peer is None
+            else "the leader did not answer in time"
+        )
+        if sent.write.operations:
+            self.shared.emit(Reply(request, unknown(f"{reason}; the write may be applied")))
+        else:
+            self._refuse(request, "no_leader", reason)
 
     def stop(self) -> None:
         """Refuse the writes that wait for a leader, because this node is stopping."""
         for write in self.pop_waiting():
             self.submit(write)
 
-    def _refuse(self, request: int, code: str, message: str) -> None:
-        self.shared.emit(Reply(request, refused(code, message)))
+    def _refuse(self, request: int, code: str, reason: str) -> None:
+        self.shared.emit(Reply(request, refused(code, f"{reason}; nothing was applied")))

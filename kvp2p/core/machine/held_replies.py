@@ -6,178 +6,106 @@ Keeps true
 * I9. Every waiting request has a deadline, and at most HELD_REPLIES_MAX requests wait.
 In and out: requests that wait for a version in; one Reply to each request out.
 
-A writer waits only for its own write, so the large value of another client does not delay it. A
-reader (`KV-Min-Version`) may read any key, so it waits until its version and all earlier versions
-of the same issuer are visible. It also waits for the part of the previous leader's log that this
-issuer's leader had when it took over.
+A writer waits only for its own keys, so the large value of another client does not delay it. A
+reader may read any key, so it waits until all writes up to its version are visible.
 """
 
 from __future__ import annotations
 
 import heapq
-from collections.abc import Callable
+from typing import Final, NamedTuple
 
-from kvp2p.core.data.operations import Ending, Outcome, refused
-from kvp2p.core.machine.events import Await, Reply
-from kvp2p.core.machine.shared_state import Deadlines, SharedState
-from kvp2p.fast_dataclass import fast_dataclass
-from kvp2p.ids import Issuer, Version, version_issuer, version_stamp
+from kvp2p.core.data.operations import Ending, Operation, Outcome, refused
+from kvp2p.core.machine.events import Reply
+from kvp2p.core.machine.shared_state import Deadlines, SharedState, Timer
+from kvp2p.ids import Version
 from kvp2p.limits import HELD_REPLIES_MAX
 
-# Clean the heaps when they have this many more timed-out requests than waiting ones. Guess.
-_ENDED_MAX = 64
+_NOT_CAUGHT_UP: Final = refused(
+    "not_caught_up", "this node does not show all writes up to the requested version yet"
+)
 
 
-@fast_dataclass
-class _Held:
-    """A waiting request: a write with its number of `operations`, or a read with 0."""
+class _Held(NamedTuple):
+    """A waiting writer with its `operations`, or a reader with none."""
 
     version: Version
-    operations: int
-    shown: Outcome
-    late: Outcome | None
+    outcome: Outcome
+    operations: tuple[Operation, ...]
+    is_linearizable: bool
 
 
 class HeldReplies:
-    """The waiting requests.
-
-    A writer waits for its own write. A reader waits for a version and all earlier versions of its
-    issuer.
-    """
+    """The waiting requests."""
 
     def __init__(self, shared: SharedState) -> None:
         self.shared = shared
-        # Two heaps for each issuer: the writers whose version is not covered yet, and the readers
-        # whose version is not visible yet.
-        self._writers: dict[Issuer, list[tuple[Version, int]]] = {}
-        self._readers: dict[Issuer, list[tuple[Version, int]]] = {}
-        self._hidden: dict[int, None] = {}  # writers whose write is covered, but not visible yet
         self._waiting: dict[int, _Held] = {}
-        self._timed_out = 0  # requests that have timed out and are still in a heap
-        self._deadlines = Deadlines(shared, "hold", self._waiting.__contains__)
+        self._ahead: list[tuple[Version, int]] = []  # a heap of those beyond the store's position
+        self._hidden: list[int] = []  # the others: they wait for chunks, or for uncovered rows
+        self._deadlines = Deadlines(shared, Timer.HOLD, self._waiting.__contains__)
 
     def __len__(self) -> int:
         return len(self._waiting)
 
-    def hold(
-        self,
-        request: int,
-        version: Version,
-        shown: Outcome,
-        late: Outcome | None,
-        deadline_ns: int,
-        operations: int = 0,
+    def hold_writer(
+        self, request: int, outcome: Outcome, operations: tuple[Operation, ...], deadline_ns: int
     ) -> None:
-        """Reply with `shown` when the version is visible, or with `late` at the deadline.
+        """Pass on an acknowledgement when the write is visible, or else at the deadline."""
+        assert outcome.version is not None, "an acknowledged write has a version"
+        self._hold(request, _Held(outcome.version, outcome, operations, False), deadline_ns)
 
-        With `late` None, the client gets `shown` at the deadline, marked as not visible.
-        """
-        held = _Held(version, operations, shown, late)
+    def hold_reader(
+        self, request: int, version: Version, deadline_ns: int, *, is_linearizable: bool = False
+    ) -> None:
+        """Reply when all writes up to a version are visible. Refuse at the deadline."""
+        outcome = Outcome(Ending.ACKED, version=version)
+        self._hold(request, _Held(version, outcome, (), is_linearizable), deadline_ns)
+
+    def _hold(self, request: int, held: _Held, deadline_ns: int) -> None:
         if self._is_visible(held):
-            self.shared.emit(Reply(request, shown))
+            self.shared.emit(Reply(request, held.outcome))
         elif len(self._waiting) >= HELD_REPLIES_MAX:
-            self.shared.emit(Reply(request, late or shown._replace(visible=False)))
+            self.shared.emit(Reply(request, _late(held)))
         else:
             self._waiting[request] = held
-            by_issuer = self._writers if operations else self._readers
-            heap = by_issuer.setdefault(version_issuer(version), [])
-            heapq.heappush(heap, (version, request))
+            heapq.heappush(self._ahead, (held.version, request))
             self._deadlines.add(deadline_ns, request)
 
     def _is_visible(self, held: _Held) -> bool:
-        if held.operations:
-            return self.shared.visible_vector.shows(held.version, held.operations)
-        return self._is_readable(held.version)
-
-    def _is_readable(self, version: Version) -> bool:
-        """Return whether a version and all earlier versions of its issuer are visible.
-
-        The part of the previous leader's log that the issuer's leader had must be visible, too.
-        """
-        visible = self.shared.visible_vector
-        if not visible.covers(version):
+        shared, pending = self.shared, self.shared.pending
+        if held.version > shared.position or (held.is_linearizable and not shared.is_covered):
             return False
-        row = self.shared.issuers.get(version_issuer(version))
-        before = None if row is None else row.after
-        return before is None or not version_stamp(before) or visible.covers(before)
+        if shared.store.epoch.excludes(held.version):
+            return False
+        if held.version <= shared.visible:
+            return True
+        if pending.has_more or not held.operations:
+            return False
+        hidden = {key for key, since in pending.since if since < held.version}
+        return not any(operation[:2] in hidden for operation in held.operations)
 
-    def on_visible(self) -> None:
-        """Reply to the requests whose version has become visible.
-
-        This can happen when the vector rises or when chunks arrive.
-        """
-        for request in self._pop_reached(self._writers, self.shared.vector.covers):
-            self._hidden[request] = None
-        for request in () if self.shared.pending.has_more else list(self._hidden):
-            if self._is_visible(self._waiting[request]):
-                del self._hidden[request]
-                self._release(request)
-        for request in self._pop_reached(self._readers, self._is_readable):
-            self._release(request)
-
-    def _pop_reached(
-        self,
-        by_issuer: dict[Issuer, list[tuple[Version, int]]],
-        is_there: Callable[[Version], bool],
-    ) -> list[int]:
-        """Remove the requests whose version `is_there` accepts.
-
-        Return the removed requests that have not timed out.
-        """
-        taken: list[int] = []
-        for issuer in list(by_issuer):
-            heap = by_issuer[issuer]
-            while heap and is_there(heap[0][0]):
-                request = heapq.heappop(heap)[1]
-                if request in self._waiting:
-                    taken.append(request)
-                else:
-                    self._timed_out -= 1
-            if not heap:
-                del by_issuer[issuer]
-        return taken
-
-    def _release(self, request: int) -> None:
-        self.shared.emit(Reply(request, self._waiting.pop(request).shown))
+    def on_store_changed(self) -> None:
+        """Reply to the requests whose version has become visible."""
+        reached, self._hidden = self._hidden, []
+        while self._ahead and self._ahead[0][0] <= self.shared.position:
+            reached.append(heapq.heappop(self._ahead)[1])
+        for request in reached:
+            held = self._waiting.get(request)
+            if held is not None and self._is_visible(held):
+                self.shared.emit(Reply(request, self._waiting.pop(request).outcome))
+            elif held is not None:
+                self._hidden.append(request)
 
     def on_timer(self) -> None:
         """Reply to the requests whose deadline has passed."""
         for request in self._deadlines.pop_due():
-            held = self._waiting.pop(request)
-            self.shared.emit(Reply(request, held.late or held.shown._replace(visible=False)))
-            if request in self._hidden:
-                del self._hidden[request]
-            else:
-                self._timed_out += 1
-        if self._timed_out > len(self._waiting) + _ENDED_MAX:
-            self._remove_expired()
-
-    def _remove_expired(self) -> None:
-        # A reader may wait for a version that will never exist. Without this cleanup, its request
-        # would stay in the heap for ever [I9].
-        for by_issuer in (self._writers, self._readers):
-            for issuer in list(by_issuer):
-                kept = [
-                    (version, request)
-                    for version, request in by_issuer[issuer]
-                    if request in self._waiting
-                ]
-                heapq.heapify(kept)
-                by_issuer[issuer] = kept
-                if not kept:
-                    del by_issuer[issuer]
-        self._timed_out = 0
+            self.shared.emit(Reply(request, _late(self._waiting.pop(request))))
+        if len(self._ahead) > 2 * len(self._waiting):
+            # A reader may wait for a version that will never exist. Without this clean-up, its
+            # request would stay in the heap for ever [I9].
+            self._ahead = sorted(one for one in self._ahead if one[1] in self._waiting)
 
 
-def await_version(held_replies: HeldReplies, event: Await) -> None:
-    """Make a reader wait until a version and all earlier ones of its issuer are visible."""
-    late = refused(
-        "not_caught_up", "this node does not show all writes up to the requested version yet"
-    )
-    held_replies.hold(
-        event.request,
-        event.version,
-        Outcome(Ending.ACKED, version=event.version),
-        late,
-        event.deadline_ns,
-    )
+def _late(held: _Held) -> Outcome:
+    return held.outcome._replace(visible=False) if held.operations else _NOT_CAUGHT_UP

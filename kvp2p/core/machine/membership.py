@@ -19,7 +19,7 @@ from dataclasses import replace
 
 from kvp2p.core.data.messages import Member, Roster
 from kvp2p.core.machine.events import Connect, Disconnect, StopDialling
-from kvp2p.core.machine.shared_state import SharedState
+from kvp2p.core.machine.shared_state import SharedState, Timer
 from kvp2p.core.transaction.batches import NodeStateBatch
 from kvp2p.ids import NodeId
 from kvp2p.limits import INCARNATION_OBSERVED_MAX, MEMBERS_BYTES_MAX, MEMBERS_MAX
@@ -83,27 +83,12 @@ class Membership:
         """Return whether this node knows no other member and no URL to dial."""
         return not self.others() and not self.seeds
 
-    def are_all_heard(self) -> bool:
-        """Return whether all other members are connected and bootstrapped.
-
-        In that case, digests show all entries that any member has.
-        """
-        return not self.unheard()
-
-    def unheard(self) -> tuple[NodeId, ...]:
-        """Return the members that are not connected or not bootstrapped.
-
-        They may have entries that no digest shows.
-        """
-        bootstrapped = {node for node, digest in self.shared.digests() if digest.bootstrapped}
-        return tuple(member.node for member in self.others() if member.node not in bootstrapped)
-
     def greet(self, peer: NodeId) -> None:
         """Send all known members to a new peer. Tell a removed peer of its removal instead."""
         if peer in self.shared.removed:
             self._refuse_removed(peer)
         else:
-            self.shared.send(peer, Roster(self.all()))
+            self._send(peer, self.all())
 
     def on_removed(self) -> None:
         """Forget the members that an operator has removed."""
@@ -124,11 +109,11 @@ class Membership:
 
     def _refuse_removed(self, peer: NodeId) -> None:
         """Tell a connected node that it was removed. Send it nothing else, and ignore it."""
-        self.shared.send(peer, Roster((), removed=True))
+        self._send(peer, (), removed=True)
         self.shared.peers[peer].is_refused = True
-        self.shared.set_timer("removed_link", _REMOVED_LINK_MS, peer)
+        self.shared.set_timer(Timer.REMOVED_LINK, _REMOVED_LINK_MS, peer)
 
-    def _close_removed_link(self, peer: NodeId) -> None:
+    def close_removed_link(self, peer: NodeId) -> None:
         """Close the link to a removed node, if the node has not done so."""
         if peer in self.shared.peers and peer in self.shared.removed:
             self.shared.emit(Disconnect(peer, "it was removed from the cluster"))
@@ -148,6 +133,14 @@ class Membership:
 
     def on_roster(self, peer: NodeId, roster: Roster) -> None:
         """Store newer rows and pass them on. Log an error if there is no room for a row."""
+        if roster.epoch != self.shared.store.epoch.id:
+            # A node of another epoch can neither add nor remove members here [I11].
+            if roster.removed:
+                self.shared.notice("removed_in_other_epoch", "error", peer=self.name_of(peer))
+            return
+        if roster.removed:
+            self.leave()
+            return
         news: list[Member] = []
         refused: Member | None = None
         for member in roster.members:
@@ -164,7 +157,7 @@ class Membership:
                     # process runs with this node's id, or a member has invented that row. Renew the
                     # row, but not at once: two processes with one id would renew theirs endlessly.
                     self._foreign_incarnation = max(self._foreign_incarnation, member.incarnation)
-                    self.shared.set_timer("renewal", self.shared.settings.digest_idle_ms)
+                    self.shared.set_timer(Timer.RENEWAL, self.shared.settings.digest_idle_ms)
                 continue
             if member.node in self.shared.removed:
                 continue
@@ -190,25 +183,18 @@ class Membership:
             self.store()
             for other in self.shared.peers:
                 if other != peer:
-                    self.shared.send(other, Roster(tuple(news)))
+                    self._send(other, tuple(news))
 
-    def on_timer(self, timer: str, key: object) -> None:
-        """Handle a timer of this part."""
-        if timer == "roster":
-            self.store()
-        elif timer == "renewal":
-            self._renew()
-        else:
-            assert isinstance(key, bytes)
-            self._close_removed_link(NodeId(key))
+    def _send(self, peer: NodeId, members: tuple[Member, ...], *, removed: bool = False) -> None:
+        self.shared.send(peer, Roster(members, removed, self.shared.store.epoch.id))
 
-    def _renew(self) -> None:
+    def renew(self) -> None:
         """Raise this node's incarnation, so that its current row wins everywhere."""
         self.shared.me = replace(self.shared.me, incarnation=self._foreign_incarnation + 1)
         self._put(self.shared.me)
         self.store()
         for peer in self.shared.peers:
-            self.shared.send(peer, Roster((self.shared.me,)))
+            self._send(peer, (self.shared.me,))
 
     def _put(self, member: Member) -> None:
         known = self._rows.get(member.node)
@@ -236,7 +222,7 @@ class Membership:
         """Store the roster; retry while the disk is full."""
 
         def failed(_: str) -> None:
-            self.shared.set_timer("roster", self.shared.settings.digest_idle_ms)
+            self.shared.set_timer(Timer.ROSTER, self.shared.settings.digest_idle_ms)
 
         self.shared.persist(NodeStateBatch(members=self.all()), failed=failed)
 

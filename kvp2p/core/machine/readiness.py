@@ -7,17 +7,18 @@ Decides: when a node is ready.
 * After that it stays ready, even without a leader. There are two exceptions. A node whose full disk
   has no room for its peers' entries is unready until it has stored them. A node that peers refuse
   because another process has its id is unready until a peer accepts it and it has caught up.
-Keeps true: I7. Different state hashes at equal vectors are reported as damage.
-In and out: digests and vectors in; results for `status` and `/readyz`, and log lines, out.
+Keeps true: I7. Different state hashes at equal positions are reported as damage.
+In and out: digests and positions in; results for `status` and `/readyz`, and log lines, out.
 """
 
 from __future__ import annotations
 
+from kvp2p.core.data.hybrid_clock import stamp_wall_ms
 from kvp2p.core.data.messages import Digest
-from kvp2p.core.data.vector import EMPTY_VECTOR, VersionVector
 from kvp2p.core.machine.membership import Membership
 from kvp2p.core.machine.shared_state import MS, SharedState
-from kvp2p.ids import NodeId
+from kvp2p.ids import VERSION_ZERO, NodeId, Version, version_stamp
+from kvp2p.limits import STAMP_AHEAD_WARNING_MS
 
 # The number of samples kept. A sample is the leader's clock in a digest, minus this node's clock at
 # its arrival. The greatest sample counts, because its digest had the shortest delay.
@@ -38,87 +39,76 @@ class Readiness:
         self._counted_peers: set[NodeId] = set()
         # What this node must have to be ready: everything that its peers had at first contact, or
         # have shown while its disk was full.
-        self._target: VersionVector = EMPTY_VECTOR
-        self._leader_vector: VersionVector | None = None
+        self._target = VERSION_ZERO
+        self._leader_position: Version | None = None
         self._behind_since_ns: int | None = shared.now.mono_ns
         self._leader_heard_ns = shared.now.mono_ns
         self._skews_ms: list[int] = []
         self._is_skewed = False
 
-    def start(self) -> None:
-        """Wait for the first digest of a peer, unless this node is alone."""
-        if self.members.is_alone():
-            self.on_contact_timeout()
-        else:
-            self.shared.set_timer("contact", self.shared.settings.first_contact_ms)
-
     def on_contact_timeout(self) -> None:
         """Rely on this node's own store if no peer has answered."""
         if not self._has_heard:
             self._has_heard = True
-            self.on_vector()
+            self.on_store_changed()
 
     def on_excluded(self) -> None:
         """Become unready, and no longer rely on this node's own store."""
         self.is_ready = self._has_heard = False
         self._counted_peers.clear()
-        self.shared.drop_timer("contact")
+
+    def on_new_epoch(self) -> None:
+        """Forget the positions of the epoch that this node has left."""
+        self._target, self._leader_position = VERSION_ZERO, None
+        self._counted_peers.clear()
+        self.is_ready = self.is_ready and self.shared.store.bootstrapped
+        self._has_heard = True
 
     def on_digest(self, peer: NodeId, digest: Digest) -> None:
         """Compare this replica with what a peer's digest shows."""
+        shared = self.shared
         if not self.is_ready and peer not in self._counted_peers:
             self._has_heard = True
             self._counted_peers.add(peer)
-            self._target = self._target.join_limited(digest.vector)
+            self._target = max(self._target, digest.position)
         self._compare_hashes(peer, digest)
-        if self.shared.leads:
-            self._report_skew(self.shared.peers_skew_ms() or 0)
-        # A follower that has caught up with a peer is no longer marked as restored. A node that is
-        # designated to lead keeps the mark until it leads, because the mark makes it begin a new
-        # term.
-        is_follower = not self.shared.is_leader(self.shared.me.node)
-        if (
-            self.shared.restored
-            and is_follower
-            and digest.bootstrapped
-            and self.shared.vector.covers_vector(digest.vector)
-        ):
-            self.shared.clear_restored()
-        if self.shared.disk_full_reason:
+        self._report_stamps_ahead(peer, digest)
+        if shared.leads:
+            self._report_skew(shared.peers_skew_ms() or 0)
+        if shared.disk_full_reason:
             self.on_disk_full()
-        if self.shared.is_leader(peer):
-            self._leader_heard_ns = self.shared.now.mono_ns
+        if shared.leader == peer:
+            self._leader_heard_ns = shared.now.mono_ns
             self._add_skew(digest)
-            self._leader_vector = digest.vector
-        self.on_vector()
+            self._leader_position = digest.position
+        self.on_store_changed()
 
     def on_disk_full(self) -> None:
         """Become unready if peers have entries that the full disk cannot store.
 
         The node still answers reads.
         """
-        for _, digest in self.shared.digests():
-            if digest.bootstrapped:
-                self._target = self._target.join_limited(digest.vector)
-        if self.is_ready and not self.shared.vector.covers_vector(self._target):
+        shared = self.shared
+        self._target = max([self._target, *(digest.position for _, digest in shared.digests())])
+        if self.is_ready and shared.store.tail.last < self._target:
             self.is_ready = False
             self.has_fallen_behind = True
-            self.shared.notice("fallen_behind", "error", reason="the disk is full")
+            shared.notice("fallen_behind", "error", reason="the disk is full")
 
-    def on_vector(self) -> None:
+    def on_store_changed(self) -> None:
         """Update the lag. Become ready if everything that peers had at first contact is stored."""
         shared = self.shared
-        if self._leader_vector is None:
+        if shared.leads:
+            self._leader_heard_ns, self._behind_since_ns = shared.now.mono_ns, None
+        elif self._leader_position is None:
             pass  # until the leader's first digest, the lag counts from the start of this node
-        elif shared.vector.covers_vector(self._leader_vector):
+        elif shared.position >= self._leader_position:
             self._behind_since_ns = None
         elif self._behind_since_ns is None:
             self._behind_since_ns = shared.now.mono_ns
-        if self.is_ready or not self._has_heard or not shared.bootstrapped or self.is_diverged:
+        if self.is_ready or not self._has_heard or not shared.store.bootstrapped:
             return
-        if shared.exclusion:
-            return
-        if shared.visible_vector.vector().covers_vector(self._target):
+        if shared.visible >= self._target and not (shared.exclusion or self.is_diverged):
             self.is_ready = True
             self.has_fallen_behind = False
             shared.notice("ready")
@@ -126,14 +116,11 @@ class Readiness:
     @property
     def lacks_chunks(self) -> bool:
         """Return whether only missing chunks of large values keep this replica from being ready."""
-        vector, target = self.shared.vector, self._target
-        return vector.covers_vector(
-            target
-        ) and not self.shared.visible_vector.vector().covers_vector(target)
+        return self.shared.visible < self._target <= self.shared.position
 
     @property
     def is_diverged(self) -> bool:
-        """Return whether a peer with an equal vector has a different state hash."""
+        """Return whether a peer with an equal position has a different state hash."""
         return any(peer.diverged for peer in self.shared.peers.values())
 
     @property
@@ -153,30 +140,33 @@ class Readiness:
     def behind_since_ns(self) -> int:
         """Return the monotonic time at which the lag began, or the time now without a lag."""
         now_ns = self.shared.now.mono_ns
-        if self.shared.is_leader(self.shared.me.node):
+        if self.shared.leads or self.shared.decides_alone:
             return now_ns
         oldest_ns = now_ns
         if self._behind_since_ns is not None:
             oldest_ns = self._behind_since_ns
-        if self.shared.designation is None or self.shared.designation.node not in self.shared.peers:
+        if self.shared.leader not in self.shared.peers:
             oldest_ns = min(oldest_ns, self._leader_heard_ns)
         return oldest_ns
 
     def _compare_hashes(self, peer: NodeId, digest: Digest) -> None:
         shared = self.shared
-        if not (
-            digest.comparable
-            and shared.is_comparable
-            and digest.vector == shared.vector
-            and digest.bootstrapped
-        ):
+        if not (digest.is_covered and shared.is_covered and digest.position == shared.position):
             return
-        is_diverged = digest.state_hash != shared.state_hash.to_bytes(16, "big")
+        is_diverged = digest.state_hash != shared.store.state_hash.to_bytes(16, "big")
         if is_diverged and not shared.peers[peer].diverged:
-            shared.notice(
-                "diverged", "error", peer=self.members.name_of(peer), vector=repr(shared.vector)
-            )
+            name = self.members.name_of(peer)
+            shared.notice("diverged", "error", peer=name, position=shared.position.hex())
         shared.peers[peer].diverged = is_diverged
+
+    def _report_stamps_ahead(self, peer: NodeId, digest: Digest) -> None:
+        """Log stamps that are far in the future. They count all the same: they are committed."""
+        shared, state = self.shared, self.shared.peers[peer]
+        ahead_ms = stamp_wall_ms(version_stamp(digest.position)) - shared.now.wall_ms
+        if ahead_ms > STAMP_AHEAD_WARNING_MS and not state.is_ahead_reported:
+            state.is_ahead_reported = True
+            fields = {"ahead_ms": ahead_ms, "limit_ms": STAMP_AHEAD_WARNING_MS}
+            shared.notice("stamps_ahead", "warning", peer=self.members.name_of(peer), **fields)
 
     def _add_skew(self, digest: Digest) -> None:
         shared = self.shared

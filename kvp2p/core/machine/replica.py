@@ -1,91 +1,53 @@
 """The replica machine: all its parts behind one `handle(event, now) -> list[Effect]`.
 
-Decides: which part handles an event.
-Keeps true: no message that `wire` has accepted makes the machine raise an exception.
+Decides: which part handles an event. Afterwards, each part may take the steps that have become
+possible (`advance`).
+Keeps true
+* No message that `wire` has accepted makes the machine raise an exception.
+* I11. Of a peer with another epoch, only the digests are read.
 In and out: `events.py` describes the contract. The host calls `handle` from one task, for one event
 at a time.
 """
 
 from __future__ import annotations
 
-from typing import assert_never
+from collections.abc import Callable
+from typing import Any
 
-from kvp2p.core.data.messages import (
-    Ack,
-    ChunkMissing,
-    ChunkPart,
-    ChunkPull,
-    Digest,
-    Forward,
-    ForwardOutcome,
-    Frame,
-    Message,
-    Pull,
-    PullEnd,
-    Roster,
-    SnapshotPart,
-    SnapshotRequest,
-)
-from kvp2p.core.data.operations import is_large, refused
+from kvp2p.core.data import messages
+from kvp2p.core.data.log_entry import LogEntry
+from kvp2p.core.data.messages import Digest, Forward, Message
+from kvp2p.core.data.operations import Outcome, is_large, refused, write_bytes
+from kvp2p.core.machine import events
 from kvp2p.core.machine.anti_entropy import AntiEntropy
 from kvp2p.core.machine.copied_nodes import CopiedNodes
 from kvp2p.core.machine.digest_sender import DigestSender
-from kvp2p.core.machine.events import (
-    Await,
-    CloseIssuer,
-    CopyFound,
-    Effect,
-    EndUpload,
-    Event,
-    ForceLeader,
-    MoveLeader,
-    PeerDown,
-    PeerUp,
-    Persisted,
-    PersistFailed,
-    Received,
-    Reply,
-    SendFailed,
-    Serve,
-    StageChunk,
-    Start,
-    Stop,
-    TimerFired,
-    Write,
-)
+from kvp2p.core.machine.election import Election, Role
+from kvp2p.core.machine.epochs import Epochs
+from kvp2p.core.machine.events import Effect, Event, Reply, Serve, Start, Write
+from kvp2p.core.machine.follower import Follower
 from kvp2p.core.machine.forwarder import Forwarder
-from kvp2p.core.machine.held_replies import HeldReplies, await_version
-from kvp2p.core.machine.large_values.large_values import TIMERS, LargeValues
-from kvp2p.core.machine.leader_writer import LeaderWriter
-from kvp2p.core.machine.leadership import Leadership
+from kvp2p.core.machine.held_replies import HeldReplies
+from kvp2p.core.machine.large_values.large_values import LargeValues
+from kvp2p.core.machine.log import Log
 from kvp2p.core.machine.membership import Membership
-from kvp2p.core.machine.peer_validation import PeerValidation
 from kvp2p.core.machine.purge_schedule import PurgeSchedule
 from kvp2p.core.machine.readiness import Readiness
-from kvp2p.core.machine.role import Role
 from kvp2p.core.machine.settings import ReplicaSettings
-from kvp2p.core.machine.shared_state import Peer, Random, SharedState
-from kvp2p.core.machine.submitted_write import SubmittedWrite, refuse_malformed, write_bytes
+from kvp2p.core.machine.shared_state import Peer, Random, SharedState, Timer
+from kvp2p.core.machine.write_queue import SubmittedWrite
 from kvp2p.core.transaction.batches import BatchResult, NamespaceSweep
-from kvp2p.ids import NamespaceId, NodeId, Now
-from kvp2p.limits import CHUNK_PART_BYTES, NAMESPACE_SWEEP_ROWS_MAX
+from kvp2p.ids import NamespaceId, NodeId, Now, version_term
+from kvp2p.limits import (
+    CHUNK_PART_BYTES,
+    NAMESPACE_SWEEP_ROWS_MAX,
+    OPS_PER_WRITE_MAX,
+    WRITE_BYTES_MAX,
+)
 
 
 class ReplicaMachine:
     """The replication of one node. The first event is `Start`."""
-
-    shared: SharedState
-    members: Membership
-    leadership: Leadership
-    digests: DigestSender
-    copied_nodes: CopiedNodes
-    validation: PeerValidation
-    anti_entropy: AntiEntropy
-    held_replies: HeldReplies
-    forwarder: Forwarder
-    readiness: Readiness
-    large_values: LargeValues
-    purge_schedule: PurgeSchedule
 
     def __init__(
         self, settings: ReplicaSettings, random: Random, chunk_part_bytes: int = CHUNK_PART_BYTES
@@ -93,317 +55,374 @@ class ReplicaMachine:
         self._settings = settings
         self._chunk_part_bytes = chunk_part_bytes
         self._random = random
-        self._sweeping: dict[NamespaceId, bool] = {}
+
+    def _start(self, event: Start, now: Now) -> None:
+        store = event.store
+        self.shared = shared = SharedState(self._settings, self._random, store, event.me, now)
+        self.members = members = Membership(shared, store.members, event.seeds)
+        self.large_values = LargeValues(shared, self._chunk_part_bytes)
+        self.log = Log(shared, self.large_values.references)
+        self.follower = Follower(shared, self.log, self.large_values.stagings)
+        self.election = Election(shared, members, self.log, self.follower)
+        self.epochs = Epochs(shared, self.election)
+        self.anti_entropy = AntiEntropy(shared, members, self.log)
+        self.digests = DigestSender(shared, self.election, store.clock_offset_ms)
+        self.held_replies = HeldReplies(shared)
+        self.forwarder = Forwarder(shared, self.held_replies, self.epochs)
+        self.readiness = Readiness(shared, members)
+        self.copied_nodes = CopiedNodes(shared, members, self.election, self.readiness)
+        self.purge_schedule = PurgeSchedule(shared, self.election)
+        members.on_excluded = self._on_excluded
+        self.epochs.on_changed = self.readiness.on_new_epoch
+        self.anti_entropy.on_forked = self.epochs.on_forked_log
+        self._timers = self._timer_handlers()
+        members.start()
+        self.large_values.references.start(store.staged)
+        self.log.on_store_changed()
+        self.election.start()
+        self.purge_schedule.start()
+        self.digests.start()
+        self._sweep(*store.namespaces_to_sweep)
+        if members.is_alone():
+            self._on_contact_timeout()
+        else:
+            shared.set_timer(Timer.CONTACT, shared.settings.first_contact_ms)
+
+    def _timer_handlers(self) -> dict[Timer, Callable[..., Any]]:
+        """Return the handler of each timer. It gets the timer's key if there is one."""
+        pulls = self.large_values.pulls
+        return {
+            Timer.ELECTION: self.election.on_timer,
+            Timer.HEARTBEAT: self.election.on_heartbeat,
+            Timer.HANDOVER: self.election.on_handover_timeout,
+            Timer.CONTACT: self._on_contact_timeout,
+            Timer.FORK: self.epochs.on_fork_timeout,
+            Timer.DIGEST: self.digests.on_timer,
+            Timer.GRACE: self.anti_entropy.on_grace_over,
+            Timer.PULL: self.anti_entropy.on_pull_timeout,
+            Timer.SNAPSHOT: self.anti_entropy.snapshot.on_timeout,
+            Timer.APPLY: self.log.on_pause_over,
+            Timer.ROOM: self.shared.probe_room,
+            Timer.FORWARD: self.forwarder.on_timer,
+            Timer.HOLD: self.held_replies.on_timer,
+            Timer.PURGE: self.purge_schedule.on_timer,
+            Timer.SWEEP: self._sweep,
+            Timer.ROSTER: self.members.store,
+            Timer.RENEWAL: self.members.renew,
+            Timer.REMOVED_LINK: self.members.close_removed_link,
+            Timer.COPY: self.copied_nodes.forget,
+            Timer.LARGE_WRITE: self.large_values.writes.on_timer,
+            Timer.RELEASE: self.large_values.references.on_timer,
+            Timer.CHUNK: pulls.on_timeout,
+            Timer.CHUNK_RETRY: pulls.on_retry,
+            Timer.CHUNK_SLOT: lambda _: pulls.on_slot_pause_over(),
+            Timer.CHUNK_DISK: pulls.on_disk_retry,
+        }
 
     def handle(self, event: Event, now: Now) -> list[Effect]:
         """Handle one event, and return the effects in order."""
         if isinstance(event, Start):
-            return self._start(event, now)
-        self.shared.now = now
-        match event:
-            case Received(peer=peer, message=message):
-                self._on_message(peer, message)
-            case Persisted(ticket=ticket, result=result):
-                self._on_persisted(ticket, result)
-            case Write():
-                self._on_write(event)
-            case StageChunk():
-                self.large_values.uploads.stage(event)
-            case EndUpload():
-                self.large_values.uploads.end(event)
-            case TimerFired(token=token):
-                self._on_timer(token)
-            case Await():
-                await_version(self.held_replies, event)
-            case PeerUp(peer=peer):
-                self.shared.peers[peer] = Peer()
-                self.copied_nodes.forget(peer)
-                self.members.greet(peer)
-                self.digests.send((peer,))
-                self.digests.ensure_heartbeat()
-            case PeerDown(peer=peer):
-                self._on_peer_down(peer)
-            case CopyFound():
-                self.copied_nodes.on_found(event)
-            case PersistFailed(ticket=ticket, reason=reason):
-                self.shared.on_persist_failed(ticket, reason)
-                self.readiness.on_disk_full()
-            case SendFailed(message=forward):
-                self.forwarder.on_send_failed(forward)
-            case ForceLeader() | MoveLeader() | CloseIssuer():
-                self.leadership.on_admin_command(event)
-            case Stop():
-                self.shared.is_stopping = True
-                self.leadership.stop()
-                self.forwarder.stop()
-            case _:
-                assert_never(event)
+            self._start(event, now)
+        else:
+            self.shared.now = now
+            self._on_event(event)
+        shared = self.shared
+        self.epochs.advance()
         if self.forwarder.has_waiting and self.takes_writes:
             for write in self.forwarder.pop_waiting():
                 self._on_write(write)
-        return self.shared.pop_effects()
+        self.large_values.writes.advance()
+        self.election.advance()
+        self.anti_entropy.advance()
+        if shared.is_digest_due:
+            shared.is_digest_due = False
+            self.digests.send(shared.peers)
+        return shared.pop_effects()
+
+    def _on_event(self, event: Event) -> None:
+        match event:
+            case events.Received():
+                self._on_message(event.peer, event.message)
+            case events.Persisted():
+                self._on_persisted(event.ticket, event.result)
+            case Write():
+                self._on_write(event)
+            case events.Judged():
+                if self.election.leader is not None:
+                    self.election.leader.writes.on_judged(event)
+            case events.TimerFired():
+                self._on_timer(event.token)
+            case events.Await():
+                self.held_replies.hold_reader(event.request, event.version, event.deadline_ns)
+            case events.StageChunk():
+                self.large_values.uploads.stage(event)
+            case events.EndUpload():
+                self.large_values.uploads.end(event)
+            case _:
+                self._on_rare_event(event)
+
+    def _on_rare_event(self, event: Event) -> None:
+        match event:
+            case events.PeerUp():
+                self._on_peer_up(event.peer)
+            case events.PeerDown():
+                self._on_peer_down(event.peer)
+            case events.CopyFound():
+                self.copied_nodes.on_found(event)
+            case events.PersistFailed():
+                self.shared.on_persist_failed(event.ticket, event.reason)
+                self.readiness.on_disk_full()
+                self.follower.ack()
+            case events.SendFailed():
+                self.forwarder.on_send_failed(event.message)
+            case events.MoveLeader():
+                self.election.move(event)
+            case events.ForceLeader():
+                self.epochs.force(event)
+            case events.Rejoin():
+                self.epochs.rejoin(event)
+            case events.ForgetJournal():
+                self.epochs.forget_journal(event)
+            case _:
+                assert isinstance(event, events.Stop), "all other events are handled"
+                self.shared.is_stopping = True
+                self.election.stop()
+                self.forwarder.stop()
 
     @property
     def takes_writes(self) -> bool:
         """Return whether this node or a leader that it can reach accepts new writes."""
-        return self.leadership.takes_writes or self.forwarder.reachable_leader() is not None
+        return self.election.serves or self.forwarder.reachable_leader() is not None
 
-    def _start(self, event: Start, now: Now) -> list[Effect]:
-        self.shared = shared = SharedState(self._settings, self._random, event.store, event.me, now)
-        self.members = Membership(shared, event.store.members, event.seeds)
-        self.digests = DigestSender(shared, self.members, event.store.clock_offset_ms)
-        self.leadership = self.digests.leadership
-        self.validation = PeerValidation(shared, self.leadership)
-        self.anti_entropy = AntiEntropy(shared, self.leadership)
-        self.held_replies = HeldReplies(shared)
-        self.forwarder = Forwarder(shared, self.held_replies, self.leadership)
-        self.readiness = Readiness(shared, self.members)
-        self.copied_nodes = CopiedNodes(shared, self.members, self.leadership, self.readiness)
-        self.members.on_excluded = self._on_excluded
-        self.large_values = LargeValues(shared, self.members, self._chunk_part_bytes)
-        self.purge_schedule = PurgeSchedule(shared, self.leadership)
-        self.members.start()
-        self.readiness.start()
-        self.purge_schedule.start()
-        self.leadership.start()
-        self.large_values.start(event.store.staged)
-        self._sweep(event.store.namespaces_to_sweep)
-        self.digests.start()
-        return shared.pop_effects()
+    def _on_timer(self, token: int) -> None:
+        named = self.shared.pop_timer(token)
+        if named is not None:  # otherwise the timer was replaced or dropped before it fired
+            timer, key = named
+            self._timers[timer](*() if key is None else (key,))
+
+    def _on_contact_timeout(self) -> None:
+        """Rely on this node's own store if no peer has answered."""
+        self.election.has_had_contact = True
+        self.readiness.on_contact_timeout()
 
     def _on_excluded(self) -> None:
         """Stop leading, and become unready."""
-        self.leadership.pause()
+        self.election.resign(self.shared.exclusion)
+        self.shared.drop_timer(Timer.CONTACT)
         self.readiness.on_excluded()
 
     # --- peers
+
+    def _on_peer_up(self, peer: NodeId) -> None:
+        shared = self.shared
+        shared.peers[peer] = Peer()
+        if self.epochs.is_changing:
+            self.epochs.close_link(peer)
+            return
+        self.copied_nodes.forget(peer)
+        self.members.greet(peer)
+        self.digests.send((peer,))
+        if shared.leads and not shared.has_timer(Timer.HEARTBEAT):
+            shared.set_timer(Timer.HEARTBEAT, shared.settings.heartbeat_ms)
+
+    def _on_peer_down(self, peer: NodeId) -> None:
+        if self.shared.peers.pop(peer, None) is None:
+            return
+        self.large_values.on_peer_down(peer)
+        self.forwarder.on_peer_down(peer)
+        self.anti_entropy.on_peer_down(peer)
+        if self.election.leader is not None:
+            self.election.leader.writes.on_peer_down(peer)
 
     def _on_message(self, peer: NodeId, message: Message) -> None:
         state = self.shared.peers.get(peer)
         if state is None or state.is_refused:
             return
+        if isinstance(message, Digest):
+            self._on_digest(peer, state, message)
+        elif isinstance(message, messages.Roster):
+            self.members.on_roster(peer, message)
+        elif state.digest is not None:  # the peer has shown that it has this node's epoch
+            self._on_vote_or_append(peer, message)
+
+    def _on_vote_or_append(self, peer: NodeId, message: Message) -> None:
+        election = self.election
         match message:
-            case Frame():
-                if self.validation.accepts(peer, message):
-                    self.anti_entropy.on_frame(peer, message)
+            case messages.Append():
+                is_current = election.follows(peer, message.term, is_healthy=False)
+                if is_current and self.follower.on_append(peer, message):
+                    self.anti_entropy.pull(prefer=peer)
+            case messages.Ack():
+                if election.accepts_term(message.term) and election.leader is not None:
+                    election.leader.replication.on_ack(peer, message)
+            case messages.Heartbeat():
+                if election.follows(peer, message.term, is_healthy=message.is_healthy):
+                    self.follower.on_heartbeat(peer, message)
             case Forward():
                 self._on_forward(peer, message)
-            case ForwardOutcome():
+            case messages.ForwardOutcome():
                 self.forwarder.on_outcome(peer, message)
-            case Digest():
-                self._on_digest(peer, message)
-            case Ack():
-                if self.leadership.writer is not None:
-                    self.leadership.writer.acks.on_ack(peer, message)
-                    self.leadership.advance_handover()
-            case Pull() | SnapshotRequest() | ChunkPull():
-                self.shared.emit(Serve(peer, message))
-            case PullEnd():
-                self.anti_entropy.pulls.on_end(peer, message)
-            case SnapshotPart():
-                if self.validation.accepts(peer, message):
-                    self.anti_entropy.snapshot.on_part(peer, message)
-            case ChunkPart():
-                self.large_values.pulls.on_part(peer, message)
-            case ChunkMissing():
-                self.large_values.on_missing(peer, message)
-            case Roster(removed=True):
-                self.members.leave()
-            case Roster():
-                self.members.on_roster(peer, message)
+            case messages.RequestVote():
+                election.on_request_vote(peer, message)
+            case messages.Vote():
+                election.on_vote(peer, message)
+            case messages.TimeoutNow():
+                election.on_timeout_now(message)
             case _:
-                assert_never(message)
+                self._on_gossip(peer, message)
 
-    def _on_digest(self, peer: NodeId, digest: Digest) -> None:
-        state = self.shared.peers[peer]
-        is_first = state.digest is None
-        state.digest, state.digest_ns = digest, self.shared.now.uptime_ns
-        if digest.clock_ms and not self.shared.leads:
-            self.shared.clock.add_reading(digest.clock_ms, self.shared.now)
-        self.validation.on_digest(peer, digest)
-        was_leading = self.leadership.role is Role.LEADING
-        self.leadership.on_digest(peer, digest)
-        self.anti_entropy.on_digest(digest, is_first=is_first)
+    def _on_gossip(self, peer: NodeId, message: Message) -> None:
+        large = self.large_values
+        match message:
+            case LogEntry():
+                self.election.accepts_term(version_term(message.position))
+                if not self.shared.leads:  # a leader has all committed entries
+                    self.anti_entropy.on_entry(peer, message)
+            case messages.Pull() | messages.SnapshotRequest() | messages.ChunkPull():
+                self.shared.emit(Serve(peer, message))
+            case messages.PullEnd():
+                self.anti_entropy.on_pull_end(peer, message)
+            case messages.SnapshotPart():
+                self.anti_entropy.snapshot.on_part(peer, message)
+            case messages.ChunkPart():
+                large.pulls.on_part(peer, message)
+            case messages.ChunkMissing():
+                large.pulls.on_missing(peer, message)
+            case messages.StageChunks():
+                large.stagings.on_request(peer, message)
+            case messages.ChunksStaged():
+                large.writes.on_chunks_staged(peer, message)
+            case messages.ReleaseChunks():
+                large.stagings.on_release(peer, message)
+            case messages.TailPull():
+                self.epochs.on_tail_pull(peer)
+            case _:
+                assert isinstance(message, messages.TailEntry), "all other messages are handled"
+                self.epochs.on_tail_entry(peer, message)
+
+    def _on_digest(self, peer: NodeId, state: Peer, digest: Digest) -> None:
+        shared, is_first = self.shared, state.digest is None and state.foreign is None
+        if digest.epoch.id != shared.store.epoch.id:
+            state.digest, state.foreign = None, digest
+            self.epochs.on_foreign_digest(peer, digest, is_first=is_first)
+            return
+        state.digest, state.digest_ns = digest, shared.now.uptime_ns
+        state.committed = max(state.committed, digest.position)
+        self.election.on_digest(peer, digest)
+        if digest.clock_ms and not shared.leads:
+            shared.clock.add_reading(digest.clock_ms, shared.now)
+        # Rows beyond a peer's position are committed, too. This node's tail may be their only copy.
+        for committed in (digest.position, digest.uncovered):
+            if not shared.leads or committed <= self.log.tail.last:
+                self.log.commit(committed)
+        if is_first:
+            self.anti_entropy.pull()
         self.readiness.on_digest(peer, digest)
         self.large_values.pulls.pull()
-        if was_leading != (self.leadership.role is Role.LEADING):
-            self.digests.send()
-        if self.shared.is_leader(peer):
-            self.digests.ack()
-
-    def _on_peer_down(self, peer: NodeId) -> None:
-        if self.shared.peers.pop(peer, None) is None:
-            return
-        self.forwarder.on_peer_down(peer)
-        self.leadership.on_peer_down(peer)
-        self.large_values.on_peer_down(peer)
-        self.anti_entropy.on_peer_down(peer)
 
     # --- writes
 
     def _on_write(self, event: Write) -> None:
-        bytes_used = write_bytes(event.operations)
-        malformed = refuse_malformed(event.operations, bytes_used)
-        if malformed is not None:
-            self.shared.emit(Reply(event.request, malformed))
-        elif self.shared.exclusion:
-            message = f"{self.shared.exclusion}. Nothing was applied; reads still work"
-            self.shared.emit(Reply(event.request, refused("no_leader", message)))
-        elif self.leadership.writer is not None and self.leadership.takes_writes:
-            write = SubmittedWrite(
-                None,
-                None,
-                event.request,
-                event.operations,
-                event.deadline_ns,
-                bytes_used,
-                event.acknowledge,
-            )
-            self._submit(self.leadership.writer, write)
+        shared = self.shared
+        write = SubmittedWrite(
+            None,
+            None,
+            event.request,
+            event.operations,
+            event.deadline_ns,
+            write_bytes(event.operations),
+            event.acknowledge,
+        )
+        if (refusal := _size_refusal(write)) is not None:
+            write.end(shared, refusal)
+        elif shared.exclusion:
+            message = f"{shared.exclusion}. Nothing was applied; reads still work"
+            shared.emit(Reply(event.request, refused("no_leader", message)))
+        elif self.election.serves:
+            self._submit(write)
         else:
             self.forwarder.submit(event)
 
     def _on_forward(self, peer: NodeId, forward: Forward) -> None:
-        bytes_used = write_bytes(forward.operations)
-        outcome = refuse_malformed(forward.operations, bytes_used)
-        writer = self.leadership.writer
-        if outcome is not None:
-            self.shared.send(peer, ForwardOutcome(forward.request, outcome))
-        elif writer is None or not self.leadership.takes_writes:
-            not_leading = refused(
-                "no_leader",
-                "the node that received the write takes no writes now: it is "
-                f"{self.leadership.description}; nothing was applied",
-            )
-            self.shared.send(peer, ForwardOutcome(forward.request, not_leading))
+        shared = self.shared
+        write = SubmittedWrite(
+            peer,
+            shared.peers[peer],
+            forward.request,
+            forward.operations,
+            forward.deadline_ns,
+            write_bytes(forward.operations),
+            forward.acknowledge,
+        )
+        if (refusal := _size_refusal(write)) is not None:
+            write.end(shared, refusal)
+        elif forward.term == shared.term and self.election.serves:
+            self._submit(write)
         else:
-            link = self.shared.peers[peer]
-            operations = forward.operations
-            self._submit(
-                writer,
-                SubmittedWrite(
-                    peer,
-                    link,
-                    forward.request,
-                    operations,
-                    forward.deadline_ns,
-                    bytes_used,
-                    forward.acknowledge,
-                ),
-            )
+            # In a later term, the sender may already have reported the outcome as unknown [I10].
+            reason = "the node that received the write takes no writes now; nothing was applied"
+            write.end(shared, refused("no_leader", reason))
 
-    def _submit(self, writer: LeaderWriter, write: SubmittedWrite) -> None:
+    def _submit(self, write: SubmittedWrite) -> None:
+        assert self.election.leader is not None, "only a leader takes writes"
         if is_large(write.operations):
-            self.large_values.writes.submit(writer, write)
+            self.large_values.writes.submit(self.election.leader.writes, write)
         else:
-            writer.submit(write)
+            self.election.leader.writes.submit(write)
 
     # --- the store
 
     def _on_persisted(self, ticket: int, result: BatchResult) -> None:
-        shared = self.shared
-        is_moved = result.vector != shared.vector
-        is_new = result.bootstrapped != shared.bootstrapped
-        was_leading = self.leadership.role is Role.LEADING
-        own, before = self.leadership.writer, shared.vector
+        shared, before, state = self.shared, self.shared.store, result.state
         shared.on_persisted(ticket, result)
-        if own is not None and is_moved:
-            own.acks.on_vector(before)
-        self._sweep(result.namespaces_to_sweep)
         if result.namespaces_to_sweep:
-            self.purge_schedule.on_deleted_namespace()
+            self._sweep(*result.namespaces_to_sweep)
         if result.removed is not None or result.voters is not None:
+            self.log.update_voters()
             self.members.on_removed()
-            self.large_values.lost.forget()
-            if self.leadership.term is not None:
-                self.leadership.term.closer.on_digest()  # close the logs of the removed members
-        self.digests.ack()
         if result.pending is not None:
             self.large_values.pulls.on_pending()
-            self.readiness.on_vector()
-        if is_moved or result.pending is not None:
-            self.held_replies.on_visible()
-        if is_moved or is_new:
-            self.leadership.on_vector()
-            self.readiness.on_vector()
+        is_moved = state.tail.position != before.tail.position
+        if is_moved or state.uncovered != before.uncovered:
+            self.election.accepts_term(version_term(max(shared.position, state.uncovered)))
+            self.forwarder.on_store_changed()
             self.digests.on_change()
-        if is_new or was_leading != (self.leadership.role is Role.LEADING):
-            self.digests.send()
-        if result.voters is not None:
-            self.digests.ensure_heartbeat()
+        if is_moved or result.pending is not None:
+            self.held_replies.on_store_changed()
+            self.readiness.on_store_changed()
+        if state.bootstrapped != before.bootstrapped:
+            shared.is_digest_due = True
+        self.follower.advance()
+        self.follower.ack()
 
-    def _sweep(self, namespaces: tuple[NamespaceId, ...]) -> None:
+    def _sweep(self, *namespaces: NamespaceId) -> None:
         for namespace in namespaces:
-            if namespace not in self._sweeping:
-                self._sweeping[namespace] = True
 
-                def done(_: BatchResult, swept: NamespaceId = namespace) -> None:
-                    del self._sweeping[swept]
+            def failed(_: str, swept: NamespaceId = namespace) -> None:
+                self.shared.set_timer(Timer.SWEEP, self._settings.digest_idle_ms, swept)
 
-                def failed(_: str, swept: NamespaceId = namespace) -> None:
-                    del self._sweeping[swept]
-                    self.shared.set_timer("sweep", self._settings.digest_idle_ms, swept)
-
-                self.shared.persist(
-                    NamespaceSweep(namespace, NAMESPACE_SWEEP_ROWS_MAX), done, failed
-                )
-
-    # --- time
-
-    def _on_timer(self, token: int) -> None:
-        named = self.shared.pop_timer(token)
-        if named is None:
-            return  # this timer was replaced or dropped before it fired
-        name, key = named
-        if name in TIMERS:
-            self.large_values.on_timer(name, key)
-            if name == "chunk_retry" and self.leadership.writer is not None:
-                self.large_values.lost.revert(self.leadership.writer)
-            return
-        match name:
-            case "heartbeat":
-                self.digests.on_heartbeat()
-            case "digest":
-                self.digests.on_timer()
-            case "forward":
-                self.forwarder.on_timer()
-            case "hold":
-                self.held_replies.on_timer()
-            case "grace" | "pull" | "snapshot" | "rest":
-                self.anti_entropy.on_timer(name, key)
-            case "hear" | "ask" | "candidature" | "handover" | "open" | "settle" | "close":
-                self.leadership.on_timer(name)
-            case "roster" | "renewal" | "removed_link":
-                self.members.on_timer(name, key)
-            case "purge":
-                self.purge_schedule.on_timer()
-            case "contact":
-                self.readiness.on_contact_timeout()
-            case "restored":
-                self.shared.clear_restored()
-            case "copy":
-                assert isinstance(key, bytes)
-                self.copied_nodes.forget(NodeId(key))
-            case _:
-                assert isinstance(key, bytes)
-                self._sweep((NamespaceId(key),))
+            self.shared.persist(NamespaceSweep(namespace, NAMESPACE_SWEEP_ROWS_MAX), failed=failed)
 
     def check(self) -> None:
         """Assert what must hold between two events."""
-        shared = self.shared
-        assert shared.accepted.covers_vector(shared.vector), (
-            "the accepted vector covers the durable one"
+        shared, election = self.shared, self.election
+        is_leading = election.role is Role.LEADER
+        assert is_leading == (election.leader is not None) == shared.leads, (
+            "`leads` follows the role"
         )
-        is_leading = self.leadership.role is Role.LEADING
-        assert not is_leading or shared.is_leader(shared.me.node), "only the designated node leads"
-        assert is_leading == (self.leadership.writer is not None), "only a leader has a writer"
-        assert is_leading == shared.leads, "`leads` follows the role"
-        assert shared.batches_in_flight() or shared.accepted == shared.vector, (
-            "both vectors are equal when no batch is in flight"
-        )
+        assert is_leading == (shared.leader == shared.me.node), "only a leader names itself"
         assert shared.me.node not in shared.peers, "no node is its own peer"
-        assert shared.bootstrapped or not shared.garbage.log_positions, (
-            "a replica that is not bootstrapped has no log to trim"
-        )
+        self.log.check()
         self.anti_entropy.check()
         self.large_values.check()
+
+
+def _size_refusal(write: SubmittedWrite) -> Outcome | None:
+    """Return a refusal if a write has too many operations or is too large, else None."""
+    if len(write.operations) > OPS_PER_WRITE_MAX:
+        count = f"the write has {len(write.operations)} operations"
+        return refused("bad_request", f"{count}; the limit is {OPS_PER_WRITE_MAX}")
+    if write.bytes_used > WRITE_BYTES_MAX:
+        size = f"the write is {write.bytes_used} bytes"
+        return refused("bad_request", f"{size}; the limit is {WRITE_BYTES_MAX}")
+    return None

@@ -27,16 +27,16 @@ class ReplicaSettings:
     digest_busy_ms: int = 250  # time between digests, if data has changed in the last `busy_ms`
     digest_idle_ms: int = 2_000  # time between digests otherwise
     busy_ms: int = 2_000
-    # When a digest shows a new position, wait this long before pulling it, because its frame may be
+    # When a digest shows a new position, wait this long before pulling it, because its entry may be
     # on its way. Guess.
     pull_grace_ms: int = 200
-    pull_timeout_ms: int = 5_000  # after this time without a useful frame, another peer is asked
+    pull_timeout_ms: int = 5_000  # after this time without a useful entry, another peer is asked
     # after this time without the requested part, the snapshot starts over
     snapshot_timeout_ms: int = 10_000
     # After this time without an answer from a peer, a node relies on its own store [I2].
     first_contact_ms: int = 3_000
     # A node without news from its leader waits this long, or up to two thirds longer, before it
-    # takes part in an election. Voters send each other six digests in this time.
+    # takes part in an election. A leader sends six heartbeats in this time.
     election_timeout_ms: int = 1_500
     hold_ms: int = 1_000
     hold_ms_per_mib: int = 1_000
@@ -62,7 +62,7 @@ class ReplicaSettings:
 
     @property
     def heartbeat_ms(self) -> float:
-        """The time between two digests to another voter."""
+        """The time between two heartbeats of a leader."""
         return self.election_timeout_ms / 6
 
     @property

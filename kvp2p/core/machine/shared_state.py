@@ -5,27 +5,58 @@ when a batch ends. This module has no rules of the protocol.
 Keeps true
 * Effects leave in the order in which they were made.
 * Setting a timer again makes its old token invalid.
-* `vector` is the durable vector. `accepted` also counts the batches on their way to the disk.
+* `store` and `position` describe what is durable.
 """
 
 from __future__ import annotations
 
 import heapq
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
+from enum import Enum, auto
 from typing import Protocol, TypeVar
 
-from kvp2p.core.data.messages import Designation, Digest, Member, Message
+from kvp2p.core.data.messages import Digest, Member, Message
 from kvp2p.core.data.voters import VoterId, Voters
 from kvp2p.core.machine.events import Effect, Notice, Persist, Send, SetTimer
 from kvp2p.core.machine.leader_clock import LeaderClock
 from kvp2p.core.machine.settings import ReplicaSettings
 from kvp2p.core.transaction.batches import Batch, BatchResult, NodeStateBatch, StoreSummary
-from kvp2p.core.transaction.visible_vector import VisibleVector
-from kvp2p.ids import DISK_BYTES, DiskId, Issuer, NodeId, Now, Stamp
+from kvp2p.ids import DISK_BYTES, VERSION_ZERO, DiskId, NodeId, Now, Version, version_term
 
 MS = 1_000_000  # nanoseconds in a millisecond
+_ROOM_PROBE_MS = 1_000  # guess
 Item = TypeVar("Item")
+
+
+class Timer(Enum):
+    """The timers of the machine. `ReplicaMachine` says which part handles each."""
+
+    ELECTION = auto()  # ask for votes
+    HEARTBEAT = auto()
+    HANDOVER = auto()  # give up a handover
+    CONTACT = auto()  # stop waiting for the first digest of a peer
+    FORK = auto()  # stop waiting for what peers have, and start a new epoch
+    DIGEST = auto()
+    GRACE = auto()  # pull what a peer has shown, unless it has arrived
+    PULL = auto()  # ask another peer
+    SNAPSHOT = auto()  # start over
+    APPLY = auto()  # apply entries again after the disk was full
+    ROOM = auto()  # find out whether the full disk has room again
+    FORWARD = auto()  # deadlines of forwarded writes
+    HOLD = auto()  # deadlines of held replies
+    PURGE = auto()
+    SWEEP = auto()  # key: a namespace
+    ROSTER = auto()  # store the roster again
+    RENEWAL = auto()  # raise this node's incarnation
+    REMOVED_LINK = auto()  # key: a removed peer
+    COPY = auto()  # key: a peer; end its report of a copied node
+    LARGE_WRITE = auto()  # deadlines of writes that wait for chunks
+    RELEASE = auto()  # release chunks again
+    CHUNK = auto()  # key: a chunk; ask another peer
+    CHUNK_RETRY = auto()
+    CHUNK_SLOT = auto()  # key: a number; end the pause after a pull
+    CHUNK_DISK = auto()
 
 
 class Random(Protocol):
@@ -40,16 +71,15 @@ class Random(Protocol):
 class Peer:
     """A peer with an open link."""
 
-    digest: Digest | None = None  # the latest digest
+    digest: Digest | None = None  # the latest digest, if the peer has this node's epoch
+    foreign: Digest | None = None  # the latest digest, if it has another one
     digest_ns: int = 0  # when it arrived, as `Now.uptime_ns`
+    committed: Version = VERSION_ZERO  # the peer has the log up to here, or soon will
+    # the latest position after which the peer could not serve the log
+    trimmed_at: Version | None = None
     diverged: bool = False
-    # the link is being closed because of an invalid message; ignore what still arrives
-    is_refused: bool = False
-    # Each of these two warnings is logged at most once for each link.
-    is_ahead_reported: bool = False
-    is_unissued_reported: bool = False
-    # For each issuer, the latest position after which the peer could not serve the log.
-    trimmed_at: dict[Issuer, Stamp] = field(default_factory=dict)
+    is_refused: bool = False  # the link is being closed; ignore what still arrives
+    is_ahead_reported: bool = False  # its stamps are far in the future, and the log says so
 
     def skew_ms(self, now: Now) -> int | None:
         """Return the peer's wall clock minus this node's, or None before the first digest.
@@ -60,16 +90,11 @@ class Peer:
             return None
         return self.digest.wall_ms + (now.uptime_ns - self.digest_ns) // MS - now.wall_ms
 
-    def is_trimmed(self, issuer: Issuer, after: Stamp) -> bool:
-        """Return whether this peer has refused to serve a log from `after` or a later position."""
-        return issuer in self.trimmed_at and after <= self.trimmed_at[issuer]
-
 
 @dataclass(slots=True)
 class _Ticket:
     done: Callable[[BatchResult], None]
     failed: Callable[[str], None]
-    needs_room: bool
     sent_ns: int
 
 
@@ -84,41 +109,32 @@ class SharedState:
         self.now = now
         self.me = me
         self.effects: list[Effect] = []
-        self.vector = store.vector
-        self.accepted = store.vector
-        self.log_start = store.log_start
-        self.uncovered = store.uncovered
-        self.snapshot_gc_horizon = store.snapshot_gc_horizon
-        self.state_hash = store.state_hash
-        self.bootstrapped = store.bootstrapped
-        self.garbage = store.garbage
-        self.clock = LeaderClock(store.clock_offset_ms, now, settings.leader_skew_ms_max)
-        self.leads = False
+        self.store = store.state
+        self.position = store.state.tail.position
         self.pending = store.pending
-        self.restored = store.restored
-        self.leads_alone = store.leads_alone
+        self.clock = LeaderClock(store.clock_offset_ms, now, settings.leader_skew_ms_max)
+        # `election.py` changes the next four. `leader` is the node that leads in `term`, if known.
+        self.term, self.voted_for = store.term_vote
+        self.leader: NodeId | None = None
+        self.leads = False
+        newest_term = version_term(max(store.state.tail.last, store.state.uncovered))
+        if newest_term > self.term:
+            self.term, self.voted_for = newest_term, None
         self.disk = store.disk
-        # The newest designation that this node has voted for or followed. `durable_promise` is the
-        # one on the disk, and only that one is sent to peers.
-        # A store of an older version has no promise, but the node has followed its designation.
-        self.promise = self.durable_promise = store.promise or store.designation
-        self.visible_vector = VisibleVector(store.vector, store.log_start, store.pending)
-        self.voters = store.voters
-        self._known_voters: Voters | None = None
-        self._decides_alone = self._is_voter = False
+        self.stored_voters = store.voters  # they are committed
+        self.set_voters(store.voters)
         self.removals = store.removed  # the members that an operator has removed
         self.cluster_settings = store.settings
-        self.issuers = {row.issuer: row for row in store.issuers}
-        self.designation: Designation | None = store.designation
+        self.is_digest_due = False  # all peers get a digest at the end of this event
         self.peers: dict[NodeId, Peer] = {}
         self.is_stopping = False
         # Why this node takes no part in the cluster: another process runs with its id, or an
         # operator has removed it. Otherwise "".
         self.exclusion = ""
-        # why the disk is full, or ""; cleared when a batch that needs room is stored
+        # why the disk is full, or ""
         self.disk_full_reason = ""
-        self._armed: dict[tuple[str, object], int] = {}
-        self._timers: dict[int, tuple[str, object]] = {}
+        self._armed: dict[tuple[Timer, object], int] = {}
+        self._timers: dict[int, tuple[Timer, object]] = {}
         self._tickets: dict[int, _Ticket] = {}
         self._next_token = 1
         self._next_ticket = 1
@@ -150,7 +166,7 @@ class SharedState:
 
     # --- timers
 
-    def set_timer(self, name: str, after_ms: float, key: object = None) -> None:
+    def set_timer(self, name: Timer, after_ms: float, key: object = None) -> None:
         """Set the timer (name, key); it replaces an earlier one of the same name and key."""
         token, self._next_token = self._next_token, self._next_token + 1
         replaced = self._armed.get((name, key))
@@ -160,17 +176,17 @@ class SharedState:
         self._timers[token] = (name, key)
         self.effects.append(SetTimer(token, self.now.mono_ns + int(after_ms * MS)))
 
-    def drop_timer(self, name: str, key: object = None) -> None:
+    def drop_timer(self, name: Timer, key: object = None) -> None:
         """Remove a timer. The host still fires it, but the machine then ignores its token."""
         token = self._armed.pop((name, key), None)
         if token is not None:
             del self._timers[token]
 
-    def has_timer(self, name: str, key: object = None) -> bool:
+    def has_timer(self, name: Timer, key: object = None) -> bool:
         """Return whether the timer (name, key) is set."""
         return (name, key) in self._armed
 
-    def pop_timer(self, token: int) -> tuple[str, object] | None:
+    def pop_timer(self, token: int) -> tuple[Timer, object] | None:
         """Return (name, key) of a timer that has fired, or None if it was replaced or dropped."""
         named = self._timers.pop(token, None)
         if named is not None:
@@ -187,91 +203,57 @@ class SharedState:
     ) -> None:
         """Send a batch to the store. When the batch has ended, `done` or `failed` is called."""
         ticket, self._next_ticket = self._next_ticket, self._next_ticket + 1
-        self._tickets[ticket] = _Ticket(done, failed, not batch.may_use_reserve, self.now.uptime_ns)
+        self._tickets[ticket] = _Ticket(done, failed, self.now.uptime_ns)
         self.effects.append(Persist(ticket, batch))
 
     def on_persisted(self, ticket: int, result: BatchResult) -> None:
-        """Record the new state of the store, then call the batch's callback."""
+        """Record the new state of the store. Then continue the batch, or call its callback."""
         waiting = self._tickets.pop(ticket)
-        self.vector = result.vector
-        self.log_start = result.log_start
-        self.uncovered = result.uncovered
-        self.snapshot_gc_horizon = result.snapshot_gc_horizon
-        self.state_hash = result.state_hash
-        self.bootstrapped = result.bootstrapped
-        self.garbage = result.garbage
+        self.store, self.position = result.state, result.state.tail.position
         if result.pending is not None:
             self.pending = result.pending
-            self.visible_vector = VisibleVector(result.vector, result.log_start, result.pending)
-        else:
-            self.visible_vector = self.visible_vector.at(result.vector, result.log_start)
         if result.voters is not None:
-            self.voters = result.voters
+            self.stored_voters = result.voters
         if result.removed is not None:
             self.removals = result.removed
         if result.settings is not None:
             self.cluster_settings = result.settings
-        if result.issuers is not None:
-            self.issuers = {row.issuer: row for row in result.issuers}
-        self.accepted = self.accepted.join(self.vector)
-        if self.disk_full_reason and waiting.needs_room:
+        if result.is_full:
+            self._on_full(self.disk_full_reason or "only the reserve of the disk is left")
+        elif self.disk_full_reason:
             self.disk_full_reason = ""
             self.notice("disk_has_room")
-        waiting.done(result)
+        if result.rest is None:
+            waiting.done(result)
+        else:
+            self.persist(result.rest, waiting.done, waiting.failed)
 
     def on_persist_failed(self, ticket: int, reason: str) -> None:
-        """Handle a batch that was not applied because the disk is full.
-
-        Log an event if the disk has just become full.
-        """
+        """Handle a batch that was not applied because the disk is full."""
         waiting = self._tickets.pop(ticket)
+        self._on_full(reason)
+        waiting.failed(reason)
+
+    def _on_full(self, reason: str) -> None:
         if not self.disk_full_reason:
             self.notice("disk_full", "error", reason=reason)
         self.disk_full_reason = reason
-        # The store may refuse later batches in flight, because they now follow a gap. So `accepted`
-        # must not count any of them: their entries are pulled again [I3].
-        self.accepted = self.vector
-        waiting.failed(reason)
+        if not self.has_timer(Timer.ROOM):
+            self.set_timer(Timer.ROOM, _ROOM_PROBE_MS)
 
-    def store_promise(
-        self,
-        promise: Designation,
-        done: Callable[[], None] = lambda: None,
-        failed: Callable[[str], None] = lambda _: None,
-    ) -> None:
-        """Store the promise to follow no older designation. Call `done` when it is durable."""
-        self.promise = promise
+    def probe_room(self) -> None:
+        """Find out whether a full disk has room again."""
+        if self.disk_full_reason:
+            self.persist(NodeStateBatch(may_use_reserve=False))
 
-        def on_done(_: BatchResult) -> None:
-            self.durable_promise = promise
-            done()
+    def new_disk(self) -> DiskId:
+        """Give this node's disk another id, so that its earlier votes and acks no longer count.
 
-        def on_failed(reason: str) -> None:
-            # Not even the reserve of the disk has room. Keep the promise in memory: a later batch
-            # may contain it, too, and may still be stored.
-            if self.promise is promise:
-                failed(reason)
-
-        self.persist(NodeStateBatch(promise=promise), on_done, on_failed)
-
-    def store_new_disk(self) -> None:
-        """Give this node's disk another id, because it may be an older copy that has forgotten the
-        node's promises.
+        The caller stores the id.
         """
         self.disk = DiskId(self.random.randbytes(DISK_BYTES))
-        self._known_voters = None
-        self.drop_timer("restored")  # it would clear the mark that is set now
-        self.restored = True
-        self.persist(NodeStateBatch(restored=True, disk=self.disk))
-
-    def clear_restored(self) -> None:
-        """Remove the mark that the store was restored from a backup; retry if the disk is full."""
-
-        def failed(_: str) -> None:
-            self.set_timer("restored", self.settings.digest_idle_ms)
-
-        self.restored = self.leads_alone = False
-        self.persist(NodeStateBatch(restored=False), failed=failed)
+        self.set_voters(self.voters)
+        return self.disk
 
     def batches_in_flight(self) -> int:
         """Return how many batches have not ended yet."""
@@ -283,12 +265,14 @@ class SharedState:
         return 0 if oldest is None else (self.now.uptime_ns - oldest.sent_ns) // MS
 
     @property
-    def is_comparable(self) -> bool:
-        """Return whether the state hash may be compared with that of a peer with an equal vector.
+    def is_covered(self) -> bool:
+        """Return whether the store is exactly the state of the log at `position`."""
+        return self.store.bootstrapped and self.store.uncovered == VERSION_ZERO
 
-        This is the case if the vector covers all stored rows.
-        """
-        return self.uncovered.is_empty
+    @property
+    def visible(self) -> Version:
+        """Return the position up to which readers of this node see all writes [I3]."""
+        return self.pending.visible(self.position)
 
     # --- time
 
@@ -335,61 +319,39 @@ class SharedState:
 
     # --- peers
 
-    @property
-    def voter_id(self) -> VoterId:
-        """This node with its disk."""
-        return VoterId(self.me.node, self.disk)
+    def set_voters(self, voters: Voters) -> None:
+        """Set the voters of the newest entry in store or tail, and this node's part in them."""
+        self.voters = voters
+        self.voter_id = VoterId(self.me.node, self.disk)
+        self.is_voter = self.voter_id in voters.voter_ids()
+        self.decides_alone = voters.is_majority({self.voter_id})
+        self.other_voters = sorted(voters.nodes() - {self.me.node})
 
     @property
     def removed(self) -> frozenset[NodeId]:
         """Return the removed members that take no part in the cluster any more.
 
-        A removed voter takes part until it is no voter any more. Without it, there may be
-        no majority that could change the voters.
+        A removed voter takes part until a change of the voters is committed. Without it, there may
+        be no majority for that change.
         """
-        return self.removals - self.voters.nodes()
-
-    @property
-    def decides_alone(self) -> bool:
-        """Return whether this node is a majority of the voters by itself."""
-        self._find_own_part()
-        return self._decides_alone
-
-    @property
-    def is_voter(self) -> bool:
-        """Return whether this node is a voter, with the disk that it has now."""
-        self._find_own_part()
-        return self._is_voter
-
-    def _find_own_part(self) -> None:
-        # Every write needs these answers, so compute them only when the voters have changed.
-        if self._known_voters is not self.voters:
-            self._known_voters = self.voters
-            self._decides_alone = self.voters.is_majority({self.voter_id})
-            self._is_voter = self.voter_id in self.voters.voter_ids()
-
-    def voter_ids_where(self, accepts: Callable[[NodeId, Digest], bool]) -> set[VoterId]:
-        """Return the connected nodes, with their disks, whose latest digest is accepted."""
-        return {
-            VoterId(node, digest.election.disk)
-            for node, digest in self.digests()
-            if accepts(node, digest)
-        }
+        return self.removals - self.voters.nodes() - self.stored_voters.nodes()
 
     def connected_voter_ids(self) -> set[VoterId]:
-        """Return this node and all connected ones, with their disks."""
-        return self.voter_ids_where(lambda _node, _digest: True) | {self.voter_id}
+        """Return this node and all connected ones of its epoch, with their disks."""
+        return {VoterId(node, digest.disk) for node, digest in self.digests()} | {self.voter_id}
 
     def lacks_voter(self) -> bool:
         """Return whether a voter is not connected, or has another disk."""
         return not self.voters.voter_ids() <= self.connected_voter_ids()
 
-    def is_leader(self, node: NodeId) -> bool:
-        """Return whether a node is the designated leader."""
-        return self.designation is not None and self.designation.node == node
+    def send_to_voters(self, message: Message) -> None:
+        """Send a message to the other voters that are connected."""
+        for node in self.other_voters:
+            if node in self.peers:
+                self.send(node, message)
 
     def digests(self) -> list[tuple[NodeId, Digest]]:
-        """Return the latest digest of each connected peer that has sent one, oldest link first."""
+        """Return the latest digest of each connected peer of this epoch, oldest link first."""
         return [(node, peer.digest) for node, peer in self.peers.items() if peer.digest is not None]
 
 
@@ -400,7 +362,7 @@ class Deadlines:
     ended.
     """
 
-    def __init__(self, shared: SharedState, name: str, is_open: Callable[[int], bool]) -> None:
+    def __init__(self, shared: SharedState, name: Timer, is_open: Callable[[int], bool]) -> None:
         self._shared = shared
         self._name = name
         self._is_open = is_open

@@ -1,10 +1,9 @@
 """Changes of the voters: the leader adds new ones, and replaces those that are gone.
 
 Decides: which nodes should be voters, and when the leader changes them.
-Keeps true: I2. The voters change in two steps. First the leader writes the old and the new
-ones into the row, and from then on a majority of both is needed. When most of both have everything
-that the leader had, it writes the new ones alone. So no old majority can elect another leader
-without knowing of the change.
+Keeps true: I2. The voters change in two steps. First the leader writes the old and the new ones
+into the row, and from then on a majority of both is needed. When this entry is committed, it writes
+the new ones alone. So no old majority can elect another leader without knowing of the change.
 In and out: digests and the settings of the cluster in; the row `voters` out.
 Source: joint consensus, Ongaro and Ousterhout, *Raft* (2014).
 """
@@ -12,12 +11,26 @@ Source: joint consensus, Ongaro and Ousterhout, *Raft* (2014).
 from __future__ import annotations
 
 from kvp2p.core.data import system_rows
-from kvp2p.core.data.operations import Put
 from kvp2p.core.data.voters import VoterId, VoterIds
-from kvp2p.core.machine.leader_writer import LeaderWriter
 from kvp2p.core.machine.membership import Membership
+from kvp2p.core.machine.replication import Replication
 from kvp2p.core.machine.shared_state import MS, SharedState
-from kvp2p.ids import SYSTEM_NAMESPACE, DiskId, NodeId
+from kvp2p.ids import DiskId, NodeId, Version, version_term
+
+
+def may_undo_change(shared: SharedState, last: Version) -> bool:
+    """Return whether this node was the only voter, has begun a change, and may take it back.
+
+    Until the second step, no other node can commit anything without this one. Another leader would
+    have to commit an entry before that step, so `last`, the end of this node's log, would have a
+    later term than the first step. Only a voter begins a change, so this node wrote the first step.
+    """
+    voters = shared.voters
+    return (
+        len(voters.sets) > 1
+        and voters.sets[0] == {shared.voter_id}
+        and version_term(voters.version) == version_term(last)
+    )
 
 
 class VoterChanges:
@@ -26,70 +39,66 @@ class VoterChanges:
     It exists only while this node leads.
     """
 
-    def __init__(self, shared: SharedState, members: Membership, writer: LeaderWriter) -> None:
+    def __init__(self, shared: SharedState, members: Membership, replication: Replication) -> None:
         self.shared = shared
         self.members = members
-        self.writer = writer
-        # The node that shall become the only voter, or None. It is set while the leadership of
-        # a cluster with one voter moves.
-        self.only: NodeId | None = None
-        self._is_writing = False
-        # The vector of this leader at the last heartbeat. Only nodes that cover it can become
-        # voters.
-        self._earlier = shared.vector
+        self.replication = replication
+        self.is_due = False  # `advance` checks whether other nodes should be voters
+        # the successor of the only voter, from the first step of their change until its end
+        self._only: NodeId | None = None
+        # The positions of this leader at the last two heartbeats. Only nodes that have reached the
+        # earlier one can become voters.
+        self._earlier = self._latest = shared.position
         # when this leader has last heard each voter; at first, when it began to lead
         self._heard_ns = dict.fromkeys(shared.voters.nodes(), shared.now.uptime_ns)
 
     def on_heartbeat(self) -> None:
-        """Take the next step of a change, or start a change if one is needed."""
-        shared, voters = self.shared, self.shared.voters
-        now_ns = shared.now.uptime_ns
+        """Record which voters are connected."""
+        shared, now_ns = self.shared, self.shared.now.uptime_ns
+        connected = {node for node, _ in shared.digests()}
         self._heard_ns = {
-            node: now_ns if node in shared.peers else self._heard_ns.get(node, now_ns)
-            for node in voters.nodes()
+            node: now_ns if node in connected else self._heard_ns.get(node, now_ns)
+            for node in shared.voters.nodes()
         }
-        near = self._near()
-        self._earlier = shared.vector
-        if (
-            self._is_writing
-            or self.writer.is_closed
-            or voters.version is None
-            or not self.writer.acks.is_settled
-        ):
+        self._earlier, self._latest = self._latest, shared.position
+        self.is_due = True
+
+    def advance(self, successor: NodeId | None) -> None:
+        """Take the next step of a change, or start one. `successor` is that of a handover."""
+        shared, replication, voters = self.shared, self.replication, self.shared.voters
+        if (not self.is_due and len(voters.sets) == 1) or replication.is_storing:
             return
-        current = voters.sets[-1]
-        if voters.is_forced and self._has_met_all():
-            self._write(*voters.sets)
+        is_given_up = self._only is not None and successor != self._only
+        if (is_given_up or not replication.is_healthy) and may_undo_change(
+            shared, replication.log.last
+        ):
+            self._only = None
+            self._write(voters.sets[0])
+        elif not replication.is_established or voters.version > shared.position:
+            pass  # the last step is not committed yet
         elif len(voters.sets) > 1:
-            self._write(current)
-        elif (wanted := self._wanted(current, near)) != current:
-            self._write(current, wanted)
-
-    def _has_met_all(self) -> bool:
-        """Return whether all other members follow this leader, and it has everything they have.
-
-        Then no other leader is left. Members that are lost for good must be removed first.
-        """
-        following = {
-            node
-            for node, digest in self.shared.digests()
-            if digest.bootstrapped
-            and digest.designation == self.writer.designation
-            and digest.leads is None
-            and self.shared.vector.covers_vector(digest.vector)
-        }
-        return all(member.node in following for member in self.members.others())
+            self._write(voters.sets[1])
+        elif replication.is_healthy and shared.is_voter and not shared.is_stopping:
+            self.is_due = False
+            near, current = self._near(), voters.sets[0]
+            if successor is None:
+                wanted = self._wanted(current, near)
+            elif shared.decides_alone and successor in near:
+                self._only, wanted = successor, frozenset({VoterId(successor, near[successor])})
+            else:
+                wanted = current
+            if wanted != current:
+                self._write(current, wanted)
 
     def _near(self) -> dict[NodeId, DiskId]:
         """Return the members that have almost everything that this leader has, with their disks."""
         members = {member.node for member in self.members.all()} - self.shared.removals
         near = {
-            node: digest.election.disk
+            node: digest.disk
             for node, digest in self.shared.digests()
             if node in members  # operators can see and remove only members
-            and digest.bootstrapped
-            and digest.designation == self.writer.designation
-            and digest.vector.covers_vector(self._earlier)
+            and digest.is_covered
+            and digest.position >= self._earlier
         }
         me = self.shared.voter_id
         return near | ({me.node: me.disk} if me.node in members else {})
@@ -100,9 +109,7 @@ class VoterChanges:
         present = {
             voter_id.node: voter_id.disk for voter_id in current if voter_id.node not in removed
         }
-        if self.only is not None:
-            nodes = [self.only] if self.only in near else list(present)
-        elif isinstance(settings, tuple):
+        if isinstance(settings, tuple):
             named = [node for node in settings if node not in removed]
             is_known = all(node in near or node in present for node in named)
             nodes = named if is_known else list(present)
@@ -130,22 +137,14 @@ class VoterChanges:
         return nodes[: count - (count + 1) % 2]
 
     def _is_gone(self, node: NodeId) -> bool:
-        silent_ms = (self.shared.now.uptime_ns - self._heard_ns[node]) // MS
+        silent_ms = (
+            self.shared.now.uptime_ns - self._heard_ns.get(node, self.shared.now.uptime_ns)
+        ) // MS
         return silent_ms > self.shared.cluster_settings.replace_after_s * 1_000
 
     def _write(self, *sets: VoterIds) -> None:
-        self._is_writing = True
-        is_forced = self.shared.voters.is_forced and not self._has_met_all()
-        value = system_rows.encode_voters(*sets, is_forced=is_forced)
-        row = Put(SYSTEM_NAMESPACE, system_rows.VOTERS_KEY, value)
-
-        def done() -> None:
-            self._is_writing = False
-            self.writer.acks.expect_all()
-            names = sorted(self.members.name_of(voter_id.node) for voter_id in sets[-1])
-            self.shared.notice("voters_changed", nodes=names, done=len(sets) == 1)
-
-        def failed(_: str) -> None:
-            self._is_writing = False  # the disk is full; the next heartbeat tries again
-
-        self.writer.add_rows((row,), done, failed)
+        self.replication.append_system_rows(
+            {system_rows.VOTERS_KEY: system_rows.encode_voters(*sets)}
+        )
+        names = sorted(self.members.name_of(voter_id.node) for voter_id in sets[-1])
+        self.shared.notice("voters_changed", nodes=names, done=len(sets) == 1)

@@ -3,14 +3,13 @@
 Decides: how long a chunk is kept, when a pending row becomes visible, and which row readers see
 instead.
 Keeps true
-* I3: while chunks of a row are missing, the row is pending. The vector and the state hash count it
-  at once, but readers see the row that it replaced. The pending row records which versions it
-  hides: its own, and earlier ones of the same key that readers have never seen.
+* I3: while chunks of a row are missing, the row is pending. The position and the state hash count
+  it at once, but readers see the row that it replaced.
 * I4: reference counts change in the transaction that changes the rows. A chunk is kept while a
   stored row or a shown row lists it, or a write in progress has staged it.
 * I9: a result lists a limited number of pending rows and missing chunks. The rest is listed when
   the listed chunks have arrived.
-In and out: changed rows, covered positions and contents of chunks in; missing chunks out.
+In and out: changed rows and contents of chunks in; missing chunks out.
 """
 
 from __future__ import annotations
@@ -22,24 +21,19 @@ from typing import NamedTuple
 
 from kvp2p.core.data.entry import (
     ChunkId,
-    Kind,
     chunk_id,
-    decode_row,
     is_chunked,
-    is_tombstone,
     row_chunks,
     row_version,
 )
-from kvp2p.core.data.messages import RowKey
-from kvp2p.core.data.operations import Delete, Put
+from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.transaction.store_port import (
     ChunkState,
-    HiddenRange,
     PendingRow,
     ReadTransaction,
     WriteTransaction,
 )
-from kvp2p.ids import Issuer, NamespaceId, Stamp, Version, make_version, version_issuer
+from kvp2p.ids import VERSION_ZERO, NamespaceId, Version
 from kvp2p.limits import (
     MISSING_CHUNK_ROWS_MAX,
     MISSING_CHUNKS_FIRST_MAX,
@@ -51,19 +45,22 @@ _UNKNOWN = ChunkState(0, is_stored=False)
 
 
 class PendingSummary(NamedTuple):
-    """The first pending rows, by version, and some of the chunks that they lack.
+    """The first pending rows, and some of the chunks that they lack.
 
-    `wanted` has the chunks to pull. It is never empty while there are pending rows. `hidden` has
-    the versions that these rows hide from readers. With `is_from_snapshot`, the rows may also hide
-    any version up to the log start. With `has_more`, the store has more pending rows, which may
-    hide any version.
+    `since` has the key of each row, and the position after which readers may miss its writes.
+    `wanted` has the chunks to pull. It is never empty while there are pending rows. With
+    `has_more`, the store has more pending rows, which may hide any write.
     """
 
-    versions: tuple[Version, ...] = ()
-    has_more: bool = False
+    since: tuple[tuple[RowKey, Version], ...] = ()
     wanted: tuple[ChunkId, ...] = ()
-    hidden: tuple[HiddenRange, ...] = ()
-    is_from_snapshot: bool = False
+    has_more: bool = False
+
+    def visible(self, position: Version) -> Version:
+        """Return the position up to which readers of a store at `position` see all writes."""
+        if not self.since:
+            return position
+        return VERSION_ZERO if self.has_more else min(position, *(at for _, at in self.since))
 
 
 NOTHING_PENDING = PendingSummary()
@@ -76,50 +73,22 @@ def pending_of(txn: ReadTransaction) -> PendingSummary:
     rows are finished first. Each of the other rows adds only one chunk. So they make progress even
     if no node has the chunks of the first rows any more.
     """
-    versions: list[Version] = []
+    since: list[tuple[RowKey, Version]] = []
     wanted: dict[ChunkId, None] = {}
-    hidden: list[HiddenRange] = []
-    is_from_snapshot = has_more = False
+    has_more = False
     for pending in txn.pending_rows():
-        if len(versions) == PENDING_VERSIONS_MAX:
+        if len(since) == PENDING_VERSIONS_MAX:
             has_more = True
             break
-        versions.append(pending.version)
-        hidden += pending.hidden
-        is_from_snapshot = is_from_snapshot or pending.is_from_snapshot
-        if len(wanted) < MISSING_CHUNKS_MAX and len(versions) <= MISSING_CHUNK_ROWS_MAX:
+        since.append(((pending.namespace, pending.key), pending.since))
+        if len(wanted) < MISSING_CHUNKS_MAX and len(since) <= MISSING_CHUNK_ROWS_MAX:
             row = txn.row(pending.namespace, pending.key)
             assert row is not None, "a pending row is stored"
             missing = (chunk for chunk in row_chunks(row) if not _state(txn, chunk).is_stored)
             wanted.update(
                 dict.fromkeys(islice(missing, max(1, MISSING_CHUNKS_FIRST_MAX - len(wanted))))
             )
-    return PendingSummary(tuple(versions), has_more, tuple(wanted), tuple(hidden), is_from_snapshot)
-
-
-def pending_with(txn: ReadTransaction, chunk: ChunkId) -> PendingRow | None:
-    """Return the first pending row that lists a chunk, or None."""
-    for pending in islice(txn.pending_rows(), MISSING_CHUNK_ROWS_MAX):
-        row = txn.row(pending.namespace, pending.key)
-        if row is not None and chunk in row_chunks(row):
-            return pending
-    return None
-
-
-def previous_value(pending: PendingRow) -> Put | Delete:
-    """Return the write that stores what readers see at the key of a pending row."""
-    namespace, key = pending.namespace, pending.key
-    if not pending.shown or is_tombstone(pending.shown):
-        return Delete(namespace, key)
-    entry = decode_row(namespace, key, pending.shown)
-    return Put(
-        namespace,
-        key,
-        entry.value,
-        entry.metadata,
-        entry.expires_at,
-        is_chunked=entry.kind == Kind.CHUNKED,
-    )
+    return PendingSummary(tuple(since), tuple(wanted), has_more)
 
 
 def shown_row(txn: ReadTransaction, namespace: NamespaceId, key: bytes) -> bytes | None:
@@ -161,14 +130,12 @@ class ChunkRows:
         """
         self.is_changed = True
         # Add the new references before removing the old ones: both rows may list the same chunk.
-        has_all_chunks = self._add_references(row)
-        shown, hidden, is_from_snapshot = self._detach(old_row)
+        has_all_chunks = self.add_references(row)
+        shown, since = self._detach(old_row)
         if has_all_chunks:
-            self._drop_references(shown)
-            return
-        version = row_version(row)
-        hidden = _including(hidden, version)
-        self._txn.put_pending(PendingRow(version, namespace, key, shown, hidden, is_from_snapshot))
+            self.drop_references(shown)
+        else:
+            self._txn.put_pending(PendingRow(row_version(row), namespace, key, shown, since))
 
     def show_if_newer(self, stored: bytes, row: bytes) -> None:
         """Let readers see a row that has lost against `stored`, as long as `stored` is pending.
@@ -180,61 +147,30 @@ class ChunkRows:
             return
         if not pending.shown or row_version(pending.shown) < row_version(row):
             self.is_changed = True
-            self._drop_references(pending.shown)
+            self.drop_references(pending.shown)
             self._txn.put_pending(replace(pending, shown=row))
-
-    def cover(self, term: int, issuer: Issuer, positions: Iterable[tuple[Stamp, RowKey]]) -> None:
-        """Record that the vector covers these positions now.
-
-        While the row of a key is pending, it hides the positions of this key from readers.
-        """
-        if next(self._txn.pending_rows(), None) is None:
-            return  # the usual case: no row is pending
-        for stamp, (namespace, key) in positions:
-            pending = self._pending_at(namespace, key)
-            if pending is not None:
-                hidden = _including(pending.hidden, make_version(term, stamp, issuer))
-                if hidden is not pending.hidden:
-                    self._txn.put_pending(replace(pending, hidden=hidden))
-                    self.is_changed = True
-
-    def mark_from_snapshot(self, namespace: NamespaceId, key: bytes, row: bytes) -> None:
-        """Record that a snapshot has brought or confirmed a row.
-
-        A row of a snapshot comes without its positions in the log. So if the row is pending, it may
-        hide any position up to the log start.
-        """
-        pending = self._pending_at(namespace, key) if is_chunked(row) else None
-        if pending is not None and not pending.is_from_snapshot:
-            self._txn.put_pending(replace(pending, is_from_snapshot=True))
-            self.is_changed = True
-
-    def _pending_at(self, namespace: NamespaceId, key: bytes) -> PendingRow | None:
-        row = self._txn.row(namespace, key)
-        return self._txn.pending(row_version(row)) if row is not None and is_chunked(row) else None
 
     def remove(self, row: bytes) -> None:
         """Update reference counts and pending rows after a row was removed."""
         if is_chunked(row):
             self.is_changed = True
-            self._drop_references(self._detach(row)[0])
+            self.drop_references(self._detach(row)[0])
 
-    def _detach(self, row: bytes | None) -> tuple[bytes, tuple[HiddenRange, ...], bool]:
-        """End the pending state of `row`. Return (shown, hidden, is_from_snapshot).
+    def _detach(self, row: bytes | None) -> tuple[bytes, Version]:
+        """End the pending state of `row`. Return `shown` and `since` for the row that follows it.
 
         `shown` is the row that readers saw at this key, or empty if they saw none. Its references
-        to chunks are kept. `hidden` and `is_from_snapshot` are the fields of the pending row.
+        to chunks are kept.
         """
-        if row is None:
-            return b"", (), False
-        pending = self._txn.pending(row_version(row)) if is_chunked(row) else None
-        if pending is None:
-            return row, (), False
+        pending = self._txn.pending(row_version(row)) if row and is_chunked(row) else None
+        if row is None or pending is None:
+            return row or b"", self._txn.position
         self._txn.delete_pending(pending.version)
-        self._drop_references(row)
-        return pending.shown, pending.hidden, pending.is_from_snapshot
+        self.drop_references(row)
+        return pending.shown, pending.since
 
-    def _add_references(self, row: bytes) -> bool:
+    def add_references(self, row: bytes) -> bool:
+        """Keep the chunks that a row lists. Return whether all of them are stored."""
         has_all_chunks = True
         for chunk in row_chunks(row):
             state = _state(self._txn, chunk)
@@ -242,7 +178,8 @@ class ChunkRows:
             has_all_chunks = has_all_chunks and state.is_stored
         return has_all_chunks
 
-    def _drop_references(self, row: bytes) -> None:
+    def drop_references(self, row: bytes) -> None:
+        """Undo `add_references`. An empty `row` lists no chunks."""
         for chunk in row_chunks(row) if row else ():
             state = _state(self._txn, chunk)
             assert state.references > 0, "a stored row refers to the chunk"
@@ -300,19 +237,8 @@ class ChunkRows:
                 assert row is not None, "a pending row is stored"
                 if all(_state(txn, chunk).is_stored for chunk in row_chunks(row)):
                     txn.delete_pending(pending.version)
-                    self._drop_references(pending.shown)
+                    self.drop_references(pending.shown)
                     is_done = False
-
-
-def _including(hidden: tuple[HiddenRange, ...], version: Version) -> tuple[HiddenRange, ...]:
-    """Return the ranges, extended to include a version. Each issuer has at most one range."""
-    for index, one in enumerate(hidden):
-        if version_issuer(one.first) == version_issuer(version):
-            if one.first <= version <= one.last:
-                return hidden
-            wider = HiddenRange(min(one.first, version), max(one.last, version))
-            return (*hidden[:index], wider, *hidden[index + 1 :])
-    return (*hidden, HiddenRange(version, version))
 
 
 def _state(txn: ReadTransaction, chunk: ChunkId) -> ChunkState:

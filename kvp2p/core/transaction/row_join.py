@@ -5,8 +5,8 @@ Keeps true
 * I1: the result does not depend on the order, grouping or repetition of rows.
 * I4: rows and totals change in the same transaction. `finish` stores the totals once for each
   batch.
-* I7: the tombstone of a namespace wins over all its entries. As soon as it is stored, the state
-  hash no longer counts the namespace, even if its rows are not swept yet.
+* I7: rows exist only in a namespace whose system row has a value. Without it, the state hash no
+  longer counts the namespace, even if its rows are not swept yet.
 * A row of a client that loses against another one is added to the history.
 In and out: rows in; changed rows and totals out. The attributes of `RowJoiner` say what else the
 batch changed, such as the deleted namespaces.
@@ -15,6 +15,7 @@ batch changed, such as the deleted namespaces.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from itertools import islice
 from typing import Final
 
 from xxhash import xxh3_128_intdigest
@@ -30,39 +31,37 @@ from kvp2p.core.data.entry import (
     join_rows,
     row_state_hash,
 )
-from kvp2p.core.data.messages import KeyedRow
+from kvp2p.core.data.log_entry import KeyedRow
 from kvp2p.core.transaction.chunk_rows import ChunkRows
-from kvp2p.core.transaction.store_port import NamespaceTotals, WriteTransaction
+from kvp2p.core.transaction.store_port import NamespaceTotals, ReadTransaction, WriteTransaction
+from kvp2p.core.transaction.system_state import is_namespace_deleted
 from kvp2p.ids import ID_BYTES, SYSTEM_NAMESPACE, NamespaceId
+from kvp2p.limits import NAMESPACE_SWEEP_ROWS_MAX
 
 # Keys and prefixes of the system rows that a replica machine needs to know.
 _SETTINGS: Final = (
     system_rows.VOTERS_KEY,
-    system_rows.ISSUER_PREFIX,
     system_rows.REMOVED_PREFIX,
     system_rows.SETTINGS_KEY,
 )
 
 
+def state_hash_seed(txn: ReadTransaction) -> int:
+    """Return the seed of the state hash: the first 64 bits of the cluster's id."""
+    return int.from_bytes(txn.identity.cluster[:8], "big")
+
+
 class _NamespaceState:
     """The totals of a namespace during a batch. `finish` reduces `state_hash` to 128 bits."""
 
-    __slots__ = ("is_changed", "is_deleted", "is_live", "live", "rows", "state_hash")
+    __slots__ = ("is_changed", "is_live", "live", "rows", "state_hash")
 
-    def __init__(self, system_row: bytes | None, totals: NamespaceTotals | None) -> None:
-        self.set_row(system_row)
+    def __init__(self, totals: NamespaceTotals | None, *, is_live: bool) -> None:
+        self.is_live = is_live
         self.state_hash = totals.state_hash if totals is not None else 0
         self.rows = totals.rows if totals is not None else 0
         self.live = totals.live if totals is not None else 0
         self.is_changed = False
-
-    def set_row(self, system_row: bytes | None) -> None:
-        """Set whether the namespace is live or deleted, according to its system row.
-
-        A namespace without a system row is neither: its entries may arrive before that row.
-        """
-        self.is_deleted = system_row is not None and is_tombstone(system_row)
-        self.is_live = system_row is not None and is_value(system_row)
 
     def clear(self) -> None:
         """Set the totals of a deleted namespace to 0. Its rows are swept only later [I7]."""
@@ -87,10 +86,10 @@ class RowJoiner:
         "rows_changed",
     )
 
-    def __init__(self, txn: WriteTransaction, seed: int, *, keeps_history: bool = True) -> None:
+    def __init__(self, txn: WriteTransaction, *, keeps_history: bool = True) -> None:
         self._txn = txn
         self._keeps_history = keeps_history
-        self._seed = seed
+        self._seed = state_hash_seed(txn)
         self._states: dict[NamespaceId, _NamespaceState] = {}
         self.chunks = ChunkRows(txn)
         self.rows_changed = 0
@@ -98,35 +97,25 @@ class RowJoiner:
         # The keys and prefixes of `_SETTINGS` under which system rows have changed.
         self.changed_settings: set[bytes] = set()
 
-    def is_live(self, namespace: NamespaceId) -> bool:
-        """Return whether clients may write to a namespace: it exists and is not deleted."""
-        return namespace == SYSTEM_NAMESPACE or self._state_of(namespace).is_live
+    def join(self, namespace: NamespaceId, key: bytes, row: bytes, *, wins: bool = False) -> None:
+        """Store a row, unless the stored row is newer or the namespace is deleted.
 
-    def is_known(self, namespace: NamespaceId) -> bool:
-        """Return whether this replica knows the namespace, live or deleted."""
-        return self.is_live(namespace) or self.is_deleted(namespace)
-
-    def is_deleted(self, namespace: NamespaceId) -> bool:
-        """Return whether a namespace is deleted."""
-        return self._state_of(namespace).is_deleted
-
-    def join(self, namespace: NamespaceId, key: bytes, row: bytes) -> None:
-        """Store a row, unless the stored row or the tombstone of its namespace wins."""
+        With `wins`, replace a newer row too: it is from an epoch that this node has left.
+        """
         state = self._states.get(namespace) or self._state_of(namespace)
-        if state.is_deleted:
-            return  # the tombstone of the namespace wins over every version [I7]
+        if not state.is_live:
+            return
         txn = self._txn
         stored = txn.row(namespace, key)
         if stored is None:
             state.rows += 1
         else:
-            self._keep_older(namespace, key, stored, row)
-            if (
-                namespace == SYSTEM_NAMESPACE or stored[12:32] >= row[12:32]
-            ) and self._stored_row_wins(namespace, key, stored, row):
-                if is_chunked(stored):
-                    self.chunks.show_if_newer(stored, row)
-                return
+            if not wins:
+                self._keep_older(namespace, key, stored, row)
+                if join_rows(stored, row) is stored:
+                    if is_chunked(stored):
+                        self.chunks.show_if_newer(stored, row)
+                    return
             state.state_hash -= row_state_hash(namespace, key, stored, self._seed)
             state.live -= not is_tombstone(stored)
         txn.put_row(namespace, key, row)
@@ -137,7 +126,7 @@ class RowJoiner:
         state.is_changed = True
         self.rows_changed += 1
         if namespace == SYSTEM_NAMESPACE:
-            self._system_row_changed(key, row)
+            self._system_row_changed(key, stored, row)
 
     def join_all(self, rows: Iterable[KeyedRow], *, are_new: bool = False) -> None:
         """Join many rows. The result is the same as that of `join` for each of them.
@@ -167,8 +156,8 @@ class RowJoiner:
         self, namespace: NamespaceId, rows: dict[bytes, bytes], *, are_new: bool
     ) -> None:
         state = self._state_of(namespace)
-        if state.is_deleted:
-            return  # the tombstone of the namespace wins over every version [I7]
+        if not state.is_live:
+            return
         stored_rows = {} if are_new else self._txn.stored_rows(list(rows))
         seed, state_hash, created = self._seed, 0, 0
         newer: dict[bytes, bytes] = {}
@@ -219,46 +208,37 @@ class RowJoiner:
             state.live -= not is_tombstone(row)
             state.is_changed = True
         if namespace == SYSTEM_NAMESPACE:
-            self._system_row_changed(key, None)
+            self._system_row_changed(key, row, None)
 
     def finish(self) -> None:
         """Store the totals that have changed."""
         for namespace, state in self._states.items():
             if state.is_changed:
                 totals = NamespaceTotals(state.state_hash & STATE_HASH_MASK, state.rows, state.live)
-                self._txn.set_totals(namespace, None if state.is_deleted else totals)
+                self._txn.set_totals(namespace, totals if state.is_live else None)
 
     def _state_of(self, namespace: NamespaceId) -> _NamespaceState:
         state = self._states.get(namespace)
         if state is None:
-            txn = self._txn
-            is_system = namespace == SYSTEM_NAMESPACE  # the system namespace has no system row
-            system_row = (
-                None
-                if is_system
-                else txn.row(SYSTEM_NAMESPACE, system_rows.namespace_key(namespace))
-            )
-            state = self._states[namespace] = _NamespaceState(system_row, txn.totals(namespace))
+            is_live = not is_namespace_deleted(self._txn, namespace)
+            state = _NamespaceState(self._txn.totals(namespace), is_live=is_live)
+            self._states[namespace] = state
         return state
 
-    @staticmethod
-    def _stored_row_wins(namespace: NamespaceId, key: bytes, stored: bytes, row: bytes) -> bool:
-        if (
-            namespace == SYSTEM_NAMESPACE
-            and is_tombstone(stored) != is_tombstone(row)
-            and system_rows.namespace_of_key(key) is not None
-        ):
-            # the tombstone of a namespace wins over every version of its system row [I7]
-            return is_tombstone(stored)
-        return join_rows(stored, row) is stored
-
-    def _system_row_changed(self, key: bytes, row: bytes | None) -> None:
+    def _system_row_changed(self, key: bytes, before: bytes | None, row: bytes | None) -> None:
         self.changed_settings.update(filter(key.startswith, _SETTINGS))
         namespace = system_rows.namespace_of_key(key)
-        if namespace is None:
+        was_live, is_live = (one is not None and is_value(one) for one in (before, row))
+        if namespace is None or was_live == is_live:
             return
         state = self._state_of(namespace)
-        state.set_row(row)
-        if state.is_deleted:
-            state.clear()
+        state.is_live = is_live
+        state.clear()
+        if was_live:
             self.deleted_namespaces.append(namespace)
+            return
+        # A namespace comes back only if it was deleted in another epoch. Its totals begin at 0, so
+        # rows that are not swept yet must go now.
+        while unswept := list(islice(self._txn.rows(namespace), NAMESPACE_SWEEP_ROWS_MAX)):
+            for unswept_key, unswept_row in unswept:
+                self.remove(namespace, unswept_key, unswept_row)

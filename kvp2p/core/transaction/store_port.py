@@ -15,20 +15,20 @@ from itertools import takewhile
 from typing import NamedTuple, Protocol
 
 from kvp2p.core.data.entry import ChunkId
-from kvp2p.core.data.messages import Designation, KeyedRow, Member, RowKey
-from kvp2p.core.data.vector import EMPTY_VECTOR, VersionVector
+from kvp2p.core.data.epoch import Epoch
+from kvp2p.core.data.log_entry import KeyedRow, RowKey, Tail
+from kvp2p.core.data.messages import Member
 from kvp2p.credentials import Credentials
 from kvp2p.ids import (
     SYSTEM_NAMESPACE,
+    VERSION_ZERO,
     AccountId,
     ClusterId,
     DiskId,
-    Issuer,
     NamespaceId,
     NodeId,
     Stamp,
     Version,
-    version_issuer,
 )
 
 
@@ -47,18 +47,18 @@ class ChunkState:
     """How many rows list a chunk, and whether its content is stored.
 
     `references` counts the stored rows that list the chunk. It also counts the previous row of a
-    key while readers see that row instead of a pending one.
+    key while readers see that row instead of a pending one, and the rows of the journal.
     """
 
     references: int
     is_stored: bool
 
 
-class HiddenRange(NamedTuple):
-    """The versions of one issuer from `first` to `last`. Some of them are not visible yet."""
+class TermVote(NamedTuple):
+    """The latest term that a node has seen, and the node that it has voted for in this term."""
 
-    first: Version
-    last: Version
+    term: int = 0
+    voted_for: NodeId | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,28 +66,14 @@ class PendingRow:
     """A stored row of a value whose chunks have not all arrived [I3].
 
     Until they arrive, readers see `shown`, the previous row of the key. For a new key, `shown` is
-    empty and readers find nothing. `hidden` has the versions of this key that readers cannot see
-    until then, as one range for each issuer.
-
-    If a snapshot has brought or confirmed the row (`is_from_snapshot`), it may hide any version
-    that the log start covers, because the rows of a snapshot come without their positions in the
-    logs.
+    empty and readers find nothing. They may miss any write of this key after the position `since`.
     """
 
     version: Version
     namespace: NamespaceId
     key: bytes
     shown: bytes
-    hidden: tuple[HiddenRange, ...]
-    is_from_snapshot: bool = False
-
-    def may_hide_upto(self, version: Version) -> bool:
-        """Return whether this row may hide this version, or an earlier one of the same issuer."""
-        issuer = version_issuer(version)
-        return self.is_from_snapshot or any(
-            hidden.first <= version and version_issuer(hidden.first) == issuer
-            for hidden in self.hidden
-        )
+    since: Version
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,17 +89,10 @@ class NamespaceTotals:
 
 
 class Purged(NamedTuple):
-    """What Purges may have removed. A watcher that has not seen all of it must start over.
+    """The last Purge. Rows that expired by the unix second `expired_s` may be gone."""
 
-    `positions` covers all writes below the GC horizon. Unlike the GC horizon, it says where the log
-    of each issuer ended. Rows that expired by the unix second `expired_s` may be gone, too.
-    """
-
-    positions: VersionVector
-    expired_s: int
-
-
-NOTHING_PURGED = Purged(EMPTY_VECTOR, 0)
+    position: Version = VERSION_ZERO
+    expired_s: int = 0
 
 
 class ReadTransaction(Protocol):
@@ -123,27 +102,37 @@ class ReadTransaction(Protocol):
     def identity(self) -> Identity: ...
 
     @property
-    def vector(self) -> VersionVector: ...
+    def epoch(self) -> Epoch: ...
 
     @property
-    def log_start(self) -> VersionVector:
-        """For each issuer, the last position that this replica cannot serve from its log."""
+    def position(self) -> Version:
+        """The last position of the log that this store has applied. It is committed."""
         ...
 
     @property
-    def uncovered(self) -> VersionVector:
-        """An upper bound of the stored versions that the vector does not cover.
+    def tail(self) -> Tail:
+        """The entries after `position`. Readers never see them."""
+        ...
 
-        Snapshots and frames can bring them. The bound is empty again when the vector covers it.
+    @property
+    def log_start(self) -> Version:
+        """This replica can serve the log after this position."""
+        ...
+
+    @property
+    def uncovered(self) -> Version:
+        """A committed position that bounds the rows beyond `position`; VERSION_ZERO without any.
+
+        Snapshots and pulls can bring such rows.
         """
         ...
 
     @property
-    def snapshot_gc_horizon(self) -> Version:
-        """The greatest GC horizon of the peers that this replica has fetched a snapshot from.
+    def gc_horizon(self) -> Version:
+        """Tombstones and expired rows up to this version may be gone.
 
-        While it is above the GC horizon of the vector, tombstones below the snapshot GC horizon may
-        be missing.
+        It is beyond `position` only if a snapshot has removed rows, and has not brought the store
+        that far.
         """
         ...
 
@@ -161,31 +150,10 @@ class ReadTransaction(Protocol):
         ...
 
     @property
-    def restored(self) -> bool:
-        """Whether the store was restored from a backup or is a copy, so that peers may have newer
-        writes.
-
-        It becomes False when the node has caught up with a peer, or starts to lead.
-        """
-        ...
-
-    @property
-    def leads_alone(self) -> bool:
-        """Whether an operator has confirmed, when the store was restored, that no other node has
-        newer writes. Its node then leads without asking others.
-        """
-        ...
+    def term_vote(self) -> TermVote: ...
 
     @property
     def disk(self) -> DiskId: ...
-
-    @property
-    def designation(self) -> Designation | None: ...
-
-    @property
-    def promise(self) -> Designation | None:
-        """The newest designation that this node has voted for or followed."""
-        ...
 
     @property
     def members(self) -> tuple[Member, ...]: ...
@@ -218,21 +186,25 @@ class ReadTransaction(Protocol):
         """Iterate over the rows of a key in the history, from the version `newest` downwards."""
         ...
 
-    def position(self, issuer: Issuer, stamp: Stamp) -> RowKey | None:
-        """Return the key that was written at this position of the log, or None."""
-        ...
-
-    def positions(self, issuer: Issuer, after: Stamp) -> Iterator[tuple[Stamp, RowKey]]:
-        """Iterate over an issuer's log after a stamp, in ascending order."""
-        ...
-
-    def log_issuers(self) -> Iterator[Issuer]:
-        """Iterate over the issuers that have positions in the log, in byte order."""
+    def positions(self, after: Version) -> Iterator[tuple[Version, RowKey]]:
+        """Iterate over the log after a position, with the key that was written at each position."""
         ...
 
     @property
     def log_positions(self) -> int:
-        """The number of positions of all issuers in the log."""
+        """The number of positions in the log."""
+        ...
+
+    def journal_rows(self, after: Version = VERSION_ZERO) -> Iterator[KeyedRow]:
+        """Iterate over the rows of the journal with versions after `after`, ordered by version.
+
+        The journal has the rows that this node lost when it changed its epoch.
+        """
+        ...
+
+    @property
+    def journal_size(self) -> int:
+        """The number of rows in the journal."""
         ...
 
     @property
@@ -324,12 +296,20 @@ class WriteTransaction(ReadTransaction, Protocol):
         """
         ...
 
-    def put_positions(self, issuer: Issuer, positions: Iterable[tuple[Stamp, RowKey]]) -> None:
-        """Add positions to an issuer's log."""
+    def put_positions(self, positions: Iterable[tuple[Version, RowKey]]) -> None:
+        """Add positions to the log."""
         ...
 
-    def remove_positions(self, issuer: Issuer, stamps: Iterable[Stamp]) -> None:
-        """Remove positions from an issuer's log."""
+    def remove_positions(self, positions: Iterable[Version]) -> None:
+        """Remove positions from the log."""
+        ...
+
+    def put_journal_row(self, keyed_row: KeyedRow) -> bool:
+        """Add a row to the journal. Return False if the journal has it already."""
+        ...
+
+    def delete_journal_row(self, keyed_row: KeyedRow) -> None:
+        """Remove a row from the journal."""
         ...
 
     def put_chunk(self, chunk: ChunkId, content: bytes) -> None:
@@ -352,13 +332,17 @@ class WriteTransaction(ReadTransaction, Protocol):
         """Store that the row with this version is not pending any more."""
         ...
 
-    def set_vector(self, vector: VersionVector) -> None: ...
+    def set_tail(self, tail: Tail) -> None:
+        """Store the position of the store, and the entries that follow it."""
+        ...
 
-    def set_log_start(self, log_start: VersionVector) -> None: ...
+    def set_epoch(self, epoch: Epoch) -> None: ...
 
-    def set_uncovered(self, uncovered: VersionVector) -> None: ...
+    def set_log_start(self, position: Version) -> None: ...
 
-    def set_snapshot_gc_horizon(self, version: Version) -> None: ...
+    def set_uncovered(self, position: Version) -> None: ...
+
+    def set_gc_horizon(self, version: Version) -> None: ...
 
     def set_purged(self, purged: Purged) -> None: ...
 
@@ -366,15 +350,9 @@ class WriteTransaction(ReadTransaction, Protocol):
 
     def set_clock_offset_ms(self, offset_ms: int) -> None: ...
 
-    def set_restored(self, restored: bool) -> None: ...
-
-    def set_leads_alone(self, leads_alone: bool) -> None: ...
+    def set_term_vote(self, term_vote: TermVote) -> None: ...
 
     def set_disk(self, disk: DiskId) -> None: ...
-
-    def set_designation(self, designation: Designation) -> None: ...
-
-    def set_promise(self, promise: Designation) -> None: ...
 
     def set_members(self, members: tuple[Member, ...]) -> None: ...
 

@@ -2,7 +2,7 @@
 
 Decides: what a missing or invalid row means.
 Keeps true: I9. A faulty member can write any number of system rows, so only some are read.
-In and out: a transaction in; voters, settings, removed members, issuers and deleted namespaces
+In and out: a transaction in; voters, settings, removed members and deleted namespaces
 out. `core/data/system_rows.py` has the formats of the rows.
 """
 
@@ -11,31 +11,33 @@ from __future__ import annotations
 from itertools import islice
 
 from kvp2p.core.data import system_rows
-from kvp2p.core.data.entry import decode_row, is_tombstone, is_value, row_version
+from kvp2p.core.data.entry import decode_row, is_value, row_value_at, row_version
+from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.voters import Voters
 from kvp2p.core.transaction.store_port import ReadTransaction, system_rows_under
 from kvp2p.ids import SYSTEM_NAMESPACE, NamespaceId, NodeId
-from kvp2p.limits import ISSUER_ROWS_MAX, REMOVED_MEMBERS_MAX
+from kvp2p.limits import KEY_BYTES_MAX, REMOVED_MEMBERS_MAX
 
 
 def is_namespace_deleted(txn: ReadTransaction, namespace: NamespaceId) -> bool:
-    """Return whether a namespace is deleted."""
+    """Return whether a namespace is deleted, or does not exist yet."""
     if namespace == SYSTEM_NAMESPACE:
         return False
     row = txn.row(SYSTEM_NAMESPACE, system_rows.namespace_key(namespace))
-    return row is not None and is_tombstone(row)
+    return row is None or not is_value(row)
+
+
+def last_key_of(namespace: NamespaceId) -> RowKey:
+    """Return the greatest key that a namespace can have."""
+    return namespace, b"\xff" * KEY_BYTES_MAX
 
 
 def deleted_namespaces_with_rows(txn: ReadTransaction) -> tuple[NamespaceId, ...]:
     """Return the deleted namespaces that still have rows."""
-    deleted = []
-    for key, row in system_rows_under(txn, system_rows.NAMESPACE_PREFIX):
-        namespace = system_rows.namespace_of_key(key)
-        if (
-            namespace is not None
-            and is_tombstone(row)
-            and next(txn.rows(namespace), None) is not None
-        ):
+    deleted, namespace = [], SYSTEM_NAMESPACE
+    while (first := next(txn.all_rows(after=last_key_of(namespace)), None)) is not None:
+        namespace = first[0]
+        if is_namespace_deleted(txn, namespace):
             deleted.append(namespace)
     return tuple(deleted)
 
@@ -43,10 +45,12 @@ def deleted_namespaces_with_rows(txn: ReadTransaction) -> tuple[NamespaceId, ...
 def voters_of(txn: ReadTransaction) -> Voters:
     """Return the voters of the cluster."""
     row = txn.row(SYSTEM_NAMESPACE, system_rows.VOTERS_KEY)
-    if row is None:
-        return Voters()
-    value = decode_row(SYSTEM_NAMESPACE, system_rows.VOTERS_KEY, row).value
-    return system_rows.decode_voters(value, row_version(row))
+    return Voters() if row is None else voters_in(row)
+
+
+def voters_in(row: bytes) -> Voters:
+    """Return the voters that a row with the key `voters` names."""
+    return system_rows.decode_voters(row[row_value_at(row) :], row_version(row))
 
 
 def settings_of(txn: ReadTransaction) -> system_rows.ClusterSettings:
@@ -64,18 +68,3 @@ def removed_members_of(txn: ReadTransaction) -> frozenset[NodeId]:
     rows = islice(system_rows_under(txn, system_rows.REMOVED_PREFIX), REMOVED_MEMBERS_MAX)
     nodes = (system_rows.removed_node(key) for key, row in rows if is_value(row))
     return frozenset(node for node in nodes if node is not None)
-
-
-def issuers_of(txn: ReadTransaction) -> tuple[system_rows.IssuerRow, ...]:
-    """Return the system rows of issuers, in byte order.
-
-    At most ISSUER_ROWS_MAX rows are returned, since a faulty member can write any number of them.
-    An issuer whose row is not returned counts as open and delays purging.
-    """
-    rows = []
-    for key, row in islice(system_rows_under(txn, system_rows.ISSUER_PREFIX), ISSUER_ROWS_MAX):
-        if is_value(row):
-            rows.append(
-                system_rows.decode_issuer(key, decode_row(SYSTEM_NAMESPACE, key, row).value)
-            )
-    return tuple(row for row in rows if row is not None)

@@ -12,9 +12,9 @@ from __future__ import annotations
 from itertools import takewhile
 
 from kvp2p.core.data.entry import is_chunked, row_checksum_holds, row_version
-from kvp2p.core.data.messages import RowKey
+from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.transaction.store_port import ReadTransaction
-from kvp2p.ids import Version, moved_version, version_issuer
+from kvp2p.ids import Version, moved_version
 from kvp2p.limits import ATOMIC_OPERATIONS_MAX
 
 
@@ -31,14 +31,9 @@ def written_row(
     replaced = next(txn.replaced_rows(row_key, position), None)
     if replaced is not None and replaced[12:32] == position:
         return replaced
-    issuer = version_issuer(position)
     last = moved_version(position, ATOMIC_OPERATIONS_MAX - 1)
     later = takewhile(lambda row: row[12:32] > position, txn.replaced_rows(row_key, last))
-    rows = [
-        row
-        for row in (stored, *later)
-        if position < row[12:32] <= last and version_issuer(row_version(row)) == issuer
-    ]
+    rows = [row for row in (stored, *later) if position < row[12:32] <= last]
     return min(rows, key=row_version, default=None)
 
 

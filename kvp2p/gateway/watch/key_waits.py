@@ -13,12 +13,13 @@ from time import monotonic
 import trio
 
 from kvp2p.core.data.entry import row_version
-from kvp2p.core.data.messages import RowKey
+from kvp2p.core.data.log_entry import RowKey
 from kvp2p.errors import StoreError
 from kvp2p.gateway.current_view import CurrentView
 from kvp2p.ids import Version
 from kvp2p.limits import WATCH_POLL_SECONDS
 from kvp2p.store.replica_reader import View
+from kvp2p.store.watch_position import is_left_behind
 
 
 class KeyWaits:
@@ -95,4 +96,6 @@ def _differs(view: View, version: Version | None, known: Version | None) -> bool
     if version == known or known is None:
         return version != known
     # The client may have its version from a node that is ahead of this one.
-    return (version is not None and version > known) or view.has_all_chunks(known)
+    if (version is not None and version > known) or view.has_all_chunks(known):
+        return True
+    return is_left_behind(view.transaction, known)

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable
 
-from kvp2p.core.data.messages import RowKey
+from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.transaction.store_port import ReadTransaction
 from kvp2p.gateway.watch.event_stream import encode_group
 from kvp2p.gateway.watch.watcher import Watcher

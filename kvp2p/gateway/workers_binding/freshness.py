@@ -22,9 +22,12 @@ import trio
 
 from kvp2p.client import ClientError, Connection, ConnectionConfig, Response, ResponseInvalid
 from kvp2p.config import CA_FILE
+from kvp2p.core.data.entry import row_value_at
+from kvp2p.core.data.system_rows import LEADER_KEY, decode_leader
 from kvp2p.errors import ConfigError
 from kvp2p.gateway.current_view import CurrentView
 from kvp2p.gateway.node_lag import node_lag_s
+from kvp2p.ids import SYSTEM_NAMESPACE
 from kvp2p.limits import HTTP_RESPONSE_BUFFER_BYTES_MAX
 from kvp2p.runtime.node_client import NodeClient
 
@@ -85,9 +88,8 @@ class Freshness:
 
     def _leader_url(self) -> str | None:
         transaction = self._current_view.open().transaction
-        designation = transaction.designation
-        if designation is None or designation.node == transaction.identity.node:
+        row = transaction.row(SYSTEM_NAMESPACE, LEADER_KEY)
+        leader = None if row is None else decode_leader(row[row_value_at(row) :])
+        if leader == transaction.identity.node:
             return None
-        return next(
-            (one.data_url for one in transaction.members if one.node == designation.node), None
-        )
+        return next((one.data_url for one in transaction.members if one.node == leader), None)

@@ -18,7 +18,7 @@ from kvp2p.core.data.operations import Ending, Outcome
 from kvp2p.errors import RequestError
 from kvp2p.gateway.responses import HEADS, version_lines, with_retry_after
 from kvp2p.http.cloudflare_rules import cloudflare_text
-from kvp2p.http.error_statuses import ERROR_STATUSES
+from kvp2p.http.error_statuses import ERROR_STATUSES, unknown_outcome_text
 from kvp2p.limits import EXPLANATION_CHARS_MAX
 
 CACHE_HIT: Final = b"CF-Cache-Status: HIT\r\n"
@@ -63,7 +63,7 @@ def binding_outcome_response(outcome: Outcome) -> bytes:
             version_lines(outcome.version, visible=outcome.visible),
         )
     if outcome.ending is Ending.UNKNOWN:
-        return text_response(504, outcome.message)
+        return text_response(504, unknown_outcome_text(outcome.message))
     status = ERROR_STATUSES.get(outcome.code)
     if status is None or status.applied != "no":
         return text_response(503, f"{outcome.code}: {outcome.message}")

@@ -16,7 +16,15 @@ export interface Abortable {
   signal?: AbortSignal;
 }
 
-export interface GetOptions extends Abortable {
+export interface ReadOptions extends Abortable {
+  /**
+   * Show every write of any client that ended before this call. It needs the leader, and takes a
+   * round trip to it. In a list, this holds for each page by itself. Not with `waitSeconds`.
+   */
+  linearizable?: boolean;
+}
+
+export interface GetOptions extends ReadOptions {
   /** Return this version from the history, or null if the node no longer has its value. */
   version?: string;
   /** Wait up to so long (1 to 300) until the key exists, or differs from `unlessVersion`. */
@@ -40,7 +48,7 @@ export interface Attributes {
 }
 
 export interface WriteOptions extends Abortable {
-  acknowledge?: "majority" | "leader" | "all";
+  acknowledge?: "majority" | "all";
 }
 
 export type Content = string | ArrayBuffer | ArrayBufferView;
@@ -134,11 +142,13 @@ export class KvError extends Error {
   code: string;
   /** The HTTP status, or 0 without a response. */
   status: number;
-  /** `unknown`: the write may be stored. Read the key before you send it again. */
+  /** `unknown`: the write may be stored. Wait for `waitSeconds`, then read with `linearizable`. */
   applied: "no" | "unknown";
   /** Nothing was written, and the same call may succeed later. */
   retryable: boolean;
   retryAfterSeconds: number;
+  /** For how long a write with an unknown outcome may still begin. 0 after the 504 of a node. */
+  waitSeconds: number;
 }
 
 export class Value {
@@ -182,11 +192,14 @@ export class Client {
   write(namespace: string, operations: Operation[], options?: WriteOptions): Promise<string>;
 
   /** Yield all keys with a prefix, in byte order. */
-  list(namespace: string, options?: { prefix?: string } & Abortable): AsyncGenerator<KeyInfo, void>;
+  list(
+    namespace: string,
+    options?: { prefix?: string } & ReadOptions,
+  ): AsyncGenerator<KeyInfo, void>;
 
   listPage(
     namespace: string,
-    options?: { prefix?: string; delimiter?: string } & PageOptions,
+    options?: { prefix?: string; delimiter?: string } & PageOptions & ReadOptions,
   ): Promise<KeyPage>;
 
   /** Return the versions of a key, newest first. */
@@ -209,7 +222,7 @@ export class Client {
     options?: { prefix?: string; expiresIn?: number } & Abortable,
   ): Promise<{ token: string; expiresAt: number }>;
 
-  namespaces(options?: Abortable): Promise<Namespace[]>;
+  namespaces(options?: ReadOptions): Promise<Namespace[]>;
   /** Create a namespace, or return the one that has this title. */
   createNamespace(title: string, options?: Abortable): Promise<Namespace>;
   deleteNamespace(namespace: string, options?: Abortable): Promise<void>;

@@ -7,6 +7,7 @@
 const SILENCE_MS_MAX = 25_000; // nodes send a heartbeat every 10 s
 const PAUSE_MS_MIN = 100;
 const PAUSE_MS_MAX = 2_000;
+const SETTLE_SECONDS = 10; // twice the deadline of a write; a node adds 1 s for each MiB
 // Node.js reports these causes before it has sent a byte. Browsers report no cause.
 const NOT_SENT =
   /^(ECONNREFUSED|ENOTFOUND|EAI_AGAIN|UND_ERR_CONNECT_TIMEOUT)$|CERT|^UNABLE_TO_VERIFY/;
@@ -20,6 +21,7 @@ export class KvError extends Error {
     this.applied = details.applied ?? "no";
     this.retryable = details.retryable ?? false;
     this.retryAfterSeconds = details.retryAfterSeconds ?? 0;
+    this.waitSeconds = details.waitSeconds ?? 0;
   }
 }
 
@@ -58,12 +60,13 @@ export class Client {
     this.#retryMs = retrySeconds * 1000;
   }
 
-  async get(namespace, key, { version, waitSeconds, unlessVersion, signal } = {}) {
+  async get(namespace, key, { version, waitSeconds, unlessVersion, linearizable, signal } = {}) {
     const request = {
       path: keyPath(namespace, key),
       query: { version },
       headers: { "KV-Wait": waitSeconds, "If-None-Match": quoted(unlessVersion) },
       waitMs: (waitSeconds ?? 0) * 1000,
+      linearizable,
     };
     try {
       const { status, headers, bytes } = await this.#send(request, signal);
@@ -95,16 +98,16 @@ export class Client {
     return this.#write({ method: "POST", path: namespacePath(namespace), body }, options);
   }
 
-  async listPage(namespace, { prefix, delimiter, limit, cursor, signal } = {}) {
+  async listPage(namespace, { prefix, delimiter, limit, cursor, linearizable, signal } = {}) {
     const query = { prefix, delimiter, limit, cursor };
-    const page = await this.#json({ path: namespacePath(namespace), query }, signal);
+    const page = await this.#json({ path: namespacePath(namespace), query, linearizable }, signal);
     return { keys: page.keys, prefixes: page.prefixes ?? [], cursor: page.cursor ?? null };
   }
 
-  async *list(namespace, { prefix, signal } = {}) {
+  async *list(namespace, { prefix, linearizable, signal } = {}) {
     let cursor = null;
     do {
-      const page = await this.listPage(namespace, { prefix, cursor, signal });
+      const page = await this.listPage(namespace, { prefix, cursor, linearizable, signal });
       yield* page.keys;
       cursor = page.cursor;
     } while (cursor);
@@ -116,8 +119,8 @@ export class Client {
     return { versions: page.versions, cursor: page.cursor ?? null };
   }
 
-  async namespaces({ signal } = {}) {
-    return (await this.#json({ path: "/v1" }, signal)).namespaces;
+  async namespaces({ linearizable, signal } = {}) {
+    return (await this.#json({ path: "/v1", linearizable }, signal)).namespaces;
   }
 
   async createNamespace(title, { signal } = {}) {
@@ -247,9 +250,11 @@ export class Client {
   }
 
   async #sendTo(node, request, signal) {
-    const { isWrite = false, waitMs = 0 } = request;
-    const minVersion = request.method || !this.#written ? null : this.#written;
-    const headers = { ...request.headers, "KV-Min-Version": minVersion };
+    const { isWrite = false, waitMs = 0, linearizable, body } = request;
+    const headers = { ...request.headers };
+    if (linearizable) headers["KV-Consistency"] = "linearizable";
+    else if (!request.method && this.#written) headers["KV-Min-Version"] = this.#written;
+    const settleSeconds = SETTLE_SECONDS + Math.floor((body?.size ?? body?.length ?? 0) / 2 ** 20);
     const target = await this.#target(node, { ...request, headers });
     const timer = new Timer(signal);
     let response, bytes;
@@ -259,12 +264,12 @@ export class Client {
       bytes = new Uint8Array(await response.arrayBuffer());
     } catch (error) {
       signal?.throwIfAborted();
-      throw connectionError(this.#urls[node], error, isWrite);
+      throw connectionError(this.#urls[node], error, isWrite, settleSeconds);
     } finally {
       timer.close();
     }
     if (!response.ok && response.status !== 304) {
-      throw responseError(response, decodeText(bytes), isWrite);
+      throw responseError(response, decodeText(bytes), isWrite, settleSeconds);
     }
     const version = response.headers.get("KV-Version") ?? "";
     if (isWrite && version > this.#written) this.#written = version;
@@ -348,7 +353,7 @@ function eventOf(type, { base64, value, ...data }) {
   return { type, ...data, bytes: Uint8Array.from(atob(value), (char) => char.charCodeAt(0)) };
 }
 
-function responseError({ status, headers }, text, isWrite) {
+function responseError({ status, headers }, text, isWrite, settleSeconds) {
   let error;
   try {
     error = JSON.parse(text).error;
@@ -364,15 +369,18 @@ function responseError({ status, headers }, text, isWrite) {
     applied: isUnknown ? "unknown" : "no",
     retryable: !isUnknown && (status === 429 || status >= 500),
     retryAfterSeconds: Number(headers.get("Retry-After")) || 0,
+    // A node sends its 504 only when the write can no longer begin.
+    waitSeconds: isUnknown && error?.applied !== "unknown" ? settleSeconds : 0,
   });
 }
 
-function connectionError(url, cause, isWrite) {
+function connectionError(url, cause, isWrite, settleSeconds) {
   const message = `no answer from ${url}: ${cause.cause?.message || cause.message}`;
   const { code = "", syscall } = cause.cause ?? {};
   if (isWrite && syscall !== "connect" && !NOT_SENT.test(code)) {
-    const advice = "the write may be stored, so read the key before you send it again";
-    return new KvError("outcome_unknown", `${message}; ${advice}`, { applied: "unknown", cause });
+    const advice = `the write may be stored; check with a linearizable read in ${settleSeconds} s`;
+    const details = { applied: "unknown", waitSeconds: settleSeconds, cause };
+    return new KvError("outcome_unknown", `${message}; ${advice}`, details);
   }
   return new KvError("unreachable", message, { retryable: true, cause });
 }

@@ -13,10 +13,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from kvp2p.sim.checkers.bounds import check_bounds_hold
-from kvp2p.sim.checkers.conditional_writes import (
-    check_conditions_held,
-    check_refusals_were_right,
-    check_versions_follow_real_time,
+from kvp2p.sim.checkers.branches import (
+    check_final_branch_is_serializable,
+    check_nothing_vanishes_in_silence,
+    on_final_branch,
 )
 from kvp2p.sim.checkers.convergence import check_convergence
 from kvp2p.sim.checkers.cursor_listings import (
@@ -31,20 +31,16 @@ from kvp2p.sim.checkers.expiry import (
 )
 from kvp2p.sim.checkers.invented_values import check_nothing_invented
 from kvp2p.sim.checkers.log_positions import (
-    check_issuers_are_closed,
     check_positions_issued_once,
     check_stamps_grow,
     check_terms_have_one_leader,
 )
+from kvp2p.sim.checkers.repeated_writes import check_writes_are_applied_once
 from kvp2p.sim.checkers.run_coverage import check_run_exercised_enough
 from kvp2p.sim.checkers.run_statistics import Figures, figures
+from kvp2p.sim.checkers.serializability import check_serializability
 from kvp2p.sim.checkers.sessions import check_sessions_go_forward, check_waiting_readers_see_all
 from kvp2p.sim.checkers.uncollected_garbage import check_chunk_counts, check_garbage_is_collected
-from kvp2p.sim.checkers.unknown_outcomes import (
-    check_no_write_applied_after_its_deadline,
-    check_unknown_writes_are_atomic,
-    check_writes_are_applied_once,
-)
 from kvp2p.sim.checkers.violations import Checker, Violation
 from kvp2p.sim.checkers.watches import (
     check_atomic_writes_are_one_group,
@@ -63,25 +59,23 @@ VIOLATIONS_MAX = 20  # `check` returns at most this many violations of each chec
 
 CHECKERS: tuple[Checker, ...] = (
     check_convergence,
-    check_no_acknowledged_write_lost,
-    check_no_resurrection,
+    on_final_branch(check_no_acknowledged_write_lost),
+    on_final_branch(check_no_resurrection),
     check_sessions_go_forward,
-    check_waiting_readers_see_all,
+    on_final_branch(check_waiting_readers_see_all),
     check_nothing_invented,
-    check_unknown_writes_are_atomic,
-    check_no_write_applied_after_its_deadline,
     check_writes_are_applied_once,
     check_nothing_is_shown_after_its_expiry,
     check_leader_clock_estimates,
     check_listings_are_in_order,
     check_listings_are_complete,
-    check_versions_follow_real_time,
-    check_conditions_held,
-    check_refusals_were_right,
+    check_serializability,
+    check_final_branch_is_serializable,
+    check_nothing_vanishes_in_silence,
     check_watched_versions_rise,
     check_watched_writes_are_in_order,
-    check_watchers_miss_no_write,
-    check_skips_have_a_reason,
+    on_final_branch(check_watchers_miss_no_write),
+    on_final_branch(check_skips_have_a_reason),
     check_watchers_end_with_the_stored_keys,
     check_watched_expiries_are_on_time,
     check_atomic_writes_are_one_group,
@@ -89,7 +83,6 @@ CHECKERS: tuple[Checker, ...] = (
     check_positions_issued_once,
     check_stamps_grow,
     check_terms_have_one_leader,
-    check_issuers_are_closed,
     check_garbage_is_collected,
     check_outcomes_are_honest,
     check_chunk_counts,

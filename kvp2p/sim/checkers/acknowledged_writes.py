@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from kvp2p.sim.checkers.violations import Key
-from kvp2p.sim.history import Ended, Invoked, Issued, Record
+from kvp2p.sim.history import Ended, Invoked, Issued, Record, Reunited
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,7 +31,7 @@ class Acked:
 def greatest_acked(history: Sequence[Record]) -> dict[Key, Acked]:
     """Return the acknowledged write with the greatest version for each key."""
     invoked = {record.write: record for record in history if isinstance(record, Invoked)}
-    clocks = {(one.issuer, one.stamp): one.clock_ms for one in history if isinstance(one, Issued)}
+    clocks = {one.version: one.clock_ms for one in history if isinstance(one, Issued)}
     greatest: dict[Key, Acked] = {}
     for record in history:
         if not isinstance(record, Ended) or record.ending != "acked":
@@ -46,7 +46,7 @@ def greatest_acked(history: Sequence[Record]) -> dict[Key, Acked]:
                 continue
             expires_ms = None
             if operation.expires_in_s:
-                clock_ms = clocks.get((issuer_of(version), position_of(version)))
+                clock_ms = clocks.get(version)
                 # A write without a clock was on no leader's disk, so it is lost. Let it never
                 # expire, because the checker reports no loss of expired values.
                 expires_ms = None if clock_ms is None else clock_ms + operation.expires_in_s * 1_000
@@ -57,14 +57,16 @@ def greatest_acked(history: Sequence[Record]) -> dict[Key, Acked]:
 def keys_maybe_gone(history: Sequence[Record]) -> set[Key]:
     """Return the keys that a write of unknown outcome may have removed.
 
-    These are the keys that the write deletes, or to which it writes a value that expires.
+    These are the keys that the write deletes, or to which it writes a value that expires. A fork
+    may also remove a key whose row lacked chunks.
     """
     known = {
         record.write
         for record in history
         if isinstance(record, Ended) and record.ending in ("acked", "refused")
     }
-    return {
+    reverted = {key for one in history if isinstance(one, Reunited) for key in one.reverted}
+    return reverted | {
         (operation.namespace, operation.key)
         for record in history
         if isinstance(record, Invoked) and record.write not in known
@@ -110,11 +112,11 @@ def term_of(version: str) -> int:
     return int(version[:8], 16)
 
 
-def issuer_of(version: str) -> str:
-    """Return the issuer of a version, in hex."""
+def epoch_of(version: str) -> str:
+    """Return the epoch of a version, in hex."""
     return version[24:]
 
 
-def position_of(version: str) -> int:
-    """Return the stamp of a version, which is its position in the issuer's log."""
+def stamp_of(version: str) -> int:
+    """Return the stamp of a version."""
     return int(version[8:24], 16)

@@ -15,7 +15,7 @@ from kvp2p.sim.history import Record, StoreState
 
 
 def check_convergence(history: Sequence[Record]) -> Iterator[Violation]:
-    """C1: at the end all nodes have equal vectors, state hashes, rows and logs."""
+    """C1: at the end all nodes have equal epochs, positions, state hashes, rows and logs."""
     states = states_of(history)
     for state in states:
         if not state.bootstrapped:
@@ -32,8 +32,10 @@ def check_convergence(history: Sequence[Record]) -> Iterator[Violation]:
 
 def _compare(first: StoreState, other: StoreState) -> Iterator[Violation]:
     pair = f"{first.node} and {other.node}"
-    if (first.vector, first.gc_horizon) != (other.vector, other.gc_horizon):
-        yield Violation("C1", f"vectors of {pair} differ: {first.vector} and {other.vector}")
+    for what in ("epoch", "position", "gc_horizon"):
+        here, there = getattr(first, what), getattr(other, what)
+        if here != there:
+            yield Violation("C1", f"{pair} differ in their {what}: {here} and {there}")
     if first.state_hash != other.state_hash:
         yield Violation(
             "C1", f"state hashes of {pair} differ: {first.state_hash} and {other.state_hash}"
@@ -56,22 +58,13 @@ def _compare_logs(first: StoreState, other: StoreState) -> Iterator[Violation]:
     """Compare the logs of two nodes, but only above both log starts. A node may lack the positions
     below its own log start.
     """
-    log_starts: dict[str, int] = {}
-    for issuer, stamp in (*first.log_start, *other.log_start):
-        log_starts[issuer] = max(stamp, log_starts.get(issuer, 0))
+    start = max(first.log_start, other.log_start)
     logs = [
-        {
-            (position.issuer, position.stamp): (position.namespace, position.key)
-            for position in state.log
-            if position.stamp > log_starts.get(position.issuer, 0)
-        }
+        {one.version: (one.namespace, one.key) for one in state.log if one.version > start}
         for state in (first, other)
     ]
-    for issuer, stamp in sorted(logs[0].keys() | logs[1].keys()):
-        here, there = logs[0].get((issuer, stamp)), logs[1].get((issuer, stamp))
+    for position in sorted(logs[0].keys() | logs[1].keys()):
+        here, there = logs[0].get(position), logs[1].get(position)
         if here != there:
-            yield Violation(
-                "C1",
-                f"log position {issuer} {stamp:x} is {here} at {first.node}, but {there} at "
-                f"{other.node}",
-            )
+            text = f"log position {position} is {here} at {first.node}, but {there} at {other.node}"
+            yield Violation("C1", text)

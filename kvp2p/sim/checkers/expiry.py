@@ -11,14 +11,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from kvp2p.sim.checkers.acknowledged_writes import issuer_of, position_of
 from kvp2p.sim.checkers.violations import Key, Violation, show_key, show_time, states_of
 from kvp2p.sim.checkers.watch_streams import streams_of
 from kvp2p.sim.history import Ended, Invoked, Issued, Read, Record
 
 LATE_MS_MAX = 1_000  # a node may still show a value this long after its expiry
 
-_Place = tuple[Key, str, int]  # a key, and the issuer and stamp of one of its versions
+_Place = tuple[Key, str]  # a key, and one of its versions
 
 
 def check_nothing_is_shown_after_its_expiry(history: Sequence[Record]) -> Iterator[Violation]:
@@ -32,10 +31,10 @@ def check_nothing_is_shown_after_its_expiry(history: Sequence[Record]) -> Iterat
             or not record.clock_ms
         ):
             continue
-        expires_ms = by_clock.get(_place((record.namespace, record.key), record.version))
+        expires_ms = by_clock.get(((record.namespace, record.key), record.version))
         if expires_ms is not None:
             late_ms = record.clock_ms - expires_ms
-        elif (place := _place((record.namespace, record.key), record.version)) in by_time:
+        elif (place := ((record.namespace, record.key), record.version)) in by_time:
             late_ms = (record.began_ns or record.at_ns) // 1_000_000 - by_time[place]
         else:
             continue
@@ -53,7 +52,7 @@ def check_watched_expiries_are_on_time(history: Sequence[Record]) -> Iterator[Vi
     by_clock, _ = _expiries(history)
     for stream in streams_of(history):
         for group, event in stream.events():
-            expires_ms = by_clock.get(_place(stream.key_of(event), event.version))
+            expires_ms = by_clock.get((stream.key_of(event), event.version))
             if expires_ms is None:
                 continue
             late_ms, early_ms = group.clock_ms - expires_ms, expires_ms - group.clock_ms_max
@@ -63,17 +62,13 @@ def check_watched_expiries_are_on_time(history: Sequence[Record]) -> Iterator[Vi
                 yield Violation("C7", f"{stream.show(group, event)}, {early_ms} ms too early")
 
 
-def _place(key: Key, version: str) -> _Place:
-    return key, issuer_of(version), position_of(version)
-
-
 def _expiries(history: Sequence[Record]) -> tuple[dict[_Place, int], dict[_Place, int]]:
     """Return when each value expires at the latest, in ms, as two dictionaries.
 
     The first has times of the leader's clock. The second has times of the history.
     """
     by_clock = {
-        ((record.operation.namespace, record.operation.key), record.issuer, record.stamp): (
+        ((record.operation.namespace, record.operation.key), record.version): (
             -(-record.clock_ms // 1_000) + record.operation.expires_in_s
         )
         * 1_000
@@ -88,7 +83,7 @@ def _expiries(history: Sequence[Record]) -> tuple[dict[_Place, int], dict[_Place
             for operation, version in zip(operations, record.versions, strict=True):
                 if operation.expires_in_s:
                     lifetime_ms = (operation.expires_in_s + 1) * 1_000
-                    place = _place((operation.namespace, operation.key), version)
+                    place = ((operation.namespace, operation.key), version)
                     by_time[place] = record.at_ns // 1_000_000 + lifetime_ms
     return by_clock, by_time
 

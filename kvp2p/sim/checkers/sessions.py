@@ -12,7 +12,6 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 
-from kvp2p.sim.checkers.acknowledged_writes import issuer_of, position_of
 from kvp2p.sim.checkers.possible_changes import PossibleChanges, in_order_of_time, may_remove
 from kvp2p.sim.checkers.violations import Key, Violation, show_key, show_time
 from kvp2p.sim.history import Ended, Invoked, Read, Record
@@ -64,9 +63,9 @@ def check_waiting_readers_see_all(history: Sequence[Record]) -> Iterator[Violati
     """C4, I3: a reader that has waited for a version sees all acknowledged writes up to this
     version.
 
-    This is true at every node, but only for writes of the same issuer as the version.
+    This is true at every node.
     """
-    logs: dict[tuple[str, Key], list[str]] = {}  # acknowledged versions by issuer and key
+    logs: dict[Key, list[str]] = {}  # the acknowledged versions of each key
     writes = {record.write: record for record in history if isinstance(record, Invoked)}
     for record in history:
         if isinstance(record, Ended) and record.ending == "acked":
@@ -74,7 +73,7 @@ def check_waiting_readers_see_all(history: Sequence[Record]) -> Iterator[Violati
             for operation, version in zip(operations, record.versions, strict=True):
                 if operation.key:
                     key = (operation.namespace, operation.key)
-                    logs.setdefault((issuer_of(version), key), []).append(version)
+                    logs.setdefault(key, []).append(version)
     for log in logs.values():
         log.sort()
     removals = PossibleChanges(may_remove)
@@ -83,8 +82,8 @@ def check_waiting_readers_see_all(history: Sequence[Record]) -> Iterator[Violati
         if not isinstance(record, Read) or begins or not record.at_least:
             continue
         key = (record.namespace, record.key)
-        log = logs.get((issuer_of(record.at_least), key), [])
-        count = bisect_right(log, position_of(record.at_least), key=position_of)
+        log = logs.get(key, [])
+        count = bisect_right(log, record.at_least)
         if count and _is_older(record, log[count - 1], removals):
             yield Violation(
                 "C4",

@@ -17,7 +17,7 @@ PURGED_WITHIN_MS = 60_000
 
 
 def check_garbage_is_collected(history: Sequence[Record]) -> Iterator[Violation]:
-    """I8: a store that had time to purge has no tombstones, expired rows or closed issuers."""
+    """I8: a store that had time to purge has no tombstones or expired rows."""
     for state in states_of(history):
         if not state.is_purged:
             continue
@@ -27,8 +27,6 @@ def check_garbage_is_collected(history: Sequence[Record]) -> Iterator[Violation]
                 yield Violation("I8", f"{state.node} still has the tombstone of {name}")
             elif 0 < row.expires_at_s * 1_000 <= state.clock_ms - PURGED_WITHIN_MS:
                 yield Violation("I8", f"{state.node} still has the expired value of {name}")
-        if len(state.issuers) > 1:
-            yield Violation("I8", f"{state.node} still has {len(state.issuers)} issuers")
         if state.tombstones:
             yield Violation("I8", f"{state.node} still indexes {state.tombstones} tombstones")
         expiring = sum(row.expires_at_s > 0 for row in state.rows)

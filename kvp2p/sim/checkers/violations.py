@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 
 from kvp2p.ids import SYSTEM_NAMESPACE
-from kvp2p.sim.history import Elected, Record, StoreState
+from kvp2p.sim.history import Forked, Record, StoreState
 
 SYSTEM = SYSTEM_NAMESPACE.hex()
 
@@ -35,9 +35,9 @@ def states_of(history: Sequence[Record]) -> list[StoreState]:
     return [record for record in history if isinstance(record, StoreState)]
 
 
-def is_elected(history: Sequence[Record]) -> bool:
-    """Return whether a majority has elected each leader of the run."""
-    return any(isinstance(record, Elected) for record in history)
+def has_fork(history: Sequence[Record]) -> bool:
+    """Return whether the log of the run may have branches."""
+    return any(isinstance(record, Forked) for record in history)
 
 
 def show_key(key: Key) -> str:

@@ -3,8 +3,7 @@
 Decides: which acknowledged writes a stream must have, and in which order. `watch_streams.py` says
 what a stream is.
 Keeps true: a write counts as *after the start* of a stream if its client sent it after the stream's
-first event had arrived. Writes of different leaders have one order only if a majority has elected
-all leaders (`history.Elected`).
+first event had arrived.
 In and out: a history in; violations out.
 """
 
@@ -13,8 +12,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
-from kvp2p.sim.checkers.acknowledged_writes import issuer_of, position_of
-from kvp2p.sim.checkers.violations import Key, Violation, is_elected, show_key, states_of
+from kvp2p.sim.checkers.acknowledged_writes import epoch_of, stamp_of
+from kvp2p.sim.checkers.violations import Key, Violation, has_fork, show_key, states_of
 from kvp2p.sim.checkers.watch_streams import Stream, streams_of
 from kvp2p.sim.history import (
     Ended,
@@ -59,8 +58,8 @@ def _acked_changes(history: Sequence[Record]) -> dict[_Change, _Acked]:
             acked = _Acked((one.namespace, one.key), version, one, write)
             changes[acked.key, version] = acked
             if one.is_atomic:
-                stamp = position_of(version) - (len(write.operations) - 1 - index)
-                changes[acked.key, f"{version[:8]}{stamp:016x}{issuer_of(version)}"] = acked
+                stamp = stamp_of(version) - (len(write.operations) - 1 - index)
+                changes[acked.key, f"{version[:8]}{stamp:016x}{epoch_of(version)}"] = acked
     return changes
 
 
@@ -92,46 +91,31 @@ def _rank(event: WatchEvent) -> tuple[str, bool]:
 
 
 def check_watched_writes_are_in_order(history: Sequence[Record]) -> Iterator[Violation]:
-    """C14: the writes of one leader come in the order of their versions, whatever their keys.
-
-    So do the acknowledged writes of all elected leaders, from the start of the stream on.
-    """
-    acked = _acked_changes(history) if is_elected(history) else {}
+    """C14: writes come in the order of their versions, whatever their keys."""
     for stream in streams_of(history):
-        newest: dict[str, str] = {}  # for each issuer, and for all of them together
+        newest = ""
         for group, event in stream.changes():
-            orders = [issuer_of(event.version)]
-            change = acked.get((stream.key_of(event), event.version))
-            if change is not None and stream.is_after_start(change.write.at_ns):
-                orders.append("all leaders")
-            before = max(newest.get(order, "") for order in orders)
-            if event.version < before:
-                yield Violation("C14", f"{stream.show(group, event)}, after version {before}")
-            for order in orders:
-                newest[order] = max(event.version, newest.get(order, ""))
+            if event.version < newest:
+                yield Violation("C14", f"{stream.show(group, event)}, after version {newest}")
+            newest = max(newest, event.version)
 
 
 def check_watchers_miss_no_write(history: Sequence[Record]) -> Iterator[Violation]:
     """C15: a stream has an event for each acknowledged write after its start.
 
-    If a reset or the loss of the watcher ends the stream early, it must have the writes of each
-    leader up to the last one that it has.
+    If a reset or the loss of the watcher ends the stream early, it must have the writes up to the
+    last one that it has.
     """
     acked = _acked_changes(history)
     for stream in streams_of(history):
-        first: dict[str, str] = {}  # the versions of the first and last change of each issuer
-        last: dict[str, str] = {}
-        for _, event in stream.changes():
-            first.setdefault(issuer_of(event.version), event.version)
-            last[issuer_of(event.version)] = event.version
+        versions = [event.version for _, event in stream.changes()]
+        first, last = (versions[0], versions[-1]) if versions else (_ANY_VERSION, "")
         reported = {acked.get((stream.key_of(one), one.version)) for _, one in stream.events()}
         for (key, version), change in acked.items() if stream.groups else ():
             if version != change.version or not stream.has_key(key):
                 continue
-            issuer = issuer_of(version)
-            follows_first = version > first.get(issuer, _ANY_VERSION)
-            has_begun = follows_first or stream.is_after_start(change.write.at_ns)
-            is_due = stream.finished is not None or version < last.get(issuer, "")
+            has_begun = version > first or stream.is_after_start(change.write.at_ns)
+            is_due = stream.finished is not None or version < last
             if has_begun and is_due and change not in reported:
                 yield Violation(
                     "C15",
@@ -144,10 +128,10 @@ def check_skips_have_a_reason(history: Sequence[Record]) -> Iterator[Violation]:
     """C15: an acknowledged write is `skipped` only if its value expires, or if its key may have a
     newer version and the node may lack the replaced row.
 
-    With elected leaders and enough history, a node lacks only the rows of large values.
+    Without a fork and with enough history, a node lacks only the rows of large values.
     """
     acked = _acked_changes(history)
-    keeps_all = is_elected(history) and any(
+    keeps_all = not has_fork(history) and any(
         isinstance(record, Expected) and record.keeps_history for record in history
     )
     newest = _newest_possible(history)

@@ -33,7 +33,7 @@ def check_no_alarm(history: Sequence[Record]) -> Iterator[Violation]:
     """No alarm was raised during the run.
 
     An alarm is a violation that the run itself has noticed, before any checker. For example, two
-    nodes had equal vectors but different state hashes.
+    nodes had equal positions but different state hashes.
     """
     for record in history:
         if isinstance(record, Alarm):

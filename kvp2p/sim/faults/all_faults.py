@@ -29,23 +29,23 @@ from kvp2p.sim.faults.process_faults import (
     replace_node,
 )
 from kvp2p.sim.faults.scenarios.election_scenarios import (
-    elected_node_lacks_writes,
+    lagging_node_stands,
     last_writes_arrive_after_vote,
+    leaders_take_turns,
     old_leader_returns_during_election,
 )
 from kvp2p.sim.faults.scenarios.leader_scenarios import (
     leader_rolled_back,
-    two_leaders_of_one_term,
+    successor_dies,
+    two_epochs,
 )
 from kvp2p.sim.faults.scenarios.purge_scenarios import (
     position_without_row,
     purge_overtakes_log,
     return_after_purge,
-    row_of_unknown_leader,
 )
 from kvp2p.sim.faults.scenarios.scenario import play
-from kvp2p.sim.faults.scenarios.scenario_plan import WITH_THREE_NODES
-from kvp2p.sim.faults.scenarios.write_scenarios import crash_during_bulk_write, late_frames
+from kvp2p.sim.faults.scenarios.write_scenarios import crash_during_bulk_write, late_entries
 
 # Most runs combine several of these faults.
 FAULTS: Final[dict[str, FaultKind]] = {
@@ -77,36 +77,27 @@ FAULTS: Final[dict[str, FaultKind]] = {
         FaultKind(cut_off_leader, every_s=10.0, chance=0.8, nodes_min=3),
         FaultKind(disturb_election, every_s=10.0, chance=0.6, nodes_min=3),
         FaultKind(move_leader, every_s=4.0, chance=0.5),
-        # The names of the random generators are fixed, so that recorded seeds stay valid.
-        FaultKind(force_leader, every_s=12.0, chance=0.2, generator="promote"),
-        FaultKind(
-            force_two_leaders, every_s=14.0, chance=0.1, nodes_min=3, generator="promote_two"
-        ),
+        FaultKind(force_leader, every_s=12.0, chance=0.3),
+        FaultKind(force_two_leaders, every_s=14.0, chance=0.15, nodes_min=3),
     )
 }
 
 
-# Each of these scenarios runs alone, without the faults above. Do not change the order of the
-# scenarios or the names of their random generators. Otherwise a recorded seed gives a different run
-# than before.
+# Each of these scenarios runs alone, without the faults above.
 SCENARIOS: Final[dict[str, FaultKind]] = {
-    steps.__name__: FaultKind(partial(play, steps.__name__, steps), every_s=8.0, generator=name)
-    for name, steps in {
-        "absent": return_after_purge,
-        "echo": late_frames,
-        "behind": elected_node_lacks_writes,
-        "foreign": row_of_unknown_leader,
-        "late vote": last_writes_arrive_after_vote,
-        "overtake": purge_overtakes_log,
-        "rewind": leader_rolled_back,
-        "returns": old_leader_returns_during_election,
-        "rivals": two_leaders_of_one_term,
-        "strata": position_without_row,
-        "torn": crash_during_bulk_write,
-    }.items()
+    steps.__name__: FaultKind(partial(play, steps.__name__, steps), every_s=8.0)
+    for steps in (
+        return_after_purge,
+        late_entries,
+        lagging_node_stands,
+        leaders_take_turns,
+        last_writes_arrive_after_vote,
+        purge_overtakes_log,
+        leader_rolled_back,
+        old_leader_returns_during_election,
+        two_epochs,
+        position_without_row,
+        crash_during_bulk_write,
+        successor_dies,
+    )
 }
-
-# With these faults, two leaders may take writes at the same time.
-RIVAL_LEADERS: Final = frozenset(
-    {"force_leader", "force_two_leaders", *SCENARIOS}.difference(WITH_THREE_NODES)
-)

@@ -2,8 +2,7 @@
 
 Keeps true: a disk is lost or replaced only when kvp2p promises that no acknowledged write is lost
 with it (`Nemesis.may_lose_disk`). Most older copies get the mark that `kvp2p restore` sets. Some
-are left without it, to simulate a copy that an operator made by hand: see
-`UNMARKED_PURGE_AFTER_MS`.
+are left without it, to simulate a copy that an operator made by hand: see `may_be_unmarked`.
 """
 
 from __future__ import annotations
@@ -11,17 +10,40 @@ from __future__ import annotations
 from collections.abc import Callable
 from random import Random
 
+from kvp2p.core.machine.settings import ReplicaSettings
 from kvp2p.core.transaction.apply import mark_restored
 from kvp2p.ids import DISK_BYTES, DiskId
 from kvp2p.sim.faults.nemesis import Nemesis
 from kvp2p.sim.host import Host
 from kvp2p.sim.virtual_time import SECOND
+from kvp2p.store.memory_store import MemoryStore
 
-# Only runs that keep deletes for at least four hours use copies without the mark of a restore. A
-# leader that starts from an unmarked copy and reaches no peer takes writes again, although its copy
-# may lack the latest GC horizon [I2]. Its writes are still above that GC horizon: the GC horizon is
-# four hours behind the leader's clock, and no fault sets a clock back so far.
-UNMARKED_PURGE_AFTER_MS = 14_400_000
+UNMARKED_PURGE_AFTER_MS = 14_400_000  # longer than a run, whatever a fault does to the clocks
+_CHANGE_THE_LEADER = frozenset(
+    {"move_leader", "force_leader", "force_two_leaders", "lose_leader_disk"}
+)
+
+
+def may_be_unmarked(nemesis: Nemesis, victim: Host, copy: MemoryStore) -> bool:
+    """Return whether a disk may now be replaced by a copy without the mark of a restore.
+
+    The only voter leads again from such a copy if it reaches no peer. Peers later notice that their
+    position is not in its log. For this, it must keep its log during the whole run, and no term
+    may have begun since the copy was made: the node would use that term again.
+    """
+    with victim.disk.store.read() as now, copy.read() as then:
+        has_same_term = (now.epoch, now.term_vote) == (then.epoch, then.term_vote)
+    plan = nemesis.cluster.plan
+    settings, defaults = plan.settings, ReplicaSettings()
+    return (
+        plan.voters == 1
+        and has_same_term
+        and not nemesis.fired.keys() & _CHANGE_THE_LEADER
+        and nemesis.cluster.has_one_epoch()
+        and settings.purge_after_ms >= UNMARKED_PURGE_AFTER_MS
+        and settings.log_age_ms >= defaults.log_age_ms
+        and settings.log_positions_max >= defaults.log_positions_max
+    )
 
 
 def disk_full(nemesis: Nemesis, random: Random) -> None:
@@ -84,26 +106,20 @@ def restore(nemesis: Nemesis, random: Random) -> None:
     victim = (
         leader if leader is not None and random.random() < 0.7 else random.choice(cluster.hosts)
     )
-    with victim.disk.store.read() as txn:
-        if txn.restored:
-            # The node has not caught up since it was last restored. If it were restored again and
-            # again, it could never lead.
-            return
     copy, generation = victim.disk.store.copy(), victim.disk.generation
     cluster.note(f"back up the disk of {victim.name}")
     is_isolated = random.random() < 0.6
 
     def put_back() -> None:
-        is_marked = (
-            cluster.plan.settings.purge_after_ms < UNMARKED_PURGE_AFTER_MS
-            or cluster.plan.voters > 1
-        )
-        if is_marked or random.random() < 0.5:
+        if may_be_unmarked(nemesis, victim, copy) and random.random() < 0.5:
+            cluster.roll_back(victim, copy)
+        else:
             with copy.write() as txn:
                 mark_restored(txn, DiskId(random.randbytes(DISK_BYTES)))
+            victim.disk.replace(copy)
+            cluster.before_disk_loss(victim)  # the backup may name its node as the only voter
         nemesis.count_effect("restore")
         nemesis.kept_down.remove(victim)
-        victim.disk.replace(copy)
         cluster.note(f"restore the disk of {victim.name}")
         if is_isolated:
             nemesis.cut_off_for(4 + 4 * random.random(), [victim])

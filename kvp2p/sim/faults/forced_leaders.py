@@ -59,10 +59,10 @@ def _force_cut_off(nemesis: Nemesis, kind: str, random: Random, count: int) -> N
     nemesis.cut_off_for(cut_s, group, random.choice(("", "", "out", "in")))
     later_s = random.choice((0.0, 0.01, 0.5))
     for number, host in enumerate(group[:count]):
-        nemesis.after(3 + number * later_s, _force_action(nemesis, kind, host, random))
+        nemesis.after(3 + number * later_s, _force_action(nemesis, kind, host))
 
 
-def _force_action(nemesis: Nemesis, kind: str, host: Host, random: Random) -> Callable[[], None]:
+def _force_action(nemesis: Nemesis, kind: str, host: Host) -> Callable[[], None]:
     """Return an action that forces a host to lead, and tries again while the host hears its
     leader.
     """
@@ -71,8 +71,6 @@ def _force_action(nemesis: Nemesis, kind: str, host: Host, random: Random) -> Ca
     def on_outcome(outcome: Outcome | None) -> None:
         if outcome is not None and outcome.ending is Ending.ACKED:
             nemesis.count_effect(kind)
-            if random.random() < 0.4:
-                nemesis.after(2 * random.random(), lambda: _close_other_issuers(nemesis, host))
         elif next(tries, None) is not None:
             nemesis.after(0.5, command)
 
@@ -82,15 +80,3 @@ def _force_action(nemesis: Nemesis, kind: str, host: Host, random: Random) -> Ca
             nemesis.cluster.force_leader(host, on_outcome)
 
     return command
-
-
-def _close_other_issuers(nemesis: Nemesis, host: Host) -> None:
-    """Close the issuers of all other nodes, like an operator who believes that these nodes are lost
-    for ever.
-
-    The operator is wrong: the old leader returns, perhaps with writes that no other node has.
-    """
-    if host.is_alive and not nemesis.is_stopped:
-        for row in nemesis.cluster.open_issuers(host):
-            if row.node != host.node:
-                nemesis.cluster.close_issuer(host, row.issuer, lambda _: None)

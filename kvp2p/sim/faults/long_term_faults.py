@@ -2,7 +2,7 @@
 clocks and old backups.
 
 The faults of `nemesis.py` strike every few seconds. The faults of this module show problems that
-need more time: while a node is away, the others trim their logs, purge deletes and close issuers.
+need more time: while a node is away, the others trim their logs and purge deletes.
 
 Decides: when each fault happens, and how long it lasts.
 Keeps true: no fault may lose an acknowledged write, so a backup is restored only while all disks
@@ -202,6 +202,7 @@ class LongTermFaults:
                 mark_restored(txn, DiskId(random.randbytes(DISK_BYTES)))
             self.cluster.before_disk_loss(host)
             host.disk.replace(copy)
+            self.cluster.before_disk_loss(host)  # the backup may name its node as the only voter
             self._struck("restore", host, f"a backup of {days:.1f} days ago")
             self._start(host)
 

@@ -42,15 +42,13 @@ class FaultKind:
     """A kind of fault: its function, how often it usually strikes, and which runs may have it.
 
     The greater `chance` is, the more runs have the fault. Only runs with at least `nodes_min` nodes
-    can have it. `generator` names the random generators of the kind. Without it, they have the name
-    of the kind.
+    can have it.
     """
 
     strike: Callable[[Nemesis, Random], None]
     every_s: float = 6.0
     chance: float = 0.4
     nodes_min: int = 2
-    generator: str = ""
 
 
 class Nemesis:
@@ -80,13 +78,8 @@ class Nemesis:
         self._kinds = kinds
         self._only = only
         self._seeds = seeds
-        self._rhythms = {
-            plan.kind: seeds.random(f"rhythm of {self._generator_of(plan)}") for plan in plans
-        }
+        self._rhythms = {plan.kind: seeds.random(f"rhythm of {plan.kind}") for plan in plans}
         self._repairs: list[Callable[[], None]] = []
-
-    def _generator_of(self, plan: FaultPlan) -> str:
-        return self._kinds[plan.kind].generator or plan.kind
 
     def start(self) -> None:
         """Let all kinds of faults begin."""
@@ -100,7 +93,7 @@ class Nemesis:
             is_due = not (self._only_missing and self.fired[plan.kind])
             if is_due if self._only is None else (plan.kind, number) in self._only:
                 self.struck.append((plan.kind, number))
-                random = self._seeds.random(f"{self._generator_of(plan)} {number}")
+                random = self._seeds.random(f"{plan.kind} {number}")
                 self._kinds[plan.kind].strike(self, random)
             self._strike_later(plan, number + 1, 1.0)
 
@@ -195,13 +188,11 @@ class Nemesis:
         voters. A disk counts as lost until its node is a voter again. The only voter
         may lose its disk only if another disk has all its data.
         """
-        whole = {
-            VoterId(host.node, disk)
-            for host in self.cluster.hosts
-            if host is not victim and (disk := _disk_of(host)) is not None
-        }
-        for host in self.cluster.hosts:
-            for voter_ids in self.cluster.voters_of(host):
+        cluster = self.cluster
+        others = self._others_of_epoch(victim)
+        whole = {VoterId(one.node, disk) for one in others if (disk := _disk_of(one)) is not None}
+        for host in (victim, *others):
+            for voter_ids in cluster.voters_of(host):
                 if {voter_id.node for voter_id in voter_ids} == {victim.node}:
                     if not self.has_copy_elsewhere(victim):
                         return False
@@ -209,16 +200,21 @@ class Nemesis:
                     return False
         return True
 
+    def _others_of_epoch(self, victim: Host) -> list[Host]:
+        cluster, epoch = self.cluster, self.cluster.epoch_of(victim)
+        return [
+            one for one in cluster.hosts if one is not victim and cluster.epoch_of(one) == epoch
+        ]
+
     def has_copy_elsewhere(self, victim: Host) -> bool:
         """Return whether another disk has all data of the victim's disk, including chunks."""
         with victim.disk.store.read() as txn:
-            vector = txn.vector
-        for host in self.cluster.hosts:
-            if host is not victim:
-                with host.disk.store.read() as txn:
-                    has_all_chunks = txn.bootstrapped and next(txn.pending_rows(), None) is None
-                    if has_all_chunks and txn.vector.covers_vector(vector):
-                        return True
+            position = txn.position
+        for host in self._others_of_epoch(victim):
+            with host.disk.store.read() as txn:
+                is_whole = txn.bootstrapped and next(txn.pending_rows(), None) is None
+                if is_whole and self.cluster.recorder.ledger.is_on_branch(position, txn.position):
+                    return True
         return False
 
 

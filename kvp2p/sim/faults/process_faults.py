@@ -94,11 +94,7 @@ def replace_node(nemesis: Nemesis, random: Random) -> None:
     identity, and an operator removes the lost member.
     """
     victim = random.choice(nemesis.cluster.hosts)
-    is_only = any(
-        {voter_id.node for voter_id in voter_ids} == {victim.node}
-        for host in nemesis.cluster.hosts
-        for voter_ids in nemesis.cluster.voters_of(host)
-    )
+    is_only = nemesis.cluster.is_only_voter(victim)
     if is_only or not victim.is_alive or nemesis.kept_down or not nemesis.may_lose_disk(victim):
         return
     nemesis.count_effect("replace_node")

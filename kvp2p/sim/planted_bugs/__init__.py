@@ -11,150 +11,76 @@ docstring says what the bug does, and which rule it breaks.
 from __future__ import annotations
 
 from kvp2p.sim.host import Host
-from kvp2p.sim.planted_bugs.chunk_bugs import (
-    ChunkCountedTwice,
-    ChunkFreed,
-    ShownWithoutChunks,
-    UploadKeepsChunks,
-    WaitEndsEarly,
-)
-from kvp2p.sim.planted_bugs.condition_bugs import (
-    ConditionFromCache,
-    ConditionFromReplica,
-    VersionLowered,
-)
-from kvp2p.sim.planted_bugs.disk_bugs import (
-    AcknowledgeBeforePersist,
-    PartOfWriteKept,
-    TombstonesLost,
-    VectorBeforeRows,
-)
-from kvp2p.sim.planted_bugs.election_bugs import (
-    AcknowledgedAlone,
-    AcksAfterVote,
-    LeadsBehind,
-    RestoredDiskVotes,
-    VoteBeforePersist,
-    VotersReplacedAtOnce,
-    VotesAfterRestart,
-)
-from kvp2p.sim.planted_bugs.expiry_bugs import ExpiryByOwnClock, ExpiryLate
-from kvp2p.sim.planted_bugs.forwarding_bugs import (
-    DeadlineFromArrival,
-    RetriedAsNew,
-    UnboundedQueue,
-    VisibleTooEarly,
-)
-from kvp2p.sim.planted_bugs.join_bugs import (
-    GapIgnored,
-    LastArrivalWins,
-    PartialWrite,
-    RepeatedFrameCounted,
-)
-from kvp2p.sim.planted_bugs.leadership_bugs import (
-    DeposedLeaderWrites,
-    EqualTermIgnored,
-    IssuerKeptOpen,
-    IssuerReused,
-    IssuerShared,
-    StampsForgotten,
-)
-from kvp2p.sim.planted_bugs.purge_bugs import (
-    BROKEN_RULES,
-    CoveredFrameApplied,
-    NeverPurged,
-    PurgedTooSoon,
-)
-from kvp2p.sim.planted_bugs.reader_bugs import (
-    CursorRepeats,
-    CursorSkips,
-    DeletedValueShown,
-    ExpiryIgnored,
-    NeverWoken,
-    OldView,
-    PreviousValueShown,
+from kvp2p.sim.planted_bugs import (
+    chunk_bugs,
+    commit_bugs,
+    condition_bugs,
+    disk_bugs,
+    election_bugs,
+    expiry_bugs,
+    forwarding_bugs,
+    purge_bugs,
+    reader_bugs,
+    watch_bugs,
 )
 from kvp2p.sim.planted_bugs.store_rules import host_with_rules
-from kvp2p.sim.planted_bugs.watch_bugs import (
-    AlwaysReset,
-    ExpiriesIgnored,
-    FrameCutInsideWrite,
-    GroupSplit,
-    HistoryIgnored,
-    LateWriteDelivered,
-    LogStartIgnored,
-    PreviousLogIgnored,
-    PurgesIgnored,
-    WatchClockAhead,
-)
 
 PLANTED_BUGS: dict[str, type[Host]] = {
-    # disks
-    "acknowledge before persist": AcknowledgeBeforePersist,
-    "vector stored before its rows": VectorBeforeRows,
-    "crash leaves part of a write": PartOfWriteKept,
-    "restart loses tombstones": TombstonesLost,
-    # peers
-    "unbounded queue to a slow peer": UnboundedQueue,
-    "log gap ignored": GapIgnored,
-    "last arrival wins": host_with_rules(LastArrivalWins()),
-    "repeated frame counted twice in H": host_with_rules(RepeatedFrameCounted()),
-    # leaders
-    "issuer reused after restart": IssuerReused,
-    "all leaders share one issuer": IssuerShared,
-    "deposed leader keeps its log open": IssuerKeptOpen,
-    "stamps restart below the last ones": StampsForgotten,
-    "deposed leader accepts writes": DeposedLeaderWrites,
-    "two leaders of one term both go on": EqualTermIgnored,
+    # commits
+    "entry shown before its commit": commit_bugs.ShownBeforeCommit,
+    "old term committed by counting": commit_bugs.OldTermCounted,
+    "conditions ignore the tail": commit_bugs.TailIgnored,
+    "restart drops the tail": commit_bugs.RestartDropsTail,
+    "committed entry drops the whole tail": host_with_rules(commit_bugs.CommitDropsTail()),
+    "linearizable read without the leader": commit_bugs.ReadWithoutLeader,
+    "log gap ignored": commit_bugs.GapIgnored,
     # elections
-    "vote told before persist": VoteBeforePersist,
-    "voter acks for its old leader": AcksAfterVote,
-    "elected node leads without catching up": LeadsBehind,
-    "restarted node votes at once": VotesAfterRestart,
-    "restored disk votes twice": RestoredDiskVotes,
-    "voters replaced in one step": VotersReplacedAtOnce,
-    "acknowledge before a majority has it": AcknowledgedAlone,
+    "vote for an older log": election_bugs.VoteForOlderLog,
+    "two votes in one term": election_bugs.VotesTwice,
+    "restored disk votes twice": election_bugs.RestoredDiskVotes,
+    "deposed leader goes on": election_bugs.DeposedLeaderGoesOn,
+    # disks
+    "acknowledge before persist": disk_bugs.AcknowledgeBeforePersist,
+    "position stored before its rows": disk_bugs.PositionBeforeRows,
+    "restart loses tombstones": disk_bugs.TombstonesLost,
     # writes
-    "write applied in part": host_with_rules(PartialWrite()),
-    "condition checked against a cache": ConditionFromCache,
-    "condition checked by a replica": ConditionFromReplica,
-    "reply with a version too low": VersionLowered,
-    "write applied after its deadline": DeadlineFromArrival,
-    "forwarded write retried as new": RetriedAsNew,
-    "write reported visible too early": VisibleTooEarly,
+    "unbounded queue to a slow peer": forwarding_bugs.UnboundedQueue,
+    "write applied in part": condition_bugs.PartialWrite,
+    "condition checked against a cache": condition_bugs.ConditionFromCache,
+    "condition checked by a replica": condition_bugs.ConditionFromReplica,
+    "reply with a version too low": condition_bugs.VersionLowered,
+    "write applied after its deadline": forwarding_bugs.DeadlineFromArrival,
+    "forwarded write retried as new": forwarding_bugs.RetriedAsNew,
+    "write reported visible too early": forwarding_bugs.VisibleTooEarly,
     # large values
-    "chunk freed while referenced": ChunkFreed,
-    "chunk counted twice": ChunkCountedTwice,
-    "value shown before its chunks arrive": ShownWithoutChunks,
-    "wait ends before the chunks arrive": WaitEndsEarly,
-    "ended upload keeps its chunks": UploadKeepsChunks,
+    "chunk freed while referenced": chunk_bugs.ChunkFreed,
+    "chunk counted twice": chunk_bugs.ChunkCountedTwice,
+    "value shown before its chunks arrive": chunk_bugs.ShownWithoutChunks,
+    "wait ends before the chunks arrive": chunk_bugs.WaitEndsEarly,
+    "ended upload keeps its chunks": chunk_bugs.UploadKeepsChunks,
     # readers
-    "waiting reader never woken": NeverWoken,
-    "waiting reader gets an old view": OldView,
-    "one gateway shows the previous value": PreviousValueShown,
-    "one gateway shows a deleted value": DeletedValueShown,
-    "cursor skips a key after a delete": CursorSkips,
-    "cursor repeats its key": CursorRepeats,
+    "waiting reader never woken": reader_bugs.NeverWoken,
+    "waiting reader gets an old view": reader_bugs.OldView,
+    "one gateway shows the previous value": reader_bugs.PreviousValueShown,
+    "one gateway shows a deleted value": reader_bugs.DeletedValueShown,
+    "cursor skips a key after a delete": reader_bugs.CursorSkips,
+    "cursor repeats its key": reader_bugs.CursorRepeats,
     # watches and atomic writes
-    "watch ignores the log start": LogStartIgnored,
-    "watch ignores purges": PurgesIgnored,
-    "watch does not wait for the previous log": PreviousLogIgnored,
-    "watch ignores the history": HistoryIgnored,
-    "watch ignores expiries": ExpiriesIgnored,
-    "watch reports expiries early": WatchClockAhead,
-    "watch delivers a late write": LateWriteDelivered,
-    "watch splits an atomic write": GroupSplit,
-    "watch always resets": AlwaysReset,
-    "frame cut inside an atomic write": FrameCutInsideWrite,
+    "watch ignores the log start": watch_bugs.LogStartIgnored,
+    "watch ignores the history": watch_bugs.HistoryIgnored,
+    "watch ignores expiries": watch_bugs.ExpiriesIgnored,
+    "watch reports expiries early": watch_bugs.WatchClockAhead,
+    "watch repeats its events": watch_bugs.EventsRepeated,
+    "watch splits an atomic write": watch_bugs.GroupSplit,
+    "watch always resets": watch_bugs.AlwaysReset,
+    "entry cut inside an atomic write": watch_bugs.EntryCutInsideWrite,
     # expiry, purging and snapshots
-    "expiry by the node's own clock": ExpiryByOwnClock,
-    "expiry five seconds late": ExpiryLate,
-    "expiry ignored by a gateway": ExpiryIgnored,
-    "value purged before it expires": host_with_rules(PurgedTooSoon()),
-    "tombstones never purged": host_with_rules(NeverPurged()),
-    **{name: host_with_rules(rules) for name, rules in BROKEN_RULES.items()},
-    # This replaces the bug of the same name in `BROKEN_RULES`, which only changes what the store
-    # does. The machine drops covered frames before they reach the store, so `CoveredFrameApplied`
-    # also applies the dropped frames.
-    "covered entry applied again": CoveredFrameApplied,
+    "expiry by the node's own clock": expiry_bugs.ExpiryByOwnClock,
+    "expiry five seconds late": expiry_bugs.ExpiryLate,
+    "expiry ignored by a gateway": reader_bugs.ExpiryIgnored,
+    "value purged before it expires": purge_bugs.PurgedTooSoon,
+    "tombstones never purged": purge_bugs.NeverPurged,
+    "snapshot removes nothing": host_with_rules(purge_bugs.SnapshotRemovesNothing()),
+    "snapshot leaves the log start behind": host_with_rules(purge_bugs.LogStartLeftBySnapshot()),
+    "snapshot ends at its last position": host_with_rules(purge_bugs.SnapshotEndsAtLastPosition()),
 }

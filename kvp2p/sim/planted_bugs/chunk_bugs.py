@@ -7,7 +7,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from kvp2p.core.data.entry import row_chunks
-from kvp2p.core.transaction.batches import Batch, BatchResult, ChunkBatch, FrameBatch
+from kvp2p.core.transaction.batches import ApplyBatch, Batch, BatchResult, ChunkBatch
 from kvp2p.sim.host import Host
 
 
@@ -30,7 +30,7 @@ class ShownWithoutChunks(Host):
     """Readers see a new value before all its chunks have arrived [I3]."""
 
     def on_persisted(self, ticket: int, batch: Batch, result: BatchResult) -> None:
-        if isinstance(batch, FrameBatch):
+        if isinstance(batch, ApplyBatch):
             with self.disk.store.write() as txn:
                 for pending in list(txn.pending_rows()):
                     txn.delete_pending(pending.version)
@@ -51,17 +51,17 @@ class WaitEndsEarly(Host):
 
     def on_persisted(self, ticket: int, batch: Batch, result: BatchResult) -> None:
         if result.pending is not None:
-            result = result._replace(pending=result.pending._replace(hidden=()))
+            result = result._replace(pending=result.pending._replace(since=()))
         super().on_persisted(ticket, batch, result)
 
 
 class ChunkCountedTwice(Host):
-    """The first chunk of a replicated value is counted twice, so it can never be removed [I4]."""
+    """The first chunk of a value is counted twice, so it can never be removed [I4]."""
 
     def on_persisted(self, ticket: int, batch: Batch, result: BatchResult) -> None:
-        if isinstance(batch, FrameBatch):
+        if isinstance(batch, ApplyBatch):
             with self.disk.store.write() as txn:
-                for _, _, row in batch.frame.rows:
+                for _, _, row in batch.entries[0].rows:
                     for chunk in row_chunks(row)[:1]:
                         state = txn.chunk_state(chunk)
                         if state is not None and state.references:

@@ -6,12 +6,12 @@ from dataclasses import replace
 from functools import cached_property
 
 from kvp2p.core.data.entry import is_tombstone, row_version
-from kvp2p.core.data.messages import RowKey
-from kvp2p.core.data.operations import Condition, Delete, Operation, Put, refused
+from kvp2p.core.data.log_entry import RowKey
+from kvp2p.core.data.operations import Condition, Delete, Ending, Operation, Outcome, Put, refused
 from kvp2p.core.machine.events import Effect, Event, Reply, Write
-from kvp2p.core.transaction.batches import Batch, StampedWrite, WriteGroup
+from kvp2p.core.transaction.judge import Judgement, WriteGroup
 from kvp2p.core.transaction.store_port import ReadTransaction
-from kvp2p.ids import Stamp, Version, make_version, version_issuer, version_stamp, version_term
+from kvp2p.ids import Version, moved_version
 from kvp2p.sim.host import Host
 from kvp2p.sim.virtual_time import SECOND
 
@@ -45,13 +45,9 @@ class ConditionFromCache(Host):
     def _read(self) -> dict[RowKey, tuple[int, Version | None]]:
         return {}
 
-    def persist(self, ticket: int, batch: Batch) -> None:
-        if isinstance(batch, WriteGroup):
-            batch = replace(batch, writes=tuple(self._checked(write) for write in batch.writes))
-        super().persist(ticket, batch)
-
-    def _checked(self, write: StampedWrite) -> StampedWrite:
-        return write._replace(operations=tuple(map(self._check, write.operations)))
+    def judge(self, txn: ReadTransaction, group: WriteGroup) -> Judgement:
+        writes = tuple(tuple(map(self._check, write)) for write in group.writes)
+        return super().judge(txn, group._replace(writes=writes))
 
     def _check(self, operation: Operation) -> Operation:
         if isinstance(operation, Put | Delete) and _holds(operation, self._cached(operation)):
@@ -102,9 +98,25 @@ class VersionLowered(Host):
             and outcome.version is not None
             and not leads
         ):
-            stamp = Stamp(version_stamp(outcome.version) - (LOWERED_MS << 16))
-            lowered = make_version(
-                version_term(outcome.version), stamp, version_issuer(outcome.version)
-            )
+            lowered = moved_version(outcome.version, -(LOWERED_MS << 16))
             effect = replace(effect, outcome=outcome._replace(version=lowered))
         super().perform(effect)
+
+
+class PartialWrite(Host):
+    """If one operation of a write is refused, the other operations are applied anyway [I10]."""
+
+    def judge(self, txn: ReadTransaction, group: WriteGroup) -> Judgement:
+        outcomes, _ = super().judge(txn, group)
+        parts = [
+            [(one,) for one in write] if outcome.ending is Ending.REFUSED and write else [write]
+            for write, outcome in zip(group.writes, outcomes, strict=True)
+        ]
+        writes = tuple(part for write in parts for part in write)
+        judged = super().judge(txn, group._replace(writes=writes))
+        each = iter(judged.outcomes)
+        return judged._replace(outcomes=tuple(_worst([next(each) for _ in one]) for one in parts))
+
+
+def _worst(outcomes: list[Outcome]) -> Outcome:
+    return max(outcomes, key=lambda outcome: outcome.ending)

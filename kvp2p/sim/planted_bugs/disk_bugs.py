@@ -3,19 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import replace
 
 from kvp2p.core.data.entry import STATE_HASH_MASK, Kind, row_kind, row_state_hash
-from kvp2p.core.transaction.apply import apply_batch, state_hash_seed
-from kvp2p.core.transaction.batches import (
-    Batch,
-    BatchResult,
-    FrameBatch,
-    NodeStateBatch,
-    WriteGroup,
-)
+from kvp2p.core.transaction.apply import apply_batch
+from kvp2p.core.transaction.batches import ApplyBatch, Batch, BatchResult, NodeStateBatch
+from kvp2p.core.transaction.row_join import state_hash_seed
 from kvp2p.core.transaction.store_port import NamespaceTotals
-from kvp2p.ids import SYSTEM_NAMESPACE, make_version
+from kvp2p.ids import SYSTEM_NAMESPACE
 from kvp2p.sim.host import Host
 from kvp2p.store.memory_store import MemoryStore
 
@@ -70,31 +64,14 @@ class AcknowledgeBeforePersist(Host):
         self.disk.store = self._synced
 
 
-class VectorBeforeRows(Host):
-    """After a crash, the vector covers a frame whose rows were not stored [I4]."""
+class PositionBeforeRows(Host):
+    """After a crash, the position includes an entry whose rows were not stored [I4]."""
 
     def on_crashed(self, kept: list[Batch], lost: list[Batch]) -> None:
-        frames = [batch.frame for batch in lost if isinstance(batch, FrameBatch)]
-        if frames:
-            with self.disk.store.write() as txn:
-                first = frames[0]
-                if txn.vector.covered_upto(first.term, first.issuer) >= first.after:
-                    txn.set_vector(
-                        txn.vector.raised(make_version(first.term, first.upto, first.issuer))
-                    )
-
-
-class PartOfWriteKept(Host):
-    """A crash leaves only a part of a write on the disk [C6]."""
-
-    def on_crashed(self, kept: list[Batch], lost: list[Batch]) -> None:
-        for group in lost:
-            if isinstance(group, WriteGroup):
-                write = max(group.writes, key=lambda one: len(one.operations))
-                part = write._replace(operations=write.operations[: len(write.operations) // 2])
-                with self.disk.store.write() as txn:
-                    apply_batch(txn, replace(group, writes=(part,) if part.operations else ()))
-                return
+        entries = [batch.entries[0] for batch in lost if isinstance(batch, ApplyBatch)]
+        with self.disk.store.write() as txn:
+            if entries and entries[0].continues(txn.position):
+                txn.set_tail(txn.tail.advanced(entries[0].position))
 
 
 class TombstonesLost(Host):

@@ -11,7 +11,7 @@ from dataclasses import replace
 from functools import cached_property
 
 from kvp2p.core.data.entry import is_tombstone, is_value
-from kvp2p.core.data.messages import RowKey
+from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.operations import Ending, refused
 from kvp2p.core.machine.events import Await, Effect, Event, Reply
 from kvp2p.core.transaction.store_port import ReadTransaction

@@ -8,14 +8,13 @@ from __future__ import annotations
 
 from typing import Any, cast
 
-from kvp2p.core.data.entry import is_tombstone, row_expires_at, row_version
-from kvp2p.core.data.messages import Frame
-from kvp2p.core.data.vector import EMPTY_VECTOR, VersionVector
+from kvp2p.core.data.entry import row_version
+from kvp2p.core.data.log_entry import LogEntry, entry_of
 from kvp2p.core.machine.events import Effect, Send
-from kvp2p.core.transaction.store_port import Purged, ReadTransaction
-from kvp2p.ids import SYSTEM_NAMESPACE, NamespaceId, Version
+from kvp2p.core.transaction.store_port import ReadTransaction
+from kvp2p.ids import NamespaceId, with_stamp
 from kvp2p.sim.host import Host
-from kvp2p.store.change_reader import Event, EventGroup, EventKind
+from kvp2p.store.change_reader import EventGroup, EventKind
 from kvp2p.store.watch import Watch
 from kvp2p.store.watch_position import NO_POSITION
 
@@ -42,35 +41,14 @@ class _Misinformed(Host):
         return watch.read(cast("ReadTransaction", _Changed(txn, self.replaced(txn))), now_s)
 
 
-class LogStartIgnored(_Misinformed):
+class LogStartIgnored(Host):
     """A watch continues from a position below the log start, so it misses writes [C15]."""
 
-    def replaced(self, txn: ReadTransaction) -> dict[str, object]:
-        return {"log_start": EMPTY_VECTOR}
-
-
-class _NoneMissed(VersionVector):
-    """Purged positions that never cause a reset: they are empty, but they cover each version."""
-
-    def covers(self, version: Version) -> bool:
-        return True
-
-
-class PurgesIgnored(_Misinformed):
-    """A watch continues from a position although later deletes and expiries are purged [C16]."""
-
-    def replaced(self, txn: ReadTransaction) -> dict[str, object]:
-        return {"purged": Purged(_NoneMissed(), 0)}
-
-
-class PreviousLogIgnored(_Misinformed):
-    """A watch reads the log of a new leader before the rest of the previous log arrives [C14]."""
-
-    def replaced(self, txn: ReadTransaction) -> dict[str, object]:
-        def rows(namespace: NamespaceId, start: bytes = b"", after: bytes | None = None) -> object:
-            return iter(()) if namespace == SYSTEM_NAMESPACE else txn.rows(namespace, start, after)
-
-        return {"rows": rows}
+    def read_watch(self, watch: Watch, txn: ReadTransaction, now_s: float) -> list[EventGroup]:
+        seen = watch.position
+        if seen is not None and seen.version < txn.log_start:
+            watch.continue_after(seen._replace(version=txn.log_start))
+        return watch.read(txn, now_s)
 
 
 class HistoryIgnored(_Misinformed):
@@ -94,25 +72,13 @@ class WatchClockAhead(Host):
         return watch.read(txn, now_s + 2)
 
 
-class LateWriteDelivered(Host):
-    """A watch delivers a late write of a deposed leader after a newer version of its key [C14]."""
+class EventsRepeated(Host):
+    """A watch sends the changes of each step twice [C14]."""
 
     def read_watch(self, watch: Watch, txn: ReadTransaction, now_s: float) -> list[EventGroup]:
-        return [
-            EventGroup(tuple(self._delivered(txn, event) for event in events), position)
-            for events, position in watch.read(txn, now_s)
-        ]
-
-    @staticmethod
-    def _delivered(txn: ReadTransaction, event: Event) -> Event:
-        if event.kind is not EventKind.SKIPPED:
-            return event
-        row = next(txn.replaced_rows((event.namespace, event.key), event.version), None)
-        if row is None or row_version(row) != event.version or row_expires_at(row):
-            return event
-        if is_tombstone(row):
-            return event._replace(kind=EventKind.DELETE)
-        return event._replace(kind=EventKind.PUT, row=row)
+        groups = watch.read(txn, now_s)
+        is_live = all(events[0].kind in (EventKind.PUT, EventKind.DELETE) for events, _ in groups)
+        return 2 * groups if is_live else groups
 
 
 class GroupSplit(Host):
@@ -135,27 +101,26 @@ class AlwaysReset(Host):
         return super().open_watch(namespace, prefix, after and NO_POSITION, step_rows)
 
 
-class FrameCutInsideWrite(Host):
-    """A frame ends inside an atomic write, so readers see a part of the write [C17]."""
+class EntryCutInsideWrite(Host):
+    """A committed entry ends inside an atomic write, so readers see a part of the write [C17]."""
 
     def perform(self, effect: Effect) -> None:
-        if not isinstance(effect, Send) or not isinstance(effect.message, Frame):
+        if not isinstance(effect, Send) or not isinstance(effect.message, LogEntry):
             super().perform(effect)
             return
-        for frame in _cut(effect.message):
-            super().perform(Send(effect.peer, frame))
+        for entry in _cut(effect.message):
+            super().perform(Send(effect.peer, entry))
 
 
-def _cut(frame: Frame) -> list[Frame]:
-    """Return a frame in two parts, cut after the first row of its first atomic write."""
-    placed = [(stamp, frame.rows[index]) for stamp, index in frame.positions]
+def _cut(entry: LogEntry) -> list[LogEntry]:
+    """Return an entry in two parts, cut after the first row of its first atomic write."""
+    placed = [(stamp, entry.rows[index]) for stamp, index in entry.positions]
     versions = [row_version(row[2]) for _, row in placed]
     at = next((at for at in range(1, len(placed)) if versions[at - 1] == versions[at]), 0)
     if not at:
-        return [frame]
-    frames = []
-    for after, part in ((frame.after, placed[:at]), (placed[at - 1][0], placed[at:])):
-        rows = tuple(dict.fromkeys(row for _, row in part))
-        positions = tuple((stamp, rows.index(row)) for stamp, row in part)
-        frames.append(Frame(frame.term, frame.issuer, after, part[-1][0], positions, rows))
-    return frames
+        return [entry]
+    middle = with_stamp(entry.position, placed[at - 1][0])
+    return [
+        entry_of(entry.after, middle, dict(placed[:at])),
+        entry_of(middle, entry.position, dict(placed[at:])),
+    ]

@@ -227,7 +227,7 @@ class _WatchedMachine(ReplicaMachine):
                 host.world.observer.on_notice(host, effect)
             elif isinstance(effect, Reply):
                 host.note(f"> Reply {effect.request} {show_outcome(effect.outcome)}")
-        host.world.observer.on_handled(host)
+        host.world.observer.on_handled(host, event, effects)
         return effects
 
 

@@ -21,13 +21,13 @@ import trio
 import kvp2p
 from kvp2p.core.data.messages import Pull, SnapshotPart, SnapshotRequest
 from kvp2p.core.data.operations import CreateNamespace, Put
-from kvp2p.core.data.vector import VersionVector
-from kvp2p.core.transaction.apply import apply_batch
-from kvp2p.core.transaction.batches import SnapshotBatch, StampedWrite, WriteGroup
+from kvp2p.core.transaction.apply import apply_batch, write_alone
+from kvp2p.core.transaction.batches import AppendBatch, ApplyBatch, SnapshotBatch
+from kvp2p.core.transaction.judge import WriteGroup, judge
 from kvp2p.core.transaction.serve import serve
 from kvp2p.core.transaction.store_port import Identity
 from kvp2p.gateway.request_rules import DataPortRules
-from kvp2p.ids import AccountId, ClusterId, Issuer, NamespaceId, NodeId, Stamp
+from kvp2p.ids import AccountId, ClusterId, NamespaceId, NodeId
 from kvp2p.store.memory_store import MemoryStore
 from kvp2p.wire.local_codec import LocalDecoder, encode_local
 from kvp2p.wire.local_messages import SubmitWrite
@@ -40,7 +40,7 @@ _PACKAGE: Final = str(Path(kvp2p.__file__).parent)
 _FEW, _MANY = 20, 60
 _TURNS: Final = 12  # scheduler turns between two requests, so that the gateway has answered
 _VALUE: Final = b"v" * 200
-_SPACE, _ACCOUNT, _ISSUER = NamespaceId(b"n" * 16), AccountId(b"a" * 16), Issuer(b"issuer!!")
+_SPACE, _ACCOUNT = NamespaceId(b"n" * 16), AccountId(b"a" * 16)
 
 
 class _Counter:
@@ -121,9 +121,8 @@ def _store() -> MemoryStore:
     store = MemoryStore(
         Identity(ClusterId(b"c" * 16), _ACCOUNT, NodeId(b"n" * 16), "n1"), bootstrapped=True
     )
-    create = StampedWrite(Stamp(1), (CreateNamespace(_SPACE, _ACCOUNT, "words"),))
     with store.write() as txn:
-        apply_batch(txn, WriteGroup(1, _ISSUER, (create,), 1))
+        write_alone(txn, [CreateNamespace(_SPACE, _ACCOUNT, "words")], 1)
     return store
 
 
@@ -132,19 +131,22 @@ def _puts(count: int) -> tuple[Put, ...]:
 
 
 def _write(store: MemoryStore, *writes: tuple[Put, ...]) -> None:
-    """Store each write in a group of its own."""
-    stamp = Stamp(2)
+    """Judge, append and apply each write in a group of its own, as a leader with voters does."""
     for puts in writes:
-        with store.write() as txn:
-            apply_batch(txn, WriteGroup(1, _ISSUER, (StampedWrite(stamp, puts),), 1))
-        stamp = Stamp(stamp + len(puts))
+        with store.read() as reader:
+            entries = judge(reader, WriteGroup(1, reader.tail, (puts,), 1)).entries
+        for batch in (AppendBatch, ApplyBatch):
+            with store.write() as txn:
+                apply_batch(txn, batch(entries, may_use_reserve=False))
 
 
 def _pull(count: int) -> None:
     store = _store()
+    with store.read() as reader:
+        before = reader.position
     _write(store, _puts(count))
     with store.read() as reader:
-        list(serve(reader, Pull(1, _ISSUER, Stamp(1), 1 << 20)))
+        list(serve(reader, Pull(before, 1 << 20)))
 
 
 def _pass_to_node(count: int) -> None:
@@ -159,7 +161,7 @@ def _join(count: int) -> None:
     (received,) = unpack(pack([encode_message(part)]))
     assert isinstance(received, SnapshotPart), "it was encoded"
     with receiver.write() as writer:
-        apply_batch(writer, SnapshotBatch(received, VersionVector()))
+        apply_batch(writer, SnapshotBatch(received, received.position))
 
 
 WORK: Final[dict[str, Callable[[int], None]]] = {

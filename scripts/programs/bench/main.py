@@ -8,7 +8,9 @@ figures:
     replica         Replica.get, against a plain LMDB get
     get             GET over HTTP, as many as possible
     put             PUT over HTTP, as many as possible
-    acknowledge     PUT that waits for one disk, for a majority or for all (KV-Acknowledge)
+    acknowledge     PUT that waits for a majority or for all voters (KV-Acknowledge)
+    commit          PUT at the leader of three nodes: one client, and 128
+    round-trip      PUT with 40 ms between three nodes: one client, and 1000
     https           what HTTPS costs a gateway, for each request and for each connection
     failover        how long writes stop when the leader is killed or moves, or all nodes restart
     propagation     from the acknowledgement of a write until all 5 nodes show it
@@ -48,6 +50,7 @@ from scripts.programs.bench.figures import (
     bootstrap,
     catch_up,
     catch_up_bytes,
+    commit,
     encryption,
     failover,
     get_put,
@@ -70,6 +73,8 @@ FIGURES: dict[str, Callable[[Effort], Figure]] = {
     "get": get_put.measure_get,
     "put": get_put.measure_put,
     "acknowledge": acknowledge.measure,
+    "commit": commit.measure,
+    "round-trip": commit.measure_round_trip,
     "https": https.measure,
     "failover": failover.measure,
     "propagation": propagation.measure,

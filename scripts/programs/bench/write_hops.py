@@ -27,14 +27,16 @@ TO_THE_CLIENT = (
     "gateway → node (unix socket)",
     "node → leader (mesh)",
     "leader: queue, until the group is formed",
+    "leader: judge",
+    "leader: until a majority has the entry",
     "leader: apply and sync",
     "leader → node (mesh), the answer",
     "node: held until the write is here",
     "node → gateway → client",
 )
 TO_A_PEER = (
-    "leader → peer (mesh), the frame",
-    "peer: apply and sync",
+    "leader → peer (mesh), the entry",
+    "peer: until it is committed and applied",
     "peer's gateway answers a read of it",
 )
 
@@ -56,7 +58,7 @@ class Trace:
 
 @dataclass(slots=True)
 class _Log:
-    """All marks of one kind for the log of one issuer.
+    """All marks of one kind for the log.
 
     Each mark tells when a node handled a piece of the log. `uptos` has the last position of each
     piece.
@@ -66,14 +68,14 @@ class _Log:
     marks: list[Sequence[str | int]] = field(default_factory=list)
 
     def add(self, upto: str, mark: Sequence[str | int]) -> None:
-        # Skip a frame that arrives again because of a pull: the node already has its entries.
+        # Skip an entry that arrives again, for example because of a pull.
         if not self.uptos or upto > self.uptos[-1]:
             self.uptos.append(upto)
             self.marks.append(mark)
 
-    def first_at(self, stamp: str) -> Sequence[str | int] | None:
-        """Return the mark of the piece that contains the position `stamp`, or None."""
-        index = bisect_left(self.uptos, stamp)
+    def first_at(self, version: str) -> Sequence[str | int] | None:
+        """Return the mark of the piece that contains a version, or None."""
+        index = bisect_left(self.uptos, version)
         return self.marks[index] if index < len(self.marks) else None
 
 
@@ -85,7 +87,7 @@ class NodeMarks:
         self.outcomes: dict[str | int, int] = {}
         self.replies: dict[str | int, tuple[str | int, int]] = {}  # version → request, time
         self.forwards: dict[tuple[str | int, str | int], int] = {}  # peer, request → time
-        self._logs: dict[tuple[str, str], _Log] = {}
+        self._logs = {kind: _Log() for kind in ("judged", "entry", "stored")}
         for mark in marks:
             self._add(mark)
 
@@ -102,18 +104,18 @@ class NodeMarks:
                 self.replies.setdefault(mark[3], (mark[2], at_ns))
             case "forward":
                 self.forwards[mark[2], mark[3]] = at_ns
-            case "frame" | "stored":
-                self._logs.setdefault((str(kind), str(mark[2])), _Log()).add(str(mark[3]), mark)
+            case "judged" | "entry" | "stored":
+                self._logs[str(kind)].add(str(mark[2]), mark)
             case _:
                 pass
 
     def first(self, kind: str, version: str) -> Sequence[str | int] | None:
         """Return the mark of the piece of log that contains the write with this version.
 
-        `kind` is `frame` (the piece arrived from a peer) or `stored` (it is durable here).
+        `kind` is `judged` (this leader made the piece), `entry` (it arrived from a peer) or
+        `stored` (readers see it here).
         """
-        log = self._logs.get((kind, version[24:]))
-        return log.first_at(version[8:24]) if log is not None else None
+        return self._logs[kind].first_at(version)
 
 
 def hops_ms(
@@ -133,16 +135,16 @@ def hops_ms(
         if way is None:
             continue
         _add_ways(hops, TO_THE_CLIENT, way)
-        synced_ns = way[5]
+        judged_ns = way[5]
         for name, node in marks.items():
             if name not in {leader, trace.via} and name in trace.seen_ns:
-                frame, stored = (
-                    node.first("frame", trace.version),
+                entry, stored = (
+                    node.first("entry", trace.version),
                     node.first("stored", trace.version),
                 )
-                if frame is not None and stored is not None:
+                if entry is not None and stored is not None:
                     stored_ns = int(stored[1])
-                    _add_ways(hops, TO_A_PEER[:2], [synced_ns, int(frame[1]), stored_ns])
+                    _add_ways(hops, TO_A_PEER[:2], [judged_ns, int(entry[1]), stored_ns])
                     # The client sends its read only after the acknowledgement. If the peer has
                     # stored the write before that, the last hop begins with the acknowledgement.
                     _add_ways(
@@ -152,7 +154,7 @@ def hops_ms(
 
 
 def stored_everywhere_ms(traces: Iterable[Trace], marks: Mapping[str, NodeMarks]) -> list[float]:
-    """Return for each write the ms from its start until the last node had it on its disk.
+    """Return for each write the ms from its start until the last node showed it.
 
     Leave out writes without a mark at one of the nodes.
     """
@@ -184,8 +186,8 @@ def _way_to_the_client(
     trace: Trace, via: NodeMarks, leader: NodeMarks, via_id: str
 ) -> list[int] | None:
     request, replied_ns = via.replies.get(trace.version, (None, 0))
-    stored = leader.first("stored", trace.version)
-    if request is None or stored is None:
+    judged, stored = leader.first("judged", trace.version), leader.first("stored", trace.version)
+    if request is None or judged is None or stored is None:
         return None
     written, outcome_ns = via.writes.get(request), via.outcomes.get(request)
     forward_ns = leader.forwards.get((via_id, request))
@@ -193,13 +195,16 @@ def _way_to_the_client(
         return None
     taken_ns, deadline_ns = written
     gateway_ns = deadline_ns - WRITE_DEADLINE_MS * MS
-    synced_ns, formed_ns = int(stored[1]), int(stored[4])
+    judged_ns, formed_ns = int(judged[1]), int(judged[3])
+    synced_ns, committed_ns = int(stored[1]), int(stored[3])
     way = [
         trace.sent_ns,
         gateway_ns,
         taken_ns,
         forward_ns,
         formed_ns,
+        judged_ns,
+        committed_ns,
         synced_ns,
         outcome_ns,
         replied_ns,

@@ -20,6 +20,7 @@ from kvp2p.sim.history import (
     Expected,
     FaultEffect,
     Invoked,
+    LinearizableRead,
     Listing,
     Measured,
     Read,
@@ -35,7 +36,7 @@ from scripts.programs.chaos.steady_load import load_lines
 from scripts.programs.chaos.target_cluster import LEADER_LOST
 from scripts.programs.cluster_trial import print_lines
 
-OPERATIONS = (Invoked, Read, Listing)
+OPERATIONS = (Invoked, Read, Listing, LinearizableRead)
 # The report counts the periods without an acknowledged write that are at least this long. Usually
 # some twenty writes are acknowledged in a second.
 GAP_SECONDS_MIN = 1.0
@@ -53,6 +54,7 @@ def describe(history: Sequence[Record], violations: Sequence[Violation]) -> dict
         "outcomes": dict(Counter(one.ending for one in ended)),
         "reads": sum(isinstance(one, Read) for one in history),
         "walks": sum(isinstance(one, Listing) for one in history),
+        "linearizable_reads": sum(isinstance(one, LinearizableRead) for one in history),
         "watching": dict(count_watching(history)),
         "faults": {kind: effects[kind] for kind in KINDS if kind in enabled},
         "without_effect": dict(
@@ -127,6 +129,7 @@ def print_table(document: Mapping[str, Any]) -> None:
         ("operations", f"{document['operations']} in {document['seconds']:g} s"),
         ("writes", _show(dict(sorted(document["outcomes"].items())))),
         ("reads", f"{document['reads']} of single keys, {document['walks']} of whole lists"),
+        ("linearizable reads", document["linearizable_reads"]),
         *([("watchers", describe_watching(document["watching"]))] if document["watching"] else []),
         *load_lines(document.get("load")),
         ("faults with an effect", _show(document["faults"])),

@@ -14,7 +14,7 @@ import trio
 
 from kvp2p.client import ClientError
 from kvp2p.sim.checkers import check
-from kvp2p.sim.history import Elected, Expected
+from kvp2p.sim.history import Expected
 from scripts.programs.chaos.chaos_report import describe, show_counts
 from scripts.programs.chaos.client_sessions import CLIENT, Probes, Session
 from scripts.programs.chaos.contending_sessions import ContendingSession
@@ -83,8 +83,6 @@ async def run(preset: Preset, seed: int, directory: Path) -> dict[str, Any]:
         # A steady load has no watchers, because they would lower the rate that it measures.
         changes_min = 0 if preset.writes_per_s else CHANGES_MIN
         journal.add(Expected(tuple(kinds), fired_min, round(acked_per_s * seconds), changes_min))
-        # No fault lets a node lead without a majority, as `kvp2p leader force` does.
-        journal.add(Elected(journal.now_ns()))
         target = TargetCluster(directory, journal)
         figures: dict[str, Any] = {"seed": seed, "obstacles": impossible}
         async with AsyncExitStack() as stack:

@@ -5,12 +5,12 @@ failure.
 Keeps true: a session does one thing after the other, except for bulk writes to different keys.
 After a session has changed its node, it reads with `KV-Min-Version`. Sometimes a session reads at
 any node without `KV-Min-Version`. The journal assigns such a read to no session, because it may see
-older data than the session. Each value is written once, so it identifies its write.
+older data than the session. Each value is written once, so it identifies its write. After a write
+with an unknown outcome, a session reads its key linearizably, as the documents advise.
 """
 
 from __future__ import annotations
 
-import json
 import random
 import re
 from collections.abc import Awaitable, Callable, Iterable, Mapping
@@ -28,6 +28,7 @@ from kvp2p.client import (
     ConnectionConfig,
     Found,
     Refused,
+    Unknown,
     WriteOutcome,
 )
 from kvp2p.http.pause_detector import PAUSE_SECONDS_MIN
@@ -38,6 +39,7 @@ from kvp2p.limits import (
     WRITE_DEADLINE_MS,
     WRITE_LARGE_MS_PER_MIB,
 )
+from kvp2p.sim.checkers.violations import SYSTEM
 from kvp2p.sim.history import (
     ABSENT_CONTENT,
     Ended,
@@ -48,6 +50,12 @@ from kvp2p.sim.history import (
     content_of,
 )
 from scripts.programs.chaos.journal import Journal
+from scripts.programs.chaos.linearizable_reads import (
+    PAGE_KEYS,
+    list_prefix,
+    read_key,
+    stored_metadata,
+)
 
 # The answer to a small write takes up to 6 s: 5 s until the write's deadline, and 1 s until the
 # write is visible. Clients wait longer than that, but they give up before a paused node continues.
@@ -60,7 +68,6 @@ CLIENT: Final = ClientConfig(
 # for five nodes when ten sessions run on a machine with two cores.
 PAUSE_SECONDS_MAX = 0.15
 RETRY_SECONDS = 0.05
-PAGE_KEYS = 20
 BULK_WRITES = 25
 # Large values are made of these blocks, so that they share chunks.
 BLOCKS: Final = tuple(random.Random(number).randbytes(CHUNK_BYTES) for number in range(4))
@@ -79,11 +86,6 @@ CONTESTED: Final = tuple(f"contested/{number}" for number in range(6))  # for co
 def _mib(value_bytes: int) -> int:
     """Return the size of a large value in MiB, rounded up; 0 for a value that is not large."""
     return -(-value_bytes // _MIB) if value_bytes > INLINE_VALUE_BYTES_MAX else 0
-
-
-def stored_metadata(metadata: object) -> bytes | None:
-    """Return metadata as a node stores it."""
-    return None if metadata is None else json.dumps(metadata, separators=(",", ":")).encode()
 
 
 class Session:
@@ -113,6 +115,7 @@ class Session:
         # disk, it may lose `newest` too.
         self._caught_up: tuple[str, int] | None = None
         self._own = tuple(f"session/{number}/{index}" for index in range(12))
+        self._unsettled: Requested | None = None  # of the last write with an unknown outcome
 
     async def run(self, ended: trio.Event) -> None:
         """Work until the run has ended."""
@@ -121,6 +124,7 @@ class Session:
             (operation,) = self._random.choices(list(weights), list(weights.values()))
             with suppress(ClientError):  # a failed read gives the checkers nothing to judge
                 await operation()
+                await self._settle()
             await trio.sleep(self._random.uniform(0, PAUSE_SECONDS_MAX))
 
     def _weights(self) -> dict[Callable[[], Awaitable[None]], int]:
@@ -139,6 +143,8 @@ class Session:
             self._put_many: 1,
             self._write_atomically: 5,
             self._list_shared: 2,
+            self._read_linearizably: 10,
+            self._list_linearizably: 1,
         }
 
     def _change_node(self) -> None:
@@ -244,6 +250,8 @@ class Session:
         number = self._record_request(self._journal.now_ns(), node, requested, value_bytes)
         outcome = await send(self._clients[node])
         self._journal.add(self._end_of(number, len(requested), outcome, disk))
+        if isinstance(outcome, Unknown) and requested[0].namespace != SYSTEM:
+            self._unsettled = requested[0]
         if isinstance(outcome, Acked):
             self.newest = max(self.newest, outcome.version)
         elif node == self._node and not (isinstance(outcome, Refused) and outcome.status == 412):
@@ -303,6 +311,25 @@ class Session:
         await self._read(
             self._random.choice(list(self._clients)), self._random.choice(SHARED), is_own=False
         )
+
+    async def _read_linearizably(self) -> None:
+        """Read a key that changes often, at any node."""
+        node = self._random.choice(list(self._clients))
+        key = self._random.choice([*self._own, *CONTESTED, *PASSING]).encode()
+        await read_key(self._journal, node, self._clients[node], self._namespace, key)
+
+    async def _list_linearizably(self) -> None:
+        node = self._random.choice(list(self._clients))
+        prefix = self._random.choice((b"shared/0", b"session/", b"contested/", b"account/"))
+        await list_prefix(self._journal, node, self._clients[node], self._namespace, prefix)
+
+    async def _settle(self) -> None:
+        """Find out whether the last write with an unknown outcome was applied."""
+        if (write := self._unsettled) is not None:
+            # After the deletion of a namespace, the answer for any key shows whether it exists.
+            node, key = self._node, bytes.fromhex(write.key) or b"key"
+            self._unsettled = None
+            await read_key(self._journal, node, self._clients[node], write.namespace, key)
 
     async def read_all(self, keys: Iterable[str], prefix: str) -> int:
         """List a prefix, then read each key with `KV-Min-Version`.

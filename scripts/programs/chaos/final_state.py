@@ -14,7 +14,6 @@ from typing import Any
 
 import trio
 
-from kvp2p.core.transaction.system_state import issuers_of
 from kvp2p.sim.history import Measured, StoreState
 from kvp2p.sim.store_inspection import state_of
 from kvp2p.store.replica_reader import Replica
@@ -37,7 +36,7 @@ async def wait_for_final_state(
 ) -> None:
     """Repair all links, wait until the nodes are equal, and add their stores to the journal.
 
-    Also wait until the nodes have removed all tombstones and all closed logs.
+    Also wait until the nodes have removed all tombstones.
     """
     await in_thread(heal, target.directory)
     began = trio.current_time()
@@ -61,16 +60,12 @@ async def wait_for_final_state(
     leader = ""
     with suppress(CannotError):  # then the journal has an alarm already
         leader, _ = await target.leader()
-        # Wait until the leader's store has only one issuer row: that of the leader's open log. The
-        # row of a closed log is purged later than the log's entries. If it stays, a checker reports
-        # it.
-        await target.until(lambda: _count_issuers(target, leader) == 1, WAIT_SECONDS_MAX)
     for issued in issued_positions(journal.records, target.clock_ahead_ms):
         journal.add(issued)
     states: list[StoreState] = []
     with trio.move_on_after(WAIT_SECONDS_MAX):
         # A Purge may change some stores while they are read. Then read all of them again.
-        while len({(one.vector, one.gc_horizon) for one in states}) != 1:
+        while len({(one.position, one.gc_horizon) for one in states}) != 1:
             states = [
                 replace(await in_thread(_read_store, target, name), leads=name == leader)
                 for name in target.names
@@ -92,7 +87,7 @@ async def _wait_until(
             await trio.sleep(POLL_SECONDS)
             statuses = [await target.status(name) for name in target.names]
         return True
-    fields = ("name", "ready", "state_hash", "vector", "pending_values", "purge")
+    fields = ("name", "ready", "state_hash", "epoch", "position", "pending_values", "purge")
     found = [[one.get(field) for field in fields] for one in statuses]
     text = f"nodes are not {what} {WAIT_SECONDS_MAX:.0f} s after the last repair: {found}"
     target.journal.add_alarm("the cluster", "L", text)
@@ -105,14 +100,8 @@ def _are_equal(statuses: Statuses) -> bool:
 
 
 def _is_purged(status: Mapping[str, Any]) -> bool:
-    """Return whether a node has no tombstones left, and no log except the leader's present one."""
-    return not status["purge"]["tombstones"] and bool(status["issuers"] == 1)
-
-
-def _count_issuers(target: TargetCluster, name: str) -> int:
-    """Return how many issuers have a row in the store of a node."""
-    with Replica(target.node(name).directory) as replica, replica.store.read() as txn:
-        return len(issuers_of(txn))
+    """Return whether a node has no tombstones left."""
+    return not status["purge"]["tombstones"]
 
 
 def _read_store(target: TargetCluster, name: str) -> StoreState:

@@ -14,7 +14,7 @@ from operator import itemgetter
 from pathlib import Path
 from typing import IO
 
-from kvp2p.sim.checkers.acknowledged_writes import issuer_of, position_of, term_of
+from kvp2p.sim.checkers.acknowledged_writes import stamp_of
 from kvp2p.sim.history import Alarm, Ended, FaultEffect, Invoked, Issued, Record, from_line, to_line
 
 
@@ -75,7 +75,7 @@ def read_journal(path: Path) -> list[Record]:
 
 
 def issued_positions(history: Sequence[Record], ahead_ms: int = 0) -> list[Issued]:
-    """Return the acknowledged writes as positions of the leaders' logs, in the order of versions.
+    """Return the acknowledged writes as positions of the log, in the order of versions.
 
     All of them get the same node, because clients do not know the leader. So the checkers require
     that stamps also grow from one leader to the next.
@@ -95,14 +95,6 @@ def issued_positions(history: Sequence[Record], ahead_ms: int = 0) -> list[Issue
         )
     ]
     return [
-        Issued(
-            at_ns,
-            "the leader",
-            issuer_of(version),
-            position_of(version),
-            operation,
-            (position_of(version) >> 16) - ahead_ms,
-            term=term_of(version),
-        )
+        Issued(at_ns, "the leader", version, operation, (stamp_of(version) >> 16) - ahead_ms)
         for version, at_ns, operation in sorted(acknowledged, key=itemgetter(0))
     ]

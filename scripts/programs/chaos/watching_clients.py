@@ -19,8 +19,8 @@ import trio
 
 from kvp2p.sim.history import Watched, WatchEvent, WatchFinished, WatchOpened, content_of
 from kvp2p.store.watch_position import NO_POSITION
-from scripts.programs.chaos.client_sessions import stored_metadata
 from scripts.programs.chaos.final_state import WAIT_SECONDS_MAX
+from scripts.programs.chaos.linearizable_reads import stored_metadata
 from scripts.programs.chaos.target_cluster import POLL_SECONDS, TargetCluster
 from scripts.programs.cluster.state_file import HOST, read_state
 

@@ -134,13 +134,13 @@ def empty_member(directory: Path, name: str) -> None:
         join(node, other, state)
 
 
-def restore_member(directory: Path, name: str, backup: Path) -> None:
+def restore_member(directory: Path, name: str, backup: Path, *, leads_alone: bool = False) -> None:
     """Replace the data directory of a stopped node by a backup. The node keeps its log file."""
     from kvp2p.supervisor.restore import restore_backup
 
     node = read_state(directory).node(name)
     with _replacing(node):
-        restore_backup(backup, node.directory)
+        restore_backup(backup, node.directory, leads_alone=leads_alone)
 
 
 def _running_node(state: State) -> Node:

@@ -20,7 +20,7 @@ from scripts.programs.cluster.state_file import HOST, Node, State, read_state
 # time before it can answer them. The answer to a write takes up to 5 s.
 HTTP_SECONDS = 6.0
 POLL_SECONDS = 0.02
-STATUS_FIELDS = ("lag_ms", "state_hash", "vector", "pending_values")
+STATUS_FIELDS = ("lag_ms", "state_hash", "position", "pending_values")
 
 
 def http_request(
@@ -98,8 +98,8 @@ def are_equal(statuses: Sequence[Mapping[str, Any]]) -> bool:
     return bool(statuses) and all(
         status.get("ready") is True
         and not status["pending_values"]
-        and (status["state_hash"], status["vector"])
-        == (statuses[0]["state_hash"], statuses[0]["vector"])
+        and (status["state_hash"], status["position"])
+        == (statuses[0]["state_hash"], statuses[0]["position"])
         for status in statuses
     )
 

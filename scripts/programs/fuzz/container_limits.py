@@ -10,13 +10,17 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterator
+from enum import Enum
 from typing import Any, Final
 
-from kvp2p.core.data.vector import VersionVector
+from kvp2p.core.data.log_entry import LogEntry
+from kvp2p.core.machine.shared_state import Timer
 from kvp2p.limits import (
     CHUNK_PULLS_MAX,
     CHUNKS_PER_VALUE_MAX,
     CHUNKS_PER_WRITE_MAX,
+    EPOCH_FORKS_MAX,
+    FOLLOWER_TAIL_FACTOR,
     FORWARDS_IN_FLIGHT_MAX,
     GROUP_OPS_MAX,
     HELD_REPLIES_MAX,
@@ -25,12 +29,12 @@ from kvp2p.limits import (
     MEMBERS_MAX,
     MISSING_CHUNK_ROWS_MAX,
     MISSING_CHUNKS_MAX,
+    OPS_PER_WRITE_MAX,
     PEERS_MAX,
     PENDING_VERSIONS_MAX,
-    PULLS_MAX,
     REMOVED_MEMBERS_MAX,
+    TAIL_ENTRIES_MAX,
     UPLOADS_MAX,
-    VECTOR_ISSUERS_MAX,
     VOTERS_MAX,
     WRITE_CHUNK_PULLS_MAX,
     WRITE_QUEUE_MAX,
@@ -40,9 +44,10 @@ _CHUNKS_KEPT_MAX: Final = (
     LARGE_WRITES_MAX * CHUNKS_PER_WRITE_MAX + UPLOADS_MAX * CHUNKS_PER_VALUE_MAX
 )
 _QUESTIONS_MAX: Final = CHUNK_PULLS_MAX + WRITE_CHUNK_PULLS_MAX * PEERS_MAX
-# A machine may set a timer for each issuer that peers name, and some other timers. The factor of 4
-# leaves ample room for those.
-_TIMERS_MAX: Final = 4 * VECTOR_ISSUERS_MAX
+# A machine may set a timer for each member and for each pull of a chunk, and some other timers.
+_TIMERS_MAX: Final = 2 * MEMBERS_MAX + _QUESTIONS_MAX
+_TAIL_MAX: Final = FOLLOWER_TAIL_FACTOR * TAIL_ENTRIES_MAX
+_STAGINGS_MAX: Final = 3 * LARGE_WRITES_MAX + 1  # for other leaders, own writes, and the tail
 # A heap of deadlines may be longer than the list of open requests, because a request that has ended
 # stays in the heap until its deadline.
 _FOR_EACH_REQUEST: Final = 2 * (HELD_REPLIES_MAX + FORWARDS_IN_FLIGHT_MAX)
@@ -53,25 +58,44 @@ _AWAITING_ACKS_MAX: Final = WRITE_QUEUE_MAX + GROUP_OPS_MAX
 # The greatest allowed length of each container, by its name. `Class.attribute` is a container, and
 # `Class.attribute[]` is each container inside it.
 LIMITS: Final[dict[str, int]] = {
-    "LogPulls._in_grace": VECTOR_ISSUERS_MAX,
-    "LogPulls.open": PULLS_MAX,
-    "LogPulls.blocked": VECTOR_ISSUERS_MAX,
     "SharedState._armed": _TIMERS_MAX,
     "SharedState._tickets": INBOX_EVENTS_MAX,
     "SharedState._timers": _TIMERS_MAX,
-    "SharedState.uncovered": VECTOR_ISSUERS_MAX,
-    "SharedState.accepted": VECTOR_ISSUERS_MAX,
     "SharedState.effects": 0,
-    "SharedState.log_start": VECTOR_ISSUERS_MAX,
-    "SharedState.issuers": 2 * VECTOR_ISSUERS_MAX,
     "SharedState.peers": PEERS_MAX,
     "SharedState.removals": REMOVED_MEMBERS_MAX,
-    "SharedState.pending.hidden": PENDING_VERSIONS_MAX * VECTOR_ISSUERS_MAX,
-    "SharedState.pending.versions": PENDING_VERSIONS_MAX,
     "SharedState.pending.wanted": MISSING_CHUNKS_MAX + MISSING_CHUNK_ROWS_MAX,
-    "SharedState.vector": VECTOR_ISSUERS_MAX,
-    "VoterChanges._earlier": VECTOR_ISSUERS_MAX,
     "VoterChanges._heard_ns": 2 * VOTERS_MAX,
+    "SharedState.pending.since": PENDING_VERSIONS_MAX,
+    "SharedState.other_voters": 2 * VOTERS_MAX,
+    "SharedState.store.epoch.forks": EPOCH_FORKS_MAX,
+    "SharedState.store.tail.entries": _TAIL_MAX,
+    "Log.tail.entries": _TAIL_MAX,
+    "Log._appending": _TAIL_MAX,
+    "Log._appending[]": TAIL_ENTRIES_MAX,
+    "Log._chunks": _TAIL_MAX,
+    "Log._voters": _TAIL_MAX,
+    "Follower._early": _TAIL_MAX,
+    "Election._votes": PEERS_MAX + 1,
+    "Replication.progress": MEMBERS_MAX,
+    "Replication._unpushed": _TAIL_MAX,
+    "WriteQueue._queue": WRITE_QUEUE_MAX,
+    "WriteQueue._waiting": _AWAITING_ACKS_MAX,
+    "WriteQueue._waiting_for_all": _AWAITING_ACKS_MAX,
+    "HeldReplies._ahead": 2 * HELD_REPLIES_MAX,
+    "HeldReplies._waiting[].operations": OPS_PER_WRITE_MAX,
+    "WriteQueue._group.writes": WRITE_QUEUE_MAX,
+    "WriteQueue._group.tail.entries": _TAIL_MAX,
+    "ReplicaMachine._timers": len(Timer),
+    "Stagings._open": _STAGINGS_MAX,
+    "Stagings._requested": 2 * LARGE_WRITES_MAX,
+    "Staging.chunks": CHUNKS_PER_WRITE_MAX,
+    "Staging.missing": CHUNKS_PER_WRITE_MAX,
+    "_LargeWrite.asked": 2 * VOTERS_MAX,
+    "_LargeWrite.holders": 2 * VOTERS_MAX,
+    "_Fetch.asked": MEMBERS_MAX,
+    "_Fetch.progress": 3,
+    "_Transfer.after": 2,
     "Voters.sets": 2,
     "Voters.sets[]": VOTERS_MAX,
     "ChunkDiskQueue._waiting": UPLOADS_MAX * CHUNKS_PER_VALUE_MAX,
@@ -83,57 +107,25 @@ LIMITS: Final[dict[str, int]] = {
     "ChunkPulls._waits[]": LARGE_WRITES_MAX * CHUNKS_PER_WRITE_MAX,
     "ChunkPulls._waits[][]": LARGE_WRITES_MAX,
     "ClusterSettings.voters": VOTERS_MAX,
-    "Acks._base": VECTOR_ISSUERS_MAX,
-    "Acks._latest": 2 * VOTERS_MAX,
-    "Acks._refused": _AWAITING_ACKS_MAX,
-    "Acks._stored": 4,
-    "Acks._stored[]": _AWAITING_ACKS_MAX,
     "CopiedNodes._reports": MEMBERS_MAX,
     "Deadlines._heap": _FOR_EACH_REQUEST,
     "Forwarder._sent": FORWARDS_IN_FLIGHT_MAX,
     "Forwarder._waiting": FORWARDS_IN_FLIGHT_MAX,
     "HeldReplies._hidden": HELD_REPLIES_MAX,
-    "HeldReplies._readers": HELD_REPLIES_MAX,
-    "HeldReplies._readers[]": 2 * HELD_REPLIES_MAX,
     "HeldReplies._waiting": HELD_REPLIES_MAX,
-    "HeldReplies._writers": HELD_REPLIES_MAX,
-    "HeldReplies._writers[]": 2 * HELD_REPLIES_MAX,
-    "IssuerRow.after": 2,
-    "IssuerCloser._written": 2 * VECTOR_ISSUERS_MAX,
     "LargeWrites._waiting": LARGE_WRITES_MAX,
     "LeaderClock._readings": 16,
-    "LeaderWriter._queue": WRITE_QUEUE_MAX,
-    "CatchUpTarget._shown_by": VECTOR_ISSUERS_MAX,
-    "CatchUpTarget.vector": VECTOR_ISSUERS_MAX,
-    "LostValues._lacking": MISSING_CHUNKS_MAX,
-    "LostValues._lacking[]": PEERS_MAX,
     "Membership._rows": MEMBERS_MAX,
     "Membership.seeds": MEMBERS_MAX,
-    "Peer.trimmed_at": VECTOR_ISSUERS_MAX,
-    "PurgeSchedule._vector_at_deletion": VECTOR_ISSUERS_MAX,
-    "Readiness._leader_vector": VECTOR_ISSUERS_MAX,
     "Readiness._counted_peers": MEMBERS_MAX,
     "Readiness._skews_ms": 8,
-    "Readiness._target": VECTOR_ISSUERS_MAX,
     "ReplicaMachine._sweeping": MEMBERS_MAX,
     "ChunkReferences._counts": _CHUNKS_KEPT_MAX,
     "ChunkReferences._unused": _CHUNKS_KEPT_MAX,
     "Uploads._uploads": UPLOADS_MAX,
     "Uploads._uploads[]": CHUNKS_PER_VALUE_MAX,
-    "VisibleVector._log_start": VECTOR_ISSUERS_MAX,
-    "VisibleVector._pending.hidden": PENDING_VERSIONS_MAX * VECTOR_ISSUERS_MAX,
-    "VisibleVector._pending.versions": PENDING_VERSIONS_MAX,
-    "VisibleVector._pending.wanted": MISSING_CHUNKS_MAX + MISSING_CHUNK_ROWS_MAX,
-    "VisibleVector._hidden": VECTOR_ISSUERS_MAX,
-    "VisibleVector._hidden[]": PENDING_VERSIONS_MAX,
-    "VisibleVector._vector": VECTOR_ISSUERS_MAX,
     "_ChunkPull.parts": 1_024,
     "_ChunkPull.senders": PEERS_MAX,
-    "_ChunkPull.vector": VECTOR_ISSUERS_MAX,
-    "_LargeWrite.chunks": CHUNKS_PER_WRITE_MAX,
-    "_LargeWrite.missing": CHUNKS_PER_WRITE_MAX,
-    "_CurrentSnapshot.after": 2,
-    "_CurrentSnapshot.first_vector": VECTOR_ISSUERS_MAX,
 }
 # `container_lengths` does not look inside objects of these modules. They are immutable values that
 # the codec or the store has checked, or they belong to the host.
@@ -156,14 +148,12 @@ def container_lengths(machine: object) -> dict[str, int]:
     waiting: list[tuple[str, object]] = [("", machine)]
     while waiting:
         place, held = waiting.pop()
-        if isinstance(held, VersionVector):
-            found[place] = max(len(held), found.get(place, 0))
-        elif isinstance(held, _CONTAINERS) and not hasattr(held, "_fields"):
+        if isinstance(held, _CONTAINERS) and not hasattr(held, "_fields"):
             found[place] = max(len(held), found.get(place, 0))
             waiting += [(f"{place}[]", inner) for inner in _inner(held)]
         elif id(held) not in seen and type(held).__module__.startswith("kvp2p.core"):
             seen.add(id(held))
-            if type(held).__module__ not in _OPAQUE:
+            if type(held).__module__ not in _OPAQUE and not isinstance(held, LogEntry | Enum):
                 waiting += _fields(place, held)
     return found
 

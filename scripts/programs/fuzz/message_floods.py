@@ -1,7 +1,8 @@
 """Floods: many messages of one kind, each with new ids. They reveal a machine that stores something
 for each id without a limit.
 
-Keeps true: the codec accepts every message. The same kind and count always give the same messages.
+Keeps true: the codec accepts every message. The same kind, count and state of the machine always
+give the same messages.
 """
 
 from __future__ import annotations
@@ -9,62 +10,84 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from kvp2p.core.data import system_rows
 from kvp2p.core.data.entry import ChunkId, ChunkList, Kind, encode_chunk_list, encode_row
-from kvp2p.core.data.messages import Digest, Forward, Frame, Member, Message, PullEnd, Roster
+from kvp2p.core.data.log_entry import LogEntry, entry_of
+from kvp2p.core.data.messages import (
+    Ack,
+    Append,
+    Digest,
+    Forward,
+    Member,
+    Message,
+    Roster,
+    StageChunks,
+    Vote,
+)
 from kvp2p.core.data.operations import Put
-from kvp2p.core.data.vector import EMPTY_VECTOR, VersionVector
-from kvp2p.ids import SYSTEM_NAMESPACE, Issuer, NamespaceId, NodeId, Stamp, make_version
+from kvp2p.core.machine.replica import ReplicaMachine
+from kvp2p.ids import (
+    SYSTEM_NAMESPACE,
+    VERSION_ZERO,
+    DiskId,
+    NamespaceId,
+    NodeId,
+    Stamp,
+    make_version,
+    version_stamp,
+    version_term,
+)
+from kvp2p.limits import STAMP_MAX, TERM_MAX
 from kvp2p.wire.mesh_encoder import encode_message, pack
 
-_STAMP: Final = Stamp(1_790_000_000_000 << 16)
 _SPACE: Final = NamespaceId(b"F" * 16)
-_TOPS: Final = 1_000  # the number of issuers in one digest or frame
+_NAMESAKES: Final = 1_000  # the number of members in one roster
 
 
-def _issuer(number: int) -> Issuer:
-    return Issuer(b"FL" + number.to_bytes(6, "big"))
+def _next_entry(machine: ReplicaMachine, value: bytes) -> LogEntry | None:
+    """Return an entry that continues the machine's log, or None if no stamp is left."""
+    after = machine.log.last
+    stamp, term = Stamp(version_stamp(after) + 1), max(machine.shared.term, version_term(after))
+    position = make_version(term, stamp, machine.shared.store.epoch.id)
+    if stamp > STAMP_MAX:
+        return None
+    row = encode_row(Kind.VALUE, value, None, 0, position)
+    return entry_of(after, position, {stamp: (_SPACE, b"key", row)})
 
 
-def _digests(number: int) -> Message:
-    tops = [make_version(1, _STAMP, _issuer(number * _TOPS + index)) for index in range(_TOPS)]
-    return Digest(
-        VersionVector(tops), bytes(16), True, EMPTY_VECTOR, None, None, True, _STAMP >> 16
+def _entries(_: int, machine: ReplicaMachine) -> Message:
+    return _next_entry(machine, b"") or Digest()
+
+
+def _appends(number: int, machine: ReplicaMachine) -> Message:
+    """Return an Append that is never committed."""
+    entry = _next_entry(machine, bytes(100_000))
+    if entry is None:
+        return Digest()
+    return Append(version_term(entry.position), number + 1, VERSION_ZERO, entry)
+
+
+def _votes(number: int, machine: ReplicaMachine) -> Message:
+    """Return a vote or a pre-vote from a new disk."""
+    term = min(TERM_MAX, machine.shared.term + number % 2)
+    return Vote(term, DiskId(number.to_bytes(7, "big") + b"!"), is_pre_vote=number % 2 == 1)
+
+
+def _acks(number: int, machine: ReplicaMachine) -> Message:
+    """Return an ack from a new disk."""
+    return Ack(machine.shared.term, DiskId(number.to_bytes(8, "big")), machine.log.last, 1)
+
+
+def _chunks(number: int) -> tuple[ChunkId, ...]:
+    return tuple(
+        ChunkId(number.to_bytes(16, "big") + index.to_bytes(16, "big")) for index in range(100)
     )
 
 
-def _frame(
-    number: int, key: bytes, value: bytes, namespace: NamespaceId = SYSTEM_NAMESPACE
-) -> Frame:
-    """Return a frame with one row, from a new issuer."""
-    issuer = _issuer(number)
-    row = encode_row(Kind.VALUE, value, None, 0, make_version(1, _STAMP, issuer))
-    return Frame(1, issuer, Stamp(0), _STAMP, ((_STAMP, 0),), ((namespace, key, row),))
+def _stagings(number: int, _: ReplicaMachine) -> Message:
+    return StageChunks(number, _chunks(number))
 
 
-def _issuers(number: int) -> Message:
-    return _frame(number, b"key", b"")
-
-
-def _issuer_rows(number: int) -> Message:
-    """Return a frame with many system rows. Each row describes a new issuer."""
-    issuer, first = Issuer(b"rows fld"), number * _TOPS
-    rows = []
-    for index in range(_TOPS):
-        key, value = system_rows.encode_issuer(
-            system_rows.IssuerRow(_issuer(first + index), None, 1, None)
-        )
-        version = make_version(1, Stamp(first + index + 1), issuer)
-        rows.append((SYSTEM_NAMESPACE, key, encode_row(Kind.VALUE, value, None, 0, version)))
-    positions = tuple((Stamp(first + index + 1), index) for index in range(_TOPS))
-    return Frame(1, issuer, Stamp(first), Stamp(first + _TOPS), positions, tuple(rows))
-
-
-def _empty_frames(number: int) -> Message:
-    return Frame(1, Issuer(b"emptyfld"), Stamp(number), Stamp(number + 1), (), ())
-
-
-def _rosters(number: int) -> Message:
+def _rosters(number: int, _: ReplicaMachine) -> Message:
     members = 60
     nodes = [
         NodeId(b"flood" + (number * members + index).to_bytes(11, "big"))
@@ -74,43 +97,39 @@ def _rosters(number: int) -> Message:
     return Roster(tuple(Member(node, 1, f"n{node.hex()}", *urls) for node in nodes))
 
 
-def _namesakes(number: int) -> Message:
+def _namesakes(number: int, _: ReplicaMachine) -> Message:
     nodes = [
-        NodeId(b"names" + (number * _TOPS + index).to_bytes(11, "big")) for index in range(_TOPS)
+        NodeId(b"names" + (number * _NAMESAKES + index).to_bytes(11, "big"))
+        for index in range(_NAMESAKES)
     ]
     return Roster(tuple(Member(node, 1, "one name for all", "", "", "") for node in nodes))
 
 
-def _large_writes(number: int) -> Message:
-    ids = tuple(
-        ChunkId(number.to_bytes(16, "big") + index.to_bytes(16, "big")) for index in range(100)
-    )
-    value = encode_chunk_list(ChunkList(100 * 256, 256, ids))
-    return Forward(number, (1 << 63) - 1, (Put(_SPACE, b"key", value, is_chunked=True),))
+def _large_writes(number: int, machine: ReplicaMachine) -> Message:
+    value = encode_chunk_list(ChunkList(100 * 256, 256, _chunks(number)))
+    put = Put(_SPACE, b"key", value, is_chunked=True)
+    return Forward(number, machine.shared.term, (1 << 63) - 1, (put,))
 
 
-def _writes(number: int) -> Message:
-    return Forward(number, (1 << 63) - 1, (Put(SYSTEM_NAMESPACE, b"key", b""),))
+def _writes(number: int, machine: ReplicaMachine) -> Message:
+    put = Put(SYSTEM_NAMESPACE, b"key", b"")
+    return Forward(number, machine.shared.term, (1 << 63) - 1, (put,))
 
 
-def _pull_ends(number: int) -> Message:
-    return PullEnd(_issuer(number), _STAMP, trimmed=True)
-
-
-KINDS: Final[dict[str, Callable[[int], Message]]] = {
-    "digests": _digests,
-    "empty frames": _empty_frames,
-    "issuer rows": _issuer_rows,
-    "issuers": _issuers,
+KINDS: Final[dict[str, Callable[[int, ReplicaMachine], Message]]] = {
+    "acks": _acks,
+    "appends": _appends,
+    "entries": _entries,
     "large writes": _large_writes,
     "namesakes": _namesakes,
-    "pull ends": _pull_ends,
     "rosters": _rosters,
+    "stagings": _stagings,
+    "votes": _votes,
     "writes": _writes,
 }
 
 
-def flood(kind: str, count: int) -> Iterator[bytes]:
-    """Yield `count` encoded messages of one kind."""
+def flood(kind: str, count: int, machine: ReplicaMachine) -> Iterator[bytes]:
+    """Yield `count` encoded messages of one kind. Each fits the machine's state at that moment."""
     for number in range(count):
-        yield pack([encode_message(KINDS[kind](number))])
+        yield pack([encode_message(KINDS[kind](number, machine))])

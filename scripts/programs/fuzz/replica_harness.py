@@ -10,21 +10,23 @@ so each failure is a bug of the machine. The same steps always have the same res
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from random import Random
 from typing import Any, Final
 
-from kvp2p.core.data.entry import Kind, encode_row
-from kvp2p.core.data.messages import Designation, Forward, Frame, Member, Message
+from kvp2p.core.data.messages import Forward, Member, Message
+from kvp2p.core.data.operations import CreateNamespace, Put
 from kvp2p.core.data.system_rows import VOTERS_KEY, encode_voters
 from kvp2p.core.data.voters import VoterId
 from kvp2p.core.machine.events import (
     Await,
-    CloseIssuer,
     Effect,
     EndUpload,
     Event,
     ForceLeader,
+    ForgetJournal,
+    Judge,
+    Judged,
     MoveLeader,
     PeerDown,
     PeerUp,
@@ -32,6 +34,7 @@ from kvp2p.core.machine.events import (
     Persisted,
     PersistFailed,
     Received,
+    Rejoin,
     Reply,
     Send,
     SendFailed,
@@ -45,20 +48,20 @@ from kvp2p.core.machine.events import (
 )
 from kvp2p.core.machine.replica import ReplicaMachine
 from kvp2p.core.machine.settings import ReplicaSettings
-from kvp2p.core.transaction.apply import apply_batch, summarize
-from kvp2p.core.transaction.batches import FrameBatch
+from kvp2p.core.transaction.apply import apply_batch, mark_restored, summarize, write_alone
+from kvp2p.core.transaction.judge import judge
 from kvp2p.core.transaction.serve import serve
-from kvp2p.core.transaction.store_port import Identity
+from kvp2p.core.transaction.store_port import Identity, TermVote
 from kvp2p.errors import StoreError
 from kvp2p.ids import (
     SYSTEM_NAMESPACE,
     AccountId,
     ClusterId,
-    Issuer,
+    DiskId,
+    NamespaceId,
     NodeId,
     Now,
-    Stamp,
-    make_version,
+    Version,
 )
 from kvp2p.store.consistency_check import StoreCheck
 from kvp2p.store.memory_store import MemoryStore
@@ -83,7 +86,8 @@ START_NS: Final = 10_000 * MS
 ME: Final = NodeId(b"m" * 16)
 CLUSTER: Final = ClusterId(b"C" * 16)
 ACCOUNT: Final = AccountId(b"A" * 16)
-DESIGNATED: Final = Issuer(b"designed")
+# The first of these namespaces exists at the beginning.
+SPACES: Final = tuple(NamespaceId(bytes([letter]) * 16) for letter in b"ST")
 # If more timers than this fire in one step, the machine has failed. Perhaps each timer sets a new
 # one for the same moment. Without this limit, such a step would never end.
 TIMERS_PER_STEP_MAX: Final = 20_000
@@ -131,18 +135,17 @@ class ReplicaHarness:
         self.head = head
         self.random = Random(head["seed"])
         self.settings = ReplicaSettings(**head.get("settings", {}))
-        designation = None
-        if head.get("leader") is not None:
-            designation = Designation(1, DESIGNATED, node_of(head["leader"]))
-        identity = Identity(CLUSTER, ACCOUNT, ME, "me")
-        self.store = MemoryStore(
-            identity, bootstrapped=head.get("bootstrapped", True), designation=designation
-        )
+        is_bootstrapped = head.get("bootstrapped", True)
+        self.store = MemoryStore(Identity(CLUSTER, ACCOUNT, ME, "me"), bootstrapped=is_bootstrapped)
         with self.store.write() as txn:
             txn.set_members(tuple(_member(peer_id(number)) for number in head.get("members", ())))
-            txn.set_restored(head.get("restored", False))
-            if head.get("voters"):
-                apply_batch(txn, FrameBatch(_voters(map(node_of, head["voters"]))))
+            if is_bootstrapped:
+                voters = [node_of(name) for name in head.get("voters", ["me"])]
+                row = Put(SYSTEM_NAMESPACE, VOTERS_KEY, encode_voters(map(VoterId, voters)))
+                write_alone(txn, (row, CreateNamespace(SPACES[0], ACCOUNT, "s")), EPOCH_MS)
+                txn.set_term_vote(TermVote(1, voters[0]))
+            if head.get("restored"):
+                mark_restored(txn, DiskId(b"restored"))
         self.mono_ns = START_NS
         self.wall_offset_ms = 0
         self.incarnation = 0
@@ -154,6 +157,7 @@ class ReplicaHarness:
         self.peers: dict[NodeId, None] = {}
         self.timers: dict[int, int] = {}
         self.disk: deque[Persist] = deque()
+        self.judges: deque[Judge] = deque()
         self.forwards: list[tuple[NodeId, Forward]] = []  # the last 8 that the machine has sent
         # The last messages that the machine has sent. `MessageGenerator` makes peers answer them.
         self.sent: deque[tuple[NodeId, Message]] = deque(maxlen=64)
@@ -191,11 +195,11 @@ class ReplicaHarness:
             case "hear":
                 self._hear(peer_id(what[0]), bytes.fromhex(what[1]))
             case "flood":
-                for payload in flood(what[1], what[2]):
-                    self._hear(peer_id(what[0]), payload)
-                    if len(self.disk) > FLOOD_BATCHES:
-                        self._finish()
-                self.check_containers()
+                self._flood(peer_id(what[0]), what[1], what[2])
+            case "settle":
+                self.settle()
+            case "judge":
+                self._judge()
             case "disk":
                 for _ in range(min(what[0], len(self.disk))):
                     self._finish()
@@ -220,8 +224,10 @@ class ReplicaHarness:
                 self._handle(ForceLeader(self._request()))
             case "move":
                 self._handle(MoveLeader(self._request(), peer_id(what[0])))
-            case "close":
-                self._handle(CloseIssuer(self._request(), Issuer(bytes.fromhex(what[0]))))
+            case "rejoin":
+                self._handle(Rejoin(self._request(), peer_id(what[0])))
+            case "forget_journal":
+                self._handle(ForgetJournal(self._request(), Version(bytes.fromhex(what[0]))))
             case "stop":
                 if not self.is_stopping:
                     self.is_stopping = True
@@ -234,11 +240,20 @@ class ReplicaHarness:
     def end(self) -> None:
         """Check the containers and the store, and start the machine once more with this store."""
         self.check_containers()
-        while self.disk:
-            self._finish()
+        self.settle()
         self.check_containers()
         self._check_store()
         self._start()
+
+    def settle(self) -> None:
+        """Judge and store until the machine waits for neither."""
+        for _ in range(TIMERS_PER_STEP_MAX):
+            self._judge()
+            if self.disk:
+                self._finish()
+            elif not self.judges:
+                return
+        raise Failure("the machine stores batches without end")
 
     def check_containers(self) -> None:
         """Fail when a container of the machine exceeds its limit."""
@@ -271,6 +286,13 @@ class ReplicaHarness:
             if peer in self.peers:
                 self._handle(Received(peer, message))
 
+    def _flood(self, peer: NodeId, kind: str, count: int) -> None:
+        for payload in flood(kind, count, self.machine):
+            self._hear(peer, payload)
+            if len(self.disk) > FLOOD_BATCHES:
+                self._finish()
+        self.check_containers()
+
     def _fail_to_send(self, number: int) -> None:
         if number < len(self.forwards):
             peer, forward = self.forwards.pop(number)
@@ -292,8 +314,8 @@ class ReplicaHarness:
 
     def _event_of(self, message: LocalMessage) -> Event | None:
         match message:
-            case SubmitWrite(deadline_ns=after_ns, operations=operations):
-                return Write(self._request(), operations, self.mono_ns + after_ns)
+            case SubmitWrite(deadline_ns=after_ns, operations=operations, acknowledge=acknowledge):
+                return Write(self._request(), operations, self.mono_ns + after_ns, acknowledge)
             case AwaitVersion(version=version, deadline_ns=after_ns):
                 return Await(self._request(), version, self.mono_ns + after_ns)
             case LocalStageChunk(upload=upload, chunk=chunk, content=content):
@@ -316,6 +338,16 @@ class ReplicaHarness:
             del self.timers[due[1]]
             self._handle(TimerFired(due[1]))
         raise Failure(f"more than {TIMERS_PER_STEP_MAX} timers fired within {duration_ms} ms")
+
+    def _judge(self) -> None:
+        if self.judges:
+            group = self.judges.popleft().group
+            try:
+                with self.store.read() as txn:
+                    judgement = judge(txn, group)
+            except Exception as error:
+                raise Failure(f"judging: {type(error).__name__}: {error}") from error
+            self._handle(Judged(group, judgement))
 
     def _finish(self) -> None:
         persist = self.disk.popleft()
@@ -365,6 +397,8 @@ class ReplicaHarness:
                 self.timers[token] = at_ns
             case Persist():
                 self.disk.append(effect)
+            case Judge():
+                self.judges.append(effect)
             case Reply(request=request, outcome=outcome):
                 if request not in self.open_requests:
                     raise Failure(f"{_name(event)} answers request {request} twice")
@@ -390,14 +424,6 @@ class ReplicaHarness:
         except Exception as error:
             what = f"{_name(event)} sends a {type(message).__name__}"
             raise Failure(f"{what} that peers reject: {type(error).__name__}: {error}") from error
-
-
-def _voters(nodes: Iterable[NodeId]) -> Frame:
-    """Return a frame with the row of the voters."""
-    value = encode_voters(map(VoterId, nodes))
-    row = encode_row(Kind.VALUE, value, None, 0, make_version(1, Stamp(1), DESIGNATED))
-    rows = ((SYSTEM_NAMESPACE, VOTERS_KEY, row),)
-    return Frame(1, DESIGNATED, Stamp(0), Stamp(1), ((Stamp(1), 0),), rows)
 
 
 def _member(node: NodeId, incarnation: int = 1) -> Member:

@@ -16,20 +16,22 @@ from typing import Any
 
 from kvp2p.core.data.entry import chunk_id
 from kvp2p.core.data.messages import Message
+from kvp2p.core.data.operations import Acknowledge
+from kvp2p.core.machine.election import Role
 from kvp2p.errors import LocalProtocolError, RemoteProtocolError
-from kvp2p.ids import version_issuer
 from kvp2p.wire.local_codec import encode_local
 from kvp2p.wire.local_messages import AwaitVersion, EndUpload, LocalMessage, StageChunk, SubmitWrite
 from kvp2p.wire.mesh_decoder import unpack
 from kvp2p.wire.mesh_encoder import encode_message, pack
 from scripts.programs.fuzz.message_floods import KINDS
-from scripts.programs.fuzz.random_messages import CONTENTS, PEERS, MessageGenerator
+from scripts.programs.fuzz.random_messages import MessageGenerator
+from scripts.programs.fuzz.random_values import CONTENTS, PEERS
 from scripts.programs.fuzz.replica_harness import Failure, ReplicaHarness, Step, peer_id
 
-STEPS_MAX = 120
+STEPS_MAX = 240
 # The share of floods (many messages of one kind) among the steps. It is small, because a flood
 # takes as long as a hundred other steps.
-_FLOOD_SHARE = 0.004
+_FLOOD_SHARE = 0.002
 
 Case = list[Any]  # the head, then steps
 
@@ -107,15 +109,11 @@ def failure_name(failure: str) -> str:
 
 def _head(random: Random, seed: int) -> dict[str, Any]:
     members = [number for number in range(PEERS) if random.random() < 0.5]
-    head = {
-        "seed": seed,
-        "members": members,
-        "leader": random.choice([None, "me", "me", "me", 0, 0]),
-    }
+    head: dict[str, Any] = {"seed": seed, "members": members}
     if random.random() < 0.2:
         head["bootstrapped"] = False
-    elif random.random() < 0.6:
-        head["voters"] = random.choice([["me"], ["me", 0, 1], ["me", 0, 1], [0, 1, 2]])
+    else:  # the first voter has led last
+        head["voters"] = random.choice([["me"], ["me", 0], ["me", 0, 1], [0, "me", 1], [0, 1, 2]])
     if random.random() < 0.3:
         head["liar"] = True
     if random.random() < 0.1:
@@ -129,7 +127,10 @@ def _steps(random: Random) -> Callable[[ReplicaHarness], Iterator[Step]]:
     def steps(harness: ReplicaHarness) -> Iterator[Step]:
         generator = MessageGenerator(harness, random)
         yield ["up", 0]
+        support_share = random.choice([0, 0.03, 0.15])
         for _ in range(int(random.random() * STEPS_MAX)):
+            if random.random() < support_share:
+                yield from _support(harness, generator)
             step = _step(harness, generator, random)
             if step is not None:
                 yield step
@@ -137,33 +138,48 @@ def _steps(random: Random) -> Callable[[ReplicaHarness], Iterator[Step]]:
     return steps
 
 
+def _support(harness: ReplicaHarness, generator: MessageGenerator) -> Iterator[Step]:
+    """Let correct peers and a quick disk bring the machine closer to leading, or to a commit."""
+    if harness.machine.election.role is Role.FOLLOWER:
+        yield ["pass", 3_100]
+    for _ in range(2):
+        for number in range(3):
+            yield ["up", number]
+            if (step := _heard(number, generator.support(peer_id(number)))) is not None:
+                yield step
+        yield ["settle"]
+
+
 def _step(harness: ReplicaHarness, generator: MessageGenerator, random: Random) -> Step | None:
-    number = int(random.random() * PEERS)
+    number = int(random.random() ** 2 * PEERS)  # most messages come from the voters
+    peer = harness.machine.shared.peers.get(peer_id(number))
+    if (peer is None or peer.is_refused) and random.random() < 0.5:
+        return ["up" if peer is None else "down", number]
     dice = random.random()
     if dice < _FLOOD_SHARE:
         return ["flood", number, random.choice(sorted(KINDS)), random.choice([3, 10])]
-    if dice < 0.08:
-        return ["up", number]
-    if dice < 0.10:
+    if dice < 0.02:
         return ["down", number]
-    if dice < 0.58:
+    if dice < 0.50:
         return _heard(number, generator.message(peer_id(number)))
+    if dice < 0.56:
+        return ["judge"]
     if dice < 0.74:
         return ["disk", random.choice([1, 1, 2, 9])]
     if dice < 0.75:
         return ["full", random.choice([1, 2])]
     if dice < 0.85:
-        return ["pass", random.choice([1, 250, 2_000, 11_000])]
+        return ["pass", random.choice([1, 1, 250, 250, 2_000, 3_100, 11_000])]
     if dice < 0.96:
         return _asked(_local(generator, random))
     if dice < 0.97:
         return ["clock", random.choice([0, -3_600_000, 3_600_000, 40_000_000_000])]
-    if dice < 0.98:
-        admin_commands: list[Step] = [["force_leader"], ["move", number], ["unsent", 0]]
+    if dice < 0.996:
+        admin_commands: list[Step] = [
+            *(["force_leader"], ["move", number], ["unsent", 0], ["rejoin", number]),
+            ["forget_journal", generator.version().hex()],
+        ]
         return random.choice(admin_commands)
-    if dice < 0.99:
-        tops = [version_issuer(top) for top in harness.machine.shared.vector.tops()]
-        return ["close", generator.one_of(generator.issuer(), *tops).hex()]
     return random.choice([["restart"], ["restart"], ["stop"]])
 
 
@@ -178,10 +194,10 @@ def _heard(number: int, message: Message) -> Step | None:
 
 
 def _local(generator: MessageGenerator, random: Random) -> LocalMessage:
-    patience_ns = random.choice([0, 100_000_000, 5_000_000_000])
+    patience_ns = random.choice([0, 100_000_000, 5_000_000_000, 30_000_000_000])
     dice = random.random()
     if dice < 0.6:
-        return SubmitWrite(0, patience_ns, generator.operations())
+        return SubmitWrite(0, patience_ns, generator.operations(), generator.one_of(*Acknowledge))
     if dice < 0.75:
         return AwaitVersion(0, generator.version(), patience_ns)
     upload = random.choice([1, 2, 3])

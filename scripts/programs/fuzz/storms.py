@@ -19,20 +19,22 @@ from typing import Final
 import trio
 from trio_websocket import ConnectionClosed
 
-from kvp2p.core.data.entry import ChunkId, ChunkList, Kind, encode_chunk_list, encode_row
+from kvp2p.core.data.entry import ChunkId, ChunkList, encode_chunk_list
 from kvp2p.core.data.messages import (
+    Append,
     ChunkMissing,
     ChunkPart,
     ChunkPull,
     Digest,
     Forward,
-    Frame,
     Pull,
     PullEnd,
+    PullResult,
+    RequestVote,
 )
 from kvp2p.core.data.operations import Put
 from kvp2p.errors import LinkClosed
-from kvp2p.ids import Issuer, Stamp, make_version, version_issuer, version_stamp, version_term
+from kvp2p.ids import VERSION_ZERO, moved_version
 from kvp2p.net.handshake import PROTOCOL
 from kvp2p.net.joining import _ASK, _JOIN, SECRET_BYTES, VERSION
 from kvp2p.tls.contexts import joining_context
@@ -52,16 +54,13 @@ from tests.bad_input.by_hand import (
     upgraded,
 )
 from tests.bad_input.cluster import LINK_TIMEOUT_S, WORDS, Cluster
+from tests.bad_input.mesh_plays import made_entry
 from tests.bad_input.rows import request
 
 Storm = Callable[[Cluster], Awaitable[None]]
-# The issuer of all frames that storms make up. It is always the same one, because each further
-# issuer would take room in every vector.
-STORMY: Final = Issuer(b"stormy!!")
 # How long a client waits before it attacks again. Without this pause, a client whose connection was
 # closed would open the next one at once. So most storms would also be floods of new connections.
 _PAUSE_S: Final = 0.01
-_positions = itertools.count(1)  # the positions of the next frames in the log of `STORMY`
 
 
 async def _repeat(act: Callable[[], Awaitable[None]], clients: int = 1) -> None:
@@ -100,69 +99,45 @@ def _as_member(act: Callable[[Member, Digest], Awaitable[None]], members: int = 
     async def storm(cluster: Cluster) -> None:
         async def link() -> None:
             async with member(cluster) as bad:
-                await act(bad, await bad.hears(Digest))
+                await act(bad, await bad.greets())
 
         await _repeat(link, members)
 
     return storm
 
 
-async def _flood(bad: Member, _: Digest) -> None:
-    """Send frames as fast as the link accepts them. Each frame is sent 50 times, because frames
-    that are all new would only be an ordinary load of writes.
-    """
+async def _flood(bad: Member, digest: Digest) -> None:
+    """Send made-up entries as fast as the link accepts them."""
     while True:
-        await bad.say(*[_frame()] * 50)
+        await bad.say(*[made_entry(digest.position)] * 50)
         bad.heard.clear()
 
 
-def _frame() -> Frame:
-    position = next(_positions)
-    row = encode_row(Kind.VALUE, b"x" * 200, None, 0, make_version(1, Stamp(position), STORMY))
-    return Frame(
-        1,
-        STORMY,
-        Stamp(position - 1),
-        Stamp(position),
-        ((Stamp(position), 0),),
-        ((WORDS, b"storm", row),),
-    )
-
-
 async def _disagree(bad: Member, digest: Digest) -> None:
-    """Send digests with the node's own vector but a wrong state hash, and digests with positions
-    that no node has. Answer each pull with an empty series of frames.
+    """Send the node's own digest with a wrong state hash, and digests that are behind it. Answer
+    each pull without an entry.
     """
-    ahead = digest.vector.raised(make_version(1, Stamp(1 << 40), Issuer(b"nobody's")))
-    false_digests = [replace(digest, state_hash=bytes(16)), replace(digest, vector=ahead)]
+    own = replace(digest, serves=False)
+    behind = replace(own, position=moved_version(own.position, -1))
+    false_digests = [replace(own, state_hash=bytes(16)), behind]
     while True:
         await bad.say(*false_digests * 10)
         asked = [one for one in bad.heard if isinstance(one, Pull)]
         bad.heard.clear()
-        await bad.say(
-            *[PullEnd(one.issuer, one.after, trimmed=False) for one in asked], false_digests[0]
-        )
+        await bad.say(*[PullEnd(one.after, PullResult.SERVED) for one in asked], false_digests[0])
 
 
 async def _forge(bad: Member, digest: Digest) -> None:
-    """Send the leader a made-up frame of the leader's own log, and wait until the leader closes the
-    link.
-    """
-    assert digest.leads is not None
-    top = digest.vector.top_of(digest.leads)
-    assert top is not None
-    far = make_version(
-        version_term(top), Stamp(version_stamp(top) + (600_000 << 16)), version_issuer(top)
-    )
-    row = encode_row(Kind.VALUE, b"forged", None, 0, far)
-    position = version_stamp(far)
-    await bad.say(
-        Frame(1, digest.leads, Stamp(0), position, ((position, 0),), ((WORDS, b"storm", row),))
-    )
-    await bad.ended.wait()
+    """Send the leader made-up entries of its own term, and ask it for pre-votes."""
+    entry = made_entry(digest.position, 600_000 << 16)
+    append = Append(digest.term, 1, entry.position, entry)
+    question = RequestVote(digest.term + 1, entry.position, is_pre_vote=True)
+    while True:
+        await bad.say(*[question] * 10, *[append] * 10)
+        bad.heard.clear()
 
 
-async def _abuse_chunks(bad: Member, _: Digest) -> None:
+async def _abuse_chunks(bad: Member, digest: Digest) -> None:
     """Forward writes whose chunks never arrive, send chunks that no node has requested, and answer
     requests for chunks with wrong ones.
     """
@@ -172,7 +147,9 @@ async def _abuse_chunks(bad: Member, _: Digest) -> None:
         )
         body = encode_chunk_list(ChunkList(10 * 256, 256, ids))
         deadline_ns = time.monotonic_ns() + 5_000_000_000
-        write = Forward(number, deadline_ns, (Put(WORDS, b"storm", body, is_chunked=True),))
+        write = Forward(
+            number, digest.term, deadline_ns, (Put(WORDS, b"storm", body, is_chunked=True),)
+        )
         asked = [one.chunk for one in bad.heard if isinstance(one, ChunkPull)]
         bad.heard.clear()
         wrong = [
@@ -189,7 +166,8 @@ async def _never_read(cluster: Cluster) -> None:
         who = identity(cluster)
         async with dialled(cluster, who) as link:
             assert await shake_hands(link, who) == ""
-            question = pack([encode_message(Pull(1, STORMY, Stamp(0), 1 << 20))])
+            await link.send(pack([encode_message(Digest(bootstrapped=False))]))
+            question = pack([encode_message(Pull(VERSION_ZERO, 1 << 20))])
             for _ in range(9):
                 await link.send(question)
             await trio.sleep_forever()
@@ -317,7 +295,7 @@ async def _crowd(cluster: Cluster) -> None:
 
 
 MEMBER_STORMS: Final[dict[str, Storm]] = {
-    "a flood of frames": _as_member(_flood, 2),
+    "a flood of entries": _as_member(_flood, 2),
     "digests that never agree": _as_member(_disagree, 4),
     "forged positions of the leader": _as_member(_forge, 4),
     "abuse of chunks": _as_member(_abuse_chunks, 4),

@@ -129,8 +129,7 @@ class SteadyUse:
     async def _come_and_go(self, guest: Node, until: float) -> None:
         """Replace the guest by a new node, then stop and start this new node again and again.
 
-        The first guest is removed from the members. It may be a voter, and a voter that is
-        gone delays all Purges for an hour.
+        The first guest is removed from the members, because it may be a voter.
         """
         await self._try(signal_node, guest, signal.SIGKILL)
         await self._try(remove_member, self.directory, guest.name)

@@ -13,6 +13,7 @@ from kvp2p.api.cloudflare.body_reader import BulkBodyMemory
 from kvp2p.api.cloudflare.json_array import split_array
 from kvp2p.core.data.operations import Outcome, refused, unknown
 from kvp2p.errors import RequestError
+from kvp2p.http.error_statuses import unknown_outcome_text
 from kvp2p.http.large_write_queue import LargeWriteQueue
 from kvp2p.limits import VALUE_BYTES_MAX
 from kvp2p.wire.local_messages import SubmitWrite
@@ -116,7 +117,10 @@ async def test_bulk_put_lists_the_keys_that_failed_and_is_an_error_if_all_failed
 
         rest.node.answer = fail_the_second
         stored = await rest.result(
-            "PUT", f"{rest.here}/bulk", json=items, messages=["put: 'the link has ended'"]
+            "PUT",
+            f"{rest.here}/bulk",
+            json=items,
+            messages=[f"put: '{unknown_outcome_text('the link has ended')}'"],
         )
         assert stored["successful_key_count"] == 7
         assert stored["unsuccessful_keys"] == [f"k{number}" for number in range(7, 15)]

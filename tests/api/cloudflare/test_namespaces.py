@@ -77,7 +77,7 @@ async def test_title_is_unique_and_has_at_most_512_characters(
 async def test_namespaces_of_an_account_are_limited(
     short_tmp_path: Path, free_ports: Ports, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvp2p.core.transaction.write_group.NAMESPACES_PER_ACCOUNT_MAX", 2)
+    monkeypatch.setattr("kvp2p.core.transaction.judge.NAMESPACES_PER_ACCOUNT_MAX", 2)
     async with serving_rest(short_tmp_path, free_ports(1)[0]) as rest:
         await rest.result("POST", rest.namespaces, json={"title": "second"})
         refusal = await rest.refusal("POST", rest.namespaces, json={"title": "third"})

@@ -10,6 +10,7 @@ import pytest
 import trio
 
 from kvp2p.core.data.operations import Delete, refused, unknown
+from kvp2p.http.error_statuses import unknown_outcome_text
 from kvp2p.http.pause_detector import OLD_BYTES_UNIX_SECONDS, PAUSE_SECONDS_MIN
 from kvp2p.limits import VALUE_BYTES_MAX
 from tests.api.cloudflare.rig import MISSING, NAMESPACE, in_parts, serving_rest
@@ -275,7 +276,7 @@ async def test_response_reports_the_outcome_of_a_write(
         assert await rest.refusal("DELETE", path) == (
             504,
             10001,
-            "remove key: 'the link has ended'",
+            f"remove key: '{unknown_outcome_text('the link has ended')}'",
         )
         assert (await rest.client.delete(path)).headers["x-should-retry"] == "false", (
             "otherwise SDKs repeat the write"
@@ -412,3 +413,12 @@ async def test_older_paths_of_the_routes_give_the_same_response(
         answers = [await rest.client.get(f"{place}/{path}") for place in (rest.here, older)]
         assert answers[0].status_code == 200
         assert answers[0].content == answers[1].content
+
+
+async def test_linearizable_read_is_rejected_instead_of_answered_locally(
+    short_tmp_path: Path, free_ports: Ports
+) -> None:
+    async with serving_rest(short_tmp_path, free_ports(1)[0]) as rest:
+        headers = {"KV-Consistency": "linearizable"}
+        status, _, text = await rest.refusal("GET", f"{rest.here}/keys", headers=headers)
+        assert (status, "use /v1 on the data port" in text) == (400, True)

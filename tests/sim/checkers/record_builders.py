@@ -11,7 +11,6 @@ from kvp2p.sim.history import (
     Read,
     Record,
     Requested,
-    StoredIssuer,
     StoredPosition,
     StoredRow,
     StoreState,
@@ -22,13 +21,13 @@ Bad = tuple[Checker, str, list[Record]]
 
 NAMESPACE = "aa" * 16
 KEY = "6b31"
-ISSUER, LATER = "11" * 8, "22" * 8
+EPOCH, LATER = "11" * 8, "22" * 8
 RED, BLUE = "c1" * 12, "c2" * 12
 NEVER = "00" * 20
 
 
 def version(stamp: int, term: int = 1) -> str:
-    return f"{term:08x}{stamp:016x}{ISSUER}"
+    return f"{term:08x}{stamp:016x}{EPOCH}"
 
 
 def put(content: str, key: str = KEY) -> Requested:
@@ -62,24 +61,16 @@ def row(content: str, stamp: int, key: str = KEY) -> StoredRow:
 
 
 def position(stamp: int, key: str = KEY) -> StoredPosition:
-    return StoredPosition(ISSUER, stamp, NAMESPACE, key)
+    return StoredPosition(version(stamp), NAMESPACE, key)
 
 
 def state(node: str, *rows: StoredRow, log: tuple[StoredPosition, ...] = ()) -> StoreState:
-    issuers = (StoredIssuer(ISSUER, "n1", None),)
-    of_all = (NEVER, (), "ab" * 16, "ab" * 16, (NAMESPACE,), rows, log, issuers)
-    return StoreState(node, True, ((ISSUER, 9),), *of_all, clock_ms=1, leads=node == "n1")
-
-
-def closed_at(stamp: int | None, vector: int = 9) -> list[Record]:
-    """Return a history with two issuers. The store says that the first one is closed at `stamp`."""
-    issuers = (StoredIssuer(ISSUER, "n1", stamp), StoredIssuer(LATER, "n1", None))
-    final = replace(state("n1"), vector=((ISSUER, vector), (LATER, 9)), issuers=issuers)
-    return [Issued(1, "n1", ISSUER, 1, put(RED)), Issued(2, "n1", LATER, 10, put(RED)), final]
+    of_all = (EPOCH, version(9), NEVER, NEVER, "ab" * 16, "ab" * 16, (NAMESPACE,), rows, log)
+    return StoreState(node, True, *of_all, clock_ms=1, leads=node == "n1")
 
 
 def was_read(content: str, stamp: int, node: str = "n1", disk: int = 0) -> Read:
-    return Read(stamp, node, disk, NAMESPACE, KEY, version(stamp), content)
+    return Read(1_000 + stamp, node, disk, NAMESPACE, KEY, version(stamp), content)
 
 
 def both(*rows: StoredRow) -> list[Record]:
@@ -98,12 +89,10 @@ def expiring_row() -> StoredRow:
     return replace(row(RED, STAMP), expires_at_s=900)
 
 
-TWO_ISSUERS = (StoredIssuer(ISSUER, "n1", 5), StoredIssuer(LATER, "n1", None))
-
 EXPIRING = replace(put(RED), expires_in_s=60)
 ONE_EXPIRING: list[Record] = [
     invoked(1, EXPIRING),
-    Issued(1, "n1", ISSUER, STAMP, EXPIRING, 1_000_000),
+    Issued(1, "n1", version(STAMP), EXPIRING, 1_000_000),
     acked(1, STAMP),
 ]
 

@@ -6,16 +6,15 @@ from kvp2p.sim.checkers.convergence import check_convergence
 from kvp2p.sim.checkers.durability import check_no_acknowledged_write_lost, check_no_resurrection
 from kvp2p.sim.checkers.expiry import check_leader_clock_estimates
 from kvp2p.sim.checkers.invented_values import check_nothing_invented
-from kvp2p.sim.checkers.log_positions import check_issuers_are_closed, check_positions_issued_once
+from kvp2p.sim.checkers.log_positions import check_positions_issued_once
 from kvp2p.sim.checkers.uncollected_garbage import check_chunk_counts, check_garbage_is_collected
 from kvp2p.sim.checkers.write_outcomes import check_no_alarm, check_outcomes_are_honest
-from kvp2p.sim.history import Alarm, Issued, Record, StoredIssuer
+from kvp2p.sim.history import Alarm, Issued, Record
 from tests.sim.checkers.record_builders import (
     BLUE,
     CHUNK,
     EXPIRES_MS,
     EXPIRING,
-    ISSUER,
     LATER,
     ONE_EXPIRING,
     ONE_PUT,
@@ -23,11 +22,9 @@ from tests.sim.checkers.record_builders import (
     PUT_AND_DROP,
     RED,
     STAMP,
-    TWO_ISSUERS,
     Bad,
     acked,
     both,
-    closed_at,
     delete,
     ended,
     expiring_row,
@@ -47,12 +44,13 @@ BAD: list[Bad] = [
     (check_convergence, "its rows have", [replace(state("n1"), recount="00" * 16)]),
     (
         check_convergence,
-        "vectors of n1 and n2 differ",
-        [state("n1"), replace(state("n2"), vector=((ISSUER, 8),))],
+        "differ in their position",
+        [state("n1"), replace(state("n2"), position=version(8))],
     ),
+    (check_convergence, "differ in their epoch", [state("n1"), replace(state("n2"), epoch=LATER)]),
     (
         check_convergence,
-        "vectors of n1 and n2 differ",
+        "differ in their gc_horizon",
         [state("n1"), replace(state("n2"), gc_horizon=version(1))],
     ),
     (
@@ -122,7 +120,6 @@ BAD: list[Bad] = [
         [replace(purged(expiring_row()), expiring=1)],
     ),
     (check_garbage_is_collected, "indexes 1 rows that expire", [replace(purged(), expiring=1)]),
-    (check_garbage_is_collected, "still has 2 issuers", [replace(purged(), issuers=TWO_ISSUERS)]),
     (check_leader_clock_estimates, "no node leads", [state("n2")]),
     (
         check_leader_clock_estimates,
@@ -148,32 +145,7 @@ BAD: list[Bad] = [
     (
         check_positions_issued_once,
         "and for",
-        [Issued(1, "n1", ISSUER, 7, put(RED)), Issued(2, "n1", ISSUER, 7, put(BLUE))],
-    ),
-    (
-        check_positions_issued_once,
-        "was used by n1 and n2",
-        [Issued(1, "n1", ISSUER, 7, put(RED)), Issued(2, "n2", ISSUER, 8, put(BLUE))],
-    ),
-    (check_issuers_are_closed, "has the issuer 1111111111111111 open", closed_at(None)),
-    (check_issuers_are_closed, "at 8, before its last position 9", closed_at(8)),
-    (
-        check_issuers_are_closed,
-        "at 4, before its last position 5",
-        [*ONE_PUT, *closed_at(4, vector=3)],
-    ),
-    (
-        check_issuers_are_closed,
-        "has closed the leader's issuer",
-        [
-            Issued(1, "n1", ISSUER, 1, put(RED)),
-            replace(state("n1"), issuers=(StoredIssuer(ISSUER, "n1", 9),)),
-        ],
-    ),
-    (
-        check_issuers_are_closed,
-        "open, but its node does not lead",
-        [Issued(1, "n1", LATER, 1, put(RED)), replace(state("n1"), issuers=())],
+        [Issued(1, "n1", version(7), put(RED)), Issued(2, "n1", version(7), put(BLUE))],
     ),
     (check_outcomes_are_honest, "never ended", [invoked(1, put(RED))]),
     (check_outcomes_are_honest, "ended twice", [*ONE_PUT, ended(1, "unknown")]),
@@ -234,11 +206,8 @@ HARMLESS: list[list[Record]] = [
     # start.
     [
         state("n1", log=(position(1), position(9))),
-        replace(state("n2", log=(position(9),)), log_start=((ISSUER, 8),)),
+        replace(state("n2", log=(position(9),)), log_start=version(8)),
     ],
-    # An issuer may be closed at its last position, or at a later one.
-    closed_at(9),
-    closed_at(11),
     # A store has exactly the chunks that its rows name.
     [*ONE_PUT, with_chunks()],
     # The node need not have the write yet, because it reported the write as not visible.

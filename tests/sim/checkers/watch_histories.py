@@ -14,7 +14,6 @@ from kvp2p.sim.checkers.watches import (
     check_watchers_miss_no_write,
 )
 from kvp2p.sim.history import (
-    Elected,
     Expected,
     Record,
     Watched,
@@ -26,7 +25,6 @@ from tests.sim.checkers.record_builders import (
     BLUE,
     EXPIRES_MS,
     KEY,
-    LATER,
     NAMESPACE,
     ONE_EXPIRING,
     ONE_PUT,
@@ -44,7 +42,7 @@ from tests.sim.checkers.record_builders import (
 )
 
 OTHER = "6b32"
-NEXT_TERM = f"{2:08x}{9:016x}{LATER}"
+NEXT_TERM = version(9, term=2)
 
 
 def opened(node: str = "n1", prefix: str = "") -> WatchOpened:
@@ -80,7 +78,7 @@ ATOMIC: list[Record] = [
 ]
 SKIPPED_5 = got(event("skipped", 5))
 ALL_HISTORY: list[Record] = [
-    *(Elected(0), Expected((), 1, 0, keeps_history=True)),
+    Expected((), 1, 0, keeps_history=True),
     *(was_read(BLUE, 6), state("n1", row(BLUE, 6))),
 ]
 EXPIRED = event("expired", STAMP)
@@ -100,7 +98,7 @@ BAD: list[Bad] = [
     (check_watched_versions_rise, "second time", [*START, PUT_5, opened("n2"), PUT_5]),
     (check_watched_versions_rise, "second time", [opened(), listed(5), SKIPPED_5]),
     (check_watched_writes_are_in_order, "after version", [*START, OTHER_6, PUT_5]),
-    (check_watched_writes_are_in_order, NEXT_TERM, [Elected(0), *TWO_LEADERS]),
+    (check_watched_writes_are_in_order, NEXT_TERM, TWO_LEADERS),
     (check_watchers_miss_no_write, "missed write 1", [*TWO_KEYS, *START, OTHER_6]),
     (check_watchers_miss_no_write, "missed write 1", [*TWO_PUTS, *START, PUT_6, RESET]),
     (check_watchers_miss_no_write, "missed write 2", [*TWO_PUTS, *START, PUT_5, FINISHED]),
@@ -159,8 +157,6 @@ HARMLESS: list[list[Record]] = [
     # The first state is in the order of keys, and has only the newest version of each.
     [*TWO_KEYS, opened(), listed(6, OTHER), listed(5), FINISHED],
     [*TWO_PUTS, opened(), listed(6), FINISHED],
-    # Without elections, the writes of a deposed leader may come late.
-    TWO_LEADERS,
     # A write of a key with another prefix, and one that a reset has replaced.
     [*TWO_KEYS, opened(prefix=OTHER), READY, OTHER_6, FINISHED],
     [*TWO_PUTS, *START, PUT_5, RESET],

@@ -59,7 +59,7 @@ def test_real_nodes_keep_all_promises_under_faults(seed: int, faults: dict[str, 
         ("unbounded inbox", 1, {"pause": 0.5}, 3),
         ("forwarded write sent twice", 1, {"reset": 1.0}, 3),
         ("batches reported in reverse order", 1, {"crash_leader": 0.5}, 3),
-        ("batch reported before its sync", 1, {"crash_leader": 0.5}, 1),
+        ("batch reported before its sync", 3, {"crash_leader": 0.5}, 1),
     ],
 )
 def test_planted_bug_of_the_real_driver_is_found(

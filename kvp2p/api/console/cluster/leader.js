@@ -1,4 +1,4 @@
-// `kvp2p leader move`, `force`, `voters`, `acknowledge`, `journal` and `close-log`.
+// `kvp2p leader move`, `force`, `rejoin`, `voters`, `acknowledge` and `journal`.
 
 import { ask, inform } from "../dialogs.js";
 import { el, fill } from "../dom.js";
@@ -11,9 +11,6 @@ import {
 
 const ACKNOWLEDGE = {
   majority: "when most voters have it on their disks. It survives the loss of any minority",
-  leader:
-    "when the leader has it on its disk. Faster, but the writes of the last moments may be lost " +
-    "with the leader's machine",
   all: "when all voters have it. While one is missing, writes are refused",
 };
 
@@ -27,7 +24,8 @@ export function leaderOf(members) {
 export function mayLead(member, members) {
   const leader = leaderOf(members);
   if (!leader?.status.takes_writes || member === leader || !member.status) return false;
-  const { voters } = leader.status;
+  const { voters, epoch } = leader.status;
+  if (member.status.epoch !== epoch) return false;
   return voters.length === 1 || voters.includes(member.node_id);
 }
 
@@ -46,6 +44,7 @@ export async function forceLeader({ node_id: at, name, losses_if_forced: accepte
   const isForced = await ask({
     title: `Make ${name} the leader, and accept these losses?`,
     body: [
+      el("p", {}, `${name} fetches what the nodes that it reaches have, and starts a new epoch.`),
       el("ul", {}, accepted.map((line) => el("li", {}, line))),
       el("p", {}, "If the missing nodes can return, start them instead. Then nothing is lost."),
     ],
@@ -64,18 +63,38 @@ export async function forceLeader({ node_id: at, name, losses_if_forced: accepte
   if (isForced) toast(`${name} leads.`);
 }
 
+// Return a linked member of another epoch that has a leader, if there is one.
+export function peerToRejoin({ status }, members) {
+  const peer = status?.other_epochs.find((one) => one.has_leader);
+  const name = members.find((one) => one.node_id === peer?.node_id)?.name;
+  return peer && { ...peer, name: name ?? peer.node_id.slice(0, 8) };
+}
+
+export async function rejoin(member, members) {
+  const { node_id: at, name, status } = member;
+  const { node_id, name: peer, would_lose_rows: loses } = peerToRejoin(member, members);
+  const isChanged = await ask({
+    title: `Replace the data of ${name} with that of ${peer}?`,
+    body: [
+      el("p", {}, `${name} changes to the epoch of ${peer}, and is not ready while it copies.`),
+      status.takes_writes && el("p", {}, "Its present epoch takes writes, and may stop doing so."),
+      loses && el("p", {}, `It has writes that ${peer} lacks. They move to its journal.`),
+    ],
+    action: "Rejoin",
+    isDangerous: true,
+    submit: () => admin("POST", "leader/rejoin", { at, body: { node_id } }),
+  });
+  if (isChanged) toast(`${name} is in the epoch of ${peer}.`);
+}
+
 export function leaderSection(members, settings, refresh) {
   const nameOf = (id) => members.find((one) => one.node_id === id)?.name ?? id.slice(0, 8);
   const { voters, acknowledge, replace_after_s: seconds } = settings;
-  const leader = leaderOf(members);
-  const openLog = ({ issuer }) =>
-    button(`Close the log ${issuer}`, () => closeLog(issuer, leader).then(refresh));
   return [
     heading(
       2,
       "Leader",
-      leader?.status.purge.open_logs.map(openLog),
-      button("Journal", showJournal),
+      button("Journal", () => showJournal(members)),
       button("Change settings", () => changeSettings(members, settings).then(refresh)),
     ),
     facts({
@@ -128,37 +147,31 @@ async function changeSettings(members, settings) {
   if (isChanged) toast("Saved.");
 }
 
-async function closeLog(issuer, leader) {
-  const isClosed = await ask({
-    title: `Close the log ${issuer}, and give up writes that only missing nodes have?`,
-    body: [
-      el("p", {}, "If the missing nodes can return, start them: the log closes by itself."),
-      el("p", {}, "You may lose acknowledged writes. This cannot be undone."),
-    ],
-    action: "Close the log",
-    isDangerous: true,
-    submit: () => admin("POST", `issuers/${issuer}/close`, { at: leader.node_id }),
-  });
-  if (isClosed) toast("Closed.");
-}
-
-function showJournal() {
+function showJournal(members) {
   const problem = problemArea();
   const list = el("div");
   const about =
-    "The newest writes that a lost leader had stored, but no majority had acknowledged.";
-  const result = ({ kept, version_now: now }) =>
-    kept ? "kept" : `lost: ${now ? `replaced by ${now}` : "the key was removed"}`;
+    "Rows that nodes lost when they changed their epoch, with the result that a merge would " +
+    "have. `kvp2p leader journal` lists all of them, and merges or discards them.";
   const columns = {
     Time: (one) => el("time", {}, dateTime(one.time_ms)),
-    Namespace: (one) => shown(one.namespace ?? one.namespace_id.slice(0, 8)),
-    Key: (one) => el("span.mono", {}, shown(one.key)),
-    Version: (one) => el("span.id.breaks", {}, one.version),
-    Result: result,
+    Namespace: (one) => shown(one.namespace ?? one.namespace_id?.slice(0, 8) ?? "(cluster)"),
+    Key: (one) => el("span.mono", {}, shown(one.key ?? "(the namespace)")),
+    Write: (one) => (one.deleted ? "delete" : "put"),
+    Result: ({ result, reason }) =>
+      el("span.breaks", {}, result.replace("_", " "), reason && `: ${shown(reason)}`),
   };
-  admin("GET", "leader/journal").then(({ writes }) => {
-    const none = el("p", {}, "No such writes are in the log of this node.");
-    fill(list, writes.length ? table("Journal", writes, columns) : none);
-  }, problem.show);
+  async function firstRows({ node_id: at, name }) {
+    let step;
+    // The node returns no rows until it has read its whole journal once.
+    do step = await admin("GET", "leader/journal", { at });
+    while (step.more && !step.rows.length);
+    const count = `${name}: ${number(step.rows.length)} of ${number(step.journal_rows)} rows`;
+    return el("div", {}, el("p", {}, count), table(`Journal of ${name}`, step.rows, columns));
+  }
+  Promise.all(members.filter((one) => one.status?.journal_rows).map(firstRows)).then(
+    (tables) => fill(list, tables.length ? tables : el("p", {}, "No journal has rows.")),
+    problem.show,
+  );
   inform("Journal", [note(about), problem.element, list], { isWide: true });
 }

@@ -7,7 +7,9 @@ import { problemArea } from "../problems.js";
 import { admin, session } from "../session.js";
 import { badge, button, heading, note, rowButton, secretField, table, toast } from "../widgets.js";
 import { CLUSTER_POLL_MS, roleOf } from "./cluster.js";
-import { leaderSection, leaderOf, mayLead, moveLeader, forceLeader } from "./leader.js";
+import {
+  forceLeader, leaderOf, leaderSection, mayLead, moveLeader, peerToRejoin, rejoin,
+} from "./leader.js";
 
 export function membersPage(root, signal) {
   const problem = problemArea();
@@ -49,6 +51,7 @@ function memberTable(members, refresh) {
     return [
       mayLead(one, members) && act("Make leader", moveLeader),
       one.losses_if_forced && act("Force to lead", forceLeader),
+      peerToRejoin(one, members) && act("Rejoin", rejoin),
       !isLeader && act("Remove", remove),
     ];
   };

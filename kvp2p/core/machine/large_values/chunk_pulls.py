@@ -1,4 +1,4 @@
-"""Chunk pulls: fetch missing chunks from peers, for rows and for writes that wait at the leader.
+"""Chunk pulls: fetch missing chunks from peers, for rows and for writes in progress.
 
 Decides: which peer is asked for a chunk, and when a second peer is asked.
 Keeps true
@@ -33,10 +33,9 @@ from itertools import islice
 from kvp2p.core.data.entry import ChunkId
 from kvp2p.core.data.messages import ChunkMissing, ChunkPart, ChunkPull
 from kvp2p.core.data.operations import Outcome, refused
-from kvp2p.core.data.vector import VersionVector
 from kvp2p.core.machine.large_values.chunk_disk_queue import ChunkDiskQueue, ChunkResult
-from kvp2p.core.machine.shared_state import MS, SharedState
-from kvp2p.ids import NodeId
+from kvp2p.core.machine.shared_state import MS, SharedState, Timer
+from kvp2p.ids import NodeId, Version
 from kvp2p.limits import (
     CHUNK_BYTES,
     CHUNK_PAUSE_MS_MAX,
@@ -63,8 +62,8 @@ class _ChunkPull:
 
     started_ns: int
     progress_ns: int
-    # this node's vector at the start; if it has risen later, other entries arrived
-    vector: VersionVector
+    # this node's position at the start; if it has risen later, other entries arrived
+    position: Version
     is_for_write: bool
     parts: list[bytes] = field(default_factory=list)
     received: int = 0
@@ -92,7 +91,7 @@ class ChunkPulls:
         self._is_busy = False  # other entries arrived during the latest pull for a row
         self._paused_slots = 0
         self._is_disk_full = False
-        # True while no peer can be asked; the timer "chunk_retry" then tries again
+        # True while no peer can be asked; the timer CHUNK_RETRY then tries again
         self._is_waiting = False
 
     # --- missing chunks
@@ -163,14 +162,14 @@ class ChunkPulls:
         # A peer may still be answering a request of an earlier pull that was dropped. Use that
         # answer.
         if self._has_open_request(chunk):
-            self._pulls[chunk] = _ChunkPull(now_ns, now_ns, self.shared.vector, is_for_write)
-            self.shared.set_timer("chunk", self.shared.settings.pull_timeout_ms, chunk)
+            self._pulls[chunk] = _ChunkPull(now_ns, now_ns, self.shared.position, is_for_write)
+            self.shared.set_timer(Timer.CHUNK, self.shared.settings.pull_timeout_ms, chunk)
         elif (peer := self._source(chunk)) is not None:
-            self._pulls[chunk] = _ChunkPull(now_ns, now_ns, self.shared.vector, is_for_write)
+            self._pulls[chunk] = _ChunkPull(now_ns, now_ns, self.shared.position, is_for_write)
             self._request(chunk, peer)
         elif not self._is_waiting:
             self._is_waiting = True
-            self.shared.set_timer("chunk_retry", self.shared.settings.pull_timeout_ms)
+            self.shared.set_timer(Timer.CHUNK_RETRY, self.shared.settings.pull_timeout_ms)
 
     # --- sources
 
@@ -186,7 +185,7 @@ class ChunkPulls:
             for peer, digest in self.shared.digests()
             if digest.bootstrapped and self._may_ask(chunk, peer)
         ]
-        leaders = [peer for peer in sources if self.shared.is_leader(peer)]
+        leaders = [peer for peer in sources if self.shared.leader == peer]
         if leaders or not sources:
             return leaders[0] if leaders else None
         return self.shared.choose(sources)
@@ -210,12 +209,12 @@ class ChunkPulls:
         pull = self._pulls[chunk]
         pull.progress_ns = self.shared.now.mono_ns
         self._requests.setdefault(peer, {})[chunk] = None
-        self.shared.set_timer("chunk", self.shared.settings.pull_timeout_ms, chunk)
+        self.shared.set_timer(Timer.CHUNK, self.shared.settings.pull_timeout_ms, chunk)
         self.shared.send(peer, ChunkPull(chunk, pull.received, self._part_bytes))
 
     def _drop(self, chunk: ChunkId) -> None:
         del self._pulls[chunk]
-        self.shared.drop_timer("chunk", chunk)
+        self.shared.drop_timer(Timer.CHUNK, chunk)
 
     def _avoid(self, chunk: ChunkId, peer: NodeId) -> None:
         now_ns = self.shared.now.mono_ns
@@ -256,20 +255,16 @@ class ChunkPulls:
         if upto == pull.total:
             self._store(part.chunk, pull)
 
-    def on_missing(self, peer: NodeId, missing: ChunkMissing) -> bool:
-        """Refuse the writes that needed this chunk from the peer, and ask another peer for it.
-
-        Return False if this node has not asked the peer for the chunk.
-        """
+    def on_missing(self, peer: NodeId, missing: ChunkMissing) -> None:
+        """Refuse the writes that needed this chunk from the peer, and ask another peer for it."""
         chunk, requests = missing.chunk, self._requests.get(peer, {})
         if chunk not in requests:
-            return False
+            return
         del requests[chunk]
         self._avoid(chunk, peer)
         reason = "the node that forwarded the write lacks one of its chunks; nothing was applied"
         self._end_waits(chunk, (peer,), reason)
         self._continue(chunk)
-        return True
 
     def on_peer_down(self, peer: NodeId) -> None:
         """Forget the writes that the peer forwarded. Ask others for the chunks it has not sent."""
@@ -301,7 +296,7 @@ class ChunkPulls:
                 self._request(chunk, peer)
                 return
             silent_ms = 0  # there is no other peer: wait until this one answers or its link closes
-        self.shared.set_timer("chunk", timeout_ms - silent_ms, chunk)
+        self.shared.set_timer(Timer.CHUNK, timeout_ms - silent_ms, chunk)
 
     def on_retry(self) -> None:
         """Look again for peers to ask."""
@@ -322,7 +317,7 @@ class ChunkPulls:
 
     def _store(self, chunk: ChunkId, pull: _ChunkPull) -> None:
         pull.is_storing = True
-        self.shared.drop_timer("chunk", chunk)
+        self.shared.drop_timer(Timer.CHUNK, chunk)
 
         def ended(result: ChunkResult) -> None:
             if result is ChunkResult.INVALID:
@@ -352,17 +347,17 @@ class ChunkPulls:
         """
         if pull.is_for_write:
             return
-        self._is_busy = pull.vector != self.shared.vector
+        self._is_busy = pull.position != self.shared.position
         took_ms = (self.shared.now.mono_ns - pull.started_ns) / MS
         if self._is_busy and took_ms >= 1:
             self._paused_slots += 1
             # `pulled` is different after each pull, so each timer gets its own key
-            self.shared.set_timer("chunk_slot", min(took_ms, CHUNK_PAUSE_MS_MAX), self.pulled)
+            self.shared.set_timer(Timer.CHUNK_SLOT, min(took_ms, CHUNK_PAUSE_MS_MAX), self.pulled)
 
     def _wait_for_disk(self) -> None:
         if not self._is_disk_full:
             self._is_disk_full = True
-            self.shared.set_timer("chunk_disk", self.shared.settings.digest_idle_ms)
+            self.shared.set_timer(Timer.CHUNK_DISK, self.shared.settings.digest_idle_ms)
 
     def _reject(self, chunk: ChunkId, pull: _ChunkPull) -> None:
         """Drop a chunk with wrong content.

@@ -1,9 +1,9 @@
-"""Chunk references: which chunks the uploads and writes in progress need.
+"""Chunk references: which chunks the tail, uploads and writes in progress need.
 
 Decides: when a staged chunk is released. The store then frees its content, unless a row lists it.
 Keeps true
 * The store records only whether a chunk is staged. How many uploads and writes need the chunk is
-  counted here, in memory. After a restart all of them have ended, so all staged chunks are
+  counted here, in memory. After a restart only the tail is left, so all other staged chunks are
   released.
 * Each upload or write stages all its chunks, even those that are staged already. Batches are
   applied in order, so a release that is already on its way to the store cannot undo this.
@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from kvp2p.core.data.entry import ChunkId
-from kvp2p.core.machine.shared_state import SharedState
+from kvp2p.core.machine.shared_state import SharedState, Timer
 from kvp2p.core.transaction.batches import BatchResult, ChunkBatch
 from kvp2p.limits import CHUNK_REFERENCES_RELEASED_MAX
 
@@ -77,7 +77,7 @@ class ChunkReferences:
         def failed(_: str) -> None:
             self._is_releasing = False
             self._unused.update(dict.fromkeys(released))
-            self.shared.set_timer("release", self.shared.settings.digest_idle_ms)
+            self.shared.set_timer(Timer.RELEASE, self.shared.settings.digest_idle_ms)
 
         self.shared.persist(ChunkBatch(release=tuple(released)), done, failed)
 

@@ -52,8 +52,8 @@ def old_leader_returns_during_election(nemesis: Nemesis, random: Random) -> Step
 
 
 def last_writes_arrive_after_vote(nemesis: Nemesis, random: Random) -> Steps:
-    """The last writes of a leader reach a node only after it has voted for another candidate. The
-    elected node gets them later still.
+    """The last writes of a leader reach a node only after it has voted for another candidate. That
+    candidate never gets them.
     """
     with _roles(nemesis, random) as (old, voter, elected), Control(nemesis) as control:
         is_elected = _expect_election(
@@ -66,8 +66,8 @@ def last_writes_arrive_after_vote(nemesis: Nemesis, random: Random) -> Steps:
         yield control.wait(2.0)
 
 
-def elected_node_lacks_writes(nemesis: Nemesis, random: Random) -> Steps:
-    """The leader is paused, and a node that receives writes too slowly is elected."""
+def lagging_node_stands(nemesis: Nemesis, random: Random) -> Steps:
+    """The leader is paused, and a node that receives writes too slowly stands first."""
     network = nemesis.cluster.network
     with _roles(nemesis, random) as (old, voter, elected), Control(nemesis) as control:
         to_elected = [(old.node, elected.node), (voter.node, elected.node)]
@@ -78,6 +78,32 @@ def elected_node_lacks_writes(nemesis: Nemesis, random: Random) -> Steps:
         yield control.wait(5.0)
         old.resume()
         yield control.wait(1.0)
+
+
+def leaders_take_turns(nemesis: Nemesis, random: Random) -> Steps:
+    """Each leader is cut off within moments, and the previous one returns with its old tail.
+
+    So entries of earlier terms reach a majority without being committed (figure 8 of *Raft*).
+    """
+    cluster = nemesis.cluster
+    leader, sync_s = cluster.running_leader(), cluster.plan.sync_ms / 1_000
+    with Control(nemesis) as control:
+        for _ in range(5):
+            others = [host for host in cluster.hosts if host is not leader]
+            control.connect_only(others)
+            terms = {host: _term_led(host) for host in others}
+
+            def elected(terms: dict[Host, int] = terms) -> Host | None:
+                return next((one for one, term in terms.items() if _term_led(one) > term), None)
+
+            yield either(control.wait(8.0), lambda: elected() is not None)
+            leader = elected()
+            yield control.wait(random.choice((0, 0, 1, 3)) * random.random() * sync_s)
+
+
+def _term_led(host: Host) -> int:
+    """Return the term in which a node leads, or 0."""
+    return host.machine.shared.term if host.machine and host.machine.shared.leads else 0
 
 
 @contextmanager

@@ -1,16 +1,18 @@
-"""Scenarios in which two nodes lead, or a leader starts from an old copy of its disk."""
+"""Scenarios in which two nodes lead, a handover fails, or a leader starts from an old disk."""
 
 from __future__ import annotations
 
 from random import Random
 
+from kvp2p.core.data.operations import Ending, Outcome
+from kvp2p.ids import DISK_BYTES, DiskId
 from kvp2p.sim.faults.nemesis import Nemesis
-from kvp2p.sim.faults.scenarios.scenario import Control, Steps
+from kvp2p.sim.faults.scenarios.scenario import Control, Steps, either
 
 
-def two_leaders_of_one_term(nemesis: Nemesis, random: Random) -> Steps:
-    """A cut splits the cluster, and operators force one node to lead in each half. Both nodes lead
-    at the same term.
+def two_epochs(nemesis: Nemesis, random: Random) -> Steps:
+    """A cut splits the cluster, and operators force one node to lead in each half. Both epochs
+    have the same terms.
     """
     cluster = nemesis.cluster
     old = cluster.leader()
@@ -47,9 +49,34 @@ def leader_rolled_back(nemesis: Nemesis, random: Random) -> Steps:
         yield control.wait(1 + 2 * random.random())
         yield lambda: nemesis.has_copy_elsewhere(leader)
         nemesis.cluster.crash(leader)
-        nemesis.cluster.before_disk_loss(leader)
-        leader.disk.replace(copy)
+        nemesis.cluster.roll_back(leader, copy)
         leader.clock_offset_ms -= 5_000
         control.connect_only([host for host in nemesis.cluster.hosts if host is not leader])
         leader.start()
         yield control.wait(4 + 3 * random.random())  # the node waits 3 s for peers, then leads
+
+
+def successor_dies(nemesis: Nemesis, random: Random) -> Steps:
+    """The only voter hands over, and its successor dies meanwhile, perhaps with its disk.
+
+    After a refusal, the leader must take writes again while the successor is still down.
+    """
+    cluster = nemesis.cluster
+    leader = cluster.leader()
+    assert leader is not None, "a voter leads"
+    successor = random.choice([host for host in cluster.hosts if host is not leader])
+    outcomes: list[Outcome | None] = []
+    with Control(nemesis) as control:
+        cluster.move_leader(leader, successor, outcomes.append)
+        yield control.wait(8 * random.random() * (cluster.plan.network.delay_ms + 2) / 1_000)
+        cluster.crash(successor, random.choice((0.0, 1.0)))
+        if random.random() < 0.5 and nemesis.may_lose_disk(successor):
+            cluster.before_disk_loss(successor)
+            successor.disk.wipe(DiskId(random.randbytes(DISK_BYTES)))
+        yield lambda: bool(outcomes)
+        if outcomes[0] is not None and outcomes[0].ending is Ending.REFUSED:
+            yield either(control.wait(3.0), lambda: leader.serves)
+            if not leader.serves:
+                cluster.recorder.alarm(leader, "L", "refused a handover, but takes no writes")
+        successor.start()
+        yield control.wait(1.0)

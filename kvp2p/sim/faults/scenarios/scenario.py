@@ -16,9 +16,7 @@ from types import TracebackType
 from typing import Final, Self
 
 from kvp2p.core.data.operations import Ending, Outcome
-from kvp2p.core.data.vector import VersionVector
-from kvp2p.core.transaction.system_state import issuers_of
-from kvp2p.ids import SYSTEM_NAMESPACE, NamespaceId, Version
+from kvp2p.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NamespaceId, Version
 from kvp2p.sim.faults.nemesis import Nemesis
 from kvp2p.sim.host import Host
 from kvp2p.sim.network_links import Direction
@@ -34,10 +32,10 @@ Steps = Generator[Condition, None, None]
 def play(
     name: str, steps: Callable[[Nemesis, Random], Steps], nemesis: Nemesis, random: Random
 ) -> None:
-    """Start a scenario if all nodes are connected, none is paused and a voter leads. Otherwise
-    do nothing.
+    """Start a scenario if all nodes are connected and in one epoch, none is paused, and one of
+    the first voters leads. Otherwise do nothing.
     """
-    hosts = nemesis.cluster.hosts
+    hosts, plan = nemesis.cluster.hosts, nemesis.cluster.plan
     pairs = len(hosts) * (len(hosts) - 1) // 2
     leader = nemesis.cluster.leader()
     is_connected = (
@@ -46,7 +44,10 @@ def play(
     )
     if (
         is_connected
-        and leader in hosts[: nemesis.cluster.plan.voters]
+        and nemesis.cluster.has_one_epoch()
+        and leader is not None
+        and leader.serves
+        and (leader in hosts[: plan.voters] or not plan.are_named)
         and not any(host.is_paused for host in hosts)
     ):
         _Running(nemesis, name, steps(nemesis, random))
@@ -209,15 +210,16 @@ def either(one: Condition, other: Condition) -> Condition:
     return lambda: one() or other()
 
 
-def vector_of(host: Host) -> VersionVector:
-    """Return the vector of a node's store."""
+def position_of(host: Host) -> Version:
+    """Return the position of a node's store."""
     with host.disk.store.read() as txn:
-        return txn.vector
+        return txn.position
 
 
 def gc_horizon_of(host: Host) -> Version:
     """Return the GC horizon of a node's store."""
-    return vector_of(host).gc_horizon
+    with host.disk.store.read() as txn:
+        return txn.gc_horizon
 
 
 def row_of(host: Host, namespace: NamespaceId, key: bytes) -> bytes | None:
@@ -227,9 +229,9 @@ def row_of(host: Host, namespace: NamespaceId, key: bytes) -> bytes | None:
 
 
 def has_garbage(host: Host) -> bool:
-    """Return whether a node's store has tombstones, or system rows of more than one issuer."""
+    """Return whether a node's store has tombstones."""
     with host.disk.store.read() as txn:
-        return txn.tombstones > 0 or len(issuers_of(txn)) > 1
+        return txn.tombstones > 0
 
 
 def is_fetching_snapshot(host: Host) -> bool:
@@ -237,7 +239,7 @@ def is_fetching_snapshot(host: Host) -> bool:
     while afterwards.
     """
     with host.disk.store.read() as txn:
-        return not txn.uncovered.is_empty
+        return txn.uncovered != VERSION_ZERO
 
 
 def namespace_of(host: Host) -> NamespaceId:

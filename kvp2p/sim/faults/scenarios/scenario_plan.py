@@ -12,18 +12,18 @@ from kvp2p.sim.workload import WorkloadPlan
 
 NODES: Final = 6
 VOTERS: Final = 3
-# In these scenarios the leader crashes, and must lead again.
-WITH_ONE_VOTER: Final = ("leader_rolled_back", "crash_during_bulk_write")
+# In these scenarios the leader is the only voter.
+WITH_ONE_VOTER: Final = ("leader_rolled_back", "crash_during_bulk_write", "successor_dies")
 # In these scenarios, two of three nodes elect a leader while the third one lacks something.
 WITH_THREE_NODES: Final = (
-    "elected_node_lacks_writes",
+    "lagging_node_stands",
+    "leaders_take_turns",
     "last_writes_arrive_after_vote",
     "old_leader_returns_during_election",
 )
 PURGE_AFTER_MS: Final = 500
 # These scenarios need more time before the first Purge, so their clusters keep deletes longer.
 PURGE_AFTER_MS_OF: Final = {
-    "row_of_unknown_leader": 2_500,
     "position_without_row": 2_000,
     "leader_rolled_back": UNMARKED_PURGE_AFTER_MS,
 }
@@ -42,7 +42,7 @@ def adapt_plan(
     if name == "return_after_purge":  # short logs, so a node that was away must fetch a snapshot
         settings = replace(settings, log_positions_max=20)
         timeout_ms = 1_000.0
-    if name == "late_frames":  # short timeout, after which a node pulls from another peer
+    if name == "late_entries":  # short timeout, after which a node pulls from another peer
         settings = replace(settings, pull_timeout_ms=300)
     network = replace(
         cluster.network,
@@ -54,7 +54,7 @@ def adapt_plan(
         cluster,
         nodes=NODES,
         voters=1 if name in WITH_ONE_VOTER else VOTERS,
-        are_named=True,
+        are_named=name != "successor_dies",
         joining=0,
         sync_ms=2.0,
         clock_offsets_ms=(),
@@ -73,7 +73,7 @@ def adapt_plan(
         chunked_share=0.0,
         contend_ms=workload.contend_ms if name in WITH_THREE_NODES else 0.0,
     )
-    if name in ("row_of_unknown_leader", "position_without_row", "return_after_purge"):
+    if name in ("position_without_row", "return_after_purge"):
         # rows of 40 kB, so that a snapshot has many parts
         workload = replace(workload, large_share=0.5)
     if name == "position_without_row":  # only the scenario deletes a key

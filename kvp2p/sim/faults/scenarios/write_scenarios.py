@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from random import Random
 
-from kvp2p.core.transaction.batches import WriteGroup
+from kvp2p.core.transaction.batches import ApplyBatch
 from kvp2p.sim.faults.nemesis import Nemesis
 from kvp2p.sim.faults.scenarios.scenario import Steps, wait
 from kvp2p.sim.faults.scenarios.scenario_plan import VOTERS
 
 
-def late_frames(nemesis: Nemesis, random: Random) -> Steps:
-    """The leader's frames reach a node late. By then, other peers have sent the node the same
-    frames and newer ones.
+def late_entries(nemesis: Nemesis, random: Random) -> Steps:
+    """The leader's entries reach a node late. By then, other peers have sent the node the same
+    entries and newer ones.
     """
     leader = nemesis.cluster.leader()
     assert leader is not None, "a voter leads"
@@ -31,10 +31,10 @@ def crash_during_bulk_write(nemesis: Nemesis, random: Random) -> Steps:
     def is_syncing_bulk_write() -> bool:
         batches = [one.batch for one in leader.disk.waiting]
         return any(
-            len(write.operations) > 1
+            len(entry.rows) > 1
             for batch in batches
-            if isinstance(batch, WriteGroup)
-            for write in batch.writes
+            if isinstance(batch, ApplyBatch)
+            for entry in batch.entries
         )
 
     for _ in range(5):

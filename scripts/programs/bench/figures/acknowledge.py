@@ -1,6 +1,6 @@
-"""Measures what it costs to wait for other disks before a write is acknowledged.
+"""Measures what it costs to wait for all voters instead of a majority.
 
-The clients write through the leader. So with `leader`, a write waits for one disk only.
+The clients write through the leader.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from scripts.programs.cluster.state_file import read_state
 from scripts.programs.cluster_clients import create_namespace, open_clients
 
 NODES = 3
-POLICIES = ("leader", "majority", "all")
+POLICIES = ("majority", "all")
 DEPTHS = (1, 32)  # writes under way at the same time
 KEYS = 1_000
 VALUE = b"v" * 200
@@ -29,7 +29,7 @@ def measure(effort: Effort) -> Figure:
         f"{NODES} nodes; one client writes {len(VALUE)} B values through the leader, with the "
         "header KV-Acknowledge. × N: N writes are under way at the same time. Each repetition "
         f"measures all cases one after the other, for {effort.seconds:g} s each. The ratios are "
-        "those to `leader` in the same repetition."
+        "those to `majority` in the same repetition."
     )
     return Figure("acknowledge", method, effort.repetitions, rows)
 
@@ -56,7 +56,7 @@ async def _measure(running: Cluster, effort: Effort) -> tuple[Row, ...]:
                     raise CannotMeasure(f"not all writes were acknowledged: {summary.outcomes}")
                 runs[policy, depth].append(summary)
     return tuple(
-        Row(f"{policy} × {depth}", _cells(runs[policy, depth], runs["leader", depth]))
+        Row(f"{policy} × {depth}", _cells(runs[policy, depth], runs["majority", depth]))
         for policy, depth in cases
     )
 

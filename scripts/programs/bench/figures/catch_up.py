@@ -37,7 +37,7 @@ def measure(effort: Effort, entries: int = 0) -> Figure:
             newest = run_async(_write, running, namespace, numbers)
 
             def has_all(transaction: ReadTransaction, newest: Version = newest) -> bool:
-                return transaction.vector.covers(newest)
+                return transaction.position >= newest
 
             restart = partial(restart_node, running.directory, away.name)
             seconds.append(measure_arrival(restart, away.directory, "link_up", has_all))

@@ -4,7 +4,7 @@ This number is compared with the size of the entries that the node had missed. D
 for a while after it, every write goes to a new key, through nodes that neither lead nor are cut
 off. The node itself counts what it receives on its mesh links: payloads, without the headers of
 websocket and TCP. The size of an entry is the size of its namespace, key and row, because this is
-what a frame contains for each entry.
+what a message contains for each row.
 
 While the node catches up, the leader also sends it each new write at once. If the write arrives
 before earlier entries, the node drops it and pulls it later. So the node receives it twice.
@@ -206,22 +206,22 @@ class _Cuts:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.write, prefix, cut_s + 1.0)
             await trio.sleep(cut_s)
-            had = (await self._status(self._cut_off))["vector"]
+            had = (await self._status(self._cut_off))["position"]
             received, snapshots = await self._received(), self._count_snapshots()
-            wanted = (await self._status(self._leader))["vector"]
+            wanted = (await self._status(self._leader))["position"]
             await trio.to_thread.run_sync(heal, self._directory)
             healed_at = trio.current_time()
             caught_up_s = await self._wait_until_covered(wanted, healed_at)
         equal_s = await self._wait_until_equal()
         await trio.sleep(LATE_SECONDS)
-        missed = {key: one for key, one in self._acked.items() if not covers(had, one[0])}
-        at_heal = sum(covers(wanted, version) for version, _ in missed.values())
+        missed = {key: one for key, one in self._acked.items() if one[0] > had}
+        at_heal = sum(version <= wanted for version, _ in missed.values())
         if at_heal < EXERCISED_SHARE_MIN * self._rate * cut_s:
             raise CannotMeasure(f"the node missed only {at_heal} entries while it was cut off")
         overtaking = [
             key
             for key, (version, acked_at) in missed.items()
-            if not covers(wanted, version) and acked_at <= healed_at + caught_up_s
+            if version > wanted and acked_at <= healed_at + caught_up_s
         ]
         now = await self._received()
         return CatchUp(
@@ -259,14 +259,10 @@ class _Cuts:
         log = self._cut_off.log.read_text(encoding="utf-8", errors="replace")
         return log.count("snapshot_started")
 
-    async def _wait_until_covered(self, wanted: Mapping[str, str], since: float) -> float:
-        """Wait until the node has all entries of a vector. Return the seconds since `since`."""
+    async def _wait_until_covered(self, wanted: str, since: float) -> float:
+        """Wait until the node has reached a position. Return the seconds since `since`."""
         while trio.current_time() < since + CAUGHT_UP_SECONDS_MAX:
-            vector = (await self._status(self._cut_off))["vector"]
-            if all(
-                int(vector.get(issuer, "0"), 16) >= int(stamp, 16)
-                for issuer, stamp in wanted.items()
-            ):
+            if (await self._status(self._cut_off))["position"] >= wanted:
                 return trio.current_time() - since
             await trio.sleep(POLL_SECONDS)
         raise CannotMeasure(f"the node has not caught up after {CAUGHT_UP_SECONDS_MAX:g} s")
@@ -293,12 +289,5 @@ class _Cuts:
 
 
 def entry_bytes(key: str) -> int:
-    """Return the size of an entry in a frame: namespace, key and row."""
+    """Return the size of an entry in a message: namespace, key and row."""
     return ID_BYTES + len(key.encode()) + ROW_HEAD_BYTES + len(VALUE)
-
-
-def covers(vector: Mapping[str, str], version: str) -> bool:
-    """Return whether a vector from the status document covers a version. The version is 8 hex
-    digits of term, 16 of stamp and 16 of issuer.
-    """
-    return int(vector.get(version[24:], "0"), 16) >= int(version[8:24], 16)

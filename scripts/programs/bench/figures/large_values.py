@@ -8,7 +8,7 @@ added delay is the p99 of a phase with large values minus the p99 of the phase b
 record the times of events as marks (`kvp2p/node/write_tracing.py`). The marks show when a node has
 a write, and how old a digest is when it arrives.
 
-A small write counts as stored when its group is on the disk, because readers see it from then on. A
+A small write counts as stored when its entry is applied, because readers see it from then on. A
 read with KV-Min-Version cannot show this moment, because it also waits for all large values that
 were written before. The program uses such reads only to learn when a large value is at every node.
 """

@@ -225,7 +225,7 @@ async def _measure(running: Cluster, rate_per_s: int, effort: Effort) -> Figure:
         f"due at fixed times, through the {len(through)} followers, for {seconds:g} s each. One in "
         f"{PROBE_EVERY} acknowledged writes is read at all nodes at once, with its version as "
         "KV-Min-Version. Visible: until the last node has answered, so it includes a round trip. "
-        "Hops: measured by the nodes, in separate repetitions. The first eight hops add up to the "
+        "Hops: measured by the nodes, in separate repetitions. The first ten hops add up to the "
         "time of the write. The last three lead from the leader to each peer."
     )
     rows = (*_plain_rows(plain), *_hop_rows(by_hop))

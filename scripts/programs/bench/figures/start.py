@@ -5,10 +5,9 @@ from __future__ import annotations
 import signal
 import time
 
-from kvp2p.core.data.operations import Put
-from kvp2p.core.transaction.apply import apply_batch
-from kvp2p.core.transaction.batches import StampedWrite, WriteGroup
-from kvp2p.ids import NamespaceId, Stamp, version_stamp
+from kvp2p.core.data.operations import Ending, Put
+from kvp2p.core.transaction.apply import write_alone
+from kvp2p.ids import NamespaceId
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.replica_reader import STORE_DIRECTORY
 from scripts.programs.bench.effort import Effort
@@ -22,7 +21,8 @@ from scripts.programs.cluster.state_file import read_state
 from scripts.programs.process_usage import anonymous_mb
 
 VALUE = b"v" * 200
-KEYS_PER_BATCH = 20_000
+KEYS_PER_WRITE = 500  # a write must fit into one entry of the log
+WRITES_PER_TRANSACTION = 40
 START_SECONDS_MAX, NODE_MB_MAX = 2.0, 100.0
 
 
@@ -58,15 +58,10 @@ def measure(effort: Effort, keys: int = 0) -> Figure:
 def _fill_store(node: Node, namespace: NamespaceId, keys: int) -> None:
     """Write keys into the store of a stopped leader, as entries of its own log."""
     with LmdbStore.open(node.directory / STORE_DIRECTORY) as store:
-        with store.read() as reader:
-            designation, vector = reader.designation, reader.vector
-        assert designation is not None, "the node has led"
-        term, issuer = designation.term, designation.first_issuer
-        top = vector.top_of(issuer)
-        stamp = 1 if top is None else version_stamp(top) + 1
-        for first in range(0, keys, KEYS_PER_BATCH):
-            numbers = range(first, min(keys, first + KEYS_PER_BATCH))
-            puts = tuple(Put(namespace, b"key/%09d" % number, VALUE) for number in numbers)
+        for first in range(0, keys, KEYS_PER_WRITE * WRITES_PER_TRANSACTION):
             with store.write() as txn:
-                write = StampedWrite(Stamp(stamp + first), puts)
-                apply_batch(txn, WriteGroup(term, issuer, (write,), wall_ms=1))
+                firsts = range(first, keys, KEYS_PER_WRITE)[:WRITES_PER_TRANSACTION]
+                for numbers in (range(one, min(keys, one + KEYS_PER_WRITE)) for one in firsts):
+                    puts = [Put(namespace, b"key/%09d" % number, VALUE) for number in numbers]
+                    outcome = write_alone(txn, puts, clock_ms=1)
+                    assert outcome.ending is Ending.ACKED, outcome

@@ -1,0 +1,144 @@
+"""Staging: get all chunks of a write onto this node's disk, and keep them until the write ends.
+
+The leader stages the chunks from the node that has the upload, and each voter from the leader.
+
+Decides: when all chunks of a write are stored, and which stagings a voter keeps for its leader.
+Keeps true
+* I4. Staged chunks are kept even if the only row that lists them is deleted meanwhile.
+* I9. A voter keeps a limited number of stagings, and only while the link of their leader lasts.
+In and out: lists of chunks, StageChunks and ReleaseChunks in; chunk pulls and ChunksStaged out.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import count
+
+from kvp2p.core.data.entry import ChunkId
+from kvp2p.core.data.messages import ChunksStaged, ReleaseChunks, StageChunks
+from kvp2p.core.data.operations import Outcome, refused
+from kvp2p.core.machine.large_values.chunk_pulls import ChunkPulls
+from kvp2p.core.machine.large_values.chunk_references import ChunkReferences
+from kvp2p.core.machine.shared_state import SharedState
+from kvp2p.core.transaction.batches import BatchResult, ChunkBatch
+from kvp2p.ids import NodeId
+from kvp2p.limits import LARGE_WRITES_MAX
+
+
+@dataclass(slots=True, eq=False)
+class Staging:
+    """The chunks of one write. `done` is called once: with None when all are stored, or with the
+    reason why they are not. It is not called after the staging has ended.
+    """
+
+    number: int
+    chunks: tuple[ChunkId, ...]
+    source: NodeId | None  # the peer that has the chunks; None if they were uploaded here
+    done: Callable[[Outcome | None], None]
+    missing: dict[ChunkId, None] = field(default_factory=dict)
+    is_complete: bool = False
+
+
+class Stagings:
+    """All stagings of this node."""
+
+    def __init__(self, shared: SharedState, references: ChunkReferences, pulls: ChunkPulls) -> None:
+        self.shared = shared
+        self.references = references
+        self.pulls = pulls
+        self._open: dict[int, Staging] = {}
+        self._requested: dict[tuple[NodeId, int], Staging] = {}  # by leader and request
+        self._numbers = count(1)
+
+    def start(
+        self,
+        chunks: tuple[ChunkId, ...],
+        source: NodeId | None,
+        done: Callable[[Outcome | None], None],
+    ) -> Staging:
+        """Stage chunks, and pull the missing ones. The caller must `end` the staging."""
+        staging = Staging(next(self._numbers), chunks, source, done)
+        self._open[staging.number] = staging
+        self.references.add(chunks)
+
+        def failed(reason: str) -> None:
+            self._fail(
+                staging, refused("disk_full", f"the leader could not store the write: {reason}")
+            )
+
+        self.shared.persist(ChunkBatch(stage=chunks), partial(self._on_staged, staging), failed)
+        return staging
+
+    def end(self, staging: Staging) -> None:
+        """Stop pulling the chunks of a staging, and release them. It may have ended already."""
+        if self._open.pop(staging.number, None) is not None:
+            if staging.source is not None and staging.missing:
+                self.pulls.cancel_for_write(staging.number, staging.source, staging.missing)
+            self.references.release(staging.chunks)
+
+    def has_all(self, chunks: Iterable[ChunkId]) -> bool:
+        """Return whether these chunks are stored and staged."""
+        stored = (staging.chunks for staging in self._open.values() if staging.is_complete)
+        return not set(chunks).difference(*stored)
+
+    def _on_staged(self, staging: Staging, result: BatchResult) -> None:
+        missing, source = result.chunks_missing, staging.source
+        if staging.number not in self._open:
+            return
+        if not missing:
+            staging.is_complete = True
+            staging.done(None)
+        elif source is None:
+            reason = f"{len(missing)} chunks of the write are missing here; nothing was applied"
+            self._fail(staging, refused("bad_request", reason))
+        else:
+            staging.missing = dict.fromkeys(missing)
+            for chunk in missing:
+                self.pulls.pull_for_write(
+                    chunk, staging.number, source, partial(self._on_chunk, staging)
+                )
+
+    def _on_chunk(self, staging: Staging, chunk: ChunkId, refusal: Outcome | None) -> None:
+        del staging.missing[chunk]
+        if refusal is not None:
+            self._fail(staging, refusal)
+        elif not staging.missing:
+            staging.is_complete = True
+            staging.done(None)
+
+    def _fail(self, staging: Staging, refusal: Outcome) -> None:
+        if staging.number in self._open:
+            self.end(staging)
+            staging.done(refusal)
+
+    def on_peer_down(self, peer: NodeId) -> None:
+        """End the stagings that need a closed link. `ChunkPulls` has forgotten them already."""
+        lost = [one for one in self._open.values() if one.source == peer and not one.is_complete]
+        for staging in lost:
+            staging.missing.clear()
+        for staging in lost:
+            self._fail(staging, refused("unavailable", "a link has closed; nothing was applied"))
+        for key in [key for key in self._requested if key[0] == peer]:
+            self.end(self._requested.pop(key))
+
+    # --- at a voter
+
+    def on_request(self, peer: NodeId, request: StageChunks) -> None:
+        """Stage chunks for the leader, and tell it when they are stored."""
+        key = (peer, request.request)
+        if key in self._requested or len(self._requested) >= 2 * LARGE_WRITES_MAX:
+            return
+
+        def done(refusal: Outcome | None) -> None:
+            if refusal is None:
+                self.shared.send(peer, ChunksStaged(request.request))
+
+        self._requested[key] = self.start(request.chunks, peer, done)
+
+    def on_release(self, peer: NodeId, release: ReleaseChunks) -> None:
+        """Release the chunks of a write that has ended. If it is in the tail, that keeps them."""
+        staging = self._requested.pop((peer, release.request), None)
+        if staging is not None:
+            self.end(staging)

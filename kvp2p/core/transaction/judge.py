@@ -1,0 +1,449 @@
+"""Judge a group of writes at the leader, and turn the accepted ones into log entries.
+
+Decides: which writes are refused, and the rows and versions of the others.
+Keeps true
+* I5: a write is judged against the store, the tail and the earlier writes of its group. So it is
+  right whenever its entry is committed: all of these come before it in the log.
+* A write is accepted completely or not at all, and all its rows are in one entry.
+* The rows of an atomic write all have the version of its last position.
+* I7: a row that has expired by the leader's clock counts as absent, as it does for readers.
+In and out: a read transaction and a `WriteGroup` in; outcomes and entries out. Nothing is stored.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import NamedTuple, assert_never, cast
+
+from kvp2p.core.data import system_rows
+from kvp2p.core.data.entry import (
+    Entry,
+    Kind,
+    decode_chunk_list,
+    decode_row,
+    encode_plain_row,
+    encode_row,
+    is_tombstone,
+    is_value,
+    row_expires_at,
+    row_version,
+)
+from kvp2p.core.data.hybrid_clock import next_stamp, stamp_wall_ms
+from kvp2p.core.data.log_entry import (
+    ROW_OVERHEAD_BYTES,
+    KeyedRow,
+    LogEntry,
+    RowKey,
+    Tail,
+    entry_of,
+)
+from kvp2p.core.data.operations import (
+    Condition,
+    CreateNamespace,
+    Delete,
+    DeleteNamespace,
+    Ending,
+    Operation,
+    Outcome,
+    Put,
+    RenameNamespace,
+    is_atomic,
+    is_large,
+    is_plain_put,
+    refused,
+)
+from kvp2p.core.transaction.batches import PurgeLimits
+from kvp2p.core.transaction.garbage_collection import plan_purge
+from kvp2p.core.transaction.store_port import ReadTransaction, system_rows_under
+from kvp2p.errors import RemoteProtocolError
+from kvp2p.ids import (
+    SYSTEM_NAMESPACE,
+    VERSION_ZERO,
+    AccountId,
+    NamespaceId,
+    Stamp,
+    Version,
+    make_version,
+    version_stamp,
+)
+from kvp2p.limits import (
+    ATOMIC_OPERATIONS_MAX,
+    ENTRY_BYTES_MAX,
+    NAMESPACES_PER_ACCOUNT_MAX,
+    TTL_SECONDS_MIN,
+)
+
+
+class WriteGroup(NamedTuple):
+    """Writes that the leader of `term` judges together. They follow the entries of `tail`.
+
+    A write without operations is a linearizable read. `wall_ms` is the leader's clock, by which
+    values expire [I7]. A write to a key that was written less than `key_interval_ms` ago is
+    refused. With `no_room`, so is every write that does more than delete. With `purge`, a Purge
+    follows the writes if there is old garbage.
+    """
+
+    term: int
+    tail: Tail
+    writes: tuple[tuple[Operation, ...], ...]
+    wall_ms: int
+    key_interval_ms: int = 0
+    no_room: Outcome | None = None
+    purge: PurgeLimits | None = None
+
+
+class Judgement(NamedTuple):
+    """An outcome for each write of a group, and the entries of the accepted ones.
+
+    No outcome may be passed on before all these entries are committed [I10].
+    """
+
+    outcomes: tuple[Outcome, ...]
+    entries: tuple[LogEntry, ...]
+
+
+def judge(txn: ReadTransaction, group: WriteGroup) -> Judgement:
+    """Judge a group. The store may have applied a part of the group's tail meanwhile."""
+    return _Judge(txn, group).judge()
+
+
+def only_deletes(operations: tuple[Operation, ...]) -> bool:
+    """Return whether all operations of a write are deletes, which free space."""
+    return all(isinstance(operation, Delete | DeleteNamespace) for operation in operations)
+
+
+class _Judge:
+    def __init__(self, txn: ReadTransaction, group: WriteGroup) -> None:
+        self._txn = txn
+        self._group = group
+        self._epoch = txn.epoch.id
+        # the rows of the tail and of this group, which replace those of the store
+        self._rows: dict[RowKey, bytes] = {
+            (namespace, key): row
+            for entry in group.tail.entries
+            for namespace, key, row in entry.rows
+        }
+        self._last = self._after = group.tail.last
+        self._stamp = next_stamp(self._last, group.term, group.wall_ms)
+        self._entries: list[LogEntry] = []
+        self._entry_rows: dict[Stamp, KeyedRow] = {}  # the next entry, which follows `_after`
+        self._entry_bytes = 0
+
+    def judge(self) -> Judgement:
+        group = self._group
+        outcomes = tuple(map(self._write, group.writes))
+        self._end_entry()
+        purge = None if group.purge is None else plan_purge(self._txn, group.purge)
+        if purge is not None:
+            self._entries.append(LogEntry(self._last, self._version(0), purge=purge))
+        return Judgement(outcomes, tuple(self._entries))
+
+    def _write(self, operations: tuple[Operation, ...]) -> Outcome:
+        """Accept all operations of one write, or none of them."""
+        group = self._group
+        if not operations:
+            return Outcome(Ending.ACKED, version=self._last)
+        if group.no_room is not None and not only_deletes(operations):
+            return group.no_room
+        if not group.key_interval_ms and all(map(is_plain_put, operations)):
+            return self._write_plain_puts(cast("tuple[Put, ...]", operations))
+        refusal = _shape_refusal(operations)
+        for operation in operations:
+            refusal = refusal or self._refusal(operation, group)
+        if refusal is not None:
+            return refusal
+        rows: list[KeyedRow] = []
+        greatest = VERSION_ZERO
+        namespace, created = None, False  # the result of the last CreateNamespace
+        for operation in operations:
+            if isinstance(operation, CreateNamespace):
+                current = self._namespaces_of(operation.account).get(operation.title)
+                created = current is None
+                namespace = operation.namespace if current is None else current[0]
+                if current is not None:
+                    greatest = max(greatest, current[1])
+                    continue
+            greatest = self._version(len(operations) - 1 if is_atomic(operation) else len(rows))
+            rows.append(self._row_of(operation, greatest, group.wall_ms))
+            self._rows[rows[-1][:2]] = rows[-1][2]
+        if rows:
+            self._add(rows)
+        return Outcome(Ending.ACKED, version=greatest, namespace=namespace, created=created)
+
+    def _write_plain_puts(self, puts: tuple[Put, ...]) -> Outcome:
+        """Judge a write that has only plain puts. They are refused only if a namespace is missing.
+
+        Gateways merge the puts of many clients into such writes, so this is the usual case.
+        """
+        for namespace in dict.fromkeys([put.namespace for put in puts]):
+            if not self._is_live(namespace):
+                return _no_namespace(namespace)
+        term, epoch = self._group.term, self._epoch
+        rows = [
+            (
+                put.namespace,
+                put.key,
+                encode_plain_row(put.value, make_version(term, Stamp(at), epoch)),
+            )
+            for at, put in enumerate(puts, self._stamp)
+        ]
+        self._rows.update({(namespace, key): row for namespace, key, row in rows})
+        self._add(rows)
+        return Outcome(Ending.ACKED, version=self._last)
+
+    def _version(self, ahead: int) -> Version:
+        """Return the next free position, or the one that is `ahead` stamps later."""
+        return make_version(self._group.term, Stamp(self._stamp + ahead), self._epoch)
+
+    def _add(self, rows: list[KeyedRow]) -> None:
+        """Give the rows of one write the next positions, all in one entry."""
+        size = sum([len(key) + len(row) + ROW_OVERHEAD_BYTES for _, key, row in rows])
+        if self._entry_bytes + size > ENTRY_BYTES_MAX:
+            self._end_entry()
+        self._entry_rows.update({Stamp(at): row for at, row in enumerate(rows, self._stamp)})
+        self._entry_bytes += size
+        self._last = self._version(len(rows) - 1)
+        self._stamp = Stamp(self._stamp + len(rows))
+
+    def _end_entry(self) -> None:
+        if self._entry_rows:
+            self._entries.append(entry_of(self._after, self._last, self._entry_rows))
+            self._after, self._entry_rows, self._entry_bytes = self._last, {}, 0
+
+    def _row(self, namespace: NamespaceId, key: bytes) -> bytes | None:
+        return self._rows.get((namespace, key)) or self._txn.row(namespace, key)
+
+    def _is_live(self, namespace: NamespaceId) -> bool:
+        if namespace == SYSTEM_NAMESPACE:
+            return True
+        row = self._row(SYSTEM_NAMESPACE, system_rows.namespace_key(namespace))
+        return row is not None and is_value(row)
+
+    def _refusal(self, operation: Operation, group: WriteGroup) -> Outcome | None:
+        match operation:
+            case Put() | Delete():
+                if not self._is_live(operation.namespace):
+                    return _no_namespace(operation.namespace)
+                if isinstance(operation, Put) and (
+                    operation.expires_in or operation.expires_at or operation.is_chunked
+                ):
+                    refusal = _expiry_refusal(operation, group.wall_ms) or self._chunks_refusal(
+                        operation
+                    )
+                    if refusal is not None:
+                        return refusal
+                refusal = self._condition_refusal(operation, group.wall_ms)
+                if refusal is None and group.key_interval_ms:
+                    refusal = self._rate_refusal(operation, group)
+                return refusal
+            case DeleteNamespace(namespace=namespace):
+                if namespace == SYSTEM_NAMESPACE or not self._is_live(namespace):
+                    return _no_namespace(namespace)
+                return None
+            case CreateNamespace(namespace=namespace, account=account, title=title):
+                titles = self._namespaces_of(account)
+                if title in titles:
+                    return None
+                if len(titles) >= NAMESPACES_PER_ACCOUNT_MAX:
+                    count = f"the account has {len(titles)} namespaces"
+                    return refused(
+                        "namespace_limit", f"{count}; the limit is {NAMESPACES_PER_ACCOUNT_MAX}"
+                    )
+                is_used = (
+                    self._row(SYSTEM_NAMESPACE, system_rows.namespace_key(namespace)) is not None
+                )
+                if is_used or namespace == SYSTEM_NAMESPACE:
+                    return refused(
+                        "bad_request", f"the namespace id {namespace.hex()} was used before"
+                    )
+                return None
+            case RenameNamespace():
+                return self._rename_refusal(operation)
+            case _:
+                assert_never(operation)
+
+    def _rename_refusal(self, operation: RenameNamespace) -> Outcome | None:
+        current = self._namespace(operation.namespace)
+        if current is None:
+            return _no_namespace(operation.namespace)
+        holder = self._namespaces_of(current.account).get(operation.title)
+        if holder is None or holder[0] == operation.namespace:
+            return None
+        return refused(
+            "title_taken", f"the namespace {holder[0].hex()} of this account has this title"
+        )
+
+    def _chunks_refusal(self, operation: Put) -> Outcome | None:
+        if not operation.is_chunked:
+            return None
+        if operation.namespace == SYSTEM_NAMESPACE:
+            return refused(
+                "bad_request",
+                "a value of the system namespace cannot be in chunks; nothing was applied",
+            )
+        states = map(self._txn.chunk_state, decode_chunk_list(operation.value).ids)
+        missing = sum(state is None or not state.is_stored for state in states)
+        if missing:
+            return refused(
+                "bad_request",
+                f"the leader lacks {missing} chunks of the write; nothing was applied",
+            )
+        return None
+
+    def _condition_refusal(self, operation: Put | Delete, wall_ms: int) -> Outcome | None:
+        if operation.condition == Condition.ALWAYS:
+            return None
+        row = self._row(operation.namespace, operation.key)
+        current = row_version(row) if row is not None and _is_visible(row, wall_ms) else None
+        match operation.condition:
+            case Condition.VERSION_IS:
+                is_met = current is not None and current == operation.if_version
+            case Condition.ABSENT:
+                is_met = current is None
+            case _:
+                is_met = current is not None
+        if is_met:
+            return None
+        key = "the key"
+        if operation.is_atomic:
+            key += f" {operation.key.decode(errors='replace')!r}"
+        what = f"has version {current.hex()}" if current else "does not exist"
+        return refused("precondition_failed", f"the condition is not met: {key} {what}", current)
+
+    def _rate_refusal(self, operation: Put | Delete, group: WriteGroup) -> Outcome | None:
+        """Refuse a write to a key that was written too recently.
+
+        If the stamp of the stored row is ahead of the clock, the time of the last write is unknown,
+        and the new write is accepted.
+        """
+        row = None
+        if operation.namespace != SYSTEM_NAMESPACE:
+            row = self._row(operation.namespace, operation.key)
+        if row is None:
+            return None
+        age_ms = group.wall_ms - stamp_wall_ms(version_stamp(row_version(row)))
+        if not 0 <= age_ms < group.key_interval_ms:
+            return None
+        limit = f"the limit is one write in {group.key_interval_ms} ms"
+        return refused(
+            "too_many_writes", f"the key was written {age_ms} ms ago; {limit}; nothing was applied"
+        )
+
+    def _row_of(self, operation: Operation, version: Version, wall_ms: int) -> KeyedRow:
+        """Return the row that an operation writes."""
+        namespace = SYSTEM_NAMESPACE
+        match operation:
+            case Put():
+                namespace, key = operation.namespace, operation.key
+                kind = Kind.CHUNKED if operation.is_chunked else Kind.VALUE
+                # The current time is rounded up to seconds, so that the value never expires early.
+                in_s = -(-wall_ms // 1000) + operation.expires_in
+                expires_at = in_s if operation.expires_in else operation.expires_at
+                row = encode_row(kind, operation.value, operation.metadata, expires_at, version)
+            case Delete():
+                namespace, key = operation.namespace, operation.key
+                row = encode_row(Kind.TOMBSTONE, b"", None, 0, version)
+            case DeleteNamespace():
+                key = system_rows.namespace_key(operation.namespace)
+                row = encode_row(Kind.TOMBSTONE, b"", None, 0, version)
+            case CreateNamespace():
+                made = system_rows.Namespace(
+                    operation.namespace,
+                    operation.account,
+                    operation.title,
+                    wall_ms,
+                    operation.jurisdiction,
+                )
+                key, text = system_rows.encode_namespace(made)
+                row = encode_row(Kind.VALUE, text, None, 0, version)
+            case RenameNamespace():
+                current = self._namespace(operation.namespace)
+                assert current is not None, (
+                    "the rename was checked, and no other operation ran since"
+                )
+                key, text = system_rows.encode_namespace(replace(current, title=operation.title))
+                row = encode_row(Kind.VALUE, text, None, 0, version)
+            case _:
+                assert_never(operation)
+        return namespace, key, row
+
+    def _namespace(self, namespace: NamespaceId) -> system_rows.Namespace | None:
+        """Return a namespace if it exists and its system row is valid."""
+        if namespace == SYSTEM_NAMESPACE or not self._is_live(namespace):
+            return None
+        key = system_rows.namespace_key(namespace)
+        row = self._row(SYSTEM_NAMESPACE, key)
+        assert row is not None, "a live namespace has a row"
+        return _decode_if_valid(decode_row(SYSTEM_NAMESPACE, key, row))
+
+    def _namespaces_of(self, account: AccountId) -> dict[str, tuple[NamespaceId, Version]]:
+        titles = {}
+        rows = dict(system_rows_under(self._txn, system_rows.NAMESPACE_PREFIX))
+        for (owner, key), row in self._rows.items():
+            if owner == SYSTEM_NAMESPACE and key.startswith(system_rows.NAMESPACE_PREFIX):
+                rows[key] = row
+        for key, row in rows.items():
+            entry = decode_row(SYSTEM_NAMESPACE, key, row)
+            namespace = _decode_if_valid(entry) if entry.kind == Kind.VALUE else None
+            if namespace is not None and namespace.account == account:
+                titles[namespace.title] = (namespace.namespace, entry.version)
+        return titles
+
+
+def _shape_refusal(operations: tuple[Operation, ...]) -> Outcome | None:
+    """Return a refusal if the operations may not be in one write, or else None."""
+    if len(operations) > 1 and any(isinstance(one, RenameNamespace) for one in operations):
+        # All operations are checked before the first one takes effect. So the check of a rename
+        # would not notice that another operation of the same write takes the new title, or deletes
+        # the namespace.
+        return refused(
+            "bad_request", "a rename must be the only operation of its write; nothing was applied"
+        )
+    keys = {one[:2] for one in operations if is_atomic(one)}
+    if keys and (not len(keys) == len(operations) <= ATOMIC_OPERATIONS_MAX or is_large(operations)):
+        return refused(
+            "bad_request",
+            f"an atomic write must have up to {ATOMIC_OPERATIONS_MAX} puts and deletes of "
+            "different keys, and no value in chunks; nothing was applied",
+        )
+    return None
+
+
+def _no_namespace(namespace: NamespaceId) -> Outcome:
+    return refused("namespace_not_found", f"there is no namespace {namespace.hex()}")
+
+
+def _decode_if_valid(entry: Entry) -> system_rows.Namespace | None:
+    """Return the namespace that a system row describes, or None if the row is invalid.
+
+    Operators can write system rows directly, so a row may be invalid.
+    """
+    try:
+        return system_rows.decode_namespace(entry.key, entry.value)
+    except RemoteProtocolError:
+        return None
+
+
+def _expiry_refusal(operation: Put, wall_ms: int) -> Outcome | None:
+    """Return a refusal if the value would expire too soon by the leader's clock, or else None."""
+    if operation.expires_in:
+        is_early = operation.expires_in < TTL_SECONDS_MIN
+    else:
+        is_early = 0 < operation.expires_at < wall_ms // 1000 + TTL_SECONDS_MIN
+    if not is_early:
+        return None
+    if operation.expires_in:
+        when, limit = f"in {operation.expires_in} s", f"{TTL_SECONDS_MIN} s"
+    else:
+        earliest = wall_ms // 1000 + TTL_SECONDS_MIN
+        when, limit = f"at {operation.expires_at}", f"{earliest}, {TTL_SECONDS_MIN} s from now"
+    return refused(
+        "bad_expiry",
+        f"the value would expire {when}; the minimum is {limit}; nothing was applied",
+    )
+
+
+def _is_visible(row: bytes, wall_ms: int) -> bool:
+    """Return whether a reader would see the row at this time [I7]."""
+    expires_at = row_expires_at(row)
+    return not is_tombstone(row) and (expires_at == 0 or expires_at * 1000 > wall_ms)

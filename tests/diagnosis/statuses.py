@@ -1,0 +1,43 @@
+"""Status documents of invented nodes."""
+
+from collections.abc import Mapping
+from typing import Any
+
+_POSITION = "00000001" + "22" * 8 + "00" * 8
+# The fields about the log and the epoch, of a node that has everything.
+PLACE: dict[str, Any] = {
+    "position": _POSITION,
+    "last": _POSITION,
+    "uncovered": None,
+    "bootstrapped": True,
+    "restored": False,
+    "next_voters": None,
+    "epoch": "00" * 8,
+    "other_epochs": [],
+    "journal_rows": 0,
+}
+
+
+def answered(
+    names: str, *, voters: str, spare: int, leader: str = "a", **more: Mapping[str, Any]
+) -> list[dict[str, Any]]:
+    """Return the status of nodes with one letter each. `more` has other fields for some of them."""
+    return [
+        {
+            "name": name,
+            "node_id": name,
+            "status": {
+                **PLACE,
+                "leader": name == leader,
+                "leader_node_id": leader,
+                "takes_writes": True,
+                "write_refusal": "",
+                "ready_reason": "",
+                "voters": list(voters),
+                "spare_voters": spare,
+                "members": [{"node_id": one, "linked": one in names} for one in voters],
+                **more.get(name, {}),
+            },
+        }
+        for name in names
+    ]
