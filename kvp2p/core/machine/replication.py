@@ -210,7 +210,8 @@ class Replication:
         """Return the last position that all voters have on their disks."""
         positions = {one.voter_id: one.position for one in self.progress.values()}
         positions[self.shared.voter_id] = self.shared.store.tail.last
-        return min(positions.get(one, VERSION_ZERO) for one in self.shared.voters.voter_ids())
+        voter_ids = self.shared.voters.voter_ids()  # none, if their row cannot be read
+        return min((positions.get(one, VERSION_ZERO) for one in voter_ids), default=VERSION_ZERO)
 
     def answering(self) -> list[Progress]:
         """Return the other voters that have answered lately."""
