@@ -29,14 +29,11 @@ UNDONE = "kvp2p: nothing was created, because the result could not be printed: "
 
 
 @contextmanager
-def descriptor_replaced(number: int, replacement: int | None) -> Iterator[None]:
-    """Replace a descriptor of this process by another one, or close it."""
+def descriptor_replaced(number: int, replacement: int) -> Iterator[None]:
+    """Replace a descriptor of this process by another one."""
     before = os.dup(number)
-    if replacement is None:
-        os.close(number)
-    else:
-        os.dup2(replacement, number)
-        os.close(replacement)
+    os.dup2(replacement, number)
+    os.close(replacement)
     try:
         yield
     finally:
@@ -64,6 +61,14 @@ def full_pipe() -> Iterator[int]:
 
 def full_disk() -> int:
     return os.open("/dev/full", os.O_WRONLY)
+
+
+def bad_descriptor() -> int:
+    """Return a descriptor on which a write fails as on a closed one.
+
+    Really closing stdout would give its number to the next socket of the fake node's thread.
+    """
+    return os.open(os.devnull, os.O_RDONLY)
 
 
 def test_only_reading_commands_may_lose_output_without_a_message() -> None:
@@ -116,7 +121,7 @@ def test_change_whose_result_is_lost_exits_with_5(kvp2p: Run, node: Node, line: 
     for stdout, reason in (
         (full_disk(), FULL),
         (closed_pipe(), "Broken pipe"),
-        (None, "Bad file descriptor"),
+        (bad_descriptor(), "Bad file descriptor"),
     ):
         with descriptor_replaced(1, stdout):
             result = kvp2p(*line.split(), stdin=b'[{"key": "k", "value": "v"}]')
@@ -211,7 +216,7 @@ def test_node_whose_token_cannot_be_printed_is_not_created(kvp2p: Run, tmp_path:
 
 
 def test_lost_remarks_do_not_change_the_exit_code(kvp2p: Run) -> None:
-    for stderr in (full_disk, closed_pipe, lambda: None):
+    for stderr in (full_disk, closed_pipe, bad_descriptor):
         with descriptor_replaced(2, stderr()):
             assert kvp2p("import", "settings", "-", stdin=b"[]").status == 0
         with descriptor_replaced(2, stderr()):
