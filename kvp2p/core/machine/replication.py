@@ -193,13 +193,16 @@ class Replication:
         self.confirmed_round = max(self.confirmed_round, shared.voters.reached(rounds, 0))
         until_ns = self.confirmed_round + self._check_quorum_ns
         self._quorum_until_ns = max(self._quorum_until_ns, until_ns)
-        positions = {one.voter_id: one.position for one in acks}
-        positions[shared.voter_id] = shared.store.tail.last
-        reached = shared.voters.reached(positions, VERSION_ZERO)
+        reached = shared.voters.reached(self._positions(), VERSION_ZERO)
         if reached > self.commit and version_term(reached) == self.term:
             self.commit = reached
             self.log.commit(reached)
             self.send_heartbeats()
+
+    def _positions(self) -> dict[VoterId, Version]:
+        """Return the last position on the disk of this node, and of each voter that has acked."""
+        acked = {one.voter_id: one.position for one in self.progress.values()}
+        return acked | {self.shared.voter_id: self.shared.store.tail.last}
 
     def position_of(self, node: NodeId) -> Version:
         """Return the last position of this term that another voter has acked."""
@@ -208,8 +211,7 @@ class Replication:
 
     def position_of_all(self) -> Version:
         """Return the last position that all voters have on their disks."""
-        positions = {one.voter_id: one.position for one in self.progress.values()}
-        positions[self.shared.voter_id] = self.shared.store.tail.last
+        positions = self._positions()
         voter_ids = self.shared.voters.voter_ids()  # none, if their row cannot be read
         return min((positions.get(one, VERSION_ZERO) for one in voter_ids), default=VERSION_ZERO)
 
