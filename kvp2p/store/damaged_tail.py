@@ -22,7 +22,7 @@ from kvp2p.store.tables import TAIL
 
 
 class CheckedTail(NamedTuple):
-    """The entries of a tail up to the first damaged one. `damage` is "" if there is none."""
+    """The entries before the first damaged one, and what is wrong with it ("" if nothing is)."""
 
     intact: list[LogEntry]
     damage: str

@@ -34,7 +34,7 @@ number of its kind, then these fields. A number behind the name of a field is it
     33  Pong             number, clock_ns
     34  Credit           lane, taken_bytes
 
-* `entry` stands for five fields: after 20, position 20, [step, row index, …],
+* `entry` is short for five fields: after 20, position 20, [step, row index, …],
   [namespace 16, key, row, …], [horizon 20, expired_upto 24] | null. The last one is a Purge.
   An entry has rows or a Purge. Only the probe of an Append has neither.
 * The stamps of an entry's positions are sent as steps: each step is a stamp minus the previous one.

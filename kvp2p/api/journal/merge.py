@@ -82,7 +82,7 @@ class SliceMerge:
     def _judge(self) -> list[tuple[Operation, KeyedRow | None]]:
         """Judge the open rows. Return the writes of this round, each with the row that it settles.
 
-        The row is None for a namespace whose own row is not among the open ones.
+        A write that creates a namespace settles no row (None), unless its own row is open.
         """
         writes: dict[Operation, KeyedRow | None] = {}
         written: set[RowKey] = set()

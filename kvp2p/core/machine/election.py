@@ -12,7 +12,7 @@ Keeps true
 * I2. A node votes once in a term, and answers only when its vote is durable. It votes only for a
   candidate whose last position is at least its own. So the winner has every committed entry.
 * I2. Votes are counted by voter id. So a node with another disk does not count.
-* A node stands only if its store is exactly the state of its log, with all chunks.
+* A node starts an election only if its store is exactly the state of its log, with all chunks.
 * A leader that a majority hears is not replaced: nodes that hear it grant no pre-vote.
 In and out: RequestVote, Vote, TimeoutNow, digests and admin commands in; a `Leader` out.
 Source: Ongaro, *Consensus: Bridging Theory and Practice* (2014): elections (3.4, 3.6), transfer
@@ -66,13 +66,13 @@ class Election:
         self.role = Role.FOLLOWER
         self.leader: Leader | None = None  # set while this node leads
         self.terms_led = 0  # for metrics
-        self.is_suspended = False  # the epoch is about to change, so this node does not stand
+        self.is_suspended = False  # the epoch is about to change, so start no election
         # The only voter first waits for the digest of a peer, which may show that its disk went
         # back. Without peers, it relies on its own store after `first_contact_ms`.
         self.has_had_contact = members.is_alone()
         self._heard_ns = shared.now.uptime_ns  # when this node last heard a healthy leader
         self._stands_at_ns = 0
-        self._is_due = False  # it stands as soon as it may
+        self._is_due = False  # it starts an election as soon as it may
         self._skips_pre_vote = False
         self._votes: dict[VoterId, int] = {}  # votes or pre-votes, with the time of their arrival
         self._failures = 0
@@ -160,7 +160,7 @@ class Election:
         self.shared.is_digest_due = True
 
     def resign(self, reason: str) -> None:
-        """Stop leading or standing."""
+        """Become a follower."""
         shared, leader = self.shared, self.leader
         self.role, self.leader, self._skips_pre_vote = Role.FOLLOWER, None, False
         if leader is not None:
@@ -225,14 +225,14 @@ class Election:
                 self._votes[voter_id] = self.shared.now.mono_ns
 
     def on_timeout_now(self, message: TimeoutNow) -> None:
-        """Stand at once, because the leader has handed over to this node."""
+        """Start an election at once, because the leader has handed over to this node."""
         if self.accepts_term(message.term) and self.role is not Role.LEADER:
             self._is_due = self._skips_pre_vote = True
 
     # --- to PRE_CANDIDATE, CANDIDATE and LEADER
 
     def _stand_after(self, least_ms: float) -> None:
-        """Stand after this time or up to two thirds more, so that nodes seldom stand at once."""
+        """Set the election timeout to 1 to 1.67 times `least_ms`, at random to avoid ties."""
         shared = self.shared
         wait_ms = least_ms * (1 + shared.random.random() * 2 / 3)
         at_ns = shared.now.mono_ns + int(wait_ms * MS)
@@ -245,7 +245,7 @@ class Election:
         self._stand_after(self.shared.settings.heartbeat_ms)
 
     def on_timer(self) -> None:
-        """Stand if it is time. A node that would be a poor leader lets the others go first."""
+        """Start an election after the timeout. A node that would lead poorly waits longer."""
         shared, settings = self.shared, self.shared.settings
         # A leader with a wrong clock issues wrong expiry times. One with a full disk only deletes.
         is_skewed = abs(shared.peers_skew_ms() or 0) > settings.leader_skew_ms_max
@@ -259,8 +259,8 @@ class Election:
 
     def _may_stand(self) -> bool:
         shared = self.shared
-        # A node that is being removed from the voters stands until that is committed. It may be
-        # the only one that has the entry.
+        # A node that is being removed from the voters can be elected until that is committed. It
+        # may be the only one that has the entry.
         is_voter = shared.is_voter or shared.voter_id in shared.stored_voters.voter_ids()
         return (
             is_voter

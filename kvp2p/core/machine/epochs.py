@@ -363,7 +363,7 @@ class Epochs:
         self._end(refused("disk_full", f"the new epoch could not be stored: {reason}"))
 
     def _end(self, refusal: Outcome | None) -> None:
-        """Answer the admin command, if there is one, and let this node stand again."""
+        """Answer the admin command, if there is one, and allow elections again."""
         request, self._request, self._fetch = self._request, None, None
         self.election.is_suspended = False
         if request is not None:

@@ -1,7 +1,7 @@
 """Replication: a leader sends its entries to the voters, and finds out which are committed.
 
-Decides: what is sent to whom, when an entry is committed, and whether this leader still has a
-majority.
+Decides: which entries each peer gets, when an entry is committed, and whether a majority of the
+voters still answers this leader.
 Keeps true
 * I5. An entry of this leader's term is committed when a majority has it on disk, and so are all
   entries before it. Entries of earlier terms are never counted.

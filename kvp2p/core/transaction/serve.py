@@ -131,7 +131,8 @@ class _EntryBuilder:
             end -= 1
         moved = [row for _, row in placed[end:]]
         moved_bytes = sum(_POSITION_BYTES + _row_bytes(row) for row in (*moved, next_row) if row)
-        # One newest row may stand in for many replaced ones. These are no atomic write.
+        # Many positions can point to one newest row. If they exceed the limits of an atomic write,
+        # they are not one, so the entry may end among them.
         if not end or moved_bytes > ENTRY_BYTES_MAX or len(moved) >= ATOMIC_OPERATIONS_MAX:
             end = len(placed)
         index_of = {
