@@ -26,7 +26,7 @@ from tests.core.harness import (
     put_voters,
     value_row,
 )
-from tests.core.plays import append, configure, played_leader, played_voter, started
+from tests.core.plays import append, configure, mend, played_leader, played_voter, started
 
 
 def pass_a_while(cluster: Cluster) -> None:
@@ -236,3 +236,15 @@ def test_change_is_repeated_after_a_full_disk() -> None:
     a.release_disk()
     pass_a_while(cluster)
     assert a.voters == ["abc"]
+
+
+def test_voters_do_not_change_to_nodes_that_are_down() -> None:
+    cluster, (a, _, c) = started()
+    cluster.crash(c)
+    configure(a, ClusterSettings((c.id,)))
+    cluster.pass_ms(10_000)
+    a.commit(put(b"k"))
+    assert a.voters == ["abc"]
+    cluster.restart(c)
+    mend(cluster)
+    assert (c.role, c.voters) == ("leader", ["c"])

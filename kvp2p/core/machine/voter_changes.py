@@ -10,8 +10,10 @@ Source: joint consensus, Ongaro and Ousterhout, *Raft* (2014).
 
 from __future__ import annotations
 
+from itertools import starmap
+
 from kvp2p.core.data import system_rows
-from kvp2p.core.data.voters import VoterId, VoterIds
+from kvp2p.core.data.voters import VoterId, VoterIds, Voters
 from kvp2p.core.machine.membership import Membership
 from kvp2p.core.machine.replication import Replication
 from kvp2p.core.machine.shared_state import MS, SharedState
@@ -87,7 +89,9 @@ class VoterChanges:
                 self._only, wanted = successor, frozenset({VoterId(successor, near[successor])})
             else:
                 wanted = current
-            if wanted != current:
+            # The first step needs a majority of the new voters, and only a write could undo it.
+            is_near = Voters((wanted,)).is_majority(set(starmap(VoterId, near.items())))
+            if wanted != current and is_near:
                 self._write(current, wanted)
 
     def _near(self) -> dict[NodeId, DiskId]:
