@@ -13,11 +13,13 @@ from kvp2p.core.data.messages import (
     ChunksStaged,
     Digest,
     Heartbeat,
+    Message,
     ReleaseChunks,
     StageChunks,
 )
 from kvp2p.core.data.operations import Condition, Ending
 from kvp2p.core.machine.large_values import staging
+from kvp2p.ids import NodeId
 from tests.core.harness import (
     SPACE,
     Cluster,
@@ -30,6 +32,7 @@ from tests.core.harness import (
     shown_value,
     staged_in,
 )
+from tests.core.plays import ending_of, outcome_of, started, stored
 
 VALUE = Random(1).randbytes(250)
 IDS = tuple(map(chunk_id, chunks_of_value(VALUE)))
@@ -162,3 +165,22 @@ def test_write_that_waits_for_the_voters_is_dropped_when_the_link_of_its_client_
     assert set(staged_in(c.store)) == set(IDS)
     cluster.cut("a", "b")
     assert staged_in(a.store) == staged_in(c.store) == []
+
+
+def test_small_write_does_not_wait_for_two_large_ones_that_different_voters_have(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    cluster, (a, b, c) = started()
+    values = {c.id: bytes(range(200)), b.id: bytes(range(50, 250))[::-1]}  # each lacks its value
+    post = cluster.post
+
+    def lose_chunks(sender: Node, peer: NodeId, message: Message) -> None:
+        lacking = map(chunk_id, chunks_of_value(values.get(peer, b"")))
+        if not (isinstance(message, ChunkPart) and message.chunk in lacking):
+            post(sender, peer, message)
+
+    monkeypatch.setattr(cluster, "post", lose_chunks)
+    large = [a.write_large(b"%d" % n, value) for n, value in enumerate(values.values())]
+    cluster.pass_ms(300)
+    assert outcome_of(a, stored(b"small")).ending is Ending.ACKED
+    assert [ending_of(a, request) for request in large].count(Ending.ACKED) == 1

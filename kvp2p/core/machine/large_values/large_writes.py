@@ -3,7 +3,7 @@
 Decides: when a large write enters the leader's queue.
 Keeps true
 * Small writes do not wait for large ones: a voter appends an entry only when it has its chunks, and
-  by then a majority has them.
+  by then a majority has them, and those of all earlier entries.
 * I10. A waiting write is dropped when its deadline passes, its link closes or this node stops
   leading. It is never applied later.
 * I9. At most LARGE_WRITES_MAX writes wait, each with at most CHUNKS_PER_WRITE_MAX chunks.
@@ -59,7 +59,7 @@ class LargeWrites:
         self.shared = shared
         self.stagings = stagings
         self._waiting: dict[int, _LargeWrite] = {}
-        self._open = 0  # writes that wait for chunks, and writes that the queue still handles
+        self._queued: dict[int, _LargeWrite] = {}  # the queue has them, and they have not ended
         self._numbers = count(1)
         self._deadlines = Deadlines(shared, Timer.LARGE_WRITE, self._waiting.__contains__)
 
@@ -70,7 +70,7 @@ class LargeWrites:
         if len(chunks) > CHUNKS_PER_WRITE_MAX:
             limit = f"the write has {len(chunks)} chunks; the limit is {CHUNKS_PER_WRITE_MAX}"
             refusal = refused("bad_request", f"{limit}; nothing was applied")
-        elif self._open >= LARGE_WRITES_MAX:
+        elif len(self._waiting) + len(self._queued) >= LARGE_WRITES_MAX:
             reason = "too many large writes wait at the leader; nothing was applied"
             refusal = refused("overloaded", reason)
         if refusal is not None:
@@ -79,7 +79,6 @@ class LargeWrites:
         number = next(self._numbers)
         staging = self.stagings.start(chunks, submitted.peer, partial(self._on_staged, number))
         self._waiting[number] = _LargeWrite(number, queue, submitted, staging)
-        self._open += 1
         self._deadlines.add(submitted.deadline_ns, number)
 
     def _on_staged(self, number: int, refusal: Outcome | None) -> None:
@@ -88,7 +87,8 @@ class LargeWrites:
 
     def on_chunks_staged(self, peer: NodeId, answer: ChunksStaged) -> None:
         """Record that a voter has all chunks of a write."""
-        write, digest = self._waiting.get(answer.request), self.shared.peers[peer].digest
+        write = self._waiting.get(answer.request) or self._queued.get(answer.request)
+        digest = self.shared.peers[peer].digest
         if write is not None and digest is not None:
             write.holders.add(VoterId(peer, digest.disk))
 
@@ -109,11 +109,17 @@ class LargeWrites:
                 pass
             elif (refusal := write.queue.no_room()) is not None:
                 self._refuse(write, refusal)
-            elif shared.voters.is_majority(write.holders | {shared.voter_id}):
-                del self._waiting[write.number]
+            elif shared.voters.is_majority(self._able_to_append(write) | {shared.voter_id}):
+                self._queued[write.number] = self._waiting.pop(write.number)
                 write.queue.submit(replace(submitted, ended=partial(self._release, write)))
             else:
                 self._ask_voters(write)
+
+    def _able_to_append(self, write: _LargeWrite) -> set[VoterId]:
+        """Return the voters that have the chunks of a write, and of all writes before it."""
+        replication = write.queue.replication
+        holders = write.holders.intersection(*(one.holders for one in self._queued.values()))
+        return {one for one in holders if replication.position_of(one.node) >= replication.commit}
 
     def _ask_voters(self, write: _LargeWrite) -> None:
         for node in self.shared.other_voters:
@@ -134,7 +140,7 @@ class LargeWrites:
         self._release(write)
 
     def _release(self, write: _LargeWrite) -> None:
-        self._open -= 1
+        self._queued.pop(write.number, None)
         self.stagings.end(write.staging)
         for node, link in write.asked.items():
             if self.shared.peers.get(node) is link:
@@ -142,6 +148,6 @@ class LargeWrites:
 
     def check(self) -> None:
         """Assert what must hold between two events."""
-        assert len(self._waiting) <= self._open <= LARGE_WRITES_MAX, (
+        assert len(self._waiting) + len(self._queued) <= LARGE_WRITES_MAX, (
             "the limit of large writes holds"
         )
