@@ -21,6 +21,7 @@ from kvp2p.core.data.entry import (
 )
 from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.system_rows import Permission
+from kvp2p.core.transaction.chunk_rows import shown_of
 from kvp2p.errors import RequestError
 from kvp2p.gateway.current_view import CurrentView
 from kvp2p.gateway.header_fields import HeaderFields
@@ -196,6 +197,11 @@ class GetHandler:
         transaction = view.transaction
         if not transaction.bootstrapped or transaction.uncovered != VERSION_ZERO:
             return "it is still catching up with the log"
+        if target.route is Route.KEY:
+            # A write may have a key twice. Its first row must not be shown without the second.
+            stored = transaction.row(*self.row_key(target, fields))
+            is_pending = stored is not None and shown_of(transaction, stored) is not stored
+            return "it is still receiving a large value of this key" if is_pending else ""
         if target.route is not Route.NAMESPACE:
             return ""
         namespace = checker.authorize(view, fields.authorization, target.namespace, Permission.READ)

@@ -194,6 +194,19 @@ async def test_list_asks_again_while_one_of_its_rows_is_pending(short_tmp_path: 
         assert len(r.node.submitted) == 4
 
 
+async def test_get_asks_again_while_its_row_is_pending(short_tmp_path: Path) -> None:
+    def store_chunks() -> None:
+        with r.writer.store.write() as txn:
+            txn.delete_pending(version)
+
+    async with rig(short_tmp_path) as r:
+        version = version_of(r.writer.put_large(b"big", os.urandom(1 << 16)))
+        with r.writer.store.write() as txn:
+            txn.put_pending(PendingRow(version, NAMESPACE, b"big", b"", VERSION_ZERO))
+        before_each_answer(r, lambda: None, store_chunks)
+        assert (await r.ask("GET", "/v1/words/big", headers=LINEARIZABLE)).status == 200
+
+
 async def test_browser_may_send_the_header(short_tmp_path: Path) -> None:
     async with rig(short_tmp_path) as r:
         reply = await r.ask("OPTIONS", "/v1/words/k", headers={"Origin": API_URL})
