@@ -73,7 +73,7 @@ def good_history() -> list[Record]:
 def test_report_has_the_figures_of_the_history(capsys: pytest.CaptureFixture[str]) -> None:
     document = describe(good_history(), [])
     assert document["outcomes"] == {"acked": 4, "refused": 1}
-    assert (document["operations"], document["reads"], document["walks"]) == (7, 1, 1)
+    assert (document["operations"], document["reads"], document["listings"]) == (7, 1, 1)
     assert document["faults"] == {"kill": 1, "cut": 1}
     assert document["without_effect"] == {"cut": 1}
     assert document["recovered_s"] == {"kill": {"median": 1.25, "greatest": 1.25}, "cut": None}
