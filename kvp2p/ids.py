@@ -20,15 +20,18 @@ AccountId = NewType("AccountId", bytes)  # 16 bytes
 # 8 bytes. A node gets a new one when its store was replaced by an older copy, because the copy has
 # forgotten the node's latest promises.
 DiskId = NewType("DiskId", bytes)
-EpochId = NewType("EpochId", bytes)  # 8 bytes, see `core/data/epoch.py`
+EpochId = NewType("EpochId", bytes)  # 4 bytes, see `core/data/epoch.py`
 # 64-bit hybrid logical clock reading: 48 bits of ms, 16 bits of counter
 Stamp = NewType("Stamp", int)
-# 20 bytes: term (4) ‖ stamp (8) ‖ epoch (8), big-endian. A position in the log is a version, too.
+# 20 bytes: term (4) ‖ stamp (8) ‖ epoch (4) ‖ nonce (4), big-endian. A position in the log is a
+# version, too. The nonce is 0, unless the leader of the term needed no votes. Such a node may use a
+# term again if its disk goes back, so it draws a random nonce to keep its versions unique.
 Version = NewType("Version", bytes)
 
 ID_BYTES = 16
 DISK_BYTES = 8
-EPOCH_BYTES = 8
+EPOCH_BYTES = 4
+NONCE_BYTES = 4
 VERSION_BYTES = 20
 
 SYSTEM_NAMESPACE = NamespaceId(bytes(ID_BYTES))  # has the rows of namespaces, tokens and settings
@@ -38,7 +41,7 @@ _ID_FORM = re.compile(r"[0-9a-fA-F]{32}", re.ASCII)  # bytes.fromhex would also 
 
 VERSION_ZERO = Version(bytes(VERSION_BYTES))
 # Versions are made with this object, because int.to_bytes takes five times as long.
-_VERSION = struct.Struct(">IQ8s")
+_VERSION = struct.Struct(">IQ4s4s")
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,9 +62,9 @@ class Now:
         return self.mono_ns + self.slept_ms * 1_000_000
 
 
-def make_version(term: int, stamp: Stamp, epoch: EpochId) -> Version:
+def make_version(term: int, stamp: Stamp, epoch: EpochId, nonce: bytes = b"") -> Version:
     """Return the 20 bytes of a version."""
-    return Version(_VERSION.pack(term, stamp, epoch))
+    return Version(_VERSION.pack(term, stamp, epoch, nonce))
 
 
 def version_term(version: Version) -> int:
@@ -76,11 +79,21 @@ def version_stamp(version: Version) -> Stamp:
 
 def version_epoch(version: Version) -> EpochId:
     """Return the epoch of a version."""
-    return EpochId(version[12:20])
+    return EpochId(version[12:16])
+
+
+def version_nonce(version: Version) -> bytes:
+    """Return the nonce of a version."""
+    return version[16:]
+
+
+def is_same_term(one: Version, other: Version) -> bool:
+    """Return whether one leader has issued both versions, in one term."""
+    return one[:4] == other[:4] and one[12:] == other[12:]
 
 
 def with_stamp(version: Version, stamp: int) -> Version:
-    """Return the version with the same term and epoch, and another stamp."""
+    """Return the version with the same term, epoch and nonce, and another stamp."""
     return Version(version[:4] + stamp.to_bytes(8, "big") + version[12:])
 
 

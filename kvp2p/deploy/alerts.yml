@@ -172,7 +172,7 @@ groups:
         annotations:
           summary: "The disk of {{ $labels.instance }} is full"
           description: >-
-            The node stores no new values. If it leads, all such writes are refused. Free some
+            The node stores no new values. If most voters are full, puts are refused. Free some
             space, or enlarge the disk. The node continues by itself.
 
       # The forecast counts only when the store is larger than the free space. Otherwise a short

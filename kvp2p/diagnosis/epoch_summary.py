@@ -61,7 +61,7 @@ def describe_epochs(
 
     def describe(epoch: EpochMembers) -> str:
         leader = name_of(epoch.leader) if epoch.leader else "a node" if epoch.has_leader else "none"
-        return f"Epoch {epoch.id[:8]} has {listed(map(name_of, epoch.nodes))}; {leader} leads."
+        return f"Epoch {epoch.id} has {listed(map(name_of, epoch.nodes))}; {leader} leads."
 
     parts = " ".join(map(describe, epochs))
     yield f"The nodes are in {len(epochs)} different epochs, which exchange no data. {parts}"

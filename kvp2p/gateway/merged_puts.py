@@ -32,7 +32,7 @@ from kvp2p.core.data.operations import (
     unknown,
 )
 from kvp2p.http.pause_detector import PauseDetector
-from kvp2p.ids import Stamp, make_version, version_epoch, version_stamp, version_term
+from kvp2p.ids import version_stamp, with_stamp
 from kvp2p.limits import WRITE_BYTES_MAX, WRITE_DEADLINE_MS
 from kvp2p.runtime.node_client import NodeClient
 from kvp2p.runtime.node_client_requests import OutcomeCallback
@@ -113,10 +113,10 @@ class MergedPuts:
                 callback(outcome)
         else:
             # The outcome has the version of the last row. The rows have successive stamps.
-            term, epoch, visible = version_term(version), version_epoch(version), outcome.visible
+            visible = outcome.visible
             first = version_stamp(version) - len(callbacks) + 1
             for stamp, callback in enumerate(callbacks, first):
-                own = make_version(term, Stamp(stamp), epoch)
+                own = with_stamp(version, stamp)
                 callback(Outcome(Ending.ACKED, "", "", own, None, False, visible))
         if self._is_submitting:
             self.on_ended_at_once()

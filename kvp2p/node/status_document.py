@@ -102,7 +102,7 @@ def other_epochs(machine: ReplicaMachine) -> list[dict[str, Any]]:
             "node_id": node.hex(),
             "epoch": digest.epoch.id.hex(),
             "has_leader": digest.leader is not None,
-            "would_lose_rows": machine.epochs.has_more_than(digest.epoch),
+            "would_lose_rows": machine.epochs.has_more_than(digest.epoch, machine.log.last),
         }
         for node, peer in machine.shared.peers.items()
         if (digest := peer.foreign) is not None and digest.bootstrapped

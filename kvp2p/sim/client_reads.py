@@ -30,7 +30,7 @@ from kvp2p.core.machine.events import Await, Write
 from kvp2p.core.transaction.store_port import ReadTransaction, system_rows_under
 from kvp2p.core.transaction.system_state import is_namespace_deleted
 from kvp2p.errors import RequestError
-from kvp2p.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NamespaceId, Version
+from kvp2p.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NamespaceId, Version, version_epoch
 from kvp2p.limits import WRITE_DEADLINE_MS
 from kvp2p.sim.history import ABSENT_CONTENT, NAMESPACES, FoundKey, LinearizableRead, Listing, Read
 from kvp2p.sim.host import Host
@@ -90,7 +90,9 @@ class Readers:
         `last` is the version of the write.
         """
         self._acked += acked
-        return self._has(txn, last) and all(self._shows(txn, one) for one in acked)
+        # The create of an existing namespace has the version of that namespace's row.
+        has_row = self._has(txn, last) or last in self._recorder.ledger.kept_at_fork
+        return has_row and all(self._shows(txn, one) for one in acked)
 
     def _has(self, txn: ReadTransaction, version: Version) -> bool:
         return self._recorder.ledger.is_on_branch(version, txn.position)
@@ -188,7 +190,9 @@ class Readers:
         write up to this version that readers of the node do not see.
         """
         with host.disk.store.read() as txn:
-            if not self._has(txn, version):
+            # In an epoch with two logs, a node cannot tell which of them has a version.
+            is_known = not self._recorder.ledger.may_branch(version_epoch(version))
+            if is_known and not self._has(txn, version):
                 self._recorder.alarm(
                     host, "I3", f"told a reader that {version.hex()} is visible, and lacks it"
                 )
@@ -267,7 +271,9 @@ class Readers:
     def get_linearizably(self, host: Host, namespace: NamespaceId, key: bytes) -> None:
         """Read a key with `KV-Consistency: linearizable`. The node's process must run."""
 
-        def answer(txn: ReadTransaction, read: LinearizableRead) -> LinearizableRead:
+        def answer(txn: ReadTransaction, read: LinearizableRead) -> LinearizableRead | None:
+            if any((one.namespace, one.key) == (namespace, key) for one in txn.pending_rows()):
+                return None
             row = host.read_row(txn, namespace, key)
             if row is None or is_tombstone(row) or self._is_hidden(host, row):
                 return read

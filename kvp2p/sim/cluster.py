@@ -263,7 +263,7 @@ class Cluster:
     def roll_back(self, victim: Host, copy: MemoryStore) -> None:
         """Replace a disk by an older copy that lacks the mark of a restore."""
         victim.disk.replace(copy)
-        self.recorder.on_fork()
+        self.recorder.on_fork(is_unmarked=True)
         self.recorder.ledger.on_rolled_back(self.epoch_of(victim))
 
     def replace(self, lost: Host) -> Host:
@@ -454,7 +454,7 @@ class Cluster:
         if ledger.may_fork and reunited_ns is not None:
             with (self.leader() or self.hosts[0]).disk.store.read() as txn:
                 records += ledger.abandoned(txn.position, [one.disk.store for one in self.hosts])
-            records.append(Reunited(reunited_ns, ledger.is_exact, tuple(ledger.reverted)))
+            records.append(Reunited(reunited_ns, ledger.is_exact))
         return records
 
     def store_states(self, *, is_purged: bool = False) -> list[StoreState]:

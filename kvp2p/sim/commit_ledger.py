@@ -71,10 +71,10 @@ class CommitLedger:
     def __init__(self) -> None:
         self.may_fork = False  # an operator or a lost disk has given a reason for a new epoch
         self.is_exact = True  # see `history.Reunited`
-        self.reverted: list[tuple[str, str]] = []
+        # the versions of the rows that the first node of an epoch had beyond its fork
+        self.kept_at_fork: set[Version] = set()
         self._positions: dict[Version, _Position] = {}
         self._logs: dict[EpochId, _Log] = {}
-        self._uncovered_at_fork: set[Version] = set()  # the versions of such rows
 
     def start(self, store: MemoryStore) -> None:
         """Take the first entries of a cluster from the store of its first node."""
@@ -84,6 +84,10 @@ class CommitLedger:
     def on_rolled_back(self, epoch: EpochId) -> None:
         """Record that a disk of this epoch was replaced by an older copy without a mark."""
         self._logs[epoch].may_branch = True
+
+    def may_branch(self, epoch: EpochId) -> bool:
+        """Return whether an unmarked copy may have given an epoch a second log."""
+        return self._logs[epoch].may_branch
 
     def on_applied(self, store: MemoryStore, batch: Batch) -> Iterator[Problem]:
         """Look at a store that has just applied a batch. Yield the violations."""
@@ -114,11 +118,12 @@ class CommitLedger:
         for version in sorted(committed.difference(self._branch(last), (VERSION_ZERO,))):
             one = self._positions[version]
             has_disk = any(store in one.holders for store in stores)
+            is_kept = version in self.kept_at_fork
             if isinstance(one.written, Purge):
                 what = ("", "", False, one.written.horizon.hex())
             else:
                 what = (one.written[0].hex(), one.written[1].hex(), one.is_delete, "")
-            yield Abandoned(version.hex(), one.after.hex(), *what, has_disk)
+            yield Abandoned(version.hex(), one.after.hex(), *what, has_disk, is_kept)
 
     # --- the tree
 
@@ -145,20 +150,15 @@ class CommitLedger:
                 yield Problem("C11", f"has {position.hex()} behind another position than before")
 
     def _begin_epoch(self, txn: ReadTransaction, fork: Version) -> None:
-        after, added = fork, 0
+        after = fork
         for position, row_key in txn.positions(fork):
             if position not in self._positions:
                 self._positions[position] = _Position(after, row_key, voters_of(txn))
-                added += 1
-                if fork != VERSION_ZERO and row_key != _VOTERS:
-                    self.reverted.append((row_key[0].hex(), row_key[1].hex()))
-            after = position
+                after = position
         log = _Log({VERSION_ZERO, *self._branch(txn.position)}, txn.position)
         self._logs[txn.epoch.id] = log
-        uncovered = {row_version(row) for _, _, row in txn.all_rows()} - log.positions
-        self._uncovered_at_fork |= uncovered
-        # A fork writes the voters. It writes further rows only in place of pending ones.
-        if fork != VERSION_ZERO and (uncovered or added > 1 or txn.gc_horizon > fork):
+        self.kept_at_fork |= {row_version(row) for _, _, row in txn.all_rows()} - log.positions
+        if txn.log_start > fork:  # the store had rows beyond the fork
             self.is_exact = False
 
     def _hold(self, last: Version, holder: Hashable) -> None:
@@ -205,7 +205,7 @@ class CommitLedger:
         positions = self._logs[txn.epoch.id].positions
         for _, key, row in rows:
             version = row_version(row)
-            if version not in positions and version not in self._uncovered_at_fork:
+            if version not in positions and version not in self.kept_at_fork:
                 text = f"stored {key[:24]!r} as {version.hex()}, which its epoch has not committed"
                 yield Problem("I11", text)
 

@@ -265,24 +265,24 @@ class Expected:
 class Forked:
     """An operator began to force a leader, or the only voter lost its disk.
 
-    Writes are not serializable across this moment.
+    Writes are not serializable across this moment. With `is_unmarked`, the disk was replaced by an
+    older copy without `kvp2p restore`, so its node may not notice.
     """
 
     at_ns: int
+    is_unmarked: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class Reunited:
     """After the last fork, all nodes have had one epoch and one log since this moment.
 
-    `is_exact` is False if a node began an epoch while it had uncovered or pending rows. Its store
-    was then not the result of any sequence of writes. `reverted` has the namespace and key of each
-    such pending row. The row went to the journal, and the key kept the value that readers saw.
+    `is_exact` is False if a node began an epoch while it had rows beyond the fork. Its store
+    was then not the result of any sequence of writes.
     """
 
     at_ns: int
     is_exact: bool = True
-    reverted: tuple[tuple[str, str], ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -290,7 +290,8 @@ class Abandoned:
     """A position that was committed on a branch which the final log has left.
 
     `after` is the position before it. A Purge has a `horizon` instead of a key. `has_disk` is False
-    if all disks that ever had the position were lost.
+    if all disks that ever had the position were lost. With `is_kept`, a node had the row when it
+    began an epoch at an earlier position, so the row is in that epoch too.
     """
 
     version: str
@@ -300,6 +301,7 @@ class Abandoned:
     is_delete: bool = False
     horizon: str = ""
     has_disk: bool = True
+    is_kept: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -233,10 +233,6 @@ class Host:
         self.machine.shared.now = self.now()
         return self.machine.election.serves
 
-    def requests_waiting(self) -> int:
-        """Return how many clients wait for an outcome."""
-        return len(self._waiting)
-
     # --- clocks
 
     @property

@@ -165,9 +165,9 @@ class Recorder:
             )
         )
 
-    def on_fork(self) -> None:
+    def on_fork(self, *, is_unmarked: bool = False) -> None:
         """Record that an operator forces a leader, or that the only voter loses its disk."""
-        self.history.append(Forked(self._schedule.now_ns))
+        self.history.append(Forked(self._schedule.now_ns, is_unmarked))
         self.ledger.may_fork = True
 
     # --- hosts

@@ -362,13 +362,14 @@ class StoreCheck:
             self._found("encryption", None, f"the {place} {NOT_DECRYPTED}")
         elif position > view.position:
             self._found("uncovered_position", full_key, f"the {place} is beyond that of the store")
-        elif full_key.startswith(_PURGE):
-            pass  # a Purge has no row
+        elif full_key.startswith(_PURGE) or position <= view.log_start:
+            pass  # a Purge has no row, and positions before the log start only wait for a trim
+        elif view.is_deleted(NamespaceId(full_key[:ID_BYTES])):
+            pass
         elif (row := view.row(full_key)) is None:
-            is_served = position > view.log_start and not view.has_uncovered_rows
-            if is_served and not view.is_deleted(NamespaceId(full_key[:ID_BYTES])):
+            if not view.has_uncovered_rows:
                 self._found("position_without_row", full_key, f"the key at the {place} has no row")
-        elif row_version(row) < position and not view.is_deleted(NamespaceId(full_key[:ID_BYTES])):
+        elif row_version(row) < position:
             self._found("row_too_old", full_key, f"the row is older than the {place}")
 
     def _tail(self, view: CheckedView) -> Iterator[int]:

@@ -36,7 +36,7 @@ from kvp2p.store.history_table import HistoryTotals
 
 T = TypeVar("T")
 
-FORMAT_VERSION: Final = 6  # raise it with each change of the layout or of an encoding
+FORMAT_VERSION: Final = 7  # raise it with each change of the layout or of an encoding
 FORMAT_KEY: Final = b"format"
 
 SECRET_PREFIX: Final = b"secret_"
@@ -168,6 +168,7 @@ PURGED: Final[Field[Purged]] = Field(
     lambda raw: Purged(_decode_version(raw[8:]), int.from_bytes(raw[:8], "big")),
     Purged(),
 )
+REJOIN_FORK: Final = _version_field(b"rejoin_fork")
 HISTORY_TOTALS: Final[Field[HistoryTotals]] = Field(
     b"history",
     lambda totals: totals.added.to_bytes(8, "big") + totals.dropped.to_bytes(8, "big"),
@@ -204,6 +205,7 @@ FIELDS: Final[dict[str, Field[Any]]] = {
     "uncovered": UNCOVERED,
     "gc_horizon": GC_HORIZON,
     "purged": PURGED,
+    "rejoin_fork": REJOIN_FORK,
     "history_totals": HISTORY_TOTALS,
     "bootstrapped": BOOTSTRAPPED,
     "clock_offset_ms": CLOCK_OFFSET,

@@ -123,6 +123,10 @@ class StoreReadTransaction:
         return self._fact(meta_table.PURGED)
 
     @property
+    def rejoin_fork(self) -> Version:
+        return self._fact(meta_table.REJOIN_FORK)
+
+    @property
     def history_totals(self) -> history_table.HistoryTotals:
         return self._fact(meta_table.HISTORY_TOTALS)
 

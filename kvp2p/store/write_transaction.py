@@ -341,6 +341,9 @@ class StoreWriteTransaction(StoreReadTransaction):
     def set_purged(self, purged: Purged) -> None:
         self._set_fact(meta_table.PURGED, purged)
 
+    def set_rejoin_fork(self, position: Version) -> None:
+        self._set_fact(meta_table.REJOIN_FORK, position)
+
     def set_bootstrapped(self, bootstrapped: bool) -> None:
         self._set_fact(meta_table.BOOTSTRAPPED, bootstrapped)
 

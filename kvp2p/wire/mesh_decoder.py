@@ -235,9 +235,9 @@ def _decode_positions(
         raise RemoteProtocolError("a position of an entry is at or before its start")
     if 0 in last_stamps:
         raise RemoteProtocolError("an entry has a row without a position")
-    term, epoch = position[:4], position[12:]
+    term, rest = position[:4], position[12:]
     for (_, _, row), last in zip(rows, last_stamps, strict=True):
-        if row[12:32] < term + last.to_bytes(8, "big") + epoch:
+        if row[12:32] < term + last.to_bytes(8, "big") + rest:
             raise RemoteProtocolError("the version of a row is below its position")
     return tuple(positions)
 
@@ -312,7 +312,7 @@ def _decode_snapshot_request(fields: _Fields) -> SnapshotRequest:
 
 
 def _decode_snapshot_part(fields: _Fields) -> SnapshotPart:
-    _, snapshot, after, upto, rows, position, uncovered, gc_horizon, chunks = fields
+    _, snapshot, after, upto, rows, position, uncovered, gc_horizon, chunks, deleted = fields
     start, end, keyed_rows = _decode_row_key(after), _decode_row_key(upto), _decode_rows(rows)
     before = start
     for namespace, key, _ in keyed_rows:
@@ -334,6 +334,7 @@ def _decode_snapshot_part(fields: _Fields) -> SnapshotPart:
         _position(uncovered, "uncovered"),
         _position(gc_horizon, "gc_horizon"),
         _decode_chunks(chunks),
+        _decode_rows(deleted),
     )
 
 

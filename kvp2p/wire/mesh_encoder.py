@@ -110,7 +110,8 @@ def _to_raw(message: Message | LinkMessage) -> CborValue:  # noqa: C901 - one ca
             ends = (_encode_row_key(message.after), _encode_row_key(message.upto))
             state = (message.position, message.uncovered, message.gc_horizon)
             contents: list[CborValue] = [part for chunk in message.chunks for part in chunk]
-            return [6, message.snapshot, *ends, _encode_rows(message.rows), *state, contents]
+            rows, deleted = _encode_rows(message.rows), _encode_rows(message.deleted)
+            return [6, message.snapshot, *ends, rows, *state, contents, deleted]
         case Roster(members, removed, epoch):
             return [9, [_encode_member(member) for member in members], removed, epoch]
         case ChunkPull(chunk, offset, part_bytes):

@@ -4,18 +4,19 @@ One websocket message is one CBOR array of one or more messages. Each message is
 number of its kind, then these fields. A number behind the name of a field is its length in bytes.
 
      1  LogEntry         entry
-     2  Digest           epoch 8, [fork 20, …], position 20, last 20, uncovered 20, log_start 20,
+     2  Digest           epoch 4, [fork 20, …], position 20, last 20, uncovered 20, log_start 20,
                          state_hash 16, bootstrapped, disk 8, term, leader 16 | null, serves,
                          wall_ms, clock_ms
      3  Pull             after 20, bytes_max
      4  PullEnd          upto 20, result
      5  SnapshotRequest  snapshot, [namespace 16, key] | null, parts
      6  SnapshotPart     snapshot, after, upto, [namespace 16, key, row, …], position 20,
-                         uncovered 20, gc_horizon 20, [chunk 32, content, …]
+                         uncovered 20, gc_horizon 20, [chunk 32, content, …],
+                         [namespace 16, key, row, …]
      7  Forward          request, term, deadline_ns, [operation, …], acknowledge
      8  ForwardOutcome   request, outcome
      9  Roster           [[node 16, incarnation, name, mesh_url, data_url, api_url], …], removed,
-                         epoch 8
+                         epoch 4
     10  ChunkPull        chunk 32, offset, part_bytes
     11  ChunkPart        chunk 32, offset, total_bytes, data
     12  ChunkMissing     chunk 32
@@ -57,11 +58,12 @@ from typing import Final
 
 from kvp2p.limits import MESH_MESSAGE_BYTES_MAX
 
-WIRE_VERSION: Final = 7
+WIRE_VERSION: Final = 8
 STATE_HASH_BYTES: Final = 16
 PACK_HEAD_BYTES: Final = 5  # the longest head that `pack` adds
 ELEMENT_BYTES_MAX: Final = MESH_MESSAGE_BYTES_MAX - PACK_HEAD_BYTES
 
+_SENDER_STATE: Final = ("position", "uncovered", "gc_horizon")
 _ENTRY: Final = ("after", "position", "positions", "rows", "purge")
 # For each kind of message: its name in errors, and its fields.
 KINDS: Final[dict[int, tuple[str, tuple[str, ...]]]] = {
@@ -78,7 +80,7 @@ KINDS: Final[dict[int, tuple[str, tuple[str, ...]]]] = {
     5: ("a SnapshotRequest", ("5", "snapshot", "after", "parts")),
     6: (
         "a SnapshotPart",
-        ("6", "snapshot", "after", "upto", "rows", "position", "uncovered", "gc_horizon", "chunks"),
+        ("6", "snapshot", "after", "upto", "rows", *_SENDER_STATE, "chunks", "deleted"),
     ),
     7: ("a Forward", ("7", "request", "term", "deadline_ns", "operations", "acknowledge")),
     8: ("a ForwardOutcome", ("8", "request", "outcome")),

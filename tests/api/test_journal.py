@@ -44,7 +44,7 @@ class Journal:
 
     def add(self, namespace: NamespaceId, key: bytes, value: bytes | None, **more: Any) -> None:
         """Add a row that is written now. Without a value, it is a tombstone."""
-        version = make_version(9, more.get("stamp") or self.stamp(), EpochId(b"lostlost"))
+        version = make_version(9, more.get("stamp") or self.stamp(), EpochId(b"lost"))
         kind = Kind.TOMBSTONE if value is None else more.get("kind", Kind.VALUE)
         row = encode_row(kind, value or b"", more.get("metadata"), more.get("at", 0), version)
         keyed_row: KeyedRow = (namespace, key, row)
@@ -182,6 +182,24 @@ async def test_row_below_the_gc_horizon_is_merged_only_on_request(opening: Openi
         assert results_of(await journal.step(include_old=True))[0] == ("old", "merged")
 
 
+@pytest.mark.parametrize("is_namespace_deleted", [False, True])
+async def test_purged_delete_wins_against_the_value_that_it_has_deleted(
+    opening: Opening, is_namespace_deleted: bool
+) -> None:
+    async with opening as journal:
+        version = journal.apply((Put(NAMESPACE, b"k", b"v"),)).version
+        assert version is not None
+        with journal.served.node.store.write() as txn:
+            tombstone = encode_row(Kind.TOMBSTONE, b"", None, 0, version)
+            txn.put_journal_row((NAMESPACE, b"k", tombstone))
+            if is_namespace_deleted:
+                txn.put_journal_row(
+                    (SYSTEM_NAMESPACE, system_rows.namespace_key(NAMESPACE), tombstone)
+                )
+        expected = ("superseded", b"v") if is_namespace_deleted else ("merged", None)
+        assert (dict(await journal.merge())["k"], journal.value("k")) == expected
+
+
 async def test_rows_about_access_and_settings_are_never_merged(opening: Opening) -> None:
     async with opening as journal:
         keys = [b"token/" + b"ab" * 32, b"tls/authority", b"admitted/a", b"join/a", b"removed/a"]
@@ -230,7 +248,7 @@ async def test_journal_stays_if_the_merge_fails_or_the_epoch_has_changed(opening
             write.request, refused("no_leader", "")
         )
         assert (await client.post(f"{PATH}/merge", json={})).status_code == 503
-        forget = {"upto": "f" * 40, "epoch": "f" * 16}
+        forget = {"upto": "f" * 40, "epoch": "f" * 8}
         assert (await client.post(f"{PATH}/forget", json=forget)).status_code == 400
         assert (await client.get(f"{PATH}?after=1")).status_code == 400
         assert (await client.get(PATH)).json()["journal_rows"] == 1

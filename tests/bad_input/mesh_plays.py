@@ -508,7 +508,7 @@ async def other_epoch(cluster: Cluster) -> str:
     who = identity(cluster)
     async with member(cluster, who) as bad:
         digest = await bad.hears(Digest)
-        epoch, term = Epoch(EpochId(b"another!"), (digest.position,)), digest.term + 9
+        epoch, term = Epoch(EpochId(b"else"), (digest.position,)), digest.term + 9
         position = make_version(term, Stamp(1), epoch.id)
         entry = entry_of(
             digest.position, position, {Stamp(1): (WORDS, b"victim", made_row(position))}

@@ -126,7 +126,7 @@ def test_force_waits_for_a_node_that_still_fetches(
 
 def add_other_epoch(node: Node) -> None:
     add_members(node)
-    peer = {"node_id": "2" * 32, "epoch": "e" * 16, "has_leader": True, "would_lose_rows": True}
+    peer = {"node_id": "2" * 32, "epoch": "e" * 8, "has_leader": True, "would_lose_rows": True}
     node.says = {"other_epochs": [peer]}
 
 
@@ -140,7 +140,7 @@ def test_rejoin_asks_and_waits_until_the_node_has_the_data(
     assert (result.status, "They move to the journal of n1." in result.err) == (2, True)
     monkeypatch.setattr(io, "TextIOWrapper", Terminal)  # `run_command` creates stdin with it
     assert (kvp2p(*command, stdin=b"\n").status, node.admin_commands) == (3, [])
-    states = [{"bootstrapped": True}, {"epoch": "e" * 16, "bootstrapped": False, "journal_rows": 2}]
+    states = [{"bootstrapped": True}, {"epoch": "e" * 8, "bootstrapped": False, "journal_rows": 2}]
     monkeypatch.setattr("kvp2p.cli.leader.wait", lambda _: node.says.update(states.pop()))
     monkeypatch.setattr("kvp2p.cli.leader.PROGRESS_SECONDS", 0)
     result = kvp2p(*command, stdin=b"y\n")

@@ -28,7 +28,6 @@ from tests.core.harness import (
     ACCOUNT,
     EPOCH_MS,
     SPACE,
-    all_rows,
     answer,
     apply,
     chunks_of_value,
@@ -156,7 +155,8 @@ def state(store: MemoryStore) -> StoreState:
 
 def keys_in(store: MemoryStore, namespace: NamespaceId = SYSTEM_NAMESPACE) -> list[bytes]:
     """Return the keys of a namespace that have a row, tombstones included."""
-    return [key for owner, key, _ in all_rows(store) if owner == namespace]
+    with store.read() as txn:
+        return [key for key, _ in txn.rows(namespace)]
 
 
 def pull(

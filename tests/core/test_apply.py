@@ -161,12 +161,14 @@ def test_rows_of_a_missing_or_deleted_namespace_are_dropped() -> None:
 def test_sweep_removes_a_limited_number_of_rows() -> None:
     log = Log()
     log.write(*[Put(SPACE, b"%d" % n, b"v") for n in range(5)])
-    assert apply(log.store, NamespaceSweep(SPACE, 9)).rows_changed == 0, "it is not deleted"
+    apply(log.store, NamespaceSweep(SPACE, 9))
+    assert len(keys_in(log.store, SPACE)) == 5, "it is not deleted"
     log.write(DeleteNamespace(SPACE))
     assert log.result.namespaces_to_sweep == (SPACE,)
-    first, second = (apply(log.store, NamespaceSweep(SPACE, 3)) for _ in range(2))
-    assert (first.rows_changed, first.namespaces_to_sweep) == (3, (SPACE,))
-    assert (second.rows_changed, second.namespaces_to_sweep) == (2, ())
+    first = apply(log.store, NamespaceSweep(SPACE, 3))
+    assert (len(keys_in(log.store, SPACE)), first.namespaces_to_sweep) == (2, (SPACE,))
+    second = apply(log.store, NamespaceSweep(SPACE, 3))
+    assert (keys_in(log.store, SPACE), second.namespaces_to_sweep) == ([], ())
     assert second.state.state_hash == log.result.state.state_hash == recounted_hash(log.store)
 
 
@@ -178,7 +180,7 @@ def test_deleted_namespace_is_swept_even_if_its_tombstone_was_purged_first() -> 
     log.purge()
     with log.store.read() as txn:
         assert summarize(txn).namespaces_to_sweep == (SPACE,)
-    assert apply(log.store, NamespaceSweep(SPACE, 3)).rows_changed == 1
+    apply(log.store, NamespaceSweep(SPACE, 3))
     with log.store.read() as txn:
         assert summarize(txn).namespaces_to_sweep == ()
 

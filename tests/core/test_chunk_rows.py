@@ -37,7 +37,7 @@ from tests.core.harness import (
     value_row,
     version,
 )
-from tests.core.logs import entry_at, receive, state, store_with_space
+from tests.core.logs import entry_at, keys_in, receive, state, store_with_space
 
 OLD = Random(1).randbytes(200)
 NEW = Random(2).randbytes(252)
@@ -251,11 +251,9 @@ def test_sweep_ends_early_when_its_rows_have_many_chunks(
     for n in range(4):
         add(store, n + 1, chunked_row(n + 1, OLD), b"%d" % n)
     delete_space(store, 5)
-    swept = [apply(store, NamespaceSweep(SPACE, 10)) for _ in range(2)]
-    assert [(one.rows_changed, one.namespaces_to_sweep) for one in swept] == [
-        (2, (SPACE,)),
-        (2, ()),
-    ]
+    for keys_left, sweeps_left in (([b"2", b"3"], (SPACE,)), ([], ())):
+        assert apply(store, NamespaceSweep(SPACE, 10)).namespaces_to_sweep == sweeps_left
+        assert keys_in(store, SPACE) == keys_left
 
 
 @pytest.mark.parametrize(

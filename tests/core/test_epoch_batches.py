@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvp2p.core.data import system_rows
+from kvp2p.core.data.entry import is_tombstone, row_version
 from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.log_entry import Tail
 from kvp2p.core.data.messages import SnapshotPart
@@ -45,7 +46,7 @@ from tests.core.harness import (
 )
 from tests.core.logs import Log, apply_all, pull, receive, snapshot, state, store_with_space
 
-NEW, OTHER = EpochId(b"new     "), EpochId(b"other   ")
+NEW, OTHER = EpochId(b"next"), EpochId(b"else")
 DISK = DiskId(b"new disk")
 LARGE = bytes(range(250))
 
@@ -89,12 +90,13 @@ def test_epochs_share_their_logs_up_to_the_first_fork_between_them() -> None:
 
 def test_epoch_shares_nothing_with_one_that_it_has_forgotten() -> None:
     epoch = Epoch()
-    for term in range(1, EPOCH_FORKS_MAX + 2):
+    for term in range(1, EPOCH_FORKS_MAX + 1):
         assert epoch.shared_upto(Epoch()) >= version(1)
-        epoch = epoch.forked(EpochId(b"%8d" % term), version(1, term, epoch.id))
+        epoch = epoch.forked(EpochId(b"%4d" % term), version(1, term, epoch.id))
     assert (len(epoch.forks), epoch.shared_upto(Epoch())) == (EPOCH_FORKS_MAX, VERSION_ZERO)
+    epoch = epoch.forked(OTHER, version(1, 99, epoch.id))
     assert not epoch.excludes(version(1)), "it may be a version of this log"
-    assert epoch.excludes(version(1, 9, OTHER))
+    assert epoch.excludes(version(1, 9, NEW))
 
 
 def test_epoch_excludes_the_versions_of_other_branches() -> None:
@@ -109,7 +111,11 @@ def test_fork_applies_the_tail_and_makes_this_node_the_only_voter() -> None:
     apply(store, NodeStateBatch(TermVote(7)))
     now = fork(store)
     position = now.tail.position
-    assert (now.epoch, now.tail.entries, now.journal_size) == (Epoch(NEW, (version(2),)), (), 0)
+    assert (now.epoch, now.tail.entries, now.journal_size) == (
+        Epoch(NEW, (version(1), version(2))),
+        (),
+        0,
+    )
     assert (version_term(position), version_epoch(position)) == (8, NEW)
     with store.read() as txn:
         assert summarize(txn).voters.sets == (frozenset({VoterId(node_id("a"), DISK)}),)
@@ -133,15 +139,29 @@ def test_fork_journals_a_tail_that_an_unfinished_snapshot_keeps_from_being_appli
     assert (journal(store), value_at(store, b"key2")) == ([b"key2"], None)
 
 
-def test_fork_gives_keys_with_missing_chunks_the_values_that_readers_see() -> None:
+def test_fork_comes_before_missing_chunks_so_that_their_holder_journals_them() -> None:
     log = Log()
-    log.put(b"old", b"shown")
+    shown = log.put(b"old", b"shown")
     log.put_large(b"old", LARGE)
     log.put_large(b"new", LARGE)
+    log.put(b"small")
     store = receive(new_store(), *log.entries)
     assert apply(store, ForkBatch(NEW, DISK, EPOCH_MS)).pending == PendingSummary()
-    assert [value_at(store, key, SPACE) for key in (b"old", b"new")] == [b"shown", None]
-    assert (journal(store), chunks_in(store)) == ([b"old", b"new"], [])
+    keys = [b"old", b"new", b"small"]
+    assert [value_at(store, key, SPACE) for key in keys] == [b"shown", None, b"v"]
+    assert (journal(store), chunks_in(store), state(store).epoch.forks) == (keys[:2], [], (shown,))
+    with store.read() as txn:
+        assert StoreCheck().go_on(txn).damage == []
+    rejoin(log.store, store)
+    assert (journal(log.store), len(chunks_in(log.store))) == (keys, 3)
+
+
+def test_tail_that_a_fork_has_applied_includes_only_positions_of_its_term() -> None:
+    epoch = Epoch().forked(NEW, version(1), version(5, term=3))
+    positions = (version(1), version(4, term=3), version(2, term=2), version(6, term=3))
+    assert [epoch.includes(Epoch(), one) for one in positions] == [True, True, False, False]
+    assert not Epoch().includes(epoch, version(4, term=3)), "the old log may have dropped it"
+    assert (epoch.shared_upto(Epoch()), epoch.excludes(version(5, term=3))) == (version(1), False)
 
 
 def test_change_of_the_epoch_journals_only_the_tail_beyond_the_fork() -> None:
@@ -190,8 +210,32 @@ def test_namespace_that_was_deleted_only_in_the_lost_epoch_comes_back(is_purged:
         lost.purge()
     rejoin(store, kept.store)
     assert value_at(store, b"k", SPACE) == b"shared"
-    assert journal(store) == ([] if is_purged else [system_rows.namespace_key(SPACE)])
+    assert journal(store) == [system_rows.namespace_key(SPACE)]
     assert state(store).gc_horizon == VERSION_ZERO
+
+
+@pytest.mark.parametrize("is_interrupted", [False, True])
+def test_delete_that_the_lost_epoch_has_purged_is_in_the_journal(is_interrupted: bool) -> None:
+    kept = Log()
+    expires_at = EPOCH_MS // 1_000 + 100
+    deleted = kept.put(b"deleted")
+    kept.put(b"expired", expires_at=expires_at)
+    kept.put(b"untouched")
+    kept.delete(b"deleted on both sides")
+    store = kept.store.copy()
+    fork(store)
+    lost = Log(store, term=2)
+    lost.delete(b"deleted")
+    lost.purge(before_s=expires_at)
+    kept.put(b"new")
+    if is_interrupted:
+        apply_all(store, JournalBatch(state(store).epoch.forks[0]))
+        apply(store, EpochBatch(Epoch().forked(OTHER, kept.position), DISK, discards=True))
+    rejoin(store, kept.store)
+    with store.read() as txn:
+        ((_, key, row),) = txn.journal_rows()
+        assert (key, is_tombstone(row), row_version(row)) == (b"deleted", True, deleted)
+        assert txn.rejoin_fork == VERSION_ZERO
 
 
 @pytest.mark.parametrize(("at", "shared"), [(2, 2), (3, 0)])

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import product
+
 import pytest
 
 from kvp2p.core.data.epoch import Epoch
@@ -161,6 +163,13 @@ def test_force_changes_nothing_while_the_cluster_has_a_leader() -> None:
     assert epoch_of(a) == epoch_of(b) == FIRST_EPOCH
 
 
+@pytest.mark.parametrize("idle_ms", range(10_000, 12_000, 400))
+def test_non_voter_is_not_forced_to_lead_while_it_hears_an_idle_leader(idle_ms: int) -> None:
+    cluster, (_, b) = started("a", "b")
+    cluster.pass_ms(idle_ms)
+    assert "a leads and takes writes" in b.replies[b.force_leader()].message
+
+
 @pytest.mark.parametrize("reason", ["leads and takes writes", "stopping"])
 def test_force_is_refused_when_a_leader_appears_or_the_node_stops(reason: str) -> None:
     b = played_voter()
@@ -226,7 +235,7 @@ def test_epochs_exchange_neither_rows_nor_terms() -> None:
 def test_backup_that_leads_alone_neither_deposes_nor_attracts_a_healthy_cluster() -> None:
     cluster, (a, b, c, d) = started("abc", "d")
     cluster.crash(d)
-    apply(d.store, ForkBatch(EpochId(b"an epoch"), DiskId(b"new disk"), EPOCH_MS))
+    apply(d.store, ForkBatch(EpochId(b"next"), DiskId(b"new disk"), EPOCH_MS))
     cluster.restart(d)
     mend(cluster)
     d.commit(put(b"token"), put_removal("a"))
@@ -260,7 +269,7 @@ def test_former_only_voter_follows_the_node_that_was_forced_to_lead() -> None:
 
 def test_node_does_not_join_an_epoch_whose_peer_names_no_other_leader() -> None:
     a = Cluster().add("a", leads=True, knows="b")
-    other = Epoch().forked(EpochId(b"an epoch"), a.position)
+    other = Epoch().forked(EpochId(b"next"), a.position)
     a.connect_peer("b", digest_of(epoch=other))
     a.receive("b", digest_of(epoch=other, leader="a"))
     assert epoch_of(a) == FIRST_EPOCH
@@ -331,6 +340,25 @@ def test_node_with_only_a_tail_beyond_the_fork_rejoins_without_a_snapshot() -> N
     assert (journal_of(a), shown(cluster, b"k")) == ([b"k"], {None})
     assert "snapshot_started" not in a.notices
     cluster.assert_equal()
+
+
+def test_tail_that_a_forced_node_has_applied_is_in_its_journal_and_never_in_the_old_epoch() -> None:
+    cluster, (a, b, c, d, e) = started("abcde")
+    for one, other in product("ab", "cde"):
+        cluster.cut(one, other)
+    a.write(stored(b"k"))
+    cluster.settle()
+    cluster.cut("a", "b")
+    cluster.pass_ms(5_500)
+    (leader,) = (node for node in (c, d, e) if node.role == "leader")
+    force(a)
+    assert (shown_value(a.store, b"k"), len(tail_of(b))) == (b"value", 1)
+    cluster.link("a", leader.name)
+    rejoin(a, leader.name)
+    cluster.link("a", "b")
+    assert shown_value(b.store, b"k") is None
+    mend(cluster)
+    assert (journal_of(a), shown(cluster, b"k")) == ([b"k"], {None})
 
 
 def test_rejoin_without_room_for_the_journal_is_refused_and_loses_nothing() -> None:

@@ -123,6 +123,6 @@ def test_linearizable_read_waits_while_the_node_has_uncovered_rows() -> None:
 def test_reader_of_a_version_of_another_epoch_is_refused() -> None:
     a = follower()
     a.receive("z", log_entry(0, 5))
-    request = a.wait_for(version(1, epoch=EpochId(b"another!")), deadline_ms=10)
+    request = a.wait_for(version(1, epoch=EpochId(b"else")), deadline_ms=10)
     a.cluster.pass_ms(10)
     assert a.replies[request].code == "not_caught_up"

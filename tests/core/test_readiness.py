@@ -32,7 +32,7 @@ def test_stamps_a_day_ahead_are_logged_once_for_each_link() -> None:
 
 def test_node_that_loses_rows_with_its_epoch_is_unready_until_its_snapshot_is_stored() -> None:
     a = Cluster().add("a", store=receive(new_store(), log_entry(0, 1, 2)))
-    theirs = digest_of(1, epoch=Epoch(EpochId(b"another!"), (version(1),)))
+    theirs = digest_of(1, epoch=Epoch(EpochId(b"else"), (version(1),)))
     a.connect_peer("z", theirs)
     a.rejoin("z")
     a.disconnect_peer("z")

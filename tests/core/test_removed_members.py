@@ -135,8 +135,8 @@ def test_removed_member_that_closes_its_link_is_not_disconnected_again() -> None
 def test_peer_of_another_epoch_can_neither_remove_nor_add_members() -> None:
     a = Cluster().add("a", leads=True)
     a.connect_peer("z")
-    a.receive("z", Roster((member("z"),), epoch=EpochId(b"an epoch")))
-    a.receive("z", Roster((), removed=True, epoch=EpochId(b"an epoch")))
+    a.receive("z", Roster((member("z"),), epoch=EpochId(b"next")))
+    a.receive("z", Roster((), removed=True, epoch=EpochId(b"next")))
     assert (names(a), a.role, a.notices[-1]) == ("a", "leader", "removed_in_other_epoch")
 
 

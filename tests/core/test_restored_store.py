@@ -138,3 +138,15 @@ def test_logs_that_an_unnoticed_old_disk_has_forked_are_never_mixed(is_ahead: st
     mend(cluster)
     assert b"later" in journal_of(b)
     cluster.assert_equal()
+
+
+def test_only_voter_never_issues_a_version_twice_even_in_the_same_term_and_millisecond() -> None:
+    cluster, (a,) = started("a")
+    cluster.crash(a)
+    backup, versions = a.store.copy(), []
+    for store in (a.store, backup):
+        a = cluster.add("a", store=store)
+        versions.append(outcome_of(a, put(b"k")).version or b"")
+        cluster.crash(a)
+    assert versions[0][:12] == versions[1][:12]
+    assert versions[0] != versions[1]

@@ -4,15 +4,12 @@ step.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
-from typing import Any
-
 import pytest
 
 from kvp2p.core.data import system_rows
-from kvp2p.core.data.log_entry import KeyedRow, RowKey
+from kvp2p.core.data.log_entry import KeyedRow
 from kvp2p.core.data.messages import SnapshotPart, SnapshotRequest
+from kvp2p.core.data.operations import DeleteNamespace
 from kvp2p.core.transaction import apply as applying
 from kvp2p.core.transaction.batches import SnapshotBatch
 from kvp2p.core.transaction.serve import serve
@@ -23,15 +20,18 @@ from tests.core.harness import (
     SPACE,
     Cluster,
     all_rows,
+    answer,
     apply,
     digest_of,
     log_entry,
     new_store,
     recounted_hash,
+    tombstone_row,
+    value_at,
     value_row,
     version,
 )
-from tests.core.logs import keys_in, receive
+from tests.core.logs import Log, keys_in, receive, snapshot
 
 SENT: KeyedRow = (SYSTEM_NAMESPACE, b"key4", value_row(4))
 LAST_SPACE = NamespaceId(b"\xff" * 16)
@@ -113,28 +113,6 @@ def test_rows_of_a_new_namespace_are_stored_while_the_part_before_is_still_compa
     assert (a.position, all_rows(a.store)) == (version(9), [made, row])
 
 
-class Counting:
-    """A read transaction that counts the rows that were read."""
-
-    def __init__(self, txn: Any) -> None:
-        self.txn = txn
-        self.rows_read = 0
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self.txn, name)
-
-    def all_rows(self, after: RowKey | None = None) -> Iterator[KeyedRow]:
-        for row in self.txn.all_rows(after):
-            self.rows_read += 1
-            yield row
-
-
-@contextmanager
-def counted(store: MemoryStore) -> Iterator[Any]:
-    with store.read() as txn:
-        yield Counting(txn)
-
-
 def space(number: int) -> NamespaceId:
     return NamespaceId(number.to_bytes(16, "big"))
 
@@ -144,46 +122,52 @@ def store_with_deleted(namespaces: list[NamespaceId], rows: int) -> MemoryStore:
     store = new_store()
     with store.write() as txn:
         for one in namespaces:
+            txn.put_row(*deletion_of(one))
             for number in range(rows):
                 txn.put_row(one, b"%d" % number, value_row(1))
-            txn.put_row(one, LAST_KEY, value_row(1))
     return store
 
 
-def test_snapshot_skips_a_deleted_namespace_in_one_step() -> None:
+def deletion_of(namespace: NamespaceId) -> KeyedRow:
+    return SYSTEM_NAMESPACE, system_rows.namespace_key(namespace), tombstone_row(2)
+
+
+def test_snapshot_has_the_tombstone_of_a_deleted_namespace_in_place_of_its_rows() -> None:
     store = store_with_deleted([SPACE], 500)
     with store.write() as txn:
         txn.put_row(SYSTEM_NAMESPACE, system_rows.namespace_key(LAST_SPACE), value_row(1))
+        txn.put_row(SYSTEM_NAMESPACE, system_rows.NAMESPACE_PREFIX + b"invalid", value_row(1))
         txn.put_row(LAST_SPACE, b"k", value_row(1))
-    with counted(store) as txn:
-        (part,) = serve(txn, SnapshotRequest(1, None))
-        assert txn.rows_read == 3
+    (part,) = answer(store, SnapshotRequest(1, (SYSTEM_NAMESPACE, LAST_KEY)))
     assert isinstance(part, SnapshotPart)
-    assert [key for _, key, _ in part.rows] == [system_rows.namespace_key(LAST_SPACE), b"k"]
-    assert part.upto is None
+    assert (part.rows, part.upto) == (((LAST_SPACE, b"k", value_row(1)),), None)
+    assert part.deleted == (deletion_of(SPACE),)
 
 
-@pytest.mark.slow
-def test_part_of_a_snapshot_skips_a_limited_number_of_deleted_namespaces() -> None:
-    """Skipping a namespace takes time too. So each skipped namespace uses up some bytes of the
-    limit of a part.
-    """
-    count = ENTRY_BYTES_MAX // 32 + 100
-    namespaces = [space(number) for number in range(1, count)]
-    store = store_with_deleted(namespaces, 0)
-    after: RowKey | None = (SYSTEM_NAMESPACE, LAST_KEY)
-    parts: list[SnapshotPart] = []
-    while not parts or after is not None:
-        with store.read() as txn:
-            (part,) = serve(txn, SnapshotRequest(1, after))
-        assert isinstance(part, SnapshotPart)
-        assert part.rows == ()
-        assert part.upto is None or after is None or part.upto > after
-        parts.append(part)
-        after = part.upto
-    assert len(parts) == 2
-    assert parts[0].upto is not None
-    assert parts[0].upto[0] in namespaces
+def test_tombstones_of_namespaces_count_towards_the_size_of_a_part() -> None:
+    namespaces = [space(number) for number in range(1, ENTRY_BYTES_MAX // 100)]
+    parts = snapshot(store_with_deleted(namespaces, 0))
+    assert [row for part in parts for row in part.deleted] == list(map(deletion_of, namespaces))
+    assert sum(bool(part.deleted) for part in parts) > 1
+
+
+def test_namespace_that_is_deleted_during_a_snapshot_never_shows_a_key_again() -> None:
+    log = Log()
+    log.put(b"k", b"first")
+    store = log.store.copy()
+    (whole,) = snapshot(log.store)
+    system_end = (SYSTEM_NAMESPACE, LAST_KEY)
+    system_part = SnapshotPart(1, None, system_end, whole.rows[:-1], log.position)
+    log.put(b"k", b"second")
+    log.write(DeleteNamespace(SPACE))
+    (last,) = answer(log.store, SnapshotRequest(1, system_end))
+    assert isinstance(last, SnapshotPart)
+    apply(store, SnapshotBatch(system_part, None))
+    apply(store, SnapshotBatch(last, system_part.position))
+    assert value_at(store, b"k", SPACE) is None
+    for entry in log.entries[-2:]:  # from the node's own tail
+        assert value_at(receive(store, entry), b"k", SPACE) is None
+    assert all_rows(store) == all_rows(log.store)[:1]
 
 
 def test_part_of_a_snapshot_ends_between_a_deleted_namespace_and_a_damaged_row() -> None:

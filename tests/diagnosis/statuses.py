@@ -12,7 +12,7 @@ PLACE: dict[str, Any] = {
     "bootstrapped": True,
     "restored": False,
     "next_voters": None,
-    "epoch": "00" * 8,
+    "epoch": "00" * 4,
     "other_epochs": [],
     "journal_rows": 0,
 }

@@ -12,7 +12,7 @@ def test_one_epoch_is_not_mentioned() -> None:
 
 
 def test_status_names_the_leader_of_each_epoch_and_the_commands() -> None:
-    alone = {"epoch": "e" * 16, "leader": True, "leader_node_id": "a", "voters": ["a"]}
+    alone = {"epoch": "e" * 8, "leader": True, "leader_node_id": "a", "voters": ["a"]}
     where, advice = describe_epochs(
         answered("abc", voters="abc", spare=0, leader="c", a=alone), NAMES
     )
@@ -25,7 +25,7 @@ def test_status_names_the_leader_of_each_epoch_and_the_commands() -> None:
 
 
 def test_status_advises_rejoin_instead_of_force_if_a_silent_peer_has_a_leader() -> None:
-    peer = {"node_id": "c", "epoch": "e" * 16, "has_leader": True, "would_lose_rows": True}
+    peer = {"node_id": "c", "epoch": "e" * 8, "has_leader": True, "would_lose_rows": True}
     left = {"takes_writes": False, "leader": False, "other_epochs": [peer]}
     nodes = answered("a", voters="abc", spare=-1, a=left)
     where, advice = describe_epochs(nodes, NAMES)

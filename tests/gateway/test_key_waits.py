@@ -89,7 +89,7 @@ async def test_version_that_a_new_epoch_has_left_behind_counts_as_changed(
     async with rig(short_tmp_path) as r:
         r.writer.put(b"k", b"kept")
         async with await begin_wait(r, at(1, term=9).hex()) as wire:
-            apply(r.writer.store, ForkBatch(EpochId(b"epoch id"), FIRST_DISK, 0))
+            apply(r.writer.store, ForkBatch(EpochId(b"next"), FIRST_DISK, 0))
             assert (await wire.reply()).body == b"kept"
 
 

@@ -366,7 +366,7 @@ async def test_status_describes_the_state_of_the_node(
     assert (status["lag_ms"], status["skew_ms"], status["diverged"]) == (0, None, False)
     assert status["position"] == status["last"] == version.hex()
     assert (status["uncovered"], status["tail_entries"], status["journal_rows"]) == (None, 0, 0)
-    assert (status["epoch"], status["fork"], status["other_epochs"]) == ("00" * 8, None, [])
+    assert (status["epoch"], status["fork"], status["other_epochs"]) == ("00" * 4, None, [])
     assert len(status["state_hash"]) == 32
     assert int(status["state_hash"], 16) != 0
     assert (status["voters"], status["next_voters"], status["peers"]) == ([NODE.hex()], None, [])

@@ -46,5 +46,5 @@ def test_two_stores_of_an_epoch_must_not_apply_different_entries() -> None:
 
 def test_epoch_must_not_begin_without_a_reason() -> None:
     sim = SimulatedCluster()
-    sim.node(2).disk.apply(ForkBatch(EpochId(b"an epoch"), DiskId(b"new disk"), EPOCH_MS))
+    sim.node(2).disk.apply(ForkBatch(EpochId(b"next"), DiskId(b"new disk"), EPOCH_MS))
     assert "began an epoch without" in alarms(sim)

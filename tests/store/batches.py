@@ -212,7 +212,7 @@ class _Generator:
     def change_of_epoch(self) -> Iterator[Batch]:
         """Move the tail to the journal."""
         with self.store.read() as txn:
-            epoch = txn.epoch.forked(EpochId(self.random.randbytes(8)), txn.position)
+            epoch = txn.epoch.forked(EpochId(self.random.randbytes(4)), txn.position)
             oldest = next(txn.journal_rows(), None)
         if oldest is not None:
             yield JournalTrim(Version(oldest[2][12:32]))

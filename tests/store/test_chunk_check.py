@@ -166,7 +166,7 @@ def test_chunks_of_the_tail_must_be_staged(store: LmdbStore) -> None:
 
 def test_rows_of_the_journal_count_as_references(store: LmdbStore) -> None:
     ids = append_large(store)
-    apply(store, EpochBatch(Epoch().forked(EpochId(b"epoch id"), PENDING_AT), FIRST_DISK))
+    apply(store, EpochBatch(Epoch().forked(EpochId(b"next"), PENDING_AT), FIRST_DISK))
     apply(store, ChunkBatch(release=ids))
     assert found_in(store) == []
     with store.write() as writer:

@@ -89,7 +89,7 @@ def test_new_store_has_its_identity_and_no_rows(store: Store, identity: Identity
 
 def test_facts_are_visible_to_the_writer_and_to_later_transactions(store: Store) -> None:
     position = at(2**64 - 1, 2**31)
-    epoch = Epoch(EpochId(b"epoch id"), (at(1), at(2)))
+    epoch = Epoch(EpochId(b"next"), (at(1), at(2)))
     term_vote = TermVote(7, NodeId(b"n" * 16))
     members = (Member(NodeId(b"m" * 16), 3, "naïve", "ws://h:1", "http://h:2", ""),)
     totals = NamespaceTotals(2**128 - 1, 2**63, 5)

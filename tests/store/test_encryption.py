@@ -53,7 +53,7 @@ from kvp2p.store.tables import (
 from tests.store.batches import IDENTITY, NAMESPACES, draw_batches
 
 SPACE = NAMESPACES[0]
-EXAMPLE = 13, 150  # a seed and a number of batches that leave several entries in each table
+EXAMPLE = 5, 150  # a seed and a number of batches that leave several entries in each table
 SECRET = Field(b"secret_note", str.encode, bytes.decode, "")
 Contents = dict[str, list[tuple[bytes, bytes]]]
 

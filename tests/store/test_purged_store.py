@@ -107,7 +107,7 @@ def test_purge_and_trim_leave_only_live_rows_in_all_tables(
     assert leader.counts()[TOMBSTONES] == 10, (
         "only the tombstone of the deleted namespace itself remains of it"
     )
-    assert leader.purge(WALL_MS // 1_000 + 100).rows_changed == 16
+    leader.purge(WALL_MS // 1_000 + 100)
     leader.trim()
     with store.read() as txn:
         rows = list(txn.all_rows())

@@ -71,7 +71,7 @@ def test_encrypt_leaves_no_clear_text_of_tail_and_journal(tmp_path: Path) -> Non
         fork = write(store, CreateNamespace(SPACE, node.account_id, "things"))
         for repeats in (1, 100, 1_000):
             append(store, Put(SPACE, b"a", b"secret of the journal" * repeats))
-        apply(store, EpochBatch(Epoch().forked(EpochId(b"epoch id"), fork), FIRST_DISK))
+        apply(store, EpochBatch(Epoch().forked(EpochId(b"next"), fork), FIRST_DISK))
         for repeats in (1, 100, 1_000):
             append(store, Put(SPACE, b"b", b"secret of the tail" * repeats))
         with store.read() as reader:

@@ -15,7 +15,7 @@ from tests.store.batches import apply, at
 from tests.store.test_watch import NOW_S, SPACE, Client, Log, ready_client
 
 
-def forked(store: MemoryStore, epoch: bytes = b"epoch id") -> Log:
+def forked(store: MemoryStore, epoch: bytes = b"next") -> Log:
     """Start a new epoch, as `leader force` does."""
     apply(store, ForkBatch(EpochId(epoch), FIRST_DISK, 0))
     return Log(store)

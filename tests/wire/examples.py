@@ -5,7 +5,7 @@ from kvp2p.ids import DiskId, EpochId, NamespaceId, Stamp, Version, make_version
 
 NAMESPACE = NamespaceId(b"n" * 16)
 NEXT_NAMESPACE = NamespaceId(b"o" * 16)
-EPOCH = EpochId(b"epoch-01")
+EPOCH = EpochId(b"ep-1")
 DISK = DiskId(b"disk-one")
 VERSION = Version(b"\x07" * 20)
 ROW = encode_row(Kind.VALUE, b"value", None, 0, VERSION)

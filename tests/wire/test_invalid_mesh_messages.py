@@ -134,7 +134,7 @@ INVALID: dict[str, tuple[list[Any], str]] = {
     "tail pull with a field": ([22, 1], "a TailPull must be"),
     "digest with a wall clock after 2262": (digest(wall_ms=WALL_MS_MAX + 1), "wall_ms must be"),
     "digest with a leader clock after 2262": (digest(clock_ms=WALL_MS_MAX + 1), "clock_ms must be"),
-    "digest with a short epoch": (digest(epoch=EPOCH[1:]), "epoch must be 8 bytes"),
+    "digest with a short epoch": (digest(epoch=EPOCH[1:]), "epoch must be 4 bytes"),
     "digest with forks that do not ascend": (digest(forks=[AT, AT]), "forks of an epoch do not"),
     "digest with too many forks": (
         digest(forks=[at(stamp) for stamp in range(EPOCH_FORKS_MAX + 1)]),
@@ -151,19 +151,19 @@ INVALID: dict[str, tuple[list[Any], str]] = {
     "snapshot after a long key": ([5, 1, [NAMESPACE, b"k" * 513], 1], "key must be 0 to 512"),
     "snapshot after a namespace without a key": ([5, 1, [NAMESPACE], 1], "a row key must be"),
     "snapshot part with a repeated row": (
-        [6, 1, None, None, [NAMESPACE, b"k", ROW] * 2, AT, AT, AT, []],
+        [6, 1, None, None, [NAMESPACE, b"k", ROW] * 2, AT, AT, AT, [], []],
         "do not ascend",
     ),
     "snapshot part with a row before its start": (
-        [6, 1, ROW_KEY, None, KEYED_ROW, AT, AT, AT, []],
+        [6, 1, ROW_KEY, None, KEYED_ROW, AT, AT, AT, [], []],
         "do not ascend",
     ),
     "snapshot part with a row after its end": (
-        [6, 1, None, [NAMESPACE, b"j"], KEYED_ROW, AT, AT, AT, []],
+        [6, 1, None, [NAMESPACE, b"j"], KEYED_ROW, AT, AT, AT, [], []],
         "ends before its last row",
     ),
     "snapshot part that ends at its start": (
-        [6, 1, ROW_KEY, ROW_KEY, [], AT, AT, AT, []],
+        [6, 1, ROW_KEY, ROW_KEY, [], AT, AT, AT, [], []],
         "before its start",
     ),
     "forward with too many operations": (
@@ -200,7 +200,7 @@ INVALID: dict[str, tuple[list[Any], str]] = {
     ),
     "puts that are not in one list": (forward(put(), put()), "must be in one list"),
     "chunks that are not in pairs": (
-        [6, 1, None, None, [], AT, AT, AT, [bytes(32)]],
+        [6, 1, None, None, [], AT, AT, AT, [bytes(32)], []],
         "chunks are not in pairs",
     ),
     "snapshot request for too many parts": ([5, 1, None, SNAPSHOT_PARTS_MAX + 1], "parts must be"),
@@ -315,11 +315,11 @@ INVALID: dict[str, tuple[list[Any], str]] = {
     "row with the stamp 0": (entry(rows=row_at(0)), "the stamp of a row must be a number from 1"),
     "row with a stamp after 2262": (entry(rows=row_at(STAMP_MAX + 1)), "the stamp of a row must"),
     "snapshot part with a row after 2262": (
-        [6, 1, None, None, row_at(STAMP_MAX + 1), AT, AT, AT, []],
+        [6, 1, None, None, row_at(STAMP_MAX + 1), AT, AT, AT, [], []],
         "the stamp of a row must be",
     ),
     "snapshot part with uncovered rows after 2262": (
-        [6, 1, None, None, [], AT, LATE, AT, []],
+        [6, 1, None, None, [], AT, LATE, AT, [], []],
         "the stamp of uncovered",
     ),
     "digest with a position after 2262": (digest(position=LATE), "the stamp of position"),

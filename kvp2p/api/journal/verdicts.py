@@ -131,6 +131,13 @@ class RowJudge:
         namespace, key, row = keyed_row
         current = self._txn.row(namespace, key)
         is_beaten = current is not None and stamp_of(current) >= stamp_of(row)
+        if current is not None and _is_purged_delete(row, current):
+            described = self._index.namespaces.get(namespace)
+            if described is not None and is_tombstone(described):
+                return Verdict(Result.SUPERSEDED, "the journal has the delete of its namespace")
+            delete = Delete(namespace, key, Condition.VERSION_IS, row_version(current))
+            if not 0 < row_expires_at(current) <= self._now_s:
+                return Verdict(Result.WINS, "the time is that of the deleted value", delete)
         if current is not None and is_beaten and _checksum(current) == _checksum(row):
             return Verdict(Result.PRESENT)
         states = map(self._txn.chunk_state, row_chunks(row))
@@ -186,6 +193,12 @@ class RowJudge:
             if other and (other.account, other.title) == (wanted.account, wanted.title):
                 return True
         return False
+
+
+def _is_purged_delete(row: bytes, current: bytes) -> bool:
+    """Return whether a row stands for a delete of `current` whose own tombstone was purged."""
+    is_same_version = row_version(row) == row_version(current)
+    return is_same_version and is_tombstone(row) and not is_tombstone(current)
 
 
 def _checksum(row: bytes) -> bytes:

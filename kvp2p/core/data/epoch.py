@@ -11,7 +11,15 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from kvp2p.ids import FIRST_EPOCH, VERSION_BYTES, VERSION_ZERO, EpochId, Version, version_epoch
+from kvp2p.ids import (
+    FIRST_EPOCH,
+    VERSION_BYTES,
+    VERSION_ZERO,
+    EpochId,
+    Version,
+    is_same_term,
+    version_epoch,
+)
 from kvp2p.limits import EPOCH_FORKS_MAX
 
 _NO_END: Final = Version(b"\xff" * VERSION_BYTES)
@@ -21,30 +29,42 @@ class Epoch(NamedTuple):
     """An epoch: its random id, and the forks that lead to it, in ascending order.
 
     The last fork is that of this epoch. A fork is a version, so it names the epoch that was left.
+    If the node that began an epoch has applied its tail, there are two forks in the old epoch. Both
+    logs have the first. The second is the end of that tail, which the old log may have dropped.
     """
 
     id: EpochId = FIRST_EPOCH
     forks: tuple[Version, ...] = ()
 
-    def forked(self, new_id: EpochId, fork: Version) -> Epoch:
-        """Return a new epoch whose log continues from a position of this one."""
-        earlier = [one for one in self.forks if one < fork]
-        return Epoch(new_id, (*earlier, fork)[-EPOCH_FORKS_MAX:])
+    def forked(self, new_id: EpochId, *forks: Version) -> Epoch:
+        """Return a new epoch whose log continues from the greatest of these positions."""
+        earlier = [one for one in self.forks if one < max(forks)]
+        return Epoch(new_id, tuple(sorted({*earlier, *forks})[-EPOCH_FORKS_MAX:]))
 
     def shared_upto(self, other: Epoch) -> Version:
-        """Return the last position that is in the logs of both epochs."""
-        own, others = self._ends(), other._ends()
+        """Return the last position that is certainly in the logs of both epochs."""
+        own, others = self._first_forks(), other._first_forks()
         shared = (min(end, others[epoch]) for epoch, end in own.items() if epoch in others)
         return max(shared, default=VERSION_ZERO)
 
+    def includes(self, other: Epoch, position: Version) -> bool:
+        """Return whether the log of this epoch certainly has a position of another epoch's log."""
+        return position <= self.shared_upto(other) or any(
+            is_same_term(position, fork) and position <= fork for fork in self.forks
+        )
+
     def excludes(self, version: Version) -> bool:
         """Return whether a version belongs to another branch, so that this log never gets it."""
-        end = self._ends().get(version_epoch(version))
+        ends = {version_epoch(fork): fork for fork in self.forks} | {self.id: _NO_END}
+        end = ends.get(version_epoch(version))
         if end is not None:
             return version > end
         # Only the last forks are kept, so older versions may have unknown epochs.
         return len(self.forks) < EPOCH_FORKS_MAX or version > self.forks[0]
 
-    def _ends(self) -> dict[EpochId, Version]:
-        """Return for each epoch the last of its positions that this log has."""
-        return {version_epoch(fork): fork for fork in reversed(self.forks)} | {self.id: _NO_END}
+    def _first_forks(self) -> dict[EpochId, Version]:
+        """Return for each epoch the last of its committed positions that this log has."""
+        firsts = {version_epoch(fork): fork for fork in reversed(self.forks)}
+        if len(self.forks) == EPOCH_FORKS_MAX:
+            del firsts[version_epoch(self.forks[0])]  # its first fork may be forgotten
+        return firsts | {self.id: _NO_END}

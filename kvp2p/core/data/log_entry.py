@@ -13,7 +13,15 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from kvp2p.fast_dataclass import fast_dataclass
-from kvp2p.ids import VERSION_ZERO, NamespaceId, Stamp, Version, version_stamp, with_stamp
+from kvp2p.ids import (
+    VERSION_ZERO,
+    NamespaceId,
+    Stamp,
+    Version,
+    is_same_term,
+    version_stamp,
+    with_stamp,
+)
 
 RowKey = tuple[NamespaceId, bytes]
 KeyedRow = tuple[NamespaceId, bytes, bytes]  # namespace, key, row (layout: `entry.py`)
@@ -124,7 +132,7 @@ class Tail(NamedTuple):
     def committed_upto(self, committed: Version) -> Version:
         """Return the last position of this tail that a committed position shows to be committed."""
         for entry in reversed(self.entries):
-            if entry.position <= committed and entry.position[:4] == committed[:4]:  # the same term
+            if entry.position <= committed and is_same_term(entry.position, committed):
                 return entry.position
             if entry.continues(committed):
                 # The leader commits whole entries, so a position inside an entry commits all of it.

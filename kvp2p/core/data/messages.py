@@ -236,6 +236,9 @@ class SnapshotPart:
 
     `chunks` has the contents of chunks that the rows list, if they fit into the message. The
     receiver pulls all others later.
+
+    `deleted` has the tombstones of the namespaces in the range. The part with the system rows may
+    be older than such a delete, and the receiver would then take the namespace for an empty one.
     """
 
     snapshot: int
@@ -246,11 +249,12 @@ class SnapshotPart:
     uncovered: Version = VERSION_ZERO
     gc_horizon: Version = VERSION_ZERO
     chunks: tuple[tuple[ChunkId, bytes], ...] = ()
+    deleted: tuple[KeyedRow, ...] = ()
 
 
 @fast_dataclass
 class Forward:
-    """A client's write that a follower sends to the leader of `term`, once [I10].
+    """A client's write that a follower sends to the leader of `term` [I10].
 
     Without operations it is a linearizable read, and the outcome has the version that the reader
     must wait for (ReadIndex).

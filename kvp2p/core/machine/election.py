@@ -37,7 +37,7 @@ from kvp2p.core.machine.shared_state import MS, SharedState, Timer
 from kvp2p.core.machine.voter_changes import may_undo_change
 from kvp2p.core.transaction.batches import BatchResult, NodeStateBatch
 from kvp2p.core.transaction.store_port import TermVote
-from kvp2p.ids import NodeId
+from kvp2p.ids import NONCE_BYTES, NodeId
 from kvp2p.limits import HANDOVER_MS_MAX, TERM_MAX
 
 # Each failure doubles the time that a candidate waits for votes, at most this many times.
@@ -71,7 +71,7 @@ class Election:
         # back. Without peers, it relies on its own store after `first_contact_ms`.
         self.has_had_contact = members.is_alone()
         self._heard_ns = shared.now.uptime_ns  # when this node last heard a healthy leader
-        self._stands_at_ns = 0
+        self._timeout_at_ns = 0
         self._is_due = False  # it starts an election as soon as it may
         self._skips_pre_vote = False
         self._votes: dict[VoterId, int] = {}  # votes or pre-votes, with the time of their arrival
@@ -83,10 +83,10 @@ class Election:
         """Wait for a leader. A node that may have led before its restart waits only a moment."""
         shared = self.shared
         if shared.voted_for == shared.me.node or shared.decides_alone:
-            self._stand_soon()
+            self._set_short_timeout()
             self._is_due = shared.decides_alone
         else:
-            self._stand_after(shared.settings.election_timeout_ms)
+            self._set_timeout(shared.settings.election_timeout_ms)
 
     # --- what other parts need to know
 
@@ -119,7 +119,7 @@ class Election:
         if term > shared.term:
             self.resign("a later term has begun")
             self._set_term(term, None)
-            self._stand_after(shared.settings.election_timeout_ms / 2)  # an election is under way
+            self._set_timeout(shared.settings.election_timeout_ms / 2)  # an election is under way
         return term == shared.term
 
     def follows(self, peer: NodeId, term: int, *, is_healthy: bool) -> bool:
@@ -131,7 +131,7 @@ class Election:
             self.role, shared.leader, shared.is_digest_due = Role.FOLLOWER, peer, True
         if is_healthy:
             self.role, self._heard_ns, self._failures = Role.FOLLOWER, shared.now.uptime_ns, 0
-            self._stand_after(shared.settings.election_timeout_ms)
+            self._set_timeout(shared.settings.election_timeout_ms)
         return True
 
     def on_digest(self, peer: NodeId, digest: Digest) -> None:
@@ -151,7 +151,7 @@ class Election:
                 self._end_handover(peer)
         elif self.accepts_term(digest.term) and shared.leader == peer:
             shared.leader = None  # it has stepped down, or was restarted
-            self._stand_soon()
+            self._set_short_timeout()
 
     def distrust_disk(self) -> None:
         """Give up this node's voter id, because its disk may have forgotten votes and acks."""
@@ -168,7 +168,7 @@ class Election:
             shared.drop_timer(Timer.HEARTBEAT)
             shared.notice("stepped_down", term=shared.term, reason=reason)
             leader.writes.end_all(reason)
-            self._stand_after(shared.settings.election_timeout_ms / 2)
+            self._set_timeout(shared.settings.election_timeout_ms / 2)
 
     def on_new_epoch(self, term_vote: TermVote) -> None:
         """Continue with the term that was stored with another epoch."""
@@ -231,18 +231,18 @@ class Election:
 
     # --- to PRE_CANDIDATE, CANDIDATE and LEADER
 
-    def _stand_after(self, least_ms: float) -> None:
+    def _set_timeout(self, least_ms: float) -> None:
         """Set the election timeout to 1 to 1.67 times `least_ms`, at random to avoid ties."""
         shared = self.shared
         wait_ms = least_ms * (1 + shared.random.random() * 2 / 3)
         at_ns = shared.now.mono_ns + int(wait_ms * MS)
         # Most calls only move the time forward. The timer then fires early, and is set again.
-        if not shared.has_timer(Timer.ELECTION) or at_ns < self._stands_at_ns - least_ms * MS:
+        if not shared.has_timer(Timer.ELECTION) or at_ns < self._timeout_at_ns - least_ms * MS:
             shared.set_timer(Timer.ELECTION, least_ms)
-        self._stands_at_ns, self._is_due = at_ns, self._skips_pre_vote
+        self._timeout_at_ns, self._is_due = at_ns, self._skips_pre_vote
 
-    def _stand_soon(self) -> None:
-        self._stand_after(self.shared.settings.heartbeat_ms)
+    def _set_short_timeout(self) -> None:
+        self._set_timeout(self.shared.settings.heartbeat_ms)
 
     def on_timer(self) -> None:
         """Start an election after the timeout. A node that would lead poorly waits longer."""
@@ -250,14 +250,14 @@ class Election:
         # A leader with a wrong clock issues wrong expiry times. One with a full disk only deletes.
         is_skewed = abs(shared.peers_skew_ms() or 0) > settings.leader_skew_ms_max
         is_poor = (is_skewed or shared.disk_full_reason) and self.role is Role.FOLLOWER
-        left_ms = (self._stands_at_ns - shared.now.mono_ns) / MS
+        left_ms = (self._timeout_at_ns - shared.now.mono_ns) / MS
         left_ms += settings.election_timeout_ms if is_poor else 0
         if left_ms >= 1:
             shared.set_timer(Timer.ELECTION, left_ms)
         elif self.role is not Role.LEADER:
             self._is_due = True
 
-    def _may_stand(self) -> bool:
+    def _may_campaign(self) -> bool:
         shared = self.shared
         # A node that is being removed from the voters can be elected until that is committed. It
         # may be the only one that has the entry.
@@ -278,7 +278,7 @@ class Election:
         """Take the transitions that have become possible. Call this after each event."""
         if self.leader is not None:
             self._advance_leader(self.leader)
-        elif (self._is_due or self.role is not Role.FOLLOWER) and self._may_stand():
+        elif (self._is_due or self.role is not Role.FOLLOWER) and self._may_campaign():
             self._advance_candidate()
 
     def _advance_candidate(self) -> None:
@@ -308,7 +308,7 @@ class Election:
             self._failures = min(self._failures + 1, _FAILURES_MAX)
         self.role = Role.PRE_CANDIDATE
         shared.send_to_voters(RequestVote(shared.term + 1, self.log.last, is_pre_vote=True))
-        self._stand_soon()
+        self._set_short_timeout()
 
     def _become_candidate(self) -> None:
         shared = self.shared
@@ -324,7 +324,7 @@ class Election:
                     )
 
         self._set_term(shared.term + 1, shared.me.node, ask)
-        self._stand_after(shared.settings.election_timeout_ms / 2 * (1 << self._failures))
+        self._set_timeout(shared.settings.election_timeout_ms / 2 * (1 << self._failures))
 
     def _lead(self, *, undoes_change: bool) -> None:
         shared = self.shared
@@ -333,7 +333,9 @@ class Election:
         self.terms_led += 1
         self._end_handover(shared.me.node)
         shared.notice("leading", term=shared.term, epoch=shared.store.epoch.id.hex())
-        self.leader = Leader(shared, self.members, self.log)
+        # Only the votes of others make sure that this node has not led in this term before [I2].
+        nonce = shared.random.randbytes(NONCE_BYTES) if self._needs_no_votes() else b""
+        self.leader = Leader(shared, self.members, self.log, nonce)
         self.leader.start(undoes_change=undoes_change)
 
     # --- LEADER

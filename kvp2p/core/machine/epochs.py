@@ -30,7 +30,6 @@ from kvp2p.core.transaction.batches import (
 )
 from kvp2p.core.transaction.store_port import TermVote
 from kvp2p.ids import (
-    DISK_BYTES,
     EPOCH_BYTES,
     VERSION_ZERO,
     DiskId,
@@ -88,10 +87,10 @@ class Epochs:
             and shared.voters.is_alone(shared.me.node)
         )
 
-    def has_more_than(self, epoch: Epoch) -> bool:
-        """Return whether this node has rows or entries that the log of another epoch lacks."""
+    def has_more_than(self, epoch: Epoch, last: Version) -> bool:
+        """Return whether another epoch may lack this node's rows, or its log up to `last`."""
         store = self.shared.store
-        return max(self.log.last, store.uncovered) > store.epoch.shared_upto(epoch)
+        return not all(epoch.includes(store.epoch, one) for one in (last, store.uncovered))
 
     # --- peers of other epochs
 
@@ -112,7 +111,9 @@ class Epochs:
 
     def _may_join(self, digest: Digest) -> bool:
         shared, election = self.shared, self.election
-        if self._fetch is not None or not digest.bootstrapped or self.has_more_than(digest.epoch):
+        if self._fetch is not None or not digest.bootstrapped:
+            return False
+        if self.has_more_than(digest.epoch, self.log.last):
             return False
         if not shared.store.bootstrapped:
             # A new node has no rows. One that has rejoined must not return to the epoch it left.
@@ -153,12 +154,11 @@ class Epochs:
 
     def _rejoin(self, epoch: Epoch) -> None:
         shared = self.shared
-        fork = shared.store.epoch.shared_upto(epoch)
-        if max(shared.position, shared.store.uncovered) <= fork:
+        if not self.has_more_than(epoch, shared.position):
             self._store_epoch(epoch)
         else:
             shared.persist(
-                JournalBatch(fork),
+                JournalBatch(shared.store.epoch.shared_upto(epoch)),
                 lambda _: self._store_epoch(epoch, discards=True),
                 self._on_failed,
             )
@@ -218,8 +218,11 @@ class Epochs:
         return refused("bad_request", f"the last term, {TERM_MAX}, is already used")
 
     def _leader_refusal(self) -> Outcome | None:
-        leader = self.shared.leader
-        if leader is None or leader not in self.shared.peers or not self.election.has_leader():
+        shared, leader = self.shared, self.shared.leader
+        # A non-voter gets no heartbeats. It hears the leader only when a digest arrives.
+        silent_ms = self.election.silent_ms()
+        silent_ms -= 0 if shared.is_voter else shared.settings.digest_idle_ms
+        if leader not in shared.peers or silent_ms >= shared.settings.check_quorum_ms:
             return None
         return refused(
             "bad_request",
@@ -321,7 +324,7 @@ class Epochs:
             self.is_changing = False
             self._end(refusal)
             return
-        disk = DiskId(shared.random.randbytes(DISK_BYTES))
+        disk = shared.random_disk()
 
         def done(_: BatchResult) -> None:
             # An admin command is answered when this node takes writes.
@@ -333,7 +336,7 @@ class Epochs:
 
     def _store_epoch(self, epoch: Epoch, *, discards: bool = False, is_own: bool = False) -> None:
         shared = self.shared
-        disk = DiskId(shared.random.randbytes(DISK_BYTES))
+        disk = shared.random_disk()
 
         def done(_: BatchResult) -> None:
             self._on_stored(disk, TermVote(version_term(shared.position)))

@@ -22,7 +22,7 @@ from kvp2p.core.data.operations import Outcome
 from kvp2p.core.machine.large_values.staging import Staging, Stagings
 from kvp2p.core.machine.log import Log, chunks_of_entry, stores_no_value
 from kvp2p.core.machine.shared_state import MS, SharedState
-from kvp2p.ids import VERSION_ZERO, NodeId, Version, version_term
+from kvp2p.ids import VERSION_ZERO, NodeId, Version, is_same_term
 from kvp2p.limits import FOLLOWER_TAIL_FACTOR, TAIL_BYTES_MAX, TAIL_ENTRIES_MAX
 
 _BYTES_MAX = FOLLOWER_TAIL_FACTOR * TAIL_BYTES_MAX
@@ -98,10 +98,9 @@ class Follower:
         log, early = self.log, self._early
         while early and self.shared.store.bootstrapped:
             entry = early[0]
-            is_same_term = version_term(entry.position) == version_term(log.committed)
             if entry.position <= log.applying or log.tail.has(entry.position):
                 pass
-            elif entry.position <= log.committed and is_same_term:
+            elif entry.position <= log.committed and is_same_term(entry.position, log.committed):
                 # Other voters were faster, so this entry can skip the tail.
                 log.commit(entry.after)
                 if not entry.continues(log.applying):

@@ -29,9 +29,9 @@ _HANDOVER_INTERVAL_MS: Final = 60_000
 class Leader:
     """The parts of the machine that exist only while this node leads."""
 
-    def __init__(self, shared: SharedState, members: Membership, log: Log) -> None:
+    def __init__(self, shared: SharedState, members: Membership, log: Log, nonce: bytes) -> None:
         self.shared = shared
-        self.replication = Replication(shared, log)
+        self.replication = Replication(shared, log, nonce)
         self.writes = WriteQueue(shared, self.replication)
         self.changes = VoterChanges(shared, members, self.replication)
         self.successor: NodeId | None = None  # set during a handover

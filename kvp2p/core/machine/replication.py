@@ -51,10 +51,11 @@ class Progress:
 class Replication:
     """The log of one leader. It exists only while this node leads."""
 
-    def __init__(self, shared: SharedState, log: Log) -> None:
+    def __init__(self, shared: SharedState, log: Log, nonce: bytes) -> None:
         self.shared = shared
         self.log = log
         self.term = shared.term
+        self._nonce = nonce
         self.commit = shared.position
         self.round = 0
         self.confirmed_round = 0
@@ -115,7 +116,7 @@ class Replication:
         position = after
         for key, value in values.items():
             stamp = next_stamp(position, self.term, shared.clock_ms())
-            position = make_version(self.term, stamp, shared.store.epoch.id)
+            position = make_version(self.term, stamp, shared.store.epoch.id, self._nonce)
             rows[stamp] = (SYSTEM_NAMESPACE, key, encode_row(Kind.VALUE, value, None, 0, position))
         self.new_round()
         # A leader that was the only voter may undo a change of the voters unless its own disk says

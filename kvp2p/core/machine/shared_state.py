@@ -246,12 +246,16 @@ class SharedState:
         if self.disk_full_reason:
             self.persist(NodeStateBatch(may_use_reserve=False))
 
+    def random_disk(self) -> DiskId:
+        """Return a disk id that no disk has had."""
+        return DiskId(self.random.randbytes(DISK_BYTES))
+
     def new_disk(self) -> DiskId:
         """Give this node's disk another id, so that its earlier votes and acks no longer count.
 
         The caller stores the id.
         """
-        self.disk = DiskId(self.random.randbytes(DISK_BYTES))
+        self.disk = self.random_disk()
         self.set_voters(self.voters)
         return self.disk
 

@@ -19,9 +19,17 @@ from itertools import islice, takewhile
 from typing import assert_never
 
 from kvp2p.core.data import system_rows
-from kvp2p.core.data.entry import ChunkId, Kind, encode_row, row_chunks, row_version
+from kvp2p.core.data.entry import (
+    ChunkId,
+    Kind,
+    encode_row,
+    is_tombstone,
+    row_chunks,
+    row_expires_at,
+    row_version,
+)
 from kvp2p.core.data.hybrid_clock import next_stamp
-from kvp2p.core.data.log_entry import KeyedRow, LogEntry, RowKey, Tail, entry_of
+from kvp2p.core.data.log_entry import KeyedRow, LogEntry, Tail, entry_of
 from kvp2p.core.data.messages import SnapshotPart
 from kvp2p.core.data.operations import Operation, Outcome
 from kvp2p.core.data.voters import VoterId
@@ -228,7 +236,6 @@ class _BatchApplier:
             removed_members_of(txn) if system_rows.REMOVED_PREFIX in changed else None,
             settings_of(txn) if system_rows.SETTINGS_KEY in changed else None,
             pending_of(txn) if rows.chunks.is_changed else None,
-            rows.rows_changed,
             self.chunks_missing,
             self.chunks_refused,
             self.rest,
@@ -289,6 +296,7 @@ class _BatchApplier:
             txn.set_log_start(batch.end)
             txn.set_tail(txn.tail.advanced(batch.end))
             txn.set_bootstrapped(True)
+            txn.set_rejoin_fork(VERSION_ZERO)
 
     def _store_part(self, part: SnapshotPart, *, has_rows_here: bool) -> None:
         txn = self.txn
@@ -298,12 +306,15 @@ class _BatchApplier:
         newly_staged = [chunk for chunk, _ in part.chunks if not txn.is_staged(chunk)]
         self.rows.chunks.stage(newly_staged)
         self.rows.chunks.store(part.chunks)
+        if txn.rejoin_fork != VERSION_ZERO:
+            self._journal_purged_deletes(part.rows)
         if has_rows_here:
             stored = txn.stored_rows([namespace + key for namespace, key, _ in part.rows])
             for namespace, key, row in part.rows:
                 if stored.get(namespace + key, row)[12:32] > row[12:32]:
                     self.rows.join(namespace, key, row, wins=True)
         self.rows.join_all(part.rows, are_new=not has_rows_here)
+        self.rows.join_all(part.deleted)
         self.rows.chunks.release(newly_staged)
 
     def _remove_absent_rows(self, batch: SnapshotBatch) -> bool:
@@ -327,56 +338,68 @@ class _BatchApplier:
     def fork(self, batch: ForkBatch) -> None:
         """Start a new epoch. The tail is applied, because its writes may have been acknowledged."""
         txn, node = self.txn, self.txn.identity.node
+        committed = txn.position
         self.apply_entries(txn.tail.entries)
-        self._journal_tail(txn.position)  # if an unfinished snapshot has kept it from being applied
-        fork, newest = txn.position, max(txn.position, txn.uncovered)
+        self._journal_entries(txn.tail.entries)  # if an unfinished snapshot has held them back
+        newest = max(txn.position, txn.uncovered)
         term = max(txn.term_vote.term, version_term(max(newest, txn.tail.last))) + 1
-        txn.set_epoch(txn.epoch.forked(batch.epoch, fork))
+        fork = self._undo_pending_rows()
+        txn.set_tail(Tail(fork))
+        txn.set_epoch(txn.epoch.forked(batch.epoch, min(committed, fork), fork))
         txn.set_disk(batch.disk)
         txn.set_term_vote(TermVote(term, node))
+        stamp = next_stamp(newest, term, batch.clock_ms)
+        position = make_version(term, stamp, batch.epoch)
         voters = system_rows.encode_voters([VoterId(node, batch.disk)])
-        values: dict[RowKey, bytes] = {
-            (SYSTEM_NAMESPACE, system_rows.VOTERS_KEY): encode_row(
-                Kind.VALUE, voters, None, 0, VERSION_ZERO
-            )
-        }
-        # No node that can be reached has the chunks of a row that is still pending. Its key keeps
-        # the value that readers see.
+        row = encode_row(Kind.VALUE, voters, None, 0, position)
+        self._apply_entry(
+            entry_of(fork, position, {stamp: (SYSTEM_NAMESPACE, system_rows.VOTERS_KEY, row)})
+        )
+        if newest > fork:
+            # The rows beyond the fork are in no entry of the new log, so others need a snapshot.
+            txn.set_log_start(position)
+
+    def _undo_pending_rows(self) -> Version:
+        """Replace rows that lack chunks by those that readers see. Return the position up to which
+        the store then has all writes.
+
+        The fork must not be later. Then a node that has the chunks journals them when it rejoins.
+        """
+        txn, complete_upto = self.txn, self.txn.position
         for pending in list(txn.pending_rows()):
             row_key = (pending.namespace, pending.key)
-            self._journal((*row_key, txn.row(*row_key) or b""))
-            values[row_key] = pending.shown or encode_row(
-                Kind.TOMBSTONE, b"", None, 0, VERSION_ZERO
-            )
-        rows: dict[Stamp, KeyedRow] = {}
-        position = fork
-        for stamp, (row_key, row) in enumerate(
-            values.items(), next_stamp(newest, term, batch.clock_ms)
-        ):
-            position = make_version(term, Stamp(stamp), batch.epoch)
-            # The checksum of a row does not include its version.
-            rows[Stamp(stamp)] = (*row_key, row[:12] + position + row[32:])
-        self._apply_entry(entry_of(fork, position, rows))
-        if newest > fork:
-            # The uncovered rows are in no entry of the new log, so all others need a snapshot.
-            txn.set_log_start(position)
+            row = txn.row(*row_key)
+            assert row is not None, "a pending row is stored"
+            self._journal((*row_key, row))
+            if pending.shown and not is_namespace_deleted(txn, pending.namespace):
+                self.rows.join(*row_key, pending.shown, wins=True)
+            else:
+                self.rows.remove(*row_key, row)
+            complete_upto = min(complete_upto, pending.since)
+        return complete_upto
 
     def change_epoch(self, batch: EpochBatch) -> None:
         txn, epoch = self.txn, batch.epoch
         if batch.is_own and not is_in_log(txn, epoch.forks[-1]):
             epoch = epoch.forked(epoch.id, make_version(0, Stamp(0), version_epoch(txn.position)))
-        fork = txn.epoch.shared_upto(epoch)
-        self._journal_tail(fork)
-        txn.set_tail(Tail(VERSION_ZERO if batch.discards else txn.position))
+        fork, position = txn.epoch.shared_upto(epoch), txn.position
+        self._journal_entries(
+            [one for one in txn.tail.entries if not epoch.includes(txn.epoch, one.position)]
+        )
+        txn.set_tail(Tail(VERSION_ZERO if batch.discards else position))
         txn.set_epoch(epoch)
         txn.set_disk(batch.disk)
         txn.set_term_vote(TermVote())
         if batch.discards:
+            if not txn.bootstrapped:
+                txn.set_rejoin_fork(min(txn.rejoin_fork, fork))
+            elif txn.gc_horizon > fork:
+                txn.set_rejoin_fork(min(position, fork))
             txn.set_bootstrapped(False)
             txn.set_uncovered(fork)  # the snapshot must come from a peer that has got this far
             txn.set_log_start(VERSION_ZERO)
             txn.set_gc_horizon(VERSION_ZERO)
-            txn.set_purged(Purged())
+            txn.set_purged(Purged(expired_s=txn.purged.expired_s))
 
     def save_in_journal(self, batch: JournalBatch) -> None:
         txn = self.txn
@@ -393,9 +416,25 @@ class _BatchApplier:
         if len(rows) == JOURNAL_SLICE_ROWS_MAX:
             self.rest = JournalBatch(batch.fork, rows[-1][:2])
 
-    def _journal_tail(self, fork: Version) -> None:
-        for entry in self.txn.tail.entries:
-            for keyed_row in entry.rows if entry.position > fork else ():
+    def _journal_purged_deletes(self, rows: Sequence[KeyedRow]) -> None:
+        """Journal a delete for each row that this store had at the fork, and lacks now.
+
+        Its tombstone was purged, so its version is unknown. It takes that of the deleted row.
+        """
+        txn = self.txn
+        for namespace, key, row in rows:
+            if (
+                row_version(row) <= txn.rejoin_fork
+                and not is_tombstone(row)
+                and not 0 < row_expires_at(row) <= txn.purged.expired_s
+                and txn.row(namespace, key) is None
+            ):
+                tombstone = encode_row(Kind.TOMBSTONE, b"", None, 0, row_version(row))
+                self._journal((namespace, key, tombstone))
+
+    def _journal_entries(self, entries: Sequence[LogEntry]) -> None:
+        for entry in entries:
+            for keyed_row in entry.rows:
                 self._journal(keyed_row)
 
     def _journal(self, keyed_row: KeyedRow) -> None:

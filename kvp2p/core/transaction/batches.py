@@ -255,7 +255,6 @@ class BatchResult(NamedTuple):
     removed: frozenset[NodeId] | None = None
     settings: ClusterSettings | None = None
     pending: PendingSummary | None = None
-    rows_changed: int = 0
     # chunks that a ChunkBatch has staged, but whose contents are not stored
     chunks_missing: tuple[ChunkId, ...] = ()
     chunks_refused: tuple[ChunkId, ...] = ()  # contents that do not match their ids

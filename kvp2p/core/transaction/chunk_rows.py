@@ -63,9 +63,6 @@ class PendingSummary(NamedTuple):
         return VERSION_ZERO if self.has_more else min(position, *(at for _, at in self.since))
 
 
-NOTHING_PENDING = PendingSummary()
-
-
 def pending_of(txn: ReadTransaction) -> PendingSummary:
     """Return the first pending rows, and which chunks to pull.
 

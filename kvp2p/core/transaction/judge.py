@@ -64,6 +64,7 @@ from kvp2p.ids import (
     Stamp,
     Version,
     make_version,
+    version_nonce,
     version_stamp,
 )
 from kvp2p.limits import (
@@ -116,7 +117,8 @@ class _Judge:
     def __init__(self, txn: ReadTransaction, group: WriteGroup) -> None:
         self._txn = txn
         self._group = group
-        self._epoch = txn.epoch.id
+        # The leader has begun its term with an entry, which has the nonce.
+        self._epoch, self._nonce = txn.epoch.id, version_nonce(group.tail.last)
         # the rows of the tail and of this group, which replace those of the store
         self._rows: dict[RowKey, bytes] = {
             (namespace, key): row
@@ -178,12 +180,12 @@ class _Judge:
         for namespace in dict.fromkeys([put.namespace for put in puts]):
             if not self._is_live(namespace):
                 return _no_namespace(namespace)
-        term, epoch = self._group.term, self._epoch
+        term, epoch, nonce = self._group.term, self._epoch, self._nonce
         rows = [
             (
                 put.namespace,
                 put.key,
-                encode_plain_row(put.value, make_version(term, Stamp(at), epoch)),
+                encode_plain_row(put.value, make_version(term, Stamp(at), epoch, nonce)),
             )
             for at, put in enumerate(puts, self._stamp)
         ]
@@ -193,7 +195,8 @@ class _Judge:
 
     def _version(self, ahead: int) -> Version:
         """Return the next free position, or the one that is `ahead` stamps later."""
-        return make_version(self._group.term, Stamp(self._stamp + ahead), self._epoch)
+        stamp = Stamp(self._stamp + ahead)
+        return make_version(self._group.term, stamp, self._epoch, self._nonce)
 
     def _add(self, rows: list[KeyedRow]) -> None:
         """Give the rows of one write the next positions, all in one entry."""

@@ -83,7 +83,6 @@ class RowJoiner:
         "changed_settings",
         "chunks",
         "deleted_namespaces",
-        "rows_changed",
     )
 
     def __init__(self, txn: WriteTransaction, *, keeps_history: bool = True) -> None:
@@ -92,7 +91,6 @@ class RowJoiner:
         self._seed = state_hash_seed(txn)
         self._states: dict[NamespaceId, _NamespaceState] = {}
         self.chunks = ChunkRows(txn)
-        self.rows_changed = 0
         self.deleted_namespaces: list[NamespaceId] = []
         # The keys and prefixes of `_SETTINGS` under which system rows have changed.
         self.changed_settings: set[bytes] = set()
@@ -124,7 +122,6 @@ class RowJoiner:
         state.state_hash += row_state_hash(namespace, key, row, self._seed)
         state.live += not is_tombstone(row)
         state.is_changed = True
-        self.rows_changed += 1
         if namespace == SYSTEM_NAMESPACE:
             self._system_row_changed(key, stored, row)
 
@@ -185,7 +182,6 @@ class RowJoiner:
             state.rows += created
             state.live += created
             state.is_changed = True
-            self.rows_changed += len(newer)
 
     def _keep_older(self, namespace: NamespaceId, key: bytes, one: bytes, other: bytes) -> None:
         if one[12:32] != other[12:32]:
@@ -200,7 +196,6 @@ class RowJoiner:
         """Remove the stored row of a key."""
         self._txn.delete_row(namespace, key)
         self.chunks.remove(row)
-        self.rows_changed += 1
         state = self._state_of(namespace)
         if state.rows:  # `rows` is 0 for a deleted namespace: its rows are not counted
             state.state_hash -= row_state_hash(namespace, key, row, self._seed)

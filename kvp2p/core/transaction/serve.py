@@ -23,6 +23,7 @@ from kvp2p.core.data.entry import (
     ChunkId,
     decode_chunk_list,
     is_chunked,
+    is_value,
     row_checksum_holds,
     row_value_at,
     row_version,
@@ -39,12 +40,19 @@ from kvp2p.core.data.messages import (
     SnapshotPart,
     SnapshotRequest,
 )
-from kvp2p.core.data.system_rows import namespace_key
+from kvp2p.core.data.system_rows import NAMESPACE_PREFIX, namespace_key, namespace_of_key
 from kvp2p.core.transaction.garbage_collection import purge_at
 from kvp2p.core.transaction.store_port import ReadTransaction
 from kvp2p.core.transaction.system_state import is_namespace_deleted, last_key_of
 from kvp2p.core.transaction.written_rows import row_to_send
-from kvp2p.ids import SYSTEM_NAMESPACE, VERSION_BYTES, Version, version_stamp
+from kvp2p.ids import (
+    SYSTEM_NAMESPACE,
+    VERSION_BYTES,
+    NamespaceId,
+    Version,
+    is_same_term,
+    version_stamp,
+)
 from kvp2p.limits import ATOMIC_OPERATIONS_MAX, ENTRY_BYTES_MAX, ENTRY_POSITIONS_MAX
 
 _POSITION_BYTES = 12  # the most that a position takes in CBOR: a stamp and the index of its row
@@ -105,14 +113,10 @@ class _EntryBuilder:
     def has_room_for(self, position: Version, row: KeyedRow) -> bool:
         """Return whether this entry can take the next position."""
         more = _POSITION_BYTES + (0 if row in self._index_of else _row_bytes(row))
-        return (
-            not self.placed
-            or (
-                self._bytes + more <= ENTRY_BYTES_MAX
-                and len(self.placed) < ENTRY_POSITIONS_MAX
-                and position[:4] == self.placed[0][0][:4]  # an entry has one term
-                and position[12:] == self.placed[0][0][12:]  # and one epoch
-            )
+        return not self.placed or (
+            self._bytes + more <= ENTRY_BYTES_MAX
+            and len(self.placed) < ENTRY_POSITIONS_MAX
+            and is_same_term(position, self.placed[0][0])
         )
 
     def add(self, position: Version, row: KeyedRow) -> None:
@@ -195,17 +199,15 @@ def _serve_snapshot(txn: ReadTransaction, request: SnapshotRequest) -> Iterator[
     if not txn.bootstrapped:
         return
     rows: list[KeyedRow] = []
+    deleted: list[KeyedRow] = []
     chunks: dict[ChunkId, bytes] = {}
     bytes_used = 0
     reached, upto = request.after, None
-    for row_key, row in _rows_of_snapshot(txn, request.after):
-        is_intact = row is None or row_checksum_holds(row)
-        more = ROW_OVERHEAD_BYTES if row is None else _row_bytes((*row_key, row))
-        chunk = None
-        if row is not None and is_intact and is_chunked(row):
-            chunk = _small_chunk(txn, row)
-        if chunk is not None:
-            more += len(chunk[1]) + _CHUNK_OVERHEAD_BYTES
+    for row_key, keyed_row in _rows_of_snapshot(txn, request.after):
+        row = keyed_row[2]
+        is_intact = row_checksum_holds(row)
+        chunk = _small_chunk(txn, row) if is_intact and is_chunked(row) else None
+        more = _row_bytes(keyed_row) + (len(chunk[1]) + _CHUNK_OVERHEAD_BYTES if chunk else 0)
         if reached != request.after and (not is_intact or bytes_used + more > ENTRY_BYTES_MAX):
             upto = reached
             break
@@ -213,15 +215,14 @@ def _serve_snapshot(txn: ReadTransaction, request: SnapshotRequest) -> Iterator[
             # The first row of this part is damaged, so send no answer. If the part left the row
             # out, the peer would remove its own copy [I6].
             return
-        if row is not None:
-            rows.append((*row_key, row))
-            if chunk is not None:
-                chunks[chunk[0]] = chunk[1]
+        (rows if row_key == keyed_row[:2] else deleted).append(keyed_row)
+        if chunk is not None:
+            chunks[chunk[0]] = chunk[1]
         bytes_used += more
         reached = row_key
     state = (txn.position, txn.uncovered, txn.gc_horizon)
     yield SnapshotPart(
-        request.snapshot, request.after, upto, tuple(rows), *state, tuple(chunks.items())
+        request.snapshot, request.after, upto, (*rows,), *state, (*chunks.items(),), (*deleted,)
     )
 
 
@@ -265,22 +266,25 @@ def _serve_chunk(txn: ReadTransaction, pull: ChunkPull) -> Iterator[Message]:
 
 def _rows_of_snapshot(
     txn: ReadTransaction, after: RowKey | None
-) -> Iterator[tuple[RowKey, bytes | None]]:
-    """Iterate over the rows after a key, without those of deleted namespaces.
+) -> Iterator[tuple[RowKey, KeyedRow]]:
+    """Iterate over the rows after a key, each with the key up to which the snapshot has then got.
 
-    For a deleted namespace it yields one pair: the last possible key, and None as the row. It does
-    not read the rows of the namespace: millions of them may not be swept yet, and reading them
-    would block the node [I9].
+    For a deleted namespace, it yields the last possible key and the tombstone of the namespace. It
+    does not read the rows: millions may not be swept yet, which would block the node [I9].
     """
-    is_deleted = cache(partial(is_namespace_deleted, txn))
-    start = after
-    has_more = True
-    while has_more:
-        has_more = False
-        for namespace, key, row in txn.all_rows(after=start):
-            if is_deleted(namespace):
-                start = last_key_of(namespace)
-                has_more = True
-                yield start, None
-                break
-            yield (namespace, key), row
+    first, first_key = after or (SYSTEM_NAMESPACE, b"")
+
+    def rows_of(namespace: NamespaceId) -> Iterator[tuple[RowKey, KeyedRow]]:
+        for key, row in txn.rows(namespace, after=first_key if namespace == first else None):
+            yield (namespace, key), (namespace, key, row)
+
+    if first == SYSTEM_NAMESPACE:
+        yield from rows_of(first)
+    for key, row in txn.rows(SYSTEM_NAMESPACE, start=namespace_key(first)):
+        if not key.startswith(NAMESPACE_PREFIX):
+            return
+        namespace = namespace_of_key(key)
+        if namespace is not None and is_value(row):
+            yield from rows_of(namespace)
+        elif namespace is not None and last_key_of(namespace) != after:
+            yield last_key_of(namespace), (SYSTEM_NAMESPACE, key, row)

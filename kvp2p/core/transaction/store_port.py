@@ -140,6 +140,14 @@ class ReadTransaction(Protocol):
     def purged(self) -> Purged: ...
 
     @property
+    def rejoin_fork(self) -> Version:
+        """The fork, during the snapshot of a rejoin, if the old epoch has purged rows since then.
+
+        Otherwise it is VERSION_ZERO.
+        """
+        ...
+
+    @property
     def bootstrapped(self) -> bool:
         """Whether this replica has finished its first snapshot, or started the cluster."""
         ...
@@ -345,6 +353,8 @@ class WriteTransaction(ReadTransaction, Protocol):
     def set_gc_horizon(self, version: Version) -> None: ...
 
     def set_purged(self, purged: Purged) -> None: ...
+
+    def set_rejoin_fork(self, position: Version) -> None: ...
 
     def set_bootstrapped(self, bootstrapped: bool) -> None: ...
 

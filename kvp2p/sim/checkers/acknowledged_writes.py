@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from kvp2p.sim.checkers.violations import Key
-from kvp2p.sim.history import Ended, Invoked, Issued, Record, Reunited
+from kvp2p.sim.history import Ended, Invoked, Issued, Record
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,16 +57,14 @@ def greatest_acked(history: Sequence[Record]) -> dict[Key, Acked]:
 def keys_maybe_gone(history: Sequence[Record]) -> set[Key]:
     """Return the keys that a write of unknown outcome may have removed.
 
-    These are the keys that the write deletes, or to which it writes a value that expires. A fork
-    may also remove a key whose row lacked chunks.
+    These are the keys that the write deletes, or to which it writes a value that expires.
     """
     known = {
         record.write
         for record in history
         if isinstance(record, Ended) and record.ending in ("acked", "refused")
     }
-    reverted = {key for one in history if isinstance(one, Reunited) for key in one.reverted}
-    return reverted | {
+    return {
         (operation.namespace, operation.key)
         for record in history
         if isinstance(record, Invoked) and record.write not in known
@@ -114,7 +112,12 @@ def term_of(version: str) -> int:
 
 def epoch_of(version: str) -> str:
     """Return the epoch of a version, in hex."""
-    return version[24:]
+    return version[24:32]
+
+
+def nonce_of(version: str) -> str:
+    """Return the nonce of a version, in hex."""
+    return version[32:]
 
 
 def stamp_of(version: str) -> int:

@@ -49,8 +49,11 @@ def _final_branch(history: Sequence[Record]) -> Sequence[Record]:
     fork = next((at for at, record in enumerate(history) if isinstance(record, Forked)), None)
     if fork is None:
         return history
-    if not any(isinstance(record, Reunited) for record in history):
+    reunited_ns = next((one.at_ns for one in history if isinstance(one, Reunited)), None)
+    if reunited_ns is None:
         return history[:fork]
+    copies = (one.at_ns for one in history if isinstance(one, Forked) and one.is_unmarked)
+    copy_ns = min(copies, default=reunited_ns)
     abandoned = {record.version for record in history if isinstance(record, Abandoned)}
     kept: list[Record] = []
     for record in history:
@@ -59,6 +62,8 @@ def _final_branch(history: Sequence[Record]) -> Sequence[Record]:
         elif isinstance(record, Watched):
             events = tuple(event for event in record.events if event.version not in abandoned)
             kept += [replace(record, events=events)] if events else []
+        elif isinstance(record, Read) and record.at_least and copy_ns <= record.at_ns < reunited_ns:
+            pass  # in an epoch with two logs, a node cannot tell which of them has a version
         elif not (isinstance(record, Read) and {record.version, record.at_least} & abandoned):
             kept.append(record)
     return kept
@@ -94,29 +99,40 @@ def _changed_nothing(end: Ended) -> bool:
 def check_nothing_vanishes_in_silence(history: Sequence[Record]) -> Iterator[Violation]:
     """I11: an acknowledged write of an abandoned branch is in the journal of some node.
 
-    It need not be if its own branch has replaced or purged its row, or if all disks that had it
-    were lost.
+    It need not be if its own branch has replaced its row, or if all disks that had it were lost. If
+    its branch has purged the row, the key was absent there. Then the journal must have a delete if
+    an older value of the key has come back.
     """
     abandoned = {record.version: record for record in history if isinstance(record, Abandoned)}
     following: dict[str, list[Abandoned]] = {}
     for one in abandoned.values():
         following.setdefault(one.after, []).append(one)
-    saved: set[tuple[str, Key]] = set()
-    for state in states_of(history):
-        saved.update((one.version, (one.namespace, one.key)) for one in state.journal)
-        # An epoch keeps the uncovered rows of the node that began it.
-        saved.update((one.version, (one.namespace, one.key)) for one in state.rows)
+    states = list(states_of(history))
+    journal = {(one.version, (one.namespace, one.key)) for state in states for one in state.journal}
+    rows = {(one.namespace, one.key): one for state in states for one in state.rows}
     invoked = {record.write: record for record in history if isinstance(record, Invoked)}
     for end in history:
         if not isinstance(end, Ended) or end.ending != "acked" or end.existing:
             continue
         for operation, version in zip(invoked[end.write].operations, end.versions, strict=True):
             position, key = abandoned.get(version), _row_key(operation)
-            if position is None or not position.has_disk or (version, key) in saved:
+            if position is None or not position.has_disk or (version, key) in journal:
                 continue
-            if not any(map(_removes(operation, version), _later(version, following))):
+            later, row = list(_later(version, following)), rows.get(key)
+            if position.is_kept or any(map(_replaces(operation), later)):
+                continue
+            is_purged = _is_garbage(operation) and any(one.horizon >= version for one in later)
+            is_back = row and not row.is_tombstone and _is_before(row.version, position, abandoned)
+            if not is_purged or (row and is_back and (row.version, key) not in journal):
                 text = f"write {end.write} of {show_key(key)} was acknowledged as {version}"
                 yield Violation("I11", f"{text}, but is neither in the log nor in a journal")
+
+
+def _is_before(version: str, position: Abandoned, abandoned: dict[str, Abandoned]) -> bool:
+    """Return whether a version of the final branch is before the fork that leads to a position."""
+    while position.after in abandoned:
+        position = abandoned[position.after]
+    return version <= position.after
 
 
 def _row_key(operation: Requested) -> Key:
@@ -136,12 +152,14 @@ def _later(version: str, following: dict[str, list[Abandoned]]) -> Iterator[Aban
         waiting += following.get(position.version, ())
 
 
-def _removes(operation: Requested, version: str) -> Callable[[Abandoned], bool]:
-    """Return whether a later position may have removed the row of an operation."""
-    is_garbage = operation.kind in ("delete", "drop") or operation.expires_in_s > 0
+def _is_garbage(operation: Requested) -> bool:
+    return operation.kind in ("delete", "drop") or operation.expires_in_s > 0
+
+
+def _replaces(operation: Requested) -> Callable[[Abandoned], bool]:
+    """Return whether a later position has replaced the row of an operation, or its namespace."""
     key, namespace = _row_key(operation), _namespace_row(operation)
     return lambda later: (
         (later.namespace, later.key) == key
         or ((later.namespace, later.key) == namespace and later.is_delete)
-        or (is_garbage and later.horizon >= version)
     )

@@ -10,9 +10,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from kvp2p.sim.checkers.acknowledged_writes import epoch_of, term_of
+from kvp2p.sim.checkers.acknowledged_writes import epoch_of, nonce_of, term_of
 from kvp2p.sim.checkers.violations import Violation, show_time
-from kvp2p.sim.history import Issued, Record
+from kvp2p.sim.history import Forked, Issued, Record
 
 
 def check_positions_issued_once(history: Sequence[Record]) -> Iterator[Violation]:
@@ -35,11 +35,17 @@ def check_positions_issued_once(history: Sequence[Record]) -> Iterator[Violation
 
 
 def check_terms_have_one_leader(history: Sequence[Record]) -> Iterator[Violation]:
-    """I2: at most one node leads in each term of an epoch."""
-    leaders: dict[tuple[str, int], str] = {}
+    """I2: at most one node leads in each term of an epoch.
+
+    An only voter that starts from an unmarked copy cannot know which terms it has forgotten. Its
+    nonce must then tell it from the other leader of its term.
+    """
+    leaders: dict[tuple[str, int, str], str] = {}
+    has_copy = any(isinstance(record, Forked) and record.is_unmarked for record in history)
     for record in history:
         if isinstance(record, Issued):
-            term = (epoch_of(record.version), term_of(record.version))
+            nonce = nonce_of(record.version) if has_copy else ""
+            term = (epoch_of(record.version), term_of(record.version), nonce)
             if leaders.setdefault(term, record.node) != record.node:
                 text = f"{leaders[term]} and {record.node} both led in term {term[1]}"
                 yield Violation("I2", text)

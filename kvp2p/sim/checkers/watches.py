@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
-from kvp2p.sim.checkers.acknowledged_writes import epoch_of, stamp_of
+from kvp2p.sim.checkers.acknowledged_writes import stamp_of
 from kvp2p.sim.checkers.violations import Key, Violation, has_fork, show_key, states_of
 from kvp2p.sim.checkers.watch_streams import Stream, streams_of
 from kvp2p.sim.history import (
@@ -59,7 +59,7 @@ def _acked_changes(history: Sequence[Record]) -> dict[_Change, _Acked]:
             changes[acked.key, version] = acked
             if one.is_atomic:
                 stamp = stamp_of(version) - (len(write.operations) - 1 - index)
-                changes[acked.key, f"{version[:8]}{stamp:016x}{epoch_of(version)}"] = acked
+                changes[acked.key, f"{version[:8]}{stamp:016x}{version[24:]}"] = acked
     return changes
 
 

@@ -16,29 +16,23 @@ from kvp2p.ids import DISK_BYTES, DiskId
 from kvp2p.sim.faults.nemesis import Nemesis
 from kvp2p.sim.host import Host
 from kvp2p.sim.virtual_time import SECOND
-from kvp2p.store.memory_store import MemoryStore
 
 UNMARKED_PURGE_AFTER_MS = 14_400_000  # longer than a run, whatever a fault does to the clocks
-_CHANGE_THE_LEADER = frozenset(
-    {"move_leader", "force_leader", "force_two_leaders", "lose_leader_disk"}
-)
+_BEGIN_AN_EPOCH = frozenset({"force_leader", "force_two_leaders", "lose_leader_disk"})
 
 
-def may_be_unmarked(nemesis: Nemesis, victim: Host, copy: MemoryStore) -> bool:
-    """Return whether a disk may now be replaced by a copy without the mark of a restore.
+def may_be_unmarked(nemesis: Nemesis) -> bool:
+    """Return whether a disk may be replaced by a copy without the mark of a restore.
 
     The only voter leads again from such a copy if it reaches no peer. Peers later notice that their
-    position is not in its log. For this, it must keep its log during the whole run, and no term
-    may have begun since the copy was made: the node would use that term again.
+    position is not in its log. For this, the logs must be kept during the whole run, and no epoch
+    may begin meanwhile: its fork would not say which of the two logs it continues.
     """
-    with victim.disk.store.read() as now, copy.read() as then:
-        has_same_term = (now.epoch, now.term_vote) == (then.epoch, then.term_vote)
     plan = nemesis.cluster.plan
     settings, defaults = plan.settings, ReplicaSettings()
     return (
         plan.voters == 1
-        and has_same_term
-        and not nemesis.fired.keys() & _CHANGE_THE_LEADER
+        and not nemesis.fired.keys() & _BEGIN_AN_EPOCH
         and nemesis.cluster.has_one_epoch()
         and settings.purge_after_ms >= UNMARKED_PURGE_AFTER_MS
         and settings.log_age_ms >= defaults.log_age_ms
@@ -111,7 +105,7 @@ def restore(nemesis: Nemesis, random: Random) -> None:
     is_isolated = random.random() < 0.6
 
     def put_back() -> None:
-        if may_be_unmarked(nemesis, victim, copy) and random.random() < 0.5:
+        if may_be_unmarked(nemesis) and random.random() < 0.5:
             cluster.roll_back(victim, copy)
         else:
             with copy.write() as txn:
@@ -131,6 +125,7 @@ def restore(nemesis: Nemesis, random: Random) -> None:
             not nemesis.is_stopped
             and not nemesis.kept_down
             and victim.disk.generation == generation
+            and not cluster.recorder.ledger.may_branch(cluster.epoch_of(victim))
         ):
             _take_disk(nemesis, victim, random, put_back)
 

@@ -212,8 +212,10 @@ class Nemesis:
             position = txn.position
         for host in self._others_of_epoch(victim):
             with host.disk.store.read() as txn:
-                is_whole = txn.bootstrapped and next(txn.pending_rows(), None) is None
-                if is_whole and self.cluster.recorder.ledger.is_on_branch(position, txn.position):
+                is_complete = txn.bootstrapped and next(txn.pending_rows(), None) is None
+                if is_complete and self.cluster.recorder.ledger.is_on_branch(
+                    position, txn.position
+                ):
                     return True
         return False
 

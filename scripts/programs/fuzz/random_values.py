@@ -97,7 +97,7 @@ class ValueGenerator:
         """Return the id of an epoch: mostly that of the machine."""
         if self.chance(0.99 if self.is_calm else 0.9):
             return self.harness.machine.shared.store.epoch.id
-        return self.one_of(FIRST_EPOCH, EpochId(b"epoch-01"), EpochId(b"epoch-02"))
+        return self.one_of(FIRST_EPOCH, EpochId(b"ep-1"), EpochId(b"ep-2"))
 
     def version(self) -> Version:
         """Return a version."""

@@ -47,6 +47,7 @@ SILENT = "neither in the log nor in a journal"
 BAD: list[Bad] = [
     (check_nothing_vanishes_in_silence, SILENT, [*LEFT_PUT, abandoned(6), FINAL]),
     (check_nothing_vanishes_in_silence, SILENT, [*LEFT_DELETE, FINAL]),
+    (check_nothing_vanishes_in_silence, SILENT, [*LEFT_DELETE, PURGE, FINAL]),
     # Neither a write of another key nor a Purge removes a value.
     (
         check_nothing_vanishes_in_silence,
@@ -66,9 +67,11 @@ BAD: list[Bad] = [
 HARMLESS: list[list[Record]] = [
     [*LEFT_PUT, abandoned(6), replace(FINAL, journal=(position(6),))],
     [*LEFT_PUT, replace(abandoned(6), has_disk=False), FINAL],
-    # Its own branch has replaced the row, or has purged the tombstone.
+    # Its own branch has replaced the row, or has purged the tombstone. Then the journal has a
+    # delete for the value that has come back, unless the final branch has written the key.
     [*LEFT_PUT, abandoned(6), abandoned(7), FINAL],
-    [*LEFT_DELETE, PURGE, FINAL],
+    [*LEFT_DELETE, PURGE, replace(FINAL, journal=(position(5),))],
+    [*LEFT_DELETE, PURGE, invoked(3, put(BLUE)), acked(3, 8), state("n1", row(BLUE, 8))],
     # Before the reunion, an answer may be true on another branch.
     [*FORK, found_nothing(50)],
     [
