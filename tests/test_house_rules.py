@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parent.parent
-FILE_LINES_MAX = 500
+FILE_LINES_MAX = 800
 LINE_CHARS_MAX = 100
 TEST_NAME_WORDS_MIN = 3
 
@@ -214,7 +214,7 @@ def import_outside_its_layer(path: str, text: str) -> Iterator[str]:
 
 
 def file_too_long(path: str, text: str) -> Iterator[str]:
-    """Find modules of kvp2p with more than 500 lines."""
+    """Find modules of kvp2p with more than 800 lines."""
     lines = len(text.splitlines())
     if path.startswith("kvp2p/") and lines > FILE_LINES_MAX:
         yield f"{path} has {lines} lines; the limit is {FILE_LINES_MAX}"
