@@ -5,6 +5,8 @@ nothing of acks, votes or leaders.
 Keeps true: it reports a violation unless all of this holds.
 * I5. When the first store applies a position, a majority of the voters has had it on disk.
 * I5. Within an epoch, all stores apply one log.
+* I5. A disk drops a part of its tail only for entries that went another way.
+* I2. A node that begins to lead has every committed position of its epoch.
 * I3. A tail has all chunks of its entries.
 * I11. A store gets only rows of its own epoch's log, and an epoch begins only for a reason.
 In and out: durable batches in; texts of violations, and the abandoned positions, out.
@@ -27,7 +29,15 @@ from kvp2p.core.data.voters import VoterId, Voters
 from kvp2p.core.transaction.batches import AppendBatch, ApplyBatch, Batch, SnapshotBatch
 from kvp2p.core.transaction.store_port import ReadTransaction
 from kvp2p.core.transaction.system_state import voters_in, voters_of
-from kvp2p.ids import SYSTEM_NAMESPACE, VERSION_ZERO, EpochId, Version, with_stamp
+from kvp2p.ids import (
+    SYSTEM_NAMESPACE,
+    VERSION_ZERO,
+    DiskId,
+    EpochId,
+    Version,
+    version_term,
+    with_stamp,
+)
 from kvp2p.sim.history import Abandoned
 from kvp2p.store.memory_store import MemoryStore
 
@@ -74,6 +84,7 @@ class CommitLedger:
         # the versions of the rows that the first node of an epoch had beyond its fork
         self.kept_at_fork: set[Version] = set()
         self._positions: dict[Version, _Position] = {}
+        self._lasts: dict[tuple[MemoryStore, DiskId], Version] = {}  # the end of each disk's log
         self._logs: dict[EpochId, _Log] = {}
 
     def start(self, store: MemoryStore) -> None:
@@ -101,9 +112,18 @@ class CommitLedger:
                     yield Problem("I11", "began an epoch without an operator or a lost disk")
             for holder in (store, VoterId(txn.identity.node, txn.disk)):
                 self._hold(txn.tail.last, holder)
+            yield from self._check_tail(store, txn)
             yield from self._check_position(txn)
             yield from self._check_rows(txn, batch)
             yield from _check_chunks(txn)
+
+    def on_leading(self, txn: ReadTransaction) -> Iterator[Problem]:
+        """Look at the store of a node that begins to lead. Yield the violations."""
+        log, term = self._logs[txn.epoch.id], txn.term_vote.term
+        # A later term may have committed more while the votes were on their way.
+        last = next(one for one in self._branch(log.last) if version_term(one) < term)
+        if not log.may_branch and not self.is_on_branch(last, txn.tail.last):
+            yield Problem("I2", f"leads without {last.hex()}, which is committed")
 
     def is_on_branch(self, version: Version, position: Version) -> bool:
         """Return whether a version lies on the branch that ends at a position."""
@@ -169,6 +189,12 @@ class CommitLedger:
             holders.add(holder)
 
     # --- the checks
+
+    def _check_tail(self, store: MemoryStore, txn: ReadTransaction) -> Iterator[Problem]:
+        last, place = txn.tail.last, (store, txn.disk)
+        before, self._lasts[place] = self._lasts.get(place, last), last
+        if last < before and self.is_on_branch(last, before):
+            yield Problem("I5", f"dropped {before.hex()} from its tail without a conflict")
 
     def _check_position(self, txn: ReadTransaction) -> Iterator[Problem]:
         log, position = self._logs[txn.epoch.id], txn.position

@@ -23,6 +23,7 @@ from kvp2p.core.data.operations import (
     RenameNamespace,
     is_atomic,
 )
+from kvp2p.core.data.voters import VoterId
 from kvp2p.core.machine.events import Effect, Event, Judged, Notice, Received, Send
 from kvp2p.core.machine.shared_state import SharedState
 from kvp2p.core.transaction.batches import AppendBatch, ApplyBatch, Batch, BatchResult
@@ -109,6 +110,7 @@ class Recorder:
         self._terms: dict[EpochId, int] = {}  # the latest term of each epoch
         # by process: the term and the time of the latest heartbeat of a healthy leader
         self._heard: dict[tuple[str, int], tuple[int, int]] = {}
+        self._votes: dict[tuple[EpochId, int, VoterId], str] = {}  # the candidate of each vote
         self._may_ask: set[str] = set()  # nodes that have got a pre-vote or a TimeoutNow
         self._atomic_views = AtomicViews()
         self._positions = {"issued": 0, "delivered": 0}
@@ -250,6 +252,11 @@ class Recorder:
             self._positions["delivered"] += len(message.entry.positions)
         elif isinstance(message, TimeoutNow) or _is_pre_vote(message):
             self._may_ask.add(host.name)
+        elif isinstance(message, Vote):
+            vote = (shared.store.epoch.id, message.term, VoterId(event.peer, message.disk))
+            other = self._votes.setdefault(vote, host.name)
+            if other != host.name and not self.ledger.may_branch(vote[0]):
+                self.alarm(host, "I2", f"got the vote that {other} has in term {message.term}")
         elif isinstance(message, RequestVote) and shared.leader is not None:
             term, heard_ns = self._heard.get(process, (0, 0))
             silent_ms = (shared.now.mono_ns - heard_ns) // MS
@@ -267,6 +274,10 @@ class Recorder:
                 if host.name not in self._may_ask:
                     self.alarm(host, "C13", "asks for votes without a pre-vote or a handover")
                 self._may_ask.discard(host.name)
+            elif notice.kind == "leading":
+                with host.disk.store.read() as txn:
+                    for claim, text in self.ledger.on_leading(txn):
+                        self.alarm(host, claim, text)
             self.on_election(host, notice.kind)
 
     def alarm(self, host: Host, claim: str, text: str) -> None:
