@@ -1,7 +1,7 @@
 """`kvp2p leader journal`: list, merge or discard the rows that nodes lost with an epoch.
 
-Decides: the order of the nodes. The journal with the newest writes is merged first, because a
-merged row gets a new stamp, and then wins against the journals of the other nodes.
+Decides: which row wins if several journals have a key. The nodes cannot decide that: a merged row
+gets a new stamp, and would then win against a newer row of the next journal.
 Keeps true: a merged row leaves the journal only after its result was printed.
 In and out: one request for each slice of a journal (see `api/journal/routes.py`). Prints a table.
 """
@@ -14,7 +14,7 @@ import time
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import replace
-from typing import Annotated, Any, Final
+from typing import Annotated, Any, Final, NamedTuple
 
 import typer
 
@@ -51,7 +51,7 @@ def journal(
 
     wins        --merge writes it again, with its metadata and expiry, and prints "merged"
     present     the cluster has it already
-    superseded  the journal has a newer write of the key
+    superseded  a journal has a newer write of the key, or the same one
     lost        the cluster has a newer write, or the namespace is deleted
     too old     the key is absent, but a later delete may have been forgotten since
     expired     the value has expired
@@ -69,9 +69,10 @@ def journal(
         usage("use either --merge or --discard")
     if include_old and not merge:
         usage("--include-old needs --merge")
-    journals = _journals(session, node)
+    journals, are_all = _journals(session, node)
     if not journals and not discard:
-        say("No journal has rows." if node is None else f"The journal of {node} is empty.")
+        empty = "No journal has rows." if are_all else "No other journal has rows."
+        say(empty if node is None else f"The journal of {node} is empty.")
         return
     rows = sum(one.first["journal_rows"] for one in journals)
     if rows and (merge or discard) and not yes:
@@ -86,9 +87,10 @@ def journal(
         report(session, {"discarded": rows}, f"Dropped {counted(rows, 'row')}.")
         return
     printer = _Printer(as_json=session.as_json)
+    winners = _Winners(journals)
     for one in journals:
-        for step in one.merge(include_old=include_old) if merge else one.steps():
-            printer.print_rows(one.name, step["rows"])
+        for step in one.merge(winners, include_old=include_old) if merge else one.steps():
+            printer.print_rows(one.name, [winners.judged(one, row) for row in step["rows"]])
     results = ", ".join(f"{count} {_words(name)}" for name, count in printer.results.items())
     say(f"{counted(printer.results.total(), 'row')}: {results}.")
     if not merge:
@@ -109,11 +111,13 @@ class _Journal:
         while step["more"]:
             yield (step := self._session.api("GET", f"{_PATH}?after={step['upto']}"))
 
-    def merge(self, *, include_old: bool) -> Iterator[dict[str, Any]]:
+    def merge(self, winners: _Winners, *, include_old: bool) -> Iterator[dict[str, Any]]:
         """Yield the steps of a merge. The rows of a step are removed when the caller goes on."""
         step: dict[str, Any] = {"more": True}
         while step["more"]:
-            yield (step := self._post("merge", {"include_old": include_old}))
+            rows = self._session.api("GET", _PATH)["rows"] if winners.has_rivals else ()
+            skip = [row["id"] for row in rows if winners.rival(self, row)]
+            yield (step := self._post("merge", {"include_old": include_old, "skip": skip}))
             if step["rows"]:
                 self.forget(step, "upto")
 
@@ -130,21 +134,57 @@ class _Journal:
             raise
 
 
-def _journals(session: Session, node: str | None) -> list[_Journal]:
-    """Return the journals that have rows, the one with the newest write first."""
-    members = members_of(session)
+def _journals(session: Session, node: str | None) -> tuple[list[_Journal], bool]:
+    """Return the journals that have rows, and whether all nodes that were asked have answered."""
+    members, silent = members_of(session), []
     if node is not None:
         members = [find_member(members, node)]
     else:
         results = ask_members(session, members)
-        for one in results:
-            if one["status"] is None:
-                say(f"The journal of {one['name']} is unknown: {one['error']}.")
+        silent = [one for one in results if one["status"] is None]
         members = [one for one in results if one["status"] and one["status"]["journal_rows"]]
+    for one in silent:
+        say(f"The journal of {one['name']} is unknown: {one['error']}.")
     journals = [_Journal(session, one) for one in members]
-    # The digits 8 to 24 of a version are its stamp.
-    journals.sort(key=lambda one: one.first["last"][8:24], reverse=True)
-    return [one for one in journals if one.first["journal_rows"]]
+    return [one for one in journals if one.first["journal_rows"]], not silent
+
+
+class _Winner(NamedTuple):
+    rank: tuple[str, bool]
+    journal: _Journal
+    is_deleted: bool  # a delete of something that the cluster lacks, too
+
+
+class _Winners:
+    """The newest row of each key in several journals. With one journal, it reads nothing."""
+
+    def __init__(self, journals: list[_Journal]) -> None:
+        self.has_rivals = len(journals) > 1
+        self._winners: dict[tuple[str | None, str | None], _Winner] = {}
+        for one in journals if self.has_rivals else ():
+            say(f"Reading the journal of {one.name}.")
+            for row in (row for step in one.steps() for row in step["rows"]):
+                # The digits 8 to 24 of a version are its stamp.
+                rank = (row["version"][8:24], row["result"] != "incomplete")
+                key = (row["namespace_id"], row["key"])
+                if key not in self._winners or self._winners[key].rank < rank:
+                    is_deleted = row["deleted"] and row["result"] == "present"
+                    self._winners[key] = _Winner(rank, one, is_deleted)
+
+    def rival(self, journal: _Journal, row: dict[str, Any]) -> _Journal | None:
+        """Return another journal that supersedes a row, or has deleted its namespace."""
+        namespace = self._winners.get((row["namespace_id"], None))
+        winner = self._winners.get((row["namespace_id"], row["key"]))
+        if namespace is not None and namespace.is_deleted:
+            winner = namespace
+        return None if winner is None or winner.journal is journal else winner.journal
+
+    def judged(self, journal: _Journal, row: dict[str, Any]) -> dict[str, Any]:
+        """Return a row with the result that it has among all journals."""
+        rival = self.rival(journal, row)
+        if rival is None:
+            return row
+        return {**row, "result": "superseded", "reason": f"see the journal of {rival.name}"}
 
 
 class _Printer:

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import time
+from typing import Any
 
 import typer
 
-from kvp2p.cli.nodes import Node, find_member, leader_session, members_of
+from kvp2p.cli.failures import REFUSED, Failure
+from kvp2p.cli.nodes import Node, ask_members, find_member, leader_session, members_of
 from kvp2p.cli.output import add_command, confirm, print_table
 from kvp2p.cli.session import Session, Yes, print_json, report, with_api_session
+from kvp2p.diagnosis.wording import counted
 
 LEAVING_SECONDS_MAX = 5.0
 
@@ -79,6 +82,7 @@ def remove(session: Session, node: Node, yes: Yes = False) -> None:
     if node in session.api("GET", "/admin/v1/status").get("unseen_members", ()):
         members.append({"node_id": node, "name": "the unknown node"})
     chosen = find_member(members, node)
+    _require_empty_journal(session, chosen)
     # A node cannot remove itself, so ask the leader to do it.
     is_itself = chosen["node_id"] == session.health["node_id"]
     asked = leader_session(session) if is_itself else session
@@ -95,6 +99,19 @@ def remove(session: Session, node: Node, yes: Yes = False) -> None:
             break  # the removal is stored, and completes when most voters are connected
         time.sleep(0.1)
     report(session, {"removed": chosen["node_id"]}, f"Removed {chosen['name']}.")
+
+
+def _require_empty_journal(session: Session, member: dict[str, Any]) -> None:
+    """Refuse to remove a node that answers and has lost writes. It could not merge them later."""
+    asked = ask_members(session, [member]) if "api_url" in member else ()
+    if rows := sum(one["status"]["journal_rows"] for one in asked if one["status"]):
+        name = member["name"]
+        raise Failure(
+            REFUSED,
+            "bad_request",
+            f"the journal of {name} has {counted(rows, 'row')}; nothing was removed",
+            f"First run `kvp2p leader journal {name}` with --merge or --discard.",
+        )
 
 
 add_command(app, "list", list_members, only_reads=True)

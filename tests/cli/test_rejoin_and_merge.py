@@ -76,9 +76,12 @@ def test_writes_of_a_lost_epoch_are_merged_after_its_nodes_have_rejoined(
         assert b"\tlarge\tput\twins\n" in run("n3", "leader journal n1").out
 
         trio.run(until, lambda: cli("status").status == 0)
+        assert "the journal of n2 has" in cli("member", "remove", "n2", "--yes", node="n3").err
+        listed = run("n3", "leader journal --json").out.splitlines()
         merged = run("n3", "leader journal --merge --yes --json")
         results = Counter(json.loads(line)["result"] for line in merged.out.splitlines())
-        assert results == {"merged": KEYS + 4, "present": KEYS + 4, "lost": 2, "not_merged": 2}
+        assert results == {"merged": KEYS + 4, "superseded": KEYS + 6, "lost": 1, "not_merged": 1}
+        assert [line.replace(b"wins", b"merged") for line in listed] == merged.out.splitlines()
         assert run("n3", "leader journal --merge --yes").err == "No journal has rows.\n"
 
         trio.run(until_equal, cluster)

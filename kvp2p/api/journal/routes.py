@@ -19,12 +19,13 @@ from typing import Final
 import trio
 from starlette.requests import Request
 from starlette.responses import Response
+from xxhash import xxh3_64_hexdigest
 
 from kvp2p.api.admin_cluster import empty_response, parse_hex
 from kvp2p.api.cluster_permissions import ClusterPermissions
 from kvp2p.api.journal.index import JournalIndex, last_version, slice_after, stamp_of
 from kvp2p.api.journal.merge import SliceMerge
-from kvp2p.api.journal.verdicts import RowJudge, Verdict, namespace_in
+from kvp2p.api.journal.verdicts import Result, RowJudge, Verdict, namespace_in
 from kvp2p.api.json_responses import begin_write, json_response, outcome_response, read_object
 from kvp2p.api.request_guard import guarded
 from kvp2p.core.data.entry import is_tombstone, row_version
@@ -41,6 +42,7 @@ from kvp2p.wire.local_messages import ForgetJournal
 
 _INDEX_SECONDS_MAX: Final = 0.5  # for one request; a relayed request may take 2 s
 _TOKEN_ID_CHARS: Final = 16  # the public part of the hash of a token
+_SKIPPED: Final = Verdict(Result.SUPERSEDED, "the journal of another node has a newer write")
 
 
 class JournalRoutes:
@@ -64,21 +66,29 @@ class JournalRoutes:
         return self._step(index, after, verdicts)
 
     async def merge(self, request: Request) -> Response:
-        """Merge the oldest rows of the journal, and return what has happened to each."""
+        """Merge the oldest rows of the journal, and return what has happened to each.
+
+        The rows whose ids are in `skip` count as superseded: another node's journal has newer ones.
+        """
         self._permissions.require(request, Permission.ADMIN)
-        includes_old = (await read_object(request)).get("include_old", False)
+        fields = await read_object(request)
+        includes_old, skipped = fields.get("include_old", False), fields.get("skip", [])
+        if not isinstance(skipped, list):
+            raise RequestError("bad_request", "skip must be a list of the ids of rows")
         if not isinstance(includes_old, bool):
             raise RequestError("bad_request", "include_old must be true or false")
         begin_write(request)
         async with self._merging:
             index, rows = await self._slice(VERSION_ZERO)
             judge_in = partial(self._judge, index, includes_old=includes_old)
-            merge = SliceMerge(self._replica, self._node, judge_in, rows)
+            open_rows = [one for one in rows if _id_of(one) not in skipped]
+            merge = SliceMerge(self._replica, self._node, judge_in, open_rows)
             if rows:
                 guarded(request).subject = row_version(rows[-1][2]).hex()
                 if (outcome := await merge.run()).ending is not Ending.ACKED:
                     return outcome_response(outcome)
-        return self._step(index, VERSION_ZERO, merge.verdicts)
+        verdicts = {one: merge.verdicts.get(one, _SKIPPED) for one in rows}
+        return self._step(index, VERSION_ZERO, verdicts)
 
     async def forget(self, request: Request) -> Response:
         """Remove the rows up to the version `upto`, unless the node has left `epoch` since."""
@@ -142,6 +152,11 @@ def _parse_version(value: object) -> Version:
     return Version(parse_hex(value, VERSION_BYTES, "version"))
 
 
+def _id_of(keyed_row: KeyedRow) -> str:
+    namespace, key, row = keyed_row
+    return xxh3_64_hexdigest(row_version(row) + namespace + key)
+
+
 def _row_as_json(
     txn: ReadTransaction, index: JournalIndex, keyed_row: KeyedRow, verdict: Verdict
 ) -> dict[str, object]:
@@ -154,6 +169,7 @@ def _row_as_json(
         if key.startswith(TOKEN_PREFIX):
             key = key[: len(TOKEN_PREFIX) + _TOKEN_ID_CHARS]
     return {
+        "id": _id_of(keyed_row),
         "time_ms": stamp_wall_ms(stamp_of(row)),
         "kind": kind,
         "namespace_id": None if kind == "system" else namespace.hex(),
