@@ -15,8 +15,8 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from kvp2p.api.cluster_permissions import ClusterPermissions
-from kvp2p.api.json_responses import begin_write, json_response, outcome_response, read_object
-from kvp2p.api.request_guard import guarded
+from kvp2p.api.json_responses import json_response, outcome_response, read_object
+from kvp2p.api.request_guard import guarded, submit_write
 from kvp2p.core.data.entry import ROW_HEAD_BYTES, is_value
 from kvp2p.core.data.operations import Condition, Ending, Put
 from kvp2p.core.data.system_rows import (
@@ -30,7 +30,7 @@ from kvp2p.core.data.system_rows import (
 from kvp2p.core.transaction.store_port import system_rows_under
 from kvp2p.errors import RequestError
 from kvp2p.ids import ID_BYTES, SYSTEM_NAMESPACE, AccountId
-from kvp2p.limits import ACCOUNT_NAME_CHARS_MAX, ACCOUNTS_MAX, WRITE_DEADLINE_MS
+from kvp2p.limits import ACCOUNT_NAME_CHARS_MAX, ACCOUNTS_MAX
 from kvp2p.runtime.node_client import NodeClient
 from kvp2p.store.replica_reader import View
 
@@ -57,8 +57,7 @@ class AdminAccounts:
         with self._permissions.view(request, Permission.ADMIN) as (view, _):
             account = new_account(view, fields.get("name"))
         guarded(request).subject = account.account.hex()
-        begin_write(request)
-        outcome = await self._node.submit([account_creation(account)], WRITE_DEADLINE_MS)
+        outcome = await submit_write(request, self._node, [account_creation(account)])
         if outcome.ending is not Ending.ACKED:
             return outcome_response(outcome)
         return json_response({"id": account.account.hex(), "name": account.name}, 201)

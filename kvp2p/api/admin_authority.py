@@ -20,7 +20,8 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from kvp2p.api.cluster_permissions import ClusterPermissions
-from kvp2p.api.json_responses import begin_write, json_response, outcome_response
+from kvp2p.api.json_responses import json_response, outcome_response
+from kvp2p.api.request_guard import submit_write
 from kvp2p.core.data.admission_rows import (
     AUTHORITY_KEY,
     JOIN_TOKEN_SECONDS,
@@ -35,7 +36,6 @@ from kvp2p.core.data.system_rows import Permission
 from kvp2p.core.transaction.system_state import removed_members_of, voters_of
 from kvp2p.errors import RequestError
 from kvp2p.ids import SYSTEM_NAMESPACE, Version
-from kvp2p.limits import WRITE_DEADLINE_MS
 from kvp2p.net.joining import SECRET_BYTES, JoinToken, fingerprint_of
 from kvp2p.runtime.node_client import NodeClient
 from kvp2p.store.replica_reader import View
@@ -57,8 +57,7 @@ class AdminAuthority:
             url = next(one.mesh_url for one in transaction.members if one.node == me)
         secret = secrets.token_bytes(SECRET_BYTES)
         token = JoinToken(url.rpartition("://")[2], fingerprint_of(authority.certificate), secret)
-        begin_write(request)
-        outcome = await self._node.submit([join_token_creation(secret)], WRITE_DEADLINE_MS)
+        outcome = await submit_write(request, self._node, [join_token_creation(secret)])
         if outcome.ending is not Ending.ACKED:
             return outcome_response(outcome)
         expires_at = int(time.time()) + JOIN_TOKEN_SECONDS
@@ -92,7 +91,6 @@ class AdminAuthority:
             return create_authority(identity.cluster, key, time.time(), replaced=authority)
 
         successor = await trio.to_thread.run_sync(create)
-        begin_write(request)
         put = Put(
             SYSTEM_NAMESPACE,
             AUTHORITY_KEY,
@@ -100,7 +98,7 @@ class AdminAuthority:
             condition=Condition.VERSION_IS,
             if_version=version,
         )
-        outcome = await self._node.submit([put], WRITE_DEADLINE_MS)
+        outcome = await submit_write(request, self._node, [put])
         if outcome.ending is not Ending.ACKED:
             return outcome_response(outcome)
         return json_response(_as_json(successor))

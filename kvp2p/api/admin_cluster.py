@@ -20,7 +20,7 @@ from starlette.responses import Response
 
 from kvp2p.api.cluster_permissions import ClusterPermissions
 from kvp2p.api.json_responses import begin_write, json_response, outcome_response, read_object
-from kvp2p.api.request_guard import guarded
+from kvp2p.api.request_guard import guarded, submit_write
 from kvp2p.core.data.admission_rows import admitted_key, admitted_with
 from kvp2p.core.data.entry import row_value_at, row_version
 from kvp2p.core.data.messages import Member
@@ -74,7 +74,7 @@ class AdminCluster:
         """Remove the member whose id is in the path, unless it is the leader or this node."""
         with self._permissions.view(request, Permission.ADMIN) as (view, _):
             removal = _removal(view, _parse_node(request.path_params["node_id"]))
-        return await self._write(request, removal)
+        return empty_response(await self._write(request, removal))
 
     # --- the leader
 
@@ -128,6 +128,17 @@ class AdminCluster:
         self._permissions.require(request, Permission.ADMIN)  # check before reading the body
         fields = await read_object(request)
         guarded(request).subject = json.dumps(fields)
+        settings, outcome = await self._change_settings(request, fields)
+        if outcome.code == "precondition_failed":  # this node lacked the latest settings
+            await self._node.read_index()
+            settings, outcome = await self._change_settings(request, fields)
+        if outcome.ending is not Ending.ACKED:
+            return outcome_response(outcome)
+        return json_response(settings_as_json(settings))
+
+    async def _change_settings(
+        self, request: Request, fields: Mapping[str, object]
+    ) -> tuple[ClusterSettings, Outcome]:
         with self._permissions.view(request, Permission.ADMIN) as (view, _):
             known = {one.node for one in view.transaction.members}
             settings = parse_settings(fields, settings_of(view.transaction), known)
@@ -141,20 +152,16 @@ class AdminCluster:
             condition=Condition.ABSENT if row is None else Condition.VERSION_IS,
             if_version=None if row is None else row_version(row),
         )
-        response = await self._write(request, put)
-        if response.status_code != 204:
-            return response
-        return json_response(settings_as_json(settings))
+        return settings, await self._write(request, put)
 
     # --- sending
 
-    async def _write(self, request: Request, operation: Operation) -> Response:
+    async def _write(self, request: Request, operation: Operation) -> Outcome:
         """Write a system row. A majority is enough, even if the settings ask for all voters:
         when one is lost, an operator must be able to change the settings and to remove it.
         """
-        begin_write(request)
-        return empty_response(
-            await self._node.submit([operation], WRITE_DEADLINE_MS, Acknowledge.MAJORITY)
+        return await submit_write(
+            request, self._node, [operation], acknowledge=Acknowledge.MAJORITY
         )
 
     async def _admin_command(

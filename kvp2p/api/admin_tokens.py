@@ -22,10 +22,10 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from kvp2p.api.cluster_permissions import ClusterPermissions
-from kvp2p.api.json_responses import begin_write, json_response, outcome_response, read_object
-from kvp2p.api.request_guard import guarded
+from kvp2p.api.json_responses import json_response, outcome_response, read_object
+from kvp2p.api.request_guard import guarded, submit_write
 from kvp2p.core.data.entry import ROW_HEAD_BYTES, is_value
-from kvp2p.core.data.operations import Condition, Delete, Ending, Put
+from kvp2p.core.data.operations import Condition, Delete, Ending, Put, Tokens
 from kvp2p.core.data.system_rows import (
     TOKEN_PREFIX,
     Permission,
@@ -47,7 +47,6 @@ from kvp2p.limits import (
     TOKEN_NAME_CHARS_MAX,
     TOKEN_REQUESTS_PER_SECOND_MAX,
     TOKENS_MAX,
-    WRITE_DEADLINE_MS,
 )
 from kvp2p.runtime.node_client import NodeClient
 from kvp2p.store.replica_reader import View
@@ -89,8 +88,7 @@ class AdminTokens:
         with self._permissions.view(request, Permission.ADMIN) as (view, creator):
             text, token = _parse_token(fields, creator, view, self._permissions)
         guarded(request).subject = token.token_id
-        begin_write(request)
-        outcome = await self._node.submit([token_creation(token)], WRITE_DEADLINE_MS)
+        outcome = await submit_write(request, self._node, [token_creation(token)])
         if outcome.ending is not Ending.ACKED:
             return outcome_response(outcome)
         version = "" if outcome.version is None else outcome.version.hex()
@@ -99,9 +97,8 @@ class AdminTokens:
     async def revoke(self, request: Request) -> Response:
         """Revoke the token whose id is in the path, unless it is the last admin token."""
         with self._permissions.view(request, Permission.ADMIN) as (view, _):
-            deletes = token_revocation(view, request.path_params["token_id"])
-        begin_write(request)
-        outcome = await self._node.submit(deletes, WRITE_DEADLINE_MS)
+            deletes, kept = token_revocation(view, request.path_params["token_id"])
+        outcome = await submit_write(request, self._node, deletes, *kept)
         if outcome.ending is not Ending.ACKED:
             return outcome_response(outcome)
         headers = {} if outcome.version is None else {"KV-Version": outcome.version.hex()}
@@ -161,28 +158,30 @@ def token_creation(token: Token) -> Put:
     return Put(SYSTEM_NAMESPACE, key, value, condition=Condition.ABSENT)
 
 
-def token_revocation(view: View, token_id: str, account: AccountId | None = None) -> list[Delete]:
-    """Return the write that revokes a token. If `account` is given, the token must belong to it.
+def token_revocation(
+    view: View, token_id: str, account: AccountId | None = None
+) -> tuple[list[Delete], Tokens]:
+    """Return the write that revokes a token, and the hash of an admin token that must remain, if
+    one must. If `account` is given, the token must belong to it.
 
     Raises RequestError if the token is unknown, or if it is the last valid token that may
-    administer the cluster. Only this node's store is checked, and the leader does not check again.
-    So two nodes that revoke the last two admin tokens at the same moment leave the cluster without
-    any. The last admin token can also expire.
+    administer the cluster. The last admin token can still expire.
     """
     tokens = list(all_tokens(view))
     found = [one for one in tokens if one.token_id == token_id and account in (None, one.account)]
     if not found:
         raise RequestError("token_not_found", f"no token has the id {token_id[:80]!r}")
     now, own = time.time(), view.transaction.identity.account
-    if any(_administers(one, own, now) for one in found) and not any(
-        _administers(one, own, now) for one in tokens if one.token_id != token_id
-    ):
+    admins = [one for one in tokens if _administers(one, own, now)]
+    is_admin = any(one in admins for one in found)
+    kept = tuple(one.token_hash for one in admins if is_admin and one not in found)[:1]
+    if is_admin and not kept:
         raise RequestError(
             "last_admin_token",
             "this is the last token that may administer the cluster; "
             "create another admin token before you revoke it",
         )
-    return [Delete(SYSTEM_NAMESPACE, token_key(one.token_hash)) for one in found]
+    return [Delete(SYSTEM_NAMESPACE, token_key(one.token_hash)) for one in found], kept
 
 
 def _administers(token: Token, account: AccountId, now: float) -> bool:

@@ -100,7 +100,8 @@ class Api:
         self._node = node
         self._config = config
         self._permissions = ClusterPermissions(replica, node)
-        self.endpoints = Endpoints(config.data_url, RequestGuard(replica, node, audit, rates))
+        guard = RequestGuard(replica, node, audit, rates)
+        self.endpoints = Endpoints(config.data_url, guard, node)
         self.pauses = PauseDetector(IdleClock())
         self.accounts = AdminAccounts(self._permissions, node)
         self.tokens = AdminTokens(self._permissions, node)

@@ -16,9 +16,12 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from kvp2p.api.json_responses import error_response, has_begun_write
-from kvp2p.api.request_guard import RequestGuard
+from kvp2p.api.request_guard import RequestGuard, guarded
 from kvp2p.audit.operations import Operation
+from kvp2p.core.data.operations import Ending
 from kvp2p.errors import NodeUnavailable, RequestError, StoreError
+from kvp2p.http.consistency import is_linearizable, not_linearizable
+from kvp2p.runtime.node_client import NodeClient
 
 Handler = Callable[[Request], Awaitable[Response]]
 
@@ -28,7 +31,8 @@ _LOG = structlog.get_logger("kvp2p.api")
 class Endpoints:
     """Turns handlers into endpoints, and counts their responses."""
 
-    def __init__(self, data_url: str, guard: RequestGuard) -> None:
+    def __init__(self, data_url: str, guard: RequestGuard, node: NodeClient) -> None:
+        self._node = node
         self.guard = guard
         self._data_url = data_url
         self._answered: Counter[tuple[str, int]] = Counter()
@@ -57,6 +61,7 @@ class Endpoints:
     ) -> Response:
         try:
             self.guard.check(request, operation)
+            await self._wait_if_linearizable(request)
             return await handler(request)
         except RequestError as error:
             return error_response(
@@ -67,6 +72,14 @@ class Endpoints:
         except StoreError as error:
             _LOG.error("store_unreadable", route=route, reason=str(error))
             return error_response("unavailable", "this node cannot read its store; see its log")
+
+    async def _wait_if_linearizable(self, request: Request) -> None:
+        """Wait until this node has all earlier writes, if KV-Consistency asks for that."""
+        value = request.headers.get("kv-consistency", "local")
+        if is_linearizable(value.encode("latin-1")) and guarded(request).token is not None:
+            outcome = await self._node.read_index()
+            if outcome.ending is not Ending.ACKED:
+                raise not_linearizable(outcome.code, outcome.message)
 
     def count(self, route: str, status: int) -> None:
         """Count a response."""

@@ -19,15 +19,18 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from kvp2p.addresses import plain_address
-from kvp2p.api.json_responses import has_begun_write
+from kvp2p.api.json_responses import begin_write, has_begun_write
 from kvp2p.audit.audit_log import AuditLog
 from kvp2p.audit.operations import Operation, outcome_of
-from kvp2p.core.data.operations import Ending, Outcome
+from kvp2p.core.data.operations import Acknowledge, Ending, Outcome, Tokens
+from kvp2p.core.data.operations import Operation as WriteOperation
 from kvp2p.core.data.system_rows import Token
+from kvp2p.errors import RequestError
 from kvp2p.http.error_statuses import ERROR_STATUSES
 from kvp2p.http.token_check import TokenChecker
 from kvp2p.http.token_rules import TokenRules
 from kvp2p.ids import Version, moved_version
+from kvp2p.limits import WRITE_DEADLINE_MS
 from kvp2p.runtime.node_client import NodeClient
 from kvp2p.runtime.shared_rates import SharedRates
 from kvp2p.store.replica_reader import Replica
@@ -141,6 +144,30 @@ def guarded(request: Request) -> GuardedRequest:
     """Return what the audit log will say about a request. Handlers may change it."""
     entry: GuardedRequest = request.scope[_ENTRY]
     return entry
+
+
+def tokens_of(request: Request, *others: bytes) -> Tokens:
+    """Return the hashes of the tokens that a write of this request needs at the leader.
+
+    Raises RequestError if the request's token has reached this node only after the request.
+    """
+    token = guarded(request).token
+    if token is None:
+        raise RequestError("not_ready", "the token was unknown when the request began; retry")
+    return (token.token_hash, *others)
+
+
+async def submit_write(
+    request: Request,
+    node: NodeClient,
+    operations: Sequence[WriteOperation],
+    *other_tokens: bytes,
+    acknowledge: Acknowledge = Acknowledge.DEFAULT,
+) -> Outcome:
+    """Send the write of a request, once [I10]. Raises RequestError if nothing was sent."""
+    tokens = tokens_of(request, *other_tokens)
+    begin_write(request)
+    return await node.submit(operations, WRITE_DEADLINE_MS, acknowledge, tokens)
 
 
 def authorization_of(headers: Mapping[str, str]) -> str | None:

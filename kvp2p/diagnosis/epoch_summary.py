@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from kvp2p.diagnosis.wording import counted, listed
+from kvp2p.ids import Version, version_stamp
 
 
 @dataclass(slots=True)
@@ -27,7 +28,7 @@ class EpochMembers:
 
 
 def epochs_of(answered: Sequence[Mapping[str, Any]]) -> list[EpochMembers]:
-    """Return the epochs. Those with a leader come first, and among them those with more nodes."""
+    """Return the epochs: first those with a leader, then with more nodes, then with newer data."""
     epochs: dict[str, EpochMembers] = {}
     seen = {one["node_id"] for one in answered}
     for one in answered:
@@ -43,7 +44,15 @@ def epochs_of(answered: Sequence[Mapping[str, Any]]) -> list[EpochMembers]:
                 other = epochs.setdefault(peer["epoch"], EpochMembers(peer["epoch"]))
                 other.nodes.append(peer["node_id"])
                 other.has_leader = other.has_leader or peer["has_leader"]
-    return sorted(epochs.values(), key=lambda one: (not one.has_leader, -len(one.nodes), one.id))
+    return sorted(
+        epochs.values(),
+        key=lambda one: (not one.has_leader, -len(one.nodes), -_newest_stamp(one), one.id),
+    )
+
+
+def _newest_stamp(epoch: EpochMembers) -> int:
+    positions = (Version(bytes.fromhex(one["status"]["position"])) for one in epoch.answered)
+    return max(map(version_stamp, positions), default=0)
 
 
 def describe_epochs(
@@ -65,20 +74,22 @@ def describe_epochs(
 
     parts = " ".join(map(describe, epochs))
     yield f"The nodes are in {len(epochs)} different epochs, which exchange no data. {parts}"
-    kept, *others = epochs
-    peer = name_of(kept.leader or kept.nodes[0])
-    commands = listed(
-        f"`kvp2p leader rejoin {name_of(node)} --with {peer}`"
-        for epoch in others
-        for node in epoch.nodes
-    )
-    if others[0].has_leader:
-        advice = "More than one epoch takes writes, so clients see different data. Choose one. "
-    else:
-        advice = ""
+
+    def how_to_keep(kept: EpochMembers) -> str:
+        peer = name_of(kept.leader or kept.nodes[0])
+        commands = listed(
+            f"`kvp2p leader rejoin {name_of(node)} --with {peer}`"
+            for epoch in epochs
+            if epoch is not kept
+            for node in epoch.nodes
+        )
+        return f"To keep the epoch of {peer}, run {commands}. "
+
+    choices = [epoch for epoch in epochs if epoch.has_leader] or epochs[:1]
+    advice = "More than one epoch takes writes, so clients see different data. Choose one. "
     yield (
-        f"{advice}To keep the epoch of {peer}, run {commands}. A node keeps the rows that it "
-        "loses in its journal, from which you can merge them."
+        f"{advice if len(choices) > 1 else ''}{''.join(map(how_to_keep, choices))}A node keeps the "
+        "rows that it loses in its journal, from which you can merge them."
     )
 
 

@@ -16,10 +16,8 @@ from kvp2p.diagnosis.wording import listed
 
 
 def are_writes_possible(answered: Sequence[Mapping[str, Any]]) -> bool:
-    """Return whether any node takes writes, and the leader has room for them."""
-    statuses = [one["status"] for one in answered]
-    is_full = any(status["leader"] and status.get("disk_full") for status in statuses)
-    return not is_full and any(status["takes_writes"] for status in statuses)
+    """Return whether any node takes writes, and the voters have room for them."""
+    return any(one["status"]["takes_writes"] and one["status"]["has_room"] for one in answered)
 
 
 def describe_leadership(
@@ -112,7 +110,8 @@ def _what_writes_survive(
             which = "any one of them is" if spare == 1 else f"any {spare} of them are"
             return f"{begin}writes go on if {which} lost."
         verb = "is" if len(missing) == 1 else "are"
-        problem = f"{listed(missing)} {verb} missing" if missing else "one of them has a new disk"
+        problem = "one of them has a new disk or another epoch"
+        problem = f"{listed(missing)} {verb} missing" if missing else problem
         return f"{begin}{problem}, and writes stop if another one is lost."
     if members > 2:
         return f"{leader} leads, and is the only voter: writes stop if it is lost."

@@ -55,6 +55,7 @@ def state_of(results: list[dict[str, Any]]) -> State:
     are_well = len(answered) == len(results) and all(
         one["status"]["takes_writes"]
         and one["status"].get("ready")
+        and not one["status"].get("disk_full")
         and not one["status"].get("diverged")
         and not one["status"].get("copied_nodes")
         and not one["status"].get("encryption", {}).get("problem")

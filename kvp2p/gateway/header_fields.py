@@ -17,6 +17,7 @@ from typing import Final
 
 from kvp2p.core.data.operations import ACKNOWLEDGE_NAMES, Acknowledge
 from kvp2p.errors import RequestError
+from kvp2p.http.consistency import is_linearizable
 from kvp2p.http.metadata import compact_metadata, require_metadata_size
 from kvp2p.ids import Version
 from kvp2p.limits import (
@@ -110,7 +111,7 @@ class HeaderFields:
             if name not in _KNOWN:
                 continue
             if name not in values:
-                values[name] = value
+                values[name] = value.rstrip(b" \t")
             elif name in _LISTS:
                 values[name] += b", " + value
             else:
@@ -141,13 +142,7 @@ class HeaderFields:
 
     def is_linearizable(self) -> bool:
         """Return whether KV-Consistency asks for a linearizable read. Raises RequestError."""
-        value = self.values.get(b"kv-consistency", b"local")
-        if value not in (b"local", b"linearizable"):
-            text = value[:40].decode("ascii", "backslashreplace")
-            raise RequestError(
-                "bad_request", f"KV-Consistency must be local or linearizable, not {text!r}"
-            )
-        return value == b"linearizable"
+        return is_linearizable(self.values.get(b"kv-consistency", b"local"))
 
     def require_local(self, what: str) -> None:
         """Raise RequestError if a request that cannot be linearizable asks for it."""

@@ -1,7 +1,8 @@
 """Merges the puts that arrive together into one write.
 
-Decides: which puts share a write: those to one namespace that arrive in one turn and have neither
-metadata, expiry, condition nor KV-Acknowledge. The node then handles one message instead of dozens.
+Decides: which puts share a write: those of one token to one namespace that arrive in one turn and
+have neither metadata, expiry, condition nor KV-Acknowledge. The node then handles one message
+instead of dozens.
 Keeps true:
 * I10. Each client gets the outcome of its own put, with the version of its own row. All puts of a
   write are applied, or none. If this process was paused since the first put arrived, none is sent.
@@ -18,6 +19,7 @@ first refusal stops the merging for a minute.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from time import monotonic
 from typing import Final
 
@@ -28,6 +30,7 @@ from kvp2p.core.data.operations import (
     Ending,
     Outcome,
     Put,
+    Tokens,
     refused,
     unknown,
 )
@@ -62,20 +65,23 @@ class MergedPuts:
         self._began_at = 0.0  # when the first put was added
         self._puts: list[Put] = []
         self._callbacks: list[OutcomeCallback] = []
+        self._tokens: Tokens = ()
         self._bytes = 0
         self._is_submitting = False
 
-    def add(self, put: Put, callback: OutcomeCallback) -> None:
+    def add(self, put: Put, callback: OutcomeCallback, tokens: Tokens = ()) -> None:
         """Add a plain put. `callback` gets its outcome once, after `submit` was called."""
         put_bytes = OPERATION_OVERHEAD_BYTES + len(put.key) + len(put.value)
         puts = self._puts
         if puts and (
-            put.namespace != puts[0].namespace or self._bytes + put_bytes > WRITE_BYTES_MAX
+            put.namespace != puts[0].namespace
+            or tokens != self._tokens
+            or self._bytes + put_bytes > WRITE_BYTES_MAX
         ):
             self.submit()
             puts = self._puts
         if not puts:
-            self._began_at = monotonic()
+            self._began_at, self._tokens = monotonic(), tokens
         puts.append(put)
         self._callbacks.append(callback)
         self._bytes += put_bytes
@@ -95,7 +101,7 @@ class MergedPuts:
         else:
             try:
                 self._node.submit_nowait(
-                    puts, WRITE_DEADLINE_MS, lambda outcome: self._end(callbacks, outcome)
+                    puts, WRITE_DEADLINE_MS, partial(self._end, callbacks), tokens=self._tokens
                 )
             except Exception:  # noqa: BLE001  a bug may end these puts, but not the gateway
                 _LOG.exception("write_failed")

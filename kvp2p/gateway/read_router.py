@@ -28,12 +28,12 @@ from kvp2p.gateway.header_fields import HeaderFields
 from kvp2p.gateway.history_handler import HistoryHandler
 from kvp2p.gateway.request_target import Route
 from kvp2p.gateway.watch.key_waits import KeyWaits
+from kvp2p.http.consistency import not_linearizable
 from kvp2p.ids import Version
 from kvp2p.limits import WRITE_DEADLINE_MS
 from kvp2p.runtime.node_client import NodeClient
 
 _ASK_AGAIN_SECONDS: Final = 0.02  # guess: time for the node to store some chunks or rows
-_REFUSALS: Final = frozenset({"no_leader", "not_caught_up", "node_unavailable", "overloaded"})
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,8 +128,7 @@ class ReadRouter:
             if outcome.ending is not Ending.ACKED:
                 if why and monotonic() >= deadline - _ASK_AGAIN_SECONDS:
                     break
-                code = outcome.code if outcome.code in _REFUSALS else "unavailable"
-                raise _not_linearizable(code, outcome.message)
+                raise not_linearizable(outcome.code, outcome.message)
             self.view.close()  # a view that is open now may be older than the node's answer
             # The node may have stored more since its answer, such as a part of a snapshot.
             why = self.get_handler.why_incomplete(exchange.target, fields)
@@ -137,7 +136,7 @@ class ReadRouter:
                 return
             self.view.close()
             await trio.sleep(_ASK_AGAIN_SECONDS)
-        raise _not_linearizable("not_caught_up", why)
+        raise not_linearizable("not_caught_up", why)
 
     async def _wait_for_change(
         self,
@@ -156,9 +155,3 @@ class ReadRouter:
                 raise RequestError(
                     "not_caught_up", "this node has not received the version in If-None-Match"
                 )
-
-
-def _not_linearizable(code: str, why: str) -> RequestError:
-    return RequestError(
-        code, f"this node cannot serve a linearizable read now; retry, or use another node: {why}"
-    )

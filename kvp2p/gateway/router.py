@@ -16,7 +16,15 @@ from functools import partial
 from typing import Final
 
 from kvp2p import __version__
-from kvp2p.core.data.operations import Acknowledge, Ending, Operation, Outcome, Put, is_plain_put
+from kvp2p.core.data.operations import (
+    Acknowledge,
+    Ending,
+    Operation,
+    Outcome,
+    Put,
+    Tokens,
+    is_plain_put,
+)
 from kvp2p.errors import RequestError, StoreError
 from kvp2p.gateway.cors import Cors
 from kvp2p.gateway.error_responses import error_response_for, outcome_response_for
@@ -162,6 +170,7 @@ class Router:
             WRITE_DEADLINE_MS,
             partial(_end_write, exchange, ANY_PUT),
             acknowledge=acknowledge,
+            tokens=self._tokens(exchange),
         )
 
     def advance_upload(self, exchange: Exchange) -> None:
@@ -183,14 +192,14 @@ class Router:
             self._reject_old_write(exchange)
             put = self._operation(exchange)
             assert exchange.fields is not None
-            acknowledge = exchange.fields.acknowledge()
+            acknowledge, tokens = exchange.fields.acknowledge(), self._tokens(exchange)
         except (RequestError, StoreError) as error:
             upload.close()
             exchange.end(error_response_for(exchange, error))
         else:
             assert isinstance(put, Put), "only values are uploaded"
             self.turn.puts.submit()  # the writes of a connection stay in order
-            upload.submit(put, partial(_end_write, exchange, ANY_PUT), acknowledge)
+            upload.submit(put, partial(_end_write, exchange, ANY_PUT), acknowledge, tokens)
 
     def _reject_old_write(self, exchange: Exchange) -> None:
         """Raise RequestError if this process was paused after the write arrived.
@@ -250,10 +259,20 @@ class Router:
             return handler.create_namespace(target, fields)
         return handler.delete_namespace(target, fields)
 
+    def _tokens(self, exchange: Exchange) -> Tokens:
+        """Return the hash of a write's token, which the leader checks again."""
+        assert exchange.fields is not None
+        if exchange.target.is_open:
+            return ()
+        view, checker = self.turn.view.open(), self.guard.token_checker
+        return (checker.token(view, exchange.fields.authorization).token_hash,)
+
     def _submit(self, exchange: Exchange, operation: Operation, acknowledge: Acknowledge) -> None:
         if is_plain_put(operation) and acknowledge == Acknowledge.DEFAULT:
             assert isinstance(operation, Put), "it is plain"
-            self.turn.puts.add(operation, partial(_end_write, exchange, ANY_PUT))
+            self.turn.puts.add(
+                operation, partial(_end_write, exchange, ANY_PUT), self._tokens(exchange)
+            )
             return
         self.turn.puts.submit()  # the writes of a connection stay in order
         answered = without_value(operation)
@@ -262,6 +281,7 @@ class Router:
             WRITE_DEADLINE_MS,
             partial(_end_write, exchange, answered),
             acknowledge=acknowledge,
+            tokens=self._tokens(exchange),
         )
 
 

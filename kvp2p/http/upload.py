@@ -20,7 +20,7 @@ from time import monotonic
 from typing import Final
 
 from kvp2p.core.data.entry import ChunkId, ChunkList, chunk_id, encode_chunk_list
-from kvp2p.core.data.operations import Acknowledge, Ending, Outcome, Put, refused
+from kvp2p.core.data.operations import Acknowledge, Ending, Outcome, Put, Tokens, refused
 from kvp2p.http.body_memory import BodyMemory
 from kvp2p.http.large_write_queue import LargeWriteQueue, large_ms
 from kvp2p.limits import (
@@ -249,6 +249,7 @@ class Upload:
         put: Put,
         callback: Callable[[Outcome], None],
         acknowledge: Acknowledge = Acknowledge.DEFAULT,
+        tokens: Tokens = (),
     ) -> None:
         """Submit the write. `callback` works as for `NodeClient.submit_nowait`."""
         assert self.is_ready, "all chunks are stored, and the write has started"
@@ -266,6 +267,7 @@ class Upload:
             upload=self._number,
             large_ms=large_ms(self.value_bytes),
             acknowledge=acknowledge,
+            tokens=tokens,
         )
 
     # --- the end

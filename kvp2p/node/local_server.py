@@ -32,7 +32,7 @@ from kvp2p.limits import (
     WRITE_TIMEOUT_MS_MAX,
 )
 from kvp2p.node.node_metrics import Counters
-from kvp2p.node.status_document import write_refusal
+from kvp2p.node.status_document import put_refusal
 from kvp2p.node.token_recovery import TokenRecovery
 from kvp2p.runtime.listeners import open_unix_listener
 from kvp2p.runtime.replica_driver import MS, ReplicaDriver
@@ -129,7 +129,7 @@ class LocalServer:
         behind_since_ms = (
             facts.behind_since_ns() // MS if facts.lag_ms() >= LAG_REPORT_MS_MIN else 0
         )
-        refusal = write_refusal(self._driver.machine)
+        refusal = put_refusal(self._driver.machine)
         if (last.ready, last.reason, last.behind_since_ms, last.write_refusal) != (
             is_ready,
             reason,
@@ -197,6 +197,7 @@ class LocalServer:
                     _bounded(message.deadline_ns),
                     _answer(connection, message.request),
                     message.acknowledge,
+                    message.tokens,
                 )
             case AwaitVersion(request=request, version=version, deadline_ns=deadline_ns):
                 await self._driver.await_version(

@@ -21,6 +21,7 @@ from kvp2p.runtime.replica_driver import ReplicaDriver
 
 # The reason why a node is not ready names at most this many URLs that it cannot dial. Guess.
 _FAILED_DIALS_SHOWN_MAX = 3
+_NO_ROOM = "the disk of the leader, or of most voters, is full; only deletes work"
 _NEEDS_ALL = (
     "writes need all voters, but one is missing. Start it, or run "
     "`kvp2p leader acknowledge majority`"
@@ -81,6 +82,19 @@ def write_refusal(machine: ReplicaMachine) -> str:
     return machine.forwarder.why_no_leader() or (
         "there is no leader at this moment. Writes wait until a node leads"
     )
+
+
+def has_room(machine: ReplicaMachine) -> bool:
+    """Return False if the leader refuses puts, because its disk or most voters are full."""
+    shared, leader = machine.shared, machine.election.leader
+    if leader is not None:
+        return leader.has_room
+    return all(digest.has_room for node, digest in shared.digests() if node == shared.leader)
+
+
+def put_refusal(machine: ReplicaMachine) -> str:
+    """Return why this node accepts no puts now, or "" if it accepts them."""
+    return write_refusal(machine) or ("" if has_room(machine) else _NO_ROOM)
 
 
 def spare_voters(shared: SharedState) -> int:
@@ -178,6 +192,7 @@ def status_document(
         "term": shared.term,
         "takes_writes": not refusal,
         "write_refusal": refusal,
+        "has_room": has_room(machine),
         "ready": is_ready,
         "ready_reason": reason,
         "disk_full": shared.disk_full_reason,

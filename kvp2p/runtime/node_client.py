@@ -30,7 +30,14 @@ import structlog
 import trio
 
 from kvp2p.core.data.entry import ChunkId
-from kvp2p.core.data.operations import Acknowledge, Ending, Operation, Outcome, operation_bytes
+from kvp2p.core.data.operations import (
+    Acknowledge,
+    Ending,
+    Operation,
+    Outcome,
+    Tokens,
+    operation_bytes,
+)
 from kvp2p.errors import NodeUnavailable, RemoteProtocolError
 from kvp2p.ids import Version
 from kvp2p.limits import (
@@ -160,6 +167,7 @@ class NodeClient:
         upload: int | None = None,
         large_ms: int = 0,
         acknowledge: Acknowledge = Acknowledge.DEFAULT,
+        tokens: Tokens = (),
     ) -> None:
         """Send a write. `callback(outcome)` is called exactly once, and must not raise.
 
@@ -175,7 +183,7 @@ class NodeClient:
 
         `large_ms` is extra time for large values. It is added to the deadline.
         """
-        request = self._write(operations, deadline_ms, callback, large_ms, acknowledge)
+        request = self._write(operations, deadline_ms, callback, large_ms, acknowledge, tokens)
         if upload is not None and not self._chunks.is_open(upload):
             request.end_unsent("node_unavailable", UPLOAD_LOST)
         else:
@@ -220,13 +228,16 @@ class NodeClient:
         operations: Sequence[Operation],
         deadline_ms: int,
         acknowledge: Acknowledge = Acknowledge.DEFAULT,
+        tokens: Tokens = (),
     ) -> Outcome:
         """Send a write and return its outcome.
 
         If this call is cancelled while the write is still in the queue, the write is never sent.
         """
         waiter = OutcomeWaiter()
-        request = self._write(operations, deadline_ms, waiter, acknowledge=acknowledge)
+        request = self._write(
+            operations, deadline_ms, waiter, acknowledge=acknowledge, tokens=tokens
+        )
         return await self._submit_and_wait(request, waiter)
 
     async def read_index(self, deadline_ms: int = WRITE_DEADLINE_MS) -> Outcome:
@@ -284,9 +295,10 @@ class NodeClient:
         callback: OutcomeCallback,
         large_ms: int = 0,
         acknowledge: Acknowledge = Acknowledge.DEFAULT,
+        tokens: Tokens = (),
     ) -> Request:
         deadline_ns = time.monotonic_ns() + (deadline_ms + large_ms) * MS
-        message = SubmitWrite(self._number(), deadline_ns, tuple(operations), acknowledge)
+        message = SubmitWrite(self._number(), deadline_ns, tuple(operations), acknowledge, tokens)
         estimated_bytes = sum(map(operation_bytes, operations))
         return Request(message, deadline_ns, ANSWER_GRACE_MS, estimated_bytes, callback)
 

@@ -25,7 +25,7 @@ import trio
 
 from kvp2p.core.data.entry import ChunkId, is_value
 from kvp2p.core.data.messages import ChunkPull, Forward, Member, Message, Pull, SnapshotRequest
-from kvp2p.core.data.operations import Acknowledge, Operation, Outcome
+from kvp2p.core.data.operations import Acknowledge, Operation, Outcome, Tokens
 from kvp2p.core.data.system_rows import removed_key
 from kvp2p.core.machine.events import (
     Await,
@@ -151,6 +151,7 @@ class ReplicaDriver:
         self._callbacks: dict[int, OutcomeCallback] = {}
         self._next_request = 1
         self._next_upload = 1
+        self._has_started = False  # a peer may send messages before that
         self._failure: Exception | None = None
         self._nursery: trio.Nursery | None = None
 
@@ -158,7 +159,7 @@ class ReplicaDriver:
     # last one the caller must call `handle_events`, or they wait until something else happens.
 
     async def post(self, event: Event) -> None:
-        """Wait until the inbox has room, then add an event."""
+        """Wait until the inbox has room, then add an event other than `Received`."""
         await self._wait_for_room()
         self._post(event)
 
@@ -173,10 +174,12 @@ class ReplicaDriver:
         deadline_ns: int,
         callback: OutcomeCallback,
         acknowledge: Acknowledge = Acknowledge.DEFAULT,
+        tokens: Tokens = (),
     ) -> None:
         """Submit a local client's write. `callback` is called once, with the outcome."""
         await self._wait_for_room()
-        self._inbox.append(Write(self._register(callback), operations, deadline_ns, acknowledge))
+        request = self._register(callback)
+        self._inbox.append(Write(request, operations, deadline_ns, acknowledge, tokens))
 
     async def await_version(
         self, version: Version, deadline_ns: int, callback: OutcomeCallback
@@ -270,8 +273,11 @@ class ReplicaDriver:
         for message in messages:
             await self._wait_for_room()
             while self._inbox_counts.get(peer, 0) >= INBOX_EVENTS_PER_PEER_MAX:
+                self._arrivals.unpark()
                 await self._room.park()
-            self._post(Received(peer, message))
+            self._inbox.append(Received(peer, message))
+            self._inbox_counts[peer] = self._inbox_counts.get(peer, 0) + 1
+        self.handle_events()
 
     async def stop(self, patience_s: float) -> None:
         """Refuse new writes, and wait until all accepted writes are durable and answered, but not
@@ -307,8 +313,6 @@ class ReplicaDriver:
 
     def _post(self, event: Event) -> None:
         self._inbox.append(event)
-        if isinstance(event, Received):
-            self._inbox_counts[event.peer] = self._inbox_counts.get(event.peer, 0) + 1
         if self._arrivals:
             self._arrivals.unpark()
 
@@ -330,6 +334,7 @@ class ReplicaDriver:
             with self.store.read() as txn:
                 summary = summarize(txn)
             self._handle(Start(summary, self._me, self._seeds), self.now())
+            self._has_started = True
             task_status.started()
             nursery.start_soon(self._run_timers)
             while True:
@@ -348,7 +353,7 @@ class ReplicaDriver:
         too, to save a turn of the scheduler. That is a tenth of the time of a write.
         Errors are not raised here, but by `run`: they concern the node, not the caller.
         """
-        if self._failure is not None:
+        if self._failure is not None or not self._has_started:
             return
         try:
             # Read the clocks only once. That is enough, because all events from outside
@@ -408,7 +413,7 @@ class ReplicaDriver:
                 self.writer.submit(ticket, batch)
             case Judge(group=group):
                 with self.store.read() as txn:
-                    self._post(Judged(group, judge(txn, group)))
+                    self._inbox.append(Judged(group, judge(txn, group)))
             case Reply(request=request, outcome=outcome):
                 self._callbacks.pop(request)(outcome)
             case SetTimer(token=token, at_ns=at_ns):

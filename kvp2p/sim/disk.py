@@ -119,7 +119,7 @@ class Disk:
         """Apply a batch in one transaction of the store."""
         with self.store.write() as txn:
             result = self.apply_batch(txn, batch, is_full=self.is_full)
-        if isinstance(batch, EpochBatch) and batch.discards:
+        if isinstance(batch, EpochBatch) and batch.discards_after is not None:
             self.generation += 1
         self.on_applied(batch, result)
         return result

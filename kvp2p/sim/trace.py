@@ -76,7 +76,7 @@ def show_batch(batch: batches.Batch) -> str:
             return f"SnapshotBatch {show_message(part)}{ending}"
         case batches.NodeStateBatch(term_vote=term_vote) if term_vote is not None:
             return f"NodeStateBatch term {term_vote.term} for {_show_id(term_vote.voted_for)}"
-        case batches.EpochBatch(epoch=epoch, discards=discards):
+        case batches.EpochBatch(epoch=epoch, discards_after=discards):
             return f"EpochBatch {_show_id(epoch.id)}{' discards' if discards else ''}"
         case batches.ChunkBatch(stage=stage, contents=contents, release=release):
             stored = _show_chunks([chunk for chunk, _ in contents])

@@ -5,7 +5,7 @@ messages. Each message is an array: the number of its kind, then these fields. A
 name of a field is its length in bytes.
 
      1  Hello         role, process_id
-     2  SubmitWrite   request, deadline_ns, [operation, …], acknowledge
+     2  SubmitWrite   request, deadline_ns, [operation, …], acknowledge, [token hash 32, …]
      3  AwaitVersion  request, version 20, deadline_ns
      4  Report        [name, value, …]
      5  Query         request, what
@@ -80,6 +80,7 @@ from kvp2p.wire.operation_codec import (
     decode_acknowledge,
     decode_operations,
     decode_outcome,
+    decode_tokens,
     encode_operations,
     encode_outcome,
     version,
@@ -172,8 +173,9 @@ def _to_raw(message: LocalMessage) -> CborValue:
     match message:
         case Hello(role, process_id):
             return [1, role, process_id]
-        case SubmitWrite(request, deadline_ns, operations, acknowledge):
-            return [2, request, deadline_ns, encode_operations(operations), int(acknowledge)]
+        case SubmitWrite(request, deadline_ns, operations, acknowledge, tokens):
+            write = (encode_operations(operations), int(acknowledge))
+            return [2, request, deadline_ns, *write, [*tokens]]
         case AwaitVersion(request, awaited, deadline_ns):
             return [3, request, awaited, deadline_ns]
         case Report(counters):
@@ -231,14 +233,17 @@ def _decode_hello(value: CborValue) -> Hello:
 
 
 def _decode_submit_write(value: CborValue) -> SubmitWrite:
-    _, request, deadline_ns, operations, acknowledge = record(
-        value, "a SubmitWrite", ("2", "request", "deadline_ns", "operations", "acknowledge")
+    _, request, deadline_ns, operations, acknowledge, tokens = record(
+        value,
+        "a SubmitWrite",
+        ("2", "request", "deadline_ns", "operations", "acknowledge", "tokens"),
     )
     return SubmitWrite(
         number(request, "request"),
         number(deadline_ns, "deadline_ns"),
         decode_operations(operations),
         decode_acknowledge(acknowledge),
+        decode_tokens(tokens),
     )
 
 

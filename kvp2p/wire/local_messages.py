@@ -14,7 +14,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from kvp2p.core.data.entry import ChunkId
-from kvp2p.core.data.operations import Acknowledge, Operation, Outcome
+from kvp2p.core.data.operations import Acknowledge, Operation, Outcome, Tokens
 from kvp2p.ids import NodeId, Version
 
 
@@ -35,6 +35,7 @@ class SubmitWrite:
     deadline_ns: int
     operations: tuple[Operation, ...]
     acknowledge: Acknowledge = Acknowledge.DEFAULT
+    tokens: Tokens = ()
 
 
 @dataclass(slots=True)

@@ -103,6 +103,7 @@ from kvp2p.wire.operation_codec import (
     decode_acknowledge,
     decode_operations,
     decode_outcome,
+    decode_tokens,
 )
 
 _ROW_VERSION_AT = 12  # where the version begins in a row
@@ -272,7 +273,7 @@ def _decode_rows(value: CborValue) -> tuple[KeyedRow, ...]:
 
 def _decode_digest(fields: _Fields) -> Digest:
     epoch, forks, position, last, uncovered, log_start, state_hash = fields[1:8]
-    bootstrapped, disk, term, leader, serves, wall_ms, clock_ms = fields[8:]
+    bootstrapped, disk, term, leader, serves, wall_ms, clock_ms, has_room = fields[8:]
     versions = tuple(_position(one, "a fork") for one in items(forks, "forks", EPOCH_FORKS_MAX))
     if any(one >= following for one, following in pairwise(versions)):
         raise RemoteProtocolError("the forks of an epoch do not ascend")
@@ -290,6 +291,7 @@ def _decode_digest(fields: _Fields) -> Digest:
         serves=flag(serves, "serves"),
         wall_ms=number(wall_ms, "wall_ms", WALL_MS_MAX),
         clock_ms=number(clock_ms, "clock_ms", WALL_MS_MAX),
+        has_room=flag(has_room, "has_room"),
     )
 
 
@@ -357,13 +359,14 @@ def _decode_row_key(value: CborValue) -> RowKey | None:
 
 
 def _decode_forward(fields: _Fields) -> Forward:
-    _, request, term, deadline_ns, operations, acknowledge = fields
+    _, request, term, deadline_ns, operations, acknowledge, tokens = fields
     return Forward(
         number(request, "request"),
         _term(term),
         number(deadline_ns, "deadline_ns", INT64_MAX),
         decode_operations(operations),
         decode_acknowledge(acknowledge),
+        decode_tokens(tokens),
     )
 
 

@@ -93,7 +93,8 @@ def _to_raw(message: Message | LinkMessage) -> CborValue:  # noqa: C901 - one ca
             return [15, message.term, message.round, message.commit, message.is_healthy]
         case Forward():
             write = (encode_operations(message.operations), int(message.acknowledge))
-            return [7, message.request, message.term, message.deadline_ns, *write]
+            head = (message.request, message.term, message.deadline_ns)
+            return [7, *head, *write, [*message.tokens]]
         case ForwardOutcome():
             return [8, message.request, encode_outcome(message.outcome)]
         case LogEntry():
@@ -177,6 +178,7 @@ def _encode_digest(digest: Digest) -> list[CborValue]:
         digest.serves,
         digest.wall_ms,
         digest.clock_ms,
+        digest.has_room,
     ]
 
 

@@ -6,14 +6,15 @@ number of its kind, then these fields. A number behind the name of a field is it
      1  LogEntry         entry
      2  Digest           epoch 4, [fork 20, …], position 20, last 20, uncovered 20, log_start 20,
                          state_hash 16, bootstrapped, disk 8, term, leader 16 | null, serves,
-                         wall_ms, clock_ms
+                         wall_ms, clock_ms, has_room
      3  Pull             after 20, bytes_max
      4  PullEnd          upto 20, result
      5  SnapshotRequest  snapshot, [namespace 16, key] | null, parts
      6  SnapshotPart     snapshot, after, upto, [namespace 16, key, row, …], position 20,
                          uncovered 20, gc_horizon 20, [chunk 32, content, …],
                          [namespace 16, key, row, …]
-     7  Forward          request, term, deadline_ns, [operation, …], acknowledge
+     7  Forward          request, term, deadline_ns, [operation, …], acknowledge,
+                         [token hash 32, …]
      8  ForwardOutcome   request, outcome
      9  Roster           [[node 16, incarnation, name, mesh_url, data_url, api_url], …], removed,
                          epoch 4
@@ -72,7 +73,16 @@ KINDS: Final[dict[int, tuple[str, tuple[str, ...]]]] = {
         "a Digest",
         (
             *("2", "epoch", "forks", "position", "last", "uncovered", "log_start", "state_hash"),
-            *("bootstrapped", "disk", "term", "leader", "serves", "wall_ms", "clock_ms"),
+            *(
+                "bootstrapped",
+                "disk",
+                "term",
+                "leader",
+                "serves",
+                "wall_ms",
+                "clock_ms",
+                "has_room",
+            ),
         ),
     ),
     3: ("a Pull", ("3", "after", "bytes_max")),
@@ -82,7 +92,10 @@ KINDS: Final[dict[int, tuple[str, tuple[str, ...]]]] = {
         "a SnapshotPart",
         ("6", "snapshot", "after", "upto", "rows", *_SENDER_STATE, "chunks", "deleted"),
     ),
-    7: ("a Forward", ("7", "request", "term", "deadline_ns", "operations", "acknowledge")),
+    7: (
+        "a Forward",
+        ("7", "request", "term", "deadline_ns", "operations", "acknowledge", "tokens"),
+    ),
     8: ("a ForwardOutcome", ("8", "request", "outcome")),
     9: ("a Roster", ("9", "members", "removed", "epoch")),
     10: ("a ChunkPull", ("10", "chunk", "offset", "part_bytes")),

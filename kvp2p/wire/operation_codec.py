@@ -33,6 +33,7 @@ from typing import assert_never
 from kvp2p.core.data.entry import decode_chunk_list
 from kvp2p.core.data.operations import (
     JURISDICTIONS,
+    TOKENS_PER_WRITE_MAX,
     Acknowledge,
     Condition,
     CreateNamespace,
@@ -43,9 +44,11 @@ from kvp2p.core.data.operations import (
     Outcome,
     Put,
     RenameNamespace,
+    Tokens,
     is_plain_put,
     operation_bytes,
 )
+from kvp2p.core.data.system_rows import TOKEN_HASH_BYTES
 from kvp2p.core.transaction.garbage_collection import is_purge_key
 from kvp2p.errors import LocalProtocolError, RemoteProtocolError
 from kvp2p.ids import ID_BYTES, SYSTEM_NAMESPACE, VERSION_BYTES, AccountId, NamespaceId, Version
@@ -109,6 +112,12 @@ def decode_operations(value: CborValue) -> tuple[Operation, ...]:
     if total > WRITE_BYTES_MAX:
         raise RemoteProtocolError(f"a write has {total} bytes; the limit is {WRITE_BYTES_MAX}")
     return tuple(operations)
+
+
+def decode_tokens(value: CborValue) -> Tokens:
+    """Decode the hashes of the tokens that a write needs."""
+    hashes = items(value, "tokens", TOKENS_PER_WRITE_MAX)
+    return tuple([fixed(one, TOKEN_HASH_BYTES, "the hash of a token") for one in hashes])
 
 
 def _decode_plain_puts(value: list[CborValue]) -> list[Operation]:

@@ -32,7 +32,7 @@ class FaultyNode:
     def __init__(self) -> None:
         self.sent: list[Any] = []
 
-    async def submit(self, operations: list[Any], _deadline_ms: int) -> Any:
+    async def submit(self, operations: list[Any], *_options: object) -> Any:
         await trio.lowlevel.checkpoint()
         self.sent.extend(operations)
         raise RuntimeError("a planted bug")

@@ -376,3 +376,41 @@ async def test_restored_backup_that_leads_alone_deposes_no_leader_and_brings_in_
         await mend(cluster)
         assert [status_with_token(name) for name in nodes] == [401] * 3
         await assert_all_show(nodes, "restored", {"own": b""})
+
+
+# --- tokens
+
+
+async def ask(cluster: Cluster, name: str, method: str, path: str, token: str) -> httpx.Response:
+    """Send a request to a node. A POST creates an admin token."""
+    node, is_admin = cluster.node(name), path.startswith("/admin")
+    headers = {"Authorization": f"Bearer {token}"}
+    headers |= {"KV-Consistency": "linearizable"} if method == "GET" else {}
+    url = f"http://{HOST}:{node.api_port if is_admin else node.data_port}{path}"
+    body = {"name": "test", "permissions": ["admin"]} if method == "POST" else None
+    send = partial(httpx.request, method, url, headers=headers, json=body, timeout=SECONDS_MAX)
+    return await trio.to_thread.run_sync(send)
+
+
+@pytest.mark.long
+async def test_node_that_lags_cannot_write_with_a_revoked_token(cluster: Cluster) -> None:
+    admin, tokens = cluster.state.admin_token, "/admin/v1/tokens"
+    async with clients(cluster, "revoked"):
+        created = (await ask(cluster, "n1", "POST", tokens, admin)).json()
+        await until_equal(cluster)
+        for source in ("n1", "n2"):
+            await in_thread(partial(cluster.set_link, source, "n3", delay_ms=900))
+        revoked = await ask(cluster, "n1", "DELETE", f"{tokens}/{created['id']}", admin)
+        assert revoked.status_code == 204
+
+        async def assert_refused(method: str, path: str) -> None:
+            assert (await ask(cluster, "n3", method, path, created["token"])).status_code == 401
+
+        async def assert_not_listed() -> None:
+            listed = (await ask(cluster, "n3", "GET", tokens, admin)).json()["tokens"]
+            assert created["id"] not in [one["id"] for one in listed]
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(assert_refused, "PUT", "/v1/revoked/k")
+            nursery.start_soon(assert_refused, "POST", tokens)
+            nursery.start_soon(assert_not_listed)

@@ -487,11 +487,12 @@ class Node:
         *operations: Operation,
         deadline_ms: int = 5_000,
         acknowledge: Acknowledge = Acknowledge.DEFAULT,
+        tokens: tuple[bytes, ...] = (),
     ) -> int:
         """Pass a client's write to the machine, and return its request number."""
         request, self.next_request = self.next_request, self.next_request + 1
         deadline_ns = self.cluster.mono_ns + deadline_ms * MS
-        self.handle(Write(request, operations, deadline_ns, acknowledge))
+        self.handle(Write(request, operations, deadline_ns, acknowledge, tokens))
         return request
 
     def stage(self, upload: int, content: bytes, chunk: ChunkId | None = None) -> int:

@@ -71,6 +71,7 @@ def test_voter_that_connects_again_is_asked_for_the_chunks_again() -> None:
     assert chunks_in(b.store) == []
     cluster.link("a", "b")
     assert a.replies[request].ending is Ending.ACKED
+    cluster.pass_ms(10)
     assert (shown_value(b.store, b"k"), staged_in(b.store)) == (VALUE, [])
 
 
@@ -184,3 +185,10 @@ def test_small_write_does_not_wait_for_two_large_ones_that_different_voters_have
     cluster.pass_ms(300)
     assert outcome_of(a, stored(b"small")).ending is Ending.ACKED
     assert [ending_of(a, request) for request in large].count(Ending.ACKED) == 1
+
+
+def test_chunks_staged_for_a_write_that_has_ended_is_ignored() -> None:
+    _, (a, *_) = started()
+    a.sent.clear()
+    a.receive("b", ChunksStaged(1))
+    assert a.sent == []

@@ -23,8 +23,10 @@ from kvp2p.core.data.operations import (
     Outcome,
     Put,
 )
+from kvp2p.core.data.system_rows import token_key
 from kvp2p.ids import (
     FIRST_DISK,
+    SYSTEM_NAMESPACE,
     NamespaceId,
 )
 from tests.core.harness import (
@@ -37,6 +39,7 @@ from tests.core.harness import (
     digest_of,
     fix_voters,
     log_entry,
+    put,
     staged_in,
     value_at,
 )
@@ -315,3 +318,18 @@ FAULTS: list[Callable[[Random, Node, Node], object]] = [
     lambda _, node, __: node.release_disk(),
     lambda _, node, other: node.move_leader(other.name),
 ]
+
+
+def test_leader_refuses_a_write_whose_token_it_has_revoked() -> None:
+    cluster, (a, b, _) = started()
+    first, second = bytes(32), bytes([1] * 32)
+    a.commit(*(put(token_key(one)) for one in (first, second)))
+    # Each token revokes itself, at another node, if the other token remains.
+    revocations = [
+        node.write(Delete(SYSTEM_NAMESPACE, token_key(own)), tokens=(own, other))
+        for node, own, other in ((a, first, second), (b, second, first))
+    ]
+    late = b.write(stored(b"k"), tokens=(first,))
+    cluster.settle()
+    outcomes = (a.replies[revocations[0]], b.replies[revocations[1]], b.replies[late])
+    assert [one.code for one in outcomes] == ["", "last_admin_token", "unauthorized"]

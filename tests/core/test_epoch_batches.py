@@ -63,8 +63,9 @@ def journal(store: MemoryStore) -> list[bytes]:
 def rejoin(store: MemoryStore, other: MemoryStore) -> None:
     """Let a store change to the epoch of another one, and take a snapshot of it."""
     epoch = state(other).epoch
-    apply_all(store, JournalBatch(state(store).epoch.shared_upto(epoch)))
-    assert not apply(store, EpochBatch(epoch, DISK, discards=True)).state.bootstrapped
+    shared = state(store).epoch.shared_upto(epoch)
+    apply_all(store, JournalBatch(shared))
+    assert not apply(store, EpochBatch(epoch, DISK, shared)).state.bootstrapped
     (part,) = snapshot(other)
     apply_all(store, SnapshotBatch(part, part.position))
     assert all_rows(store) == all_rows(other)
@@ -229,8 +230,9 @@ def test_delete_that_the_lost_epoch_has_purged_is_in_the_journal(is_interrupted:
     lost.purge(before_s=expires_at)
     kept.put(b"new")
     if is_interrupted:
-        apply_all(store, JournalBatch(state(store).epoch.forks[0]))
-        apply(store, EpochBatch(Epoch().forked(OTHER, kept.position), DISK, discards=True))
+        (shared,) = state(store).epoch.forks
+        apply_all(store, JournalBatch(shared))
+        apply(store, EpochBatch(Epoch().forked(OTHER, kept.position), DISK, shared))
     rejoin(store, kept.store)
     with store.read() as txn:
         ((_, key, row),) = txn.journal_rows()

@@ -18,6 +18,7 @@ from tests.core.harness import (
     version,
 )
 from tests.core.logs import keys_in
+from tests.core.plays import fill_disk, started
 
 DELETE = Delete(SPACE, b"k")
 PUT = put(b"k", namespace=SPACE)
@@ -188,3 +189,11 @@ def test_leader_with_a_full_disk_hands_over_to_another_voter() -> None:
     leader = cluster.elect()
     assert leader is not a
     leader.commit(put(b"k"))
+
+
+def test_digest_of_the_leader_says_whether_it_accepts_puts() -> None:
+    cluster, (a, b, c) = started()
+    for node, has_room in ((b, True), (c, False)):
+        fill_disk(node)
+        cluster.pass_ms(3_000)
+        assert dict(b.machine.shared.digests())[a.id].has_room == has_room

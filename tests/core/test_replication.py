@@ -177,6 +177,33 @@ def test_unacked_part_of_the_tail_is_sent_again_once_for_the_acks_of_one_gap() -
     assert [one.entry for one in b.sent_to("c", Append)] == [second.entry]
 
 
+def test_tail_of_an_earlier_term_is_sent_again_only_from_where_the_voter_has_got() -> None:
+    b = played_voter()
+    entries = chain(b.position, 3)
+    for entry in entries:
+        b.receive("a", append(entry))
+    win(b)
+    last_round = b.sent_to("c", Append)[-1].round
+    b.sent.clear()
+    b.receive("c", Ack(b.term, FIRST_DISK, entries[1].position, last_round, has_gap=True))
+    assert b.sent_to("c", Append)[0].entry == entries[2]
+
+
+def test_commit_in_a_stream_is_announced_by_the_next_entry_or_a_moment_later() -> None:
+    cluster, (a, b, c) = started()
+    for key in (b"first", b"second", b"third"):
+        outcome_of(a, stored(key))
+        cluster.pass_ms(6)
+    assert (shown(cluster, b"second"), shown_value(b.store, b"third")) == ({b"value"}, None)
+    cluster.pass_ms(4)
+    assert shown(cluster, b"third") == {b"value"}
+    outcome_of(a, stored(b"local"))
+    assert outcome_of(c, stored(b"forwarded")).visible
+    a.sent.clear()
+    cluster.pass_ms(10)
+    assert a.sent_to("b", Heartbeat) == []
+
+
 def test_voter_that_was_away_pulls_the_committed_entries_and_acks_the_rest() -> None:
     cluster, (a, b, c) = started()
     cluster.isolate(c)
@@ -337,6 +364,7 @@ def test_puts_are_refused_and_deletes_work_when_a_majority_has_full_disks() -> N
     fill_disk(c)
     assert "too many voters have a full disk" in outcome_of(b, stored(b"l")).message
     a.commit(Delete(SPACE, b"k"))
+    cluster.pass_ms(10)
     assert shown(cluster, b"k") == {None}
     b.is_disk_full = False
     cluster.pass_ms(1_100)

@@ -150,3 +150,36 @@ def test_only_voter_never_issues_a_version_twice_even_in_the_same_term_and_milli
         cluster.crash(a)
     assert versions[0][:12] == versions[1][:12]
     assert versions[0] != versions[1]
+
+
+def restored_to_the_old_epoch() -> tuple[Cluster, Node, Node]:
+    """Force b to lead, let a follow it, and restore b from a backup of the first epoch."""
+    cluster, (a, b) = started("a", "b")
+    backup = b.store.copy()
+    a.commit(stored(b"before the fork"))
+    cluster.crash(a)
+    b.force_leader()
+    cluster.pass_ms(100)
+    cluster.restart(a)
+    mend(cluster)
+    b.commit(stored(b"later"))
+    cluster.crash(b)
+    with backup.write() as txn:
+        mark_restored(txn, NEW_DISK)
+    return cluster, a, cluster.add("b", store=backup)
+
+
+def test_only_voter_that_is_restored_from_before_its_epoch_joins_it_and_leads_again() -> None:
+    cluster, a, _ = restored_to_the_old_epoch()
+    mend(cluster, 10_000)
+    a.commit(put(b"k"))
+    assert (shown(cluster, b"later"), journal_of(a)) == ({b"value"}, [])
+
+
+def test_node_that_rejoins_a_peer_behind_the_fork_journals_all_that_this_peer_lacks() -> None:
+    cluster, a, _ = restored_to_the_old_epoch()
+    cluster.heal()
+    a.rejoin("b")
+    mend(cluster, 10_000)
+    assert journal_of(a) == [b"before the fork", b"later"]
+    a.commit(put(b"k"))

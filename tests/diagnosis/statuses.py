@@ -11,6 +11,7 @@ PLACE: dict[str, Any] = {
     "uncovered": None,
     "bootstrapped": True,
     "restored": False,
+    "has_room": True,
     "next_voters": None,
     "epoch": "00" * 4,
     "other_epochs": [],

@@ -26,7 +26,12 @@ NO_WRITES = {"takes_writes": False, "leader": False}
         ("abcde", "abcde", 2, "writes go on if any 2 of them are lost."),
         ("ab", "abc", 0, "c is missing, and writes stop if another one is lost."),
         ("abc", "abcde", 0, "d and e are missing, and writes stop if another one is lost."),
-        ("abc", "abc", 0, "one of them has a new disk, and writes stop if another one is lost."),
+        (
+            "abc",
+            "abc",
+            0,
+            "a new disk or another epoch, and writes stop if another one is lost.",
+        ),
     ],
 )
 def test_status_says_how_many_losses_writes_survive(
@@ -65,10 +70,9 @@ def test_status_names_a_node_that_takes_no_writes_beside_a_working_leader() -> N
     assert are_writes_possible(nodes)
 
 
-def test_writes_are_impossible_while_the_disk_of_the_leader_is_full() -> None:
-    assert not are_writes_possible(
-        answered("abc", voters="abc", spare=1, a={"disk_full": "free some space"})
-    )
+def test_writes_are_impossible_while_the_leader_has_no_room() -> None:
+    full = {"has_room": False}
+    assert not are_writes_possible(answered("abc", voters="abc", spare=1, a=full, b=full, c=full))
 
 
 def test_status_advises_when_the_successor_of_the_only_voter_is_lost() -> None:

@@ -58,6 +58,7 @@ def test_leader_with_a_full_disk_answers_507_to_puts_and_still_deletes_and_reads
             acked |= more
         assert len(acked) > 3, "almost no value was stored"
         assert nodes.ask("GET", "/readyz").status == 200, "a full leader is ready: it lacks no data"
+        assert nodes.ask("GET", "/readyz?for=writes").status == 503
         assert "RLIMIT_FSIZE" in nodes.status()["disk_full"]
         deleted, _ = acked.popitem()
         assert nodes.ask("DELETE", f"/v1/things/{deleted}").status == 204, "it can use the reserve"

@@ -251,7 +251,7 @@ async def test_busy_connection_is_not_idle(short_tmp_path: Path) -> None:
 async def test_error_while_a_write_is_sent_concerns_only_this_write(
     short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    def fail(*_: object) -> NoReturn:
+    def fail(*_: object, **__: object) -> NoReturn:
         raise ZeroDivisionError("a bug")
 
     async with rig(short_tmp_path) as r, await repeating(r, put("k")) as wire:

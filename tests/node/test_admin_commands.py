@@ -35,24 +35,25 @@ async def test_leader_answers_admin_commands_to_move_and_to_force(
         assert counters["kvp2p_node_term"] >= 1
 
 
-async def test_acknowledgement_of_a_write_reaches_the_machine(
+async def test_acknowledgement_and_tokens_of_a_write_reach_the_machine(
     store: GatedStore, short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    wanted: list[Acknowledge] = []
+    wanted: list[object] = []
 
     async def write(
         _operations: tuple[Operation, ...],
         _deadline_ns: int,
         callback: Callable[[Outcome], None],
-        acknowledge: Acknowledge,
+        *options: object,
     ) -> None:  # async is required by ReplicaDriver
-        wanted.append(acknowledge)
+        wanted.extend(options)
         callback(Outcome(Ending.ACKED))
 
     async with serving(store, short_tmp_path / "node.sock") as node, node.process() as process:
         monkeypatch.setattr(node.driver, "write", write)
-        await process.outcome(SubmitWrite(1, in_ms(5_000), a_put(b"k"), Acknowledge.ALL))
-    assert wanted == [Acknowledge.ALL]
+        options = (Acknowledge.ALL, (bytes(32),))
+        await process.outcome(SubmitWrite(1, in_ms(5_000), a_put(b"k"), *options))
+    assert wanted == list(options)
 
 
 async def test_removed_node_says_everywhere_that_it_was_removed(

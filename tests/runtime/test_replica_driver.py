@@ -167,7 +167,7 @@ async def test_timer_fires_while_events_keep_arriving(follower_store: GatedStore
         for _ in range(500_000):  # faster than the driver handles them, so the inbox is never empty
             if fired.is_set():
                 break
-            await driver.post(Received(PEER, Roster(())))
+            await driver.post(PeerDown(PEER, "a test"))
     assert fired.is_set()
 
 

@@ -336,7 +336,7 @@ def test_check_reports_no_damage_while_a_node_joins_another_epoch(store: LmdbSto
     for batch in (
         JournalBatch(at(3)),
         JournalBatch(at(3)),  # the first one has only emptied the log
-        EpochBatch(Epoch().forked(EpochId(b"next"), at(3)), FIRST_DISK, discards=True),
+        EpochBatch(Epoch().forked(EpochId(b"next"), at(3)), FIRST_DISK, at(3)),
         SnapshotBatch(first, None),
         SnapshotBatch(last, part.position),
     ):

@@ -96,7 +96,8 @@ u64 = st.integers(0, (1 << 64) - 1)
 id16 = st.binary(min_size=16, max_size=16)
 namespaces = id16.map(NamespaceId)
 nodes = id16.map(NodeId)
-epoch_ids = st.binary(min_size=8, max_size=8).map(EpochId)
+epoch_ids = st.binary(min_size=4, max_size=4).map(EpochId)
+tokens = st.lists(st.binary(min_size=32, max_size=32), max_size=2).map(tuple)
 disks = st.binary(min_size=8, max_size=8).map(DiskId)
 u63 = st.integers(0, (1 << 63) - 1)
 stamp_numbers = st.integers(0, STAMP_MAX)
@@ -242,6 +243,7 @@ digests = st.builds(
     term=u32,
     leader=st.none() | nodes,
     serves=st.booleans(),
+    has_room=st.booleans(),
     wall_ms=st.integers(0, WALL_MS_MAX),
     clock_ms=st.integers(0, WALL_MS_MAX),
 )
@@ -274,7 +276,7 @@ messages: st.SearchStrategy[Message] = st.one_of(
     st.builds(PullEnd, positions, st.sampled_from(PullResult)),
     st.builds(SnapshotRequest, u64, st.none() | row_keys),
     snapshot_parts(),
-    st.builds(Forward, u64, u32, u63, operations, st.sampled_from(Acknowledge)),
+    st.builds(Forward, u64, u32, u63, operations, st.sampled_from(Acknowledge), tokens),
     st.builds(ForwardOutcome, u64, outcomes),
     st.builds(Roster, st.lists(members, max_size=5).map(tuple), st.booleans(), epoch_ids),
     st.builds(
@@ -293,7 +295,7 @@ link_messages: st.SearchStrategy[LinkMessage] = st.one_of(
 )
 local_messages: st.SearchStrategy[LocalMessage] = st.one_of(
     st.builds(Hello, texts, u32),
-    st.builds(SubmitWrite, u64, u64, operations, st.sampled_from(Acknowledge)),
+    st.builds(SubmitWrite, u64, u64, operations, st.sampled_from(Acknowledge), tokens),
     st.builds(AwaitVersion, u64, versions, u64),
     st.lists(st.tuples(st.text(min_size=1, max_size=64), u64), max_size=5).map(tuple).map(Report),
     st.builds(Query, u64, texts),

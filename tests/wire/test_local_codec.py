@@ -82,9 +82,9 @@ INVALID: dict[str, tuple[Any, str]] = {
     "array as the number": ([[[], 1]], "unknown kind"),
     "role as bytes": ([[1, b"gateway", 1]], "role must be"),
     "process id of 33 bits": ([[1, "gateway", 1 << 32]], "process_id must be"),
-    "write with a number as its operations": ([[2, 1, 1, 0, 0]], "operations must be"),
-    "write with a boolean as its deadline": ([[2, 1, True, WRITE, 0]], "deadline_ns must be"),
-    "write with an unknown acknowledgement": ([[2, 1, 1, WRITE, 3]], "acknowledge must be"),
+    "write with a number as its operations": ([[2, 1, 1, 0, 0, []]], "operations must be"),
+    "write with a boolean as its deadline": ([[2, 1, True, WRITE, 0, []]], "deadline_ns must be"),
+    "write with an unknown acknowledgement": ([[2, 1, 1, WRITE, 3, []]], "acknowledge must be"),
     "short version": ([[3, 1, bytes(19), 1]], "version must be 20 bytes"),
     "wait with text as its deadline": ([[3, 1, bytes(20), "1"]], "deadline_ns must be"),
     "counter without its value": ([[4, ["a"]]], "pairs"),
@@ -147,5 +147,5 @@ def test_long_reason_is_cut() -> None:
 
 
 def test_operations_have_the_format_of_the_mesh() -> None:
-    (message,) = LocalDecoder().feed(packet([[2, 1, 1, WRITE, 0]]))
+    (message,) = LocalDecoder().feed(packet([[2, 1, 1, WRITE, 0, []]]))
     assert message.operations == (DeleteNamespace(NamespaceId(bytes(16))),)  # type: ignore[union-attr]

@@ -18,12 +18,13 @@ from starlette.requests import Request
 
 from kvp2p.api.cloudflare.body_reader import Body
 from kvp2p.api.cloudflare.error_codes import translate_outcome
-from kvp2p.api.json_responses import begin_write, parse_object
-from kvp2p.core.data.operations import Ending, Operation, Outcome
+from kvp2p.api.json_responses import parse_object
+from kvp2p.api.request_guard import submit_write
+from kvp2p.core.data.operations import Ending, Operation, Outcome, Tokens
 from kvp2p.errors import RequestError
 from kvp2p.http.cloudflare_rules import read_query, require_key
 from kvp2p.http.path_decoding import BAD_ESCAPE
-from kvp2p.limits import API_BODY_BYTES_MAX, WRITE_DEADLINE_MS
+from kvp2p.limits import API_BODY_BYTES_MAX
 from kvp2p.runtime.node_client import NodeClient
 
 _WHOLE_NUMBER: Final = re.compile(rb"(-?[0-9]{1,16})(\.0*)?")
@@ -70,14 +71,17 @@ class Call:
         return parse_object(bytes(await self.body.read(API_BODY_BYTES_MAX, lambda _: None)))
 
     async def write(
-        self, node: NodeClient, operations: Sequence[Operation], operation: str = ""
+        self,
+        node: NodeClient,
+        operations: Sequence[Operation],
+        operation: str = "",
+        other_tokens: Tokens = (),
     ) -> Outcome:
         """Send a write once [I10]. Raises CloudflareError unless it was acknowledged.
 
         The text of the error begins with `operation`, for example `create namespace`.
         """
-        begin_write(self.request)
-        outcome = await node.submit(operations, WRITE_DEADLINE_MS)
+        outcome = await submit_write(self.request, node, operations, *other_tokens)
         if outcome.ending is not Ending.ACKED:
             raise translate_outcome(outcome, operation)
         return outcome

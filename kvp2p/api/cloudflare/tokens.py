@@ -142,8 +142,8 @@ class Tokens:
         """Revoke a token."""
         with self._credentials.replica.view() as view:
             token = self._token_in_path(view, call)
-            revocation = token_revocation(view, token.token_id, token.account)
-        await call.write(self._node, revocation)
+            deletes, kept = token_revocation(view, token.token_id, token.account)
+        await call.write(self._node, deletes, other_tokens=kept)
         return result_response({"id": token.token_id})
 
     def _administered_accounts(self, view: View, call: Call) -> Collection[AccountId]:

@@ -19,7 +19,16 @@ import trio
 from starlette.requests import Request
 
 from kvp2p.api.request_arrival import may_be_old
-from kvp2p.core.data.operations import Delete, Ending, Outcome, Put, operation_bytes, refused
+from kvp2p.api.request_guard import tokens_of
+from kvp2p.core.data.operations import (
+    Delete,
+    Ending,
+    Outcome,
+    Put,
+    Tokens,
+    operation_bytes,
+    refused,
+)
 from kvp2p.http.body_memory import BodyMemory
 from kvp2p.http.large_write_queue import LargeWriteQueue
 from kvp2p.http.upload import OVERLOADED, Upload
@@ -58,6 +67,11 @@ class RequestClient:
         """Record that the client has disconnected."""
         self._is_disconnected = True
         self.on_disconnect()
+
+    @property
+    def tokens(self) -> Tokens:
+        """The hash of the request's token, which the leader checks again."""
+        return tokens_of(self._request)
 
     @property
     def may_have_given_up(self) -> bool:
@@ -110,7 +124,7 @@ class ValueWriter:
     async def _store(self, group: list[Put | Delete], client: RequestClient) -> Outcome:
         first = group[0]
         if not isinstance(first, Put) or len(first.value) <= INLINE_VALUE_BYTES_MAX:
-            return await self.node.submit(group, WRITE_DEADLINE_MS)
+            return await self.node.submit(group, WRITE_DEADLINE_MS, tokens=client.tokens)
         incoming = IncomingValue(self)
         client.on_disconnect = incoming.notice_disconnect
         try:
@@ -186,7 +200,9 @@ class IncomingValue:
         upload = self._upload
         if upload is None:
             return await self._writer.node.submit(
-                [put._replace(value=bytes(self._small_value))], WRITE_DEADLINE_MS
+                [put._replace(value=bytes(self._small_value))],
+                WRITE_DEADLINE_MS,
+                tokens=client.tokens,
             )
         upload.finish()
         upload.advance()
@@ -196,7 +212,7 @@ class IncomingValue:
         if client.may_have_given_up:
             return _CLIENT_GONE
         ended = OutcomeWaiter()
-        upload.submit(put, ended)
+        upload.submit(put, ended, tokens=client.tokens)
         return await ended.wait()
 
     def notice_disconnect(self) -> None:

@@ -13,7 +13,7 @@ from enum import IntEnum
 from kvp2p.core.data.entry import ChunkId
 from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.log_entry import KeyedRow, LogEntry, RowKey
-from kvp2p.core.data.operations import Acknowledge, Operation, Outcome
+from kvp2p.core.data.operations import Acknowledge, Operation, Outcome, Tokens
 from kvp2p.fast_dataclass import fast_dataclass
 from kvp2p.ids import FIRST_DISK, FIRST_EPOCH, VERSION_ZERO, DiskId, EpochId, NodeId, Version
 
@@ -157,6 +157,7 @@ class Digest:
     serves        the sender leads and takes writes
     wall_ms       its wall clock
     clock_ms      its estimate of the leader's clock, never ahead of it; 0 if unknown
+    has_room      False if the sender leads, and refuses puts because disks are full
     """
 
     epoch: Epoch = Epoch()
@@ -172,6 +173,7 @@ class Digest:
     serves: bool = False
     wall_ms: int = 0
     clock_ms: int = 0
+    has_room: bool = True
 
     @property
     def is_covered(self) -> bool:
@@ -268,6 +270,7 @@ class Forward:
     deadline_ns: int
     operations: tuple[Operation, ...]
     acknowledge: Acknowledge = Acknowledge.DEFAULT
+    tokens: Tokens = ()
 
 
 @fast_dataclass

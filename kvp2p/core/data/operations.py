@@ -119,6 +119,12 @@ class DeleteNamespace(NamedTuple):
 
 Operation = Put | Delete | CreateNamespace | RenameNamespace | DeleteNamespace
 
+# The hashes of the tokens that must not be revoked when a write is applied. The first is that of
+# its caller, which the caller's node has checked against a store that may be behind. A write that
+# revokes an admin token names another one as the second, so that the last one cannot be revoked.
+Tokens = tuple[bytes, ...]
+TOKENS_PER_WRITE_MAX: Final = 2
+
 JURISDICTIONS = ("", "eu", "fedramp", "us")  # Cloudflare's names; "" means none
 
 

@@ -48,6 +48,7 @@ class DigestSender:
             serves=self.election.serves,
             wall_ms=shared.now.wall_ms,
             clock_ms=shared.clock_ms() if shared.leads or shared.clock.is_known else 0,
+            has_room=self.election.leader is None or self.election.leader.has_room,
         )
         for peer in peers:
             shared.send(peer, digest)

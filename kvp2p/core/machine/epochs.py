@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
 
 from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.messages import Digest, TailEntry, TailPull
@@ -120,11 +121,15 @@ class Epochs:
             is_new = shared.store.uncovered == VERSION_ZERO
             return is_new and not any(one.bootstrapped for _, one in shared.digests())
         has_leader = shared.leads or any(one.serves for _, one in shared.digests())
-        if has_leader or digest.leader in (None, shared.me.node):
+        if has_leader:
             return False
-        # The only voter has not begun to lead, and must not. Other nodes give an election time.
-        return shared.voters.is_alone(shared.me.node) or (
-            election.silent_ms() > shared.settings.election_timeout_ms
+        if shared.voters.is_alone(shared.me.node):  # it has not begun to lead, and must not
+            return digest.leader not in (None, shared.me.node)
+        # Give an election time. An epoch without a leader may be waiting for this node, if it was
+        # the only voter there, and was restored from an older backup.
+        return (
+            (digest.leader is not None or digest.position > shared.position)
+            and election.silent_ms() > shared.settings.election_timeout_ms
             and not shared.voters.is_majority(shared.connected_voter_ids())
         )
 
@@ -144,24 +149,26 @@ class Epochs:
         peer = shared.peers.get(command.peer)
         outcome = self._refusal()
         if outcome is None and peer is not None and peer.foreign and peer.foreign.bootstrapped:
-            self._request, epoch = command.request, peer.foreign.epoch
-            self._change(lambda: self._rejoin(epoch))
+            self._request = command.request
+            self._change(partial(self._rejoin, peer.foreign))
             return
         if peer is not None and peer.digest is not None:
             outcome = outcome or Outcome(Ending.ACKED)  # it has that epoch already
         reason = f"this node cannot reach {name}, or {name} has not received its cluster's data yet"
         shared.emit(Reply(command.request, outcome or refused("unavailable", reason)))
 
-    def _rejoin(self, epoch: Epoch) -> None:
-        shared = self.shared
+    def _rejoin(self, theirs: Digest) -> None:
+        shared, epoch = self.shared, theirs.epoch
         if not self.has_more_than(epoch, shared.position):
             self._store_epoch(epoch)
-        else:
-            shared.persist(
-                JournalBatch(shared.store.epoch.shared_upto(epoch)),
-                lambda _: self._store_epoch(epoch, discards=True),
-                self._on_failed,
-            )
+            return
+        # The peer may be behind the fork, and no other node of its epoch may be left.
+        kept = min(shared.store.epoch.shared_upto(epoch), theirs.position)
+        shared.persist(
+            JournalBatch(kept),
+            lambda _: self._store_epoch(epoch, discards_after=kept),
+            self._on_failed,
+        )
 
     def forget_journal(self, command: ForgetJournal) -> None:
         """Remove rows from the journal, because an operator has dealt with them."""
@@ -334,7 +341,9 @@ class Epochs:
         batch = ForkBatch(self._new_epoch_id(), disk, shared.clock.read(shared.now))
         shared.persist(batch, done, self._on_failed)
 
-    def _store_epoch(self, epoch: Epoch, *, discards: bool = False, is_own: bool = False) -> None:
+    def _store_epoch(
+        self, epoch: Epoch, *, discards_after: Version | None = None, is_own: bool = False
+    ) -> None:
         shared = self.shared
         disk = shared.random_disk()
 
@@ -344,7 +353,7 @@ class Epochs:
             if is_own and self._has_old_disk():
                 self._change(self._store_fork)  # the only voter goes on leading
 
-        shared.persist(EpochBatch(epoch, disk, discards, is_own), done, self._on_failed)
+        shared.persist(EpochBatch(epoch, disk, discards_after, is_own), done, self._on_failed)
 
     def _on_stored(self, disk: DiskId, term_vote: TermVote) -> None:
         shared, epoch = self.shared, self.shared.store.epoch

@@ -26,7 +26,7 @@ from dataclasses import field
 
 from kvp2p.core.data.entry import ChunkId
 from kvp2p.core.data.messages import ChunkPull, Forward, Member, Message, Pull, SnapshotRequest
-from kvp2p.core.data.operations import Acknowledge, Operation, Outcome
+from kvp2p.core.data.operations import Acknowledge, Operation, Outcome, Tokens
 from kvp2p.core.transaction.batches import Batch, BatchResult, StoreSummary
 from kvp2p.core.transaction.judge import Judgement, WriteGroup
 from kvp2p.fast_dataclass import fast_dataclass
@@ -121,6 +121,7 @@ class Write:
     operations: tuple[Operation, ...]
     deadline_ns: int
     acknowledge: Acknowledge = Acknowledge.DEFAULT
+    tokens: Tokens = ()
 
 
 @fast_dataclass

@@ -68,7 +68,7 @@ class Forwarder:
         elif leader is not None:
             self._sent[request] = _Forwarded(leader, shared.term, write)
             self._deadlines.add(write.deadline_ns, request)
-            fields = (write.deadline_ns, write.operations, write.acknowledge)
+            fields = (write.deadline_ns, write.operations, write.acknowledge, write.tokens)
             shared.send(leader, Forward(request, shared.term, *fields))
         elif reason := self.why_no_leader():
             message = f"{reason}; nothing was applied. Local reads still work"

@@ -63,6 +63,11 @@ class Leader:
             and self.successor not in self.shared.other_voters
         )
 
+    @property
+    def has_room(self) -> bool:
+        """Return whether this node and enough voters have room for values."""
+        return not self.shared.disk_full_reason and self.replication.has_majority_room()
+
     def advance(self) -> None:
         """Do what has become possible. Call this after each event."""
         self.replication.push_applied()

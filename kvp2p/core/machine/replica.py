@@ -17,7 +17,7 @@ from typing import Any
 from kvp2p.core.data import messages
 from kvp2p.core.data.log_entry import LogEntry
 from kvp2p.core.data.messages import Digest, Forward, Message
-from kvp2p.core.data.operations import Outcome, is_large, refused, write_bytes
+from kvp2p.core.data.operations import Outcome, is_large, refused
 from kvp2p.core.machine import events
 from kvp2p.core.machine.anti_entropy import AntiEntropy
 from kvp2p.core.machine.copied_nodes import CopiedNodes
@@ -35,7 +35,7 @@ from kvp2p.core.machine.purge_schedule import PurgeSchedule
 from kvp2p.core.machine.readiness import Readiness
 from kvp2p.core.machine.settings import ReplicaSettings
 from kvp2p.core.machine.shared_state import Peer, Random, SharedState, Timer
-from kvp2p.core.machine.write_queue import SubmittedWrite
+from kvp2p.core.machine.write_queue import SubmittedWrite, submitted
 from kvp2p.core.transaction.batches import BatchResult, NamespaceSweep
 from kvp2p.ids import NamespaceId, NodeId, Now, version_term
 from kvp2p.limits import (
@@ -94,6 +94,7 @@ class ReplicaMachine:
         return {
             Timer.ELECTION: self.election.on_timer,
             Timer.HEARTBEAT: self.election.on_heartbeat,
+            Timer.COMMIT: self._on_commit_timer,
             Timer.HANDOVER: self.election.on_handover_timeout,
             Timer.CONTACT: self._on_contact_timeout,
             Timer.FORK: self.epochs.on_fork_timeout,
@@ -199,6 +200,10 @@ class ReplicaMachine:
         if named is not None:  # otherwise the timer was replaced or dropped before it fired
             timer, key = named
             self._timers[timer](*() if key is None else (key,))
+
+    def _on_commit_timer(self) -> None:
+        if self.election.leader is not None:
+            self.election.leader.replication.on_commit_timer()
 
     def _on_contact_timeout(self) -> None:
         """Rely on this node's own store if no peer has answered."""
@@ -323,16 +328,7 @@ class ReplicaMachine:
     # --- writes
 
     def _on_write(self, event: Write) -> None:
-        shared = self.shared
-        write = SubmittedWrite(
-            None,
-            None,
-            event.request,
-            event.operations,
-            event.deadline_ns,
-            write_bytes(event.operations),
-            event.acknowledge,
-        )
+        shared, write = self.shared, submitted(event)
         if (refusal := _size_refusal(write)) is not None:
             write.end(shared, refusal)
         elif shared.exclusion:
@@ -345,15 +341,7 @@ class ReplicaMachine:
 
     def _on_forward(self, peer: NodeId, forward: Forward) -> None:
         shared = self.shared
-        write = SubmittedWrite(
-            peer,
-            shared.peers[peer],
-            forward.request,
-            forward.operations,
-            forward.deadline_ns,
-            write_bytes(forward.operations),
-            forward.acknowledge,
-        )
+        write = submitted(forward, peer, shared.peers[peer])
         if (refusal := _size_refusal(write)) is not None:
             write.end(shared, refusal)
         elif forward.term == shared.term and self.election.serves:

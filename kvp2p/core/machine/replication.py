@@ -17,6 +17,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import Final
 
 from kvp2p.core.data.entry import Kind, encode_row
 from kvp2p.core.data.hybrid_clock import next_stamp
@@ -25,7 +26,7 @@ from kvp2p.core.data.messages import Ack, Append, Heartbeat
 from kvp2p.core.data.system_rows import VOTERS_KEY
 from kvp2p.core.data.voters import VoterId
 from kvp2p.core.machine.log import Ended, Log
-from kvp2p.core.machine.shared_state import MS, SharedState
+from kvp2p.core.machine.shared_state import MS, SharedState, Timer
 from kvp2p.ids import (
     SYSTEM_NAMESPACE,
     VERSION_ZERO,
@@ -35,6 +36,9 @@ from kvp2p.ids import (
     make_version,
     version_term,
 )
+
+_STREAM_MS: Final = 50  # commits that are closer than this are a stream; guess
+_COMMIT_NOTICE_MS: Final = 10  # the last commit of a stream is announced this late; guess
 
 
 @dataclass(slots=True)
@@ -57,6 +61,9 @@ class Replication:
         self.term = shared.term
         self._nonce = nonce
         self.commit = shared.position
+        self.awaited_by_peer = VERSION_ZERO  # a forwarded write waits for this at its node
+        self._announced = self.commit  # the last commit position that the voters have got
+        self._committed_ns = 0
         self.round = 0
         self.confirmed_round = 0
         self.is_storing = False  # entries are on their way to this node's disk
@@ -139,6 +146,7 @@ class Replication:
         self.log.apply(entries, end, may_use_reserve=may_use_reserve)
 
     def _send(self, entries: Sequence[LogEntry]) -> None:
+        self._announced = self.commit
         for entry in entries:
             self.shared.send_to_voters(Append(self.term, self.round, self.commit, entry))
 
@@ -157,6 +165,7 @@ class Replication:
 
     def send_heartbeats(self) -> None:
         """Tell the voters the commit position and the round."""
+        self._announced = self.commit
         self.shared.send_to_voters(Heartbeat(self.term, self.round, self.commit, self.is_healthy))
         if self.shared.decides_alone:
             self.confirmed_round = self.round
@@ -183,8 +192,14 @@ class Replication:
         if ack.has_gap and ack.round >= progress.resent_round:
             # Acks of earlier rounds were sent before these entries arrived, and are ignored.
             progress.resent_round = self.new_round()
-            for entry in shared.store.tail.entries:
-                if entry.position > progress.position:
+            # Begin where the voter's log ends. A full link drops the rest, and if the same entries
+            # came first each time, a long tail of an earlier term would never arrive.
+            tail = shared.store.tail
+            has_upto = max(
+                progress.position, ack.position if tail.has(ack.position) else tail.position
+            )
+            for entry in tail.entries:
+                if entry.position > has_upto:
                     shared.send(peer, Append(self.term, self.round, self.commit, entry))
         self._count_acks()
 
@@ -198,6 +213,27 @@ class Replication:
         if reached > self.commit and version_term(reached) == self.term:
             self.commit = reached
             self.log.commit(reached)
+            self._announce_commit()
+
+    def _announce_commit(self) -> None:
+        """Tell the voters the commit position. In a stream of writes, the next Append does that.
+
+        A voter then applies one entry and appends the next in one transaction, with one sync.
+        """
+        shared, now_ns = self.shared, self.shared.now.mono_ns
+        is_stream = now_ns - self._committed_ns < _STREAM_MS * MS
+        self._committed_ns = now_ns
+        if not is_stream or self._announced < self.awaited_by_peer:
+            self.send_heartbeats()
+        elif not shared.has_timer(Timer.COMMIT):
+            shared.set_timer(Timer.COMMIT, _COMMIT_NOTICE_MS)
+
+    def on_commit_timer(self) -> None:
+        """Announce the commit position, unless an Append has done so."""
+        left_ms = _COMMIT_NOTICE_MS - (self.shared.now.mono_ns - self._committed_ns) // MS
+        if self._announced < self.commit and left_ms > 0:
+            self.shared.set_timer(Timer.COMMIT, left_ms)
+        elif self._announced < self.commit:
             self.send_heartbeats()
 
     def _positions(self) -> dict[VoterId, Version]:

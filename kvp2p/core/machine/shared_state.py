@@ -34,6 +34,7 @@ class Timer(Enum):
 
     ELECTION = auto()  # ask for votes
     HEARTBEAT = auto()
+    COMMIT = auto()  # announce the commit position
     HANDOVER = auto()  # give up a handover
     CONTACT = auto()  # stop waiting for the first digest of a peer
     FORK = auto()  # stop waiting for what peers have, and start a new epoch

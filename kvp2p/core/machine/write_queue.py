@@ -19,9 +19,18 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple
 
-from kvp2p.core.data.messages import ForwardOutcome
-from kvp2p.core.data.operations import Acknowledge, Ending, Operation, Outcome, refused, unknown
-from kvp2p.core.machine.events import Judge, Judged, Reply
+from kvp2p.core.data.messages import Forward, ForwardOutcome
+from kvp2p.core.data.operations import (
+    Acknowledge,
+    Ending,
+    Operation,
+    Outcome,
+    Tokens,
+    refused,
+    unknown,
+    write_bytes,
+)
+from kvp2p.core.machine.events import Judge, Judged, Reply, Write
 from kvp2p.core.machine.replication import Replication
 from kvp2p.core.machine.shared_state import Peer, SharedState
 from kvp2p.core.transaction.batches import PurgeLimits
@@ -60,6 +69,7 @@ class SubmittedWrite:
     deadline_ns: int
     bytes_used: int
     acknowledge: Acknowledge = Acknowledge.DEFAULT
+    tokens: Tokens = ()
     ended: Callable[[], None] | None = None
 
     def end(self, shared: SharedState, outcome: Outcome) -> None:
@@ -74,6 +84,15 @@ class SubmittedWrite:
             shared.send(self.peer, ForwardOutcome(self.request, outcome))
         if self.ended is not None:
             self.ended()
+
+
+def submitted(
+    write: Write | Forward, peer: NodeId | None = None, link: Peer | None = None
+) -> SubmittedWrite:
+    """Return the write of a local client, or the one that a peer has forwarded over a link."""
+    operations = write.operations
+    fields = (write.deadline_ns, write_bytes(operations), write.acknowledge, write.tokens)
+    return SubmittedWrite(peer, link, write.request, operations, *fields)
 
 
 class _Waiting(NamedTuple):
@@ -169,7 +188,7 @@ class WriteQueue:
             return
         while self._queue and self._queue[0].deadline_ns <= shared.now.mono_ns:
             self._end(self._queue.popleft(), _LATE)
-        writes: list[tuple[Operation, ...]] = []
+        writes: list[SubmittedWrite] = []
         operations = group_bytes = 0
         for write in self._queue:
             operations += len(write.operations)
@@ -177,16 +196,17 @@ class WriteQueue:
             is_full = operations > GROUP_OPS_MAX or group_bytes > GROUP_BYTES_MAX
             if writes and (is_full or write.deadline_ns <= shared.now.mono_ns):
                 break
-            writes.append(write.operations)
+            writes.append(write)
         interval_ms = shared.settings.key_write_interval_ms
         self._group = WriteGroup(
             shared.term,
             tail,
-            (*writes,),
+            tuple([write.operations for write in writes]),
             shared.clock_ms(),
             interval_ms,
             self.no_room(),
             self.purge,
+            tuple([write.tokens for write in writes]),
         )
         shared.emit(Judge(self._group))
 
@@ -214,6 +234,8 @@ class WriteQueue:
         ]
         self._waiting += judged
         self._found_no_room = False
+        if any(write.peer is not None for write in writes):
+            replication.awaited_by_peer = last
         if not entries:
             replication.send_heartbeats()
         elif group.tail.entries or not shared.decides_alone:

@@ -382,15 +382,15 @@ class _BatchApplier:
         txn, epoch = self.txn, batch.epoch
         if batch.is_own and not is_in_log(txn, epoch.forks[-1]):
             epoch = epoch.forked(epoch.id, make_version(0, Stamp(0), version_epoch(txn.position)))
-        fork, position = txn.epoch.shared_upto(epoch), txn.position
+        fork, position = batch.discards_after, txn.position
         self._journal_entries(
             [one for one in txn.tail.entries if not epoch.includes(txn.epoch, one.position)]
         )
-        txn.set_tail(Tail(VERSION_ZERO if batch.discards else position))
+        txn.set_tail(Tail(position if fork is None else VERSION_ZERO))
         txn.set_epoch(epoch)
         txn.set_disk(batch.disk)
         txn.set_term_vote(TermVote())
-        if batch.discards:
+        if fork is not None:
             if not txn.bootstrapped:
                 txn.set_rejoin_fork(min(txn.rejoin_fork, fork))
             elif txn.gc_horizon > fork:

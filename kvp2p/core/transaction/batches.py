@@ -91,8 +91,8 @@ class ForkBatch:
 class EpochBatch:
     """Change to another epoch, and drop the tail.
 
-    With `discards`, the store has something beyond the position that both epochs share, and
-    JournalBatches have saved it. The store then needs a snapshot, as a new one does.
+    With `discards_after`, the store has rows that the other epoch may lack, and JournalBatches have
+    saved all rows after this position. The store then needs a snapshot, as a new one does.
 
     With `is_own`, the epoch is new, and its fork is a position of a peer whose log went another
     way. If this log lacks that position, the two epochs count as sharing nothing.
@@ -100,7 +100,7 @@ class EpochBatch:
 
     epoch: Epoch
     disk: DiskId
-    discards: bool = False
+    discards_after: Version | None = None
     is_own: bool = False
 
     may_use_reserve = True

@@ -13,7 +13,8 @@ In and out: a read transaction and a `WriteGroup` in; outcomes and entries out. 
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import NamedTuple, assert_never, cast
+from itertools import repeat
+from typing import Final, NamedTuple, assert_never, cast
 
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.entry import (
@@ -47,6 +48,7 @@ from kvp2p.core.data.operations import (
     Outcome,
     Put,
     RenameNamespace,
+    Tokens,
     is_atomic,
     is_large,
     is_plain_put,
@@ -74,6 +76,15 @@ from kvp2p.limits import (
     TTL_SECONDS_MIN,
 )
 
+# The refusals for the first and the second of the `Tokens` of a write.
+_REVOKED: Final = (
+    refused("unauthorized", "the token is revoked; nothing was applied"),
+    refused(
+        "last_admin_token",
+        "another admin token was just revoked, so this may be the last one; nothing was applied",
+    ),
+)
+
 
 class WriteGroup(NamedTuple):
     """Writes that the leader of `term` judges together. They follow the entries of `tail`.
@@ -81,7 +92,7 @@ class WriteGroup(NamedTuple):
     A write without operations is a linearizable read. `wall_ms` is the leader's clock, by which
     values expire [I7]. A write to a key that was written less than `key_interval_ms` ago is
     refused. With `no_room`, so is every write that does more than delete. With `purge`, a Purge
-    follows the writes if there is old garbage.
+    follows the writes if there is old garbage. `tokens` has those of each write, or is empty.
     """
 
     term: int
@@ -91,6 +102,7 @@ class WriteGroup(NamedTuple):
     key_interval_ms: int = 0
     no_room: Outcome | None = None
     purge: PurgeLimits | None = None
+    tokens: tuple[Tokens, ...] = ()
 
 
 class Judgement(NamedTuple):
@@ -133,18 +145,22 @@ class _Judge:
 
     def judge(self) -> Judgement:
         group = self._group
-        outcomes = tuple(map(self._write, group.writes))
+        outcomes = tuple(map(self._write, group.writes, group.tokens or repeat(())))
         self._end_entry()
         purge = None if group.purge is None else plan_purge(self._txn, group.purge)
         if purge is not None:
             self._entries.append(LogEntry(self._last, self._version(0), purge=purge))
         return Judgement(outcomes, tuple(self._entries))
 
-    def _write(self, operations: tuple[Operation, ...]) -> Outcome:
+    def _write(self, operations: tuple[Operation, ...], tokens: Tokens) -> Outcome:
         """Accept all operations of one write, or none of them."""
         group = self._group
         if not operations:
             return Outcome(Ending.ACKED, version=self._last)
+        for token_hash, revoked in zip(tokens, _REVOKED, strict=False):
+            row = self._row(SYSTEM_NAMESPACE, system_rows.token_key(token_hash))
+            if row is None or not is_value(row):
+                return revoked
         if group.no_room is not None and not only_deletes(operations):
             return group.no_room
         if not group.key_interval_ms and all(map(is_plain_put, operations)):

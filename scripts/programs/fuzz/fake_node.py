@@ -8,7 +8,7 @@ from typing import Final
 import trio
 
 from kvp2p.core.data.entry import ChunkId
-from kvp2p.core.data.operations import Acknowledge, Ending, Operation, Outcome
+from kvp2p.core.data.operations import Acknowledge, Ending, Operation, Outcome, Tokens
 from kvp2p.ids import Version
 from kvp2p.runtime.node_client import NodeClient
 from kvp2p.runtime.node_client_requests import OutcomeCallback
@@ -35,6 +35,7 @@ class FakeNode(NodeClient):
         upload: int | None = None,
         large_ms: int = 0,
         acknowledge: Acknowledge = Acknowledge.DEFAULT,
+        tokens: Tokens = (),
     ) -> None:
         self.submitted += operations
         self._nursery.start_soon(self._answer, callback)
