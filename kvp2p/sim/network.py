@@ -37,6 +37,7 @@ from kvp2p.core.data.messages import (
 from kvp2p.core.machine.events import Event, PeerDown, PeerUp, Received, SendFailed
 from kvp2p.ids import NodeId
 from kvp2p.sim.network_links import (
+    QUEUE_RESERVE,
     Datagrams,
     Direction,
     Endpoint,
@@ -182,7 +183,9 @@ class Network:
         to = link.ends[peer]
         lane = LANE_OF[type(message)]
         queued = len(to.queues[lane]) + 1
-        is_full = queued > host.queue_messages_max
+        # As on real links, the end of a queue is kept for messages whose loss would end the link.
+        may_fail = isinstance(message, (Forward, *DROPPABLE))
+        is_full = queued > host.queue_messages_max + (0 if may_fail else QUEUE_RESERVE)
         if is_full:
             self.counts["overflowed"] += 1
         is_dropped = is_full or (self.drop_chance > 0 and self.random.random() < self.drop_chance)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from dataclasses import dataclass, field
-from typing import Protocol
+from typing import Final, Protocol
 
 from kvp2p.core.data.messages import Lane, Message
 from kvp2p.core.machine.events import Event
@@ -18,6 +18,9 @@ Pair = tuple[NodeId, NodeId]  # the nodes at both ends of a link, the smaller id
 def pair_of(one: NodeId, other: NodeId) -> Pair:
     """Return the `Pair` of two nodes that are given in any order."""
     return (one, other) if one < other else (other, one)
+
+
+QUEUE_RESERVE: Final = 24  # further messages in a full queue, if they may not be dropped
 
 
 class Endpoint(Protocol):

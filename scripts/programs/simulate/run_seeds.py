@@ -38,6 +38,7 @@ class AnyReport(Protocol):
     def lines(self) -> tuple[str, ...]: ...
 
 
+SEEDS_AHEAD = 8  # for each process; few seeds take eight times as long as the usual one
 AReport = TypeVar("AReport", bound=AnyReport)
 
 
@@ -58,10 +59,9 @@ def in_processes(
         running: deque[Future[AReport]] = deque()
         for seed in seeds:
             running.append(pool.submit(run, seed))
-            # Submit one seed more than there are processes, so that a process that finishes can
-            # begin the next seed at once. While the oldest seed is slow, processes may still be
-            # idle.
-            if len(running) > jobs:
+            # Submit more seeds than there are processes, so that none is idle while the oldest seed
+            # is slow.
+            if len(running) > SEEDS_AHEAD * jobs:
                 yield running.popleft().result()
         while running:
             yield running.popleft().result()
