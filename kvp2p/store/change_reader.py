@@ -110,7 +110,8 @@ class ChangeReader:
 
     def read(self, txn: ReadTransaction, now_s: float) -> Iterator[EventGroup]:
         """Yield the next changes. `now_s` is the time by which values expire, in unix seconds."""
-        if self.position.version > txn.position:
+        version, _, awaited = self.position
+        if version > txn.position or (awaited > txn.position and awaited > txn.uncovered):
             self.progress = self._progress_when_behind(txn, now_s)
             return
         self._behind_since_s = None
@@ -134,7 +135,7 @@ class ChangeReader:
         yield from self._read_expiries(txn, now_s)
 
     def _progress_when_behind(self, txn: ReadTransaction, now_s: float) -> Progress:
-        seen = self.position.version
+        seen = max(self.position.version, self.position.awaited)
         if is_left_behind(txn, seen):
             return Progress.LOST
         if self._behind_since_s is None:
@@ -179,15 +180,20 @@ class ChangeReader:
         return True
 
     def _advance(self, version: Version) -> None:
-        self.position = Position(version, self.position.expired_upto)
+        _, expired_upto, awaited = self.position
+        self.position = Position(
+            version, expired_upto, awaited if awaited > version else VERSION_ZERO
+        )
 
     def _event(
         self, txn: ReadTransaction, row_key: RowKey, version: Version, now_s: float
     ) -> Event:
         row = txn.row(*row_key)
-        if row is not None and row_version(row) != version:
+        newest = version if row is None else row_version(row)
+        if newest != version:
             row = next(txn.replaced_rows(row_key, version), None)
         if row is None or row_version(row) != version:
+            self.position = self.position._replace(awaited=max(self.position.awaited, newest))
             return Event(EventKind.SKIPPED, *row_key, version)
         if is_tombstone(row):
             return Event(EventKind.DELETE, *row_key, version)
@@ -207,7 +213,7 @@ class ChangeReader:
         return last < seen and any(key <= seen for key, _ in islice(txn.expiring(last), 1))
 
     def _read_expiries(self, txn: ReadTransaction, now_s: float) -> Iterator[EventGroup]:
-        seen, read_upto = self.position
+        seen, read_upto, _ = self.position  # at the end of the log, nothing is awaited
         last = expiries_upto(now_s)
         if last <= read_upto:
             return

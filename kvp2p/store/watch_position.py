@@ -4,7 +4,8 @@ Decides: the text of a position, and whether a store still has all changes after
 Keeps true: a position belongs to one namespace and prefix. With others, the watcher starts over.
 In and out: a `Position` in, text out, and the reverse. The text is base64url of these bytes:
 
-    checksum 4 ‖ length 1 ‖ `expired_upto` without its last bytes 0xff ‖ version 20
+    checksum 4 ‖ length 1 ‖ `expired_upto` without its last bytes 0xff ‖ version 20 ‖
+    `awaited` 20, unless it is zero
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from kvp2p.core.data.log_entry import EXPIRY_KEY_BYTES
 from kvp2p.core.transaction.serve import is_in_log
 from kvp2p.core.transaction.store_port import ReadTransaction
 from kvp2p.errors import RequestError
-from kvp2p.ids import VERSION_BYTES, NamespaceId, Version, version_epoch
+from kvp2p.ids import VERSION_BYTES, VERSION_ZERO, NamespaceId, Version, version_epoch
 
 # The text for a watcher without a position. If it returns with this text, it starts over.
 NO_POSITION: Final = "0"
@@ -28,10 +29,14 @@ class Position(NamedTuple):
     """The watcher has seen the log up to `version`, and all expiries up to `expired_upto`.
 
     `expired_upto` is a key of the expiry index, which is the same on every node.
+
+    `awaited` is a later write that has replaced a row which the watcher got as `skipped`, or
+    VERSION_ZERO. In a log without that write, the watcher would never get the value of this key.
     """
 
     version: Version
     expired_upto: bytes
+    awaited: Version = VERSION_ZERO
 
 
 def expiries_upto(now_s: float) -> bytes:
@@ -46,7 +51,8 @@ def has_changes_after(txn: ReadTransaction, position: Position) -> bool:
     has_expiries = seen >= purged.position or position.expired_upto >= expiries_upto(
         purged.expired_s
     )
-    return has_expiries and (seen == txn.position or is_in_log(txn, seen))
+    needed = (one for one in (seen, position.awaited) if seen <= one < txn.position)
+    return has_expiries and all(is_in_log(txn, one) for one in needed)
 
 
 def is_left_behind(txn: ReadTransaction, version: Version) -> bool:
@@ -65,6 +71,7 @@ def encode_position(position: Position | None, namespace: NamespaceId, prefix: b
         return NO_POSITION
     expired_upto = position.expired_upto.rstrip(b"\xff")
     body = bytes([len(expired_upto)]) + expired_upto + position.version
+    body += b"" if position.awaited == VERSION_ZERO else position.awaited
     checked = xxh32_digest(namespace + prefix + body) + body
     return base64.urlsafe_b64encode(checked).rstrip(b"=").decode("ascii")
 
@@ -81,11 +88,13 @@ def decode_position(text: str, namespace: NamespaceId, prefix: bytes) -> Positio
     except ValueError:
         checked = b""
     body = checked[4:]
-    if not body or body[0] > EXPIRY_KEY_BYTES or len(body) != 1 + body[0] + VERSION_BYTES:
+    versions = body[1 + body[0] :] if body and body[0] <= EXPIRY_KEY_BYTES else b""
+    if len(versions) not in (VERSION_BYTES, 2 * VERSION_BYTES):
         raise RequestError(
             "bad_position", f"invalid position {text[:80]!r}; use the id of an event"
         )
     if checked[:4] != xxh32_digest(namespace + prefix + body):
         return None
-    expired_upto = body[1:-VERSION_BYTES].ljust(EXPIRY_KEY_BYTES, b"\xff")
-    return Position(Version(body[-VERSION_BYTES:]), expired_upto)
+    expired_upto = body[1 : 1 + body[0]].ljust(EXPIRY_KEY_BYTES, b"\xff")
+    awaited = Version(versions[VERSION_BYTES:] or VERSION_ZERO)
+    return Position(Version(versions[:VERSION_BYTES]), expired_upto, awaited)

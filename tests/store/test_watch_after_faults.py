@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import pytest
+
 from kvp2p.core.data.log_entry import Tail
 from kvp2p.core.transaction.batches import ForkBatch, SnapshotBatch
 from kvp2p.ids import FIRST_DISK, EpochId
 from kvp2p.limits import WATCH_WAIT_SECONDS
 from kvp2p.store.change_reader import Progress
 from kvp2p.store.memory_store import MemoryStore
+from kvp2p.store.watch import Watch
 from kvp2p.store.watch_position import encode_position
 from tests.store.batches import apply, at
 from tests.store.test_watch import NOW_S, SPACE, Client, Log, ready_client
@@ -51,6 +54,23 @@ def test_watcher_continues_in_a_new_epoch_unless_it_has_seen_a_write_beyond_the_
     forked(backup).put(b"new")
     assert before.move_to(backup).read() == ["put new v", "ready"]
     assert beyond.move_to(backup).read() == ["reset", "put k kept", "put new v", "ready"]
+
+
+@pytest.mark.parametrize("is_forked", [False, True])
+def test_watcher_that_skipped_a_row_starts_over_if_the_newer_one_is_lost(is_forked: bool) -> None:
+    old = Log()
+    old.store.history_bytes_max = 0
+    client = ready_client(old.store)
+    old.put(b"k", b"kept")
+    backup = old.replicate()
+    old.put(b"k", b"newer")
+    with old.store.read() as txn:
+        skipped = client.watch.read(txn, NOW_S)[0]
+    assert skipped.events[0].kind == "skipped"
+    watch = Watch(SPACE, b"", encode_position(skipped.position, SPACE, b""))
+    with (forked(backup) if is_forked else old).store.read() as txn:
+        watch.read(txn, NOW_S)
+    assert watch.progress is (Progress.LOST if is_forked else Progress.CAUGHT_UP)
 
 
 def test_watcher_starts_over_at_once_after_the_cluster_was_restored_from_an_older_term() -> None:
