@@ -141,11 +141,12 @@ def test_other_processes_can_use_the_monotonic_clock() -> None:
     assert clock.ahead_ms(now) == EPOCH_MS + 77 - 5_000
     # The next readings are lower. The estimate may not step back, so it stands still while the
     # monotonic clock continues. So `ahead_ms`, the difference between the two, becomes smaller.
-    clock.add_reading(EPOCH_MS, Now(5_001 * MS, EPOCH_MS))
-    for _ in range(16):
-        clock.add_reading(EPOCH_MS, Now(5_002 * MS, EPOCH_MS))
-    assert clock.read(Now(5_002 * MS, EPOCH_MS)) == EPOCH_MS + 77
-    assert clock.ahead_ms(Now(5_002 * MS, EPOCH_MS)) == EPOCH_MS + 77 - 5_002 - 1
+    for at_ms in range(5_250, 9_000, 250):
+        clock.add_reading(EPOCH_MS, Now(at_ms * MS, EPOCH_MS))
+    held_ms = clock.read(Now(9_000 * MS, EPOCH_MS))
+    clock.add_reading(EPOCH_MS, Now(9_000 * MS, EPOCH_MS))
+    assert clock.read(Now(9_002 * MS, EPOCH_MS)) == held_ms
+    assert clock.ahead_ms(Now(9_002 * MS, EPOCH_MS)) == held_ms - 9_002 - 1
 
 
 def test_distance_for_other_processes_does_not_change_with_fractions_of_a_millisecond() -> None:
@@ -410,3 +411,12 @@ def test_clock_ahead_ms_is_set_once_the_leaders_clock_is_known() -> None:
     a.connect_peer("b", digest_of(clock_ms=EPOCH_MS + 5_000))
     shared = a.machine.shared
     assert shared.clock_ahead_ms() == shared.clock_ms() - shared.now.mono_ns // MS
+
+
+def test_burst_of_old_readings_does_not_make_the_estimate_late() -> None:
+    leader, follower = Machine(), Machine()
+    follower.clock.add_reading(leader.leading(SECOND), follower.now(SECOND))
+    old = leader.leading(SECOND + 1)
+    for _ in range(100):
+        follower.clock.add_reading(old, follower.now(5 * SECOND))
+    assert follower.clock.read(follower.now(9 * SECOND)) > leader.leading(9 * SECOND) - 10

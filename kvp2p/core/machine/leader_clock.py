@@ -43,6 +43,9 @@ _NS_PER_MS: Final = 1_000_000
 # dropped, because the leader's clock may be slowed down on purpose, and the estimate must follow
 # it.
 _READINGS: Final = 16
+# Readings that arrive within this time count as one. Otherwise the old digests that a stalled link
+# delivers all at once would push out every good reading. Guess.
+_READING_NS: Final = 250 * _NS_PER_MS
 # While another node leads, the estimate runs slower than the monotonic clock by 1 / _DRIFT_PARTS,
 # which is 500 ppm. The leader's clock may be slower by about as much: to correct a clock, Linux
 # slows it down by at most 500 ppm. Uncorrected clocks drift apart by 200 ppm at most.
@@ -59,6 +62,7 @@ class LeaderClock:
         "_jumped_ns",
         "_latest_ms",
         "_leads",
+        "_reading_ends_ns",
         "_readings",
         "is_known",
     )
@@ -74,6 +78,7 @@ class LeaderClock:
         # of the jump or, if later, the time when its peers last disagreed with it. Otherwise None.
         self._jumped_ns: int | None = None
         self._readings: deque[int] = deque(maxlen=_READINGS)
+        self._reading_ends_ns = 0
         self.is_known = False
 
     def add_reading(self, clock_ms: int, now: Now) -> None:
@@ -81,7 +86,12 @@ class LeaderClock:
         if clock_ms > LEADER_CLOCK_MS_MAX:
             return
         self.follow(now)
-        self._readings.append(clock_ms * _NS_PER_MS - self._elapsed_ns(now))
+        ahead_ns = clock_ms * _NS_PER_MS - self._elapsed_ns(now)
+        if self._readings and now.uptime_ns < self._reading_ends_ns:
+            self._readings[-1] = max(self._readings[-1], ahead_ns)
+        else:
+            self._readings.append(ahead_ns)
+            self._reading_ends_ns = now.uptime_ns + _READING_NS
         self._ahead_ns = max(self._readings)
         self.is_known = True
 
