@@ -244,7 +244,9 @@ class Recorder:
     ) -> None:
         message, process = event.message, (host.name, host.life)
         if isinstance(message, Heartbeat):
-            if message.is_healthy and (shared.term, shared.leader) == (message.term, event.peer):
+            # Before the first digest on a link, a node does not know the epoch of the sender.
+            is_leader = shared.leader == event.peer and event.peer in dict(shared.digests())
+            if message.is_healthy and is_leader and shared.term == message.term:
                 self._heard[process] = (shared.term, shared.now.mono_ns)
         elif isinstance(message, LogEntry):
             self._positions["delivered"] += len(message.positions)
