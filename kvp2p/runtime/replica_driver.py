@@ -275,9 +275,12 @@ class ReplicaDriver:
             while self._inbox_counts.get(peer, 0) >= INBOX_EVENTS_PER_PEER_MAX:
                 self._arrivals.unpark()
                 await self._room.park()
-            self._inbox.append(Received(peer, message))
-            self._inbox_counts[peer] = self._inbox_counts.get(peer, 0) + 1
+            self._add_message(peer, message)
         self.handle_events()
+
+    def _add_message(self, peer: NodeId, message: Message) -> None:
+        self._inbox.append(Received(peer, message))
+        self._inbox_counts[peer] = self._inbox_counts.get(peer, 0) + 1
 
     async def stop(self, patience_s: float) -> None:
         """Refuse new writes, and wait until all accepted writes are durable and answered, but not

@@ -191,7 +191,8 @@ class Network:
         is_dropped = is_full or (self.drop_chance > 0 and self.random.random() < self.drop_chance)
         if is_dropped and self._drop(link, host, peer, message, is_full=is_full):
             return
-        self.counts["queued_max"] = max(queued, self.counts["queued_max"])
+        if may_fail:
+            self.counts["queued_max"] = max(queued, self.counts["queued_max"])
         payload = pack([encode_message(message)]) if self.profile.is_encoded else message
         copies = (
             1

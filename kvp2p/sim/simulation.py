@@ -25,7 +25,6 @@ from kvp2p.sim.faults.all_faults import FAULTS, SCENARIOS
 from kvp2p.sim.faults.nemesis import Nemesis, Strike
 from kvp2p.sim.history import Expected, Record
 from kvp2p.sim.host import Host, MachineFailed
-from kvp2p.sim.network_links import QUEUE_RESERVE
 from kvp2p.sim.run_plan import RunPlan, draw_plan
 from kvp2p.sim.seeds import Seeds
 from kvp2p.sim.virtual_time import SECOND, EndlessRun
@@ -136,7 +135,7 @@ class Simulation:
             self.cluster.history.extend(
                 self.cluster.recorder.measurements(
                     self.cluster.network.counts["queued_max"],
-                    self.cluster.plan.network.queue_messages_max + QUEUE_RESERVE,
+                    self.cluster.plan.network.queue_messages_max,
                 )
             )
             if self.part is None:

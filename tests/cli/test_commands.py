@@ -536,7 +536,8 @@ def test_exit_code_of_status_tells_scripts_whether_writes_are_possible(
         ({"ready": False, "ready_reason": "it is cold"}, 1),
         ({"diverged": True}, 1),
         ({"takes_writes": False}, 6),
-        ({"disk_full": "free some space"}, 6),
+        ({"disk_full": "free some space"}, 1),
+        ({"has_room": False}, 6),
     ):
         node.says = says
         assert (kvp2p("status").status, kvp2p("status", "--json").status) == (status, status), says

@@ -13,7 +13,7 @@ In and out: a read transaction and a `WriteGroup` in; outcomes and entries out. 
 from __future__ import annotations
 
 from dataclasses import replace
-from itertools import repeat
+from itertools import starmap
 from typing import Final, NamedTuple, assert_never, cast
 
 from kvp2p.core.data import system_rows
@@ -145,7 +145,8 @@ class _Judge:
 
     def judge(self) -> Judgement:
         group = self._group
-        outcomes = tuple(map(self._write, group.writes, group.tokens or repeat(())))
+        tokens = group.tokens or ((),) * len(group.writes)
+        outcomes = tuple(starmap(self._write, zip(group.writes, tokens, strict=True)))
         self._end_entry()
         purge = None if group.purge is None else plan_purge(self._txn, group.purge)
         if purge is not None:

@@ -113,7 +113,7 @@ class PartialWrite(Host):
             for write, outcome in zip(group.writes, outcomes, strict=True)
         ]
         writes = tuple(part for write in parts for part in write)
-        judged = super().judge(txn, group._replace(writes=writes))
+        judged = super().judge(txn, group._replace(writes=writes, tokens=()))
         each = iter(judged.outcomes)
         return judged._replace(outcomes=tuple(_worst([next(each) for _ in one]) for one in parts))
 

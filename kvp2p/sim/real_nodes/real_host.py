@@ -19,6 +19,7 @@ from typing import cast
 
 import trio
 
+from kvp2p.core.data.messages import Message
 from kvp2p.core.data.operations import Outcome
 from kvp2p.core.machine.events import (
     Effect,
@@ -27,7 +28,6 @@ from kvp2p.core.machine.events import (
     Notice,
     Persisted,
     PersistFailed,
-    Received,
     Reply,
     Start,
 )
@@ -57,12 +57,11 @@ class SimulatedDriver(ReplicaDriver):
 
     counts: dict[str, int]
 
-    def _post(self, event: Event) -> None:
-        super()._post(event)
+    def _add_message(self, peer: NodeId, message: Message) -> None:
+        super()._add_message(peer, message)
         # Peers and clients wait until the inbox has room [I9], but events of timers and of the disk
         # are added even if it is full. So note the length only after a message of a peer.
-        if isinstance(event, Received):
-            self.counts["queued_max"] = max(len(self._inbox), self.counts["queued_max"])
+        self.counts["queued_max"] = max(len(self._inbox), self.counts["queued_max"])
 
     async def request(
         self, make_event: Callable[[int], Event], reply: runtime.OutcomeCallback

@@ -14,6 +14,7 @@ from enum import Enum
 from typing import Any, Final
 
 from kvp2p.core.data.log_entry import LogEntry
+from kvp2p.core.data.operations import TOKENS_PER_WRITE_MAX
 from kvp2p.core.machine.shared_state import Timer
 from kvp2p.limits import (
     CHUNK_PULLS_MAX,
@@ -85,6 +86,8 @@ LIMITS: Final[dict[str, int]] = {
     "HeldReplies._ahead": 2 * HELD_REPLIES_MAX,
     "HeldReplies._waiting[].operations": OPS_PER_WRITE_MAX,
     "WriteQueue._group.writes": WRITE_QUEUE_MAX,
+    "WriteQueue._group.tokens": WRITE_QUEUE_MAX,
+    "WriteQueue._group.tokens[]": TOKENS_PER_WRITE_MAX,
     "WriteQueue._group.tail.entries": _TAIL_MAX,
     "ReplicaMachine._timers": len(Timer),
     "Stagings._open": _STAGINGS_MAX,
@@ -114,6 +117,7 @@ LIMITS: Final[dict[str, int]] = {
     "HeldReplies._hidden": HELD_REPLIES_MAX,
     "HeldReplies._waiting": HELD_REPLIES_MAX,
     "LargeWrites._waiting": LARGE_WRITES_MAX,
+    "LargeWrites._queued": LARGE_WRITES_MAX,
     "LeaderClock._readings": 16,
     "Membership._rows": MEMBERS_MAX,
     "Membership.seeds": MEMBERS_MAX,

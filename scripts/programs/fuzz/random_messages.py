@@ -238,7 +238,8 @@ class MessageGenerator(ValueGenerator):
         deadline_ns = self.harness.mono_ns + self.one_of(0, 1_000_000_000, 5_000_000_000)
         acknowledge = self.one_of(*Acknowledge)
         request = int(self.random.random() * 50)
-        return Forward(request, self.term(), deadline_ns, self.operations(), acknowledge)
+        tokens = self.one_of((), (), (), (bytes(32),))
+        return Forward(request, self.term(), deadline_ns, self.operations(), acknowledge, tokens)
 
     def _outcome(self) -> Message:
         request = int(self.random.random() * max(2, self.harness.next_request))
