@@ -177,7 +177,10 @@ async def test_node_that_takes_a_new_snapshot_serves_no_reads(short_tmp_path: Pa
         assert (await wire.ask(request("GET", "/v1/words/k"))).code == "not_ready"
 
 
-async def test_list_asks_again_while_one_of_its_rows_is_pending(short_tmp_path: Path) -> None:
+@pytest.mark.parametrize("path", ["/v1/words", "/v1/words/big"])
+async def test_read_asks_again_while_one_of_its_rows_is_pending(
+    short_tmp_path: Path, path: str
+) -> None:
     def store_chunks() -> None:
         with r.writer.store.write() as txn:
             txn.delete_pending(version)
@@ -189,22 +192,9 @@ async def test_list_asks_again_while_one_of_its_rows_is_pending(short_tmp_path: 
         for target in ("/v1/other", "/v1/words?prefix=small"):
             assert (await r.ask("GET", target, headers=LINEARIZABLE)).json["keys"] == []
         before_each_answer(r, lambda: None, store_chunks)
-        reply = await r.ask("GET", "/v1/words", headers=LINEARIZABLE)
-        assert [key["name"] for key in reply.json["keys"]] == ["big"]
+        reply = await r.ask("GET", path, headers={"KV-Consistency": "linearizable "})
+        assert (reply.status, version.hex() in str(reply)) == (200, True)
         assert len(r.node.submitted) == 4
-
-
-async def test_get_asks_again_while_its_row_is_pending(short_tmp_path: Path) -> None:
-    def store_chunks() -> None:
-        with r.writer.store.write() as txn:
-            txn.delete_pending(version)
-
-    async with rig(short_tmp_path) as r:
-        version = version_of(r.writer.put_large(b"big", os.urandom(1 << 16)))
-        with r.writer.store.write() as txn:
-            txn.put_pending(PendingRow(version, NAMESPACE, b"big", b"", VERSION_ZERO))
-        before_each_answer(r, lambda: None, store_chunks)
-        assert (await r.ask("GET", "/v1/words/big", headers=LINEARIZABLE)).status == 200
 
 
 async def test_browser_may_send_the_header(short_tmp_path: Path) -> None:
