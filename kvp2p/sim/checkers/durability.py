@@ -19,7 +19,7 @@ from kvp2p.sim.checkers.acknowledged_writes import (
     namespaces_maybe_deleted,
 )
 from kvp2p.sim.checkers.violations import Key, Violation, show_key, show_time, states_of
-from kvp2p.sim.history import Read, Record
+from kvp2p.sim.history import Issued, Read, Record, StoreState
 
 
 def check_no_acknowledged_write_lost(history: Sequence[Record]) -> Iterator[Violation]:
@@ -27,7 +27,9 @@ def check_no_acknowledged_write_lost(history: Sequence[Record]) -> Iterator[Viol
     acked = greatest_acked(history)
     maybe_deleted = namespaces_maybe_deleted(history)
     maybe_gone = keys_maybe_gone(history)
-    clock_ms = max((state.clock_ms for state in states_of(history)), default=0)
+    # A value stays expired if a leader's clock was ahead, and was corrected before a restart.
+    clocks = (one.clock_ms for one in history if isinstance(one, StoreState | Issued))
+    clock_ms = max(clocks, default=0)
     for state in states_of(history):
         versions = {(row.namespace, row.key): row.version for row in state.rows}
         live = set(state.namespaces)
