@@ -53,7 +53,7 @@ def journal(
     present     the cluster has it already
     superseded  a journal has a newer write of the key, or the same one
     lost        the cluster has a newer write, or the namespace is deleted
-    too old     the key is absent, but a later delete may have been forgotten since
+    too old     one of the epochs may have deleted the key, and has forgotten when
     expired     the value has expired
     incomplete  the node never had all parts of this large value
     not merged  tokens, members, settings, deletes of namespaces: repeat these by hand

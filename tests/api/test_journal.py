@@ -183,7 +183,7 @@ async def test_row_below_the_gc_horizon_is_merged_only_on_request(opening: Openi
 
 
 @pytest.mark.parametrize("is_namespace_deleted", [False, True])
-async def test_purged_delete_wins_against_the_value_that_it_has_deleted(
+async def test_purged_delete_is_merged_only_on_request(
     opening: Opening, is_namespace_deleted: bool
 ) -> None:
     async with opening as journal:
@@ -196,8 +196,10 @@ async def test_purged_delete_wins_against_the_value_that_it_has_deleted(
                 txn.put_journal_row(
                     (SYSTEM_NAMESPACE, system_rows.namespace_key(NAMESPACE), tombstone)
                 )
-        expected = ("superseded", b"v") if is_namespace_deleted else ("merged", None)
-        assert (dict(await journal.merge())["k"], journal.value("k")) == expected
+        for include_old, result, value in ((False, "too_old", b"v"), (True, "merged", None)):
+            found = dict(results_of(await journal.step(include_old=include_old)))["k"]
+            expected = ("superseded", b"v") if is_namespace_deleted else (result, value)
+            assert (found, journal.value("k")) == expected
 
 
 async def test_rows_about_access_and_settings_are_never_merged(opening: Opening) -> None:

@@ -162,6 +162,7 @@ def test_tail_that_a_fork_has_applied_includes_only_positions_of_its_term() -> N
     positions = (version(1), version(4, term=3), version(2, term=2), version(6, term=3))
     assert [epoch.includes(Epoch(), one) for one in positions] == [True, True, False, False]
     assert not Epoch().includes(epoch, version(4, term=3)), "the old log may have dropped it"
+    assert epoch.may_share_upto(Epoch()) == version(5, term=3)
     assert (epoch.shared_upto(Epoch()), epoch.excludes(version(5, term=3))) == (version(1), False)
 
 

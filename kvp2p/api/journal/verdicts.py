@@ -70,6 +70,7 @@ class Verdict(NamedTuple):
 
 
 _TOO_OLD: Final = Verdict(Result.TOO_OLD, "it may have been deleted later")
+_PURGED: Final = Verdict(Result.TOO_OLD, "the old epoch has probably deleted this value")
 
 
 def namespace_in(namespace: NamespaceId, row: bytes | None) -> Namespace | None:
@@ -95,6 +96,7 @@ class RowJudge:
         self._txn = txn
         self._index = index
         self._now_s = now_s
+        self._includes_old = includes_old
         self._horizon = -1 if includes_old else version_stamp(txn.gc_horizon)
         self._absent: dict[NamespaceId, Verdict] = {}
 
@@ -137,7 +139,7 @@ class RowJudge:
                 return Verdict(Result.SUPERSEDED, "the journal has the delete of its namespace")
             delete = Delete(namespace, key, Condition.VERSION_IS, row_version(current))
             if not 0 < row_expires_at(current) <= self._now_s:
-                return Verdict(Result.WINS, "the time is that of the deleted value", delete)
+                return Verdict(Result.WINS, "", delete) if self._includes_old else _PURGED
         if current is not None and is_beaten and _checksum(current) == _checksum(row):
             return Verdict(Result.PRESENT)
         states = map(self._txn.chunk_state, row_chunks(row))

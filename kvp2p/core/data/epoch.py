@@ -43,9 +43,11 @@ class Epoch(NamedTuple):
 
     def shared_upto(self, other: Epoch) -> Version:
         """Return the last position that is certainly in the logs of both epochs."""
-        own, others = self._first_forks(), other._first_forks()
-        shared = (min(end, others[epoch]) for epoch, end in own.items() if epoch in others)
-        return max(shared, default=VERSION_ZERO)
+        return _last_shared(self._first_forks(), other._first_forks())
+
+    def may_share_upto(self, other: Epoch) -> Version:
+        """Return the last position that the logs of both epochs may have."""
+        return _last_shared(self._last_forks(), other._last_forks())
 
     def includes(self, other: Epoch, position: Version) -> bool:
         """Return whether the log of this epoch certainly has a position of another epoch's log."""
@@ -55,8 +57,7 @@ class Epoch(NamedTuple):
 
     def excludes(self, version: Version) -> bool:
         """Return whether a version belongs to another branch, so that this log never gets it."""
-        ends = {version_epoch(fork): fork for fork in self.forks} | {self.id: _NO_END}
-        end = ends.get(version_epoch(version))
+        end = self._last_forks().get(version_epoch(version))
         if end is not None:
             return version > end
         # Only the last forks are kept, so older versions may have unknown epochs.
@@ -68,3 +69,12 @@ class Epoch(NamedTuple):
         if len(self.forks) == EPOCH_FORKS_MAX:
             del firsts[version_epoch(self.forks[0])]  # its first fork may be forgotten
         return firsts | {self.id: _NO_END}
+
+    def _last_forks(self) -> dict[EpochId, Version]:
+        """Return for each epoch the last of its positions that this log has."""
+        return {version_epoch(fork): fork for fork in self.forks} | {self.id: _NO_END}
+
+
+def _last_shared(own: dict[EpochId, Version], others: dict[EpochId, Version]) -> Version:
+    shared = (min(end, others[epoch]) for epoch, end in own.items() if epoch in others)
+    return max(shared, default=VERSION_ZERO)

@@ -383,6 +383,7 @@ class _BatchApplier:
         if batch.is_own and not is_in_log(txn, epoch.forks[-1]):
             epoch = epoch.forked(epoch.id, make_version(0, Stamp(0), version_epoch(txn.position)))
         fork, position = batch.discards_after, txn.position
+        last_shared = txn.epoch.may_share_upto(epoch)
         self._journal_entries(
             [one for one in txn.tail.entries if not epoch.includes(txn.epoch, one.position)]
         )
@@ -392,9 +393,9 @@ class _BatchApplier:
         txn.set_term_vote(TermVote())
         if fork is not None:
             if not txn.bootstrapped:
-                txn.set_rejoin_fork(min(txn.rejoin_fork, fork))
+                txn.set_rejoin_fork(min(txn.rejoin_fork, last_shared))
             elif txn.gc_horizon > fork:
-                txn.set_rejoin_fork(min(position, fork))
+                txn.set_rejoin_fork(min(position, last_shared))
             txn.set_bootstrapped(False)
             txn.set_uncovered(fork)  # the snapshot must come from a peer that has got this far
             txn.set_log_start(VERSION_ZERO)
@@ -417,7 +418,7 @@ class _BatchApplier:
             self.rest = JournalBatch(batch.fork, rows[-1][:2])
 
     def _journal_purged_deletes(self, rows: Sequence[KeyedRow]) -> None:
-        """Journal a delete for each row that this store had at the fork, and lacks now.
+        """Journal a delete for each row from before the fork that this store lacks.
 
         Its tombstone was purged, so its version is unknown. It takes that of the deleted row.
         """
