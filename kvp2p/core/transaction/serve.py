@@ -125,13 +125,15 @@ class _EntryBuilder:
         self._index_of.setdefault(row, len(self._index_of))
         self.placed.append((position, row))
 
-    def take(self, next_row: KeyedRow | None = None) -> LogEntry:
+    def take(self, following: tuple[Version, KeyedRow] | None = None) -> LogEntry:
         """Return an entry with the collected positions, and start the next one.
 
-        If the last rows belong to the same atomic write as `next_row`, move them to the next entry.
+        If the last rows belong to an atomic write that includes the following position, move them
+        to the next entry.
         """
         placed, end = self.placed, len(self.placed)
-        while end and next_row and row_version(placed[end - 1][1][2]) == row_version(next_row[2]):
+        last, next_row = row_version(placed[-1][1][2]), following and following[1]
+        while end and following and row_version(placed[end - 1][1][2]) == last >= following[0]:
             end -= 1
         moved = [row for _, row in placed[end:]]
         moved_bytes = sum(_POSITION_BYTES + _row_bytes(row) for row in (*moved, next_row) if row)
@@ -185,7 +187,7 @@ def _serve_pull(txn: ReadTransaction, pull: Pull) -> Iterator[Message]:
                 break
             keyed_row = (*key, row_to_send(txn, position, key, row))
             while not builder.has_room_for(position, keyed_row):
-                yield builder.take(keyed_row)
+                yield builder.take((position, keyed_row))
             builder.add(position, keyed_row)
         if builder.bytes_sent >= pull.bytes_max:
             yield PullEnd(builder.after, result)
