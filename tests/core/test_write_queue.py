@@ -285,3 +285,17 @@ def test_stopping_leader_refuses_queued_writes_and_finishes_those_being_stored()
     requests.append(a.write(stored(b"m")))
     a.release_disk()
     assert [a.replies[request].code for request in requests] == ["", "no_leader", "no_leader"]
+
+
+def test_writes_wait_in_the_queue_while_an_old_entry_holds_up_the_tail() -> None:
+    b = played_leader()
+    committed = b.position
+    b.write(put(b"k"))
+    for _ in range(6):
+        b.cluster.pass_ms(250)
+        b.receive("a", Ack(b.term, FIRST_DISK, committed, b.sent_to("a", Heartbeat)[-1].round))
+    request = b.write(put(b"l"))
+    assert (len(tail_of(b)), request in b.replies) == (1, False)
+    b.ack("a")
+    b.ack("a")
+    assert b.replies[request].ending is Ending.ACKED

@@ -19,6 +19,8 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple
 
+from kvp2p.core.data.hybrid_clock import stamp_wall_ms
+from kvp2p.core.data.log_entry import Tail
 from kvp2p.core.data.messages import Forward, ForwardOutcome
 from kvp2p.core.data.operations import (
     Acknowledge,
@@ -36,7 +38,7 @@ from kvp2p.core.machine.shared_state import Peer, SharedState
 from kvp2p.core.transaction.batches import PurgeLimits
 from kvp2p.core.transaction.judge import WriteGroup
 from kvp2p.fast_dataclass import fast_dataclass
-from kvp2p.ids import NodeId, Version
+from kvp2p.ids import NodeId, Version, version_stamp
 from kvp2p.limits import (
     GROUP_BYTES_MAX,
     GROUP_OPS_MAX,
@@ -181,10 +183,20 @@ class WriteQueue:
 
     # --- groups. All writes that arrive while the disk syncs share the next one.
 
+    def _is_backed_up(self, tail: Tail) -> bool:
+        """Return whether the tail is full, or its first entry has waited too long.
+
+        Further entries would only wait behind it, and could keep a slow link from ever catching up.
+        """
+        if not tail.entries:
+            return False
+        age_ms = self.shared.clock_ms() - stamp_wall_ms(version_stamp(tail.entries[0].position))
+        is_full = tail.size >= TAIL_BYTES_MAX or len(tail.entries) >= TAIL_ENTRIES_MAX
+        return is_full or age_ms > self.shared.settings.check_quorum_ms
+
     def _judge_next(self) -> None:
         shared, tail = self.shared, self.replication.log.tail
-        is_tail_full = tail.size >= TAIL_BYTES_MAX or len(tail.entries) >= TAIL_ENTRIES_MAX
-        if is_tail_full or not self.replication.is_established:
+        if self._is_backed_up(tail) or not self.replication.is_established:
             return
         while self._queue and self._queue[0].deadline_ns <= shared.now.mono_ns:
             self._end(self._queue.popleft(), _LATE)
