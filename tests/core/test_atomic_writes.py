@@ -101,6 +101,15 @@ def test_largest_atomic_write_is_never_split_between_entries() -> None:
     assert len(log.pulled(PULL_BYTES_MAX)) == 2
 
 
+def test_atomic_write_stays_in_one_entry_when_its_last_row_was_replaced_by_a_longer_one() -> None:
+    log = Log()
+    log.store.history_bytes_max = 0
+    log.put(b"before", bytes(ENTRY_BYTES_MAX - 10_000))
+    log.write(*atomic(a=b"1", b=b"1"))
+    log.put(b"b", bytes(20_000))
+    assert [keys_of(entry)[-2:] for entry in log.pulled()][-1] == [b"a", b"b"]
+
+
 def test_rows_that_share_a_version_are_split_when_they_do_not_fit() -> None:
     row = value_row(4, bytes(ENTRY_BYTES_MAX // 3))
     store = receive(
