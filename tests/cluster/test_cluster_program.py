@@ -276,6 +276,10 @@ def test_stopped_cluster_resumes_with_its_data(cluster: Cluster) -> None:
             content: bytes = answer.read()
         return content
 
+    deadline = time.monotonic() + SECONDS_MAX
+    while not cluster.status_of("n2")["takes_writes"]:  # `start` waits only for the leader
+        assert time.monotonic() < deadline
+        time.sleep(0.05)
     request("PUT", 1, "/v1/places")
     request("PUT", 1, "/v1/places/key", b"value")
     assert cluster.run("stop").stdout.endswith(" stopped, the data is kept\n")
