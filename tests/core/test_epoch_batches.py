@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from kvp2p.core.data import system_rows
@@ -40,6 +42,7 @@ from tests.core.harness import (
     new_store,
     node_id,
     put,
+    shown_value,
     value_at,
     value_row,
     version,
@@ -246,3 +249,20 @@ def test_own_epoch_shares_nothing_if_its_fork_is_not_in_the_own_log(at: int, sha
     store = receive(new_store(), log_entry(0, 2, 4))
     now = apply(store, EpochBatch(Epoch(NEW, (version(at),)), DISK, is_own=True)).state
     assert now.epoch.shared_upto(Epoch()) == version(shared)
+
+
+@pytest.mark.parametrize("lost_term", [2, 9])
+def test_row_of_the_lost_epoch_is_hidden_while_its_successor_lacks_chunks(lost_term: int) -> None:
+    kept = Log()
+    kept.put(b"k", b"shared")
+    store = kept.store.copy()
+    fork(store)
+    Log(store, term=lost_term).put(b"k", b"lost")
+    Log(kept.store, term=5).put_large(b"k", LARGE)
+    (shared,) = state(store).epoch.forks
+    apply_all(store, JournalBatch(shared))
+    apply(store, EpochBatch(Epoch(), DISK, shared))
+    (part,) = snapshot(kept.store)
+    apply_all(store, SnapshotBatch(replace(part, chunks=()), part.position))
+    assert shown_value(store, b"k") is None
+    assert state(store).state_hash == state(kept.store).state_hash

@@ -23,6 +23,7 @@ from kvp2p.core.data.entry import (
     ChunkId,
     Kind,
     encode_row,
+    is_chunked,
     is_tombstone,
     row_chunks,
     row_expires_at,
@@ -311,11 +312,18 @@ class _BatchApplier:
         if has_rows_here:
             stored = txn.stored_rows([namespace + key for namespace, key, _ in part.rows])
             for namespace, key, row in part.rows:
-                if stored.get(namespace + key, row)[12:32] > row[12:32]:
+                old = stored.get(namespace + key, row)
+                if is_chunked(row) and self._is_abandoned(old) and old[12:32] != row[12:32]:
+                    self.rows.remove(namespace, key, old)  # or readers see it while chunks lack
+                elif old[12:32] > row[12:32]:
                     self.rows.join(namespace, key, row, wins=True)
         self.rows.join_all(part.rows, are_new=not has_rows_here)
         self.rows.join_all(part.deleted)
         self.rows.chunks.release(newly_staged)
+
+    def _is_abandoned(self, row: bytes) -> bool:
+        """Return whether this store is changing its epoch, and the new log lacks a row."""
+        return not self.txn.bootstrapped and self.txn.epoch.excludes(row_version(row))
 
     def _remove_absent_rows(self, batch: SnapshotBatch) -> bool:
         """Remove the rows that the sender lacks. Return whether the range had any rows here."""
