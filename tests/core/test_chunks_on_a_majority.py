@@ -43,6 +43,7 @@ def voters() -> tuple[Cluster, Node, Node, Node]:
     a, b, c = cluster.add_voters()
     a.make_space()
     a.commit(put(b"k", b"old", SPACE))
+    cluster.pass_ms(10)  # until the commit is announced
     return cluster, a, b, c
 
 

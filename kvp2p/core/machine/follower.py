@@ -152,6 +152,14 @@ class Follower:
             self.stagings.end(self._staging)
             self._staging = None
 
+    def on_store_changed(self) -> None:
+        """Continue with the waiting entries, and ack if the disk has more than the leader knows."""
+        self.advance()
+        acked, has_room = self._acked, not self.shared.disk_full_reason
+        # A new round alone is not worth a message: the entry that came with it is acked next.
+        if acked is None or (acked.position, acked.has_room) != (self._position(), has_room):
+            self.ack()
+
     def ack(self, *, has_gap: bool = False) -> None:
         """Tell the leader what is on this disk, unless it knows."""
         shared = self.shared

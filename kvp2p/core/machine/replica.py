@@ -380,8 +380,7 @@ class ReplicaMachine:
             self.readiness.on_store_changed()
         if state.bootstrapped != before.bootstrapped:
             shared.is_digest_due = True
-        self.follower.advance()
-        self.follower.ack()
+        self.follower.on_store_changed()
 
     def _sweep(self, *namespaces: NamespaceId) -> None:
         for namespace in namespaces:

@@ -38,7 +38,7 @@ from kvp2p.ids import (
 )
 
 _STREAM_MS: Final = 50  # commits that are closer than this are a stream; guess
-_COMMIT_NOTICE_MS: Final = 10  # the last commit of a stream is announced this late; guess
+_COMMIT_NOTICE_MS: Final = 10  # the commits of a stream are announced this often; guess
 
 
 @dataclass(slots=True)
@@ -63,7 +63,7 @@ class Replication:
         self.commit = shared.position
         self.awaited_by_peer = VERSION_ZERO  # a forwarded write waits for this at its node
         self._announced = self.commit  # the last commit position that the voters have got
-        self._committed_ns = 0
+        self._announced_ns = self._committed_ns = 0
         self.round = 0
         self.confirmed_round = 0
         self.is_storing = False  # entries are on their way to this node's disk
@@ -146,9 +146,11 @@ class Replication:
         self.log.apply(entries, end, may_use_reserve=may_use_reserve)
 
     def _send(self, entries: Sequence[LogEntry]) -> None:
-        self._announced = self.commit
+        now_ns = self.shared.now.mono_ns
+        if now_ns - self._announced_ns >= _COMMIT_NOTICE_MS * MS:
+            self._announced, self._announced_ns = self.commit, now_ns
         for entry in entries:
-            self.shared.send_to_voters(Append(self.term, self.round, self.commit, entry))
+            self.shared.send_to_voters(Append(self.term, self.round, self._announced, entry))
 
     def push_applied(self) -> None:
         """Send the entries that this node has applied to the peers that do not vote."""
@@ -216,9 +218,9 @@ class Replication:
             self._announce_commit()
 
     def _announce_commit(self) -> None:
-        """Tell the voters the commit position. In a stream of writes, the next Append does that.
+        """Tell the voters the commit position. In a stream of writes, a later Append does that.
 
-        A voter then applies one entry and appends the next in one transaction, with one sync.
+        A voter then applies several entries and appends the next in one transaction, with one sync.
         """
         shared, now_ns = self.shared, self.shared.now.mono_ns
         is_stream = now_ns - self._committed_ns < _STREAM_MS * MS
