@@ -15,8 +15,8 @@ from kvp2p.core.data.messages import (
 )
 from kvp2p.core.transaction.batches import AppendBatch, SnapshotBatch
 from kvp2p.core.transaction.serve import is_in_log, next_snapshot_request, position_upto
-from kvp2p.ids import SYSTEM_NAMESPACE, VERSION_ZERO, version_stamp
-from kvp2p.limits import ENTRY_POSITIONS_MAX
+from kvp2p.ids import SYSTEM_NAMESPACE, VERSION_ZERO, Stamp, version_stamp
+from kvp2p.limits import ATOMIC_OPERATIONS_MAX, ENTRY_POSITIONS_MAX
 from kvp2p.store.memory_store import MemoryStore
 from tests.core.harness import (
     SPACE,
@@ -72,7 +72,7 @@ def test_pull_behind_the_end_of_a_log_returns_no_entry() -> None:
 
 
 def test_entry_has_each_row_once_and_a_limited_number_of_positions() -> None:
-    count = ENTRY_POSITIONS_MAX + 1
+    count = ENTRY_POSITIONS_MAX + ATOMIC_OPERATIONS_MAX
     entry = entry_with(0, *range(1, count + 1), key=b"k", row=value_row(count))
     first, second = pull(receive(store_with_space(), entry))[0]
     assert (len(first.positions), len(first.rows)) == (ENTRY_POSITIONS_MAX, 1)
@@ -82,6 +82,13 @@ def test_entry_has_each_row_once_and_a_limited_number_of_positions() -> None:
 def test_entry_has_the_positions_of_one_term() -> None:
     entries = [log_entry(0, 1, 2), log_entry(version(2), 3, term=2)]
     assert pull(receive(new_store(), *entries))[0] == entries
+
+
+def test_atomic_write_stays_whole_if_the_next_term_has_replaced_its_last_row() -> None:
+    rows = tuple((SYSTEM_NAMESPACE, key, value_row(2)) for key in (b"key1", b"key4"))
+    atomic = LogEntry(VERSION_ZERO, version(2), ((Stamp(1), 0), (Stamp(2), 1)), rows)
+    store = receive(new_store(), atomic, log_entry(version(2), 3, 4, term=2))
+    assert [len(entry.positions) for entry in pull(store)[0]] == [2, 2]
 
 
 def test_tail_is_neither_pulled_nor_in_a_snapshot() -> None:

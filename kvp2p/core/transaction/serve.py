@@ -51,6 +51,7 @@ from kvp2p.ids import (
     NamespaceId,
     Version,
     is_same_term,
+    moved_version,
     version_stamp,
 )
 from kvp2p.limits import ATOMIC_OPERATIONS_MAX, ENTRY_BYTES_MAX, ENTRY_POSITIONS_MAX
@@ -131,10 +132,8 @@ class _EntryBuilder:
         If the last rows belong to an atomic write that includes the following position, move them
         to the next entry.
         """
-        placed, end = self.placed, len(self.placed)
-        last, next_row = row_version(placed[-1][1][2]), following and following[1]
-        while end and following and row_version(placed[end - 1][1][2]) == last >= following[0]:
-            end -= 1
+        placed, next_row = self.placed, following and following[1]
+        end = _whole_writes(placed) if following else len(placed)
         moved = [row for _, row in placed[end:]]
         moved_bytes = sum(_POSITION_BYTES + _row_bytes(row) for row in (*moved, next_row) if row)
         # Many positions can point to one newest row. If they exceed the limits of an atomic write,
@@ -151,6 +150,19 @@ class _EntryBuilder:
         for position, row in placed[end:]:
             self.add(position, row)
         return entry
+
+
+def _whole_writes(placed: Sequence[tuple[Version, KeyedRow]]) -> int:
+    """Return the greatest number of first positions that does not end inside an atomic write."""
+    whole, write_end = 0, placed[0][0]
+    for count, (position, (_, _, row)) in enumerate(placed, 1):
+        version = row_version(row)
+        # A row with a much greater version is of a later write, and stands in for a replaced one.
+        if position < version <= moved_version(position, ATOMIC_OPERATIONS_MAX - 1):
+            write_end = max(write_end, version)
+        if write_end <= position:
+            whole = count
+    return whole
 
 
 def _row_bytes(row: KeyedRow) -> int:
