@@ -20,6 +20,7 @@ from kvp2p.core.data.operations import Ending, Outcome, Put
 from kvp2p.ids import NamespaceId
 from kvp2p.sim.administrator import Administrator
 from kvp2p.sim.checkers import Figures, Violation, check, figures
+from kvp2p.sim.checkers.watch_streams import count_watching
 from kvp2p.sim.cluster import Cluster
 from kvp2p.sim.faults.all_faults import FAULTS, SCENARIOS
 from kvp2p.sim.faults.nemesis import Nemesis, Strike
@@ -176,6 +177,7 @@ class Simulation:
             cluster.recorder.acked < ACKED_MIN
             or self.watchers.changes() < CHANGES_MIN
             or self.nemesis.missing()
+            or not count_watching(cluster.history)["resumes"]
         ):
             cluster.run_for(1.0)
             waited_s += 1
