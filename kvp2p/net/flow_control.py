@@ -76,6 +76,11 @@ class SendLanes:
         self._waiting = dict.fromkeys(Lane, 0)
         self._in_flight = {Lane.DATA: 0, Lane.CHUNKS: 0}
 
+    @property
+    def is_empty(self) -> bool:
+        """Whether no message waits in any lane."""
+        return not any(self._waiting.values())
+
     def waiting_bytes(self, lane: Lane) -> int:
         """Return the bytes that wait in a lane, including the overhead of each message."""
         return self._waiting[lane]

@@ -305,6 +305,8 @@ class Link:
                 traffic = self.traffic[lane]
                 traffic.sent_messages += count
                 traffic.sent_bytes += len(payload)
+                if not self._outgoing.is_empty:
+                    await trio.lowlevel.checkpoint()
         except LinkClosed as error:
             self.close(str(error))
         finally:

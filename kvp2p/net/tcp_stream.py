@@ -5,7 +5,7 @@ links with thousands of small payloads a second, that took a tenth of a node's p
 
 Keeps true: the stream raises the same errors as trio's streams. Each read lets other tasks run, so
 one sender cannot block the process. A write lets other tasks run only when the kernel has no room.
-So a task that writes in a loop must call a checkpoint itself, as trio-websocket does.
+So a task that writes in a loop must call a checkpoint itself.
 """
 
 from __future__ import annotations

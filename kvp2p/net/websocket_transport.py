@@ -60,6 +60,7 @@ class Transport:
         self, websocket: WebSocketConnection, stream: trio.abc.Stream, reader: _GuardedReader
     ) -> None:
         self._websocket = websocket
+        websocket._stream_lock = cast("trio.StrictFIFOLock", _EagerLock())  # noqa: SLF001
         self._stream = stream
         self._reader = reader
         self._is_sending = False
@@ -83,7 +84,7 @@ class Transport:
         return self._stream.peer_certificate if isinstance(self._stream, CountingStream) else None
 
     async def send(self, payload: bytes) -> None:
-        """Send one payload. Wait until the kernel has taken all of its bytes."""
+        """Send one payload. Other tasks run only while the kernel has no room for its bytes."""
         self._is_sending = True
         try:
             await self._websocket.send_message(payload)
@@ -170,6 +171,23 @@ class Transport:
         # The peer chose these words, so log only a few printable characters.
         printable = "".join(filter(str.isprintable, closed.reason or ""))[:_REASON_CHARS_MAX]
         return f"closed by the peer: {printable}" if printable else "closed by the peer"
+
+
+class _EagerLock:
+    """Replaces the library's lock for sending. If it is free, no other task runs before a send."""
+
+    def __init__(self) -> None:
+        self._lock = trio.StrictFIFOLock()
+
+    async def __aenter__(self) -> None:
+        await trio.lowlevel.checkpoint_if_cancelled()
+        try:
+            self._lock.acquire_nowait()
+        except trio.WouldBlock:
+            await self._lock.acquire()
+
+    async def __aexit__(self, *_: object) -> None:
+        self._lock.release()
 
 
 class _DirectChannel:

@@ -374,13 +374,15 @@ class ReplicaDriver:
             self._arrivals.unpark()
 
     async def _run_timers(self) -> None:
-        """Put an event into the inbox when a timer is due.
+        """Handle each timer when it is due.
 
         This is a separate task, so that `run` needs no timeout while it waits for events.
         """
         while True:
             while self._timers and self._timers[0][0] <= self.monotonic_clock.mono_ns():
-                self._post(TimerFired(heapq.heappop(self._timers)[1]))
+                self._inbox.append(TimerFired(heapq.heappop(self._timers)[1]))
+            if self._inbox:
+                self.handle_events()
             due_s = (
                 (self._timers[0][0] - self.monotonic_clock.mono_ns()) / 1e9
                 if self._timers
