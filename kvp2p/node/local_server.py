@@ -58,6 +58,7 @@ from kvp2p.wire.local_messages import (
     SubmitWrite,
 )
 
+_REPORT_INTERVAL_MS = 20  # guess
 log = structlog.get_logger("kvp2p.node")
 
 
@@ -109,16 +110,23 @@ class LocalServer:
         self._on_process_gone = on_process_gone
         self._connections: dict[int, _Connection] = {}
         self._next = 1
+        self._reported_ns = 0
         self._readiness = Readiness(
             ready=False, reason="the node is starting", write_refusal="the node is starting"
         )
 
-    def end_turn(self, is_ready: bool, reason: str) -> None:
-        """Send all answers that were queued during the last turn of the driver.
+    def is_report_due(self) -> bool:
+        """Return False if `report` was called a moment ago, and a batch is being written.
 
-        If the readiness or the leader's clock has changed, tell every connected process.
+        The end of the batch is the next occasion. This saves three of the five reports of a write.
         """
-        last = self._readiness
+        shared = self._driver.machine.shared
+        is_recent = shared.now.mono_ns - self._reported_ns < _REPORT_INTERVAL_MS * MS
+        return not (is_recent and shared.batches_in_flight())
+
+    def report(self, is_ready: bool, reason: str) -> None:
+        """Send all answers, and the readiness and the leader's clock if they have changed."""
+        last, self._reported_ns = self._readiness, self._driver.machine.shared.now.mono_ns
         ahead_ms = self._driver.machine.shared.clock_ahead_ms()
         # Do not tell the gateways when the estimate of the leader's clock has risen only a little.
         # They then hide expired values a little late, but never too early [I7].
@@ -139,6 +147,10 @@ class LocalServer:
             self._readiness = Readiness(is_ready, reason, ahead_ms, behind_since_ms, refusal)
             for connection in self._connections.values():
                 connection.queue(self._readiness)
+        self.send_answers()
+
+    def send_answers(self) -> None:
+        """Send all queued answers."""
         for connection in self._connections.values():
             connection.send_answers()
 
@@ -246,7 +258,7 @@ class LocalServer:
         log.warning("clock_shifted", offset_ms=offset_ms)
         self._driver.machine.shared.now = self._driver.now()
         # Tell the gateways now, because the next turn of the driver may be 2 s away.
-        self.end_turn(self._readiness.ready, self._readiness.reason)
+        self.report(self._readiness.ready, self._readiness.reason)
         return Outcome(Ending.ACKED)
 
     def _upload(self, connection: _Connection, upload: int) -> int:

@@ -154,7 +154,10 @@ async def _serve(
     )
 
     def end_turn() -> None:
-        server.end_turn(*readiness(driver, config.ready_lag_ms_max, mesh.failed_dials))
+        if server.is_report_due():
+            server.report(*readiness(driver, config.ready_lag_ms_max, mesh.failed_dials))
+        else:
+            server.send_answers()
         leadership.update()
 
     driver.on_turn_end = end_turn

@@ -175,7 +175,7 @@ async def serving(
         on_process_gone=lambda: gone.append(None),
         token_recovery=TokenRecovery(driver, identity_of(NODE), audit),
     )
-    driver.on_turn_end = lambda: server.end_turn(*readiness(driver, None, {}))
+    driver.on_turn_end = lambda: server.report(*readiness(driver, None, {}))
     open_unix_listener(str(path), backlog=1, mode=0o600).close()  # an earlier run left its socket
     async with trio.open_nursery() as nursery:
         await nursery.start(driver.run)
@@ -472,13 +472,13 @@ async def test_readiness_is_sent_on_connect_and_after_each_change(
 ) -> None:
     async with serving(store, short_tmp_path / "node.sock") as node:
         node.driver.on_turn_end = lambda: None
-        node.server.end_turn(False, "starting")
+        node.server.report(False, "starting")
         async with await trio.open_unix_socket(str(node.path)) as stream:
             process = LocalProcess(stream)
             received = [await process.receive()]
-            node.server.end_turn(True, "")
-            node.server.end_turn(True, "")
-            node.server.end_turn(False, "behind")
+            node.server.report(True, "")
+            node.server.report(True, "")
+            node.server.report(False, "behind")
             received += [await process.receive(), await process.receive()]
     expected = [(False, "starting"), (True, ""), (False, "behind")]
     assert [(one.ready, one.reason) for one in received if isinstance(one, Readiness)] == expected
@@ -509,7 +509,7 @@ async def test_leaders_clock_is_sent_when_it_falls_or_rises_by_much(
             ):
                 shared.now = node.driver.now()
                 shared.clock = clock_of(shared.now, first_ms + change_ms)
-                node.server.end_turn(True, "")
+                node.server.report(True, "")
                 if is_reported:
                     assert await received_ms() == pytest.approx(first_ms + change_ms, abs=2)
             # A follower does not report changes of its own wall clock.
