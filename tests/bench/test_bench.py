@@ -9,10 +9,19 @@ from types import SimpleNamespace
 
 import pytest
 
+from scripts.programs import ROOT
 from scripts.programs.bench import main as bench
 from scripts.programs.bench.bench_report import text_of
 from scripts.programs.bench.effort import Effort
-from scripts.programs.bench.figures import catch_up, commit, failover, propagation, replica, start
+from scripts.programs.bench.figures import (
+    catch_up,
+    commit,
+    failover,
+    other_checkout,
+    propagation,
+    replica,
+    start,
+)
 from scripts.programs.bench.figures.get_put import Case
 from scripts.programs.bench.write_hops import TO_A_PEER, TO_THE_CLIENT
 from scripts.programs.cluster.state_file import CannotError
@@ -101,3 +110,11 @@ def test_hops_of_a_write_add_up_to_the_time_that_its_client_waited() -> None:
     # The hops leave out writes that lack a mark, and a busy machine may have some.
     assert sum(hops[: len(TO_THE_CLIENT)]) == pytest.approx(whole, rel=0.1)
     assert mean_ms["acknowledged → visible at every peer"] > 0
+
+
+@pytest.mark.long
+def test_checkout_is_compared_with_another_one() -> None:
+    single, crowd = other_checkout.measure(ROOT, Effort(seconds=0.2, repetitions=1)).rows
+    assert (single.what, crowd.what) == ("PUT × 1", "PUT × 128")
+    assert crowd.cells["other_per_s"].least > single.cells["other_per_s"].least > 0
+    assert single.cells["ratio"].least > 0

@@ -36,7 +36,8 @@ import argparse
 import json
 import signal
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -59,6 +60,7 @@ from scripts.programs.bench.figures import (
     large_value_memory,
     large_values,
     memory,
+    other_checkout,
     peers,
     propagation,
     replica,
@@ -68,7 +70,8 @@ from scripts.programs.bench.figures import (
 from scripts.programs.bench.results import Figure, document_head
 from scripts.programs.cluster.state_file import CannotError
 
-FIGURES: dict[str, Callable[[Effort], Figure]] = {
+Measure = Callable[[Effort], Figure]
+FIGURES: dict[str, Measure] = {
     "replica": replica.measure,
     "get": get_put.measure_get,
     "put": get_put.measure_put,
@@ -92,12 +95,14 @@ FIGURES: dict[str, Callable[[Effort], Figure]] = {
 }
 
 
-def run(names: Sequence[str], effort: Effort) -> dict[str, Any]:
+def run(
+    names: Sequence[str], effort: Effort, figures: Mapping[str, Measure] = FIGURES
+) -> dict[str, Any]:
     """Measure figures one after the other, and return the document with all of them."""
     document = {**document_head(), "figures": [], "not_measured": {}}
     for name in names:
         try:
-            document["figures"].append(FIGURES[name](effort).as_json())
+            document["figures"].append(figures[name](effort).as_json())
         except CannotError as reason:
             effort.show(f"{name} cannot be measured: {reason}")
             document["not_measured"][name] = str(reason)
@@ -147,6 +152,12 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
         "--plot", type=Path, metavar="FILE", help="write the figure `peers` as an SVG image"
     )
     parser.add_argument(
+        "--against",
+        type=Path,
+        metavar="DIR",
+        help="instead of figures: compare PUT on three nodes with the checkout of kvp2p in DIR",
+    )
+    parser.add_argument(
         "--guard",
         action="store_true",
         help="compare the instructions for each request, and the speed of Replica.get, with the "
@@ -163,6 +174,10 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
         parser.error("--update needs --guard")
     if parsed.guard and (parsed.figures or parsed.json or parsed.quick or parsed.plot):
         parser.error("--guard takes only --update: it measures always the same")
+    if parsed.against and (parsed.figures or parsed.guard):
+        parser.error("--against takes no figures and no --guard: it measures only PUT")
+    if parsed.against and not (parsed.against / "scripts" / "cluster").is_file():
+        parser.error(f"{parsed.against} is not a checkout of kvp2p: it has no scripts/cluster")
     if parsed.plot and parsed.figures != ["peers"]:
         parser.error("--plot shows only the figure `peers`: scripts/bench --plot FILE peers")
     if parsed.plot and not parsed.plot.parent.is_dir():
@@ -190,7 +205,10 @@ def main() -> int:
         from scripts.programs.bench import guard  # imports many modules
 
         return guard.run(updates=arguments.update)
-    document = run(arguments.figures or list(FIGURES), effort)
+    figures = FIGURES
+    if arguments.against:
+        figures = {"against": partial(other_checkout.measure, arguments.against)}
+    document = run(arguments.figures or list(figures), effort, figures)
     print(json.dumps(document, indent=1) if arguments.json else text_of(document))
     if arguments.plot and document["figures"]:
         arguments.plot.write_text(bar_chart(document["figures"][0]), encoding="utf-8")
