@@ -17,7 +17,7 @@ from kvp2p.core.data.messages import (
     ReleaseChunks,
     StageChunks,
 )
-from kvp2p.core.data.operations import Condition, Ending
+from kvp2p.core.data.operations import Condition, Delete, Ending
 from kvp2p.core.machine.large_values import staging
 from kvp2p.ids import NodeId
 from tests.core.harness import (
@@ -32,7 +32,7 @@ from tests.core.harness import (
     shown_value,
     staged_in,
 )
-from tests.core.plays import ending_of, outcome_of, started, stored
+from tests.core.plays import ending_of, fill_disk, outcome_of, started, stored
 
 VALUE = Random(1).randbytes(250)
 IDS = tuple(map(chunk_id, chunks_of_value(VALUE)))
@@ -193,3 +193,17 @@ def test_chunks_staged_for_a_write_that_has_ended_is_ignored() -> None:
     a.sent.clear()
     a.receive("b", ChunksStaged(1))
     assert a.sent == []
+
+
+def test_large_write_whose_chunks_filled_the_disks_of_the_voters_does_not_hold_up_deletes() -> None:
+    cluster, a, b, c = voters()
+    cluster.lost = (Append,)
+    requests = [a.write_large(b"k", VALUE)]
+    cluster.settle()
+    assert a.machine.log.tail.entries
+    fill_disk(b)
+    fill_disk(c)
+    cluster.lost = ()
+    requests.append(a.write(Delete(SPACE, b"l")))
+    cluster.pass_ms(2_000)
+    assert [ending_of(a, request) for request in requests] == [Ending.ACKED] * 2
