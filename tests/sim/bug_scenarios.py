@@ -6,11 +6,11 @@ no scenario breaks a promise.
 
 from collections.abc import Callable
 
-from kvp2p.core.data.messages import Ack, Append, Digest, Heartbeat, Message, RequestVote, Vote
+from kvp2p.core.data.messages import Ack, Append, Heartbeat, Message, RequestVote
 from kvp2p.core.data.operations import Condition, Ending, Put
 from kvp2p.core.machine.events import Effect, Send
 from kvp2p.core.machine.settings import ReplicaSettings
-from kvp2p.ids import FIRST_DISK, DiskId, Version, version_term
+from kvp2p.ids import Version, version_term
 from kvp2p.sim.host import Host
 from tests.sim.simulated_cluster import NAMESPACE, SimulatedCluster
 
@@ -109,22 +109,6 @@ def voter_without_a_write_stands(host_type: type[Host]) -> SimulatedCluster:
     return sim.elect(sim.c, sim.b)
 
 
-def voter_is_restored(host_type: type[Host]) -> SimulatedCluster:
-    """The only follower that has a committed write gets an older disk, and is asked to vote."""
-    sim = ThreeVoters(host_type)
-    backup = sim.b.disk.store.copy()
-    with backup.write() as txn:
-        txn.set_disk(DiskId(b"r" * len(FIRST_DISK)))
-    sim.passes = _election(sim.a, sim.b)
-    assert sim.put(sim.a, b"key", b"value") is Ending.ACKED
-    sim.passes = _none
-    sim.cluster.crash(sim.b)
-    sim.b.disk.replace(backup)
-    sim.run(0.5)
-    sim.b.start()
-    return sim.elect(sim.c, sim.b)
-
-
 def old_entry_reaches_a_majority(host_type: type[Host]) -> SimulatedCluster:
     """An entry reaches a majority in a later term, and is replaced (figure 8 of the Raft paper)."""
     sim = ThreeVoters(host_type)
@@ -171,34 +155,6 @@ def follower_learns_of_one_commit(host_type: type[Host]) -> SimulatedCluster:
     assert sim.shows(sim.a, b"second")
     assert (sim.shows(sim.b, b"first"), sim.shows(sim.b, b"second")) == (True, False)
     return sim.elect(sim.b, sim.c)
-
-
-def two_voters_stand(host_type: type[Host]) -> SimulatedCluster:
-    """Two voters ask the third for its vote in one term, and then send it their entries."""
-    sim = ThreeVoters(host_type)
-    sim.passes = lambda _source, _target, message: isinstance(message, Digest)
-    sim.restart(sim.a)
-    sim.run(3)
-    sim.passes = lambda source, target, message: (
-        isinstance(message, Vote)
-        if source is sim.a
-        else target is sim.a and isinstance(message, RequestVote)
-    )
-    sim.run(ELECTION_S)
-    # A leader numbers its rounds by its uptime, and ignores acks of rounds above its own.
-    for host in sorted((sim.b, sim.c), key=lambda one: one.now().mono_ns):
-        # The third voter acks the entries, but does not learn that they are committed.
-        def only_entries(source: Host, target: Host, message: Message, host: Host = host) -> bool:
-            if isinstance(message, Append):
-                return (source, target) == (host, sim.a) and message.commit <= message.entry.after
-            return target is host and isinstance(message, Ack)
-
-        sim.passes = only_entries
-        sim.run(2)
-        sim.cluster.write(host, Put(NAMESPACE, b"key", host.name.encode()))
-        sim.run(0.1)
-    sim.passes = _all
-    return sim
 
 
 def deposed_leader_returns(host_type: type[Host]) -> SimulatedCluster:

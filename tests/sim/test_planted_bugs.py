@@ -30,6 +30,8 @@ SEEDS: dict[str, tuple[int, str, bool]] = {
     "entry shown before its commit": (195, "check_no_alarm", ALONE),
     "conditions ignore the tail": (195, "check_serializability", AMONG_OTHERS),
     "linearizable read without the leader": (195, "check_serializability", ALONE),
+    "two votes in one term": (44, "check_no_alarm", AMONG_OTHERS),
+    "restored disk votes twice": (77, "check_no_acknowledged_write_lost", AMONG_OTHERS),
     "log gap ignored": (167, "check_convergence", AMONG_OTHERS),
     "acknowledge before persist": (323, "check_sessions_go_forward", AMONG_OTHERS),
     "position stored before its rows": (323, "check_outcomes_are_honest", AMONG_OTHERS),
@@ -84,16 +86,6 @@ SCENARIOS: dict[str, tuple[scenarios.Scenario, str, bool]] = {
     ),
     "vote for an older log": (
         scenarios.voter_without_a_write_stands,
-        "check_no_acknowledged_write_lost",
-        AMONG_OTHERS,
-    ),
-    "two votes in one term": (
-        scenarios.two_voters_stand,
-        "check_no_acknowledged_write_lost",
-        AMONG_OTHERS,
-    ),
-    "restored disk votes twice": (
-        scenarios.voter_is_restored,
         "check_no_acknowledged_write_lost",
         AMONG_OTHERS,
     ),

@@ -33,6 +33,8 @@ from kvp2p.sim.faults.scenarios.election_scenarios import (
     last_writes_arrive_after_vote,
     leaders_take_turns,
     old_leader_returns_during_election,
+    voter_forgets_its_acks,
+    votes_are_split,
 )
 from kvp2p.sim.faults.scenarios.leader_scenarios import (
     leader_rolled_back,
@@ -99,5 +101,7 @@ SCENARIOS: Final[dict[str, FaultKind]] = {
         position_without_row,
         crash_during_bulk_write,
         successor_dies,
+        votes_are_split,
+        voter_forgets_its_acks,
     )
 }

@@ -16,6 +16,7 @@ from kvp2p.ids import DISK_BYTES, DiskId
 from kvp2p.sim.faults.nemesis import Nemesis
 from kvp2p.sim.host import Host
 from kvp2p.sim.virtual_time import SECOND
+from kvp2p.store.memory_store import MemoryStore
 
 UNMARKED_PURGE_AFTER_MS = 14_400_000  # longer than a run, whatever a fault does to the clocks
 _BEGIN_AN_EPOCH = frozenset({"force_leader", "force_two_leaders", "lose_leader_disk"})
@@ -108,10 +109,7 @@ def restore(nemesis: Nemesis, random: Random) -> None:
         if may_be_unmarked(nemesis) and random.random() < 0.5:
             cluster.roll_back(victim, copy)
         else:
-            with copy.write() as txn:
-                mark_restored(txn, DiskId(random.randbytes(DISK_BYTES)))
-            victim.disk.replace(copy)
-            cluster.before_disk_loss(victim)  # the backup may name its node as the only voter
+            restore_backup(nemesis, victim, copy, random)
         nemesis.count_effect("restore")
         nemesis.kept_down.remove(victim)
         cluster.note(f"restore the disk of {victim.name}")
@@ -130,6 +128,14 @@ def restore(nemesis: Nemesis, random: Random) -> None:
             _take_disk(nemesis, victim, random, put_back)
 
     nemesis.after(1 + 6 * random.random(), begin)
+
+
+def restore_backup(nemesis: Nemesis, victim: Host, backup: MemoryStore, random: Random) -> None:
+    """Replace the disk of a stopped node by a backup, as `kvp2p restore` does."""
+    with backup.write() as txn:
+        mark_restored(txn, DiskId(random.randbytes(DISK_BYTES)))
+    victim.disk.replace(backup)
+    nemesis.cluster.before_disk_loss(victim)  # the backup may name its node as the only voter
 
 
 def wipe(nemesis: Nemesis, random: Random) -> None:

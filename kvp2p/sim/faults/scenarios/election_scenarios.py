@@ -10,6 +10,7 @@ from random import Random
 from typing import NamedTuple
 
 from kvp2p.core.data.messages import Lane
+from kvp2p.sim.faults.disk_faults import restore_backup
 from kvp2p.sim.faults.nemesis import Nemesis
 from kvp2p.sim.faults.scenarios.scenario import Control, Steps, either
 from kvp2p.sim.host import Host
@@ -78,6 +79,41 @@ def lagging_node_stands(nemesis: Nemesis, random: Random) -> Steps:
         yield control.wait(5.0)
         old.resume()
         yield control.wait(1.0)
+
+
+def votes_are_split(nemesis: Nemesis, random: Random) -> Steps:
+    """The leader is paused, and the two other voters stand at the same moment, in one term."""
+    cluster = nemesis.cluster
+    old = cluster.running_leader() or cluster.hosts[0]
+    with Control(nemesis) as control:
+        old.pause()
+        yield control.wait(0.2)
+        control.connect_only()  # holds back the requests for pre-votes, until both have asked
+        yield control.wait(2.5 + random.random())
+        control.connect_only(cluster.hosts)
+        yield control.wait(3.0)
+
+
+def voter_forgets_its_acks(nemesis: Nemesis, random: Random) -> Steps:
+    """The leader commits writes with one voter, which is then restored from an older backup.
+
+    The third voter lacks these writes, and asks the restored one for its vote.
+    """
+    cluster = nemesis.cluster
+    with _roles(nemesis, random) as (old, voter, elected), Control(nemesis) as control:
+        control.connect_only([old, voter])
+        yield control.wait(0.1)
+        backup = voter.disk.store.copy()
+        yield control.wait(0.3 + random.random())
+        if not nemesis.may_lose_disk(voter):
+            return
+        cluster.crash(voter)
+        restore_backup(nemesis, voter, backup, random)
+        control.connect_only([voter, elected])
+        voter.start()
+        yield control.wait(6.0)
+        control.connect_only(cluster.hosts)
+        yield control.wait(2.0)
 
 
 def leaders_take_turns(nemesis: Nemesis, random: Random) -> Steps:

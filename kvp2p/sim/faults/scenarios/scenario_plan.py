@@ -20,6 +20,8 @@ WITH_THREE_NODES: Final = (
     "leaders_take_turns",
     "last_writes_arrive_after_vote",
     "old_leader_returns_during_election",
+    "votes_are_split",
+    "voter_forgets_its_acks",
 )
 PURGE_AFTER_MS: Final = 500
 # These scenarios need more time before the first Purge, so their clusters keep deletes longer.
