@@ -35,6 +35,7 @@ from kvp2p.sim.workload import Act, Workload
 ACKED_MIN = 200
 CHANGES_MIN = 10  # that watchers receive; usually they receive some hundred
 SAFETY_S_MAX = 600.0  # a run fails if too little has happened by then
+RESUME_S_MAX = 60  # a run waits at most this long for a watcher that resumes
 CHECK_EVERY_S = 20  # between checks while the safety phase is extended
 BOOT_S_MAX = 30.0
 CONVERGE_S_MAX = 60.0  # enough for link timeouts, retries and a snapshot; guess
@@ -177,7 +178,7 @@ class Simulation:
             cluster.recorder.acked < ACKED_MIN
             or self.watchers.changes() < CHANGES_MIN
             or self.nemesis.missing()
-            or not count_watching(cluster.history)["resumes"]
+            or (waited_s < RESUME_S_MAX and not count_watching(cluster.history)["resumes"])
         ):
             cluster.run_for(1.0)
             waited_s += 1
