@@ -275,8 +275,11 @@ class Network:
             arrival_ns = max(arrival_ns, to.last_arrival_ns.get(lane, 0)) + int(slow_ms * MS)
         arrival_ns = max(arrival_ns, to.up_ns + 1, to.last_arrival_ns.get(lane, 0) + 1)
         to.last_arrival_ns[lane] = arrival_ns
+        speed_ups = to.speed_ups[lane]
 
         def arrive() -> None:
+            if to.speed_ups[lane] != speed_ups:
+                return
             is_late = to.lost_after_ns is not None and self.schedule.now_ns > to.lost_after_ns
             is_cut = bool(self._cuts.get((sender, to.host.node)))
             if not to.is_up or is_late or not to.is_alive or (is_cut and link.is_broken):
@@ -459,7 +462,19 @@ class Network:
         """Delay each message in these directions by `message_ms`; 0 ends the delay.
 
         Each message of a lane waits until the previous message has arrived, so the delays add up.
+        When the delay ends, the messages that still wait travel at full speed.
         """
         for direction in directions:
             for lane in lanes:
+                was_slow = self._slow_ms.get((direction, lane))
                 self._slow_ms[direction, lane] = message_ms
+                link = self._links.get(pair_of(*direction))
+                if was_slow and not message_ms and link is not None and not link.is_broken:
+                    self._speed_up(link, link.ends[direction[1]], lane)
+
+    def _speed_up(self, link: Link, to: LinkEnd, lane: Lane) -> None:
+        """Cancel the arrivals that are scheduled on a lane, and schedule them again."""
+        to.speed_ups[lane] += 1
+        to.last_arrival_ns[lane] = 0
+        for _ in range(len(to.queues[lane]) - to.held_back[lane]):
+            self._transmit(link, to, lane)

@@ -96,6 +96,8 @@ class LinkEnd:
     )
     # How many messages of each lane a cut holds back.
     held_back: dict[Lane, int] = field(default_factory=lambda: dict.fromkeys(Lane, 0))
+    # How often each lane has ceased to be slow. Arrivals that were scheduled before are void.
+    speed_ups: dict[Lane, int] = field(default_factory=lambda: dict.fromkeys(Lane, 0))
 
     @property
     def is_alive(self) -> bool:

@@ -100,6 +100,19 @@ def test_messages_of_one_lane_arrive_in_order(is_encoded: bool) -> None:
     assert pair.other.control() == pair.other.data() == list(range(50))
 
 
+def test_messages_that_wait_on_a_slow_link_arrive_at_once_when_it_is_fast_again() -> None:
+    pair = Pair()
+    pair.network.slow(pair.directions(), 400.0)
+    pair.send_some()
+    pair.run_for(1)
+    assert pair.other.control() == pair.other.data() == [0, 1]
+    pair.network.slow(pair.directions(), 0.0)
+    pair.run_for(0.1)
+    assert pair.other.control() == pair.other.data() == list(range(50))
+    pair.run_for(30)
+    assert len(pair.other.received()) == 100
+
+
 def test_control_message_may_overtake_data() -> None:
     overtaken = 0
     for seed in range(20):
