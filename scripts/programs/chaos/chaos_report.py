@@ -124,10 +124,12 @@ def print_table(document: Mapping[str, Any]) -> None:
     """Print the figures as text."""
     gaps, equal = document["windows_without_writes_s"], document["equal_after_s"]
     lost = document["without_leader_s"]
+    # The history calls a write "lost" if its answer was lost. That is no loss of data.
+    outcomes = {name.replace("lost", "unanswered"): n for name, n in document["outcomes"].items()}
     lines: list[tuple[str, object]] = [
         *((name, document[name]) for name in ("seed",) if name in document),
         ("operations", f"{document['operations']} in {document['seconds']:g} s"),
-        ("writes", _show(dict(sorted(document["outcomes"].items())))),
+        ("writes", _show(dict(sorted(outcomes.items())))),
         ("reads", f"{document['reads']} of single keys, {document['listings']} of whole lists"),
         ("linearizable reads", document["linearizable_reads"]),
         *([("watchers", describe_watching(document["watching"]))] if document["watching"] else []),
