@@ -14,6 +14,7 @@ from typing import Final
 
 from kvp2p.limits import INBOX_EVENTS_MAX
 from kvp2p.runtime import replica_driver as runtime
+from kvp2p.sim.faults.scenarios import scenario_plan
 from kvp2p.sim.real_nodes.deterministic_trio import deterministic, replacing
 from kvp2p.sim.real_nodes.real_host import RealHost
 from kvp2p.sim.real_nodes.trio_schedule import TrioSchedule
@@ -24,7 +25,9 @@ from kvp2p.sim.simulation import Part, Report, Simulation
 # Only this share of the planned large values is written, because each of them takes up to 60
 # messages to every node.
 CHUNKED_SHARE: Final = 0.25
-NODES_MAX: Final = 5  # a real node takes a hundred times as much processor time as a simulated one
+# A real node takes a hundred times as much processor time as a simulated one. So no run has more
+# nodes than a scenario needs.
+NODES_MAX: Final = scenario_plan.NODES
 MESSAGE_FAULTS: Final = ("drop", "datagrams")  # left out: TCP does not lose single messages
 # How many events the inbox of a driver can hold. Each run uses one of these numbers. With a small
 # inbox, senders often have to wait.

@@ -6,12 +6,14 @@ from kvp2p.core.data.operations import Ending, Outcome, Put
 from kvp2p.core.machine.settings import ReplicaSettings
 from kvp2p.ids import NamespaceId
 from kvp2p.sim.cluster import ClusterPlan
+from kvp2p.sim.faults.all_faults import SCENARIOS
 from kvp2p.sim.faults.nemesis import FaultPlan
 from kvp2p.sim.network_links import NetworkProfile
 from kvp2p.sim.real_nodes.planted_driver_bugs import PLANTED_DRIVER_BUGS
 from kvp2p.sim.real_nodes.real_host import RealHost
-from kvp2p.sim.real_nodes.real_simulation import prepared, simulate
-from kvp2p.sim.run_plan import RunPlan
+from kvp2p.sim.real_nodes.real_simulation import draw_real_plan, prepared, simulate
+from kvp2p.sim.run_plan import RunPlan, draw_plan
+from kvp2p.sim.seeds import Seeds
 from kvp2p.sim.workload import WorkloadPlan
 
 FOUND_WITHIN = 30  # the test tries up to this many seeds for each planted bug
@@ -102,3 +104,10 @@ def test_resumed_leader_does_not_apply_a_write_after_its_deadline() -> None:
         is_written_late(seed, PLANTED_DRIVER_BUGS["deadline counted from arrival"])
         for seed in range(3)
     )
+
+
+def test_scenario_keeps_all_its_nodes_when_they_are_real() -> None:
+    for seeds in map(Seeds, range(50)):
+        plan = draw_plan(seeds)
+        if plan.faults[0].kind in SCENARIOS:
+            assert draw_real_plan(seeds).cluster.nodes == plan.cluster.nodes
