@@ -149,7 +149,7 @@ class LongSimulation:
         self._rest(clients)
 
     def _rest(self, clients: Workload) -> None:
-        """Wait until all writes have ended, all nodes are equal and all garbage is purged.
+        """Wait until all writes have ended, a node leads, all are equal and all garbage is purged.
 
         All conditions must be true at the same moment: when a value expires, there is garbage
         again.
@@ -157,6 +157,7 @@ class LongSimulation:
         cluster = self.cluster
         conditions: dict[str, Callable[[], bool]] = {
             "every write has ended": clients.is_idle,
+            "all nodes hear a leader": self._is_leader_heard,
             "all nodes are equal": lambda: cluster.are_equal(cluster.hosts),
             "all values have all chunks": cluster.has_all_chunks,
             "all garbage is purged": cluster.is_purged,
@@ -173,6 +174,19 @@ class LongSimulation:
                 self._violations.append(Violation("L", text))
         for host in cluster.hosts:
             host.check()
+
+    def _is_leader_heard(self) -> bool:
+        """Return whether a node leads, and has told this to all others on their current links."""
+        leader = self.cluster.running_leader()
+        return leader is not None and all(
+            host.machine is not None
+            and any(
+                node == leader.node and digest.serves
+                for node, digest in host.machine.shared.digests()
+            )
+            for host in self.cluster.hosts
+            if host is not leader
+        )
 
     def _report(self, processor_s: float) -> LongReport:
         cluster = self.cluster

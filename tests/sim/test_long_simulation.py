@@ -21,3 +21,8 @@ def test_week_of_restarts_and_absences_violates_no_promise() -> None:
     assert report.days >= 7
     assert {"restart_leader", "away", "set_clock", "force_leader", "cut"} <= report.struck.keys()
     assert report.acked > 20
+
+
+@pytest.mark.long
+def test_week_that_ends_during_a_cut_is_judged_when_all_nodes_hear_the_leader() -> None:
+    assert LongSimulation(300, weeks=1).run().violations == ()
