@@ -6,7 +6,7 @@ from random import Random
 
 from kvp2p.core.transaction.batches import ApplyBatch
 from kvp2p.sim.faults.nemesis import Nemesis
-from kvp2p.sim.faults.scenarios.scenario import Steps, wait
+from kvp2p.sim.faults.scenarios.scenario import Steps, either, wait
 from kvp2p.sim.faults.scenarios.scenario_plan import VOTERS
 
 
@@ -38,7 +38,7 @@ def crash_during_bulk_write(nemesis: Nemesis, random: Random) -> Steps:
         )
 
     for _ in range(5):
-        yield is_syncing_bulk_write
+        yield either(is_syncing_bulk_write, wait(nemesis, 5.0))  # a planted bug may hide the sync
         nemesis.cluster.crash(leader)
         yield wait(nemesis, 0.2)
         leader.start()
