@@ -174,7 +174,7 @@ class Transport:
 
 
 class _EagerLock:
-    """Replaces the library's lock for sending. If it is free, no other task runs before a send."""
+    """Replaces the library's send lock. Taking it while it is free does not switch tasks."""
 
     def __init__(self) -> None:
         self._lock = trio.StrictFIFOLock()

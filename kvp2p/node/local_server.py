@@ -58,7 +58,7 @@ from kvp2p.wire.local_messages import (
     SubmitWrite,
 )
 
-_REPORT_INTERVAL_MS = 20  # guess
+_REPORT_INTERVAL_MS = 20  # the least time between two reports while a batch is written; guess
 log = structlog.get_logger("kvp2p.node")
 
 
@@ -118,7 +118,7 @@ class LocalServer:
     def is_report_due(self) -> bool:
         """Return False if `report` was called a moment ago, and a batch is being written.
 
-        The end of the batch is the next occasion. This saves three of the five reports of a write.
+        The report then follows when the batch ends. So a write causes two reports, not five.
         """
         shared = self._driver.machine.shared
         is_recent = shared.now.mono_ns - self._reported_ns < _REPORT_INTERVAL_MS * MS

@@ -176,7 +176,7 @@ class LongSimulation:
             host.check()
 
     def _is_leader_heard(self) -> bool:
-        """Return whether a node leads, and has told this to all others on their current links."""
+        """Return whether every other node has a digest that says that the leader serves."""
         leader = self.cluster.running_leader()
         return leader is not None and all(
             host.machine is not None

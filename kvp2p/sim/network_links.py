@@ -96,7 +96,7 @@ class LinkEnd:
     )
     # How many messages of each lane a cut holds back.
     held_back: dict[Lane, int] = field(default_factory=lambda: dict.fromkeys(Lane, 0))
-    # How often each lane has ceased to be slow. Arrivals that were scheduled before are void.
+    # Rises when a slow lane becomes fast again, which cancels the arrivals scheduled on it.
     speed_ups: dict[Lane, int] = field(default_factory=lambda: dict.fromkeys(Lane, 0))
 
     @property

@@ -153,10 +153,10 @@ class Follower:
             self._staging = None
 
     def on_store_changed(self) -> None:
-        """Continue with the waiting entries, and ack if the disk has more than the leader knows."""
+        """Continue with the waiting entries. Ack if the position or `has_room` has changed."""
         self.advance()
         acked, has_room = self._acked, not self.shared.disk_full_reason
-        # A new round alone is not worth a message: the entry that came with it is acked next.
+        # Do not ack only for a new round. The ack of its entry will report that round.
         if acked is None or (acked.position, acked.has_room) != (self._position(), has_room):
             self.ack()
 

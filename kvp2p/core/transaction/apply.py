@@ -314,7 +314,8 @@ class _BatchApplier:
             for namespace, key, row in part.rows:
                 old = stored.get(namespace + key, row)
                 if is_chunked(row) and self._is_abandoned(old) and old[12:32] != row[12:32]:
-                    self.rows.remove(namespace, key, old)  # or readers see it while chunks lack
+                    # Otherwise readers would see the old row until the new one has its chunks.
+                    self.rows.remove(namespace, key, old)
                 elif old[12:32] > row[12:32]:
                     self.rows.join(namespace, key, row, wins=True)
         self.rows.join_all(part.rows, are_new=not has_rows_here)
@@ -322,7 +323,7 @@ class _BatchApplier:
         self.rows.chunks.release(newly_staged)
 
     def _is_abandoned(self, row: bytes) -> bool:
-        """Return whether this store is changing its epoch, and the new log lacks a row."""
+        """Return whether a row was written only in the epoch that this store is leaving."""
         return not self.txn.bootstrapped and self.txn.epoch.excludes(row_version(row))
 
     def _remove_absent_rows(self, batch: SnapshotBatch) -> bool:

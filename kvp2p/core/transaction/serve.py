@@ -153,11 +153,12 @@ class _EntryBuilder:
 
 
 def _whole_writes(placed: Sequence[tuple[Version, KeyedRow]]) -> int:
-    """Return the greatest number of first positions that does not end inside an atomic write."""
+    """Return how many positions can go into an entry without splitting an atomic write."""
     whole, write_end = 0, placed[0][0]
     for count, (position, (_, _, row)) in enumerate(placed, 1):
         version = row_version(row)
-        # A row with a much greater version is of a later write, and stands in for a replaced one.
+        # The rows of an atomic write have the version of its last position. If the version is too
+        # far ahead for that, a later write has replaced the row.
         if position < version <= moved_version(position, ATOMIC_OPERATIONS_MAX - 1):
             write_end = max(write_end, version)
         if write_end <= position:

@@ -1,6 +1,4 @@
-"""Scenarios in which two of three voters elect a leader, and the third one or the winner lacks
-something.
-"""
+"""Scenarios in which three voters hold an election under bad conditions."""
 
 from __future__ import annotations
 
@@ -82,13 +80,13 @@ def lagging_node_stands(nemesis: Nemesis, random: Random) -> Steps:
 
 
 def votes_are_split(nemesis: Nemesis, random: Random) -> Steps:
-    """The leader is paused, and the two other voters stand at the same moment, in one term."""
+    """The leader is paused, and both other voters become candidates in the same term."""
     cluster = nemesis.cluster
     old = cluster.running_leader() or cluster.hosts[0]
     with Control(nemesis) as control:
         old.pause()
         yield control.wait(0.2)
-        control.connect_only()  # holds back the requests for pre-votes, until both have asked
+        control.connect_only()  # cut all links until both voters have asked for pre-votes
         yield control.wait(2.5 + random.random())
         control.connect_only(cluster.hosts)
         yield control.wait(3.0)
