@@ -103,8 +103,7 @@ def voter_forgets_its_acks(nemesis: Nemesis, random: Random) -> Steps:
         yield control.wait(0.1)
         backup = voter.disk.store.copy()
         yield control.wait(0.3 + random.random())
-        if not nemesis.may_lose_disk(voter):
-            return
+        yield lambda: nemesis.may_lose_disk(voter)
         cluster.crash(voter)
         restore_backup(nemesis, voter, backup, random)
         control.connect_only([voter, elected])

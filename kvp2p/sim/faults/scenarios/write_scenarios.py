@@ -37,8 +37,11 @@ def crash_during_bulk_write(nemesis: Nemesis, random: Random) -> Steps:
             for entry in batch.entries
         )
 
-    for _ in range(5):
-        yield either(is_syncing_bulk_write, wait(nemesis, 5.0))  # a planted bug may hide the sync
+    hits = 0
+    while hits < 5:
+        # A planted bug may hide the sync. Then the leader crashes anyway, but that is no hit.
+        yield either(is_syncing_bulk_write, wait(nemesis, 5.0))
+        hits += is_syncing_bulk_write()
         nemesis.cluster.crash(leader)
         yield wait(nemesis, 0.2)
         leader.start()
