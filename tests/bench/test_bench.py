@@ -118,3 +118,14 @@ def test_checkout_is_compared_with_another_one() -> None:
     assert (single.what, crowd.what) == ("PUT × 1", "PUT × 128")
     assert crowd.cells["other_per_s"].least > single.cells["other_per_s"].least > 0
     assert single.cells["ratio"].least > 0
+
+
+@pytest.mark.parametrize(
+    ("more", "message"), [([], "is not a checkout of kvp2p"), (["put"], "takes no figures")]
+)
+def test_wrong_use_of_against_is_explained(
+    more: list[str], message: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with pytest.raises(SystemExit, match="2"):
+        bench.parse([*more, "--against", str(ROOT / "tests")])
+    assert message in capsys.readouterr().err

@@ -86,6 +86,8 @@ def test_report_has_the_figures_of_the_history(capsys: pytest.CaptureFixture[str
     assert "lose" in text.partition("not made")[2].partition("\n")[0], (
         "a fault that was not made must not count as survived"
     )
+    print_table({**document, "outcomes": {"acked": 4, "lost": 1}})
+    assert "acked 4, unanswered 1" in capsys.readouterr().out
 
 
 def judge_again(directory: Path, history: list[Record]) -> int:

@@ -412,3 +412,16 @@ def test_leader_whose_reserve_is_used_up_steps_down(batch: type) -> None:
     cluster.elect()
     cluster.pass_ms(3_000)
     assert shown(cluster, b"k") == {b"value"}
+
+
+def test_stream_takes_one_ack_for_each_entry_and_announces_a_commit_every_10_ms() -> None:
+    cluster, (a, b, _) = started()
+    for key in (b"first", b"second"):
+        outcome_of(a, stored(key))
+    a.sent.clear()
+    b.sent.clear()
+    for number in range(30):
+        outcome_of(a, stored(b"%d" % number))
+        cluster.pass_ms(1)
+    assert len(b.sent_to("a", Ack)) in (30, 31)  # a heartbeat may be due
+    assert len({append.commit for append in a.sent_to("b", Append)}) in (3, 4)

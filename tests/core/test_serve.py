@@ -178,3 +178,11 @@ def test_request_for_several_parts_goes_on_after_each_part() -> None:
         "the request was not answered"
     )
     assert next_snapshot_request(Pull(VERSION_ZERO, 1), whole) is None
+
+
+def test_entry_keeps_its_limit_if_its_last_positions_look_like_an_atomic_write() -> None:
+    count = ENTRY_POSITIONS_MAX + 1
+    entry = entry_with(0, *range(1, count + 1), key=b"k", row=value_row(count))
+    sizes = [len(one.positions) for one in pull(receive(store_with_space(), entry))[0]]
+    assert max(sizes) <= ENTRY_POSITIONS_MAX
+    assert sum(sizes) == count

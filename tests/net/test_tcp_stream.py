@@ -169,3 +169,19 @@ async def test_text_message_is_rejected_by_receive_into() -> None:
         await client._websocket.send_message("text")
         with pytest.raises(RemoteProtocolError, match="only binary messages are allowed"):
             await server.receive_into(lambda _: None)
+
+
+async def test_small_payload_is_sent_without_a_switch_of_tasks() -> None:
+    """This fails if a new version of the library no longer uses the lock that kvp2p replaces."""
+    async with transports() as (client, server), trio.open_nursery() as nursery:
+        has_switched = trio.Event()
+
+        async def other_task() -> None:
+            has_switched.set()
+            await trio.lowlevel.checkpoint()
+
+        await trio.testing.wait_all_tasks_blocked()
+        nursery.start_soon(other_task)
+        await client.send(b"x")
+        assert not has_switched.is_set()
+        assert await server.receive() == b"x"

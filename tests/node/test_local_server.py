@@ -698,3 +698,18 @@ async def test_node_without_all_chunks_is_not_ready(tmp_path: Path) -> None:
 def has_referenced_chunks(store: GatedStore) -> bool:
     with store.read() as txn:
         return any(True for _ in txn.staged())
+
+
+async def test_report_waits_only_for_a_moment_and_only_while_a_batch_is_written(
+    store: GatedStore, short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with serving(store, short_tmp_path / "node.sock") as node:
+        shared = node.driver.machine.shared
+        node.server.report(True, "")
+        with monkeypatch.context() as patch:
+            patch.setattr(type(shared), "batches_in_flight", lambda _: 0)
+            assert node.server.is_report_due()
+            patch.setattr(type(shared), "batches_in_flight", lambda _: 1)
+            assert not node.server.is_report_due()
+            patch.setattr(node.server, "_reported_ns", shared.now.mono_ns - 20_000_000)
+            assert node.server.is_report_due()
