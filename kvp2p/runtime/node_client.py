@@ -6,6 +6,8 @@ Keeps true:
 * I10. A write is sent at most once. A write that was never sent ends as *refused*. A write that was
   sent and not answered ends as *unknown*, but not before its deadline unless this process stops.
 * I9. The queued bytes and the open requests are limited.
+* No request is refused for a missing connection while the node process listens: a request that
+  finds no connection first tries to open one.
 * Chunks of large values are sent one at a time, and only when no other message waits. So a small
   write waits for one chunk at most.
 In and out: `submit` and its faster form `submit_nowait`, `read_index`, `await_version`, `query` and
@@ -68,8 +70,7 @@ from kvp2p.wire.local_messages import (
 )
 
 MS = 1_000_000
-BACK_OFF_MIN_S = 0.02
-BACK_OFF_MAX_S = 1.0
+RECONNECT_INTERVAL_S = 0.05  # guess; a failed attempt costs three system calls
 QUERY_TIMEOUT_MS = 5_000
 # How long this client waits for the answer to a write after the deadline of the write. The node may
 # hold the reply until its readers can see the write, but no longer than HELD_REPLY_MS after the
@@ -117,7 +118,7 @@ class NodeClient:
         self._next_timeout_ns: float = math.inf
         self._next_timeout_changed = trio.lowlevel.ParkingLot()
         self._connection_changed = trio.Event()
-        self._has_received = False
+        self._is_running = False
         # The tasks of this client first call the callbacks of one or more requests, and then this
         # function once. So the owner can react to all these outcomes together.
         self.on_ended: Callable[[], None] = lambda: None
@@ -136,21 +137,22 @@ class NodeClient:
         return 0 if self._stream is not None else int((time.monotonic() - self._lost_at) * 1000)
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Connect, serve the connection, and reconnect with back-off, until cancelled."""
+        """Connect, serve the connection, and reconnect, until cancelled."""
+        self._is_running = True
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._run_timeouts)
                 task_status.started()
-                back_off_s = BACK_OFF_MIN_S
                 while True:
-                    await self._connect_and_serve()
-                    back_off_s = (
-                        BACK_OFF_MIN_S
-                        if self._has_received
-                        else min(2 * back_off_s, BACK_OFF_MAX_S)
-                    )
-                    await trio.sleep(back_off_s)
+                    if stream := self._connect():
+                        await self._serve(stream)
+                    with trio.move_on_after(RECONNECT_INTERVAL_S):
+                        await self.wait_connected()
         finally:
+            self._is_running = False
+            if self._stream is not None:  # a request has opened it, and it was not served yet
+                self._stream.close()
+                self._set_stream(None)
             self._end_all("this process is stopping", holds_writes=False)
 
     async def wait_connected(self) -> None:
@@ -195,7 +197,7 @@ class NodeClient:
         The node keeps the chunks until `end_upload`, or until this connection ends.
         """
         number = self._number()
-        if self._stream is not None:
+        if self._connect():
             self._chunks.open(number)
         return number
 
@@ -303,7 +305,7 @@ class NodeClient:
         return Request(message, deadline_ns, ANSWER_GRACE_MS, estimated_bytes, callback)
 
     def _enqueue(self, request: Request) -> None:
-        stream = self._stream
+        stream = self._stream or self._connect()
         if stream is None:
             request.end_unsent("node_unavailable", NOT_RUNNING)
             return
@@ -407,25 +409,28 @@ class NodeClient:
 
     # --- the connection
 
-    async def _connect_and_serve(self) -> None:
-        """Connect, and serve the connection until it ends. Set `_has_received` for it."""
-        self._has_received = False
-        connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-        connection.setblocking(False)
-        try:
-            connection.connect(self._path)  # connecting to a unix socket succeeds or fails at once
-        except OSError:
-            connection.close()
-            return
+    def _connect(self) -> UnixStream | None:
+        """Return the connection, and open it if there is none. Return None if no node listens."""
+        if self._stream is None and self._is_running:
+            connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+            connection.setblocking(False)
+            try:
+                connection.connect(self._path)  # for a unix socket, this succeeds or fails at once
+            except OSError:
+                connection.close()
+                return None
+            self._latest_notes[Hello] = Hello(self._role, os.getpid())
+            self._reported = None
+            self._set_stream(UnixStream(connection, self._take))
+        return self._stream
+
+    async def _serve(self, stream: UnixStream) -> None:
+        """Serve a connection until it ends."""
         reason = "the node process closed the connection"
         try:
-            with UnixStream(connection, self._take) as stream:
+            with stream:
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(stream.push)
-                    self._latest_notes[Hello] = Hello(self._role, os.getpid())
-                    self._reported = None
-                    self._set_stream(stream)
-                    stream.flush()
                     await self._read(stream)
                     nursery.cancel_scope.cancel()
         except* RemoteProtocolError as group:
@@ -446,7 +451,6 @@ class NodeClient:
     async def _read(self, stream: UnixStream) -> None:
         decoder = LocalDecoder()
         while data := await stream.receive():
-            self._has_received = True
             for message in decoder.feed(data):
                 self._process(message)
             self.on_ended()

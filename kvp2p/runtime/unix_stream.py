@@ -47,6 +47,10 @@ class UnixStream:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Close the socket, and wake the tasks that wait for it."""
         trio.lowlevel.notify_closing(self._socket)
         self._socket.close()
 

@@ -4,6 +4,7 @@ silent.
 
 import gc
 import math
+import socket
 import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
@@ -562,6 +563,39 @@ async def test_write_cancelled_while_the_node_does_not_read_is_never_sent(
         assert keys == [b"filler"] * 8 + [b"last"]
         accepted.close()
     listener.close()
+
+
+async def test_write_reaches_a_node_that_has_only_just_begun_to_listen(
+    short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(node_client, "RECONNECT_INTERVAL_S", math.inf)
+    node = FakeNode(short_tmp_path / "node.sock", acknowledge)
+    async with running_client(node.path) as client:
+        assert (await client.submit(a_put(), 5_000)).code == "node_unavailable"
+        async with node.serving():
+            assert await client.submit(a_put(), 5_000) == ACKED
+    assert [type(message) for message in node.received] == [Hello, SubmitWrite]
+
+
+async def test_client_closes_a_connection_that_a_request_opens_just_before_the_stop(
+    short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(node_client, "RECONNECT_INTERVAL_S", math.inf)
+    path = str(short_tmp_path / "node.sock")
+    client = NodeClient(path, "gateway")
+    outcomes: list[Outcome] = []
+    with socket.socket(socket.AF_UNIX) as listener:
+        async with trio.open_nursery() as nursery:
+            await nursery.start(client.run)
+            await trio.testing.wait_all_tasks_blocked()
+            listener.bind(path)
+            listener.listen()
+            nursery.cancel_scope.cancel()
+            client.submit_nowait(a_put(), 5_000, outcomes.append)
+            assert client.connected
+        client.submit_nowait(a_put(), 5_000, outcomes.append)
+    assert not client.connected
+    assert [one.ending for one in outcomes] == [Ending.UNKNOWN, Ending.REFUSED]
 
 
 async def test_client_reconnects_after_invalid_bytes(short_tmp_path: Path) -> None:
