@@ -14,10 +14,9 @@ from kvp2p import Replica
 from kvp2p.errors import ConfigError
 from kvp2p.supervisor.data_directory import create_member
 from kvp2p.tls.contexts import client_context
-from scripts.programs.cluster.node_status import http_request
+from scripts.programs.cluster.node_status import http_request, is_ready
 from scripts.programs.cluster.signals import stop_node
-from scripts.programs.cluster.start_nodes import restart_node
-from scripts.programs.cluster.state_file import CannotError
+from scripts.programs.cluster.start_nodes import launch
 from tests.audit.logs import lines_of, wait_until
 from tests.cluster.rig import (
     Cluster,
@@ -117,8 +116,10 @@ def test_removed_node_gets_nothing_but_the_news(cluster: Cluster) -> None:
     cluster.kvp2p("namespace", "create", "after-the-removal")
     node.directory.rmdir()
     old.rename(node.directory)
-    with pytest.raises(CannotError, match="an operator has removed this node"):
-        restart_node(cluster.directory, "n4", ready_seconds=4)
+    started = launch(cluster.directory, "n4")
+    news = b"an operator has removed this node"
+    wait_until(lambda: news in node.log.read_bytes()[started.log_from :])
+    assert not is_ready(node)
     with Replica(node.directory) as replica:
         assert "after-the-removal" not in {one.title for one in replica.namespaces()}
 
