@@ -6,8 +6,8 @@ Keeps true:
 * I10. A write is sent at most once. A write that was never sent ends as *refused*. A write that was
   sent and not answered ends as *unknown*, but not before its deadline unless this process stops.
 * I9. The queued bytes and the open requests are limited.
-* No request is refused for a missing connection while the node process listens: a request that
-  finds no connection first tries to open one.
+* If there is no connection, a new request or upload first tries to connect. So it succeeds as soon
+  as the node process listens again.
 * Chunks of large values are sent one at a time, and only when no other message waits. So a small
   write waits for one chunk at most.
 In and out: `submit` and its faster form `submit_nowait`, `read_index`, `await_version`, `query` and
@@ -90,6 +90,17 @@ NOT_REACHED = "this process has not reached the node process yet"
 _LOG = structlog.get_logger("kvp2p.node_client")
 
 
+def _connected_socket(path: str) -> socket.socket:
+    """Connect to a unix socket, which succeeds or fails at once. Raises OSError."""
+    connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
+    try:
+        connection.connect(path)
+    except OSError:
+        connection.close()
+        raise
+    return connection
+
+
 class NodeClient:
     """The connection to this machine's node process.
 
@@ -150,7 +161,7 @@ class NodeClient:
                         await self.wait_connected()
         finally:
             self._is_running = False
-            if self._stream is not None:  # a request has opened it, and it was not served yet
+            if self._stream is not None:  # a request has connected, but `_serve` has not begun
                 self._stream.close()
                 self._set_stream(None)
             self._end_all("this process is stopping", holds_writes=False)
@@ -176,8 +187,8 @@ class NodeClient:
         This client refuses the write in the following cases, and then calls the callback before
         this method returns. The code of the outcome is:
 
-        * `node_unavailable` if there is no connection, or if `upload` is not open on the present
-          one,
+        * `node_unavailable` if it cannot connect, or if `upload` is not open on the present
+          connection,
         * `overloaded` if too many requests are open,
         * `bad_request` if the write is too large.
 
@@ -305,7 +316,7 @@ class NodeClient:
         return Request(message, deadline_ns, ANSWER_GRACE_MS, estimated_bytes, callback)
 
     def _enqueue(self, request: Request) -> None:
-        stream = self._stream or self._connect()
+        stream = self._connect()
         if stream is None:
             request.end_unsent("node_unavailable", NOT_RUNNING)
             return
@@ -410,14 +421,11 @@ class NodeClient:
     # --- the connection
 
     def _connect(self) -> UnixStream | None:
-        """Return the connection, and open it if there is none. Return None if no node listens."""
+        """Connect to the node process if necessary. Return the connection, or None on failure."""
         if self._stream is None and self._is_running:
-            connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-            connection.setblocking(False)
             try:
-                connection.connect(self._path)  # for a unix socket, this succeeds or fails at once
+                connection = _connected_socket(self._path)
             except OSError:
-                connection.close()
                 return None
             self._latest_notes[Hello] = Hello(self._role, os.getpid())
             self._reported = None

@@ -2,6 +2,7 @@
 silent.
 """
 
+import errno
 import gc
 import math
 import socket
@@ -565,7 +566,7 @@ async def test_write_cancelled_while_the_node_does_not_read_is_never_sent(
     listener.close()
 
 
-async def test_write_reaches_a_node_that_has_only_just_begun_to_listen(
+async def test_write_connects_without_waiting_for_the_next_attempt(
     short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(node_client, "RECONNECT_INTERVAL_S", math.inf)
@@ -577,7 +578,20 @@ async def test_write_reaches_a_node_that_has_only_just_begun_to_listen(
     assert [type(message) for message in node.received] == [Hello, SubmitWrite]
 
 
-async def test_client_closes_a_connection_that_a_request_opens_just_before_the_stop(
+async def test_write_is_refused_if_the_process_has_no_file_descriptor_left(
+    short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(*_: object) -> socket.socket:
+        raise OSError(errno.EMFILE, "Too many open files")
+
+    async with running_client(short_tmp_path / "node.sock") as client:
+        with monkeypatch.context() as patch:
+            patch.setattr(socket, "socket", fail)
+            outcome = await client.submit(a_put(), 5_000)
+    assert (outcome.ending, outcome.code) == (Ending.REFUSED, "node_unavailable")
+
+
+async def test_stopping_client_closes_a_new_connection_and_opens_no_other(
     short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(node_client, "RECONNECT_INTERVAL_S", math.inf)

@@ -1,5 +1,6 @@
 """Uploads over the unix socket: limits, order, timeouts, and lost connections."""
 
+import math
 import time
 from pathlib import Path
 
@@ -46,6 +47,18 @@ def stage(
     client: NodeClient, upload: int, outcomes: list[Outcome], content: bytes = CONTENT
 ) -> None:
     client.stage_nowait(upload, ChunkId(chunk_id(content)), content, outcomes.append)
+
+
+async def test_upload_connects_without_waiting_for_the_next_attempt(
+    short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(node_client, "RECONNECT_INTERVAL_S", math.inf)
+    node = FakeNode(short_tmp_path / "node.sock", store)
+    outcomes: list[Outcome] = []
+    async with running_client(node.path) as client, node.serving():
+        stage(client, client.open_upload(), outcomes)
+        await until(lambda: bool(outcomes))
+    assert outcomes == [ACKED]
 
 
 async def test_upload_stores_its_chunks_and_reports_its_end(
