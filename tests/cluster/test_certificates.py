@@ -14,7 +14,7 @@ from kvp2p import Replica
 from kvp2p.errors import ConfigError
 from kvp2p.supervisor.data_directory import create_member
 from kvp2p.tls.contexts import client_context
-from scripts.programs.cluster.node_status import http_request, is_ready
+from scripts.programs.cluster.node_status import http_request
 from scripts.programs.cluster.signals import stop_node
 from scripts.programs.cluster.start_nodes import launch
 from tests.audit.logs import lines_of, wait_until
@@ -118,8 +118,15 @@ def test_removed_node_gets_nothing_but_the_news(cluster: Cluster) -> None:
     old.rename(node.directory)
     started = launch(cluster.directory, "n4")
     news = b"an operator has removed this node"
-    wait_until(lambda: news in node.log.read_bytes()[started.log_from :])
-    assert not is_ready(node)
+
+    def is_unready_because_it_was_removed() -> bool:
+        status, body = http_request(node, "data", "/readyz") or (None, b"")
+        assert status != 200
+        return news in body
+
+    wait_until(is_unready_because_it_was_removed)
+    stop_node(started.node)
+    assert news in node.log.read_bytes()[started.log_from :]
     with Replica(node.directory) as replica:
         assert "after-the-removal" not in {one.title for one in replica.namespaces()}
 
