@@ -149,7 +149,7 @@ class LongSimulation:
         self._rest(clients)
 
     def _rest(self, clients: Workload) -> None:
-        """Wait until all writes have ended, a node leads, all are equal and all garbage is purged.
+        """Wait until the cluster is idle, has a leader, has converged and has purged its garbage.
 
         All conditions must be true at the same moment: when a value expires, there is garbage
         again.
@@ -176,7 +176,7 @@ class LongSimulation:
             host.check()
 
     def _is_leader_heard(self) -> bool:
-        """Return whether every other node has a digest that says that the leader serves."""
+        """Return whether the leader has told every other node that it serves."""
         leader = self.cluster.running_leader()
         return leader is not None and all(
             host.machine is not None

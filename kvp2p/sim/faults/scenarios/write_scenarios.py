@@ -39,7 +39,7 @@ def crash_during_bulk_write(nemesis: Nemesis, random: Random) -> Steps:
 
     hits = 0
     while hits < 5:
-        # A planted bug may hide the sync. Then the leader crashes anyway, but that is no hit.
+        # A planted bug may hide the sync. Then crash anyway, but do not count that crash.
         yield either(is_syncing_bulk_write, wait(nemesis, 5.0))
         hits += is_syncing_bulk_write()
         nemesis.cluster.crash(leader)
