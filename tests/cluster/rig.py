@@ -153,8 +153,23 @@ class Cluster:
     def let_lead(self, name: str) -> None:
         """Move the leadership to a node if another one leads."""
         wait_for_leader(self.state)
-        if not self.status_of(name)["leader"]:
-            move_leader(self.directory, name)
+        status = self.status_of(name)
+        if status["leader"]:
+            return
+        # After a fault, the leader can hand over only when it has a digest of the node again.
+        deadline = time.monotonic() + SECONDS_MAX
+        while not self._leader_has_heard(status["node_id"]):
+            assert time.monotonic() < deadline, f"the leader has no link to {name}"
+            time.sleep(POLL_S)
+        move_leader(self.directory, name)
+
+    def _leader_has_heard(self, node_id: str) -> bool:
+        """Return whether a node leads, or has sent a digest over its link to the leader."""
+        found = find_leader(self.state)
+        if found is None:
+            return False
+        heard = [peer["node_id"] for peer in found[1]["peers"] if peer["state_hash"]]
+        return node_id in (found[1]["node_id"], *heard)
 
     def shift_clock(self, name: str, offset_ms: int) -> None:
         shift_clock(self.directory, name, offset_ms)
