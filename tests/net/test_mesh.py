@@ -293,6 +293,9 @@ async def test_both_nodes_notice_a_dead_connection() -> None:
     a, b = Node("a", settings=short_timeouts), Node("b", settings=short_timeouts)
     async with linked_by_proxy(a, b) as proxy:
         a.mesh.stop_dialling(B)
+        # A link that dies before its first pong is closed with another reason.
+        links = a.mesh.links()[B], b.mesh.links()[A]
+        await until(lambda: all(link.rtt_ms is not None for link in links))
         proxy.is_dead = True
         await a.host.until_down(B)
         await b.host.until_down(A)
