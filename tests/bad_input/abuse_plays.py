@@ -196,8 +196,11 @@ async def crowd_of_unfinished_tls(cluster: Cluster) -> str:
         async with Wire(await trio.open_tcp_stream("127.0.0.1", next(ports))) as wire:
             began = trio.current_time()
             await wire.send(first)
-            while await wire.stream.receive_some():
-                pass  # the TLS messages of the node
+            # A busy node may not have begun this handshake when its time is over. Then it closes
+            # the connection with unread bytes, which is a reset.
+            with suppress(trio.BrokenResourceError):
+                while await wire.stream.receive_some():
+                    pass  # the TLS messages of the node
             took_s = trio.current_time() - began
             assert HEAD_TIMEOUT_S - 0.1 <= took_s <= HEAD_TIMEOUT_S + SLACK_S, took_s
         return "closed"
