@@ -1,23 +1,20 @@
 """Hooks and fixtures for all tests.
 
 An `async def test_...` needs no mark: it runs in `trio.run` with a deadline of 60 s.
-`@pytest.mark.deadline_s(120)` sets another deadline. Fixtures: `free_ports`, `short_tmp_path`,
-`disk_shim`.
+`@pytest.mark.deadline_s(120)` sets another deadline. Fixtures: `short_tmp_path`, `disk_shim`.
+A test gets ports from `choose_ports` (scripts/programs/cluster/ports.py).
 """
 
 from __future__ import annotations
 
-import functools
 import gc
 import inspect
-import itertools
 import os
 import shutil
 import signal
-import socket
 import sys
 import tempfile
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Generator, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -33,9 +30,6 @@ if TYPE_CHECKING:
     from xdist.remote import Producer
 
 DEADLINE_S = 60  # the slowest test without its own deadline takes a tenth of this
-PORT_MIN = 20_000
-PORT_MAX = 32_000
-PORTS_PER_PROCESS = 100
 # The path of a unix socket has at most 107 bytes (unix(7)). So the path of a test directory must
 # leave room for the names of a node's sockets.
 SHORT_PATH_BYTES_MAX = 60
@@ -140,25 +134,6 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
     return True
 
 
-@functools.cache
-def _port_numbers() -> Iterator[int]:
-    # Each test process starts its search at another port, so that two of them seldom try the same
-    # port.
-    first = PORT_MIN + os.getpid() * PORTS_PER_PROCESS % (PORT_MAX - PORT_MIN)
-    return iter([*range(first, PORT_MAX), *range(PORT_MIN, first)])
-
-
-def _is_free(port: int) -> bool:
-    with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as candidate:
-        # Do not set SO_REUSEPORT: bind would then succeed even if a running node uses the port.
-        candidate.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        try:
-            candidate.bind(("127.0.0.1", port))
-        except OSError:
-            return False
-    return True
-
-
 @pytest.fixture(autouse=True)
 def default_logging() -> Iterator[None]:
     """Print plain tracebacks, and undo a test's changes to the logging configuration.
@@ -172,18 +147,6 @@ def default_logging() -> Iterator[None]:
     structlog.configure([*structlog.get_config()["processors"][:-1], last])
     yield
     structlog.reset_defaults()
-
-
-@pytest.fixture
-def free_ports() -> Callable[[int], list[int]]:
-    """Return a function that returns free loopback ports, each port once."""
-
-    def take(count: int) -> list[int]:
-        ports = list(itertools.islice(filter(_is_free, _port_numbers()), count))
-        assert len(ports) == count, "this process has used all its ports"
-        return ports
-
-    return take
 
 
 @pytest.fixture

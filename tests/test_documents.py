@@ -121,7 +121,7 @@ class FiveMinutes(NamedTuple):
 def five_minutes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[FiveMinutes]:
     """Follow the README until its cluster runs; stop the cluster at the end."""
     directory = tmp_path_factory.mktemp("kv")
-    first_port = choose_ports(9, None)[0]
+    first_port = choose_ports(9)[0]
     blocks = [
         block.replace("/tmp/kv", str(directory))  # noqa: S108  the README's own directory
         .replace("20000", str(first_port))

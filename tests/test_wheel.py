@@ -84,7 +84,7 @@ def test_installed_wheel_runs_a_node_without_the_clone(wheel: Path, tmp_path: Pa
         SECONDS_MAX,
     )
     (tmp_path / "import_all.py").write_text(IMPORT_ALL)
-    ports = map(str, choose_ports(3, None))
+    ports = map(str, choose_ports(3))
     environment = {
         "PATH": f"{tmp_path}/env/bin:{Path(shutil.which('bash') or '').parent}:/usr/bin",
         **dict(zip(("DATA_PORT", "API_PORT", "MESH_PORT"), ports, strict=True)),

@@ -1,6 +1,5 @@
 """Accounts in the administration API, and the tokens and namespaces that belong to them."""
 
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -10,15 +9,14 @@ from kvp2p.ids import AccountId, NamespaceId
 from kvp2p.wire.local_messages import LocalOutcome
 from tests.api.test_api_port import serving_api
 
-Ports = Callable[[int], list[int]]
 # Two namespaces with the same title, in the cluster's own account and in a new one.
 OWN, OTHER = NamespaceId(b"o" * 16), NamespaceId(b"t" * 16)
 
 
 async def test_token_of_an_account_can_be_restricted_to_namespaces_of_this_account(
-    short_tmp_path: Path, free_ports: Ports
+    short_tmp_path: Path,
 ) -> None:
-    async with serving_api(short_tmp_path, free_ports(1)[0]) as served:
+    async with serving_api(short_tmp_path) as served:
         made = await served.client.post("/admin/v1/accounts", json={"name": "shop"})
         assert made.status_code == 201
         account = made.json()["id"]
@@ -37,10 +35,8 @@ async def test_token_of_an_account_can_be_restricted_to_namespaces_of_this_accou
         assert answer.json()["error"]["code"] == "namespace_not_found"
 
 
-async def test_only_an_admin_of_the_cluster_may_create_accounts(
-    short_tmp_path: Path, free_ports: Ports
-) -> None:
-    async with serving_api(short_tmp_path, free_ports(1)[0]) as served:
+async def test_only_an_admin_of_the_cluster_may_create_accounts(short_tmp_path: Path) -> None:
+    async with serving_api(short_tmp_path) as served:
         other = (await served.client.post("/admin/v1/accounts", json={"name": "shop"})).json()["id"]
         for token in (
             await served.new_token(permissions=["admin"], account=other),
@@ -55,9 +51,9 @@ async def test_only_an_admin_of_the_cluster_may_create_accounts(
 
 @pytest.mark.slow
 async def test_account_with_an_invalid_name_or_without_a_leader_is_not_created(
-    short_tmp_path: Path, free_ports: Ports
+    short_tmp_path: Path,
 ) -> None:
-    async with serving_api(short_tmp_path, free_ports(1)[0]) as served:
+    async with serving_api(short_tmp_path) as served:
         for name in ("", "x" * 129, "a\nb", None, 5):
             answer = await served.client.post("/admin/v1/accounts", json={"name": name})
             assert (answer.status_code, answer.json()["error"]["code"]) == (400, "bad_request"), (

@@ -1,7 +1,6 @@
 """Replacing the certificate authority through the API port."""
 
 import time
-from collections.abc import Callable
 from pathlib import Path
 
 from kvp2p.core.data.admission_rows import AUTHORITY_KEY, decode_authority, encode_authority
@@ -23,10 +22,10 @@ REMOVED = NodeId(b"r" * 16)
 
 
 async def test_authority_is_not_replaced_while_a_removed_node_is_a_voter(
-    short_tmp_path: Path, free_ports: Callable[[int], list[int]]
+    short_tmp_path: Path,
 ) -> None:
     """A voter gets all data. So it would get the new authority, too."""
-    async with serving_api(short_tmp_path, free_ports(1)[0]) as served:
+    async with serving_api(short_tmp_path) as served:
         older = create_authority(served.identity.cluster, b"k" * 32, time.time())
         rows = {
             AUTHORITY_KEY: encode_authority(older),

@@ -1,6 +1,5 @@
 """Admin commands about the leader, members and settings of the cluster, with a real store."""
 
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -22,7 +21,6 @@ from kvp2p.ids import SYSTEM_NAMESPACE, NodeId
 from kvp2p.wire.local_messages import ForceLeader, MoveLeader, Rejoin
 from tests.api.test_api_port import Served, serving_api
 
-Ports = Callable[[int], list[int]]
 N2, N3, STRANGER = (NodeId(name * 16) for name in (b"2", b"3", b"s"))
 
 
@@ -36,10 +34,8 @@ def add_members(served: Served, leader: NodeId) -> None:
         apply_batch(txn, NodeStateBatch(members=members))
 
 
-async def test_admin_commands_about_the_leader_go_to_the_node_process(
-    short_tmp_path: Path, free_ports: Ports
-) -> None:
-    async with serving_api(short_tmp_path, free_ports(1)[0]) as served:
+async def test_admin_commands_about_the_leader_go_to_the_node_process(short_tmp_path: Path) -> None:
+    async with serving_api(short_tmp_path) as served:
         move = await served.client.post("/admin/v1/leader/move", json={"node_id": N2.hex()})
         force_leader = await served.client.post("/admin/v1/leader/force")
         assert (move.status_code, force_leader.status_code) == (204, 204)
@@ -58,10 +54,8 @@ async def test_admin_commands_about_the_leader_go_to_the_node_process(
         )
 
 
-async def test_only_an_admin_changes_the_epoch_or_the_journal(
-    short_tmp_path: Path, free_ports: Ports
-) -> None:
-    async with serving_api(short_tmp_path, free_ports(1)[0]) as served:
+async def test_only_an_admin_changes_the_epoch_or_the_journal(short_tmp_path: Path) -> None:
+    async with serving_api(short_tmp_path) as served:
         writer = await served.new_token(permissions=["read", "write"])
         assert await served.status_for("/admin/v1/leader/journal", writer) == 403
         for route in ("force", "rejoin", "journal/merge", "journal/forget"):
@@ -73,9 +67,9 @@ async def test_only_an_admin_changes_the_epoch_or_the_journal(
 
 
 async def test_member_is_removed_unless_it_leads_or_answers_the_request(
-    short_tmp_path: Path, free_ports: Ports
+    short_tmp_path: Path,
 ) -> None:
-    async with serving_api(short_tmp_path, free_ports(1)[0]) as served:
+    async with serving_api(short_tmp_path) as served:
         add_members(served, leader=N2)
         errors = {}
         for node in (N2, served.identity.node, STRANGER):
@@ -93,8 +87,8 @@ async def test_member_is_removed_unless_it_leads_or_answers_the_request(
         assert (removal.key, b'"name":"n3"' in removal.value) == (removed_key(N3), True)
 
 
-async def test_settings_can_be_changed_one_by_one(short_tmp_path: Path, free_ports: Ports) -> None:
-    async with serving_api(short_tmp_path, free_ports(1)[0]) as served:
+async def test_settings_can_be_changed_one_by_one(short_tmp_path: Path) -> None:
+    async with serving_api(short_tmp_path) as served:
         add_members(served, leader=N2)
         path = "/admin/v1/settings"
         settings = {"voters": 3, "acknowledge": "majority", "replace_after_s": 3_600}
@@ -118,9 +112,9 @@ async def test_settings_can_be_changed_one_by_one(short_tmp_path: Path, free_por
 
 
 async def test_member_that_the_settings_name_as_a_voter_is_not_removed(
-    short_tmp_path: Path, free_ports: Ports
+    short_tmp_path: Path,
 ) -> None:
-    async with serving_api(short_tmp_path, free_ports(1)[0]) as served:
+    async with serving_api(short_tmp_path) as served:
         add_members(served, leader=N2)
         named = [served.identity.node.hex(), N2.hex(), N3.hex()]
         await served.client.put("/admin/v1/settings", json={"voters": named})

@@ -58,10 +58,10 @@ from kvp2p.wire.local_messages import (
     Report,
     SubmitWrite,
 )
+from scripts.programs.cluster.ports import choose_ports
 from tests.api.running_api import running_api
 from tests.supervisor.members import member_of
 
-Ports = Callable[[int], list[int]]
 NAMESPACE = NamespaceId(b"\x07" * 16)
 
 INVALID_TOKENS = [
@@ -169,8 +169,8 @@ class Served:
 
 
 @asynccontextmanager
-async def serving_api(directory: Path, port: int, *, member: bool = False) -> AsyncIterator[Served]:
-    settings = {"api_port": port}
+async def serving_api(directory: Path, *, member: bool = False) -> AsyncIterator[Served]:
+    settings = {"api_port": choose_ports(1)[0]}
     created = create_cluster(directory / "n1", "n1", settings)
     token = created.admin_token
     if member:
@@ -196,16 +196,13 @@ def expired_admin(account: AccountId) -> Token:
 
 
 async def until_connected(client: httpx.AsyncClient) -> None:
-    for _ in range(200):
-        if (await client.get("/admin/v1/status")).status_code != 503:
-            return
+    """Wait until the api process has its connection to the node process."""
+    while "node_unavailable" in (await client.get("/admin/v1/status")).text:  # noqa: ASYNC110
         await trio.sleep(0.01)
 
 
-async def test_healthz_identifies_the_node_and_needs_no_token(
-    short_tmp_path: Path, free_ports: Ports
-) -> None:
-    async with serving_api(short_tmp_path, free_ports(1)[0]) as served:
+async def test_healthz_identifies_the_node_and_needs_no_token(short_tmp_path: Path) -> None:
+    async with serving_api(short_tmp_path) as served:
         answer = await served.client.get("/healthz", headers={"Authorization": ""})
         assert answer.status_code == 200
         assert answer.json() == {
@@ -219,10 +216,8 @@ async def test_healthz_identifies_the_node_and_needs_no_token(
 
 
 @pytest.mark.slow
-async def test_admin_routes_need_an_admin_token_for_the_whole_cluster(
-    short_tmp_path: Path, free_ports: Ports
-) -> None:
-    async with serving_api(short_tmp_path, free_ports(1)[0]) as served:
+async def test_admin_routes_need_an_admin_token_for_the_whole_cluster(short_tmp_path: Path) -> None:
+    async with serving_api(short_tmp_path) as served:
         served.node.apply((CreateNamespace(NAMESPACE, served.identity.account, "settings"),))
         reader = await served.new_token(permissions=["read", "write"])
         narrow = await served.new_token(permissions=["admin"], namespaces=["settings"])
@@ -243,9 +238,9 @@ async def test_admin_routes_need_an_admin_token_for_the_whole_cluster(
 
 @pytest.mark.slow
 async def test_node_without_the_tokens_of_the_cluster_responds_with_503(
-    short_tmp_path: Path, free_ports: Ports
+    short_tmp_path: Path,
 ) -> None:
-    async with serving_api(short_tmp_path, free_ports(1)[0], member=True) as served:
+    async with serving_api(short_tmp_path, member=True) as served:
         answer = await served.client.get("/admin/v1/tokens")
         assert answer.status_code == 503
         assert answer.json()["error"]["code"] == "not_ready"
@@ -253,9 +248,9 @@ async def test_node_without_the_tokens_of_the_cluster_responds_with_503(
 
 
 async def test_token_works_until_it_is_revoked_and_lists_hide_its_text(
-    short_tmp_path: Path, free_ports: Ports
+    short_tmp_path: Path,
 ) -> None:
-    async with serving_api(short_tmp_path, free_ports(1)[0]) as served:
+    async with serving_api(short_tmp_path) as served:
         expires_at = int(time.time()) + 3_600
         fields = {"name": "ops", "permissions": ["admin", "read"], "expires_at": expires_at}
         answer = await served.client.post("/admin/v1/tokens", json=fields)
@@ -284,10 +279,8 @@ async def test_token_works_until_it_is_revoked_and_lists_hide_its_text(
         assert (again.status_code, again.json()["error"]["code"]) == (404, "token_not_found")
 
 
-async def test_last_admin_token_of_the_cluster_cannot_be_revoked(
-    short_tmp_path: Path, free_ports: Ports
-) -> None:
-    async with serving_api(short_tmp_path, free_ports(1)[0]) as served:
+async def test_last_admin_token_of_the_cluster_cannot_be_revoked(short_tmp_path: Path) -> None:
+    async with serving_api(short_tmp_path) as served:
         served.node.apply((CreateNamespace(NAMESPACE, served.identity.account, "settings"),))
         await served.new_token(permissions=["read", "write"])
         await served.new_token(permissions=["admin"], namespaces=["settings"])
@@ -312,10 +305,8 @@ async def test_last_admin_token_of_the_cluster_cannot_be_revoked(
         assert await served.status_for("/admin/v1/status", other) == 200
 
 
-async def test_admin_of_another_account_cannot_administer_the_cluster(
-    short_tmp_path: Path, free_ports: Ports
-) -> None:
-    async with serving_api(short_tmp_path, free_ports(1)[0]) as served:
+async def test_admin_of_another_account_cannot_administer_the_cluster(short_tmp_path: Path) -> None:
+    async with serving_api(short_tmp_path) as served:
         other = AccountId(b"\x09" * 16)
         served.node.apply(
             (Put(SYSTEM_NAMESPACE, b"account/" + other.hex().encode(), b'{"name":"other"}'),)
@@ -330,10 +321,8 @@ async def test_admin_of_another_account_cannot_administer_the_cluster(
         assert (answer.status_code, answer.json()["error"]["code"]) == (409, "last_admin_token")
 
 
-async def test_expired_admin_token_can_always_be_revoked(
-    short_tmp_path: Path, free_ports: Ports
-) -> None:
-    async with serving_api(short_tmp_path, free_ports(1)[0]) as served:
+async def test_expired_admin_token_can_always_be_revoked(short_tmp_path: Path) -> None:
+    async with serving_api(short_tmp_path) as served:
         expired = expired_admin(served.identity.account)
         served.node.apply((Put(SYSTEM_NAMESPACE, *encode_token(expired)),))
         assert (
@@ -342,9 +331,9 @@ async def test_expired_admin_token_can_always_be_revoked(
 
 
 async def test_node_reports_that_all_tokens_of_the_cluster_are_revoked(
-    short_tmp_path: Path, free_ports: Ports
+    short_tmp_path: Path,
 ) -> None:
-    async with serving_api(short_tmp_path, free_ports(1)[0]) as served:
+    async with serving_api(short_tmp_path) as served:
         token = served.client.headers["authorization"].removeprefix("Bearer ")
         # The API refuses to revoke the last admin token. But when two nodes revoke one token each
         # at the same moment, none may be left. To get this state, the test deletes the token from
@@ -355,10 +344,8 @@ async def test_node_reports_that_all_tokens_of_the_cluster_are_revoked(
         assert "revoked, so no" in answer.json()["error"]["message"]
 
 
-async def test_invalid_token_is_rejected_and_nothing_is_written(
-    short_tmp_path: Path, free_ports: Ports
-) -> None:
-    async with serving_api(short_tmp_path, free_ports(1)[0]) as served:
+async def test_invalid_token_is_rejected_and_nothing_is_written(short_tmp_path: Path) -> None:
+    async with serving_api(short_tmp_path) as served:
         for body in INVALID_TOKENS:
             answer = await served.client.post("/admin/v1/tokens", content=body)
             assert (answer.status_code, answer.json()["error"]["code"]) == (400, "bad_request"), (
@@ -368,9 +355,9 @@ async def test_invalid_token_is_rejected_and_nothing_is_written(
 
 
 async def test_token_with_an_unknown_namespace_or_a_long_body_is_rejected(
-    short_tmp_path: Path, free_ports: Ports
+    short_tmp_path: Path,
 ) -> None:
-    async with serving_api(short_tmp_path, free_ports(1)[0]) as served:
+    async with serving_api(short_tmp_path) as served:
         fields = {"name": "x", "permissions": ["read"], "namespaces": ["nowhere"]}
         answer = await served.client.post("/admin/v1/tokens", json=fields)
         assert (answer.status_code, answer.json()["error"]["code"]) == (404, "namespace_not_found")
@@ -379,10 +366,8 @@ async def test_token_with_an_unknown_namespace_or_a_long_body_is_rejected(
 
 
 @pytest.mark.slow
-async def test_response_reports_the_outcome_of_a_write(
-    short_tmp_path: Path, free_ports: Ports
-) -> None:
-    async with serving_api(short_tmp_path, free_ports(1)[0]) as served:
+async def test_response_reports_the_outcome_of_a_write(short_tmp_path: Path) -> None:
+    async with serving_api(short_tmp_path) as served:
         fields = {"name": "x", "permissions": ["read"]}
         served.node.script = lambda write: LocalOutcome(
             write.request, refused("no_leader", "no node leads")
@@ -399,9 +384,9 @@ async def test_response_reports_the_outcome_of_a_write(
 
 
 async def test_status_contains_the_document_of_the_node_and_the_namespaces(
-    short_tmp_path: Path, free_ports: Ports
+    short_tmp_path: Path,
 ) -> None:
-    async with serving_api(short_tmp_path, free_ports(1)[0]) as served:
+    async with serving_api(short_tmp_path) as served:
         served.node.apply((CreateNamespace(NAMESPACE, served.identity.account, "größe"),))
         served.node.apply((Put(NAMESPACE, b"a", b"1"), Put(NAMESPACE, b"b", b"2")))
         document = (await served.client.get("/admin/v1/status")).json()
@@ -416,10 +401,8 @@ async def test_status_contains_the_document_of_the_node_and_the_namespaces(
         assert len(namespace["state_hash"]) == 32
 
 
-async def test_members_and_leader_come_from_the_store(
-    short_tmp_path: Path, free_ports: Ports
-) -> None:
-    async with serving_api(short_tmp_path, free_ports(1)[0]) as served:
+async def test_members_and_leader_come_from_the_store(short_tmp_path: Path) -> None:
+    async with serving_api(short_tmp_path) as served:
         own_id = served.identity.node
         member = Member(
             own_id, 3, "n1", "ws://127.0.0.1:1", "http://127.0.0.1:2", "http://127.0.0.1:3"
@@ -444,9 +427,9 @@ async def test_members_and_leader_come_from_the_store(
 
 
 async def test_metrics_contain_the_samples_of_the_node_as_prometheus_text(
-    short_tmp_path: Path, free_ports: Ports
+    short_tmp_path: Path,
 ) -> None:
-    async with serving_api(short_tmp_path, free_ports(1)[0]) as served:
+    async with serving_api(short_tmp_path) as served:
         samples = {
             'kvp2p_gateway_requests_total{method="GET",status="200"}': 12,
             "kvp2p_node_links": 2,
@@ -470,10 +453,8 @@ async def test_metrics_contain_the_samples_of_the_node_as_prometheus_text(
 
 
 @pytest.mark.slow
-async def test_api_process_reports_its_request_counters_to_the_node(
-    short_tmp_path: Path, free_ports: Ports
-) -> None:
-    async with serving_api(short_tmp_path, free_ports(1)[0]) as served:
+async def test_api_process_reports_its_request_counters_to_the_node(short_tmp_path: Path) -> None:
+    async with serving_api(short_tmp_path) as served:
         await served.client.get("/healthz")
         await served.client.get("/admin/v1/nothing/here")
         with trio.fail_after(5):
@@ -485,10 +466,8 @@ async def test_api_process_reports_its_request_counters_to_the_node(
         assert counters['kvp2p_api_requests_total{route="other",status="404"}'] == 1
 
 
-async def test_unknown_path_or_method_gets_a_json_error(
-    short_tmp_path: Path, free_ports: Ports
-) -> None:
-    async with serving_api(short_tmp_path, free_ports(1)[0]) as served:
+async def test_unknown_path_or_method_gets_a_json_error(short_tmp_path: Path) -> None:
+    async with serving_api(short_tmp_path) as served:
         answer = await served.client.get("/nowhere")
         assert (answer.status_code, answer.json()["error"]["code"]) == (404, "route_not_found")
         assert "on the data port, http://127.0.0.1:8787" in answer.json()["error"]["message"]
@@ -498,9 +477,9 @@ async def test_unknown_path_or_method_gets_a_json_error(
 
 
 async def test_status_and_writes_get_503_while_the_node_process_is_down(
-    short_tmp_path: Path, free_ports: Ports
+    short_tmp_path: Path,
 ) -> None:
-    created = create_cluster(short_tmp_path / "n1", "n1", {"api_port": free_ports(1)[0]})
+    created = create_cluster(short_tmp_path / "n1", "n1", {"api_port": choose_ports(1)[0]})
     with Replica(created.directory) as replica:
         async with running_api(created, replica, created.admin_token) as client:
             answer = await client.get("/admin/v1/status")
@@ -513,10 +492,8 @@ async def test_status_and_writes_get_503_while_the_node_process_is_down(
     assert trio.current_time() - start < 4
 
 
-async def test_token_can_only_be_created_for_an_existing_account(
-    short_tmp_path: Path, free_ports: Ports
-) -> None:
-    async with serving_api(short_tmp_path, free_ports(1)[0]) as served:
+async def test_token_can_only_be_created_for_an_existing_account(short_tmp_path: Path) -> None:
+    async with serving_api(short_tmp_path) as served:
         other = AccountId(b"\x09" * 16)
         fields = {"name": "x", "permissions": ["read"], "account": other.hex()}
         assert (await served.client.post("/admin/v1/tokens", json=fields)).status_code == 400
@@ -528,9 +505,9 @@ async def test_token_can_only_be_created_for_an_existing_account(
 
 
 async def test_client_of_a_starting_api_process_waits_and_is_not_refused(
-    short_tmp_path: Path, free_ports: Ports
+    short_tmp_path: Path,
 ) -> None:
-    created = create_cluster(short_tmp_path / "n1", "n1", {"api_port": free_ports(1)[0]})
+    created = create_cluster(short_tmp_path / "n1", "n1", {"api_port": choose_ports(1)[0]})
     config = load_config(created.directory / "kvp2p.toml")
     ready, stop = trio.Event(), trio.Event()
     listener = open_listener(config.host, config.api_port, backlog=64)

@@ -10,7 +10,6 @@ from kvp2p.api.cloudflare.tokens import READ_GROUP, WRITE_GROUP
 from kvp2p.core.data.operations import unknown
 from kvp2p.core.data.system_rows import Permission
 from tests.api.cloudflare.rig import NAMESPACE, Rest, serving_rest
-from tests.api.test_api_port import Ports
 from tests.audit.logs import lines_of
 
 
@@ -25,10 +24,8 @@ async def logged(rest: Rest, count: int) -> list[dict[str, Any]]:
     return lines
 
 
-async def test_changes_by_administrators_are_logged(
-    short_tmp_path: Path, free_ports: Ports
-) -> None:
-    async with serving_rest(short_tmp_path, free_ports(1)[0]) as rest:
+async def test_changes_by_administrators_are_logged(short_tmp_path: Path) -> None:
+    async with serving_rest(short_tmp_path) as rest:
         client = rest.client
         created = (
             await client.post("/admin/v1/tokens", json={"name": "t", "permissions": ["read"]})
@@ -56,10 +53,8 @@ async def test_changes_by_administrators_are_logged(
         assert created["token"] not in json.dumps(lines)
 
 
-async def test_requests_of_cloudflare_clients_are_logged(
-    short_tmp_path: Path, free_ports: Ports
-) -> None:
-    async with serving_rest(short_tmp_path, free_ports(1)[0], {"audit.keys": "all"}) as rest:
+async def test_requests_of_cloudflare_clients_are_logged(short_tmp_path: Path) -> None:
+    async with serving_rest(short_tmp_path, {"audit.keys": "all"}) as rest:
         made = await rest.result("POST", rest.namespaces, json={"title": "new"})
         await rest.result("PUT", f"{rest.namespaces}/{made['id']}", json={"title": "newer"})
         await rest.result("DELETE", f"{rest.namespaces}/{made['id']}")
@@ -99,21 +94,17 @@ async def test_requests_of_cloudflare_clients_are_logged(
     assert "my value" not in json.dumps(lines)
 
 
-async def test_unknown_outcome_of_a_bulk_write_is_logged(
-    short_tmp_path: Path, free_ports: Ports
-) -> None:
-    async with serving_rest(short_tmp_path, free_ports(1)[0], {"audit.keys": "writes"}) as rest:
+async def test_unknown_outcome_of_a_bulk_write_is_logged(short_tmp_path: Path) -> None:
+    async with serving_rest(short_tmp_path, {"audit.keys": "writes"}) as rest:
         rest.node.answer = lambda _: unknown("no answer came")
         await rest.refusal("PUT", f"{rest.here}/bulk", json=[{"key": "k", "value": "v"}])
         (line,) = await logged(rest, 1)
         assert (line["key"], line["outcome"], line["status"]) == ("k", "unknown", 504)
 
 
-async def test_changes_are_refused_while_the_log_cannot_be_written(
-    short_tmp_path: Path, free_ports: Ports
-) -> None:
+async def test_changes_are_refused_while_the_log_cannot_be_written(short_tmp_path: Path) -> None:
     settings = {"audit.to": "file:/dev/full", "audit.when_full": "stop_writes"}
-    async with serving_rest(short_tmp_path, free_ports(1)[0], settings) as rest:
+    async with serving_rest(short_tmp_path, settings) as rest:
         fields = {"name": "t", "permissions": ["read"]}
         code = ""
         while code != "audit_log_unavailable":  # the log notices only when it writes
@@ -123,9 +114,9 @@ async def test_changes_are_refused_while_the_log_cannot_be_written(
 
 
 async def test_bytes_of_uploads_and_streams_count_for_the_limit_of_a_token(
-    short_tmp_path: Path, free_ports: Ports
+    short_tmp_path: Path,
 ) -> None:
-    async with serving_rest(short_tmp_path, free_ports(1)[0]) as rest:
+    async with serving_rest(short_tmp_path) as rest:
         value = b"x" * 600_000
         path = f"{rest.here}/values/large"
         await rest.result("PUT", path, content=value)
@@ -148,10 +139,8 @@ async def test_bytes_of_uploads_and_streams_count_for_the_limit_of_a_token(
             assert 50 <= int(refused.headers["retry-after"]) <= 61
 
 
-async def test_limited_token_gets_the_errors_of_cloudflare(
-    short_tmp_path: Path, free_ports: Ports
-) -> None:
-    async with serving_rest(short_tmp_path, free_ports(1)[0]) as rest:
+async def test_limited_token_gets_the_errors_of_cloudflare(short_tmp_path: Path) -> None:
+    async with serving_rest(short_tmp_path) as rest:
         add = rest.writer.add_token
         add("slow", Permission.READ, account=rest.account, bytes_per_second=10)
         add("bound", Permission.READ, account=rest.account, addresses=("10.0.0.0/8",))
@@ -175,10 +164,8 @@ async def test_limited_token_gets_the_errors_of_cloudflare(
         assert refusal == (403, 9109, "Cannot use the access token from location: 127.0.0.1")
 
 
-async def test_token_is_created_with_limits_and_shown_with_them(
-    short_tmp_path: Path, free_ports: Ports
-) -> None:
-    async with serving_rest(short_tmp_path, free_ports(1)[0]) as rest:
+async def test_token_is_created_with_limits_and_shown_with_them(short_tmp_path: Path) -> None:
+    async with serving_rest(short_tmp_path) as rest:
         limits = {
             "requests_per_second": 5,
             "bytes_per_second": 1_000_000,
@@ -199,10 +186,8 @@ async def test_token_is_created_with_limits_and_shown_with_them(
             assert answer.status_code == 400, invalid
 
 
-async def test_condition_of_a_cloudflare_token_becomes_address_ranges(
-    short_tmp_path: Path, free_ports: Ports
-) -> None:
-    async with serving_rest(short_tmp_path, free_ports(1)[0]) as rest:
+async def test_condition_of_a_cloudflare_token_becomes_address_ranges(short_tmp_path: Path) -> None:
+    async with serving_rest(short_tmp_path) as rest:
         policy = {
             "effect": "allow",
             "permission_groups": [{"id": READ_GROUP}, {"id": WRITE_GROUP}],

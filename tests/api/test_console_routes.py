@@ -20,7 +20,8 @@ from kvp2p.core.transaction.apply import apply_batch
 from kvp2p.core.transaction.batches import NodeStateBatch
 from kvp2p.gateway.counters import Counters
 from kvp2p.ids import NamespaceId, NodeId
-from tests.api.test_api_port import NAMESPACE, Ports, Served, serving_api
+from scripts.programs.cluster.ports import choose_ports
+from tests.api.test_api_port import NAMESPACE, Served, serving_api
 
 OTHER = NodeId(b"\x22" * 16)
 NO_TOKEN = {"Authorization": ""}
@@ -28,9 +29,9 @@ NO_TOKEN = {"Authorization": ""}
 
 @pytest.mark.slow
 async def test_files_need_no_token_and_may_load_nothing_from_elsewhere(
-    short_tmp_path: Path, free_ports: Ports
+    short_tmp_path: Path,
 ) -> None:
-    async with serving_api(short_tmp_path, free_ports(1)[0]) as served:
+    async with serving_api(short_tmp_path) as served:
         get = partial(served.client.get, headers=NO_TOKEN, follow_redirects=True)
         page = await get("/")
         assert (page.url.path, page.status_code) == ("/console/", 200)
@@ -76,10 +77,8 @@ def test_browser_behind_nat_gets_the_advertised_data_port(
 
 
 @pytest.mark.slow
-async def test_token_learns_its_rights_and_only_its_namespaces(
-    short_tmp_path: Path, free_ports: Ports
-) -> None:
-    async with serving_api(short_tmp_path, free_ports(1)[0]) as served:
+async def test_token_learns_its_rights_and_only_its_namespaces(short_tmp_path: Path) -> None:
+    async with serving_api(short_tmp_path) as served:
         for namespace, title in ((NAMESPACE, "a"), (NamespaceId(b"\x08" * 16), "b")):
             served.node.apply((CreateNamespace(namespace, served.identity.account, title),))
         served.node.apply((Put(NAMESPACE, b"key", b"value"),))
@@ -130,17 +129,15 @@ async def other_member(
 
 
 @pytest.mark.slow
-async def test_order_is_sent_once_and_only_to_the_named_member(
-    short_tmp_path: Path, free_ports: Ports
-) -> None:
-    own_port, other_port = free_ports(2)
+async def test_order_is_sent_once_and_only_to_the_named_member(short_tmp_path: Path) -> None:
+    (other_port,) = choose_ports(1)
     health = {"node_id": "33" * 16}
 
     async def error_of(path: str, node: str = OTHER.hex()) -> tuple[str, str]:
         error = (await served.client.post(f"/admin/v1/nodes/{node}/{path}")).json()["error"]
         return error["code"], error["applied"]
 
-    async with serving_api(short_tmp_path, own_port) as served:
+    async with serving_api(short_tmp_path) as served:
         async with other_member(served, other_port, health) as requests:
             assert await error_of("leader/force") == ("unavailable", "no")
             health["node_id"] = OTHER.hex()
@@ -191,10 +188,10 @@ def test_only_the_last_hour_is_kept() -> None:
 
 @pytest.mark.slow
 async def test_node_samples_its_traffic_without_being_asked(
-    short_tmp_path: Path, free_ports: Ports, monkeypatch: pytest.MonkeyPatch
+    short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("kvp2p.api.traffic_history.INTERVAL_S", 1)
-    async with serving_api(short_tmp_path, free_ports(1)[0]) as served:
+    async with serving_api(short_tmp_path) as served:
         served.node.documents["metrics"] = json.dumps(samples_after(3)).encode()
         get = served.client.get
         while not (found := (await get("/admin/v1/traffic")).json()["intervals"]):  # noqa: ASYNC110

@@ -6,15 +6,13 @@ import httpx
 import trio
 
 from kvp2p.tls.contexts import client_context
+from scripts.programs.cluster.ports import choose_ports
 from tests.api.cloudflare.rig import serving_rest
-from tests.api.test_api_port import Ports
 
 
-async def test_port_that_refuses_plain_http_answers_https(
-    short_tmp_path: Path, free_ports: Ports
-) -> None:
-    (port,) = free_ports(1)
-    async with serving_rest(short_tmp_path, port, {"http.plain_http": "never"}):
+async def test_port_that_refuses_plain_http_answers_https(short_tmp_path: Path) -> None:
+    (port,) = choose_ports(1)
+    async with serving_rest(short_tmp_path, {"api_port": port, "http.plain_http": "never"}):
         plain = await trio.open_tcp_stream("127.0.0.1", port)
         async with plain:
             await plain.send_all(b"PUT /x HTTP/1.1\r\nContent-Length: 9999\r\n\r\n" + bytes(5_000))

@@ -1,7 +1,7 @@
 """Lists and merges journals in a real store. A fake node applies the writes."""
 
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from pathlib import Path
 from typing import Any
@@ -86,16 +86,14 @@ Opening = AbstractAsyncContextManager[Journal]
 
 
 @pytest.fixture
-def opening(
-    short_tmp_path: Path, free_ports: Callable[[int], list[int]], monkeypatch: pytest.MonkeyPatch
-) -> Opening:
+def opening(short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Opening:
     monkeypatch.setattr("kvp2p.api.journal.index.JOURNAL_STEP_ROWS_MAX", 8)
-    return open_journal(short_tmp_path, free_ports(1)[0])
+    return open_journal(short_tmp_path)
 
 
 @asynccontextmanager
-async def open_journal(directory: Path, port: int) -> AsyncIterator[Journal]:
-    async with serving_api(directory, port) as served:
+async def open_journal(directory: Path) -> AsyncIterator[Journal]:
+    async with serving_api(directory) as served:
         served.node.apply((CreateNamespace(NAMESPACE, served.identity.account, "settings"),))
         yield Journal(served)
 

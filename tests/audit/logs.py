@@ -1,8 +1,7 @@
 """Helpers for tests that read an audit log."""
 
 import json
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -26,11 +25,3 @@ def opened(directory: Path, **settings: Any) -> Iterator[AuditLog]:
         yield log
     finally:
         log.close()
-
-
-def wait_until(holds: Callable[[], object], seconds: float = 20) -> None:
-    """Wait until a condition holds, without an event loop."""
-    deadline = time.monotonic() + seconds
-    while not holds():
-        assert time.monotonic() < deadline, "the condition did not hold in time"
-        time.sleep(0.002)

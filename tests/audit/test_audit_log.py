@@ -39,7 +39,8 @@ from kvp2p.limits import (
     TOKEN_NAME_CHARS_MAX,
 )
 from kvp2p.supervisor.data_directory import make_token
-from tests.audit.logs import lines_of, opened, wait_until
+from tests.audit.logs import lines_of, opened
+from tests.waiting import wait_until
 
 ROOT = Path(__file__).resolve().parents[2]
 LINES = 400  # of each process that writes

@@ -9,8 +9,9 @@ import pytest
 
 from kvp2p.audit import audit_log
 from kvp2p.audit.operations import CREATE_TOKEN, PUT_KEY
-from tests.audit.logs import opened, wait_until
+from tests.audit.logs import opened
 from tests.audit.syslog_grammar import SyslogMessage, parse
+from tests.waiting import wait_until
 
 
 def received(server: socket.socket) -> SyslogMessage:

@@ -33,7 +33,7 @@ from kvp2p.wire.link_messages import LinkMessage, Ping, Pong
 from kvp2p.wire.mesh_decoder import unpack_link
 from kvp2p.wire.mesh_encoder import encode_message, pack
 from tests.bad_input.cluster import LINK_TIMEOUT_S, Cluster
-from tests.gateway.rig import until
+from tests.waiting import until
 
 UPGRADE = (
     b"GET / HTTP/1.1\r\nHost: a\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"

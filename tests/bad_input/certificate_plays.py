@@ -42,7 +42,7 @@ from tests.bad_input.by_hand import (
 from tests.bad_input.certificates import BadCertificate, Certificate
 from tests.bad_input.cluster import HANDSHAKE_TIMEOUT_S, WORDS, Cluster
 from tests.bad_input.mesh_plays import TIMED_OUT, TRAP_NODE, Play, one_of, timed_out
-from tests.gateway.rig import until
+from tests.waiting import until
 
 UNKNOWN_NODE = NodeId(b"\xff" * 16)  # the cluster has not admitted it
 CROWD = 200

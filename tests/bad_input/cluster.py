@@ -386,7 +386,7 @@ def _end_all(directory: Path, launches: dict[str, Launch]) -> None:
 def running_cluster(directory: Path) -> Iterator[Cluster]:
     """Run the cluster and its witness."""
     state = make_cluster(directory, 2, 1, None, has_faults=False, settings=SETTINGS)
-    (trap_port,) = choose_ports(1, None)
+    (trap_port,) = choose_ports(1)
     write_state(directory, state)
     launches: dict[str, Launch] = {}
     with ExitStack() as stack:

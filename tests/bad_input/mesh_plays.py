@@ -78,7 +78,7 @@ from tests.bad_input.by_hand import (
 from tests.bad_input.certificates import NODE_PREFIX, Certificate
 from tests.bad_input.cluster import HANDSHAKE_TIMEOUT_S, WORDS, Cluster
 from tests.bad_input.rows import request
-from tests.gateway.rig import until
+from tests.waiting import until
 
 Play = Callable[[Cluster], Awaitable[str]]
 UNKNOWN = NamespaceId(b"nowhere-nowhere-")

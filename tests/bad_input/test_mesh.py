@@ -13,7 +13,7 @@ from tests.bad_input import certificate_plays, join_plays, mesh_plays
 from tests.bad_input.cluster import Cluster, NodeState
 from tests.bad_input.mesh_table import MEMBERS, MESH_GROUPS
 from tests.bad_input.rows import PlayRow
-from tests.gateway.rig import until
+from tests.waiting import until
 
 pytestmark = pytest.mark.slow
 

@@ -15,6 +15,7 @@ from typing import Any
 
 import pytest
 
+from scripts.programs.cluster.ports import choose_ports
 from tests.cli.conftest import NAMESPACE_ID
 
 Run = Callable[..., Any]
@@ -115,9 +116,7 @@ def test_token_is_deleted_from_the_disk_when_the_command_ends(
         f"mv {tmp_path}/told.new {tmp_path}/told\nexec sleep 60\n"
     )
     workerd.chmod(0o755)
-    with socket.socket() as free:
-        free.bind(("127.0.0.1", 0))
-        port = str(free.getsockname()[1])
+    port = str(choose_ports(1)[0])
     options = ["--workerd", str(workerd), "--bind", "KV=settings", "--port", port]
     program = [
         sys.executable,

@@ -17,7 +17,7 @@ from kvp2p.tls.contexts import client_context
 from scripts.programs.cluster.node_status import http_request
 from scripts.programs.cluster.signals import stop_node
 from scripts.programs.cluster.start_nodes import launch
-from tests.audit.logs import lines_of, wait_until
+from tests.audit.logs import lines_of
 from tests.cluster.rig import (
     Cluster,
     clients_of,
@@ -26,6 +26,7 @@ from tests.cluster.rig import (
     until,
     until_equal,
 )
+from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.deadline_s(120)]
 ROOT = Path(__file__).parents[2]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import socket
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime
 from functools import partial
@@ -17,6 +17,7 @@ from scripts.programs.cluster.fault_proxy import CONNECTIONS_MAX, FaultProxy, Ro
 from scripts.programs.cluster.faulty_links import HELD_BYTES_MAX, PIPE_BYTES_MAX, FaultLink
 from scripts.programs.cluster.proxy_process import ask_proxy
 from scripts.programs.cluster.state_file import HOST, CannotError
+from tests.waiting import until
 
 QUIET_SECONDS = 0.15  # bytes that the proxy does not hold back arrive much earlier
 
@@ -139,14 +140,8 @@ async def test_bytes_and_ends_pass_in_both_directions() -> None:
         assert await receive(near, 19) == b"still open this way"
         await far.aclose()
         assert await near.receive_some() == b""
-        await wait_until(lambda: not pair.there.connections)
+        await until(lambda: not pair.there.connections)
         assert pair.proxy._kept["a", "b"] == []
-
-
-async def wait_until(is_so: Callable[[], bool]) -> None:
-    with trio.fail_after(30):
-        while not is_so():  # noqa: ASYNC110  no event for it
-            await trio.sleep(0.005)
 
 
 @pytest.mark.slow
@@ -240,7 +235,7 @@ async def test_cut_link_under_load_holds_a_limited_number_of_bytes(
         (connection,) = pair.there.connections
         nursery.start_soon(send, near)
         nursery.start_soon(take, far)
-        await wait_until(lambda: received > 4_000_000)
+        await until(lambda: received > 4_000_000)
         change(pair.there, cut=True)
         await trio.sleep(QUIET_SECONDS)
         assert connection.held_bytes <= bytes_max
@@ -251,7 +246,7 @@ async def test_cut_link_under_load_holds_a_limited_number_of_bytes(
         # kernel.
         assert sent - received < bytes_max + 1_000_000
         change(pair.there, cut=False)
-        await wait_until(lambda: received > before[0] + 1_000_000)
+        await until(lambda: received > before[0] + 1_000_000)
         nursery.cancel_scope.cancel()
 
 
@@ -364,7 +359,7 @@ async def test_reset_of_both_directions_ends_both_sides_at_once() -> None:
             pair.there.reset()
             assert await is_reset(far)
             assert await is_reset(near)
-            await wait_until(lambda pair=pair: not pair.there.connections)  # type: ignore[misc]
+            await until(lambda pair=pair: not pair.there.connections)  # type: ignore[misc]
 
 
 async def test_dial_to_a_node_that_is_down_is_reset() -> None:

@@ -390,7 +390,7 @@ def copy_node(cluster: Cluster, name: str, directory: Path) -> Cluster:
     node = state.node(name)
     ignored = shutil.ignore_patterns("log", "*.sock")
     shutil.copytree(node.directory, directory / name, ignore=ignored)
-    data_port, api_port, mesh_port = choose_ports(3, None)
+    data_port, api_port, mesh_port = choose_ports(3)
     copy = node._replace(
         data_dir=str(directory / name),
         data_port=data_port,

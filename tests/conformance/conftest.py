@@ -94,6 +94,6 @@ def worker_url(
     }
     folder: Path = tmp_path_factory.mktemp(request.param)
     write_worker(folder)
-    (port,) = choose_ports(1, None)
+    (port,) = choose_ports(1)
     with RUNNERS[request.param](installed(NPM) / "node_modules", folder, port, places) as url:
         yield f"{url}/?ahead={CLOCK_AHEAD_S}"

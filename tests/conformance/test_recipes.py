@@ -82,7 +82,7 @@ def running_worker(
     command: str, variables: Mapping[str, str], folder: Path
 ) -> Iterator[httpx.Client]:
     """Run a Worker with a documented `kvp2p dev` command, and return an HTTP client for it."""
-    (port,) = choose_ports(1, None)
+    (port,) = choose_ports(1)
     words = [*shlex.split(command, comments=True), "--port", str(port)]
     with (
         running(words, port, cwd=folder, env=dict(variables)) as url,
@@ -149,7 +149,7 @@ def test_documented_workerd_service_is_the_one_that_kvp2p_dev_writes(
 @pytest.mark.long
 def test_namespace_with_its_own_port_or_socket_needs_no_headers(project: Path) -> None:
     (command,) = (line for line in recipe("Workers").splitlines() if line.startswith("kvp2p serve"))
-    port, worker_port = choose_ports(2, None)
+    port, worker_port = choose_ports(2)
     with running_cluster(nodes=1) as cluster:
         variables = environment(cluster, "n1")
         run_shell(

@@ -6,11 +6,9 @@ import fcntl
 import shutil
 import subprocess
 import tempfile
-import time
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 
-from tests.cluster.rig import POLL_S, SECONDS_MAX
 from tests.conformance.installing import CLIENTS
 
 
@@ -20,14 +18,6 @@ def replaced(text: str, changes: Mapping[str, str]) -> str:
         assert old in text, f"the file no longer has {old}"
         text = text.replace(old, new)
     return text
-
-
-def until(condition: Callable[[], object]) -> None:
-    """Wait until a condition holds."""
-    deadline = time.monotonic() + SECONDS_MAX
-    while not condition():
-        assert time.monotonic() < deadline, f"not true after {SECONDS_MAX} s"
-        time.sleep(POLL_S)
 
 
 def prometheus_program(name: str) -> str:

@@ -40,9 +40,10 @@ from kvp2p.errors import ConfigError
 from kvp2p.ids import NodeId
 from kvp2p.tls.authority import issue
 from tests.cluster.rig import SECONDS_MAX
-from tests.deploy.rig import replaced, until
+from tests.deploy.rig import replaced
 from tests.test_documents import shell_environment
 from tests.tls.connections import AUTHORITY, KEY, PRIVATE_KEY
+from tests.waiting import wait_until
 
 OBJECTS = {
     (one["kind"], one["metadata"]["name"]): one
@@ -199,10 +200,10 @@ def test_pods_form_one_cluster_even_if_the_first_loses_its_volume(
 ) -> None:
     first, second, third = pods
     second.start(service=first)
-    until(lambda: second.has_logged("the first pod has not filled the Secret kvp2p-admin"))
+    wait_until(lambda: second.has_logged("the first pod has not filled the Secret kvp2p-admin"))
     first.start(service=first)
     third.start(service=first)
-    until(lambda: all(pod.passes_probes() for pod in pods))
+    wait_until(lambda: all(pod.passes_probes() for pod in pods))
     trust = ssl.create_default_context(cadata=kubernetes.field_of("ca.pem"))
     headers = {"Authorization": f"Bearer {kubernetes.field_of('token')}"}
     transport = httpx.HTTPTransport(verify=trust, retries=8)  # the API port opens after the others
@@ -211,28 +212,28 @@ def test_pods_form_one_cluster_even_if_the_first_loses_its_volume(
         def ask(pod: Pod, port: str, path: str, method: str = "GET", **more: Any) -> httpx.Response:
             return client.request(method, f"https://{pod.address}:{PORTS[port]}{path}", **more)
 
-        until(
+        wait_until(
             lambda: all(
                 ask(pod, "api", "/admin/v1/status").json().get("spare_voters") == 1 for pod in pods
             )
         )
-        until(lambda: ask(third, "data", "/v1/flags", "PUT").is_success)
-        until(lambda: ask(third, "data", "/v1/flags/theme", "PUT", content="dark").is_success)
+        wait_until(lambda: ask(third, "data", "/v1/flags", "PUT").is_success)
+        wait_until(lambda: ask(third, "data", "/v1/flags/theme", "PUT", content="dark").is_success)
 
         first.stop()
         shutil.rmtree(first.volume / "node")
         secret, kubernetes.data = kubernetes.data, {}
         first.start(service=second)
-        until(lambda: first.has_logged("but the Secret kvp2p-admin is empty"))
+        wait_until(lambda: first.has_logged("but the Secret kvp2p-admin is empty"))
         kubernetes.data = secret
-        until(first.passes_probes)
+        wait_until(first.passes_probes)
         assert first.has_logged("kvp2p-0 has joined the cluster")
-        until(lambda: ask(first, "data", "/v1/flags/theme").text == "dark")
+        wait_until(lambda: ask(first, "data", "/v1/flags/theme").text == "dark")
 
         third.stop()
         shutil.rmtree(kubernetes.service_account)  # a pod with a node does not ask Kubernetes
         third.start(service=third)
-        until(third.passes_probes)
+        wait_until(third.passes_probes)
 
 
 @pytest.fixture

@@ -20,7 +20,8 @@ from scripts.programs.cluster.node_status import find_leader, http_request
 from scripts.programs.cluster.ports import choose_ports
 from scripts.programs.docs_tables.metrics_table import alert_rules, metrics_in, unit_of
 from tests.cluster.rig import SECONDS_MAX, Cluster, running_cluster
-from tests.deploy.rig import prometheus_program, replaced, until
+from tests.deploy.rig import prometheus_program, replaced
+from tests.waiting import wait_until
 
 RULES = alert_rules()
 PANELS = json.loads((FOLDER / "dashboard.json").read_text())["panels"]
@@ -202,7 +203,7 @@ def scraping(cluster: Cluster, folder: Path) -> Iterator[httpx.Client]:
     }
     settings = replaced((FOLDER / "prometheus.yml").read_text(), {"15s": "1s", **targets})
     (folder / "prometheus.yml").write_text(settings)
-    address = f"127.0.0.1:{choose_ports(1, None)[0]}"
+    address = f"127.0.0.1:{choose_ports(1)[0]}"
     command = [
         prometheus_program("prometheus"),
         f"--config.file={folder}/prometheus.yml",
@@ -247,20 +248,20 @@ def test_prometheus_fills_the_dashboard_and_alerts_when_the_leader_is_lost(tmp_p
             return all(found and found[0]["value"][1] != "NaN" for found in results)
 
         def kill_leader() -> None:
-            until(lambda: find_leader(cluster.state))
+            wait_until(lambda: find_leader(cluster.state))
             found = find_leader(cluster.state)
             assert found is not None
             cluster.kill(found[0].name)
 
-        until(lambda: query(prometheus, "sum(kvp2p_node_spare_voters) == 3"))
+        wait_until(lambda: query(prometheus, "sum(kvp2p_node_spare_voters) == 3"))
         cluster.kvp2p("namespace", "create", "flags")
-        until(lambda: have_numbers(QUERIES))
+        wait_until(lambda: have_numbers(QUERIES))
         # The disk of this machine may really be almost full.
-        until(lambda: firing() <= {"Kvp2pDiskAlmostFull"})
+        wait_until(lambda: firing() <= {"Kvp2pDiskAlmostFull"})
 
         kill_leader()
-        until(lambda: firing() >= {"Kvp2pNodeDown", "Kvp2pNoSpareVoter", "Kvp2pLinksMissing"})
-        until(lambda: "Kvp2pNoLeader" not in firing())
+        wait_until(lambda: firing() >= {"Kvp2pNodeDown", "Kvp2pNoSpareVoter", "Kvp2pLinksMissing"})
+        wait_until(lambda: "Kvp2pNoLeader" not in firing())
 
         kill_leader()
-        until(lambda: query(prometheus, "sum(up) == 1") and "Kvp2pNoLeader" in firing())
+        wait_until(lambda: query(prometheus, "sum(up) == 1") and "Kvp2pNoLeader" in firing())

@@ -2,10 +2,9 @@
 
 import json
 import os
-import time
 import urllib.error
 import urllib.request
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -19,7 +18,6 @@ from scripts.programs.cluster.start_nodes import restart_node, start_cluster
 from scripts.programs.cluster.state_file import read_state
 
 ROOT = Path(__file__).resolve().parents[2]
-WAIT_SECONDS = 40.0
 RESERVE_BYTES = 32 * 1024 * 1024  # disk space that puts cannot use
 
 
@@ -51,13 +49,6 @@ def request(method: str, url: str, token: str, body: bytes | None = None, **head
     except urllib.error.HTTPError as error:
         with error:
             return Answer(error.code, error.read())
-
-
-def until(condition: Callable[[], object], seconds: float = WAIT_SECONDS) -> None:
-    deadline = time.monotonic() + seconds
-    while not condition():
-        assert time.monotonic() < deadline, "the condition did not hold in time"
-        time.sleep(0.05)
 
 
 class Nodes:

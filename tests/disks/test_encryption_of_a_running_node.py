@@ -13,8 +13,9 @@ from pathlib import Path
 import pytest
 
 from kvp2p.supervisor.encrypt_node import write_setting
-from tests.disks.nodes import Nodes, running_nodes, until
+from tests.disks.nodes import Nodes, running_nodes
 from tests.disks.test_scrub_of_a_running_node import KEYS, PROGRAM, Writer, scrub
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.slow
 
@@ -64,10 +65,10 @@ def test_no_write_is_lost_when_the_command_is_killed_again_and_again(nodes: Node
     writer = Writer(nodes)
     writer.start()
     try:
-        until(lambda: len(writer.shown) == KEYS)
+        wait_until(lambda: len(writer.shown) == KEYS)
         for delay_s in (0.0, 0.02, 0.05, 0.1, 0.2):
             process = start_encrypt(nodes, "--master-key", key)
-            until(lambda: nodes.status()["encryption"]["is_encrypted"])
+            wait_until(lambda: nodes.status()["encryption"]["is_encrypted"])
             time.sleep(delay_s)
             process.kill()
             process.communicate()
@@ -78,7 +79,7 @@ def test_no_write_is_lost_when_the_command_is_killed_again_and_again(nodes: Node
         writer.stop()
     assert writer.wrong == []
     encrypted = {"is_encrypted": True, "bytes_left": 0, "problem": ""}
-    until(lambda: nodes.status()["encryption"] == encrypted)
+    wait_until(lambda: nodes.status()["encryption"] == encrypted)
     for is_restarted in (False, True):
         if is_restarted:
             nodes.stop(1)
@@ -106,7 +107,7 @@ def restart_child(nodes: Nodes, role: str) -> None:
 
     found = nodes.pids()[role]
     os.kill(found[0] if role == "gateways" else found, signal.SIGKILL)
-    until(works)
+    wait_until(works)
 
 
 def test_restarted_processes_of_a_node_do_not_need_the_key_again(nodes: Nodes) -> None:
@@ -115,7 +116,7 @@ def test_restarted_processes_of_a_node_do_not_need_the_key_again(nodes: Nodes) -
     nodes.stop(1)
     nodes.restart(1)
     first.rename(nodes.directory / "moved.key")
-    until(lambda: "cannot be read" in nodes.status()["encryption"]["problem"])
+    wait_until(lambda: "cannot be read" in nodes.status()["encryption"]["problem"])
     for role in ("gateways", "node"):
         restart_child(nodes, role)
         check_old_values(nodes)
@@ -124,7 +125,7 @@ def test_restarted_processes_of_a_node_do_not_need_the_key_again(nodes: Nodes) -
     first.unlink()
     restart_child(nodes, "gateways")
     check_old_values(nodes)
-    until(lambda: nodes.status()["encryption"]["problem"] == "")
+    wait_until(lambda: nodes.status()["encryption"]["problem"] == "")
 
 
 def test_status_warns_of_a_master_key_that_is_not_used_yet(nodes: Nodes) -> None:
@@ -136,7 +137,7 @@ def test_status_warns_of_a_master_key_that_is_not_used_yet(nodes: Nodes) -> None
     assert "run `kvp2p encrypt`" in nodes.status()["encryption"]["problem"]
     encrypt(nodes)
     encrypted = {"is_encrypted": True, "bytes_left": 0, "problem": ""}
-    until(lambda: nodes.status()["encryption"] == encrypted)
+    wait_until(lambda: nodes.status()["encryption"] == encrypted)
 
 
 def test_node_does_not_start_with_a_wrong_or_missing_key(nodes: Nodes) -> None:

@@ -7,8 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.disks.nodes import running_nodes, until
+from tests.disks.nodes import running_nodes
 from tests.store.disk_shim import shim_environment
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.slow
 
@@ -42,13 +43,13 @@ def test_node_process_restarts_until_the_disk_works_and_reads_continue(
         else:
             lost = nodes.put("lost", b"value")
             assert (lost.status, lost.document["error"]["applied"]) == (504, "unknown")
-        until(lambda: nodes.log().count("child_failed") >= 2)
+        wait_until(lambda: nodes.log().count("child_failed") >= 2)
         assert nodes.get("early").body == b"acknowledged"
         assert nodes.put("refused", b"value").status in {503, 504}
         assert message in nodes.log()
         assert "Traceback" not in nodes.log()
         faults.unlink()
-        until(lambda: nodes.put("late", b"value").status == 200)
+        wait_until(lambda: nodes.put("late", b"value").status == 200)
         after = nodes.pids()
         assert after["node"] != before["node"]
         assert (after["supervisor"], after["gateways"]) == (

@@ -10,7 +10,9 @@ from typing import NamedTuple
 
 import pytest
 
-from tests.disks.nodes import RESERVE_BYTES, ROOT, Answer, Nodes, request, running_nodes, until
+from scripts.programs.cluster.ports import choose_ports
+from tests.disks.nodes import RESERVE_BYTES, ROOT, Answer, Nodes, request, running_nodes
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.slow
 
@@ -78,12 +80,12 @@ def test_replica_with_a_full_disk_serves_reads_and_is_unready_until_it_has_caugh
 ) -> None:
     with running_nodes(short_tmp_path, 2) as nodes:
         assert nodes.put("early", large("early")).status == 200
-        until(lambda: nodes.get("early", node=2).body == large("early"))
+        wait_until(lambda: nodes.get("early", node=2).body == large("early"))
         before = nodes.pids(2)
         nodes.leave_room(2, RESERVE_BYTES + MIB)
         keys = [f"key-{number}" for number in range(12)]
         assert {nodes.put(key, large(key)).status for key in keys} == {200}
-        until(lambda: nodes.ask("GET", "/readyz", node=2).status == 503)
+        wait_until(lambda: nodes.ask("GET", "/readyz", node=2).status == 503)
         reason = nodes.ask("GET", "/readyz", node=2).document["reason"]
         assert "disk is full" in reason
         assert str(nodes.directory) not in reason
@@ -94,10 +96,10 @@ def test_replica_with_a_full_disk_serves_reads_and_is_unready_until_it_has_caugh
             "it still forwards writes"
         )
         nodes.lift_limit(2)
-        until(lambda: nodes.ask("GET", "/readyz", node=2).status == 200)
+        wait_until(lambda: nodes.ask("GET", "/readyz", node=2).status == 200)
         assert all(nodes.get(key, node=2).body == large(key) for key in keys)
         assert nodes.get("through", node=2).body == b"the replica"
-        until(lambda: nodes.status(1)["state_hash"] == nodes.status(2)["state_hash"])
+        wait_until(lambda: nodes.status(1)["state_hash"] == nodes.status(2)["state_hash"])
         assert nodes.pids(2) == before, "a process was restarted"
         assert nodes.damage(1) == nodes.damage(2) == []
 
@@ -188,7 +190,7 @@ def mounted(directory: Path, ports: list[int]) -> Iterator[FillingDisk]:
                 lambda: go_on("empty\n"),
                 place.with_suffix(".log").read_text,
             )
-            until(lambda: is_serving(disk))
+            wait_until(lambda: is_serving(disk))
             yield disk
         finally:
             tell.close()
@@ -222,10 +224,9 @@ def ways_to_fill() -> list[Callable[[Path, list[int]], AbstractContextManager[Fi
 )
 def test_leader_without_a_free_byte_refuses_even_deletes_and_recovers(
     short_tmp_path: Path,
-    free_ports: Callable[[int], list[int]],
     way: Callable[[Path, list[int]], AbstractContextManager[FillingDisk]],
 ) -> None:
-    with way(short_tmp_path, free_ports(3)) as disk:
+    with way(short_tmp_path, choose_ports(3)) as disk:
         assert disk.ask("PUT", "/early", large("early")).status == 200
         disk.fill()
         assert disk.ask("PUT", "/full", large("full")).code == "disk_full"

@@ -4,7 +4,6 @@ import errno
 import os
 import subprocess
 import sys
-from collections.abc import Callable
 from pathlib import Path
 
 import lmdb
@@ -14,17 +13,18 @@ from kvp2p.store.meta_table import FORMAT_KEY
 from kvp2p.store.tables import META
 from kvp2p.supervisor.data_directory import create_cluster
 from kvp2p.supervisor.startup_checks import lock_directory
+from scripts.programs.cluster.ports import choose_ports
 from tests.store.disk_shim import shim_environment
 
 pytestmark = pytest.mark.slow
 
 
 @pytest.fixture
-def directory(short_tmp_path: Path, free_ports: Callable[[int], list[int]]) -> Path:
+def directory(short_tmp_path: Path) -> Path:
     """Return the data directory of a leader that was never started."""
     names = ("data_port", "api_port", "mesh_port")
     return create_cluster(
-        short_tmp_path / "n1", "n1", dict(zip(names, free_ports(3), strict=True))
+        short_tmp_path / "n1", "n1", dict(zip(names, choose_ports(3), strict=True))
     ).directory
 
 

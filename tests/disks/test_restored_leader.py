@@ -13,7 +13,8 @@ from typing import Self
 import pytest
 
 from tests.cluster.rig import Cluster
-from tests.disks.nodes import Nodes, running_nodes, until
+from tests.disks.nodes import Nodes, running_nodes
+from tests.waiting import wait_until
 
 MIB = 1 << 20
 pytestmark = pytest.mark.long
@@ -71,24 +72,24 @@ def test_restored_leader_catches_up_before_it_leads_and_loses_no_write(
         assert nodes.put("ends-0", ends["ends-0"], KV_Expires_In="600").status == 200
         before = nodes.status()
         with Writer(nodes) as writer:
-            until(lambda: len(writer.acked) >= 10)
+            wait_until(lambda: len(writer.acked) >= 10)
             kvp2p("backup", place, file)
             at_backup = len(writer.acked)
-            until(lambda: len(writer.acked) >= min(40, at_backup + 10))
+            wait_until(lambda: len(writer.acked) >= min(40, at_backup + 10))
         late = {f"late-{number}": b"after the backup %d" % number for number in range(20)}
         late["large"], late["larger"] = os.urandom(MIB), os.urandom(3 * MIB)
         assert {nodes.put(key, value).status for key, value in late.items()} == {200}
         assert nodes.ask("DELETE", "/v1/things/goes").status == 204
         assert nodes.put("ends-1", ends["ends-1"], KV_Expires_In="600").status == 200
         acked = {"early": b"before the backup", **writer.acked, **late, **ends}
-        until(
+        wait_until(
             lambda: all(
                 nodes.get(key, node).body == late[key]
                 for key in ("large", "larger")
                 for node in (2, 3)
             )
         )
-        until(lambda: len({nodes.status(node)["state_hash"] for node in (1, 2, 3)}) == 1)
+        wait_until(lambda: len({nodes.status(node)["state_hash"] for node in (1, 2, 3)}) == 1)
         for node in (1, 2, 3):
             nodes.stop(node)
         place.rename(nodes.directory / "n1-lost")
@@ -97,7 +98,7 @@ def test_restored_leader_catches_up_before_it_leads_and_loses_no_write(
         nodes.restart(1)
         assert nodes.get("early").body == b"before the backup"
         assert nodes.get("late-1").status == 404
-        until(lambda: "made by restore" in nodes.status()["waiting"])
+        wait_until(lambda: "made by restore" in nodes.status()["waiting"])
         refused = nodes.put("alone", b"by the restored leader")
         assert (refused.status, refused.code) == (503, "no_leader")
         assert "made by restore" in refused.document["error"]["message"]
@@ -105,14 +106,14 @@ def test_restored_leader_catches_up_before_it_leads_and_loses_no_write(
 
         nodes.restart(2)
         nodes.restart(3)
-        until(lambda: nodes.put("newest", b"after the restore").status == 200)
+        wait_until(lambda: nodes.put("newest", b"after the restore").status == 200)
         wrong = {key for key, value in acked.items() if nodes.get(key).body != value}
         assert wrong == set()
         assert nodes.get("goes").status == 404, "the backup brought a deleted key back"
         keys = nodes.ask("GET", "/v1/things?prefix=ends").document["keys"]
         assert keys == nodes.ask("GET", "/v1/things?prefix=ends", node=2).document["keys"]
         assert [key["expiration"] > time.time() + 500 for key in keys] == [True, True]
-        until(lambda: len({nodes.status(node)["state_hash"] for node in (1, 2, 3)}) == 1)
+        wait_until(lambda: len({nodes.status(node)["state_hash"] for node in (1, 2, 3)}) == 1)
         assert nodes.get("newest", node=3).body == b"after the restore"
         assert nodes.get("alone", node=2).status == 404
         status = nodes.status()
@@ -121,4 +122,4 @@ def test_restored_leader_catches_up_before_it_leads_and_loses_no_write(
         assert status["epoch"] != before["epoch"]
         assert {nodes.status(node)["epoch"] for node in (2, 3)} == {status["epoch"]}
         assert [nodes.status(node)["journal_rows"] for node in (1, 2, 3)] == [0, 0, 0]
-        until(lambda: [nodes.damage(node) for node in (1, 2, 3)] == [[], [], []])
+        wait_until(lambda: [nodes.damage(node) for node in (1, 2, 3)] == [[], [], []])

@@ -12,7 +12,8 @@ from typing import Any
 
 import pytest
 
-from tests.disks.nodes import Nodes, running_nodes, until
+from tests.disks.nodes import Nodes, running_nodes
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.slow
 
@@ -69,7 +70,7 @@ def test_scrub_reports_no_damage_while_the_node_is_written_to(nodes: Nodes) -> N
     writer = Writer(nodes)
     writer.start()
     try:
-        until(lambda: len(writer.shown) == KEYS)
+        wait_until(lambda: len(writer.shown) == KEYS)
         slow, fast = (scrub(directory, "--mib-per-second", str(rate)) for rate in (1, 0))
         at_once = scrub(directory, "--consistent")
     finally:

@@ -63,6 +63,7 @@ from kvp2p.wire.local_messages import (
     StageChunk,
     SubmitWrite,
 )
+from tests.waiting import until
 
 ACCOUNT = AccountId(b"a" * 16)
 NAMESPACE = NamespaceId(b"n" * 16)
@@ -421,12 +422,6 @@ class Rig:
         await until(lambda: not Path(self.node.path).exists())
         await self.nursery.start(self.node.run)
         await self.node_port.wait_connected()
-
-
-async def until(holds: Callable[[], bool]) -> None:
-    """Wait until a condition is true. Only the deadline of the test limits the wait."""
-    while not holds():  # noqa: ASYNC110  there is no event to wait for
-        await trio.sleep(0.002)
 
 
 def make_store(directory: Path, *, bootstrapped: bool = True) -> LmdbStore:

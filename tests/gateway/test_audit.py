@@ -14,17 +14,8 @@ from kvp2p.core.data.operations import refused
 from kvp2p.core.data.system_rows import Permission
 from kvp2p.supervisor.data_directory import make_token
 from tests.audit.logs import lines_of
-from tests.gateway.rig import (
-    ADMIN,
-    NAMESPACE,
-    READER,
-    RESTRICTED,
-    TITLE,
-    Rig,
-    request,
-    rig,
-    until,
-)
+from tests.gateway.rig import ADMIN, NAMESPACE, READER, RESTRICTED, TITLE, Rig, request, rig
+from tests.waiting import until
 
 ALL = AuditSettings(keys="all")
 

@@ -2,7 +2,7 @@
 
 import json
 import time
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
@@ -17,6 +17,7 @@ from kvp2p.http.error_statuses import unknown_outcome_text
 from kvp2p.ids import SYSTEM_NAMESPACE, AccountId, NodeId
 from kvp2p.limits import CHUNK_BYTES, VALUE_BYTES_MAX
 from kvp2p.wire.local_messages import Readiness
+from scripts.programs.cluster.ports import choose_ports
 from tests.gateway.rig import (
     ADMIN,
     DATA_URL,
@@ -30,10 +31,10 @@ from tests.gateway.rig import (
     Wire,
     request,
     rig,
-    until,
 )
 from tests.gateway.test_https import renew
 from tests.tls.connections import AUTHORITY
+from tests.waiting import until
 
 HOST = {"Host": "fake-host"}
 
@@ -800,10 +801,8 @@ async def test_other_reads_see_new_values_while_the_leader_is_asked(short_tmp_pa
             await asked.wait()
 
 
-async def test_node_answers_itself_when_the_leader_is_unreachable(
-    short_tmp_path: Path, free_ports: Callable[[int], list[int]]
-) -> None:
-    async with follower(short_tmp_path, f"http://127.0.0.1:{free_ports(1)[0]}") as r:
+async def test_node_answers_itself_when_the_leader_is_unreachable(short_tmp_path: Path) -> None:
+    async with follower(short_tmp_path, f"http://127.0.0.1:{choose_ports(1)[0]}") as r:
         r.writer.put(b"k", b"old")
         for _ in range(3):
             reply = await ask(r, GET, "/k?urlencoded=true&cache_ttl=60")

@@ -10,7 +10,8 @@ from kvp2p.http.expiry_clock import ExpiryClock
 from kvp2p.limits import EXPIRES_AT_MAX, EXPIRES_IN_MAX
 from kvp2p.runtime.node_client import NodeClient
 from kvp2p.wire.local_messages import Readiness
-from tests.gateway.rig import Rig, request, rig, until
+from tests.gateway.rig import Rig, request, rig
+from tests.waiting import until
 
 
 def submitted(r: Rig) -> tuple[int, int]:

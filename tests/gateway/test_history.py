@@ -9,7 +9,8 @@ from kvp2p.audit import authors
 from kvp2p.audit.settings import AuditSettings
 from kvp2p.core.data.operations import Delete
 from kvp2p.limits import AUDIT_SEARCHES_MAX
-from tests.gateway.rig import ADMIN, NAMESPACE, READER, WRITER, hex_version, request, rig, until
+from tests.gateway.rig import ADMIN, NAMESPACE, READER, WRITER, hex_version, request, rig
+from tests.waiting import until
 
 
 async def test_history_lists_the_versions_of_a_key_page_by_page(short_tmp_path: Path) -> None:

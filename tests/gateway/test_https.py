@@ -17,8 +17,9 @@ from kvp2p.http import port_certificate
 from kvp2p.http.port_certificate import PortCertificate
 from kvp2p.ids import NodeId
 from kvp2p.tls.authority import Issued, create_private_key, issue
-from tests.gateway.rig import READER, TITLE, WRITER, Rig, request, rig, until
+from tests.gateway.rig import READER, TITLE, WRITER, Rig, request, rig
 from tests.tls.connections import AUTHORITY, KEY, PRIVATE_KEY
+from tests.waiting import until
 
 NAMES = ["127.0.0.1", "localhost"]
 

@@ -8,18 +8,9 @@ import pytest
 from kvp2p.core.data.operations import CreateNamespace, Delete, Outcome
 from kvp2p.core.transaction.batches import ForkBatch
 from kvp2p.ids import FIRST_DISK, EpochId, NamespaceId
-from tests.gateway.rig import (
-    ACCOUNT,
-    NAMESPACE,
-    READER,
-    Rig,
-    Wire,
-    hex_version,
-    request,
-    rig,
-    until,
-)
+from tests.gateway.rig import ACCOUNT, NAMESPACE, READER, Rig, Wire, hex_version, request, rig
 from tests.store.batches import apply, at
+from tests.waiting import until
 
 
 async def begin_wait(r: Rig, version: str | None, seconds: int = 300) -> Wire:

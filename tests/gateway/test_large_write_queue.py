@@ -15,8 +15,9 @@ from kvp2p.http import upload as uploads
 from kvp2p.http.large_write_queue import LargeWriteQueue, active_bytes_max
 from kvp2p.limits import CHUNK_BYTES, HTTP_LARGE_WRITE_BYTES_MAX, VALUE_BYTES_MAX
 from kvp2p.wire.local_messages import LocalOutcome, SubmitWrite
-from tests.gateway.rig import ADMIN, WRITER, Reply, Rig, Wire, request, rig, until
+from tests.gateway.rig import ADMIN, WRITER, Reply, Rig, Wire, request, rig
 from tests.gateway.test_uploads import MIB, no_upload_is_left, submitted, upload_of
+from tests.waiting import until
 
 KEYS = ("first", "second", "third")
 

@@ -22,7 +22,8 @@ from kvp2p.http.body_memory import BodyMemory
 from kvp2p.http.error_statuses import ERROR_STATUSES
 from kvp2p.limits import HTTP_RESPONSE_BUFFER_BYTES_MAX
 from kvp2p.runtime import node_client
-from tests.gateway.rig import NAMESPACE, Rig, Wire, hex_version, request, rig, until
+from tests.gateway.rig import NAMESPACE, Rig, Wire, hex_version, request, rig
+from tests.waiting import until
 
 IMPATIENT = HttpSettings(
     head_timeout_seconds=0.2, body_timeout_seconds=0.3, idle_timeout_seconds=0.4

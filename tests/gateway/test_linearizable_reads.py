@@ -28,9 +28,9 @@ from tests.gateway.rig import (
     hex_version,
     request,
     rig,
-    until,
     version_of,
 )
+from tests.waiting import until
 
 LINEARIZABLE = {"KV-Consistency": "linearizable"}
 NEW = NamespaceId(b"w" * 16)

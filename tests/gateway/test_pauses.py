@@ -12,7 +12,8 @@ from kvp2p.core.data.operations import Put
 from kvp2p.http.pause_detector import PAUSE_SECONDS_MIN
 from kvp2p.limits import INLINE_VALUE_BYTES_MAX
 from kvp2p.net.monotonic_clock import MonotonicClock
-from tests.gateway.rig import Rig, request, rig, until
+from tests.gateway.rig import Rig, request, rig
+from tests.waiting import until
 
 # The kernel measures the age of received bytes in ticks. This time is longer than a tick.
 KERNEL_TICK_SECONDS = 0.1

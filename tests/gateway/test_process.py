@@ -4,7 +4,7 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from http.client import HTTPConnection
 from pathlib import Path
@@ -22,7 +22,9 @@ from kvp2p.limits import HTTP_LARGE_WRITE_BYTES_MAX, HTTP_STREAMS_MAX
 from kvp2p.runtime.child_process import EXIT_ORPHANED, ChildProcess
 from kvp2p.runtime.shared_rates import SharedRates
 from kvp2p.store.replica_reader import Replica
-from tests.gateway.rig import ADMIN, Writer, make_store, until
+from scripts.programs.cluster.ports import choose_ports
+from tests.gateway.rig import ADMIN, Writer, make_store
+from tests.waiting import until
 
 CODE = """
 import sys
@@ -85,10 +87,8 @@ def read(port: int) -> bytes:
 
 
 @pytest.mark.slow
-def test_gateway_reads_without_a_node_and_ends_on_sigterm(
-    directory: Path, free_ports: Callable[[int], list[int]]
-) -> None:
-    (port,) = free_ports(1)
+def test_gateway_reads_without_a_node_and_ends_on_sigterm(directory: Path) -> None:
+    (port,) = choose_ports(1)
     with gateway_process(directory, port) as (process, parent):
         assert read(port) == b"v"
         process.send_signal(signal.SIGTERM)
@@ -97,10 +97,8 @@ def test_gateway_reads_without_a_node_and_ends_on_sigterm(
 
 
 @pytest.mark.slow
-def test_gateway_keeps_serving_a_shared_port_after_another_ends(
-    directory: Path, free_ports: Callable[[int], list[int]]
-) -> None:
-    (port,) = free_ports(1)
+def test_gateway_keeps_serving_a_shared_port_after_another_ends(directory: Path) -> None:
+    (port,) = choose_ports(1)
     with (
         gateway_process(directory, port) as (first, first_parent),
         gateway_process(directory, port) as (_, parent),
@@ -114,17 +112,15 @@ def test_gateway_keeps_serving_a_shared_port_after_another_ends(
 
 
 @pytest.mark.slow
-def test_gateway_ends_when_its_supervisor_is_gone(
-    directory: Path, free_ports: Callable[[int], list[int]]
-) -> None:
-    (port,) = free_ports(1)
+def test_gateway_ends_when_its_supervisor_is_gone(directory: Path) -> None:
+    (port,) = choose_ports(1)
     with gateway_process(directory, port) as (process, parent):
         os.close(parent)
         assert process.wait(timeout=15) == EXIT_ORPHANED
 
 
 async def test_gateways_of_a_node_share_its_limits(
-    directory: Path, free_ports: Callable[[int], list[int]], monkeypatch: pytest.MonkeyPatch
+    directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     started: list[Gateway] = []
 
@@ -135,7 +131,7 @@ async def test_gateways_of_a_node_share_its_limits(
 
     monkeypatch.setattr(main, "Gateway", RecordedGateway)
     monkeypatch.chdir(directory)
-    config = NodeConfig(directory=directory, data_port=free_ports(1)[0], gateways=20)
+    config = NodeConfig(directory=directory, data_port=choose_ports(1)[0], gateways=20)
     with Replica(directory) as replica:
         async with trio.open_nursery() as nursery:
             process = ChildProcess("gateway-1", -1, -1)

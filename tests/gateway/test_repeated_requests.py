@@ -15,7 +15,8 @@ from kvp2p.core.data.system_rows import Permission
 from kvp2p.limits import HTTP_REQUESTS_BYTES_PER_TURN
 from kvp2p.runtime.child_process import REQUESTS_DRAIN_SECONDS
 from kvp2p.store.replica_reader import View
-from tests.gateway.rig import NAMESPACE, Rig, Wire, request, rig, until
+from tests.gateway.rig import NAMESPACE, Rig, Wire, request, rig
+from tests.waiting import until
 
 GET = request("GET", "/v1/words/k")
 

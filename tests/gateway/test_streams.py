@@ -29,9 +29,9 @@ from tests.gateway.rig import (
     hex_version,
     request,
     rig,
-    until,
     version_of,
 )
+from tests.waiting import until
 
 MIB = 1 << 20
 GET = request("GET", "/v1/words/k")

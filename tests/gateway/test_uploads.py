@@ -24,8 +24,9 @@ from kvp2p.limits import (
 )
 from kvp2p.wire.local_codec import encode_local
 from kvp2p.wire.local_messages import LocalOutcome
-from tests.gateway.rig import NAMESPACE, READER, WRITER, Reply, Rig, request, rig, until
+from tests.gateway.rig import NAMESPACE, READER, WRITER, Reply, Rig, request, rig
 from tests.gateway.test_writes import OUTCOMES, chunked_put
+from tests.waiting import until
 
 MIB = 1 << 20
 GET = request("GET", "/v1/words/k")

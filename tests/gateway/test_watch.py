@@ -28,10 +28,10 @@ from tests.gateway.rig import (
     Rig,
     request,
     rig,
-    until,
     version_of,
 )
 from tests.store.batches import apply, at, row_without_chunks
+from tests.waiting import until
 
 
 def metric(r: Rig, name: str) -> int:

@@ -36,9 +36,9 @@ from tests.gateway.rig import (
     hex_version,
     request,
     rig,
-    until,
     version_of,
 )
+from tests.waiting import until
 
 
 async def test_put_returns_its_version_and_can_be_read_at_once(short_tmp_path: Path) -> None:

@@ -5,7 +5,7 @@ proxy.
 from __future__ import annotations
 
 import math
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from random import Random
 
@@ -17,6 +17,7 @@ from kvp2p.net.link import Link
 from kvp2p.net.link_security import LinkSecurity
 from kvp2p.net.mesh import Mesh
 from kvp2p.net.mesh_settings import MeshSettings
+from tests.waiting import WAIT_S
 
 KEY = b"k" * 32
 CLUSTER = ClusterId(b"c" * 16)
@@ -29,7 +30,6 @@ QUICK = MeshSettings(
     backoff_ms_max=100,
     link_settled_ms=200,
 )
-WAIT_SECONDS = 10
 
 
 def node_id(name: str) -> NodeId:
@@ -38,13 +38,6 @@ def node_id(name: str) -> NodeId:
 
 def numbered(number: int) -> Pull:
     return Pull(with_stamp(VERSION_ZERO, number), 1)
-
-
-async def until(is_so: Callable[[], bool]) -> None:
-    """Poll until a condition holds. Tests use this where there is no event to wait for."""
-    with trio.fail_after(WAIT_SECONDS):
-        while not is_so():  # noqa: ASYNC110  the condition has no event
-            await trio.sleep(0.01)
 
 
 class RecordingHost:
@@ -106,17 +99,17 @@ class RecordingHost:
         self._changed = trio.Event()
 
     async def until_up(self, *peers: NodeId) -> None:
-        with trio.fail_after(WAIT_SECONDS):
+        with trio.fail_after(WAIT_S):
             while not self.up.issuperset(peers):
                 await self._changed.wait()
 
     async def until_down(self, *peers: NodeId) -> None:
-        with trio.fail_after(WAIT_SECONDS):
+        with trio.fail_after(WAIT_S):
             while not self.up.isdisjoint(peers):
                 await self._changed.wait()
 
     async def until_messages(self, count: int) -> None:
-        with trio.fail_after(WAIT_SECONDS):
+        with trio.fail_after(WAIT_S):
             while len(self.messages) < count:
                 await self._changed.wait()
 

@@ -3,7 +3,7 @@ dead connections and refused nodes.
 """
 
 import time
-from collections.abc import Callable, MutableMapping, Sequence
+from collections.abc import MutableMapping, Sequence
 from random import Random
 from typing import Any
 
@@ -19,6 +19,7 @@ from kvp2p.limits import DATA_CREDIT_BYTES_MAX, DATA_QUEUE_BYTES_MAX, LINK_PROGR
 from kvp2p.net import link_registry
 from kvp2p.net.handshake import CHECKS
 from kvp2p.net.mesh_settings import MeshSettings
+from scripts.programs.cluster.ports import choose_ports
 from tests.net.hosts import (
     Node,
     RecordingHost,
@@ -28,8 +29,8 @@ from tests.net.hosts import (
     numbered,
     running,
     start,
-    until,
 )
+from tests.waiting import until
 
 A, B, C = node_id("a"), node_id("b"), node_id("c")
 
@@ -158,10 +159,8 @@ async def test_stop_dialling_keeps_the_open_link() -> None:
         a.mesh.disconnect(B, "no link")
 
 
-async def test_node_that_starts_later_is_dialled_again(
-    free_ports: Callable[[int], list[int]],
-) -> None:
-    (port,) = free_ports(1)
+async def test_node_that_starts_later_is_dialled_again() -> None:
+    (port,) = choose_ports(1)
     a, b = Node("a"), Node("b")
     async with running(a) as nursery:
         a.mesh.connect(B, f"ws://127.0.0.1:{port}")

@@ -40,6 +40,7 @@ from kvp2p.limits import CHUNK_BYTES
 from kvp2p.runtime.replica_driver import ReplicaDriver
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.write_transaction import StoreWriteTransaction
+from tests.waiting import until
 
 ACCOUNT = AccountId(b"a" * 16)
 NAMESPACE = NamespaceId(b"s" * 16)
@@ -55,12 +56,6 @@ QUICK = ReplicaSettings(
     hold_ms=10_000,  # long, so that no test depends on the speed of the machine
     leader_skew_ms_max=10_000_000,  # the leader's clock follows the jumps that a test makes
 )
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    """Poll until a condition holds. The test's own deadline limits the time."""
-    while not condition():  # noqa: ASYNC110  the condition has no event
-        await trio.sleep(0.005)
 
 
 class GatedStore(LmdbStore):

@@ -34,8 +34,8 @@ from kvp2p.store.write_transaction import StoreWriteTransaction
 from kvp2p.supervisor.data_directory import Created, create_cluster
 from kvp2p.tls.authority import create_authority, create_private_key, public_key_of
 from tests.audit.logs import opened as audit_log
-from tests.audit.logs import wait_until
 from tests.supervisor.members import member_of
+from tests.waiting import wait_until
 
 OTHER = NodeId(b"o" * 16)
 OTHER_KEY = public_key_of(create_private_key())

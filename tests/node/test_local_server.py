@@ -79,8 +79,8 @@ from tests.node.fake_mesh import (
     make_store,
     member_of,
     running,
-    until,
 )
+from tests.waiting import until
 
 NODE = NodeId(b"n" * 16)
 

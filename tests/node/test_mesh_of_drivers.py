@@ -31,11 +31,11 @@ from tests.node.fake_mesh import (
     make_namespace,
     make_store,
     state_of,
-    until,
     upload,
     write,
     write_large,
 )
+from tests.waiting import until
 
 A, B, C = NodeId(b"a" * 16), NodeId(b"b" * 16), NodeId(b"c" * 16)
 Loses = Callable[[NodeId, NodeId, Message], bool]

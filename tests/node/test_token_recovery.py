@@ -17,9 +17,10 @@ from kvp2p.node.leadership_record import LeadershipRecord
 from kvp2p.node.status_document import audit_log_problem
 from kvp2p.node.token_recovery import TokenRecovery
 from kvp2p.wire.local_messages import RecoverToken
-from tests.audit.logs import lines_of, opened, wait_until
-from tests.node.fake_mesh import FakeLink, GatedStore, identity_of, make_store, until
+from tests.audit.logs import lines_of, opened
+from tests.node.fake_mesh import FakeLink, GatedStore, identity_of, make_store
 from tests.node.test_local_server import NODE, serving
+from tests.waiting import until, wait_until
 
 OTHER = NodeId(b"o" * 16)
 HASH = hash_token("kv_new")

@@ -17,9 +17,9 @@ from tests.node.fake_mesh import (
     make_namespace,
     make_store,
     state_of,
-    until,
     write,
 )
+from tests.waiting import until
 
 A, B = NodeId(b"a" * 16), NodeId(b"b" * 16)
 UINT64_MAX = 2**64 - 1

@@ -36,6 +36,7 @@ from kvp2p.wire.local_messages import (
     Report,
     SubmitWrite,
 )
+from tests.waiting import until
 
 NAMESPACE = NamespaceId(b"n" * 16)
 VERSION = Version(b"\x01" * 20)
@@ -97,12 +98,6 @@ def count_chunks(data: bytes) -> int:
         data = data[4 + int.from_bytes(data[:4], "big") :]
         count += 1
     return count
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    """Poll until a condition holds. The test's own deadline limits the time."""
-    while not condition():  # noqa: ASYNC110  the condition has no event
-        await trio.sleep(0.01)
 
 
 def acknowledge(message: LocalMessage) -> LocalMessage | None:

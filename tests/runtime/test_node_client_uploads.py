@@ -29,8 +29,8 @@ from tests.runtime.test_node_client import (
     connected,
     running_client,
     stay_silent,
-    until,
 )
+from tests.waiting import until
 
 CONTENT = b"c" * CHUNK_BYTES
 NAME = chunk_id(CONTENT)

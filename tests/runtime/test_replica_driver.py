@@ -60,9 +60,9 @@ from tests.node.fake_mesh import (
     make_store,
     member_of,
     running,
-    until,
     write,
 )
+from tests.waiting import until
 
 NODE = NodeId(b"n" * 16)
 PEER = NodeId(b"p" * 16)

@@ -31,7 +31,8 @@ from kvp2p.ids import (
     make_version,
 )
 from kvp2p.runtime.store_writer import BatchOutcome, StoreWriter
-from tests.node.fake_mesh import GatedStore, make_store, until
+from tests.node.fake_mesh import GatedStore, make_store
+from tests.waiting import until
 
 NODE = NodeId(b"n" * 16)
 ROOM = 1 << 40

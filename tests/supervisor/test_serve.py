@@ -4,15 +4,13 @@ import json
 import os
 import subprocess
 import sys
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
 from kvp2p.supervisor.data_directory import create_cluster
 from kvp2p.supervisor.startup_checks import lock_directory
-
-FreePorts = Callable[[int], list[int]]
+from scripts.programs.cluster.ports import choose_ports
 
 
 def serve(directory: Path) -> tuple[int, str]:
@@ -42,10 +40,8 @@ def test_directory_without_a_node_is_refused_with_a_hint_to_init(tmp_path: Path)
 
 
 @pytest.mark.slow
-def test_directory_in_use_is_refused_before_any_process_starts(
-    tmp_path: Path, free_ports: FreePorts
-) -> None:
-    directory = make_node(tmp_path / "d", free_ports(3))
+def test_directory_in_use_is_refused_before_any_process_starts(tmp_path: Path) -> None:
+    directory = make_node(tmp_path / "d", choose_ports(3))
     lock = lock_directory(directory / "lock")
     status, output = serve(directory)
     os.close(lock)

@@ -6,7 +6,6 @@ import signal
 import socket
 import subprocess
 import sys
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -21,8 +20,7 @@ from kvp2p.supervisor.startup_checks import (
     lock_directory,
     raise_open_files_limit,
 )
-
-FreePorts = Callable[[int], list[int]]
+from scripts.programs.cluster.ports import choose_ports
 
 HOLDER = """
 import os, sys, time
@@ -82,10 +80,8 @@ def test_lock_waits_for_the_children_of_an_ended_supervisor(tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize(("index", "word"), [(0, "data"), (1, "api"), (2, "mesh")])
-def test_port_in_use_is_refused_with_its_name(
-    tmp_path: Path, free_ports: FreePorts, index: int, word: str
-) -> None:
-    ports = free_ports(3)
+def test_port_in_use_is_refused_with_its_name(tmp_path: Path, index: int, word: str) -> None:
+    ports = choose_ports(3)
     with socket.socket() as taken:
         # The gateways of a node share their port, so each one lets others use it too. The check
         # must still refuse the port of another node's gateway.
@@ -143,12 +139,10 @@ def test_namespace_socket_may_only_replace_an_unused_socket(
         check(short_tmp_path / "no" / "s")
 
 
-def test_host_of_another_machine_is_refused_with_its_name(
-    tmp_path: Path, free_ports: FreePorts
-) -> None:
+def test_host_of_another_machine_is_refused_with_its_name(tmp_path: Path) -> None:
     # 192.0.2.0/24 is reserved for documentation (RFC 5737), so no machine has this address.
     with pytest.raises(ConfigError, match=r"192\.0\.2\.1 is not an address of this machine"):
-        check_ports(config_on(tmp_path, free_ports(3), host="192.0.2.1"))
+        check_ports(config_on(tmp_path, choose_ports(3), host="192.0.2.1"))
 
 
 def test_dial_from_must_be_an_address_of_this_machine(tmp_path: Path) -> None:

@@ -8,7 +8,7 @@ import socket
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
@@ -16,18 +16,9 @@ from typing import Any
 import pytest
 
 from kvp2p.supervisor.process_group import group_members, read_process
+from tests.waiting import WAIT_S, wait_until
 
 CHILDREN = Path(__file__).with_name("children.py")
-WAIT_SECONDS = 60.0  # even on a slow machine, only a broken supervisor needs longer
-
-
-def until(condition: Callable[[], Any], seconds: float = WAIT_SECONDS) -> Any:
-    """Wait until `condition` returns something true, and return it."""
-    deadline = time.monotonic() + seconds
-    while not (found := condition()):
-        assert time.monotonic() < deadline, f"the condition did not hold within {seconds} s"
-        time.sleep(0.01)
-    return found
 
 
 class RunningSupervisor:
@@ -69,14 +60,14 @@ class RunningSupervisor:
         return found
 
     def wait_until_ready(self) -> dict[str, Any]:
-        until(lambda: self.log("all_children_ready"))
+        wait_until(lambda: self.log("all_children_ready"))
         return self.pids()
 
     def stop(self) -> float:
         """Send SIGTERM, and return how many seconds the supervisor needs to end."""
         before = time.monotonic()
         self.process.terminate()
-        self.process.wait(WAIT_SECONDS)
+        self.process.wait(WAIT_S)
         return time.monotonic() - before
 
     def stop_by_draining(self) -> None:
@@ -97,7 +88,7 @@ def running(
         if supervisor.process.poll() is None:
             supervisor.process.kill()
             supervisor.process.wait()
-        assert until(lambda: not group_members(supervisor.process.pid, directory))
+        assert wait_until(lambda: not group_members(supervisor.process.pid, directory))
 
 
 @pytest.mark.slow
@@ -141,7 +132,7 @@ def test_second_signal_kills_all_children_at_once(short_tmp_path: Path) -> None:
     with running(short_tmp_path, "busy") as supervisor:
         supervisor.wait_until_ready()
         supervisor.process.terminate()
-        until(lambda: supervisor.log("draining"))
+        wait_until(lambda: supervisor.log("draining"))
         time.sleep(0.6)  # signals less than 0.5 s apart count as one
         supervisor.stop()
         assert supervisor.log("ending_at_once")
@@ -157,7 +148,7 @@ def test_signal_to_the_whole_process_group_drains(
         supervisor.wait_until_ready()
         supervisor.process.send_signal(number)
         os.killpg(supervisor.process.pid, number)
-        assert supervisor.process.wait(WAIT_SECONDS) == 0
+        assert supervisor.process.wait(WAIT_S) == 0
         assert {"node done", "gateway-1 done"} <= set(supervisor.events())
         assert not supervisor.log("ending_at_once")
 
@@ -169,7 +160,7 @@ def test_signals_that_do_not_stop_a_node_are_logged_and_ignored(short_tmp_path: 
         pids = supervisor.wait_until_ready()
         for number in numbers:
             os.killpg(supervisor.process.pid, number)
-        ignored = until(
+        ignored = wait_until(
             lambda: len(found := supervisor.log("signal_ignored")) == 5 * len(numbers) and found
         )
         assert {line["signal"] for line in ignored} == {number.name for number in numbers}
@@ -185,9 +176,9 @@ def test_closed_terminal_drains_the_node(short_tmp_path: Path) -> None:
         os.close(terminal)
         supervisor.wait_until_ready()
         supervisor.process.send_signal(signal.SIGHUP)
-        assert until(lambda: supervisor.log("signal_ignored"))
+        assert wait_until(lambda: supervisor.log("signal_ignored"))
         os.close(keyboard)
-        assert supervisor.process.wait(WAIT_SECONDS) == 0
+        assert supervisor.process.wait(WAIT_S) == 0
         assert supervisor.log("draining")[0]["why"] == "the terminal was closed"
         assert "node done" in supervisor.events()
 
@@ -199,7 +190,7 @@ def test_killed_child_is_restarted_and_the_log_names_the_signal(short_tmp_path: 
         first, second = pids["gateways"]
         os.kill(first, signal.SIGKILL)
         os.kill(second, signal.SIGRTMIN + 1)  # this signal has no name
-        until(lambda: not {None, first, second} & set(supervisor.pids()["gateways"]))
+        wait_until(lambda: not {None, first, second} & set(supervisor.pids()["gateways"]))
         assert {
             (one["child"], one["signal"], one["pid"]) for one in supervisor.log("child_died")
         } == {
@@ -212,7 +203,7 @@ def test_killed_child_is_restarted_and_the_log_names_the_signal(short_tmp_path: 
 @pytest.mark.slow
 def test_supervisor_calls_prepare_before_each_start(short_tmp_path: Path) -> None:
     with running(short_tmp_path, "failing") as supervisor:
-        until(
+        wait_until(
             lambda: len([line for line in supervisor.events() if line.startswith("failing")]) >= 2
         )
         events = [line for line in supervisor.events() if line.startswith(("failing", "prepared"))]
@@ -223,7 +214,7 @@ def test_supervisor_calls_prepare_before_each_start(short_tmp_path: Path) -> Non
 @pytest.mark.slow
 def test_restart_delay_of_a_failing_child_doubles(short_tmp_path: Path) -> None:
     with running(short_tmp_path, "failing") as supervisor:
-        until(lambda: len(supervisor.log("child_died")) >= 4)
+        wait_until(lambda: len(supervisor.log("child_died")) >= 4)
         deaths = supervisor.log("child_died")[:4]
         assert [death["restart_in_ms"] for death in deaths] == [100, 200, 400, 800]
         assert {death["exit_status"] for death in deaths} == {70}
@@ -236,7 +227,7 @@ def test_restart_delay_of_a_failing_child_doubles(short_tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_child_with_a_fatal_error_ends_the_node(short_tmp_path: Path) -> None:
     with running(short_tmp_path, "fatal") as supervisor:
-        assert supervisor.process.wait(WAIT_SECONDS) == 3
+        assert supervisor.process.wait(WAIT_S) == 3
         assert [line for line in supervisor.events() if line.startswith("fatal")] == ["fatal up"]
         assert (
             supervisor.log("child_cannot_start")[0]["reason"]
@@ -253,8 +244,8 @@ def test_children_end_soon_after_the_supervisor(
     with running(short_tmp_path, scenario) as supervisor:
         supervisor.wait_until_ready()
         supervisor.process.send_signal(number)
-        assert supervisor.process.wait(WAIT_SECONDS) == -number
-        assert until(lambda: not group_members(supervisor.process.pid, short_tmp_path))
+        assert supervisor.process.wait(WAIT_S) == -number
+        assert wait_until(lambda: not group_members(supervisor.process.pid, short_tmp_path))
 
 
 @pytest.mark.slow
@@ -262,10 +253,10 @@ def test_restarted_child_ends_with_the_supervisor_too(short_tmp_path: Path) -> N
     with running(short_tmp_path, "obedient") as supervisor:
         pids = supervisor.wait_until_ready()
         os.kill(pids["node"], signal.SIGKILL)
-        until(lambda: sum(line.startswith("node up") for line in supervisor.events()) == 2)
+        wait_until(lambda: sum(line.startswith("node up") for line in supervisor.events()) == 2)
         supervisor.process.kill()
         supervisor.process.wait()
-        assert until(lambda: not group_members(supervisor.process.pid, short_tmp_path))
+        assert wait_until(lambda: not group_members(supervisor.process.pid, short_tmp_path))
 
 
 @pytest.mark.slow
@@ -273,7 +264,7 @@ def test_systemd_is_notified_when_the_node_is_ready_and_stopping(short_tmp_path:
     with ExitStack() as stack:
         manager = stack.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM))
         manager.bind(str(short_tmp_path / "notify"))
-        manager.settimeout(WAIT_SECONDS)
+        manager.settimeout(WAIT_S)
         supervisor = stack.enter_context(
             running(short_tmp_path, "obedient", NOTIFY_SOCKET=str(short_tmp_path / "notify"))
         )
@@ -285,7 +276,7 @@ def test_systemd_is_notified_when_the_node_is_ready_and_stopping(short_tmp_path:
 
 def test_ended_process_counts_as_gone_before_it_is_reaped() -> None:
     ended = subprocess.Popen([sys.executable, "-c", ""])
-    until(lambda: read_process(ended.pid) is None)
+    wait_until(lambda: read_process(ended.pid) is None)
     assert ended.wait() == 0
     mine = read_process(os.getpid())
     assert mine is not None

@@ -16,7 +16,7 @@ from scripts.programs.cluster.node_status import http_request
 from scripts.programs.cluster.ports import (
     PORTS_PER_NODE,
     choose_ports,
-    choose_ports_of_new_node,
+    ports_from,
 )
 from scripts.programs.cluster.state_file import (
     HOST,
@@ -68,7 +68,7 @@ def make_cluster(
     if chosen:
         raise UsageError(f"{chosen[0]} cannot be set: this program chooses it for each node")
     each = PORTS_PER_NODE + has_faults
-    ports = choose_ports(each * count, base_port)
+    ports = choose_ports(each * count) if base_port is None else ports_from(base_port, each * count)
     nodes = [
         _new_node(directory, index + 1, ports[each * index :][:each], given)
         for index in range(count)
@@ -115,7 +115,10 @@ def add_member(directory: Path) -> str:
         state = read_state(directory)
         member = _running_node(state)
         number = 1 + max(state.removed_max, *(node.number for node in state.nodes))
-        node = _new_node(directory, number, choose_ports_of_new_node(state), state.settings or {})
+        # The ports of stopped nodes are free, but those nodes need them again.
+        taken = {port for node in state.nodes for port in node.ports}
+        ports = choose_ports(PORTS_PER_NODE + state.has_faults, taken=taken)
+        node = _new_node(directory, number, ports, state.settings or {})
         join(node, member, state)
         state.nodes.append(node)
         write_state(directory, state)

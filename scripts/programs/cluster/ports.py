@@ -1,14 +1,26 @@
-"""Free ports for new nodes, within a range that other programs seldom use."""
+"""Ports for new nodes and for tests.
+
+A port is bound some time after it is chosen, and a stopped node needs its ports again. So "free
+now" is not enough. All processes of one user share a counter file, and a port is chosen again only
+after all others of the range were. Linux takes the ports of outgoing connections from 32768 up.
+"""
 
 from __future__ import annotations
 
-import random
+import fcntl
+import os
 import socket
+from collections.abc import Container
+from pathlib import Path
 
-from scripts.programs.cluster.state_file import HOST, CannotError, State, UsageError
+from scripts.programs.cluster.state_file import HOST, CannotError, UsageError
 
 PORT_MIN, PORT_MAX = 20_000, 32_000
 PORTS_PER_NODE = 3  # with `start --faults` each node has a fourth port
+# The lowest ports are left for `--base-port 20000`, which the README uses.
+_CHOSEN_PORT_MIN = 20_100
+# Not in $TMPDIR, because processes with different environments share the ports too.
+_COUNTER = Path(f"/tmp/kvp2p-next-port-{os.getuid()}")  # noqa: S108  opened with O_NOFOLLOW
 
 
 def is_free(port: int) -> bool:
@@ -23,35 +35,31 @@ def is_free(port: int) -> bool:
     return True
 
 
-def choose_ports(count: int, base: int | None) -> list[int]:
-    """Return `count` adjacent free ports. The first is `base` if that is given."""
-    if base is not None:
-        ports = list(range(base, base + count))
-        if base < PORT_MIN or ports[-1] > PORT_MAX:
-            raise UsageError(f"ports {base} to {ports[-1]} are not within {PORT_MIN} to {PORT_MAX}")
-        taken = [port for port in ports if not is_free(port)]
-        if taken:
-            raise CannotError(f"port {taken[0]} is taken; choose another --base-port")
-        return ports
-    # Start at a random port, so that clusters that start at the same time seldom collide.
-    for _ in range(200):
-        first = random.randrange(PORT_MIN, PORT_MAX - count + 2)
-        ports = list(range(first, first + count))
-        if all(is_free(port) for port in ports):
-            return ports
+def choose_ports(count: int, *, taken: Container[int] = ()) -> list[int]:
+    """Return `count` adjacent free ports that no other call has returned lately."""
+    counter = os.open(_COUNTER, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
+    try:
+        fcntl.flock(counter, fcntl.LOCK_EX)
+        first = int.from_bytes(os.pread(counter, 2, 0), "big")
+        for _ in range(PORT_MAX - PORT_MIN):
+            if not _CHOSEN_PORT_MIN <= first <= PORT_MAX + 1 - count:
+                first = _CHOSEN_PORT_MIN
+            ports = list(range(first, first + count))
+            if all(port not in taken and is_free(port) for port in ports):
+                os.pwrite(counter, (first + count).to_bytes(2, "big"), 0)
+                return ports
+            first += 1
+    finally:
+        os.close(counter)
     raise CannotError(f"found no {count} adjacent free ports within {PORT_MIN} to {PORT_MAX}")
 
 
-def choose_ports_of_new_node(state: State) -> list[int]:
-    """Return free ports for one more node, if possible the next ones above the ports of the
-    cluster. Ports of stopped nodes count as taken.
-    """
-    known = {port for node in state.nodes for port in node.ports}
-    above = max(known) + 1
-    ports: list[int] = []
-    for port in [*range(above, PORT_MAX + 1), *range(PORT_MIN, min(above, PORT_MAX))]:
-        if port not in known and is_free(port):
-            ports.append(port)
-        if len(ports) == PORTS_PER_NODE + state.has_faults:
-            return ports
-    raise CannotError(f"too few free ports are left within {PORT_MIN} to {PORT_MAX}")
+def ports_from(base: int, count: int) -> list[int]:
+    """Return `count` adjacent ports from `base` on. Raise an error if one of them is not free."""
+    ports = list(range(base, base + count))
+    if base < PORT_MIN or ports[-1] > PORT_MAX:
+        raise UsageError(f"ports {base} to {ports[-1]} are not within {PORT_MIN} to {PORT_MAX}")
+    taken = [port for port in ports if not is_free(port)]
+    if taken:
+        raise CannotError(f"port {taken[0]} is taken; choose another --base-port")
+    return ports

@@ -19,8 +19,10 @@ from kvp2p.ids import AccountId, NamespaceId
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.replica_reader import Replica
 from kvp2p.supervisor.data_directory import create_cluster
+from scripts.programs.cluster.ports import choose_ports
 from tests.api.running_api import running_api
 from tests.gateway.rig import FakeNode, Wire, Writer
+from tests.waiting import until
 
 NAMESPACE = NamespaceId(b"\x07" * 16)
 MISSING = "0f2ac74b498b48028cb68387c421e279"  # no namespace has this id
@@ -99,9 +101,10 @@ class Rest:
 
 @asynccontextmanager
 async def serving_rest(
-    directory: Path, port: int, settings: Mapping[str, object] | None = None
+    directory: Path, settings: Mapping[str, object] | None = None
 ) -> AsyncIterator[Rest]:
     """Run the API port with one namespace, and a client with an admin token."""
+    (port,) = choose_ports(1)
     created = create_cluster(directory / "n1", "n1", {"api_port": port, **(settings or {})})
     store = LmdbStore.open(created.directory / "store")
     writer = Writer(store)
@@ -115,10 +118,7 @@ async def serving_rest(
         async with trio.open_nursery() as nursery:
             await nursery.start(node.run)
             async with running_api(created, replica, created.admin_token) as client:
-                for _ in range(500):
-                    if node.hello is not None:
-                        break
-                    await trio.sleep(0.01)
+                await until(lambda: node.hello)
                 yield Rest(client, node, writer, account, replica, created.admin_token)
             node.stop()
     store.close()

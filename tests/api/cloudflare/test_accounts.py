@@ -1,12 +1,10 @@
 """Accounts, memberships and the user in Cloudflare's REST API."""
 
-from collections.abc import Callable
 from pathlib import Path
 
 from kvp2p.api.cloudflare.tokens import ACCOUNT_RESOURCE, ADMIN_GROUP
 from tests.api.cloudflare.rig import Rest, serving_rest
 
-Ports = Callable[[int], list[int]]
 V4 = "/client/v4"
 
 
@@ -23,10 +21,8 @@ async def admin_of(rest: Rest, account: str) -> dict[str, str]:
     return {"Authorization": f"Bearer {made['value']}"}
 
 
-async def test_lists_of_accounts_end_with_an_empty_page(
-    short_tmp_path: Path, free_ports: Ports
-) -> None:
-    async with serving_rest(short_tmp_path, free_ports(1)[0]) as rest:
+async def test_lists_of_accounts_end_with_an_empty_page(short_tmp_path: Path) -> None:
+    async with serving_rest(short_tmp_path) as rest:
         for path in ("accounts", "memberships"):
             envelope = await rest.envelope("GET", f"{V4}/{path}?page=1")
             assert [one.get("account", one)["id"] for one in envelope["result"]] == [
@@ -37,9 +33,9 @@ async def test_lists_of_accounts_end_with_an_empty_page(
 
 
 async def test_new_account_is_visible_to_its_own_admin_and_the_admin_of_the_cluster(
-    short_tmp_path: Path, free_ports: Ports
+    short_tmp_path: Path,
 ) -> None:
-    async with serving_rest(short_tmp_path, free_ports(1)[0]) as rest:
+    async with serving_rest(short_tmp_path) as rest:
         made = await rest.result("POST", f"{V4}/accounts", json={"name": "shop"})
         assert await rest.result("GET", f"{V4}/accounts/{made['id']}") == made
         assert len(await rest.result("GET", f"{V4}/accounts")) == 2
@@ -62,8 +58,8 @@ async def test_new_account_is_visible_to_its_own_admin_and_the_admin_of_the_clus
         assert created["title"] == "words", "two accounts may use the same title"
 
 
-async def test_user_describes_the_token(short_tmp_path: Path, free_ports: Ports) -> None:
-    async with serving_rest(short_tmp_path, free_ports(1)[0]) as rest:
+async def test_user_describes_the_token(short_tmp_path: Path) -> None:
+    async with serving_rest(short_tmp_path) as rest:
         verified = await rest.result("GET", f"{V4}/user/tokens/verify")
         user = await rest.result("GET", f"{V4}/user")
         assert (verified["status"], user["id"]) == ("active", verified["id"])

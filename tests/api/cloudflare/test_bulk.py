@@ -2,7 +2,6 @@
 
 import json
 import time
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -18,19 +17,16 @@ from kvp2p.http.large_write_queue import LargeWriteQueue
 from kvp2p.limits import VALUE_BYTES_MAX
 from kvp2p.wire.local_messages import SubmitWrite
 from tests.api.cloudflare.rig import NAMESPACE, Rest, in_parts, serving_rest
-from tests.gateway.rig import request, until
-
-Ports = Callable[[int], list[int]]
+from tests.gateway.rig import request
+from tests.waiting import until
 
 
 def value_of(rest: Rest, key: str) -> bytes | None:
     return rest.replica.get(bytes(NAMESPACE), key)
 
 
-async def test_bulk_put_stores_every_kind_of_item_in_one_write(
-    short_tmp_path: Path, free_ports: Ports
-) -> None:
-    async with serving_rest(short_tmp_path, free_ports(1)[0]) as rest:
+async def test_bulk_put_stores_every_kind_of_item_in_one_write(short_tmp_path: Path) -> None:
+    async with serving_rest(short_tmp_path) as rest:
         items = [
             {"key": "b1", "value": "v1"},
             {
@@ -64,10 +60,8 @@ async def test_bulk_put_stores_every_kind_of_item_in_one_write(
         assert len(rest.node.submitted) == 1
 
 
-async def test_last_of_several_items_with_the_same_key_counts(
-    short_tmp_path: Path, free_ports: Ports
-) -> None:
-    async with serving_rest(short_tmp_path, free_ports(1)[0]) as rest:
+async def test_last_of_several_items_with_the_same_key_counts(short_tmp_path: Path) -> None:
+    async with serving_rest(short_tmp_path) as rest:
         items = [
             {"key": "k", "value": "1"},
             {"key": "other", "value": "x"},
@@ -78,10 +72,8 @@ async def test_last_of_several_items_with_the_same_key_counts(
         assert value_of(rest, "k") == b"2"
 
 
-async def test_both_routes_of_bulk_delete_accept_missing_keys(
-    short_tmp_path: Path, free_ports: Ports
-) -> None:
-    async with serving_rest(short_tmp_path, free_ports(1)[0]) as rest:
+async def test_both_routes_of_bulk_delete_accept_missing_keys(short_tmp_path: Path) -> None:
+    async with serving_rest(short_tmp_path) as rest:
         for method, path in (("DELETE", "bulk"), ("POST", "bulk/delete")):
             rest.put(b"b1", b"v")
             removed = await rest.result(method, f"{rest.here}/{path}", json=["b1", "nope"])
@@ -90,9 +82,9 @@ async def test_both_routes_of_bulk_delete_accept_missing_keys(
 
 
 async def test_large_bulk_put_becomes_several_writes_and_large_values_become_chunks(
-    short_tmp_path: Path, free_ports: Ports
+    short_tmp_path: Path,
 ) -> None:
-    async with serving_rest(short_tmp_path, free_ports(1)[0]) as rest:
+    async with serving_rest(short_tmp_path) as rest:
         items = [{"key": f"k{number}", "value": "x" * 30_000} for number in range(20)]
         items.insert(3, {"key": "large", "value": "y" * 300_000})
         stored = await rest.result("PUT", f"{rest.here}/bulk", json=items)
@@ -105,9 +97,9 @@ async def test_large_bulk_put_becomes_several_writes_and_large_values_become_chu
 
 @pytest.mark.slow
 async def test_bulk_put_lists_the_keys_that_failed_and_is_an_error_if_all_failed(
-    short_tmp_path: Path, free_ports: Ports
+    short_tmp_path: Path,
 ) -> None:
-    async with serving_rest(short_tmp_path, free_ports(1)[0]) as rest:
+    async with serving_rest(short_tmp_path) as rest:
         items = [{"key": f"k{number}", "value": "x" * 30_000} for number in range(15)]
 
         def fail_the_second(write: SubmitWrite) -> Outcome:
@@ -136,9 +128,9 @@ async def test_bulk_put_lists_the_keys_that_failed_and_is_an_error_if_all_failed
 
 @pytest.mark.slow
 async def test_bulk_put_ends_after_the_current_write_if_the_client_disconnects(
-    short_tmp_path: Path, free_ports: Ports
+    short_tmp_path: Path,
 ) -> None:
-    async with serving_rest(short_tmp_path, free_ports(1)[0]) as rest:
+    async with serving_rest(short_tmp_path) as rest:
         items = [{"key": f"k{number}", "value": "x" * 30_000} for number in range(15)]
         rest.node.gate = trio.Event()
         with trio.move_on_after(30) as request_scope:
@@ -155,11 +147,11 @@ async def test_bulk_put_ends_after_the_current_write_if_the_client_disconnects(
 
 @pytest.mark.slow
 async def test_waiting_large_value_is_not_written_if_its_client_disconnects(
-    short_tmp_path: Path, free_ports: Ports, monkeypatch: pytest.MonkeyPatch
+    short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     large_writes = LargeWriteQueue(VALUE_BYTES_MAX)
     monkeypatch.setattr("kvp2p.api.cloudflare.value_writer.LargeWriteQueue", lambda _: large_writes)
-    async with serving_rest(short_tmp_path, free_ports(1)[0]) as rest:
+    async with serving_rest(short_tmp_path) as rest:
         value = b"x" * 100_000
         for path, body in (
             ("values/k", value),
@@ -180,11 +172,11 @@ async def test_waiting_large_value_is_not_written_if_its_client_disconnects(
 
 @pytest.mark.slow
 async def test_slow_bulk_put_gets_408_even_if_no_part_is_late(
-    short_tmp_path: Path, free_ports: Ports, monkeypatch: pytest.MonkeyPatch
+    short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("kvp2p.api.cloudflare.body_reader.HTTP_BODY_TIMEOUT_SECONDS", 1)
     async with (
-        serving_rest(short_tmp_path, free_ports(1)[0]) as rest,
+        serving_rest(short_tmp_path) as rest,
         rest.wire() as wire,
         trio.open_nursery() as nursery,
     ):
@@ -247,9 +239,9 @@ BAD_ITEMS: list[tuple[Any, int, str]] = [
 
 @pytest.mark.long
 async def test_one_invalid_item_rejects_the_whole_request_and_the_error_has_its_number(
-    short_tmp_path: Path, free_ports: Ports
+    short_tmp_path: Path,
 ) -> None:
-    async with serving_rest(short_tmp_path, free_ports(1)[0]) as rest:
+    async with serving_rest(short_tmp_path) as rest:
         for item, status, text in BAD_ITEMS:
             body = json.dumps([{"key": "first", "value": "v"}, item]).encode()
             refusal = await rest.refusal("PUT", f"{rest.here}/bulk", content=body)
@@ -290,11 +282,11 @@ async def test_one_invalid_item_rejects_the_whole_request_and_the_error_has_its_
 @pytest.mark.long
 @pytest.mark.deadline_s(300)
 async def test_invalid_body_of_100_mb_writes_nothing_and_does_not_block_other_requests(
-    short_tmp_path: Path, free_ports: Ports
+    short_tmp_path: Path,
 ) -> None:
     item = json.dumps({"key": "%05d", "value": "x" * 20_000}).encode() + b","
     items = [item.replace(b"%05d", b"%05d" % number) for number in range(5_000)]
-    async with serving_rest(short_tmp_path, free_ports(1)[0]) as rest:
+    async with serving_rest(short_tmp_path) as rest:
         waits: list[float] = []
 
         async def read_beside() -> None:
@@ -315,10 +307,10 @@ async def test_invalid_body_of_100_mb_writes_nothing_and_does_not_block_other_re
 
 
 async def test_bulk_body_over_the_limit_is_413(
-    short_tmp_path: Path, free_ports: Ports, monkeypatch: pytest.MonkeyPatch
+    short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("kvp2p.api.cloudflare.bulk.BULK_BODY_BYTES_MAX", 1_000_000)
-    async with serving_rest(short_tmp_path, free_ports(1)[0]) as rest:
+    async with serving_rest(short_tmp_path) as rest:
         body = in_parts(b"[", bytes(1_000_000))
         assert (await rest.refusal("PUT", f"{rest.here}/bulk", content=body))[0] == 413
 
@@ -357,9 +349,9 @@ def test_splitting_an_unterminated_string_takes_linear_time() -> None:
 
 @pytest.mark.slow
 async def test_bulk_get_returns_values_with_metadata_and_expiry_and_null_for_missing_keys(
-    short_tmp_path: Path, free_ports: Ports
+    short_tmp_path: Path,
 ) -> None:
-    async with serving_rest(short_tmp_path, free_ports(1)[0]) as rest:
+    async with serving_rest(short_tmp_path) as rest:
         expires_at = int(time.time()) + 3_600
         rest.put(b"q1", b'{"n":1}', b'{"a":1}', expires_at)
         rest.put(b"q2", b"0")
@@ -387,10 +379,8 @@ async def test_bulk_get_returns_values_with_metadata_and_expiry_and_null_for_mis
 
 
 @pytest.mark.slow
-async def test_invalid_bulk_get_gets_cloudflares_error_text(
-    short_tmp_path: Path, free_ports: Ports
-) -> None:
-    async with serving_rest(short_tmp_path, free_ports(1)[0]) as rest:
+async def test_invalid_bulk_get_gets_cloudflares_error_text(short_tmp_path: Path) -> None:
+    async with serving_rest(short_tmp_path) as rest:
         rest.put(b"binary", b"\xff\xfe")
         rest.put(b"text", b"no json")
         asked: list[tuple[Any, str]] = [

@@ -1,7 +1,7 @@
 """Namespaces, credentials and unknown routes in Cloudflare's REST API."""
 
 import json
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from pathlib import Path
 
 import httpx
@@ -13,13 +13,9 @@ from kvp2p.ids import AccountId
 from tests.api.cloudflare.rig import NAMESPACE, TITLE, serving_rest
 from tests.gateway.rig import request
 
-Ports = Callable[[int], list[int]]
 
-
-async def test_namespace_is_created_read_and_deleted(
-    short_tmp_path: Path, free_ports: Ports
-) -> None:
-    async with serving_rest(short_tmp_path, free_ports(1)[0]) as rest:
+async def test_namespace_is_created_read_and_deleted(short_tmp_path: Path) -> None:
+    async with serving_rest(short_tmp_path) as rest:
         made = await rest.result("POST", rest.namespaces, json={"title": "größe"})
         assert (made["title"], made["supports_url_encoding"], len(made["id"])) == (
             "größe",
@@ -37,10 +33,8 @@ async def test_namespace_is_created_read_and_deleted(
 
 
 @pytest.mark.slow
-async def test_renamed_namespace_keeps_its_jurisdiction_and_its_keys(
-    short_tmp_path: Path, free_ports: Ports
-) -> None:
-    async with serving_rest(short_tmp_path, free_ports(1)[0]) as rest:
+async def test_renamed_namespace_keeps_its_jurisdiction_and_its_keys(short_tmp_path: Path) -> None:
+    async with serving_rest(short_tmp_path) as rest:
         made = await rest.result(
             "POST", rest.namespaces, json={"title": "first", "jurisdiction": "eu"}
         )
@@ -57,10 +51,8 @@ async def test_renamed_namespace_keeps_its_jurisdiction_and_its_keys(
             assert (await rest.refusal("POST", rest.namespaces, json=body))[0] == 400
 
 
-async def test_title_is_unique_and_has_at_most_512_characters(
-    short_tmp_path: Path, free_ports: Ports
-) -> None:
-    async with serving_rest(short_tmp_path, free_ports(1)[0]) as rest:
+async def test_title_is_unique_and_has_at_most_512_characters(short_tmp_path: Path) -> None:
+    async with serving_rest(short_tmp_path) as rest:
         exists = (400, 10014, "a namespace with this account ID and title already exists")
         assert await rest.refusal("POST", rest.namespaces, json={"title": TITLE}) == exists
         for title in ("x" * 513, "", None, "0" * 32, ".", "\ud800"):
@@ -75,10 +67,10 @@ async def test_title_is_unique_and_has_at_most_512_characters(
 
 
 async def test_namespaces_of_an_account_are_limited(
-    short_tmp_path: Path, free_ports: Ports, monkeypatch: pytest.MonkeyPatch
+    short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("kvp2p.core.transaction.judge.NAMESPACES_PER_ACCOUNT_MAX", 2)
-    async with serving_rest(short_tmp_path, free_ports(1)[0]) as rest:
+    async with serving_rest(short_tmp_path) as rest:
         await rest.result("POST", rest.namespaces, json={"title": "second"})
         refusal = await rest.refusal("POST", rest.namespaces, json={"title": "third"})
         assert refusal == (
@@ -88,10 +80,8 @@ async def test_namespaces_of_an_account_are_limited(
         )
 
 
-async def test_list_of_namespaces_ends_with_an_empty_page(
-    short_tmp_path: Path, free_ports: Ports
-) -> None:
-    async with serving_rest(short_tmp_path, free_ports(1)[0]) as rest:
+async def test_list_of_namespaces_ends_with_an_empty_page(short_tmp_path: Path) -> None:
+    async with serving_rest(short_tmp_path) as rest:
         for title in ("c", "a", "b"):
             await rest.result("POST", rest.namespaces, json={"title": title})
         listed = await rest.envelope(
@@ -120,10 +110,10 @@ async def test_list_of_namespaces_ends_with_an_empty_page(
 
 @pytest.mark.slow
 async def test_token_is_accepted_in_every_header_that_cloudflares_clients_use(
-    short_tmp_path: Path, free_ports: Ports
+    short_tmp_path: Path,
 ) -> None:
     async with (
-        serving_rest(short_tmp_path, free_ports(1)[0]) as rest,
+        serving_rest(short_tmp_path) as rest,
         httpx.AsyncClient(base_url=rest.client.base_url, trust_env=False) as client,
     ):
         for headers in (
@@ -149,9 +139,9 @@ async def test_token_is_accepted_in_every_header_that_cloudflares_clients_use(
 
 
 async def test_token_of_another_account_or_without_the_permission_gets_403(
-    short_tmp_path: Path, free_ports: Ports
+    short_tmp_path: Path,
 ) -> None:
-    async with serving_rest(short_tmp_path, free_ports(1)[0]) as rest:
+    async with serving_rest(short_tmp_path) as rest:
         rest.writer.add_token("foreign", Permission.ADMIN, account=AccountId(b"\x09" * 16))
         rest.writer.add_token(
             "narrow", Permission.ADMIN, namespaces=frozenset({NAMESPACE}), account=rest.account
@@ -177,10 +167,8 @@ async def test_token_of_another_account_or_without_the_permission_gets_403(
 @pytest.mark.parametrize(
     "path", ["/zones", "/accounts/x/storage/kv", "/accounts/%0A/storage/kv/namespace"]
 )
-async def test_unknown_path_gets_404_in_the_envelope(
-    short_tmp_path: Path, free_ports: Ports, path: str
-) -> None:
-    async with serving_rest(short_tmp_path, free_ports(1)[0]) as rest:
+async def test_unknown_path_gets_404_in_the_envelope(short_tmp_path: Path, path: str) -> None:
+    async with serving_rest(short_tmp_path) as rest:
         answer = await rest.client.get(f"/client/v4{path}")
         assert answer.status_code == 404
         text = f"Could not route to {path}, perhaps your object identifier is invalid?"
@@ -191,9 +179,9 @@ async def test_unknown_path_gets_404_in_the_envelope(
 
 
 async def test_unsupported_method_gets_405_and_invalid_account_id_gets_404(
-    short_tmp_path: Path, free_ports: Ports
+    short_tmp_path: Path,
 ) -> None:
-    async with serving_rest(short_tmp_path, free_ports(1)[0]) as rest:
+    async with serving_rest(short_tmp_path) as rest:
         text = "PATCH method not allowed for the api_token authentication scheme"
         assert await rest.refusal("PATCH", f"{rest.here}/values/k") == (405, 10000, text)
         assert (await rest.refusal("GET", "/client/v4/accounts/acc1/storage/kv/namespaces"))[
@@ -203,9 +191,9 @@ async def test_unsupported_method_gets_405_and_invalid_account_id_gets_404(
 
 @pytest.mark.slow
 async def test_token_that_is_revoked_while_the_body_arrives_cannot_write(
-    short_tmp_path: Path, free_ports: Ports
+    short_tmp_path: Path,
 ) -> None:
-    async with serving_rest(short_tmp_path, free_ports(1)[0]) as rest:
+    async with serving_rest(short_tmp_path) as rest:
         for method, path in (("POST", rest.namespaces), ("PUT", rest.here)):
             rest.writer.add_token("revoked", Permission.ADMIN, account=rest.account)
 
@@ -223,8 +211,8 @@ async def test_token_that_is_revoked_while_the_body_arrives_cannot_write(
         assert rest.node.submitted == []
 
 
-async def test_upgrade_is_ignored(short_tmp_path: Path, free_ports: Ports) -> None:
-    async with serving_rest(short_tmp_path, free_ports(1)[0]) as rest, rest.wire() as wire:
+async def test_upgrade_is_ignored(short_tmp_path: Path) -> None:
+    async with serving_rest(short_tmp_path) as rest, rest.wire() as wire:
         for protocol in ("h2c", "websocket", "TLS/1.0"):
             headers = {"Connection": "Upgrade, HTTP2-Settings", "Upgrade": protocol}
             headers |= {"HTTP2-Settings": "AAEAAEAA", "Sec-WebSocket-Key": "eA=="}
@@ -238,11 +226,11 @@ async def test_upgrade_is_ignored(short_tmp_path: Path, free_ports: Ports) -> No
 
 @pytest.mark.slow
 async def test_rejected_client_gets_the_response_even_if_it_stops_sending(
-    short_tmp_path: Path, free_ports: Ports, monkeypatch: pytest.MonkeyPatch
+    short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("kvp2p.api.cloudflare.body_reader.HTTP_BODY_TIMEOUT_SECONDS", 0.1)
 
-    async with serving_rest(short_tmp_path, free_ports(1)[0]) as rest:
+    async with serving_rest(short_tmp_path) as rest:
         async with rest.wire() as wire:
             put = request(
                 "PUT", f"{rest.here}/values/k", token="wrong", headers={"Content-Length": "2"}
@@ -252,13 +240,13 @@ async def test_rejected_client_gets_the_response_even_if_it_stops_sending(
 
 
 async def test_internal_error_is_reported_in_the_envelope(
-    short_tmp_path: Path, free_ports: Ports, monkeypatch: pytest.MonkeyPatch
+    short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fail(title: str) -> None:
         raise RuntimeError(f"a planted bug instead of {title}")
 
     monkeypatch.setattr("kvp2p.api.cloudflare.namespaces.require_title", fail)
-    async with serving_rest(short_tmp_path, free_ports(1)[0]) as rest:
+    async with serving_rest(short_tmp_path) as rest:
         status, code, text = await rest.refusal("POST", rest.namespaces, json={"title": "x"})
         assert (status, code) == (500, 10001)
         assert "nothing was written" in text

@@ -1,6 +1,5 @@
 """Tokens with Cloudflare's policies. They permit exactly what the policies allow."""
 
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +17,6 @@ from kvp2p.core.data.system_rows import Permission
 from kvp2p.ids import NamespaceId
 from tests.api.cloudflare.rig import NAMESPACE, Rest, serving_rest
 
-Ports = Callable[[int], list[int]]
 USER_TOKENS = "/client/v4/user/tokens"
 OTHER = NamespaceId(b"\x08" * 16)
 
@@ -41,9 +39,9 @@ async def bearer(rest: Rest, *policies: dict[str, Any], **fields: Any) -> dict[s
 
 @pytest.mark.slow
 async def test_permission_groups_permit_reading_writing_or_administration(
-    short_tmp_path: Path, free_ports: Ports
+    short_tmp_path: Path,
 ) -> None:
-    async with serving_rest(short_tmp_path, free_ports(1)[0]) as rest:
+    async with serving_rest(short_tmp_path) as rest:
         rest.put(b"k", b"v")
         whole = ACCOUNT_RESOURCE + rest.account.hex()
         groups = await rest.result("GET", f"{USER_TOKENS}/permission_groups")
@@ -61,10 +59,8 @@ async def test_permission_groups_permit_reading_writing_or_administration(
             assert (got.status_code, put.status_code, tokens.status_code) == allowed, group
 
 
-async def test_token_for_one_namespace_sees_no_other_namespace(
-    short_tmp_path: Path, free_ports: Ports
-) -> None:
-    async with serving_rest(short_tmp_path, free_ports(1)[0]) as rest:
+async def test_token_for_one_namespace_sees_no_other_namespace(short_tmp_path: Path) -> None:
+    async with serving_rest(short_tmp_path) as rest:
         rest.writer.write(CreateNamespace(OTHER, rest.account, "other"))
         headers = await bearer(rest, policy(WRITE_GROUP, NAMESPACE_RESOURCE + NAMESPACE.hex()))
         assert [
@@ -76,9 +72,9 @@ async def test_token_for_one_namespace_sees_no_other_namespace(
 
 
 async def test_token_works_until_it_is_deleted_and_lists_hide_its_text(
-    short_tmp_path: Path, free_ports: Ports
+    short_tmp_path: Path,
 ) -> None:
-    async with serving_rest(short_tmp_path, free_ports(1)[0]) as rest:
+    async with serving_rest(short_tmp_path) as rest:
         whole = ACCOUNT_RESOURCE + rest.account.hex()
         fields = {
             "name": "t",
@@ -98,9 +94,9 @@ async def test_token_works_until_it_is_deleted_and_lists_hide_its_text(
 
 
 async def test_expiry_after_the_year_9999_is_shown_as_the_end_of_that_year(
-    short_tmp_path: Path, free_ports: Ports
+    short_tmp_path: Path,
 ) -> None:
-    async with serving_rest(short_tmp_path, free_ports(1)[0]) as rest:
+    async with serving_rest(short_tmp_path) as rest:
         rest.writer.add_token(
             "old", Permission.READ, account=rest.account, expires_at=999_999_999_999
         )
@@ -110,19 +106,15 @@ async def test_expiry_after_the_year_9999_is_shown_as_the_end_of_that_year(
         assert token["expires_on"] == "9999-12-31T23:59:59Z"
 
 
-async def test_last_admin_token_of_the_cluster_cannot_be_deleted(
-    short_tmp_path: Path, free_ports: Ports
-) -> None:
-    async with serving_rest(short_tmp_path, free_ports(1)[0]) as rest:
+async def test_last_admin_token_of_the_cluster_cannot_be_deleted(short_tmp_path: Path) -> None:
+    async with serving_rest(short_tmp_path) as rest:
         token_id = (await rest.result("GET", f"{USER_TOKENS}/verify"))["id"]
         assert (await rest.refusal("DELETE", f"{USER_TOKENS}/{token_id}"))[0] == 409
 
 
 @pytest.mark.slow
-async def test_policies_that_a_token_cannot_express_are_rejected(
-    short_tmp_path: Path, free_ports: Ports
-) -> None:
-    async with serving_rest(short_tmp_path, free_ports(1)[0]) as rest:
+async def test_policies_that_a_token_cannot_express_are_rejected(short_tmp_path: Path) -> None:
+    async with serving_rest(short_tmp_path) as rest:
         whole, one = ACCOUNT_RESOURCE + rest.account.hex(), NAMESPACE_RESOURCE + NAMESPACE.hex()
         good = policy(READ_GROUP, whole)
         rejected: list[dict[str, Any]] = [

@@ -2,7 +2,6 @@
 
 import os
 import time
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -15,8 +14,6 @@ from kvp2p.http.pause_detector import OLD_BYTES_UNIX_SECONDS, PAUSE_SECONDS_MIN
 from kvp2p.limits import VALUE_BYTES_MAX
 from tests.api.cloudflare.rig import MISSING, NAMESPACE, in_parts, serving_rest
 from tests.gateway.rig import Wire, request
-
-Ports = Callable[[int], list[int]]
 
 BOUNDARY = "----formdata-undici-049509307572"
 FORM = {"Content-Type": f"multipart/form-data; boundary={BOUNDARY}"}
@@ -47,9 +44,9 @@ def field(name: str, more: str = "") -> str:
 
 @pytest.mark.slow
 async def test_value_keeps_its_bytes_expiry_and_metadata_until_the_next_put(
-    short_tmp_path: Path, free_ports: Ports
+    short_tmp_path: Path,
 ) -> None:
-    async with serving_rest(short_tmp_path, free_ports(1)[0]) as rest:
+    async with serving_rest(short_tmp_path) as rest:
         value = bytes(range(256))
         body = form(
             (
@@ -83,9 +80,9 @@ async def test_value_keeps_its_bytes_expiry_and_metadata_until_the_next_put(
 
 @pytest.mark.slow
 async def test_body_that_is_not_a_form_is_stored_whatever_its_content_type(
-    short_tmp_path: Path, free_ports: Ports
+    short_tmp_path: Path,
 ) -> None:
-    async with serving_rest(short_tmp_path, free_ports(1)[0]) as rest:
+    async with serving_rest(short_tmp_path) as rest:
         for kind in (
             "application/json",
             "text/plain;charset=UTF-8",
@@ -101,10 +98,8 @@ async def test_body_that_is_not_a_form_is_stored_whatever_its_content_type(
 
 
 @pytest.mark.slow
-async def test_key_is_the_rest_of_the_path_after_values_decoded_once(
-    short_tmp_path: Path, free_ports: Ports
-) -> None:
-    async with serving_rest(short_tmp_path, free_ports(1)[0]) as rest:
+async def test_key_is_the_rest_of_the_path_after_values_decoded_once(short_tmp_path: Path) -> None:
+    async with serving_rest(short_tmp_path) as rest:
         spellings = {
             "a%2Fb%20c%3F%C3%A9%23%252F+": "a/b c?é#%2F+",
             "a/b%20c": "a/b c",
@@ -121,10 +116,8 @@ async def test_key_is_the_rest_of_the_path_after_values_decoded_once(
 
 
 @pytest.mark.slow
-async def test_large_value_is_stored_in_chunks_also_from_a_form(
-    short_tmp_path: Path, free_ports: Ports
-) -> None:
-    async with serving_rest(short_tmp_path, free_ports(1)[0]) as rest:
+async def test_large_value_is_stored_in_chunks_also_from_a_form(short_tmp_path: Path) -> None:
+    async with serving_rest(short_tmp_path) as rest:
         value = b"0123456789abcdef" * 50_000
         await rest.result("PUT", f"{rest.here}/values/raw", content=value)
         await rest.result(
@@ -142,9 +135,9 @@ async def test_large_value_is_stored_in_chunks_also_from_a_form(
 
 @pytest.mark.slow
 async def test_value_of_the_greatest_size_is_stored_and_one_byte_more_gets_413(
-    short_tmp_path: Path, free_ports: Ports
+    short_tmp_path: Path,
 ) -> None:
-    async with serving_rest(short_tmp_path, free_ports(1)[0]) as rest:
+    async with serving_rest(short_tmp_path) as rest:
         path = f"{rest.here}/values/large"
         assert await rest.result("PUT", path, content=in_parts(bytes(VALUE_BYTES_MAX))) == {}
         text = f"put: 'Value length of {VALUE_BYTES_MAX + 1} exceeds limit of 26214400.'"
@@ -186,10 +179,8 @@ BAD_PUTS: list[tuple[str, int, int, str]] = [
 ]
 
 
-async def test_invalid_put_gets_cloudflares_error_text(
-    short_tmp_path: Path, free_ports: Ports
-) -> None:
-    async with serving_rest(short_tmp_path, free_ports(1)[0]) as rest:
+async def test_invalid_put_gets_cloudflares_error_text(short_tmp_path: Path) -> None:
+    async with serving_rest(short_tmp_path) as rest:
         for path, status, code, text in BAD_PUTS:
             refusal = await rest.refusal("PUT", f"{rest.here}/values/{path}", content=b"v")
             assert refusal == (status, code, f"put: '{text}'"), path
@@ -229,9 +220,9 @@ async def test_invalid_put_gets_cloudflares_error_text(
 
 @pytest.mark.slow
 async def test_missing_key_or_namespace_gets_404_with_the_name_of_the_operation(
-    short_tmp_path: Path, free_ports: Ports
+    short_tmp_path: Path,
 ) -> None:
-    async with serving_rest(short_tmp_path, free_ports(1)[0]) as rest:
+    async with serving_rest(short_tmp_path) as rest:
         assert await rest.refusal("GET", f"{rest.here}/values/k") == (
             404,
             10009,
@@ -265,10 +256,8 @@ async def test_missing_key_or_namespace_gets_404_with_the_name_of_the_operation(
         assert await rest.refusal("GET", f"{rest.namespaces}/ns1/keys") == (400, 10011, text)
 
 
-async def test_response_reports_the_outcome_of_a_write(
-    short_tmp_path: Path, free_ports: Ports
-) -> None:
-    async with serving_rest(short_tmp_path, free_ports(1)[0]) as rest:
+async def test_response_reports_the_outcome_of_a_write(short_tmp_path: Path) -> None:
+    async with serving_rest(short_tmp_path) as rest:
         path = f"{rest.here}/values/k"
         rest.node.answer = lambda _: refused("no_leader", "no node leads")
         assert await rest.refusal("PUT", path, content=b"v") == (503, 10001, "put: 'no node leads'")
@@ -304,11 +293,11 @@ async def test_response_reports_the_outcome_of_a_write(
 
 @pytest.mark.slow
 async def test_write_that_arrived_before_a_pause_ended_is_rejected(
-    short_tmp_path: Path, free_ports: Ports, monkeypatch: pytest.MonkeyPatch
+    short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("kvp2p.http.pause_detector.PAUSE_SECONDS_MIN", PAUSE_SECONDS_MIN)
     async with (
-        serving_rest(short_tmp_path, free_ports(1)[0]) as rest,
+        serving_rest(short_tmp_path) as rest,
         rest.wire() as put,
         rest.wire() as delete,
         rest.wire() as bulk,
@@ -338,10 +327,8 @@ async def test_write_that_arrived_before_a_pause_ended_is_rejected(
 
 
 @pytest.mark.slow
-async def test_list_of_keys_has_pages_until_the_cursor_is_empty(
-    short_tmp_path: Path, free_ports: Ports
-) -> None:
-    async with serving_rest(short_tmp_path, free_ports(1)[0]) as rest:
+async def test_list_of_keys_has_pages_until_the_cursor_is_empty(short_tmp_path: Path) -> None:
+    async with serving_rest(short_tmp_path) as rest:
         expires_at = int(time.time()) + 3_600
         for number in range(25):
             rest.put(
@@ -369,11 +356,9 @@ async def test_list_of_keys_has_pages_until_the_cursor_is_empty(
 
 
 @pytest.mark.slow
-async def test_pages_with_only_deleted_keys_are_skipped(
-    short_tmp_path: Path, free_ports: Ports
-) -> None:
+async def test_pages_with_only_deleted_keys_are_skipped(short_tmp_path: Path) -> None:
     """SDKs stop at an empty page, even if it has a cursor."""
-    async with serving_rest(short_tmp_path, free_ports(1)[0]) as rest:
+    async with serving_rest(short_tmp_path) as rest:
         rest.writer.write(*(Delete(NAMESPACE, b"k%05d" % number) for number in range(5_100)))
         rest.put(b"last", b"v")
         envelope = await rest.envelope("GET", f"{rest.here}/keys")
@@ -381,9 +366,9 @@ async def test_pages_with_only_deleted_keys_are_skipped(
 
 
 async def test_list_with_an_invalid_limit_cursor_or_prefix_is_rejected(
-    short_tmp_path: Path, free_ports: Ports
+    short_tmp_path: Path,
 ) -> None:
-    async with serving_rest(short_tmp_path, free_ports(1)[0]) as rest:
+    async with serving_rest(short_tmp_path) as rest:
         for number in range(11):
             rest.put(b"%02d" % number, b"v")
         keys = f"{rest.here}/keys"
@@ -405,9 +390,9 @@ async def test_list_with_an_invalid_limit_cursor_or_prefix_is_rejected(
 @pytest.mark.slow
 @pytest.mark.parametrize("path", ["values/k", "metadata/k", "keys"])
 async def test_older_paths_of_the_routes_give_the_same_response(
-    short_tmp_path: Path, free_ports: Ports, path: str
+    short_tmp_path: Path, path: str
 ) -> None:
-    async with serving_rest(short_tmp_path, free_ports(1)[0]) as rest:
+    async with serving_rest(short_tmp_path) as rest:
         rest.put(b"k", b"v", b"1")
         older = rest.here.replace("/storage/kv/", "/workers/")
         answers = [await rest.client.get(f"{place}/{path}") for place in (rest.here, older)]
@@ -416,9 +401,9 @@ async def test_older_paths_of_the_routes_give_the_same_response(
 
 
 async def test_linearizable_read_is_rejected_instead_of_answered_locally(
-    short_tmp_path: Path, free_ports: Ports
+    short_tmp_path: Path,
 ) -> None:
-    async with serving_rest(short_tmp_path, free_ports(1)[0]) as rest:
+    async with serving_rest(short_tmp_path) as rest:
         headers = {"KV-Consistency": "linearizable"}
         status, _, text = await rest.refusal("GET", f"{rest.here}/keys", headers=headers)
         assert (status, "use /v1 on the data port" in text) == (400, True)

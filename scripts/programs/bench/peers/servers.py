@@ -72,7 +72,7 @@ def kvp2p(nodes: int = 1) -> Iterator[Server]:
 @contextmanager
 def redis(directory: Path) -> Iterator[Server]:
     """Run Redis with an append-only file that is synced for each write."""
-    (port,) = choose_ports(1, None)
+    (port,) = choose_ports(1)
     settings = ("--save", "", "--appendonly", "yes", "--appendfsync", "always")
     run = ("redis-server", "--port", str(port), "--bind", HOST, "--dir", str(directory), *settings)
     with _running(run, port) as process:
@@ -82,7 +82,7 @@ def redis(directory: Path) -> Iterator[Server]:
 @contextmanager
 def etcd(directory: Path, members: int = 1) -> Iterator[Server]:
     """Run members of etcd. The clients use the leader."""
-    ports = choose_ports(2 * members, None)
+    ports = choose_ports(2 * members)
     names = [f"m{number}" for number in range(members)]
     peers = [f"http://{HOST}:{port}" for port in ports[members:]]
     together = ",".join(f"{name}={url}" for name, url in zip(names, peers, strict=True))
@@ -126,7 +126,7 @@ def _etcd_leader(ports: Sequence[int]) -> int:
 @contextmanager
 def nats(directory: Path) -> Iterator[Server]:
     """Run NATS with a key-value bucket on disk."""
-    (port,) = choose_ports(1, None)
+    (port,) = choose_ports(1)
     run = ("nats-server", "-a", HOST, "-p", str(port), "-js", "-sd", str(directory))
     with _running(run, port) as process:
         with closing(LoadClient(port, nats_create_bucket(), 1)) as client:
@@ -138,7 +138,7 @@ def nats(directory: Path) -> Iterator[Server]:
 def miniflare(directory: Path) -> Iterator[Server]:
     """Run a Worker in Miniflare that reads and writes Miniflare's own KV."""
     modules = next(one for one in MODULES if (one / "miniflare").exists())
-    (port,) = choose_ports(1, None)
+    (port,) = choose_ports(1)
     program = Path(__file__).with_name("miniflare_server.cjs")
     run = ("node", str(program), str(modules), str(port), str(directory))
     with _running(run, port) as process:

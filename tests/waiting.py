@@ -1,0 +1,31 @@
+"""How tests wait: for a condition, and never for a time in which it should have come true.
+
+Only a test that fails reaches the deadline. So the deadline is long enough for any busy machine.
+"""
+
+import time
+from collections.abc import Callable
+from typing import Literal, TypeVar
+
+import trio
+
+WAIT_S = 50.0  # below the deadline of an async test, so that a failure names the wait
+_POLL_S = 0.005
+_T = TypeVar("_T")
+
+
+async def until(condition: Callable[[], object]) -> None:
+    """Let other tasks run until `condition` returns something true."""
+    with trio.fail_after(WAIT_S):
+        while not condition():  # noqa: ASYNC110  there is no event to wait for
+            await trio.sleep(_POLL_S)
+
+
+def wait_until(condition: Callable[[], _T | Literal[False] | None]) -> _T:
+    """Block until `condition` returns something true, and return that."""
+    began = time.monotonic()
+    while not (found := condition()):
+        waited_s = time.monotonic() - began
+        assert waited_s < WAIT_S, f"the condition did not hold within {WAIT_S:.0f} s"
+        time.sleep(min(_POLL_S + waited_s / 10, 0.1))  # a condition may start a program
+    return found
