@@ -15,6 +15,7 @@ import signal
 import sys
 import tempfile
 from collections.abc import Generator, Iterator
+from contextlib import nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -24,6 +25,7 @@ import trio
 from hypothesis import is_hypothesis_test, settings
 
 from tests.scheduling import SharedClusterScheduling, group_of
+from tests.stall_free_clock import stall_free_clock
 from tests.store.disk_shim import compile_shim
 
 if TYPE_CHECKING:
@@ -35,6 +37,9 @@ DEADLINE_S = 60  # the slowest test without its own deadline takes a tenth of th
 SHORT_PATH_BYTES_MAX = 60
 RUN_FIRST = ("tests/test_static_checks.py", "tests/conformance/")
 MEASURED = ("tests/core/", "tests/wire/")
+# These tests run servers and their clients in one event loop, with short timeouts.
+STALL_FREE = ("tests/client/", "tests/cluster/test_fault_proxy.py", "tests/gateway/", "tests/net/")
+ABOUT_STALLS = "tests/gateway/test_pauses.py"
 RANDOM = "tests/core/test_purge_model.py"
 
 # Without stored bytecode, each run would compile all tests again, and each node that a test starts
@@ -130,7 +135,10 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
         with trio.fail_after(deadline_s):
             await pyfuncitem.obj(**arguments)
 
-    trio.run(run_within_deadline)
+    test = pyfuncitem.nodeid
+    is_stall_free = test.startswith(STALL_FREE) and not test.startswith(ABOUT_STALLS)
+    with stall_free_clock() if is_stall_free else nullcontext() as clock:
+        trio.run(run_within_deadline, clock=clock)
     return True
 
 

@@ -1,7 +1,6 @@
 """The queue for large writes: its order and limits, and what happens when clients leave."""
 
 import os
-import time
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
@@ -318,7 +317,7 @@ async def test_large_write_starts_when_one_with_the_same_deadline_expires(
             key=lambda pair: pair[1].value_bytes,
         )
         for _, upload in both:
-            upload.wait_deadline = time.monotonic()
+            upload.wait_deadline = trio.current_time()
         for connection, _ in both:  # the gateway's own task for deadlines does the same
             connection.expire()
         assert (await second.reply()).status == 429

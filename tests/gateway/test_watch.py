@@ -6,7 +6,6 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 
 import pytest
-import trio
 
 from kvp2p.config import HttpSettings
 from kvp2p.core.data.entry import ChunkList, chunk_id, encode_chunk_list
@@ -199,12 +198,12 @@ async def test_watch_outlasts_the_timeout_for_idle_connections(short_tmp_path: P
 async def test_watch_keeps_the_limit_of_its_token_for_bytes(short_tmp_path: Path) -> None:
     async with rig(short_tmp_path) as r:
         r.writer.add_token("limited", Permission.READ, bytes_per_second=200_000)
-        began_at = trio.current_time()
+        began_at = time.monotonic()  # the clock of the limit
         async with watching(r, "&values", "limited") as stream:
             await stream.until_ready()
             r.writer.write(*(Put(NAMESPACE, b"k", b"x" * 10_000) for _ in range(40)))
             await stream.summaries(40)
-        assert trio.current_time() - began_at > 0.6
+        assert time.monotonic() - began_at > 0.6
 
 
 async def test_watch_ends_before_a_change_that_follows_the_revocation_of_its_token(
