@@ -1,6 +1,7 @@
 """Replacing the certificate authority through the API port."""
 
 import time
+from dataclasses import replace
 from pathlib import Path
 
 from kvp2p.core.data.admission_rows import AUTHORITY_KEY, decode_authority, encode_authority
@@ -12,9 +13,8 @@ from kvp2p.core.data.system_rows import (
     removed_key,
 )
 from kvp2p.core.data.voters import VoterId
-from kvp2p.credentials import Credentials
 from kvp2p.ids import SYSTEM_NAMESPACE, NodeId
-from kvp2p.tls.authority import create_authority, create_private_key
+from kvp2p.tls.authority import create_authority
 from tests.api.test_api_port import serving_api
 from tests.core.harness import value_row
 
@@ -33,7 +33,9 @@ async def test_authority_is_not_replaced_while_a_removed_node_is_a_voter(
             VOTERS_KEY: encode_voters([VoterId(REMOVED)]),
         }
         with served.node.store.write() as txn:
-            txn.set_credentials(Credentials(b"k" * 32, create_private_key(), "", 0))
+            # The certificate stays valid, because the api process loads it every second.
+            assert txn.credentials is not None
+            txn.set_credentials(replace(txn.credentials, cluster_key=b"k" * 32))
             for key, value in rows.items():
                 txn.put_row(SYSTEM_NAMESPACE, key, value_row(1, value))
         refused = await served.client.post("/admin/v1/authority/rotate")

@@ -453,9 +453,10 @@ async def test_exception_of_the_block_is_raised_unchanged() -> None:
 async def test_cancelled_block_ends_as_cancelled() -> None:
     clients: list[Client] = []
     async with fake_server(saying()) as url:
-        with trio.move_on_after(0.05) as scope:
+        with trio.CancelScope() as scope:
             async with open_client(url) as client:
                 clients.append(client)
+                scope.cancel()
                 await trio.sleep_forever()
         assert scope.cancelled_caught
         with pytest.raises(NotSent, match="shutting down"):

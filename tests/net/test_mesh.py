@@ -276,7 +276,8 @@ async def test_large_message_arrives_over_a_slow_connection() -> None:
     short_timeouts = MeshSettings(ping_interval_ms=50, link_timeout_ms=500)
     a, b = Node("a", settings=short_timeouts), Node("b", settings=short_timeouts)
     async with linked_by_proxy(a, b) as proxy:
-        await trio.sleep(0.1)  # so that both nodes have answered a ping
+        links = a.mesh.links()[B], b.mesh.links()[A]
+        await until(lambda: all(link.rtt_ms is not None for link in links))
         proxy.rate_bytes = 6 * LINK_PROGRESS_BYTES_MIN  # three times the required rate
         began = trio.current_time()
         value = Put(NamespaceId(b"n" * 16), b"k", bytes(190_000))
@@ -515,8 +516,7 @@ async def test_links_recover_from_random_restarts_and_disconnects() -> None:
                 node.mesh.try_send(node_id(other), numbered(number))
         for name, node in nodes.items():
             await node.host.until_up(*(node_id(other) for other in names if other != name))
-        await trio.sleep(0.3)
-        assert all(len(node.mesh.links()) == 3 for node in nodes.values())
+        await until(lambda: all(len(node.mesh.links()) == 3 for node in nodes.values()))
         assert {node.host.copy for node in nodes.values()} == {None}, "a restart makes no copy"
         assert sum(node.host.ups for node in nodes.values()) > 20
         nursery.cancel_scope.cancel()

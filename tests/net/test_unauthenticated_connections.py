@@ -110,8 +110,8 @@ async def test_listener_survives_a_reset_at_any_moment_of_the_upgrade() -> None:
 @pytest.mark.slow
 async def test_silent_connection_is_closed_after_the_handshake_timeout() -> None:
     async with attacked_node() as a:
-        stream = await trio.open_tcp_stream("127.0.0.1", a.mesh.port)
         begin = trio.current_time()
+        stream = await trio.open_tcp_stream("127.0.0.1", a.mesh.port)
         await stream.send_all(UPGRADE)
         await ended(stream)
         assert 0.2 < trio.current_time() - begin < 4  # the default timeout is 5 s

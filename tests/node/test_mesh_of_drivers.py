@@ -147,7 +147,7 @@ async def test_write_is_visible_when_its_entry_arrived_before_the_leader_ended(
 async def test_write_is_acknowledged_as_pending_when_its_entry_is_lost_with_the_leader(
     tmp_path: Path,
 ) -> None:
-    short_hold = replace(QUICK, hold_ms=300)
+    short_hold = replace(QUICK, hold_ms=2_000)
     async with cluster(tmp_path, B, settings=short_hold) as (mesh, (leader, follower)):
         mesh.loses = entries_are_lost
         outcomes: list[Outcome] = []

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 import trio
+import trio.testing
 
 from kvp2p.core.data.entry import ChunkId, chunk_id
 from kvp2p.core.data.operations import Ending, Outcome
@@ -247,5 +248,6 @@ async def test_client_keeps_the_clock_offset_of_the_node(short_tmp_path: Path) -
     node = FakeNode(short_tmp_path / "node.sock", stay_silent)
     async with connected(node) as client:
         await until(lambda: client.readiness.ready)
+        await trio.testing.wait_all_tasks_blocked()  # the fake node has finished its own send
         await node.streams[0].send_all(encode_local([Readiness(True, "", 12_345)]))
         await until(lambda: client.readiness.clock_ahead_ms == 12_345)
