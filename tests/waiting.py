@@ -14,9 +14,9 @@ _POLL_S = 0.005
 _T = TypeVar("_T")
 
 
-async def until(condition: Callable[[], object]) -> None:
+async def until(condition: Callable[[], object], seconds: float = WAIT_S) -> None:
     """Let other tasks run until `condition` returns something true."""
-    with trio.fail_after(WAIT_S):
+    with trio.fail_after(seconds):
         while not condition():  # noqa: ASYNC110  there is no event to wait for
             await trio.sleep(_POLL_S)
 

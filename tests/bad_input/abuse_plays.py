@@ -191,21 +191,25 @@ async def crowd_of_unfinished_tls(cluster: Cluster) -> str:
     first = first_message()
     node = cluster.node("n2")
     ports = cycle((*(node.data_port,) * 9, node.api_port))
+    answering: set[int] = set()
 
     async def act() -> str:
-        async with Wire(await trio.open_tcp_stream("127.0.0.1", next(ports))) as wire:
+        port = next(ports)
+        async with Wire(await trio.open_tcp_stream("127.0.0.1", port)) as wire:
             began = trio.current_time()
             await wire.send(first)
             # A busy node may not have begun this handshake when its time is over. Then it closes
             # the connection with unread bytes, which is a reset.
             with suppress(trio.BrokenResourceError):
                 while await wire.stream.receive_some():
-                    pass  # the TLS messages of the node
+                    answering.add(port)
             took_s = trio.current_time() - began
             assert HEAD_TIMEOUT_S - 0.1 <= took_s <= HEAD_TIMEOUT_S + SLACK_S, took_s
         return "closed"
 
-    return await _in_crowd(300, act)
+    ending = await _in_crowd(300, act)
+    assert answering == {node.data_port, node.api_port}, "a port has begun no handshake"
+    return ending
 
 
 async def garbage_in_tls(cluster: Cluster) -> str:

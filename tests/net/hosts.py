@@ -7,6 +7,7 @@ from __future__ import annotations
 import math
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
+from functools import partial
 from random import Random
 
 import trio
@@ -17,7 +18,7 @@ from kvp2p.net.link import Link
 from kvp2p.net.link_security import LinkSecurity
 from kvp2p.net.mesh import Mesh
 from kvp2p.net.mesh_settings import MeshSettings
-from tests.waiting import WAIT_S
+from tests import waiting
 
 KEY = b"k" * 32
 CLUSTER = ClusterId(b"c" * 16)
@@ -30,6 +31,9 @@ QUICK = MeshSettings(
     backoff_ms_max=100,
     link_settled_ms=200,
 )
+# A link that needs longer has waited for a timeout, which these tests must notice.
+WAIT_SECONDS = 10
+until = partial(waiting.until, seconds=WAIT_SECONDS)
 
 
 def node_id(name: str) -> NodeId:
@@ -99,17 +103,17 @@ class RecordingHost:
         self._changed = trio.Event()
 
     async def until_up(self, *peers: NodeId) -> None:
-        with trio.fail_after(WAIT_S):
+        with trio.fail_after(WAIT_SECONDS):
             while not self.up.issuperset(peers):
                 await self._changed.wait()
 
     async def until_down(self, *peers: NodeId) -> None:
-        with trio.fail_after(WAIT_S):
+        with trio.fail_after(WAIT_SECONDS):
             while not self.up.isdisjoint(peers):
                 await self._changed.wait()
 
     async def until_messages(self, count: int) -> None:
-        with trio.fail_after(WAIT_S):
+        with trio.fail_after(WAIT_SECONDS):
             while len(self.messages) < count:
                 await self._changed.wait()
 

@@ -8,8 +8,7 @@ from kvp2p.net.handshake import NONCE_BYTES, Handshake, Identity
 from kvp2p.net.mesh_settings import MeshSettings
 from kvp2p.net.tcp_stream import TcpStream
 from kvp2p.net.websocket_transport import upgrade_client
-from tests.net.hosts import CLUSTER, KEY, Node, linked_by_proxy, node_id, running, start
-from tests.waiting import until
+from tests.net.hosts import CLUSTER, KEY, Node, linked_by_proxy, node_id, running, start, until
 
 B = node_id("b")
 HOST = "127.0.0.1"

@@ -10,8 +10,7 @@ from kvp2p.ids import NodeId
 from kvp2p.limits import MEMBERS_MAX
 from kvp2p.net.dial_targets import Backoff, Target, Targets
 from kvp2p.net.mesh_settings import MeshSettings
-from tests.net.hosts import Node, running
-from tests.waiting import until
+from tests.net.hosts import Node, running, until
 
 SETTINGS = MeshSettings()
 A, B = NodeId(b"a" * 16), NodeId(b"b" * 16)

@@ -29,8 +29,8 @@ from tests.net.hosts import (
     numbered,
     running,
     start,
+    until,
 )
-from tests.waiting import until
 
 A, B, C = node_id("a"), node_id("b"), node_id("c")
 
@@ -516,7 +516,8 @@ async def test_links_recover_from_random_restarts_and_disconnects() -> None:
                 node.mesh.try_send(node_id(other), numbered(number))
         for name, node in nodes.items():
             await node.host.until_up(*(node_id(other) for other in names if other != name))
-        await until(lambda: all(len(node.mesh.links()) == 3 for node in nodes.values()))
+        await trio.sleep(0.3)  # the links must also stay
+        assert all(len(node.mesh.links()) == 3 for node in nodes.values())
         assert {node.host.copy for node in nodes.values()} == {None}, "a restart makes no copy"
         assert sum(node.host.ups for node in nodes.values()) > 20
         nursery.cancel_scope.cancel()

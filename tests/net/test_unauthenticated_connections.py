@@ -20,8 +20,7 @@ from kvp2p.net.tcp_stream import TcpStream
 from kvp2p.net.websocket_transport import upgrade_server
 from kvp2p.wire.link_messages import Pong
 from kvp2p.wire.mesh_encoder import encode_message, pack
-from tests.net.hosts import CLUSTER, KEY, OTHER_PORTS, Node, node_id, numbered, running
-from tests.waiting import until
+from tests.net.hosts import CLUSTER, KEY, OTHER_PORTS, Node, node_id, numbered, running, until
 
 HASTY = MeshSettings(
     ping_interval_ms=100,
