@@ -3,6 +3,8 @@
 Many tests run a server and its clients in one event loop, with timeouts of some 100 ms. A stall of
 the process would let these timeouts expire, although neither side was slow. On this clock, time
 passes only while the loop computes, or sleeps as long as it wanted to.
+
+A blocking call looks like a stall. So a test that must notice one measures with `time.monotonic`.
 """
 
 import sys

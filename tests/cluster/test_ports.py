@@ -4,6 +4,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+from scripts.programs.cluster.ports import choose_ports
+
 ROOT = Path(__file__).resolve().parents[2]
 CHOOSE = (
     "from scripts.programs.cluster.ports import choose_ports\n"
@@ -18,3 +20,8 @@ def test_processes_get_different_ports_although_none_is_bound_yet() -> None:
     ]
     ports = [port for process in processes for port in process.communicate()[0].split()]
     assert len(set(ports)) == 600
+
+
+def test_ports_of_stopped_nodes_are_not_chosen() -> None:
+    odd = range(1, 65_536, 2)
+    assert [choose_ports(1, taken=odd)[0] % 2 for _ in range(4)] == [0] * 4
