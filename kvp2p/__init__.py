@@ -3,8 +3,8 @@
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from kvp2p.sdk import AsyncClient, Client
-    from kvp2p.store.replica_reader import Replica
+    from kvp2p.client import AsyncClient, Client
+    from kvp2p.store.reads.replica import Replica
 
 __all__ = ["AsyncClient", "Client", "Replica", "__version__"]
 __version__ = "0.1.0"
@@ -15,11 +15,11 @@ def __getattr__(name: str) -> object:
     Both take time, and most commands do not need them.
     """
     if name == "Replica":
-        from kvp2p.store.replica_reader import Replica
+        from kvp2p.store.reads.replica import Replica
 
         return Replica
     if name in ("AsyncClient", "Client"):
-        from kvp2p import sdk
+        from kvp2p import client
 
-        return getattr(sdk, name)
+        return getattr(client, name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

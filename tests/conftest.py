@@ -35,11 +35,17 @@ DEADLINE_S = 60  # the slowest test without its own deadline takes a tenth of th
 # The path of a unix socket has at most 107 bytes (unix(7)). So the path of a test directory must
 # leave room for the names of a node's sockets.
 SHORT_PATH_BYTES_MAX = 60
-RUN_FIRST = ("tests/test_static_checks.py", "tests/conformance/")
-MEASURED = ("tests/core/", "tests/wire/")
+RUN_FIRST = ("tests/test_static_checks.py", "tests/system/conformance/")
+MEASURED = "tests/core/"
 # These tests run servers and their clients in one event loop, with short timeouts.
-STALL_FREE = ("tests/client/", "tests/cluster/test_fault_proxy.py", "tests/gateway/", "tests/net/")
-ABOUT_STALLS = "tests/gateway/test_pauses.py"
+STALL_FREE = (
+    "tests/client/",
+    "tests/net/",
+    "tests/scripts/test_outcome_client.py",
+    "tests/server/gateway/",
+    "tests/system/cluster/test_fault_proxy.py",
+)
+ABOUT_STALLS = "tests/server/gateway/test_pauses.py"
 RANDOM = "tests/core/test_purge_model.py"
 
 # Without stored bytecode, each run would compile all tests again, and each node that a test starts

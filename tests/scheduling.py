@@ -5,9 +5,14 @@ from __future__ import annotations
 from xdist.scheduler import LoadScopeScheduling
 
 # All files of one of these folders use the same cluster.
-FOLDERS_OF_ONE_PROCESS = ("tests/bad_input", "tests/cluster", "tests/conformance", "tests/sdk")
+FOLDERS_OF_ONE_PROCESS = (
+    "tests/system/bad_input",
+    "tests/system/cluster",
+    "tests/system/conformance",
+    "tests/client",
+)
 # The tests of these folders share nothing, and some take long. So each may run in any process.
-FOLDERS_OF_ALL_PROCESSES = ("tests/sim", "tests/sim/real_nodes")
+FOLDERS_OF_ALL_PROCESSES = ("tests/scripts/simulator", "tests/scripts/simulator/real_nodes")
 
 
 def group_of(test: str) -> str:

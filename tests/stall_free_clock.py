@@ -16,10 +16,10 @@ import pytest
 import trio
 
 _STEP_S_MAX = 0.02  # a stall between two readings counts for at most this long
-# These modules set the deadlines of a gateway with `monotonic`. `node_lag` is left out, because it
+# These modules set the deadlines of a gateway with `monotonic`. `current_view` is left out: it
 # compares the time with one that the node process has read.
-_GATEWAY = ("kvp2p.gateway.", "kvp2p.http.")
-_LEFT_OUT = "kvp2p.gateway.node_lag"
+_GATEWAY = ("kvp2p.server.gateway.", "kvp2p.server.http.")
+_LEFT_OUT = "kvp2p.server.gateway.current_view"
 
 
 class StallFreeClock(trio.abc.Clock):
@@ -53,5 +53,5 @@ def stall_free_clock() -> Iterator[StallFreeClock]:
         for name, module in list(sys.modules.items()):
             if name.startswith(_GATEWAY) and name != _LEFT_OUT and hasattr(module, "monotonic"):
                 patch.setattr(module, "monotonic", clock.current_time)
-        patch.setattr("kvp2p.http.pause_detector.PAUSE_SECONDS_MIN", 60)
+        patch.setattr("kvp2p.server.http.pause_detector.PAUSE_SECONDS_MIN", 60)
         yield clock

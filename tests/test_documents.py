@@ -1,6 +1,6 @@
 """Documents: their commands run as written, and their links lead to something.
 
-The recipes for Cloudflare's clients are tested by `tests/conformance/test_recipes.py`.
+The recipes for Cloudflare's clients are tested by `tests/system/conformance/test_recipes.py`.
 """
 
 from __future__ import annotations
@@ -151,7 +151,7 @@ def test_readme_reads_back_what_it_wrote(five_minutes: FiveMinutes) -> None:
 def test_commands_of_the_command_line_document_work(
     five_minutes: FiveMinutes, tmp_path: Path
 ) -> None:
-    document = ROOT / "kvp2p/cli/COMMANDS.md"
+    document = ROOT / "kvp2p/docs/command-line.md"
     (tmp_path / "logo.png").write_bytes(b"\x89PNG")
     (keys,) = code_blocks(document, "Keys and values")
     printed = run_shell(keys, tmp_path, five_minutes.environment)
@@ -165,7 +165,7 @@ def test_commands_of_the_command_line_document_work(
     run_shell(create, tmp_path, five_minutes.environment)
     listed = json.loads(run_shell("kvp2p --json token list", tmp_path, five_minutes.environment))
     (web,) = (token["id"] for token in listed["tokens"] if token["name"] == "web")
-    (limits,) = code_blocks(ROOT / "kvp2p/supervisor/OPERATIONS.md", "Limits for tokens")
+    (limits,) = code_blocks(ROOT / "kvp2p/docs/operations.md", "Limits for tokens")
     printed = run_shell(
         rest.replace("3f2a9c0d11e84b57", web) + limits,
         five_minutes.directory,
@@ -176,7 +176,7 @@ def test_commands_of_the_command_line_document_work(
 
 @pytest.mark.slow
 def test_requests_of_the_http_document_work(five_minutes: FiveMinutes, tmp_path: Path) -> None:
-    (requests,) = code_blocks(ROOT / "kvp2p/gateway/HTTP_API.md", "Requests")
+    (requests,) = code_blocks(ROOT / "kvp2p/docs/http-api.md", "Requests")
     printed = run_shell(
         requests.replace("curl ", "curl -sS --fail "), tmp_path, five_minutes.environment
     )
@@ -223,7 +223,7 @@ def test_documented_watches_see_an_atomic_write(five_minutes: FiveMinutes) -> No
     def run(commands: str) -> str:
         return run_shell(commands.replace("curl ", "curl -sS --fail "), ROOT, environment)
 
-    document, http = ROOT / "kvp2p/gateway/WATCH.md", ROOT / "kvp2p/gateway/HTTP_API.md"
+    document, http = ROOT / "kvp2p/docs/watch.md", ROOT / "kvp2p/docs/http-api.md"
     (watch,) = code_blocks(document, "Watch keys")
     (program,) = code_blocks(document, "On the machine of a node", "python")
     program = program.replace("/tmp/kv", str(five_minutes.directory))  # noqa: S108
@@ -247,7 +247,7 @@ def test_documented_watches_see_an_atomic_write(five_minutes: FiveMinutes) -> No
 
 @pytest.mark.slow
 def test_backup_restore_and_scrub_work_as_documented(five_minutes: FiveMinutes) -> None:
-    document = ROOT / "kvp2p/supervisor/OPERATIONS.md"
+    document = ROOT / "kvp2p/docs/operations.md"
     (backup,) = code_blocks(document, "Back up and restore")
     (scrub,) = code_blocks(document, "Find damage on the disk")
     (read,) = code_blocks(document, "Read a backup")
@@ -258,7 +258,7 @@ def test_backup_restore_and_scrub_work_as_documented(five_minutes: FiveMinutes) 
 
 @pytest.mark.slow
 def test_running_node_is_encrypted_as_documented(five_minutes: FiveMinutes) -> None:
-    (commands,) = code_blocks(ROOT / "kvp2p/supervisor/OPERATIONS.md", "Encrypt the disk")
+    (commands,) = code_blocks(ROOT / "kvp2p/docs/operations.md", "Encrypt the disk")
     run_shell(commands, five_minutes.directory, five_minutes.environment)
     status = json.loads(run_shell("kvp2p status --json", ROOT, five_minutes.environment))
     encrypted = [
@@ -289,7 +289,7 @@ def test_documented_commands_keep_a_cluster_alive_that_loses_its_machines(
 ) -> None:
     """Move the leadership, then lose one machine of three, and the leader of the other two."""
     directory, environment = five_minutes.directory, five_minutes.environment
-    document = ROOT / "kvp2p/supervisor/OPERATIONS.md"
+    document = ROOT / "kvp2p/docs/operations.md"
 
     def kill(node: str) -> str:
         return f"(cd {ROOT} && ./scripts/cluster kill --dir {directory} {node})\n"

@@ -23,57 +23,18 @@ TEST_NAME_WORDS_MIN = 3
 # Files whose lines may be longer. Data has no limit, and ruff checks the lines of Python files.
 LONG_LINES_ALLOWED = (".json", ".jsonl", ".txt", ".py")
 
-# The packages and modules that each part of kvp2p may import, besides itself. "" is
-# kvp2p/__init__.py and kvp2p/__main__.py.
-BASE = {
-    "addresses",
-    "atomic_file",
-    "cluster_key",
-    "credentials",
-    "errors",
-    "fast_dataclass",
-    "ids",
-    "limits",
-    "master_key",
+# A package of kvp2p imports only those before it.
+PACKAGES = ("core", "store", "net", "client", "server", "cli")
+# Inside a package: the folders that a folder must not import.
+MAY_NOT_IMPORT = {
+    "core/data": ("core.transaction", "core.wire", "core.machine"),
+    "core/transaction": ("core.wire", "core.machine"),
+    "core/machine": ("core.wire",),
+    "server/gateway": ("server.api", "server.node"),
+    "server/api": ("server.gateway", "server.node"),
+    "server/node": ("server.gateway", "server.api"),
 }
-CORE = {"core", *BASE}
-WIRE = {"wire", *CORE}
-SERVICES = {"runtime", "net", "store", "tls", "config", "audit", *WIRE}
-PROCESSES = {"client", "supervisor", "node", "gateway", "api", "http"}
-MAY_IMPORT: dict[str, set[str]] = {
-    **dict.fromkeys(BASE, BASE),
-    # Each layer defines its own settings, and config contains them all. So a layer sees only its
-    # own settings, and must not import config.
-    "config": {"core.machine.settings", "net.mesh_settings", "audit.settings", *BASE},
-    # In the core, machine may import transaction and data, and transaction may import data.
-    "core": BASE,
-    "core.data": BASE,
-    "core.transaction": {"core.data", *BASE},
-    "core.machine": {"core.transaction", "core.data", *BASE},
-    "wire": WIRE,
-    "audit": {"audit.settings", *CORE},
-    # runtime may import net and store, but they must not import runtime.
-    "runtime": SERVICES,
-    "net": {"tls", *WIRE},
-    "store": WIRE,
-    "tls": CORE,
-    **dict.fromkeys(PROCESSES, SERVICES),
-    "sdk": {"client", "tls.contexts", *BASE},
-    "deploy": {"supervisor", *SERVICES},
-    "diagnosis": {"tls", *BASE},
-    "cli": {"deploy", "diagnosis", "sdk", *PROCESSES, *SERVICES},
-    "sim": WIRE
-    | {"runtime", "net", "store.memory_store", "store.read_transaction", "store.list_pages"}
-    | {"store.watch", "store.watch_position", "store.change_reader"},
-    "": {"cli", "sdk", "store", *BASE},
-}
-# gateway and api share the package http, but do not import each other.
-for port in ("gateway", "api"):
-    MAY_IMPORT[port] = MAY_IMPORT[port] | {"http"}
-# The console shows the same sentences as `kvp2p status`.
-MAY_IMPORT["api"] = MAY_IMPORT["api"] | {"diagnosis"}
-# A gateway may have to ask the leader's gateway for a newer value. For this it uses `client`.
-MAY_IMPORT["gateway"] = MAY_IMPORT["gateway"] | {"client"}
+MODULES_MAX = 260
 
 # The core has no clock, no randomness, no I/O and no logging. So it must not import these modules.
 NOT_IN_CORE = {
@@ -169,15 +130,6 @@ def line_of(text: str, found: re.Match[str]) -> int:
     return text.count("\n", 0, found.start()) + 1
 
 
-def part_of(path: str) -> str:
-    """Return the key of a file in MAY_IMPORT: `core.data` for kvp2p/core/data/entry.py."""
-    parts = path.removesuffix(".py").split("/")[1:]
-    if not parts or parts[0] in ("__init__", "__main__"):
-        return ""
-    inner = ".".join(parts[:2])
-    return inner if inner in MAY_IMPORT else parts[0]
-
-
 def imported_modules(path: str, text: str) -> Iterator[tuple[int, str]]:
     """Yield the line and full name of each import, also of relative ones and in functions."""
     package = path.removesuffix(".py").split("/")[:-1]
@@ -193,24 +145,24 @@ def imported_modules(path: str, text: str) -> Iterator[tuple[int, str]]:
 
 
 def import_outside_its_layer(path: str, text: str) -> Iterator[str]:
-    """Find imports that MAY_IMPORT or NOT_IN_CORE forbids."""
-    if not path.startswith("kvp2p/"):
+    """Find imports that PACKAGES, MAY_NOT_IMPORT or NOT_IN_CORE forbids."""
+    top, package, *rest = path.split("/")
+    if top != "kvp2p" or package in ("__init__.py", "__main__.py"):
         return
-    here = part_of(path)
-    if here not in MAY_IMPORT:
-        yield f"{path}: kvp2p/{here} is missing in MAY_IMPORT"
+    if package not in PACKAGES:
+        yield f"{path} is in none of the packages {', '.join(PACKAGES)}"
         return
+    later = PACKAGES[PACKAGES.index(package) + 1 :]
+    forbidden = [
+        f"kvp2p.{one}." for one in (*later, *MAY_NOT_IMPORT.get(f"{package}/{rest[0]}", ()))
+    ]
     for line, name in imported_modules(path, text):
-        parts = name.split(".")
-        if here.startswith("core") and parts[0] in NOT_IN_CORE:
-            yield f"{path}:{line}: the core imports {parts[0]}"
-        # `from kvp2p import __version__` is always allowed.
-        if parts[0] != "kvp2p" or len(parts) == 1 or parts[1].startswith("__"):
-            continue
-        # kvp2p.core.data.entry.Entry is in core, core.data and core.data.entry.
-        parts_of_name = {".".join(parts[1:end]) for end in (2, 3, 4)}
-        if not parts_of_name & {here, *MAY_IMPORT[here]}:
-            yield f"{path}:{line}: {here or 'kvp2p/__init__.py'} may not import {name}"
+        library = name.partition(".")[0]
+        is_impure = library in NOT_IN_CORE and (library, rest[0]) != ("cbor2", "wire")
+        if f"{name}.".startswith((*forbidden, "scripts.", "tests.")) or (
+            package == "core" and is_impure
+        ):
+            yield f"{path}:{line}: this file may not import {name}"
 
 
 def file_too_long(path: str, text: str) -> Iterator[str]:
@@ -383,6 +335,11 @@ def test_modules_have_no_circular_imports() -> None:
     assert import_cycle(package_imports()) == []
 
 
+def test_package_stays_within_its_number_of_modules() -> None:
+    modules = [one for one in project_files() if one.startswith("kvp2p/") and one.endswith(".py")]
+    assert len(modules) <= MODULES_MAX
+
+
 def test_circular_imports_are_detected() -> None:
     imports = {"a": {"b"}, "b": {"c"}, "c": {"b"}, "d": {"a", "c"}}
     assert set(import_cycle(imports)) == {"b", "c"}
@@ -439,42 +396,15 @@ LONG_LINE = "x" * (LINE_CHARS_MAX + 1)
 # faults.
 EXAMPLES: list[tuple[Rule, str, str, int]] = [
     (import_outside_its_layer, "kvp2p/core/a.py", "import time\nfrom os.path import join\n", 2),
-    (import_outside_its_layer, "kvp2p/core/a.py", "def f():\n    from kvp2p.wire import cbor\n", 1),
-    (
-        import_outside_its_layer,
-        "kvp2p/core/a.py",
-        "from ..store import lmdb_store\nfrom .. import net\n",
-        2,
-    ),
-    (
-        import_outside_its_layer,
-        "kvp2p/core/a.py",
-        "import struct\nfrom kvp2p.ids import Stamp\n",
-        0,
-    ),
-    (import_outside_its_layer, "kvp2p/store/a.py", "from kvp2p.net import links\n", 1),
-    (import_outside_its_layer, "kvp2p/node/a.py", "from kvp2p import cli, sim\n", 2),
-    (
-        import_outside_its_layer,
-        "kvp2p/node/a.py",
-        "import trio\nfrom kvp2p import __version__, store\n",
-        0,
-    ),
-    (
-        import_outside_its_layer,
-        "kvp2p/sim/a.py",
-        "from kvp2p.store import memory_store, lmdb_store\n",
-        1,
-    ),
-    (
-        import_outside_its_layer,
-        "kvp2p/sim/a.py",
-        "from kvp2p.store.memory_store import MemoryStore\n",
-        0,
-    ),
-    (import_outside_its_layer, "kvp2p/net/a.py", "from kvp2p.config import NodeConfig\n", 1),
-    (import_outside_its_layer, "kvp2p/config.py", "from kvp2p.net import mesh_settings, link\n", 1),
-    (import_outside_its_layer, "kvp2p/limits.py", "from kvp2p.core import entry\n", 1),
+    (import_outside_its_layer, "kvp2p/core/a.py", "def f():\n    from kvp2p.net import link\n", 1),
+    (import_outside_its_layer, "kvp2p/core/a.py", "from .. import net, store\nimport cbor2\n", 3),
+    (import_outside_its_layer, "kvp2p/core/wire/a.py", "import cbor2, kvp2p.core.ids\n", 0),
+    (import_outside_its_layer, "kvp2p/core/data/a.py", "from kvp2p.core import machine\n", 1),
+    (import_outside_its_layer, "kvp2p/server/a.py", "from kvp2p import cli, client\n", 1),
+    (import_outside_its_layer, "kvp2p/server/a.py", "from kvp2p import __version__\n", 0),
+    (import_outside_its_layer, "kvp2p/server/api/a.py", "import kvp2p.server.gateway.main\n", 1),
+    (import_outside_its_layer, "kvp2p/cli/a.py", "from scripts import simulator\n", 1),
+    (import_outside_its_layer, "kvp2p/limits.py", "", 1),
     (import_outside_its_layer, "kvp2p/utils/a.py", "", 1),
     (file_too_long, "kvp2p/a.py", "pass\n" * (FILE_LINES_MAX + 1), 1),
     (file_too_long, "kvp2p/a.py", "pass\n" * FILE_LINES_MAX, 0),

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from kvp2p.deploy import FILES, FOLDER
+from kvp2p.cli.deploy import FILES, FOLDER, path_of
 from scripts.programs.cluster.ports import choose_ports
 from tests.test_documents import ROOT, run_shell, shell_environment
 from tests.test_house_rules import project_files
@@ -66,7 +66,7 @@ def test_wheel_has_all_files_of_the_package_and_no_others(wheel: Path) -> None:
     with zipfile.ZipFile(wheel) as archive:
         names = {name for name in archive.namelist() if ".dist-info/" not in name}
     assert names == {path for path in project_files() if path.startswith("kvp2p/")}
-    assert {f"kvp2p/deploy/{name}" for name in FILES} <= names
+    assert {str(path_of(name).relative_to(ROOT)) for name in FILES} <= names
 
 
 @pytest.mark.long

@@ -18,33 +18,30 @@ from typing import Annotated
 
 import typer
 
-from kvp2p.addresses import URL_DEFAULT
-from kvp2p.cli import (
+from kvp2p.cli.commands import (
     accounts,
-    authority,
-    backup_restore_scrub,
-    cluster_settings,
-    deploy,
+    backups,
     dev,
-    encrypt,
     export,
-    get_put_delete_list,
-    history_restore_key,
+    history,
     import_file,
-    init_serve_config,
     journal,
+    keys,
     leader,
+    local_node,
     members,
     namespaces,
     status,
     tokens,
     watch,
 )
+from kvp2p.cli.deploy import command
 from kvp2p.cli.failures import REFUSED, USAGE, Failure
 from kvp2p.cli.output import add_command
 from kvp2p.cli.session import Session, print_json
 from kvp2p.cli.standard_streams import run_program
-from kvp2p.errors import ConfigError, KvError
+from kvp2p.core.errors import ConfigError, KvError
+from kvp2p.net.addresses import URL_DEFAULT
 
 app = typer.Typer(
     no_args_is_help=True,
@@ -59,33 +56,33 @@ app = typer.Typer(
     "7 the command of --exec failed (watch), 130 interrupted before a write was sent.",
 )
 
-add_command(app, "init", init_serve_config.init)
-add_command(app, "serve", init_serve_config.serve, only_reads=True)
-add_command(app, "config", init_serve_config.config, only_reads=True)
-add_command(app, "deploy", deploy.deploy, only_reads=True)
+add_command(app, "init", local_node.init)
+add_command(app, "serve", local_node.serve, only_reads=True)
+add_command(app, "config", local_node.config, only_reads=True)
+add_command(app, "deploy", command.deploy, only_reads=True)
 add_command(app, "dev", dev.dev)
-add_command(app, "backup", backup_restore_scrub.backup)
-add_command(app, "restore", backup_restore_scrub.restore)
-add_command(app, "scrub", backup_restore_scrub.scrub, only_reads=True)
-add_command(app, "encrypt", encrypt.encrypt)
-add_command(app, "get", get_put_delete_list.get, only_reads=True)
-add_command(app, "put", get_put_delete_list.put)
-add_command(app, "delete", get_put_delete_list.delete)
-add_command(app, "list", get_put_delete_list.list_keys, only_reads=True)
+add_command(app, "backup", backups.backup)
+add_command(app, "restore", backups.restore)
+add_command(app, "scrub", backups.scrub, only_reads=True)
+add_command(app, "encrypt", local_node.encrypt)
+add_command(app, "get", keys.get, only_reads=True)
+add_command(app, "put", keys.put)
+add_command(app, "delete", keys.delete)
+add_command(app, "list", keys.list_keys, only_reads=True)
 add_command(app, "watch", watch.watch, only_reads=True)
-add_command(app, "history", history_restore_key.history, only_reads=True)
-add_command(app, "restore-key", history_restore_key.restore_key)
+add_command(app, "history", history.history, only_reads=True)
+add_command(app, "restore-key", history.restore_key)
 add_command(app, "import", import_file.import_file)
 add_command(app, "export", export.export, only_reads=True)
 app.add_typer(namespaces.app, name="namespace")
 app.add_typer(accounts.app, name="account")
 app.add_typer(tokens.app, name="token")
 journal.add_commands(leader.app)
-cluster_settings.add_commands(leader.app)
+leader.add_commands(leader.app)
 app.add_typer(leader.app, name="leader")
 app.add_typer(members.app, name="member")
-app.add_typer(authority.join_token_app, name="join-token")
-app.add_typer(authority.cluster_app, name="cluster")
+app.add_typer(members.join_token_app, name="join-token")
+app.add_typer(members.cluster_app, name="cluster")
 add_command(app, "status", status.status, only_reads=True)
 
 

@@ -12,9 +12,9 @@ from typing import Annotated, Any, Final
 
 import typer
 
-from kvp2p.cli.failures import REFUSED, UNKNOWN, Failure, usage
-from kvp2p.cli.session import Session
-from kvp2p.diagnosis.member_statuses import ask_for_statuses
+from kvp2p.cli.failures import INTERRUPTED, REFUSED, UNKNOWN, Failure, usage
+from kvp2p.cli.session import Session, data_address
+from kvp2p.client.status.members import ask_for_statuses
 
 SHORT_ID_CHARS: Final = 8  # tables show this many digits of a node id
 
@@ -103,3 +103,39 @@ def ask_members(session: Session, members: Sequence[dict[str, Any]]) -> list[dic
     own = {session.health["node_id"]: session.api_url} if session.api_url else {}
     urls = [own.get(one["node_id"], session.advertised(one["api_url"])) for one in members]
     return session.read(lambda headers: ask_for_statuses(members, urls, headers, session.ca_file))
+
+
+# --- The data ports of other nodes, for commands that ask more than one node.
+
+MEMBERS_TIMEOUT_S: Final = 3.0  # a firewall may drop connections to the API port; guess
+
+OtherUrls = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--other-url",
+        help="Address of another node. Repeatable. [default: all members, with an admin token]",
+        metavar="URL",
+        show_default=False,
+    ),
+]
+
+
+def other_data_urls(session: Session, given: Sequence[str] | None) -> list[str] | None:
+    """Return the addresses in --other-url, or else those of all other members.
+
+    Return None if the node does not list its members, which needs an admin token.
+    """
+    if given:
+        return [data_address("--other-url", url) for url in given]
+    quick = replace(session, timeout_s=MEMBERS_TIMEOUT_S)
+    try:
+        members = members_of(quick)
+    except Failure as failure:
+        if failure.status == INTERRUPTED:
+            raise
+        return None
+    return [
+        session.advertised(member["data_url"])
+        for member in members
+        if member["node_id"] != quick.health["node_id"]
+    ]

@@ -25,7 +25,6 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, TypeVar
 
 import typer
 
-from kvp2p.addresses import URL_DEFAULT, connection_failure, parse_url
 from kvp2p.cli.failures import (
     REFUSED,
     Failure,
@@ -36,13 +35,14 @@ from kvp2p.cli.failures import (
     usage,
 )
 from kvp2p.cli.output import say
-from kvp2p.tls.contexts import client_context
+from kvp2p.net.addresses import URL_DEFAULT, connection_failure, parse_url
+from kvp2p.net.tls.contexts import client_context
 
 if TYPE_CHECKING:
     import httpx
 
-    from kvp2p import sdk
-    from kvp2p.client import Client, Refused, Unknown
+    from kvp2p import client as sdk
+    from kvp2p.client.pipelined import Client, Refused, Unknown
 
 TIMEOUT_S: Final = 15.0  # a node needs at most 6 s for a write
 
@@ -114,7 +114,7 @@ class Session:
         """
         import trio
 
-        from kvp2p.client import (
+        from kvp2p.client.pipelined import (
             ClientConfig,
             ClientError,
             ConnectionConfig,
@@ -165,7 +165,7 @@ class Session:
         """Open a client of this node, and of others that may replace it. A call tries each node
         once. Its errors leave the block as failures.
         """
-        from kvp2p import sdk
+        from kvp2p import client as sdk
 
         urls = [self.url, *other_urls]
         try:
@@ -373,7 +373,7 @@ def _address(option: str, url: str, expected: str) -> str:
 
 def failed(outcome: Refused | Unknown) -> Failure:
     """Return the failure for a write that was not acknowledged."""
-    from kvp2p.client import Unknown
+    from kvp2p.client.pipelined import Unknown
 
     if isinstance(outcome, Unknown):
         return unknown(outcome.reason)

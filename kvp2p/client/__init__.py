@@ -1,47 +1,25 @@
-"""A small client for the data port. It pipelines requests. See DESIGN.md beside this file."""
+"""The clients for applications. See docs/clients.md."""
 
-from .client import Client, ClientConfig, open_client
-from .connection import Connection, ConnectionConfig, Request
-from .failures import (
-    ClientError,
-    ConnectionLost,
-    NotSent,
-    ReadRefused,
-    ReadUnavailable,
-    ResponseInvalid,
-    Unanswered,
-)
-from .load import LatencySummary, Operation, run_closed_loop, run_open_loop
-from .outcomes import Acked, Found, KeyInfo, KeyPage, Namespace, Refused, Unknown, WriteOutcome
-from .response import Response
-from .streaming import StreamedValue
+from kvp2p.client.clients import AsyncClient, Client
+from kvp2p.client.documents import Author, Change, Delete, PastVersion, Put, UrlToken
+from kvp2p.client.failures import ConditionFailed, OutcomeUnknown, RequestFailed, Unavailable
+from kvp2p.client.pipelined import Found, KeyInfo, KeyPage, Namespace
 
 __all__ = [
-    "Acked",
+    "AsyncClient",
+    "Author",
+    "Change",
     "Client",
-    "ClientConfig",
-    "ClientError",
-    "Connection",
-    "ConnectionConfig",
-    "ConnectionLost",
+    "ConditionFailed",
+    "Delete",
     "Found",
     "KeyInfo",
     "KeyPage",
-    "LatencySummary",
     "Namespace",
-    "NotSent",
-    "Operation",
-    "ReadRefused",
-    "ReadUnavailable",
-    "Refused",
-    "Request",
-    "Response",
-    "ResponseInvalid",
-    "StreamedValue",
-    "Unanswered",
-    "Unknown",
-    "WriteOutcome",
-    "open_client",
-    "run_closed_loop",
-    "run_open_loop",
+    "OutcomeUnknown",
+    "PastVersion",
+    "Put",
+    "RequestFailed",
+    "Unavailable",
+    "UrlToken",
 ]

@@ -29,8 +29,8 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from kvp2p.core.data.messages import LANE_OF, Lane, Message
-from kvp2p.errors import RemoteProtocolError
-from kvp2p.limits import (
+from kvp2p.core.errors import RemoteProtocolError
+from kvp2p.core.limits import (
     CHUNK_CREDIT_BYTES_MAX,
     CHUNK_PAYLOAD_BYTES_MAX,
     CONTROL_QUEUE_BYTES_MAX,
@@ -41,10 +41,9 @@ from kvp2p.limits import (
     QUEUE_RESERVE_BYTES,
     SHARED_PAYLOAD_BYTES_MAX,
 )
-from kvp2p.net.monotonic_clock import MONOTONIC_CLOCK, MonotonicClock
-from kvp2p.wire.link_messages import Credit, LinkMessage
-from kvp2p.wire.mesh_encoder import pack
-from kvp2p.wire.mesh_format import PACK_HEAD_BYTES
+from kvp2p.core.wire.mesh_encoder import pack
+from kvp2p.core.wire.mesh_format import PACK_HEAD_BYTES, Credit, LinkMessage
+from kvp2p.net.clocks import MONOTONIC_CLOCK, MonotonicClock
 
 QUEUE_BYTES_MAX: Final = {
     Lane.CONTROL: CONTROL_QUEUE_BYTES_MAX,

@@ -42,12 +42,11 @@ from dataclasses import dataclass, field
 from enum import Enum, StrEnum, auto
 from typing import Final
 
-from kvp2p.errors import HandshakeRefused, LocalProtocolError, RemoteProtocolError
-from kvp2p.ids import ID_BYTES, ClusterId, NodeId
-from kvp2p.limits import HANDSHAKE_BYTES_MAX
-from kvp2p.wire.cbor import CborValue, decode, encode
-from kvp2p.wire.field_checks import UINT32_MAX, fixed, items, number, text
-from kvp2p.wire.mesh_format import WIRE_VERSION
+from kvp2p.core.errors import HandshakeRefused, LocalProtocolError, RemoteProtocolError
+from kvp2p.core.ids import ID_BYTES, ClusterId, NodeId
+from kvp2p.core.limits import HANDSHAKE_BYTES_MAX
+from kvp2p.core.wire.cbor import UINT32_MAX, CborValue, decode, encode, fixed, items, number, text
+from kvp2p.core.wire.mesh_format import WIRE_VERSION
 
 NONCE_BYTES: Final = 32
 INSTANCE_BYTES: Final = 8

@@ -13,7 +13,7 @@ Decides: the text of a join token, and these messages. They are arrays in CBOR, 
 Keeps true:
 * No attacker on the network can pose as the cluster. The new machine sends the secret only after it
   has checked the fingerprint in the token.
-* A token works once, and for an hour: see `core/data/admission_rows.py`.
+* A token works once, and for an hour: see `core/data/admission.py`.
 * The member answers nothing else to a machine without a certificate.
 In and out: a token and a public key in; a `Welcome` or a ConfigError out.
 """
@@ -31,22 +31,21 @@ from typing import Final, NamedTuple
 
 import trio
 
-from kvp2p.addresses import connection_failure, parse_mesh_url
-from kvp2p.errors import (
+from kvp2p.core.errors import (
     ConfigError,
     HandshakeRefused,
     LinkClosed,
     RemoteProtocolError,
     RequestError,
 )
-from kvp2p.ids import ID_BYTES, AccountId, ClusterId, NodeId
-from kvp2p.limits import HANDSHAKE_BYTES_MAX
+from kvp2p.core.ids import ID_BYTES, AccountId, ClusterId, NodeId
+from kvp2p.core.limits import HANDSHAKE_BYTES_MAX
+from kvp2p.core.wire.cbor import CborValue, blob, decode, encode, fixed, items, number, text
+from kvp2p.net.addresses import connection_failure, parse_mesh_url
 from kvp2p.net.handshake import KEY_BYTES, PROTOCOL, WORD_CHARS_MAX, Refusal
 from kvp2p.net.link_security import LinkSecurity, secure_outgoing
+from kvp2p.net.tls.contexts import joining_context
 from kvp2p.net.websocket_transport import Transport, upgrade_client
-from kvp2p.tls.contexts import joining_context
-from kvp2p.wire.cbor import CborValue, decode, encode
-from kvp2p.wire.field_checks import blob, fixed, items, number, text
 
 SECRET_BYTES: Final = 32
 VERSION: Final = 1
@@ -168,7 +167,7 @@ async def _connect(nursery: trio.Nursery, address: str) -> Transport:
 async def _converse(
     transport: Transport, token: JoinToken, node: NodeId, public_key: bytes
 ) -> Welcome:
-    from kvp2p.tls.authority import is_issued_by
+    from kvp2p.net.tls.authority import is_issued_by
 
     await transport.send(encode([_ASK, PROTOCOL, VERSION]))
     (authority,) = _answer(await transport.receive(), _AUTHORITY, 1)

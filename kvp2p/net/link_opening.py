@@ -17,9 +17,10 @@ from typing import Final
 import structlog
 import trio
 
-from kvp2p.errors import HandshakeRefused, LinkClosed, RemoteProtocolError
-from kvp2p.ids import NodeId
-from kvp2p.limits import PEERS_MAX
+from kvp2p.core.errors import HandshakeRefused, LinkClosed, RemoteProtocolError
+from kvp2p.core.ids import NodeId
+from kvp2p.core.limits import PEERS_MAX
+from kvp2p.net.clocks import MonotonicClock
 from kvp2p.net.handshake import (
     CHECKS,
     NONCE_BYTES,
@@ -35,7 +36,6 @@ from kvp2p.net.link import Encoder, Link
 from kvp2p.net.link_registry import LinkRegistry, Session
 from kvp2p.net.link_security import LinkSecurity
 from kvp2p.net.mesh_settings import MeshSettings
-from kvp2p.net.monotonic_clock import MonotonicClock
 from kvp2p.net.rate_limited_log import RateLimitedLog
 from kvp2p.net.websocket_transport import CODE_NORMAL, Transport
 

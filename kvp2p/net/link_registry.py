@@ -27,11 +27,11 @@ from dataclasses import dataclass, field
 
 import trio
 
-from kvp2p.ids import NodeId
-from kvp2p.limits import PEERS_MAX
+from kvp2p.core.ids import NodeId
+from kvp2p.core.limits import PEERS_MAX
 from kvp2p.net.handshake import Peer, Refusal
 from kvp2p.net.link import Link
-from kvp2p.net.tcp_stream import PeerCertificate
+from kvp2p.net.tcp import PeerCertificate
 
 
 @dataclass(slots=True, eq=False)

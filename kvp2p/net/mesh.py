@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Callable, Sequence
+from dataclasses import fields
 from functools import partial
 from random import Random
 from typing import Protocol
@@ -22,22 +23,21 @@ from typing import Protocol
 import structlog
 import trio
 
-from kvp2p.addresses import parse_mesh_url
-from kvp2p.core.data.messages import Message
-from kvp2p.errors import LinkClosed
-from kvp2p.ids import ClusterId, NodeId
-from kvp2p.limits import UNAUTHENTICATED_LINKS_MAX
+from kvp2p.core.data.messages import Lane, Message
+from kvp2p.core.errors import LinkClosed
+from kvp2p.core.ids import ClusterId, NodeId
+from kvp2p.core.limits import UNAUTHENTICATED_LINKS_MAX
+from kvp2p.net.addresses import parse_mesh_url
+from kvp2p.net.clocks import MONOTONIC_CLOCK, MonotonicClock
 from kvp2p.net.dialling import Dialler
 from kvp2p.net.handshake import INSTANCE_BYTES, Identity
-from kvp2p.net.link import Link
+from kvp2p.net.link import Link, Traffic
 from kvp2p.net.link_opening import LinkOpener, Opening
 from kvp2p.net.link_registry import LinkRegistry, Session
 from kvp2p.net.link_security import LinkSecurity, secure_incoming
 from kvp2p.net.mesh_settings import MeshSettings
-from kvp2p.net.monotonic_clock import MONOTONIC_CLOCK, MonotonicClock
 from kvp2p.net.rate_limited_log import RateLimitedLog
-from kvp2p.net.tcp_sockets import Sockets, TcpSockets
-from kvp2p.net.traffic_counters import TrafficCounters
+from kvp2p.net.tcp import Sockets, TcpSockets
 from kvp2p.net.websocket_transport import Transport, upgrade_server
 
 _log = structlog.get_logger("kvp2p.mesh")
@@ -286,3 +286,39 @@ class Mesh:
             except LinkClosed:
                 return
             await self._host.on_messages(session.peer.node, messages)
+
+
+# --- Counts the traffic of all links since the mesh started, per lane.
+#
+# Keeps true: the totals never decrease; they include closed links.
+
+
+class TrafficCounters:
+    """Totals of `Link.traffic`."""
+
+    def __init__(self) -> None:
+        self._closed = {lane: Traffic() for lane in Lane}
+        self._links: list[Link] = []
+
+    def begin(self, link: Link) -> None:
+        """Include a new link in the totals."""
+        self._links.append(link)
+
+    def end(self, link: Link) -> None:
+        """Record that a link is closed. The totals keep its traffic."""
+        self._links.remove(link)
+        for lane, closed in self._closed.items():
+            self._closed[lane] = _sum(closed, link.traffic[lane])
+
+    def sums(self) -> dict[Lane, Traffic]:
+        """Return the totals of all open and closed links."""
+        return {
+            lane: _sum(closed, *(link.traffic[lane] for link in self._links))
+            for lane, closed in self._closed.items()
+        }
+
+
+def _sum(*parts: Traffic) -> Traffic:
+    return Traffic(
+        **{one.name: sum(getattr(part, one.name) for part in parts) for one in fields(Traffic)}
+    )

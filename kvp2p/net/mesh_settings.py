@@ -8,8 +8,8 @@ from __future__ import annotations
 import ipaddress
 from dataclasses import dataclass
 
-from kvp2p.addresses import dial_problem
-from kvp2p.errors import ConfigError
+from kvp2p.core.errors import ConfigError
+from kvp2p.net.addresses import dial_problem
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -32,9 +32,9 @@ from trio_websocket import (
 )
 from wsproto.utilities import ProtocolError
 
-from kvp2p.errors import LinkClosed, RemoteProtocolError
-from kvp2p.limits import MESH_MESSAGE_BYTES_MAX
-from kvp2p.net.tcp_stream import CountingStream, PeerCertificate
+from kvp2p.core.errors import LinkClosed, RemoteProtocolError
+from kvp2p.core.limits import MESH_MESSAGE_BYTES_MAX
+from kvp2p.net.tcp import CountingStream, PeerCertificate
 
 # The buffer size of each read. With the library's default of 4 KiB, a message of the greatest
 # allowed size would take 64 reads.

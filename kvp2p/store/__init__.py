@@ -1,1 +1,1 @@
-"""The store of a node: an LMDB file, or tables in memory for the simulator."""
+"""The store of a node: an LMDB file, its encryption, and its readers. See DESIGN.md."""

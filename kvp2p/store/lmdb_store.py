@@ -4,7 +4,7 @@ Decides: how transactions begin and end on LMDB.
 Keeps true
 * I4: a write transaction is applied completely or not at all.
 * I5: `write` returns after LMDB has synced the file.
-* The values of an encrypted store are decrypted for all callers (`encrypted_tables.py`).
+* The values of an encrypted store are decrypted for all callers (`encryption/encrypted_tables.py`).
 In and out: the store port (`core/transaction/store_port.py`). LMDB errors become StoreFull,
 StoreFormatError or StoreError. The failed transaction has changed nothing.
 
@@ -24,16 +24,17 @@ from typing import Any, Self, cast
 
 import lmdb
 
-from kvp2p.atomic_file import sync_directory
+from kvp2p.core.errors import StoreError, StoreFull
+from kvp2p.core.limits import HISTORY_BYTES_DEFAULT, STORE_RESERVE_BYTES
 from kvp2p.core.transaction.store_port import Identity
-from kvp2p.errors import StoreError, StoreFull
-from kvp2p.limits import HISTORY_BYTES_DEFAULT, STORE_RESERVE_BYTES
-from kvp2p.store.data_keys import ENCRYPTED_START, RING_NAME, DataKeys, decode_ring
-from kvp2p.store.encrypted_tables import CONTEXTS, EncryptedTables
+from kvp2p.store.atomic_file import sync_directory
+from kvp2p.store.encryption.data_keys import ENCRYPTED_START, RING_NAME, DataKeys, decode_ring
+from kvp2p.store.encryption.encrypted_tables import CONTEXTS, EncryptedTables
 from kvp2p.store.lmdb_environment import (
     DATA_FILE,
     MAP_BYTES_DEFAULT,
     Environment,
+    LmdbTables,
     file_key,
     free_bytes,
     full_disk_advice,
@@ -41,10 +42,9 @@ from kvp2p.store.lmdb_environment import (
     open_environment,
     translate,
 )
-from kvp2p.store.lmdb_tables import LmdbTables
-from kvp2p.store.meta_table import Decoded
 from kvp2p.store.read_transaction import StoreReadTransaction
-from kvp2p.store.tables import META, TABLE_NAMES
+from kvp2p.store.tables.layout import META, TABLE_NAMES
+from kvp2p.store.tables.meta import Decoded
 from kvp2p.store.write_transaction import StoreWriteTransaction, WriteCache, initialize_store
 
 
@@ -63,7 +63,7 @@ class LmdbStore:
         tests replace it.
 
         An encrypted value that is damaged raises StoreCorrupt, or with `replaces_damage` becomes
-        another value that is recognised as damaged (`encrypted_tables.py`).
+        another value that is recognised as damaged (`encryption/encrypted_tables.py`).
         """
         self._environment = environment
         self._handle = environment.handle

@@ -1,6 +1,6 @@
 """The read transaction of a store (`core/transaction/store_port.py`), for LMDB and for memory.
 
-Decides: from which tables each method reads. `table_layout.py` describes the tables.
+Decides: from which tables each method reads. `tables/layout.py` describes the tables.
 """
 
 from __future__ import annotations
@@ -8,10 +8,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TypeVar
 
+from kvp2p.core.data.admission import Credentials
 from kvp2p.core.data.entry import ChunkId
 from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.log_entry import KeyedRow, RowKey, Tail
 from kvp2p.core.data.messages import Member
+from kvp2p.core.errors import StoreFormatError
+from kvp2p.core.ids import ID_BYTES, VERSION_BYTES, VERSION_ZERO, DiskId, NamespaceId, Version
 from kvp2p.core.transaction.store_port import (
     ChunkState,
     Identity,
@@ -20,23 +23,25 @@ from kvp2p.core.transaction.store_port import (
     Purged,
     TermVote,
 )
-from kvp2p.credentials import Credentials
-from kvp2p.errors import StoreFormatError
-from kvp2p.ids import (
-    ID_BYTES,
-    VERSION_BYTES,
-    VERSION_ZERO,
-    DiskId,
-    NamespaceId,
-    Version,
-)
-from kvp2p.store import history_table, meta_table
-from kvp2p.store.meta_table import Decoded, Field, cached_field
-from kvp2p.store.table_layout import (
+from kvp2p.store.tables import history, meta
+from kvp2p.store.tables.layout import (
+    CHUNKS,
     CONTENT_MARK,
+    EXPIRY,
     HASH_BYTES,
+    HASHES,
+    JOURNAL,
+    LOG,
+    LONG_KEYS,
     MARKER_BYTES,
+    META,
+    PENDING,
+    ROWS,
+    STAGING,
     STATE_MARK,
+    TAIL,
+    TOMBSTONES,
+    ReadableTables,
     decode_chunk_state,
     decode_keyed_row,
     decode_pending,
@@ -47,21 +52,7 @@ from kvp2p.store.table_layout import (
     split_key,
     sum_hashes,
 )
-from kvp2p.store.tables import (
-    CHUNKS,
-    EXPIRY,
-    HASHES,
-    JOURNAL,
-    LOG,
-    LONG_KEYS,
-    META,
-    PENDING,
-    ROWS,
-    STAGING,
-    TAIL,
-    TOMBSTONES,
-    ReadableTables,
-)
+from kvp2p.store.tables.meta import Decoded, Field, cached_field
 
 T = TypeVar("T")
 
@@ -88,18 +79,18 @@ class StoreReadTransaction:
 
     @property
     def identity(self) -> Identity:
-        identity = self._fact(meta_table.IDENTITY)
+        identity = self._fact(meta.IDENTITY)
         if identity is None:
             raise StoreFormatError("the store has no identity")
         return identity
 
     @property
     def epoch(self) -> Epoch:
-        return self._fact(meta_table.EPOCH)
+        return self._fact(meta.EPOCH)
 
     @property
     def position(self) -> Version:
-        return self._fact(meta_table.POSITION)
+        return self._fact(meta.POSITION)
 
     @property
     def tail(self) -> Tail:
@@ -108,51 +99,51 @@ class StoreReadTransaction:
 
     @property
     def log_start(self) -> Version:
-        return self._fact(meta_table.LOG_START)
+        return self._fact(meta.LOG_START)
 
     @property
     def uncovered(self) -> Version:
-        return self._fact(meta_table.UNCOVERED)
+        return self._fact(meta.UNCOVERED)
 
     @property
     def gc_horizon(self) -> Version:
-        return self._fact(meta_table.GC_HORIZON)
+        return self._fact(meta.GC_HORIZON)
 
     @property
     def purged(self) -> Purged:
-        return self._fact(meta_table.PURGED)
+        return self._fact(meta.PURGED)
 
     @property
     def rejoin_fork(self) -> Version:
-        return self._fact(meta_table.REJOIN_FORK)
+        return self._fact(meta.REJOIN_FORK)
 
     @property
-    def history_totals(self) -> history_table.HistoryTotals:
-        return self._fact(meta_table.HISTORY_TOTALS)
+    def history_totals(self) -> history.HistoryTotals:
+        return self._fact(meta.HISTORY_TOTALS)
 
     @property
     def bootstrapped(self) -> bool:
-        return self._fact(meta_table.BOOTSTRAPPED)
+        return self._fact(meta.BOOTSTRAPPED)
 
     @property
     def clock_offset_ms(self) -> int:
-        return self._fact(meta_table.CLOCK_OFFSET)
+        return self._fact(meta.CLOCK_OFFSET)
 
     @property
     def term_vote(self) -> TermVote:
-        return self._fact(meta_table.TERM_VOTE)
+        return self._fact(meta.TERM_VOTE)
 
     @property
     def disk(self) -> DiskId:
-        return self._fact(meta_table.DISK)
+        return self._fact(meta.DISK)
 
     @property
     def members(self) -> tuple[Member, ...]:
-        return self._fact(meta_table.MEMBERS)
+        return self._fact(meta.MEMBERS)
 
     @property
     def credentials(self) -> Credentials | None:
-        return self._fact(meta_table.CREDENTIALS)
+        return self._fact(meta.CREDENTIALS)
 
     def row(self, namespace: NamespaceId, key: bytes) -> bytes | None:
         return self._row_at(namespace + key)
@@ -181,7 +172,7 @@ class StoreReadTransaction:
         return self.history_totals.kept
 
     def replaced_rows(self, row_key: RowKey, newest: Version) -> Iterator[bytes]:
-        return history_table.replaced_rows(self._tables, row_key[0] + row_key[1], newest)
+        return history.replaced_rows(self._tables, row_key[0] + row_key[1], newest)
 
     def positions(self, after: Version) -> Iterator[tuple[Version, RowKey]]:
         for position, full_key in self._tables.scan(LOG, after, after=True):

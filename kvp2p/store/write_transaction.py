@@ -13,10 +13,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, TypeVar
 
+from kvp2p.core.data.admission import Credentials
 from kvp2p.core.data.entry import STATE_HASH_MASK, ChunkId, is_tombstone
 from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.log_entry import KeyedRow, RowKey, Tail
 from kvp2p.core.data.messages import Member
+from kvp2p.core.ids import ID_BYTES, DiskId, NamespaceId, Stamp, Version, version_stamp
+from kvp2p.core.limits import CACHED_ROWS_MAX, HISTORY_TRIM_ROWS_MAX, KEY_BYTES_MAX
 from kvp2p.core.transaction.store_port import (
     ChunkState,
     Identity,
@@ -25,18 +28,27 @@ from kvp2p.core.transaction.store_port import (
     Purged,
     TermVote,
 )
-from kvp2p.credentials import Credentials
-from kvp2p.ids import ID_BYTES, DiskId, NamespaceId, Stamp, Version, version_stamp
-from kvp2p.limits import CACHED_ROWS_MAX, HISTORY_TRIM_ROWS_MAX, KEY_BYTES_MAX
-from kvp2p.store import history_table, meta_table
-from kvp2p.store.meta_table import Field, decode_field
 from kvp2p.store.read_transaction import StoreReadTransaction
-from kvp2p.store.table_layout import (
+from kvp2p.store.tables import history, meta
+from kvp2p.store.tables.layout import (
+    CHUNKS,
     CONTENT_MARK,
+    EXPIRY,
     HASH_BYTES,
+    HASHES,
+    JOURNAL,
+    LOG,
+    LONG_KEYS,
     MARKER_BYTES,
+    META,
     NEVER,
+    PENDING,
+    ROWS,
+    STAGING,
     STATE_MARK,
+    TAIL,
+    TOMBSTONES,
+    WritableTables,
     encode_chunk_state,
     encode_keyed_row,
     encode_tail_entry,
@@ -47,21 +59,7 @@ from kvp2p.store.table_layout import (
     sum_hashes,
     tombstone_key,
 )
-from kvp2p.store.tables import (
-    CHUNKS,
-    EXPIRY,
-    HASHES,
-    JOURNAL,
-    LOG,
-    LONG_KEYS,
-    META,
-    PENDING,
-    ROWS,
-    STAGING,
-    TAIL,
-    TOMBSTONES,
-    WritableTables,
-)
+from kvp2p.store.tables.meta import Field, decode_field
 
 T = TypeVar("T")
 
@@ -228,26 +226,26 @@ class StoreWriteTransaction(StoreReadTransaction):
 
     def keep_replaced(self, rows: Sequence[tuple[bytes, bytes]]) -> None:
         if self._history_bytes_max:
-            self._replaced += history_table.put_rows(self._tables, rows)
+            self._replaced += history.put_rows(self._tables, rows)
 
     def trim_history(self, older_than: Stamp) -> bool:
         return self._drop_history(self._history_bytes_max, older_than, HISTORY_TRIM_ROWS_MAX)
 
     def _drop_history(self, bytes_max: int, older_than: Stamp, rows_max: int) -> bool:
         before = self.history_totals
-        totals, has_more = history_table.drop_oldest(
+        totals, has_more = history.drop_oldest(
             self._tables, before, bytes_max, older_than, rows_max
         )
         if totals != before:
-            self._set_fact(meta_table.HISTORY_TOTALS, totals)
+            self._set_fact(meta.HISTORY_TOTALS, totals)
         return has_more
 
     def _enqueue_replaced(self) -> None:
         before = self.history_totals
         stamp = version_stamp(max(self.position, self.uncovered))
-        totals = history_table.enqueue(self._tables, before, stamp, self._replaced)
+        totals = history.enqueue(self._tables, before, stamp, self._replaced)
         self._replaced = []
-        self._set_fact(meta_table.HISTORY_TOTALS, totals)
+        self._set_fact(meta.HISTORY_TOTALS, totals)
         # Drop no more than was added. If the limit was lowered, trims drop the rest.
         bytes_max = max(self._history_bytes_max, before.kept)
         if totals.kept > bytes_max:
@@ -295,7 +293,7 @@ class StoreWriteTransaction(StoreReadTransaction):
 
     def set_identity(self, identity: Identity) -> None:
         """Set the identity of a new store."""
-        self._set_fact(meta_table.IDENTITY, identity)
+        self._set_fact(meta.IDENTITY, identity)
 
     @property
     def tail(self) -> Tail:
@@ -308,7 +306,7 @@ class StoreWriteTransaction(StoreReadTransaction):
         if self._stored_tail is None:
             self._stored_tail = before
         if tail.position != before.position:
-            self._set_fact(meta_table.POSITION, tail.position)
+            self._set_fact(meta.POSITION, tail.position)
         self._cache.tail = tail
 
     def cut_tail(self, kept: int) -> None:
@@ -327,40 +325,40 @@ class StoreWriteTransaction(StoreReadTransaction):
             self._tables.put(TAIL, position, encode_tail_entry(entry))
 
     def set_epoch(self, epoch: Epoch) -> None:
-        self._set_fact(meta_table.EPOCH, epoch)
+        self._set_fact(meta.EPOCH, epoch)
 
     def set_log_start(self, position: Version) -> None:
-        self._set_fact(meta_table.LOG_START, position)
+        self._set_fact(meta.LOG_START, position)
 
     def set_uncovered(self, position: Version) -> None:
-        self._set_fact(meta_table.UNCOVERED, position)
+        self._set_fact(meta.UNCOVERED, position)
 
     def set_gc_horizon(self, version: Version) -> None:
-        self._set_fact(meta_table.GC_HORIZON, version)
+        self._set_fact(meta.GC_HORIZON, version)
 
     def set_purged(self, purged: Purged) -> None:
-        self._set_fact(meta_table.PURGED, purged)
+        self._set_fact(meta.PURGED, purged)
 
     def set_rejoin_fork(self, position: Version) -> None:
-        self._set_fact(meta_table.REJOIN_FORK, position)
+        self._set_fact(meta.REJOIN_FORK, position)
 
     def set_bootstrapped(self, bootstrapped: bool) -> None:
-        self._set_fact(meta_table.BOOTSTRAPPED, bootstrapped)
+        self._set_fact(meta.BOOTSTRAPPED, bootstrapped)
 
     def set_clock_offset_ms(self, offset_ms: int) -> None:
-        self._set_fact(meta_table.CLOCK_OFFSET, offset_ms)
+        self._set_fact(meta.CLOCK_OFFSET, offset_ms)
 
     def set_term_vote(self, term_vote: TermVote) -> None:
-        self._set_fact(meta_table.TERM_VOTE, term_vote)
+        self._set_fact(meta.TERM_VOTE, term_vote)
 
     def set_disk(self, disk: DiskId) -> None:
-        self._set_fact(meta_table.DISK, disk)
+        self._set_fact(meta.DISK, disk)
 
     def set_members(self, members: tuple[Member, ...]) -> None:
-        self._set_fact(meta_table.MEMBERS, members)
+        self._set_fact(meta.MEMBERS, members)
 
     def set_credentials(self, credentials: Credentials) -> None:
-        self._set_fact(meta_table.CREDENTIALS, credentials)
+        self._set_fact(meta.CREDENTIALS, credentials)
 
     def totals(self, namespace: NamespaceId) -> NamespaceTotals | None:
         return self._all_totals().get(namespace)
@@ -416,7 +414,7 @@ def initialize_store(
     bootstrapped: bool,
 ) -> None:
     """Write the first values of the table `meta` into the empty tables of a new store."""
-    tables.put(META, meta_table.FORMAT_KEY, meta_table.encode_format())
+    tables.put(META, meta.FORMAT_KEY, meta.encode_format())
     writer = StoreWriteTransaction(tables, WriteCache(), history_bytes_max=0)
     writer.set_identity(identity)
     writer.set_bootstrapped(bootstrapped)

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import trio
 
-from kvp2p.client import Client, ClientConfig, Namespace, open_client
+from kvp2p.client.pipelined import Client, ClientConfig, Namespace, open_client
 from scripts.programs.cluster.state_file import CannotError, Node, State
 
 KNOWN_SECONDS_MAX = 30.0

@@ -14,7 +14,7 @@ from urllib.parse import parse_qs, unquote_to_bytes, urlsplit
 import pytest
 
 from kvp2p.cli.main import main
-from tests.diagnosis.statuses import PLACE
+from tests.client.status.statuses import PLACE
 
 TOKEN = "kv_secret"
 CLOCK = 4_000_000_000  # the time at the fake node, in unix seconds

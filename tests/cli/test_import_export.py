@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 import trio
 
-from kvp2p.cli import import_file
-from kvp2p.limits import VALUE_BYTES_MAX
+from kvp2p.cli.commands import import_file
+from kvp2p.core.limits import VALUE_BYTES_MAX
 from tests.cli.conftest import CLOCK
 
 Run = Callable[..., Any]

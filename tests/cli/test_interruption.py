@@ -16,8 +16,8 @@ from typing import Any
 
 import pytest
 
-from kvp2p.client import Client
-from kvp2p.client.response import ResponseParser
+from kvp2p.client.pipelined import Client
+from kvp2p.client.pipelined.response import ResponseParser
 
 Run = Callable[..., Any]
 Node = Any

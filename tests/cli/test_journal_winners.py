@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
-from kvp2p.cli.journal import _Winners
+from kvp2p.cli.commands.journal import _Winners
 
 
 @dataclass(eq=False)

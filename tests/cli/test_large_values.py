@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from kvp2p.limits import VALUE_BYTES_MAX
+from kvp2p.core.limits import VALUE_BYTES_MAX
 from tests.cli.conftest import CLOCK, TOKEN
 
 Run = Callable[..., Any]

@@ -107,7 +107,9 @@ def test_force_waits_for_an_election_if_most_voters_are_there(
 ) -> None:
     add_members(node)
     node.says = {"leader": False, "takes_writes": False, "spare_voters": 0}
-    monkeypatch.setattr("kvp2p.cli.leader.wait", lambda _: node.says.clear())  # n1 is elected
+    monkeypatch.setattr(
+        "kvp2p.cli.commands.leader.wait", lambda _: node.says.clear()
+    )  # n1 is elected
     result = kvp2p("leader", "force", "n2", "--yes")
     assert (result.status, "n1 leads and takes writes" in result.err) == (3, True)
     assert node.admin_commands == []
@@ -119,7 +121,7 @@ def test_force_waits_for_a_node_that_still_fetches(
     add_members(node)
     node.says = {"leader": False, "takes_writes": False, "spare_voters": -1}
     node.refusal = (504, "outcome_unknown", "no answer")
-    monkeypatch.setattr("kvp2p.cli.leader.wait", lambda _: node.says.clear())
+    monkeypatch.setattr("kvp2p.cli.commands.leader.wait", lambda _: node.says.clear())
     result = kvp2p("leader", "force", "n1", "--yes")
     assert (result.status, "n1 leads. It took" in result.err) == (0, True)
 
@@ -141,8 +143,8 @@ def test_rejoin_asks_and_waits_until_the_node_has_the_data(
     monkeypatch.setattr(io, "TextIOWrapper", Terminal)  # `run_command` creates stdin with it
     assert (kvp2p(*command, stdin=b"\n").status, node.admin_commands) == (3, [])
     states = [{"bootstrapped": True}, {"epoch": "e" * 8, "bootstrapped": False, "journal_rows": 2}]
-    monkeypatch.setattr("kvp2p.cli.leader.wait", lambda _: node.says.update(states.pop()))
-    monkeypatch.setattr("kvp2p.cli.leader.PROGRESS_SECONDS", 0)
+    monkeypatch.setattr("kvp2p.cli.commands.leader.wait", lambda _: node.says.update(states.pop()))
+    monkeypatch.setattr("kvp2p.cli.commands.leader.PROGRESS_SECONDS", 0)
     result = kvp2p(*command, stdin=b"y\n")
     assert (result.status, states) == (0, [])
     assert node.admin_commands == [("rejoin", {"node_id": "2" * 32})]
@@ -154,7 +156,7 @@ def test_rejoin_stops_waiting_for_a_node_that_makes_no_progress(
     kvp2p: Run, node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     add_other_epoch(node)
-    monkeypatch.setattr("kvp2p.cli.leader.STALLED_SECONDS", 0)
+    monkeypatch.setattr("kvp2p.cli.commands.leader.STALLED_SECONDS", 0)
     result = kvp2p("leader", "rejoin", "n1", "--with", "n2", "--yes")
     assert (result.status, "n1 may still finish" in result.err) == (4, True)
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from kvp2p.diagnosis.missing_links import cuts, missing_links, show_links
+from kvp2p.client.status.members import cuts, missing_links, show_links
 
 Run = Callable[..., Any]
 

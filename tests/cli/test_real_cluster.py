@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tests.cluster.rig import Cluster, running_cluster
+from tests.system.cluster.rig import Cluster, running_cluster
 
 pytestmark = pytest.mark.slow
 

@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
+from kvp2p.cli.commands.tokens import _require_node
 from kvp2p.cli.failures import Failure
-from kvp2p.cli.recover_token import _require_node
-from tests.audit.logs import lines_of
-from tests.disks.nodes import Nodes, request, running_nodes
+from tests.server.audit.logs import lines_of
+from tests.system.disks.nodes import Nodes, request, running_nodes
 
 PROGRAM = [sys.executable, "-c", "from kvp2p.cli.main import main; main()"]
 OTHER_USER = 65_534  # owns no files of this test

@@ -13,7 +13,7 @@ import trio
 
 from scripts.programs.cluster.node_status import http_request
 from tests.cli.test_real_cluster import Cli
-from tests.cluster.rig import running_cluster, until, until_equal
+from tests.system.cluster.rig import running_cluster, until, until_equal
 
 pytestmark = pytest.mark.long
 

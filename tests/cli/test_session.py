@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from kvp2p.cli.dev import _trusted
+from kvp2p.cli.commands.dev import _trusted
 from kvp2p.cli.session import Session, _address, _advice
-from tests.tls.connections import AUTHORITY
+from tests.net.tls.connections import AUTHORITY
 
 
 @pytest.mark.parametrize("url", ["https://10.0.0.1:8787", "HTTPS://10.0.0.1:8787/"])

@@ -11,7 +11,7 @@ import pytest
 import trio
 
 from tests.cli.test_real_cluster import Cli
-from tests.cluster.rig import Cluster, running_cluster, until
+from tests.system.cluster.rig import Cluster, running_cluster, until
 
 pytestmark = pytest.mark.long
 

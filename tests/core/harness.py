@@ -48,6 +48,22 @@ from kvp2p.core.data.system_rows import (
     removed_key,
 )
 from kvp2p.core.data.voters import VoterId
+from kvp2p.core.ids import (
+    FIRST_DISK,
+    FIRST_EPOCH,
+    SYSTEM_NAMESPACE,
+    VERSION_ZERO,
+    AccountId,
+    ClusterId,
+    EpochId,
+    NamespaceId,
+    NodeId,
+    Now,
+    Stamp,
+    Version,
+    make_version,
+    version_term,
+)
 from kvp2p.core.machine.events import (
     Await,
     Connect,
@@ -84,27 +100,11 @@ from kvp2p.core.transaction.apply import apply_batch, summarize, write_alone
 from kvp2p.core.transaction.batches import Batch, BatchResult
 from kvp2p.core.transaction.chunk_rows import shown_row
 from kvp2p.core.transaction.judge import judge
+from kvp2p.core.transaction.pull_and_snapshot_sender import next_snapshot_request, serve
 from kvp2p.core.transaction.row_join import state_hash_seed
-from kvp2p.core.transaction.serve import next_snapshot_request, serve
 from kvp2p.core.transaction.store_port import Identity
 from kvp2p.core.transaction.system_state import is_namespace_deleted
-from kvp2p.ids import (
-    FIRST_DISK,
-    FIRST_EPOCH,
-    SYSTEM_NAMESPACE,
-    VERSION_ZERO,
-    AccountId,
-    ClusterId,
-    EpochId,
-    NamespaceId,
-    NodeId,
-    Now,
-    Stamp,
-    Version,
-    make_version,
-    version_term,
-)
-from kvp2p.store.memory_store import MemoryStore
+from scripts.simulator.memory_store import MemoryStore
 
 MS = 1_000_000
 EPOCH_MS = 1_790_000_000_000

@@ -8,6 +8,15 @@ from kvp2p.core.data.hybrid_clock import first_stamp_at
 from kvp2p.core.data.log_entry import KeyedRow, LogEntry, entry_of
 from kvp2p.core.data.messages import Pull, PullEnd, SnapshotPart, SnapshotRequest
 from kvp2p.core.data.operations import CreateNamespace, Delete, Operation, Outcome, Put
+from kvp2p.core.ids import (
+    SYSTEM_NAMESPACE,
+    VERSION_ZERO,
+    NamespaceId,
+    Stamp,
+    Version,
+    version_stamp,
+)
+from kvp2p.core.limits import PULL_BYTES_MAX, STAMP_MAX
 from kvp2p.core.transaction.apply import state_of
 from kvp2p.core.transaction.batches import (
     ApplyBatch,
@@ -20,10 +29,8 @@ from kvp2p.core.transaction.batches import (
 )
 from kvp2p.core.transaction.judge import WriteGroup, judge
 from kvp2p.core.transaction.row_join import RowJoiner
-from kvp2p.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NamespaceId, Stamp, Version, version_stamp
-from kvp2p.limits import PULL_BYTES_MAX, STAMP_MAX
-from kvp2p.store.key_history import NEWEST
-from kvp2p.store.memory_store import MemoryStore
+from kvp2p.store.reads.key_history import NEWEST
+from scripts.simulator.memory_store import MemoryStore
 from tests.core.harness import (
     ACCOUNT,
     EPOCH_MS,

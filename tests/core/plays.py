@@ -7,8 +7,8 @@ from kvp2p.core.data.log_entry import LogEntry
 from kvp2p.core.data.messages import Append, Vote
 from kvp2p.core.data.operations import Ending, Operation, Outcome, Put
 from kvp2p.core.data.system_rows import SETTINGS_KEY, ClusterSettings, encode_settings
+from kvp2p.core.ids import FIRST_DISK, VERSION_ZERO, Version
 from kvp2p.core.machine.events import Received
-from kvp2p.ids import FIRST_DISK, VERSION_ZERO, Version
 from tests.core.harness import (
     SPACE,
     Cluster,

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from kvp2p.core.data.admission_rows import (
+from kvp2p.core.data.admission import (
     AUTHORITY_KEY,
     JOIN_TOKEN_SECONDS,
     Authority,
@@ -21,7 +21,7 @@ from kvp2p.core.data.admission_rows import (
 from kvp2p.core.data.entry import Kind, encode_row
 from kvp2p.core.data.operations import Condition
 from kvp2p.core.data.system_rows import removed_key
-from kvp2p.ids import VERSION_ZERO, NodeId
+from kvp2p.core.ids import VERSION_ZERO, NodeId
 
 NODE = NodeId(b"n" * 16)
 AUTHORITY = Authority("newest", b"key", ("bridge",), ("older", "oldest"))

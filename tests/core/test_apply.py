@@ -13,6 +13,7 @@ from kvp2p.core.data.log_entry import EXPIRY_KEY_BYTES, LogEntry, Purge, Tail
 from kvp2p.core.data.messages import SnapshotPart
 from kvp2p.core.data.operations import CreateNamespace, Delete, DeleteNamespace, Operation, Put
 from kvp2p.core.data.voters import VoterId, Voters
+from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, DiskId, NamespaceId
 from kvp2p.core.transaction.apply import apply_batch, mark_restored, summarize
 from kvp2p.core.transaction.batches import (
     AppendBatch,
@@ -23,8 +24,7 @@ from kvp2p.core.transaction.batches import (
     SnapshotBatch,
 )
 from kvp2p.core.transaction.store_port import TermVote
-from kvp2p.ids import SYSTEM_NAMESPACE, VERSION_ZERO, DiskId, NamespaceId
-from kvp2p.store.memory_store import MemoryStore
+from scripts.simulator.memory_store import MemoryStore
 from tests.core.harness import (
     ACCOUNT,
     SPACE,

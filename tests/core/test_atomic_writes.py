@@ -7,12 +7,17 @@ import pytest
 from kvp2p.core.data.entry import row_version
 from kvp2p.core.data.log_entry import LogEntry
 from kvp2p.core.data.operations import Condition, Operation, Put
+from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO
+from kvp2p.core.limits import (
+    ATOMIC_BYTES_MAX,
+    ATOMIC_OPERATIONS_MAX,
+    ENTRY_BYTES_MAX,
+    PULL_BYTES_MAX,
+)
 from kvp2p.core.transaction.chunk_rows import shown_row
-from kvp2p.ids import SYSTEM_NAMESPACE, VERSION_ZERO
-from kvp2p.limits import ATOMIC_BYTES_MAX, ATOMIC_OPERATIONS_MAX, ENTRY_BYTES_MAX, PULL_BYTES_MAX
-from kvp2p.store.consistency_check import StoreCheck
-from kvp2p.wire.mesh_encoder import encode_message
-from kvp2p.wire.operation_codec import decode_operations, encode_operations
+from kvp2p.core.wire.mesh_encoder import encode_message
+from kvp2p.core.wire.operation_codec import decode_operations, encode_operations
+from kvp2p.store.checks.consistency import StoreCheck
 from tests.core.harness import (
     SPACE,
     all_rows,

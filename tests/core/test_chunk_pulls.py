@@ -10,12 +10,12 @@ from kvp2p.core.data.entry import ChunkId, ChunkList, Kind, chunk_id, encode_chu
 from kvp2p.core.data.log_entry import LogEntry
 from kvp2p.core.data.messages import ChunkMissing, ChunkPart, ChunkPull, ForwardOutcome
 from kvp2p.core.data.operations import Ending, Put
+from kvp2p.core.limits import CHUNK_BYTES as CHUNK_BYTES_MAX
+from kvp2p.core.limits import CHUNK_PAUSE_MS_MAX, CHUNK_PULLS_BUSY_MAX, CHUNK_PULLS_MAX
 from kvp2p.core.machine.large_values import chunk_pulls
 from kvp2p.core.transaction import chunk_rows
 from kvp2p.core.transaction.batches import ChunkBatch
-from kvp2p.core.transaction.serve import serve
-from kvp2p.limits import CHUNK_BYTES as CHUNK_BYTES_MAX
-from kvp2p.limits import CHUNK_PAUSE_MS_MAX, CHUNK_PULLS_BUSY_MAX, CHUNK_PULLS_MAX
+from kvp2p.core.transaction.pull_and_snapshot_sender import serve
 from tests.core.harness import (
     MS,
     PART_BYTES,

@@ -12,16 +12,16 @@ import pytest
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.entry import ChunkId, ChunkList, chunk_id, decode_chunk_list, encode_chunk_list
 from kvp2p.core.data.messages import SnapshotPart, SnapshotRequest
+from kvp2p.core.errors import RemoteProtocolError
+from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, Version
+from kvp2p.core.limits import CHUNK_BYTES, VALUE_BYTES_MAX
 from kvp2p.core.transaction import apply as apply_module
 from kvp2p.core.transaction import chunk_rows
 from kvp2p.core.transaction.batches import ChunkBatch, NamespaceSweep, SnapshotBatch
 from kvp2p.core.transaction.chunk_rows import PendingSummary, pending_of, shown_row
-from kvp2p.errors import RemoteProtocolError
-from kvp2p.ids import SYSTEM_NAMESPACE, VERSION_ZERO, Version
-from kvp2p.limits import CHUNK_BYTES, VALUE_BYTES_MAX
-from kvp2p.store.memory_store import MemoryStore
-from kvp2p.wire.mesh_encoder import encode_message
-from kvp2p.wire.mesh_format import ELEMENT_BYTES_MAX
+from kvp2p.core.wire.mesh_encoder import encode_message
+from kvp2p.core.wire.mesh_format import ELEMENT_BYTES_MAX
+from scripts.simulator.memory_store import MemoryStore
 from tests.core.harness import (
     SPACE,
     all_rows,

@@ -18,8 +18,8 @@ from kvp2p.core.data.messages import (
     StageChunks,
 )
 from kvp2p.core.data.operations import Condition, Delete, Ending
+from kvp2p.core.ids import NodeId
 from kvp2p.core.machine.large_values import staging
-from kvp2p.ids import NodeId
 from tests.core.harness import (
     SPACE,
     Cluster,

@@ -8,12 +8,7 @@ from random import Random
 import pytest
 
 from kvp2p.core.data.log_entry import LogEntry
-from kvp2p.core.data.messages import (
-    Ack,
-    Append,
-    Digest,
-    Heartbeat,
-)
+from kvp2p.core.data.messages import Ack, Append, Digest, Heartbeat
 from kvp2p.core.data.operations import (
     Condition,
     CreateNamespace,
@@ -24,11 +19,7 @@ from kvp2p.core.data.operations import (
     Put,
 )
 from kvp2p.core.data.system_rows import token_key
-from kvp2p.ids import (
-    FIRST_DISK,
-    SYSTEM_NAMESPACE,
-    NamespaceId,
-)
+from kvp2p.core.ids import FIRST_DISK, SYSTEM_NAMESPACE, NamespaceId
 from tests.core.harness import (
     ACCOUNT,
     MS,

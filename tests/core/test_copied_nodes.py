@@ -6,17 +6,10 @@ import pytest
 
 from kvp2p.core.data.messages import Forward, ForwardOutcome
 from kvp2p.core.data.operations import Ending
-from kvp2p.core.machine.copied_nodes import COPY_REPORT_MS
+from kvp2p.core.ids import FIRST_DISK
 from kvp2p.core.machine.events import CopyFound
-from kvp2p.ids import FIRST_DISK
-from tests.core.harness import (
-    MS,
-    SETTINGS,
-    Cluster,
-    digest_of,
-    node_id,
-    put,
-)
+from kvp2p.core.machine.membership.copied_nodes import COPY_REPORT_MS
+from tests.core.harness import MS, SETTINGS, Cluster, digest_of, node_id, put
 
 ADDRESSES = ("10.0.0.1", "10.0.0.9")
 TEXT = "two machines run a: 10.0.0.1 and 10.0.0.9; stop one"
@@ -121,7 +114,7 @@ def test_report_of_two_processes_with_one_address_does_not_name_two_machines() -
 
 
 def test_number_of_reports_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvp2p.core.machine.copied_nodes.MEMBERS_MAX", 2)
+    monkeypatch.setattr("kvp2p.core.machine.membership.copied_nodes.MEMBERS_MAX", 2)
     b = Cluster().add("b")
     for name in "acd":
         b.handle(CopyFound(node_id(name), ADDRESSES))

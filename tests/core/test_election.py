@@ -4,31 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from kvp2p.core.data.messages import (
-    Ack,
-    Heartbeat,
-    Pull,
-    RequestVote,
-    TimeoutNow,
-    Vote,
-)
-from kvp2p.core.data.operations import (
-    Delete,
-    Ending,
-)
+from kvp2p.core.data.messages import Ack, Heartbeat, Pull, RequestVote, TimeoutNow, Vote
+from kvp2p.core.data.operations import Delete, Ending
+from kvp2p.core.ids import FIRST_DISK, SYSTEM_NAMESPACE, DiskId
+from kvp2p.core.limits import TERM_MAX
 from kvp2p.core.machine.shared_state import Timer
 from kvp2p.core.transaction.apply import mark_restored
-from kvp2p.core.transaction.batches import (
-    AppendBatch,
-)
-from kvp2p.ids import (
-    FIRST_DISK,
-    SYSTEM_NAMESPACE,
-    DiskId,
-)
-from kvp2p.limits import (
-    TERM_MAX,
-)
+from kvp2p.core.transaction.batches import AppendBatch
 from tests.core.harness import (
     SETTINGS,
     SPACE,
@@ -43,15 +25,7 @@ from tests.core.harness import (
     value_row,
     version,
 )
-from tests.core.plays import (
-    append,
-    fill_disk,
-    mend,
-    outcome_of,
-    played_voter,
-    started,
-    stored,
-)
+from tests.core.plays import append, fill_disk, mend, outcome_of, played_voter, started, stored
 
 
 def votes(node: Node, name: str) -> list[tuple[int, bool]]:

@@ -1,7 +1,7 @@
 """Rows: their kind, and which of two rows of a key stays."""
 
 from kvp2p.core.data.entry import Kind, encode_row, join_rows, row_kind
-from kvp2p.ids import FIRST_EPOCH, Stamp, make_version
+from kvp2p.core.ids import FIRST_EPOCH, Stamp, make_version
 
 OLDER, NEWER = (
     encode_row(Kind.VALUE, b"value", None, 0, make_version(1, Stamp(stamp), FIRST_EPOCH))

@@ -13,6 +13,15 @@ from kvp2p.core.data.log_entry import Tail
 from kvp2p.core.data.messages import SnapshotPart
 from kvp2p.core.data.operations import DeleteNamespace
 from kvp2p.core.data.voters import VoterId
+from kvp2p.core.ids import (
+    SYSTEM_NAMESPACE,
+    VERSION_ZERO,
+    DiskId,
+    EpochId,
+    version_epoch,
+    version_term,
+)
+from kvp2p.core.limits import EPOCH_FORKS_MAX
 from kvp2p.core.transaction import apply as applying
 from kvp2p.core.transaction.apply import summarize
 from kvp2p.core.transaction.batches import (
@@ -27,10 +36,8 @@ from kvp2p.core.transaction.batches import (
 )
 from kvp2p.core.transaction.chunk_rows import PendingSummary
 from kvp2p.core.transaction.store_port import TermVote
-from kvp2p.ids import SYSTEM_NAMESPACE, VERSION_ZERO, DiskId, EpochId, version_epoch, version_term
-from kvp2p.limits import EPOCH_FORKS_MAX
-from kvp2p.store.consistency_check import StoreCheck
-from kvp2p.store.memory_store import MemoryStore
+from kvp2p.store.checks.consistency import StoreCheck
+from scripts.simulator.memory_store import MemoryStore
 from tests.core.harness import (
     EPOCH_MS,
     SPACE,

@@ -7,29 +7,12 @@ from itertools import product
 import pytest
 
 from kvp2p.core.data.epoch import Epoch
-from kvp2p.core.data.messages import (
-    Digest,
-    Heartbeat,
-    SnapshotPart,
-    TailEntry,
-)
-from kvp2p.core.data.operations import (
-    Ending,
-)
+from kvp2p.core.data.messages import Digest, Heartbeat, SnapshotPart, TailEntry
+from kvp2p.core.data.operations import Ending
+from kvp2p.core.ids import FIRST_EPOCH, SYSTEM_NAMESPACE, DiskId, EpochId, Version
+from kvp2p.core.limits import TERM_MAX
 from kvp2p.core.machine.events import Stop
-from kvp2p.core.transaction.batches import (
-    ForkBatch,
-)
-from kvp2p.ids import (
-    FIRST_EPOCH,
-    SYSTEM_NAMESPACE,
-    DiskId,
-    EpochId,
-    Version,
-)
-from kvp2p.limits import (
-    TERM_MAX,
-)
+from kvp2p.core.transaction.batches import ForkBatch
 from tests.core.harness import (
     EPOCH_MS,
     SETTINGS,

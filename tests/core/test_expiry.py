@@ -23,9 +23,9 @@ from kvp2p.core.data.operations import (
     Outcome,
     Put,
 )
+from kvp2p.core.ids import SYSTEM_NAMESPACE, Version, version_stamp
+from kvp2p.core.limits import TTL_SECONDS_MIN
 from kvp2p.core.machine.settings import ReplicaSettings
-from kvp2p.ids import SYSTEM_NAMESPACE, Version, version_stamp
-from kvp2p.limits import TTL_SECONDS_MIN
 from tests.core.harness import (
     ACCOUNT,
     EPOCH_MS,

@@ -7,11 +7,11 @@ import pytest
 from kvp2p.core.data.messages import Digest, Forward, ForwardOutcome
 from kvp2p.core.data.operations import Ending, Outcome
 from kvp2p.core.data.system_rows import VOTERS_KEY
-from kvp2p.core.machine import forwarder
+from kvp2p.core.ids import DiskId
+from kvp2p.core.limits import LEADERLESS_MS_MAX
 from kvp2p.core.machine.events import SendFailed, Stop, Write
+from kvp2p.core.machine.writes import forwarder
 from kvp2p.core.transaction.apply import mark_restored
-from kvp2p.ids import DiskId
-from kvp2p.limits import LEADERLESS_MS_MAX
 from tests.core.harness import (
     MS,
     Cluster,

@@ -5,14 +5,14 @@ from __future__ import annotations
 import pytest
 
 from kvp2p.core.data.operations import Delete, Put
+from kvp2p.core.ids import SYSTEM_NAMESPACE, version_stamp
+from kvp2p.core.limits import HISTORY_TRIM_ROWS_MAX
 from kvp2p.core.machine.settings import ReplicaSettings
 from kvp2p.core.transaction.apply import apply_batch
 from kvp2p.core.transaction.batches import ApplyBatch
-from kvp2p.ids import SYSTEM_NAMESPACE, version_stamp
-from kvp2p.limits import HISTORY_TRIM_ROWS_MAX
-from kvp2p.store.history_table import ROW_OVERHEAD_BYTES
-from kvp2p.store.memory_store import MemoryStore
-from kvp2p.store.tables import HISTORY
+from kvp2p.store.tables.history import ROW_OVERHEAD_BYTES
+from kvp2p.store.tables.layout import HISTORY
+from scripts.simulator.memory_store import MemoryStore
 from tests.core.harness import (
     SPACE,
     Cluster,

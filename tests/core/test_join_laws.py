@@ -35,16 +35,16 @@ from kvp2p.core.data.operations import (
     RenameNamespace,
     operation_bytes,
 )
-from kvp2p.core.machine.settings import ReplicaSettings
-from kvp2p.errors import ConfigError, RemoteProtocolError
-from kvp2p.ids import Version, version_stamp
-from kvp2p.limits import (
+from kvp2p.core.errors import ConfigError, RemoteProtocolError
+from kvp2p.core.ids import Version, version_stamp
+from kvp2p.core.limits import (
     KEY_BYTES_MAX,
     METADATA_BYTES_MAX,
     ROW_VALUE_BYTES_MAX,
     STAMP_MAX,
     STAMP_OBSERVED_MAX,
 )
+from kvp2p.core.machine.settings import ReplicaSettings
 from tests.core.harness import ACCOUNT, SPACE, value_row, version
 
 versions = st.builds(version, st.integers(1, 5), st.integers(0, 3))

@@ -20,11 +20,11 @@ from kvp2p.core.data.operations import (
     RenameNamespace,
     refused,
 )
+from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, NamespaceId
+from kvp2p.core.limits import ENTRY_BYTES_MAX, NAMESPACES_PER_ACCOUNT_MAX
 from kvp2p.core.transaction.batches import AppendBatch
 from kvp2p.core.transaction.judge import Judgement, WriteGroup, judge
-from kvp2p.ids import SYSTEM_NAMESPACE, AccountId, NamespaceId
-from kvp2p.limits import ENTRY_BYTES_MAX, NAMESPACES_PER_ACCOUNT_MAX
-from kvp2p.store.memory_store import MemoryStore
+from scripts.simulator.memory_store import MemoryStore
 from tests.core.harness import (
     ACCOUNT,
     EPOCH_MS,

@@ -9,11 +9,11 @@ import pytest
 from kvp2p.core.data.entry import chunk_id
 from kvp2p.core.data.messages import ChunkMissing, ChunkPart, ChunkPull, Forward, ForwardOutcome
 from kvp2p.core.data.operations import Ending, Operation
+from kvp2p.core.ids import SYSTEM_NAMESPACE, NamespaceId
+from kvp2p.core.limits import CHUNK_PULLS_MAX, WRITE_CHUNK_PULLS_MAX
 from kvp2p.core.machine.events import Stop
-from kvp2p.core.machine.large_values import large_writes
+from kvp2p.core.machine.large_values import large_values
 from kvp2p.core.transaction.batches import ApplyBatch, ChunkBatch
-from kvp2p.ids import SYSTEM_NAMESPACE, NamespaceId
-from kvp2p.limits import CHUNK_PULLS_MAX, WRITE_CHUNK_PULLS_MAX
 from tests.core.harness import (
     CHUNK_BYTES,
     MS,
@@ -190,8 +190,8 @@ def test_deposed_leader_refuses_waiting_large_writes() -> None:
 def test_number_of_large_writes_and_of_their_chunks_is_limited(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(large_writes, "LARGE_WRITES_MAX", 1)
-    monkeypatch.setattr(large_writes, "CHUNKS_PER_WRITE_MAX", 3)
+    monkeypatch.setattr(large_values, "LARGE_WRITES_MAX", 1)
+    monkeypatch.setattr(large_values, "CHUNKS_PER_WRITE_MAX", 3)
     a = leading()
     a.write_large(b"k", VALUE)
     a.hold_disk()

@@ -10,18 +10,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvp2p.core.data.messages import Digest
-from kvp2p.core.machine.leader_clock import OFFSET_CHANGE_MS_MIN, LeaderClock
-from kvp2p.ids import Now
-from kvp2p.limits import LEADER_CLOCK_MS_MAX
-from tests.core.harness import (
-    EPOCH_MS,
-    MS,
-    SETTINGS,
-    START_NS,
-    Cluster,
-    Node,
-    digest_of,
-)
+from kvp2p.core.ids import Now
+from kvp2p.core.limits import LEADER_CLOCK_MS_MAX
+from kvp2p.core.machine.garbage_collection.leader_clock import OFFSET_CHANGE_MS_MIN, LeaderClock
+from tests.core.harness import EPOCH_MS, MS, SETTINGS, START_NS, Cluster, Node, digest_of
 
 SECOND = 1_000 * MS
 HOUR_MS = 3_600_000

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from kvp2p.core.data.entry import row_version
 from kvp2p.core.data.log_entry import LogEntry, Tail
-from kvp2p.ids import VERSION_ZERO, Version, version_stamp
+from kvp2p.core.ids import VERSION_ZERO, Version, version_stamp
 from tests.core.harness import log_entry, version
 
 

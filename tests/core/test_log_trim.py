@@ -8,11 +8,11 @@ from kvp2p.core.data.entry import is_tombstone
 from kvp2p.core.data.log_entry import EXPIRY_KEY_BYTES, LogEntry, Purge
 from kvp2p.core.data.messages import PullResult
 from kvp2p.core.data.operations import Delete
-from kvp2p.core.machine import purge_schedule
+from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, Stamp, Version, version_stamp
+from kvp2p.core.machine.garbage_collection import purge_schedule
 from kvp2p.core.machine.settings import ReplicaSettings
 from kvp2p.core.transaction.batches import LogTrim
-from kvp2p.ids import SYSTEM_NAMESPACE, VERSION_ZERO, Stamp, Version, version_stamp
-from kvp2p.store.memory_store import MemoryStore
+from scripts.simulator.memory_store import MemoryStore
 from tests.core.harness import (
     Cluster,
     Node,

@@ -23,15 +23,8 @@ from kvp2p.core.data.messages import (
     TimeoutNow,
     Vote,
 )
-from kvp2p.ids import (
-    FIRST_DISK,
-    VERSION_ZERO,
-    version_stamp,
-    version_term,
-)
-from kvp2p.limits import (
-    STAMP_AHEAD_WARNING_MS,
-)
+from kvp2p.core.ids import FIRST_DISK, VERSION_ZERO, version_stamp, version_term
+from kvp2p.core.limits import STAMP_AHEAD_WARNING_MS
 from tests.core.harness import (
     EPOCH_MS,
     MS,
@@ -43,12 +36,7 @@ from tests.core.harness import (
     value_at,
     version,
 )
-from tests.core.plays import (
-    played_leader,
-    played_voter,
-    tail_of,
-    win,
-)
+from tests.core.plays import played_leader, played_voter, tail_of, win
 
 NOW = EPOCH_MS << 16
 FAR = NOW + (86_400_000 << 16)

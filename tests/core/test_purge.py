@@ -6,11 +6,11 @@ from kvp2p.core.data import system_rows
 from kvp2p.core.data.log_entry import EXPIRY_KEY_BYTES, LogEntry, Purge
 from kvp2p.core.data.messages import PullEnd, PullResult
 from kvp2p.core.data.operations import Delete
+from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, Version, version_stamp
 from kvp2p.core.transaction.batches import PurgeLimits, SnapshotBatch
 from kvp2p.core.transaction.garbage_collection import PURGE_MARK, purge_at
 from kvp2p.core.transaction.store_port import Purged
-from kvp2p.ids import SYSTEM_NAMESPACE, VERSION_ZERO, Version, version_stamp
-from kvp2p.store.consistency_check import StoreCheck
+from kvp2p.store.checks.consistency import StoreCheck
 from tests.core.harness import EPOCH_MS, SPACE, all_rows, apply, put, recounted_hash, version
 from tests.core.logs import Log, keys_in, pull, receive, snapshot, state
 

@@ -12,13 +12,13 @@ import pytest
 from kvp2p.core.data.entry import is_tombstone, row_version
 from kvp2p.core.data.messages import Message, SnapshotRequest
 from kvp2p.core.data.operations import Delete, Put
-from kvp2p.core.machine import snapshot_transfer
+from kvp2p.core.ids import VERSION_ZERO, NodeId, Version
+from kvp2p.core.machine.replication import snapshot_receiver
 from kvp2p.core.machine.settings import ReplicaSettings
-from kvp2p.core.transaction import serve as serving
+from kvp2p.core.transaction import pull_and_snapshot_sender as serving
 from kvp2p.core.transaction.apply import _BatchApplier, apply_batch
 from kvp2p.core.transaction.batches import ApplyBatch, Batch, BatchResult, SnapshotBatch
 from kvp2p.core.transaction.store_port import WriteTransaction
-from kvp2p.ids import VERSION_ZERO, NodeId, Version
 from tests.core import harness
 from tests.core.harness import SPACE, Cluster, Node
 from tests.core.logs import state
@@ -113,7 +113,7 @@ def run(seed: int, patch: pytest.MonkeyPatch) -> Ledger:
     ledger = Ledger()
     patch.setattr(harness, "apply_batch", ledger.apply)
     patch.setattr(serving, "ENTRY_BYTES_MAX", 700)  # a snapshot then has several parts
-    patch.setattr(snapshot_transfer, "SNAPSHOT_PARTS_MAX", 1)
+    patch.setattr(snapshot_receiver, "SNAPSHOT_PARTS_MAX", 1)
     Play(seed).play()
     return ledger
 

@@ -6,10 +6,10 @@ import pytest
 
 from kvp2p.core.data.messages import Append
 from kvp2p.core.data.operations import Delete
-from kvp2p.core.machine import purge_schedule
+from kvp2p.core.ids import SYSTEM_NAMESPACE
 from kvp2p.core.machine.events import Stop
+from kvp2p.core.machine.garbage_collection import purge_schedule
 from kvp2p.core.machine.settings import ReplicaSettings
-from kvp2p.ids import SYSTEM_NAMESPACE
 from tests.core.harness import EPOCH_MS, Cluster, Node, put
 from tests.core.logs import keys_in, state
 

@@ -7,8 +7,8 @@ import pytest
 from kvp2p.core.data.log_entry import LogEntry
 from kvp2p.core.data.messages import Roster
 from kvp2p.core.data.system_rows import encode_removed, removed_key
+from kvp2p.core.ids import SYSTEM_NAMESPACE, EpochId
 from kvp2p.core.transaction import system_state
-from kvp2p.ids import SYSTEM_NAMESPACE, EpochId
 from tests.core.harness import (
     Cluster,
     Node,

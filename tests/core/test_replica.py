@@ -9,13 +9,13 @@ import pytest
 from kvp2p.core.data.entry import join_rows
 from kvp2p.core.data.messages import LANE_OF, Digest, Lane, Member, PullEnd, Roster
 from kvp2p.core.data.operations import CreateNamespace, DeleteNamespace, Put
-from kvp2p.core.machine import membership
+from kvp2p.core.errors import ConfigError
+from kvp2p.core.ids import NodeId
+from kvp2p.core.limits import INCARNATION_MAX, INCARNATION_OBSERVED_MAX, URL_CHARS_MAX
 from kvp2p.core.machine.events import Connect, TimerFired
+from kvp2p.core.machine.membership import peer_selection
 from kvp2p.core.transaction.batches import NamespaceSweep
-from kvp2p.errors import ConfigError
-from kvp2p.ids import NodeId
-from kvp2p.limits import INCARNATION_MAX, INCARNATION_OBSERVED_MAX, URL_CHARS_MAX
-from kvp2p.wire.mesh_encoder import encode_message
+from kvp2p.core.wire.mesh_encoder import encode_message
 from tests.core.harness import (
     ACCOUNT,
     EPOCH_MS,
@@ -132,7 +132,7 @@ def test_member_replaces_an_invented_row_about_itself(incarnation: int) -> None:
 def test_size_of_the_roster_is_limited_and_equal_names_are_logged(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(membership, "MEMBERS_MAX", 2)
+    monkeypatch.setattr(peer_selection, "MEMBERS_MAX", 2)
     a = Cluster().add("a")
     a.connect_peer("b")
     namesake = Member(node_id("b"), 1, "a", "", "", "")

@@ -7,31 +7,11 @@ from dataclasses import replace
 import pytest
 
 from kvp2p.core.data.log_entry import LogEntry
-from kvp2p.core.data.messages import (
-    Ack,
-    Append,
-    ChunkPart,
-    Heartbeat,
-    Pull,
-    SnapshotPart,
-)
-from kvp2p.core.data.operations import (
-    Condition,
-    Delete,
-    Ending,
-)
-from kvp2p.core.machine import follower
-from kvp2p.core.transaction.batches import (
-    AppendBatch,
-    ApplyBatch,
-    SnapshotBatch,
-)
-from kvp2p.ids import (
-    FIRST_DISK,
-    SYSTEM_NAMESPACE,
-    DiskId,
-    Version,
-)
+from kvp2p.core.data.messages import Ack, Append, ChunkPart, Heartbeat, Pull, SnapshotPart
+from kvp2p.core.data.operations import Condition, Delete, Ending
+from kvp2p.core.ids import FIRST_DISK, SYSTEM_NAMESPACE, DiskId, Version
+from kvp2p.core.machine.replication import follower_acks
+from kvp2p.core.transaction.batches import AppendBatch, ApplyBatch, SnapshotBatch
 from tests.core.harness import (
     SETTINGS,
     SPACE,
@@ -307,7 +287,7 @@ def test_deposed_leader_cannot_make_a_node_with_a_full_disk_apply_an_uncommitted
 def test_tail_and_waiting_entries_of_a_follower_are_limited(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(follower, "_ENTRIES_MAX", 2)
+    monkeypatch.setattr(follower_acks, "_ENTRIES_MAX", 2)
     b = played_voter()
     entries = chain(b.position, 6)
     for entry in entries:

@@ -4,23 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from kvp2p.core.data.messages import (
-    Pull,
-)
-from kvp2p.core.data.operations import (
-    Ending,
-)
+from kvp2p.core.data.messages import Pull
+from kvp2p.core.data.operations import Ending
+from kvp2p.core.ids import FIRST_EPOCH, DiskId, EpochId
 from kvp2p.core.transaction.apply import mark_restored
-from kvp2p.core.transaction.batches import (
-    AppendBatch,
-    ApplyBatch,
-    NodeStateBatch,
-)
-from kvp2p.ids import (
-    FIRST_EPOCH,
-    DiskId,
-    EpochId,
-)
+from kvp2p.core.transaction.batches import AppendBatch, ApplyBatch, NodeStateBatch
 from tests.core.harness import (
     SETTINGS,
     Cluster,
@@ -33,14 +21,7 @@ from tests.core.harness import (
     put,
     shown_value,
 )
-from tests.core.plays import (
-    journal_of,
-    mend,
-    outcome_of,
-    shown,
-    started,
-    stored,
-)
+from tests.core.plays import journal_of, mend, outcome_of, shown, started, stored
 
 NEW_DISK = DiskId(b"new disk")
 

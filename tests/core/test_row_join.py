@@ -10,11 +10,11 @@ from hypothesis import strategies as st
 
 from kvp2p.core.data.entry import Kind, encode_row
 from kvp2p.core.data.log_entry import KeyedRow
+from kvp2p.core.ids import SYSTEM_NAMESPACE, NamespaceId
+from kvp2p.core.limits import CACHED_ROWS_MAX
 from kvp2p.core.transaction.row_join import RowJoiner
-from kvp2p.ids import SYSTEM_NAMESPACE, NamespaceId
-from kvp2p.limits import CACHED_ROWS_MAX
-from kvp2p.store.memory_store import MemoryStore
-from kvp2p.store.tables import HISTORY, META, TABLE_NAMES
+from kvp2p.store.tables.layout import HISTORY, META, TABLE_NAMES
+from scripts.simulator.memory_store import MemoryStore
 from tests.core.harness import SPACE, all_rows, recounted_hash, version
 from tests.core.logs import state, store_with_space
 

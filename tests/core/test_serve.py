@@ -13,11 +13,15 @@ from kvp2p.core.data.messages import (
     SnapshotPart,
     SnapshotRequest,
 )
+from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, Stamp, version_stamp
+from kvp2p.core.limits import ATOMIC_OPERATIONS_MAX, ENTRY_POSITIONS_MAX
 from kvp2p.core.transaction.batches import AppendBatch, SnapshotBatch
-from kvp2p.core.transaction.serve import is_in_log, next_snapshot_request, position_upto
-from kvp2p.ids import SYSTEM_NAMESPACE, VERSION_ZERO, Stamp, version_stamp
-from kvp2p.limits import ATOMIC_OPERATIONS_MAX, ENTRY_POSITIONS_MAX
-from kvp2p.store.memory_store import MemoryStore
+from kvp2p.core.transaction.pull_and_snapshot_sender import (
+    is_in_log,
+    next_snapshot_request,
+    position_upto,
+)
+from scripts.simulator.memory_store import MemoryStore
 from tests.core.harness import (
     SPACE,
     all_rows,

@@ -7,10 +7,10 @@ import pytest
 from kvp2p.core.data.log_entry import EXPIRY_KEY_BYTES, LogEntry, Purge
 from kvp2p.core.data.messages import Ack, Heartbeat, Pull, SnapshotPart, SnapshotRequest
 from kvp2p.core.data.operations import Ending
-from kvp2p.core.machine import snapshot_transfer
+from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO
+from kvp2p.core.limits import SNAPSHOT_PARTS_MAX
+from kvp2p.core.machine.replication import snapshot_receiver
 from kvp2p.core.transaction.batches import AppendBatch, ApplyBatch, SnapshotBatch
-from kvp2p.ids import SYSTEM_NAMESPACE, VERSION_ZERO
-from kvp2p.limits import SNAPSHOT_PARTS_MAX
 from tests.core.harness import (
     SETTINGS,
     Cluster,
@@ -143,8 +143,8 @@ def test_bootstrapped_node_repeats_an_abandoned_snapshot_after_a_grace() -> None
 def test_slow_disk_slows_a_snapshot_down_and_does_not_end_it(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(snapshot_transfer, "_PARTS_IN_FLIGHT_MAX", 1)
-    monkeypatch.setattr(snapshot_transfer, "SNAPSHOT_PARTS_MAX", 1)
+    monkeypatch.setattr(snapshot_receiver, "_PARTS_IN_FLIGHT_MAX", 1)
+    monkeypatch.setattr(snapshot_receiver, "SNAPSHOT_PARTS_MAX", 1)
     a = alone(bootstrapped=False)
     a.connect_peer("z", digest_of(1))
     a.hold_disk()

@@ -10,12 +10,12 @@ from kvp2p.core.data import system_rows
 from kvp2p.core.data.log_entry import KeyedRow
 from kvp2p.core.data.messages import SnapshotPart, SnapshotRequest
 from kvp2p.core.data.operations import DeleteNamespace
+from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NamespaceId
+from kvp2p.core.limits import ENTRY_BYTES_MAX, KEY_BYTES_MAX, SNAPSHOT_PARTS_MAX
 from kvp2p.core.transaction import apply as applying
 from kvp2p.core.transaction.batches import SnapshotBatch
-from kvp2p.core.transaction.serve import serve
-from kvp2p.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NamespaceId
-from kvp2p.limits import ENTRY_BYTES_MAX, KEY_BYTES_MAX, SNAPSHOT_PARTS_MAX
-from kvp2p.store.memory_store import MemoryStore
+from kvp2p.core.transaction.pull_and_snapshot_sender import serve
+from scripts.simulator.memory_store import MemoryStore
 from tests.core.harness import (
     SPACE,
     Cluster,

@@ -9,17 +9,11 @@ import pytest
 
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.operations import Acknowledge
-from kvp2p.core.data.system_rows import (
-    Account,
-    ClusterSettings,
-    Namespace,
-    Permission,
-    Token,
-)
+from kvp2p.core.data.system_rows import Account, ClusterSettings, Namespace, Permission, Token
 from kvp2p.core.data.voters import VoterId, Voters
-from kvp2p.errors import RemoteProtocolError
-from kvp2p.ids import SYSTEM_NAMESPACE, AccountId, DiskId, NamespaceId
-from kvp2p.limits import VOTERS_MAX
+from kvp2p.core.errors import RemoteProtocolError
+from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, DiskId, NamespaceId
+from kvp2p.core.limits import VOTERS_MAX
 from tests.core.harness import ACCOUNT, SPACE, node_id, version
 
 OTHER_ACCOUNT = AccountId(b"B" * 16)

@@ -6,10 +6,10 @@ import pytest
 
 from kvp2p.core.data.entry import ChunkId, chunk_id
 from kvp2p.core.data.operations import Ending
+from kvp2p.core.limits import CHUNK_BYTES, CHUNK_BYTES_UNSYNCED_MAX, CHUNKS_PER_VALUE_MAX
 from kvp2p.core.machine.events import Stop
-from kvp2p.core.machine.large_values import chunk_disk_queue, chunk_references, uploads
+from kvp2p.core.machine.large_values import chunk_pulls, chunk_references, large_values
 from kvp2p.core.transaction.batches import ChunkBatch
-from kvp2p.limits import CHUNK_BYTES, CHUNK_BYTES_UNSYNCED_MAX, CHUNKS_PER_VALUE_MAX
 from tests.core.harness import SETTINGS, Cluster, Node, chunks_in, staged_in
 
 
@@ -125,7 +125,7 @@ def test_chunks_wait_while_the_limit_of_bytes_is_in_flight() -> None:
 def test_waiting_chunks_of_an_ended_upload_are_not_stored(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(chunk_disk_queue, "CHUNK_BYTES_UNSYNCED_MAX", 10)
+    monkeypatch.setattr(chunk_pulls, "CHUNK_BYTES_UNSYNCED_MAX", 10)
     a = Cluster().add("a", leads=True)
     a.hold_disk()
     first, second, third = a.stage(1, b"first ten!"), a.stage(1, b"second"), a.stage(2, b"third")
@@ -145,8 +145,8 @@ def test_waiting_chunks_of_an_ended_upload_are_not_stored(
 def test_number_of_uploads_chunks_and_waiting_bytes_is_limited(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(uploads, "UPLOADS_MAX", 1)
-    monkeypatch.setattr(uploads, "UPLOAD_BYTES_WAITING_MAX", 20)
+    monkeypatch.setattr(large_values, "UPLOADS_MAX", 1)
+    monkeypatch.setattr(large_values, "UPLOAD_BYTES_WAITING_MAX", 20)
     a = Cluster().add("a", leads=True)
     for n in range(CHUNKS_PER_VALUE_MAX):
         assert a.replies[a.stage(1, b"%d" % n)].ending == Ending.ACKED
@@ -154,11 +154,11 @@ def test_number_of_uploads_chunks_and_waiting_bytes_is_limited(
     assert a.replies[a.stage(1, b"0")].ending == Ending.ACKED
     assert a.replies[a.stage(2, b"of another")].code == "overloaded"
     a.hold_disk()
-    monkeypatch.setattr(chunk_disk_queue, "CHUNK_BYTES_UNSYNCED_MAX", 1)
+    monkeypatch.setattr(chunk_pulls, "CHUNK_BYTES_UNSYNCED_MAX", 1)
     a.stage(1, b"5")
     waiting = a.stage(1, b"50")
     assert a.replies[a.stage(1, b"x" * 19, chunk_id(b"50"))].code == "overloaded"
-    monkeypatch.setattr(chunk_disk_queue, "CHUNK_BYTES_UNSYNCED_MAX", 100)
+    monkeypatch.setattr(chunk_pulls, "CHUNK_BYTES_UNSYNCED_MAX", 100)
     a.release_disk()
     assert a.replies[waiting].ending == Ending.ACKED
     assert len(a.machine.large_values.uploads) == 1

@@ -6,11 +6,8 @@ import pytest
 
 from kvp2p.core.data.messages import Ack, Roster
 from kvp2p.core.data.operations import Ending
-from kvp2p.core.data.system_rows import (
-    VOTERS_KEY,
-    ClusterSettings,
-)
-from kvp2p.ids import SYSTEM_NAMESPACE
+from kvp2p.core.data.system_rows import VOTERS_KEY, ClusterSettings
+from kvp2p.core.ids import SYSTEM_NAMESPACE
 from tests.core.harness import (
     SETTINGS,
     Cluster,

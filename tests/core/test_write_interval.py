@@ -7,9 +7,9 @@ from dataclasses import replace
 import pytest
 
 from kvp2p.core.data.operations import Condition, CreateNamespace, Delete, Ending, Operation, Put
+from kvp2p.core.errors import ConfigError
+from kvp2p.core.ids import SYSTEM_NAMESPACE
 from kvp2p.core.machine.settings import ReplicaSettings
-from kvp2p.errors import ConfigError
-from kvp2p.ids import SYSTEM_NAMESPACE
 from tests.core.harness import ACCOUNT, MS, SETTINGS, SPACE, Cluster, Node, value_at
 
 K = Put(SPACE, b"k", b"v")

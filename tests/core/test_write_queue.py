@@ -5,32 +5,14 @@ from __future__ import annotations
 import pytest
 
 from kvp2p.core.data.log_entry import LogEntry
-from kvp2p.core.data.messages import (
-    Ack,
-    Append,
-    Forward,
-    ForwardOutcome,
-    Heartbeat,
-)
-from kvp2p.core.data.operations import (
-    Acknowledge,
-    Condition,
-    Delete,
-    Ending,
-    Put,
-)
+from kvp2p.core.data.messages import Ack, Append, Forward, ForwardOutcome, Heartbeat
+from kvp2p.core.data.operations import Acknowledge, Condition, Delete, Ending, Put
 from kvp2p.core.data.system_rows import ClusterSettings
-from kvp2p.core.machine import write_queue
+from kvp2p.core.ids import FIRST_DISK, SYSTEM_NAMESPACE
+from kvp2p.core.limits import OPS_PER_WRITE_MAX, WRITE_BYTES_MAX
 from kvp2p.core.machine.events import Stop
 from kvp2p.core.machine.settings import ReplicaSettings
-from kvp2p.ids import (
-    FIRST_DISK,
-    SYSTEM_NAMESPACE,
-)
-from kvp2p.limits import (
-    OPS_PER_WRITE_MAX,
-    WRITE_BYTES_MAX,
-)
+from kvp2p.core.machine.writes import write_queue
 from tests.core.harness import (
     MS,
     SETTINGS,

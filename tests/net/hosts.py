@@ -13,7 +13,7 @@ from random import Random
 import trio
 
 from kvp2p.core.data.messages import Message, Pull
-from kvp2p.ids import VERSION_ZERO, ClusterId, NodeId, with_stamp
+from kvp2p.core.ids import VERSION_ZERO, ClusterId, NodeId, with_stamp
 from kvp2p.net.link import Link
 from kvp2p.net.link_security import LinkSecurity
 from kvp2p.net.mesh import Mesh

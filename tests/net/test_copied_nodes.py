@@ -3,10 +3,10 @@
 import pytest
 import trio
 
-from kvp2p.errors import HandshakeRefused
+from kvp2p.core.errors import HandshakeRefused
 from kvp2p.net.handshake import NONCE_BYTES, Handshake, Identity
 from kvp2p.net.mesh_settings import MeshSettings
-from kvp2p.net.tcp_stream import TcpStream
+from kvp2p.net.tcp import TcpStream
 from kvp2p.net.websocket_transport import upgrade_client
 from tests.net.hosts import CLUSTER, KEY, Node, linked_by_proxy, node_id, running, start, until
 

@@ -5,10 +5,10 @@ from typing import Any
 
 import pytest
 
-from kvp2p.errors import ConfigError
-from kvp2p.ids import NodeId
-from kvp2p.limits import MEMBERS_MAX
-from kvp2p.net.dial_targets import Backoff, Target, Targets
+from kvp2p.core.errors import ConfigError
+from kvp2p.core.ids import NodeId
+from kvp2p.core.limits import MEMBERS_MAX
+from kvp2p.net.dialling import Backoff, Target, Targets
 from kvp2p.net.mesh_settings import MeshSettings
 from tests.net.hosts import Node, running, until
 

@@ -6,9 +6,9 @@ from hypothesis import strategies as st
 
 from kvp2p.core.data.entry import ChunkId
 from kvp2p.core.data.messages import LANE_OF, ChunkPart, Lane, Pull, PullEnd, PullResult
-from kvp2p.errors import RemoteProtocolError
-from kvp2p.ids import VERSION_ZERO
-from kvp2p.limits import (
+from kvp2p.core.errors import RemoteProtocolError
+from kvp2p.core.ids import VERSION_ZERO
+from kvp2p.core.limits import (
     CHUNK_BYTES,
     CHUNK_PART_BYTES,
     CHUNK_PAYLOAD_BYTES_MAX,
@@ -19,6 +19,8 @@ from kvp2p.limits import (
     MESH_MESSAGE_BYTES_MAX,
     SHARED_PAYLOAD_BYTES_MAX,
 )
+from kvp2p.core.wire.mesh_encoder import encode_message
+from kvp2p.core.wire.mesh_format import ELEMENT_BYTES_MAX, Credit, Ping
 from kvp2p.net.flow_control import (
     CREDIT_BYTES_MAX,
     QUEUE_BYTES_MAX,
@@ -26,9 +28,6 @@ from kvp2p.net.flow_control import (
     SendLanes,
     lane_of,
 )
-from kvp2p.wire.link_messages import Credit, Ping
-from kvp2p.wire.mesh_encoder import encode_message
-from kvp2p.wire.mesh_format import ELEMENT_BYTES_MAX
 
 CONTROL = Pull(VERSION_ZERO, 1)
 DATA = PullEnd(VERSION_ZERO, PullResult.SERVED)

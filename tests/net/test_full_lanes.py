@@ -19,8 +19,8 @@ from kvp2p.core.data.messages import (
     StageChunks,
     TailEntry,
 )
-from kvp2p.ids import VERSION_ZERO, Stamp, with_stamp
-from kvp2p.limits import GROUP_BYTES_MAX, TAIL_BYTES_MAX
+from kvp2p.core.ids import VERSION_ZERO, Stamp, with_stamp
+from kvp2p.core.limits import GROUP_BYTES_MAX, TAIL_BYTES_MAX
 from kvp2p.net.link import Link
 from tests.net.pipes import Consumer
 from tests.net.test_link import NAMESPACE, in_ms, links

@@ -7,11 +7,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvp2p.errors import HandshakeRefused, LocalProtocolError
-from kvp2p.ids import ClusterId, NodeId
-from kvp2p.limits import HANDSHAKE_BYTES_MAX
+from kvp2p.core.errors import HandshakeRefused, LocalProtocolError
+from kvp2p.core.ids import ClusterId, NodeId
+from kvp2p.core.limits import HANDSHAKE_BYTES_MAX
+from kvp2p.core.wire.mesh_format import WIRE_VERSION
 from kvp2p.net.handshake import Handshake, Identity, Phase, refuse
-from kvp2p.wire.mesh_format import WIRE_VERSION
 
 KEY = b"k" * 32
 SMALL = Identity(ClusterId(b"c" * 16), NodeId(b"a" * 16), b"small..1", KEY)

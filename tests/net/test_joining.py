@@ -8,9 +8,9 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 
-from kvp2p.core.data.admission_rows import Authority
-from kvp2p.errors import ConfigError, RequestError
-from kvp2p.ids import NodeId
+from kvp2p.core.data.admission import Authority
+from kvp2p.core.errors import ConfigError, RequestError
+from kvp2p.core.ids import NodeId
 from kvp2p.net.handshake import Refusal
 from kvp2p.net.joining import (
     JoinToken,
@@ -22,11 +22,11 @@ from kvp2p.net.joining import (
 )
 from kvp2p.net.mesh import Mesh
 from kvp2p.net.mesh_settings import MeshSettings
-from kvp2p.net.tcp_stream import PeerCertificate
-from kvp2p.tls.authority import create_authority
+from kvp2p.net.tcp import PeerCertificate
+from kvp2p.net.tls.authority import create_authority
 from tests.net.hosts import CLUSTER, KEY, OTHER_PORTS, RecordingHost, node_id
-from tests.tls import connections
-from tests.tls.connections import AUTHORITY, contexts
+from tests.net.tls import connections
+from tests.net.tls.connections import AUTHORITY, contexts
 
 SECRET = b"s" * 32
 WELCOME: list[bytes] = [bytes(CLUSTER), b"a" * 16, KEY, b"{}"]

@@ -11,21 +11,21 @@ import trio.testing
 
 from kvp2p.core.data.messages import Forward, Lane, Message, Pull, ReleaseChunks, Roster
 from kvp2p.core.data.operations import Acknowledge, DeleteNamespace, Put
-from kvp2p.errors import LinkClosed, LocalProtocolError
-from kvp2p.ids import VERSION_ZERO, NamespaceId, NodeId
-from kvp2p.limits import (
+from kvp2p.core.errors import LinkClosed, LocalProtocolError
+from kvp2p.core.ids import VERSION_ZERO, NamespaceId, NodeId
+from kvp2p.core.limits import (
     CONTROL_QUEUE_BYTES_MAX,
     DATA_CREDIT_BYTES_MAX,
     DATA_QUEUE_BYTES_MAX,
     LINK_PROGRESS_BYTES_MIN,
     QUEUE_RESERVE_BYTES,
 )
+from kvp2p.core.wire.mesh_decoder import unpack_link
+from kvp2p.core.wire.mesh_encoder import encode_message, pack
+from kvp2p.core.wire.mesh_format import Credit, Ping, Pong
 from kvp2p.net.link import SEND_WAITS_ABOVE_BYTES, Encoder, Link
 from kvp2p.net.mesh_settings import MeshSettings
 from kvp2p.net.websocket_transport import CODE_NORMAL, CODE_PROTOCOL_ERROR
-from kvp2p.wire.link_messages import Credit, Ping, Pong
-from kvp2p.wire.mesh_decoder import unpack_link
-from kvp2p.wire.mesh_encoder import encode_message, pack
 from tests.net.pipes import Consumer, MemoryPipe, pipe_pair
 
 PEER = NodeId(b"p" * 16)

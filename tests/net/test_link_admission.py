@@ -4,11 +4,11 @@ import ssl
 
 import trio
 
-from kvp2p.ids import NodeId
+from kvp2p.core.ids import NodeId
 from kvp2p.net.handshake import Refusal
-from kvp2p.net.tcp_stream import PeerCertificate
+from kvp2p.net.tcp import PeerCertificate
 from tests.net.hosts import Node, node_id, running
-from tests.tls.connections import AUTHORITY, contexts
+from tests.net.tls.connections import AUTHORITY, contexts
 
 
 class Security:

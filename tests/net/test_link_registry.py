@@ -7,8 +7,8 @@ import pytest
 import trio
 import trio.testing
 
-from kvp2p.ids import NodeId
-from kvp2p.limits import PEERS_MAX
+from kvp2p.core.ids import NodeId
+from kvp2p.core.limits import PEERS_MAX
 from kvp2p.net.handshake import Peer, Refusal
 from kvp2p.net.link import Link
 from kvp2p.net.link_registry import LinkRegistry

@@ -14,8 +14,8 @@ import trio.testing
 
 from kvp2p.core.data.messages import Forward, Lane, Message
 from kvp2p.core.data.operations import Put
-from kvp2p.ids import ClusterId, NamespaceId, NodeId
-from kvp2p.limits import DATA_CREDIT_BYTES_MAX, DATA_QUEUE_BYTES_MAX, LINK_PROGRESS_BYTES_MIN
+from kvp2p.core.ids import ClusterId, NamespaceId, NodeId
+from kvp2p.core.limits import DATA_CREDIT_BYTES_MAX, DATA_QUEUE_BYTES_MAX, LINK_PROGRESS_BYTES_MIN
 from kvp2p.net import link_registry
 from kvp2p.net.handshake import CHECKS
 from kvp2p.net.mesh_settings import MeshSettings

@@ -7,8 +7,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvp2p.net.monotonic_clock import MONOTONIC_CLOCK
-from kvp2p.net.peer_clock import PeerClock
+from kvp2p.net.clocks import MONOTONIC_CLOCK
+from kvp2p.net.link import PeerClock
 
 SECOND_NS = 1_000_000_000
 PEER_AHEAD_NS = 1 << 50

@@ -10,8 +10,8 @@ import pytest
 import trio
 import trio.testing
 
-from kvp2p.errors import LinkClosed, RemoteProtocolError
-from kvp2p.net.tcp_stream import TcpStream
+from kvp2p.core.errors import LinkClosed, RemoteProtocolError
+from kvp2p.net.tcp import TcpStream
 from kvp2p.net.websocket_transport import (
     TURN_BYTES,
     Transport,

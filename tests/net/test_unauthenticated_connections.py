@@ -12,14 +12,14 @@ import trio
 import trio.testing
 from trio_websocket import ConnectionClosed, WebSocketConnection, wrap_client_stream
 
-from kvp2p.limits import MESH_MESSAGE_BYTES_MAX, NOT_SENT_BYTES_MAX, UNAUTHENTICATED_LINKS_MAX
+from kvp2p.core.limits import MESH_MESSAGE_BYTES_MAX, NOT_SENT_BYTES_MAX, UNAUTHENTICATED_LINKS_MAX
+from kvp2p.core.wire.mesh_encoder import encode_message, pack
+from kvp2p.core.wire.mesh_format import Pong
 from kvp2p.net.handshake import Handshake, Identity, Phase
 from kvp2p.net.mesh_settings import MeshSettings
 from kvp2p.net.rate_limited_log import NOTICE_SECONDS, RateLimitedLog
-from kvp2p.net.tcp_stream import TcpStream
+from kvp2p.net.tcp import TcpStream
 from kvp2p.net.websocket_transport import upgrade_server
-from kvp2p.wire.link_messages import Pong
-from kvp2p.wire.mesh_encoder import encode_message, pack
 from tests.net.hosts import CLUSTER, KEY, OTHER_PORTS, Node, node_id, numbered, running, until
 
 HASTY = MeshSettings(

@@ -9,7 +9,7 @@ from typing import cast
 import pycountry
 import trio
 
-from kvp2p.client import Client, Found, Response
+from kvp2p.client.pipelined import Client, Found, Response
 from scripts.programs.cluster.state_file import State
 from scripts.programs.demo.catalogues import read_catalogue, read_catalogues
 from scripts.programs.demo.steps import Demo, contains_any

@@ -14,7 +14,23 @@ from kvp2p.core.data.operations import (
     Operation,
     Put,
 )
-from kvp2p.core.machine.log import chunks_of_entry
+from kvp2p.core.ids import (
+    FIRST_DISK,
+    FIRST_EPOCH,
+    VERSION_ZERO,
+    AccountId,
+    ClusterId,
+    EpochId,
+    NamespaceId,
+    NodeId,
+    Stamp,
+    Version,
+    make_version,
+    moved_version,
+    version_stamp,
+    version_term,
+)
+from kvp2p.core.machine.replication.log import chunks_of_entry
 from kvp2p.core.transaction.apply import apply_batch, write_alone
 from kvp2p.core.transaction.batches import (
     AppendBatch,
@@ -32,24 +48,8 @@ from kvp2p.core.transaction.batches import (
 from kvp2p.core.transaction.judge import WriteGroup, judge
 from kvp2p.core.transaction.store_port import Identity
 from kvp2p.core.transaction.system_state import deleted_namespaces_with_rows, is_namespace_deleted
-from kvp2p.ids import (
-    FIRST_DISK,
-    FIRST_EPOCH,
-    VERSION_ZERO,
-    AccountId,
-    ClusterId,
-    EpochId,
-    NamespaceId,
-    NodeId,
-    Stamp,
-    Version,
-    make_version,
-    moved_version,
-    version_stamp,
-    version_term,
-)
 from kvp2p.store.lmdb_store import LmdbStore
-from kvp2p.store.memory_store import MemoryStore
+from scripts.simulator.memory_store import MemoryStore
 
 Store = LmdbStore | MemoryStore
 

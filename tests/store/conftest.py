@@ -6,10 +6,10 @@ from pathlib import Path
 import pytest
 
 from kvp2p.core.data.entry import Kind, encode_row
+from kvp2p.core.ids import FIRST_EPOCH, AccountId, ClusterId, NodeId, Stamp, make_version
 from kvp2p.core.transaction.store_port import Identity
-from kvp2p.ids import FIRST_EPOCH, AccountId, ClusterId, NodeId, Stamp, make_version
 from kvp2p.store.lmdb_store import LmdbStore
-from kvp2p.store.memory_store import MemoryStore
+from scripts.simulator.memory_store import MemoryStore
 
 Store = LmdbStore | MemoryStore
 MakeRow = Callable[..., bytes]

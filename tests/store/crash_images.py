@@ -33,10 +33,10 @@ from pathlib import Path
 from random import Random
 from typing import Any, NamedTuple
 
-from kvp2p.errors import StoreError
+from kvp2p.core.errors import StoreError
+from kvp2p.store.checks.scrub import check_store
 from kvp2p.store.lmdb_store import LmdbStore
-from kvp2p.store.scrub import check_store
-from kvp2p.store.tables import TABLE_NAMES
+from kvp2p.store.tables.layout import TABLE_NAMES
 from tests.store.batches import IDENTITY, apply, draw_batches, lead_after_a_crash
 from tests.store.disk_shim import (
     SYNC,

@@ -9,14 +9,20 @@ import pytest
 from kvp2p.core.data.entry import ChunkId, Kind, chunk_id, encode_row
 from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.operations import CreateNamespace, Delete, Operation, Put
+from kvp2p.core.ids import FIRST_DISK, EpochId, NamespaceId
 from kvp2p.core.transaction.batches import ChunkBatch, EpochBatch, JournalTrim
 from kvp2p.core.transaction.store_port import ChunkState
-from kvp2p.ids import FIRST_DISK, EpochId, NamespaceId
-from kvp2p.store.consistency_check import StoreCheck
+from kvp2p.store.checks.consistency import StoreCheck
+from kvp2p.store.checks.scrub import check_store
 from kvp2p.store.lmdb_store import LmdbStore
-from kvp2p.store.scrub import check_store
-from kvp2p.store.table_layout import CONTENT_MARK, STATE_MARK, encode_chunk_state
-from kvp2p.store.tables import CHUNKS, PENDING, TOMBSTONES
+from kvp2p.store.tables.layout import (
+    CHUNKS,
+    CONTENT_MARK,
+    PENDING,
+    STATE_MARK,
+    TOMBSTONES,
+    encode_chunk_state,
+)
 from kvp2p.store.write_transaction import StoreWriteTransaction
 from tests.store.batches import (
     IDENTITY,

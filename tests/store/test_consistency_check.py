@@ -11,26 +11,33 @@ from kvp2p.core.data.entry import STATE_HASH_MASK, Kind, encode_row, is_tombston
 from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.messages import SnapshotPart, SnapshotRequest
 from kvp2p.core.data.operations import CreateNamespace, Delete, DeleteNamespace, Operation, Put
+from kvp2p.core.errors import StoreError
+from kvp2p.core.ids import FIRST_DISK, VERSION_ZERO, EpochId, NamespaceId
 from kvp2p.core.transaction.batches import EpochBatch, JournalBatch, NamespaceSweep, SnapshotBatch
+from kvp2p.core.transaction.pull_and_snapshot_sender import serve
 from kvp2p.core.transaction.row_join import state_hash_seed
-from kvp2p.core.transaction.serve import serve
 from kvp2p.core.transaction.store_port import NamespaceTotals
-from kvp2p.errors import StoreError
-from kvp2p.ids import FIRST_DISK, VERSION_ZERO, EpochId, NamespaceId
-from kvp2p.store.consistency_check import Damage, StoreCheck
+from kvp2p.store.checks.consistency import Damage, StoreCheck
+from kvp2p.store.checks.scrub import check_store
 from kvp2p.store.lmdb_store import LmdbStore
-from kvp2p.store.memory_store import MemoryStore
-from kvp2p.store.meta_table import POSITION
-from kvp2p.store.scrub import check_store
-from kvp2p.store.table_layout import (
+from kvp2p.store.tables.layout import (
+    EXPIRY,
+    HASHES,
+    JOURNAL,
+    LOG,
+    LONG_KEYS,
+    META,
+    ROWS,
+    TAIL,
     encode_keyed_row,
     encode_totals,
     journal_key,
     long_key,
     short_hash,
 )
-from kvp2p.store.tables import EXPIRY, HASHES, JOURNAL, LOG, LONG_KEYS, META, ROWS, TAIL
+from kvp2p.store.tables.meta import POSITION
 from kvp2p.store.write_transaction import StoreWriteTransaction
+from scripts.simulator.memory_store import MemoryStore
 from tests.store.batches import (
     EXPIRES_AT,
     IDENTITY,

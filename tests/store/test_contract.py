@@ -1,4 +1,6 @@
-"""Both stores, on LMDB and in memory, fulfil the store port (`core/transaction/store_port.py`)."""
+"""Both stores, on LMDB and in memory, fulfil the store port
+(`kvp2p/core/transaction/store_port.py`).
+"""
 
 import threading
 from collections.abc import Callable
@@ -8,9 +10,8 @@ import pytest
 from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.log_entry import LogEntry, Purge, Tail, entry_of
 from kvp2p.core.data.messages import Member
-from kvp2p.core.transaction.store_port import Identity, NamespaceTotals, Purged, TermVote
-from kvp2p.errors import LocalProtocolError
-from kvp2p.ids import (
+from kvp2p.core.errors import LocalProtocolError
+from kvp2p.core.ids import (
     FIRST_DISK,
     VERSION_ZERO,
     DiskId,
@@ -20,9 +21,10 @@ from kvp2p.ids import (
     Stamp,
     version_stamp,
 )
+from kvp2p.core.transaction.store_port import Identity, NamespaceTotals, Purged, TermVote
 from kvp2p.store.lmdb_store import LmdbStore
-from kvp2p.store.memory_store import MemoryStore
-from kvp2p.store.tables import CHUNKS, EXPIRY, LONG_KEYS, ROWS, TABLE_NAMES
+from kvp2p.store.tables.layout import CHUNKS, EXPIRY, LONG_KEYS, ROWS, TABLE_NAMES
+from scripts.simulator.memory_store import MemoryStore
 from tests.store.batches import at
 
 Store = LmdbStore | MemoryStore

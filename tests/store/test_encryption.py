@@ -14,17 +14,24 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvp2p import Replica, master_key
+from kvp2p import Replica
 from kvp2p.core.data.entry import Kind, encode_row, row_checksum_holds
 from kvp2p.core.data.log_entry import KeyedRow
+from kvp2p.core.errors import StoreCorrupt, StoreFormatError
+from kvp2p.core.ids import SYSTEM_NAMESPACE
 from kvp2p.core.transaction.apply import apply_batch
-from kvp2p.errors import StoreCorrupt, StoreFormatError
-from kvp2p.ids import SYSTEM_NAMESPACE
-from kvp2p.master_key import MasterKey, read_master_key
-from kvp2p.store import data_keys, encryption
-from kvp2p.store.data_keys import RING_NAME, DataKeys, add_data_key, decode_ring, make_ring
-from kvp2p.store.encrypted_tables import CONTEXTS, LOG_MARK, UNREADABLE_ROW
-from kvp2p.store.encryption import (
+from kvp2p.store.checks.scrub import check_store
+from kvp2p.store.encryption import data_keys, master_key, whole_store
+from kvp2p.store.encryption.data_keys import (
+    RING_NAME,
+    DataKeys,
+    add_data_key,
+    decode_ring,
+    make_ring,
+)
+from kvp2p.store.encryption.encrypted_tables import CONTEXTS, LOG_MARK, UNREADABLE_ROW
+from kvp2p.store.encryption.master_key import MasterKey, read_master_key
+from kvp2p.store.encryption.whole_store import (
     DONE,
     FREE,
     Progress,
@@ -35,10 +42,7 @@ from kvp2p.store.encryption import (
     needs_fresh_memory,
 )
 from kvp2p.store.lmdb_store import LmdbStore
-from kvp2p.store.meta_table import Field, decode_field
-from kvp2p.store.scrub import check_store
-from kvp2p.store.table_layout import TOTALS_BYTES
-from kvp2p.store.tables import (
+from kvp2p.store.tables.layout import (
     CHUNKS,
     HASHES,
     JOURNAL,
@@ -49,7 +53,9 @@ from kvp2p.store.tables import (
     ROWS,
     TABLE_NAMES,
     TAIL,
+    TOTALS_BYTES,
 )
+from kvp2p.store.tables.meta import Field, decode_field
 from tests.store.batches import IDENTITY, NAMESPACES, draw_batches
 
 SPACE = NAMESPACES[0]
@@ -125,7 +131,7 @@ def encrypt_all(
 def test_contents_are_the_same_before_during_and_after_the_encryption(
     store: LmdbStore, master: MasterKey, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(encryption, "ENCRYPTION_SLICE_BYTES", 20_000)
+    monkeypatch.setattr(whole_store, "ENCRYPTION_SLICE_BYTES", 20_000)
     before, steps = contents(store), 0
     assert all(before[table] for table in TABLE_NAMES), "the example lacks a table"
 
@@ -144,7 +150,7 @@ def test_contents_are_the_same_before_during_and_after_the_encryption(
 def test_writes_during_the_encryption_have_the_same_effect_as_in_a_plain_store(
     store: LmdbStore, master: MasterKey, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(encryption, "ENCRYPTION_SLICE_BYTES", 20_000)
+    monkeypatch.setattr(whole_store, "ENCRYPTION_SLICE_BYTES", 20_000)
     batches, more = draw_batches(EXAMPLE[0]), draw_batches(EXAMPLE[0])
     for series in (batches, more):
         list(islice(series, EXAMPLE[1]))
@@ -197,7 +203,7 @@ def test_file_has_no_old_values_after_the_encryption(
     repeats_max: int,
     slice_bytes: int,
 ) -> None:
-    monkeypatch.setattr(encryption, "ENCRYPTION_SLICE_BYTES", slice_bytes)
+    monkeypatch.setattr(whole_store, "ENCRYPTION_SLICE_BYTES", slice_bytes)
     directory = tmp_path / "store"
     with LmdbStore.create(directory, IDENTITY, bootstrapped=True) as store:
         for seed in range(3):  # rows that are replaced leave free pages
@@ -223,7 +229,7 @@ def test_file_has_no_old_values_after_the_encryption(
 def test_interrupted_encryption_continues_where_it_stopped(
     store: LmdbStore, master: MasterKey, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(encryption, "ENCRYPTION_SLICE_BYTES", 20_000)
+    monkeypatch.setattr(whole_store, "ENCRYPTION_SLICE_BYTES", 20_000)
     before = contents(store)
     begin(store, [master])
     advance(store)
@@ -259,7 +265,7 @@ def test_old_read_transaction_still_reads_values_of_the_removed_key(
 def test_replica_reads_plain_converted_and_new_values(
     tmp_path: Path, master: MasterKey, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(encryption, "ENCRYPTION_SLICE_BYTES", 20_000)
+    monkeypatch.setattr(whole_store, "ENCRYPTION_SLICE_BYTES", 20_000)
     with LmdbStore.create(tmp_path / "store", IDENTITY, bootstrapped=True) as store:
         fill(store, *EXAMPLE)
         with Replica(tmp_path, now=lambda: 0.0) as replica:

@@ -18,14 +18,14 @@ from kvp2p.core.data.entry import (
 )
 from kvp2p.core.data.log_entry import LogEntry
 from kvp2p.core.data.operations import CreateNamespace, Delete, Operation, Put
+from kvp2p.core.errors import StoreCorrupt
+from kvp2p.core.ids import AccountId, NamespaceId, Stamp, Version
+from kvp2p.core.limits import CHUNK_BYTES
 from kvp2p.core.transaction.apply import apply_batch
 from kvp2p.core.transaction.batches import ApplyBatch, ChunkBatch
 from kvp2p.core.transaction.store_port import Identity
-from kvp2p.errors import StoreCorrupt
-from kvp2p.ids import AccountId, NamespaceId, Stamp, Version
-from kvp2p.limits import CHUNK_BYTES
-from kvp2p.store.large_value_reader import chunk_list_of
 from kvp2p.store.lmdb_store import LmdbStore
+from kvp2p.store.reads.large_values import chunk_list_of
 from tests.store import batches
 from tests.store.batches import row_without_chunks, write
 

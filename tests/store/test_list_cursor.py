@@ -4,9 +4,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvp2p.errors import RequestError
-from kvp2p.ids import NamespaceId
-from kvp2p.store.list_cursor import CURSOR_CHARS_MAX, decode_cursor, encode_cursor
+from kvp2p.core.errors import RequestError
+from kvp2p.core.ids import NamespaceId
+from kvp2p.store.reads.listing import CURSOR_CHARS_MAX, decode_cursor, encode_cursor
 
 SPACE = NamespaceId(b"1" * 16)
 URL_SAFE = set("ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_")

@@ -13,15 +13,15 @@ import pytest
 
 from kvp2p import __version__
 from kvp2p.core.data.log_entry import Tail
+from kvp2p.core.errors import StoreError, StoreFormatError, StoreFull
+from kvp2p.core.ids import NamespaceId, NodeId
+from kvp2p.core.limits import STORE_RESERVE_BYTES
 from kvp2p.core.transaction.store_port import Identity, TermVote
-from kvp2p.errors import StoreError, StoreFormatError, StoreFull
-from kvp2p.ids import NamespaceId, NodeId
-from kvp2p.limits import STORE_RESERVE_BYTES
 from kvp2p.store import lmdb_store
 from kvp2p.store.lmdb_environment import DISK_FULL_BYTES, translate
 from kvp2p.store.lmdb_store import LmdbStore
-from kvp2p.store.meta_table import FIELDS, FORMAT_KEY, FORMAT_VERSION
-from kvp2p.store.tables import META
+from kvp2p.store.tables.layout import META
+from kvp2p.store.tables.meta import FIELDS, FORMAT_KEY, FORMAT_VERSION
 from tests.store.batches import at
 
 MakeRow = Callable[..., bytes]
@@ -186,7 +186,7 @@ def test_damaged_fact_raises_when_it_is_read(directory: Path, name: str) -> None
 READER = """
 import sys
 from kvp2p.store.lmdb_store import LmdbStore
-from kvp2p.ids import NamespaceId
+from kvp2p.core.ids import NamespaceId
 with LmdbStore.open(sys.argv[1], readonly=True) as store:
     print("ready", flush=True)
     for line in sys.stdin:
@@ -240,7 +240,7 @@ OTHER_WRITER = """
 import sys
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.core.data.log_entry import LogEntry
-from kvp2p.ids import moved_version
+from kvp2p.core.ids import moved_version
 with LmdbStore.open(sys.argv[1]) as store, store.write() as writer:
     entry = LogEntry(writer.position, moved_version(writer.position, 4))
     writer.set_tail(writer.tail.appended(entry))
@@ -407,8 +407,8 @@ SHORT_WRITE = """
 import resource, sys
 from pathlib import Path
 from kvp2p.core.data.entry import Kind, encode_row
-from kvp2p.errors import StoreError
-from kvp2p.ids import NamespaceId, Version
+from kvp2p.core.errors import StoreError
+from kvp2p.core.ids import NamespaceId, Version
 from kvp2p.store.lmdb_store import LmdbStore
 directory, free = Path(sys.argv[1]), [1 << 30, 1 << 30]
 row = encode_row(Kind.VALUE, bytes(150_000), None, 0, Version(bytes(20)))
@@ -451,9 +451,9 @@ LIMITED = """
 import resource, sys
 from pathlib import Path
 from kvp2p.core.data.entry import Kind, encode_row
-from kvp2p.errors import StoreFull
-from kvp2p.ids import NamespaceId, Version
-from kvp2p.limits import STORE_RESERVE_BYTES
+from kvp2p.core.errors import StoreFull
+from kvp2p.core.ids import NamespaceId, Version
+from kvp2p.core.limits import STORE_RESERVE_BYTES
 from kvp2p.store.lmdb_store import LmdbStore
 directory, space = Path(sys.argv[1]), NamespaceId(b"1" * 16)
 row = encode_row(Kind.VALUE, bytes(150_000), None, 0, Version(bytes(20)))

@@ -8,13 +8,20 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from kvp2p.core.ids import AccountId, ClusterId, NamespaceId, NodeId
 from kvp2p.core.transaction.store_port import Identity
-from kvp2p.ids import AccountId, ClusterId, NamespaceId, NodeId
 from kvp2p.store.lmdb_store import LmdbStore
-from kvp2p.store.memory_store import MemoryStore
-from kvp2p.store.table_layout import LONG_KEY_BYTES_MIN, MARKER_BYTES, long_key, short_hash
-from kvp2p.store.tables import EXPIRY, LONG_KEYS, ROWS
+from kvp2p.store.tables.layout import (
+    EXPIRY,
+    LONG_KEY_BYTES_MIN,
+    LONG_KEYS,
+    MARKER_BYTES,
+    ROWS,
+    long_key,
+    short_hash,
+)
 from kvp2p.store.write_transaction import StoreWriteTransaction
+from scripts.simulator.memory_store import MemoryStore
 
 Store = LmdbStore | MemoryStore
 MakeRow = Callable[..., bytes]

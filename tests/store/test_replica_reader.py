@@ -12,21 +12,15 @@ import pytest
 import kvp2p
 from kvp2p import Replica
 from kvp2p.core.data.entry import row_checksum_holds
-from kvp2p.core.data.operations import (
-    CreateNamespace,
-    Delete,
-    DeleteNamespace,
-    Operation,
-    Put,
-)
-from kvp2p.core.machine.leader_clock import OFFSET_CHANGE_MS_MIN
+from kvp2p.core.data.operations import CreateNamespace, Delete, DeleteNamespace, Operation, Put
+from kvp2p.core.errors import RequestError, StoreCorrupt, StoreError
+from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, NamespaceId
+from kvp2p.core.machine.garbage_collection.leader_clock import OFFSET_CHANGE_MS_MIN
 from kvp2p.core.transaction.apply import apply_batch
 from kvp2p.core.transaction.batches import NamespaceSweep
 from kvp2p.core.transaction.store_port import Identity
-from kvp2p.errors import RequestError, StoreCorrupt, StoreError
-from kvp2p.ids import SYSTEM_NAMESPACE, AccountId, NamespaceId
-from kvp2p.store.list_pages import Page, is_hidden
 from kvp2p.store.lmdb_store import LmdbStore
+from kvp2p.store.reads.listing import Page, is_hidden
 from tests.store.batches import append, at, write
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -412,7 +406,7 @@ def test_key_that_is_written_again_after_a_full_page_is_on_the_next_page(
 def test_list_with_many_hidden_rows_has_short_pages_and_ends(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvp2p.store.list_pages.LIST_ROWS_SCANNED_MAX", 10)
+    monkeypatch.setattr("kvp2p.store.reads.listing.LIST_ROWS_SCANNED_MAX", 10)
     keys = [b"%03d" % number for number in range(100)]
     node.put(*keys)
     node.write(*[Delete(SPACE, key) for key in keys[5:-5]])

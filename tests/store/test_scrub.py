@@ -7,13 +7,12 @@ from pathlib import Path
 import pytest
 
 from kvp2p.core.data.operations import CreateNamespace, Put
-from kvp2p.errors import StoreError
-from kvp2p.ids import NamespaceId
-from kvp2p.limits import SCRUB_DAMAGE_MAX
+from kvp2p.core.errors import StoreError
+from kvp2p.core.ids import NamespaceId
+from kvp2p.core.limits import SCRUB_DAMAGE_MAX
+from kvp2p.store.checks.scrub import Found, Progress, Summary, scrub
 from kvp2p.store.lmdb_store import LmdbStore
-from kvp2p.store.scrub import Found, Progress, Summary, scrub
-from kvp2p.store.table_layout import encode_totals
-from kvp2p.store.tables import HASHES, ROWS
+from kvp2p.store.tables.layout import HASHES, ROWS, encode_totals
 from tests.store.batches import IDENTITY, NAMESPACES, apply, draw_batches, write
 
 SPACE = NAMESPACES[0]

@@ -7,16 +7,16 @@ import pytest
 
 from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.operations import CreateNamespace, Put
+from kvp2p.core.ids import FIRST_DISK, EpochId
 from kvp2p.core.transaction.apply import summarize
 from kvp2p.core.transaction.batches import EpochBatch, NodeStateBatch
 from kvp2p.core.transaction.store_port import TermVote
-from kvp2p.ids import FIRST_DISK, EpochId
-from kvp2p.store.damaged_tail import drop_damaged_tail
+from kvp2p.server.supervisor.data_directory import create_cluster
+from kvp2p.server.supervisor.encrypt_node import encrypt_node
+from kvp2p.store.checks.damaged_tail import drop_damaged_tail
+from kvp2p.store.checks.scrub import check_store
 from kvp2p.store.lmdb_store import LmdbStore
-from kvp2p.store.scrub import check_store
-from kvp2p.store.tables import TAIL
-from kvp2p.supervisor.data_directory import create_cluster
-from kvp2p.supervisor.encrypt_node import encrypt_node
+from kvp2p.store.tables.layout import TAIL
 from tests.store.batches import IDENTITY, NAMESPACES, append, apply, at, write
 from tests.store.test_encryption import change_file, encrypt_all, make_master, stored
 

@@ -8,15 +8,13 @@ from kvp2p.core.data.entry import row_value_at
 from kvp2p.core.data.log_entry import LogEntry
 from kvp2p.core.data.messages import Pull, SnapshotPart, SnapshotRequest
 from kvp2p.core.data.operations import CreateNamespace, Delete, Operation, Put
+from kvp2p.core.errors import RequestError
+from kvp2p.core.ids import VERSION_ZERO, Version
+from kvp2p.core.limits import WATCH_STEP_ROWS_MAX, WATCH_WAIT_SECONDS
 from kvp2p.core.transaction.batches import ApplyBatch, ChunkBatch, SnapshotBatch
-from kvp2p.core.transaction.serve import serve
-from kvp2p.errors import RequestError
-from kvp2p.ids import VERSION_ZERO, Version
-from kvp2p.limits import WATCH_STEP_ROWS_MAX, WATCH_WAIT_SECONDS
-from kvp2p.store.change_reader import Event, Progress
-from kvp2p.store.memory_store import MemoryStore
-from kvp2p.store.watch import Watch
-from kvp2p.store.watch_position import encode_position
+from kvp2p.core.transaction.pull_and_snapshot_sender import serve
+from kvp2p.store.reads.watch import Event, Progress, Watch, encode_position
+from scripts.simulator.memory_store import MemoryStore
 from tests.store.batches import (
     IDENTITY,
     NAMESPACES,

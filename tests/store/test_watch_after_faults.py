@@ -7,13 +7,11 @@ from dataclasses import replace
 import pytest
 
 from kvp2p.core.data.log_entry import Tail
+from kvp2p.core.ids import FIRST_DISK, EpochId
+from kvp2p.core.limits import WATCH_WAIT_SECONDS
 from kvp2p.core.transaction.batches import ForkBatch, SnapshotBatch
-from kvp2p.ids import FIRST_DISK, EpochId
-from kvp2p.limits import WATCH_WAIT_SECONDS
-from kvp2p.store.change_reader import Progress
-from kvp2p.store.memory_store import MemoryStore
-from kvp2p.store.watch import Watch
-from kvp2p.store.watch_position import encode_position
+from kvp2p.store.reads.watch import Progress, Watch, encode_position
+from scripts.simulator.memory_store import MemoryStore
 from tests.store.batches import apply, at
 from tests.store.test_watch import NOW_S, SPACE, Client, Log, ready_client
 

@@ -34,9 +34,9 @@ from typing import NamedTuple, NewType
 
 from xxhash import xxh3_128_digest, xxh3_128_intdigest
 
-from kvp2p.errors import RemoteProtocolError
-from kvp2p.ids import NamespaceId, Version
-from kvp2p.limits import (
+from kvp2p.core.errors import RemoteProtocolError
+from kvp2p.core.ids import NamespaceId, Version
+from kvp2p.core.limits import (
     CHUNK_BYTES,
     CHUNKS_PER_VALUE_MAX,
     KEY_BYTES_MAX,

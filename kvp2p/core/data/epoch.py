@@ -4,14 +4,15 @@ Such a node starts a new epoch. Its log continues from a position of the old one
 
 Decides: up to which position the logs of two epochs are the same.
 Keeps true: I11. Nodes of different epochs exchange neither rows nor terms.
-In and out: immutable values. `machine/epochs.py` decides when a node changes its epoch.
+In and out: immutable values. `core/machine/election/epochs.py` decides when a node changes its
+epoch.
 """
 
 from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from kvp2p.ids import (
+from kvp2p.core.ids import (
     FIRST_EPOCH,
     VERSION_BYTES,
     VERSION_ZERO,
@@ -20,7 +21,7 @@ from kvp2p.ids import (
     is_same_term,
     version_epoch,
 )
-from kvp2p.limits import EPOCH_FORKS_MAX
+from kvp2p.core.limits import EPOCH_FORKS_MAX
 
 _NO_END: Final = Version(b"\xff" * VERSION_BYTES)
 

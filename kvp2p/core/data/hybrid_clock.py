@@ -10,8 +10,8 @@ millisecond.
 
 from __future__ import annotations
 
-from kvp2p.ids import Stamp, Version, version_stamp, version_term
-from kvp2p.limits import STAMP_OBSERVED_MAX
+from kvp2p.core.ids import Stamp, Version, version_stamp, version_term
+from kvp2p.core.limits import STAMP_OBSERVED_MAX
 
 _COUNTER_BITS = 16
 

@@ -12,8 +12,8 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from kvp2p.fast_dataclass import fast_dataclass
-from kvp2p.ids import (
+from kvp2p.core.fast_dataclass import fast_dataclass
+from kvp2p.core.ids import (
     VERSION_ZERO,
     NamespaceId,
     Stamp,

@@ -1,4 +1,4 @@
-"""The messages that peers exchange. `kvp2p/wire` encodes and decodes them.
+"""The messages that peers exchange. `kvp2p/core/wire` encodes and decodes them.
 
 Decides: which messages exist, and what each contains.
 Keeps true: no message contains a secret. Only `Append` and `TailEntry` contain rows that may not
@@ -14,8 +14,8 @@ from kvp2p.core.data.entry import ChunkId
 from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.log_entry import KeyedRow, LogEntry, RowKey
 from kvp2p.core.data.operations import Acknowledge, Operation, Outcome, Tokens
-from kvp2p.fast_dataclass import fast_dataclass
-from kvp2p.ids import FIRST_DISK, FIRST_EPOCH, VERSION_ZERO, DiskId, EpochId, NodeId, Version
+from kvp2p.core.fast_dataclass import fast_dataclass
+from kvp2p.core.ids import FIRST_DISK, FIRST_EPOCH, VERSION_ZERO, DiskId, EpochId, NodeId, Version
 
 
 class Lane(IntEnum):

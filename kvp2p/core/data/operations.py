@@ -17,7 +17,7 @@ from enum import IntEnum
 from typing import Final, NamedTuple
 
 from kvp2p.core.data.entry import ROW_HEAD_BYTES, ChunkId, decode_chunk_list
-from kvp2p.ids import AccountId, NamespaceId, Version
+from kvp2p.core.ids import AccountId, NamespaceId, Version
 
 
 class Condition(IntEnum):

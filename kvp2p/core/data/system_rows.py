@@ -34,8 +34,8 @@ from typing import Any
 
 from kvp2p.core.data.operations import ACKNOWLEDGE_NAMES, Acknowledge
 from kvp2p.core.data.voters import VoterId, Voters
-from kvp2p.errors import RemoteProtocolError
-from kvp2p.ids import (
+from kvp2p.core.errors import RemoteProtocolError
+from kvp2p.core.ids import (
     DISK_BYTES,
     FIRST_DISK,
     ID_BYTES,
@@ -46,11 +46,7 @@ from kvp2p.ids import (
     NodeId,
     Version,
 )
-from kvp2p.limits import (
-    REPLACE_VOTER_S,
-    VOTERS_DEFAULT,
-    VOTERS_MAX,
-)
+from kvp2p.core.limits import REPLACE_VOTER_S, VOTERS_DEFAULT, VOTERS_MAX
 
 NAMESPACE_PREFIX = b"namespace/"
 TOKEN_PREFIX = b"token/"

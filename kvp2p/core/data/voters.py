@@ -16,7 +16,7 @@ from collections.abc import Set as AbstractSet
 from dataclasses import dataclass
 from typing import NamedTuple, TypeVar
 
-from kvp2p.ids import FIRST_DISK, VERSION_ZERO, DiskId, NodeId, Version
+from kvp2p.core.ids import FIRST_DISK, VERSION_ZERO, DiskId, NodeId, Version
 
 _Value = TypeVar("_Value", int, Version)
 

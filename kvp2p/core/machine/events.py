@@ -27,10 +27,10 @@ from dataclasses import field
 from kvp2p.core.data.entry import ChunkId
 from kvp2p.core.data.messages import ChunkPull, Forward, Member, Message, Pull, SnapshotRequest
 from kvp2p.core.data.operations import Acknowledge, Operation, Outcome, Tokens
+from kvp2p.core.fast_dataclass import fast_dataclass
+from kvp2p.core.ids import NodeId, Version
 from kvp2p.core.transaction.batches import Batch, BatchResult, StoreSummary
 from kvp2p.core.transaction.judge import Judgement, WriteGroup
-from kvp2p.fast_dataclass import fast_dataclass
-from kvp2p.ids import NodeId, Version
 
 # --- events
 

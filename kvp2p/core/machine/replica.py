@@ -18,32 +18,30 @@ from kvp2p.core.data import messages
 from kvp2p.core.data.log_entry import LogEntry
 from kvp2p.core.data.messages import Digest, Forward, Message
 from kvp2p.core.data.operations import Outcome, is_large, refused
-from kvp2p.core.machine import events
-from kvp2p.core.machine.anti_entropy import AntiEntropy
-from kvp2p.core.machine.copied_nodes import CopiedNodes
-from kvp2p.core.machine.digest_sender import DigestSender
-from kvp2p.core.machine.election import Election, Role
-from kvp2p.core.machine.epochs import Epochs
-from kvp2p.core.machine.events import Effect, Event, Reply, Serve, Start, Write
-from kvp2p.core.machine.follower import Follower
-from kvp2p.core.machine.forwarder import Forwarder
-from kvp2p.core.machine.held_replies import HeldReplies
-from kvp2p.core.machine.large_values.large_values import LargeValues
-from kvp2p.core.machine.log import Log
-from kvp2p.core.machine.membership import Membership
-from kvp2p.core.machine.purge_schedule import PurgeSchedule
-from kvp2p.core.machine.readiness import Readiness
-from kvp2p.core.machine.settings import ReplicaSettings
-from kvp2p.core.machine.shared_state import Peer, Random, SharedState, Timer
-from kvp2p.core.machine.write_queue import SubmittedWrite, submitted
-from kvp2p.core.transaction.batches import BatchResult, NamespaceSweep
-from kvp2p.ids import NamespaceId, NodeId, Now, version_term
-from kvp2p.limits import (
+from kvp2p.core.ids import NamespaceId, NodeId, Now, version_term
+from kvp2p.core.limits import (
     CHUNK_PART_BYTES,
     NAMESPACE_SWEEP_ROWS_MAX,
     OPS_PER_WRITE_MAX,
     WRITE_BYTES_MAX,
 )
+from kvp2p.core.machine import events
+from kvp2p.core.machine.election.epochs import Epochs
+from kvp2p.core.machine.election.voting import Election, Role
+from kvp2p.core.machine.events import Effect, Event, Reply, Serve, Start, Write
+from kvp2p.core.machine.garbage_collection.purge_schedule import PurgeSchedule
+from kvp2p.core.machine.large_values.large_values import LargeValues
+from kvp2p.core.machine.membership.copied_nodes import CopiedNodes
+from kvp2p.core.machine.membership.peer_selection import Membership
+from kvp2p.core.machine.replication.anti_entropy import AntiEntropy, DigestSender
+from kvp2p.core.machine.replication.follower_acks import Follower
+from kvp2p.core.machine.replication.log import Log
+from kvp2p.core.machine.replication.readiness import Readiness
+from kvp2p.core.machine.settings import ReplicaSettings
+from kvp2p.core.machine.shared_state import Peer, Random, SharedState, Timer
+from kvp2p.core.machine.writes.forwarder import Forwarder, HeldReplies
+from kvp2p.core.machine.writes.write_queue import SubmittedWrite, submitted
+from kvp2p.core.transaction.batches import BatchResult, NamespaceSweep
 
 
 class ReplicaMachine:

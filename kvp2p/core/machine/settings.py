@@ -8,8 +8,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from kvp2p.errors import ConfigError
-from kvp2p.limits import LEADER_SKEW_MS_MAX
+from kvp2p.core.errors import ConfigError
+from kvp2p.core.limits import LEADER_SKEW_MS_MAX
 
 _YEAR_MS: Final = 365 * 86_400_000
 _GREATEST: Final = {

@@ -18,11 +18,11 @@ from typing import Protocol, TypeVar
 
 from kvp2p.core.data.messages import Digest, Member, Message
 from kvp2p.core.data.voters import VoterId, Voters
+from kvp2p.core.ids import DISK_BYTES, VERSION_ZERO, DiskId, NodeId, Now, Version, version_term
 from kvp2p.core.machine.events import Effect, Notice, Persist, Send, SetTimer
-from kvp2p.core.machine.leader_clock import LeaderClock
+from kvp2p.core.machine.garbage_collection.leader_clock import LeaderClock
 from kvp2p.core.machine.settings import ReplicaSettings
 from kvp2p.core.transaction.batches import Batch, BatchResult, NodeStateBatch, StoreSummary
-from kvp2p.ids import DISK_BYTES, VERSION_ZERO, DiskId, NodeId, Now, Version, version_term
 
 MS = 1_000_000  # nanoseconds in a millisecond
 _ROOM_PROBE_MS = 1_000  # guess
@@ -114,7 +114,8 @@ class SharedState:
         self.position = store.state.tail.position
         self.pending = store.pending
         self.clock = LeaderClock(store.clock_offset_ms, now, settings.leader_skew_ms_max)
-        # `election.py` changes the next four. `leader` is the node that leads in `term`, if known.
+        # `election/voting.py` changes the next four. `leader` is the node that leads in `term`, if
+        # known.
         self.term, self.voted_for = store.term_vote
         self.leader: NodeId | None = None
         self.leads = False

@@ -34,6 +34,25 @@ from kvp2p.core.data.log_entry import KeyedRow, LogEntry, Tail, entry_of
 from kvp2p.core.data.messages import SnapshotPart
 from kvp2p.core.data.operations import Operation, Outcome
 from kvp2p.core.data.voters import VoterId
+from kvp2p.core.ids import (
+    SYSTEM_NAMESPACE,
+    VERSION_ZERO,
+    DiskId,
+    NamespaceId,
+    Stamp,
+    Version,
+    make_version,
+    version_epoch,
+    version_stamp,
+    version_term,
+    with_stamp,
+)
+from kvp2p.core.limits import (
+    CHUNKS_SWEPT_MAX,
+    JOURNAL_SLICE_ROWS_MAX,
+    SNAPSHOT_ROWS_COMPARED_MAX,
+    STAMP_MAX,
+)
 from kvp2p.core.transaction.batches import (
     AppendBatch,
     ApplyBatch,
@@ -55,39 +74,15 @@ from kvp2p.core.transaction.batches import (
 from kvp2p.core.transaction.chunk_rows import pending_of
 from kvp2p.core.transaction.garbage_collection import apply_purge, trim_log
 from kvp2p.core.transaction.judge import WriteGroup, judge
+from kvp2p.core.transaction.pull_and_snapshot_sender import is_in_log
 from kvp2p.core.transaction.row_join import RowJoiner
-from kvp2p.core.transaction.serve import is_in_log
-from kvp2p.core.transaction.store_port import (
-    Purged,
-    ReadTransaction,
-    TermVote,
-    WriteTransaction,
-)
+from kvp2p.core.transaction.store_port import Purged, ReadTransaction, TermVote, WriteTransaction
 from kvp2p.core.transaction.system_state import (
     deleted_namespaces_with_rows,
     is_namespace_deleted,
     removed_members_of,
     settings_of,
     voters_of,
-)
-from kvp2p.ids import (
-    SYSTEM_NAMESPACE,
-    VERSION_ZERO,
-    DiskId,
-    NamespaceId,
-    Stamp,
-    Version,
-    make_version,
-    version_epoch,
-    version_stamp,
-    version_term,
-    with_stamp,
-)
-from kvp2p.limits import (
-    CHUNKS_SWEPT_MAX,
-    JOURNAL_SLICE_ROWS_MAX,
-    SNAPSHOT_ROWS_COMPARED_MAX,
-    STAMP_MAX,
 )
 
 # Each epoch has its own leader and voters, so these rows are not worth saving in the journal.

@@ -19,10 +19,10 @@ from kvp2p.core.data.log_entry import LogEntry, RowKey, Tail
 from kvp2p.core.data.messages import Member, SnapshotPart
 from kvp2p.core.data.system_rows import ClusterSettings
 from kvp2p.core.data.voters import Voters
+from kvp2p.core.fast_dataclass import fast_dataclass
+from kvp2p.core.ids import DiskId, EpochId, NamespaceId, NodeId, Stamp, Version
 from kvp2p.core.transaction.chunk_rows import PendingSummary
 from kvp2p.core.transaction.store_port import Identity, TermVote
-from kvp2p.fast_dataclass import fast_dataclass
-from kvp2p.ids import DiskId, EpochId, NamespaceId, NodeId, Stamp, Version
 
 
 @fast_dataclass

@@ -19,26 +19,20 @@ from dataclasses import replace
 from itertools import islice
 from typing import NamedTuple
 
-from kvp2p.core.data.entry import (
-    ChunkId,
-    chunk_id,
-    is_chunked,
-    row_chunks,
-    row_version,
-)
+from kvp2p.core.data.entry import ChunkId, chunk_id, is_chunked, row_chunks, row_version
 from kvp2p.core.data.log_entry import RowKey
+from kvp2p.core.ids import VERSION_ZERO, NamespaceId, Version
+from kvp2p.core.limits import (
+    MISSING_CHUNK_ROWS_MAX,
+    MISSING_CHUNKS_FIRST_MAX,
+    MISSING_CHUNKS_MAX,
+    PENDING_VERSIONS_MAX,
+)
 from kvp2p.core.transaction.store_port import (
     ChunkState,
     PendingRow,
     ReadTransaction,
     WriteTransaction,
-)
-from kvp2p.ids import VERSION_ZERO, NamespaceId, Version
-from kvp2p.limits import (
-    MISSING_CHUNK_ROWS_MAX,
-    MISSING_CHUNKS_FIRST_MAX,
-    MISSING_CHUNKS_MAX,
-    PENDING_VERSIONS_MAX,
 )
 
 _UNKNOWN = ChunkState(0, is_stored=False)

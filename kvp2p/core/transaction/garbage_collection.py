@@ -22,10 +22,7 @@ from typing import Final
 
 from kvp2p.core.data.entry import is_tombstone, row_version
 from kvp2p.core.data.log_entry import EXPIRY_KEY_BYTES, Purge, RowKey
-from kvp2p.core.transaction.batches import LogTrim, PurgeLimits
-from kvp2p.core.transaction.row_join import RowJoiner
-from kvp2p.core.transaction.store_port import Purged, ReadTransaction, WriteTransaction
-from kvp2p.ids import (
+from kvp2p.core.ids import (
     SYSTEM_NAMESPACE,
     VERSION_BYTES,
     VERSION_ZERO,
@@ -33,6 +30,9 @@ from kvp2p.ids import (
     Version,
     version_stamp,
 )
+from kvp2p.core.transaction.batches import LogTrim, PurgeLimits
+from kvp2p.core.transaction.row_join import RowJoiner
+from kvp2p.core.transaction.store_port import Purged, ReadTransaction, WriteTransaction
 
 PURGE_MARK: Final = b"\x00"  # no other key of the system namespace starts with this byte
 

@@ -30,14 +30,7 @@ from kvp2p.core.data.entry import (
     row_version,
 )
 from kvp2p.core.data.hybrid_clock import next_stamp, stamp_wall_ms
-from kvp2p.core.data.log_entry import (
-    ROW_OVERHEAD_BYTES,
-    KeyedRow,
-    LogEntry,
-    RowKey,
-    Tail,
-    entry_of,
-)
+from kvp2p.core.data.log_entry import ROW_OVERHEAD_BYTES, KeyedRow, LogEntry, RowKey, Tail, entry_of
 from kvp2p.core.data.operations import (
     Condition,
     CreateNamespace,
@@ -54,11 +47,8 @@ from kvp2p.core.data.operations import (
     is_plain_put,
     refused,
 )
-from kvp2p.core.transaction.batches import PurgeLimits
-from kvp2p.core.transaction.garbage_collection import plan_purge
-from kvp2p.core.transaction.store_port import ReadTransaction, system_rows_under
-from kvp2p.errors import RemoteProtocolError
-from kvp2p.ids import (
+from kvp2p.core.errors import RemoteProtocolError
+from kvp2p.core.ids import (
     SYSTEM_NAMESPACE,
     VERSION_ZERO,
     AccountId,
@@ -69,12 +59,15 @@ from kvp2p.ids import (
     version_nonce,
     version_stamp,
 )
-from kvp2p.limits import (
+from kvp2p.core.limits import (
     ATOMIC_OPERATIONS_MAX,
     ENTRY_BYTES_MAX,
     NAMESPACES_PER_ACCOUNT_MAX,
     TTL_SECONDS_MIN,
 )
+from kvp2p.core.transaction.batches import PurgeLimits
+from kvp2p.core.transaction.garbage_collection import plan_purge
+from kvp2p.core.transaction.store_port import ReadTransaction, system_rows_under
 
 # The refusals for the first and the second of the `Tokens` of a write.
 _REVOKED: Final = (

@@ -32,11 +32,11 @@ from kvp2p.core.data.entry import (
     row_state_hash,
 )
 from kvp2p.core.data.log_entry import KeyedRow
+from kvp2p.core.ids import ID_BYTES, SYSTEM_NAMESPACE, NamespaceId
+from kvp2p.core.limits import NAMESPACE_SWEEP_ROWS_MAX
 from kvp2p.core.transaction.chunk_rows import ChunkRows
 from kvp2p.core.transaction.store_port import NamespaceTotals, ReadTransaction, WriteTransaction
 from kvp2p.core.transaction.system_state import is_namespace_deleted
-from kvp2p.ids import ID_BYTES, SYSTEM_NAMESPACE, NamespaceId
-from kvp2p.limits import NAMESPACE_SWEEP_ROWS_MAX
 
 # Keys and prefixes of the system rows that a replica machine needs to know.
 _SETTINGS: Final = (

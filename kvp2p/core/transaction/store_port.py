@@ -14,12 +14,12 @@ from dataclasses import dataclass
 from itertools import takewhile
 from typing import NamedTuple, Protocol
 
+from kvp2p.core.data.admission import Credentials
 from kvp2p.core.data.entry import ChunkId
 from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.log_entry import KeyedRow, RowKey, Tail
 from kvp2p.core.data.messages import Member
-from kvp2p.credentials import Credentials
-from kvp2p.ids import (
+from kvp2p.core.ids import (
     SYSTEM_NAMESPACE,
     VERSION_ZERO,
     AccountId,

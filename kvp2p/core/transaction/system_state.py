@@ -14,9 +14,9 @@ from kvp2p.core.data import system_rows
 from kvp2p.core.data.entry import decode_row, is_value, row_value_at, row_version
 from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.voters import Voters
+from kvp2p.core.ids import SYSTEM_NAMESPACE, NamespaceId, NodeId
+from kvp2p.core.limits import KEY_BYTES_MAX, REMOVED_MEMBERS_MAX
 from kvp2p.core.transaction.store_port import ReadTransaction, system_rows_under
-from kvp2p.ids import SYSTEM_NAMESPACE, NamespaceId, NodeId
-from kvp2p.limits import KEY_BYTES_MAX, REMOVED_MEMBERS_MAX
 
 
 def is_namespace_deleted(txn: ReadTransaction, namespace: NamespaceId) -> bool:

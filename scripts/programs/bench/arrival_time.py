@@ -15,8 +15,8 @@ from datetime import datetime
 from pathlib import Path
 
 from kvp2p import Replica
+from kvp2p.core.errors import StoreError
 from kvp2p.core.transaction.store_port import ReadTransaction
-from kvp2p.errors import StoreError
 from scripts.programs.bench.results import CannotMeasure
 
 POLL_SECONDS = 0.002

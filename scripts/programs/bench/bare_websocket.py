@@ -25,7 +25,7 @@ from trio_websocket import (
     serve_websocket,
 )
 
-from kvp2p.limits import MESH_MESSAGE_BYTES_MAX
+from kvp2p.core.limits import MESH_MESSAGE_BYTES_MAX
 from kvp2p.net.websocket_transport import RECEIVE_BYTES
 from scripts.programs import ROOT
 from scripts.programs.bench.results import CannotMeasure

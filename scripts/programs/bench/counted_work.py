@@ -21,20 +21,20 @@ import trio
 import kvp2p
 from kvp2p.core.data.messages import Pull, SnapshotPart, SnapshotRequest
 from kvp2p.core.data.operations import CreateNamespace, Put
+from kvp2p.core.ids import AccountId, ClusterId, NamespaceId, NodeId
 from kvp2p.core.transaction.apply import apply_batch, write_alone
 from kvp2p.core.transaction.batches import AppendBatch, ApplyBatch, SnapshotBatch
 from kvp2p.core.transaction.judge import WriteGroup, judge
-from kvp2p.core.transaction.serve import serve
+from kvp2p.core.transaction.pull_and_snapshot_sender import serve
 from kvp2p.core.transaction.store_port import Identity
-from kvp2p.gateway.request_rules import DataPortRules
-from kvp2p.ids import AccountId, ClusterId, NamespaceId, NodeId
-from kvp2p.store.memory_store import MemoryStore
-from kvp2p.wire.local_codec import LocalDecoder, encode_local
-from kvp2p.wire.local_messages import SubmitWrite
-from kvp2p.wire.mesh_decoder import unpack
-from kvp2p.wire.mesh_encoder import encode_message, pack
+from kvp2p.core.wire.mesh_decoder import unpack
+from kvp2p.core.wire.mesh_encoder import encode_message, pack
+from kvp2p.server.gateway.request.port_rules import DataPortRules
+from kvp2p.server.unix_socket.codec import LocalDecoder, encode_local
+from kvp2p.server.unix_socket.messages import SubmitWrite
 from scripts.programs.fuzz.fake_node import FakeNode
 from scripts.programs.fuzz.http_target import AUTH, exchange, start_gateway
+from scripts.simulator.memory_store import MemoryStore
 
 _PACKAGE: Final = str(Path(kvp2p.__file__).parent)
 _FEW, _MANY = 20, 60

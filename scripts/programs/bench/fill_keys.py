@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from kvp2p.client import Acked, Client, open_client, run_closed_loop
+from kvp2p.client.pipelined import Acked, Client, open_client
 from scripts.programs.bench.results import CannotMeasure, run_async
 from scripts.programs.cluster_clients import create_namespace
+from scripts.programs.load_generator import run_closed_loop
 
 NAMESPACE = "bench"
 FILL_DEPTH = 512

@@ -16,8 +16,8 @@ from typing import Any
 
 import trio
 
-from kvp2p.client import Client, open_client, run_closed_loop
-from kvp2p.client.load import Operation
+from kvp2p.client.pipelined import Client, open_client
+from scripts.programs.load_generator import Operation, run_closed_loop
 
 COUNT_MAX = 100_000_000
 

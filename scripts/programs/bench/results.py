@@ -17,11 +17,11 @@ from typing import Any, TypeVar
 
 import trio
 
-from kvp2p.client import ClientError
-from kvp2p.client.load import percentile
-from kvp2p.errors import KvError
+from kvp2p.client.pipelined import ClientError
+from kvp2p.core.errors import KvError
 from scripts.programs import ROOT
 from scripts.programs.cluster.state_file import CannotError
+from scripts.programs.load_generator import percentile
 
 _T = TypeVar("_T")
 

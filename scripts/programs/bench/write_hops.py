@@ -1,7 +1,8 @@
 """Splits the time of a write into hops, such as "gateway → node" or "leader: apply and sync".
 
 The times come from the client, and from marks that the nodes recorded
-(`kvp2p/node/write_tracing.py`). A mark is the time at which a node handled an event of a write.
+(`kvp2p/server/node/write_tracing.py`). A mark is the time at which a node handled an event of a
+write.
 
 Decides: a hop ends when a replica machine handles an event. So the time that the event spends in a
 queue belongs to this hop. On the way to the leader, the marks of a write are found by the number of
@@ -18,7 +19,7 @@ from bisect import bisect_left
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from kvp2p.limits import WRITE_DEADLINE_MS
+from kvp2p.core.limits import WRITE_DEADLINE_MS
 
 MS = 1_000_000
 

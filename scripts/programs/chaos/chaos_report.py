@@ -12,10 +12,18 @@ from itertools import pairwise
 from statistics import median
 from typing import Any
 
-from kvp2p.sim.checkers import Violation
-from kvp2p.sim.checkers.acknowledged_writes import term_of
-from kvp2p.sim.checkers.watch_streams import count_watching, describe_watching
-from kvp2p.sim.history import (
+from scripts.programs.chaos.fault_injection import NO_EFFECT, RECOVERED
+from scripts.programs.chaos.fault_plan import KINDS
+from scripts.programs.chaos.final_state import EQUAL_AFTER
+from scripts.programs.chaos.impossible_faults import NEVER_MADE
+from scripts.programs.chaos.journal import Journal
+from scripts.programs.chaos.steady_load import load_lines
+from scripts.programs.chaos.target_cluster import LEADER_LOST
+from scripts.programs.cluster_trial import print_lines
+from scripts.simulator.checkers import Violation
+from scripts.simulator.checkers.acknowledged_writes import term_of
+from scripts.simulator.checkers.watch_streams import count_watching, describe_watching
+from scripts.simulator.history import (
     Ended,
     Expected,
     FaultEffect,
@@ -27,14 +35,6 @@ from kvp2p.sim.history import (
     Record,
     StoreState,
 )
-from scripts.programs.chaos.fault_injection import NO_EFFECT, RECOVERED
-from scripts.programs.chaos.fault_plan import KINDS
-from scripts.programs.chaos.final_state import EQUAL_AFTER
-from scripts.programs.chaos.impossible_faults import NEVER_MADE
-from scripts.programs.chaos.journal import Journal
-from scripts.programs.chaos.steady_load import load_lines
-from scripts.programs.chaos.target_cluster import LEADER_LOST
-from scripts.programs.cluster_trial import print_lines
 
 OPERATIONS = (Invoked, Read, Listing, LinearizableRead)
 # The report counts the periods without an acknowledged write that are at least this long. Usually

@@ -12,9 +12,7 @@ from typing import Any
 
 import trio
 
-from kvp2p.client import ClientError
-from kvp2p.sim.checkers import check
-from kvp2p.sim.history import Expected
+from kvp2p.client.pipelined import ClientError
 from scripts.programs.chaos.chaos_report import describe, show_counts
 from scripts.programs.chaos.client_sessions import CLIENT, Probes, Session
 from scripts.programs.chaos.contending_sessions import ContendingSession
@@ -37,6 +35,8 @@ from scripts.programs.chaos.watching_clients import WatchingClient
 from scripts.programs.cluster.start_nodes import start_cluster
 from scripts.programs.cluster_clients import create_namespace, open_clients
 from scripts.programs.progress import Progress, elapsed, progress
+from scripts.simulator.checkers import check
+from scripts.simulator.history import Expected
 
 SESSIONS = 10
 CONTENDING_SESSIONS = 3  # of them

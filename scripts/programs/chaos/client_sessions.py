@@ -20,7 +20,7 @@ from typing import Final
 
 import trio
 
-from kvp2p.client import (
+from kvp2p.client.pipelined import (
     Acked,
     Client,
     ClientConfig,
@@ -31,16 +31,23 @@ from kvp2p.client import (
     Unknown,
     WriteOutcome,
 )
-from kvp2p.http.pause_detector import PAUSE_SECONDS_MIN
-from kvp2p.limits import (
+from kvp2p.core.limits import (
     CHUNK_BYTES,
     INLINE_VALUE_BYTES_MAX,
     TTL_SECONDS_MIN,
     WRITE_DEADLINE_MS,
     WRITE_LARGE_MS_PER_MIB,
 )
-from kvp2p.sim.checkers.violations import SYSTEM
-from kvp2p.sim.history import (
+from kvp2p.server.http.pause_detector import PAUSE_SECONDS_MIN
+from scripts.programs.chaos.journal import Journal
+from scripts.programs.chaos.linearizable_reads import (
+    PAGE_KEYS,
+    list_prefix,
+    read_key,
+    stored_metadata,
+)
+from scripts.simulator.checkers.violations import SYSTEM
+from scripts.simulator.history import (
     ABSENT_CONTENT,
     Ended,
     Invoked,
@@ -48,13 +55,6 @@ from kvp2p.sim.history import (
     Read,
     Requested,
     content_of,
-)
-from scripts.programs.chaos.journal import Journal
-from scripts.programs.chaos.linearizable_reads import (
-    PAGE_KEYS,
-    list_prefix,
-    read_key,
-    stored_metadata,
 )
 
 # The answer to a small write takes up to 6 s: 5 s until the write's deadline, and 1 s until the

@@ -15,17 +15,17 @@ from typing import Final
 
 import trio
 
-from kvp2p.client import Acked, Client, Namespace, WriteOutcome
-from kvp2p.client.connection import Connection
-from kvp2p.client.failures import ConnectionLost
-from kvp2p.client.outcomes import written
-from kvp2p.client.response import Response
+from kvp2p.client.pipelined import Acked, Client, Namespace, WriteOutcome
+from kvp2p.client.pipelined.connection import Connection
+from kvp2p.client.pipelined.failures import ConnectionLost
+from kvp2p.client.pipelined.outcomes import written
+from kvp2p.client.pipelined.response import Response
 from kvp2p.core.data.system_rows import hash_token, token_key
-from kvp2p.sim.checkers.violations import SYSTEM
-from kvp2p.sim.history import ABSENT_CONTENT, Requested, content_of
 from scripts.programs.chaos.client_sessions import CLIENT, Session
 from scripts.programs.chaos.journal import Journal
 from scripts.programs.cluster.state_file import State
+from scripts.simulator.checkers.violations import SYSTEM
+from scripts.simulator.history import ABSENT_CONTENT, Requested, content_of
 
 ACCOUNTS: Final = tuple(f"account/{number}" for number in range(5))
 OPENING_BALANCE: Final = 100

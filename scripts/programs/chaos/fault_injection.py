@@ -13,12 +13,12 @@ from typing import Final, Protocol
 
 import trio
 
-from kvp2p.errors import KvError
-from kvp2p.sim.history import Measured
+from kvp2p.core.errors import KvError
 from scripts.programs.chaos import member_faults, network_faults, process_faults
 from scripts.programs.chaos.fault_plan import LEADER, Strike
 from scripts.programs.chaos.target_cluster import Effect, TargetCluster
 from scripts.programs.cluster.state_file import CannotError
+from scripts.simulator.history import Measured
 
 # The journal leaves out longer recoveries, because other faults may have delayed them.
 RECOVERY_SECONDS_MAX = 60.0

@@ -9,11 +9,9 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping
 
-from kvp2p.client import Client, ClientError
-from kvp2p.client.outcomes import read_failure
-from kvp2p.client.response import Response
-from kvp2p.sim.checkers.violations import SYSTEM
-from kvp2p.sim.history import NAMESPACES, FoundKey, Invoked, LinearizableRead
+from kvp2p.client.pipelined import Client, ClientError
+from kvp2p.client.pipelined.outcomes import read_failure
+from kvp2p.client.pipelined.response import Response
 from scripts.programs.chaos.contending_sessions import (
     ACCOUNTS,
     OPENING_BALANCE,
@@ -23,6 +21,8 @@ from scripts.programs.chaos.contending_sessions import (
 )
 from scripts.programs.chaos.journal import Journal
 from scripts.programs.cluster.state_file import State
+from scripts.simulator.checkers.violations import SYSTEM
+from scripts.simulator.history import NAMESPACES, FoundKey, Invoked, LinearizableRead
 
 
 async def read_everything(

@@ -14,9 +14,7 @@ from typing import Any
 
 import trio
 
-from kvp2p.sim.history import Measured, StoreState
-from kvp2p.sim.store_inspection import state_of
-from kvp2p.store.replica_reader import Replica
+from kvp2p.store.reads.replica import Replica
 from scripts.programs.chaos.client_sessions import Probes
 from scripts.programs.chaos.journal import issued_positions
 from scripts.programs.chaos.target_cluster import POLL_SECONDS, TargetCluster, in_thread
@@ -24,6 +22,8 @@ from scripts.programs.cluster.node_socket import read_leader_clock_ms
 from scripts.programs.cluster.node_status import are_equal
 from scripts.programs.cluster.partition import heal
 from scripts.programs.cluster.state_file import CannotError
+from scripts.simulator.history import Measured, StoreState
+from scripts.simulator.store_inspection import state_of
 
 WAIT_SECONDS_MAX = 60.0  # for each step
 EQUAL_AFTER = "equal after ms"  # the name of a `Measured` record

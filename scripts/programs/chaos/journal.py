@@ -14,8 +14,17 @@ from operator import itemgetter
 from pathlib import Path
 from typing import IO
 
-from kvp2p.sim.checkers.acknowledged_writes import stamp_of
-from kvp2p.sim.history import Alarm, Ended, FaultEffect, Invoked, Issued, Record, from_line, to_line
+from scripts.simulator.checkers.acknowledged_writes import stamp_of
+from scripts.simulator.history import (
+    Alarm,
+    Ended,
+    FaultEffect,
+    Invoked,
+    Issued,
+    Record,
+    from_line,
+    to_line,
+)
 
 
 class Journal:

@@ -7,9 +7,9 @@ from __future__ import annotations
 
 import json
 
-from kvp2p.client import Client, ReadRefused
-from kvp2p.sim.history import FoundKey, LinearizableRead, content_of
+from kvp2p.client.pipelined import Client, ReadRefused
 from scripts.programs.chaos.journal import Journal
+from scripts.simulator.history import FoundKey, LinearizableRead, content_of
 
 PAGE_KEYS = 20
 

@@ -4,7 +4,7 @@ Faults strike one after the other and at the same time: processes are killed and
 cut, slowed and reset, disks fill up, clocks are wrong, machines are lost for good, also that of the
 leader. Meanwhile the leadership moves, and members come and go. Then everything is repaired.
 All nodes must become equal, and the checkers of the simulator judge the whole history (see
-kvp2p/sim/VERIFICATION.md). DIR/history.jsonl keeps the history; --check judges it again.
+kvp2p/docs/guarantees.md). DIR/history.jsonl keeps the history; --check judges it again.
 
 presets:
 {presets}
@@ -27,13 +27,13 @@ from functools import partial
 from pathlib import Path
 
 from kvp2p.cli.standard_streams import run_program
-from kvp2p.sim.checkers import check
 from scripts.programs.chaos.chaos_report import describe, print_table
 from scripts.programs.chaos.chaos_run import run
 from scripts.programs.chaos.fault_plan import KINDS
 from scripts.programs.chaos.journal import read_journal
 from scripts.programs.chaos.presets import PRESETS
 from scripts.programs.cluster_trial import make_parser, run_trial
+from scripts.simulator.checkers import check
 
 
 def parse(arguments: Sequence[str]) -> argparse.Namespace:

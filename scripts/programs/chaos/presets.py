@@ -6,14 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
 
-from scripts.programs.chaos.fault_plan import (
-    KINDS,
-    Kind,
-    leader,
-    leader_or_any,
-    no_node,
-    one_side,
-)
+from scripts.programs.chaos.fault_plan import KINDS, Kind, leader, leader_or_any, no_node, one_side
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -12,8 +12,8 @@ from functools import partial
 
 import trio
 
-from kvp2p.supervisor.backup import make_backup
-from kvp2p.supervisor.process_group import read_process
+from kvp2p.server.supervisor.backup import make_backup
+from kvp2p.server.supervisor.process_group import read_process
 from scripts.programs.chaos.fault_plan import Strike
 from scripts.programs.chaos.target_cluster import (
     SPAWN_SECONDS,

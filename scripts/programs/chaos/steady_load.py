@@ -17,10 +17,10 @@ from typing import Any, NamedTuple
 
 import trio
 
-from kvp2p.client import Acked, LatencySummary, Refused, run_open_loop
-from kvp2p.client.load import percentile
+from kvp2p.client.pipelined import Acked, Refused
 from scripts.programs.chaos.client_sessions import Session
 from scripts.programs.chaos.target_cluster import Outage, TargetCluster
+from scripts.programs.load_generator import LatencySummary, percentile, run_open_loop
 
 PREFIX = "load/"
 KEYS_MAX = 1_000  # so that a run writes each key many times
@@ -31,7 +31,7 @@ WRITES_MAX = 2_000  # the most writes under way at the same time
 # limit they would use up WRITES_MAX, and no writes would go to the other nodes.
 WRITES_PER_NODE_MAX = 256
 DRAIN_SECONDS = 30.0  # longer than a client waits for an answer
-ELECTION_SECONDS_MAX = 6.0  # promise C13 of kvp2p/sim/VERIFICATION.md
+ELECTION_SECONDS_MAX = 6.0  # promise C13 of kvp2p/docs/guarantees.md
 ON_THE_WAY_SECONDS = 1.0  # writes that are on their way when a fault begins take this long at most
 SETTLE_SECONDS = 5.0  # after a partition nodes connect again and exchange what they missed
 SIDE_WRITES_MIN = 40  # a second of a partition is judged only if at least this many writes count

@@ -19,13 +19,13 @@ from typing import Any, NamedTuple, TypeVar
 
 import trio
 
-from kvp2p.sim.history import Measured
 from scripts.programs.chaos.fault_plan import Strike
 from scripts.programs.chaos.journal import Journal
 from scripts.programs.cluster.node_status import ask_status, find_leader, read_pids
 from scripts.programs.cluster.signals import signal_node
 from scripts.programs.cluster.start_nodes import launch, wait_until_ready
 from scripts.programs.cluster.state_file import CannotError, Node, read_state
+from scripts.simulator.history import Measured
 
 POLL_SECONDS = 0.05
 # How long a node may take to become ready, and the nodes to have a leader. This is long, because a

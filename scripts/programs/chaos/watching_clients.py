@@ -1,9 +1,9 @@
 """Clients that watch keys over HTTP, move from node to node, and record all events.
 
 Decides: how long a watcher stays at a node, and how long it is away.
-Keeps true: a watcher does what `gateway/WATCH.md` asks of clients. It accepts only whole groups of
-events, and sends the last id to the next node. Several watchers often meet at one gateway, so they
-also test its shared reader.
+Keeps true: a watcher does what `kvp2p/docs/watch.md` asks of clients. It accepts only whole groups
+of events, and sends the last id to the next node. Several watchers often meet at one gateway, so
+they also test its shared reader.
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ from typing import Any, Final
 
 import trio
 
-from kvp2p.sim.history import Watched, WatchEvent, WatchFinished, WatchOpened, content_of
-from kvp2p.store.watch_position import NO_POSITION
+from kvp2p.store.reads.watch import NO_POSITION
 from scripts.programs.chaos.final_state import WAIT_SECONDS_MAX
 from scripts.programs.chaos.linearizable_reads import stored_metadata
 from scripts.programs.chaos.target_cluster import POLL_SECONDS, TargetCluster
 from scripts.programs.cluster.state_file import HOST, read_state
+from scripts.simulator.history import Watched, WatchEvent, WatchFinished, WatchOpened, content_of
 
 PREFIXES: Final = ("", "", "shared/", "shared/", "shared/0", "session/", "contested/", "session/1/")
 CONNECTED_SECONDS: Final = (0.05, 1.0, 3.0, 15.0)  # at most; each connection draws one of these

@@ -13,11 +13,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from scripts.programs.cluster.node_status import http_request
-from scripts.programs.cluster.ports import (
-    PORTS_PER_NODE,
-    choose_ports,
-    ports_from,
-)
+from scripts.programs.cluster.ports import PORTS_PER_NODE, choose_ports, ports_from
 from scripts.programs.cluster.state_file import (
     HOST,
     STATE_FILE,
@@ -54,8 +50,8 @@ def make_cluster(
 
     Return the state with all nodes. The others get their directories when they join.
     """
-    from kvp2p.errors import KvError
-    from kvp2p.supervisor.data_directory import create_cluster
+    from kvp2p.core.errors import KvError
+    from kvp2p.server.supervisor.data_directory import create_cluster
 
     found = [one.name for one in directory.iterdir() if one.name != STATE_LOCK_FILE]
     if found:
@@ -87,9 +83,9 @@ def make_cluster(
 
 def join(node: Node, member: Node, state: State) -> None:
     """Make the data directory of a new node, which joins through a running member."""
-    from kvp2p.errors import KvError
+    from kvp2p.core.errors import KvError
     from kvp2p.net.joining import parse_join_token
-    from kvp2p.supervisor.data_directory import create_member
+    from kvp2p.server.supervisor.data_directory import create_member
 
     answer = http_request(member, "api", "/admin/v1/join-tokens", state.admin_token, "POST")
     if answer is None or answer[0] != 201:
@@ -139,7 +135,7 @@ def empty_member(directory: Path, name: str) -> None:
 
 def restore_member(directory: Path, name: str, backup: Path, *, leads_alone: bool = False) -> None:
     """Replace the data directory of a stopped node by a backup. The node keeps its log file."""
-    from kvp2p.supervisor.restore import restore_backup
+    from kvp2p.server.supervisor.restore import restore_backup
 
     node = read_state(directory).node(name)
     with _replacing(node):
@@ -161,7 +157,7 @@ def _replacing(node: Node) -> Iterator[None]:
     Afterwards delete the old directory, except for the log file. If the block fails, put the old
     directory back, and raise CannotError.
     """
-    from kvp2p.errors import KvError
+    from kvp2p.core.errors import KvError
 
     if node.is_alive():
         raise CannotError(f"{node.name} runs; stop it first")

@@ -38,7 +38,7 @@ from typing import Any, NamedTuple
 
 import trio
 
-from kvp2p.supervisor.startup_checks import raise_open_files_limit
+from kvp2p.server.supervisor.startup_checks import raise_open_files_limit
 from scripts.programs.cluster.faulty_links import (
     NO_FAULTS,
     Connection,

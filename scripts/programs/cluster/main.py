@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Any
 
 from kvp2p.cli.standard_streams import run_program
-from kvp2p.limits import CLOCK_OFFSET_MS_MAX
+from kvp2p.core.limits import CLOCK_OFFSET_MS_MAX
 from scripts.programs.cluster.signals import EFFECTS, SIGNALS, signal_node, stop_cluster
 from scripts.programs.cluster.state_file import CannotError, UsageError, read_state
 

@@ -10,12 +10,7 @@ from pathlib import Path
 from scripts.programs.cluster.data_directories import empty_member
 from scripts.programs.cluster.node_status import ask_status, find_leader, http_request
 from scripts.programs.cluster.signals import stop_node
-from scripts.programs.cluster.state_file import (
-    CannotError,
-    changing,
-    read_state,
-    write_state,
-)
+from scripts.programs.cluster.state_file import CannotError, changing, read_state, write_state
 
 # How long the other nodes may take to remove a member. They may have to elect a leader first, which
 # takes up to 6 s, or longer if they have other faults.

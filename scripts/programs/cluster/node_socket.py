@@ -6,11 +6,11 @@ import os
 import time
 from collections.abc import Iterator
 
-from kvp2p.config import SOCKET_FILE
 from kvp2p.core.data.operations import Outcome
-from kvp2p.errors import RemoteProtocolError
-from kvp2p.wire.local_codec import LocalDecoder, encode_local
-from kvp2p.wire.local_messages import Hello, LocalMessage, LocalOutcome, Readiness
+from kvp2p.core.errors import RemoteProtocolError
+from kvp2p.server.config import SOCKET_FILE
+from kvp2p.server.unix_socket.codec import LocalDecoder, encode_local
+from kvp2p.server.unix_socket.messages import Hello, LocalMessage, LocalOutcome, Readiness
 from scripts.programs.cluster import unix_socket
 from scripts.programs.cluster.state_file import CannotError, Node
 

@@ -13,7 +13,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from kvp2p.addresses import CONSOLE_PATH
+from kvp2p.net.addresses import CONSOLE_PATH
 from scripts.programs.cluster.state_file import HOST, Node, State, read_state
 
 # How long to wait for the next byte of an answer. A node that is starting accepts connections some

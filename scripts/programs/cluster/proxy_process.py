@@ -16,7 +16,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from kvp2p.supervisor.process_group import read_process
+from kvp2p.server.supervisor.process_group import read_process
 from scripts.programs.cluster import unix_socket
 from scripts.programs.cluster.state_file import (
     CannotError,

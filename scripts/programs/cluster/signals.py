@@ -12,7 +12,7 @@ import signal
 import time
 from pathlib import Path
 
-from kvp2p.supervisor.process_group import signal_group, wait_for_group
+from kvp2p.server.supervisor.process_group import signal_group, wait_for_group
 from scripts.programs.cluster.state_file import CannotError, Node, read_state
 
 STOP_SECONDS = 8.0  # longer than a supervisor needs: after 5 s it kills its children

@@ -15,7 +15,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from kvp2p.supervisor.process_group import read_process
+from kvp2p.server.supervisor.process_group import read_process
 from scripts.programs.cluster.data_directories import add_member, join, make_cluster
 from scripts.programs.cluster.node_status import find_leader, is_ready
 from scripts.programs.cluster.proxy_process import end_proxy, ensure_proxy, require_faults
@@ -168,7 +168,7 @@ def launch(directory: Path, name: str) -> Launch:
         log_from = log.tell()
         process = subprocess.Popen(
             # -P: do not import modules from the working directory, which holds the node's data.
-            [sys.executable, "-P", "-m", "kvp2p.supervisor", node.data_dir, *clock],
+            [sys.executable, "-P", "-m", "kvp2p.server.supervisor", node.data_dir, *clock],
             stdin=subprocess.DEVNULL,
             stdout=log,
             stderr=log,

@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from kvp2p.supervisor.process_group import read_process
+from kvp2p.server.supervisor.process_group import read_process
 
 HOST = "127.0.0.1"
 STATE_FILE, STATE_LOCK_FILE = "cluster.json", "cluster.lock"

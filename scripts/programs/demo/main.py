@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Any
 
 from kvp2p.cli.standard_streams import run_program
-from kvp2p.client import ClientError
+from kvp2p.client.pipelined import ClientError
 from scripts.programs.cluster.signals import stop_cluster
 from scripts.programs.cluster.start_nodes import start_cluster
 from scripts.programs.cluster.state_file import STATE_FILE, CannotError, UsageError

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import trio
 
-from kvp2p.client import (
+from kvp2p.client.pipelined import (
     Acked,
     Client,
     ClientConfig,
@@ -21,12 +21,12 @@ from kvp2p.client import (
     WriteOutcome,
     open_client,
 )
-from kvp2p.client.load import percentile
 from scripts.programs.cluster.node_status import find_leader
 from scripts.programs.cluster.signals import signal_node
 from scripts.programs.cluster.state_file import Node, State
 from scripts.programs.cluster_clients import config_for, open_clients
 from scripts.programs.demo.output import Summary, console, heading, progress
+from scripts.programs.load_generator import percentile
 
 NAMESPACE = "demo"
 WRITERS = 128  # the number of writes in flight, over two connections

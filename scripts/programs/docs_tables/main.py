@@ -1,8 +1,8 @@
 """Print the tables that are part of documents, or write them into the documents.
 
-    bad-input      what a node answers to bad input: the rows of tests/bad_input
-    compatibility  Cloudflare's behaviour and that of kvp2p: the cases of tests/conformance
-    metrics        all metrics and alerts: kvp2p/api/metric_help.py and kvp2p/deploy/alerts.yml
+    bad-input      what a node answers to bad input: the rows of tests/system/bad_input
+    compatibility  Cloudflare's behaviour and that of kvp2p: the cases of tests/system/conformance
+    metrics        all metrics and alerts: metrics.py and alerts.yml in kvp2p/
 
 Exit status: 0 done; 1 the tests of `compatibility` failed, and nothing was written; 2 wrong usage.
 """
@@ -20,8 +20,8 @@ from typing import Final, NamedTuple
 from kvp2p.cli.standard_streams import run_program
 from scripts.programs import ROOT
 from scripts.programs.docs_tables import metrics_table
-from tests.bad_input import table as bad_input
-from tests.conformance import table as compatibility
+from tests.system.bad_input import table as bad_input
+from tests.system.conformance import table as compatibility
 
 
 class Table(NamedTuple):
@@ -33,14 +33,14 @@ class Table(NamedTuple):
 
 
 TABLES: Final = {
-    "bad-input": Table(ROOT / "kvp2p/gateway/HTTP_API.md", bad_input.markdown, bad_input.put_into),
+    "bad-input": Table(ROOT / "kvp2p/docs/http-api.md", bad_input.markdown, bad_input.put_into),
     "compatibility": Table(
-        ROOT / "kvp2p/api/cloudflare/COMPATIBILITY.md",
+        ROOT / "kvp2p/docs/cloudflare.md",
         compatibility.markdown,
         compatibility.put_into,
     ),
     "metrics": Table(
-        ROOT / "kvp2p/deploy/METRICS.md", metrics_table.markdown, metrics_table.put_into
+        ROOT / "kvp2p/docs/metrics.md", metrics_table.markdown, metrics_table.put_into
     ),
 }
 
@@ -73,9 +73,9 @@ def conformance_passes() -> bool:
     Some cases need Node.js, and are normally skipped on a machine without it. CI=true makes them
     fail there instead, so that no untested case gets into the document.
     """
-    command = [sys.executable, "-m", "pytest", "-q", "tests/conformance"]
+    command = [sys.executable, "-m", "pytest", "-q", "tests/system/conformance"]
     tested = subprocess.run(
-        [*command, "--ignore=tests/conformance/test_table.py"],
+        [*command, "--ignore=tests/system/conformance/test_table.py"],
         cwd=ROOT,
         env={**os.environ, "CI": "true"},
         check=False,

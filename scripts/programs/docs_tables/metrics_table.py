@@ -1,4 +1,6 @@
-"""The tables of METRICS.md, made from `kvp2p/api/metric_help.py` and `kvp2p/deploy/alerts.yml`."""
+"""The tables of kvp2p/docs/metrics.md, made from `kvp2p/server/api/metrics.py` and
+`kvp2p/cli/deploy/alerts.yml`.
+"""
 
 from __future__ import annotations
 
@@ -7,8 +9,8 @@ from typing import Any
 
 import yaml
 
-from kvp2p.api.metric_help import METRIC_HELP
-from kvp2p.deploy import FOLDER
+from kvp2p.cli.deploy import FOLDER
+from kvp2p.server.api.metrics import METRIC_HELP
 from tests.document_tables import put_between, table_head, table_row
 
 BEGIN, END = "<!-- metrics: begin -->", "<!-- metrics: end -->"

@@ -15,8 +15,7 @@ from typing import Any, Final
 
 from kvp2p.core.data.log_entry import LogEntry
 from kvp2p.core.data.operations import TOKENS_PER_WRITE_MAX
-from kvp2p.core.machine.shared_state import Timer
-from kvp2p.limits import (
+from kvp2p.core.limits import (
     CHUNK_PULLS_MAX,
     CHUNKS_PER_VALUE_MAX,
     CHUNKS_PER_WRITE_MAX,
@@ -40,6 +39,7 @@ from kvp2p.limits import (
     WRITE_CHUNK_PULLS_MAX,
     WRITE_QUEUE_MAX,
 )
+from kvp2p.core.machine.shared_state import Timer
 
 _CHUNKS_KEPT_MAX: Final = (
     LARGE_WRITES_MAX * CHUNKS_PER_WRITE_MAX + UPLOADS_MAX * CHUNKS_PER_VALUE_MAX

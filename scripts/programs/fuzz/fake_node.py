@@ -9,10 +9,9 @@ import trio
 
 from kvp2p.core.data.entry import ChunkId
 from kvp2p.core.data.operations import Acknowledge, Ending, Operation, Outcome, Tokens
-from kvp2p.ids import Version
-from kvp2p.runtime.node_client import NodeClient
-from kvp2p.runtime.node_client_requests import OutcomeCallback
-from kvp2p.wire.local_messages import Readiness
+from kvp2p.core.ids import Version
+from kvp2p.server.unix_socket.messages import Readiness
+from kvp2p.server.unix_socket.node_client import NodeClient, OutcomeCallback
 
 _DONE: Final = Outcome(Ending.ACKED, version=Version(b"\x01" * 20))
 

@@ -22,26 +22,22 @@ import h11
 import trio
 from structlog.testing import capture_logs
 
-from kvp2p.audit.audit_log import AuditLog
-from kvp2p.audit.settings import AuditSettings
-from kvp2p.config import HttpSettings
-from kvp2p.core.data.operations import (
-    CreateNamespace,
-    Operation,
-    Put,
-)
-from kvp2p.gateway.connection import Connection
-from kvp2p.gateway.exchange import Exchange
-from kvp2p.gateway.header_fields import HeaderFields
-from kvp2p.gateway.request_rules import DataPortRules
-from kvp2p.gateway.server import Gateway
-from kvp2p.http.port_certificate import PortCertificate
-from kvp2p.ids import SYSTEM_NAMESPACE
-from kvp2p.runtime.shared_rates import SharedRates
-from kvp2p.store.replica_reader import Replica
-from kvp2p.tls.contexts import client_port_context
+from kvp2p.core.data.operations import CreateNamespace, Operation, Put
+from kvp2p.core.ids import SYSTEM_NAMESPACE
+from kvp2p.net.tls.contexts import client_port_context
+from kvp2p.server.audit.audit_log import AuditLog
+from kvp2p.server.audit.settings import AuditSettings
+from kvp2p.server.config import HttpSettings
+from kvp2p.server.gateway.connection.connection import Connection
+from kvp2p.server.gateway.request.exchange import Exchange
+from kvp2p.server.gateway.request.headers import HeaderFields
+from kvp2p.server.gateway.request.port_rules import DataPortRules
+from kvp2p.server.gateway.server import Gateway
+from kvp2p.server.http.port_certificate import PortCertificate
+from kvp2p.server.tokens.token_limits import SharedRates
+from kvp2p.store.reads.replica import Replica
 from scripts.programs.fuzz.fake_node import FakeNode
-from tests.gateway.rig import ADMIN, API_URL, DATA_URL, Writer, make_store
+from tests.server.gateway.rig import ADMIN, API_URL, DATA_URL, Writer, make_store
 
 ANSWER_SECONDS_MAX: Final = 20  # long enough for a loaded machine
 _BODILESS: Final = (100, 204, 304)

@@ -21,15 +21,16 @@ import trio
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
-from kvp2p.core.data.admission_rows import encode_authority
-from kvp2p.errors import (
+from kvp2p.core.data.admission import encode_authority
+from kvp2p.core.errors import (
     ConfigError,
     HandshakeRefused,
     LinkClosed,
     RemoteProtocolError,
     RequestError,
 )
-from kvp2p.ids import ClusterId, NodeId
+from kvp2p.core.ids import ClusterId, NodeId
+from kvp2p.core.wire.cbor import encode
 from kvp2p.net.handshake import PROTOCOL, Refusal
 from kvp2p.net.joining import (
     _ASK,
@@ -45,11 +46,10 @@ from kvp2p.net.joining import (
     serve_joining,
 )
 from kvp2p.net.link_security import LinkSecurity, secure_incoming
-from kvp2p.net.tcp_stream import PeerCertificate
+from kvp2p.net.tcp import PeerCertificate
+from kvp2p.net.tls.authority import create_authority, create_private_key, issue
+from kvp2p.net.tls.contexts import joining_context, link_server_context, public_key_in
 from kvp2p.net.websocket_transport import Transport, upgrade_server
-from kvp2p.tls.authority import create_authority, create_private_key, issue
-from kvp2p.tls.contexts import joining_context, link_server_context, public_key_in
-from kvp2p.wire.cbor import encode
 
 _SECRET: Final = b"s" * SECRET_BYTES
 _NODE: Final = NodeId(b"n" * 16)

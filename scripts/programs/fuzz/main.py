@@ -9,8 +9,8 @@
     scripts/fuzz storm --seconds 120        a real cluster, with hostile members and clients
     scripts/fuzz TARGET --file FILE...      feed saved inputs again
 
-An input that breaks its target is saved in tests/fuzz/corpus/TARGET, and from then on the tests use
-it. Give the file a name that says what it shows.
+An input that breaks its target is saved in tests/scripts/fuzz/corpus/TARGET, and from then on the
+tests use it. Give the file a name that says what it shows.
 
 All targets but replica and storm use the package atheris, which chooses inputs by code
 coverage. It is installed at the first use. If it does not exist for this version of Python, inputs
@@ -34,13 +34,13 @@ from random import Random
 from tempfile import TemporaryDirectory
 
 from kvp2p.cli.standard_streams import run_program
-from kvp2p.runtime.log_output import configure
+from kvp2p.server.log_output import configure
 from scripts.programs import ROOT
 from scripts.programs.fuzz import replica_target
 from scripts.programs.fuzz.storm_trial import SLOWER_TIMES_MAX, measure_storm
 from scripts.programs.fuzz.storms import CLIENT_STORMS, MEMBER_STORMS, STRANGER_STORMS
 from scripts.programs.fuzz.targets import CORPUS, TARGETS, find_fault, find_first_fault
-from tests.bad_input.cluster import running_cluster
+from tests.system.bad_input.cluster import running_cluster
 
 # A run of atheris is killed when it takes this much longer than --seconds. It needs some time to
 # start and to finish its last input, above all on a loaded machine.
@@ -69,7 +69,10 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
         "--file", type=Path, nargs="+", metavar="FILE", help="feed these saved inputs again"
     )
     parser.add_argument(
-        "--keep", type=Path, metavar="DIR", help="save inputs in DIR instead of tests/fuzz/corpus"
+        "--keep",
+        type=Path,
+        metavar="DIR",
+        help="save inputs in DIR instead of tests/scripts/fuzz/corpus",
     )
     return parser.parse_args(arguments)
 

@@ -24,8 +24,7 @@ from kvp2p.core.data.messages import (
     Vote,
 )
 from kvp2p.core.data.operations import Put
-from kvp2p.core.machine.replica import ReplicaMachine
-from kvp2p.ids import (
+from kvp2p.core.ids import (
     SYSTEM_NAMESPACE,
     VERSION_ZERO,
     DiskId,
@@ -36,8 +35,9 @@ from kvp2p.ids import (
     version_stamp,
     version_term,
 )
-from kvp2p.limits import STAMP_MAX, TERM_MAX
-from kvp2p.wire.mesh_encoder import encode_message, pack
+from kvp2p.core.limits import STAMP_MAX, TERM_MAX
+from kvp2p.core.machine.replica import ReplicaMachine
+from kvp2p.core.wire.mesh_encoder import encode_message, pack
 
 _SPACE: Final = NamespaceId(b"F" * 16)
 _NAMESAKES: Final = 1_000  # the number of members in one roster

@@ -43,8 +43,7 @@ from kvp2p.core.data.messages import (
     Vote,
 )
 from kvp2p.core.data.operations import Acknowledge, Ending, Outcome
-from kvp2p.core.machine.election import Role
-from kvp2p.ids import (
+from kvp2p.core.ids import (
     FIRST_DISK,
     VERSION_ZERO,
     NodeId,
@@ -54,7 +53,8 @@ from kvp2p.ids import (
     version_stamp,
     version_term,
 )
-from kvp2p.limits import PULL_BYTES_MAX, WALL_MS_MAX
+from kvp2p.core.limits import PULL_BYTES_MAX, WALL_MS_MAX
+from kvp2p.core.machine.election.voting import Role
 from scripts.programs.fuzz.random_values import CONTENTS, ValueGenerator
 from scripts.programs.fuzz.replica_harness import SPACES, ReplicaHarness
 

@@ -24,7 +24,7 @@ from kvp2p.core.data.operations import (
     RenameNamespace,
 )
 from kvp2p.core.data.voters import VoterId
-from kvp2p.ids import (
+from kvp2p.core.ids import (
     DISK_BYTES,
     FIRST_DISK,
     FIRST_EPOCH,
@@ -40,7 +40,13 @@ from kvp2p.ids import (
     make_version,
     version_stamp,
 )
-from kvp2p.limits import EXPIRES_AT_MAX, EXPIRES_IN_MAX, STAMP_MAX, STAMP_OBSERVED_MAX, TERM_MAX
+from kvp2p.core.limits import (
+    EXPIRES_AT_MAX,
+    EXPIRES_IN_MAX,
+    STAMP_MAX,
+    STAMP_OBSERVED_MAX,
+    TERM_MAX,
+)
 from scripts.programs.fuzz.replica_harness import ACCOUNT, ME, SPACES, ReplicaHarness, peer_id
 
 Item = TypeVar("Item")

@@ -17,7 +17,7 @@ import trio
 from structlog.testing import capture_logs
 
 from kvp2p.core.data.operations import Operation
-from kvp2p.gateway.request_rules import DataPortRules
+from kvp2p.server.gateway.request.port_rules import DataPortRules
 from scripts.programs.fuzz.fake_node import FakeNode
 from scripts.programs.fuzz.http_target import AUTH, exchange, start_gateway, without_random_ids
 

@@ -18,6 +18,17 @@ from kvp2p.core.data.messages import Forward, Member, Message
 from kvp2p.core.data.operations import CreateNamespace, Put
 from kvp2p.core.data.system_rows import VOTERS_KEY, encode_voters
 from kvp2p.core.data.voters import VoterId
+from kvp2p.core.errors import StoreError
+from kvp2p.core.ids import (
+    SYSTEM_NAMESPACE,
+    AccountId,
+    ClusterId,
+    DiskId,
+    NamespaceId,
+    NodeId,
+    Now,
+    Version,
+)
 from kvp2p.core.machine.events import (
     Await,
     Effect,
@@ -50,35 +61,24 @@ from kvp2p.core.machine.replica import ReplicaMachine
 from kvp2p.core.machine.settings import ReplicaSettings
 from kvp2p.core.transaction.apply import apply_batch, mark_restored, summarize, write_alone
 from kvp2p.core.transaction.judge import judge
-from kvp2p.core.transaction.serve import serve
+from kvp2p.core.transaction.pull_and_snapshot_sender import serve
 from kvp2p.core.transaction.store_port import Identity, TermVote
-from kvp2p.errors import StoreError
-from kvp2p.ids import (
-    SYSTEM_NAMESPACE,
-    AccountId,
-    ClusterId,
-    DiskId,
-    NamespaceId,
-    NodeId,
-    Now,
-    Version,
-)
-from kvp2p.store.consistency_check import StoreCheck
-from kvp2p.store.memory_store import MemoryStore
-from kvp2p.wire.local_codec import LocalDecoder, encode_local
-from kvp2p.wire.local_messages import (
+from kvp2p.core.wire.mesh_decoder import unpack
+from kvp2p.core.wire.mesh_encoder import encode_message, pack
+from kvp2p.server.unix_socket.codec import LocalDecoder, encode_local
+from kvp2p.server.unix_socket.messages import (
     AwaitVersion,
     LocalMessage,
     LocalOutcome,
     Readiness,
     SubmitWrite,
 )
-from kvp2p.wire.local_messages import EndUpload as LocalEndUpload
-from kvp2p.wire.local_messages import StageChunk as LocalStageChunk
-from kvp2p.wire.mesh_decoder import unpack
-from kvp2p.wire.mesh_encoder import encode_message, pack
+from kvp2p.server.unix_socket.messages import EndUpload as LocalEndUpload
+from kvp2p.server.unix_socket.messages import StageChunk as LocalStageChunk
+from kvp2p.store.checks.consistency import StoreCheck
 from scripts.programs.fuzz.container_limits import find_overlong
 from scripts.programs.fuzz.message_floods import flood
+from scripts.simulator.memory_store import MemoryStore
 
 MS: Final = 1_000_000
 EPOCH_MS: Final = 1_790_000_000_000

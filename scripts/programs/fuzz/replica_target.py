@@ -17,12 +17,18 @@ from typing import Any
 from kvp2p.core.data.entry import chunk_id
 from kvp2p.core.data.messages import Message
 from kvp2p.core.data.operations import Acknowledge
-from kvp2p.core.machine.election import Role
-from kvp2p.errors import LocalProtocolError, RemoteProtocolError
-from kvp2p.wire.local_codec import encode_local
-from kvp2p.wire.local_messages import AwaitVersion, EndUpload, LocalMessage, StageChunk, SubmitWrite
-from kvp2p.wire.mesh_decoder import unpack
-from kvp2p.wire.mesh_encoder import encode_message, pack
+from kvp2p.core.errors import LocalProtocolError, RemoteProtocolError
+from kvp2p.core.machine.election.voting import Role
+from kvp2p.core.wire.mesh_decoder import unpack
+from kvp2p.core.wire.mesh_encoder import encode_message, pack
+from kvp2p.server.unix_socket.codec import encode_local
+from kvp2p.server.unix_socket.messages import (
+    AwaitVersion,
+    EndUpload,
+    LocalMessage,
+    StageChunk,
+    SubmitWrite,
+)
 from scripts.programs.fuzz.message_floods import KINDS
 from scripts.programs.fuzz.random_messages import MessageGenerator
 from scripts.programs.fuzz.random_values import CONTENTS, PEERS

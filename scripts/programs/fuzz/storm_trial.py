@@ -16,9 +16,9 @@ from typing import Final, NamedTuple
 
 import trio
 
-from kvp2p.client.load import percentile
 from scripts.programs.fuzz.storms import Storm
-from tests.bad_input.cluster import Cluster
+from scripts.programs.load_generator import percentile
+from tests.system.bad_input.cluster import Cluster
 
 # By how much the memory of a process may grow during a storm. This is an estimate: the bodies of
 # all requests in a gateway may take 64 MiB, and the rest is for the messages that a flooded node

@@ -33,16 +33,16 @@ from kvp2p.core.data.messages import (
     RequestVote,
 )
 from kvp2p.core.data.operations import Put
-from kvp2p.errors import LinkClosed
-from kvp2p.ids import VERSION_ZERO, moved_version
+from kvp2p.core.errors import LinkClosed
+from kvp2p.core.ids import VERSION_ZERO, moved_version
+from kvp2p.core.wire.cbor import encode
+from kvp2p.core.wire.mesh_encoder import encode_message, pack
 from kvp2p.net.handshake import PROTOCOL
 from kvp2p.net.joining import _ASK, _JOIN, SECRET_BYTES, VERSION
-from kvp2p.tls.contexts import joining_context
-from kvp2p.wire.cbor import encode
-from kvp2p.wire.mesh_encoder import encode_message, pack
+from kvp2p.net.tls.contexts import joining_context
 from scripts.programs.fuzz.http_target import seeds
 from scripts.programs.fuzz.mutation import mutate
-from tests.bad_input.by_hand import (
+from tests.system.bad_input.by_hand import (
     UPGRADE,
     Member,
     dialled,
@@ -53,9 +53,9 @@ from tests.bad_input.by_hand import (
     shake_hands,
     upgraded,
 )
-from tests.bad_input.cluster import LINK_TIMEOUT_S, WORDS, Cluster
-from tests.bad_input.mesh_plays import made_entry
-from tests.bad_input.rows import request
+from tests.system.bad_input.cluster import LINK_TIMEOUT_S, WORDS, Cluster
+from tests.system.bad_input.mesh_plays import made_entry
+from tests.system.bad_input.rows import request
 
 Storm = Callable[[Cluster], Awaitable[None]]
 # How long a client waits before it attacks again. Without this pause, a client whose connection was

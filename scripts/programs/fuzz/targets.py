@@ -12,7 +12,7 @@ from scripts.programs import ROOT
 from scripts.programs.fuzz import codec_targets, http_target, join_target, repeated_target
 from scripts.programs.fuzz.mutation import mutate
 
-CORPUS: Final = ROOT / "tests" / "fuzz" / "corpus"
+CORPUS: Final = ROOT / "tests" / "scripts" / "fuzz" / "corpus"
 
 
 class Target(NamedTuple):

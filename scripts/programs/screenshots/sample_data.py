@@ -11,7 +11,7 @@ from urllib.parse import quote
 
 import httpx
 
-from kvp2p.tls.contexts import client_context
+from kvp2p.net.tls.contexts import client_context
 
 WRITE_KEYS_MAX: Final = 256
 # If any hostile text runs as code, it sets this variable.

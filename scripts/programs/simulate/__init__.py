@@ -1,1 +1,1 @@
-"""`scripts/simulate`: runs the simulator of `kvp2p/sim` from the command line."""
+"""`scripts/simulate`: runs the simulator of `scripts/simulator` from the command line."""

@@ -13,9 +13,9 @@ from dataclasses import dataclass
 from multiprocessing import get_context
 from statistics import median
 
-from kvp2p.sim.checkers import CHECKERS, check
-from kvp2p.sim.planted_bugs import PLANTED_BUGS
-from kvp2p.sim.simulation import Report, Simulation
+from scripts.simulator.checkers import CHECKERS, check
+from scripts.simulator.planted_bugs import PLANTED_BUGS
+from scripts.simulator.simulation import Report, Simulation
 
 GRADE_SEEDS = 50  # the length of a range; a bug that needs more seeds counts as not found
 RANGE_STEP = 1_000  # between the first seeds of two successive ranges

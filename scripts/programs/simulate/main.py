@@ -10,7 +10,7 @@ A seed determines the whole run: at the same commit it gives the same events on 
 a violation the program prints the seed, the commit, the violated claim and the last events. With
 --shrink it finds the few faults and client operations that the violation needs, and prints those.
 
-kvp2p/sim/VERIFICATION.md explains the claims, such as C1 and I3. Each line of a trace begins with
+kvp2p/docs/guarantees.md explains the claims, such as C1 and I3. Each line of a trace begins with
 the virtual time in seconds and the name of a node. Then `<` marks an input of the node, `>` its
 reaction, and `--` an action of the simulator.
 
@@ -28,17 +28,17 @@ from dataclasses import replace
 from pathlib import Path
 
 from kvp2p.cli.standard_streams import run_program
-from kvp2p.sim.history import to_line
-from kvp2p.sim.planted_bugs import PLANTED_BUGS
-from kvp2p.sim.real_nodes.planted_driver_bugs import PLANTED_DRIVER_BUGS
-from kvp2p.sim.shrinking import failed_claim
-from kvp2p.sim.simulation import Report
 from scripts.programs.simulate.grading import GRADE_SEEDS, RANGE_STEP, grade
 from scripts.programs.simulate.run_seeds import run_seed, run_seeds, seeds_for, with_progress
 from scripts.programs.simulate.run_twice import compare
 from scripts.programs.simulate.run_weeks import run_lives, show_lives
 from scripts.programs.simulate.shrink_failure import read_part, shrink
 from scripts.programs.simulate.simulation_report import show_failure, show_totals
+from scripts.simulator.history import to_line
+from scripts.simulator.planted_bugs import PLANTED_BUGS
+from scripts.simulator.real_nodes.planted_driver_bugs import PLANTED_DRIVER_BUGS
+from scripts.simulator.shrinking import failed_claim
+from scripts.simulator.simulation import Report
 
 SEEDS = range(50)
 REAL_SEEDS = range(20)  # a run of real nodes takes as long as a hundred other runs

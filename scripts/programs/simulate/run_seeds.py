@@ -15,14 +15,14 @@ from functools import partial
 from multiprocessing import get_context
 from typing import Protocol, TypeVar
 
-from kvp2p.sim.checkers import Violation
-from kvp2p.sim.host import Host
-from kvp2p.sim.planted_bugs import PLANTED_BUGS
-from kvp2p.sim.real_nodes.planted_driver_bugs import PLANTED_DRIVER_BUGS
-from kvp2p.sim.real_nodes.real_host import RealHost
-from kvp2p.sim.real_nodes.real_simulation import simulate
-from kvp2p.sim.simulation import Part, Report, Simulation
 from scripts.programs.progress import elapsed, progress
+from scripts.simulator.checkers import Violation
+from scripts.simulator.host import Host
+from scripts.simulator.planted_bugs import PLANTED_BUGS
+from scripts.simulator.real_nodes.planted_driver_bugs import PLANTED_DRIVER_BUGS
+from scripts.simulator.real_nodes.real_host import RealHost
+from scripts.simulator.real_nodes.real_simulation import simulate
+from scripts.simulator.simulation import Part, Report, Simulation
 
 Printer = Callable[[str], None]
 

@@ -12,7 +12,7 @@ from collections.abc import Iterable
 
 HASH_SEEDS = ("1", "4294967295")
 PROGRAM = (
-    "import sys; from kvp2p.sim.simulation import Simulation; "
+    "import sys; from scripts.simulator.simulation import Simulation; "
     "print(Simulation(int(sys.argv[1])).run().trace_digest)"
 )
 

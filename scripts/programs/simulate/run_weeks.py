@@ -12,11 +12,11 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from functools import partial
 
-from kvp2p.sim.host import Host
-from kvp2p.sim.long_simulation import LongReport, LongSimulation
-from kvp2p.sim.planted_bugs import PLANTED_BUGS
 from scripts.programs.simulate.run_seeds import Printer, in_processes
 from scripts.programs.simulate.simulation_report import show_failure
+from scripts.simulator.host import Host
+from scripts.simulator.long_simulation import LongReport, LongSimulation
+from scripts.simulator.planted_bugs import PLANTED_BUGS
 
 
 def run_life(

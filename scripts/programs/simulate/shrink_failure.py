@@ -10,15 +10,15 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Iterator, Sequence
 
-from kvp2p.sim.checkers import Violation, check
-from kvp2p.sim.checkers.violations import show_key
-from kvp2p.sim.history import Ended, FaultEffect, Invoked, Record
-from kvp2p.sim.shrinking import Shrinking
-from kvp2p.sim.simulation import Part, Report
-from kvp2p.sim.virtual_time import SECOND
 from scripts.programs.progress import progress
 from scripts.programs.simulate.run_seeds import run_seed
 from scripts.programs.simulate.simulation_report import command_for, commit
+from scripts.simulator.checkers import Violation, check
+from scripts.simulator.checkers.violations import show_key
+from scripts.simulator.history import Ended, FaultEffect, Invoked, Record
+from scripts.simulator.shrinking import Shrinking
+from scripts.simulator.simulation import Part, Report
+from scripts.simulator.virtual_time import SECOND
 
 LINES_SHOWN_MAX = 30  # the length of each list, so that faults and events fit on one screen
 

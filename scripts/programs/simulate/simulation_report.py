@@ -8,11 +8,11 @@ from collections import Counter
 from collections.abc import Sequence
 from statistics import median
 
-from kvp2p.sim.atomic_views import PART_IN_SNAPSHOT, PART_WITHOUT_HISTORY, WHOLE
-from kvp2p.sim.checkers.watch_streams import describe_watching
-from kvp2p.sim.simulation import Report
 from scripts.programs import ROOT
 from scripts.programs.simulate.run_seeds import AnyReport
+from scripts.simulator.atomic_views import PART_IN_SNAPSHOT, PART_WITHOUT_HISTORY, WHOLE
+from scripts.simulator.checkers.watch_streams import describe_watching
+from scripts.simulator.simulation import Report
 
 TRACE_LINES_SHOWN = 60
 

@@ -19,12 +19,13 @@ from typing import Any, Final, TypeVar
 
 import trio
 
-from kvp2p.client import Client, ClientConfig, ClientError, Namespace, open_client, run_open_loop
+from kvp2p.client.pipelined import Client, ClientConfig, ClientError, Namespace, open_client
 from scripts.programs.cluster.members import remove_member
 from scripts.programs.cluster.signals import signal_node, stop_node
 from scripts.programs.cluster.start_nodes import add_node, restart_node
 from scripts.programs.cluster.state_file import CannotError, Node, read_state
 from scripts.programs.cluster_clients import config_for, create_namespace, open_clients
+from scripts.programs.load_generator import run_open_loop
 
 NAMESPACE: Final = "soak"
 KEYS: Final = 500  # these keys are written and deleted again and again

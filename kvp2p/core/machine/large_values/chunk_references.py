@@ -16,9 +16,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from kvp2p.core.data.entry import ChunkId
+from kvp2p.core.limits import CHUNK_REFERENCES_RELEASED_MAX
 from kvp2p.core.machine.shared_state import SharedState, Timer
 from kvp2p.core.transaction.batches import BatchResult, ChunkBatch
-from kvp2p.limits import CHUNK_REFERENCES_RELEASED_MAX
 
 
 class ChunkReferences:

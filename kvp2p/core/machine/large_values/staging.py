@@ -19,12 +19,12 @@ from itertools import count
 from kvp2p.core.data.entry import ChunkId
 from kvp2p.core.data.messages import ChunksStaged, ReleaseChunks, StageChunks
 from kvp2p.core.data.operations import Outcome, refused
+from kvp2p.core.ids import NodeId
+from kvp2p.core.limits import LARGE_WRITES_MAX
 from kvp2p.core.machine.large_values.chunk_pulls import ChunkPulls
 from kvp2p.core.machine.large_values.chunk_references import ChunkReferences
 from kvp2p.core.machine.shared_state import SharedState
 from kvp2p.core.transaction.batches import BatchResult, ChunkBatch
-from kvp2p.ids import NodeId
-from kvp2p.limits import LARGE_WRITES_MAX
 
 
 @dataclass(slots=True, eq=False)

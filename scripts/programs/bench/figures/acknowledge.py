@@ -7,13 +7,13 @@ from __future__ import annotations
 
 from contextlib import AsyncExitStack
 
-from kvp2p.client import Client, ClientConfig, LatencySummary, run_closed_loop
-from kvp2p.client.load import Operation
+from kvp2p.client.pipelined import Client, ClientConfig
 from scripts.programs.bench.effort import Effort
 from scripts.programs.bench.measured_cluster import Cluster, cluster
 from scripts.programs.bench.results import CannotMeasure, Figure, Row, Spread, run_async
 from scripts.programs.cluster.state_file import read_state
 from scripts.programs.cluster_clients import create_namespace, open_clients
+from scripts.programs.load_generator import LatencySummary, Operation, run_closed_loop
 
 NODES = 3
 POLICIES = ("majority", "all")

@@ -8,9 +8,9 @@ from __future__ import annotations
 import signal
 from functools import partial
 
-from kvp2p.client import open_client
+from kvp2p.client.pipelined import open_client
+from kvp2p.core.ids import Version
 from kvp2p.core.transaction.store_port import ReadTransaction
-from kvp2p.ids import Version
 from scripts.programs.bench.arrival_time import measure_arrival
 from scripts.programs.bench.effort import Effort
 from scripts.programs.bench.fill_keys import fill, write_keys

@@ -21,9 +21,9 @@ from typing import Any
 
 import trio
 
-from kvp2p.client import Acked, Client, ClientConfig, run_open_loop
+from kvp2p.client.pipelined import Acked, Client, ClientConfig
 from kvp2p.core.data.entry import ROW_HEAD_BYTES
-from kvp2p.ids import ID_BYTES
+from kvp2p.core.ids import ID_BYTES
 from scripts.programs.bench.effort import Effort
 from scripts.programs.bench.measured_cluster import Cluster, cluster
 from scripts.programs.bench.results import (
@@ -40,6 +40,7 @@ from scripts.programs.cluster.node_status import ask_status, http_request, wait_
 from scripts.programs.cluster.partition import heal, partition
 from scripts.programs.cluster.state_file import Node, State, read_state
 from scripts.programs.cluster_clients import create_namespace, open_clients
+from scripts.programs.load_generator import run_open_loop
 
 NODES = 5
 VALUE = b"." * 200

@@ -11,7 +11,7 @@ from contextlib import ExitStack
 from dataclasses import replace
 
 from kvp2p import Replica
-from kvp2p.supervisor.encrypt_node import encrypt_node
+from kvp2p.server.supervisor.encrypt_node import encrypt_node
 from scripts.programs.bench.effort import Effort
 from scripts.programs.bench.figures.get_put import Case, measure_case
 from scripts.programs.bench.figures.replica import rate_of, replica_getter

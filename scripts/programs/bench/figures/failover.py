@@ -17,8 +17,7 @@ from typing import NamedTuple
 
 import trio
 
-from kvp2p.client import Acked, Client, ClientConfig, Refused
-from kvp2p.client.load import percentile
+from kvp2p.client.pipelined import Acked, Client, ClientConfig, Refused
 from scripts.programs.bench.effort import Effort
 from scripts.programs.bench.measured_cluster import cluster
 from scripts.programs.bench.results import CannotMeasure, Figure, Row, Spread, run_async
@@ -28,6 +27,7 @@ from scripts.programs.cluster.signals import signal_node
 from scripts.programs.cluster.start_nodes import restart_node, wait_for_leader
 from scripts.programs.cluster.state_file import CannotError, read_state
 from scripts.programs.cluster_clients import create_namespace, open_clients
+from scripts.programs.load_generator import percentile
 
 NODES = 3
 CLIENTS = 6

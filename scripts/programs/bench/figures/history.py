@@ -15,18 +15,18 @@ from typing import NamedTuple
 from urllib.parse import urlsplit
 
 from kvp2p import Replica
-from kvp2p.client.load import percentile
-from kvp2p.config import STORE_DIRECTORY
 from kvp2p.core.data.entry import ROW_HEAD_BYTES
-from kvp2p.limits import HISTORY_BYTES_DEFAULT
-from kvp2p.store.history_table import ROW_OVERHEAD_BYTES
+from kvp2p.core.limits import HISTORY_BYTES_DEFAULT
+from kvp2p.server.config import STORE_DIRECTORY
 from kvp2p.store.lmdb_environment import DATA_FILE
+from kvp2p.store.tables.history import ROW_OVERHEAD_BYTES
 from scripts.programs.bench.effort import Effort
 from scripts.programs.bench.fill_keys import fill
 from scripts.programs.bench.measured_cluster import cluster
 from scripts.programs.bench.peers import protocols
 from scripts.programs.bench.peers.load_client import LoadClient
 from scripts.programs.bench.results import CannotMeasure, Figure, Row, Spread
+from scripts.programs.load_generator import percentile
 from scripts.programs.process_usage import cpu_seconds
 
 CONNECTIONS = 128

@@ -14,12 +14,12 @@ from contextlib import AsyncExitStack
 from functools import partial
 from urllib.parse import urlsplit
 
-from kvp2p.client import Client, ClientConfig, ConnectionConfig, open_client, run_closed_loop
-from kvp2p.client.load import Operation
+from kvp2p.client.pipelined import Client, ClientConfig, ConnectionConfig, open_client
 from scripts.programs.bench.effort import Effort
 from scripts.programs.bench.measured_cluster import Cluster, cluster
 from scripts.programs.bench.results import CannotMeasure, Figure, Row, Spread, run_async
 from scripts.programs.cluster_clients import create_namespace
+from scripts.programs.load_generator import Operation, run_closed_loop
 from scripts.programs.process_usage import cpu_seconds
 
 CONNECTIONS = 32

@@ -10,7 +10,7 @@ from functools import partial
 
 import trio
 
-from kvp2p.client import open_client
+from kvp2p.client.pipelined import open_client
 from scripts.programs.bench.effort import Effort
 from scripts.programs.bench.figures.large_values import VALUE_BYTES
 from scripts.programs.bench.figures.memory import NODE_BUDGETS, Memory, MemoryWatch, spreads

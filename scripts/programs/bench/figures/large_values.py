@@ -5,8 +5,8 @@ Small writes go through the followers of five nodes, in turn. Phases with only s
 alternate with phases in which a client process also writes values of 25 MiB, one after the other,
 through one follower. Each large value travels to the leader, and from there to the other nodes. The
 added delay is the p99 of a phase with large values minus the p99 of the phase before it. Nodes
-record the times of events as marks (`kvp2p/node/write_tracing.py`). The marks show when a node has
-a write, and how old a digest is when it arrives.
+record the times of events as marks (`kvp2p/server/node/write_tracing.py`). The marks show when a
+node has a write, and how old a digest is when it arrives.
 
 A small write counts as stored when its entry is applied, because readers see it from then on. A
 read with KV-Min-Version cannot show this moment, because it also waits for all large values that
@@ -22,7 +22,6 @@ from dataclasses import dataclass, field
 
 import trio
 
-from kvp2p.client.load import percentile
 from scripts.programs.bench.effort import Effort
 from scripts.programs.bench.figures.propagation import (
     FETCH_SECONDS,
@@ -44,12 +43,8 @@ from scripts.programs.bench.results import (
     quantiles_ms,
     run_async,
 )
-from scripts.programs.bench.write_hops import (
-    MS,
-    NodeMarks,
-    digest_gaps_ms,
-    stored_everywhere_ms,
-)
+from scripts.programs.bench.write_hops import MS, NodeMarks, digest_gaps_ms, stored_everywhere_ms
+from scripts.programs.load_generator import percentile
 from scripts.programs.process_usage import busy_seconds, cpu_seconds
 
 NODES = 5

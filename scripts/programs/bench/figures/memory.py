@@ -8,7 +8,7 @@ from functools import partial
 
 import trio
 
-from kvp2p.client import Client, open_client
+from kvp2p.client.pipelined import Client, open_client
 from scripts.programs.bench.effort import Effort
 from scripts.programs.bench.fill_keys import NAMESPACE, write_keys
 from scripts.programs.bench.measured_cluster import Cluster, Node, cluster

@@ -14,7 +14,6 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import NamedTuple
 
-from kvp2p.client.load import percentile
 from scripts.programs.bench.effort import Effort
 from scripts.programs.bench.peers import protocols, servers
 from scripts.programs.bench.peers.load_client import LoadClient
@@ -28,6 +27,7 @@ from scripts.programs.bench.results import (
     at_least,
     at_most,
 )
+from scripts.programs.load_generator import percentile
 from scripts.programs.process_usage import cpu_seconds
 
 KEYS = 1_000

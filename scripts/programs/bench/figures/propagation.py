@@ -22,8 +22,8 @@ from dataclasses import dataclass, field
 
 import trio
 
-from kvp2p.client import Acked, Client, ClientConfig, ReadUnavailable, open_client, run_open_loop
-from kvp2p.runtime.node_client import NodeClient
+from kvp2p.client.pipelined import Acked, Client, ClientConfig, ReadUnavailable, open_client
+from kvp2p.server.unix_socket.node_client import NodeClient
 from scripts.programs.bench.effort import Effort
 from scripts.programs.bench.fill_keys import NAMESPACE
 from scripts.programs.bench.measured_cluster import Cluster, Node, cluster, node_client, query
@@ -44,6 +44,7 @@ from scripts.programs.bench.write_hops import (
     hops_ms,
 )
 from scripts.programs.cluster_clients import create_namespace
+from scripts.programs.load_generator import run_open_loop
 
 NODES = 5
 RATE_PER_S = 1_000
@@ -149,7 +150,7 @@ class Writers:
 
 
 class MarkRecorder:
-    """Fetches the marks that nodes record (`kvp2p/node/write_tracing.py`) while a load runs."""
+    """Fetches the marks that nodes record (`write_tracing.py`) while a load runs."""
 
     def __init__(self, clients: Mapping[str, NodeClient]) -> None:
         self._clients = clients

@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable
 
 from kvp2p import Replica
-from kvp2p.store.tables import ROWS
+from kvp2p.store.tables.layout import ROWS
 from scripts.programs.bench.effort import Effort
 from scripts.programs.bench.fill_keys import fill
 from scripts.programs.bench.measured_cluster import cluster

@@ -6,10 +6,10 @@ import signal
 import time
 
 from kvp2p.core.data.operations import Ending, Put
+from kvp2p.core.ids import NamespaceId
 from kvp2p.core.transaction.apply import write_alone
-from kvp2p.ids import NamespaceId
 from kvp2p.store.lmdb_store import LmdbStore
-from kvp2p.store.replica_reader import STORE_DIRECTORY
+from kvp2p.store.reads.replica import STORE_DIRECTORY
 from scripts.programs.bench.effort import Effort
 from scripts.programs.bench.fill_keys import fill
 from scripts.programs.bench.measured_cluster import Node, cluster

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from contextlib import closing
 from typing import NamedTuple
 
-from kvp2p.supervisor.startup_checks import raise_open_files_limit
+from kvp2p.server.supervisor.startup_checks import raise_open_files_limit
 from scripts.programs.bench.effort import Effort
 from scripts.programs.bench.fill_keys import fill
 from scripts.programs.bench.measured_cluster import cluster

@@ -1,1 +1,0 @@
-"""The API port: health, metrics, administration and Cloudflare's REST API. See DESIGN.md."""

@@ -1,1 +1,0 @@
-"""Cloudflare's REST API for Workers KV, under `/client/v4`. wrangler and the SDKs use it."""

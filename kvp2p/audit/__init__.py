@@ -1,1 +1,0 @@
-"""The audit log: one line for each operation, with the client and the outcome."""

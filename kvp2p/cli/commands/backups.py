@@ -1,0 +1,255 @@
+"""`kvp2p backup`, `restore` and `scrub`: commands for data directories on this machine.
+
+Keeps true: only `--overwrite` replaces existing files. Long work shows its progress.
+"""
+
+from __future__ import annotations
+
+import json
+import shlex
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Annotated, Any, Final
+
+import typer
+
+from kvp2p.cli.commands.local_node import MasterKey, absolute_key_file
+from kvp2p.cli.failures import DAMAGED, REFUSED, Failure
+from kvp2p.cli.output import byte_progress, exit_code_kept, say, shown
+from kvp2p.cli.session import Json, print_json
+
+_LOST_DAMAGE: Final = "damage was found, but could not be printed"
+# Reading a damaged or truncated LMDB file can end the process with one of these signals.
+_DAMAGE_SIGNALS: Final = {signal.SIGABRT, signal.SIGBUS, signal.SIGSEGV}
+
+DataDirectory = Annotated[
+    Path, typer.Argument(metavar="DIR", help="Data directory of a node.", show_default=False)
+]
+
+
+def backup(
+    directory: DataDirectory,
+    file: Annotated[
+        Path, typer.Argument(metavar="FILE", help="File to write.", show_default=False)
+    ],
+    overwrite: Annotated[
+        bool, typer.Option("--overwrite", help="Replace an existing FILE.")
+    ] = False,
+    as_json: Json = False,
+) -> None:
+    """Write a backup of a node to one file, while the node runs.
+
+    FILE contains all data as of one moment, kvp2p.toml, and the identity and the keys of the
+    node. Keep it secret: it is enough to read every value and to pose as the node. FILE appears
+    only when it is complete. It is a tar archive with a manifest and digests.
+
+    Examples:
+      kvp2p backup ./n1 n1-monday.backup
+      kvp2p backup ./n1 /mnt/backups/n1 --overwrite
+    """
+    from kvp2p.server.supervisor.backup import make_backup
+
+    with byte_progress("copying") as on_progress:
+        made = make_backup(directory, file, overwrites=overwrite, on_progress=on_progress)
+    if as_json:
+        print_json({"file": str(made.file), "bytes": made.file_bytes, **made.manifest.document()})
+        return
+    say(
+        f"Wrote {made.file}: node {made.manifest.name} ({made.manifest.node_id}), "
+        f"{_size(made.file_bytes)}."
+    )
+    say("Keep it secret: it contains all data and the keys of the node.")
+
+
+def restore(
+    file: Annotated[
+        Path,
+        typer.Argument(metavar="FILE", help="File that `kvp2p backup` made.", show_default=False),
+    ],
+    directory: Annotated[
+        Path,
+        typer.Argument(metavar="DIR", help="New or empty directory.", show_default=False),
+    ],
+    lead_alone: Annotated[
+        bool,
+        typer.Option(
+            "--lead-alone",
+            help="Lead without waiting for another node. May lose writes: see above.",
+        ),
+    ] = False,
+    master_key: MasterKey = None,
+    as_json: Json = False,
+) -> None:
+    """Create a data directory from a backup. The restored node has the id of the original node.
+
+    The original node must not run any more. The restored node cannot lead until it has copied the
+    newer writes of another node. Otherwise these writes would be lost.
+
+    WARNING: with --lead-alone, the node starts a new epoch and leads at once. It gets no newer
+    writes from other nodes. Use it only if there is no other node.
+
+    Examples:
+      kvp2p restore n1-monday.backup ./n1
+      kvp2p restore --lead-alone n1-monday.backup ./n1
+    """
+    from kvp2p.server.supervisor.restore import restore_backup
+
+    with byte_progress("restoring") as on_progress:
+        made = restore_backup(
+            file,
+            directory,
+            leads_alone=lead_alone,
+            master_key=absolute_key_file(master_key),
+            on_progress=on_progress,
+        )
+    manifest = made.manifest
+    if as_json:
+        print_json(
+            {
+                "directory": str(made.directory),
+                "waits_for_a_peer": made.is_marked,
+                **manifest.document(),
+            }
+        )
+        return
+    say(
+        f"Restored {made.directory}: node {manifest.name} ({manifest.node_id}) as of "
+        f"{manifest.made_at}."
+    )
+    if made.is_marked and not manifest.other_members:
+        say(
+            "The cluster had no other node when the backup was made. If this is still so, the node "
+            "will refuse writes: remove the directory, and restore again with --lead-alone."
+        )
+    elif made.is_marked:
+        say("The node cannot lead until it has caught up with another node.")
+    say(f"Next: kvp2p serve --dir {shlex.quote(str(directory))}")
+
+
+def scrub(
+    directory: DataDirectory,
+    mib_per_second: Annotated[
+        int,
+        typer.Option("--mib-per-second", min=0, help="Reading speed; 0 for no limit."),
+    ] = 16,
+    consistent: Annotated[
+        bool,
+        typer.Option(
+            "--consistent", help="Also check the totals of namespaces that are being written to."
+        ),
+    ] = False,
+    as_json: Json = False,
+) -> None:
+    """Check the store of a node for damage.
+
+    The node may be running. This reads all rows, chunks, indexes and log entries, and checks that
+    they match their digests and each other. Damage is printed with namespace and key, and the exit
+    code is 1. Nothing is repaired: restore a backup, or replace the node by a new one.
+
+    Totals of a namespace are not checked if the node writes to it at the same time. --consistent
+    checks them too, in one long transaction. Until this transaction ends, the node's file grows.
+
+    Examples:
+      kvp2p scrub ./n1
+      kvp2p scrub ./n1 --mib-per-second 4 --json
+    """
+    from kvp2p.server.config import CONFIG_FILE, STORE_DIRECTORY, load_config
+
+    load_config(directory / CONFIG_FILE)
+    found: list[dict[str, Any]] = []
+    done: dict[str, Any] | None = None
+    mode = "consistent" if consistent else "slices"
+    arguments = [str(directory / STORE_DIRECTORY), str(mib_per_second << 20), mode]
+    with byte_progress("scrubbing") as on_progress:
+        for told in _scrubbed(arguments):
+            if "error" in told:
+                raise Failure(REFUSED, "refused", told["error"], "")
+            if "damage" in told:
+                found.append(told["damage"])
+                if not as_json:
+                    _print_damage(told["damage"])
+            elif "progress" in told:
+                on_progress(told["progress"]["bytes_seen"], told["progress"]["bytes_total"])
+            done = told.get("done", done)
+    summary = done or {"damaged": len(found), "rows": None, "positions": None, "not_compared": []}
+    if as_json:
+        with exit_code_kept(DAMAGED if found else 0, _LOST_DAMAGE):
+            print_json({"damage": found, **summary})
+    else:
+        _say_summary(summary)
+    if found:
+        raise typer.Exit(DAMAGED)
+
+
+def _scrubbed(arguments: list[str]) -> Iterator[dict[str, Any]]:
+    """Run the check in a separate process. If the check crashes, report the file as damaged."""
+    command = [sys.executable, "-P", "-m", "kvp2p.store.checks.scrub", *arguments]
+    with subprocess.Popen(
+        command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
+    ) as process:
+        assert process.stdout is not None
+        assert process.stderr is not None
+        try:
+            for line in process.stdout:
+                yield json.loads(line)
+            complaint = process.stderr.read().strip()
+            status = process.wait()
+        except BaseException:
+            process.kill()
+            raise
+    how = signal.Signals(-status).name if status < 0 else f"status {status}"
+    if -status in _DAMAGE_SIGNALS:
+        message = f"the file is truncated or has damaged pages: reading it ended with {how}"
+        yield {
+            "damage": {
+                "what": "file",
+                "namespace": None,
+                "title": "",
+                "key": None,
+                "message": message,
+            }
+        }
+    elif status:
+        raise Failure(
+            REFUSED,
+            "interrupted",
+            f"the check was ended by {how} before it was complete. {complaint}".strip(),
+            "",
+        )
+
+
+def _print_damage(damage: dict[str, Any]) -> None:
+    place = [] if damage["namespace"] is None else [shown(damage["title"] or damage["namespace"])]
+    place += [] if damage["key"] is None else [shown(damage["key"])]
+    with exit_code_kept(DAMAGED, _LOST_DAMAGE):
+        sys.stdout.write(f"{damage['what']}\t{'/'.join(place) or '-'}\t{damage['message']}\n")
+
+
+def _say_summary(summary: dict[str, Any]) -> None:
+    skipped = len(summary["not_compared"])
+    if skipped:
+        what = "1 namespace was" if skipped == 1 else f"{skipped} namespaces were"
+        say(
+            f"{what} not checked completely, because the node was writing. "
+            "--consistent checks everything."
+        )
+    read = (
+        ""
+        if summary["rows"] is None
+        else f"{summary['rows']} rows and {summary['positions']} log entries: "
+    )
+    count = summary["damaged"]
+    if not count:
+        say(f"{read}no damage found.")
+    else:
+        say(f"{read}damage in {'1 place' if count == 1 else f'{count} places'}.")
+        say("Restore a backup or, if other nodes have the data, replace this node by a new one.")
+
+
+def _size(count: int) -> str:
+    if count < 1 << 20:
+        return f"{count} bytes"
+    return f"{count / (1 << 20):.1f} MiB"

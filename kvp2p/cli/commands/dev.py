@@ -1,0 +1,304 @@
+"""`kvp2p dev`: run a Worker on this machine, with its KV bindings on a node.
+
+Decides: the configuration of workerd. For each binding, workerd sends requests to the node, and
+adds headers with the namespace and the token.
+Keeps true: only the user can read the file with the token, and the file is deleted when workerd
+ends.
+Source: `workerd.capnp`, fields `external`, `injectRequestHeaders` and `kvNamespace`.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Final, NamedTuple
+from urllib.parse import urlsplit
+
+import typer
+
+from kvp2p.cli.failures import REFUSED, Failure, refused, usage
+from kvp2p.cli.output import say
+from kvp2p.cli.session import Session, Token, Url, failed, session_of
+from kvp2p.server.config import LOOPBACK
+
+if TYPE_CHECKING:
+    from kvp2p.client.pipelined import Client, Namespace, Refused, Unknown
+
+COMPATIBILITY_DATE: Final = "2025-05-01"  # bindings have bulk reads since April 2025
+SOURCE: Final = "source"
+_BINDING: Final = re.compile(r"[A-Za-z_$][A-Za-z0-9_$]*")
+_PEM_END: Final = "-----END CERTIFICATE-----"
+_ESCAPES: Final = {code: f"\\x{code:02x}" for code in range(32)} | {
+    ord('"'): '\\"',
+    ord("\\"): "\\\\",
+}
+
+
+def dev(
+    context: typer.Context,
+    worker: Annotated[Path, typer.Argument(help="The Worker: one ES module.", show_default=False)],
+    bind: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="NAME=NAMESPACE",
+            help="KV binding `env.NAME`, with the id or title of a namespace. A new title creates "
+            "a namespace. Repeatable. [default: KV=<name of the file>]",
+            show_default=False,
+        ),
+    ] = None,
+    port: Annotated[
+        int, typer.Option(help="Port of the Worker on 127.0.0.1.", min=1, max=65_535)
+    ] = 8080,
+    var: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="NAME=TEXT", help="Text variable `env.NAME`. Repeatable.", show_default=False
+        ),
+    ] = None,
+    compatibility_date: Annotated[
+        str, typer.Option(help="The Worker's compatibility date.")
+    ] = COMPATIBILITY_DATE,
+    compatibility_flag: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="FLAG", help="For example nodejs_compat. Repeatable.", show_default=False
+        ),
+    ] = None,
+    workerd: Annotated[
+        str | None,
+        typer.Option(
+            help="Path of workerd. [default: in the nearest node_modules, or on PATH]",
+            show_default=False,
+        ),
+    ] = None,
+    print_config: Annotated[
+        bool,
+        typer.Option(
+            "--print-config", help="Print workerd's configuration, with the token, and exit."
+        ),
+    ] = False,
+    url: Url = None,
+    token: Token = None,
+) -> None:
+    """Run a Cloudflare Worker with namespaces as KV bindings.
+
+    This needs workerd: `npm install workerd`. The Worker is one JavaScript module, and is
+    reloaded when the file changes. wrangler builds such a module from several files or TypeScript:
+      npx wrangler deploy --dry-run --outdir dist
+
+    Examples:
+      kvp2p dev worker.js --bind FLAGS=flags --bind TEXTS=texts
+      kvp2p dev dist/index.js --var GREETING=hello --compatibility-flag nodejs_compat
+      kvp2p dev worker.js --print-config > config.capnp
+    """
+    from kvp2p.server.supervisor.startup_checks import check_port
+
+    if not worker.is_file():
+        usage(f"there is no file {worker}")
+    program = "" if print_config else find_workerd(worker, workerd)
+    session = session_of(context, url, token, as_json=False)
+    if not session.token:
+        usage("the bindings need a token: use --token or KVP2P_TOKEN")
+    if not print_config:
+        check_port("Worker", "--port", LOOPBACK, port)
+    variables = dict(_named("--var", "GREETING=hello", one) for one in var or [])
+    wanted = dict(_named("--bind", "KV=settings", one) for one in bind or [f"KV={worker.stem}"])
+    settings = WorkerSettings(
+        # workerd expects a path relative to the configuration file. A printed configuration is
+        # meant to be saved in the current folder.
+        os.path.relpath(worker) if print_config else f"{SOURCE}/{worker.name}",
+        port,
+        variables,
+        compatibility_date,
+        compatibility_flag or [],
+    )
+    bindings = _namespaces(session, wanted)
+    text = workerd_config(settings, bindings, session)
+    if print_config:
+        sys.stdout.write(text)
+        return
+    # Only the user can enter this folder, so no other user can read the token in the file.
+    with tempfile.TemporaryDirectory(prefix="kvp2p-dev-") as directory:
+        config = Path(directory) / "config.capnp"
+        config.write_text(text, encoding="utf-8")
+        # Link to the folder of the Worker and not to its file, because workerd does not notice when
+        # a linked file changes.
+        (Path(directory) / SOURCE).symlink_to(worker.absolute().parent)
+        say(
+            f"{worker.name} runs on http://{LOOPBACK}:{port}, with {', '.join(bindings)} on "
+            f"{session.url}. It reloads when the file changes. Stop it with Ctrl-C."
+        )
+        status = _run([program, "serve", "--watch", str(config)])
+    raise typer.Exit(status)
+
+
+def _run(command: list[str]) -> int:
+    """Run a program until it ends, and return its exit code, or 0 after Ctrl-C."""
+    process: subprocess.Popen[bytes] | None = None
+    is_stopped = False
+
+    def stop(_number: int, _frame: object) -> None:
+        nonlocal is_stopped
+        is_stopped = True
+        if process is not None:
+            process.terminate()
+
+    # SIGHUP arrives when the terminal is closed. If nohup started this process, SIGHUP is already
+    # ignored, and must stay ignored.
+    for one in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        if signal.getsignal(one) is not signal.SIG_IGN:
+            signal.signal(one, stop)
+    process = subprocess.Popen(command)
+    if is_stopped:  # the signal came while the program started
+        process.terminate()
+    status = process.wait()
+    if is_stopped:
+        return 0
+    # A negative status is the number of the signal that ended the program. Return 128 + this
+    # number, as shells do.
+    return status if status >= 0 else 128 - status
+
+
+def find_workerd(worker: Path, given: str | None) -> str:
+    """Return the path of workerd. Raises Failure with advice how to install it."""
+    places = [given] if given else [*_installed_above(worker), "workerd"]
+    for place in places:
+        if found := shutil.which(place):
+            return found
+    what = (
+        f"{given} is not a program"
+        if given
+        else f"workerd is neither in a node_modules folder above {worker} nor on PATH"
+    )
+    advice = "Install it in the folder of the Worker: npm install workerd"
+    if shutil.which("npm") is None:
+        advice = f"Install Node.js 20 or newer, which includes npm. {advice}"
+    raise Failure(REFUSED, "no_workerd", what, advice)
+
+
+def _installed_above(worker: Path) -> Iterator[str]:
+    """Yield the paths where npm may have installed workerd for this Worker.
+
+    In each folder, the program comes before the script in `.bin` that starts it. A workerd that
+    was started by the script would continue to run after the script is stopped.
+    """
+    for folder in worker.absolute().parents:
+        modules = folder / "node_modules"
+        yield from map(str, modules.glob("@cloudflare/workerd-*/bin/workerd"))
+        yield str(modules / ".bin/workerd")
+
+
+def _named(option: str, example: str, text: str) -> tuple[str, str]:
+    name, equals, value = text.partition("=")
+    if not _BINDING.fullmatch(name) or not equals or (option == "--bind" and not value):
+        usage(
+            f"invalid {option} {text!r}; it must look like {example}, with a valid JavaScript name"
+        )
+    return name, value
+
+
+def _namespaces(session: Session, wanted: Mapping[str, str]) -> dict[str, str]:
+    """Return the id of the namespace of each binding. Missing namespaces are created."""
+    from kvp2p.client.pipelined import Namespace, Refused
+    from kvp2p.server.http.path_decoding import LOOKS_LIKE_ID
+
+    async def find(client: Client) -> dict[str, Namespace | Refused | Unknown]:
+        known = {key: one for one in await client.list_namespaces() for key in (one.id, one.title)}
+        return {
+            name: known.get(wished) or await client.create_namespace(wished)
+            for name, wished in wanted.items()
+        }
+
+    ids = {}
+    for name, found in session.run(find, writes=True).items():
+        if not isinstance(found, Namespace):
+            if (
+                isinstance(found, Refused)
+                and found.code == "bad_namespace"
+                and LOOKS_LIKE_ID.fullmatch(wanted[name])
+            ):
+                raise refused(
+                    "namespace_not_found", f"there is no namespace with the id {wanted[name]}"
+                )
+            raise failed(found)
+        if found.created:
+            say(
+                f"Created the namespace {found.title!r} for env.{name}, because it did not exist. "
+                f"If the name is a typo: kvp2p namespace delete {shlex.quote(found.title)}"
+            )
+        ids[name] = found.id
+    return ids
+
+
+class WorkerSettings(NamedTuple):
+    """The settings of a Worker. `source` is its path, relative to the configuration file."""
+
+    source: str
+    port: int
+    variables: Mapping[str, str]
+    compatibility_date: str
+    compatibility_flags: Sequence[str]
+
+
+def workerd_config(worker: WorkerSettings, bindings: Mapping[str, str], session: Session) -> str:
+    """Return workerd's configuration in Cap'n Proto. `bindings` maps names to namespace ids."""
+    url = urlsplit(session.url)
+    protocol, end = "http = (", ")"
+    if url.scheme == "https":
+        trusted = f", trustedCertificates = [{_trusted(session)}]" if session.ca_file else ""
+        protocol = "https = (options = ("
+        host = _quoted(url.hostname or "")
+        # Without `certificateHost`, workerd connects without TLS (found with 1.20260426).
+        end = f"), tlsOptions = (trustBrowserCas = true{trusted}), certificateHost = {host})"
+    services = "".join(
+        f"""
+    (name = "kv-{name}", external = (address = "{url.netloc}", {protocol}
+      injectRequestHeaders = [
+        (name = "Authorization", value = "Bearer {session.token}"),
+        (name = "X-KV-Namespace", value = "{namespace}"),
+      ]{end})),"""
+        for name, namespace in bindings.items()
+    )
+    bound = [f'(name = "{name}", kvNamespace = "kv-{name}")' for name in bindings]
+    bound += [
+        f'(name = "{name}", text = {_quoted(text)})' for name, text in worker.variables.items()
+    ]
+    separator = ",\n    "
+    return f"""using Workerd = import "/workerd/workerd.capnp";
+
+const config :Workerd.Config = (
+  services = [
+    (name = "main", worker = .main),{services}
+  ],
+  sockets = [(name = "http", address = "{LOOPBACK}:{worker.port}", http = (), service = "main")],
+);
+
+const main :Workerd.Worker = (
+  modules = [
+    (name = {_quoted(Path(worker.source).name)}, esModule = embed {_quoted(worker.source)}),
+  ],
+  compatibilityDate = {_quoted(worker.compatibility_date)},
+  compatibilityFlags = [{", ".join(map(_quoted, worker.compatibility_flags))}],
+  bindings = [
+    {separator.join(bound)},
+  ],
+);
+"""
+
+
+def _trusted(session: Session) -> str:
+    """Return the certificates in the CA file, each as a string of Cap'n Proto."""
+    text = Path(session.ca_file or "").read_text(encoding="ascii")
+    return ", ".join(_quoted(f"{one}{_PEM_END}\n") for one in text.split(_PEM_END)[:-1])
+
+
+def _quoted(text: str) -> str:
+    return f'"{text.translate(_ESCAPES)}"'

@@ -1,0 +1,261 @@
+"""`kvp2p history` and `restore-key`.
+
+Decides: the versions are those of the asked node. The other nodes only add who wrote them, because
+each audit log has only the writes that came through its own node.
+Keeps true: `restore-key` writes on the condition that the key has not changed since it was read.
+The write is sent once [I10].
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import asdict, replace
+from itertools import islice, takewhile
+from typing import TYPE_CHECKING, Annotated, Any, Final
+
+import typer
+
+from kvp2p.cli.commands.keys import (
+    Encoded,
+    ExpiresIn,
+    IfMatch,
+    Key,
+    Namespace,
+    check_version,
+    key_bytes_of,
+    moment,
+)
+from kvp2p.cli.failures import NOT_FOUND, REFUSED, Failure, interrupted_write, usage
+from kvp2p.cli.nodes import OtherUrls, other_data_urls
+from kvp2p.cli.output import columns_shown, print_table, say, shown
+from kvp2p.cli.session import Session, print_json, with_api_session, with_session
+from kvp2p.client.status.wording import listed
+from kvp2p.core.limits import INLINE_VALUE_BYTES_MAX
+
+if TYPE_CHECKING:
+    from kvp2p.client import Author, Client, Found, PastVersion
+
+AUTHORS_TIMEOUT_S: Final = 5.0  # a node searches its audit log for the authors; guess
+
+
+@with_api_session
+def history(
+    session: Session,
+    namespace: Namespace,
+    key: Key,
+    limit: Annotated[int, typer.Option(help="Print at most so many versions.", min=1)] = 100,
+    encoded: Encoded = False,
+    other_urls: OtherUrls = None,
+) -> None:
+    """List the versions of a key, newest first, with who wrote them.
+
+    STATE is one of these:
+      current  `kvp2p get` prints this version
+      kept     `kvp2p restore-key` can bring it back
+      gone     the value has expired, or was large (over 32 KiB) and has been replaced
+      deleted  the key was deleted at this time
+
+    A node keeps old versions for a day, within 64 MiB: see [replica] log_age_ms and
+    [store] history_bytes_max in kvp2p.toml. The token that wrote a version is shown if the
+    node that took the write logs keys ([audit] keys = "writes"), and if your token may write.
+
+    Examples:
+      kvp2p history settings theme
+      kvp2p history settings theme --limit 1000 --json
+    """
+    name = _key_text(key, encoded=encoded)
+    with session.client() as client:
+        versions = list(islice(client.history(namespace, name), min(limit + 1, sys.maxsize)))
+    if not versions:
+        message = f"the key {shown(key)!r} does not exist, and this node has no old versions of it"
+        raise Failure(NOT_FOUND, "key_not_found", message, "")
+    is_complete = len(versions) <= limit
+    versions, remark = _with_authors(session, other_urls, namespace, name, versions[:limit])
+    if session.as_json:
+        print_json(
+            {"versions": [_described(one) for one in versions], "list_complete": is_complete}
+        )
+    else:
+        _print_versions(versions)
+        if not is_complete:
+            say("There are older versions. Use a higher --limit.")
+    if remark:
+        say(remark)
+
+
+def _with_authors(
+    session: Session, given: list[str] | None, namespace: str, key: str, versions: list[PastVersion]
+) -> tuple[list[PastVersion], str]:
+    """Ask all other nodes at once who wrote the versions. Also return a remark, or ""."""
+    if all(one.by for one in versions):
+        return versions, ""
+    urls = other_data_urls(session, given)
+    if urls is None:
+        return versions, (
+            "Only this node was asked who wrote the versions. "
+            "To ask the others, use an admin token or --other-url."
+        )
+
+    def authors_at(url: str) -> dict[str, Author] | None:
+        try:
+            with replace(session, url=url, timeout_s=AUTHORS_TIMEOUT_S).client() as client:
+                known = client.history(namespace, key)
+                wanted = takewhile(lambda one: one.version >= versions[-1].version, known)
+                return {one.version: one.by for one in wanted if one.by}
+        except Failure:
+            return None
+
+    with ThreadPoolExecutor(len(urls) or 1) as threads:
+        answers = dict(zip(urls, threads.map(authors_at, urls), strict=True))
+    authors = {version: by for found in answers.values() for version, by in (found or {}).items()}
+    merged = [replace(one, by=one.by or authors.get(one.version)) for one in versions]
+    silent = [url for url, found in answers.items() if found is None]
+    if silent and not all(one.by for one in merged):
+        return merged, f"Some authors may be missing: no history came from {listed(silent)}."
+    if not any(one.by for one in merged):
+        return merged, 'To see who writes, set keys = "writes" under [audit] in kvp2p.toml.'
+    return merged, ""
+
+
+def _print_versions(versions: list[PastVersion]) -> None:
+    rows = [_row(one) for one in versions]
+    if columns_shown() is None:
+        columns = ("VERSION", "TIME", "STATE", "SIZE", "BY", "EXPIRES", "METADATA")
+        print_table(columns, rows, folds="METADATA")
+        return
+    # A version must stay whole. So on a terminal, the last columns become one that can be wrapped.
+    forms = ("{} bytes", "by {}", "expires {}", "{}")
+    brief = []
+    for version, written_at, state, *rest in rows:
+        details = [form.format(text) for form, text in zip(forms, rest, strict=True) if text]
+        brief.append((version, written_at, state, ", ".join(details)))
+    print_table(("VERSION", "TIME", "STATE", "DETAILS"), brief, folds="DETAILS")
+
+
+def _row(one: PastVersion) -> tuple[str, ...]:
+    state = "current" if one.is_current else "kept" if one.has_value else "gone"
+    return (
+        one.version,
+        moment(one.time_ms // 1000),
+        "deleted" if one.event == "delete" else state,
+        "" if one.size is None else str(one.size),
+        "" if one.by is None else one.by.token,
+        "" if one.expires_at is None else moment(one.expires_at),
+        "" if one.metadata is None else json.dumps(one.metadata, ensure_ascii=False),
+    )
+
+
+def _described(one: PastVersion) -> dict[str, Any]:
+    """Return a version with the fields that it has in the HTTP API."""
+    document = {
+        "version": one.version,
+        "event": one.event,
+        "time_ms": one.time_ms,
+        "current": one.is_current,
+        "size": one.size,
+        "metadata": one.metadata,
+        "expiration": one.expires_at,
+        "has_value": one.has_value if one.event == "put" else None,
+        "by": None if one.by is None else asdict(one.by),
+    }
+    return {name: field for name, field in document.items() if field is not None}
+
+
+@with_session
+def restore_key(
+    session: Session,
+    namespace: Namespace,
+    key: Key,
+    version: Annotated[
+        str, typer.Argument(help="Version to restore, from `kvp2p history`.", show_default=False)
+    ],
+    if_match: IfMatch = None,
+    expires_in: ExpiresIn = None,
+    never_expires: Annotated[
+        bool, typer.Option("--no-expiry", help="Drop the expiry of the old version.")
+    ] = False,
+    encoded: Encoded = False,
+) -> None:
+    """Write an old value of a key again, with its metadata, and print the new version.
+
+    This also brings back a deleted key. The token must be allowed to read and to write.
+    An old version that had an expiry keeps that time, unless you use one of the options.
+    Expired values, and replaced values of over 32 KiB, are gone and cannot be restored.
+
+    If another write arrives while the command runs, nothing is written (exit code 3).
+    To protect all writes since you looked at the history, pass its current version as --if-match.
+
+    Examples:
+      kvp2p restore-key settings theme 000000010193...
+      kvp2p restore-key settings theme 000000010193... --if-match 000000010194...
+    """
+    if expires_in is not None and never_expires:
+        usage("use either --expires-in or --no-expiry, not both")
+    check_version("VERSION", version)
+    check_version("--if-match", if_match)
+    name = _key_text(key, encoded=encoded)
+    try:
+        with session.client() as client:
+            newest = next(client.history(namespace, name), None)
+            present = if_match or (newest.version if newest and newest.is_current else None)
+            old = _old_value(client, namespace, name, version)
+            expires_at = None if expires_in or never_expires else old.expires_at
+            try:
+                written = client.put(
+                    namespace,
+                    name,
+                    old.value,
+                    metadata=old.metadata,
+                    expires_in_s=expires_in,
+                    expires_at=expires_at,
+                    if_version=present,
+                    if_exists=present is not None,
+                )
+            except KeyboardInterrupt as error:
+                raise interrupted_write() from error
+    except Failure as failure:
+        failure.advice = _RESTORE_ADVICE.get(failure.code, failure.advice)
+        raise
+    if session.as_json:
+        print_json({"version": written, "restored": version, "replaced": present})
+        return
+    sys.stdout.write(written + "\n")
+    if expires_at is not None:
+        say(f"The key expires at {moment(expires_at)}, as the old version did.")
+
+
+_RESTORE_ADVICE: Final = {
+    "precondition_failed": "Nothing was written. `kvp2p history` shows the newer write.",
+    "bad_expiry": "The old version expires within a minute. Use --expires-in or --no-expiry.",
+}
+
+
+def _old_value(client: Client, namespace: str, key: str, version: str) -> Found:
+    """Return the value that a key had at a version. Raises Failure if it cannot be read."""
+    found = client.find(namespace, key, version=version)
+    if found is not None:
+        return found
+    known = next((one for one in client.history(namespace, key) if one.version == version), None)
+    if known is None:
+        message = f"this node does not know the version {version} of the key {shown(key)!r}"
+        raise Failure(
+            NOT_FOUND, "version_not_found", message, "`kvp2p history` lists the versions."
+        )
+    if known.event == "delete":
+        advice = "Restore the version before it, or delete the key with `kvp2p delete`."
+        raise Failure(REFUSED, "version_is_deletion", "this version is a deletion", advice)
+    if known.expires_at is not None and (known.size or 0) <= INLINE_VALUE_BYTES_MAX:
+        reason = f"it expired at {moment(known.expires_at)}"
+    else:
+        reason = f"it had {known.size} bytes, and large values are dropped when replaced or expired"
+    message = f"the value of this version is gone: {reason}"
+    raise Failure(NOT_FOUND, "version_not_found", message, "A backup may still have it.")
+
+
+def _key_text(key: str, *, encoded: bool) -> str:
+    try:
+        return key_bytes_of(key, encoded=encoded).decode()
+    except UnicodeDecodeError:
+        usage(f"the key {shown(key)!r} is not valid UTF-8")

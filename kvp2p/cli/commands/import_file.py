@@ -1,0 +1,324 @@
+"""`kvp2p import`: stores the entries of a file in Cloudflare's bulk format.
+
+Decides: how many writes an import has in flight, and after which errors it stops.
+Keeps true:
+* The whole file is checked before the first write. Expired entries are skipped.
+* Each write is sent once. The final report counts acknowledged, refused, unknown and unsent writes,
+  even after Ctrl-C [I10].
+* An import limits the number and the total size of the writes in flight [I9].
+
+The format is a JSON array of {"key", "value", "metadata"?, "expiration"?, "base64"?}.
+"""
+
+from __future__ import annotations
+
+import json
+import signal
+import sys
+import time
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field
+from itertools import islice
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any, Final
+
+import typer
+
+from kvp2p.cli.commands.keys import Namespace
+from kvp2p.cli.failures import REFUSED, UNKNOWN, Failure, refused, usage
+from kvp2p.cli.output import count_progress, say, shown
+from kvp2p.cli.session import Session, print_json, with_session
+from kvp2p.core.errors import RequestError
+from kvp2p.core.limits import EXPIRES_AT_MAX, EXPIRES_IN_MAX, TTL_SECONDS_MIN
+from kvp2p.server.http.cloudflare_bulk_items import value_of
+
+if TYPE_CHECKING:
+    from kvp2p.client.pipelined import Client
+
+# An import stops after this many failed writes, because the others would probably fail too, for
+# example when there is no leader.
+FAILURES_MAX: Final = 10
+# The limit for the total size of the values that an import has in flight. A guess: two values of
+# the greatest allowed size fit.
+UNDERWAY_BYTES_MAX: Final = 64 * 1024 * 1024
+_HOPELESS_CODES: Final = frozenset({"namespace_not_found"})
+_FIELDS: Final = ("key", "value", "base64", "metadata", "expiration", "expiration_ttl")
+_UNKNOWN_FIELDS_SHOWN_MAX: Final = 5
+
+
+@dataclass(frozen=True, slots=True)
+class Item:
+    """One valid item of a file."""
+
+    key: str
+    value: bytes
+    metadata: Any
+    expires_at: int | None
+    expires_in_s: int | None
+
+
+@dataclass(slots=True)
+class Tally:
+    """The outcomes of the writes of an import.
+
+    `last_key` is the key of the write that was started last. Once `is_over` is true, the workers
+    start no more writes. `hopeless` is an error that every other write would get, too, such as a
+    missing namespace.
+    """
+
+    begun: int = 0
+    acked: int = 0
+    refused: int = 0
+    unknown: int = 0
+    last_key: str | None = None
+    failures: list[str] = field(default_factory=list)
+    is_over: bool = False
+    hopeless: Failure | None = None
+
+    @property
+    def failed(self) -> int:
+        return self.refused + self.unknown
+
+    def end(self) -> None:
+        """Count started writes without an answer as unknown."""
+        self.unknown = self.begun - self.acked - self.refused
+
+
+@with_session
+def import_file(
+    session: Session,
+    namespace: Namespace,
+    file: Annotated[
+        Path,
+        typer.Argument(
+            help="JSON file in Cloudflare's bulk format; - is stdin.", show_default=False
+        ),
+    ],
+    parallel: Annotated[int, typer.Option(help="Writes in flight.", min=1, max=1024)] = 128,
+) -> None:
+    """Store the entries of a JSON file.
+
+    The file is an array of objects with these fields:
+      key             required
+      value           required; a string
+      base64          true if the value is encoded in base64
+      metadata        any JSON
+      expiration      unix time in seconds; expired entries are skipped
+      expiration_ttl  seconds, at least 60; overrides expiration
+
+    Examples:
+      kvp2p import settings dump.json
+      kvp2p export settings | kvp2p import copy -
+    """
+    items = parse_bulk(_read_json(file), time.time())
+    tally = Tally()
+
+    with count_progress("writing", len(items)) as advance:
+
+        async def load(client: Client) -> None:
+            import trio
+
+            waiting = iter(items)
+            room = _Room()
+
+            async def work(count: int) -> None:
+                for item in islice(waiting, count):
+                    async with room.held(len(item.value)):
+                        if tally.is_over:
+                            return
+                        await _write(client, namespace, item, tally)
+                    advance()
+
+            async def stop_on_interrupt(signals: AsyncIterator[int]) -> None:
+                async for _ in signals:
+                    # Set this before raising. The exception reaches the workers later, and until
+                    # then they would start more writes.
+                    tally.is_over = True
+                    raise KeyboardInterrupt
+
+            with trio.open_signal_receiver(signal.SIGINT) as signals:
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(stop_on_interrupt, signals)
+                    # Send the first write alone, so that only one write fails if the namespace or
+                    # the token is wrong.
+                    await work(1)
+                    async with trio.open_nursery() as workers:
+                        for _ in range(min(parallel, len(items))):
+                            workers.start_soon(work, len(items))
+                    nursery.cancel_scope.cancel()
+
+        cut_short: Failure | None = None
+        if items:
+            try:
+                session.run(load, connections=min(4, parallel))
+            except Failure as failure:
+                cut_short = failure
+    tally.end()
+    _report(tally, len(items), cut_short or tally.hopeless, as_json=session.as_json)
+
+
+class _Room:
+    """Limits the bytes of all writes in flight. A value above the limit is sent alone."""
+
+    def __init__(self) -> None:
+        import trio
+
+        self._waiting = trio.lowlevel.ParkingLot()
+        self._bytes = 0
+
+    @asynccontextmanager
+    async def held(self, count: int) -> AsyncIterator[None]:
+        """Wait until there is room for a value, and reserve this room until the block ends."""
+        while self._bytes and self._bytes + count > UNDERWAY_BYTES_MAX:
+            await self._waiting.park()
+        self._bytes += count
+        try:
+            yield
+        finally:
+            self._bytes -= count
+            self._waiting.unpark_all()
+
+
+async def _write(client: Client, namespace: str, item: Item, tally: Tally) -> None:
+    from kvp2p.client.pipelined import Acked, Refused
+
+    tally.begun += 1
+    tally.last_key = item.key
+    outcome = await client.put(
+        namespace,
+        item.key,
+        item.value,
+        item.metadata,
+        expires_in_s=item.expires_in_s,
+        expires_at=item.expires_at,
+    )
+    match outcome:
+        case Acked():
+            tally.acked += 1
+        case Refused(code=code, message=message):
+            tally.refused += 1
+            if code in _HOPELESS_CODES or outcome.status in (401, 403):
+                tally.is_over = True
+                tally.hopeless = refused(code or f"http_{outcome.status}", message)
+            tally.failures.append(f"{shown(item.key)}: refused, {code}: {message}")
+        case _:
+            tally.unknown += 1
+            tally.failures.append(f"{shown(item.key)}: unknown, {outcome.reason}")
+    tally.is_over = tally.is_over or tally.failed >= FAILURES_MAX
+
+
+def _report(tally: Tally, total: int, cut_short: Failure | None, *, as_json: bool) -> None:
+    """Print the result. Raises Failure unless every write was acknowledged. `cut_short` is the
+    error that ended the import early, or None.
+    """
+    document: dict[str, object] = {
+        "total": total,
+        "acked": tally.acked,
+        "refused": tally.refused,
+        "unknown": tally.unknown,
+        "not_begun": total - tally.begun,
+        "last_key": tally.last_key,
+    }
+    say(
+        f"{tally.acked} of {total} written, {tally.refused} refused, {tally.unknown} unknown, "
+        f"{total - tally.begun} not sent"
+    )
+    if cut_short is None and not tally.failed:
+        if as_json:
+            print_json(document)
+        return
+    if tally.last_key is not None:
+        say(f"The last key that was sent, in the order of the file: {shown(tally.last_key)}")
+    for one in tally.failures[:FAILURES_MAX]:
+        say(f"  {one}")
+    if cut_short is not None and not tally.begun:
+        raise Failure(
+            cut_short.status, cut_short.code, cut_short.message, cut_short.advice, document
+        )
+    code, message = ("incomplete", "the import is not complete")
+    status = REFUSED
+    if cut_short is not None:
+        code, message, status = cut_short.code, f"{message}: {cut_short.message}", cut_short.status
+    advice = "Importing the file again writes all keys again."
+    if cut_short is not None and cut_short.advice:
+        advice = f"{cut_short.advice} {advice}"
+    raise Failure(UNKNOWN if tally.unknown else status, code, message, advice, document)
+
+
+def _read_json(file: Path) -> object:
+    try:
+        raw = sys.stdin.buffer.read() if str(file) == "-" else file.read_bytes()
+    except OSError as error:
+        usage(f"cannot read {file}: {error.strerror}")
+    try:
+        return json.loads(raw)
+    except (ValueError, RecursionError) as error:
+        usage(f"{file} is not valid JSON: {error}")
+
+
+def parse_bulk(document: object, now: float) -> list[Item]:
+    """Check a bulk document and return its items, without expired items.
+
+    If a key occurs twice, the last item wins, as at Cloudflare.
+    """
+    if not isinstance(document, list):
+        usage("the file must contain a JSON array of objects with key and value")
+    items: dict[str, Item] = {}
+    for number, entry in enumerate(document):
+        if not isinstance(entry, dict):
+            usage(f"entry {number} is not a JSON object")
+        item = _parse_item(number, entry)
+        items.pop(item.key, None)
+        items[item.key] = item
+    # wrangler, too, warns of unknown fields and continues.
+    if unknown := {name for entry in document for name in entry}.difference(_FIELDS):
+        names = ", ".join(shown(one[:80]) for one in sorted(unknown)[:_UNKNOWN_FIELDS_SHOWN_MAX])
+        say(f"Unknown fields are ignored: {names}. The known fields are {', '.join(_FIELDS)}.")
+    if len(items) < len(document):
+        left_out = len(document) - len(items)
+        count = "1 entry is" if left_out == 1 else f"{left_out} entries are"
+        say(f"{count} skipped: a later entry has the same key")
+    alive = [
+        one
+        for one in items.values()
+        if one.expires_in_s is not None or (one.expires_at or EXPIRES_AT_MAX) > now
+    ]
+    if len(alive) < len(items):
+        left_out = len(items) - len(alive)
+        count = "1 expired entry was" if left_out == 1 else f"{left_out} expired entries were"
+        say(f"{count} skipped")
+    return alive
+
+
+def _parse_item(number: int, entry: Mapping[str, Any]) -> Item:
+    where = f"entry {number}"
+    key, value = entry.get("key"), entry.get("value")
+    if not isinstance(key, str) or not key or not isinstance(value, str):
+        usage(f"{where} must have a key and a value; both are strings, and the key is not empty")
+    where = f"{where}, key {shown(key)!r}"
+    if any("\ud800" <= one <= "\udfff" for one in key):
+        usage(f"{where}: unpaired surrogates are not valid Unicode")
+    try:
+        raw = value_of(entry)
+    except RequestError as error:
+        usage(f"{where}: {error.message}")
+    return Item(
+        key,
+        raw,
+        entry.get("metadata"),
+        _seconds_of(entry, "expiration", 1, EXPIRES_AT_MAX, where),
+        _seconds_of(entry, "expiration_ttl", TTL_SECONDS_MIN, EXPIRES_IN_MAX, where),
+    )
+
+
+def _seconds_of(
+    entry: Mapping[str, Any], name: str, least: int, most: int, where: str
+) -> int | None:
+    """Return a field in whole seconds, or None if it is missing. Drop a fraction, like the API."""
+    seconds = entry.get(name)
+    if seconds is None:
+        return None
+    if type(seconds) not in (int, float) or not least <= seconds <= most:
+        usage(f"{where}: {name} must be a number of seconds from {least} to {most}")
+    return int(seconds)

@@ -1,0 +1,509 @@
+"""`kvp2p get`, `put`, `delete` and `list`.
+
+Decides: a value goes to stdout unchanged; remarks and progress go to stderr.
+Keeps true: a write is sent once, and the exit code says how it ended [I10]. Keys are sent
+unchanged: `..x`, `a//b` and `%41` are ordinary keys. Only `--encoded` percent-decodes them. Large
+values are sent and received in parts. An interrupted upload stores nothing.
+"""
+
+from __future__ import annotations
+
+import base64
+import json
+import os
+import re
+import stat
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
+from dataclasses import dataclass
+from io import BytesIO
+from pathlib import Path
+from tempfile import SpooledTemporaryFile
+from typing import IO, TYPE_CHECKING, Annotated, Any, Final
+from urllib.parse import unquote_to_bytes
+
+import typer
+
+from kvp2p.cli.failures import NOT_FOUND, Failure, not_written, refused, usage
+from kvp2p.cli.output import byte_progress, print_table, say, shown
+from kvp2p.cli.session import Session, failed, print_json, with_session
+from kvp2p.core.limits import EXPIRES_AT_MAX, EXPIRES_IN_MAX, TTL_SECONDS_MIN, VALUE_BYTES_MAX
+from kvp2p.store.atomic_file import replace_atomically
+
+if TYPE_CHECKING:
+    from kvp2p.client.pipelined import Client, Found, KeyInfo, KeyPage, WriteOutcome
+    from kvp2p.server.supervisor.backup import OnProgress
+
+_BAD_ENCODING: Final = re.compile("%(?![0-9A-Fa-f]{2})")
+
+Namespace = Annotated[str, typer.Argument(help="Title or id of the namespace.", show_default=False)]
+Key = Annotated[
+    str,
+    typer.Argument(help="Key: 1 to 512 bytes of UTF-8, not encoded.", show_default=False),
+]
+Encoded = Annotated[
+    bool, typer.Option("--encoded", help="KEY is percent-encoded, as in a URL: a%20b.")
+]
+Linearizable = Annotated[
+    bool,
+    typer.Option("--linearizable", help="Show every write that has ended. This needs the leader."),
+]
+Prefix = Annotated[str, typer.Option(help="Only keys with this prefix.", show_default=False)]
+ExpiresIn = Annotated[
+    int | None,
+    typer.Option(
+        help="Seconds until the key expires, at least 60.",
+        min=TTL_SECONDS_MIN,
+        max=EXPIRES_IN_MAX,
+        show_default=False,
+    ),
+]
+IfMatch = Annotated[
+    str | None,
+    typer.Option(
+        "--if-match",
+        help="Write only if the key has this version.",
+        metavar="VERSION",
+        show_default=False,
+    ),
+]
+
+
+@with_session
+def get(
+    session: Session,
+    namespace: Namespace,
+    key: Key,
+    output: Annotated[
+        Path | None,
+        typer.Option("--output", "-o", help="Write the value to a file.", show_default=False),
+    ] = None,
+    min_version: Annotated[
+        str | None,
+        typer.Option(
+            help="Wait until the node has this version.", metavar="VERSION", show_default=False
+        ),
+    ] = None,
+    linearizable: Linearizable = False,
+    encoded: Encoded = False,
+) -> None:
+    """Print a value, exactly as it was stored.
+
+    Examples:
+      kvp2p get settings theme
+      kvp2p get images logo.png > logo.png
+      kvp2p get settings theme --json     value, metadata, version and expiry
+      kvp2p get locks job --linearizable  never an old value, at any node
+      kvp2p get notes 'shopping list'
+      kvp2p get notes --encoded shopping%20list%0A
+      kvp2p get notes -- -draft           a key that starts with a dash
+    """
+    check_version("--min-version", min_version)
+    key_bytes = key_bytes_of(key, encoded=encoded)
+
+    kept = BytesIO()  # keeps the value if it is printed as JSON
+
+    async def read(client: Client) -> Found | None:
+        async with client.open_value(
+            namespace, key_bytes, min_version=min_version, linearizable=linearizable
+        ) as value:
+            if value is None:
+                return None
+            is_printed = session.as_json and output is None
+            sink = nullcontext(kept.write) if is_printed else open_sink(output)
+            is_long = value.value_bytes > LARGE_BYTES
+            done = 0
+            with sink as take, byte_progress("reading", is_long=is_long) as on_progress:
+                while part := await value.next_part():
+                    take(part)
+                    done += len(part)
+                    on_progress(done, value.value_bytes)
+            return value.head
+
+    try:
+        found = session.run(read, connects_at_once=False)
+    except OSError as error:
+        raise not_written(output, error) from error
+    if found is None:
+        raise Failure(NOT_FOUND, "key_not_found", f"the key {shown(key)!r} does not exist", "")
+    if session.as_json:
+        print_json(_described(key, found, kept.getvalue() if output is None else None))
+
+
+@with_session
+def put(
+    session: Session,
+    namespace: Namespace,
+    key: Key,
+    value: Annotated[
+        str | None,
+        typer.Argument(help="Value. Default, or -: read it from stdin.", show_default=False),
+    ] = None,
+    file: Annotated[
+        Path | None,
+        typer.Option(
+            "--file", "-f", help="Read the value from a file; - is stdin.", show_default=False
+        ),
+    ] = None,
+    metadata: Annotated[
+        str | None,
+        typer.Option(help="Any JSON value, up to 1024 bytes.", metavar="JSON", show_default=False),
+    ] = None,
+    expires_in: ExpiresIn = None,
+    expires_at: Annotated[
+        int | None,
+        typer.Option(
+            help="Unix time of expiry in seconds, at least 60 from now.",
+            min=1,
+            max=EXPIRES_AT_MAX,
+            show_default=False,
+        ),
+    ] = None,
+    if_match: IfMatch = None,
+    if_absent: Annotated[
+        bool, typer.Option("--if-absent", help="Write only if the key does not exist.")
+    ] = False,
+    encoded: Encoded = False,
+) -> None:
+    """Store a value, and print its version.
+
+    The version appears when a majority of the voters has the value on disk.
+
+    Examples:
+      kvp2p put settings theme dark
+      kvp2p put images logo.png --file logo.png --metadata '{"type":"image/png"}'
+      date | kvp2p put settings started
+      kvp2p put locks job-7 mine --if-absent --expires-in 3600
+      kvp2p put videos intro --file intro.mp4      up to 25 MiB
+      kvp2p put settings offset -- -5              a value or key that starts with a dash
+    """
+    if value is not None and file is not None:
+        usage("use either a value or --file, not both")
+    if if_match is not None and if_absent:
+        usage("use either --if-match or --if-absent, not both")
+    if expires_in is not None and expires_at is not None:
+        usage("use either --expires-in or --expires-at, not both")
+    check_version("--if-match", if_match)
+    key_bytes = key_bytes_of(key, encoded=encoded)
+    parsed = _parse_metadata(metadata)
+    told: dict[str, Any] = {"if_match": if_match, "if_none_match": if_absent}
+    told |= {"expires_in_s": expires_in, "expires_at": expires_at}
+    is_sent = False
+
+    def note_sent() -> None:
+        nonlocal is_sent
+        is_sent = True
+
+    with open_source(value, file) as source:
+        if source.is_large:
+
+            async def write(client: Client) -> WriteOutcome:
+                with byte_progress("writing") as on_progress:
+                    parts = source.parts(on_progress)
+                    return await client.put_from(
+                        namespace,
+                        key_bytes,
+                        parts,
+                        source.value_bytes,
+                        parsed,
+                        on_sent=note_sent,
+                        **told,
+                    )
+
+            try:
+                outcome = session.run(write, writes=lambda: is_sent, connects_at_once=False)
+            except ValueError:
+                usage(f"{source.name} changed its size while it was read; nothing was stored")
+        else:
+            body = source.read()
+            outcome = session.run(
+                lambda client: client.put(namespace, key_bytes, body, parsed, **told), writes=True
+            )
+    _print_outcome(session, outcome)
+
+
+@with_session
+def delete(
+    session: Session,
+    namespace: Namespace,
+    key: Key,
+    if_match: IfMatch = None,
+    encoded: Encoded = False,
+) -> None:
+    """Delete a key, and print the version of the deletion. A missing key is not an error.
+
+    Examples:
+      kvp2p delete settings theme
+      kvp2p delete settings theme --if-match 000000010193...
+    """
+    check_version("--if-match", if_match)
+    key_bytes = key_bytes_of(key, encoded=encoded)
+
+    async def write(client: Client) -> WriteOutcome:
+        return await client.delete(namespace, key_bytes, if_match=if_match)
+
+    _print_outcome(session, session.run(write, writes=True))
+
+
+@with_session
+def list_keys(
+    session: Session,
+    namespace: Namespace,
+    prefix: Prefix = "",
+    limit: Annotated[int, typer.Option(help="Keys on a page, 1 to 1000.", min=1, max=1000)] = 1000,
+    cursor: Annotated[
+        str | None,
+        typer.Option(help="Start after the page that printed this cursor.", show_default=False),
+    ] = None,
+    everything: Annotated[bool, typer.Option("--all", help="List all pages.")] = False,
+    is_long: Annotated[
+        bool, typer.Option("--long", "-l", help="Also print versions, expiry and metadata.")
+    ] = False,
+    linearizable: Linearizable = False,
+) -> None:
+    """List keys in byte order, one on each line.
+
+    Examples:
+      kvp2p list settings
+      kvp2p list logs --prefix 2026-11- --all
+      kvp2p list settings --long
+    """
+    listed: list[KeyInfo] = []
+
+    async def read(client: Client) -> KeyPage:
+        at = cursor
+        while True:
+            page = await client.list_keys(
+                namespace, os.fsencode(prefix), limit, at, linearizable=linearizable
+            )
+            listed.extend(page.keys)
+            at = page.cursor
+            if at is None or not everything:
+                return page
+            if not (session.as_json or is_long):
+                _print_names(listed)
+                listed.clear()
+
+    last = session.run(read)
+    if session.as_json:
+        document: dict[str, Any] = {
+            "keys": [_listed(one) for one in listed],
+            "list_complete": last.cursor is None,
+        }
+        print_json(document if last.cursor is None else {**document, "cursor": last.cursor})
+        return
+    if is_long:
+        _print_details(listed)
+    else:
+        _print_names(listed)
+    if last.cursor is not None:
+        say(f"There are more keys. Use --all, or --cursor {last.cursor}")
+
+
+def _print_names(listed: list[KeyInfo]) -> None:
+    for one in listed:
+        sys.stdout.write(shown(one.name) + "\n")
+
+
+def _print_details(listed: list[KeyInfo]) -> None:
+    rows = [
+        (
+            one.name,
+            one.version,
+            "never" if one.expires_at is None else moment(one.expires_at),
+            "" if one.metadata is None else json.dumps(one.metadata, ensure_ascii=False),
+        )
+        for one in listed
+    ]
+    print_table(("NAME", "VERSION", "EXPIRES", "METADATA"), rows, folds="NAME")
+
+
+def moment(seconds: int) -> str:
+    """Return a unix time as text, in UTC."""
+    return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(seconds))
+
+
+def _listed(one: KeyInfo) -> dict[str, Any]:
+    document: dict[str, Any] = {"name": one.name, "version": one.version}
+    if one.metadata is not None:
+        document["metadata"] = one.metadata
+    if one.expires_at is not None:
+        document["expiration"] = one.expires_at
+    return document
+
+
+def value_fields(value: bytes) -> dict[str, Any]:
+    """Return a value for a JSON document: as text if it is UTF-8, otherwise as base64."""
+    try:
+        return {"value": value.decode("utf-8")}
+    except UnicodeDecodeError:
+        return {"value": base64.b64encode(value).decode("ascii"), "base64": True}
+
+
+def _described(key: str, found: Found, value: bytes | None) -> dict[str, Any]:
+    document: dict[str, Any] = {"key": key}
+    if value is not None:
+        document |= value_fields(value)
+    return {
+        **document,
+        "version": found.version,
+        "metadata": found.metadata,
+        "expires_at": found.expires_at,
+    }
+
+
+def _print_outcome(session: Session, outcome: WriteOutcome) -> None:
+    from kvp2p.client.pipelined import Acked
+
+    if not isinstance(outcome, Acked):
+        raise failed(outcome)
+    if session.as_json:
+        print_json({"version": outcome.version, "visible": outcome.is_visible})
+        return
+    sys.stdout.write(outcome.version + "\n")
+    if not outcome.is_visible:
+        say(
+            "The write is stored, but this node does not show it yet. "
+            "To wait for it, read with --min-version."
+        )
+
+
+def key_bytes_of(key: str, *, encoded: bool) -> bytes:
+    """Return the key in the argument KEY. Raises Failure if it is invalid."""
+    if not key:
+        usage("the key must not be empty")
+    if not encoded:
+        return os.fsencode(key)
+    if _BAD_ENCODING.search(key):
+        usage(f"invalid encoding in {shown(key)!r}: each % needs two hex digits; write % as %25")
+    return unquote_to_bytes(os.fsencode(key))
+
+
+def _parse_metadata(text: str | None) -> Any:
+    if text is None:
+        return None
+    try:
+        return json.loads(os.fsencode(text))
+    except ValueError as error:
+        usage(f"--metadata is not valid JSON: {error}")
+
+
+def check_version(option: str, version: str | None) -> None:
+    """Raise Failure if an option is set, but not to a version."""
+    if version is not None and (len(version) != 40 or set(version) - set("0123456789abcdef")):
+        usage(f"{option} must be a version: 40 lower-case hex digits, as `put` prints it")
+
+
+# --- Read values from an argument, a file or stdin, and write them to a file or stdout.
+#
+# Decides: which values are large. Large values are sent in parts, with a progress bar. A newline
+# follows a value on a terminal, but never in a pipe or file.
+# Keeps true: a large value is never completely in memory [I9]. stdin is first copied to a temporary
+# file, because its length is unknown. An existing output file is replaced only when the new one is
+# complete.
+
+LARGE_BYTES: Final = 1024 * 1024  # a guess: smaller values need no progress bar
+PART_BYTES: Final = 256 * 1024
+
+
+@dataclass(frozen=True, slots=True)
+class Source:
+    """A value to send. In messages, `name` says where the value comes from."""
+
+    name: str
+    stream: IO[bytes]
+    value_bytes: int
+
+    @property
+    def is_large(self) -> bool:
+        """Whether the value is sent in parts."""
+        return self.value_bytes > LARGE_BYTES
+
+    def read(self) -> bytes:
+        """Return the whole value."""
+        try:
+            return self.stream.read()
+        except OSError as error:
+            usage(f"cannot read {self.name}: {error.strerror}")
+
+    def parts(self, on_progress: OnProgress) -> Iterator[bytes]:
+        """Yield the parts of the value, and report progress."""
+        done = 0
+        while True:
+            try:
+                part = self.stream.read(PART_BYTES)
+            except OSError as error:
+                usage(f"cannot read {self.name}: {error.strerror}")
+            if not part:
+                return
+            done += len(part)
+            on_progress(done, self.value_bytes)
+            yield part
+
+
+@contextmanager
+def open_source(value: str | None, file: Path | None) -> Iterator[Source]:
+    """Open the value of a command: the argument, the file, or stdin. `-` means stdin."""
+    with SpooledTemporaryFile[bytes](max_size=LARGE_BYTES) as aside:
+        name = "the value"
+        if value not in (None, "-"):
+            aside.write(os.fsencode(value))
+        elif file is None or str(file) == "-":
+            if file is None and sys.stdin.isatty():
+                say("Type the value, and end it with Ctrl-D.")
+            name = "stdin"
+            _put_aside(sys.stdin.buffer, aside, name)
+        else:
+            name = str(file)
+            with _opened(file) as stream:
+                status = os.fstat(stream.fileno())
+                if stat.S_ISREG(status.st_mode):
+                    yield Source(name, stream, status.st_size)
+                    return
+                _put_aside(stream, aside, name)
+        value_bytes = aside.tell()
+        aside.seek(0)
+        yield Source(name, aside, value_bytes)
+
+
+def _opened(file: Path) -> IO[bytes]:
+    try:
+        return file.open("rb")
+    except OSError as error:
+        usage(f"cannot read {file}: {error.strerror}")
+
+
+def _put_aside(stream: IO[bytes], aside: IO[bytes], name: str) -> None:
+    left = VALUE_BYTES_MAX + 1
+    try:
+        while left and (part := stream.read(min(left, PART_BYTES))):
+            left -= len(part)
+            aside.write(part)
+    except OSError as error:
+        usage(f"cannot read {name}: {error.strerror}")
+    if not left:
+        raise refused(
+            "value_too_large",
+            f"{name} has more than {VALUE_BYTES_MAX} bytes, the limit; nothing was sent",
+        )
+
+
+@contextmanager
+def open_sink(output: Path | None) -> Iterator[Callable[[bytes], Any]]:
+    """Yield a function that writes the parts of a value to a file or stdout."""
+    if output is None:
+        last = b"\n"
+
+        def write(part: bytes) -> None:
+            nonlocal last
+            sys.stdout.buffer.write(part)
+            last = part[-1:]
+
+        yield write
+        if sys.stdout.isatty() and last != b"\n":
+            write(b"\n")  # so that the prompt of the shell starts on a new line
+        return
+    with replace_atomically(output) as stream:
+        yield stream.write

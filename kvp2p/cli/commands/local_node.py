@@ -1,0 +1,303 @@
+"""`kvp2p init`, `serve` and `config`: create and run a node on this machine.
+
+Keeps true: options override `kvp2p.toml` and are checked in the same way. Nothing is created or
+started with an invalid setting.
+"""
+
+from __future__ import annotations
+
+import json
+import shlex
+import shutil
+import sys
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+
+from kvp2p.cli.failures import DAMAGED, INTERRUPTED, Failure
+from kvp2p.cli.output import byte_progress, say, undone_if_not_printed
+from kvp2p.cli.session import Json, print_json
+
+Directory = Annotated[Path, typer.Option("--dir", "-d", help="Data directory.", show_default=False)]
+Host = Annotated[
+    str | None, typer.Option(help="Address to listen on. [default: 127.0.0.1]", show_default=False)
+]
+Advertise = Annotated[
+    str | None,
+    typer.Option(
+        help="Address that other nodes and clients use. [default: --host]", show_default=False
+    ),
+]
+DataPort = Annotated[
+    int | None, typer.Option(help="Data port. [default: 8787]", show_default=False)
+]
+ApiPort = Annotated[int | None, typer.Option(help="API port. [default: 8788]", show_default=False)]
+MeshPort = Annotated[
+    int | None, typer.Option(help="Port for other nodes. [default: 8789]", show_default=False)
+]
+AdvertiseDataPort = Annotated[
+    int | None,
+    typer.Option(help="Data port that clients use. [default: --data-port]", show_default=False),
+]
+AdvertiseApiPort = Annotated[
+    int | None,
+    typer.Option(help="API port that clients use. [default: --api-port]", show_default=False),
+]
+AdvertiseMeshPort = Annotated[
+    int | None,
+    typer.Option(help="Port that other nodes use. [default: --mesh-port]", show_default=False),
+]
+Gateways = Annotated[
+    int | None, typer.Option(help="Number of gateway processes. [default: 2]", show_default=False)
+]
+BindNamespace = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="PORT|unix:PATH=NAMESPACE",
+        help="Serve one namespace to Workers on a port of 127.0.0.1 or a unix socket, without a "
+        "token. Repeatable.",
+        show_default=False,
+    ),
+]
+LogLevel = Annotated[
+    str | None,
+    typer.Option(help="debug, info, warning or error. [default: info]", show_default=False),
+]
+LogFormat = Annotated[
+    str | None, typer.Option(help="console or json. [default: console]", show_default=False)
+]
+# --help does not show this option, because only tests need a wrong clock.
+ClockOffset = Annotated[
+    int | None,
+    typer.Option(
+        "--clock-offset-ms", hidden=True, help="For tests: shift the clock of the node process."
+    ),
+]
+
+
+MasterKey = Annotated[
+    str | None,
+    typer.Option(
+        "--master-key",
+        metavar="file:PATH|environment:NAME|command:TEXT",
+        help="Where the key is that encrypts the store: 64 hex digits.",
+        show_default=False,
+    ),
+]
+
+
+def init(
+    directory: Directory,
+    name: Annotated[
+        str | None,
+        typer.Option(
+            "--name", help="Name of the node. [default: name of the directory]", show_default=False
+        ),
+    ] = None,
+    join: Annotated[
+        str | None,
+        typer.Option(
+            "--join",
+            envvar="KVP2P_JOIN_TOKEN",
+            help="Join a cluster: the output of `kvp2p join-token create` on one of its machines.",
+            metavar="TOKEN",
+            show_default=False,
+        ),
+    ] = None,
+    host: Host = None,
+    advertise: Advertise = None,
+    data_port: DataPort = None,
+    api_port: ApiPort = None,
+    mesh_port: MeshPort = None,
+    advertise_data_port: AdvertiseDataPort = None,
+    advertise_api_port: AdvertiseApiPort = None,
+    advertise_mesh_port: AdvertiseMeshPort = None,
+    gateways: Gateways = None,
+    master_key: MasterKey = None,
+    as_json: Json = False,
+) -> None:
+    """Create the data directory of a node.
+
+    Without --join, the node is the first one of a new cluster. With --join, the cluster must run.
+    Then the node listens at the address from which it reaches the cluster, unless you set --host.
+
+    Examples:
+      kvp2p init --dir ./n1 --host 10.0.0.1
+      kvp2p init --dir ./n2 --join TOKEN
+    """
+    from kvp2p.server.config import CONFIG_FILE, load_config
+    from kvp2p.server.supervisor.data_directory import create_cluster, create_member
+
+    settings: dict[str, object] = {
+        "host": host,
+        "advertise": advertise,
+        "data_port": data_port,
+        "api_port": api_port,
+        "mesh_port": mesh_port,
+        "advertise_data_port": advertise_data_port,
+        "advertise_api_port": advertise_api_port,
+        "advertise_mesh_port": advertise_mesh_port,
+        "gateways": gateways,
+        "master_key": absolute_key_file(master_key),
+    }
+    name = name or directory.absolute().name
+    if join is None:
+        created = create_cluster(directory, name, settings)
+    else:
+        created = create_member(directory, name, join, settings)
+    document: dict[str, Any] = {
+        "cluster_id": created.cluster_id.hex(),
+        "account_id": created.account_id.hex(),
+        "node_id": created.node_id.hex(),
+        "directory": str(created.directory),
+        "ca_file": str(created.ca_file),
+        "console_url": load_config(created.directory / CONFIG_FILE).console_url,
+        "admin_token": created.admin_token or None,
+    }
+    lines = [
+        f"cluster id   {document['cluster_id']}",
+        f"account id   {document['account_id']}",
+        f"node id      {document['node_id']}  ({name})",
+        f"CA file      {created.ca_file}  (HTTPS clients need it; it is not secret)",
+        f"console      {document['console_url']}  (when the node runs)",
+    ]
+    if created.admin_token:
+        lines.append(f"admin token  {created.admin_token}  (store it now: it is shown only once)")
+    with undone_if_not_printed(lambda: shutil.rmtree(created.directory)):
+        if as_json:
+            print_json(document)
+            return
+        sys.stdout.write("\n".join(lines) + "\n")
+    say(f"Next: kvp2p serve --dir {shlex.quote(str(directory))}")
+
+
+def serve(
+    directory: Directory,
+    host: Host = None,
+    advertise: Advertise = None,
+    data_port: DataPort = None,
+    api_port: ApiPort = None,
+    mesh_port: MeshPort = None,
+    advertise_data_port: AdvertiseDataPort = None,
+    advertise_api_port: AdvertiseApiPort = None,
+    advertise_mesh_port: AdvertiseMeshPort = None,
+    gateways: Gateways = None,
+    bind_namespace: BindNamespace = None,
+    log_level: LogLevel = None,
+    log_format: LogFormat = None,
+    clock_offset_ms: ClockOffset = None,
+) -> None:
+    """Run a node in the foreground until SIGTERM or Ctrl-C. Options override kvp2p.toml.
+
+    Examples:
+      kvp2p serve --dir ./n1
+      kvp2p serve --dir ./n1 --bind-namespace 8801=flags --bind-namespace unix:/run/texts.sock=texts
+      kvp2p serve --dir ./n1 --log-format json --log-level warning
+    """
+    from kvp2p.server.config import CONFIG_FILE, load_config
+    from kvp2p.server.supervisor.main import serve as run
+
+    config = load_config(
+        directory / CONFIG_FILE,
+        {
+            "host": host,
+            "advertise": advertise,
+            "data_port": data_port,
+            "api_port": api_port,
+            "mesh_port": mesh_port,
+            "advertise_data_port": advertise_data_port,
+            "advertise_api_port": advertise_api_port,
+            "advertise_mesh_port": advertise_mesh_port,
+            "gateways": gateways,
+            "bind_namespaces": bind_namespace and list(map(_absolute, bind_namespace)),
+            "log_level": log_level,
+            "log_format": log_format,
+            "clock_offset_ms": clock_offset_ms,
+        },
+    )
+    raise typer.Exit(run(config))
+
+
+def absolute_key_file(setting: str | None) -> str | None:
+    """Make the path of a master key file absolute. In kvp2p.toml, a relative path would begin at
+    the data directory.
+    """
+    kind, _, path = (setting or "").partition(":")
+    return f"file:{Path(path).absolute()}" if kind == "file" and path else setting
+
+
+def _absolute(place: str) -> str:
+    """Make the path of a unix socket absolute, because the node changes its working directory."""
+    kind, colon, rest = place.partition(":")
+    return f"{kind}:{Path(rest).absolute()}" if colon and kind == "unix" and rest else place
+
+
+def config(directory: Directory, as_json: Json = False) -> None:
+    """Print all settings of a node, including defaults, as TOML.
+
+    Example:
+      kvp2p config --dir ./n1
+    """
+    import tomllib
+
+    from kvp2p.server.config import CONFIG_FILE, dump, load_config
+
+    text = dump(load_config(directory / CONFIG_FILE))
+    sys.stdout.write(json.dumps(tomllib.loads(text), indent=2) + "\n" if as_json else text)
+
+
+# --- `kvp2p encrypt`: encrypts the store of a node on this machine, and changes its keys.
+
+
+def encrypt(directory: Directory, master_key: MasterKey = None, as_json: Json = False) -> None:
+    """Encrypt the store of a node, or replace its keys.
+
+    The node may be running, and keeps working. Values, metadata and the log of writes are
+    encrypted; the names of keys stay readable. The command can be interrupted and repeated.
+
+    For an encrypted node, this draws a new key, encrypts everything again, and removes the old key.
+    With another --master-key, it also changes the master key. Keep a copy of the master key:
+    without it, the data is lost.
+
+    Examples:
+      (umask 077; openssl rand -hex 32 > master.key)
+      kvp2p encrypt --dir ./n1 --master-key file:master.key
+      kvp2p encrypt --dir ./n1
+    """
+    from kvp2p.server.supervisor.encrypt_node import encrypt_node
+
+    try:
+        with byte_progress("encrypting") as on_progress:
+            done = encrypt_node(directory, absolute_key_file(master_key), on_progress=on_progress)
+    except KeyboardInterrupt as error:
+        raise Failure(
+            INTERRUPTED,
+            "interrupted",
+            "interrupted; the node works, but some values may not be encrypted yet",
+            "Run the command again: it continues.",
+        ) from error
+    if as_json:
+        print_json(
+            {
+                "directory": str(directory.absolute()),
+                "was_encrypted": done.was_encrypted,
+                "damaged": done.damaged,
+                "has_remains": done.has_remains,
+            }
+        )
+    else:
+        say(f"{directory} is encrypted{' with new keys' if done.was_encrypted else ''}.")
+        if done.has_remains:
+            say(
+                "The disk has too little free space to overwrite the old values in unused parts of "
+                "the file. Free some space, and run the command again."
+            )
+    if done.damaged:
+        raise Failure(
+            DAMAGED,
+            "damaged",
+            f"{'1 damaged value' if done.damaged == 1 else f'{done.damaged} damaged values'} could"
+            " not be encrypted again",
+            "`kvp2p scrub` lists them.",
+        )

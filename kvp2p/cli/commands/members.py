@@ -1,0 +1,206 @@
+"""`kvp2p member list` and `remove`."""
+
+from __future__ import annotations
+
+import sys
+import time
+from typing import Any
+
+import typer
+
+from kvp2p.cli.failures import REFUSED, Failure
+from kvp2p.cli.nodes import Node, ask_members, find_member, leader_session, members_of
+from kvp2p.cli.output import add_command, confirm, print_table, say
+from kvp2p.cli.session import Session, Yes, print_json, report, with_api_session
+from kvp2p.client.status.wording import counted, listed
+from kvp2p.net.addresses import is_loopback, parse_mesh_url
+
+LEAVING_SECONDS_MAX = 5.0
+
+app = typer.Typer(
+    no_args_is_help=True, help="List and remove the nodes of the cluster.", rich_markup_mode=None
+)
+
+
+@with_api_session
+def list_members(session: Session) -> None:
+    """List the nodes of the cluster, as one node sees them.
+
+    ROLE       the leader, a voter that may become the leader, or a non-voter
+    CONNECTED  whether the node that answers has a link to it
+
+    `kvp2p status` asks every node, and explains problems.
+
+    Example:
+      kvp2p member list
+    """
+    status = session.api("GET", "/admin/v1/status")
+    members = [
+        {
+            "name": one["name"],
+            "node_id": one["node_id"],
+            "data_url": one["data_url"],
+            "role": "leader"
+            if one["node_id"] == status["leader_node_id"]
+            else "voter"
+            if one["node_id"] in status["voters"]
+            else "non-voter",
+            "connected": one["linked"],
+        }
+        for one in sorted(status["members"], key=lambda one: (one["name"], one["node_id"]))
+    ]
+    if session.as_json:
+        print_json({"members": members})
+        return
+    rows = [
+        (
+            one["name"],
+            one["node_id"],
+            one["data_url"],
+            one["role"],
+            "yes" if one["connected"] else "no",
+        )
+        for one in members
+    ]
+    print_table(("NODE", "ID", "ADDRESS", "ROLE", "CONNECTED"), rows, folds="NODE")
+
+
+@with_api_session
+def remove(session: Session, node: Node, yes: Yes = False) -> None:
+    """Remove a node from the cluster for good, for example because its machine is lost.
+
+    The other nodes forget the node, and no longer wait for it. If it still runs, or returns
+    later, they tell it that it was removed, and it takes no part in the cluster.
+
+    Its data directory stays as it is, but cannot join the cluster again. To use the machine
+    again, create a new node: kvp2p init --join.
+
+    Move the leadership first if the node is the leader: kvp2p leader move.
+
+    Example:
+      kvp2p member remove n3
+    """
+    members = members_of(session)
+    if node in session.api("GET", "/admin/v1/status").get("unseen_members", ()):
+        members.append({"node_id": node, "name": "the unknown node"})
+    chosen = find_member(members, node)
+    _require_empty_journal(session, chosen)
+    # A node cannot remove itself, so ask the leader to do it.
+    is_itself = chosen["node_id"] == session.health["node_id"]
+    asked = leader_session(session) if is_itself else session
+    if not yes:
+        confirm(
+            f"Remove {chosen['name']} ({chosen['node_id'][:8]}) from the cluster for good?",
+            "nothing was removed",
+        )
+    asked.api("DELETE", f"/admin/v1/members/{chosen['node_id']}")
+    # A voter stays in the list until another has replaced it, for about half a second.
+    deadline = time.monotonic() + LEAVING_SECONDS_MAX
+    while chosen["node_id"] in {one["node_id"] for one in members_of(asked)}:
+        if time.monotonic() > deadline:
+            break  # the removal is stored, and completes when most voters are connected
+        time.sleep(0.1)
+    report(session, {"removed": chosen["node_id"]}, f"Removed {chosen['name']}.")
+
+
+def _require_empty_journal(session: Session, member: dict[str, Any]) -> None:
+    """Refuse to remove a node that answers and has lost writes. It could not merge them later."""
+    asked = ask_members(session, [member]) if "api_url" in member else ()
+    if rows := sum(one["status"]["journal_rows"] for one in asked if one["status"]):
+        name = member["name"]
+        raise Failure(
+            REFUSED,
+            "bad_request",
+            f"the journal of {name} has {counted(rows, 'row')}; nothing was removed",
+            f"First run `kvp2p leader journal {name}` with --merge or --discard.",
+        )
+
+
+add_command(app, "list", list_members, only_reads=True)
+add_command(app, "remove", remove)
+
+
+# --- `kvp2p join-token create`, and `kvp2p cluster ca` and `rotate-ca`.
+#
+# `join-token create` and `cluster ca` print only the token or the certificates to stdout, so that
+# scripts can pass them on.
+
+join_token_app = typer.Typer(
+    no_args_is_help=True, help="Let new machines join the cluster.", rich_markup_mode=None
+)
+cluster_app = typer.Typer(
+    no_args_is_help=True, help="Manage the certificate authority.", rich_markup_mode=None
+)
+
+
+@with_api_session
+def create(session: Session) -> None:
+    """Print a join token, with which one new machine can join the cluster.
+
+    It works once, and for an hour. On the new machine, pass it to `init`:
+      kvp2p init --dir ./n2 --join TOKEN
+
+    The token contains the address of the node that you ask, and the fingerprint of the
+    cluster's certificate authority. So no attacker on the network can pose as it.
+    """
+    created = session.api("POST", "/admin/v1/join-tokens")
+    if session.as_json:
+        print_json(created)
+        return
+    sys.stdout.write(created["join_token"] + "\n")
+    address = created["join_token"].partition("/")[0]
+    if is_loopback(parse_mesh_url(f"wss://{address}")[0]):
+        say(
+            f"Only this machine can use it, because its node advertises {address}. For other "
+            "machines, set `host` or `advertise` in kvp2p.toml, and restart the node."
+        )
+    say("It works once, and for an hour: kvp2p init --dir DIR --join TOKEN")
+
+
+@with_api_session
+def show_authority(session: Session) -> None:
+    """Print the certificate that HTTPS clients of the cluster must trust, in PEM.
+
+    Each node also has it in its directory, in the file ca.pem. It is not secret.
+
+    Example:
+      kvp2p cluster ca > ca.pem
+    """
+    authority = session.api("GET", "/admin/v1/authority")
+    if session.as_json:
+        print_json(authority)
+    else:
+        sys.stdout.write(authority["certificate"])
+
+
+@with_api_session
+def rotate_authority(session: Session) -> None:
+    """Replace the cluster's certificate authority by a new one, without downtime.
+
+    If a machine was stolen, first remove its node (kvp2p member remove), or it gets the new
+    authority, too. Each node renews its certificate within seconds. Clients that trust the
+    old authority go on working, but they also go on trusting it. So give them the new
+    certificate: kvp2p cluster ca
+
+    Example:
+      kvp2p cluster rotate-ca
+    """
+    status = session.api("GET", "/admin/v1/status")
+    away = [
+        one["name"]
+        for one in status["members"]
+        if not one["linked"] and one["node_id"] != status["node_id"]
+    ]
+    authority = session.api("POST", "/admin/v1/authority/rotate")
+    report(session, authority, f"The new authority has the fingerprint {authority['fingerprint']}.")
+    say("Give clients the new certificate: kvp2p cluster ca > ca.pem")
+    if away:
+        say(
+            f"Still members, but not connected: {listed(away)}. They get the new authority when "
+            "they return. If a machine was stolen, remove its node, then run this command again."
+        )
+
+
+add_command(join_token_app, "create", create)
+add_command(cluster_app, "ca", show_authority, only_reads=True)
+add_command(cluster_app, "rotate-ca", rotate_authority)

@@ -1,0 +1,219 @@
+"""`kvp2p watch`: print changes as JSON lines, or run a command for each.
+
+Decides: a command that fails ends the watch, because later changes may depend on the failed one.
+Keeps true: keys and values never become part of a shell command. They reach it in environment
+variables and on stdin. Commands run one after another, in the order of the changes.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+import time
+from collections.abc import Iterable, Iterator
+from contextlib import closing
+from typing import TYPE_CHECKING, Annotated, Any, Final
+
+import typer
+
+from kvp2p.cli.commands.keys import Namespace, Prefix, value_fields
+from kvp2p.cli.failures import EXEC_FAILED, Failure, usage
+from kvp2p.cli.nodes import OtherUrls, other_data_urls
+from kvp2p.cli.output import say, shown
+from kvp2p.cli.session import Session, with_api_session
+
+if TYPE_CHECKING:
+    from kvp2p.client import Change, Client, Unavailable
+
+RETRY_PAUSE_S: Final = 2.0  # between attempts to read a large value; guess
+
+
+@with_api_session
+def watch(
+    session: Session,
+    namespace: Namespace,
+    prefix: Prefix = "",
+    after: Annotated[
+        str | None,
+        typer.Option(
+            help="Continue after the line that had this position.",
+            metavar="POSITION",
+            show_default=False,
+        ),
+    ] = None,
+    skip_existing: Annotated[
+        bool, typer.Option("--skip-existing", help="Leave out the keys that exist already.")
+    ] = False,
+    command: Annotated[
+        str | None,
+        typer.Option(
+            "--exec",
+            help="Run this shell command for each change, instead of printing it.",
+            metavar="COMMAND",
+            show_default=False,
+        ),
+    ] = None,
+    other_urls: OtherUrls = None,
+) -> None:
+    """Print the keys that exist, and then every change, as lines of JSON, until Ctrl-C.
+
+    The field "event" of a line is one of these:
+      put      with key, version, size, metadata, expiration and value. Other bytes than
+               UTF-8 have "base64": true. Values over 32 KiB are left out: use `kvp2p get`
+      delete   with key and version
+      expired  with key and version
+      ready    the watch has caught up: at the start, and after each break
+      reset    changes were missed: forget all keys; the current ones follow
+    "more": true means that the next line belongs to the same atomic write.
+    After a break, the watch reconnects and misses nothing, also at another node.
+
+    With --exec, the command runs for each event but ready, one after another. It gets the
+    value on stdin, and the variables KVP2P_EVENT, KVP2P_NAMESPACE, KVP2P_KEY, KVP2P_VERSION,
+    KVP2P_METADATA (JSON), KVP2P_EXPIRES_AT and KVP2P_POSITION. Some may be empty.
+    If it fails, the watch ends with exit code 7, and says how to repeat this change.
+    To ignore failures, end the command with `|| true`.
+
+    Examples:
+      kvp2p watch settings --prefix flags/
+      kvp2p watch settings --skip-existing --exec 'echo "$KVP2P_KEY: $KVP2P_EVENT $(cat)"'
+      kvp2p watch settings --other-url https://10.0.0.2:8787
+    """
+    if command is not None and not command.strip():
+        usage("--exec must not be empty")
+    outage = _Outage()
+    with session.client(other_data_urls(session, other_urls) or ()) as client:
+        events = client.watch(
+            namespace,
+            prefix,
+            values=True,
+            after=after,
+            skip_existing=skip_existing,
+            on_break=outage.report,
+        )
+        with closing(events):
+            if command is None:
+                _print_lines(outage.follow(events))
+            else:
+                _run_for_each(command, client, namespace, outage.follow(events), after)
+
+
+class _Outage:
+    """Reports on stderr when a break begins and ends."""
+
+    def __init__(self) -> None:
+        self._is_reported = False
+
+    def report(self, failure: Unavailable) -> None:
+        if not self._is_reported:
+            say(f"The watch was cut off, and tries again: {failure}")
+        self._is_reported = True
+
+    def follow(self, events: Iterable[Change]) -> Iterator[Change]:
+        for change in events:
+            if self._is_reported:
+                say("The watch has reconnected.")
+            self._is_reported = False
+            yield change
+
+
+def _print_lines(events: Iterable[Change]) -> None:
+    for change in events:
+        line: dict[str, Any] = {
+            "event": change.event,
+            "key": change.key or None,
+            "version": change.version or None,
+            "size": change.size,
+            "metadata": change.metadata,
+            "expiration": change.expires_at,
+            **({} if change.value is None else value_fields(change.value)),
+            "more": change.has_more or None,
+            "position": change.position,
+        }
+        present = {name: field for name, field in line.items() if field is not None}
+        # ASCII only, so that a key or value cannot control the terminal.
+        sys.stdout.write(json.dumps(present, separators=(",", ":")) + "\n")
+        sys.stdout.flush()
+
+
+def _run_for_each(
+    command: str, client: Client, namespace: str, events: Iterable[Change], after: str | None
+) -> None:
+    for change in _with_whole_states(events, begins_with_state=after is None):
+        if "\0" in change.key:
+            say(f"Skipped the key '{shown(change.key)}': a variable cannot contain NUL.")
+        elif (
+            change.event != "ready" and (value := _value_of(client, namespace, change)) is not None
+        ):
+            problem = _run(command, namespace, change, value)
+            if problem:
+                where = f" of '{shown(change.key)}'" if change.key else ""
+                raise Failure(
+                    EXEC_FAILED,
+                    "exec_failed",
+                    f"the command {problem} for the {change.event}{where}",
+                    f"To repeat this change, use --after {after}" if after else "",
+                    {"position": after},
+                )
+        after = change.position
+
+
+def _with_whole_states(events: Iterable[Change], *, begins_with_state: bool) -> Iterator[Change]:
+    """Yield the events, but read the existing keys to their end before yielding the first.
+
+    A node disconnects a slow reader, and a state that was cut off begins again. So with a slow
+    command, a large state would never end.
+    """
+    held: list[Change] | None = [] if begins_with_state else None
+    for change in events:
+        if change.event == "reset":
+            # The command has seen no keys yet if the first state is cut off.
+            held = [] if begins_with_state else [change]
+        elif held is None:
+            yield change
+        else:
+            held.append(change)
+            if change.event == "ready":
+                yield from held
+                held, begins_with_state = None, False
+
+
+def _value_of(client: Client, namespace: str, change: Change) -> bytes | None:
+    """Return the stdin for an event. Return None for a large value that was replaced already;
+    the event of the newer write follows.
+    """
+    from kvp2p.client import Unavailable
+
+    if change.event != "put" or change.value is not None:
+        return change.value or b""
+    while True:
+        try:
+            version = change.version
+            found = client.find(namespace, change.key, version=version, min_version=version)
+            return None if found is None else found.value
+        except Unavailable as failure:
+            say(f"The value of '{shown(change.key)}' cannot be read yet: {failure}")
+            time.sleep(RETRY_PAUSE_S)
+
+
+def _run(command: str, namespace: str, change: Change, value: bytes) -> str:
+    """Run the command for one event. Return how it has failed, or "" if it has not."""
+    variables = {
+        "KVP2P_EVENT": change.event,
+        "KVP2P_NAMESPACE": namespace,
+        "KVP2P_KEY": change.key,
+        "KVP2P_VERSION": change.version,
+        "KVP2P_METADATA": "" if change.metadata is None else json.dumps(change.metadata),
+        "KVP2P_EXPIRES_AT": str(change.expires_at or ""),
+        "KVP2P_POSITION": change.position or "",
+    }
+    try:
+        status = subprocess.run(  # noqa: S602  the user's own command, unchanged
+            command, shell=True, input=value, env=os.environ | variables, check=False
+        ).returncode
+    except OSError as error:
+        return f"could not start ({error.strerror})"
+    if status < 0:
+        return f"was ended by signal {-status}"
+    return f"exited with {status}" if status else ""

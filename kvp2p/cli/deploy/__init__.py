@@ -1,0 +1,24 @@
+"""Files for running and watching nodes: systemd, containers, Kubernetes, Prometheus and Grafana.
+
+`kvp2p deploy` prints them. docs/deployment.md says how to use them.
+"""
+
+from pathlib import Path
+from typing import Final
+
+FOLDER: Final = Path(__file__).parent
+FILES: Final = {
+    "kvp2p.service": "systemd unit for one node",
+    "Containerfile": "builds a container image from a wheel",
+    "kubernetes.yaml": "a cluster of three nodes in Kubernetes",
+    "alerts.yml": "alert rules for Prometheus",
+    "prometheus.yml": "lets Prometheus scrape three nodes",
+    "dashboard.json": "dashboard for Grafana",
+    "deployment.md": "how to use these files, and how far they were tried",
+    "metrics.md": "all metrics, with their units and alerts",
+}
+
+
+def path_of(name: str) -> Path:
+    """Return where the package has one of FILES. The two pages are among the other documents."""
+    return FOLDER.parents[1] / "docs" / name if name.endswith(".md") else FOLDER / name

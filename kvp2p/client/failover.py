@@ -1,0 +1,137 @@
+"""Which node gets a request, and when the request is sent again.
+
+Decides: a client stays with one node until this node fails, and then moves to the next. A request
+goes to each node once. After that, further rounds follow with growing pauses, for `retry_s`.
+Keeps true: a write is sent again only with proof that it was not applied [I10]. A read asks for
+the newest version that this client has written, so it shows that write at any node.
+In and out: a request in; steps (`steps.py`) and a successful response out.
+"""
+
+from __future__ import annotations
+
+import random
+import threading
+import time
+from collections.abc import Sequence
+from typing import Final
+from urllib.parse import quote
+
+from kvp2p.client.failures import OutcomeUnknown, RequestFailed, Unavailable, failure_of
+from kvp2p.client.pipelined import ConnectionLost, Response
+from kvp2p.client.pipelined.request import LINEARIZABLE, Headers, encode_fields
+from kvp2p.client.steps import Pause, Plan, Send
+
+# Guesses. A new leader takes over within a second or a few.
+PAUSE_S_MIN: Final = 0.1
+PAUSE_S_MAX: Final = 2.0
+
+
+class Nodes:
+    """The nodes of one client. Any number of threads or tasks may share them."""
+
+    def __init__(self, urls: Sequence[str], timeout_s: float, retry_s: float) -> None:
+        self.urls = urls
+        self.timeout_s = timeout_s
+        self.retry_s = retry_s
+        self.current = 0  # the index of the node that gets the next request
+        self._written = b""  # versions are hex digits of one length, so they compare as text
+        self._lock = threading.Lock()
+
+    def read(
+        self, target: str, min_version: str | None = None, *, linearizable: bool = False
+    ) -> Plan[Response]:
+        """Send a GET. Raises RequestFailed."""
+        version = max(b"" if linearizable else self._written, (min_version or "").encode("ascii"))
+        headers: Headers = ((b"KV-Min-Version", version),) if version else ()
+        return self.ask("GET", target, headers + LINEARIZABLE if linearizable else headers)
+
+    def write(self, method: str, target: str, headers: Headers, body: bytes) -> Plan[Response]:
+        """Send a write. Raises RequestFailed and OutcomeUnknown."""
+        response = yield from self.ask(method, target, headers, body, is_write=True)
+        with self._lock:
+            self._written = max(self._written, response.headers.get(b"kv-version", b""))
+        return response
+
+    def ask(
+        self,
+        method: str,
+        target: str,
+        headers: Headers = (),
+        body: bytes = b"",
+        *,
+        is_write: bool = False,
+    ) -> Plan[Response]:
+        """Send a request until a node serves it, or until it must not be sent again."""
+        encode_fields(headers)  # raises ValueError for line breaks
+        rounds = Rounds(self, self.retry_s)
+        while True:
+            result: Response | ConnectionLost = yield Send(
+                method, rounds.url, target, headers, body, self.timeout_s
+            )
+            if isinstance(result, Response) and 200 <= result.status < 300:
+                return result
+            failure = failure_of(result, is_write=is_write, body_bytes=len(body))
+            if isinstance(failure, Unavailable | OutcomeUnknown):
+                self.current = rounds.next_node
+            if not isinstance(failure, Unavailable):
+                raise failure
+            yield from rounds.move_on(failure)
+
+
+class Rounds:
+    """The attempts of one call. They begin at the client's current node."""
+
+    def __init__(self, nodes: Nodes, retry_s: float) -> None:
+        self._urls = nodes.urls
+        self._node = nodes.current
+        self.start_again(retry_s)
+        self._failures = 0
+
+    def start_again(self, retry_s: float) -> None:
+        """Allow retries for `retry_s` from now. The next failure ends a round, with the shortest
+        pause. So a watch pauses even if each of its connections brings an event before it ends.
+        """
+        self._failures = -1
+        self._pause_s = PAUSE_S_MIN
+        self._deadline = time.monotonic() + retry_s
+
+    @property
+    def url(self) -> str:
+        return self._urls[self._node]
+
+    @property
+    def next_node(self) -> int:
+        return (self._node + 1) % len(self._urls)
+
+    def move_on(self, failure: RequestFailed) -> Plan[None]:
+        """Move to the next node. When all nodes have failed, pause first, or raise `failure` if the
+        time for retries is over.
+        """
+        self._node = self.next_node
+        self._failures += 1
+        if self._failures % len(self._urls):
+            return
+        # The random part keeps the clients of a lost node from returning all at once.
+        pause_s = max(self._pause_s * random.uniform(0.5, 1), failure.retry_after_s)
+        if time.monotonic() + pause_s >= self._deadline:
+            raise failure
+        self._pause_s = min(2 * self._pause_s, PAUSE_S_MAX)
+        yield Pause(pause_s)
+
+
+def target_of(namespace: str, key: str | None = None, /, **query: str | int | None) -> str:
+    """Return the path and query of a request. A parameter that is True has no value; one that is
+    None, False or "" is left out.
+    """
+    path = "/".join(_segment(name) for name in ("v1", namespace, key) if name is not None)
+    parameters = [
+        name if value is True else f"{name}={quote(str(value), safe='')}"
+        for name, value in query.items()
+        if value is not None and value is not False and value != ""
+    ]
+    return f"/{path}?{'&'.join(parameters)}" if parameters else f"/{path}"
+
+
+def _segment(name: str) -> str:
+    # Escape slashes and lone dots, or httpx would shorten a path such as a/../b.
+    return name.replace(".", "%2E") if name in (".", "..") else quote(name, safe="")

@@ -1,0 +1,468 @@
+"""One pipelined HTTP/1.1 connection to a data port.
+
+Decides: when requests are sent, which response belongs to which request, and what a lost connection
+means for each request.
+Keeps true:
+* A request is sent once. When the connection ends, every unanswered request gets a `ConnectionLost`
+  that says whether any of its bytes were sent [I10].
+* At most `pipeline_depth_max` requests are in flight; the others wait in the queue. Responses have
+  a size limit. If the server is silent for `answer_timeout_ms`, the connection is closed [I9].
+In and out: any number of tasks call `request`, `request_many` and `request_each`. Three background
+tasks run in the caller's nursery.
+Source: RFC 9112 (2022), section 9.3.2. One difference: a HEAD request is never pipelined, because
+the parser llhttp cannot be told that the response to HEAD has no body.
+
+The socket is used without `trio.SocketStream`, which lets other tasks run at each call. That would
+double the number of task switches.
+"""
+
+from __future__ import annotations
+
+import socket
+from collections import deque
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+import trio
+
+from kvp2p.client.pipelined.failures import ConnectionLost, NotSent, ResponseInvalid, Unanswered
+from kvp2p.client.pipelined.request import Headers, checked_target, dial, encode_fields, head_start
+from kvp2p.client.pipelined.response import InvalidBytes, Response, ResponseParser
+from kvp2p.net.tls.tls_socket import TlsSocket
+
+# The size of the receive buffer of each connection. It is a guess: about 150 small responses fit,
+# and 1 000 connections need 64 MiB.
+RECEIVE_BYTES = 65_536
+# The connection joins waiting requests until they have this many bytes, and sends them together.
+# The limit is there because joining copies the bodies of the requests.
+BATCH_BYTES = 1_048_576
+# For the response to a request of more than LARGE_BYTES, the client waits longer than
+# `answer_timeout_ms`. A gateway may let this request wait 10 s for memory and 60 s for its turn.
+# Then the write and the reply may each take one second for each MiB.
+LARGE_BYTES = 32_768
+LARGE_WAIT_S = 70.0
+LARGE_S_PER_MIB = 2.0
+_MIB = 1_048_576
+
+_NOTHING = memoryview(b"")
+_METHODS_WITH_BODY = frozenset({b"PUT", b"POST"})
+
+
+def large_s(request_bytes: int) -> float:
+    """Return how many seconds a request of this size may take beyond `answer_timeout_ms`."""
+    return (
+        LARGE_WAIT_S + -(-request_bytes // _MIB) * LARGE_S_PER_MIB
+        if request_bytes > LARGE_BYTES
+        else 0.0
+    )
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ConnectionConfig:
+    """Limits of one connection.
+
+    answer_timeout_ms: end the connection when no byte was sent or received for this long while a
+    response is due. A gateway needs at most 6 s for a small write; `large_s` adds time for a large
+    one.
+    ca_file: for HTTPS, a file with certificates to trust, besides those of this machine.
+    """
+
+    pipeline_depth_max: int = 64
+    connect_timeout_ms: int = 2_000
+    answer_timeout_ms: int = 15_000
+    response_bytes_max: int = 33_554_432
+    ca_file: str | None = None
+
+    def __post_init__(self) -> None:
+        for name in (
+            "pipeline_depth_max",
+            "connect_timeout_ms",
+            "answer_timeout_ms",
+            "response_bytes_max",
+        ):
+            if getattr(self, name) < 1:
+                raise ValueError(f"{name} must be at least 1, not {getattr(self, name)}")
+
+
+Result = Response | ConnectionLost
+
+
+class Request(NamedTuple):
+    """One request for `request_many`. `target` is sent unchanged, never normalised."""
+
+    method: bytes
+    target: bytes
+    headers: Headers = ()
+    body: bytes = b""
+
+
+class _Waiter:
+    """A task that sleeps until all its exchanges have ended.
+
+    `remaining` is the number of exchanges that have not ended. A cancelled sleeper has no `task`.
+    """
+
+    __slots__ = ("remaining", "task")
+
+    def __init__(self, task: trio.lowlevel.Task, remaining: int) -> None:
+        self.task: trio.lowlevel.Task | None = task
+        self.remaining = remaining
+
+
+class _Exchange:
+    """A request and its response. `first_byte` is how many bytes the connection sends before this
+    request.
+    """
+
+    __slots__ = ("bytes", "data", "first_byte", "is_head", "result", "take", "taken_at", "waiter")
+
+    def __init__(
+        self, data: bytes, is_head: bool, take: Callable[[Result], None] | None = None
+    ) -> None:
+        self.data = data  # emptied when the request leaves the queue
+        self.bytes = len(data)
+        self.is_head = is_head
+        self.take = take  # called with the result; None: `result` keeps it
+        self.result: Response | ConnectionLost | None = None
+
+    waiter: _Waiter
+    first_byte: int
+    taken_at: float
+
+
+class Connection:
+    """A pipelined connection to a data port. Any number of tasks may share it."""
+
+    def __init__(
+        self, sock: socket.socket | TlsSocket, head_start: bytes, config: ConnectionConfig
+    ) -> None:
+        self._socket = sock
+        self._config = config
+        self._parser = ResponseParser(self._accept, response_bytes_max=config.response_bytes_max)
+        self._queue: deque[_Exchange] = deque()
+        self._in_flight: deque[_Exchange] = deque()
+        self._unsent = _NOTHING
+        self._bytes_taken = 0
+        self._bytes_sent = 0
+        self._moved_at = 0.0  # when bytes were last sent or received
+        self._idle_writer: trio.lowlevel.Task | None = None
+        self._server_closes = False
+        self._end_reason: str | None = None
+        self._scope = trio.CancelScope()
+        self._head_start = head_start
+        self._bare_head = head_start + b"\r\n"
+
+    @classmethod
+    async def open(
+        cls,
+        nursery: trio.Nursery,
+        data_url: str,
+        token: str | None = None,
+        *,
+        config: ConnectionConfig | None = None,
+    ) -> Connection:
+        """Connect to `http://host:port` or `https://host:port`. The background tasks run in
+        `nursery`.
+
+        Raises ValueError for an invalid address or token, and `NotSent` if the server does not
+        answer in time.
+        """
+        config = config or ConnectionConfig()
+        start = head_start(data_url, token)
+        stream = await dial(data_url, config.connect_timeout_ms, config.ca_file)
+        connection = cls(stream.socket, start, config)
+        nursery.start_soon(connection._run)
+        return connection
+
+    @property
+    def is_closed(self) -> bool:
+        """Whether the connection has ended. New requests then raise `NotSent`."""
+        return self._end_reason is not None
+
+    @property
+    def unanswered(self) -> int:
+        """The number of requests without a response, sent or not."""
+        return len(self._queue) + len(self._in_flight)
+
+    def close(self) -> None:
+        """Close the connection. Every unanswered request raises `ConnectionLost`."""
+        self._end("closed by the caller")
+
+    async def request(
+        self, method: bytes, target: bytes, headers: Headers = (), body: bytes = b""
+    ) -> Response:
+        """Send one request and return its response.
+
+        Raises `ConnectionLost`, or ValueError for an invalid target or header. If the caller is
+        cancelled while the request is still in the queue, the request is never sent. If the caller
+        is cancelled later, the outcome of the request is unknown.
+        """
+        exchange = _Exchange(self._encode(method, target, headers, body), method == b"HEAD")
+        await self._perform((exchange,))
+        result = exchange.result
+        if type(result) is Response:
+            return result
+        assert isinstance(result, ConnectionLost)
+        raise result
+
+    async def request_many(self, requests: Sequence[Request]) -> list[Response | ConnectionLost]:
+        """Send many requests and return their results in order.
+
+        If the connection is lost, the result of each unanswered request is a `ConnectionLost`.
+        This function needs 9 µs of processor time for each request, and `request` 20 µs (measured).
+        """
+        if not requests:
+            await trio.lowlevel.checkpoint()
+            return []
+        exchanges = [
+            _Exchange(self._encode(*request), request.method == b"HEAD") for request in requests
+        ]
+        await self._perform(exchanges)
+        results = [exchange.result for exchange in exchanges]
+        assert None not in results
+        return results  # type: ignore[return-value]  # no None: asserted
+
+    async def request_each(
+        self, requests: Sequence[Request], take: Callable[[int, Result], None]
+    ) -> None:
+        """Send many requests and call `take(index, result)` for each, in order, as results arrive.
+
+        Results are not kept. If `take` raises an exception, it is not called again, and the
+        exception is raised here after the last response.
+        """
+        failures: list[Exception] = []
+
+        def guarded(index: int) -> Callable[[Result], None]:
+            def take_one(result: Result) -> None:
+                try:
+                    if not failures:
+                        take(index, result)
+                except Exception as error:  # noqa: BLE001  raised below
+                    failures.append(error)
+
+            return take_one
+
+        exchanges = [
+            _Exchange(self._encode(*request), request.method == b"HEAD", guarded(index))
+            for index, request in enumerate(requests)
+        ]
+        if exchanges:
+            await self._perform(exchanges)
+        else:
+            await trio.lowlevel.checkpoint()
+        if failures:
+            raise failures[0]
+
+    def _encode(self, method: bytes, target: bytes, headers: Headers, body: bytes) -> bytes:
+        checked_target(target)
+        if not headers and not body and method not in _METHODS_WITH_BODY:
+            return method + b" " + target + self._bare_head
+        lines = [method, b" ", target, self._head_start, encode_fields(headers)]
+        if body or method in _METHODS_WITH_BODY:
+            lines.append(b"Content-Length: %d\r\n" % len(body))
+        lines += (b"\r\n", body)
+        return b"".join(lines)
+
+    async def _perform(self, exchanges: Sequence[_Exchange]) -> None:
+        """Add the exchanges to the queue, and sleep until each has a result."""
+        if self._end_reason is not None:
+            await trio.lowlevel.checkpoint()
+            for exchange in exchanges:
+                _set_result(exchange, NotSent(self._end_reason))
+            return
+        waiter = _Waiter(trio.lowlevel.current_task(), len(exchanges))
+        for exchange in exchanges:
+            exchange.waiter = waiter
+        self._queue.extend(exchanges)
+        if self._idle_writer is not None:
+            if not self._in_flight:
+                self._send_at_once()
+            else:
+                self._wake_writer()
+
+        def withdraw(_raise_cancel: Any) -> trio.lowlevel.Abort:
+            waiter.task = None
+            if any(exchange.waiter is waiter for exchange in self._queue):
+                self._queue = deque(
+                    exchange for exchange in self._queue if exchange.waiter is not waiter
+                )
+            return trio.lowlevel.Abort.SUCCEEDED
+
+        await trio.lowlevel.wait_task_rescheduled(withdraw)
+
+    def _send_at_once(self) -> None:
+        """Send the waiting requests from the caller's task, while no other request is in flight.
+
+        This saves a task switch when requests come one at a time. If the socket does not accept all
+        bytes at once, the writer task sends the rest.
+        """
+        self._unsent = memoryview(self._take_batch())
+        # Ignore an error here: the writer task then gets the same error, and reports it.
+        with suppress(OSError):
+            count = self._socket.send(self._unsent)
+            self._bytes_sent += count
+            self._moved_at = trio.current_time()
+            self._unsent = self._unsent[count:] or _NOTHING  # frees the memory of a large body
+        if self._unsent or self._queue:
+            self._wake_writer()
+
+    def _wake_writer(self) -> None:
+        task, self._idle_writer = self._idle_writer, None
+        if task is not None:
+            trio.lowlevel.reschedule(task)
+
+    def _accept(self, response: Response) -> None:
+        """Match the next response to the oldest request in flight."""
+        if not self._in_flight:
+            raise InvalidBytes(f"a response ({response.status}) without a request")
+        exchange = self._in_flight.popleft()
+        if response.closes:
+            self._server_closes = True
+        self._finish(exchange, response)
+
+    def _finish(self, exchange: _Exchange, result: Response | ConnectionLost) -> None:
+        _set_result(exchange, result)
+        waiter = exchange.waiter
+        waiter.remaining -= 1
+        if not waiter.remaining and waiter.task is not None:
+            trio.lowlevel.reschedule(waiter.task)
+
+    async def _run(self) -> None:
+        try:
+            with self._scope:
+                async with trio.open_nursery() as nursery:
+                    for part in (self._read, self._write, self._watch):
+                        nursery.start_soon(self._until_closed, part)
+        finally:
+            self._end("the client is shutting down")
+
+    async def _until_closed(self, part: Callable[[], Awaitable[None]]) -> None:
+        if self.is_closed:  # closed before this task first ran
+            return
+        try:
+            await part()
+        except trio.ClosedResourceError:
+            # `_end` closed the socket while this task was waiting on it.
+            assert self.is_closed
+
+    async def _read(self) -> None:
+        buffer = bytearray(RECEIVE_BYTES)
+        view = memoryview(buffer)
+        while True:
+            await trio.lowlevel.wait_readable(self._socket)
+            try:
+                count = self._socket.recv_into(buffer)
+            except BlockingIOError:
+                continue
+            except OSError as error:
+                self._end(f"connection failed: {error}")
+                return
+            if not count:
+                self._end("the server closed the connection")
+                return
+            self._moved_at = trio.current_time()
+            try:
+                self._parser.feed(view[:count])
+            except InvalidBytes as error:
+                self._end(f"invalid response: {error}", ResponseInvalid)
+                return
+            if self._server_closes:
+                self._end("the server announced that it closes the connection")
+                return
+            if self._queue:
+                self._wake_writer()
+
+    async def _write(self) -> None:
+        while True:
+            if not self._unsent:
+                self._unsent = memoryview(self._take_batch())
+            if not self._unsent:
+                self._idle_writer = trio.lowlevel.current_task()
+                await trio.lowlevel.wait_task_rescheduled(self._leave_idle)
+                continue
+            while self._unsent:
+                try:
+                    count = self._socket.send(self._unsent)
+                except BlockingIOError:
+                    await trio.lowlevel.wait_writable(self._socket)
+                    continue
+                except OSError as error:
+                    self._end(f"connection failed: {error}")
+                    return
+                self._bytes_sent += count
+                self._moved_at = trio.current_time()
+                self._unsent = self._unsent[count:] or _NOTHING  # frees the memory of a large body
+
+    def _leave_idle(self, _raise_cancel: Any) -> trio.lowlevel.Abort:
+        self._idle_writer = None
+        return trio.lowlevel.Abort.SUCCEEDED
+
+    def _take_batch(self) -> bytes:
+        """Move the requests that may be sent now out of the queue, and return their bytes."""
+        queue, in_flight = self._queue, self._in_flight
+        room = self._config.pipeline_depth_max - len(in_flight)
+        if not queue or room <= 0 or (in_flight and in_flight[0].is_head):
+            return b""
+        now = trio.current_time()
+        position = self._bytes_taken
+        batch: list[bytes] = []
+        while queue and room > 0 and position - self._bytes_taken < BATCH_BYTES:
+            if queue[0].is_head and in_flight:
+                break
+            exchange = queue.popleft()
+            exchange.first_byte = position
+            exchange.taken_at = now
+            position += exchange.bytes
+            batch.append(exchange.data)
+            exchange.data = b""
+            in_flight.append(exchange)
+            room -= 1
+            if exchange.is_head:
+                self._parser.expect_head()
+                break
+        self._bytes_taken = position
+        return batch[0] if len(batch) == 1 else b"".join(batch)
+
+    async def _watch(self) -> None:
+        """End the connection when a response is due and no byte has moved for too long.
+
+        A paused server keeps its sockets open, so only a timeout detects the pause.
+        """
+        limit_s = self._config.answer_timeout_ms / 1000
+        while True:
+            await trio.sleep(limit_s / 8)  # a timeout is noticed at most limit_s / 8 late
+            if not self._in_flight:
+                continue
+            oldest = self._in_flight[0]
+            silent_s = trio.current_time() - max(oldest.taken_at, self._moved_at)
+            patience_s = limit_s + large_s(oldest.bytes)
+            if silent_s >= patience_s:
+                self._end(f"no answer in {int(patience_s * 1000)} ms")
+                return
+
+    def _end(self, reason: str, failure: type[Unanswered | ResponseInvalid] = Unanswered) -> None:
+        """Close the socket. Every unanswered request ends with an error that says whether it was
+        sent [I10].
+        """
+        if self._end_reason is not None:
+            return
+        self._end_reason = reason
+        trio.lowlevel.notify_closing(self._socket)
+        self._socket.close()
+        for exchange in self._in_flight:
+            has_left = exchange.first_byte < self._bytes_sent
+            self._finish(exchange, failure(reason) if has_left else NotSent(reason))
+        for exchange in self._queue:
+            self._finish(exchange, NotSent(reason))
+        self._in_flight.clear()
+        self._queue.clear()
+        self._scope.cancel()
+
+
+def _set_result(exchange: _Exchange, result: Result) -> None:
+    if exchange.take is None:
+        exchange.result = result
+    else:
+        exchange.take(result)

@@ -1,0 +1,240 @@
+"""Which node leads, and how many losses writes survive.
+
+Decides: whether writes are possible, and how to describe the leader, the voters and their
+possible losses in one or two lines.
+In and out: the status of the nodes that answer in, lines of text out.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from kvp2p.client.status.wording import counted, listed
+from kvp2p.core.ids import Version, version_stamp
+
+
+def are_writes_possible(answered: Sequence[Mapping[str, Any]]) -> bool:
+    """Return whether any node takes writes, and the voters have room for them."""
+    return any(one["status"]["takes_writes"] and one["status"]["has_room"] for one in answered)
+
+
+def describe_leadership(
+    answered: Sequence[Mapping[str, Any]], names: Mapping[str, str]
+) -> Iterator[str]:
+    """Yield the lines about the leader and the voters, and about nodes that take no writes.
+
+    `names` has the names of all members by their ids.
+    """
+    if not answered:
+        return
+    main = epochs_of(answered)[0]
+    # A leader that takes writes knows best.
+    best = max(main.answered, key=_knowledge_of_leader, default=None)
+    if best is not None and best["status"]["takes_writes"]:
+        status = best["status"]
+        voters = [names.get(node, node[:8]) for node in status["voters"]]
+        leader = names.get(status["leader_node_id"] or "", "an unknown node")
+        linked = {member["node_id"] for member in status["members"] if member["linked"]}
+        missing = [names.get(node, node[:8]) for node in status["voters"] if node not in linked]
+        yield _what_writes_survive(leader, voters, missing, status["spare_voters"], len(names))
+    elif main.answered and not main.has_leader:
+        yield from _why_no_node_leads(main.answered, names)
+    refusals: defaultdict[str, list[str]] = defaultdict(list)
+    for one in answered:
+        refusal = one["status"]["write_refusal"]
+        if refusal and refusal != one["status"]["ready_reason"]:
+            refusals[refusal].append(one["name"])
+    for refusal, refusing in refusals.items():
+        verb = "takes" if len(refusing) == 1 else "take"
+        yield f"{listed(refusing)} {verb} no writes: {refusal}."
+
+
+def _knowledge_of_leader(one: Mapping[str, Any]) -> tuple[bool, bool, int]:
+    status = one["status"]
+    return status["takes_writes"], status["leader"], status["spare_voters"]
+
+
+def may_elect(members: Sequence[Mapping[str, Any]]) -> bool:
+    """Return whether a node reaches a majority of the voters. All `members` have one epoch."""
+    # The node with the newest log knows the voters best. They may have changed in its tail.
+    voters = _newest(members)["status"]["voters"]
+    statuses = [one["status"] for one in members]
+    return any(
+        one["takes_writes"] or (one["voters"] == voters and one["spare_voters"] >= 0)
+        for one in statuses
+    )
+
+
+def _newest(members: Sequence[Mapping[str, Any]]) -> Mapping[str, Any]:
+    return max(members, key=lambda one: (one["status"]["bootstrapped"], one["status"]["last"]))
+
+
+def _why_no_node_leads(
+    members: Sequence[Mapping[str, Any]], names: Mapping[str, str]
+) -> Iterator[str]:
+    """Yield what the operator must do, unless the voters can elect a leader by themselves."""
+    newest = _newest(members)
+    status, force = newest["status"], f"run `kvp2p leader force {newest['name']}`"
+    if may_elect(members) or not status["voters"]:
+        return
+    voters = [names.get(node, node[:8]) for node in status["voters"]]
+    restored = [one["name"] for one in members if one["status"]["restored"]]
+    if len(voters) == 1 and restored == voters:
+        yield (
+            f"{voters[0]} is the only voter, but its data directory was restored or copied. It "
+            f"leads when it reaches another node. If all others are lost for good, {force}."
+        )
+    elif len(voters) == 1:
+        yield (
+            f"No node can lead without {voters[0]}, the only voter. Start it. If it is "
+            f"lost for good, {force}."
+        )
+    else:
+        successors = [names.get(node, node[:8]) for node in status["next_voters"] or ()]
+        change = f", during a change to {listed(successors)}" if successors else ""
+        yield (
+            "No node can lead, because too few voters can vote. The voters are "
+            f"{listed(voters)}{change}. Start the missing ones. If they are lost for good, or were "
+            f"restored from a backup, {force}."
+        )
+
+
+def _what_writes_survive(
+    leader: str, voters: Sequence[str], missing: Sequence[str], spare: int, members: int
+) -> str:
+    if len(voters) > 1:
+        begin = f"{leader} leads. The voters are {listed(voters)}: "
+        if spare > 0:
+            which = "any one of them is" if spare == 1 else f"any {spare} of them are"
+            return f"{begin}writes go on if {which} lost."
+        verb = "is" if len(missing) == 1 else "are"
+        problem = "one of them has a new disk or another epoch"
+        problem = f"{listed(missing)} {verb} missing" if missing else problem
+        return f"{begin}{problem}, and writes stop if another one is lost."
+    if members > 2:
+        return f"{leader} leads, and is the only voter: writes stop if it is lost."
+    third = "a third node" if members == 2 else "three nodes"
+    return f"{leader} leads. Writes stop if it is lost; with {third}, they would go on."
+
+
+def possible_losses(results: Sequence[dict[str, Any]], chosen: dict[str, Any]) -> Iterator[str]:
+    """Yield what may be lost if the chosen node is forced to lead, and what it fetches first."""
+    name, own = chosen["name"], chosen["status"]
+    linked = {member["node_id"] for member in own["members"] if member["linked"]}
+    for one in results:
+        other, status = one["name"], one["status"]
+        if status is None:
+            yield (
+                f"{other} ({one['node_id'][:8]}) does not answer. "
+                f"Writes that only {other} has may be lost."
+            )
+        elif status["epoch"] != own["epoch"]:
+            yield f"{other} is in another epoch, so {name} gets no writes from it."
+        elif status["last"] <= own["last"]:
+            continue
+        elif one["node_id"] in linked:
+            yield f"{other} has writes that {name} lacks. {name} fetches them first."
+        else:
+            yield (
+                f"{other} has writes that {name} lacks, and {name} has no link to it. "
+                f"Repair the link, or force {other} to lead instead."
+            )
+
+
+# --- Which members are in which epoch, and how to make them one cluster again.
+#
+# Decides: which epoch is recommended for keeping, and which commands the operator should run.
+# Keeps true: a member counts even if it does not answer, as long as a peer reports its epoch. This
+# matters because the operator's token may be valid in one epoch only.
+# In and out: the status of the nodes that answer in, lines of text out.
+
+
+@dataclass(slots=True)
+class EpochMembers:
+    """The members of one epoch. `nodes` has all their ids, `answered` those with a status."""
+
+    id: str
+    nodes: list[str] = field(default_factory=list)
+    answered: list[Mapping[str, Any]] = field(default_factory=list)
+    has_leader: bool = False
+    leader: str | None = None  # the id of the leader, if it is known
+
+
+def epochs_of(answered: Sequence[Mapping[str, Any]]) -> list[EpochMembers]:
+    """Return the epochs: first those with a leader, then with more nodes, then with newer data."""
+    epochs: dict[str, EpochMembers] = {}
+    seen = {one["node_id"] for one in answered}
+    for one in answered:
+        status = one["status"]
+        own = epochs.setdefault(status["epoch"], EpochMembers(status["epoch"]))
+        own.nodes.append(one["node_id"])
+        own.answered.append(one)
+        if status["takes_writes"]:
+            own.has_leader, own.leader = True, status["leader_node_id"]
+        for peer in status["other_epochs"]:
+            if peer["node_id"] not in seen:
+                seen.add(peer["node_id"])
+                other = epochs.setdefault(peer["epoch"], EpochMembers(peer["epoch"]))
+                other.nodes.append(peer["node_id"])
+                other.has_leader = other.has_leader or peer["has_leader"]
+    return sorted(
+        epochs.values(),
+        key=lambda one: (not one.has_leader, -len(one.nodes), -_newest_stamp(one), one.id),
+    )
+
+
+def _newest_stamp(epoch: EpochMembers) -> int:
+    positions = (Version(bytes.fromhex(one["status"]["position"])) for one in epoch.answered)
+    return max(map(version_stamp, positions), default=0)
+
+
+def describe_epochs(
+    answered: Sequence[Mapping[str, Any]], names: Mapping[str, str]
+) -> Iterator[str]:
+    """Yield lines about the epochs, if there is more than one. `names` maps node ids to names."""
+    epochs = epochs_of(answered)
+    if len(epochs) < 2:
+        return
+
+    def name_of(node: str) -> str:
+        # A command needs the id of a node whose name is not unique.
+        name = names.get(node)
+        return name if name and list(names.values()).count(name) == 1 else node[:8]
+
+    def describe(epoch: EpochMembers) -> str:
+        leader = name_of(epoch.leader) if epoch.leader else "a node" if epoch.has_leader else "none"
+        return f"Epoch {epoch.id} has {listed(map(name_of, epoch.nodes))}; {leader} leads."
+
+    parts = " ".join(map(describe, epochs))
+    yield f"The nodes are in {len(epochs)} different epochs, which exchange no data. {parts}"
+
+    def how_to_keep(kept: EpochMembers) -> str:
+        peer = name_of(kept.leader or kept.nodes[0])
+        commands = listed(
+            f"`kvp2p leader rejoin {name_of(node)} --with {peer}`"
+            for epoch in epochs
+            if epoch is not kept
+            for node in epoch.nodes
+        )
+        return f"To keep the epoch of {peer}, run {commands}. "
+
+    choices = [epoch for epoch in epochs if epoch.has_leader] or epochs[:1]
+    advice = "More than one epoch takes writes, so clients see different data. Choose one. "
+    yield (
+        f"{advice if len(choices) > 1 else ''}{''.join(map(how_to_keep, choices))}A node keeps the "
+        "rows that it loses in its journal, from which you can merge them."
+    )
+
+
+def describe_journals(answered: Sequence[Mapping[str, Any]]) -> Iterator[str]:
+    """Yield a line for each node whose journal has rows."""
+    for one in answered:
+        if rows := one["status"]["journal_rows"]:
+            yield (
+                f"The journal of {one['name']} has {counted(rows, 'row')} that it lost when it "
+                "changed its epoch. `kvp2p leader journal` lists them, `--merge` writes them "
+                "again, and `--discard` drops them."
+            )

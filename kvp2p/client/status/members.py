@@ -1,0 +1,145 @@
+"""Asks all members for their status at the same time.
+
+Keeps true: members that do not answer delay the result by 2 s in total, however many they are. A
+status is used only if it has the member's node id, because another node may now use the address.
+In and out: members and their addresses in. Each member comes out with three more fields: `status`,
+or else `error`; and `no_link_to`, the other members to which it has no link.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final
+
+from kvp2p.client.status.wording import listed
+from kvp2p.net.addresses import connection_failure
+from kvp2p.net.tls.contexts import client_context
+
+if TYPE_CHECKING:
+    import httpx
+
+# This number is a guess. A healthy node answers within milliseconds.
+ANSWER_TIMEOUT_S: Final = 2.0
+ANOTHER: Final = "a different node answers at the advertised address"
+
+
+def client_for_members(headers: Mapping[str, str], ca_file: str | None) -> httpx.AsyncClient:
+    """Return a client for API ports. It has no timeout. Raises ConfigError for a bad `ca_file`."""
+    import httpx
+
+    return httpx.AsyncClient(
+        headers=headers,
+        timeout=None,  # noqa: S113  callers set one limit for all their requests
+        limits=httpx.Limits(max_connections=None),
+        verify=client_context(ca_file),
+        trust_env=False,
+    )
+
+
+async def ask_for_statuses(
+    members: Sequence[Mapping[str, Any]],
+    api_urls: Sequence[str],
+    headers: Mapping[str, str],
+    ca_file: str | None,
+) -> list[dict[str, Any]]:
+    """Ask each member at its address in `api_urls`. `headers` contain the token."""
+    import trio
+
+    urls = [f"{url}/admin/v1/status" for url in api_urls]
+    answers: list[dict[str, Any] | str] = [
+        f"no answer from {url} in {ANSWER_TIMEOUT_S:g} s" for url in urls
+    ]
+
+    async def ask(number: int) -> None:
+        answers[number] = await read_document(client, urls[number])
+
+    async with client_for_members(headers, ca_file) as client:
+        with trio.move_on_after(ANSWER_TIMEOUT_S):
+            async with trio.open_nursery() as nursery:
+                for number in range(len(urls)):
+                    nursery.start_soon(ask, number)
+    return [with_status(*pair) for pair in zip(members, answers, strict=True)]
+
+
+def with_status(member: Mapping[str, Any], answer: dict[str, Any] | str) -> dict[str, Any]:
+    """Add a member's status to its entry. `answer` is the status, or an error message."""
+    if isinstance(answer, str) or answer.get("node_id") != member["node_id"]:
+        error = answer if isinstance(answer, str) else ANOTHER
+        return {**member, "status": None, "no_link_to": None, "error": error}
+    return {**member, "status": answer, "no_link_to": missing_links(answer), "error": None}
+
+
+async def read_document(client: httpx.AsyncClient, url: str) -> dict[str, Any] | str:
+    """Fetch a JSON object from a URL. If that fails, return an error message."""
+    import httpx
+
+    try:
+        answer = await client.get(url)
+    except httpx.ConnectError as error:
+        return f"cannot reach {url}: {connection_failure(error)}"
+    except (httpx.HTTPError, httpx.InvalidURL) as error:
+        return f"no answer from {url}: {error}"
+    try:
+        document = answer.json()
+    except ValueError:
+        document = None
+    if isinstance(document, dict):
+        if answer.is_success:
+            return document
+        if isinstance(document.get("error"), dict) and document["error"]:
+            return str(document["error"].get("message"))
+    return f"{url} answered {answer.status_code}, but not like a kvp2p node"
+
+
+# --- Find the nodes that have no link to each other.
+#
+# Decides: how to describe all missing links in as few lines as possible.
+# Keeps true: each missing link is reported once, even if only one of the two nodes has noticed it.
+# Nodes that do not answer are not reported here. A node notices a lost link after at most
+# `link_timeout_ms`.
+# In and out: the status of each node in, lines of text out.
+
+
+def missing_links(node_status: Mapping[str, Any]) -> list[dict[str, str]]:
+    """Return id and name of the members to which a node has no link."""
+    return [
+        {"node_id": member["node_id"], "name": member["name"]}
+        for member in node_status.get("members", ())
+        if not member["linked"] and member["node_id"] != node_status["node_id"]
+    ]
+
+
+def show_links(node_status: Mapping[str, Any]) -> str:
+    """Return how many of the other members a node is linked to, such as "1/2" for one of two."""
+    others = max(0, len(node_status.get("members", ())) - 1)
+    return f"{others - len(missing_links(node_status))}/{others}"
+
+
+def cuts(answered: Sequence[Mapping[str, Any]]) -> Iterator[str]:
+    """Yield lines such as "a and b have no link to c." for members that answer."""
+    names = {one["node_id"]: one["name"] for one in answered}
+    lacks: defaultdict[str, set[str]] = defaultdict(set)
+    for one in answered:
+        for other in one["no_link_to"]:
+            if other["node_id"] in names:
+                lacks[one["node_id"]].add(other["node_id"])
+                lacks[other["node_id"]].add(one["node_id"])
+    while lacks:
+        sides: defaultdict[frozenset[str], list[str]] = defaultdict(list)
+        for node, others in lacks.items():
+            sides[frozenset(others)].append(node)
+        # In each round, describe the two groups of nodes with the most missing links between them.
+        # The sentence begins with the smaller group.
+        there, here = max(
+            sides.items(), key=lambda side: (len(side[0]) * len(side[1]), -len(side[1]))
+        )
+        have = "has" if len(here) == 1 else "have"
+        subject, object_ = (listed(names[node] for node in side) for side in (here, there))
+        yield f"{subject} {have} no link to {object_}."
+        for node in here:
+            del lacks[node]
+        for node in there:
+            lacks[node].difference_update(here)
+            if not lacks[node]:
+                del lacks[node]

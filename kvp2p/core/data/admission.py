@@ -1,0 +1,194 @@
+"""System rows about who belongs to the cluster: the certificate authority, the admitted nodes, and
+the join tokens.
+
+Decides: the keys and values of these rows, and whether a node may have a link.
+Keeps true: a certificate alone opens no link. Its public key must be the one with which the cluster
+has admitted the node. So a removed member, which still knows how to issue certificates, cannot pose
+as another member.
+In and out: typed values in, (key, compact JSON) out, and back. An invalid row counts as missing.
+
+    tls/authority        {"certificate", "sealed_key", "bridges", "previous"}
+                         The certificate authority, see `net/tls/authority.py`.
+    admitted/{32 hex}    {"key"}: the public key of a member, as the SHA-256 hash of its
+                         SubjectPublicKeyInfo (64 hex).
+    join/{64 hex}        {}: a join token that was not used yet, as the SHA-256 hash of its secret.
+                         The row expires with the token.
+"""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass, field, fields
+from hashlib import sha256
+from typing import Any, Final
+
+from kvp2p.core.data.entry import ROW_HEAD_BYTES, is_value
+from kvp2p.core.data.operations import Condition, Delete, Put
+from kvp2p.core.data.system_rows import node_in_key
+from kvp2p.core.ids import SYSTEM_NAMESPACE, NodeId
+
+# A node that copies all rows gets them in the order of their keys. This key comes after `removed/`.
+# So such a node knows of all removals before it could pass on a new authority to a removed member.
+AUTHORITY_KEY: Final = b"tls/authority"
+ADMITTED_PREFIX: Final = b"admitted/"
+JOIN_PREFIX: Final = b"join/"
+JOIN_TOKEN_SECONDS: Final = 3_600
+_UNREADABLE: Final = (ValueError, KeyError, TypeError, AttributeError, RecursionError)
+
+
+@dataclass(frozen=True, slots=True)
+class Authority:
+    """The certificate authority of a cluster. All certificates are PEM text.
+
+    `sealed_key` is its private key, encrypted with the cluster's key. `previous` are older
+    authorities that are still trusted, the newest first. In `bridges`, they have signed the keys of
+    their successors.
+    """
+
+    certificate: str
+    sealed_key: bytes
+    bridges: tuple[str, ...] = ()
+    previous: tuple[str, ...] = ()
+
+    @property
+    def trusted(self) -> str:
+        """The certificates of all authorities that are trusted, in PEM."""
+        return "".join((self.certificate, *self.previous))
+
+
+def encode_authority(authority: Authority) -> bytes:
+    """Return the value of the authority row."""
+    return _compact(
+        {
+            "certificate": authority.certificate,
+            "sealed_key": authority.sealed_key.hex(),
+            "bridges": authority.bridges,
+            "previous": authority.previous,
+        }
+    )
+
+
+def decode_authority(value: bytes) -> Authority | None:
+    """Decode the authority row. Return None if it is invalid."""
+    try:
+        fields = json.loads(value)
+        texts = (fields["certificate"], *fields["bridges"], *fields["previous"])
+        if not all(isinstance(text, str) and text for text in texts):
+            return None
+        return Authority(
+            fields["certificate"],
+            bytes.fromhex(fields["sealed_key"]),
+            tuple(fields["bridges"]),
+            tuple(fields["previous"]),
+        )
+    except _UNREADABLE:
+        return None
+
+
+def admitted_key(node: NodeId) -> bytes:
+    """Return the key of the row that admits a node."""
+    return ADMITTED_PREFIX + node.hex().encode()
+
+
+def admitted_node(key: bytes) -> NodeId | None:
+    """Return the node whose admission row has this key. None if the key is invalid."""
+    return node_in_key(key, ADMITTED_PREFIX)
+
+
+def admission(node: NodeId, public_key: bytes) -> Put:
+    """Return the write that admits a node with its public key (SubjectPublicKeyInfo in DER)."""
+    value = _compact({"key": key_hash(public_key).hex()})
+    return Put(SYSTEM_NAMESPACE, admitted_key(node), value, condition=Condition.ABSENT)
+
+
+def key_hash(public_key: bytes) -> bytes:
+    """Return the hash with which the cluster remembers a public key."""
+    return sha256(public_key).digest()
+
+
+def admitted_with(row: bytes | None) -> bytes | None:
+    """Return the hash of a node's public key, from its row under `admitted/`.
+
+    Return None if the row is missing or invalid.
+    """
+    if row is None or not is_value(row):
+        return None
+    try:
+        admitted = bytes.fromhex(json.loads(row[ROW_HEAD_BYTES:])["key"])
+    except _UNREADABLE:
+        return None
+    return admitted or None
+
+
+def join_token_key(secret: bytes) -> bytes:
+    """Return the key of the row of a join token."""
+    return JOIN_PREFIX + sha256(secret).hexdigest().encode()
+
+
+def join_token_creation(secret: bytes) -> Put:
+    """Return the write that creates a join token."""
+    return Put(SYSTEM_NAMESPACE, join_token_key(secret), b"{}", expires_in=JOIN_TOKEN_SECONDS)
+
+
+def admission_by_token(secret: bytes, node: NodeId, public_key: bytes) -> tuple[Delete, Put]:
+    """Return the write that admits a node and uses up its join token.
+
+    The leader applies both operations or none. So of two nodes with the same token, only one joins.
+    """
+    use = Delete(SYSTEM_NAMESPACE, join_token_key(secret), condition=Condition.PRESENT)
+    return use, admission(node, public_key)
+
+
+def _compact(value: dict[str, Any]) -> bytes:
+    return json.dumps(value, separators=(",", ":"), sort_keys=True).encode()
+
+
+# --- The secrets of a node: its private key and certificate, and the key of its cluster.
+#
+# Decides: their encoding in the store. They are in the table `meta`, and are not replicated.
+# Keeps true: `repr` and error texts show no key.
+# In and out: `kvp2p init` creates them, and the node renews its certificate. Gateways and the api
+# process read the certificate from the store, too.
+
+
+@dataclass(frozen=True, slots=True)
+class Credentials:
+    """The secrets of a node.
+
+    cluster_key    32 random bytes that all members know. The private key of the certificate
+                   authority is encrypted with it. Members also prove to each other that they know
+                   it
+    private_key    the node's own key, in PEM. It never changes
+    certificate    its certificate, in PEM, followed by the bridges of `net/tls/authority.py`
+    expires_at     when the certificate expires, in unix seconds
+    names          the host names and addresses in the certificate
+    authority      the row of the authority that has issued it, see `admission.py`
+    """
+
+    cluster_key: bytes = field(repr=False)
+    private_key: str = field(repr=False)
+    certificate: str = field(repr=False)
+    expires_at: int
+    names: tuple[str, ...] = ()
+    authority: bytes = field(default=b"", repr=False)
+
+
+def encode_credentials(credentials: Credentials) -> bytes:
+    """Encode the secrets of a node as JSON."""
+    document = {one.name: getattr(credentials, one.name) for one in fields(Credentials)}
+    document["cluster_key"] = credentials.cluster_key.hex()
+    document["authority"] = credentials.authority.decode()
+    return json.dumps(document, separators=(",", ":"), sort_keys=True).encode()
+
+
+def decode_credentials(raw: bytes) -> Credentials:
+    """Decode the secrets of a node. Raises ValueError, KeyError or TypeError."""
+    document = json.loads(raw)
+    return Credentials(
+        bytes.fromhex(document["cluster_key"]),
+        str(document["private_key"]),
+        str(document["certificate"]),
+        int(document["expires_at"]),
+        tuple(map(str, document["names"])),
+        str(document["authority"]).encode(),
+    )

@@ -1,0 +1,158 @@
+"""The errors of kvp2p, one tree.
+
+    KvError
+    ├── LocalProtocolError       a bug in kvp2p: a caller broke the contract of a function
+    ├── RemoteProtocolError      a peer broke the protocol; nothing changed, and its link is closed
+    │   └── HandshakeRefused     one end of a new link rejected the other
+    ├── LinkClosed               the link to a peer ended; the last messages may be lost
+    ├── TlsFailed                an encrypted connection could not be opened
+    ├── RequestError             the request of a client is invalid
+    ├── ConfigError              a setting, flag or file is wrong
+    ├── StoreError               the data directory cannot be used
+    │   ├── StoreLocked          another node uses the data directory
+    │   ├── StoreFormatError     the store has another format, or is not a store of kvp2p
+    │   ├── StoreCorrupt         a row or chunk does not match its hash, or cannot be decrypted
+    │   ├── MasterKeyError       the master key of an encrypted store is wrong or not configured
+    │   │   └── MasterKeyUnavailable  the master key cannot be read at this moment
+    │   └── StoreFull            the disk is full; nothing was applied
+    └── NodeUnavailable          the node process did not answer a query, or the answer is invalid
+
+Each class answers three questions: `retryable` (can the same call succeed later?), `applied` (did
+the call change anything?) and `blame` (who can fix it?). A missing key is not an error.
+"""
+
+from __future__ import annotations
+
+from typing import ClassVar, Literal
+
+Applied = Literal["no", "yes", "unknown"]
+Blame = Literal["caller", "peer", "us", "world"]
+
+
+class KvError(Exception):
+    """The base class. `str(error)` states the problem, the limit and the next step."""
+
+    retryable: ClassVar[bool] = False
+    applied: ClassVar[Applied] = "no"
+    blame: ClassVar[Blame] = "us"
+
+
+class LocalProtocolError(KvError):
+    """A bug in kvp2p."""
+
+
+class RemoteProtocolError(KvError):
+    """A peer broke the protocol. Nothing was changed."""
+
+    blame = "peer"
+
+
+class HandshakeRefused(RemoteProtocolError):
+    """A handshake failed, because one of the two nodes rejected the other.
+
+    `by_peer` is True if the peer rejected this node. `reason` is one of the fixed words of
+    `net/handshake.py`. If two processes run with one node id, `addresses` has the address of the
+    process that keeps its links, then that of the rejected process.
+    """
+
+    def __init__(
+        self,
+        reason: str,
+        message: str,
+        by_peer: bool = False,
+        addresses: tuple[str, str] | None = None,
+    ) -> None:
+        super().__init__(message)
+        self.reason = reason
+        self.by_peer = by_peer
+        self.addresses = addresses
+
+
+class LinkClosed(KvError):
+    """The link to a peer ended."""
+
+    retryable = True
+    applied = "unknown"
+    blame = "world"
+
+
+class TlsFailed(KvError):
+    """An encrypted connection could not be opened. The message says why in plain words."""
+
+    retryable = True
+    blame = "world"
+
+
+class RequestError(KvError):
+    """The request of a client is invalid.
+
+    `code` tells programs what is wrong; `server/http/error_statuses.py` lists the codes. If the
+    request exceeds a limit, `limit` is that limit, and `given` is the number in the request. A
+    client that may retry should wait for `retry_after_s`, or for a second if it is 0.
+    """
+
+    blame = "caller"
+
+    def __init__(
+        self,
+        code: str,
+        message: str,
+        limit: int | None = None,
+        given: int | None = None,
+        retry_after_s: int = 0,
+    ) -> None:
+        super().__init__(message)
+        self.code = code
+        self.message = message
+        self.limit = limit
+        self.given = given
+        self.retry_after_s = retry_after_s
+
+
+class ConfigError(KvError):
+    """A setting, flag or file is wrong."""
+
+    blame = "caller"
+
+
+class StoreError(KvError):
+    """The data directory cannot be used."""
+
+    blame = "world"
+
+
+class StoreLocked(StoreError):
+    """Another node uses the data directory."""
+
+    retryable = True
+
+
+class StoreFormatError(StoreError):
+    """The store has another format, or is not a store of kvp2p."""
+
+
+class StoreCorrupt(StoreError):
+    """A stored row or chunk does not match its hash, or cannot be decrypted."""
+
+
+class MasterKeyError(StoreError):
+    """The master key of an encrypted store is wrong or not configured."""
+
+
+class MasterKeyUnavailable(MasterKeyError):
+    """The master key cannot be read at this moment: its file, variable or service is missing."""
+
+    retryable = True
+
+
+class StoreFull(StoreError):
+    """The disk is full. The transaction was not applied."""
+
+    retryable = True
+
+
+class NodeUnavailable(KvError):
+    """The node process did not answer a query, or its answer is invalid."""
+
+    retryable = True
+    blame = "world"

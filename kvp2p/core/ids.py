@@ -1,0 +1,109 @@
+"""Identifiers, stamps and versions.
+
+Decides: the width of each identifier. Identifiers are bytes in the store and on the wire, and
+lower-case hex in JSON, logs and file names.
+Keeps true: the greater of two versions is also the greater byte string. So versions are compared as
+bytes.
+"""
+
+from __future__ import annotations
+
+import re
+import struct
+from dataclasses import dataclass
+from typing import NewType
+
+NodeId = NewType("NodeId", bytes)  # 16 random bytes; `kvp2p init` generates them
+ClusterId = NewType("ClusterId", bytes)  # 16 random bytes
+NamespaceId = NewType("NamespaceId", bytes)  # 16 bytes; the id of a deleted namespace is not reused
+AccountId = NewType("AccountId", bytes)  # 16 bytes
+# 8 bytes. A node gets a new one when its store was replaced by an older copy, because the copy has
+# forgotten the node's latest promises.
+DiskId = NewType("DiskId", bytes)
+EpochId = NewType("EpochId", bytes)  # 4 bytes, see `data/epoch.py`
+# 64-bit hybrid logical clock reading: 48 bits of ms, 16 bits of counter
+Stamp = NewType("Stamp", int)
+# 20 bytes: term (4) ‖ stamp (8) ‖ epoch (4) ‖ nonce (4), big-endian. A position in the log is a
+# version, too. The nonce is 0, unless the leader of the term needed no votes. Such a node may use a
+# term again if its disk goes back, so it draws a random nonce to keep its versions unique.
+Version = NewType("Version", bytes)
+
+ID_BYTES = 16
+DISK_BYTES = 8
+EPOCH_BYTES = 4
+NONCE_BYTES = 4
+VERSION_BYTES = 20
+
+SYSTEM_NAMESPACE = NamespaceId(bytes(ID_BYTES))  # has the rows of namespaces, tokens and settings
+FIRST_DISK = DiskId(bytes(DISK_BYTES))  # the disk of each node until it is replaced
+FIRST_EPOCH = EpochId(bytes(EPOCH_BYTES))  # the epoch in which each cluster begins
+_ID_FORM = re.compile(r"[0-9a-fA-F]{32}", re.ASCII)  # bytes.fromhex would also accept spaces
+
+VERSION_ZERO = Version(bytes(VERSION_BYTES))
+# Versions are made with this object, because int.to_bytes takes five times as long.
+_VERSION = struct.Struct(">IQ4s4s")
+
+
+@dataclass(frozen=True, slots=True)
+class Now:
+    """The time on both clocks: monotonic nanoseconds, and wall-clock milliseconds since 1970.
+
+    The monotonic clock stands still while the machine is suspended. `slept_ms` is the total time of
+    all suspensions.
+    """
+
+    mono_ns: int
+    wall_ms: int
+    slept_ms: int = 0
+
+    @property
+    def uptime_ns(self) -> int:
+        """The time since this machine has started, with all suspensions."""
+        return self.mono_ns + self.slept_ms * 1_000_000
+
+
+def make_version(term: int, stamp: Stamp, epoch: EpochId, nonce: bytes = b"") -> Version:
+    """Return the 20 bytes of a version."""
+    return Version(_VERSION.pack(term, stamp, epoch, nonce))
+
+
+def version_term(version: Version) -> int:
+    """Return the term of a version."""
+    return int.from_bytes(version[:4], "big")
+
+
+def version_stamp(version: Version) -> Stamp:
+    """Return the stamp of a version."""
+    return Stamp(int.from_bytes(version[4:12], "big"))
+
+
+def version_epoch(version: Version) -> EpochId:
+    """Return the epoch of a version."""
+    return EpochId(version[12:16])
+
+
+def version_nonce(version: Version) -> bytes:
+    """Return the nonce of a version."""
+    return version[16:]
+
+
+def is_same_term(one: Version, other: Version) -> bool:
+    """Return whether one leader has issued both versions, in one term."""
+    return one[:4] == other[:4] and one[12:] == other[12:]
+
+
+def with_stamp(version: Version, stamp: int) -> Version:
+    """Return the version with the same term, epoch and nonce, and another stamp."""
+    return Version(version[:4] + stamp.to_bytes(8, "big") + version[12:])
+
+
+def moved_version(version: Version, by: int) -> Version:
+    """Return a version with its stamp changed by `by`, but not below 0."""
+    return with_stamp(version, max(0, version_stamp(version) + by))
+
+
+def parse_id(text: str, what: str) -> bytes:
+    """Parse the 32 hex digits of a 16-byte identifier. `what` is its name in the ValueError."""
+    if _ID_FORM.fullmatch(text):
+        return bytes.fromhex(text)
+    raise ValueError(f"{what} must be 32 hex digits, not {text[:80]!r}")

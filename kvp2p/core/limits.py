@@ -1,0 +1,436 @@
+"""The table of all limits: no queue, list, message or buffer grows without a bound [I9].
+
+Decides: how much kvp2p accepts, holds and sends. A name ends with its unit and `_MAX` or `_MIN`;
+a name without a unit counts things.
+Source: each number has a reason beside it: a limit of Cloudflare KV, a measurement, or the word
+*guess*.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+# --- What callers may store. Cloudflare KV has the same limits, except where a line says otherwise.
+
+KEY_BYTES_MAX: Final = 512
+METADATA_BYTES_MAX: Final = 1024
+VALUE_BYTES_MAX: Final = 26_214_400  # 25 MiB; a value of exactly this size is accepted
+TTL_SECONDS_MIN: Final = 60
+# unix seconds; the greatest integer that all JSON parsers read exactly
+EXPIRES_AT_MAX: Final = 2**53 - 1
+# Seconds from now. This is half of EXPIRES_AT_MAX, so that the current time and EXPIRES_IN_MAX
+# together stay below it.
+EXPIRES_IN_MAX: Final = EXPIRES_AT_MAX // 2
+CACHE_TTL_SECONDS_MIN: Final = 30
+NAMESPACE_TITLE_CHARS_MAX: Final = 512
+NAMESPACES_PER_ACCOUNT_MAX: Final = 1_000
+ACCOUNTS_MAX: Final = 1_000  # guess: one response lists all accounts
+ACCOUNT_NAME_CHARS_MAX: Final = 128  # guess
+TOKENS_MAX: Final = 10_000  # guess
+TOKEN_NAME_CHARS_MAX: Final = 128  # guess
+
+# --- Lists and bulk requests
+
+LIST_KEYS_MAX: Final = 1_000  # keys on one page
+# Rows that are read for one page, including those that it does not list, such as tombstones. Each
+# takes 1.4 µs (measured), so a page takes 7 ms at most.
+LIST_ROWS_SCANNED_MAX: Final = 5_000
+BULK_GET_KEYS_MAX: Final = 100
+# 100 of the longest keys, with each byte escaped, take 300 KiB.
+BULK_GET_BODY_BYTES_MAX: Final = 512 * 1024
+BULK_ITEMS_MAX: Final = 10_000  # keys in one bulk write or bulk delete of the REST API
+BULK_BODY_BYTES_MAX: Final = 100 * 1024 * 1024
+# all bulk bodies that the api process holds; guess
+BULK_BYTES_HELD_MAX: Final = 2 * BULK_BODY_BYTES_MAX
+
+# --- Atomic writes, and the history of keys
+
+# With both limits, an atomic write fits into one log entry. So every node applies it in one step.
+ATOMIC_OPERATIONS_MAX: Final = 256
+ATOMIC_BYTES_MAX: Final = 192 * 1024  # its keys, values and metadata together
+# The default of `history_bytes_max`. Guess: 200 000 versions with values of 200 bytes.
+HISTORY_BYTES_DEFAULT: Final = 64 * 1024 * 1024
+ATOMIC_BODY_BYTES_MAX: Final = 2 * 1024 * 1024  # its JSON, in which a byte may take six
+HISTORY_PAGE_DEFAULT: Final = 100  # versions on one page, up to LIST_KEYS_MAX
+HISTORY_TRIM_ROWS_MAX: Final = 256  # rows that one trim drops; each may change a page of the file
+
+# --- Watches, and reads that wait for a change
+
+# A watch looks this often for a new commit of the store. Guess: people notice no such delay.
+WATCH_POLL_SECONDS: Final = 0.01
+# One step of a watch reads this many rows, or rows of this size. That takes 1 to 5 ms.
+WATCH_STEP_ROWS_MAX: Final = 256
+WATCH_STEP_BYTES_MAX: Final = 64 * 1024
+# A watch waits this long for writes that its node lacks. Guess: a pull from a peer takes less.
+WATCH_WAIT_SECONDS: Final = 5.0
+WATCH_HEARTBEAT_SECONDS: Final = 10.0  # guess: well below the timeouts of usual proxies
+KEY_WAIT_SECONDS_MAX: Final = 300  # the greatest value of the header KV-Wait; guess
+URL_TOKEN_SECONDS_MIN: Final = 10  # guess: the clocks of two nodes may differ
+URL_TOKEN_SECONDS_DEFAULT: Final = 600
+URL_TOKEN_SECONDS_MAX: Final = 3_600  # guess: URLs end up in logs
+
+# --- The audit log
+
+# Lines of one process that are not written yet. A bulk write of 10 000 keys has 3 MB of lines.
+AUDIT_BUFFER_BYTES_MAX: Final = 16 * 1024 * 1024
+# Lines about refused attempts (401, 403 and 429) of one process. Guess: more do not help an
+# operator, and a client without a token must not be able to fill the disk.
+AUDIT_REFUSALS_PER_MINUTE_MAX: Final = 60
+# The history of a key looks for its authors in this much of the file: the last 200 000 lines.
+AUDIT_SEARCH_BYTES_MAX: Final = 64 * 1024 * 1024
+AUDIT_SEARCHES_MAX: Final = 8  # that wait in one gateway; each takes up to 0.2 s (measured)
+
+# --- Limits of tokens
+
+TOKEN_ADDRESSES_MAX: Final = 100  # address ranges of a token; guess
+# The greatest limits that a token can have. They are far above what a node can do.
+TOKEN_REQUESTS_PER_SECOND_MAX: Final = 1_000_000
+TOKEN_BYTES_PER_SECOND_MAX: Final = 1 << 40
+
+# --- HTTP requests. The parser httptools would accept more than this.
+
+HTTP_URL_BYTES_MAX: Final = 8 * 1024
+HTTP_HEADER_BYTES_MAX: Final = 16 * 1024  # all headers of a request
+HTTP_HEADERS_MAX: Final = 100
+HTTP_CHUNK_EXTENSION_BYTES_MAX: Final = 64
+
+# --- HTTP connections of one gateway
+
+HTTP_CONNECTIONS_MAX: Final = 4_096  # the gateway raises its limit of file descriptors to match
+HTTP_BACKLOG_MAX: Final = 1_024  # connections that wait in the kernel to be accepted; guess
+# If many clients connect at once, a gateway accepts this many connections, and then serves the open
+# ones before it accepts more. Guess.
+HTTP_ACCEPTS_MAX: Final = 64
+HTTP_HEAD_TIMEOUT_SECONDS: Final = 10.0  # for the whole head of a request
+HTTP_BODY_TIMEOUT_SECONDS: Final = 30.0  # since the last byte of an unfinished body
+HTTP_IDLE_TIMEOUT_SECONDS: Final = 75.0  # between two requests
+# When the gateway ends a connection, it gives the client up to this long to read the last response,
+# and then closes the socket. If it closed the socket at once, the response could be lost.
+HTTP_LINGER_SECONDS: Final = 1.0
+HTTP_RECEIVE_BYTES: Final = 64 * 1024  # bytes of one read: several hundred small requests; guess
+# Key writes of one connection that may be in progress at the same time. Guess: with fewer, a single
+# client would profit less from group commits.
+HTTP_PIPELINED_WRITES_MAX: Final = 64
+# The gateway stops reading from a connection that has reached one of the next three limits.
+HTTP_PENDING_REQUESTS_MAX: Final = 2 * HTTP_PIPELINED_WRITES_MAX  # unanswered requests
+HTTP_PENDING_BODY_BYTES_MAX: Final = 1024 * 1024  # bodies of those requests; guess
+HTTP_RESPONSE_BUFFER_BYTES_MAX: Final = 1024 * 1024  # responses that the client has not read
+# The gateway reads from this many connections, and then answers their requests. Guess: with more,
+# the first response would wait too long.
+HTTP_CONNECTIONS_PER_ROUND: Final = 64
+# The gateway repeats this for so long while clients keep sending. Then other tasks run. Switching
+# tasks takes about 30 µs, which is little compared with this time.
+HTTP_READING_SECONDS: Final = 0.001
+# After a connection has parsed this many bytes of requests, it lets other connections run. This is
+# about a hundred small requests. Guess.
+HTTP_REQUESTS_BYTES_PER_TURN: Final = 8 * 1024
+# Busy connections take turns. One round, in which each has a turn, lasts this long. Guess: with 50
+# busy connections, a single request on an idle connection waits about 15 ms.
+HTTP_ROUND_SECONDS: Final = 0.01
+# the shortest turn, however many connections are busy; guess
+HTTP_TURN_SECONDS_MIN: Final = 0.00025
+# After this many simple GETs, the gateway reads the clock to see whether the turn is over. They
+# take 14 µs each, so a turn lasts less than 1 ms too long.
+HTTP_PLAIN_ANSWERS_PER_TURN_MAX: Final = 64
+ACCESS_CACHED_MAX: Final = 16_384  # cached permissions, one for each token and namespace; guess
+
+# --- HTTP bodies and large values in one gateway
+
+HTTP_BODY_BYTES_HELD_MAX: Final = 64 * 1024 * 1024  # bodies of all connections; guess
+# The part of HTTP_BODY_BYTES_HELD_MAX that large values may use. The rest is for small bodies. This
+# part has room for 153 chunks: 51 uploads with 3 chunks each, or 153 uploads with one chunk each.
+HTTP_UPLOAD_BYTES_HELD_MAX: Final = 48 * 1024 * 1024
+# If an upload has waited this long for that memory, it gets status 429. Guess.
+HTTP_BUFFER_WAIT_SECONDS: Final = 10.0
+# Chunks of one upload that the node has not acknowledged: one is synced while the next is sent.
+# Guess.
+UPLOAD_CHUNKS_UNANSWERED_MAX: Final = 2
+# Total size of the large writes that the gateways of one node may have in progress at a time.
+# Guess: this is room for four of the largest values. At 3.5 MB/s, all four are written within the
+# 30 s that each may take.
+HTTP_LARGE_WRITE_BYTES_MAX: Final = 4 * VALUE_BYTES_MAX
+# A large write that would exceed HTTP_LARGE_WRITE_BYTES_MAX must wait. After this time it gets
+# status 429. Guess: few clients wait longer. At 22 MB/s, 50 of the largest values are written in
+# this time.
+HTTP_LARGE_WRITE_WAIT_SECONDS: Final = 60.0
+# The gateway rejects a body that is too large (status 413). If the body is not longer than this,
+# the gateway reads and drops all of it, so that the connection stays usable. Otherwise it closes
+# the connection.
+HTTP_DISCARDED_BODY_BYTES_MAX: Final = VALUE_BYTES_MAX + 1024 * 1024
+# Values of more than one chunk, and large responses to bulk gets, that a gateway sends at the same
+# time. Each holds a read transaction of the store open. Guess: well above the 50 that the tests
+# use.
+HTTP_STREAMS_MAX: Final = 64
+HTTP_STREAM_SECONDS_MAX: Final = 60.0  # enough for 25 MiB at 3.5 Mbit/s
+# The kernel keeps at most this many unsent bytes of a connection that streams a value. Without this
+# limit it would accept up to 4 MiB, and the gateway would notice too late that the client has
+# stopped reading.
+HTTP_STREAM_NOT_SENT_BYTES: Final = 256 * 1024
+
+# --- API port
+
+# One request lists or merges about this many rows of the journal, or values of this size. Guess.
+JOURNAL_STEP_ROWS_MAX: Final = 256
+JOURNAL_STEP_BYTES_MAX: Final = 8 * 1024 * 1024
+API_BACKLOG_MAX: Final = 100  # connections that wait in the kernel; the default of hypercorn
+API_BODY_BYTES_MAX: Final = 64 * 1024  # bodies other than values and bulk requests; guess
+
+# --- Clocks, terms and incarnations. A node must always be able to exceed what it has seen [I2].
+
+TERM_MAX: Final = 2**32 - 1  # a version has 4 bytes for its term
+WALL_MS_MAX: Final = (2**63 - 1) // 1_000_000  # Linux counts nanoseconds in 63 bits: the year 2262
+STAMP_MAX: Final = WALL_MS_MAX << 16  # a stamp is milliseconds and 16 bits of counter
+# A leader issues greater stamps than those that it receives, but it ignores received stamps above
+# this limit. So at least 2^40 stamps remain for its own writes, more than it ever uses.
+STAMP_OBSERVED_MAX: Final = STAMP_MAX - (1 << 40)
+# A node ignores readings of the leader's clock above this limit. So its estimate cannot reach
+# WALL_MS_MAX within the next two years.
+LEADER_CLOCK_MS_MAX: Final = WALL_MS_MAX - 2 * 366 * 86_400_000
+# A node logs a stamp that is this far ahead of its own clock. Guess: no maintained clock is an hour
+# wrong.
+STAMP_AHEAD_WARNING_MS: Final = 3_600_000
+# The default of `leader_skew_ms_max`. Guess: a time server keeps clocks much closer together, and
+# no value has a lifetime of less than 60 s.
+LEADER_SKEW_MS_MAX: Final = 10_000
+# A leader without peers ignores a jump of its wall clock for this time. Guess: long enough to undo
+# a wrong `date`, short enough for a machine that gets the right time only after its start.
+CLOCK_JUMP_WAIT_MS: Final = 600_000
+INCARNATION_MAX: Final = 2**63 - 1
+# If a peer reports a greater incarnation of this node than its current one, the node raises its
+# incarnation above the reported one, but never above this limit. So 2^32 incarnations remain, one
+# for each later start.
+INCARNATION_OBSERVED_MAX: Final = INCARNATION_MAX - 2**32
+# Tests may shift a node's wall clock by up to a year and a day in both directions. There is a limit
+# because stamps cannot express times before 1970.
+CLOCK_OFFSET_MS_MAX: Final = 366 * 86_400_000
+
+# --- Messages between nodes
+
+MESH_MESSAGE_BYTES_MAX: Final = 256 * 1024  # one websocket message; larger ones would delay pings
+ENTRY_BYTES_MAX: Final = 224 * 1024  # rows in one log entry or snapshot part, before encoding
+ENTRY_POSITIONS_MAX: Final = 4_096
+CBOR_DEPTH_MAX: Final = 8  # nested arrays; the deepest message has 5 levels
+HANDSHAKE_BYTES_MAX: Final = 512  # one message of a handshake; a hello has 88 bytes
+MEMBERS_MAX: Final = 1_024
+# The whole roster must fit into one message, and into the answer to `kvp2p status`. Guess: twice
+# what 1 000 ordinary members need.
+MEMBERS_BYTES_MAX: Final = 224 * 1024
+MEMBER_NAME_CHARS_MAX: Final = 128  # guess
+URL_CHARS_MAX: Final = 512  # guess: scheme, host name of 253 characters, port
+
+# --- Links between nodes
+
+PEERS_MAX: Final = 32  # each node has a link to every other node, up to this number
+# Connections to the mesh port that have not finished their handshake; guess.
+UNAUTHENTICATED_LINKS_MAX: Final = 64
+CONTROL_QUEUE_BYTES_MAX: Final = 1024 * 1024
+DATA_QUEUE_BYTES_MAX: Final = 4 * 1024 * 1024
+# The end of each queue is kept for messages that may not be dropped. So a burst of entries does not
+# end the link at the next StageChunks. Guess: those of 40 of the largest values.
+QUEUE_RESERVE_BYTES: Final = 128 * 1024
+DATA_CREDIT_BYTES_MAX: Final = 2 * 1024 * 1024  # data that is sent and not yet consumed by the peer
+# The receiver returns credit each time it has consumed an eighth of a lane's credit bytes.
+CREDITS_PER_WINDOW: Final = 8
+# Unsent bytes of a link in the kernel. A control message has to wait for them.
+NOT_SENT_BYTES_MAX: Final = 16 * 1024
+# Bytes of data that may share a payload with control messages. A control message waits for them no
+# longer than for the unsent bytes in the kernel.
+SHARED_PAYLOAD_BYTES_MAX: Final = 16 * 1024
+# A peer that sends no whole message for 5 s counts as silent, unless this many bytes of an
+# unfinished message have arrived. So the slowest usable line has 26 kbit/s and needs 80 s for the
+# largest message. Guess.
+LINK_PROGRESS_BYTES_MIN: Final = 16 * 1024
+
+# --- Voters: the nodes that elect the leader and acknowledge its writes
+
+VOTERS_DEFAULT: Final = 3  # writes go on when one of them is lost
+VOTERS_MAX: Final = 9  # each write waits for most of them; guess
+# A voter that is gone for this long is replaced by another node. Guess: longer than a reboot,
+# shorter than a night.
+REPLACE_VOTER_S: Final = 3_600
+REMOVED_MEMBERS_MAX: Final = 4_096  # removed members that a node knows; guess
+# A leader that hands over continues to lead if no other node leads after this time. Guess.
+HANDOVER_MS_MAX: Final = 5_000
+# Writes wait for a new leader, unless there has been none for this long. Then they are refused at
+# once. An election takes 2 to 6 s.
+LEADERLESS_MS_MAX: Final = 10_000
+
+# --- Anti-entropy: pulls and snapshots
+
+PULL_BYTES_MAX: Final = 2 * 1024 * 1024
+# Unanswered requests of one peer. It may ask for eight chunks at once.
+STORE_REQUESTS_PER_PEER_MAX: Final = 9
+# Total size of the received rows that are not durable yet. When it is reached, the node drops
+# further entries, and pulls them later.
+PERSIST_BYTES_IN_FLIGHT_MAX: Final = 16 * 1024 * 1024
+# A smaller batch of received rows counts as this many bytes towards PERSIST_BYTES_IN_FLIGHT_MAX. So
+# at most 256 batches are ahead of a client's write. They keep the disk busy for about 10 ms. Guess.
+BATCH_BYTES_MIN: Final = 64 * 1024
+# Parts of a snapshot that a peer sends for one request. They take 2 MiB of this node's memory.
+# Guess: the time between two requests is then a small part of the snapshot.
+SNAPSHOT_PARTS_MAX: Final = 8
+# Local rows that one transaction compares with a part of a snapshot; guess.
+SNAPSHOT_ROWS_COMPARED_MAX: Final = 4_096
+
+# --- Epochs
+
+EPOCH_FORKS_MAX: Final = 16  # forks that an epoch remembers; each digest has them. Guess.
+JOURNAL_SLICE_ROWS_MAX: Final = 4_096  # rows that one transaction checks for the journal; guess
+
+# --- The tail: entries that are not known to be committed
+
+# A leader with a tail of this size waits for acks before it adds more. With one more group, the
+# tail fits into DATA_QUEUE_BYTES_MAX, so a link can take all of it at once.
+TAIL_BYTES_MAX: Final = 2 * 1024 * 1024
+TAIL_ENTRIES_MAX: Final = 256  # guess: a group each millisecond, with a round trip of 250 ms
+# A follower learns of commits later than its leader, so its tail may be this many times as long.
+# It keeps as much in memory for entries that it cannot append yet. Guess.
+FOLLOWER_TAIL_FACTOR: Final = 4
+
+# --- Writes
+
+OPS_PER_WRITE_MAX: Final = 10_000  # the bulk limit of Cloudflare
+WRITE_BYTES_MAX: Final = ENTRY_BYTES_MAX  # a write is one log entry, and fits into one message
+WRITE_DEADLINE_MS: Final = 5_000
+WRITE_LARGE_MS_PER_MIB: Final = 1_000  # added to the deadline: the leader must pull the chunks
+# The longest deadline of a write. If a request asks for a longer one, the node shortens it to this.
+# Guess: 12 times the default.
+WRITE_TIMEOUT_MS_MAX: Final = 60_000
+WRITE_QUEUE_MAX: Final = 16_384  # writes that wait at the leader
+WRITE_QUEUE_BYTES_MAX: Final = 64 * 1024 * 1024
+FORWARDS_IN_FLIGHT_MAX: Final = 16_384  # writes of one node that wait for their outcome
+GROUP_OPS_MAX: Final = 4_096  # operations that the leader judges together
+GROUP_BYTES_MAX: Final = 1024 * 1024
+# Batches that one sync to the disk covers. The limit exists because the first batch must wait until
+# the last one is written. Guess.
+BATCHES_PER_SYNC_MAX: Final = 256
+# A node holds the reply to a write until the write is visible there. Its settings `hold_ms` and
+# `hold_ms_per_mib` limit the time. In any case, it replies at most this long after the write's
+# deadline, because the process that waits for the reply gives up soon after that.
+HELD_REPLY_MS: Final = 1_000
+HELD_REPLIES_MAX: Final = 16_384  # held replies, and waiting reads with KV-Min-Version
+CODE_CHARS_MAX: Final = 64  # the longest error code has 21 characters
+EXPLANATION_CHARS_MAX: Final = 1_024  # guess: one to three sentences
+
+# --- Events of the replica
+
+INBOX_EVENTS_MAX: Final = 8_192
+# Events of one peer that may wait in the inbox. So if a peer floods this node, at most this many of
+# its events are ahead of those of other peers and local clients. Guess: what the replica handles in
+# two turns.
+INBOX_EVENTS_PER_PEER_MAX: Final = 128
+
+# --- Garbage collection, in one transaction each
+
+# One Purge removes up to this many tombstones, and up to this many expired rows. That takes about
+# 50 ms. Guess.
+PURGE_ROWS_MAX: Final = 4_096
+LOG_TRIM_MAX: Final = 4_096  # positions that one trim removes; guess
+NAMESPACE_SWEEP_ROWS_MAX: Final = 512  # rows that one step of a sweep removes
+CHUNKS_SWEPT_MAX: Final = 2_048  # chunks that those rows may list: 10 µs each, measured
+
+# --- The unix socket between a node and the gateways and api of its machine
+
+LOCAL_MESSAGE_BYTES_MAX: Final = 1024 * 1024
+LOCAL_QUEUE_BYTES_MAX: Final = 8 * 1024 * 1024  # requests of one process that are not sent yet
+# Bytes of requests that are passed to the kernel in one call. There is a limit because a request
+# can be cancelled only before it is passed. Guess.
+LOCAL_SEND_BYTES_MAX: Final = 1024 * 1024
+# Reads of one process that wait for KV-Min-Version. They have their own limit, so that writes are
+# not rejected because of them. Guess.
+LOCAL_VERSION_WAITS_MAX: Final = 4_096
+# Answers that the node keeps until a local process reads them. Guess: this is more than the
+# requests that a process can have in flight. So only a process that has stopped reading reaches
+# this limit.
+LOCAL_ANSWERS_MAX: Final = 65_536
+LOCAL_COUNTERS_MAX: Final = 4_096  # metrics of one process; guess
+LOCAL_COUNTER_NAME_CHARS_MAX: Final = 512  # name and labels of one metric
+LOCAL_NAME_CHARS_MAX: Final = 64  # the role of a process, or the name of a document
+# entries of `server/node/write_tracing.py`, with up to 105 bytes each; all fit into one message
+SPAN_MARKS_MAX: Final = 8_192
+# The estimate of the leader's clock changes by some ms with each digest. The node reports a lower
+# estimate to its gateways at once, but a higher one only when it has risen by at least this much.
+# So the gateways may hide expired values a little late, but never early. Guess.
+CLOCK_REPORT_MS_MIN: Final = 20
+# The node reports its lag to its gateways when the lag is at least this much. They compare it
+# with the `cacheTtl` of reads, which is at least three times as long (CACHE_TTL_SECONDS_MIN).
+LAG_REPORT_MS_MIN: Final = 10_000
+
+# --- Large values: their size and chunks
+
+# A longer value is split into chunks, and its row lists them.
+INLINE_VALUE_BYTES_MAX: Final = 32 * 1024
+# The longest value that a row or an operation may hold. Only atomic writes, which have no chunks,
+# go beyond INLINE_VALUE_BYTES_MAX.
+ROW_VALUE_BYTES_MAX: Final = 192 * 1024
+CHUNK_BYTES: Final = 256 * 1024  # the size of each chunk of a value except the last
+CHUNKS_PER_VALUE_MAX: Final = VALUE_BYTES_MAX // CHUNK_BYTES  # 100; the row has 3 200 bytes of ids
+# The chunks of all values in one write. A bulk write of Cloudflare has up to 100 MB.
+CHUNKS_PER_WRITE_MAX: Final = 4 * CHUNKS_PER_VALUE_MAX
+
+# --- Large values: uploads
+
+UPLOADS_MAX: Final = 512  # uploads in progress at one node, with up to 51 200 chunk ids; guess
+LOCAL_UPLOADS_MAX: Final = HTTP_CONNECTIONS_MAX  # uploads of one gateway: one for each connection
+LOCAL_CHUNKS_QUEUED_MAX: Final = 256  # chunks of one local process that are not stored yet; guess
+# Chunks that a local process has sent and the node has not stored yet. They take 4 MiB of the
+# node's memory for each gateway. Guess.
+LOCAL_CHUNKS_IN_FLIGHT_MAX: Final = 16
+CHUNK_STORE_TIMEOUT_MS: Final = 30_000  # the time to store a chunk; guess: the disk may stall
+# Uploaded chunks that wait for the disk of the node: 128 of the largest. If the gateways send more,
+# the node rejects some of them as `overloaded`. Guess.
+UPLOAD_BYTES_WAITING_MAX: Final = 32 * 1024 * 1024
+# Bytes of chunks that are being written to the disk. A small write may wait for them. Guess.
+CHUNK_BYTES_UNSYNCED_MAX: Final = 2 * CHUNK_BYTES
+LARGE_WRITES_MAX: Final = 256  # writes that wait at the leader for their chunks; guess
+CHUNK_REFERENCES_RELEASED_MAX: Final = 256  # chunks of ended uploads that one transaction releases
+
+# --- Large values: pulling chunks from peers
+
+# chunk data in one message, for which a control message may have to wait; guess
+CHUNK_PART_BYTES: Final = 64 * 1024
+# the smallest part that a peer may request: a chunk has 1 024 of them
+CHUNK_PART_BYTES_MIN: Final = 256
+CHUNK_PAYLOAD_BYTES_MAX: Final = CHUNK_PART_BYTES + 1024  # one part and its head
+# Bytes of chunks that are sent and not yet consumed by the peer. They delay later messages. Guess.
+CHUNK_CREDIT_BYTES_MAX: Final = 512 * 1024
+# Chunks for pending rows that a replica pulls at the same time. They take 1.5 MiB of memory. Guess.
+CHUNK_PULLS_MAX: Final = 6
+# Replaces CHUNK_PULLS_MAX while other entries arrive. Pulling four chunks at a time delayed small
+# writes twice as much as pulling two (measured with `scripts/bench large`).
+CHUNK_PULLS_BUSY_MAX: Final = 2
+# While other entries arrive, each pull of a chunk is followed by a pause. The pause is as long as
+# the pull was, but not longer than this. Guess.
+CHUNK_PAUSE_MS_MAX: Final = 200
+# Chunks that the leader pulls from each peer at a time, for writes that wait for them. With
+# PEERS_MAX peers they take 16 MiB of memory. Guess.
+WRITE_CHUNK_PULLS_MAX: Final = 2
+MISSING_CHUNKS_MAX: Final = 64  # missing chunks that the store reports at a time
+# The store reports the missing chunks of the first pending rows, up to this many chunks together.
+# Of each further row it reports only one chunk. Guess.
+MISSING_CHUNKS_FIRST_MAX: Final = 32
+# Pending rows that are checked each time chunks arrive: 4.5 µs each, measured.
+MISSING_CHUNK_ROWS_MAX: Final = 128
+# Versions of pending rows that are listed each time chunks arrive: 2.5 µs each, measured.
+PENDING_VERSIONS_MAX: Final = 256
+
+# --- The LMDB file
+
+STORE_READERS_MAX: Final = 512  # reader slots: enough for dozens of processes that use several each
+# Reader slots for streams of large values, of all gateways. The rest is for short reads.
+STORE_STREAMS_MAX: Final = 384
+# Ended read transactions that are kept for reuse. To begin one again takes 0.13 µs, and to create a
+# new one 0.5 µs.
+SPARE_TRANSACTIONS_MAX: Final = 16
+# The reserve: disk space that only some batches may use. They free space, or store a node's own
+# state, such as which node leads. Guess: a few groups of writes.
+STORE_RESERVE_BYTES: Final = 32 * 1024 * 1024
+# Rows that one write transaction caches: those that a group writes, and as many that it only reads.
+CACHED_ROWS_MAX: Final = 2 * GROUP_OPS_MAX
+# Bytes that a scrub reads in one transaction. This takes about 30 ms for rows of 200 bytes, and
+# LMDB cannot reuse pages meanwhile. Guess.
+SCRUB_SLICE_BYTES: Final = 1024 * 1024
+SCRUB_DAMAGE_MAX: Final = 1_000  # damaged places that a scrub reports; it counts the others
+# Bytes that `kvp2p encrypt` encrypts in one transaction. Meanwhile the writes of the node wait, for
+# about 15 ms with rows of 200 bytes. Guess.
+ENCRYPTION_SLICE_BYTES: Final = 512 * 1024

@@ -1,0 +1,489 @@
+"""Decoding of messages from other nodes. `mesh_format.py` describes the format.
+
+Keeps true
+* I9: `core/limits.py` bounds every field and the size of the payload.
+* A payload is decoded completely or rejected completely, with RemoteProtocolError.
+* A decoded message encodes to the same bytes again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from itertools import pairwise
+
+from kvp2p.core.data.entry import (
+    CHUNK_ID_BYTES,
+    ChunkId,
+    check_row,
+    is_valid_plain_row,
+    row_version,
+)
+from kvp2p.core.data.epoch import Epoch
+from kvp2p.core.data.log_entry import EXPIRY_KEY_BYTES, KeyedRow, LogEntry, Purge, RowKey
+from kvp2p.core.data.messages import (
+    Ack,
+    Append,
+    ChunkMissing,
+    ChunkPart,
+    ChunkPull,
+    ChunksStaged,
+    Digest,
+    Forward,
+    ForwardOutcome,
+    Heartbeat,
+    Lane,
+    Member,
+    Message,
+    Pull,
+    PullEnd,
+    PullResult,
+    ReleaseChunks,
+    RequestVote,
+    Roster,
+    SnapshotPart,
+    SnapshotRequest,
+    StageChunks,
+    TailEntry,
+    TailPull,
+    TimeoutNow,
+    Vote,
+)
+from kvp2p.core.errors import RemoteProtocolError
+from kvp2p.core.ids import (
+    DISK_BYTES,
+    EPOCH_BYTES,
+    ID_BYTES,
+    SYSTEM_NAMESPACE,
+    VERSION_BYTES,
+    DiskId,
+    EpochId,
+    NamespaceId,
+    NodeId,
+    Stamp,
+    Version,
+    version_stamp,
+    version_term,
+    with_stamp,
+)
+from kvp2p.core.limits import (
+    CHUNK_BYTES,
+    CHUNK_PART_BYTES,
+    CHUNK_PART_BYTES_MIN,
+    CHUNKS_PER_WRITE_MAX,
+    ENTRY_POSITIONS_MAX,
+    EPOCH_FORKS_MAX,
+    INCARNATION_MAX,
+    KEY_BYTES_MAX,
+    MEMBER_NAME_CHARS_MAX,
+    MEMBERS_MAX,
+    MESH_MESSAGE_BYTES_MAX,
+    PULL_BYTES_MAX,
+    SNAPSHOT_PARTS_MAX,
+    STAMP_MAX,
+    TERM_MAX,
+    URL_CHARS_MAX,
+    WALL_MS_MAX,
+)
+from kvp2p.core.transaction.garbage_collection import is_purge_key
+from kvp2p.core.wire.cbor import (
+    INT64_MAX,
+    UINT32_MAX,
+    CborValue,
+    blob,
+    decode,
+    fixed,
+    flag,
+    items,
+    number,
+    record,
+    text,
+)
+from kvp2p.core.wire.mesh_format import (
+    KINDS,
+    MEMBER,
+    STATE_HASH_BYTES,
+    Credit,
+    LinkMessage,
+    Ping,
+    Pong,
+)
+from kvp2p.core.wire.operation_codec import (
+    decode_acknowledge,
+    decode_operations,
+    decode_outcome,
+    decode_tokens,
+)
+
+_ROW_VERSION_AT = 12  # where the version begins in a row
+_FIRST_STAMP, _LAST_STAMP = (1).to_bytes(8, "big"), STAMP_MAX.to_bytes(8, "big")
+_FIELDS_MAX = max(len(fields) for _, fields in KINDS.values())
+
+# A message as an array. It has the right number of fields, and the first is its kind.
+_Fields = list[CborValue]
+
+
+def unpack(payload: bytes) -> list[Message]:
+    """Decode a payload that must not contain link messages. Raises RemoteProtocolError."""
+    messages: list[Message] = []
+    for message in unpack_link(payload):
+        if isinstance(message, Ping | Pong | Credit):
+            raise RemoteProtocolError(f"a {type(message).__name__} is not allowed here")
+        messages.append(message)
+    return messages
+
+
+def unpack_link(payload: bytes) -> list[Message | LinkMessage]:
+    """Decode a payload that may contain link messages. Raises RemoteProtocolError."""
+    elements = items(
+        decode(payload, MESH_MESSAGE_BYTES_MAX), "a payload", MESH_MESSAGE_BYTES_MAX, 1
+    )
+    return [decode_one(element) for element in elements]
+
+
+def decode_one(value: CborValue) -> Message | LinkMessage:
+    """Decode one message from its CBOR array. Raises RemoteProtocolError."""
+    tag = items(value, "a message", _FIELDS_MAX, 1)[0]
+    # `tag` must not be True, because a dictionary treats True as 1.
+    if type(tag) is not int or tag not in KINDS:
+        raise RemoteProtocolError("a message has an unknown kind")
+    return _DECODERS[tag](record(value, *KINDS[tag]))
+
+
+def _decode_append(fields: _Fields) -> Append:
+    _, term, round_number, commit, after, position, positions, rows, purge = fields
+    if after == position and positions == [] and rows == [] and purge is None:
+        probed = _position(position, "position")
+        entry = LogEntry(probed, probed)
+    else:
+        entry = _decode_entry(fields)
+    own_term, committed = _term(term), _position(commit, "commit")
+    if version_term(max(entry.position, committed)) > own_term:
+        raise RemoteProtocolError("an Append has a position of a later term than its own")
+    return Append(own_term, number(round_number, "round", INT64_MAX), committed, entry)
+
+
+def _decode_heartbeat(fields: _Fields) -> Heartbeat:
+    _, term, round_number, commit, is_healthy = fields
+    own_term, committed = _term(term), _position(commit, "commit")
+    if version_term(committed) > own_term:
+        raise RemoteProtocolError("a Heartbeat has a position of a later term than its own")
+    own_round = number(round_number, "round", INT64_MAX)
+    return Heartbeat(own_term, own_round, committed, flag(is_healthy, "is_healthy"))
+
+
+def _decode_ack(fields: _Fields) -> Ack:
+    _, term, disk, position, round_number, has_room, has_gap = fields
+    return Ack(
+        _term(term),
+        _disk(disk),
+        _position(position, "position"),
+        number(round_number, "round", INT64_MAX),
+        flag(has_room, "has_room"),
+        flag(has_gap, "has_gap"),
+    )
+
+
+def _decode_request_vote(fields: _Fields) -> RequestVote:
+    _, term, last, is_pre_vote = fields
+    return RequestVote(_term(term), _position(last, "last"), flag(is_pre_vote, "is_pre_vote"))
+
+
+def _decode_vote(fields: _Fields) -> Vote:
+    _, term, disk, is_pre_vote = fields
+    return Vote(_term(term), _disk(disk), flag(is_pre_vote, "is_pre_vote"))
+
+
+def _decode_stage_chunks(fields: _Fields) -> StageChunks:
+    _, request, chunks = fields
+    listed = tuple(map(_chunk, items(chunks, "chunks", CHUNKS_PER_WRITE_MAX, 1)))
+    if len(set(listed)) != len(listed):
+        raise RemoteProtocolError("a StageChunks lists a chunk twice")
+    return StageChunks(number(request, "request"), listed)
+
+
+def _decode_entry(fields: _Fields) -> LogEntry:
+    """Decode the last five fields of a message."""
+    after, position, positions, rows, purge = fields[-5:]
+    start, end = _position(after, "after"), _position(position, "position")
+    if start >= end:
+        raise RemoteProtocolError("an entry ends at or before its start")
+    if purge is None:
+        keyed_rows = _decode_rows(rows)
+        placed = _decode_positions(positions, start, end, keyed_rows)
+        return LogEntry(start, end, placed, keyed_rows)
+    if positions != [] or rows != []:
+        raise RemoteProtocolError("an entry has both rows and a Purge")
+    horizon, expired_upto = record(purge, "a Purge", Purge._fields)
+    decoded = Purge(
+        _position(horizon, "horizon"), fixed(expired_upto, EXPIRY_KEY_BYTES, "expired_upto")
+    )
+    if decoded.horizon > start:
+        raise RemoteProtocolError("the GC horizon of a Purge is beyond the position before it")
+    return LogEntry(start, end, purge=decoded)
+
+
+def _decode_positions(
+    value: CborValue, after: Version, position: Version, rows: tuple[KeyedRow, ...]
+) -> tuple[tuple[Stamp, int], ...]:
+    flat = items(value, "the positions of an entry", 2 * ENTRY_POSITIONS_MAX, 2)
+    if len(flat) % 2:
+        raise RemoteProtocolError("the positions of an entry are not in pairs")
+    positions: list[tuple[Stamp, int]] = []
+    stamp, count = 0, len(rows)
+    last_stamps = [0] * count  # for each row: the stamp of its last position
+    for step, index in zip(flat[::2], flat[1::2], strict=True):
+        if type(step) is not int or step < 1 or type(index) is not int or index >= count:
+            raise RemoteProtocolError(
+                "the positions of an entry do not ascend, or one refers to a missing row"
+            )
+        last_stamps[index] = stamp = stamp + step
+        positions.append((Stamp(stamp), index))
+    if stamp != version_stamp(position):
+        raise RemoteProtocolError("the positions of an entry do not end at its last position")
+    if with_stamp(position, positions[0][0]) <= after:
+        raise RemoteProtocolError("a position of an entry is at or before its start")
+    if 0 in last_stamps:
+        raise RemoteProtocolError("an entry has a row without a position")
+    term, rest = position[:4], position[12:]
+    for (_, _, row), last in zip(rows, last_stamps, strict=True):
+        if row[12:32] < term + last.to_bytes(8, "big") + rest:
+            raise RemoteProtocolError("the version of a row is below its position")
+    return tuple(positions)
+
+
+def _decode_rows(value: CborValue) -> tuple[KeyedRow, ...]:
+    flat = items(value, "rows", 3 * ENTRY_POSITIONS_MAX)
+    if len(flat) % 3:
+        raise RemoteProtocolError("rows are not in groups of three")
+    rows: list[KeyedRow] = []
+    for namespace, key, row in zip(flat[::3], flat[1::3], flat[2::3], strict=True):
+        if (
+            type(namespace) is bytes
+            and type(key) is bytes
+            and type(row) is bytes
+            and len(namespace) == ID_BYTES
+            and namespace != SYSTEM_NAMESPACE
+            and is_valid_plain_row(key, row)
+            and _FIRST_STAMP <= row[4 + _ROW_VERSION_AT : 12 + _ROW_VERSION_AT] <= _LAST_STAMP
+        ):
+            rows.append((NamespaceId(namespace), key, row))  # the usual case
+            continue
+        if type(key) is not bytes or type(row) is not bytes:
+            raise RemoteProtocolError("a key or a row is not a byte string")
+        check_row(key, row)  # also checks the lengths
+        number(version_stamp(row_version(row)), "the stamp of a row", STAMP_MAX, 1)
+        space = NamespaceId(fixed(namespace, ID_BYTES, "namespace"))
+        if is_purge_key(space, key):
+            raise RemoteProtocolError("a row has a key that is reserved for Purges")
+        rows.append((space, key, row))
+    return tuple(rows)
+
+
+def _decode_digest(fields: _Fields) -> Digest:
+    epoch, forks, position, last, uncovered, log_start, state_hash = fields[1:8]
+    bootstrapped, disk, term, leader, serves, wall_ms, clock_ms, has_room = fields[8:]
+    versions = tuple(_position(one, "a fork") for one in items(forks, "forks", EPOCH_FORKS_MAX))
+    if any(one >= following for one, following in pairwise(versions)):
+        raise RemoteProtocolError("the forks of an epoch do not ascend")
+    return Digest(
+        epoch=Epoch(_epoch(epoch), versions),
+        position=_position(position, "position"),
+        last=_position(last, "last"),
+        uncovered=_position(uncovered, "uncovered"),
+        log_start=_position(log_start, "log_start"),
+        state_hash=fixed(state_hash, STATE_HASH_BYTES, "state_hash"),
+        bootstrapped=flag(bootstrapped, "bootstrapped"),
+        disk=_disk(disk),
+        term=_term(term),
+        leader=None if leader is None else _node(leader),
+        serves=flag(serves, "serves"),
+        wall_ms=number(wall_ms, "wall_ms", WALL_MS_MAX),
+        clock_ms=number(clock_ms, "clock_ms", WALL_MS_MAX),
+        has_room=flag(has_room, "has_room"),
+    )
+
+
+def _decode_pull(fields: _Fields) -> Pull:
+    _, after, bytes_max = fields
+    return Pull(_position(after, "after"), number(bytes_max, "bytes_max", PULL_BYTES_MAX, 1))
+
+
+def _decode_pull_end(fields: _Fields) -> PullEnd:
+    _, upto, result = fields
+    return PullEnd(
+        _position(upto, "upto"), PullResult(number(result, "result", len(PullResult) - 1))
+    )
+
+
+def _decode_snapshot_request(fields: _Fields) -> SnapshotRequest:
+    _, snapshot, after, parts = fields
+    wanted = number(parts, "parts", SNAPSHOT_PARTS_MAX, 1)
+    return SnapshotRequest(number(snapshot, "snapshot"), _decode_row_key(after), wanted)
+
+
+def _decode_snapshot_part(fields: _Fields) -> SnapshotPart:
+    _, snapshot, after, upto, rows, position, uncovered, gc_horizon, chunks, deleted = fields
+    start, end, keyed_rows = _decode_row_key(after), _decode_row_key(upto), _decode_rows(rows)
+    before = start
+    for namespace, key, _ in keyed_rows:
+        if before is not None and (namespace, key) <= before:
+            raise RemoteProtocolError("the rows of a SnapshotPart do not ascend")
+        before = (namespace, key)
+    # The next part has the rows after `end`. So no row of this part may be beyond `end`, and `end`
+    # must be beyond `start`, or the snapshot would not advance.
+    if end is not None and (
+        (before is not None and before > end) or (start is not None and end <= start)
+    ):
+        raise RemoteProtocolError("a SnapshotPart ends before its last row or before its start")
+    return SnapshotPart(
+        number(snapshot, "snapshot"),
+        start,
+        end,
+        keyed_rows,
+        _position(position, "position"),
+        _position(uncovered, "uncovered"),
+        _position(gc_horizon, "gc_horizon"),
+        _decode_chunks(chunks),
+        _decode_rows(deleted),
+    )
+
+
+def _decode_chunks(value: CborValue) -> tuple[tuple[ChunkId, bytes], ...]:
+    flat = items(value, "chunks", MESH_MESSAGE_BYTES_MAX // CHUNK_ID_BYTES)
+    if len(flat) % 2:
+        raise RemoteProtocolError("chunks are not in pairs")
+    return tuple(
+        (ChunkId(fixed(chunk, CHUNK_ID_BYTES, "chunk")), blob(content, "content", CHUNK_BYTES, 1))
+        for chunk, content in zip(flat[::2], flat[1::2], strict=True)
+    )
+
+
+def _decode_row_key(value: CborValue) -> RowKey | None:
+    if value is None:
+        return None
+    namespace, key = record(value, "a row key", ("namespace", "key"))
+    # The key may be empty. That is the place before the first key of the namespace.
+    return NamespaceId(fixed(namespace, ID_BYTES, "namespace")), blob(key, "key", KEY_BYTES_MAX)
+
+
+def _decode_forward(fields: _Fields) -> Forward:
+    _, request, term, deadline_ns, operations, acknowledge, tokens = fields
+    return Forward(
+        number(request, "request"),
+        _term(term),
+        number(deadline_ns, "deadline_ns", INT64_MAX),
+        decode_operations(operations),
+        decode_acknowledge(acknowledge),
+        decode_tokens(tokens),
+    )
+
+
+def _decode_forward_outcome(fields: _Fields) -> ForwardOutcome:
+    _, request, outcome = fields
+    return ForwardOutcome(number(request, "request"), decode_outcome(outcome))
+
+
+def _decode_roster(fields: _Fields) -> Roster:
+    _, members, removed, epoch = fields
+    rows = tuple(map(_decode_member, items(members, "members", MEMBERS_MAX)))
+    return Roster(rows, flag(removed, "removed"), _epoch(epoch))
+
+
+def _decode_member(value: CborValue) -> Member:
+    node, incarnation, name, mesh_url, data_url, api_url = record(value, "a member", MEMBER)
+    return Member(
+        node=_node(node),
+        incarnation=number(incarnation, "incarnation", INCARNATION_MAX),
+        name=text(name, "name", MEMBER_NAME_CHARS_MAX),
+        mesh_url=text(mesh_url, "mesh_url", URL_CHARS_MAX),
+        data_url=text(data_url, "data_url", URL_CHARS_MAX),
+        api_url=text(api_url, "api_url", URL_CHARS_MAX),
+    )
+
+
+def _decode_chunk_pull(fields: _Fields) -> ChunkPull:
+    _, chunk, offset, part_bytes = fields
+    return ChunkPull(
+        _chunk(chunk),
+        number(offset, "offset", CHUNK_BYTES - 1),
+        number(part_bytes, "part_bytes", CHUNK_PART_BYTES, CHUNK_PART_BYTES_MIN),
+    )
+
+
+def _decode_chunk_part(fields: _Fields) -> ChunkPart:
+    _, chunk, offset, total_bytes, data = fields
+    total = number(total_bytes, "total_bytes", CHUNK_BYTES, 1)
+    start, piece = number(offset, "offset", total - 1), blob(data, "data", CHUNK_PART_BYTES, 1)
+    if start + len(piece) > total:
+        raise RemoteProtocolError("a ChunkPart goes beyond the end of its chunk")
+    return ChunkPart(_chunk(chunk), start, total, piece)
+
+
+def _decode_pong(fields: _Fields) -> Pong:
+    _, serial, clock_ns = fields
+    return Pong(number(serial, "number"), number(clock_ns, "clock_ns", INT64_MAX))
+
+
+def _decode_credit(fields: _Fields) -> Credit:
+    _, lane, taken_bytes = fields
+    return Credit(
+        Lane(number(lane, "lane", Lane.CHUNKS, Lane.DATA)),
+        number(taken_bytes, "taken_bytes", UINT32_MAX, 1),
+    )
+
+
+def _position(value: CborValue, what: str) -> Version:
+    position = fixed(value, VERSION_BYTES, what)
+    if position[4:12] > _LAST_STAMP:
+        raise RemoteProtocolError(f"the stamp of {what} is above the limit of {STAMP_MAX}")
+    return Version(position)
+
+
+def _term(value: CborValue) -> int:
+    return number(value, "term", TERM_MAX)
+
+
+def _disk(value: CborValue) -> DiskId:
+    return DiskId(fixed(value, DISK_BYTES, "disk"))
+
+
+def _epoch(value: CborValue) -> EpochId:
+    return EpochId(fixed(value, EPOCH_BYTES, "epoch"))
+
+
+def _chunk(value: CborValue) -> ChunkId:
+    return ChunkId(fixed(value, CHUNK_ID_BYTES, "chunk"))
+
+
+def _node(value: CborValue) -> NodeId:
+    return NodeId(fixed(value, ID_BYTES, "node"))
+
+
+_DECODERS: dict[int, Callable[[_Fields], Message | LinkMessage]] = {
+    1: _decode_entry,
+    2: _decode_digest,
+    3: _decode_pull,
+    4: _decode_pull_end,
+    5: _decode_snapshot_request,
+    6: _decode_snapshot_part,
+    7: _decode_forward,
+    8: _decode_forward_outcome,
+    9: _decode_roster,
+    10: _decode_chunk_pull,
+    11: _decode_chunk_part,
+    12: lambda fields: ChunkMissing(_chunk(fields[1])),
+    13: _decode_ack,
+    14: _decode_append,
+    15: _decode_heartbeat,
+    16: _decode_request_vote,
+    17: _decode_vote,
+    18: lambda fields: TimeoutNow(_term(fields[1])),
+    19: _decode_stage_chunks,
+    20: lambda fields: ChunksStaged(number(fields[1], "request")),
+    21: lambda fields: ReleaseChunks(number(fields[1], "request")),
+    22: lambda _: TailPull(),
+    23: lambda fields: TailEntry(_decode_entry(fields)),
+    32: lambda fields: Ping(number(fields[1], "number")),
+    33: _decode_pong,
+    34: _decode_credit,
+}

@@ -1,1 +1,0 @@
-"""The state of a cluster in words. `kvp2p status` and the console both show it."""

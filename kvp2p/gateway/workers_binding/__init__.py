@@ -1,1 +1,0 @@
-"""The Workers binding protocol: the requests of workerd's `kvNamespace`, also through Miniflare."""

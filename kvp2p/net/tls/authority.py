@@ -1,0 +1,238 @@
+"""The certificate authority of a cluster, and the certificates that it issues.
+
+Decides: what is in a certificate, and how long it is valid.
+Keeps true: clients that trust an older authority also accept certificates of the current one. For
+this, each older authority has signed the key of the next one, and nodes send these *bridges* with
+their own certificate.
+In and out: PEM text. The private key of the authority is stored only in encrypted form, because it
+is a row of the system namespace. `unseal` decrypts it with the cluster's key.
+
+Every member can issue certificates, because every member knows the cluster's key. So a certificate
+alone does not open a link: `core/data/admission.py` says which key belongs to which member.
+
+This module imports `cryptography`, which takes 60 ms. So import it only where a certificate is
+created.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import os
+from collections.abc import Iterable
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from typing import Final, NamedTuple
+
+from cryptography import x509
+from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.serialization import (
+    Encoding,
+    NoEncryption,
+    PrivateFormat,
+    PublicFormat,
+    load_pem_private_key,
+)
+from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
+
+from kvp2p.core.data.admission import Authority
+from kvp2p.core.errors import StoreCorrupt
+from kvp2p.core.ids import ClusterId, NodeId
+
+# When each authority is valid. So it never has to be replaced because of its age, and a clock that
+# is wrong when it is created does no harm.
+AUTHORITY_BEGIN: Final = datetime(2000, 1, 1, tzinfo=UTC)
+AUTHORITY_END: Final = datetime(2100, 1, 1, tzinfo=UTC)
+# A node renews its certificate when half of this time is over.
+CERTIFICATE_DAYS: Final = 14
+# A certificate is already valid this long before it is issued, so that it also works on machines
+# whose clocks are behind.
+BACKDATED_DAYS: Final = 3
+# How many older authorities stay trusted. A guess: enough for 8 years with one rotation a year.
+PREVIOUS_MAX: Final = 8
+_NONCE_BYTES: Final = 12
+_SEAL: Final = b"kvp2p authority"
+
+
+class Issued(NamedTuple):
+    """A certificate of a node: PEM text with the bridges behind it, and its end in unix seconds."""
+
+    chain: str
+    expires_at: int
+
+
+def create_private_key() -> str:
+    """Return a new private key on the curve P-256, in PEM."""
+    return _private_pem(ec.generate_private_key(ec.SECP256R1()))
+
+
+def public_key_of(private_key: str) -> bytes:
+    """Return the public key that belongs to a private key, as a SubjectPublicKeyInfo in DER."""
+    return (
+        _load(private_key)
+        .public_key()
+        .public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
+    )
+
+
+def create_authority(
+    cluster: ClusterId,
+    cluster_key: bytes,
+    now: float,
+    replaced: Authority | None = None,
+) -> Authority:
+    """Create an authority for a cluster, or the successor of `replaced`."""
+    key = ec.generate_private_key(ec.SECP256R1())
+    # Each authority has its own name. Otherwise a client that trusts several of them could not tell
+    # which one has issued a certificate.
+    name = _name(
+        f"kvp2p cluster {cluster.hex()[:8]} {datetime.fromtimestamp(now, UTC):%Y-%m-%d}"
+        f" {os.urandom(3).hex()}"
+    )
+    certificate = _sign(key, name, key, name)
+    bridges: tuple[str, ...] = ()
+    previous: tuple[str, ...] = ()
+    if replaced is not None:
+        with suppress(StoreCorrupt):  # then clients need the new certificate at once
+            older_key = _load(unseal(replaced, cluster_key))
+            older = x509.load_pem_x509_certificate(replaced.certificate.encode())
+            bridge = _sign(older_key, older.subject, key, name)
+            bridges = (bridge, *replaced.bridges)[:PREVIOUS_MAX]
+        previous = (replaced.certificate, *replaced.previous)[:PREVIOUS_MAX]
+    nonce = os.urandom(_NONCE_BYTES)
+    sealed = nonce + AESGCM(cluster_key).encrypt(nonce, _private_pem(key).encode(), _SEAL)
+    return Authority(certificate, sealed, bridges, previous)
+
+
+def unseal(authority: Authority, cluster_key: bytes) -> str:
+    """Return the private key of an authority. Raises StoreCorrupt if the cluster's key is wrong."""
+    nonce, sealed = authority.sealed_key[:_NONCE_BYTES], authority.sealed_key[_NONCE_BYTES:]
+    try:
+        return AESGCM(cluster_key).decrypt(nonce, sealed, _SEAL).decode()
+    except (InvalidTag, ValueError) as error:
+        raise StoreCorrupt(
+            "the private key of the certificate authority is damaged, or belongs to another "
+            "cluster; `kvp2p cluster rotate-ca` creates a new one"
+        ) from error
+
+
+def issue(
+    authority: Authority,
+    cluster_key: bytes,
+    node: NodeId,
+    private_key: str,
+    names: Iterable[str],
+    now: float,
+) -> Issued:
+    """Issue the certificate of a node. `names` are its host names and IP addresses."""
+    issuer = x509.load_pem_x509_certificate(authority.certificate.encode())
+    authority_key = _load(unseal(authority, cluster_key))
+    expires_at = datetime.fromtimestamp(int(now), UTC) + timedelta(days=CERTIFICATE_DAYS)
+    certificate = (
+        x509.CertificateBuilder()
+        .subject_name(_name(node.hex()))
+        .issuer_name(issuer.subject)
+        .public_key(_load(private_key).public_key())
+        .serial_number(x509.random_serial_number())
+        .not_valid_before(datetime.fromtimestamp(now, UTC) - timedelta(days=BACKDATED_DAYS))
+        .not_valid_after(expires_at)
+        .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
+        .add_extension(_usage(is_authority=False), critical=True)
+        .add_extension(
+            x509.ExtendedKeyUsage(
+                [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
+            ),
+            critical=False,
+        )
+        .add_extension(x509.SubjectAlternativeName(list(map(_general_name, names))), critical=False)
+        .add_extension(
+            x509.AuthorityKeyIdentifier.from_issuer_public_key(authority_key.public_key()),
+            critical=False,
+        )
+        .sign(authority_key, SHA256())
+    )
+    chain = _pem(certificate) + "".join(authority.bridges)
+    return Issued(chain, int(expires_at.timestamp()))
+
+
+def expiry_of(certificate: bytes) -> int:
+    """Return when a certificate in PEM expires, in unix seconds."""
+    return int(x509.load_pem_x509_certificate(certificate).not_valid_after_utc.timestamp())
+
+
+def is_issued_by(certificate: bytes, authority: bytes, now: float) -> bool:
+    """Return whether an authority has issued a certificate that is valid now. Both are DER."""
+    at = datetime.fromtimestamp(now, UTC)
+    try:
+        checked = x509.load_der_x509_certificate(certificate)
+        checked.verify_directly_issued_by(x509.load_der_x509_certificate(authority))
+        return checked.not_valid_before_utc <= at <= checked.not_valid_after_utc
+    except Exception:  # noqa: BLE001  the library documents three kinds of errors
+        return False
+
+
+def _sign(
+    signer: ec.EllipticCurvePrivateKey,
+    signer_name: x509.Name,
+    key: ec.EllipticCurvePrivateKey,
+    name: x509.Name,
+) -> str:
+    """Return a certificate for the key of an authority, in PEM."""
+    certificate = (
+        x509.CertificateBuilder()
+        .subject_name(name)
+        .issuer_name(signer_name)
+        .public_key(key.public_key())
+        .serial_number(x509.random_serial_number())
+        .not_valid_before(AUTHORITY_BEGIN)
+        .not_valid_after(AUTHORITY_END)
+        .add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True)
+        .add_extension(_usage(is_authority=True), critical=True)
+        .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
+        .add_extension(
+            x509.AuthorityKeyIdentifier.from_issuer_public_key(signer.public_key()), critical=False
+        )
+        .sign(signer, SHA256())
+    )
+    return _pem(certificate)
+
+
+def _usage(*, is_authority: bool) -> x509.KeyUsage:
+    return x509.KeyUsage(
+        digital_signature=not is_authority,
+        key_cert_sign=is_authority,
+        crl_sign=is_authority,
+        content_commitment=False,
+        key_encipherment=False,
+        data_encipherment=False,
+        key_agreement=False,
+        encipher_only=False,
+        decipher_only=False,
+    )
+
+
+def _general_name(name: str) -> x509.GeneralName:
+    try:
+        return x509.IPAddress(ipaddress.ip_address(name.partition("%")[0]))
+    except ValueError:
+        return x509.DNSName(name.encode("idna").decode("ascii"))
+
+
+def _name(common_name: str) -> x509.Name:
+    return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common_name)])
+
+
+def _load(private_key: str) -> ec.EllipticCurvePrivateKey:
+    key = load_pem_private_key(private_key.encode(), password=None)
+    assert isinstance(key, ec.EllipticCurvePrivateKey), "only this module creates these keys"
+    return key
+
+
+def _private_pem(key: ec.EllipticCurvePrivateKey) -> str:
+    return key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()).decode()
+
+
+def _pem(certificate: x509.Certificate) -> str:
+    return certificate.public_bytes(Encoding.PEM).decode()

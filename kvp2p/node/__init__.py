@@ -1,1 +1,0 @@
-"""The node process: the mesh, the replica machine, and the only writer of the store."""

@@ -1,1 +1,0 @@
-"""Runs the replica machine, and has the basics of each process: logs, sockets, supervision."""

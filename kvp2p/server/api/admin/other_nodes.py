@@ -1,0 +1,168 @@
+"""Asks other nodes on behalf of an admin, whose browser reaches only this node.
+
+Decides: which requests may be sent on to another node.
+Keeps true:
+* Other nodes get the token of the request and check it themselves. This node lends no rights.
+* The token goes only to the advertised address of a member.
+* A change is sent once, and only after the node at that address has shown the member's id. If no
+  answer comes, the response says that the outcome is unknown [I10].
+In and out: requests of an admin of the cluster in; requests to the API ports of members out.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Any, Final
+
+import trio
+from starlette.requests import Request
+from starlette.responses import Response
+
+from kvp2p.client.status.leadership import epochs_of, may_elect, possible_losses
+from kvp2p.client.status.members import (
+    ANOTHER,
+    ANSWER_TIMEOUT_S,
+    ask_for_statuses,
+    client_for_members,
+    read_document,
+    with_status,
+)
+from kvp2p.client.status.report import COLUMNS, remarks_about, row_of, state_of
+from kvp2p.core.data.system_rows import Permission
+from kvp2p.core.errors import ConfigError, NodeUnavailable, RequestError
+from kvp2p.core.limits import WRITE_DEADLINE_MS
+from kvp2p.server.api.admin.cluster import members_as_json
+from kvp2p.server.api.admin.permissions import ClusterPermissions
+from kvp2p.server.api.json_responses import begin_write, error_response, json_response, read_body
+
+if TYPE_CHECKING:
+    import httpx
+
+# The requests below /admin/v1 that only one particular node can answer.
+_RELAYED: Final = re.compile(
+    r"GET (traffic|leader/journal)|POST leader/(move|force|rejoin)|DELETE members/\w+", re.ASCII
+)
+_CHANGE_TIMEOUT_S: Final = WRITE_DEADLINE_MS / 1_000 + ANSWER_TIMEOUT_S
+
+
+class AdminNodes:
+    """The routes /admin/v1/cluster and /admin/v1/nodes."""
+
+    def __init__(
+        self,
+        permissions: ClusterPermissions,
+        own_status: Callable[[], Awaitable[dict[str, Any]]],
+        ca_file: str,
+    ) -> None:
+        self._permissions = permissions
+        self._own_status = own_status
+        self._ca_file = ca_file
+
+    async def cluster(self, request: Request) -> Response:
+        """Return what `kvp2p status` prints: each member with its status, and the remarks."""
+        me, others = self._members(request)
+        try:
+            results = await ask_for_statuses(
+                others, [one["api_url"] for one in others], _token_of(request), self._ca_file
+            )
+        except ConfigError as error:
+            raise RequestError("unavailable", str(error)) from error
+        # Do not ask this node over HTTP: behind NAT, it may not reach its own advertised address.
+        for one in me:
+            try:
+                results.append(with_status(one, await self._own_status()))
+            except NodeUnavailable as error:
+                results.append(with_status(one, str(error)))
+        results.sort(key=lambda one: (one["name"], one["node_id"]))
+        answered = [one for one in results if one["status"] is not None]
+        # With a majority, the voters elect a leader by themselves, and nothing is lost.
+        has_majority = any(
+            epoch.has_leader or (epoch.answered and may_elect(epoch.answered))
+            for epoch in epochs_of(answered)
+        )
+        members = [
+            {
+                **one,
+                "cells": dict(zip(COLUMNS, row_of(one), strict=True)),
+                "losses_if_forced": None
+                if has_majority or one["status"] is None
+                else list(possible_losses(results, one)),
+            }
+            for one in results
+        ]
+        remarks = [remark._asdict() for remark in remarks_about(results)]
+        return json_response({"state": state_of(results), "remarks": remarks, "members": members})
+
+    async def relay(self, request: Request) -> Response:
+        """Send a request on to the member whose id is in the path, and return its response."""
+        me, others = self._members(request)
+        node_id, route = request.path_params["node_id"], request.path_params["route"]
+        if not _RELAYED.fullmatch(f"{request.method} {route}"):
+            raise RequestError(
+                "route_not_found",
+                "only these requests are sent on to a node: GET traffic, GET leader/journal, "
+                "POST leader/move, POST leader/force, POST leader/rejoin and DELETE members/ID",
+            )
+        member = next((one for one in me + others if one["node_id"] == node_id), None)
+        if member is None:
+            raise RequestError("member_not_found", f"no member has the id {node_id[:80]!r}")
+        body = await read_body(request)
+        try:
+            client = client_for_members({}, self._ca_file)
+        except ConfigError as error:
+            raise RequestError("unavailable", str(error)) from error
+        async with client:
+            await _require_identity(client, member)
+            return await _send(client, member, request, body)
+
+    def _members(self, request: Request) -> tuple[list[dict[str, Any]], list[dict[str, Any]]]:
+        """Return this node, if it is a member, and the other members."""
+        with self._permissions.view(request, Permission.ADMIN) as (view, _):
+            transaction = view.transaction
+            own_id = transaction.identity.node.hex()
+            members = members_as_json(transaction)
+        return (
+            [one for one in members if one["node_id"] == own_id],
+            [one for one in members if one["node_id"] != own_id],
+        )
+
+
+def _token_of(request: Request) -> dict[str, str]:
+    return {"Authorization": request.headers["authorization"]}
+
+
+async def _require_identity(client: httpx.AsyncClient, member: dict[str, Any]) -> None:
+    """Raise RequestError unless the member answers at its address."""
+    health: dict[str, Any] | str = f"no answer from {member['api_url']} in {ANSWER_TIMEOUT_S:g} s"
+    with trio.move_on_after(ANSWER_TIMEOUT_S):
+        health = await read_document(client, f"{member['api_url']}/healthz")
+    if isinstance(health, str) or health.get("node_id") != member["node_id"]:
+        reason = health if isinstance(health, str) else ANOTHER
+        raise RequestError("unavailable", f"{member['name']} does not answer: {reason}")
+
+
+async def _send(
+    client: httpx.AsyncClient, member: dict[str, Any], request: Request, body: bytes
+) -> Response:
+    import httpx
+
+    only_reads = request.method == "GET"
+    if not only_reads:
+        begin_write(request)
+    reason = "the time is over"
+    with trio.move_on_after(ANSWER_TIMEOUT_S if only_reads else _CHANGE_TIMEOUT_S):
+        try:
+            answer = await client.request(
+                request.method,
+                f"{member['api_url']}/admin/v1/{request.path_params['route']}",
+                params=dict(request.query_params),
+                headers=_token_of(request),
+                content=body,
+            )
+            headers = {"Cache-Control": "no-store"}
+            return Response(answer.content, answer.status_code, headers, "application/json")
+        except httpx.HTTPError as error:
+            reason = str(error) or "the connection was lost"
+    code = "unavailable" if only_reads else "outcome_unknown"
+    return error_response(code, f"{member['name']} gave no answer: {reason}")

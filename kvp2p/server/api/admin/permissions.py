@@ -1,0 +1,68 @@
+"""Checks the tokens of requests that concern the whole cluster.
+
+Decides: whether a token may use a route. The token must belong to the cluster's own account, and
+must not be restricted to some namespaces. Without this rule, an admin of another account could
+create a token for any account.
+Keeps true:
+* A token stops working as soon as this node has received its revocation, because each request
+  checks its token against the store.
+* Until this node has received the tokens of the cluster, every request gets 503 and not 401,
+  because the token of the request may be valid.
+* Views are closed before each `await`, so a slow client cannot keep a transaction open.
+In and out: a request in, an open view and the token out. Raises RequestError `unauthorized`,
+`forbidden` or `not_ready`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from starlette.requests import Request
+
+from kvp2p.core.data.system_rows import Namespace, Permission, Token
+from kvp2p.core.errors import RequestError
+from kvp2p.server.tokens.token_check import TokenChecker
+from kvp2p.server.unix_socket.node_client import NodeClient
+from kvp2p.store.reads.replica import Replica, View
+
+
+class ClusterPermissions:
+    """Opens views of the store for requests with sufficient permission."""
+
+    def __init__(self, replica: Replica, node: NodeClient) -> None:
+        self.replica = replica
+        self._token_checker = TokenChecker(lambda: node.readiness.reason)
+
+    @contextmanager
+    def view(self, request: Request, permission: Permission) -> Iterator[tuple[View, Token]]:
+        """Open a view of the store. Raises RequestError unless the token of the request has
+        `permission` on the whole cluster.
+        """
+        with self.view_for_any_token(request) as (view, token):
+            if not token.allows(permission, None, view.transaction.identity.account):
+                raise RequestError(
+                    "forbidden",
+                    f"the token {token.name!r} needs the permission {permission} "
+                    "on the whole cluster",
+                )
+            yield view, token
+
+    @contextmanager
+    def view_for_any_token(self, request: Request) -> Iterator[tuple[View, Token]]:
+        """Open a view of the store. Raises RequestError unless the request has a valid token."""
+        with self.replica.view() as view:
+            self._token_checker.refresh(view)
+            authorization = request.headers.get("authorization", "").encode("latin-1")
+            yield view, self._token_checker.token(view, authorization)
+
+    def namespaces(self, view: View, token: Token) -> list[Namespace]:
+        """Return the namespaces that a token may see."""
+        return self._token_checker.namespaces(view, token)
+
+    def require(self, request: Request, permission: Permission) -> Token:
+        """Return the token of a request. Raises RequestError unless it has `permission` on the
+        whole cluster.
+        """
+        with self.view(request, permission) as (_, token):
+            return token

@@ -1,0 +1,340 @@
+"""Tokens: list, create, revoke.
+
+Decides: which new tokens are valid, and their secret text.
+Keeps true:
+* Only the hash of a token is stored. Its text is only in the response to the request that creates
+  it.
+* Each change is one write to the system namespace, and reaches every node like any other write.
+* The last token that may administer the cluster cannot be revoked. `token_revocation` describes a
+  race that this check does not prevent.
+In and out: requests of an admin in, JSON out. Writes are sent to the node process.
+`server/api/cloudflare/tokens.py` uses the functions of this module, too.
+"""
+
+from __future__ import annotations
+
+import secrets
+import time
+from collections.abc import Iterator, Mapping
+from typing import Final
+
+from starlette.requests import Request
+from starlette.responses import Response
+
+from kvp2p.core.data.entry import ROW_HEAD_BYTES, is_value
+from kvp2p.core.data.operations import Condition, Delete, Ending, Put, Tokens
+from kvp2p.core.data.system_rows import (
+    TOKEN_PREFIX,
+    Permission,
+    Token,
+    account_key,
+    decode_token,
+    encode_token,
+    hash_token,
+    token_key,
+    token_restrictions,
+)
+from kvp2p.core.errors import RequestError
+from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, NamespaceId, parse_id
+from kvp2p.core.limits import (
+    NAMESPACES_PER_ACCOUNT_MAX,
+    TOKEN_BYTES_PER_SECOND_MAX,
+    TOKEN_NAME_CHARS_MAX,
+    TOKEN_REQUESTS_PER_SECOND_MAX,
+    TOKENS_MAX,
+)
+from kvp2p.core.transaction.store_port import system_rows_under
+from kvp2p.server.api.admin.permissions import ClusterPermissions
+from kvp2p.server.api.json_responses import json_response, outcome_response, read_object
+from kvp2p.server.api.request_guard import guarded, submit_write
+from kvp2p.server.tokens.token_limits import parse_addresses
+from kvp2p.server.unix_socket.node_client import NodeClient
+from kvp2p.store.reads.replica import View
+
+_FIELDS: Final = frozenset(
+    {
+        "name",
+        "permissions",
+        "namespaces",
+        "account",
+        "expires_at",
+        "requests_per_second",
+        "bytes_per_second",
+        "addresses",
+    }
+)
+# The limit for `expires_at`, in unix seconds. Up to this limit, clients that parse JSON numbers as
+# floating-point numbers read the exact value.
+_EXPIRES_AT_MAX: Final = 1 << 40
+
+
+class AdminTokens:
+    """The routes under /admin/v1/tokens."""
+
+    def __init__(self, permissions: ClusterPermissions, node: NodeClient) -> None:
+        self._permissions = permissions
+        self._node = node
+
+    async def list(self, request: Request) -> Response:  # async is required by Endpoints
+        """Return all tokens, the oldest first, without their texts and hashes."""
+        with self._permissions.view(request, Permission.ADMIN) as (view, _):
+            tokens = sorted(all_tokens(view), key=lambda one: (one.created_ms, one.token_id))
+        return json_response({"tokens": [token_as_json(one) for one in tokens]})
+
+    async def create(self, request: Request) -> Response:
+        """Create a token. Only this response contains its text."""
+        self._permissions.require(request, Permission.ADMIN)  # check before reading the body
+        fields = await read_object(request)
+        with self._permissions.view(request, Permission.ADMIN) as (view, creator):
+            text, token = _parse_token(fields, creator, view, self._permissions)
+        guarded(request).subject = token.token_id
+        outcome = await submit_write(request, self._node, [token_creation(token)])
+        if outcome.ending is not Ending.ACKED:
+            return outcome_response(outcome)
+        version = "" if outcome.version is None else outcome.version.hex()
+        return json_response({**token_as_json(token), "token": text, "version": version}, 201)
+
+    async def revoke(self, request: Request) -> Response:
+        """Revoke the token whose id is in the path, unless it is the last admin token."""
+        with self._permissions.view(request, Permission.ADMIN) as (view, _):
+            deletes, kept = token_revocation(view, request.path_params["token_id"])
+        outcome = await submit_write(request, self._node, deletes, *kept)
+        if outcome.ending is not Ending.ACKED:
+            return outcome_response(outcome)
+        headers = {} if outcome.version is None else {"KV-Version": outcome.version.hex()}
+        return Response(status_code=204, headers=headers)
+
+
+def all_tokens(view: View) -> Iterator[Token]:
+    """Yield all tokens, including expired tokens."""
+    for key, row in system_rows_under(view.transaction, TOKEN_PREFIX):
+        if is_value(row):
+            yield decode_token(key, bytes(row[ROW_HEAD_BYTES:]))
+
+
+def new_token(
+    view: View,
+    name: object,
+    account: AccountId,
+    permissions: frozenset[Permission],
+    namespaces: frozenset[NamespaceId] | None,
+    expires_at: int,
+    requests_per_second: int = 0,
+    bytes_per_second: int = 0,
+    addresses: tuple[str, ...] = (),
+) -> tuple[str, Token]:
+    """Return the secret text of a new token, and the record that the caller must store.
+
+    `system_rows.Token` explains the parameters. Raises RequestError if the name is invalid or there
+    are too many tokens.
+    """
+    if sum(1 for _ in all_tokens(view)) >= TOKENS_MAX:
+        raise RequestError(
+            "bad_request",
+            f"the cluster has {TOKENS_MAX} tokens, which is the limit; revoke some first",
+            TOKENS_MAX,
+        )
+    text = f"kv_{secrets.token_urlsafe(32)}"
+    token_hash = hash_token(text)
+    created_ms = time.time_ns() // 1_000_000
+    return text, Token(
+        token_hash,
+        token_hash.hex()[:16],
+        _parse_name(name),
+        account,
+        permissions,
+        namespaces,
+        expires_at,
+        created_ms,
+        requests_per_second,
+        bytes_per_second,
+        addresses,
+    )
+
+
+def token_creation(token: Token) -> Put:
+    """Return the write that creates a token."""
+    key, value = encode_token(token)
+    return Put(SYSTEM_NAMESPACE, key, value, condition=Condition.ABSENT)
+
+
+def token_revocation(
+    view: View, token_id: str, account: AccountId | None = None
+) -> tuple[list[Delete], Tokens]:
+    """Return the write that revokes a token, and the hash of an admin token that must remain, if
+    one must. If `account` is given, the token must belong to it.
+
+    Raises RequestError if the token is unknown, or if it is the last valid token that may
+    administer the cluster. The last admin token can still expire.
+    """
+    tokens = list(all_tokens(view))
+    found = [one for one in tokens if one.token_id == token_id and account in (None, one.account)]
+    if not found:
+        raise RequestError("token_not_found", f"no token has the id {token_id[:80]!r}")
+    now, own = time.time(), view.transaction.identity.account
+    admins = [one for one in tokens if _administers(one, own, now)]
+    is_admin = any(one in admins for one in found)
+    kept = tuple(one.token_hash for one in admins if is_admin and one not in found)[:1]
+    if is_admin and not kept:
+        raise RequestError(
+            "last_admin_token",
+            "this is the last token that may administer the cluster; "
+            "create another admin token before you revoke it",
+        )
+    return [Delete(SYSTEM_NAMESPACE, token_key(one.token_hash)) for one in found], kept
+
+
+def _administers(token: Token, account: AccountId, now: float) -> bool:
+    return token.allows(Permission.ADMIN, None, account) and not 0 < token.expires_at <= now
+
+
+def token_as_json(token: Token) -> dict[str, object]:
+    """Return a token as the API shows it, without its text and its hash."""
+    return {
+        "id": token.token_id,
+        "name": token.name,
+        "account": token.account.hex(),
+        "permissions": sorted(token.permissions),
+        "namespaces": None
+        if token.namespaces is None
+        else sorted(one.hex() for one in token.namespaces),
+        "expires_at": token.expires_at or None,
+        "created_ms": token.created_ms,
+        **token_restrictions(token),
+    }
+
+
+def _parse_token(
+    fields: Mapping[str, object], creator: Token, view: View, access: ClusterPermissions
+) -> tuple[str, Token]:
+    """Create a token from the fields of a request. Raises RequestError if a field is invalid."""
+    unknown = sorted(set(fields) - _FIELDS)
+    if unknown:
+        raise RequestError(
+            "bad_request",
+            f"unknown field {unknown[0][:80]!r}; a token has {', '.join(sorted(_FIELDS))}",
+        )
+    account = _parse_account(fields.get("account"), creator, view)
+    return new_token(
+        view,
+        fields.get("name"),
+        account,
+        _parse_permissions(fields.get("permissions")),
+        _parse_namespaces(fields.get("namespaces"), account, access),
+        _parse_expires_at(fields.get("expires_at")),
+        _parse_rate(fields, "requests_per_second", TOKEN_REQUESTS_PER_SECOND_MAX),
+        _parse_rate(fields, "bytes_per_second", TOKEN_BYTES_PER_SECOND_MAX),
+        parse_addresses(fields.get("addresses")),
+    )
+
+
+def _parse_name(value: object) -> str:
+    if (
+        not isinstance(value, str)
+        or not 1 <= len(value) <= TOKEN_NAME_CHARS_MAX
+        or not value.isprintable()
+    ):
+        raise RequestError(
+            "bad_request",
+            f"name must be 1 to {TOKEN_NAME_CHARS_MAX} printable characters",
+            TOKEN_NAME_CHARS_MAX,
+        )
+    return value
+
+
+def _parse_permissions(value: object) -> frozenset[Permission]:
+    known = [one.value for one in Permission]
+    if not isinstance(value, list) or not value or any(one not in known for one in value):
+        raise RequestError(
+            "bad_request", f"permissions must be a list with at least one of {', '.join(known)}"
+        )
+    return frozenset(map(Permission, value))
+
+
+def _parse_account(value: object, creator: Token, view: View) -> AccountId:
+    if value is None:
+        return creator.account
+    try:
+        account = AccountId(parse_id(value if isinstance(value, str) else "", "account"))
+    except ValueError as error:
+        raise RequestError("bad_request", str(error)) from error
+    row = view.stored_row(SYSTEM_NAMESPACE, account_key(account))
+    if row is None or not is_value(row):
+        raise RequestError("bad_request", f"no account has the id {account.hex()}")
+    return account
+
+
+def _parse_namespaces(
+    value: object, account: AccountId, access: ClusterPermissions
+) -> frozenset[NamespaceId] | None:
+    if value is None:
+        return None
+    if not isinstance(value, list) or not 1 <= len(value) <= NAMESPACES_PER_ACCOUNT_MAX:
+        raise RequestError(
+            "bad_request",
+            f"namespaces must be null for all, or a list of 1 to {NAMESPACES_PER_ACCOUNT_MAX} "
+            "ids or titles",
+        )
+    if any(not isinstance(one, str) for one in value):
+        raise RequestError("bad_request", "every namespace must be a string: its id or title")
+    of_account = [one for one in access.replica.namespaces() if one.account == account]
+    known = {one.title: one.namespace for one in of_account} | {
+        one.namespace.hex(): one.namespace for one in of_account
+    }
+    missing = next((one for one in value if one not in known), None)
+    if missing is not None:
+        raise RequestError(
+            "namespace_not_found", f"the account of the token has no namespace {missing[:80]!r}"
+        )
+    return frozenset(known[one] for one in value)
+
+
+def _parse_rate(fields: Mapping[str, object], name: str, rate_max: int) -> int:
+    rate = fields.get(name)
+    if rate is None:
+        return 0
+    if type(rate) is not int or not 1 <= rate <= rate_max:
+        raise RequestError(
+            "bad_request", f"{name} must be null, or a whole number from 1 to {rate_max}", rate_max
+        )
+    return rate
+
+
+def _parse_expires_at(value: object) -> int:
+    if value is None:
+        return 0
+    if type(value) is not int or not time.time() < value < _EXPIRES_AT_MAX:
+        raise RequestError(
+            "bad_request", "expires_at must be a time in the future, in unix seconds"
+        )
+    return value
+
+
+# --- Tells a token what it is, and what it may see and do.
+#
+# The console uses this to show only pages and buttons that work with the token.
+# In and out: a request with any valid token in, JSON values out.
+
+
+def describe_token(permissions: ClusterPermissions, request: Request) -> dict[str, object]:
+    """Return the token of a request, its rights, and the namespaces that it may list."""
+    with permissions.view_for_any_token(request) as (view, token):
+        is_admin = Permission.ADMIN in token.permissions
+        may_read = is_admin or Permission.READ in token.permissions
+        namespaces = []
+        for one in permissions.namespaces(view, token) if may_read else ():
+            totals = view.transaction.totals(one.namespace)
+            keys = 0 if totals is None else totals.live
+            namespaces.append({"id": one.namespace.hex(), "title": one.title, "keys": keys})
+        own_account = view.transaction.identity.account
+    return {
+        "token": token_as_json(token),
+        "may": {
+            "read": may_read,
+            "write": is_admin or Permission.WRITE in token.permissions,
+            "create_namespaces": token.allows(Permission.ADMIN, None, token.account),
+            "delete_namespaces": is_admin,
+            "administer_cluster": token.allows(Permission.ADMIN, None, own_account),
+        },
+        "namespaces": namespaces,
+    }

@@ -1,0 +1,294 @@
+"""The routes of the API port.
+
+Decides: which handler serves which path, and what each JSON document contains.
+Keeps true: while the node process is down, this process still serves all documents that it can read
+from the store. Requests for other documents get 503.
+In and out: Starlette's requests in, responses out. `NodeClient` connects to the node, and `Replica`
+reads the store.
+
+    path                                      permission  response
+    GET    /, /console/...                    none        the console; see `console_files.py`
+    GET    /kvp2p.js                          none        the client for browsers
+    GET    /healthz                           none        the same document as on the data port
+    GET    /metrics                           read        the metrics of all processes of this node
+    GET    /admin/v1/status                   admin       the node's status, and all namespaces
+    GET    /admin/v1/cluster                  admin       the status of all nodes, also in words
+    GET    /admin/v1/traffic                  admin       reads and writes of the last hour
+    GET    /admin/v1/self                     any         the token, and what it may see and do
+    any    /admin/v1/nodes/{node_id}/...      admin       sends a request on to another node
+    GET    /admin/v1/members                  admin       the members that this node knows
+    DELETE /admin/v1/members/{node_id}        admin       removes a member
+    GET    /admin/v1/leader                   admin       the last leader that the node knows
+    POST   /admin/v1/leader/move              admin       hands over; only the leader does it
+    POST   /admin/v1/leader/force             admin       makes this node lead without a majority
+    POST   /admin/v1/leader/rejoin            admin       changes this node to the epoch of a peer
+    GET    /admin/v1/leader/journal           admin       rows that this node lost with an epoch
+    POST   /admin/v1/leader/journal/merge     admin       writes the oldest of them again
+    POST   /admin/v1/leader/journal/forget    admin       removes rows from the journal
+    GET    /admin/v1/settings                 admin       settings of the cluster; PUT changes them
+    GET    /admin/v1/accounts                 admin       all accounts; POST creates one
+    GET    /admin/v1/tokens                   admin       all tokens; POST creates one
+    DELETE /admin/v1/tokens/{token_id}        admin       revokes a token
+    POST   /admin/v1/join-tokens              admin       creates a join token
+    GET    /admin/v1/authority                admin       the certificates that clients must trust
+    POST   /admin/v1/authority/rotate         admin       replaces the certificate authority
+    any    /client/v4/...                     varies      see `cloudflare/route_table.py`
+"""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+from starlette.applications import Starlette
+from starlette.exceptions import HTTPException
+from starlette.middleware import Middleware
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import Route
+
+from kvp2p import __version__
+from kvp2p.core.data.system_rows import Permission
+from kvp2p.core.errors import NodeUnavailable, RemoteProtocolError
+from kvp2p.net.addresses import CONSOLE_PATH
+from kvp2p.server.api.admin.accounts import AdminAccounts
+from kvp2p.server.api.admin.authority import AdminAuthority
+from kvp2p.server.api.admin.cluster import AdminCluster
+from kvp2p.server.api.admin.journal import JournalRoutes
+from kvp2p.server.api.admin.other_nodes import AdminNodes
+from kvp2p.server.api.admin.permissions import ClusterPermissions
+from kvp2p.server.api.admin.tokens import AdminTokens, describe_token
+from kvp2p.server.api.cloudflare.envelope import internal_error_response
+from kvp2p.server.api.cloudflare.path_matching import is_cloudflare
+from kvp2p.server.api.cloudflare.route_table import cloudflare_routes
+from kvp2p.server.api.console_files import ConsoleFiles
+from kvp2p.server.api.endpoints import Endpoints, Handler
+from kvp2p.server.api.json_responses import json_response
+from kvp2p.server.api.metrics import CERTIFICATE_EXPIRY, TrafficHistory
+from kvp2p.server.api.request_arrival import ArrivalMiddleware, IdleClock
+from kvp2p.server.api.request_guard import RequestGuard
+from kvp2p.server.audit import audit_log
+from kvp2p.server.audit.audit_log import SHOW_CLUSTER, AuditLog, Operation
+from kvp2p.server.config import CA_FILE, NodeConfig
+from kvp2p.server.http.pause_detector import PauseDetector
+from kvp2p.server.http.port_certificate import PortCertificate
+from kvp2p.server.tokens.token_limits import SharedRates
+from kvp2p.server.unix_socket.node_client import NodeClient
+from kvp2p.store.reads.replica import Replica
+
+
+class Api:
+    """The handlers of the API port.
+
+    The gateways of the node use the same `rates`.
+    """
+
+    def __init__(
+        self,
+        replica: Replica,
+        node: NodeClient,
+        config: NodeConfig,
+        certificate: PortCertificate,
+        audit: AuditLog,
+        rates: SharedRates,
+    ) -> None:
+        self._replica = replica
+        self._certificate = certificate
+        self._node = node
+        self._config = config
+        self._permissions = ClusterPermissions(replica, node)
+        guard = RequestGuard(replica, node, audit, rates)
+        self.endpoints = Endpoints(config.data_url, guard, node)
+        self.pauses = PauseDetector(IdleClock())
+        self.accounts = AdminAccounts(self._permissions, node)
+        self.tokens = AdminTokens(self._permissions, node)
+        self.cluster = AdminCluster(self._permissions, node)
+        self.journal = JournalRoutes(self._permissions, node)
+        self.authority = AdminAuthority(self._permissions, node)
+        self.nodes = AdminNodes(self._permissions, self._status, str(config.directory / CA_FILE))
+        self.traffic = TrafficHistory(self._permissions, lambda: self._query_node("metrics"))
+
+    def application(self) -> Starlette:
+        """Return the ASGI application."""
+
+        def route(
+            path: str, handler: Any, method: str = "GET", operation: Operation | None = SHOW_CLUSTER
+        ) -> Route:
+            logged = () if operation is None else (operation,)
+            return Route(path, self.endpoints.endpoint(path, handler, *logged), methods=[method])
+
+        def two_routes(
+            path: str, read: Handler, method: str, change: Handler, *logged: Operation
+        ) -> Route:
+            """Return a route that calls `change` for `method`, and `read` for GET and HEAD."""
+
+            async def handle(request: Request) -> Response:
+                return await (change if request.method == method else read)(request)
+
+            endpoint = self.endpoints.endpoint(path, handle, *logged)
+            return Route(path, endpoint, methods=["GET", method])
+
+        cluster, tokens, accounts, journal = self.cluster, self.tokens, self.accounts, self.journal
+        files, relayed = ConsoleFiles(self._config), "/admin/v1/nodes/{node_id}/{route:path}"
+        routes = [
+            route("/", files.redirect, operation=None),
+            route(CONSOLE_PATH.rstrip("/"), files.redirect, operation=None),
+            route(CONSOLE_PATH + "{name:path}", files.console, operation=None),
+            route("/kvp2p.js", files.client, operation=None),
+            route("/healthz", self.health, operation=None),
+            route("/metrics", self.metrics),
+            route("/admin/v1/status", self.status),
+            route("/admin/v1/cluster", self.nodes.cluster),
+            route("/admin/v1/traffic", self.traffic.show),
+            route("/admin/v1/self", self.own_token),
+            Route(
+                relayed,
+                self.endpoints.endpoint(relayed, self.nodes.relay, SHOW_CLUSTER),
+                methods=["GET", "POST", "DELETE"],
+            ),
+            route("/admin/v1/members", cluster.members),
+            route(
+                "/admin/v1/members/{node_id}",
+                cluster.remove_member,
+                "DELETE",
+                audit_log.REMOVE_MEMBER,
+            ),
+            route("/admin/v1/leader", cluster.leader),
+            route("/admin/v1/leader/move", cluster.move_leader, "POST", audit_log.MOVE_LEADER),
+            route("/admin/v1/leader/force", cluster.force_leader, "POST", audit_log.FORCE_LEADER),
+            route("/admin/v1/leader/rejoin", cluster.rejoin, "POST", audit_log.REJOIN),
+            route("/admin/v1/leader/journal", journal.show),
+            route("/admin/v1/leader/journal/merge", journal.merge, "POST", audit_log.MERGE_JOURNAL),
+            route(
+                "/admin/v1/leader/journal/forget", journal.forget, "POST", audit_log.FORGET_JOURNAL
+            ),
+            two_routes(
+                "/admin/v1/settings",
+                cluster.settings,
+                "PUT",
+                cluster.change_settings,
+                SHOW_CLUSTER,
+                audit_log.CHANGE_SETTINGS,
+            ),
+            two_routes(
+                "/admin/v1/accounts",
+                accounts.list,
+                "POST",
+                accounts.create,
+                audit_log.LIST_ACCOUNTS,
+                audit_log.CREATE_ACCOUNT,
+            ),
+            two_routes(
+                "/admin/v1/tokens",
+                tokens.list,
+                "POST",
+                tokens.create,
+                audit_log.LIST_TOKENS,
+                audit_log.CREATE_TOKEN,
+            ),
+            route("/admin/v1/tokens/{token_id}", tokens.revoke, "DELETE", audit_log.REVOKE_TOKEN),
+            route(
+                "/admin/v1/join-tokens",
+                self.authority.create_join_token,
+                "POST",
+                audit_log.CREATE_JOIN_TOKEN,
+            ),
+            route("/admin/v1/authority", self.authority.show),
+            route(
+                "/admin/v1/authority/rotate",
+                self.authority.rotate,
+                "POST",
+                audit_log.ROTATE_AUTHORITY,
+            ),
+            cloudflare_routes(self._replica, self._node, self.endpoints),
+        ]
+        handlers: dict[Any, Any] = {
+            HTTPException: self.endpoints.handle_exception,
+            500: self._handle_internal_error,
+        }
+        noting = Middleware(ArrivalMiddleware, pauses=self.pauses)
+        application = Starlette(routes=routes, exception_handlers=handlers, middleware=[noting])
+        application.router.redirect_slashes = False
+        return application
+
+    async def _handle_internal_error(self, request: Request, error: Exception) -> Response:
+        if is_cloudflare(request.scope):
+            self.endpoints.count("/client/v4/other", 500)
+            return internal_error_response(request)
+        return await self.endpoints.handle_exception(request, error)
+
+    async def health(self, _request: Request) -> Response:  # async is required by Endpoints
+        """Return the identity of this node. This needs no token."""
+        with self._replica.view() as view:
+            identity = view.transaction.identity
+        return json_response(
+            {
+                "name": identity.name,
+                "node_id": identity.node.hex(),
+                "cluster_id": identity.cluster.hex(),
+                "version": __version__,
+                "data_url": self._config.data_url,
+                "api_url": self._config.api_url,
+            }
+        )
+
+    async def metrics(self, request: Request) -> Response:
+        """Return the metrics of this node. Each value is the sum over all processes of the node."""
+        # Import prometheus_client only here, because many nodes never get a request for metrics.
+        from prometheus_client import CONTENT_TYPE_LATEST
+
+        from kvp2p.server.api.metrics import exposition
+
+        self._permissions.require(request, Permission.READ)
+        samples = await self._query_node("metrics")
+        samples[CERTIFICATE_EXPIRY] = self._earliest_expiry(samples.get(CERTIFICATE_EXPIRY)) or 0
+        try:
+            return Response(exposition(samples), media_type=CONTENT_TYPE_LATEST)
+        except RemoteProtocolError as error:
+            raise NodeUnavailable(f"the node sent invalid metrics: {error}") from error
+
+    async def own_token(self, request: Request) -> Response:  # async is required by Endpoints
+        """Return the token of the request, and what it may see and do."""
+        return json_response(describe_token(self._permissions, request))
+
+    async def status(self, request: Request) -> Response:
+        """Return the node's status, and the totals of each namespace."""
+        self._permissions.require(request, Permission.ADMIN)
+        return json_response(await self._status())
+
+    async def _status(self) -> dict[str, Any]:
+        document = await self._query_node("status")
+        namespaces = []
+        known = self._replica.namespaces()
+        with self._replica.view() as view:
+            for one in known:
+                totals = view.transaction.totals(one.namespace)
+                namespaces.append(
+                    {
+                        "id": one.namespace.hex(),
+                        "title": one.title,
+                        "account": one.account.hex(),
+                        "keys": 0 if totals is None else totals.live,
+                        "rows": 0 if totals is None else totals.rows,
+                        "state_hash": f"{0 if totals is None else totals.state_hash:032x}",
+                    }
+                )
+        document["certificate_expires_at"] = self._earliest_expiry(
+            document.get("certificate_expires_at")
+        )
+        document["certificate_problem"] = self._certificate.problem
+        return {**document, "namespaces": namespaces}
+
+    def _earliest_expiry(self, own: int | None) -> int | None:
+        """Return when the first certificate of this node expires: its own, or the operator's."""
+        return min(filter(None, (own, self._certificate.expires_at())), default=None)
+
+    async def _query_node(self, what: str) -> dict[str, Any]:
+        body = await self._node.query(what)
+        try:
+            document = json.loads(body)
+        except ValueError as error:
+            raise NodeUnavailable(f"the node sent invalid JSON for its {what}") from error
+        if not isinstance(document, dict):
+            raise NodeUnavailable(f"the node sent no JSON object for its {what}")
+        return document

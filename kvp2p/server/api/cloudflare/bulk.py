@@ -1,0 +1,280 @@
+"""Bulk requests: put, delete and get many keys.
+
+Decides: which items are valid, and what the response says about items that were not stored.
+Keeps true:
+* Nothing is written before the whole body has arrived and every item is valid. If several items
+  have the same key, the last one counts.
+* If the rows of a request have at most WRITE_BYTES_MAX together, and no value is over 32 KiB, the
+  request is stored as one write: either all items are stored, or none.
+* I9. The bodies of all requests share a limited memory. Beside a body, only the operations of its
+  next write are in memory. While a body is parsed, other tasks run every few milliseconds.
+In and out: calls in, responses out. The RequestError for an invalid item contains the number of the
+item.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from dataclasses import replace
+from functools import partial
+from time import perf_counter
+from typing import Final
+
+import trio
+from starlette.responses import Response
+
+from kvp2p.core.data.operations import Delete, Put
+from kvp2p.core.data.system_rows import Permission
+from kvp2p.core.errors import RequestError
+from kvp2p.core.ids import NamespaceId
+from kvp2p.core.limits import (
+    BULK_BODY_BYTES_MAX,
+    BULK_BYTES_HELD_MAX,
+    BULK_GET_BODY_BYTES_MAX,
+    BULK_ITEMS_MAX,
+)
+from kvp2p.server.api.cloudflare.call import BulkBodyMemory, Call, Credentials
+from kvp2p.server.api.cloudflare.envelope import (
+    BAD_BULK_GET,
+    CloudflareError,
+    envelope_around,
+    result_response,
+    translate_outcome,
+    with_operation,
+)
+from kvp2p.server.api.cloudflare.streamed_response import STREAMS_MAX, StreamedResponse
+from kvp2p.server.api.cloudflare.value_writer import RequestClient, ValueWriter
+from kvp2p.server.api.json_responses import begin_write
+from kvp2p.server.api.request_guard import RequestGuard, guarded
+from kvp2p.server.http.cloudflare_bulk import BulkValues, parse_bulk_get
+from kvp2p.server.http.cloudflare_bulk_items import value_of
+from kvp2p.server.http.cloudflare_rules import (
+    bounded_metadata,
+    cloudflare_text,
+    expiry_of,
+    require_key,
+)
+from kvp2p.server.http.json_text import JSON_STRING, encode_metadata, strict_json
+from kvp2p.server.http.value_stream import ValueStreams
+
+_TIME_SLICE_SECONDS: Final = 0.003
+# How many strings, object members and array elements one item of a request may contain in total.
+# A valid item has fewer, because its metadata has at most 1 024 bytes.
+_ITEM_PARTS_MAX: Final = 5_000
+_BULK_GET_NAME: Final = "bulk get keys"
+_BULK_GET_ERRORS: Final = frozenset({"bad_limit", "bad_query", "bad_request"})
+
+# A function that returns the operation for an item. It raises RequestError if the item is invalid.
+ParseItem = Callable[[object], Put | Delete]
+
+
+class Bulk:
+    """The handlers for bulk requests."""
+
+    def __init__(self, credentials: Credentials, writer: ValueWriter, guard: RequestGuard) -> None:
+        self._credentials = credentials
+        self._guard = guard
+        self._writer = writer
+        self._body_memory = BulkBodyMemory(BULK_BYTES_HELD_MAX)
+        self._streams = ValueStreams(STREAMS_MAX)
+
+    async def put(self, call: Call) -> Response:
+        """Store an array of keys with their values."""
+        namespace, now = self._credentials.writable(call), self._credentials.replica.now()
+        return await self._write(call, "put", lambda item: _put_of(item, namespace, now))
+
+    async def delete(self, call: Call) -> Response:
+        """Delete an array of keys."""
+        namespace = self._credentials.writable(call)
+        return await self._write(call, "remove key", lambda item: Delete(namespace, _key_of(item)))
+
+    async def _write(self, call: Call, operation: str, parse_item: ParseItem) -> Response:
+        with self._body_memory.reserving() as reserve:
+            body = await call.body.read(BULK_BODY_BYTES_MAX, reserve)
+            ranges = await _check_items(body, parse_item)
+            self._credentials.writable(call)  # check again: the token may have been revoked
+            begin_write(call.request)
+            client = RequestClient(call.request)
+            client.on_outcome = partial(self._guard.log_keys, call.request)
+            async with call.body.watching_client(client.notice_disconnect):
+                stored = await self._writer.store_all(_operations(body, ranges, parse_item), client)
+        failure = None if stored.failure is None else translate_outcome(stored.failure, operation)
+        if failure is not None and not stored.acked_count:
+            raise failure
+        return result_response(
+            {
+                "successful_key_count": stored.acked_count,
+                "unsuccessful_keys": [key.decode("utf-8") for key in stored.failed_keys],
+            },
+            warning=failure,
+        )
+
+    async def get(self, call: Call) -> Response:
+        """Return the values of up to a hundred keys."""
+        with self._credentials.replica.view() as view:
+            self._credentials.namespace(view, call, Permission.READ)
+        body = await call.body.read(BULK_GET_BODY_BYTES_MAX, lambda _: None)
+        try:
+            return await self._find(call, bytes(body))
+        except RequestError as error:
+            if error.code in _BULK_GET_ERRORS:
+                raise CloudflareError(
+                    400, BAD_BULK_GET, with_operation(_BULK_GET_NAME, error.message)
+                ) from error
+            raise
+
+    async def _find(self, call: Call, body: bytes) -> Response:
+        request = replace(parse_bulk_get(body), has_expiration=True)
+        guarded(call.request).keys = request.raw_keys
+        with ExitStack() as stack:
+            view = stack.enter_context(self._credentials.replica.view())
+            namespace = self._credentials.namespace(view, call, Permission.READ).namespace
+            values = BulkValues(view, namespace, request, is_framed=False)
+            stream = self._streams.open((namespace, b"many keys"), lambda: values)
+            stack.pop_all()  # from now on, the stream closes the view
+        try:
+            for _ in values.require_json() if request.is_json else values.require_text():
+                await trio.lowlevel.checkpoint()
+            stream.read_ahead()
+        except BaseException:
+            stream.close()
+            raise
+        before, after = envelope_around("values")
+        return StreamedResponse(stream, {"Content-Type": "application/json"}, before, after)
+
+
+class _TimeSlice:
+    """Lets other tasks run every few milliseconds."""
+
+    def __init__(self) -> None:
+        self._ends_at = perf_counter() + _TIME_SLICE_SECONDS
+
+    async def yield_if_over(self) -> None:
+        if perf_counter() >= self._ends_at:
+            await trio.lowlevel.checkpoint()
+            self._ends_at = perf_counter() + _TIME_SLICE_SECONDS
+
+
+async def _check_items(body: bytearray, parse_item: ParseItem) -> list[ItemRange]:
+    """Return where each item begins and ends in the body.
+
+    If several items have the same key, only the last of them is returned.
+
+    Raises RequestError if an item is invalid.
+    """
+    ranges: dict[bytes, ItemRange] = {}
+    time_slice, count = _TimeSlice(), 0
+    try:
+        for item_range in split_array(body):
+            await time_slice.yield_if_over()
+            if item_range is None:
+                continue
+            count += 1
+            if count > BULK_ITEMS_MAX:
+                raise RequestError(
+                    "bad_limit", f"You can send a maximum of {BULK_ITEMS_MAX} keys", BULK_ITEMS_MAX
+                )
+            key = _parse_numbered_item(body, item_range, parse_item, count).key
+            ranges.pop(key, None)  # moves a repeated key to the end of the dict
+            ranges[key] = item_range
+    except ValueError as error:
+        raise RequestError("bad_request", "The body must be a JSON array") from error
+    return list(ranges.values())
+
+
+def _parse_numbered_item(
+    body: bytearray, item_range: ItemRange, parse_item: ParseItem, number: int
+) -> Put | Delete:
+    begin, end = item_range
+    item = strict_json(bytes(memoryview(body)[begin:end]), _ITEM_PARTS_MAX)
+    try:
+        return parse_item(item)
+    except RequestError as error:
+        raise RequestError(
+            error.code, f"Item {number}: {cloudflare_text(error)}", error.limit
+        ) from error
+
+
+def _operations(
+    body: bytearray, ranges: list[ItemRange], parse_item: ParseItem
+) -> Iterator[Put | Delete]:
+    for begin, end in ranges:
+        yield parse_item(strict_json(bytes(memoryview(body)[begin:end])))
+
+
+def _key_of(item: object) -> bytes:
+    if not isinstance(item, str):
+        raise RequestError("bad_request", "a key must be a string")
+    key = item.encode("utf-8", "surrogatepass")
+    require_key(key)
+    return key
+
+
+def _put_of(item: object, namespace: NamespaceId, now: float) -> Put:
+    if not isinstance(item, dict):
+        raise RequestError(
+            "bad_request", 'an item must be an object: {"key": "...", "value": "..."}'
+        )
+    key = _key_of(item.get("key"))
+    seconds = {
+        name.encode("ascii"): str(item[name]).encode("utf-8", "replace")
+        for name in ("expiration", "expiration_ttl")
+        if item.get(name) is not None
+    }
+    expires_at, expires_in = expiry_of(seconds, now)
+    metadata = item.get("metadata")
+    compact = bounded_metadata(None if metadata is None else encode_metadata(metadata))
+    return Put(namespace, key, value_of(item), compact, expires_at, expires_in=expires_in)
+
+
+# --- Splits a large JSON array into its items, without parsing them.
+#
+# Keeps true:
+# * The array is valid JSON if each of its items is valid JSON. So a caller that parses all items
+#   has checked the whole array.
+# * I9. No Python object is created for the whole array.
+# * The time is linear in the length of the body, even if the body is invalid.
+# In and out: the bytes of a body in, the positions of its items out. Raises ValueError if the
+# body is not an array.
+
+ItemRange = tuple[int, int]
+
+_OPENING: Final = re.compile(rb"[ \t\n\r]*+\[")
+_SPACE: Final = re.compile(rb"[ \t\n\r]*+")
+_TOKEN: Final = re.compile(JSON_STRING + rb"|[\[\]{},]", re.DOTALL)
+_TOKENS_PER_STEP: Final = 4_096  # a step takes about 2 ms (measured)
+
+
+def split_array(body: bytes | bytearray) -> Iterator[ItemRange | None]:
+    """Yield where each item begins and ends in the body.
+
+    It also yields None about every 2 ms, so that the caller can let other tasks run.
+    """
+    opening = _OPENING.match(body)
+    if opening is None:
+        raise ValueError("the array does not begin with [")
+    begin, depth = opening.end(), 0
+    for count, token in enumerate(_TOKEN.finditer(body, begin), 1):
+        if count % _TOKENS_PER_STEP == 0:
+            yield None
+        at = token.start()
+        match body[at : at + 1]:
+            case b'"':
+                pass
+            case b"[" | b"{":
+                depth += 1
+            case b",":
+                if not depth:
+                    yield begin, at
+                    begin = at + 1
+            case _ if depth:
+                depth -= 1
+            case _:
+                if begin > opening.end() or not _SPACE.fullmatch(body, begin, at):
+                    yield begin, at
+                if body[at : at + 1] != b"]" or not _SPACE.fullmatch(body, at + 1):
+                    raise ValueError("the array does not end with the body")
+                return
+    raise ValueError("the array does not end")

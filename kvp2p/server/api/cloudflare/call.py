@@ -1,0 +1,314 @@
+"""One request to Cloudflare's REST API.
+
+Decides: which key a path contains. The key is percent-decoded once.
+Keeps true: everything after `/values/` belongs to the key, even slashes, because some SDKs do not
+escape them.
+In and out: Starlette's request and the raw path parameters in, keys and numbers out. Raises
+RequestError for an invalid key.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager, contextmanager
+from typing import Final
+from urllib.parse import unquote_to_bytes
+
+import trio
+from starlette.requests import ClientDisconnect, Request
+from starlette.types import Receive
+
+from kvp2p.core.data.operations import Ending, Operation, Outcome, Tokens
+from kvp2p.core.data.system_rows import Namespace, Permission, Token
+from kvp2p.core.errors import RequestError
+from kvp2p.core.ids import NamespaceId
+from kvp2p.core.limits import (
+    API_BODY_BYTES_MAX,
+    HTTP_BODY_TIMEOUT_SECONDS,
+    HTTP_DISCARDED_BODY_BYTES_MAX,
+)
+from kvp2p.server.api.cloudflare.envelope import (
+    AUTHENTICATION,
+    BAD_HEADERS,
+    BAD_NAMESPACE_ID,
+    NO_CREDENTIALS,
+    NOT_ROUTED,
+    UNKNOWN_KEY,
+    CloudflareError,
+    translate_outcome,
+)
+from kvp2p.server.api.json_responses import parse_object
+from kvp2p.server.api.request_guard import authorization_of, submit_write
+from kvp2p.server.http.cloudflare_rules import read_query, require_key
+from kvp2p.server.http.path_decoding import BAD_ESCAPE, LOOKS_LIKE_ID
+from kvp2p.server.tokens.token_check import TokenChecker
+from kvp2p.server.unix_socket.node_client import NodeClient
+from kvp2p.store.reads.replica import Replica, View
+
+_WHOLE_NUMBER: Final = re.compile(rb"(-?[0-9]{1,16})(\.0*)?")
+
+
+class Call:
+    """A request. `path_parameters` maps names to parts of its path, not yet percent-decoded."""
+
+    def __init__(self, request: Request, path_parameters: Mapping[str, bytes]) -> None:
+        self.request = request
+        self.path_parameters = path_parameters
+        self.query = read_query(request.scope["query_string"])
+        self.body = Body(request.receive)
+
+    def require_local(self) -> None:
+        """Raise RequestError if the client asks for a linearizable read, which this API lacks."""
+        if self.request.headers.get("kv-consistency", "local") != "local":
+            raise RequestError(
+                "bad_request", "KV-Consistency must be local here; use /v1 on the data port"
+            )
+
+    def key(self) -> bytes:
+        """Return the key in the path, percent-decoded."""
+        raw = self.path_parameters["key"]
+        if BAD_ESCAPE.search(raw):
+            raise RequestError("bad_key", "Could not URL-decode key name")
+        key = unquote_to_bytes(raw)
+        require_key(key)
+        return key
+
+    def number(self, name: bytes, default: int) -> int | None:
+        """Return the query parameter `name` as a whole number, or None if it is invalid.
+
+        Return `default` if the parameter is missing. `10.0` is valid, because SDKs send it for 10.
+        """
+        raw = self.query.get(name)
+        if raw is None:
+            return default
+        found = _WHOLE_NUMBER.fullmatch(raw)
+        return None if found is None else int(found[1])
+
+    async def read_object(self) -> dict[str, object]:
+        """Read the body, which must be a small JSON object."""
+        return parse_object(bytes(await self.body.read(API_BODY_BYTES_MAX, lambda _: None)))
+
+    async def write(
+        self,
+        node: NodeClient,
+        operations: Sequence[Operation],
+        operation: str = "",
+        other_tokens: Tokens = (),
+    ) -> Outcome:
+        """Send a write once [I10]. Raises CloudflareError unless it was acknowledged.
+
+        The text of the error begins with `operation`, for example `create namespace`.
+        """
+        outcome = await submit_write(self.request, node, operations, *other_tokens)
+        if outcome.ending is not Ending.ACKED:
+            raise translate_outcome(outcome, operation)
+        return outcome
+
+
+# --- Checks the credentials of requests to Cloudflare's REST API.
+#
+# Decides: which header contains the token: `Authorization: Bearer`, `X-Auth-Key` or
+# `X-Auth-User-Service-Key`. `X-Auth-Email` is ignored.
+# Keeps true:
+# * A token stops working as soon as this node has received its revocation, because each request
+#   checks its token against the store.
+# * A token is valid only for its own account.
+# In and out: an open view and a call in, a token or a namespace out. Raises CloudflareError, or the
+# RequestError that `TokenChecker` raised.
+
+
+class Credentials:
+    """Finds the token and the namespace of a call, and checks what the token permits."""
+
+    def __init__(self, replica: Replica, node: NodeClient) -> None:
+        self.replica = replica
+        self._token_checker = TokenChecker(lambda: node.readiness.reason)
+
+    def token(self, view: View, call: Call) -> Token:
+        """Return the token of a call."""
+        self._token_checker.refresh(view)
+        headers = call.request.headers
+        authorization, field = headers.get("authorization"), authorization_of(headers)
+        if field is None:
+            raise CloudflareError(
+                400, NO_CREDENTIALS, "Missing X-Auth-Key, X-Auth-Email or Authorization headers"
+            )
+        if authorization is not None and not authorization.lower().startswith("bearer "):
+            raise CloudflareError(400, BAD_HEADERS, "Invalid request headers")
+        try:
+            return self._token_checker.token(view, field.encode("latin-1"))
+        except RequestError as error:
+            if error.code == "unauthorized" and authorization is None:
+                raise CloudflareError(
+                    403, UNKNOWN_KEY, "Unknown X-Auth-Key or X-Auth-Email"
+                ) from error
+            raise
+
+    def account(self, view: View, call: Call, permission: Permission | None = None) -> Token:
+        """Return the token of a call. Raises an error unless it belongs to the account in the path.
+
+        If `permission` is given, the token must also have this permission on the whole account.
+        """
+        token = self.token(view, call)
+        account = call.path_parameters["account"].decode("latin-1")
+        if not LOOKS_LIKE_ID.fullmatch(account):
+            path = call.request.scope["raw_path"].decode("latin-1").removeprefix("/client/v4")
+            raise CloudflareError(
+                404,
+                NOT_ROUTED,
+                f"Could not route to {path[:1_024]}, perhaps your object identifier is invalid?",
+            )
+        is_allowed = permission is None or token.allows(permission, None, token.account)
+        if token.account != bytes.fromhex(account) or not is_allowed:
+            raise CloudflareError(403, AUTHENTICATION, "Authentication error")
+        return token
+
+    def namespace(self, view: View, call: Call, permission: Permission) -> Namespace:
+        """Return the namespace in the path. The token must have `permission` on it."""
+        token = self.account(view, call)
+        raw_id = call.path_parameters["namespace"]
+        text = raw_id.decode("latin-1").replace("-", "")
+        if not LOOKS_LIKE_ID.fullmatch(text):
+            shown = raw_id[:80].decode("ascii", "backslashreplace")
+            raise CloudflareError(
+                400,
+                BAD_NAMESPACE_ID,
+                "could not parse UUID from request's namespace_id: "
+                f"'uuid: incorrect UUID length: {shown}'",
+            )
+        return self._token_checker.namespace(view, token, text.encode("ascii"), permission)
+
+    def writable(self, call: Call) -> NamespaceId:
+        """Return the namespace in the path. The token must permit writing to it."""
+        with self.replica.view() as view:
+            return self.namespace(view, call, Permission.WRITE).namespace
+
+    def namespaces(self, view: View, token: Token) -> list[Namespace]:
+        """Return the namespaces that a token sees, ordered by id."""
+        return self._token_checker.namespaces(view, token)
+
+
+# --- Reads the body of a request, part by part.
+#
+# Decides: how slowly a client may send, and how much of the body of a rejected request is read.
+# Keeps true: I9. `BulkBodyMemory` limits the memory for the bodies of all bulk requests together.
+# In and out: ASGI messages in, bytes out. Raises RequestError `value_too_large`, `request_timeout`
+# or `overloaded`.
+
+# The time limit for a body is HTTP_BODY_TIMEOUT_SECONDS, plus one second for each
+# BODY_BYTES_PER_SECOND_MIN bytes received. This minimum rate is a guess.
+BODY_BYTES_PER_SECOND_MIN: Final = 64 * 1024
+
+
+class BulkBodyMemory:
+    """Limits the memory that the bodies of all bulk requests take together."""
+
+    def __init__(self, bytes_max: int) -> None:
+        self._bytes_max = bytes_max
+        self._reserved_bytes = 0
+
+    @contextmanager
+    def reserving(self) -> Iterator[Callable[[int], None]]:
+        """Yield a function that reserves a number of bytes until the block ends."""
+        own = 0
+
+        def reserve(count: int) -> None:
+            nonlocal own
+            if self._reserved_bytes + count > self._bytes_max:
+                raise RequestError(
+                    "overloaded",
+                    "the node has too many bulk requests; nothing was written; retry later",
+                )
+            self._reserved_bytes += count
+            own += count
+
+        try:
+            yield reserve
+        finally:
+            self._reserved_bytes -= own
+
+
+class Body:
+    """The body of one request."""
+
+    def __init__(self, receive: Receive) -> None:
+        self._receive = receive
+        self.is_whole = False
+        self.received_bytes = 0
+
+    async def next_part(self, deadline: float = math.inf) -> bytes:
+        """Return the next part of the body, or b"" at its end. Raises ClientDisconnect if the
+        client disconnects.
+
+        Raises RequestError if no part arrives within HTTP_BODY_TIMEOUT_SECONDS, or before
+        `deadline`, a time of trio's clock.
+        """
+        while not self.is_whole:
+            try:
+                with trio.fail_at(min(deadline, trio.current_time() + HTTP_BODY_TIMEOUT_SECONDS)):
+                    message = await self._receive()
+            except trio.TooSlowError as error:
+                raise RequestError(
+                    "request_timeout", "the body arrived too slowly; nothing was written"
+                ) from error
+            if message["type"] == "http.disconnect":
+                raise ClientDisconnect
+            self.is_whole = not message.get("more_body", False)
+            part: bytes = message.get("body", b"")
+            if part:
+                self.received_bytes += len(part)
+                return part
+        return b""
+
+    async def read(self, bytes_max: int, reserve: Callable[[int], None]) -> bytearray:
+        """Return the whole body. `reserve` is called with the size of each part, and may reject it.
+
+        Raises RequestError if the body arrives too slowly. Otherwise a few slow clients could
+        occupy all the memory for bodies.
+        """
+        body = bytearray()
+        began_at = trio.current_time()
+        while part := await self.next_part(_deadline(began_at, len(body))):
+            if len(body) + len(part) > bytes_max:
+                raise RequestError(
+                    "value_too_large", f"The body has more than {bytes_max} bytes.", bytes_max
+                )
+            reserve(len(part))
+            body += part
+        return body
+
+    async def discard_rest(self) -> None:
+        """Read and discard the rest of the body.
+
+        Call this before an error response, because many clients read the response only after they
+        have sent the whole body. It stops early if the whole body is longer than
+        HTTP_DISCARDED_BODY_BYTES_MAX. Raises RequestError if the rest arrives too slowly.
+        """
+        began_at, before = trio.current_time(), self.received_bytes
+        while self.received_bytes <= HTTP_DISCARDED_BODY_BYTES_MAX:
+            if not await self.next_part(_deadline(began_at, self.received_bytes - before)):
+                return
+
+    @asynccontextmanager
+    async def watching_client(self, on_disconnect: Callable[[], None]) -> AsyncIterator[None]:
+        """Call `on_disconnect` if the client disconnects while the block runs.
+
+        Use this only after the whole body has been read. The block must not raise, because the
+        nursery would wrap its exception in an ExceptionGroup.
+        """
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._wait_for_disconnect, on_disconnect)
+            yield
+            nursery.cancel_scope.cancel()
+
+    async def _wait_for_disconnect(self, on_disconnect: Callable[[], None]) -> None:
+        while (await self._receive())["type"] != "http.disconnect":
+            pass
+        on_disconnect()
+
+
+def _deadline(began_at: float, received_bytes: int) -> float:
+    """Return the time of trio's clock by which the next part must have arrived."""
+    return began_at + HTTP_BODY_TIMEOUT_SECONDS + received_bytes / BODY_BYTES_PER_SECOND_MIN

@@ -1,0 +1,128 @@
+"""Namespaces: list, create, look up, rename, delete.
+
+Decides: the order of a list, and the JSON of a namespace.
+Keeps true: all namespaces of an account have different titles. The leader checks this.
+In and out: calls in, responses out. Raises RequestError for an invalid request.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Mapping
+from dataclasses import replace
+
+from starlette.responses import Response
+
+from kvp2p.core.data.operations import (
+    JURISDICTIONS,
+    CreateNamespace,
+    DeleteNamespace,
+    RenameNamespace,
+)
+from kvp2p.core.data.system_rows import Namespace, Permission
+from kvp2p.core.errors import RequestError
+from kvp2p.core.ids import ID_BYTES, NamespaceId
+from kvp2p.server.api.cloudflare.call import Call, Credentials
+from kvp2p.server.api.cloudflare.envelope import result_response
+from kvp2p.server.api.cloudflare.pages import page_response
+from kvp2p.server.api.request_guard import guarded
+from kvp2p.server.http.path_decoding import require_title
+from kvp2p.server.unix_socket.node_client import NodeClient
+
+
+class Namespaces:
+    """The handlers for namespaces."""
+
+    def __init__(self, credentials: Credentials, node: NodeClient) -> None:
+        self._credentials = credentials
+        self._node = node
+
+    async def list(self, call: Call) -> Response:  # async is required by Handler
+        """Return a page of the namespaces that the token sees."""
+        with self._credentials.replica.view() as view:
+            token = self._credentials.account(view, call)
+            if token.permissions.isdisjoint({Permission.READ, Permission.ADMIN}):
+                raise RequestError("forbidden", "the token may not read")
+            found = self._credentials.namespaces(view, token)
+        order, direction = call.query.get(b"order", b"id"), call.query.get(b"direction", b"asc")
+        if order not in {b"id", b"title"} or direction not in {b"asc", b"desc"}:
+            raise RequestError("bad_query", "order must be id or title, and direction asc or desc")
+        if order == b"title":
+            found.sort(key=lambda one: one.title)
+        if direction == b"desc":
+            found.reverse()
+        return page_response(call, [_as_json(one) for one in found])
+
+    async def get(self, call: Call) -> Response:  # async is required by Handler
+        """Return one namespace."""
+        with self._credentials.replica.view() as view:
+            return result_response(
+                _as_json(self._credentials.namespace(view, call, Permission.READ))
+            )
+
+    async def create(self, call: Call) -> Response:
+        """Create a namespace."""
+        with self._credentials.replica.view() as view:
+            self._credentials.account(view, call, Permission.ADMIN)  # check before reading the body
+        fields = await call.read_object()
+        with self._credentials.replica.view() as view:
+            # Check again, because the token may have been revoked while the body arrived.
+            token = self._credentials.account(view, call, Permission.ADMIN)
+        title, jurisdiction = _title_of(fields), fields.get("jurisdiction")
+        if jurisdiction is None:
+            jurisdiction = ""
+        if not isinstance(jurisdiction, str) or jurisdiction not in JURISDICTIONS:
+            raise RequestError(
+                "bad_request",
+                f"jurisdiction must be one of {', '.join(filter(None, JURISDICTIONS))}",
+            )
+        new_id = NamespaceId(secrets.token_bytes(ID_BYTES))
+        entry = guarded(call.request)
+        entry.namespace, entry.subject = new_id.hex(), title
+        operation = CreateNamespace(new_id, token.account, title, jurisdiction)
+        outcome = await call.write(self._node, [operation], "create namespace")
+        if not outcome.created:
+            raise RequestError("title_taken", "the title is taken")
+        return result_response(_as_json(Namespace(new_id, token.account, title, 0, jurisdiction)))
+
+    async def rename(self, call: Call) -> Response:
+        """Change the title of a namespace."""
+        with self._credentials.replica.view() as view:
+            self._credentials.namespace(view, call, Permission.ADMIN)
+        title = guarded(call.request).subject = _title_of(await call.read_object())
+        with self._credentials.replica.view() as view:
+            namespace = self._credentials.namespace(view, call, Permission.ADMIN)
+        await call.write(
+            self._node, [RenameNamespace(namespace.namespace, title)], "rename namespace"
+        )
+        return result_response(_as_json(replace(namespace, title=title)))
+
+    async def delete(self, call: Call) -> Response:
+        """Delete a namespace and all its keys."""
+        with self._credentials.replica.view() as view:
+            namespace = self._credentials.namespace(view, call, Permission.ADMIN).namespace
+        await call.write(self._node, [DeleteNamespace(namespace)])
+        return result_response({})
+
+
+def _title_of(fields: Mapping[str, object]) -> str:
+    title = fields.get("title")
+    if not isinstance(title, str) or not title:
+        raise RequestError("bad_namespace", "title must be a non-empty string")
+    require_title(title)
+    try:
+        title.encode("utf-8")
+    except UnicodeEncodeError as error:
+        raise RequestError("bad_namespace", "the title contains half a surrogate pair") from error
+    return title
+
+
+def _as_json(namespace: Namespace) -> dict[str, object]:
+    shown: dict[str, object] = {
+        "id": namespace.namespace.hex(),
+        "title": namespace.title,
+        "supports_url_encoding": True,
+    }
+    if namespace.jurisdiction:
+        shown["jurisdiction"] = namespace.jurisdiction
+    return shown

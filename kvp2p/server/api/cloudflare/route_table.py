@@ -1,0 +1,72 @@
+"""The table of all routes of Cloudflare's REST API.
+
+Source: Cloudflare's API as its clients use it. `/workers/namespaces` is an older name of
+`/storage/kv/namespaces`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from kvp2p.server.api.cloudflare.accounts import account_routes
+from kvp2p.server.api.cloudflare.bulk import Bulk
+from kvp2p.server.api.cloudflare.call import Credentials
+from kvp2p.server.api.cloudflare.namespaces import Namespaces
+from kvp2p.server.api.cloudflare.path_matching import CloudflareRoutes, Route
+from kvp2p.server.api.cloudflare.tokens import token_routes
+from kvp2p.server.api.cloudflare.value_writer import ValueWriter
+from kvp2p.server.api.cloudflare.values import Values
+from kvp2p.server.api.endpoints import Endpoints
+from kvp2p.server.api.request_guard import RequestGuard
+from kvp2p.server.audit import audit_log
+from kvp2p.server.unix_socket.node_client import NodeClient
+from kvp2p.store.reads.replica import Replica
+
+
+def cloudflare_routes(replica: Replica, node: NodeClient, endpoints: Endpoints) -> CloudflareRoutes:
+    """Return all routes under /client/v4."""
+    credentials = Credentials(replica, node)
+    return CloudflareRoutes(
+        [
+            *_storage_routes(credentials, node, endpoints.guard),
+            *account_routes(credentials, node),
+            *token_routes(credentials, node),
+        ],
+        endpoints,
+    )
+
+
+def _storage_routes(
+    credentials: Credentials, node: NodeClient, guard: RequestGuard
+) -> Iterator[Route]:
+    writer = ValueWriter(node)
+    namespaces, values, bulk = (
+        Namespaces(credentials, node),
+        Values(credentials, writer),
+        Bulk(credentials, writer, guard),
+    )
+    for prefix in ("storage/kv", "workers"):
+        collection = f"accounts/{{account}}/{prefix}/namespaces"
+        one = collection + "/{namespace}"
+        yield Route(
+            "GET", collection, namespaces.list, "list namespaces", audit_log.LIST_NAMESPACES
+        )
+        yield Route(
+            "POST", collection, namespaces.create, "create namespace", audit_log.CREATE_NAMESPACE
+        )
+        yield Route("GET", one, namespaces.get, "get namespace", audit_log.LIST_NAMESPACES)
+        yield Route("PUT", one, namespaces.rename, "rename namespace", audit_log.RENAME_NAMESPACE)
+        yield Route("DELETE", one, namespaces.delete, "", audit_log.DELETE_NAMESPACE)
+        yield Route("GET", one + "/keys", values.list, "list keys", audit_log.LIST_KEYS)
+        yield Route("GET", one + "/values/{key...}", values.get, "get", audit_log.GET_KEY)
+        yield Route("PUT", one + "/values/{key...}", values.put, "put", audit_log.PUT_KEY)
+        yield Route(
+            "DELETE", one + "/values/{key...}", values.delete, "remove key", audit_log.DELETE_KEY
+        )
+        yield Route(
+            "GET", one + "/metadata/{key...}", values.metadata, "metadata", audit_log.GET_KEY
+        )
+        yield Route("PUT", one + "/bulk", bulk.put, "put", audit_log.PUT_KEY)
+        yield Route("DELETE", one + "/bulk", bulk.delete, "remove key", audit_log.DELETE_KEY)
+        yield Route("POST", one + "/bulk/delete", bulk.delete, "remove key", audit_log.DELETE_KEY)
+        yield Route("POST", one + "/bulk/get", bulk.get, "bulk get keys", audit_log.GET_KEY)

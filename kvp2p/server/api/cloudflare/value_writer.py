@@ -1,0 +1,240 @@
+"""Sends the puts and deletes of Cloudflare's REST API to the node process.
+
+Decides: which values are sent in chunks, and which operations share one write.
+Keeps true:
+* I9. A value over 32 KiB is sent chunk by chunk while it arrives (`server/http/uploads.py`). Only
+  bulk requests hold large values completely in memory.
+* I10. Each write is sent once. If a write of a request is not acknowledged, or if the client has
+  disconnected, the rest of the request is not sent.
+In and out: a value in parts, or complete operations, in; outcomes out.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from time import monotonic
+from typing import NamedTuple
+
+import trio
+from starlette.requests import Request
+
+from kvp2p.core.data.operations import (
+    Delete,
+    Ending,
+    Outcome,
+    Put,
+    Tokens,
+    operation_bytes,
+    refused,
+)
+from kvp2p.core.limits import (
+    CHUNK_BYTES,
+    INLINE_VALUE_BYTES_MAX,
+    OPS_PER_WRITE_MAX,
+    VALUE_BYTES_MAX,
+    WRITE_BYTES_MAX,
+    WRITE_DEADLINE_MS,
+)
+from kvp2p.server.api.request_arrival import may_be_old
+from kvp2p.server.api.request_guard import tokens_of
+from kvp2p.server.http.uploads import OVERLOADED, BodyMemory, LargeWriteQueue, Upload
+from kvp2p.server.unix_socket.node_client import NodeClient, OutcomeWaiter
+
+_CLIENT_GONE = refused(
+    "deadline_passed",
+    "the client disconnected, or the api process was paused, before this write was sent; "
+    "it was not applied",
+)
+
+
+class RequestClient:
+    """The client that sent a request.
+
+    `on_disconnect` is called when this client disconnects, and `on_outcome` with the keys of each
+    write of a bulk request and its outcome.
+    """
+
+    def __init__(self, request: Request) -> None:
+        self._request = request
+        self._is_disconnected = False
+        self.on_disconnect: Callable[[], None] = lambda: None
+        self.on_outcome: Callable[[Sequence[bytes], Outcome], None] = lambda _keys, _outcome: None
+
+    def notice_disconnect(self) -> None:
+        """Record that the client has disconnected."""
+        self._is_disconnected = True
+        self.on_disconnect()
+
+    @property
+    def tokens(self) -> Tokens:
+        """The hash of the request's token, which the leader checks again."""
+        return tokens_of(self._request)
+
+    @property
+    def may_have_given_up(self) -> bool:
+        """Whether the client disconnected, or may have given up while this process was paused."""
+        return self._is_disconnected or may_be_old(self._request)
+
+
+class WriteResult(NamedTuple):
+    """The number of acknowledged operations, the keys of all others, and the first failure."""
+
+    acked_count: int
+    failed_keys: list[bytes]
+    failure: Outcome | None
+
+
+class ValueWriter:
+    """Sends the writes of all requests of this process to the node."""
+
+    def __init__(self, node: NodeClient) -> None:
+        self.node = node
+        self.body_memory = BodyMemory()
+        # Together, the large values that this process writes at the same time may have
+        # VALUE_BYTES_MAX bytes. Each gateway process has a limit of its own.
+        self.large_writes = LargeWriteQueue(VALUE_BYTES_MAX)
+
+    async def store_all(
+        self, operations: Iterable[Put | Delete], client: RequestClient
+    ) -> WriteResult:
+        """Send operations in as few writes as possible. Their keys must differ.
+
+        Each value over 32 KiB is a write of its own. It may be sent before smaller operations that
+        precede it in `operations`.
+        """
+        count = 0
+        failed_keys: list[bytes] = []
+        failure: Outcome | None = None
+        for group in _group_operations(operations):
+            if failure is None:
+                outcome = (
+                    _CLIENT_GONE if client.may_have_given_up else await self._store(group, client)
+                )
+                client.on_outcome([one.key for one in group], outcome)
+                if outcome.ending is Ending.ACKED:
+                    count += len(group)
+                    continue
+                failure = outcome
+            failed_keys += [one.key for one in group]
+        return WriteResult(count, failed_keys, failure)
+
+    async def _store(self, group: list[Put | Delete], client: RequestClient) -> Outcome:
+        first = group[0]
+        if not isinstance(first, Put) or len(first.value) <= INLINE_VALUE_BYTES_MAX:
+            return await self.node.submit(group, WRITE_DEADLINE_MS, tokens=client.tokens)
+        incoming = IncomingValue(self)
+        client.on_disconnect = incoming.notice_disconnect
+        try:
+            for at in range(0, len(first.value), CHUNK_BYTES):
+                await incoming.feed(first.value[at : at + CHUNK_BYTES])
+            return await incoming.store(first, client)
+        finally:
+            incoming.close()
+
+
+def _group_operations(operations: Iterable[Put | Delete]) -> Iterator[list[Put | Delete]]:
+    """Divide operations into groups that fit into one write."""
+    group: list[Put | Delete] = []
+    group_bytes = 0
+    for one in operations:
+        if isinstance(one, Put) and len(one.value) > INLINE_VALUE_BYTES_MAX:
+            yield [one]
+            continue
+        size = operation_bytes(one)
+        if group and (group_bytes + size > WRITE_BYTES_MAX or len(group) == OPS_PER_WRITE_MAX):
+            yield group
+            group, group_bytes = [], 0
+        group.append(one)
+        group_bytes += size
+    if group:
+        yield group
+
+
+class IncomingValue:
+    """One value that arrives in parts. The caller must close it."""
+
+    def __init__(self, writer: ValueWriter) -> None:
+        self._writer = writer
+        self._small_value = bytearray()  # the value, while it is small enough for a row
+        self._upload: Upload | None = None
+        self._upload_changed = trio.Event()
+        self.value_bytes = 0
+
+    async def feed(self, part: bytes) -> None:
+        """Add the next part of the value, and return when there is memory for another part.
+
+        If the value is too large, its bytes are counted, but not kept.
+        """
+        self.value_bytes += len(part)
+        if self.value_bytes > VALUE_BYTES_MAX:
+            self.close()
+        elif self._upload is not None:
+            await self._upload_part(self._upload, part)
+        elif self.value_bytes <= INLINE_VALUE_BYTES_MAX:
+            self._small_value += part
+        else:
+            self._upload = Upload(
+                self._writer.node,
+                self._writer.body_memory,
+                self._writer.large_writes,
+                self._wake,
+                self._wake,
+            )
+            self._upload.begin()
+            early, self._small_value = self._small_value, bytearray()
+            await self._upload_part(self._upload, bytes(early) + part)
+
+    async def _upload_part(self, upload: Upload, part: bytes) -> None:
+        upload.feed(part)
+        upload.advance()
+        await self._wait(upload, lambda: not upload.is_full)
+
+    async def store(self, put: Put, client: RequestClient) -> Outcome:
+        """Write the value with the key and metadata of `put`, and return the outcome.
+
+        A value over 32 KiB is not written if the client may have given up during the upload.
+        """
+        upload = self._upload
+        if upload is None:
+            return await self._writer.node.submit(
+                [put._replace(value=bytes(self._small_value))],
+                WRITE_DEADLINE_MS,
+                tokens=client.tokens,
+            )
+        upload.finish()
+        upload.advance()
+        await self._wait(upload, lambda: upload.is_ready)
+        if upload.failure is not None:
+            return upload.failure
+        if client.may_have_given_up:
+            return _CLIENT_GONE
+        ended = OutcomeWaiter()
+        upload.submit(put, ended, tokens=client.tokens)
+        return await ended.wait()
+
+    def notice_disconnect(self) -> None:
+        """Tell the upload that the client disconnected.
+
+        The value is not written if its upload has ever waited for memory or for other large values,
+        or has to wait now. A write that was already sent continues.
+        """
+        if self._upload is not None:
+            self._upload.client_finished()
+            self._wake()
+
+    def close(self) -> None:
+        """Discard the value. A write that was already sent continues."""
+        if self._upload is not None:
+            self._upload.close()
+
+    def _wake(self) -> None:
+        self._upload_changed.set()
+
+    async def _wait(self, upload: Upload, is_done: Callable[[], bool]) -> None:
+        while upload.failure is None and not is_done():
+            self._upload_changed = trio.Event()
+            with trio.move_on_at(trio.current_time() + upload.wait_deadline - monotonic()):
+                await self._upload_changed.wait()
+            if monotonic() >= upload.wait_deadline:
+                upload.fail(OVERLOADED)
+            upload.advance()

@@ -1,0 +1,127 @@
+"""Turns handlers of the API port into endpoints.
+
+Decides: the response to each error that a handler raises.
+Keeps true: each request is checked and logged by `RequestGuard`, and counted.
+In and out: `endpoint` wraps a handler. `samples` returns the counters.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Awaitable, Callable
+
+import structlog
+from starlette.exceptions import HTTPException
+from starlette.requests import Request
+from starlette.responses import Response
+
+from kvp2p.core.data.operations import Ending
+from kvp2p.core.errors import NodeUnavailable, RequestError, StoreError
+from kvp2p.server.api.json_responses import error_response, has_begun_write
+from kvp2p.server.api.request_guard import RequestGuard, guarded
+from kvp2p.server.audit.audit_log import Operation
+from kvp2p.server.http.consistency import is_linearizable, not_linearizable
+from kvp2p.server.unix_socket.node_client import NodeClient
+
+Handler = Callable[[Request], Awaitable[Response]]
+
+_LOG = structlog.get_logger("kvp2p.api")
+
+
+class Endpoints:
+    """Turns handlers into endpoints, and counts their responses."""
+
+    def __init__(self, data_url: str, guard: RequestGuard, node: NodeClient) -> None:
+        self._node = node
+        self.guard = guard
+        self._data_url = data_url
+        self._answered: Counter[tuple[str, int]] = Counter()
+
+    def endpoint(self, route: str, handler: Handler, *operations: Operation) -> Handler:
+        """Return an endpoint that calls `handler`, and counts its responses under `route`.
+
+        The endpoint turns errors of the handler into responses. The audit log
+        contains the first of `operations` for GET and HEAD, and the last one for other methods.
+        """
+
+        async def answer(request: Request) -> Response:
+            operation = None
+            if operations:
+                operation = operations[0 if request.method in {"GET", "HEAD"} else -1]
+            with self.guard.watching(request) as entry:
+                entry.subject = " ".join(map(str, request.path_params.values()))
+                entry.response = response = await self._answer(request, route, handler, operation)
+            self.count(route, response.status_code)
+            return response
+
+        return answer
+
+    async def _answer(
+        self, request: Request, route: str, handler: Handler, operation: Operation | None
+    ) -> Response:
+        try:
+            self.guard.check(request, operation)
+            await self._wait_if_linearizable(request)
+            return await handler(request)
+        except RequestError as error:
+            return error_response(
+                error.code, error.message, error.limit, retry_after_s=error.retry_after_s
+            )
+        except NodeUnavailable as error:
+            return error_response("node_unavailable", str(error))
+        except StoreError as error:
+            _LOG.error("store_unreadable", route=route, reason=str(error))
+            return error_response("unavailable", "this node cannot read its store; see its log")
+
+    async def _wait_if_linearizable(self, request: Request) -> None:
+        """Wait until this node has all earlier writes, if KV-Consistency asks for that."""
+        value = request.headers.get("kv-consistency", "local")
+        if is_linearizable(value.encode("latin-1")) and guarded(request).token is not None:
+            outcome = await self._node.read_index()
+            if outcome.ending is not Ending.ACKED:
+                raise not_linearizable(outcome.code, outcome.message)
+
+    def count(self, route: str, status: int) -> None:
+        """Count a response."""
+        self._answered[route, status] += 1
+
+    async def handle_exception(
+        self, request: Request, error: Exception
+    ) -> Response:  # async is required by Starlette
+        """Return the response for an unknown path, an unsupported method or an internal error."""
+        status = error.status_code if isinstance(error, HTTPException) else 500
+        code, message = {
+            404: (
+                "route_not_found",
+                (
+                    "the API port serves /console/, /healthz, /metrics, /admin/v1 and /client/v4; "
+                    f"keys are on the data port, {self._data_url}"
+                ),
+            ),
+            405: (
+                "method_not_allowed",
+                "this path does not support this method; see the Allow header",
+            ),
+        }.get(
+            status,
+            (
+                "internal_error",
+                "this is a bug in kvp2p; the log of the api process has the details",
+            ),
+        )
+        applied = "unknown" if code == "internal_error" and has_begun_write(request) else None
+        response = error_response(code, message, applied=applied)
+        if isinstance(error, HTTPException):
+            response.headers.update(error.headers or {})
+        self.count("other", response.status_code)
+        return response
+
+    def samples(self) -> dict[str, int]:
+        """Return the counters of responses. The keys are names of Prometheus samples, including
+        labels.
+        """
+        requests = {
+            f'kvp2p_api_requests_total{{route="{route}",status="{status}"}}': count
+            for (route, status), count in sorted(self._answered.items())
+        }
+        return {**requests, **self.guard.samples()}

@@ -1,0 +1,182 @@
+"""Checks the limits of tokens before a request starts, and logs the request when it has ended.
+
+Decides: which token a request has, in any of the headers that Cloudflare's clients use.
+Keeps true: each request that has a handler passes here once. A change that may have been applied is
+logged even if a bug ends its request, or if the client has gone.
+In and out: a request in; lines of the audit log out. Raises RequestError if a request must not
+start. Handlers complete the entry that `guarded` returns, because only they know the id of a new
+token or namespace.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from typing import Final
+
+from starlette.requests import Request
+from starlette.responses import Response
+
+from kvp2p.core.data.operations import Acknowledge, Ending, Outcome, Tokens
+from kvp2p.core.data.operations import Operation as WriteOperation
+from kvp2p.core.data.system_rows import Token
+from kvp2p.core.errors import RequestError
+from kvp2p.core.ids import Version, moved_version
+from kvp2p.core.limits import WRITE_DEADLINE_MS
+from kvp2p.net.addresses import plain_address
+from kvp2p.server.api.json_responses import begin_write, has_begun_write
+from kvp2p.server.audit.audit_log import AuditLog, Operation, outcome_of
+from kvp2p.server.http.error_statuses import ERROR_STATUSES
+from kvp2p.server.tokens.token_check import TokenChecker
+from kvp2p.server.tokens.token_limits import SharedRates, TokenRules
+from kvp2p.server.unix_socket.node_client import NodeClient
+from kvp2p.store.reads.replica import Replica
+
+_ENTRY: Final = "kvp2p.guarded"
+
+
+@dataclass(slots=True)
+class GuardedRequest:
+    """A request, with everything that the audit log says about it.
+
+    `operation` is None if the request is not logged. `keys` are the keys that still need a line in
+    the log. `version` is that of the last key, if they were written. `body_bytes` is the size of
+    the request's body.
+    """
+
+    address: str
+    operation: Operation | None = None
+    token: Token | None = None
+    is_counted: bool = False  # whether the bytes of this request count for a limit
+    namespace: str = ""
+    subject: str = ""
+    keys: Sequence[bytes] = field(default_factory=tuple)
+    version: Version | None = None
+    has_lines: bool = False
+    body_bytes: int = 0
+    response: Response | None = None
+
+
+class RequestGuard:
+    """Checks and logs the requests of the api process."""
+
+    def __init__(
+        self, replica: Replica, node: NodeClient, log: AuditLog, rates: SharedRates
+    ) -> None:
+        self._replica = replica
+        self._token_checker = TokenChecker(lambda: node.readiness.reason)
+        self._log = log
+        self._rules = TokenRules(rates)
+
+    @contextmanager
+    def watching(self, request: Request) -> Iterator[GuardedRequest]:
+        """Log and count a request when the block ends. The block must set `response`."""
+        entry = GuardedRequest(plain_address(request.scope.get("client")))
+        length = request.headers.get("content-length", "")
+        entry.body_bytes = int(length) if length.isdecimal() else 0
+        request.scope[_ENTRY] = entry
+        try:
+            yield entry
+        finally:
+            self._end(entry, has_begun_write=has_begun_write(request))
+
+    def check(self, request: Request, operation: Operation | None) -> None:
+        """Raise RequestError if a request must not start. Also raises StoreError."""
+        entry = guarded(request)
+        authorization = authorization_of(request.headers)
+        if authorization is not None:
+            with self._replica.view() as view:
+                self._token_checker.refresh(view)
+                entry.token = self._token_checker.find(view, authorization.encode("latin-1"))
+        if operation is not None:
+            if self._log.may_log(operation) and not operation.only_reads:
+                self._log.require_room()
+            entry.operation = operation
+        if entry.token is not None and entry.token.is_restricted:
+            self._rules.admit(entry.token, entry.address)
+            entry.is_counted = True
+
+    def _end(self, entry: GuardedRequest, *, has_begun_write: bool) -> None:
+        response = entry.response
+        if response is None and not has_begun_write:
+            return  # the client has gone, and nothing was changed
+        status = 500 if response is None else response.status_code
+        if entry.token is not None and entry.is_counted:
+            self._rules.add_bytes(entry.token, entry.body_bytes + _body_bytes(response))
+        if entry.keys or not entry.has_lines:
+            self._record(entry, entry.keys or (None,), status)
+
+    def log_keys(self, request: Request, keys: Sequence[bytes], outcome: Outcome) -> None:
+        """Log the keys of one write of a bulk request, which may have many writes."""
+        entry = guarded(request)
+        code = "outcome_unknown" if outcome.ending is Ending.UNKNOWN else outcome.code
+        refusal = ERROR_STATUSES.get(code, ERROR_STATUSES["unavailable"])
+        entry.version = outcome.version if outcome.ending is Ending.ACKED else None
+        self._record(entry, keys, 200 if outcome.ending is Ending.ACKED else refusal.status)
+        entry.has_lines = True
+
+    def _record(self, entry: GuardedRequest, keys: Sequence[bytes | None], status: int) -> None:
+        if entry.operation is None or not self._log.may_log(entry.operation, status):
+            return
+        for index, key in enumerate(keys, 1):
+            self._log.record(
+                entry.operation,
+                outcome_of(status),
+                address=entry.address,
+                token=entry.token,
+                namespace=entry.namespace,
+                key=key,
+                subject=entry.subject,
+                status=status,
+                # The keys of one write have consecutive versions.
+                version=entry.version and moved_version(entry.version, index - len(keys)),
+            )
+
+    def samples(self) -> dict[str, int]:
+        """Return the metrics of the audit log and of the limits."""
+        return {**self._rules.samples(), **self._log.samples()}
+
+
+def guarded(request: Request) -> GuardedRequest:
+    """Return what the audit log will say about a request. Handlers may change it."""
+    entry: GuardedRequest = request.scope[_ENTRY]
+    return entry
+
+
+def tokens_of(request: Request, *others: bytes) -> Tokens:
+    """Return the hashes of the tokens that a write of this request needs at the leader.
+
+    Raises RequestError if the request's token has reached this node only after the request.
+    """
+    token = guarded(request).token
+    if token is None:
+        raise RequestError("not_ready", "the token was unknown when the request began; retry")
+    return (token.token_hash, *others)
+
+
+async def submit_write(
+    request: Request,
+    node: NodeClient,
+    operations: Sequence[WriteOperation],
+    *other_tokens: bytes,
+    acknowledge: Acknowledge = Acknowledge.DEFAULT,
+) -> Outcome:
+    """Send the write of a request, once [I10]. Raises RequestError if nothing was sent."""
+    tokens = tokens_of(request, *other_tokens)
+    begin_write(request)
+    return await node.submit(operations, WRITE_DEADLINE_MS, acknowledge, tokens)
+
+
+def authorization_of(headers: Mapping[str, str]) -> str | None:
+    """Return the credentials of a request as an Authorization header, or None if it has none."""
+    key = headers.get("x-auth-key") or headers.get("x-auth-user-service-key")
+    return headers.get("authorization") or (None if key is None else f"Bearer {key}")
+
+
+def _body_bytes(response: Response | None) -> int:
+    """Return the size of a response's body."""
+    if response is None:
+        return 0
+    length = response.headers.get("content-length", "")
+    return int(length) if length else getattr(response, "body_bytes", 0)

@@ -1,0 +1,82 @@
+"""Settings of the audit log.
+
+Decides: where the log goes, which operations on keys it contains, and what stops when it is full.
+Operations on tokens, accounts, namespaces, members and the leadership are always logged.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final, NamedTuple
+
+from kvp2p.core.errors import ConfigError
+
+FILE_BYTES_MIN: Final = 4_096  # room for the longest line
+FILE_BYTES_MAX: Final = 1 << 50
+_KEYS: Final = ("none", "writes", "all")
+_WHEN_FULL: Final = ("stop_log", "stop_writes")
+_SYSTEM_SOCKET: Final = "/dev/log"
+
+
+class Destination(NamedTuple):
+    """Where the log goes. `kind` is `file`, `stdout`, `socket` (a unix socket) or `udp`."""
+
+    kind: str
+    path: str = ""
+    host: str = ""
+    port: int = 0
+
+
+def parse_destination(text: str) -> Destination:
+    """Parse `file:PATH`, `stdout`, `syslog`, `syslog:PATH` or `syslog:HOST:PORT`.
+
+    Raises ConfigError.
+    """
+    kind, _, place = text.partition(":")
+    if text == "stdout":
+        return Destination("stdout")
+    if text == "syslog":
+        return Destination("socket", _SYSTEM_SOCKET)
+    if kind == "file" and place and "\0" not in place:
+        return Destination("file", place)
+    if kind == "syslog" and place.startswith("/") and "\0" not in place:
+        return Destination("socket", place)
+    host, _, port = place.rpartition(":")
+    host = host.removeprefix("[").removesuffix("]")
+    if kind == "syslog" and host and port.isascii() and port.isdecimal() and 0 < int(port) < 65_536:
+        return Destination("udp", "", host, int(port))
+    raise ConfigError(
+        'to must be "file:PATH", "stdout", "syslog", "syslog:/PATH/OF/SOCKET" or '
+        f'"syslog:HOST:PORT", not {text!r}'
+    )
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AuditSettings:
+    """The section `[audit]` of a configuration.
+
+    to          a path after `file:` is relative to the data directory
+    keys        which operations on keys are logged: `none`, `writes` or `all`
+    bytes_max   the size at which the file counts as full
+    when_full   `stop_log`: drop lines that cannot be written. `stop_writes`: refuse all changes
+                that must be logged, until the log can be written again
+    """
+
+    to: str = "file:audit.log"
+    keys: str = "none"
+    bytes_max: int = 1 << 30  # about four million lines; guess
+    when_full: str = "stop_log"
+
+    def __post_init__(self) -> None:
+        """Check all values."""
+        parse_destination(self.to)
+        for name, allowed in (("keys", _KEYS), ("when_full", _WHEN_FULL)):
+            if getattr(self, name) not in allowed:
+                raise ConfigError(
+                    f"{name} must be one of {', '.join(allowed)}, not {getattr(self, name)!r}"
+                )
+        if not FILE_BYTES_MIN <= self.bytes_max <= FILE_BYTES_MAX:
+            raise ConfigError(
+                f"bytes_max must be from {FILE_BYTES_MIN} to {FILE_BYTES_MAX}, "
+                f"not {self.bytes_max!r}"
+            )

@@ -1,0 +1,208 @@
+"""The parts of a gateway that all its connections use."""
+
+from __future__ import annotations
+
+import select
+from collections.abc import Callable
+from dataclasses import dataclass
+from time import monotonic
+from typing import Protocol
+
+import trio
+
+from kvp2p.core.limits import (
+    HTTP_CONNECTIONS_PER_ROUND,
+    HTTP_READING_SECONDS,
+    HTTP_RECEIVE_BYTES,
+    HTTP_ROUND_SECONDS,
+    HTTP_TURN_SECONDS_MIN,
+)
+from kvp2p.server.config import HttpSettings
+from kvp2p.server.gateway.connection.repeated_requests import RequestPattern
+from kvp2p.server.gateway.counters import Counters
+from kvp2p.server.gateway.merged_puts import Turn
+from kvp2p.server.gateway.native.get import GetHandler
+from kvp2p.server.gateway.router import Router
+from kvp2p.server.http.pause_detector import PauseDetector
+from kvp2p.server.http.uploads import BodyMemory, LargeWriteQueue
+from kvp2p.server.unix_socket.node_client import NodeClient
+
+
+@dataclass(slots=True, kw_only=True)
+class ConnectionContext:
+    """Each gateway has one context. `is_draining` is set when the gateway begins to stop."""
+
+    nursery: trio.Nursery
+    settings: HttpSettings
+    node: NodeClient
+    counters: Counters
+    body_memory: BodyMemory
+    large_writes: LargeWriteQueue
+    pauses: PauseDetector
+    turn: Turn
+    get_handler: GetHandler
+    router: Router
+    resume_queue: ResumeQueue
+    poll: ClientPoll
+    is_draining: bool = False
+
+
+# --- Connections that can continue, because one of their requests has its response.
+#
+# Decides: when they continue, and for how long each may work before the others run.
+#
+# A group commit ends many writes at once. The connections continue only after the node client has
+# reported the outcomes of all these writes, so each connection sends its responses in one call.
+
+
+class Resumable(Protocol):
+    """A connection."""
+
+    def resume(self) -> None:
+        """Continue. The caller must end the `Turn` afterwards."""
+        ...
+
+
+class ResumeQueue:
+    """The connections of one gateway that can continue.
+
+    `turn_seconds` is how long a connection may work before the others run.
+    """
+
+    def __init__(self, nursery: trio.Nursery, turn: Turn) -> None:
+        self._nursery = nursery
+        self._turn = turn
+        self._connections: list[Resumable] = []
+        self._is_scheduled = False
+        self.turn_seconds = HTTP_ROUND_SECONDS
+
+    def add(self, connection: Resumable) -> None:
+        """Add a connection. It continues with the next `resume_all`."""
+        self._connections.append(connection)
+
+    def resume_all(self) -> None:
+        """Let all connections in the queue continue. Call this after the last `add` of a group."""
+        if not self._connections:
+            return
+        connections, self._connections = self._connections, []
+        self.turn_seconds = max(HTTP_TURN_SECONDS_MIN, HTTP_ROUND_SECONDS / len(connections))
+        try:
+            for connection in dict.fromkeys(connections):
+                connection.resume()
+        finally:
+            self._turn.end()
+
+    def resume_soon(self, connection: Resumable) -> None:
+        """Let a connection continue when all tasks that are ready now have run."""
+        self.add(connection)
+        self.resume_all_soon()
+
+    def resume_all_soon(self) -> None:
+        """Let all connections in the queue continue when all tasks that are ready now have run."""
+        if not self._is_scheduled:
+            self._is_scheduled = True
+            self._nursery.start_soon(self._resume)
+
+    async def _resume(self) -> None:
+        await trio.lowlevel.checkpoint()
+        self._is_scheduled = False
+        self.resume_all()
+
+
+# --- Reads from the sockets of all clients.
+#
+# Decides: when each connection is read, and when other tasks run.
+# Keeps true: in a round, each connection that has sent something is read once. So a busy client
+# does not delay the others. [I9] A connection that is not watched is not read.
+# In and out: received bytes go to `RepeatedRequests`, and to the connection if they need more work.
+#
+# One epoll instance watches all sockets, and one task serves them. With a task for each connection,
+# a third of the processor time of a GET was spent in trio, waiting for the socket (measured).
+
+
+class Readable(Protocol):
+    """A non-blocking socket, encrypted or not."""
+
+    def recv(self, count: int, /) -> bytes: ...
+
+    def fileno(self) -> int: ...
+
+
+class Client(Protocol):
+    """A connection. If its `pattern` is set, it is also a `PatternClient`."""
+
+    @property
+    def socket(self) -> Readable: ...
+
+    @property
+    def pattern(self) -> RequestPattern | None: ...
+
+    def abort(self) -> None: ...
+
+    def receive(self, data: bytes) -> None:
+        """Process what the client has sent. No bytes mean that it sends nothing more."""
+        ...
+
+
+RepeatedHandler = Callable[[list[tuple[Client, bytes]]], list[tuple[Client, bytes]]]
+
+
+class ClientPoll:
+    """The connections of one gateway that wait for their clients.
+
+    `handle_repeated` gets the received bytes first. It returns those that it has not handled.
+    """
+
+    def __init__(self, turn: Turn, handle_repeated: RepeatedHandler) -> None:
+        self._turn = turn
+        self.handle_repeated = handle_repeated
+        self._poll = select.epoll()
+        self._clients: dict[int, Client] = {}  # by the descriptor of the socket
+
+    def watch(self, client: Client) -> None:
+        """Call `client.receive` when the client sends something. Idempotent."""
+        descriptor = client.socket.fileno()
+        if descriptor not in self._clients:
+            self._clients[descriptor] = client
+            self._poll.register(descriptor, select.EPOLLIN)
+
+    def ignore(self, client: Client) -> None:
+        """Stop watching a client. Call this before its socket is closed. Idempotent."""
+        descriptor = client.socket.fileno()
+        if self._clients.pop(descriptor, None) is not None:
+            self._poll.unregister(descriptor)
+
+    async def run(self) -> None:
+        """Serve the clients until cancelled."""
+        while True:
+            await trio.lowlevel.wait_readable(self._poll.fileno())
+            ends_at = monotonic() + HTTP_READING_SECONDS
+            try:
+                while self._serve_round() and monotonic() < ends_at:
+                    pass
+            finally:
+                self._turn.end()
+
+    def close(self) -> None:
+        """Release the epoll instance, after all clients have been ignored."""
+        self._poll.close()
+
+    def _serve_round(self) -> bool:
+        """Read once from each client that has sent something. Return whether there was one."""
+        received: list[tuple[Client, bytes]] = []
+        for descriptor, _ in self._poll.poll(0, HTTP_CONNECTIONS_PER_ROUND):
+            client = self._clients[descriptor]
+            try:
+                received.append((client, client.socket.recv(HTTP_RECEIVE_BYTES)))
+            except BlockingIOError:
+                continue
+            except OSError:
+                client.abort()
+        if not received:
+            return False
+        try:
+            for client, data in self.handle_repeated(received):
+                client.receive(data)
+        finally:
+            self._turn.view.close()  # the next requests must see all writes that end until then
+        return True

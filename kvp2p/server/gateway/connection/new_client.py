@@ -1,0 +1,129 @@
+"""A client that has connected, but has not sent anything yet.
+
+Decides: whether the connection is encrypted. TLS connections begin with another byte than HTTP.
+Keeps true: because of TLS, a plain connection needs four more system calls, once, when its first
+bytes arrive. [I9] Clients whose TLS handshake is slow count as connections.
+In and out: the socket of a listener in. `serve` gets the socket, or the encrypted one.
+"""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Callable
+from time import monotonic
+from typing import Final
+
+import structlog
+import trio
+
+from kvp2p.core.errors import TlsFailed
+from kvp2p.net.tls.contexts import TLS_FIRST_BYTE
+from kvp2p.net.tls.tls_socket import TlsSocket, open_tls
+from kvp2p.server.gateway.connection.context import ConnectionContext
+from kvp2p.server.gateway.connection.repeated_requests import RequestPattern
+from kvp2p.server.gateway.response.responses import error_response, with_close
+from kvp2p.server.http.port_certificate import HTTPS_REQUIRED, PortCertificate
+
+_LOG: Final = structlog.get_logger("kvp2p.gateway")
+
+
+class NewClient:
+    """A client of the data port, until its first bytes.
+
+    Then `serve` gets this object, the socket, and the bytes that were read. If the client leaves
+    before, `on_gone` is called instead.
+    """
+
+    pattern: RequestPattern | None = None
+
+    def __init__(
+        self,
+        context: ConnectionContext,
+        accepted: socket.socket,
+        certificate: PortCertificate,
+        serve: Callable[[NewClient, socket.socket | TlsSocket, bytes], None],
+        on_gone: Callable[[NewClient], None],
+    ) -> None:
+        self.socket = _FirstBytes(accepted)
+        self._accepted = accepted
+        self._context = context
+        self._certificate = certificate
+        self._serve = serve
+        self._on_gone = on_gone
+        self._scope = trio.CancelScope()
+        self._is_gone = False
+        self.deadline = monotonic() + context.settings.idle_timeout_seconds
+
+    def receive(self, data: bytes) -> None:
+        """Handle the first bytes: the whole read of a plain client, or the first byte of TLS."""
+        if data == TLS_FIRST_BYTE and self._certificate.is_loaded:
+            self.deadline = monotonic() + self._context.settings.head_timeout_seconds
+            self._context.poll.ignore(self)
+            self._context.nursery.start_soon(self._encrypt)
+        elif not data:
+            self.abort()
+        elif self._certificate.allows_plain(self._accepted.getsockname()):
+            self._serve(self, self._accepted, data)
+        else:
+            self._reject_plain()
+
+    async def _encrypt(self) -> None:
+        encrypted = None
+        with self._scope:
+            try:
+                encrypted = await open_tls(
+                    self._accepted, self._certificate.context, server_side=True
+                )
+            except TlsFailed as error:
+                self._context.counters.tls_failed += 1
+                _LOG.debug("tls_failed", reason=str(error))
+        if encrypted is None:
+            self.abort()
+        else:
+            self._serve(self, encrypted, b"")
+
+    def _reject_plain(self) -> None:
+        """Tell a client to use HTTPS."""
+        reject(self._accepted, error_response("https_required", HTTPS_REQUIRED))
+        self.abort()
+
+    def expire(self) -> None:
+        """Close the connection, because the client was too slow."""
+        self._context.counters.connections_timed_out += 1
+        self.abort()
+
+    def abort(self) -> None:
+        """Close the socket. Idempotent."""
+        if self._is_gone:
+            return
+        self._is_gone = True
+        self._scope.cancel()
+        if self._accepted.fileno() >= 0:  # during a TLS handshake, `open_tls` has the socket
+            self._context.poll.ignore(self)
+            self._accepted.close()
+        self._on_gone(self)
+
+
+def reject(accepted: socket.socket, response: bytes) -> None:
+    """Send a response to a client that is not served, and say that nothing follows."""
+    try:
+        accepted.send(with_close(response))
+        accepted.shutdown(socket.SHUT_WR)
+    except OSError:
+        _LOG.debug("rejected_client_gone")
+
+
+class _FirstBytes:
+    """The socket of a new client. The first byte of a TLS connection stays in the socket, because
+    the TLS library reads from there.
+    """
+
+    def __init__(self, accepted: socket.socket) -> None:
+        self._accepted = accepted
+
+    def recv(self, count: int) -> bytes:
+        first = self._accepted.recv(1, socket.MSG_PEEK)
+        return first if first == TLS_FIRST_BYTE else self._accepted.recv(count)
+
+    def fileno(self) -> int:
+        return self._accepted.fileno()

@@ -1,0 +1,58 @@
+"""The open read transaction of a gateway. Requests share it until a task has to wait.
+
+Keeps true: everything in one response comes from one transaction, and the token is checked in the
+same transaction. A view is opened after its requests were received, so each request sees all writes
+that ended before it was sent.
+In and out: `open` returns the view. A task must call `close` before it waits for anything, because
+the store cannot reuse freed pages while an old view is open. Only a streamed value keeps its view
+longer (`hand_over`).
+"""
+
+from __future__ import annotations
+
+from time import monotonic
+
+from kvp2p.core.limits import LAG_REPORT_MS_MIN
+from kvp2p.server.tokens.token_check import TokenChecker
+from kvp2p.server.unix_socket.node_client import NodeClient
+from kvp2p.store.reads.replica import Replica, View
+
+
+class CurrentView:
+    """Holds the open view of this process. One is enough, because the process has one thread."""
+
+    def __init__(self, replica: Replica, token_checker: TokenChecker) -> None:
+        self.replica = replica
+        self._token_checker = token_checker
+        self.view: View | None = None
+
+    def open(self) -> View:
+        """Return the open view, or open one. Raises StoreError."""
+        if self.view is None:
+            view = self.replica.view().__enter__()
+            self.view = view
+            self._token_checker.refresh(view)
+        return self.view
+
+    def hand_over(self) -> None:
+        """Give the open view to a stream, which ends it. The next request gets a new view."""
+        self.view = None
+
+    def close(self) -> None:
+        """End the view, if one is open."""
+        view, self.view = self.view, None
+        if view is not None:
+            view.__exit__(None, None, None)
+
+
+# --- For how long the data of this node has been behind that of the leader.
+
+
+def node_lag_s(node: NodeClient) -> float:
+    """Return the lag in seconds, or 0 if it is below LAG_REPORT_MS_MIN.
+
+    While the node process is down, this node receives no writes. So that time counts, too.
+    """
+    behind_since_ms, lost_ms = node.readiness.behind_since_ms, node.lost_ms()
+    lag_s = monotonic() - behind_since_ms / 1_000 if behind_since_ms else 0.0
+    return max(lag_s, lost_ms / 1_000 if lost_ms >= LAG_REPORT_MS_MIN else 0.0)

@@ -1,0 +1,247 @@
+"""Routes the reads of the native API, and lets them wait for a version, a change or the leader.
+
+Decides: which handler answers a read, and when.
+Keeps true:
+* A read waits only after its token was checked. The token is checked again afterwards.
+* A linearizable read looks up its namespace and its keys only after the node has reached the
+  leader's position. It uses one view, which shows a state that the log has had.
+In and out: an exchange in. Its response is returned, or set later. Raises RequestError and
+StoreError.
+Source: ReadIndex; Ongaro, *Consensus: Bridging Theory and Practice* (2014), section 6.4.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from time import monotonic
+from typing import Final
+
+import trio
+
+from kvp2p.core.data.entry import row_version
+from kvp2p.core.data.log_entry import RowKey
+from kvp2p.core.data.operations import Ending
+from kvp2p.core.errors import RequestError, StoreError
+from kvp2p.core.ids import Version
+from kvp2p.core.limits import WATCH_POLL_SECONDS, WRITE_DEADLINE_MS
+from kvp2p.server.gateway.current_view import CurrentView
+from kvp2p.server.gateway.native.get import GetHandler
+from kvp2p.server.gateway.native.history import HistoryHandler
+from kvp2p.server.gateway.request.exchange import Exchange
+from kvp2p.server.gateway.request.headers import HeaderFields
+from kvp2p.server.gateway.request.target import Route
+from kvp2p.server.gateway.response.delayed import DelayedResponses, Response
+from kvp2p.server.http.consistency import not_linearizable
+from kvp2p.server.unix_socket.node_client import NodeClient
+from kvp2p.store.reads.replica import View
+from kvp2p.store.reads.watch import is_left_behind
+
+_ASK_AGAIN_SECONDS: Final = 0.02  # guess: time for the node to store some chunks or rows
+
+
+@dataclass(frozen=True, slots=True)
+class ReadRouter:
+    """Answers reads. A read waits up to `min_version_wait_ms` for its KV-Min-Version."""
+
+    view: CurrentView
+    get_handler: GetHandler
+    history: HistoryHandler
+    key_waits: KeyWaits
+    node: NodeClient
+    delayed: DelayedResponses
+    min_version_wait_ms: int
+
+    def read(self, exchange: Exchange, fields: HeaderFields) -> Response | None:
+        """Return the response to GET or HEAD, or None if it comes later."""
+        target = exchange.target
+        version, wait = fields.min_version(), fields.wait()
+        if wait is not None and target.route is not Route.KEY:
+            raise RequestError("bad_request", "KV-Wait is for one key; for many keys, use ?watch")
+        if wait is not None:
+            fields.require_local("a read with KV-Wait")
+        is_linearizable = fields.is_linearizable()
+        has_version = version is None or self.get_handler.has_version(version)
+        if (
+            has_version
+            and wait is None
+            and not is_linearizable
+            and target.route is not Route.HISTORY
+        ):
+            return self._read_now(exchange, fields, wants_body=exchange.method == b"GET")
+        try:
+            if is_linearizable:
+                self.get_handler.require_token(fields)
+            else:
+                self._check(exchange, fields)
+        except RequestError as error:
+            # A new namespace may arrive with the version.
+            if has_version or error.code != "namespace_not_found":
+                raise
+        done = trio.Event()
+        exchange.stop_waiting = done.set
+
+        async def read_later() -> Response:
+            if version is not None and not has_version:
+                await self._wait_for_version(version)
+            if wait is not None:
+                await self._wait_for_change(exchange, fields, *wait, done)
+            if is_linearizable:
+                await self._wait_for_leader(exchange, fields)
+            if target.route is Route.HISTORY:
+                return await self.history.versions(target, fields)
+            return self._read_now(exchange, fields, wants_body=exchange.method == b"GET")
+
+        self.delayed.wait_for(exchange, read_later)
+        return None
+
+    def _check(self, exchange: Exchange, fields: HeaderFields) -> None:
+        """Raise RequestError if a request is invalid or not allowed, so that it does not wait."""
+        if exchange.target.route is Route.HISTORY:
+            self.history.check(exchange.target, fields)
+        else:
+            self._read_now(exchange, fields, wants_body=False)
+
+    def _read_now(self, exchange: Exchange, fields: HeaderFields, *, wants_body: bool) -> Response:
+        target = exchange.target
+        if target.route is Route.KEY:
+            return self.get_handler.value(target, fields, wants_body=wants_body)
+        if target.route is Route.VERSION:
+            return self.history.value(target, fields, wants_body=wants_body)
+        if target.route is Route.NAMESPACE:
+            return self.get_handler.keys(target, fields)
+        return self.get_handler.namespaces(target, fields)
+
+    async def _wait_for_version(self, version: Version) -> None:
+        outcome = await self.node.await_version(version, self.min_version_wait_ms)
+        # The node and this process use the same store, so a new view covers the version.
+        if outcome.ending != Ending.ACKED and not self.get_handler.has_version(version):
+            raise RequestError(
+                "not_caught_up",
+                f"this node did not reach KV-Min-Version within {self.min_version_wait_ms} ms: "
+                f"{outcome.message}",
+            )
+
+    async def _wait_for_leader(self, exchange: Exchange, fields: HeaderFields) -> None:
+        """Return with an open view that shows every write that had ended before this call."""
+        deadline = monotonic() + WRITE_DEADLINE_MS / 1_000
+        why = ""  # why the last view could not be used
+        while (left_ms := int((deadline - monotonic()) * 1_000)) > 0:
+            self.view.close()
+            outcome = await self.node.read_index(left_ms)
+            if outcome.ending is not Ending.ACKED:
+                if why and monotonic() >= deadline - _ASK_AGAIN_SECONDS:
+                    break
+                raise not_linearizable(outcome.code, outcome.message)
+            self.view.close()  # a view that is open now may be older than the node's answer
+            # The node may have stored more since its answer, such as a part of a snapshot.
+            why = self.get_handler.why_incomplete(exchange.target, fields)
+            if not why:
+                return
+            self.view.close()
+            await trio.sleep(_ASK_AGAIN_SECONDS)
+        raise not_linearizable("not_caught_up", why)
+
+    async def _wait_for_change(
+        self,
+        exchange: Exchange,
+        fields: HeaderFields,
+        seconds: int,
+        known: Version | None,
+        done: trio.Event,
+    ) -> None:
+        row_key = self.get_handler.row_key(exchange.target, fields)
+        if not self.key_waits.is_changed(row_key, known):
+            self.view.close()
+            await self.key_waits.wait(row_key, known, seconds, done)
+            exchange.received_at = monotonic()  # the wait does not count as latency
+            if self.key_waits.is_behind(row_key, known):
+                raise RequestError(
+                    "not_caught_up", "this node has not received the version in If-None-Match"
+                )
+
+
+# --- Reads that wait until their key changes: the header KV-Wait.
+#
+# Decides: when such a read is answered.
+# Keeps true: I9. Each connection has at most one waiting read, for at most KEY_WAIT_SECONDS_MAX. It
+# ends early when its client leaves or the gateway stops.
+# In and out: a key and the version that the client has in; `wait` returns when the answer is due.
+
+
+class KeyWaits:
+    """The waiting reads of one gateway."""
+
+    def __init__(self, view: CurrentView) -> None:
+        self._view = view
+        # For each key, the events of its reads, and the version that each client has.
+        self._waits: dict[RowKey, dict[trio.Event, Version | None]] = {}
+        self._idle = trio.lowlevel.ParkingLot()
+        self._checked_at = (0, 0)  # the commit and the second of the last check
+
+    def is_changed(self, row_key: RowKey, known: Version | None) -> bool:
+        """Return whether a key has changed. `known` is the client's version, or None."""
+        view = self._view.open()
+        return _differs(view, _version_of(view, row_key), known)
+
+    def is_behind(self, row_key: RowKey, known: Version | None) -> bool:
+        """Return whether this node has an older state of a key than the client."""
+        view = self._view.open()
+        version = _version_of(view, row_key)
+        return version != known and not _differs(view, version, known)
+
+    async def wait(
+        self, row_key: RowKey, known: Version | None, seconds: int, done: trio.Event
+    ) -> None:
+        """Wait until the key has changed, the time is over, or the caller sets `done`."""
+        waits = self._waits.setdefault(row_key, {})
+        waits[done] = known
+        self._checked_at = (0, 0)
+        self._idle.unpark()
+        try:
+            with trio.move_on_after(seconds):
+                await done.wait()
+        finally:
+            del waits[done]
+            if not waits:
+                del self._waits[row_key]
+
+    async def run(self) -> None:
+        """Poll the store until cancelled."""
+        while True:
+            if not self._waits:
+                await self._idle.park()
+            began_at = monotonic()
+            try:
+                self._check()
+            except StoreError:  # each read finds the error again, and reports it
+                for done in [one for waits in self._waits.values() for one in waits]:
+                    done.set()
+            finally:
+                self._view.close()
+            await trio.sleep(max(WATCH_POLL_SECONDS, 4 * (monotonic() - began_at)))
+
+    def _check(self) -> None:
+        view = self._view.open()
+        moment = (view.commit, int(self._view.replica.now()))
+        if moment == self._checked_at:
+            return
+        self._checked_at = moment
+        for row_key, waits in self._waits.items():
+            version = _version_of(view, row_key)
+            for done, known in waits.items():
+                if version != known and _differs(view, version, known):
+                    done.set()
+
+
+def _version_of(view: View, row_key: RowKey) -> Version | None:
+    row = view.shown_row(*row_key)
+    return None if row is None or view.is_hidden(row) else row_version(row)
+
+
+def _differs(view: View, version: Version | None, known: Version | None) -> bool:
+    if version == known or known is None:
+        return version != known
+    # The client may have its version from a node that is ahead of this one.
+    if (version is not None and version > known) or view.has_all_chunks(known):
+        return True
+    return is_left_behind(view.transaction, known)

@@ -1,0 +1,341 @@
+"""Handles the writes of the native API.
+
+Decides: which writes are rejected before anything is sent, and the response to each outcome.
+Keeps true: [I10] the response says how the write ended: acknowledged, refused (not applied) or
+unknown.
+In and out: a request in, one Operation for the node out. Later an Outcome in, a response out.
+"""
+
+from __future__ import annotations
+
+import json
+import secrets
+from collections.abc import Callable
+from typing import Any, Final
+
+from kvp2p.core.data.operations import (
+    Condition,
+    CreateNamespace,
+    Delete,
+    DeleteNamespace,
+    Ending,
+    Operation,
+    Outcome,
+    Put,
+)
+from kvp2p.core.data.system_rows import Permission
+from kvp2p.core.errors import RequestError
+from kvp2p.core.ids import ID_BYTES, SYSTEM_NAMESPACE, NamespaceId, Version
+from kvp2p.core.limits import (
+    ATOMIC_BODY_BYTES_MAX,
+    ATOMIC_BYTES_MAX,
+    ATOMIC_OPERATIONS_MAX,
+    EXPIRES_AT_MAX,
+    EXPIRES_IN_MAX,
+    TTL_SECONDS_MIN,
+    VALUE_BYTES_MAX,
+)
+from kvp2p.server.gateway.current_view import CurrentView
+from kvp2p.server.gateway.request.headers import HeaderFields, parse_version
+from kvp2p.server.gateway.request.target import Target, reject_query
+from kvp2p.server.gateway.response.responses import (
+    error_response,
+    json_response,
+    no_content_response,
+    stored_response,
+    version_lines,
+)
+from kvp2p.server.http.cloudflare_bulk_items import value_of
+from kvp2p.server.http.error_statuses import ERROR_STATUSES, unknown_outcome_text, value_too_large
+from kvp2p.server.http.json_text import encode_metadata, require_metadata_size, strict_json
+from kvp2p.server.http.path_decoding import decode_key, decode_title, require_key
+from kvp2p.server.tokens.token_check import TokenChecker
+
+_CONDITIONS: Final = (b"if-match", b"if-none-match")
+_HEADERS_OF_PUT: Final = (b"kv-metadata", b"kv-expires-in", b"kv-expires-at")
+_BODY_DROPPED: Final = "the token was unknown when the request began; retry"
+
+
+class WriteHandler:
+    """Creates the operations. `random_bytes` draws the ids of new namespaces."""
+
+    def __init__(
+        self,
+        view: CurrentView,
+        token_checker: TokenChecker,
+        random_bytes: Callable[[int], bytes] = secrets.token_bytes,
+    ) -> None:
+        self._current_view = view
+        self._token_checker = token_checker
+        self._random_bytes = random_bytes
+
+    def put(
+        self, target: Target, fields: HeaderFields, value: bytes | None, value_bytes: int
+    ) -> Put:
+        """Return the operation of PUT of a key.
+
+        `value` is the body. A dropped body is passed as None, and one that is uploaded in chunks
+        as b"".
+        """
+        namespace, key = self._place(target, fields)
+        if value_bytes > VALUE_BYTES_MAX:
+            raise value_too_large(value_bytes)
+        if value is None:
+            # When the head of the request arrived, this node did not have the token yet, so it
+            # dropped the body. The token has arrived since.
+            raise RequestError("not_ready", _BODY_DROPPED)
+        if fields.is_plain:
+            return Put(namespace, key, value)
+        expires_at, expires_in = fields.expiry()
+        metadata = fields.metadata()
+        condition, version = _condition(fields)
+        return Put(namespace, key, value, metadata, expires_at, condition, version, expires_in)
+
+    def delete(self, target: Target, fields: HeaderFields) -> Operation:
+        """Return the operation of DELETE of a key."""
+        namespace, key = self._place(target, fields)
+        fields.reject_conditions((b"if-none-match",), "has no effect on DELETE")
+        condition, version = _condition(fields)
+        return Delete(namespace, key, condition, version)
+
+    def atomic(
+        self, target: Target, fields: HeaderFields, body: bytes | None, body_bytes: int
+    ) -> tuple[Put | Delete, ...]:
+        """Return the operations of POST of a namespace. A dropped body is passed as None."""
+        view = self._current_view.open()
+        token = self._token_checker.token(view, fields.authorization)
+        reject_query(target)
+        namespace = self._token_checker.namespace(view, token, target.namespace, Permission.WRITE)
+        fields.reject_conditions(
+            (*_CONDITIONS, *_HEADERS_OF_PUT), "has no effect here; each operation has its own"
+        )
+        if body_bytes > ATOMIC_BODY_BYTES_MAX:
+            raise too_large(f"the body is {body_bytes} bytes")
+        if body is None:
+            raise RequestError("not_ready", _BODY_DROPPED)
+        return atomic_operations(namespace.namespace, body)
+
+    def _place(self, target: Target, fields: HeaderFields) -> tuple[NamespaceId, bytes]:
+        checker, authorization = self._token_checker, fields.authorization
+        view = self._current_view.open()  # open it first: this may clear `permitted`
+        namespace = checker.permitted.get((authorization, target.namespace, Permission.WRITE))
+        if namespace is None:
+            checker.token(view, authorization)  # an invalid token is reported before other errors
+        reject_query(target)
+        key = decode_key(target.key)
+        return namespace or checker.authorize(
+            view, authorization, target.namespace, Permission.WRITE
+        ), key
+
+    def create_namespace(self, target: Target, fields: HeaderFields) -> Operation:
+        """Return the operation of PUT of a namespace.
+
+        The operation contains a new id, which is used only if no namespace has this title yet.
+        """
+        view = self._current_view.open()
+        token = self._token_checker.token(view, fields.authorization)
+        reject_query(target)
+        fields.reject_conditions(_CONDITIONS, "has no effect on a namespace")
+        title = decode_title(target.namespace)
+        if not token.allows(Permission.ADMIN, None, token.account):
+            raise RequestError(
+                "forbidden",
+                f"creating a namespace needs the permission admin; the token {token.name!r} "
+                "does not have it",
+            )
+        return CreateNamespace(NamespaceId(self._random_bytes(ID_BYTES)), token.account, title)
+
+    def delete_namespace(self, target: Target, fields: HeaderFields) -> Operation:
+        """Return the operation of DELETE of a namespace."""
+        view = self._current_view.open()
+        token = self._token_checker.token(view, fields.authorization)
+        reject_query(target)
+        fields.reject_conditions(_CONDITIONS, "has no effect on a namespace")
+        return DeleteNamespace(
+            self._token_checker.namespace(view, token, target.namespace, Permission.ADMIN).namespace
+        )
+
+
+def _condition(fields: HeaderFields) -> tuple[Condition, Version | None]:
+    match = fields.if_match()
+    absent = fields.values.get(b"if-none-match")
+    if absent is not None:
+        if match is not None:
+            raise RequestError("bad_condition", "send If-Match or If-None-Match, not both")
+        if absent != b"*":
+            raise RequestError("bad_condition", "If-None-Match of a write must be *")
+        return Condition.ABSENT, None
+    if match is None:
+        return Condition.ALWAYS, None
+    return (Condition.PRESENT, None) if isinstance(match, bool) else (Condition.VERSION_IS, match)
+
+
+ANY_PUT: Final = Put(SYSTEM_NAMESPACE, b"", b"")
+
+
+def without_value(operation: Operation) -> Operation:
+    """Return `ANY_PUT` instead of a Put, and any other operation unchanged.
+
+    The router keeps the result until the write has ended. The Put itself would keep its value in
+    memory until then [I9].
+    """
+    return ANY_PUT if isinstance(operation, Put) else operation
+
+
+def outcome_response(operation: Operation, outcome: Outcome) -> bytes:
+    """Return the response to a write that has ended."""
+    if outcome.ending != Ending.ACKED:
+        return _not_acked_response(outcome)
+    if isinstance(operation, Put):
+        assert outcome.version is not None
+        return stored_response(outcome.version, visible=outcome.visible)
+    lines = version_lines(outcome.version, visible=outcome.visible)
+    match operation:
+        case CreateNamespace(namespace=drawn, title=title):
+            namespace = drawn if outcome.namespace is None else outcome.namespace
+            body = json.dumps(
+                {"id": namespace.hex(), "title": title}, separators=(",", ":")
+            ).encode("ascii")
+            return json_response(body, 201 if outcome.created else 200, lines)
+        case _:
+            return no_content_response(lines)
+
+
+def _not_acked_response(outcome: Outcome) -> bytes:
+    status = ERROR_STATUSES.get(outcome.code)
+    if outcome.ending == Ending.UNKNOWN:
+        return error_response("outcome_unknown", unknown_outcome_text(outcome.message))
+    if status is None or status.applied != "no":
+        # The leader may run a newer kvp2p, and send a code that this node does not know. The write
+        # was refused, so nothing was applied.
+        return error_response("unavailable", f"{outcome.code}: {outcome.message}")
+    lines = version_lines(outcome.version) if outcome.code == "precondition_failed" else b""
+    return error_response(outcome.code, outcome.message, lines=lines)
+
+
+# --- The body of an atomic write: a JSON list of puts and deletes.
+#
+# Decides: which lists are rejected before anything is sent. Each operation has the limits and
+# errors of a single write.
+# Keeps true: I9. The write fits into one log entry, so every node applies it in one transaction.
+# In and out: the body in, operations out. Raises RequestError, which names the invalid operation.
+
+_DELETE_FIELDS: Final = ("op", "key", "if_version", "if_exists")
+_FIELDS: Final = {
+    "delete": _DELETE_FIELDS,
+    "put": (*_DELETE_FIELDS, "value", "base64", "metadata", "expires_in", "expires_at"),
+}
+# Each part of metadata takes at least one byte, and an operation has up to 30 parts besides.
+_PARTS_MAX: Final = ATOMIC_BYTES_MAX + 30 * ATOMIC_OPERATIONS_MAX
+
+
+def atomic_operations(namespace: NamespaceId, body: bytes) -> tuple[Put | Delete, ...]:
+    """Return the operations of an atomic write."""
+    try:
+        items = strict_json(body, _PARTS_MAX)
+    except ValueError as error:
+        raise RequestError("bad_request", f"the body is not valid JSON: {error}") from error
+    if not isinstance(items, list) or not 1 <= len(items) <= ATOMIC_OPERATIONS_MAX:
+        raise RequestError(
+            "bad_request",
+            f"the body must be a list of 1 to {ATOMIC_OPERATIONS_MAX} operations, such as "
+            '[{"op": "put", "key": "a", "value": "1"}, {"op": "delete", "key": "b"}]',
+            ATOMIC_OPERATIONS_MAX,
+        )
+    operations: dict[bytes, Put | Delete] = {}
+    for index, item in enumerate(items):
+        try:
+            operation = _operation(namespace, item)
+            if operation.key in operations:
+                raise RequestError("bad_request", "an earlier operation has the same key")
+        except RequestError as error:
+            message = f"the operation at index {index}: {error.message}"
+            raise RequestError(error.code, message, error.limit) from error
+        operations[operation.key] = operation
+    size = sum(map(_size, operations.values()))
+    if size > ATOMIC_BYTES_MAX:
+        raise too_large(f"the keys, values and metadata are {size} bytes")
+    return tuple(operations.values())
+
+
+def too_large(what: str) -> RequestError:
+    """Return the error for an atomic write over the limit. `what` says how large it is."""
+    return RequestError(
+        "value_too_large",
+        f"{what}; an atomic write may store {ATOMIC_BYTES_MAX} bytes. Put large values first, "
+        "under new keys, and then refer to them in an atomic write",
+        ATOMIC_BYTES_MAX,
+    )
+
+
+def _size(operation: Put | Delete) -> int:
+    if isinstance(operation, Delete):
+        return len(operation.key)
+    return len(operation.key) + len(operation.value) + len(operation.metadata or b"")
+
+
+def _operation(namespace: NamespaceId, item: object) -> Put | Delete:
+    if not isinstance(item, dict) or item.get("op") not in ("put", "delete"):
+        raise RequestError("bad_request", 'it must be an object with "op": "put" or "delete"')
+    known = _FIELDS[item["op"]]
+    for name in item:
+        if name not in known:
+            raise RequestError(
+                "bad_request", f"unknown field {name[:40]!r}; the fields are {', '.join(known)}"
+            )
+    key, (condition, version) = _key(item.get("key")), _item_condition(item)
+    if item["op"] == "delete":
+        return Delete(namespace, key, condition, version, is_atomic=True)
+    expires_in = _seconds(item, "expires_in", TTL_SECONDS_MIN, EXPIRES_IN_MAX)
+    expires_at = _seconds(item, "expires_at", 1, EXPIRES_AT_MAX)
+    return Put(
+        namespace,
+        key,
+        value_of(item),
+        _metadata(item.get("metadata")),
+        0 if expires_in else expires_at,
+        condition,
+        version,
+        expires_in,
+        is_atomic=True,
+    )
+
+
+def _key(text: object) -> bytes:
+    if not isinstance(text, str) or not text:
+        raise RequestError("bad_key", "key must be a string that is not empty")
+    return require_key(text.encode("utf-8", "surrogatepass"))
+
+
+def _item_condition(item: dict[str, Any]) -> tuple[Condition, Version | None]:
+    text, exists = item.get("if_version"), item.get("if_exists")
+    if text is not None:
+        version = parse_version(text.encode(errors="replace")) if isinstance(text, str) else None
+        if version is None or exists is not None:
+            raise RequestError(
+                "bad_condition", "if_version must be 40 lower-case hex digits, without if_exists"
+            )
+        return Condition.VERSION_IS, version
+    if exists is None:
+        return Condition.ALWAYS, None
+    if not isinstance(exists, bool):
+        raise RequestError("bad_condition", "if_exists must be true or false")
+    return Condition.PRESENT if exists else Condition.ABSENT, None
+
+
+def _seconds(item: dict[str, Any], name: str, least: int, most: int) -> int:
+    seconds = item.get(name)
+    if seconds is None:
+        return 0
+    if type(seconds) is not int or not least <= seconds <= most:
+        raise RequestError("bad_expiry", f"{name} must be a whole number from {least} to {most}")
+    return seconds
+
+
+def _metadata(value: object) -> bytes | None:
+    if value is None:
+        return None
+    try:
+        return require_metadata_size(encode_metadata(value))
+    except ValueError as error:
+        raise RequestError("bad_metadata", f"the metadata cannot be stored: {error}") from error

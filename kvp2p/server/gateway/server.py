@@ -1,0 +1,344 @@
+"""The gateway: accepts connections, checks their deadlines, and drains them when it stops.
+
+Decides: how many connections are open, and which have waited too long.
+Keeps true:
+* I9. At most `connections_max` connections are open. Others get 503 and are closed.
+* Draining ends within REQUESTS_DRAIN_SECONDS. First the listeners are closed, then idle
+  connections, then each other connection after its last response. Large values that still wait for
+  other values are rejected: if the connection were just closed, the client could not know that
+  nothing was written.
+
+One task reads from all connections, each listener has a task, and one task checks the time. Two
+more tasks serve all watches, and all reads that wait for a change.
+"""
+
+from __future__ import annotations
+
+import errno
+import socket
+from collections.abc import Mapping, Sequence
+from time import monotonic
+from types import MappingProxyType
+from typing import Final, cast
+from urllib.parse import quote
+
+import structlog
+import trio
+
+from kvp2p.core.limits import HTTP_ACCEPTS_MAX, HTTP_LARGE_WRITE_BYTES_MAX, HTTP_STREAMS_MAX
+from kvp2p.net.clocks import MONOTONIC_CLOCK, MonotonicClock
+from kvp2p.net.tls.tls_socket import TlsSocket
+from kvp2p.server.audit.audit_log import AuditLog
+from kvp2p.server.child_process import REQUESTS_DRAIN_SECONDS
+from kvp2p.server.config import HttpSettings
+from kvp2p.server.gateway.connection.connection import Connection
+from kvp2p.server.gateway.connection.context import (
+    ClientPoll,
+    ConnectionContext,
+    RepeatedHandler,
+    ResumeQueue,
+)
+from kvp2p.server.gateway.connection.new_client import NewClient, reject
+from kvp2p.server.gateway.connection.repeated_requests import RepeatedRequests
+from kvp2p.server.gateway.counters import Counters
+from kvp2p.server.gateway.current_view import CurrentView, node_lag_s
+from kvp2p.server.gateway.merged_puts import MergedPuts, Turn
+from kvp2p.server.gateway.native.get import GetHandler
+from kvp2p.server.gateway.native.history import HistoryHandler
+from kvp2p.server.gateway.native.read_router import KeyWaits, ReadRouter
+from kvp2p.server.gateway.native.watch import Watchers, WatchHandler
+from kvp2p.server.gateway.native.writes import WriteHandler
+from kvp2p.server.gateway.request.guard import RequestGuard
+from kvp2p.server.gateway.request.port_rules import DataPortRules, NamespacePortRules, PortRules
+from kvp2p.server.gateway.response.delayed import DelayedResponses
+from kvp2p.server.gateway.response.responses import error_response, refresh_heads
+from kvp2p.server.gateway.response.values import ValueResponses
+from kvp2p.server.gateway.router import Cors, Router
+from kvp2p.server.gateway.workers_binding.handler import BindingHandler
+from kvp2p.server.http.expiry_clock import ExpiryClock
+from kvp2p.server.http.pause_detector import PauseDetector
+from kvp2p.server.http.port_certificate import PortCertificate
+from kvp2p.server.http.uploads import BodyMemory, LargeWriteQueue
+from kvp2p.server.http.value_stream import ValueStreams
+from kvp2p.server.tokens.token_check import TokenChecker
+from kvp2p.server.tokens.token_limits import SharedRates, TokenRules
+from kvp2p.server.unix_socket.node_client import NodeClient
+from kvp2p.store.reads.replica import Replica
+
+_LOG = structlog.get_logger("kvp2p.gateway")
+
+TICK_SECONDS: Final = 1.0  # the Date header also changes every second
+_OUT_OF_DESCRIPTORS: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM})
+
+
+class Gateway:
+    """One gateway. It runs in `nursery`.
+
+    `namespace_listeners` are ports and unix sockets that serve one namespace each, by id or title.
+    `merges_puts` is False if the leader limits the writes to each key. All gateways of a node share
+    `rates`. `api_port` is the port on this machine at which the node serves its console.
+    """
+
+    def __init__(
+        self,
+        nursery: trio.Nursery,
+        listeners: Sequence[socket.socket],
+        replica: Replica,
+        node: NodeClient,
+        settings: HttpSettings,
+        certificate: PortCertificate,
+        data_url: str,
+        api_url: str,
+        ready_lag_ms_max: int | None = None,
+        streams_max: int = HTTP_STREAMS_MAX,
+        large_write_bytes_max: int = HTTP_LARGE_WRITE_BYTES_MAX,
+        clock: MonotonicClock = MONOTONIC_CLOCK,
+        namespace_listeners: Mapping[socket.socket, str] = MappingProxyType({}),
+        *,
+        audit: AuditLog,
+        rates: SharedRates,
+        api_port: int,
+        merges_puts: bool = True,
+    ) -> None:
+        self.token_checker = TokenChecker(lambda: node.readiness.reason, logged=audit.logged)
+        self._audit, self._rules = audit, TokenRules(rates)
+        self.streams = ValueStreams(streams_max)
+        self._replica = replica
+        self._certificate = certificate
+        replica.use_clock(ExpiryClock(node, replica.leader_time_from_file).now)
+        view = CurrentView(replica, self.token_checker)
+        pauses = PauseDetector(clock)
+        puts = MergedPuts(node, pauses, is_enabled=merges_puts)
+        turn = Turn(view, puts)
+        resume_queue = ResumeQueue(nursery, turn)
+        puts.on_ended_at_once = resume_queue.resume_all_soon
+        node.on_ended = resume_queue.resume_all
+        delayed = DelayedResponses(nursery, view, resume_queue.resume_all)
+        counters = Counters()
+        values = ValueResponses(view, self.streams)
+        get_handler = GetHandler(view, self.token_checker, values)
+        self._watchers = Watchers(view, self.token_checker, lambda: node_lag_s(node))
+        self._key_waits = KeyWaits(view)
+        reads = ReadRouter(
+            view,
+            get_handler,
+            HistoryHandler(view, self.token_checker, values, audit.file_with_writes),
+            self._key_waits,
+            node,
+            delayed,
+            settings.min_version_wait_ms,
+        )
+        self.context = ConnectionContext(
+            nursery=nursery,
+            settings=settings,
+            node=node,
+            counters=counters,
+            body_memory=BodyMemory(),
+            large_writes=LargeWriteQueue(large_write_bytes_max),
+            pauses=pauses,
+            turn=turn,
+            get_handler=get_handler,
+            router=Router(
+                RequestGuard(view, self.token_checker, self._rules, audit),
+                Cors(settings.cors_origins, api_url, api_port),
+                reads,
+                WatchHandler(view, self.token_checker, self._rules, self._watchers),
+                WriteHandler(view, self.token_checker),
+                BindingHandler(view, self.token_checker, self.streams, node, replica.now, delayed),
+                turn,
+                node,
+                pauses,
+                data_url,
+                api_url,
+                ready_lag_ms_max,
+            ),
+            resume_queue=resume_queue,
+            poll=ClientPoll(
+                turn,
+                # Only a `Connection` has a pattern.
+                cast(
+                    "RepeatedHandler",
+                    RepeatedRequests(
+                        turn,
+                        get_handler,
+                        self.token_checker,
+                        pauses,
+                        counters,
+                        settings.idle_timeout_seconds,
+                    ).handle,
+                ),
+            ),
+        )
+        self._listeners: dict[socket.socket, PortRules] = dict.fromkeys(
+            listeners, DataPortRules(view, self.token_checker)
+        )
+        for listener, namespace in namespace_listeners.items():
+            self._listeners[listener] = NamespacePortRules(quote(namespace).encode(), data_url)
+        self._new_clients: set[NewClient] = set()
+        self._connections: set[Connection] = set()
+        self._all_closed = trio.Event()
+
+    def start(self) -> None:
+        """Start to serve."""
+        for listener in self._listeners:
+            self.context.nursery.start_soon(self._accept, listener)
+        self.context.nursery.start_soon(self._serve_clients)
+        self.context.nursery.start_soon(self._keep_time)
+        self.context.nursery.start_soon(self._watchers.run)
+        self.context.nursery.start_soon(self._key_waits.run)
+
+    async def drain(self) -> None:
+        """Accept no more connections, and wait for the open ones to end, but not longer than
+        REQUESTS_DRAIN_SECONDS. Then close the others.
+        """
+        self.context.is_draining = True
+        for listener in self._listeners:
+            # Some clients have connected, but wait in the kernel. Accept them before the listener
+            # closes.
+            self._accept_waiting(listener)
+            trio.lowlevel.notify_closing(listener)
+            listener.close()
+        try:
+            for client in list(self._new_clients):
+                client.abort()
+            for connection in list(self._connections):
+                connection.drain()
+        finally:
+            self.context.turn.end()
+        with trio.move_on_after(REQUESTS_DRAIN_SECONDS):
+            while self._connections:
+                self._all_closed = trio.Event()
+                await self._all_closed.wait()
+        _LOG.info("drained", connections_cut=len(self._connections))
+        for connection in list(self._connections):
+            connection.abort()  # a 504 must not be sent before the deadline of its write [I10]
+        self._report()
+
+    # --- tasks
+
+    async def _serve_clients(self) -> None:
+        try:
+            await self.context.poll.run()
+        finally:
+            for client in list(self._new_clients):
+                client.abort()
+            for connection in list(self._connections):
+                connection.abort()
+            self.context.poll.close()
+
+    async def _accept(self, listener: socket.socket) -> None:
+        with listener:
+            while listener.fileno() >= 0:  # a drain may close it before this task first runs
+                try:
+                    await trio.lowlevel.wait_readable(listener)
+                    self._accept_waiting(listener)
+                except trio.ClosedResourceError:
+                    return
+                except OSError as error:
+                    if error.errno not in _OUT_OF_DESCRIPTORS:
+                        raise
+                    _LOG.warning("accept_failed", error=str(error))
+                    await trio.sleep(0.1)
+
+    def _accept_waiting(self, listener: socket.socket) -> None:
+        counters = self.context.counters
+        for _ in range(HTTP_ACCEPTS_MAX):
+            try:
+                accepted, _ = listener.accept()
+            except (BlockingIOError, ConnectionAbortedError):
+                return
+            accepted.setblocking(False)
+            if self._count() >= self.context.settings.connections_max:
+                self._reject(accepted)
+                continue
+            if listener.family != socket.AF_UNIX:
+                accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            counters.connections_accepted += 1
+            rules = self._listeners[listener]
+            if rules.has_native_api:
+                self._await_first_bytes(accepted, rules)
+            else:  # only programs on this machine reach the ports of single namespaces
+                self.serve(accepted, rules)
+
+    def _await_first_bytes(self, accepted: socket.socket, rules: PortRules) -> None:
+        """Wait until a client shows whether it uses TLS."""
+
+        def begin(client: NewClient, sock: socket.socket | TlsSocket, data: bytes) -> None:
+            self.context.poll.ignore(client)
+            self._new_clients.discard(client)
+            connection = self.serve(sock, rules)
+            if data:
+                connection.receive(data)
+
+        client = NewClient(self.context, accepted, self._certificate, begin, self._forget_new)
+        self._new_clients.add(client)
+        self.context.counters.connections_open = self._count()
+        self.context.poll.watch(client)
+
+    def serve(self, sock: socket.socket | TlsSocket, rules: PortRules) -> Connection:
+        """Serve a client that has connected."""
+        connection = Connection(self.context, sock, rules, self._forget)
+        self._connections.add(connection)
+        self.context.counters.connections_open = self._count()
+        self.context.poll.watch(connection)
+        return connection
+
+    def _count(self) -> int:
+        return len(self._connections) + len(self._new_clients)
+
+    def _reject(self, accepted: socket.socket) -> None:
+        self.context.counters.connections_refused += 1
+        limit = self.context.settings.connections_max
+        response = error_response(
+            "too_many_connections", f"this gateway has {limit} connections, its limit", limit
+        )
+        reject(accepted, response)
+        accepted.close()
+
+    def _forget_new(self, client: NewClient) -> None:
+        self._new_clients.discard(client)
+        self.context.counters.connections_open = self._count()
+
+    def _forget(self, connection: Connection) -> None:
+        self._connections.discard(connection)
+        self.context.counters.connections_open = self._count()
+        if not self._connections:
+            self._all_closed.set()
+
+    async def _keep_time(self) -> None:
+        """Check the deadlines, and tick every second. An idle gateway wakes only for this."""
+        settings = self.context.settings
+        shortest = min(
+            settings.head_timeout_seconds,
+            settings.body_timeout_seconds,
+            settings.idle_timeout_seconds,
+        )
+        interval = min(TICK_SECONDS, shortest / 4)
+        tick_at = monotonic()
+        while True:
+            self.context.pauses.check()
+            now = monotonic()
+            try:
+                for client in [one for one in self._new_clients if one.deadline <= now]:
+                    client.expire()
+                for connection in [one for one in self._connections if one.deadline <= now]:
+                    connection.expire()
+            finally:
+                self.context.turn.end()
+            if now >= tick_at:
+                tick_at = now + TICK_SECONDS - interval / 2  # tolerate inexact sleeps
+                self._tick()
+            await trio.sleep(interval)
+
+    def _tick(self) -> None:
+        refresh_heads()
+        self.token_checker.forget_expired()
+        self._report()
+        # If the store was replaced, this call ends the process. Then the supervisor starts a new
+        # one.
+        self._replica.check()
+        self._certificate.refresh()
+
+    def _report(self) -> None:
+        counters = self.context.counters.samples() | self._watchers.samples()
+        self.context.node.report({**counters, **self._rules.samples(), **self._audit.samples()})

@@ -1,0 +1,27 @@
+"""The header KV-Consistency, which the data port and the API port both accept."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from kvp2p.core.errors import RequestError
+
+_REFUSALS: Final = frozenset({"no_leader", "not_caught_up", "node_unavailable", "overloaded"})
+
+
+def is_linearizable(value: bytes) -> bool:
+    """Return whether a value of the header asks for a linearizable read. Raises RequestError."""
+    if value not in (b"local", b"linearizable"):
+        text = value[:40].decode("ascii", "backslashreplace")
+        raise RequestError(
+            "bad_request", f"KV-Consistency must be local or linearizable, not {text!r}"
+        )
+    return value == b"linearizable"
+
+
+def not_linearizable(code: str, why: str) -> RequestError:
+    """Return the 503 for a linearizable read that the node has refused with this code."""
+    return RequestError(
+        code if code in _REFUSALS else "unavailable",
+        f"this node cannot serve a linearizable read now; retry, or use another node: {why}",
+    )

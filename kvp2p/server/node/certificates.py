@@ -1,0 +1,308 @@
+"""The certificate of this node, and who may have a link to it.
+
+Decides: when the certificate is renewed, and whether a node may have a link.
+Keeps true:
+* Each link has TLS with certificates on both sides.
+* A renewal ends no link and no process. Gateways and the api process read the new certificate from
+  the store.
+In and out: system rows in. The certificate and the admissions of new nodes go into the store.
+"""
+
+from __future__ import annotations
+
+import ssl
+import time
+from dataclasses import replace
+from itertools import islice
+from pathlib import Path
+from typing import Any, Final
+
+import structlog
+import trio
+
+from kvp2p.core.data.admission import (
+    ADMITTED_PREFIX,
+    AUTHORITY_KEY,
+    Authority,
+    admission_by_token,
+    admitted_key,
+    admitted_node,
+    admitted_with,
+    decode_authority,
+    key_hash,
+)
+from kvp2p.core.data.entry import ROW_HEAD_BYTES, is_value
+from kvp2p.core.data.operations import Ending, Operation, Outcome
+from kvp2p.core.data.voters import VoterId
+from kvp2p.core.errors import RequestError, StoreError, StoreFormatError
+from kvp2p.core.ids import SYSTEM_NAMESPACE, NodeId
+from kvp2p.core.limits import WRITE_DEADLINE_MS
+from kvp2p.core.transaction.store_port import Identity, ReadTransaction, system_rows_under
+from kvp2p.core.transaction.system_state import removed_members_of, voters_of
+from kvp2p.net.addresses import plain_address
+from kvp2p.net.clocks import WallClock
+from kvp2p.net.handshake import Refusal
+from kvp2p.net.mesh import Mesh
+from kvp2p.net.rate_limited_log import RateLimitedLog
+from kvp2p.net.tcp import PeerCertificate
+from kvp2p.net.tls.contexts import link_client_context, link_server_context
+from kvp2p.server.audit.audit_log import JOIN_MEMBER, OUTCOMES, AuditLog
+from kvp2p.server.config import CA_FILE, NodeConfig
+from kvp2p.server.node.replica_driver import MS, ReplicaDriver
+from kvp2p.store.atomic_file import replace_atomically
+from kvp2p.store.lmdb_store import LmdbStore
+
+# How often the node looks whether it must renew its certificate, or ask for its admission.
+CHECK_SECONDS: Final = 1.0
+# A certificate is valid for 14 days, and renewed when 7 of them are over.
+RENEW_SECONDS_BEFORE_END: Final = 7 * 86_400
+VALID_SECONDS_MAX: Final = 15 * 86_400
+_USED: Final = (
+    "the join token was used already, or has expired: it works once, and for an hour. Create a new "
+    "one with `kvp2p join-token create`"
+)
+_ADMITTED_MAX: Final = 1_000  # how many rows `status` reads; guess
+_TRY_AGAIN: Final = "Try again. If the join token is then refused, create a new one"
+
+log = structlog.get_logger("kvp2p.certificates")
+
+
+class Certificates:
+    """The certificate of a node, and the rules for its links. It implements `LinkSecurity`."""
+
+    def __init__(
+        self,
+        store: LmdbStore,
+        identity: Identity,
+        config: NodeConfig,
+        clock: WallClock,
+        audit: AuditLog,
+    ) -> None:
+        self._store = store
+        self._identity = identity
+        self._names = config.names
+        self._clock = clock
+        self._audit = audit
+        self.driver: ReplicaDriver | None = None  # set by the node before the mesh starts
+        self._warnings = RateLimitedLog()  # any machine can send join requests
+        with store.read() as txn:
+            credentials, authority = txn.credentials, _authority_row(txn)
+            self._has_rows = _has_rows(txn)
+        if credentials is None:
+            raise StoreFormatError(
+                f"the store in {config.directory} has no credentials; restore a backup, or create"
+                " a new node with `kvp2p init`"
+            )
+        self.credentials = credentials
+        authority = authority or credentials.authority
+        if self._needs_renewal(authority):
+            self._renew(authority)
+        self._use()
+        self._write_ca_file()  # it may be missing, for example after a restore
+
+    @property
+    def authority_certificate(self) -> str:
+        """The certificate of the cluster's authority, in PEM."""
+        return self._authority_certificate
+
+    @property
+    def _authority(self) -> Authority:
+        """The authority that has issued the certificate of this node."""
+        authority = decode_authority(self.credentials.authority)
+        assert authority is not None, "only a valid authority issues a certificate"
+        return authority
+
+    # --- the rules for links
+
+    def client_context(self, node: NodeId | None) -> ssl.SSLContext:
+        """Return the settings for a link to a node."""
+        with self._store.read() as txn:
+            is_known = node is not None and _key_of(txn, node) is not None
+        return self._client_context if self._has_rows or is_known else self._strict_context
+
+    def objection(
+        self, node: NodeId, certificate: PeerCertificate | None, *, is_dialled: bool
+    ) -> Refusal | None:
+        """Return why a node may not have a link, or None if it may."""
+        if certificate is None:
+            return Refusal.NOT_ENCRYPTED
+        with self._store.read() as txn:
+            admitted = _key_of(txn, node)
+        if certificate.name != node.hex():
+            return Refusal.NOT_ADMITTED
+        if admitted is None and not self._has_rows:
+            # This node can rely only on the addresses that it knows. So it must dial itself.
+            return None if is_dialled else Refusal.LACKS_ADMISSIONS
+        return None if admitted == key_hash(certificate.public_key) else Refusal.NOT_ADMITTED
+
+    async def admit(
+        self, secret: bytes, node: NodeId, public_key: bytes, remote: str
+    ) -> list[bytes]:
+        """Admit a new node that has the secret of a join token."""
+        self._audit.require_room()
+        outcome = await self._submit(admission_by_token(secret, node, public_key))
+        self._audit.record(
+            JOIN_MEMBER,
+            OUTCOMES[outcome.ending],
+            address=plain_address((remote.rpartition(":")[0],)),
+            subject=node.hex(),
+        )
+        if outcome.ending is Ending.ACKED:
+            log.info("node_admitted", node_id=node.hex(), remote=remote)
+            identity, credentials = self._identity, self.credentials
+            return [
+                identity.cluster,
+                identity.account,
+                credentials.cluster_key,
+                credentials.authority,
+            ]
+        self._warnings.warn("join_refused", outcome.code, node_id=node.hex(), remote=remote)
+        if outcome.code == "precondition_failed":
+            raise RequestError("bad_request", _USED)
+        raise RequestError(outcome.code, f"{outcome.message}. {_TRY_AGAIN}")
+
+    def status(self) -> dict[str, Any]:
+        """Return the fields of the status document about certificates."""
+        return {
+            "certificate_expires_at": self.credentials.expires_at,
+            "unseen_members": [node.hex() for node in self._unseen_members()],
+        }
+
+    def _unseen_members(self) -> list[NodeId]:
+        """Return the nodes that have joined, but have never started."""
+        with self._store.read() as txn:
+            rows = islice(system_rows_under(txn, ADMITTED_PREFIX), _ADMITTED_MAX)
+            admitted = {admitted_node(key) for key, row in rows if is_value(row)}
+            seen = {one.node for one in txn.members} | removed_members_of(txn)
+        return sorted(node for node in admitted - seen if node is not None)
+
+    def gauges(self) -> dict[str, int]:
+        """Return the metrics about certificates."""
+        return {"kvp2p_node_certificate_expiry_timestamp_seconds": self.credentials.expires_at}
+
+    # --- renewal
+
+    async def run(self, mesh: Mesh) -> None:
+        """Renew the certificate in time, until cancelled."""
+        while True:
+            try:
+                await self._check(mesh)
+            except StoreError as error:  # for example a full disk; the next check tries again
+                log.warning("certificate_not_renewed", reason=str(error))
+            await trio.sleep(CHECK_SECONDS)
+
+    async def _check(self, mesh: Mesh) -> None:
+        with self._store.read() as txn:
+            self._has_rows = _has_rows(txn)
+            authority = _authority_row(txn) or self.credentials.authority
+        if self._has_rows:
+            # Close links from the time before this node knew who was admitted.
+            mesh.close_links_without_admission()
+        if self._needs_renewal(authority):
+            await trio.to_thread.run_sync(self._renew, authority)
+            self._use()
+
+    def _needs_renewal(self, authority: bytes) -> bool:
+        present = self.credentials
+        left = present.expires_at - self._now()
+        return (
+            present.authority != authority
+            or present.names != self._names
+            # It would last too long if the clock was ahead when it was issued. Then it may not be
+            # valid yet.
+            or not RENEW_SECONDS_BEFORE_END < left < VALID_SECONDS_MAX
+        ) and decode_authority(authority) is not None
+
+    def _renew(self, authority: bytes) -> None:
+        """Issue a certificate, and store it.
+
+        If the store fails, nothing changes, and the next check tries again.
+        """
+        from kvp2p.net.tls.authority import issue
+
+        decoded, present = decode_authority(authority), self.credentials
+        assert decoded is not None, "`_needs_renewal` has checked it"
+        issued = issue(
+            decoded,
+            present.cluster_key,
+            self._identity.node,
+            present.private_key,
+            self._names,
+            self._now(),
+        )
+        renewed = replace(
+            present,
+            certificate=issued.chain,
+            expires_at=issued.expires_at,
+            names=self._names,
+            authority=authority,
+        )
+        with self._store.write(may_use_reserve=True) as txn:
+            txn.set_credentials(renewed)
+        self.credentials = renewed
+        log.info("certificate_issued", expires_at=renewed.expires_at)
+        self._write_ca_file()
+
+    def _write_ca_file(self) -> None:
+        """Write the file for clients of this node, unless it is the same already.
+
+        It has only the newest authority: a removed member may know the keys of the older ones.
+        """
+        path, content = Path(CA_FILE), self._authority.certificate.encode()
+        try:
+            if not path.exists() or path.read_bytes() != content:
+                with replace_atomically(path) as file:
+                    file.write(content)
+        except OSError as error:  # for example a full disk; the node itself works without this file
+            log.warning("ca_file_not_written", path=str(path.absolute()), reason=str(error))
+
+    def _use(self) -> None:
+        """Use the present certificate for new links."""
+        authority = self._authority
+        material = (self.credentials.certificate, self.credentials.private_key)
+        self._authority_certificate = authority.certificate
+        self.server_context = link_server_context(*material, authority.trusted)
+        self._client_context = link_client_context(*material, authority.trusted)
+        # For nodes that may not have been admitted. A removed member still has the keys of the
+        # older authorities, so trust only the newest one.
+        self._strict_context = link_client_context(*material, authority.certificate)
+
+    def _now(self) -> float:
+        return self._clock.now_ms() / 1_000
+
+    async def _submit(self, operations: tuple[Operation, ...]) -> Outcome:
+        """Send a write to the leader, and wait for its outcome."""
+        assert self.driver is not None, "the node has set it"
+        done = trio.Event()
+        outcomes: list[Outcome] = []
+
+        def on_outcome(outcome: Outcome) -> None:
+            outcomes.append(outcome)
+            done.set()
+
+        deadline_ns = time.monotonic_ns() + WRITE_DEADLINE_MS * MS
+        await self.driver.write(operations, deadline_ns, on_outcome)
+        self.driver.handle_events()
+        await done.wait()
+        return outcomes[0]
+
+
+def _key_of(txn: ReadTransaction, node: NodeId) -> bytes | None:
+    """Return the hash of the key with which a node was admitted, or None."""
+    return admitted_with(txn.row(SYSTEM_NAMESPACE, admitted_key(node)))
+
+
+def _has_rows(txn: ReadTransaction) -> bool:
+    """Return whether this node knows who was admitted.
+
+    A new member does not, and a restored node does not know who has joined since its backup.
+    """
+    voters, node = voters_of(txn), txn.identity.node
+    is_restored = node in voters.nodes() and VoterId(node, txn.disk) not in voters.voter_ids()
+    return txn.bootstrapped and not is_restored
+
+
+def _authority_row(txn: ReadTransaction) -> bytes:
+    """Return the stored authority, still encoded. b"" if this node lacks the row."""
+    row = txn.row(SYSTEM_NAMESPACE, AUTHORITY_KEY)
+    return b"" if row is None or not is_value(row) else row[ROW_HEAD_BYTES:]

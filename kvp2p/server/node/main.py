@@ -1,0 +1,224 @@
+"""The node process: store, replica machine, mesh and unix socket.
+
+Decides: the order in which the parts of the node start and stop.
+Keeps true:
+* The mesh listens before the machine starts, so peers can connect early. The unix socket opens
+  last, when the node can take writes from its gateways.
+* An error of the driver or of the store thread ends the process. The supervisor restarts it.
+In and out: `run` returns after SIGTERM, when all accepted writes are answered or after
+NODE_DRAIN_SECONDS.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from typing import Any
+
+import structlog
+import trio
+
+from kvp2p.core.data.messages import Member
+from kvp2p.core.transaction.store_port import Identity
+from kvp2p.net.clocks import WallClock
+from kvp2p.net.mesh import Mesh
+from kvp2p.server.audit.audit_log import BEGIN_TO_LEAD, STOP_LEADING, AuditLog
+from kvp2p.server.child_process import NODE_DRAIN_SECONDS, ChildProcess
+from kvp2p.server.config import SOCKET_FILE, STORE_DIRECTORY, NodeConfig
+from kvp2p.server.node.certificates import Certificates
+from kvp2p.server.node.replica_driver import ReplicaDriver
+from kvp2p.server.node.status import (
+    Counters,
+    audit_log_problem,
+    mesh_counters,
+    own_counters,
+    readiness,
+    status_document,
+    store_gauges,
+)
+from kvp2p.server.node.store_encryption import StoreEncryption
+from kvp2p.server.node.token_recovery import TokenRecovery
+from kvp2p.server.node.write_tracing import WriteTracer
+from kvp2p.server.unix_socket.node_server import LocalServer
+from kvp2p.store.checks.damaged_tail import drop_damaged_tail
+from kvp2p.store.lmdb_store import LmdbStore
+
+# How often the store looks for read transactions of dead processes, and removes them. As long as a
+# read transaction exists, the store cannot reuse the pages that were freed after it began.
+_READER_CHECK_S = 10.0
+# How long a busy Python thread may run before another thread gets its turn. Each write switches
+# several times between the store thread and the event loop. With Python's default, each switch
+# could take 5 ms.
+_SWITCH_INTERVAL_S = 0.0005
+_OWN_COUNTERS = 0  # the number under which this process reports. Connections begin with 1
+log = structlog.get_logger("kvp2p.node")
+
+
+def run(config: NodeConfig, process: ChildProcess) -> None:
+    """Run the node until SIGTERM. The working directory must be the node's data directory."""
+    sys.setswitchinterval(_SWITCH_INTERVAL_S)
+    clock = WallClock(config.clock_offset_ms)
+    with LmdbStore.open(STORE_DIRECTORY, map_bytes=config.store.map_bytes) as store:
+        store.reader_check()
+        store.history_bytes_max = config.store.history_bytes_max
+        if damage := drop_damaged_tail(store):
+            log.error(
+                "tail_damaged",
+                damage=damage,
+                advice="this node has dropped the rest of its tail, and does not count as a voter "
+                "until it has caught up; run `kvp2p scrub`, and check the disk",
+            )
+        with store.read() as txn:
+            identity = txn.identity
+            stored = {member.node: member.incarnation for member in txn.members}
+        process.show_in_ps(identity.name)
+        encryption = StoreEncryption(store)
+        if encryption.problem:
+            log.warning("master_key_problem", check=encryption.problem)
+        me = Member(
+            identity.node,
+            # The incarnation must be greater than in all earlier runs. If the store was restored
+            # from a backup, it does not know the last incarnation. So use at least the current
+            # time.
+            max(stored.get(identity.node, 0) + 1, clock.now_ms()),
+            identity.name,
+            config.mesh_url,
+            config.data_url,
+            config.api_url,
+        )
+        audit = AuditLog(config.audit, config.directory, identity.name)
+        try:
+            certificates = Certificates(store, identity, config, clock, audit)
+            trio.run(
+                _serve, config, process, store, identity, certificates, encryption, me, clock, audit
+            )
+        finally:
+            audit.close()
+
+
+async def _serve(
+    config: NodeConfig,
+    process: ChildProcess,
+    store: LmdbStore,
+    identity: Identity,
+    certificates: Certificates,
+    encryption: StoreEncryption,
+    me: Member,
+    clock: WallClock,
+    audit: AuditLog,
+) -> None:
+    if clock.is_adjustable:
+        log.warning(
+            "clock_is_adjustable",
+            offset_ms=clock.offset_ms,
+            check="use --clock-offset-ms for tests only",
+        )
+    driver = ReplicaDriver(store, config.replica, me, config.join, clock)
+    mesh = Mesh(
+        cluster=identity.cluster,
+        node=identity.node,
+        key=certificates.credentials.cluster_key,
+        host=driver,
+        other_ports=f"the data port is {config.data_url}, and the API port is {config.api_url}",
+        security=certificates,
+        settings=config.mesh,
+    )
+    driver.dialler, certificates.driver = mesh, driver
+    counters, tracer = Counters(), WriteTracer(driver)
+
+    def sums() -> dict[str, float]:
+        counters.report(_OWN_COUNTERS, tuple(audit.samples().items()))
+        return counters.sums()
+
+    documents: dict[str, Callable[[], dict[str, Any]]] = {
+        "status": lambda: {
+            **status_document(driver, identity, config.ready_lag_ms_max, mesh.failed_dials),
+            **certificates.status(),
+            "plain_http": config.answers_plain_http_to_others,
+            "audit_log": audit_log_problem(sums()),
+            "encryption": encryption.status(),
+            "store_bytes": store.used_bytes(),
+            "disk_free_bytes": store.free_bytes(),
+        },
+        "metrics": lambda: {
+            **sums(),
+            **own_counters(driver),
+            **store_gauges(store),
+            **mesh_counters(mesh.traffic.sums()),
+            **certificates.gauges(),
+            **encryption.gauges(),
+        },
+        "spans": tracer.take,
+    }
+    leadership = LeadershipRecord(driver, audit)
+    server = LocalServer(
+        driver,
+        counters,
+        documents,
+        on_process_gone=lambda: _check_readers(store),
+        token_recovery=TokenRecovery(driver, identity, audit),
+    )
+
+    def end_turn() -> None:
+        if server.is_report_due():
+            server.report(*readiness(driver, config.ready_lag_ms_max, mesh.failed_dials))
+        else:
+            server.send_answers()
+        leadership.update()
+
+    driver.on_turn_end = end_turn
+    async with process.supervised() as drain, trio.open_nursery() as nursery:
+        await nursery.start(mesh.run, config.host, config.mesh_port)
+        await nursery.start(driver.run)
+        await nursery.start(server.run, SOCKET_FILE)
+        nursery.start_soon(certificates.run, mesh)
+        nursery.start_soon(encryption.run)
+        nursery.start_soon(_check_readers_regularly, store)
+        log.info("node_serving", node_id=identity.node.hex(), mesh_url=config.mesh_url)
+        process.announce_ready()
+        await drain.requested.wait()
+        await driver.stop(NODE_DRAIN_SECONDS)
+        leadership.end()
+        nursery.cancel_scope.cancel()
+
+
+async def _check_readers_regularly(store: LmdbStore) -> None:
+    while True:
+        await trio.sleep(_READER_CHECK_S)
+        _check_readers(store)
+
+
+def _check_readers(store: LmdbStore) -> None:
+    freed = store.reader_check()
+    if freed:
+        log.info("reader_slots_freed", slots=freed)
+
+
+# --- Records in the audit log when this node begins to lead, and when it stops.
+
+
+class LeadershipRecord:
+    """Compares the role of this node with its last one. Call `update` after each turn."""
+
+    def __init__(self, driver: ReplicaDriver, audit: AuditLog) -> None:
+        self._driver = driver
+        self._audit = audit
+        self._term = 0  # the term in which this node leads, or 0
+
+    def update(self) -> None:
+        """Record a change of the role."""
+        shared = self._driver.machine.shared
+        self._set(shared.term if shared.leads else 0)
+
+    def end(self) -> None:
+        """Record that this node stops to lead, because its process ends."""
+        self._set(0)
+
+    def _set(self, term: int) -> None:
+        if term == self._term:
+            return
+        if self._term:
+            self._audit.record(STOP_LEADING, "done", subject=f"term {self._term}")
+        if term:
+            self._audit.record(BEGIN_TO_LEAD, "done", subject=f"term {term}")
+        self._term = term

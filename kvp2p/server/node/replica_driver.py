@@ -1,0 +1,643 @@
+"""Runs the replica machine. One task passes events from an inbox to the machine, and performs the
+effects that the machine returns, in order.
+
+Decides: when events are handled, and how each effect becomes I/O.
+Keeps true:
+* Everything that `core/machine/events.py` demands of the host of a replica machine.
+* I9. The inbox is limited. Events of peers and local clients wait until it has room. Results of the
+  store and timers do not wait, because the machine itself limits their number.
+In and out: events from links, local processes, the store thread and timers in; messages, batches
+and replies out. A failed link becomes a `PeerDown` event. An error of the driver or of the store
+thread ends the node process.
+"""
+
+from __future__ import annotations
+
+import heapq
+import math
+import queue
+import random
+import threading
+from collections import deque
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
+from typing import Protocol
+
+import structlog
+import trio
+
+from kvp2p.core.data.entry import ChunkId, is_value
+from kvp2p.core.data.messages import ChunkPull, Forward, Member, Message, Pull, SnapshotRequest
+from kvp2p.core.data.operations import Acknowledge, Operation, Outcome, Tokens
+from kvp2p.core.data.system_rows import removed_key
+from kvp2p.core.errors import LinkClosed, StoreFull
+from kvp2p.core.ids import SYSTEM_NAMESPACE, NodeId, Now, Version
+from kvp2p.core.limits import (
+    BATCHES_PER_SYNC_MAX,
+    INBOX_EVENTS_MAX,
+    INBOX_EVENTS_PER_PEER_MAX,
+    STORE_REQUESTS_PER_PEER_MAX,
+)
+from kvp2p.core.machine.events import (
+    Await,
+    Connect,
+    CopyFound,
+    Disconnect,
+    Effect,
+    EndUpload,
+    Event,
+    ForceLeader,
+    ForgetJournal,
+    Judge,
+    Judged,
+    MoveLeader,
+    Notice,
+    PeerDown,
+    PeerUp,
+    Persist,
+    Persisted,
+    PersistFailed,
+    Received,
+    Rejoin,
+    Reply,
+    Send,
+    SendFailed,
+    Serve,
+    SetTimer,
+    StageChunk,
+    Start,
+    Stop,
+    StopDialling,
+    TimerFired,
+    Write,
+)
+from kvp2p.core.machine.replica import ReplicaMachine
+from kvp2p.core.machine.settings import ReplicaSettings
+from kvp2p.core.transaction.apply import apply_batch, summarize
+from kvp2p.core.transaction.batches import Batch, BatchResult
+from kvp2p.core.transaction.judge import judge
+from kvp2p.core.transaction.pull_and_snapshot_sender import next_snapshot_request, serve
+from kvp2p.core.transaction.store_port import ReadTransaction, WriteTransaction
+from kvp2p.core.transaction.system_state import voters_of
+from kvp2p.net.clocks import MONOTONIC_CLOCK, MonotonicClock, WallClock
+
+MS = 1_000_000
+_EVENTS_PER_TURN = 64  # events handled before other tasks run; guess
+OutcomeCallback = Callable[[Outcome], None]
+
+log = structlog.get_logger("kvp2p.replica")
+
+
+class Link(Protocol):
+    """The interface to a peer's link that the driver needs."""
+
+    def try_send(self, message: Message) -> bool:
+        """Queue a message. Return False if its lane is full or the link has ended. A Forward that
+        is still queued at its deadline is never sent.
+        """
+        ...
+
+    async def send(self, message: Message) -> None:
+        """Wait for room and queue a message. Raises LinkClosed when the link ends."""
+        ...
+
+
+class Dialler(Protocol):
+    """The interface to the mesh that the driver needs."""
+
+    def connect(self, node: NodeId | None, url: str) -> None: ...
+
+    def stop_dialling(self, node: NodeId) -> None: ...
+
+    def disconnect(self, peer: NodeId, reason: str) -> None: ...
+
+
+class ReplicaDriver:
+    """Runs the replica machine of one node, and performs its effects.
+
+    A simulation replaces `machine`, `writer` and `monotonic_clock` before it calls `run`.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        settings: ReplicaSettings,
+        me: Member,
+        seeds: tuple[str, ...],
+        wall_clock: WallClock | None = None,
+    ) -> None:
+        self.store = store
+        self.wall_clock = wall_clock or WallClock()
+        self.monotonic_clock: MonotonicClock = MONOTONIC_CLOCK
+        self.machine = ReplicaMachine(settings, random.SystemRandom())
+        self.writer: Writer = StoreWriter(store, self._on_results)
+        self.dialler: Dialler | None = None  # set by the node before `run`
+        # Called at the end of each turn. In one turn the machine handles up to _EVENTS_PER_TURN
+        # events.
+        self.on_turn_end: Callable[[], None] = lambda: None
+        self.messages_dropped = 0
+        self._slept_ns = 0
+        self._me = me
+        self._seeds = seeds
+        self._inbox: deque[Event] = deque()
+        self._inbox_counts: dict[NodeId, int] = {}  # messages in the inbox, for each peer
+        self._arrivals = trio.lowlevel.ParkingLot()
+        self._room = trio.lowlevel.ParkingLot()
+        self._timers: list[tuple[int, int]] = []
+        self._timer_set = trio.lowlevel.ParkingLot()
+        # The link to each peer. It changes only when the machine handles PeerUp and PeerDown, so
+        # that the machine and the driver always agree on which links exist.
+        self._links: dict[NodeId, Link] = {}
+        # one link for each PeerUp event in the inbox, in the same order
+        self._new_links: deque[Link] = deque()
+        # The requests of each peer for stored data, in two queues: one for chunks (with True in its
+        # key) and one for all others. So other requests never wait for a large value.
+        self._store_requests: dict[
+            tuple[NodeId, bool], deque[Pull | SnapshotRequest | ChunkPull]
+        ] = {}
+        self._callbacks: dict[int, OutcomeCallback] = {}
+        self._next_request = 1
+        self._next_upload = 1
+        self._has_started = False  # a peer may send messages before that
+        self._failure: Exception | None = None
+        self._nursery: trio.Nursery | None = None
+
+    # --- events from outside. Requests of local processes are only added to the inbox. After the
+    # last one the caller must call `handle_events`, or they wait until something else happens.
+
+    async def post(self, event: Event) -> None:
+        """Wait until the inbox has room, then add an event other than `Received`."""
+        await self._wait_for_room()
+        self._post(event)
+
+    async def _wait_for_room(self) -> None:
+        while len(self._inbox) >= INBOX_EVENTS_MAX:
+            self._arrivals.unpark()  # `run` may not know of the latest local requests
+            await self._room.park()
+
+    async def write(
+        self,
+        operations: tuple[Operation, ...],
+        deadline_ns: int,
+        callback: OutcomeCallback,
+        acknowledge: Acknowledge = Acknowledge.DEFAULT,
+        tokens: Tokens = (),
+    ) -> None:
+        """Submit a local client's write. `callback` is called once, with the outcome."""
+        await self._wait_for_room()
+        request = self._register(callback)
+        self._inbox.append(Write(request, operations, deadline_ns, acknowledge, tokens))
+
+    async def await_version(
+        self, version: Version, deadline_ns: int, callback: OutcomeCallback
+    ) -> None:
+        """Call `callback` when the write with this version is visible here, or at the deadline."""
+        await self._wait_for_room()
+        self._inbox.append(Await(self._register(callback), version, deadline_ns))
+
+    async def stage_chunk(
+        self, upload: int, chunk: ChunkId, content: bytes, callback: OutcomeCallback
+    ) -> None:
+        """Store a chunk of a local client's value. `callback` is called when the chunk is durable
+        or refused.
+        """
+        await self._wait_for_room()
+        self._inbox.append(StageChunk(self._register(callback), upload, chunk, content))
+
+    async def rejoin(self, peer: NodeId, callback: OutcomeCallback) -> None:
+        """Change to the epoch of a peer. `callback` is called with the outcome."""
+        await self._wait_for_room()
+        self._inbox.append(Rejoin(self._register(callback), peer))
+
+    async def forget_journal(self, upto: Version, callback: OutcomeCallback) -> None:
+        """Remove rows from the journal. `callback` is called with the outcome."""
+        await self._wait_for_room()
+        self._inbox.append(ForgetJournal(self._register(callback), upto))
+
+    async def force_leader(self, callback: OutcomeCallback) -> None:
+        """Make this node the leader and only voter. `callback` is called with the outcome."""
+        await self._wait_for_room()
+        self._inbox.append(ForceLeader(self._register(callback)))
+
+    async def move_leader(self, successor: NodeId, callback: OutcomeCallback) -> None:
+        """Hand over the leadership to another node. `callback` is called with the outcome."""
+        await self._wait_for_room()
+        self._inbox.append(MoveLeader(self._register(callback), successor))
+
+    def new_upload(self) -> int:
+        """Return an upload number that this process has not used before."""
+        upload, self._next_upload = self._next_upload, self._next_upload + 1
+        return upload
+
+    def end_upload(self, upload: int) -> None:
+        """Tell the machine that an upload has ended, so that it can remove unused chunks.
+
+        This method cannot wait for room in the inbox, because it is also called during the clean-up
+        of a connection. It cannot flood the inbox, because each upload ends only once.
+        """
+        self._post(EndUpload(upload))
+
+    def name_of(self, peer: NodeId) -> str:
+        """Return the name of a peer, or its id while the name is unknown."""
+        # A peer may open a link before `run` has started the machine.
+        members = getattr(self.machine, "members", None)
+        return peer.hex() if members is None else members.name_of(peer)
+
+    async def on_link_up(self, peer: NodeId, link: Link) -> None:
+        """Report a new link to the machine as a PeerUp event.
+
+        No message is sent on the link before the machine has handled this event. By then the
+        machine has also handled the end of the previous link.
+        """
+        await self._wait_for_room()
+        self._new_links.append(link)
+        self._post(PeerUp(peer))
+
+    async def on_link_down(self, peer: NodeId, reason: str) -> None:
+        """Report the end of a link to the machine."""
+        await self.post(PeerDown(peer, reason))
+
+    async def on_copy(
+        self, node: NodeId, addresses: tuple[str, str], refused_by: NodeId | None
+    ) -> bool:
+        """Report to the machine that two processes run with one node id.
+
+        Return False for a claim of a removed member. Otherwise it could stop the leader.
+        """
+        # A peer may refuse this node before `run` has started the machine.
+        shared = getattr(self.machine, "shared", None)
+        if shared is not None and refused_by in shared.removals:
+            return False
+        await self.post(CopyFound(node, addresses, refused_by))
+        return True
+
+    async def on_messages(self, peer: NodeId, messages: Sequence[Message]) -> None:
+        """Put a peer's messages into the inbox, and wait until it has room for them.
+
+        The peer gets credit for the messages only after this call. So it cannot send faster than
+        the machine works.
+        """
+        for message in messages:
+            await self._wait_for_room()
+            while self._inbox_counts.get(peer, 0) >= INBOX_EVENTS_PER_PEER_MAX:
+                self._arrivals.unpark()
+                await self._room.park()
+            self._add_message(peer, message)
+        self.handle_events()
+
+    def _add_message(self, peer: NodeId, message: Message) -> None:
+        self._inbox.append(Received(peer, message))
+        self._inbox_counts[peer] = self._inbox_counts.get(peer, 0) + 1
+
+    async def stop(self, patience_s: float) -> None:
+        """Refuse new writes, and wait until all accepted writes are durable and answered, but not
+        longer than `patience_s`.
+
+        This includes forwarded writes and held replies. If this node leads, also wait until another
+        voter does.
+        """
+        with trio.move_on_after(patience_s):
+            await self.post(Stop())
+            is_busy = True
+            while is_busy:
+                is_busy = bool(
+                    self._inbox
+                    or self._callbacks
+                    or self.machine.shared.batches_in_flight()
+                    or self.machine.election.is_handing_over
+                )
+                # Also sleep after the last answer, so that it can be sent before this process ends.
+                await trio.sleep(0.01)
+
+    def now(self) -> Now:
+        """Read the monotonic clock and the wall clock."""
+        reading = self.monotonic_clock.read()
+        # `read` may return too short a sleep, never too long a one. So the longest is the best.
+        self._slept_ns = max(self._slept_ns, reading.slept_ns)
+        return Now(reading.mono_ns, self.wall_clock.now_ms(), self._slept_ns // MS)
+
+    def _register(self, callback: OutcomeCallback) -> int:
+        request, self._next_request = self._next_request, self._next_request + 1
+        self._callbacks[request] = callback
+        return request
+
+    def _post(self, event: Event) -> None:
+        self._inbox.append(event)
+        if self._arrivals:
+            self._arrivals.unpark()
+
+    def _on_results(self, outcomes: Sequence[tuple[int, BatchOutcome]]) -> None:
+        self._inbox.extend(_result_of(ticket, outcome) for ticket, outcome in outcomes)
+        self.handle_events()
+
+    def on_batch_done(self, ticket: int, outcome: BatchOutcome) -> None:
+        """Put the result of a batch into the inbox. `run` will handle it."""
+        self._post(_result_of(ticket, outcome))
+
+    # --- the actor
+
+    async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Start the machine from the store, and run it until cancelled."""
+        async with trio.open_nursery() as nursery:
+            self._nursery = nursery
+            await nursery.start(self.writer.run)
+            with self.store.read() as txn:
+                summary = summarize(txn)
+            self._handle(Start(summary, self._me, self._seeds), self.now())
+            self._has_started = True
+            task_status.started()
+            nursery.start_soon(self._run_timers)
+            while True:
+                if self._inbox:
+                    await trio.lowlevel.checkpoint()
+                else:
+                    await self._arrivals.park()
+                self.handle_events()
+                if self._failure is not None:
+                    raise self._failure
+
+    def handle_events(self) -> None:
+        """Handle the events in the inbox, up to _EVENTS_PER_TURN.
+
+        The task `run` does this whenever there are events. Code that has added events may call it
+        too, to save a turn of the scheduler. That is a tenth of the time of a write.
+        Errors are not raised here, but by `run`: they concern the node, not the caller.
+        """
+        if self._failure is not None or not self._has_started:
+            return
+        try:
+            # Read the clocks only once. That is enough, because all events from outside
+            # happened before this reading.
+            now = self.now()
+            for _ in range(_EVENTS_PER_TURN):
+                if not self._inbox:
+                    break
+                self._handle(self._inbox.popleft(), now)
+            self._room.unpark_all()
+            self.on_turn_end()
+        except Exception as error:  # noqa: BLE001  `run` raises it
+            self._failure = error
+        if self._inbox or self._failure is not None:
+            self._arrivals.unpark()
+
+    async def _run_timers(self) -> None:
+        """Handle each timer when it is due.
+
+        This is a separate task, so that `run` needs no timeout while it waits for events.
+        """
+        while True:
+            while self._timers and self._timers[0][0] <= self.monotonic_clock.mono_ns():
+                self._inbox.append(TimerFired(heapq.heappop(self._timers)[1]))
+            if self._inbox:
+                self.handle_events()
+            due_s = (
+                (self._timers[0][0] - self.monotonic_clock.mono_ns()) / 1e9
+                if self._timers
+                else math.inf
+            )
+            with trio.move_on_after(max(0.0, due_s)):
+                await self._timer_set.park()
+
+    def _handle(self, event: Event, now: Now) -> None:
+        match event:
+            case PeerUp(peer=peer):
+                self._links[peer] = self._new_links.popleft()
+            case PeerDown(peer=peer):
+                # Remove the link only now, when the machine learns that it has ended. Otherwise a
+                # message that the machine meant for this link could be sent on the next one [I10].
+                self._links.pop(peer, None)
+                self._store_requests.pop((peer, False), None)
+                self._store_requests.pop((peer, True), None)
+            case Received(peer=peer):
+                self._inbox_counts[peer] -= 1
+                if not self._inbox_counts[peer]:
+                    del self._inbox_counts[peer]
+            case _:
+                pass
+        for effect in self.machine.handle(event, now):
+            self._perform(effect)
+
+    def _perform(self, effect: Effect) -> None:
+        match effect:
+            case Send(peer=peer, message=message):
+                self._send(peer, message)
+            case Persist(ticket=ticket, batch=batch):
+                self.writer.submit(ticket, batch)
+            case Judge(group=group):
+                with self.store.read() as txn:
+                    self._inbox.append(Judged(group, judge(txn, group)))
+            case Reply(request=request, outcome=outcome):
+                self._callbacks.pop(request)(outcome)
+            case SetTimer(token=token, at_ns=at_ns):
+                heapq.heappush(self._timers, (at_ns, token))
+                if self._timers[0][1] == token:
+                    self._timer_set.unpark()
+            case Serve(peer=peer, request=store_request):
+                self._queue_request(peer, store_request)
+            case Notice(kind=kind, level=level, fields=fields):
+                getattr(log, level)(kind, **fields)
+            case Connect(node=node, url=url):
+                assert self.dialler is not None
+                self.dialler.connect(node, url)
+            case StopDialling(node=node):
+                assert self.dialler is not None
+                self.dialler.stop_dialling(node)
+            case Disconnect(peer=peer, reason=reason):
+                assert self.dialler is not None
+                self.dialler.disconnect(peer, reason)
+
+    def _send(self, peer: NodeId, message: Message) -> None:
+        link = self._links.get(peer)
+        if link is None or link.try_send(message):
+            return  # if there is no link, the machine already knows that it has ended
+        if isinstance(message, Forward):
+            self._post(SendFailed(peer, message))
+        else:
+            # The link has ended, or the lane is full. If an entry is dropped because its lane is
+            # full, the peer notices the gap, and pulls the missing positions when it can [I3, I9].
+            self.messages_dropped += 1
+
+    # --- answers from the store
+
+    def _queue_request(self, peer: NodeId, request: Pull | SnapshotRequest | ChunkPull) -> None:
+        assert self._nursery is not None
+        queue_key = (peer, isinstance(request, ChunkPull))
+        requests = self._store_requests.get(queue_key)
+        if requests is None:
+            self._store_requests[queue_key] = deque([request])
+            self._nursery.start_soon(
+                self._answer_requests, queue_key, self._store_requests[queue_key]
+            )
+        elif len(requests) < STORE_REQUESTS_PER_PEER_MAX:
+            requests.append(request)
+        else:
+            assert self.dialler is not None
+            self.dialler.disconnect(
+                peer, "the peer sent more requests at once than the protocol allows"
+            )
+
+    async def _answer_requests(
+        self, queue_key: tuple[NodeId, bool], requests: deque[Pull | SnapshotRequest | ChunkPull]
+    ) -> None:
+        link = self._links.get(queue_key[0])
+        while link is not None and requests:
+            request = requests.popleft()
+            with self.store.read() as txn:
+                if _is_removed(txn, queue_key[0]):
+                    break  # even if the machine does not know it yet: the link ends soon
+                # The whole answer is built in memory. That is safe, because it is either one chunk
+                # or has PULL_BYTES_MAX bytes at most.
+                messages = list(serve(txn, request))
+            for message in messages:
+                try:
+                    await link.send(message)
+                except LinkClosed:
+                    return  # PeerDown follows, and the peer will repeat its request
+            rest = next_snapshot_request(request, messages)
+            # A peer that has begun a newer snapshot ignores the rest of this one.
+            if rest is not None and not any(isinstance(one, SnapshotRequest) for one in requests):
+                requests.appendleft(rest)
+            await trio.lowlevel.checkpoint()
+        if self._store_requests.get(queue_key) is requests:
+            del self._store_requests[queue_key]
+
+
+def _is_removed(txn: ReadTransaction, peer: NodeId) -> bool:
+    """Return whether a peer was removed, and does not take part any more as a voter."""
+    row = txn.row(SYSTEM_NAMESPACE, removed_key(peer))
+    return row is not None and is_value(row) and peer not in voters_of(txn).nodes()
+
+
+def _result_of(ticket: int, outcome: BatchOutcome) -> Event:
+    if isinstance(outcome, Exception):
+        return PersistFailed(ticket, str(outcome))
+    return Persisted(ticket, outcome)
+
+
+# --- The thread that writes all batches to the store. A transaction can apply many batches.
+#
+# Decides: which batches share a transaction. All batches that are queued while one transaction runs
+# share the next transaction, so that they need only one sync of the disk (group commit).
+# Keeps true:
+# * I4, I5. Results are reported after their transaction is synced, in the order of the batches.
+# * If the batches of a transaction do not fit into the store, each batch gets a transaction of its
+#   own. A batch that still does not fit is applied with the store's reserve, if its
+#   `may_use_reserve` is true. If this is not allowed, or the reserve is too small, only this batch
+#   fails with `StoreFull`.
+# * Any other error ends the node process. The supervisor then starts it again.
+# In and out: `submit(ticket, batch)` and the callback `on_results` run on the trio thread. The
+# callback gets the tickets and results of all batches that shared a transaction.
+
+BatchOutcome = BatchResult | StoreFull
+Results = Sequence[tuple[int, BatchOutcome]]
+_Item = tuple[int, Batch]
+
+
+class Store(Protocol):
+    """The interface to the store that the driver and the writer need."""
+
+    def read(self) -> AbstractContextManager[ReadTransaction]: ...
+
+    def write(
+        self, *, may_use_reserve: bool = False
+    ) -> AbstractContextManager[WriteTransaction]: ...
+
+
+class Writer(Protocol):
+    """The interface to the writer that the driver needs."""
+
+    syncs: int
+
+    def submit(self, ticket: int, batch: Batch) -> None: ...
+
+    async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None: ...
+
+
+class StoreWriter:
+    """Applies batches on its own thread while `run` runs."""
+
+    def __init__(self, store: Store, on_results: Callable[[Results], None]) -> None:
+        self._store = store
+        self._on_results = on_results
+        self._queue: queue.SimpleQueue[_Item | None] = queue.SimpleQueue()
+        self._failure: Exception | None = None
+        self._has_ended = trio.Event()
+        self.syncs = 0
+
+    def submit(self, ticket: int, batch: Batch) -> None:
+        """Queue a batch. The replica machine limits the number of queued batches [I9]."""
+        self._queue.put((ticket, batch))
+
+    async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Run the thread until this call is cancelled. Before it ends, the thread applies all
+        batches that are still queued.
+
+        If the thread fails, its error is raised.
+        """
+        token = trio.lowlevel.current_trio_token()
+        thread = threading.Thread(
+            target=self._work, args=(token,), name="store-writer", daemon=True
+        )
+        thread.start()
+        task_status.started()
+        try:
+            await self._has_ended.wait()
+        finally:
+            self._queue.put(None)
+            with trio.CancelScope(shield=True):
+                await self._has_ended.wait()
+        if self._failure is not None:
+            raise self._failure
+
+    def _work(self, token: trio.lowlevel.TrioToken) -> None:
+        try:
+            while (items := self._take()) is not None:
+                token.run_sync_soon(self._on_results, self._apply(items))
+        except Exception as error:  # noqa: BLE001 - `run` raises it
+            self._failure = error
+        token.run_sync_soon(self._has_ended.set)
+
+    def _take(self) -> list[_Item] | None:
+        """Wait for a batch. Return the queued batches, at most BATCHES_PER_SYNC_MAX, or None if the
+        thread must end.
+        """
+        first = self._queue.get()
+        if first is None:
+            return None
+        items = [first]
+        while len(items) < BATCHES_PER_SYNC_MAX:
+            try:
+                item = self._queue.get_nowait()
+            except queue.Empty:
+                break
+            if item is None:
+                self._queue.put(None)  # so that the next call of `_take` returns None
+                break
+            items.append(item)
+        return items
+
+    def _apply(self, items: list[_Item]) -> list[tuple[int, BatchOutcome]]:
+        self.syncs += 1
+        try:
+            with self._store.write() as txn:
+                results = [(ticket, apply_batch(txn, batch)) for ticket, batch in items]
+        except StoreFull as full:
+            if len(items) == 1:
+                return [self._apply_into_reserve(*items[0], full)]
+            return [outcome for item in items for outcome in self._apply([item])]
+        return list(results)
+
+    def _apply_into_reserve(
+        self, ticket: int, batch: Batch, full: StoreFull
+    ) -> tuple[int, BatchOutcome]:
+        """Apply a batch that does not fit into the store, if the batch may use the reserve. The
+        reserve exists so that clients can still delete data when the disk is full.
+        """
+        if not batch.may_use_reserve:
+            return ticket, full
+        try:
+            with self._store.write(may_use_reserve=True) as txn:
+                result = apply_batch(txn, batch, is_full=True)
+        except StoreFull as still_full:
+            return ticket, still_full
+        return ticket, result

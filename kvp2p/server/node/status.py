@@ -1,0 +1,354 @@
+"""The `status` document, and whether this node is ready.
+
+Decides: the field names of the document.
+In and out: the state of the replica machine in; JSON values out.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import asdict
+from typing import Any
+
+import trio
+
+import kvp2p
+from kvp2p.core.data.hybrid_clock import stamp_wall_ms
+from kvp2p.core.data.messages import Lane
+from kvp2p.core.data.operations import Acknowledge
+from kvp2p.core.ids import VERSION_ZERO, version_stamp
+from kvp2p.core.limits import CLOCK_JUMP_WAIT_MS
+from kvp2p.core.machine.replica import ReplicaMachine
+from kvp2p.core.machine.shared_state import SharedState
+from kvp2p.core.transaction.store_port import Identity
+from kvp2p.net.link import Traffic
+from kvp2p.server.node.replica_driver import ReplicaDriver
+from kvp2p.store.lmdb_store import LmdbStore
+
+# The reason why a node is not ready names at most this many URLs that it cannot dial. Guess.
+_FAILED_DIALS_SHOWN_MAX = 3
+_NO_ROOM = "the disk of the leader, or of most voters, is full; only deletes work"
+_NEEDS_ALL = (
+    "writes need all voters, but one is missing. Start it, or run "
+    "`kvp2p leader acknowledge majority`"
+)
+
+
+def readiness(
+    driver: ReplicaDriver, lag_ms_max: int | None, failed_dials: Mapping[str, str]
+) -> tuple[bool, str]:
+    """Return whether this node is ready, and if not, the reason. For a ready node, the text is a
+    warning for the operator, or "".
+
+    `failed_dials` maps URLs that could not be dialled to the reasons. It must be empty if the node
+    has a link.
+    """
+    facts = driver.machine.readiness
+    if driver.machine.shared.exclusion:
+        return False, driver.machine.shared.exclusion
+    if not facts.is_ready:
+        # Do not show `disk_full_reason` here. It names directories, and everyone can read the
+        # reason why a node is not ready.
+        if driver.machine.shared.disk_full_reason:
+            reason = (
+                "the node's disk is full, so it cannot store its peers' data."
+                " Free disk space; the node then continues by itself"
+            )
+        elif failed_dials:
+            shown = list(failed_dials.items())[:_FAILED_DIALS_SHOWN_MAX]
+            reason = "no peer can be reached " + "; ".join(f"at {url}: {why}" for url, why in shown)
+            reason += ". If the address is wrong, correct join in kvp2p.toml and restart this node"
+        elif facts.has_fallen_behind:
+            reason = "the node has not yet caught up with its peers since its disk was full"
+        elif facts.lacks_chunks:
+            reason = (
+                "the node has not yet received all parts of the large values that its peers had"
+                " when it started"
+            )
+        else:
+            reason = "the node has not yet caught up with its peers since its start"
+        return False, reason
+    if lag_ms_max is not None:
+        lag_ms = facts.lag_ms()
+        if lag_ms > lag_ms_max:
+            return False, f"the node is {lag_ms} ms behind; ready_lag_ms_max is {lag_ms_max}"
+    return True, _clock_warning(driver)
+
+
+def write_refusal(machine: ReplicaMachine) -> str:
+    """Return why this node accepts no writes now, or "" if it accepts them."""
+    shared = machine.shared
+    if shared.exclusion:
+        return shared.exclusion
+    if machine.takes_writes:
+        needs_all = shared.cluster_settings.acknowledge is Acknowledge.ALL
+        return _NEEDS_ALL if needs_all and shared.lacks_voter() else ""
+    if shared.is_stopping:
+        return "this node is stopping"
+    return machine.forwarder.why_no_leader() or (
+        "there is no leader at this moment. Writes wait until a node leads"
+    )
+
+
+def has_room(machine: ReplicaMachine) -> bool:
+    """Return False if the leader refuses puts, because its disk or most voters are full."""
+    shared, leader = machine.shared, machine.election.leader
+    if leader is not None:
+        return leader.has_room
+    return all(digest.has_room for node, digest in shared.digests() if node == shared.leader)
+
+
+def put_refusal(machine: ReplicaMachine) -> str:
+    """Return why this node accepts no puts now, or "" if it accepts them."""
+    return write_refusal(machine) or ("" if has_room(machine) else _NO_ROOM)
+
+
+def spare_voters(shared: SharedState) -> int:
+    """Return how many more voters may fail before writes stop.
+
+    A voter counts only if this node has a link to it, and if it still has its disk. A number
+    below 0 means that there is no majority.
+    """
+    return shared.voters.spare(shared.connected_voter_ids())
+
+
+def other_epochs(machine: ReplicaMachine) -> list[dict[str, Any]]:
+    """Return the linked peers that have data in another epoch.
+
+    `would_lose_rows` says whether this node has something that the peer's epoch lacks.
+    """
+    return [
+        {
+            "node_id": node.hex(),
+            "epoch": digest.epoch.id.hex(),
+            "has_leader": digest.leader is not None,
+            "would_lose_rows": machine.epochs.has_more_than(digest.epoch, machine.log.last),
+        }
+        for node, peer in machine.shared.peers.items()
+        if (digest := peer.foreign) is not None and digest.bootstrapped
+    ]
+
+
+def _clock_warning(driver: ReplicaDriver) -> str:
+    """Return what is wrong with the clock by which values expire, or "". Only the leader knows."""
+    shared = driver.machine.shared
+    ahead_ms = shared.leader_clock_ahead_ms()
+    if ahead_ms is None or abs(ahead_ms) <= shared.settings.skew_alarm_ms:
+        return ""
+    seconds = f"{abs(ahead_ms) / 1_000:.0f} s"
+    if ahead_ms > 0:
+        return (
+            f"values expire {seconds} too early: the cluster's clock is ahead of this machine's"
+            " clock. Check the time of all machines. Then stop all nodes, and start them again"
+        )
+    return f"this machine's clock has jumped ahead by {seconds}. The cluster ignores the jump " + (
+        "because most other clocks do not agree. Correct the clocks that are wrong"
+        if shared.peers
+        else f"until it has lasted for {CLOCK_JUMP_WAIT_MS // 60_000} minutes"
+    )
+
+
+def audit_log_problem(samples: Mapping[str, float]) -> str:
+    """Return what is wrong with the audit log of this node, or "". `samples` are its metrics."""
+    failing = int(samples["kvp2p_audit_failing_processes"])
+    dropped = int(samples["kvp2p_audit_dropped_lines_total"])
+    problem = (
+        f"{failing} {'process' if failing == 1 else 'processes'} of this node cannot write the"
+        " audit log. The node's own log gives the reason"
+        if failing
+        else ""
+    )
+    if dropped:
+        problem += f"{'. ' if problem else ''}{dropped} lines of the audit log were dropped"
+    return problem
+
+
+def status_document(
+    driver: ReplicaDriver,
+    identity: Identity,
+    lag_ms_max: int | None,
+    failed_dials: Mapping[str, str],
+) -> dict[str, Any]:
+    """Return the state of this node as JSON values."""
+    machine = driver.machine
+    shared = machine.shared
+    shared.now = driver.now()
+    is_ready, reason = readiness(driver, lag_ms_max, failed_dials)
+    refusal = write_refusal(machine)
+    store, sets = shared.store, shared.voters.sets
+    peers = [
+        {
+            "node_id": node.hex(),
+            "covered": peer.digest is not None and shared.position >= peer.digest.position,
+            "state_hash": peer.digest.state_hash.hex() if peer.digest is not None else None,
+            "diverged": peer.diverged,
+        }
+        for node, peer in shared.peers.items()
+    ]
+    return {
+        "name": identity.name,
+        "node_id": identity.node.hex(),
+        "cluster_id": identity.cluster.hex(),
+        "account_id": identity.account.hex(),
+        "version": kvp2p.__version__,
+        "leader": shared.leads,
+        "role": str(machine.election.role),
+        "waiting": machine.epochs.waiting,
+        "leader_node_id": None if shared.leader is None else shared.leader.hex(),
+        "term": shared.term,
+        "takes_writes": not refusal,
+        "write_refusal": refusal,
+        "has_room": has_room(machine),
+        "ready": is_ready,
+        "ready_reason": reason,
+        "disk_full": shared.disk_full_reason,
+        "pending_values": len(shared.pending.since),
+        "bootstrapped": store.bootstrapped,
+        "restored": not shared.is_voter and identity.node in shared.voters.nodes(),
+        "copied_nodes": {node.hex(): text for node, text in machine.copied_nodes.texts().items()},
+        "lag_ms": machine.readiness.lag_ms(),
+        "skew_ms": machine.readiness.skew_ms,
+        "leader_clock_ahead_ms": shared.leader_clock_ahead_ms(),
+        "clock_offset_ms": driver.wall_clock.offset_ms if driver.wall_clock.is_adjustable else None,
+        "state_hash": f"{store.state_hash:032x}",
+        "position": shared.position.hex(),
+        "last": store.tail.last.hex(),
+        "uncovered": None if store.uncovered == VERSION_ZERO else store.uncovered.hex(),
+        "tail_entries": len(store.tail.entries),
+        "epoch": store.epoch.id.hex(),
+        "fork": store.epoch.forks[-1].hex() if store.epoch.forks else None,
+        "other_epochs": other_epochs(machine),
+        "journal_rows": store.journal_size,
+        "diverged": machine.readiness.is_diverged,
+        "voters": sorted(node.hex() for node in shared.voters.nodes()),
+        "next_voters": sorted(one.node.hex() for one in sets[1]) if len(sets) > 1 else None,
+        "spare_voters": spare_voters(shared),
+        "purge": {
+            "gc_horizon": store.gc_horizon.hex(),
+            "gc_horizon_ms": stamp_wall_ms(version_stamp(store.gc_horizon)),
+            "tombstones": store.garbage.tombstones,
+            "log_positions": store.garbage.log_positions,
+        },
+        "peers": peers,
+        "members": [
+            {
+                "node_id": member.node.hex(),
+                "name": member.name,
+                "incarnation": member.incarnation,
+                "mesh_url": member.mesh_url,
+                "data_url": member.data_url,
+                "api_url": member.api_url,
+                "linked": member.node in shared.peers or member.node == identity.node,
+            }
+            for member in machine.members.all()
+            if member.node not in shared.removals
+        ],
+    }
+
+
+# --- The counters of the `metrics` document: those of the node process, and of its local clients.
+#
+# Keeps true: a counter never decreases while the node process runs. So when a gateway or api
+# process ends, its counters stay in the sums. Its gauges, such as the number of open connections,
+# do not.
+# In and out: reports of local processes in; sums by the names of `server/api/metrics.py` out.
+# Reports have only integers. So a sum of durations arrives in microseconds, and leaves in seconds.
+
+
+class Counters:
+    """Sums the counters and gauges that the gateways and the api process report."""
+
+    def __init__(self) -> None:
+        self._live: dict[int, dict[str, int]] = {}
+        self._ended: dict[str, int] = {}
+
+    def report(self, connection: int, counters: tuple[tuple[str, int], ...]) -> None:
+        """Store the newest counters of a process, in place of its previous ones."""
+        self._live[connection] = dict(counters)
+
+    def end(self, connection: int) -> None:
+        """Record that a process has ended. Its counters stay in the sums, its gauges do not."""
+        for name, value in self._live.pop(connection, {}).items():
+            if not _is_gauge(name):
+                self._ended[name] = self._ended.get(name, 0) + value
+
+    def sums(self) -> dict[str, float]:
+        """Return the sum over all processes for each counter and gauge."""
+        sums: dict[str, float] = {}
+        for counters in (self._ended, *self._live.values()):
+            for reported, number in counters.items():
+                name, value = _in_seconds(reported, number)
+                sums[name] = sums.get(name, 0) + value
+        return sums
+
+
+def _in_seconds(name: str, value: int) -> tuple[str, float]:
+    if name.endswith("_microseconds_sum"):
+        return name.replace("_microseconds_sum", "_seconds_sum"), value / 1e6
+    return name, value
+
+
+def _is_gauge(name: str) -> bool:
+    base = name.partition("{")[0]
+    return not base.endswith(("_total", "_bucket", "_count", "_sum"))
+
+
+def own_counters(driver: ReplicaDriver) -> dict[str, float]:
+    """Return the counters and gauges of the node process."""
+    shared, readiness, large_values, purge_schedule = (
+        driver.machine.shared,
+        driver.machine.readiness,
+        driver.machine.large_values,
+        driver.machine.purge_schedule,
+    )
+    members = {member.node for member in driver.machine.members.all()}
+    return {
+        "kvp2p_node_syncs_total": driver.writer.syncs,
+        "kvp2p_node_messages_dropped_total": driver.messages_dropped,
+        "kvp2p_node_members": len(members),
+        "kvp2p_node_links": len(shared.peers),
+        "kvp2p_node_missing_links": len(members - shared.peers.keys() - {shared.me.node}),
+        "kvp2p_node_tasks": trio.lowlevel.current_statistics().tasks_living,
+        "kvp2p_node_batches_in_flight": shared.batches_in_flight(),
+        "kvp2p_node_ready": int(readiness.is_ready),
+        "kvp2p_node_leads": int(shared.leads),
+        "kvp2p_node_takes_writes": int(not write_refusal(driver.machine)),
+        "kvp2p_node_term": shared.term,
+        "kvp2p_node_voters": len(shared.voters.nodes()),
+        "kvp2p_node_spare_voters": spare_voters(shared),
+        "kvp2p_node_terms_led_total": driver.machine.election.terms_led,
+        "kvp2p_node_lag_seconds": readiness.lag_ms() / 1_000,
+        "kvp2p_node_clock_skew_seconds": (readiness.skew_ms or 0) / 1_000,
+        "kvp2p_node_leader_clock_ahead_seconds": (shared.leader_clock_ahead_ms() or 0) / 1_000,
+        "kvp2p_node_diverged": int(readiness.is_diverged),
+        "kvp2p_node_copied_nodes": len(driver.machine.copied_nodes.texts()),
+        "kvp2p_node_disk_full": int(bool(shared.disk_full_reason)),
+        "kvp2p_node_tail_entries": len(shared.store.tail.entries),
+        "kvp2p_node_other_epoch_peers": len(other_epochs(driver.machine)),
+        "kvp2p_node_journal_rows": shared.store.journal_size,
+        "kvp2p_node_tombstones": shared.store.garbage.tombstones,
+        "kvp2p_node_log_positions": shared.store.garbage.log_positions,
+        "kvp2p_node_purges_total": purge_schedule.purges,
+        "kvp2p_node_uploads": len(large_values.uploads),
+        "kvp2p_node_pending_values": len(shared.pending.since),
+        "kvp2p_node_chunks_pulled_total": large_values.pulls.pulled,
+        "kvp2p_node_chunk_received_bytes_total": large_values.pulls.received_bytes,
+        "kvp2p_node_chunks_refused_total": large_values.pulls.refused,
+    }
+
+
+def store_gauges(store: LmdbStore) -> dict[str, int]:
+    """Return the size of the store, and by how much it can grow."""
+    return {
+        "kvp2p_node_store_bytes": store.used_bytes(),
+        "kvp2p_node_disk_free_bytes": store.free_bytes(),
+    }
+
+
+def mesh_counters(traffic: Mapping[Lane, Traffic]) -> dict[str, int]:
+    """Return the traffic of the mesh by lane. Websocket and TCP headers are not counted."""
+    return {
+        f'kvp2p_node_mesh_{name}_total{{lane="{lane.name.lower()}"}}': count
+        for lane, lane_traffic in traffic.items()
+        for name, count in asdict(lane_traffic).items()
+    }

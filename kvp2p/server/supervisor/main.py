@@ -1,0 +1,121 @@
+"""`kvp2p serve`: claim the directory and the ports, then run node, api and gateways.
+
+Decides: the order of the start, and the child processes of a node.
+Keeps true: all checks run before the first fork. A failed check raises an error of
+`core/errors.py`.
+In and out: a `NodeConfig` in, an exit status out.
+"""
+
+from __future__ import annotations
+
+import gc
+import importlib
+import os
+import sys
+import threading
+from pathlib import Path
+
+from kvp2p.core.errors import StoreFormatError
+from kvp2p.server import log_output
+from kvp2p.server.child_process import ChildProcess
+from kvp2p.server.config import LOCK_FILE, PIDS_FILE, STORE_DIRECTORY, NodeConfig
+from kvp2p.server.supervisor.startup_checks import (
+    check_certificate,
+    check_dial_from,
+    check_ports,
+    lead_process_group,
+    lock_directory,
+    prevent_core_dumps,
+    raise_open_files_limit,
+)
+from kvp2p.server.supervisor.supervisor import ChildSpec, Supervisor
+from kvp2p.server.tokens.token_limits import SharedRates
+from kvp2p.store.encryption.master_key import read_master_key
+
+# The module of each kind of child process, in the order of their start. The node process is first,
+# because writes need it. The supervisor imports each module before it forks. So the children share
+# the memory of the imported code, and a restarted child is ready in milliseconds. Only the api
+# process imports large libraries after its fork, while the other children already work.
+CHILD_MODULES = {
+    "node": "kvp2p.server.node.main",
+    "gateway": "kvp2p.server.gateway.main",
+    "api": "kvp2p.server.api.main",
+}
+
+
+def serve(config: NodeConfig) -> int:
+    """Run a node in the foreground. Return 0 after a drain, 3 if a child ended with EXIT_FATAL.
+
+    Before it starts anything, it may raise StoreLocked (another node uses the directory),
+    StoreError (the directory is not writable), ConfigError (a port is in use), StoreFormatError (no
+    store) or MasterKeyError (the master key cannot be read).
+    """
+    if not (config.directory / STORE_DIRECTORY).is_dir():
+        raise StoreFormatError(
+            f"{config.directory} has no {STORE_DIRECTORY}; create a node with"
+            f" `kvp2p init --dir {config.directory}`"
+        )
+    if config.master_key is not None:
+        # Read it before the first fork, so that a restarted child has it, too.
+        read_master_key(config.master_key, config.directory)
+    os.chdir(config.directory)
+    log_output.configure(config.log_level, config.log_format, "supervisor")
+    lead_process_group()
+    lock = lock_directory(config.directory / LOCK_FILE)
+    try:
+        check_ports(config)
+        check_dial_from(config)
+        check_certificate(config)
+        open_files = raise_open_files_limit()
+        prevent_core_dumps()
+        specs = child_specs(config)
+        log_output.get_logger("kvp2p.supervisor").info(
+            "starting",
+            pid=os.getpid(),
+            data_url=config.data_url,
+            api_url=config.api_url,
+            mesh_url=config.mesh_url,
+            console_url=config.console_url,
+            open_files=open_files,
+        )
+        if config.answers_plain_http_to_others:
+            log_output.get_logger("kvp2p.supervisor").warning(
+                "plain_http_allowed",
+                check="other machines may send tokens and values without encryption, because "
+                'plain_http is "always"; when all clients use https, remove this setting',
+            )
+        return Supervisor(specs, Path(PIDS_FILE)).run()
+    finally:
+        os.close(lock)
+
+
+def child_specs(config: NodeConfig) -> list[ChildSpec]:
+    """Return the child processes of a node: the node process, the gateways, and the api process."""
+    rates = SharedRates()  # a limit of a token holds for all processes together
+    gateways = [
+        _spec(config, f"gateway-{number}", "gateway", rates, number)
+        for number in range(1, config.gateways + 1)
+    ]
+    return [_spec(config, "node", "node"), *gateways, _spec(config, "api", "api", rates)]
+
+
+def _spec(config: NodeConfig, name: str, role: str, *arguments: object) -> ChildSpec:
+    def run(process: ChildProcess) -> None:
+        log_output.configure(config.log_level, config.log_format, name)
+        importlib.import_module(CHILD_MODULES[role]).run(config, process, *arguments)
+
+    return ChildSpec(name, role, run, prepare=lambda: _import_before_fork(CHILD_MODULES[role]))
+
+
+def _import_before_fork(module: str) -> None:
+    if module in sys.modules:
+        return
+    # An import creates hardly any garbage, and searching for it takes a tenth of the import's time.
+    gc.disable()
+    try:
+        importlib.import_module(module)
+    finally:
+        gc.enable()
+    # Garbage collections in the children now skip these objects, so their memory stays shared.
+    gc.freeze()
+    assert threading.active_count() == 1, "threads do not survive a fork"

@@ -1,0 +1,280 @@
+"""Creates a data directory from a backup file.
+
+Decides: when a backup file is valid, and what changes in the restored directory.
+Keeps true:
+* Each file matches its length and digest, and the store matches the node and the state hash in the
+  manifest. Otherwise nothing is restored.
+* The new directory is complete or does not exist, as after `kvp2p init`.
+* I2. The store is marked as restored. Its node then leads only after it has reached a peer, because
+  other nodes may have newer acknowledged writes. With `leads_alone` the operator confirms that no
+  other node has newer writes, and the node leads without asking any.
+* I2. The store gets a new disk id, because it has forgotten the votes of its node since the backup.
+* I7. The offset to the leader's clock is removed from the store, because it was measured at another
+  time, and perhaps on another machine.
+In and out: a backup file in, a data directory out.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import secrets
+import shlex
+import tarfile
+import tempfile
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from datetime import datetime
+from pathlib import Path
+from typing import IO
+
+from kvp2p.core.errors import (
+    ConfigError,
+    MasterKeyError,
+    StoreCorrupt,
+    StoreError,
+    StoreFormatError,
+)
+from kvp2p.core.ids import DISK_BYTES, EPOCH_BYTES, DiskId, EpochId
+from kvp2p.core.transaction.apply import apply_batch, mark_restored
+from kvp2p.core.transaction.batches import ForkBatch
+from kvp2p.server.config import CONFIG_FILE, STORE_DIRECTORY, load_config
+from kvp2p.server.supervisor.backup import (
+    DIGEST_BYTES,
+    MANIFEST_BYTES,
+    MANIFEST_FILE,
+    STORE_FILE,
+    Manifest,
+    OnProgress,
+    StoredFile,
+    decode_manifest,
+    describe_store,
+)
+from kvp2p.server.supervisor.data_directory import new_directory
+from kvp2p.server.supervisor.encrypt_node import write_setting
+from kvp2p.store.atomic_file import sync_directory
+from kvp2p.store.checks.damaged_tail import drop_damaged_tail
+from kvp2p.store.encryption.master_key import setting_of
+from kvp2p.store.lmdb_environment import DATA_FILE
+from kvp2p.store.lmdb_store import LmdbStore
+from kvp2p.store.read_transaction import StoreReadTransaction
+from kvp2p.store.reads.replica import Replica
+
+_CHUNK_BYTES = 1 << 20
+_PLACES = {
+    CONFIG_FILE: CONFIG_FILE,
+    STORE_FILE: f"{STORE_DIRECTORY}/{DATA_FILE}",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Restored:
+    """A restored data directory. If `is_marked`, the node leads only after it has reached a
+    peer.
+    """
+
+    directory: Path
+    manifest: Manifest
+    is_marked: bool
+
+
+def restore_backup(
+    file: Path,
+    directory: Path,
+    *,
+    leads_alone: bool = False,
+    master_key: str | None = None,
+    on_progress: OnProgress | None = None,
+) -> Restored:
+    """Create a data directory from a backup file.
+
+    `master_key` is the new value of this setting; by default the setting of the backup is used.
+    Raises MasterKeyError if the store is encrypted and the key is missing or wrong, or if the
+    backup names a command for it. Raises ConfigError if the directory is not empty. Raises
+    StoreFormatError for an invalid or newer manifest, StoreCorrupt for other damage, and StoreError
+    if the disk cannot read the file. An error leaves no directory behind.
+    """
+    with _open(file) as archive:
+        manifest = _read_manifest(archive, file)
+        with new_directory(directory) as new:
+            (new / STORE_DIRECTORY).mkdir(mode=0o700)
+            _unpack(archive, file, manifest, new, on_progress)
+            setting = setting_of(new)
+            if master_key is not None:
+                write_setting(new / CONFIG_FILE, master_key)
+            elif setting is not None and setting.startswith("command:"):
+                raise MasterKeyError(
+                    f"{file} names a command that prints its master key. An attacker may have"
+                    " changed the file, so check the command. If you want to run it, add"
+                    f" --master-key {shlex.quote(setting)}"
+                )
+            try:
+                _mark(new, file, manifest, leads_alone=leads_alone)
+            except MasterKeyError as error:
+                reason = str(error).replace(f"the store in {new}", "this backup").partition(". ")[0]
+                raise MasterKeyError(
+                    f"{file} is encrypted: {reason}. Say with --master-key where the right key is"
+                ) from error
+    return Restored(directory.absolute(), manifest, not leads_alone)
+
+
+def _open(file: Path) -> tarfile.TarFile:
+    try:
+        return tarfile.open(file, "r:")
+    except tarfile.TarError as error:
+        raise StoreFormatError(
+            f"{file} is not a kvp2p backup, or it is damaged: {error}. Use another backup"
+        ) from error
+    except OSError as error:
+        raise ConfigError(f"{file} cannot be read: {error.strerror}") from error
+
+
+@contextmanager
+def _reading(file: Path, what: str) -> Iterator[None]:
+    """Report read errors of the block as errors of the backup file, not of the new directory."""
+    try:
+        yield
+    except tarfile.TarError as error:
+        raise StoreCorrupt(
+            f"{file} is damaged or incomplete: {what} cannot be read ({error}). Use another backup"
+        ) from error
+    except OSError as error:
+        raise StoreError(f"{file} cannot be read: {error.strerror}") from error
+
+
+def _read_manifest(archive: tarfile.TarFile, file: Path) -> Manifest:
+    with _reading(file, MANIFEST_FILE):
+        try:
+            name, content = _next_file(archive)
+            raw = content.read(MANIFEST_BYTES)
+        except tarfile.TarError as error:
+            raise StoreFormatError(
+                f"{file} is not a kvp2p backup, or it is damaged or incomplete: it has no manifest"
+                f" ({error}). Use another backup"
+            ) from error
+    if name != MANIFEST_FILE:
+        raise StoreFormatError(
+            f"{file} is not a kvp2p backup: its first file is {name!r}. Use a file that"
+            " `kvp2p backup` has created"
+        )
+    return decode_manifest(raw, str(file))
+
+
+def _next_file(archive: tarfile.TarFile) -> tuple[str, IO[bytes]]:
+    """Return the name and content of the next file. Raises TarError if there is none."""
+    member = archive.next()
+    content = archive.extractfile(member) if member is not None and member.isreg() else None
+    if member is None or content is None:
+        raise tarfile.ReadError("a file is missing")
+    return member.name, content
+
+
+def _unpack(
+    archive: tarfile.TarFile,
+    file: Path,
+    manifest: Manifest,
+    new: Path,
+    on_progress: OnProgress | None,
+) -> None:
+    left = dict(manifest.files)
+    total = sum(one.bytes for one in left.values())
+    done = 0
+    while left:
+        with _reading(file, ", ".join(left)):
+            name, content = _next_file(archive)
+        expected = left.pop(name, None)
+        if expected is None:
+            raise StoreCorrupt(
+                f"{file} is damaged: it contains {name!r}, which is not in its manifest."
+                " Use another backup"
+            )
+        digest, length = hashlib.blake2b(digest_size=DIGEST_BYTES), 0
+        descriptor = os.open(new / _PLACES[name], os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+        with os.fdopen(descriptor, "wb") as target:
+            for chunk in _chunks(content, file, name):
+                target.write(chunk)
+                digest.update(chunk)
+                length += len(chunk)
+                if on_progress is not None:
+                    on_progress(done + length, total)
+            target.flush()
+            os.fsync(descriptor)
+        done += length
+        if StoredFile(bytes=length, blake2b=digest.hexdigest()) != expected:
+            raise StoreCorrupt(
+                f"{file} is damaged: {name} does not match its digest. Use another backup"
+            )
+
+
+def _chunks(content: IO[bytes], file: Path, name: str) -> Iterator[bytes]:
+    while True:
+        with _reading(file, name):
+            chunk = content.read(_CHUNK_BYTES)
+        if not chunk:
+            return
+        yield chunk
+
+
+def _mark(new: Path, file: Path, manifest: Manifest, *, leads_alone: bool) -> None:
+    config = load_config(new / CONFIG_FILE)
+    with LmdbStore.open(new / STORE_DIRECTORY, map_bytes=config.store.map_bytes) as store:
+        drop_damaged_tail(store)  # `mark_restored` reads the tail to drop it
+        with store.write(may_use_reserve=True) as writer:
+            _compare(file, manifest, writer)
+            disk = DiskId(secrets.token_bytes(DISK_BYTES))
+            mark_restored(writer, disk)
+            if leads_alone:
+                epoch = EpochId(secrets.token_bytes(EPOCH_BYTES))
+                apply_batch(writer, ForkBatch(epoch, disk, time.time_ns() // 1_000_000))
+    sync_directory(new / STORE_DIRECTORY)
+
+
+def _compare(file: Path, manifest: Manifest, txn: StoreReadTransaction) -> None:
+    """Raise StoreCorrupt if the store does not match the manifest."""
+    document = manifest.document()
+    stored = describe_store(
+        txn, made_by=manifest.made_by, made_at=manifest.made_at, files=manifest.files
+    ).document()
+    differing = ", ".join(name for name in document if document[name] != stored[name])
+    if differing:
+        raise StoreCorrupt(
+            f"{file} is damaged: its manifest and its store differ in {differing}."
+            " Use another backup"
+        )
+
+
+# --- Reads keys and values from a backup file, without a node.
+#
+# Decides: readers see the keys as of the time of the backup, even those that have expired since.
+# Keeps true:
+# * The file is checked like a file that is restored, and it is never changed.
+# * The unpacked copy has the keys of the node. Only this user can read it, and its files are
+#   removed as soon as they are open. So no copy remains if the program is killed while it reads
+#   values.
+# In and out: a backup file in, a `Replica` out.
+
+
+def open_backup(
+    file: Path, *, master_key: str | None = None, on_progress: OnProgress | None = None
+) -> tuple[Replica, Manifest]:
+    """Return a reader of the store in a backup, and its manifest. The caller closes the reader.
+
+    LMDB cannot read a store inside a tar file. So the backup is unpacked into the directory for
+    temporary files. The arguments and errors are those of `restore_backup`.
+    """
+    with tempfile.TemporaryDirectory(prefix="kvp2p-backup-") as folder:
+        try:
+            restored = restore_backup(
+                file, Path(folder, "node"), master_key=master_key, on_progress=on_progress
+            )
+        except ConfigError as error:
+            if not isinstance(error.__cause__, OSError) or folder not in str(error):
+                raise
+            raise StoreError(
+                f"{file} cannot be unpacked in {Path(folder).parent}: {error.__cause__.strerror}."
+                f" Set TMPDIR to a directory with more than {file.stat().st_size} free bytes"
+            ) from error
+        made_at = datetime.fromisoformat(restored.manifest.made_at).timestamp()
+        return Replica(restored.directory, now=lambda: made_at), restored.manifest

@@ -1,0 +1,235 @@
+"""Checks before the first process starts: the directory lock, ports, and limits.
+
+Keeps true:
+* Each directory has at most one node. A lock file ensures this, because LMDB would allow two nodes.
+  The children inherit the open file, so the lock is free only when the *last* process of a node has
+  ended.
+* Two nodes never share a port. Gateways use SO_REUSEPORT, with which two nodes could share a port
+  unnoticed. So each port is first bound without that option.
+In and out: a configuration in. Out: a lock, or an error that names the conflict.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import fcntl
+import os
+import resource
+import socket
+import time
+from pathlib import Path
+
+from kvp2p.core.errors import ConfigError, StoreError, StoreLocked
+from kvp2p.net.tls.contexts import client_port_context, load_certificate_files
+from kvp2p.server.config import LOOPBACK, NodeConfig
+from kvp2p.server.supervisor.process_group import read_process
+
+# How long to wait for the lock if the earlier supervisor has died. Its children still hold the lock
+# then, but they end within 1 s.
+ORPHANS_WAIT_SECONDS = 3.0
+# The limit of open files that a node sets, unless the system allows less. It is enough for 4 096
+# connections per gateway.
+OPEN_FILES_MAX = 65_536
+
+
+def lock_directory(path: Path) -> int:
+    """Lock a directory and return the descriptor of the lock file, which children inherit.
+
+    The file contains this process's id. Raises StoreLocked if another node runs in the directory,
+    and StoreError if the directory is not writable.
+    """
+    try:
+        descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o644)
+    except OSError as error:
+        raise StoreError(
+            f"{path.parent} cannot be written ({error.strerror}). Make it writable for the user"
+            " that runs kvp2p, and check that its file system has free space and is not mounted"
+            " read-only"
+        ) from error
+    deadline = time.monotonic() + ORPHANS_WAIT_SECONDS
+    while True:
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            break
+        except BlockingIOError as error:
+            holder = os.pread(descriptor, 32, 0).decode("ascii", "replace").strip()
+            if _is_process(holder) or time.monotonic() > deadline:
+                os.close(descriptor)
+                alive = "" if _is_process(holder) else ", which has ended but left a child process"
+                raise StoreLocked(
+                    f"{path.parent} is in use by the node of process {holder or 'unknown'}{alive};"
+                    " stop that node first"
+                ) from error
+            time.sleep(0.02)
+    # The id is for information only. Ignore errors: a node with a full disk must still start, to
+    # serve reads and deletes.
+    with contextlib.suppress(OSError):
+        text = f"{os.getpid()}\n".encode()
+        os.pwrite(descriptor, text, 0)
+        os.ftruncate(descriptor, len(text))
+    return descriptor
+
+
+def running_supervisor(path: Path) -> int | None:
+    """Return the process id of the node that holds the lock file, or None if no node runs."""
+    try:
+        descriptor = os.open(path, os.O_RDONLY)
+    except FileNotFoundError:
+        return None
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except BlockingIOError:
+        holder = os.pread(descriptor, 32, 0).decode("ascii", "replace").strip()
+        return int(holder) if holder.isdecimal() else 0
+    finally:
+        os.close(descriptor)
+    return None
+
+
+def check_ports(config: NodeConfig) -> None:
+    """Check that the node can listen on all its ports and unix sockets.
+
+    Raises ConfigError if it cannot. The message names the port, path or host.
+    """
+    check_port("data", "data_port", config.host, config.data_port)
+    check_port("api", "api_port", config.host, config.api_port)
+    check_port("mesh", "mesh_port", config.host, config.mesh_port)
+    for one in config.namespace_ports:
+        if one.port:
+            check_port("bound", "port in bind_namespaces", LOOPBACK, one.port)
+        else:
+            _check_socket(config.directory / one.path)
+
+
+def check_port(word: str, setting: str, host: str, port: int) -> None:
+    """Bind a port and release it.
+
+    Raises ConfigError if this fails. The message calls the port "`word` port", and tells the
+    operator to change `setting`.
+    """
+    try:
+        family, kind, protocol, _, address = socket.getaddrinfo(
+            host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
+        )[0]
+        with socket.socket(family, kind, protocol) as claim:
+            # With this option, bind ignores connections that an earlier run has left in TIME_WAIT.
+            # It still fails when another program listens.
+            claim.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            claim.bind(address)
+            claim.listen(1)
+    except OSError as error:
+        name = f"{word} port {host}:{port}"
+        if isinstance(error, socket.gaierror) or error.errno == errno.EADDRNOTAVAIL:
+            message = (
+                f"{name}: {host} is not an address of this machine ({error.strerror});"
+                " set another host"
+            )
+        elif isinstance(error, PermissionError):
+            message = (
+                f"{name} is not allowed for this user ({error.strerror}); set another {setting}"
+            )
+        else:
+            message = (
+                f"{name} is in use; stop the program that listens there, or set another {setting}"
+            )
+        raise ConfigError(message) from error
+
+
+def _check_socket(path: Path) -> None:
+    """Raise ConfigError if the node cannot listen at this path.
+
+    A socket file without a listener is no problem: an earlier run has left it.
+    """
+    name = f"bind_namespaces unix:{path}"
+    if not os.access(path.parent, os.W_OK | os.X_OK):
+        raise ConfigError(
+            f"{name}: {path.parent} is not a directory that this user can write to;"
+            " choose another path"
+        )
+    if not os.path.lexists(path):
+        return
+    if not path.is_socket():
+        raise ConfigError(
+            f"{name}: the path exists and is not a socket; remove it, or choose another path"
+        )
+    folder = os.open(path.parent, os.O_PATH)
+    try:
+        with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as client:
+            # Do not wait for an answer: a program that is stopped or busy gives none, but it still
+            # listens.
+            client.setblocking(False)
+            if client.connect_ex(f"/proc/self/fd/{folder}/{path.name}") != errno.ECONNREFUSED:
+                raise ConfigError(
+                    f"{name} is in use; stop the program that listens there, or choose another path"
+                )
+    finally:
+        os.close(folder)
+
+
+def check_dial_from(config: NodeConfig) -> None:
+    """Raise ConfigError if `dial_from` is not an address of this machine."""
+    address = config.mesh.dial_from
+    if address is None:
+        return
+    try:
+        with socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET) as claim:
+            claim.bind((address, 0))
+    except OSError as error:
+        raise ConfigError(
+            f"[mesh] dial_from {address} is not an address of this machine ({error.strerror});"
+            " set an address that it has, or remove the setting"
+        ) from error
+
+
+def check_certificate(config: NodeConfig) -> None:
+    """Raise ConfigError if the certificate that the operator has set cannot be used."""
+    certificate, key = config.http.certificate_file, config.http.key_file
+    if certificate is not None and key is not None:
+        load_certificate_files(client_port_context(), Path(certificate), Path(key))
+
+
+def raise_open_files_limit() -> int:
+    """Raise the soft limit of open files to OPEN_FILES_MAX, or to the hard limit if that is less.
+
+    Return the soft limit.
+    """
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    wanted = OPEN_FILES_MAX if hard == resource.RLIM_INFINITY else min(hard, OPEN_FILES_MAX)
+    if soft != resource.RLIM_INFINITY and soft < wanted:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+        return wanted
+    return soft
+
+
+def prevent_core_dumps() -> None:
+    """Keep the memory of a crashed process, with its keys and values, from being written to a file.
+
+    The hard limit stays, so an operator can allow core dumps again: prlimit --core=unlimited.
+    """
+    _, hard = resource.getrlimit(resource.RLIMIT_CORE)
+    # With a limit of 0, Linux still passes the memory to a program such as systemd-coredump. With a
+    # limit of one byte, it does nothing (`fs/coredump.c`).
+    resource.setrlimit(resource.RLIMIT_CORE, (0 if hard == 0 else 1, hard))
+
+
+def lead_process_group() -> None:
+    """Make this process the leader of a process group, so that one signal reaches all its children.
+
+    Exception: a process in the foreground of a terminal stays in its group, so that Ctrl-C reaches
+    it.
+    """
+    if os.getpgrp() == os.getpid():
+        return
+    with contextlib.suppress(OSError):
+        terminal = os.open("/dev/tty", os.O_RDWR | os.O_NOCTTY)
+        try:
+            if os.tcgetpgrp(terminal) == os.getpgrp():
+                return
+        finally:
+            os.close(terminal)
+    os.setpgid(0, 0)
+
+
+def _is_process(text: str) -> bool:
+    return text.isdecimal() and read_process(int(text)) is not None

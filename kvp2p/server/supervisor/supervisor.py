@@ -1,0 +1,457 @@
+"""Starts and restarts the child processes of a node, and drains them when a signal stops the node.
+
+Decides: when a child is restarted, and in which order the children end.
+Keeps true:
+* A child that ends is restarted after 0.1 s. The delay doubles with each restart, up to 5 s. When a
+  child has lived for 10 s, its next delay is 0.1 s again. The log names the signal or exit status.
+* When a child ends with EXIT_FATAL, the node ends with exit status 3. All commands of `kvp2p` use
+  this status for *refused*.
+* Draining first ends the gateways and the api process, so that no new requests reach the node
+  process. Then it ends the node process. Children that still run after STOP_SECONDS are killed.
+* A second SIGTERM kills all children immediately. Exception: within 0.5 s of the first one it is
+  ignored, because service managers signal first the supervisor, and then its whole process group.
+* IGNORED_SIGNALS are only logged. Exception: SIGHUP drains the node if its terminal was closed,
+  unless `nohup` started it.
+* The supervisor has one thread and no event loop, and opens no store, so it can fork at any time.
+In and out: child specs in; processes, `pids.json` and log events out.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import select
+import signal
+import socket
+import sys
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from kvp2p.core.errors import ConfigError, MasterKeyError, StoreError, StoreFormatError
+from kvp2p.server import log_output
+from kvp2p.server.child_process import (
+    EXIT_FAILED,
+    EXIT_FATAL,
+    IGNORED_SIGNALS,
+    REQUESTS_DRAIN_SECONDS,
+    STOP_SECONDS,
+    STOP_SIGNALS,
+    ChildProcess,
+    log_ignored_signal,
+)
+
+BACKOFF_SECONDS_MIN = 0.1
+BACKOFF_SECONDS_MAX = 5.0
+STEADY_SECONDS = 10.0  # a child that has lived this long is restarted after the shortest delay
+SECOND_SIGNAL_SECONDS = 0.5
+# How long to wait for children after SIGKILL. A child takes longer only if the kernel blocks it.
+REAP_SECONDS = 2.0
+EXIT_REFUSED = 3
+
+
+@dataclass(slots=True)
+class _Child:
+    spec: ChildSpec
+    process_id: int | None = None
+    ready_fd: int | None = None
+    is_ready: bool = False
+    started: float = 0.0
+    restart_at: float | None = 0.0
+    failures: int = 0
+
+
+class Supervisor:
+    """Runs child processes until a signal stops the node, or a child ends with EXIT_FATAL.
+
+    `run` may be called once.
+    """
+
+    def __init__(self, specs: Sequence[ChildSpec], pids_file: Path) -> None:
+        self._children = [_Child(spec) for spec in specs]
+        self._pids_file = pids_file
+        self._log = log_output.get_logger("kvp2p.supervisor")
+        self._parent_reader, self._parent_writer = os.pipe()
+        self._wake_reader, self._wake_writer = os.pipe()
+        for descriptor in (self._wake_reader, self._wake_writer):
+            os.set_blocking(descriptor, False)
+        self._poll = select.poll()
+        self._poll.register(self._wake_reader, select.POLLIN)
+        self._was_ready = False
+        self._stop_at: float | None = None  # when the drain began
+        self._is_node_signalled = False
+        self._is_killed = False
+        self._exit_status = 0
+        is_hangup_ignored = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN  # as nohup does
+        self._ends_with_terminal = _has_terminal() and not is_hangup_ignored
+
+    def run(self) -> int:
+        """Start the children and keep them running. Return the exit status when all have ended."""
+        handled = {
+            number: signal.signal(number, _do_nothing)
+            for number in (signal.SIGCHLD, *STOP_SIGNALS, *IGNORED_SIGNALS)
+        }
+        signal.set_wakeup_fd(self._wake_writer, warn_on_full_buffer=False)
+        try:
+            while not self._is_over():
+                self._start_due_children()
+                self._advance_drain()
+                self._wait()
+                self._reap()
+        finally:
+            self._signal(self._children, signal.SIGKILL)
+            signal.set_wakeup_fd(-1)
+            for number, handler in handled.items():
+                signal.signal(number, handler)
+            for descriptor in (
+                self._parent_reader,
+                self._parent_writer,
+                self._wake_reader,
+                self._wake_writer,
+            ):
+                os.close(descriptor)
+            self._pids_file.unlink(missing_ok=True)
+        return self._exit_status
+
+    def _is_over(self) -> bool:
+        if self._stop_at is None:
+            return False
+        if not any(child.process_id for child in self._children):
+            return True
+        stuck = self._is_killed and time.monotonic() > self._stop_at + STOP_SECONDS + REAP_SECONDS
+        if stuck:
+            self._log.error(
+                "children_stuck", pids=[one.process_id for one in self._children if one.process_id]
+            )
+        return stuck
+
+    # --- starting
+
+    def _start_due_children(self) -> None:
+        if self._stop_at is not None:
+            return
+        now = time.monotonic()
+        due = [
+            one for one in self._children if one.restart_at is not None and one.restart_at <= now
+        ]
+        for child in due:
+            self._start(child)
+        if due:
+            self._write_pids()
+
+    def _start(self, child: _Child) -> None:
+        child.spec.prepare()
+        ready_fds = [one.ready_fd for one in self._children if one.ready_fd is not None]
+        child.process_id, child.ready_fd = fork_child(
+            child.spec,
+            self._parent_reader,
+            (self._parent_writer, self._wake_reader, self._wake_writer, *ready_fds),
+        )
+        self._poll.register(child.ready_fd, select.POLLIN)
+        child.started = time.monotonic()
+        child.restart_at = None
+        self._log.info("child_started", child=child.spec.name, pid=child.process_id)
+
+    # --- waiting
+
+    def _wait(self) -> None:
+        wake_at = [one.restart_at for one in self._children if one.restart_at is not None]
+        if self._stop_at is not None:
+            wake_at = [
+                self._stop_at + REQUESTS_DRAIN_SECONDS,
+                self._stop_at + STOP_SECONDS,
+                self._stop_at + STOP_SECONDS + REAP_SECONDS,
+            ]
+        now = time.monotonic()
+        timeout_ms = min(
+            (max(0, at - now) for at in wake_at if self._stop_at is None or at > now), default=None
+        )
+        for descriptor, _ in self._poll.poll(
+            None if timeout_ms is None else timeout_ms * 1_000 + 1
+        ):
+            if descriptor == self._wake_reader:
+                self._read_signals()
+            else:
+                self._read_ready(descriptor)
+
+    def _read_signals(self) -> None:
+        with suppress(BlockingIOError):
+            for number in os.read(self._wake_reader, 4_096):
+                if number in STOP_SIGNALS:
+                    self._handle_stop_signal(signal.Signals(number).name)
+                elif number == signal.SIGHUP and self._ends_with_terminal and not _has_terminal():
+                    self._handle_stop_signal("the terminal was closed")
+                elif number in IGNORED_SIGNALS:
+                    log_ignored_signal(number)
+
+    def _handle_stop_signal(self, why: str) -> None:
+        now = time.monotonic()
+        if self._stop_at is None:
+            self._log.info("draining", why=why)
+            self._begin_stop(now)
+        elif now - self._stop_at >= SECOND_SIGNAL_SECONDS and not self._is_killed:
+            self._log.warning("ending_at_once", why=why)
+            self._kill_all()
+
+    def _begin_stop(self, now: float) -> None:
+        self._stop_at = now
+        notify_systemd("STOPPING=1")
+        for child in self._children:
+            child.restart_at = None
+        self._signal(self._others(), signal.SIGTERM)
+
+    def _read_ready(self, descriptor: int) -> None:
+        child = next(one for one in self._children if one.ready_fd == descriptor)
+        is_ready = os.read(descriptor, 1) == b"\x01"
+        self._close_ready(child)
+        if not is_ready:
+            return  # the child is ending, and will be reaped in a moment
+        child.is_ready = True
+        self._log.debug("child_ready", child=child.spec.name, pid=child.process_id)
+        if not self._was_ready and all(one.is_ready for one in self._children):
+            self._was_ready = True
+            self._log.info("all_children_ready")
+            notify_systemd("READY=1")
+
+    def _close_ready(self, child: _Child) -> None:
+        if child.ready_fd is not None:
+            self._poll.unregister(child.ready_fd)
+            os.close(child.ready_fd)
+            child.ready_fd = None
+
+    # --- deaths
+
+    def _reap(self) -> None:
+        has_changed = False
+        for child in self._children:
+            if child.process_id is None:
+                continue
+            process_id, wait_status = os.waitpid(child.process_id, os.WNOHANG)
+            if process_id:
+                has_changed = True
+                self._handle_exit(child, os.waitstatus_to_exitcode(wait_status))
+        if has_changed:
+            self._write_pids()
+
+    def _handle_exit(self, child: _Child, code: int) -> None:
+        now = time.monotonic()
+        how = {"signal": _signal_name(-code)} if code < 0 else {"exit_status": code}
+        lived_ms = round(1_000 * (now - child.started))
+        process_id, child.process_id, child.is_ready = child.process_id, None, False
+        self._close_ready(child)
+        about = {"child": child.spec.name, "pid": process_id, "lived_ms": lived_ms, **how}
+        if self._stop_at is not None:
+            self._log.info("child_ended", **about)
+        elif code == EXIT_FATAL:
+            self._log.error("child_cannot_run", **about)
+            self._exit_status = EXIT_REFUSED
+            self._begin_stop(now)
+        else:
+            if lived_ms >= 1_000 * STEADY_SECONDS:
+                child.failures = 0
+            delay = min(BACKOFF_SECONDS_MAX, BACKOFF_SECONDS_MIN * 2**child.failures)
+            # 16 failures already give the longest delay. Without this limit, 2**failures would
+            # eventually be too large for a float.
+            child.failures = min(child.failures + 1, 16)
+            child.restart_at = now + delay
+            self._log.warning("child_died", **about, restart_in_ms=round(1_000 * delay))
+
+    # --- ending
+
+    def _advance_drain(self) -> None:
+        if self._stop_at is None or self._is_killed:
+            return
+        elapsed = time.monotonic() - self._stop_at
+        if elapsed >= STOP_SECONDS:
+            self._log.warning(
+                "drain_took_too_long",
+                left=[one.spec.name for one in self._children if one.process_id],
+            )
+            self._kill_all()
+            return
+        others = [one for one in self._others() if one.process_id]
+        if not self._is_node_signalled and (not others or elapsed >= REQUESTS_DRAIN_SECONDS):
+            self._is_node_signalled = True
+            self._signal((one for one in self._children if one.spec.role == "node"), signal.SIGTERM)
+
+    def _others(self) -> list[_Child]:
+        return [one for one in self._children if one.spec.role != "node"]
+
+    def _kill_all(self) -> None:
+        self._is_killed = True
+        self._signal(self._children, signal.SIGKILL)
+
+    @staticmethod
+    def _signal(children: Iterable[_Child], number: signal.Signals) -> None:
+        for child in children:
+            if child.process_id is not None:
+                # the child is not reaped yet, so its id cannot belong to another process
+                os.kill(child.process_id, number)
+
+    def _write_pids(self) -> None:
+        def of(role: str) -> list[int | None]:
+            return [one.process_id for one in self._children if one.spec.role == role]
+
+        node, api = (of("node") or [None])[0], (of("api") or [None])[0]
+        document = {
+            "supervisor": os.getpid(),
+            "node": node,
+            "api": api,
+            "gateways": of("gateway"),
+        }
+        new = self._pids_file.with_suffix(".new")
+        try:
+            new.write_text(json.dumps(document) + "\n", encoding="ascii")
+            new.replace(self._pids_file)
+        except OSError as error:
+            # The file is for information only. A full disk must not end a node that serves reads.
+            self._log.warning("pids_not_written", reason=str(error))
+
+
+def _do_nothing(_number: int, _frame: object) -> None:
+    """Do nothing. Python reports a signal on the wake-up descriptor only if a handler exists."""
+
+
+def _has_terminal() -> bool:
+    """Return whether this process has a controlling terminal. It has none after the terminal was
+    closed.
+    """
+    try:
+        os.close(os.open("/dev/tty", os.O_RDWR | os.O_NOCTTY))
+    except OSError:
+        return False
+    return True
+
+
+def _signal_name(number: int) -> str:
+    """Return the name of a signal. Most real-time signals have only a number."""
+    return signal.Signals(number).name if number in list(signal.Signals) else str(number)
+
+
+# --- Forks a child process, and turns its errors into an exit status.
+#
+# Keeps true:
+# * A child has none of the supervisor's pipe ends and signal handlers. It ends when the supervisor
+#   ends.
+# * An error that a restart cannot solve leads to EXIT_FATAL, every other error to EXIT_FAILED.
+# In and out: a `ChildSpec` in. Out: a process id, and the *ready pipe*, through which the child
+# reports that it is ready to serve. The calling process must have only one thread and no event
+# loop, because other threads and event loops do not survive a fork.
+
+FATAL = (ConfigError, StoreFormatError, MasterKeyError)
+
+
+def _nothing_to_prepare() -> None:
+    """Do nothing: the default for `ChildSpec.prepare`."""
+
+
+@dataclass(frozen=True, slots=True)
+class ChildSpec:
+    """A child process to keep running. `role` is node, api or gateway.
+
+    `run` is the child's whole work, and returns after a drain. The supervisor calls `prepare`
+    before each fork, to import modules whose memory the children then share.
+    """
+
+    name: str
+    role: str
+    run: Callable[[ChildProcess], None]
+    prepare: Callable[[], None] = _nothing_to_prepare
+
+
+def fork_child(spec: ChildSpec, parent_fd: int, close_fds: tuple[int, ...]) -> tuple[int, int]:
+    """Fork a child. Return its process id and the reading end of its ready pipe.
+
+    `parent_fd` is the reading end of a pipe that closes when the supervisor ends. It tells the
+    child to end too. `close_fds` are descriptors that only the supervisor needs, so the child
+    closes them.
+    """
+    ready_reader, ready_writer = os.pipe()
+    sys.stdout.flush()
+    sys.stderr.flush()
+    # Python reports signals to the supervisor through a pipe, and after the fork the child has this
+    # pipe too. So block signals until the child has stopped using it. Otherwise the supervisor
+    # would handle a signal that was sent to the child.
+    mask = signal.pthread_sigmask(
+        signal.SIG_BLOCK, (signal.SIGCHLD, *STOP_SIGNALS, *IGNORED_SIGNALS)
+    )
+    process_id = os.fork()
+    if process_id:
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+        os.close(ready_writer)
+        return process_id, ready_reader
+    status = EXIT_FAILED
+    try:
+        status = _run(
+            spec, ChildProcess(spec.name, parent_fd, ready_writer), (*close_fds, ready_reader)
+        )
+    finally:
+        # End with os._exit: sys.exit would run the supervisor's clean-up code, which the fork has
+        # copied.
+        with contextlib.suppress(OSError, ValueError):
+            sys.stdout.flush()
+            sys.stderr.flush()
+        os._exit(status)
+
+
+def _run(spec: ChildSpec, process: ChildProcess, close_fds: tuple[int, ...]) -> int:
+    logger = log_output.get_logger("kvp2p.supervisor")
+    try:
+        _leave_supervisor(close_fds)
+        process.watch_parent()
+        spec.run(process)
+    except Exception as error:  # the child's outermost code: each error becomes an exit status
+        leaves = list(_leaves(error))
+        reason = "; ".join(map(str, leaves))
+        if all(isinstance(leaf, FATAL) and not leaf.retryable for leaf in leaves):
+            logger.error("child_cannot_start", child=spec.name, reason=reason)
+            return EXIT_FATAL
+        # A StoreError is an expected error, so its message is logged without a traceback.
+        if all(isinstance(leaf, StoreError) for leaf in leaves):
+            logger.error("child_failed", child=spec.name, reason=reason)
+            return EXIT_FAILED
+        logger.exception("child_failed", child=spec.name)
+        return EXIT_FAILED
+    return 0
+
+
+def _leave_supervisor(close_fds: tuple[int, ...]) -> None:
+    signal.set_wakeup_fd(-1)
+    for descriptor in close_fds:
+        os.close(descriptor)
+    for number in (*STOP_SIGNALS, *IGNORED_SIGNALS):
+        signal.signal(number, signal.SIG_IGN)
+    for number in (signal.SIGCHLD, signal.SIGTERM):
+        signal.signal(number, signal.SIG_DFL)
+    signal.pthread_sigmask(signal.SIG_SETMASK, ())
+
+
+def _leaves(error: BaseException) -> Iterator[BaseException]:
+    if isinstance(error, BaseExceptionGroup):
+        for inner in error.exceptions:
+            yield from _leaves(inner)
+    else:
+        yield error
+
+
+# --- Reports the state of the node to systemd (sd_notify(3)).
+#
+# Without NOTIFY_SOCKET in the environment this does nothing. Sending never blocks. If the socket is
+# full, the state is dropped.
+
+
+def notify_systemd(state: str) -> None:
+    """Send a state, such as `READY=1` or `STOPPING=1`, to the service manager if there is one."""
+    address = os.environ.get("NOTIFY_SOCKET", "")
+    if not address.startswith(("/", "@")):
+        return
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as notifier:
+        try:
+            notifier.sendto(
+                state.encode(), address.replace("@", "\0", 1) if address[0] == "@" else address
+            )
+        except OSError:
+            return  # the socket is full, or the service manager has closed it

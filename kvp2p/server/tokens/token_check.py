@@ -1,0 +1,318 @@
+"""Checks tokens, and finds the namespaces that requests name.
+
+Decides: which token a request has, which namespace it means, and whether the token permits it.
+Keeps true:
+* A revoked token and a deleted namespace stop working at once. The caches are cleared when the
+  state hash of the system namespace changes, which each request checks in its own transaction.
+* I9. The caches are limited.
+* Until this node has received the tokens of the cluster, every request gets 503 and not 401.
+In and out: a view, the Authorization header and a raw path segment in; a Token, a NamespaceId or a
+RequestError out.
+
+A token sees all namespaces of its account, or only those that it is restricted to. For any other
+namespace the error is `namespace_not_found`. If the token sees the namespace but lacks the
+permission for the request, the error is `forbidden`.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from urllib.parse import unquote
+
+import structlog
+
+from kvp2p.core.data.entry import ROW_HEAD_BYTES, is_value
+from kvp2p.core.data.system_rows import (
+    NAMESPACE_PREFIX,
+    TOKEN_PREFIX,
+    Namespace,
+    Permission,
+    Token,
+    decode_namespace,
+    decode_token,
+    hash_token,
+    token_key,
+)
+from kvp2p.core.errors import RemoteProtocolError, RequestError, StoreCorrupt
+from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, NamespaceId
+from kvp2p.core.limits import ACCESS_CACHED_MAX
+from kvp2p.core.transaction.store_port import system_rows_under
+from kvp2p.server.http.path_decoding import LOOKS_LIKE_ID, decode_name
+from kvp2p.server.tokens.url_tokens import IN_URL, parse_url_token
+from kvp2p.store.reads.replica import View
+
+_LOG = structlog.get_logger("kvp2p.gateway")
+
+_NONE_LEFT = "all tokens of this cluster are revoked, so no client can use it or create a token"
+
+
+class TokenChecker:
+    """Checks tokens against the system rows, and caches the results.
+
+    The hot path reads `permitted` directly. `why_not_ready` returns why the node is not ready. The
+    use of the permissions in `logged` is in the audit log.
+    """
+
+    def __init__(
+        self,
+        why_not_ready: Callable[[], str],
+        wall_s: Callable[[], float] = time.time,
+        logged: frozenset[Permission] = frozenset(),
+    ) -> None:
+        self._why_not_ready = why_not_ready
+        self._logged = logged
+        self._wall_s = wall_s
+        self._generation = b""
+        self._is_bootstrapped = False
+        self._tokens: dict[bytes, Token] = {}
+        self._first_expiry = 0  # the earliest expiry of a cached token in unix seconds; 0: none
+        self._namespaces: dict[NamespaceId, Namespace] | None = None
+        self._titles: dict[tuple[AccountId, str], NamespaceId] = {}
+        self._unreadable_rows = 0  # how many rows of namespaces are damaged or invalid
+        self._decoded: dict[bytes, Namespace] = {}
+        # The namespaces for which a permission was granted, by the Authorization header, the raw
+        # namespace in the URL, and the permission. Requests to a port that was started with
+        # --bind-namespace need no header; they have None in its place. Permissions are missing here
+        # if each of their requests must be checked or logged, which the hot path does not do.
+        self.permitted: dict[tuple[bytes | None, bytes, Permission], NamespaceId] = {}
+
+    def refresh(self, view: View) -> None:
+        """Clear the caches if a system row changed. Call this first for each new view."""
+        generation = view.system_generation
+        if generation != self._generation:
+            self._generation = generation
+            self._clear()
+            self._namespaces = None
+            self._is_bootstrapped = False  # a node that changes its epoch takes a new snapshot
+        if not self._is_bootstrapped:
+            self._is_bootstrapped = view.transaction.bootstrapped
+
+    def forget_expired(self) -> None:
+        """Clear the caches if a cached token has expired. Call this every second."""
+        if self._first_expiry and self._first_expiry <= self._wall_s():
+            self._clear()
+
+    def _clear(self) -> None:
+        self.permitted.clear()
+        self._tokens.clear()
+        self._first_expiry = 0
+
+    def token(self, view: View, authorization: bytes) -> Token:
+        """Return the token of an Authorization header.
+
+        Raises RequestError `unauthorized`, or `not_ready` if this node has no tokens yet.
+        """
+        if not self._is_bootstrapped:
+            raise self._not_arrived()
+        known = self._tokens.get(authorization)
+        token = self._look_up(view, authorization) if known is None else known
+        if token.expires_at and token.expires_at <= self._wall_s():
+            # Do not cache the expired token. If a client kept sending it, `forget_expired` would
+            # clear all caches every second.
+            raise RequestError("unauthorized", "the token has expired")
+        if known is None:
+            if len(self._tokens) >= ACCESS_CACHED_MAX:
+                self._clear()
+            self._tokens[authorization] = token
+            if token.expires_at:
+                self._first_expiry = min(self._first_expiry or token.expires_at, token.expires_at)
+        return token
+
+    def find(self, view: View, authorization: bytes) -> Token | None:
+        """Return the token of an Authorization header, or None if it has no valid one."""
+        try:
+            return self.token(view, authorization)
+        except RequestError:
+            return None
+
+    def _not_arrived(self) -> RequestError:
+        return RequestError(
+            "not_ready",
+            "this node has not received the namespaces and tokens of the cluster yet; use another "
+            f"node. The reason: {self._why_not_ready()}",
+        )
+
+    def _look_up(self, view: View, authorization: bytes) -> Token:
+        if authorization.startswith(IN_URL):
+            return _look_up_url_token(view, authorization.removeprefix(IN_URL))
+        scheme, _, text = authorization.partition(b" ")
+        text = text.strip()
+        if scheme.lower() == b"bearer" and text:
+            key = token_key(hash_token(text.decode("utf-8", "surrogateescape")))
+            row = view.stored_row(SYSTEM_NAMESPACE, key)
+            if row is not None and is_value(row):
+                return _decoded_token(key, row)
+        has_tokens = self._has_tokens(view)
+        if has_tokens is None:
+            raise self._not_arrived()
+        if not has_tokens:
+            raise RequestError("unauthorized", _NONE_LEFT)
+        if not authorization:
+            raise RequestError(
+                "unauthorized",
+                "the token is missing; send the header Authorization: Bearer <token>",
+            )
+        if scheme.lower() != b"bearer" or not text:
+            raise RequestError("unauthorized", "the Authorization header must be: Bearer <token>")
+        raise RequestError("unauthorized", "unknown or revoked token")
+
+    def _has_tokens(self, view: View) -> bool | None:
+        """Return whether the cluster has tokens that are not revoked.
+
+        Return None if this node has no tokens, not even revoked ones: it has not received them yet.
+        """
+        found = None
+        for _, row in system_rows_under(view.transaction, TOKEN_PREFIX):
+            if is_value(row):
+                return True
+            found = False
+        return found
+
+    def namespaces(self, view: View, token: Token) -> list[Namespace]:
+        """Return the namespaces that a token may see, in the order of their ids.
+
+        Raises StoreCorrupt if the row of a namespace is damaged.
+        """
+        table = self._table(view)
+        self._require_readable()
+        return [one for one in table.values() if _sees(token, one)]
+
+    def namespace(
+        self, view: View, token: Token, segment: bytes, permission: Permission
+    ) -> Namespace:
+        """Return the namespace that a raw path segment names by its id, or else by its title.
+
+        Raises RequestError `bad_namespace`, `namespace_not_found` or `forbidden`. Raises
+        StoreCorrupt if the namespace is not found and the row of some namespace is damaged: it may
+        be the requested one.
+        """
+        text = decode_name(segment)
+        found = self._find_namespace(view, token.account, text)
+        if found is None:
+            self._require_readable()
+        if found is None or not _sees(token, found):
+            raise RequestError(
+                "namespace_not_found", f"there is no namespace with the id or title {text[:80]!r}"
+            )
+        if not token.allows(permission, found.namespace, found.account):
+            raise RequestError(
+                "forbidden",
+                f"the token {token.name!r} does not have the permission {permission} "
+                "on this namespace",
+            )
+        return found
+
+    def _find_namespace(self, view: View, account: AccountId, text: str) -> Namespace | None:
+        table = self._table(view)
+        found = (
+            table.get(NamespaceId(bytes.fromhex(text))) if LOOKS_LIKE_ID.fullmatch(text) else None
+        )
+        if found is None:
+            by_title = self._titles.get((account, text))
+            found = None if by_title is None else table[by_title]
+        return found
+
+    def namespace_id(self, view: View, account: AccountId, segment: bytes) -> str:
+        """Return the id of the namespace that a raw path segment names, for the audit log.
+
+        For an unknown namespace, return the decoded segment.
+        """
+        text = unquote(segment, errors="backslashreplace")
+        found = self._find_namespace(view, account, text)
+        return text if found is None else found.namespace.hex()
+
+    def authorize(
+        self, view: View, authorization: bytes | None, segment: bytes, permission: Permission
+    ) -> NamespaceId:
+        """Return the namespace of a request after checking the permission, and cache the result.
+
+        A port that was started with --bind-namespace passes no `authorization`, because requests
+        need no token there. Raises as `token` and `namespace` do.
+        """
+        found = self.permitted.get((authorization, segment, permission))
+        if found is None:
+            token = (
+                self._token_of_port(view, segment)
+                if authorization is None
+                else self.token(view, authorization)
+            )
+            found = self.namespace(view, token, segment, permission).namespace
+            if token.is_restricted or permission in self._logged:
+                return found
+            if len(self.permitted) >= ACCESS_CACHED_MAX:
+                self.permitted.clear()
+            self.permitted[authorization, segment, permission] = found
+        return found
+
+    def _token_of_port(self, view: View, segment: bytes) -> Token:
+        """Return a token for requests on a port that was started with --bind-namespace.
+
+        These requests have no token themselves. The returned token may read and write. If the port
+        names its namespace by id, the namespace may be in any account. A title is looked up in the
+        first account of the cluster.
+        """
+        if not self._is_bootstrapped:
+            raise self._not_arrived()
+        text = decode_name(segment)
+        named = (
+            self._table(view).get(NamespaceId(bytes.fromhex(text)))
+            if LOOKS_LIKE_ID.fullmatch(text)
+            else None
+        )
+        account = view.transaction.identity.account if named is None else named.account
+        return Token(
+            b"", "", "port", account, frozenset({Permission.READ, Permission.WRITE}), None, 0, 0
+        )
+
+    def _require_readable(self) -> None:
+        if self._unreadable_rows:
+            raise StoreCorrupt(f"the rows of {self._unreadable_rows} namespaces are damaged")
+
+    def _table(self, view: View) -> dict[NamespaceId, Namespace]:
+        """Return all namespaces. Decode only the rows that have changed."""
+        if self._namespaces is None:
+            known, self._decoded = self._decoded, {}
+            table: dict[NamespaceId, Namespace] = {}
+            self._titles.clear()
+            self._unreadable_rows = 0
+            for key, row in system_rows_under(view.transaction, NAMESPACE_PREFIX):
+                if not is_value(row):
+                    continue
+                try:
+                    namespace = known.get(key + row) or decode_namespace(key, row[ROW_HEAD_BYTES:])
+                except RemoteProtocolError as error:
+                    # Skip the damaged row, so that the other namespaces can still be served.
+                    _LOG.error("namespace_row_unreadable", reason=str(error))
+                    self._unreadable_rows += 1
+                    continue
+                self._decoded[key + row] = namespace
+                table[namespace.namespace] = namespace
+                self._titles[namespace.account, namespace.title] = namespace.namespace
+            self._namespaces = table
+        return self._namespaces
+
+
+def _decoded_token(key: bytes, row: bytes) -> Token:
+    try:
+        return decode_token(key, row[ROW_HEAD_BYTES:])
+    except RemoteProtocolError as error:
+        raise RequestError(
+            "unauthorized", "the row of this token is damaged; create another token"
+        ) from error
+
+
+def _look_up_url_token(view: View, text: bytes) -> Token:
+    parsed = parse_url_token(text)
+    # The id of a token is the start of its hash.
+    for key, row in system_rows_under(view.transaction, token_key(parsed.parent_id)):
+        token = parsed.token_of(view, _decoded_token(key, row)) if is_value(row) else None
+        if token is not None:
+            return token
+    raise RequestError("unauthorized", "the URL token is invalid, or its parent token was revoked")
+
+
+def _sees(token: Token, namespace: Namespace) -> bool:
+    return namespace.account == token.account and (
+        token.namespaces is None or namespace.namespace in token.namespaces
+    )

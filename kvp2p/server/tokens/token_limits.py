@@ -1,0 +1,220 @@
+"""Limits of tokens: addresses, requests a second and bytes a second.
+
+Decides: whether a token may send a request now, from this address.
+Keeps true: a token with an invalid address range is refused everywhere. A token over its limit gets
+429. The time in `Retry-After` is long enough if the token sends nothing else meanwhile.
+In and out: `admit` before each request, `add_bytes` after its response. Both ports use this module.
+
+Bytes are counted after the response, because its size is not known before. So the next request
+waits for as long as the last one has exceeded the limit.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import mmap
+import socket
+from collections.abc import Callable, Iterable
+from functools import lru_cache
+from time import monotonic_ns
+from typing import Final
+
+from kvp2p.core.data.system_rows import Token
+from kvp2p.core.errors import RequestError
+from kvp2p.core.limits import TOKEN_ADDRESSES_MAX, TOKENS_MAX
+from kvp2p.net.addresses import plain_address
+from kvp2p.net.tls.tls_socket import TlsSocket
+
+SECOND_NS: Final = 1_000_000_000
+EXCLUDED: Final = "!"  # begins a range from which a token may not be used
+
+Network = ipaddress.IPv4Network | ipaddress.IPv6Network
+
+
+class TokenRules:
+    """Checks the limits of tokens, and counts the refused requests of this process."""
+
+    def __init__(self, rates: SharedRates, clock_ns: Callable[[], int] = monotonic_ns) -> None:
+        self._rates = rates
+        self._clock_ns = clock_ns
+        self.refused_addresses = 0
+        self.refused_rates = 0
+
+    def admit(self, token: Token, address: str) -> None:
+        """Count a request. Raises RequestError `address_not_allowed` or `rate_limited`."""
+        if token.addresses and not is_allowed(token.addresses, address):
+            self.refused_addresses += 1
+            raise RequestError(
+                "address_not_allowed",
+                f"the token {token.name!r} must not be used from "
+                + (f"the address {address}" if address else "a client without an IP address"),
+            )
+        rates, now_ns, cost_ns = self._rates, self._clock_ns(), 0
+        wait_ns, limit = 0, ""
+        if token.requests_per_second:
+            cost_ns = SECOND_NS // token.requests_per_second
+            wait_ns = rates.wait_ns(token.token_hash, REQUESTS, cost_ns, now_ns)
+            limit = _count(token.requests_per_second, "request")
+        if token.bytes_per_second:
+            bytes_wait_ns = rates.wait_ns(token.token_hash, BYTES, 1, now_ns)
+            if bytes_wait_ns > wait_ns:
+                wait_ns, limit = bytes_wait_ns, _count(token.bytes_per_second, "byte")
+        if wait_ns:
+            self.refused_rates += 1
+            raise RequestError(
+                "rate_limited",
+                f"the token {token.name!r} may use {limit} a second at each node",
+                retry_after_s=-(-wait_ns // SECOND_NS),
+            )
+        if cost_ns:
+            rates.add(token.token_hash, REQUESTS, cost_ns, now_ns)
+
+    def add_bytes(self, token: Token, count: int) -> None:
+        """Count the bytes of a request and its response."""
+        if token.bytes_per_second:
+            cost_ns = count * SECOND_NS // token.bytes_per_second
+            self._rates.add(token.token_hash, BYTES, cost_ns, self._clock_ns())
+
+    def has_used_its_bytes(self, token: Token) -> bool:
+        """Return whether a token must wait because of its limit for bytes."""
+        return bool(
+            token.bytes_per_second
+            and self._rates.wait_ns(token.token_hash, BYTES, 1, self._clock_ns())
+        )
+
+    def samples(self) -> dict[str, int]:
+        """Return the metrics of this process."""
+        return {
+            'kvp2p_token_refused_requests_total{reason="address"}': self.refused_addresses,
+            'kvp2p_token_refused_requests_total{reason="rate"}': self.refused_rates,
+        }
+
+
+def _count(number: int, unit: str) -> str:
+    return f"{number} {unit}{'' if number == 1 else 's'}"
+
+
+def client_address(connected: socket.socket | TlsSocket) -> str:
+    """Return the IP address of a client, or "" for a client of a unix socket."""
+    try:
+        return "" if connected.family == socket.AF_UNIX else plain_address(connected.getpeername())
+    except OSError:
+        return ""  # the client has gone
+
+
+@lru_cache(maxsize=1_024)
+def is_allowed(ranges: tuple[str, ...], address: str) -> bool:
+    """Return whether an address is in one of the ranges, and in none of the excluded ranges."""
+    try:
+        client = ipaddress.ip_address(address)
+        allowed = [parse_range(one) for one in ranges if not one.startswith(EXCLUDED)]
+        excluded = [parse_range(one[1:]) for one in ranges if one.startswith(EXCLUDED)]
+    except ValueError:
+        return False
+
+    def is_in(networks: Iterable[Network]) -> bool:
+        return any(client in network for network in networks)
+
+    return (is_in(allowed) or not allowed) and not is_in(excluded)
+
+
+def parse_range(text: str) -> Network:
+    """Parse a range such as `10.0.0.0/8`, or one address. Raises ValueError if it is invalid."""
+    network = ipaddress.ip_network(text)
+    mapped = network.network_address
+    if isinstance(mapped, ipaddress.IPv6Address) and mapped.ipv4_mapped:
+        raise ValueError(f"{text} is an IPv4 range: write {mapped.ipv4_mapped} instead")
+    return network
+
+
+def parse_addresses(value: object) -> tuple[str, ...]:
+    """Return the address ranges of a new token. Raises RequestError if one is invalid."""
+    if value is None:
+        return ()
+    if not isinstance(value, list) or not 1 <= len(value) <= TOKEN_ADDRESSES_MAX:
+        raise RequestError(
+            "bad_request",
+            f"addresses must be null, or a list of 1 to {TOKEN_ADDRESSES_MAX} ranges",
+            TOKEN_ADDRESSES_MAX,
+        )
+    ranges = []
+    for one in value:
+        text = one if isinstance(one, str) else ""
+        mark = EXCLUDED if text.startswith(EXCLUDED) else ""
+        try:
+            ranges.append(mark + str(parse_range(text.removeprefix(EXCLUDED))))
+        except ValueError as error:
+            raise RequestError(
+                "bad_request",
+                f"invalid address range {str(one)[:80]!r}; write 10.0.0.0/8 or 2001:db8::1",
+            ) from error
+    return tuple(ranges)
+
+
+# --- How much each limited token has used, in memory that all processes of a node share.
+#
+# Decides: whether a token is within its rate, and if not, how long it must wait.
+# Keeps true: a rate holds for the whole node, however many gateways it has. [I9] The memory has a
+# fixed size.
+# In and out: the supervisor creates a `SharedRates` before it forks. The gateways and the api
+# process call `wait_ns` and `add`.
+# Source: the generic cell rate algorithm (ITU-T I.371, 2004).
+#
+# The algorithm needs one number for each token and rate: the time at which everything used so far
+# is paid for. A request that costs `interval_ns` moves this time forward by `interval_ns`. A token
+# may be ahead of the clock by BURST_NS. So a token that was idle may use its rate of one second at
+# once.
+#
+# There are no locks. If two processes change the same number at the same moment, one of the two
+# changes is lost. So a token can sometimes use slightly more than its rate. Each number is aligned
+# and has 8 bytes, so no process reads half of a change.
+
+BURST_NS: Final = 1_000_000_000
+REQUESTS, BYTES = 1, 2  # the rates of a token, and their places in its slot
+_SLOT_NUMBERS: Final = 4  # the token, its two times, and one unused number for the alignment
+_SLOTS: Final = 1 << (2 * TOKENS_MAX - 1).bit_length()  # at most half of them are in use
+_PROBES_MAX: Final = 32
+
+
+class SharedRates:
+    """A hash table with a slot for each token that was used lately.
+
+    When both times of a slot have passed, another token can use it.
+    """
+
+    def __init__(self) -> None:
+        # An anonymous mapping is shared with the processes that are forked later. The kernel
+        # provides memory only for the pages that are written.
+        self._numbers = memoryview(mmap.mmap(-1, 8 * _SLOT_NUMBERS * _SLOTS)).cast("Q")
+
+    def wait_ns(self, token: bytes, rate: int, cost_ns: int, now_ns: int) -> int:
+        """Return how long a token must wait before it may use `cost_ns`. This counts nothing.
+
+        `token` is the hash of the token, `rate` is REQUESTS or BYTES, and `now_ns` is a time of
+        CLOCK_MONOTONIC. `cost_ns` is at most BURST_NS.
+        """
+        paid_at = self._numbers[self._slot(token, now_ns) + rate]
+        return max(0, paid_at + cost_ns - BURST_NS - now_ns)
+
+    def add(self, token: bytes, rate: int, cost_ns: int, now_ns: int) -> None:
+        """Add what a token has used, even if it is over its rate."""
+        at = self._slot(token, now_ns) + rate
+        self._numbers[at] = max(self._numbers[at], now_ns) + cost_ns
+
+    def _slot(self, token: bytes, now_ns: int) -> int:
+        """Return where the slot of a token begins. Take a free slot if the token has none."""
+        numbers = self._numbers
+        owner = int.from_bytes(token[:8], "big")
+        first = owner % _SLOTS
+        free = -1
+        for probe in range(_PROBES_MAX):
+            at = (first + probe) % _SLOTS * _SLOT_NUMBERS
+            if numbers[at] == owner:
+                return at
+            if free < 0 and numbers[at + REQUESTS] <= now_ns and numbers[at + BYTES] <= now_ns:
+                free = at
+        if free < 0:  # 32 busy tokens in a row: hardly possible, because half of the slots are free
+            free = first * _SLOT_NUMBERS
+        numbers[free + REQUESTS] = numbers[free + BYTES] = 0
+        numbers[free] = owner
+        return free

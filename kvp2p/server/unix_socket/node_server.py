@@ -1,0 +1,287 @@
+"""The server for the gateways and the api process, on the unix socket.
+
+Decides: how requests of local processes reach the replica driver, and when answers are sent.
+Keeps true:
+* I10. Each request gets one answer, or its connection ends.
+* I9. A process that does not read its answers loses its connection.
+* I7. Gateways get the estimate of the leader's clock as soon as this node has one, and again when
+  it has changed enough to matter.
+* When a connection ends, its uploads end too.
+In and out: messages of `messages.py`. When a connection ends, `on_process_gone` is
+called, so that the store can clean up: the process may have died inside a read transaction.
+"""
+
+from __future__ import annotations
+
+import json
+import socket
+import time
+from collections.abc import Callable
+from typing import Any
+
+import structlog
+import trio
+
+from kvp2p.core.data.operations import Ending, Outcome, refused
+from kvp2p.core.errors import RemoteProtocolError
+from kvp2p.core.limits import (
+    CLOCK_REPORT_MS_MIN,
+    LAG_REPORT_MS_MIN,
+    LOCAL_ANSWERS_MAX,
+    LOCAL_UPLOADS_MAX,
+    WRITE_TIMEOUT_MS_MAX,
+)
+from kvp2p.server.listeners import open_unix_listener
+from kvp2p.server.node.replica_driver import MS, ReplicaDriver
+from kvp2p.server.node.status import Counters, put_refusal
+from kvp2p.server.node.token_recovery import TokenRecovery
+from kvp2p.server.unix_socket.codec import LocalDecoder, encode_local
+from kvp2p.server.unix_socket.messages import (
+    AwaitVersion,
+    EndUpload,
+    ForceLeader,
+    ForgetJournal,
+    Hello,
+    LocalMessage,
+    LocalOutcome,
+    MoveLeader,
+    Query,
+    QueryAnswer,
+    Readiness,
+    RecoverToken,
+    Rejoin,
+    Report,
+    SetClock,
+    StageChunk,
+    SubmitWrite,
+)
+from kvp2p.server.unix_socket.stream import UnixStream
+
+_REPORT_INTERVAL_MS = 20  # the least time between two reports while a batch is written; guess
+log = structlog.get_logger("kvp2p.node")
+
+
+class _Connection:
+    """The connection to one local process."""
+
+    def __init__(self, number: int, connected: socket.socket) -> None:
+        self.number = number
+        self.stream = UnixStream(connected, self._take)
+        self.cancel_scope = trio.CancelScope()
+        # Maps the upload numbers of the process to those of the driver.
+        self.uploads: dict[int, int] = {}
+        self._answers: list[LocalMessage] = []
+
+    def queue(self, message: LocalMessage) -> None:
+        """Queue a message for `send_answers`. If too many are queued, end the connection [I9]."""
+        if len(self._answers) >= LOCAL_ANSWERS_MAX:
+            self.cancel_scope.cancel()
+            return
+        self._answers.append(message)
+
+    def send_answers(self) -> None:
+        """Send all queued messages together."""
+        if self._answers:
+            self.stream.flush()
+
+    def _take(self) -> bytes:
+        if not self._answers:
+            return b""
+        answers, self._answers = self._answers, []
+        return encode_local(answers)
+
+
+class LocalServer:
+    """Serves the unix socket of one node."""
+
+    def __init__(
+        self,
+        driver: ReplicaDriver,
+        counters: Counters,
+        documents: dict[str, Callable[[], dict[str, Any]]],
+        on_process_gone: Callable[[], None],
+        token_recovery: TokenRecovery,
+    ) -> None:
+        self._driver = driver
+        self._token_recovery = token_recovery
+        self._counters = counters
+        self._documents = documents
+        self._on_process_gone = on_process_gone
+        self._connections: dict[int, _Connection] = {}
+        self._next = 1
+        self._reported_ns = 0
+        self._readiness = Readiness(
+            ready=False, reason="the node is starting", write_refusal="the node is starting"
+        )
+
+    def is_report_due(self) -> bool:
+        """Return False if `report` was called a moment ago, and a batch is being written.
+
+        The report then follows when the batch ends. So a write causes two reports, not five.
+        """
+        shared = self._driver.machine.shared
+        is_recent = shared.now.mono_ns - self._reported_ns < _REPORT_INTERVAL_MS * MS
+        return not (is_recent and shared.batches_in_flight())
+
+    def report(self, is_ready: bool, reason: str) -> None:
+        """Send all answers, and the readiness and the leader's clock if they have changed."""
+        last, self._reported_ns = self._readiness, self._driver.machine.shared.now.mono_ns
+        ahead_ms = self._driver.machine.shared.clock_ahead_ms()
+        # Do not tell the gateways when the estimate of the leader's clock has risen only a little.
+        # They then hide expired values a little late, but never too early [I7].
+        is_clock_current = (
+            last.clock_ahead_ms <= ahead_ms < last.clock_ahead_ms + CLOCK_REPORT_MS_MIN
+        )
+        facts = self._driver.machine.readiness
+        behind_since_ms = (
+            facts.behind_since_ns() // MS if facts.lag_ms() >= LAG_REPORT_MS_MIN else 0
+        )
+        refusal = put_refusal(self._driver.machine)
+        if (last.ready, last.reason, last.behind_since_ms, last.write_refusal) != (
+            is_ready,
+            reason,
+            behind_since_ms,
+            refusal,
+        ) or not is_clock_current:
+            self._readiness = Readiness(is_ready, reason, ahead_ms, behind_since_ms, refusal)
+            for connection in self._connections.values():
+                connection.queue(self._readiness)
+        self.send_answers()
+
+    def send_answers(self) -> None:
+        """Send all queued answers."""
+        for connection in self._connections.values():
+            connection.send_answers()
+
+    async def run(
+        self, path: str, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
+    ) -> None:
+        """Listen on the unix socket at `path` until cancelled.
+
+        Pass a relative path: the system allows only short paths for sockets.
+        """
+        # This replaces the socket file that an earlier run may have left. No other process can be
+        # using that file, because the supervisor holds the lock of the data directory.
+        listener = trio.socket.from_stdlib_socket(open_unix_listener(path, backlog=64, mode=0o600))
+        with listener:
+            task_status.started()
+            await trio.serve_listeners(self._serve, [trio.SocketListener(listener)])
+
+    async def _serve(self, accepted: trio.SocketStream) -> None:
+        connection = _Connection(self._next, socket.socket(fileno=accepted.socket.detach()))
+        self._next += 1
+        self._connections[connection.number] = connection
+        connection.queue(self._readiness)
+        try:
+            with connection.stream as stream, connection.cancel_scope:
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(stream.push)
+                    connection.send_answers()
+                    await self._receive(connection)
+                    nursery.cancel_scope.cancel()
+        except* OSError:
+            pass  # The gateway or api process has closed its socket. Its answers can be dropped.
+        except* RemoteProtocolError as errors:
+            log.error("local_protocol_error", reason=str(errors.exceptions[0]))
+        finally:
+            del self._connections[connection.number]
+            self._counters.end(connection.number)
+            for upload in connection.uploads.values():
+                self._driver.end_upload(upload)  # only this process could use these chunks
+            self._on_process_gone()
+
+    async def _receive(self, connection: _Connection) -> None:
+        decoder = LocalDecoder()
+        while data := await connection.stream.receive():
+            try:
+                for message in decoder.feed(data):
+                    await self._take(message, connection)
+            finally:  # a message may be invalid, but those before it count
+                self._driver.handle_events()
+            connection.send_answers()  # also those to queries, which are no events
+
+    async def _take(self, message: LocalMessage, connection: _Connection) -> None:
+        match message:
+            case SubmitWrite():
+                await self._driver.write(
+                    message.operations,
+                    _bounded(message.deadline_ns),
+                    _answer(connection, message.request),
+                    message.acknowledge,
+                    message.tokens,
+                )
+            case AwaitVersion(request=request, version=version, deadline_ns=deadline_ns):
+                await self._driver.await_version(
+                    version, _bounded(deadline_ns), _answer(connection, request)
+                )
+            case StageChunk(request=request, upload=upload, chunk=chunk, content=content):
+                number = self._upload(connection, upload)
+                await self._driver.stage_chunk(number, chunk, content, _answer(connection, request))
+            case EndUpload(upload=upload):
+                if upload in connection.uploads:
+                    self._driver.end_upload(connection.uploads.pop(upload))
+            case Rejoin(request=request, peer=peer):
+                await self._driver.rejoin(peer, _answer(connection, request))
+            case ForgetJournal(request=request, upto=upto):
+                await self._driver.forget_journal(upto, _answer(connection, request))
+            case ForceLeader(request=request):
+                await self._driver.force_leader(_answer(connection, request))
+            case MoveLeader(request=request, successor=successor):
+                await self._driver.move_leader(successor, _answer(connection, request))
+            case RecoverToken(request=request):
+                await self._token_recovery.handle(message, _answer(connection, request))
+            case Report(counters=counters):
+                self._counters.report(connection.number, counters)
+            case Query(request=request, what=what):
+                make = self._documents.get(what)
+                if make is None:
+                    raise RemoteProtocolError(f"unknown document {what!r}")
+                connection.queue(QueryAnswer(request, json.dumps(make()).encode()))
+            case SetClock(request=request, offset_ms=offset_ms):
+                connection.queue(LocalOutcome(request, self._shift_clock(offset_ms)))
+            case Hello(role=role, process_id=process_id):
+                log.debug("process_connected", role=role, pid=process_id)
+            case _:
+                raise RemoteProtocolError(
+                    f"unexpected message {type(message).__name__} from a local process"
+                )
+
+    def _shift_clock(self, offset_ms: int) -> Outcome:
+        clock = self._driver.wall_clock
+        if not clock.is_adjustable:
+            return refused(
+                "clock_fixed",
+                "the clock can be shifted only if the node was started with --clock-offset-ms",
+            )
+        clock.shift(offset_ms)
+        log.warning("clock_shifted", offset_ms=offset_ms)
+        self._driver.machine.shared.now = self._driver.now()
+        # Tell the gateways now, because the next turn of the driver may be 2 s away.
+        self.report(self._readiness.ready, self._readiness.reason)
+        return Outcome(Ending.ACKED)
+
+    def _upload(self, connection: _Connection, upload: int) -> int:
+        """Return the driver's number for an upload of a process. A new upload gets a new number."""
+        number = connection.uploads.get(upload)
+        if number is None:
+            if len(connection.uploads) >= LOCAL_UPLOADS_MAX:
+                raise RemoteProtocolError(
+                    f"a process has more than {LOCAL_UPLOADS_MAX} open uploads"
+                )
+            number = connection.uploads[upload] = self._driver.new_upload()
+        return number
+
+
+def _bounded(deadline_ns: int) -> int:
+    """Return the deadline, but at most WRITE_TIMEOUT_MS_MAX from now.
+
+    So no request waits longer than WRITE_TIMEOUT_MS_MAX, neither here nor at the leader [I9].
+    """
+    return min(deadline_ns, time.monotonic_ns() + WRITE_TIMEOUT_MS_MAX * MS)
+
+
+def _answer(connection: _Connection, request: int) -> Callable[[Outcome], None]:
+    def send_outcome(outcome: Outcome) -> None:
+        connection.queue(LocalOutcome(request, outcome))
+
+    return send_outcome

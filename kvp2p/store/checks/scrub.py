@@ -1,0 +1,215 @@
+"""Checking a whole store for damage at a limited speed, while its node uses it.
+
+Decides: how long a read transaction stays open, and how fast the file is read.
+Keeps true
+* The check works in slices. Normally each slice has its own short transaction, because LMDB
+  cannot reuse free pages while a transaction is open.
+* I9: the check reports at most SCRUB_DAMAGE_MAX damaged places, and only counts the others.
+In and out: a directory in, `Damage` out. `python -m kvp2p.store.checks.scrub` runs the check in a
+process of its own and prints JSON lines. Damage can end this process: LMDB aborts it at certain
+damaged pages (SIGABRT), and the kernel kills it when the file is truncated (SIGBUS). The program
+that started it reports this as damage.
+"""
+
+from __future__ import annotations
+
+import json
+import struct
+import sys
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+import lmdb
+
+from kvp2p.core.data.entry import decode_row, is_value
+from kvp2p.core.data.system_rows import decode_namespace, namespace_key
+from kvp2p.core.errors import RemoteProtocolError, StoreError
+from kvp2p.core.ids import ID_BYTES, SYSTEM_NAMESPACE, NamespaceId
+from kvp2p.core.limits import SCRUB_DAMAGE_MAX, SCRUB_SLICE_BYTES
+from kvp2p.store.checks.consistency import Damage, StoreCheck
+from kvp2p.store.file_copy import FileCopy, open_file_copy
+from kvp2p.store.lmdb_store import LmdbStore
+from kvp2p.store.read_transaction import StoreReadTransaction
+
+_SLICE_SECONDS: Final = 0.1  # a slice reads at most what the speed limit allows in this time
+_PROGRESS_SECONDS: Final = 0.1
+
+
+class Progress(NamedTuple):
+    """How far a check has come. `bytes_total` is an estimate."""
+
+    stage: str
+    bytes_seen: int
+    bytes_total: int
+    rows: int
+    positions: int
+
+
+class Found(NamedTuple):
+    """A damaged place, and the title of its namespace. The title is "" if it is unknown."""
+
+    damage: Damage
+    title: str
+
+
+class Summary(NamedTuple):
+    """The result of a check.
+
+    `not_compared` lists the namespaces whose totals could not be compared with their rows, because
+    the totals changed while the rows were read.
+    """
+
+    damaged: int
+    rows: int
+    positions: int
+    not_compared: list[NamespaceId]
+
+
+def check_store(path: Path | str) -> list[Damage]:
+    """Check a store in one transaction, and return all damage. Raises StoreError."""
+    found: list[Damage] = []
+    scrub(path, on_found=lambda one: found.append(one.damage), is_consistent=True)
+    return found
+
+
+def scrub(
+    path: Path | str,
+    *,
+    on_found: Callable[[Found], object],
+    on_progress: Callable[[Progress], object] = lambda _: None,
+    bytes_per_second: int | None = None,
+    is_consistent: bool = False,
+    sleep: Callable[[float], object] = time.sleep,
+) -> Summary:
+    """Check a store in slices. With `is_consistent`, all slices share one transaction.
+
+    Raises StoreError when the store cannot be opened or is replaced during the check.
+    """
+    state = _Scrub(on_found, on_progress, bytes_per_second, sleep)
+    with LmdbStore.open(path, readonly=True) as store:
+        store.replaces_damage = True  # go on after a damaged value
+        while state.check.stage:
+            store.check_in_place()
+            with open_file_copy(store) as file_copy:
+                state.take_slice(file_copy)
+                while is_consistent and state.check.stage:
+                    state.pause()
+                    state.take_slice(file_copy)
+            state.pause()
+    check = state.check
+    return Summary(state.damaged, check.rows_seen, check.positions_seen, check.not_compared)
+
+
+class _Scrub:
+    """A check in progress. `pause` waits after a slice, to keep the speed limit."""
+
+    def __init__(
+        self,
+        on_found: Callable[[Found], object],
+        on_progress: Callable[[Progress], object],
+        bytes_per_second: int | None,
+        sleep: Callable[[float], object],
+    ) -> None:
+        self.check = StoreCheck()
+        self.damaged = 0
+        self._on_found = on_found
+        self._on_progress = on_progress
+        self._rate = bytes_per_second
+        self._sleep = sleep
+        self._slice_bytes = SCRUB_SLICE_BYTES
+        if bytes_per_second is not None:
+            self._slice_bytes = max(
+                1, min(SCRUB_SLICE_BYTES, int(bytes_per_second * _SLICE_SECONDS))
+            )
+        self._bytes_seen = 0
+        self._pause_s = 0.0
+
+    def take_slice(self, file_copy: FileCopy) -> None:
+        begun = time.monotonic()
+        check, reader, bytes_in_use = self.check, file_copy.reader, file_copy.bytes_in_use
+        try:
+            damage, bytes_seen = check.go_on(reader, self._slice_bytes)
+        except lmdb.Error as error:
+            check.give_up()
+            message = f"LMDB cannot read the rest of the file: {error}"
+            damage, bytes_seen = [*check.damage, Damage("file", None, None, message)], 0
+        self._bytes_seen += bytes_seen
+        for one in damage:
+            self.damaged += 1
+            if self.damaged <= SCRUB_DAMAGE_MAX:
+                self._on_found(Found(one, _title(reader, one.namespace)))
+        total = max(self._bytes_seen, bytes_in_use)
+        self._on_progress(
+            Progress(check.stage, self._bytes_seen, total, check.rows_seen, check.positions_seen)
+        )
+        if self._rate is not None:
+            self._pause_s = bytes_seen / self._rate - (time.monotonic() - begun)
+
+    def pause(self) -> None:
+        if self.check.stage and self._pause_s > 0:
+            self._sleep(self._pause_s)
+
+
+def _title(reader: StoreReadTransaction, namespace: NamespaceId | None) -> str:
+    """Return the title of a namespace, or "" if its row cannot be read."""
+    if namespace is None or len(namespace) != ID_BYTES:
+        return ""
+    key = namespace_key(namespace)
+    try:
+        row = reader.row(SYSTEM_NAMESPACE, key)
+        if row is not None and is_value(row):
+            return decode_namespace(key, decode_row(SYSTEM_NAMESPACE, key, row).value).title
+    # lmdb.Error is raised when an earlier read has broken the transaction.
+    except (RemoteProtocolError, ValueError, struct.error, lmdb.Error):
+        pass
+    return ""
+
+
+def main() -> int:
+    """Run a check. The arguments are the directory, bytes per second (0: no limit) and the mode
+    (`slices` or `consistent`).
+    """
+    path, bytes_per_second, mode = Path(sys.argv[1]), int(sys.argv[2]), sys.argv[3]
+    reported_at = 0.0
+
+    def report(**document: Any) -> None:
+        sys.stdout.write(json.dumps(document) + "\n")
+        sys.stdout.flush()
+
+    def on_progress(progress: Progress) -> None:
+        nonlocal reported_at
+        if time.monotonic() - reported_at > _PROGRESS_SECONDS:
+            reported_at = time.monotonic()
+            report(progress=progress._asdict())
+
+    def on_found(found: Found) -> None:
+        what, namespace, key, message = found.damage
+        report(
+            damage={
+                "what": what,
+                "namespace": namespace.hex() if namespace is not None else None,
+                "title": found.title,
+                "key": key.decode("utf-8", "backslashreplace") if key is not None else None,
+                "message": message,
+            }
+        )
+
+    try:
+        done = scrub(
+            path,
+            on_found=on_found,
+            on_progress=on_progress,
+            bytes_per_second=bytes_per_second or None,
+            is_consistent=mode == "consistent",
+        )
+    except StoreError as error:
+        report(error=str(error))
+        return 0
+    report(done={**done._asdict(), "not_compared": [one.hex() for one in done.not_compared]})
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

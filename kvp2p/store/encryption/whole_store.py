@@ -1,0 +1,260 @@
+"""Encrypts a whole store while its node uses it: for the first time, or again with a new key.
+
+Decides: the stages of this work, and what the store records about them.
+Keeps true
+* A process can be killed at any moment. The store can then be read with the master key that
+  `kvp2p.toml` names, and the same calls continue the work.
+* As soon as `begin` has ended, all writes are encrypted with the new data key. So one pass over
+  each table is enough.
+* The old data key is removed as soon as no value needs it.
+In and out: an open store and master keys in. The caller calls `begin`, stores the setting
+`master_key`, and then calls `advance` until the end (`server/supervisor/encrypt_node.py`).
+
+The first stage encrypts all values. The others overwrite the old values, which are still in unused
+parts of the file. There are two kinds of these parts:
+* Free pages. LMDB writes a changed page to another place, and does not clear the old one.
+* The free end of a page in use. LMDB does not clear it when it replaces a value.
+
+    encrypt    encrypt the values of each table
+    rewrite    put all values again, as they are: LMDB then copies their pages without the free end
+    fill       put zeros into the table `meta`, until there are no free pages
+    free       remove the zeros
+
+LMDB copies pages into memory that it has used before, and writes this memory to the free end of the
+new page. So a process must open the store again before the stage `rewrite` (`needs_fresh_memory`).
+The memory of a running node can still have old values, and a long read transaction protects old
+pages. So a second run after a restart of the node removes the last remains.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+from kvp2p.core.errors import StoreFormatError
+from kvp2p.core.limits import ENCRYPTION_SLICE_BYTES, STORE_RESERVE_BYTES
+from kvp2p.store.encryption.data_keys import (
+    RING_NAME,
+    KeyRing,
+    add_data_key,
+    decode_ring,
+    make_ring,
+    unwrap,
+)
+from kvp2p.store.encryption.encrypted_tables import CONTEXTS, EncryptedTables
+from kvp2p.store.encryption.master_key import MasterKey
+from kvp2p.store.lmdb_store import LmdbStore
+from kvp2p.store.read_transaction import StoreReadTransaction
+from kvp2p.store.tables.layout import META, ReadableTables, WritableTables
+
+ENCRYPT: Final = "encrypt"
+REWRITE: Final = "rewrite"
+FILL: Final = "fill"
+FREE: Final = "free"
+DONE: Final = ""
+_STAGES: Final = (ENCRYPT, REWRITE, FILL, FREE, DONE)
+_RECORD_NAME: Final = b"encryption"  # in the table `meta`, while the work is unfinished
+_ZEROS_NAME: Final = b"\xffzeros"  # begins the names of the zeros, after all other names in `meta`
+_TABLES: Final = tuple(CONTEXTS)
+_PAGE_HEAD_BYTES: Final = 16
+_PAGES_FREED: Final = 1_000  # in one transaction; guess
+
+
+class Progress(NamedTuple):
+    """How far the work has come.
+
+    `table` and `after` are the place where `encrypt` or `rewrite` continues, and `pages` counts the
+    pages that have zeros. `bytes_total` is an estimate. `damaged` counts the values that could not
+    be decrypted. `has_remains` is True if free pages still have old values, because the disk had
+    too little space for zeros.
+    """
+
+    stage: str
+    table: str
+    after: bytes
+    pages: int
+    bytes_done: int
+    bytes_total: int
+    damaged: int
+    has_remains: bool = False
+
+    def encode(self) -> bytes:
+        """Return the record for the table `meta`."""
+        return json.dumps({**self._asdict(), "after": self.after.hex()}).encode()
+
+
+class EncryptionState(NamedTuple):
+    """Whether a store is encrypted, and about how many bytes are left to encrypt or to overwrite.
+
+    After `kvp2p encrypt` was interrupted, the number stays until the command is repeated.
+    """
+
+    is_encrypted: bool
+    bytes_left: int
+
+
+def encryption_state(reader: StoreReadTransaction) -> EncryptionState:
+    """Return whether a store is encrypted, and how much is missing."""
+    progress = _progress_in(reader.tables)
+    return EncryptionState(
+        reader.tables.get(META, RING_NAME) is not None,
+        0 if progress is None else max(1, progress.bytes_total - progress.bytes_done),
+    )
+
+
+def key_ring(store: LmdbStore) -> KeyRing | None:
+    """Return the key ring of a store, or None if the store is not encrypted."""
+    with store.read() as reader:
+        raw = reader.tables.get(META, RING_NAME)
+    return None if raw is None else decode_ring(raw)
+
+
+def begin(store: LmdbStore, masters: Sequence[MasterKey]) -> Progress:
+    """Draw a new data key, and encrypt all data keys with each of the master keys.
+
+    From now on, all writes are encrypted. If earlier work is unfinished, continue it instead of
+    drawing another data key. For an encrypted store, `masters` must include a present one.
+    """
+    bytes_total = 2 * store.bytes_in_use() + store.used_bytes()
+    with store.read() as reader:
+        is_continued = _progress_in(reader.tables) is not None
+    # If the zeros of an interrupted run fill the disk, this run must be able to remove them.
+    with store.write(may_use_reserve=is_continued) as writer:
+        tables = writer.tables
+        ring, progress = tables.get(META, RING_NAME), _progress_in(tables)
+        data_keys: dict[int, bytes] = {}
+        current, has_plain = None, True
+        if ring is not None:
+            decoded = decode_ring(ring)
+            present = next(one for one in masters if one.fingerprint in decoded.fingerprints())
+            data_keys, current = unwrap(decoded, present), decoded.current
+            has_plain = decoded.has_plain
+        if current is None or progress is None:
+            current, data_keys = add_data_key(data_keys, current)
+        progress = progress or Progress(ENCRYPT, _TABLES[0], b"", 0, 0, bytes_total, 0)
+        made = make_ring(data_keys, current, masters, has_plain=has_plain)
+        tables.put(META, RING_NAME, made.encode())
+        tables.put(META, _RECORD_NAME, progress.encode())
+    return progress
+
+
+def keep_master_key(store: LmdbStore, master: MasterKey) -> None:
+    """Remove all other master keys from the key ring."""
+    with store.write(may_use_reserve=True) as writer:
+        ring = decode_ring(writer.tables.get(META, RING_NAME) or b"")
+        if ring.fingerprints() != [master.fingerprint]:
+            writer.tables.put(META, RING_NAME, ring.with_master_key(master).encode())
+
+
+def encrypt_new_store(store: LmdbStore, master: MasterKey) -> None:
+    """Encrypt a store that has no values yet."""
+    begin(store, [master])
+    with store.write() as writer:
+        _keep_current_data_key(writer.tables)
+        writer.tables.delete(META, _RECORD_NAME)
+
+
+def needs_fresh_memory(before: Progress, after: Progress) -> bool:
+    """Return whether the process must open the store again between two calls of `advance`."""
+    return (before.stage, after.stage) == (ENCRYPT, REWRITE)
+
+
+def advance(store: LmdbStore) -> Progress:
+    """Do the next part of the work in one transaction. At the end, the stage is DONE."""
+    has_room = store.free_bytes() >= 2 * STORE_RESERVE_BYTES
+    with store.read() as reader:
+        progress = _progress_in(reader.tables)
+    frees_space = progress is not None and progress.stage in (FILL, FREE) and not has_room
+    with store.write(may_use_reserve=frees_space) as writer:
+        tables = writer.tables
+        progress = _progress_in(tables)
+        if progress is None:  # earlier calls have finished the work
+            return Progress(DONE, "", b"", 0, 0, 0, 0)
+        file_bytes = store.used_bytes()
+        if progress.stage == FILL:
+            progress = _fill(tables, progress, store.page_bytes, has_room=has_room)
+        elif progress.stage == FREE:
+            progress = _free(tables, progress)
+        else:
+            assert isinstance(tables, EncryptedTables), "`begin` has written a key ring"
+            progress = _go_on(tables, progress)
+        _store_record(tables, progress)
+    if progress.stage == FILL and store.used_bytes() > file_bytes:
+        # The file has grown, so there are no more free pages.
+        progress = _next_stage(progress)
+        with store.write(may_use_reserve=True) as writer:
+            _store_record(writer.tables, progress)
+    return progress
+
+
+def _progress_in(tables: ReadableTables) -> Progress | None:
+    """Return the record of unfinished work, or None."""
+    raw = tables.get(META, _RECORD_NAME)
+    if raw is None:
+        return None
+    try:
+        fields = json.loads(raw)
+        return Progress(**{**fields, "after": bytes.fromhex(fields["after"])})
+    except (ValueError, KeyError, TypeError) as error:
+        raise StoreFormatError(f"the record of the encryption is damaged: {error}") from error
+
+
+def _store_record(tables: WritableTables, progress: Progress) -> None:
+    if progress.stage == DONE:
+        tables.delete(META, _RECORD_NAME)
+    else:
+        tables.put(META, _RECORD_NAME, progress.encode())
+
+
+def _next_stage(progress: Progress) -> Progress:
+    following = _STAGES[_STAGES.index(progress.stage) + 1]
+    return progress._replace(stage=following, table=_TABLES[0], after=b"")
+
+
+def _go_on(tables: EncryptedTables, progress: Progress) -> Progress:
+    """Encrypt or rewrite the next values."""
+    is_first = progress.stage == ENCRYPT
+    work = tables.encrypt_slice if is_first else tables.rewrite_slice
+    done = work(progress.table, progress.after, ENCRYPTION_SLICE_BYTES)
+    progress = _count(progress, done.bytes_seen)._replace(damaged=progress.damaged + done.damaged)
+    if done.last is not None:
+        return progress._replace(after=done.last)
+    if progress.table != _TABLES[-1]:
+        return progress._replace(table=_TABLES[_TABLES.index(progress.table) + 1], after=b"")
+    if is_first:
+        _keep_current_data_key(tables)
+    return _next_stage(progress)
+
+
+def _keep_current_data_key(tables: WritableTables) -> None:
+    """Store that all values are encrypted with the current data key."""
+    ring = decode_ring(tables.get(META, RING_NAME) or b"")
+    tables.put(META, RING_NAME, ring.with_current_only().encode())
+
+
+def _fill(
+    tables: WritableTables, progress: Progress, page_bytes: int, *, has_room: bool
+) -> Progress:
+    """Fill free pages with zeros, unless the node may need them."""
+    if not has_room:
+        return _next_stage(progress)._replace(has_remains=True)
+    count = ENCRYPTION_SLICE_BYTES // page_bytes
+    zeros = bytes(page_bytes - _PAGE_HEAD_BYTES)  # with a head, this value has its own page
+    pages = range(progress.pages, progress.pages + count)
+    tables.put_many(META, [(_ZEROS_NAME + page.to_bytes(8, "big"), zeros) for page in pages])
+    return _count(progress, ENCRYPTION_SLICE_BYTES)._replace(pages=pages.stop)
+
+
+def _free(tables: WritableTables, progress: Progress) -> Progress:
+    """Remove zeros."""
+    pages = max(0, progress.pages - _PAGES_FREED)
+    for page in range(pages, progress.pages):
+        tables.delete(META, _ZEROS_NAME + page.to_bytes(8, "big"))
+    progress = progress._replace(pages=pages)
+    return progress if pages else _next_stage(progress)
+
+
+def _count(progress: Progress, bytes_seen: int) -> Progress:
+    done = progress.bytes_done + bytes_seen
+    return progress._replace(bytes_done=done, bytes_total=max(done, progress.bytes_total))

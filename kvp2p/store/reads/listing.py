@@ -1,0 +1,219 @@
+"""Pages of key lists.
+
+Decides: which keys are on a page, and the cursor of the next page. The same code reads a node's
+file and the stores of the simulator.
+Keeps true
+* I7: a page has no tombstones and no expired rows, and a deleted namespace has no pages.
+* I3: if chunks of a row are missing, the page has the row that readers see instead, if there is
+  one.
+* C8: the cursor contains the last key of a full page, or the last key that was read for a page that
+  is not full. So a key that exists during the whole list is returned exactly once.
+* I9: a page reads a limited number of rows. So where many keys were deleted, a page may be short or
+  even empty, and still have a cursor.
+In and out: a read transaction and a cursor in; copies of the listed keys and their metadata out.
+"""
+
+from __future__ import annotations
+
+import binascii
+from base64 import urlsafe_b64decode, urlsafe_b64encode
+from collections.abc import Callable
+from dataclasses import dataclass
+from hashlib import blake2b
+from typing import Final, NamedTuple
+
+from kvp2p.core.data.entry import (
+    FLAG_METADATA,
+    PLAIN_HEAD,
+    ROW_HEAD_BYTES,
+    is_chunked,
+    is_tombstone,
+    is_value,
+)
+from kvp2p.core.data.system_rows import namespace_key
+from kvp2p.core.errors import RequestError
+from kvp2p.core.ids import ID_BYTES, SYSTEM_NAMESPACE, NamespaceId, Version
+from kvp2p.core.limits import KEY_BYTES_MAX, LIST_ROWS_SCANNED_MAX
+from kvp2p.core.transaction.chunk_rows import shown_of
+from kvp2p.core.transaction.store_port import ReadTransaction
+from kvp2p.store.tables.layout import NEVER
+
+
+class ListedKey(NamedTuple):
+    """A key in a list. `metadata` is compact JSON; `expires_at` is unix seconds, 0 for never."""
+
+    key: bytes
+    metadata: bytes | None
+    expires_at: int
+    version: Version
+
+    @property
+    def name(self) -> str:
+        """The key as text. Invalid UTF-8 becomes surrogates, which `Replica` converts back to the
+        same bytes.
+        """
+        return self.key.decode("utf-8", "surrogateescape")
+
+
+@dataclass(frozen=True, slots=True)
+class Page:
+    """A page of a list. `keys` are in byte order. `cursor` is for the next page, and None on the
+    last page. Only a list with a delimiter has `prefixes`.
+    """
+
+    keys: tuple[ListedKey, ...]
+    list_complete: bool
+    cursor: str | None
+    prefixes: tuple[bytes, ...] = ()
+
+
+def is_hidden(row: bytes, now: Callable[[], float]) -> bool:
+    """Return whether a row is a tombstone or has expired. Calls `now` only for rows that expire."""
+    if is_tombstone(row):
+        return True
+    expires = row[4:12]
+    return expires != NEVER and int.from_bytes(expires, "big") <= now()
+
+
+def metadata_of(row: bytes) -> bytes | None:
+    """Return the metadata of a row."""
+    if not row[1] & FLAG_METADATA:
+        return None
+    return bytes(row[ROW_HEAD_BYTES : ROW_HEAD_BYTES + int.from_bytes(row[2:4], "big")])
+
+
+def require_namespace(transaction: ReadTransaction, namespace: NamespaceId) -> None:
+    """Raise RequestError `namespace_not_found` if a namespace was deleted since it was found."""
+    row = transaction.row(SYSTEM_NAMESPACE, namespace_key(namespace))
+    if row is None or not is_value(row):
+        raise RequestError("namespace_not_found", f"there is no namespace {namespace.hex()!r}")
+
+
+def page_of(
+    transaction: ReadTransaction,
+    namespace: NamespaceId,
+    prefix: bytes,
+    limit: int,
+    cursor: str | None,
+    now: Callable[[], float],
+    delimiter: bytes = b"",
+) -> Page:
+    """Return the next page: up to `limit` keys with the prefix, after the cursor.
+
+    If a key has the `delimiter` after the prefix, its start up to there is listed once, in place of
+    all keys with this start. `now` returns the current time in unix seconds, by which rows expire.
+    The transaction may return memoryviews instead of bytes. Raises RequestError
+    `namespace_not_found` or `bad_cursor`.
+    """
+    after = None if cursor is None else decode_cursor(namespace, cursor)
+    if after is not None and after < prefix:
+        after = None  # the cursor is before all keys with this prefix
+    require_namespace(transaction, namespace)  # [I7]
+    keys: list[ListedKey] = []
+    prefixes: list[bytes] = []
+
+    def page(last: bytes | None) -> Page:
+        next_cursor = None if last is None else encode_cursor(namespace, last)
+        return Page(tuple(keys), last is None, next_cursor, tuple(prefixes))
+
+    last_read = last_listed = b""
+    rows_left = LIST_ROWS_SCANNED_MAX
+    while True:
+        for key, row in transaction.rows(namespace, prefix, after):
+            if not key.startswith(prefix):
+                return page(None)
+            if not rows_left:
+                return page(last_read)
+            rows_left -= 1
+            last_read = key
+            head = bytes(row[:ROW_HEAD_BYTES])  # one copy, because slices of memoryviews are slow
+            listed = (
+                ListedKey(key, None, 0, Version(head[12:32]))
+                if head.startswith(PLAIN_HEAD)
+                else _listed_key(transaction, key, head, row, now)
+            )
+            if listed is None:
+                continue
+            if not limit:
+                # The cursor is the last listed key, not the last row that was read. Hidden rows
+                # between that key and `key` are read again for the next page, because they may have
+                # values by then.
+                return page(last_listed)
+            limit -= 1
+            if delimiter and (at := key.find(delimiter, len(prefix))) >= 0:
+                prefixes.append(key[: at + len(delimiter)])
+                # Go on after the greatest key that can have this start.
+                after = last_read = last_listed = prefixes[-1].ljust(KEY_BYTES_MAX, b"\xff")
+                break
+            keys.append(listed)
+            last_listed = key
+        else:
+            return page(None)
+
+
+def _listed_key(
+    transaction: ReadTransaction, key: bytes, head: bytes, row: bytes, now: Callable[[], float]
+) -> ListedKey | None:
+    """Return what a list shows of a row, or None if readers see no value."""
+    if is_chunked(head) and (seen := shown_of(transaction, head)) is not head:
+        row = seen or b""  # the row that readers see instead
+        head = row[:ROW_HEAD_BYTES]
+    if not head or is_hidden(head, now):
+        return None
+    metadata = metadata_of(row) if head[1] & FLAG_METADATA else None
+    return ListedKey(key, metadata, int.from_bytes(head[4:12], "big"), Version(head[12:32]))
+
+
+# --- Cursors of key lists: text that tells the next request where to continue.
+#
+# Decides: the format, base64url without padding:
+#
+#     version of the format (1 byte) ‖ namespace (16) ‖ last key ‖ checksum (8)
+#
+# Keeps true: C8, a cursor contains a key, not a position. So the list continues after this key,
+# even if other keys were written or deleted since the last page.
+#
+# The checksum is the blake2b-64 hash of all bytes before it. It detects damaged cursors. Clients
+# can forge cursors, but get no access to other data with them.
+
+_VERSION = b"\x01"
+_CHECKSUM_BYTES = 8
+_KEY_AT = 1 + ID_BYTES
+CURSOR_CHARS_MAX: Final = (4 * (_KEY_AT + KEY_BYTES_MAX + _CHECKSUM_BYTES) + 2) // 3
+
+
+def _checksum(body: bytes) -> bytes:
+    return blake2b(body, digest_size=_CHECKSUM_BYTES).digest()
+
+
+def encode_cursor(namespace: NamespaceId, key: bytes) -> str:
+    """Return the cursor of a list that continues after `key`."""
+    body = _VERSION + namespace + key
+    return urlsafe_b64encode(body + _checksum(body)).rstrip(b"=").decode()
+
+
+def decode_cursor(namespace: NamespaceId, cursor: str) -> bytes:
+    """Return the key after which the list continues.
+
+    Raises RequestError `bad_cursor` when the text is not a cursor of this namespace.
+    """
+    raw = b""
+    if len(cursor) <= CURSOR_CHARS_MAX:
+        try:
+            raw = urlsafe_b64decode(cursor.encode("ascii") + b"=" * (-len(cursor) % 4))
+        except (UnicodeEncodeError, binascii.Error):
+            raw = b""
+    body, checksum = raw[:-_CHECKSUM_BYTES], raw[-_CHECKSUM_BYTES:]
+    key = body[_KEY_AT:]
+    if body[:1] != _VERSION or checksum != _checksum(body) or not 1 <= len(key) <= KEY_BYTES_MAX:
+        raise RequestError(
+            "bad_cursor", "the cursor is damaged; pass the cursor of the previous page unchanged"
+        )
+    if body[1:_KEY_AT] != namespace:
+        raise RequestError("bad_cursor", "the cursor belongs to another namespace")
+    # the decoder ignores invalid characters, so a changed cursor may get this far
+    if encode_cursor(namespace, key) != cursor:
+        raise RequestError(
+            "bad_cursor", "the cursor is damaged; pass the cursor of the previous page unchanged"
+        )
+    return key

@@ -1,0 +1,584 @@
+"""`Replica` reads the store of a node, from any process on the node's machine. Gateways use it,
+too.
+
+Decides: what readers see of a key, and which namespace a name means.
+Keeps true
+* I7: tombstones, expired rows and rows of deleted namespaces are never visible.
+* I3: while chunks of a new row are missing, readers see the previous row of the key, with the
+  previous version and metadata.
+* A read never waits for the node, for other nodes or for a writer.
+In and out: namespaces and keys in, copies of the stored values out.
+
+Rows expire by the leader's clock. A gateway gets the time of this clock from its node. Other
+programs estimate it from their wall clock and the offset that the node has stored
+(`Replica.leader_time_from_file`).
+
+Each read is one LMDB transaction. `Replica` caches the namespaces between reads. It reads them
+again after a commit that has changed the totals of the system namespace. The number of the LMDB
+transaction tells whether there was a commit.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from types import TracebackType
+from typing import Any, Final, NamedTuple, Self
+
+import lmdb
+
+from kvp2p.core.data.entry import (
+    PLAIN_HEAD,
+    ROW_HEAD_BYTES,
+    ChunkList,
+    is_chunked,
+    is_value,
+    row_checksum_holds,
+    row_expires_at,
+    row_version,
+)
+from kvp2p.core.data.system_rows import NAMESPACE_PREFIX, Namespace, decode_namespace
+from kvp2p.core.errors import RequestError, StoreCorrupt
+from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, AccountId, NamespaceId, Version
+from kvp2p.core.limits import KEY_BYTES_MAX, LIST_KEYS_MAX, WATCH_POLL_SECONDS
+from kvp2p.core.machine.garbage_collection.leader_clock import OFFSET_CHANGE_MS_MIN
+from kvp2p.core.transaction.chunk_rows import shown_of
+from kvp2p.core.transaction.store_port import ReadTransaction, system_rows_under
+from kvp2p.store.encryption.data_keys import ENCRYPTED_START
+from kvp2p.store.lmdb_environment import DATA_FILE
+from kvp2p.store.lmdb_store import LmdbStore
+from kvp2p.store.read_transaction import StoreReadTransaction
+from kvp2p.store.reads.large_values import OpenValue, read_whole_value
+from kvp2p.store.reads.listing import Page, is_hidden, metadata_of, page_of, require_namespace
+from kvp2p.store.reads.watch import Event, EventKind, Progress, Watch, encode_position
+from kvp2p.store.tables import meta
+from kvp2p.store.tables.layout import (
+    HASHES,
+    LONG_KEY_BYTES_MIN,
+    LONG_KEYS,
+    MARKER_BYTES,
+    META,
+    ROWS,
+    long_key,
+)
+from kvp2p.store.tables.meta import cached_field
+
+STORE_DIRECTORY: Final = "store"  # inside a node's data directory
+
+# A row that has only a value, without metadata and expiry, begins with these 12 bytes. `get`
+# recognises such a row by comparing it with a lower and an upper bound. This is faster than
+# comparing a slice.
+_PLAIN_HEAD_END = PLAIN_HEAD[:-1] + b"\x01"
+# `View.has_all_chunks` reads at most this many pending rows (the number is a guess). If there are
+# more, the caller must ask the node.
+_PENDING_ROWS_READ_MAX = 16
+
+
+class Found(NamedTuple):
+    """The value of a key. `metadata` is compact JSON or None. `expires_at` is unix seconds, 0 for
+    never.
+    """
+
+    value: bytes
+    metadata: bytes | None
+    expires_at: int
+    version: Version
+
+
+@dataclass(frozen=True, slots=True)
+class _Known:
+    """The namespaces and the clock offset, as one transaction has read them. A `_Known` never
+    changes, so threads can share it.
+    """
+
+    transaction: int
+    clock_offset_ms: int
+    generation: bytes
+    names: KnownNamespaces
+
+
+def _key_bytes(key: str | bytes) -> bytes:
+    return key.encode("utf-8", "surrogateescape") if isinstance(key, str) else key
+
+
+class View:
+    """A read transaction with little overhead, for gateways. It returns copies."""
+
+    __slots__ = ("_replica", "_transaction")
+
+    def __init__(self, replica: Replica) -> None:
+        self._replica = replica
+        self._transaction: lmdb.Transaction[bytes]
+
+    def __enter__(self) -> Self:
+        try:
+            replica = self._replica
+            transaction = self._transaction = replica.begin()
+            if transaction.id() != replica.checked_transaction:
+                replica.update_plain_rows_end(transaction)
+        except lmdb.Error as error:
+            raise self._replica.store.translated(error) from error
+        return self
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        self._transaction.abort()
+        if isinstance(error, lmdb.Error):
+            raise self._replica.store.translated(error) from error
+
+    @property
+    def commit(self) -> int:
+        """The number of the last commit that this view sees."""
+        return self._transaction.id()
+
+    @property
+    def system_generation(self) -> bytes:
+        """The totals of the system namespace. They change whenever a system row changes."""
+        return self._transaction.get(SYSTEM_NAMESPACE, b"", self._replica.tables[HASHES])
+
+    @property
+    def position(self) -> Version:
+        """The last position of the log that the store has applied."""
+        raw = self._transaction.get(meta.POSITION.name, None, self._replica.tables[META])
+        return cached_field(meta.POSITION, raw, self._replica.store.decoded)
+
+    @property
+    def transaction(self) -> ReadTransaction:
+        """This view as a full `ReadTransaction`. It ends with the view."""
+        store = self._replica.store
+        return StoreReadTransaction(store.tables(self._transaction), store.decoded)
+
+    def stored_row(self, namespace: NamespaceId, key: bytes) -> bytes | None:
+        """Return the stored row of a key, even if some of its chunks are missing.
+
+        It may be a tombstone or an expired row, so check `is_hidden`.
+        """
+        return self._replica.stored_row(self._transaction, namespace + key)
+
+    def shown_row(self, namespace: NamespaceId, key: bytes) -> bytes | None:
+        """Return the latest row of a key whose chunks are all stored [I3].
+
+        This may be a tombstone or an expired row, so check `is_hidden`.
+        """
+        row = self.stored_row(namespace, key)
+        return row if row is None or not is_chunked(row) else shown_of(self.transaction, row)
+
+    def is_hidden(self, row: bytes) -> bool:
+        """Return whether a row is a tombstone or has expired."""
+        return is_hidden(row, self._replica.now)
+
+    def has_all_chunks(self, version: Version) -> bool:
+        """Return whether readers see the write with this version and all earlier writes.
+
+        The result is also False if there are too many pending rows to check. The node can give the
+        exact answer.
+        """
+        if self.position < version or self.transaction.epoch.excludes(version):
+            return False
+        for rows_read, pending in enumerate(self.transaction.pending_rows()):
+            if rows_read == _PENDING_ROWS_READ_MAX or pending.since < version:
+                return False
+        return True
+
+    def open_value(self, chunks: ChunkList) -> OpenValue:
+        """Return a large value that is read chunk by chunk. Closing the value also ends this view,
+        so the caller must not end the view itself.
+        """
+        return OpenValue(self.transaction, chunks, lambda: self.__exit__(None, None, None))
+
+
+class Replica:
+    """Reads the store of a node, whether the node runs or not. It must be closed at the end.
+
+    Threads may share it. `path` is the data directory of the node, or the directory of the store in
+    it. `now` returns the current time in unix seconds, by which rows expire (default:
+    `leader_time_from_file`). `wall_s` returns the time of the wall clock. `account` is the account
+    whose namespaces can be named by their titles (default: the first account of the cluster).
+    Raises StoreError when there is no readable store, and MasterKeyError, one of its subclasses,
+    when the store is encrypted and this process cannot read the master key.
+    """
+
+    def __init__(
+        self,
+        path: Path | str,
+        *,
+        now: Callable[[], float] | None = None,
+        wall_s: Callable[[], float] = time.time,
+        account: AccountId | None = None,
+    ) -> None:
+        directory = Path(path)
+        if not (directory / DATA_FILE).exists() and (directory / STORE_DIRECTORY).exists():
+            directory /= STORE_DIRECTORY
+        self.store = LmdbStore.open(directory, readonly=True)
+        self._given_now = now
+        self._wall_s = wall_s
+        self._account = account
+        self.tables: dict[str, Any] = self.store.environment.tables
+        self._rows = self.tables[ROWS]
+        self.begin: Callable[..., lmdb.Transaction[bytes]] = self.store.environment.handle.begin
+        # Rows below these bounds are plain. Both are b"" as soon as the whole store is encrypted:
+        # then a row that looks like a plain one is damaged.
+        self.plain_rows_end = ENCRYPTED_START
+        self._plain_head_end = _PLAIN_HEAD_END
+        self.checked_transaction = -1  # the last one that `update_plain_rows_end` has read
+        self._known = _Known(-1, 0, b"", KnownNamespaces((), {}))
+        self._hot = (self._known.transaction, self._known.names.ids)
+
+    def close(self) -> None:
+        """Close the file. All views must have ended."""
+        self.store.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        self.close()
+
+    def check(self) -> None:
+        """Raise StoreError if the file was removed or replaced. Programs that run for long call
+        this regularly.
+        """
+        self.store.check_in_place()
+
+    def view(self) -> View:
+        """Open a read transaction: `with replica.view() as view`."""
+        return View(self)
+
+    @property
+    def node_name(self) -> str:
+        """The name of the node that the store belongs to."""
+        with self.view() as view:
+            return view.transaction.identity.name
+
+    def use_clock(self, now: Callable[[], float]) -> None:
+        """Use another clock for the expiry of rows."""
+        self._given_now = now
+
+    def leader_time_from_file(self) -> float:
+        """Return the time of the leader's clock in unix seconds, estimated from the stored offset.
+
+        The estimate is up to one second low and never high. Exception: after this machine's wall
+        clock was set, the estimate is wrong until the node has stored the new offset. A running
+        node does that within 2 s.
+        """
+        return self._leader_time_from_file(self._current())
+
+    def _leader_time_from_file(self, known: _Known) -> float:
+        # The node stores a new offset only if it differs from the stored offset by more than
+        # OFFSET_CHANGE_MS_MIN. Without the subtraction, the estimate could be too high by this
+        # amount [I7].
+        return self._wall_s() + (known.clock_offset_ms - OFFSET_CHANGE_MS_MIN) / 1_000
+
+    def now(self) -> float:
+        """Return the current time in unix seconds, by which rows expire. It is needed only for rows
+        that have an expiry.
+        """
+        return (
+            self._leader_time_from_file(self._known)
+            if self._given_now is None
+            else self._given_now()
+        )
+
+    # --- single keys
+
+    def get(self, namespace: str | bytes, key: str | bytes) -> bytes | None:
+        """Return the value of a key, or None.
+
+        `namespace` is an id (32 hex digits or 16 bytes) or a title. Raises RequestError
+        `namespace_not_found` or `bad_key`.
+        """
+        # This is a fast version of `find` for the usual case. The goal is half the speed of a plain
+        # LMDB read. `find` handles all other cases: the first read after a commit, an unknown name,
+        # invalid UTF-8, a subclass of str, a row with more than a value, and a long key, whose row
+        # is in another table.
+        try:
+            raw_key: bytes = key.encode() if type(key) is str else key  # type: ignore[assignment]
+            transaction = self.begin(self._rows)
+            try:
+                number, ids = self._hot
+                if transaction.id() == number:
+                    row = transaction.get(ids[namespace] + raw_key)
+                    if row is None:
+                        if 0 < len(raw_key) < LONG_KEY_BYTES_MIN:
+                            return None
+                    elif PLAIN_HEAD <= row < self._plain_head_end:
+                        return row[ROW_HEAD_BYTES:]
+                    elif row >= self.plain_rows_end:
+                        full_key = ids[namespace] + raw_key
+                        row = self.store.decrypt_row(transaction, ROWS, full_key, row)
+                        if PLAIN_HEAD <= row < _PLAIN_HEAD_END:
+                            return row[ROW_HEAD_BYTES:]
+            finally:
+                transaction.abort()
+        except (KeyError, TypeError, UnicodeEncodeError, lmdb.Error):
+            pass  # `find` raises the error, if there is one
+        found = self.find(namespace, key)
+        return None if found is None else found.value
+
+    def get_with_metadata(
+        self, namespace: str | bytes, key: str | bytes
+    ) -> tuple[bytes, bytes | None] | None:
+        """Return value and metadata (compact JSON or None) of a key."""
+        found = self.find(namespace, key)
+        return None if found is None else (found.value, found.metadata)
+
+    def find(
+        self, namespace: str | bytes, key: str | bytes, *, verify: bool = False
+    ) -> Found | None:
+        """Return the value of a key with metadata, expiry and version, or None if readers see no
+        value.
+
+        With `verify`, a row that does not match its checksum raises StoreCorrupt. Chunks of large
+        values are always checked.
+        """
+        raw_key = _key_bytes(key)
+        try:
+            transaction = self.begin(self._rows)
+            try:
+                row = self._row(transaction, namespace, raw_key)
+                if row is not None and is_chunked(row):
+                    return self._shown_in(transaction, row, verify=verify)
+            finally:
+                transaction.abort()
+        except lmdb.Error as error:
+            raise self.store.translated(error) from error
+        return None if row is None else self._shown(row, verify=verify)
+
+    def _row(
+        self, transaction: lmdb.Transaction[bytes], namespace: str | bytes, key: bytes
+    ) -> bytes | None:
+        if not 1 <= len(key) <= KEY_BYTES_MAX:
+            raise RequestError(
+                "bad_key",
+                f"the key has {len(key)} bytes; it must have 1 to {KEY_BYTES_MAX}",
+                KEY_BYTES_MAX,
+            )
+        namespace_id = self._refresh(transaction).names.find(namespace)
+        return self.stored_row(transaction, namespace_id + key)
+
+    def stored_row(self, transaction: lmdb.Transaction[bytes], full_key: bytes) -> bytes | None:
+        """Return the stored row of a key, or None. `full_key` is the namespace id and the key."""
+        if len(full_key) >= MARKER_BYTES:  # the store splits this key (`store/tables/layout.py`)
+            return self.store.tables(transaction).get(LONG_KEYS, long_key(full_key))
+        row = transaction.get(full_key, None, self._rows)
+        if row is None or row < self.plain_rows_end:
+            return row
+        return self.store.decrypt_row(transaction, ROWS, full_key, row)
+
+    def _shown_in(
+        self, transaction: lmdb.Transaction[bytes], row: bytes, *, verify: bool
+    ) -> Found | None:
+        """Return what readers see at the key of a chunked row, which `transaction` has read."""
+        reader = StoreReadTransaction(self.store.tables(transaction), self.store.decoded)
+        seen = shown_of(reader, row)
+        return None if seen is None else self._shown(seen, reader, verify=verify)
+
+    def _shown(
+        self, row: bytes, reader: ReadTransaction | None = None, *, verify: bool
+    ) -> Found | None:
+        if verify and not row_checksum_holds(row):
+            raise StoreCorrupt(
+                f"the row of version {row_version(row).hex()} does not match its checksum"
+            )
+        if is_hidden(row, self.now):
+            return None
+        if is_chunked(row):
+            assert reader is not None, "chunks need the transaction of their row"
+            value = read_whole_value(reader, row)
+        else:
+            value = row[ROW_HEAD_BYTES + int.from_bytes(row[2:4], "big") :]
+        return Found(value, metadata_of(row), row_expires_at(row), row_version(row))
+
+    # --- lists
+
+    def list(
+        self,
+        namespace: str | bytes,
+        prefix: str | bytes = b"",
+        limit: int = LIST_KEYS_MAX,
+        cursor: str | None = None,
+        delimiter: str | bytes = b"",
+    ) -> Page:
+        """Return the next page: up to `limit` keys that start with `prefix`, after `cursor`.
+
+        With a `delimiter` such as `/`, the page has `prefixes` in place of the keys below them.
+        Raises RequestError `namespace_not_found`, `bad_cursor`, `bad_limit` or `bad_prefix`.
+        """
+        prefix = _key_bytes(prefix)
+        if not 1 <= limit <= LIST_KEYS_MAX:
+            raise RequestError(
+                "bad_limit", f"limit must be from 1 to {LIST_KEYS_MAX}, not {limit}", LIST_KEYS_MAX
+            )
+        if len(prefix) > KEY_BYTES_MAX:
+            message = f"the prefix has {len(prefix)} bytes; the limit is {KEY_BYTES_MAX}"
+            raise RequestError("bad_prefix", message, KEY_BYTES_MAX)
+        namespace_id = self.resolve(namespace)
+        with self.store.read(views=True) as transaction:
+            return page_of(
+                transaction, namespace_id, prefix, limit, cursor, self.now, _key_bytes(delimiter)
+            )
+
+    def watch(
+        self,
+        namespace: str | bytes,
+        prefix: str | bytes = b"",
+        after: str | None = None,
+        *,
+        skip_existing: bool = False,
+    ) -> Iterator[Change]:
+        """Yield a `put` for each key with the prefix, then `ready`, and then every change.
+
+        The iteration blocks until the next change, and has no end. `after` continues from the
+        position of an earlier change, also one of another node. Raises RequestError `bad_position`,
+        and `namespace_not_found`, also when the namespace is deleted later.
+        """
+        namespace_id = self.resolve(namespace)
+        watch = Watch(namespace_id, _key_bytes(prefix), after, skips_existing=skip_existing)
+        return follow(self.store, watch, self._given_now or self.leader_time_from_file)
+
+    # --- namespaces
+
+    def namespaces(self) -> tuple[Namespace, ...]:
+        """Return the namespaces of all accounts, ordered by id."""
+        return self._current().names.namespaces
+
+    def resolve(self, namespace: str | bytes) -> NamespaceId:
+        """Return the id of a namespace. Raises RequestError `namespace_not_found`."""
+        return self._current().names.find(namespace)
+
+    def _current(self) -> _Known:
+        try:
+            transaction = self.begin(self._rows)
+            try:
+                return self._refresh(transaction)
+            finally:
+                transaction.abort()
+        except lmdb.Error as error:
+            raise self.store.translated(error) from error
+
+    def update_plain_rows_end(self, transaction: lmdb.Transaction[bytes]) -> None:
+        """Check whether the whole store is encrypted. Call this after each commit."""
+        self.checked_transaction = transaction.id()
+        if self.plain_rows_end and not self.store.plain_rows_end(transaction):
+            self.plain_rows_end = self._plain_head_end = b""
+
+    def _refresh(self, transaction: lmdb.Transaction[bytes]) -> _Known:
+        known = self._known
+        number = transaction.id()
+        if known.transaction == number:
+            return known
+        self.update_plain_rows_end(transaction)
+        generation = transaction.get(SYSTEM_NAMESPACE, b"", self.tables[HASHES])
+        raw_offset = transaction.get(meta.CLOCK_OFFSET.name, None, self.tables[META])
+        offset_ms = cached_field(meta.CLOCK_OFFSET, raw_offset, self.store.decoded)
+        names = known.names
+        if known.transaction < 0 or known.generation != generation:
+            reader = StoreReadTransaction(self.store.tables(transaction), self.store.decoded)
+            names = KnownNamespaces.read(reader, self._account or reader.identity.account)
+        known = self._known = _Known(number, offset_ms, generation, names)
+        self._hot = (number, names.ids)
+        return known
+
+
+# --- The namespaces that a `Replica` knows between two reads.
+#
+# Decides: which namespace a name means. An id wins over a title.
+
+
+@dataclass(frozen=True, slots=True)
+class KnownNamespaces:
+    """All namespaces, ordered by id. This object never changes, so threads can share it."""
+
+    namespaces: tuple[Namespace, ...]
+    ids: dict[str | bytes, NamespaceId]  # by 16 bytes, by 32 hex digits, by title
+
+    @classmethod
+    def read(cls, transaction: ReadTransaction, account: AccountId) -> KnownNamespaces:
+        """Read the namespaces. Only those of `account` can be found by their titles."""
+        namespaces = tuple(
+            decode_namespace(key, row[ROW_HEAD_BYTES:])
+            for key, row in system_rows_under(transaction, NAMESPACE_PREFIX)
+            if is_value(row)
+        )
+        ids: dict[str | bytes, NamespaceId] = {
+            one.title: one.namespace for one in namespaces if one.account == account
+        }
+        for one in namespaces:  # after the titles, so that an id wins over a title
+            ids[one.namespace.hex()] = ids[bytes(one.namespace)] = one.namespace
+        return cls(namespaces, ids)
+
+    def find(self, namespace: str | bytes) -> NamespaceId:
+        """Return the id of a namespace. Raises RequestError `namespace_not_found`."""
+        found = self.ids.get(namespace)
+        if found is None and isinstance(namespace, str) and len(namespace) == 32:
+            # An id may be given with upper-case digits. A title cannot look like an id.
+            found = self.ids.get(namespace.lower())
+        if found is None:
+            shown = namespace if isinstance(namespace, str) else namespace.hex()
+            raise RequestError("namespace_not_found", f"there is no namespace {shown[:80]!r}")
+        return found
+
+
+# --- `Replica.watch`: the changes of keys, for programs on the machine of a node.
+#
+# Decides: how a program sees the events of a `Watch`.
+# Keeps true: no transaction is open while the program handles a change. So a slow program delays
+# nothing but itself.
+# In and out: an open store in, `Change` objects out. The store is polled, so the node need not run.
+
+
+@dataclass(frozen=True, slots=True)
+class Change:
+    """An event of a watch. `docs/watch.md` describes the events.
+
+    event       `put`, `delete`, `expired`, `skipped`, `ready` or `reset`
+    key         "" for `ready` and `reset`, which also have no version
+    value       only for `put`, and not for values over 32 KiB: read those with `Replica.get`
+    metadata    compact JSON
+    expires_at  unix seconds, 0 for never
+    position    where a later watch can continue. It is None if more events of the same atomic
+                write follow
+    """
+
+    event: EventKind
+    key: str
+    version: Version | None
+    value: bytes | None
+    metadata: bytes | None
+    expires_at: int
+    position: str | None
+
+
+def follow(store: LmdbStore, watch: Watch, now_s: Callable[[], float]) -> Iterator[Change]:
+    """Yield the events of a watch, and wait for more. The iteration has no end."""
+    while True:
+        store.check_in_place()
+        now = now_s()
+        with store.read() as txn:
+            require_namespace(txn, watch.namespace)
+            groups = watch.read(txn, now)
+        for (*first, last), position in groups:
+            yield from (_change(event, None) for event in first)
+            yield _change(last, encode_position(position, watch.namespace, watch.prefix))
+        if watch.progress not in {Progress.MORE, Progress.LOST}:
+            time.sleep(WATCH_POLL_SECONDS)
+
+
+def _change(event: Event, position: str | None) -> Change:
+    key, row = event.key.decode("utf-8", "surrogateescape"), event.row
+    version = None if event.version == VERSION_ZERO else event.version
+    if not row:
+        return Change(event.kind, key, version, None, None, 0, position)
+    value = event.small_value
+    return Change(event.kind, key, version, value, metadata_of(row), row_expires_at(row), position)

@@ -1,0 +1,459 @@
+"""A watch of the keys with a prefix: first the keys that are there, then their changes.
+
+Decides: when a watcher gets `ready` and `reset`.
+Keeps true
+* A watcher that applies all events has the keys of this node when it gets `ready`, and follows them
+  from then on.
+* I9. The existing keys are read in several short transactions. A key that changes meanwhile is left
+  out, and arrives as a change before `ready`.
+In and out: read transactions and the time in, groups of events out.
+"""
+
+from __future__ import annotations
+
+import base64
+from collections.abc import Callable, Iterator
+from enum import Enum, StrEnum, auto
+from itertools import islice, takewhile
+from typing import Final, NamedTuple
+
+from xxhash import xxh32_digest
+
+from kvp2p.core.data.entry import is_tombstone, is_value, row_expires_at, row_value_at, row_version
+from kvp2p.core.data.log_entry import EXPIRY_KEY_BYTES, RowKey
+from kvp2p.core.errors import RequestError
+from kvp2p.core.ids import (
+    SYSTEM_NAMESPACE,
+    VERSION_BYTES,
+    VERSION_ZERO,
+    NamespaceId,
+    Version,
+    version_epoch,
+)
+from kvp2p.core.limits import (
+    INLINE_VALUE_BYTES_MAX,
+    WATCH_STEP_BYTES_MAX,
+    WATCH_STEP_ROWS_MAX,
+    WATCH_WAIT_SECONDS,
+)
+from kvp2p.core.transaction.chunk_rows import shown_of
+from kvp2p.core.transaction.pull_and_snapshot_sender import is_in_log, written_row
+from kvp2p.core.transaction.store_port import ReadTransaction
+from kvp2p.store.reads.listing import is_hidden
+from kvp2p.store.tables.layout import expiry_key
+
+
+class Watch:
+    """The state of one watcher. Call `read` again and again; `progress` says why it has stopped.
+
+    `after` is the text of the position from which the watch continues. With `skips_existing`, it
+    reports only changes. One step reads up to `step_rows` rows. Raises RequestError `bad_position`.
+    """
+
+    def __init__(
+        self,
+        namespace: NamespaceId,
+        prefix: bytes,
+        after: str | None = None,
+        *,
+        skips_existing: bool = False,
+        step_rows: int = WATCH_STEP_ROWS_MAX,
+    ) -> None:
+        self.namespace = namespace
+        self.prefix = prefix
+        self.progress = Progress.MORE
+        self._skips_existing = skips_existing
+        self._step_rows = step_rows
+        self._reader: ChangeReader | None = None
+        # While the existing keys are read: the last one so far, or b"" before the first.
+        self._listed_upto: bytes | None = None
+        self._is_ready = False
+        self._lacks_keys = False  # from the first of the existing keys until `ready`
+        if after is not None:
+            position = decode_position(after, namespace, prefix)
+            if position is None:
+                self.progress = Progress.LOST
+            else:
+                self.continue_after(position)
+
+    @property
+    def position(self) -> Position | None:
+        """The position after the last event, or None while existing keys are still being sent."""
+        if self._reader is None or self._lacks_keys:
+            return None
+        return self._reader.position
+
+    def continue_after(self, position: Position) -> None:
+        """Go on from a position. The watcher has all changes up to there."""
+        self._reader = ChangeReader(position, self._wants, step_rows=self._step_rows)
+
+    def _wants(self, row_key: RowKey) -> bool:
+        return row_key[0] == self.namespace and row_key[1].startswith(self.prefix)
+
+    def read(self, txn: ReadTransaction, now_s: float) -> list[EventGroup]:
+        """Return the next events. `now_s` is the time by which values expire, in unix seconds."""
+        if self.progress is Progress.LOST:
+            self.progress, self._reader, self._is_ready = Progress.MORE, None, False
+            return [EventGroup((Event(EventKind.RESET),), None)]
+        if not txn.bootstrapped:
+            self.progress = Progress.WAITING
+            return []
+        if self._reader is None:
+            self.continue_after(Position(txn.position, expiries_upto(now_s)))
+            self._listed_upto = None if self._skips_existing else b""
+            self._lacks_keys = not self._skips_existing
+        reader = self._reader
+        assert reader is not None, "the watch has a position now"
+        groups = [] if self._listed_upto is None else list(self._existing(txn, reader, now_s))
+        if self._listed_upto is not None:
+            return groups
+        for group in reader.read(txn, now_s):
+            groups.append(group._replace(position=None) if self._lacks_keys else group)
+        self.progress = reader.progress
+        if self.progress is Progress.CAUGHT_UP and not self._is_ready:
+            self._is_ready, self._lacks_keys = True, False
+            groups.append(EventGroup((Event(EventKind.READY),), reader.position))
+        return groups
+
+    def _existing(
+        self, txn: ReadTransaction, reader: ChangeReader, now_s: float
+    ) -> Iterator[EventGroup]:
+        """Yield the next keys that have not changed since the position of the reader."""
+        bytes_left = WATCH_STEP_BYTES_MAX
+        rows = txn.rows(self.namespace, self.prefix, self._listed_upto or None)
+        for count, (key, row) in enumerate(rows):
+            if not key.startswith(self.prefix):
+                break
+            if count == self._step_rows or bytes_left <= 0:
+                self.progress = Progress.MORE
+                return
+            version = row_version(row)
+            is_unchanged = version <= reader.position.version
+            if is_unchanged and shown_of(txn, row) is not row:
+                self.progress = Progress.WAITING  # for the chunks of this value [I3]
+                return
+            if is_unchanged and not is_hidden(row, lambda: now_s):
+                bytes_left -= len(key) + len(row)
+                yield EventGroup((Event(EventKind.PUT, self.namespace, key, version, row),), None)
+            self._listed_upto = key
+        self._listed_upto = None
+
+
+# --- The position of a watcher: which changes it has seen. Every node understands it.
+#
+# Decides: the text of a position, and whether a store still has all changes after a position.
+# Keeps true: a position belongs to one namespace and prefix. With others, the watcher starts over.
+# In and out: a `Position` in, text out, and the reverse. The text is base64url of these bytes:
+#
+#     checksum 4 ‖ length 1 ‖ `expired_upto` without its last bytes 0xff ‖ version 20 ‖
+#     `awaited` 20, unless it is zero
+
+# The text for a watcher without a position. If it returns with this text, it starts over.
+NO_POSITION: Final = "0"
+
+
+class Position(NamedTuple):
+    """The watcher has seen the log up to `version`, and all expiries up to `expired_upto`.
+
+    `expired_upto` is a key of the expiry index, which is the same on every node.
+
+    `awaited` is a later write that has replaced a row which the watcher got as `skipped`, or
+    VERSION_ZERO. In a log without that write, the watcher would never get the value of this key.
+    """
+
+    version: Version
+    expired_upto: bytes
+    awaited: Version = VERSION_ZERO
+
+
+def expiries_upto(now_s: float) -> bytes:
+    """Return the greatest key that the expiry index can have for a value that has expired."""
+    return int(now_s).to_bytes(8, "big").ljust(EXPIRY_KEY_BYTES, b"\xff")
+
+
+def has_changes_after(txn: ReadTransaction, position: Position) -> bool:
+    """Return whether the store still has all changes after a position that it has reached."""
+    seen, purged = position.version, txn.purged
+    # A watcher passes a Purge only after this check. So it has missed no expiry before that Purge.
+    has_expiries = seen >= purged.position or position.expired_upto >= expiries_upto(
+        purged.expired_s
+    )
+    needed = (one for one in (seen, position.awaited) if seen <= one < txn.position)
+    return has_expiries and all(is_in_log(txn, one) for one in needed)
+
+
+def is_left_behind(txn: ReadTransaction, version: Version) -> bool:
+    """Return whether a version is from a branch of the log that this store has left or passed.
+
+    A greater version of an unknown epoch does not count: this node may be about to join that epoch.
+    """
+    epoch = txn.epoch
+    is_known = version_epoch(version) in map(version_epoch, epoch.forks)
+    return epoch.excludes(version) and (is_known or version <= txn.position)
+
+
+def encode_position(position: Position | None, namespace: NamespaceId, prefix: bytes) -> str:
+    """Return the text of a position."""
+    if position is None:
+        return NO_POSITION
+    expired_upto = position.expired_upto.rstrip(b"\xff")
+    body = bytes([len(expired_upto)]) + expired_upto + position.version
+    body += b"" if position.awaited == VERSION_ZERO else position.awaited
+    checked = xxh32_digest(namespace + prefix + body) + body
+    return base64.urlsafe_b64encode(checked).rstrip(b"=").decode("ascii")
+
+
+def decode_position(text: str, namespace: NamespaceId, prefix: bytes) -> Position | None:
+    """Return the position of a text, or None if the watcher must start over.
+
+    Raises RequestError `bad_position`.
+    """
+    if text == NO_POSITION:
+        return None
+    try:
+        checked = base64.b64decode(text + "=" * (-len(text) % 4), b"-_", validate=True)
+    except ValueError:
+        checked = b""
+    body = checked[4:]
+    versions = body[1 + body[0] :] if body and body[0] <= EXPIRY_KEY_BYTES else b""
+    if len(versions) not in (VERSION_BYTES, 2 * VERSION_BYTES):
+        raise RequestError(
+            "bad_position", f"invalid position {text[:80]!r}; use the id of an event"
+        )
+    if checked[:4] != xxh32_digest(namespace + prefix + body):
+        return None
+    expired_upto = body[1 : 1 + body[0]].ljust(EXPIRY_KEY_BYTES, b"\xff")
+    awaited = Version(versions[VERSION_BYTES:] or VERSION_ZERO)
+    return Position(Version(versions[:VERSION_BYTES]), expired_upto, awaited)
+
+
+# --- Reads the changes of keys after a position: writes from the log, expiries from their index.
+#
+# Decides: the order of changes, and which event each one becomes.
+# Keeps true
+# * Each write is reported once. If the store lacks its row, it is reported as `skipped`.
+# * Only the store is read, and never the tail. So each reported write is committed [I5].
+# * I3. A large value is reported when readers see it. Later changes wait for it.
+# * I7. An expired value is never reported with its content.
+# * I9. One call reads a limited number of positions and bytes.
+# In and out: read transactions and the time in, groups of events out. The same code reads a node's
+# file and the stores of the simulator.
+
+
+class EventKind(StrEnum):
+    """The events of a watch. `docs/watch.md` describes them."""
+
+    PUT = "put"
+    DELETE = "delete"
+    EXPIRED = "expired"
+    SKIPPED = "skipped"
+    READY = "ready"
+    RESET = "reset"
+
+
+class Event(NamedTuple):
+    """An event. Only `put` has a row; `ready` and `reset` have only their kind."""
+
+    kind: EventKind
+    namespace: NamespaceId = SYSTEM_NAMESPACE
+    key: bytes = b""
+    version: Version = VERSION_ZERO
+    row: bytes = b""
+
+    @property
+    def small_value(self) -> bytes | None:
+        """The value of a `put`, unless it is larger than INLINE_VALUE_BYTES_MAX."""
+        if not (self.row and is_value(self.row)):
+            return None
+        value = self.row[row_value_at(self.row) :]
+        return value if len(value) <= INLINE_VALUE_BYTES_MAX else None
+
+
+class EventGroup(NamedTuple):
+    """One event, or those of an atomic write. `position` is the watcher's position after them."""
+
+    events: tuple[Event, ...]
+    position: Position | None
+
+
+class Progress(Enum):
+    """Why a reader has stopped."""
+
+    MORE = auto()  # it has reached its limit; the next call reads on
+    CAUGHT_UP = auto()
+    WAITING = auto()  # for chunks or writes that are on their way to this node
+    BEHIND = auto()  # this node has lacked writes of the position for WATCH_WAIT_SECONDS
+    LOST = auto()  # this node cannot continue from the position
+
+
+class ChangeReader:
+    """Reads the changes of the keys that `wants` accepts.
+
+    If a value lacks chunks, `must_wait` is called with its key. The reader passes over the value if
+    the result is False. `progress` says why the last call of `read` has ended. One call reads up
+    to `step_rows` rows.
+    """
+
+    def __init__(
+        self,
+        position: Position,
+        wants: Callable[[RowKey], bool],
+        must_wait: Callable[[RowKey], bool] = lambda _: True,
+        step_rows: int = WATCH_STEP_ROWS_MAX,
+    ) -> None:
+        self.position = position
+        self.progress = Progress.MORE
+        self._wants = wants
+        self._must_wait = must_wait
+        self._step_rows = step_rows
+        self._behind_since_s: float | None = None
+        self._rows_left = self._bytes_left = 0
+
+    def read(self, txn: ReadTransaction, now_s: float) -> Iterator[EventGroup]:
+        """Yield the next changes. `now_s` is the time by which values expire, in unix seconds."""
+        version, _, awaited = self.position
+        if version > txn.position or (awaited > txn.position and awaited > txn.uncovered):
+            self.progress = self._progress_when_behind(txn, now_s)
+            return
+        self._behind_since_s = None
+        if not has_changes_after(txn, self.position):
+            self.progress = Progress.LOST
+            return
+        if self._is_clock_behind(txn, now_s):
+            is_close = self.position.expired_upto <= expiries_upto(now_s + WATCH_WAIT_SECONDS)
+            self.progress = Progress.WAITING if is_close else Progress.LOST
+            return
+        self.progress = Progress.CAUGHT_UP
+        self._rows_left, self._bytes_left = self._step_rows, WATCH_STEP_BYTES_MAX
+        yield from self._read_log(txn, now_s)
+        if self.progress is not Progress.CAUGHT_UP:
+            return
+        if txn.uncovered != VERSION_ZERO:
+            # Readers see rows that the log has not reached, and a snapshot may have removed expired
+            # rows. There is no timeout here: a key that exists must not be missing at `ready`.
+            self.progress = Progress.WAITING
+            return
+        yield from self._read_expiries(txn, now_s)
+
+    def _progress_when_behind(self, txn: ReadTransaction, now_s: float) -> Progress:
+        seen = max(self.position.version, self.position.awaited)
+        if is_left_behind(txn, seen):
+            return Progress.LOST
+        if self._behind_since_s is None:
+            self._behind_since_s = now_s
+        if now_s - self._behind_since_s < WATCH_WAIT_SECONDS:
+            return Progress.WAITING
+        # This node may be about to join an unknown epoch. But all nodes may also have left it.
+        return Progress.LOST if txn.epoch.excludes(seen) else Progress.BEHIND
+
+    # --- the log
+
+    def _read_log(self, txn: ReadTransaction, now_s: float) -> Iterator[EventGroup]:
+        read_upto = self.position.version
+        for position, row_key in txn.positions(read_upto):
+            if position <= read_upto:
+                continue  # a part of the atomic write that was just reported
+            if not self._has_room():
+                self._advance(read_upto)
+                return
+            if not self._wants(row_key):
+                read_upto = position
+                continue
+            self._advance(read_upto)
+            version, keys = _write_at(txn, position, row_key)
+            keys = [key for key in keys if self._wants(key)]
+            if any(_is_hidden(txn, key, version) and self._must_wait(key) for key in keys):
+                self.progress = Progress.WAITING
+                return
+            events = [self._event(txn, key, version, now_s) for key in keys]
+            self._bytes_left -= sum(len(event.key) + len(event.row) for event in events)
+            read_upto = version
+            self._advance(version)
+            yield EventGroup(tuple(events), self.position)
+        self._advance(txn.position)
+
+    def _has_room(self) -> bool:
+        """Count one more row. Return False if this call of `read` has reached its limit."""
+        self._rows_left -= 1
+        if self._rows_left < 0 or self._bytes_left <= 0:
+            self.progress = Progress.MORE
+            return False
+        return True
+
+    def _advance(self, version: Version) -> None:
+        _, expired_upto, awaited = self.position
+        self.position = Position(
+            version, expired_upto, awaited if awaited > version else VERSION_ZERO
+        )
+
+    def _event(
+        self, txn: ReadTransaction, row_key: RowKey, version: Version, now_s: float
+    ) -> Event:
+        row = txn.row(*row_key)
+        newest = version if row is None else row_version(row)
+        if newest != version:
+            row = next(txn.replaced_rows(row_key, version), None)
+        if row is None or row_version(row) != version:
+            self.position = self.position._replace(awaited=max(self.position.awaited, newest))
+            return Event(EventKind.SKIPPED, *row_key, version)
+        if is_tombstone(row):
+            return Event(EventKind.DELETE, *row_key, version)
+        expires_at = row_expires_at(row)
+        if 0 < expires_at <= now_s:
+            if expiry_key(expires_at, b"".join(row_key)) <= self.position.expired_upto:
+                return Event(EventKind.EXPIRED, *row_key, version)
+            # `_read_expiries` reports it, unless it was replaced.
+            return Event(EventKind.SKIPPED, *row_key, version)
+        return Event(EventKind.PUT, *row_key, version, row)
+
+    # --- expiries
+
+    def _is_clock_behind(self, txn: ReadTransaction, now_s: float) -> bool:
+        """Return whether a value has expired for the watcher, but not for readers of this node."""
+        last, seen = expiries_upto(now_s), self.position.expired_upto
+        return last < seen and any(key <= seen for key, _ in islice(txn.expiring(last), 1))
+
+    def _read_expiries(self, txn: ReadTransaction, now_s: float) -> Iterator[EventGroup]:
+        seen, read_upto, _ = self.position  # at the end of the log, nothing is awaited
+        last = expiries_upto(now_s)
+        if last <= read_upto:
+            return
+        for index_key, row_key in txn.expiring(read_upto):
+            if index_key > last:
+                break
+            if not self._has_room():
+                self.position = Position(seen, read_upto)
+                return
+            read_upto = index_key
+            row = txn.row(*row_key) if self._wants(row_key) else None
+            if row is not None:
+                self.position = Position(seen, read_upto)
+                event = Event(EventKind.EXPIRED, *row_key, row_version(row))
+                yield EventGroup((event,), self.position)
+        self.position = Position(seen, last)
+
+
+def _write_at(
+    txn: ReadTransaction, position: Version, row_key: RowKey
+) -> tuple[Version, list[RowKey]]:
+    """Return the version of the write at a position, and its keys from this position on.
+
+    Only a row says that a position belongs to an atomic write. So if the store lacks the row, the
+    position stands for the version.
+    """
+    stored = txn.row(*row_key)
+    row = None if stored is None else written_row(txn, position, row_key, stored)
+    if row is None or row_version(row) == position:
+        return position, [row_key]
+    version = row_version(row)
+    following = dict(takewhile(lambda one: one[0] <= version, txn.positions(position)))
+    if version not in following or row_key in following.values():
+        return position, [row_key]  # the row is from a later write of the same key
+    return version, [row_key, *following.values()]
+
+
+def _is_hidden(txn: ReadTransaction, row_key: RowKey, version: Version) -> bool:
+    """Return whether readers see an older row of a key, because a large value lacks chunks."""
+    stored = txn.row(*row_key)
+    shown = None if stored is None else shown_of(txn, stored)
+    return shown is not stored and (shown is None or row_version(shown) < version)

@@ -1,0 +1,244 @@
+"""The table `meta`: values that describe the whole store, such as its position and its format.
+
+Decides: the name and encoding of each value. JSON is compact with sorted keys, integers are
+big-endian.
+Keeps true: decoding returns the value that was encoded. Invalid bytes raise StoreFormatError.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from dataclasses import asdict, dataclass
+from typing import Any, Final, Generic, TypeVar
+
+from kvp2p import __version__
+from kvp2p.core.data.admission import Credentials, decode_credentials, encode_credentials
+from kvp2p.core.data.epoch import Epoch
+from kvp2p.core.data.messages import Member
+from kvp2p.core.errors import RemoteProtocolError, StoreFormatError
+from kvp2p.core.ids import (
+    DISK_BYTES,
+    EPOCH_BYTES,
+    FIRST_DISK,
+    ID_BYTES,
+    VERSION_BYTES,
+    VERSION_ZERO,
+    AccountId,
+    ClusterId,
+    DiskId,
+    EpochId,
+    NodeId,
+    Version,
+)
+from kvp2p.core.transaction.store_port import Identity, Purged, TermVote
+from kvp2p.store.tables.history import HistoryTotals
+
+T = TypeVar("T")
+
+FORMAT_VERSION: Final = 7  # raise it with each change of the layout or of an encoding
+FORMAT_KEY: Final = b"format"
+
+SECRET_PREFIX: Final = b"secret_"
+
+
+@dataclass(frozen=True, slots=True)
+class Field(Generic[T]):
+    """A value of the table `meta`: its key, its encoding, and the default if the key is absent.
+
+    In an encrypted store, the value is encrypted if its name begins with `secret_`. The first byte
+    of its encoding must be below 0x80, as in JSON.
+    """
+
+    name: bytes
+    encode: Callable[[T], bytes]
+    decode: Callable[[bytes], T]
+    absent: T
+
+
+def _compact(value: object) -> bytes:
+    return json.dumps(value, separators=(",", ":"), sort_keys=True).encode()
+
+
+def encode_format() -> bytes:
+    """Return the value of `format`: the format version, and the version of kvp2p."""
+    return _compact({"format": FORMAT_VERSION, "made_by": __version__})
+
+
+def check_format(raw: bytes | None, where: str) -> None:
+    """Raise StoreFormatError unless `raw`, the value of `format`, names the current format."""
+    try:
+        fields = json.loads(raw or b"")
+        made, made_by = int(fields["format"]), str(fields["made_by"])
+    except (ValueError, KeyError, TypeError) as error:
+        raise StoreFormatError(
+            f"{where} is not a store of kvp2p: its format is missing. Use a directory that "
+            "`kvp2p init` created"
+        ) from error
+    if made != FORMAT_VERSION:
+        raise StoreFormatError(
+            f"{where} has format {made}, made by kvp2p {made_by}; kvp2p {__version__} reads only "
+            f"format {FORMAT_VERSION}. Use the kvp2p that made it, or create a new node with "
+            "`kvp2p init`"
+        )
+
+
+def _encode_identity(identity: Identity) -> bytes:
+    return _compact(
+        {
+            "account": identity.account.hex(),
+            "cluster": identity.cluster.hex(),
+            "name": identity.name,
+            "node": identity.node.hex(),
+        }
+    )
+
+
+def _decode_identity(raw: bytes) -> Identity:
+    fields = json.loads(raw)
+    return Identity(
+        ClusterId(bytes.fromhex(fields["cluster"])),
+        AccountId(bytes.fromhex(fields["account"])),
+        NodeId(bytes.fromhex(fields["node"])),
+        str(fields["name"]),
+    )
+
+
+def _decode_term_vote(raw: bytes) -> TermVote:
+    if len(raw) not in (4, 4 + ID_BYTES):
+        raise ValueError(f"a term with a vote cannot have {len(raw)} bytes")
+    return TermVote(int.from_bytes(raw[:4], "big"), NodeId(raw[4:]) or None)
+
+
+def _decode_epoch(raw: bytes) -> Epoch:
+    if len(raw) % VERSION_BYTES != EPOCH_BYTES:
+        raise ValueError(f"an epoch cannot have {len(raw)} bytes")
+    forks = (raw[at : at + VERSION_BYTES] for at in range(EPOCH_BYTES, len(raw), VERSION_BYTES))
+    return Epoch(EpochId(raw[:EPOCH_BYTES]), tuple(map(Version, forks)))
+
+
+def _encode_members(members: tuple[Member, ...]) -> bytes:
+    return _compact([{**asdict(member), "node": member.node.hex()} for member in members])
+
+
+def _decode_members(raw: bytes) -> tuple[Member, ...]:
+    return tuple(
+        Member(**{**fields, "node": NodeId(bytes.fromhex(fields["node"]))})
+        for fields in json.loads(raw)
+    )
+
+
+def _encode_flag(flag: bool) -> bytes:
+    return b"\x01" if flag else b"\x00"
+
+
+def _decode_flag(raw: bytes) -> bool:
+    return raw == b"\x01"
+
+
+def _decode_version(raw: bytes) -> Version:
+    if len(raw) != VERSION_BYTES:
+        raise ValueError(f"a version has {len(raw)} bytes, not {VERSION_BYTES}")
+    return Version(raw)
+
+
+def _decode_disk(raw: bytes) -> DiskId:
+    if len(raw) != DISK_BYTES:
+        raise ValueError(f"the id of a disk has {len(raw)} bytes, not {DISK_BYTES}")
+    return DiskId(raw)
+
+
+def _version_field(name: bytes) -> Field[Version]:
+    return Field(name, bytes, _decode_version, VERSION_ZERO)
+
+
+IDENTITY: Final[Field[Identity | None]] = Field(
+    b"identity", lambda one: _encode_identity(one) if one else b"", _decode_identity, None
+)
+EPOCH: Final[Field[Epoch]] = Field(
+    b"epoch", lambda epoch: epoch.id + b"".join(epoch.forks), _decode_epoch, Epoch()
+)
+POSITION: Final = _version_field(b"position")
+LOG_START: Final = _version_field(b"log_start")
+UNCOVERED: Final = _version_field(b"uncovered")
+GC_HORIZON: Final = _version_field(b"gc_horizon")
+PURGED: Final[Field[Purged]] = Field(
+    b"purged",
+    lambda purged: purged.expired_s.to_bytes(8, "big") + purged.position,
+    lambda raw: Purged(_decode_version(raw[8:]), int.from_bytes(raw[:8], "big")),
+    Purged(),
+)
+REJOIN_FORK: Final = _version_field(b"rejoin_fork")
+HISTORY_TOTALS: Final[Field[HistoryTotals]] = Field(
+    b"history",
+    lambda totals: totals.added.to_bytes(8, "big") + totals.dropped.to_bytes(8, "big"),
+    lambda raw: HistoryTotals(int.from_bytes(raw[:8], "big"), int.from_bytes(raw[8:], "big")),
+    HistoryTotals(),
+)
+BOOTSTRAPPED: Final[Field[bool]] = Field(b"bootstrapped", _encode_flag, _decode_flag, False)
+CLOCK_OFFSET: Final[Field[int]] = Field(
+    b"clock_offset_ms",
+    lambda offset_ms: offset_ms.to_bytes(8, "big", signed=True),
+    lambda raw: int.from_bytes(raw, "big", signed=True),
+    0,
+)
+TERM_VOTE: Final[Field[TermVote]] = Field(
+    b"term_vote",
+    lambda vote: vote.term.to_bytes(4, "big") + (vote.voted_for or b""),
+    _decode_term_vote,
+    TermVote(),
+)
+DISK: Final[Field[DiskId]] = Field(b"disk", bytes, _decode_disk, FIRST_DISK)
+MEMBERS: Final[Field[tuple[Member, ...]]] = Field(b"members", _encode_members, _decode_members, ())
+CREDENTIALS: Final[Field[Credentials | None]] = Field(
+    SECRET_PREFIX + b"credentials",
+    lambda one: encode_credentials(one) if one else b"",
+    decode_credentials,
+    None,
+)
+
+FIELDS: Final[dict[str, Field[Any]]] = {
+    "identity": IDENTITY,
+    "epoch": EPOCH,
+    "position": POSITION,
+    "log_start": LOG_START,
+    "uncovered": UNCOVERED,
+    "gc_horizon": GC_HORIZON,
+    "purged": PURGED,
+    "rejoin_fork": REJOIN_FORK,
+    "history_totals": HISTORY_TOTALS,
+    "bootstrapped": BOOTSTRAPPED,
+    "clock_offset_ms": CLOCK_OFFSET,
+    "term_vote": TERM_VOTE,
+    "disk": DISK,
+    "members": MEMBERS,
+    "credentials": CREDENTIALS,
+}
+"""All values of the table except the format, by the name of their property in a transaction."""
+
+
+def decode_field(field: Field[T], raw: bytes | None) -> T:
+    """Decode a value of the table. Raises StoreFormatError for invalid bytes."""
+    if raw is None:
+        return field.absent
+    try:
+        return field.decode(raw)
+    except (ValueError, KeyError, TypeError, RemoteProtocolError) as error:
+        raise StoreFormatError(
+            f"the store's {field.name.decode()} cannot be read: {error}"
+        ) from error
+
+
+Decoded = dict[bytes, tuple[bytes | None, Any]]
+"""A cache of decoded values: name -> (bytes, decoded value). Changed bytes are decoded again."""
+
+
+def cached_field(field: Field[T], raw: bytes | None, decoded: Decoded) -> T:
+    """Decode a value of the table, or take it from the cache. Threads may share the cache."""
+    cached = decoded.get(field.name)
+    if cached is not None and cached[0] == raw:
+        value: T = cached[1]
+        return value
+    value = decode_field(field, raw)
+    decoded[field.name] = (raw, value)
+    return value

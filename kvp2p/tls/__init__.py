@@ -1,1 +1,0 @@
-"""Certificates and encrypted connections, for links between nodes and for clients."""

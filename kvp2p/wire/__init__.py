@@ -1,1 +1,0 @@
-"""Encoding and decoding of messages, between nodes and on the unix socket of a node."""

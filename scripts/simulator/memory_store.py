@@ -1,0 +1,228 @@
+"""A store in memory, for the simulator and for tests. It has the same tables as a store on disk.
+
+Keeps true: the guarantees of LMDB. A write transaction is visible completely or not at all, and a
+read transaction always sees the state at its own start.
+In and out: the store port. `copy` returns an independent store with the committed state.
+
+A write transaction collects its changes and applies them when it commits. It changes a table in
+place, or copies it first if a read transaction or a copy of the store uses it. In a simulation, no
+read transaction is open during a commit, so tables are copied only after a copy of the store.
+"""
+
+from __future__ import annotations
+
+import threading
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+
+from kvp2p.core.errors import LocalProtocolError
+from kvp2p.core.limits import HISTORY_BYTES_DEFAULT
+from kvp2p.core.transaction.store_port import Identity
+from kvp2p.store.read_transaction import StoreReadTransaction
+from kvp2p.store.tables.layout import TABLE_KEY_BYTES_MAX, TABLE_NAMES
+from kvp2p.store.tables.meta import Decoded
+from kvp2p.store.write_transaction import StoreWriteTransaction, WriteCache, initialize_store
+
+
+class _Table:
+    """A sorted table. If `is_shared`, a copy of the store uses it too, so do not change it."""
+
+    __slots__ = ("is_shared", "keys", "values")
+
+    def __init__(self, keys: list[bytes], values: dict[bytes, bytes]) -> None:
+        self.keys = keys
+        self.values = values
+        self.is_shared = False
+
+    def copy(self) -> _Table:
+        return _Table(self.keys.copy(), self.values.copy())
+
+    def apply(self, changes: dict[bytes, bytes | None]) -> None:
+        for key, value in changes.items():
+            is_there = key in self.values
+            if value is not None:
+                if not is_there:
+                    self.keys.insert(bisect_left(self.keys, key), key)
+                self.values[key] = value
+            elif is_there:
+                del self.keys[bisect_left(self.keys, key)]
+                del self.values[key]
+
+
+def _first_index(keys: list[bytes], start: bytes, *, after: bool) -> int:
+    return bisect_right(keys, start) if after else bisect_left(keys, start)
+
+
+class _Tables:
+    """The committed tables at the start of a read transaction."""
+
+    __slots__ = ("_tables",)
+
+    def __init__(self, tables: dict[str, _Table]) -> None:
+        self._tables = tables
+
+    def get(self, table: str, key: bytes) -> bytes | None:
+        return self._tables[table].values.get(key)
+
+    def get_many(self, table: str, keys: Sequence[bytes]) -> dict[bytes, bytes]:
+        return {key: value for key in keys if (value := self.get(table, key)) is not None}
+
+    def scan(
+        self, table: str, start: bytes = b"", *, after: bool = False
+    ) -> Iterator[tuple[bytes, bytes]]:
+        held = self._tables[table]
+        for index in range(_first_index(held.keys, start, after=after), len(held.keys)):
+            key = held.keys[index]
+            yield key, held.values[key]
+
+    def count(self, table: str) -> int:
+        return len(self._tables[table].keys)
+
+
+class _Changes(_Tables):
+    """The committed tables with the changes of a write transaction. None marks a removed key."""
+
+    __slots__ = ("changes",)
+
+    def __init__(self, tables: dict[str, _Table]) -> None:
+        super().__init__(tables)
+        self.changes: dict[str, dict[bytes, bytes | None]] = {name: {} for name in TABLE_NAMES}
+
+    def get(self, table: str, key: bytes) -> bytes | None:
+        changes = self.changes[table]
+        return changes[key] if key in changes else self._tables[table].values.get(key)
+
+    def scan(
+        self, table: str, start: bytes = b"", *, after: bool = False
+    ) -> Iterator[tuple[bytes, bytes]]:
+        changes = self.changes[table]
+        if not changes:
+            yield from super().scan(table, start, after=after)
+            return
+        changed = sorted(key for key in changes if key > start or (key == start and not after))
+        index = 0
+        for key, value in super().scan(table, start, after=after):
+            while index < len(changed) and changed[index] < key:
+                yield from self._changed(changes, changed[index])
+                index += 1
+            if index < len(changed) and changed[index] == key:
+                yield from self._changed(changes, key)
+                index += 1
+            else:
+                yield key, value
+        for key in changed[index:]:
+            yield from self._changed(changes, key)
+
+    @staticmethod
+    def _changed(changes: dict[bytes, bytes | None], key: bytes) -> Iterator[tuple[bytes, bytes]]:
+        value = changes[key]
+        if value is not None:
+            yield key, value
+
+    def count(self, table: str) -> int:
+        values = self._tables[table].values
+        difference = sum(
+            (value is not None) - (key in values) for key, value in self.changes[table].items()
+        )
+        return super().count(table) + difference
+
+    def put(self, table: str, key: bytes, value: bytes) -> None:
+        assert 1 <= len(key) <= TABLE_KEY_BYTES_MAX, "LMDB would reject this key"
+        self.changes[table][key] = value
+
+    def put_many(self, table: str, items: Sequence[tuple[bytes, bytes]]) -> None:
+        for key, value in items:
+            self.put(table, key, value)
+
+    def delete(self, table: str, key: bytes) -> None:
+        self.changes[table][key] = None
+
+
+class MemoryStore:
+    """A store in memory. Several threads may use it, with one write transaction at a time."""
+
+    history_bytes_max = HISTORY_BYTES_DEFAULT
+
+    def __init__(
+        self,
+        identity: Identity,
+        *,
+        bootstrapped: bool = True,
+    ) -> None:
+        first = _Changes({name: _Table([], {}) for name in TABLE_NAMES})
+        initialize_store(first, identity, bootstrapped=bootstrapped)
+        self._begin({name: _Table([], {}) for name in TABLE_NAMES})
+        self._commit(first)
+
+    def _begin(self, tables: dict[str, _Table]) -> None:
+        self._tables = tables
+        self._readers = 0
+        self._is_writing = False
+        self._cache: WriteCache | None = None
+        self._decoded: Decoded = {}
+        self._lock = threading.Lock()
+
+    def copy(self) -> MemoryStore:
+        """Return an independent store with the committed state. Both stores share each table until
+        one of them changes it.
+        """
+        other = MemoryStore.__new__(MemoryStore)
+        other.history_bytes_max = self.history_bytes_max
+        with self._lock:
+            for table in self._tables.values():
+                table.is_shared = True
+            other._begin(dict(self._tables))  # noqa: SLF001  the same class
+        return other
+
+    @contextmanager
+    def read(self) -> Iterator[StoreReadTransaction]:
+        """Open a read transaction on the committed state."""
+        with self._lock:
+            self._readers += 1
+            tables = self._tables
+        try:
+            yield StoreReadTransaction(_Tables(tables), self._decoded)
+        finally:
+            with self._lock:
+                self._readers -= 1
+
+    @contextmanager
+    def write(self, *, may_use_reserve: bool = False) -> Iterator[StoreWriteTransaction]:
+        """Open the write transaction. It is committed when the `with` block has ended. If the block
+        raises an exception, the transaction is undone.
+
+        There is no reserve in memory, so `may_use_reserve` has no effect. Raises LocalProtocolError
+        when another write transaction is open.
+        """
+        with self._lock:
+            if self._is_writing:
+                raise LocalProtocolError("another write transaction of this store is open")
+            self._is_writing = True
+        cache, self._cache = self._cache or WriteCache(), None
+        try:
+            changes = _Changes(self._tables)
+            writer = StoreWriteTransaction(changes, cache, self.history_bytes_max)
+            yield writer
+            cache = writer.flush()
+            self._commit(changes)
+            self._cache = cache
+        finally:
+            self._is_writing = False
+
+    def _commit(self, changes: _Changes) -> None:
+        with self._lock:
+            tables = dict(self._tables)
+            for name, changed in changes.changes.items():
+                if changed:
+                    if self._readers or tables[name].is_shared:
+                        tables[name] = tables[name].copy()
+                    tables[name].apply(changed)
+            self._tables = tables
+
+    def reader_check(self) -> int:
+        """Return 0, because there are no reader slots in memory."""
+        return 0
+
+    def close(self) -> None:
+        """Do nothing, because there is no file to close."""

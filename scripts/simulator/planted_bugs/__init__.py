@@ -1,0 +1,86 @@
+"""Planted bugs: known mistakes that test the simulator.
+
+Only tests and `scripts/simulate --grade` use them.
+
+Decides: which bugs there are. Each bug is a subclass of `Host` that misuses the real machine, its
+disk, its links or its clients from outside. The product has no switch for them.
+In and out: the name of a bug in; the subclass of `Host` out. The first line of the subclass's
+docstring says what the bug does, and which rule it breaks.
+"""
+
+from __future__ import annotations
+
+from scripts.simulator.host import Host
+from scripts.simulator.planted_bugs import (
+    chunk_bugs,
+    commit_bugs,
+    condition_bugs,
+    disk_bugs,
+    election_bugs,
+    expiry_bugs,
+    forwarding_bugs,
+    purge_bugs,
+    reader_bugs,
+    watch_bugs,
+)
+from scripts.simulator.planted_bugs.store_rules import host_with_rules
+
+PLANTED_BUGS: dict[str, type[Host]] = {
+    # commits
+    "entry shown before its commit": commit_bugs.ShownBeforeCommit,
+    "old term committed by counting": commit_bugs.OldTermCounted,
+    "conditions ignore the tail": commit_bugs.TailIgnored,
+    "restart drops the tail": commit_bugs.RestartDropsTail,
+    "committed entry drops the whole tail": host_with_rules(commit_bugs.CommitDropsTail()),
+    "linearizable read without the leader": commit_bugs.ReadWithoutLeader,
+    "log gap ignored": commit_bugs.GapIgnored,
+    # elections
+    "vote for an older log": election_bugs.VoteForOlderLog,
+    "two votes in one term": election_bugs.VotesTwice,
+    "restored disk votes twice": election_bugs.RestoredDiskVotes,
+    "deposed leader goes on": election_bugs.DeposedLeaderGoesOn,
+    # disks
+    "acknowledge before persist": disk_bugs.AcknowledgeBeforePersist,
+    "position stored before its rows": disk_bugs.PositionBeforeRows,
+    "restart loses tombstones": disk_bugs.TombstonesLost,
+    # writes
+    "unbounded queue to a slow peer": forwarding_bugs.UnboundedQueue,
+    "write applied in part": condition_bugs.PartialWrite,
+    "condition checked against a cache": condition_bugs.ConditionFromCache,
+    "condition checked by a replica": condition_bugs.ConditionFromReplica,
+    "reply with a version too low": condition_bugs.VersionLowered,
+    "write applied after its deadline": forwarding_bugs.DeadlineFromArrival,
+    "forwarded write retried as new": forwarding_bugs.RetriedAsNew,
+    "write reported visible too early": forwarding_bugs.VisibleTooEarly,
+    # large values
+    "chunk freed while referenced": chunk_bugs.ChunkFreed,
+    "chunk counted twice": chunk_bugs.ChunkCountedTwice,
+    "value shown before its chunks arrive": chunk_bugs.ShownWithoutChunks,
+    "wait ends before the chunks arrive": chunk_bugs.WaitEndsEarly,
+    "ended upload keeps its chunks": chunk_bugs.UploadKeepsChunks,
+    # readers
+    "waiting reader never woken": reader_bugs.NeverWoken,
+    "waiting reader gets an old view": reader_bugs.OldView,
+    "one gateway shows the previous value": reader_bugs.PreviousValueShown,
+    "one gateway shows a deleted value": reader_bugs.DeletedValueShown,
+    "cursor skips a key after a delete": reader_bugs.CursorSkips,
+    "cursor repeats its key": reader_bugs.CursorRepeats,
+    # watches and atomic writes
+    "watch ignores the log start": watch_bugs.LogStartIgnored,
+    "watch ignores the history": watch_bugs.HistoryIgnored,
+    "watch ignores expiries": watch_bugs.ExpiriesIgnored,
+    "watch reports expiries early": watch_bugs.WatchClockAhead,
+    "watch repeats its events": watch_bugs.EventsRepeated,
+    "watch splits an atomic write": watch_bugs.GroupSplit,
+    "watch always resets": watch_bugs.AlwaysReset,
+    "entry cut inside an atomic write": watch_bugs.EntryCutInsideWrite,
+    # expiry, purging and snapshots
+    "expiry by the node's own clock": expiry_bugs.ExpiryByOwnClock,
+    "expiry five seconds late": expiry_bugs.ExpiryLate,
+    "expiry ignored by a gateway": reader_bugs.ExpiryIgnored,
+    "value purged before it expires": purge_bugs.PurgedTooSoon,
+    "tombstones never purged": purge_bugs.NeverPurged,
+    "snapshot removes nothing": host_with_rules(purge_bugs.SnapshotRemovesNothing()),
+    "snapshot leaves the log start behind": host_with_rules(purge_bugs.LogStartLeftBySnapshot()),
+    "snapshot ends at its last position": host_with_rules(purge_bugs.SnapshotEndsAtLastPosition()),
+}

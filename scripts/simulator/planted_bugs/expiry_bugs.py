@@ -1,0 +1,57 @@
+"""Planted bugs of expiry: nodes that use the wrong clock."""
+
+from __future__ import annotations
+
+from typing import ClassVar
+
+from kvp2p.core.ids import Now
+from kvp2p.core.machine.events import Event, Start
+from kvp2p.core.machine.garbage_collection.leader_clock import LeaderClock
+from scripts.simulator.host import Host
+
+
+class _WallClock(LeaderClock):
+    """The wall clock of this node, used in place of the leader's clock."""
+
+    __slots__ = ()
+
+    def add_reading(self, clock_ms: int, now: Now) -> None:
+        self.is_known = True
+
+    def lead(self, now: Now, is_confirmed: object = None) -> None:
+        self.is_known = True
+
+    def read(self, now: Now) -> int:
+        return now.wall_ms
+
+
+class _LateClock(LeaderClock):
+    """The leader's clock, but 5 s slow."""
+
+    __slots__ = ()
+
+    def add_reading(self, clock_ms: int, now: Now) -> None:
+        super().add_reading(clock_ms - 5_000, now)
+
+
+class OtherClock(Host):
+    """A node whose values expire by a wrong clock. Each bug chooses the clock."""
+
+    clock: ClassVar[type[LeaderClock]]
+
+    def deliver(self, event: Event) -> None:
+        super().deliver(event)
+        if isinstance(event, Start) and self.machine is not None:
+            self.machine.shared.clock = self.clock(0, self.now())
+
+
+class ExpiryByOwnClock(OtherClock):
+    """Values expire by the clock of the node that a client reads from, not by the leader's [I7]."""
+
+    clock = _WallClock
+
+
+class ExpiryLate(OtherClock):
+    """Values are shown for 5 s after their expiry [C7]."""
+
+    clock = _LateClock

@@ -1,0 +1,338 @@
+"""One run: a seed becomes a cluster with clients and faults, and a report.
+
+Decides: the phases of a run. In the *safety* phase faults strike while clients write and read. In
+the *liveness* phase there are no more faults: within given times all nodes must become equal, and
+each node must accept writes.
+Keeps true: a run in which too little happens fails. It needs `ACKED_MIN` acknowledged writes, and
+an effect of each fault.
+In and out: a seed in; a `Report` out, the same on every machine.
+Source: the simulator of TigerBeetle has the same two phases.
+"""
+
+from __future__ import annotations
+
+import time
+import traceback
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+from kvp2p.core.data.operations import Ending, Outcome, Put
+from kvp2p.core.ids import NamespaceId
+from scripts.simulator.administrator import Administrator
+from scripts.simulator.checkers import Figures, Violation, check, figures
+from scripts.simulator.checkers.watch_streams import count_watching
+from scripts.simulator.cluster import Cluster
+from scripts.simulator.faults.all_faults import FAULTS, SCENARIOS
+from scripts.simulator.faults.nemesis import Nemesis, Strike
+from scripts.simulator.history import Expected, Record
+from scripts.simulator.host import Host, MachineFailed
+from scripts.simulator.run_plan import RunPlan, draw_plan
+from scripts.simulator.seeds import Seeds
+from scripts.simulator.virtual_time import SECOND, EndlessRun
+from scripts.simulator.watchers import Watchers
+from scripts.simulator.workload import Act, Workload
+
+ACKED_MIN = 200
+CHANGES_MIN = 10  # that watchers receive; usually they receive some hundred
+SAFETY_S_MAX = 600.0  # a run fails if too little has happened by then
+RESUME_S_MAX = 60  # a run waits at most this long for a watcher that resumes
+CHECK_EVERY_S = 20  # between checks while the safety phase is extended
+BOOT_S_MAX = 30.0
+CONVERGE_S_MAX = 60.0  # enough for link timeouts, retries and a snapshot; guess
+PROBE_S_MAX = 30.0
+# The time until all large values have all chunks. A node with an empty disk may have to pull a few
+# thousand chunks, each with a round trip of 80 ms.
+ALL_CHUNKS_S_MAX = 180.0
+PURGE_S_MAX = 180.0
+# How long a run waits for its values to expire. In half of the runs all values have expired by
+# then.
+EXPIRY_S = 80.0
+
+
+@dataclass(frozen=True, slots=True)
+class Part:
+    """A part of a run: a shorter safety phase, with only these strikes and client actions.
+
+    A partial run does not fail if too little happens in it.
+    """
+
+    safety_s: float
+    strikes: frozenset[Strike]
+    acts: frozenset[Act]
+
+
+@dataclass(frozen=True, slots=True)
+class Report:
+    """The result of a run.
+
+    `trace_digest` is the digest of the whole trace, and `lines` are its last lines.
+    """
+
+    seed: int
+    violations: tuple[Violation, ...]
+    acked: int
+    unknown: int
+    refused: int
+    fired: dict[str, int]
+    hidden: int  # reads that found an expired value
+    nodes: int
+    # from the end of all faults until all nodes were equal
+    recovery_s: float
+    virtual_s: float
+    real_s: float
+    events: int
+    trace_digest: str
+    figures: Figures
+    safety_s: float  # length of the safety phase
+    strikes: tuple[Strike, ...] = field(repr=False)
+    acts: tuple[Act, ...] = field(repr=False)
+    lines: tuple[str, ...] = field(repr=False)
+    history: tuple[Record, ...] = field(repr=False)
+
+    @property
+    def is_good(self) -> bool:
+        """Return whether all claims held."""
+        return not self.violations
+
+
+class Simulation:
+    """A run. `host_type` is the class of its nodes: `Host`, or a subclass with a planted bug."""
+
+    def __init__(
+        self,
+        seed: int,
+        *,
+        plan: RunPlan | None = None,
+        part: Part | None = None,
+        host_type: type[Host] = Host,
+        printer: Callable[[str], None] | None = None,
+    ) -> None:
+        seeds = Seeds(seed)
+        self.seed = seed
+        self.plan = plan if plan is not None else draw_plan(seeds)
+        self.cluster = Cluster(seeds, self.plan.cluster, host_type, printer)
+        self.part = part
+        acts, strikes = (None, None) if part is None else (part.acts, part.strikes)
+        self.workload = Workload(self.cluster, seeds.child("workload"), self.plan.workload, acts)
+        self.watchers = Watchers(self.cluster, seeds.child("watchers"), self.workload.namespaces)
+        self.nemesis = Nemesis(
+            self.cluster, seeds.child("faults"), self.plan.faults, FAULTS | SCENARIOS, strikes
+        )
+        self._administrator = Administrator(self.cluster, seeds.random("administrator"))
+        self._reunited_ns: int | None = None
+        self._safety_began_ns = 0
+        self._safety_ended_ns: int | None = None
+        self._violations: list[Violation] = []
+        self._recovery_s = 0.0
+        self._is_purged = False
+
+    def run(self) -> Report:
+        """Run all phases and all checkers."""
+        began = time.perf_counter()
+        try:
+            self._boot() and self._safety() and self._liveness()
+            self.cluster.history.extend(
+                self.cluster.final_records(self._reunited_ns, is_purged=self._is_purged)
+            )
+            self.cluster.history.extend(
+                self.cluster.recorder.measurements(
+                    self.cluster.network.counts["queued_max"],
+                    self.cluster.plan.network.queue_messages_max,
+                )
+            )
+            if self.part is None:
+                faults, keeps_history = tuple(self.nemesis.fired), self.plan.keeps_history
+                expected = Expected(faults, 1, ACKED_MIN, CHANGES_MIN, keeps_history)
+                self.cluster.history.append(expected)
+            self._violations.extend(check(self.cluster.history))
+        except MachineFailed as failure:
+            where = (
+                "".join(traceback.format_exception(failure.__cause__)) if failure.__cause__ else ""
+            )
+            self._violations.append(Violation("machine", f"{failure}\n{where}"))
+        except EndlessRun as failure:
+            self._violations.append(Violation("C10", str(failure)))
+        return self._report(time.perf_counter() - began)
+
+    def _boot(self) -> bool:
+        cluster = self.cluster
+        cluster.start()
+        started = [host for host in cluster.hosts if host.is_alive]
+        return self._reach("boot", BOOT_S_MAX, lambda: cluster.are_equal(started))
+
+    def _safety(self) -> bool:
+        cluster = self.cluster
+        cluster.note(f"safety phase: {', '.join(plan.kind for plan in self.plan.faults)}")
+        self._safety_began_ns = cluster.schedule.now_ns
+        self._administrator.start()
+        self.workload.start()
+        self.watchers.start()
+        self.nemesis.start()
+        if self.part is not None:
+            cluster.run_for(self.part.safety_s)
+            return True
+        cluster.run_for(self.plan.safety_s)
+        self.nemesis.strike_missing_only()
+        waited_s = 0
+        while cluster.schedule.now_ns < SAFETY_S_MAX * SECOND and (
+            cluster.recorder.acked < ACKED_MIN
+            or self.watchers.changes() < CHANGES_MIN
+            or self.nemesis.missing()
+            or (waited_s < RESUME_S_MAX and not count_watching(cluster.history)["resumes"])
+        ):
+            cluster.run_for(1.0)
+            waited_s += 1
+            if waited_s % CHECK_EVERY_S == 0 and self._has_failed():
+                break  # after a violation, this loop might not end by itself
+        return True
+
+    def _has_failed(self) -> bool:
+        """Return whether a claim is violated already. Ignore I10, because some writes have not
+        ended yet.
+        """
+        return any(violation.claim != "I10" for violation in check(self.cluster.history))
+
+    def _liveness(self) -> bool:
+        cluster = self.cluster
+        cluster.note("liveness phase: all faults have ended")
+        self._safety_ended_ns = cluster.schedule.now_ns
+        self.workload.stop()
+        self.watchers.slow_down()
+        self.nemesis.stop()
+        began_ns = cluster.schedule.now_ns
+        is_equal = self._reach("every write ends", 15.0, self.workload.is_idle) and self._reach(
+            "all nodes are equal", CONVERGE_S_MAX, lambda: cluster.are_equal(cluster.hosts)
+        )
+        self._recovery_s = (cluster.schedule.now_ns - began_ns) / SECOND
+        if not is_equal or not self._probe():
+            return False
+        if not self._reach(
+            "all have one log", CONVERGE_S_MAX, lambda: cluster.are_equal(cluster.hosts)
+        ):
+            return False
+        self._reunited_ns = cluster.schedule.now_ns
+        # These two waits may time out. The checkers then find the problem in the stores.
+        if not self._has_failed():  # a run that has failed need not wait for this
+            self._purge()
+        self._wait("all values have all chunks", ALL_CHUNKS_S_MAX, cluster.has_all_chunks)
+        if not (self._settle() and self._finish_watchers()):
+            return False
+        cluster.readers.read_everything(cluster.hosts[0])
+        self.workload.contenders.check_total()
+        return True
+
+    def _probe(self) -> bool:
+        """Write through every node until each one has acknowledged a write."""
+        cluster = self.cluster
+        namespace = NamespaceId(bytes(16))
+        has_acked: dict[str, bool] = {}
+
+        def send(host: Host) -> None:
+            def on_outcome(outcome: Outcome | None) -> None:
+                if outcome is not None and outcome.ending is Ending.ACKED:
+                    has_acked[host.name] = True
+                else:
+                    cluster.schedule.after(0.5 * SECOND, lambda: send(host))
+
+            if len(has_acked) < len(cluster.hosts) and host.is_alive:
+                cluster.write(
+                    host,
+                    Put(namespace, b"probe of " + host.name.encode(), b"liveness"),
+                    on_outcome=on_outcome,
+                )
+
+        for host in cluster.hosts:
+            send(host)
+        return self._reach(
+            "every node accepts writes", PROBE_S_MAX, lambda: len(has_acked) == len(cluster.hosts)
+        )
+
+    def _purge(self) -> None:
+        """Wait until all garbage is purged [I8], unless that would take hours."""
+        cluster = self.cluster
+        if self.plan.workload.expiry_share:
+            # Wait until values have expired. Then observers check that clients cannot read them any
+            # more [C7], and a Purge must remove them.
+            cluster.run_for(EXPIRY_S)
+        if (
+            cluster.plan.settings.purge_after_ms > PURGE_S_MAX * 1_000
+            or cluster.stamps_ahead_ms() > 0
+        ):
+            # A full purge would take too long. For example, a tombstone with a stamp of a fast
+            # clock is purged only after the leader's clock has passed this stamp.
+            return
+        self._wait("all garbage is purged", PURGE_S_MAX, cluster.is_purged)
+        self._is_purged = True
+
+    def _settle(self) -> bool:
+        """Compare all nodes once more at rest, and let every machine check its invariants.
+
+        First wait for several digests, because after a single digest a node may estimate the
+        leader's clock too low.
+        """
+        self.cluster.run_for(max(5.0, 3 * self.plan.cluster.settings.digest_idle_ms / 1_000))
+        for host in self.cluster.hosts:
+            host.check()
+        # A Purge may still be on its way, if `_purge` has not waited for it. So wait until the
+        # nodes are equal again.
+        return self._reach(
+            "all nodes are equal at rest",
+            CONVERGE_S_MAX,
+            lambda: self.cluster.are_equal(self.cluster.hosts),
+        )
+
+    def _finish_watchers(self) -> bool:
+        """Let all watchers catch up, at a moment when the nodes are equal."""
+        cluster = self.cluster
+        return self._reach(
+            "all watchers have caught up",
+            CONVERGE_S_MAX,
+            lambda: cluster.are_equal(cluster.hosts) and self.watchers.try_to_finish(),
+        )
+
+    def _reach(self, what: str, seconds: float, condition: Callable[[], bool]) -> bool:
+        """Wait for a condition. If it does not become true within `seconds`, record a violation."""
+        is_reached = self._wait(what, seconds, condition)
+        if not is_reached:
+            self._violate("L", f"{seconds:.0f} s after all faults this is still not true: {what}")
+        return is_reached
+
+    def _wait(self, what: str, seconds: float, condition: Callable[[], bool]) -> bool:
+        """Wait for a condition, for up to `seconds`. Return whether it became true."""
+        self.cluster.note(f"wait until {what}")
+        for _ in range(int(seconds * 10)):
+            if condition():
+                return True
+            self.cluster.run_for(0.1)
+        return False
+
+    def _violate(self, claim: str, text: str) -> None:
+        self._violations.append(Violation(claim, text))
+
+    def _report(self, real_s: float) -> Report:
+        cluster = self.cluster
+        ended_ns = (
+            cluster.schedule.now_ns if self._safety_ended_ns is None else self._safety_ended_ns
+        )
+        endings = [getattr(record, "ending", "") for record in cluster.history]
+        return Report(
+            seed=self.seed,
+            violations=tuple(self._violations),
+            acked=cluster.recorder.acked,
+            unknown=endings.count("unknown") + endings.count("lost"),
+            refused=endings.count("refused"),
+            fired=dict(self.nemesis.fired),
+            hidden=cluster.readers.hidden,
+            nodes=len(cluster.hosts),
+            recovery_s=self._recovery_s,
+            virtual_s=cluster.schedule.now_ns / SECOND,
+            real_s=real_s,
+            events=cluster.schedule.events_run,
+            trace_digest=cluster.trace.digest(),
+            figures=figures(cluster.history),
+            safety_s=(ended_ns - self._safety_began_ns) / SECOND,
+            strikes=tuple(self.nemesis.struck),
+            acts=tuple(self.workload.acted),
+            lines=tuple(cluster.trace.lines),
+            history=tuple(cluster.history),
+        )

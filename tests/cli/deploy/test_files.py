@@ -1,0 +1,47 @@
+"""`kvp2p deploy` prints the files, and the commands in them exist."""
+
+import json
+import re
+import shlex
+import subprocess
+from pathlib import Path
+
+import pytest
+import typer
+
+from kvp2p.cli.deploy import FILES, FOLDER, path_of
+from kvp2p.cli.main import app
+from tests.test_documents import run_shell, shell_environment
+
+
+def test_list_has_every_file_of_the_folder() -> None:
+    found = {one.name for one in FOLDER.iterdir() if one.is_file() and one.suffix != ".py"}
+    assert found == FILES.keys() - {"deployment.md", "metrics.md"}
+    guide = path_of("deployment.md").read_text()
+    assert [name for name in found if f"](../cli/deploy/{name}" not in guide] == []
+
+
+@pytest.mark.slow
+def test_command_lists_and_prints_the_files(tmp_path: Path) -> None:
+    environment = shell_environment()
+    listing = run_shell("kvp2p deploy; kvp2p deploy alerts.yml > a", tmp_path, environment)
+    assert [line.split("\t")[0] for line in listing.splitlines()] == ["NAME", *FILES]
+    assert (tmp_path / "a").read_bytes() == (FOLDER / "alerts.yml").read_bytes()
+    command = ["kvp2p", "deploy", "../config.py"]
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+    assert (done.returncode, done.stdout) == (2, "")
+    assert "unknown file '../config.py'; the files are kvp2p.service, " in done.stderr
+
+
+def test_commands_in_the_unit_the_image_and_the_alerts_exist() -> None:
+    unit, image, alerts = (
+        (FOLDER / name).read_text() for name in ("kvp2p.service", "Containerfile", "alerts.yml")
+    )
+    (started,), (default,) = re.findall("ExecStart=(.*)", unit), re.findall("CMD (.*)", image)
+    advised = re.findall("`kvp2p ([^`]+)`", alerts)
+    assert len(advised) > 10
+    for words in [shlex.split(started)[1:], json.loads(default), *map(str.split, advised)]:
+        command = typer.main.get_command(app)
+        while hasattr(command, "commands"):
+            command = command.commands[words.pop(0)]
+        command.make_context("kvp2p", words)  # raises an error for wrong arguments

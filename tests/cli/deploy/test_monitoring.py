@@ -1,0 +1,267 @@
+"""The alert rules and the dashboard: with invented samples, and with a real cluster."""
+
+from __future__ import annotations
+
+import json
+import re
+import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import httpx
+import pytest
+import yaml
+
+from kvp2p.cli.deploy import FOLDER
+from kvp2p.server.api.metrics import METRIC_HELP
+from scripts.programs.cluster.node_status import find_leader, http_request
+from scripts.programs.cluster.ports import choose_ports
+from scripts.programs.docs_tables.metrics_table import alert_rules, metrics_in, unit_of
+from tests.cli.deploy.rig import prometheus_program, replaced
+from tests.system.cluster.rig import SECONDS_MAX, Cluster, running_cluster
+from tests.waiting import wait_until
+
+RULES = alert_rules()
+PANELS = json.loads((FOLDER / "dashboard.json").read_text())["panels"]
+QUERIES = [target["expr"] for panel in PANELS for target in panel.get("targets", ())]
+NODES = ("n1", "n2", "n3")
+
+# The samples of a sound node, one a minute. A text is in promtool's notation: start+step.
+SOUND: dict[str, float | str] = {
+    **{name: 0 for rule in RULES for name in metrics_in(rule["expr"]) if "duration" not in name},
+    "up": 1,
+    "kvp2p_node_ready": 1,
+    "kvp2p_node_takes_writes": 1,
+    "kvp2p_node_voters": 3,
+    "kvp2p_node_spare_voters": 1,
+    "kvp2p_node_disk_free_bytes": 5e10,
+    "kvp2p_node_store_bytes": 1e9,
+    "kvp2p_node_certificate_expiry_timestamp_seconds": 7 * 86_400,
+    'kvp2p_gateway_requests_total{status="200"}': "0+1000",
+    'kvp2p_gateway_requests_total{status="503"}': "0+10",
+    'kvp2p_gateway_write_duration_seconds_bucket{le="1"}': "0+999",
+    'kvp2p_gateway_write_duration_seconds_bucket{le="10"}': "0+1000",
+    'kvp2p_gateway_write_duration_seconds_bucket{le="+Inf"}': "0+1000",
+}
+SLOW_WRITES = 'kvp2p_gateway_write_duration_seconds_bucket{le="1"}'
+NO_WRITES = {"kvp2p_node_leads": 0, "kvp2p_node_takes_writes": 0, "kvp2p_node_lag_seconds": "0+60"}
+
+
+class Case(NamedTuple):
+    """A cluster whose leader is n1, in which `nodes` have other samples than a sound node.
+
+    After `minutes`, exactly the `alerts` fire. A node with `up` 0 has no other samples.
+    """
+
+    alerts: str
+    samples: dict[str, Any]
+    nodes: tuple[str, ...] = ("n2",)
+    minutes: int = 20
+
+
+CASES = {
+    "sound": Case("", {}, minutes=400),
+    "no majority": Case("NoLeader", NO_WRITES, NODES, 1),
+    "no majority for long": Case("NoLeader", NO_WRITES, NODES),
+    "leader alone": Case(
+        "NoLeader", {"kvp2p_node_takes_writes": 0, "kvp2p_node_spare_voters": -1}, NODES
+    ),
+    "election": Case("", {"kvp2p_node_takes_writes": "1 0 1+0"}, NODES, 1),
+    "all down": Case("NoLeader NodeDown", {"up": 0}, NODES),
+    "leader not scraped": Case("NodeDown", {"up": 0}, ("n1",)),
+    "no targets": Case("NotScraped", {"up": None}, NODES),
+    "voter lost": Case("NoSpareVoter", {"kvp2p_node_spare_voters": 0}, ("n1",)),
+    "one voter": Case("", {"kvp2p_node_spare_voters": 0, "kvp2p_node_voters": 1}, NODES),
+    "elections": Case("LeaderChangesOften", {"kvp2p_node_term": "1+1"}, NODES),
+    "rolling restart": Case("", {"kvp2p_node_term": "1 2 3 4+0"}, NODES),
+    "damage": Case("DataDiffers", {"kvp2p_node_diverged": 1}),
+    "copy": Case("NodeRunsTwice", {"kvp2p_node_copied_nodes": 1}),
+    "two epochs": Case("EpochsDiffer", {"kvp2p_node_other_epoch_peers": 1}, NODES),
+    "forced leader": Case("", {"kvp2p_node_other_epoch_peers": "0 1 0+0"}, NODES, 2),
+    "journal": Case("JournalHasRows", {"kvp2p_node_journal_rows": 7}),
+    "not ready": Case("NodeNotReady", {"kvp2p_node_ready": 0}),
+    "cut off": Case("NodeRefusesWrites NodeLags", NO_WRITES),
+    "no link": Case("LinksMissing", {"kvp2p_node_missing_links": 1}),
+    "no chunks": Case("LargeValuesMissing", {"kvp2p_node_pending_values": 2}),
+    "chunks": Case("", {"kvp2p_node_pending_values": 2, "kvp2p_node_chunks_pulled_total": "0+9"}),
+    "full": Case("DiskFull", {"kvp2p_node_disk_full": 1}),
+    "little space": Case("DiskAlmostFull", {"kvp2p_node_disk_free_bytes": 1e9}),
+    "import": Case("", {"kvp2p_node_disk_free_bytes": "5e10-1e8"}),
+    "growth": Case(
+        "DiskAlmostFull", {"kvp2p_node_disk_free_bytes": "5e10-1e8", "kvp2p_node_store_bytes": 1e11}
+    ),
+    "certificate": Case(
+        "CertificateExpires", {"kvp2p_node_certificate_expiry_timestamp_seconds": 4 * 86_400}
+    ),
+    "master key": Case("MasterKeyLost", {"kvp2p_node_master_key_lost": 1}),
+    "clock": Case("ClockWrong", {"kvp2p_node_clock_skew_seconds": -2}),
+    "leader's clock": Case("ClockWrong", {"kvp2p_node_leader_clock_ahead_seconds": 5}, ("n1",)),
+    "audit log": Case("AuditLogFails", {"kvp2p_audit_failing_processes": 1}),
+    "audit lines": Case("AuditLogFails", {"kvp2p_audit_dropped_lines_total": "0+1"}),
+    "errors": Case("RequestsFail", {'kvp2p_gateway_requests_total{status="503"}': "0+100"}),
+    "slow writes": Case("WritesSlow", {SLOW_WRITES: "0+900"}),
+    "connections": Case("ConnectionsRefused", {"kvp2p_gateway_connections_refused_total": "0+1"}),
+}
+
+
+def input_series(case: Case) -> Iterator[dict[str, str]]:
+    for node in NODES:
+        samples: dict[str, Any] = SOUND | {"kvp2p_node_leads": int(node == "n1")}
+        samples |= case.samples if node in case.nodes else {}
+        if not samples["up"]:
+            samples = {} if samples["up"] is None else {"up": 0}
+        for sample, values in samples.items():
+            name, _, labels = sample.removesuffix("}").partition("{")
+            yield {
+                "series": f'{name}{{job="kvp2p-eu",instance="{node}",{labels}}}',
+                "values": f"{values if isinstance(values, str) else f'{values}+0'}x{case.minutes}",
+            }
+
+
+def promtool(*arguments: str | Path) -> None:
+    command = [prometheus_program("promtool"), *arguments]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+def test_alerts_and_dashboard_use_only_existing_metrics() -> None:
+    for query in [*QUERIES, *(rule["expr"] for rule in RULES)]:
+        assert metrics_in(query) <= METRIC_HELP.keys(), query
+    assert metrics_in("rate(kvp2p_a_duration_seconds_bucket[1m]) / kvp2p_b_count") == {
+        *("kvp2p_a_duration_seconds", "kvp2p_b_count")
+    }
+
+
+def test_unit_of_a_metric_follows_from_its_name_and_help() -> None:
+    units = {
+        "kvp2p_node_ready": "0 or 1",
+        "kvp2p_node_links": "number",
+        "kvp2p_node_lag_seconds": "seconds",
+        "kvp2p_gateway_sent_bytes_total": "bytes",
+        "kvp2p_node_certificate_expiry_timestamp_seconds": "unix time",
+    }
+    assert {name: unit_of(name) for name in units} == units
+
+
+def test_every_alert_has_a_case_in_which_it_fires() -> None:
+    fired = {f"Kvp2p{name}" for case in CASES.values() for name in case.alerts.split()}
+    assert sorted(fired) == sorted(rule["alert"] for rule in RULES)
+
+
+def test_panels_fit_the_grid_without_overlapping() -> None:
+    places = [panel["gridPos"] for panel in PANELS]
+    cells = [
+        (one["x"] + x, one["y"] + y)
+        for one in places
+        for x in range(one["w"])
+        for y in range(one["h"])
+    ]
+    assert len(set(cells)) == len(cells)
+    assert max(x for x, _ in cells) == 23
+    assert len({panel["id"] for panel in PANELS}) == len(PANELS)
+
+
+@pytest.mark.long
+def test_each_fault_fires_exactly_its_alerts(tmp_path: Path) -> None:
+    tests = [
+        {
+            "name": name,
+            "interval": "1m",
+            "input_series": list(input_series(case)),
+            "promql_expr_test": [
+                {
+                    "expr": 'group by (alertname) (ALERTS{alertstate="firing"})',
+                    "eval_time": f"{case.minutes}m",
+                    "exp_samples": [
+                        {"labels": f'{{alertname="Kvp2p{alert}"}}', "value": 1}
+                        for alert in case.alerts.split()
+                    ],
+                }
+            ],
+        }
+        for name, case in CASES.items()
+    ]
+    document = {"rule_files": [str(FOLDER / "alerts.yml")], "tests": tests}
+    (tmp_path / "cases.yml").write_text(yaml.safe_dump(document))
+    promtool("check", "rules", FOLDER / "alerts.yml")
+    promtool("test", "rules", tmp_path / "cases.yml")
+
+
+@contextmanager
+def scraping(cluster: Cluster, folder: Path) -> Iterator[httpx.Client]:
+    """Run Prometheus as prometheus.yml says, with the cluster's addresses and shorter times."""
+    rules = cluster.printed_by("deploy", "alerts.yml")
+    (folder / "alerts.yml").write_text(re.sub(r"for: \w+", "for: 1s", rules))
+    token = cluster.printed_by("token", "create", "prometheus", "--permission", "read")
+    (folder / "kvp2p.token").write_text(token)
+    (folder / "kvp2p-ca.pem").write_text(cluster.printed_by("cluster", "ca"))
+    targets = {
+        f"10.0.0.{number}:8788": f"127.0.0.1:{node.api_port}"
+        for number, node in enumerate(cluster.state.nodes, 1)
+    }
+    settings = replaced((FOLDER / "prometheus.yml").read_text(), {"15s": "1s", **targets})
+    (folder / "prometheus.yml").write_text(settings)
+    address = f"127.0.0.1:{choose_ports(1)[0]}"
+    command = [
+        prometheus_program("prometheus"),
+        f"--config.file={folder}/prometheus.yml",
+        f"--storage.tsdb.path={folder}/data",
+        f"--web.listen-address={address}",
+    ]
+    with subprocess.Popen(command) as server:
+        try:
+            with httpx.Client(base_url=f"http://{address}", timeout=SECONDS_MAX) as client:
+                yield client
+        finally:
+            server.terminate()
+
+
+def query(prometheus: httpx.Client, text: str) -> list[Any]:
+    """Return the result of a query, or [] during the start. Fill in variables as Grafana does."""
+    for name, value in {"$job": "kvp2p", "$instance": ".*", "$__rate_interval": "1m"}.items():
+        text = text.replace(name, value)
+    try:
+        answer = prometheus.get("/api/v1/query", params={"query": text})
+    except httpx.ConnectError:
+        return []
+    if answer.status_code == httpx.codes.SERVICE_UNAVAILABLE:
+        return []
+    assert answer.is_success, f"{text}: {answer.text}"
+    return list(answer.json()["data"]["result"])
+
+
+@pytest.mark.long
+def test_prometheus_fills_the_dashboard_and_alerts_when_the_leader_is_lost(tmp_path: Path) -> None:
+    with running_cluster() as cluster, scraping(cluster, tmp_path) as prometheus:
+
+        def firing() -> set[str]:
+            alerts = query(prometheus, 'ALERTS{alertstate="firing"}')
+            return {one["metric"]["alertname"] for one in alerts}
+
+        def have_numbers(texts: list[str]) -> bool:
+            for method in ("PUT", "GET"):  # without requests, their durations are NaN
+                path, token = "/v1/flags/theme", cluster.state.admin_token
+                http_request(cluster.node("n2"), "data", path, token, method)
+            results = (query(prometheus, text) for text in texts)
+            return all(found and found[0]["value"][1] != "NaN" for found in results)
+
+        def kill_leader() -> None:
+            wait_until(lambda: find_leader(cluster.state))
+            found = find_leader(cluster.state)
+            assert found is not None
+            cluster.kill(found[0].name)
+
+        wait_until(lambda: query(prometheus, "sum(kvp2p_node_spare_voters) == 3"))
+        cluster.kvp2p("namespace", "create", "flags")
+        wait_until(lambda: have_numbers(QUERIES))
+        # The disk of this machine may really be almost full.
+        wait_until(lambda: firing() <= {"Kvp2pDiskAlmostFull"})
+
+        kill_leader()
+        wait_until(lambda: firing() >= {"Kvp2pNodeDown", "Kvp2pNoSpareVoter", "Kvp2pLinksMissing"})
+        wait_until(lambda: "Kvp2pNoLeader" not in firing())
+
+        kill_leader()
+        wait_until(lambda: query(prometheus, "sum(up) == 1") and "Kvp2pNoLeader" in firing())

@@ -1,0 +1,113 @@
+"""`kvp2p init`, `serve` and `config`: what they create, print and refuse."""
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from kvp2p.core.data.system_rows import hash_token, token_key
+from kvp2p.core.ids import SYSTEM_NAMESPACE
+from kvp2p.store.reads.replica import Replica
+
+Run = Callable[..., Any]
+
+
+def test_init_creates_a_cluster_and_stores_its_first_token(kvp2p: Run, tmp_path: Path) -> None:
+    directory = tmp_path / "n1"
+    result = kvp2p(
+        "init", "--dir", str(directory), "--name", "n1", "--data-port", "21000", "--json"
+    )
+    assert result.status == 0
+    document = result.document
+    assert len(document["cluster_id"]) == 32
+    assert "BEGIN CERTIFICATE" in Path(document["ca_file"]).read_text()
+    with Replica(directory) as replica, replica.view() as view:
+        assert (
+            view.stored_row(SYSTEM_NAMESPACE, token_key(hash_token(document["admin_token"])))
+            is not None
+        )
+        assert view.transaction.identity.cluster.hex() == document["cluster_id"]
+
+
+def test_init_prints_the_token_and_the_next_command(kvp2p: Run, tmp_path: Path) -> None:
+    result = kvp2p("init", "--dir", str(tmp_path / "a b"), "--name", "n1")
+    text = result.out.decode()
+    assert "cluster id" in text
+    assert "ca.pem" in text
+    assert "admin token  kv_" in text
+    assert f"kvp2p serve --dir '{tmp_path}/a b'" in result.err
+
+
+def test_name_of_the_directory_is_the_default_name_of_the_node(kvp2p: Run, tmp_path: Path) -> None:
+    assert kvp2p("init", "--dir", str(tmp_path / "office-3")).status == 0
+    with Replica(tmp_path / "office-3") as replica, replica.view() as view:
+        assert view.transaction.identity.name == "office-3"
+
+
+def test_address_is_refused_as_a_join_token(kvp2p: Run, tmp_path: Path) -> None:
+    join = ["--join", "ws://127.0.0.1:8789"]
+    result = kvp2p("init", "--dir", str(tmp_path / "n2"), "--name", "n2", *join)
+    assert result.status == 2
+    assert "ws://127.0.0.1:8789 is only an address" in result.err
+    assert not (tmp_path / "n2").exists()
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        ["--name", "n1"],
+        ["--name", "n 1"],
+        ["--name", "n1", "--data-port", "70000"],
+        ["--name", "n1", "--data-port", "9000", "--api-port", "9000"],
+        ["--name", "n1", "--join", "http://127.0.0.1:1"],
+    ],
+    ids=" ".join,
+)
+def test_init_with_invalid_options_creates_nothing(
+    kvp2p: Run, tmp_path: Path, arguments: list[str]
+) -> None:
+    directory = tmp_path / "n1"
+    if arguments == ["--name", "n1"]:
+        assert kvp2p("init", "--dir", str(directory), "--name", "first").status == 0
+    before = sorted(one.name for one in tmp_path.rglob("*"))
+    result = kvp2p("init", "--dir", str(directory), *arguments)
+    assert result.status == 2
+    assert result.err.startswith("kvp2p: ")
+    assert sorted(one.name for one in tmp_path.rglob("*")) == before
+
+
+def test_config_prints_every_setting_as_toml_or_json(kvp2p: Run, tmp_path: Path) -> None:
+    directory = str(tmp_path / "n1")
+    kvp2p("init", "--dir", directory, "--name", "n1", "--gateways", "3")
+    text = kvp2p("config", "--dir", directory).out.decode()
+    assert "gateways = 3\n" in text
+    assert "[store]" in text
+    assert kvp2p("config", "--dir", directory, "--json").document["data_port"] == 8787
+
+
+def test_init_stores_the_ports_that_a_container_maps(kvp2p: Run, tmp_path: Path) -> None:
+    directory = str(tmp_path / "n1")
+    ports = {"advertise_data_port": 9787, "advertise_api_port": 9788, "advertise_mesh_port": 9789}
+    options = [f"--{name.replace('_', '-')}={port}" for name, port in ports.items()]
+    assert kvp2p("init", "--dir", directory, "--name", "n1", *options).status == 0
+    assert kvp2p("config", "--dir", directory, "--json").document.items() >= ports.items()
+
+
+def test_clock_offset_option_is_hidden_but_checked(kvp2p: Run, tmp_path: Path) -> None:
+    assert b"clock" not in kvp2p("serve", "--help").out
+    directory = str(tmp_path / "n1")
+    kvp2p("init", "--dir", directory, "--name", "n1")
+    result = kvp2p("serve", "--dir", directory, "--clock-offset-ms", "-99999999999")
+    assert result.status == 2
+    assert (
+        "with --clock-offset-ms: clock_offset_ms must be from -31622400000 to 31622400000"
+        in result.err
+    )
+
+
+def test_serve_and_config_of_a_missing_directory_recommend_init(kvp2p: Run, tmp_path: Path) -> None:
+    for command in ("serve", "config"):
+        result = kvp2p(command, "--dir", str(tmp_path / "nothing"))
+        assert result.status == 2
+        assert "kvp2p init" in result.err

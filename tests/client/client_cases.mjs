@@ -1,0 +1,260 @@
+// Cases for kvp2p.js against real nodes. test_javascript.py runs them, and passes the nodes.
+
+import assert from "node:assert/strict";
+import { readFileSync } from "node:fs";
+import { test } from "node:test";
+
+import { Client, KvError } from "../../kvp2p/client/js/kvp2p.js";
+
+const { urls, nowhere, losesAnswers, cutsGroups, space } = JSON.parse(process.env.NODES);
+const token = process.env.KVP2P_TOKEN;
+const connect = (url, options) => new Client({ url, token, retrySeconds: 60, ...options });
+const kv = connect(urls[0]);
+
+async function all(items) {
+  const found = [];
+  for await (const item of items) found.push(item);
+  return found;
+}
+
+// Return the next events, without `ready`.
+async function changes(events, count) {
+  const found = [];
+  while (found.length < count) {
+    const { value } = await events.next();
+    if (value.type !== "ready") found.push(value);
+  }
+  return found;
+}
+
+test("keys, values and metadata arrive unchanged", async () => {
+  const keys = ["%2F", "...", "/", "a b+c", "a/../b", "a?b#c&d=e", "é😀"].map((key) => `1/${key}`);
+  for (const key of keys) {
+    const version = await kv.put(space, key, `\ufeff${key}`, { metadata: { key }, expiresIn: 600 });
+    const found = await kv.get(space, key);
+    assert.deepEqual([found.text(), found.metadata], [`\ufeff${key}`, { key }]);
+    assert.deepEqual([found.version, JSON.parse(found.metadataText)], [version, { key }]);
+    assert.ok(found.expiration > Date.now() / 1000);
+  }
+  const names = async (prefix) => (await all(kv.list(space, { prefix }))).map((one) => one.name);
+  assert.deepEqual(await names("1/"), keys);
+  assert.deepEqual(await names("1/a b+"), ["1/a b+c"]);
+  await kv.put(space, "bytes", new Uint8Array([1, 255, 0, 2]).subarray(1, 3));
+  assert.deepEqual((await kv.get(space, "bytes")).bytes, new Uint8Array([255, 0]));
+  await kv.put(space, "blob", new Blob(["[1]"]));
+  assert.deepEqual((await kv.get(space, "blob")).json(), [1]);
+  await kv.delete(space, "blob");
+  assert.equal(await kv.get(space, "blob"), null);
+});
+
+test("invalid requests are refused with a code", async () => {
+  await assert.rejects(kv.delete(".", space), { code: "bad_namespace" });
+  await assert.rejects(kv.delete(space, ".."), { code: "bad_key" });
+  await assert.rejects(kv.get("unknown", "k"), { code: "namespace_not_found", status: 404 });
+  await assert.rejects(kv.watch("unknown").next(), { code: "namespace_not_found" });
+  await assert.rejects(connect(urls, { token: "kv_wrong" }).namespaces(), KvError);
+  await assert.rejects(kv.put(space, "k", { a: 1 }), /use JSON.stringify/);
+  assert.throws(() => connect("10.0.0.1:8787"), /invalid url/);
+});
+
+test("namespaces are created, listed and deleted", async () => {
+  const made = await kv.createNamespace(`${space} a/b`);
+  const isListed = async () => (await kv.namespaces()).some((one) => one.id === made.id);
+  assert.ok(await isListed());
+  await kv.deleteNamespace(made.title);
+  assert.ok(!(await isListed()));
+});
+
+test("conditions guard single and atomic writes", async () => {
+  const old = await kv.put(space, "c", "1", { ifExists: false });
+  const ifVersion = await kv.put(space, "c", "2", { ifVersion: old, acknowledge: "all" });
+  const put = { op: "put", key: "d", value: new Uint8Array([255]), metadata: 0, expiresIn: 600 };
+  for (const write of [
+    () => kv.put(space, "c", "x", { ifExists: false }),
+    () => kv.put(space, "d", "x", { ifExists: true }),
+    () => kv.delete(space, "c", { ifVersion: old }),
+    () => kv.write(space, [put, { op: "delete", key: "c", ifVersion: old }]),
+  ]) {
+    await assert.rejects(write, { code: "precondition_failed", applied: "no" });
+  }
+  const both = await kv.write(space, [put, { op: "delete", key: "c", ifVersion }]);
+  const { version, bytes, metadata, expiration } = await kv.get(space, "d");
+  assert.deepEqual([version, bytes, metadata, expiration > 0], [both, put.value, 0, true]);
+  const page = await kv.history(space, "c", { limit: 2 });
+  const rest = await kv.history(space, "c", { cursor: page.cursor });
+  const versions = [...page.versions, ...rest.versions].map((one) => one.version);
+  assert.deepEqual([versions, rest.cursor], [[both, ifVersion, old], null]);
+  assert.equal((await kv.get(space, "c", { version: old })).text(), "1");
+  assert.equal(await kv.get(space, "c", { version: both }), null);
+});
+
+test("lists follow pages and group keys", async () => {
+  for (const folder of "abcde") {
+    const put = (_, number) => ({ op: "put", key: `2/${folder}/${number}`, value: "" });
+    await kv.write(space, Array.from({ length: 201 }, put));
+  }
+  assert.equal((await all(kv.list(space, { prefix: "2/" }))).length, 1005);
+  const page = await kv.listPage(space, { prefix: "2/", delimiter: "/", limit: 2 });
+  assert.deepEqual([page.keys, page.prefixes], [[], ["2/a/", "2/b/"]]);
+});
+
+test("get waits for a change", async () => {
+  const unlessVersion = await kv.put(space, "w", "1");
+  assert.equal(await kv.get(space, "w", { unlessVersion }), "unchanged");
+  const waiting = kv.get(space, "w", { unlessVersion, waitSeconds: 60 });
+  const signal = AbortSignal.timeout(100);
+  await assert.rejects(kv.get(space, "no", { waitSeconds: 60, signal }), { name: "TimeoutError" });
+  await kv.put(space, "w", "2");
+  assert.equal((await waiting).text(), "2");
+});
+
+test("a watch yields the state and changes, resumes and can be aborted", async () => {
+  const version = await kv.put(space, "3/a", "é\u2028");
+  const stop = new AbortController();
+  const events = kv.watch(space, { prefix: "3/", values: true, signal: stop.signal });
+  const bytes = new TextEncoder().encode("é\u2028");
+  assert.deepEqual((await events.next()).value, {
+    ...{ type: "put", key: "3/a", version, size: 5, value: "é\u2028", bytes },
+    ...{ more: false, position: "0" },
+  });
+  const { type, position } = (await events.next()).value;
+  assert.equal(type, "ready");
+  await kv.put(space, "3/b", new Uint8Array([255]));
+  const [put] = await changes(events, 1);
+  assert.deepEqual([put.value, put.bytes], [undefined, new Uint8Array([255])]);
+  const last = events.next();
+  stop.abort();
+  assert.ok((await last).done);
+  for (const [options, expected] of [
+    [{ after: position }, ["put", "3/b"]],
+    [{ after: "0" }, ["reset", undefined]],
+    [{ skipExisting: true }, ["ready", undefined]],
+  ]) {
+    for await (const event of kv.watch(space, { prefix: "3/", ...options })) {
+      assert.deepEqual([event.type, event.key], expected);
+      break;
+    }
+  }
+});
+
+test("a request that was not sent goes to the next node", async () => {
+  const version = await connect([nowhere, urls[1]]).put(space, "f", "1");
+  assert.equal(version.length, 40);
+  const alone = connect(nowhere, { retrySeconds: 0 });
+  await assert.rejects(alone.put(space, "f", "2"), { code: "unreachable", applied: "no" });
+  await assert.rejects(alone.watch(space).next(), { code: "unreachable" });
+});
+
+test("an endless timeout does not end a request", async () => {
+  const patient = connect(urls[0], { timeoutSeconds: Infinity, retrySeconds: 0 });
+  assert.equal(await patient.get(space, "no", { waitSeconds: 1 }), null);
+});
+
+test("a write whose answer is lost is not repeated", async () => {
+  const client = connect([losesAnswers, urls[0]]);
+  const unknown = { code: "outcome_unknown", applied: "unknown" };
+  await assert.rejects(client.put(space, "l", "1"), unknown);
+  await kv.get(space, "l", { waitSeconds: 60 });
+  await client.put(space, "l", "2"); // at the other node, or this answer would be lost too
+  assert.equal((await client.history(space, "l")).versions.length, 2);
+  assert.equal((await connect([losesAnswers, urls[0]]).get(space, "l")).text(), "2");
+});
+
+test("a linearizable read shows the write of another client", async (context) => {
+  const [other, options] = [connect(urls[2]), { linearizable: true }];
+  const { id } = await kv.createNamespace(`${space} new`);
+  await kv.put(id, "k", "1");
+  const { mock } = context.mock.method(globalThis, "fetch");
+  assert.equal((await other.get(id, "k", options)).text(), "1");
+  assert.equal((await all(other.list(id, options))).length, 1);
+  assert.ok((await other.namespaces(options)).some((one) => one.id === id));
+  const sent = mock.calls.map((call) => call.arguments[1].headers.get("KV-Consistency"));
+  assert.deepEqual(new Set(sent), new Set(["linearizable"]));
+});
+
+test("a read asks for the newest own write", async (context) => {
+  const version = await kv.put(space, "m", "1");
+  const spy = context.mock.method(globalThis, "fetch");
+  await kv.get(space, "m");
+  assert.equal(spy.mock.calls[0].arguments[1].headers.get("KV-Min-Version"), version);
+});
+
+test("a group that is cut in two is delivered whole and once", async () => {
+  const breaks = [];
+  const onBreak = (error) => breaks.push(error);
+  const events = connect([cutsGroups, urls[1]]).watch(space, { prefix: "4/", onBreak });
+  await events.next();
+  await kv.write(space, ["4/first", "4/middle"].map((key) => ({ op: "put", key, value: "" })));
+  await kv.put(space, "4/third", "");
+  const seen = (await changes(events, 3)).map((one) => `${one.key} ${one.more}`);
+  await events.return();
+  assert.deepEqual(seen, ["4/first true", "4/middle false", "4/third false"]);
+  assert.ok(breaks[0].message.includes(cutsGroups));
+});
+
+// Answer the next requests in place of nodes. Return a function that lists the hosts asked.
+function answerWith(context, ...responses) {
+  const { mock } = context.mock.method(globalThis, "fetch", (_, init) => responses.shift()(init));
+  return () => mock.calls.map((call) => new URL(call.arguments[0]).host);
+}
+
+test("a write is repeated only with proof that it was not applied", async (context) => {
+  const error = (status, applied) => () => Response.json({ error: { applied } }, { status });
+  const page = () => new Response("<html>", { status: 502, waitSeconds: 10 });
+  const asked = answerWith(context, error(503, "no"), error(504, "unknown"), page);
+  const client = connect(["http://a", "http://b"]);
+  const put = () => client.put(space, "k", "");
+  await assert.rejects(put(), { applied: "unknown", status: 504, waitSeconds: 0 });
+  await assert.rejects(put(), { applied: "unknown", status: 502, waitSeconds: 10 });
+  assert.deepEqual(asked(), ["a", "b", "a"]);
+});
+
+test("a write goes to the next node if a machine is unreachable", async (context) => {
+  const fails = (syscall) => () => {
+    throw new TypeError("fetch failed", { cause: { code: "EHOSTUNREACH", syscall } });
+  };
+  const asked = answerWith(context, fails("connect"), fails("read"));
+  const client = connect(["http://a", "http://b"]);
+  await assert.rejects(client.put(space, "k", ""), { applied: "unknown" });
+  assert.deepEqual(asked(), ["a", "b"]);
+});
+
+test("a watch leaves a node that lags or is silent", async (context) => {
+  const open = (text) => (init) => {
+    const start = (stream) => {
+      stream.enqueue(new TextEncoder().encode(text));
+      init.signal.addEventListener("abort", () => stream.error(init.signal.reason));
+    };
+    return new Response(new ReadableStream({ start }));
+  };
+  const lag = open('event: heartbeat\ndata: {"lag_seconds":10}\n\n');
+  const asked = answerWith(context, lag, open(""), open("event: ready\ndata: {}\n\n"));
+  const wait = setTimeout;
+  const hurry = (work, ms, ...rest) => wait(work, ms === 25_000 ? 100 : ms, ...rest);
+  context.mock.method(globalThis, "setTimeout", hurry);
+  const breaks = [];
+  const onBreak = (error) => breaks.push(error.message);
+  const events = connect(["http://a", "http://b", "http://c"]).watch(space, { onBreak });
+  assert.equal((await events.next()).value.type, "ready");
+  await events.return();
+  assert.deepEqual(asked(), ["a", "b", "c"]);
+  assert.deepEqual(breaks, ["http://a lags by 10 s", "no answer from http://b: silent for 25 s"]);
+});
+
+test("a watch that has begun outlives a failure of its token function", async () => {
+  let calls = 0;
+  const offline = async () => (++calls === 2 ? (await fetch(nowhere)).text() : token);
+  const events = connect([cutsGroups, urls[1]], { token: offline }).watch(space, { prefix: "5/" });
+  await events.next();
+  await kv.put(space, "5/4/middle", ""); // the relay cuts the connection at this key
+  assert.equal((await changes(events, 1))[0].key, "5/4/middle");
+  await events.return();
+  const never = connect(urls[0], { token: () => fetch(nowhere), retrySeconds: 0 });
+  await assert.rejects(never.watch(space).next(), { code: "no_token" });
+});
+
+test("the types declare the methods that exist", () => {
+  const types = readFileSync(new URL("../../kvp2p/client/js/kvp2p.d.ts", import.meta.url), "utf8");
+  const declared = types.split("export class Client")[1].match(/(?<=^ {2})\w+(?=\()/gm);
+  assert.deepEqual(new Set(declared), new Set(Object.getOwnPropertyNames(Client.prototype)));
+});

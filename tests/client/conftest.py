@@ -1,0 +1,87 @@
+"""The cluster that the tests of this folder share, and clients of each kind."""
+
+from __future__ import annotations
+
+import os
+import signal
+import uuid
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from typing import Any
+
+import pytest
+import trio
+
+from kvp2p import Client
+from tests.cli.conftest import run_command
+from tests.client.rig import KINDS, client_of_kind
+from tests.system.cluster.rig import Cluster, running_cluster, until_equal
+from tests.system.conformance.installing import has_node
+
+__all__ = ["run_command"]
+
+IS_LEFT_OUT = not has_node() and os.environ.get("CI") != "true"
+collect_ignore = ["test_javascript.py"] if IS_LEFT_OUT else []
+DEADLINE_S = 180
+SETTINGS = {"audit.keys": "writes", "http.min_version_wait_ms": 300}
+
+Connect = Callable[..., Client]
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    """Report the test file that was not collected."""
+    if IS_LEFT_OUT:
+        terminalreporter.write_line("tests/client: not run without Node: test_javascript.py")
+
+
+@pytest.fixture(autouse=True)
+def deadline() -> Iterator[None]:
+    """Fail a test that waits for an event that never comes: a watch has no timeout."""
+    before = signal.signal(signal.SIGALRM, lambda *_: pytest.fail("the test takes too long"))
+    signal.alarm(DEADLINE_S)
+    yield
+    signal.alarm(0)
+    signal.signal(signal.SIGALRM, before)
+
+
+@pytest.fixture(scope="package")
+def cluster() -> Iterator[Cluster]:
+    """Run three nodes whose links can be cut. n1 leads."""
+    with running_cluster(has_faults=True, settings=dict(SETTINGS)) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def urls(cluster: Cluster) -> list[str]:
+    """Return the data ports of n1, n2 and n3."""
+    return [node.data_url for node in cluster.state.nodes]
+
+
+@pytest.fixture
+def admin(cluster: Cluster, urls: list[str], monkeypatch: pytest.MonkeyPatch) -> Iterator[Client]:
+    """Set the variables for n1 and the admin token, and return a client that uses them."""
+    monkeypatch.setenv("KVP2P_URL", urls[0])
+    monkeypatch.setenv("KVP2P_TOKEN", cluster.state.admin_token)
+    monkeypatch.delenv("KVP2P_CA_FILE", raising=False)
+    with Client(retry_s=60) as client:
+        yield client
+
+
+@pytest.fixture
+def space(cluster: Cluster, admin: Client) -> str:
+    """Return the title of a new namespace that all nodes have."""
+    title = admin.create_namespace(uuid.uuid4().hex[:12]).title
+    trio.run(until_equal, cluster)
+    return title
+
+
+@pytest.fixture(params=KINDS)
+def connect(request: pytest.FixtureRequest, admin: Client) -> Iterator[Connect]:
+    """Return a function that opens clients of one kind. It has the parameters of `Client`."""
+    with ExitStack() as stack:
+
+        def open_client(*arguments: Any, **named: Any) -> Client:
+            named = {"retry_s": 60} | named
+            return stack.enter_context(client_of_kind(request.param, *arguments, **named))
+
+        yield open_client

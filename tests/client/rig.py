@@ -1,0 +1,161 @@
+"""Lets one test run with all kinds of clients, and breaks connections on their way to a node."""
+
+from __future__ import annotations
+
+import inspect
+import json
+import socket
+import subprocess
+import sys
+import threading
+from collections.abc import AsyncGenerator, Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
+from pathlib import Path
+from typing import Any, Self, cast
+from urllib.parse import urlsplit
+
+from anyio.from_thread import BlockingPortal, start_blocking_portal
+
+from kvp2p import AsyncClient, Client
+from kvp2p.client import Change
+
+KINDS = ("blocking", "trio", "asyncio")
+KVP2P = str(Path(sys.executable).with_name("kvp2p"))
+NOWHERE = "http://127.0.0.1:2"  # no program listens there; `fetch` would refuse port 1
+
+
+class _Blocking:
+    """Runs the calls of an `AsyncClient` in the event loop of another thread."""
+
+    def __init__(self, portal: BlockingPortal, client: AsyncClient) -> None:
+        self._portal = portal
+        self._client = client
+        self.iterators: list[AsyncGenerator[Any, None]] = []
+
+    def __getattr__(self, name: str) -> Callable[..., Any]:
+        method = getattr(self._client, name)
+        if not inspect.iscoroutinefunction(method):
+            return lambda *arguments, **named: self._iterate(method(*arguments, **named))
+        return lambda *arguments, **named: self._portal.call(partial(method, *arguments, **named))
+
+    def _iterate(self, items: AsyncGenerator[Any, None]) -> Iterator[Any]:
+        async def next_item() -> Any:
+            return await anext(items, None)
+
+        self.iterators.append(items)
+        return iter(lambda: self._portal.call(next_item), None)
+
+
+@contextmanager
+def client_of_kind(kind: str, *arguments: Any, **named: Any) -> Iterator[Client]:
+    """Open a `Client`, or an `AsyncClient` under trio or asyncio that behaves like one."""
+    if kind == "blocking":
+        with Client(*arguments, **named) as client:
+            yield client
+        return
+    with (
+        start_blocking_portal(kind) as portal,
+        portal.wrap_async_context_manager(AsyncClient(*arguments, **named)) as inner,
+    ):
+        blocking = _Blocking(portal, inner)
+        yield cast("Client", blocking)
+        for items in blocking.iterators:
+            portal.call(items.aclose)
+
+
+def until_ready(events: Iterable[Change]) -> list[Change]:
+    """Return the events before the next `ready`."""
+    return list(iter(partial(_next_but_ready, iter(events)), None))
+
+
+def _next_but_ready(events: Iterator[Change]) -> Change | None:
+    change = next(events)
+    return None if change.event == "ready" else change
+
+
+def changes(events: Iterator[Change], count: int) -> list[Change]:
+    """Return the next events, without `ready`."""
+    return [next(change for change in events if change.event != "ready") for _ in range(count)]
+
+
+@contextmanager
+def json_lines(*command: str) -> Iterator[Iterator[dict[str, Any]]]:
+    """Run a program until the end of the block, and yield the JSON lines that it prints."""
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stdin=subprocess.DEVNULL) as program:
+        assert program.stdout is not None
+        try:
+            yield map(json.loads, program.stdout)
+        finally:
+            program.kill()
+
+
+class Relay:
+    """Passes connections on to a node, until the node sends the bytes `stop_at`.
+
+    The client does not get these bytes, nor any later ones of that connection. The relay closes the
+    connection, or leaves it open if `stays_silent` is true.
+    """
+
+    def __init__(self, url: str, stop_at: bytes, *, stays_silent: bool = False) -> None:
+        self._node = ("127.0.0.1", urlsplit(url).port or 0)
+        self._stop_at = stop_at
+        self._stays_silent = stays_silent
+        self._listener = socket.create_server(("127.0.0.1", 0))
+        self._sockets = [self._listener]
+        self._threads: list[threading.Thread] = []
+        self.url = f"http://127.0.0.1:{self._listener.getsockname()[1]}"
+        self.has_stopped = False
+
+    def __enter__(self) -> Self:
+        self._start(self._accept)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """End all connections, and refuse new ones."""
+        _shut_down(self._listener)
+        self._threads[0].join()
+        _shut_down(*self._sockets)
+        for thread in self._threads:
+            thread.join()
+        for one in self._sockets:
+            one.close()
+
+    def _start(self, work: Callable[..., None], *sockets: socket.socket) -> None:
+        self._threads.append(threading.Thread(target=work, args=sockets, daemon=True))
+        self._threads[-1].start()
+
+    def _accept(self) -> None:
+        with suppress(OSError):
+            while True:
+                self._sockets.append(client := self._listener.accept()[0])
+                self._sockets.append(node := socket.create_connection(self._node))
+                self._start(self._pass_requests, client, node)
+                self._start(self._pass_responses, node, client)
+
+    def _pass_requests(self, client: socket.socket, node: socket.socket) -> None:
+        with suppress(OSError):
+            while part := client.recv(65_536):
+                node.sendall(part)
+        _shut_down(node)
+
+    def _pass_responses(self, node: socket.socket, client: socket.socket) -> None:
+        with suppress(OSError):
+            while part := node.recv(65_536):
+                passed, found, _ = part.partition(self._stop_at)
+                self.has_stopped |= bool(found)
+                client.sendall(passed)
+                if found and self._stays_silent:
+                    return
+                if found:
+                    break
+        _shut_down(client)
+
+
+def _shut_down(*sockets: socket.socket) -> None:
+    for one in sockets:
+        with suppress(OSError):
+            one.shutdown(socket.SHUT_RDWR)

@@ -1,0 +1,108 @@
+"""What `kvp2p status` says about the leader, the voters and the losses that writes survive."""
+
+import pytest
+
+from kvp2p.client.status.leadership import are_writes_possible, describe_leadership, possible_losses
+from tests.client.status.statuses import answered
+
+NO_WRITES = {"takes_writes": False, "leader": False}
+
+
+@pytest.mark.parametrize(
+    ("nodes", "voters", "spare", "told"),
+    [
+        ("a", "a", 0, "Writes stop if it is lost; with three nodes, they would go on."),
+        ("ab", "a", 0, "Writes stop if it is lost; with a third node, they would go on."),
+        (
+            "abc",
+            "abc",
+            1,
+            "are a, b and c: writes go on if any one of them is lost.",
+        ),
+        ("abcde", "abcde", 2, "writes go on if any 2 of them are lost."),
+        ("ab", "abc", 0, "c is missing, and writes stop if another one is lost."),
+        ("abc", "abcde", 0, "d and e are missing, and writes stop if another one is lost."),
+        (
+            "abc",
+            "abc",
+            0,
+            "a new disk or another epoch, and writes stop if another one is lost.",
+        ),
+    ],
+)
+def test_status_says_how_many_losses_writes_survive(
+    nodes: str, voters: str, spare: int, told: str
+) -> None:
+    names = {name: name for name in nodes}
+    (line,) = describe_leadership(answered(nodes, voters=voters, spare=spare), names)
+    assert line.startswith("a leads")
+    assert line.endswith(told)
+
+
+def test_status_names_missing_voters_and_the_last_resort() -> None:
+    refusal = "there is no leader, because this node cannot reach a and b"
+    alone = answered(
+        "c", voters="abc", spare=-1, c={"takes_writes": False, "write_refusal": refusal}
+    )
+    first, second = describe_leadership(alone, dict(zip("abc", ("n1", "n2", "n3"), strict=True)))
+    assert "The voters are n1, n2 and n3" in first
+    assert "`kvp2p leader force c`" in first
+    assert second == f"c takes no writes: {refusal}."
+    assert not are_writes_possible(alone)
+
+
+def test_status_of_two_nodes_says_what_to_do_without_the_leader() -> None:
+    nodes = answered("b", voters="a", spare=-1, b={"takes_writes": False})
+    (line,) = describe_leadership(nodes, {"a": "n1", "b": "n2"})
+    assert line.startswith("No node can lead without n1, the only voter. Start it.")
+    assert line.endswith("`kvp2p leader force b`.")
+
+
+def test_status_names_a_node_that_takes_no_writes_beside_a_working_leader() -> None:
+    cut_off = {"takes_writes": False, "write_refusal": "it is cut off"}
+    nodes = answered("abc", voters="abc", spare=1, c=cut_off)
+    _, line = describe_leadership(nodes, {})
+    assert line == "c takes no writes: it is cut off."
+    assert are_writes_possible(nodes)
+
+
+def test_writes_are_impossible_while_the_leader_has_no_room() -> None:
+    full = {"has_room": False}
+    assert not are_writes_possible(answered("abc", voters="abc", spare=1, a=full, b=full, c=full))
+
+
+def test_status_advises_when_the_successor_of_the_only_voter_is_lost() -> None:
+    """A has sent the entry that names only c. b has not got it, and still reaches its voter a."""
+    handed_over = {**NO_WRITES, "voters": ["c"], "spare_voters": -1, "last": "f" * 40}
+    nodes = answered("ba", voters="a", spare=0, a=handed_over, b=NO_WRITES)
+    assert list(describe_leadership(nodes, {})) == [
+        (
+            "No node can lead without c, the only voter. Start it. If it is lost for good, run "
+            "`kvp2p leader force a`."
+        )
+    ]
+
+
+def test_status_names_the_change_of_voters_that_was_under_way() -> None:
+    nodes = answered("b", voters="ab", spare=-1, b={**NO_WRITES, "next_voters": ["b"]})
+    (line,) = describe_leadership(nodes, {})
+    assert "The voters are a and b, during a change to b. Start the missing ones." in line
+
+
+def test_status_does_not_tell_to_start_a_restored_voter_that_runs() -> None:
+    nodes = answered("a", voters="a", spare=-1, a={**NO_WRITES, "restored": True})
+    (line,) = describe_leadership(nodes, {})
+    assert line.startswith("a is the only voter, but its data directory was restored")
+
+
+def test_losses_of_a_forced_leader_depend_on_links_logs_and_epochs() -> None:
+    ahead = {"last": "f" * 40}
+    nodes = answered("abcde", voters="abc", spare=-1, c=ahead, d=ahead, e={**ahead, "epoch": "e"})
+    assert list(possible_losses(nodes, nodes[0])) == [
+        "c has writes that a lacks. a fetches them first.",
+        (
+            "d has writes that a lacks, and a has no link to it. Repair the link, or force d to "
+            "lead instead."
+        ),
+        "e is in another epoch, so a gets no writes from it.",
+    ]

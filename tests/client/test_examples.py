@@ -1,0 +1,63 @@
+"""The Python examples of kvp2p/docs/clients.md, and the commands of kvp2p/docs/command-line.md that
+use the client.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from kvp2p import Client
+from tests.test_documents import ROOT, code_blocks, run_shell, shell_environment
+
+CLIENTS = ROOT / "kvp2p/docs/clients.md"
+COMMANDS = ROOT / "kvp2p/docs/command-line.md"
+
+
+def printed_in_comments(program: str) -> list[str]:
+    """Return the comments on the lines that print."""
+    return re.findall(r"(?:print|console\.log)\(.*(?:  #| //) (.*)", program)
+
+
+def first_line(*command: str) -> str:
+    """Run a program that has no end, and return the first line that it prints."""
+    with subprocess.Popen(
+        command, stdout=subprocess.PIPE, text=True, env=shell_environment(), process_group=0
+    ) as program:
+        assert program.stdout is not None
+        try:
+            return program.stdout.readline().rstrip("\n")
+        finally:
+            os.killpg(program.pid, signal.SIGKILL)
+
+
+@pytest.mark.slow
+def test_python_examples_print_what_their_comments_say(admin: Client) -> None:
+    calls, watch = code_blocks(CLIENTS, "Python", "python")
+    printed = subprocess.check_output([sys.executable, "-c", calls], text=True)
+    assert printed.splitlines() == printed_in_comments(calls)
+    assert [first_line(sys.executable, "-u", "-c", watch)] == printed_in_comments(watch)
+
+
+@pytest.mark.long
+def test_documented_commands_watch_and_restore_keys(
+    admin: Client, space: str, tmp_path: Path
+) -> None:
+    admin.put(space, "flags/beta", "on")
+    (changes,) = code_blocks(COMMANDS, "Changes")
+    lines, line, _, each, printed, curl = changes.replace("settings", space).splitlines()
+    found = json.loads(first_line("bash", "-c", lines))
+    assert found | {"version": ""} == json.loads(line.removeprefix("# ")) | {"version": ""}
+    assert f"# {first_line('bash', '-c', each)}" == printed
+    assert '"value":"on"' in first_line("bash", "-c", curl.replace("  #", " | grep -m1 data: #"))
+    (old,) = code_blocks(COMMANDS, "Old versions")
+    table = run_shell(old.replace("settings", space), tmp_path, shell_environment())
+    assert "\tkept\t" in table
+    assert admin.get(space, "theme") == b"dark"

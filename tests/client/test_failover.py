@@ -1,0 +1,189 @@
+"""The Python clients and `kvp2p watch` while connections, links and nodes fail."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import ExitStack
+from itertools import islice
+
+import pytest
+import trio
+
+from kvp2p import Client
+from kvp2p.client import OutcomeUnknown, Put, Unavailable
+from tests.cli.conftest import Result
+from tests.client.conftest import Connect
+from tests.client.rig import (
+    KINDS,
+    KVP2P,
+    NOWHERE,
+    Relay,
+    changes,
+    client_of_kind,
+    json_lines,
+    until_ready,
+)
+from tests.system.cluster.rig import Cluster, until_equal
+
+pytestmark = pytest.mark.slow
+
+
+def test_request_that_was_not_sent_goes_to_the_next_node(
+    connect: Connect, space: str, urls: list[str]
+) -> None:
+    version = connect([NOWHERE, urls[1]]).put(space, "k", "v")
+    assert changes(connect([NOWHERE, urls[1]]).watch(space), 1)[0].version == version
+    alone = connect(NOWHERE, retry_s=0)
+    for call in (lambda: alone.put(space, "k", "v"), lambda: next(alone.watch(space))):
+        with pytest.raises(Unavailable, match=f"cannot reach {NOWHERE}: connection refused"):
+            call()
+
+
+def test_write_whose_answer_is_lost_is_not_repeated(
+    connect: Connect, space: str, urls: list[str]
+) -> None:
+    with Relay(urls[0], b"HTTP/1.1") as relay:
+        client = connect([relay.url, urls[0]])
+        with pytest.raises(OutcomeUnknown, match=f"no answer from {relay.url}"):
+            client.put(space, "k", "once")
+        client.put(space, "k", "second")  # at the other node, or this answer would be lost too
+        assert [one.size for one in client.history(space, "k")] == [6, 4]
+        # A read whose answer is lost is repeated.
+        assert connect([relay.url, urls[0]]).get(space, "k") == b"second"
+
+
+@pytest.mark.long
+def test_write_whose_answer_is_late_is_not_repeated(
+    connect: Connect, admin: Client, space: str, urls: list[str]
+) -> None:
+    with Relay(urls[0], b"HTTP/1.1", stays_silent=True) as relay:
+        with pytest.raises(OutcomeUnknown, match=f"no answer from {relay.url}: timed out"):
+            connect([relay.url, urls[0]], timeout_s=2).put(space, "k", "once")
+        changes(admin.watch(space), 1)
+        assert len(list(admin.history(space, "k"))) == 1
+
+
+def test_read_after_failover_waits_for_the_own_write(
+    cluster: Cluster, admin: Client, space: str, urls: list[str]
+) -> None:
+    admin.put(space, "k", "old")
+    trio.run(until_equal, cluster)
+    with ExitStack() as stack:
+        relay = stack.enter_context(Relay(urls[0], b"never sent"))
+        clients = [
+            stack.enter_context(client_of_kind(kind, [relay.url, urls[2]], retry_s=0))
+            for kind in KINDS
+        ]
+        cluster.let_lead("n1")
+        cluster.partition("n1,n2", "n3")
+        try:
+            versions = [client.put(space, "k", "new") for client in clients]
+            relay.close()
+            with Client(urls[2]) as stranger:
+                assert stranger.get(space, "k") == b"old"
+            with pytest.raises(Unavailable):
+                clients[0].find(space, "k", version=versions[0])
+            for client in clients:
+                with pytest.raises(Unavailable) as raised:
+                    client.get(space, "k")
+                assert raised.value.code == "not_caught_up"
+        finally:
+            cluster.heal()
+        trio.run(until_equal, cluster)
+        assert [client.get(space, "k") for client in clients] == [b"new"] * len(KINDS)
+
+
+def test_node_that_is_cut_off_answers_no_linearizable_read(
+    cluster: Cluster, admin: Client, space: str, urls: list[str], run_command: Callable[..., Result]
+) -> None:
+    admin.put(space, "k", "old")
+    trio.run(until_equal, cluster)
+    get, keys = ("get", space, "k", "--url", urls[2]), ("list", space, "--url", urls[2])
+    cluster.let_lead("n1")
+    cluster.partition("n1,n2", "n3")
+    try:
+        admin.put(space, "k", "new")
+        assert run_command(*get).out == b"old"
+        for command in (get, keys):
+            refused = run_command(*command, "--linearizable")
+            assert (refused.out, "linearizable read" in refused.err) == (b"", True)
+    finally:
+        cluster.heal()
+    with Client(urls[2], retry_s=60) as client:
+        assert client.get(space, "k", linearizable=True) == b"new"
+    assert run_command(*get, "--linearizable").out == b"new"
+
+
+@pytest.mark.parametrize("stays_silent", [False, pytest.param(True, marks=pytest.mark.long)])
+def test_group_that_is_cut_in_two_is_delivered_whole_and_once(
+    connect: Connect,
+    admin: Client,
+    space: str,
+    urls: list[str],
+    monkeypatch: pytest.MonkeyPatch,
+    stays_silent: bool,
+) -> None:
+    if stays_silent:
+        monkeypatch.setattr("kvp2p.client.watching.SILENCE_S_MAX", 3.0)
+    breaks: list[Unavailable] = []
+    with Relay(urls[0], b"middle", stays_silent=stays_silent) as relay:
+        events = connect([relay.url, urls[1]]).watch(space, on_break=breaks.append)
+        until_ready(events)
+        admin.write(space, [Put("first", ""), Put("middle", "")])
+        admin.put(space, "third", "")
+        seen = changes(events, 3)
+        assert relay.has_stopped
+    assert [(one.key, one.has_more) for one in seen] == [
+        ("first", True),
+        ("middle", False),
+        ("third", False),
+    ]
+    assert ("timed out" if stays_silent else "closed the connection") in breaks[0].message
+
+
+def test_watches_miss_nothing_when_their_node_is_killed(
+    cluster: Cluster, admin: Client, space: str, urls: list[str]
+) -> None:
+    cluster.let_lead("n1")
+    with ExitStack() as stack:
+        watches = [
+            stack.enter_context(client_of_kind(kind, [urls[2], urls[1]])).watch(space)
+            for kind in KINDS
+        ]
+        # The command learns the other nodes by itself.
+        command = (KVP2P, "watch", space, "--url", urls[2])
+        lines = stack.enter_context(json_lines(*command))
+        assert next(lines)["event"] == "ready"
+        assert [until_ready(events) for events in watches] == [[]] * len(KINDS)
+        writer = stack.enter_context(Client([urls[2], urls[0]], retry_s=60))
+        written = [writer.put(space, f"k{number}", "") for number in range(5)]
+        cluster.kill("n3")
+        try:
+            written += [writer.put(space, f"k{number}", "") for number in range(5, 10)]
+            for events in watches:
+                assert [one.version for one in changes(events, 10)] == written
+            printed = islice((line for line in lines if line["event"] != "ready"), 10)
+            assert [line["version"] for line in printed] == written
+        finally:
+            cluster.restart("n3")
+
+
+@pytest.mark.long
+def test_watch_and_write_leave_a_node_that_is_cut_off(
+    cluster: Cluster, admin: Client, space: str, urls: list[str]
+) -> None:
+    breaks: list[Unavailable] = []
+    cluster.let_lead("n1")
+    with Client([urls[2], urls[1]], retry_s=60) as client:
+        events = client.watch(space, on_break=breaks.append)
+        until_ready(events)
+        cluster.partition("n1,n2", "n3")
+        try:
+            version = admin.put(space, "k", "v")
+            assert changes(events, 1)[0].version == version
+            assert f"{urls[2]} lags by" in breaks[0].message
+            # By now, n3 knows that it has no leader, and refuses the write.
+            client.put(space, "k", "w")
+            assert len(list(client.history(space, "k"))) == 2
+        finally:
+            cluster.heal()

@@ -1,0 +1,107 @@
+"""kvp2p.js under Node.js against real nodes, its types, and its examples."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from kvp2p import Client, __version__
+from tests.client.rig import NOWHERE, Relay, json_lines
+from tests.client.test_examples import CLIENTS, first_line, printed_in_comments
+from tests.system.cluster.rig import Cluster
+from tests.system.conformance.installing import NPM, installed
+from tests.test_documents import ROOT, code_blocks
+
+HERE = Path(__file__).parent
+PACKAGE = ROOT / "kvp2p/client/js"
+
+
+def run(*command: str | Path, folder: Path = HERE, **variables: str) -> str:
+    """Run a program, and return what it prints."""
+    done = subprocess.run(
+        command, cwd=folder, env=os.environ | variables, capture_output=True, text=True, check=False
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+@pytest.fixture(scope="module")
+def project(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Return a folder in which npm has installed a copy of the package."""
+    folder = tmp_path_factory.mktemp("project")
+    (folder / "package.json").write_text("{}")
+    run("npm", "install", "--offline", "--no-audit", "--install-links", PACKAGE, folder=folder)
+    return folder
+
+
+def test_package_has_the_version_of_kvp2p() -> None:
+    assert json.loads((PACKAGE / "package.json").read_text())["version"] == __version__
+
+
+@pytest.mark.slow
+def test_module_passes_its_cases_against_real_nodes(space: str, urls: list[str]) -> None:
+    with Relay(urls[0], b"HTTP/1.1") as loses, Relay(urls[0], b"4/middle") as cuts:
+        nodes = {"urls": urls, "space": space, "nowhere": NOWHERE}
+        nodes |= {"losesAnswers": loses.url, "cutsGroups": cuts.url}
+        run("node", "client_cases.mjs", NODES=json.dumps(nodes))
+
+
+@pytest.mark.slow
+def test_examples_print_what_their_comments_say(
+    project: Path, admin: Client, urls: list[str]
+) -> None:
+    for_node, for_browsers = code_blocks(CLIENTS, "JavaScript", "js")
+    (project / "example.mjs").write_text(for_node)
+    printed = run("node", "example.mjs", folder=project)
+    assert printed.splitlines() == printed_in_comments(for_node)
+    token = admin.url_token("shop", "flags/").token
+    page = (
+        for_browsers.replace("./kvp2p.js", "kvp2p")
+        .replace("/kv-token", f"data:,{token}")
+        .replace("https://kv.example:8787", urls[0])
+    )
+    (project / "page.mjs").write_text(page)
+    assert [first_line("node", str(project / "page.mjs"))] == printed_in_comments(page)
+
+
+@pytest.mark.long
+def test_types_accept_right_uses_and_reject_wrong_ones(project: Path) -> None:
+    shutil.copy(HERE / "typed_use.mts", project)
+    options = ("--strict", "--noEmit", "--module", "nodenext", "--target", "es2022")
+    run(installed(NPM) / "node_modules/.bin/tsc", *options, "typed_use.mts", folder=project)
+
+
+WATCHER = """
+const { Client } = await import(process.argv[1]);
+const [space, ...url] = process.argv.slice(2);
+const server = new Client({ url, token: process.env.KVP2P_TOKEN });
+const token = async () => (await server.urlToken(space, { expiresIn: 10 })).token;
+const onBreak = ({ code }) => console.log(JSON.stringify({ type: "break", code }));
+for await (const event of new Client({ url, token }).watch(space, { onBreak })) {
+  console.log(JSON.stringify(event));
+}
+"""
+
+
+@pytest.mark.long
+def test_watch_outlives_its_url_token_and_its_node(
+    cluster: Cluster, admin: Client, space: str, urls: list[str]
+) -> None:
+    cluster.let_lead("n1")
+    program = ("node", "--input-type=module", "-e", WATCHER, (PACKAGE / "kvp2p.js").as_uri())
+    with json_lines(*program, space, urls[2], urls[1]) as lines:
+        assert next(lines)["type"] == "ready"
+        assert next(lines) == {"type": "break", "code": "unauthorized"}
+        written = [admin.put(space, "before", "")]
+        cluster.kill("n3")
+        try:
+            written.append(admin.put(space, "after", ""))
+            versions = (line["version"] for line in lines if line["type"] == "put")
+            assert [next(versions), next(versions)] == written
+        finally:
+            cluster.restart("n3")

@@ -1,0 +1,102 @@
+"""The decisions of the clients for answers that real nodes seldom or never give."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+
+import pytest
+
+from kvp2p.client import OutcomeUnknown, RequestFailed, Unavailable
+from kvp2p.client.failover import Nodes
+from kvp2p.client.pipelined import Response
+from kvp2p.client.steps import Deliver, Pause, Receive, Send
+from kvp2p.client.watching import EVENT_BYTES_MAX, EventStream, watch_events
+
+STORED = Response(200, [], b"", closes=False)
+
+
+def error(status: int, applied: str | None) -> Response:
+    """Return the error of a node, or without `applied` the error page of a proxy."""
+    document = {"error": {"code": "code", "message": "message", "applied": applied}}
+    body = json.dumps(document).encode() if applied else b"<html>"
+    return Response(status, [(b"Retry-After", b"3")], body, closes=False)
+
+
+def steps_of_a_write(answers: Sequence[Response], retry_s: float = 60) -> list[str | float]:
+    """Return the nodes that a write is sent to, and the seconds of its pauses."""
+    plan, left = Nodes(["a", "b"], 1, retry_s).write("PUT", "/", (), b""), list(answers)
+    steps: list[str | float] = []
+    answer = None
+    while True:
+        try:
+            step = plan.send(answer)
+        except StopIteration:
+            return steps
+        assert isinstance(step, Send | Pause)
+        steps.append(step.url if isinstance(step, Send) else step.seconds)
+        answer = left.pop(0) if isinstance(step, Send) else None
+
+
+@pytest.mark.parametrize("refusal", [error(503, "no"), error(507, "no"), error(429, None)])
+def test_refused_write_goes_round_the_nodes_with_the_requested_pause(refusal: Response) -> None:
+    assert steps_of_a_write([refusal, refusal, STORED]) == ["a", "b", 3, "a"]
+    with pytest.raises(Unavailable):
+        steps_of_a_write([refusal, refusal, STORED], retry_s=2)
+
+
+@pytest.mark.parametrize(
+    ("answer", "wait_s"),
+    [(error(504, "unknown"), 0), (error(504, None), 10), (error(503, None), 10)],
+)
+def test_write_is_not_repeated_without_proof(answer: Response, wait_s: int) -> None:
+    with pytest.raises(OutcomeUnknown) as raised:
+        steps_of_a_write([answer, STORED])
+    assert raised.value.wait_s == wait_s
+
+
+def test_events_are_the_same_wherever_the_stream_is_split() -> None:
+    stream = (
+        ": a comment\n\n"
+        'event: put\ndata: {"key":"é","version":"1","more":true}\n\n'
+        'event: skipped\nid: p1\ndata: {"key":"b","version":"1"}\n\n'
+        "event: newer\ndata: {}\n\n"
+        'event: heartbeat\nid: p2\ndata: {"lag_seconds":0}\n\n'
+        'event: expired\ndata: {"key":"c","version":"2"}\n\n'
+    ).encode()
+    for cut in range(len(stream)):
+        parser = EventStream("a", None, leaves_on_lag=True)
+        events = [*parser.feed(stream[:cut]), *parser.feed(stream[cut:])]
+        assert [(one.event, one.key, one.has_more, one.position) for one in events] == [
+            ("put", "é", False, "p1"),
+            ("expired", "c", False, "p2"),
+        ]
+
+
+def test_watch_pauses_when_each_connection_ends_after_an_event() -> None:
+    plan = watch_events(Nodes(["a", "b"], 1, 0), lambda _: "/", None, None)
+    answers = [None, STORED, b"event: ready\ndata: {}\n\n", None, b""] * 2
+    assert [type(plan.send(one)) for one in answers] == [Send, Receive, Deliver, Receive, Pause] * 2
+
+
+def test_only_a_watch_with_other_nodes_leaves_on_lag() -> None:
+    heartbeat = b'event: heartbeat\ndata: {"lag_seconds":10}\n\n'
+    assert list(EventStream("a", None, leaves_on_lag=False).feed(heartbeat)) == []
+    with pytest.raises(Unavailable, match="a lags by 10 s"):
+        list(EventStream("a", None, leaves_on_lag=True).feed(heartbeat))
+
+
+@pytest.mark.parametrize(
+    ("received", "is_retried"),
+    [
+        (b'event: end\ndata: {"code":"unavailable","message":"","retryable":true}\n\n', True),
+        (b'event: end\ndata: {"code":"forbidden","message":"","retryable":false}\n\n', False),
+        (b"data: {\n\n", True),
+        (bytes(EVENT_BYTES_MAX + 1), True),
+    ],
+    ids=["node stops", "token is revoked", "invalid", "endless"],
+)
+def test_stream_ends_with_the_right_error(received: bytes, is_retried: bool) -> None:
+    with pytest.raises(RequestFailed) as raised:
+        list(EventStream("a", None, leaves_on_lag=True).feed(received))
+    assert raised.value.retryable == is_retried

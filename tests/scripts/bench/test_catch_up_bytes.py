@@ -1,0 +1,75 @@
+"""The figure `catch-up-bytes`: its budgets, tested with results written by hand, and a short
+measurement in which a real node is cut off.
+"""
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from kvp2p.core.data.entry import Kind, encode_row
+from kvp2p.core.ids import VERSION_ZERO
+from scripts.programs.bench.effort import Effort
+from scripts.programs.bench.figures.catch_up_bytes import (
+    BUDGETS,
+    VALUE,
+    CatchUp,
+    entry_bytes,
+    measure,
+)
+from scripts.programs.bench.results import Spread
+
+GOOD = CatchUp(
+    missed_entries=1_200,
+    missed_bytes=300_000,
+    overtaking_bytes=5_000,
+    received_bytes=320_000,
+    control_bytes=9_000,
+    snapshots=0,
+    lost_writes=0,
+    caught_up_s=0.3,
+    equal_s=0.1,
+)
+
+
+def broken_budgets(result: CatchUp) -> list[str]:
+    cells = result.cells()
+    return [one.column for one in BUDGETS if not one.is_kept_by(Spread.of([cells[one.column]]))]
+
+
+def test_good_result_keeps_all_budgets() -> None:
+    assert broken_budgets(GOOD) == []
+
+
+@pytest.mark.parametrize(
+    ("change", "column"),
+    [
+        ({"caught_up_s": 11.0}, "caught_up_s"),
+        ({"equal_s": 6.0}, "equal_s"),
+        ({"lost_writes": 1}, "lost_writes"),
+        ({"received_bytes": 340_000}, "received_to_sent"),
+        ({"snapshots": 1}, "snapshots"),
+        ({"received_bytes": 299_999}, "received_to_missed"),
+    ],
+)
+def test_each_fault_breaks_its_budget(change: dict[str, Any], column: str) -> None:
+    assert broken_budgets(replace(GOOD, **change)) == [column]
+
+
+def test_entry_takes_the_bytes_of_namespace_key_and_row() -> None:
+    row = encode_row(Kind.VALUE, VALUE, None, 0, VERSION_ZERO)
+    assert entry_bytes("ä") == 16 + 2 + len(row)
+
+
+@pytest.mark.long
+def test_node_that_was_cut_off_receives_only_what_it_missed() -> None:
+    # With this short timeout, nodes give up their links during the cut. So after the cut no bytes
+    # of an old link arrive. The cut is not shorter, because the writes of the second after it come
+    # one by one, each with the head of an entry.
+    settings = {"mesh.ping_interval_ms": 200, "mesh.link_timeout_ms": 1_000}
+    effort = Effort(repetitions=1, is_quick=True)
+    figure = measure(effort, nodes=3, cut_s=8, settings=settings)
+    cells = {name: spread for row in figure.rows for name, spread in row.cells.items()}
+    times = ("caught_up_s", "equal_s")  # these depend on the speed of this machine
+    for budget in BUDGETS:
+        assert budget.column in times or budget.is_kept_by(cells[budget.column]), budget.column

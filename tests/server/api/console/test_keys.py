@@ -1,0 +1,340 @@
+"""A person looks at keys in Chromium, and changes them."""
+
+from __future__ import annotations
+
+import json
+import time
+from pathlib import Path
+from urllib.parse import quote
+
+import pytest
+from playwright.sync_api import Page, Route, expect
+
+from scripts.programs.screenshots.browser import button, link, sign_in
+from scripts.programs.screenshots.sample_data import HOSTILE, LOGO, USUAL, Node, many_keys
+from tests.server.api.console.person import confirm, dialog, finish_job, row_with, shown_value
+from tests.system.cluster.rig import Cluster
+
+pytestmark = pytest.mark.long
+
+EXACT = '{"id":12345678901234567890}'  # JavaScript would round this number
+
+
+def open_keys(page: Page, node: Node, namespace: str, key: str = "") -> None:
+    sign_in(page, node.api_url, node.token, f"keys/{namespace}?key={quote(key, safe='')}")
+
+
+def test_new_user_creates_a_namespace_and_a_key_and_deletes_both(page: Page, node: Node) -> None:
+    sign_in(page, node.api_url, node.token)
+    button(page, "Create namespace").click()
+    page.get_by_label("Title").fill("my shop/ü?")
+    confirm(page, "Create")
+    expect(page.get_by_text("This namespace has no keys")).to_be_visible()
+    button(page, "New key").click()
+    page.get_by_label("Key", exact=True).fill("flags/new")
+    page.get_by_label("Value", exact=True).fill('{"on": tru')
+    expect(page.get_by_text("Not valid JSON")).to_be_visible()
+    page.get_by_label("Value", exact=True).fill(EXACT)
+    button(page, "Format JSON").click()
+    page.get_by_label("Metadata").fill("{by")
+    button(page, "Save").click()
+    expect(dialog(page).get_by_role("alert")).to_contain_text("metadata is not valid JSON")
+    page.get_by_label("Metadata").fill('{"by": "Zoë"}')
+    page.get_by_label("Expires", exact=True).select_option("in")
+    confirm(page, "Save")
+    expect(shown_value(page)).to_contain_text("12345678901234567890")
+    stored = node.get("my shop/ü?", "flags/new")
+    assert stored.text == '{\n  "id": 12345678901234567890\n}'
+    assert json.loads(stored.headers["KV-Metadata"]) == {"by": "Zoë"}
+    assert 3_000 < int(stored.headers["KV-Expires-At"]) - time.time() <= 3_601
+
+    button(page, "Delete").click()
+    confirm(page, "Delete")
+    expect(page.get_by_text("This key does not exist")).to_be_visible()
+    link(page, "Namespaces").click()
+    button(page, "Delete my shop/ü?").click()
+    page.get_by_label("Type the title").fill("my shop")
+    button(dialog(page), "Delete").click()
+    expect(dialog(page).get_by_role("alert")).to_contain_text("Nothing was deleted")
+    page.get_by_label("Type the title").fill("my shop/ü?")
+    confirm(page, "Delete")
+    expect(link(page, "my shop/ü?")).to_have_count(0)
+    assert node.get("my shop/ü?", "flags/new").json()["error"]["code"] == "namespace_not_found"
+
+
+def test_tree_and_open_key_follow_the_writes_of_others(
+    page: Page, node: Node, namespace: str
+) -> None:
+    node.put_many(namespace, USUAL.items())
+    open_keys(page, node, namespace)
+    button(page, "flags/").click()
+    link(page, "dark-mode").click()
+    expect(shown_value(page)).to_have_text("true")
+    expect(page.get_by_text("live", exact=True)).to_be_visible()
+    node.put(namespace, "flags/dark-mode", "false")
+    node.put(namespace, "flags/beta", "new")
+    node.delete(namespace, "theme")
+    expect(shown_value(page)).to_have_text("false")
+    expect(link(page, "beta")).to_be_visible()
+    expect(link(page, "theme")).to_have_count(0)
+    page.reload()
+    expect(link(page, "dark-mode")).to_have_attribute("aria-current", "true")
+    page.go_back()
+    expect(page.get_by_text("No key is open")).to_be_visible()
+
+
+def test_edit_does_not_overwrite_a_newer_write_unless_the_person_says_so(
+    page: Page, node: Node, namespace: str
+) -> None:
+    node.put(namespace, "theme", "one\r\ntwo", metadata=EXACT, expires_in="7200")
+    expires_at = node.get(namespace, "theme").headers["KV-Expires-At"]
+    open_keys(page, node, namespace, "theme")
+    button(page, "Edit").click()
+    dialog(page).get_by_role("textbox", name="Value", exact=True).fill("one\nmine")
+    page.keyboard.press("Escape")
+    expect(dialog(page)).to_contain_text("Escape again to discard")
+    for theirs in ("theirs", "newest"):  # the second comes after the person has agreed
+        node.put(namespace, "theme", theirs)
+        button(page, "Save").click()
+        expect(dialog(page).get_by_role("group", name="Value")).to_have_text(theirs)
+        expect(dialog(page).get_by_role("alert")).to_contain_text("changed while you edited")
+        assert node.get(namespace, "theme").text == theirs
+        page.get_by_label("Overwrite it with mine").check()
+    confirm(page, "Save")
+    stored = node.get(namespace, "theme")
+    assert stored.text == "one\r\nmine"
+    assert (stored.headers["KV-Metadata"], stored.headers["KV-Expires-At"]) == (EXACT, expires_at)
+
+    button(page, "New key").click()
+    page.get_by_label("Key", exact=True).fill("theme")
+    button(page, "Save").click()
+    expect(dialog(page).get_by_role("alert")).to_contain_text("exists already")
+
+
+def test_leaving_the_page_asks_before_it_discards_an_edit(
+    page: Page, node: Node, namespace: str
+) -> None:
+    node.put(namespace, "large", "x" * 40_000)
+    open_keys(page, node, namespace, "large")
+    button(page, "Edit").click()
+    expect(dialog(page)).to_contain_text("it cannot be restored")
+    draft = dialog(page).get_by_role("textbox", name="Value", exact=True)
+    draft.fill("mine")
+    address = page.url
+    with page.expect_event("dialog") as asked:
+        page.once("dialog", lambda question: question.dismiss())
+        page.evaluate("location.hash = '#/cluster'")
+    assert asked.value.message == "Discard your changes?"
+    expect(page).to_have_url(address)
+    expect(draft).to_have_value("mine")
+
+
+def test_keys_that_differ_invisibly_look_different(page: Page, node: Node, namespace: str) -> None:
+    for key in ("a\nb", "a\\nb", "a ", "a"):
+        node.put(namespace, key, "1")
+    open_keys(page, node, namespace)
+    for text in (r"a\nb", r"a\\nb", r"a\u0020", "a"):
+        expect(link(page, text)).to_have_count(1)
+
+
+def test_invalid_file_is_rejected_before_any_key_is_imported(
+    page: Page, node: Node, namespace: str, tmp_path: Path
+) -> None:
+    open_keys(page, node, namespace)
+    button(page, "Import").click()
+    good = {"key": "good", "value": "1"}
+    for entry, encoding, message in (
+        ({"key": "café", "value": "1"}, "latin-1", "not UTF-8"),
+        ({"key": "é" * 300, "value": "1"}, "utf-8", "the key is 600 bytes"),
+        ({"key": "k", "value": "1", "metadata": "m" * 1_023}, "utf-8", "metadata is 1025 bytes"),
+    ):
+        file = tmp_path / f"{message}.json"
+        file.write_text(json.dumps([good, entry], ensure_ascii=False), encoding=encoding)
+        page.get_by_label("JSON file").set_input_files(file)
+        button(dialog(page), "Import").click()
+        expect(dialog(page).get_by_role("alert")).to_contain_text(message)
+    assert node.get(namespace, "good").status_code == 404
+
+
+def test_history_restores_a_deleted_value_with_its_metadata(
+    page: Page, node: Node, namespace: str
+) -> None:
+    node.put(namespace, "theme", "first", metadata=EXACT)
+    for number in range(11):
+        node.put(namespace, "theme", f"later {number}")
+    node.delete(namespace, "theme")
+    open_keys(page, node, namespace, "theme")
+    button(page, "Show older versions").click()
+    row_with(page, "5 bytes").get_by_role("button").click()
+    expect(dialog(page)).to_contain_text("first")
+    confirm(page, "Restore this version")
+    expect(shown_value(page)).to_have_text("first")
+    assert node.get(namespace, "theme").headers["KV-Metadata"] == EXACT
+
+
+def test_values_are_shown_as_image_or_hex_and_files_go_in_and_out_unchanged(
+    page: Page, node: Node, namespace: str, tmp_path: Path
+) -> None:
+    node.put(namespace, "logo", LOGO)
+    open_keys(page, node, namespace, "logo")
+    expect(page.get_by_text("image/svg+xml, 240 × 120")).to_be_visible()
+    page.get_by_role("radio", name="Hex").check()
+    expect(shown_value(page)).to_contain_text("0000  3c 73 76 67")
+    assert page.evaluate("window.hacked") is None
+    large = bytes(range(256)) * 8_192
+    (tmp_path / "large").write_bytes(large)
+    button(page, "Edit").click()
+    page.get_by_label("Value from a file").set_input_files(tmp_path / "large")
+    confirm(page, "Save")
+    expect(page.get_by_text("These are the first 16 KiB")).to_be_visible()
+    button(page, "Edit").click()
+    page.get_by_label("Metadata").fill("1")
+    confirm(page, "Save")
+    with page.expect_download() as download:
+        button(page, "Download").click()
+    assert download.value.path().read_bytes() == node.get(namespace, "logo").content == large
+
+
+def test_hostile_keys_and_values_are_only_text(page: Page, node: Node, namespace: str) -> None:
+    node.put_many(namespace, HOSTILE.items())
+    sign_in(page, node.api_url, node.token, f"keys/{namespace}?view=list")
+    links = page.get_by_role("region", name="Keys").get_by_role("link")
+    expect(links).to_have_count(len(HOSTILE))
+    for index, key in enumerate(sorted(HOSTILE)):
+        links.nth(index).click()
+        version = node.get(namespace, key).headers["KV-Version"]
+        name = key.replace("\n", r"\n").replace("\0", r"\u0000").replace("\u202e", r"\u202e")
+        expect(page.get_by_role("heading", level=2)).to_have_text(name)
+        expect(page.get_by_text(version)).to_be_visible()
+        if HOSTILE[key]:
+            page.get_by_role("radio", name="Text").check()
+            expect(shown_value(page)).to_have_text(str(HOSTILE[key]))
+    assert page.evaluate("window.hacked") is None
+    link(page, "broken.json").click()
+    page.get_by_role("radio", name="JSON").check()
+    expect(page.get_by_text("This is not valid JSON")).to_be_visible()
+
+
+def test_search_in_many_keys_loads_only_the_shown_rows(
+    page: Page, node: Node, namespace: str
+) -> None:
+    node.put_many(namespace, many_keys(10_000))
+    cursors: list[str] = []
+    page.on("request", lambda one: cursors.append(one.url) if "cursor=" in one.url else None)
+    open_keys(page, node, namespace)
+    expect(page.get_by_text("10,000 keys")).to_be_visible()
+    links = page.get_by_role("region", name="Keys").get_by_role("link")
+    button(page, "sessions/").click()
+    expect(links).to_have_count(100)
+    button(page, "Show more").click()
+    expect(links).to_have_count(200)
+    page.get_by_role("radio", name="List").check()
+    page.get_by_role("searchbox").fill("users/00049/9")
+    expect(links).to_have_text([f"users/00049/9{digit}" for digit in range(10)])
+    assert cursors == []
+
+
+def test_selected_keys_are_copied_expired_and_deleted(
+    page: Page, node: Node, namespace: str
+) -> None:
+    node.put_many(namespace, ((f"old/{number:03}", "x") for number in range(300)))
+    node.put_many(namespace, {"a/1": "one", "a/b/2": "taken", "keep": "", "z": ""}.items())
+    node.put(namespace, "a/2", "two", metadata=EXACT)
+    open_keys(page, node, namespace)
+    page.get_by_label("Select a/", exact=True).check()
+    button(page, "Copy").click()
+    page.get_by_label("New prefix").fill("a/b/")
+    finish_job(page, "Copy", "2 of 3 keys copied, 1 skipped.")
+    copies = [node.get(namespace, f"a/b/{key}").text for key in ("1", "2", "b/2")]
+    assert copies == ["one", "taken", "taken"]
+
+    page.get_by_label("Select a/", exact=True).check()
+    button(page, "Expire").click()
+    page.get_by_label("Unit of time").select_option("days")
+    finish_job(page, "Change", "5 of 5 keys changed.")
+    changed = node.get(namespace, "a/2")
+    assert (changed.text, changed.headers["KV-Metadata"]) == ("two", EXACT)
+    assert int(changed.headers["KV-Expires-At"]) - time.time() > 80_000
+
+    for name in ("a/", "old/", "z"):
+        page.get_by_label(f"Select {name}", exact=True).check()
+    button(page, "Delete").click()
+    expect(dialog(page)).to_contain_text("all keys that begin with old/")
+    finish_job(page, "Delete", "306 of 306 keys deleted.")
+    assert node.keys(namespace) == ["keep"]
+
+
+def test_write_without_an_answer_is_reported_as_unknown_and_not_sent_again(
+    page: Page, node: Node, namespace: str
+) -> None:
+    node.put(namespace, "theme", "dark")
+    posts: list[str] = []
+    page.on("request", lambda one: posts.append(one.url) if one.method == "POST" else None)
+    page.route(
+        f"{node.data_url}/v1/*",
+        lambda route: route.abort() if route.request.method == "POST" else route.continue_(),
+    )
+    open_keys(page, node, namespace)
+    page.get_by_label("Select all").check()
+    button(page, "Delete").click()
+    finish_job(page, "Delete", "0 of 1 key deleted, 1 unknown.")
+    assert len(posts) == 1
+
+
+def test_stop_waits_for_the_writes_on_their_way_and_sends_no_more(
+    page: Page, node: Node, namespace: str
+) -> None:
+    node.put_many(namespace, ((f"key{number}", "") for number in range(20)))
+    held: list[Route] = []
+
+    def hold_writes(route: Route) -> None:
+        if route.request.method == "PUT":
+            held.append(route)
+        else:
+            route.continue_()
+
+    page.route(f"{node.data_url}/v1/*/copy*", hold_writes)
+    open_keys(page, node, namespace)
+    page.get_by_label("Select all").check()
+    button(page, "Copy").click()
+    page.get_by_label("New prefix").fill("copy-")
+    button(dialog(page), "Copy").click()
+    deadline = time.monotonic() + 60
+    while len(held) < 4:
+        assert time.monotonic() < deadline, "the console does not send four writes at a time"
+        page.wait_for_timeout(20)
+    button(page, "Stop").click()
+    for route in held:
+        route.continue_()
+    finish_job(page, None, "4 of 20 keys copied, 16 not sent.")
+    assert len(node.keys(namespace)) == 24
+
+
+def test_console_and_command_line_read_each_others_files(
+    page: Page, node: Node, cluster: Cluster, namespace: str, tmp_path: Path
+) -> None:
+    node.put_many(namespace, {**USUAL, **HOSTILE, "mark": "\ufeffbyte order"}.items())
+    node.put(namespace, "large", bytes(range(256)) * 1_000, metadata=EXACT, expires_in="7200")
+    node.put(namespace, "small", "", metadata=EXACT, expires_in="7200")
+    node.put(namespace, "usual", "", metadata='{"by":["Zo\\u00eb",1.5]}', expires_in="7200")
+    exported = cluster.printed_by("export", namespace)
+    count = len(json.loads(exported))
+    node.create_namespace("imported")
+    open_keys(page, node, "imported")
+    file = tmp_path / "dump.json"
+    file.write_text('[{"key": "fine", "value": ""}, {"key": "a", "value": "%", "base64": true}]')
+    button(page, "Import").click()
+    page.get_by_label("JSON file").set_input_files(file)
+    button(dialog(page), "Import").click()
+    expect(dialog(page).get_by_role("alert")).to_have_text(
+        "Entry 1, key a: value is not valid base64."
+    )
+    assert node.keys("imported") == []
+    file = tmp_path / "good.json"
+    file.write_text(exported, encoding="utf-8")
+    page.get_by_label("JSON file").set_input_files(file)
+    finish_job(page, "Import", f"{count} of {count} keys written.")
+    with page.expect_download() as download:
+        button(page, "Export all").click()
+    finish_job(page, None, "The file is imported.json.")
+    assert json.loads(download.value.path().read_bytes()) == json.loads(exported)

@@ -1,0 +1,76 @@
+"""A web page of another origin watches keys in Chromium, if `cors_origins` names it."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+
+import pytest
+from playwright.sync_api import Page, expect
+
+from scripts.programs.screenshots.sample_data import Node
+from tests.system.cluster.rig import Cluster, running_cluster
+
+pytestmark = pytest.mark.long
+
+WITH_EVENT_SOURCE = """({dataUrl, namespace, token}) => {
+  const events = new EventSource(
+    `${dataUrl}/v1/${namespace}?watch&values&prefix=flags/&token=${token}`);
+  events.addEventListener("put", ({data}) => document.body.append(JSON.parse(data).value + " "));
+  events.onerror = () => document.body.append("refused ");
+}"""
+WITH_MODULE = """async ({apiUrl, dataUrl, namespace, token}) => {
+  const { Client } = await import(`${apiUrl}/kvp2p.js`);
+  const onBreak = () => document.body.append("refused ");
+  const events = new Client({url: dataUrl, token})
+    .watch(namespace, {prefix: "flags/", values: true, onBreak});
+  (async () => {
+    for await (const {type, value} of events) if (type === "put") document.body.append(value + " ");
+  })();
+}"""
+
+
+class EmptyPage(BaseHTTPRequestHandler):
+    def do_GET(self) -> None:
+        self.send_response(200)
+        self.send_header("Content-Type", "text/html")
+        self.end_headers()
+        self.wfile.write(b"<!doctype html><title>Shop</title><body>")
+
+
+@pytest.fixture(scope="module")
+def site_port() -> Iterator[int]:
+    with ThreadingHTTPServer(("127.0.0.1", 0), EmptyPage) as server:
+        thread = threading.Thread(target=server.serve_forever, args=(0.05,))
+        thread.start()
+        yield server.server_port
+        server.shutdown()
+        thread.join()
+
+
+@pytest.fixture(scope="module")
+def cluster(site_port: int) -> Iterator[Cluster]:
+    origins = [f"http://localhost:{site_port}"]
+    with running_cluster(1, settings={"http.cors_origins": origins}) as running:
+        yield running
+
+
+@pytest.mark.parametrize("program", [WITH_EVENT_SOURCE, WITH_MODULE], ids=["plain", "module"])
+def test_only_a_named_origin_can_watch_with_a_url_token(
+    page: Page, node: Node, namespace: str, site_port: int, program: str
+) -> None:
+    node.put(namespace, "flags/sale", "off")
+    token = node.http.post(f"/v1/{namespace}?url_token&prefix=flags/").json()["token"]
+    given = {"apiUrl": node.api_url, "dataUrl": node.data_url, "namespace": namespace}
+    body = page.locator("body")
+    page.goto(f"http://localhost:{site_port}")
+    page.evaluate(program, {**given, "token": token})
+    expect(body).to_have_text("off")
+    node.put(namespace, "flags/sale", "on")
+    expect(body).to_have_text("off on")
+
+    page.goto(f"http://127.0.0.1:{site_port}")
+    page.evaluate(program, {**given, "token": token})
+    expect(body).to_contain_text("refused")
+    expect(body).not_to_contain_text("on")

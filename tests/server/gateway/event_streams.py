@@ -1,0 +1,56 @@
+"""The client side of a watch, on a connection of the rig."""
+
+import json
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager
+from typing import Any, NamedTuple
+
+from tests.server.gateway.rig import READER, Rig, Wire, request
+
+
+class Received(NamedTuple):
+    event: str
+    data: dict[str, Any]
+    id: str | None
+
+    @property
+    def summary(self) -> str:
+        parts = (self.event, self.data.get("key"), self.data.get("value"), self.data.get("code"))
+        return " ".join(filter(None, parts))
+
+
+class EventStream:
+    def __init__(self, wire: Wire, headers: Mapping[str, str]) -> None:
+        self.wire = wire
+        self.headers = headers
+        self.last_id = ""
+
+    async def next(self) -> Received:
+        while (end := self.wire._buffer.find(b"\n\n")) < 0:
+            await self.wire._more()
+        lines = self.wire._take(end + 2).decode("ascii").split("\n")[:-2]
+        fields = dict(line.split(": ", 1) for line in lines)
+        if "event" not in fields:
+            return await self.next()
+        self.last_id = fields.get("id", self.last_id)
+        return Received(fields["event"], json.loads(fields["data"]), fields.get("id"))
+
+    async def summaries(self, count: int) -> list[str]:
+        return [(await self.next()).summary for _ in range(count)]
+
+    async def until_ready(self) -> list[str]:
+        summaries = []
+        while (event := await self.next()).event != "ready":
+            summaries.append(event.summary)
+        return summaries
+
+
+@asynccontextmanager
+async def watching(
+    r: Rig, query: str = "", token: str | None = READER, headers: Mapping[str, str] | None = None
+) -> AsyncIterator[EventStream]:
+    async with await r.connect() as wire:
+        await wire.send(request("GET", f"/v1/words?watch{query}", token=token, headers=headers))
+        reply = await wire.reply(is_head=True)
+        assert reply.status == 200, reply
+        yield EventStream(wire, reply.headers)

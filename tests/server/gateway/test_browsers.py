@@ -1,0 +1,186 @@
+"""What browsers need of the data port: CORS, URL tokens, and lists as a tree."""
+
+import time
+from pathlib import Path
+
+import pytest
+
+from kvp2p.core.data.admission import AUTHORITY_KEY, Authority, encode_authority
+from kvp2p.core.data.operations import Delete, Put
+from kvp2p.core.data.system_rows import Permission
+from kvp2p.core.errors import ConfigError
+from kvp2p.core.ids import SYSTEM_NAMESPACE
+from kvp2p.core.limits import LIST_ROWS_SCANNED_MAX
+from kvp2p.server.audit.audit_log import hide_secrets
+from kvp2p.server.config import HttpSettings
+from tests.server.gateway.event_streams import watching
+from tests.server.gateway.rig import ADMIN, NAMESPACE, READER, WRITER, Rig, request, rig
+
+APP = "https://app.example"
+SETTINGS = HttpSettings(cors_origins=(APP,))
+ALLOW = "access-control-allow-origin"
+
+
+@pytest.mark.parametrize(
+    ("origin", "is_allowed"),
+    [
+        (APP, True),
+        ("http://localhost:8788", True),  # the console, under the host name of the request
+        ("http://127.0.0.1:8788", True),  # the console, at its advertised URL
+        ("http://localhost:8789", False),
+        ("http://evil.example:8788", False),
+        ("https://app.example.evil.example", False),
+        ("null", False),
+    ],
+)
+async def test_only_named_origins_and_the_console_may_read_responses(
+    short_tmp_path: Path, origin: str, is_allowed: bool
+) -> None:
+    headers, allowed = {"Origin": origin}, origin if is_allowed else None
+    async with rig(short_tmp_path, SETTINGS) as r, await r.connect() as wire:
+        r.writer.put(b"k", b"1")
+        preflight = await r.ask("OPTIONS", "/v1/words/k", token=None, headers=headers)
+        assert (preflight.status, preflight.headers.get(ALLOW)) == (
+            204 if is_allowed else 403,
+            allowed,
+        )
+        # The third request of a connection would take the hot path.
+        for token in (READER, READER, READER, None):
+            reply = await wire.ask(request("GET", "/v1/words/k", token=token, headers=headers))
+            assert (reply.headers.get(ALLOW), reply.headers["vary"]) == (allowed, "Origin")
+        async with watching(r, headers=headers) as stream:
+            assert stream.headers.get(ALLOW) == allowed
+
+
+async def test_port_without_tokens_allows_no_origin(short_tmp_path: Path) -> None:
+    async with rig(short_tmp_path, SETTINGS) as r, await r.connect_to_namespace() as wire:
+        for method in ("OPTIONS", "GET"):
+            reply = await wire.ask(request(method, "/k", token=None, headers={"Origin": APP}))
+            assert ALLOW not in reply.headers
+
+
+@pytest.mark.parametrize("origin", ["*", "app.example", f"{APP}/", f"{APP}:443", APP.upper()])
+def test_origin_that_no_browser_sends_is_rejected(origin: str) -> None:
+    with pytest.raises(ConfigError, match="invalid origin"):
+        HttpSettings(cors_origins=(origin,))
+
+
+def set_authority(r: Rig, sealed_key: bytes = b"secret") -> None:
+    row = encode_authority(Authority("certificate", sealed_key))
+    r.writer.write(Put(SYSTEM_NAMESPACE, AUTHORITY_KEY, row))
+
+
+async def url_token(r: Rig, query: str = "&prefix=f/", parent: str = ADMIN) -> str:
+    set_authority(r)
+    return str((await r.ask("POST", f"/v1/words?url_token{query}", token=parent)).json["token"])
+
+
+async def test_url_token_may_only_read_the_keys_with_its_prefix(short_tmp_path: Path) -> None:
+    async with rig(short_tmp_path, node_runs=False) as r:
+        version = r.writer.put(b"f/a", b"1")
+        token = await url_token(r)
+        for method, target, status in (
+            ("GET", "/v1/words/f/a?", 200),
+            ("GET", "/v1/words/f%2Fa?", 200),
+            ("GET", "/v1/words?prefix=f/a&", 200),
+            ("GET", "/v1/words/g?", 403),
+            ("GET", "/v1/words?", 403),
+            ("GET", "/v1/words?watch&prefix=f&", 403),
+            ("GET", "/v1/words?prefix=f/&prefix=&", 400),
+            ("GET", "/v1/words/f/a?history&", 403),
+            ("GET", f"/v1/words/f/a?version={version}&", 403),
+            ("GET", "/v1?", 403),
+            ("GET", "/v1/other/f/a?", 404),
+            ("PUT", "/v1/words/f/a?", 403),
+            ("DELETE", "/v1/words?prefix=f/&", 403),
+            ("POST", "/v1/words?url_token&", 403),
+        ):
+            reply = await r.ask(method, f"{target}token={token}", token=None)
+            assert reply.status == status, (method, target)
+        assert (await r.ask("GET", "/v1/words/g", token=token)).status == 401
+
+
+async def test_url_token_cannot_be_made_without_the_secret_of_the_cluster(
+    short_tmp_path: Path,
+) -> None:
+    async with rig(short_tmp_path) as r:
+        assert (await r.ask("POST", "/v1/words?url_token")).code == "not_ready"
+        r.writer.put(b"f/a", b"1")
+        target = f"/v1/words/f/a?token={await url_token(r)}"
+        reply = await r.ask("GET", target, token=None)
+        assert (reply.status, reply.headers["cache-control"]) == (200, "private, no-cache")
+        set_authority(r, b"replaced by rotate-ca")
+        assert (await r.ask("GET", target, token=None)).status == 401
+
+
+async def test_url_token_is_not_kept_for_the_next_request(short_tmp_path: Path) -> None:
+    async with rig(short_tmp_path) as r, await r.connect() as wire:
+        r.writer.put(b"f/a", b"1")
+        target = f"/v1/words/f/a?token={await url_token(r)}"
+        for path, status in ((target, 200), (target, 200), ("/v1/words/f/a", 401)):
+            assert (await wire.ask(request("GET", path, token=None))).status == status
+
+
+async def test_changed_url_tokens_and_ordinary_tokens_in_the_url_are_rejected(
+    short_tmp_path: Path,
+) -> None:
+    async with rig(short_tmp_path) as r:
+        token = await url_token(r, "&prefix=f/long")
+        changed = [token[:at] + "AB"[token[at] == "A"] + token[at + 1 :] for at in (4, 30, 66)]
+        for text in (*changed, token[:-4], token[4:], "kvu_", READER):
+            reply = await r.ask("GET", f"/v1/words/f/long?token={text}", token=None)
+            assert reply.status == 401, text
+    assert token[4:26] not in hide_secrets(f"a key with {token}")
+
+
+async def test_watch_ends_with_its_url_token(short_tmp_path: Path) -> None:
+    async with rig(short_tmp_path) as r:
+        short, long = await url_token(r, "&expires_in=10"), await url_token(r, "", READER)
+        async with (
+            watching(r, f"&token={short}", None) as first,
+            watching(r, f"&token={long}", None) as second,
+        ):
+            await first.until_ready()
+            await second.until_ready()
+            r.gateway.token_checker._wall_s = lambda: time.time() + 11
+            r.writer.add_token("any change of a system row", Permission.READ)
+            assert await first.summaries(1) == ["end unauthorized"]
+            r.writer.put(b"k", b"1")
+            assert await second.summaries(1) == ["put k"]
+            r.writer.revoke(READER)
+            assert await second.summaries(1) == ["end unauthorized"]
+
+
+async def test_url_token_has_the_limits_of_its_parent(short_tmp_path: Path) -> None:
+    async with rig(short_tmp_path) as r:
+        set_authority(r)
+        soon = int(time.time()) + 100
+        r.writer.add_token("soon", Permission.READ, expires_at=soon, requests_per_second=1)
+        made = (await r.ask("POST", "/v1/words?url_token", token="soon")).json
+        assert made["expires_at"] == soon
+        target = f"/v1/words/k?token={made['token']}"
+        assert 429 in [(await r.ask("GET", target, token=None)).status for _ in range(5)]
+        assert (await r.ask("POST", "/v1/words?url_token", token=WRITER)).status == 403
+        for seconds in ("9", "3601", "x"):
+            reply = await r.ask("POST", f"/v1/words?url_token&expires_in={seconds}")
+            assert reply.code == "bad_expiry"
+
+
+async def test_list_with_a_delimiter_skips_the_keys_below_each_prefix(short_tmp_path: Path) -> None:
+    many = [b"a/many/%d" % number for number in range(LIST_ROWS_SCANNED_MAX + 1)]
+    keys = [b"a/1", b"a/gone/x", b"a/long/" + b"x" * 505, *many, b"a/many0", b"a/z/", b"b"]
+    async with rig(short_tmp_path) as r:
+        r.writer.write(*(Put(NAMESPACE, key, b"") for key in keys))
+        r.writer.write(Delete(NAMESPACE, b"a/gone/x"))
+
+        async def pages(limit: int) -> list[list[str]]:
+            found, cursor = [], ""
+            while cursor is not None:
+                query = f"prefix=a/&delimiter=/&limit={limit}&cursor={cursor}"
+                page = (await r.ask("GET", f"/v1/words?{query}")).json
+                found.append([one["name"] for one in page["keys"]] + page["prefixes"])
+                cursor = page.get("cursor")
+            return found
+
+        assert await pages(1_000) == [["a/1", "a/many0", "a/long/", "a/many/", "a/z/"]]
+        assert await pages(1) == [["a/1"], ["a/long/"], ["a/many/"], ["a/many0"], ["a/z/"]]

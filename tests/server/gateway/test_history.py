@@ -1,0 +1,109 @@
+"""The history of a key over HTTP, with the authors that the audit log knows."""
+
+import time
+from pathlib import Path
+
+import pytest
+
+from kvp2p.core.data.operations import Delete
+from kvp2p.core.limits import AUDIT_SEARCHES_MAX
+from kvp2p.server.audit import authors
+from kvp2p.server.audit.settings import AuditSettings
+from tests.server.gateway.rig import ADMIN, NAMESPACE, READER, WRITER, hex_version, request, rig
+from tests.waiting import until
+
+
+async def test_history_lists_the_versions_of_a_key_page_by_page(short_tmp_path: Path) -> None:
+    async with rig(short_tmp_path) as r:
+        first = r.writer.put(b"k", b"one", b"[1]")
+        r.writer.write(Delete(NAMESPACE, b"k"))
+        last = r.writer.put(b"k", b"three")
+        page = (await r.ask("GET", "/v1/words/k?history&limit=2", token=READER)).json
+        rest = (await r.ask("GET", f"/v1/words/k?history&cursor={page['cursor']}")).json
+        unknown = (await r.ask("GET", "/v1/words/unknown?history")).json
+    put = {"event": "put", "time_ms": 1, "has_value": True}
+    assert page["versions"][0] == {**put, "version": last, "current": True, "size": 5}
+    assert (page["versions"][1]["event"], page["list_complete"]) == ("delete", False)
+    assert rest == {
+        "versions": [{**put, "version": first, "current": False, "size": 3, "metadata": [1]}],
+        "list_complete": True,
+    }
+    assert unknown == {"versions": [], "list_complete": True}
+
+
+async def test_earlier_version_is_read_like_the_present_one(short_tmp_path: Path) -> None:
+    async with rig(short_tmp_path) as r:
+        first = r.writer.put(b"k", b"one", b"[1]")
+        large = r.writer.put_large(b"k", bytes(300_000))
+        reply = await r.ask("GET", f"/v1/words/k?version={first}", token=READER)
+        assert (reply.body, reply.headers["kv-metadata"]) == (b"one", "[1]")
+        assert (await r.ask("GET", f"/v1/words/k?version={large}")).body == bytes(300_000)
+        assert (await r.ask("GET", f"/v1/words/other?version={first}")).status == 404
+
+
+async def test_expired_and_large_values_are_listed_but_not_returned(short_tmp_path: Path) -> None:
+    async with rig(short_tmp_path) as r:
+        expired = r.writer.put(b"k", b"secret", expires_at=int(time.time()) - 1)
+        large = r.writer.put_large(b"k", bytes(40_000))
+        deleted = hex_version(r.writer.stamp)
+        r.writer.write(Delete(NAMESPACE, b"k"))
+        listed = (await r.ask("GET", "/v1/words/k?history")).json["versions"]
+        assert [(one.get("size"), one.get("has_value")) for one in listed] == [
+            *((None, None), (40_000, False), (6, False))
+        ]
+        for version in (expired, large, deleted):
+            assert (
+                await r.ask("GET", f"/v1/words/k?version={version}")
+            ).code == "version_not_found"
+
+
+async def test_history_shows_the_authors_to_tokens_that_may_write(
+    short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(authors, "_BLOCK_BYTES", 500)  # so that lines are cut by blocks
+    async with rig(short_tmp_path, audit=AuditSettings(keys="writes")) as r:
+        r.writer.put(b"k", b"through another node")
+        await r.ask("PUT", "/v1/words/k", b"1", token=WRITER)
+        await r.ask("PUT", "/k", b"2", headers={"X-KV-Namespace": "words"})
+        await r.ask("POST", "/v1/words", b'[{"op":"delete","key":"k"}]', token=WRITER)
+        await until(lambda: r.gateway._audit.samples()["kvp2p_audit_lines_total"] == 3)
+
+        async def authors_for(token: str) -> list[str | None]:
+            listed = (await r.ask("GET", "/v1/words/k?history", token=token)).json["versions"]
+            return [one.get("by", {}).get("token") for one in listed]
+
+        assert await authors_for(ADMIN) == [WRITER, ADMIN, WRITER, None]
+        assert await authors_for(READER) == [None] * 4
+        (short_tmp_path / "audit.log").unlink()
+        assert await authors_for(ADMIN) == [None] * 4
+
+
+async def test_only_a_few_requests_wait_for_a_search_of_the_audit_log(short_tmp_path: Path) -> None:
+    async with rig(short_tmp_path, audit=AuditSettings(keys="writes")) as r:
+        r.writer.put(b"k", b"1")
+        search = r.gateway.context.router.reads.history._one_search
+        async with search:
+            for _ in range(AUDIT_SEARCHES_MAX):
+                async with await r.connect() as wire:
+                    await wire.send(request("GET", "/v1/words/k?history"))
+            await until(lambda: search.statistics().tasks_waiting == AUDIT_SEARCHES_MAX)
+            assert (await r.ask("GET", "/v1/words/k?history")).code == "overloaded"
+
+
+@pytest.mark.parametrize(
+    ("method", "query", "token", "code"),
+    [
+        ("GET", "history", WRITER, "forbidden"),
+        ("GET", "version=" + "0" * 40, WRITER, "forbidden"),
+        ("GET", "history&limit=0", READER, "bad_limit"),
+        ("GET", "history&cursor=x", READER, "bad_cursor"),
+        ("GET", "history&prefix=x", READER, "bad_query"),
+        ("GET", "version=1", READER, "bad_version"),
+        ("DELETE", "history", ADMIN, "method_not_allowed"),
+    ],
+)
+async def test_invalid_request_for_the_history_is_rejected(
+    short_tmp_path: Path, method: str, query: str, token: str, code: str
+) -> None:
+    async with rig(short_tmp_path) as r:
+        assert (await r.ask(method, f"/v1/words/k?{query}", token=token)).code == code

@@ -1,0 +1,87 @@
+"""Strict JSON, and its limits."""
+
+from __future__ import annotations
+
+import json
+from contextlib import suppress
+
+import pytest
+
+from kvp2p.server.http.json_text import encode_metadata, is_json, strict_json
+
+VALID = (
+    b"0",
+    b' {"a": [1.5e3, null, true]} ',
+    b'""',
+    b'"\\ud800"',
+    b'"\\\\ud800"',
+    b'"\\ud83e\\udd13"',
+    '"é"'.encode(),
+)
+INVALID = (
+    b"",
+    b"NaN",
+    b"01",
+    b"[1,]",
+    b'{"a" 1}',
+    b'"\\x"',
+    b'"\x01"',
+    b"1 2",
+    b'"',
+    b'"\\ud8"',
+    b"\xef\xbb\xbf1",
+    b"'a'",
+)
+DEEP = 1_500  # more levels than Python and msgspec can parse
+
+
+@pytest.mark.parametrize("text", VALID)
+def test_valid_json_is_accepted_by_both_checks(text: bytes) -> None:
+    assert is_json(text)
+    assert strict_json(text) == json.loads(text)
+
+
+@pytest.mark.parametrize("text", INVALID)
+def test_invalid_json_is_rejected_by_both_checks(text: bytes) -> None:
+    assert not is_json(text)
+    with pytest.raises(ValueError, match=r".+"):
+        strict_json(text)
+
+
+@pytest.mark.parametrize(
+    ("inner", "is_valid"),
+    [
+        (b"", True),
+        (b'{"a]": "\\"["}, [[]], 1', True),
+        (b"[" * 600 + b"0" + b"]" * 600 + b", []", True),
+        (b"1 []", False),
+        (b"[" * 600 + b"}" * 600, False),
+        (b"[", False),
+        (b"]", False),
+        (b'"', False),
+        (b"[]," * 200_000 + b"0", False),  # too many brackets
+        (b'"' + b"x" * 4_194_304 + b'"', False),  # too many bytes
+    ],
+)
+def test_deeply_nested_json_is_checked(inner: bytes, is_valid: bool) -> None:
+    for begin, end in ((b"[", b"]"), (b'{"a":[', b"]}")):
+        assert is_json(begin * DEEP + inner + end * DEEP) is is_valid
+    with pytest.raises(ValueError, match=r".+"):
+        strict_json(b"[" * DEEP + b"]" * DEEP)
+
+
+def test_deeply_nested_metadata_raises_only_value_error() -> None:
+    for depth in range(900, 1_100):
+        text = b"[" * depth + b"]" * depth
+        try:
+            value = strict_json(text)
+        except ValueError:
+            continue
+        with suppress(ValueError):
+            assert encode_metadata(value) == text
+
+
+def test_json_with_too_many_parts_is_rejected() -> None:
+    assert strict_json(b'["[,{\\",",2,[3]]', 6) == ['[,{",', 2, [3]]
+    with pytest.raises(ValueError, match="more than 4 parts"):
+        strict_json(b'["[,{\\",",2,[3]]', 4)

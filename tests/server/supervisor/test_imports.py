@@ -1,0 +1,58 @@
+"""The imports of a starting node, which cost processor time at each restart."""
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from kvp2p.server.supervisor.data_directory import create_cluster
+
+PROGRAM = """
+import json, sys
+from pathlib import Path
+from kvp2p.server.config import load_config
+from kvp2p.runtime import log_output
+from kvp2p.supervisor import main
+
+for spec in main.child_specs(load_config(Path(sys.argv[1]) / "kvp2p.toml")):
+    spec.prepare()
+for form in ("console", "json"):
+    log_output.configure("info", form, "supervisor")
+    log_output.get_logger("kvp2p.supervisor").info("serving")
+before = sorted(sys.modules)
+import asyncio, rich.console
+print(json.dumps([before, asyncio.__file__ is not None, hasattr(rich.console, "Console")]))
+"""
+# Only the command line, coloured logs or the api process need these modules.
+UNWANTED = {
+    "typer",
+    "click",
+    "httpx",
+    "rich",
+    "pygments",
+    "asyncio",
+    "starlette",
+    "hypercorn",
+    "h2",
+    "prometheus_client",
+}
+
+
+@pytest.mark.slow
+def test_supervisor_imports_only_modules_that_node_and_gateway_need(tmp_path: Path) -> None:
+    directory = create_cluster(tmp_path / "n1", "n1").directory
+    done = subprocess.run(
+        [sys.executable, "-c", PROGRAM, str(directory)],
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=True,
+    )
+    assert done.stderr.count("serving") == 2
+    imported, *can_import_later = json.loads(done.stdout)
+    modules = {name.partition(".")[0] for name in imported}
+    assert modules >= {"trio", "lmdb", "httptools", "structlog"}
+    assert not modules & UNWANTED
+    assert can_import_later == [True, True]

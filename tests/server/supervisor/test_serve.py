@@ -1,0 +1,83 @@
+"""`serve` refuses invalid directories before it starts any process."""
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from kvp2p.server.supervisor.data_directory import create_cluster
+from kvp2p.server.supervisor.startup_checks import lock_directory
+from scripts.programs.cluster.ports import choose_ports
+
+
+def serve(directory: Path) -> tuple[int, str]:
+    done = subprocess.run(
+        [sys.executable, "-m", "kvp2p.server.supervisor", str(directory)],
+        capture_output=True,
+        text=True,
+        timeout=20,
+        check=False,
+    )
+    return done.returncode, done.stderr
+
+
+def make_node(directory: Path, ports: list[int]) -> Path:
+    settings = {"data_port": ports[0], "api_port": ports[1], "mesh_port": ports[2]}
+    return create_cluster(directory, "n1", settings).directory
+
+
+@pytest.mark.slow
+def test_directory_without_a_node_is_refused_with_a_hint_to_init(tmp_path: Path) -> None:
+    (tmp_path / "empty").mkdir()
+    status, output = serve(tmp_path / "empty")
+    assert (status, "kvp2p init" in output) == (3, True)
+    (tmp_path / "empty" / "kvp2p.toml").touch()
+    status, output = serve(tmp_path / "empty")
+    assert (status, "has no store" in output) == (3, True)
+
+
+@pytest.mark.slow
+def test_directory_in_use_is_refused_before_any_process_starts(tmp_path: Path) -> None:
+    directory = make_node(tmp_path / "d", choose_ports(3))
+    lock = lock_directory(directory / "lock")
+    status, output = serve(directory)
+    os.close(lock)
+    assert status == 3
+    assert "is in use by the node of process" in output
+    assert "child_started" not in output
+
+
+@pytest.mark.slow
+def test_json_log_has_one_object_per_line() -> None:
+    done = subprocess.run(
+        [
+            sys.executable,
+            "-c",
+            (
+                "import logging, structlog\n"
+                "from kvp2p.server import log_output\n"
+                "log = structlog.get_logger('kvp2p.node')\n"
+                "log_output.configure('info', 'json', 'node')\n"
+                "log.debug('not_shown')\n"
+                "log.info('peer_up', peer=bytes(2), lag_ms=3)\n"
+                "logging.getLogger('hypercorn').warning('from %s', 'a library')\n"
+            ),
+        ],
+        capture_output=True,
+        text=True,
+        timeout=20,
+        check=True,
+    )
+    assert done.stdout == ""
+    first, second = (json.loads(line) for line in done.stderr.splitlines())
+    assert set(first) == {"event", "level", "timestamp", "process", "logger", "peer", "lag_ms"}
+    assert (first["event"], first["process"], first["logger"]) == ("peer_up", "node", "kvp2p.node")
+    assert (first["peer"], first["lag_ms"]) == ("0000", 3)
+    assert (second["event"], second["logger"], second["message"]) == (
+        "library_message",
+        "hypercorn",
+        "from a library",
+    )

@@ -1,0 +1,444 @@
+"""The cluster that gets the bad input: two nodes with short timeouts, and tokens of every kind.
+
+`n1` leads. `n2` also dials a URL where no node listens. Tests can listen there, as a stranger
+could. A separate process, the *witness*, runs honest clients (`honest_client.py`).
+
+The cluster has admitted more nodes, as which the tests open links (`certificates.py`).
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import subprocess
+import sys
+import time
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import trio
+
+from kvp2p.core.data.admission import Credentials, join_token_key
+from kvp2p.core.data.operations import CreateNamespace, Delete, Ending, Operation, Put
+from kvp2p.core.data.system_rows import (
+    Permission,
+    Token,
+    account_key,
+    encode_account,
+    encode_removed,
+    encode_token,
+    hash_token,
+    removed_key,
+    token_key,
+)
+from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, ClusterId, EpochId, NamespaceId, NodeId
+from kvp2p.core.limits import TTL_SECONDS_MIN
+from kvp2p.net.joining import SECRET_BYTES, Welcome
+from kvp2p.server.unix_socket.node_client import NodeClient
+from kvp2p.store.reads.listing import encode_cursor
+from kvp2p.store.reads.replica import Replica
+from scripts.programs.cluster.data_directories import join, make_cluster
+from scripts.programs.cluster.node_status import ask_status, read_pids
+from scripts.programs.cluster.ports import choose_ports
+from scripts.programs.cluster.signals import stop_node
+from scripts.programs.cluster.start_nodes import Launch, launch, wait_for_leader, wait_until_ready
+from scripts.programs.cluster.state_file import Node, State, read_state, write_state
+from scripts.programs.load_generator import percentile
+from tests.system.bad_input.certificates import AdmittedNodes
+from tests.system.bad_input.honest_client import CLIENTS
+from tests.system.bad_input.rows import Large, Message
+
+ROOT = Path(__file__).resolve().parents[3]
+WORDS, OTHERS, HONEST = NamespaceId(b"w" * 16), NamespaceId(b"o" * 16), NamespaceId(b"h" * 16)
+FOREIGN_ACCOUNT = AccountId(b"f" * 16)
+WAIT_S = 15.0
+WINDOW_S_MIN = 1.5  # enough for 60 requests of the witness
+
+HEAD_TIMEOUT_S, BODY_TIMEOUT_S, IDLE_TIMEOUT_S = 1.5, 2.0, 5.0
+HANDSHAKE_TIMEOUT_S, LINK_TIMEOUT_S = 2.0, 3.0
+# A join token that expires as soon as the leader allows.
+EXPIRING_SECRET = b"e" * SECRET_BYTES
+EXPIRING_KEY = join_token_key(EXPIRING_SECRET)
+SETTINGS = {
+    "log_format": "json",
+    "http.head_timeout_seconds": HEAD_TIMEOUT_S,
+    "http.body_timeout_seconds": BODY_TIMEOUT_S,
+    "http.idle_timeout_seconds": IDLE_TIMEOUT_S,
+    "mesh.handshake_timeout_ms": round(HANDSHAKE_TIMEOUT_S * 1_000),
+    "mesh.link_timeout_ms": round(LINK_TIMEOUT_S * 1_000),
+    "mesh.ping_interval_ms": 500,
+    "mesh.backoff_ms_max": 200,
+}
+
+# 99 of 100 honest requests must be faster than this. It is ten times the latency that was measured
+# on two cores with other work.
+P99_MS_MAX = 2_500.0
+
+
+@dataclass(frozen=True, slots=True)
+class NodeState:
+    """The totals, keys and epoch of a store, without the totals and keys of the witness's
+    namespace.
+    """
+
+    totals: dict[NamespaceId, Any]
+    keys: tuple[tuple[NamespaceId, bytes], ...]
+    epoch: EpochId
+
+
+@dataclass(frozen=True, slots=True)
+class Figures:
+    """What the witness saw within a window of time.
+
+    `grown_kib` maps each process to the greatest growth of its memory since the start of the
+    window.
+    """
+
+    latencies_ms: tuple[float, ...]
+    wrong: tuple[str, ...]
+    grown_kib: dict[str, int]
+
+    @property
+    def p99_ms(self) -> float:
+        """99 of 100 requests took at most this long."""
+        return percentile(sorted(self.latencies_ms), 99)
+
+
+@dataclass
+class Window:
+    """A window of time. It gets its `figures` when it is over."""
+
+    began: float
+    figures: Figures | None = None
+
+
+@dataclass
+class Cluster:
+    """The running cluster.
+
+    `nodes` are the node ids that the tests may use, and
+    `removed` is one that was removed from the cluster later. `credentials` are the secrets of the
+    real nodes.
+    """
+
+    directory: Path
+    state: State
+    trap_port: int
+    words: dict[str, bytes]
+    nodes: AdmittedNodes
+    removed: NodeId
+    credentials: dict[str, Credentials]
+    node_ids: dict[str, NodeId]
+    record: Path
+    replicas: dict[str, Replica]
+    pids: dict[str, int] = field(default_factory=dict)
+
+    def node(self, name: str) -> Node:
+        return self.state.node(name)
+
+    # --- messages
+
+    def spell(self, message: bytes) -> bytes:
+        """Replace the variables of a message, such as `$admin`, with values of this cluster."""
+        for name in sorted(self.words, key=len, reverse=True):
+            message = message.replace(b"$" + name.encode(), self.words[name])
+        return message
+
+    def parts(self, message: Message) -> Iterator[bytes]:
+        """Yield the bytes of a message in parts, because a long body would take much memory."""
+        if not isinstance(message, Large):
+            yield self.spell(message)
+            return
+        yield self.spell(message.head)
+        left = message.filler
+        while left > 0:
+            size = min(message.chunk or 1 << 20, left)
+            body = b"x" * size
+            yield b"%x\r\n%b\r\n" % (size, body) if message.chunk else body
+            left -= size
+        yield message.tail
+
+    # --- the state of the nodes
+
+    def look(self, name: str) -> NodeState:
+        """Read a node's store."""
+        with self.replicas[name].view() as view:
+            txn = view.transaction
+            totals = {
+                namespace: totals for namespace, totals in txn.all_totals() if namespace != HONEST
+            }
+            keys = tuple(
+                (namespace, key) for namespace, key, _ in txn.all_rows() if namespace != HONEST
+            )
+            return NodeState(totals, keys, txn.epoch.id)
+
+    def row(self, name: str, namespace: NamespaceId, key: bytes) -> bytes | None:
+        """Return the stored row of a key."""
+        with self.replicas[name].view() as view:
+            return view.stored_row(namespace, key)
+
+    def look_everywhere(self) -> dict[str, NodeState]:
+        return {name: self.look(name) for name in self.replicas}
+
+    def equal_hashes(self) -> bool:
+        """Return whether all nodes have the same position and state hash."""
+        seen = set()
+        for replica in self.replicas.values():
+            with replica.view() as view:
+                seen.add((view.transaction.position, view.transaction.state_hash))
+        return len(seen) == 1
+
+    def statuses(self) -> dict[str, dict[str, Any]]:
+        """Return the status document of every node."""
+        found = {node.name: ask_status(self.state, node) for node in self.state.nodes}
+        return {name: status or {} for name, status in found.items()}
+
+    def log_lines(self, name: str, since: int = 0) -> list[str]:
+        """Return the events that a node has logged after a file position, each as the text `event
+        reason`.
+        """
+        with self.node(name).log.open("rb") as log:
+            log.seek(since)
+            lines = log.read().decode("utf-8", "replace").splitlines()
+        events = [json.loads(line) for line in lines if line.startswith("{")]
+        return [f"{one['event']} {one.get('reason', '')}".strip() for one in events]
+
+    def log_end(self, name: str) -> int:
+        """Return the file position at the end of a node's log."""
+        return self.node(name).log.stat().st_size
+
+    # --- the witness
+
+    @contextmanager
+    def watched(self) -> Iterator[Window]:
+        """Yield a window. After the `with` block, it has the figures for the time of the block."""
+        window = Window(time.monotonic())
+        yield window
+        window.figures = self.figures(window.began, time.monotonic())
+
+    def figures(self, since: float, until: float) -> Figures:
+        """Return what the witness saw between two times of CLOCK_MONOTONIC. Wait until the witness
+        has recorded all of it.
+
+        A window that is shorter than WINDOW_S_MIN is extended. A request counts if any part of it
+        lies within the window.
+        """
+        until = max(until, since + WINDOW_S_MIN)
+        deadline = time.monotonic() + WAIT_S
+        while True:
+            rows = [
+                json.loads(line) for line in self.record.read_text(encoding="utf-8").splitlines()
+            ]
+            asked = [row for row in rows if row[0] != "memory"]
+            if {row[4] for row in asked if row[1] > until} == set(range(CLIENTS)):
+                break
+            assert time.monotonic() < deadline, "a client of the witness records no requests"
+            time.sleep(0.02)
+        memory = [row[2] for row in rows if row[0] == "memory" and since <= row[1] <= until]
+        within = [row for row in asked if row[1] <= until and row[1] + row[2] / 1_000 >= since]
+        return Figures(
+            latencies_ms=tuple(row[2] for row in within),
+            wrong=tuple(f"{row[0]}: {row[3]}" for row in within if row[3]),
+            grown_kib={
+                name: max(one[name] for one in memory) - memory[0][name] for name in self.pids
+            },
+        )
+
+    def ended(self) -> list[str]:
+        """Return the names of the processes that have ended since the cluster started, even if the
+        supervisor has replaced them by new ones.
+        """
+        present = _processes(self)
+        return [name for name, process_id in self.pids.items() if present.get(name) != process_id]
+
+    def assert_unharmed(self, figures: Figures, *, grown_mib_max: float) -> None:
+        """Assert that honest clients got correct responses in time, and no process grew much."""
+        assert len(figures.latencies_ms) >= 10, "the witness sent too few requests"
+        assert figures.wrong == ()
+        assert self.ended() == []
+        assert figures.p99_ms <= P99_MS_MAX
+        grown = {name: kib / 1024 for name, kib in figures.grown_kib.items()}
+        assert max(grown.values()) <= grown_mib_max, grown
+
+
+def _dial_also(path: Path, trap_url: str) -> None:
+    """Add a URL to the setting `join` of a node."""
+    before = path.read_text(encoding="utf-8")
+    after = re.sub(r"^(join = .*)\]$", rf'\1, "{trap_url}"]', before, flags=re.MULTILINE)
+    assert after != before, "the file has no setting `join`"
+    path.write_text(after, encoding="utf-8")
+
+
+def _tokens(account: AccountId) -> tuple[dict[str, bytes], list[Operation]]:
+    """Return the texts of new tokens of every kind, and the writes that create them."""
+    read, write, admin = ({Permission.READ}, {Permission.WRITE}, {Permission.ADMIN})
+    every = {Permission.READ, Permission.WRITE, Permission.ADMIN}
+    now = int(time.time())
+    kinds: dict[str, tuple[set[Permission], AccountId, frozenset[NamespaceId] | None, int]] = {
+        "reader": (read, account, None, 0),
+        "writer": (write, account, None, 0),
+        "restricted": (every, account, frozenset({OTHERS}), 0),
+        "foreign": (every, FOREIGN_ACCOUNT, None, 0),
+        "expired": (admin, account, None, now - 1),
+        "revoked": (admin, account, None, 0),
+    }
+    words: dict[str, bytes] = {}
+    operations: list[Operation] = []
+    for name, (permissions, owner, namespaces, expires_at) in kinds.items():
+        text = f"kv_{name}_{os.urandom(8).hex()}"
+        digest = hash_token(text)
+        token = Token(
+            digest,
+            digest.hex()[:16],
+            name,
+            owner,
+            frozenset(permissions),
+            namespaces,
+            expires_at,
+            now * 1_000,
+        )
+        words[name] = text.encode()
+        operations.append(Put(SYSTEM_NAMESPACE, *encode_token(token)))
+    return words, operations
+
+
+async def write(cluster: Cluster, *writes: Iterable[Operation]) -> None:
+    """Write through the socket of the leader, as its api process does."""
+    port = NodeClient(str(cluster.node("n1").directory / "node.sock"), "api")
+    async with trio.open_nursery() as nursery:
+        await nursery.start(port.run)
+        await port.wait_connected()
+        for operations in writes:
+            outcome = await port.submit([*operations], 5_000)
+            assert outcome.ending is Ending.ACKED, outcome
+        nursery.cancel_scope.cancel()
+
+
+def _fill(cluster: Cluster) -> None:
+    """Create namespaces, keys and tokens, and wait until all nodes have them."""
+    account = cluster.nodes.known.account
+    words, tokens = _tokens(account)
+    spaces: list[Operation] = [
+        CreateNamespace(WORDS, account, "words"),
+        CreateNamespace(OTHERS, account, "others"),
+        CreateNamespace(HONEST, account, "honest"),
+        Put(SYSTEM_NAMESPACE, account_key(FOREIGN_ACCOUNT), encode_account("foreign")),
+    ]
+    keys: list[Operation] = [
+        Put(one, key, b"good") for one in (WORDS, OTHERS) for key in (b"good", b"more", b"victim")
+    ]
+    now = int(time.time())
+    revoked = token_key(hash_token(words["revoked"].decode()))
+    writes: list[Iterable[Operation]] = [
+        spaces,
+        [*keys, *tokens, Put(SYSTEM_NAMESPACE, EXPIRING_KEY, b"{}", expires_in=TTL_SECONDS_MIN)],
+        cluster.nodes.admissions(),
+        [
+            Delete(SYSTEM_NAMESPACE, revoked),
+            Put(
+                SYSTEM_NAMESPACE, removed_key(cluster.removed), encode_removed("gone", now * 1_000)
+            ),
+        ],
+    ]
+    trio.run(write, cluster, *writes)
+    admin = cluster.state.admin_token
+    cluster.words = {
+        **words,
+        "admin": admin.encode(),
+        "admin_id": hash_token(admin).hex()[:16].encode(),
+        "cursor": encode_cursor(WORDS, b"good").encode(),
+        "past": b"%d" % (now - 10),
+        "soon": b"%d" % (now + 30),
+        "later": b"%d" % (now + 86_400),
+    }
+    deadline = time.monotonic() + WAIT_S
+    while not cluster.equal_hashes():
+        assert time.monotonic() < deadline, "the nodes have different data"
+        time.sleep(0.05)
+
+
+def _processes(cluster: Cluster) -> dict[str, int]:
+    """Return the process ids of all processes of all nodes."""
+    found: dict[str, int] = {}
+    for node in cluster.state.nodes:
+        pids = read_pids(node)
+        assert pids is not None, f"{node.name} has not stored its process ids"
+        found |= {f"{node.name} {role}": pids[role] for role in ("supervisor", "node", "api")}
+        found |= {
+            f"{node.name} gateway {number}": pid for number, pid in enumerate(pids["gateways"], 1)
+        }
+    return found
+
+
+def _end_all(directory: Path, launches: dict[str, Launch]) -> None:
+    for node in read_state(directory).nodes:
+        stop_node(node)
+    for one in launches.values():
+        one.process.wait()
+
+
+@contextmanager
+def running_cluster(directory: Path) -> Iterator[Cluster]:
+    """Run the cluster and its witness."""
+    state = make_cluster(directory, 2, 1, None, has_faults=False, settings=SETTINGS)
+    (trap_port,) = choose_ports(1)
+    write_state(directory, state)
+    launches: dict[str, Launch] = {}
+    with ExitStack() as stack:
+        stack.callback(_end_all, directory, launches)
+        for node in state.nodes:
+            if launches:
+                join(node, state.nodes[0], state)
+                _dial_also(node.directory / "kvp2p.toml", f"wss://127.0.0.1:{trap_port}")
+            launches[node.name] = launch(directory, node.name)
+            state = read_state(directory)
+            wait_until_ready([state.node(node.name)], launches)
+            wait_for_leader(state)
+        replicas = {node.name: stack.enter_context(Replica(node.directory)) for node in state.nodes}
+        ids, credentials = {}, {}
+        for name, replica in replicas.items():
+            with replica.view() as view:
+                ids[name] = view.transaction.identity.node
+                own = view.transaction.credentials
+            assert own is not None, "a running node has credentials"
+            credentials[name] = own
+        first = credentials["n1"]
+        nodes = AdmittedNodes(
+            Welcome(
+                ClusterId(bytes.fromhex(state.cluster_id)),
+                AccountId(bytes.fromhex(state.account_id)),
+                first.cluster_key,
+                first.authority,
+            )
+        )
+        cluster = Cluster(
+            directory=directory,
+            state=state,
+            trap_port=trap_port,
+            words={},
+            nodes=nodes,
+            removed=nodes.take(),
+            credentials=credentials,
+            node_ids=ids,
+            record=directory / "witness",
+            replicas=replicas,
+        )
+        _fill(cluster)
+        cluster.pids = _processes(cluster)
+        place = {
+            "ports": [node.data_port for node in state.nodes],
+            "token": state.admin_token,
+            "namespace": HONEST.hex(),
+            "processes": cluster.pids,
+            "record": str(cluster.record),
+        }
+        command = [sys.executable, "-m", "tests.system.bad_input.honest_client", json.dumps(place)]
+        witness = subprocess.Popen(command, stdin=subprocess.PIPE, cwd=ROOT)
+        stack.callback(witness.wait)
+        assert witness.stdin is not None
+        stack.callback(witness.stdin.close)
+        yield cluster

@@ -1,0 +1,157 @@
+"""Runs the rows of `certificate_table.py` about joining against a node.
+
+Each function runs one row, checks its effects, and returns the answer that the new machine gets.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+
+import trio
+
+from kvp2p.core.data.admission import admitted_key, join_token_creation
+from kvp2p.core.data.entry import row_expires_at
+from kvp2p.core.data.messages import Pull
+from kvp2p.core.errors import ConfigError
+from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NodeId
+from kvp2p.core.wire.cbor import encode
+from kvp2p.core.wire.mesh_encoder import encode_message, pack
+from kvp2p.net.handshake import PROTOCOL
+from kvp2p.net.joining import (
+    _ASK,
+    _JOIN,
+    SECRET_BYTES,
+    VERSION,
+    JoinToken,
+    Welcome,
+    _join,
+    fingerprint_of,
+)
+from kvp2p.net.tls.authority import create_private_key, public_key_of
+from kvp2p.net.tls.contexts import joining_context
+from tests.system.bad_input.by_hand import identity, shake_hands, upgraded
+from tests.system.bad_input.cluster import EXPIRING_KEY, EXPIRING_SECRET, Cluster, write
+from tests.system.bad_input.mesh_plays import Play, one_of
+
+MACHINES = 10
+
+
+def _token(cluster: Cluster, secret: bytes) -> JoinToken:
+    address = f"127.0.0.1:{cluster.node('n1').mesh_port}"
+    return JoinToken(address, fingerprint_of(cluster.nodes.authority.certificate), secret)
+
+
+async def _new_token(cluster: Cluster) -> JoinToken:
+    secret = os.urandom(SECRET_BYTES)
+    await write(cluster, [join_token_creation(secret)])
+    return _token(cluster, secret)
+
+
+async def _answer(token: JoinToken, node: NodeId | None = None) -> str:
+    """Join as a new machine. Return "joined", or why that is not possible."""
+    public_key = public_key_of(create_private_key())
+    try:
+        joined = await _join(token, node or NodeId(os.urandom(16)), public_key)
+    except ConfigError as error:
+        return str(error)
+    assert isinstance(joined, Welcome)
+    return "joined"
+
+
+async def token_used_twice(cluster: Cluster) -> str:
+    token = await _new_token(cluster)
+    assert await _answer(token) == "joined"
+    return await _answer(token)
+
+
+async def token_used_by_many_at_once(cluster: Cluster) -> str:
+    token, answers = await _new_token(cluster), []
+
+    async def act() -> None:
+        answers.append(await _answer(token))
+
+    async with trio.open_nursery() as nursery:
+        for _ in range(MACHINES):
+            nursery.start_soon(act)
+    assert len(answers) == MACHINES
+    assert answers.count("joined") == 1
+    assert len(set(answers)) == 2, answers
+    return "one of them joins"
+
+
+async def expired_token(cluster: Cluster) -> str:
+    row = cluster.row("n1", SYSTEM_NAMESPACE, EXPIRING_KEY)
+    assert row is not None, "the token is still stored"
+    await trio.sleep(max(0, row_expires_at(row) + 1 - time.time()))
+    return await _answer(_token(cluster, EXPIRING_SECRET))
+
+
+async def damaged_token(cluster: Cluster) -> str:
+    return await _answer(_token(cluster, bytes(SECRET_BYTES)))
+
+
+async def token_of_another_cluster(cluster: Cluster) -> str:
+    return await _answer(_token(cluster, bytes(SECRET_BYTES))._replace(fingerprint=bytes(32)))
+
+
+async def join_as_another_member(cluster: Cluster) -> str:
+    token, node = await _new_token(cluster), cluster.node_ids["n2"]
+    before = cluster.row("n1", SYSTEM_NAMESPACE, admitted_key(node))
+    ending = await _answer(token, node)
+    assert before is not None
+    assert cluster.row("n1", SYSTEM_NAMESPACE, admitted_key(node)) == before
+    assert await _answer(token) == "joined", "the refused request has used up the token"
+    return ending
+
+
+async def invalid_join_requests(cluster: Cluster) -> str:
+    ask = encode([_ASK, PROTOCOL, VERSION])
+    secret, node, key = bytes(SECRET_BYTES), bytes(16), b"key"
+    endings = set()
+    for messages in (
+        (b"",),
+        (b"garbage",),
+        (bytes(513),),
+        (ask[:-1],),
+        (encode([_ASK, "other", VERSION]),),
+        (encode([_ASK, PROTOCOL, VERSION + 1]),),
+        (encode([_JOIN, secret, node, key]),),
+        (ask, ask),
+        (ask, b"garbage"),
+        (ask, encode([_JOIN, secret[1:], node, key])),
+        (ask, encode([_JOIN, secret, node[1:], key])),
+        (ask, encode([_JOIN, secret, node, b""])),
+        (ask, encode([_JOIN, secret, node, bytes(257)])),
+        (ask, encode([_JOIN, secret, node, "text"])),
+        (ask, encode([_JOIN, secret, node])),
+    ):
+        async with upgraded(cluster, joining_context()) as link:
+            for message in messages:
+                await link.send(message)
+            endings.add(await link.ending())
+    return one_of(endings)
+
+
+async def link_without_a_certificate(cluster: Cluster) -> str:
+    async with upgraded(cluster, joining_context()) as link:
+        refused = await shake_hands(link, identity(cluster))
+    async with upgraded(cluster, joining_context()) as link:
+        await link.send(pack([encode_message(Pull(VERSION_ZERO, 1))]))
+        return one_of({refused, await link.ending()})
+
+
+PLAYS: dict[str, Play] = {
+    play.__name__: play
+    for play in (
+        token_used_twice,
+        token_used_by_many_at_once,
+        expired_token,
+        damaged_token,
+        token_of_another_cluster,
+        join_as_another_member,
+        invalid_join_requests,
+        link_without_a_certificate,
+    )
+}
+CHANGING = frozenset({"token_used_twice", "token_used_by_many_at_once", "join_as_another_member"})

@@ -1,0 +1,22 @@
+"""The cluster that the tests of faults and of large values share."""
+
+from collections.abc import Iterator
+
+import pytest
+
+from tests.system.cluster.rig import Cluster, running_cluster
+
+# Short timeouts, so that a test need not wait 5 s until a node gives up a link.
+SETTINGS = {
+    "mesh.ping_interval_ms": 500,
+    "mesh.link_timeout_ms": 2_000,
+    "mesh.handshake_timeout_ms": 2_000,
+    "replica.first_contact_ms": 500,
+}
+
+
+@pytest.fixture(scope="package")
+def cluster_with_faults() -> Iterator[Cluster]:
+    """Run three nodes whose links and clocks can have faults."""
+    with running_cluster(has_faults=True, settings=dict(SETTINGS)) as cluster:
+        yield cluster

@@ -1,0 +1,149 @@
+"""Certificates of real nodes: joining, rotation and removal."""
+
+import json
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from kvp2p import Replica
+from kvp2p.core.errors import ConfigError
+from kvp2p.net.tls.contexts import client_context
+from kvp2p.server.supervisor.data_directory import create_member
+from scripts.programs.cluster.node_status import http_request
+from scripts.programs.cluster.signals import stop_node
+from scripts.programs.cluster.start_nodes import launch
+from tests.server.audit.logs import lines_of
+from tests.system.cluster.rig import (
+    Cluster,
+    clients_of,
+    in_thread,
+    running_cluster,
+    until,
+    until_equal,
+)
+from tests.waiting import wait_until
+
+pytestmark = [pytest.mark.slow, pytest.mark.deadline_s(120)]
+ROOT = Path(__file__).parents[3]
+NODES = ("n1", "n2", "n3")
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[Cluster]:
+    with running_cluster(settings={"http.plain_http": "never", "gateways": 2}) as cluster:
+        yield cluster
+
+
+def certificate_of(cluster: Cluster, name: str) -> str:
+    with Replica(cluster.node(name).directory) as replica, replica.view() as view:
+        credentials = view.transaction.credentials
+    assert credentials is not None
+    return credentials.certificate
+
+
+def test_join_token_works_once(cluster: Cluster, tmp_path: Path) -> None:
+    token = cluster.printed_by("join-token", "create")
+    create_member(tmp_path / "n8", "n8", token)
+    with pytest.raises(ConfigError, match="was used already, or has expired"):
+        create_member(tmp_path / "n9", "n9", token)
+    assert not (tmp_path / "n9").exists()
+    audit_log = cluster.node("n1").directory / "audit.log"
+    wait_until(lambda: "refused" in audit_log.read_text())
+    lines = [line for line in lines_of(audit_log) if line["operation"] == "member.join"][-2:]
+    assert [(line["outcome"], line["address"]) for line in lines] == [
+        ("done", "127.0.0.1"),
+        ("refused", "127.0.0.1"),
+    ]
+
+
+async def test_rotation_renews_all_certificates_and_ends_no_request(cluster: Cluster) -> None:
+    before = {name: certificate_of(cluster, name) for name in NODES}
+    terms = cluster.status_of("n1")["term"]
+    async with clients_of(cluster, "rotated") as clients:
+        await in_thread(cluster.kvp2p, "cluster", "rotate-ca")
+        rotated = time.monotonic()
+        while time.monotonic() < rotated + 3:
+            for client in clients.values():
+                assert (await client.put("rotated", "k", b"v")).__class__.__name__ == "Acked"
+        await until(lambda: all(certificate_of(cluster, one) != before[one] for one in NODES))
+    assert cluster.status_of("n1")["term"] == terms, "the leader has not changed"
+    # The clients above trust the old authority only. New connections with it still work.
+    for name in NODES:
+        assert http_request(cluster.node(name), "data", "/readyz") is not None
+    await in_thread(cluster.restart, "n2")
+    await until_equal(cluster)
+
+
+def test_gateways_of_a_node_resume_the_same_tls_sessions(cluster: Cluster) -> None:
+    node, session = cluster.node("n1"), None
+    context = client_context(str(node.directory / "ca.pem"))
+    resumed = []
+    for _ in range(12):  # the kernel chooses a gateway for each connection
+        with (
+            socket.create_connection(("127.0.0.1", node.data_port)) as plain,
+            context.wrap_socket(plain, server_hostname="127.0.0.1", session=session) as tls,
+        ):
+            tls.sendall(b"GET /healthz HTTP/1.1\r\nHost: n1\r\n\r\n")
+            assert tls.recv(15) == b"HTTP/1.1 200 OK"
+            session = tls.session
+            resumed.append(tls.session_reused)
+    assert resumed == [False, *[True] * 11]
+
+
+def test_machine_that_joined_but_never_started_is_shown_and_can_be_removed(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    joined = create_member(tmp_path / "n7", "n7", cluster.printed_by("join-token", "create"))
+    node = joined.node_id.hex()
+    assert f"kvp2p member remove {node}" in cluster.kvp2p("status")
+    cluster.kvp2p("member", "remove", node, "--yes")
+    assert node not in cluster.kvp2p("status")
+
+
+def test_removed_node_gets_nothing_but_the_news(cluster: Cluster) -> None:
+    """It still has its certificate and its key, and tries to continue."""
+    cluster.run("add")
+    node = cluster.node("n4")
+    old = cluster.directory / "copy"
+    stop_node(node)
+    node.directory.rename(old)
+    (node.directory).mkdir()
+    cluster.kvp2p("member", "remove", "n4", "--yes")
+    cluster.kvp2p("namespace", "create", "after-the-removal")
+    node.directory.rmdir()
+    old.rename(node.directory)
+    started = launch(cluster.directory, "n4")
+    news = b"an operator has removed this node"
+
+    def is_unready_because_it_was_removed() -> bool:
+        status, body = http_request(node, "data", "/readyz") or (None, b"")
+        assert status != 200
+        return news in body
+
+    wait_until(is_unready_because_it_was_removed)
+    stop_node(started.node)
+    assert news in node.log.read_bytes()[started.log_from :]
+    with Replica(node.directory) as replica:
+        assert "after-the-removal" not in {one.title for one in replica.namespaces()}
+
+
+def test_traffic_contains_no_value_token_or_key() -> None:
+    command = ["unshare", "--map-root-user", "--net"]
+    done = subprocess.run(
+        [*command, sys.executable, "-m", "tests.system.cluster.captured_cluster"],
+        cwd=ROOT,
+        capture_output=True,
+        text=True,
+        timeout=110,
+        check=False,
+    )
+    assert done.returncode == 0, done.stderr
+    found = json.loads(done.stdout)
+    assert found["works"], "the recording is empty"
+    assert found["bytes"] > 1_000_000
+    assert found["found"] == []

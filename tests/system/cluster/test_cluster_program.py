@@ -1,0 +1,409 @@
+"""The program `scripts/cluster` with real nodes."""
+
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+import urllib.request
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlsplit
+
+import pytest
+
+from kvp2p.server.api.metrics import METRIC_HELP
+from kvp2p.server.supervisor.process_group import group_members, read_process
+from scripts.programs import ROOT
+from scripts.programs.cluster.node_status import are_equal, http_request
+from scripts.programs.cluster.start_nodes import add_node, start_cluster, wait_until_ready
+from scripts.programs.cluster.state_file import CannotError, Node, State, write_state
+from scripts.programs.docs_tables.metrics_table import type_of
+from tests.server.api.metric_rules import described_metrics, faults
+from tests.system.cluster.rig import PROGRAM, SECONDS_MAX, Cluster
+
+NODE_FIELDS = {"name", "pid", "data_url", "api_url", "mesh_url", "data_dir", "leader"}
+STATUS_FIELDS = NODE_FIELDS | {
+    "alive",
+    "ready",
+    "lag_ms",
+    "state_hash",
+    "position",
+    "pending_values",
+    "pids",
+}
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(scope="module")
+def started() -> Iterator[tuple[Cluster, dict[str, Any]]]:
+    """Start a cluster of two nodes, and return it with the document that `start` printed."""
+    with tempfile.TemporaryDirectory(prefix="kvp2p-") as name:
+        cluster = Cluster(Path(name).resolve() / "c")
+        try:
+            yield cluster, cluster.document("start", "--nodes", "2", "--gateways", "1")
+        finally:
+            cluster.run("stop")
+            assert set(cluster.processes().values()) == {0}
+
+
+@pytest.fixture
+def cluster(started: tuple[Cluster, dict[str, Any]]) -> Cluster:
+    """Return the cluster after starting the nodes that an earlier test has stopped."""
+    started[0].start()
+    return started[0]
+
+
+def wait_for_node(cluster: Cluster, name: str) -> dict[str, Any]:
+    """Wait until a node is ready, and return its status."""
+    deadline = time.monotonic() + SECONDS_MAX
+    while not (node := cluster.nodes()[name])["ready"]:
+        assert time.monotonic() < deadline, node
+        time.sleep(0.05)
+    return node
+
+
+def test_start_prints_one_document_and_nodes_keep_running(
+    started: tuple[Cluster, dict[str, Any]],
+) -> None:
+    cluster, document = started
+    assert list(document) == ["cluster_id", "account_id", "admin_token", "nodes"]
+    assert (len(document["cluster_id"]), len(document["account_id"])) == (32, 32)
+    assert [node["name"] for node in document["nodes"]] == ["n1", "n2"]
+    assert [node["leader"] for node in document["nodes"]] == [True, False]
+    ports = set()
+    for node in document["nodes"]:
+        assert set(node) == NODE_FIELDS
+        assert Path(node["data_dir"]) == cluster.directory / node["name"]
+        for field, scheme in (("data_url", "http"), ("api_url", "http"), ("mesh_url", "wss")):
+            url = urlsplit(node[field])
+            assert (url.scheme, url.hostname, url.path) == (scheme, "127.0.0.1", "")
+            assert url.port is not None
+            assert 20_000 <= url.port <= 32_000
+            ports.add(url.port)
+        assert read_process(node["pid"]) is not None
+    assert len(ports) == 6
+
+
+def test_status_as_text_prints_the_environment_variables_for_clients(cluster: Cluster) -> None:
+    text = cluster.run("status").stdout
+    node = cluster.node("n1")
+    assert f"export KVP2P_URL=http://127.0.0.1:{node.data_port} KVP2P_TOKEN=kv_" in text
+    api = f"http://127.0.0.1:{node.api_port}/client/v4"
+    assert f"export CLOUDFLARE_API_BASE_URL={api} CLOUDFLARE_BASE_URL={api}\n" in text
+    assert "export CLOUDFLARE_ACCOUNT_ID=" in text
+
+
+def test_start_names_a_folder_that_it_cannot_make(tmp_path: Path) -> None:
+    (tmp_path / "file").write_text("")
+    refused = Cluster(tmp_path / "file" / "c").run("start", status=1)
+    assert f"{tmp_path}/file/c cannot be made: Not a directory" in refused.stderr
+
+
+def test_nodes_keep_no_file_or_session_of_the_program_that_started_them(cluster: Cluster) -> None:
+    for node in cluster.nodes().values():
+        assert os.getsid(node["pid"]) == node["pid"]
+        for process in group_members(node["pid"], Path(node["data_dir"])):
+            opened = [
+                str(Path(f"/proc/{process.process_id}/fd/{number}").readlink())
+                for number in range(3)
+            ]
+            assert opened == ["/dev/null", f"{node['data_dir']}/log", f"{node['data_dir']}/log"]
+
+
+def test_status_describes_each_node(cluster: Cluster) -> None:
+    nodes = {node["name"]: node for node in cluster.document("status")["nodes"]}
+    for node in nodes.values():
+        assert set(node) == STATUS_FIELDS
+        assert node["alive"] is node["ready"] is True
+        assert isinstance(node["lag_ms"], int | float)
+        assert len(bytes.fromhex(node["state_hash"])) == 16
+        assert len(node["position"]) == 40
+        assert node["pids"]["supervisor"] == node["pid"]
+        assert all(
+            read_process(pid)
+            for pid in (node["pids"]["node"], node["pids"]["api"], *node["pids"]["gateways"])
+        )
+        assert len(node["pids"]["gateways"]) == 1
+    assert len({node["state_hash"] for node in nodes.values()}) == 1
+
+
+def test_metrics_follow_the_conventions_and_match_the_documents(cluster: Cluster) -> None:
+    node = cluster.node("n1")
+    # Each process reports its counters once a second.
+    deadline = time.monotonic() + SECONDS_MAX
+    text, names = "", set[str]()
+    while names != METRIC_HELP.keys() and time.monotonic() < deadline:
+        answer = http_request(node, "api", "/metrics", cluster.state.admin_token)
+        assert answer is not None
+        text = answer[1].decode()
+        names = {one.name for one in described_metrics(text)}
+        time.sleep(0.05)
+    assert names == METRIC_HELP.keys()
+    assert list(faults(text)) == []
+    assert [one.name for one in described_metrics(text) if one.kind != type_of(one.name)] == []
+    assert len(set(METRIC_HELP.values())) == len(METRIC_HELP), "each metric has its own help text"
+
+
+def test_ps_shows_the_node_and_the_name_of_each_process(cluster: Cluster) -> None:
+    pids = cluster.nodes()["n2"]["pids"]
+    expected = {
+        pids["node"]: ["kvp2p n2 node", "kvp2p node"],
+        pids["api"]: ["kvp2p n2 api", "kvp2p api"],
+        pids["gateways"][0]: ["kvp2p n2 gateway-1", "kvp2p gateway"],
+    }
+    for pid, shown in expected.items():
+        listed = [Path(f"/proc/{pid}/{name}").read_text() for name in ("cmdline", "comm")]
+        assert [text.rstrip("\0\n") for text in listed] == shown
+    supervisor = Path(f"/proc/{pids['supervisor']}/cmdline").read_text()
+    assert cluster.node("n2").data_dir in supervisor
+
+
+def test_api_process_has_a_lower_priority_than_the_others(cluster: Cluster) -> None:
+    pids = cluster.nodes()["n1"]["pids"]
+    others = {os.getpriority(os.PRIO_PROCESS, pid) for pid in (pids["node"], *pids["gateways"])}
+    assert others == {os.getpriority(os.PRIO_PROCESS, 0)}
+    assert {os.getpriority(os.PRIO_PROCESS, pids["api"])} == {min(19, one + 5) for one in others}
+
+
+def test_kill_ends_all_processes_of_a_node_and_restart_keeps_its_ports(cluster: Cluster) -> None:
+    before = cluster.nodes()["n2"]
+    assert cluster.run("kill", "n2").stdout == "n2 killed\n"
+    assert cluster.processes()["n2"] == 0
+    assert cluster.run("kill", "n2").stdout == "n2 did not run\n"
+    dead = cluster.nodes()["n2"]
+    assert (dead["alive"], dead["ready"], dead["leader"]) == (False, False, False)
+    assert {dead[name] for name in ("pid", "lag_ms", "state_hash", "position", "pids")} == {None}
+    with pytest.raises(CannotError, match=r"n2 has ended; its log says\n"):
+        wait_until_ready(cluster.state.nodes, {}, seconds=5)
+    cluster.run("restart", "n2")
+    after = cluster.nodes()["n2"]
+    assert after["ready"] is True
+    assert after["pid"] != before["pid"]
+    urls = ("data_url", "api_url", "mesh_url")
+    assert [after[name] for name in urls] == [before[name] for name in urls]
+
+
+def test_terminated_node_drains_and_restart_shows_the_log_of_one_that_cannot_start(
+    cluster: Cluster,
+) -> None:
+    cluster.run("kill", "n2", "--signal", "TERM")
+    assert cluster.processes()["n2"] == 0
+    assert not (cluster.directory / "n2" / "pids.json").exists()
+    settings = cluster.directory / "n2" / "kvp2p.toml"
+    text = settings.read_text()
+    settings.write_text(text + "dataport = 1\n")
+    try:
+        refused = cluster.run("restart", "n2", status=1).stderr
+        assert "unknown setting 'dataport'; did you mean 'data_port'?" in refused
+    finally:
+        settings.write_text(text)
+
+
+def test_stopped_node_is_alive_and_not_ready_until_it_continues(cluster: Cluster) -> None:
+    pid = cluster.nodes()["n2"]["pid"]
+    for _ in range(2):
+        cluster.run("kill", "n2", "--signal", "STOP")
+        assert all(process.is_stopped for process in group_members(pid, cluster.directory / "n2"))
+    stopped = cluster.nodes()["n2"]
+    assert (stopped["alive"], stopped["ready"], stopped["pid"]) == (True, False, pid)
+    assert {stopped[name] for name in ("lag_ms", "state_hash", "position", "pids")} == {None}
+    cluster.run("kill", "n2", "--signal", "CONT")
+    assert not any(process.is_stopped for process in group_members(pid, cluster.directory / "n2"))
+    assert wait_for_node(cluster, "n2")["pid"] == pid
+
+
+def test_start_waits_until_nodes_that_already_run_are_ready(cluster: Cluster) -> None:
+    cluster.kill("n2", signal.SIGSTOP)
+    try:
+        with pytest.raises(
+            CannotError,
+            match=r"n2 was not ready within 0 s \(SIGSTOP has paused it: kill n2 --signal CONT\)",
+        ):
+            wait_until_ready(cluster.state.nodes, {}, seconds=0.3)
+        starting = subprocess.Popen([*PROGRAM, "start", "--dir", str(cluster.directory)])
+        with pytest.raises(subprocess.TimeoutExpired):
+            starting.wait(1.5)
+    finally:
+        cluster.kill("n2", signal.SIGCONT)
+    assert starting.wait(SECONDS_MAX) == 0
+    assert all(node["ready"] for node in cluster.nodes().values())
+
+
+def test_kill_imports_no_slow_module(cluster: Cluster) -> None:
+    command = ["kill", "--dir", str(cluster.directory), "n9"]
+    done = subprocess.run(
+        [sys.executable, "-X", "importtime", *PROGRAM[1:], *command],
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
+    )
+    imported = {line.rpartition("|")[2].strip() for line in done.stderr.splitlines()}
+    assert imported >= {"argparse", "json", "scripts.programs.cluster.signals"}
+    slow = {"dataclasses", "http.client", "concurrent.futures", "socket", "subprocess"}
+    assert not imported & (slow | {"trio", "typer"})
+
+
+def test_node_is_ready_again_after_its_node_process_is_killed(cluster: Cluster) -> None:
+    before = cluster.nodes()["n2"]
+    os.kill(before["pids"]["node"], signal.SIGKILL)
+    deadline = time.monotonic() + SECONDS_MAX
+    while not (
+        (now := cluster.nodes()["n2"])["ready"]
+        and now["pids"]["node"] not in {None, before["pids"]["node"]}
+    ):
+        assert time.monotonic() < deadline, now
+        time.sleep(0.05)
+    assert now["pids"]["gateways"] == before["pids"]["gateways"]
+
+
+def test_stopped_cluster_resumes_with_its_data(cluster: Cluster) -> None:
+    before = cluster.document("start")
+
+    def request(method: str, node: int, path: str, body: bytes | None = None) -> bytes:
+        asked = urllib.request.Request(  # noqa: S310  the address of a node on loopback
+            before["nodes"][node]["data_url"] + path,
+            data=body,
+            method=method,
+            headers={"Authorization": f"Bearer {before['admin_token']}"},
+        )
+        with urllib.request.urlopen(asked, timeout=10) as answer:  # noqa: S310  as above
+            content: bytes = answer.read()
+        return content
+
+    deadline = time.monotonic() + SECONDS_MAX
+    while not cluster.status_of("n2")["takes_writes"]:  # `start` waits only for the leader
+        assert time.monotonic() < deadline
+        time.sleep(0.05)
+    request("PUT", 1, "/v1/places")
+    request("PUT", 1, "/v1/places/key", b"value")
+    assert cluster.run("stop").stdout.endswith(" stopped, the data is kept\n")
+    assert cluster.run("stop").stdout == "no node ran\n"
+    assert set(cluster.processes().values()) == {0}
+    assert {node["alive"] for node in cluster.nodes().values()} == {False}
+    after = cluster.document("start")
+    for document in (before, after):
+        for node in document["nodes"]:
+            del node["pid"]
+    assert after == before
+    assert [request("GET", node, "/v1/places/key") for node in range(len(after["nodes"]))] == [
+        b"value"
+    ] * len(after["nodes"])
+
+
+def test_added_node_has_the_same_data_and_can_be_removed(cluster: Cluster) -> None:
+    added = cluster.document("add")
+    assert set(added) == NODE_FIELDS
+    assert (added["name"], added["leader"]) == ("n3", False)
+    nodes = cluster.nodes()
+    assert len(nodes) == 3
+    assert nodes["n3"]["ready"] is True
+    assert len({node["state_hash"] for node in nodes.values()}) == 1
+    assert cluster.run("remove", "n3").stdout == "n3 is no member any more, its data is deleted\n"
+    assert [node.name for node in cluster.state.nodes] == ["n1", "n2"]
+    assert not (cluster.directory / "n3").exists()
+    assert {one["name"] for one in cluster.status_of("n1")["members"]} == {"n1", "n2"}
+
+
+def test_node_whose_data_is_lost_can_be_removed(cluster: Cluster) -> None:
+    added = add_node(cluster.directory)
+    cluster.kill(added.name)
+    shutil.rmtree(added.directory)
+    cluster.run("remove", added.name)
+    assert [node.name for node in cluster.state.nodes] == ["n1", "n2"]
+    assert {one["name"] for one in cluster.status_of("n1")["members"]} == {"n1", "n2"}
+
+
+def test_missing_data_directory_is_reported_before_any_node_starts(tmp_path: Path) -> None:
+    cluster = Cluster(tmp_path / "c")
+    nodes = [Node(name, str(cluster.directory / name), 1, 2, 3) for name in ("n1", "n2")]
+    (cluster.directory / "n1").mkdir(parents=True)
+    write_state(cluster.directory, State("", "", "", 1, nodes))
+    for command in (["start"], ["restart", "n2"]):
+        refused = cluster.run(*command, status=1).stderr
+        assert refused.startswith(
+            f"cluster: n2 has no data directory ({cluster.directory}/n2). Put it back. "
+        )
+        assert "`remove n2`, and `add` an empty node" in refused
+        assert list((cluster.directory / "n1").iterdir()) == []
+
+
+@pytest.mark.parametrize("name", ["check", "test", "lock"])
+def test_help_prints_the_comment_of_a_shell_script_and_does_nothing_else(name: str) -> None:
+    script = ROOT / "scripts" / name
+    done = subprocess.run(
+        [script, "--help"], capture_output=True, text=True, timeout=60, check=True
+    )
+    assert f"scripts/{name}" in done.stdout
+    assert len(done.stdout.splitlines()) < 15
+    assert done.stderr == ""
+
+
+def test_unknown_node_is_a_usage_error(cluster: Cluster) -> None:
+    assert "no node 'n77'; there are n1, n2" in cluster.run("kill", "n77", status=2).stderr
+
+
+def test_start_names_a_taken_port_and_leaves_nothing_behind(
+    tmp_path: Path, cluster: Cluster
+) -> None:
+    taken = cluster.node("n1").api_port
+    other = Cluster(tmp_path / "c")
+    refused = other.run("start", "--base-port", str(taken), status=1).stderr
+    assert f"port {taken} is taken" in refused
+    assert "has no cluster" in other.run("status", status=1).stderr
+    refused = other.run("start", "--base-port", "31999", status=2).stderr
+    assert "not within 20000 to 32000" in refused
+
+
+@pytest.mark.parametrize(
+    ("setting", "status", "message"),
+    [
+        (
+            "replica.purge_after=500",
+            1,
+            "unknown setting 'purge_after'; did you mean 'purge_after_ms'?",
+        ),
+        ("replica.purge_after_ms=soon", 1, "purge_after_ms must be a whole number, not 'soon'"),
+        ("mesh_port=8789", 2, "mesh_port cannot be set: this program chooses it for each node"),
+        ("log_level", 2, "must be NAME=VALUE"),
+    ],
+)
+def test_start_refuses_a_wrong_setting_and_leaves_nothing_behind(
+    tmp_path: Path, setting: str, status: int, message: str
+) -> None:
+    refused = Cluster(tmp_path / "c").run("start", "--set", setting, status=status)
+    assert message in refused.stderr
+    assert not (tmp_path / "c" / "cluster.json").exists()
+
+
+def test_start_refuses_settings_for_a_cluster_that_exists(cluster: Cluster) -> None:
+    refused = cluster.run("start", "--set", "log_level=debug", status=2).stderr
+    assert "--set is only for a new cluster" in refused
+    assert "edit its kvp2p.toml, then `restart` the node" in refused
+
+
+def test_start_stops_the_nodes_that_it_started_when_one_fails() -> None:
+    with tempfile.TemporaryDirectory(prefix="kvp2p-") as name:
+        broken = Cluster(Path(name).resolve() / "c")
+        broken.directory.mkdir()
+        start_cluster(broken.directory, 2, gateways=1)
+        broken.run("stop")
+        settings = broken.directory / "n2" / "kvp2p.toml"
+        settings.write_text(settings.read_text() + "gateways = 0\n")
+        refused = broken.run("start", status=1).stderr
+        assert "n2 ended with status" in refused
+        assert "kvp2p.toml is not valid TOML" in refused
+        assert set(broken.processes().values()) == {0}
+
+
+def test_nodes_are_equal_only_if_one_answers_and_all_have_the_same_data() -> None:
+    status = {"ready": True, "pending_values": 0, "state_hash": "1a", "position": "01"}
+    assert are_equal([status, dict(status)])
+    assert not are_equal([])
+    assert not are_equal([status, {**status, "state_hash": "2b"}])
+    assert not are_equal([status, {}])

@@ -1,0 +1,439 @@
+"""Faults of links, clocks and processes in a cluster of three real nodes.
+
+Each test checks what clients see during a fault, and that all nodes have the same data afterwards.
+"""
+
+from __future__ import annotations
+
+import re
+import shutil
+import signal
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import pytest
+import trio
+
+from kvp2p.client.pipelined import Acked, Client, Refused, Unknown, open_client
+from kvp2p.core.limits import WRITE_DEADLINE_MS
+from kvp2p.server.config import load_config
+from scripts.programs.cluster.data_directories import empty_member
+from scripts.programs.cluster.node_status import http_request
+from scripts.programs.cluster.ports import choose_ports
+from scripts.programs.cluster.proxy_process import end_proxy
+from scripts.programs.cluster.start_nodes import add_node, launch
+from scripts.programs.cluster.state_file import CannotError, Node, State, write_state
+from tests.system.cluster.rig import (
+    SECONDS_MAX,
+    Cluster,
+    clients_of,
+    in_thread,
+    until,
+    until_acked,
+    until_equal,
+    value_of,
+)
+
+HOUR_MS = 3_600_000
+# The addresses depend on which node has dialled the other.
+REPORT = re.compile(r"two (machines|processes at .*) run n1.*; stop one")
+
+
+@pytest.fixture
+def cluster(cluster_with_faults: Cluster) -> Cluster:
+    return cluster_with_faults
+
+
+def mend(cluster: Cluster) -> None:
+    """Start all nodes, remove all faults of links and clocks, and let n1 lead."""
+    cluster.start()
+    cluster.heal()
+    for node in cluster.state.nodes:
+        if node.clock_offset_ms:
+            cluster.shift_clock(node.name, 0)
+    cluster.let_lead("n1")
+
+
+@asynccontextmanager
+async def clients(cluster: Cluster, namespace: str) -> AsyncIterator[dict[str, Client]]:
+    """Open a client for each node, after removing the faults that an earlier test has left."""
+    await in_thread(mend, cluster)
+    await until_equal(cluster)
+    async with clients_of(cluster, namespace) as opened:
+        yield opened
+
+
+@pytest.mark.slow
+@pytest.mark.deadline_s(120)
+async def test_nodes_without_the_leader_serve_reads_and_refuse_writes_until_links_are_mended(
+    cluster: Cluster,
+) -> None:
+    async with clients(cluster, "cut") as nodes:
+        before = await nodes["n2"].put("cut", "key", b"before")
+        assert isinstance(before, Acked)
+        await until_equal(cluster)
+        await in_thread(cluster.partition, "n1,n2", "n3")
+        async with trio.open_nursery() as nursery:
+
+            async def abandon() -> None:
+                # n3 has not noticed the cut yet, so it forwards the write to the leader, and gets
+                # no answer.
+                assert isinstance(await nodes["n3"].put("cut", "abandoned", b""), Unknown)
+
+            nursery.start_soon(abandon)
+            for name in ("n1", "n2"):
+                assert isinstance(await nodes[name].put("cut", "key", name.encode()), Acked)
+        # Wait until the leader has closed its link to n3. If the link were mended earlier, the
+        # leader would still receive the write that n3 has forwarded.
+        await until(lambda: len(cluster.status_of("n1")["peers"]) == 1)
+        assert cluster.metric("n1", "kvp2p_node_missing_links") == 1
+        refused = await nodes["n3"].put("cut", "key", b"n3")
+        assert isinstance(refused, Refused)
+        assert (refused.status, refused.code) == (503, "no_leader")
+        values = [await value_of(nodes[name], "cut", "key") for name in nodes]
+        assert values == [b"n2", b"n2", b"before"]
+        assert [node["ready"] for node in cluster.nodes().values()] == [True] * 3
+        told = await in_thread(cluster.kvp2p, "status", status=1)
+        risk = "n3 is missing, and writes stop if another one is lost"
+        assert told.splitlines()[:4] == [
+            "All 3 nodes answer, but some links are missing.",
+            "n3 has no link to n1 and n2.",
+            f"n1 leads. The voters are n1, n2 and n3: {risk}.",
+            "n3 takes no writes: there is no leader, because this node cannot reach n1 and n2.",
+        ]
+        await in_thread(cluster.heal)
+        await until_equal(cluster)
+        for client in nodes.values():
+            assert await value_of(client, "cut", "key") == b"n2"
+            assert await value_of(client, "cut", "abandoned") is None
+        assert isinstance(await nodes["n3"].put("cut", "key", b"n3"), Acked)
+
+
+@pytest.mark.slow
+def test_commands_for_links_print_the_faults_that_they_leave(cluster: Cluster) -> None:
+    mend(cluster)
+    assert cluster.run("partition", "n1,n2", "n3").stdout == "n1,n2 | n3\n"
+    faults = cluster.document("status")["faults"]
+    assert {(fault["from"], fault["to"]) for fault in faults if fault["cut"]} == {
+        ("n1", "n3"),
+        ("n3", "n1"),
+        ("n2", "n3"),
+        ("n3", "n2"),
+    }
+    assert cluster.run("heal").stdout == "4 links mended\n"
+    assert cluster.run("heal").stdout == "no link had a fault\n"
+    delayed = cluster.run("link", "n1", "n2", "--both", "--delay-ms", "120").stdout
+    assert delayed == "n1 -> n2: delay 120 ms\nn2 -> n1: delay 120 ms\n"
+    slow = cluster.run("link", "n1", "n2", "--mend", "--rate-kbps", "4000").stdout
+    assert slow == "n1 -> n2: at most 4000 kbit/s\n"
+    assert cluster.run("link", "n1", "n2").stdout == slow
+    assert cluster.run("link", "n2", "n1", "--mend").stdout == "n2 -> n1: no fault\n"
+
+
+@pytest.mark.slow
+def test_faults_end_with_the_proxy_and_start_runs_a_new_one(cluster: Cluster) -> None:
+    mend(cluster)
+    cluster.set_link("n1", "n2", cut=True)
+    before = cluster.state
+    assert before.has_proxy()
+    end_proxy(before)
+    assert not before.has_proxy()
+    after = cluster.document("start")
+    assert after["proxy_pid"] not in {None, before.proxy_pid}
+    assert after["faults"] == []
+
+
+@pytest.mark.slow
+@pytest.mark.deadline_s(120)
+async def test_cut_shorter_than_the_link_timeout_ends_no_link_and_loses_no_write(
+    cluster: Cluster,
+) -> None:
+    async with clients(cluster, "short") as nodes, trio.open_nursery() as nursery:
+        logs = [node.log for node in cluster.state.nodes]
+        before = [log.read_text().count("link_down") for log in logs]
+        await in_thread(cluster.set_link, "n2", "n1", cut=True)
+        began = trio.current_time()
+
+        async def put() -> None:
+            assert isinstance(
+                await nodes["n2"].put("short", "key", b"held and then applied"), Acked
+            )
+            assert trio.current_time() - began > 0.4
+
+        nursery.start_soon(put)
+        await trio.sleep(0.5)
+        await in_thread(cluster.heal)
+    assert [log.read_text().count("link_down") for log in logs] == before
+
+
+@pytest.mark.long
+@pytest.mark.deadline_s(120)
+async def test_delayed_link_delays_writes_and_a_reset_link_is_replaced(cluster: Cluster) -> None:
+    async with clients(cluster, "slow") as nodes:
+        for pair in (("n1", "n2"), ("n2", "n1")):
+            await in_thread(cluster.set_link, *pair, delay_ms=120)
+        began = trio.current_time()
+        assert isinstance(await nodes["n2"].put("slow", "key", b""), Acked)
+        assert trio.current_time() - began > 0.235
+        await in_thread(cluster.heal)
+        position = (await until_equal(cluster))[0]["position"]
+        log = cluster.node("n2").log
+        before = log.read_text().count("link_down")
+        await in_thread(cluster.run, "link", "n1", "n2", "--reset", "--both")
+        with trio.fail_after(SECONDS_MAX):
+            while log.read_text().count("link_down") == before:  # noqa: ASYNC110
+                await trio.sleep(0.02)
+        await until_acked(nodes["n2"], "slow", "key", b"after")
+        assert (await until_equal(cluster))[0]["position"] > position
+
+
+@pytest.mark.long
+@pytest.mark.deadline_s(120)
+async def test_replica_that_was_suspended_gets_the_writes_that_it_missed(cluster: Cluster) -> None:
+    async with clients(cluster, "replica") as nodes:
+        await in_thread(cluster.kill, "n3", signal.SIGSTOP)
+        try:
+            await until(lambda: len(cluster.status_of("n1")["peers"]) == 1)
+            for number in range(100):
+                assert isinstance(
+                    await nodes["n2"].put("replica", f"key/{number}", b"missed"), Acked
+                )
+        finally:
+            await in_thread(cluster.kill, "n3", signal.SIGCONT)
+        await until_equal(cluster)
+        assert len((await nodes["n3"].list_keys("replica")).keys) == 100
+
+
+@pytest.mark.long
+@pytest.mark.deadline_s(120)
+async def test_suspended_leader_is_replaced_and_applies_no_write_after_its_deadline(
+    cluster: Cluster,
+) -> None:
+    async with clients(cluster, "leader") as nodes:
+        assert isinstance(await nodes["n2"].put("leader", "key", b"before"), Acked)
+        await in_thread(cluster.kill, "n1", signal.SIGSTOP)
+        try:
+            began = trio.current_time()
+            assert isinstance(await nodes["n2"].put("leader", "abandoned", b""), Unknown)
+            await until_acked(nodes["n2"], "leader", "key", b"without n1")
+            await trio.sleep_until(began + WRITE_DEADLINE_MS / 1_000 + 0.2)
+        finally:
+            await in_thread(cluster.kill, "n1", signal.SIGCONT)
+        await until_equal(cluster)
+        for client in nodes.values():
+            assert await value_of(client, "leader", "key") == b"without n1"
+            assert await value_of(client, "leader", "abandoned") is None
+        assert isinstance(await nodes["n1"].put("leader", "key", b"after"), Acked)
+
+
+@pytest.mark.long
+@pytest.mark.deadline_s(120)
+async def test_versions_keep_growing_while_clocks_step_by_an_hour(cluster: Cluster) -> None:
+    versions: dict[str, list[str]] = {"n2": [], "n3": []}
+    async with clients(cluster, "clocks") as nodes:
+        async with trio.open_nursery() as nursery:
+
+            async def write(name: str) -> None:
+                while True:
+                    outcome = await nodes[name].put(
+                        "clocks", name, str(len(versions[name])).encode()
+                    )
+                    assert isinstance(outcome, Acked), outcome
+                    versions[name].append(outcome.version)
+
+            for name in versions:
+                nursery.start_soon(write, name)
+            steps = [("n1", HOUR_MS), ("n2", HOUR_MS), ("n1", -HOUR_MS), ("n2", -HOUR_MS)]
+            for name, offset_ms in steps:
+                await in_thread(cluster.shift_clock, name, offset_ms)
+                assert cluster.status_of(name)["clock_offset_ms"] == offset_ms
+                await trio.sleep(0.3)
+            # Wait until n3 has noticed that the leader's clock was set back. This takes eight
+            # digests. A node reads the leader's clock from each digest, and the greatest of the
+            # last eight readings counts, because the reading of a late digest is too low.
+            await until(lambda: abs(cluster.status_of("n3")["skew_ms"] + HOUR_MS) < 60_000)
+            nursery.cancel_scope.cancel()
+        # The leader restarts while its clock is an hour behind. The versions that it issues now
+        # must still be greater than all earlier ones.
+        await in_thread(cluster.kill, "n1")
+        await in_thread(cluster.restart, "n1")
+        assert cluster.status_of("n1")["clock_offset_ms"] == -HOUR_MS
+        versions["n2"].append(await until_acked(nodes["n2"], "clocks", "n2", b"last"))
+        for name, issued in versions.items():
+            assert len(issued) > 10
+            assert issued == sorted(set(issued)), name
+        await until_equal(cluster)
+
+
+@pytest.mark.long
+@pytest.mark.deadline_s(120)
+async def test_leader_whose_clock_is_a_day_ahead_accepts_writes_and_peers_log_the_skew(
+    cluster: Cluster,
+) -> None:
+    await in_thread(mend, cluster)
+    # A node logs `clock_skewed` only when a skew begins. n2 may still see the skew that an earlier
+    # test has caused, so restart n2.
+    await in_thread(cluster.restart, "n2")
+    async with clients(cluster, "day") as nodes:
+        before = await nodes["n2"].put("day", "key", b"before")
+        assert isinstance(before, Acked)
+        log = cluster.node("n2").log
+        alarms = log.read_text().count("clock_skewed")
+        await in_thread(cluster.shift_clock, "n1", 24 * HOUR_MS)
+        ahead = await nodes["n2"].put("day", "key", b"ahead")
+        await until(lambda: abs(cluster.status_of("n2")["skew_ms"] - 24 * HOUR_MS) < 60_000)
+        assert log.read_text().count("clock_skewed") > alarms
+        assert f"clock +{24 * HOUR_MS} ms" in (await in_thread(cluster.run, "status")).stdout
+        await in_thread(cluster.shift_clock, "n1", 0)
+        after = await nodes["n2"].put("day", "key", b"after")
+        assert isinstance(ahead, Acked)
+        assert isinstance(after, Acked)
+        assert before.version < ahead.version < after.version
+        await until_equal(cluster)
+
+
+@pytest.mark.long
+def test_clock_that_is_shifted_while_its_node_is_down_is_wrong_after_the_start(
+    cluster: Cluster,
+) -> None:
+    cluster.kill("n3")
+    shifted = cluster.run("clock", "n3", "--offset-ms", str(HOUR_MS)).stdout
+    assert shifted == "the clock of n3 is off by +3600000 ms\n"
+    cluster.restart("n3")
+    assert cluster.status_of("n3")["clock_offset_ms"] == HOUR_MS
+    assert cluster.run("clock", "n3", "--offset-ms", "0").stdout == "the clock of n3 is right\n"
+    assert cluster.status_of("n3")["clock_offset_ms"] == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        (("partition", "n1,n9"), "no node 'n9'"),
+        (("partition", "n1", "n2,n1"), "n1 is in two groups"),
+        (("partition", "n1,n2,n3"), "all nodes are in one group"),
+        (("link", "n1", "n1", "--cut"), "not from n1 to itself"),
+        (("link", "n1", "n9", "--cut"), "no node 'n9'"),
+        (("link", "n1", "n2", "--delay-ms", "-1"), "must be from 0 to 60000"),
+    ],
+)
+def test_command_for_an_impossible_fault_changes_nothing(
+    cluster: Cluster, arguments: tuple[str, ...], message: str
+) -> None:
+    mend(cluster)
+    assert message in cluster.run(*arguments, status=2).stderr
+    assert cluster.document("status")["faults"] == []
+
+
+@pytest.mark.long
+@pytest.mark.deadline_s(120)
+async def test_added_node_has_links_that_can_be_cut(cluster: Cluster) -> None:
+    await in_thread(mend, cluster)
+    await in_thread(add_node, cluster.directory)
+    try:
+        added = load_config(cluster.directory / "n4" / "kvp2p.toml")
+        assert added.mesh.link_timeout_ms == 2_000
+        await until_equal(cluster)
+        cut = await in_thread(cluster.run, "partition", "n4")
+        assert cut.stdout == "n4 | n1,n2,n3\n"
+        assert "n3 -> n4: cut" in (await in_thread(cluster.run, "status")).stdout
+        await in_thread(cluster.heal)
+        await until_equal(cluster)
+    finally:
+        await in_thread(cluster.kill, "n4")
+        state = cluster.state
+        write_state(cluster.directory, state._replace(nodes=state.nodes[:3]))
+
+
+# --- without a running node
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "arguments", [("partition", "n1"), ("heal",), ("link", "n1", "n2"), ("start", "--faults")]
+)
+def test_cluster_without_faults_refuses_commands_for_links_and_names_the_option(
+    tmp_path: Path, arguments: tuple[str, ...]
+) -> None:
+    write_state(tmp_path, State("", "", "", 1, [Node("n1", str(tmp_path / "n1"), 1, 2, 3)]))
+    refused = Cluster(tmp_path).run(*arguments, status=2).stderr
+    assert "cannot have faults: they are direct. `start --faults` with a new directory" in refused
+
+
+@pytest.mark.slow
+def test_cluster_without_faults_refuses_to_shift_a_clock(tmp_path: Path) -> None:
+    write_state(tmp_path, State("", "", "", 1, [Node("n1", str(tmp_path / "n1"), 1, 2, 3)]))
+    refused = Cluster(tmp_path).run("clock", "n1", "--offset-ms", "-5", status=2).stderr
+    assert "the clock of n1 cannot be shifted" in refused
+
+
+def test_data_directory_stays_when_no_other_node_runs(tmp_path: Path) -> None:
+    nodes = [Node(name, str(tmp_path / name), 1, 2, 3) for name in ("n1", "n2")]
+    write_state(tmp_path, State("", "", "", 1, nodes))
+    nodes[0].directory.mkdir()
+    with pytest.raises(CannotError, match="no node runs"):
+        empty_member(tmp_path, "n1")
+    assert nodes[0].directory.is_dir()
+
+
+def test_heal_reports_a_proxy_that_does_not_run(tmp_path: Path) -> None:
+    write_state(tmp_path, State("", "", "", 1, [], has_faults=True))
+    refused = Cluster(tmp_path).run("heal", status=1).stderr
+    assert "the fault proxy of" in refused
+    assert f"`start --dir {tmp_path}` starts it again" in refused
+
+
+def copy_node(cluster: Cluster, name: str, directory: Path) -> Cluster:
+    """Start a copy of a node on other ports. Return a cluster that has only this copy."""
+    state = cluster.state
+    node = state.node(name)
+    ignored = shutil.ignore_patterns("log", "*.sock")
+    shutil.copytree(node.directory, directory / name, ignore=ignored)
+    data_port, api_port, mesh_port = choose_ports(3)
+    copy = node._replace(
+        data_dir=str(directory / name),
+        data_port=data_port,
+        api_port=api_port,
+        mesh_port=mesh_port,
+        pid=None,
+        started=None,
+    )
+    settings = directory / name / "kvp2p.toml"
+    text = settings.read_text()
+    for setting in ("data_port", "api_port", "mesh_port"):
+        text = re.sub(rf"(?m)^{setting} = \d+", f"{setting} = {getattr(copy, setting)}", text)
+    settings.write_text(text)
+    write_state(directory, state._replace(nodes=[copy]))
+    launch(directory, name)
+    return Cluster(directory)
+
+
+@pytest.mark.slow
+@pytest.mark.deadline_s(120)
+async def test_copy_of_the_leader_refuses_writes_while_the_leader_serves_them(
+    cluster: Cluster, short_tmp_path: Path
+) -> None:
+    async with clients(cluster, "copied") as nodes:
+        copy = await in_thread(copy_node, cluster, "n1", short_tmp_path)
+        node = copy.node("n1")
+
+        def is_refused() -> bool:
+            answer = http_request(node, "data", "/readyz")
+            return (
+                answer is not None and answer[0] == 503 and bool(REPORT.search(answer[1].decode()))
+            )
+
+        try:
+            await until(is_refused)
+            async with open_client(node.data_url, cluster.state.admin_token) as client:
+                refused = await client.put("copied", "key", b"copy")
+            assert isinstance(refused, Refused)
+            assert (refused.status, refused.code) == (503, "no_leader")
+            assert REPORT.search(refused.message)
+            for name, client in nodes.items():
+                assert isinstance(await client.put("copied", "key", name.encode()), Acked)
+            (report,) = cluster.status_of("n2")["copied_nodes"].values()
+            assert REPORT.search(report)
+        finally:
+            copy.kill("n1")

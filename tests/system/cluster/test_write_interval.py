@@ -1,0 +1,29 @@
+"""The limit of one write per interval to each key: all nodes refuse further writes with 429."""
+
+from __future__ import annotations
+
+import httpx
+import pytest
+import trio
+
+from tests.system.cluster.rig import running_cluster, until_equal
+
+pytestmark = pytest.mark.long
+
+
+def test_second_write_to_a_key_is_refused_at_every_node() -> None:
+    with running_cluster(settings={"replica.key_write_interval_ms": 600_000}) as cluster:
+        cluster.kvp2p("namespace", "create", "things")
+        trio.run(until_equal, cluster)
+        headers = {
+            "Authorization": f"Bearer {cluster.state.admin_token}",
+            "X-KV-Namespace": "things",
+        }
+        answers = []
+        with httpx.Client(headers=headers, trust_env=False) as worker:
+            for node, key in (("n2", "k"), ("n3", "k"), ("n1", "k"), ("n3", "other")):
+                url = f"http://127.0.0.1:{cluster.node(node).data_port}/{key}?urlencoded=true"
+                answer = worker.put(url, content=b"v")
+                answers.append((answer.status_code, answer.reason_phrase))
+        refused = (429, "Too Many Requests")
+        assert answers == [(200, "OK"), refused, refused, (200, "OK")]

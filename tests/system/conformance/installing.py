@@ -1,0 +1,100 @@
+"""Installs Cloudflare's clients and axe-core for the tests, into `.clients` beside `.venv`.
+
+Decides: whether to install a client again. It does so if the pinned versions have changed, or if
+the last installation did not finish. The last step of an installation writes a hash of the pinned
+versions to the file `ready`.
+Keeps true: only the pinned versions are installed, with matching hashes. Install scripts of
+packages do not run. No two installations of a client run at the same time.
+In and out: `installed(client)` returns the folder of a client. As a program, this module installs
+the clients that its arguments name. `scripts/test` runs it in the background, before the tests.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import hashlib
+import os
+import shutil
+import subprocess
+import sys
+import venv
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+HERE = Path(__file__).resolve().parent
+CLIENTS = HERE.parents[2] / ".clients"
+NPM = "npm"
+AXE = "axe"  # checks the accessibility of the console
+NPM_FOLDERS = {NPM: HERE, AXE: HERE.parents[1] / "server/api/console"}
+NPM_FILES = ("package.json", "package-lock.json", ".npmrc")
+SDKS = {
+    "cloudflare-5": "requirements-cloudflare-5.txt",
+    "cloudflare-4": "requirements-cloudflare-4.txt",
+}
+
+
+def has_node() -> bool:
+    """Return whether this machine has Node and npm, which the JavaScript clients need."""
+    return shutil.which("node") is not None and shutil.which("npm") is not None
+
+
+def installed(client: str) -> Path:
+    """Return the folder of a client, `npm`, `axe` or an SDK, after installing it if needed."""
+    folder = CLIENTS / client
+    source = NPM_FOLDERS.get(client, HERE)
+    names = NPM_FILES if client in NPM_FOLDERS else (SDKS[client],)
+    # The hash includes the path of the folder, because a virtual environment works only where it
+    # was created. So a client is installed again after its folder was moved.
+    made_from = hashlib.sha256(
+        b"\0".join([os.fsencode(folder), *((source / name).read_bytes() for name in names)])
+    )
+    ready = folder / "ready"
+    with _alone(client):
+        if not ready.is_file() or ready.read_text() != made_from.hexdigest():
+            shutil.rmtree(folder, ignore_errors=True)
+            folder.mkdir()
+            if client in NPM_FOLDERS:
+                _install_npm(folder, source)
+            else:
+                _install_sdk(folder, HERE / SDKS[client])
+            ready.write_text(made_from.hexdigest())
+    return folder
+
+
+@contextmanager
+def _alone(client: str) -> Iterator[None]:
+    CLIENTS.mkdir(exist_ok=True)
+    with (CLIENTS / f"{client}.lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        yield
+
+
+def _install_npm(folder: Path, source: Path) -> None:
+    for name in NPM_FILES:
+        shutil.copy(source / name, folder)
+    _run("npm", "ci", "--loglevel=error", cwd=folder)
+
+
+def _install_sdk(folder: Path, requirements: Path) -> None:
+    venv.create(folder, symlinks=True)
+    pip = (sys.executable, "-m", "pip", "--python", str(folder / "bin" / "python"))
+    # Do not compile the modules of the SDK: there are thousands, and a program imports few.
+    options = ("--disable-pip-version-check", "-qq", "--no-compile", "--require-hashes")
+    _run(*pip, "install", *options, "-r", str(requirements), cwd=folder)
+
+
+def _run(*command: str, cwd: Path) -> None:
+    done = subprocess.run(command, cwd=cwd, capture_output=True, text=True, check=False)
+    if done.returncode:
+        raise RuntimeError(f"{' '.join(command)} failed:\n{done.stdout}{done.stderr}")
+
+
+def main() -> None:
+    for client in sys.argv[1:]:
+        if client not in NPM_FOLDERS or has_node():
+            installed(client)
+
+
+if __name__ == "__main__":
+    main()

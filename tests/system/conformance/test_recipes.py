@@ -1,0 +1,376 @@
+"""The recipes of kvp2p/docs/cloudflare.md and the examples work as documented, with other ports and
+ids.
+
+They use HTTPS. The tests of bindings and SDKs in this folder use plain HTTP.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shlex
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Final
+
+import httpx
+import pytest
+
+from scripts.programs.cluster.ports import choose_ports
+from tests.system.cluster.rig import Cluster, running_cluster
+from tests.system.conformance.conftest import NAMESPACES
+from tests.system.conformance.installing import NPM, installed
+from tests.system.conformance.running import COMPATIBILITY_DATE, running, workerd_program
+
+pytestmark = pytest.mark.slow
+
+ROOT: Final = Path(__file__).resolve().parents[3]
+DOCUMENT: Final = ROOT / "kvp2p/docs/cloudflare.md"
+EXAMPLES: Final = (ROOT / "scripts/examples/README.md").read_text(encoding="utf-8")
+SECONDS_MAX: Final = 180  # the limit for one recipe, which starts wrangler several times
+SETTINGS: Final = NAMESPACES["recipes"].hex()
+
+
+def recipe(title: str, language: str = "sh") -> str:
+    """Return all code in the given language from the section with this title."""
+    _, _, section = DOCUMENT.read_text(encoding="utf-8").partition(f"\n## {title}\n")
+    section, _, _ = section.partition("\n## ")
+    blocks = section.split(f"```{language}\n")[1:]
+    return "\n".join(block.partition("```")[0] for block in blocks)
+
+
+def environment(cluster: Cluster, node: str = "n2") -> dict[str, str]:
+    """Return the environment variables of a user who follows the documents."""
+    state = cluster.state
+    ca_file = state.node(node).ca_file
+    return {
+        **os.environ,
+        "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
+        "KVP2P_URL": f"https://127.0.0.1:{state.node(node).data_port}",
+        "KVP2P_TOKEN": state.admin_token,
+        **dict.fromkeys(("KVP2P_CA_FILE", "NODE_EXTRA_CA_CERTS", "SSL_CERT_FILE"), ca_file),
+    }
+
+
+def api_url(cluster: Cluster) -> str:
+    return f"https://127.0.0.1:{cluster.state.node('n2').api_port}"
+
+
+def run_shell(commands: str, variables: Mapping[str, str], folder: Path) -> str:
+    """Run commands in one shell, and return their output."""
+    done = subprocess.run(
+        ["bash", "-euo", "pipefail", "-c", commands],
+        cwd=folder,
+        env=dict(variables),
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        text=True,
+        timeout=SECONDS_MAX,
+        check=False,
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+@contextmanager
+def running_worker(
+    command: str, variables: Mapping[str, str], folder: Path
+) -> Iterator[httpx.Client]:
+    """Run a Worker with a documented `kvp2p dev` command, and return an HTTP client for it."""
+    (port,) = choose_ports(1)
+    words = [*shlex.split(command, comments=True), "--port", str(port)]
+    with (
+        running(words, port, cwd=folder, env=dict(variables)) as url,
+        httpx.Client(base_url=url) as client,
+    ):
+        yield client
+
+
+def wait_for_text(client: httpx.Client, path: str, expected: str) -> None:
+    """Repeat a request until its response has this text.
+
+    It takes a moment until a write has reached another node, or until workerd has loaded a changed
+    Worker.
+    """
+    deadline = time.monotonic() + 60
+    text = ""
+    while text != expected:
+        assert time.monotonic() < deadline, text
+        time.sleep(0.02)
+        # workerd closes its connections when it loads a changed Worker.
+        with suppress(httpx.TransportError):
+            text = client.get(path).text
+
+
+@pytest.fixture
+def project(tmp_path: Path) -> Path:
+    """Return a folder with a Worker and the npm packages that the recipes use."""
+    (tmp_path / "worker.js").write_text(recipe("Workers", "js"))
+    (tmp_path / "node_modules").symlink_to(installed(NPM) / "node_modules")
+    return tmp_path
+
+
+def test_worker_reads_from_a_node_and_is_loaded_again_after_a_change(
+    conformance_cluster: Cluster, project: Path
+) -> None:
+    variables = environment(conformance_cluster)
+    (command,) = (line for line in recipe("Workers").splitlines() if line.startswith("kvp2p dev"))
+    with running_worker(command.replace("=settings", "=recipes"), variables, project) as worker:
+        for theme in ("dark", "light"):
+            run_shell(
+                f"kvp2p put recipes theme {theme}", environment(conformance_cluster, "n3"), project
+            )
+            wait_for_text(worker, "/theme", theme)
+        text = (project / "worker.js").read_text()
+        (project / "worker.js").write_text(
+            text.replace("await env.KV.get", "`new: ` + await env.KV.get")
+        )
+        wait_for_text(worker, "/theme", "new: light")
+
+
+def test_documented_workerd_service_is_the_one_that_kvp2p_dev_writes(
+    conformance_cluster: Cluster, project: Path
+) -> None:
+    variables = environment(conformance_cluster)
+    variables["KVP2P_URL"] = variables["KVP2P_URL"].replace("https:", "http:")
+    printed = run_shell("kvp2p dev worker.js --bind KV=recipes --print-config", variables, project)
+    code = recipe("Workers", "capnp").replace(
+        "127.0.0.1:8787", variables["KVP2P_URL"].removeprefix("http://")
+    )
+    code = code.replace("kv_...", variables["KVP2P_TOKEN"]).replace('"settings"', f'"{SETTINGS}"')
+    assert "".join(code.split()) in "".join(printed.split())
+
+
+@pytest.mark.long
+def test_namespace_with_its_own_port_or_socket_needs_no_headers(project: Path) -> None:
+    (command,) = (line for line in recipe("Workers").splitlines() if line.startswith("kvp2p serve"))
+    port, worker_port = choose_ports(2)
+    with running_cluster(nodes=1) as cluster:
+        variables = environment(cluster, "n1")
+        run_shell(
+            "kvp2p namespace create settings; kvp2p namespace create texts", variables, project
+        )
+        directory = cluster.state.node("n1").data_dir
+        cluster.kill("n1", signal.SIGTERM)
+        command = (
+            command.replace("./n1", directory)
+            .replace("8801", str(port))
+            .replace("texts.sock", f"{cluster.directory}/texts.sock")
+        )
+        with running(shlex.split(command), port, cwd=project, env=variables):
+            config = f"""using Workerd = import "/workerd/workerd.capnp";
+const config :Workerd.Config = (
+  services = [
+    (name = "main", worker = .main),
+    (name = "port", external = (address = "127.0.0.1:{port}", http = ())),
+    (name = "socket", external = (address = "unix:{cluster.directory}/texts.sock", http = ())),
+  ],
+  sockets = [(name = "http", address = "127.0.0.1:{worker_port}", http = (), service = "main")],
+);
+const main :Workerd.Worker = (
+  modules = [(name = "both.js", esModule = embed "both.js")],
+  compatibilityDate = "{COMPATIBILITY_DATE}",
+  bindings = [(name = "SETTINGS", kvNamespace = "port"), (name = "TEXTS", kvNamespace = "socket")],
+);
+"""
+            (project / "config.capnp").write_text(config)
+            (project / "both.js").write_text("""export default { async fetch(request, env) {
+  await env.SETTINGS.put("theme", "dark");
+  await env.TEXTS.put("theme", "Farbe");
+  return new Response(`${await env.SETTINGS.get("theme")} ${await env.TEXTS.get("theme")}`);
+} };""")
+            serve = [workerd_program(project / "node_modules"), "serve", "config.capnp"]
+            with running(serve, worker_port, cwd=project) as url:
+                assert httpx.get(url).text == "dark Farbe"
+            assert run_shell("kvp2p get texts theme", variables, project) == "Farbe"
+
+
+@pytest.mark.long
+def test_miniflare_writes_to_a_node(conformance_cluster: Cluster, project: Path) -> None:
+    variables = environment(conformance_cluster)
+    code = recipe("Miniflare", "js").replace("http://127.0.0.1:8787", variables["KVP2P_URL"])
+    code = code.replace("/settings", "/recipes").strip().removesuffix(";")
+    program = f"""const {{ Miniflare }} = require("miniflare");
+const token = process.env.KVP2P_TOKEN;
+const script = "export default {{}}";
+(async () => {{
+  const miniflare = {code};
+  const namespace = await miniflare.getKVNamespace("KV");
+  await namespace.put("of-miniflare", "dark");
+  console.log(await namespace.get("of-miniflare"));
+  await miniflare.dispose();
+}})();
+"""
+    (project / "program.cjs").write_text(program)
+    assert run_shell("node program.cjs", variables, project) == "dark\n"
+
+
+@pytest.mark.long
+def test_documented_wrangler_commands_write_to_a_node(
+    conformance_cluster: Cluster, project: Path
+) -> None:
+    state = conformance_cluster.state
+    (project / "settings.json").write_text('[{"key": "of-wrangler", "value": "many"}]')
+    variables = {
+        **environment(conformance_cluster),
+        "WRANGLER_SEND_METRICS": "false",
+        "WRANGLER_HIDE_BANNER": "true",  # the banner asks the npm registry for a newer version
+        "CI": "1",
+        "HOME": str(project),
+        "XDG_CONFIG_HOME": str(project),
+    }
+    code = recipe("wrangler").replace("http://127.0.0.1:8788", api_url(conformance_cluster))
+    code = code.replace("ACCOUNT_ID=...", f"ACCOUNT_ID={state.account_id}").replace(
+        "create labels", "create wranglers"
+    )
+    run_shell(code.replace("--namespace-id ID", f"--namespace-id {SETTINGS}"), variables, project)
+    assert run_shell("kvp2p get recipes of-wrangler", variables, project) == "many"
+    assert run_shell("kvp2p get recipes theme", variables, project) == "dark"
+
+
+def test_python_sdk_reads_the_value_that_it_wrote(
+    conformance_cluster: Cluster, tmp_path: Path
+) -> None:
+    state = conformance_cluster.state
+    code = recipe("SDKs", "python").replace("http://127.0.0.1:8788", api_url(conformance_cluster))
+    names = f"token, account, id = {state.admin_token!r}, {state.account_id!r}, {SETTINGS!r}\n"
+    (tmp_path / "program.py").write_text(names + code)
+    python = installed("cloudflare-5") / "bin" / "python"
+    assert (
+        run_shell(f"{python} program.py", environment(conformance_cluster), tmp_path) == "b'dark'\n"
+    )
+
+
+@pytest.mark.long
+def test_typescript_sdk_reads_the_value_that_it_wrote(
+    conformance_cluster: Cluster, project: Path
+) -> None:
+    state = conformance_cluster.state
+    code = recipe("SDKs", "ts").replace("http://127.0.0.1:8788", api_url(conformance_cluster))
+    values = json.dumps([state.admin_token, state.account_id, SETTINGS])
+    names = f"const [token, account, id] = {values};\n"
+    more = """
+await client.kv.namespaces.bulkUpdate(
+    id, { account_id: account, body: [{ key: "of-sdk", value: "v", metadata: { a: 1 } }] },
+);
+for await (const key of client.kv.namespaces.keys.list(
+    id, { account_id: account, prefix: "of-sdk" },
+)) console.log(key.metadata);
+for await (const one of client.kv.namespaces.list({ account_id: account }))
+    if (one.id === id) console.log(one.title);
+for await (const one of client.accounts.list()) console.log(one.id === account);
+"""
+    (project / "program.mjs").write_text(names + code + more)
+    printed = run_shell("node program.mjs", environment(conformance_cluster), project)
+    assert printed == "dark\n{ a: 1 }\nrecipes\ntrue\n"
+
+
+@pytest.mark.long
+def test_moved_namespace_keeps_metadata_and_expiry(
+    conformance_cluster: Cluster, tmp_path: Path
+) -> None:
+    state = conformance_cluster.state
+    variables = {
+        **environment(conformance_cluster),
+        "CLOUDFLARE_API_TOKEN": state.admin_token,
+        # Send the requests to a node, not to Cloudflare.
+        "CLOUDFLARE_BASE_URL": f"{api_url(conformance_cluster)}/client/v4",
+    }
+    names = f"namespace = {{'account_id': {state.account_id!r}, 'namespace_id': {SETTINGS!r}}}\n"
+    (tmp_path / "program.py").write_text(names + recipe("Moving your data", "python"))
+    run_shell(
+        "kvp2p put recipes moving here --metadata '[1]' --expires-at 4000000000",
+        variables,
+        tmp_path,
+    )
+    run_shell("kvp2p put recipes staying here", variables, tmp_path)
+    run_shell(f"{installed('cloudflare-5')}/bin/python program.py > all.json", variables, tmp_path)
+    run_shell("kvp2p namespace create moved; kvp2p import moved all.json", variables, tmp_path)
+    moved = json.loads(run_shell("kvp2p export moved", variables, tmp_path))
+    assert {"key": "moving", "value": "here", "metadata": [1], "expiration": 4_000_000_000} in moved
+    assert {"key": "staying", "value": "here"} in moved
+
+
+# --- the examples
+
+
+def example(name: str) -> tuple[list[str], str]:
+    """Return the commands that store the data of an example, and the command that runs it."""
+    (row,) = re.findall(rf"^\| `{name}` \|(.*)\|$", EXAMPLES, re.MULTILINE)
+    *_, data, run = row.split("|")
+    return re.findall(r"`([^`]+)`", data), re.findall(r"`([^`]+)`", run)[0]
+
+
+@contextmanager
+def running_example(name: str, cluster: Cluster) -> Iterator[httpx.Client]:
+    data, run = example(name)
+    variables = environment(cluster)
+    run_shell("\n".join(data), variables, ROOT)
+    program = workerd_program(installed(NPM) / "node_modules")
+    with running_worker(f"{run} --workerd {program}", variables, ROOT) as client:
+        yield client
+
+
+@pytest.mark.long
+def test_flags_example_gives_a_user_the_same_flags_until_one_is_changed(
+    conformance_cluster: Cluster,
+) -> None:
+    with running_example("flags", conformance_cluster) as worker:
+        code = worker.get("/", params={"user": "ada"}).json()
+        assert set(code) == {"checkout-v2", "dark-mode", "new-search"}
+        assert worker.get("/", params={"user": "ada"}).json() == code, "the flags of a user changed"
+        off = "kvp2p put flags dark-mode '{\"enabled\":false}'"
+        assert off in EXAMPLES
+        run_shell(off, environment(conformance_cluster, "n3"), ROOT)
+        wait_for_text(
+            worker,
+            "/?user=ada",
+            worker.get("/?user=ada").text.replace('"dark-mode":true', '"dark-mode":false'),
+        )
+
+
+@pytest.mark.long
+def test_texts_example_answers_in_the_language_of_the_request(conformance_cluster: Cluster) -> None:
+    with running_example("texts", conformance_cluster) as worker:
+        german = worker.get("/greeting", headers={"Accept-Language": "de-AT,de;q=0.9"})
+        assert (german.text, german.headers["content-language"]) == ("Guten Tag", "de")
+        assert (
+            worker.get("/greeting", headers={"Accept-Language": "ja"}).headers["content-language"]
+            == "en"
+        )
+        for missing in ("/nothing", "/%zz"):
+            assert worker.get(missing).status_code == 404
+
+
+@pytest.mark.long
+def test_session_of_the_sessions_example_ends_with_the_logout(conformance_cluster: Cluster) -> None:
+    with running_example("sessions", conformance_cluster) as worker:
+        assert worker.get("/").status_code == 401
+        assert worker.post("/login", params={"name": "ada"}).json() == {"name": "ada", "visits": 0}
+        assert [worker.get("/").json()["visits"] for _ in range(3)] == [1, 2, 3]
+        cookie = dict(worker.cookies)
+        assert worker.post("/logout").status_code == 200
+        worker.cookies.update(cookie)
+        assert worker.get("/").status_code == 401
+
+
+@pytest.mark.long
+def test_site_example_sends_content_types_and_answers_304_to_a_known_etag(
+    conformance_cluster: Cluster,
+) -> None:
+    with running_example("site", conformance_cluster) as worker:
+        page = worker.get("/")
+        assert page.headers["content-type"] == "text/html; charset=utf-8"
+        assert page.content == (ROOT / "scripts/examples/site/public/index.html").read_bytes()
+        style = worker.get("/style.css")
+        assert style.headers["content-type"] == "text/css; charset=utf-8"
+        again = worker.get("/style.css", headers={"If-None-Match": style.headers["etag"]})
+        assert (again.status_code, again.content) == (304, b"")
+        for missing in ("/no.html", "/%zz"):
+            assert worker.get(missing).status_code == 404

@@ -1,0 +1,93 @@
+"""Two versions of Cloudflare's Python SDK behave as kvp2p/docs/cloudflare.md says."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+from collections.abc import Callable
+from functools import cache
+from pathlib import Path
+from textwrap import dedent, indent
+
+import pytest
+
+from tests.system.cluster.rig import Cluster
+from tests.system.conformance.case import Case
+from tests.system.conformance.conftest import NAMESPACES
+from tests.system.conformance.installing import SDKS, installed
+from tests.system.conformance.sdk_cases import OF_ONE_SDK, SDK_GROUPS
+
+pytestmark = pytest.mark.slow
+
+PROBE = Path(__file__).with_name("sdk_probe.py")
+SECONDS_MAX = 120
+OLDER_SDK = "cloudflare-4"
+ALONE = {case.name: sdk for sdk, cases in OF_ONE_SDK.items() for case in cases}
+CASES = [
+    (sdk, case)
+    for sdk in SDKS
+    for group in SDK_GROUPS.values()
+    for case in group
+    if ALONE.get(case.name, sdk) == sdk
+]
+
+
+def write_cases(folder: Path, sdk: str) -> None:
+    """Write the module `cases.py`, which has a function for each case of this SDK, to a folder."""
+    lines = ["CASES = {}"]
+    for number, (_, case) in enumerate(one for one in CASES if one[0] == sdk):
+        lines += [
+            f"def case_{number}(client, kv, far, at, store, title, json):",
+            indent(dedent(case.does), "    "),
+        ]
+        lines.append(f"CASES[{case.name!r}] = case_{number}")
+    (folder / "cases.py").write_text("\n".join(lines) + "\n", encoding="utf-8")
+
+
+@pytest.fixture(scope="module")
+def results_of(
+    conformance_cluster: Cluster, tmp_path_factory: pytest.TempPathFactory
+) -> Callable[[str], dict[str, object]]:
+    """Return a function that runs all cases of an SDK once, and returns their results by name."""
+
+    @cache
+    def run(sdk: str) -> dict[str, object]:
+        state = conformance_cluster.state
+        near, far = (f"{state.node(name).api_url}/client/v4" for name in ("n2", "n3"))
+        folder = tmp_path_factory.mktemp(sdk)
+        write_cases(folder, sdk)
+        place = {
+            "near": near,
+            "far": far,
+            "token": state.admin_token,
+            "account": state.account_id,
+            "namespace": NAMESPACES[sdk].hex(),
+            "titles": sdk,
+        }
+        done = subprocess.run(
+            [str(installed(sdk) / "bin" / "python"), str(PROBE), str(folder), json.dumps(place)],
+            capture_output=True,
+            text=True,
+            timeout=SECONDS_MAX,
+            check=False,
+        )
+        assert done.returncode == 0, done.stderr
+        results: dict[str, object] = json.loads(done.stdout)
+        return results
+
+    return run
+
+
+@pytest.mark.parametrize(
+    ("sdk", "case"),
+    [
+        pytest.param(
+            sdk, case, id=f"{sdk}-{case.name}", marks=pytest.mark.long if sdk == OLDER_SDK else []
+        )
+        for sdk, case in CASES
+    ],
+)
+def test_sdk_gets_the_result_of_the_table(
+    results_of: Callable[[str], dict[str, object]], sdk: str, case: Case
+) -> None:
+    assert results_of(sdk)[case.name] == case.expected

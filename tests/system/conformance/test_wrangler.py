@@ -1,0 +1,97 @@
+"""wrangler prints what kvp2p/docs/cloudflare.md says."""
+
+from __future__ import annotations
+
+import json
+import os
+import shlex
+import subprocess
+from collections.abc import Callable
+from pathlib import Path
+from string import Template
+
+import pytest
+
+from scripts.programs.cluster.state_file import read_state
+from tests.system.cluster.rig import Cluster
+from tests.system.conformance.case import Case
+from tests.system.conformance.conftest import NAMESPACES
+from tests.system.conformance.installing import NPM, installed
+from tests.system.conformance.wrangler_cases import FILES, WRANGLER_GROUPS
+
+pytestmark = pytest.mark.slow
+
+SECONDS_MAX = 60
+CASES = [case for group in WRANGLER_GROUPS.values() for case in group]
+Run = Callable[[str, str], subprocess.CompletedProcess[str]]
+
+
+@pytest.fixture
+def wrangler(conformance_cluster: Cluster, tmp_path: Path) -> Run:
+    """Return a function that runs a wrangler command against the API of a node."""
+    state = read_state(conformance_cluster.directory)
+    program = installed(NPM) / "node_modules" / "wrangler" / "bin" / "wrangler.js"
+    for name, content in FILES.items():
+        (tmp_path / name).write_text(json.dumps(content))
+    environment = {
+        **os.environ,
+        "CLOUDFLARE_API_TOKEN": state.admin_token,
+        "CLOUDFLARE_ACCOUNT_ID": state.account_id,
+        "WRANGLER_SEND_METRICS": "false",
+        "WRANGLER_HIDE_BANNER": "true",  # the banner asks the npm registry for a newer version
+        "CI": "1",
+        "HOME": str(tmp_path),  # wrangler stores its settings and logs here
+        "XDG_CONFIG_HOME": str(tmp_path),
+    }
+
+    def run(node: str, command: str) -> subprocess.CompletedProcess[str]:
+        url = f"http://127.0.0.1:{state.node(node).api_port}/client/v4"
+        return subprocess.run(
+            ["node", str(program), *shlex.split(command)],
+            cwd=tmp_path,
+            env={**environment, "CLOUDFLARE_API_BASE_URL": url},
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            timeout=SECONDS_MAX,
+            check=False,
+        )
+
+    return run
+
+
+@pytest.mark.parametrize(
+    "case",
+    # Each command starts Node, which takes two seconds. So all cases but one are marked as long.
+    [
+        pytest.param(
+            case, id=case.name, marks=[] if case.name == "wrangler-key" else pytest.mark.long
+        )
+        for case in CASES
+    ],
+)
+def test_wrangler_prints_the_result_of_the_table(
+    conformance_cluster: Cluster, wrangler: Run, case: Case
+) -> None:
+    words = {
+        "namespace": NAMESPACES["wrangler"].hex(),
+        "other": NAMESPACES["wrangler-2"].hex(),
+        "account": read_state(conformance_cluster.directory).account_id,
+    }
+    *before, last = Template(case.does).substitute(words).strip().splitlines()
+    for command in before:
+        done = wrangler("n2", command)
+        assert done.returncode == 0, f"{command}: {done.stdout}{done.stderr}"
+    # There is no need to wait: the writes reach the other node while wrangler starts.
+    done = wrangler("n3", last)
+    told = done.stdout + done.stderr
+    if case.throws:
+        assert done.returncode != 0
+        assert case.throws in told
+    elif isinstance(case.gives, str):
+        assert done.returncode == 0, told
+        assert Template(case.gives).substitute(words) in told
+    else:
+        assert done.returncode == 0, told
+        # wrangler may print another line after the JSON.
+        assert json.JSONDecoder().raw_decode(done.stdout)[0] == case.gives

@@ -1,0 +1,62 @@
+"""While its disk fails, a node serves reads, and keeps restarting its node process."""
+
+import errno
+import os
+import signal
+from pathlib import Path
+
+import pytest
+
+from tests.store.disk_shim import shim_environment
+from tests.system.disks.nodes import running_nodes
+from tests.waiting import wait_until
+
+pytestmark = pytest.mark.slow
+
+FAILED_COMMIT = "failed: mdb_txn_commit: Input/output error. Check the kernel log"
+
+
+@pytest.mark.parametrize(
+    ("fault", "number", "message"),
+    [
+        ("sync", errno.EIO, FAILED_COMMIT),
+        pytest.param("write", errno.EIO, FAILED_COMMIT, marks=pytest.mark.long),
+        pytest.param(
+            "open",
+            errno.EROFS,
+            "Read-only file system. The user of kvp2p needs write access",
+            marks=pytest.mark.long,
+        ),
+    ],
+)
+def test_node_process_restarts_until_the_disk_works_and_reads_continue(
+    short_tmp_path: Path, disk_shim: Path, fault: str, number: int, message: str
+) -> None:
+    faults = short_tmp_path / "faults"
+    environment = shim_environment(disk_shim, "/store/data.mdb", faults=faults)
+    with running_nodes(short_tmp_path, 1, environment) as nodes:
+        assert nodes.put("early", b"acknowledged").status == 200
+        before = nodes.pids()
+        faults.write_text(f"{fault} {number}\n")
+        if fault == "open":
+            os.kill(before["node"], signal.SIGKILL)
+        else:
+            lost = nodes.put("lost", b"value")
+            assert (lost.status, lost.document["error"]["applied"]) == (504, "unknown")
+        wait_until(lambda: nodes.log().count("child_failed") >= 2)
+        assert nodes.get("early").body == b"acknowledged"
+        assert nodes.put("refused", b"value").status in {503, 504}
+        assert message in nodes.log()
+        assert "Traceback" not in nodes.log()
+        faults.unlink()
+        wait_until(lambda: nodes.put("late", b"value").status == 200)
+        after = nodes.pids()
+        assert after["node"] != before["node"]
+        assert (after["supervisor"], after["gateways"]) == (
+            before["supervisor"],
+            before["gateways"],
+        )
+        assert nodes.get("early").body == b"acknowledged"
+        assert nodes.get("lost").status == 404, "its write or its sync failed"
+        assert nodes.get("refused").status == 404
+        assert nodes.damage() == []

@@ -1,9 +1,0 @@
-"""The TLS settings of the client ports."""
-
-import ssl
-
-from kvp2p.tls.contexts import client_port_context
-
-
-def test_client_cannot_start_a_second_handshake_on_its_connection() -> None:
-    assert client_port_context().options & ssl.OP_NO_RENEGOTIATION
