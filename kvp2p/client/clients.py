@@ -3,7 +3,8 @@
 Decides: where address, token and CA file come from, and which errors of httpx prove that a request
 was not sent.
 Keeps true: a step sends its request once; httpx repeats nothing and follows no redirect [I10]. The
-stream of a watch is closed when its iterator is closed.
+stream of a watch is closed when its iterator is closed. A connection is used only by the process
+and the event loop that opened it.
 """
 # ruff: noqa: SLF001  the functions of this module are the methods of its clients
 
@@ -20,6 +21,7 @@ from collections.abc import (
     Callable,
     Coroutine,
     Generator,
+    Hashable,
     Iterator,
     Sequence,
 )
@@ -79,12 +81,28 @@ class _Base(Generic[Http]):
             raise ConfigError("the token has invalid characters, such as a space or a line break")
         ca_file = os.environ.get("KVP2P_CA_FILE") if ca_file is None else os.fspath(ca_file)
         self._calls = Calls(Nodes(urls, timeout_s, retry_s), acknowledge)
-        self._http: Http = self._http_class(
-            headers={"Authorization": f"Bearer {token}"} if token else {},
-            verify=client_context(ca_file or None),
-            limits=httpx.Limits(max_connections=None),  # each watch keeps a connection
-            trust_env=False,
-        )
+        self._headers = {"Authorization": f"Bearer {token}"} if token else {}
+        self._trust = client_context(ca_file or None)
+        self._pools: dict[Hashable, Http] = {}
+
+    @staticmethod
+    def _owner() -> Hashable:
+        """Return who may use the connections that are opened now."""
+        return os.getpid()
+
+    @property
+    def _http(self) -> Http:
+        """The connections of the present owner. Those of other owners are left alone: two
+        processes that read from one socket would get each other's responses.
+        """
+        owner = self._owner()
+        if owner not in self._pools:
+            limits = httpx.Limits(max_connections=None)  # each watch keeps a connection
+            pool = self._http_class(
+                headers=self._headers, verify=self._trust, limits=limits, trust_env=False
+            )
+            self._pools.setdefault(owner, pool)
+        return self._pools[owner]
 
     def _request(self, step: Send) -> httpx.Request:
         return self._http.build_request(
@@ -100,6 +118,7 @@ class _Run:
     """Performs the steps of one call of a `Client`."""
 
     _sent: Send
+    _process: int  # the process that has sent it
     _parts: Iterator[bytes]
 
     def __init__(self, client: _Base[httpx.Client]) -> None:
@@ -119,12 +138,14 @@ class _Run:
     def _perform(self, step: Step) -> object:
         try:
             if isinstance(step, Receive):
+                if self._process != os.getpid():
+                    return Unanswered(f"the connection to {self._sent.url} belongs to the parent")
                 return next(self._parts, b"")
             self._cleanup.close()
             if isinstance(step, Pause):
                 time.sleep(step.seconds)
                 return None
-            self._sent = step
+            self._sent, self._process = step, os.getpid()
             response = self._client._http.send(self._client._request(step), stream=True)
             self._cleanup.callback(response.close)
             if step.is_stream and response.status_code == httpx.codes.OK:
@@ -240,8 +261,9 @@ def _async_iterated(
 
 
 class Client(_Base[httpx.Client]):
-    """A blocking client of one cluster. Threads may share it. Close it, or use it with `with`.
+    """A blocking client of one cluster. Close it, or use it with `with`.
 
+    Threads may share it, and children of `fork` may use it.
     Calls raise RequestFailed if nothing was written, and OutcomeUnknown if that is not certain.
     In `help`, `Plan[T]` means that a call returns T, and `Series[T]` that it yields T.
     """
@@ -274,12 +296,16 @@ class Client(_Base[httpx.Client]):
 
 
 class AsyncClient(_Base[httpx.AsyncClient]):
-    """The same as `Client`, for trio and asyncio. The tasks of one event loop may share it.
+    """The same as `Client`, for trio and asyncio. Tasks may share it.
 
     A write that is cancelled may have been applied.
     """
 
     _http_class = httpx.AsyncClient
+
+    @staticmethod
+    def _owner() -> Hashable:
+        return os.getpid(), anyio.lowlevel.current_token()
 
     get = _awaited(Calls.get)
     find = _awaited(Calls.find)

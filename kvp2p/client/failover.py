@@ -9,6 +9,7 @@ In and out: a request in; steps (`steps.py`) and a successful response out.
 
 from __future__ import annotations
 
+import os
 import random
 import threading
 import time
@@ -25,6 +26,12 @@ from kvp2p.client.steps import Pause, Plan, Send
 PAUSE_S_MIN: Final = 0.1
 PAUSE_S_MAX: Final = 2.0
 
+# Guards the newest written version of each client. A child of `fork` must not inherit it locked.
+_lock: Final = threading.Lock()
+os.register_at_fork(
+    before=_lock.acquire, after_in_parent=_lock.release, after_in_child=_lock.release
+)
+
 
 class Nodes:
     """The nodes of one client. Any number of threads or tasks may share them."""
@@ -35,7 +42,6 @@ class Nodes:
         self.retry_s = retry_s
         self.current = 0  # the index of the node that gets the next request
         self._written = b""  # versions are hex digits of one length, so they compare as text
-        self._lock = threading.Lock()
 
     def read(
         self, target: str, min_version: str | None = None, *, linearizable: bool = False
@@ -48,7 +54,7 @@ class Nodes:
     def write(self, method: str, target: str, headers: Headers, body: bytes) -> Plan[Response]:
         """Send a write. Raises RequestFailed and OutcomeUnknown."""
         response = yield from self.ask(method, target, headers, body, is_write=True)
-        with self._lock:
+        with _lock:
             self._written = max(self._written, response.headers.get(b"kv-version", b""))
         return response
 

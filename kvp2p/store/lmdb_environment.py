@@ -141,13 +141,43 @@ class Environment:
         """End one use of the file in this process. The last use closes the file."""
         with _lock:
             self.users -= 1
-            if self.users == 0:
+            if self.users == 0 and hasattr(self, "handle"):  # see `_forget_inherited_files`
                 _open.pop(self.file, None)
                 self.handle.close()
 
 
 _open: dict[FileKey, Environment] = {}
 _lock = threading.Lock()
+
+
+def _before_fork() -> None:
+    """Take the spare transaction of each file that is open for reading. A child would free the
+    reader slot of a spare transaction when it drops the file, but not that of an open one.
+    """
+    _held_during_fork.extend([one.handle.begin() for one in _open.values() if one.is_readonly])
+
+
+def _forget_inherited_files() -> None:
+    """In a child of `fork`, drop the files that the parent has opened for reading.
+
+    Their reader slots belong to the parent. If the child used them, they would be freed when the
+    parent ends, and the node would overwrite pages that the child is reading. If the child closed
+    a file, it would free the slots of the parent. py-lmdb drops an inherited file without that.
+    """
+    global _lock
+    _lock = threading.Lock()  # a thread of the parent may have held it
+    _held_during_fork.clear()
+    for environment in [one for one in _open.values() if one.is_readonly]:
+        del _open[environment.file], environment.handle
+        environment.tables.clear()
+
+
+_held_during_fork: list[lmdb.Transaction[bytes]] = []
+os.register_at_fork(
+    before=_before_fork,
+    after_in_parent=_held_during_fork.clear,
+    after_in_child=_forget_inherited_files,
+)
 
 
 def file_key(directory: Path) -> FileKey | None:

@@ -66,7 +66,6 @@ class LmdbStore:
         another value that is recognised as damaged (`encryption/encrypted_tables.py`).
         """
         self._environment = environment
-        self._handle = environment.handle
         self._free = free
         self._decoded: Decoded = {}
         # The number of the last write transaction of this store, and its cache. Both are in one
@@ -208,7 +207,8 @@ class LmdbStore:
         """
         try:
             transaction = cast(
-                "lmdb.Transaction[bytes]", self._handle.begin(buffers=cast("Any", views))
+                "lmdb.Transaction[bytes]",
+                self._environment.handle.begin(buffers=cast("Any", views)),
             )
             try:
                 yield StoreReadTransaction(self.tables(transaction), self._decoded)
@@ -235,7 +235,7 @@ class LmdbStore:
                 f"{STORE_RESERVE_BYTES >> 20} MiB are left, and only deletes may use them"
             )
         try:
-            transaction = self._handle.begin(write=True)
+            transaction = self._environment.handle.begin(write=True)
             is_open = True
             try:
                 # LMDB numbers commits without gaps. Use the cache only if it is from the last
@@ -279,7 +279,7 @@ class LmdbStore:
     def bytes_in_use(self) -> int:
         """Return the size of all pages that are in use now."""
         try:
-            with self._handle.begin() as transaction:
+            with self._environment.handle.begin() as transaction:
                 return self._environment.bytes_in_use(transaction)
         except lmdb.Error as error:
             raise self.translated(error) from error
@@ -287,7 +287,7 @@ class LmdbStore:
     def reader_check(self) -> int:
         """Free the reader slots of processes that have ended. Return the number of these slots."""
         try:
-            return self._handle.reader_check()
+            return self._environment.handle.reader_check()
         except lmdb.Error as error:
             raise self.translated(error) from error
 
@@ -300,12 +300,12 @@ class LmdbStore:
 
     def used_bytes(self) -> int:
         """Return the size of all pages that were ever in use: the size of the file."""
-        return (self._handle.info()["last_pgno"] + 1) * self.page_bytes
+        return (self._environment.handle.info()["last_pgno"] + 1) * self.page_bytes
 
     @property
     def page_bytes(self) -> int:
         """The size of a page of the file."""
-        return self._handle.stat()["psize"]
+        return self._environment.handle.stat()["psize"]
 
     def free_bytes(self) -> int:
         """Return by how many bytes the file can grow."""

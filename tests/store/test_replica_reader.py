@@ -527,3 +527,32 @@ def test_check_of_a_replica_detects_a_replaced_store(
     ):
         replica.check()
         assert replica.namespaces() == ()
+
+
+FORKING_READER = """
+import os, sys, kvp2p
+replica = kvp2p.Replica(sys.argv[1])
+assert replica.get("things", "key") == b"value of key"
+
+def readers():
+    slots = replica.store.environment.handle.readers().splitlines()[1:]
+    return {int(slot.split()[0]) for slot in slots}
+
+if not os.fork():
+    assert replica.get("things", "key") == b"value of key"
+    print(os.getpid() in readers(), flush=True)
+    replica.close()
+    sys.exit()
+os.wait()
+print(os.getpid() in readers())
+assert replica.get("things", "key") == b"value of key"
+"""
+
+
+@pytest.mark.slow
+def test_child_of_fork_has_its_own_reader_slots_and_leaves_those_of_its_parent(node: Node) -> None:
+    """Without a slot of its own, a reader may get pages that the node has used again."""
+    node.put(b"key")
+    command = [sys.executable, "-c", FORKING_READER, str(node.directory)]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert (done.stdout, done.stderr) == ("True\nTrue\n", "")

@@ -20,12 +20,15 @@ transaction tells whether there was a commit.
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Final, NamedTuple, Self
+from typing import Any, Final, NamedTuple, NoReturn, Self
+from weakref import WeakSet
 
 import lmdb
 
@@ -40,7 +43,7 @@ from kvp2p.core.data.entry import (
     row_version,
 )
 from kvp2p.core.data.system_rows import NAMESPACE_PREFIX, Namespace, decode_namespace
-from kvp2p.core.errors import RequestError, StoreCorrupt
+from kvp2p.core.errors import RequestError, StoreCorrupt, StoreError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, AccountId, NamespaceId, Version
 from kvp2p.core.limits import KEY_BYTES_MAX, LIST_KEYS_MAX, WATCH_POLL_SECONDS
 from kvp2p.core.machine.garbage_collection.leader_clock import OFFSET_CHANGE_MS_MIN
@@ -196,12 +199,13 @@ class View:
 class Replica:
     """Reads the store of a node, whether the node runs or not. It must be closed at the end.
 
-    Threads may share it. `path` is the data directory of the node, or the directory of the store in
-    it. `now` returns the current time in unix seconds, by which rows expire (default:
-    `leader_time_from_file`). `wall_s` returns the time of the wall clock. `account` is the account
-    whose namespaces can be named by their titles (default: the first account of the cluster).
-    Raises StoreError when there is no readable store, and MasterKeyError, one of its subclasses,
-    when the store is encrypted and this process cannot read the master key.
+    Threads may share it, and a child of `fork` may use it if no thread was reading at the fork.
+    `path` is the data directory of the node, or the directory of the store in it. `now` returns the
+    current time in unix seconds, by which rows expire (default: `leader_time_from_file`). `wall_s`
+    returns the time of the wall clock. `account` is the account whose namespaces can be named by
+    their titles (default: the first account of the cluster). Raises StoreError when there is no
+    readable store, and MasterKeyError, one of its subclasses, when the store is encrypted and this
+    process cannot read the master key.
     """
 
     def __init__(
@@ -215,10 +219,15 @@ class Replica:
         directory = Path(path)
         if not (directory / DATA_FILE).exists() and (directory / STORE_DIRECTORY).exists():
             directory /= STORE_DIRECTORY
-        self.store = LmdbStore.open(directory, readonly=True)
         self._given_now = now
         self._wall_s = wall_s
         self._account = account
+        self._directory = directory.absolute()
+        self._open(directory)
+        _replicas.add(self)
+
+    def _open(self, directory: Path) -> None:
+        self.store = LmdbStore.open(directory, readonly=True)
         self.tables: dict[str, Any] = self.store.environment.tables
         self._rows = self.tables[ROWS]
         self.begin: Callable[..., lmdb.Transaction[bytes]] = self.store.environment.handle.begin
@@ -230,8 +239,20 @@ class Replica:
         self._known = _Known(-1, 0, b"", KnownNamespaces((), {}))
         self._hot = (self._known.transaction, self._known.names.ids)
 
+    @staticmethod
+    def _open_all_again() -> None:
+        """In a child of `fork`, open each `Replica` again (see `lmdb_environment.py`)."""
+        for replica in _replicas:
+            del replica.begin, replica._rows  # noqa: SLF001  they refer to the inherited file
+        for replica in _replicas:
+            try:
+                replica._open(replica._directory)  # noqa: SLF001
+            except StoreError as error:
+                replica.begin, replica._rows = partial(_raise, error), None  # noqa: SLF001
+
     def close(self) -> None:
         """Close the file. All views must have ended."""
+        _replicas.discard(self)
         self.store.close()
 
     def __enter__(self) -> Self:
@@ -489,6 +510,14 @@ class Replica:
         known = self._known = _Known(number, offset_ms, generation, names)
         self._hot = (number, names.ids)
         return known
+
+
+def _raise(error: StoreError, *_: object) -> NoReturn:
+    raise error
+
+
+_replicas: WeakSet[Replica] = WeakSet()
+os.register_at_fork(after_in_child=Replica._open_all_again)  # noqa: SLF001
 
 
 # --- The namespaces that a `Replica` knows between two reads.
