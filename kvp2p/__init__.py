@@ -3,7 +3,7 @@
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from kvp2p.client import AsyncClient, Client
+    from kvp2p.client.client import AsyncClient, Client
     from kvp2p.store.reads.replica import Replica
 
 __all__ = ["AsyncClient", "Client", "Replica", "__version__"]
@@ -19,7 +19,7 @@ def __getattr__(name: str) -> object:
 
         return Replica
     if name in ("AsyncClient", "Client"):
-        from kvp2p import client
+        from kvp2p.client import client
 
         return getattr(client, name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -98,7 +98,10 @@ def _print_version(*, asked: bool) -> None:
 def program(
     context: typer.Context,
     url: Annotated[
-        str, typer.Option("--url", envvar="KVP2P_URL", help="Address of any node.")
+        str,
+        typer.Option(
+            "--url", envvar="KVP2P_URL", help="Address of any node, or several with commas."
+        ),
     ] = URL_DEFAULT,
     token: Annotated[
         str | None,
@@ -128,7 +131,7 @@ def program(
 ) -> None:
     """Store the options that all commands share. They are also valid after the command's name."""
     del version
-    context.obj = Session(url, token or None, as_json, ca_file=ca_file or None)
+    context.obj = Session(tuple(url.split(",")), token or None, as_json, ca_file=ca_file or None)
 
 
 @cache

@@ -13,7 +13,7 @@ from typing import Annotated, Any, Final
 import typer
 
 from kvp2p.cli.failures import INTERRUPTED, REFUSED, UNKNOWN, Failure, usage
-from kvp2p.cli.session import Session, data_address
+from kvp2p.cli.session import Session
 from kvp2p.client.status.members import ask_for_statuses
 
 SHORT_ID_CHARS: Final = 8  # tables show this many digits of a node id
@@ -25,7 +25,7 @@ Node = Annotated[
 
 def members_of(session: Session) -> list[dict[str, Any]]:
     """Return the members that the node of this session knows, ordered by name."""
-    members: list[dict[str, Any]] = session.api("GET", "/admin/v1/members")["members"]
+    members: list[dict[str, Any]] = session.api("GET", "/members")["members"]
     return sorted(members, key=lambda member: (member["name"], member["node_id"]))
 
 
@@ -64,7 +64,7 @@ def session_with(session: Session, member: Mapping[str, Any]) -> Session:
 
 def leader_session(session: Session) -> Session:
     """Return a session with the leader. Raises Failure if the leader is unknown or silent."""
-    leader = session.api("GET", "/admin/v1/leader")["leader"] or {}
+    leader = session.api("GET", "/leader")["leader"] or {}
     if "api_url" not in leader:
         raise Failure(
             REFUSED, "no_leader", f"the node {session.health['name']} does not know the leader"
@@ -78,7 +78,7 @@ def leader_session(session: Session) -> Session:
 def send_admin_command(session: Session, path: str, document: object = None) -> None:
     """Send an admin command about the leader to the node of this session."""
     try:
-        session.api("POST", f"/admin/v1/leader/{path}", document)
+        session.api("POST", f"/leader/{path}", document)
     except Failure as failure:
         if failure.code == "no_leader":
             raise Failure(
@@ -102,31 +102,23 @@ def ask_members(session: Session, members: Sequence[dict[str, Any]]) -> list[dic
     # --api-url is the address of one node only. Ask the others at their advertised addresses.
     own = {session.health["node_id"]: session.api_url} if session.api_url else {}
     urls = [own.get(one["node_id"], session.advertised(one["api_url"])) for one in members]
-    return session.read(lambda headers: ask_for_statuses(members, urls, headers, session.ca_file))
+    return session.run(
+        lambda: ask_for_statuses(members, urls, session.token or "", session.ca_file)
+    )
 
 
 # --- The data ports of other nodes, for commands that ask more than one node.
 
 MEMBERS_TIMEOUT_S: Final = 3.0  # a firewall may drop connections to the API port; guess
 
-OtherUrls = Annotated[
-    list[str] | None,
-    typer.Option(
-        "--other-url",
-        help="Address of another node. Repeatable. [default: all members, with an admin token]",
-        metavar="URL",
-        show_default=False,
-    ),
-]
 
-
-def other_data_urls(session: Session, given: Sequence[str] | None) -> list[str] | None:
-    """Return the addresses in --other-url, or else those of all other members.
+def other_data_urls(session: Session) -> list[str] | None:
+    """Return the addresses in --url if there are several, or else those of all other members.
 
     Return None if the node does not list its members, which needs an admin token.
     """
-    if given:
-        return [data_address("--other-url", url) for url in given]
+    if len(session.urls) > 1:
+        return list(session.urls)
     quick = replace(session, timeout_s=MEMBERS_TIMEOUT_S)
     try:
         members = members_of(quick)

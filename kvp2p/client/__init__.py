@@ -1,15 +1,26 @@
-"""The clients for applications. See docs/clients.md."""
+"""The results and errors of `kvp2p.Client` and `kvp2p.AsyncClient`. See docs/clients.md.
 
-from kvp2p.client.clients import AsyncClient, Client
-from kvp2p.client.documents import Author, Change, Delete, PastVersion, Put, UrlToken
-from kvp2p.client.failures import ConditionFailed, OutcomeUnknown, RequestFailed, Unavailable
-from kvp2p.client.pipelined import Found, KeyInfo, KeyPage, Namespace
+The two classes are in `client.py`. They are not imported here, because httpx takes long to load.
+"""
+
+from kvp2p.client.documents import (
+    Author,
+    Change,
+    Delete,
+    Found,
+    KeyInfo,
+    KeyPage,
+    Namespace,
+    PastVersion,
+    Put,
+    UrlToken,
+    WrittenVersion,
+)
+from kvp2p.client.errors import ConditionFailed, OutcomeUnknown, RequestFailed, Unavailable
 
 __all__ = [
-    "AsyncClient",
     "Author",
     "Change",
-    "Client",
     "ConditionFailed",
     "Delete",
     "Found",
@@ -22,4 +33,5 @@ __all__ = [
     "RequestFailed",
     "Unavailable",
     "UrlToken",
+    "WrittenVersion",
 ]

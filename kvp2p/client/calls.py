@@ -1,32 +1,48 @@
 """The calls of `Client` and `AsyncClient`, written once and without I/O.
 
 Decides: the request of each call, and what its response means.
-In and out: each method is a generator of steps (`steps.py`). `clients.py` turns it into a method of
+In and out: each method is a generator of steps (`steps.py`). `client.py` turns it into a method of
 each client, with the same parameters and docstring.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterable
-from typing import Any, Literal
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from typing import IO, Any, Literal, cast
 
 from kvp2p.client.documents import (
     Change,
     Delete,
+    Found,
+    KeyInfo,
+    KeyPage,
+    Namespace,
     PastVersion,
     Put,
     UrlToken,
+    WrittenVersion,
+    key_page,
     operation_document,
     past_version_of,
 )
+from kvp2p.client.errors import RequestFailed, Unavailable, failure_of
 from kvp2p.client.failover import Nodes, target_of
-from kvp2p.client.failures import RequestFailed, Unavailable
-from kvp2p.client.pipelined import Found, KeyInfo, KeyPage, Namespace, Response
-from kvp2p.client.pipelined.outcomes import key_page
-from kvp2p.client.pipelined.request import Headers, put_headers
-from kvp2p.client.steps import Deliver, Plan, Series
+from kvp2p.client.steps import (
+    ConnectionLost,
+    Deliver,
+    FileBody,
+    Headers,
+    OnProgress,
+    Plan,
+    Receive,
+    Response,
+    Send,
+    Series,
+)
 from kvp2p.client.watching import watch_events
+from kvp2p.core.limits import VALUE_BYTES_MAX
 
 Acknowledge = Literal["majority", "all"]
 
@@ -73,27 +89,67 @@ class Calls:
                 return None
             raise
 
+    def download(
+        self,
+        namespace: str,
+        key: str,
+        write: Callable[[bytes], object],
+        *,
+        min_version: str | None = None,
+        linearizable: bool = False,
+        on_progress: OnProgress | None = None,
+    ) -> Plan[KeyInfo | None]:
+        """Pass a value in parts to `write`, such as the method of a file. Return its version,
+        metadata and expiry, or None if the key does not exist.
+
+        If the connection ends within the value, the call raises Unavailable, and the parts so far
+        are not the whole value. The options work as in `find` and `put`.
+        """
+        try:
+            response = yield from self._nodes.read(
+                target_of(namespace, key), min_version, linearizable=linearizable, is_stream=True
+            )
+        except RequestFailed as failure:
+            if failure.code == "key_not_found":
+                return None
+            raise
+        done, total = 0, int(response.headers.get(b"content-length", 0))
+        while part := (yield Receive()):
+            if isinstance(part, ConnectionLost):
+                lost = f"the connection was lost after {done} of {total} bytes: {part.reason}"
+                raise Unavailable("connection_lost", lost)
+            write(part)
+            done += len(part)
+            if on_progress is not None:
+                on_progress(done, total)
+        head = Found(response)
+        return KeyInfo(key, head.version, head.metadata, head.expires_at)
+
     def put(
         self,
         namespace: str,
         key: str,
-        value: bytes | str,
+        value: bytes | str | IO[bytes],
         *,
         metadata: Any = None,
         expires_in_s: int | None = None,
         expires_at: int | None = None,
         if_version: str | None = None,
         if_exists: bool | None = None,
-    ) -> Plan[str]:
+        on_progress: OnProgress | None = None,
+    ) -> Plan[WrittenVersion]:
         """Store a value, and return its version. Text is stored as UTF-8.
+
+        A seekable binary file is sent in parts, from its position to its end. After each part,
+        `on_progress` gets the bytes that are done and the total. If the file becomes shorter
+        meanwhile, nothing is stored, and ValueError is raised.
 
         `metadata` is anything that JSON can express, up to 1024 bytes. The key expires in
         `expires_in_s` (at least 60), or at the unix time `expires_at`. Raises ConditionFailed if
         the key does not have the version `if_version`, or does not meet `if_exists`.
         """
-        headers = put_headers(metadata, if_version, if_exists is False, expires_in_s, expires_at)
-        headers += _exists_header(if_version, if_exists)
-        body = value.encode() if isinstance(value, str) else bytes(memoryview(value))
+        headers = put_headers(metadata, if_version, if_exists, expires_in_s, expires_at)
+        body = _body_of(value, on_progress)
         return _version((yield from self._write("PUT", target_of(namespace, key), headers, body)))
 
     def delete(
@@ -103,16 +159,15 @@ class Calls:
         *,
         if_version: str | None = None,
         if_exists: bool | None = None,
-    ) -> Plan[str]:
+    ) -> Plan[WrittenVersion]:
         """Delete a key, and return the version of the deletion.
 
         Conditions work as in `put`, but nodes reject `if_exists=False`.
         """
-        headers = put_headers(None, if_version, if_exists is False, None, None)
-        headers += _exists_header(if_version, if_exists)
+        headers = put_headers(None, if_version, if_exists, None, None)
         return _version((yield from self._write("DELETE", target_of(namespace, key), headers)))
 
-    def write(self, namespace: str, operations: Iterable[Put | Delete]) -> Plan[str]:
+    def write(self, namespace: str, operations: Iterable[Put | Delete]) -> Plan[WrittenVersion]:
         """Apply all operations or none, and return their common version.
 
         There may be 1 to 256 operations, with different keys and 192 KiB together. Raises
@@ -214,29 +269,113 @@ class Calls:
         """Create a namespace, or return the one that has this title."""
         response = yield from self._write("PUT", target_of(title))
         document = _document(response)
-        return Namespace(document["id"], document["title"], created=response.status == 201)
+        return Namespace(
+            document["id"], document["title"], response.status == 201, _version(response)
+        )
 
-    def delete_namespace(self, namespace: str) -> Plan[None]:
-        """Delete a namespace with all its keys."""
-        yield from self._write("DELETE", target_of(namespace))
+    def delete_namespace(self, namespace: str) -> Plan[WrittenVersion]:
+        """Delete a namespace with all its keys, and return the version of the deletion."""
+        return _version((yield from self._write("DELETE", target_of(namespace))))
+
+    def health(self, *, api_url: str | None = None) -> Plan[dict[str, Any]]:
+        """Return the name, the ids and the addresses of a node. This needs no token.
+
+        The call asks the first node that answers, or only the API port at `api_url`.
+        """
+        if api_url is None:
+            return _document((yield from self._nodes.ask("GET", "/healthz")))
+        return _document((yield from self._ask_once("GET", api_url, "/healthz", None)))
+
+    def admin(
+        self, method: str, path: str, document: object = None, *, api_url: str | None = None
+    ) -> Plan[dict[str, Any]]:
+        """Send a request to /admin/v1 plus `path`, and return the JSON of the response, or {}.
+
+        The request goes once to the API port at `api_url`. The default is the port that the first
+        node that answers advertises. Name the port for requests that concern one node, such as
+        POST /leader/force.
+        """
+        if api_url is None:
+            advertised = (yield from self.health())["api_url"]
+            api_url = with_scheme_of(self._nodes.urls, advertised)
+        response = yield from self._ask_once(method, api_url, f"/admin/v1{path}", document)
+        try:
+            return {} if response.status == 204 else _document(response)
+        except RequestFailed:
+            raise failure_of(response, api_url, is_write=method != "GET") from None
+
+    def _ask_once(self, method: str, url: str, target: str, document: object) -> Plan[Response]:
+        body = b"" if document is None else json.dumps(document).encode("ascii")
+        is_write = method != "GET"
+        result = yield Send(method, url, target, (), body, self._nodes.timeout_s, is_write)
+        if isinstance(result, Response) and 200 <= result.status < 300:
+            return result
+        raise failure_of(result, url, is_write=is_write)
 
     def _write(
-        self, method: str, target: str, headers: Headers = (), body: bytes = b""
+        self, method: str, target: str, headers: Headers = (), body: bytes | FileBody = b""
     ) -> Plan[Response]:
         return self._nodes.write(method, target, headers + self._write_headers, body)
 
 
-def _exists_header(if_version: str | None, if_exists: bool | None) -> Headers:
-    return ((b"If-Match", b"*"),) if if_exists and if_version is None else ()
+def with_scheme_of(chosen: Sequence[str], advertised: str) -> str:
+    """Return the address to use for an address that a node advertises.
+
+    If the user has chosen HTTPS, other ports and nodes must not get the token without encryption.
+    All ports that answer HTTP also answer HTTPS.
+    """
+    is_encrypted = any(url.lower().startswith("https:") for url in chosen)
+    return advertised.replace("http:", "https:", 1) if is_encrypted else advertised
 
 
-def _version(response: Response) -> str:
-    return response.headers.get(b"kv-version", b"").decode("ascii")
+def put_headers(
+    metadata: Any,
+    if_version: str | None,
+    if_exists: bool | None,
+    expires_in_s: int | None,
+    expires_at: int | None,
+) -> Headers:
+    """Return the headers for the metadata, the condition and the expiry of a write."""
+    headers: list[tuple[bytes, bytes]] = []
+    if metadata is not None:
+        headers.append(
+            (b"KV-Metadata", json.dumps(metadata, separators=(",", ":")).encode("ascii"))
+        )
+    if if_version is not None:
+        headers.append((b"If-Match", b'"%s"' % if_version.encode("ascii")))
+    elif if_exists:
+        headers.append((b"If-Match", b"*"))
+    if if_exists is False:
+        headers.append((b"If-None-Match", b"*"))
+    if expires_in_s is not None:
+        headers.append((b"KV-Expires-In", b"%d" % expires_in_s))
+    if expires_at is not None:
+        headers.append((b"KV-Expires-At", b"%d" % expires_at))
+    return tuple(headers)
 
 
-def _document(response: Response) -> Any:
-    try:
-        return json.loads(response.body)
-    except ValueError as error:
-        message = "the answer is not JSON, so it is not from a kvp2p node; check the address"
-        raise RequestFailed("not_a_node", message, response.status) from error
+def _body_of(value: bytes | str | IO[bytes], on_progress: OnProgress | None) -> bytes | FileBody:
+    if isinstance(value, str):
+        return value.encode()
+    if not hasattr(value, "seek"):
+        return bytes(memoryview(value))
+    body = FileBody(cast("IO[bytes]", value), on_progress)
+    # A node would close the connection during the upload, which may destroy its answer.
+    if len(body) > VALUE_BYTES_MAX:
+        message = f"the value has {len(body)} bytes; the limit is {VALUE_BYTES_MAX}"
+        raise RequestFailed("value_too_large", message)
+    return body if len(body) else b""
+
+
+def _version(response: Response) -> WrittenVersion:
+    version = WrittenVersion(response.headers.get(b"kv-version", b"").decode("ascii"))
+    version.is_visible = response.headers.get(b"kv-visible") != b"pending"
+    return version
+
+
+def _document(response: Response) -> dict[str, Any]:
+    with suppress(ValueError):
+        if isinstance(document := json.loads(response.body), dict):
+            return document
+    message = "the answer is not JSON, so it is not from a kvp2p node; check the address"
+    raise RequestFailed("not_a_node", message, response.status)

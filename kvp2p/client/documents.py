@@ -1,15 +1,100 @@
-"""What the clients send and return as JSON: operations, events, past versions and URL tokens.
+"""What the client sends and returns: values, keys, operations, events and URL tokens.
 
 A version is 40 hex digits. `expires_at` is a unix time in seconds.
 """
 
 from __future__ import annotations
 
+import json
 from base64 import b64decode, b64encode
-from dataclasses import KW_ONLY, dataclass
+from dataclasses import KW_ONLY, dataclass, field
+from functools import cached_property
 from typing import Any, Literal
 
+from kvp2p.client.steps import Response
+
 EventKind = Literal["put", "delete", "expired", "ready", "reset"]
+
+
+class WrittenVersion(str):  # noqa: SLOT000  a subclass of str can have no slot
+    """The version of a write. `is_visible` is false if the node that took the write does not show
+    it yet. The client's own reads wait for it.
+    """
+
+    is_visible = True
+
+
+@dataclass(frozen=True, slots=True)
+class Namespace:
+    """A namespace. `created` is true only if this request created it.
+
+    Only the result of `create_namespace` has a `version`.
+    """
+
+    id: str
+    title: str
+    created: bool = False
+    version: str = field(default="", compare=False)
+
+
+class Found:
+    """A value that was read. Version, metadata and expiry are decoded when they are used."""
+
+    def __init__(self, response: Response) -> None:
+        self.value = response.body
+        self._response = response
+
+    @property
+    def version(self) -> str:
+        """The version of the value: 40 hex digits."""
+        return self._response.headers[b"kv-version"].decode("ascii")
+
+    @cached_property
+    def metadata(self) -> Any:
+        """The decoded JSON metadata, or None."""
+        raw = self._response.headers.get(b"kv-metadata")
+        return None if raw is None else json.loads(raw)
+
+    @property
+    def expires_at(self) -> int | None:
+        """The unix time at which the key expires, in seconds, or None."""
+        raw = self._response.headers.get(b"kv-expires-at")
+        return None if raw is None else int(raw)
+
+    def __repr__(self) -> str:
+        return f"Found(value_bytes={len(self.value)}, version={self.version!r})"
+
+
+@dataclass(frozen=True, slots=True)
+class KeyInfo:
+    """One key of a list."""
+
+    name: str
+    version: str
+    metadata: Any = None
+    expires_at: int | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class KeyPage:
+    """One page of a list. Pass `cursor` to the next call. The last page has no cursor.
+
+    With a delimiter, `prefixes` are the groups of keys that `keys` leaves out.
+    """
+
+    keys: tuple[KeyInfo, ...]
+    cursor: str | None
+    prefixes: tuple[str, ...] = ()
+
+
+def key_page(document: dict[str, Any]) -> KeyPage:
+    """Return the page in the response to a list."""
+    keys = tuple(
+        KeyInfo(key["name"], key["version"], key.get("metadata"), key.get("expiration"))
+        for key in document["keys"]
+    )
+    cursor = None if document["list_complete"] else document["cursor"]
+    return KeyPage(keys, cursor, tuple(document.get("prefixes", ())))
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,7 +199,7 @@ def operation_document(operation: Put | Delete) -> dict[str, Any]:
             "expires_in": operation.expires_in_s,
             "expires_at": operation.expires_at,
         }
-    return {name: field for name, field in document.items() if field is not None}
+    return {name: one for name, one in document.items() if one is not None}
 
 
 def change_of(

@@ -17,14 +17,22 @@ from collections.abc import Sequence
 from typing import Final
 from urllib.parse import quote
 
-from kvp2p.client.failures import OutcomeUnknown, RequestFailed, Unavailable, failure_of
-from kvp2p.client.pipelined import ConnectionLost, Response
-from kvp2p.client.pipelined.request import LINEARIZABLE, Headers, encode_fields
-from kvp2p.client.steps import Pause, Plan, Send
+from kvp2p.client.errors import OutcomeUnknown, RequestFailed, Unavailable, failure_of
+from kvp2p.client.steps import (
+    ConnectionLost,
+    FileBody,
+    Headers,
+    Pause,
+    Plan,
+    Response,
+    Send,
+    encode_fields,
+)
 
 # Guesses. A new leader takes over within a second or a few.
 PAUSE_S_MIN: Final = 0.1
 PAUSE_S_MAX: Final = 2.0
+LINEARIZABLE: Final[Headers] = ((b"KV-Consistency", b"linearizable"),)
 
 # Guards the newest written version of each client. A child of `fork` must not inherit it locked.
 _lock: Final = threading.Lock()
@@ -44,14 +52,22 @@ class Nodes:
         self._written = b""  # versions are hex digits of one length, so they compare as text
 
     def read(
-        self, target: str, min_version: str | None = None, *, linearizable: bool = False
+        self,
+        target: str,
+        min_version: str | None = None,
+        *,
+        linearizable: bool = False,
+        is_stream: bool = False,
     ) -> Plan[Response]:
         """Send a GET. Raises RequestFailed."""
         version = max(b"" if linearizable else self._written, (min_version or "").encode("ascii"))
         headers: Headers = ((b"KV-Min-Version", version),) if version else ()
-        return self.ask("GET", target, headers + LINEARIZABLE if linearizable else headers)
+        headers += LINEARIZABLE if linearizable else ()
+        return self.ask("GET", target, headers, is_stream=is_stream)
 
-    def write(self, method: str, target: str, headers: Headers, body: bytes) -> Plan[Response]:
+    def write(
+        self, method: str, target: str, headers: Headers, body: bytes | FileBody
+    ) -> Plan[Response]:
         """Send a write. Raises RequestFailed and OutcomeUnknown."""
         response = yield from self.ask(method, target, headers, body, is_write=True)
         with _lock:
@@ -63,20 +79,21 @@ class Nodes:
         method: str,
         target: str,
         headers: Headers = (),
-        body: bytes = b"",
+        body: bytes | FileBody = b"",
         *,
         is_write: bool = False,
+        is_stream: bool = False,
     ) -> Plan[Response]:
         """Send a request until a node serves it, or until it must not be sent again."""
         encode_fields(headers)  # raises ValueError for line breaks
         rounds = Rounds(self, self.retry_s)
         while True:
             result: Response | ConnectionLost = yield Send(
-                method, rounds.url, target, headers, body, self.timeout_s
+                method, rounds.url, target, headers, body, self.timeout_s, is_write, is_stream
             )
             if isinstance(result, Response) and 200 <= result.status < 300:
                 return result
-            failure = failure_of(result, is_write=is_write, body_bytes=len(body))
+            failure = failure_of(result, rounds.url, is_write=is_write, body_bytes=len(body))
             if isinstance(failure, Unavailable | OutcomeUnknown):
                 self.current = rounds.next_node
             if not isinstance(failure, Unavailable):
@@ -131,7 +148,7 @@ def target_of(namespace: str, key: str | None = None, /, **query: str | int | No
     """
     path = "/".join(_segment(name) for name in ("v1", namespace, key) if name is not None)
     parameters = [
-        name if value is True else f"{name}={quote(str(value), safe='')}"
+        name if value is True else f"{name}={_segment(str(value))}"
         for name, value in query.items()
         if value is not None and value is not False and value != ""
     ]

@@ -1,4 +1,4 @@
-"""The steps that a call asks its client to perform.
+"""The steps that a call asks its client to perform, and their results.
 
 A call is a generator that does no I/O: a `Plan`. It yields a step, and gets the result of the step
 back. `Client` performs the steps with blocking I/O, and `AsyncClient` with `await`.
@@ -6,13 +6,112 @@ back. `Client` performs the steps with blocking I/O, and `AsyncClient` with `awa
 
 from __future__ import annotations
 
-from collections.abc import Generator
+import re
+from collections.abc import Callable, Generator, Iterator
 from dataclasses import dataclass
-from typing import Any, Generic, TypeVar
-
-from kvp2p.client.pipelined.request import Headers
+from functools import cached_property
+from io import SEEK_END
+from typing import IO, Any, Final, Generic, TypeVar
 
 T = TypeVar("T")
+Headers = tuple[tuple[bytes, bytes], ...]
+# Gets the bytes that are done, and the bytes of the whole value.
+OnProgress = Callable[[int, int], object]
+
+_PART_BYTES: Final = 256 * 1024
+_FORBIDDEN_IN_HEADER: Final = re.compile(rb"[\x00\r\n]")
+# A gateway may let a large request wait 10 s for memory, and 60 s for other large values. Then the
+# write and the reply may each take one second for each MiB.
+LARGE_BYTES: Final = 32_768
+LARGE_WAIT_S: Final = 70.0
+LARGE_S_PER_MIB: Final = 2.0
+
+
+def large_s(request_bytes: int) -> float:
+    """Return how many seconds the response to a request of this size may take in addition."""
+    is_large = request_bytes > LARGE_BYTES
+    return LARGE_WAIT_S + -(-request_bytes // 2**20) * LARGE_S_PER_MIB if is_large else 0.0
+
+
+def encode_fields(fields: Headers) -> bytes:
+    """Return the header lines. Raises ValueError for line breaks in a name or value."""
+    return b"".join([_checked(name) + b": " + _checked(value) + b"\r\n" for name, value in fields])
+
+
+def _checked(field: bytes) -> bytes:
+    if _FORBIDDEN_IN_HEADER.search(field):
+        raise ValueError(f"a header must not have line breaks: {field!r}")
+    return field
+
+
+class FileBody:
+    """The rest of a seekable file, as the body of a request. Only one part is in memory [I9].
+
+    `is_complete` is false until the last part is taken. Without that part, nodes store nothing.
+    """
+
+    def __init__(self, file: IO[bytes], on_progress: OnProgress | None) -> None:
+        self._file, self._on_progress = file, on_progress
+        self._start = file.tell()
+        self._value_bytes = file.seek(0, SEEK_END) - self._start
+        self.is_complete = False
+
+    def __len__(self) -> int:
+        return self._value_bytes
+
+    def __iter__(self) -> Iterator[bytes]:
+        """Yield the parts from the start. Raises ValueError if the file has become shorter."""
+        self._file.seek(self._start)
+        left = self._value_bytes
+        while left:
+            part = self._file.read(min(left, _PART_BYTES))
+            if not part:
+                raise ValueError(f"the file no longer has {self._value_bytes} bytes")
+            left -= len(part)
+            self.is_complete = not left
+            yield part
+            if self._on_progress is not None:
+                self._on_progress(self._value_bytes - left, self._value_bytes)
+
+
+class Response:
+    """One response. The dict of headers is built when it is first used."""
+
+    def __init__(
+        self, status: int, raw_headers: list[tuple[bytes, bytes]], body: bytes, *, closes: bool
+    ) -> None:
+        self.status = status
+        self.raw_headers = raw_headers
+        self.body = body
+        self.closes = closes
+
+    @cached_property
+    def headers(self) -> dict[bytes, bytes]:
+        """Header values by lower-case name. Repeated headers are joined with a comma."""
+        headers: dict[bytes, bytes] = {}
+        for raw_name, value in self.raw_headers:
+            name = raw_name.lower()
+            headers[name] = headers[name] + b", " + value if name in headers else value
+        return headers
+
+    def __repr__(self) -> str:
+        return f"Response(status={self.status}, body_bytes={len(self.body)})"
+
+
+class ConnectionLost(Exception):
+    """The connection ended before the response. Callers of a client never get this exception."""
+
+    def __init__(self, reason: str) -> None:
+        super().__init__(reason)
+        self.reason = reason
+
+
+class NotSent(ConnectionLost):
+    """No node has the whole request. It is safe to send it again."""
+
+
+class Unanswered(ConnectionLost):
+    """A node may have the request, but no valid response came."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,8 +126,9 @@ class Send:
     url: str
     target: str
     headers: Headers
-    body: bytes
+    body: bytes | FileBody
     timeout_s: float
+    is_write: bool = False
     is_stream: bool = False
 
 

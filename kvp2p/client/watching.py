@@ -17,10 +17,9 @@ from collections.abc import Callable, Iterator
 from typing import Any, Final, get_args
 
 from kvp2p.client.documents import Change, EventKind, change_of
+from kvp2p.client.errors import RequestFailed, Unavailable, failure_of
 from kvp2p.client.failover import Nodes, Rounds
-from kvp2p.client.failures import RequestFailed, Unavailable, failure_of
-from kvp2p.client.pipelined import ConnectionLost, Response
-from kvp2p.client.steps import Deliver, Receive, Send, Series
+from kvp2p.client.steps import ConnectionLost, Deliver, Receive, Response, Send, Series
 
 SILENCE_S_MAX: Final = 25.0  # nodes send a heartbeat every 10 s
 EVENT_BYTES_MAX: Final = 2 << 20  # 192 KiB of control characters take 1.2 MB as JSON [I9]
@@ -58,10 +57,10 @@ def _follow(stream: EventStream, target: str) -> Series[Change]:
     """Deliver the events of one connection. It always ends with an error that says why."""
     result = yield Send("GET", stream.url, target, (), b"", SILENCE_S_MAX, is_stream=True)
     if not (isinstance(result, Response) and result.status == 200):
-        raise failure_of(result, is_write=False)
+        raise failure_of(result, stream.url, is_write=False)
     while received := (yield Receive()):
         if isinstance(received, ConnectionLost):
-            raise failure_of(received, is_write=False)
+            raise failure_of(received, stream.url, is_write=False)
         for event in stream.feed(received):
             yield Deliver(event)
     raise Unavailable("connection_lost", f"{stream.url} closed the connection")

@@ -8,15 +8,16 @@ from dataclasses import replace
 
 import trio
 
-from kvp2p.client.pipelined import Client, ClientConfig, Namespace, open_client
+from kvp2p.client import Namespace
 from scripts.programs.cluster.state_file import CannotError, Node, State
+from scripts.programs.outcome_client import ClientConfig, OutcomeClient, open_client
 
 KNOWN_SECONDS_MAX = 30.0
 
 
 async def open_clients(
     stack: AsyncExitStack, state: State, nodes: Iterable[Node], config: ClientConfig
-) -> dict[str, Client]:
+) -> dict[str, OutcomeClient]:
     """Open a client for each node, and return the clients by node name. They are closed together
     with `stack`.
     """
@@ -35,7 +36,7 @@ def config_for(node: Node, config: ClientConfig) -> ClientConfig:
     return replace(config, connection=replace(config.connection, ca_file=node.ca_file))
 
 
-async def create_namespace(title: str, clients: Sequence[Client]) -> str:
+async def create_namespace(title: str, clients: Sequence[OutcomeClient]) -> str:
     """Create a namespace at the first node, wait until all nodes know it, and return its id. Raises
     CannotError.
     """

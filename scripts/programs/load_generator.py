@@ -16,10 +16,10 @@ from dataclasses import dataclass, field
 
 import trio
 
-from kvp2p.client.pipelined.failures import ClientError
+from kvp2p.client import RequestFailed
 
 # A function that performs one operation. It gets the number of the operation, from 0, and returns
-# the name of the outcome. If it raises a `ClientError`, the attribute `outcome` of the error is
+# the name of the outcome. If it raises a `RequestFailed`, the `code` of the error is
 # counted. Any other exception ends the run.
 Operation = Callable[[int], Awaitable[str]]
 
@@ -70,8 +70,8 @@ class _Recorder:
         outcome = "unfinished"
         try:
             outcome = await operation(number)
-        except ClientError as error:
-            outcome = error.outcome
+        except RequestFailed as error:
+            outcome = error.code
         finally:
             self.note(outcome, trio.current_time() - due)
 

@@ -191,7 +191,7 @@ class Handler(BaseHTTPRequestHandler):
                 self.node.expiries[key] = CLOCK + int(expires_in)
             elif expires_at := self.headers.get("KV-Expires-At"):
                 self.node.expiries[key] = int(expires_at)
-            self.answer(200, {"version": version_of(len(values))})
+            self.answer(200, {}, headers={"KV-Version": version_of(len(values))})
         elif self.command == "DELETE":
             values.pop(key, None)
             self.answer(204, headers={"KV-Version": version_of(99)})

@@ -37,7 +37,7 @@ AWKWARD_KEYS = [
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("key", [*AWKWARD_KEYS, os.fsdecode(b"\xff\xfe")], ids=ascii)
+@pytest.mark.parametrize("key", AWKWARD_KEYS, ids=ascii)
 def test_keys_with_special_characters_are_stored_and_read_unchanged(
     kvp2p: Run, node: Node, key: str
 ) -> None:
@@ -50,6 +50,12 @@ def test_keys_with_special_characters_are_stored_and_read_unchanged(
     assert (got.status, got.out) == (0, value)
     assert kvp2p("delete", "settings", key).status == 0
     assert list(node.values) == [b"x"]
+
+
+def test_key_that_is_not_utf_8_is_not_sent(kvp2p: Run, node: Node) -> None:
+    result = kvp2p("put", "settings", "--encoded", "%FF", "v")
+    assert (result.status, node.requests) == (2, [])
+    assert "is not valid UTF-8" in result.err
 
 
 def test_encoded_option_decodes_the_key_like_a_url(kvp2p: Run, node: Node) -> None:
@@ -233,7 +239,7 @@ def test_commands_use_the_given_address_of_a_mapped_api_port(kvp2p: Run, node: N
     node.members[0]["data_url"] = node.url
     refused = kvp2p("token", "list")
     assert refused.status == 3
-    assert "cannot reach http://127.0.0.1:1/admin/v1/tokens" in refused.err
+    assert "cannot reach http://127.0.0.1:1: " in refused.err
     assert "use --api-url, or correct advertise and advertise_api_port" in refused.err
     assert kvp2p("token", "list", "--api-url", node.url).status == 0
     assert "The only node answers" in kvp2p("status", "--api-url", node.url).err
@@ -383,7 +389,7 @@ def test_status_shows_members_with_and_without_an_answer(kvp2p: Run, node: Node)
         assert dict(zip(heads, second, strict=True))["READY"] == "no answer"
         assert [first[1], second[1]] == ["1" * 8, "2" * 8]
         assert result.err == (
-            f"n2 (22222222): cannot reach {dead_url}/admin/v1/status: connection refused.\n"
+            f"n2 (22222222): cannot reach {dead_url}: connection refused.\n"
             "1 of 2 nodes does not answer. To remove a node that is lost for good, run "
             "`kvp2p member remove NODE`.\n"
             "n1 leads. Writes stop if it is lost; with a third node, they would go on.\n"

@@ -16,8 +16,8 @@ from typing import Any
 
 import pytest
 
-from kvp2p.client.pipelined import Client
-from kvp2p.client.pipelined.response import ResponseParser
+from kvp2p.client.bulk_client import BulkClient
+from kvp2p.client.pipelining import ResponseParser
 
 Run = Callable[..., Any]
 Node = Any
@@ -154,7 +154,7 @@ def test_interrupted_import_starts_no_more_writes(
     file = tmp_path / "bulk.json"
     file.write_text(json.dumps([{"key": f"k{number}", "value": "v"} for number in range(2_000)]))
     fed = begun = 0
-    feed, put = ResponseParser.feed, Client.put
+    feed, put = ResponseParser.feed, BulkClient.put
 
     def feed_and_interrupt(parser: ResponseParser, data: Any) -> None:
         """Press Ctrl-C while a connection parses a response. This ends the connection, which wakes
@@ -172,7 +172,7 @@ def test_interrupted_import_starts_no_more_writes(
         return put(*arguments, **options)
 
     monkeypatch.setattr(ResponseParser, "feed", feed_and_interrupt)
-    monkeypatch.setattr(Client, "put", put_and_count)
+    monkeypatch.setattr(BulkClient, "put", put_and_count)
     result = kvp2p("import", "settings", str(file), "--json")
     told = result.document
     assert (result.status, told["refused"], told["error"]["code"]) == (4, 0, "interrupted")

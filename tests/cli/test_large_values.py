@@ -6,7 +6,6 @@ import socket
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -14,6 +13,7 @@ from typing import Any
 
 import pytest
 
+from kvp2p.client.steps import FileBody
 from kvp2p.core.limits import VALUE_BYTES_MAX
 from tests.cli.conftest import CLOCK, TOKEN
 
@@ -60,15 +60,13 @@ def test_file_that_is_truncated_during_the_upload_is_not_stored(
 ) -> None:
     source = tmp_path / "source"
     source.write_bytes(LARGE)
-    fstat = os.fstat
+    send = FileBody.__iter__
 
-    def longer(descriptor: int) -> os.stat_result:
-        status = fstat(descriptor)
-        if status.st_size != len(LARGE):
-            return status
-        return os.stat_result((*status[:6], len(LARGE) + 1, *status[7:]))
+    def truncate_and_send(body: FileBody) -> Iterator[bytes]:
+        os.truncate(source, len(LARGE) - 1)
+        return send(body)
 
-    monkeypatch.setattr(os, "fstat", longer)
+    monkeypatch.setattr(FileBody, "__iter__", truncate_and_send)
     result = kvp2p("put", "settings", "k", "--file", str(source))
     assert result.status == 2
     assert "changed its size" in result.err
@@ -182,7 +180,6 @@ def test_interrupted_upload_is_unknown_only_after_its_last_byte_was_sent(
             env={**os.environ, "KVP2P_URL": url, "KVP2P_TOKEN": TOKEN},
         )
         assert has_read.wait(20)
-        time.sleep(0.2)
         process.send_signal(signal.SIGINT)
         out, err = process.communicate(timeout=20)
     assert (process.returncode, out) == (status, b""), err

@@ -11,10 +11,10 @@ from tests.net.tls.connections import AUTHORITY
 
 @pytest.mark.parametrize("url", ["https://10.0.0.1:8787", "HTTPS://10.0.0.1:8787/"])
 def test_token_is_sent_only_over_https_if_the_user_has_chosen_it(url: str) -> None:
-    session = Session(_address("--url", url, "a URL"), "kv_secret", as_json=False)
-    assert session.url == "https://10.0.0.1:8787"
+    session = Session((_address("--url", url, "a URL"),), "kv_secret", as_json=False)
+    assert session.urls == ("https://10.0.0.1:8787",)
     assert session.advertised("http://10.0.0.1:8788") == "https://10.0.0.1:8788"
-    plain = Session("http://127.0.0.1:8787", "kv_secret", as_json=False)
+    plain = Session(("http://127.0.0.1:8787",), "kv_secret", as_json=False)
     assert plain.advertised("http://127.0.0.1:8788") == "http://127.0.0.1:8788"
 
 
@@ -28,5 +28,5 @@ def test_unknown_authority_is_explained() -> None:
 def test_worker_trusts_a_ca_file_without_its_last_newline(tmp_path: Path) -> None:
     file = tmp_path / "ca.pem"
     file.write_text(AUTHORITY.certificate.strip())
-    session = Session("https://127.0.0.1:8787", None, as_json=False, ca_file=str(file))
+    session = Session(("https://127.0.0.1:8787",), None, as_json=False, ca_file=str(file))
     assert _trusted(session).count("BEGIN CERTIFICATE") == 1

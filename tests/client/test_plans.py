@@ -9,8 +9,7 @@ import pytest
 
 from kvp2p.client import OutcomeUnknown, RequestFailed, Unavailable
 from kvp2p.client.failover import Nodes
-from kvp2p.client.pipelined import Response
-from kvp2p.client.steps import Deliver, Pause, Receive, Send
+from kvp2p.client.steps import Deliver, Pause, Receive, Response, Send
 from kvp2p.client.watching import EVENT_BYTES_MAX, EventStream, watch_events
 
 STORED = Response(200, [], b"", closes=False)

@@ -34,7 +34,7 @@ def test_watch_prints_each_line_at_once_until_ctrl_c(
 ) -> None:
     first = admin.put(space, "f/a", "é\x9b", metadata={"by": "ada"})
     with Relay(urls[0], b"f/b") as relay:
-        options = ("--prefix", "f/", "--url", relay.url, "--other-url", urls[1])
+        options = ("--prefix", "f/", "--url", f"{relay.url},{urls[1]}")
         command = (KVP2P, "watch", space, *options)
         with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as watch:
             try:
@@ -67,7 +67,7 @@ def test_watch_prints_each_line_at_once_until_ctrl_c(
 def test_watch_ends_when_it_cannot_begin_or_print(run_command: Run, space: str) -> None:
     assert run_command("watch", "unknown").status == 1
     assert run_command("watch", space, "--token", "kv_wrong").status == 3
-    assert run_command("watch", space, "--other-url", "n2").status == 2
+    assert run_command("watch", space, "--url", f"{NOWHERE},n2").status == 2
     result = run_command("watch", space, "--url", NOWHERE)
     assert (result.status, f"cannot reach {NOWHERE}" in result.err) == (3, True)
     with descriptor_replaced(1, closed_pipe()):
@@ -159,7 +159,7 @@ def test_history_names_the_authors_that_other_nodes_know(
 
     names, remark = authors("--token", tokens[0])
     assert (names, "Only this node was asked" in remark) == ([None, None, "ada"], True)
-    names, remark = authors("--other-url", urls[1], "--other-url", NOWHERE)
+    names, remark = authors("--url", f"{NOWHERE},{urls[0]},{urls[1]}")
     assert (names, f"no history came from {NOWHERE}" in remark) == ([None, "bob", "ada"], True)
     assert run_command("history", space, "never").status == 1
 

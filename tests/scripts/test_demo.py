@@ -9,10 +9,12 @@ from typing import cast
 import pycountry
 import trio
 
-from kvp2p.client.pipelined import Client, Found, Response
+from kvp2p.client import Found
+from kvp2p.client.steps import Response
 from scripts.programs.cluster.state_file import State
 from scripts.programs.demo.catalogues import read_catalogue, read_catalogues
 from scripts.programs.demo.steps import Demo, contains_any
+from scripts.programs.outcome_client import OutcomeClient
 
 
 def test_every_entry_of_a_catalogue_is_read_except_its_header() -> None:
@@ -64,7 +66,8 @@ class FakeClient:
 async def compare_nodes(entries: dict[str, bytes], *nodes: dict[str, bytes]) -> Demo:
     demo = Demo(Path("unused"), State("", "", "", 1, []), entries)
     clients = {
-        f"n{number}": cast("Client", FakeClient(values)) for number, values in enumerate(nodes, 1)
+        f"n{number}": cast("OutcomeClient", FakeClient(values))
+        for number, values in enumerate(nodes, 1)
     }
     await demo.compare(clients, "comparison")
     return demo

@@ -6,7 +6,7 @@ import pytest
 import trio
 import trio.testing
 
-from kvp2p.client.pipelined import NotSent, Unanswered
+from kvp2p.client import Unavailable
 from scripts.programs.load_generator import (
     LatencySummary,
     percentile,
@@ -112,9 +112,9 @@ def test_client_errors_are_counted_and_other_errors_end_the_run() -> None:
     async def operation(number: int) -> str:
         await trio.lowlevel.checkpoint()
         if number % 2:
-            raise Unanswered("cut")
+            raise Unavailable("lost", "cut")
         if number % 4:
-            raise NotSent("closed")
+            raise Unavailable("lost", "closed")
         return "found"
 
     summary = in_virtual_time(lambda: run_open_loop(operation, rate_per_s=100, duration_s=0.4))

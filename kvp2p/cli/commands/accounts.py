@@ -28,7 +28,7 @@ def create(
       kvp2p account create shop
       kvp2p token create ops -p admin --account ID
     """
-    created = session.api("POST", "/admin/v1/accounts", {"name": name})
+    created = session.api("POST", "/accounts", {"name": name})
     if session.as_json:
         print_json(created)
         return
@@ -43,7 +43,7 @@ def list_accounts(session: Session) -> None:
     Example:
       kvp2p account list
     """
-    document = session.api("GET", "/admin/v1/accounts")
+    document = session.api("GET", "/accounts")
     if session.as_json:
         print_json(document)
     else:

@@ -18,6 +18,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final, NamedTuple
 from urllib.parse import urlsplit
@@ -26,11 +27,11 @@ import typer
 
 from kvp2p.cli.failures import REFUSED, Failure, refused, usage
 from kvp2p.cli.output import say
-from kvp2p.cli.session import Session, Token, Url, failed, session_of
+from kvp2p.cli.session import Session, Token, Url, session_of
 from kvp2p.server.config import LOOPBACK
 
 if TYPE_CHECKING:
-    from kvp2p.client.pipelined import Client, Namespace, Refused, Unknown
+    pass
 
 COMPATIBILITY_DATE: Final = "2025-05-01"  # bindings have bulk reads since April 2025
 SOURCE: Final = "source"
@@ -120,7 +121,8 @@ def dev(
         compatibility_date,
         compatibility_flag or [],
     )
-    bindings = _namespaces(session, wanted)
+    url, bindings = _namespaces(session, wanted)
+    session = replace(session, urls=(url,))
     text = workerd_config(settings, bindings, session)
     if print_config:
         sys.stdout.write(text)
@@ -134,7 +136,7 @@ def dev(
         (Path(directory) / SOURCE).symlink_to(worker.absolute().parent)
         say(
             f"{worker.name} runs on http://{LOOPBACK}:{port}, with {', '.join(bindings)} on "
-            f"{session.url}. It reloads when the file changes. Stop it with Ctrl-C."
+            f"{session.urls[0]}. It reloads when the file changes. Stop it with Ctrl-C."
         )
         status = _run([program, "serve", "--watch", str(config)])
     raise typer.Exit(status)
@@ -205,37 +207,31 @@ def _named(option: str, example: str, text: str) -> tuple[str, str]:
     return name, value
 
 
-def _namespaces(session: Session, wanted: Mapping[str, str]) -> dict[str, str]:
-    """Return the id of the namespace of each binding. Missing namespaces are created."""
-    from kvp2p.client.pipelined import Namespace, Refused
+def _namespaces(session: Session, wanted: Mapping[str, str]) -> tuple[str, dict[str, str]]:
+    """Return the node that answers, and the id of the namespace of each binding.
+
+    Missing namespaces are created.
+    """
     from kvp2p.server.http.path_decoding import LOOKS_LIKE_ID
 
-    async def find(client: Client) -> dict[str, Namespace | Refused | Unknown]:
-        known = {key: one for one in await client.list_namespaces() for key in (one.id, one.title)}
-        return {
-            name: known.get(wished) or await client.create_namespace(wished)
+    with session.client() as client:
+        known = {key: one for one in client.namespaces() for key in (one.id, one.title)}
+        for wished in wanted.values():
+            if wished not in known and LOOKS_LIKE_ID.fullmatch(wished):
+                raise refused("namespace_not_found", f"there is no namespace with the id {wished}")
+        namespaces = {
+            name: known.get(wished) or client.create_namespace(wished)
             for name, wished in wanted.items()
         }
-
     ids = {}
-    for name, found in session.run(find, writes=True).items():
-        if not isinstance(found, Namespace):
-            if (
-                isinstance(found, Refused)
-                and found.code == "bad_namespace"
-                and LOOKS_LIKE_ID.fullmatch(wanted[name])
-            ):
-                raise refused(
-                    "namespace_not_found", f"there is no namespace with the id {wanted[name]}"
-                )
-            raise failed(found)
+    for name, found in namespaces.items():
         if found.created:
             say(
                 f"Created the namespace {found.title!r} for env.{name}, because it did not exist. "
                 f"If the name is a typo: kvp2p namespace delete {shlex.quote(found.title)}"
             )
         ids[name] = found.id
-    return ids
+    return client.url, ids
 
 
 class WorkerSettings(NamedTuple):
@@ -250,7 +246,7 @@ class WorkerSettings(NamedTuple):
 
 def workerd_config(worker: WorkerSettings, bindings: Mapping[str, str], session: Session) -> str:
     """Return workerd's configuration in Cap'n Proto. `bindings` maps names to namespace ids."""
-    url = urlsplit(session.url)
+    url = urlsplit(session.urls[0])
     protocol, end = "http = (", ")"
     if url.scheme == "https":
         trusted = f", trustedCertificates = [{_trusted(session)}]" if session.ca_file else ""

@@ -34,7 +34,8 @@ from kvp2p.core.limits import LIST_KEYS_MAX
 from kvp2p.store.atomic_file import replace_atomically
 
 if TYPE_CHECKING:
-    from kvp2p.client.pipelined import Client, Found, KeyInfo
+    from kvp2p.client import Found
+    from kvp2p.client.bulk_client import BulkClient
     from kvp2p.core.ids import NamespaceId
     from kvp2p.store.reads.replica import Replica
 
@@ -114,7 +115,7 @@ def export(
         usage("--master-key is only for --from-backup; a running node already has its key")
     session = session_of(context, url, token, as_json=False)
     with _bulk_file(output) as bulk:
-        session.run(lambda client: _copy_node(client, namespace, prefix, bulk))
+        session.run_bulk(lambda client: _copy_node(client, namespace, prefix, bulk))
 
 
 @contextmanager
@@ -151,18 +152,16 @@ def _bulk_file(output: Path | None) -> Iterator[_BulkFile]:
     say("1 key" if bulk.count == 1 else f"{bulk.count} keys")
 
 
-async def _copy_node(client: Client, namespace: str, prefix: str, bulk: _BulkFile) -> None:
+async def _copy_node(client: BulkClient, namespace: str, prefix: str, bulk: _BulkFile) -> None:
+    def add(key: str, found: Found) -> None:
+        bulk.add(key, found.value, found.metadata, found.expires_at)
+
     cursor = None
     while True:
-        page = await client.list_keys(namespace, prefix, LIST_KEYS_MAX, cursor)
+        page = await client.list_page(namespace, prefix, limit=LIST_KEYS_MAX, cursor=cursor)
         for start in range(0, len(page.keys), EXPORT_BATCH):
             batch = page.keys[start : start + EXPORT_BATCH]
-
-            def add(index: int, found: Found | None, batch: tuple[KeyInfo, ...] = batch) -> None:
-                if found is not None:  # None: the key was deleted after it was listed
-                    bulk.add(batch[index].name, found.value, found.metadata, found.expires_at)
-
-            await client.get_each(namespace, [one.name for one in batch], add)
+            await client.find_each(namespace, [one.name for one in batch], add)
         cursor = page.cursor
         if cursor is None:
             return

@@ -24,18 +24,19 @@ from kvp2p.cli.commands.keys import (
     Key,
     Namespace,
     check_version,
-    key_bytes_of,
+    key_of,
     moment,
 )
-from kvp2p.cli.failures import NOT_FOUND, REFUSED, Failure, interrupted_write, usage
-from kvp2p.cli.nodes import OtherUrls, other_data_urls
+from kvp2p.cli.failures import NOT_FOUND, REFUSED, Failure, usage
+from kvp2p.cli.nodes import other_data_urls
 from kvp2p.cli.output import columns_shown, print_table, say, shown
 from kvp2p.cli.session import Session, print_json, with_api_session, with_session
 from kvp2p.client.status.wording import listed
 from kvp2p.core.limits import INLINE_VALUE_BYTES_MAX
 
 if TYPE_CHECKING:
-    from kvp2p.client import Author, Client, Found, PastVersion
+    from kvp2p import Client
+    from kvp2p.client import Author, Found, PastVersion
 
 AUTHORS_TIMEOUT_S: Final = 5.0  # a node searches its audit log for the authors; guess
 
@@ -47,7 +48,6 @@ def history(
     key: Key,
     limit: Annotated[int, typer.Option(help="Print at most so many versions.", min=1)] = 100,
     encoded: Encoded = False,
-    other_urls: OtherUrls = None,
 ) -> None:
     """List the versions of a key, newest first, with who wrote them.
 
@@ -65,14 +65,14 @@ def history(
       kvp2p history settings theme
       kvp2p history settings theme --limit 1000 --json
     """
-    name = _key_text(key, encoded=encoded)
+    name = key_of(key, encoded=encoded)
     with session.client() as client:
         versions = list(islice(client.history(namespace, name), min(limit + 1, sys.maxsize)))
     if not versions:
         message = f"the key {shown(key)!r} does not exist, and this node has no old versions of it"
         raise Failure(NOT_FOUND, "key_not_found", message, "")
     is_complete = len(versions) <= limit
-    versions, remark = _with_authors(session, other_urls, namespace, name, versions[:limit])
+    versions, remark = _with_authors(session, namespace, name, versions[:limit])
     if session.as_json:
         print_json(
             {"versions": [_described(one) for one in versions], "list_complete": is_complete}
@@ -86,21 +86,21 @@ def history(
 
 
 def _with_authors(
-    session: Session, given: list[str] | None, namespace: str, key: str, versions: list[PastVersion]
+    session: Session, namespace: str, key: str, versions: list[PastVersion]
 ) -> tuple[list[PastVersion], str]:
     """Ask all other nodes at once who wrote the versions. Also return a remark, or ""."""
     if all(one.by for one in versions):
         return versions, ""
-    urls = other_data_urls(session, given)
+    urls = other_data_urls(session)
     if urls is None:
         return versions, (
             "Only this node was asked who wrote the versions. "
-            "To ask the others, use an admin token or --other-url."
+            "To ask the others, use an admin token, or name them all in --url."
         )
 
     def authors_at(url: str) -> dict[str, Author] | None:
         try:
-            with replace(session, url=url, timeout_s=AUTHORS_TIMEOUT_S).client() as client:
+            with replace(session, urls=(url,), timeout_s=AUTHORS_TIMEOUT_S).client() as client:
                 known = client.history(namespace, key)
                 wanted = takewhile(lambda one: one.version >= versions[-1].version, known)
                 return {one.version: one.by for one in wanted if one.by}
@@ -195,26 +195,23 @@ def restore_key(
         usage("use either --expires-in or --no-expiry, not both")
     check_version("VERSION", version)
     check_version("--if-match", if_match)
-    name = _key_text(key, encoded=encoded)
+    name = key_of(key, encoded=encoded)
     try:
         with session.client() as client:
             newest = next(client.history(namespace, name), None)
             present = if_match or (newest.version if newest and newest.is_current else None)
             old = _old_value(client, namespace, name, version)
             expires_at = None if expires_in or never_expires else old.expires_at
-            try:
-                written = client.put(
-                    namespace,
-                    name,
-                    old.value,
-                    metadata=old.metadata,
-                    expires_in_s=expires_in,
-                    expires_at=expires_at,
-                    if_version=present,
-                    if_exists=present is not None,
-                )
-            except KeyboardInterrupt as error:
-                raise interrupted_write() from error
+            written = client.put(
+                namespace,
+                name,
+                old.value,
+                metadata=old.metadata,
+                expires_in_s=expires_in,
+                expires_at=expires_at,
+                if_version=present,
+                if_exists=present is not None,
+            )
     except Failure as failure:
         failure.advice = _RESTORE_ADVICE.get(failure.code, failure.advice)
         raise
@@ -252,10 +249,3 @@ def _old_value(client: Client, namespace: str, key: str, version: str) -> Found:
         reason = f"it had {known.size} bytes, and large values are dropped when replaced or expired"
     message = f"the value of this version is gone: {reason}"
     raise Failure(NOT_FOUND, "version_not_found", message, "A backup may still have it.")
-
-
-def _key_text(key: str, *, encoded: bool) -> str:
-    try:
-        return key_bytes_of(key, encoded=encoded).decode()
-    except UnicodeDecodeError:
-        usage(f"the key {shown(key)!r} is not valid UTF-8")

@@ -3,8 +3,8 @@
 Decides: how many writes an import has in flight, and after which errors it stops.
 Keeps true:
 * The whole file is checked before the first write. Expired entries are skipped.
-* Each write is sent once. The final report counts acknowledged, refused, unknown and unsent writes,
-  even after Ctrl-C [I10].
+* No write that may be stored is sent again. The final report counts acknowledged, refused, unknown
+  and unsent writes, even after Ctrl-C [I10].
 * An import limits the number and the total size of the writes in flight [I9].
 
 The format is a JSON array of {"key", "value", "metadata"?, "expiration"?, "base64"?}.
@@ -26,15 +26,16 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import typer
 
 from kvp2p.cli.commands.keys import Namespace
-from kvp2p.cli.failures import REFUSED, UNKNOWN, Failure, refused, usage
+from kvp2p.cli.failures import REFUSED, UNKNOWN, Failure, usage
 from kvp2p.cli.output import count_progress, say, shown
-from kvp2p.cli.session import Session, print_json, with_session
+from kvp2p.cli.session import Session, failure_for, print_json, with_session
+from kvp2p.client import OutcomeUnknown, RequestFailed
 from kvp2p.core.errors import RequestError
 from kvp2p.core.limits import EXPIRES_AT_MAX, EXPIRES_IN_MAX, TTL_SECONDS_MIN
 from kvp2p.server.http.cloudflare_bulk_items import value_of
 
 if TYPE_CHECKING:
-    from kvp2p.client.pipelined import Client
+    from kvp2p.client.bulk_client import BulkClient
 
 # An import stops after this many failed writes, because the others would probably fail too, for
 # example when there is no leader.
@@ -42,7 +43,7 @@ FAILURES_MAX: Final = 10
 # The limit for the total size of the values that an import has in flight. A guess: two values of
 # the greatest allowed size fit.
 UNDERWAY_BYTES_MAX: Final = 64 * 1024 * 1024
-_HOPELESS_CODES: Final = frozenset({"namespace_not_found"})
+_HOPELESS_CODES: Final = frozenset({"namespace_not_found", "not_sent"})
 _FIELDS: Final = ("key", "value", "base64", "metadata", "expiration", "expiration_ttl")
 _UNKNOWN_FIELDS_SHOWN_MAX: Final = 5
 
@@ -116,7 +117,7 @@ def import_file(
 
     with count_progress("writing", len(items)) as advance:
 
-        async def load(client: Client) -> None:
+        async def load(client: BulkClient) -> None:
             import trio
 
             waiting = iter(items)
@@ -151,7 +152,7 @@ def import_file(
         cut_short: Failure | None = None
         if items:
             try:
-                session.run(load, connections=min(4, parallel))
+                session.run_bulk(load, connections=min(4, parallel))
             except Failure as failure:
                 cut_short = failure
     tally.end()
@@ -180,31 +181,28 @@ class _Room:
             self._waiting.unpark_all()
 
 
-async def _write(client: Client, namespace: str, item: Item, tally: Tally) -> None:
-    from kvp2p.client.pipelined import Acked, Refused
-
+async def _write(client: BulkClient, namespace: str, item: Item, tally: Tally) -> None:
     tally.begun += 1
     tally.last_key = item.key
-    outcome = await client.put(
-        namespace,
-        item.key,
-        item.value,
-        item.metadata,
-        expires_in_s=item.expires_in_s,
-        expires_at=item.expires_at,
-    )
-    match outcome:
-        case Acked():
-            tally.acked += 1
-        case Refused(code=code, message=message):
-            tally.refused += 1
-            if code in _HOPELESS_CODES or outcome.status in (401, 403):
-                tally.is_over = True
-                tally.hopeless = refused(code or f"http_{outcome.status}", message)
-            tally.failures.append(f"{shown(item.key)}: refused, {code}: {message}")
-        case _:
-            tally.unknown += 1
-            tally.failures.append(f"{shown(item.key)}: unknown, {outcome.reason}")
+    try:
+        await client.put(
+            namespace,
+            item.key,
+            item.value,
+            metadata=item.metadata,
+            expires_in_s=item.expires_in_s,
+            expires_at=item.expires_at,
+        )
+        tally.acked += 1
+    except RequestFailed as error:
+        tally.refused += 1
+        if error.code in _HOPELESS_CODES or error.status in (401, 403):
+            tally.is_over = True
+            tally.hopeless = failure_for(error)
+        tally.failures.append(f"{shown(item.key)}: refused, {error.code}: {error.message}")
+    except OutcomeUnknown as error:
+        tally.unknown += 1
+        tally.failures.append(f"{shown(item.key)}: unknown, {error.reason}")
     tally.is_over = tally.is_over or tally.failed >= FAILURES_MAX
 
 

@@ -27,7 +27,7 @@ from kvp2p.cli.standard_streams import finish_output
 from kvp2p.client.status.wording import counted, listed
 
 STEP_TIMEOUT_S: Final = 120.0  # a step may write a value of 25 MiB, and some smaller ones
-_PATH: Final = "/admin/v1/leader/journal"
+_PATH: Final = "/leader/journal"
 _COLUMNS: Final = ("NODE", "TIME", "NAMESPACE", "KEY", "WRITE", "RESULT")
 
 

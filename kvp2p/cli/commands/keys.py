@@ -1,7 +1,7 @@
 """`kvp2p get`, `put`, `delete` and `list`.
 
 Decides: a value goes to stdout unchanged; remarks and progress go to stderr.
-Keeps true: a write is sent once, and the exit code says how it ended [I10]. Keys are sent
+Keeps true: the exit code says how a write ended [I10]. Keys are sent
 unchanged: `..x`, `a//b` and `%41` are ordinary keys. Only `--encoded` percent-decodes them. Large
 values are sent and received in parts. An interrupted upload stores nothing.
 """
@@ -16,8 +16,8 @@ import stat
 import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext
-from dataclasses import dataclass
+from contextlib import ExitStack, contextmanager, nullcontext
+from functools import cache
 from io import BytesIO
 from pathlib import Path
 from tempfile import SpooledTemporaryFile
@@ -28,12 +28,13 @@ import typer
 
 from kvp2p.cli.failures import NOT_FOUND, Failure, not_written, refused, usage
 from kvp2p.cli.output import byte_progress, print_table, say, shown
-from kvp2p.cli.session import Session, failed, print_json, with_session
+from kvp2p.cli.session import Session, print_json, with_session
+from kvp2p.client import WrittenVersion
 from kvp2p.core.limits import EXPIRES_AT_MAX, EXPIRES_IN_MAX, TTL_SECONDS_MIN, VALUE_BYTES_MAX
 from kvp2p.store.atomic_file import replace_atomically
 
 if TYPE_CHECKING:
-    from kvp2p.client.pipelined import Client, Found, KeyInfo, KeyPage, WriteOutcome
+    from kvp2p.client import KeyInfo
     from kvp2p.server.supervisor.backup import OnProgress
 
 _BAD_ENCODING: Final = re.compile("%(?![0-9A-Fa-f]{2})")
@@ -101,33 +102,24 @@ def get(
       kvp2p get notes -- -draft           a key that starts with a dash
     """
     check_version("--min-version", min_version)
-    key_bytes = key_bytes_of(key, encoded=encoded)
-
+    name = key_of(key, encoded=encoded)
     kept = BytesIO()  # keeps the value if it is printed as JSON
-
-    async def read(client: Client) -> Found | None:
-        async with client.open_value(
-            namespace, key_bytes, min_version=min_version, linearizable=linearizable
-        ) as value:
-            if value is None:
-                return None
-            is_printed = session.as_json and output is None
-            sink = nullcontext(kept.write) if is_printed else open_sink(output)
-            is_long = value.value_bytes > LARGE_BYTES
-            done = 0
-            with sink as take, byte_progress("reading", is_long=is_long) as on_progress:
-                while part := await value.next_part():
-                    take(part)
-                    done += len(part)
-                    on_progress(done, value.value_bytes)
-            return value.head
-
+    sink = nullcontext(kept.write) if session.as_json and output is None else open_sink(output)
     try:
-        found = session.run(read, connects_at_once=False)
+        with session.client() as client, sink as write, _progress("reading") as on_progress:
+            found = client.download(
+                namespace,
+                name,
+                write,
+                min_version=min_version,
+                linearizable=linearizable,
+                on_progress=on_progress,
+            )
+            if found is None:  # inside the block, so that an existing output file stays
+                message = f"the key {shown(key)!r} does not exist"
+                raise Failure(NOT_FOUND, "key_not_found", message, "")
     except OSError as error:
         raise not_written(output, error) from error
-    if found is None:
-        raise Failure(NOT_FOUND, "key_not_found", f"the key {shown(key)!r} does not exist", "")
     if session.as_json:
         print_json(_described(key, found, kept.getvalue() if output is None else None))
 
@@ -186,42 +178,30 @@ def put(
     if expires_in is not None and expires_at is not None:
         usage("use either --expires-in or --expires-at, not both")
     check_version("--if-match", if_match)
-    key_bytes = key_bytes_of(key, encoded=encoded)
+    name = key_of(key, encoded=encoded)
     parsed = _parse_metadata(metadata)
-    told: dict[str, Any] = {"if_match": if_match, "if_none_match": if_absent}
-    told |= {"expires_in_s": expires_in, "expires_at": expires_at}
-    is_sent = False
-
-    def note_sent() -> None:
-        nonlocal is_sent
-        is_sent = True
-
-    with open_source(value, file) as source:
-        if source.is_large:
-
-            async def write(client: Client) -> WriteOutcome:
-                with byte_progress("writing") as on_progress:
-                    parts = source.parts(on_progress)
-                    return await client.put_from(
-                        namespace,
-                        key_bytes,
-                        parts,
-                        source.value_bytes,
-                        parsed,
-                        on_sent=note_sent,
-                        **told,
-                    )
-
-            try:
-                outcome = session.run(write, writes=lambda: is_sent, connects_at_once=False)
-            except ValueError:
-                usage(f"{source.name} changed its size while it was read; nothing was stored")
-        else:
-            body = source.read()
-            outcome = session.run(
-                lambda client: client.put(namespace, key_bytes, body, parsed, **told), writes=True
+    with (
+        open_source(value, file) as (source_name, source),
+        session.client() as client,
+        _progress("writing") as on_progress,
+    ):
+        try:
+            version = client.put(
+                namespace,
+                name,
+                source,
+                metadata=parsed,
+                expires_in_s=expires_in,
+                expires_at=expires_at,
+                if_version=if_match,
+                if_exists=False if if_absent else None,
+                on_progress=on_progress,
             )
-    _print_outcome(session, outcome)
+        except ValueError:
+            usage(f"{source_name} changed its size while it was read; nothing was stored")
+        except OSError as error:
+            usage(f"cannot read {source_name}: {error.strerror}")
+    _print_version(session, version)
 
 
 @with_session
@@ -239,12 +219,10 @@ def delete(
       kvp2p delete settings theme --if-match 000000010193...
     """
     check_version("--if-match", if_match)
-    key_bytes = key_bytes_of(key, encoded=encoded)
-
-    async def write(client: Client) -> WriteOutcome:
-        return await client.delete(namespace, key_bytes, if_match=if_match)
-
-    _print_outcome(session, session.run(write, writes=True))
+    name = key_of(key, encoded=encoded)
+    with session.client() as client:
+        version = client.delete(namespace, name, if_version=if_match)
+    _print_version(session, version)
 
 
 @with_session
@@ -271,22 +249,18 @@ def list_keys(
       kvp2p list settings --long
     """
     listed: list[KeyInfo] = []
-
-    async def read(client: Client) -> KeyPage:
-        at = cursor
+    with session.client() as client:
         while True:
-            page = await client.list_keys(
-                namespace, os.fsencode(prefix), limit, at, linearizable=linearizable
+            last = client.list_page(
+                namespace, prefix, limit=limit, cursor=cursor, linearizable=linearizable
             )
-            listed.extend(page.keys)
-            at = page.cursor
-            if at is None or not everything:
-                return page
+            listed.extend(last.keys)
+            cursor = last.cursor
+            if cursor is None or not everything:
+                break
             if not (session.as_json or is_long):
                 _print_names(listed)
                 listed.clear()
-
-    last = session.run(read)
     if session.as_json:
         document: dict[str, Any] = {
             "keys": [_listed(one) for one in listed],
@@ -342,7 +316,7 @@ def value_fields(value: bytes) -> dict[str, Any]:
         return {"value": base64.b64encode(value).decode("ascii"), "base64": True}
 
 
-def _described(key: str, found: Found, value: bytes | None) -> dict[str, Any]:
+def _described(key: str, found: KeyInfo, value: bytes | None) -> dict[str, Any]:
     document: dict[str, Any] = {"key": key}
     if value is not None:
         document |= value_fields(value)
@@ -354,31 +328,28 @@ def _described(key: str, found: Found, value: bytes | None) -> dict[str, Any]:
     }
 
 
-def _print_outcome(session: Session, outcome: WriteOutcome) -> None:
-    from kvp2p.client.pipelined import Acked
-
-    if not isinstance(outcome, Acked):
-        raise failed(outcome)
+def _print_version(session: Session, version: WrittenVersion) -> None:
     if session.as_json:
-        print_json({"version": outcome.version, "visible": outcome.is_visible})
+        print_json({"version": version, "visible": version.is_visible})
         return
-    sys.stdout.write(outcome.version + "\n")
-    if not outcome.is_visible:
+    sys.stdout.write(version + "\n")
+    if not version.is_visible:
         say(
             "The write is stored, but this node does not show it yet. "
             "To wait for it, read with --min-version."
         )
 
 
-def key_bytes_of(key: str, *, encoded: bool) -> bytes:
+def key_of(key: str, *, encoded: bool) -> str:
     """Return the key in the argument KEY. Raises Failure if it is invalid."""
     if not key:
         usage("the key must not be empty")
-    if not encoded:
-        return os.fsencode(key)
-    if _BAD_ENCODING.search(key):
+    if encoded and _BAD_ENCODING.search(key):
         usage(f"invalid encoding in {shown(key)!r}: each % needs two hex digits; write % as %25")
-    return unquote_to_bytes(os.fsencode(key))
+    try:
+        return (unquote_to_bytes(os.fsencode(key)) if encoded else os.fsencode(key)).decode()
+    except UnicodeDecodeError:
+        usage(f"the key {shown(key)!r} is not valid UTF-8")
 
 
 def _parse_metadata(text: str | None) -> Any:
@@ -408,44 +379,20 @@ LARGE_BYTES: Final = 1024 * 1024  # a guess: smaller values need no progress bar
 PART_BYTES: Final = 256 * 1024
 
 
-@dataclass(frozen=True, slots=True)
-class Source:
-    """A value to send. In messages, `name` says where the value comes from."""
-
-    name: str
-    stream: IO[bytes]
-    value_bytes: int
-
-    @property
-    def is_large(self) -> bool:
-        """Whether the value is sent in parts."""
-        return self.value_bytes > LARGE_BYTES
-
-    def read(self) -> bytes:
-        """Return the whole value."""
-        try:
-            return self.stream.read()
-        except OSError as error:
-            usage(f"cannot read {self.name}: {error.strerror}")
-
-    def parts(self, on_progress: OnProgress) -> Iterator[bytes]:
-        """Yield the parts of the value, and report progress."""
-        done = 0
-        while True:
-            try:
-                part = self.stream.read(PART_BYTES)
-            except OSError as error:
-                usage(f"cannot read {self.name}: {error.strerror}")
-            if not part:
-                return
-            done += len(part)
-            on_progress(done, self.value_bytes)
-            yield part
+@contextmanager
+def _progress(word: str) -> Iterator[OnProgress]:
+    """Yield a function that shows a progress bar as soon as it learns that the value is large."""
+    with ExitStack() as stack:
+        bar = cache(lambda: stack.enter_context(byte_progress(word)))
+        yield lambda done, total: bar()(done, total) if total > LARGE_BYTES else None
 
 
 @contextmanager
-def open_source(value: str | None, file: Path | None) -> Iterator[Source]:
-    """Open the value of a command: the argument, the file, or stdin. `-` means stdin."""
+def open_source(value: str | None, file: Path | None) -> Iterator[tuple[str, IO[bytes]]]:
+    """Open the value of a command: the argument, the file, or stdin. `-` means stdin.
+
+    Yields a name for messages, and a seekable file.
+    """
     with SpooledTemporaryFile[bytes](max_size=LARGE_BYTES) as aside:
         name = "the value"
         if value not in (None, "-"):
@@ -458,14 +405,14 @@ def open_source(value: str | None, file: Path | None) -> Iterator[Source]:
         else:
             name = str(file)
             with _opened(file) as stream:
+                # Files below /proc have the size 0, and are copied like pipes.
                 status = os.fstat(stream.fileno())
-                if stat.S_ISREG(status.st_mode):
-                    yield Source(name, stream, status.st_size)
+                if stat.S_ISREG(status.st_mode) and status.st_size > LARGE_BYTES:
+                    yield name, stream
                     return
                 _put_aside(stream, aside, name)
-        value_bytes = aside.tell()
         aside.seek(0)
-        yield Source(name, aside, value_bytes)
+        yield name, aside
 
 
 def _opened(file: Path) -> IO[bytes]:

@@ -178,7 +178,7 @@ def rejoin(
     """
     chosen = find_member(members_of(session), node)
     asked, name = session_with(session, chosen), chosen["name"]
-    before = asked.api("GET", "/admin/v1/status")
+    before = asked.api("GET", "/status")
     kept = _peer_of(before, peer)
     other = next((one for one in before["other_epochs"] if one["node_id"] == kept["node_id"]), None)
     if other is None:
@@ -230,7 +230,7 @@ def _peer_of(status: dict[str, Any], text: str) -> dict[str, Any]:
 def _is_confirmed(session: Session, command: str, document: object = None) -> bool:
     """Send an admin command. Return False if the node has not finished it in time."""
     try:
-        session.api("POST", f"/admin/v1/leader/{command}", document)
+        session.api("POST", f"/leader/{command}", document)
     except Failure as failure:
         if failure.status != UNKNOWN or isinstance(failure.__cause__, KeyboardInterrupt):
             raise
@@ -249,7 +249,7 @@ def _wait_for(
     changed_at = printed_at = time.monotonic()
     while time.monotonic() - changed_at < STALLED_SECONDS:
         try:
-            status: dict[str, Any] = session.api("GET", "/admin/v1/status")
+            status: dict[str, Any] = session.api("GET", "/status")
         except Failure as failure:
             problem = failure.message
             if failure.code in ("unauthorized", "interrupted"):
@@ -287,7 +287,7 @@ add_command(app, "rejoin", rejoin)
 #
 # Without arguments, both commands print the present settings.
 
-_PATH = "/admin/v1/settings"
+_PATH = "/settings"
 
 
 @with_api_session
@@ -335,7 +335,7 @@ def voters(
     if session.as_json:
         print_json(settings)
         return
-    status = session.api("GET", "/admin/v1/status")
+    status = session.api("GET", "/status")
     names: dict[str, str] = {one["node_id"]: one["name"] for one in status["members"]}
     present = sorted(names.get(node, node) for node in status["voters"])
     sys.stdout.write("\n".join(present) + "\n")

@@ -34,7 +34,7 @@ def list_members(session: Session) -> None:
     Example:
       kvp2p member list
     """
-    status = session.api("GET", "/admin/v1/status")
+    status = session.api("GET", "/status")
     members = [
         {
             "name": one["name"],
@@ -81,7 +81,7 @@ def remove(session: Session, node: Node, yes: Yes = False) -> None:
       kvp2p member remove n3
     """
     members = members_of(session)
-    if node in session.api("GET", "/admin/v1/status").get("unseen_members", ()):
+    if node in session.api("GET", "/status").get("unseen_members", ()):
         members.append({"node_id": node, "name": "the unknown node"})
     chosen = find_member(members, node)
     _require_empty_journal(session, chosen)
@@ -93,7 +93,7 @@ def remove(session: Session, node: Node, yes: Yes = False) -> None:
             f"Remove {chosen['name']} ({chosen['node_id'][:8]}) from the cluster for good?",
             "nothing was removed",
         )
-    asked.api("DELETE", f"/admin/v1/members/{chosen['node_id']}")
+    asked.api("DELETE", f"/members/{chosen['node_id']}")
     # A voter stays in the list until another has replaced it, for about half a second.
     deadline = time.monotonic() + LEAVING_SECONDS_MAX
     while chosen["node_id"] in {one["node_id"] for one in members_of(asked)}:
@@ -143,7 +143,7 @@ def create(session: Session) -> None:
     The token contains the address of the node that you ask, and the fingerprint of the
     cluster's certificate authority. So no attacker on the network can pose as it.
     """
-    created = session.api("POST", "/admin/v1/join-tokens")
+    created = session.api("POST", "/join-tokens")
     if session.as_json:
         print_json(created)
         return
@@ -166,7 +166,7 @@ def show_authority(session: Session) -> None:
     Example:
       kvp2p cluster ca > ca.pem
     """
-    authority = session.api("GET", "/admin/v1/authority")
+    authority = session.api("GET", "/authority")
     if session.as_json:
         print_json(authority)
     else:
@@ -185,13 +185,13 @@ def rotate_authority(session: Session) -> None:
     Example:
       kvp2p cluster rotate-ca
     """
-    status = session.api("GET", "/admin/v1/status")
+    status = session.api("GET", "/status")
     away = [
         one["name"]
         for one in status["members"]
         if not one["linked"] and one["node_id"] != status["node_id"]
     ]
-    authority = session.api("POST", "/admin/v1/authority/rotate")
+    authority = session.api("POST", "/authority/rotate")
     report(session, authority, f"The new authority has the fingerprint {authority['fingerprint']}.")
     say("Give clients the new certificate: kvp2p cluster ca > ca.pem")
     if away:

@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 import sys
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
 from kvp2p.cli.output import add_command, confirm, print_table, say
-from kvp2p.cli.session import Session, Yes, failed, print_json, report, with_session
-
-if TYPE_CHECKING:
-    from kvp2p.client.pipelined import Client, Namespace, Refused, Unknown, WriteOutcome
+from kvp2p.cli.session import Session, Yes, print_json, report, with_session
 
 app = typer.Typer(
     no_args_is_help=True, help="Create, list and delete namespaces.", rich_markup_mode=None
@@ -28,15 +25,8 @@ def create(
     Example:
       kvp2p namespace create settings
     """
-
-    async def write(client: Client) -> Namespace | Refused | Unknown:
-        return await client.create_namespace(title)
-
-    from kvp2p.client.pipelined import Namespace
-
-    outcome = session.run(write, writes=True)
-    if not isinstance(outcome, Namespace):
-        raise failed(outcome)
+    with session.client() as client:
+        outcome = client.create_namespace(title)
     if session.as_json:
         print_json({"id": outcome.id, "title": outcome.title, "created": outcome.created})
         return
@@ -52,11 +42,8 @@ def list_namespaces(session: Session) -> None:
     Example:
       kvp2p namespace list
     """
-
-    async def read(client: Client) -> tuple[Namespace, ...]:
-        return await client.list_namespaces()
-
-    found = session.run(read)
+    with session.client() as client:
+        found = client.namespaces()
     if session.as_json:
         print_json({"namespaces": [{"id": one.id, "title": one.title} for one in found]})
     else:
@@ -76,16 +63,9 @@ def delete(
     """
     if not yes:
         confirm(f"Delete {namespace!r} with all its keys?", "nothing was deleted")
-
-    async def write(client: Client) -> WriteOutcome:
-        return await client.delete_namespace(namespace)
-
-    from kvp2p.client.pipelined import Acked
-
-    outcome = session.run(write, writes=True)
-    if not isinstance(outcome, Acked):
-        raise failed(outcome)
-    report(session, {"version": outcome.version}, "Deleted.")
+    with session.client() as client:
+        version = client.delete_namespace(namespace)
+    report(session, {"version": version}, "Deleted.")
 
 
 add_command(app, "create", create)

@@ -241,7 +241,7 @@ def create(
         "bytes_per_second": bytes_per_second,
         "addresses": address or None,
     }
-    created = session.api("POST", "/admin/v1/tokens", document)
+    created = session.api("POST", "/tokens", document)
     with undone_if_not_printed(lambda: _revoke_unseen(session, created["id"])):
         if session.as_json:
             print_json(created)
@@ -256,7 +256,7 @@ def create(
 def _revoke_unseen(session: Session, token_id: str) -> None:
     """Revoke a new token that could not be printed."""
     try:
-        session.api("DELETE", f"/admin/v1/tokens/{token_id}")
+        session.api("DELETE", f"/tokens/{token_id}")
     except Failure as failure:
         raise Failure(
             NOT_PRINTED,
@@ -273,7 +273,7 @@ def list_tokens(session: Session) -> None:
     Example:
       kvp2p token list
     """
-    document = session.api("GET", "/admin/v1/tokens")
+    document = session.api("GET", "/tokens")
     if session.as_json:
         print_json(document)
         return
@@ -307,8 +307,8 @@ def revoke(
     Example:
       kvp2p token revoke 3f2a9c0d11e84b57
     """
-    _refuse_last_admin(token_id, session.api("GET", "/admin/v1/tokens")["tokens"])
-    session.api("DELETE", f"/admin/v1/tokens/{quote(token_id, safe='')}")
+    _refuse_last_admin(token_id, session.api("GET", "/tokens")["tokens"])
+    session.api("DELETE", f"/tokens/{quote(token_id, safe='')}")
     report(session, {"revoked": token_id}, "Revoked.")
 
 
@@ -343,7 +343,7 @@ def url_token(
 
     with session.client() as client:
         made = client.url_token(namespace, prefix, expires_in_s=expires_in)
-    url = session.url + target_of(
+    url = client.url + target_of(
         namespace, watch=True, values=True, prefix=prefix, token=made.token
     )
     if session.as_json:

@@ -14,18 +14,20 @@ import sys
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import closing
+from dataclasses import replace
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
 from kvp2p.cli.commands.keys import Namespace, Prefix, value_fields
 from kvp2p.cli.failures import EXEC_FAILED, Failure, usage
-from kvp2p.cli.nodes import OtherUrls, other_data_urls
+from kvp2p.cli.nodes import other_data_urls
 from kvp2p.cli.output import say, shown
 from kvp2p.cli.session import Session, with_api_session
 
 if TYPE_CHECKING:
-    from kvp2p.client import Change, Client, Unavailable
+    from kvp2p import Client
+    from kvp2p.client import Change, Unavailable
 
 RETRY_PAUSE_S: Final = 2.0  # between attempts to read a large value; guess
 
@@ -55,7 +57,6 @@ def watch(
             show_default=False,
         ),
     ] = None,
-    other_urls: OtherUrls = None,
 ) -> None:
     """Print the keys that exist, and then every change, as lines of JSON, until Ctrl-C.
 
@@ -78,12 +79,13 @@ def watch(
     Examples:
       kvp2p watch settings --prefix flags/
       kvp2p watch settings --skip-existing --exec 'echo "$KVP2P_KEY: $KVP2P_EVENT $(cat)"'
-      kvp2p watch settings --other-url https://10.0.0.2:8787
+      kvp2p watch settings --url https://10.0.0.1:8787,https://10.0.0.2:8787
     """
     if command is not None and not command.strip():
         usage("--exec must not be empty")
     outage = _Outage()
-    with session.client(other_data_urls(session, other_urls) or ()) as client:
+    urls = dict.fromkeys((*session.urls, *(other_data_urls(session) or ())))
+    with replace(session, urls=tuple(urls)).client() as client:
         events = client.watch(
             namespace,
             prefix,

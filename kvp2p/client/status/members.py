@@ -10,54 +10,39 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
+from kvp2p.client import RequestFailed
 from kvp2p.client.status.wording import listed
-from kvp2p.net.addresses import connection_failure
-from kvp2p.net.tls.contexts import client_context
-
-if TYPE_CHECKING:
-    import httpx
+from kvp2p.net.addresses import URL_DEFAULT
 
 # This number is a guess. A healthy node answers within milliseconds.
 ANSWER_TIMEOUT_S: Final = 2.0
 ANOTHER: Final = "a different node answers at the advertised address"
 
 
-def client_for_members(headers: Mapping[str, str], ca_file: str | None) -> httpx.AsyncClient:
-    """Return a client for API ports. It has no timeout. Raises ConfigError for a bad `ca_file`."""
-    import httpx
-
-    return httpx.AsyncClient(
-        headers=headers,
-        timeout=None,  # noqa: S113  callers set one limit for all their requests
-        limits=httpx.Limits(max_connections=None),
-        verify=client_context(ca_file),
-        trust_env=False,
-    )
-
-
 async def ask_for_statuses(
-    members: Sequence[Mapping[str, Any]],
-    api_urls: Sequence[str],
-    headers: Mapping[str, str],
-    ca_file: str | None,
+    members: Sequence[Mapping[str, Any]], api_urls: Sequence[str], token: str, ca_file: str | None
 ) -> list[dict[str, Any]]:
-    """Ask each member at its address in `api_urls`. `headers` contain the token."""
+    """Ask each member at its address in `api_urls`. Raises ConfigError for a bad `ca_file`."""
     import trio
 
-    urls = [f"{url}/admin/v1/status" for url in api_urls]
+    from kvp2p.client.client import AsyncClient
+
     answers: list[dict[str, Any] | str] = [
-        f"no answer from {url} in {ANSWER_TIMEOUT_S:g} s" for url in urls
+        f"no answer from {url} in {ANSWER_TIMEOUT_S:g} s" for url in api_urls
     ]
 
     async def ask(number: int) -> None:
-        answers[number] = await read_document(client, urls[number])
+        try:
+            answers[number] = await client.admin("GET", "/status", api_url=api_urls[number])
+        except RequestFailed as error:
+            answers[number] = error.message
 
-    async with client_for_members(headers, ca_file) as client:
+    async with AsyncClient(URL_DEFAULT, token, ca_file=ca_file or "") as client:
         with trio.move_on_after(ANSWER_TIMEOUT_S):
             async with trio.open_nursery() as nursery:
-                for number in range(len(urls)):
+                for number in range(len(api_urls)):
                     nursery.start_soon(ask, number)
     return [with_status(*pair) for pair in zip(members, answers, strict=True)]
 
@@ -68,28 +53,6 @@ def with_status(member: Mapping[str, Any], answer: dict[str, Any] | str) -> dict
         error = answer if isinstance(answer, str) else ANOTHER
         return {**member, "status": None, "no_link_to": None, "error": error}
     return {**member, "status": answer, "no_link_to": missing_links(answer), "error": None}
-
-
-async def read_document(client: httpx.AsyncClient, url: str) -> dict[str, Any] | str:
-    """Fetch a JSON object from a URL. If that fails, return an error message."""
-    import httpx
-
-    try:
-        answer = await client.get(url)
-    except httpx.ConnectError as error:
-        return f"cannot reach {url}: {connection_failure(error)}"
-    except (httpx.HTTPError, httpx.InvalidURL) as error:
-        return f"no answer from {url}: {error}"
-    try:
-        document = answer.json()
-    except ValueError:
-        document = None
-    if isinstance(document, dict):
-        if answer.is_success:
-            return document
-        if isinstance(document.get("error"), dict) and document["error"]:
-            return str(document["error"].get("message"))
-    return f"{url} answered {answer.status_code}, but not like a kvp2p node"
 
 
 # --- Find the nodes that have no link to each other.

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from kvp2p.client.pipelined import Acked, Client, open_client
 from scripts.programs.bench.results import CannotMeasure, run_async
 from scripts.programs.cluster_clients import create_namespace
 from scripts.programs.load_generator import run_closed_loop
+from scripts.programs.outcome_client import Acked, OutcomeClient, open_client
 
 NAMESPACE = "bench"
 FILL_DEPTH = 512
@@ -15,7 +15,7 @@ FILL_SECONDS_MAX = 300.0
 
 
 async def write_keys(
-    client: Client,
+    client: OutcomeClient,
     namespace: str,
     numbers: range,
     value_of: Callable[[int], bytes],

@@ -16,8 +16,8 @@ from typing import Any
 
 import trio
 
-from kvp2p.client.pipelined import Client, open_client
 from scripts.programs.load_generator import Operation, run_closed_loop
+from scripts.programs.outcome_client import OutcomeClient, open_client
 
 COUNT_MAX = 100_000_000
 
@@ -44,7 +44,7 @@ async def drive(task: Mapping[str, Any]) -> list[dict[str, Any]]:
         return results
 
 
-def reading(client: Client, task: Mapping[str, Any], offset: int) -> Operation:
+def reading(client: OutcomeClient, task: Mapping[str, Any], offset: int) -> Operation:
     async def read(number: int) -> str:
         found = await client.get(task["namespace"], f"key/{(number + offset) % task['keys']}")
         return "found" if found is not None and len(found.value) == task["value_bytes"] else "wrong"
@@ -52,7 +52,7 @@ def reading(client: Client, task: Mapping[str, Any], offset: int) -> Operation:
     return read
 
 
-def writing(client: Client, task: Mapping[str, Any], offset: int) -> Operation:
+def writing(client: OutcomeClient, task: Mapping[str, Any], offset: int) -> Operation:
     value = b"v" * task["value_bytes"]
 
     async def write(number: int) -> str:

@@ -17,7 +17,6 @@ from typing import Any, TypeVar
 
 import trio
 
-from kvp2p.client.pipelined import ClientError
 from kvp2p.core.errors import KvError
 from scripts.programs import ROOT
 from scripts.programs.cluster.state_file import CannotError
@@ -112,10 +111,10 @@ def run_async(measure: Callable[..., Awaitable[_T]], *arguments: Any) -> _T:
         # Ctrl-C may interrupt a task only where it waits. An interrupt while the client reschedules
         # tasks would break the client.
         return trio.run(measure, *arguments, restrict_keyboard_interrupt_to_checkpoints=True)
-    except (ClientError, KvError, trio.TooSlowError) as error:
+    except (KvError, trio.TooSlowError) as error:
         raise CannotMeasure(repr(error)) from error
     except BaseExceptionGroup as group:
-        for kind in (KeyboardInterrupt, CannotError, ClientError, KvError, trio.TooSlowError):
+        for kind in (KeyboardInterrupt, CannotError, KvError, trio.TooSlowError):
             found = group.subgroup(kind)
             if found is not None:
                 first: BaseException = found

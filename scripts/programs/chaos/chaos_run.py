@@ -12,7 +12,7 @@ from typing import Any
 
 import trio
 
-from kvp2p.client.pipelined import ClientError
+from kvp2p.client import RequestFailed
 from scripts.programs.chaos.chaos_report import describe, show_counts
 from scripts.programs.chaos.client_sessions import CLIENT, Probes, Session
 from scripts.programs.chaos.contending_sessions import ContendingSession
@@ -200,7 +200,7 @@ async def _read_everywhere(
         reader.newest = load.newest
         try:
             counts.append(await reader.read_all(load.keys, PREFIX))
-        except ClientError as error:
+        except RequestFailed as error:
             journal.add_alarm(name, "L", f"a read failed after the last repair: {error}")
 
     async with trio.open_nursery() as nursery:

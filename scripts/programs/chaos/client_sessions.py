@@ -20,17 +20,8 @@ from typing import Final
 
 import trio
 
-from kvp2p.client.pipelined import (
-    Acked,
-    Client,
-    ClientConfig,
-    ClientError,
-    ConnectionConfig,
-    Found,
-    Refused,
-    Unknown,
-    WriteOutcome,
-)
+from kvp2p.client import Found, RequestFailed
+from kvp2p.client.pipelining import PipelineConfig
 from kvp2p.core.limits import (
     CHUNK_BYTES,
     INLINE_VALUE_BYTES_MAX,
@@ -45,6 +36,14 @@ from scripts.programs.chaos.linearizable_reads import (
     list_prefix,
     read_key,
     stored_metadata,
+)
+from scripts.programs.outcome_client import (
+    Acked,
+    ClientConfig,
+    OutcomeClient,
+    Refused,
+    Unknown,
+    WriteOutcome,
 )
 from scripts.simulator.checkers.violations import SYSTEM
 from scripts.simulator.history import (
@@ -62,7 +61,7 @@ from scripts.simulator.history import (
 CLIENT: Final = ClientConfig(
     connects_at_once=False,
     reconnects=True,
-    connection=ConnectionConfig(answer_timeout_ms=8_000, connect_timeout_ms=2_000),
+    connection=PipelineConfig(answer_timeout_ms=8_000, connect_timeout_ms=2_000),
 )
 # The longest pause between two operations of a session. These pauses leave enough processor time
 # for five nodes when ten sessions run on a machine with two cores.
@@ -100,7 +99,7 @@ class Session:
         self,
         number: int,
         namespace: str,
-        clients: Mapping[str, Client],
+        clients: Mapping[str, OutcomeClient],
         journal: Journal,
         randomness: random.Random,
     ) -> None:
@@ -122,7 +121,7 @@ class Session:
         weights = self._weights()
         while not ended.is_set():
             (operation,) = self._random.choices(list(weights), list(weights.values()))
-            with suppress(ClientError):  # a failed read gives the checkers nothing to judge
+            with suppress(RequestFailed):  # a failed read gives the checkers nothing to judge
                 await operation()
                 await self._settle()
             await trio.sleep(self._random.uniform(0, PAUSE_SECONDS_MAX))
@@ -227,7 +226,7 @@ class Session:
         what = (place, key.encode().hex(), content_of(value, stored_metadata(metadata)))
         requested = Requested("put", *what, expires_in_s, condition, is_large=_mib(len(value)) > 0)
 
-        async def send(client: Client) -> WriteOutcome:
+        async def send(client: OutcomeClient) -> WriteOutcome:
             return await client.put(
                 place,
                 key,
@@ -244,7 +243,7 @@ class Session:
         self,
         requested: tuple[Requested, ...],
         value_bytes: int,
-        send: Callable[[Client], Awaitable[WriteOutcome]],
+        send: Callable[[OutcomeClient], Awaitable[WriteOutcome]],
     ) -> WriteOutcome:
         node, disk = self._node, self._journal.disks[self._node]
         number = self._record_request(self._journal.now_ns(), node, requested, value_bytes)
@@ -335,7 +334,7 @@ class Session:
         """List a prefix, then read each key with `KV-Min-Version`.
 
         So the node must show everything that this session has seen. Return how many keys it has
-        read. Raises ClientError.
+        read. Raises RequestFailed.
         """
         await self._list(prefix)
         count = 0
@@ -350,7 +349,7 @@ class Session:
 
         When the session has changed its node, or the node has a new disk, the read waits until the
         node has everything that the session has seen. An observer's read (`is_own` is false) never
-        waits. Raises ClientError.
+        waits. Raises RequestFailed.
         """
         journal = self._journal
         began_ns, clock_ms, disk = journal.now_ns(), journal.clock_ms(), journal.disks[node]
@@ -359,7 +358,7 @@ class Session:
             found = await self._clients[node].get(
                 self._namespace, key, min_version=at_least or None
             )
-        except ClientError:
+        except RequestFailed:
             if node == self._node:
                 self._change_node()
             raise
@@ -390,11 +389,11 @@ class Session:
         return found
 
     async def _list_shared(self) -> None:
-        with suppress(ClientError):
+        with suppress(RequestFailed):
             await self._list("shared/")
 
     async def _list(self, prefix: str) -> None:
-        """List keys page by page at one node, and record the pages. Raises ClientError."""
+        """List keys page by page at one node, and record the pages. Raises RequestFailed."""
         journal, node = self._journal, self._node
         began_ns, disk = journal.now_ns(), journal.disks[node]
         keys: list[str] = []

@@ -15,15 +15,14 @@ from typing import Final
 
 import trio
 
-from kvp2p.client.pipelined import Acked, Client, Namespace, WriteOutcome
-from kvp2p.client.pipelined.connection import Connection
-from kvp2p.client.pipelined.failures import ConnectionLost
-from kvp2p.client.pipelined.outcomes import written
-from kvp2p.client.pipelined.response import Response
+from kvp2p.client import Namespace
+from kvp2p.client.pipelining import PipelinedConnection
+from kvp2p.client.steps import ConnectionLost, Response
 from kvp2p.core.data.system_rows import hash_token, token_key
 from scripts.programs.chaos.client_sessions import CLIENT, Session
 from scripts.programs.chaos.journal import Journal
 from scripts.programs.cluster.state_file import State
+from scripts.programs.outcome_client import Acked, OutcomeClient, WriteOutcome, written
 from scripts.simulator.checkers.violations import SYSTEM
 from scripts.simulator.history import ABSENT_CONTENT, Requested, content_of
 
@@ -47,7 +46,9 @@ async def ask_api(
     url, config = state.node(node).api_url, CLIENT.connection
     async with trio.open_nursery() as nursery:
         try:
-            connection = await Connection.open(nursery, url, state.admin_token, config=config)
+            connection = await PipelinedConnection.open(
+                nursery, url, state.admin_token, config=config
+            )
         except ConnectionLost as lost:
             return lost
         try:
@@ -65,7 +66,7 @@ class ContendingSession(Session):
         self,
         number: int,
         namespace: str,
-        clients: Mapping[str, Client],
+        clients: Mapping[str, OutcomeClient],
         journal: Journal,
         randomness: random.Random,
         state: State,
@@ -151,7 +152,7 @@ class ContendingSession(Session):
         token_id, node = self._random.choice(list(self._tokens)), self._node
         requested = Requested("delete", SYSTEM, self._tokens.pop(token_id), ABSENT_CONTENT)
 
-        async def send(_: Client) -> WriteOutcome:
+        async def send(_: OutcomeClient) -> WriteOutcome:
             return written(await ask_api(self._state, node, b"DELETE", f"{TOKENS_PATH}/{token_id}"))
 
         await self._write((requested,), 0, send)

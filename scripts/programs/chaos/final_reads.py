@@ -9,9 +9,9 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping
 
-from kvp2p.client.pipelined import Client, ClientError
-from kvp2p.client.pipelined.outcomes import read_failure
-from kvp2p.client.pipelined.response import Response
+from kvp2p.client import RequestFailed
+from kvp2p.client.errors import failure_of
+from kvp2p.client.steps import Response
 from scripts.programs.chaos.contending_sessions import (
     ACCOUNTS,
     OPENING_BALANCE,
@@ -21,12 +21,13 @@ from scripts.programs.chaos.contending_sessions import (
 )
 from scripts.programs.chaos.journal import Journal
 from scripts.programs.cluster.state_file import State
+from scripts.programs.outcome_client import OutcomeClient
 from scripts.simulator.checkers.violations import SYSTEM
 from scripts.simulator.history import NAMESPACES, FoundKey, Invoked, LinearizableRead
 
 
 async def read_everything(
-    journal: Journal, state: State, clients: Mapping[str, Client], bank: str
+    journal: Journal, state: State, clients: Mapping[str, OutcomeClient], bank: str
 ) -> None:
     """Read everything at one node, and check the total of the accounts in the namespace `bank`."""
     node, client = next(iter(clients.items()))
@@ -38,7 +39,7 @@ async def read_everything(
         found[NAMESPACES] = [FoundKey(one.id, content=one.title) for one in namespaces]
         found[SYSTEM] = await _list_tokens(journal, state, node)
         accounts = [one for one in await client.get_many(bank, ACCOUNTS) if one is not None]
-    except ClientError as error:
+    except RequestFailed as error:
         journal.add_alarm(node, "L", f"a read failed after the last repair: {error}")
         return
     for namespace, keys in found.items():
@@ -48,7 +49,7 @@ async def read_everything(
         journal.add_alarm(node, "C9", f"the accounts have a total of {total}, not {opened}")
 
 
-async def _list_keys(client: Client, namespace: str) -> list[FoundKey]:
+async def _list_keys(client: OutcomeClient, namespace: str) -> list[FoundKey]:
     found: list[FoundKey] = []
     cursor = None
     while True:
@@ -59,12 +60,10 @@ async def _list_keys(client: Client, namespace: str) -> list[FoundKey]:
 
 
 async def _list_tokens(journal: Journal, state: State, node: str) -> list[FoundKey]:
-    """Return those tokens of a node whose creation is in the journal. Raises ClientError."""
+    """Return those tokens of a node whose creation is in the journal. Raises RequestFailed."""
     answer = await ask_api(state, node, b"GET", TOKENS_PATH)
-    if not isinstance(answer, Response):
-        raise answer
-    if answer.status != 200:
-        raise read_failure(answer)
+    if not isinstance(answer, Response) or answer.status != 200:
+        raise failure_of(answer, node, is_write=False)
     listed = {token["id"] for token in json.loads(answer.body)["tokens"]}
     return [
         FoundKey(operation.key, content=operation.content)

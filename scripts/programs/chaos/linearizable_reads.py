@@ -7,8 +7,9 @@ from __future__ import annotations
 
 import json
 
-from kvp2p.client.pipelined import Client, ReadRefused
+from kvp2p.client import RequestFailed
 from scripts.programs.chaos.journal import Journal
+from scripts.programs.outcome_client import OutcomeClient
 from scripts.simulator.history import FoundKey, LinearizableRead, content_of
 
 PAGE_KEYS = 20
@@ -19,12 +20,14 @@ def stored_metadata(metadata: object) -> bytes | None:
     return None if metadata is None else json.dumps(metadata, separators=(",", ":")).encode()
 
 
-async def read_key(journal: Journal, node: str, client: Client, namespace: str, key: bytes) -> None:
-    """Read a key, and record the answer. Raises ClientError."""
+async def read_key(
+    journal: Journal, node: str, client: OutcomeClient, namespace: str, key: bytes
+) -> None:
+    """Read a key, and record the answer. Raises RequestFailed."""
     began_ns, has_namespace = journal.now_ns(), True
     try:
         value = await client.get(namespace, key, linearizable=True)
-    except ReadRefused as refusal:
+    except RequestFailed as refusal:
         if refusal.code != "namespace_not_found":
             raise
         value, has_namespace = None, False
@@ -37,9 +40,9 @@ async def read_key(journal: Journal, node: str, client: Client, namespace: str, 
 
 
 async def list_prefix(
-    journal: Journal, node: str, client: Client, namespace: str, prefix: bytes
+    journal: Journal, node: str, client: OutcomeClient, namespace: str, prefix: bytes
 ) -> None:
-    """List the keys with a prefix page by page, and record each page. Raises ClientError."""
+    """List the keys with a prefix page by page, and record each page. Raises RequestFailed."""
     cursor, first = None, ""
     while True:
         began_ns = journal.now_ns()

@@ -17,10 +17,10 @@ from typing import Any, NamedTuple
 
 import trio
 
-from kvp2p.client.pipelined import Acked, Refused
 from scripts.programs.chaos.client_sessions import Session
 from scripts.programs.chaos.target_cluster import Outage, TargetCluster
 from scripts.programs.load_generator import LatencySummary, percentile, run_open_loop
+from scripts.programs.outcome_client import Acked, Refused
 
 PREFIX = "load/"
 KEYS_MAX = 1_000  # so that a run writes each key many times

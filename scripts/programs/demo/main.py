@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Any
 
 from kvp2p.cli.standard_streams import run_program
-from kvp2p.client.pipelined import ClientError
+from kvp2p.client import RequestFailed
 from scripts.programs.cluster.signals import stop_cluster
 from scripts.programs.cluster.start_nodes import start_cluster
 from scripts.programs.cluster.state_file import STATE_FILE, CannotError, UsageError
@@ -103,7 +103,7 @@ def main() -> int:
         console.print(f"{time.monotonic() - began:.0f} s in all")
         kept = demo if arguments.keep else None
         return 0 if demo.summary.is_good else 1
-    except (StepFailed, ClientError, CannotError, UsageError) as error:
+    except (StepFailed, RequestFailed, CannotError, UsageError) as error:
         console.print(f"[bold red]failed:[/bold red] {error}")
         return 1
     except (KeyboardInterrupt, BaseExceptionGroup) as error:

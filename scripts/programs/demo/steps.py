@@ -11,22 +11,20 @@ from pathlib import Path
 
 import trio
 
-from kvp2p.client.pipelined import (
-    Acked,
-    Client,
-    ClientConfig,
-    ClientError,
-    Found,
-    Namespace,
-    WriteOutcome,
-    open_client,
-)
+from kvp2p.client import Found, Namespace, RequestFailed
 from scripts.programs.cluster.node_status import find_leader
 from scripts.programs.cluster.signals import signal_node
 from scripts.programs.cluster.state_file import Node, State
 from scripts.programs.cluster_clients import config_for, open_clients
 from scripts.programs.demo.output import Summary, console, heading, progress
 from scripts.programs.load_generator import percentile
+from scripts.programs.outcome_client import (
+    Acked,
+    ClientConfig,
+    OutcomeClient,
+    WriteOutcome,
+    open_client,
+)
 
 NAMESPACE = "demo"
 WRITERS = 128  # the number of writes in flight, over two connections
@@ -87,12 +85,12 @@ class Demo:
             console.print(f"  {node.name}  {node.data_url}  API {node.api_url}")
 
     async def _with_clients(
-        self, step: Callable[[dict[str, Client]], Awaitable[None]], nodes: Sequence[Node]
+        self, step: Callable[[dict[str, OutcomeClient]], Awaitable[None]], nodes: Sequence[Node]
     ) -> None:
         async with AsyncExitStack() as stack:
             await step(await open_clients(stack, self.state, nodes, CLIENT))
 
-    async def _load_and_compare(self, clients: dict[str, Client]) -> None:
+    async def _load_and_compare(self, clients: dict[str, OutcomeClient]) -> None:
         writer = self.writer.name
         heading(
             f"2  Load {len(self.entries):,} translations with single PUTs to {writer}, which is "
@@ -113,7 +111,7 @@ class Demo:
         heading("3  Read every key at every node, and compare it byte by byte")
         await self.compare(clients, "first comparison")
 
-    async def compare(self, clients: dict[str, Client], what: str) -> None:
+    async def compare(self, clients: dict[str, OutcomeClient], what: str) -> None:
         """Compare all entries at all nodes, and add the result to the summary."""
         compared, different = await compare(clients, self.entries, self.newest, "compared")
         for one in different[:5]:
@@ -127,7 +125,7 @@ class Demo:
             good=not different and compared == expected,
         )
 
-    async def _measure(self, clients: dict[str, Client]) -> None:
+    async def _measure(self, clients: dict[str, OutcomeClient]) -> None:
         writer = self.writer
         heading(
             f"4  How soon all nodes show a write: {MEASURED_WRITES} writes to {writer.name}, "
@@ -148,7 +146,7 @@ class Demo:
             good=True,
         )
 
-    async def _go_on_without_leader(self, clients: dict[str, Client]) -> None:
+    async def _go_on_without_leader(self, clients: dict[str, OutcomeClient]) -> None:
         writer, lost = self.writer.name, self._leader
         began = trio.current_time()
         console.print(f"  A client writes to {writer} at once. Others read while it waits.")
@@ -175,7 +173,7 @@ class Demo:
 
         await in_parallel([read, write])
 
-    async def _write_again_and_compare(self, clients: dict[str, Client]) -> None:
+    async def _write_again_and_compare(self, clients: dict[str, OutcomeClient]) -> None:
         heading(f"6  Write {REWRITES:,} keys again, and compare everything once more")
         writer = self.writer.name
         keys = list(self.entries)
@@ -220,7 +218,7 @@ def contains_any(path: Path, texts: Iterable[bytes]) -> bool:
         return any(content.find(text) >= 0 for text in texts)
 
 
-async def load(client: Client, entries: dict[str, bytes], label: str) -> str:
+async def load(client: OutcomeClient, entries: dict[str, bytes], label: str) -> str:
     """Write all entries with single PUTs, and return the greatest version. Raises StepFailed at the
     first write that is not acknowledged.
     """
@@ -249,7 +247,7 @@ async def in_parallel(works: Iterable[Callable[[], Awaitable[None]]]) -> None:
             for work in works:
                 nursery.start_soon(work)
     except BaseExceptionGroup as group:
-        ours, others = group.split((StepFailed, ClientError))
+        ours, others = group.split((StepFailed, RequestFailed))
         if ours is None or others is not None:
             raise
         failure: BaseException = ours
@@ -259,7 +257,7 @@ async def in_parallel(works: Iterable[Callable[[], Awaitable[None]]]) -> None:
 
 
 async def compare(
-    clients: dict[str, Client], entries: dict[str, bytes], newest: str, label: str
+    clients: dict[str, OutcomeClient], entries: dict[str, bytes], newest: str, label: str
 ) -> tuple[int, list[str]]:
     """Read every key at every node. Return the number of comparisons, and the differences."""
     different: list[str] = []
@@ -267,7 +265,7 @@ async def compare(
     compared = 0
     with progress(label, len(keys) * len(clients)) as advance:
 
-        async def read(name: str, client: Client) -> None:
+        async def read(name: str, client: OutcomeClient) -> None:
             # This read waits until the node has the newest write. So the reads after it need not
             # wait.
             await client.get(NAMESPACE, keys[0], min_version=newest)
@@ -302,7 +300,9 @@ def _difference(found: Found | None, value: bytes) -> str:
     return "is missing" if found is None else f"is {found.value[:40]!r}, not {value[:40]!r}"
 
 
-async def measure_visibility(clients: dict[str, Client], writer: Client) -> list[float]:
+async def measure_visibility(
+    clients: dict[str, OutcomeClient], writer: OutcomeClient
+) -> list[float]:
     """Write at a steady rate. Return, for each write, how many milliseconds after its
     acknowledgement all nodes had returned the new value.
 
@@ -342,7 +342,7 @@ async def measure_visibility(clients: dict[str, Client], writer: Client) -> list
     return latencies_ms
 
 
-async def write_until_acked(client: Client) -> None:
+async def write_until_acked(client: OutcomeClient) -> None:
     """Write until a write is acknowledged.
 
     The first write waits for the new leader. But if it was sent to the lost leader just before, its

@@ -19,13 +19,14 @@ from typing import Any, Final, TypeVar
 
 import trio
 
-from kvp2p.client.pipelined import Client, ClientConfig, ClientError, Namespace, open_client
+from kvp2p.client import Namespace, RequestFailed
 from scripts.programs.cluster.members import remove_member
 from scripts.programs.cluster.signals import signal_node, stop_node
 from scripts.programs.cluster.start_nodes import add_node, restart_node
 from scripts.programs.cluster.state_file import CannotError, Node, read_state
 from scripts.programs.cluster_clients import config_for, create_namespace, open_clients
 from scripts.programs.load_generator import run_open_loop
+from scripts.programs.outcome_client import ClientConfig, OutcomeClient, open_client
 
 NAMESPACE: Final = "soak"
 KEYS: Final = 500  # these keys are written and deleted again and again
@@ -57,7 +58,7 @@ class SteadyUse:
         self.counts: Counter[str] = Counter()
         self.failures: list[str] = []
         self._token = ""
-        self._clients: list[Client] = []  # one for each node except the guest
+        self._clients: list[OutcomeClient] = []  # one for each node except the guest
 
     async def run(self, seconds: float) -> None:
         """Use the cluster for `seconds`, and return when the guest runs again."""
@@ -111,13 +112,13 @@ class SteadyUse:
                 page = await client.list_keys(NAMESPACE, limit=PAGE_KEYS)
                 await client.get_many(NAMESPACE, [key.name for key in page.keys])
             self.counts["visits"] += 1
-        except ClientError:
+        except RequestFailed:
             self.counts["visits cut short"] += 1  # the guest has just stopped or started
 
-    def _open(self, node: Node) -> AbstractAsyncContextManager[Client]:
+    def _open(self, node: Node) -> AbstractAsyncContextManager[OutcomeClient]:
         return open_client(node.data_url, self._token, config=config_for(node, CLIENT))
 
-    async def _create_and_delete_namespace(self, client: Client, title: str) -> None:
+    async def _create_and_delete_namespace(self, client: OutcomeClient, title: str) -> None:
         made = await client.create_namespace(title)
         if isinstance(made, Namespace):
             for key in range(3):

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 import trio
 
-from kvp2p.client.pipelined import NotSent
+from kvp2p.client import Unavailable
 from scripts.programs.bench.arrival_time import time_in_log
 from scripts.programs.bench.bench_report import shown, text_of
 from scripts.programs.bench.main import FIGURES, parse
@@ -105,7 +105,7 @@ def test_error_of_a_nested_task_is_raised_without_its_groups() -> None:
     with pytest.raises(CannotMeasure, match="too slow"):
         run_async(fail, CannotMeasure("too slow"))
     with pytest.raises(CannotMeasure, match="nobody there"):
-        run_async(fail, NotSent("nobody there"))
+        run_async(fail, Unavailable("not_sent", "nobody there"))
     with pytest.raises(BaseExceptionGroup):  # `run_async` does not unwrap a failed assertion
         run_async(fail, AssertionError())
 

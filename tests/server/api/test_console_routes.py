@@ -151,7 +151,7 @@ async def test_order_is_sent_once_and_only_to_the_named_member(short_tmp_path: P
         assert await error_of("leader/force") == ("unavailable", "no")
         cluster = (await served.client.get("/admin/v1/cluster")).json()
         assert cluster["state"] == "unknown"
-        assert cluster["remarks"][0]["text"].endswith("/admin/v1/status: connection refused.")
+        assert cluster["remarks"][0]["text"].endswith(": connection refused.")
 
 
 def samples_after(reads: int, write_seconds: float = 60) -> dict[str, float]:

@@ -9,14 +9,8 @@ from typing import NoReturn
 import pytest
 import trio
 
-from kvp2p.client.pipelined import (
-    Acked,
-    ClientConfig,
-    ConnectionConfig,
-    Found,
-    NotSent,
-    open_client,
-)
+from kvp2p.client import Found, Unavailable
+from kvp2p.client.pipelining import PipelineConfig
 from kvp2p.core.data.admission import Credentials
 from kvp2p.core.errors import ConfigError
 from kvp2p.core.ids import NodeId
@@ -24,6 +18,7 @@ from kvp2p.net.tls.authority import Issued, create_private_key, issue
 from kvp2p.server.config import HttpSettings
 from kvp2p.server.http import port_certificate
 from kvp2p.server.http.port_certificate import PortCertificate
+from scripts.programs.outcome_client import Acked, ClientConfig, open_client
 from tests.net.tls.connections import AUTHORITY, KEY, PRIVATE_KEY
 from tests.server.gateway.rig import READER, TITLE, WRITER, Rig, request, rig
 from tests.waiting import until
@@ -51,7 +46,7 @@ def ca_file(tmp_path: Path) -> str:
 
 
 def config(ca_file: str | None) -> ClientConfig:
-    return ClientConfig(connection=ConnectionConfig(ca_file=ca_file))
+    return ClientConfig(connection=PipelineConfig(ca_file=ca_file))
 
 
 def client_settings() -> ssl.SSLContext:
@@ -78,7 +73,7 @@ async def test_values_of_all_sizes_travel_encrypted(short_tmp_path: Path, ca_fil
 async def test_client_refuses_a_certificate_of_an_unknown_authority(short_tmp_path: Path) -> None:
     async with rig(short_tmp_path) as r:
         renew(r)
-        with pytest.raises(NotSent, match="its certificate is from an unknown authority"):
+        with pytest.raises(Unavailable, match="its certificate is from an unknown authority"):
             async with open_client(f"https://127.0.0.1:{r.port}", config=config(None)):
                 pass
         await until(lambda: r.gateway.context.counters.tls_failed == 1)

@@ -22,7 +22,7 @@ from typing import Any, NamedTuple, ParamSpec, TypeVar
 import trio
 
 from kvp2p import Replica
-from kvp2p.client.pipelined import Acked, Client, ClientConfig, Namespace, open_client
+from kvp2p.client import Namespace
 from kvp2p.core.data.entry import ChunkId
 from kvp2p.core.data.operations import Operation, Outcome
 from kvp2p.core.limits import WRITE_DEADLINE_MS
@@ -43,6 +43,7 @@ from scripts.programs.cluster.signals import signal_node, stop_cluster
 from scripts.programs.cluster.start_nodes import restart_node, start_cluster, wait_for_leader
 from scripts.programs.cluster.state_file import Node, State, read_state
 from scripts.programs.cluster_clients import config_for
+from scripts.programs.outcome_client import Acked, ClientConfig, OutcomeClient, open_client
 
 Arguments = ParamSpec("Arguments")
 Result = TypeVar("Result")
@@ -266,7 +267,7 @@ def running_cluster(
 @asynccontextmanager
 async def clients_of(
     cluster: Cluster, namespace: str, config: ClientConfig | None = None
-) -> AsyncIterator[dict[str, Client]]:
+) -> AsyncIterator[dict[str, OutcomeClient]]:
     """Open a client for each node, and create a namespace that every node has."""
     state, wanted = cluster.state, config or ClientConfig()
     async with AsyncExitStack() as stack:
@@ -317,12 +318,12 @@ async def until_equal(cluster: Cluster) -> list[dict[str, Any]]:
     return statuses
 
 
-async def value_of(client: Client, namespace: str, key: str) -> bytes | None:
+async def value_of(client: OutcomeClient, namespace: str, key: str) -> bytes | None:
     found = await client.get(namespace, key)
     return None if found is None else found.value
 
 
-async def until_acked(client: Client, namespace: str, key: str, value: bytes) -> str:
+async def until_acked(client: OutcomeClient, namespace: str, key: str, value: bytes) -> str:
     """Repeat a write until it is acknowledged, and return its version."""
     with trio.fail_after(SECONDS_MAX):
         while True:

@@ -19,15 +19,7 @@ import pytest
 import trio
 
 from kvp2p import Replica
-from kvp2p.client.pipelined import (
-    Acked,
-    Client,
-    ClientConfig,
-    Namespace,
-    ReadUnavailable,
-    Refused,
-    Unknown,
-)
+from kvp2p.client import Namespace, Unavailable
 from kvp2p.server.supervisor.backup import make_backup
 from kvp2p.server.supervisor.restore import restore_backup
 from scripts.programs.cluster.data_directories import restore_member
@@ -35,6 +27,7 @@ from scripts.programs.cluster.members import replace_node
 from scripts.programs.cluster.node_status import ask_status, http_request
 from scripts.programs.cluster.start_nodes import wait_for_leader
 from scripts.programs.cluster.state_file import HOST
+from scripts.programs.outcome_client import Acked, ClientConfig, OutcomeClient, Refused, Unknown
 from tests.system.cluster.rig import (
     SECONDS_MAX,
     Cluster,
@@ -53,7 +46,7 @@ TITLES = tuple(f"twin-{number}" for number in range(8))
 # Each write to the cut-off leader has its own connection, so that none waits behind another.
 CLIENT = ClientConfig(connections=len(TITLES), reconnects=True, read_attempts_max=3)
 
-Clients = dict[str, Client]
+Clients = dict[str, OutcomeClient]
 
 pytestmark = [pytest.mark.slow, pytest.mark.deadline_s(180)]
 
@@ -224,12 +217,12 @@ async def test_linearizable_read_settles_a_504_so_that_a_key_has_one_owner(
         await cut_off(cluster, partial(nodes["n1"].put, "lock", "key", b"1", if_none_match=True))
         assert await nodes["n3"].get("lock", "key", linearizable=True) is None
         assert isinstance(await nodes["n2"].put("lock", "key", b"2", if_none_match=True), Acked)
-        with pytest.raises(ReadUnavailable):
+        with pytest.raises(Unavailable, check=lambda error: error.status == 503):
             await nodes["n1"].get("lock", "key", linearizable=True)
         await in_thread(cluster.heal)
         with trio.fail_after(SECONDS_MAX):
             while True:  # the first answer of n1 must be current
-                with suppress(ReadUnavailable):
+                with suppress(Unavailable):
                     found = await nodes["n1"].get("lock", "key", linearizable=True)
                     break
                 await trio.sleep(0.05)
@@ -261,7 +254,9 @@ async def test_readers_watchers_and_backups_of_a_cut_off_leader_never_see_its_wr
 # --- a leader that dies during a large write
 
 
-async def kill_leader_during_a_large_put(cluster: Cluster, client: Client, namespace: str) -> None:
+async def kill_leader_during_a_large_put(
+    cluster: Cluster, client: OutcomeClient, namespace: str
+) -> None:
     """Send 8 MiB to n1, and kill n1 when n2 has a part of them."""
 
     def count_chunks() -> int:

@@ -15,7 +15,6 @@ from pathlib import Path
 import pytest
 import trio
 
-from kvp2p.client.pipelined import Acked, Client, Refused, Unknown, open_client
 from kvp2p.core.limits import WRITE_DEADLINE_MS
 from kvp2p.server.config import load_config
 from scripts.programs.cluster.data_directories import empty_member
@@ -24,6 +23,7 @@ from scripts.programs.cluster.ports import choose_ports
 from scripts.programs.cluster.proxy_process import end_proxy
 from scripts.programs.cluster.start_nodes import add_node, launch
 from scripts.programs.cluster.state_file import CannotError, Node, State, write_state
+from scripts.programs.outcome_client import Acked, OutcomeClient, Refused, Unknown, open_client
 from tests.system.cluster.rig import (
     SECONDS_MAX,
     Cluster,
@@ -56,7 +56,7 @@ def mend(cluster: Cluster) -> None:
 
 
 @asynccontextmanager
-async def clients(cluster: Cluster, namespace: str) -> AsyncIterator[dict[str, Client]]:
+async def clients(cluster: Cluster, namespace: str) -> AsyncIterator[dict[str, OutcomeClient]]:
     """Open a client for each node, after removing the faults that an earlier test has left."""
     await in_thread(mend, cluster)
     await until_equal(cluster)

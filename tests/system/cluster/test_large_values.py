@@ -15,9 +15,15 @@ from functools import partial
 import pytest
 import trio
 
-from kvp2p.client.pipelined import Acked, Client, ClientConfig, Unknown, WriteOutcome
 from kvp2p.core.limits import CHUNK_BYTES
 from kvp2p.store.checks.scrub import check_store
+from scripts.programs.outcome_client import (
+    Acked,
+    ClientConfig,
+    OutcomeClient,
+    Unknown,
+    WriteOutcome,
+)
 from tests.system.cluster.rig import SECONDS_MAX, Cluster, clients_of, in_thread, until, until_equal
 
 MIB = 1 << 20
@@ -34,7 +40,7 @@ def cluster(cluster_with_faults: Cluster) -> Cluster:
 
 
 @asynccontextmanager
-async def clients(cluster: Cluster) -> AsyncIterator[dict[str, Client]]:
+async def clients(cluster: Cluster) -> AsyncIterator[dict[str, OutcomeClient]]:
     """Open a client for each node. At the end, delete all values, and check that no chunk stays."""
     await in_thread(cluster.start)
     await in_thread(cluster.heal)
@@ -58,7 +64,7 @@ def is_clean(cluster: Cluster, name: str) -> bool:
     return (stored.chunks, stored.staged, stored.pending) == ({}, 0, 0)
 
 
-async def until_leading(client: Client) -> None:
+async def until_leading(client: OutcomeClient) -> None:
     with trio.fail_after(SECONDS_MAX):
         while not isinstance(await client.put(SPACE, "small", b""), Acked):  # noqa: ASYNC110
             await trio.sleep(0.05)
@@ -68,13 +74,13 @@ def chunks_here(cluster: Cluster, name: str) -> int:
     return sum(cluster.stored(name, SPACE).chunks.values())
 
 
-async def put(client: Client, key: str, value: bytes) -> str:
+async def put(client: OutcomeClient, key: str, value: bytes) -> str:
     outcome = await client.put(SPACE, key, value)
     assert isinstance(outcome, Acked), outcome
     return outcome.version
 
 
-async def value_of(client: Client, key: str) -> bytes | None:
+async def value_of(client: OutcomeClient, key: str) -> bytes | None:
     found = await client.get(SPACE, key)
     return None if found is None else found.value
 
@@ -169,7 +175,7 @@ async def answer_to_the_rest(stream: trio.SocketStream, rest_bytes: int) -> byte
         return b""
 
 
-async def assert_missing(nodes: dict[str, Client], key: str) -> None:
+async def assert_missing(nodes: dict[str, OutcomeClient], key: str) -> None:
     for name, client in nodes.items():
         assert await value_of(client, key) is None, name
 
@@ -201,7 +207,7 @@ async def test_upload_leaves_no_chunk_when_its_process_is_killed(
         await assert_missing(nodes, "key")
 
 
-async def outcome_when_killed(cluster: Cluster, client: Client, victim: str) -> WriteOutcome:
+async def outcome_when_killed(cluster: Cluster, client: OutcomeClient, victim: str) -> WriteOutcome:
     """Write a large value through n2, and kill the node `victim` while the leader pulls the chunks.
 
     Return the outcome of the write.

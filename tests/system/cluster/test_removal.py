@@ -21,8 +21,9 @@ from typing import Any
 import pytest
 import trio
 
-from kvp2p.client.pipelined import Acked, Client, ClientConfig, ClientError, Refused
+from kvp2p.client import RequestFailed
 from kvp2p.core.limits import CHUNK_BYTES
+from scripts.programs.outcome_client import Acked, ClientConfig, OutcomeClient, Refused
 from tests.system.cluster.rig import (
     SECONDS_MAX,
     Cluster,
@@ -65,7 +66,7 @@ def cluster() -> Iterator[Cluster]:
 
 
 @asynccontextmanager
-async def clients(cluster: Cluster, namespace: str) -> AsyncIterator[dict[str, Client]]:
+async def clients(cluster: Cluster, namespace: str) -> AsyncIterator[dict[str, OutcomeClient]]:
     """Create a namespace, and open a client for each node. At the end, delete the namespace."""
     await in_thread(cluster.start)
     async with clients_of(
@@ -83,7 +84,7 @@ async def advance(cluster: Cluster, milliseconds: int) -> int:
 
 
 async def put_all(
-    client: Client, namespace: str, keys: list[str], *, expires_in_s: int | None = None
+    client: OutcomeClient, namespace: str, keys: list[str], *, expires_in_s: int | None = None
 ) -> None:
     """Write a small value to each key, but a value of three chunks to each key that ends with 7."""
     for key in keys:
@@ -91,7 +92,7 @@ async def put_all(
         assert isinstance(await client.put(namespace, key, value, expires_in_s=expires_in_s), Acked)
 
 
-async def delete_all(client: Client, namespace: str, keys: list[str]) -> None:
+async def delete_all(client: OutcomeClient, namespace: str, keys: list[str]) -> None:
     for key in keys:
         assert isinstance(await client.delete(namespace, key), Acked)
 
@@ -121,7 +122,7 @@ def snapshots(cluster: Cluster, name: str) -> int:
 
 
 async def assert_shows_only(
-    cluster: Cluster, nodes: dict[str, Client], namespace: str, keys: list[str]
+    cluster: Cluster, nodes: dict[str, OutcomeClient], namespace: str, keys: list[str]
 ) -> None:
     await until_equal(cluster)
     for name, client in nodes.items():
@@ -246,7 +247,7 @@ async def watch_program(
     assert await process.wait() == 0
 
 
-async def watch_node(client: Client, name: str, seen: dict[str, Any]) -> None:
+async def watch_node(client: OutcomeClient, name: str, seen: dict[str, Any]) -> None:
     """Read a key until it is hidden.
 
     Store in `seen` when the last request that returned the value was sent, and when the value was
@@ -348,9 +349,9 @@ async def test_gateway_that_starts_while_its_node_is_stopped_still_hides_expired
             os.kill(pids["node"], signal.SIGCONT)
 
 
-async def status_of_key(client: Client, key: str) -> int:
+async def status_of_key(client: OutcomeClient, key: str) -> int:
     """Return the status of a HEAD request, or 0 when the gateway does not answer."""
     try:
         return (await client.head("stuck", key)).status
-    except ClientError:
+    except RequestFailed:
         return 0

@@ -19,25 +19,32 @@ import trio
 from starlette.requests import Request
 from starlette.responses import Response
 
+from kvp2p.client import OutcomeUnknown, RequestFailed
 from kvp2p.client.status.leadership import epochs_of, may_elect, possible_losses
 from kvp2p.client.status.members import (
     ANOTHER,
     ANSWER_TIMEOUT_S,
     ask_for_statuses,
-    client_for_members,
-    read_document,
     with_status,
 )
 from kvp2p.client.status.report import COLUMNS, remarks_about, row_of, state_of
 from kvp2p.core.data.system_rows import Permission
 from kvp2p.core.errors import ConfigError, NodeUnavailable, RequestError
 from kvp2p.core.limits import WRITE_DEADLINE_MS
+from kvp2p.net.addresses import URL_DEFAULT
 from kvp2p.server.api.admin.cluster import members_as_json
 from kvp2p.server.api.admin.permissions import ClusterPermissions
-from kvp2p.server.api.json_responses import begin_write, error_response, json_response, read_body
+from kvp2p.server.api.json_responses import (
+    begin_write,
+    error_response,
+    json_response,
+    parse_object,
+    read_body,
+)
+from kvp2p.server.http.error_statuses import ERROR_STATUSES
 
 if TYPE_CHECKING:
-    import httpx
+    from kvp2p import AsyncClient
 
 # The requests below /admin/v1 that only one particular node can answer.
 _RELAYED: Final = re.compile(
@@ -108,13 +115,16 @@ class AdminNodes:
         if member is None:
             raise RequestError("member_not_found", f"no member has the id {node_id[:80]!r}")
         body = await read_body(request)
+        document = parse_object(body) if body else None
+        from kvp2p import AsyncClient
+
         try:
-            client = client_for_members({}, self._ca_file)
+            client = AsyncClient(URL_DEFAULT, _token_of(request), ca_file=self._ca_file)
         except ConfigError as error:
             raise RequestError("unavailable", str(error)) from error
         async with client:
             await _require_identity(client, member)
-            return await _send(client, member, request, body)
+            return await _send(client, member, request, document)
 
     def _members(self, request: Request) -> tuple[list[dict[str, Any]], list[dict[str, Any]]]:
         """Return this node, if it is a member, and the other members."""
@@ -128,41 +138,40 @@ class AdminNodes:
         )
 
 
-def _token_of(request: Request) -> dict[str, str]:
-    return {"Authorization": request.headers["authorization"]}
+def _token_of(request: Request) -> str:
+    return request.headers["authorization"].split()[-1]
 
 
-async def _require_identity(client: httpx.AsyncClient, member: dict[str, Any]) -> None:
+async def _require_identity(client: AsyncClient, member: dict[str, Any]) -> None:
     """Raise RequestError unless the member answers at its address."""
-    health: dict[str, Any] | str = f"no answer from {member['api_url']} in {ANSWER_TIMEOUT_S:g} s"
+    reason = f"no answer from {member['api_url']} in {ANSWER_TIMEOUT_S:g} s"
     with trio.move_on_after(ANSWER_TIMEOUT_S):
-        health = await read_document(client, f"{member['api_url']}/healthz")
-    if isinstance(health, str) or health.get("node_id") != member["node_id"]:
-        reason = health if isinstance(health, str) else ANOTHER
-        raise RequestError("unavailable", f"{member['name']} does not answer: {reason}")
+        try:
+            health = await client.health(api_url=member["api_url"])
+            if health.get("node_id") == member["node_id"]:
+                return
+            reason = ANOTHER
+        except RequestFailed as error:
+            reason = error.message
+    raise RequestError("unavailable", f"{member['name']} does not answer: {reason}")
 
 
 async def _send(
-    client: httpx.AsyncClient, member: dict[str, Any], request: Request, body: bytes
+    client: AsyncClient, member: dict[str, Any], request: Request, document: object
 ) -> Response:
-    import httpx
-
     only_reads = request.method == "GET"
     if not only_reads:
         begin_write(request)
-    reason = "the time is over"
+    path = f"/{request.path_params['route']}?{request.query_params}".removesuffix("?")
+    code, reason = "unavailable" if only_reads else "outcome_unknown", "the time is over"
     with trio.move_on_after(ANSWER_TIMEOUT_S if only_reads else _CHANGE_TIMEOUT_S):
         try:
-            answer = await client.request(
-                request.method,
-                f"{member['api_url']}/admin/v1/{request.path_params['route']}",
-                params=dict(request.query_params),
-                headers=_token_of(request),
-                content=body,
-            )
-            headers = {"Cache-Control": "no-store"}
-            return Response(answer.content, answer.status_code, headers, "application/json")
-        except httpx.HTTPError as error:
-            reason = str(error) or "the connection was lost"
-    code = "unavailable" if only_reads else "outcome_unknown"
+            answer = await client.admin(request.method, path, document, api_url=member["api_url"])
+            return json_response(answer) if answer else Response(status_code=204)
+        except OutcomeUnknown as error:
+            reason = error.reason
+        except RequestFailed as error:
+            if error.code in ERROR_STATUSES:
+                return error_response(error.code, error.message)
+            code, reason = "unavailable", error.message
     return error_response(code, f"{member['name']} gave no answer: {reason}")

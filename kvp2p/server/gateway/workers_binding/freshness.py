@@ -20,13 +20,8 @@ from typing import Final
 import structlog
 import trio
 
-from kvp2p.client.pipelined import (
-    ClientError,
-    Connection,
-    ConnectionConfig,
-    Response,
-    ResponseInvalid,
-)
+from kvp2p.client.pipelining import PipelineConfig, PipelinedConnection, ResponseInvalid
+from kvp2p.client.steps import ConnectionLost, Response
 from kvp2p.core.data.entry import row_value_at
 from kvp2p.core.data.system_rows import LEADER_KEY, decode_leader
 from kvp2p.core.errors import ConfigError
@@ -42,7 +37,7 @@ ASKED_MAX: Final = 8  # open requests to the leader; guess
 RESPONSE_BYTES_MAX: Final = HTTP_RESPONSE_BUFFER_BYTES_MAX
 _LOG: Final = structlog.get_logger("kvp2p.gateway")
 # The process runs in the data directory, where the node stores the certificates of the cluster.
-_CONFIG: Final = ConnectionConfig(response_bytes_max=RESPONSE_BYTES_MAX, ca_file=CA_FILE)
+_CONFIG: Final = PipelineConfig(response_bytes_max=RESPONSE_BYTES_MAX, ca_file=CA_FILE)
 
 
 class Freshness:
@@ -76,14 +71,14 @@ class Freshness:
         try:
             with trio.move_on_after(ASK_SECONDS_MAX):
                 async with trio.open_nursery() as nursery:
-                    connection = await Connection.open(nursery, url, config=_CONFIG)
+                    connection = await PipelinedConnection.open(nursery, url, config=_CONFIG)
                     try:
                         return await connection.request(method, target, headers, body)
                     finally:
                         connection.close()
         except* ResponseInvalid:
             is_reachable = True  # the leader answered, but its response is too large
-        except* (ClientError, ConfigError) as errors:  # ConfigError: there is no CA_FILE
+        except* (ConnectionLost, ConfigError) as errors:  # ConfigError: there is no CA_FILE
             _LOG.info("leader_not_reached", url=url, reason=str(errors.exceptions[0]))
         finally:
             self._asked -= 1

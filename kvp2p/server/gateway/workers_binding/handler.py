@@ -15,7 +15,7 @@ from urllib.parse import quote
 
 import trio
 
-from kvp2p.client.pipelined import Response as LeaderResponse
+from kvp2p.client.steps import Response as LeaderResponse
 from kvp2p.core.data.entry import row_expires_at
 from kvp2p.core.data.operations import Delete, Operation, Put
 from kvp2p.core.data.system_rows import Permission

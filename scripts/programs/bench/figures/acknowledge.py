@@ -7,13 +7,13 @@ from __future__ import annotations
 
 from contextlib import AsyncExitStack
 
-from kvp2p.client.pipelined import Client, ClientConfig
 from scripts.programs.bench.effort import Effort
 from scripts.programs.bench.measured_cluster import Cluster, cluster
 from scripts.programs.bench.results import CannotMeasure, Figure, Row, Spread, run_async
 from scripts.programs.cluster.state_file import read_state
 from scripts.programs.cluster_clients import create_namespace, open_clients
 from scripts.programs.load_generator import LatencySummary, Operation, run_closed_loop
+from scripts.programs.outcome_client import ClientConfig, OutcomeClient
 
 NODES = 3
 POLICIES = ("majority", "all")
@@ -61,7 +61,7 @@ async def _measure(running: Cluster, effort: Effort) -> tuple[Row, ...]:
     )
 
 
-def _writing(client: Client, namespace: str) -> Operation:
+def _writing(client: OutcomeClient, namespace: str) -> Operation:
     async def write(number: int) -> str:
         return (await client.put(namespace, f"key/{number % KEYS}", VALUE)).outcome
 

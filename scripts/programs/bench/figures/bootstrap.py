@@ -8,7 +8,6 @@ from __future__ import annotations
 import signal
 from functools import partial
 
-from kvp2p.client.pipelined import open_client
 from kvp2p.core.transaction.store_port import ReadTransaction
 from scripts.programs.bench.arrival_time import measure_arrival
 from scripts.programs.bench.bare_websocket import mb_per_s, other_end
@@ -20,6 +19,7 @@ from scripts.programs.cluster.signals import signal_node
 from scripts.programs.cluster.start_nodes import add_node
 from scripts.programs.cluster.state_file import read_state
 from scripts.programs.cluster_clients import create_namespace
+from scripts.programs.outcome_client import open_client
 
 SMALL_BYTES, LARGE_BYTES = 200, 65_536
 RATIO_MIN = {SMALL_BYTES: 0.4, LARGE_BYTES: 0.7}  # the budgets

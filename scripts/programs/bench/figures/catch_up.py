@@ -8,7 +8,6 @@ from __future__ import annotations
 import signal
 from functools import partial
 
-from kvp2p.client.pipelined import open_client
 from kvp2p.core.ids import Version
 from kvp2p.core.transaction.store_port import ReadTransaction
 from scripts.programs.bench.arrival_time import measure_arrival
@@ -19,6 +18,7 @@ from scripts.programs.bench.results import Figure, Row, Spread, run_async
 from scripts.programs.cluster.signals import signal_node
 from scripts.programs.cluster.start_nodes import restart_node
 from scripts.programs.cluster.state_file import read_state
+from scripts.programs.outcome_client import open_client
 
 VALUE = b"v" * 200
 

@@ -21,7 +21,6 @@ from typing import Any
 
 import trio
 
-from kvp2p.client.pipelined import Acked, Client, ClientConfig
 from kvp2p.core.data.entry import ROW_HEAD_BYTES
 from kvp2p.core.ids import ID_BYTES
 from scripts.programs.bench.effort import Effort
@@ -41,6 +40,7 @@ from scripts.programs.cluster.partition import heal, partition
 from scripts.programs.cluster.state_file import Node, State, read_state
 from scripts.programs.cluster_clients import create_namespace, open_clients
 from scripts.programs.load_generator import run_open_loop
+from scripts.programs.outcome_client import Acked, ClientConfig, OutcomeClient
 
 NODES = 5
 VALUE = b"." * 200
@@ -166,7 +166,7 @@ class _Cuts:
         self,
         running: Cluster,
         state: State,
-        clients: dict[str, Client],
+        clients: dict[str, OutcomeClient],
         namespace: str,
         rate: int,
     ) -> None:

@@ -17,7 +17,6 @@ from typing import NamedTuple
 
 import trio
 
-from kvp2p.client.pipelined import Acked, Client, ClientConfig, Refused
 from scripts.programs.bench.effort import Effort
 from scripts.programs.bench.measured_cluster import cluster
 from scripts.programs.bench.results import CannotMeasure, Figure, Row, Spread, run_async
@@ -28,6 +27,7 @@ from scripts.programs.cluster.start_nodes import restart_node, wait_for_leader
 from scripts.programs.cluster.state_file import CannotError, read_state
 from scripts.programs.cluster_clients import create_namespace, open_clients
 from scripts.programs.load_generator import percentile
+from scripts.programs.outcome_client import Acked, ClientConfig, OutcomeClient, Refused
 
 NODES = 3
 CLIENTS = 6
@@ -53,7 +53,7 @@ class Writers:
         self._acked_at = [trio.current_time()]
         self._failed = 0
 
-    async def run(self, number: int, clients: Sequence[Client]) -> None:
+    async def run(self, number: int, clients: Sequence[OutcomeClient]) -> None:
         """Write until cancelled. `clients` has a client of each node."""
         at = number
         while True:

@@ -14,12 +14,13 @@ from contextlib import AsyncExitStack
 from functools import partial
 from urllib.parse import urlsplit
 
-from kvp2p.client.pipelined import Client, ClientConfig, ConnectionConfig, open_client
+from kvp2p.client.pipelining import PipelineConfig
 from scripts.programs.bench.effort import Effort
 from scripts.programs.bench.measured_cluster import Cluster, cluster
 from scripts.programs.bench.results import CannotMeasure, Figure, Row, Spread, run_async
 from scripts.programs.cluster_clients import create_namespace
 from scripts.programs.load_generator import Operation, run_closed_loop
+from scripts.programs.outcome_client import ClientConfig, OutcomeClient, open_client
 from scripts.programs.process_usage import cpu_seconds
 
 CONNECTIONS = 32
@@ -46,7 +47,7 @@ async def _measure_requests(running: Cluster, effort: Effort) -> tuple[Row, ...]
         clients = {}
         for scheme in SCHEMES:
             ca_file = str(running.leader.directory / "ca.pem")
-            connection = ConnectionConfig(ca_file=ca_file)
+            connection = PipelineConfig(ca_file=ca_file)
             clients[scheme] = await stack.enter_async_context(
                 open_client(
                     running.leader.data_url.replace("http:", f"{scheme}:"),
@@ -85,7 +86,7 @@ async def _measure_requests(running: Cluster, effort: Effort) -> tuple[Row, ...]
     )
 
 
-def _reading(client: Client, namespace: str, key: str) -> Operation:
+def _reading(client: OutcomeClient, namespace: str, key: str) -> Operation:
     async def read(_number: int) -> str:
         return "missing" if await client.get(namespace, key) is None else "found"
 

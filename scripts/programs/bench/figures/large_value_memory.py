@@ -10,7 +10,6 @@ from functools import partial
 
 import trio
 
-from kvp2p.client.pipelined import open_client
 from scripts.programs.bench.effort import Effort
 from scripts.programs.bench.figures.large_values import VALUE_BYTES
 from scripts.programs.bench.figures.memory import NODE_BUDGETS, Memory, MemoryWatch, spreads
@@ -19,6 +18,7 @@ from scripts.programs.bench.large_value_transfers import Transfer, Transfers
 from scripts.programs.bench.measured_cluster import Cluster, cluster
 from scripts.programs.bench.results import Figure, Row, Spread, run_async
 from scripts.programs.cluster_clients import create_namespace
+from scripts.programs.outcome_client import open_client
 
 AT_ONCE = 50  # how many clients send requests at the same time
 SETTLE_SECONDS = 0.5

@@ -8,12 +8,12 @@ from functools import partial
 
 import trio
 
-from kvp2p.client.pipelined import Client, open_client
 from scripts.programs.bench.effort import Effort
 from scripts.programs.bench.fill_keys import NAMESPACE, write_keys
 from scripts.programs.bench.measured_cluster import Cluster, Node, cluster
 from scripts.programs.bench.results import Figure, Row, Spread, at_most, run_async
 from scripts.programs.cluster_clients import create_namespace
+from scripts.programs.outcome_client import OutcomeClient, open_client
 from scripts.programs.process_usage import anonymous_mb
 
 VALUE = b"v" * 200
@@ -108,6 +108,8 @@ async def _measure_once(running: Cluster, sizes: tuple[int, int]) -> dict[str, M
     return found
 
 
-async def _write(writer: Client, reader: Client, namespace: str, numbers: range) -> None:
+async def _write(
+    writer: OutcomeClient, reader: OutcomeClient, namespace: str, numbers: range
+) -> None:
     newest = await write_keys(writer, namespace, numbers, lambda _: VALUE)
     await reader.get(namespace, f"key/{numbers[-1]}", min_version=newest)

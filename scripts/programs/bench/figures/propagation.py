@@ -22,7 +22,7 @@ from dataclasses import dataclass, field
 
 import trio
 
-from kvp2p.client.pipelined import Acked, Client, ClientConfig, ReadUnavailable, open_client
+from kvp2p.client import Unavailable
 from kvp2p.server.unix_socket.node_client import NodeClient
 from scripts.programs.bench.effort import Effort
 from scripts.programs.bench.fill_keys import NAMESPACE
@@ -45,6 +45,7 @@ from scripts.programs.bench.write_hops import (
 )
 from scripts.programs.cluster_clients import create_namespace
 from scripts.programs.load_generator import run_open_loop
+from scripts.programs.outcome_client import Acked, ClientConfig, OutcomeClient, open_client
 
 NODES = 5
 RATE_PER_S = 1_000
@@ -78,8 +79,8 @@ class NodeClients:
     """The two clients of one node. They are separate, so that reads do not wait behind writes."""
 
     node: Node
-    writer: Client
-    reader: Client
+    writer: OutcomeClient
+    reader: OutcomeClient
 
 
 class Writers:
@@ -137,8 +138,9 @@ class Writers:
                 try:
                     await one.reader.get(self._namespace, key, min_version=trace.version)
                     break
-                except ReadUnavailable:
-                    continue  # the node waited for the write, but not long enough; ask it again
+                except Unavailable as error:
+                    if error.code != "not_caught_up":  # then the node did not wait long enough
+                        raise
             seen_ns[one.node.name] = time.monotonic_ns()
 
         async with trio.open_nursery() as nursery:

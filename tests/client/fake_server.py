@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import socket
 import struct
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -102,3 +103,8 @@ def saying(*answers: bytes, seen: list[Seen] | None = None) -> Handler:
         await caller.read()
 
     return handler
+
+
+def refusal(status: int, code: str, applied: str | None = None, *headers: bytes) -> bytes:
+    error = {"code": code, "message": "said so"} | ({} if applied is None else {"applied": applied})
+    return answer(status, json.dumps({"error": error}).encode(), *headers)

@@ -5,32 +5,24 @@ import json
 import pytest
 import trio
 
-from kvp2p.client.pipelined import (
+from kvp2p.client import Found, KeyInfo, KeyPage, Namespace, RequestFailed, Unavailable
+from scripts.programs.outcome_client import (
     Acked,
-    Client,
     ClientConfig,
-    Found,
-    KeyInfo,
-    KeyPage,
-    Namespace,
-    NotSent,
-    ReadRefused,
-    ReadUnavailable,
+    OutcomeClient,
     Refused,
-    Unanswered,
     Unknown,
     open_client,
 )
-from tests.client.pipelined.fake_server import Caller, Handler, Seen, answer, fake_server, saying
+from tests.client.fake_server import Caller, Handler, Seen, answer, fake_server, refusal, saying
 
 VERSION = "0123456789" * 4
 HAS_VERSION = b"KV-Version: " + VERSION.encode()
 RECONNECTING = ClientConfig(reconnects=True)
 
 
-def refusal(status: int, code: str, applied: str | None = None, *headers: bytes) -> bytes:
-    error = {"code": code, "message": "said so"} | ({} if applied is None else {"applied": applied})
-    return answer(status, json.dumps({"error": error}).encode(), *headers)
+def no_node(status: int) -> str:
+    return f"the node answered {status}, but not like a kvp2p node"
 
 
 async def cut_after_reading(caller: Caller) -> None:
@@ -135,16 +127,13 @@ async def test_conditions_metadata_and_expiry_are_sent_as_headers() -> None:
 @pytest.mark.parametrize(
     ("said", "outcome"),
     [
-        (answer(200, json.dumps({"version": VERSION}).encode()), Acked(VERSION)),
         (answer(200, b'{"version": "other"}', HAS_VERSION), Acked(VERSION)),
         (answer(204, b"", HAS_VERSION, b"KV-Visible: pending"), Acked(VERSION, is_visible=False)),
         (answer(204), Acked("")),
         (answer(200, b"[not json"), Acked("")),
-        (answer(200, b"[1]"), Acked("")),
-        (answer(200, b'{"version": 1}'), Acked("")),
         (refusal(412, "condition_failed", "no"), Refused(412, "condition_failed", "said so")),
         (refusal(400, "bad_key"), Refused(400, "bad_key", "said so")),
-        (answer(413, b"plain text"), Refused(413, "", "plain text")),
+        (answer(413, b"plain text"), Refused(413, "http_413", no_node(413))),
         (
             refusal(503, "no_leader", "no", b"Retry-After: 2"),
             Refused(503, "no_leader", "said so", 2),
@@ -153,16 +142,16 @@ async def test_conditions_metadata_and_expiry_are_sent_as_headers() -> None:
             refusal(503, "busy", "no", b"Retry-After: Wed, 21 Oct 2026 07:28:00 GMT"),
             Refused(503, "busy", "said so"),
         ),
-        (answer(503, b"", b"Retry-After: 2"), Unknown("503 : ")),
-        (answer(507), Unknown("507 : ")),
+        (answer(503, b"", b"Retry-After: 2"), Unknown(no_node(503))),
+        (answer(507), Unknown(no_node(507))),
         (refusal(500, "internal", "no"), Refused(500, "internal", "said so")),
-        (answer(500), Unknown("500 : ")),
-        (answer(502, b"proxy"), Unknown("502 : proxy")),
+        (answer(500), Unknown(no_node(500))),
+        (answer(502, b"proxy"), Unknown(no_node(502))),
         (refusal(503, "cut", "unknown"), Unknown("503 cut: said so")),
         (refusal(504, "timeout", "unknown"), Unknown("504 timeout: said so")),
         (refusal(504, "timeout", "no"), Unknown("504 timeout: said so")),
-        (answer(302), Unknown("302 : ")),
-        (b"HTTP/1.1 304 Not Modified\r\n\r\n", Unknown("304 : ")),
+        (answer(302), Unknown(no_node(302))),
+        (b"HTTP/1.1 304 Not Modified\r\n\r\n", Unknown(no_node(304))),
     ],
 )
 async def test_response_to_a_write_determines_its_outcome(
@@ -192,7 +181,7 @@ async def test_write_is_sent_once_and_is_unknown_when_the_connection_is_lost() -
             await client.delete_namespace("n"),
         ]
         await trio.sleep(0.05)  # enough time for a repeated write to arrive
-    unknown = Unknown("the server closed the connection (sent, not answered)")
+    unknown = Unknown("the server closed the connection")
     assert outcomes == [unknown] * 4
     assert len(requests) == connections == 4
 
@@ -214,26 +203,26 @@ async def test_write_that_was_never_sent_is_refused() -> None:
     [
         (
             refusal(404, "namespace_not_found"),
-            ReadRefused(404, "namespace_not_found", "said so"),
+            RequestFailed("namespace_not_found", "said so", 404),
             False,
         ),
-        (refusal(401, "unauthorized"), ReadRefused(401, "unauthorized", "said so"), False),
+        (refusal(401, "unauthorized"), RequestFailed("unauthorized", "said so", 401), False),
         (
             refusal(429, "slow", None, b"Retry-After: 1"),
-            ReadUnavailable(429, "slow", "said so", 1),
+            Unavailable("slow", "said so", 429, 1),
             True,
         ),
         (
             refusal(503, "behind", "no", b"Retry-After: 3"),
-            ReadUnavailable(503, "behind", "said so", 3),
+            Unavailable("behind", "said so", 503, 3),
             True,
         ),
-        (answer(500, b"\xff"), ReadUnavailable(500, "", "\ufffd"), True),
-        (answer(204), ReadRefused(204, "", ""), False),
+        (answer(500, b"\xff"), Unavailable("http_500", no_node(500), 500), True),
+        (answer(204), RequestFailed("http_204", no_node(204), 204), False),
     ],
 )
 async def test_error_response_to_a_read_is_raised(
-    said: bytes, failure: ReadRefused, retryable: bool
+    said: bytes, failure: RequestFailed, retryable: bool
 ) -> None:
     async with fake_server(saying(said, said, said)) as url, open_client(url) as client:
         for read in (
@@ -241,7 +230,7 @@ async def test_error_response_to_a_read_is_raised(
             lambda: client.list_keys("n"),
             client.list_namespaces,
         ):
-            with pytest.raises(ReadRefused) as caught:
+            with pytest.raises(RequestFailed) as caught:
                 await read()
             assert type(caught.value) is type(failure)
             assert str(caught.value) == str(failure)
@@ -276,10 +265,10 @@ async def test_get_many_returns_values_in_the_order_of_the_keys() -> None:
 
 async def test_get_many_raises_the_first_failure() -> None:
     async with fake_server(saying(answer(403), answer(403))) as url, open_client(url) as client:
-        with pytest.raises(ReadRefused, match="403"):
+        with pytest.raises(RequestFailed, match="403"):
             await client.get_many("n", ["a", "b"])
     async with fake_server(cut_after_reading) as url, open_client(url) as client:
-        with pytest.raises(Unanswered):
+        with pytest.raises(Unavailable):
             await client.get_many("n", ["a", "b"])
 
 
@@ -377,7 +366,7 @@ async def test_read_is_repeated_only_up_to_its_limit() -> None:
         fake_server(cutting_first(3, said)) as url,
         open_client(url, config=config) as client,
     ):
-        with pytest.raises(Unanswered):
+        with pytest.raises(Unavailable):
             await client.get("n", "k")
 
 
@@ -386,9 +375,9 @@ async def test_lost_connection_stays_closed_until_the_caller_reconnects() -> Non
         fake_server(cutting_first(1, answer(200, b"v", HAS_VERSION))) as url,
         open_client(url) as client,
     ):
-        with pytest.raises(Unanswered):
+        with pytest.raises(Unavailable):
             await client.get("n", "k")
-        with pytest.raises(NotSent):
+        with pytest.raises(Unavailable):
             await client.get("n", "k")
         await client.reconnect()
         assert isinstance(await client.get("n", "k"), Found)
@@ -433,7 +422,7 @@ async def test_simultaneous_requests_reopen_a_lost_connection_once() -> None:
 async def test_client_without_reconnects_needs_the_server_at_the_start() -> None:
     async with fake_server(cut_after_reading) as url:
         pass
-    with pytest.raises(NotSent):
+    with pytest.raises(Unavailable):
         async with open_client(url):
             raise AssertionError("not reached")
 
@@ -451,7 +440,7 @@ async def test_exception_of_the_block_is_raised_unchanged() -> None:
 
 
 async def test_cancelled_block_ends_as_cancelled() -> None:
-    clients: list[Client] = []
+    clients: list[OutcomeClient] = []
     async with fake_server(saying()) as url:
         with trio.CancelScope() as scope:
             async with open_client(url) as client:
@@ -459,7 +448,7 @@ async def test_cancelled_block_ends_as_cancelled() -> None:
                 scope.cancel()
                 await trio.sleep_forever()
         assert scope.cancelled_caught
-        with pytest.raises(NotSent, match="shutting down"):
+        with pytest.raises(Unavailable, match="shutting down"):
             await clients[0].get("n", "k")
 
 

@@ -11,6 +11,7 @@ and the event loop that opened it.
 from __future__ import annotations
 
 import functools
+import inspect
 import os
 import re
 import ssl
@@ -26,15 +27,28 @@ from collections.abc import (
     Sequence,
 )
 from contextlib import AsyncExitStack, ExitStack, suppress
-from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar
+from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar, cast, get_args
 
 import anyio
 import httpx
 
 from kvp2p.client.calls import Acknowledge, Calls
 from kvp2p.client.failover import Nodes
-from kvp2p.client.pipelined import ConnectionLost, NotSent, Response, Unanswered
-from kvp2p.client.steps import Deliver, Pause, Plan, Receive, Send, Series, Step
+from kvp2p.client.steps import (
+    ConnectionLost,
+    Deliver,
+    FileBody,
+    NotSent,
+    Pause,
+    Plan,
+    Receive,
+    Response,
+    Send,
+    Series,
+    Step,
+    Unanswered,
+    large_s,
+)
 from kvp2p.core.errors import ConfigError
 from kvp2p.net.addresses import URL_DEFAULT, connection_failure, parse_url
 from kvp2p.net.tls.contexts import client_context
@@ -64,26 +78,36 @@ class _Base(Generic[Http]):
     ) -> None:
         """Prepare a client; it connects with the first call. Raises ConfigError.
 
-        url          the data port of a node, or of several nodes of one cluster. Default:
-                     KVP2P_URL, or else http://127.0.0.1:8787
+        url          the data port of a node, or of several nodes of one cluster: a list, or one
+                     text with commas. Default: KVP2P_URL, or else http://127.0.0.1:8787
         token        default: KVP2P_TOKEN
         ca_file      certificates to trust besides those of this machine. Default: KVP2P_CA_FILE
-        timeout_s    how long a node may be silent during a request. A write takes at most 6 s
+        timeout_s    how long a node may be silent during a request. A write takes at most 6 s.
+                     A value of over 32 KiB gets 70 s more, and 2 s for each MiB
         retry_s      how long a call retries when all nodes fail. 0 tries each node once
         acknowledge  when writes are acknowledged. Default: the setting of the cluster
         """
         url = (os.environ.get("KVP2P_URL") or URL_DEFAULT) if url is None else url
-        urls = [_checked_url(one) for one in ([url] if isinstance(url, str) else url)]
+        urls = [
+            _checked_url(one.strip()) for one in (url.split(",") if isinstance(url, str) else url)
+        ]
         if not urls:
             raise ConfigError("url is an empty list; name at least one node")
         token = os.environ.get("KVP2P_TOKEN", "") if token is None else token
         if not _TOKEN.fullmatch(token):
             raise ConfigError("the token has invalid characters, such as a space or a line break")
         ca_file = os.environ.get("KVP2P_CA_FILE") if ca_file is None else os.fspath(ca_file)
-        self._calls = Calls(Nodes(urls, timeout_s, retry_s), acknowledge)
+        self._token, self._ca_file = token or None, ca_file or None
+        self._nodes = Nodes(urls, timeout_s, retry_s)
+        self._calls = Calls(self._nodes, acknowledge)
         self._headers = {"Authorization": f"Bearer {token}"} if token else {}
-        self._trust = client_context(ca_file or None)
+        self._trust = client_context(self._ca_file)
         self._pools: dict[Hashable, Http] = {}
+
+    @property
+    def url(self) -> str:
+        """The data port of the node that gets the next request."""
+        return self._nodes.urls[self._nodes.current]
 
     @staticmethod
     def _owner() -> Hashable:
@@ -105,13 +129,38 @@ class _Base(Generic[Http]):
         return self._pools[owner]
 
     def _request(self, step: Send) -> httpx.Request:
-        return self._http.build_request(
+        connect_s = min(step.timeout_s, CONNECT_TIMEOUT_S)
+        read_s = step.timeout_s + large_s(len(step.body))
+        request = self._http.build_request(
             step.method,
             step.url + step.target,
             headers=step.headers,
-            content=step.body,
-            timeout=httpx.Timeout(step.timeout_s, connect=min(step.timeout_s, CONNECT_TIMEOUT_S)),
+            content=None if isinstance(step.body, FileBody) else step.body,
+            timeout=httpx.Timeout(read_s, connect=connect_s),
         )
+        if isinstance(step.body, FileBody):
+            request.headers["Content-Length"] = str(len(step.body))
+            request.stream = _FileStream(step.body)
+        return request
+
+
+class _FileStream(httpx.SyncByteStream, httpx.AsyncByteStream):
+    """A `FileBody` for httpx. It is no async generator, because httpx would not close that."""
+
+    def __init__(self, body: FileBody) -> None:
+        body.is_complete = False
+        self._parts = iter(body)
+
+    def __iter__(self) -> Iterator[bytes]:
+        return self._parts
+
+    def __aiter__(self) -> AsyncIterator[bytes]:
+        return self
+
+    async def __anext__(self) -> bytes:
+        if part := next(self._parts, b""):
+            return part
+        raise StopAsyncIteration
 
 
 class _Run:
@@ -121,7 +170,7 @@ class _Run:
     _process: int  # the process that has sent it
     _parts: Iterator[bytes]
 
-    def __init__(self, client: _Base[httpx.Client]) -> None:
+    def __init__(self, client: Client) -> None:
         self._client = client
         self._cleanup = ExitStack()
 
@@ -146,14 +195,22 @@ class _Run:
                 time.sleep(step.seconds)
                 return None
             self._sent, self._process = step, os.getpid()
-            response = self._client._http.send(self._client._request(step), stream=True)
+            request = self._client._request(step)
+            if step.is_write:
+                request.extensions["trace"] = self._note_write
+            response = self._client._http.send(request, stream=True)
             self._cleanup.callback(response.close)
             if step.is_stream and response.status_code == httpx.codes.OK:
                 self._parts = response.iter_bytes()
                 return _response(response, b"")
             return _response(response, response.read())
-        except httpx.RequestError as error:
+        except (httpx.RequestError, httpx.InvalidURL) as error:
             return _lost(self._sent, error)
+
+    def _note_write(self, event: str, _details: object) -> None:
+        if event.endswith("send_request_headers.started"):
+            body = self._sent.body
+            self._client._last_write = body if isinstance(body, FileBody) else True
 
 
 class _AsyncRun:
@@ -162,7 +219,7 @@ class _AsyncRun:
     _sent: Send
     _parts: AsyncIterator[bytes]
 
-    def __init__(self, client: _Base[httpx.AsyncClient]) -> None:
+    def __init__(self, client: AsyncClient) -> None:
         self._client = client
         self._cleanup = AsyncExitStack()
 
@@ -186,14 +243,16 @@ class _AsyncRun:
                 await anyio.sleep(step.seconds)
                 return None
             self._sent = step
+            if not step.is_stream:
+                return await self._client._exchange(step)
             response = await self._client._http.send(self._client._request(step), stream=True)
-            if step.is_stream and response.status_code == httpx.codes.OK:
+            if response.status_code == httpx.codes.OK:
                 self._parts = response.aiter_bytes()
                 self._cleanup.push_async_callback(_close_stream, response, self._parts)
                 return _response(response, b"")
             self._cleanup.push_async_callback(response.aclose)
             return _response(response, await response.aread())
-        except (httpx.RequestError, ssl.SSLError) as error:  # under asyncio, httpx passes it on
+        except (httpx.RequestError, httpx.InvalidURL, ssl.SSLError) as error:  # SSLError: asyncio
             return _lost(self._sent, error)
 
 
@@ -212,52 +271,59 @@ def _as_series(plan: Plan[T]) -> Series[T]:
     yield Deliver((yield from plan))
 
 
+def _described_as(call: Callable[..., object], method: T, iterator: Any = None) -> T:
+    """Give a method the name, docstring and parameters of its call, and its real result type."""
+    signature = inspect.signature(call, eval_str=True)
+    steps, _, result = get_args(signature.return_annotation)
+    if iterator is not None:
+        result = iterator[get_args(get_args(steps)[-1])]  # the T of Deliver[T]
+    functools.update_wrapper(cast("Callable[..., object]", method), call, ("__name__", "__doc__"))
+    method.__signature__ = signature.replace(return_annotation=result)  # type: ignore[attr-defined]
+    return method
+
+
 def _blocking(
     call: Callable[Concatenate[Calls, P], Plan[T]],
 ) -> Callable[Concatenate[Client, P], T]:
-    @functools.wraps(call)
     def method(client: Client, /, *arguments: P.args, **named: P.kwargs) -> T:
         series = _as_series(call(client._calls, *arguments, **named))
         [result] = _Run(client).items(series)
         return result
 
-    return method
+    return _described_as(call, method)
 
 
 def _awaited(
     call: Callable[Concatenate[Calls, P], Plan[T]],
 ) -> Callable[Concatenate[AsyncClient, P], Coroutine[Any, Any, T]]:
-    @functools.wraps(call)
     async def method(client: AsyncClient, /, *arguments: P.args, **named: P.kwargs) -> T:
         series = _as_series(call(client._calls, *arguments, **named))
         [result] = [item async for item in _AsyncRun(client).items(series)]
         return result
 
-    return method
+    return _described_as(call, method)
 
 
 def _iterated(
     call: Callable[Concatenate[Calls, P], Series[T]],
 ) -> Callable[Concatenate[Client, P], Generator[T, None, None]]:
-    @functools.wraps(call)
     def method(
         client: Client, /, *arguments: P.args, **named: P.kwargs
     ) -> Generator[T, None, None]:
         return _Run(client).items(call(client._calls, *arguments, **named))
 
-    return method
+    return _described_as(call, method, Iterator)
 
 
 def _async_iterated(
     call: Callable[Concatenate[Calls, P], Series[T]],
 ) -> Callable[Concatenate[AsyncClient, P], AsyncGenerator[T, None]]:
-    @functools.wraps(call)
     def method(
         client: AsyncClient, /, *arguments: P.args, **named: P.kwargs
     ) -> AsyncGenerator[T, None]:
         return _AsyncRun(client).items(call(client._calls, *arguments, **named))
 
-    return method
+    return _described_as(call, method, AsyncIterator)
 
 
 class Client(_Base[httpx.Client]):
@@ -265,13 +331,14 @@ class Client(_Base[httpx.Client]):
 
     Threads may share it, and children of `fork` may use it.
     Calls raise RequestFailed if nothing was written, and OutcomeUnknown if that is not certain.
-    In `help`, `Plan[T]` means that a call returns T, and `Series[T]` that it yields T.
     """
 
     _http_class = httpx.Client
+    _last_write: bool | FileBody = False
 
     get = _blocking(Calls.get)
     find = _blocking(Calls.find)
+    download = _blocking(Calls.download)
     put = _blocking(Calls.put)
     delete = _blocking(Calls.delete)
     write = _blocking(Calls.write)
@@ -283,6 +350,14 @@ class Client(_Base[httpx.Client]):
     namespaces = _blocking(Calls.namespaces)
     create_namespace = _blocking(Calls.create_namespace)
     delete_namespace = _blocking(Calls.delete_namespace)
+    health = _blocking(Calls.health)
+    admin = _blocking(Calls.admin)
+
+    @property
+    def has_sent_write(self) -> bool:
+        """Whether the latest write may have reached a node. Check it after a KeyboardInterrupt."""
+        write = self._last_write
+        return write.is_complete if isinstance(write, FileBody) else write
 
     def close(self) -> None:
         """Close all connections."""
@@ -309,6 +384,7 @@ class AsyncClient(_Base[httpx.AsyncClient]):
 
     get = _awaited(Calls.get)
     find = _awaited(Calls.find)
+    download = _awaited(Calls.download)
     put = _awaited(Calls.put)
     delete = _awaited(Calls.delete)
     write = _awaited(Calls.write)
@@ -320,6 +396,11 @@ class AsyncClient(_Base[httpx.AsyncClient]):
     namespaces = _awaited(Calls.namespaces)
     create_namespace = _awaited(Calls.create_namespace)
     delete_namespace = _awaited(Calls.delete_namespace)
+    health = _awaited(Calls.health)
+    admin = _awaited(Calls.admin)
+
+    async def _exchange(self, step: Send) -> Response | ConnectionLost:
+        return _response(response := await self._http.send(self._request(step)), response.content)
 
     async def aclose(self) -> None:
         """Close all connections."""
@@ -347,7 +428,9 @@ def _response(response: httpx.Response, body: bytes) -> Response:
 def _lost(step: Send, error: Exception) -> ConnectionLost:
     is_late = isinstance(error, httpx.TimeoutException)
     reason = "timed out" if is_late else connection_failure(error) or "the connection was closed"
-    # httpx raises these two before it has sent a byte of the request, also if TLS fails.
-    if isinstance(error, httpx.ConnectError | httpx.ConnectTimeout):
+    # httpx raises these before it has sent a byte of the request, also if TLS fails.
+    if isinstance(error, httpx.ConnectError | httpx.ConnectTimeout | httpx.InvalidURL):
         return NotSent(f"cannot reach {step.url}: {reason}")
+    if isinstance(step.body, FileBody) and not step.body.is_complete:
+        return NotSent(f"{step.url} did not get the whole value, and stored nothing: {reason}")
     return Unanswered(f"no answer from {step.url}: {reason}")

@@ -1,4 +1,4 @@
-"""The errors of `Client` and `AsyncClient`.
+"""The errors of the client, and the rule that tells a refused write from an unknown one.
 
 Keeps true: only `OutcomeUnknown` means that a write may have been applied [I10]. It is not a
 `RequestFailed`, so code that retries after a `RequestFailed` never repeats such a write.
@@ -14,10 +14,10 @@ A missing key is not an error.
 
 from __future__ import annotations
 
+import json
 from typing import ClassVar
 
-from kvp2p.client.pipelined import ConnectionLost, NotSent, Response, Unknown
-from kvp2p.client.pipelined.outcomes import failed_write, read_failure
+from kvp2p.client.steps import ConnectionLost, NotSent, Response
 from kvp2p.core.errors import Blame, KvError
 from kvp2p.core.limits import WRITE_DEADLINE_MS, WRITE_LARGE_MS_PER_MIB
 
@@ -74,25 +74,41 @@ class OutcomeUnknown(KvError):
 
 
 def failure_of(
-    result: Response | ConnectionLost, *, is_write: bool, body_bytes: int = 0
+    result: Response | ConnectionLost, url: str, *, is_write: bool, body_bytes: int = 0
 ) -> RequestFailed | OutcomeUnknown:
-    """Return the error for an error response, or for a lost connection."""
-    if is_write and isinstance(outcome := failed_write(result), Unknown):
-        # Twice the deadline, because the request may not have reached the node yet. Guess.
-        wait_ms = 2 * WRITE_DEADLINE_MS + WRITE_LARGE_MS_PER_MIB * (body_bytes >> 20)
-        return OutcomeUnknown(outcome.reason, 0.0 if outcome.is_settled else wait_ms / 1_000)
+    """Return the error for a lost connection to `url`, or for a response that is no success."""
+    # Twice the deadline, because the request may not have reached the node yet. Guess.
+    wait_s = (2 * WRITE_DEADLINE_MS + WRITE_LARGE_MS_PER_MIB * (body_bytes >> 20)) / 1_000
+    if isinstance(result, NotSent):
+        return Unavailable("not_sent", result.reason)
     if isinstance(result, ConnectionLost):
-        code = "not_sent" if isinstance(result, NotSent) else "connection_lost"
-        return Unavailable(code, result.reason)
-    error = read_failure(result)
+        if is_write:
+            return OutcomeUnknown(result.reason, wait_s)
+        return Unavailable("connection_lost", result.reason)
+    status, error = result.status, _error_of(result)
+    code = error.get("code") or f"http_{status}"
+    message = error.get("message") or f"{url} answered {status}, but not like a kvp2p node"
+    applied = error.get("applied", "")
+    # Nodes say in the body whether a write was applied. A 5xx that does not say so may come from a
+    # proxy that had already forwarded the write.
+    is_refused = status != 504 and (applied == "no" or (not applied and 400 <= status < 500))
+    if is_write and not is_refused:
+        is_settled = status == 504 and applied == "unknown"
+        reason = f"{status} {code}: {message}" if error else message
+        return OutcomeUnknown(reason, 0.0 if is_settled else wait_s)
     kind = RequestFailed
-    if error.retryable:
+    if status >= 500 or status == 429:
         kind = Unavailable
-    elif error.code == "precondition_failed":
+    elif code == "precondition_failed":
         kind = ConditionFailed
-    return kind(
-        error.code or f"http_{error.status}",
-        error.message or f"status {error.status}",
-        error.status,
-        error.retry_after_s or 0,
-    )
+    retry_after = result.headers.get(b"retry-after", b"")
+    return kind(code, message, status, int(retry_after) if retry_after.isdigit() else 0)
+
+
+def _error_of(response: Response) -> dict[str, str]:
+    """Return the texts in the error document of a node. Other bodies have none."""
+    try:
+        fields = json.loads(response.body)["error"].items()
+    except (ValueError, LookupError, TypeError, AttributeError):
+        return {}
+    return {name: text for name, text in fields if isinstance(text, str)}

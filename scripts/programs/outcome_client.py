@@ -1,9 +1,8 @@
-"""The operations of the data port, over one or a few pipelined connections.
+"""The client of the programs that load, test and measure kvp2p.
 
-Decides: how a key becomes a path, and which connection sends a request.
-Keeps true: a write is sent at most once [I10]. A read is sent at most `read_attempts_max` times.
-At most `connections` times `pipeline_depth_max` requests are unanswered [I9].
-In and out: keys and values in, outcomes (`outcomes.py`) out. Reads raise `ClientError`.
+Unlike `kvp2p.Client`, it asks one node, adds no version to reads, and repeats no write. So checkers
+see exactly what that node answered. It pipelines requests, and returns the outcome of a write as a
+value. The rule for the outcome is that of `kvp2p.Client`. Reads raise RequestFailed.
 
 Paths are never normalised: a key with `.`, `..` or `//` reaches the node unchanged.
 """
@@ -11,32 +10,64 @@ Paths are never normalised: a key with `.`, `..` or `//` reaches the node unchan
 from __future__ import annotations
 
 import json
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, ClassVar
 from urllib.parse import quote, quote_from_bytes
 
 import trio
 
-from kvp2p.client.pipelined.connection import Connection, ConnectionConfig, Request
-from kvp2p.client.pipelined.failures import ConnectionLost, NotSent
-from kvp2p.client.pipelined.outcomes import (
-    Found,
-    KeyPage,
-    Namespace,
-    Refused,
-    Unknown,
-    WriteOutcome,
-    created,
-    is_missing_key,
-    key_page,
-    read_failure,
-    written,
-)
-from kvp2p.client.pipelined.request import LINEARIZABLE, Headers, put_headers
-from kvp2p.client.pipelined.response import Response
-from kvp2p.client.pipelined.streaming import StreamedValue, streamed_get, streamed_put
+from kvp2p.client import Found, KeyPage, Namespace, OutcomeUnknown, RequestFailed, Unavailable
+from kvp2p.client.calls import put_headers
+from kvp2p.client.documents import key_page
+from kvp2p.client.errors import failure_of
+from kvp2p.client.failover import LINEARIZABLE
+from kvp2p.client.pipelining import PipelineConfig, PipelinedConnection, Request
+from kvp2p.client.steps import ConnectionLost, Headers, NotSent, Response
+
+_NODE = "the node"
+
+
+@dataclass(frozen=True, slots=True)
+class Acked:
+    """The write is committed: a majority of the voters has it on disk, or all if it asked for that.
+
+    `version` (40 hex digits) can be passed as `if_match` or `min_version`. Some responses have no
+    version; then it is "". `is_visible` is false if reads from this node do not show the write yet
+    (`KV-Visible: pending`).
+    """
+
+    outcome: ClassVar[str] = "acked"
+    version: str
+    is_visible: bool = True
+
+
+@dataclass(frozen=True, slots=True)
+class Refused:
+    """The write was not applied. `status` 0 and `code` `not_sent` mean that it was never sent."""
+
+    outcome: ClassVar[str] = "refused"
+    status: int
+    code: str
+    message: str
+    retry_after_s: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Unknown:
+    """The write was sent, but may or may not have been applied. The client does not repeat it.
+
+    `is_settled` is true after the 504 of a node: a linearizable read now shows the final outcome.
+    Otherwise the write may still be applied until its deadline.
+    """
+
+    outcome: ClassVar[str] = "unknown"
+    reason: str
+    is_settled: bool = field(default=False, compare=False)
+
+
+WriteOutcome = Acked | Refused | Unknown
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -45,7 +76,7 @@ class ClientConfig:
 
     connects_at_once: open the connections at the start instead of with the first request.
     reconnects: open a lost connection again for the next request. Otherwise it stays closed until
-    `reconnect` is called: reads on it raise `NotSent`, and writes end as `Refused`.
+    `reconnect` is called: reads on it raise Unavailable, and writes end as `Refused`.
     read_attempts_max: how often the client sends a read before it raises the failure. Values above
     1 need `reconnects`.
     acknowledge: when the cluster acknowledges the writes of this client: "majority" or "all" (the
@@ -57,7 +88,7 @@ class ClientConfig:
     reconnects: bool = False
     read_attempts_max: int = 1
     acknowledge: str | None = None
-    connection: ConnectionConfig = field(default_factory=ConnectionConfig)
+    connection: PipelineConfig = field(default_factory=PipelineConfig)
 
     def __post_init__(self) -> None:
         if self.connections < 1 or self.read_attempts_max < 1:
@@ -66,7 +97,7 @@ class ClientConfig:
             raise ValueError("read_attempts_max above 1 needs reconnects=True")
 
 
-class Client:
+class OutcomeClient:
     """A client of one data port. Create it with `open_client`; any number of tasks may share it."""
 
     def __init__(
@@ -79,15 +110,18 @@ class Client:
         self._write_headers: Headers = ()  # of every write
         if config.acknowledge is not None:
             self._write_headers = ((b"KV-Acknowledge", config.acknowledge.encode("ascii")),)
-        self._connections: list[Connection | None] = [None] * config.connections
+        self._connections: list[PipelinedConnection | None] = [None] * config.connections
         self._opening = [trio.Lock() for _ in range(config.connections)]
         self._next = 0
         self._paths: dict[str, bytes] = {}
 
     async def reconnect(self) -> None:
-        """Open every closed connection. Raises `NotSent` if the server cannot be reached."""
-        for slot in range(len(self._connections)):
-            await self._open(slot)
+        """Open every closed connection. Raises Unavailable if the server cannot be reached."""
+        try:
+            for slot in range(len(self._connections)):
+                await self._open(slot)
+        except NotSent as lost:
+            raise failure_of(lost, _NODE, is_write=False) from lost
 
     def close(self) -> None:
         """Close all connections. Unanswered writes end as `Unknown`, or as `Refused` if none of
@@ -108,7 +142,7 @@ class Client:
         """Return the value of a key, or None if the key does not exist.
 
         With `min_version`, the node first waits until it has that version. With `linearizable`, it
-        waits until it has every write that ended before this call. Raises `ReadUnavailable` if
+        waits until it has every write that ended before this call. Raises Unavailable if
         this takes too long.
         """
         request = _get(self._key_path(namespace, key), min_version, linearizable=linearizable)
@@ -123,29 +157,11 @@ class Client:
         repeated.
         """
         requests = [_get(self._key_path(namespace, key), min_version) for key in keys]
-        found: list[Found | None] = []
-        for result in await (await self._connection()).request_many(requests):
-            if isinstance(result, ConnectionLost):
-                raise result
-            found.append(_found(result))
-        return found
-
-    async def get_each(
-        self, namespace: str, keys: Sequence[bytes | str], take: Callable[[int, Found | None], None]
-    ) -> None:
-        """Call `take(index, value)` for each key, in order, as the values arrive.
-
-        Only one value is in memory at a time. After the first failure, the client drops all further
-        values. It raises the failure when the last response has arrived.
-        """
-        requests = [_get(self._key_path(namespace, key), None) for key in keys]
-
-        def take_result(index: int, result: Response | ConnectionLost) -> None:
-            if isinstance(result, ConnectionLost):
-                raise result
-            take(index, _found(result))
-
-        await (await self._connection()).request_each(requests, take_result)
+        try:
+            connection = await self._connection()
+        except NotSent as lost:
+            raise failure_of(lost, _NODE, is_write=False) from lost
+        return [_found(result) for result in await connection.request_many(requests)]
 
     async def head(
         self, namespace: str, key: bytes | str, *, min_version: str | None = None
@@ -175,69 +191,9 @@ class Client:
         `if_none_match` is true and the key exists. `expires_in_s` (at least 60) overrides
         `expires_at` (unix seconds).
         """
-        headers = put_headers(metadata, if_match, if_none_match, expires_in_s, expires_at)
+        if_exists = False if if_none_match else None
+        headers = put_headers(metadata, if_match, if_exists, expires_in_s, expires_at)
         return written(await self._write(b"PUT", self._key_path(namespace, key), headers, value))
-
-    async def put_from(
-        self,
-        namespace: str,
-        key: bytes | str,
-        source: Iterable[bytes],
-        value_bytes: int,
-        metadata: Any = None,
-        *,
-        if_match: str | None = None,
-        if_none_match: bool = False,
-        expires_in_s: int | None = None,
-        expires_at: int | None = None,
-        on_sent: Callable[[], None] = lambda: None,
-    ) -> WriteOutcome:
-        """Store a large value, part by part, over a separate connection. The other parameters
-        work as in `put`.
-
-        `source` must yield parts that have `value_bytes` bytes together, and at least one byte.
-        Otherwise nothing is stored, and ValueError is raised. Further parts are ignored. `on_sent`
-        is called just before the last part is sent. If the connection is lost earlier, nothing was
-        stored, and the outcome is `Refused`.
-        """
-        headers = put_headers(metadata, if_match, if_none_match, expires_in_s, expires_at)
-        result = await streamed_put(
-            self._data_url,
-            self._token,
-            self._key_path(namespace, key),
-            (*headers, *self._write_headers),
-            source,
-            value_bytes,
-            on_sent,
-            self._config.connection,
-        )
-        return result if isinstance(result, Refused) else written(result)
-
-    @asynccontextmanager
-    async def open_value(
-        self,
-        namespace: str,
-        key: bytes | str,
-        *,
-        min_version: str | None = None,
-        linearizable: bool = False,
-    ) -> AsyncIterator[StreamedValue | None]:
-        """Open a value, to read it part by part over a separate connection. Yields None if the key
-        does not exist.
-
-        `next_part` raises `ConnectionLost` if the node closes the connection before the end of the
-        value. `min_version` and `linearizable` work as in `get`.
-        """
-        request = _get(self._key_path(namespace, key), min_version, linearizable=linearizable)
-        reading = streamed_get(
-            self._data_url, self._token, request.target, request.headers, self._config.connection
-        )
-        async with reading as value:
-            if isinstance(value, StreamedValue):
-                yield value
-            else:
-                _found(value)  # raises an error, except for a missing key
-                yield None
 
     async def delete(
         self, namespace: str, key: bytes | str, *, if_match: str | None = None
@@ -300,7 +256,7 @@ class Client:
     def _key_path(self, namespace: str, key: bytes | str) -> bytes:
         return self._namespace_path(namespace) + b"/" + _quoted(key, safe="/")
 
-    async def _connection(self) -> Connection:
+    async def _connection(self) -> PipelinedConnection:
         """Return one of the connections. Successive calls use them in turn."""
         slot = self._next = (self._next + 1) % len(self._connections)
         connection = self._connections[slot]
@@ -308,11 +264,11 @@ class Client:
             return connection
         return await self._open(slot)
 
-    async def _open(self, slot: int) -> Connection:
+    async def _open(self, slot: int) -> PipelinedConnection:
         async with self._opening[slot]:
             connection = self._connections[slot]
             if connection is None or connection.is_closed:
-                connection = await Connection.open(
+                connection = await PipelinedConnection.open(
                     self._nursery, self._data_url, self._token, config=self._config.connection
                 )
                 self._connections[slot] = connection
@@ -334,32 +290,35 @@ class Client:
                 return await (await self._connection()).request(*request)
             except ConnectionLost:
                 continue  # safe to repeat: a read changes nothing
-        return await (await self._connection()).request(*request)
+        try:
+            return await (await self._connection()).request(*request)
+        except ConnectionLost as lost:
+            raise failure_of(lost, _NODE, is_write=False) from lost
 
     async def _read_json(self, request: Request) -> Any:
         response = await self._read(request)
         if response.status != 200:
-            raise read_failure(response)
+            raise failure_of(response, _NODE, is_write=False)
         return json.loads(response.body)
 
 
 @asynccontextmanager
 async def open_client(
     data_url: str, token: str | None = None, *, config: ClientConfig | None = None
-) -> AsyncIterator[Client]:
+) -> AsyncIterator[OutcomeClient]:
     """Open a client of `data_url` (`http://host:port`), and close it at the end of the block.
 
-    Raises `NotSent` if the server cannot be reached. With `config.reconnects`, or without
+    Raises Unavailable if the server cannot be reached. With `config.reconnects`, or without
     `config.connects_at_once`, the first request fails instead.
     """
     config = config or ClientConfig()
     try:
         async with trio.open_nursery() as nursery:
-            client = Client(nursery, data_url, token, config)
+            client = OutcomeClient(nursery, data_url, token, config)
             try:
                 if config.connects_at_once:
                     await client.reconnect()
-            except NotSent:
+            except Unavailable:
                 if not config.reconnects:
                     raise
             yield client
@@ -386,9 +345,31 @@ def _get(target: bytes, min_version: str | None, *, linearizable: bool = False) 
     return Request(b"GET", target, headers)
 
 
-def _found(response: Response) -> Found | None:
-    if response.status == 200:
-        return Found(response)
-    if is_missing_key(response):
+def _found(result: Response | ConnectionLost) -> Found | None:
+    if isinstance(result, Response) and result.status == 200:
+        return Found(result)
+    failure = failure_of(result, _NODE, is_write=False)
+    if isinstance(failure, RequestFailed) and failure.code == "key_not_found":
         return None
-    raise read_failure(response)
+    raise failure
+
+
+def written(result: Response | ConnectionLost) -> WriteOutcome:
+    """Return the outcome of a write."""
+    if isinstance(result, Response) and 200 <= result.status < 300:
+        version = result.headers.get(b"kv-version", b"").decode("ascii", "replace")
+        return Acked(version, is_visible=result.headers.get(b"kv-visible") != b"pending")
+    failure = failure_of(result, _NODE, is_write=True)
+    if isinstance(failure, OutcomeUnknown):
+        return Unknown(failure.reason, is_settled=not failure.wait_s)
+    return Refused(failure.status, failure.code, failure.message, failure.retry_after_s)
+
+
+def created(result: Response | ConnectionLost) -> Namespace | Refused | Unknown:
+    """Return the outcome of the creation of a namespace."""
+    outcome = written(result)
+    if not isinstance(outcome, Acked):
+        return outcome
+    assert isinstance(result, Response)
+    document = json.loads(result.body)
+    return Namespace(document["id"], document["title"], result.status == 201, outcome.version)

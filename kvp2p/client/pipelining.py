@@ -1,4 +1,4 @@
-"""One pipelined HTTP/1.1 connection to a data port.
+"""One pipelined HTTP/1.1 connection to a data port: the private transport for bulk work.
 
 Decides: when requests are sent, which response belongs to which request, and what a lost connection
 means for each request.
@@ -18,18 +18,31 @@ double the number of task switches.
 
 from __future__ import annotations
 
+import re
 import socket
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, NamedTuple
+from urllib.parse import urlsplit
 
+import httptools
 import trio
 
-from kvp2p.client.pipelined.failures import ConnectionLost, NotSent, ResponseInvalid, Unanswered
-from kvp2p.client.pipelined.request import Headers, checked_target, dial, encode_fields, head_start
-from kvp2p.client.pipelined.response import InvalidBytes, Response, ResponseParser
+from kvp2p.client.steps import (
+    ConnectionLost,
+    Headers,
+    NotSent,
+    Response,
+    Unanswered,
+    encode_fields,
+    large_s,
+)
+from kvp2p.core.errors import TlsFailed
+from kvp2p.net.addresses import connection_failure, parse_url
+from kvp2p.net.tcp import TcpStream
+from kvp2p.net.tls.contexts import client_context
 from kvp2p.net.tls.tls_socket import TlsSocket
 
 # The size of the receive buffer of each connection. It is a guess: about 150 small responses fit,
@@ -38,29 +51,18 @@ RECEIVE_BYTES = 65_536
 # The connection joins waiting requests until they have this many bytes, and sends them together.
 # The limit is there because joining copies the bodies of the requests.
 BATCH_BYTES = 1_048_576
-# For the response to a request of more than LARGE_BYTES, the client waits longer than
-# `answer_timeout_ms`. A gateway may let this request wait 10 s for memory and 60 s for its turn.
-# Then the write and the reply may each take one second for each MiB.
-LARGE_BYTES = 32_768
-LARGE_WAIT_S = 70.0
-LARGE_S_PER_MIB = 2.0
-_MIB = 1_048_576
 
+_FORBIDDEN_IN_TARGET = re.compile(rb"[\x00-\x20\x7f]")
 _NOTHING = memoryview(b"")
 _METHODS_WITH_BODY = frozenset({b"PUT", b"POST"})
 
 
-def large_s(request_bytes: int) -> float:
-    """Return how many seconds a request of this size may take beyond `answer_timeout_ms`."""
-    return (
-        LARGE_WAIT_S + -(-request_bytes // _MIB) * LARGE_S_PER_MIB
-        if request_bytes > LARGE_BYTES
-        else 0.0
-    )
+class ResponseInvalid(Unanswered):
+    """The server sent an invalid response, or one that is too large."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ConnectionConfig:
+class PipelineConfig:
     """Limits of one connection.
 
     answer_timeout_ms: end the connection when no byte was sent or received for this long while a
@@ -132,11 +134,11 @@ class _Exchange:
     taken_at: float
 
 
-class Connection:
+class PipelinedConnection:
     """A pipelined connection to a data port. Any number of tasks may share it."""
 
     def __init__(
-        self, sock: socket.socket | TlsSocket, head_start: bytes, config: ConnectionConfig
+        self, sock: socket.socket | TlsSocket, head_start: bytes, config: PipelineConfig
     ) -> None:
         self._socket = sock
         self._config = config
@@ -161,15 +163,15 @@ class Connection:
         data_url: str,
         token: str | None = None,
         *,
-        config: ConnectionConfig | None = None,
-    ) -> Connection:
+        config: PipelineConfig | None = None,
+    ) -> PipelinedConnection:
         """Connect to `http://host:port` or `https://host:port`. The background tasks run in
         `nursery`.
 
         Raises ValueError for an invalid address or token, and `NotSent` if the server does not
         answer in time.
         """
-        config = config or ConnectionConfig()
+        config = config or PipelineConfig()
         start = head_start(data_url, token)
         stream = await dial(data_url, config.connect_timeout_ms, config.ca_file)
         connection = cls(stream.socket, start, config)
@@ -442,7 +444,7 @@ class Connection:
                 self._end(f"no answer in {int(patience_s * 1000)} ms")
                 return
 
-    def _end(self, reason: str, failure: type[Unanswered | ResponseInvalid] = Unanswered) -> None:
+    def _end(self, reason: str, failure: type[Unanswered] = Unanswered) -> None:
         """Close the socket. Every unanswered request ends with an error that says whether it was
         sent [I10].
         """
@@ -466,3 +468,147 @@ def _set_result(exchange: _Exchange, result: Result) -> None:
         exchange.result = result
     else:
         exchange.take(result)
+
+
+async def dial(data_url: str, connect_timeout_ms: int, ca_file: str | None) -> TcpStream:
+    """Connect to `http://host:port` or `https://host:port`.
+
+    For HTTPS, the authorities of this machine and those in `ca_file` are trusted. Raises ValueError
+    if the address has another form, ConfigError if `ca_file` cannot be used, and `NotSent` if the
+    server does not answer in time or has no valid certificate.
+    """
+    try:
+        host, port = parse_url(data_url, "http", "the URL of a data port, http://host:port")
+    except ValueError as error:
+        raise ValueError(f"invalid URL {data_url!r}: {error}") from None
+    is_encrypted = data_url.lower().startswith("https:")
+    context = client_context(ca_file) if is_encrypted else None
+    try:
+        with trio.fail_after(connect_timeout_ms / 1000):
+            plain = await trio.open_tcp_stream(host, port or (443 if is_encrypted else 80))
+            stream = TcpStream(plain)
+            if context is not None:
+                await stream.start_tls(context, server_side=False, host=host)
+            return stream
+    except trio.TooSlowError as error:
+        reason = f"no answer in {connect_timeout_ms} ms"
+        raise NotSent(f"cannot reach {data_url}: {reason}") from error
+    except OSError as error:
+        raise NotSent(f"cannot reach {data_url}: {connection_failure(error)}") from error
+    except TlsFailed as error:
+        raise NotSent(f"cannot reach {data_url}: {error}") from error
+
+
+def head_start(data_url: str, token: str | None) -> bytes:
+    """Return the part of the head that all requests to a data port share: HTTP version, host and
+    token.
+    """
+    start = (
+        b" HTTP/1.1\r\nHost: "
+        + urlsplit(data_url).netloc.rpartition("@")[2].encode("ascii")
+        + b"\r\n"
+    )
+    return (
+        start
+        if token is None
+        else start + encode_fields(((b"Authorization", b"Bearer " + token.encode("ascii")),))
+    )
+
+
+def checked_target(target: bytes) -> bytes:
+    """Return the target, or raise ValueError if it is not valid in a request line."""
+    if _FORBIDDEN_IN_TARGET.search(target):
+        raise ValueError(f"a request target must not have spaces or control characters: {target!r}")
+    return target
+
+
+# --- Parse HTTP responses, without I/O.
+#
+# An unfinished response has at most `response_bytes_max` bytes [I9]. Interim responses (1xx) are
+# dropped. Unlike in RFC 9112, section 6, a response must have a length or chunks. Otherwise it
+# could look complete although the connection was lost in the middle.
+
+
+class InvalidBytes(Exception):
+    """The server sent an invalid response. The parser cannot be used any more."""
+
+
+class ResponseParser:
+    """Split a stream of bytes into responses. If `sink` raises an exception, `feed` raises
+    `InvalidBytes`.
+    """
+
+    def __init__(self, sink: Callable[[Response], None], *, response_bytes_max: int) -> None:
+        self._sink = sink
+        self._response_bytes_max = response_bytes_max
+        self._head_expected = False
+        self._start_stream()
+
+    def _start_stream(self) -> None:
+        self._raw_headers: list[tuple[bytes, bytes]] = []
+        self._parts: list[bytes] = []
+        self._unfinished_bytes = 0
+        self._is_head_answered = False
+        self._llhttp = httptools.HttpResponseParser(self)
+
+    def expect_head(self) -> None:
+        """Expect the response to a HEAD request next. Call this only between two responses."""
+        self._head_expected = True
+
+    def feed(self, data: bytes | memoryview) -> None:
+        """Parse the next bytes. After an `InvalidBytes` error, do not use the parser any more."""
+        # Count before parsing: a response that ends inside `data` resets the counter.
+        self._unfinished_bytes += len(data)
+        try:
+            self._llhttp.feed_data(data)
+        except httptools.HttpParserUpgrade as upgrade:
+            raise InvalidBytes("the server switched protocols") from upgrade
+        except httptools.HttpParserCallbackError as error:
+            # httptools keeps the callback's own exception in __context__.
+            raise InvalidBytes(str(error.__context__ or error)) from error
+        except httptools.HttpParserError as error:
+            raise InvalidBytes(str(error)) from error
+        if self._unfinished_bytes > self._response_bytes_max:
+            raise InvalidBytes(f"a response of more than {self._response_bytes_max} bytes")
+        if self._is_head_answered:
+            # llhttp would now wait for the body that Content-Length announces. It cannot be told
+            # that a response to HEAD has no body. So replace the parser.
+            self._start_stream()
+
+    # httptools calls the methods below.
+
+    def on_message_begin(self) -> None:
+        if self._is_head_answered:
+            raise InvalidBytes("more bytes after the response to HEAD")
+        self._raw_headers = []
+        self._parts = []
+
+    def on_header(self, name: bytes, value: bytes) -> None:
+        self._raw_headers.append((name, value))
+
+    def on_headers_complete(self) -> None:
+        if self._head_expected:
+            status = self._llhttp.get_status_code()
+            if status >= 200:
+                self._head_expected = False
+                self._is_head_answered = True
+                response = Response(status, self._raw_headers, b"", closes=False)
+                response.closes = response.headers.get(b"connection", b"").lower() == b"close"
+                self._sink(response)
+
+    def on_body(self, data: bytes) -> None:
+        if self._is_head_answered:
+            raise InvalidBytes("a body in the response to HEAD")
+        self._parts.append(data)
+
+    def on_message_complete(self) -> None:
+        self._unfinished_bytes = 0
+        if self._is_head_answered:
+            return
+        llhttp = self._llhttp
+        status: int = llhttp.get_status_code()
+        if status < 200:
+            return
+        parts = self._parts
+        body = parts[0] if len(parts) == 1 else b"".join(parts)
+        self._sink(Response(status, self._raw_headers, body, closes=not llhttp.should_keep_alive()))

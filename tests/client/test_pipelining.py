@@ -6,16 +6,14 @@ import pytest
 import trio
 import trio.testing
 
-from kvp2p.client.pipelined import (
-    Connection,
-    ConnectionConfig,
-    NotSent,
+from kvp2p.client.pipelining import (
+    PipelineConfig,
+    PipelinedConnection,
     Request,
-    Response,
     ResponseInvalid,
-    Unanswered,
+    _Exchange,
 )
-from kvp2p.client.pipelined.connection import _Exchange, large_s
+from kvp2p.client.steps import NotSent, Response, Unanswered, large_s
 from kvp2p.core.limits import (
     HTTP_BUFFER_WAIT_SECONDS,
     HTTP_LARGE_WRITE_WAIT_SECONDS,
@@ -23,7 +21,7 @@ from kvp2p.core.limits import (
     VALUE_BYTES_MAX,
     WRITE_LARGE_MS_PER_MIB,
 )
-from tests.client.pipelined.fake_server import Caller, Seen, answer, fake_server, saying
+from tests.client.fake_server import Caller, Seen, answer, fake_server, saying
 
 HUGE = bytes(30_000_000)  # does not fit into the kernel buffers of a loopback connection
 
@@ -51,12 +49,12 @@ async def say_nothing(caller: Caller) -> None:
 async def test_tasks_that_share_a_connection_get_their_own_responses() -> None:
     got: dict[bytes, bytes] = {}
 
-    async def ask(connection: Connection, target: bytes) -> None:
+    async def ask(connection: PipelinedConnection, target: bytes) -> None:
         got[target] = (await connection.request(b"GET", target)).body
 
     async with fake_server(echo) as url, trio.open_nursery() as nursery:
-        connection = await Connection.open(
-            nursery, url, config=ConnectionConfig(pipeline_depth_max=5)
+        connection = await PipelinedConnection.open(
+            nursery, url, config=PipelineConfig(pipeline_depth_max=5)
         )
         async with trio.open_nursery() as askers:
             for number in range(60):
@@ -75,7 +73,7 @@ async def test_requests_are_sent_in_the_order_of_the_calls() -> None:
         await caller.read()
 
     async with fake_server(listen) as url, trio.open_nursery() as nursery:
-        connection = await Connection.open(nursery, url, "secret")
+        connection = await PipelinedConnection.open(nursery, url, "secret")
         results = await connection.request_many(
             [Request(b"GET", b"/%d" % number) for number in range(10)]
         )
@@ -104,8 +102,8 @@ async def test_requests_in_flight_never_exceed_the_pipeline_depth() -> None:
             await caller.read()
 
         async with fake_server(hold) as url:
-            connection = await Connection.open(
-                nursery, url, config=ConnectionConfig(pipeline_depth_max=3)
+            connection = await PipelinedConnection.open(
+                nursery, url, config=PipelineConfig(pipeline_depth_max=3)
             )
             results = await connection.request_many([Request(b"GET", b"/")] * 12)
             connection.close()
@@ -119,7 +117,7 @@ async def test_headers_and_bodies_arrive_unchanged() -> None:
         fake_server(saying(*[answer(200)] * 4, seen=seen)) as url,
         trio.open_nursery() as nursery,
     ):
-        connection = await Connection.open(nursery, url)
+        connection = await PipelinedConnection.open(nursery, url)
         await connection.request(b"PUT", b"/v1/n/../a//b", ((b"If-Match", b'"v"'),), b"value")
         await connection.request(b"PUT", b"/empty")
         await connection.request(b"DELETE", b"/key", ((b"X", b"y"),))
@@ -146,7 +144,7 @@ async def test_large_bodies_can_be_sent_and_received_at_the_same_time() -> None:
 
     body = random.Random(1).randbytes(3_000_000)
     async with fake_server(mirror) as url, trio.open_nursery() as nursery:
-        connection = await Connection.open(nursery, url)
+        connection = await PipelinedConnection.open(nursery, url)
         # After this request the connection is idle. So the next send begins in the caller's task,
         # and the writer task sends the rest.
         await connection.request(b"GET", b"/")
@@ -176,7 +174,7 @@ async def test_head_requests_are_not_pipelined() -> None:
 
     get, head = Request(b"GET", b"/"), Request(b"HEAD", b"/")
     async with fake_server(listen) as url, trio.open_nursery() as nursery:
-        connection = await Connection.open(nursery, url)
+        connection = await PipelinedConnection.open(nursery, url)
         results = await connection.request_many([get, get, head, get, get])
         connection.close()
     assert seen_together == [2, 1, 2]
@@ -195,12 +193,11 @@ async def test_requests_without_a_response_are_unanswered_after_a_lost_connectio
         await caller.say(answer(200) + answer(201) + answer(200, b"whole")[:-1])
 
     async with fake_server(cut) as url, trio.open_nursery() as nursery:
-        connection = await Connection.open(nursery, url)
+        connection = await PipelinedConnection.open(nursery, url)
         results = await connection.request_many([Request(b"PUT", b"/")] * 4)
         assert [status_of(result) for result in results[:2]] == [200, 201]
         for result in results[2:]:
             assert isinstance(result, Unanswered)
-            assert (result.sent, result.applied, result.retryable) == (True, "unknown", False)
         assert connection.is_closed
         with pytest.raises(NotSent, match="the server closed the connection"):
             await connection.request(b"PUT", b"/")
@@ -212,7 +209,7 @@ async def test_sent_requests_are_unanswered_after_a_reset() -> None:
         await caller.reset()
 
     async with fake_server(reset) as url, trio.open_nursery() as nursery:
-        connection = await Connection.open(nursery, url)
+        connection = await PipelinedConnection.open(nursery, url)
         with pytest.raises(Unanswered, match="connection failed"):
             await connection.request(b"PUT", b"/", (), b"x")
 
@@ -224,7 +221,7 @@ async def test_request_behind_a_blocked_one_is_reported_as_not_sent() -> None:
         await caller.reset()
 
     async with fake_server(stuck) as url, trio.open_nursery() as nursery:
-        connection = await Connection.open(nursery, url)
+        connection = await PipelinedConnection.open(nursery, url)
         first, second = await connection.request_many(
             [Request(b"PUT", b"/1", (), HUGE), Request(b"PUT", b"/2")]
         )
@@ -232,20 +229,19 @@ async def test_request_behind_a_blocked_one_is_reported_as_not_sent() -> None:
         assert isinstance(second, NotSent), (
             "no byte of it had left: its offset lies behind all that was sent"
         )
-        assert (second.sent, second.applied, second.retryable) == (False, "no", True)
 
 
 async def test_queued_request_is_reported_as_not_sent() -> None:
     outcomes: dict[bytes, type[Exception]] = {}
 
-    async def put(connection: Connection, target: bytes, body: bytes) -> None:
+    async def put(connection: PipelinedConnection, target: bytes, body: bytes) -> None:
         try:
             await connection.request(b"PUT", target, (), body)
         except (NotSent, Unanswered) as lost:
             outcomes[target] = type(lost)
 
     async with fake_server(say_nothing) as url, trio.open_nursery() as nursery:
-        connection = await Connection.open(nursery, url)
+        connection = await PipelinedConnection.open(nursery, url)
         nursery.start_soon(put, connection, b"/1", HUGE)
         await trio.testing.wait_all_tasks_blocked()
         nursery.start_soon(put, connection, b"/2", b"")
@@ -257,9 +253,9 @@ async def test_queued_request_is_reported_as_not_sent() -> None:
 
 
 async def test_connection_to_a_silent_server_times_out() -> None:
-    config = ConnectionConfig(answer_timeout_ms=100)
+    config = PipelineConfig(answer_timeout_ms=100)
     async with fake_server(say_nothing) as url, trio.open_nursery() as nursery:
-        connection = await Connection.open(nursery, url, config=config)
+        connection = await PipelinedConnection.open(nursery, url, config=config)
         await trio.sleep(0.15)
         assert not connection.is_closed, "idle is not silent"
         with trio.fail_after(2), pytest.raises(Unanswered, match="no answer in 100 ms"):
@@ -275,7 +271,7 @@ async def test_connection_to_a_silent_server_times_out() -> None:
 )
 async def test_invalid_response_closes_the_connection(said: bytes, complaint: str) -> None:
     async with fake_server(saying(said)) as url, trio.open_nursery() as nursery:
-        connection = await Connection.open(nursery, url)
+        connection = await PipelinedConnection.open(nursery, url)
         with pytest.raises((ResponseInvalid, NotSent), match=complaint):
             for _ in range(2):
                 await connection.request(b"GET", b"/")
@@ -284,14 +280,9 @@ async def test_invalid_response_closes_the_connection(said: bytes, complaint: st
 
 async def test_sent_requests_are_unknown_after_an_invalid_response() -> None:
     async with fake_server(saying(b"nonsense\r\n")) as url, trio.open_nursery() as nursery:
-        connection = await Connection.open(nursery, url)
-        with pytest.raises(ResponseInvalid) as caught:
+        connection = await PipelinedConnection.open(nursery, url)
+        with pytest.raises(ResponseInvalid):
             await connection.request(b"PUT", b"/")
-    assert (caught.value.sent, caught.value.applied, caught.value.blame) == (
-        True,
-        "unknown",
-        "peer",
-    )
 
 
 async def test_no_request_is_sent_after_connection_close() -> None:
@@ -299,7 +290,7 @@ async def test_no_request_is_sent_after_connection_close() -> None:
         fake_server(saying(answer(200, b"", b"Connection: close"))) as url,
         trio.open_nursery() as nursery,
     ):
-        connection = await Connection.open(nursery, url)
+        connection = await PipelinedConnection.open(nursery, url)
         assert status_of(await connection.request(b"GET", b"/")) == 200
         with pytest.raises(NotSent, match="announced that it closes"):
             await connection.request(b"GET", b"/")
@@ -318,8 +309,8 @@ async def test_cancelled_request_is_removed_from_the_queue_unless_it_was_sent() 
         await caller.read()
 
     async with fake_server(slow) as url, trio.open_nursery() as nursery:
-        connection = await Connection.open(
-            nursery, url, config=ConnectionConfig(pipeline_depth_max=1)
+        connection = await PipelinedConnection.open(
+            nursery, url, config=PipelineConfig(pipeline_depth_max=1)
         )
         with trio.CancelScope() as scope:
             nursery.start_soon(connection.request, b"PUT", b"/kept")
@@ -346,7 +337,7 @@ async def test_response_to_a_cancelled_request_is_dropped() -> None:
         await caller.read()
 
     async with fake_server(slow) as url, trio.open_nursery() as nursery:
-        connection = await Connection.open(nursery, url)
+        connection = await PipelinedConnection.open(nursery, url)
         with trio.move_on_after(0.05) as scope:
             await connection.request(b"PUT", b"/1")
         assert scope.cancelled_caught
@@ -358,7 +349,7 @@ async def test_response_to_a_cancelled_request_is_dropped() -> None:
 async def test_connection_ends_with_its_nursery() -> None:
     async with fake_server(echo) as url:
         async with trio.open_nursery() as nursery:
-            connection = await Connection.open(nursery, url)
+            connection = await PipelinedConnection.open(nursery, url)
             await connection.request(b"GET", b"/")
             nursery.cancel_scope.cancel()
         with pytest.raises(NotSent, match="shutting down"):
@@ -368,7 +359,7 @@ async def test_connection_ends_with_its_nursery() -> None:
 async def test_connection_can_be_closed_before_its_tasks_run() -> None:
     async with fake_server(echo) as url:
         async with trio.open_nursery() as nursery:
-            connection = await Connection.open(nursery, url)
+            connection = await PipelinedConnection.open(nursery, url)
             connection.close()
         [result] = await connection.request_many([Request(b"GET", b"/")])
         assert isinstance(result, NotSent)
@@ -384,7 +375,7 @@ async def test_invalid_targets_and_headers_are_refused(
 ) -> None:
     seen: list[Seen] = []
     async with fake_server(saying(answer(200), seen=seen)) as url, trio.open_nursery() as nursery:
-        connection = await Connection.open(nursery, url)
+        connection = await PipelinedConnection.open(nursery, url)
         with pytest.raises(ValueError, match="must not have"):
             await connection.request(b"GET", target, headers)
         await connection.request(b"GET", b"/fine")
@@ -396,8 +387,8 @@ async def test_request_to_a_closed_port_is_reported_as_not_sent() -> None:
     async with fake_server(echo) as url:
         pass
     async with trio.open_nursery() as nursery:
-        with pytest.raises(NotSent, match="no connection to"):
-            await Connection.open(nursery, url)
+        with pytest.raises(NotSent, match="cannot reach"):
+            await PipelinedConnection.open(nursery, url)
 
 
 async def test_connect_timeout_is_reported_as_not_sent() -> None:
@@ -409,8 +400,8 @@ async def test_connect_timeout_is_reported_as_not_sent() -> None:
         async with trio.open_nursery() as nursery:
             with pytest.raises(NotSent, match="in 200 ms"):
                 for _ in range(8):
-                    await Connection.open(
-                        nursery, url, config=ConnectionConfig(connect_timeout_ms=200)
+                    await PipelinedConnection.open(
+                        nursery, url, config=PipelineConfig(connect_timeout_ms=200)
                     )
             nursery.cancel_scope.cancel()
 
@@ -421,12 +412,12 @@ async def test_connect_timeout_is_reported_as_not_sent() -> None:
 async def test_invalid_data_address_is_refused(url: str) -> None:
     async with trio.open_nursery() as nursery:
         with pytest.raises(ValueError, match="invalid URL"):
-            await Connection.open(nursery, url)
+            await PipelinedConnection.open(nursery, url)
 
 
 def test_limits_of_zero_are_refused() -> None:
     with pytest.raises(ValueError, match="pipeline_depth_max must be at least 1, not 0"):
-        ConnectionConfig(pipeline_depth_max=0)
+        PipelineConfig(pipeline_depth_max=0)
 
 
 async def test_request_each_passes_results_in_order_and_keeps_none() -> None:
@@ -437,7 +428,7 @@ async def test_request_each_passes_results_in_order_and_keeps_none() -> None:
         fake_server(saying(*[answer(200, body) for body in bodies])) as url,
         trio.open_nursery() as nursery,
     ):
-        connection = await Connection.open(nursery, url)
+        connection = await PipelinedConnection.open(nursery, url)
 
         def take(index: int, result: object) -> None:
             assert isinstance(result, Response)
@@ -459,7 +450,7 @@ async def test_exception_of_a_callback_is_raised_after_the_last_response() -> No
     async with fake_server(saying(*[answer(200, b"%d" % number) for number in range(4)])) as url:
         taken: list[int] = []
         async with trio.open_nursery() as nursery:
-            connection = await Connection.open(nursery, url)
+            connection = await PipelinedConnection.open(nursery, url)
 
             def take(index: int, _: object) -> None:
                 taken.append(index)
@@ -483,8 +474,8 @@ async def test_slow_but_steady_response_does_not_time_out() -> None:
         await caller.read()
 
     async with fake_server(drip) as url, trio.open_nursery() as nursery:
-        connection = await Connection.open(
-            nursery, url, config=ConnectionConfig(answer_timeout_ms=400)
+        connection = await PipelinedConnection.open(
+            nursery, url, config=PipelineConfig(answer_timeout_ms=400)
         )
         began = trio.current_time()
         assert (await connection.request(b"GET", b"/")).body == b"0123456789"
@@ -500,8 +491,8 @@ async def test_large_request_has_a_longer_timeout() -> None:
             await caller.say(answer(200, b"%d" % len(requests[0].body)))
 
     async with fake_server(think) as url, trio.open_nursery() as nursery:
-        config = ConnectionConfig(answer_timeout_ms=100)
-        connection = await Connection.open(nursery, url, config=config)
+        config = PipelineConfig(answer_timeout_ms=100)
+        connection = await PipelinedConnection.open(nursery, url, config=config)
         assert (await connection.request(b"PUT", b"/", (), bytes(2_000_000))).body == b"2000000"
         with pytest.raises(Unanswered):
             await connection.request(b"PUT", b"/", (), b"small")
@@ -511,8 +502,8 @@ async def test_large_request_has_a_longer_timeout() -> None:
 async def test_timeout_includes_the_waiting_time_of_large_values(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("kvp2p.client.pipelined.connection.LARGE_WAIT_S", 5.0)
-    monkeypatch.setattr("kvp2p.client.pipelined.connection.LARGE_S_PER_MIB", 0.0)
+    monkeypatch.setattr("kvp2p.client.steps.LARGE_WAIT_S", 5.0)
+    monkeypatch.setattr("kvp2p.client.steps.LARGE_S_PER_MIB", 0.0)
 
     async def think(caller: Caller) -> None:
         await caller.read()
@@ -520,8 +511,8 @@ async def test_timeout_includes_the_waiting_time_of_large_values(
         await caller.say(answer(200, b"done"))
 
     async with fake_server(think) as url, trio.open_nursery() as nursery:
-        connection = await Connection.open(
-            nursery, url, config=ConnectionConfig(answer_timeout_ms=100)
+        connection = await PipelinedConnection.open(
+            nursery, url, config=PipelineConfig(answer_timeout_ms=100)
         )
         assert (
             await connection.request(b"PUT", b"/", (), bytes(INLINE_VALUE_BYTES_MAX + 1))
@@ -543,7 +534,7 @@ def test_timeout_of_large_requests_covers_the_limits_of_a_gateway() -> None:
 
 async def test_large_requests_are_not_joined_for_one_send() -> None:
     async with fake_server(saying(*[answer(200)] * 4)) as url, trio.open_nursery() as nursery:
-        connection = await Connection.open(nursery, url)
+        connection = await PipelinedConnection.open(nursery, url)
         connection._queue.extend(_Exchange(bytes(700_000), is_head=False) for _ in range(4))
         assert [len(connection._take_batch()) for _ in range(2)] == [1_400_000, 1_400_000]
         connection._in_flight.clear()

@@ -1,0 +1,101 @@
+"""`AsyncClient` over pipelined connections, for `kvp2p import` and `export`. It needs trio.
+
+Decides: which connection sends a request. Failover and errors are those of `AsyncClient`.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from itertools import count
+
+import trio
+
+from kvp2p.client.client import AsyncClient
+from kvp2p.client.documents import Found
+from kvp2p.client.failover import target_of
+from kvp2p.client.pipelining import PipelineConfig, PipelinedConnection, Request
+from kvp2p.client.steps import ConnectionLost, NotSent, Response, Send, Unanswered
+
+# After a failed connect, the tasks that waited for it do not each try again. Guess.
+_REST_S = 1.0
+
+
+class BulkClient(AsyncClient):
+    """A client with `connections` to each node that it uses. Their tasks run in `nursery`."""
+
+    def __init__(
+        self,
+        nursery: trio.Nursery,
+        urls: Sequence[str],
+        token: str,
+        ca_file: str | None,
+        connections: int,
+    ) -> None:
+        super().__init__(urls, token, ca_file=ca_file, retry_s=0)
+        self._nursery = nursery
+        self._slots = (number % connections for number in count())
+        self._connections: dict[tuple[str, int], PipelinedConnection] = {}
+        self._failures: dict[str, tuple[float, str]] = {}
+        self._opening = trio.Lock()
+
+    async def _connection(self, url: str) -> PipelinedConnection:
+        slot = (url, next(self._slots))
+        if slot not in self._connections or self._connections[slot].is_closed:
+            async with self._opening:
+                await self._open(slot)
+        return self._connections[slot]
+
+    async def _open(self, slot: tuple[str, int]) -> None:
+        url, _ = slot
+        if slot in self._connections and not self._connections[slot].is_closed:
+            return
+        failed_at, reason = self._failures.get(url, (-math.inf, ""))
+        if trio.current_time() < failed_at + _REST_S:
+            raise NotSent(reason)
+        config = PipelineConfig(ca_file=self._ca_file)
+        try:
+            opened = await PipelinedConnection.open(self._nursery, url, self._token, config=config)
+        except NotSent as lost:
+            self._failures[url] = trio.current_time(), lost.reason
+            raise
+        self._connections[slot] = opened
+
+    async def _exchange(self, step: Send) -> Response | ConnectionLost:
+        assert isinstance(step.body, bytes)
+        try:
+            connection = await self._connection(step.url)
+            method, target = step.method.encode(), step.target.encode()
+            return await connection.request(method, target, step.headers, step.body)
+        except Unanswered as lost:
+            return Unanswered(f"no answer from {step.url}: {lost.reason}")
+        except NotSent as lost:
+            return lost
+
+    async def find_each(
+        self, namespace: str, keys: Sequence[str], take: Callable[[str, Found], None]
+    ) -> None:
+        """Call `take` for each key that exists, in order. One value is in memory at a time [I9]."""
+        requests = [Request(b"GET", target_of(namespace, key).encode()) for key in keys]
+        done = 0
+
+        def take_result(_index: int, result: Response | ConnectionLost) -> None:
+            nonlocal done
+            if not (isinstance(result, Response) and result.status == 200):
+                raise Unanswered("no value")
+            take(keys[done], Found(result))
+            done += 1
+
+        while done < len(keys):
+            try:
+                await (await self._connection(self.url)).request_each(requests[done:], take_result)
+            except ConnectionLost:
+                # `find` knows what the failure means, and moves to the next node if it must.
+                if (found := await self.find(namespace, keys[done])) is not None:
+                    take(keys[done], found)
+                done += 1
+
+    async def aclose(self) -> None:
+        """Close all connections."""
+        for connection in self._connections.values():
+            connection.close()
