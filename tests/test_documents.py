@@ -58,6 +58,24 @@ def test_named_tests_exist(document: Path) -> None:
         assert re.search(rf"def test_\w*{words}", source) or not words, f"{path} has no {words}"
 
 
+def test_index_links_to_every_page() -> None:
+    index = (ROOT / "kvp2p/docs/README.md").read_text(encoding="utf-8")
+    pages = {page.name for page in (ROOT / "kvp2p/docs").glob("*.md")} - {"README.md"}
+    assert set(re.findall(r"\]\(([\w-]+\.md)\)", index)) == pages
+
+
+@pytest.mark.parametrize("document", DOCUMENTS, ids=lambda path: str(path.relative_to(ROOT)))
+def test_named_modules_exist(document: Path) -> None:
+    modules = [f"/{path}" for path in project_files()]
+    named = re.findall(r"`([\w/]+\.py)`", document.read_text(encoding="utf-8"))
+    assert [name for name in named if not any(one.endswith(f"/{name}") for one in modules)] == []
+
+
+def test_readme_shows_the_worker_that_the_recipes_run() -> None:
+    recipe = code_blocks(ROOT / "kvp2p/docs/cloudflare.md", "Workers", "js")[0]
+    assert code_blocks(ROOT / "README.md", "Cloudflare's clients", "js") == [recipe]
+
+
 def run_shell(
     commands: str, folder: Path, environment: dict[str, str], seconds_max: float = 120
 ) -> str:
@@ -342,3 +360,15 @@ def test_second_machine_joins_as_the_readme_says(tmp_path: Path) -> None:
             terminal = terminal.replace("kvp2p join-token create", "kvp2p status")
             table = run_shell(terminal, tmp_path, shell_environment()).splitlines()
             assert [line.split()[0] for line in table] == ["NODE", "n1", "n2"]
+
+
+@pytest.mark.slow
+def test_first_node_works_as_getting_started_says(tmp_path: Path) -> None:
+    document = ROOT / "kvp2p/docs/getting-started.md"
+    init, serve = code_blocks(document, "Start a node")[0].splitlines()
+    token = re.findall(r"kv_[\w-]+", run_shell(init, tmp_path, shell_environment()))[0]
+    commands = code_blocks(document, "Store a value")[0].replace("kv_...", token)
+    (program,) = code_blocks(document, "Store a value", "python")
+    with serving(serve, tmp_path, "http://127.0.0.1:8787"):
+        commands += f"python -c {shlex.quote(program)}"
+        assert run_shell(commands, tmp_path, shell_environment()).endswith("darkdarkb'dark'\n")

@@ -8,6 +8,7 @@ import ast
 import gc
 import re
 import subprocess
+from collections import Counter
 from collections.abc import Callable, Iterator
 from functools import cache
 from graphlib import CycleError, TopologicalSorter
@@ -338,6 +339,17 @@ def test_modules_have_no_circular_imports() -> None:
 def test_package_stays_within_its_number_of_modules() -> None:
     modules = [one for one in project_files() if one.startswith("kvp2p/") and one.endswith(".py")]
     assert len(modules) <= MODULES_MAX
+
+
+def test_each_class_name_of_the_package_means_one_thing() -> None:
+    names = Counter(
+        node.name
+        for path in project_files()
+        if path.startswith("kvp2p/") and path.endswith(".py")
+        for node in parsed((ROOT / path).read_text()).body
+        if isinstance(node, ast.ClassDef)
+    )
+    assert [name for name, count in names.items() if count > 1] == []
 
 
 def test_circular_imports_are_detected() -> None:

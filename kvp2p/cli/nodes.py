@@ -6,68 +6,65 @@ In and out: one node lists the members. Then each of them can be asked at its ad
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
-from typing import Annotated, Any, Final
+from typing import Annotated, Final, TypeVar
 
 import typer
+from msgspec import convert
 
 from kvp2p.cli.failures import INTERRUPTED, REFUSED, UNKNOWN, Failure, usage
 from kvp2p.cli.session import Session
+from kvp2p.client.admin_documents import ListedMember, MemberInfo, MemberReport
 from kvp2p.client.status.members import ask_for_statuses
 
 SHORT_ID_CHARS: Final = 8  # tables show this many digits of a node id
 
+M = TypeVar("M", bound=MemberInfo)
 Node = Annotated[
     str, typer.Argument(help="Name or id of a node, from `kvp2p status`.", show_default=False)
 ]
 
 
-def members_of(session: Session) -> list[dict[str, Any]]:
-    """Return the members that the node of this session knows, ordered by name."""
-    members: list[dict[str, Any]] = session.api("GET", "/members")["members"]
-    return sorted(members, key=lambda member: (member["name"], member["node_id"]))
-
-
-def find_member(members: Sequence[dict[str, Any]], text: str) -> dict[str, Any]:
+def find_member(members: Sequence[M], text: str) -> M:
     """Return the member with this name or id. The first 8 digits of an id are enough.
 
     Raises Failure if there is no such member, or more than one.
     """
-    found = [one for one in members if one["name"] == text] or [
+    found = [one for one in members if one.name == text] or [
         one
         for one in members
-        if len(text) >= SHORT_ID_CHARS and one["node_id"].startswith(text.lower())
+        if len(text) >= SHORT_ID_CHARS and one.node_id.startswith(text.lower())
     ]
     if not found:
-        known = ", ".join(one["name"] for one in members)
+        known = ", ".join(one.name for one in members)
         usage(f"no member has the name or id {text!r}; the members are {known}")
     if len(found) > 1:
-        ids = " or ".join(one["node_id"][:SHORT_ID_CHARS] for one in found)
+        ids = " or ".join(one.node_id[:SHORT_ID_CHARS] for one in found)
         usage(f"{len(found)} members have the name {text}; use the id: {ids}")
     return found[0]
 
 
-def session_with(session: Session, member: Mapping[str, Any]) -> Session:
+def session_with(session: Session, member: MemberInfo) -> Session:
     """Return a session with another member. Raises Failure if it does not answer."""
-    if member["node_id"] == session.health["node_id"]:
+    if member.node_id == session.health.node_id:
         return session
-    found = replace(session, api_url=session.advertised(member["api_url"]))
+    found = replace(session, api_url=session.advertised(member.api_url))
     try:
         _ = found.health
     except Failure as failure:
         raise Failure(
-            REFUSED, "not_sent", f"{member['name']} does not answer: {failure.message}"
+            REFUSED, "not_sent", f"{member.name} does not answer: {failure.message}"
         ) from failure
     return found
 
 
 def leader_session(session: Session) -> Session:
     """Return a session with the leader. Raises Failure if the leader is unknown or silent."""
-    leader = session.api("GET", "/leader")["leader"] or {}
-    if "api_url" not in leader:
+    leader = convert(session.api("GET", "/leader")["leader"], ListedMember | None)
+    if leader is None or not leader.api_url:
         raise Failure(
-            REFUSED, "no_leader", f"the node {session.health['name']} does not know the leader"
+            REFUSED, "no_leader", f"the node {session.health.name} does not know the leader"
         )
     try:
         return session_with(session, leader)
@@ -97,11 +94,11 @@ def send_admin_command(session: Session, path: str, document: object = None) -> 
         ) from failure
 
 
-def ask_members(session: Session, members: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
+def ask_members(session: Session, members: Sequence[ListedMember]) -> list[MemberReport]:
     """Return the members, each with its status or an error (see `ask_for_statuses`)."""
     # --api-url is the address of one node only. Ask the others at their advertised addresses.
-    own = {session.health["node_id"]: session.api_url} if session.api_url else {}
-    urls = [own.get(one["node_id"], session.advertised(one["api_url"])) for one in members]
+    own = {session.health.node_id: session.api_url} if session.api_url else {}
+    urls = [own.get(one.node_id, session.advertised(one.api_url)) for one in members]
     return session.run(
         lambda: ask_for_statuses(members, urls, session.token or "", session.ca_file)
     )
@@ -121,13 +118,13 @@ def other_data_urls(session: Session) -> list[str] | None:
         return list(session.urls)
     quick = replace(session, timeout_s=MEMBERS_TIMEOUT_S)
     try:
-        members = members_of(quick)
+        members = quick.members()
     except Failure as failure:
         if failure.status == INTERRUPTED:
             raise
         return None
     return [
-        session.advertised(member["data_url"])
+        session.advertised(member.data_url)
         for member in members
-        if member["node_id"] != quick.health["node_id"]
+        if member.node_id != quick.health.node_id
     ]

@@ -22,7 +22,7 @@ from kvp2p.cli.failures import NOT_PRINTED, REFUSED, Failure, interrupted, usage
 from kvp2p.cli.standard_streams import NotPrinted, finish_output
 
 if TYPE_CHECKING:
-    from kvp2p.server.supervisor.backup import OnProgress
+    from kvp2p.client.steps import OnProgress
 
 
 def shown(text: str) -> str:

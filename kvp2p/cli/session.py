@@ -22,6 +22,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Annotated, Any, Final, TypeVar
 
 import typer
+from msgspec import to_builtins
 
 from kvp2p.cli.failures import (
     REFUSED,
@@ -34,6 +35,7 @@ from kvp2p.cli.failures import (
 )
 from kvp2p.cli.output import say
 from kvp2p.client import OutcomeUnknown, RequestFailed
+from kvp2p.client.admin_documents import Health, ListedMember, NodeStatus
 from kvp2p.net.addresses import URL_DEFAULT, parse_url
 
 if TYPE_CHECKING:
@@ -149,16 +151,29 @@ class Session:
             raise error from error.__cause__
 
     @cached_property
-    def health(self) -> dict[str, Any]:
+    def health(self) -> Health:
         """The response of the first node that answers `/healthz`, which needs no token."""
         with self.client() as client:
             return client.health(api_url=self.api_url)
 
     def api(self, method: str, path: str, document: object = None) -> dict[str, Any]:
         """Send a request to /admin/v1 plus `path`, at the node that `health` describes."""
-        api_url = self.api_url or self.advertised(self.health["api_url"])
+        return self._at_api_port(
+            lambda client, url: client.admin(method, path, document, api_url=url)
+        )
+
+    def status(self) -> NodeStatus:
+        """Return the status of the node that `health` describes."""
+        return self._at_api_port(lambda client, url: client.status(api_url=url))
+
+    def members(self) -> list[ListedMember]:
+        """Return the members that this node knows, ordered by name."""
+        return self._at_api_port(lambda client, url: client.members(api_url=url))
+
+    def _at_api_port(self, call: Callable[[Client, str], T]) -> T:
+        api_url = self.api_url or self.advertised(self.health.api_url)
         with self.client(None if self.api_url else _ADVERTISED) as client:
-            return client.admin(method, path, document, api_url=api_url)
+            return call(client, api_url)
 
     def advertised(self, url: str) -> str:
         """Return the address to use for an address that a node advertises."""
@@ -271,7 +286,7 @@ def _address(option: str, url: str, expected: str) -> str:
 
 def print_json(document: object) -> None:
     """Print one JSON document to stdout."""
-    sys.stdout.write(json.dumps(document, indent=2, ensure_ascii=False) + "\n")
+    sys.stdout.write(json.dumps(document, indent=2, ensure_ascii=False, default=to_builtins) + "\n")
 
 
 def report(session: Session, document: object, text: str) -> None:

@@ -4,32 +4,34 @@ The two classes are in `client.py`. They are not imported here, because httpx ta
 """
 
 from kvp2p.client.documents import (
+    AtomicDelete,
+    AtomicPut,
     Author,
     Change,
-    Delete,
     Found,
     KeyInfo,
     KeyPage,
     Namespace,
     PastVersion,
-    Put,
     UrlToken,
     WrittenVersion,
 )
 from kvp2p.client.errors import ConditionFailed, OutcomeUnknown, RequestFailed, Unavailable
+from kvp2p.client.steps import FileChanged
 
 __all__ = [
+    "AtomicDelete",
+    "AtomicPut",
     "Author",
     "Change",
     "ConditionFailed",
-    "Delete",
+    "FileChanged",
     "Found",
     "KeyInfo",
     "KeyPage",
     "Namespace",
     "OutcomeUnknown",
     "PastVersion",
-    "Put",
     "RequestFailed",
     "Unavailable",
     "UrlToken",

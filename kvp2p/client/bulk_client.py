@@ -12,10 +12,10 @@ from itertools import count
 import trio
 
 from kvp2p.client.client import AsyncClient
-from kvp2p.client.documents import Found
+from kvp2p.client.documents import Found, KeyInfo
 from kvp2p.client.failover import target_of
-from kvp2p.client.pipelining import PipelineConfig, PipelinedConnection, Request
-from kvp2p.client.steps import ConnectionLost, NotSent, Response, Send, Unanswered
+from kvp2p.client.pipelining import PipelineConfig, PipelinedConnection, PipelinedRequest
+from kvp2p.client.steps import ConnectionLost, NotSent, Response, SendRequest, Unanswered
 
 # After a failed connect, the tasks that waited for it do not each try again. Guess.
 _REST_S = 1.0
@@ -61,7 +61,7 @@ class BulkClient(AsyncClient):
             raise
         self._connections[slot] = opened
 
-    async def _exchange(self, step: Send) -> Response | ConnectionLost:
+    async def _exchange(self, step: SendRequest) -> Response | ConnectionLost:
         assert isinstance(step.body, bytes)
         try:
             connection = await self._connection(step.url)
@@ -73,17 +73,22 @@ class BulkClient(AsyncClient):
             return lost
 
     async def find_each(
-        self, namespace: str, keys: Sequence[str], take: Callable[[str, Found], None]
+        self, namespace: str, keys: Sequence[KeyInfo], take: Callable[[str, Found], None]
     ) -> None:
-        """Call `take` for each key that exists, in order. One value is in memory at a time [I9]."""
-        requests = [Request(b"GET", target_of(namespace, key).encode()) for key in keys]
+        """Call `take` for each listed key that still exists, in order.
+
+        One value is in memory at a time [I9].
+        """
+        requests = [
+            PipelinedRequest(b"GET", target_of(namespace, key.name).encode()) for key in keys
+        ]
         done = 0
 
         def take_result(_index: int, result: Response | ConnectionLost) -> None:
             nonlocal done
             if not (isinstance(result, Response) and result.status == 200):
                 raise Unanswered("no value")
-            take(keys[done], Found(result))
+            take(keys[done].name, Found(result))
             done += 1
 
         while done < len(keys):
@@ -91,8 +96,10 @@ class BulkClient(AsyncClient):
                 await (await self._connection(self.url)).request_each(requests[done:], take_result)
             except ConnectionLost:
                 # `find` knows what the failure means, and moves to the next node if it must.
-                if (found := await self.find(namespace, keys[done])) is not None:
-                    take(keys[done], found)
+                # With the version, a node that lags does not report the key as deleted.
+                key = keys[done]
+                if found := await self.find(namespace, key.name, min_version=key.version):
+                    take(key.name, found)
                 done += 1
 
     async def aclose(self) -> None:

@@ -7,20 +7,24 @@ each client, with the same parameters and docstring.
 
 from __future__ import annotations
 
+import builtins
 import json
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import IO, Any, Literal, cast
 
+import msgspec
+
+from kvp2p.client.admin_documents import Health, ListedMember, NodeStatus
 from kvp2p.client.documents import (
+    AtomicDelete,
+    AtomicPut,
     Change,
-    Delete,
     Found,
     KeyInfo,
     KeyPage,
     Namespace,
     PastVersion,
-    Put,
     UrlToken,
     WrittenVersion,
     key_page,
@@ -38,8 +42,9 @@ from kvp2p.client.steps import (
     Plan,
     Receive,
     Response,
-    Send,
+    SendRequest,
     Series,
+    T,
 )
 from kvp2p.client.watching import watch_events
 from kvp2p.core.limits import VALUE_BYTES_MAX
@@ -141,8 +146,8 @@ class Calls:
         """Store a value, and return its version. Text is stored as UTF-8.
 
         A seekable binary file is sent in parts, from its position to its end. After each part,
-        `on_progress` gets the bytes that are done and the total. If the file becomes shorter
-        meanwhile, nothing is stored, and ValueError is raised.
+        `on_progress` gets the bytes that are done and the total. If the file changes its size
+        meanwhile, nothing is stored, and FileChanged is raised.
 
         `metadata` is anything that JSON can express, up to 1024 bytes. The key expires in
         `expires_in_s` (at least 60), or at the unix time `expires_at`. Raises ConditionFailed if
@@ -167,7 +172,9 @@ class Calls:
         headers = put_headers(None, if_version, if_exists, None, None)
         return _version((yield from self._write("DELETE", target_of(namespace, key), headers)))
 
-    def write(self, namespace: str, operations: Iterable[Put | Delete]) -> Plan[WrittenVersion]:
+    def write(
+        self, namespace: str, operations: Iterable[AtomicPut | AtomicDelete]
+    ) -> Plan[WrittenVersion]:
         """Apply all operations or none, and return their common version.
 
         There may be 1 to 256 operations, with different keys and 192 KiB together. Raises
@@ -268,23 +275,37 @@ class Calls:
     def create_namespace(self, title: str) -> Plan[Namespace]:
         """Create a namespace, or return the one that has this title."""
         response = yield from self._write("PUT", target_of(title))
-        document = _document(response)
-        return Namespace(
-            document["id"], document["title"], response.status == 201, _version(response)
-        )
+        try:
+            found = _typed(_document(response), Namespace)
+        except RequestFailed:
+            raise failure_of(response, "the server", is_write=True) from None
+        version = response.headers.get(b"kv-version", b"").decode("ascii", "replace")
+        return Namespace(found.id, found.title, response.status == 201, version)
 
     def delete_namespace(self, namespace: str) -> Plan[WrittenVersion]:
         """Delete a namespace with all its keys, and return the version of the deletion."""
         return _version((yield from self._write("DELETE", target_of(namespace))))
 
-    def health(self, *, api_url: str | None = None) -> Plan[dict[str, Any]]:
+    def health(self, *, api_url: str | None = None) -> Plan[Health]:
         """Return the name, the ids and the addresses of a node. This needs no token.
 
         The call asks the first node that answers, or only the API port at `api_url`.
         """
         if api_url is None:
-            return _document((yield from self._nodes.ask("GET", "/healthz")))
-        return _document((yield from self._ask_once("GET", api_url, "/healthz", None)))
+            response = yield from self._nodes.ask("GET", "/healthz")
+        else:
+            response = yield from self._ask_once("GET", api_url, "/healthz", None)
+        return _typed(_document(response), Health)
+
+    def status(self, *, api_url: str | None = None) -> Plan[NodeStatus]:
+        """Return the state of a node. This needs an admin token. `api_url` works as in `admin`."""
+        return _typed((yield from self.admin("GET", "/status", api_url=api_url)), NodeStatus)
+
+    def members(self, *, api_url: str | None = None) -> Plan[builtins.list[ListedMember]]:
+        """Return the members that a node knows, ordered by name. It works like `status`."""
+        document = yield from self.admin("GET", "/members", api_url=api_url)
+        members = _typed(document.get("members"), list[ListedMember])
+        return sorted(members, key=lambda one: (one.name, one.node_id))
 
     def admin(
         self, method: str, path: str, document: object = None, *, api_url: str | None = None
@@ -296,7 +317,7 @@ class Calls:
         POST /leader/force.
         """
         if api_url is None:
-            advertised = (yield from self.health())["api_url"]
+            advertised = (yield from self.health()).api_url
             api_url = with_scheme_of(self._nodes.urls, advertised)
         response = yield from self._ask_once(method, api_url, f"/admin/v1{path}", document)
         try:
@@ -307,7 +328,7 @@ class Calls:
     def _ask_once(self, method: str, url: str, target: str, document: object) -> Plan[Response]:
         body = b"" if document is None else json.dumps(document).encode("ascii")
         is_write = method != "GET"
-        result = yield Send(method, url, target, (), body, self._nodes.timeout_s, is_write)
+        result = yield SendRequest(method, url, target, (), body, self._nodes.timeout_s, is_write)
         if isinstance(result, Response) and 200 <= result.status < 300:
             return result
         raise failure_of(result, url, is_write=is_write)
@@ -357,8 +378,10 @@ def put_headers(
 def _body_of(value: bytes | str | IO[bytes], on_progress: OnProgress | None) -> bytes | FileBody:
     if isinstance(value, str):
         return value.encode()
+    with suppress(TypeError):  # a file is no buffer
+        return bytes(memoryview(cast("bytes", value)))
     if not hasattr(value, "seek"):
-        return bytes(memoryview(value))
+        raise TypeError(f"a value must be bytes, text or a binary file, not {type(value).__name__}")
     body = FileBody(cast("IO[bytes]", value), on_progress)
     # A node would close the connection during the upload, which may destroy its answer.
     if len(body) > VALUE_BYTES_MAX:
@@ -368,7 +391,10 @@ def _body_of(value: bytes | str | IO[bytes], on_progress: OnProgress | None) -> 
 
 
 def _version(response: Response) -> WrittenVersion:
-    version = WrittenVersion(response.headers.get(b"kv-version", b"").decode("ascii"))
+    """Return the version of an acknowledged write. Only a node knows that it is committed."""
+    if b"kv-version" not in response.headers:
+        raise failure_of(response, "the server", is_write=True)
+    version = WrittenVersion(response.headers[b"kv-version"].decode("ascii", "replace"))
     version.is_visible = response.headers.get(b"kv-visible") != b"pending"
     return version
 
@@ -379,3 +405,11 @@ def _document(response: Response) -> dict[str, Any]:
             return document
     message = "the answer is not JSON, so it is not from a kvp2p node; check the address"
     raise RequestFailed("not_a_node", message, response.status)
+
+
+def _typed(document: object, kind: type[T]) -> T:
+    try:
+        return msgspec.convert(document, kind)
+    except msgspec.ValidationError as error:
+        message = f"the answer is not from a kvp2p node ({error}); check the address"
+        raise RequestFailed("not_a_node", message) from error

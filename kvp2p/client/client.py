@@ -22,12 +22,22 @@ from collections.abc import (
     Callable,
     Coroutine,
     Generator,
-    Hashable,
     Iterator,
     Sequence,
 )
 from contextlib import AsyncExitStack, ExitStack, suppress
-from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar, cast, get_args
+from typing import (
+    Any,
+    Concatenate,
+    Final,
+    Generic,
+    NamedTuple,
+    ParamSpec,
+    Self,
+    TypeVar,
+    cast,
+    get_args,
+)
 
 import anyio
 import httpx
@@ -43,7 +53,7 @@ from kvp2p.client.steps import (
     Plan,
     Receive,
     Response,
-    Send,
+    SendRequest,
     Series,
     Step,
     Unanswered,
@@ -59,6 +69,26 @@ _TOKEN: Final = re.compile("[!-~]*")
 P = ParamSpec("P")
 T = TypeVar("T")
 Http = TypeVar("Http", httpx.Client, httpx.AsyncClient)
+
+
+class _Owner(NamedTuple):
+    """Who may use a connection: a process, and an event loop of asyncio or a token of trio."""
+
+    process: int
+    loop: Any = None
+
+
+def _has_ended(owner: _Owner) -> bool:
+    """Return whether an owner is an event loop of this process that no longer runs."""
+    if owner.process != os.getpid() or owner.loop is None:
+        return False
+    if hasattr(owner.loop, "is_closed"):
+        return bool(owner.loop.is_closed())
+    try:
+        owner.loop.run_sync_soon(int)
+    except RuntimeError:  # trio.RunFinishedError
+        return True
+    return False
 
 
 class _Base(Generic[Http]):
@@ -102,7 +132,7 @@ class _Base(Generic[Http]):
         self._calls = Calls(self._nodes, acknowledge)
         self._headers = {"Authorization": f"Bearer {token}"} if token else {}
         self._trust = client_context(self._ca_file)
-        self._pools: dict[Hashable, Http] = {}
+        self._pools: dict[_Owner, Http] = {}
 
     @property
     def url(self) -> str:
@@ -110,9 +140,8 @@ class _Base(Generic[Http]):
         return self._nodes.urls[self._nodes.current]
 
     @staticmethod
-    def _owner() -> Hashable:
-        """Return who may use the connections that are opened now."""
-        return os.getpid()
+    def _owner() -> _Owner:
+        return _Owner(os.getpid())
 
     @property
     def _http(self) -> Http:
@@ -121,6 +150,8 @@ class _Base(Generic[Http]):
         """
         owner = self._owner()
         if owner not in self._pools:
+            for ended in filter(_has_ended, list(self._pools)):
+                self._pools.pop(ended, None)
             limits = httpx.Limits(max_connections=None)  # each watch keeps a connection
             pool = self._http_class(
                 headers=self._headers, verify=self._trust, limits=limits, trust_env=False
@@ -128,7 +159,7 @@ class _Base(Generic[Http]):
             self._pools.setdefault(owner, pool)
         return self._pools[owner]
 
-    def _request(self, step: Send) -> httpx.Request:
+    def _request(self, step: SendRequest) -> httpx.Request:
         connect_s = min(step.timeout_s, CONNECT_TIMEOUT_S)
         read_s = step.timeout_s + large_s(len(step.body))
         request = self._http.build_request(
@@ -166,7 +197,7 @@ class _FileStream(httpx.SyncByteStream, httpx.AsyncByteStream):
 class _Run:
     """Performs the steps of one call of a `Client`."""
 
-    _sent: Send
+    _sent: SendRequest
     _process: int  # the process that has sent it
     _parts: Iterator[bytes]
 
@@ -216,7 +247,7 @@ class _Run:
 class _AsyncRun:
     """Performs the steps of one call of an `AsyncClient`."""
 
-    _sent: Send
+    _sent: SendRequest
     _parts: AsyncIterator[bytes]
 
     def __init__(self, client: AsyncClient) -> None:
@@ -351,6 +382,8 @@ class Client(_Base[httpx.Client]):
     create_namespace = _blocking(Calls.create_namespace)
     delete_namespace = _blocking(Calls.delete_namespace)
     health = _blocking(Calls.health)
+    status = _blocking(Calls.status)
+    members = _blocking(Calls.members)
     admin = _blocking(Calls.admin)
 
     @property
@@ -379,8 +412,8 @@ class AsyncClient(_Base[httpx.AsyncClient]):
     _http_class = httpx.AsyncClient
 
     @staticmethod
-    def _owner() -> Hashable:
-        return os.getpid(), anyio.lowlevel.current_token()
+    def _owner() -> _Owner:
+        return _Owner(os.getpid(), anyio.lowlevel.current_token().native_token)
 
     get = _awaited(Calls.get)
     find = _awaited(Calls.find)
@@ -397,9 +430,11 @@ class AsyncClient(_Base[httpx.AsyncClient]):
     create_namespace = _awaited(Calls.create_namespace)
     delete_namespace = _awaited(Calls.delete_namespace)
     health = _awaited(Calls.health)
+    status = _awaited(Calls.status)
+    members = _awaited(Calls.members)
     admin = _awaited(Calls.admin)
 
-    async def _exchange(self, step: Send) -> Response | ConnectionLost:
+    async def _exchange(self, step: SendRequest) -> Response | ConnectionLost:
         return _response(response := await self._http.send(self._request(step)), response.content)
 
     async def aclose(self) -> None:
@@ -425,7 +460,7 @@ def _response(response: httpx.Response, body: bytes) -> Response:
     return Response(response.status_code, response.headers.raw, body, closes=False)
 
 
-def _lost(step: Send, error: Exception) -> ConnectionLost:
+def _lost(step: SendRequest, error: Exception) -> ConnectionLost:
     is_late = isinstance(error, httpx.TimeoutException)
     reason = "timed out" if is_late else connection_failure(error) or "the connection was closed"
     # httpx raises these before it has sent a byte of the request, also if TLS fails.

@@ -98,7 +98,7 @@ def key_page(document: dict[str, Any]) -> KeyPage:
 
 
 @dataclass(frozen=True, slots=True)
-class Put:
+class AtomicPut:
     """A part of an atomic write. The fields work as the parameters of `Client.put`."""
 
     key: str
@@ -112,7 +112,7 @@ class Put:
 
 
 @dataclass(frozen=True, slots=True)
-class Delete:
+class AtomicDelete:
     """A part of an atomic write. The fields work as the parameters of `Client.delete`."""
 
     key: str
@@ -181,7 +181,7 @@ class UrlToken:
     expires_at: int
 
 
-def operation_document(operation: Put | Delete) -> dict[str, Any]:
+def operation_document(operation: AtomicPut | AtomicDelete) -> dict[str, Any]:
     """Return an operation as the body of an atomic write lists it."""
     document: dict[str, Any] = {
         "op": "delete",
@@ -189,7 +189,7 @@ def operation_document(operation: Put | Delete) -> dict[str, Any]:
         "if_version": operation.if_version,
         "if_exists": operation.if_exists,
     }
-    if isinstance(operation, Put):
+    if isinstance(operation, AtomicPut):
         value = operation.value
         document |= {
             "op": "put",

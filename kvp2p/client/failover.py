@@ -25,7 +25,7 @@ from kvp2p.client.steps import (
     Pause,
     Plan,
     Response,
-    Send,
+    SendRequest,
     encode_fields,
 )
 
@@ -88,7 +88,7 @@ class Nodes:
         encode_fields(headers)  # raises ValueError for line breaks
         rounds = Rounds(self, self.retry_s)
         while True:
-            result: Response | ConnectionLost = yield Send(
+            result: Response | ConnectionLost = yield SendRequest(
                 method, rounds.url, target, headers, body, self.timeout_s, is_write, is_stream
             )
             if isinstance(result, Response) and 200 <= result.status < 300:
@@ -109,6 +109,7 @@ class Rounds:
         self._node = nodes.current
         self.start_again(retry_s)
         self._failures = 0
+        self._answer: RequestFailed | None = None  # the last failure that came from a node
 
     def start_again(self, retry_s: float) -> None:
         """Allow retries for `retry_s` from now. The next failure ends a round, with the shortest
@@ -127,13 +128,15 @@ class Rounds:
         return (self._node + 1) % len(self._urls)
 
     def move_on(self, failure: RequestFailed) -> Plan[None]:
-        """Move to the next node. When all nodes have failed, pause first, or raise `failure` if the
-        time for retries is over.
+        """Move to the next node. When all nodes have failed, pause first, or raise a failure if the
+        time for retries is over. The answer of a node says more than a failed connection.
         """
         self._node = self.next_node
         self._failures += 1
+        self._answer = failure if failure.status else self._answer
         if self._failures % len(self._urls):
             return
+        failure, self._answer = self._answer or failure, None
         # The random part keeps the clients of a lost node from returning all at once.
         pause_s = max(self._pause_s * random.uniform(0.5, 1), failure.retry_after_s)
         if time.monotonic() + pause_s >= self._deadline:

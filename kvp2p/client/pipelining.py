@@ -91,7 +91,7 @@ class PipelineConfig:
 Result = Response | ConnectionLost
 
 
-class Request(NamedTuple):
+class PipelinedRequest(NamedTuple):
     """One request for `request_many`. `target` is sent unchanged, never normalised."""
 
     method: bytes
@@ -209,7 +209,9 @@ class PipelinedConnection:
         assert isinstance(result, ConnectionLost)
         raise result
 
-    async def request_many(self, requests: Sequence[Request]) -> list[Response | ConnectionLost]:
+    async def request_many(
+        self, requests: Sequence[PipelinedRequest]
+    ) -> list[Response | ConnectionLost]:
         """Send many requests and return their results in order.
 
         If the connection is lost, the result of each unanswered request is a `ConnectionLost`.
@@ -227,7 +229,7 @@ class PipelinedConnection:
         return results  # type: ignore[return-value]  # no None: asserted
 
     async def request_each(
-        self, requests: Sequence[Request], take: Callable[[int, Result], None]
+        self, requests: Sequence[PipelinedRequest], take: Callable[[int, Result], None]
     ) -> None:
         """Send many requests and call `take(index, result)` for each, in order, as results arrive.
 

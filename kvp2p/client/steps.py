@@ -44,6 +44,10 @@ def _checked(field: bytes) -> bytes:
     return field
 
 
+class FileChanged(ValueError):
+    """A file changed its size while it was sent. Nothing was stored."""
+
+
 class FileBody:
     """The rest of a seekable file, as the body of a request. Only one part is in memory [I9].
 
@@ -60,14 +64,14 @@ class FileBody:
         return self._value_bytes
 
     def __iter__(self) -> Iterator[bytes]:
-        """Yield the parts from the start. Raises ValueError if the file has become shorter."""
+        """Yield the parts from the start. Raises FileChanged."""
         self._file.seek(self._start)
         left = self._value_bytes
         while left:
             part = self._file.read(min(left, _PART_BYTES))
-            if not part:
-                raise ValueError(f"the file no longer has {self._value_bytes} bytes")
             left -= len(part)
+            if not part or (not left and self._file.read(1)):
+                raise FileChanged(f"the file no longer has {self._value_bytes} bytes")
             self.is_complete = not left
             yield part
             if self._on_progress is not None:
@@ -115,11 +119,11 @@ class Unanswered(ConnectionLost):
 
 
 @dataclass(frozen=True, slots=True)
-class Send:
+class SendRequest:
     """Send a request once. The result is a `Response` or a `ConnectionLost`.
 
     The node may be silent for `timeout_s`. With `is_stream`, the body of a 200 is not read: it
-    stays open for `Receive`, until the plan yields another `Send`, pauses or ends.
+    stays open for `Receive`, until the plan yields another `SendRequest`, pauses or ends.
     """
 
     method: str
@@ -151,7 +155,7 @@ class Deliver(Generic[T]):
     item: T
 
 
-Step = Send | Receive | Pause
+Step = SendRequest | Receive | Pause
 # A call that returns a T.
 Plan = Generator[Step, Any, T]
 # A call that delivers any number of T.

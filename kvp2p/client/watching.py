@@ -19,7 +19,7 @@ from typing import Any, Final, get_args
 from kvp2p.client.documents import Change, EventKind, change_of
 from kvp2p.client.errors import RequestFailed, Unavailable, failure_of
 from kvp2p.client.failover import Nodes, Rounds
-from kvp2p.client.steps import ConnectionLost, Deliver, Receive, Response, Send, Series
+from kvp2p.client.steps import ConnectionLost, Deliver, Receive, Response, SendRequest, Series
 
 SILENCE_S_MAX: Final = 25.0  # nodes send a heartbeat every 10 s
 EVENT_BYTES_MAX: Final = 2 << 20  # 192 KiB of control characters take 1.2 MB as JSON [I9]
@@ -55,7 +55,7 @@ def watch_events(
 
 def _follow(stream: EventStream, target: str) -> Series[Change]:
     """Deliver the events of one connection. It always ends with an error that says why."""
-    result = yield Send("GET", stream.url, target, (), b"", SILENCE_S_MAX, is_stream=True)
+    result = yield SendRequest("GET", stream.url, target, (), b"", SILENCE_S_MAX, is_stream=True)
     if not (isinstance(result, Response) and result.status == 200):
         raise failure_of(result, stream.url, is_write=False)
     while received := (yield Receive()):

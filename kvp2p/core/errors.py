@@ -19,6 +19,7 @@
 
 Each class answers three questions: `retryable` (can the same call succeed later?), `applied` (did
 the call change anything?) and `blame` (who can fix it?). A missing key is not an error.
+`client/errors.py` adds the errors that users of `kvp2p.Client` get.
 """
 
 from __future__ import annotations

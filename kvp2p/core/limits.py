@@ -123,15 +123,15 @@ HTTP_CONNECTIONS_PER_ROUND: Final = 64
 HTTP_READING_SECONDS: Final = 0.001
 # After a connection has parsed this many bytes of requests, it lets other connections run. This is
 # about a hundred small requests. Guess.
-HTTP_REQUESTS_BYTES_PER_TURN: Final = 8 * 1024
-# Busy connections take turns. One round, in which each has a turn, lasts this long. Guess: with 50
-# busy connections, a single request on an idle connection waits about 15 ms.
+HTTP_REQUESTS_BYTES_PER_SLICE: Final = 8 * 1024
+# Busy connections get time slices. One round, in which each has a slice, lasts this long. Guess:
+# with 50 busy connections, a single request on an idle connection waits about 15 ms.
 HTTP_ROUND_SECONDS: Final = 0.01
-# the shortest turn, however many connections are busy; guess
-HTTP_TURN_SECONDS_MIN: Final = 0.00025
-# After this many simple GETs, the gateway reads the clock to see whether the turn is over. They
-# take 14 µs each, so a turn lasts less than 1 ms too long.
-HTTP_PLAIN_ANSWERS_PER_TURN_MAX: Final = 64
+# the shortest time slice, however many connections are busy; guess
+HTTP_TIME_SLICE_SECONDS_MIN: Final = 0.00025
+# After this many simple GETs, the gateway reads the clock to see whether the time slice is over.
+# They take 14 µs each, so a slice lasts less than 1 ms too long.
+HTTP_PLAIN_ANSWERS_PER_SLICE_MAX: Final = 64
 ACCESS_CACHED_MAX: Final = 16_384  # cached permissions, one for each token and namespace; guess
 
 # --- HTTP bodies and large values in one gateway
@@ -244,7 +244,7 @@ LINK_PROGRESS_BYTES_MIN: Final = 16 * 1024
 # --- Voters: the nodes that elect the leader and acknowledge its writes
 
 VOTERS_DEFAULT: Final = 3  # writes go on when one of them is lost
-VOTERS_MAX: Final = 9  # each write waits for most of them; guess
+VOTERS_MAX: Final = 9  # each write waits for a majority of them; guess
 # A voter that is gone for this long is replaced by another node. Guess: longer than a reboot,
 # shorter than a night.
 REPLACE_VOTER_S: Final = 3_600
@@ -317,7 +317,7 @@ EXPLANATION_CHARS_MAX: Final = 1_024  # guess: one to three sentences
 INBOX_EVENTS_MAX: Final = 8_192
 # Events of one peer that may wait in the inbox. So if a peer floods this node, at most this many of
 # its events are ahead of those of other peers and local clients. Guess: what the replica handles in
-# two turns.
+# two batches of events.
 INBOX_EVENTS_PER_PEER_MAX: Final = 128
 
 # --- Garbage collection, in one transaction each
@@ -377,8 +377,8 @@ LOCAL_CHUNKS_QUEUED_MAX: Final = 256  # chunks of one local process that are not
 # node's memory for each gateway. Guess.
 LOCAL_CHUNKS_IN_FLIGHT_MAX: Final = 16
 CHUNK_STORE_TIMEOUT_MS: Final = 30_000  # the time to store a chunk; guess: the disk may stall
-# Uploaded chunks that wait for the disk of the node: 128 of the largest. If the gateways send more,
-# the node rejects some of them as `overloaded`. Guess.
+# Uploaded chunks that are queued for fsync at the node: 128 of the largest. If the gateways send
+# more, the node rejects some of them as `overloaded`. Guess.
 UPLOAD_BYTES_WAITING_MAX: Final = 32 * 1024 * 1024
 # Bytes of chunks that are being written to the disk. A small write may wait for them. Guess.
 CHUNK_BYTES_UNSYNCED_MAX: Final = 2 * CHUNK_BYTES

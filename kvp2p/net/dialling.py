@@ -1,6 +1,6 @@
 """Dials peers: one task for each target, which dials whenever no link to the target is open.
 
-Decides: when to dial. `dialling.py` computes how long to wait between two attempts.
+Decides: when to dial, and how long to wait between two attempts.
 Keeps true: `stop` ends the attempts to dial a node, but an open link to the node stays.
 In and out: node ids and URLs in. `LinkOpener` makes each attempt, and the callback `serve` gets the
 result.
@@ -60,7 +60,7 @@ class Dialler:
 
     def add(self, node: NodeId | None, url: str) -> None:
         """Add a target, or replace its URL if `node` is a target already. A seed has no `node`."""
-        target = Target(node, url, Backoff(self._settings, self._random))
+        target = DialTarget(node, url, Backoff(self._settings, self._random))
         if self.targets.add(target) and self._nursery is not None:
             self._nursery.start_soon(self._dial, target)
 
@@ -70,7 +70,7 @@ class Dialler:
         if target is not None:
             target.scope.cancel()
 
-    async def _dial(self, target: Target) -> None:
+    async def _dial(self, target: DialTarget) -> None:
         """Dial a target whenever no link to its node is open, until the target is removed."""
         assert self._nursery is not None
         with target.scope:
@@ -93,7 +93,9 @@ class Dialler:
                         target.backoff.reset()
                 await trio.sleep(target.backoff.next_seconds())
 
-    async def _dial_once(self, target: Target, *, task_status: trio.TaskStatus[Opening]) -> None:
+    async def _dial_once(
+        self, target: DialTarget, *, task_status: trio.TaskStatus[Opening]
+    ) -> None:
         """Try once to open a link, and pass the result to `task_status`. Then serve the link, if
         one was opened, until it ends.
 
@@ -106,7 +108,7 @@ class Dialler:
             await self._serve(opening)
             nursery.cancel_scope.cancel()
 
-    async def _connect(self, nursery: trio.Nursery, target: Target) -> Transport:
+    async def _connect(self, nursery: trio.Nursery, target: DialTarget) -> Transport:
         node = target.node or NodeId(b"")
         if self._registry.is_full_for(node):
             raise refusal(Refusal.TOO_MANY_LINKS, node)
@@ -167,7 +169,7 @@ class Backoff:
 
 
 @dataclass(slots=True)
-class Target:
+class DialTarget:
     """A node that the mesh dials whenever no link to it is open.
 
     A target is a *seed* while only its URL is known. Its `node` is then None, until a handshake has
@@ -185,17 +187,17 @@ class Targets:
     """All targets, each stored under its node id, or under its URL if it is a seed."""
 
     def __init__(self) -> None:
-        self._by_key: dict[NodeId | str, Target] = {}
+        self._by_key: dict[NodeId | str, DialTarget] = {}
 
-    def all(self) -> list[Target]:
+    def all(self) -> list[DialTarget]:
         """Return all targets."""
         return list(self._by_key.values())
 
-    def get(self, node: NodeId) -> Target | None:
+    def get(self, node: NodeId) -> DialTarget | None:
         """Return the target with this node id, if there is one."""
         return self._by_key.get(node)
 
-    def add(self, target: Target) -> bool:
+    def add(self, target: DialTarget) -> bool:
         """Add a target. Return False if it was not added.
 
         If the same node is a target already, only its URL is replaced. A seed is not added if its
@@ -215,7 +217,7 @@ class Targets:
         self._by_key[target.url if target.node is None else target.node] = target
         return True
 
-    def assign_node(self, target: Target, node: NodeId) -> bool:
+    def assign_node(self, target: DialTarget, node: NodeId) -> bool:
         """Record which node has answered at the URL of a seed. If that node is a target already,
         drop the seed and return False.
         """
@@ -226,6 +228,6 @@ class Targets:
         self._by_key[node] = target
         return True
 
-    def remove(self, key: NodeId | str) -> Target | None:
+    def remove(self, key: NodeId | str) -> DialTarget | None:
         """Remove and return the target with this node id or seed URL, if there is one."""
         return self._by_key.pop(key, None)

@@ -107,7 +107,7 @@ CHECKS: Final[dict[str, str]] = {
 
 
 @dataclass(frozen=True, slots=True)
-class Identity:
+class LocalIdentity:
     """The local node. `instance` is random and new at each process start, so that peers notice when
     the process has restarted.
     """
@@ -129,7 +129,7 @@ class Identity:
 
 
 @dataclass(frozen=True, slots=True)
-class Peer:
+class RemoteIdentity:
     """What the other node says about itself in its hello. Do not trust it before the proof of the
     other node has been checked.
     """
@@ -140,7 +140,7 @@ class Peer:
     is_copy: bool = field(default=False, compare=False)
 
 
-class Phase(Enum):
+class HandshakePhase(Enum):
     """The progress of a handshake."""
 
     HELLO = auto()  # waits for the peer's hello
@@ -153,11 +153,11 @@ class Handshake:
     """The state of one handshake, as one of its two nodes sees it."""
 
     def __init__(
-        self, identity: Identity, is_dialler: bool, nonce: bytes, is_copy: bool = False
+        self, identity: LocalIdentity, is_dialler: bool, nonce: bytes, is_copy: bool = False
     ) -> None:
         if len(nonce) != NONCE_BYTES:
             raise LocalProtocolError(f"the nonce has {len(nonce)} bytes instead of {NONCE_BYTES}")
-        self.phase = Phase.HELLO
+        self.phase = HandshakePhase.HELLO
         self.version = 0  # the agreed protocol version; set when the peer's hello arrives
         self._identity = identity
         self._is_dialler = is_dialler
@@ -174,10 +174,10 @@ class Handshake:
             ]
         )
         self._other_hello = b""
-        self._peer: Peer | None = None
+        self._peer: RemoteIdentity | None = None
 
     @property
-    def peer(self) -> Peer | None:
+    def peer(self) -> RemoteIdentity | None:
         """The other node, or None until its hello arrives.
 
         It is authenticated only when the phase is PROVEN or OPEN.
@@ -207,16 +207,16 @@ class Handshake:
         if tag == _REFUSE:
             raise self._refused_by_peer(fields)
         match self.phase, tag:
-            case Phase.HELLO, 1:
+            case HandshakePhase.HELLO, 1:
                 self._read_hello(data, fields)
-                self.phase = Phase.PROOF
+                self.phase = HandshakePhase.PROOF
                 return self._proof(self._is_dialler) if self._is_dialler else self._own_hello
-            case Phase.PROOF, 2:
+            case HandshakePhase.PROOF, 2:
                 self._check_proof(fields)
-                self.phase = Phase.PROVEN
+                self.phase = HandshakePhase.PROVEN
                 return None if self._is_dialler else self._proof(self._is_dialler)
-            case Phase.PROVEN, 3 if self._peer_decides:
-                self.phase = Phase.OPEN
+            case HandshakePhase.PROVEN, 3 if self._peer_decides:
+                self.phase = HandshakePhase.OPEN
                 return None
         raise _malformed(f"unexpected message {tag} in phase {self.phase.name}")
 
@@ -224,9 +224,9 @@ class Handshake:
         """Accept the link, and return the `accept` message for the peer. Only the deciding node may
         call this.
         """
-        if self.phase is not Phase.PROVEN or not self.decides:
+        if self.phase is not HandshakePhase.PROVEN or not self.decides:
             raise LocalProtocolError(f"this node cannot accept the link in phase {self.phase.name}")
-        self.phase = Phase.OPEN
+        self.phase = HandshakePhase.OPEN
         return encode([_ACCEPT])
 
     def refuse_copy(self, addresses: tuple[str, str]) -> bytes:
@@ -235,7 +235,7 @@ class Handshake:
         `addresses` are those of the other process and of the peer. Call this only for an
         authenticated peer, because the message contains a MAC.
         """
-        if self.phase is not Phase.PROVEN:
+        if self.phase is not HandshakePhase.PROVEN:
             raise LocalProtocolError(f"the peer is not authenticated in phase {self.phase.name}")
         shown: list[CborValue] = [
             one.encode("ascii", "replace")[:ADDRESS_CHARS_MAX].decode() for one in addresses
@@ -302,7 +302,7 @@ class Handshake:
         if (node, instance) == (local.node, local.instance):
             raise HandshakeRefused(Refusal.SELF, "this node has dialled itself")
         self._other_hello = data
-        self._peer = Peer(node, instance, is_copy=fields[8] is True)
+        self._peer = RemoteIdentity(node, instance, is_copy=fields[8] is True)
 
     def _check_proof(self, fields: list[CborValue]) -> None:
         try:

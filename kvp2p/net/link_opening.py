@@ -25,15 +25,15 @@ from kvp2p.net.handshake import (
     CHECKS,
     NONCE_BYTES,
     Handshake,
-    Identity,
-    Peer,
-    Phase,
+    HandshakePhase,
+    LocalIdentity,
     Refusal,
+    RemoteIdentity,
     refuse,
 )
 from kvp2p.net.joining import serve_joining
 from kvp2p.net.link import Encoder, Link
-from kvp2p.net.link_registry import LinkRegistry, Session
+from kvp2p.net.link_registry import LinkRegistry, RegisteredLink
 from kvp2p.net.link_security import LinkSecurity
 from kvp2p.net.mesh_settings import MeshSettings
 from kvp2p.net.rate_limited_log import RateLimitedLog
@@ -69,7 +69,7 @@ class Opening:
     to the peer is open. The peer may claim that falsely.
     """
 
-    session: Session | None
+    session: RegisteredLink | None
     node: NodeId | None
     reason: str
 
@@ -83,7 +83,7 @@ class LinkOpener:
 
     def __init__(
         self,
-        identity: Identity,
+        identity: LocalIdentity,
         settings: MeshSettings,
         registry: LinkRegistry,
         warnings: RateLimitedLog,
@@ -170,7 +170,7 @@ class LinkOpener:
         except LinkClosed as error:
             reason, detail = _LOST, str(error)
         finally:
-            if transport is not None and handshake.phase is not Phase.OPEN:
+            if transport is not None and handshake.phase is not HandshakePhase.OPEN:
                 await transport.close(CODE_NORMAL, "no link")
         self._log_failure(reason, detail, remote, is_dialled)
         # The peer may claim falsely that a link is open already, because a refusal needs no proof.
@@ -205,14 +205,14 @@ class LinkOpener:
         hello = handshake.start()
         if hello is not None:
             await transport.send(hello)
-        while handshake.phase is not Phase.PROVEN:
+        while handshake.phase is not HandshakePhase.PROVEN:
             answer = handshake.receive(await transport.receive())
-            if handshake.phase is Phase.PROOF and handshake.peer is not None:
+            if handshake.phase is HandshakePhase.PROOF and handshake.peer is not None:
                 self._check_admission(handshake.peer, transport, is_dialled=is_dialled)
                 self._refuse_early(handshake.peer, is_dialled)
                 if own_dial is not None:
                     self._own_dials[handshake.peer.node] = own_dial
-            if handshake.phase is (Phase.PROOF if is_dialled else Phase.PROVEN):
+            if handshake.phase is (HandshakePhase.PROOF if is_dialled else HandshakePhase.PROVEN):
                 # The next message is this node's proof. After that the peer may open the link.
                 await self._refuse_copy(handshake.peer, remote, began_at, is_dialled)
             if answer is not None:
@@ -242,7 +242,7 @@ class LinkOpener:
         return Opening(session, peer.node, "")
 
     async def _refuse_copy(
-        self, peer: Peer | None, remote: str, began_at: float, is_dialled: bool
+        self, peer: RemoteIdentity | None, remote: str, began_at: float, is_dialled: bool
     ) -> None:
         """Raise HandshakeRefused if another process runs with the peer's node id.
 
@@ -300,7 +300,9 @@ class LinkOpener:
         if await self._on_copy(self._identity.node, shown, peer):
             self._is_copy = True
 
-    def _check_admission(self, peer: Peer, transport: Transport, *, is_dialled: bool) -> None:
+    def _check_admission(
+        self, peer: RemoteIdentity, transport: Transport, *, is_dialled: bool
+    ) -> None:
         """Raise HandshakeRefused unless the cluster has admitted the peer with its certificate."""
         if self._security is None:
             return
@@ -310,7 +312,7 @@ class LinkOpener:
         if objection is not None:
             raise refusal(objection, peer.node)
 
-    def _refuse_early(self, peer: Peer, is_dialled: bool) -> None:
+    def _refuse_early(self, peer: RemoteIdentity, is_dialled: bool) -> None:
         """Raise HandshakeRefused if the peer's hello already shows that the link cannot open.
 
         The hello may be forged, because no proof was checked yet. So it must not have any effect on

@@ -29,13 +29,13 @@ import trio
 
 from kvp2p.core.ids import NodeId
 from kvp2p.core.limits import PEERS_MAX
-from kvp2p.net.handshake import Peer, Refusal
+from kvp2p.net.handshake import Refusal, RemoteIdentity
 from kvp2p.net.link import Link
 from kvp2p.net.tcp import PeerCertificate
 
 
 @dataclass(slots=True, eq=False)
-class Session:
+class RegisteredLink:
     """A link to a peer, and its state.
 
     `finished` is set when the host has handled the end of the link. The next session with the same
@@ -43,11 +43,11 @@ class Session:
     as the previous session has finished.
     """
 
-    peer: Peer
+    peer: RemoteIdentity
     link: Link
     is_dialled: bool
     opened_at: float  # by trio's clock
-    previous: Session | None
+    previous: RegisteredLink | None
     address: str = ""  # the peer's host, without the port
     certificate: PeerCertificate | None = None  # None without TLS
     is_up: bool = False
@@ -59,14 +59,14 @@ class LinkRegistry:
 
     def __init__(self, link_timeout_seconds: float) -> None:
         self._link_timeout_seconds = link_timeout_seconds
-        self._sessions: dict[NodeId, Session] = {}
+        self._sessions: dict[NodeId, RegisteredLink] = {}
         self._changed = trio.Event()
 
-    def get(self, node: NodeId) -> Session | None:
+    def get(self, node: NodeId) -> RegisteredLink | None:
         """Return the session with a node, or None. The host may not know of this session yet."""
         return self._sessions.get(node)
 
-    def all(self) -> list[Session]:
+    def all(self) -> list[RegisteredLink]:
         """Return all present sessions."""
         return list(self._sessions.values())
 
@@ -74,7 +74,7 @@ class LinkRegistry:
         """Return whether `node` has no link, and PEERS_MAX other nodes have one."""
         return node not in self._sessions and len(self._sessions) >= PEERS_MAX
 
-    def objection(self, peer: Peer, began_at: float, is_dialled: bool) -> Refusal | None:
+    def objection(self, peer: RemoteIdentity, began_at: float, is_dialled: bool) -> Refusal | None:
         """Return why an authenticated new link must be refused, or None if it may be opened.
 
         `began_at` is the time when its handshake began.
@@ -91,10 +91,10 @@ class LinkRegistry:
             return None
         return Refusal.ALREADY_LINKED
 
-    def add(self, peer: Peer, link: Link, is_dialled: bool) -> Session:
+    def add(self, peer: RemoteIdentity, link: Link, is_dialled: bool) -> RegisteredLink:
         """Register a new link, and close the previous link to the same peer."""
         previous = self._sessions.get(peer.node)
-        session = Session(peer, link, is_dialled, trio.current_time(), previous)
+        session = RegisteredLink(peer, link, is_dialled, trio.current_time(), previous)
         self._sessions[peer.node] = session
         if previous is not None:
             has_restarted = previous.peer.instance != peer.instance
@@ -106,7 +106,7 @@ class LinkRegistry:
         self._notify_waiters()
         return session
 
-    def remove(self, session: Session) -> None:
+    def remove(self, session: RegisteredLink) -> None:
         """Remove a session, unless a newer one has replaced it."""
         session.previous = None
         if self._sessions.get(session.peer.node) is session:

@@ -30,10 +30,10 @@ from kvp2p.core.limits import UNAUTHENTICATED_LINKS_MAX
 from kvp2p.net.addresses import parse_mesh_url
 from kvp2p.net.clocks import MONOTONIC_CLOCK, MonotonicClock
 from kvp2p.net.dialling import Dialler
-from kvp2p.net.handshake import INSTANCE_BYTES, Identity
+from kvp2p.net.handshake import INSTANCE_BYTES, LocalIdentity
 from kvp2p.net.link import Link, Traffic
 from kvp2p.net.link_opening import LinkOpener, Opening
-from kvp2p.net.link_registry import LinkRegistry, Session
+from kvp2p.net.link_registry import LinkRegistry, RegisteredLink
 from kvp2p.net.link_security import LinkSecurity, secure_incoming
 from kvp2p.net.mesh_settings import MeshSettings
 from kvp2p.net.rate_limited_log import RateLimitedLog
@@ -106,7 +106,7 @@ class Mesh:
         self._registry = LinkRegistry(settings.link_timeout_ms / 1_000)
         self._unauthenticated = 0
         self._warnings = RateLimitedLog()
-        identity = Identity(cluster, node, token_bytes(INSTANCE_BYTES), key)
+        identity = LocalIdentity(cluster, node, token_bytes(INSTANCE_BYTES), key)
         self._opener = LinkOpener(
             identity,
             settings,
@@ -260,7 +260,7 @@ class Mesh:
             self._registry.remove(session)
             self.traffic.end(session.link)
 
-    async def _serve_up(self, session: Session) -> None:
+    async def _serve_up(self, session: RegisteredLink) -> None:
         peer, link = session.peer.node, session.link
         session.is_up = True
         self._opener.failed_dials.clear()
@@ -279,7 +279,7 @@ class Mesh:
         _log.info("link_down", peer=self._host.name_of(peer), node_id=peer.hex(), reason=reason)
         await self._host.on_link_down(peer, reason)
 
-    async def _deliver(self, session: Session) -> None:
+    async def _deliver(self, session: RegisteredLink) -> None:
         while True:
             try:
                 messages = await session.link.receive()

@@ -16,18 +16,17 @@ from kvp2p.net.addresses import dial_problem
 class MeshSettings:
     """The mesh section of a configuration. All nodes of a cluster should use the same values."""
 
-    ping_interval_ms: int = 1_000
-    # A link is closed when the peer was silent for this time. By default, five pings are
-    # sent in this time.
+    ping_interval_ms: int = 1_000  #: Time between the pings of a link.
+    #: A link is closed when the peer was silent for this long: at least two pings.
     link_timeout_ms: int = 5_000
-    handshake_timeout_ms: int = 5_000  # time limit for connecting and the handshake together
-    backoff_ms_min: int = 100  # wait before the second dial; doubles with each dial
-    # At most 10 s, because a report about a copied node ends 15 s after the latest attempt to dial.
+    handshake_timeout_ms: int = 5_000  #: Time for connecting and the handshake together.
+    backoff_ms_min: int = 100  #: The wait before the second dial. It doubles with each dial.
+    #: The longest wait between dials. At most 10 s, because a report about a copied node ends 15 s
+    #: after the latest dial.
     backoff_ms_max: int = 5_000
-    # After a link that was open for longer than this, the mesh waits at most `backoff_ms_min`
-    # before it dials again.
+    #: After a link that was open for longer than this, the waits begin again at `backoff_ms_min`.
     link_settled_ms: int = 10_000
-    # The local address of outgoing connections, or None: then the operating system chooses it.
+    #: The local address of outgoing connections. Without it, the operating system chooses.
     dial_from: str | None = None
 
     def __post_init__(self) -> None:

@@ -41,7 +41,7 @@ from kvp2p.net.tcp import CountingStream, PeerCertificate
 RECEIVE_BYTES: Final = 64 * 1024
 # After this many payload bytes the reader lets other tasks run. 64 KiB of small messages would make
 # these tasks wait for 10 ms, and one write could be delayed in this way several times. Guess.
-TURN_BYTES: Final = 8 * 1024
+YIELD_BYTES: Final = 8 * 1024
 CLOSE_GRACE_SECONDS: Final = 0.25  # time limit for the closing handshake; guess
 CODE_NORMAL, CODE_PROTOCOL_ERROR = 1000, 1002  # RFC 6455, section 7.4.1
 _REASON_CHARS_MAX: Final = 100  # RFC 6455: at most 123 bytes
@@ -193,7 +193,7 @@ class _EagerLock:
 class _DirectChannel:
     """Replaces the sending end of the library's memory channel. It passes each payload to `take`.
 
-    Each time it has passed TURN_BYTES, it lets other tasks run.
+    Each time it has passed YIELD_BYTES, it lets other tasks run.
     """
 
     def __init__(
@@ -201,13 +201,13 @@ class _DirectChannel:
     ) -> None:
         self._replaced = replaced
         self._take = take
-        self._turn_bytes = 0
+        self._unyielded_bytes = 0
 
     async def send(self, payload: bytes | str) -> None:
         self._take(payload)
-        self._turn_bytes += len(payload)
-        if self._turn_bytes >= TURN_BYTES:
-            self._turn_bytes = 0
+        self._unyielded_bytes += len(payload)
+        if self._unyielded_bytes >= YIELD_BYTES:
+            self._unyielded_bytes = 0
             await trio.lowlevel.checkpoint()
 
     async def aclose(self) -> None:

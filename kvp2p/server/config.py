@@ -3,7 +3,8 @@
 Decides: the names, defaults and limits of all settings, and the file names in a data directory.
 Keeps true: every setting is checked when it is read. An error names the file, the setting, its
 value and the limit.
-In and out: `load_config` returns a `NodeConfig`; `dump` writes it as TOML.
+In and out: `load_config` returns a `NodeConfig`; `dump` writes it as TOML. The comments that
+begin with `#:` are the text of docs/settings.md.
 
 Each layer defines its own settings, and `NodeConfig` holds them all. So `core` and `net` do not
 import this module, and each component receives only its own settings.
@@ -64,14 +65,12 @@ _DEFAULT_PORT: Final = re.compile(r"http://.*:80|https://.*:443")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StoreSettings:
-    """Settings of the store.
+    """Settings of the store."""
 
-    `map_bytes` is the address space that is reserved for the store's file. It uses no disk space.
-    The default is large, because all open readers fail when the address space must grow.
-    `history_bytes_max` limits the earlier versions of keys that the node keeps; 0 keeps none.
-    """
-
+    #: The address space for the store's file, and so its greatest size. It uses no disk space. The
+    #: default is large, because all open readers fail when it must grow.
     map_bytes: int = 1 << 40
+    #: Room for the earlier versions of keys. 0 keeps none.
     history_bytes_max: int = HISTORY_BYTES_DEFAULT
 
     def __post_init__(self) -> None:
@@ -82,25 +81,26 @@ class StoreSettings:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HttpSettings:
-    """Settings of the data port. `docs/http-api.md` describes the timeouts.
+    """Settings of the data port and the API port."""
 
-    The API port uses `idle_timeout_seconds`, too.
-    """
-
-    connections_max: int = HTTP_CONNECTIONS_MAX  # in each gateway
+    #: Open connections of each gateway. Further clients get 503.
+    connections_max: int = HTTP_CONNECTIONS_MAX
+    #: Time for the head of a request or for a TLS handshake, from its first byte.
     head_timeout_seconds: float = HTTP_HEAD_TIMEOUT_SECONDS
+    #: A connection is closed if a body or a response makes no progress for this long.
     body_timeout_seconds: float = HTTP_BODY_TIMEOUT_SECONDS
+    #: A connection without a request is closed after this time, on both ports.
     idle_timeout_seconds: float = HTTP_IDLE_TIMEOUT_SECONDS
-    # Whether the data port and the API port also answer without TLS: "loopback" only to programs on
-    # this machine, "always" to everyone, or "never".
+    #: Who may use the data port and the API port without TLS: "loopback" (programs on this
+    #: machine), "always" or "never".
     plain_http: str = "loopback"
-    # The certificate of both ports and its private key, in PEM. Without them, the ports use the
-    # certificate that the cluster's own authority has issued.
+    #: A certificate for both ports, in PEM. Without it, they use the certificate that the cluster's
+    #: own authority has issued.
     certificate_file: str | None = None
-    key_file: str | None = None
-    # How long a read with KV-Min-Version may wait for this version. This number is a guess.
+    key_file: str | None = None  #: The private key of `certificate_file`, in PEM.
+    #: How long a read with `KV-Min-Version` may wait for this version. Guess.
     min_version_wait_ms: int = 2_000
-    # The origins of web pages that may use the data port, such as "https://app.example".
+    #: The origins of web pages that may use the data port, such as "https://app.example".
     cors_origins: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
@@ -151,30 +151,32 @@ class NodeConfig:
     """
 
     directory: Path
-    host: str = "127.0.0.1"
-    data_port: int = 8787
+    host: str = "127.0.0.1"  #: The address at which the node listens.
+    data_port: int = 8787  #: The port for keys and values.
+    #: The port for administration, metrics, the console and Cloudflare's REST API.
     api_port: int = 8788
-    mesh_port: int = 8789
-    advertise: str | None = None  # the host in this node's URLs; None means `host`
-    # The ports in this node's URLs. Set them if NAT or a container maps `data_port`, `api_port` and
-    # `mesh_port` to other ports. None means that the ports are the same.
+    mesh_port: int = 8789  #: The port for links between nodes.
+    advertise: str | None = None  #: The host that peers and clients are given, if it is not `host`.
+    #: The data port that clients are given, if NAT or a container maps it to another.
     advertise_data_port: int | None = None
-    advertise_api_port: int | None = None
-    advertise_mesh_port: int | None = None
-    gateways: int = 2
-    # More host names and addresses for the certificate of this node, besides those above.
+    advertise_api_port: int | None = None  #: The same for the API port.
+    advertise_mesh_port: int | None = None  #: The same for the mesh port.
+    gateways: int = 2  #: Processes that answer reads. Use one for each core that they may have.
+    #: More host names and addresses for the certificate of this node.
     certificate_names: tuple[str, ...] = ()
-    log_level: str = "info"
-    log_format: str = "console"
-    join: tuple[str, ...] = ()  # mesh URLs of members, for the first contact
-    # Each item is PORT=NAMESPACE or unix:PATH=NAMESPACE. There, Workers can use this namespace
-    # without a token.
+    log_level: str = "info"  #: "debug", "info", "warning" or "error".
+    log_format: str = "console"  #: "console", or "json" for one object in each line.
+    #: Mesh URLs of members, for the first contact. `kvp2p init --join` writes them.
+    join: tuple[str, ...] = ()
+    #: Items "PORT=NAMESPACE" or "unix:PATH=NAMESPACE". There, Workers on this machine can use this
+    #: namespace without a token.
     bind_namespaces: tuple[str, ...] = ()
-    # Where the key is that protects the store: file:PATH, environment:NAME or command:TEXT.
+    #: Where the key is that protects the store: "file:PATH", "environment:NAME" or "command:TEXT".
     master_key: str | None = None
-    ready_lag_ms_max: int | None = None  # None: a ready node stays ready however far it lags
-    # For tests: how far the wall clock of the node process is shifted. With any number, even 0,
-    # tests can also change the shift while the node runs.
+    #: `/readyz` fails while the node lags by more. Without it, a ready node stays ready.
+    ready_lag_ms_max: int | None = None
+    #: For tests: shifts the wall clock of the node process. With any number, even 0, tests can
+    #: change the shift while the node runs.
     clock_offset_ms: int | None = None
     store: StoreSettings = field(default_factory=StoreSettings)
     mesh: MeshSettings = field(default_factory=MeshSettings)

@@ -23,7 +23,7 @@ from kvp2p.client.calls import put_headers
 from kvp2p.client.documents import key_page
 from kvp2p.client.errors import failure_of
 from kvp2p.client.failover import LINEARIZABLE
-from kvp2p.client.pipelining import PipelineConfig, PipelinedConnection, Request
+from kvp2p.client.pipelining import PipelineConfig, PipelinedConnection, PipelinedRequest
 from kvp2p.client.steps import ConnectionLost, Headers, NotSent, Response
 
 _NODE = "the node"
@@ -241,7 +241,7 @@ class OutcomeClient:
 
     async def list_namespaces(self) -> tuple[Namespace, ...]:
         """Return all namespaces that the token may see."""
-        document = await self._read_json(Request(b"GET", b"/v1"))
+        document = await self._read_json(PipelinedRequest(b"GET", b"/v1"))
         return tuple(Namespace(item["id"], item["title"]) for item in document["namespaces"])
 
     def _namespace_path(self, namespace: str) -> bytes:
@@ -284,7 +284,7 @@ class OutcomeClient:
         except ConnectionLost as lost:
             return lost
 
-    async def _read(self, request: Request) -> Response:
+    async def _read(self, request: PipelinedRequest) -> Response:
         for _ in range(self._config.read_attempts_max - 1):
             try:
                 return await (await self._connection()).request(*request)
@@ -295,7 +295,7 @@ class OutcomeClient:
         except ConnectionLost as lost:
             raise failure_of(lost, _NODE, is_write=False) from lost
 
-    async def _read_json(self, request: Request) -> Any:
+    async def _read_json(self, request: PipelinedRequest) -> Any:
         response = await self._read(request)
         if response.status != 200:
             raise failure_of(response, _NODE, is_write=False)
@@ -338,11 +338,11 @@ def _quoted(text: bytes | str, *, safe: str) -> bytes:
     )
 
 
-def _get(target: bytes, min_version: str | None, *, linearizable: bool = False) -> Request:
+def _get(target: bytes, min_version: str | None, *, linearizable: bool = False) -> PipelinedRequest:
     headers = LINEARIZABLE if linearizable else ()
     if min_version is not None:
         headers += ((b"KV-Min-Version", min_version.encode("ascii")),)
-    return Request(b"GET", target, headers)
+    return PipelinedRequest(b"GET", target, headers)
 
 
 def _found(result: Response | ConnectionLost) -> Found | None:

@@ -20,7 +20,7 @@ from kvp2p.core.ids import NamespaceId
 from kvp2p.core.limits import WATCH_STEP_ROWS_MAX
 from kvp2p.core.transaction.store_port import ReadTransaction
 from kvp2p.store.reads.listing import require_namespace
-from kvp2p.store.reads.watch import Event, Position, Progress, Watch, encode_position
+from kvp2p.store.reads.watch import Event, Position, StopReason, Watch, encode_position
 from scripts.simulator.cluster import Cluster
 from scripts.simulator.history import Watched, WatchEvent, WatchFinished, WatchOpened
 from scripts.simulator.host import Host
@@ -118,7 +118,7 @@ class _Client:
         if self._watch is not None:
             self._read(self._watch, breaks=self._cluster.schedule.now_ns >= self._breaks_at_ns)
         if self._watch is not None:
-            is_idle = self.is_slow and self._watch.progress is not Progress.MORE
+            is_idle = self.is_slow and self._watch.progress is not StopReason.MORE
             self.act_after(random.expovariate(1.0) * (SLOW_PAUSE_MS if is_idle else self._pause_ms))
             return
         away_s = random.choice(AWAY_S) * random.random() if self._position else 0.0
@@ -162,7 +162,7 @@ class _Client:
                 cluster.history.append(Watched(cluster.schedule.now_ns, *what))
                 self._remember(position)
                 self.changes += sum(bool(one.key) for one in events) if position else 0
-        if breaks or watch.progress is Progress.BEHIND:
+        if breaks or watch.progress is StopReason.BEHIND:
             self._watch = None
         elif self._random.random() < HEARTBEAT_CHANCE:
             self._remember(watch.position)
@@ -187,10 +187,10 @@ class _Client:
             if (watch := self._watch) is None:
                 break
             self._read(watch, breaks=False)
-            if watch.progress not in {Progress.MORE, Progress.LOST}:
+            if watch.progress not in {StopReason.MORE, StopReason.LOST}:
                 break
         if self._watch is not None:
-            return self._watch.progress is Progress.CAUGHT_UP
+            return self._watch.progress is StopReason.CAUGHT_UP
         with self._host.disk.store.read() as txn:
             is_connected = self._host in self._cluster.hosts
             is_current = is_connected and self._host.disk.generation == self._disk

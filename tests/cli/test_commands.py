@@ -453,7 +453,7 @@ def test_status_reports_diverged_nodes_and_a_missing_leader(kvp2p: Run, node: No
     assert kvp2p("status").err.splitlines()[1:-1] == [
         "n1 and n2 take no writes: no leader is known.",
         "No node accepts writes. Reads still work.",
-        "Nodes at the same POSITION have a different H: their data differs. This is a bug.",
+        "Nodes at the same POSITION have a different HASH: their data differs. This is a bug.",
     ]
 
 
@@ -512,7 +512,7 @@ def test_tables_keep_ids_whole_on_a_narrow_terminal(
         "SKEW",
         "KEYS",
         "POSITION",
-        "H",
+        "HASH",
     ]
     assert (
         " ".join(row.split()) == "node-1 11111111 leader yes 0/0 1234 ms 3 ms 0 1:22222222 abababab"

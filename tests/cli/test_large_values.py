@@ -149,9 +149,7 @@ def half_reading_server(body_bytes: int) -> Iterator[tuple[str, threading.Event]
         with suppress(OSError):
             accepted, _ = listener.accept()
             with accepted:
-                accepted.recv(65_536)
-                accepted.sendall(b"HTTP/1.1 100 Continue\r\n\r\n")
-                left = body_bytes
+                left = body_bytes - len(accepted.recv(65_536).partition(b"\r\n\r\n")[2])
                 while left > 0:
                     left -= len(accepted.recv(left))
                 has_read.set()

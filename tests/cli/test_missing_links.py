@@ -6,24 +6,23 @@ from typing import Any
 
 import pytest
 
-from kvp2p.client.status.members import cuts, missing_links, show_links
+from kvp2p.client.admin_documents import NodeStatus
+from kvp2p.client.status.members import Answer, cuts, missing_links, show_links
 
 Run = Callable[..., Any]
 
 
-def member(name: str, linked: bool = True) -> dict[str, Any]:
-    return {"node_id": f"id of {name}", "name": name, "linked": linked}
-
-
-def answered(*unlinked: tuple[str, str], names: Sequence[str]) -> list[dict[str, Any]]:
+def answered(*unlinked: tuple[str, str], names: Sequence[str]) -> list[Answer]:
     """Return the status of nodes. The nodes of each pair in `unlinked` have no link, but only the
     first one of the pair reports that.
     """
     return [
-        {
-            **member(name),
-            "no_link_to": [member(other, linked=False) for one, other in unlinked if one == name],
-        }
+        Answer(
+            node_id=name,
+            name=name,
+            status=NodeStatus(),
+            no_link_to=[{"node_id": other} for one, other in unlinked if one == name],
+        )
         for name in names
     ]
 
@@ -70,4 +69,7 @@ def test_unrelated_missing_links_are_reported_separately() -> None:
 
 
 def test_status_without_members_has_no_missing_links() -> None:
-    assert (missing_links({"node_id": "a"}), show_links({"node_id": "a"})) == ([], "0/0")
+    assert (missing_links(NodeStatus(node_id="a")), show_links(NodeStatus(node_id="a"))) == (
+        [],
+        "0/0",
+    )

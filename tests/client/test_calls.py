@@ -15,7 +15,14 @@ import pytest
 import trio
 
 from kvp2p import AsyncClient, Client
-from kvp2p.client import Change, ConditionFailed, Delete, Put, RequestFailed, Unavailable
+from kvp2p.client import (
+    AtomicDelete,
+    AtomicPut,
+    Change,
+    ConditionFailed,
+    RequestFailed,
+    Unavailable,
+)
 from kvp2p.client.calls import Calls
 from kvp2p.core.errors import ConfigError
 from tests.client.conftest import Connect
@@ -97,8 +104,8 @@ def test_conditions_guard_single_and_atomic_writes(connect: Connect, space: str)
         lambda: client.put(space, "a", "x", if_version=old),
         lambda: client.delete(space, "a", if_version=old),
         lambda: client.delete(space, "b", if_exists=True),
-        lambda: client.write(space, [Put("b", "x"), Delete("a", if_version=old)]),
-        lambda: client.write(space, [Put("b", "x"), Put("a", "x", if_exists=False)]),
+        lambda: client.write(space, [AtomicPut("b", "x"), AtomicDelete("a", if_version=old)]),
+        lambda: client.write(space, [AtomicPut("b", "x"), AtomicPut("a", "x", if_exists=False)]),
     ]
     for call in failing:
         with pytest.raises(ConditionFailed):
@@ -107,9 +114,9 @@ def test_conditions_guard_single_and_atomic_writes(connect: Connect, space: str)
     both = client.write(
         space,
         [
-            Delete("a", if_version=new),
-            Put("b", b"\xff", metadata=0),
-            Put("c", "é", expires_in_s=600),
+            AtomicDelete("a", if_version=new),
+            AtomicPut("b", b"\xff", metadata=0),
+            AtomicPut("c", "é", expires_in_s=600),
         ],
     )
     assert [(k.name, k.version, k.metadata, bool(k.expires_at)) for k in client.list(space)] == [
@@ -122,7 +129,7 @@ def test_conditions_guard_single_and_atomic_writes(connect: Connect, space: str)
 def test_list_follows_pages_and_groups_keys(admin: Client, space: str) -> None:
     names = [f"{folder}/{number:03}" for folder in "abcde" for number in range(250)]
     for start in range(0, len(names), 250):
-        admin.write(space, [Put(name, "") for name in names[start : start + 250]])
+        admin.write(space, [AtomicPut(name, "") for name in names[start : start + 250]])
     assert [one.name for one in admin.list(space)] == names
     first = admin.list_page(space, delimiter="/", limit=3)
     last = admin.list_page(space, delimiter="/", cursor=first.cursor)
@@ -151,7 +158,7 @@ def test_watch_yields_the_state_then_changes_and_resumes(connect: Connect, space
     (existing,) = until_ready(events)
     assert existing == Change("put", "f +/a", first, "é\u2028\n".encode(), 6, [1], position="0")
     client.put(space, "other", "")
-    client.write(space, [Delete("f +/a"), Put("f +/b", b"\xff")])
+    client.write(space, [AtomicDelete("f +/a"), AtomicPut("f +/b", b"\xff")])
     client.put(space, "f +/large", bytes(40_000))
     seen = changes(events, 3)
     assert [(one.event, one.key, one.value, one.size, one.has_more) for one in seen] == [
@@ -192,7 +199,7 @@ def test_cancelled_or_closed_watch_closes_its_connection(space: str, run: Any) -
 
 
 def test_url_token_reads_only_below_its_prefix(admin: Client, space: str, urls: list[str]) -> None:
-    admin.write(space, [Put("open/a", "1"), Put("secret", "2")])
+    admin.write(space, [AtomicPut("open/a", "1"), AtomicPut("secret", "2")])
     made = admin.url_token(space, "open/", expires_in_s=300)
     assert made.expires_at == pytest.approx(time.time() + 300, abs=200)
     answers = [

@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from kvp2p import Client
-from kvp2p.client import OutcomeUnknown, Put, Unavailable
+from kvp2p.client import AtomicPut, OutcomeUnknown, Unavailable
 from tests.cli.conftest import Result
 from tests.client.conftest import Connect
 from tests.client.rig import (
@@ -129,7 +129,7 @@ def test_group_that_is_cut_in_two_is_delivered_whole_and_once(
     with Relay(urls[0], b"middle", stays_silent=stays_silent) as relay:
         events = connect([relay.url, urls[1]]).watch(space, on_break=breaks.append)
         until_ready(events)
-        admin.write(space, [Put("first", ""), Put("middle", "")])
+        admin.write(space, [AtomicPut("first", ""), AtomicPut("middle", "")])
         admin.put(space, "third", "")
         seen = changes(events, 3)
         assert relay.has_stopped

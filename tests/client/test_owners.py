@@ -4,9 +4,12 @@ import asyncio
 import subprocess
 import sys
 
+import anyio
 import pytest
 
 from kvp2p import AsyncClient, Client
+from kvp2p.client import Unavailable
+from tests.client.rig import NOWHERE
 
 pytestmark = pytest.mark.slow
 
@@ -78,3 +81,12 @@ def test_async_client_works_in_several_event_loops(admin: Client, space: str) ->
         assert first.run(client.get(space, "key")) == b"second"
         for runner in (first, second):
             runner.run(client.aclose())
+
+
+@pytest.mark.parametrize("backend", ["asyncio", "trio"])
+def test_async_client_keeps_no_connections_of_ended_event_loops(backend: str) -> None:
+    client = AsyncClient(NOWHERE, retry_s=0)
+    for _ in range(3):
+        with pytest.raises(Unavailable):
+            anyio.run(client.get, "space", "key", backend=backend)
+    assert len(client._pools) == 1

@@ -9,7 +9,7 @@ import trio.testing
 from kvp2p.client.pipelining import (
     PipelineConfig,
     PipelinedConnection,
-    Request,
+    PipelinedRequest,
     ResponseInvalid,
     _Exchange,
 )
@@ -75,7 +75,7 @@ async def test_requests_are_sent_in_the_order_of_the_calls() -> None:
     async with fake_server(listen) as url, trio.open_nursery() as nursery:
         connection = await PipelinedConnection.open(nursery, url, "secret")
         results = await connection.request_many(
-            [Request(b"GET", b"/%d" % number) for number in range(10)]
+            [PipelinedRequest(b"GET", b"/%d" % number) for number in range(10)]
         )
         connection.close()
     assert [request.line for request in seen] == [
@@ -105,7 +105,7 @@ async def test_requests_in_flight_never_exceed_the_pipeline_depth() -> None:
             connection = await PipelinedConnection.open(
                 nursery, url, config=PipelineConfig(pipeline_depth_max=3)
             )
-            results = await connection.request_many([Request(b"GET", b"/")] * 12)
+            results = await connection.request_many([PipelinedRequest(b"GET", b"/")] * 12)
             connection.close()
     assert [status_of(result) for result in results] == [200] * 12
     assert unanswered_max == 0
@@ -148,7 +148,7 @@ async def test_large_bodies_can_be_sent_and_received_at_the_same_time() -> None:
         # After this request the connection is idle. So the next send begins in the caller's task,
         # and the writer task sends the rest.
         await connection.request(b"GET", b"/")
-        results = await connection.request_many([Request(b"PUT", b"/", (), body)] * 3)
+        results = await connection.request_many([PipelinedRequest(b"PUT", b"/", (), body)] * 3)
         connection.close()
     for result in results:
         assert isinstance(result, Response)
@@ -172,7 +172,7 @@ async def test_head_requests_are_not_pipelined() -> None:
         await caller.say(answer(200, b"y") * 2)
         await caller.read()
 
-    get, head = Request(b"GET", b"/"), Request(b"HEAD", b"/")
+    get, head = PipelinedRequest(b"GET", b"/"), PipelinedRequest(b"HEAD", b"/")
     async with fake_server(listen) as url, trio.open_nursery() as nursery:
         connection = await PipelinedConnection.open(nursery, url)
         results = await connection.request_many([get, get, head, get, get])
@@ -194,7 +194,7 @@ async def test_requests_without_a_response_are_unanswered_after_a_lost_connectio
 
     async with fake_server(cut) as url, trio.open_nursery() as nursery:
         connection = await PipelinedConnection.open(nursery, url)
-        results = await connection.request_many([Request(b"PUT", b"/")] * 4)
+        results = await connection.request_many([PipelinedRequest(b"PUT", b"/")] * 4)
         assert [status_of(result) for result in results[:2]] == [200, 201]
         for result in results[2:]:
             assert isinstance(result, Unanswered)
@@ -223,7 +223,7 @@ async def test_request_behind_a_blocked_one_is_reported_as_not_sent() -> None:
     async with fake_server(stuck) as url, trio.open_nursery() as nursery:
         connection = await PipelinedConnection.open(nursery, url)
         first, second = await connection.request_many(
-            [Request(b"PUT", b"/1", (), HUGE), Request(b"PUT", b"/2")]
+            [PipelinedRequest(b"PUT", b"/1", (), HUGE), PipelinedRequest(b"PUT", b"/2")]
         )
         assert isinstance(first, Unanswered)
         assert isinstance(second, NotSent), (
@@ -361,7 +361,7 @@ async def test_connection_can_be_closed_before_its_tasks_run() -> None:
         async with trio.open_nursery() as nursery:
             connection = await PipelinedConnection.open(nursery, url)
             connection.close()
-        [result] = await connection.request_many([Request(b"GET", b"/")])
+        [result] = await connection.request_many([PipelinedRequest(b"GET", b"/")])
         assert isinstance(result, NotSent)
         assert await connection.request_many([]) == []
 
@@ -435,12 +435,12 @@ async def test_request_each_passes_results_in_order_and_keeps_none() -> None:
             assert len(got) == index
             got.append((index, result.body[:1]))
 
-        await connection.request_each([Request(b"GET", b"/")] * 20, take)
+        await connection.request_each([PipelinedRequest(b"GET", b"/")] * 20, take)
         await connection.request_each([], take)
         connection.close()
         lost: list[object] = []
         await connection.request_each(
-            [Request(b"GET", b"/")] * 2, lambda _, result: lost.append(result)
+            [PipelinedRequest(b"GET", b"/")] * 2, lambda _, result: lost.append(result)
         )
     assert got == [(number, body[:1]) for number, body in enumerate(bodies)]
     assert [type(one) for one in lost] == [NotSent, NotSent]
@@ -457,7 +457,7 @@ async def test_exception_of_a_callback_is_raised_after_the_last_response() -> No
                 raise ValueError(f"at {index}")
 
             with pytest.raises(ValueError, match="at 0"):
-                await connection.request_each([Request(b"GET", b"/")] * 3, take)
+                await connection.request_each([PipelinedRequest(b"GET", b"/")] * 3, take)
             assert taken == [0]
             assert (await connection.request(b"GET", b"/")).body == b"3"
             connection.close()

@@ -9,7 +9,7 @@ import pytest
 
 from kvp2p.client import OutcomeUnknown, RequestFailed, Unavailable
 from kvp2p.client.failover import Nodes
-from kvp2p.client.steps import Deliver, Pause, Receive, Response, Send
+from kvp2p.client.steps import Deliver, Pause, Receive, Response, SendRequest
 from kvp2p.client.watching import EVENT_BYTES_MAX, EventStream, watch_events
 
 STORED = Response(200, [], b"", closes=False)
@@ -32,9 +32,9 @@ def steps_of_a_write(answers: Sequence[Response], retry_s: float = 60) -> list[s
             step = plan.send(answer)
         except StopIteration:
             return steps
-        assert isinstance(step, Send | Pause)
-        steps.append(step.url if isinstance(step, Send) else step.seconds)
-        answer = left.pop(0) if isinstance(step, Send) else None
+        assert isinstance(step, SendRequest | Pause)
+        steps.append(step.url if isinstance(step, SendRequest) else step.seconds)
+        answer = left.pop(0) if isinstance(step, SendRequest) else None
 
 
 @pytest.mark.parametrize("refusal", [error(503, "no"), error(507, "no"), error(429, None)])
@@ -75,7 +75,13 @@ def test_events_are_the_same_wherever_the_stream_is_split() -> None:
 def test_watch_pauses_when_each_connection_ends_after_an_event() -> None:
     plan = watch_events(Nodes(["a", "b"], 1, 0), lambda _: "/", None, None)
     answers = [None, STORED, b"event: ready\ndata: {}\n\n", None, b""] * 2
-    assert [type(plan.send(one)) for one in answers] == [Send, Receive, Deliver, Receive, Pause] * 2
+    assert [type(plan.send(one)) for one in answers] == [
+        SendRequest,
+        Receive,
+        Deliver,
+        Receive,
+        Pause,
+    ] * 2
 
 
 def test_only_a_watch_with_other_nodes_leaves_on_lag() -> None:

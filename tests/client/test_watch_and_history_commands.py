@@ -18,7 +18,7 @@ import trio
 from kvp2p import Client
 from kvp2p.cli.commands import history
 from kvp2p.cli.commands.watch import _with_whole_states
-from kvp2p.client import Change, Delete, Put
+from kvp2p.client import AtomicDelete, AtomicPut, Change
 from tests.cli.conftest import Result
 from tests.cli.test_lost_output import FULL, closed_pipe, descriptor_replaced, full_disk
 from tests.client.rig import KVP2P, NOWHERE, Relay, changes, json_lines
@@ -50,7 +50,9 @@ def test_watch_prints_each_line_at_once_until_ctrl_c(
                     "position": "0",
                 }
                 assert next(lines)["event"] == "ready"
-                admin.write(space, [Put("other", ""), Delete("f/a"), Put("f/b", b"\xff")])
+                admin.write(
+                    space, [AtomicPut("other", ""), AtomicDelete("f/a"), AtomicPut("f/b", b"\xff")]
+                )
                 deleted, put = (next(one for one in lines if "key" in one) for _ in range(2))
                 assert (deleted["event"], deleted["more"]) == ("delete", True)
                 assert (put["value"], put["base64"]) == ("/w==", True)

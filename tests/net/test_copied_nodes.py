@@ -4,7 +4,7 @@ import pytest
 import trio
 
 from kvp2p.core.errors import HandshakeRefused
-from kvp2p.net.handshake import NONCE_BYTES, Handshake, Identity
+from kvp2p.net.handshake import NONCE_BYTES, Handshake, LocalIdentity
 from kvp2p.net.mesh_settings import MeshSettings
 from kvp2p.net.tcp import TcpStream
 from kvp2p.net.websocket_transport import upgrade_client
@@ -77,7 +77,7 @@ async def test_process_that_was_paused_is_refused_after_another_one_has_replaced
 async def test_late_handshake_of_an_ended_process_is_not_taken_for_a_copy() -> None:
     peer, new = Node("a"), Node("b")
     async with running(peer) as nursery:
-        ended = Handshake(Identity(CLUSTER, B, b"run....1", KEY), True, bytes(NONCE_BYTES))
+        ended = Handshake(LocalIdentity(CLUSTER, B, b"run....1", KEY), True, bytes(NONCE_BYTES))
         stream = await trio.open_tcp_stream(HOST, peer.mesh.port)
         transport = await upgrade_client(nursery, TcpStream(stream), HOST)
         hello = ended.start()

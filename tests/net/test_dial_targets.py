@@ -8,7 +8,7 @@ import pytest
 from kvp2p.core.errors import ConfigError
 from kvp2p.core.ids import NodeId
 from kvp2p.core.limits import MEMBERS_MAX
-from kvp2p.net.dialling import Backoff, Target, Targets
+from kvp2p.net.dialling import Backoff, DialTarget, Targets
 from kvp2p.net.mesh_settings import MeshSettings
 from tests.net.hosts import Node, running, until
 
@@ -27,8 +27,8 @@ class Uniform(Random):
         return a + (b - a) * self.point
 
 
-def target(node: NodeId | None, url: str) -> Target:
-    return Target(node, url, Backoff(SETTINGS, Random(1)))
+def target(node: NodeId | None, url: str) -> DialTarget:
+    return DialTarget(node, url, Backoff(SETTINGS, Random(1)))
 
 
 def test_waits_double_up_to_the_maximum_and_restart_after_a_reset() -> None:

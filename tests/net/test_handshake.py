@@ -11,15 +11,15 @@ from kvp2p.core.errors import HandshakeRefused, LocalProtocolError
 from kvp2p.core.ids import ClusterId, NodeId
 from kvp2p.core.limits import HANDSHAKE_BYTES_MAX
 from kvp2p.core.wire.mesh_format import WIRE_VERSION
-from kvp2p.net.handshake import Handshake, Identity, Phase, refuse
+from kvp2p.net.handshake import Handshake, HandshakePhase, LocalIdentity, refuse
 
 KEY = b"k" * 32
-SMALL = Identity(ClusterId(b"c" * 16), NodeId(b"a" * 16), b"small..1", KEY)
-GREAT = Identity(ClusterId(b"c" * 16), NodeId(b"b" * 16), b"great..1", KEY)
+SMALL = LocalIdentity(ClusterId(b"c" * 16), NodeId(b"a" * 16), b"small..1", KEY)
+GREAT = LocalIdentity(ClusterId(b"c" * 16), NodeId(b"b" * 16), b"great..1", KEY)
 NONCES = (b"1" * 32, b"2" * 32)
 
 
-def pair(dialler: Identity, acceptor: Identity) -> tuple[Handshake, Handshake]:
+def pair(dialler: LocalIdentity, acceptor: LocalIdentity) -> tuple[Handshake, Handshake]:
     return Handshake(dialler, True, NONCES[0]), Handshake(acceptor, False, NONCES[1])
 
 
@@ -47,12 +47,12 @@ def refusal_of(handshake: Handshake, data: bytes) -> HandshakeRefused:
 
 @pytest.mark.parametrize(("dials", "accepts"), [(SMALL, GREAT), (GREAT, SMALL)])
 def test_two_members_open_a_link_and_the_smaller_id_decides(
-    dials: Identity, accepts: Identity
+    dials: LocalIdentity, accepts: LocalIdentity
 ) -> None:
     dialler, acceptor = pair(dials, accepts)
     assert acceptor.start() is None
     prove(dialler, acceptor)
-    assert dialler.phase is acceptor.phase is Phase.PROVEN
+    assert dialler.phase is acceptor.phase is HandshakePhase.PROVEN
     assert dialler.version == acceptor.version == WIRE_VERSION
     decider, other = (dialler, acceptor) if dials is SMALL else (acceptor, dialler)
     assert decider.decides
@@ -60,7 +60,7 @@ def test_two_members_open_a_link_and_the_smaller_id_decides(
     assert decider.peer is not None
     assert (decider.peer.node, decider.peer.instance) == (GREAT.node, GREAT.instance)
     assert other.receive(decider.accept()) is None
-    assert decider.phase is other.phase is Phase.OPEN
+    assert decider.phase is other.phase is HandshakePhase.OPEN
 
 
 def test_only_the_deciding_node_can_accept() -> None:
@@ -86,7 +86,7 @@ def test_dialler_refuses_an_acceptor_with_a_wrong_key() -> None:
     proof = dialler.receive(sent(acceptor.receive(start(dialler))))
     refusal_of(acceptor, sent(proof))
     # Even an acceptor that ignores this refusal can only send a proof with the wrong key.
-    acceptor.phase = Phase.PROVEN
+    acceptor.phase = HandshakePhase.PROVEN
     assert refusal_of(dialler, acceptor._proof(by_dialler=False)).reason == "wrong_key"
 
 
@@ -182,7 +182,7 @@ def test_node_that_dials_itself_is_refused() -> None:
 
 
 @pytest.mark.parametrize("acceptor", [GREAT, SMALL])
-def test_refusal_of_a_copied_node_counts_only_with_a_proof(acceptor: Identity) -> None:
+def test_refusal_of_a_copied_node_counts_only_with_a_proof(acceptor: LocalIdentity) -> None:
     copy, peer = pair(dataclasses.replace(SMALL, instance=b"small..2"), acceptor)
     proof = copy.receive(sent(peer.receive(start(copy))))
     with pytest.raises(LocalProtocolError):
@@ -239,12 +239,12 @@ def test_any_changed_byte_prevents_the_link(step: int, data: st.DataObject) -> N
     raise AssertionError("a changed message was accepted")
 
 
-@given(st.binary(max_size=200), st.sampled_from(list(Phase)), st.booleans())
+@given(st.binary(max_size=200), st.sampled_from(list(HandshakePhase)), st.booleans())
 def test_garbage_is_refused_in_every_phase_of_a_handshake(
-    data: bytes, phase: Phase, is_dialler: bool
+    data: bytes, phase: HandshakePhase, is_dialler: bool
 ) -> None:
     dialler, acceptor = pair(SMALL, GREAT)
-    if phase is not Phase.HELLO:
+    if phase is not HandshakePhase.HELLO:
         prove(dialler, acceptor)
     handshake = dialler if is_dialler else acceptor
     handshake.phase = phase

@@ -9,7 +9,7 @@ import trio.testing
 
 from kvp2p.core.ids import NodeId
 from kvp2p.core.limits import PEERS_MAX
-from kvp2p.net.handshake import Peer, Refusal
+from kvp2p.net.handshake import Refusal, RemoteIdentity
 from kvp2p.net.link import Link
 from kvp2p.net.link_registry import LinkRegistry
 from kvp2p.net.mesh_settings import MeshSettings
@@ -17,7 +17,7 @@ from tests.net.hosts import node_id
 from tests.net.pipes import pipe_pair
 
 B = node_id("b")
-FIRST_RUN, SECOND_RUN = Peer(B, b"run....1"), Peer(B, b"run....2")
+FIRST_RUN, SECOND_RUN = RemoteIdentity(B, b"run....1"), RemoteIdentity(B, b"run....2")
 
 
 def link() -> Link:
@@ -93,12 +93,14 @@ async def test_number_of_links_is_limited_but_a_linked_peer_may_replace_its_link
     registry = LinkRegistry(5)
     for number in range(PEERS_MAX - 1):
         registry.add(
-            Peer(NodeId(number.to_bytes(16, "big")), b"run....1"), link(), is_dialled=False
+            RemoteIdentity(NodeId(number.to_bytes(16, "big")), b"run....1"),
+            link(),
+            is_dialled=False,
         )
     assert not registry.is_full_for(B)
     registry.add(FIRST_RUN, link(), is_dialled=False)
     assert (
-        registry.objection(Peer(node_id("c"), b"run....1"), math.inf, is_dialled=False)
+        registry.objection(RemoteIdentity(node_id("c"), b"run....1"), math.inf, is_dialled=False)
         is Refusal.TOO_MANY_LINKS
     )
     assert registry.objection(SECOND_RUN, math.inf, is_dialled=False) is None
@@ -114,7 +116,7 @@ def test_until_unlinked_returns_the_age_of_the_last_link() -> None:
             async def end() -> None:
                 await trio.sleep(7)
                 # a new link of another peer does not matter
-                registry.add(Peer(node_id("c"), b"run....1"), link(), is_dialled=False)
+                registry.add(RemoteIdentity(node_id("c"), b"run....1"), link(), is_dialled=False)
                 await trio.sleep(5)
                 registry.remove(session)
 

@@ -13,7 +13,7 @@ import trio.testing
 from kvp2p.core.errors import LinkClosed, RemoteProtocolError
 from kvp2p.net.tcp import TcpStream
 from kvp2p.net.websocket_transport import (
-    TURN_BYTES,
+    YIELD_BYTES,
     Transport,
     _DirectChannel,
     upgrade_client,
@@ -138,7 +138,7 @@ async def test_reader_lets_other_tasks_run_while_a_peer_keeps_sending() -> None:
     replaced, _ = trio.open_memory_channel[bytes | str](0)
     channel = _DirectChannel(replaced, processed.append)
     with trio.testing.assert_no_checkpoints():
-        await channel.send(bytes(TURN_BYTES - 1))
+        await channel.send(bytes(YIELD_BYTES - 1))
     with trio.testing.assert_checkpoints():
         await channel.send(b"x")
     with trio.testing.assert_no_checkpoints():

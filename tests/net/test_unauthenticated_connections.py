@@ -15,7 +15,7 @@ from trio_websocket import ConnectionClosed, WebSocketConnection, wrap_client_st
 from kvp2p.core.limits import MESH_MESSAGE_BYTES_MAX, NOT_SENT_BYTES_MAX, UNAUTHENTICATED_LINKS_MAX
 from kvp2p.core.wire.mesh_encoder import encode_message, pack
 from kvp2p.core.wire.mesh_format import Pong
-from kvp2p.net.handshake import Handshake, Identity, Phase
+from kvp2p.net.handshake import Handshake, HandshakePhase, LocalIdentity
 from kvp2p.net.mesh_settings import MeshSettings
 from kvp2p.net.rate_limited_log import NOTICE_SECONDS, RateLimitedLog
 from kvp2p.net.tcp import TcpStream
@@ -159,9 +159,9 @@ async def websocket(node: Node) -> AsyncIterator[WebSocketConnection]:
 
 async def shake_hands(connection: WebSocketConnection) -> None:
     """Do the handshake as the member `0`. It has the smaller id, so it also accepts the link."""
-    handshake = Handshake(Identity(CLUSTER, node_id("0"), b"byhand.1", KEY), True, b"1" * 32)
+    handshake = Handshake(LocalIdentity(CLUSTER, node_id("0"), b"byhand.1", KEY), True, b"1" * 32)
     message = handshake.start()
-    while handshake.phase is not Phase.PROVEN:
+    while handshake.phase is not HandshakePhase.PROVEN:
         if message is not None:
             await connection.send_message(message)
         answer = await connection.get_message()

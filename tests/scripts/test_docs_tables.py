@@ -30,6 +30,6 @@ def test_unknown_table_is_wrong_usage(
         main()
     assert ended.value.code == 2
     assert (
-        "unknown table prices; there are bad-input, compatibility, metrics"
+        "unknown table prices; there are bad-input, compatibility, error-codes, settings, metrics"
         in capsys.readouterr().err
     )

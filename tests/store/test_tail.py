@@ -18,7 +18,7 @@ from kvp2p.store.checks.scrub import check_store
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.tables.layout import TAIL
 from tests.store.batches import IDENTITY, NAMESPACES, append, apply, at, write
-from tests.store.test_encryption import change_file, encrypt_all, make_master, stored
+from tests.store.encryption.test_encryption import change_file, encrypt_all, make_master, stored
 
 SPACE = NAMESPACES[0]
 VOTE = TermVote(1, IDENTITY.node)

@@ -161,7 +161,7 @@ async def _copy_node(client: BulkClient, namespace: str, prefix: str, bulk: _Bul
         page = await client.list_page(namespace, prefix, limit=LIST_KEYS_MAX, cursor=cursor)
         for start in range(0, len(page.keys), EXPORT_BATCH):
             batch = page.keys[start : start + EXPORT_BATCH]
-            await client.find_each(namespace, [one.name for one in batch], add)
+            await client.find_each(namespace, batch, add)
         cursor = page.cursor
         if cursor is None:
             return

@@ -43,7 +43,7 @@ FAILURES_MAX: Final = 10
 # The limit for the total size of the values that an import has in flight. A guess: two values of
 # the greatest allowed size fit.
 UNDERWAY_BYTES_MAX: Final = 64 * 1024 * 1024
-_HOPELESS_CODES: Final = frozenset({"namespace_not_found", "not_sent"})
+_HOPELESS_CODES: Final = frozenset({"namespace_not_found"})
 _FIELDS: Final = ("key", "value", "base64", "metadata", "expiration", "expiration_ttl")
 _UNKNOWN_FIELDS_SHOWN_MAX: Final = 5
 
@@ -196,7 +196,8 @@ async def _write(client: BulkClient, namespace: str, item: Item, tally: Tally) -
         tally.acked += 1
     except RequestFailed as error:
         tally.refused += 1
-        if error.code in _HOPELESS_CODES or error.status in (401, 403):
+        is_unreachable = error.code == "not_sent" and not tally.acked
+        if is_unreachable or error.code in _HOPELESS_CODES or error.status in (401, 403):
             tally.is_over = True
             tally.hopeless = failure_for(error)
         tally.failures.append(f"{shown(item.key)}: refused, {error.code}: {error.message}")

@@ -20,10 +20,11 @@ from typing import Annotated, Any, Final, NamedTuple
 import typer
 
 from kvp2p.cli.failures import REFUSED, UNKNOWN, Failure, usage
-from kvp2p.cli.nodes import ask_members, find_member, members_of, session_with
+from kvp2p.cli.nodes import ask_members, find_member, session_with
 from kvp2p.cli.output import add_command, confirm, print_table, say
 from kvp2p.cli.session import Session, Yes, report, with_api_session
 from kvp2p.cli.standard_streams import finish_output
+from kvp2p.client.admin_documents import MemberInfo
 from kvp2p.client.status.wording import counted, listed
 
 STEP_TIMEOUT_S: Final = 120.0  # a step may write a value of 25 MiB, and some smaller ones
@@ -101,8 +102,8 @@ def journal(
 class _Journal:
     """The journal of one node. `first` is the first step of its list."""
 
-    def __init__(self, session: Session, member: dict[str, Any]) -> None:
-        self.name: str = member["name"]
+    def __init__(self, session: Session, member: MemberInfo) -> None:
+        self.name = member.name
         self._session = session_with(replace(session, timeout_s=STEP_TIMEOUT_S), member)
         self.first: dict[str, Any] = self._session.api("GET", _PATH)
 
@@ -137,15 +138,15 @@ class _Journal:
 
 def _journals(session: Session, node: str | None) -> tuple[list[_Journal], bool]:
     """Return the journals that have rows, and whether all nodes that were asked have answered."""
-    members, silent = members_of(session), []
+    members, silent = session.members(), []
     if node is not None:
         members = [find_member(members, node)]
     else:
         results = ask_members(session, members)
-        silent = [one for one in results if one["status"] is None]
-        members = [one for one in results if one["status"] and one["status"]["journal_rows"]]
+        silent = [one for one in results if one.status is None]
+        members = [one for one in results if one.status and one.status.journal_rows]
     for one in silent:
-        say(f"The journal of {one['name']} is unknown: {one['error']}.")
+        say(f"The journal of {one.name} is unknown: {one.error}.")
     journals = [_Journal(session, one) for one in members]
     return [one for one in journals if one.first["journal_rows"]], not silent
 

@@ -29,13 +29,13 @@ import typer
 from kvp2p.cli.failures import NOT_FOUND, Failure, not_written, refused, usage
 from kvp2p.cli.output import byte_progress, print_table, say, shown
 from kvp2p.cli.session import Session, print_json, with_session
-from kvp2p.client import WrittenVersion
+from kvp2p.client import FileChanged, WrittenVersion
 from kvp2p.core.limits import EXPIRES_AT_MAX, EXPIRES_IN_MAX, TTL_SECONDS_MIN, VALUE_BYTES_MAX
 from kvp2p.store.atomic_file import replace_atomically
 
 if TYPE_CHECKING:
     from kvp2p.client import KeyInfo
-    from kvp2p.server.supervisor.backup import OnProgress
+    from kvp2p.client.steps import OnProgress
 
 _BAD_ENCODING: Final = re.compile("%(?![0-9A-Fa-f]{2})")
 
@@ -197,7 +197,7 @@ def put(
                 if_exists=False if if_absent else None,
                 on_progress=on_progress,
             )
-        except ValueError:
+        except FileChanged:
             usage(f"{source_name} changed its size while it was read; nothing was stored")
         except OSError as error:
             usage(f"cannot read {source_name}: {error.strerror}")

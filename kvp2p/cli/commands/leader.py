@@ -22,13 +22,14 @@ from kvp2p.cli.nodes import (
     ask_members,
     find_member,
     leader_session,
-    members_of,
     send_admin_command,
     session_with,
 )
 from kvp2p.cli.output import add_command, confirm, say
 from kvp2p.cli.session import Session, Yes, print_json, report, with_api_session
+from kvp2p.client.admin_documents import MemberInfo, MemberReport, NodeStatus
 from kvp2p.client.status.leadership import may_elect, possible_losses
+from kvp2p.client.status.members import Answer, answers_in
 from kvp2p.client.status.wording import counted, listed
 
 app = typer.Typer(
@@ -55,16 +56,16 @@ def move(session: Session, node: Node) -> None:
     Example:
       kvp2p leader move n2
     """
-    chosen = find_member(members_of(session), node)
+    chosen = find_member(session.members(), node)
     leader = leader_session(session)
     began = time.monotonic()
-    send_admin_command(leader, "move", {"node_id": chosen["node_id"]})
+    send_admin_command(leader, "move", {"node_id": chosen.node_id})
     _report_leader(session, chosen, began)
 
 
 @with_api_session
 def force(session: Session, node: Node, yes: Yes = False) -> None:
-    """Make a node the leader although most voters are lost for good.
+    """Make a node the leader although a majority of the voters are lost for good.
 
     Use it when the leader of two nodes is lost, or two of three nodes. If they can return,
     start them instead: they then elect a leader, and nothing is lost.
@@ -81,60 +82,56 @@ def force(session: Session, node: Node, yes: Yes = False) -> None:
     """
     results, chosen = _ask_after_election(session, node)
     for one in _same_epoch(results, chosen):
-        if one["status"]["leader"] and one["status"]["takes_writes"]:
+        if one.status.leader and one.status.takes_writes:
             if one is chosen:
-                raise Failure(
-                    REFUSED, "bad_request", f"{one['name']} leads already, and takes writes"
-                )
+                raise Failure(REFUSED, "bad_request", f"{one.name} leads already, and takes writes")
             raise Failure(
                 REFUSED,
                 "bad_request",
-                f"{one['name']} leads and takes writes, so no node needs to be forced to lead",
-                f"To make {chosen['name']} the leader without losing writes: "
-                f"kvp2p leader move {chosen['name']}",
+                f"{one.name} leads and takes writes, so no node needs to be forced to lead",
+                f"To make {chosen.name} the leader without losing writes: "
+                f"kvp2p leader move {chosen.name}",
             )
-    if chosen["status"] is None:
+    if not isinstance(chosen, Answer):
         raise Failure(
             REFUSED,
             "not_sent",
-            f"{chosen['name']} cannot be forced to lead: {chosen['error']}",
+            f"{chosen.name} cannot be forced to lead: {chosen.error}",
             "Start that node, or force another one to lead.",
         )
     say(
-        f"{chosen['name']} will fetch what the nodes that it reaches have, and start a new epoch "
+        f"{chosen.name} will fetch what the nodes that it reaches have, and start a new epoch "
         "as the only voter. Make sure that the missing nodes do not run."
     )
     for line in possible_losses(results, chosen):
         say(line)
     if not yes:
-        confirm(
-            f"Make {chosen['name']} the leader, and accept these losses?", "nothing was changed"
-        )
+        confirm(f"Make {chosen.name} the leader, and accept these losses?", "nothing was changed")
     began = time.monotonic()
     asked = session_with(session, chosen)
     if not _is_confirmed(asked, "force"):
-        _wait_for(asked, chosen, "lead", lambda status: status["leader"] and status["takes_writes"])
+        _wait_for(asked, chosen, "lead", lambda status: status.leader and status.takes_writes)
     _report_leader(session, chosen, began)
 
 
-def _same_epoch(results: list[dict[str, Any]], chosen: dict[str, Any]) -> list[dict[str, Any]]:
+def _same_epoch(results: list[MemberReport], chosen: MemberReport) -> list[Answer]:
     """Return the members that answer, without those in another epoch than the chosen one."""
-    answered, own = [one for one in results if one["status"]], chosen["status"]
-    return [one for one in answered if own is None or one["status"]["epoch"] == own["epoch"]]
+    answered, own = answers_in(results), chosen.status
+    return [one for one in answered if own is None or one.status.epoch == own.epoch]
 
 
-def _ask_after_election(session: Session, node: str) -> tuple[list[dict[str, Any]], dict[str, Any]]:
-    """Return all members with their status, and the chosen one. If most voters are there, give
-    them time to elect a leader: then no node needs to be forced to lead.
+def _ask_after_election(session: Session, node: str) -> tuple[list[MemberReport], MemberReport]:
+    """Return all members with their status, and the chosen one. If a majority of the voters are
+    there, give them time to elect a leader: then no node needs to be forced to lead.
     """
     deadline = time.monotonic() + ELECTION_SECONDS
     while True:
-        results = ask_members(session, members_of(session))
+        results = ask_members(session, session.members())
         chosen = find_member(results, node)
         peers = _same_epoch(results, chosen)
         if (
             not peers
-            or any(one["status"]["takes_writes"] for one in peers)
+            or any(one.status.takes_writes for one in peers)
             or not may_elect(peers)
             or time.monotonic() > deadline
         ):
@@ -142,12 +139,12 @@ def _ask_after_election(session: Session, node: str) -> tuple[list[dict[str, Any
         wait(POLL_SECONDS)
 
 
-def _report_leader(session: Session, chosen: dict[str, Any], began: float) -> None:
+def _report_leader(session: Session, chosen: MemberInfo, began: float) -> None:
     took_ms = round(1_000 * (time.monotonic() - began))
     report(
         session,
-        {"leader": chosen["node_id"], "took_ms": took_ms},
-        f"{chosen['name']} leads. It took {took_ms / 1_000:.1f} s.",
+        {"leader": chosen.node_id, "took_ms": took_ms},
+        f"{chosen.name} leads. It took {took_ms / 1_000:.1f} s.",
     )
 
 
@@ -176,38 +173,38 @@ def rejoin(
     Example:
       kvp2p leader rejoin n1 --with n2
     """
-    chosen = find_member(members_of(session), node)
-    asked, name = session_with(session, chosen), chosen["name"]
-    before = asked.api("GET", "/status")
+    chosen = find_member(session.members(), node)
+    asked, name = session_with(session, chosen), chosen.name
+    before = asked.status()
     kept = _peer_of(before, peer)
-    other = next((one for one in before["other_epochs"] if one["node_id"] == kept["node_id"]), None)
+    other = next((one for one in before.other_epochs if one.node_id == kept.node_id), None)
     if other is None:
         raise Failure(
             REFUSED,
             "bad_request",
-            f"{name} has no link to {kept['name']}, or both are in the same epoch",
+            f"{name} has no link to {kept.name}, or both are in the same epoch",
             "`kvp2p status` shows the links, and says if nodes are in different epochs.",
         )
-    if before["takes_writes"]:
+    if before.takes_writes:
         say(f"The epoch of {name} takes writes. It may stop doing so when {name} leaves.")
-    if not other["has_leader"]:
-        say(f"The epoch of {kept['name']} has no leader, so it takes no writes.")
-    if other["would_lose_rows"]:
-        say(f"{name} has writes that {kept['name']} lacks. They move to the journal of {name}.")
+    if not other.has_leader:
+        say(f"The epoch of {kept.name} has no leader, so it takes no writes.")
+    if other.would_lose_rows:
+        say(f"{name} has writes that {kept.name} lacks. They move to the journal of {name}.")
     if not yes:
-        confirm(f"Replace the data of {name} with that of {kept['name']}?", "nothing was changed")
-    _is_confirmed(asked, "rejoin", {"node_id": kept["node_id"]})
+        confirm(f"Replace the data of {name} with that of {kept.name}?", "nothing was changed")
+    _is_confirmed(asked, "rejoin", {"node_id": kept.node_id})
     after = _wait_for(
         asked,
         chosen,
-        f"get the data of {kept['name']}",
-        lambda status: status["epoch"] == other["epoch"] and status["bootstrapped"],
+        f"get the data of {kept.name}",
+        lambda status: status.epoch == other.epoch and status.bootstrapped,
     )
-    rows = after["journal_rows"]
+    rows = after.journal_rows
     report(
         session,
-        {"node_id": chosen["node_id"], "epoch": after["epoch"], "journal_rows": rows},
-        f"{name} is in the epoch of {kept['name']}, and has its data. "
+        {"node_id": chosen.node_id, "epoch": after.epoch, "journal_rows": rows},
+        f"{name} is in the epoch of {kept.name}, and has its data. "
         + (
             f"Its journal has {counted(rows, 'row')}: see `kvp2p leader journal`."
             if rows
@@ -216,13 +213,13 @@ def rejoin(
     )
 
 
-def _peer_of(status: dict[str, Any], text: str) -> dict[str, Any]:
+def _peer_of(status: NodeStatus, text: str) -> MemberInfo:
     """Return a peer of a node. One that has joined another epoch may be known only by its id."""
-    members = {one["node_id"]: one for one in status["members"]}
-    for one in status["other_epochs"]:
-        members.setdefault(one["node_id"], {"node_id": one["node_id"], "name": one["node_id"][:8]})
+    members: dict[str, MemberInfo] = {one.node_id: one for one in status.members}
+    for one in status.other_epochs:
+        members.setdefault(one.node_id, MemberInfo(node_id=one.node_id, name=one.node_id[:8]))
     peer = find_member(list(members.values()), text)
-    if peer["node_id"] == status["node_id"]:
+    if peer.node_id == status.node_id:
         usage(f"--with must name a node of another epoch, not {text} itself")
     return peer
 
@@ -239,17 +236,17 @@ def _is_confirmed(session: Session, command: str, document: object = None) -> bo
 
 
 def _wait_for(
-    session: Session, member: dict[str, Any], goal: str, is_done: Callable[[dict[str, Any]], bool]
-) -> dict[str, Any]:
+    session: Session, member: MemberInfo, goal: str, is_done: Callable[[NodeStatus], bool]
+) -> NodeStatus:
     """Return the status of a member as soon as it `is_done`, and print its progress meanwhile.
 
     Raises Failure if its data has stopped changing, or if it does not answer.
     """
-    name, progress, problem = member["name"], None, "it makes no progress"
+    name, progress, problem = member.name, None, "it makes no progress"
     changed_at = printed_at = time.monotonic()
     while time.monotonic() - changed_at < STALLED_SECONDS:
         try:
-            status: dict[str, Any] = session.api("GET", "/status")
+            status = session.status()
         except Failure as failure:
             problem = failure.message
             if failure.code in ("unauthorized", "interrupted"):
@@ -257,17 +254,17 @@ def _wait_for(
         else:
             if is_done(status):
                 return status
-            seen = [status[field] for field in ("state_hash", "last", "journal_rows")]
+            seen = (status.state_hash, status.last, status.journal_rows)
             if seen != progress:
                 progress, changed_at = seen, time.monotonic()
             if time.monotonic() - printed_at >= PROGRESS_SECONDS:
                 printed_at, keys = (
                     time.monotonic(),
-                    sum(one["keys"] for one in status["namespaces"]),
+                    sum(one.keys for one in status.namespaces),
                 )
                 say(
                     f"Waiting for {name} to {goal}. It has {counted(keys, 'key')}, and "
-                    f"{counted(status['journal_rows'], 'row')} in its journal."
+                    f"{counted(status.journal_rows, 'row')} in its journal."
                 )
         wait(POLL_SECONDS)
     raise Failure(
@@ -313,8 +310,8 @@ def voters(
 ) -> None:
     """Show or choose the voters: the nodes that elect the leader and acknowledge its writes.
 
-    Writes go on while most voters work: two of three, or three of five. So their number
-    is odd, 9 at most. More voters survive more losses, but each write waits for more nodes.
+    Writes go on while a majority of the voters work: two of three, or three of five. So their
+    number is odd, 9 at most. More voters survive more losses, but each write waits for more nodes.
 
     With a number, the leader chooses the nodes, and replaces a voter that is gone for
     too long if it finds another node. With names, the voters are these nodes and no others.
@@ -335,9 +332,9 @@ def voters(
     if session.as_json:
         print_json(settings)
         return
-    status = session.api("GET", "/status")
-    names: dict[str, str] = {one["node_id"]: one["name"] for one in status["members"]}
-    present = sorted(names.get(node, node) for node in status["voters"])
+    status = session.status()
+    names: dict[str, str] = {one.node_id: one.name for one in status.members}
+    present = sorted(names.get(node, node) for node in status.voters)
     sys.stdout.write("\n".join(present) + "\n")
     chosen = settings["voters"]
     if isinstance(chosen, list):
@@ -352,8 +349,8 @@ def voters(
 
 
 def _ids(session: Session, wanted: list[str]) -> list[str]:
-    members = members_of(session)
-    return [find_member(members, text)["node_id"] for text in wanted]
+    members = session.members()
+    return [find_member(members, text).node_id for text in wanted]
 
 
 @with_api_session
@@ -370,8 +367,8 @@ def acknowledge(
 ) -> None:
     """Show or choose when a write is acknowledged.
 
-    majority  when most voters have it on their disks. It survives the loss of any minority
-    all       when all voters have it. While one is missing, writes are refused
+    majority  when a majority of the voters have it on their disks. It survives the loss of any
+    minority all       when all voters have it. While one is missing, writes are refused
 
     A single write can differ from this setting, with the HTTP header KV-Acknowledge.
 

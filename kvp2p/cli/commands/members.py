@@ -9,9 +9,10 @@ from typing import Any
 import typer
 
 from kvp2p.cli.failures import REFUSED, Failure
-from kvp2p.cli.nodes import Node, ask_members, find_member, leader_session, members_of
+from kvp2p.cli.nodes import Node, ask_members, find_member, leader_session
 from kvp2p.cli.output import add_command, confirm, print_table, say
 from kvp2p.cli.session import Session, Yes, print_json, report, with_api_session
+from kvp2p.client.admin_documents import ListedMember
 from kvp2p.client.status.wording import counted, listed
 from kvp2p.net.addresses import is_loopback, parse_mesh_url
 
@@ -34,20 +35,20 @@ def list_members(session: Session) -> None:
     Example:
       kvp2p member list
     """
-    status = session.api("GET", "/status")
-    members = [
+    status = session.status()
+    members: list[dict[str, Any]] = [
         {
-            "name": one["name"],
-            "node_id": one["node_id"],
-            "data_url": one["data_url"],
+            "name": one.name,
+            "node_id": one.node_id,
+            "data_url": one.data_url,
             "role": "leader"
-            if one["node_id"] == status["leader_node_id"]
+            if one.node_id == status.leader_node_id
             else "voter"
-            if one["node_id"] in status["voters"]
+            if one.node_id in status.voters
             else "non-voter",
-            "connected": one["linked"],
+            "connected": one.linked,
         }
-        for one in sorted(status["members"], key=lambda one: (one["name"], one["node_id"]))
+        for one in sorted(status.members, key=lambda one: (one.name, one.node_id))
     ]
     if session.as_json:
         print_json({"members": members})
@@ -80,34 +81,34 @@ def remove(session: Session, node: Node, yes: Yes = False) -> None:
     Example:
       kvp2p member remove n3
     """
-    members = members_of(session)
-    if node in session.api("GET", "/status").get("unseen_members", ()):
-        members.append({"node_id": node, "name": "the unknown node"})
+    members = session.members()
+    if node in session.status().unseen_members:
+        members.append(ListedMember(node_id=node, name="the unknown node"))
     chosen = find_member(members, node)
     _require_empty_journal(session, chosen)
     # A node cannot remove itself, so ask the leader to do it.
-    is_itself = chosen["node_id"] == session.health["node_id"]
+    is_itself = chosen.node_id == session.health.node_id
     asked = leader_session(session) if is_itself else session
     if not yes:
         confirm(
-            f"Remove {chosen['name']} ({chosen['node_id'][:8]}) from the cluster for good?",
+            f"Remove {chosen.name} ({chosen.node_id[:8]}) from the cluster for good?",
             "nothing was removed",
         )
-    asked.api("DELETE", f"/members/{chosen['node_id']}")
+    asked.api("DELETE", f"/members/{chosen.node_id}")
     # A voter stays in the list until another has replaced it, for about half a second.
     deadline = time.monotonic() + LEAVING_SECONDS_MAX
-    while chosen["node_id"] in {one["node_id"] for one in members_of(asked)}:
+    while chosen.node_id in {one.node_id for one in asked.members()}:
         if time.monotonic() > deadline:
-            break  # the removal is stored, and completes when most voters are connected
+            break  # the removal is stored, and completes when a majority is connected
         time.sleep(0.1)
-    report(session, {"removed": chosen["node_id"]}, f"Removed {chosen['name']}.")
+    report(session, {"removed": chosen.node_id}, f"Removed {chosen.name}.")
 
 
-def _require_empty_journal(session: Session, member: dict[str, Any]) -> None:
+def _require_empty_journal(session: Session, member: ListedMember) -> None:
     """Refuse to remove a node that answers and has lost writes. It could not merge them later."""
-    asked = ask_members(session, [member]) if "api_url" in member else ()
-    if rows := sum(one["status"]["journal_rows"] for one in asked if one["status"]):
-        name = member["name"]
+    asked = ask_members(session, [member]) if member.api_url else ()
+    if rows := sum(one.status.journal_rows for one in asked if one.status):
+        name = member.name
         raise Failure(
             REFUSED,
             "bad_request",
@@ -185,12 +186,8 @@ def rotate_authority(session: Session) -> None:
     Example:
       kvp2p cluster rotate-ca
     """
-    status = session.api("GET", "/status")
-    away = [
-        one["name"]
-        for one in status["members"]
-        if not one["linked"] and one["node_id"] != status["node_id"]
-    ]
+    status = session.status()
+    away = [one.name for one in status.members if not one.linked and one.node_id != status.node_id]
     authority = session.api("POST", "/authority/rotate")
     report(session, authority, f"The new authority has the fingerprint {authority['fingerprint']}.")
     say("Give clients the new certificate: kvp2p cluster ca > ca.pem")

@@ -18,7 +18,7 @@ groups:
           summary: "{{ $labels.job }} has no leader that takes writes"
           description: >-
             Writes are refused. Nodes that run still answer reads. Run `kvp2p status`, and start
-            the nodes that are down. Only if most voters are lost for good, run
+            the nodes that are down. Only if a majority of the voters are lost for good, run
             `kvp2p leader force NODE`. If `status` finds no fault, Prometheus reaches no node:
             check its token and certificate.
 
@@ -172,8 +172,8 @@ groups:
         annotations:
           summary: "The disk of {{ $labels.instance }} is full"
           description: >-
-            The node stores no new values. If most voters are full, puts are refused. Free some
-            space, or enlarge the disk. The node continues by itself.
+            The node stores no new values. If a majority of the voters is full, puts are refused.
+            Free some space, or enlarge the disk. The node continues by itself.
 
       # The forecast counts only when the store is larger than the free space. Otherwise a short
       # import into an empty disk would fire the alert.

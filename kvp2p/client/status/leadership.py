@@ -10,20 +10,19 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any
 
+from kvp2p.client.admin_documents import MemberReport
+from kvp2p.client.status.members import Answer
 from kvp2p.client.status.wording import counted, listed
 from kvp2p.core.ids import Version, version_stamp
 
 
-def are_writes_possible(answered: Sequence[Mapping[str, Any]]) -> bool:
+def are_writes_possible(answered: Sequence[Answer]) -> bool:
     """Return whether any node takes writes, and the voters have room for them."""
-    return any(one["status"]["takes_writes"] and one["status"]["has_room"] for one in answered)
+    return any(one.status.takes_writes and one.status.has_room for one in answered)
 
 
-def describe_leadership(
-    answered: Sequence[Mapping[str, Any]], names: Mapping[str, str]
-) -> Iterator[str]:
+def describe_leadership(answered: Sequence[Answer], names: Mapping[str, str]) -> Iterator[str]:
     """Yield the lines about the leader and the voters, and about nodes that take no writes.
 
     `names` has the names of all members by their ids.
@@ -33,55 +32,52 @@ def describe_leadership(
     main = epochs_of(answered)[0]
     # A leader that takes writes knows best.
     best = max(main.answered, key=_knowledge_of_leader, default=None)
-    if best is not None and best["status"]["takes_writes"]:
-        status = best["status"]
-        voters = [names.get(node, node[:8]) for node in status["voters"]]
-        leader = names.get(status["leader_node_id"] or "", "an unknown node")
-        linked = {member["node_id"] for member in status["members"] if member["linked"]}
-        missing = [names.get(node, node[:8]) for node in status["voters"] if node not in linked]
-        yield _what_writes_survive(leader, voters, missing, status["spare_voters"], len(names))
+    if best is not None and best.status.takes_writes:
+        status = best.status
+        voters = [names.get(node, node[:8]) for node in status.voters]
+        leader = names.get(status.leader_node_id or "", "an unknown node")
+        linked = {member.node_id for member in status.members if member.linked}
+        missing = [names.get(node, node[:8]) for node in status.voters if node not in linked]
+        yield _what_writes_survive(leader, voters, missing, status.spare_voters, len(names))
     elif main.answered and not main.has_leader:
         yield from _why_no_node_leads(main.answered, names)
     refusals: defaultdict[str, list[str]] = defaultdict(list)
     for one in answered:
-        refusal = one["status"]["write_refusal"]
-        if refusal and refusal != one["status"]["ready_reason"]:
-            refusals[refusal].append(one["name"])
+        refusal = one.status.write_refusal
+        if refusal and refusal != one.status.ready_reason:
+            refusals[refusal].append(one.name)
     for refusal, refusing in refusals.items():
         verb = "takes" if len(refusing) == 1 else "take"
         yield f"{listed(refusing)} {verb} no writes: {refusal}."
 
 
-def _knowledge_of_leader(one: Mapping[str, Any]) -> tuple[bool, bool, int]:
-    status = one["status"]
-    return status["takes_writes"], status["leader"], status["spare_voters"]
+def _knowledge_of_leader(one: Answer) -> tuple[bool, bool, int]:
+    status = one.status
+    return status.takes_writes, status.leader, status.spare_voters
 
 
-def may_elect(members: Sequence[Mapping[str, Any]]) -> bool:
+def may_elect(members: Sequence[Answer]) -> bool:
     """Return whether a node reaches a majority of the voters. All `members` have one epoch."""
     # The node with the newest log knows the voters best. They may have changed in its tail.
-    voters = _newest(members)["status"]["voters"]
-    statuses = [one["status"] for one in members]
+    voters = _newest(members).status.voters
+    statuses = [one.status for one in members]
     return any(
-        one["takes_writes"] or (one["voters"] == voters and one["spare_voters"] >= 0)
-        for one in statuses
+        one.takes_writes or (one.voters == voters and one.spare_voters >= 0) for one in statuses
     )
 
 
-def _newest(members: Sequence[Mapping[str, Any]]) -> Mapping[str, Any]:
-    return max(members, key=lambda one: (one["status"]["bootstrapped"], one["status"]["last"]))
+def _newest(members: Sequence[Answer]) -> Answer:
+    return max(members, key=lambda one: (one.status.bootstrapped, one.status.last))
 
 
-def _why_no_node_leads(
-    members: Sequence[Mapping[str, Any]], names: Mapping[str, str]
-) -> Iterator[str]:
+def _why_no_node_leads(members: Sequence[Answer], names: Mapping[str, str]) -> Iterator[str]:
     """Yield what the operator must do, unless the voters can elect a leader by themselves."""
     newest = _newest(members)
-    status, force = newest["status"], f"run `kvp2p leader force {newest['name']}`"
-    if may_elect(members) or not status["voters"]:
+    status, force = newest.status, f"run `kvp2p leader force {newest.name}`"
+    if may_elect(members) or not status.voters:
         return
-    voters = [names.get(node, node[:8]) for node in status["voters"]]
-    restored = [one["name"] for one in members if one["status"]["restored"]]
+    voters = [names.get(node, node[:8]) for node in status.voters]
+    restored = [one.name for one in members if one.status.restored]
     if len(voters) == 1 and restored == voters:
         yield (
             f"{voters[0]} is the only voter, but its data directory was restored or copied. It "
@@ -93,7 +89,7 @@ def _why_no_node_leads(
             f"lost for good, {force}."
         )
     else:
-        successors = [names.get(node, node[:8]) for node in status["next_voters"] or ()]
+        successors = [names.get(node, node[:8]) for node in status.next_voters or ()]
         change = f", during a change to {listed(successors)}" if successors else ""
         yield (
             "No node can lead, because too few voters can vote. The voters are "
@@ -120,22 +116,22 @@ def _what_writes_survive(
     return f"{leader} leads. Writes stop if it is lost; with {third}, they would go on."
 
 
-def possible_losses(results: Sequence[dict[str, Any]], chosen: dict[str, Any]) -> Iterator[str]:
+def possible_losses(results: Sequence[MemberReport], chosen: Answer) -> Iterator[str]:
     """Yield what may be lost if the chosen node is forced to lead, and what it fetches first."""
-    name, own = chosen["name"], chosen["status"]
-    linked = {member["node_id"] for member in own["members"] if member["linked"]}
+    name, own = chosen.name, chosen.status
+    linked = {member.node_id for member in own.members if member.linked}
     for one in results:
-        other, status = one["name"], one["status"]
+        other, status = one.name, one.status
         if status is None:
             yield (
-                f"{other} ({one['node_id'][:8]}) does not answer. "
+                f"{other} ({one.node_id[:8]}) does not answer. "
                 f"Writes that only {other} has may be lost."
             )
-        elif status["epoch"] != own["epoch"]:
+        elif status.epoch != own.epoch:
             yield f"{other} is in another epoch, so {name} gets no writes from it."
-        elif status["last"] <= own["last"]:
+        elif status.last <= own.last:
             continue
-        elif one["node_id"] in linked:
+        elif one.node_id in linked:
             yield f"{other} has writes that {name} lacks. {name} fetches them first."
         else:
             yield (
@@ -158,28 +154,28 @@ class EpochMembers:
 
     id: str
     nodes: list[str] = field(default_factory=list)
-    answered: list[Mapping[str, Any]] = field(default_factory=list)
+    answered: list[Answer] = field(default_factory=list)
     has_leader: bool = False
     leader: str | None = None  # the id of the leader, if it is known
 
 
-def epochs_of(answered: Sequence[Mapping[str, Any]]) -> list[EpochMembers]:
+def epochs_of(answered: Sequence[Answer]) -> list[EpochMembers]:
     """Return the epochs: first those with a leader, then with more nodes, then with newer data."""
     epochs: dict[str, EpochMembers] = {}
-    seen = {one["node_id"] for one in answered}
+    seen = {one.node_id for one in answered}
     for one in answered:
-        status = one["status"]
-        own = epochs.setdefault(status["epoch"], EpochMembers(status["epoch"]))
-        own.nodes.append(one["node_id"])
+        status = one.status
+        own = epochs.setdefault(status.epoch, EpochMembers(status.epoch))
+        own.nodes.append(one.node_id)
         own.answered.append(one)
-        if status["takes_writes"]:
-            own.has_leader, own.leader = True, status["leader_node_id"]
-        for peer in status["other_epochs"]:
-            if peer["node_id"] not in seen:
-                seen.add(peer["node_id"])
-                other = epochs.setdefault(peer["epoch"], EpochMembers(peer["epoch"]))
-                other.nodes.append(peer["node_id"])
-                other.has_leader = other.has_leader or peer["has_leader"]
+        if status.takes_writes:
+            own.has_leader, own.leader = True, status.leader_node_id
+        for peer in status.other_epochs:
+            if peer.node_id not in seen:
+                seen.add(peer.node_id)
+                other = epochs.setdefault(peer.epoch, EpochMembers(peer.epoch))
+                other.nodes.append(peer.node_id)
+                other.has_leader = other.has_leader or peer.has_leader
     return sorted(
         epochs.values(),
         key=lambda one: (not one.has_leader, -len(one.nodes), -_newest_stamp(one), one.id),
@@ -187,13 +183,11 @@ def epochs_of(answered: Sequence[Mapping[str, Any]]) -> list[EpochMembers]:
 
 
 def _newest_stamp(epoch: EpochMembers) -> int:
-    positions = (Version(bytes.fromhex(one["status"]["position"])) for one in epoch.answered)
+    positions = (Version(bytes.fromhex(one.status.position)) for one in epoch.answered)
     return max(map(version_stamp, positions), default=0)
 
 
-def describe_epochs(
-    answered: Sequence[Mapping[str, Any]], names: Mapping[str, str]
-) -> Iterator[str]:
+def describe_epochs(answered: Sequence[Answer], names: Mapping[str, str]) -> Iterator[str]:
     """Yield lines about the epochs, if there is more than one. `names` maps node ids to names."""
     epochs = epochs_of(answered)
     if len(epochs) < 2:
@@ -229,12 +223,12 @@ def describe_epochs(
     )
 
 
-def describe_journals(answered: Sequence[Mapping[str, Any]]) -> Iterator[str]:
+def describe_journals(answered: Sequence[Answer]) -> Iterator[str]:
     """Yield a line for each node whose journal has rows."""
     for one in answered:
-        if rows := one["status"]["journal_rows"]:
+        if rows := one.status.journal_rows:
             yield (
-                f"The journal of {one['name']} has {counted(rows, 'row')} that it lost when it "
+                f"The journal of {one.name} has {counted(rows, 'row')} that it lost when it "
                 "changed its epoch. `kvp2p leader journal` lists them, `--merge` writes them "
                 "again, and `--discard` drops them."
             )

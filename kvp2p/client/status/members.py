@@ -2,17 +2,17 @@
 
 Keeps true: members that do not answer delay the result by 2 s in total, however many they are. A
 status is used only if it has the member's node id, because another node may now use the address.
-In and out: members and their addresses in. Each member comes out with three more fields: `status`,
-or else `error`; and `no_link_to`, the other members to which it has no link.
+In and out: members and their addresses in; a `MemberReport` for each out.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, Final
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Final
 
 from kvp2p.client import RequestFailed
+from kvp2p.client.admin_documents import ListedMember, MemberReport, NodeStatus
 from kvp2p.client.status.wording import listed
 from kvp2p.net.addresses import URL_DEFAULT
 
@@ -21,21 +21,27 @@ ANSWER_TIMEOUT_S: Final = 2.0
 ANOTHER: Final = "a different node answers at the advertised address"
 
 
+class Answer(MemberReport, kw_only=True):
+    """The report of a member that has answered."""
+
+    status: NodeStatus
+
+
 async def ask_for_statuses(
-    members: Sequence[Mapping[str, Any]], api_urls: Sequence[str], token: str, ca_file: str | None
-) -> list[dict[str, Any]]:
+    members: Sequence[ListedMember], api_urls: Sequence[str], token: str, ca_file: str | None
+) -> list[MemberReport]:
     """Ask each member at its address in `api_urls`. Raises ConfigError for a bad `ca_file`."""
     import trio
 
     from kvp2p.client.client import AsyncClient
 
-    answers: list[dict[str, Any] | str] = [
+    answers: list[NodeStatus | str] = [
         f"no answer from {url} in {ANSWER_TIMEOUT_S:g} s" for url in api_urls
     ]
 
     async def ask(number: int) -> None:
         try:
-            answers[number] = await client.admin("GET", "/status", api_url=api_urls[number])
+            answers[number] = await client.status(api_url=api_urls[number])
         except RequestFailed as error:
             answers[number] = error.message
 
@@ -47,12 +53,17 @@ async def ask_for_statuses(
     return [with_status(*pair) for pair in zip(members, answers, strict=True)]
 
 
-def with_status(member: Mapping[str, Any], answer: dict[str, Any] | str) -> dict[str, Any]:
+def with_status(member: ListedMember, answer: NodeStatus | str) -> MemberReport:
     """Add a member's status to its entry. `answer` is the status, or an error message."""
-    if isinstance(answer, str) or answer.get("node_id") != member["node_id"]:
-        error = answer if isinstance(answer, str) else ANOTHER
-        return {**member, "status": None, "no_link_to": None, "error": error}
-    return {**member, "status": answer, "no_link_to": missing_links(answer), "error": None}
+    fields = {name: getattr(member, name) for name in ListedMember.__struct_fields__}
+    if isinstance(answer, str) or answer.node_id != member.node_id:
+        return MemberReport(**fields, error=answer if isinstance(answer, str) else ANOTHER)
+    return Answer(**fields, status=answer, no_link_to=missing_links(answer))
+
+
+def answers_in(reports: Iterable[MemberReport]) -> list[Answer]:
+    """Return the reports that have a status."""
+    return [one for one in reports if isinstance(one, Answer)]
 
 
 # --- Find the nodes that have no link to each other.
@@ -64,30 +75,30 @@ def with_status(member: Mapping[str, Any], answer: dict[str, Any] | str) -> dict
 # In and out: the status of each node in, lines of text out.
 
 
-def missing_links(node_status: Mapping[str, Any]) -> list[dict[str, str]]:
+def missing_links(node_status: NodeStatus) -> list[dict[str, str]]:
     """Return id and name of the members to which a node has no link."""
     return [
-        {"node_id": member["node_id"], "name": member["name"]}
-        for member in node_status.get("members", ())
-        if not member["linked"] and member["node_id"] != node_status["node_id"]
+        {"node_id": member.node_id, "name": member.name}
+        for member in node_status.members
+        if not member.linked and member.node_id != node_status.node_id
     ]
 
 
-def show_links(node_status: Mapping[str, Any]) -> str:
+def show_links(node_status: NodeStatus) -> str:
     """Return how many of the other members a node is linked to, such as "1/2" for one of two."""
-    others = max(0, len(node_status.get("members", ())) - 1)
+    others = max(0, len(node_status.members) - 1)
     return f"{others - len(missing_links(node_status))}/{others}"
 
 
-def cuts(answered: Sequence[Mapping[str, Any]]) -> Iterator[str]:
+def cuts(answered: Sequence[Answer]) -> Iterator[str]:
     """Yield lines such as "a and b have no link to c." for members that answer."""
-    names = {one["node_id"]: one["name"] for one in answered}
+    names = {one.node_id: one.name for one in answered}
     lacks: defaultdict[str, set[str]] = defaultdict(set)
     for one in answered:
-        for other in one["no_link_to"]:
+        for other in one.no_link_to or ():
             if other["node_id"] in names:
-                lacks[one["node_id"]].add(other["node_id"])
-                lacks[other["node_id"]].add(one["node_id"])
+                lacks[one.node_id].add(other["node_id"])
+                lacks[other["node_id"]].add(one.node_id)
     while lacks:
         sides: defaultdict[frozenset[str], list[str]] = defaultdict(list)
         for node, others in lacks.items():

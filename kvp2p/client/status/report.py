@@ -10,10 +10,11 @@ from __future__ import annotations
 
 import time
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from enum import StrEnum
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
+from kvp2p.client.admin_documents import MemberReport, NodeStatus
 from kvp2p.client.status.leadership import (
     are_writes_possible,
     describe_epochs,
@@ -21,7 +22,7 @@ from kvp2p.client.status.leadership import (
     describe_leadership,
     epochs_of,
 )
-from kvp2p.client.status.members import ANOTHER, cuts, show_links
+from kvp2p.client.status.members import ANOTHER, Answer, answers_in, cuts, show_links
 from kvp2p.client.status.wording import listed
 
 # A node renews its certificate when 7 days are left. With fewer days, something is wrong.
@@ -49,48 +50,48 @@ def _fact(text: str) -> Remark:
     return Remark(text, is_problem=False)
 
 
-def state_of(results: list[dict[str, Any]]) -> State:
+def state_of(results: Sequence[MemberReport]) -> State:
     """Return the state of the cluster."""
-    answered = [one for one in results if one["status"] is not None]
+    answered = answers_in(results)
     if not answered:
         return State.UNKNOWN
     if not are_writes_possible(answered):
         return State.READ_ONLY
     are_well = len(answered) == len(results) and all(
-        one["status"]["takes_writes"]
-        and one["status"].get("ready")
-        and not one["status"].get("disk_full")
-        and not one["status"].get("diverged")
-        and not one["status"].get("copied_nodes")
-        and not one["status"].get("encryption", {}).get("problem")
+        one.status.takes_writes
+        and one.status.ready
+        and not one.status.disk_full
+        and not one.status.diverged
+        and not one.status.copied_nodes
+        and not one.status.encryption.problem
         for one in answered
     )
     are_one = len(epochs_of(answered)) == 1 and not _are_different(_hashes(answered))
     return State.WELL if are_well and are_one else State.NOT_WELL
 
 
-def remarks_about(results: list[dict[str, Any]]) -> Iterator[Remark]:
+def remarks_about(results: Sequence[MemberReport]) -> Iterator[Remark]:
     """Yield all remarks about the cluster."""
-    answered = [one for one in results if one["status"] is not None]
-    names = {one["node_id"]: one["name"] for one in results}
-    originals = [one for one in answered if not _is_refused_copy(one["status"])]
+    answered = answers_in(results)
+    names = {one.node_id: one.name for one in results}
+    originals = [one for one in answered if not _is_refused_copy(one.status)]
     missing = list(cuts(answered))
     copied = {
         node: f"{text[:1].upper()}{text[1:]}."
         for one in answered
-        for node, text in one["status"].get("copied_nodes", {}).items()
+        for node, text in one.status.copied_nodes.items()
     }
-    unseen = sorted({node for one in answered for node in one["status"].get("unseen_members", ())})
+    unseen = sorted({node for one in answered for node in one.status.unseen_members})
     yield from _answers(results, answered, lacks_links=bool(missing))
     yield from map(
         Remark, (*copied.values(), *map(_unseen, unseen), *_namesakes(results), *missing)
     )
     yield from map(Remark, describe_epochs(answered, names))
-    are_writes_at_risk = any(_are_writes_at_risk(one["status"]) for one in answered)
+    are_writes_at_risk = any(_are_writes_at_risk(one.status) for one in answered)
     for line in describe_leadership(answered, names):
         yield Remark(line, is_problem=are_writes_at_risk)
     for one in originals:
-        yield from map(Remark, _remarks_of(one["name"], one["status"]))
+        yield from map(Remark, _remarks_of(one.name, one.status))
     yield from map(Remark, describe_journals(answered))
     yield from _disk_encryption(answered)
     yield from map(_fact, _next_expiry(answered))
@@ -100,22 +101,19 @@ def remarks_about(results: list[dict[str, Any]]) -> Iterator[Remark]:
 
 
 def _answers(
-    results: list[dict[str, Any]], answered: list[dict[str, Any]], *, lacks_links: bool
+    results: Sequence[MemberReport], answered: Sequence[Answer], *, lacks_links: bool
 ) -> Iterator[Remark]:
     """Yield remarks that say which nodes answer."""
     for one in results:
-        if one["error"] is not None:
-            where = f", {one['api_url']}" if one["error"] == ANOTHER else ""
-            yield Remark(f"{one['name']} ({one['node_id'][:8]}): {one['error']}{where}.")
+        if one.error is not None:
+            where = f", {one.api_url}" if one.error == ANOTHER else ""
+            yield Remark(f"{one.name} ({one.node_id[:8]}): {one.error}{where}.")
     silent = len(results) - len(answered)
     if silent:
         linked = {
-            member["node_id"]
-            for one in answered
-            for member in one["status"]["members"]
-            if member["linked"]
+            member.node_id for one in answered for member in one.status.members if member.linked
         }
-        runs = [one["name"] for one in results if not one["status"] and one["node_id"] in linked]
+        runs = [one.name for one in results if not one.status and one.node_id in linked]
         is_lost = len(runs) < silent and are_writes_possible(answered)
         yield Remark(
             f"{silent} of {_nodes(len(results))} {'does' if silent == 1 else 'do'} not answer."
@@ -134,25 +132,25 @@ def _answers(
         yield _fact(f"All {_nodes(len(results))} answer.")
 
 
-def _are_writes_at_risk(node_status: dict[str, Any]) -> bool:
+def _are_writes_at_risk(node_status: NodeStatus) -> bool:
     """Return whether a node takes no writes, or has lost all its spare voters."""
-    has_no_spare = len(node_status["voters"]) > 1 and node_status["spare_voters"] <= 0
-    return has_no_spare or not node_status["takes_writes"]
+    has_no_spare = len(node_status.voters) > 1 and node_status.spare_voters <= 0
+    return has_no_spare or not node_status.takes_writes
 
 
-def _is_refused_copy(node_status: dict[str, Any]) -> bool:
+def _is_refused_copy(node_status: NodeStatus) -> bool:
     """Return whether a node takes no part because another process runs with its id."""
-    is_copied = node_status["node_id"] in node_status.get("copied_nodes", ())
-    return is_copied and not node_status.get("ready")
+    is_copied = node_status.node_id in node_status.copied_nodes
+    return is_copied and not node_status.ready
 
 
 def _nodes(count: int) -> str:
     return "1 node" if count == 1 else f"{count} nodes"
 
 
-def _next_expiry(answered: list[dict[str, Any]]) -> Iterator[str]:
+def _next_expiry(answered: Sequence[Answer]) -> Iterator[str]:
     """Yield a line that says when the first certificate expires."""
-    ends = [(one["status"].get("certificate_expires_at"), one["name"]) for one in answered]
+    ends = [(one.status.certificate_expires_at or 0, one.name) for one in answered]
     expires_at, name = min((one for one in ends if one[0]), default=(0, ""))
     if expires_at:
         yield (
@@ -165,10 +163,10 @@ def _day(seconds: int) -> str:
     return time.strftime("%Y-%m-%d", time.gmtime(seconds))
 
 
-def _disk_encryption(answered: list[dict[str, Any]]) -> Iterator[Remark]:
+def _disk_encryption(answered: Sequence[Answer]) -> Iterator[Remark]:
     """Yield remarks about encrypted stores, if there are any."""
-    states = {one["name"]: one["status"].get("encryption") or {} for one in answered}
-    encrypted = [name for name, state in states.items() if state.get("is_encrypted")]
+    states = {one.name: one.status.encryption for one in answered}
+    encrypted = [name for name, state in states.items() if state.is_encrypted]
     plain = states.keys() - encrypted
     if encrypted:
         yield _fact(
@@ -176,11 +174,11 @@ def _disk_encryption(answered: list[dict[str, Any]]) -> Iterator[Remark]:
             + (f", but not on {listed(plain)}." if plain else ".")
         )
     for name, state in states.items():
-        if state.get("problem"):
-            yield Remark(f"{name}: {state['problem']}.")
-        if state.get("bytes_left"):
+        if state.problem:
+            yield Remark(f"{name}: {state.problem}.")
+        if state.bytes_left:
             yield Remark(
-                f"{name} has about {state['bytes_left'] >> 20} MiB left to encrypt or to "
+                f"{name} has about {state.bytes_left >> 20} MiB left to encrypt or to "
                 "overwrite. If `kvp2p encrypt` was interrupted, run it again."
             )
 
@@ -192,46 +190,46 @@ def _unseen(node: str) -> str:
     )
 
 
-def _namesakes(results: list[dict[str, Any]]) -> Iterator[str]:
+def _namesakes(results: Sequence[MemberReport]) -> Iterator[str]:
     """Yield a line for each name that several nodes have."""
     ids: defaultdict[str, set[str]] = defaultdict(set)
     for one in results:
-        ids[one["name"]].add(one["node_id"][:8])
+        ids[one.name].add(one.node_id[:8])
     for name, same in ids.items():
         if len(same) > 1:
             yield f"{len(same)} nodes have the name {name}: {', '.join(sorted(same))}."
 
 
-def _remarks_of(name: str, node_status: dict[str, Any]) -> Iterator[str]:
+def _remarks_of(name: str, node_status: NodeStatus) -> Iterator[str]:
     """Yield a line for each problem of a node."""
-    if node_status.get("waiting"):
-        yield f"{name} is to become the leader, but is {node_status['waiting']}."
+    if node_status.waiting:
+        yield f"{name} is to become the leader, but is {node_status.waiting}."
     yield from _traffic_encryption(name, node_status)
-    if node_status.get("ready") and node_status.get("ready_reason"):
-        yield f"{name}: {node_status['ready_reason']}."
-    if node_status.get("audit_log"):
-        yield f"{name}: {node_status['audit_log']}."
-    if node_status.get("disk_full"):
-        yield f"The disk of {name} is full: {node_status['disk_full']}"
-    if not (node_status.get("ready") or node_status.get("disk_full")):
-        yield f"{name} is not ready: {node_status.get('ready_reason')}."
-    if node_status.get("pending_values"):
+    if node_status.ready and node_status.ready_reason:
+        yield f"{name}: {node_status.ready_reason}."
+    if node_status.audit_log:
+        yield f"{name}: {node_status.audit_log}."
+    if node_status.disk_full:
+        yield f"The disk of {name} is full: {node_status.disk_full}"
+    if not (node_status.ready or node_status.disk_full):
+        yield f"{name} is not ready: {node_status.ready_reason}."
+    if node_status.pending_values:
         yield (
-            f"{name} still lacks parts of {node_status['pending_values']} large values, and shows "
+            f"{name} still lacks parts of {node_status.pending_values} large values, and shows "
             "the previous values until they arrive."
         )
 
 
-def _traffic_encryption(name: str, node_status: dict[str, Any]) -> Iterator[str]:
+def _traffic_encryption(name: str, node_status: NodeStatus) -> Iterator[str]:
     """Yield a line for each part of the traffic that is not encrypted, or will soon not be."""
-    if node_status.get("plain_http"):
+    if node_status.plain_http:
         yield (
             f"{name} answers plain HTTP from other machines, so tokens and values may travel "
             'without encryption. When all clients use https, remove plain_http = "always".'
         )
-    if node_status.get("certificate_problem"):
-        yield f"{name} cannot use its new certificate: {node_status['certificate_problem']}."
-    expires_at = node_status.get("certificate_expires_at")
+    if node_status.certificate_problem:
+        yield f"{name} cannot use its new certificate: {node_status.certificate_problem}."
+    expires_at = node_status.certificate_expires_at
     if expires_at and expires_at - time.time() < EXPIRY_WARNING_SECONDS:
         yield (
             f"A certificate of {name} expires on {_day(expires_at)}. If you have set "
@@ -239,15 +237,15 @@ def _traffic_encryption(name: str, node_status: dict[str, Any]) -> Iterator[str]
         )
 
 
-def _hashes(answered: list[dict[str, Any]]) -> dict[tuple[str, str], set[str]]:
+def _hashes(answered: Sequence[Answer]) -> dict[tuple[str, str], set[str]]:
     """Return the state hashes of the nodes, by their epochs and positions."""
     hashes: dict[tuple[str, str], set[str]] = {}
     for one in answered:
-        status = one["status"]
+        status = one.status
         # The rows of a node that is catching up are not those of any position.
-        is_covered = status["bootstrapped"] and not status["uncovered"]
-        place = (status["epoch"], status["position"] if is_covered else one["node_id"])
-        hashes.setdefault(place, set()).add(status["state_hash"])
+        is_covered = status.bootstrapped and not status.uncovered
+        place = (status.epoch, status.position if is_covered else one.node_id)
+        hashes.setdefault(place, set()).add(status.state_hash)
     return hashes
 
 
@@ -256,22 +254,18 @@ def _are_different(hashes: dict[tuple[str, str], set[str]]) -> bool:
     return any(len(same_position) > 1 for same_position in hashes.values())
 
 
-def _comparison(answered: list[dict[str, Any]], *, are_all: bool) -> Iterator[Remark]:
+def _comparison(answered: Sequence[Answer], *, are_all: bool) -> Iterator[Remark]:
     """Yield a remark that says whether the nodes have the same data."""
     hashes = _hashes(answered)
     if _are_different(hashes):
         yield Remark(
-            "Nodes at the same POSITION have a different H: their data differs. This is a bug."
+            "Nodes at the same POSITION have a different HASH: their data differs. This is a bug."
         )
     elif len(epochs_of(answered)) > 1:
         return
     elif len(hashes) > 1:
         yield _fact("The nodes are not equal at this moment. LAG shows which ones are behind.")
-    elif (
-        are_all
-        and len(answered) > 1
-        and not any(one["status"].get("pending_values") for one in answered)
-    ):
+    elif are_all and len(answered) > 1 and not any(one.status.pending_values for one in answered):
         yield _fact("All nodes have the same data.")
 
 
@@ -280,42 +274,42 @@ def _comparison(answered: list[dict[str, Any]], *, are_all: bool) -> Iterator[Re
 # Decides: the columns, and the text of each cell.
 # In and out: a member with its status in, a row of texts out.
 
-COLUMNS: Final = ("NODE", "ID", "ROLE", "READY", "LINKS", "LAG", "SKEW", "KEYS", "POSITION", "H")
+COLUMNS: Final = ("NODE", "ID", "ROLE", "READY", "LINKS", "LAG", "SKEW", "KEYS", "POSITION", "HASH")
 
 
-def row_of(one: dict[str, Any]) -> tuple[str, ...]:
+def row_of(one: MemberReport) -> tuple[str, ...]:
     """Return the cells of a member, in the order of COLUMNS."""
-    node_status = one["status"]
-    short_id = one["node_id"][:8]
+    node_status = one.status
+    short_id = one.node_id[:8]
     if node_status is None:
         return (
-            one["name"],
+            one.name,
             short_id,
             "?",
-            "other node" if one["error"] == ANOTHER else "no answer",
+            "other node" if one.error == ANOTHER else "no answer",
             *("-" * 6),
         )
-    keys = sum(namespace["keys"] for namespace in node_status["namespaces"])
+    keys = sum(namespace.keys for namespace in node_status.namespaces)
     return (
-        one["name"],
+        one.name,
         short_id,
         _role(node_status),
-        {True: "yes", False: "no"}.get(node_status.get("ready"), "-"),
+        "yes" if node_status.ready else "no",
         show_links(node_status),
-        _milliseconds(node_status.get("lag_ms")),
-        _milliseconds(node_status.get("skew_ms")),
+        _milliseconds(node_status.lag_ms),
+        _milliseconds(node_status.skew_ms),
         str(keys),
-        _position(node_status["position"]),
-        (node_status.get("state_hash") or "-")[:8],
+        _position(node_status.position),
+        (node_status.state_hash or "-")[:8],
     )
 
 
-def _role(node_status: dict[str, Any]) -> str:
-    if node_status["leader"]:
+def _role(node_status: NodeStatus) -> str:
+    if node_status.leader:
         return "leader"
-    if node_status["role"] == "candidate":
+    if node_status.role == "candidate":
         return "candidate"
-    return "voter" if node_status["node_id"] in node_status["voters"] else "non-voter"
+    return "voter" if node_status.node_id in node_status.voters else "non-voter"
 
 
 def _milliseconds(value: object) -> str:

@@ -20,11 +20,13 @@ from __future__ import annotations
 import json
 from dataclasses import dataclass, field, fields
 from hashlib import sha256
-from typing import Any, Final
+from typing import Annotated, Final
+
+from msgspec import Meta, Struct
 
 from kvp2p.core.data.entry import ROW_HEAD_BYTES, is_value
 from kvp2p.core.data.operations import Condition, Delete, Put
-from kvp2p.core.data.system_rows import node_in_key
+from kvp2p.core.data.system_rows import decode_value, encode_value, node_in_key
 from kvp2p.core.ids import SYSTEM_NAMESPACE, NodeId
 
 # A node that copies all rows gets them in the order of their keys. This key comes after `removed/`.
@@ -33,7 +35,19 @@ AUTHORITY_KEY: Final = b"tls/authority"
 ADMITTED_PREFIX: Final = b"admitted/"
 JOIN_PREFIX: Final = b"join/"
 JOIN_TOKEN_SECONDS: Final = 3_600
-_UNREADABLE: Final = (ValueError, KeyError, TypeError, AttributeError, RecursionError)
+_Hex = Annotated[str, Meta(pattern=r"^([0-9a-f]{2})+\Z")]
+_Pem = Annotated[str, Meta(min_length=1)]
+
+
+class _AuthorityValue(Struct):
+    certificate: _Pem
+    sealed_key: _Hex
+    bridges: tuple[_Pem, ...]
+    previous: tuple[_Pem, ...]
+
+
+class _AdmittedValue(Struct):
+    key: _Hex
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,31 +72,18 @@ class Authority:
 
 def encode_authority(authority: Authority) -> bytes:
     """Return the value of the authority row."""
-    return _compact(
-        {
-            "certificate": authority.certificate,
-            "sealed_key": authority.sealed_key.hex(),
-            "bridges": authority.bridges,
-            "previous": authority.previous,
-        }
+    key = authority.sealed_key.hex()
+    return encode_value(
+        _AuthorityValue(authority.certificate, key, authority.bridges, authority.previous)
     )
 
 
 def decode_authority(value: bytes) -> Authority | None:
     """Decode the authority row. Return None if it is invalid."""
-    try:
-        fields = json.loads(value)
-        texts = (fields["certificate"], *fields["bridges"], *fields["previous"])
-        if not all(isinstance(text, str) and text for text in texts):
-            return None
-        return Authority(
-            fields["certificate"],
-            bytes.fromhex(fields["sealed_key"]),
-            tuple(fields["bridges"]),
-            tuple(fields["previous"]),
-        )
-    except _UNREADABLE:
+    row = decode_value(value, _AuthorityValue)
+    if row is None:
         return None
+    return Authority(row.certificate, bytes.fromhex(row.sealed_key), row.bridges, row.previous)
 
 
 def admitted_key(node: NodeId) -> bytes:
@@ -97,7 +98,7 @@ def admitted_node(key: bytes) -> NodeId | None:
 
 def admission(node: NodeId, public_key: bytes) -> Put:
     """Return the write that admits a node with its public key (SubjectPublicKeyInfo in DER)."""
-    value = _compact({"key": key_hash(public_key).hex()})
+    value = encode_value({"key": key_hash(public_key).hex()})
     return Put(SYSTEM_NAMESPACE, admitted_key(node), value, condition=Condition.ABSENT)
 
 
@@ -113,11 +114,8 @@ def admitted_with(row: bytes | None) -> bytes | None:
     """
     if row is None or not is_value(row):
         return None
-    try:
-        admitted = bytes.fromhex(json.loads(row[ROW_HEAD_BYTES:])["key"])
-    except _UNREADABLE:
-        return None
-    return admitted or None
+    admitted = decode_value(row[ROW_HEAD_BYTES:], _AdmittedValue)
+    return None if admitted is None else bytes.fromhex(admitted.key)
 
 
 def join_token_key(secret: bytes) -> bytes:
@@ -139,10 +137,6 @@ def admission_by_token(secret: bytes, node: NodeId, public_key: bytes) -> tuple[
     return use, admission(node, public_key)
 
 
-def _compact(value: dict[str, Any]) -> bytes:
-    return json.dumps(value, separators=(",", ":"), sort_keys=True).encode()
-
-
 # --- The secrets of a node: its private key and certificate, and the key of its cluster.
 #
 # Decides: their encoding in the store. They are in the table `meta`, and are not replicated.
@@ -162,7 +156,7 @@ class Credentials:
     certificate    its certificate, in PEM, followed by the bridges of `net/tls/authority.py`
     expires_at     when the certificate expires, in unix seconds
     names          the host names and addresses in the certificate
-    authority      the row of the authority that has issued it, see `admission.py`
+    authority      the row of the authority that has issued it
     """
 
     cluster_key: bytes = field(repr=False)

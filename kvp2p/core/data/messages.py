@@ -151,7 +151,7 @@ class Digest:
     last          the last position of its tail, or `position`
     uncovered     an upper bound of its rows beyond `position`; VERSION_ZERO if it has none
     log_start     it can serve the log after this position
-    state_hash    H over all namespaces, 16 bytes
+    state_hash    the state hash over all namespaces, 16 bytes
     bootstrapped  False until a new node has finished its first snapshot
     leader        the node that leads in `term`, if the sender knows it
     serves        the sender leads and takes writes

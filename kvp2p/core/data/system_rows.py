@@ -30,13 +30,14 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import StrEnum
 from hashlib import sha256
-from typing import Any
+from typing import Annotated, Any, Literal, TypeVar
+
+from msgspec import Meta, Struct, convert, to_builtins
 
 from kvp2p.core.data.operations import ACKNOWLEDGE_NAMES, Acknowledge
 from kvp2p.core.data.voters import VoterId, Voters
 from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.ids import (
-    DISK_BYTES,
     FIRST_DISK,
     ID_BYTES,
     SYSTEM_NAMESPACE,
@@ -56,9 +57,10 @@ TOKEN_HASH_BYTES = 32
 SETTINGS_KEY = b"settings"
 LEADER_KEY = b"leader"
 VOTERS_KEY = b"voters"
-# The exceptions that decoding an invalid row can raise. A faulty member can send any bytes: JSON
-# that is nested too deeply raises RecursionError, and a number out of range raises OverflowError.
-_UNREADABLE = (ValueError, KeyError, TypeError, RecursionError, OverflowError)
+_T = TypeVar("_T")
+_HexId = Annotated[str, Meta(pattern=r"^[0-9a-f]{32}\Z")]
+_HexVoterId = Annotated[str, Meta(pattern=r"^[0-9a-f]{32}(/[0-9a-f]{16})?\Z")]
+_VOTER_COUNT = Meta(min_length=1, max_length=VOTERS_MAX)
 
 
 class Permission(StrEnum):
@@ -72,7 +74,7 @@ class Permission(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Namespace:
+class StoredNamespace:
     """A namespace that is not deleted.
 
     The stored row has no field `jurisdiction` if it is "".
@@ -156,8 +158,61 @@ class ClusterSettings:
     replace_after_s: int = REPLACE_VOTER_S
 
 
-def _compact(value: dict[str, Any]) -> bytes:
-    return json.dumps(value, separators=(",", ":"), sort_keys=True).encode()
+class _NamespaceValue(Struct, omit_defaults=True):
+    account: _HexId
+    title: str
+    created_ms: int
+    jurisdiction: str = ""
+
+
+class _TokenValue(Struct, omit_defaults=True):
+    id: str
+    name: str
+    account: _HexId
+    permissions: list[Permission]
+    namespaces: list[_HexId] | None
+    expires_at: int
+    created_ms: int
+    requests_per_second: int = 0
+    bytes_per_second: int = 0
+    addresses: tuple[str, ...] = ()
+
+
+class _AccountValue(Struct):
+    name: str
+
+
+class _LeaderValue(Struct):
+    node: _HexId
+    term: int = 0
+
+
+class _VotersValue(Struct):
+    nodes: Annotated[list[_HexVoterId], _VOTER_COUNT]
+    next: Annotated[list[_HexVoterId], _VOTER_COUNT] | None = None
+
+
+class _SettingsValue(Struct):
+    voters: Annotated[int, Meta(ge=1, le=VOTERS_MAX)] | Annotated[list[_HexId], _VOTER_COUNT] = (
+        VOTERS_DEFAULT
+    )
+    acknowledge: Literal["majority", "all"] = "majority"
+    replace_after_s: Annotated[int, Meta(ge=1)] = REPLACE_VOTER_S
+
+
+def encode_value(value: object) -> bytes:
+    """Return the value of a system row: compact JSON in ASCII, with sorted keys."""
+    return json.dumps(to_builtins(value), separators=(",", ":"), sort_keys=True).encode()
+
+
+def decode_value(value: bytes, kind: type[_T]) -> _T | None:
+    """Return the value of a system row, or None if it is invalid. A faulty member can send any
+    bytes.
+    """
+    try:
+        return convert(json.loads(value), kind)
+    except (ValueError, RecursionError):
+        return None
 
 
 def hash_token(text: str) -> bytes:
@@ -184,34 +239,21 @@ def namespace_of_key(key: bytes) -> NamespaceId | None:
     return NamespaceId(namespace)
 
 
-def encode_namespace(namespace: Namespace) -> tuple[bytes, bytes]:
+def encode_namespace(namespace: StoredNamespace) -> tuple[bytes, bytes]:
     """Return the key and the value of a namespace's row."""
-    value = {
-        "account": namespace.account.hex(),
-        "title": namespace.title,
-        "created_ms": namespace.created_ms,
-    }
-    if namespace.jurisdiction:
-        value["jurisdiction"] = namespace.jurisdiction
-    return namespace_key(namespace.namespace), _compact(value)
+    value = _NamespaceValue(
+        namespace.account.hex(), namespace.title, namespace.created_ms, namespace.jurisdiction
+    )
+    return namespace_key(namespace.namespace), encode_value(value)
 
 
-def decode_namespace(key: bytes, value: bytes) -> Namespace:
+def decode_namespace(key: bytes, value: bytes) -> StoredNamespace:
     """Decode a namespace's row. Raises RemoteProtocolError if it is invalid."""
-    namespace = namespace_of_key(key)
-    try:
-        fields = json.loads(value)
-        if namespace is not None:
-            return Namespace(
-                namespace,
-                AccountId(bytes.fromhex(fields["account"])),
-                str(fields["title"]),
-                int(fields["created_ms"]),
-                str(fields.get("jurisdiction", "")),
-            )
-    except _UNREADABLE:
-        pass
-    raise RemoteProtocolError(f"the system row {key!r} is not a namespace")
+    namespace, row = namespace_of_key(key), decode_value(value, _NamespaceValue)
+    if namespace is None or row is None:
+        raise RemoteProtocolError(f"the system row {key[:80]!r} is not a namespace")
+    account = AccountId(bytes.fromhex(row.account))
+    return StoredNamespace(namespace, account, row.title, row.created_ms, row.jurisdiction)
 
 
 def token_key(token_hash: bytes) -> bytes:
@@ -221,19 +263,17 @@ def token_key(token_hash: bytes) -> bytes:
 
 def encode_token(token: Token) -> tuple[bytes, bytes]:
     """Return the key and the value of a token's row."""
-    value = {
-        "id": token.token_id,
-        "name": token.name,
-        "account": token.account.hex(),
-        "permissions": sorted(token.permissions),
-        "namespaces": None
-        if token.namespaces is None
-        else sorted(one.hex() for one in token.namespaces),
-        "expires_at": token.expires_at,
-        "created_ms": token.created_ms,
+    value = _TokenValue(
+        token.token_id,
+        token.name,
+        token.account.hex(),
+        sorted(token.permissions),
+        None if token.namespaces is None else sorted(one.hex() for one in token.namespaces),
+        token.expires_at,
+        token.created_ms,
         **token_restrictions(token),
-    }
-    return token_key(token.token_hash), _compact(value)
+    )
+    return token_key(token.token_hash), encode_value(value)
 
 
 def token_restrictions(token: Token) -> dict[str, Any]:
@@ -248,26 +288,24 @@ def token_restrictions(token: Token) -> dict[str, Any]:
 
 def decode_token(key: bytes, value: bytes) -> Token:
     """Decode a token's row. Raises RemoteProtocolError if it is invalid."""
-    try:
-        fields = json.loads(value)
-        namespaces = fields["namespaces"]
-        return Token(
-            bytes.fromhex(key.removeprefix(TOKEN_PREFIX).decode("ascii")),
-            str(fields["id"]),
-            str(fields["name"]),
-            AccountId(bytes.fromhex(fields["account"])),
-            frozenset(Permission(one) for one in fields["permissions"]),
-            None
-            if namespaces is None
-            else frozenset(NamespaceId(bytes.fromhex(one)) for one in namespaces),
-            int(fields["expires_at"]),
-            int(fields["created_ms"]),
-            int(fields.get("requests_per_second", 0)),
-            int(fields.get("bytes_per_second", 0)),
-            tuple(map(str, fields.get("addresses", ()))),
-        )
-    except _UNREADABLE as error:
-        raise RemoteProtocolError(f"the system row {key[:80]!r} is not a token") from error
+    token_hash = _id_in_key(key, TOKEN_PREFIX, TOKEN_HASH_BYTES)
+    row = decode_value(value, _TokenValue)
+    if token_hash is None or row is None:
+        raise RemoteProtocolError(f"the system row {key[:80]!r} is not a token")
+    namespaces = frozenset(NamespaceId(bytes.fromhex(one)) for one in row.namespaces or ())
+    return Token(
+        token_hash,
+        row.id,
+        row.name,
+        AccountId(bytes.fromhex(row.account)),
+        frozenset(row.permissions),
+        None if row.namespaces is None else namespaces,
+        row.expires_at,
+        row.created_ms,
+        row.requests_per_second,
+        row.bytes_per_second,
+        row.addresses,
+    )
 
 
 def account_key(account: AccountId) -> bytes:
@@ -277,32 +315,26 @@ def account_key(account: AccountId) -> bytes:
 
 def encode_account(name: str) -> bytes:
     """Return the value of an account's row."""
-    return _compact({"name": name})
+    return encode_value({"name": name})
 
 
 def decode_account(key: bytes, value: bytes) -> Account:
     """Decode an account's row. Raises RemoteProtocolError if it is invalid."""
-    try:
-        account = AccountId(bytes.fromhex(key.removeprefix(ACCOUNT_PREFIX).decode("ascii")))
-        name = str(json.loads(value)["name"])
-    except _UNREADABLE as error:
-        raise RemoteProtocolError(f"the system row {key[:80]!r} is not an account") from error
-    if len(account) != ID_BYTES:
+    account, row = _id_in_key(key, ACCOUNT_PREFIX), decode_value(value, _AccountValue)
+    if account is None or row is None:
         raise RemoteProtocolError(f"the system row {key[:80]!r} is not an account")
-    return Account(account, name)
+    return Account(AccountId(account), row.name)
 
 
 def encode_leader(node: NodeId, term: int) -> bytes:
     """Return the value of the leader row."""
-    return _compact({"node": node.hex(), "term": term})
+    return encode_value({"node": node.hex(), "term": term})
 
 
 def decode_leader(value: bytes) -> NodeId | None:
     """Return the node that the leader row names, or None if the row is invalid."""
-    try:
-        return NodeId(bytes.fromhex(json.loads(value)["node"]))
-    except _UNREADABLE:
-        return None
+    row = decode_value(value, _LeaderValue)
+    return None if row is None else NodeId(bytes.fromhex(row.node))
 
 
 def encode_voters(*sets: Iterable[VoterId]) -> bytes:
@@ -311,22 +343,14 @@ def encode_voters(*sets: Iterable[VoterId]) -> bytes:
     fields: dict[str, Any] = {
         name: sorted(map(_voter_id_text, one)) for name, one in zip(names, sets, strict=True)
     }
-    return _compact(fields)
+    return encode_value(fields)
 
 
 def decode_voters(value: bytes, version: Version) -> Voters:
     """Decode the voters row. An invalid row has one empty set."""
-    try:
-        fields = json.loads(value)
-        sets = tuple(
-            frozenset(map(_parse_voter_id, fields[name]))
-            for name in ("nodes", "next")
-            if name in fields
-        )
-    except (*_UNREADABLE, AttributeError):
-        return Voters((frozenset(),), version)
-    is_valid = sets and all(0 < len(one) <= VOTERS_MAX for one in sets)
-    return Voters(sets if is_valid else (frozenset(),), version)
+    row = decode_value(value, _VotersValue)
+    sets = [[]] if row is None else [row.nodes] if row.next is None else [row.nodes, row.next]
+    return Voters(tuple(frozenset(map(_parse_voter_id, one)) for one in sets), version)
 
 
 def _voter_id_text(voter_id: VoterId) -> str:
@@ -335,12 +359,7 @@ def _voter_id_text(voter_id: VoterId) -> str:
 
 def _parse_voter_id(text: str) -> VoterId:
     node, _, disk = text.partition("/")
-    voter_id = VoterId(
-        NodeId(bytes.fromhex(node)), DiskId(bytes.fromhex(disk)) if disk else FIRST_DISK
-    )
-    if len(voter_id.node) != ID_BYTES or len(voter_id.disk) != DISK_BYTES:
-        raise ValueError(text)
-    return voter_id
+    return VoterId(NodeId(bytes.fromhex(node)), DiskId(bytes.fromhex(disk)) if disk else FIRST_DISK)
 
 
 def removed_key(node: NodeId) -> bytes:
@@ -350,7 +369,7 @@ def removed_key(node: NodeId) -> bytes:
 
 def encode_removed(name: str, removed_ms: int) -> bytes:
     """Return the value of the row of a removed member."""
-    return _compact({"name": name, "removed_ms": removed_ms})
+    return encode_value({"name": name, "removed_ms": removed_ms})
 
 
 def removed_node(key: bytes) -> NodeId | None:
@@ -360,11 +379,16 @@ def removed_node(key: bytes) -> NodeId | None:
 
 def node_in_key(key: bytes, prefix: bytes) -> NodeId | None:
     """Return the node id in hex behind a prefix, or None if the key is invalid."""
+    node = _id_in_key(key, prefix)
+    return None if node is None else NodeId(node)
+
+
+def _id_in_key(key: bytes, prefix: bytes, id_bytes: int = ID_BYTES) -> bytes | None:
     try:
-        node = bytes.fromhex(key.removeprefix(prefix).decode("ascii"))
+        found = bytes.fromhex(key.removeprefix(prefix).decode("ascii"))
     except ValueError:
         return None
-    return NodeId(node) if len(node) == ID_BYTES else None
+    return found if len(found) == id_bytes else None
 
 
 def settings_as_json(settings: ClusterSettings) -> dict[str, Any]:
@@ -379,24 +403,15 @@ def settings_as_json(settings: ClusterSettings) -> dict[str, Any]:
 
 def encode_settings(settings: ClusterSettings) -> bytes:
     """Return the value of the settings row."""
-    return _compact(settings_as_json(settings))
+    return encode_value(settings_as_json(settings))
 
 
 def decode_settings(value: bytes) -> ClusterSettings:
     """Decode the settings row. An invalid row counts as one without fields."""
-    try:
-        fields = json.loads(value)
-        wanted = fields.get("voters", VOTERS_DEFAULT)
-        if isinstance(wanted, list):
-            wanted = tuple(NodeId(bytes.fromhex(node)) for node in wanted)
-            is_valid = 0 < len(wanted) <= VOTERS_MAX and {len(one) for one in wanted} == {ID_BYTES}
-        else:
-            is_valid = type(wanted) is int and 0 < wanted <= VOTERS_MAX
-        acknowledge = ACKNOWLEDGE_NAMES[fields.get("acknowledge", "majority")]
-        settings = ClusterSettings(
-            wanted, acknowledge, int(fields.get("replace_after_s", REPLACE_VOTER_S))
-        )
-    except (*_UNREADABLE, AttributeError):
-        return ClusterSettings()
-    is_valid = is_valid and acknowledge != Acknowledge.DEFAULT and settings.replace_after_s > 0
-    return settings if is_valid else ClusterSettings()
+    row = decode_value(value, _SettingsValue) or _SettingsValue()
+    wanted = row.voters
+    return ClusterSettings(
+        wanted if isinstance(wanted, int) else tuple(NodeId(bytes.fromhex(one)) for one in wanted),
+        ACKNOWLEDGE_NAMES[row.acknowledge],
+        row.replace_after_s,
+    )

@@ -305,7 +305,7 @@ class SharedState:
         return self.clock_ms() - self.now.wall_ms if self.leads else None
 
     def is_wall_clock_confirmed(self) -> bool | None:
-        """Return whether the wall clocks of most nodes, this one included, are at most
+        """Return whether the wall clocks of a majority of the nodes, this one included, are at most
         `leader_skew_ms_max` behind this node's. Return None without peers.
         """
         skew_ms = self.peers_skew_ms()

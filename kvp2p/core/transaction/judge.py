@@ -360,7 +360,7 @@ class _Judge:
                 key = system_rows.namespace_key(operation.namespace)
                 row = encode_row(Kind.TOMBSTONE, b"", None, 0, version)
             case CreateNamespace():
-                made = system_rows.Namespace(
+                made = system_rows.StoredNamespace(
                     operation.namespace,
                     operation.account,
                     operation.title,
@@ -380,7 +380,7 @@ class _Judge:
                 assert_never(operation)
         return namespace, key, row
 
-    def _namespace(self, namespace: NamespaceId) -> system_rows.Namespace | None:
+    def _namespace(self, namespace: NamespaceId) -> system_rows.StoredNamespace | None:
         """Return a namespace if it exists and its system row is valid."""
         if namespace == SYSTEM_NAMESPACE or not self._is_live(namespace):
             return None
@@ -426,7 +426,7 @@ def _no_namespace(namespace: NamespaceId) -> Outcome:
     return refused("namespace_not_found", f"there is no namespace {namespace.hex()}")
 
 
-def _decode_if_valid(entry: Entry) -> system_rows.Namespace | None:
+def _decode_if_valid(entry: Entry) -> system_rows.StoredNamespace | None:
     """Return the namespace that a system row describes, or None if the row is invalid.
 
     Operators can write system rows directly, so a row may be invalid.

@@ -311,7 +311,6 @@ def _rows_of_snapshot(
 # history has kept.
 # Keeps true: the positions of an atomic write have consecutive stamps, and all its rows have the
 # version of the last position. So the version of a row may be a little greater than its position.
-# In and out: a read transaction and a position in, a row out. This module changes nothing.
 
 
 def written_row(

@@ -22,7 +22,7 @@ from kvp2p.net.addresses import tls_problem
 _RECORD_BYTES_MAX: Final = 16_384
 # A step of a handshake takes up to some milliseconds. With this lock, there is only one step in
 # each round of trio's scheduler. So a crowd of new clients does not delay the others.
-_turn: Final = trio.Lock()
+_handshake_lock: Final = trio.Lock()
 
 
 class TlsSocket:
@@ -161,7 +161,7 @@ async def open_tls(
         )
         while True:
             try:
-                async with _turn:
+                async with _handshake_lock:
                     tls.do_handshake()
                 break
             except ssl.SSLWantReadError:

@@ -37,9 +37,9 @@ reads the store.
 
 from __future__ import annotations
 
-import json
-from typing import Any
+from typing import Any, TypeVar
 
+import msgspec
 from starlette.applications import Starlette
 from starlette.exceptions import HTTPException
 from starlette.middleware import Middleware
@@ -48,6 +48,7 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from kvp2p import __version__
+from kvp2p.client.admin_documents import Health, NamespaceStatus, NodeStatus
 from kvp2p.core.data.system_rows import Permission
 from kvp2p.core.errors import NodeUnavailable, RemoteProtocolError
 from kvp2p.net.addresses import CONSOLE_PATH
@@ -63,10 +64,10 @@ from kvp2p.server.api.cloudflare.path_matching import is_cloudflare
 from kvp2p.server.api.cloudflare.route_table import cloudflare_routes
 from kvp2p.server.api.console_files import ConsoleFiles
 from kvp2p.server.api.endpoints import Endpoints, Handler
+from kvp2p.server.api.guard import ApiGuard
 from kvp2p.server.api.json_responses import json_response
 from kvp2p.server.api.metrics import CERTIFICATE_EXPIRY, TrafficHistory
 from kvp2p.server.api.request_arrival import ArrivalMiddleware, IdleClock
-from kvp2p.server.api.request_guard import RequestGuard
 from kvp2p.server.audit import audit_log
 from kvp2p.server.audit.audit_log import SHOW_CLUSTER, AuditLog, Operation
 from kvp2p.server.config import CA_FILE, NodeConfig
@@ -75,6 +76,8 @@ from kvp2p.server.http.port_certificate import PortCertificate
 from kvp2p.server.tokens.token_limits import SharedRates
 from kvp2p.server.unix_socket.node_client import NodeClient
 from kvp2p.store.reads.replica import Replica
+
+T = TypeVar("T")
 
 
 class Api:
@@ -97,7 +100,7 @@ class Api:
         self._node = node
         self._config = config
         self._permissions = ClusterPermissions(replica, node)
-        guard = RequestGuard(replica, node, audit, rates)
+        guard = ApiGuard(replica, node, audit, rates)
         self.endpoints = Endpoints(config.data_url, guard, node)
         self.pauses = PauseDetector(IdleClock())
         self.accounts = AdminAccounts(self._permissions, node)
@@ -106,7 +109,9 @@ class Api:
         self.journal = JournalRoutes(self._permissions, node)
         self.authority = AdminAuthority(self._permissions, node)
         self.nodes = AdminNodes(self._permissions, self._status, str(config.directory / CA_FILE))
-        self.traffic = TrafficHistory(self._permissions, lambda: self._query_node("metrics"))
+        self.traffic = TrafficHistory(
+            self._permissions, lambda: self._query_node("metrics", dict[str, Any])
+        )
 
     def application(self) -> Starlette:
         """Return the ASGI application."""
@@ -222,14 +227,14 @@ class Api:
         with self._replica.view() as view:
             identity = view.transaction.identity
         return json_response(
-            {
-                "name": identity.name,
-                "node_id": identity.node.hex(),
-                "cluster_id": identity.cluster.hex(),
-                "version": __version__,
-                "data_url": self._config.data_url,
-                "api_url": self._config.api_url,
-            }
+            Health(
+                name=identity.name,
+                node_id=identity.node.hex(),
+                cluster_id=identity.cluster.hex(),
+                version=__version__,
+                data_url=self._config.data_url,
+                api_url=self._config.api_url,
+            )
         )
 
     async def metrics(self, request: Request) -> Response:
@@ -240,7 +245,7 @@ class Api:
         from kvp2p.server.api.metrics import exposition
 
         self._permissions.require(request, Permission.READ)
-        samples = await self._query_node("metrics")
+        samples = await self._query_node("metrics", dict[str, Any])
         samples[CERTIFICATE_EXPIRY] = self._earliest_expiry(samples.get(CERTIFICATE_EXPIRY)) or 0
         try:
             return Response(exposition(samples), media_type=CONTENT_TYPE_LATEST)
@@ -256,39 +261,32 @@ class Api:
         self._permissions.require(request, Permission.ADMIN)
         return json_response(await self._status())
 
-    async def _status(self) -> dict[str, Any]:
-        document = await self._query_node("status")
-        namespaces = []
+    async def _status(self) -> NodeStatus:
+        status = await self._query_node("status", NodeStatus)
         known = self._replica.namespaces()
         with self._replica.view() as view:
             for one in known:
                 totals = view.transaction.totals(one.namespace)
-                namespaces.append(
-                    {
-                        "id": one.namespace.hex(),
-                        "title": one.title,
-                        "account": one.account.hex(),
-                        "keys": 0 if totals is None else totals.live,
-                        "rows": 0 if totals is None else totals.rows,
-                        "state_hash": f"{0 if totals is None else totals.state_hash:032x}",
-                    }
+                status.namespaces.append(
+                    NamespaceStatus(
+                        id=one.namespace.hex(),
+                        title=one.title,
+                        account=one.account.hex(),
+                        keys=0 if totals is None else totals.live,
+                        rows=0 if totals is None else totals.rows,
+                        state_hash=f"{0 if totals is None else totals.state_hash:032x}",
+                    )
                 )
-        document["certificate_expires_at"] = self._earliest_expiry(
-            document.get("certificate_expires_at")
-        )
-        document["certificate_problem"] = self._certificate.problem
-        return {**document, "namespaces": namespaces}
+        status.certificate_expires_at = self._earliest_expiry(status.certificate_expires_at)
+        status.certificate_problem = self._certificate.problem
+        return status
 
     def _earliest_expiry(self, own: int | None) -> int | None:
         """Return when the first certificate of this node expires: its own, or the operator's."""
         return min(filter(None, (own, self._certificate.expires_at())), default=None)
 
-    async def _query_node(self, what: str) -> dict[str, Any]:
-        body = await self._node.query(what)
+    async def _query_node(self, what: str, kind: type[T]) -> T:
         try:
-            document = json.loads(body)
-        except ValueError as error:
-            raise NodeUnavailable(f"the node sent invalid JSON for its {what}") from error
-        if not isinstance(document, dict):
-            raise NodeUnavailable(f"the node sent no JSON object for its {what}")
-        return document
+            return msgspec.json.decode(await self._node.query(what), type=kind)
+        except msgspec.DecodeError as error:
+            raise NodeUnavailable(f"the node sent invalid JSON for its {what}: {error}") from error

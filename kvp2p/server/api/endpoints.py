@@ -1,7 +1,7 @@
 """Turns handlers of the API port into endpoints.
 
 Decides: the response to each error that a handler raises.
-Keeps true: each request is checked and logged by `RequestGuard`, and counted.
+Keeps true: each request is checked and logged by `ApiGuard`, and counted.
 In and out: `endpoint` wraps a handler. `samples` returns the counters.
 """
 
@@ -17,8 +17,8 @@ from starlette.responses import Response
 
 from kvp2p.core.data.operations import Ending
 from kvp2p.core.errors import NodeUnavailable, RequestError, StoreError
+from kvp2p.server.api.guard import ApiGuard, guarded
 from kvp2p.server.api.json_responses import error_response, has_begun_write
-from kvp2p.server.api.request_guard import RequestGuard, guarded
 from kvp2p.server.audit.audit_log import Operation
 from kvp2p.server.http.consistency import is_linearizable, not_linearizable
 from kvp2p.server.unix_socket.node_client import NodeClient
@@ -31,7 +31,7 @@ _LOG = structlog.get_logger("kvp2p.api")
 class Endpoints:
     """Turns handlers into endpoints, and counts their responses."""
 
-    def __init__(self, data_url: str, guard: RequestGuard, node: NodeClient) -> None:
+    def __init__(self, data_url: str, guard: ApiGuard, node: NodeClient) -> None:
         self._node = node
         self.guard = guard
         self._data_url = data_url

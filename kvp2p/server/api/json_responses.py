@@ -14,6 +14,7 @@ from collections.abc import Mapping
 from contextlib import aclosing
 from typing import Final
 
+from msgspec import to_builtins
 from starlette.requests import Request
 from starlette.responses import Response
 
@@ -31,9 +32,9 @@ def json_response(
     document: object, status: int = 200, headers: Mapping[str, str] | None = None
 ) -> Response:
     """Return a response with a JSON document."""
-    body = json.dumps(document, separators=(",", ":"), ensure_ascii=False).encode(
-        "utf-8", "backslashreplace"
-    )
+    body = json.dumps(
+        document, separators=(",", ":"), ensure_ascii=False, default=to_builtins
+    ).encode("utf-8", "backslashreplace")
     return Response(
         body,
         status,

@@ -177,7 +177,7 @@ METRIC_HELP: Final = {
     ),
     "kvp2p_node_syncs_total": "Syncs to the disk. Writes that arrive together share one sync.",
     "kvp2p_node_batches_in_flight": (
-        "Sets of changes that wait for the disk. The number stays high if the disk is too slow."
+        "Sets of changes that are queued for fsync. The number stays high if the disk is too slow."
     ),
     # --- what the store keeps
     "kvp2p_node_tombstones": "Deleted keys that still take up space in the store.",

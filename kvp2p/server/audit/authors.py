@@ -21,17 +21,17 @@ _BLOCK_BYTES: Final = 256 * 1024  # other threads wait while one is searched, fo
 _VERSION: Final = re.compile(rb',"version":"([0-9a-f]{40})"')
 
 
-class Author(NamedTuple):
+class LoggedAuthor(NamedTuple):
     """The token with which a version was written."""
 
     token: str
     token_id: str
 
 
-def find_authors(path: Path, versions: Iterable[Version]) -> dict[Version, Author]:
+def find_authors(path: Path, versions: Iterable[Version]) -> dict[Version, LoggedAuthor]:
     """Return the authors of the versions that the file has. A missing file has none."""
     wanted = {version.hex().encode(): version for version in versions}
-    authors: dict[Version, Author] = {}
+    authors: dict[Version, LoggedAuthor] = {}
     with suppress(OSError):
         for block in _blocks_from_the_end(path):
             for found in _VERSION.finditer(block):
@@ -57,10 +57,10 @@ def _blocks_from_the_end(path: Path) -> Iterator[bytes]:
             end = start + first_line_at
 
 
-def _author(block: bytes, at: int) -> Author | None:
+def _author(block: bytes, at: int) -> LoggedAuthor | None:
     line = block[block.rfind(b"\n", 0, at) + 1 :].partition(b"\n")[0]
     try:
         fields = json.loads(line)
-        return Author(fields.get("token_name", ""), fields["token_id"])
+        return LoggedAuthor(fields.get("token_name", ""), fields["token_id"])
     except (ValueError, KeyError):
         return None  # the line is unfinished, or the write came through a port without tokens

@@ -53,18 +53,16 @@ def parse_destination(text: str) -> Destination:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AuditSettings:
-    """The section `[audit]` of a configuration.
+    """The section `[audit]` of a configuration."""
 
-    to          a path after `file:` is relative to the data directory
-    keys        which operations on keys are logged: `none`, `writes` or `all`
-    bytes_max   the size at which the file counts as full
-    when_full   `stop_log`: drop lines that cannot be written. `stop_writes`: refuse all changes
-                that must be logged, until the log can be written again
-    """
-
+    #: "file:PATH" (relative to the data directory), "stdout", "syslog", "syslog:/PATH/OF/SOCKET" or
+    #: "syslog:HOST:PORT".
     to: str = "file:audit.log"
-    keys: str = "none"
-    bytes_max: int = 1 << 30  # about four million lines; guess
+    keys: str = "none"  #: Which operations on keys are logged: "none", "writes" or "all".
+    #: The size at which the file counts as full. Guess: about four million lines.
+    bytes_max: int = 1 << 30
+    #: "stop_log" drops lines that cannot be written. "stop_writes" refuses all changes that must be
+    #: logged, until the log can be written again.
     when_full: str = "stop_log"
 
     def __post_init__(self) -> None:

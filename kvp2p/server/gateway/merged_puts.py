@@ -1,6 +1,6 @@
 """Merges the puts that arrive together into one write.
 
-Decides: which puts share a write: those of one token to one namespace that arrive in one turn and
+Decides: which puts share a write: those of one token to one namespace that arrive in one batch and
 have neither metadata, expiry, condition nor KV-Acknowledge. The node then handles one message
 instead of dozens.
 Keeps true:
@@ -51,7 +51,7 @@ PAUSED: Final = refused(
 
 
 class MergedPuts:
-    """The puts of the current turn. `submit` must be called before the turn ends.
+    """The puts of the current `RequestBatch`. `submit` must be called before it ends.
 
     `on_ended_at_once` is called when the puts end before `submit` returns, because the node client
     refuses them.
@@ -129,20 +129,20 @@ class MergedPuts:
             self.on_ended_at_once()
 
 
-# --- A turn: what a gateway does until its current task waits.
+# --- A request batch: what a gateway does until its current task waits.
 #
-# No other task runs meanwhile. All requests of a turn share one read transaction and one write.
+# No other task runs meanwhile. All requests of a batch share one read transaction and one write.
 
 
 @dataclass(frozen=True, slots=True)
-class Turn:
+class RequestBatch:
     """A task that answers requests must call `end` before it waits for anything."""
 
     view: CurrentView
     puts: MergedPuts
 
     def end(self) -> None:
-        """Send the puts of this turn, and end the read transaction."""
+        """Send the puts of this batch, and end the read transaction."""
         try:
             self.puts.submit()
         finally:

@@ -18,7 +18,10 @@ from functools import partial
 from typing import Final
 from urllib.parse import urlsplit
 
+import msgspec
+
 from kvp2p import __version__
+from kvp2p.client.admin_documents import Health
 from kvp2p.core.data.operations import (
     Acknowledge,
     Ending,
@@ -30,14 +33,14 @@ from kvp2p.core.data.operations import (
 )
 from kvp2p.core.errors import RequestError, StoreError
 from kvp2p.core.limits import WRITE_DEADLINE_MS
-from kvp2p.server.gateway.merged_puts import Turn
+from kvp2p.server.gateway.merged_puts import RequestBatch
 from kvp2p.server.gateway.native.read_router import ReadRouter
 from kvp2p.server.gateway.native.url_tokens import create_url_token, require_allowed_by_url_token
 from kvp2p.server.gateway.native.watch import WatchHandler
 from kvp2p.server.gateway.native.watcher import stream_head
 from kvp2p.server.gateway.native.writes import ANY_PUT, WriteHandler, without_value
 from kvp2p.server.gateway.request.exchange import Exchange
-from kvp2p.server.gateway.request.guard import RequestGuard
+from kvp2p.server.gateway.request.guard import DataPortGuard
 from kvp2p.server.gateway.request.headers import HeaderFields
 from kvp2p.server.gateway.request.target import Route, Target, parse_query
 from kvp2p.server.gateway.response.errors import error_response_for, outcome_response_for
@@ -78,13 +81,13 @@ _NO_ENVELOPE: Final = (
 class Router:
     """Answers requests."""
 
-    guard: RequestGuard
+    guard: DataPortGuard
     cors: Cors
     reads: ReadRouter
     watch_handler: WatchHandler
     write_handler: WriteHandler
     binding: BindingHandler
-    turn: Turn
+    batch: RequestBatch
     node: NodeClient
     pauses: PauseDetector
     data_url: str
@@ -92,7 +95,7 @@ class Router:
     ready_lag_ms_max: int | None
 
     def start(self, exchange: Exchange) -> None:
-        """Answer a request, or send its write. The caller must then end the `Turn`."""
+        """Answer a request, or send its write. The caller must then end the `RequestBatch`."""
         response: bytes | ValueStream | None
         try:
             self.guard.begin(exchange)
@@ -153,7 +156,7 @@ class Router:
         if target.route is Route.READINESS:
             return self._readiness(target)
         if target.route is Route.URL_TOKEN:
-            view, checker = self.turn.view.open(), self.guard.token_checker
+            view, checker = self.batch.view.open(), self.guard.token_checker
             return create_url_token(view, checker, target, fields)
         if target.route is Route.WATCH:
             fields.require_local("a watch")
@@ -170,7 +173,7 @@ class Router:
         self._reject_old_write(exchange)
         exchange.keys = [one.key for one in operations if isinstance(one, Put)]
         exchange.deleted_keys = [one.key for one in operations if not isinstance(one, Put)]
-        self.turn.puts.submit()  # the writes of a connection stay in order
+        self.batch.puts.submit()  # the writes of a connection stay in order
         self.node.submit_nowait(
             operations,
             WRITE_DEADLINE_MS,
@@ -204,7 +207,7 @@ class Router:
             exchange.end(error_response_for(exchange, error))
         else:
             assert isinstance(put, Put), "only values are uploaded"
-            self.turn.puts.submit()  # the writes of a connection stay in order
+            self.batch.puts.submit()  # the writes of a connection stay in order
             upload.submit(put, partial(_end_write, exchange, ANY_PUT), acknowledge, tokens)
 
     def _reject_old_write(self, exchange: Exchange) -> None:
@@ -238,16 +241,16 @@ class Router:
         return _readiness_response(is_ready=is_ready, reason=reason)
 
     def _health(self) -> bytes:
-        identity = self.turn.view.open().transaction.identity
-        document = {
-            "name": identity.name,
-            "node_id": identity.node.hex(),
-            "cluster_id": identity.cluster.hex(),
-            "version": __version__,
-            "data_url": self.data_url,
-            "api_url": self.api_url,
-        }
-        return json_response(json.dumps(document).encode("ascii"))
+        identity = self.batch.view.open().transaction.identity
+        document = Health(
+            name=identity.name,
+            node_id=identity.node.hex(),
+            cluster_id=identity.cluster.hex(),
+            version=__version__,
+            data_url=self.data_url,
+            api_url=self.api_url,
+        )
+        return json_response(msgspec.json.encode(document))
 
     def _operation(self, exchange: Exchange) -> Operation:
         """Return the operation of a write. Raises RequestError and StoreError."""
@@ -270,17 +273,17 @@ class Router:
         assert exchange.fields is not None
         if exchange.target.is_open:
             return ()
-        view, checker = self.turn.view.open(), self.guard.token_checker
+        view, checker = self.batch.view.open(), self.guard.token_checker
         return (checker.token(view, exchange.fields.authorization).token_hash,)
 
     def _submit(self, exchange: Exchange, operation: Operation, acknowledge: Acknowledge) -> None:
         if is_plain_put(operation) and acknowledge == Acknowledge.DEFAULT:
             assert isinstance(operation, Put), "it is plain"
-            self.turn.puts.add(
+            self.batch.puts.add(
                 operation, partial(_end_write, exchange, ANY_PUT), self._tokens(exchange)
             )
             return
-        self.turn.puts.submit()  # the writes of a connection stay in order
+        self.batch.puts.submit()  # the writes of a connection stay in order
         answered = without_value(operation)
         self.node.submit_nowait(
             (operation,),

@@ -42,13 +42,13 @@ from kvp2p.server.gateway.connection.new_client import NewClient, reject
 from kvp2p.server.gateway.connection.repeated_requests import RepeatedRequests
 from kvp2p.server.gateway.counters import Counters
 from kvp2p.server.gateway.current_view import CurrentView, node_lag_s
-from kvp2p.server.gateway.merged_puts import MergedPuts, Turn
+from kvp2p.server.gateway.merged_puts import MergedPuts, RequestBatch
 from kvp2p.server.gateway.native.get import GetHandler
 from kvp2p.server.gateway.native.history import HistoryHandler
 from kvp2p.server.gateway.native.read_router import KeyWaits, ReadRouter
 from kvp2p.server.gateway.native.watch import Watchers, WatchHandler
 from kvp2p.server.gateway.native.writes import WriteHandler
-from kvp2p.server.gateway.request.guard import RequestGuard
+from kvp2p.server.gateway.request.guard import DataPortGuard
 from kvp2p.server.gateway.request.port_rules import DataPortRules, NamespacePortRules, PortRules
 from kvp2p.server.gateway.response.delayed import DelayedResponses
 from kvp2p.server.gateway.response.responses import error_response, refresh_heads
@@ -60,6 +60,7 @@ from kvp2p.server.http.pause_detector import PauseDetector
 from kvp2p.server.http.port_certificate import PortCertificate
 from kvp2p.server.http.uploads import BodyMemory, LargeWriteQueue
 from kvp2p.server.http.value_stream import ValueStreams
+from kvp2p.server.tokens.request_policy import RequestPolicy
 from kvp2p.server.tokens.token_check import TokenChecker
 from kvp2p.server.tokens.token_limits import SharedRates, TokenRules
 from kvp2p.server.unix_socket.node_client import NodeClient
@@ -109,8 +110,8 @@ class Gateway:
         view = CurrentView(replica, self.token_checker)
         pauses = PauseDetector(clock)
         puts = MergedPuts(node, pauses, is_enabled=merges_puts)
-        turn = Turn(view, puts)
-        resume_queue = ResumeQueue(nursery, turn)
+        batch = RequestBatch(view, puts)
+        resume_queue = ResumeQueue(nursery, batch)
         puts.on_ended_at_once = resume_queue.resume_all_soon
         node.on_ended = resume_queue.resume_all
         delayed = DelayedResponses(nursery, view, resume_queue.resume_all)
@@ -136,16 +137,16 @@ class Gateway:
             body_memory=BodyMemory(),
             large_writes=LargeWriteQueue(large_write_bytes_max),
             pauses=pauses,
-            turn=turn,
+            batch=batch,
             get_handler=get_handler,
             router=Router(
-                RequestGuard(view, self.token_checker, self._rules, audit),
+                DataPortGuard(view, self.token_checker, RequestPolicy(self._rules, audit)),
                 Cors(settings.cors_origins, api_url, api_port),
                 reads,
                 WatchHandler(view, self.token_checker, self._rules, self._watchers),
                 WriteHandler(view, self.token_checker),
                 BindingHandler(view, self.token_checker, self.streams, node, replica.now, delayed),
-                turn,
+                batch,
                 node,
                 pauses,
                 data_url,
@@ -154,12 +155,12 @@ class Gateway:
             ),
             resume_queue=resume_queue,
             poll=ClientPoll(
-                turn,
+                batch,
                 # Only a `Connection` has a pattern.
                 cast(
                     "RepeatedHandler",
                     RepeatedRequests(
-                        turn,
+                        batch,
                         get_handler,
                         self.token_checker,
                         pauses,
@@ -204,7 +205,7 @@ class Gateway:
             for connection in list(self._connections):
                 connection.drain()
         finally:
-            self.context.turn.end()
+            self.context.batch.end()
         with trio.move_on_after(REQUESTS_DRAIN_SECONDS):
             while self._connections:
                 self._all_closed = trio.Event()
@@ -324,7 +325,7 @@ class Gateway:
                 for connection in [one for one in self._connections if one.deadline <= now]:
                     connection.expire()
             finally:
-                self.context.turn.end()
+                self.context.batch.end()
             if now >= tick_at:
                 tick_at = now + TICK_SECONDS - interval / 2  # tolerate inexact sleeps
                 self._tick()

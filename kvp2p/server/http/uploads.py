@@ -4,7 +4,7 @@ Decides: where the value is cut into chunks, when the next chunk is sent, and wh
 from the client.
 Keeps true:
 * I9. An upload holds the chunk that is arriving, and up to UPLOAD_CHUNKS_UNANSWERED_MAX chunks that
-  the node has not stored yet. Each of them uses a chunk buffer of `uploads.py`.
+  the node has not stored yet. Each of them uses a chunk buffer of `BodyMemory`.
 * Nothing is sent to the node before `begin`: the caller checks the request first.
 * The node keeps the chunks until `close`. So every upload must be closed.
 In and out: `feed` and `finish` bring the body. The owner calls `advance` after them, and after
@@ -495,7 +495,9 @@ class BodyMemory:
         return True
 
     def wait_for_buffer(self, on_buffer: Callable[[], None]) -> None:
-        """Take a chunk buffer as soon as it is the caller's turn, and then call `on_buffer`."""
+        """Take a chunk buffer as soon as the caller is first in the queue, and then call
+        `on_buffer`.
+        """
         self._waiting.append(on_buffer)
 
     def stop_waiting(self, on_buffer: Callable[[], None]) -> None:

@@ -15,7 +15,7 @@ import time
 from dataclasses import replace
 from itertools import islice
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import structlog
 import trio
@@ -161,14 +161,7 @@ class Certificates:
             raise RequestError("bad_request", _USED)
         raise RequestError(outcome.code, f"{outcome.message}. {_TRY_AGAIN}")
 
-    def status(self) -> dict[str, Any]:
-        """Return the fields of the status document about certificates."""
-        return {
-            "certificate_expires_at": self.credentials.expires_at,
-            "unseen_members": [node.hex() for node in self._unseen_members()],
-        }
-
-    def _unseen_members(self) -> list[NodeId]:
+    def unseen_members(self) -> list[NodeId]:
         """Return the nodes that have joined, but have never started."""
         with self._store.read() as txn:
             rows = islice(system_rows_under(txn, ADMITTED_PREFIX), _ADMITTED_MAX)

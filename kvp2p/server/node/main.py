@@ -13,10 +13,10 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
-from typing import Any
 
 import structlog
 import trio
+from msgspec import structs
 
 from kvp2p.core.data.messages import Member
 from kvp2p.core.transaction.store_port import Identity
@@ -28,7 +28,8 @@ from kvp2p.server.config import SOCKET_FILE, STORE_DIRECTORY, NodeConfig
 from kvp2p.server.node.certificates import Certificates
 from kvp2p.server.node.replica_driver import ReplicaDriver
 from kvp2p.server.node.status import (
-    Counters,
+    CounterSums,
+    StoreEncryption,
     audit_log_problem,
     mesh_counters,
     own_counters,
@@ -36,7 +37,6 @@ from kvp2p.server.node.status import (
     status_document,
     store_gauges,
 )
-from kvp2p.server.node.store_encryption import StoreEncryption
 from kvp2p.server.node.token_recovery import TokenRecovery
 from kvp2p.server.node.write_tracing import WriteTracer
 from kvp2p.server.unix_socket.node_server import LocalServer
@@ -46,7 +46,7 @@ from kvp2p.store.lmdb_store import LmdbStore
 # How often the store looks for read transactions of dead processes, and removes them. As long as a
 # read transaction exists, the store cannot reuse the pages that were freed after it began.
 _READER_CHECK_S = 10.0
-# How long a busy Python thread may run before another thread gets its turn. Each write switches
+# How long a busy Python thread may run before another thread runs. Each write switches
 # several times between the store thread and the event loop. With Python's default, each switch
 # could take 5 ms.
 _SWITCH_INTERVAL_S = 0.0005
@@ -124,22 +124,23 @@ async def _serve(
         settings=config.mesh,
     )
     driver.dialler, certificates.driver = mesh, driver
-    counters, tracer = Counters(), WriteTracer(driver)
+    counters, tracer = CounterSums(), WriteTracer(driver)
 
     def sums() -> dict[str, float]:
         counters.report(_OWN_COUNTERS, tuple(audit.samples().items()))
         return counters.sums()
 
-    documents: dict[str, Callable[[], dict[str, Any]]] = {
-        "status": lambda: {
-            **status_document(driver, identity, config.ready_lag_ms_max, mesh.failed_dials),
-            **certificates.status(),
-            "plain_http": config.answers_plain_http_to_others,
-            "audit_log": audit_log_problem(sums()),
-            "encryption": encryption.status(),
-            "store_bytes": store.used_bytes(),
-            "disk_free_bytes": store.free_bytes(),
-        },
+    documents: dict[str, Callable[[], object]] = {
+        "status": lambda: structs.replace(
+            status_document(driver, identity, config.ready_lag_ms_max, mesh.failed_dials),
+            certificate_expires_at=certificates.credentials.expires_at,
+            unseen_members=[node.hex() for node in certificates.unseen_members()],
+            plain_http=config.answers_plain_http_to_others,
+            audit_log=audit_log_problem(sums()),
+            encryption=encryption.status(),
+            store_bytes=store.used_bytes(),
+            disk_free_bytes=store.free_bytes(),
+        ),
         "metrics": lambda: {
             **sums(),
             **own_counters(driver),
@@ -159,14 +160,14 @@ async def _serve(
         token_recovery=TokenRecovery(driver, identity, audit),
     )
 
-    def end_turn() -> None:
+    def report_changes() -> None:
         if server.is_report_due():
             server.report(*readiness(driver, config.ready_lag_ms_max, mesh.failed_dials))
         else:
             server.send_answers()
         leadership.update()
 
-    driver.on_turn_end = end_turn
+    driver.on_events_handled = report_changes
     async with process.supervised() as drain, trio.open_nursery() as nursery:
         await nursery.start(mesh.run, config.host, config.mesh_port)
         await nursery.start(driver.run)
@@ -198,7 +199,7 @@ def _check_readers(store: LmdbStore) -> None:
 
 
 class LeadershipRecord:
-    """Compares the role of this node with its last one. Call `update` after each turn."""
+    """Compares the role of this node with its last one. Call `update` after each event batch."""
 
     def __init__(self, driver: ReplicaDriver, audit: AuditLog) -> None:
         self._driver = driver

@@ -82,13 +82,13 @@ from kvp2p.core.transaction.system_state import voters_of
 from kvp2p.net.clocks import MONOTONIC_CLOCK, MonotonicClock, WallClock
 
 MS = 1_000_000
-_EVENTS_PER_TURN = 64  # events handled before other tasks run; guess
+_EVENT_BATCH_MAX = 64  # events handled before other tasks run; guess
 OutcomeCallback = Callable[[Outcome], None]
 
 log = structlog.get_logger("kvp2p.replica")
 
 
-class Link(Protocol):
+class LinkPort(Protocol):
     """The interface to a peer's link that the driver needs."""
 
     def try_send(self, message: Message) -> bool:
@@ -102,7 +102,7 @@ class Link(Protocol):
         ...
 
 
-class Dialler(Protocol):
+class MeshPort(Protocol):
     """The interface to the mesh that the driver needs."""
 
     def connect(self, node: NodeId | None, url: str) -> None: ...
@@ -131,10 +131,10 @@ class ReplicaDriver:
         self.monotonic_clock: MonotonicClock = MONOTONIC_CLOCK
         self.machine = ReplicaMachine(settings, random.SystemRandom())
         self.writer: Writer = StoreWriter(store, self._on_results)
-        self.dialler: Dialler | None = None  # set by the node before `run`
-        # Called at the end of each turn. In one turn the machine handles up to _EVENTS_PER_TURN
+        self.dialler: MeshPort | None = None  # set by the node before `run`
+        # Called after each batch of events. In one batch the machine handles up to _EVENT_BATCH_MAX
         # events.
-        self.on_turn_end: Callable[[], None] = lambda: None
+        self.on_events_handled: Callable[[], None] = lambda: None
         self.messages_dropped = 0
         self._slept_ns = 0
         self._me = me
@@ -147,9 +147,9 @@ class ReplicaDriver:
         self._timer_set = trio.lowlevel.ParkingLot()
         # The link to each peer. It changes only when the machine handles PeerUp and PeerDown, so
         # that the machine and the driver always agree on which links exist.
-        self._links: dict[NodeId, Link] = {}
+        self._links: dict[NodeId, LinkPort] = {}
         # one link for each PeerUp event in the inbox, in the same order
-        self._new_links: deque[Link] = deque()
+        self._new_links: deque[LinkPort] = deque()
         # The requests of each peer for stored data, in two queues: one for chunks (with True in its
         # key) and one for all others. So other requests never wait for a large value.
         self._store_requests: dict[
@@ -243,7 +243,7 @@ class ReplicaDriver:
         members = getattr(self.machine, "members", None)
         return peer.hex() if members is None else members.name_of(peer)
 
-    async def on_link_up(self, peer: NodeId, link: Link) -> None:
+    async def on_link_up(self, peer: NodeId, link: LinkPort) -> None:
         """Report a new link to the machine as a PeerUp event.
 
         No message is sent on the link before the machine has handled this event. By then the
@@ -357,10 +357,10 @@ class ReplicaDriver:
                     raise self._failure
 
     def handle_events(self) -> None:
-        """Handle the events in the inbox, up to _EVENTS_PER_TURN.
+        """Handle the events in the inbox, up to _EVENT_BATCH_MAX.
 
         The task `run` does this whenever there are events. Code that has added events may call it
-        too, to save a turn of the scheduler. That is a tenth of the time of a write.
+        too, to save a scheduler round. That is a tenth of the time of a write.
         Errors are not raised here, but by `run`: they concern the node, not the caller.
         """
         if self._failure is not None or not self._has_started:
@@ -369,12 +369,12 @@ class ReplicaDriver:
             # Read the clocks only once. That is enough, because all events from outside
             # happened before this reading.
             now = self.now()
-            for _ in range(_EVENTS_PER_TURN):
+            for _ in range(_EVENT_BATCH_MAX):
                 if not self._inbox:
                     break
                 self._handle(self._inbox.popleft(), now)
             self._room.unpark_all()
-            self.on_turn_end()
+            self.on_events_handled()
         except Exception as error:  # noqa: BLE001  `run` raises it
             self._failure = error
         if self._inbox or self._failure is not None:

@@ -1,21 +1,29 @@
 """The `status` document, and whether this node is ready.
 
-Decides: the field names of the document.
-In and out: the state of the replica machine in; JSON values out.
+In and out: the state of the replica machine in; a `NodeStatus` out.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import asdict
-from typing import Any
+from typing import Final
 
 import trio
 
 import kvp2p
+from kvp2p.client.admin_documents import (
+    EncryptionStatus,
+    LinkedMember,
+    NodeStatus,
+    OtherEpoch,
+    PeerStatus,
+    PurgeStatus,
+)
 from kvp2p.core.data.hybrid_clock import stamp_wall_ms
 from kvp2p.core.data.messages import Lane
 from kvp2p.core.data.operations import Acknowledge
+from kvp2p.core.errors import KvError
 from kvp2p.core.ids import VERSION_ZERO, version_stamp
 from kvp2p.core.limits import CLOCK_JUMP_WAIT_MS
 from kvp2p.core.machine.replica import ReplicaMachine
@@ -23,11 +31,13 @@ from kvp2p.core.machine.shared_state import SharedState
 from kvp2p.core.transaction.store_port import Identity
 from kvp2p.net.link import Traffic
 from kvp2p.server.node.replica_driver import ReplicaDriver
+from kvp2p.store.encryption.master_key import restart_problem, setting_of
+from kvp2p.store.encryption.whole_store import encryption_state, key_ring
 from kvp2p.store.lmdb_store import LmdbStore
 
 # The reason why a node is not ready names at most this many URLs that it cannot dial. Guess.
 _FAILED_DIALS_SHOWN_MAX = 3
-_NO_ROOM = "the disk of the leader, or of most voters, is full; only deletes work"
+_NO_ROOM = "the disk of the leader, or of a majority of the voters, is full; only deletes work"
 _NEEDS_ALL = (
     "writes need all voters, but one is missing. Start it, or run "
     "`kvp2p leader acknowledge majority`"
@@ -91,7 +101,9 @@ def write_refusal(machine: ReplicaMachine) -> str:
 
 
 def has_room(machine: ReplicaMachine) -> bool:
-    """Return False if the leader refuses puts, because its disk or most voters are full."""
+    """Return False if the leader refuses puts, because its disk or a majority of the voters are
+    full.
+    """
     shared, leader = machine.shared, machine.election.leader
     if leader is not None:
         return leader.has_room
@@ -112,18 +124,15 @@ def spare_voters(shared: SharedState) -> int:
     return shared.voters.spare(shared.connected_voter_ids())
 
 
-def other_epochs(machine: ReplicaMachine) -> list[dict[str, Any]]:
-    """Return the linked peers that have data in another epoch.
-
-    `would_lose_rows` says whether this node has something that the peer's epoch lacks.
-    """
+def other_epochs(machine: ReplicaMachine) -> list[OtherEpoch]:
+    """Return the linked peers that have data in another epoch."""
     return [
-        {
-            "node_id": node.hex(),
-            "epoch": digest.epoch.id.hex(),
-            "has_leader": digest.leader is not None,
-            "would_lose_rows": machine.epochs.has_more_than(digest.epoch, machine.log.last),
-        }
+        OtherEpoch(
+            node_id=node.hex(),
+            epoch=digest.epoch.id.hex(),
+            has_leader=digest.leader is not None,
+            would_lose_rows=machine.epochs.has_more_than(digest.epoch, machine.log.last),
+        )
         for node, peer in machine.shared.peers.items()
         if (digest := peer.foreign) is not None and digest.bootstrapped
     ]
@@ -142,7 +151,7 @@ def _clock_warning(driver: ReplicaDriver) -> str:
             " clock. Check the time of all machines. Then stop all nodes, and start them again"
         )
     return f"this machine's clock has jumped ahead by {seconds}. The cluster ignores the jump " + (
-        "because most other clocks do not agree. Correct the clocks that are wrong"
+        "because no majority of the clocks agrees. Correct the clocks that are wrong"
         if shared.peers
         else f"until it has lasted for {CLOCK_JUMP_WAIT_MS // 60_000} minutes"
     )
@@ -168,8 +177,8 @@ def status_document(
     identity: Identity,
     lag_ms_max: int | None,
     failed_dials: Mapping[str, str],
-) -> dict[str, Any]:
-    """Return the state of this node as JSON values."""
+) -> NodeStatus:
+    """Return the state of this node as far as the replica machine knows it."""
     machine = driver.machine
     shared = machine.shared
     shared.now = driver.now()
@@ -177,73 +186,73 @@ def status_document(
     refusal = write_refusal(machine)
     store, sets = shared.store, shared.voters.sets
     peers = [
-        {
-            "node_id": node.hex(),
-            "covered": peer.digest is not None and shared.position >= peer.digest.position,
-            "state_hash": peer.digest.state_hash.hex() if peer.digest is not None else None,
-            "diverged": peer.diverged,
-        }
+        PeerStatus(
+            node_id=node.hex(),
+            covered=peer.digest is not None and shared.position >= peer.digest.position,
+            state_hash=peer.digest.state_hash.hex() if peer.digest is not None else None,
+            diverged=peer.diverged,
+        )
         for node, peer in shared.peers.items()
     ]
-    return {
-        "name": identity.name,
-        "node_id": identity.node.hex(),
-        "cluster_id": identity.cluster.hex(),
-        "account_id": identity.account.hex(),
-        "version": kvp2p.__version__,
-        "leader": shared.leads,
-        "role": str(machine.election.role),
-        "waiting": machine.epochs.waiting,
-        "leader_node_id": None if shared.leader is None else shared.leader.hex(),
-        "term": shared.term,
-        "takes_writes": not refusal,
-        "write_refusal": refusal,
-        "has_room": has_room(machine),
-        "ready": is_ready,
-        "ready_reason": reason,
-        "disk_full": shared.disk_full_reason,
-        "pending_values": len(shared.pending.since),
-        "bootstrapped": store.bootstrapped,
-        "restored": not shared.is_voter and identity.node in shared.voters.nodes(),
-        "copied_nodes": {node.hex(): text for node, text in machine.copied_nodes.texts().items()},
-        "lag_ms": machine.readiness.lag_ms(),
-        "skew_ms": machine.readiness.skew_ms,
-        "leader_clock_ahead_ms": shared.leader_clock_ahead_ms(),
-        "clock_offset_ms": driver.wall_clock.offset_ms if driver.wall_clock.is_adjustable else None,
-        "state_hash": f"{store.state_hash:032x}",
-        "position": shared.position.hex(),
-        "last": store.tail.last.hex(),
-        "uncovered": None if store.uncovered == VERSION_ZERO else store.uncovered.hex(),
-        "tail_entries": len(store.tail.entries),
-        "epoch": store.epoch.id.hex(),
-        "fork": store.epoch.forks[-1].hex() if store.epoch.forks else None,
-        "other_epochs": other_epochs(machine),
-        "journal_rows": store.journal_size,
-        "diverged": machine.readiness.is_diverged,
-        "voters": sorted(node.hex() for node in shared.voters.nodes()),
-        "next_voters": sorted(one.node.hex() for one in sets[1]) if len(sets) > 1 else None,
-        "spare_voters": spare_voters(shared),
-        "purge": {
-            "gc_horizon": store.gc_horizon.hex(),
-            "gc_horizon_ms": stamp_wall_ms(version_stamp(store.gc_horizon)),
-            "tombstones": store.garbage.tombstones,
-            "log_positions": store.garbage.log_positions,
-        },
-        "peers": peers,
-        "members": [
-            {
-                "node_id": member.node.hex(),
-                "name": member.name,
-                "incarnation": member.incarnation,
-                "mesh_url": member.mesh_url,
-                "data_url": member.data_url,
-                "api_url": member.api_url,
-                "linked": member.node in shared.peers or member.node == identity.node,
-            }
+    return NodeStatus(
+        name=identity.name,
+        node_id=identity.node.hex(),
+        cluster_id=identity.cluster.hex(),
+        account_id=identity.account.hex(),
+        version=kvp2p.__version__,
+        leader=shared.leads,
+        role=str(machine.election.role),
+        waiting=machine.epochs.waiting,
+        leader_node_id=None if shared.leader is None else shared.leader.hex(),
+        term=shared.term,
+        takes_writes=not refusal,
+        write_refusal=refusal,
+        has_room=has_room(machine),
+        ready=is_ready,
+        ready_reason=reason,
+        disk_full=shared.disk_full_reason,
+        pending_values=len(shared.pending.since),
+        bootstrapped=store.bootstrapped,
+        restored=not shared.is_voter and identity.node in shared.voters.nodes(),
+        copied_nodes={node.hex(): text for node, text in machine.copied_nodes.texts().items()},
+        lag_ms=machine.readiness.lag_ms(),
+        skew_ms=machine.readiness.skew_ms,
+        leader_clock_ahead_ms=shared.leader_clock_ahead_ms(),
+        clock_offset_ms=driver.wall_clock.offset_ms if driver.wall_clock.is_adjustable else None,
+        state_hash=f"{store.state_hash:032x}",
+        position=shared.position.hex(),
+        last=store.tail.last.hex(),
+        uncovered=None if store.uncovered == VERSION_ZERO else store.uncovered.hex(),
+        tail_entries=len(store.tail.entries),
+        epoch=store.epoch.id.hex(),
+        fork=store.epoch.forks[-1].hex() if store.epoch.forks else None,
+        other_epochs=other_epochs(machine),
+        journal_rows=store.journal_size,
+        diverged=machine.readiness.is_diverged,
+        voters=sorted(node.hex() for node in shared.voters.nodes()),
+        next_voters=sorted(one.node.hex() for one in sets[1]) if len(sets) > 1 else None,
+        spare_voters=spare_voters(shared),
+        purge=PurgeStatus(
+            gc_horizon=store.gc_horizon.hex(),
+            gc_horizon_ms=stamp_wall_ms(version_stamp(store.gc_horizon)),
+            tombstones=store.garbage.tombstones,
+            log_positions=store.garbage.log_positions,
+        ),
+        peers=peers,
+        members=[
+            LinkedMember(
+                node_id=member.node.hex(),
+                name=member.name,
+                incarnation=member.incarnation,
+                mesh_url=member.mesh_url,
+                data_url=member.data_url,
+                api_url=member.api_url,
+                linked=member.node in shared.peers or member.node == identity.node,
+            )
             for member in machine.members.all()
             if member.node not in shared.removals
         ],
-    }
+    )
 
 
 # --- The counters of the `metrics` document: those of the node process, and of its local clients.
@@ -255,7 +264,7 @@ def status_document(
 # Reports have only integers. So a sum of durations arrives in microseconds, and leaves in seconds.
 
 
-class Counters:
+class CounterSums:
     """Sums the counters and gauges that the gateways and the api process report."""
 
     def __init__(self) -> None:
@@ -352,3 +361,64 @@ def mesh_counters(traffic: Mapping[Lane, Traffic]) -> dict[str, int]:
         for lane, lane_traffic in traffic.items()
         for name, count in asdict(lane_traffic).items()
     }
+
+
+# --- Whether this node's store is encrypted, and whether the node could start again.
+#
+# Keeps true: the event loop never reads the master key or `kvp2p.toml`, because they may be on a
+# slow network disk. A thread reads them every CHECK_SECONDS.
+# In and out: the store in; the field `encryption` of the status document, and metrics, out.
+
+CHECK_SECONDS: Final = 1.0
+
+
+class StoreEncryption:
+    """The state of the encryption.
+
+    `problem` says what is wrong with the setting `master_key` or with the key, or is "".
+    """
+
+    def __init__(self, store: LmdbStore) -> None:
+        self._store = store
+        self.problem = _master_key_problem(store)
+
+    async def run(self) -> None:
+        """Update `problem` until cancelled."""
+        while True:
+            await trio.sleep(CHECK_SECONDS)
+            self.problem = await trio.to_thread.run_sync(
+                _master_key_problem, self._store, abandon_on_cancel=True
+            )
+
+    def status(self) -> EncryptionStatus:
+        """Return the field `encryption` of the status document."""
+        with self._store.read() as reader:
+            state = encryption_state(reader)
+        return EncryptionStatus(
+            is_encrypted=state.is_encrypted, bytes_left=state.bytes_left, problem=self.problem
+        )
+
+    def gauges(self) -> dict[str, int]:
+        """Return the metrics about the encryption."""
+        status = self.status()
+        return {
+            "kvp2p_node_store_encrypted": int(status.is_encrypted),
+            "kvp2p_node_encryption_left_bytes": status.bytes_left,
+            "kvp2p_node_master_key_lost": int(status.is_encrypted and self.problem != ""),
+        }
+
+
+def _master_key_problem(store: LmdbStore) -> str:
+    ring, directory = key_ring(store), store.directory.parent
+    if ring is not None:
+        reason = restart_problem(ring.fingerprints(), directory)
+        return f"the node works, but could not start again: {reason}" if reason else ""
+    try:
+        is_set = setting_of(directory) is not None
+    except KvError:
+        return ""  # the settings were changed, and will be checked at the next start
+    return (
+        "kvp2p.toml has a master key, but the store is not encrypted; run `kvp2p encrypt`"
+        if is_set
+        else ""
+    )

@@ -11,7 +11,7 @@ In and out: a data directory in, a file out.
 
 The file is an uncompressed tar with these files, in this order:
 
-    manifest.json   8192 bytes, see `backup.py`; first in the file, but written last
+    manifest.json   8192 bytes, see below; first in the file, but written last
     kvp2p.toml      the settings
     store.mdb       the compacted store. It has another name than in a data directory, because
                     unpacking is not enough: `restore.py` must also mark the store
@@ -24,12 +24,13 @@ import json
 import re
 import tarfile
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import IO, Any, Final
 
 import kvp2p
+from kvp2p.client.steps import OnProgress
 from kvp2p.core.errors import ConfigError, StoreError, StoreFormatError
 from kvp2p.server.config import CONFIG_FILE, STORE_DIRECTORY, load_config
 from kvp2p.server.supervisor.data_directory import NAME_FORM
@@ -42,7 +43,6 @@ from kvp2p.store.read_transaction import StoreReadTransaction
 # `make_backup` refuses longer settings. A guess: real files are much shorter.
 _SETTINGS_BYTES_MAX: Final = 1 << 20
 
-OnProgress = Callable[[int, int], None]
 """Called with the number of bytes that are done, and with the approximate total."""
 
 

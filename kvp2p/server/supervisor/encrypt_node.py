@@ -26,6 +26,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from kvp2p.client.steps import OnProgress
 from kvp2p.core.errors import ConfigError, MasterKeyError, StoreFull, StoreLocked
 from kvp2p.server.config import (
     CONFIG_FILE,
@@ -35,13 +36,12 @@ from kvp2p.server.config import (
     load_config,
     toml_value,
 )
-from kvp2p.server.supervisor.backup import OnProgress
 from kvp2p.server.supervisor.startup_checks import running_supervisor
 from kvp2p.store.atomic_file import replace_atomically, sync_directory
 from kvp2p.store.encryption.master_key import SETTING, MasterKey, read_master_key
 from kvp2p.store.encryption.whole_store import (
     DONE,
-    Progress,
+    EncryptionProgress,
     advance,
     begin,
     keep_master_key,
@@ -155,10 +155,10 @@ def _encrypt(
 
 def _work(
     store: LmdbStore,
-    progress: Progress,
+    progress: EncryptionProgress,
     on_progress: OnProgress | None,
     sleep: Callable[[float], object],
-) -> Progress:
+) -> EncryptionProgress:
     """Work until the end, or until the store must be opened again."""
     while progress.stage != DONE:
         before, started = progress, time.monotonic()

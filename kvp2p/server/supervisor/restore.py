@@ -30,6 +30,7 @@ from datetime import datetime
 from pathlib import Path
 from typing import IO
 
+from kvp2p.client.steps import OnProgress
 from kvp2p.core.errors import (
     ConfigError,
     MasterKeyError,
@@ -47,7 +48,6 @@ from kvp2p.server.supervisor.backup import (
     MANIFEST_FILE,
     STORE_FILE,
     Manifest,
-    OnProgress,
     StoredFile,
     decode_manifest,
     describe_store,

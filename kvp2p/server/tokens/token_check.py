@@ -26,8 +26,8 @@ from kvp2p.core.data.entry import ROW_HEAD_BYTES, is_value
 from kvp2p.core.data.system_rows import (
     NAMESPACE_PREFIX,
     TOKEN_PREFIX,
-    Namespace,
     Permission,
+    StoredNamespace,
     Token,
     decode_namespace,
     decode_token,
@@ -67,10 +67,10 @@ class TokenChecker:
         self._is_bootstrapped = False
         self._tokens: dict[bytes, Token] = {}
         self._first_expiry = 0  # the earliest expiry of a cached token in unix seconds; 0: none
-        self._namespaces: dict[NamespaceId, Namespace] | None = None
+        self._namespaces: dict[NamespaceId, StoredNamespace] | None = None
         self._titles: dict[tuple[AccountId, str], NamespaceId] = {}
         self._unreadable_rows = 0  # how many rows of namespaces are damaged or invalid
-        self._decoded: dict[bytes, Namespace] = {}
+        self._decoded: dict[bytes, StoredNamespace] = {}
         # The namespaces for which a permission was granted, by the Authorization header, the raw
         # namespace in the URL, and the permission. Requests to a port that was started with
         # --bind-namespace need no header; they have None in its place. Permissions are missing here
@@ -169,7 +169,7 @@ class TokenChecker:
             found = False
         return found
 
-    def namespaces(self, view: View, token: Token) -> list[Namespace]:
+    def namespaces(self, view: View, token: Token) -> list[StoredNamespace]:
         """Return the namespaces that a token may see, in the order of their ids.
 
         Raises StoreCorrupt if the row of a namespace is damaged.
@@ -180,7 +180,7 @@ class TokenChecker:
 
     def namespace(
         self, view: View, token: Token, segment: bytes, permission: Permission
-    ) -> Namespace:
+    ) -> StoredNamespace:
         """Return the namespace that a raw path segment names by its id, or else by its title.
 
         Raises RequestError `bad_namespace`, `namespace_not_found` or `forbidden`. Raises
@@ -203,7 +203,7 @@ class TokenChecker:
             )
         return found
 
-    def _find_namespace(self, view: View, account: AccountId, text: str) -> Namespace | None:
+    def _find_namespace(self, view: View, account: AccountId, text: str) -> StoredNamespace | None:
         table = self._table(view)
         found = (
             table.get(NamespaceId(bytes.fromhex(text))) if LOOKS_LIKE_ID.fullmatch(text) else None
@@ -269,11 +269,11 @@ class TokenChecker:
         if self._unreadable_rows:
             raise StoreCorrupt(f"the rows of {self._unreadable_rows} namespaces are damaged")
 
-    def _table(self, view: View) -> dict[NamespaceId, Namespace]:
+    def _table(self, view: View) -> dict[NamespaceId, StoredNamespace]:
         """Return all namespaces. Decode only the rows that have changed."""
         if self._namespaces is None:
             known, self._decoded = self._decoded, {}
-            table: dict[NamespaceId, Namespace] = {}
+            table: dict[NamespaceId, StoredNamespace] = {}
             self._titles.clear()
             self._unreadable_rows = 0
             for key, row in system_rows_under(view.transaction, NAMESPACE_PREFIX):
@@ -312,7 +312,7 @@ def _look_up_url_token(view: View, text: bytes) -> Token:
     raise RequestError("unauthorized", "the URL token is invalid, or its parent token was revoked")
 
 
-def _sees(token: Token, namespace: Namespace) -> bool:
+def _sees(token: Token, namespace: StoredNamespace) -> bool:
     return namespace.account == token.account and (
         token.namespaces is None or namespace.namespace in token.namespaces
     )

@@ -36,7 +36,7 @@ _SIGNATURE_BYTES: Final = 16
 _FIELDS: Final = struct.Struct(">8s16sQ")
 
 
-class UrlToken(NamedTuple):
+class UrlTokenClaims(NamedTuple):
     """The content of a URL token. Only `token_of` checks the signature."""
 
     parent_id: bytes
@@ -77,7 +77,7 @@ class UrlToken(NamedTuple):
         )
 
 
-def parse_url_token(text: bytes) -> UrlToken:
+def parse_url_token(text: bytes) -> UrlTokenClaims:
     """Return the content of a URL token. Raises RequestError `unauthorized`."""
     digits = text.removeprefix(_START)
     try:
@@ -88,7 +88,7 @@ def parse_url_token(text: bytes) -> UrlToken:
     if digits == text or not expires_at:
         raise _invalid()
     prefix = content[_SIGNATURE_BYTES + _FIELDS.size :]
-    return UrlToken(parent_id, namespace, expires_at, prefix, content[:_SIGNATURE_BYTES])
+    return UrlTokenClaims(parent_id, namespace, expires_at, prefix, content[:_SIGNATURE_BYTES])
 
 
 def _invalid() -> RequestError:

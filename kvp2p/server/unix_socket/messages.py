@@ -11,153 +11,177 @@ request spends in a queue counts towards its deadline.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Sequence
+from functools import reduce
+from operator import or_
+from typing import Annotated, Any, Final, cast, get_args
 
-from kvp2p.core.data.entry import ChunkId
+import msgspec
+from msgspec import Meta, Struct
+
+from kvp2p.core.data.entry import CHUNK_ID_BYTES, ChunkId
 from kvp2p.core.data.operations import Acknowledge, Operation, Outcome, Tokens
-from kvp2p.core.ids import NodeId, Version
+from kvp2p.core.data.system_rows import TOKEN_HASH_BYTES
+from kvp2p.core.errors import LocalProtocolError, RemoteProtocolError
+from kvp2p.core.ids import ID_BYTES, VERSION_BYTES, NodeId, Version
+from kvp2p.core.limits import (
+    CHUNK_BYTES,
+    CLOCK_OFFSET_MS_MAX,
+    LOCAL_COUNTER_NAME_CHARS_MAX,
+    LOCAL_COUNTERS_MAX,
+    LOCAL_MESSAGE_BYTES_MAX,
+    LOCAL_NAME_CHARS_MAX,
+)
+from kvp2p.core.wire.operation_codec import (
+    decode_operations,
+    decode_outcome,
+    decode_tokens,
+    encode_operations,
+    encode_outcome,
+)
 
 
-@dataclass(frozen=True, slots=True)
-class Hello:
+def _bytes(count: int) -> Meta:
+    return Meta(min_length=count, max_length=count)
+
+
+_Count = Annotated[int, Meta(ge=0)]
+_Name = Annotated[str, Meta(max_length=LOCAL_NAME_CHARS_MAX)]
+_CounterName = Annotated[str, Meta(min_length=1, max_length=LOCAL_COUNTER_NAME_CHARS_MAX)]
+_NodeId = Annotated[NodeId, _bytes(ID_BYTES)]
+_Version = Annotated[Version, _bytes(VERSION_BYTES)]
+
+
+class _Message(Struct, array_like=True, tag=True, forbid_unknown_fields=True):
+    """A message is encoded as an array: the name of its class, then its fields."""
+
+
+class Hello(_Message):
     """The first message of a process: its role (`gateway` or `api`) and process id."""
 
-    role: str
-    process_id: int
+    role: _Name
+    process_id: _Count
 
 
-# Not frozen, because every write creates one, and setting a frozen field takes three times as long.
-@dataclass(slots=True)
-class SubmitWrite:
+class SubmitWrite(_Message):
     """A write. The node answers with a LocalOutcome."""
 
-    request: int
-    deadline_ns: int
+    request: _Count
+    deadline_ns: _Count
     operations: tuple[Operation, ...]
     acknowledge: Acknowledge = Acknowledge.DEFAULT
     tokens: Tokens = ()
 
 
-@dataclass(slots=True)
-class StageChunk:
+class LocalStageChunk(_Message):
     """Store a chunk of a large value.
 
     The node answers with a LocalOutcome when the chunk is durable. The sender chooses an `upload`
-    number for each value. The node keeps the chunks until EndUpload, or until the connection
+    number for each value. The node keeps the chunks until LocalEndUpload, or until the connection
     closes.
     """
 
-    request: int
-    upload: int
-    chunk: ChunkId
-    content: bytes
+    request: _Count
+    upload: _Count
+    chunk: Annotated[ChunkId, _bytes(CHUNK_ID_BYTES)]
+    content: Annotated[bytes, Meta(min_length=1, max_length=CHUNK_BYTES)]
 
 
-@dataclass(frozen=True, slots=True)
-class EndUpload:
+class LocalEndUpload(_Message):
     """End an upload, because its write has ended or was never sent. There is no answer."""
 
-    upload: int
+    upload: _Count
 
 
-@dataclass(frozen=True, slots=True)
-class Rejoin:
+class LocalRejoin(_Message):
     """Change to the epoch of a linked peer. The journal keeps the rows that this node loses."""
 
-    request: int
-    peer: NodeId
+    request: _Count
+    peer: _NodeId
 
 
-@dataclass(frozen=True, slots=True)
-class ForgetJournal:
+class LocalForgetJournal(_Message):
     """Remove the rows with versions up to `upto` from this node's journal."""
 
-    request: int
-    upto: Version
+    request: _Count
+    upto: _Version
 
 
-@dataclass(frozen=True, slots=True)
-class ForceLeader:
-    """Make this node the leader and the only voter, because most voters are lost.
+class LocalForceLeader(_Message):
+    """Make this node the leader and the only voter, because a majority of the voters are lost.
 
     The node answers with a LocalOutcome when it leads.
     """
 
-    request: int
+    request: _Count
 
 
-@dataclass(frozen=True, slots=True)
-class MoveLeader:
+class LocalMoveLeader(_Message):
     """Hand over the leadership to the node `successor`. Only the leader can do this.
 
     The node answers with a LocalOutcome when the successor leads.
     """
 
-    request: int
-    successor: NodeId
+    request: _Count
+    successor: _NodeId
 
 
-@dataclass(frozen=True, slots=True)
-class RecoverToken:
+class RecoverToken(_Message):
     """Create an admin token whose text has this hash, because all others are lost.
 
     If `is_undone` is set, revoke this token again: its text could not be printed. The node answers
     with a LocalOutcome. Only the leader does this.
     """
 
-    request: int
-    token_hash: bytes
+    request: _Count
+    token_hash: Annotated[bytes, _bytes(TOKEN_HASH_BYTES)]
     is_undone: bool = False
 
 
-@dataclass(frozen=True, slots=True)
-class AwaitVersion:
+class AwaitVersion(_Message):
     """Wait until readers of this node see all writes up to a version.
 
     The node answers with a LocalOutcome: acked, or refused with the code `not_caught_up`.
     """
 
-    request: int
-    version: Version
-    deadline_ns: int
+    request: _Count
+    version: _Version
+    deadline_ns: _Count
 
 
-@dataclass(frozen=True, slots=True)
-class Report:
+class Report(_Message):
     """All counters of a process since its start. Sent about once a second, if they have changed.
 
     The name of a counter is a Prometheus metric with its labels.
     """
 
-    counters: tuple[tuple[str, int], ...]
+    counters: Annotated[
+        tuple[tuple[_CounterName, _Count], ...], Meta(max_length=LOCAL_COUNTERS_MAX)
+    ]
 
 
-@dataclass(frozen=True, slots=True)
-class Query:
+class Query(_Message):
     """Request a JSON document, such as `status`. The node answers with a QueryAnswer."""
 
-    request: int
-    what: str
+    request: _Count
+    what: _Name
 
 
-@dataclass(slots=True)
-class LocalOutcome:
-    """The outcome of a SubmitWrite, StageChunk, AwaitVersion, SetClock or an admin command."""
+class LocalOutcome(_Message):
+    """The outcome of a write, a chunk, a wait for a version, SetClock or an admin command."""
 
-    request: int
+    request: _Count
     outcome: Outcome
 
 
-@dataclass(frozen=True, slots=True)
-class QueryAnswer:
+class QueryAnswer(_Message):
     """A JSON document as bytes."""
 
-    request: int
+    request: _Count
     body: bytes
 
 
-@dataclass(frozen=True, slots=True)
-class Readiness:
+class ReadinessReport(_Message):
     """Whether this node has all data, and if not, why. Sent at the start and after each change,
     unless only the leader's clock has risen a little.
 
@@ -174,38 +198,147 @@ class Readiness:
 
     ready: bool
     reason: str
-    clock_ahead_ms: int = 0
-    behind_since_ms: int = 0
+    clock_ahead_ms: _Count = 0
+    behind_since_ms: _Count = 0
     write_refusal: str = ""
 
 
-@dataclass(frozen=True, slots=True)
-class SetClock:
+class SetClock(_Message):
     """Make the node's wall clock differ from the system's clock by `offset_ms`, in a test.
 
     The node answers with a LocalOutcome: acked, or refused with the code `clock_fixed` when the
     node was started without `--clock-offset-ms`.
     """
 
-    request: int
-    offset_ms: int  # negative: behind the system's clock
+    request: _Count
+    # negative: behind the system's clock
+    offset_ms: Annotated[int, Meta(ge=-CLOCK_OFFSET_MS_MAX, le=CLOCK_OFFSET_MS_MAX)]
 
 
 LocalMessage = (
     Hello
     | SubmitWrite
-    | StageChunk
-    | EndUpload
-    | Rejoin
-    | ForgetJournal
-    | ForceLeader
-    | MoveLeader
+    | LocalStageChunk
+    | LocalEndUpload
+    | LocalRejoin
+    | LocalForgetJournal
+    | LocalForceLeader
+    | LocalMoveLeader
     | RecoverToken
     | AwaitVersion
     | Report
     | Query
     | LocalOutcome
     | QueryAnswer
-    | Readiness
+    | ReadinessReport
     | SetClock
 )
+
+
+# --- Encoding and decoding
+#
+# A packet is its length in 4 bytes, big-endian, then one message in MessagePack. The format has no
+# version number, because both ends belong to one installation. Operations and outcomes have the
+# form and the checks of the mesh, so a node accepts only writes that it can forward.
+
+
+class _EncodedWrite(_Message, tag="SubmitWrite"):
+    request: _Count
+    deadline_ns: _Count
+    operations: Any
+    acknowledge: Acknowledge
+    tokens: Any
+
+
+class _EncodedOutcome(_Message, tag="LocalOutcome"):
+    request: _Count
+    outcome: Any
+
+
+_PREFIX_BYTES: Final = 4
+_PLAIN: Final = [one for one in get_args(LocalMessage) if one not in (SubmitWrite, LocalOutcome)]
+_encode: Final = msgspec.msgpack.Encoder().encode
+_decode: Final = msgspec.msgpack.Decoder(
+    reduce(or_, _PLAIN, _EncodedWrite | _EncodedOutcome)
+).decode
+
+
+def encode_local(messages: Sequence[LocalMessage]) -> bytes:
+    """Return the packets of messages.
+
+    Raises LocalProtocolError when a message is too large or the other end would reject it.
+    """
+    parts: list[bytes] = []
+    for message in messages:
+        body = _encode_one(message)
+        if len(body) > LOCAL_MESSAGE_BYTES_MAX:
+            raise LocalProtocolError(
+                f"an encoded {type(message).__name__} has {len(body)} bytes; "
+                f"the limit is {LOCAL_MESSAGE_BYTES_MAX}"
+            )
+        parts += (len(body).to_bytes(_PREFIX_BYTES, "big"), body)
+    return b"".join(parts)
+
+
+def _encode_one(message: LocalMessage) -> bytes:
+    # Writes, outcomes and chunks were checked before, and are too frequent for a second check.
+    if isinstance(message, SubmitWrite):
+        write = (encode_operations(message.operations), message.acknowledge, message.tokens)
+        return _encode(_EncodedWrite(message.request, message.deadline_ns, *write))
+    if isinstance(message, LocalOutcome):
+        return _encode(_EncodedOutcome(message.request, encode_outcome(message.outcome)))
+    try:
+        body = _encode(message)
+        if not isinstance(message, LocalStageChunk):
+            _decode(body)
+    except (msgspec.MsgspecError, OverflowError, UnicodeEncodeError) as error:
+        name = type(message).__name__
+        raise LocalProtocolError(f"the other process would reject this {name}: {error}") from error
+    return body
+
+
+class LocalDecoder:
+    """Decodes a stream of packets, and buffers at most one [I9]. An error ends the stream."""
+
+    __slots__ = ("_buffer",)
+
+    def __init__(self) -> None:
+        self._buffer = bytearray()
+
+    def feed(self, data: bytes) -> list[LocalMessage]:
+        """Add received bytes, and return the messages of all complete packets.
+
+        Raises RemoteProtocolError when a packet is invalid or too long.
+        """
+        buffer = self._buffer
+        buffer += data
+        messages: list[LocalMessage] = []
+        at = 0
+        while len(buffer) - at >= _PREFIX_BYTES:
+            length = int.from_bytes(buffer[at : at + _PREFIX_BYTES], "big")
+            if length > LOCAL_MESSAGE_BYTES_MAX:
+                raise RemoteProtocolError(
+                    f"a packet has {length} bytes; the limit is {LOCAL_MESSAGE_BYTES_MAX}"
+                )
+            end = at + _PREFIX_BYTES + length
+            if len(buffer) < end:
+                break
+            messages.append(_decode_one(buffer[at + _PREFIX_BYTES : end]))
+            at = end
+        del buffer[:at]
+        return messages
+
+
+def _decode_one(body: bytearray) -> LocalMessage:
+    try:
+        message = _decode(body)
+    except (msgspec.MsgspecError, ValueError, TypeError, OverflowError, RecursionError) as error:
+        raise RemoteProtocolError(f"invalid message: {error}") from error
+    if isinstance(message, _EncodedWrite):
+        operations, tokens = decode_operations(message.operations), decode_tokens(message.tokens)
+        return SubmitWrite(
+            message.request, message.deadline_ns, operations, message.acknowledge, tokens
+        )
+    if isinstance(message, _EncodedOutcome):
+        return LocalOutcome(message.request, decode_outcome(message.outcome))
+    return cast("LocalMessage", message)

@@ -56,24 +56,25 @@ from kvp2p.core.limits import (
     WRITE_BYTES_MAX,
     WRITE_DEADLINE_MS,
 )
-from kvp2p.server.unix_socket.codec import LocalDecoder, encode_local
 from kvp2p.server.unix_socket.messages import (
     AwaitVersion,
-    EndUpload,
-    ForceLeader,
-    ForgetJournal,
     Hello,
+    LocalDecoder,
+    LocalEndUpload,
+    LocalForceLeader,
+    LocalForgetJournal,
     LocalMessage,
+    LocalMoveLeader,
     LocalOutcome,
-    MoveLeader,
+    LocalRejoin,
+    LocalStageChunk,
     Query,
     QueryAnswer,
-    Readiness,
+    ReadinessReport,
     RecoverToken,
-    Rejoin,
     Report,
-    StageChunk,
     SubmitWrite,
+    encode_local,
 )
 from kvp2p.server.unix_socket.stream import UnixStream
 
@@ -88,7 +89,7 @@ QUERY_TIMEOUT_MS = 5_000
 ANSWER_GRACE_MS = HELD_REPLY_MS + 500
 WAIT_GRACE_MS = 1_000
 TIMEOUT_CHECK_INTERVAL_MS = 100  # a timeout is noticed at most this late; guess
-# A request that follows another in less than this time waits for the next scheduler turn, so that
+# A request that follows another in less than this time waits for the next scheduler round, so that
 # several requests are sent together. Any other request is sent immediately. Guess: a few times as
 # long as a gateway works on one write.
 SHARED_SEND_NS = MS // 2
@@ -119,12 +120,12 @@ class NodeClient:
     def __init__(self, path: str, role: str) -> None:
         self._path = path
         self._role = role
-        self._queue: deque[Request] = deque()
+        self._queue: deque[PendingRequest] = deque()
         self._queue_bytes = 0
         # writes and queries without an outcome, by request number
-        self._requests: dict[int, Request] = {}
+        self._requests: dict[int, PendingRequest] = {}
         # Waiting readers. They have a limit of their own, so that they do not block writes.
-        self._waits: dict[int, Request] = {}
+        self._waits: dict[int, PendingRequest] = {}
         self._chunks = ChunkQueue()
         self._next_number = 0
         # Unsent messages that the node does not answer, such as reports. They are sent before the
@@ -144,7 +145,7 @@ class NodeClient:
         self._lost_at = time.monotonic()
         # The last readiness that the node process reported. It stays valid when the connection
         # ends, because the store keeps its data.
-        self.readiness = Readiness(False, NOT_REACHED, write_refusal=NOT_REACHED)
+        self.readiness = ReadinessReport(False, NOT_REACHED, write_refusal=NOT_REACHED)
 
     @property
     def connected(self) -> bool:
@@ -228,9 +229,9 @@ class NodeClient:
         The outcome is *acked* when the chunk is durable at the node, and *refused* in all other
         cases.
         """
-        message = StageChunk(self._number(), upload, chunk, content)
+        message = LocalStageChunk(self._number(), upload, chunk, content)
         deadline_ns = time.monotonic_ns() + CHUNK_STORE_TIMEOUT_MS * MS
-        request = Request(message, deadline_ns, WAIT_GRACE_MS, len(content), callback)
+        request = PendingRequest(message, deadline_ns, WAIT_GRACE_MS, len(content), callback)
         if self._chunks.push(request, upload) and self._stream is not None:
             self._schedule_timeout(request)
             self._stream.flush()
@@ -275,21 +276,21 @@ class NodeClient:
         deadline_ns = time.monotonic_ns() + timeout_ms * MS
         waiter = OutcomeWaiter()
         message = AwaitVersion(self._number(), version, deadline_ns)
-        request = Request(message, deadline_ns, WAIT_GRACE_MS, 64, waiter)
+        request = PendingRequest(message, deadline_ns, WAIT_GRACE_MS, 64, waiter)
         return await self._submit_and_wait(request, waiter)
 
     async def admin_command(self, make: Callable[[int], AdminCommand], deadline_ms: int) -> Outcome:
         """Send an admin command, and return its outcome. `make` gets the request's number."""
         deadline_ns = time.monotonic_ns() + deadline_ms * MS
         waiter = OutcomeWaiter()
-        request = Request(make(self._number()), deadline_ns, ANSWER_GRACE_MS, 64, waiter)
+        request = PendingRequest(make(self._number()), deadline_ns, ANSWER_GRACE_MS, 64, waiter)
         return await self._submit_and_wait(request, waiter)
 
     async def query(self, what: str) -> bytes:
         """Request a JSON document (`status` or `metrics`) from the node. Raises NodeUnavailable."""
         deadline_ns = time.monotonic_ns() + QUERY_TIMEOUT_MS * MS
         waiter = OutcomeWaiter()
-        question = Request(Query(self._number(), what), deadline_ns, 0, 64, waiter)
+        question = PendingRequest(Query(self._number(), what), deadline_ns, 0, 64, waiter)
         outcome = await self._submit_and_wait(question, waiter)
         if question.body is None:
             raise NodeUnavailable(f"{outcome.message} ({outcome.code})")
@@ -317,13 +318,13 @@ class NodeClient:
         large_ms: int = 0,
         acknowledge: Acknowledge = Acknowledge.DEFAULT,
         tokens: Tokens = (),
-    ) -> Request:
+    ) -> PendingRequest:
         deadline_ns = time.monotonic_ns() + (deadline_ms + large_ms) * MS
         message = SubmitWrite(self._number(), deadline_ns, tuple(operations), acknowledge, tokens)
         estimated_bytes = sum(map(operation_bytes, operations))
-        return Request(message, deadline_ns, ANSWER_GRACE_MS, estimated_bytes, callback)
+        return PendingRequest(message, deadline_ns, ANSWER_GRACE_MS, estimated_bytes, callback)
 
-    def _enqueue(self, request: Request) -> None:
+    def _enqueue(self, request: PendingRequest) -> None:
         stream = self._connect()
         if stream is None:
             request.end_unsent("node_unavailable", NOT_RUNNING)
@@ -356,12 +357,12 @@ class NodeClient:
                 stream.flush_soon()
             self._last_request_ns = now_ns
 
-    def _schedule_timeout(self, request: Request) -> None:
+    def _schedule_timeout(self, request: PendingRequest) -> None:
         if request.deadline_ns < self._next_timeout_ns:
             self._next_timeout_ns = request.deadline_ns
             self._next_timeout_changed.unpark()
 
-    async def _submit_and_wait(self, request: Request, waiter: OutcomeWaiter) -> Outcome:
+    async def _submit_and_wait(self, request: PendingRequest, waiter: OutcomeWaiter) -> Outcome:
         await trio.lowlevel.checkpoint_if_cancelled()  # a cancelled call must not send anything
         self._enqueue(request)
         try:
@@ -369,10 +370,10 @@ class NodeClient:
         finally:
             self._abandon(request)
 
-    def _abandon(self, request: Request) -> None:
+    def _abandon(self, request: PendingRequest) -> None:
         # `_take` sends only requests that are in these tables. So if the request is still queued,
         # it will never be sent.
-        if request.kind is StageChunk:
+        if request.kind is LocalStageChunk:
             self._chunks.pop(request.number)
         else:
             table = self._waits if request.is_reader else self._requests
@@ -390,7 +391,7 @@ class NodeClient:
         """End all requests whose time is over: as *unknown* if they were sent and may have changed
         rows, otherwise as *refused* [I10].
         """
-        overdue: list[Request] = []
+        overdue: list[PendingRequest] = []
         next_ns: float = math.inf
         for request in chain(self._requests.values(), self._waits.values(), self._chunks.waiting):
             due_ns = request.answer_by_ns if request.is_sent else request.deadline_ns
@@ -492,7 +493,7 @@ class NodeClient:
                         raise RemoteProtocolError("the node answered a write with a document")
                     request.body = body
                     request.callback(Outcome(Ending.ACKED))
-            case Readiness():
+            case ReadinessReport():
                 if (message.ready, message.reason) != (self.readiness.ready, self.readiness.reason):
                     _LOG.info("readiness_changed", ready=message.ready, reason=message.reason)
                 self.readiness = message
@@ -540,13 +541,13 @@ class NodeClient:
 #   process waits for the answer.
 
 
-AdminCommand = ForceLeader | MoveLeader | Rejoin | ForgetJournal | RecoverToken
+AdminCommand = LocalForceLeader | LocalMoveLeader | LocalRejoin | LocalForgetJournal | RecoverToken
 OutcomeCallback = Callable[[Outcome], None]
 
 _PENDING = unknown("the request is under way")
 
 
-class Request:
+class PendingRequest:
     """A request that waits for its outcome.
 
     The client sends it by `deadline_ns`, or refuses it. After sending it, the client waits for the
@@ -569,7 +570,7 @@ class Request:
 
     def __init__(
         self,
-        message: SubmitWrite | StageChunk | AdminCommand | AwaitVersion | Query,
+        message: SubmitWrite | LocalStageChunk | AdminCommand | AwaitVersion | Query,
         deadline_ns: int,
         grace_ms: int,
         estimated_bytes: int,
@@ -663,15 +664,15 @@ class ChunkQueue:
 
     def __init__(self) -> None:
         self._open: set[int] = set()
-        self._ended: list[EndUpload] = []  # messages that were not sent yet
+        self._ended: list[LocalEndUpload] = []  # messages that were not sent yet
         # for each chunk without an outcome, by request number: the request and its upload
-        self._chunks: dict[int, tuple[Request, int]] = {}
+        self._chunks: dict[int, tuple[PendingRequest, int]] = {}
         # the chunks that were not sent yet, in the order in which they will be sent
-        self._queue: dict[int, Request] = {}
+        self._queue: dict[int, PendingRequest] = {}
         self._sent = 0  # number of chunks that were sent and have no outcome yet
 
     @property
-    def waiting(self) -> Iterable[Request]:
+    def waiting(self) -> Iterable[PendingRequest]:
         """Return the requests of all chunks that have no outcome yet."""
         return [request for request, _ in self._chunks.values()]
 
@@ -688,7 +689,7 @@ class ChunkQueue:
         """Return whether an upload is open. The node keeps all chunks of an open upload."""
         return upload in self._open
 
-    def push(self, request: Request, upload: int) -> bool:
+    def push(self, request: PendingRequest, upload: int) -> bool:
         """Queue a chunk. If its upload is lost or too many chunks are waiting, refuse the chunk and
         return False.
         """
@@ -716,10 +717,10 @@ class ChunkQueue:
             else:
                 del self._chunks[number]
                 self._queue.pop(number, None)
-        self._ended.append(EndUpload(upload))
+        self._ended.append(LocalEndUpload(upload))
         return True
 
-    def pop(self, number: int) -> Request | None:
+    def pop(self, number: int) -> PendingRequest | None:
         """Remove a chunk that was answered or has timed out, and return its request.
 
         Return None if no chunk has this request number.
@@ -732,7 +733,7 @@ class ChunkQueue:
         self._queue.pop(number, None)
         return found[0]
 
-    def take_ended(self) -> list[EndUpload]:
+    def take_ended(self) -> list[LocalEndUpload]:
         """Remove and return the messages that tell the node which uploads have ended."""
         ended, self._ended = self._ended, []
         return ended
@@ -753,7 +754,7 @@ class ChunkQueue:
                 return [message]
         return []
 
-    def clear(self) -> list[Request]:
+    def clear(self) -> list[PendingRequest]:
         """Forget all uploads, because the connection has ended. Return the requests of their
         chunks.
         """

@@ -16,16 +16,17 @@ from __future__ import annotations
 import json
 import socket
 import time
-from collections.abc import Callable
-from typing import Any
+from collections.abc import Callable, Mapping
 
 import structlog
 import trio
+from msgspec import to_builtins
 
 from kvp2p.core.data.operations import Ending, Outcome, refused
 from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.limits import (
     CLOCK_REPORT_MS_MIN,
+    EXPLANATION_CHARS_MAX,
     LAG_REPORT_MS_MIN,
     LOCAL_ANSWERS_MAX,
     LOCAL_UPLOADS_MAX,
@@ -33,27 +34,28 @@ from kvp2p.core.limits import (
 )
 from kvp2p.server.listeners import open_unix_listener
 from kvp2p.server.node.replica_driver import MS, ReplicaDriver
-from kvp2p.server.node.status import Counters, put_refusal
+from kvp2p.server.node.status import CounterSums, put_refusal
 from kvp2p.server.node.token_recovery import TokenRecovery
-from kvp2p.server.unix_socket.codec import LocalDecoder, encode_local
 from kvp2p.server.unix_socket.messages import (
     AwaitVersion,
-    EndUpload,
-    ForceLeader,
-    ForgetJournal,
     Hello,
+    LocalDecoder,
+    LocalEndUpload,
+    LocalForceLeader,
+    LocalForgetJournal,
     LocalMessage,
+    LocalMoveLeader,
     LocalOutcome,
-    MoveLeader,
+    LocalRejoin,
+    LocalStageChunk,
     Query,
     QueryAnswer,
-    Readiness,
+    ReadinessReport,
     RecoverToken,
-    Rejoin,
     Report,
     SetClock,
-    StageChunk,
     SubmitWrite,
+    encode_local,
 )
 from kvp2p.server.unix_socket.stream import UnixStream
 
@@ -61,7 +63,7 @@ _REPORT_INTERVAL_MS = 20  # the least time between two reports while a batch is 
 log = structlog.get_logger("kvp2p.node")
 
 
-class _Connection:
+class _LocalConnection:
     """The connection to one local process."""
 
     def __init__(self, number: int, connected: socket.socket) -> None:
@@ -97,8 +99,8 @@ class LocalServer:
     def __init__(
         self,
         driver: ReplicaDriver,
-        counters: Counters,
-        documents: dict[str, Callable[[], dict[str, Any]]],
+        counters: CounterSums,
+        documents: Mapping[str, Callable[[], object]],
         on_process_gone: Callable[[], None],
         token_recovery: TokenRecovery,
     ) -> None:
@@ -107,10 +109,10 @@ class LocalServer:
         self._counters = counters
         self._documents = documents
         self._on_process_gone = on_process_gone
-        self._connections: dict[int, _Connection] = {}
+        self._connections: dict[int, _LocalConnection] = {}
         self._next = 1
         self._reported_ns = 0
-        self._readiness = Readiness(
+        self._readiness = ReadinessReport(
             ready=False, reason="the node is starting", write_refusal="the node is starting"
         )
 
@@ -137,13 +139,14 @@ class LocalServer:
             facts.behind_since_ns() // MS if facts.lag_ms() >= LAG_REPORT_MS_MIN else 0
         )
         refusal = put_refusal(self._driver.machine)
+        reason, refusal = reason[:EXPLANATION_CHARS_MAX], refusal[:EXPLANATION_CHARS_MAX]
         if (last.ready, last.reason, last.behind_since_ms, last.write_refusal) != (
             is_ready,
             reason,
             behind_since_ms,
             refusal,
         ) or not is_clock_current:
-            self._readiness = Readiness(is_ready, reason, ahead_ms, behind_since_ms, refusal)
+            self._readiness = ReadinessReport(is_ready, reason, ahead_ms, behind_since_ms, refusal)
             for connection in self._connections.values():
                 connection.queue(self._readiness)
         self.send_answers()
@@ -168,7 +171,7 @@ class LocalServer:
             await trio.serve_listeners(self._serve, [trio.SocketListener(listener)])
 
     async def _serve(self, accepted: trio.SocketStream) -> None:
-        connection = _Connection(self._next, socket.socket(fileno=accepted.socket.detach()))
+        connection = _LocalConnection(self._next, socket.socket(fileno=accepted.socket.detach()))
         self._next += 1
         self._connections[connection.number] = connection
         connection.queue(self._readiness)
@@ -190,7 +193,7 @@ class LocalServer:
                 self._driver.end_upload(upload)  # only this process could use these chunks
             self._on_process_gone()
 
-    async def _receive(self, connection: _Connection) -> None:
+    async def _receive(self, connection: _LocalConnection) -> None:
         decoder = LocalDecoder()
         while data := await connection.stream.receive():
             try:
@@ -200,7 +203,7 @@ class LocalServer:
                 self._driver.handle_events()
             connection.send_answers()  # also those to queries, which are no events
 
-    async def _take(self, message: LocalMessage, connection: _Connection) -> None:
+    async def _take(self, message: LocalMessage, connection: _LocalConnection) -> None:
         match message:
             case SubmitWrite():
                 await self._driver.write(
@@ -214,19 +217,19 @@ class LocalServer:
                 await self._driver.await_version(
                     version, _bounded(deadline_ns), _answer(connection, request)
                 )
-            case StageChunk(request=request, upload=upload, chunk=chunk, content=content):
+            case LocalStageChunk(request=request, upload=upload, chunk=chunk, content=content):
                 number = self._upload(connection, upload)
                 await self._driver.stage_chunk(number, chunk, content, _answer(connection, request))
-            case EndUpload(upload=upload):
+            case LocalEndUpload(upload=upload):
                 if upload in connection.uploads:
                     self._driver.end_upload(connection.uploads.pop(upload))
-            case Rejoin(request=request, peer=peer):
+            case LocalRejoin(request=request, peer=peer):
                 await self._driver.rejoin(peer, _answer(connection, request))
-            case ForgetJournal(request=request, upto=upto):
+            case LocalForgetJournal(request=request, upto=upto):
                 await self._driver.forget_journal(upto, _answer(connection, request))
-            case ForceLeader(request=request):
+            case LocalForceLeader(request=request):
                 await self._driver.force_leader(_answer(connection, request))
-            case MoveLeader(request=request, successor=successor):
+            case LocalMoveLeader(request=request, successor=successor):
                 await self._driver.move_leader(successor, _answer(connection, request))
             case RecoverToken(request=request):
                 await self._token_recovery.handle(message, _answer(connection, request))
@@ -236,7 +239,9 @@ class LocalServer:
                 make = self._documents.get(what)
                 if make is None:
                     raise RemoteProtocolError(f"unknown document {what!r}")
-                connection.queue(QueryAnswer(request, json.dumps(make()).encode()))
+                connection.queue(
+                    QueryAnswer(request, json.dumps(make(), default=to_builtins).encode())
+                )
             case SetClock(request=request, offset_ms=offset_ms):
                 connection.queue(LocalOutcome(request, self._shift_clock(offset_ms)))
             case Hello(role=role, process_id=process_id):
@@ -256,11 +261,11 @@ class LocalServer:
         clock.shift(offset_ms)
         log.warning("clock_shifted", offset_ms=offset_ms)
         self._driver.machine.shared.now = self._driver.now()
-        # Tell the gateways now, because the next turn of the driver may be 2 s away.
+        # Tell the gateways now, because the next event of the driver may be 2 s away.
         self.report(self._readiness.ready, self._readiness.reason)
         return Outcome(Ending.ACKED)
 
-    def _upload(self, connection: _Connection, upload: int) -> int:
+    def _upload(self, connection: _LocalConnection, upload: int) -> int:
         """Return the driver's number for an upload of a process. A new upload gets a new number."""
         number = connection.uploads.get(upload)
         if number is None:
@@ -280,7 +285,7 @@ def _bounded(deadline_ns: int) -> int:
     return min(deadline_ns, time.monotonic_ns() + WRITE_TIMEOUT_MS_MAX * MS)
 
 
-def _answer(connection: _Connection, request: int) -> Callable[[Outcome], None]:
+def _answer(connection: _LocalConnection, request: int) -> Callable[[Outcome], None]:
     def send_outcome(outcome: Outcome) -> None:
         connection.queue(LocalOutcome(request, outcome))
 

@@ -67,7 +67,7 @@ class UnixStream:
             self._push_wanted.unpark()
 
     def flush_soon(self) -> None:
-        """Let `push` send the waiting bytes in the next scheduler turn, together with all bytes
+        """Let `push` send the waiting bytes in the next scheduler round, together with all bytes
         that are queued until then.
         """
         self._push_wanted.unpark()

@@ -19,7 +19,7 @@ What each entry must satisfy:
 * A row of the journal has a valid format and checksum, and is stored under its version and key.
 * An entry of the expiry index or of the table of tombstones has a matching row.
 * The totals of a namespace are the count and hash of its rows. Deleted namespaces have none.
-* `consistency.py` says what the entries of large values must satisfy.
+* The last part of this file says what the entries of large values must satisfy.
 """
 
 from __future__ import annotations
@@ -99,7 +99,7 @@ class Damage(NamedTuple):
     message: str
 
 
-class Slice(NamedTuple):
+class CheckedSlice(NamedTuple):
     """The damage that one call of `go_on` found, and the number of bytes that it read."""
 
     damage: list[Damage]
@@ -143,7 +143,7 @@ class StoreCheck:
         """The current stage, such as "rows" or "log"; "" at the end."""
         return self._stages[0][0] if self._stages else ""
 
-    def go_on(self, reader: StoreReadTransaction, bytes_max: int | None = None) -> Slice:
+    def go_on(self, reader: StoreReadTransaction, bytes_max: int | None = None) -> CheckedSlice:
         """Continue the check in an open transaction. Read about `bytes_max` bytes, or by default
         everything that is left.
         """
@@ -151,7 +151,7 @@ class StoreCheck:
         seen = 0
         if not self._has_facts and not self._check_facts(reader):
             self.give_up()  # the other checks need these values
-            return Slice(self.damage, seen)
+            return CheckedSlice(self.damage, seen)
         self._is_one_transaction = self._is_one_transaction and self._reader in (None, reader)
         self._reader = reader
         view = CheckedView(reader)
@@ -159,10 +159,10 @@ class StoreCheck:
             for entry_bytes in self._stages[0][1](view):
                 seen += entry_bytes + _ENTRY_BYTES
                 if bytes_max is not None and seen >= bytes_max:
-                    return Slice(self.damage, seen)
+                    return CheckedSlice(self.damage, seen)
             self._stages.popleft()
             self._after = b""
-        return Slice(self.damage, seen)
+        return CheckedSlice(self.damage, seen)
 
     def give_up(self) -> None:
         """End the check, because the file cannot be read."""
@@ -457,7 +457,7 @@ def _show(totals: NamespaceTotals | None) -> str:
     return f"{totals.rows} rows, {totals.live} of them values, hash {totals.state_hash:032x}"
 
 
-# --- The questions that `consistency.py` asks about one read transaction.
+# --- The questions that the check asks about one read transaction.
 
 
 class CheckedView:
@@ -515,7 +515,7 @@ class CheckedView:
         return True
 
 
-# --- Checks the chunks of large values, as a part of `consistency.py`.
+# --- Checks the chunks of large values.
 #
 # What each entry must satisfy:
 #

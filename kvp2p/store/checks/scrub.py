@@ -37,7 +37,7 @@ _SLICE_SECONDS: Final = 0.1  # a slice reads at most what the speed limit allows
 _PROGRESS_SECONDS: Final = 0.1
 
 
-class Progress(NamedTuple):
+class ScrubProgress(NamedTuple):
     """How far a check has come. `bytes_total` is an estimate."""
 
     stage: str
@@ -47,7 +47,7 @@ class Progress(NamedTuple):
     positions: int
 
 
-class Found(NamedTuple):
+class Finding(NamedTuple):
     """A damaged place, and the title of its namespace. The title is "" if it is unknown."""
 
     damage: Damage
@@ -77,8 +77,8 @@ def check_store(path: Path | str) -> list[Damage]:
 def scrub(
     path: Path | str,
     *,
-    on_found: Callable[[Found], object],
-    on_progress: Callable[[Progress], object] = lambda _: None,
+    on_found: Callable[[Finding], object],
+    on_progress: Callable[[ScrubProgress], object] = lambda _: None,
     bytes_per_second: int | None = None,
     is_consistent: bool = False,
     sleep: Callable[[float], object] = time.sleep,
@@ -107,8 +107,8 @@ class _Scrub:
 
     def __init__(
         self,
-        on_found: Callable[[Found], object],
-        on_progress: Callable[[Progress], object],
+        on_found: Callable[[Finding], object],
+        on_progress: Callable[[ScrubProgress], object],
         bytes_per_second: int | None,
         sleep: Callable[[float], object],
     ) -> None:
@@ -139,10 +139,12 @@ class _Scrub:
         for one in damage:
             self.damaged += 1
             if self.damaged <= SCRUB_DAMAGE_MAX:
-                self._on_found(Found(one, _title(reader, one.namespace)))
+                self._on_found(Finding(one, _title(reader, one.namespace)))
         total = max(self._bytes_seen, bytes_in_use)
         self._on_progress(
-            Progress(check.stage, self._bytes_seen, total, check.rows_seen, check.positions_seen)
+            ScrubProgress(
+                check.stage, self._bytes_seen, total, check.rows_seen, check.positions_seen
+            )
         )
         if self._rate is not None:
             self._pause_s = bytes_seen / self._rate - (time.monotonic() - begun)
@@ -178,13 +180,13 @@ def main() -> int:
         sys.stdout.write(json.dumps(document) + "\n")
         sys.stdout.flush()
 
-    def on_progress(progress: Progress) -> None:
+    def on_progress(progress: ScrubProgress) -> None:
         nonlocal reported_at
         if time.monotonic() - reported_at > _PROGRESS_SECONDS:
             reported_at = time.monotonic()
             report(progress=progress._asdict())
 
-    def on_found(found: Found) -> None:
+    def on_found(found: Finding) -> None:
         what, namespace, key, message = found.damage
         report(
             damage={

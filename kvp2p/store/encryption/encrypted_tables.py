@@ -83,7 +83,7 @@ UNREADABLE: Final[dict[str, bytes | None]] = {
 }
 
 
-class Slice(NamedTuple):
+class EncryptedSlice(NamedTuple):
     """A part of a table that was encrypted or rewritten: its last key, or None at the end of the
     table, the number of bytes that were read, and the number of damaged values.
     """
@@ -202,7 +202,7 @@ class EncryptedTables(LmdbTables):
                 return UNREADABLE_ROW
             raise
 
-    def encrypt_slice(self, table: str, after: bytes, bytes_max: int) -> Slice:
+    def encrypt_slice(self, table: str, after: bytes, bytes_max: int) -> EncryptedSlice:
         """Encrypt values with the current data key, unless they are already.
 
         Read about `bytes_max` bytes after the key `after`. Damaged values stay as they are.
@@ -222,13 +222,13 @@ class EncryptedTables(LmdbTables):
                 damaged += 1
             else:
                 self.put(table, _plain_key(table, key), plain)
-        return Slice(last, seen, damaged)
+        return EncryptedSlice(last, seen, damaged)
 
-    def rewrite_slice(self, table: str, after: bytes, bytes_max: int) -> Slice:
+    def rewrite_slice(self, table: str, after: bytes, bytes_max: int) -> EncryptedSlice:
         """Put values again as they are, so that LMDB copies their pages."""
         entries, last, seen = self._entries(table, after, bytes_max)
         super().put_many(table, entries)
-        return Slice(last, seen, 0)
+        return EncryptedSlice(last, seen, 0)
 
     def _entries(
         self, table: str, after: bytes, bytes_max: int

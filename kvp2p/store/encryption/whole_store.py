@@ -61,7 +61,7 @@ _PAGE_HEAD_BYTES: Final = 16
 _PAGES_FREED: Final = 1_000  # in one transaction; guess
 
 
-class Progress(NamedTuple):
+class EncryptionProgress(NamedTuple):
     """How far the work has come.
 
     `table` and `after` are the place where `encrypt` or `rewrite` continues, and `pages` counts the
@@ -110,7 +110,7 @@ def key_ring(store: LmdbStore) -> KeyRing | None:
     return None if raw is None else decode_ring(raw)
 
 
-def begin(store: LmdbStore, masters: Sequence[MasterKey]) -> Progress:
+def begin(store: LmdbStore, masters: Sequence[MasterKey]) -> EncryptionProgress:
     """Draw a new data key, and encrypt all data keys with each of the master keys.
 
     From now on, all writes are encrypted. If earlier work is unfinished, continue it instead of
@@ -132,7 +132,7 @@ def begin(store: LmdbStore, masters: Sequence[MasterKey]) -> Progress:
             has_plain = decoded.has_plain
         if current is None or progress is None:
             current, data_keys = add_data_key(data_keys, current)
-        progress = progress or Progress(ENCRYPT, _TABLES[0], b"", 0, 0, bytes_total, 0)
+        progress = progress or EncryptionProgress(ENCRYPT, _TABLES[0], b"", 0, 0, bytes_total, 0)
         made = make_ring(data_keys, current, masters, has_plain=has_plain)
         tables.put(META, RING_NAME, made.encode())
         tables.put(META, _RECORD_NAME, progress.encode())
@@ -155,12 +155,12 @@ def encrypt_new_store(store: LmdbStore, master: MasterKey) -> None:
         writer.tables.delete(META, _RECORD_NAME)
 
 
-def needs_fresh_memory(before: Progress, after: Progress) -> bool:
+def needs_fresh_memory(before: EncryptionProgress, after: EncryptionProgress) -> bool:
     """Return whether the process must open the store again between two calls of `advance`."""
     return (before.stage, after.stage) == (ENCRYPT, REWRITE)
 
 
-def advance(store: LmdbStore) -> Progress:
+def advance(store: LmdbStore) -> EncryptionProgress:
     """Do the next part of the work in one transaction. At the end, the stage is DONE."""
     has_room = store.free_bytes() >= 2 * STORE_RESERVE_BYTES
     with store.read() as reader:
@@ -170,7 +170,7 @@ def advance(store: LmdbStore) -> Progress:
         tables = writer.tables
         progress = _progress_in(tables)
         if progress is None:  # earlier calls have finished the work
-            return Progress(DONE, "", b"", 0, 0, 0, 0)
+            return EncryptionProgress(DONE, "", b"", 0, 0, 0, 0)
         file_bytes = store.used_bytes()
         if progress.stage == FILL:
             progress = _fill(tables, progress, store.page_bytes, has_room=has_room)
@@ -188,31 +188,31 @@ def advance(store: LmdbStore) -> Progress:
     return progress
 
 
-def _progress_in(tables: ReadableTables) -> Progress | None:
+def _progress_in(tables: ReadableTables) -> EncryptionProgress | None:
     """Return the record of unfinished work, or None."""
     raw = tables.get(META, _RECORD_NAME)
     if raw is None:
         return None
     try:
         fields = json.loads(raw)
-        return Progress(**{**fields, "after": bytes.fromhex(fields["after"])})
+        return EncryptionProgress(**{**fields, "after": bytes.fromhex(fields["after"])})
     except (ValueError, KeyError, TypeError) as error:
         raise StoreFormatError(f"the record of the encryption is damaged: {error}") from error
 
 
-def _store_record(tables: WritableTables, progress: Progress) -> None:
+def _store_record(tables: WritableTables, progress: EncryptionProgress) -> None:
     if progress.stage == DONE:
         tables.delete(META, _RECORD_NAME)
     else:
         tables.put(META, _RECORD_NAME, progress.encode())
 
 
-def _next_stage(progress: Progress) -> Progress:
+def _next_stage(progress: EncryptionProgress) -> EncryptionProgress:
     following = _STAGES[_STAGES.index(progress.stage) + 1]
     return progress._replace(stage=following, table=_TABLES[0], after=b"")
 
 
-def _go_on(tables: EncryptedTables, progress: Progress) -> Progress:
+def _go_on(tables: EncryptedTables, progress: EncryptionProgress) -> EncryptionProgress:
     """Encrypt or rewrite the next values."""
     is_first = progress.stage == ENCRYPT
     work = tables.encrypt_slice if is_first else tables.rewrite_slice
@@ -234,8 +234,8 @@ def _keep_current_data_key(tables: WritableTables) -> None:
 
 
 def _fill(
-    tables: WritableTables, progress: Progress, page_bytes: int, *, has_room: bool
-) -> Progress:
+    tables: WritableTables, progress: EncryptionProgress, page_bytes: int, *, has_room: bool
+) -> EncryptionProgress:
     """Fill free pages with zeros, unless the node may need them."""
     if not has_room:
         return _next_stage(progress)._replace(has_remains=True)
@@ -246,7 +246,7 @@ def _fill(
     return _count(progress, ENCRYPTION_SLICE_BYTES)._replace(pages=pages.stop)
 
 
-def _free(tables: WritableTables, progress: Progress) -> Progress:
+def _free(tables: WritableTables, progress: EncryptionProgress) -> EncryptionProgress:
     """Remove zeros."""
     pages = max(0, progress.pages - _PAGES_FREED)
     for page in range(pages, progress.pages):
@@ -255,6 +255,6 @@ def _free(tables: WritableTables, progress: Progress) -> Progress:
     return progress if pages else _next_stage(progress)
 
 
-def _count(progress: Progress, bytes_seen: int) -> Progress:
+def _count(progress: EncryptionProgress, bytes_seen: int) -> EncryptionProgress:
     done = progress.bytes_done + bytes_seen
     return progress._replace(bytes_done=done, bytes_total=max(done, progress.bytes_total))

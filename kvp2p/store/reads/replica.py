@@ -42,7 +42,7 @@ from kvp2p.core.data.entry import (
     row_expires_at,
     row_version,
 )
-from kvp2p.core.data.system_rows import NAMESPACE_PREFIX, Namespace, decode_namespace
+from kvp2p.core.data.system_rows import NAMESPACE_PREFIX, StoredNamespace, decode_namespace
 from kvp2p.core.errors import RequestError, StoreCorrupt, StoreError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, AccountId, NamespaceId, Version
 from kvp2p.core.limits import KEY_BYTES_MAX, LIST_KEYS_MAX, WATCH_POLL_SECONDS
@@ -55,7 +55,7 @@ from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.read_transaction import StoreReadTransaction
 from kvp2p.store.reads.large_values import OpenValue, read_whole_value
 from kvp2p.store.reads.listing import Page, is_hidden, metadata_of, page_of, require_namespace
-from kvp2p.store.reads.watch import Event, EventKind, Progress, Watch, encode_position
+from kvp2p.store.reads.watch import Event, EventKind, StopReason, Watch, encode_position
 from kvp2p.store.tables import meta
 from kvp2p.store.tables.layout import (
     HASHES,
@@ -79,7 +79,7 @@ _PLAIN_HEAD_END = PLAIN_HEAD[:-1] + b"\x01"
 _PENDING_ROWS_READ_MAX = 16
 
 
-class Found(NamedTuple):
+class StoredValue(NamedTuple):
     """The value of a key. `metadata` is compact JSON or None. `expires_at` is unix seconds, 0 for
     never.
     """
@@ -132,6 +132,7 @@ class View:
         trace: TracebackType | None,
     ) -> None:
         self._transaction.abort()
+        del self._transaction  # it would keep the file open in a child of `fork`
         if isinstance(error, lmdb.Error):
             raise self._replica.store.translated(error) from error
 
@@ -243,16 +244,21 @@ class Replica:
     def _open_all_again() -> None:
         """In a child of `fork`, open each `Replica` again (see `lmdb_environment.py`)."""
         for replica in _replicas:
-            del replica.begin, replica._rows  # noqa: SLF001  they refer to the inherited file
+            replica._fail_with(StoreError("the file belongs to the parent"))  # noqa: SLF001
         for replica in _replicas:
             try:
                 replica._open(replica._directory)  # noqa: SLF001
             except StoreError as error:
-                replica.begin, replica._rows = partial(_raise, error), None  # noqa: SLF001
+                replica._fail_with(error)  # noqa: SLF001
+
+    def _fail_with(self, error: StoreError) -> None:
+        """Let all reads raise an error, and keep no reference to the file."""
+        self.begin, self._rows = partial(_raise, error), None
 
     def close(self) -> None:
         """Close the file. All views must have ended."""
         _replicas.discard(self)
+        self._fail_with(StoreError(f"the Replica of {self._directory} is closed"))
         self.store.close()
 
     def __enter__(self) -> Self:
@@ -356,7 +362,7 @@ class Replica:
 
     def find(
         self, namespace: str | bytes, key: str | bytes, *, verify: bool = False
-    ) -> Found | None:
+    ) -> StoredValue | None:
         """Return the value of a key with metadata, expiry and version, or None if readers see no
         value.
 
@@ -399,7 +405,7 @@ class Replica:
 
     def _shown_in(
         self, transaction: lmdb.Transaction[bytes], row: bytes, *, verify: bool
-    ) -> Found | None:
+    ) -> StoredValue | None:
         """Return what readers see at the key of a chunked row, which `transaction` has read."""
         reader = StoreReadTransaction(self.store.tables(transaction), self.store.decoded)
         seen = shown_of(reader, row)
@@ -407,7 +413,7 @@ class Replica:
 
     def _shown(
         self, row: bytes, reader: ReadTransaction | None = None, *, verify: bool
-    ) -> Found | None:
+    ) -> StoredValue | None:
         if verify and not row_checksum_holds(row):
             raise StoreCorrupt(
                 f"the row of version {row_version(row).hex()} does not match its checksum"
@@ -419,7 +425,7 @@ class Replica:
             value = read_whole_value(reader, row)
         else:
             value = row[ROW_HEAD_BYTES + int.from_bytes(row[2:4], "big") :]
-        return Found(value, metadata_of(row), row_expires_at(row), row_version(row))
+        return StoredValue(value, metadata_of(row), row_expires_at(row), row_version(row))
 
     # --- lists
 
@@ -457,7 +463,7 @@ class Replica:
         after: str | None = None,
         *,
         skip_existing: bool = False,
-    ) -> Iterator[Change]:
+    ) -> Iterator[ReplicaChange]:
         """Yield a `put` for each key with the prefix, then `ready`, and then every change.
 
         The iteration blocks until the next change, and has no end. `after` continues from the
@@ -470,7 +476,7 @@ class Replica:
 
     # --- namespaces
 
-    def namespaces(self) -> tuple[Namespace, ...]:
+    def namespaces(self) -> tuple[StoredNamespace, ...]:
         """Return the namespaces of all accounts, ordered by id."""
         return self._current().names.namespaces
 
@@ -529,7 +535,7 @@ os.register_at_fork(after_in_child=Replica._open_all_again)  # noqa: SLF001
 class KnownNamespaces:
     """All namespaces, ordered by id. This object never changes, so threads can share it."""
 
-    namespaces: tuple[Namespace, ...]
+    namespaces: tuple[StoredNamespace, ...]
     ids: dict[str | bytes, NamespaceId]  # by 16 bytes, by 32 hex digits, by title
 
     @classmethod
@@ -564,11 +570,12 @@ class KnownNamespaces:
 # Decides: how a program sees the events of a `Watch`.
 # Keeps true: no transaction is open while the program handles a change. So a slow program delays
 # nothing but itself.
-# In and out: an open store in, `Change` objects out. The store is polled, so the node need not run.
+# In and out: an open store in, `ReplicaChange` objects out. The store is polled, so the node need
+# not run.
 
 
 @dataclass(frozen=True, slots=True)
-class Change:
+class ReplicaChange:
     """An event of a watch. `docs/watch.md` describes the events.
 
     event       `put`, `delete`, `expired`, `skipped`, `ready` or `reset`
@@ -589,7 +596,7 @@ class Change:
     position: str | None
 
 
-def follow(store: LmdbStore, watch: Watch, now_s: Callable[[], float]) -> Iterator[Change]:
+def follow(store: LmdbStore, watch: Watch, now_s: Callable[[], float]) -> Iterator[ReplicaChange]:
     """Yield the events of a watch, and wait for more. The iteration has no end."""
     while True:
         store.check_in_place()
@@ -600,14 +607,16 @@ def follow(store: LmdbStore, watch: Watch, now_s: Callable[[], float]) -> Iterat
         for (*first, last), position in groups:
             yield from (_change(event, None) for event in first)
             yield _change(last, encode_position(position, watch.namespace, watch.prefix))
-        if watch.progress not in {Progress.MORE, Progress.LOST}:
+        if watch.progress not in {StopReason.MORE, StopReason.LOST}:
             time.sleep(WATCH_POLL_SECONDS)
 
 
-def _change(event: Event, position: str | None) -> Change:
+def _change(event: Event, position: str | None) -> ReplicaChange:
     key, row = event.key.decode("utf-8", "surrogateescape"), event.row
     version = None if event.version == VERSION_ZERO else event.version
     if not row:
-        return Change(event.kind, key, version, None, None, 0, position)
+        return ReplicaChange(event.kind, key, version, None, None, 0, position)
     value = event.small_value
-    return Change(event.kind, key, version, value, metadata_of(row), row_expires_at(row), position)
+    return ReplicaChange(
+        event.kind, key, version, value, metadata_of(row), row_expires_at(row), position
+    )

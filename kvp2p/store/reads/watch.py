@@ -61,7 +61,7 @@ class Watch:
     ) -> None:
         self.namespace = namespace
         self.prefix = prefix
-        self.progress = Progress.MORE
+        self.progress = StopReason.MORE
         self._skips_existing = skips_existing
         self._step_rows = step_rows
         self._reader: ChangeReader | None = None
@@ -72,7 +72,7 @@ class Watch:
         if after is not None:
             position = decode_position(after, namespace, prefix)
             if position is None:
-                self.progress = Progress.LOST
+                self.progress = StopReason.LOST
             else:
                 self.continue_after(position)
 
@@ -92,11 +92,11 @@ class Watch:
 
     def read(self, txn: ReadTransaction, now_s: float) -> list[EventGroup]:
         """Return the next events. `now_s` is the time by which values expire, in unix seconds."""
-        if self.progress is Progress.LOST:
-            self.progress, self._reader, self._is_ready = Progress.MORE, None, False
+        if self.progress is StopReason.LOST:
+            self.progress, self._reader, self._is_ready = StopReason.MORE, None, False
             return [EventGroup((Event(EventKind.RESET),), None)]
         if not txn.bootstrapped:
-            self.progress = Progress.WAITING
+            self.progress = StopReason.WAITING
             return []
         if self._reader is None:
             self.continue_after(Position(txn.position, expiries_upto(now_s)))
@@ -110,7 +110,7 @@ class Watch:
         for group in reader.read(txn, now_s):
             groups.append(group._replace(position=None) if self._lacks_keys else group)
         self.progress = reader.progress
-        if self.progress is Progress.CAUGHT_UP and not self._is_ready:
+        if self.progress is StopReason.CAUGHT_UP and not self._is_ready:
             self._is_ready, self._lacks_keys = True, False
             groups.append(EventGroup((Event(EventKind.READY),), reader.position))
         return groups
@@ -125,12 +125,12 @@ class Watch:
             if not key.startswith(self.prefix):
                 break
             if count == self._step_rows or bytes_left <= 0:
-                self.progress = Progress.MORE
+                self.progress = StopReason.MORE
                 return
             version = row_version(row)
             is_unchanged = version <= reader.position.version
             if is_unchanged and shown_of(txn, row) is not row:
-                self.progress = Progress.WAITING  # for the chunks of this value [I3]
+                self.progress = StopReason.WAITING  # for the chunks of this value [I3]
                 return
             if is_unchanged and not is_hidden(row, lambda: now_s):
                 bytes_left -= len(key) + len(row)
@@ -276,7 +276,7 @@ class EventGroup(NamedTuple):
     position: Position | None
 
 
-class Progress(Enum):
+class StopReason(Enum):
     """Why a reader has stopped."""
 
     MORE = auto()  # it has reached its limit; the next call reads on
@@ -302,7 +302,7 @@ class ChangeReader:
         step_rows: int = WATCH_STEP_ROWS_MAX,
     ) -> None:
         self.position = position
-        self.progress = Progress.MORE
+        self.progress = StopReason.MORE
         self._wants = wants
         self._must_wait = must_wait
         self._step_rows = step_rows
@@ -317,34 +317,34 @@ class ChangeReader:
             return
         self._behind_since_s = None
         if not has_changes_after(txn, self.position):
-            self.progress = Progress.LOST
+            self.progress = StopReason.LOST
             return
         if self._is_clock_behind(txn, now_s):
             is_close = self.position.expired_upto <= expiries_upto(now_s + WATCH_WAIT_SECONDS)
-            self.progress = Progress.WAITING if is_close else Progress.LOST
+            self.progress = StopReason.WAITING if is_close else StopReason.LOST
             return
-        self.progress = Progress.CAUGHT_UP
+        self.progress = StopReason.CAUGHT_UP
         self._rows_left, self._bytes_left = self._step_rows, WATCH_STEP_BYTES_MAX
         yield from self._read_log(txn, now_s)
-        if self.progress is not Progress.CAUGHT_UP:
+        if self.progress is not StopReason.CAUGHT_UP:
             return
         if txn.uncovered != VERSION_ZERO:
             # Readers see rows that the log has not reached, and a snapshot may have removed expired
             # rows. There is no timeout here: a key that exists must not be missing at `ready`.
-            self.progress = Progress.WAITING
+            self.progress = StopReason.WAITING
             return
         yield from self._read_expiries(txn, now_s)
 
-    def _progress_when_behind(self, txn: ReadTransaction, now_s: float) -> Progress:
+    def _progress_when_behind(self, txn: ReadTransaction, now_s: float) -> StopReason:
         seen = max(self.position.version, self.position.awaited)
         if is_left_behind(txn, seen):
-            return Progress.LOST
+            return StopReason.LOST
         if self._behind_since_s is None:
             self._behind_since_s = now_s
         if now_s - self._behind_since_s < WATCH_WAIT_SECONDS:
-            return Progress.WAITING
+            return StopReason.WAITING
         # This node may be about to join an unknown epoch. But all nodes may also have left it.
-        return Progress.LOST if txn.epoch.excludes(seen) else Progress.BEHIND
+        return StopReason.LOST if txn.epoch.excludes(seen) else StopReason.BEHIND
 
     # --- the log
 
@@ -363,7 +363,7 @@ class ChangeReader:
             version, keys = _write_at(txn, position, row_key)
             keys = [key for key in keys if self._wants(key)]
             if any(_is_hidden(txn, key, version) and self._must_wait(key) for key in keys):
-                self.progress = Progress.WAITING
+                self.progress = StopReason.WAITING
                 return
             events = [self._event(txn, key, version, now_s) for key in keys]
             self._bytes_left -= sum(len(event.key) + len(event.row) for event in events)
@@ -376,7 +376,7 @@ class ChangeReader:
         """Count one more row. Return False if this call of `read` has reached its limit."""
         self._rows_left -= 1
         if self._rows_left < 0 or self._bytes_left <= 0:
-            self.progress = Progress.MORE
+            self.progress = StopReason.MORE
             return False
         return True
 

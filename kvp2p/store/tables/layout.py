@@ -62,7 +62,7 @@ from kvp2p.core.transaction.store_port import ChunkState, NamespaceTotals, Pendi
 # --- The tables of a store, and the operations that LMDB and the memory store both offer on them.
 #
 # Keeps true: a scan returns keys in ascending byte order, from one consistent state.
-# In and out: keys of 1 to 511 bytes (the limit of LMDB), values below 4 GiB. `layout.py`
+# In and out: keys of 1 to 511 bytes (the limit of LMDB), values below 4 GiB. The layout above
 # defines their contents.
 
 ROWS: Final = "rows"
@@ -182,7 +182,7 @@ def decode_totals(raw: bytes) -> NamespaceTotals:
 
 
 def sum_hashes(totals: Iterable[NamespaceTotals]) -> int:
-    """Return the state hash H over several namespaces, from their totals."""
+    """Return the state hash over several namespaces, from their totals."""
     return sum(one.state_hash for one in totals) & STATE_HASH_MASK
 
 

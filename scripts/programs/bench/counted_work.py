@@ -30,15 +30,14 @@ from kvp2p.core.transaction.store_port import Identity
 from kvp2p.core.wire.mesh_decoder import unpack
 from kvp2p.core.wire.mesh_encoder import encode_message, pack
 from kvp2p.server.gateway.request.port_rules import DataPortRules
-from kvp2p.server.unix_socket.codec import LocalDecoder, encode_local
-from kvp2p.server.unix_socket.messages import SubmitWrite
+from kvp2p.server.unix_socket.messages import LocalDecoder, SubmitWrite, encode_local
 from scripts.programs.fuzz.fake_node import FakeNode
 from scripts.programs.fuzz.http_target import AUTH, exchange, start_gateway
 from scripts.simulator.memory_store import MemoryStore
 
 _PACKAGE: Final = str(Path(kvp2p.__file__).parent)
 _FEW, _MANY = 20, 60
-_TURNS: Final = 12  # scheduler turns between two requests, so that the gateway has answered
+_TURNS: Final = 12  # scheduler rounds between two requests, so that the gateway has answered
 _VALUE: Final = b"v" * 200
 _SPACE, _ACCOUNT = NamespaceId(b"n" * 16), AccountId(b"a" * 16)
 
@@ -97,7 +96,7 @@ def _ask_gateway(request: bytes, headers: Sequence[bytes]) -> Callable[[int], No
             gateway = start_gateway(nursery, FakeNode(nursery))
             ours, theirs = socket.socketpair()
             ours.setblocking(False)
-            gateway.serve(ours, DataPortRules(gateway.context.turn.view, gateway.token_checker))
+            gateway.serve(ours, DataPortRules(gateway.context.batch.view, gateway.token_checker))
             head, _, body = request.partition(b"\r\n\r\n")
             pieces = [
                 b"%b\r\n%b\r\n\r\n%b" % (head, headers[number % len(headers)], body)

@@ -14,7 +14,7 @@ import sys
 
 NEVER_MADE = (
     "power loss, and writes that a disk loses before a sync (tests/store/crash_images.py); lost "
-    "packets; a wrong clock of the whole machine; the loss of most voters' disks at once, "
+    "packets; a wrong clock of the whole machine; the loss of a majority of the disks, "
     "which costs acknowledged writes"
 )
 

@@ -1,9 +1,9 @@
 """A steady load of writes, and how many of them are acknowledged in each second.
 
-Decides: which seconds are judged. When the leader is lost, or most voters were away, the nodes
-have 6 s to elect a leader. These seconds are not judged. During a partition, only writes on the
-side with most voters count. The first second of a partition and the 5 s after it are not
-judged. At all other times every write counts.
+Decides: which seconds are judged. When the leader is lost, or a majority of the voters were away,
+the nodes have 6 s to elect a leader. These seconds are not judged. During a partition, only writes
+on the side with a majority of the voters count. The first second of a partition and the 5 s after
+it are not judged. At all other times every write counts.
 Keeps true: writes are due at fixed times, whatever the pace of the nodes. So when a node stalls,
 the writes that are due meanwhile wait too, and their latency shows this.
 """
@@ -184,13 +184,13 @@ def judged_seconds(
 def _greater_side(
     cut: Outage, everyone: AbstractSet[str], voters: AbstractSet[str]
 ) -> AbstractSet[str]:
-    """Return the nodes on the side of a partition that has most voters."""
+    """Return the nodes on the side of a partition that has a majority of the voters."""
     side = frozenset(cut.nodes)
     return side if 2 * len(side & voters) > len(voters) else everyone - side
 
 
 def _hits_the_leader(outage: Outage, voters: AbstractSet[str]) -> bool:
-    """Return whether a fault takes the leader away from most voters."""
+    """Return whether a fault takes the leader away from a majority of the voters."""
     if outage.kind == "cut":
         everyone = voters | {outage.leader, *outage.nodes}
         return outage.leader not in _greater_side(outage, everyone, voters)
@@ -204,7 +204,7 @@ def find_violations(judged: Mapping[int, Second]) -> Iterator[str]:
             where = " on the greater side of a partition" if second.is_cut else ""
             yield (
                 f"{second.acked} of {second.offered} writes{where} were acknowledged in second "
-                f"{number}; most voters were ready, so at least {ACKED_SHARE_MIN:.0%} are "
+                f"{number}; a majority was ready, so at least {ACKED_SHARE_MIN:.0%} are "
                 "required"
             )
     if len(judged) < 2:

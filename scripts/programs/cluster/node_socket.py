@@ -9,8 +9,14 @@ from collections.abc import Iterator
 from kvp2p.core.data.operations import Outcome
 from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.server.config import SOCKET_FILE
-from kvp2p.server.unix_socket.codec import LocalDecoder, encode_local
-from kvp2p.server.unix_socket.messages import Hello, LocalMessage, LocalOutcome, Readiness
+from kvp2p.server.unix_socket.messages import (
+    Hello,
+    LocalDecoder,
+    LocalMessage,
+    LocalOutcome,
+    ReadinessReport,
+    encode_local,
+)
 from scripts.programs.cluster import unix_socket
 from scripts.programs.cluster.state_file import CannotError, Node
 
@@ -27,7 +33,7 @@ def read_leader_clock_ms(node: Node) -> int:
     time to decide which values have expired. Raises CannotError.
     """
     readiness = next(
-        one for one in _answers(node) if isinstance(one, Readiness) and one.clock_ahead_ms
+        one for one in _answers(node) if isinstance(one, ReadinessReport) and one.clock_ahead_ms
     )
     return time.monotonic_ns() // 1_000_000 + readiness.clock_ahead_ms
 

@@ -2,6 +2,8 @@
 
     bad-input      what a node answers to bad input: the rows of tests/system/bad_input
     compatibility  Cloudflare's behaviour and that of kvp2p: the cases of tests/system/conformance
+    error-codes    all error codes: kvp2p/server/http/error_statuses.py
+    settings       all settings: the `#:` comments of the settings classes
     metrics        all metrics and alerts: metrics.py and alerts.yml in kvp2p/
 
 Exit status: 0 done; 1 the tests of `compatibility` failed, and nothing was written; 2 wrong usage.
@@ -19,7 +21,7 @@ from typing import Final, NamedTuple
 
 from kvp2p.cli.standard_streams import run_program
 from scripts.programs import ROOT
-from scripts.programs.docs_tables import metrics_table
+from scripts.programs.docs_tables import metrics_table, reference_tables
 from tests.system.bad_input import table as bad_input
 from tests.system.conformance import table as compatibility
 
@@ -33,11 +35,21 @@ class Table(NamedTuple):
 
 
 TABLES: Final = {
-    "bad-input": Table(ROOT / "kvp2p/docs/http-api.md", bad_input.markdown, bad_input.put_into),
+    "bad-input": Table(ROOT / "kvp2p/docs/bad-input.md", bad_input.markdown, bad_input.put_into),
     "compatibility": Table(
         ROOT / "kvp2p/docs/cloudflare.md",
         compatibility.markdown,
         compatibility.put_into,
+    ),
+    "error-codes": Table(
+        ROOT / "kvp2p/docs/error-codes.md",
+        reference_tables.error_codes,
+        reference_tables.put_error_codes_into,
+    ),
+    "settings": Table(
+        ROOT / "kvp2p/docs/settings.md",
+        reference_tables.settings,
+        reference_tables.put_settings_into,
     ),
     "metrics": Table(
         ROOT / "kvp2p/docs/metrics.md", metrics_table.markdown, metrics_table.put_into

@@ -2,7 +2,7 @@
 from another process of the same node, and `cbor` decodes single CBOR items.
 
 A codec must return values or raise RemoteProtocolError. The returned values must encode to the same
-bytes again.
+bytes again, or for `local` to the same messages.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from kvp2p.core.limits import MESH_MESSAGE_BYTES_MAX
 from kvp2p.core.wire.cbor import decode, encode
 from kvp2p.core.wire.mesh_decoder import unpack_link
 from kvp2p.core.wire.mesh_encoder import encode_message, pack
-from kvp2p.server.unix_socket.codec import LocalDecoder, encode_local
+from kvp2p.server.unix_socket.messages import LocalDecoder, encode_local
 from scripts.programs.fuzz.replica_target import run_seed
 
 _CASES = 12  # the first inputs are the messages of this many `replica` cases
@@ -56,8 +56,8 @@ def feed_local(data: bytes) -> None:
     except RemoteProtocolError:
         in_pieces = None
     assert messages == in_pieces, "a stream that is split gives other messages"
-    if messages and int.from_bytes(stream[:4], "big") + 4 == len(stream):
-        assert encode_local(messages) == stream, "a decoded message encodes to other bytes"
+    if messages:  # MessagePack has several encodings for one value
+        assert LocalDecoder().feed(encode_local(messages)) == messages, "a message has changed"
 
 
 def seeds(target: str) -> list[bytes]:

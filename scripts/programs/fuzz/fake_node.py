@@ -10,7 +10,7 @@ import trio
 from kvp2p.core.data.entry import ChunkId
 from kvp2p.core.data.operations import Acknowledge, Ending, Operation, Outcome, Tokens
 from kvp2p.core.ids import Version
-from kvp2p.server.unix_socket.messages import Readiness
+from kvp2p.server.unix_socket.messages import ReadinessReport
 from kvp2p.server.unix_socket.node_client import NodeClient, OutcomeCallback
 
 _DONE: Final = Outcome(Ending.ACKED, version=Version(b"\x01" * 20))
@@ -21,7 +21,7 @@ class FakeNode(NodeClient):
 
     def __init__(self, nursery: trio.Nursery) -> None:
         super().__init__("", "gateway")
-        self.readiness = Readiness(ready=True, reason="")
+        self.readiness = ReadinessReport(ready=True, reason="")
         self.submitted: list[Operation] = []
         self._nursery = nursery
 

@@ -125,7 +125,7 @@ async def _converse(
         gateway = start_gateway(nursery, node)
         gateway.context.poll.handle_repeated = list  # here every request takes the general path
         ours, theirs = socket.socketpair()
-        rules = DataPortRules(gateway.context.turn.view, gateway.token_checker)
+        rules = DataPortRules(gateway.context.batch.view, gateway.token_checker)
         ours.setblocking(False)
         methods = _record_methods(gateway.serve(ours, rules))
         answers = await exchange(theirs, pieces, pause=3)

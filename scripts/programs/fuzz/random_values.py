@@ -183,7 +183,7 @@ class ValueGenerator:
         account = self.one_of(ACCOUNT, AccountId(b"B" * 16))
         valid = [
             system_rows.encode_namespace(
-                system_rows.Namespace(self.one_of(*SPACES), account, self.one_of("s", "t"), 1)
+                system_rows.StoredNamespace(self.one_of(*SPACES), account, self.one_of("s", "t"), 1)
             ),
             (system_rows.VOTERS_KEY, system_rows.encode_voters(*self._voters())),
             (system_rows.LEADER_KEY, system_rows.encode_leader(self.node(), self.term())),

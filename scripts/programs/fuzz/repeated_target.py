@@ -21,7 +21,7 @@ from kvp2p.server.gateway.request.port_rules import DataPortRules
 from scripts.programs.fuzz.fake_node import FakeNode
 from scripts.programs.fuzz.http_target import AUTH, exchange, start_gateway, without_random_ids
 
-_TURNS: Final = 30  # scheduler turns between two pieces, so that the gateway has answered
+_TURNS: Final = 30  # scheduler rounds between two pieces, so that the gateway has answered
 _SEPARATOR: Final = b"\0"
 _PIECES_MAX: Final = 5
 # the time, and the random id of a new namespace
@@ -52,7 +52,7 @@ async def _converse(pieces: Sequence[bytes], is_hot: bool) -> _Result:
             gateway.context.poll.handle_repeated = list
         ours, theirs = socket.socketpair()
         ours.setblocking(False)
-        gateway.serve(ours, DataPortRules(gateway.context.turn.view, gateway.token_checker))
+        gateway.serve(ours, DataPortRules(gateway.context.batch.view, gateway.token_checker))
         answers = await exchange(theirs, pieces, _TURNS)
         nursery.cancel_scope.cancel()
     return _Result(_CHANGING.sub(b"", answers), without_random_ids(node.submitted))

@@ -65,16 +65,17 @@ from kvp2p.core.transaction.pull_and_snapshot_sender import serve
 from kvp2p.core.transaction.store_port import Identity, TermVote
 from kvp2p.core.wire.mesh_decoder import unpack
 from kvp2p.core.wire.mesh_encoder import encode_message, pack
-from kvp2p.server.unix_socket.codec import LocalDecoder, encode_local
 from kvp2p.server.unix_socket.messages import (
     AwaitVersion,
+    LocalDecoder,
+    LocalEndUpload,
     LocalMessage,
     LocalOutcome,
-    Readiness,
+    LocalStageChunk,
+    ReadinessReport,
     SubmitWrite,
+    encode_local,
 )
-from kvp2p.server.unix_socket.messages import EndUpload as LocalEndUpload
-from kvp2p.server.unix_socket.messages import StageChunk as LocalStageChunk
 from kvp2p.store.checks.consistency import StoreCheck
 from scripts.programs.fuzz.container_limits import find_overlong
 from scripts.programs.fuzz.message_floods import flood
@@ -91,7 +92,7 @@ SPACES: Final = tuple(NamespaceId(bytes([letter]) * 16) for letter in b"ST")
 # If more timers than this fire in one step, the machine has failed. Perhaps each timer sets a new
 # one for the same moment. Without this limit, such a step would never end.
 TIMERS_PER_STEP_MAX: Final = 20_000
-FLOOD_BATCHES: Final = 200  # the most batches that may wait for the disk during a flood
+FLOOD_BATCHES: Final = 200  # the most batches that may be queued for fsync during a flood
 EFFECTS_PER_EVENT_MAX: Final = 20_000
 NOTICES_PER_EVENT_MAX: Final = 64
 # Kinds of damage in the store that do not count as a failure of the machine. A faulty member can
@@ -382,7 +383,11 @@ class ReplicaHarness:
         not fail.
         """
         encode_local(
-            [Readiness(ready=False, reason="", clock_ahead_ms=self.machine.shared.clock_ahead_ms())]
+            [
+                ReadinessReport(
+                    ready=False, reason="", clock_ahead_ms=self.machine.shared.clock_ahead_ms()
+                )
+            ]
         )
 
     def _perform(self, event: Event, effect: Effect) -> None:

@@ -21,13 +21,13 @@ from kvp2p.core.errors import LocalProtocolError, RemoteProtocolError
 from kvp2p.core.machine.election.voting import Role
 from kvp2p.core.wire.mesh_decoder import unpack
 from kvp2p.core.wire.mesh_encoder import encode_message, pack
-from kvp2p.server.unix_socket.codec import encode_local
 from kvp2p.server.unix_socket.messages import (
     AwaitVersion,
-    EndUpload,
+    LocalEndUpload,
     LocalMessage,
-    StageChunk,
+    LocalStageChunk,
     SubmitWrite,
+    encode_local,
 )
 from scripts.programs.fuzz.message_floods import KINDS
 from scripts.programs.fuzz.random_messages import MessageGenerator
@@ -209,8 +209,10 @@ def _local(generator: MessageGenerator, random: Random) -> LocalMessage:
     upload = random.choice([1, 2, 3])
     if dice < 0.92:
         content = generator.one_of(*CONTENTS)
-        return StageChunk(0, upload, chunk_id(content if random.random() < 0.9 else b""), content)
-    return EndUpload(upload)
+        return LocalStageChunk(
+            0, upload, chunk_id(content if random.random() < 0.9 else b""), content
+        )
+    return LocalEndUpload(upload)
 
 
 def _asked(message: LocalMessage) -> Step:

@@ -254,7 +254,7 @@ class _Links:
         self.on_messages = driver.on_messages
         self.name_of = driver.name_of
 
-    async def on_link_up(self, peer: NodeId, link: runtime.Link) -> None:
+    async def on_link_up(self, peer: NodeId, link: runtime.LinkPort) -> None:
         self._network.note_link(self._node, peer, is_up=True)
         await self._driver.on_link_up(peer, link)
 

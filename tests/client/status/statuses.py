@@ -3,6 +3,10 @@
 from collections.abc import Mapping
 from typing import Any
 
+import msgspec
+
+from kvp2p.client.status.members import Answer
+
 _POSITION = "00000001" + "22" * 8 + "00" * 8
 # The fields about the log and the epoch, of a node that has everything.
 PLACE: dict[str, Any] = {
@@ -21,9 +25,9 @@ PLACE: dict[str, Any] = {
 
 def answered(
     names: str, *, voters: str, spare: int, leader: str = "a", **more: Mapping[str, Any]
-) -> list[dict[str, Any]]:
+) -> list[Answer]:
     """Return the status of nodes with one letter each. `more` has other fields for some of them."""
-    return [
+    documents = [
         {
             "name": name,
             "node_id": name,
@@ -42,3 +46,4 @@ def answered(
         }
         for name in names
     ]
+    return msgspec.convert(documents, list[Answer])

@@ -51,25 +51,26 @@ from kvp2p.core.wire.mesh_decoder import unpack
 from kvp2p.core.wire.mesh_encoder import encode_message, pack
 from kvp2p.core.wire.mesh_format import Ping
 from kvp2p.core.wire.operation_codec import decode_operations, encode_operations
-from kvp2p.server.unix_socket.codec import LocalDecoder, encode_local
 from kvp2p.server.unix_socket.messages import (
     AwaitVersion,
-    EndUpload,
-    ForceLeader,
-    ForgetJournal,
     Hello,
+    LocalDecoder,
+    LocalEndUpload,
+    LocalForceLeader,
+    LocalForgetJournal,
     LocalMessage,
+    LocalMoveLeader,
     LocalOutcome,
-    MoveLeader,
+    LocalRejoin,
+    LocalStageChunk,
     Query,
     QueryAnswer,
-    Readiness,
+    ReadinessReport,
     RecoverToken,
-    Rejoin,
     Report,
     SetClock,
-    StageChunk,
     SubmitWrite,
+    encode_local,
 )
 from tests.core.wire.examples import CHUNK, DISK, EPOCH, NAMESPACE, ROW, VERSION, at
 
@@ -88,13 +89,13 @@ OPERATIONS: list[Operation] = [
 LOCAL_MESSAGES: list[LocalMessage] = [
     Hello("gateway", 7),
     SubmitWrite(1, 2, (OPERATIONS[0],), Acknowledge.ALL),
-    StageChunk(1, 2, CHUNK, b"content"),
-    EndUpload(2),
+    LocalStageChunk(1, 2, CHUNK, b"content"),
+    LocalEndUpload(2),
     SubmitWrite(1, 2, ()),
-    Rejoin(1, NODE),
-    ForgetJournal(1, VERSION),
-    ForceLeader(1),
-    MoveLeader(1, NODE),
+    LocalRejoin(1, NODE),
+    LocalForgetJournal(1, VERSION),
+    LocalForceLeader(1),
+    LocalMoveLeader(1, NODE),
     RecoverToken(1, b"h" * 32),
     RecoverToken(1, b"h" * 32, is_undone=True),
     AwaitVersion(1, VERSION, 2),
@@ -102,7 +103,7 @@ LOCAL_MESSAGES: list[LocalMessage] = [
     Query(1, "status"),
     LocalOutcome(1, Outcome(Ending.ACKED, version=VERSION)),
     QueryAnswer(1, b"{}"),
-    Readiness(False, "it catches up", 5, 6, "there is no leader"),
+    ReadinessReport(False, "it catches up", 5, 6, "there is no leader"),
     SetClock(1, 5),
     SetClock(1, -5),
 ]

@@ -13,7 +13,7 @@ from kvp2p.core.ids import SYSTEM_NAMESPACE, NodeId
 from kvp2p.core.transaction.apply import apply_batch
 from kvp2p.core.transaction.batches import NodeStateBatch
 from kvp2p.server.api.admin.cluster import parse_settings
-from kvp2p.server.unix_socket.messages import ForceLeader, MoveLeader, Rejoin
+from kvp2p.server.unix_socket.messages import LocalForceLeader, LocalMoveLeader, LocalRejoin
 from tests.server.api.test_api_port import Served, serving_api
 
 N2, N3, STRANGER = (NodeId(name * 16) for name in (b"2", b"3", b"s"))
@@ -35,8 +35,8 @@ async def test_admin_commands_about_the_leader_go_to_the_node_process(short_tmp_
         force_leader = await served.client.post("/admin/v1/leader/force")
         assert (move.status_code, force_leader.status_code) == (204, 204)
         admin_commands = served.node.admin_commands
-        assert [type(one) for one in admin_commands] == [MoveLeader, ForceLeader]
-        assert isinstance(admin_commands[0], MoveLeader)
+        assert [type(one) for one in admin_commands] == [LocalMoveLeader, LocalForceLeader]
+        assert isinstance(admin_commands[0], LocalMoveLeader)
         assert admin_commands[0].successor == N2
         for body in ({}, {"node_id": "n2"}, {"node_id": "A" * 32}, {"node_id": 7}):
             answer = await served.client.post("/admin/v1/leader/move", json=body)
@@ -45,7 +45,7 @@ async def test_admin_commands_about_the_leader_go_to_the_node_process(short_tmp_
         rejoin = await served.client.post("/admin/v1/leader/rejoin", json={"node_id": N3.hex()})
         assert (rejoin.status_code, admin_commands[2]) == (
             204,
-            Rejoin(admin_commands[2].request, N3),
+            LocalRejoin(admin_commands[2].request, N3),
         )
 
 

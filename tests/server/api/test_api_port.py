@@ -42,19 +42,20 @@ from kvp2p.server.config import load_config
 from kvp2p.server.listeners import open_listener
 from kvp2p.server.supervisor.data_directory import create_cluster
 from kvp2p.server.tokens.token_limits import SharedRates
-from kvp2p.server.unix_socket.codec import LocalDecoder, encode_local
 from kvp2p.server.unix_socket.messages import (
-    ForceLeader,
-    ForgetJournal,
+    LocalDecoder,
+    LocalForceLeader,
+    LocalForgetJournal,
     LocalMessage,
+    LocalMoveLeader,
     LocalOutcome,
-    MoveLeader,
+    LocalRejoin,
     Query,
     QueryAnswer,
-    Readiness,
-    Rejoin,
+    ReadinessReport,
     Report,
     SubmitWrite,
+    encode_local,
 )
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.reads.replica import Replica
@@ -97,7 +98,9 @@ class FakeNode:
     socket: Path
     script: Callable[[SubmitWrite], LocalOutcome | None] | None = None
     writes: list[SubmitWrite] = field(default_factory=list)
-    admin_commands: list[MoveLeader | ForceLeader | Rejoin] = field(default_factory=list)
+    admin_commands: list[LocalMoveLeader | LocalForceLeader | LocalRejoin] = field(
+        default_factory=list
+    )
     reports: list[Report] = field(default_factory=list)
     documents: dict[str, bytes] = field(
         default_factory=lambda: {"status": b'{"name":"n1","leader":true}', "metrics": b"{}"}
@@ -121,7 +124,7 @@ class FakeNode:
     async def _serve(self, stream: trio.SocketStream) -> None:
         decoder = LocalDecoder()
         async with stream:
-            await stream.send_all(encode_local([Readiness(True, "")]))
+            await stream.send_all(encode_local([ReadinessReport(True, "")]))
             while data := await stream.receive_some(65_536):
                 answers = [self._answer(message) for message in decoder.feed(bytes(data))]
                 await stream.send_all(encode_local([one for one in answers if one is not None]))
@@ -135,11 +138,11 @@ class FakeNode:
                     if self.script
                     else LocalOutcome(number, self.apply(operations))
                 )
-            case ForgetJournal(number, upto):
+            case LocalForgetJournal(number, upto):
                 with self.store.write() as txn:
                     apply_batch(txn, JournalTrim(upto))
                 return LocalOutcome(number, Outcome(Ending.ACKED))
-            case MoveLeader(number) | ForceLeader(number) | Rejoin(number):
+            case LocalMoveLeader(number) | LocalForceLeader(number) | LocalRejoin(number):
                 self.admin_commands.append(message)
                 return LocalOutcome(number, Outcome(Ending.ACKED))
             case Query(number, what):

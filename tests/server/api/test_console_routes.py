@@ -131,7 +131,7 @@ async def other_member(
 @pytest.mark.slow
 async def test_order_is_sent_once_and_only_to_the_named_member(short_tmp_path: Path) -> None:
     (other_port,) = choose_ports(1)
-    health = {"node_id": "33" * 16}
+    health = {"node_id": "33" * 16, "name": "n2", "cluster_id": "", "api_url": ""}
 
     async def error_of(path: str, node: str = OTHER.hex()) -> tuple[str, str]:
         error = (await served.client.post(f"/admin/v1/nodes/{node}/{path}")).json()["error"]

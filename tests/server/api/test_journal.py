@@ -52,7 +52,7 @@ class Journal:
             txn.put_journal_row(keyed_row)
 
     def add_namespace(self, namespace: NamespaceId, title: str) -> None:
-        described = system_rows.Namespace(namespace, self.served.identity.account, title, 1)
+        described = system_rows.StoredNamespace(namespace, self.served.identity.account, title, 1)
         self.add(SYSTEM_NAMESPACE, *system_rows.encode_namespace(described))
 
     def value(self, key: str, namespace: NamespaceId = NAMESPACE) -> bytes | None:

@@ -46,17 +46,18 @@ from kvp2p.server.gateway.server import Gateway
 from kvp2p.server.http.port_certificate import PortCertificate
 from kvp2p.server.listeners import open_listener, open_unix_listener
 from kvp2p.server.tokens.token_limits import SharedRates
-from kvp2p.server.unix_socket.codec import LocalDecoder, encode_local
 from kvp2p.server.unix_socket.messages import (
     AwaitVersion,
-    EndUpload,
     Hello,
+    LocalDecoder,
+    LocalEndUpload,
     LocalMessage,
     LocalOutcome,
-    Readiness,
+    LocalStageChunk,
+    ReadinessReport,
     Report,
-    StageChunk,
     SubmitWrite,
+    encode_local,
 )
 from kvp2p.server.unix_socket.node_client import NodeClient
 from kvp2p.store.lmdb_environment import DATA_FILE
@@ -189,14 +190,14 @@ class FakeNode:
         self.path = path
         self.writer = writer
         self.answer: Callable[[SubmitWrite], Outcome | None] | None = None
-        self.stage_answer: Callable[[StageChunk], Outcome | None] | None = None
+        self.stage_answer: Callable[[LocalStageChunk], Outcome | None] | None = None
         self.await_answer: Callable[[AwaitVersion], Outcome] = lambda _: Outcome(Ending.ACKED)
         self.gate = trio.Event()
         self.gate.set()
-        self.readiness = Readiness(ready=True, reason="")
+        self.readiness = ReadinessReport(ready=True, reason="")
         self.submitted: list[SubmitWrite] = []
         self.awaited: list[AwaitVersion] = []
-        self.staged: list[StageChunk] = []
+        self.staged: list[LocalStageChunk] = []
         self.uploads: dict[int, list[ChunkId]] = {}  # the chunks of each open upload
         self.ended_uploads: list[int] = []
         self.reports: list[Report] = []
@@ -223,7 +224,7 @@ class FakeNode:
         """Stop at once, like a killed process."""
         self._scope.cancel()
 
-    async def push_readiness(self, readiness: Readiness) -> None:
+    async def push_readiness(self, readiness: ReadinessReport) -> None:
         self.readiness = readiness
         for stream in self._streams:
             await self._send(stream, readiness)
@@ -265,7 +266,7 @@ class FakeNode:
                     return LocalOutcome(request, self.writer.write(*operations))
                 outcome = self.answer(message)
                 return None if outcome is None else LocalOutcome(request, outcome)
-            case StageChunk(request=request, upload=upload, chunk=chunk, content=content):
+            case LocalStageChunk(request=request, upload=upload, chunk=chunk, content=content):
                 self.staged.append(message)
                 if self.stage_answer is not None:
                     outcome = self.stage_answer(message)
@@ -273,7 +274,7 @@ class FakeNode:
                 self.uploads.setdefault(upload, []).append(chunk)
                 self.writer.stage((chunk, content))
                 return LocalOutcome(request, Outcome(Ending.ACKED))
-            case EndUpload(upload=upload):
+            case LocalEndUpload(upload=upload):
                 self.ended_uploads.append(upload)
                 ended = self.uploads.pop(upload, [])
                 kept = {chunk for chunks in self.uploads.values() for chunk in chunks}

@@ -16,7 +16,7 @@ from kvp2p.core.data.system_rows import LEADER_KEY, Permission, encode_leader
 from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, NodeId
 from kvp2p.core.limits import CHUNK_BYTES, VALUE_BYTES_MAX
 from kvp2p.server.http.error_statuses import unknown_outcome_text
-from kvp2p.server.unix_socket.messages import Readiness
+from kvp2p.server.unix_socket.messages import ReadinessReport
 from scripts.programs.cluster.ports import choose_ports
 from tests.net.tls.connections import AUTHORITY
 from tests.server.gateway.rig import (
@@ -689,10 +689,10 @@ async def follower(directory: Path, leader_url: str) -> AsyncIterator[Rig]:
                 )
             r.writer.write(Put(SYSTEM_NAMESPACE, LEADER_KEY, encode_leader(LEADER, 1)))
             behind_since_ms = time.monotonic_ns() // 1_000_000 - 100_000
-            await r.node.push_readiness(Readiness(True, "", behind_since_ms=1))
+            await r.node.push_readiness(ReadinessReport(True, "", behind_since_ms=1))
             await until(lambda: r.node_port.readiness.behind_since_ms == 1)
             # Just after the machine has started, this time is negative, and cannot be sent.
-            r.node_port.readiness = Readiness(True, "", behind_since_ms=behind_since_ms)
+            r.node_port.readiness = ReadinessReport(True, "", behind_since_ms=behind_since_ms)
             yield r
 
 

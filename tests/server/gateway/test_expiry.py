@@ -8,7 +8,7 @@ import pytest
 from kvp2p.core.data.operations import Put
 from kvp2p.core.limits import EXPIRES_AT_MAX, EXPIRES_IN_MAX
 from kvp2p.server.http.expiry_clock import ExpiryClock
-from kvp2p.server.unix_socket.messages import Readiness
+from kvp2p.server.unix_socket.messages import ReadinessReport
 from kvp2p.server.unix_socket.node_client import NodeClient
 from tests.server.gateway.rig import Rig, request, rig
 from tests.waiting import until
@@ -103,12 +103,12 @@ async def test_value_expires_by_the_leaders_clock_that_the_node_reports(
         r.writer.put(b"k", b"v", expires_at=in_an_hour)
         assert (await wire.ask(request("GET", "/v1/words/k"))).status == 200
         ahead_ms = int((time.time() - time.monotonic()) * 1_000)
-        await r.node.push_readiness(Readiness(True, "", ahead_ms + 3_601_000))
+        await r.node.push_readiness(ReadinessReport(True, "", ahead_ms + 3_601_000))
         await until(lambda: r.node_port.readiness.clock_ahead_ms > ahead_ms)
         assert (await wire.ask(request("GET", "/v1/words/k"))).code == "key_not_found"
         assert (await wire.ask(request("GET", "/v1/words"))).json["keys"] == []
         # An expired value stays hidden when the clock goes back.
-        await r.node.push_readiness(Readiness(True, "", ahead_ms))
+        await r.node.push_readiness(ReadinessReport(True, "", ahead_ms))
         await until(lambda: r.node_port.readiness.clock_ahead_ms == ahead_ms)
         assert (await wire.ask(request("GET", "/v1/words/k"))).code == "key_not_found"
 
@@ -129,7 +129,7 @@ def test_clock_uses_the_store_until_the_node_reports_and_then_never_goes_back() 
     clock = ExpiryClock(node, lambda: stored, lambda: monotonic)
 
     def report(seconds: float) -> None:
-        node.readiness = Readiness(True, "", int(seconds * 1_000))
+        node.readiness = ReadinessReport(True, "", int(seconds * 1_000))
 
     assert clock.now() == 5_000.0
     stored = 4_000.0

@@ -11,7 +11,7 @@ import trio
 
 from kvp2p.core.data.operations import Delete, Put, refused
 from kvp2p.core.data.system_rows import Permission
-from kvp2p.core.limits import HTTP_REQUESTS_BYTES_PER_TURN
+from kvp2p.core.limits import HTTP_REQUESTS_BYTES_PER_SLICE
 from kvp2p.server.child_process import REQUESTS_DRAIN_SECONDS
 from kvp2p.server.config import HttpSettings
 from kvp2p.store.reads.replica import View
@@ -204,7 +204,7 @@ async def test_repeated_put_keeps_its_place_among_other_requests(short_tmp_path:
         for part in (*parts, put("k", b"1"), GET):
             os.write(wire.stream.socket.fileno(), part)
             assert poll._serve_round()  # all rounds belong to one turn
-        poll._turn.end()
+        poll._batch.end()
         assert [(await wire.reply(is_head=True)).status for _ in range(2)] == [200] * 2
         replies = [await wire.reply() for _ in range(4)]
         assert [one.status for one in replies] == [400, 400, 200, 200]
@@ -220,10 +220,10 @@ async def test_draining_gateway_sends_all_responses_to_a_pipelining_client(
         # The gateway parses all these requests at once, and the one behind them later.
         first = put("k") + request("GET", "/v1/words/v") * 20
         small = request("HEAD", "/", token=None)
-        room = HTTP_REQUESTS_BYTES_PER_TURN - len(first)
+        room = HTTP_REQUESTS_BYTES_PER_SLICE - len(first)
         heads, padding = divmod(room - len("X: \r\n"), len(small))
         first += small * (heads - 1) + small[:-2] + b"X: %b\r\n\r\n" % (b"x" * padding)
-        assert len(first) == HTTP_REQUESTS_BYTES_PER_TURN
+        assert len(first) == HTTP_REQUESTS_BYTES_PER_SLICE
         large = {"Expect": "100-continue", "Content-Length": "5"}
         await wire.send(first + request("PUT", "/v1/words/z", headers=large))
         await until(lambda: len(r.node.submitted) == 1)

@@ -21,8 +21,7 @@ from kvp2p.server.config import HttpSettings
 from kvp2p.server.gateway import server
 from kvp2p.server.http import uploads
 from kvp2p.server.http.uploads import BUFFER_BYTES, BodyMemory, Upload
-from kvp2p.server.unix_socket.codec import encode_local
-from kvp2p.server.unix_socket.messages import LocalOutcome
+from kvp2p.server.unix_socket.messages import LocalOutcome, encode_local
 from tests.server.gateway.rig import NAMESPACE, READER, WRITER, Reply, Rig, request, rig
 from tests.server.gateway.test_writes import OUTCOMES, chunked_put
 from tests.waiting import until

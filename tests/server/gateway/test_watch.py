@@ -14,7 +14,7 @@ from kvp2p.core.ids import Stamp
 from kvp2p.core.transaction.apply import apply_batch
 from kvp2p.core.transaction.batches import LogTrim
 from kvp2p.server.config import HttpSettings
-from kvp2p.server.unix_socket.messages import Readiness
+from kvp2p.server.unix_socket.messages import ReadinessReport
 from kvp2p.store.reads.watch import Position, decode_position, encode_position
 from tests.server.gateway.event_streams import EventStream, watching
 from tests.server.gateway.rig import (
@@ -146,7 +146,7 @@ async def test_heartbeat_has_the_position_and_the_lag(
     async with rig(short_tmp_path) as r, watching(r, "&prefix=f") as stream:
         await stream.until_ready()
         version = version_of(r.writer.put(b"not watched", b"1"))
-        r.node_port.readiness = Readiness(True, "", 0, int(time.monotonic() * 1_000) - 12_000)
+        r.node_port.readiness = ReadinessReport(True, "", 0, int(time.monotonic() * 1_000) - 12_000)
         while True:
             event = await stream.next()
             position = decode_position(stream.last_id, NAMESPACE, b"f")

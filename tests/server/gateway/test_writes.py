@@ -21,8 +21,7 @@ from kvp2p.core.data.operations import (
 from kvp2p.core.data.system_rows import Permission
 from kvp2p.core.ids import Version
 from kvp2p.core.limits import VALUE_BYTES_MAX
-from kvp2p.server.unix_socket.codec import encode_local
-from kvp2p.server.unix_socket.messages import LocalOutcome, Readiness
+from kvp2p.server.unix_socket.messages import LocalOutcome, ReadinessReport, encode_local
 from tests.server.gateway.rig import (
     ADMIN,
     NAMESPACE,
@@ -305,7 +304,7 @@ async def test_write_is_unknown_when_the_node_dies(short_tmp_path: Path) -> None
 
 async def test_readyz_repeats_the_state_of_the_node(short_tmp_path: Path) -> None:
     async with rig(short_tmp_path) as r:
-        await r.node.push_readiness(Readiness(ready=False, reason="catching up"))
+        await r.node.push_readiness(ReadinessReport(ready=False, reason="catching up"))
         await until(lambda: not r.node_port.readiness.ready)
         reply = await r.ask("GET", "/readyz", token=None)
         assert (reply.status, reply.json) == (503, {"ready": False, "reason": "catching up"})
@@ -316,7 +315,7 @@ async def test_readyz_for_writes_says_whether_the_node_accepts_writes(short_tmp_
     async with rig(short_tmp_path) as r:
         assert (await r.ask("GET", "/readyz?for=writes", token=None)).status == 200
         reason = "there is no leader, because this node cannot reach n1 and n2"
-        await r.node.push_readiness(Readiness(ready=True, reason="", write_refusal=reason))
+        await r.node.push_readiness(ReadinessReport(ready=True, reason="", write_refusal=reason))
         await until(lambda: bool(r.node_port.readiness.write_refusal))
         reply = await r.ask("GET", "/readyz?for=writes", token=None)
         assert (reply.status, reply.json) == (503, {"ready": False, "reason": reason})

@@ -8,7 +8,12 @@ import pytest
 from kvp2p.core.data.operations import Acknowledge, Ending, Operation, Outcome
 from kvp2p.core.ids import NodeId
 from kvp2p.server.node.status import own_counters, readiness, status_document
-from kvp2p.server.unix_socket.messages import ForceLeader, MoveLeader, Readiness, SubmitWrite
+from kvp2p.server.unix_socket.messages import (
+    LocalForceLeader,
+    LocalMoveLeader,
+    ReadinessReport,
+    SubmitWrite,
+)
 from tests.server.node.fake_mesh import GatedStore, a_put, identity_of, in_ms, make_store
 from tests.server.unix_socket.test_local_server import NODE, serving
 
@@ -24,9 +29,9 @@ async def test_leader_answers_admin_commands_to_move_and_to_force(
     store: GatedStore, short_tmp_path: Path
 ) -> None:
     async with serving(store, short_tmp_path / "node.sock") as node, node.process() as process:
-        assert (await process.outcome(MoveLeader(1, NODE))).ending is Ending.ACKED
-        assert (await process.outcome(ForceLeader(2))).ending is Ending.ACKED
-        refused = await process.outcome(MoveLeader(3, NodeId(b"s" * 16)))
+        assert (await process.outcome(LocalMoveLeader(1, NODE))).ending is Ending.ACKED
+        assert (await process.outcome(LocalForceLeader(2))).ending is Ending.ACKED
+        refused = await process.outcome(LocalMoveLeader(3, NodeId(b"s" * 16)))
         assert (refused.ending, "is not a member" in refused.message) == (Ending.REFUSED, True)
         counters = own_counters(node.driver)
         assert [counters[f"kvp2p_node_{name}"] for name in ("leads", "takes_writes")] == [1, 1]
@@ -60,16 +65,16 @@ async def test_removed_node_says_everywhere_that_it_was_removed(
 ) -> None:
     async with serving(store, short_tmp_path / "node.sock") as node, node.process() as process:
         status = status_document(node.driver, identity_of(NODE), None, {})
-        assert (status["takes_writes"], status["write_refusal"]) == (True, "")
+        assert (status.takes_writes, status.write_refusal) == (True, "")
         node.driver.machine.members.leave()
-        node.driver.on_turn_end()
+        node.driver.on_events_handled()
         said = await process.receive()
-        assert isinstance(said, Readiness)
+        assert isinstance(said, ReadinessReport)
         assert not said.ready
         assert said.reason == said.write_refusal
         assert "an operator has removed this node" in said.reason
         assert readiness(node.driver, None, {}) == (False, said.reason)
         status = status_document(node.driver, identity_of(NODE), None, {})
-        assert (status["takes_writes"], status["ready_reason"]) == (False, said.reason)
+        assert (status.takes_writes, status.ready_reason) == (False, said.reason)
         refused = await process.outcome(SubmitWrite(1, in_ms(5_000), a_put(b"k")))
         assert (refused.ending, refused.message.startswith(said.reason)) == (Ending.REFUSED, True)

@@ -30,7 +30,7 @@ def test_leader_reports_that_the_cluster_ignores_a_jump_of_its_clock() -> None:
     a.wall_offset_ms = HOUR_MS
     assert reason_of(a) == (
         "this machine's clock has jumped ahead by 3600 s. The cluster ignores the jump because "
-        "most other clocks do not agree. Correct the clocks that are wrong"
+        "no majority of the clocks agrees. Correct the clocks that are wrong"
     )
     a.wall_offset_ms = 0
     assert reason_of(a) == ""

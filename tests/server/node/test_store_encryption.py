@@ -6,8 +6,9 @@ from pathlib import Path
 import pytest
 import trio
 
-from kvp2p.server.node import store_encryption
-from kvp2p.server.node.store_encryption import StoreEncryption
+from kvp2p.client.admin_documents import EncryptionStatus
+from kvp2p.server.node import status
+from kvp2p.server.node.status import StoreEncryption
 from kvp2p.server.supervisor.data_directory import create_cluster
 from kvp2p.server.supervisor.encrypt_node import encrypt_node, write_setting
 from kvp2p.store.encryption import master_key
@@ -21,13 +22,13 @@ def directory(tmp_path: Path) -> Path:
 
 def test_plain_store_with_a_master_key_is_a_problem(directory: Path) -> None:
     with LmdbStore.open(directory / "store") as store:
-        assert StoreEncryption(store).status() == {
-            "is_encrypted": False,
-            "bytes_left": 0,
-            "problem": "",
-        }
+        assert StoreEncryption(store).status() == EncryptionStatus(
+            is_encrypted=False,
+            bytes_left=0,
+            problem="",
+        )
         write_setting(directory / "kvp2p.toml", "file:missing.key")
-        problem = StoreEncryption(store).status()["problem"]
+        problem = StoreEncryption(store).status().problem
         assert "the store is not encrypted; run `kvp2p encrypt`" in problem
 
 
@@ -48,12 +49,12 @@ async def test_lost_master_key_is_noticed_by_a_thread_and_not_by_the_event_loop(
         key.unlink()
         with monkeypatch.context() as patched:
             patched.setattr(master_key, "_read_file", None)  # a call would fail
-            assert encryption.status()["problem"] == ""
-        monkeypatch.setattr(store_encryption, "CHECK_SECONDS", 0.01)
+            assert encryption.status().problem == ""
+        monkeypatch.setattr(status, "CHECK_SECONDS", 0.01)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(encryption.run)
             while not encryption.problem:  # noqa: ASYNC110  there is no event to wait for
                 await trio.sleep(0.01)
             nursery.cancel_scope.cancel()
-        assert "could not start again: the master key file" in encryption.status()["problem"]
+        assert "could not start again: the master key file" in encryption.status().problem
         assert encryption.gauges()["kvp2p_node_master_key_lost"] == 1

@@ -151,7 +151,7 @@ def test_full_disk_ends_the_command_and_the_next_one_continues(
     with monkeypatch.context() as patched:
         calls = iter([None, StoreFull("the disk is full")])
 
-        def advance(store: LmdbStore) -> whole_store.Progress:
+        def advance(store: LmdbStore) -> whole_store.EncryptionProgress:
             if (error := next(calls)) is not None:
                 raise error
             return whole_store.advance(store)
@@ -261,7 +261,7 @@ def test_running_node_gets_as_much_time_for_its_writes_as_the_command_takes(
     now = [0.0]
     monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: now[0]))
 
-    def advance(store: LmdbStore) -> whole_store.Progress:
+    def advance(store: LmdbStore) -> whole_store.EncryptionProgress:
         now[0] += 3
         return whole_store.advance(store)
 

@@ -13,8 +13,8 @@ PROGRAM = """
 import json, sys
 from pathlib import Path
 from kvp2p.server.config import load_config
-from kvp2p.runtime import log_output
-from kvp2p.supervisor import main
+from kvp2p.server import log_output
+from kvp2p.server.supervisor import main
 
 for spec in main.child_specs(load_config(Path(sys.argv[1]) / "kvp2p.toml")):
     spec.prepare()

@@ -41,7 +41,7 @@ from kvp2p.server.audit.settings import AuditSettings
 from kvp2p.server.listeners import open_unix_listener
 from kvp2p.server.node.replica_driver import MS, ReplicaDriver
 from kvp2p.server.node.status import (
-    Counters,
+    CounterSums,
     mesh_counters,
     own_counters,
     readiness,
@@ -50,20 +50,21 @@ from kvp2p.server.node.status import (
 )
 from kvp2p.server.node.token_recovery import TokenRecovery
 from kvp2p.server.unix_socket import node_server
-from kvp2p.server.unix_socket.codec import LocalDecoder, encode_local
 from kvp2p.server.unix_socket.messages import (
     AwaitVersion,
-    EndUpload,
     Hello,
+    LocalDecoder,
+    LocalEndUpload,
     LocalMessage,
     LocalOutcome,
+    LocalStageChunk,
     Query,
     QueryAnswer,
-    Readiness,
+    ReadinessReport,
     Report,
     SetClock,
-    StageChunk,
     SubmitWrite,
+    encode_local,
 )
 from kvp2p.server.unix_socket.node_client import AdminCommand
 from kvp2p.server.unix_socket.node_server import LocalServer
@@ -112,7 +113,7 @@ class LocalProcess:
 
     async def outcome(
         self,
-        message: SubmitWrite | AwaitVersion | StageChunk | AdminCommand | SetClock,
+        message: SubmitWrite | AwaitVersion | LocalStageChunk | AdminCommand | SetClock,
     ) -> Outcome:
         await self.send(message)
         answer = await self._answer()
@@ -122,7 +123,7 @@ class LocalProcess:
 
     async def _answer(self) -> LocalMessage:
         """Return the next message that does not report the readiness or clock of the node."""
-        while isinstance(answer := await self.receive(), Readiness):
+        while isinstance(answer := await self.receive(), ReadinessReport):
             pass
         return answer
 
@@ -140,7 +141,7 @@ class LocalProcess:
 class LocalNode:
     path: Path
     driver: ReplicaDriver
-    counters: Counters
+    counters: CounterSums
     server: LocalServer
     gone: list[None] = field(default_factory=list)
 
@@ -149,7 +150,7 @@ class LocalNode:
         """Connect, and skip the readiness message that every process gets first."""
         async with await trio.open_unix_socket(str(self.path)) as stream:
             process = LocalProcess(stream)
-            assert isinstance(await process.receive(), Readiness)
+            assert isinstance(await process.receive(), ReadinessReport)
             yield process
 
 
@@ -167,9 +168,9 @@ async def serving(
     """Run a node that leads alone and has a namespace. A node that follows cannot create one."""
     driver = ReplicaDriver(store, QUICK, member_of(NODE), (), clock)
     driver.dialler = FakeDialler()
-    counters = Counters()
+    counters = CounterSums()
     gone: list[None] = []
-    documents: dict[str, Callable[[], dict[str, Any]]] = {
+    documents: dict[str, Callable[[], object]] = {
         "status": lambda: status_document(driver, identity_of(NODE), None, {}),
         "metrics": lambda: {**counters.sums(), **own_counters(driver)},
     }
@@ -181,7 +182,7 @@ async def serving(
         on_process_gone=lambda: gone.append(None),
         token_recovery=TokenRecovery(driver, identity_of(NODE), audit),
     )
-    driver.on_turn_end = lambda: server.report(*readiness(driver, None, {}))
+    driver.on_events_handled = lambda: server.report(*readiness(driver, None, {}))
     open_unix_listener(str(path), backlog=1, mode=0o600).close()  # an earlier run left its socket
     async with trio.open_nursery() as nursery:
         await nursery.start(driver.run)
@@ -230,7 +231,7 @@ async def test_copied_node_is_not_ready_and_says_where_the_other_process_runs(
     store: GatedStore, short_tmp_path: Path
 ) -> None:
     async with serving(store, short_tmp_path / "node.sock") as node:
-        assert status_document(node.driver, identity_of(NODE), None, {})["copied_nodes"] == {}
+        assert status_document(node.driver, identity_of(NODE), None, {}).copied_nodes == {}
         await node.driver.on_copy(NODE, ("10.0.0.1", "10.0.0.9"), NodeId(b"p" * 16))
         await until(lambda: bool(node.driver.machine.shared.exclusion))
         text = "two machines run n: 10.0.0.1 and 10.0.0.9; stop one"
@@ -238,7 +239,7 @@ async def test_copied_node_is_not_ready_and_says_where_the_other_process_runs(
         assert own_counters(node.driver)["kvp2p_node_ready"] == 0
         assert own_counters(node.driver)["kvp2p_node_copied_nodes"] == 1
         status = status_document(node.driver, identity_of(NODE), None, {})
-    assert (status["ready_reason"], status["copied_nodes"]) == (text, {NODE.hex(): text})
+    assert (status.ready_reason, status.copied_nodes) == (text, {NODE.hex(): text})
 
 
 async def test_readiness_reports_a_full_disk_without_a_directory_name(
@@ -408,17 +409,15 @@ async def test_status_shows_that_a_restored_leader_waits_for_a_peer(store: Gated
     peer = NodeId(b"p" * 16)
     async with running(driver):
         status = status_document(driver, identity_of(NODE), None, {})
-        assert (status["role"], status["restored"]) == ("follower", True)
-        assert status["waiting"].startswith("waiting for a peer that has the cluster's data")
+        assert (status.role, status.restored) == ("follower", True)
+        assert str(status.waiting).startswith("waiting for a peer that has the cluster's data")
         await driver.on_link_up(peer, FakeLink())
         await driver.on_messages(peer, [Digest(wall_ms=driver.now().wall_ms)])
-        await until(
-            lambda: status_document(driver, identity_of(NODE), None, {})["role"] == "leader"
-        )
+        await until(lambda: status_document(driver, identity_of(NODE), None, {}).role == "leader")
         status = status_document(driver, identity_of(NODE), None, {})
-    assert (status["restored"], status["waiting"]) == (False, "")
-    assert status["epoch"] != FIRST_EPOCH.hex()
-    assert status["fork"] is not None
+    assert (status.restored, status.waiting) == (False, "")
+    assert status.epoch != FIRST_EPOCH.hex()
+    assert status.fork is not None
 
 
 async def test_metrics_are_summed_and_keep_the_counters_of_ended_processes(
@@ -477,7 +476,7 @@ async def test_readiness_is_sent_on_connect_and_after_each_change(
     store: GatedStore, short_tmp_path: Path
 ) -> None:
     async with serving(store, short_tmp_path / "node.sock") as node:
-        node.driver.on_turn_end = lambda: None
+        node.driver.on_events_handled = lambda: None
         node.server.report(False, "starting")
         async with await trio.open_unix_socket(str(node.path)) as stream:
             process = LocalProcess(stream)
@@ -487,21 +486,23 @@ async def test_readiness_is_sent_on_connect_and_after_each_change(
             node.server.report(False, "behind")
             received += [await process.receive(), await process.receive()]
     expected = [(False, "starting"), (True, ""), (False, "behind")]
-    assert [(one.ready, one.reason) for one in received if isinstance(one, Readiness)] == expected
+    assert [
+        (one.ready, one.reason) for one in received if isinstance(one, ReadinessReport)
+    ] == expected
 
 
 async def test_leaders_clock_is_sent_when_it_falls_or_rises_by_much(
     store: GatedStore, short_tmp_path: Path
 ) -> None:
     async with serving(store, short_tmp_path / "node.sock", WallClock(0)) as node:
-        node.driver.on_turn_end = lambda: None
+        node.driver.on_events_handled = lambda: None
         shared = node.driver.machine.shared
         async with await trio.open_unix_socket(str(node.path)) as stream:
             process = LocalProcess(stream)
 
             async def received_ms() -> int:
                 answer = await process.receive()
-                assert isinstance(answer, Readiness)
+                assert isinstance(answer, ReadinessReport)
                 return answer.clock_ahead_ms
 
             own_ms = time.time_ns() // MS - time.monotonic_ns() // MS
@@ -541,7 +542,7 @@ async def test_started_node_reports_that_it_is_ready(
         assert status["ready"] is True
         async with await trio.open_unix_socket(str(node.path)) as stream:
             received = await LocalProcess(stream).receive()
-            assert isinstance(received, Readiness)
+            assert isinstance(received, ReadinessReport)
             assert (received.ready, received.reason) == (True, "")
 
 
@@ -551,7 +552,7 @@ async def test_started_node_reports_that_it_is_ready(
         b"\xff\xff\xff\xff",
         b"\x00\x00\x00\x01\xff",
         encode_local([Query(1, "secrets")]),
-        encode_local([Readiness(True, "")]),
+        encode_local([ReadinessReport(True, "")]),
     ],
     ids=["too long", "no CBOR", "no such document", "not for a node"],
 )
@@ -627,14 +628,14 @@ async def test_large_value_is_uploaded_in_chunks_and_its_upload_is_released(
     async with serving(store, short_tmp_path / "node.sock") as node, node.process() as process:
         for request, (chunk, content) in enumerate(chunks, 1):
             assert (
-                await process.outcome(StageChunk(request, 5, chunk, content))
+                await process.outcome(LocalStageChunk(request, 5, chunk, content))
             ).ending is Ending.ACKED
         assert chunks_kept(store) == len(chunks)
         assert (await process.query("metrics"))["kvp2p_node_uploads"] == 1
         assert (
             await process.outcome(SubmitWrite(9, in_ms(5_000), operations))
         ).ending is Ending.ACKED
-        await process.send(EndUpload(5), EndUpload(5))
+        await process.send(LocalEndUpload(5), LocalEndUpload(5))
         await until(lambda: not has_referenced_chunks(store))
         assert (await process.query("metrics"))["kvp2p_node_uploads"] == 0
         assert (await process.query("status"))["pending_values"] == 0
@@ -649,10 +650,10 @@ async def test_uploads_of_two_processes_are_separate_and_end_with_their_connecti
         async with node.process() as first, node.process() as second:
             for process in (first, second):
                 assert (
-                    await process.outcome(StageChunk(1, 5, chunk, content))
+                    await process.outcome(LocalStageChunk(1, 5, chunk, content))
                 ).ending is Ending.ACKED
-            assert (await first.outcome(StageChunk(2, 5, other, more))).ending is Ending.ACKED
-            await first.send(EndUpload(5))
+            assert (await first.outcome(LocalStageChunk(2, 5, other, more))).ending is Ending.ACKED
+            await first.send(LocalEndUpload(5))
             await until(lambda: chunks_kept(store) == 1)
         await until(lambda: chunks_kept(store) == 0)
         assert len(node.driver.machine.large_values.uploads) == 0
@@ -664,9 +665,9 @@ async def test_process_with_too_many_uploads_is_disconnected(
     monkeypatch.setattr(node_server, "LOCAL_UPLOADS_MAX", 1)
     ((chunk, content),) = chunked_put(b"k", b"content", 7)[1]
     async with serving(store, short_tmp_path / "node.sock") as node, node.process() as process:
-        assert (await process.outcome(StageChunk(1, 5, chunk, content))).ending is Ending.ACKED
+        assert (await process.outcome(LocalStageChunk(1, 5, chunk, content))).ending is Ending.ACKED
         with pytest.raises((EOFError, trio.BrokenResourceError)):
-            await process.outcome(StageChunk(2, 6, chunk, content))
+            await process.outcome(LocalStageChunk(2, 6, chunk, content))
         await until(lambda: chunks_kept(store) == 0)
 
 

@@ -6,34 +6,36 @@ import errno
 import gc
 import math
 import socket
+import sys
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
 import trio
 import trio.testing
+from msgspec.structs import replace
 
 from kvp2p.core import limits
 from kvp2p.core.data.operations import Ending, Outcome, Put, refused
 from kvp2p.core.errors import NodeUnavailable
 from kvp2p.core.ids import NamespaceId, NodeId, Version
 from kvp2p.server.unix_socket import node_client
-from kvp2p.server.unix_socket.codec import LocalDecoder, encode_local
 from kvp2p.server.unix_socket.messages import (
     AwaitVersion,
     Hello,
+    LocalDecoder,
     LocalMessage,
     LocalOutcome,
+    LocalRejoin,
     Query,
     QueryAnswer,
-    Readiness,
+    ReadinessReport,
     RecoverToken,
-    Rejoin,
     Report,
     SubmitWrite,
+    encode_local,
 )
 from kvp2p.server.unix_socket.node_client import NodeClient
 from tests.waiting import until
@@ -55,7 +57,6 @@ class FakeNode:
         self.path = path
         self.answer = answer
         self.received: list[LocalMessage] = []
-        self.sends = 0  # how often the client has sent something: each send has one length prefix
         self.streams: list[trio.abc.Stream] = []
 
     @asynccontextmanager
@@ -75,10 +76,9 @@ class FakeNode:
         decoder = LocalDecoder()
         self.streams.append(stream)
         async with stream:
-            await stream.send_all(encode_local([Readiness(True, "")]))
+            await stream.send_all(encode_local([ReadinessReport(True, "")]))
             try:
                 while data := await stream.receive_some(65_536):
-                    self.sends += count_chunks(bytes(data))
                     for message in decoder.feed(bytes(data)):
                         self.received.append(message)
                         answer = self.answer(message)
@@ -91,18 +91,11 @@ class FakeNode:
         return [message for message in self.received if isinstance(message, kind)]
 
 
-def count_chunks(data: bytes) -> int:
-    """Count the length-prefixed parts in a piece of the stream. All parts must be complete."""
-    count = 0
-    while data:
-        data = data[4 + int.from_bytes(data[:4], "big") :]
-        count += 1
-    return count
-
-
 def acknowledge(message: LocalMessage) -> LocalMessage | None:
     match message:
-        case SubmitWrite(number) | AwaitVersion(number) | Rejoin(number) | RecoverToken(number):
+        case (
+            SubmitWrite(number) | AwaitVersion(number) | LocalRejoin(number) | RecoverToken(number)
+        ):
             return LocalOutcome(number, ACKED)
         case Query(number, what):
             return QueryAnswer(number, b'{"asked":"%s"}' % what.encode())
@@ -144,7 +137,7 @@ async def test_node_answers_writes_version_waits_and_queries(
         assert await client.submit(a_put(), 5_000) == ACKED
         assert await client.await_version(VERSION, 500) == ACKED
         assert await client.query("status") == b'{"asked":"status"}'
-        assert client.readiness == Readiness(True, "")
+        assert client.readiness == ReadinessReport(True, "")
         client.report({'requests_total{method="GET"}': 7})
         await until(lambda: bool(node.of_type(Report)))
     hello, write, wait, *_ = node.received
@@ -290,10 +283,10 @@ async def test_unanswered_version_wait_is_refused(
 
 
 @pytest.mark.parametrize(
-    "admin_command", [Rejoin(0, NodeId(b"p" * 16)), RecoverToken(0, bytes(32))]
+    "admin_command", [LocalRejoin(0, NodeId(b"p" * 16)), RecoverToken(0, bytes(32))]
 )
 async def test_unanswered_admin_command_is_unknown(
-    short_tmp_path: Path, admin_command: Rejoin | RecoverToken
+    short_tmp_path: Path, admin_command: LocalRejoin | RecoverToken
 ) -> None:
     node = FakeNode(short_tmp_path / "node.sock", acknowledge)
     outcomes: list[Outcome] = []
@@ -312,23 +305,20 @@ async def test_unanswered_admin_command_is_unknown(
         nursery.start_soon(send)
         await until(lambda: len(node.of_type(type(admin_command))) == 2)
     assert [one.ending for one in outcomes] == [Ending.ACKED, Ending.UNKNOWN]
-    sent = [one for one in node.received if isinstance(one, Rejoin | RecoverToken)]
-    assert {replace(one, request=0) for one in sent} == {admin_command}
+    sent = [one for one in node.received if isinstance(one, LocalRejoin | RecoverToken)]
+    assert sent
+    assert all(replace(one, request=0) == admin_command for one in sent)
 
 
 async def test_sent_write_releases_its_value(short_tmp_path: Path) -> None:
-    freed: list[int] = []
-
-    class Value(bytes):
-        def __del__(self) -> None:
-            freed.append(len(self))
-
+    value = bytes(range(100))
+    references = sys.getrefcount(value)
     node = FakeNode(short_tmp_path / "node.sock", stay_silent)
     async with connected(node) as client:
-        client.submit_nowait(a_put(b"k", Value(b"x")), 5_000, lambda _: None)
+        client.submit_nowait(a_put(b"k", value), 5_000, lambda _: None)
         await until(lambda: bool(node.of_type(SubmitWrite)))
         gc.collect()
-        assert freed == [1]
+        assert sys.getrefcount(value) == references
 
 
 async def test_lost_ms_returns_how_long_the_node_is_disconnected(short_tmp_path: Path) -> None:
@@ -503,6 +493,13 @@ async def test_on_ended_is_called_once_for_outcomes_that_arrive_together(
 async def test_writes_in_quick_succession_share_a_send(
     short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    sends: list[int] = []
+
+    def encode_and_count(messages: Sequence[LocalMessage]) -> bytes:
+        sends.append(len(messages))
+        return encode_local(messages)
+
+    monkeypatch.setattr("kvp2p.server.unix_socket.node_client.encode_local", encode_and_count)
     monkeypatch.setattr(node_client, "SHARED_SEND_NS", 10**9)  # long enough for a slow machine
     node = FakeNode(short_tmp_path / "node.sock", stay_silent)
     async with connected(node) as client:
@@ -510,7 +507,9 @@ async def test_writes_in_quick_succession_share_a_send(
         for number in range(80):
             client.submit_nowait(a_put(b"%d" % number), 5_000, lambda _: None)
         await until(lambda: len(node.of_type(SubmitWrite)) == 80)
-    assert node.sends == 3, "the hello, the first write, and all other writes together"
+    assert len(list(filter(None, sends))) == 3, (
+        "the hello, the first write, and all other writes together"
+    )
 
 
 async def test_write_cancelled_before_sending_is_never_sent(short_tmp_path: Path) -> None:

@@ -3,14 +3,16 @@
 from kvp2p.core.data.entry import ChunkId
 from kvp2p.core.data.operations import Outcome
 from kvp2p.core.limits import LOCAL_CHUNKS_IN_FLIGHT_MAX, LOCAL_CHUNKS_QUEUED_MAX
-from kvp2p.server.unix_socket.messages import EndUpload, StageChunk
-from kvp2p.server.unix_socket.node_client import ChunkQueue, Request
+from kvp2p.server.unix_socket.messages import LocalEndUpload, LocalStageChunk
+from kvp2p.server.unix_socket.node_client import ChunkQueue, PendingRequest
 
 NAME = ChunkId(b"c" * 32)
 
 
-def chunk(number: int, upload: int, outcomes: list[Outcome]) -> Request:
-    return Request(StageChunk(number, upload, NAME, b"content"), 10, 0, 7, outcomes.append)
+def chunk(number: int, upload: int, outcomes: list[Outcome]) -> PendingRequest:
+    return PendingRequest(
+        LocalStageChunk(number, upload, NAME, b"content"), 10, 0, 7, outcomes.append
+    )
 
 
 def queue_with(*chunks: tuple[int, int]) -> tuple[ChunkQueue, list[Outcome]]:
@@ -27,7 +29,7 @@ def sent_numbers(queue: ChunkQueue, now_ns: int = 0) -> list[int]:
     numbers = []
     while messages := queue.take_chunk(now_ns):
         (message,) = messages
-        assert isinstance(message, StageChunk)
+        assert isinstance(message, LocalStageChunk)
         numbers.append(message.request)
     return numbers
 
@@ -42,7 +44,7 @@ def test_chunks_are_sent_in_order_across_uploads() -> None:
 def test_ended_upload_removes_its_chunks_from_the_queue() -> None:
     queue, outcomes = queue_with((1, 1), (2, 2), (3, 1))
     assert queue.end(1)
-    assert queue.take_ended() == [EndUpload(1)]
+    assert queue.take_ended() == [LocalEndUpload(1)]
     assert list(queue._queue) == [2], (
         "the bytes of the dropped chunks are released even if nothing is sent"
     )
@@ -78,7 +80,7 @@ def test_sent_chunk_counts_until_the_node_answers() -> None:
     assert sent_numbers(queue) == [*numbers][:-2]
     assert not queue.has_next
     assert queue.end(0)
-    assert queue.take_ended() == [EndUpload(0)]
+    assert queue.take_ended() == [LocalEndUpload(0)]
     assert not queue.has_next, "the node has not answered yet"
     ended = queue.pop(0)
     assert ended is not None

@@ -12,14 +12,15 @@ from kvp2p.core.data.entry import ChunkId, chunk_id
 from kvp2p.core.data.operations import Ending, Outcome
 from kvp2p.core.limits import CHUNK_BYTES
 from kvp2p.server.unix_socket import node_client
-from kvp2p.server.unix_socket.codec import LocalDecoder, encode_local
 from kvp2p.server.unix_socket.messages import (
-    EndUpload,
+    LocalDecoder,
+    LocalEndUpload,
     LocalMessage,
     LocalOutcome,
-    Readiness,
-    StageChunk,
+    LocalStageChunk,
+    ReadinessReport,
     SubmitWrite,
+    encode_local,
 )
 from kvp2p.server.unix_socket.node_client import MS, NodeClient
 from tests.server.unix_socket.test_node_client import (
@@ -38,7 +39,7 @@ NAME = chunk_id(CONTENT)
 
 def store(message: LocalMessage) -> LocalMessage | None:
     match message:
-        case StageChunk(number) | SubmitWrite(number):
+        case LocalStageChunk(number) | SubmitWrite(number):
             return LocalOutcome(number, ACKED)
     return None
 
@@ -75,13 +76,15 @@ async def test_upload_stores_its_chunks_and_reports_its_end(
         await until(lambda: len(outcomes) == 4)
         client.end_upload(upload)
         client.end_upload(upload)
-        await until(lambda: bool(node.of_type(EndUpload)))
+        await until(lambda: bool(node.of_type(LocalEndUpload)))
         client.submit_nowait(a_put(), 5_000, outcomes.append, upload=upload)
     assert outcomes[:4] == [ACKED] * 4
     assert (outcomes[4].ending, outcomes[4].code) == (Ending.REFUSED, "node_unavailable")
-    numbers = [message.request for message in node.received if isinstance(message, StageChunk)]
-    assert node.received[1:-2] == [StageChunk(number, upload, NAME, CONTENT) for number in numbers]
-    assert node.received[-1] == EndUpload(upload)
+    numbers = [message.request for message in node.received if isinstance(message, LocalStageChunk)]
+    assert node.received[1:-2] == [
+        LocalStageChunk(number, upload, NAME, CONTENT) for number in numbers
+    ]
+    assert node.received[-1] == LocalEndUpload(upload)
 
 
 async def test_small_write_overtakes_waiting_chunks(short_tmp_path: Path) -> None:
@@ -105,7 +108,7 @@ async def test_small_write_overtakes_waiting_chunks(short_tmp_path: Path) -> Non
         # Before the write come only the chunks that the kernel had accepted, and the chunk that was
         # being sent.
         assert kinds.index(SubmitWrite) <= 3
-        assert kinds.count(StageChunk) == 10
+        assert kinds.count(LocalStageChunk) == 10
         accepted.close()
     listener.close()
 
@@ -123,20 +126,20 @@ async def test_number_of_chunks_at_the_node_is_limited(
             stage(client, upload, outcomes, b"small")
         # While this write waits for its timeout, the client could send more chunks.
         assert await client.submit(a_put(), 100) is not None
-        staged = node.of_type(StageChunk)
-        assert [one.upload for one in staged if isinstance(one, StageChunk)] == uploads[:3]
+        staged = node.of_type(LocalStageChunk)
+        assert [one.upload for one in staged if isinstance(one, LocalStageChunk)] == uploads[:3]
         # The limit counts a sent chunk until the node answers, even if its upload has ended. Unsent
         # chunks of an ended upload are dropped.
         client.end_upload(uploads[0])
         client.end_upload(uploads[3])
-        await until(lambda: len(node.of_type(EndUpload)) == 2)
-        assert len(node.of_type(StageChunk)) == 3
+        await until(lambda: len(node.of_type(LocalEndUpload)) == 2)
+        assert len(node.of_type(LocalStageChunk)) == 3
         for one in staged:
-            assert isinstance(one, StageChunk)
+            assert isinstance(one, LocalStageChunk)
             await node.streams[0].send_all(encode_local([LocalOutcome(one.request, ACKED)]))
-        await until(lambda: len(node.of_type(StageChunk)) == 4)
-        last = node.of_type(StageChunk)[-1]
-        assert isinstance(last, StageChunk)
+        await until(lambda: len(node.of_type(LocalStageChunk)) == 4)
+        last = node.of_type(LocalStageChunk)[-1]
+        assert isinstance(last, LocalStageChunk)
         assert last.upload == uploads[4]
     assert outcomes[:2] == [ACKED, ACKED], "no callback for the upload that had ended"
     assert [one.code for one in outcomes[2:]] == ["node_unavailable"]
@@ -171,7 +174,7 @@ async def test_upload_ends_with_its_connection(
             await client.wait_connected()
             upload = client.open_upload()
             stage(client, upload, outcomes)
-            await until(lambda: bool(first.of_type(StageChunk)))
+            await until(lambda: bool(first.of_type(LocalStageChunk)))
         await until(lambda: not client.connected)
         async with second.serving():
             await client.wait_connected()
@@ -188,7 +191,7 @@ async def test_upload_ends_with_its_connection(
     seen = [
         message
         for message in second.received
-        if isinstance(message, StageChunk | EndUpload | SubmitWrite)
+        if isinstance(message, LocalStageChunk | LocalEndUpload | SubmitWrite)
     ]
     assert [message.upload for message in seen if not isinstance(message, SubmitWrite)] == [fresh]
     assert len(seen) == 1
@@ -220,7 +223,7 @@ async def test_chunk_that_is_not_stored_in_time_is_refused(
         assert [(one.ending, one.code) for one in unsent_outcomes] == [
             (Ending.REFUSED, "deadline_passed")
         ]
-        assert len(node.of_type(StageChunk)) == 1
+        assert len(node.of_type(LocalStageChunk)) == 1
         assert client.connected
 
 
@@ -248,5 +251,5 @@ async def test_client_keeps_the_clock_offset_of_the_node(short_tmp_path: Path) -
     async with connected(node) as client:
         await until(lambda: client.readiness.ready)
         await trio.testing.wait_all_tasks_blocked()  # the fake node has finished its own send
-        await node.streams[0].send_all(encode_local([Readiness(True, "", 12_345)]))
+        await node.streams[0].send_all(encode_local([ReadinessReport(True, "", 12_345)]))
         await until(lambda: client.readiness.clock_ahead_ms == 12_345)

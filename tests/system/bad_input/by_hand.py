@@ -28,7 +28,7 @@ from kvp2p.core.wire.mesh_decoder import unpack_link
 from kvp2p.core.wire.mesh_encoder import encode_message, pack
 from kvp2p.core.wire.mesh_format import LinkMessage, Ping, Pong
 from kvp2p.net.flow_control import lane_of
-from kvp2p.net.handshake import Handshake, Identity, Phase
+from kvp2p.net.handshake import Handshake, HandshakePhase, LocalIdentity
 from kvp2p.net.link_security import secure_outgoing
 from kvp2p.net.tcp import TcpStream
 from kvp2p.net.tls.contexts import joining_context
@@ -138,21 +138,21 @@ async def upgraded(cluster: Cluster, context: ssl.SSLContext | None) -> AsyncIte
         nursery.cancel_scope.cancel()
 
 
-def identity(cluster: Cluster) -> Identity:
+def identity(cluster: Cluster) -> LocalIdentity:
     """Return the identity of an admitted node that has no link."""
     known = cluster.nodes.known
-    return Identity(known.cluster, cluster.nodes.take(), b"byhand.1", known.cluster_key)
+    return LocalIdentity(known.cluster, cluster.nodes.take(), b"byhand.1", known.cluster_key)
 
 
 @asynccontextmanager
-async def dialled(cluster: Cluster, who: Identity | None = None) -> AsyncIterator[Socket]:
+async def dialled(cluster: Cluster, who: LocalIdentity | None = None) -> AsyncIterator[Socket]:
     """Open a websocket to the leader with the certificate of an admitted node."""
     node = cluster.nodes.take() if who is None else who.node
     async with upgraded(cluster, cluster.nodes.client_context(node)) as link:
         yield link
 
 
-async def shake_hands(link: Socket, who: Identity, sent: list[bytes] | None = None) -> str:
+async def shake_hands(link: Socket, who: LocalIdentity, sent: list[bytes] | None = None) -> str:
     """Do the handshake as the node that dials. Return "" if the link opens, else the reason of the
     refusal.
 
@@ -161,12 +161,12 @@ async def shake_hands(link: Socket, who: Identity, sent: list[bytes] | None = No
     handshake = Handshake(who, True, b"1" * 32)
     message = handshake.start()
     try:
-        while handshake.phase is not Phase.OPEN:
+        while handshake.phase is not HandshakePhase.OPEN:
             if message is not None:
                 if sent is not None:
                     sent.append(message)
                 await link.send(message)
-            if handshake.phase is Phase.PROVEN and handshake.decides:
+            if handshake.phase is HandshakePhase.PROVEN and handshake.decides:
                 await link.send(handshake.accept())
                 break
             message = handshake.receive(await link.receive())
@@ -239,7 +239,7 @@ class Member:
 
 
 @asynccontextmanager
-async def member(cluster: Cluster, who: Identity | None = None) -> AsyncIterator[Member]:
+async def member(cluster: Cluster, who: LocalIdentity | None = None) -> AsyncIterator[Member]:
     """Open a link to the leader as a member."""
     known = who or identity(cluster)
     async with dialled(cluster, known) as link, trio.open_nursery() as nursery:
@@ -250,7 +250,7 @@ async def member(cluster: Cluster, who: Identity | None = None) -> AsyncIterator
         nursery.cancel_scope.cancel()
 
 
-def other_instance(who: Identity) -> Identity:
+def other_instance(who: LocalIdentity) -> LocalIdentity:
     """Return the identity of another process with the same node id, as if someone had copied the
     data directory and started it twice.
     """

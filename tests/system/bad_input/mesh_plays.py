@@ -56,7 +56,7 @@ from kvp2p.core.limits import (
 from kvp2p.core.wire import mesh_format
 from kvp2p.core.wire.cbor import CborValue, encode
 from kvp2p.core.wire.mesh_encoder import encode_message, pack
-from kvp2p.net.handshake import Identity
+from kvp2p.net.handshake import LocalIdentity
 from kvp2p.net.tcp import TcpStream
 from tests.system.bad_input.by_hand import (
     ENDS_WITHIN_S,
@@ -228,7 +228,7 @@ async def no_hello(cluster: Cluster) -> str:
     return one_of(endings)
 
 
-async def _dials(cluster: Cluster, who: Identity) -> str:
+async def _dials(cluster: Cluster, who: LocalIdentity) -> str:
     async with dialled(cluster, who) as link:
         return await shake_hands(link, who)
 

@@ -1,4 +1,4 @@
-"""The tables of bad input as Markdown, for kvp2p/docs/http-api.md. `scripts/docs_tables bad-input`
+"""The tables of bad input as Markdown, for kvp2p/docs/bad-input.md. `scripts/docs_tables bad-input`
 prints them.
 """
 

@@ -66,7 +66,7 @@ def conformance_cluster() -> Iterator[Cluster]:
                 is Ending.ACKED
             )
         # A value lives for at least a minute. Instead of waiting, set all clocks forward. The
-        # leader ignores a jump that most other clocks do not show.
+        # leader ignores a jump that no majority of the clocks shows.
         for node in ("n1", "n2", "n3"):
             shift_clock(cluster.directory, node, CLOCK_AHEAD_S * 1_000)
         yield cluster

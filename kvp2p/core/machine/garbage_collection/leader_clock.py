@@ -10,8 +10,8 @@ Keeps true: I7. A replica never hides a value before its leader would.
 * The estimate never steps back, so an expired value stays hidden. At the leader itself, the
   estimate is the wall clock. It ignores backward steps of that clock.
 * A forward jump of the leader's wall clock would hide values too early, and for good. So the
-  estimate follows a jump of more than `leader_skew_ms_max` only if the clocks of most nodes show
-  the new time too. A leader follows it after CLOCK_JUMP_WAIT_MS without peers.
+  estimate follows a jump of more than `leader_skew_ms_max` only if the clocks of a majority of the
+  nodes show the new time too. A leader follows it after CLOCK_JUMP_WAIT_MS without peers.
 In and out: readings from digests, and this node's wall clock and monotonic clock, in; milliseconds
 since 1970 out.
 Source: Cristian, *Probabilistic clock synchronization* (1989). kvp2p uses only the lower bound of
@@ -99,8 +99,8 @@ class LeaderClock:
         """Use this node's own wall clock, because this node leads.
 
         If the wall clock is behind the latest estimate, the estimate does not step back.
-        `is_confirmed` returns whether the clocks of most nodes agree with this one, or None without
-        peers. It is called only after a jump.
+        `is_confirmed` returns whether the clocks of a majority of the nodes agree with this one, or
+        None without peers. It is called only after a jump.
         """
         self._set_role(now, leads=True)
         wall_ns = now.wall_ms * _NS_PER_MS - self._elapsed_ns(now)

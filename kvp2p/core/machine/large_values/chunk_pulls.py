@@ -72,7 +72,7 @@ class _ChunkPull:
     received: int = 0
     total: int = 0  # the size of the chunk in bytes; 0 until the first part arrives
     senders: dict[NodeId, None] = field(default_factory=dict)
-    is_storing: bool = False  # all parts have arrived; the chunk waits for the disk
+    is_storing: bool = False  # all parts have arrived; the chunk is queued for fsync
 
 
 class ChunkPulls:
@@ -418,7 +418,7 @@ class ChunkPulls:
             assert all(waits.values()), "chunks without waits are removed"
 
 
-# --- The queue of chunks that wait for the disk.
+# --- The fsync queue of chunks.
 #
 # Decides: when a chunk is sent to the store. Chunks go in the order of arrival, a few at a time.
 # Keeps true: I9. At most CHUNK_BYTES_UNSYNCED_MAX bytes of chunks are on their way to the disk, so
@@ -432,7 +432,7 @@ class ChunkResult(Enum):
     STORED = 0  # also if the store dropped the chunk, because no row or write needs it any more
     INVALID = 1  # its content does not match its id
     NO_ROOM = 2
-    CANCELLED = 3  # the chunk was no longer wanted when its turn came
+    CANCELLED = 3  # the chunk was no longer wanted when it left the queue
 
 
 @dataclass(slots=True)
@@ -445,7 +445,7 @@ class _Content:
 
 
 class ChunkDiskQueue:
-    """Chunks that wait for the disk. Callers check `waiting_bytes` before they add more."""
+    """Chunks that are queued for fsync. Callers check `waiting_bytes` before they add more."""
 
     def __init__(self, shared: SharedState) -> None:
         self.shared = shared
@@ -462,7 +462,7 @@ class ChunkDiskQueue:
         stage: bool = False,
         is_wanted: Callable[[], bool] = lambda: True,
     ) -> None:
-        """Store a chunk when its turn comes, if `is_wanted()` is still true then.
+        """Store a chunk when it is first in the queue, if `is_wanted()` is still true then.
 
         With `stage`, the store keeps the chunk for a write in progress, even if no row lists it.
         """

@@ -65,7 +65,7 @@ class LargeValues:
 # Keeps true
 # * I5. A chunk is acknowledged when it is durable here. The write that lists the chunks is sent
 #   only after that.
-# * I9. The number of uploads, their chunks and the bytes that wait for the disk have limits.
+# * I9. The number of uploads, their chunks and the bytes that are queued for fsync have limits.
 # * I4. An upload keeps its chunks only until it ends. After an acknowledged write, the row of the
 #   written value keeps the chunks.
 # In and out: StageChunk and EndUpload in; one Reply for each StageChunk out.
@@ -118,8 +118,8 @@ class Uploads:
         """Release the chunks of an upload."""
         chunks = self._uploads.pop(event.upload, None)
         if chunks is not None:
-            # `is_wanted` is now false for the chunks of this upload that still wait for the disk.
-            # So the queue drops them, and does not stage them after this release.
+            # `is_wanted` is now false for the chunks of this upload that are still queued for
+            # fsync. So the queue drops them, and does not stage them after this release.
             self.references.release(chunks)
 
     def _refusal(self, event: StageChunk, chunks: dict[ChunkId, None]) -> Outcome | None:

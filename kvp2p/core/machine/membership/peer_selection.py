@@ -1,4 +1,4 @@
-"""Membership: the list of all members (the roster), and which of them this node dials.
+"""Which peers this node dials: all members on the roster, which spreads by gossip.
 
 Decides: which row of a member is current, and when a row is passed on to peers.
 Keeps true

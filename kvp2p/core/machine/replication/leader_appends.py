@@ -42,7 +42,7 @@ _COMMIT_NOTICE_MS: Final = 10  # the commits of a stream are announced this ofte
 
 
 @dataclass(slots=True)
-class Progress:
+class VoterProgress:
     """What the leader knows of a voter. The fields are those of its acks."""
 
     voter_id: VoterId
@@ -68,7 +68,7 @@ class Replication:
         self.confirmed_round = 0
         self.is_storing = False  # entries are on their way to this node's disk
         self.has_failed = False  # its disk had no room for entries that were already sent
-        self.progress: dict[NodeId, Progress] = {}
+        self.progress: dict[NodeId, VoterProgress] = {}
         self._check_quorum_ns = int(shared.settings.check_quorum_ms * MS)
         self._quorum_until_ns = shared.now.uptime_ns + self._check_quorum_ns
         # Entries that non-voters get once this node has applied them.
@@ -186,7 +186,7 @@ class Replication:
             return
         progress = self.progress.get(peer)
         if progress is None or progress.voter_id.disk != ack.disk:
-            progress = self.progress[peer] = Progress(VoterId(peer, ack.disk))
+            progress = self.progress[peer] = VoterProgress(VoterId(peer, ack.disk))
         progress.round, progress.has_room = max(progress.round, ack.round), ack.has_room
         # A position of an earlier term may be from a tail that went another way.
         if version_term(ack.position) == self.term and ack.position <= self.log.tail.last:
@@ -254,7 +254,7 @@ class Replication:
         voter_ids = self.shared.voters.voter_ids()  # none, if their row cannot be read
         return min((positions.get(one, VERSION_ZERO) for one in voter_ids), default=VERSION_ZERO)
 
-    def answering(self) -> list[Progress]:
+    def answering(self) -> list[VoterProgress]:
         """Return the other voters that have answered lately."""
         shared = self.shared
         since_ns = shared.now.uptime_ns - self._check_quorum_ns

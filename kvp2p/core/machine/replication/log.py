@@ -5,7 +5,7 @@ Keeps true
 * I5. Only committed entries are applied, from this node's tail or from a peer.
 * I2. The voters are those of the newest entry in store or tail.
 * I3. The chunks of an entry stay staged while the entry is in the tail, also across restarts.
-* I9. When too many entries wait for the disk, further ones are dropped, and pulled later.
+* I9. When too many entries are queued for fsync, further ones are dropped, and pulled later.
 In and out: entries and committed positions in; `AppendBatch` and `ApplyBatch` out.
 """
 

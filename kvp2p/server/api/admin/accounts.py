@@ -29,8 +29,8 @@ from kvp2p.core.ids import ID_BYTES, SYSTEM_NAMESPACE, AccountId
 from kvp2p.core.limits import ACCOUNT_NAME_CHARS_MAX, ACCOUNTS_MAX
 from kvp2p.core.transaction.store_port import system_rows_under
 from kvp2p.server.api.admin.permissions import ClusterPermissions
+from kvp2p.server.api.guard import guarded, submit_write
 from kvp2p.server.api.json_responses import json_response, outcome_response, read_object
-from kvp2p.server.api.request_guard import guarded, submit_write
 from kvp2p.server.unix_socket.node_client import NodeClient
 from kvp2p.store.reads.replica import View
 

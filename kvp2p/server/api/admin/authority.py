@@ -35,8 +35,8 @@ from kvp2p.core.ids import SYSTEM_NAMESPACE, Version
 from kvp2p.core.transaction.system_state import removed_members_of, voters_of
 from kvp2p.net.joining import SECRET_BYTES, JoinToken, fingerprint_of
 from kvp2p.server.api.admin.permissions import ClusterPermissions
+from kvp2p.server.api.guard import submit_write
 from kvp2p.server.api.json_responses import json_response, outcome_response
-from kvp2p.server.api.request_guard import submit_write
 from kvp2p.server.unix_socket.node_client import NodeClient
 from kvp2p.store.reads.replica import View
 

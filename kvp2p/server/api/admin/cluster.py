@@ -18,6 +18,7 @@ from typing import Final
 from starlette.requests import Request
 from starlette.responses import Response
 
+from kvp2p.client.admin_documents import ListedMember
 from kvp2p.core.data.admission import admitted_key, admitted_with
 from kvp2p.core.data.entry import row_value_at, row_version
 from kvp2p.core.data.messages import Member
@@ -35,6 +36,7 @@ from kvp2p.core.data.system_rows import (
     SETTINGS_KEY,
     ClusterSettings,
     Permission,
+    decode_leader,
     encode_removed,
     encode_settings,
     removed_key,
@@ -46,14 +48,14 @@ from kvp2p.core.limits import VOTERS_MAX, WRITE_DEADLINE_MS
 from kvp2p.core.transaction.store_port import ReadTransaction
 from kvp2p.core.transaction.system_state import settings_of
 from kvp2p.server.api.admin.permissions import ClusterPermissions
+from kvp2p.server.api.guard import guarded, submit_write
 from kvp2p.server.api.json_responses import (
     begin_write,
     json_response,
     outcome_response,
     read_object,
 )
-from kvp2p.server.api.request_guard import guarded, submit_write
-from kvp2p.server.unix_socket.messages import ForceLeader, MoveLeader, Rejoin
+from kvp2p.server.unix_socket.messages import LocalForceLeader, LocalMoveLeader, LocalRejoin
 from kvp2p.server.unix_socket.node_client import AdminCommand, NodeClient
 from kvp2p.store.reads.replica import View
 
@@ -72,7 +74,7 @@ class AdminCluster:
     async def members(self, request: Request) -> Response:  # async is required by Endpoints
         """Return the members of the cluster."""
         with self._permissions.view(request, Permission.ADMIN) as (view, _):
-            return json_response({"members": members_as_json(view.transaction)})
+            return json_response({"members": listed_members(view.transaction)})
 
     async def remove_member(self, request: Request) -> Response:
         """Remove the member whose id is in the path, unless it is the leader or this node."""
@@ -91,13 +93,13 @@ class AdminCluster:
         if leader is None:
             return json_response({"term": term, "leader": None})
         known = next((one for one in members if one.node == leader), None)
-        shown = {"node_id": leader.hex()} if known is None else _member_as_json(known, leader)
+        shown = {"node_id": leader.hex()} if known is None else _listed(known, leader)
         return json_response({"term": term, "leader": shown})
 
     async def move_leader(self, request: Request) -> Response:
         """Hand over the leadership to another node. Only the leader can do this."""
         successor = await self._named_node(request)
-        return await self._admin_command(request, lambda number: MoveLeader(number, successor))
+        return await self._admin_command(request, lambda number: LocalMoveLeader(number, successor))
 
     async def force_leader(self, request: Request) -> Response:
         """Start a new epoch in which this node is the leader and the only voter.
@@ -105,12 +107,12 @@ class AdminCluster:
         The operator who sends this request accepts that writes of missing nodes may be lost.
         """
         self._permissions.require(request, Permission.ADMIN)
-        return await self._admin_command(request, ForceLeader)
+        return await self._admin_command(request, LocalForceLeader)
 
     async def rejoin(self, request: Request) -> Response:
         """Change this node to the epoch of a peer. The journal keeps the rows that it loses."""
         peer = await self._named_node(request)
-        return await self._admin_command(request, lambda number: Rejoin(number, peer))
+        return await self._admin_command(request, lambda number: LocalRejoin(number, peer))
 
     async def _named_node(self, request: Request) -> NodeId:
         """Return the node in the body of an admin command, and note it for the audit log."""
@@ -285,25 +287,22 @@ def parse_hex(value: object, count: int, what: str) -> bytes:
 def _last_leader(transaction: ReadTransaction) -> NodeId | None:
     """Return the node that the row `leader` names, or None if the row is missing or invalid."""
     row = transaction.row(SYSTEM_NAMESPACE, LEADER_KEY) or b""
-    try:
-        return NodeId(bytes.fromhex(json.loads(row[row_value_at(row) :])["node"]))
-    except (ValueError, KeyError, TypeError, RecursionError):
-        return None
+    return decode_leader(row[row_value_at(row) :]) if row else None
 
 
-def members_as_json(transaction: ReadTransaction) -> list[dict[str, object]]:
+def listed_members(transaction: ReadTransaction) -> list[ListedMember]:
     """Return the members as the API shows them."""
     leader = _last_leader(transaction)
-    return [_member_as_json(one, leader) for one in transaction.members]
+    return [_listed(one, leader) for one in transaction.members]
 
 
-def _member_as_json(member: Member, leader: NodeId | None) -> dict[str, object]:
-    return {
-        "node_id": member.node.hex(),
-        "name": member.name,
-        "incarnation": member.incarnation,
-        "data_url": member.data_url,
-        "api_url": member.api_url,
-        "mesh_url": member.mesh_url,
-        "leader": member.node == leader,
-    }
+def _listed(member: Member, leader: NodeId | None) -> ListedMember:
+    return ListedMember(
+        node_id=member.node.hex(),
+        name=member.name,
+        incarnation=member.incarnation,
+        data_url=member.data_url,
+        api_url=member.api_url,
+        mesh_url=member.mesh_url,
+        leader=member.node == leader,
+    )

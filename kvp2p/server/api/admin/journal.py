@@ -54,8 +54,8 @@ from kvp2p.core.data.operations import (
 )
 from kvp2p.core.data.system_rows import (
     TOKEN_PREFIX,
-    Namespace,
     Permission,
+    StoredNamespace,
     namespace_key,
     namespace_of_key,
 )
@@ -80,15 +80,15 @@ from kvp2p.core.transaction.store_port import ReadTransaction, system_rows_under
 from kvp2p.core.transaction.system_state import is_namespace_deleted
 from kvp2p.server.api.admin.cluster import empty_response, parse_hex
 from kvp2p.server.api.admin.permissions import ClusterPermissions
+from kvp2p.server.api.guard import guarded
 from kvp2p.server.api.json_responses import (
     begin_write,
     json_response,
     outcome_response,
     read_object,
 )
-from kvp2p.server.api.request_guard import guarded
 from kvp2p.server.http.uploads import large_ms
-from kvp2p.server.unix_socket.messages import ForgetJournal
+from kvp2p.server.unix_socket.messages import LocalForgetJournal
 from kvp2p.server.unix_socket.node_client import NodeClient, OutcomeWaiter
 from kvp2p.store.reads.replica import Replica
 
@@ -133,7 +133,7 @@ _TOO_OLD: Final = Verdict(Result.TOO_OLD, "it may have been deleted later")
 _PURGED: Final = Verdict(Result.TOO_OLD, "the old epoch has probably deleted this value")
 
 
-def namespace_in(namespace: NamespaceId, row: bytes | None) -> Namespace | None:
+def namespace_in(namespace: NamespaceId, row: bytes | None) -> StoredNamespace | None:
     """Return the namespace that a system row describes. None for a tombstone or an invalid row."""
     if row is None or is_tombstone(row):
         return None
@@ -248,7 +248,7 @@ class RowJudge:
         creation = CreateNamespace(namespace, wanted.account, title, wanted.jurisdiction)
         return Verdict(Result.WINS, reason, creation)
 
-    def _is_taken(self, wanted: Namespace) -> bool:
+    def _is_taken(self, wanted: StoredNamespace) -> bool:
         for key, row in system_rows_under(self._txn, system_rows.NAMESPACE_PREFIX):
             namespace = system_rows.namespace_of_key(key)
             other = None if namespace is None else namespace_in(namespace, row)
@@ -337,7 +337,7 @@ class JournalRoutes:
             # The journal may have got rows that the client has not seen.
             raise RequestError("bad_request", f"the epoch is {epoch} now; list the journal again")
         begin_write(request)
-        command = partial(ForgetJournal, upto=upto)
+        command = partial(LocalForgetJournal, upto=upto)
         return empty_response(await self._node.admin_command(command, WRITE_DEADLINE_MS))
 
     async def _slice(self, after: Version) -> tuple[JournalIndex, list[KeyedRow]]:

@@ -13,17 +13,21 @@ from __future__ import annotations
 
 import re
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 import trio
+from msgspec import to_builtins
 from starlette.requests import Request
 from starlette.responses import Response
 
 from kvp2p.client import OutcomeUnknown, RequestFailed
+from kvp2p.client.admin_documents import ListedMember, NodeStatus
 from kvp2p.client.status.leadership import epochs_of, may_elect, possible_losses
 from kvp2p.client.status.members import (
     ANOTHER,
     ANSWER_TIMEOUT_S,
+    Answer,
+    answers_in,
     ask_for_statuses,
     with_status,
 )
@@ -32,7 +36,7 @@ from kvp2p.core.data.system_rows import Permission
 from kvp2p.core.errors import ConfigError, NodeUnavailable, RequestError
 from kvp2p.core.limits import WRITE_DEADLINE_MS
 from kvp2p.net.addresses import URL_DEFAULT
-from kvp2p.server.api.admin.cluster import members_as_json
+from kvp2p.server.api.admin.cluster import listed_members
 from kvp2p.server.api.admin.permissions import ClusterPermissions
 from kvp2p.server.api.json_responses import (
     begin_write,
@@ -59,7 +63,7 @@ class AdminNodes:
     def __init__(
         self,
         permissions: ClusterPermissions,
-        own_status: Callable[[], Awaitable[dict[str, Any]]],
+        own_status: Callable[[], Awaitable[NodeStatus]],
         ca_file: str,
     ) -> None:
         self._permissions = permissions
@@ -71,7 +75,7 @@ class AdminNodes:
         me, others = self._members(request)
         try:
             results = await ask_for_statuses(
-                others, [one["api_url"] for one in others], _token_of(request), self._ca_file
+                others, [one.api_url for one in others], _token_of(request), self._ca_file
             )
         except ConfigError as error:
             raise RequestError("unavailable", str(error)) from error
@@ -81,8 +85,8 @@ class AdminNodes:
                 results.append(with_status(one, await self._own_status()))
             except NodeUnavailable as error:
                 results.append(with_status(one, str(error)))
-        results.sort(key=lambda one: (one["name"], one["node_id"]))
-        answered = [one for one in results if one["status"] is not None]
+        results.sort(key=lambda one: (one.name, one.node_id))
+        answered = answers_in(results)
         # With a majority, the voters elect a leader by themselves, and nothing is lost.
         has_majority = any(
             epoch.has_leader or (epoch.answered and may_elect(epoch.answered))
@@ -90,10 +94,10 @@ class AdminNodes:
         )
         members = [
             {
-                **one,
+                **to_builtins(one),
                 "cells": dict(zip(COLUMNS, row_of(one), strict=True)),
                 "losses_if_forced": None
-                if has_majority or one["status"] is None
+                if has_majority or not isinstance(one, Answer)
                 else list(possible_losses(results, one)),
             }
             for one in results
@@ -111,7 +115,7 @@ class AdminNodes:
                 "only these requests are sent on to a node: GET traffic, GET leader/journal, "
                 "POST leader/move, POST leader/force, POST leader/rejoin and DELETE members/ID",
             )
-        member = next((one for one in me + others if one["node_id"] == node_id), None)
+        member = next((one for one in me + others if one.node_id == node_id), None)
         if member is None:
             raise RequestError("member_not_found", f"no member has the id {node_id[:80]!r}")
         body = await read_body(request)
@@ -126,15 +130,15 @@ class AdminNodes:
             await _require_identity(client, member)
             return await _send(client, member, request, document)
 
-    def _members(self, request: Request) -> tuple[list[dict[str, Any]], list[dict[str, Any]]]:
+    def _members(self, request: Request) -> tuple[list[ListedMember], list[ListedMember]]:
         """Return this node, if it is a member, and the other members."""
         with self._permissions.view(request, Permission.ADMIN) as (view, _):
             transaction = view.transaction
             own_id = transaction.identity.node.hex()
-            members = members_as_json(transaction)
+            members = listed_members(transaction)
         return (
-            [one for one in members if one["node_id"] == own_id],
-            [one for one in members if one["node_id"] != own_id],
+            [one for one in members if one.node_id == own_id],
+            [one for one in members if one.node_id != own_id],
         )
 
 
@@ -142,22 +146,22 @@ def _token_of(request: Request) -> str:
     return request.headers["authorization"].split()[-1]
 
 
-async def _require_identity(client: AsyncClient, member: dict[str, Any]) -> None:
+async def _require_identity(client: AsyncClient, member: ListedMember) -> None:
     """Raise RequestError unless the member answers at its address."""
-    reason = f"no answer from {member['api_url']} in {ANSWER_TIMEOUT_S:g} s"
+    reason = f"no answer from {member.api_url} in {ANSWER_TIMEOUT_S:g} s"
     with trio.move_on_after(ANSWER_TIMEOUT_S):
         try:
-            health = await client.health(api_url=member["api_url"])
-            if health.get("node_id") == member["node_id"]:
+            health = await client.health(api_url=member.api_url)
+            if health.node_id == member.node_id:
                 return
             reason = ANOTHER
         except RequestFailed as error:
             reason = error.message
-    raise RequestError("unavailable", f"{member['name']} does not answer: {reason}")
+    raise RequestError("unavailable", f"{member.name} does not answer: {reason}")
 
 
 async def _send(
-    client: AsyncClient, member: dict[str, Any], request: Request, document: object
+    client: AsyncClient, member: ListedMember, request: Request, document: object
 ) -> Response:
     only_reads = request.method == "GET"
     if not only_reads:
@@ -166,7 +170,7 @@ async def _send(
     code, reason = "unavailable" if only_reads else "outcome_unknown", "the time is over"
     with trio.move_on_after(ANSWER_TIMEOUT_S if only_reads else _CHANGE_TIMEOUT_S):
         try:
-            answer = await client.admin(request.method, path, document, api_url=member["api_url"])
+            answer = await client.admin(request.method, path, document, api_url=member.api_url)
             return json_response(answer) if answer else Response(status_code=204)
         except OutcomeUnknown as error:
             reason = error.reason
@@ -174,4 +178,4 @@ async def _send(
             if error.code in ERROR_STATUSES:
                 return error_response(error.code, error.message)
             code, reason = "unavailable", error.message
-    return error_response(code, f"{member['name']} gave no answer: {reason}")
+    return error_response(code, f"{member.name} gave no answer: {reason}")

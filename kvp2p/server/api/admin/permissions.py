@@ -20,7 +20,7 @@ from contextlib import contextmanager
 
 from starlette.requests import Request
 
-from kvp2p.core.data.system_rows import Namespace, Permission, Token
+from kvp2p.core.data.system_rows import Permission, StoredNamespace, Token
 from kvp2p.core.errors import RequestError
 from kvp2p.server.tokens.token_check import TokenChecker
 from kvp2p.server.unix_socket.node_client import NodeClient
@@ -56,7 +56,7 @@ class ClusterPermissions:
             authorization = request.headers.get("authorization", "").encode("latin-1")
             yield view, self._token_checker.token(view, authorization)
 
-    def namespaces(self, view: View, token: Token) -> list[Namespace]:
+    def namespaces(self, view: View, token: Token) -> list[StoredNamespace]:
         """Return the namespaces that a token may see."""
         return self._token_checker.namespaces(view, token)
 

@@ -18,32 +18,32 @@ from starlette.responses import Response
 from kvp2p.core.data.system_rows import Account, Permission, Token
 from kvp2p.core.errors import RequestError
 from kvp2p.server.api.admin.accounts import account_creation, all_accounts, new_account
-from kvp2p.server.api.cloudflare.call import Call, Credentials
+from kvp2p.server.api.cloudflare.call import Authorizer, Call
 from kvp2p.server.api.cloudflare.envelope import AUTHENTICATION, CloudflareError, result_response
 from kvp2p.server.api.cloudflare.pages import page_response
-from kvp2p.server.api.cloudflare.path_matching import Route
-from kvp2p.server.api.request_guard import guarded
+from kvp2p.server.api.cloudflare.path_matching import RestRoute
+from kvp2p.server.api.guard import guarded
 from kvp2p.server.audit.audit_log import CREATE_ACCOUNT, LIST_ACCOUNTS
 from kvp2p.server.unix_socket.node_client import NodeClient
 from kvp2p.store.reads.replica import View
 
 
-def account_routes(credentials: Credentials, node: NodeClient) -> list[Route]:
+def account_routes(credentials: Authorizer, node: NodeClient) -> list[RestRoute]:
     """Return the routes of this module."""
     accounts = Accounts(credentials, node)
     return [
-        Route("GET", "accounts", accounts.list, logged=LIST_ACCOUNTS),
-        Route("POST", "accounts", accounts.create, logged=CREATE_ACCOUNT),
-        Route("GET", "accounts/{account}", accounts.get, logged=LIST_ACCOUNTS),
-        Route("GET", "memberships", accounts.memberships),
-        Route("GET", "user", accounts.user),
+        RestRoute("GET", "accounts", accounts.list, logged=LIST_ACCOUNTS),
+        RestRoute("POST", "accounts", accounts.create, logged=CREATE_ACCOUNT),
+        RestRoute("GET", "accounts/{account}", accounts.get, logged=LIST_ACCOUNTS),
+        RestRoute("GET", "memberships", accounts.memberships),
+        RestRoute("GET", "user", accounts.user),
     ]
 
 
 class Accounts:
     """The handlers for accounts, memberships and the user."""
 
-    def __init__(self, credentials: Credentials, node: NodeClient) -> None:
+    def __init__(self, credentials: Authorizer, node: NodeClient) -> None:
         self._credentials = credentials
         self._node = node
 

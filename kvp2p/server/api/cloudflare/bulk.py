@@ -35,7 +35,7 @@ from kvp2p.core.limits import (
     BULK_GET_BODY_BYTES_MAX,
     BULK_ITEMS_MAX,
 )
-from kvp2p.server.api.cloudflare.call import BulkBodyMemory, Call, Credentials
+from kvp2p.server.api.cloudflare.call import Authorizer, BulkBodyMemory, Call
 from kvp2p.server.api.cloudflare.envelope import (
     BAD_BULK_GET,
     CloudflareError,
@@ -46,8 +46,8 @@ from kvp2p.server.api.cloudflare.envelope import (
 )
 from kvp2p.server.api.cloudflare.streamed_response import STREAMS_MAX, StreamedResponse
 from kvp2p.server.api.cloudflare.value_writer import RequestClient, ValueWriter
+from kvp2p.server.api.guard import ApiGuard, guarded
 from kvp2p.server.api.json_responses import begin_write
-from kvp2p.server.api.request_guard import RequestGuard, guarded
 from kvp2p.server.http.cloudflare_bulk import BulkValues, parse_bulk_get
 from kvp2p.server.http.cloudflare_bulk_items import value_of
 from kvp2p.server.http.cloudflare_rules import (
@@ -73,7 +73,7 @@ ParseItem = Callable[[object], Put | Delete]
 class Bulk:
     """The handlers for bulk requests."""
 
-    def __init__(self, credentials: Credentials, writer: ValueWriter, guard: RequestGuard) -> None:
+    def __init__(self, credentials: Authorizer, writer: ValueWriter, guard: ApiGuard) -> None:
         self._credentials = credentials
         self._guard = guard
         self._writer = writer

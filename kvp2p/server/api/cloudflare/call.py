@@ -21,7 +21,7 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.types import Receive
 
 from kvp2p.core.data.operations import Ending, Operation, Outcome, Tokens
-from kvp2p.core.data.system_rows import Namespace, Permission, Token
+from kvp2p.core.data.system_rows import Permission, StoredNamespace, Token
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import NamespaceId
 from kvp2p.core.limits import (
@@ -39,8 +39,8 @@ from kvp2p.server.api.cloudflare.envelope import (
     CloudflareError,
     translate_outcome,
 )
+from kvp2p.server.api.guard import authorization_of, submit_write
 from kvp2p.server.api.json_responses import parse_object
-from kvp2p.server.api.request_guard import authorization_of, submit_write
 from kvp2p.server.http.cloudflare_rules import read_query, require_key
 from kvp2p.server.http.path_decoding import BAD_ESCAPE, LOOKS_LIKE_ID
 from kvp2p.server.tokens.token_check import TokenChecker
@@ -119,7 +119,7 @@ class Call:
 # RequestError that `TokenChecker` raised.
 
 
-class Credentials:
+class Authorizer:
     """Finds the token and the namespace of a call, and checks what the token permits."""
 
     def __init__(self, replica: Replica, node: NodeClient) -> None:
@@ -165,7 +165,7 @@ class Credentials:
             raise CloudflareError(403, AUTHENTICATION, "Authentication error")
         return token
 
-    def namespace(self, view: View, call: Call, permission: Permission) -> Namespace:
+    def namespace(self, view: View, call: Call, permission: Permission) -> StoredNamespace:
         """Return the namespace in the path. The token must have `permission` on it."""
         token = self.account(view, call)
         raw_id = call.path_parameters["namespace"]
@@ -185,7 +185,7 @@ class Credentials:
         with self.replica.view() as view:
             return self.namespace(view, call, Permission.WRITE).namespace
 
-    def namespaces(self, view: View, token: Token) -> list[Namespace]:
+    def namespaces(self, view: View, token: Token) -> list[StoredNamespace]:
         """Return the namespaces that a token sees, ordered by id."""
         return self._token_checker.namespaces(view, token)
 

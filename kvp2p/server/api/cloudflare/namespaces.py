@@ -19,13 +19,13 @@ from kvp2p.core.data.operations import (
     DeleteNamespace,
     RenameNamespace,
 )
-from kvp2p.core.data.system_rows import Namespace, Permission
+from kvp2p.core.data.system_rows import Permission, StoredNamespace
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import ID_BYTES, NamespaceId
-from kvp2p.server.api.cloudflare.call import Call, Credentials
+from kvp2p.server.api.cloudflare.call import Authorizer, Call
 from kvp2p.server.api.cloudflare.envelope import result_response
 from kvp2p.server.api.cloudflare.pages import page_response
-from kvp2p.server.api.request_guard import guarded
+from kvp2p.server.api.guard import guarded
 from kvp2p.server.http.path_decoding import require_title
 from kvp2p.server.unix_socket.node_client import NodeClient
 
@@ -33,7 +33,7 @@ from kvp2p.server.unix_socket.node_client import NodeClient
 class Namespaces:
     """The handlers for namespaces."""
 
-    def __init__(self, credentials: Credentials, node: NodeClient) -> None:
+    def __init__(self, credentials: Authorizer, node: NodeClient) -> None:
         self._credentials = credentials
         self._node = node
 
@@ -83,7 +83,9 @@ class Namespaces:
         outcome = await call.write(self._node, [operation], "create namespace")
         if not outcome.created:
             raise RequestError("title_taken", "the title is taken")
-        return result_response(_as_json(Namespace(new_id, token.account, title, 0, jurisdiction)))
+        return result_response(
+            _as_json(StoredNamespace(new_id, token.account, title, 0, jurisdiction))
+        )
 
     async def rename(self, call: Call) -> Response:
         """Change the title of a namespace."""
@@ -117,7 +119,7 @@ def _title_of(fields: Mapping[str, object]) -> str:
     return title
 
 
-def _as_json(namespace: Namespace) -> dict[str, object]:
+def _as_json(namespace: StoredNamespace) -> dict[str, object]:
     shown: dict[str, object] = {
         "id": namespace.namespace.hex(),
         "title": namespace.title,

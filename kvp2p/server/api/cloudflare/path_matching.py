@@ -36,7 +36,7 @@ from kvp2p.server.api.cloudflare.envelope import (
     translate_error,
 )
 from kvp2p.server.api.endpoints import Endpoints
-from kvp2p.server.api.request_guard import guarded
+from kvp2p.server.api.guard import guarded
 from kvp2p.server.audit.audit_log import Operation
 
 PREFIX: Final = b"/client/v4/"
@@ -46,7 +46,7 @@ Handler = Callable[[Call], Awaitable[Response]]
 _LOG = structlog.get_logger("kvp2p.api")
 
 
-class Route(NamedTuple):
+class RestRoute(NamedTuple):
     """A route. Its error texts begin with `operation`, for example `list keys`.
 
     `logged` is the operation in the audit log, if the route has one.
@@ -61,7 +61,7 @@ class Route(NamedTuple):
 
 class _MatchedRoute(NamedTuple):
     pattern: str
-    methods: Mapping[str, Route]
+    methods: Mapping[str, RestRoute]
     path_parameters: Mapping[str, bytes]
 
 
@@ -72,9 +72,9 @@ class CloudflareRoutes(BaseRoute):
     newline.
     """
 
-    def __init__(self, routes: Sequence[Route], endpoints: Endpoints) -> None:
+    def __init__(self, routes: Sequence[RestRoute], endpoints: Endpoints) -> None:
         self._endpoints = endpoints
-        self._table: dict[str, dict[str, Route]] = {}
+        self._table: dict[str, dict[str, RestRoute]] = {}
         for one in routes:
             self._table.setdefault(one.pattern, {})[one.method] = one
 

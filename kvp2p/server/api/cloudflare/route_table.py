@@ -10,14 +10,14 @@ from collections.abc import Iterator
 
 from kvp2p.server.api.cloudflare.accounts import account_routes
 from kvp2p.server.api.cloudflare.bulk import Bulk
-from kvp2p.server.api.cloudflare.call import Credentials
+from kvp2p.server.api.cloudflare.call import Authorizer
 from kvp2p.server.api.cloudflare.namespaces import Namespaces
-from kvp2p.server.api.cloudflare.path_matching import CloudflareRoutes, Route
+from kvp2p.server.api.cloudflare.path_matching import CloudflareRoutes, RestRoute
 from kvp2p.server.api.cloudflare.tokens import token_routes
 from kvp2p.server.api.cloudflare.value_writer import ValueWriter
 from kvp2p.server.api.cloudflare.values import Values
 from kvp2p.server.api.endpoints import Endpoints
-from kvp2p.server.api.request_guard import RequestGuard
+from kvp2p.server.api.guard import ApiGuard
 from kvp2p.server.audit import audit_log
 from kvp2p.server.unix_socket.node_client import NodeClient
 from kvp2p.store.reads.replica import Replica
@@ -25,7 +25,7 @@ from kvp2p.store.reads.replica import Replica
 
 def cloudflare_routes(replica: Replica, node: NodeClient, endpoints: Endpoints) -> CloudflareRoutes:
     """Return all routes under /client/v4."""
-    credentials = Credentials(replica, node)
+    credentials = Authorizer(replica, node)
     return CloudflareRoutes(
         [
             *_storage_routes(credentials, node, endpoints.guard),
@@ -37,8 +37,8 @@ def cloudflare_routes(replica: Replica, node: NodeClient, endpoints: Endpoints) 
 
 
 def _storage_routes(
-    credentials: Credentials, node: NodeClient, guard: RequestGuard
-) -> Iterator[Route]:
+    credentials: Authorizer, node: NodeClient, guard: ApiGuard
+) -> Iterator[RestRoute]:
     writer = ValueWriter(node)
     namespaces, values, bulk = (
         Namespaces(credentials, node),
@@ -48,25 +48,29 @@ def _storage_routes(
     for prefix in ("storage/kv", "workers"):
         collection = f"accounts/{{account}}/{prefix}/namespaces"
         one = collection + "/{namespace}"
-        yield Route(
+        yield RestRoute(
             "GET", collection, namespaces.list, "list namespaces", audit_log.LIST_NAMESPACES
         )
-        yield Route(
+        yield RestRoute(
             "POST", collection, namespaces.create, "create namespace", audit_log.CREATE_NAMESPACE
         )
-        yield Route("GET", one, namespaces.get, "get namespace", audit_log.LIST_NAMESPACES)
-        yield Route("PUT", one, namespaces.rename, "rename namespace", audit_log.RENAME_NAMESPACE)
-        yield Route("DELETE", one, namespaces.delete, "", audit_log.DELETE_NAMESPACE)
-        yield Route("GET", one + "/keys", values.list, "list keys", audit_log.LIST_KEYS)
-        yield Route("GET", one + "/values/{key...}", values.get, "get", audit_log.GET_KEY)
-        yield Route("PUT", one + "/values/{key...}", values.put, "put", audit_log.PUT_KEY)
-        yield Route(
+        yield RestRoute("GET", one, namespaces.get, "get namespace", audit_log.LIST_NAMESPACES)
+        yield RestRoute(
+            "PUT", one, namespaces.rename, "rename namespace", audit_log.RENAME_NAMESPACE
+        )
+        yield RestRoute("DELETE", one, namespaces.delete, "", audit_log.DELETE_NAMESPACE)
+        yield RestRoute("GET", one + "/keys", values.list, "list keys", audit_log.LIST_KEYS)
+        yield RestRoute("GET", one + "/values/{key...}", values.get, "get", audit_log.GET_KEY)
+        yield RestRoute("PUT", one + "/values/{key...}", values.put, "put", audit_log.PUT_KEY)
+        yield RestRoute(
             "DELETE", one + "/values/{key...}", values.delete, "remove key", audit_log.DELETE_KEY
         )
-        yield Route(
+        yield RestRoute(
             "GET", one + "/metadata/{key...}", values.metadata, "metadata", audit_log.GET_KEY
         )
-        yield Route("PUT", one + "/bulk", bulk.put, "put", audit_log.PUT_KEY)
-        yield Route("DELETE", one + "/bulk", bulk.delete, "remove key", audit_log.DELETE_KEY)
-        yield Route("POST", one + "/bulk/delete", bulk.delete, "remove key", audit_log.DELETE_KEY)
-        yield Route("POST", one + "/bulk/get", bulk.get, "bulk get keys", audit_log.GET_KEY)
+        yield RestRoute("PUT", one + "/bulk", bulk.put, "put", audit_log.PUT_KEY)
+        yield RestRoute("DELETE", one + "/bulk", bulk.delete, "remove key", audit_log.DELETE_KEY)
+        yield RestRoute(
+            "POST", one + "/bulk/delete", bulk.delete, "remove key", audit_log.DELETE_KEY
+        )
+        yield RestRoute("POST", one + "/bulk/get", bulk.get, "bulk get keys", audit_log.GET_KEY)

@@ -29,11 +29,11 @@ from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import AccountId, NamespaceId
 from kvp2p.server.api.admin.tokens import all_tokens, new_token, token_creation, token_revocation
 from kvp2p.server.api.cloudflare.accounts import accessible_accounts, account_in_path
-from kvp2p.server.api.cloudflare.call import Call, Credentials
+from kvp2p.server.api.cloudflare.call import Authorizer, Call
 from kvp2p.server.api.cloudflare.envelope import result_response
 from kvp2p.server.api.cloudflare.pages import page_response
-from kvp2p.server.api.cloudflare.path_matching import Route
-from kvp2p.server.api.request_guard import guarded
+from kvp2p.server.api.cloudflare.path_matching import RestRoute
+from kvp2p.server.api.guard import guarded
 from kvp2p.server.audit.audit_log import CREATE_TOKEN, LIST_TOKENS, REVOKE_TOKEN
 from kvp2p.server.tokens.token_limits import EXCLUDED, parse_addresses
 from kvp2p.server.unix_socket.node_client import NodeClient
@@ -52,7 +52,7 @@ _GROUPS: Final = {
 }
 
 
-def token_routes(credentials: Credentials, node: NodeClient) -> list[Route]:
+def token_routes(credentials: Authorizer, node: NodeClient) -> list[RestRoute]:
     """Return the routes for tokens.
 
     `/verify` and `/permission_groups` come before `/{token}`, which matches these paths, too.
@@ -62,12 +62,12 @@ def token_routes(credentials: Credentials, node: NodeClient) -> list[Route]:
         route
         for collection in ("accounts/{account}/tokens", "user/tokens")
         for route in (
-            Route("GET", collection, tokens.list, logged=LIST_TOKENS),
-            Route("POST", collection, tokens.create, logged=CREATE_TOKEN),
-            Route("GET", collection + "/verify", tokens.verify),
-            Route("GET", collection + "/permission_groups", tokens.permission_groups),
-            Route("GET", collection + "/{token}", tokens.get, logged=LIST_TOKENS),
-            Route("DELETE", collection + "/{token}", tokens.delete, logged=REVOKE_TOKEN),
+            RestRoute("GET", collection, tokens.list, logged=LIST_TOKENS),
+            RestRoute("POST", collection, tokens.create, logged=CREATE_TOKEN),
+            RestRoute("GET", collection + "/verify", tokens.verify),
+            RestRoute("GET", collection + "/permission_groups", tokens.permission_groups),
+            RestRoute("GET", collection + "/{token}", tokens.get, logged=LIST_TOKENS),
+            RestRoute("DELETE", collection + "/{token}", tokens.delete, logged=REVOKE_TOKEN),
         )
     ]
 
@@ -75,7 +75,7 @@ def token_routes(credentials: Credentials, node: NodeClient) -> list[Route]:
 class Tokens:
     """The handlers for tokens."""
 
-    def __init__(self, credentials: Credentials, node: NodeClient) -> None:
+    def __init__(self, credentials: Authorizer, node: NodeClient) -> None:
         self._credentials = credentials
         self._node = node
 

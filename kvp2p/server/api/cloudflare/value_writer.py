@@ -35,8 +35,8 @@ from kvp2p.core.limits import (
     WRITE_BYTES_MAX,
     WRITE_DEADLINE_MS,
 )
+from kvp2p.server.api.guard import tokens_of
 from kvp2p.server.api.request_arrival import may_be_old
-from kvp2p.server.api.request_guard import tokens_of
 from kvp2p.server.http.uploads import OVERLOADED, BodyMemory, LargeWriteQueue, Upload
 from kvp2p.server.unix_socket.node_client import NodeClient, OutcomeWaiter
 

@@ -29,7 +29,7 @@ from kvp2p.core.limits import (
     LIST_KEYS_MAX,
     VALUE_BYTES_MAX,
 )
-from kvp2p.server.api.cloudflare.call import Call, Credentials
+from kvp2p.server.api.cloudflare.call import Authorizer, Call
 from kvp2p.server.api.cloudflare.envelope import (
     BAD_LIST_LIMIT,
     GENERIC,
@@ -39,8 +39,8 @@ from kvp2p.server.api.cloudflare.envelope import (
 )
 from kvp2p.server.api.cloudflare.streamed_response import STREAMS_MAX, StreamedResponse
 from kvp2p.server.api.cloudflare.value_writer import IncomingValue, RequestClient, ValueWriter
+from kvp2p.server.api.guard import guarded
 from kvp2p.server.api.json_responses import begin_write
-from kvp2p.server.api.request_guard import guarded
 from kvp2p.server.http.cloudflare_rules import (
     bounded_metadata,
     expiry_of,
@@ -58,7 +58,7 @@ _LIST_KEYS_MIN = 10
 class Values:
     """The handlers for keys."""
 
-    def __init__(self, credentials: Credentials, writer: ValueWriter) -> None:
+    def __init__(self, credentials: Authorizer, writer: ValueWriter) -> None:
         self._credentials = credentials
         self._replica = credentials.replica
         self._writer = writer

@@ -24,7 +24,7 @@ import structlog
 
 from kvp2p.core.data.operations import Ending, Outcome
 from kvp2p.core.errors import RequestError
-from kvp2p.core.limits import HTTP_LINGER_SECONDS, HTTP_REQUESTS_BYTES_PER_TURN
+from kvp2p.core.limits import HTTP_LINGER_SECONDS, HTTP_REQUESTS_BYTES_PER_SLICE
 from kvp2p.net.tls.tls_socket import TlsSocket
 from kvp2p.server.gateway.connection.context import ConnectionContext
 from kvp2p.server.gateway.connection.pipeline import Pipeline
@@ -98,7 +98,7 @@ class Connection:
     def receive(self, data: bytes) -> None:
         """Process what the client has sent. No bytes mean that it sends nothing more.
 
-        The caller must end the `Turn` afterwards.
+        The caller must end the `RequestBatch` afterwards.
         """
         if self.is_closed:
             return
@@ -129,9 +129,9 @@ class Connection:
         requests. They are processed in small parts, so that other tasks run in between.
         """
         data, self._unparsed = self._unparsed, b""
-        if len(data) > HTTP_REQUESTS_BYTES_PER_TURN and self._parser.phase is not Phase.BODY:
-            self._unparsed = data[HTTP_REQUESTS_BYTES_PER_TURN:]
-            data = data[:HTTP_REQUESTS_BYTES_PER_TURN]
+        if len(data) > HTTP_REQUESTS_BYTES_PER_SLICE and self._parser.phase is not Phase.BODY:
+            self._unparsed = data[HTTP_REQUESTS_BYTES_PER_SLICE:]
+            data = data[:HTTP_REQUESTS_BYTES_PER_SLICE]
         self._parse_part(data)
         is_over = self._parser.is_over or self.pipeline.is_ending
         if self._unparsed and self._parser.phase is Phase.BODY and not is_over:
@@ -215,13 +215,13 @@ class Connection:
     def resume(self) -> None:
         """Continue after a request has got its response, or after all responses have been sent.
 
-        The caller must end the `Turn` afterwards.
+        The caller must end the `RequestBatch` afterwards.
         """
         if not (self.is_closed or self._has_put):
             self._run(self._resume)
 
     def _resume(self) -> None:
-        self.pipeline.start_turn()
+        self.pipeline.start_time_slice()
         self._work()
         if self._unparsed and not (
             self.pipeline.is_full or self.pipeline.is_ending or self.is_closed
@@ -237,7 +237,7 @@ class Connection:
         try:
             self.resume()
         finally:
-            self._context.turn.end()
+            self._context.batch.end()
 
     # --- puts of the hot path
 
@@ -333,7 +333,7 @@ class Connection:
     def expire(self) -> None:
         """End the connection, or only reject the large value that has waited too long.
 
-        The caller must end the `Turn` afterwards.
+        The caller must end the `RequestBatch` afterwards.
         """
         now = monotonic()
         if self.deadline > now:
@@ -360,7 +360,7 @@ class Connection:
     def drain(self) -> None:
         """End the connection after the current requests, or at once if there are none.
 
-        The caller must end the `Turn` afterwards.
+        The caller must end the `RequestBatch` afterwards.
         """
         if self._has_put:
             return  # `end_put` closes the connection

@@ -15,12 +15,12 @@ from kvp2p.core.limits import (
     HTTP_READING_SECONDS,
     HTTP_RECEIVE_BYTES,
     HTTP_ROUND_SECONDS,
-    HTTP_TURN_SECONDS_MIN,
+    HTTP_TIME_SLICE_SECONDS_MIN,
 )
 from kvp2p.server.config import HttpSettings
 from kvp2p.server.gateway.connection.repeated_requests import RequestPattern
 from kvp2p.server.gateway.counters import Counters
-from kvp2p.server.gateway.merged_puts import Turn
+from kvp2p.server.gateway.merged_puts import RequestBatch
 from kvp2p.server.gateway.native.get import GetHandler
 from kvp2p.server.gateway.router import Router
 from kvp2p.server.http.pause_detector import PauseDetector
@@ -39,7 +39,7 @@ class ConnectionContext:
     body_memory: BodyMemory
     large_writes: LargeWriteQueue
     pauses: PauseDetector
-    turn: Turn
+    batch: RequestBatch
     get_handler: GetHandler
     router: Router
     resume_queue: ResumeQueue
@@ -59,22 +59,22 @@ class Resumable(Protocol):
     """A connection."""
 
     def resume(self) -> None:
-        """Continue. The caller must end the `Turn` afterwards."""
+        """Continue. The caller must end the `RequestBatch` afterwards."""
         ...
 
 
 class ResumeQueue:
     """The connections of one gateway that can continue.
 
-    `turn_seconds` is how long a connection may work before the others run.
+    `time_slice_seconds` is how long a connection may work before the others run.
     """
 
-    def __init__(self, nursery: trio.Nursery, turn: Turn) -> None:
+    def __init__(self, nursery: trio.Nursery, batch: RequestBatch) -> None:
         self._nursery = nursery
-        self._turn = turn
+        self._batch = batch
         self._connections: list[Resumable] = []
         self._is_scheduled = False
-        self.turn_seconds = HTTP_ROUND_SECONDS
+        self.time_slice_seconds = HTTP_ROUND_SECONDS
 
     def add(self, connection: Resumable) -> None:
         """Add a connection. It continues with the next `resume_all`."""
@@ -85,12 +85,14 @@ class ResumeQueue:
         if not self._connections:
             return
         connections, self._connections = self._connections, []
-        self.turn_seconds = max(HTTP_TURN_SECONDS_MIN, HTTP_ROUND_SECONDS / len(connections))
+        self.time_slice_seconds = max(
+            HTTP_TIME_SLICE_SECONDS_MIN, HTTP_ROUND_SECONDS / len(connections)
+        )
         try:
             for connection in dict.fromkeys(connections):
                 connection.resume()
         finally:
-            self._turn.end()
+            self._batch.end()
 
     def resume_soon(self, connection: Resumable) -> None:
         """Let a connection continue when all tasks that are ready now have run."""
@@ -128,7 +130,7 @@ class Readable(Protocol):
     def fileno(self) -> int: ...
 
 
-class Client(Protocol):
+class PolledClient(Protocol):
     """A connection. If its `pattern` is set, it is also a `PatternClient`."""
 
     @property
@@ -144,7 +146,7 @@ class Client(Protocol):
         ...
 
 
-RepeatedHandler = Callable[[list[tuple[Client, bytes]]], list[tuple[Client, bytes]]]
+RepeatedHandler = Callable[[list[tuple[PolledClient, bytes]]], list[tuple[PolledClient, bytes]]]
 
 
 class ClientPoll:
@@ -153,20 +155,20 @@ class ClientPoll:
     `handle_repeated` gets the received bytes first. It returns those that it has not handled.
     """
 
-    def __init__(self, turn: Turn, handle_repeated: RepeatedHandler) -> None:
-        self._turn = turn
+    def __init__(self, batch: RequestBatch, handle_repeated: RepeatedHandler) -> None:
+        self._batch = batch
         self.handle_repeated = handle_repeated
         self._poll = select.epoll()
-        self._clients: dict[int, Client] = {}  # by the descriptor of the socket
+        self._clients: dict[int, PolledClient] = {}  # by the descriptor of the socket
 
-    def watch(self, client: Client) -> None:
+    def watch(self, client: PolledClient) -> None:
         """Call `client.receive` when the client sends something. Idempotent."""
         descriptor = client.socket.fileno()
         if descriptor not in self._clients:
             self._clients[descriptor] = client
             self._poll.register(descriptor, select.EPOLLIN)
 
-    def ignore(self, client: Client) -> None:
+    def ignore(self, client: PolledClient) -> None:
         """Stop watching a client. Call this before its socket is closed. Idempotent."""
         descriptor = client.socket.fileno()
         if self._clients.pop(descriptor, None) is not None:
@@ -181,7 +183,7 @@ class ClientPoll:
                 while self._serve_round() and monotonic() < ends_at:
                     pass
             finally:
-                self._turn.end()
+                self._batch.end()
 
     def close(self) -> None:
         """Release the epoll instance, after all clients have been ignored."""
@@ -189,7 +191,7 @@ class ClientPoll:
 
     def _serve_round(self) -> bool:
         """Read once from each client that has sent something. Return whether there was one."""
-        received: list[tuple[Client, bytes]] = []
+        received: list[tuple[PolledClient, bytes]] = []
         for descriptor, _ in self._poll.poll(0, HTTP_CONNECTIONS_PER_ROUND):
             client = self._clients[descriptor]
             try:
@@ -204,5 +206,5 @@ class ClientPoll:
             for client, data in self.handle_repeated(received):
                 client.receive(data)
         finally:
-            self._turn.view.close()  # the next requests must see all writes that end until then
+            self._batch.view.close()  # the next requests must see all writes that end until then
         return True

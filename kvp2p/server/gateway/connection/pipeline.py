@@ -29,7 +29,7 @@ from kvp2p.core.limits import (
     HTTP_PENDING_BODY_BYTES_MAX,
     HTTP_PENDING_REQUESTS_MAX,
     HTTP_PIPELINED_WRITES_MAX,
-    HTTP_PLAIN_ANSWERS_PER_TURN_MAX,
+    HTTP_PLAIN_ANSWERS_PER_SLICE_MAX,
     HTTP_RESPONSE_BUFFER_BYTES_MAX,
 )
 from kvp2p.server.gateway.connection.context import ConnectionContext, Resumable
@@ -86,8 +86,8 @@ class Pipeline:
         self._uploading: Exchange | None = None
         self._owes_continue = False  # whether the client waits for "100 Continue"
         self._may_wait = True
-        self._turn_ends = 0.0
-        self.awaits_turn = False  # whether this connection has paused to let others run
+        self._slice_ends = 0.0
+        self.is_preempted = False  # whether this connection has paused to let others run
         self.arrived_at = 0.0  # when the bytes that are parsed now reached this machine
         self.plain_answers = 0  # responses of the hot path that `Counters` does not include yet
         self.is_ending = False  # whether `_sender` has the last response of the connection
@@ -129,8 +129,8 @@ class Pipeline:
             self._pending
             or sender.waiting_bytes >= HTTP_RESPONSE_BUFFER_BYTES_MAX
             or self._context.is_draining
-            # Now and then the normal path must check whether the turn is over.
-            or self.plain_answers >= HTTP_PLAIN_ANSWERS_PER_TURN_MAX
+            # Now and then the normal path must check whether the time slice is over.
+            or self.plain_answers >= HTTP_PLAIN_ANSWERS_PER_SLICE_MAX
         ):
             return False
         try:
@@ -264,10 +264,10 @@ class Pipeline:
 
     # --- work
 
-    def start_turn(self) -> None:
-        """Start a new turn: `work` may run until its time is over."""
-        self._turn_ends = monotonic() + self._context.resume_queue.turn_seconds
-        self.awaits_turn = False
+    def start_time_slice(self) -> None:
+        """Start a new time slice: `work` may run until its time is over."""
+        self._slice_ends = monotonic() + self._context.resume_queue.time_slice_seconds
+        self.is_preempted = False
 
     def work(self) -> None:
         """Answer and send until the node or the client must act."""
@@ -276,7 +276,7 @@ class Pipeline:
         sender.flush()
         while (
             self._pending
-            and not (sender.is_sending or self.is_ending or sender.is_closed or self.awaits_turn)
+            and not (sender.is_sending or self.is_ending or sender.is_closed or self.is_preempted)
             and (
                 not self._started
                 or (self._pending[0].response is not None and self._pending[0].is_received)
@@ -309,17 +309,17 @@ class Pipeline:
             if head is self._uploading:
                 self._uploading = None
             self._send_response(head)
-            if pending and self._is_turn_over():
+            if pending and self._is_slice_over():
                 return
         if not pending:
             self._continue()
 
-    def _is_turn_over(self) -> bool:
+    def _is_slice_over(self) -> bool:
         """Return whether other connections must run now. If so, this one continues after them."""
-        if not self.awaits_turn and monotonic() >= self._turn_ends:
-            self.awaits_turn = True
+        if not self.is_preempted and monotonic() >= self._slice_ends:
+            self.is_preempted = True
             self._continue_soon()
-        return self.awaits_turn
+        return self.is_preempted
 
     def _continue_or_end(self, exchange: Exchange) -> None:
         """Ask the client for the body of a large value, after its head was checked.

@@ -21,7 +21,7 @@ from kvp2p.core.data.operations import Outcome, Put
 from kvp2p.core.data.system_rows import Permission
 from kvp2p.core.limits import INLINE_VALUE_BYTES_MAX, KEY_BYTES_MAX
 from kvp2p.server.gateway.counters import Counters
-from kvp2p.server.gateway.merged_puts import Turn
+from kvp2p.server.gateway.merged_puts import RequestBatch
 from kvp2p.server.gateway.native.get import GetHandler
 from kvp2p.server.gateway.response.responses import plain_value_response
 from kvp2p.server.http.pause_detector import PauseDetector
@@ -114,14 +114,14 @@ class RepeatedRequests:
 
     def __init__(
         self,
-        turn: Turn,
+        batch: RequestBatch,
         get_handler: GetHandler,
         token_checker: TokenChecker,
         pauses: PauseDetector,
         counters: Counters,
         idle_seconds: float,
     ) -> None:
-        self._turn = turn
+        self._batch = batch
         self._get_handler = get_handler
         self._permitted = token_checker.permitted
         self._pauses = pauses
@@ -170,7 +170,7 @@ class RepeatedRequests:
             or key.startswith(b".")  # may be "." or "..", which are invalid
         ):
             return None
-        view = self._turn.view.view or self._turn.view.open()  # this may clear `permitted`
+        view = self._batch.view.view or self._batch.view.open()  # this may clear `permitted`
         namespace = self._permitted.get(access)
         if namespace is None:
             return None
@@ -183,7 +183,7 @@ class RepeatedRequests:
             return None
         client.begin_put(now)
         value = data[len(data) - rest_bytes + len(after_key) :]
-        self._turn.puts.add(Put(namespace, key, value), client.end_put)
+        self._batch.puts.add(Put(namespace, key, value), client.end_put)
         return b""
 
     def _send(self, responses: list[tuple[_Client, bytes]], started_at: float) -> None:

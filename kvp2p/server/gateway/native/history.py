@@ -21,7 +21,7 @@ from kvp2p.core.data.system_rows import Permission
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import Version, version_stamp
 from kvp2p.core.limits import AUDIT_SEARCHES_MAX, HISTORY_PAGE_DEFAULT
-from kvp2p.server.audit.authors import Author, find_authors
+from kvp2p.server.audit.authors import LoggedAuthor, find_authors
 from kvp2p.server.gateway.current_view import CurrentView
 from kvp2p.server.gateway.native.get import header_lines
 from kvp2p.server.gateway.request.headers import HeaderFields, parse_version
@@ -73,7 +73,7 @@ class HistoryHandler:
         """Answer `?history`: a page of the versions of a key, the newest first."""
         page = self._page(target, fields)
         self._view.close()
-        authors: dict[Version, Author] = {}
+        authors: dict[Version, LoggedAuthor] = {}
         if self._audit_file is not None and page.may_write and page.members:
             if self._one_search.statistics().tasks_waiting >= AUDIT_SEARCHES_MAX:
                 raise RequestError(
@@ -143,7 +143,7 @@ def _members(one: KeyVersion) -> bytes:
     return b'%b%b,"has_value":%b' % (members, row_members(one.row), _json(one.has_value))
 
 
-def _author_member(author: Author | None) -> bytes:
+def _author_member(author: LoggedAuthor | None) -> bytes:
     return b"" if author is None else b',"by":' + _json(author._asdict())
 
 

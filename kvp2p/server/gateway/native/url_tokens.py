@@ -23,7 +23,7 @@ from kvp2p.server.gateway.request.target import Route, Target, parse_query, pref
 from kvp2p.server.gateway.response.responses import json_response
 from kvp2p.server.http.path_decoding import percent_decode
 from kvp2p.server.tokens.token_check import TokenChecker
-from kvp2p.server.tokens.url_tokens import IN_URL, UrlToken, parse_url_token
+from kvp2p.server.tokens.url_tokens import IN_URL, UrlTokenClaims, parse_url_token
 from kvp2p.store.reads.replica import View
 
 _PARAMETERS: Final = frozenset({b"url_token", b"prefix", b"expires_in"})
@@ -47,7 +47,7 @@ def create_url_token(
         )
     expires_at = int(time.time()) + seconds
     expires_at = min(expires_at, parent.expires_at or expires_at)
-    made = UrlToken(bytes.fromhex(parent.token_id), namespace, expires_at, prefix_of(query))
+    made = UrlTokenClaims(bytes.fromhex(parent.token_id), namespace, expires_at, prefix_of(query))
     document = {"token": made.text(view, parent), "expires_at": expires_at}
     body = json.dumps(document, separators=(",", ":")).encode("ascii")
     return json_response(body, lines=b"Cache-Control: no-store\r\n")

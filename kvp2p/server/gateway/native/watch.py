@@ -44,7 +44,7 @@ from kvp2p.store.reads.watch import (
     EventGroup,
     EventKind,
     Position,
-    Progress,
+    StopReason,
     Watch,
     expiries_upto,
 )
@@ -194,13 +194,13 @@ class Watchers:
             self._resets += events[0].kind is EventKind.RESET
             text = watcher.id_of(position)
             watcher.unsent.append(encode_group(events, text, has_values=watcher.has_values))
-        has_more = watch.progress in {Progress.MORE, Progress.LOST}
+        has_more = watch.progress in {StopReason.MORE, StopReason.LOST}
         watcher.read_at = (0, 0) if has_more else (view.commit, int(now_s))
         self._alone[watcher] = self._alone.pop(watcher)  # the others are served first next time
         watcher.flush()
-        if watch.progress is Progress.BEHIND:
+        if watch.progress is StopReason.BEHIND:
             watcher.end(_BEHIND)
-        elif watch.progress is Progress.CAUGHT_UP and watcher.accepts_more:
+        elif watch.progress is StopReason.CAUGHT_UP and watcher.accepts_more:
             self._read_live(view, now_s)  # so that all have read the same transaction
             if self._live.try_to_add(watcher, now_s):
                 del self._alone[watcher]
@@ -329,10 +329,10 @@ class LiveWatchers:
             return False
         for group in reader.read(txn, now_s):
             self._add_events(group)
-        if reader.progress is Progress.LOST:  # each of them will start over
+        if reader.progress is StopReason.LOST:  # each of them will start over
             for watcher in [one for group in self._by_prefix.values() for one in group]:
                 self.let_go(watcher)
-        return reader.progress is Progress.MORE
+        return reader.progress is StopReason.MORE
 
     def _prefixes(self, row_key: RowKey) -> list[RowKey]:
         """Return the watched prefixes of a key."""

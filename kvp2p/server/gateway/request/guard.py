@@ -1,7 +1,6 @@
-"""Checks the limits of tokens before a request starts, and logs the request when it has ended.
+"""Applies the `RequestPolicy` to the requests of the data port.
 
-Decides: which requests are in the audit log. Changes of namespaces always are, and requests for
-keys if `keys` in the settings says so.
+Decides: which operation of the audit log a request is, and which keys it names.
 Keeps true: each request of a token with limits or address ranges passes here once. The hot path
 does not serve these tokens, and no requests that are logged (`TokenChecker.permitted`).
 In and out: an exchange in, before its handler. Raises RequestError if the request must not start.
@@ -10,12 +9,11 @@ In and out: an exchange in, before its handler. Raises RequestError if the reque
 from __future__ import annotations
 
 import json
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final
 from urllib.parse import unquote, unquote_to_bytes
 
-from kvp2p.core.data.system_rows import Token
 from kvp2p.server.audit.audit_log import (
     CREATE_NAMESPACE,
     CREATE_URL_TOKEN,
@@ -27,16 +25,13 @@ from kvp2p.server.audit.audit_log import (
     LIST_NAMESPACES,
     PUT_KEY,
     WATCH_KEYS,
-    AuditLog,
-    Operation,
-    outcome_of,
 )
 from kvp2p.server.gateway.current_view import CurrentView
 from kvp2p.server.gateway.request.exchange import Exchange
 from kvp2p.server.gateway.request.target import Route, Target
 from kvp2p.server.gateway.response.responses import response_status, without_body
+from kvp2p.server.tokens.request_policy import GuardedRequest, RequestPolicy
 from kvp2p.server.tokens.token_check import TokenChecker
-from kvp2p.server.tokens.token_limits import TokenRules
 
 _OPERATIONS: Final = {
     (Route.KEY, b"GET"): GET_KEY,
@@ -65,13 +60,12 @@ _OPERATIONS: Final = {
 
 
 @dataclass(frozen=True, slots=True)
-class RequestGuard:
+class DataPortGuard:
     """Checks and logs the requests of one gateway."""
 
     view: CurrentView
     token_checker: TokenChecker
-    rules: TokenRules
-    log: AuditLog
+    policy: RequestPolicy
 
     def begin(self, exchange: Exchange) -> None:
         """Raise RequestError if a request must not start. Otherwise count and log it at its end."""
@@ -81,50 +75,33 @@ class RequestGuard:
             return
         view = self.view.open()
         token = None if target.is_open else self.token_checker.find(view, fields.authorization)
-        if self.log.may_log(operation):
-            if not operation.only_reads:
-                self.log.require_room()
-            account = view.transaction.identity.account if token is None else token.account
-            # Find the id now: after the deletion of a namespace, its title is unknown.
-            namespace = self.token_checker.namespace_id(view, account, target.namespace)
-            exchange.observers.append(partial(self._log, operation, token, namespace))
-        if token is not None and token.is_restricted:
-            self.rules.admit(token, exchange.address)
-            exchange.observers.append(partial(self._count_bytes, token))
-
-    def _count_bytes(self, token: Token, exchange: Exchange) -> None:
-        response = exchange.response or b""
-        if exchange.method == b"HEAD":
-            response = without_body(response)
-        streamed_bytes = 0 if exchange.stream is None else exchange.stream.body_bytes
-        self.rules.add_bytes(token, exchange.body_bytes + len(response) + streamed_bytes)
-
-    def _log(
-        self, operation: Operation, token: Token | None, namespace: str, exchange: Exchange
-    ) -> None:
-        assert exchange.response is not None, "the exchange has ended"
-        status = response_status(exchange.response)
-        if not self.log.may_log(operation, status):
+        if not self.policy.applies_to(operation, token):
             return
-        subject = ""
-        if operation.permission is None:
-            subject = unquote(exchange.target.namespace, errors="backslashreplace")
-        if operation is CREATE_NAMESPACE and status < 400:
-            namespace = json.loads(exchange.response.partition(b"\r\n\r\n")[2])["id"]
-        lines: list[tuple[Operation, bytes | None]] = [(operation, key) for key in exchange.keys]
-        lines += [(DELETE_KEY, key) for key in exchange.deleted_keys]
-        for logged, key in lines or [(operation, _key_of(exchange.target))]:
-            self.log.record(
-                logged,
-                outcome_of(status),
-                address=exchange.address,
-                token=token,
-                namespace=namespace,
-                key=key,
-                subject=subject,
-                status=status,
-                version=None if operation.permission is None else exchange.version,
-            )
+        account = view.transaction.identity.account if token is None else token.account
+        # Find the id now: after the deletion of a namespace, its title is unknown.
+        namespace = self.token_checker.namespace_id(view, account, target.namespace)
+        request = GuardedRequest(exchange.address, token=token, namespace=namespace)
+        exchange.observers.append(partial(self._end, request))
+        self.policy.admit(request, operation)
+
+    def _end(self, request: GuardedRequest, exchange: Exchange) -> None:
+        assert exchange.response is not None, "the exchange has ended"
+        sent = without_body(exchange.response) if exchange.method == b"HEAD" else exchange.response
+        streamed_bytes = 0 if exchange.stream is None else exchange.stream.body_bytes
+        self.policy.count(request, exchange.body_bytes + len(sent) + streamed_bytes)
+        if request.operation is None:
+            return
+        status, version = response_status(exchange.response), exchange.version
+        if request.operation.permission is None:  # it concerns a whole namespace
+            request.subject = unquote(exchange.target.namespace, errors="backslashreplace")
+            version = None
+        if request.operation is CREATE_NAMESPACE and status < 400:
+            request.namespace = json.loads(exchange.response.partition(b"\r\n\r\n")[2])["id"]
+        has_keys = exchange.keys or exchange.deleted_keys
+        for key in exchange.keys if has_keys else (_key_of(exchange.target),):
+            self.policy.record(request, key, status, version)
+        for key in exchange.deleted_keys:
+            self.policy.record(replace(request, operation=DELETE_KEY), key, status, version)
 
 
 def _key_of(target: Target) -> bytes | None:

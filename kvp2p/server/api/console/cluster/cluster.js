@@ -79,7 +79,7 @@ function nodeTable(members) {
     Keys: ofStatus(keys),
     Disk: ofStatus(disk),
     Version: ofStatus((status) => status.version),
-    "Data hash": ({ cells }) => el("span.id", {}, cells.H),
+    "Data hash": ({ cells }) => el("span.id", {}, cells.HASH),
   });
 }
 

@@ -10,7 +10,7 @@ import {
 } from "../widgets.js";
 
 const ACKNOWLEDGE = {
-  majority: "when most voters have it on their disks. It survives the loss of any minority",
+  majority: "when a majority has it on disk. It survives the loss of any minority",
   all: "when all voters have it. While one is missing, writes are refused",
 };
 

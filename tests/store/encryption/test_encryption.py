@@ -34,7 +34,7 @@ from kvp2p.store.encryption.master_key import MasterKey, read_master_key
 from kvp2p.store.encryption.whole_store import (
     DONE,
     FREE,
-    Progress,
+    EncryptionProgress,
     advance,
     begin,
     encrypt_new_store,
@@ -120,7 +120,7 @@ def change_file(store: LmdbStore, table: str, key: bytes, value: bytes) -> None:
 
 def encrypt_all(
     store: LmdbStore, master: MasterKey, on_step: Callable[[], object] = lambda: None
-) -> Progress:
+) -> EncryptionProgress:
     progress = begin(store, [master])
     while progress.stage != DONE:
         on_step()

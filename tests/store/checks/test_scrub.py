@@ -10,7 +10,7 @@ from kvp2p.core.data.operations import CreateNamespace, Put
 from kvp2p.core.errors import StoreError
 from kvp2p.core.ids import NamespaceId
 from kvp2p.core.limits import SCRUB_DAMAGE_MAX
-from kvp2p.store.checks.scrub import Found, Progress, Summary, scrub
+from kvp2p.store.checks.scrub import Finding, ScrubProgress, Summary, scrub
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.tables.layout import HASHES, ROWS, encode_totals
 from tests.store.batches import IDENTITY, NAMESPACES, apply, draw_batches, write
@@ -30,9 +30,9 @@ def store(tmp_path: Path) -> Iterator[LmdbStore]:
 
 def run_scrub(
     store: LmdbStore, **options: object
-) -> tuple[Summary, list[Found], list[Progress], list[float]]:
-    found: list[Found] = []
-    progress: list[Progress] = []
+) -> tuple[Summary, list[Finding], list[ScrubProgress], list[float]]:
+    found: list[Finding] = []
+    progress: list[ScrubProgress] = []
     pauses: list[float] = []
     done = scrub(
         store.directory,
@@ -85,7 +85,7 @@ def test_scrub_uses_a_transaction_for_each_slice_unless_it_is_consistent(
         with store.write() as writer:
             writer.put_row(NamespaceId(b"Z" * 16), b"%d" % next(writes), b"invalid row")
 
-    found: list[Found] = []
+    found: list[Finding] = []
     scrub(
         store.directory,
         on_found=found.append,
@@ -134,7 +134,7 @@ def test_only_a_consistent_scrub_compares_totals_that_change(
             apply(store, next(batches))
 
         for is_consistent in (False, True):
-            found: list[Found] = []
+            found: list[Finding] = []
             done = scrub(
                 store.directory,
                 on_found=found.append,

@@ -220,7 +220,7 @@ def test_number_of_namespaces_is_limited_and_ignores_invalid_rows() -> None:
     log = Log()
     log.write(put(system_rows.namespace_key(OTHER), b"not JSON"))
     made = (
-        system_rows.Namespace(NamespaceId(n.to_bytes(16, "big")), ACCOUNT, f"{n}", 1)
+        system_rows.StoredNamespace(NamespaceId(n.to_bytes(16, "big")), ACCOUNT, f"{n}", 1)
         for n in range(2, NAMESPACES_PER_ACCOUNT_MAX)
     )
     log.write(*(put(*system_rows.encode_namespace(one)) for one in made))

@@ -1,4 +1,4 @@
-"""Checks the limits of tokens before a request starts, and logs the request when it has ended.
+"""Applies the `RequestPolicy` to the requests of the API port.
 
 Decides: which token a request has, in any of the headers that Cloudflare's clients use.
 Keeps true: each request that has a handler passes here once. A change that may have been applied is
@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Final
 
 from starlette.requests import Request
@@ -20,14 +20,14 @@ from starlette.responses import Response
 
 from kvp2p.core.data.operations import Acknowledge, Ending, Outcome, Tokens
 from kvp2p.core.data.operations import Operation as WriteOperation
-from kvp2p.core.data.system_rows import Token
 from kvp2p.core.errors import RequestError
-from kvp2p.core.ids import Version, moved_version
+from kvp2p.core.ids import moved_version
 from kvp2p.core.limits import WRITE_DEADLINE_MS
 from kvp2p.net.addresses import plain_address
 from kvp2p.server.api.json_responses import begin_write, has_begun_write
-from kvp2p.server.audit.audit_log import AuditLog, Operation, outcome_of
+from kvp2p.server.audit.audit_log import AuditLog, Operation
 from kvp2p.server.http.error_statuses import ERROR_STATUSES
+from kvp2p.server.tokens.request_policy import GuardedRequest, RequestPolicy
 from kvp2p.server.tokens.token_check import TokenChecker
 from kvp2p.server.tokens.token_limits import SharedRates, TokenRules
 from kvp2p.server.unix_socket.node_client import NodeClient
@@ -37,28 +37,15 @@ _ENTRY: Final = "kvp2p.guarded"
 
 
 @dataclass(slots=True)
-class GuardedRequest:
-    """A request, with everything that the audit log says about it.
+class GuardedCall(GuardedRequest):
+    """A request of the API port. `body_bytes` is the size of its body."""
 
-    `operation` is None if the request is not logged. `keys` are the keys that still need a line in
-    the log. `version` is that of the last key, if they were written. `body_bytes` is the size of
-    the request's body.
-    """
-
-    address: str
-    operation: Operation | None = None
-    token: Token | None = None
-    is_counted: bool = False  # whether the bytes of this request count for a limit
-    namespace: str = ""
-    subject: str = ""
-    keys: Sequence[bytes] = field(default_factory=tuple)
-    version: Version | None = None
     has_lines: bool = False
     body_bytes: int = 0
     response: Response | None = None
 
 
-class RequestGuard:
+class ApiGuard:
     """Checks and logs the requests of the api process."""
 
     def __init__(
@@ -66,13 +53,12 @@ class RequestGuard:
     ) -> None:
         self._replica = replica
         self._token_checker = TokenChecker(lambda: node.readiness.reason)
-        self._log = log
-        self._rules = TokenRules(rates)
+        self._policy = RequestPolicy(TokenRules(rates), log)
 
     @contextmanager
-    def watching(self, request: Request) -> Iterator[GuardedRequest]:
+    def watching(self, request: Request) -> Iterator[GuardedCall]:
         """Log and count a request when the block ends. The block must set `response`."""
-        entry = GuardedRequest(plain_address(request.scope.get("client")))
+        entry = GuardedCall(plain_address(request.scope.get("client")))
         length = request.headers.get("content-length", "")
         entry.body_bytes = int(length) if length.isdecimal() else 0
         request.scope[_ENTRY] = entry
@@ -89,21 +75,14 @@ class RequestGuard:
             with self._replica.view() as view:
                 self._token_checker.refresh(view)
                 entry.token = self._token_checker.find(view, authorization.encode("latin-1"))
-        if operation is not None:
-            if self._log.may_log(operation) and not operation.only_reads:
-                self._log.require_room()
-            entry.operation = operation
-        if entry.token is not None and entry.token.is_restricted:
-            self._rules.admit(entry.token, entry.address)
-            entry.is_counted = True
+        self._policy.admit(entry, operation)
 
-    def _end(self, entry: GuardedRequest, *, has_begun_write: bool) -> None:
+    def _end(self, entry: GuardedCall, *, has_begun_write: bool) -> None:
         response = entry.response
         if response is None and not has_begun_write:
             return  # the client has gone, and nothing was changed
         status = 500 if response is None else response.status_code
-        if entry.token is not None and entry.is_counted:
-            self._rules.add_bytes(entry.token, entry.body_bytes + _body_bytes(response))
+        self._policy.count(entry, entry.body_bytes + _body_bytes(response))
         if entry.keys or not entry.has_lines:
             self._record(entry, entry.keys or (None,), status)
 
@@ -116,31 +95,20 @@ class RequestGuard:
         self._record(entry, keys, 200 if outcome.ending is Ending.ACKED else refusal.status)
         entry.has_lines = True
 
-    def _record(self, entry: GuardedRequest, keys: Sequence[bytes | None], status: int) -> None:
-        if entry.operation is None or not self._log.may_log(entry.operation, status):
-            return
+    def _record(self, entry: GuardedCall, keys: Sequence[bytes | None], status: int) -> None:
         for index, key in enumerate(keys, 1):
-            self._log.record(
-                entry.operation,
-                outcome_of(status),
-                address=entry.address,
-                token=entry.token,
-                namespace=entry.namespace,
-                key=key,
-                subject=entry.subject,
-                status=status,
-                # The keys of one write have consecutive versions.
-                version=entry.version and moved_version(entry.version, index - len(keys)),
-            )
+            # The keys of one write have consecutive versions.
+            version = entry.version and moved_version(entry.version, index - len(keys))
+            self._policy.record(entry, key, status, version)
 
     def samples(self) -> dict[str, int]:
         """Return the metrics of the audit log and of the limits."""
-        return {**self._rules.samples(), **self._log.samples()}
+        return self._policy.rules.samples() | self._policy.log.samples()
 
 
-def guarded(request: Request) -> GuardedRequest:
+def guarded(request: Request) -> GuardedCall:
     """Return what the audit log will say about a request. Handlers may change it."""
-    entry: GuardedRequest = request.scope[_ENTRY]
+    entry: GuardedCall = request.scope[_ENTRY]
     return entry
 
 

@@ -23,7 +23,7 @@ from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.reads.listing import Page, is_hidden
 from tests.store.batches import append, at, write
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 SPACE = NamespaceId(bytes.fromhex("ab" * 16))
 OTHER = NamespaceId(bytes.fromhex("cd" * 16))
 ACCOUNT = AccountId(b"a" * 16)
@@ -532,7 +532,8 @@ def test_check_of_a_replica_detects_a_replaced_store(
 FORKING_READER = """
 import os, sys, kvp2p
 replica = kvp2p.Replica(sys.argv[1])
-assert replica.get("things", "key") == b"value of key"
+with kvp2p.Replica(sys.argv[1]) as closed, replica.view() as ended:
+    assert closed.get("things", "key") == b"value of key"
 
 def readers():
     slots = replica.store.environment.handle.readers().splitlines()[1:]

@@ -1,13 +1,15 @@
-"""Values that the client sends and receives in parts, against servers that fail on the way."""
+"""The client against servers that fail on the way, or that are no nodes."""
 
 import inspect
 import io
 import os
 
 import pytest
+import trio
 
 from kvp2p import AsyncClient, Client
-from kvp2p.client import OutcomeUnknown, RequestFailed, Unavailable
+from kvp2p.client import FileChanged, KeyInfo, OutcomeUnknown, RequestFailed, Unavailable
+from kvp2p.client.bulk_client import BulkClient
 from kvp2p.core.limits import VALUE_BYTES_MAX
 from tests.client.fake_server import Caller, Seen, answer, fake_server, refusal, saying
 
@@ -88,3 +90,50 @@ def test_help_shows_what_the_calls_return() -> None:
     assert str(inspect.signature(AsyncClient.watch)).endswith(
         "-> collections.abc.AsyncIterator[kvp2p.client.documents.Change]"
     )
+
+
+async def test_file_that_grows_is_not_stored() -> None:
+    file, seen = io.BytesIO(VALUE[:600_000]), list[Seen]()
+
+    def grow(done: int, _total: int) -> None:
+        file.seek(0, io.SEEK_END)
+        file.write(b"more")
+        file.seek(done)
+
+    async with fake_server(saying(answer(200), seen=seen)) as url, AsyncClient(url) as client:
+        with pytest.raises(FileChanged):
+            await client.put("n", "k", file, on_progress=grow)
+    assert seen == []
+
+
+async def test_success_page_of_another_server_acknowledges_no_write() -> None:
+    async with (
+        fake_server(saying(*[answer(200, b"<html>")] * 2)) as url,
+        AsyncClient(url) as client,
+    ):
+        with pytest.raises(OutcomeUnknown, match="not like a kvp2p node"):
+            await client.put("n", "k", "v")
+        with pytest.raises(OutcomeUnknown, match="not like a kvp2p node"):
+            await client.create_namespace("n")
+
+
+async def test_answer_of_a_node_is_raised_instead_of_a_later_failed_connection() -> None:
+    async with (
+        fake_server(saying(refusal(503, "no_leader", "no"))) as url,
+        AsyncClient([url, "http://127.0.0.1:2"], retry_s=0) as client,
+    ):
+        with pytest.raises(Unavailable, check=lambda error: error.code == "no_leader"):
+            await client.put("n", "k", "v")
+
+
+async def test_export_does_not_take_the_404_of_a_node_that_lags_for_a_delete() -> None:
+    seen: list[Seen] = []
+    said = saying(refusal(404, "key_not_found"), refusal(503, "not_caught_up"), seen=seen)
+    async with (
+        fake_server(said) as url,
+        trio.open_nursery() as nursery,
+        BulkClient(nursery, [url], "", None, 1) as client,
+    ):
+        with pytest.raises(Unavailable):
+            await client.find_each("n", [KeyInfo("k", "01" * 20)], lambda *_: None)
+    assert seen[1].headers[b"kv-min-version"] == b"01" * 20

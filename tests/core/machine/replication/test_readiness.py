@@ -1,4 +1,6 @@
-"""Readiness after a removal or a change of the epoch. `test_replica.py` has the usual start."""
+"""Readiness after a removal or a change of the epoch. `tests/core/machine/test_replica.py` has the
+usual start.
+"""
 
 from __future__ import annotations
 

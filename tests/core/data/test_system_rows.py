@@ -9,7 +9,7 @@ import pytest
 
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.operations import Acknowledge
-from kvp2p.core.data.system_rows import Account, ClusterSettings, Namespace, Permission, Token
+from kvp2p.core.data.system_rows import Account, ClusterSettings, Permission, StoredNamespace, Token
 from kvp2p.core.data.voters import VoterId, Voters
 from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, DiskId, NamespaceId
@@ -47,13 +47,13 @@ def test_token_row_has_only_the_limits_that_are_set() -> None:
 
 @pytest.mark.parametrize("jurisdiction", ["", "eu"])
 def test_namespace_row_is_decoded_again(jurisdiction: str) -> None:
-    namespace = Namespace(SPACE, ACCOUNT, "Titel ä", 7, jurisdiction)
+    namespace = StoredNamespace(SPACE, ACCOUNT, "Titel ä", 7, jurisdiction)
     assert system_rows.decode_namespace(*system_rows.encode_namespace(namespace)) == namespace
 
 
 def test_namespace_row_without_a_jurisdiction_is_decoded() -> None:
     value = b'{"account":"%b","created_ms":7,"title":"t"}' % ACCOUNT.hex().encode()
-    namespace = Namespace(SPACE, ACCOUNT, "t", 7)
+    namespace = StoredNamespace(SPACE, ACCOUNT, "t", 7)
     assert system_rows.decode_namespace(system_rows.namespace_key(SPACE), value) == namespace
     assert system_rows.encode_namespace(namespace)[1] == value
 
@@ -75,7 +75,7 @@ def test_namespace_row_with_an_invalid_value_is_refused(value: bytes) -> None:
 
 
 def test_namespace_row_with_an_invalid_key_is_refused() -> None:
-    _, value = system_rows.encode_namespace(Namespace(SPACE, ACCOUNT, "t", 7))
+    _, value = system_rows.encode_namespace(StoredNamespace(SPACE, ACCOUNT, "t", 7))
     with pytest.raises(RemoteProtocolError):
         system_rows.decode_namespace(b"namespace/x", value)
 

@@ -10,10 +10,10 @@ from kvp2p.core.data.log_entry import Tail
 from kvp2p.core.ids import FIRST_DISK, EpochId
 from kvp2p.core.limits import WATCH_WAIT_SECONDS
 from kvp2p.core.transaction.batches import ForkBatch, SnapshotBatch
-from kvp2p.store.reads.watch import Progress, Watch, encode_position
+from kvp2p.store.reads.watch import StopReason, Watch, encode_position
 from scripts.simulator.memory_store import MemoryStore
 from tests.store.batches import apply, at
-from tests.store.test_watch import NOW_S, SPACE, Client, Log, ready_client
+from tests.store.reads.test_watch import NOW_S, SPACE, Client, Log, ready_client
 
 
 def forked(store: MemoryStore, epoch: bytes = b"next") -> Log:
@@ -39,7 +39,7 @@ def test_node_whose_clock_is_a_little_behind_waits_for_an_expiry_that_the_watche
     client = ready_client(log.store)
     assert client.read(NOW_S + 60) == ["expired k"]
     client = client.move_to(log.store)
-    assert (client.read(NOW_S + 59.9), client.watch.progress) == ([], Progress.WAITING)
+    assert (client.read(NOW_S + 59.9), client.watch.progress) == ([], StopReason.WAITING)
     assert client.read(NOW_S + 60) == ["ready"]
 
 
@@ -68,7 +68,7 @@ def test_watcher_that_skipped_a_row_starts_over_if_the_newer_one_is_lost(is_fork
     watch = Watch(SPACE, b"", encode_position(skipped.position, SPACE, b""))
     with (forked(backup) if is_forked else old).store.read() as txn:
         watch.read(txn, NOW_S)
-    assert watch.progress is (Progress.LOST if is_forked else Progress.CAUGHT_UP)
+    assert watch.progress is (StopReason.LOST if is_forked else StopReason.CAUGHT_UP)
 
 
 def test_watcher_starts_over_at_once_after_the_cluster_was_restored_from_an_older_term() -> None:
@@ -85,7 +85,7 @@ def test_watcher_from_an_unknown_epoch_waits_and_then_starts_over() -> None:
     new = forked(old.replicate())
     new.put(b"k")
     client = ready_client(new.store).move_to(old.store)
-    assert (client.read(), client.watch.progress) == ([], Progress.WAITING)
+    assert (client.read(), client.watch.progress) == ([], StopReason.WAITING)
     assert client.read(NOW_S + WATCH_WAIT_SECONDS) == ["reset", "ready"]
 
 

@@ -13,7 +13,7 @@ from kvp2p.core.ids import VERSION_ZERO, Version
 from kvp2p.core.limits import WATCH_STEP_ROWS_MAX, WATCH_WAIT_SECONDS
 from kvp2p.core.transaction.batches import ApplyBatch, ChunkBatch, SnapshotBatch
 from kvp2p.core.transaction.pull_and_snapshot_sender import serve
-from kvp2p.store.reads.watch import Event, Progress, Watch, encode_position
+from kvp2p.store.reads.watch import Event, StopReason, Watch, encode_position
 from scripts.simulator.memory_store import MemoryStore
 from tests.store.batches import (
     IDENTITY,
@@ -103,7 +103,7 @@ class Client:
 
     def read(self, now_s: float = NOW_S) -> list[str]:
         events = self.step(now_s)
-        while self.watch.progress in {Progress.MORE, Progress.LOST}:
+        while self.watch.progress in {StopReason.MORE, StopReason.LOST}:
             events += self.step(now_s)
         return events
 
@@ -265,9 +265,9 @@ def test_node_that_is_behind_the_watcher_sends_nothing_until_it_has_caught_up() 
     follower = log.replicate()
     log.put(b"k", b"1")
     client = ready_client(log.store).move_to(follower)
-    assert (client.read(), client.watch.progress) == ([], Progress.WAITING)
+    assert (client.read(), client.watch.progress) == ([], StopReason.WAITING)
     assert client.read(NOW_S + WATCH_WAIT_SECONDS) == []
-    assert client.watch.progress is Progress.BEHIND
+    assert client.watch.progress is StopReason.BEHIND
     log.put(b"k", b"2")
     log.replicate(follower)
     assert client.read() == ["put k 2", "ready"]

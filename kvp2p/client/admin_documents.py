@@ -1,0 +1,163 @@
+"""The documents in which nodes describe themselves and their cluster. Nodes encode these types, and
+the client decodes them.
+
+Ids, positions and hashes are hex digits. A field that a node of another version does not send has
+its default.
+"""
+
+from __future__ import annotations
+
+from msgspec import Struct, field
+
+
+class Health(Struct, kw_only=True):
+    """The identity of a node. `/healthz` returns it on both ports, without a token."""
+
+    name: str
+    node_id: str
+    cluster_id: str
+    version: str = ""
+    data_url: str = ""
+    api_url: str
+
+
+class MemberInfo(Struct, kw_only=True):
+    """A member, and the addresses that it advertises."""
+
+    node_id: str
+    name: str = ""
+    incarnation: int = 0
+    data_url: str = ""
+    api_url: str = ""
+    mesh_url: str = ""
+
+
+class ListedMember(MemberInfo, kw_only=True):
+    """A member in `/admin/v1/members`. `leader` marks the last leader that the node has stored."""
+
+    leader: bool = False
+
+
+class LinkedMember(MemberInfo, kw_only=True):
+    """A member in the status of a node. `linked` is also true for that node itself."""
+
+    linked: bool
+
+
+class PeerStatus(Struct, kw_only=True):
+    """A linked peer. `covered` is true if the node has all that this peer has shown."""
+
+    node_id: str
+    covered: bool
+    state_hash: str | None
+    diverged: bool
+
+
+class OtherEpoch(Struct, kw_only=True):
+    """A linked peer with data of another epoch. `would_lose_rows` is true if the node has rows
+    that this epoch lacks.
+    """
+
+    node_id: str
+    epoch: str
+    has_leader: bool = False
+    would_lose_rows: bool = False
+
+
+class PurgeStatus(Struct, kw_only=True):
+    """The GC horizon, and the garbage that the store still holds."""
+
+    gc_horizon: str = ""
+    gc_horizon_ms: int = 0
+    tombstones: int = 0
+    log_positions: int = 0
+
+
+class EncryptionStatus(Struct, kw_only=True):
+    """The encryption of a store. `bytes_left` must still be encrypted or overwritten."""
+
+    is_encrypted: bool = False
+    bytes_left: int = 0
+    problem: str = ""
+
+
+class NamespaceStatus(Struct, kw_only=True):
+    """The totals of a namespace. `rows` also counts tombstones."""
+
+    id: str = ""
+    title: str = ""
+    account: str = ""
+    keys: int
+    rows: int = 0
+    state_hash: str = ""
+
+
+class NodeStatus(Struct, kw_only=True):
+    """The state of one node: `/admin/v1/status`. A text that names a problem is "" without one."""
+
+    name: str = ""
+    node_id: str = ""
+    cluster_id: str = ""
+    account_id: str = ""
+    version: str = ""
+    # Leadership
+    leader: bool = False
+    role: str = ""
+    waiting: str | None = None  # what a node that was forced to lead still waits for
+    leader_node_id: str | None = None
+    term: int = 0
+    voters: list[str] = []
+    next_voters: list[str] | None = None  # only while the voters change
+    spare_voters: int = 0  # how many more may fail; below 0, there is no majority
+    restored: bool = False  # a voter whose directory was restored or copied: it cannot vote
+    # Whether the node serves requests
+    takes_writes: bool = False
+    write_refusal: str = ""
+    has_room: bool = True
+    ready: bool = False
+    ready_reason: str = ""  # why the node is not ready, or else a warning
+    disk_full: str = ""
+    copied_nodes: dict[str, str] = {}  # a description for each id that two processes use
+    audit_log: str = ""
+    # Clocks
+    lag_ms: int | None = None
+    skew_ms: int | None = None
+    leader_clock_ahead_ms: int | None = None
+    clock_offset_ms: int | None = None  # only for a node whose clock tests may shift
+    # Data
+    bootstrapped: bool = False
+    position: str = ""  # of the last applied entry
+    last: str = ""  # the last position of the tail
+    uncovered: str | None = None  # the newest row that came ahead of `position`
+    tail_entries: int = 0
+    state_hash: str = ""
+    diverged: bool = False
+    pending_values: int = 0  # large values whose chunks have not all arrived
+    epoch: str = ""
+    fork: str | None = None  # the position at which this epoch began
+    other_epochs: list[OtherEpoch] = []
+    journal_rows: int = 0
+    purge: PurgeStatus = field(default_factory=PurgeStatus)
+    namespaces: list[NamespaceStatus] = []
+    store_bytes: int = 0
+    disk_free_bytes: int = 0
+    encryption: EncryptionStatus = field(default_factory=EncryptionStatus)
+    # Other nodes
+    peers: list[PeerStatus] = []
+    members: list[LinkedMember] = []
+    unseen_members: list[str] = []  # they have joined, but have never started
+    # TLS
+    certificate_expires_at: int | None = None  # unix seconds
+    certificate_problem: str | None = None
+    plain_http: bool = False  # whether other machines may use it
+
+
+class MemberReport(ListedMember, kw_only=True):
+    """A member that was asked for its status. Either `status` or `error` is None.
+
+    `no_link_to` has the id and the name of each member to which it has no link.
+    """
+
+    status: NodeStatus | None = None
+    no_link_to: list[dict[str, str]] | None = None
+    error: str | None = None

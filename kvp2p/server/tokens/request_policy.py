@@ -1,0 +1,79 @@
+"""What both ports do around each request: check the limits of its token, and log it.
+
+Decides: whether a request may start, and which lines the audit log gets.
+Keeps true: a change that must be logged does not start while the audit log has no room. A request
+is counted only if its token was admitted.
+In and out: each port describes its requests as `GuardedRequest`, in its own `guard.py`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from kvp2p.core.data.system_rows import Token
+from kvp2p.core.ids import Version
+from kvp2p.server.audit.audit_log import AuditLog, Operation, outcome_of
+from kvp2p.server.tokens.token_limits import TokenRules
+
+
+@dataclass(slots=True)
+class GuardedRequest:
+    """A request, with everything that the audit log says about it.
+
+    `operation` is None if the request is not logged. `keys` are the keys that still need a line in
+    the log. `version` is that of the last key, if they were written.
+    """
+
+    address: str
+    operation: Operation | None = None
+    token: Token | None = None
+    is_counted: bool = False  # whether the bytes of this request count for a limit
+    namespace: str = ""
+    subject: str = ""
+    keys: Sequence[bytes] = ()
+    version: Version | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class RequestPolicy:
+    """The limits and the audit log of one process."""
+
+    rules: TokenRules
+    log: AuditLog
+
+    def applies_to(self, operation: Operation, token: Token | None) -> bool:
+        """Return False if a request is neither logged nor limited."""
+        return self.log.may_log(operation) or (token is not None and token.is_restricted)
+
+    def admit(self, request: GuardedRequest, operation: Operation | None) -> None:
+        """Raise RequestError if a request must not start."""
+        if operation is not None and self.log.may_log(operation):
+            if not operation.only_reads:
+                self.log.require_room()
+            request.operation = operation
+        if request.token is not None and request.token.is_restricted:
+            self.rules.admit(request.token, request.address)
+            request.is_counted = True
+
+    def count(self, request: GuardedRequest, total_bytes: int) -> None:
+        """Count the bytes of a request and its response."""
+        if request.token is not None and request.is_counted:
+            self.rules.add_bytes(request.token, total_bytes)
+
+    def record(
+        self, request: GuardedRequest, key: bytes | None, status: int, version: Version | None
+    ) -> None:
+        """Log one key of a request, or the request itself, if this status is logged."""
+        if request.operation is not None and self.log.may_log(request.operation, status):
+            self.log.record(
+                request.operation,
+                outcome_of(status),
+                address=request.address,
+                token=request.token,
+                namespace=request.namespace,
+                key=key,
+                subject=request.subject,
+                status=status,
+                version=version,
+            )
