@@ -11,11 +11,10 @@ from dataclasses import replace
 from typing import Annotated, Final, TypeVar
 
 import typer
-from msgspec import convert
 
 from kvp2p.cli.failures import INTERRUPTED, REFUSED, UNKNOWN, Failure, usage
 from kvp2p.cli.session import Session
-from kvp2p.client.admin_documents import ListedMember, MemberInfo, MemberReport
+from kvp2p.client.admin_documents import LeaderInfo, ListedMember, MemberInfo, MemberReport
 from kvp2p.client.status.members import ask_for_statuses
 
 SHORT_ID_CHARS: Final = 8  # tables show this many digits of a node id
@@ -61,7 +60,7 @@ def session_with(session: Session, member: MemberInfo) -> Session:
 
 def leader_session(session: Session) -> Session:
     """Return a session with the leader. Raises Failure if the leader is unknown or silent."""
-    leader = convert(session.api("GET", "/leader")["leader"], ListedMember | None)
+    leader = session.ask(LeaderInfo, "GET", "/leader").leader
     if leader is None or not leader.api_url:
         raise Failure(
             REFUSED, "no_leader", f"the node {session.health.name} does not know the leader"

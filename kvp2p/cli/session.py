@@ -22,10 +22,11 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Annotated, Any, Final, TypeVar
 
 import typer
-from msgspec import to_builtins
+from msgspec import ValidationError, convert, to_builtins
 
 from kvp2p.cli.failures import (
     REFUSED,
+    UNKNOWN,
     Failure,
     interrupted,
     interrupted_write,
@@ -161,6 +162,15 @@ class Session:
         return self._at_api_port(
             lambda client, url: client.admin(method, path, document, api_url=url)
         )
+
+    def ask(self, kind: type[T], method: str, path: str, document: object = None) -> T:
+        """Send a request as `api` does, and return the response as a document of this type."""
+        try:
+            return convert(self.api(method, path, document), kind)
+        except ValidationError as error:
+            status = REFUSED if method == "GET" else UNKNOWN
+            message = f"the answer is not from a kvp2p node ({error}); check the address"
+            raise Failure(status, "not_a_node", message) from error
 
     def status(self) -> NodeStatus:
         """Return the status of the node that `health` describes."""

@@ -161,3 +161,94 @@ class MemberReport(ListedMember, kw_only=True):
     status: NodeStatus | None = None
     no_link_to: list[dict[str, str]] | None = None
     error: str | None = None
+
+
+class LeaderInfo(Struct, kw_only=True):
+    """The last leader whose first entry a node has applied, and its term."""
+
+    term: int
+    leader: ListedMember | None
+
+
+class SettingsInfo(Struct, kw_only=True):
+    """The settings of the cluster. `voters` is their number, or their ids."""
+
+    voters: int | list[str]
+    acknowledge: str
+    replace_after_s: int
+
+
+class AuthorityInfo(Struct, kw_only=True):
+    """The certificate that clients must trust, in PEM, and its fingerprint."""
+
+    fingerprint: str
+    certificate: str
+
+
+class NewJoinToken(Struct, kw_only=True):
+    """A join token. It works until the unix time `expires_at`, in seconds."""
+
+    join_token: str
+    expires_at: int
+
+
+class AccountInfo(Struct, kw_only=True):
+    """An account."""
+
+    id: str
+    name: str
+
+
+class AccountList(Struct, kw_only=True):
+    """All accounts, ordered by id."""
+
+    accounts: list[AccountInfo]
+
+
+class TokenInfo(Struct, kw_only=True, omit_defaults=True):
+    """A token. `namespaces` is None for all. Only a new token has its text and a version."""
+
+    id: str
+    name: str
+    account: str
+    permissions: list[str]
+    namespaces: list[str] | None
+    expires_at: int | None  # unix seconds
+    created_ms: int
+    requests_per_second: int = 0
+    bytes_per_second: int = 0
+    addresses: list[str] = []
+    token: str = ""
+    version: str = ""
+
+
+class TokenList(Struct, kw_only=True):
+    """All tokens, the oldest first."""
+
+    tokens: list[TokenInfo]
+
+
+class JournalRow(Struct, kw_only=True):
+    """A row of the journal, and what a merge does with it."""
+
+    id: str
+    time_ms: int
+    kind: str  # key, namespace or system
+    namespace_id: str | None
+    namespace: str | None  # the title
+    key: str | None
+    deleted: bool
+    version: str
+    result: str
+    reason: str
+
+
+class JournalStep(Struct, kw_only=True):
+    """The rows of the journal up to the version `upto`. `last` is the version of its last row."""
+
+    rows: list[JournalRow]
+    upto: str
+    more: bool
+    epoch: str
+    journal_rows: int
+    last: str

@@ -81,6 +81,9 @@ class FakeNode:
         return [request for request in self.requests if request[0] != "GET"]
 
 
+TOKEN_DEFAULTS: dict[str, Any] = {"account": "a" * 32, "created_ms": 0}
+
+
 def version_of(number: int) -> str:
     return f"{number:040x}"
 
@@ -247,9 +250,16 @@ class Handler(BaseHTTPRequestHandler):
             case "POST", ["tokens"]:
                 asked = json.loads(body)
                 self.node.created_tokens.append(asked)
-                self.answer(201, {"id": "1" * 16, "token": "kv_new", **asked})
+                created = {
+                    "id": "1" * 16,
+                    "token": "kv_new",
+                    "namespaces": None,
+                    "expires_at": None,
+                }
+                given = {name: one for name, one in asked.items() if one is not None}
+                self.answer(201, TOKEN_DEFAULTS | created | given)
             case "GET", ["tokens"]:
-                self.answer(200, {"tokens": self.node.tokens})
+                self.answer(200, {"tokens": [TOKEN_DEFAULTS | one for one in self.node.tokens]})
             case "DELETE", ["tokens", token_id]:
                 if self.node.refuses_to_revoke:
                     self.error(503, "no_leader")

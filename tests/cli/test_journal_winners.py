@@ -6,33 +6,37 @@ from dataclasses import dataclass
 from typing import Any
 
 from kvp2p.cli.commands.journal import _Winners
+from kvp2p.client.admin_documents import JournalRow
 
 
 @dataclass(eq=False)
 class Journal:
     name: str
-    rows: list[dict[str, Any]]
+    rows: list[JournalRow]
 
-    def steps(self) -> list[dict[str, Any]]:
-        return [{"rows": self.rows}]
-
-
-def row(key: str | None, stamp: int, result: str = "wins", term: int = 1) -> dict[str, Any]:
-    version = f"{term:08x}{stamp:016x}{0:016x}"
-    is_deleted = result == "present"
-    return {
-        "namespace_id": "a",
-        "key": key,
-        "version": version,
-        "result": result,
-        "deleted": is_deleted,
-    }
+    def steps(self) -> list[Journal]:
+        return [self]  # of a step, only its rows are read
 
 
-def results(*rows_of_each: list[dict[str, Any]]) -> list[list[str]]:
+def row(key: str | None, stamp: int, result: str = "wins", term: int = 1) -> JournalRow:
+    return JournalRow(
+        id="",
+        time_ms=0,
+        kind="key",
+        namespace_id="a",
+        namespace="a",
+        key=key,
+        deleted=result == "present",
+        version=f"{term:08x}{stamp:016x}{0:016x}",
+        result=result,
+        reason="",
+    )
+
+
+def results(*rows_of_each: list[JournalRow]) -> list[list[str]]:
     journals: list[Any] = [Journal(f"n{at}", rows) for at, rows in enumerate(rows_of_each)]
     winners = _Winners(journals)
-    return [[winners.judged(one, each)["result"] for each in one.rows] for one in journals]
+    return [[winners.judged(one, each).result for each in one.rows] for one in journals]
 
 
 def test_row_with_the_later_stamp_wins_whatever_its_term_and_its_journal() -> None:

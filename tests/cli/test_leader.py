@@ -190,6 +190,7 @@ def fill_journal(node: Node) -> None:
     add_members(node)
     node.says = {"journal_rows": 2}
     one = {"time_ms": 1_000, "namespace": "s", "namespace_id": "0" * 32, "key": "k"}
+    one |= {"id": "1", "kind": "key"}
     node.journal = [
         {**one, "version": "1", "deleted": False, "result": "merged", "reason": ""},
         {**one, "version": "2", "deleted": True, "result": "too_old", "reason": "why"},

@@ -12,6 +12,7 @@ import typer
 
 from kvp2p.cli.output import add_command, print_table, say
 from kvp2p.cli.session import Session, print_json, with_api_session
+from kvp2p.client.admin_documents import AccountInfo, AccountList
 
 app = typer.Typer(no_args_is_help=True, help="Create and list accounts.", rich_markup_mode=None)
 
@@ -28,11 +29,11 @@ def create(
       kvp2p account create shop
       kvp2p token create ops -p admin --account ID
     """
-    created = session.api("POST", "/accounts", {"name": name})
+    created = session.ask(AccountInfo, "POST", "/accounts", {"name": name})
     if session.as_json:
         print_json(created)
         return
-    sys.stdout.write(created["id"] + "\n")
+    sys.stdout.write(created.id + "\n")
     say("The account has no token yet. Create one: kvp2p token create NAME -p admin --account ID")
 
 
@@ -43,13 +44,11 @@ def list_accounts(session: Session) -> None:
     Example:
       kvp2p account list
     """
-    document = session.api("GET", "/accounts")
+    document = session.ask(AccountList, "GET", "/accounts")
     if session.as_json:
         print_json(document)
     else:
-        print_table(
-            ("ID", "NAME"), [(one["id"], one["name"]) for one in document["accounts"]], folds="NAME"
-        )
+        print_table(("ID", "NAME"), [(one.id, one.name) for one in document.accounts], folds="NAME")
 
 
 add_command(app, "create", create)

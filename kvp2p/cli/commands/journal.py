@@ -15,19 +15,21 @@ import time
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import replace
-from typing import Annotated, Any, Final, NamedTuple
+from typing import Annotated, Final, NamedTuple, TypeVar
 
 import typer
+from msgspec import structs, to_builtins
 
 from kvp2p.cli.failures import REFUSED, UNKNOWN, Failure, usage
 from kvp2p.cli.nodes import ask_members, find_member, session_with
 from kvp2p.cli.output import add_command, confirm, print_table, say
 from kvp2p.cli.session import Session, Yes, report, with_api_session
 from kvp2p.cli.standard_streams import finish_output
-from kvp2p.client.admin_documents import MemberInfo
+from kvp2p.client.admin_documents import JournalRow, JournalStep, MemberInfo
 from kvp2p.client.status.wording import counted, listed
 
 STEP_TIMEOUT_S: Final = 120.0  # a step may write a value of 25 MiB, and some smaller ones
+T = TypeVar("T")
 _PATH: Final = "/leader/journal"
 _COLUMNS: Final = ("NODE", "TIME", "NAMESPACE", "KEY", "WRITE", "RESULT")
 
@@ -76,7 +78,7 @@ def journal(
         empty = "No journal has rows." if are_all else "No other journal has rows."
         say(empty if node is None else f"The journal of {node} is empty.")
         return
-    rows = sum(one.first["journal_rows"] for one in journals)
+    rows = sum(one.first.journal_rows for one in journals)
     if rows and (merge or discard) and not yes:
         what = f"{counted(rows, 'row')} of {listed(one.name for one in journals)}"
         confirm(
@@ -85,14 +87,14 @@ def journal(
         )
     if discard:
         for one in journals:
-            one.forget(one.first, "last")
+            one.forget(one.first.last, one.first.epoch)
         report(session, {"discarded": rows}, f"Dropped {counted(rows, 'row')}.")
         return
     printer = _Printer(as_json=session.as_json)
     winners = _Winners(journals)
     for one in journals:
         for step in one.merge(winners, include_old=include_old) if merge else one.steps():
-            printer.print_rows(one.name, [winners.judged(one, row) for row in step["rows"]])
+            printer.print_rows(one.name, [winners.judged(one, row) for row in step.rows])
     results = ", ".join(f"{count} {_words(name)}" for name, count in printer.results.items())
     say(f"{counted(printer.results.total(), 'row')}: {results}.")
     if not merge:
@@ -105,31 +107,33 @@ class _Journal:
     def __init__(self, session: Session, member: MemberInfo) -> None:
         self.name = member.name
         self._session = session_with(replace(session, timeout_s=STEP_TIMEOUT_S), member)
-        self.first: dict[str, Any] = self._session.api("GET", _PATH)
+        self.first = self._session.ask(JournalStep, "GET", _PATH)
 
-    def steps(self) -> Iterator[dict[str, Any]]:
+    def steps(self) -> Iterator[JournalStep]:
         """Yield the steps of the list."""
         yield (step := self.first)
-        while step["more"]:
-            yield (step := self._session.api("GET", f"{_PATH}?after={step['upto']}"))
+        while step.more:
+            yield (step := self._session.ask(JournalStep, "GET", f"{_PATH}?after={step.upto}"))
 
-    def merge(self, winners: _Winners, *, include_old: bool) -> Iterator[dict[str, Any]]:
+    def merge(self, winners: _Winners, *, include_old: bool) -> Iterator[JournalStep]:
         """Yield the steps of a merge. The rows of a step are removed when the caller goes on."""
-        step: dict[str, Any] = {"more": True}
-        while step["more"]:
-            rows = self._session.api("GET", _PATH)["rows"] if winners.has_rivals else ()
-            skip = [row["id"] for row in rows if winners.rival(self, row)]
-            yield (step := self._post("merge", {"include_old": include_old, "skip": skip}))
-            if step["rows"]:
-                self.forget(step, "upto")
+        has_more = True
+        while has_more:
+            rows = self._session.ask(JournalStep, "GET", _PATH).rows if winners.has_rivals else ()
+            skip = [row.id for row in rows if winners.rival(self, row)]
+            step = self._post(JournalStep, "merge", {"include_old": include_old, "skip": skip})
+            yield step
+            if step.rows:
+                self.forget(step.upto, step.epoch)
+            has_more = step.more
 
-    def forget(self, step: dict[str, Any], field: str) -> None:
-        """Remove the rows up to the version in a field of a step."""
-        self._post("forget", {"upto": step[field], "epoch": step["epoch"]})
+    def forget(self, upto: str, epoch: str) -> None:
+        """Remove the rows up to a version, unless the node has left the epoch."""
+        self._post(object, "forget", {"upto": upto, "epoch": epoch})
 
-    def _post(self, action: str, document: object) -> Any:
+    def _post(self, kind: type[T], action: str, document: object) -> T:
         try:
-            return self._session.api("POST", f"{_PATH}/{action}", document)
+            return self._session.ask(kind, "POST", f"{_PATH}/{action}", document)
         except Failure as failure:
             if failure.status in (REFUSED, UNKNOWN):
                 failure.advice = "A part may be done. It is safe to run the command again."
@@ -148,7 +152,7 @@ def _journals(session: Session, node: str | None) -> tuple[list[_Journal], bool]
     for one in silent:
         say(f"The journal of {one.name} is unknown: {one.error}.")
     journals = [_Journal(session, one) for one in members]
-    return [one for one in journals if one.first["journal_rows"]], not silent
+    return [one for one in journals if one.first.journal_rows], not silent
 
 
 class _Winner(NamedTuple):
@@ -165,28 +169,28 @@ class _Winners:
         self._winners: dict[tuple[str | None, str | None], _Winner] = {}
         for one in journals if self.has_rivals else ():
             say(f"Reading the journal of {one.name}.")
-            for row in (row for step in one.steps() for row in step["rows"]):
+            for row in (row for step in one.steps() for row in step.rows):
                 # The digits 8 to 24 of a version are its stamp.
-                rank = (row["version"][8:24], row["result"] != "incomplete")
-                key = (row["namespace_id"], row["key"])
+                rank = (row.version[8:24], row.result != "incomplete")
+                key = (row.namespace_id, row.key)
                 if key not in self._winners or self._winners[key].rank < rank:
-                    is_deleted = row["deleted"] and row["result"] == "present"
+                    is_deleted = row.deleted and row.result == "present"
                     self._winners[key] = _Winner(rank, one, is_deleted)
 
-    def rival(self, journal: _Journal, row: dict[str, Any]) -> _Journal | None:
+    def rival(self, journal: _Journal, row: JournalRow) -> _Journal | None:
         """Return another journal that supersedes a row, or has deleted its namespace."""
-        namespace = self._winners.get((row["namespace_id"], None))
-        winner = self._winners.get((row["namespace_id"], row["key"]))
+        namespace = self._winners.get((row.namespace_id, None))
+        winner = self._winners.get((row.namespace_id, row.key))
         if namespace is not None and namespace.is_deleted:
             winner = namespace
         return None if winner is None or winner.journal is journal else winner.journal
 
-    def judged(self, journal: _Journal, row: dict[str, Any]) -> dict[str, Any]:
+    def judged(self, journal: _Journal, row: JournalRow) -> JournalRow:
         """Return a row with the result that it has among all journals."""
         rival = self.rival(journal, row)
         if rival is None:
             return row
-        return {**row, "result": "superseded", "reason": f"see the journal of {rival.name}"}
+        return structs.replace(row, result="superseded", reason=f"see the journal of {rival.name}")
 
 
 class _Printer:
@@ -196,24 +200,26 @@ class _Printer:
         self._as_json = as_json
         self.results: Counter[str] = Counter()
 
-    def print_rows(self, name: str, rows: list[dict[str, Any]]) -> None:
+    def print_rows(self, name: str, rows: list[JournalRow]) -> None:
         """Print rows of a node. Raises NotPrinted if they could not be written."""
         if self._as_json:
-            sys.stdout.writelines(json.dumps({"node": name, **one}) + "\n" for one in rows)
+            sys.stdout.writelines(
+                json.dumps({"node": name, **to_builtins(one)}) + "\n" for one in rows
+            )
         elif rows:
             cells = [(name, *_cells(one)) for one in rows]
             print_table(_COLUMNS, cells, folds="RESULT", has_header=not self.results)
         finish_output()
-        self.results.update(one["result"] for one in rows)
+        self.results.update(one.result for one in rows)
 
 
-def _cells(row: dict[str, Any]) -> tuple[str, ...]:
+def _cells(row: JournalRow) -> tuple[str, ...]:
     return (
-        time.strftime("%Y-%m-%d %H:%M:%SZ", time.gmtime(row["time_ms"] // 1_000)),
-        row["namespace"] or (row["namespace_id"] or "")[:8] or "(cluster)",
-        row["key"] or "(the namespace)",
-        "delete" if row["deleted"] else "put",
-        _words(row["result"]) + (f": {row['reason']}" if row["reason"] else ""),
+        time.strftime("%Y-%m-%d %H:%M:%SZ", time.gmtime(row.time_ms // 1_000)),
+        row.namespace or (row.namespace_id or "")[:8] or "(cluster)",
+        row.key or "(the namespace)",
+        "delete" if row.deleted else "put",
+        _words(row.result) + (f": {row.reason}" if row.reason else ""),
     )
 
 

@@ -27,7 +27,7 @@ from kvp2p.cli.nodes import (
 )
 from kvp2p.cli.output import add_command, confirm, say
 from kvp2p.cli.session import Session, Yes, print_json, report, with_api_session
-from kvp2p.client.admin_documents import MemberInfo, MemberReport, NodeStatus
+from kvp2p.client.admin_documents import MemberInfo, MemberReport, NodeStatus, SettingsInfo
 from kvp2p.client.status.leadership import may_elect, possible_losses
 from kvp2p.client.status.members import Answer, answers_in
 from kvp2p.client.status.wording import counted, listed
@@ -336,13 +336,13 @@ def voters(
     names: dict[str, str] = {one.node_id: one.name for one in status.members}
     present = sorted(names.get(node, node) for node in status.voters)
     sys.stdout.write("\n".join(present) + "\n")
-    chosen = settings["voters"]
+    chosen = settings.voters
     if isinstance(chosen, list):
-        say(f"Wanted: {listed(names.get(str(node), str(node)) for node in chosen)}.")
+        say(f"Wanted: {listed(names.get(node, node) for node in chosen)}.")
     else:
         say(
             f"Wanted: {chosen}, or fewer while the cluster has fewer nodes. A voter that is "
-            f"gone for {settings['replace_after_s']} s is replaced."
+            f"gone for {settings.replace_after_s} s is replaced."
         )
     if wanted:
         say("The leader changes the voters within seconds, when the new ones have all data.")
@@ -367,8 +367,8 @@ def acknowledge(
 ) -> None:
     """Show or choose when a write is acknowledged.
 
-    majority  when a majority of the voters have it on their disks. It survives the loss of any
-    minority all       when all voters have it. While one is missing, writes are refused
+    majority  when a majority of the voters have stored it. It survives the loss of any minority
+    all       when all voters have it. While one is missing, writes are refused
 
     A single write can differ from this setting, with the HTTP header KV-Acknowledge.
 
@@ -382,15 +382,12 @@ def acknowledge(
     if session.as_json:
         print_json(settings)
     else:
-        sys.stdout.write(settings["acknowledge"] + "\n")
+        sys.stdout.write(settings.acknowledge + "\n")
 
 
-def _settings(session: Session, change: dict[str, Any]) -> dict[str, Any]:
+def _settings(session: Session, change: dict[str, Any]) -> SettingsInfo:
     """Return the settings of the cluster, after a change if there is one."""
-    settings: dict[str, Any] = (
-        session.api("PUT", _PATH, change) if change else session.api("GET", _PATH)
-    )
-    return settings
+    return session.ask(SettingsInfo, "PUT" if change else "GET", _PATH, change or None)
 
 
 def add_commands(app: typer.Typer) -> None:

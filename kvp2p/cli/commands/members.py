@@ -12,7 +12,7 @@ from kvp2p.cli.failures import REFUSED, Failure
 from kvp2p.cli.nodes import Node, ask_members, find_member, leader_session
 from kvp2p.cli.output import add_command, confirm, print_table, say
 from kvp2p.cli.session import Session, Yes, print_json, report, with_api_session
-from kvp2p.client.admin_documents import ListedMember
+from kvp2p.client.admin_documents import AuthorityInfo, ListedMember, NewJoinToken
 from kvp2p.client.status.wording import counted, listed
 from kvp2p.net.addresses import is_loopback, parse_mesh_url
 
@@ -144,12 +144,12 @@ def create(session: Session) -> None:
     The token contains the address of the node that you ask, and the fingerprint of the
     cluster's certificate authority. So no attacker on the network can pose as it.
     """
-    created = session.api("POST", "/join-tokens")
+    created = session.ask(NewJoinToken, "POST", "/join-tokens")
     if session.as_json:
         print_json(created)
         return
-    sys.stdout.write(created["join_token"] + "\n")
-    address = created["join_token"].partition("/")[0]
+    sys.stdout.write(created.join_token + "\n")
+    address = created.join_token.partition("/")[0]
     if is_loopback(parse_mesh_url(f"wss://{address}")[0]):
         say(
             f"Only this machine can use it, because its node advertises {address}. For other "
@@ -167,11 +167,11 @@ def show_authority(session: Session) -> None:
     Example:
       kvp2p cluster ca > ca.pem
     """
-    authority = session.api("GET", "/authority")
+    authority = session.ask(AuthorityInfo, "GET", "/authority")
     if session.as_json:
         print_json(authority)
     else:
-        sys.stdout.write(authority["certificate"])
+        sys.stdout.write(authority.certificate)
 
 
 @with_api_session
@@ -188,8 +188,8 @@ def rotate_authority(session: Session) -> None:
     """
     status = session.status()
     away = [one.name for one in status.members if not one.linked and one.node_id != status.node_id]
-    authority = session.api("POST", "/authority/rotate")
-    report(session, authority, f"The new authority has the fingerprint {authority['fingerprint']}.")
+    authority = session.ask(AuthorityInfo, "POST", "/authority/rotate")
+    report(session, authority, f"The new authority has the fingerprint {authority.fingerprint}.")
     say("Give clients the new certificate: kvp2p cluster ca > ca.pem")
     if away:
         say(

@@ -13,7 +13,7 @@ import socket
 import sys
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import TYPE_CHECKING, Annotated, Final
 from urllib.parse import quote
 
 import typer
@@ -23,6 +23,7 @@ from kvp2p.cli.commands.local_node import Directory
 from kvp2p.cli.failures import NOT_PRINTED, REFUSED, USAGE, Failure, unknown
 from kvp2p.cli.output import add_command, columns_shown, print_table, say, undone_if_not_printed
 from kvp2p.cli.session import Json, Session, print_json, report, with_api_session, with_session
+from kvp2p.client.admin_documents import TokenInfo, TokenList
 from kvp2p.core.limits import (
     TOKEN_BYTES_PER_SECOND_MAX,
     TOKEN_REQUESTS_PER_SECOND_MAX,
@@ -241,15 +242,15 @@ def create(
         "bytes_per_second": bytes_per_second,
         "addresses": address or None,
     }
-    created = session.api("POST", "/tokens", document)
-    with undone_if_not_printed(lambda: _revoke_unseen(session, created["id"])):
+    created = session.ask(TokenInfo, "POST", "/tokens", document)
+    with undone_if_not_printed(lambda: _revoke_unseen(session, created.id)):
         if session.as_json:
             print_json(created)
             return
-        sys.stdout.write(created["token"] + "\n")
+        sys.stdout.write(created.token + "\n")
         say(
-            f"Store the token now: it cannot be shown again. Its id is {created['id']}, "
-            f"its permissions: {', '.join(created['permissions'])}."
+            f"Store the token now: it cannot be shown again. Its id is {created.id}, "
+            f"its permissions: {', '.join(created.permissions)}."
         )
 
 
@@ -273,21 +274,21 @@ def list_tokens(session: Session) -> None:
     Example:
       kvp2p token list
     """
-    document = session.api("GET", "/tokens")
+    document = session.ask(TokenList, "GET", "/tokens")
     if session.as_json:
         print_json(document)
         return
     is_brief = columns_shown() is not None
     rows = [
         (
-            one["id"],
-            one["name"],
-            ",".join(one["permissions"]),
-            _namespaces(one["namespaces"], is_brief=is_brief),
-            "never" if one["expires_at"] is None else _date(one["expires_at"], is_brief=is_brief),
+            one.id,
+            one.name,
+            ",".join(one.permissions),
+            _namespaces(one.namespaces, is_brief=is_brief),
+            "never" if one.expires_at is None else _date(one.expires_at, is_brief=is_brief),
             _limits(one),
         )
-        for one in document["tokens"]
+        for one in document.tokens
     ]
     print_table(
         ("ID", "NAME", "PERMISSIONS", "NAMESPACES", "EXPIRES", "LIMITS"), rows, folds="NAME"
@@ -307,7 +308,7 @@ def revoke(
     Example:
       kvp2p token revoke 3f2a9c0d11e84b57
     """
-    _refuse_last_admin(token_id, session.api("GET", "/tokens")["tokens"])
+    _refuse_last_admin(token_id, session.ask(TokenList, "GET", "/tokens").tokens)
     session.api("DELETE", f"/tokens/{quote(token_id, safe='')}")
     report(session, {"revoked": token_id}, "Revoked.")
 
@@ -353,15 +354,15 @@ def url_token(
     say(f"The token expires at {moment(made.expires_at)}.")
 
 
-def _refuse_last_admin(token_id: str, tokens: list[dict[str, Any]]) -> None:
+def _refuse_last_admin(token_id: str, tokens: list[TokenInfo]) -> None:
     """Raise Failure if the token is the last admin token of the cluster."""
     now = time.time()
     admins = {
-        one["id"]
+        one.id
         for one in tokens
-        if "admin" in one["permissions"]
-        and one["namespaces"] is None
-        and (one["expires_at"] is None or one["expires_at"] > now)
+        if "admin" in one.permissions
+        and one.namespaces is None
+        and (one.expires_at is None or one.expires_at > now)
     }
     if admins == {token_id}:
         raise Failure(
@@ -380,14 +381,11 @@ def _namespaces(ids: list[str] | None, *, is_brief: bool) -> str:
     return ids[0][:8] + ("" if len(ids) == 1 else f" +{len(ids) - 1}")
 
 
-def _limits(token: dict[str, Any]) -> str:
+def _limits(token: TokenInfo) -> str:
     """Return the limits and address ranges of a token, or "none"."""
-    limits = [
-        f"{token[name]} {unit}/s"
-        for name, unit in (("requests_per_second", "requests"), ("bytes_per_second", "bytes"))
-        if token.get(name)
-    ]
-    return ",".join([*limits, *token.get("addresses", ())]) or "none"
+    rates = {"requests": token.requests_per_second, "bytes": token.bytes_per_second}
+    limits = [f"{rate} {unit}/s" for unit, rate in rates.items() if rate]
+    return ",".join(limits + token.addresses) or "none"
 
 
 def _date(seconds: int, *, is_brief: bool) -> str:

@@ -271,19 +271,11 @@ def encode_token(token: Token) -> tuple[bytes, bytes]:
         None if token.namespaces is None else sorted(one.hex() for one in token.namespaces),
         token.expires_at,
         token.created_ms,
-        **token_restrictions(token),
+        token.requests_per_second,
+        token.bytes_per_second,
+        token.addresses,
     )
     return token_key(token.token_hash), encode_value(value)
-
-
-def token_restrictions(token: Token) -> dict[str, Any]:
-    """Return the limits and addresses of a token as JSON values, without those that are not set."""
-    fields = {
-        "requests_per_second": token.requests_per_second,
-        "bytes_per_second": token.bytes_per_second,
-        "addresses": list(token.addresses),
-    }
-    return {name: value for name, value in fields.items() if value}
 
 
 def decode_token(key: bytes, value: bytes) -> Token:

@@ -424,9 +424,8 @@ async def test_members_and_leader_come_from_the_store(short_tmp_path: Path) -> N
         )
         stranger = encode_leader(NodeId(b"x" * 16), 1)
         served.node.apply((Put(SYSTEM_NAMESPACE, LEADER_KEY, stranger),))
-        assert (await served.client.get("/admin/v1/leader")).json()["leader"] == {
-            "node_id": (b"x" * 16).hex()
-        }
+        unknown = (await served.client.get("/admin/v1/leader")).json()["leader"]
+        assert (unknown["node_id"], unknown["name"]) == ((b"x" * 16).hex(), "")
 
 
 async def test_metrics_contain_the_samples_of_the_node_as_prometheus_text(

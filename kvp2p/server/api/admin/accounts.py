@@ -14,6 +14,7 @@ import secrets
 from starlette.requests import Request
 from starlette.responses import Response
 
+from kvp2p.client.admin_documents import AccountInfo, AccountList
 from kvp2p.core.data.entry import ROW_HEAD_BYTES, is_value
 from kvp2p.core.data.operations import Condition, Ending, Put
 from kvp2p.core.data.system_rows import (
@@ -46,9 +47,7 @@ class AdminAccounts:
         """Return all accounts, ordered by id."""
         with self._permissions.view(request, Permission.ADMIN) as (view, _):
             accounts = all_accounts(view)
-        return json_response(
-            {"accounts": [{"id": one.account.hex(), "name": one.name} for one in accounts]}
-        )
+        return json_response(AccountList(accounts=[_info(one) for one in accounts]))
 
     async def create(self, request: Request) -> Response:
         """Create an account."""
@@ -60,7 +59,11 @@ class AdminAccounts:
         outcome = await submit_write(request, self._node, [account_creation(account)])
         if outcome.ending is not Ending.ACKED:
             return outcome_response(outcome)
-        return json_response({"id": account.account.hex(), "name": account.name}, 201)
+        return json_response(_info(account), 201)
+
+
+def _info(account: Account) -> AccountInfo:
+    return AccountInfo(id=account.account.hex(), name=account.name)
 
 
 def all_accounts(view: View) -> list[Account]:

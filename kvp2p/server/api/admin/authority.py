@@ -19,6 +19,7 @@ import trio
 from starlette.requests import Request
 from starlette.responses import Response
 
+from kvp2p.client.admin_documents import AuthorityInfo, NewJoinToken
 from kvp2p.core.data.admission import (
     AUTHORITY_KEY,
     JOIN_TOKEN_SECONDS,
@@ -61,13 +62,13 @@ class AdminAuthority:
         if outcome.ending is not Ending.ACKED:
             return outcome_response(outcome)
         expires_at = int(time.time()) + JOIN_TOKEN_SECONDS
-        return json_response({"join_token": token.text, "expires_at": expires_at}, 201)
+        return json_response(NewJoinToken(join_token=token.text, expires_at=expires_at), 201)
 
     async def show(self, request: Request) -> Response:  # async is required by Endpoints
         """Return the certificate that clients must trust, and its fingerprint."""
         with self._permissions.view(request, Permission.ADMIN) as (view, _):
             authority, _ = _authority_of(view)
-        return json_response(_as_json(authority))
+        return json_response(_info(authority))
 
     async def rotate(self, request: Request) -> Response:
         """Replace the authority by a new one."""
@@ -101,7 +102,7 @@ class AdminAuthority:
         outcome = await submit_write(request, self._node, [put])
         if outcome.ending is not Ending.ACKED:
             return outcome_response(outcome)
-        return json_response(_as_json(successor))
+        return json_response(_info(successor))
 
 
 def _authority_of(view: View) -> tuple[Authority, Version]:
@@ -115,8 +116,6 @@ def _authority_of(view: View) -> tuple[Authority, Version]:
     return authority, row_version(row)
 
 
-def _as_json(authority: Authority) -> dict[str, object]:
-    return {
-        "fingerprint": fingerprint_of(authority.certificate).hex(),
-        "certificate": authority.certificate,
-    }
+def _info(authority: Authority) -> AuthorityInfo:
+    certificate = authority.certificate
+    return AuthorityInfo(fingerprint=fingerprint_of(certificate).hex(), certificate=certificate)

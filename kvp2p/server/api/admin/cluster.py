@@ -18,7 +18,7 @@ from typing import Final
 from starlette.requests import Request
 from starlette.responses import Response
 
-from kvp2p.client.admin_documents import ListedMember
+from kvp2p.client.admin_documents import LeaderInfo, ListedMember, SettingsInfo
 from kvp2p.core.data.admission import admitted_key, admitted_with
 from kvp2p.core.data.entry import row_value_at, row_version
 from kvp2p.core.data.messages import Member
@@ -90,11 +90,10 @@ class AdminCluster:
             transaction = view.transaction
             members, leader = transaction.members, _last_leader(transaction)
             term = version_term(transaction.position)
-        if leader is None:
-            return json_response({"term": term, "leader": None})
-        known = next((one for one in members if one.node == leader), None)
-        shown = {"node_id": leader.hex()} if known is None else _listed(known, leader)
-        return json_response({"term": term, "leader": shown})
+        shown = next((_listed(one, leader) for one in members if one.node == leader), None)
+        if shown is None and leader is not None:
+            shown = ListedMember(node_id=leader.hex(), leader=True)
+        return json_response(LeaderInfo(term=term, leader=shown))
 
     async def move_leader(self, request: Request) -> Response:
         """Hand over the leadership to another node. Only the leader can do this."""
@@ -127,7 +126,7 @@ class AdminCluster:
         """Return the settings of the cluster."""
         with self._permissions.view(request, Permission.ADMIN) as (view, _):
             settings = settings_of(view.transaction)
-        return json_response(settings_as_json(settings))
+        return json_response(SettingsInfo(**settings_as_json(settings)))
 
     async def change_settings(self, request: Request) -> Response:
         """Change the settings that the request contains, and return all of them."""
@@ -140,7 +139,7 @@ class AdminCluster:
             settings, outcome = await self._change_settings(request, fields)
         if outcome.ending is not Ending.ACKED:
             return outcome_response(outcome)
-        return json_response(settings_as_json(settings))
+        return json_response(SettingsInfo(**settings_as_json(settings)))
 
     async def _change_settings(
         self, request: Request, fields: Mapping[str, object]

@@ -1,9 +1,6 @@
 """The routes under /admin/v1/leader/journal.
 
-Decides: the JSON of a step. A client repeats its request until `more` is false:
-
-    {"rows": [...], "upto": version, "more": true, "epoch": id, "journal_rows": 9, "last": version}
-
+Decides: what a `JournalStep` contains. A client repeats its request until `more` is false.
 Keeps true
 * I9. A request handles one slice of the journal. The first requests may return no rows, because the
   whole journal must be read once.
@@ -23,6 +20,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from xxhash import xxh3_64_hexdigest
 
+from kvp2p.client.admin_documents import JournalRow, JournalStep
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.entry import (
     ROW_HEAD_BYTES,
@@ -371,16 +369,15 @@ class JournalRoutes:
                 self._index = None
                 raise RequestError("unavailable", "this node has changed its epoch; retry")
             last = last_version(txn)
-            return json_response(
-                {
-                    "rows": [_row_as_json(txn, index, *pair) for pair in verdicts.items()],
-                    "upto": upto.hex(),
-                    "more": upto < last,
-                    "epoch": txn.epoch.id.hex(),
-                    "journal_rows": txn.journal_size,
-                    "last": last.hex(),
-                }
+            step = JournalStep(
+                rows=[_shown_row(txn, index, *pair) for pair in verdicts.items()],
+                upto=upto.hex(),
+                more=upto < last,
+                epoch=txn.epoch.id.hex(),
+                journal_rows=txn.journal_size,
+                last=last.hex(),
             )
+        return json_response(step)
 
 
 def _parse_version(value: object) -> Version:
@@ -392,10 +389,9 @@ def _id_of(keyed_row: KeyedRow) -> str:
     return xxh3_64_hexdigest(row_version(row) + namespace + key)
 
 
-def _row_as_json(
+def _shown_row(
     txn: ReadTransaction, index: JournalIndex, keyed_row: KeyedRow, verdict: Verdict
-) -> dict[str, object]:
-    """Return a row as the API shows it. `kind` is `key`, `namespace` or `system`."""
+) -> JournalRow:
     namespace, key, row = keyed_row
     kind = "key"
     if namespace == SYSTEM_NAMESPACE:
@@ -403,18 +399,18 @@ def _row_as_json(
         kind, namespace = ("system", namespace) if described is None else ("namespace", described)
         if key.startswith(TOKEN_PREFIX):
             key = key[: len(TOKEN_PREFIX) + _TOKEN_ID_CHARS]
-    return {
-        "id": _id_of(keyed_row),
-        "time_ms": stamp_wall_ms(stamp_of(row)),
-        "kind": kind,
-        "namespace_id": None if kind == "system" else namespace.hex(),
-        "namespace": _title_of(txn, index, namespace),
-        "key": None if kind == "namespace" else key.decode("utf-8", "replace"),
-        "deleted": is_tombstone(row),
-        "version": row_version(row).hex(),
-        "result": verdict.result,
-        "reason": verdict.reason,
-    }
+    return JournalRow(
+        id=_id_of(keyed_row),
+        time_ms=stamp_wall_ms(stamp_of(row)),
+        kind=kind,
+        namespace_id=None if kind == "system" else namespace.hex(),
+        namespace=_title_of(txn, index, namespace),
+        key=None if kind == "namespace" else key.decode("utf-8", "replace"),
+        deleted=is_tombstone(row),
+        version=row_version(row).hex(),
+        result=verdict.result,
+        reason=verdict.reason,
+    )
 
 
 def _title_of(txn: ReadTransaction, index: JournalIndex, namespace: NamespaceId) -> str | None:

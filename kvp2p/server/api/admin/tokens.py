@@ -21,6 +21,7 @@ from typing import Final
 from starlette.requests import Request
 from starlette.responses import Response
 
+from kvp2p.client.admin_documents import TokenInfo, TokenList
 from kvp2p.core.data.entry import ROW_HEAD_BYTES, is_value
 from kvp2p.core.data.operations import Condition, Delete, Ending, Put, Tokens
 from kvp2p.core.data.system_rows import (
@@ -32,7 +33,6 @@ from kvp2p.core.data.system_rows import (
     encode_token,
     hash_token,
     token_key,
-    token_restrictions,
 )
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, NamespaceId, parse_id
@@ -79,7 +79,7 @@ class AdminTokens:
         """Return all tokens, the oldest first, without their texts and hashes."""
         with self._permissions.view(request, Permission.ADMIN) as (view, _):
             tokens = sorted(all_tokens(view), key=lambda one: (one.created_ms, one.token_id))
-        return json_response({"tokens": [token_as_json(one) for one in tokens]})
+        return json_response(TokenList(tokens=[_info(one) for one in tokens]))
 
     async def create(self, request: Request) -> Response:
         """Create a token. Only this response contains its text."""
@@ -92,7 +92,7 @@ class AdminTokens:
         if outcome.ending is not Ending.ACKED:
             return outcome_response(outcome)
         version = "" if outcome.version is None else outcome.version.hex()
-        return json_response({**token_as_json(token), "token": text, "version": version}, 201)
+        return json_response(_info(token, text, version), 201)
 
     async def revoke(self, request: Request) -> Response:
         """Revoke the token whose id is in the path, unless it is the last admin token."""
@@ -188,20 +188,22 @@ def _administers(token: Token, account: AccountId, now: float) -> bool:
     return token.allows(Permission.ADMIN, None, account) and not 0 < token.expires_at <= now
 
 
-def token_as_json(token: Token) -> dict[str, object]:
-    """Return a token as the API shows it, without its text and its hash."""
-    return {
-        "id": token.token_id,
-        "name": token.name,
-        "account": token.account.hex(),
-        "permissions": sorted(token.permissions),
-        "namespaces": None
-        if token.namespaces is None
-        else sorted(one.hex() for one in token.namespaces),
-        "expires_at": token.expires_at or None,
-        "created_ms": token.created_ms,
-        **token_restrictions(token),
-    }
+def _info(token: Token, text: str = "", version: str = "") -> TokenInfo:
+    namespaces = token.namespaces
+    return TokenInfo(
+        id=token.token_id,
+        name=token.name,
+        account=token.account.hex(),
+        permissions=sorted(token.permissions),
+        namespaces=None if namespaces is None else sorted(one.hex() for one in namespaces),
+        expires_at=token.expires_at or None,
+        created_ms=token.created_ms,
+        requests_per_second=token.requests_per_second,
+        bytes_per_second=token.bytes_per_second,
+        addresses=list(token.addresses),
+        token=text,
+        version=version,
+    )
 
 
 def _parse_token(
@@ -328,7 +330,7 @@ def describe_token(permissions: ClusterPermissions, request: Request) -> dict[st
             namespaces.append({"id": one.namespace.hex(), "title": one.title, "keys": keys})
         own_account = view.transaction.identity.account
     return {
-        "token": token_as_json(token),
+        "token": _info(token),
         "may": {
             "read": may_read,
             "write": is_admin or Permission.WRITE in token.permissions,
