@@ -83,11 +83,6 @@ def interrupted() -> Failure:
     return Failure(INTERRUPTED, "interrupted", "interrupted", "")
 
 
-def interrupted_write() -> Failure:
-    """Return the failure for Ctrl-C after a write may have been sent."""
-    return unknown("interrupted before the answer came")
-
-
 def not_written(output: object, error: OSError) -> Failure:
     """Return the failure of a command that could not write its output to a file."""
     return Failure(NOT_PRINTED, "not_printed", f"cannot write to {output}: {error.strerror}", "")

@@ -10,35 +10,33 @@ In and out: `main` is the entry point. Commands import their libraries when they
 
 from __future__ import annotations
 
+import inspect
 import os
 import sys
 from collections.abc import Callable
 from functools import cache
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
+from typer.core import TyperCommand
 
 from kvp2p.cli.commands import (
-    accounts,
     backups,
+    cluster,
     dev,
-    export,
     history,
-    import_file,
+    import_export,
     journal,
     keys,
     leader,
     local_node,
-    members,
     namespaces,
-    status,
     tokens,
     watch,
 )
-from kvp2p.cli.deploy import command
-from kvp2p.cli.failures import REFUSED, USAGE, Failure
-from kvp2p.cli.output import add_command
-from kvp2p.cli.session import Session, print_json
+from kvp2p.cli.failures import NOT_PRINTED, REFUSED, USAGE, Failure
+from kvp2p.cli.output import exit_code_kept
+from kvp2p.cli.session import Json, Session, print_json
 from kvp2p.cli.standard_streams import run_program
 from kvp2p.core.errors import ConfigError, KvError
 from kvp2p.net.addresses import URL_DEFAULT
@@ -56,37 +54,92 @@ app = typer.Typer(
     "7 the command of --exec failed (watch), 130 interrupted before a write was sent.",
 )
 
-add_command(app, "init", local_node.init)
-add_command(app, "serve", local_node.serve, only_reads=True)
-add_command(app, "config", local_node.config, only_reads=True)
-add_command(app, "deploy", command.deploy, only_reads=True)
-add_command(app, "dev", dev.dev)
-add_command(app, "backup", backups.backup)
-add_command(app, "restore", backups.restore)
-add_command(app, "scrub", backups.scrub, only_reads=True)
-add_command(app, "encrypt", local_node.encrypt)
-add_command(app, "get", keys.get, only_reads=True)
-add_command(app, "put", keys.put)
-add_command(app, "delete", keys.delete)
-add_command(app, "list", keys.list_keys, only_reads=True)
-add_command(app, "watch", watch.watch, only_reads=True)
-add_command(app, "history", history.history, only_reads=True)
-add_command(app, "restore-key", history.restore_key)
-add_command(app, "import", import_file.import_file)
-add_command(app, "export", export.export, only_reads=True)
-app.add_typer(namespaces.app, name="namespace")
-app.add_typer(accounts.app, name="account")
-app.add_typer(tokens.app, name="token")
-journal.add_commands(leader.app)
-leader.add_commands(leader.app)
-app.add_typer(leader.app, name="leader")
-app.add_typer(members.app, name="member")
-app.add_typer(members.join_token_app, name="join-token")
-app.add_typer(members.cluster_app, name="cluster")
-add_command(app, "status", status.status, only_reads=True)
+
+class _ChangingCommand(TyperCommand):
+    """A command that may have changed something before it prints. Its exit code is NOT_PRINTED
+    whenever its output is lost, even if only the reader has closed the pipe.
+    """
+
+    def invoke(self, ctx: typer.Context) -> Any:  # type: ignore[override]  # typer's own class is private
+        with exit_code_kept(NOT_PRINTED, "done, but the result could not be printed"):
+            return super().invoke(ctx)
 
 
-def _print_version(*, asked: bool) -> None:
+def _add_command(
+    to: typer.Typer, name: str, function: Callable[..., None], *, only_reads: bool = False
+) -> None:
+    """Add a command. Its help text is the docstring of `function`."""
+    first, *others = (inspect.getdoc(function) or "").split("\n\n")
+    # Start each paragraph with a backspace, so that the help formatter keeps its line breaks.
+    text = "\n\n".join([first, *(f"\b\n{one}" for one in others)])
+    to.command(name, cls=TyperCommand if only_reads else _ChangingCommand, help=text)(function)
+
+
+def _add_group(name: str, text: str) -> typer.Typer:
+    added = typer.Typer(no_args_is_help=True, help=text, rich_markup_mode=None)
+    app.add_typer(added, name=name)
+    return added
+
+
+_add_command(app, "init", local_node.init)
+_add_command(app, "serve", local_node.serve, only_reads=True)
+_add_command(app, "config", local_node.config, only_reads=True)
+_add_command(app, "deploy", local_node.deploy, only_reads=True)
+_add_command(app, "dev", dev.dev)
+_add_command(app, "backup", backups.backup)
+_add_command(app, "restore", backups.restore)
+_add_command(app, "scrub", backups.scrub, only_reads=True)
+_add_command(app, "encrypt", local_node.encrypt)
+_add_command(app, "get", keys.get, only_reads=True)
+_add_command(app, "put", keys.put)
+_add_command(app, "delete", keys.delete)
+_add_command(app, "list", keys.list_keys, only_reads=True)
+_add_command(app, "watch", watch.watch, only_reads=True)
+_add_command(app, "history", history.history, only_reads=True)
+_add_command(app, "restore-key", history.restore_key)
+_add_command(app, "import", import_export.import_file)
+_add_command(app, "export", import_export.export, only_reads=True)
+_add_command(app, "status", cluster.status, only_reads=True)
+
+group = _add_group("namespace", "Create, list and delete namespaces.")
+_add_command(group, "create", namespaces.create)
+_add_command(group, "list", namespaces.list_namespaces, only_reads=True)
+_add_command(group, "delete", namespaces.delete)
+
+group = _add_group("account", "Create and list accounts.")
+_add_command(group, "create", namespaces.create_account)
+_add_command(group, "list", namespaces.list_accounts, only_reads=True)
+
+group = _add_group("token", "Create, list, revoke and recover tokens; make tokens for URLs.")
+_add_command(group, "create", tokens.create)
+_add_command(group, "list", tokens.list_tokens, only_reads=True)
+_add_command(group, "revoke", tokens.revoke)
+_add_command(group, "recover", tokens.recover)
+_add_command(group, "url", tokens.url_token, only_reads=True)
+
+group = _add_group(
+    "leader", "Move the leadership, choose voters, and repair the cluster after nodes were lost."
+)
+_add_command(group, "move", leader.move)
+_add_command(group, "force", leader.force)
+_add_command(group, "rejoin", leader.rejoin)
+_add_command(group, "journal", journal.journal)
+_add_command(group, "voters", leader.voters)
+_add_command(group, "acknowledge", leader.acknowledge)
+
+group = _add_group("member", "List and remove the nodes of the cluster.")
+_add_command(group, "list", cluster.list_members, only_reads=True)
+_add_command(group, "remove", cluster.remove_member)
+
+group = _add_group("join-token", "Let new machines join the cluster.")
+_add_command(group, "create", cluster.create_join_token)
+
+group = _add_group("cluster", "Manage the certificate authority.")
+_add_command(group, "ca", cluster.show_authority, only_reads=True)
+_add_command(group, "rotate-ca", cluster.rotate_authority)
+
+
+def _print_version(asked: bool) -> None:
     if asked:
         from kvp2p import __version__
 
@@ -98,34 +151,21 @@ def _print_version(*, asked: bool) -> None:
 def program(
     context: typer.Context,
     url: Annotated[
-        str,
-        typer.Option(
-            "--url", envvar="KVP2P_URL", help="Address of any node, or several with commas."
-        ),
+        str, typer.Option(envvar="KVP2P_URL", help="Address of any node, or several with commas.")
     ] = URL_DEFAULT,
-    token: Annotated[
-        str | None,
-        typer.Option("--token", envvar="KVP2P_TOKEN", help="Token to use.", show_default=False),
-    ] = None,
+    token: Annotated[str | None, typer.Option(envvar="KVP2P_TOKEN", help="Token to use.")] = None,
     ca_file: Annotated[
         str | None,
         typer.Option(
-            "--ca-file",
             envvar="KVP2P_CA_FILE",
             help="Certificates to trust for https:// addresses: ca.pem of any node.",
-            show_default=False,
         ),
     ] = None,
-    as_json: Annotated[
-        bool, typer.Option("--json", help="Print one JSON document, for programs.")
-    ] = False,
+    as_json: Json = False,
     version: Annotated[
         bool,
         typer.Option(
-            "--version",
-            is_eager=True,
-            callback=lambda asked: _print_version(asked=asked),
-            help="Print the version.",
+            "--version", is_eager=True, callback=_print_version, help="Print the version."
         ),
     ] = False,
 ) -> None:
@@ -136,9 +176,7 @@ def program(
 
 @cache
 def _command() -> Callable[[], None]:
-    """Return the function that runs the command line. Building this function is slow, so it is
-    built only once.
-    """
+    """Return the function that runs the command line. Building it is slow, so it is cached."""
     return typer.main.get_command(app)
 
 

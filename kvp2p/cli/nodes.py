@@ -1,7 +1,7 @@
 """The nodes of the cluster, for commands that are about nodes.
 
 Decides: which node an argument names, and how to reach it.
-In and out: one node lists the members. Then each of them can be asked at its advertised address.
+One node lists the members. Then each of them can be asked at its advertised address.
 """
 
 from __future__ import annotations
@@ -12,17 +12,16 @@ from typing import Annotated, Final, TypeVar
 
 import typer
 
-from kvp2p.cli.failures import INTERRUPTED, REFUSED, UNKNOWN, Failure, usage
+from kvp2p.cli.failures import INTERRUPTED, REFUSED, Failure, usage
 from kvp2p.cli.session import Session
 from kvp2p.client.admin_documents import LeaderInfo, ListedMember, MemberInfo, MemberReport
 from kvp2p.client.status.members import ask_for_statuses
 
 SHORT_ID_CHARS: Final = 8  # tables show this many digits of a node id
+MEMBERS_TIMEOUT_S: Final = 3.0  # a firewall may drop connections to the API port; guess
 
 M = TypeVar("M", bound=MemberInfo)
-Node = Annotated[
-    str, typer.Argument(help="Name or id of a node, from `kvp2p status`.", show_default=False)
-]
+Node = Annotated[str, typer.Argument(help="Name or id of a node, from `kvp2p status`.")]
 
 
 def find_member(members: Sequence[M], text: str) -> M:
@@ -71,28 +70,6 @@ def leader_session(session: Session) -> Session:
         raise Failure(REFUSED, "no_leader", f"the leader {failure.message}") from failure
 
 
-def send_admin_command(session: Session, path: str, document: object = None) -> None:
-    """Send an admin command about the leader to the node of this session."""
-    try:
-        session.api("POST", f"/leader/{path}", document)
-    except Failure as failure:
-        if failure.code == "no_leader":
-            raise Failure(
-                REFUSED,
-                failure.code,
-                f"the leader has just changed: {failure.message}",
-                "`kvp2p status` shows which node leads. Retry if it is not the one that you want.",
-            ) from failure
-        if failure.status != UNKNOWN:
-            raise
-        raise Failure(
-            UNKNOWN,
-            failure.code,
-            "the node did not answer in time, so the leader may have changed or not",
-            "`kvp2p status` shows which node leads. If none does, it says what to do.",
-        ) from failure
-
-
 def ask_members(session: Session, members: Sequence[ListedMember]) -> list[MemberReport]:
     """Return the members, each with its status or an error (see `ask_for_statuses`)."""
     # --api-url is the address of one node only. Ask the others at their advertised addresses.
@@ -101,11 +78,6 @@ def ask_members(session: Session, members: Sequence[ListedMember]) -> list[Membe
     return session.run(
         lambda: ask_for_statuses(members, urls, session.token or "", session.ca_file)
     )
-
-
-# --- The data ports of other nodes, for commands that ask more than one node.
-
-MEMBERS_TIMEOUT_S: Final = 3.0  # a firewall may drop connections to the API port; guess
 
 
 def other_data_urls(session: Session) -> list[str] | None:

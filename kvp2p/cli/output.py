@@ -8,21 +8,15 @@ applied. If it cannot print a new token, it undoes the change.
 
 from __future__ import annotations
 
-import inspect
 import shutil
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-import typer
-from typer.core import TyperCommand
-
-from kvp2p.cli.failures import NOT_PRINTED, REFUSED, Failure, interrupted, usage
+from kvp2p.cli.failures import REFUSED, Failure, interrupted, usage
 from kvp2p.cli.standard_streams import NotPrinted, finish_output
-
-if TYPE_CHECKING:
-    from kvp2p.client.steps import OnProgress
+from kvp2p.client.steps import OnProgress
 
 
 def shown(text: str) -> str:
@@ -30,6 +24,11 @@ def shown(text: str) -> str:
     return "".join(
         one if one.isprintable() else one.encode("unicode_escape").decode("ascii") for one in text
     )
+
+
+def without_none(document: dict[str, Any]) -> dict[str, Any]:
+    """Return a document without the fields that are None."""
+    return {name: field for name, field in document.items() if field is not None}
 
 
 def say(text: str) -> None:
@@ -95,26 +94,18 @@ def byte_progress(word: str, *, is_long: bool = True) -> Iterator[OnProgress]:
     if not is_long or not sys.stderr.isatty():
         yield lambda _done, _total: None
         return
-    from rich.console import Console
-    from rich.progress import (
-        BarColumn,
-        DownloadColumn,
-        Progress,
-        TextColumn,
-        TimeRemainingColumn,
-        TransferSpeedColumn,
-    )
+    from rich import console, progress
 
     columns = (
-        TextColumn(word),
-        BarColumn(),
-        DownloadColumn(),
-        TransferSpeedColumn(),
-        TimeRemainingColumn(),
+        progress.TextColumn(word),
+        progress.BarColumn(),
+        progress.DownloadColumn(),
+        progress.TransferSpeedColumn(),
+        progress.TimeRemainingColumn(),
     )
-    with Progress(*columns, console=Console(stderr=True)) as progress:
-        task = progress.add_task(word, total=None)
-        yield lambda done, total: progress.update(task, completed=done, total=total)
+    with progress.Progress(*columns, console=console.Console(stderr=True)) as bar:
+        task = bar.add_task(word, total=None)
+        yield lambda done, total: bar.update(task, completed=done, total=total)
 
 
 @contextmanager
@@ -125,19 +116,19 @@ def count_progress(word: str, total: int, *, is_shown: bool = True) -> Iterator[
     if not is_shown or not sys.stderr.isatty():
         yield lambda: None
         return
-    from rich.console import Console
-    from rich.progress import (
-        BarColumn,
-        MofNCompleteColumn,
-        Progress,
-        TextColumn,
-        TimeRemainingColumn,
-    )
+    from rich import console, progress
 
-    columns = (TextColumn(word), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn())
-    with Progress(*columns, console=Console(stderr=True), redirect_stdout=False) as progress:
-        task = progress.add_task(word, total=total)
-        yield lambda: progress.advance(task)
+    columns = (
+        progress.TextColumn(word),
+        progress.BarColumn(),
+        progress.MofNCompleteColumn(),
+        progress.TimeRemainingColumn(),
+    )
+    with progress.Progress(
+        *columns, console=console.Console(stderr=True), redirect_stdout=False
+    ) as bar:
+        task = bar.add_task(word, total=total)
+        yield lambda: bar.advance(task)
 
 
 @contextmanager
@@ -167,23 +158,3 @@ def undone_if_not_printed(undo: Callable[[], object]) -> Iterator[None]:
         except NotPrinted:
             undo()
             raise
-
-
-class _ChangingCommand(TyperCommand):
-    """A command that may have changed something before it prints. Its exit code is NOT_PRINTED
-    whenever its output is lost, even if only the reader has closed the pipe.
-    """
-
-    def invoke(self, ctx: typer.Context) -> Any:  # type: ignore[override]  # typer's own class is private
-        with exit_code_kept(NOT_PRINTED, "done, but the result could not be printed"):
-            return super().invoke(ctx)
-
-
-def add_command(
-    app: typer.Typer, name: str, function: Callable[..., None], *, only_reads: bool = False
-) -> None:
-    """Add a command. Its help text is the docstring of `function`."""
-    first, *others = (inspect.getdoc(function) or "").split("\n\n")
-    # Start each paragraph with a backspace, so that the help formatter keeps its line breaks.
-    text = "\n\n".join([first, *(f"\b\n{one}" for one in others)])
-    app.command(name, cls=TyperCommand if only_reads else _ChangingCommand, help=text)(function)

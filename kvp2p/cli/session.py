@@ -24,16 +24,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, TypeVar
 import typer
 from msgspec import ValidationError, convert, to_builtins
 
-from kvp2p.cli.failures import (
-    REFUSED,
-    UNKNOWN,
-    Failure,
-    interrupted,
-    interrupted_write,
-    refused,
-    unknown,
-    usage,
-)
+from kvp2p.cli.failures import REFUSED, UNKNOWN, Failure, interrupted, refused, unknown, usage
 from kvp2p.cli.output import say
 from kvp2p.client import OutcomeUnknown, RequestFailed
 from kvp2p.client.admin_documents import Health, ListedMember, NodeStatus
@@ -60,22 +51,16 @@ _NO_ANSWER: Final = "Ask another node (--url or KVP2P_URL), or try again."
 Url = Annotated[
     str | None,
     typer.Option(
-        "--url",
-        help=f"Any node, or several with commas. [env: KVP2P_URL; default: {URL_DEFAULT}]",
-        show_default=False,
+        "--url", help=f"Any node, or several with commas. [env: KVP2P_URL; default: {URL_DEFAULT}]"
     ),
 ]
 ApiUrl = Annotated[
     str | None,
     typer.Option(
-        "--api-url",
-        help="Address of the API port, if it is not the one that the node advertises.",
-        show_default=False,
+        "--api-url", help="Address of the API port, if it is not the one that the node advertises."
     ),
 ]
-Token = Annotated[
-    str | None, typer.Option("--token", help="Token to use. [env: KVP2P_TOKEN]", show_default=False)
-]
+Token = Annotated[str | None, typer.Option("--token", help="Token to use. [env: KVP2P_TOKEN]")]
 Json = Annotated[bool, typer.Option("--json", help="Print one JSON document, for programs.")]
 Yes = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask.")]
 
@@ -117,7 +102,9 @@ class Session:
             except (RequestFailed, OutcomeUnknown) as error:
                 raise failure_for(error, advice) from error
             except KeyboardInterrupt as error:
-                raise (interrupted_write() if client.has_sent_write else interrupted()) from error
+                if client.has_sent_write:
+                    raise unknown("interrupted before the answer came") from error
+                raise interrupted() from error
 
     def run_bulk(self, work: Callable[[BulkClient], Awaitable[None]], connections: int = 1) -> None:
         """Call `work` with a client that pipelines its requests."""

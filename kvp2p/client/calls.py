@@ -15,6 +15,7 @@ from typing import IO, Any, Literal, cast
 
 import msgspec
 
+from kvp2p.client import steps
 from kvp2p.client.admin_documents import Health, ListedMember, NodeStatus
 from kvp2p.client.documents import (
     AtomicDelete,
@@ -33,19 +34,7 @@ from kvp2p.client.documents import (
 )
 from kvp2p.client.errors import RequestFailed, Unavailable, failure_of
 from kvp2p.client.failover import Nodes, target_of
-from kvp2p.client.steps import (
-    ConnectionLost,
-    Deliver,
-    FileBody,
-    Headers,
-    OnProgress,
-    Plan,
-    Receive,
-    Response,
-    SendRequest,
-    Series,
-    T,
-)
+from kvp2p.client.steps import FileBody, Headers, OnProgress, Plan, Response, SendRequest, Series, T
 from kvp2p.client.watching import watch_events
 from kvp2p.core.limits import VALUE_BYTES_MAX
 
@@ -119,8 +108,8 @@ class Calls:
                 return None
             raise
         done, total = 0, int(response.headers.get(b"content-length", 0))
-        while part := (yield Receive()):
-            if isinstance(part, ConnectionLost):
+        while part := (yield steps.Receive()):
+            if isinstance(part, steps.ConnectionLost):
                 lost = f"the connection was lost after {done} of {total} bytes: {part.reason}"
                 raise Unavailable("connection_lost", lost)
             write(part)
@@ -196,7 +185,7 @@ class Calls:
                 namespace, prefix, cursor=cursor, linearizable=linearizable
             )
             for key in page.keys:
-                yield Deliver(key)
+                yield steps.Deliver(key)
             if (cursor := page.cursor) is None:
                 return
 
@@ -226,7 +215,7 @@ class Calls:
             target = target_of(namespace, key, history=True, cursor=cursor)
             page = _document((yield from self._nodes.read(target)))
             for listed in page["versions"]:
-                yield Deliver(past_version_of(listed))
+                yield steps.Deliver(past_version_of(listed))
             if page["list_complete"]:
                 return
             cursor = page["cursor"]

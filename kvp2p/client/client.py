@@ -42,23 +42,10 @@ from typing import (
 import anyio
 import httpx
 
+from kvp2p.client import steps
 from kvp2p.client.calls import Acknowledge, Calls
 from kvp2p.client.failover import Nodes
-from kvp2p.client.steps import (
-    ConnectionLost,
-    Deliver,
-    FileBody,
-    NotSent,
-    Pause,
-    Plan,
-    Receive,
-    Response,
-    SendRequest,
-    Series,
-    Step,
-    Unanswered,
-    large_s,
-)
+from kvp2p.client.steps import ConnectionLost, FileBody, Plan, Response, SendRequest, Series
 from kvp2p.core.errors import ConfigError
 from kvp2p.net.addresses import URL_DEFAULT, connection_failure, parse_url
 from kvp2p.net.tls.contexts import client_context
@@ -161,7 +148,7 @@ class _Base(Generic[Http]):
 
     def _request(self, step: SendRequest) -> httpx.Request:
         connect_s = min(step.timeout_s, CONNECT_TIMEOUT_S)
-        read_s = step.timeout_s + large_s(len(step.body))
+        read_s = step.timeout_s + steps.large_s(len(step.body))
         request = self._http.build_request(
             step.method,
             step.url + step.target,
@@ -209,20 +196,22 @@ class _Run:
         with self._cleanup, suppress(StopIteration):
             step = next(series)
             while True:
-                if isinstance(step, Deliver):
+                if isinstance(step, steps.Deliver):
                     yield step.item
                     step = next(series)
                 else:
                     step = series.send(self._perform(step))
 
-    def _perform(self, step: Step) -> object:
+    def _perform(self, step: steps.Step) -> object:
         try:
-            if isinstance(step, Receive):
+            if isinstance(step, steps.Receive):
                 if self._process != os.getpid():
-                    return Unanswered(f"the connection to {self._sent.url} belongs to the parent")
+                    return steps.Unanswered(
+                        f"the connection to {self._sent.url} belongs to the parent"
+                    )
                 return next(self._parts, b"")
             self._cleanup.close()
-            if isinstance(step, Pause):
+            if isinstance(step, steps.Pause):
                 time.sleep(step.seconds)
                 return None
             self._sent, self._process = step, os.getpid()
@@ -259,18 +248,18 @@ class _AsyncRun:
             with suppress(StopIteration):
                 step = next(series)
                 while True:
-                    if isinstance(step, Deliver):
+                    if isinstance(step, steps.Deliver):
                         yield step.item
                         step = next(series)
                     else:
                         step = series.send(await self._perform(step))
 
-    async def _perform(self, step: Step) -> object:
+    async def _perform(self, step: steps.Step) -> object:
         try:
-            if isinstance(step, Receive):
+            if isinstance(step, steps.Receive):
                 return await anext(self._parts, b"")
             await self._cleanup.aclose()
-            if isinstance(step, Pause):
+            if isinstance(step, steps.Pause):
                 await anyio.sleep(step.seconds)
                 return None
             self._sent = step
@@ -299,15 +288,15 @@ async def _close_stream(response: httpx.Response, parts: AsyncIterator[bytes]) -
 
 def _as_series(plan: Plan[T]) -> Series[T]:
     """Deliver the result of a plan as the only item."""
-    yield Deliver((yield from plan))
+    yield steps.Deliver((yield from plan))
 
 
 def _described_as(call: Callable[..., object], method: T, iterator: Any = None) -> T:
     """Give a method the name, docstring and parameters of its call, and its real result type."""
     signature = inspect.signature(call, eval_str=True)
-    steps, _, result = get_args(signature.return_annotation)
+    yielded, _, result = get_args(signature.return_annotation)
     if iterator is not None:
-        result = iterator[get_args(get_args(steps)[-1])]  # the T of Deliver[T]
+        result = iterator[get_args(get_args(yielded)[-1])]  # the T of Deliver[T]
     functools.update_wrapper(cast("Callable[..., object]", method), call, ("__name__", "__doc__"))
     method.__signature__ = signature.replace(return_annotation=result)  # type: ignore[attr-defined]
     return method
@@ -465,7 +454,9 @@ def _lost(step: SendRequest, error: Exception) -> ConnectionLost:
     reason = "timed out" if is_late else connection_failure(error) or "the connection was closed"
     # httpx raises these before it has sent a byte of the request, also if TLS fails.
     if isinstance(error, httpx.ConnectError | httpx.ConnectTimeout | httpx.InvalidURL):
-        return NotSent(f"cannot reach {step.url}: {reason}")
+        return steps.NotSent(f"cannot reach {step.url}: {reason}")
     if isinstance(step.body, FileBody) and not step.body.is_complete:
-        return NotSent(f"{step.url} did not get the whole value, and stored nothing: {reason}")
-    return Unanswered(f"no answer from {step.url}: {reason}")
+        return steps.NotSent(
+            f"{step.url} did not get the whole value, and stored nothing: {reason}"
+        )
+    return steps.Unanswered(f"no answer from {step.url}: {reason}")

@@ -4,7 +4,6 @@ Decides: a client stays with one node until this node fails, and then moves to t
 goes to each node once. After that, further rounds follow with growing pauses, for `retry_s`.
 Keeps true: a write is sent again only with proof that it was not applied [I10]. A read asks for
 the newest version that this client has written, so it shows that write at any node.
-In and out: a request in; steps (`steps.py`) and a successful response out.
 """
 
 from __future__ import annotations
@@ -17,17 +16,9 @@ from collections.abc import Sequence
 from typing import Final
 from urllib.parse import quote
 
+from kvp2p.client import steps
 from kvp2p.client.errors import OutcomeUnknown, RequestFailed, Unavailable, failure_of
-from kvp2p.client.steps import (
-    ConnectionLost,
-    FileBody,
-    Headers,
-    Pause,
-    Plan,
-    Response,
-    SendRequest,
-    encode_fields,
-)
+from kvp2p.client.steps import ConnectionLost, FileBody, Headers, Plan, Response
 
 # Guesses. A new leader takes over within a second or a few.
 PAUSE_S_MIN: Final = 0.1
@@ -85,10 +76,10 @@ class Nodes:
         is_stream: bool = False,
     ) -> Plan[Response]:
         """Send a request until a node serves it, or until it must not be sent again."""
-        encode_fields(headers)  # raises ValueError for line breaks
+        steps.encode_fields(headers)  # raises ValueError for line breaks
         rounds = Rounds(self, self.retry_s)
         while True:
-            result: Response | ConnectionLost = yield SendRequest(
+            result: Response | ConnectionLost = yield steps.SendRequest(
                 method, rounds.url, target, headers, body, self.timeout_s, is_write, is_stream
             )
             if isinstance(result, Response) and 200 <= result.status < 300:
@@ -142,7 +133,7 @@ class Rounds:
         if time.monotonic() + pause_s >= self._deadline:
             raise failure
         self._pause_s = min(2 * self._pause_s, PAUSE_S_MAX)
-        yield Pause(pause_s)
+        yield steps.Pause(pause_s)
 
 
 def target_of(namespace: str, key: str | None = None, /, **query: str | int | None) -> str:

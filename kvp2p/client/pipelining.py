@@ -24,6 +24,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
@@ -100,17 +101,15 @@ class PipelinedRequest(NamedTuple):
     body: bytes = b""
 
 
+@dataclass(slots=True)
 class _Waiter:
     """A task that sleeps until all its exchanges have ended.
 
     `remaining` is the number of exchanges that have not ended. A cancelled sleeper has no `task`.
     """
 
-    __slots__ = ("remaining", "task")
-
-    def __init__(self, task: trio.lowlevel.Task, remaining: int) -> None:
-        self.task: trio.lowlevel.Task | None = task
-        self.remaining = remaining
+    task: trio.lowlevel.Task | None
+    remaining: int
 
 
 class _Exchange:
@@ -209,17 +208,12 @@ class PipelinedConnection:
         assert isinstance(result, ConnectionLost)
         raise result
 
-    async def request_many(
-        self, requests: Sequence[PipelinedRequest]
-    ) -> list[Response | ConnectionLost]:
+    async def request_many(self, requests: Sequence[PipelinedRequest]) -> list[Result]:
         """Send many requests and return their results in order.
 
         If the connection is lost, the result of each unanswered request is a `ConnectionLost`.
         This function needs 9 µs of processor time for each request, and `request` 20 µs (measured).
         """
-        if not requests:
-            await trio.lowlevel.checkpoint()
-            return []
         exchanges = [
             _Exchange(self._encode(*request), request.method == b"HEAD") for request in requests
         ]
@@ -238,29 +232,26 @@ class PipelinedConnection:
         """
         failures: list[Exception] = []
 
-        def guarded(index: int) -> Callable[[Result], None]:
-            def take_one(result: Result) -> None:
-                try:
-                    if not failures:
-                        take(index, result)
-                except Exception as error:  # noqa: BLE001  raised below
-                    failures.append(error)
-
-            return take_one
+        def guarded(index: int, result: Result) -> None:
+            try:
+                if not failures:
+                    take(index, result)
+            except Exception as error:  # noqa: BLE001  raised below
+                failures.append(error)
 
         exchanges = [
-            _Exchange(self._encode(*request), request.method == b"HEAD", guarded(index))
+            _Exchange(self._encode(*request), request.method == b"HEAD", partial(guarded, index))
             for index, request in enumerate(requests)
         ]
-        if exchanges:
-            await self._perform(exchanges)
-        else:
-            await trio.lowlevel.checkpoint()
+        await self._perform(exchanges)
         if failures:
             raise failures[0]
 
     def _encode(self, method: bytes, target: bytes, headers: Headers, body: bytes) -> bytes:
-        checked_target(target)
+        if _FORBIDDEN_IN_TARGET.search(target):
+            raise ValueError(
+                f"a request target must not have spaces or control characters: {target!r}"
+            )
         if not headers and not body and method not in _METHODS_WITH_BODY:
             return method + b" " + target + self._bare_head
         lines = [method, b" ", target, self._head_start, encode_fields(headers)]
@@ -271,6 +262,9 @@ class PipelinedConnection:
 
     async def _perform(self, exchanges: Sequence[_Exchange]) -> None:
         """Add the exchanges to the queue, and sleep until each has a result."""
+        if not exchanges:
+            await trio.lowlevel.checkpoint()
+            return
         if self._end_reason is not None:
             await trio.lowlevel.checkpoint()
             for exchange in exchanges:
@@ -505,30 +499,11 @@ def head_start(data_url: str, token: str | None) -> bytes:
     """Return the part of the head that all requests to a data port share: HTTP version, host and
     token.
     """
-    start = (
-        b" HTTP/1.1\r\nHost: "
-        + urlsplit(data_url).netloc.rpartition("@")[2].encode("ascii")
-        + b"\r\n"
-    )
-    return (
-        start
-        if token is None
-        else start + encode_fields(((b"Authorization", b"Bearer " + token.encode("ascii")),))
-    )
-
-
-def checked_target(target: bytes) -> bytes:
-    """Return the target, or raise ValueError if it is not valid in a request line."""
-    if _FORBIDDEN_IN_TARGET.search(target):
-        raise ValueError(f"a request target must not have spaces or control characters: {target!r}")
-    return target
-
-
-# --- Parse HTTP responses, without I/O.
-#
-# An unfinished response has at most `response_bytes_max` bytes [I9]. Interim responses (1xx) are
-# dropped. Unlike in RFC 9112, section 6, a response must have a length or chunks. Otherwise it
-# could look complete although the connection was lost in the middle.
+    host = urlsplit(data_url).netloc.rpartition("@")[2]
+    start = b" HTTP/1.1\r\nHost: " + host.encode("ascii") + b"\r\n"
+    if token is not None:
+        start += encode_fields(((b"Authorization", b"Bearer " + token.encode("ascii")),))
+    return start
 
 
 class InvalidBytes(Exception):
@@ -538,6 +513,10 @@ class InvalidBytes(Exception):
 class ResponseParser:
     """Split a stream of bytes into responses. If `sink` raises an exception, `feed` raises
     `InvalidBytes`.
+
+    An unfinished response has at most `response_bytes_max` bytes [I9]. Interim responses (1xx) are
+    dropped. Unlike in RFC 9112, section 6, a response must have a length or chunks. Otherwise it
+    could look complete although the connection was lost in the middle.
     """
 
     def __init__(self, sink: Callable[[Response], None], *, response_bytes_max: int) -> None:

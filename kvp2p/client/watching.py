@@ -4,7 +4,6 @@ Decides: when to leave a node: when its stream ends, when it is silent, and when
 lags. The watch then continues at the next node, after the last position.
 Keeps true: the events of an atomic write are delivered only when all of them have arrived. So a
 break never makes the caller see a part of a group, or a group twice.
-In and out: the query of a watch in; steps (`steps.py`) and events out.
 Source: HTML Living Standard, section 9.2 (server-sent events), as far as nodes use it: lines end
 with a line feed, and an event has one line of data.
 """

@@ -1,9 +1,14 @@
-"""Identifiers, stamps and versions.
+"""Identifiers, versions, and stamps: the readings of a hybrid logical clock.
 
-Decides: the width of each identifier. Identifiers are bytes in the store and on the wire, and
-lower-case hex in JSON, logs and file names.
-Keeps true: the greater of two versions is also the greater byte string. So versions are compared as
-bytes.
+Decides: the width of each identifier, and the next stamp that a leader issues. Identifiers are
+bytes in the store and on the wire, and lower-case hex in JSON, logs and file names.
+Keeps true
+* The greater of two versions is also the greater byte string. So versions are compared as bytes.
+* I2: each stamp is greater than the last one in the log, even when the leader's clock
+  (`leader_clock.py`) steps back.
+Source: Kulkarni, Demirbas et al., *Logical Physical Clocks* (2014). In kvp2p, milliseconds and
+counter are one integer. So when the counter is full, the next stamp belongs to the next
+millisecond.
 """
 
 from __future__ import annotations
@@ -12,6 +17,8 @@ import re
 import struct
 from dataclasses import dataclass
 from typing import NewType
+
+from kvp2p.core.limits import STAMP_OBSERVED_MAX
 
 NodeId = NewType("NodeId", bytes)  # 16 random bytes; `kvp2p init` generates them
 ClusterId = NewType("ClusterId", bytes)  # 16 random bytes
@@ -33,6 +40,7 @@ DISK_BYTES = 8
 EPOCH_BYTES = 4
 NONCE_BYTES = 4
 VERSION_BYTES = 20
+_COUNTER_BITS = 16
 
 SYSTEM_NAMESPACE = NamespaceId(bytes(ID_BYTES))  # has the rows of namespaces, tokens and settings
 FIRST_DISK = DiskId(bytes(DISK_BYTES))  # the disk of each node until it is replaced
@@ -100,6 +108,28 @@ def with_stamp(version: Version, stamp: int) -> Version:
 def moved_version(version: Version, by: int) -> Version:
     """Return a version with its stamp changed by `by`, but not below 0."""
     return with_stamp(version, max(0, version_stamp(version) + by))
+
+
+def stamp_wall_ms(stamp: Stamp) -> int:
+    """Return the time of a stamp, in milliseconds since 1970."""
+    return stamp >> _COUNTER_BITS
+
+
+def first_stamp_at(wall_ms: int) -> Stamp:
+    """Return the lowest stamp for a time in milliseconds since 1970."""
+    return Stamp(wall_ms << _COUNTER_BITS)
+
+
+def next_stamp(last: Version, term: int, clock_ms: int) -> Stamp:
+    """Return the stamp that the leader of `term` issues after the position `last`.
+
+    A new leader ignores a stamp above STAMP_OBSERVED_MAX, because too few stamps would remain for
+    its own writes. Its versions are greater anyway, by their term.
+    """
+    stamp = version_stamp(last)
+    if version_term(last) != term and stamp > STAMP_OBSERVED_MAX:
+        stamp = Stamp(0)
+    return Stamp(max(stamp + 1, first_stamp_at(clock_ms)))
 
 
 def parse_id(text: str, what: str) -> bytes:

@@ -73,20 +73,15 @@ class SendLanes:
         self._clock = clock
         self._queues: dict[Lane, deque[tuple[bytes, int | None]]] = {lane: deque() for lane in Lane}
         self._waiting = dict.fromkeys(Lane, 0)
-        self._in_flight = {Lane.DATA: 0, Lane.CHUNKS: 0}
+        self._in_flight = {Lane.DATA: 0, Lane.CHUNKS: 0}  # sent, but not yet processed by the peer
 
     @property
     def is_empty(self) -> bool:
-        """Whether no message waits in any lane."""
         return not any(self._waiting.values())
 
     def waiting_bytes(self, lane: Lane) -> int:
         """Return the bytes that wait in a lane, including the overhead of each message."""
         return self._waiting[lane]
-
-    def in_flight_bytes(self, lane: Lane) -> int:
-        """Return the number of bytes that were sent in a lane but not yet processed by the peer."""
-        return self._in_flight[lane]
 
     def push(
         self,

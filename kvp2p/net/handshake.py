@@ -174,25 +174,18 @@ class Handshake:
             ]
         )
         self._other_hello = b""
-        self._peer: RemoteIdentity | None = None
-
-    @property
-    def peer(self) -> RemoteIdentity | None:
-        """The other node, or None until its hello arrives.
-
-        It is authenticated only when the phase is PROVEN or OPEN.
-        """
-        return self._peer
+        # None until its hello arrives. It is authenticated only when the phase is PROVEN or OPEN.
+        self.peer: RemoteIdentity | None = None
 
     @property
     def decides(self) -> bool:
         """Return whether this node, and not the peer, decides if the link opens."""
-        return self._peer is not None and self._identity.node < self._peer.node
+        return self.peer is not None and self._identity.node < self.peer.node
 
     @property
     def _peer_decides(self) -> bool:
         # If both nodes have the same id, neither may open the link.
-        return self._peer is not None and self._peer.node < self._identity.node
+        return self.peer is not None and self.peer.node < self._identity.node
 
     def start(self) -> bytes | None:
         """Return the hello of the dialler, which is sent first, or None if this is the acceptor."""
@@ -203,7 +196,17 @@ class Handshake:
 
         Raises HandshakeRefused when this node or the peer refuses the link.
         """
-        tag, fields = _decode(data)
+        try:
+            return self._receive(data)
+        except HandshakeRefused:
+            raise
+        except RemoteProtocolError as error:
+            raise HandshakeRefused(Refusal.MALFORMED, str(error)) from error
+
+    def _receive(self, data: bytes) -> bytes | None:
+        message = decode(data, HANDSHAKE_BYTES_MAX)
+        fields = items(message, "handshake message", HANDSHAKE_BYTES_MAX, 1)
+        tag = number(fields[0], "message kind", UINT32_MAX)
         if tag == _REFUSE:
             raise self._refused_by_peer(fields)
         match self.phase, tag:
@@ -218,7 +221,7 @@ class Handshake:
             case HandshakePhase.PROVEN, 3 if self._peer_decides:
                 self.phase = HandshakePhase.OPEN
                 return None
-        raise _malformed(f"unexpected message {tag} in phase {self.phase.name}")
+        raise RemoteProtocolError(f"unexpected message {tag} in phase {self.phase.name}")
 
     def accept(self) -> bytes:
         """Accept the link, and return the `accept` message for the peer. Only the deciding node may
@@ -244,12 +247,9 @@ class Handshake:
         return encode([_REFUSE, mac, *shown, str(Refusal.COPIED_NODE_ID)])
 
     def _refused_by_peer(self, fields: list[CborValue]) -> HandshakeRefused:
-        try:
-            reason = text(fields[-1], "reason", WORD_CHARS_MAX)
-            if reason == Refusal.COPIED_NODE_ID:
-                return self._refused_as_copy(fields)
-        except RemoteProtocolError as error:
-            return _malformed(str(error))
+        reason = text(fields[-1], "reason", WORD_CHARS_MAX)
+        if reason == Refusal.COPIED_NODE_ID:
+            return self._refused_as_copy(fields)
         # The reason will be logged, and any program may have sent it. So only known words are kept.
         word = reason if reason in set(Refusal) else "unknown"
         return HandshakeRefused(word, f"the peer refused the link: {word}", by_peer=True)
@@ -268,24 +268,14 @@ class Handshake:
         )
 
     def _read_hello(self, data: bytes, fields: list[CborValue]) -> None:
-        try:
-            if (
-                len(fields) < _HELLO_FIELDS
-                or text(fields[1], "protocol", WORD_CHARS_MAX) != PROTOCOL
-            ):
-                raise _malformed("the hello is not a kvp2p hello")
-            least, greatest = (
-                number(fields[2], "least version", UINT32_MAX),
-                number(fields[3], "greatest version", UINT32_MAX),
-            )
-            cluster = fixed(fields[4], ID_BYTES, "cluster id")
-            node = NodeId(fixed(fields[5], ID_BYTES, "node id"))
-            instance = fixed(fields[6], INSTANCE_BYTES, "instance")
-            fixed(fields[7], NONCE_BYTES, "nonce")
-        except HandshakeRefused:
-            raise
-        except RemoteProtocolError as error:
-            raise _malformed(str(error)) from error
+        if len(fields) < _HELLO_FIELDS or text(fields[1], "protocol", WORD_CHARS_MAX) != PROTOCOL:
+            raise RemoteProtocolError("the hello is not a kvp2p hello")
+        least = number(fields[2], "least version", UINT32_MAX)
+        greatest = number(fields[3], "greatest version", UINT32_MAX)
+        cluster = fixed(fields[4], ID_BYTES, "cluster id")
+        node = NodeId(fixed(fields[5], ID_BYTES, "node id"))
+        instance = fixed(fields[6], INSTANCE_BYTES, "instance")
+        fixed(fields[7], NONCE_BYTES, "nonce")
         local = self._identity
         self.version = min(greatest, local.versions[1])
         if self.version < max(least, local.versions[0]):
@@ -302,13 +292,10 @@ class Handshake:
         if (node, instance) == (local.node, local.instance):
             raise HandshakeRefused(Refusal.SELF, "this node has dialled itself")
         self._other_hello = data
-        self._peer = RemoteIdentity(node, instance, is_copy=fields[8] is True)
+        self.peer = RemoteIdentity(node, instance, is_copy=fields[8] is True)
 
     def _check_proof(self, fields: list[CborValue]) -> None:
-        try:
-            mac = fixed(fields[-1], MAC_BYTES, "proof")
-        except RemoteProtocolError as error:
-            raise _malformed(str(error)) from error
+        mac = fixed(fields[-1], MAC_BYTES, "proof")
         if not hmac.compare_digest(mac, self._mac(not self._is_dialler)):
             raise HandshakeRefused(Refusal.WRONG_KEY, "the peer does not have this cluster's key")
 
@@ -329,17 +316,3 @@ class Handshake:
 def refuse(reason: str) -> bytes:
     """Return the message that refuses a link for `reason`."""
     return encode([_REFUSE, reason])
-
-
-def _decode(data: bytes) -> tuple[int, list[CborValue]]:
-    try:
-        fields = items(
-            decode(data, HANDSHAKE_BYTES_MAX), "handshake message", HANDSHAKE_BYTES_MAX, 1
-        )
-        return number(fields[0], "message kind", UINT32_MAX), fields
-    except RemoteProtocolError as error:
-        raise _malformed(str(error)) from error
-
-
-def _malformed(message: str) -> HandshakeRefused:
-    return HandshakeRefused(Refusal.MALFORMED, message)

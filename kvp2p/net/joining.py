@@ -21,7 +21,6 @@ In and out: a token and a public key in; a `Welcome` or a ConfigError out.
 from __future__ import annotations
 
 import base64
-import binascii
 import hashlib
 import socket
 import ssl
@@ -89,7 +88,7 @@ class Welcome(NamedTuple):
 
 def fingerprint_of(certificate: str) -> bytes:
     """Return the fingerprint of a certificate in PEM."""
-    return _hash(ssl.PEM_cert_to_DER_cert(certificate))
+    return hashlib.sha256(ssl.PEM_cert_to_DER_cert(certificate)).digest()
 
 
 def parse_join_token(given: str) -> JoinToken:
@@ -113,9 +112,6 @@ def parse_join_token(given: str) -> JoinToken:
             "`kvp2p join-token create`"
         ) from error
     return JoinToken(address, fingerprint, secret)
-
-
-# --- the new machine
 
 
 def local_address(token: JoinToken) -> str | None:
@@ -175,7 +171,7 @@ async def _converse(
     # attacker could let each check see the certificate that it expects.
     certificate = _decoded(text(authority, "authority", _ANSWER_BYTES_MAX))
     peer = transport.peer_certificate
-    if _hash(certificate) != token.fingerprint:
+    if hashlib.sha256(certificate).digest() != token.fingerprint:
         raise ConfigError(
             f"{token.address} belongs to another cluster than the join token, or an attacker on "
             "the network poses as the cluster. Nothing was sent. Create a new token on a member"
@@ -203,26 +199,15 @@ def _decoded(certificate: str) -> bytes:
         raise RemoteProtocolError("the certificate of its authority is damaged") from error
 
 
-def _hash(certificate: bytes) -> bytes:
-    return hashlib.sha256(certificate).digest()
-
-
 def _answer(data: bytes, expected: int, count: int) -> list[CborValue]:
     """Return the fields of an answer. Raises ConfigError if it is a refusal."""
     fields = items(decode(data, _ANSWER_BYTES_MAX), "answer", 8, 2)
     if fields[0] == _REFUSE:
-        raise ConfigError(f"the cluster refuses: {_printable(fields[1])}")
+        printable = "".join(filter(str.isprintable, text(fields[1], "refusal", _MESSAGE_CHARS_MAX)))
+        raise ConfigError(f"the cluster refuses: {printable}")
     if fields[0] != expected or len(fields) != count + 1:
         raise RemoteProtocolError("the answer has an unknown form; use the same release of kvp2p")
     return fields[1:]
-
-
-def _printable(message: CborValue) -> str:
-    shown = text(message, "refusal", _MESSAGE_CHARS_MAX)
-    return "".join(filter(str.isprintable, shown))
-
-
-# --- the member
 
 
 async def serve_joining(
@@ -272,7 +257,7 @@ def _base64(data: bytes) -> str:
 def _from_base64(part: str) -> bytes:
     try:
         data = base64.b64decode(part + "=" * (-len(part) % 4), altchars="-_", validate=True)
-    except (binascii.Error, ValueError):
+    except ValueError:
         data = b""
     if len(data) != _FINGERPRINT_BYTES:
         raise ValueError("a part has a wrong length or invalid characters")

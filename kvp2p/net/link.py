@@ -1,6 +1,7 @@
 """A link: an open, authenticated connection to a peer, with three lanes, credit and a heartbeat.
 
-Decides: when a message is sent, when a peer counts as dead, and when the link ends.
+Decides: when a message is sent, when a peer counts as dead, when the link ends, and how a deadline
+of the peer is translated to the local clock.
 Keeps true:
 * I9. All queues are limited, and a slow peer does not delay other peers. A control message has to
   wait for at most one payload of other messages.
@@ -46,6 +47,7 @@ from kvp2p.net.websocket_transport import CLOSE_GRACE_SECONDS, CODE_NORMAL, CODE
 # answers. They must not fill the queue, because `try_send` needs room in it.
 SEND_WAITS_ABOVE_BYTES: Final = 2 * MESH_MESSAGE_BYTES_MAX
 _PINGS_REMEMBERED: Final = 16
+_DIVERGENCE_DIVISOR: Final = 5  # two clocks diverge by at most a fifth of the time, see `PeerClock`
 
 
 class Pipe(Protocol):
@@ -365,59 +367,50 @@ class Link:
             self.close("the peer reads control messages too slowly")
 
 
-# --- Translates deadlines from a peer's clock to the clock of this node.
-#
-# Keeps true: I10. A translated deadline is not later than the peer's own deadline, except for up to
-# a second after a hypervisor has paused this machine (see below). So the leader does not apply a
-# write after the sender has reported *unknown* to its client. A deadline that is too early does
-# less harm: at worst, the write fails.
-# In and out: readings of CLOCK_MONOTONIC in nanoseconds.
-#
-# The local clock shows r0 when this node sends a Ping, and r1 when the Pong arrives. The Pong
-# contains s1, the time of the peer's clock when the peer answered. At that moment the local clock
-# was between r0 and r1. So the difference between the two clocks has a lower and an upper bound:
-#
-#     r0 − s1  <=  ours − theirs  <=  r1 − s1
-#
-# The greatest r0 − s1 of all pings is the best lower bound. The translated deadline is the peer's
-# deadline plus this bound. It is too early by the travel time of the fastest Ping.
-#
-# Three things could make a deadline late:
-#
-# * The clocks run at different rates. Quartz clocks differ by 0.01 %. A clock that is being
-#   corrected differs more: 0.05 % with ntpd, up to 8.3 % with chronyd (its maxslewrate). Two such
-#   clocks diverge by 18 % at most (1.083 / 0.917), so a fifth of the bound's age is subtracted from
-#   the bound. With one ping each second, this makes a deadline at most 0.2 s earlier. That is
-#   little, because a write has 5 s.
-# * This machine was suspended. CLOCK_MONOTONIC stops during a suspension, and CLOCK_BOOTTIME
-#   continues, so their difference shows how long the suspension was. Each translation subtracts
-#   this time. So the deadlines of messages that waited in kernel buffers meanwhile are correct too.
-# * A hypervisor paused this machine with all its clocks. The next Pong reveals the pause, because
-#   its upper bound is below the stored lower bound. The lower bound from this Pong then replaces
-#   the stored bound. Until this Pong arrives, for one second at most, a deadline may be late by the
-#   length of the pause. (During the pause this node is silent, so after 5 s its peers close their
-#   links.)
-#
-# If the *peer* was suspended, its deadlines become too early. Stopping a process with SIGSTOP does
-# no harm, because the clocks of the machine continue.
-
-# two clocks diverge by at most a fifth of the elapsed time, see above
-_DIVERGENCE_DIVISOR: Final = 5
-
-
 class PeerClock:
-    """Knows a lower bound of the difference between the two clocks (local minus peer's).
+    """Translates deadlines from a peer's CLOCK_MONOTONIC to that of this node, in nanoseconds.
 
-    The bound is unknown until the first `update`.
+    Keeps true: I10. A translated deadline is not later than the peer's own deadline, except for up
+    to a second after a hypervisor has paused this machine (see below). So the leader does not apply
+    a write after the sender has reported *unknown* to its client. A deadline that is too early does
+    less harm: at worst, the write fails.
+
+    The local clock shows r0 when this node sends a Ping, and r1 when the Pong arrives. The Pong
+    contains s1, the time of the peer's clock when the peer answered. At that moment the local clock
+    was between r0 and r1. So the difference between the two clocks has a lower and an upper bound:
+
+        r0 − s1  <=  ours − theirs  <=  r1 − s1
+
+    The greatest r0 − s1 of all pings is the best lower bound. The translated deadline is the peer's
+    deadline plus this bound. It is too early by the travel time of the fastest Ping.
+
+    Three things could make a deadline late:
+
+    * The clocks run at different rates. Quartz clocks differ by 0.01 %. A clock that is being
+      corrected differs more: 0.05 % with ntpd, up to 8.3 % with chronyd (its maxslewrate). Two such
+      clocks diverge by 18 % at most (1.083 / 0.917), so a fifth of the bound's age is subtracted
+      from the bound. With one ping each second, this makes a deadline at most 0.2 s earlier. That
+      is little, because a write has 5 s.
+    * This machine was suspended. CLOCK_MONOTONIC stops during a suspension, and CLOCK_BOOTTIME
+      continues, so their difference shows how long the suspension was. Each translation subtracts
+      this time. So the deadlines of messages that waited in kernel buffers meanwhile are correct
+      too.
+    * A hypervisor paused this machine with all its clocks. The next Pong reveals the pause, because
+      its upper bound is below the stored lower bound. The lower bound from this Pong then replaces
+      the stored bound. Until this Pong arrives, for one second at most, a deadline may be late by
+      the length of the pause. (During the pause this node is silent, so after 5 s its peers close
+      their links.)
+
+    If the *peer* was suspended, its deadlines become too early. Stopping a process with SIGSTOP
+    does no harm, because the clocks of the machine continue.
     """
 
     __slots__ = ("_bound_ns", "_clock", "_pinged")
 
     def __init__(self, clock: MonotonicClock = MONOTONIC_CLOCK) -> None:
         self._clock = clock
-        self._bound_ns = 0
-        # When the Ping that gave `_bound_ns` was sent, by the local clock. None until the first
-        # Pong.
+        self._bound_ns = 0  # a lower bound of the local clock minus the peer's
+        # When the Ping that gave `_bound_ns` was sent, by the local clock; None before any Pong.
         self._pinged: Reading | None = None
 
     @property

@@ -74,6 +74,7 @@ class Opening:
     reason: str
 
 
+@dataclass(eq=False)
 class LinkOpener:
     """Opens links for one mesh.
 
@@ -81,26 +82,17 @@ class LinkOpener:
     The mesh clears it when a link opens.
     """
 
-    def __init__(
-        self,
-        identity: LocalIdentity,
-        settings: MeshSettings,
-        registry: LinkRegistry,
-        warnings: RateLimitedLog,
-        token_bytes: Callable[[int], bytes],
-        clock: MonotonicClock,
-        on_copy: CopyCallback,
-        security: LinkSecurity | None,
-    ) -> None:
+    _identity: LocalIdentity
+    _settings: MeshSettings
+    _registry: LinkRegistry
+    _warnings: RateLimitedLog
+    _token_bytes: Callable[[int], bytes]
+    _clock: MonotonicClock
+    _on_copy: CopyCallback
+    _security: LinkSecurity | None
+
+    def __post_init__(self) -> None:
         self.failed_dials: dict[str, str] = {}
-        self._identity = identity
-        self._settings = settings
-        self._registry = registry
-        self._warnings = warnings
-        self._token_bytes = token_bytes
-        self._clock = clock
-        self._on_copy = on_copy
-        self._security = security
         # a peer has refused this process as a copy, and no peer has accepted it since then
         self._is_copy = False
         # for each node id with which a refused copy asks for a link: the time of its first attempt
@@ -128,10 +120,7 @@ class LinkOpener:
                 del self._own_dials[one]
 
     async def _open(
-        self,
-        connect: Callable[[], Awaitable[Transport]],
-        remote: str,
-        own_dial: trio.Event | None,
+        self, connect: Callable[[], Awaitable[Transport]], remote: str, own_dial: trio.Event | None
     ) -> Opening:
         is_dialled = own_dial is not None
         handshake = Handshake(
@@ -150,12 +139,9 @@ class LinkOpener:
                     return Opening(None, None, "joined")
                 return await self._shake_hands(handshake, transport, remote, own_dial)
         except trio.TooSlowError:
-            reason, detail = (
-                "timeout",
-                f"no answer within {self._settings.handshake_timeout_ms} ms"
-                if transport is None
-                else "the handshake took too long",
-            )
+            reason, detail = "timeout", "the handshake took too long"
+            if transport is None:
+                detail = f"no answer within {self._settings.handshake_timeout_ms} ms"
         except HandshakeRefused as error:
             reason, detail = error.reason, str(error)
             addresses = error.addresses
@@ -194,11 +180,7 @@ class LinkOpener:
         )
 
     async def _shake_hands(
-        self,
-        handshake: Handshake,
-        transport: Transport,
-        remote: str,
-        own_dial: trio.Event | None,
+        self, handshake: Handshake, transport: Transport, remote: str, own_dial: trio.Event | None
     ) -> Opening:
         began_at = trio.current_time()
         is_dialled = own_dial is not None

@@ -67,7 +67,6 @@ class LinkRegistry:
         return self._sessions.get(node)
 
     def all(self) -> list[RegisteredLink]:
-        """Return all present sessions."""
         return list(self._sessions.values())
 
     def is_full_for(self, node: NodeId) -> bool:

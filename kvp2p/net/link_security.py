@@ -1,6 +1,6 @@
-"""Encrypts new connections between nodes, before the websocket upgrade.
+"""Encrypts new connections between nodes, and turns HTTP clients away from the mesh port.
 
-Decides: how problems with certificates are reported.
+Decides: what happens before the websocket upgrade, and how problems with certificates are reported.
 Keeps true: a node always dials with TLS. It reads an incoming connection without TLS only to say
 what is wrong: `objection` refuses the link.
 In and out: TCP connections in, encrypted streams out. `server/node/certificates.py` implements
@@ -22,6 +22,10 @@ from kvp2p.net.handshake import Refusal
 from kvp2p.net.tcp import PeerCertificate, TcpStream
 from kvp2p.net.tls.contexts import TLS_FIRST_BYTE
 
+# How long to read on after the response. If a connection is closed while received bytes are unread,
+# the client may lose the response. Guess.
+_READ_ON_SECONDS: Final = 1.0
+
 
 class LinkSecurity(Protocol):
     """What the cluster has decided about certificates, as far as this node knows."""
@@ -29,14 +33,12 @@ class LinkSecurity(Protocol):
     @property
     def server_context(self) -> ssl.SSLContext:
         """The settings for incoming links."""
-        ...
 
     def client_context(self, node: NodeId | None) -> ssl.SSLContext:
         """Return the settings for a link to a node.
 
         `node` is None if only a URL is known, and not which node has it.
         """
-        ...
 
     def objection(
         self, node: NodeId, certificate: PeerCertificate | None, *, is_dialled: bool
@@ -46,7 +48,6 @@ class LinkSecurity(Protocol):
         `certificate` is None if the link is not encrypted. `is_dialled` says whether this node has
         opened the connection.
         """
-        ...
 
     async def admit(
         self, secret: bytes, node: NodeId, public_key: bytes, remote: str
@@ -56,12 +57,10 @@ class LinkSecurity(Protocol):
         `remote` is the address of the new machine, for logs. Raises RequestError if the cluster
         does not admit it.
         """
-        ...
 
     @property
     def authority_certificate(self) -> str:
         """The certificate of the cluster's authority, in PEM."""
-        ...
 
 
 async def secure_incoming(
@@ -111,20 +110,11 @@ async def _start_tls(tcp: TcpStream, context: ssl.SSLContext, *, server_side: bo
         raise LinkClosed(f"no encrypted link is possible: {error}") from error
 
 
-# --- Answers HTTP clients that use the mesh port instead of the data port.
-#
-# Keeps true: a node that dials is never answered here, because its request asks for a websocket.
-# In and out: a new connection in. An HTTP client gets an error with the URLs of the other ports.
-
-# How long to read on after the response. If a connection is closed while received bytes are unread,
-# the client may lose the response. Guess.
-_READ_ON_SECONDS: Final = 1.0
-
-
 async def reject_http_client(stream: TcpStream, other_ports: str) -> None:
     """Answer an HTTP client, and raise LinkClosed. Do nothing if the client may be a node.
 
-    The error message for the client ends with `other_ports`, which says where the other ports are.
+    A node that dials is never answered here, because its request asks for a websocket. The error
+    message for the client ends with `other_ports`, which says where the other ports are.
     """
     try:
         first = await stream.peek()

@@ -1,4 +1,4 @@
-"""A TCP stream, with or without TLS, that needs less processor time than trio's own.
+"""TCP for the mesh: listeners, and a stream with optional TLS that is cheaper than trio's own.
 
 trio's own stream lets other tasks run after each call, even if the call did not have to wait. For
 links with thousands of small payloads a second, that took a tenth of a node's processor time.
@@ -154,27 +154,22 @@ class TcpStream(CountingStream):
         return trio.BrokenResourceError(f"the socket cannot be {done}: {error}")
 
 
-# --- The network as the mesh uses it: TCP listeners and connections. Simulations replace it.
-#
-# Keeps true: every failure is an OSError, or a UnicodeError for an impossible host name.
-
-
 class Sockets(Protocol):
-    """The mesh's interface to the network."""
+    """The mesh's interface to the network. Simulations replace it.
+
+    Every failure is an OSError, or a UnicodeError for an impossible host name.
+    """
 
     async def listen(
         self, address: str, port: int
     ) -> tuple[int, list[trio.abc.Listener[trio.abc.Stream]]]:
         """Listen, and return the port and its listeners. For `port` 0 the system chooses a port."""
-        ...
 
     async def dial(self, host: str, port: int, dial_from: str | None) -> trio.abc.Stream:
         """Connect to a host. `dial_from` is the local address to use. None allows any address."""
-        ...
 
     def remote_of(self, stream: trio.abc.Stream) -> str:
         """Return the remote address of a connection, for logs."""
-        ...
 
 
 class TcpSockets:

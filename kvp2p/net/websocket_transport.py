@@ -46,6 +46,8 @@ CLOSE_GRACE_SECONDS: Final = 0.25  # time limit for the closing handshake; guess
 CODE_NORMAL, CODE_PROTOCOL_ERROR = 1000, 1002  # RFC 6455, section 7.4.1
 _REASON_CHARS_MAX: Final = 100  # RFC 6455: at most 123 bytes
 _CODE_TOO_BIG: Final = 1009
+# What the library raises when the connection has ended.
+_BROKEN = (ConnectionClosed, ProtocolError, trio.BrokenResourceError, trio.ClosedResourceError)
 
 _log = structlog.get_logger("kvp2p.mesh")
 
@@ -75,7 +77,6 @@ class Transport:
 
     @property
     def is_encrypted(self) -> bool:
-        """Whether the connection uses TLS."""
         return isinstance(self._stream, CountingStream) and self._stream.is_encrypted
 
     @property
@@ -88,12 +89,7 @@ class Transport:
         self._is_sending = True
         try:
             await self._websocket.send_message(payload)
-        except (
-            ConnectionClosed,
-            ProtocolError,
-            trio.BrokenResourceError,
-            trio.ClosedResourceError,
-        ) as error:
+        except _BROKEN as error:
             raise LinkClosed(self._closing_reason()) from error
         # Do not move this to a `finally`. If the payload was not sent completely, the flag must
         # stay set, so that `close` skips the closing handshake.
@@ -153,12 +149,7 @@ class Transport:
             if not self._is_sending:
                 with trio.move_on_after(CLOSE_GRACE_SECONDS, shield=True):
                     await self._websocket.aclose(code, ascii_reason)
-        except (
-            ConnectionClosed,
-            ProtocolError,
-            trio.BrokenResourceError,
-            trio.ClosedResourceError,
-        ) as error:
+        except _BROKEN as error:
             _log.debug("close_failed", error=repr(error))
         finally:
             self._reader.stop()
@@ -271,12 +262,7 @@ async def _upgrade(
         try:
             transport = Transport(await wrap(cast("trio.Nursery", reader)), stream, reader)
             return transport
-        except (
-            ConnectionClosed,
-            ProtocolError,
-            trio.BrokenResourceError,
-            trio.ClosedResourceError,
-        ) as error:
+        except _BROKEN as error:
             raise LinkClosed("the connection was lost during the upgrade") from error
         finally:
             if transport is None:

@@ -15,7 +15,7 @@ import os
 import signal
 import threading
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -39,6 +39,8 @@ REQUESTS_DRAIN_SECONDS = STOP_SECONDS - NODE_STOP_SECONDS
 EXIT_ORPHANED = 75  # EX_TEMPFAIL of sysexits.h: the supervisor has ended
 EXIT_FATAL = 78  # EX_CONFIG: a restart cannot help, so the supervisor stops the node
 EXIT_FAILED = 70  # EX_SOFTWARE: the supervisor restarts the child
+
+_SELF = Path("/proc/self")
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,8 +66,23 @@ class ChildProcess:
     ready_fd: int
 
     def show_in_ps(self, node: str) -> None:
-        """Show the names of the node and of this process in `ps`, as in `kvp2p n1 gateway-2`."""
-        show_title(f"kvp2p {node} {self.name}", f"kvp2p {self.name.partition('-')[0]}")
+        """Show the names of the node and of this process in `ps`, as in `kvp2p n1 gateway-2`.
+
+        Without this, all processes of a node have the command line of the supervisor. The title
+        replaces it in the memory of this process, where the kernel reads it (Linux, proc(5)). A
+        longer title is cut off. Do nothing on a system that does not allow it.
+        """
+        title = f"kvp2p {node} {self.name}"
+        short = f"kvp2p {self.name.partition('-')[0]}"  # 15 bytes at most
+        with suppress(OSError):
+            (_SELF / "comm").write_text(short, encoding="ascii")
+            # The name of the process is in parentheses and may contain spaces, so split only the
+            # text after it. Fields 48 and 49 are the addresses of the command line's start and end.
+            fields = (_SELF / "stat").read_text(encoding="ascii").rpartition(")")[2].split()
+            start, end = int(fields[45]), int(fields[46])
+            with (_SELF / "mem").open("r+b", buffering=0) as memory:
+                memory.seek(start)
+                memory.write(title.encode("ascii")[: end - start - 1].ljust(end - start, b"\0"))
 
     def announce_ready(self) -> None:
         """Tell the supervisor that this process is ready to serve. Later calls do nothing."""
@@ -123,30 +140,3 @@ def _exit_at_end_of_file(descriptor: int) -> None:
         pass
     # No clean-up is needed: the store is consistent even if the process ends during a write [I4].
     os._exit(EXIT_ORPHANED)
-
-
-# --- What `ps` and `top` show for a process.
-#
-# Without this, all processes of a node have the command line of the supervisor that forked them.
-# In and out: a title in. It replaces the command line in the memory of this process, where the
-# kernel reads it (Linux, proc(5)). A title that is longer than the command line is cut off.
-
-_SELF = Path("/proc/self")
-
-
-def show_title(title: str, short: str) -> None:
-    """Show `title` as the command line of this process, and `short` as its name.
-
-    The name has 15 bytes at most. Do nothing on a system that does not allow it.
-    """
-    try:
-        (_SELF / "comm").write_text(short, encoding="ascii")
-        # The name of the process is in parentheses and may contain spaces, so split only the text
-        # after it. Fields 48 and 49 are the addresses where the command line begins and ends.
-        fields = (_SELF / "stat").read_text(encoding="ascii").rpartition(")")[2].split()
-        start, end = int(fields[45]), int(fields[46])
-        with (_SELF / "mem").open("r+b", buffering=0) as memory:
-            memory.seek(start)
-            memory.write(title.encode("ascii")[: end - start - 1].ljust(end - start, b"\0"))
-    except OSError:
-        return

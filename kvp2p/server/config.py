@@ -74,7 +74,6 @@ class StoreSettings:
     history_bytes_max: int = HISTORY_BYTES_DEFAULT
 
     def __post_init__(self) -> None:
-        """Check all values."""
         _require_range("map_bytes", self.map_bytes, MAP_BYTES_MIN, MAP_BYTES_MAX)
         _require_range("history_bytes_max", self.history_bytes_max, 0, MAP_BYTES_MAX)
 
@@ -104,7 +103,6 @@ class HttpSettings:
     cors_origins: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
-        """Check all values."""
         _require_range("connections_max", self.connections_max, 1, 65_536)
         for name in ("head_timeout_seconds", "body_timeout_seconds", "idle_timeout_seconds"):
             _require_range(name, getattr(self, name), 0.1, 3_600)
@@ -185,7 +183,6 @@ class NodeConfig:
     audit: AuditSettings = field(default_factory=AuditSettings)
 
     def __post_init__(self) -> None:
-        """Check all values, and that they fit together."""
         if not self.directory.is_absolute():
             raise ConfigError(f"directory must be absolute, not {str(self.directory)!r}")
         _require_host("host", self.host)
@@ -264,7 +261,6 @@ class NodeConfig:
 
     @property
     def console_url(self) -> str:
-        """The advertised URL of the console."""
         return self.api_url + CONSOLE_PATH
 
     @property

@@ -51,12 +51,6 @@ with _without_rich_and_asyncio():
     import structlog
 
 get_logger = structlog.get_logger
-_LEVELS = {
-    "debug": logging.DEBUG,
-    "info": logging.INFO,
-    "warning": logging.WARNING,
-    "error": logging.ERROR,
-}
 
 
 def configure(level: str, form: str, process: str, stream: TextIO | None = None) -> None:
@@ -67,6 +61,7 @@ def configure(level: str, form: str, process: str, stream: TextIO | None = None)
     stderr by default. Warnings and errors of libraries use the same output.
     """
     target = sys.stderr if stream is None else stream
+    level_number = logging.getLevelNamesMapping()[level.upper()]
 
     def name_process(_logger: object, _method: str, event: EventDict) -> EventDict:
         event["process"] = process
@@ -96,7 +91,7 @@ def configure(level: str, form: str, process: str, stream: TextIO | None = None)
         ]
     structlog.configure(
         processors=[*shared, *last],
-        wrapper_class=structlog.make_filtering_bound_logger(_LEVELS[level]),
+        wrapper_class=structlog.make_filtering_bound_logger(level_number),
         logger_factory=lambda *names: _LineLogger(target, names[0] if names else "kvp2p"),
         # Loggers must not keep their first configuration, because a child process configures them
         # again after the fork.
@@ -104,7 +99,7 @@ def configure(level: str, form: str, process: str, stream: TextIO | None = None)
     )
     # hypercorn, trio-websocket and other libraries use the standard library's logging.
     logging.root.handlers = [_Bridge()]
-    logging.root.setLevel(max(logging.WARNING, _LEVELS[level]))
+    logging.root.setLevel(max(logging.WARNING, level_number))
 
 
 class _LineLogger:

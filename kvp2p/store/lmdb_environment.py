@@ -1,4 +1,4 @@
-"""Opening LMDB files.
+"""Opening LMDB files, and their tables in one transaction.
 
 Decides: the options of each LMDB environment, and which kvp2p error each LMDB error becomes.
 Keeps true
@@ -22,6 +22,7 @@ import resource
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -82,13 +83,14 @@ def full_disk_advice(directory: Path) -> str:
     return "is on a full disk; free some space there"
 
 
-def translate(error: lmdb.Error, where: Path, free: Callable[[], int]) -> StoreError:
+def translate(error: lmdb.Error, where: Path, free: Callable[[], int] | None = None) -> StoreError:
     """Return the kvp2p error for an LMDB error. The failed transaction has changed nothing.
 
     LMDB reports a full disk as `Input/output error` after a partial write. So this function looks
     at the free space to tell a full disk from a failing one. A file size limit counts as a full
-    disk.
+    disk. `free` replaces `free_bytes`.
     """
+    free = free or partial(free_bytes, where)
     code = getattr(error, "code", 0)
     if isinstance(error, lmdb.MapFullError):
         return StoreFull(
@@ -263,7 +265,7 @@ def _open_file(directory: Path, map_bytes: int, *, readonly: bool) -> lmdb.Envir
             lib_version=LIB_VERSION,
         )
     except lmdb.Error as error:
-        raise translate(error, directory, lambda: free_bytes(directory)) from error
+        raise translate(error, directory) from error
 
 
 def _open_tables(environment: Environment) -> None:
@@ -283,18 +285,11 @@ def _open_tables(environment: Environment) -> None:
             name: handle.open_db(name.encode(), create=False) for name in TABLE_NAMES
         }
     except lmdb.Error as error:
-        raise translate(
-            error, environment.directory, lambda: free_bytes(environment.directory)
-        ) from error
-
-
-# --- The tables of a store in one LMDB transaction.
-#
-# In and out: errors of LMDB are raised unchanged. The owner of the transaction translates them.
+        raise translate(error, environment.directory) from error
 
 
 class LmdbTables:
-    """The tables in one LMDB transaction."""
+    """The tables in one LMDB transaction. The owner of the transaction translates LMDB's errors."""
 
     __slots__ = ("_handles", "_transaction")
 

@@ -19,7 +19,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from types import TracebackType
 from typing import Any, Self, cast
 
 import lmdb
@@ -57,7 +56,7 @@ class LmdbStore:
     history_bytes_max = HISTORY_BYTES_DEFAULT
 
     def __init__(
-        self, environment: Environment, free: Callable[[], int], *, replaces_damage: bool = True
+        self, environment: Environment, free: Callable[[], int], *, replaces_damage: bool
     ) -> None:
         """Use `create` or `open` instead. `free` returns by how many bytes the store can grow;
         tests replace it.
@@ -65,9 +64,10 @@ class LmdbStore:
         An encrypted value that is damaged raises StoreCorrupt, or with `replaces_damage` becomes
         another value that is recognised as damaged (`encryption/encrypted_tables.py`).
         """
-        self._environment = environment
+        self.environment = environment  # `Replica` uses it directly, which is faster than `read`
+        self.directory = environment.directory
         self._free = free
-        self._decoded: Decoded = {}
+        self.decoded: Decoded = {}  # all read transactions share this cache
         # The number of the last write transaction of this store, and its cache. Both are in one
         # attribute, so that a thread that has just committed cannot mix them with those of another.
         self._cache: tuple[int, WriteCache] | None = None
@@ -99,16 +99,14 @@ class LmdbStore:
                     name: handle.open_db(name.encode(), txn=transaction) for name in TABLE_NAMES
                 }
                 initialize_store(
-                    LmdbTables(transaction, handles),
-                    identity,
-                    bootstrapped=bootstrapped,
+                    LmdbTables(transaction, handles), identity, bootstrapped=bootstrapped
                 )
             # LMDB has synced the file, but not the directories that lead to it. If these are not
             # synced, a crash can lose the file.
             for made in (directory, directory.parent):
                 sync_directory(made)
         except lmdb.Error as error:
-            raise translate(error, directory, lambda: free_bytes(directory)) from error
+            raise translate(error, directory) from error
         except OSError as error:
             raise StoreError(f"no store can be created in {directory}: {error}") from error
         finally:
@@ -135,9 +133,8 @@ class LmdbStore:
         """
         directory = Path(path).absolute()
         environment = open_environment(directory, map_bytes, readonly=readonly)
-        store = cls(
-            environment, free or (lambda: free_bytes(directory)), replaces_damage=not readonly
-        )
+        free = free or (lambda: free_bytes(directory))
+        store = cls(environment, free, replaces_damage=not readonly)
         try:
             with store.read():  # needs the master key
                 return store
@@ -145,28 +142,13 @@ class LmdbStore:
             store.close()
             raise
 
-    @property
-    def directory(self) -> Path:
-        """The directory of the store."""
-        return self._environment.directory
-
-    @property
-    def environment(self) -> Environment:
-        """The LMDB environment. `Replica` uses it directly, because this is faster than `read`."""
-        return self._environment
-
-    @property
-    def decoded(self) -> Decoded:
-        """The cache of decoded values of the table `meta`. All read transactions share it."""
-        return self._decoded
-
     def translated(self, error: lmdb.Error) -> StoreError:
         """Return the kvp2p error for an LMDB error of this store."""
         return translate(error, self.directory, self._free)
 
     def tables(self, transaction: lmdb.Transaction[Any]) -> LmdbTables:
         """Return the tables in a transaction, with decrypted values. Raises MasterKeyError."""
-        handles = self._environment.tables
+        handles = self.environment.tables
         ring = transaction.get(RING_NAME, None, handles[META])
         if ring is None:
             return LmdbTables(transaction, handles)
@@ -183,7 +165,7 @@ class LmdbStore:
 
         It is b"" when all rows are encrypted, so that no row is below it.
         """
-        ring = transaction.get(RING_NAME, None, self._environment.tables[META])
+        ring = transaction.get(RING_NAME, None, self.environment.tables[META])
         return ENCRYPTED_START if ring is None or decode_ring(ring).has_plain else b""
 
     def decrypt_row(
@@ -208,10 +190,10 @@ class LmdbStore:
         try:
             transaction = cast(
                 "lmdb.Transaction[bytes]",
-                self._environment.handle.begin(buffers=cast("Any", views)),
+                self.environment.handle.begin(buffers=cast("Any", views)),
             )
             try:
-                yield StoreReadTransaction(self.tables(transaction), self._decoded)
+                yield StoreReadTransaction(self.tables(transaction), self.decoded)
             finally:
                 transaction.abort()
         except lmdb.Error as error:
@@ -235,7 +217,7 @@ class LmdbStore:
                 f"{STORE_RESERVE_BYTES >> 20} MiB are left, and only deletes may use them"
             )
         try:
-            transaction = self._environment.handle.begin(write=True)
+            transaction = self.environment.handle.begin(write=True)
             is_open = True
             try:
                 # LMDB numbers commits without gaps. Use the cache only if it is from the last
@@ -279,33 +261,32 @@ class LmdbStore:
     def bytes_in_use(self) -> int:
         """Return the size of all pages that are in use now."""
         try:
-            with self._environment.handle.begin() as transaction:
-                return self._environment.bytes_in_use(transaction)
+            with self.environment.handle.begin() as transaction:
+                return self.environment.bytes_in_use(transaction)
         except lmdb.Error as error:
             raise self.translated(error) from error
 
     def reader_check(self) -> int:
         """Free the reader slots of processes that have ended. Return the number of these slots."""
         try:
-            return self._environment.handle.reader_check()
+            return self.environment.handle.reader_check()
         except lmdb.Error as error:
             raise self.translated(error) from error
 
     def check_in_place(self) -> None:
         """Raise StoreError if the open file was removed or replaced."""
-        if self._is_closed or file_key(self.directory) != self._environment.file:
+        if self._is_closed or file_key(self.directory) != self.environment.file:
             raise StoreError(
                 f"{self.directory / DATA_FILE} was removed or replaced; open the store again"
             )
 
     def used_bytes(self) -> int:
         """Return the size of all pages that were ever in use: the size of the file."""
-        return (self._environment.handle.info()["last_pgno"] + 1) * self.page_bytes
+        return (self.environment.handle.info()["last_pgno"] + 1) * self.page_bytes
 
     @property
     def page_bytes(self) -> int:
-        """The size of a page of the file."""
-        return self._environment.handle.stat()["psize"]
+        return self.environment.handle.stat()["psize"]
 
     def free_bytes(self) -> int:
         """Return by how many bytes the file can grow."""
@@ -315,15 +296,10 @@ class LmdbStore:
         """Close the file. All transactions must have ended."""
         if not self._is_closed:
             self._is_closed = True
-            self._environment.release()
+            self.environment.release()
 
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()

@@ -23,35 +23,8 @@ from kvp2p.core.transaction.store_port import (
     Purged,
     TermVote,
 )
-from kvp2p.store.tables import history, meta
-from kvp2p.store.tables.layout import (
-    CHUNKS,
-    CONTENT_MARK,
-    EXPIRY,
-    HASH_BYTES,
-    HASHES,
-    JOURNAL,
-    LOG,
-    LONG_KEYS,
-    MARKER_BYTES,
-    META,
-    PENDING,
-    ROWS,
-    STAGING,
-    STATE_MARK,
-    TAIL,
-    TOMBSTONES,
-    ReadableTables,
-    decode_chunk_state,
-    decode_keyed_row,
-    decode_pending,
-    decode_tail_entry,
-    decode_totals,
-    long_key,
-    scan_rows,
-    split_key,
-    sum_hashes,
-)
+from kvp2p.store.tables import history, layout, meta
+from kvp2p.store.tables.layout import MARKER_BYTES, META, ROWS, ReadableTables, scan_rows, split_key
 from kvp2p.store.tables.meta import Decoded, Field, cached_field
 
 T = TypeVar("T")
@@ -63,19 +36,14 @@ class StoreReadTransaction:
     `decoded` caches the decoded values of the table `meta`. All readers of the store share it.
     """
 
-    __slots__ = ("_decoded", "_tables")
+    __slots__ = ("_decoded", "tables")
 
     def __init__(self, tables: ReadableTables, decoded: Decoded) -> None:
-        self._tables = tables
+        self.tables = tables  # public for code that works on the layout of the store
         self._decoded = decoded
 
-    @property
-    def tables(self) -> ReadableTables:
-        """The tables, for code that checks the layout of the store."""
-        return self._tables
-
     def _fact(self, field: Field[T]) -> T:
-        return cached_field(field, self._tables.get(META, field.name), self._decoded)
+        return cached_field(field, self.tables.get(META, field.name), self._decoded)
 
     @property
     def identity(self) -> Identity:
@@ -94,7 +62,9 @@ class StoreReadTransaction:
 
     @property
     def tail(self) -> Tail:
-        entries = tuple(decode_tail_entry(*stored) for stored in self._tables.scan(TAIL))
+        entries = tuple(
+            layout.decode_tail_entry(*stored) for stored in self.tables.scan(layout.TAIL)
+        )
         return Tail(self.position, entries, sum(entry.size() for entry in entries))
 
     @property
@@ -150,21 +120,21 @@ class StoreReadTransaction:
 
     def _row_at(self, full_key: bytes) -> bytes | None:
         if len(full_key) < MARKER_BYTES:
-            return self._tables.get(ROWS, full_key)
-        return self._tables.get(LONG_KEYS, long_key(full_key))
+            return self.tables.get(ROWS, full_key)
+        return self.tables.get(layout.LONG_KEYS, layout.long_key(full_key))
 
     def rows(
         self, namespace: NamespaceId, start: bytes = b"", after: bytes | None = None
     ) -> Iterator[tuple[bytes, bytes]]:
         first = namespace + (start if after is None else after)
-        for full_key, row in scan_rows(self._tables, first, after=after is not None):
+        for full_key, row in scan_rows(self.tables, first, after=after is not None):
             if full_key[:ID_BYTES] != namespace:
                 return
             yield full_key[ID_BYTES:], row
 
     def all_rows(self, after: RowKey | None = None) -> Iterator[KeyedRow]:
         first = b"" if after is None else after[0] + after[1]
-        for full_key, row in scan_rows(self._tables, first, after=after is not None):
+        for full_key, row in scan_rows(self.tables, first, after=after is not None):
             yield NamespaceId(full_key[:ID_BYTES]), full_key[ID_BYTES:], row
 
     @property
@@ -172,78 +142,69 @@ class StoreReadTransaction:
         return self.history_totals.kept
 
     def replaced_rows(self, row_key: RowKey, newest: Version) -> Iterator[bytes]:
-        return history.replaced_rows(self._tables, row_key[0] + row_key[1], newest)
+        return history.replaced_rows(self.tables, row_key[0] + row_key[1], newest)
 
     def positions(self, after: Version) -> Iterator[tuple[Version, RowKey]]:
-        for position, full_key in self._tables.scan(LOG, after, after=True):
+        for position, full_key in self.tables.scan(layout.LOG, after, after=True):
             yield Version(bytes(position)), split_key(full_key)
 
     def journal_rows(self, after: Version = VERSION_ZERO) -> Iterator[KeyedRow]:
-        for _, raw in self._tables.scan(JOURNAL, after + b"\xff" * HASH_BYTES, after=True):
+        for _, raw in self.tables.scan(
+            layout.JOURNAL, after + b"\xff" * layout.HASH_BYTES, after=True
+        ):
             if raw:  # an encrypted row that is damaged reads as empty
-                yield decode_keyed_row(raw)
+                yield layout.decode_keyed_row(raw)
 
     @property
     def journal_size(self) -> int:
-        return self._tables.count(JOURNAL)
+        return self.tables.count(layout.JOURNAL)
 
     @property
     def log_positions(self) -> int:
-        return self._tables.count(LOG)
+        return self.tables.count(layout.LOG)
 
     @property
     def tombstones(self) -> int:
-        return self._tables.count(TOMBSTONES)
+        return self.tables.count(layout.TOMBSTONES)
 
     def expiring(self, after: bytes = b"") -> Iterator[tuple[bytes, RowKey]]:
-        for place, full_key in self._tables.scan(EXPIRY, after, after=bool(after)):
+        for place, full_key in self.tables.scan(layout.EXPIRY, after, after=bool(after)):
             yield bytes(place), split_key(full_key)
 
     def tombstones_by_version(self) -> Iterator[tuple[Version, RowKey]]:
-        for place, full_key in self._tables.scan(TOMBSTONES):
+        for place, full_key in self.tables.scan(layout.TOMBSTONES):
             yield Version(place[:VERSION_BYTES]), split_key(full_key)
 
     def chunk(self, chunk: ChunkId) -> bytes | None:
-        return self._tables.get(CHUNKS, chunk + CONTENT_MARK)
+        return self.tables.get(layout.CHUNKS, chunk + layout.CONTENT_MARK)
 
     def chunk_state(self, chunk: ChunkId) -> ChunkState | None:
-        raw = self._tables.get(CHUNKS, chunk + STATE_MARK)
-        return None if raw is None else decode_chunk_state(raw)
-
-    def chunk_states(self) -> Iterator[tuple[ChunkId, ChunkState, bytes | None]]:
-        """Iterate over the id, state and content of each chunk that has a state.
-
-        A chunk that has not arrived yet has no content. Only checks of a whole store need this
-        method.
-        """
-        for entry_key, raw in self._tables.scan(CHUNKS):
-            if entry_key[32:] == STATE_MARK:
-                chunk = ChunkId(bytes(entry_key[:32]))
-                yield chunk, decode_chunk_state(raw), self.chunk(chunk)
+        raw = self.tables.get(layout.CHUNKS, chunk + layout.STATE_MARK)
+        return None if raw is None else layout.decode_chunk_state(raw)
 
     def is_staged(self, chunk: ChunkId) -> bool:
-        return self._tables.get(STAGING, chunk) is not None
+        return self.tables.get(layout.STAGING, chunk) is not None
 
     def staged(self) -> Iterator[ChunkId]:
-        for chunk, _ in self._tables.scan(STAGING):
+        for chunk, _ in self.tables.scan(layout.STAGING):
             yield ChunkId(chunk)
 
     def pending(self, version: Version) -> PendingRow | None:
-        raw = self._tables.get(PENDING, version)
-        return None if raw is None else decode_pending(version, raw)
+        raw = self.tables.get(layout.PENDING, version)
+        return None if raw is None else layout.decode_pending(version, raw)
 
     def pending_rows(self) -> Iterator[PendingRow]:
-        for version, raw in self._tables.scan(PENDING):
-            yield decode_pending(version, raw)
+        for version, raw in self.tables.scan(layout.PENDING):
+            yield layout.decode_pending(version, raw)
 
     def totals(self, namespace: NamespaceId) -> NamespaceTotals | None:
-        raw = self._tables.get(HASHES, namespace)
-        return None if raw is None else decode_totals(raw)
+        raw = self.tables.get(layout.HASHES, namespace)
+        return None if raw is None else layout.decode_totals(raw)
 
     def all_totals(self) -> Iterator[tuple[NamespaceId, NamespaceTotals]]:
-        for namespace, raw in self._tables.scan(HASHES):
-            yield NamespaceId(namespace), decode_totals(raw)
+        for namespace, raw in self.tables.scan(layout.HASHES):
+            yield NamespaceId(namespace), layout.decode_totals(raw)
 
     @property
     def state_hash(self) -> int:
-        return sum_hashes(totals for _, totals in self.all_totals())
+        return layout.sum_hashes(totals for _, totals in self.all_totals())

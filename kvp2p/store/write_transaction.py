@@ -11,6 +11,7 @@ and changed totals of namespaces stay in memory until `flush` writes them.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
 from kvp2p.core.data.admission import Credentials
@@ -29,41 +30,22 @@ from kvp2p.core.transaction.store_port import (
     TermVote,
 )
 from kvp2p.store.read_transaction import StoreReadTransaction
-from kvp2p.store.tables import history, meta
+from kvp2p.store.tables import history, layout, meta
 from kvp2p.store.tables.layout import (
-    CHUNKS,
-    CONTENT_MARK,
-    EXPIRY,
-    HASH_BYTES,
-    HASHES,
-    JOURNAL,
     LOG,
-    LONG_KEYS,
     MARKER_BYTES,
     META,
     NEVER,
-    PENDING,
     ROWS,
-    STAGING,
-    STATE_MARK,
-    TAIL,
-    TOMBSTONES,
     WritableTables,
-    encode_chunk_state,
-    encode_keyed_row,
-    encode_tail_entry,
-    encode_totals,
-    journal_key,
-    long_key,
     short_hash,
-    sum_hashes,
-    tombstone_key,
 )
 from kvp2p.store.tables.meta import Field, decode_field
 
 T = TypeVar("T")
 
 
+@dataclass(slots=True)
 class WriteCache:
     """The decoded values of the table `meta`, the tail, and the totals of the namespaces.
 
@@ -71,13 +53,10 @@ class WriteCache:
     the cache, because it may hold uncommitted changes.
     """
 
-    __slots__ = ("facts", "state_hash", "tail", "totals")
-
-    def __init__(self) -> None:
-        self.facts: dict[bytes, Any] = {}
-        self.totals: dict[NamespaceId, NamespaceTotals] | None = None  # in byte order
-        self.tail: Tail | None = None
-        self.state_hash = 0  # the sum of the hashes in `totals`
+    facts: dict[bytes, Any] = field(default_factory=dict)
+    totals: dict[NamespaceId, NamespaceTotals] | None = None  # in byte order
+    tail: Tail | None = None
+    state_hash: int = 0  # the sum of the hashes in `totals`
 
 
 class StoreWriteTransaction(StoreReadTransaction):
@@ -98,7 +77,7 @@ class StoreWriteTransaction(StoreReadTransaction):
 
     def __init__(self, tables: WritableTables, cache: WriteCache, history_bytes_max: int) -> None:
         super().__init__(tables, {})
-        self._tables: WritableTables
+        self.tables: WritableTables
         self._cache = cache
         self._history_bytes_max = history_bytes_max
         self._replaced: list[tuple[bytes, int]] = []  # in the history, but not in its queue yet
@@ -109,15 +88,10 @@ class StoreWriteTransaction(StoreReadTransaction):
         # row, and the row of its namespace, several times.
         self._rows: dict[bytes, bytes | None] = {}
 
-    @property
-    def tables(self) -> WritableTables:
-        """The tables, for code that works on the layout of the store."""
-        return self._tables
-
     def _fact(self, field: Field[T]) -> T:
         facts = self._cache.facts
         if field.name not in facts:
-            facts[field.name] = decode_field(field, self._tables.get(META, field.name))
+            facts[field.name] = decode_field(field, self.tables.get(META, field.name))
         value: T = facts[field.name]
         return value
 
@@ -129,7 +103,7 @@ class StoreWriteTransaction(StoreReadTransaction):
         totals = self._cache.totals
         if totals is None:
             totals = self._cache.totals = dict(super().all_totals())
-            self._cache.state_hash = sum_hashes(totals.values())
+            self._cache.state_hash = layout.sum_hashes(totals.values())
         return totals
 
     def _row_at(self, full_key: bytes) -> bytes | None:
@@ -152,11 +126,11 @@ class StoreWriteTransaction(StoreReadTransaction):
         rows = self._rows
         before = rows[full_key] if full_key in rows else self._row_at(full_key)
         if len(full_key) < MARKER_BYTES:
-            self._tables.put(ROWS, full_key, row)
+            self.tables.put(ROWS, full_key, row)
         else:
             if before is None:
-                self._tables.put(ROWS, full_key[:MARKER_BYTES], b"")
-            self._tables.put(LONG_KEYS, long_key(full_key), row)
+                self.tables.put(ROWS, full_key[:MARKER_BYTES], b"")
+            self.tables.put(layout.LONG_KEYS, layout.long_key(full_key), row)
         rows[full_key] = row
         # Most rows have the same expiry as before, and are no tombstones.
         if (
@@ -173,12 +147,12 @@ class StoreWriteTransaction(StoreReadTransaction):
         unknown = [key for key in full_keys if key not in rows and len(key) < MARKER_BYTES]
         if unknown:
             rows.update(dict.fromkeys(unknown))
-            rows.update(self._tables.get_many(ROWS, unknown))
+            rows.update(self.tables.get_many(ROWS, unknown))
         return {key: row for key in full_keys if (row := self._row_at(key)) is not None}
 
     def put_plain_rows(self, rows: Mapping[bytes, bytes]) -> None:
         short = [row for row in rows.items() if len(row[0]) < MARKER_BYTES]
-        self._tables.put_many(ROWS, short)
+        self.tables.put_many(ROWS, short)
         if len(self._rows) + len(short) > CACHED_ROWS_MAX:
             self._rows.clear()
         self._rows.update(short)
@@ -193,49 +167,49 @@ class StoreWriteTransaction(StoreReadTransaction):
         if before is None:
             return
         if len(full_key) < MARKER_BYTES:
-            self._tables.delete(ROWS, full_key)
+            self.tables.delete(ROWS, full_key)
         else:
             self._delete_long_key(full_key)
         self._rows[full_key] = None
         self._index(full_key, before, None)
 
     def _delete_long_key(self, full_key: bytes) -> None:
-        key = long_key(full_key)
-        self._tables.delete(LONG_KEYS, key)
-        remaining = next(self._tables.scan(LONG_KEYS, key[:HASH_BYTES]), None)
-        if remaining is None or remaining[0][:HASH_BYTES] != key[:HASH_BYTES]:
-            self._tables.delete(ROWS, full_key[:MARKER_BYTES])
+        key = layout.long_key(full_key)
+        self.tables.delete(layout.LONG_KEYS, key)
+        remaining = next(self.tables.scan(layout.LONG_KEYS, key[: layout.HASH_BYTES]), None)
+        if remaining is None or remaining[0][: layout.HASH_BYTES] != key[: layout.HASH_BYTES]:
+            self.tables.delete(ROWS, full_key[:MARKER_BYTES])
 
     def _index(self, full_key: bytes, before: bytes | None, row: bytes | None) -> None:
         """Update the expiry index and the table of tombstones when `row` replaces `before`."""
         if before is not None and is_tombstone(before):
-            self._tables.delete(TOMBSTONES, tombstone_key(self._tables, before[12:32], full_key))
+            self.tables.delete(
+                layout.TOMBSTONES, layout.tombstone_key(self.tables, before[12:32], full_key)
+            )
         if row is not None and is_tombstone(row):
             version = row[12:32]  # all tombstones of an atomic write have the same one
-            is_taken = self._tables.get(TOMBSTONES, version) is not None
+            is_taken = self.tables.get(layout.TOMBSTONES, version) is not None
             place = version + short_hash(full_key) if is_taken else version
-            self._tables.put(TOMBSTONES, place, full_key)
+            self.tables.put(layout.TOMBSTONES, place, full_key)
         old = NEVER if before is None else before[4:12]
         new = NEVER if row is None else row[4:12]
         if old == new:
             return
         if old != NEVER:
-            self._tables.delete(EXPIRY, old + short_hash(full_key))
+            self.tables.delete(layout.EXPIRY, old + short_hash(full_key))
         if new != NEVER:
-            self._tables.put(EXPIRY, new + short_hash(full_key), full_key)
+            self.tables.put(layout.EXPIRY, new + short_hash(full_key), full_key)
 
     def keep_replaced(self, rows: Sequence[tuple[bytes, bytes]]) -> None:
         if self._history_bytes_max:
-            self._replaced += history.put_rows(self._tables, rows)
+            self._replaced += history.put_rows(self.tables, rows)
 
     def trim_history(self, older_than: Stamp) -> bool:
         return self._drop_history(self._history_bytes_max, older_than, HISTORY_TRIM_ROWS_MAX)
 
     def _drop_history(self, bytes_max: int, older_than: Stamp, rows_max: int) -> bool:
         before = self.history_totals
-        totals, has_more = history.drop_oldest(
-            self._tables, before, bytes_max, older_than, rows_max
-        )
+        totals, has_more = history.drop_oldest(self.tables, before, bytes_max, older_than, rows_max)
         if totals != before:
             self._set_fact(meta.HISTORY_TOTALS, totals)
         return has_more
@@ -243,7 +217,7 @@ class StoreWriteTransaction(StoreReadTransaction):
     def _enqueue_replaced(self) -> None:
         before = self.history_totals
         stamp = version_stamp(max(self.position, self.uncovered))
-        totals = history.enqueue(self._tables, before, stamp, self._replaced)
+        totals = history.enqueue(self.tables, before, stamp, self._replaced)
         self._replaced = []
         self._set_fact(meta.HISTORY_TOTALS, totals)
         # Drop no more than was added. If the limit was lowered, trims drop the rest.
@@ -252,44 +226,46 @@ class StoreWriteTransaction(StoreReadTransaction):
             self._drop_history(bytes_max, Stamp(0), rows_max=totals.kept)
 
     def put_positions(self, positions: Iterable[tuple[Version, RowKey]]) -> None:
-        self._tables.put_many(LOG, [(at, namespace + key) for at, (namespace, key) in positions])
+        self.tables.put_many(LOG, [(at, namespace + key) for at, (namespace, key) in positions])
 
     def remove_positions(self, positions: Iterable[Version]) -> None:
         for position in positions:
-            self._tables.delete(LOG, position)
+            self.tables.delete(LOG, position)
 
     def put_journal_row(self, keyed_row: KeyedRow) -> bool:
-        key = journal_key(keyed_row)
-        is_new = self._tables.get(JOURNAL, key) is None
+        key = layout.journal_key(keyed_row)
+        is_new = self.tables.get(layout.JOURNAL, key) is None
         if is_new:
-            self._tables.put(JOURNAL, key, encode_keyed_row(*keyed_row))
+            self.tables.put(layout.JOURNAL, key, layout.encode_keyed_row(*keyed_row))
         return is_new
 
     def delete_journal_row(self, keyed_row: KeyedRow) -> None:
-        self._tables.delete(JOURNAL, journal_key(keyed_row))
+        self.tables.delete(layout.JOURNAL, layout.journal_key(keyed_row))
 
     def put_chunk(self, chunk: ChunkId, content: bytes) -> None:
-        self._tables.put(CHUNKS, chunk + CONTENT_MARK, content)
+        self.tables.put(layout.CHUNKS, chunk + layout.CONTENT_MARK, content)
 
     def set_chunk_state(self, chunk: ChunkId, state: ChunkState | None) -> None:
         if state is not None:
-            self._tables.put(CHUNKS, chunk + STATE_MARK, encode_chunk_state(state))
+            self.tables.put(
+                layout.CHUNKS, chunk + layout.STATE_MARK, layout.encode_chunk_state(state)
+            )
         else:
-            self._tables.delete(CHUNKS, chunk + STATE_MARK)
-            self._tables.delete(CHUNKS, chunk + CONTENT_MARK)
+            self.tables.delete(layout.CHUNKS, chunk + layout.STATE_MARK)
+            self.tables.delete(layout.CHUNKS, chunk + layout.CONTENT_MARK)
 
     def set_staged(self, chunk: ChunkId, staged: bool) -> None:
         if staged:
-            self._tables.put(STAGING, chunk, b"")
+            self.tables.put(layout.STAGING, chunk, b"")
         else:
-            self._tables.delete(STAGING, chunk)
+            self.tables.delete(layout.STAGING, chunk)
 
     def put_pending(self, row: PendingRow) -> None:
-        raw = encode_keyed_row(row.namespace, row.key, row.since + row.shown)
-        self._tables.put(PENDING, row.version, raw)
+        raw = layout.encode_keyed_row(row.namespace, row.key, row.since + row.shown)
+        self.tables.put(layout.PENDING, row.version, raw)
 
     def delete_pending(self, version: Version) -> None:
-        self._tables.delete(PENDING, version)
+        self.tables.delete(layout.PENDING, version)
 
     def set_identity(self, identity: Identity) -> None:
         """Set the identity of a new store."""
@@ -312,17 +288,17 @@ class StoreWriteTransaction(StoreReadTransaction):
     def cut_tail(self, kept: int) -> None:
         """Keep only the first entries of the stored tail. The others are not decoded."""
         assert self._stored_tail is None, "this transaction has not changed the tail"
-        for position, _ in list(self._tables.scan(TAIL))[kept:]:
-            self._tables.delete(TAIL, position)
+        for position, _ in list(self.tables.scan(layout.TAIL))[kept:]:
+            self.tables.delete(layout.TAIL, position)
         self._cache.tail = None
 
     def _flush_tail(self, stored: Tail) -> None:
         entries = {entry.position: entry for entry in self.tail.entries}
         for entry in stored.entries:
             if entries.pop(entry.position, None) is None:
-                self._tables.delete(TAIL, entry.position)
+                self.tables.delete(layout.TAIL, entry.position)
         for position, entry in entries.items():
-            self._tables.put(TAIL, position, encode_tail_entry(entry))
+            self.tables.put(layout.TAIL, position, layout.encode_tail_entry(entry))
 
     def set_epoch(self, epoch: Epoch) -> None:
         self._set_fact(meta.EPOCH, epoch)
@@ -394,25 +370,20 @@ class StoreWriteTransaction(StoreReadTransaction):
             self._stored_tail = None
         if self._replaced:
             self._enqueue_replaced()
-        for name, field in self._changed_facts.items():
-            self._tables.put(META, name, field.encode(self._cache.facts[name]))
+        for name, fact in self._changed_facts.items():
+            self.tables.put(META, name, fact.encode(self._cache.facts[name]))
         for namespace in self._changed_totals:
             totals = self._all_totals().get(namespace)
             if totals is None:
-                self._tables.delete(HASHES, namespace)
+                self.tables.delete(layout.HASHES, namespace)
             else:
-                self._tables.put(HASHES, namespace, encode_totals(totals))
+                self.tables.put(layout.HASHES, namespace, layout.encode_totals(totals))
         self._changed_facts.clear()
         self._changed_totals.clear()
         return self._cache
 
 
-def initialize_store(
-    tables: WritableTables,
-    identity: Identity,
-    *,
-    bootstrapped: bool,
-) -> None:
+def initialize_store(tables: WritableTables, identity: Identity, *, bootstrapped: bool) -> None:
     """Write the first values of the table `meta` into the empty tables of a new store."""
     tables.put(META, meta.FORMAT_KEY, meta.encode_format())
     writer = StoreWriteTransaction(tables, WriteCache(), history_bytes_max=0)

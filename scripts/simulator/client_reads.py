@@ -18,11 +18,9 @@ from typing import Protocol
 
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.entry import (
-    Kind,
     decode_row,
     is_tombstone,
     row_expires_at,
-    row_kind,
     row_version,
 )
 from kvp2p.core.data.operations import DeleteNamespace, Ending, Operation, Outcome
@@ -138,7 +136,7 @@ class Readers:
         [I7]. Nodes that have no estimate of the leader's clock may hide rows too early.
         """
         expires_ms = row_expires_at(row) * 1_000
-        if not expires_ms or row_kind(row) == Kind.TOMBSTONE:
+        if not expires_ms or is_tombstone(row):
             return False
         clock_ms = self._clocks.estimated_clock_ms(host)
         leader_ms = self._clocks.latest_leader_clock_ms()

@@ -16,7 +16,6 @@ from dataclasses import dataclass, field, replace
 
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.entry import STATE_HASH_MASK
-from kvp2p.core.data.hybrid_clock import stamp_wall_ms
 from kvp2p.core.data.messages import Member
 from kvp2p.core.data.operations import Delete, Ending, Operation, Outcome, Put
 from kvp2p.core.data.system_rows import ClusterSettings
@@ -29,6 +28,7 @@ from kvp2p.core.ids import (
     NamespaceId,
     NodeId,
     Version,
+    stamp_wall_ms,
     version_stamp,
 )
 from kvp2p.core.limits import HISTORY_BYTES_DEFAULT, REPLACE_VOTER_S, WRITE_DEADLINE_MS

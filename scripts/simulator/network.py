@@ -34,10 +34,12 @@ from kvp2p.core.data.messages import (
     ReleaseChunks,
     StageChunks,
 )
+from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.ids import NodeId
 from kvp2p.core.machine.events import Event, PeerDown, PeerUp, Received, SendFailed
-from kvp2p.core.wire.mesh_decoder import unpack
+from kvp2p.core.wire.mesh_decoder import unpack_link
 from kvp2p.core.wire.mesh_encoder import encode_message, pack
+from kvp2p.core.wire.mesh_format import Credit, Ping, Pong
 from scripts.simulator.network_links import (
     QUEUE_RESERVE,
     Datagrams,
@@ -59,6 +61,16 @@ _NEVER_STRAYED: Final = (
     *(StageChunks, ChunksStaged, ReleaseChunks),
 )
 _LOSE_ALL: Final = -1  # `lost_after_ns` of an end that is down: all messages to it are lost
+
+
+def unpack(payload: bytes) -> list[Message]:
+    """Decode a payload that must not contain link messages. Raises RemoteProtocolError."""
+    messages: list[Message] = []
+    for message in unpack_link(payload):
+        if isinstance(message, Ping | Pong | Credit):
+            raise RemoteProtocolError(f"a {type(message).__name__} is not allowed here")
+        messages.append(message)
+    return messages
 
 
 class Network:

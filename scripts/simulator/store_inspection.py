@@ -14,13 +14,14 @@ from collections.abc import Iterator
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.entry import (
     STATE_HASH_MASK,
+    ChunkId,
     Kind,
     chunk_id,
     decode_chunk_list,
     decode_row,
+    is_value,
     row_chunks,
     row_expires_at,
-    row_kind,
     row_state_hash,
     row_version,
 )
@@ -28,9 +29,10 @@ from kvp2p.core.ids import SYSTEM_NAMESPACE, NamespaceId, Version
 from kvp2p.core.transaction.chunk_rows import shown_row
 from kvp2p.core.transaction.garbage_collection import purge_at
 from kvp2p.core.transaction.row_join import state_hash_seed
-from kvp2p.core.transaction.store_port import ReadTransaction, system_rows_under
+from kvp2p.core.transaction.store_port import ChunkState, ReadTransaction, system_rows_under
 from kvp2p.core.transaction.system_state import is_namespace_deleted
 from kvp2p.store.read_transaction import StoreReadTransaction
+from kvp2p.store.tables.layout import CHUNKS, STATE_MARK, decode_chunk_state
 from scripts.simulator.history import (
     ABSENT_CONTENT,
     StoredPosition,
@@ -59,7 +61,7 @@ def state_of(txn: StoreReadTransaction, node: str, clock_ms: int) -> StoreState:
             continue
         recount += row_state_hash(namespace, key, row, seed)
         content = content_of_row(txn, namespace, key, row)
-        is_tombstone = row_kind(row) == Kind.TOMBSTONE
+        is_tombstone = row[0] == Kind.TOMBSTONE
         where = (namespace.hex(), key.hex())
         rows.append(
             StoredRow(*where, row_version(row).hex(), content, is_tombstone, row_expires_at(row))
@@ -99,7 +101,7 @@ def _live_namespaces(txn: ReadTransaction) -> tuple[str, ...]:
     live = []
     for key, row in system_rows_under(txn, system_rows.NAMESPACE_PREFIX):
         namespace = system_rows.namespace_of_key(key)
-        if namespace is not None and row_kind(row) == Kind.VALUE:
+        if namespace is not None and is_value(row):
             live.append(namespace.hex())
     return tuple(live)
 
@@ -159,7 +161,7 @@ def chunk_counts(
     needed = Counter(chunk for row in rows for chunk in row_chunks(row))
     named = needed + Counter(chunk for _, _, row in txn.journal_rows() for chunk in row_chunks(row))
     counted = []
-    for chunk, state, content in txn.chunk_states():
+    for chunk, state, content in chunk_states(txn):
         # A row that was still pending has entered the journal without its chunks.
         is_sound = chunk in named and chunk not in needed
         if state.is_stored:
@@ -171,3 +173,14 @@ def chunk_counts(
 def has_all_chunks(txn: StoreReadTransaction) -> bool:
     """Return whether no chunk is staged and no row lacks chunks."""
     return next(txn.staged(), None) is None and next(txn.pending_rows(), None) is None
+
+
+def chunk_states(txn: StoreReadTransaction) -> Iterator[tuple[ChunkId, ChunkState, bytes | None]]:
+    """Iterate over the id, state and content of each chunk that has a state.
+
+    A chunk that has not arrived yet has no content.
+    """
+    for entry_key, raw in txn.tables.scan(CHUNKS):
+        if entry_key[32:] == STATE_MARK:
+            chunk = ChunkId(bytes(entry_key[:32]))
+            yield chunk, decode_chunk_state(raw), txn.chunk(chunk)

@@ -120,7 +120,7 @@ def spoil(directory: Path, key: bytes) -> None:
     with LmdbStore.open(directory / "store") as store, store.write() as writer:
         row = writer.row(SYSTEM_NAMESPACE, key)
         assert row is not None
-        writer._tables.put(ROWS, SYSTEM_NAMESPACE + key, row[:-1] + bytes([row[-1] ^ 1]))
+        writer.tables.put(ROWS, SYSTEM_NAMESPACE + key, row[:-1] + bytes([row[-1] ^ 1]))
 
 
 @pytest.mark.slow

@@ -105,6 +105,7 @@ from kvp2p.core.transaction.row_join import state_hash_seed
 from kvp2p.core.transaction.store_port import Identity
 from kvp2p.core.transaction.system_state import is_namespace_deleted
 from scripts.simulator.memory_store import MemoryStore
+from scripts.simulator.store_inspection import chunk_states
 
 MS = 1_000_000
 EPOCH_MS = 1_790_000_000_000
@@ -327,7 +328,7 @@ def chunks_in(store: MemoryStore) -> list[ChunkId]:
             for chunk in row_chunks(row):
                 listed[chunk] = listed.get(chunk, 0) + 1
         stored = []
-        for chunk, state, content in txn.chunk_states():
+        for chunk, state, content in chunk_states(txn):
             assert state.references == listed.pop(chunk, 0)
             assert state.references or txn.is_staged(chunk)
             assert state.is_stored == (content is not None)

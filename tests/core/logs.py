@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.entry import Kind, chunk_id, decode_row, encode_row
-from kvp2p.core.data.hybrid_clock import first_stamp_at
 from kvp2p.core.data.log_entry import KeyedRow, LogEntry, entry_of
 from kvp2p.core.data.messages import Pull, PullEnd, SnapshotPart, SnapshotRequest
 from kvp2p.core.data.operations import CreateNamespace, Delete, Operation, Outcome, Put
@@ -14,6 +13,7 @@ from kvp2p.core.ids import (
     NamespaceId,
     Stamp,
     Version,
+    first_stamp_at,
     version_stamp,
 )
 from kvp2p.core.limits import PULL_BYTES_MAX, STAMP_MAX

@@ -61,10 +61,10 @@ def test_large_data_message_does_not_share_a_payload_with_control() -> None:
 
 def test_data_in_a_shared_payload_needs_credit_for_the_whole_payload() -> None:
     lanes = SendLanes()
-    while lanes.in_flight_bytes(Lane.DATA) <= DATA_CREDIT_BYTES_MAX - 250_000:
+    while lanes._in_flight[Lane.DATA] <= DATA_CREDIT_BYTES_MAX - 250_000:
         lanes.push(Lane.DATA, bytes(200_000))
         lanes.next_payload()
-    left = DATA_CREDIT_BYTES_MAX - lanes.in_flight_bytes(Lane.DATA)
+    left = DATA_CREDIT_BYTES_MAX - lanes._in_flight[Lane.DATA]
     lanes.push(Lane.DATA, bytes(left - 1_000))
     lanes.next_payload()
     lanes.push(Lane.DATA, bytes(900))
@@ -99,7 +99,7 @@ def test_payloads_respect_the_size_limit_and_lose_no_message(sizes: list[int]) -
         lane, count, payload = payload_to_send
         assert lane is Lane.DATA
         assert len(payload) <= MESH_MESSAGE_BYTES_MAX
-        assert lanes.in_flight_bytes(Lane.DATA) <= DATA_CREDIT_BYTES_MAX
+        assert lanes._in_flight[Lane.DATA] <= DATA_CREDIT_BYTES_MAX
         sent += count
         lanes.restore_credit(Credit(Lane.DATA, len(payload)))
     assert sent == len(accepted)
@@ -120,8 +120,8 @@ def test_control_is_sent_when_the_data_credit_is_used_up() -> None:
     for _ in range(DATA_QUEUE_BYTES_MAX // 210_000):
         assert lanes.push(Lane.DATA, bytes(200_000))
     while lanes.next_payload() is not None:
-        assert lanes.in_flight_bytes(Lane.DATA) <= DATA_CREDIT_BYTES_MAX
-    assert lanes.in_flight_bytes(Lane.DATA) > DATA_CREDIT_BYTES_MAX - 210_000
+        assert lanes._in_flight[Lane.DATA] <= DATA_CREDIT_BYTES_MAX
+    assert lanes._in_flight[Lane.DATA] > DATA_CREDIT_BYTES_MAX - 210_000
     assert lanes.push(Lane.CHUNKS, b"\x02")
     assert lanes.next_payload() == (Lane.CHUNKS, 1, b"\x81\x02")
     assert lanes.push(Lane.CONTROL, b"\x01")

@@ -34,7 +34,6 @@ from random import Random
 from typing import Any, NamedTuple
 
 from kvp2p.core.errors import StoreError
-from kvp2p.store.checks.scrub import check_store
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.tables.layout import TABLE_NAMES
 from tests.store.batches import IDENTITY, apply, draw_batches, lead_after_a_crash
@@ -48,6 +47,7 @@ from tests.store.disk_shim import (
     read_trace,
     shim_environment,
 )
+from tests.store.whole_check import check_store
 
 ROOT = Path(__file__).resolve().parents[2]
 # The kind of mark that the process adds to the trace when a batch is acknowledged. The mark's value

@@ -213,14 +213,14 @@ def test_marker_is_removed_with_its_last_long_key(store: Store, make_row: MakeRo
         for key in keys:
             writer.put_row(FIRST, key, make_row(key))
             writer.put_row(FIRST, key, make_row(key + b"again"))
-        assert writer._tables.count(ROWS) == 1
-        assert writer._tables.count(LONG_KEYS) == 3
+        assert writer.tables.count(ROWS) == 1
+        assert writer.tables.count(LONG_KEYS) == 3
     for left in (2, 1, 0):
         with store.write() as writer:
             writer.delete_row(FIRST, keys[left])
             writer.delete_row(FIRST, keys[left])
-            assert writer._tables.count(LONG_KEYS) == left
-            assert writer._tables.count(ROWS) == min(left, 1)
+            assert writer.tables.count(LONG_KEYS) == left
+            assert writer.tables.count(ROWS) == min(left, 1)
             assert [key for key, _ in writer.rows(FIRST)] == keys[:left]
 
 
@@ -249,7 +249,7 @@ def test_expiry_index_has_one_entry_for_each_row_that_expires(
     with store.write() as writer:
         writer.put_row(FIRST, b"a", make_row(None))
         writer.delete_row(FIRST, b"never")
-        assert writer._tables.count(EXPIRY) == 0
+        assert writer.tables.count(EXPIRY) == 0
 
 
 def test_log_is_read_in_the_order_of_positions(store: Store) -> None:
@@ -341,8 +341,8 @@ def test_reader_sees_only_the_state_at_its_start(store: Store, make_row: MakeRow
 
 def test_new_store_has_all_tables(store: Store) -> None:
     with store.read() as reader:
-        assert {name for name in TABLE_NAMES if reader._tables.count(name)} == {"meta"}
-        assert list(reader._tables.scan(CHUNKS)) == []
+        assert {name for name in TABLE_NAMES if reader.tables.count(name)} == {"meta"}
+        assert list(reader.tables.scan(CHUNKS)) == []
 
 
 def test_count_of_a_table_includes_uncommitted_changes(store: Store, make_row: MakeRow) -> None:
@@ -354,7 +354,7 @@ def test_count_of_a_table_includes_uncommitted_changes(store: Store, make_row: M
         writer.delete_row(FIRST, b"b")
         writer.put_row(FIRST, b"c", make_row(b"c"))
         writer.put_row(FIRST, b"d", make_row(b"d"))
-        assert writer._tables.count(ROWS) == 3
+        assert writer.tables.count(ROWS) == 3
         assert [key for key, _ in writer.rows(FIRST, after=b"a")] == [b"c", b"d"]
 
 

@@ -529,7 +529,7 @@ def test_transaction_translates_a_real_lmdb_error(directory: Path) -> None:
     with LmdbStore.open(directory) as store:
         handle = store.environment.handle
         with pytest.raises(StoreError) as caught, store.write() as writer:
-            writer._tables.put(META, b"k" * 512, b"")  # longer than LMDB allows
+            writer.tables.put(META, b"k" * 512, b"")  # longer than LMDB allows
         assert isinstance(caught.value.__cause__, lmdb.BadValsizeError)
         assert handle.info()["num_readers"] >= 0
     gc.collect()

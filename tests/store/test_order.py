@@ -57,7 +57,7 @@ class Undo(Exception):
 def check_layout(
     writer: StoreWriteTransaction, model: dict[tuple[NamespaceId, bytes], bytes]
 ) -> None:
-    tables = writer._tables
+    tables = writer.tables
     full = {namespace + key: row for (namespace, key), row in model.items()}
     rows = {key: row for key, row in full.items() if len(key) < MARKER_BYTES}
     rows |= {key[:MARKER_BYTES]: b"" for key in full if len(key) >= MARKER_BYTES}

@@ -55,7 +55,7 @@ class Leader:
 
     def counts(self) -> dict[str, int]:
         with self.store.read() as txn:
-            return {table: txn._tables.count(table) for table in TABLES}
+            return {table: txn.tables.count(table) for table in TABLES}
 
 
 def filled(store: Store) -> Leader:

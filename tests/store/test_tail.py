@@ -14,11 +14,11 @@ from kvp2p.core.transaction.store_port import TermVote
 from kvp2p.server.supervisor.data_directory import create_cluster
 from kvp2p.server.supervisor.encrypt_node import encrypt_node
 from kvp2p.store.checks.damaged_tail import drop_damaged_tail
-from kvp2p.store.checks.scrub import check_store
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.tables.layout import TAIL
 from tests.store.batches import IDENTITY, NAMESPACES, append, apply, at, write
 from tests.store.encryption.test_encryption import change_file, encrypt_all, make_master, stored
+from tests.store.whole_check import check_store
 
 SPACE = NAMESPACES[0]
 VOTE = TermVote(1, IDENTITY.node)

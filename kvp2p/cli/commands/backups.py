@@ -20,21 +20,18 @@ from kvp2p.cli.commands.local_node import MasterKey, absolute_key_file
 from kvp2p.cli.failures import DAMAGED, REFUSED, Failure
 from kvp2p.cli.output import byte_progress, exit_code_kept, say, shown
 from kvp2p.cli.session import Json, print_json
+from kvp2p.client.status.wording import counted
 
 _LOST_DAMAGE: Final = "damage was found, but could not be printed"
 # Reading a damaged or truncated LMDB file can end the process with one of these signals.
 _DAMAGE_SIGNALS: Final = {signal.SIGABRT, signal.SIGBUS, signal.SIGSEGV}
 
-DataDirectory = Annotated[
-    Path, typer.Argument(metavar="DIR", help="Data directory of a node.", show_default=False)
-]
+DataDirectory = Annotated[Path, typer.Argument(metavar="DIR", help="Data directory of a node.")]
 
 
 def backup(
     directory: DataDirectory,
-    file: Annotated[
-        Path, typer.Argument(metavar="FILE", help="File to write.", show_default=False)
-    ],
+    file: Annotated[Path, typer.Argument(metavar="FILE", help="File to write.")],
     overwrite: Annotated[
         bool, typer.Option("--overwrite", help="Replace an existing FILE.")
     ] = False,
@@ -65,14 +62,8 @@ def backup(
 
 
 def restore(
-    file: Annotated[
-        Path,
-        typer.Argument(metavar="FILE", help="File that `kvp2p backup` made.", show_default=False),
-    ],
-    directory: Annotated[
-        Path,
-        typer.Argument(metavar="DIR", help="New or empty directory.", show_default=False),
-    ],
+    file: Annotated[Path, typer.Argument(metavar="FILE", help="File that `kvp2p backup` made.")],
+    directory: Annotated[Path, typer.Argument(metavar="DIR", help="New or empty directory.")],
     lead_alone: Annotated[
         bool,
         typer.Option(
@@ -131,10 +122,7 @@ def restore(
 
 def scrub(
     directory: DataDirectory,
-    mib_per_second: Annotated[
-        int,
-        typer.Option("--mib-per-second", min=0, help="Reading speed; 0 for no limit."),
-    ] = 16,
+    mib_per_second: Annotated[int, typer.Option(min=0, help="Reading speed; 0 for no limit.")] = 16,
     consistent: Annotated[
         bool,
         typer.Option(
@@ -203,15 +191,8 @@ def _scrubbed(arguments: list[str]) -> Iterator[dict[str, Any]]:
     how = signal.Signals(-status).name if status < 0 else f"status {status}"
     if -status in _DAMAGE_SIGNALS:
         message = f"the file is truncated or has damaged pages: reading it ended with {how}"
-        yield {
-            "damage": {
-                "what": "file",
-                "namespace": None,
-                "title": "",
-                "key": None,
-                "message": message,
-            }
-        }
+        damage = {"what": "file", "namespace": None, "title": "", "key": None, "message": message}
+        yield {"damage": damage}
     elif status:
         raise Failure(
             REFUSED,
@@ -229,8 +210,7 @@ def _print_damage(damage: dict[str, Any]) -> None:
 
 
 def _say_summary(summary: dict[str, Any]) -> None:
-    skipped = len(summary["not_compared"])
-    if skipped:
+    if skipped := len(summary["not_compared"]):
         what = "1 namespace was" if skipped == 1 else f"{skipped} namespaces were"
         say(
             f"{what} not checked completely, because the node was writing. "
@@ -245,7 +225,7 @@ def _say_summary(summary: dict[str, Any]) -> None:
     if not count:
         say(f"{read}no damage found.")
     else:
-        say(f"{read}damage in {'1 place' if count == 1 else f'{count} places'}.")
+        say(f"{read}damage in {counted(count, 'place')}.")
         say("Restore a backup or, if other nodes have the data, replace this node by a new one.")
 
 

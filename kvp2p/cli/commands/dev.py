@@ -20,7 +20,7 @@ import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Final, NamedTuple
+from typing import Annotated, Final, NamedTuple
 from urllib.parse import urlsplit
 
 import typer
@@ -29,9 +29,6 @@ from kvp2p.cli.failures import REFUSED, Failure, refused, usage
 from kvp2p.cli.output import say
 from kvp2p.cli.session import Session, Token, Url, session_of
 from kvp2p.server.config import LOOPBACK
-
-if TYPE_CHECKING:
-    pass
 
 COMPATIBILITY_DATE: Final = "2025-05-01"  # bindings have bulk reads since April 2025
 SOURCE: Final = "source"
@@ -45,14 +42,13 @@ _ESCAPES: Final = {code: f"\\x{code:02x}" for code in range(32)} | {
 
 def dev(
     context: typer.Context,
-    worker: Annotated[Path, typer.Argument(help="The Worker: one ES module.", show_default=False)],
+    worker: Annotated[Path, typer.Argument(help="The Worker: one ES module.")],
     bind: Annotated[
         list[str] | None,
         typer.Option(
             metavar="NAME=NAMESPACE",
             help="KV binding `env.NAME`, with the id or title of a namespace. A new title creates "
             "a namespace. Repeatable. [default: KV=<name of the file>]",
-            show_default=False,
         ),
     ] = None,
     port: Annotated[
@@ -60,25 +56,18 @@ def dev(
     ] = 8080,
     var: Annotated[
         list[str] | None,
-        typer.Option(
-            metavar="NAME=TEXT", help="Text variable `env.NAME`. Repeatable.", show_default=False
-        ),
+        typer.Option(metavar="NAME=TEXT", help="Text variable `env.NAME`. Repeatable."),
     ] = None,
     compatibility_date: Annotated[
         str, typer.Option(help="The Worker's compatibility date.")
     ] = COMPATIBILITY_DATE,
     compatibility_flag: Annotated[
         list[str] | None,
-        typer.Option(
-            metavar="FLAG", help="For example nodejs_compat. Repeatable.", show_default=False
-        ),
+        typer.Option(metavar="FLAG", help="For example nodejs_compat. Repeatable."),
     ] = None,
     workerd: Annotated[
         str | None,
-        typer.Option(
-            help="Path of workerd. [default: in the nearest node_modules, or on PATH]",
-            show_default=False,
-        ),
+        typer.Option(help="Path of workerd. [default: in the nearest node_modules, or on PATH]"),
     ] = None,
     print_config: Annotated[
         bool,
@@ -223,15 +212,13 @@ def _namespaces(session: Session, wanted: Mapping[str, str]) -> tuple[str, dict[
             name: known.get(wished) or client.create_namespace(wished)
             for name, wished in wanted.items()
         }
-    ids = {}
     for name, found in namespaces.items():
         if found.created:
             say(
                 f"Created the namespace {found.title!r} for env.{name}, because it did not exist. "
                 f"If the name is a typo: kvp2p namespace delete {shlex.quote(found.title)}"
             )
-        ids[name] = found.id
-    return client.url, ids
+    return client.url, {name: found.id for name, found in namespaces.items()}
 
 
 class WorkerSettings(NamedTuple):

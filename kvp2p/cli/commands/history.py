@@ -17,26 +17,18 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
-from kvp2p.cli.commands.keys import (
-    Encoded,
-    ExpiresIn,
-    IfMatch,
-    Key,
-    Namespace,
-    check_version,
-    key_of,
-    moment,
-)
+from kvp2p.cli.commands import keys
+from kvp2p.cli.commands.keys import Encoded, ExpiresIn, IfMatch, Key, Namespace, moment
 from kvp2p.cli.failures import NOT_FOUND, REFUSED, Failure, usage
 from kvp2p.cli.nodes import other_data_urls
-from kvp2p.cli.output import columns_shown, print_table, say, shown
+from kvp2p.cli.output import columns_shown, print_table, say, shown, without_none
 from kvp2p.cli.session import Session, print_json, with_api_session, with_session
+from kvp2p.client import Author, Found, PastVersion
 from kvp2p.client.status.wording import listed
 from kvp2p.core.limits import INLINE_VALUE_BYTES_MAX
 
 if TYPE_CHECKING:
     from kvp2p import Client
-    from kvp2p.client import Author, Found, PastVersion
 
 AUTHORS_TIMEOUT_S: Final = 5.0  # a node searches its audit log for the authors; guess
 
@@ -65,7 +57,7 @@ def history(
       kvp2p history settings theme
       kvp2p history settings theme --limit 1000 --json
     """
-    name = key_of(key, encoded=encoded)
+    name = keys.key_of(key, encoded=encoded)
     with session.client() as client:
         versions = list(islice(client.history(namespace, name), min(limit + 1, sys.maxsize)))
     if not versions:
@@ -160,7 +152,7 @@ def _described(one: PastVersion) -> dict[str, Any]:
         "has_value": one.has_value if one.event == "put" else None,
         "by": None if one.by is None else asdict(one.by),
     }
-    return {name: field for name, field in document.items() if field is not None}
+    return without_none(document)
 
 
 @with_session
@@ -168,9 +160,7 @@ def restore_key(
     session: Session,
     namespace: Namespace,
     key: Key,
-    version: Annotated[
-        str, typer.Argument(help="Version to restore, from `kvp2p history`.", show_default=False)
-    ],
+    version: Annotated[str, typer.Argument(help="Version to restore, from `kvp2p history`.")],
     if_match: IfMatch = None,
     expires_in: ExpiresIn = None,
     never_expires: Annotated[
@@ -193,9 +183,9 @@ def restore_key(
     """
     if expires_in is not None and never_expires:
         usage("use either --expires-in or --no-expiry, not both")
-    check_version("VERSION", version)
-    check_version("--if-match", if_match)
-    name = key_of(key, encoded=encoded)
+    keys.check_version("VERSION", version)
+    keys.check_version("--if-match", if_match)
+    name = keys.key_of(key, encoded=encoded)
     try:
         with session.client() as client:
             newest = next(client.history(namespace, name), None)

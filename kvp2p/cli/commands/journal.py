@@ -3,8 +3,7 @@
 Decides: which row wins if several journals have a key. The nodes cannot decide that: a merged row
 gets a new stamp, and would then win against a newer row of the next journal.
 Keeps true: a merged row leaves the journal only after its result was printed.
-In and out: one request for each slice of a journal (see `server/api/admin/journal.py`). Prints a
-table.
+In and out: one request for each slice of a journal (see `server/api/admin/journal.py`).
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ from msgspec import structs, to_builtins
 
 from kvp2p.cli.failures import REFUSED, UNKNOWN, Failure, usage
 from kvp2p.cli.nodes import ask_members, find_member, session_with
-from kvp2p.cli.output import add_command, confirm, print_table, say
+from kvp2p.cli.output import confirm, print_table, say
 from kvp2p.cli.session import Session, Yes, report, with_api_session
 from kvp2p.cli.standard_streams import finish_output
 from kvp2p.client.admin_documents import JournalRow, JournalStep, MemberInfo
@@ -37,9 +36,7 @@ _COLUMNS: Final = ("NODE", "TIME", "NAMESPACE", "KEY", "WRITE", "RESULT")
 @with_api_session
 def journal(
     session: Session,
-    node: Annotated[
-        str | None, typer.Argument(help="Only the journal of this node.", show_default=False)
-    ] = None,
+    node: Annotated[str | None, typer.Argument(help="Only the journal of this node.")] = None,
     merge: Annotated[bool, typer.Option("--merge", help="Write the rows again.")] = False,
     include_old: Annotated[
         bool, typer.Option("--include-old", help="With --merge: also those that are too old.")
@@ -225,8 +222,3 @@ def _cells(row: JournalRow) -> tuple[str, ...]:
 
 def _words(result: str) -> str:
     return result.replace("_", " ")
-
-
-def add_commands(app: typer.Typer) -> None:
-    """Add the command to `kvp2p leader`."""
-    add_command(app, "journal", journal)

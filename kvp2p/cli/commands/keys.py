@@ -1,9 +1,12 @@
 """`kvp2p get`, `put`, `delete` and `list`.
 
-Decides: a value goes to stdout unchanged; remarks and progress go to stderr.
-Keeps true: the exit code says how a write ended [I10]. Keys are sent
-unchanged: `..x`, `a//b` and `%41` are ordinary keys. Only `--encoded` percent-decodes them. Large
-values are sent and received in parts. An interrupted upload stores nothing.
+Decides: a value goes to stdout unchanged; remarks and progress go to stderr. A newline follows a
+value on a terminal, but never in a pipe or file.
+Keeps true:
+* The exit code says how a write ended [I10]. An interrupted upload stores nothing.
+* Keys are sent unchanged: `..x`, `a//b` and `%41` are ordinary keys. Only `--encoded`
+  percent-decodes them.
+* A large value is sent and received in parts, and is never completely in memory [I9].
 """
 
 from __future__ import annotations
@@ -21,29 +24,25 @@ from functools import cache
 from io import BytesIO
 from pathlib import Path
 from tempfile import SpooledTemporaryFile
-from typing import IO, TYPE_CHECKING, Annotated, Any, Final
+from typing import IO, Annotated, Any, Final
 from urllib.parse import unquote_to_bytes
 
 import typer
 
-from kvp2p.cli.failures import NOT_FOUND, Failure, not_written, refused, usage
-from kvp2p.cli.output import byte_progress, print_table, say, shown
+from kvp2p.cli.failures import not_written, refused, usage
+from kvp2p.cli.output import byte_progress, print_table, say, shown, without_none
 from kvp2p.cli.session import Session, print_json, with_session
-from kvp2p.client import FileChanged, WrittenVersion
+from kvp2p.client import FileChanged, KeyInfo, WrittenVersion
+from kvp2p.client.steps import OnProgress
 from kvp2p.core.limits import EXPIRES_AT_MAX, EXPIRES_IN_MAX, TTL_SECONDS_MIN, VALUE_BYTES_MAX
 from kvp2p.store.atomic_file import replace_atomically
 
-if TYPE_CHECKING:
-    from kvp2p.client import KeyInfo
-    from kvp2p.client.steps import OnProgress
-
+LARGE_BYTES: Final = 1024 * 1024  # a guess: smaller values need no progress bar
+PART_BYTES: Final = 256 * 1024
 _BAD_ENCODING: Final = re.compile("%(?![0-9A-Fa-f]{2})")
 
-Namespace = Annotated[str, typer.Argument(help="Title or id of the namespace.", show_default=False)]
-Key = Annotated[
-    str,
-    typer.Argument(help="Key: 1 to 512 bytes of UTF-8, not encoded.", show_default=False),
-]
+Namespace = Annotated[str, typer.Argument(help="Title or id of the namespace.")]
+Key = Annotated[str, typer.Argument(help="Key: 1 to 512 bytes of UTF-8, not encoded.")]
 Encoded = Annotated[
     bool, typer.Option("--encoded", help="KEY is percent-encoded, as in a URL: a%20b.")
 ]
@@ -51,24 +50,15 @@ Linearizable = Annotated[
     bool,
     typer.Option("--linearizable", help="Show every write that has ended. This needs the leader."),
 ]
-Prefix = Annotated[str, typer.Option(help="Only keys with this prefix.", show_default=False)]
+Prefix = Annotated[str, typer.Option(help="Only keys with this prefix.")]
 ExpiresIn = Annotated[
     int | None,
     typer.Option(
-        help="Seconds until the key expires, at least 60.",
-        min=TTL_SECONDS_MIN,
-        max=EXPIRES_IN_MAX,
-        show_default=False,
+        help="Seconds until the key expires, at least 60.", min=TTL_SECONDS_MIN, max=EXPIRES_IN_MAX
     ),
 ]
 IfMatch = Annotated[
-    str | None,
-    typer.Option(
-        "--if-match",
-        help="Write only if the key has this version.",
-        metavar="VERSION",
-        show_default=False,
-    ),
+    str | None, typer.Option(help="Write only if the key has this version.", metavar="VERSION")
 ]
 
 
@@ -78,14 +68,10 @@ def get(
     namespace: Namespace,
     key: Key,
     output: Annotated[
-        Path | None,
-        typer.Option("--output", "-o", help="Write the value to a file.", show_default=False),
+        Path | None, typer.Option("--output", "-o", help="Write the value to a file.")
     ] = None,
     min_version: Annotated[
-        str | None,
-        typer.Option(
-            help="Wait until the node has this version.", metavar="VERSION", show_default=False
-        ),
+        str | None, typer.Option(help="Wait until the node has this version.", metavar="VERSION")
     ] = None,
     linearizable: Linearizable = False,
     encoded: Encoded = False,
@@ -116,12 +102,13 @@ def get(
                 on_progress=on_progress,
             )
             if found is None:  # inside the block, so that an existing output file stays
-                message = f"the key {shown(key)!r} does not exist"
-                raise Failure(NOT_FOUND, "key_not_found", message, "")
+                raise refused("key_not_found", f"the key {shown(key)!r} does not exist")
     except OSError as error:
         raise not_written(output, error) from error
     if session.as_json:
-        print_json(_described(key, found, kept.getvalue() if output is None else None))
+        value = value_fields(kept.getvalue()) if output is None else {}
+        document = {"key": key, **value, "version": found.version}
+        print_json(document | {"metadata": found.metadata, "expires_at": found.expires_at})
 
 
 @with_session
@@ -130,27 +117,19 @@ def put(
     namespace: Namespace,
     key: Key,
     value: Annotated[
-        str | None,
-        typer.Argument(help="Value. Default, or -: read it from stdin.", show_default=False),
+        str | None, typer.Argument(help="Value. Default, or -: read it from stdin.")
     ] = None,
     file: Annotated[
-        Path | None,
-        typer.Option(
-            "--file", "-f", help="Read the value from a file; - is stdin.", show_default=False
-        ),
+        Path | None, typer.Option("--file", "-f", help="Read the value from a file; - is stdin.")
     ] = None,
     metadata: Annotated[
-        str | None,
-        typer.Option(help="Any JSON value, up to 1024 bytes.", metavar="JSON", show_default=False),
+        str | None, typer.Option(help="Any JSON value, up to 1024 bytes.", metavar="JSON")
     ] = None,
     expires_in: ExpiresIn = None,
     expires_at: Annotated[
         int | None,
         typer.Option(
-            help="Unix time of expiry in seconds, at least 60 from now.",
-            min=1,
-            max=EXPIRES_AT_MAX,
-            show_default=False,
+            help="Unix time of expiry in seconds, at least 60 from now.", min=1, max=EXPIRES_AT_MAX
         ),
     ] = None,
     if_match: IfMatch = None,
@@ -232,8 +211,7 @@ def list_keys(
     prefix: Prefix = "",
     limit: Annotated[int, typer.Option(help="Keys on a page, 1 to 1000.", min=1, max=1000)] = 1000,
     cursor: Annotated[
-        str | None,
-        typer.Option(help="Start after the page that printed this cursor.", show_default=False),
+        str | None, typer.Option(help="Start after the page that printed this cursor.")
     ] = None,
     everything: Annotated[bool, typer.Option("--all", help="List all pages.")] = False,
     is_long: Annotated[
@@ -251,29 +229,26 @@ def list_keys(
     listed: list[KeyInfo] = []
     with session.client() as client:
         while True:
-            last = client.list_page(
+            page = client.list_page(
                 namespace, prefix, limit=limit, cursor=cursor, linearizable=linearizable
             )
-            listed.extend(last.keys)
-            cursor = last.cursor
+            listed.extend(page.keys)
+            cursor = page.cursor
             if cursor is None or not everything:
                 break
             if not (session.as_json or is_long):
                 _print_names(listed)
                 listed.clear()
     if session.as_json:
-        document: dict[str, Any] = {
-            "keys": [_listed(one) for one in listed],
-            "list_complete": last.cursor is None,
-        }
-        print_json(document if last.cursor is None else {**document, "cursor": last.cursor})
+        keys = [_listed(one) for one in listed]
+        print_json(without_none({"keys": keys, "list_complete": cursor is None, "cursor": cursor}))
         return
     if is_long:
         _print_details(listed)
     else:
         _print_names(listed)
-    if last.cursor is not None:
-        say(f"There are more keys. Use --all, or --cursor {last.cursor}")
+    if cursor is not None:
+        say(f"There are more keys. Use --all, or --cursor {cursor}")
 
 
 def _print_names(listed: list[KeyInfo]) -> None:
@@ -300,12 +275,8 @@ def moment(seconds: int) -> str:
 
 
 def _listed(one: KeyInfo) -> dict[str, Any]:
-    document: dict[str, Any] = {"name": one.name, "version": one.version}
-    if one.metadata is not None:
-        document["metadata"] = one.metadata
-    if one.expires_at is not None:
-        document["expiration"] = one.expires_at
-    return document
+    optional = without_none({"metadata": one.metadata, "expiration": one.expires_at})
+    return {"name": one.name, "version": one.version, **optional}
 
 
 def value_fields(value: bytes) -> dict[str, Any]:
@@ -314,18 +285,6 @@ def value_fields(value: bytes) -> dict[str, Any]:
         return {"value": value.decode("utf-8")}
     except UnicodeDecodeError:
         return {"value": base64.b64encode(value).decode("ascii"), "base64": True}
-
-
-def _described(key: str, found: KeyInfo, value: bytes | None) -> dict[str, Any]:
-    document: dict[str, Any] = {"key": key}
-    if value is not None:
-        document |= value_fields(value)
-    return {
-        **document,
-        "version": found.version,
-        "metadata": found.metadata,
-        "expires_at": found.expires_at,
-    }
 
 
 def _print_version(session: Session, version: WrittenVersion) -> None:
@@ -367,18 +326,6 @@ def check_version(option: str, version: str | None) -> None:
         usage(f"{option} must be a version: 40 lower-case hex digits, as `put` prints it")
 
 
-# --- Read values from an argument, a file or stdin, and write them to a file or stdout.
-#
-# Decides: which values are large. Large values are sent in parts, with a progress bar. A newline
-# follows a value on a terminal, but never in a pipe or file.
-# Keeps true: a large value is never completely in memory [I9]. stdin is first copied to a temporary
-# file, because its length is unknown. An existing output file is replaced only when the new one is
-# complete.
-
-LARGE_BYTES: Final = 1024 * 1024  # a guess: smaller values need no progress bar
-PART_BYTES: Final = 256 * 1024
-
-
 @contextmanager
 def _progress(word: str) -> Iterator[OnProgress]:
     """Yield a function that shows a progress bar as soon as it learns that the value is large."""
@@ -391,7 +338,8 @@ def _progress(word: str) -> Iterator[OnProgress]:
 def open_source(value: str | None, file: Path | None) -> Iterator[tuple[str, IO[bytes]]]:
     """Open the value of a command: the argument, the file, or stdin. `-` means stdin.
 
-    Yields a name for messages, and a seekable file.
+    Yields a name for messages, and a seekable file. stdin is first copied to a temporary file,
+    because its length is unknown.
     """
     with SpooledTemporaryFile[bytes](max_size=LARGE_BYTES) as aside:
         name = "the value"
@@ -439,7 +387,10 @@ def _put_aside(stream: IO[bytes], aside: IO[bytes], name: str) -> None:
 
 @contextmanager
 def open_sink(output: Path | None) -> Iterator[Callable[[bytes], Any]]:
-    """Yield a function that writes the parts of a value to a file or stdout."""
+    """Yield a function that writes the parts of a value to a file or stdout.
+
+    An existing file is replaced only when the new one is complete.
+    """
     if output is None:
         last = b"\n"
 

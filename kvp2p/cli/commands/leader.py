@@ -1,5 +1,5 @@
-"""`kvp2p leader`: move the leadership, replace a lost leader, and bring a node back from another
-epoch.
+"""`kvp2p leader`: move the leadership, replace a lost leader, bring a node back from another
+epoch, and show or change the settings that hold for the whole cluster.
 
 `move` goes to the leader, even if `--url` names another node. `force` and `rejoin` go to the node
 that they name. Only an operator can confirm that a node is lost for good, or that its rows may go.
@@ -17,26 +17,13 @@ from typing import Annotated, Any, Final
 import typer
 
 from kvp2p.cli.failures import REFUSED, UNKNOWN, Failure, usage
-from kvp2p.cli.nodes import (
-    Node,
-    ask_members,
-    find_member,
-    leader_session,
-    send_admin_command,
-    session_with,
-)
-from kvp2p.cli.output import add_command, confirm, say
+from kvp2p.cli.nodes import Node, ask_members, find_member, leader_session, session_with
+from kvp2p.cli.output import confirm, say
 from kvp2p.cli.session import Session, Yes, print_json, report, with_api_session
 from kvp2p.client.admin_documents import MemberInfo, MemberReport, NodeStatus, SettingsInfo
 from kvp2p.client.status.leadership import may_elect, possible_losses
 from kvp2p.client.status.members import Answer, answers_in
 from kvp2p.client.status.wording import counted, listed
-
-app = typer.Typer(
-    no_args_is_help=True,
-    help="Move the leadership, choose voters, and repair the cluster after nodes were lost.",
-    rich_markup_mode=None,
-)
 
 ELECTION_SECONDS: Final = 8.0  # an election takes up to 6 s
 POLL_SECONDS: Final = 0.5
@@ -59,7 +46,24 @@ def move(session: Session, node: Node) -> None:
     chosen = find_member(session.members(), node)
     leader = leader_session(session)
     began = time.monotonic()
-    send_admin_command(leader, "move", {"node_id": chosen.node_id})
+    try:
+        leader.api("POST", "/leader/move", {"node_id": chosen.node_id})
+    except Failure as failure:
+        if failure.code == "no_leader":
+            raise Failure(
+                REFUSED,
+                failure.code,
+                f"the leader has just changed: {failure.message}",
+                "`kvp2p status` shows which node leads. Retry if it is not the one that you want.",
+            ) from failure
+        if failure.status != UNKNOWN:
+            raise
+        raise Failure(
+            UNKNOWN,
+            failure.code,
+            "the node did not answer in time, so the leader may have changed or not",
+            "`kvp2p status` shows which node leads. If none does, it says what to do.",
+        ) from failure
     _report_leader(session, chosen, began)
 
 
@@ -153,10 +157,7 @@ def rejoin(
     session: Session,
     node: Node,
     peer: Annotated[
-        str,
-        typer.Option(
-            "--with", metavar="NODE", help="A node of the epoch to keep.", show_default=False
-        ),
+        str, typer.Option("--with", metavar="NODE", help="A node of the epoch to keep.")
     ],
     yes: Yes = False,
 ) -> None:
@@ -258,10 +259,8 @@ def _wait_for(
             if seen != progress:
                 progress, changed_at = seen, time.monotonic()
             if time.monotonic() - printed_at >= PROGRESS_SECONDS:
-                printed_at, keys = (
-                    time.monotonic(),
-                    sum(one.keys for one in status.namespaces),
-                )
+                printed_at = time.monotonic()
+                keys = sum(one.keys for one in status.namespaces)
                 say(
                     f"Waiting for {name} to {goal}. It has {counted(keys, 'key')}, and "
                     f"{counted(status.journal_rows, 'row')} in its journal."
@@ -275,27 +274,13 @@ def _wait_for(
     )
 
 
-add_command(app, "move", move)
-add_command(app, "force", force)
-add_command(app, "rejoin", rejoin)
-
-
-# --- `kvp2p leader voters` and `acknowledge`: settings that hold for the whole cluster.
-#
-# Without arguments, both commands print the present settings.
-
-_PATH = "/settings"
-
-
 @with_api_session
 def voters(
     session: Session,
     wanted: Annotated[
         list[str] | None,
         typer.Argument(
-            metavar="NUMBER|NODE",
-            help="How many voters, or which nodes by name or id.",
-            show_default=False,
+            metavar="NUMBER|NODE", help="How many voters, or which nodes by name or id."
         ),
     ] = None,
     replace_after: Annotated[
@@ -304,7 +289,6 @@ def voters(
             metavar="SECONDS",
             help="Replace a voter that is gone for this long. Default: an hour.",
             min=1,
-            show_default=False,
         ),
     ] = None,
 ) -> None:
@@ -357,12 +341,7 @@ def _ids(session: Session, wanted: list[str]) -> list[str]:
 def acknowledge(
     session: Session,
     when: Annotated[
-        str | None,
-        typer.Argument(
-            metavar="majority|all",
-            help="When to answer writes.",
-            show_default=False,
-        ),
+        str | None, typer.Argument(metavar="majority|all", help="When to answer writes.")
     ] = None,
 ) -> None:
     """Show or choose when a write is acknowledged.
@@ -387,10 +366,4 @@ def acknowledge(
 
 def _settings(session: Session, change: dict[str, Any]) -> SettingsInfo:
     """Return the settings of the cluster, after a change if there is one."""
-    return session.ask(SettingsInfo, "PUT" if change else "GET", _PATH, change or None)
-
-
-def add_commands(app: typer.Typer) -> None:
-    """Add the commands to `kvp2p leader`."""
-    add_command(app, "voters", voters)
-    add_command(app, "acknowledge", acknowledge)
+    return session.ask(SettingsInfo, "PUT" if change else "GET", "/settings", change or None)

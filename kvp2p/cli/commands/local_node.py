@@ -1,7 +1,8 @@
-"""`kvp2p init`, `serve` and `config`: create and run a node on this machine.
+"""`kvp2p init`, `serve`, `config`, `encrypt` and `deploy`: set up and run a node on this machine.
 
 Keeps true: options override `kvp2p.toml` and are checked in the same way. Nothing is created or
 started with an invalid setting.
+`deploy` prints the files of `kvp2p/cli/deploy`, for users who have no clone.
 """
 
 from __future__ import annotations
@@ -15,74 +16,52 @@ from typing import Annotated, Any
 
 import typer
 
-from kvp2p.cli.failures import DAMAGED, INTERRUPTED, Failure
-from kvp2p.cli.output import byte_progress, say, undone_if_not_printed
+from kvp2p.cli.deploy import FILES, path_of
+from kvp2p.cli.failures import DAMAGED, INTERRUPTED, Failure, usage
+from kvp2p.cli.output import byte_progress, print_table, say, shown, undone_if_not_printed
 from kvp2p.cli.session import Json, print_json
+from kvp2p.client.status.wording import counted
 
-Directory = Annotated[Path, typer.Option("--dir", "-d", help="Data directory.", show_default=False)]
-Host = Annotated[
-    str | None, typer.Option(help="Address to listen on. [default: 127.0.0.1]", show_default=False)
-]
+Directory = Annotated[Path, typer.Option("--dir", "-d", help="Data directory.")]
+Host = Annotated[str | None, typer.Option(help="Address to listen on. [default: 127.0.0.1]")]
 Advertise = Annotated[
-    str | None,
-    typer.Option(
-        help="Address that other nodes and clients use. [default: --host]", show_default=False
-    ),
+    str | None, typer.Option(help="Address that other nodes and clients use. [default: --host]")
 ]
-DataPort = Annotated[
-    int | None, typer.Option(help="Data port. [default: 8787]", show_default=False)
-]
-ApiPort = Annotated[int | None, typer.Option(help="API port. [default: 8788]", show_default=False)]
-MeshPort = Annotated[
-    int | None, typer.Option(help="Port for other nodes. [default: 8789]", show_default=False)
-]
+DataPort = Annotated[int | None, typer.Option(help="Data port. [default: 8787]")]
+ApiPort = Annotated[int | None, typer.Option(help="API port. [default: 8788]")]
+MeshPort = Annotated[int | None, typer.Option(help="Port for other nodes. [default: 8789]")]
 AdvertiseDataPort = Annotated[
-    int | None,
-    typer.Option(help="Data port that clients use. [default: --data-port]", show_default=False),
+    int | None, typer.Option(help="Data port that clients use. [default: --data-port]")
 ]
 AdvertiseApiPort = Annotated[
-    int | None,
-    typer.Option(help="API port that clients use. [default: --api-port]", show_default=False),
+    int | None, typer.Option(help="API port that clients use. [default: --api-port]")
 ]
 AdvertiseMeshPort = Annotated[
-    int | None,
-    typer.Option(help="Port that other nodes use. [default: --mesh-port]", show_default=False),
+    int | None, typer.Option(help="Port that other nodes use. [default: --mesh-port]")
 ]
-Gateways = Annotated[
-    int | None, typer.Option(help="Number of gateway processes. [default: 2]", show_default=False)
-]
+Gateways = Annotated[int | None, typer.Option(help="Number of gateway processes. [default: 2]")]
 BindNamespace = Annotated[
     list[str] | None,
     typer.Option(
         metavar="PORT|unix:PATH=NAMESPACE",
         help="Serve one namespace to Workers on a port of 127.0.0.1 or a unix socket, without a "
         "token. Repeatable.",
-        show_default=False,
     ),
 ]
 LogLevel = Annotated[
-    str | None,
-    typer.Option(help="debug, info, warning or error. [default: info]", show_default=False),
+    str | None, typer.Option(help="debug, info, warning or error. [default: info]")
 ]
-LogFormat = Annotated[
-    str | None, typer.Option(help="console or json. [default: console]", show_default=False)
-]
+LogFormat = Annotated[str | None, typer.Option(help="console or json. [default: console]")]
 # --help does not show this option, because only tests need a wrong clock.
 ClockOffset = Annotated[
-    int | None,
-    typer.Option(
-        "--clock-offset-ms", hidden=True, help="For tests: shift the clock of the node process."
-    ),
+    int | None, typer.Option(hidden=True, help="For tests: shift the clock of the node process.")
 ]
-
-
 MasterKey = Annotated[
     str | None,
     typer.Option(
         "--master-key",
         metavar="file:PATH|environment:NAME|command:TEXT",
         help="Where the key is that encrypts the store: 64 hex digits.",
-        show_default=False,
     ),
 ]
 
@@ -90,19 +69,14 @@ MasterKey = Annotated[
 def init(
     directory: Directory,
     name: Annotated[
-        str | None,
-        typer.Option(
-            "--name", help="Name of the node. [default: name of the directory]", show_default=False
-        ),
+        str | None, typer.Option(help="Name of the node. [default: name of the directory]")
     ] = None,
     join: Annotated[
         str | None,
         typer.Option(
-            "--join",
             envvar="KVP2P_JOIN_TOKEN",
             help="Join a cluster: the output of `kvp2p join-token create` on one of its machines.",
             metavar="TOKEN",
-            show_default=False,
         ),
     ] = None,
     host: Host = None,
@@ -247,9 +221,6 @@ def config(directory: Directory, as_json: Json = False) -> None:
     sys.stdout.write(json.dumps(tomllib.loads(text), indent=2) + "\n" if as_json else text)
 
 
-# --- `kvp2p encrypt`: encrypts the store of a node on this machine, and changes its keys.
-
-
 def encrypt(directory: Directory, master_key: MasterKey = None, as_json: Json = False) -> None:
     """Encrypt the store of a node, or replace its keys.
 
@@ -294,10 +265,27 @@ def encrypt(directory: Directory, master_key: MasterKey = None, as_json: Json = 
                 "the file. Free some space, and run the command again."
             )
     if done.damaged:
-        raise Failure(
-            DAMAGED,
-            "damaged",
-            f"{'1 damaged value' if done.damaged == 1 else f'{done.damaged} damaged values'} could"
-            " not be encrypted again",
-            "`kvp2p scrub` lists them.",
-        )
+        message = f"{counted(done.damaged, 'damaged value')} could not be encrypted again"
+        raise Failure(DAMAGED, "damaged", message, "`kvp2p scrub` lists them.")
+
+
+def deploy(
+    name: Annotated[
+        str | None, typer.Argument(help="The file to print. [default: list all files]")
+    ] = None,
+) -> None:
+    """Print a file for systemd, containers, Kubernetes, Prometheus or Grafana.
+
+    The command installs and changes nothing. deployment.md says how to use the files.
+
+    Examples:
+      kvp2p deploy
+      kvp2p deploy deployment.md | less
+      kvp2p deploy alerts.yml > alerts.yml
+    """
+    if name is None:
+        print_table(("NAME", "CONTENT"), FILES.items(), folds="CONTENT")
+    elif name in FILES:
+        sys.stdout.write(path_of(name).read_text(encoding="utf-8"))
+    else:
+        usage(f"unknown file '{shown(name[:80])}'; the files are {', '.join(FILES)}")

@@ -1,4 +1,7 @@
-"""`kvp2p namespace create`, `list` and `delete`."""
+"""`kvp2p namespace`, and `kvp2p account` for the accounts that own namespaces.
+
+`create` prints only the id to stdout, so that scripts can pass it to other commands.
+"""
 
 from __future__ import annotations
 
@@ -7,18 +10,15 @@ from typing import Annotated
 
 import typer
 
-from kvp2p.cli.output import add_command, confirm, print_table, say
-from kvp2p.cli.session import Session, Yes, print_json, report, with_session
-
-app = typer.Typer(
-    no_args_is_help=True, help="Create, list and delete namespaces.", rich_markup_mode=None
-)
+from kvp2p.cli.output import confirm, print_table, say
+from kvp2p.cli.session import Session, Yes, print_json, report, with_api_session, with_session
+from kvp2p.client.admin_documents import AccountInfo, AccountList
 
 
 @with_session
 def create(
     session: Session,
-    title: Annotated[str, typer.Argument(help="Title; unique in the account.", show_default=False)],
+    title: Annotated[str, typer.Argument(help="Title; unique in the account.")],
 ) -> None:
     """Create a namespace and print its id. If the title exists, print the id of that namespace.
 
@@ -53,7 +53,7 @@ def list_namespaces(session: Session) -> None:
 @with_session
 def delete(
     session: Session,
-    namespace: Annotated[str, typer.Argument(help="Title or id.", show_default=False)],
+    namespace: Annotated[str, typer.Argument(help="Title or id.")],
     yes: Yes = False,
 ) -> None:
     """Delete a namespace with all its keys. This cannot be undone.
@@ -68,6 +68,35 @@ def delete(
     report(session, {"version": version}, "Deleted.")
 
 
-add_command(app, "create", create)
-add_command(app, "list", list_namespaces, only_reads=True)
-add_command(app, "delete", delete)
+@with_api_session
+def create_account(
+    session: Session,
+    name: Annotated[str, typer.Argument(help="Name of the account.")],
+) -> None:
+    """Create an account and print its id.
+
+    An account has its own namespaces and tokens. Tokens of other accounts cannot see them.
+    Example, with a first token for the account:
+      kvp2p account create shop
+      kvp2p token create ops -p admin --account ID
+    """
+    created = session.ask(AccountInfo, "POST", "/accounts", {"name": name})
+    if session.as_json:
+        print_json(created)
+        return
+    sys.stdout.write(created.id + "\n")
+    say("The account has no token yet. Create one: kvp2p token create NAME -p admin --account ID")
+
+
+@with_api_session
+def list_accounts(session: Session) -> None:
+    """List all accounts.
+
+    Example:
+      kvp2p account list
+    """
+    document = session.ask(AccountList, "GET", "/accounts")
+    if session.as_json:
+        print_json(document)
+    else:
+        print_table(("ID", "NAME"), [(one.id, one.name) for one in document.accounts], folds="NAME")

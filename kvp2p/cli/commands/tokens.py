@@ -1,7 +1,10 @@
 """`kvp2p token create`, `list`, `revoke`, `recover` and `url`.
 
-`create` prints only the token to stdout, so that scripts can read it. The token is shown only once.
-If it cannot be printed, it is revoked.
+`create` and `recover` print only the token to stdout, so that scripts can read it. The token is
+shown only once. If it cannot be printed, it is revoked.
+
+`recover` uses the unix socket in the data directory of the leader, and sends only the hash of the
+token. A user who may open this socket may also read all data, so it needs no other permission.
 """
 
 from __future__ import annotations
@@ -21,29 +24,237 @@ import typer
 from kvp2p.cli.commands.keys import Namespace, Prefix, moment
 from kvp2p.cli.commands.local_node import Directory
 from kvp2p.cli.failures import NOT_PRINTED, REFUSED, USAGE, Failure, unknown
-from kvp2p.cli.output import add_command, columns_shown, print_table, say, undone_if_not_printed
+from kvp2p.cli.output import columns_shown, print_table, say, undone_if_not_printed
 from kvp2p.cli.session import Json, Session, print_json, report, with_api_session, with_session
 from kvp2p.client.admin_documents import TokenInfo, TokenList
-from kvp2p.core.limits import (
-    TOKEN_BYTES_PER_SECOND_MAX,
-    TOKEN_REQUESTS_PER_SECOND_MAX,
-    URL_TOKEN_SECONDS_DEFAULT,
-    URL_TOKEN_SECONDS_MAX,
-    URL_TOKEN_SECONDS_MIN,
-)
+from kvp2p.core import limits
 
 if TYPE_CHECKING:
     from kvp2p.core.data.operations import Outcome
 
-
-# --- `kvp2p token recover`: a new admin token when all others are lost.
-#
-# Keeps true: only the hash of the token leaves this process. If the token cannot be printed, it is
-# revoked.
-# In and out: the unix socket in the data directory of the leader in; the token on stdout. A user
-# who may open this socket may also read all data, so the command needs no other permission.
-
 CONNECT_SECONDS: Final = 5.0
+# The shortest time for which a token can be valid. A guess: a node whose clock is ahead by more
+# than this time never accepts the token.
+EXPIRES_IN_S_MIN: Final = 60
+
+
+@with_api_session
+def create(
+    session: Session,
+    name: Annotated[str, typer.Argument(help="Name of the token.")],
+    permission: Annotated[
+        list[str], typer.Option("--permission", "-p", help="read, write or admin. Repeatable.")
+    ],
+    namespace: Annotated[
+        list[str] | None,
+        typer.Option("--namespace", "-n", help="Limit the token to this namespace. Repeatable."),
+    ] = None,
+    account: Annotated[str | None, typer.Option(help="Account id. [default: your own]")] = None,
+    expires_in: Annotated[
+        int | None, typer.Option(help="Seconds until the token expires.", min=EXPIRES_IN_S_MIN)
+    ] = None,
+    requests_per_second: Annotated[
+        int | None,
+        typer.Option(
+            help="Limit for the requests to each node.",
+            min=1,
+            max=limits.TOKEN_REQUESTS_PER_SECOND_MAX,
+        ),
+    ] = None,
+    bytes_per_second: Annotated[
+        int | None,
+        typer.Option(
+            help="Limit for requests and responses together, at each node.",
+            min=1,
+            max=limits.TOKEN_BYTES_PER_SECOND_MAX,
+        ),
+    ] = None,
+    address: Annotated[
+        list[str] | None,
+        typer.Option(
+            help="Address range that may use the token. With a ! before it, one that may not. "
+            "Repeatable.",
+            metavar="RANGE",
+        ),
+    ] = None,
+) -> None:
+    """Create a token and print it. It cannot be shown again.
+
+    read   get and list keys, read metrics
+    write  put and delete keys; does not include read
+    admin  all of this, and namespaces, tokens and status
+
+    A token that is limited to namespaces cannot administer the cluster.
+
+    Examples:
+      kvp2p token create web -p read -n settings
+      kvp2p token create worker -p read -p write --expires-in 86400
+      kvp2p token create prometheus -p read
+      kvp2p token create shop -p read --requests-per-second 100 --address 10.0.0.0/8
+    """
+    document = {
+        "name": name,
+        "permissions": sorted(set(permission)),
+        "namespaces": namespace or None,
+        "account": account,
+        "expires_at": None if expires_in is None else int(time.time()) + expires_in,
+        "requests_per_second": requests_per_second,
+        "bytes_per_second": bytes_per_second,
+        "addresses": address or None,
+    }
+    created = session.ask(TokenInfo, "POST", "/tokens", document)
+    with undone_if_not_printed(lambda: _revoke_unseen(session, created.id)):
+        if session.as_json:
+            print_json(created)
+            return
+        sys.stdout.write(created.token + "\n")
+        say(
+            f"Store the token now: it cannot be shown again. Its id is {created.id}, "
+            f"its permissions: {', '.join(created.permissions)}."
+        )
+
+
+def _revoke_unseen(session: Session, token_id: str) -> None:
+    """Revoke a new token that could not be printed."""
+    try:
+        session.api("DELETE", f"/tokens/{token_id}")
+    except Failure as failure:
+        raise Failure(
+            NOT_PRINTED,
+            "not_printed",
+            f"the new token could neither be printed nor revoked: {failure.message}",
+            f"Revoke it: kvp2p token revoke {token_id}",
+        ) from failure
+
+
+@with_api_session
+def list_tokens(session: Session) -> None:
+    """List the tokens: ids, names, permissions and limits, but never the tokens themselves.
+
+    Example:
+      kvp2p token list
+    """
+    document = session.ask(TokenList, "GET", "/tokens")
+    if session.as_json:
+        print_json(document)
+        return
+    is_brief = columns_shown() is not None
+    rows = [
+        (
+            one.id,
+            one.name,
+            ",".join(one.permissions),
+            _namespaces(one.namespaces, is_brief=is_brief),
+            "never" if one.expires_at is None else _date(one.expires_at, is_brief=is_brief),
+            _limits(one),
+        )
+        for one in document.tokens
+    ]
+    print_table(
+        ("ID", "NAME", "PERMISSIONS", "NAMESPACES", "EXPIRES", "LIMITS"), rows, folds="NAME"
+    )
+
+
+@with_api_session
+def revoke(
+    session: Session,
+    token_id: Annotated[str, typer.Argument(help="Id of the token, from `token list`.")],
+) -> None:
+    """Revoke a token. Each node refuses the token as soon as it has received the revocation.
+
+    The last admin token of the cluster cannot be revoked. Create another one first.
+    Example:
+      kvp2p token revoke 3f2a9c0d11e84b57
+    """
+    _refuse_last_admin(token_id, session.ask(TokenList, "GET", "/tokens").tokens)
+    session.api("DELETE", f"/tokens/{quote(token_id, safe='')}")
+    report(session, {"revoked": token_id}, "Revoked.")
+
+
+@with_session
+def url_token(
+    session: Session,
+    namespace: Namespace,
+    prefix: Prefix = "",
+    expires_in: Annotated[
+        int,
+        typer.Option(
+            help="Seconds until the token expires.",
+            min=limits.URL_TOKEN_SECONDS_MIN,
+            max=limits.URL_TOKEN_SECONDS_MAX,
+        ),
+    ] = limits.URL_TOKEN_SECONDS_DEFAULT,
+    as_url: Annotated[
+        bool, typer.Option("--watch", help="Print the whole URL of a watch with values.")
+    ] = False,
+) -> None:
+    """Print a short-lived token for URLs, as a browser needs it.
+
+    It can only get, list and watch keys, at any node, as the query parameter token=.
+    It is not stored, so `token list` does not show it. It ends early if your token is revoked.
+    Pages of other sites also need their origin in [http] cors_origins of kvp2p.toml.
+
+    Examples:
+      kvp2p token url settings --prefix flags/ --expires-in 300
+      curl -N "$(kvp2p token url settings --prefix flags/ --watch)"
+    """
+    from kvp2p.client.failover import target_of
+
+    with session.client() as client:
+        made = client.url_token(namespace, prefix, expires_in_s=expires_in)
+    url = client.url + target_of(
+        namespace, watch=True, values=True, prefix=prefix, token=made.token
+    )
+    if session.as_json:
+        print_json({"token": made.token, "expires_at": made.expires_at, "watch_url": url})
+        return
+    sys.stdout.write((url if as_url else made.token) + "\n")
+    say(f"The token expires at {moment(made.expires_at)}.")
+
+
+def _refuse_last_admin(token_id: str, tokens: list[TokenInfo]) -> None:
+    """Raise Failure if the token is the last admin token of the cluster."""
+    now = time.time()
+    admins = {
+        one.id
+        for one in tokens
+        if "admin" in one.permissions
+        and one.namespaces is None
+        and (one.expires_at is None or one.expires_at > now)
+    }
+    if admins == {token_id}:
+        raise Failure(
+            USAGE,
+            "last_admin_token",
+            "this is the last admin token of the cluster and cannot be revoked",
+            "Create another one first: kvp2p token create NAME -p admin",
+        )
+
+
+def _namespaces(ids: list[str] | None, *, is_brief: bool) -> str:
+    if ids is None:
+        return "all"
+    if not is_brief:
+        return ",".join(ids)
+    return ids[0][:8] + ("" if len(ids) == 1 else f" +{len(ids) - 1}")
+
+
+def _limits(token: TokenInfo) -> str:
+    """Return the limits and address ranges of a token, or "none"."""
+    rates = {"requests": token.requests_per_second, "bytes": token.bytes_per_second}
+    texts = [f"{rate} {unit}/s" for unit, rate in rates.items() if rate]
+    return ",".join(texts + token.addresses) or "none"
+
+
+def _date(seconds: int, *, is_brief: bool) -> str:
+    is_over = seconds <= time.time()
+    if is_brief:
+        return time.strftime(
+            "over %Y-%m-%d" if is_over else "%Y-%m-%d %H:%MZ", time.gmtime(seconds)
+        )
+    return time.strftime("%Y-%m-%d %H:%M:%SZ", time.gmtime(seconds)) + (
+        " (over)" if is_over else ""
+    )
 
 
 def recover(directory: Directory, as_json: Json = False) -> None:
@@ -130,7 +341,6 @@ async def _admin_command(token_hash: bytes, is_undone: bool) -> Outcome:
     import trio
 
     from kvp2p.core.data.operations import refused
-    from kvp2p.core.limits import WRITE_DEADLINE_MS
     from kvp2p.server.config import SOCKET_FILE
     from kvp2p.server.unix_socket.messages import RecoverToken
     from kvp2p.server.unix_socket.node_client import NodeClient
@@ -143,264 +353,7 @@ async def _admin_command(token_hash: bytes, is_undone: bool) -> Outcome:
             await node.wait_connected()
         if node.connected:
             outcome = await node.admin_command(
-                lambda number: RecoverToken(number, token_hash, is_undone), WRITE_DEADLINE_MS
+                lambda number: RecoverToken(number, token_hash, is_undone), limits.WRITE_DEADLINE_MS
             )
         nursery.cancel_scope.cancel()
     return outcome
-
-
-# --- `kvp2p token create`, `list`, `revoke`, `recover` and `url`.
-
-# The shortest time for which a token can be valid. A guess: a node whose clock is ahead by more
-# than this time never accepts the token.
-EXPIRES_IN_S_MIN: Final = 60
-
-app = typer.Typer(
-    no_args_is_help=True,
-    help="Create, list, revoke and recover tokens; make tokens for URLs.",
-    rich_markup_mode=None,
-)
-
-
-@with_api_session
-def create(
-    session: Session,
-    name: Annotated[str, typer.Argument(help="Name of the token.", show_default=False)],
-    permission: Annotated[
-        list[str],
-        typer.Option(
-            "--permission", "-p", help="read, write or admin. Repeatable.", show_default=False
-        ),
-    ],
-    namespace: Annotated[
-        list[str] | None,
-        typer.Option(
-            "--namespace",
-            "-n",
-            help="Limit the token to this namespace. Repeatable.",
-            show_default=False,
-        ),
-    ] = None,
-    account: Annotated[
-        str | None, typer.Option(help="Account id. [default: your own]", show_default=False)
-    ] = None,
-    expires_in: Annotated[
-        int | None,
-        typer.Option(
-            help="Seconds until the token expires.", min=EXPIRES_IN_S_MIN, show_default=False
-        ),
-    ] = None,
-    requests_per_second: Annotated[
-        int | None,
-        typer.Option(
-            help="Limit for the requests to each node.",
-            min=1,
-            max=TOKEN_REQUESTS_PER_SECOND_MAX,
-            show_default=False,
-        ),
-    ] = None,
-    bytes_per_second: Annotated[
-        int | None,
-        typer.Option(
-            help="Limit for requests and responses together, at each node.",
-            min=1,
-            max=TOKEN_BYTES_PER_SECOND_MAX,
-            show_default=False,
-        ),
-    ] = None,
-    address: Annotated[
-        list[str] | None,
-        typer.Option(
-            help="Address range that may use the token. With a ! before it, one that may not. "
-            "Repeatable.",
-            metavar="RANGE",
-            show_default=False,
-        ),
-    ] = None,
-) -> None:
-    """Create a token and print it. It cannot be shown again.
-
-    read   get and list keys, read metrics
-    write  put and delete keys; does not include read
-    admin  all of this, and namespaces, tokens and status
-
-    A token that is limited to namespaces cannot administer the cluster.
-
-    Examples:
-      kvp2p token create web -p read -n settings
-      kvp2p token create worker -p read -p write --expires-in 86400
-      kvp2p token create prometheus -p read
-      kvp2p token create shop -p read --requests-per-second 100 --address 10.0.0.0/8
-    """
-    document = {
-        "name": name,
-        "permissions": sorted(set(permission)),
-        "namespaces": namespace or None,
-        "account": account,
-        "expires_at": None if expires_in is None else int(time.time()) + expires_in,
-        "requests_per_second": requests_per_second,
-        "bytes_per_second": bytes_per_second,
-        "addresses": address or None,
-    }
-    created = session.ask(TokenInfo, "POST", "/tokens", document)
-    with undone_if_not_printed(lambda: _revoke_unseen(session, created.id)):
-        if session.as_json:
-            print_json(created)
-            return
-        sys.stdout.write(created.token + "\n")
-        say(
-            f"Store the token now: it cannot be shown again. Its id is {created.id}, "
-            f"its permissions: {', '.join(created.permissions)}."
-        )
-
-
-def _revoke_unseen(session: Session, token_id: str) -> None:
-    """Revoke a new token that could not be printed."""
-    try:
-        session.api("DELETE", f"/tokens/{token_id}")
-    except Failure as failure:
-        raise Failure(
-            NOT_PRINTED,
-            "not_printed",
-            f"the new token could neither be printed nor revoked: {failure.message}",
-            f"Revoke it: kvp2p token revoke {token_id}",
-        ) from failure
-
-
-@with_api_session
-def list_tokens(session: Session) -> None:
-    """List the tokens: ids, names, permissions and limits, but never the tokens themselves.
-
-    Example:
-      kvp2p token list
-    """
-    document = session.ask(TokenList, "GET", "/tokens")
-    if session.as_json:
-        print_json(document)
-        return
-    is_brief = columns_shown() is not None
-    rows = [
-        (
-            one.id,
-            one.name,
-            ",".join(one.permissions),
-            _namespaces(one.namespaces, is_brief=is_brief),
-            "never" if one.expires_at is None else _date(one.expires_at, is_brief=is_brief),
-            _limits(one),
-        )
-        for one in document.tokens
-    ]
-    print_table(
-        ("ID", "NAME", "PERMISSIONS", "NAMESPACES", "EXPIRES", "LIMITS"), rows, folds="NAME"
-    )
-
-
-@with_api_session
-def revoke(
-    session: Session,
-    token_id: Annotated[
-        str, typer.Argument(help="Id of the token, from `token list`.", show_default=False)
-    ],
-) -> None:
-    """Revoke a token. Each node refuses the token as soon as it has received the revocation.
-
-    The last admin token of the cluster cannot be revoked. Create another one first.
-    Example:
-      kvp2p token revoke 3f2a9c0d11e84b57
-    """
-    _refuse_last_admin(token_id, session.ask(TokenList, "GET", "/tokens").tokens)
-    session.api("DELETE", f"/tokens/{quote(token_id, safe='')}")
-    report(session, {"revoked": token_id}, "Revoked.")
-
-
-@with_session
-def url_token(
-    session: Session,
-    namespace: Namespace,
-    prefix: Prefix = "",
-    expires_in: Annotated[
-        int,
-        typer.Option(
-            help="Seconds until the token expires.",
-            min=URL_TOKEN_SECONDS_MIN,
-            max=URL_TOKEN_SECONDS_MAX,
-        ),
-    ] = URL_TOKEN_SECONDS_DEFAULT,
-    as_url: Annotated[
-        bool, typer.Option("--watch", help="Print the whole URL of a watch with values.")
-    ] = False,
-) -> None:
-    """Print a short-lived token for URLs, as a browser needs it.
-
-    It can only get, list and watch keys, at any node, as the query parameter token=.
-    It is not stored, so `token list` does not show it. It ends early if your token is revoked.
-    Pages of other sites also need their origin in [http] cors_origins of kvp2p.toml.
-
-    Examples:
-      kvp2p token url settings --prefix flags/ --expires-in 300
-      curl -N "$(kvp2p token url settings --prefix flags/ --watch)"
-    """
-    from kvp2p.client.failover import target_of
-
-    with session.client() as client:
-        made = client.url_token(namespace, prefix, expires_in_s=expires_in)
-    url = client.url + target_of(
-        namespace, watch=True, values=True, prefix=prefix, token=made.token
-    )
-    if session.as_json:
-        print_json({"token": made.token, "expires_at": made.expires_at, "watch_url": url})
-        return
-    sys.stdout.write((url if as_url else made.token) + "\n")
-    say(f"The token expires at {moment(made.expires_at)}.")
-
-
-def _refuse_last_admin(token_id: str, tokens: list[TokenInfo]) -> None:
-    """Raise Failure if the token is the last admin token of the cluster."""
-    now = time.time()
-    admins = {
-        one.id
-        for one in tokens
-        if "admin" in one.permissions
-        and one.namespaces is None
-        and (one.expires_at is None or one.expires_at > now)
-    }
-    if admins == {token_id}:
-        raise Failure(
-            USAGE,
-            "last_admin_token",
-            "this is the last admin token of the cluster and cannot be revoked",
-            "Create another one first: kvp2p token create NAME -p admin",
-        )
-
-
-def _namespaces(ids: list[str] | None, *, is_brief: bool) -> str:
-    if ids is None:
-        return "all"
-    if not is_brief:
-        return ",".join(ids)
-    return ids[0][:8] + ("" if len(ids) == 1 else f" +{len(ids) - 1}")
-
-
-def _limits(token: TokenInfo) -> str:
-    """Return the limits and address ranges of a token, or "none"."""
-    rates = {"requests": token.requests_per_second, "bytes": token.bytes_per_second}
-    limits = [f"{rate} {unit}/s" for unit, rate in rates.items() if rate]
-    return ",".join(limits + token.addresses) or "none"
-
-
-def _date(seconds: int, *, is_brief: bool) -> str:
-    is_over = seconds <= time.time()
-    if is_brief:
-        return time.strftime(
-            "over %Y-%m-%d" if is_over else "%Y-%m-%d %H:%MZ", time.gmtime(seconds)
-        )
-    return time.strftime("%Y-%m-%d %H:%M:%SZ", time.gmtime(seconds)) + (
-        " (over)" if is_over else ""
-    )
-
-
-add_command(app, "create", create)
-add_command(app, "list", list_tokens, only_reads=True)
-add_command(app, "revoke", revoke)
-add_command(app, "recover", recover)
-add_command(app, "url", url_token, only_reads=True)

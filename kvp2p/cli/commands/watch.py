@@ -22,12 +22,12 @@ import typer
 from kvp2p.cli.commands.keys import Namespace, Prefix, value_fields
 from kvp2p.cli.failures import EXEC_FAILED, Failure, usage
 from kvp2p.cli.nodes import other_data_urls
-from kvp2p.cli.output import say, shown
+from kvp2p.cli.output import say, shown, without_none
 from kvp2p.cli.session import Session, with_api_session
+from kvp2p.client import Change, Unavailable
 
 if TYPE_CHECKING:
     from kvp2p import Client
-    from kvp2p.client import Change, Unavailable
 
 RETRY_PAUSE_S: Final = 2.0  # between attempts to read a large value; guess
 
@@ -39,11 +39,7 @@ def watch(
     prefix: Prefix = "",
     after: Annotated[
         str | None,
-        typer.Option(
-            help="Continue after the line that had this position.",
-            metavar="POSITION",
-            show_default=False,
-        ),
+        typer.Option(help="Continue after the line that had this position.", metavar="POSITION"),
     ] = None,
     skip_existing: Annotated[
         bool, typer.Option("--skip-existing", help="Leave out the keys that exist already.")
@@ -54,7 +50,6 @@ def watch(
             "--exec",
             help="Run this shell command for each change, instead of printing it.",
             metavar="COMMAND",
-            show_default=False,
         ),
     ] = None,
 ) -> None:
@@ -133,9 +128,8 @@ def _print_lines(events: Iterable[Change]) -> None:
             "more": change.has_more or None,
             "position": change.position,
         }
-        present = {name: field for name, field in line.items() if field is not None}
         # ASCII only, so that a key or value cannot control the terminal.
-        sys.stdout.write(json.dumps(present, separators=(",", ":")) + "\n")
+        sys.stdout.write(json.dumps(without_none(line), separators=(",", ":")) + "\n")
         sys.stdout.flush()
 
 
@@ -185,8 +179,6 @@ def _value_of(client: Client, namespace: str, change: Change) -> bytes | None:
     """Return the stdin for an event. Return None for a large value that was replaced already;
     the event of the newer write follows.
     """
-    from kvp2p.client import Unavailable
-
     if change.event != "put" or change.value is not None:
         return change.value or b""
     while True:

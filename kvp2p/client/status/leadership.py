@@ -1,8 +1,8 @@
-"""Which node leads, and how many losses writes survive.
+"""Which node leads, how many losses writes survive, and which members are in which epoch.
 
 Decides: whether writes are possible, and how to describe the leader, the voters and their
-possible losses in one or two lines.
-In and out: the status of the nodes that answer in, lines of text out.
+possible losses in one or two lines. With several epochs: which one is recommended for keeping, and
+which commands make the nodes one cluster again.
 """
 
 from __future__ import annotations
@@ -140,14 +140,6 @@ def possible_losses(results: Sequence[MemberReport], chosen: Answer) -> Iterator
             )
 
 
-# --- Which members are in which epoch, and how to make them one cluster again.
-#
-# Decides: which epoch is recommended for keeping, and which commands the operator should run.
-# Keeps true: a member counts even if it does not answer, as long as a peer reports its epoch. This
-# matters because the operator's token may be valid in one epoch only.
-# In and out: the status of the nodes that answer in, lines of text out.
-
-
 @dataclass(slots=True)
 class EpochMembers:
     """The members of one epoch. `nodes` has all their ids, `answered` those with a status."""
@@ -160,7 +152,11 @@ class EpochMembers:
 
 
 def epochs_of(answered: Sequence[Answer]) -> list[EpochMembers]:
-    """Return the epochs: first those with a leader, then with more nodes, then with newer data."""
+    """Return the epochs: first those with a leader, then with more nodes, then with newer data.
+
+    A member counts even if it does not answer, as long as a peer reports its epoch. This matters
+    because the operator's token may be valid in one epoch only.
+    """
     epochs: dict[str, EpochMembers] = {}
     seen = {one.node_id for one in answered}
     for one in answered:

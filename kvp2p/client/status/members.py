@@ -1,8 +1,7 @@
-"""Asks all members for their status at the same time.
+"""Asks all members for their status at the same time, and finds the links that they lack.
 
 Keeps true: members that do not answer delay the result by 2 s in total, however many they are. A
 status is used only if it has the member's node id, because another node may now use the address.
-In and out: members and their addresses in; a `MemberReport` for each out.
 """
 
 from __future__ import annotations
@@ -66,15 +65,6 @@ def answers_in(reports: Iterable[MemberReport]) -> list[Answer]:
     return [one for one in reports if isinstance(one, Answer)]
 
 
-# --- Find the nodes that have no link to each other.
-#
-# Decides: how to describe all missing links in as few lines as possible.
-# Keeps true: each missing link is reported once, even if only one of the two nodes has noticed it.
-# Nodes that do not answer are not reported here. A node notices a lost link after at most
-# `link_timeout_ms`.
-# In and out: the status of each node in, lines of text out.
-
-
 def missing_links(node_status: NodeStatus) -> list[dict[str, str]]:
     """Return id and name of the members to which a node has no link."""
     return [
@@ -91,7 +81,11 @@ def show_links(node_status: NodeStatus) -> str:
 
 
 def cuts(answered: Sequence[Answer]) -> Iterator[str]:
-    """Yield lines such as "a and b have no link to c." for members that answer."""
+    """Yield lines such as "a and b have no link to c." for members that answer.
+
+    Each missing link is reported once, in as few lines as possible, even if only one of the two
+    nodes has noticed it. A node notices a lost link after at most `link_timeout_ms`.
+    """
     names = {one.node_id: one.name for one in answered}
     lacks: defaultdict[str, set[str]] = defaultdict(set)
     for one in answered:

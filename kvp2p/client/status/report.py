@@ -1,9 +1,7 @@
 """What is to say about a cluster, and what needs attention.
 
-Decides: the sentences, their order, which of them describe a problem, and the state of the whole
-cluster.
-In and out: the members with their status in (`members.py`), sentences out. Commands in a
-sentence stand between backticks.
+Decides: the table of nodes, the sentences below it, their order, which of them describe a problem,
+and the state of the whole cluster. Commands in a sentence stand between backticks.
 """
 
 from __future__ import annotations
@@ -15,18 +13,14 @@ from enum import StrEnum
 from typing import Final, NamedTuple
 
 from kvp2p.client.admin_documents import MemberReport, NodeStatus
-from kvp2p.client.status.leadership import (
-    are_writes_possible,
-    describe_epochs,
-    describe_journals,
-    describe_leadership,
-    epochs_of,
-)
+from kvp2p.client.status import leadership
+from kvp2p.client.status.leadership import are_writes_possible, epochs_of
 from kvp2p.client.status.members import ANOTHER, Answer, answers_in, cuts, show_links
-from kvp2p.client.status.wording import listed
+from kvp2p.client.status.wording import counted, listed
 
 # A node renews its certificate when 7 days are left. With fewer days, something is wrong.
 EXPIRY_WARNING_SECONDS: Final = 5 * 86_400
+COLUMNS: Final = ("NODE", "ID", "ROLE", "READY", "LINKS", "LAG", "SKEW", "KEYS", "POSITION", "HASH")
 _REMOVAL: Final = " To remove a node that is lost for good, run `kvp2p member remove NODE`."
 
 
@@ -86,13 +80,13 @@ def remarks_about(results: Sequence[MemberReport]) -> Iterator[Remark]:
     yield from map(
         Remark, (*copied.values(), *map(_unseen, unseen), *_namesakes(results), *missing)
     )
-    yield from map(Remark, describe_epochs(answered, names))
+    yield from map(Remark, leadership.describe_epochs(answered, names))
     are_writes_at_risk = any(_are_writes_at_risk(one.status) for one in answered)
-    for line in describe_leadership(answered, names):
+    for line in leadership.describe_leadership(answered, names):
         yield Remark(line, is_problem=are_writes_at_risk)
     for one in originals:
         yield from map(Remark, _remarks_of(one.name, one.status))
-    yield from map(Remark, describe_journals(answered))
+    yield from map(Remark, leadership.describe_journals(answered))
     yield from _disk_encryption(answered)
     yield from map(_fact, _next_expiry(answered))
     if answered and not are_writes_possible(answered):
@@ -109,6 +103,7 @@ def _answers(
             where = f", {one.api_url}" if one.error == ANOTHER else ""
             yield Remark(f"{one.name} ({one.node_id[:8]}): {one.error}{where}.")
     silent = len(results) - len(answered)
+    nodes = counted(len(results), "node")
     if silent:
         linked = {
             member.node_id for one in answered for member in one.status.members if member.linked
@@ -116,7 +111,7 @@ def _answers(
         runs = [one.name for one in results if not one.status and one.node_id in linked]
         is_lost = len(runs) < silent and are_writes_possible(answered)
         yield Remark(
-            f"{silent} of {_nodes(len(results))} {'does' if silent == 1 else 'do'} not answer."
+            f"{silent} of {nodes} {'does' if silent == 1 else 'do'} not answer."
             + (_REMOVAL if is_lost else "")
         )
         if runs:
@@ -127,9 +122,9 @@ def _answers(
     elif len(results) == 1:
         yield _fact("The only node answers.")
     elif lacks_links:
-        yield Remark(f"All {_nodes(len(results))} answer, but some links are missing.")
+        yield Remark(f"All {nodes} answer, but some links are missing.")
     else:
-        yield _fact(f"All {_nodes(len(results))} answer.")
+        yield _fact(f"All {nodes} answer.")
 
 
 def _are_writes_at_risk(node_status: NodeStatus) -> bool:
@@ -142,10 +137,6 @@ def _is_refused_copy(node_status: NodeStatus) -> bool:
     """Return whether a node takes no part because another process runs with its id."""
     is_copied = node_status.node_id in node_status.copied_nodes
     return is_copied and not node_status.ready
-
-
-def _nodes(count: int) -> str:
-    return "1 node" if count == 1 else f"{count} nodes"
 
 
 def _next_expiry(answered: Sequence[Answer]) -> Iterator[str]:
@@ -269,26 +260,13 @@ def _comparison(answered: Sequence[Answer], *, are_all: bool) -> Iterator[Remark
         yield _fact("All nodes have the same data.")
 
 
-# --- The table of nodes.
-#
-# Decides: the columns, and the text of each cell.
-# In and out: a member with its status in, a row of texts out.
-
-COLUMNS: Final = ("NODE", "ID", "ROLE", "READY", "LINKS", "LAG", "SKEW", "KEYS", "POSITION", "HASH")
-
-
 def row_of(one: MemberReport) -> tuple[str, ...]:
     """Return the cells of a member, in the order of COLUMNS."""
     node_status = one.status
     short_id = one.node_id[:8]
     if node_status is None:
-        return (
-            one.name,
-            short_id,
-            "?",
-            "other node" if one.error == ANOTHER else "no answer",
-            *("-" * 6),
-        )
+        why = "other node" if one.error == ANOTHER else "no answer"
+        return (one.name, short_id, "?", why, *("-" * 6))
     keys = sum(namespace.keys for namespace in node_status.namespaces)
     return (
         one.name,

@@ -1,5 +1,5 @@
 """System rows about who belongs to the cluster: the certificate authority, the admitted nodes, and
-the join tokens.
+the join tokens. Also the secrets with which a node proves that it belongs.
 
 Decides: the keys and values of these rows, and whether a node may have a link.
 Keeps true: a certificate alone opens no link. Its public key must be the one with which the cluster
@@ -137,17 +137,12 @@ def admission_by_token(secret: bytes, node: NodeId, public_key: bytes) -> tuple[
     return use, admission(node, public_key)
 
 
-# --- The secrets of a node: its private key and certificate, and the key of its cluster.
-#
-# Decides: their encoding in the store. They are in the table `meta`, and are not replicated.
-# Keeps true: `repr` and error texts show no key.
-# In and out: `kvp2p init` creates them, and the node renews its certificate. Gateways and the api
-# process read the certificate from the store, too.
-
-
 @dataclass(frozen=True, slots=True)
 class Credentials:
-    """The secrets of a node.
+    """The secrets of a node. `repr` and error texts show no key.
+
+    They are in the table `meta`, and are not replicated. `kvp2p init` creates them, and the node
+    renews its certificate. Gateways and the api process read the certificate from the store, too.
 
     cluster_key    32 random bytes that all members know. The private key of the certificate
                    authority is encrypted with it. Members also prove to each other that they know

@@ -129,11 +129,6 @@ def encode_plain_row(value: bytes, version: Version) -> bytes:
     return PLAIN_HEAD + version + xxh3_128_digest(PLAIN_HEAD + value) + value
 
 
-def row_kind(row: bytes) -> int:
-    """Return the kind of a row as a plain integer."""
-    return row[0]
-
-
 def is_tombstone(row: bytes) -> bool:
     """Return whether a row is a tombstone."""
     return row[0] == _TOMBSTONE

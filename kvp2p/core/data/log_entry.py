@@ -3,7 +3,7 @@
 Decides: whether an entry continues a log, and what remains of a tail when the log goes on.
 Keeps true: I5. Entries are compared by position, never by content. One leader issues all positions
 of a term, so two logs with the same position are equal up to there.
-In and out: immutable values. The machine and the store use the same `Tail`, so they always agree.
+The machine and the store use the same `Tail`, so they always agree.
 Source: the Log Matching property of Ongaro and Ousterhout, *Raft* (2014), section 5.3. Here the
 position is a version, and not an index.
 """

@@ -46,10 +46,7 @@ class Acknowledge(IntEnum):
 
 
 # The names of the choices, as operators and clients write them.
-ACKNOWLEDGE_NAMES: Final = {
-    "majority": Acknowledge.MAJORITY,
-    "all": Acknowledge.ALL,
-}
+ACKNOWLEDGE_NAMES: Final = {"majority": Acknowledge.MAJORITY, "all": Acknowledge.ALL}
 
 
 class Put(NamedTuple):
@@ -139,12 +136,8 @@ def operation_bytes(operation: Operation) -> int:
     """Return an upper bound of the size of an operation in a queue, a message or a log entry."""
     match operation:
         case Put():
-            return (
-                OPERATION_OVERHEAD_BYTES
-                + len(operation.key)
-                + len(operation.value)
-                + len(operation.metadata or b"")
-            )
+            content_bytes = len(operation.value) + len(operation.metadata or b"")
+            return OPERATION_OVERHEAD_BYTES + len(operation.key) + content_bytes
         case Delete():
             return OPERATION_OVERHEAD_BYTES + len(operation.key)
         case CreateNamespace() | RenameNamespace():
@@ -229,6 +222,11 @@ class Outcome(NamedTuple):
 def refused(code: str, message: str, version: Version | None = None) -> Outcome:
     """Return the outcome of a write that was not applied."""
     return Outcome(Ending.REFUSED, code, message, version)
+
+
+def not_applied(code: str, reason: str) -> Outcome:
+    """Return a refusal whose message ends by telling the client that nothing was applied."""
+    return refused(code, f"{reason}; nothing was applied")
 
 
 def unknown(message: str) -> Outcome:

@@ -75,10 +75,7 @@ class Permission(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class StoredNamespace:
-    """A namespace that is not deleted.
-
-    The stored row has no field `jurisdiction` if it is "".
-    """
+    """A namespace that is not deleted. Its row has no field `jurisdiction` if that is ""."""
 
     namespace: NamespaceId
     account: AccountId
@@ -227,14 +224,10 @@ def namespace_key(namespace: NamespaceId) -> bytes:
 
 def namespace_of_key(key: bytes) -> NamespaceId | None:
     """Return the namespace whose system row has this key, or None for any other key."""
-    text = key.removeprefix(NAMESPACE_PREFIX)
-    if text is key or len(text) != 32:
+    namespace = _id_in_key(key, NAMESPACE_PREFIX)
+    if namespace is None or namespace_key(NamespaceId(namespace)) != key:
         return None
-    try:
-        namespace = bytes.fromhex(text.decode("ascii"))
-    except ValueError:
-        return None
-    if namespace == SYSTEM_NAMESPACE or namespace_key(NamespaceId(namespace)) != key:
+    if namespace == SYSTEM_NAMESPACE:
         return None  # The system namespace has no system row, so no tombstone can delete it.
     return NamespaceId(namespace)
 
@@ -331,11 +324,8 @@ def decode_leader(value: bytes) -> NodeId | None:
 
 def encode_voters(*sets: Iterable[VoterId]) -> bytes:
     """Return the value of the voters row. While the voters change, there are two sets."""
-    names = ("nodes", "next")[: len(sets)]
-    fields: dict[str, Any] = {
-        name: sorted(map(_voter_id_text, one)) for name, one in zip(names, sets, strict=True)
-    }
-    return encode_value(fields)
+    texts = [sorted(map(_voter_id_text, one)) for one in sets]
+    return encode_value(dict(zip(("nodes", "next")[: len(sets)], texts, strict=True)))
 
 
 def decode_voters(value: bytes, version: Version) -> Voters:

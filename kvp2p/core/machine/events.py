@@ -14,8 +14,8 @@ What the host promises
 * When a link's queue is full, the host may drop the messages of `messages.DROPPABLE`. A Forward
   goes back to the machine as `SendFailed`. For any other message, the host closes the link.
 * It answers `Judge` with one `Judged`, from `core.transaction.judge` and a new read transaction.
-* It answers `Serve` with `core.transaction.serve` and a new read transaction, as fast as the link
-  allows. The answer to a ChunkPull does not delay the answers to other requests.
+* It answers `Serve` with `pull_and_snapshot_sender.serve` and a new read transaction, as fast as
+  the link allows. The answer to a ChunkPull does not delay the answers to other requests.
 * A timer fires once, and never early. The host never cancels a timer: the machine ignores the
   tokens of timers that it no longer needs.
 """

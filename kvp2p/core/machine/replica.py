@@ -17,7 +17,7 @@ from typing import Any
 from kvp2p.core.data import messages
 from kvp2p.core.data.log_entry import LogEntry
 from kvp2p.core.data.messages import Digest, Forward, Message
-from kvp2p.core.data.operations import Outcome, is_large, refused
+from kvp2p.core.data.operations import Outcome, is_large, not_applied, refused
 from kvp2p.core.ids import NamespaceId, NodeId, Now, version_term
 from kvp2p.core.limits import (
     CHUNK_PART_BYTES,
@@ -111,7 +111,7 @@ class ReplicaMachine:
             Timer.REMOVED_LINK: self.members.close_removed_link,
             Timer.COPY: self.copied_nodes.forget,
             Timer.LARGE_WRITE: self.large_values.writes.on_timer,
-            Timer.RELEASE: self.large_values.references.on_timer,
+            Timer.RELEASE: self.large_values.references.release_unused,
             Timer.CHUNK: pulls.on_timeout,
             Timer.CHUNK_RETRY: pulls.on_retry,
             Timer.CHUNK_SLOT: lambda _: pulls.on_slot_pause_over(),
@@ -346,8 +346,8 @@ class ReplicaMachine:
             self._submit(write)
         else:
             # In a later term, the sender may already have reported the outcome as unknown [I10].
-            reason = "the node that received the write takes no writes now; nothing was applied"
-            write.end(shared, refused("no_leader", reason))
+            reason = "the node that received the write takes no writes now"
+            write.end(shared, not_applied("no_leader", reason))
 
     def _submit(self, write: SubmittedWrite) -> None:
         assert self.election.leader is not None, "only a leader takes writes"

@@ -142,7 +142,6 @@ class SharedState:
         self._next_ticket = 1
 
     def choose(self, items: Sequence[Item]) -> Item:
-        """Return a random item."""
         return items[int(self.random.random() * len(items))]
 
     # --- effects
@@ -185,7 +184,6 @@ class SharedState:
             del self._timers[token]
 
     def has_timer(self, name: Timer, key: object = None) -> bool:
-        """Return whether the timer (name, key) is set."""
         return (name, key) in self._armed
 
     def pop_timer(self, token: int) -> tuple[Timer, object] | None:

@@ -29,7 +29,6 @@ from kvp2p.core.data.entry import (
     row_expires_at,
     row_version,
 )
-from kvp2p.core.data.hybrid_clock import next_stamp
 from kvp2p.core.data.log_entry import KeyedRow, LogEntry, Tail, entry_of
 from kvp2p.core.data.messages import SnapshotPart
 from kvp2p.core.data.operations import Operation, Outcome
@@ -42,6 +41,7 @@ from kvp2p.core.ids import (
     Stamp,
     Version,
     make_version,
+    next_stamp,
     version_epoch,
     version_stamp,
     version_term,
@@ -53,24 +53,7 @@ from kvp2p.core.limits import (
     SNAPSHOT_ROWS_COMPARED_MAX,
     STAMP_MAX,
 )
-from kvp2p.core.transaction.batches import (
-    AppendBatch,
-    ApplyBatch,
-    Batch,
-    BatchResult,
-    ChunkBatch,
-    EpochBatch,
-    ForkBatch,
-    Garbage,
-    JournalBatch,
-    JournalTrim,
-    LogTrim,
-    NamespaceSweep,
-    NodeStateBatch,
-    SnapshotBatch,
-    StoreState,
-    StoreSummary,
-)
+from kvp2p.core.transaction import batches
 from kvp2p.core.transaction.chunk_rows import pending_of
 from kvp2p.core.transaction.garbage_collection import apply_purge, trim_log
 from kvp2p.core.transaction.judge import WriteGroup, judge
@@ -92,47 +75,49 @@ _NOT_JOURNALED = (
 )
 
 
-def apply_batch(txn: WriteTransaction, batch: Batch, *, is_full: bool = False) -> BatchResult:
+def apply_batch(
+    txn: WriteTransaction, batch: batches.Batch, *, is_full: bool = False
+) -> batches.BatchResult:
     """Apply one batch to an open write transaction, and return the new state of the store.
 
     `is_full` means that only the reserve of the disk is left. In that case, the history shrinks.
     """
-    if isinstance(batch, AppendBatch):  # the most frequent batch changes no rows
+    if isinstance(batch, batches.AppendBatch):  # the most frequent batch changes no rows
         tail = txn.tail
         for entry in batch.entries:
             tail = tail.appended(entry)
         txn.set_tail(tail)
-        return BatchResult(state_of(txn), is_full)
+        return batches.BatchResult(state_of(txn), is_full)
     applier = _BatchApplier(txn, is_full=is_full)
     match batch:
-        case ApplyBatch():
+        case batches.ApplyBatch():
             applier.apply_entries(batch.entries)
-        case SnapshotBatch():
+        case batches.SnapshotBatch():
             applier.apply_snapshot_part(batch)
-        case NodeStateBatch():
+        case batches.NodeStateBatch():
             _store_node_state(txn, batch)
-        case ForkBatch():
+        case batches.ForkBatch():
             applier.fork(batch)
-        case EpochBatch():
+        case batches.EpochBatch():
             applier.change_epoch(batch)
-        case JournalBatch():
+        case batches.JournalBatch():
             applier.save_in_journal(batch)
-        case JournalTrim():
+        case batches.JournalTrim():
             applier.trim_journal(batch)
-        case NamespaceSweep(namespace=namespace, rows_max=rows_max):
+        case batches.NamespaceSweep(namespace=namespace, rows_max=rows_max):
             applier.sweep(namespace, rows_max)
-        case LogTrim():
+        case batches.LogTrim():
             applier.trim(batch)
-        case ChunkBatch():
+        case batches.ChunkBatch():
             applier.apply_chunks(batch)
         case _:
             assert_never(batch)
     return applier.result()
 
 
-def summarize(txn: ReadTransaction) -> StoreSummary:
+def summarize(txn: ReadTransaction) -> batches.StoreSummary:
     """Return the state of the store that a starting machine needs."""
-    return StoreSummary(
+    return batches.StoreSummary(
         state=state_of(txn),
         clock_offset_ms=txn.clock_offset_ms,
         term_vote=txn.term_vote,
@@ -148,18 +133,18 @@ def summarize(txn: ReadTransaction) -> StoreSummary:
     )
 
 
-def state_of(txn: ReadTransaction) -> StoreState:
+def state_of(txn: ReadTransaction) -> batches.StoreState:
     """Return what the machine must know after each batch."""
     tombstone = next(txn.tombstones_by_version(), None)
     expiring = next(txn.expiring(), None)
-    garbage = Garbage(
+    garbage = batches.Garbage(
         None if tombstone is None else tombstone[0],
         0 if expiring is None else int.from_bytes(expiring[0][:8], "big"),
         txn.log_positions,
         txn.tombstones,
         txn.history_bytes,
     )
-    return StoreState(
+    return batches.StoreState(
         txn.epoch,
         txn.tail,
         txn.log_start,
@@ -179,7 +164,7 @@ def write_alone(txn: WriteTransaction, operations: Sequence[Operation], clock_ms
     """
     term = max(1, version_term(txn.position))
     judged = judge(txn, WriteGroup(term, txn.tail, (tuple(operations),), clock_ms))
-    apply_batch(txn, ApplyBatch(judged.entries, may_use_reserve=False))
+    apply_batch(txn, batches.ApplyBatch(judged.entries, may_use_reserve=False))
     txn.set_term_vote(TermVote(term, txn.identity.node))
     return judged.outcomes[0]
 
@@ -195,7 +180,7 @@ def mark_restored(txn: WriteTransaction, disk: DiskId) -> None:
     txn.set_clock_offset_ms(0)
 
 
-def _store_node_state(txn: WriteTransaction, batch: NodeStateBatch) -> None:
+def _store_node_state(txn: WriteTransaction, batch: batches.NodeStateBatch) -> None:
     if batch.term_vote is not None:
         txn.set_term_vote(batch.term_vote)
     if batch.disk is not None:
@@ -213,18 +198,18 @@ class _BatchApplier:
         self.txn = txn
         self.is_full = is_full
         self.rows = RowJoiner(txn, keeps_history=not is_full)
-        self.rest: Batch | None = None
+        self.rest: batches.Batch | None = None
         self.chunks_missing: tuple[ChunkId, ...] = ()
         self.chunks_refused: tuple[ChunkId, ...] = ()
 
-    def result(self) -> BatchResult:
+    def result(self) -> batches.BatchResult:
         txn, rows = self.txn, self.rows
         rows.chunks.show_rows_with_all_chunks()
         rows.finish()
         changed = rows.changed_settings
         if VERSION_ZERO < txn.uncovered <= txn.position:
             txn.set_uncovered(VERSION_ZERO)
-        return BatchResult(
+        return batches.BatchResult(
             state_of(txn),
             self.is_full,
             tuple(rows.deleted_namespaces),
@@ -265,7 +250,7 @@ class _BatchApplier:
                 txn.set_uncovered(max(txn.uncovered, newest))
         txn.set_tail(txn.tail.advanced(entry.position))
 
-    def trim(self, batch: LogTrim) -> None:
+    def trim(self, batch: batches.LogTrim) -> None:
         has_old_positions = trim_log(self.txn, batch) == batch.count_max
         older_than = Stamp(STAMP_MAX + 1) if self.is_full else batch.older_than
         if self.txn.trim_history(older_than) or has_old_positions:
@@ -273,7 +258,7 @@ class _BatchApplier:
 
     # --- snapshots
 
-    def apply_snapshot_part(self, batch: SnapshotBatch) -> None:
+    def apply_snapshot_part(self, batch: batches.SnapshotBatch) -> None:
         """Make a range of keys equal to the sender's.
 
         The machine has chosen a sender whose position is not below any row of this store's epoch.
@@ -321,7 +306,7 @@ class _BatchApplier:
         """Return whether a row was written only in the epoch that this store is leaving."""
         return not self.txn.bootstrapped and self.txn.epoch.excludes(row_version(row))
 
-    def _remove_absent_rows(self, batch: SnapshotBatch) -> bool:
+    def _remove_absent_rows(self, batch: batches.SnapshotBatch) -> bool:
         """Remove the rows that the sender lacks. Return whether the range had any rows here."""
         part = batch.part
         start = part.after if batch.compared_upto is None else batch.compared_upto
@@ -334,12 +319,12 @@ class _BatchApplier:
             if keyed_row[:2] not in sent:
                 self.rows.remove(*keyed_row)
         if len(stored) == SNAPSHOT_ROWS_COMPARED_MAX:
-            self.rest = SnapshotBatch(part, batch.end, stored[-1][:2])
+            self.rest = batches.SnapshotBatch(part, batch.end, stored[-1][:2])
         return bool(stored)
 
     # --- epochs
 
-    def fork(self, batch: ForkBatch) -> None:
+    def fork(self, batch: batches.ForkBatch) -> None:
         """Start a new epoch. The tail is applied, because its writes may have been acknowledged."""
         txn, node = self.txn, self.txn.identity.node
         committed = txn.position
@@ -382,7 +367,7 @@ class _BatchApplier:
             complete_upto = min(complete_upto, pending.since)
         return complete_upto
 
-    def change_epoch(self, batch: EpochBatch) -> None:
+    def change_epoch(self, batch: batches.EpochBatch) -> None:
         txn, epoch = self.txn, batch.epoch
         if batch.is_own and not is_in_log(txn, epoch.forks[-1]):
             epoch = epoch.forked(epoch.id, make_version(0, Stamp(0), version_epoch(txn.position)))
@@ -406,10 +391,10 @@ class _BatchApplier:
             txn.set_gc_horizon(VERSION_ZERO)
             txn.set_purged(Purged(expired_s=txn.purged.expired_s))
 
-    def save_in_journal(self, batch: JournalBatch) -> None:
+    def save_in_journal(self, batch: batches.JournalBatch) -> None:
         txn = self.txn
         txn.set_log_start(txn.position)
-        if trim_log(txn, LogTrim(txn.position, Stamp(0), 0, JOURNAL_SLICE_ROWS_MAX)):
+        if trim_log(txn, batches.LogTrim(txn.position, Stamp(0), 0, JOURNAL_SLICE_ROWS_MAX)):
             self.rest = batch
             return
         rows = list(islice(txn.all_rows(after=batch.after), JOURNAL_SLICE_ROWS_MAX))
@@ -419,7 +404,7 @@ class _BatchApplier:
             ):
                 self._journal(keyed_row)
         if len(rows) == JOURNAL_SLICE_ROWS_MAX:
-            self.rest = JournalBatch(batch.fork, rows[-1][:2])
+            self.rest = batches.JournalBatch(batch.fork, rows[-1][:2])
 
     def _journal_purged_deletes(self, rows: Sequence[KeyedRow]) -> None:
         """Journal a delete for each row from before the fork that this store lacks.
@@ -446,7 +431,7 @@ class _BatchApplier:
         if keyed_row[:2] not in _NOT_JOURNALED and self.txn.put_journal_row(keyed_row):
             self.rows.chunks.add_references(keyed_row[2])
 
-    def trim_journal(self, batch: JournalTrim) -> None:
+    def trim_journal(self, batch: batches.JournalTrim) -> None:
         due = takewhile(lambda one: row_version(one[2]) <= batch.upto, self.txn.journal_rows())
         rows = list(islice(due, JOURNAL_SLICE_ROWS_MAX))
         for keyed_row in rows:
@@ -471,7 +456,7 @@ class _BatchApplier:
         if len(rows) > removed:
             self.rows.deleted_namespaces.append(namespace)
 
-    def apply_chunks(self, batch: ChunkBatch) -> None:
+    def apply_chunks(self, batch: batches.ChunkBatch) -> None:
         chunks = self.rows.chunks
         chunks.stage(batch.stage)
         if batch.contents:

@@ -29,7 +29,6 @@ from kvp2p.core.data.entry import (
     row_expires_at,
     row_version,
 )
-from kvp2p.core.data.hybrid_clock import next_stamp, stamp_wall_ms
 from kvp2p.core.data.log_entry import ROW_OVERHEAD_BYTES, KeyedRow, LogEntry, RowKey, Tail, entry_of
 from kvp2p.core.data.operations import (
     Condition,
@@ -45,6 +44,7 @@ from kvp2p.core.data.operations import (
     is_atomic,
     is_large,
     is_plain_put,
+    not_applied,
     refused,
 )
 from kvp2p.core.errors import RemoteProtocolError
@@ -56,6 +56,8 @@ from kvp2p.core.ids import (
     Stamp,
     Version,
     make_version,
+    next_stamp,
+    stamp_wall_ms,
     version_nonce,
     version_stamp,
 )
@@ -71,10 +73,9 @@ from kvp2p.core.transaction.store_port import ReadTransaction, system_rows_under
 
 # The refusals for the first and the second of the `Tokens` of a write.
 _REVOKED: Final = (
-    refused("unauthorized", "the token is revoked; nothing was applied"),
-    refused(
-        "last_admin_token",
-        "another admin token was just revoked, so this may be the last one; nothing was applied",
+    not_applied("unauthorized", "the token is revoked"),
+    not_applied(
+        "last_admin_token", "another admin token was just revoked, so this may be the last one"
     ),
 )
 
@@ -262,10 +263,8 @@ class _Judge:
                     return refused(
                         "namespace_limit", f"{count}; the limit is {NAMESPACES_PER_ACCOUNT_MAX}"
                     )
-                is_used = (
-                    self._row(SYSTEM_NAMESPACE, system_rows.namespace_key(namespace)) is not None
-                )
-                if is_used or namespace == SYSTEM_NAMESPACE:
+                row = self._row(SYSTEM_NAMESPACE, system_rows.namespace_key(namespace))
+                if row is not None or namespace == SYSTEM_NAMESPACE:
                     return refused(
                         "bad_request", f"the namespace id {namespace.hex()} was used before"
                     )
@@ -290,17 +289,11 @@ class _Judge:
         if not operation.is_chunked:
             return None
         if operation.namespace == SYSTEM_NAMESPACE:
-            return refused(
-                "bad_request",
-                "a value of the system namespace cannot be in chunks; nothing was applied",
-            )
+            return not_applied("bad_request", "a value of the system namespace cannot be in chunks")
         states = map(self._txn.chunk_state, decode_chunk_list(operation.value).ids)
         missing = sum(state is None or not state.is_stored for state in states)
         if missing:
-            return refused(
-                "bad_request",
-                f"the leader lacks {missing} chunks of the write; nothing was applied",
-            )
+            return not_applied("bad_request", f"the leader lacks {missing} chunks of the write")
         return None
 
     def _condition_refusal(self, operation: Put | Delete, wall_ms: int) -> Outcome | None:
@@ -329,21 +322,17 @@ class _Judge:
         If the stamp of the stored row is ahead of the clock, the time of the last write is unknown,
         and the new write is accepted.
         """
-        row = None
-        if operation.namespace != SYSTEM_NAMESPACE:
-            row = self._row(operation.namespace, operation.key)
+        is_system = operation.namespace == SYSTEM_NAMESPACE
+        row = None if is_system else self._row(operation.namespace, operation.key)
         if row is None:
             return None
         age_ms = group.wall_ms - stamp_wall_ms(version_stamp(row_version(row)))
         if not 0 <= age_ms < group.key_interval_ms:
             return None
         limit = f"the limit is one write in {group.key_interval_ms} ms"
-        return refused(
-            "too_many_writes", f"the key was written {age_ms} ms ago; {limit}; nothing was applied"
-        )
+        return not_applied("too_many_writes", f"the key was written {age_ms} ms ago; {limit}")
 
     def _row_of(self, operation: Operation, version: Version, wall_ms: int) -> KeyedRow:
-        """Return the row that an operation writes."""
         namespace = SYSTEM_NAMESPACE
         match operation:
             case Put():
@@ -409,15 +398,13 @@ def _shape_refusal(operations: tuple[Operation, ...]) -> Outcome | None:
         # All operations are checked before the first one takes effect. So the check of a rename
         # would not notice that another operation of the same write takes the new title, or deletes
         # the namespace.
-        return refused(
-            "bad_request", "a rename must be the only operation of its write; nothing was applied"
-        )
+        return not_applied("bad_request", "a rename must be the only operation of its write")
     keys = {one[:2] for one in operations if is_atomic(one)}
     if keys and (not len(keys) == len(operations) <= ATOMIC_OPERATIONS_MAX or is_large(operations)):
-        return refused(
+        return not_applied(
             "bad_request",
             f"an atomic write must have up to {ATOMIC_OPERATIONS_MAX} puts and deletes of "
-            "different keys, and no value in chunks; nothing was applied",
+            "different keys, and no value in chunks",
         )
     return None
 
@@ -450,10 +437,7 @@ def _expiry_refusal(operation: Put, wall_ms: int) -> Outcome | None:
     else:
         earliest = wall_ms // 1000 + TTL_SECONDS_MIN
         when, limit = f"at {operation.expires_at}", f"{earliest}, {TTL_SECONDS_MIN} s from now"
-    return refused(
-        "bad_expiry",
-        f"the value would expire {when}; the minimum is {limit}; nothing was applied",
-    )
+    return not_applied("bad_expiry", f"the value would expire {when}; the minimum is {limit}")
 
 
 def _is_visible(row: bytes, wall_ms: int) -> bool:

@@ -1,6 +1,7 @@
 """Answer the Pull, SnapshotRequest or ChunkPull of a peer, from one read transaction.
 
-Decides: how a log, the rows of the store and a chunk are split into messages.
+Decides: how a log, the rows of the store and a chunk are split into messages, and which row belongs
+to a position of the log.
 Keeps true
 * I3: an entry has all positions in (after, position]. It ends before the first position that cannot
   be served. Only the store is read, so all that is sent is committed [I5].
@@ -189,11 +190,9 @@ def _serve_pull(txn: ReadTransaction, pull: Pull) -> Iterator[Message]:
             builder.bytes_sent += ROW_OVERHEAD_BYTES + len(written_key[1])
         else:
             namespace = written_key[0]
-            key = (
-                (SYSTEM_NAMESPACE, namespace_key(namespace))
-                if is_deleted(namespace)
-                else written_key
-            )
+            key = written_key
+            if is_deleted(namespace):
+                key = (SYSTEM_NAMESPACE, namespace_key(namespace))
             row = txn.row(*key)
             if row is None or not row_checksum_holds(row) or row_version(row) < position:
                 result = PullResult.TRIMMED  # the row was removed or is damaged
@@ -305,21 +304,18 @@ def _rows_of_snapshot(
             yield last_key_of(namespace), (SYSTEM_NAMESPACE, key, row)
 
 
-# --- Finds the row that was written at a position of the log.
-#
-# The log has only the key of each position. The row is the stored row of this key, or one that the
-# history has kept.
-# Keeps true: the positions of an atomic write have consecutive stamps, and all its rows have the
-# version of the last position. So the version of a row may be a little greater than its position.
-
-
 def written_row(
     txn: ReadTransaction, position: Version, row_key: RowKey, stored: bytes
 ) -> bytes | None:
     """Return the row that was written at a position, or None if this replica lacks it.
 
-    `stored` is the stored row of the key. If the row of the position is missing, the result may be
-    the row of a write that followed within ATOMIC_OPERATIONS_MAX stamps.
+    The log has only the key of each position. The row is `stored`, the stored row of this key, or
+    one that the history has kept.
+
+    The positions of an atomic write have consecutive stamps, and all its rows have the version of
+    the last position. So the version of a row may be a little greater than its position. If the row
+    of the position is missing, the result may be the row of a write that followed within
+    ATOMIC_OPERATIONS_MAX stamps.
     """
     if stored[12:32] == position:
         return stored

@@ -39,11 +39,7 @@ from kvp2p.core.transaction.store_port import NamespaceTotals, ReadTransaction, 
 from kvp2p.core.transaction.system_state import is_namespace_deleted
 
 # Keys and prefixes of the system rows that a replica machine needs to know.
-_SETTINGS: Final = (
-    system_rows.VOTERS_KEY,
-    system_rows.REMOVED_PREFIX,
-    system_rows.SETTINGS_KEY,
-)
+_SETTINGS: Final = (system_rows.VOTERS_KEY, system_rows.REMOVED_PREFIX, system_rows.SETTINGS_KEY)
 
 
 def state_hash_seed(txn: ReadTransaction) -> int:
@@ -74,16 +70,6 @@ class RowJoiner:
 
     Without `keeps_history`, rows that are replaced free their space at once.
     """
-
-    __slots__ = (
-        "_keeps_history",
-        "_seed",
-        "_states",
-        "_txn",
-        "changed_settings",
-        "chunks",
-        "deleted_namespaces",
-    )
 
     def __init__(self, txn: WriteTransaction, *, keeps_history: bool = True) -> None:
         self._txn = txn

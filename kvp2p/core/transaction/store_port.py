@@ -1,6 +1,6 @@
 """The interface to the store: the transactions that the rules of this package use.
 
-Decides: nothing. The LMDB store and the memory store implement this interface.
+The LMDB store and the memory store implement this interface.
 Keeps true: I4: all changes that belong together go through one `WriteTransaction`, which is
 committed completely or not at all.
 In and out: rows in the layout of `core/data/entry.py`. Each row has a namespace and a key of 1 to
@@ -107,17 +107,14 @@ class ReadTransaction(Protocol):
     @property
     def position(self) -> Version:
         """The last position of the log that this store has applied. It is committed."""
-        ...
 
     @property
     def tail(self) -> Tail:
         """The entries after `position`. Readers never see them."""
-        ...
 
     @property
     def log_start(self) -> Version:
         """This replica can serve the log after this position."""
-        ...
 
     @property
     def uncovered(self) -> Version:
@@ -125,7 +122,6 @@ class ReadTransaction(Protocol):
 
         Snapshots and pulls can bring such rows.
         """
-        ...
 
     @property
     def gc_horizon(self) -> Version:
@@ -134,7 +130,6 @@ class ReadTransaction(Protocol):
         It is beyond `position` only if a snapshot has removed rows, and has not brought the store
         that far.
         """
-        ...
 
     @property
     def purged(self) -> Purged: ...
@@ -145,17 +140,14 @@ class ReadTransaction(Protocol):
 
         Otherwise it is VERSION_ZERO.
         """
-        ...
 
     @property
     def bootstrapped(self) -> bool:
         """Whether this replica has finished its first snapshot, or started the cluster."""
-        ...
 
     @property
     def clock_offset_ms(self) -> int:
         """The leader's clock minus this machine's wall clock, when it was last stored."""
-        ...
 
     @property
     def term_vote(self) -> TermVote: ...
@@ -169,60 +161,48 @@ class ReadTransaction(Protocol):
     @property
     def credentials(self) -> Credentials | None:
         """The secrets of this node. None in a simulation, and until `kvp2p init` stores them."""
-        ...
 
     def row(self, namespace: NamespaceId, key: bytes) -> bytes | None:
         """Return a copy of the row of a key, which may be a tombstone. None if there is no row."""
-        ...
 
     def rows(
         self, namespace: NamespaceId, start: bytes = b"", after: bytes | None = None
     ) -> Iterator[tuple[bytes, bytes]]:
         """Iterate over (key, row) of a namespace in byte order, from `start` or after `after`."""
-        ...
 
     def all_rows(self, after: RowKey | None = None) -> Iterator[KeyedRow]:
         """Iterate over all rows after `after`, ordered by (namespace, key)."""
-        ...
 
     @property
     def history_bytes(self) -> int:
         """The size of the rows that the history keeps."""
-        ...
 
     def replaced_rows(self, row_key: RowKey, newest: Version) -> Iterator[bytes]:
         """Iterate over the rows of a key in the history, from the version `newest` downwards."""
-        ...
 
     def positions(self, after: Version) -> Iterator[tuple[Version, RowKey]]:
         """Iterate over the log after a position, with the key that was written at each position."""
-        ...
 
     @property
     def log_positions(self) -> int:
         """The number of positions in the log."""
-        ...
 
     def journal_rows(self, after: Version = VERSION_ZERO) -> Iterator[KeyedRow]:
         """Iterate over the rows of the journal with versions after `after`, ordered by version.
 
         The journal has the rows that this node lost when it changed its epoch.
         """
-        ...
 
     @property
     def journal_size(self) -> int:
         """The number of rows in the journal."""
-        ...
 
     @property
     def tombstones(self) -> int:
         """The number of tombstones, including those in deleted namespaces."""
-        ...
 
     def tombstones_by_version(self) -> Iterator[tuple[Version, RowKey]]:
         """Iterate over the tombstones, ordered by version."""
-        ...
 
     def expiring(self, after: bytes = b"") -> Iterator[tuple[bytes, RowKey]]:
         """Iterate over the index of the rows that expire, soonest first, after a key of the index.
@@ -230,42 +210,32 @@ class ReadTransaction(Protocol):
         Each item is the key of the index and the key of the row. The key of the index consists of
         the expiry in unix seconds (8 bytes) and a hash of the key of the row (16 bytes).
         """
-        ...
 
     def chunk(self, chunk: ChunkId) -> bytes | None:
         """Return the content of a chunk, or None if it is not stored."""
-        ...
 
     def chunk_state(self, chunk: ChunkId) -> ChunkState | None:
         """Return the state of a chunk, or None if no state is stored."""
-        ...
 
-    def is_staged(self, chunk: ChunkId) -> bool:
-        """Return whether a chunk is staged."""
-        ...
+    def is_staged(self, chunk: ChunkId) -> bool: ...
 
     def staged(self) -> Iterator[ChunkId]:
         """Iterate over the staged chunks, including those that were staged before a restart."""
-        ...
 
     def pending(self, version: Version) -> PendingRow | None:
         """Return the pending row with this version, or None."""
-        ...
 
     def pending_rows(self) -> Iterator[PendingRow]:
         """Iterate over the pending rows, ordered by version."""
-        ...
 
     def totals(self, namespace: NamespaceId) -> NamespaceTotals | None:
         """Return the totals of a namespace, or None if it is deleted or never had a row."""
-        ...
 
     def all_totals(self) -> Iterator[tuple[NamespaceId, NamespaceTotals]]: ...
 
     @property
     def state_hash(self) -> int:
         """The sum of the state hashes of all namespaces, below 2**128."""
-        ...
 
 
 class WriteTransaction(ReadTransaction, Protocol):
@@ -273,76 +243,54 @@ class WriteTransaction(ReadTransaction, Protocol):
 
     def put_row(self, namespace: NamespaceId, key: bytes, row: bytes) -> None:
         """Store a row, and update the indexes of tombstones and expiries, but not the totals."""
-        ...
 
     def stored_rows(self, full_keys: Sequence[bytes]) -> dict[bytes, bytes]:
         """Return the rows of many keys, without those that do not exist.
 
         A full key is the id of a namespace, followed by a key.
         """
-        ...
 
     def put_plain_rows(self, rows: Mapping[bytes, bytes]) -> None:
         """Store many rows by their full keys. This is faster than `put_row`, but updates no index.
 
         So neither these rows nor those that they replace may be tombstones or expire.
         """
-        ...
 
     def delete_row(self, namespace: NamespaceId, key: bytes) -> None:
         """Remove a row if it exists. Update the same indexes as `put_row`, but not the totals."""
-        ...
 
     def keep_replaced(self, rows: Sequence[tuple[bytes, bytes]]) -> None:
         """Add pairs of a full key and a row to the history. The store limits its size."""
-        ...
 
     def trim_history(self, older_than: Stamp) -> bool:
         """Drop some rows that were replaced before a stamp, or that exceed the size limit.
 
         Return whether more such rows are left.
         """
-        ...
 
-    def put_positions(self, positions: Iterable[tuple[Version, RowKey]]) -> None:
-        """Add positions to the log."""
-        ...
+    def put_positions(self, positions: Iterable[tuple[Version, RowKey]]) -> None: ...
 
-    def remove_positions(self, positions: Iterable[Version]) -> None:
-        """Remove positions from the log."""
-        ...
+    def remove_positions(self, positions: Iterable[Version]) -> None: ...
 
     def put_journal_row(self, keyed_row: KeyedRow) -> bool:
         """Add a row to the journal. Return False if the journal has it already."""
-        ...
 
-    def delete_journal_row(self, keyed_row: KeyedRow) -> None:
-        """Remove a row from the journal."""
-        ...
+    def delete_journal_row(self, keyed_row: KeyedRow) -> None: ...
 
     def put_chunk(self, chunk: ChunkId, content: bytes) -> None:
         """Store the content of a chunk, but do not change its state."""
-        ...
 
     def set_chunk_state(self, chunk: ChunkId, state: ChunkState | None) -> None:
         """Store the state of a chunk. None removes the chunk with its content."""
-        ...
 
-    def set_staged(self, chunk: ChunkId, staged: bool) -> None:
-        """Stage or release a chunk."""
-        ...
+    def set_staged(self, chunk: ChunkId, staged: bool) -> None: ...
 
-    def put_pending(self, row: PendingRow) -> None:
-        """Store that a row is pending."""
-        ...
+    def put_pending(self, row: PendingRow) -> None: ...
 
-    def delete_pending(self, version: Version) -> None:
-        """Store that the row with this version is not pending any more."""
-        ...
+    def delete_pending(self, version: Version) -> None: ...
 
     def set_tail(self, tail: Tail) -> None:
         """Store the position of the store, and the entries that follow it."""
-        ...
 
     def set_epoch(self, epoch: Epoch) -> None: ...
 
@@ -370,7 +318,6 @@ class WriteTransaction(ReadTransaction, Protocol):
 
     def set_totals(self, namespace: NamespaceId, totals: NamespaceTotals | None) -> None:
         """Store the totals of a namespace. None removes them."""
-        ...
 
 
 def system_rows_under(txn: ReadTransaction, prefix: bytes) -> Iterator[tuple[bytes, bytes]]:

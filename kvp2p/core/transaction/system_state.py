@@ -11,7 +11,7 @@ from __future__ import annotations
 from itertools import islice
 
 from kvp2p.core.data import system_rows
-from kvp2p.core.data.entry import decode_row, is_value, row_value_at, row_version
+from kvp2p.core.data.entry import is_value, row_value_at, row_version
 from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.voters import Voters
 from kvp2p.core.ids import SYSTEM_NAMESPACE, NamespaceId, NodeId
@@ -58,9 +58,7 @@ def settings_of(txn: ReadTransaction) -> system_rows.ClusterSettings:
     row = txn.row(SYSTEM_NAMESPACE, system_rows.SETTINGS_KEY)
     if row is None or not is_value(row):
         return system_rows.ClusterSettings()
-    return system_rows.decode_settings(
-        decode_row(SYSTEM_NAMESPACE, system_rows.SETTINGS_KEY, row).value
-    )
+    return system_rows.decode_settings(row[row_value_at(row) :])
 
 
 def removed_members_of(txn: ReadTransaction) -> frozenset[NodeId]:

@@ -1,11 +1,13 @@
-"""The subset of CBOR that kvp2p uses. Each value has exactly one encoding.
+"""The subset of CBOR that kvp2p uses, and the checks of the fields of decoded messages.
 
 Decides: which bytes are valid. Allowed are integers from 0 to 2**64 - 1, byte strings, text,
 arrays, false, true and null. Lengths are definite, the head of each item (its type and length) is
 as short as possible, arrays are nested at most 8 levels deep, and nothing follows the item.
 Keeps true
 * I9: time and memory are proportional to the length of the payload, which has a limit.
-* `encode` turns a decoded value into the same bytes again.
+* Each value has exactly one encoding: `encode` turns a decoded value into the same bytes again.
+* A field that passes its check has the exact type and is within its limits. `True` is not a
+  number. A check that fails raises RemoteProtocolError with the name of the field.
 In and out: `decode` checks the raw bytes before cbor2 reads them, because cbor2 6.3 also accepts
 indefinite lengths, duplicate keys, cyclic references, regular expressions and huge decimals.
 Source: RFC 8949 (2020), section 4.2.1, deterministic encoding, without maps, tags, floats and
@@ -23,6 +25,10 @@ from kvp2p.core.limits import CBOR_DEPTH_MAX
 
 CborValue = int | bytes | str | bool | None | list["CborValue"]
 
+UINT32_MAX = (1 << 32) - 1
+UINT64_MAX = (1 << 64) - 1
+# The limit of numbers to which the receiver adds something: the sum must fit into 64 bits.
+INT64_MAX = (1 << 63) - 1
 _TRUNCATED = "the payload ends inside an item"
 
 
@@ -150,19 +156,6 @@ _FORBIDDEN = {
     6: "a tag",
     7: "a float or an unknown simple value",
 }
-
-
-# --- Checks of the fields of decoded messages.
-#
-# Keeps true: a field that passes has the exact type and is within its limits. `True` is not a
-# number.
-# In and out: each function returns the value with its type, or raises RemoteProtocolError with the
-# name of the field.
-
-UINT32_MAX = (1 << 32) - 1
-UINT64_MAX = (1 << 64) - 1
-# The limit of numbers to which the receiver adds something: the sum must fit into 64 bits.
-INT64_MAX = (1 << 63) - 1
 
 
 def number(value: CborValue, what: str, greatest: int = UINT64_MAX, least: int = 0) -> int:

@@ -11,6 +11,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from itertools import pairwise
 
+from kvp2p.core import limits
+from kvp2p.core.data import messages
 from kvp2p.core.data.entry import (
     CHUNK_ID_BYTES,
     ChunkId,
@@ -20,34 +22,7 @@ from kvp2p.core.data.entry import (
 )
 from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.log_entry import EXPIRY_KEY_BYTES, KeyedRow, LogEntry, Purge, RowKey
-from kvp2p.core.data.messages import (
-    Ack,
-    Append,
-    ChunkMissing,
-    ChunkPart,
-    ChunkPull,
-    ChunksStaged,
-    Digest,
-    Forward,
-    ForwardOutcome,
-    Heartbeat,
-    Lane,
-    Member,
-    Message,
-    Pull,
-    PullEnd,
-    PullResult,
-    ReleaseChunks,
-    RequestVote,
-    Roster,
-    SnapshotPart,
-    SnapshotRequest,
-    StageChunks,
-    TailEntry,
-    TailPull,
-    TimeoutNow,
-    Vote,
-)
+from kvp2p.core.data.messages import Ack, Append, Forward, ForwardOutcome, Heartbeat, Message
 from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.ids import (
     DISK_BYTES,
@@ -65,25 +40,7 @@ from kvp2p.core.ids import (
     version_term,
     with_stamp,
 )
-from kvp2p.core.limits import (
-    CHUNK_BYTES,
-    CHUNK_PART_BYTES,
-    CHUNK_PART_BYTES_MIN,
-    CHUNKS_PER_WRITE_MAX,
-    ENTRY_POSITIONS_MAX,
-    EPOCH_FORKS_MAX,
-    INCARNATION_MAX,
-    KEY_BYTES_MAX,
-    MEMBER_NAME_CHARS_MAX,
-    MEMBERS_MAX,
-    MESH_MESSAGE_BYTES_MAX,
-    PULL_BYTES_MAX,
-    SNAPSHOT_PARTS_MAX,
-    STAMP_MAX,
-    TERM_MAX,
-    URL_CHARS_MAX,
-    WALL_MS_MAX,
-)
+from kvp2p.core.limits import ENTRY_POSITIONS_MAX, MESH_MESSAGE_BYTES_MAX, STAMP_MAX, TERM_MAX
 from kvp2p.core.transaction.garbage_collection import is_purge_key
 from kvp2p.core.wire.cbor import (
     INT64_MAX,
@@ -122,18 +79,8 @@ _FIELDS_MAX = max(len(fields) for _, fields in KINDS.values())
 _Fields = list[CborValue]
 
 
-def unpack(payload: bytes) -> list[Message]:
-    """Decode a payload that must not contain link messages. Raises RemoteProtocolError."""
-    messages: list[Message] = []
-    for message in unpack_link(payload):
-        if isinstance(message, Ping | Pong | Credit):
-            raise RemoteProtocolError(f"a {type(message).__name__} is not allowed here")
-        messages.append(message)
-    return messages
-
-
 def unpack_link(payload: bytes) -> list[Message | LinkMessage]:
-    """Decode a payload that may contain link messages. Raises RemoteProtocolError."""
+    """Decode a payload, which may contain link messages. Raises RemoteProtocolError."""
     elements = items(
         decode(payload, MESH_MESSAGE_BYTES_MAX), "a payload", MESH_MESSAGE_BYTES_MAX, 1
     )
@@ -183,22 +130,24 @@ def _decode_ack(fields: _Fields) -> Ack:
     )
 
 
-def _decode_request_vote(fields: _Fields) -> RequestVote:
+def _decode_request_vote(fields: _Fields) -> messages.RequestVote:
     _, term, last, is_pre_vote = fields
-    return RequestVote(_term(term), _position(last, "last"), flag(is_pre_vote, "is_pre_vote"))
+    return messages.RequestVote(
+        _term(term), _position(last, "last"), flag(is_pre_vote, "is_pre_vote")
+    )
 
 
-def _decode_vote(fields: _Fields) -> Vote:
+def _decode_vote(fields: _Fields) -> messages.Vote:
     _, term, disk, is_pre_vote = fields
-    return Vote(_term(term), _disk(disk), flag(is_pre_vote, "is_pre_vote"))
+    return messages.Vote(_term(term), _disk(disk), flag(is_pre_vote, "is_pre_vote"))
 
 
-def _decode_stage_chunks(fields: _Fields) -> StageChunks:
+def _decode_stage_chunks(fields: _Fields) -> messages.StageChunks:
     _, request, chunks = fields
-    listed = tuple(map(_chunk, items(chunks, "chunks", CHUNKS_PER_WRITE_MAX, 1)))
+    listed = tuple(map(_chunk, items(chunks, "chunks", limits.CHUNKS_PER_WRITE_MAX, 1)))
     if len(set(listed)) != len(listed):
         raise RemoteProtocolError("a StageChunks lists a chunk twice")
-    return StageChunks(number(request, "request"), listed)
+    return messages.StageChunks(number(request, "request"), listed)
 
 
 def _decode_entry(fields: _Fields) -> LogEntry:
@@ -279,13 +228,15 @@ def _decode_rows(value: CborValue) -> tuple[KeyedRow, ...]:
     return tuple(rows)
 
 
-def _decode_digest(fields: _Fields) -> Digest:
+def _decode_digest(fields: _Fields) -> messages.Digest:
     epoch, forks, position, last, uncovered, log_start, state_hash = fields[1:8]
     bootstrapped, disk, term, leader, serves, wall_ms, clock_ms, has_room = fields[8:]
-    versions = tuple(_position(one, "a fork") for one in items(forks, "forks", EPOCH_FORKS_MAX))
+    versions = tuple(
+        _position(one, "a fork") for one in items(forks, "forks", limits.EPOCH_FORKS_MAX)
+    )
     if any(one >= following for one, following in pairwise(versions)):
         raise RemoteProtocolError("the forks of an epoch do not ascend")
-    return Digest(
+    return messages.Digest(
         epoch=Epoch(_epoch(epoch), versions),
         position=_position(position, "position"),
         last=_position(last, "last"),
@@ -297,31 +248,34 @@ def _decode_digest(fields: _Fields) -> Digest:
         term=_term(term),
         leader=None if leader is None else _node(leader),
         serves=flag(serves, "serves"),
-        wall_ms=number(wall_ms, "wall_ms", WALL_MS_MAX),
-        clock_ms=number(clock_ms, "clock_ms", WALL_MS_MAX),
+        wall_ms=number(wall_ms, "wall_ms", limits.WALL_MS_MAX),
+        clock_ms=number(clock_ms, "clock_ms", limits.WALL_MS_MAX),
         has_room=flag(has_room, "has_room"),
     )
 
 
-def _decode_pull(fields: _Fields) -> Pull:
+def _decode_pull(fields: _Fields) -> messages.Pull:
     _, after, bytes_max = fields
-    return Pull(_position(after, "after"), number(bytes_max, "bytes_max", PULL_BYTES_MAX, 1))
-
-
-def _decode_pull_end(fields: _Fields) -> PullEnd:
-    _, upto, result = fields
-    return PullEnd(
-        _position(upto, "upto"), PullResult(number(result, "result", len(PullResult) - 1))
+    return messages.Pull(
+        _position(after, "after"), number(bytes_max, "bytes_max", limits.PULL_BYTES_MAX, 1)
     )
 
 
-def _decode_snapshot_request(fields: _Fields) -> SnapshotRequest:
+def _decode_pull_end(fields: _Fields) -> messages.PullEnd:
+    _, upto, result = fields
+    return messages.PullEnd(
+        _position(upto, "upto"),
+        messages.PullResult(number(result, "result", len(messages.PullResult) - 1)),
+    )
+
+
+def _decode_snapshot_request(fields: _Fields) -> messages.SnapshotRequest:
     _, snapshot, after, parts = fields
-    wanted = number(parts, "parts", SNAPSHOT_PARTS_MAX, 1)
-    return SnapshotRequest(number(snapshot, "snapshot"), _decode_row_key(after), wanted)
+    wanted = number(parts, "parts", limits.SNAPSHOT_PARTS_MAX, 1)
+    return messages.SnapshotRequest(number(snapshot, "snapshot"), _decode_row_key(after), wanted)
 
 
-def _decode_snapshot_part(fields: _Fields) -> SnapshotPart:
+def _decode_snapshot_part(fields: _Fields) -> messages.SnapshotPart:
     _, snapshot, after, upto, rows, position, uncovered, gc_horizon, chunks, deleted = fields
     start, end, keyed_rows = _decode_row_key(after), _decode_row_key(upto), _decode_rows(rows)
     before = start
@@ -335,7 +289,7 @@ def _decode_snapshot_part(fields: _Fields) -> SnapshotPart:
         (before is not None and before > end) or (start is not None and end <= start)
     ):
         raise RemoteProtocolError("a SnapshotPart ends before its last row or before its start")
-    return SnapshotPart(
+    return messages.SnapshotPart(
         number(snapshot, "snapshot"),
         start,
         end,
@@ -353,7 +307,7 @@ def _decode_chunks(value: CborValue) -> tuple[tuple[ChunkId, bytes], ...]:
     if len(flat) % 2:
         raise RemoteProtocolError("chunks are not in pairs")
     return tuple(
-        (ChunkId(fixed(chunk, CHUNK_ID_BYTES, "chunk")), blob(content, "content", CHUNK_BYTES, 1))
+        (_chunk(chunk), blob(content, "content", limits.CHUNK_BYTES, 1))
         for chunk, content in zip(flat[::2], flat[1::2], strict=True)
     )
 
@@ -363,7 +317,9 @@ def _decode_row_key(value: CborValue) -> RowKey | None:
         return None
     namespace, key = record(value, "a row key", ("namespace", "key"))
     # The key may be empty. That is the place before the first key of the namespace.
-    return NamespaceId(fixed(namespace, ID_BYTES, "namespace")), blob(key, "key", KEY_BYTES_MAX)
+    return NamespaceId(fixed(namespace, ID_BYTES, "namespace")), blob(
+        key, "key", limits.KEY_BYTES_MAX
+    )
 
 
 def _decode_forward(fields: _Fields) -> Forward:
@@ -383,40 +339,43 @@ def _decode_forward_outcome(fields: _Fields) -> ForwardOutcome:
     return ForwardOutcome(number(request, "request"), decode_outcome(outcome))
 
 
-def _decode_roster(fields: _Fields) -> Roster:
+def _decode_roster(fields: _Fields) -> messages.Roster:
     _, members, removed, epoch = fields
-    rows = tuple(map(_decode_member, items(members, "members", MEMBERS_MAX)))
-    return Roster(rows, flag(removed, "removed"), _epoch(epoch))
+    rows = tuple(map(_decode_member, items(members, "members", limits.MEMBERS_MAX)))
+    return messages.Roster(rows, flag(removed, "removed"), _epoch(epoch))
 
 
-def _decode_member(value: CborValue) -> Member:
+def _decode_member(value: CborValue) -> messages.Member:
     node, incarnation, name, mesh_url, data_url, api_url = record(value, "a member", MEMBER)
-    return Member(
+    return messages.Member(
         node=_node(node),
-        incarnation=number(incarnation, "incarnation", INCARNATION_MAX),
-        name=text(name, "name", MEMBER_NAME_CHARS_MAX),
-        mesh_url=text(mesh_url, "mesh_url", URL_CHARS_MAX),
-        data_url=text(data_url, "data_url", URL_CHARS_MAX),
-        api_url=text(api_url, "api_url", URL_CHARS_MAX),
+        incarnation=number(incarnation, "incarnation", limits.INCARNATION_MAX),
+        name=text(name, "name", limits.MEMBER_NAME_CHARS_MAX),
+        mesh_url=text(mesh_url, "mesh_url", limits.URL_CHARS_MAX),
+        data_url=text(data_url, "data_url", limits.URL_CHARS_MAX),
+        api_url=text(api_url, "api_url", limits.URL_CHARS_MAX),
     )
 
 
-def _decode_chunk_pull(fields: _Fields) -> ChunkPull:
+def _decode_chunk_pull(fields: _Fields) -> messages.ChunkPull:
     _, chunk, offset, part_bytes = fields
-    return ChunkPull(
+    return messages.ChunkPull(
         _chunk(chunk),
-        number(offset, "offset", CHUNK_BYTES - 1),
-        number(part_bytes, "part_bytes", CHUNK_PART_BYTES, CHUNK_PART_BYTES_MIN),
+        number(offset, "offset", limits.CHUNK_BYTES - 1),
+        number(part_bytes, "part_bytes", limits.CHUNK_PART_BYTES, limits.CHUNK_PART_BYTES_MIN),
     )
 
 
-def _decode_chunk_part(fields: _Fields) -> ChunkPart:
+def _decode_chunk_part(fields: _Fields) -> messages.ChunkPart:
     _, chunk, offset, total_bytes, data = fields
-    total = number(total_bytes, "total_bytes", CHUNK_BYTES, 1)
-    start, piece = number(offset, "offset", total - 1), blob(data, "data", CHUNK_PART_BYTES, 1)
+    total = number(total_bytes, "total_bytes", limits.CHUNK_BYTES, 1)
+    start, piece = (
+        number(offset, "offset", total - 1),
+        blob(data, "data", limits.CHUNK_PART_BYTES, 1),
+    )
     if start + len(piece) > total:
         raise RemoteProtocolError("a ChunkPart goes beyond the end of its chunk")
-    return ChunkPart(_chunk(chunk), start, total, piece)
+    return messages.ChunkPart(_chunk(chunk), start, total, piece)
 
 
 def _decode_pong(fields: _Fields) -> Pong:
@@ -427,7 +386,7 @@ def _decode_pong(fields: _Fields) -> Pong:
 def _decode_credit(fields: _Fields) -> Credit:
     _, lane, taken_bytes = fields
     return Credit(
-        Lane(number(lane, "lane", Lane.CHUNKS, Lane.DATA)),
+        messages.Lane(number(lane, "lane", messages.Lane.CHUNKS, messages.Lane.DATA)),
         number(taken_bytes, "taken_bytes", UINT32_MAX, 1),
     )
 
@@ -471,18 +430,18 @@ _DECODERS: dict[int, Callable[[_Fields], Message | LinkMessage]] = {
     9: _decode_roster,
     10: _decode_chunk_pull,
     11: _decode_chunk_part,
-    12: lambda fields: ChunkMissing(_chunk(fields[1])),
+    12: lambda fields: messages.ChunkMissing(_chunk(fields[1])),
     13: _decode_ack,
     14: _decode_append,
     15: _decode_heartbeat,
     16: _decode_request_vote,
     17: _decode_vote,
-    18: lambda fields: TimeoutNow(_term(fields[1])),
+    18: lambda fields: messages.TimeoutNow(_term(fields[1])),
     19: _decode_stage_chunks,
-    20: lambda fields: ChunksStaged(number(fields[1], "request")),
-    21: lambda fields: ReleaseChunks(number(fields[1], "request")),
-    22: lambda _: TailPull(),
-    23: lambda fields: TailEntry(_decode_entry(fields)),
+    20: lambda fields: messages.ChunksStaged(number(fields[1], "request")),
+    21: lambda fields: messages.ReleaseChunks(number(fields[1], "request")),
+    22: lambda _: messages.TailPull(),
+    23: lambda fields: messages.TailEntry(_decode_entry(fields)),
     32: lambda fields: Ping(number(fields[1], "number")),
     33: _decode_pong,
     34: _decode_credit,

@@ -9,33 +9,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final, assert_never
 
+from kvp2p.core.data import messages
 from kvp2p.core.data.log_entry import KeyedRow, LogEntry, RowKey
-from kvp2p.core.data.messages import (
-    Ack,
-    Append,
-    ChunkMissing,
-    ChunkPart,
-    ChunkPull,
-    ChunksStaged,
-    Digest,
-    Forward,
-    ForwardOutcome,
-    Heartbeat,
-    Member,
-    Message,
-    Pull,
-    PullEnd,
-    ReleaseChunks,
-    RequestVote,
-    Roster,
-    SnapshotPart,
-    SnapshotRequest,
-    StageChunks,
-    TailEntry,
-    TailPull,
-    TimeoutNow,
-    Vote,
-)
+from kvp2p.core.data.messages import Ack, Append, Forward, ForwardOutcome, Heartbeat, Message
 from kvp2p.core.errors import LocalProtocolError, RemoteProtocolError
 from kvp2p.core.wire.cbor import CborValue, array_head, encode
 from kvp2p.core.wire.mesh_decoder import decode_one
@@ -46,7 +22,16 @@ from kvp2p.core.wire.operation_codec import encode_operations, encode_outcome
 # writes and outcomes when they arrived. These messages are so frequent that a second check took a
 # quarter of a busy node's processor time.
 _CHECKED_BEFORE: Final = frozenset(
-    (Append, Ack, Heartbeat, LogEntry, SnapshotPart, Forward, ForwardOutcome, ChunkPart)
+    (
+        Append,
+        Ack,
+        Heartbeat,
+        LogEntry,
+        messages.SnapshotPart,
+        Forward,
+        ForwardOutcome,
+        messages.ChunkPart,
+    )
 )
 
 
@@ -95,43 +80,43 @@ def _to_raw(message: Message | LinkMessage) -> CborValue:  # noqa: C901 - one ca
             return [8, message.request, encode_outcome(message.outcome)]
         case LogEntry():
             return [1, *_encode_entry(message)]
-        case Digest():
+        case messages.Digest():
             return _encode_digest(message)
-        case Pull(after, bytes_max):
+        case messages.Pull(after, bytes_max):
             return [3, after, bytes_max]
-        case PullEnd(upto, result):
+        case messages.PullEnd(upto, result):
             return [4, upto, int(result)]
-        case SnapshotRequest(snapshot, after_key, parts):
+        case messages.SnapshotRequest(snapshot, after_key, parts):
             return [5, snapshot, _encode_row_key(after_key), parts]
-        case SnapshotPart():
+        case messages.SnapshotPart():
             ends = (_encode_row_key(message.after), _encode_row_key(message.upto))
             state = (message.position, message.uncovered, message.gc_horizon)
             contents: list[CborValue] = [part for chunk in message.chunks for part in chunk]
             rows, deleted = _encode_rows(message.rows), _encode_rows(message.deleted)
             return [6, message.snapshot, *ends, rows, *state, contents, deleted]
-        case Roster(members, removed, epoch):
+        case messages.Roster(members, removed, epoch):
             return [9, [_encode_member(member) for member in members], removed, epoch]
-        case ChunkPull(chunk, offset, part_bytes):
+        case messages.ChunkPull(chunk, offset, part_bytes):
             return [10, chunk, offset, part_bytes]
-        case ChunkPart(chunk, offset, total_bytes, data):
+        case messages.ChunkPart(chunk, offset, total_bytes, data):
             return [11, chunk, offset, total_bytes, data]
-        case ChunkMissing(chunk):
+        case messages.ChunkMissing(chunk):
             return [12, chunk]
-        case RequestVote(term, last, is_pre_vote):
+        case messages.RequestVote(term, last, is_pre_vote):
             return [16, term, last, is_pre_vote]
-        case Vote(term, disk, is_pre_vote):
+        case messages.Vote(term, disk, is_pre_vote):
             return [17, term, disk, is_pre_vote]
-        case TimeoutNow(term):
+        case messages.TimeoutNow(term):
             return [18, term]
-        case StageChunks(request, chunks):
+        case messages.StageChunks(request, chunks):
             return [19, request, list(chunks)]
-        case ChunksStaged(request):
+        case messages.ChunksStaged(request):
             return [20, request]
-        case ReleaseChunks(request):
+        case messages.ReleaseChunks(request):
             return [21, request]
-        case TailPull():
+        case messages.TailPull():
             return [22]
-        case TailEntry(entry):
+        case messages.TailEntry(entry):
             return [23, *_encode_entry(entry)]
         case Ping(serial):
             return [32, serial]
@@ -157,25 +142,13 @@ def _encode_entry(entry: LogEntry) -> list[CborValue]:
     return [entry.after, entry.position, steps, _encode_rows(entry.rows), purge]
 
 
-def _encode_digest(digest: Digest) -> list[CborValue]:
-    return [
-        2,
-        digest.epoch.id,
-        list(digest.epoch.forks),
-        digest.position,
-        digest.last,
-        digest.uncovered,
-        digest.log_start,
-        digest.state_hash,
-        digest.bootstrapped,
-        digest.disk,
-        digest.term,
-        digest.leader,
-        digest.serves,
-        digest.wall_ms,
-        digest.clock_ms,
-        digest.has_room,
-    ]
+def _encode_digest(digest: messages.Digest) -> list[CborValue]:
+    log = (digest.position, digest.last, digest.uncovered, digest.log_start)
+    store = (digest.state_hash, digest.bootstrapped, digest.disk)
+    leader = (digest.term, digest.leader, digest.serves)
+    clocks = (digest.wall_ms, digest.clock_ms)
+    forks: list[CborValue] = list(digest.epoch.forks)
+    return [2, digest.epoch.id, forks, *log, *store, *leader, *clocks, digest.has_room]
 
 
 def _encode_rows(rows: tuple[KeyedRow, ...]) -> list[CborValue]:
@@ -186,12 +159,6 @@ def _encode_row_key(row_key: RowKey | None) -> CborValue:
     return None if row_key is None else list(row_key)
 
 
-def _encode_member(member: Member) -> list[CborValue]:
-    return [
-        member.node,
-        member.incarnation,
-        member.name,
-        member.mesh_url,
-        member.data_url,
-        member.api_url,
-    ]
+def _encode_member(member: messages.Member) -> list[CborValue]:
+    urls = (member.mesh_url, member.data_url, member.api_url)
+    return [member.node, member.incarnation, member.name, *urls]

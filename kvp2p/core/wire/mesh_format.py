@@ -66,66 +66,44 @@ STATE_HASH_BYTES: Final = 16
 PACK_HEAD_BYTES: Final = 5  # the longest head that `pack` adds
 ELEMENT_BYTES_MAX: Final = MESH_MESSAGE_BYTES_MAX - PACK_HEAD_BYTES
 
-_SENDER_STATE: Final = ("position", "uncovered", "gc_horizon")
-_ENTRY: Final = ("after", "position", "positions", "rows", "purge")
-# For each kind of message: its name in errors, and its fields.
-KINDS: Final[dict[int, tuple[str, tuple[str, ...]]]] = {
-    1: ("a LogEntry", ("1", *_ENTRY)),
-    2: (
-        "a Digest",
-        (
-            *("2", "epoch", "forks", "position", "last", "uncovered", "log_start", "state_hash"),
-            *(
-                "bootstrapped",
-                "disk",
-                "term",
-                "leader",
-                "serves",
-                "wall_ms",
-                "clock_ms",
-                "has_room",
-            ),
-        ),
-    ),
-    3: ("a Pull", ("3", "after", "bytes_max")),
-    4: ("a PullEnd", ("4", "upto", "result")),
-    5: ("a SnapshotRequest", ("5", "snapshot", "after", "parts")),
-    6: (
-        "a SnapshotPart",
-        ("6", "snapshot", "after", "upto", "rows", *_SENDER_STATE, "chunks", "deleted"),
-    ),
-    7: (
-        "a Forward",
-        ("7", "request", "term", "deadline_ns", "operations", "acknowledge", "tokens"),
-    ),
-    8: ("a ForwardOutcome", ("8", "request", "outcome")),
-    9: ("a Roster", ("9", "members", "removed", "epoch")),
-    10: ("a ChunkPull", ("10", "chunk", "offset", "part_bytes")),
-    11: ("a ChunkPart", ("11", "chunk", "offset", "total_bytes", "data")),
-    12: ("a ChunkMissing", ("12", "chunk")),
-    13: ("an Ack", ("13", "term", "disk", "position", "round", "has_room", "has_gap")),
-    14: ("an Append", ("14", "term", "round", "commit", *_ENTRY)),
-    15: ("a Heartbeat", ("15", "term", "round", "commit", "is_healthy")),
-    16: ("a RequestVote", ("16", "term", "last", "is_pre_vote")),
-    17: ("a Vote", ("17", "term", "disk", "is_pre_vote")),
-    18: ("a TimeoutNow", ("18", "term")),
-    19: ("a StageChunks", ("19", "request", "chunks")),
-    20: ("a ChunksStaged", ("20", "request")),
-    21: ("a ReleaseChunks", ("21", "request")),
-    22: ("a TailPull", ("22",)),
-    23: ("a TailEntry", ("23", *_ENTRY)),
-    32: ("a Ping", ("32", "number")),
-    33: ("a Pong", ("33", "number", "clock_ns")),
-    34: ("a Credit", ("34", "lane", "taken_bytes")),
+_ENTRY: Final = "after position positions rows purge"
+_DIGEST: Final = (
+    "epoch forks position last uncovered log_start state_hash bootstrapped disk term leader serves "
+    "wall_ms clock_ms has_room"
+)
+_FIELDS: Final = {
+    1: ("a LogEntry", _ENTRY),
+    2: ("a Digest", _DIGEST),
+    3: ("a Pull", "after bytes_max"),
+    4: ("a PullEnd", "upto result"),
+    5: ("a SnapshotRequest", "snapshot after parts"),
+    6: ("a SnapshotPart", "snapshot after upto rows position uncovered gc_horizon chunks deleted"),
+    7: ("a Forward", "request term deadline_ns operations acknowledge tokens"),
+    8: ("a ForwardOutcome", "request outcome"),
+    9: ("a Roster", "members removed epoch"),
+    10: ("a ChunkPull", "chunk offset part_bytes"),
+    11: ("a ChunkPart", "chunk offset total_bytes data"),
+    12: ("a ChunkMissing", "chunk"),
+    13: ("an Ack", "term disk position round has_room has_gap"),
+    14: ("an Append", f"term round commit {_ENTRY}"),
+    15: ("a Heartbeat", "term round commit is_healthy"),
+    16: ("a RequestVote", "term last is_pre_vote"),
+    17: ("a Vote", "term disk is_pre_vote"),
+    18: ("a TimeoutNow", "term"),
+    19: ("a StageChunks", "request chunks"),
+    20: ("a ChunksStaged", "request"),
+    21: ("a ReleaseChunks", "request"),
+    22: ("a TailPull", ""),
+    23: ("a TailEntry", _ENTRY),
+    32: ("a Ping", "number"),
+    33: ("a Pong", "number clock_ns"),
+    34: ("a Credit", "lane taken_bytes"),
+}
+# For each kind of message: its name in errors, and its fields. The first field is the kind.
+KINDS: Final = {
+    kind: (name, (str(kind), *names.split())) for kind, (name, names) in _FIELDS.items()
 }
 MEMBER: Final = ("node", "incarnation", "name", "mesh_url", "data_url", "api_url")
-
-
-# --- Messages about a link itself: liveness and flow control.
-#
-# Keeps true: I9, a lane with credit has a limit for the bytes that the receiver has not consumed
-# yet.
-# In and out: values. These messages use the control lane, and only `net/link.py` handles them.
 
 
 @dataclass(frozen=True, slots=True)
@@ -147,12 +125,13 @@ class Pong:
 class Credit:
     """The receiver has consumed `taken_bytes` of a lane, so the sender may send as many more.
 
-    Only the lanes DATA and CHUNKS have credit.
+    Only the lanes DATA and CHUNKS have credit. It limits their bytes that are not consumed [I9].
     """
 
     lane: Lane
     taken_bytes: int
 
 
+# Messages about a link itself. They use the control lane, and only `net/link.py` handles them.
 LinkMessage = Ping | Pong | Credit
 LINK_MESSAGES: Final = (Ping, Pong, Credit)

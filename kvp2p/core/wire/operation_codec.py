@@ -73,6 +73,25 @@ from kvp2p.core.limits import (
 from kvp2p.core.transaction.garbage_collection import is_purge_key
 from kvp2p.core.wire.cbor import CborValue, blob, fixed, flag, items, number, record, text
 
+_CHUNKED_PUT = 4
+_PLAIN_PUTS = 7
+_ATOMIC_PUT = 8
+_ATOMIC_DELETE = 9
+_PUT = ("kind", "namespace", "key", "value", "metadata", "expiry", "condition")
+_DELETE = ("kind", "namespace", "key", "condition")
+_CREATE = ("kind", "namespace", "account", "title")
+_CREATE_IN = (*_CREATE, "jurisdiction")
+_RENAME = ("kind", "namespace", "title")
+_DROP = ("kind", "namespace")
+_OUTCOME = ("ending", "code", "message", "version", "namespace", "created", "visible")
+_ENDINGS = tuple(Ending)  # by number: indexing is faster than calling the Enum
+_ACKNOWLEDGE = tuple(Acknowledge)
+_CONDITIONS: dict[Condition, CborValue] = {
+    Condition.ALWAYS: None,
+    Condition.ABSENT: False,
+    Condition.PRESENT: True,
+}
+
 
 def encode_operations(operations: tuple[Operation, ...]) -> list[CborValue]:
     """Encode the operations of one write."""
@@ -149,29 +168,13 @@ def _decode_plain_puts(value: list[CborValue]) -> list[Operation]:
 
 def _encode_operation(operation: Operation) -> list[CborValue]:
     match operation:
-        case Put(
-            namespace,
-            key,
-            value,
-            metadata,
-            expires_at,
-            condition,
-            if_version,
-            expires_in,
-            is_chunked,
-            is_atomic,
-        ):
+        case Put():
+            namespace, key, value, metadata, expires_at = operation[:5]
+            condition, if_version, expires_in, is_chunked, is_atomic = operation[5:]
             expiry: CborValue = [expires_in] if expires_in else expires_at or None
             kind = _CHUNKED_PUT if is_chunked else _ATOMIC_PUT if is_atomic else 0
-            return [
-                kind,
-                namespace,
-                key,
-                value,
-                metadata,
-                expiry,
-                _encode_condition(condition, if_version),
-            ]
+            encoded_condition = _encode_condition(condition, if_version)
+            return [kind, namespace, key, value, metadata, expiry, encoded_condition]
         case Delete(namespace, key, condition, if_version, is_atomic):
             kind = _ATOMIC_DELETE if is_atomic else 1
             return [kind, namespace, key, _encode_condition(condition, if_version)]
@@ -225,26 +228,6 @@ def _decode_operation(value: CborValue) -> Operation:
             raise RemoteProtocolError(f"jurisdiction must be one of {', '.join(JURISDICTIONS[1:])}")
         return _creation(namespace, account, title)._replace(jurisdiction=str(jurisdiction))
     raise RemoteProtocolError("an operation has an unknown kind")
-
-
-_CHUNKED_PUT = 4
-_PLAIN_PUTS = 7
-_ATOMIC_PUT = 8
-_ATOMIC_DELETE = 9
-_PUT = ("kind", "namespace", "key", "value", "metadata", "expiry", "condition")
-_DELETE = ("kind", "namespace", "key", "condition")
-_CREATE = ("kind", "namespace", "account", "title")
-_CREATE_IN = (*_CREATE, "jurisdiction")
-_RENAME = ("kind", "namespace", "title")
-_DROP = ("kind", "namespace")
-_OUTCOME = ("ending", "code", "message", "version", "namespace", "created", "visible")
-_ENDINGS = tuple(Ending)  # by number: indexing is faster than calling the Enum
-_ACKNOWLEDGE = tuple(Acknowledge)
-_CONDITIONS: dict[Condition, CborValue] = {
-    Condition.ALWAYS: None,
-    Condition.ABSENT: False,
-    Condition.PRESENT: True,
-}
 
 
 def _encode_condition(condition: Condition, if_version: Version | None) -> CborValue:

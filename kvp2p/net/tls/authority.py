@@ -78,10 +78,7 @@ def public_key_of(private_key: str) -> bytes:
 
 
 def create_authority(
-    cluster: ClusterId,
-    cluster_key: bytes,
-    now: float,
-    replaced: Authority | None = None,
+    cluster: ClusterId, cluster_key: bytes, now: float, replaced: Authority | None = None
 ) -> Authority:
     """Create an authority for a cluster, or the successor of `replaced`."""
     key = ec.generate_private_key(ec.SECP256R1())

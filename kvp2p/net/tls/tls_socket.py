@@ -139,11 +139,7 @@ class TlsSocket:
 
 
 async def open_tls(
-    plain: socket.socket,
-    context: ssl.SSLContext,
-    *,
-    server_side: bool,
-    host: str | None = None,
+    plain: socket.socket, context: ssl.SSLContext, *, server_side: bool, host: str | None = None
 ) -> TlsSocket:
     """Encrypt a connection: wait for the TLS handshake, and return the encrypted connection.
 
@@ -154,10 +150,7 @@ async def open_tls(
     try:
         plain.setblocking(False)
         tls = context.wrap_socket(
-            plain,
-            server_side=server_side,
-            do_handshake_on_connect=False,
-            server_hostname=host,
+            plain, server_side=server_side, do_handshake_on_connect=False, server_hostname=host
         )
         while True:
             try:

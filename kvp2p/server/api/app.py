@@ -45,7 +45,6 @@ from starlette.exceptions import HTTPException
 from starlette.middleware import Middleware
 from starlette.requests import Request
 from starlette.responses import Response
-from starlette.routing import Route
 
 from kvp2p import __version__
 from kvp2p.client.admin_documents import Health, NamespaceStatus, NodeStatus
@@ -63,13 +62,13 @@ from kvp2p.server.api.cloudflare.envelope import internal_error_response
 from kvp2p.server.api.cloudflare.path_matching import is_cloudflare
 from kvp2p.server.api.cloudflare.route_table import cloudflare_routes
 from kvp2p.server.api.console_files import ConsoleFiles
-from kvp2p.server.api.endpoints import Endpoints, Handler
+from kvp2p.server.api.endpoints import Endpoints
 from kvp2p.server.api.guard import ApiGuard
 from kvp2p.server.api.json_responses import json_response
-from kvp2p.server.api.metrics import CERTIFICATE_EXPIRY, TrafficHistory
+from kvp2p.server.api.metrics import CERTIFICATE_EXPIRY, TrafficHistory, exposition
 from kvp2p.server.api.request_arrival import ArrivalMiddleware, IdleClock
 from kvp2p.server.audit import audit_log
-from kvp2p.server.audit.audit_log import SHOW_CLUSTER, AuditLog, Operation
+from kvp2p.server.audit.audit_log import SHOW_CLUSTER, AuditLog
 from kvp2p.server.config import CA_FILE, NodeConfig
 from kvp2p.server.http.pause_detector import PauseDetector
 from kvp2p.server.http.port_certificate import PortCertificate
@@ -81,10 +80,7 @@ T = TypeVar("T")
 
 
 class Api:
-    """The handlers of the API port.
-
-    The gateways of the node use the same `rates`.
-    """
+    """The handlers of the API port. The gateways of the node use the same `rates`."""
 
     def __init__(
         self,
@@ -103,109 +99,69 @@ class Api:
         guard = ApiGuard(replica, node, audit, rates)
         self.endpoints = Endpoints(config.data_url, guard, node)
         self.pauses = PauseDetector(IdleClock())
-        self.accounts = AdminAccounts(self._permissions, node)
-        self.tokens = AdminTokens(self._permissions, node)
-        self.cluster = AdminCluster(self._permissions, node)
-        self.journal = JournalRoutes(self._permissions, node)
-        self.authority = AdminAuthority(self._permissions, node)
-        self.nodes = AdminNodes(self._permissions, self._status, str(config.directory / CA_FILE))
         self.traffic = TrafficHistory(
             self._permissions, lambda: self._query_node("metrics", dict[str, Any])
         )
 
     def application(self) -> Starlette:
         """Return the ASGI application."""
-
-        def route(
-            path: str, handler: Any, method: str = "GET", operation: Operation | None = SHOW_CLUSTER
-        ) -> Route:
-            logged = () if operation is None else (operation,)
-            return Route(path, self.endpoints.endpoint(path, handler, *logged), methods=[method])
-
-        def two_routes(
-            path: str, read: Handler, method: str, change: Handler, *logged: Operation
-        ) -> Route:
-            """Return a route that calls `change` for `method`, and `read` for GET and HEAD."""
-
-            async def handle(request: Request) -> Response:
-                return await (change if request.method == method else read)(request)
-
-            endpoint = self.endpoints.endpoint(path, handle, *logged)
-            return Route(path, endpoint, methods=["GET", method])
-
-        cluster, tokens, accounts, journal = self.cluster, self.tokens, self.accounts, self.journal
-        files, relayed = ConsoleFiles(self._config), "/admin/v1/nodes/{node_id}/{route:path}"
+        permissions, node, route = self._permissions, self._node, self.endpoints.route
+        accounts, tokens = AdminAccounts(permissions, node), AdminTokens(permissions, node)
+        cluster, journal = AdminCluster(permissions, node), JournalRoutes(permissions, node)
+        authority, files = AdminAuthority(permissions, node), ConsoleFiles(self._config)
+        nodes = AdminNodes(permissions, self._status, str(self._config.directory / CA_FILE))
+        relay = (nodes.relay, SHOW_CLUSTER)
         routes = [
-            route("/", files.redirect, operation=None),
-            route(CONSOLE_PATH.rstrip("/"), files.redirect, operation=None),
-            route(CONSOLE_PATH + "{name:path}", files.console, operation=None),
-            route("/kvp2p.js", files.client, operation=None),
-            route("/healthz", self.health, operation=None),
-            route("/metrics", self.metrics),
-            route("/admin/v1/status", self.status),
-            route("/admin/v1/cluster", self.nodes.cluster),
-            route("/admin/v1/traffic", self.traffic.show),
-            route("/admin/v1/self", self.own_token),
-            Route(
-                relayed,
-                self.endpoints.endpoint(relayed, self.nodes.relay, SHOW_CLUSTER),
-                methods=["GET", "POST", "DELETE"],
-            ),
-            route("/admin/v1/members", cluster.members),
+            route("/", GET=(files.redirect, None)),
+            route(CONSOLE_PATH.rstrip("/"), GET=(files.redirect, None)),
+            route(CONSOLE_PATH + "{name:path}", GET=(files.console, None)),
+            route("/kvp2p.js", GET=(files.client, None)),
+            route("/healthz", GET=(self.health, None)),
+            route("/metrics", GET=(self.metrics, SHOW_CLUSTER)),
+            route("/admin/v1/status", GET=(self.status, SHOW_CLUSTER)),
+            route("/admin/v1/cluster", GET=(nodes.cluster, SHOW_CLUSTER)),
+            route("/admin/v1/traffic", GET=(self.traffic.show, SHOW_CLUSTER)),
+            route("/admin/v1/self", GET=(self.own_token, SHOW_CLUSTER)),
+            route("/admin/v1/nodes/{node_id}/{route:path}", GET=relay, POST=relay, DELETE=relay),
+            route("/admin/v1/members", GET=(cluster.members, SHOW_CLUSTER)),
             route(
                 "/admin/v1/members/{node_id}",
-                cluster.remove_member,
-                "DELETE",
-                audit_log.REMOVE_MEMBER,
+                DELETE=(cluster.remove_member, audit_log.REMOVE_MEMBER),
             ),
-            route("/admin/v1/leader", cluster.leader),
-            route("/admin/v1/leader/move", cluster.move_leader, "POST", audit_log.MOVE_LEADER),
-            route("/admin/v1/leader/force", cluster.force_leader, "POST", audit_log.FORCE_LEADER),
-            route("/admin/v1/leader/rejoin", cluster.rejoin, "POST", audit_log.REJOIN),
-            route("/admin/v1/leader/journal", journal.show),
-            route("/admin/v1/leader/journal/merge", journal.merge, "POST", audit_log.MERGE_JOURNAL),
+            route("/admin/v1/leader", GET=(cluster.leader, SHOW_CLUSTER)),
+            route("/admin/v1/leader/move", POST=(cluster.move_leader, audit_log.MOVE_LEADER)),
+            route("/admin/v1/leader/force", POST=(cluster.force_leader, audit_log.FORCE_LEADER)),
+            route("/admin/v1/leader/rejoin", POST=(cluster.rejoin, audit_log.REJOIN)),
+            route("/admin/v1/leader/journal", GET=(journal.show, SHOW_CLUSTER)),
+            route("/admin/v1/leader/journal/merge", POST=(journal.merge, audit_log.MERGE_JOURNAL)),
             route(
-                "/admin/v1/leader/journal/forget", journal.forget, "POST", audit_log.FORGET_JOURNAL
+                "/admin/v1/leader/journal/forget", POST=(journal.forget, audit_log.FORGET_JOURNAL)
             ),
-            two_routes(
+            route(
                 "/admin/v1/settings",
-                cluster.settings,
-                "PUT",
-                cluster.change_settings,
-                SHOW_CLUSTER,
-                audit_log.CHANGE_SETTINGS,
+                GET=(cluster.settings, SHOW_CLUSTER),
+                PUT=(cluster.change_settings, audit_log.CHANGE_SETTINGS),
             ),
-            two_routes(
+            route(
                 "/admin/v1/accounts",
-                accounts.list,
-                "POST",
-                accounts.create,
-                audit_log.LIST_ACCOUNTS,
-                audit_log.CREATE_ACCOUNT,
+                GET=(accounts.list, audit_log.LIST_ACCOUNTS),
+                POST=(accounts.create, audit_log.CREATE_ACCOUNT),
             ),
-            two_routes(
+            route(
                 "/admin/v1/tokens",
-                tokens.list,
-                "POST",
-                tokens.create,
-                audit_log.LIST_TOKENS,
-                audit_log.CREATE_TOKEN,
+                GET=(tokens.list, audit_log.LIST_TOKENS),
+                POST=(tokens.create, audit_log.CREATE_TOKEN),
             ),
-            route("/admin/v1/tokens/{token_id}", tokens.revoke, "DELETE", audit_log.REVOKE_TOKEN),
+            route("/admin/v1/tokens/{token_id}", DELETE=(tokens.revoke, audit_log.REVOKE_TOKEN)),
             route(
                 "/admin/v1/join-tokens",
-                self.authority.create_join_token,
-                "POST",
-                audit_log.CREATE_JOIN_TOKEN,
+                POST=(authority.create_join_token, audit_log.CREATE_JOIN_TOKEN),
             ),
-            route("/admin/v1/authority", self.authority.show),
+            route("/admin/v1/authority", GET=(authority.show, SHOW_CLUSTER)),
             route(
-                "/admin/v1/authority/rotate",
-                self.authority.rotate,
-                "POST",
-                audit_log.ROTATE_AUTHORITY,
+                "/admin/v1/authority/rotate", POST=(authority.rotate, audit_log.ROTATE_AUTHORITY)
             ),
-            cloudflare_routes(self._replica, self._node, self.endpoints),
+            cloudflare_routes(self._replica, node, self.endpoints),
         ]
         handlers: dict[Any, Any] = {
             HTTPException: self.endpoints.handle_exception,
@@ -241,8 +197,6 @@ class Api:
         """Return the metrics of this node. Each value is the sum over all processes of the node."""
         # Import prometheus_client only here, because many nodes never get a request for metrics.
         from prometheus_client import CONTENT_TYPE_LATEST
-
-        from kvp2p.server.api.metrics import exposition
 
         self._permissions.require(request, Permission.READ)
         samples = await self._query_node("metrics", dict[str, Any])

@@ -4,7 +4,7 @@ Decides: the content security policy, and at which port the page finds the data 
 Keeps true: only files of a fixed list are served, so no path of a request reaches the file system.
 They contain no secret and need no token. The page may load only these files, and may connect only
 to this port and to the data port of the same host.
-In and out: requests in; the files in `console/`, and `sdk/js/kvp2p.js`, out.
+In and out: requests in; the files in `console/`, and `client/js/kvp2p.js`, out.
 """
 
 from __future__ import annotations
@@ -56,7 +56,6 @@ class ConsoleFiles:
         return RedirectResponse(CONSOLE_PATH, 302)
 
     async def console(self, request: Request) -> Response:  # async is required by Endpoints
-        """Return a file of the console."""
         name = request.path_params["name"] or "index.html"
         content = _console_files().get(name)
         if content is None:

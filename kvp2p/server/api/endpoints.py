@@ -1,8 +1,7 @@
-"""Turns handlers of the API port into endpoints.
+"""Turns handlers of the API port into routes.
 
 Decides: the response to each error that a handler raises.
 Keeps true: each request is checked and logged by `ApiGuard`, and counted.
-In and out: `endpoint` wraps a handler. `samples` returns the counters.
 """
 
 from __future__ import annotations
@@ -14,6 +13,7 @@ import structlog
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import Response
+from starlette.routing import Route
 
 from kvp2p.core.data.operations import Ending
 from kvp2p.core.errors import NodeUnavailable, RequestError, StoreError
@@ -29,7 +29,7 @@ _LOG = structlog.get_logger("kvp2p.api")
 
 
 class Endpoints:
-    """Turns handlers into endpoints, and counts their responses."""
+    """Turns handlers into routes, and counts their responses."""
 
     def __init__(self, data_url: str, guard: ApiGuard, node: NodeClient) -> None:
         self._node = node
@@ -37,24 +37,20 @@ class Endpoints:
         self._data_url = data_url
         self._answered: Counter[tuple[str, int]] = Counter()
 
-    def endpoint(self, route: str, handler: Handler, *operations: Operation) -> Handler:
-        """Return an endpoint that calls `handler`, and counts its responses under `route`.
-
-        The endpoint turns errors of the handler into responses. The audit log
-        contains the first of `operations` for GET and HEAD, and the last one for other methods.
+    def route(self, path: str, **methods: tuple[Handler, Operation | None]) -> Route:
+        """Return a route. `methods` has the handler of each method, and its operation in the audit
+        log. The handler of GET also serves HEAD.
         """
 
         async def answer(request: Request) -> Response:
-            operation = None
-            if operations:
-                operation = operations[0 if request.method in {"GET", "HEAD"} else -1]
+            handler, operation = methods["GET" if request.method == "HEAD" else request.method]
             with self.guard.watching(request) as entry:
                 entry.subject = " ".join(map(str, request.path_params.values()))
-                entry.response = response = await self._answer(request, route, handler, operation)
-            self.count(route, response.status_code)
+                entry.response = response = await self._answer(request, path, handler, operation)
+            self.count(path, response.status_code)
             return response
 
-        return answer
+        return Route(path, answer, methods=list(methods))
 
     async def _answer(
         self, request: Request, route: str, handler: Handler, operation: Operation | None
@@ -82,7 +78,6 @@ class Endpoints:
                 raise not_linearizable(outcome.code, outcome.message)
 
     def count(self, route: str, status: int) -> None:
-        """Count a response."""
         self._answered[route, status] += 1
 
     async def handle_exception(
@@ -90,25 +85,18 @@ class Endpoints:
     ) -> Response:  # async is required by Starlette
         """Return the response for an unknown path, an unsupported method or an internal error."""
         status = error.status_code if isinstance(error, HTTPException) else 500
-        code, message = {
-            404: (
-                "route_not_found",
-                (
-                    "the API port serves /console/, /healthz, /metrics, /admin/v1 and /client/v4; "
-                    f"keys are on the data port, {self._data_url}"
-                ),
-            ),
-            405: (
-                "method_not_allowed",
-                "this path does not support this method; see the Allow header",
-            ),
-        }.get(
-            status,
-            (
-                "internal_error",
-                "this is a bug in kvp2p; the log of the api process has the details",
-            ),
-        )
+        if status == 404:
+            code = "route_not_found"
+            message = (
+                "the API port serves /console/, /healthz, /metrics, /admin/v1 and /client/v4; "
+                f"keys are on the data port, {self._data_url}"
+            )
+        elif status == 405:
+            code = "method_not_allowed"
+            message = "this path does not support this method; see the Allow header"
+        else:
+            code = "internal_error"
+            message = "this is a bug in kvp2p; the log of the api process has the details"
         applied = "unknown" if code == "internal_error" and has_begun_write(request) else None
         response = error_response(code, message, applied=applied)
         if isinstance(error, HTTPException):

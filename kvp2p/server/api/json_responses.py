@@ -1,10 +1,9 @@
-"""JSON responses and error responses of the API port.
+"""The JSON of the API port: bodies of requests, responses, and errors.
 
 Decides: the JSON of an error. Codes and statuses are in `server/http/error_statuses.py`, which the
 data port uses, too.
 Keeps true: I10. If a bug ends a request after its write was sent, the response says that the
 outcome is unknown.
-In and out: documents, errors and outcomes of writes in, responses out.
 """
 
 from __future__ import annotations
@@ -89,12 +88,13 @@ def has_begun_write(request: Request) -> bool:
     return request.scope.get(_WRITE_SENT, False) is True
 
 
-def outcome_response(outcome: Outcome) -> Response:
-    """Return the response for a write that was not acknowledged."""
+def require_acked(outcome: Outcome) -> None:
+    """Raise RequestError unless a write or an admin command was acknowledged."""
     if outcome.ending is Ending.UNKNOWN:
-        return error_response("outcome_unknown", outcome.message)
-    code = outcome.code if outcome.code in ERROR_STATUSES else "unavailable"
-    return error_response(code, outcome.message or outcome.code)
+        raise RequestError("outcome_unknown", outcome.message)
+    if outcome.ending is not Ending.ACKED:
+        code = outcome.code if outcome.code in ERROR_STATUSES else "unavailable"
+        raise RequestError(code, outcome.message or outcome.code)
 
 
 async def read_object(request: Request) -> dict[str, object]:
@@ -104,19 +104,17 @@ async def read_object(request: Request) -> dict[str, object]:
 
 async def read_body(request: Request) -> bytes:
     """Read the body of a request. Raises RequestError if it is too long."""
-    parts: list[bytes] = []
-    size = 0
+    body = bytearray()
     async with aclosing(request.stream()) as stream:
         async for part in stream:
-            size += len(part)
-            if size > API_BODY_BYTES_MAX:
+            if len(body) + len(part) > API_BODY_BYTES_MAX:
                 raise RequestError(
                     "value_too_large",
                     f"the body is too long; the limit is {API_BODY_BYTES_MAX} bytes",
                     API_BODY_BYTES_MAX,
                 )
-            parts.append(part)
-    return b"".join(parts)
+            body += part
+    return bytes(body)
 
 
 def parse_object(body: bytes) -> dict[str, object]:
@@ -128,3 +126,12 @@ def parse_object(body: bytes) -> dict[str, object]:
     if not isinstance(document, dict):
         raise RequestError("bad_request", "the body must be a JSON object")
     return document
+
+
+def parse_name(value: object, chars_max: int) -> str:
+    """Return the name of a token or an account. Raises RequestError if it is invalid."""
+    if not isinstance(value, str) or not 1 <= len(value) <= chars_max or not value.isprintable():
+        raise RequestError(
+            "bad_request", f"name must be 1 to {chars_max} printable characters", chars_max
+        )
+    return value

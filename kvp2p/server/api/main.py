@@ -42,12 +42,5 @@ async def _run(
     async with process.supervised() as drain:
         with Replica(config.directory) as replica:
             process.show_in_ps(replica.node_name)
-            await serve(
-                config,
-                replica,
-                SOCKET_FILE,
-                listener,
-                process.announce_ready,
-                drain.requested,
-                rates,
-            )
+            ready, stop = process.announce_ready, drain.requested
+            await serve(config, replica, SOCKET_FILE, listener, ready, stop, rates)

@@ -1,4 +1,4 @@
-"""Writes the metrics of a node in the text format of Prometheus.
+"""The metrics of a node: their help texts, the text format of Prometheus, and the console's plots.
 
 Decides: the type of a metric, by its name. A name that ends in `_total` is a counter. A metric with
 samples whose names end in `_bucket` is a histogram. All others are gauges.
@@ -13,14 +13,12 @@ import math
 import re
 import time
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from itertools import pairwise
-from typing import Any, Final, NamedTuple
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import trio
-from prometheus_client import CollectorRegistry, generate_latest
-from prometheus_client.core import Metric
-from prometheus_client.registry import Collector
 from starlette.requests import Request
 from starlette.responses import Response
 
@@ -28,6 +26,9 @@ from kvp2p.core.data.system_rows import Permission
 from kvp2p.core.errors import NodeUnavailable, RemoteProtocolError, RequestError
 from kvp2p.server.api.admin.permissions import ClusterPermissions
 from kvp2p.server.api.json_responses import json_response
+
+if TYPE_CHECKING:
+    from prometheus_client.core import Metric
 
 _SAMPLE: Final = re.compile(r"([a-zA-Z_:][a-zA-Z0-9_:]*)(?:\{(.*)\})?", re.DOTALL)
 _LABEL: Final = re.compile(r'([a-zA-Z_][a-zA-Z0-9_]*)="((?:[^"\\]|\\.)*)"(?:,|$)', re.DOTALL)
@@ -55,6 +56,8 @@ def parse_sample(sample: str) -> tuple[str, dict[str, str]]:
 
 def families(samples: Mapping[str, float]) -> list[Metric]:
     """Group samples into metrics, ordered by name."""
+    from prometheus_client.core import Metric
+
     parsed = sorted(
         ((*parse_sample(sample), value) for sample, value in samples.items()), key=_sort_key
     )
@@ -92,33 +95,19 @@ def _family(name: str, histograms: set[str]) -> tuple[str, str]:
     return name, "gauge"
 
 
-class _SampleCollector(Collector):
-    """Passes the node's samples to prometheus-client."""
-
-    def __init__(self, samples: Mapping[str, float]) -> None:
-        self._samples = samples
-
-    def collect(self) -> Iterator[Metric]:
-        return iter(families(self._samples))
-
-
 def exposition(samples: Mapping[str, float]) -> bytes:
     """Return samples in the text format of Prometheus."""
-    registry = CollectorRegistry(auto_describe=False)
-    registry.register(_SampleCollector(samples))
-    return generate_latest(registry)
+    from prometheus_client import generate_latest
 
+    collector: Any = SimpleNamespace(collect=lambda: families(samples))
+    return generate_latest(collector)
 
-# --- The name and help text of each metric. The help says what an operator learns from the metric.
-#
-# Decides: which metrics a node has. The node process, the gateways and the api process report
-# samples with these names.
-# Keeps true: names follow the conventions of Prometheus, and `promtool check metrics` finds no
-# fault. A test compares this table with the metrics of a real node. `scripts/docs_tables metrics`
-# shows it in docs/metrics.md.
 
 CERTIFICATE_EXPIRY: Final = "kvp2p_node_certificate_expiry_timestamp_seconds"
 
+# All metrics of a node. The help says what an operator learns from the metric. Names follow the
+# conventions of Prometheus, and `promtool check metrics` finds no fault. A test compares this table
+# with the metrics of a real node. `scripts/docs_tables metrics` shows it in docs/metrics.md.
 METRIC_HELP: Final = {
     # --- the node
     "kvp2p_node_ready": "1 if the node has the data that its peers have, 0 if it lacks some.",
@@ -264,15 +253,6 @@ METRIC_HELP: Final = {
 }
 
 
-# --- The reads and writes of this node's data port during the last hour, for the console's plots.
-#
-# Decides: the length of an interval. Intervals end at multiples of this length on the wall clock.
-# So the console can add up the intervals of several nodes.
-# Keeps true: [I9] at most INTERVALS_MAX intervals are kept, in memory only. If the node process
-# does not answer, or its counters have started again, the interval is missing rather than wrong.
-# In and out: the node's metrics in. For each interval, the number of requests in each bucket of the
-# latency histograms out. Percentiles of several nodes cannot be added up, but these numbers can.
-
 # Gateways report once a second. In a shorter interval, one late report would distort the rate.
 INTERVAL_S: Final = 10
 INTERVALS_MAX: Final = 3_600 // INTERVAL_S
@@ -290,7 +270,12 @@ class _Reading(NamedTuple):
 
 
 class TrafficHistory:
-    """Samples the metrics of the node, and serves /admin/v1/traffic."""
+    """Samples the reads and writes of the data port, and serves the last hour at /admin/v1/traffic.
+
+    Intervals end at multiples of their length on the wall clock, so the console can add up those of
+    several nodes. Each has the number of requests in each bucket of the latency histograms, because
+    percentiles cannot be added up.
+    """
 
     def __init__(
         self, permissions: ClusterPermissions, metrics: Callable[[], Awaitable[dict[str, Any]]]
@@ -329,6 +314,8 @@ class Intervals:
     """Turns counters into intervals.
 
     `bounds_s` are the upper bounds of the buckets. One more bucket counts all slower requests.
+    I9. At most INTERVALS_MAX intervals are kept, in memory only. If the node process does not
+    answer, or its counters have started again, the interval is missing rather than wrong.
     """
 
     def __init__(self) -> None:

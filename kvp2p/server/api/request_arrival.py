@@ -34,7 +34,6 @@ class IdleClock(MonotonicClock):
     """
 
     def with_sleep_ns(self) -> int:
-        """Return the reading of this clock in nanoseconds."""
         return super().with_sleep_ns() - time.thread_time_ns()
 
 
@@ -46,8 +45,6 @@ class ArrivalMiddleware:
         self._pauses = pauses
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Serve a request."""
-
         def record_arrival() -> None:
             self._pauses.check()
             scope[_ARRIVAL] = (self._pauses, monotonic())

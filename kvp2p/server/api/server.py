@@ -1,4 +1,4 @@
-"""Runs hypercorn and the connection to the node in the api process.
+"""Runs and adapts hypercorn, and runs the connection to the node, in the api process.
 
 Keeps true:
 * After SIGTERM the process ends within REQUESTS_DRAIN_SECONDS.
@@ -43,6 +43,7 @@ if TYPE_CHECKING:
 
 REPORT_INTERVAL_S: Final = 1.0
 NODE_WAIT_S = 0.5  # at the start. If the node process is down, reads are served without it
+_REJECTION_SECONDS: Final = 1.0  # how long a rejected client may take to read the response; guess
 
 
 async def serve(
@@ -117,19 +118,13 @@ def _hypercorn_config(config: NodeConfig, listener: socket.socket) -> Config:
     return settings
 
 
-# --- Lets the API port answer HTTPS and plain HTTP.
-#
-# Decides: a connection is encrypted if it begins like TLS. The setting `plain_http` decides who may
-# use plain HTTP.
-#
-# hypercorn would need one port for each. So this module replaces the function that hypercorn calls
-# for a new connection; there is no setting for this.
-
-_REJECTION_SECONDS: Final = 1.0  # how long a rejected client may take to read the response; guess
-
-
 def encrypt_connections(certificate: PortCertificate) -> None:
-    """Use this certificate for all HTTPS connections of hypercorn."""
+    """Let the port answer plain HTTP, and HTTPS with this certificate.
+
+    A connection is encrypted if it begins like TLS. The setting `plain_http` decides who may use
+    plain HTTP. hypercorn would need one port for each, and has no setting for this. So replace the
+    function that it calls for a new connection.
+    """
     hypercorn.trio.run.TCPServer = partial(  # type: ignore[attr-defined, assignment]
         _serve, certificate
     )
@@ -173,15 +168,13 @@ def _rejection() -> bytes:
     return f"{head}{fields}\r\n".encode("latin-1") + bytes(response.body)
 
 
-# --- Makes hypercorn ignore the Upgrade header, as RFC 9110 section 7.8 allows.
-#
-# Java's HTTP client sends this header by default. hypercorn would switch to HTTP/2 or to a
-# websocket. After any other Upgrade header, it would not notice that the client disconnects,
-# because h11 reads nothing more until the response is sent [I10].
-
-
 def ignore_upgrades() -> None:
-    """Replace the class that hypercorn uses for new connections. It has no setting for this."""
+    """Make hypercorn ignore the Upgrade header, as RFC 9110 section 7.8 allows.
+
+    Java's HTTP client sends this header by default. hypercorn would switch to HTTP/2 or to a
+    websocket. After any other Upgrade header, it would not notice that the client disconnects,
+    because h11 reads nothing more until the response is sent [I10]. It has no setting for this.
+    """
     hypercorn.protocol.H11Protocol = _Protocol  # type: ignore[attr-defined, assignment]
 
 

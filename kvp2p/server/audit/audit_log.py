@@ -1,6 +1,6 @@
 """The audit log: who did what, with which outcome. Each process of a node has an `AuditLog`.
 
-Decides: the fields of a line, and what happens while the log cannot be written.
+Decides: the operations, the fields of a line, and what happens while the log cannot be written.
 Keeps true:
 * A line contains no tokens, values or metadata.
 * A line is one JSON object in ASCII, with at most LINE_BYTES_MAX bytes. So no client can forge a
@@ -202,7 +202,6 @@ class AuditLog:
             )
 
     def samples(self) -> dict[str, int]:
-        """Return the metrics of this log."""
         return {
             "kvp2p_audit_lines_total": self._written,
             "kvp2p_audit_dropped_lines_total": self._dropped,
@@ -287,12 +286,6 @@ def _encode(fields: dict[str, object]) -> bytes:
     return _JSON.encode(fields).encode("ascii")
 
 
-# --- The operations that the audit log contains.
-#
-# Decides: the name of each operation, and whether it is logged. Changes of namespaces, tokens,
-# accounts, members, settings and the leadership always are. Reading about them is logged only if it
-# was refused. For keys, the settings decide.
-
 # The client had no permission, or was over its limit.
 REFUSED_STATUSES: Final = frozenset({401, 403, 429})
 # The outcome of an operation whose write ended in this way.
@@ -300,7 +293,11 @@ OUTCOMES: Final = {Ending.ACKED: "done", Ending.REFUSED: "refused", Ending.UNKNO
 
 
 class Operation(NamedTuple):
-    """An operation. `permission` is the one that it needs on keys, or None for administration."""
+    """An operation. `permission` is the one that it needs on keys, or None for administration.
+
+    Changes of namespaces, tokens, accounts, members, settings and the leadership are always logged.
+    Reading about them is logged only if it was refused. For keys, the settings decide.
+    """
 
     name: str
     permission: Permission | None = None
@@ -351,17 +348,16 @@ def outcome_of(status: int) -> str:
     return {404: "not_found", 500: "unknown", 504: "unknown"}.get(status, "refused")
 
 
-# --- Removes tokens from texts that clients have sent.
-#
-# A client may send a token in the wrong place, for example in a key or in the name of a namespace.
-
 # All secrets of kvp2p begin with `kv`, perhaps more letters, and `_`. Then follow 256 random bits
 # in base64.
 _SECRET: Final = re.compile(r"(kv[a-z]{0,16}_)[A-Za-z0-9_-]{43}")
 
 
 def hide_secrets(text: str) -> str:
-    """Return the text with `kv_(hidden)` in place of each token."""
+    """Return the text with `kv_(hidden)` in place of each token.
+
+    A client may send a token in the wrong place, such as a key or the name of a namespace.
+    """
     if "kv" not in text:  # most texts; the search below takes ten times as long
         return text
     return _SECRET.sub(r"\1(hidden)", text)

@@ -1,7 +1,7 @@
 """Finds in the audit log which token has written a version.
 
 Keeps true: I9. Only the end of the file is searched, one block at a time.
-In and out: versions in, tokens out. The call reads a file, so it belongs in a thread.
+The call reads a file, so it belongs in a thread.
 """
 
 from __future__ import annotations

@@ -59,7 +59,6 @@ class _JsonLines:
     """The encoding of a file and of stdout."""
 
     def encode(self, _time: str, _operation: str, document: bytes, *, is_refused: bool) -> bytes:
-        del is_refused  # the document contains the outcome
         return document + b"\n"
 
 
@@ -165,7 +164,6 @@ class SyslogOutput:
         return f"<{priority}>1 {time} {self._source} {operation} - ".encode("ascii") + document
 
     def write(self, lines: Sequence[bytes]) -> int:
-        """Send each line as a datagram."""
         count = 0
         try:
             if self._socket is None:

@@ -66,7 +66,6 @@ class AuditSettings:
     when_full: str = "stop_log"
 
     def __post_init__(self) -> None:
-        """Check all values."""
         parse_destination(self.to)
         for name, allowed in (("keys", _KEYS), ("when_full", _WHEN_FULL)):
             if getattr(self, name) not in allowed:

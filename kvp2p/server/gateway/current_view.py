@@ -1,4 +1,4 @@
-"""The open read transaction of a gateway. Requests share it until a task has to wait.
+"""The open read transaction of a gateway, and by how much its data lags behind the leader's.
 
 Keeps true: everything in one response comes from one transaction, and the token is checked in the
 same transaction. A view is opened after its requests were received, so each request sees all writes
@@ -19,7 +19,10 @@ from kvp2p.store.reads.replica import Replica, View
 
 
 class CurrentView:
-    """Holds the open view of this process. One is enough, because the process has one thread."""
+    """Holds the open view of this process. Requests share it until a task has to wait.
+
+    One is enough, because the process has one thread.
+    """
 
     def __init__(self, replica: Replica, token_checker: TokenChecker) -> None:
         self.replica = replica
@@ -43,9 +46,6 @@ class CurrentView:
         view, self.view = self.view, None
         if view is not None:
             view.__exit__(None, None, None)
-
-
-# --- For how long the data of this node has been behind that of the leader.
 
 
 def node_lag_s(node: NodeClient) -> float:

@@ -26,8 +26,6 @@ from kvp2p.server.child_process import ChildProcess
 from kvp2p.server.config import LOOPBACK, SOCKET_FILE, NodeConfig
 from kvp2p.server.gateway.server import Gateway
 from kvp2p.server.http.port_certificate import PortCertificate
-from kvp2p.server.http.uploads import active_bytes_max
-from kvp2p.server.http.value_stream import streams_max
 from kvp2p.server.listeners import open_listener, open_unix_listener
 from kvp2p.server.tokens.token_limits import SharedRates
 from kvp2p.server.unix_socket.node_client import NodeClient
@@ -68,23 +66,9 @@ async def _serve(
         await nursery.start(node.run)
         certificate = PortCertificate(_TLS, config.http, replica)
         certificate.refresh()
+        ports = _open_namespace_ports(config, index)
         gateway = Gateway(
-            nursery,
-            [listener],
-            replica,
-            node,
-            config.http,
-            certificate,
-            config.data_url,
-            config.api_url,
-            config.ready_lag_ms_max,
-            streams_max(config.gateways),
-            active_bytes_max(config.gateways),
-            namespace_listeners=_open_namespace_ports(config, index),
-            merges_puts=config.replica.key_write_interval_ms == 0,
-            audit=audit,
-            rates=rates,
-            api_port=config.api_port,
+            nursery, config, [listener], ports, replica, node, certificate, audit, rates
         )
         gateway.start()
         _LOG.info("serving", index=index, url=config.data_url)
@@ -104,13 +88,11 @@ def _open_namespace_ports(config: NodeConfig, index: int) -> dict[socket.socket,
     listeners = {}
     for one in config.namespace_ports:
         if one.port:
-            listeners[
-                open_listener(LOOPBACK, one.port, backlog=HTTP_BACKLOG_MAX, is_shared=True)
-            ] = one.namespace
+            port = open_listener(LOOPBACK, one.port, backlog=HTTP_BACKLOG_MAX, is_shared=True)
+            listeners[port] = one.namespace
         elif index == 1:
-            listeners[open_unix_listener(one.path, backlog=HTTP_BACKLOG_MAX, mode=0o660)] = (
-                one.namespace
-            )
+            unix = open_unix_listener(one.path, backlog=HTTP_BACKLOG_MAX, mode=0o660)
+            listeners[unix] = one.namespace
     return listeners
 
 

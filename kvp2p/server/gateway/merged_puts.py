@@ -1,14 +1,12 @@
 """Merges the puts that arrive together into one write.
 
-Decides: which puts share a write: those of one token to one namespace that arrive in one batch and
-have neither metadata, expiry, condition nor KV-Acknowledge. The node then handles one message
-instead of dozens.
+Decides: which puts share a write: those of one token to one namespace that arrive in one
+`RequestBatch` and have neither metadata, expiry, condition nor KV-Acknowledge. The node then
+handles one message instead of dozens.
 Keeps true:
 * I10. Each client gets the outcome of its own put, with the version of its own row. All puts of a
   write are applied, or none. If this process was paused since the first put arrived, none is sent.
 * Writes are sent in the order in which they were added.
-In and out: puts in; one `SubmitWrite` for the node out. Later its outcome in, and an outcome for
-each put out.
 
 The leader refuses a plain put only for reasons that concern all puts of a namespace, such as a full
 disk. There is one exception: with `key_write_interval_ms` it also refuses puts of keys that were
@@ -129,14 +127,13 @@ class MergedPuts:
             self.on_ended_at_once()
 
 
-# --- A request batch: what a gateway does until its current task waits.
-#
-# No other task runs meanwhile. All requests of a batch share one read transaction and one write.
-
-
 @dataclass(frozen=True, slots=True)
 class RequestBatch:
-    """A task that answers requests must call `end` before it waits for anything."""
+    """What a gateway does until its current task waits. No other task runs meanwhile.
+
+    All requests of a batch share one read transaction and one write. A task that answers requests
+    must call `end` before it waits for anything.
+    """
 
     view: CurrentView
     puts: MergedPuts

@@ -1,4 +1,4 @@
-"""Routes each request to its handler.
+"""Routes each request to its handler, and answers the CORS requests of browsers.
 
 Decides: which handler answers a route and method, and what is sent to the node. The request to put
 a large value is checked before its chunks are sent to the node, and again before the write, because
@@ -33,14 +33,14 @@ from kvp2p.core.data.operations import (
 )
 from kvp2p.core.errors import RequestError, StoreError
 from kvp2p.core.limits import WRITE_DEADLINE_MS
-from kvp2p.server.gateway.merged_puts import RequestBatch
+from kvp2p.server.config import NodeConfig
+from kvp2p.server.gateway.merged_puts import PAUSED, RequestBatch
 from kvp2p.server.gateway.native.read_router import ReadRouter
 from kvp2p.server.gateway.native.url_tokens import create_url_token, require_allowed_by_url_token
-from kvp2p.server.gateway.native.watch import WatchHandler
-from kvp2p.server.gateway.native.watcher import stream_head
-from kvp2p.server.gateway.native.writes import ANY_PUT, WriteHandler, without_value
+from kvp2p.server.gateway.native.watch import Watchers, stream_head
+from kvp2p.server.gateway.native.writes import ANY_PUT, WriteHandler
 from kvp2p.server.gateway.request.exchange import Exchange
-from kvp2p.server.gateway.request.guard import DataPortGuard
+from kvp2p.server.gateway.request.guard import METHODS, DataPortGuard
 from kvp2p.server.gateway.request.headers import HeaderFields
 from kvp2p.server.gateway.request.target import Route, Target, parse_query
 from kvp2p.server.gateway.response.errors import error_response_for, outcome_response_for
@@ -56,20 +56,6 @@ from kvp2p.server.http.value_stream import ValueStream
 from kvp2p.server.tokens.url_tokens import IN_URL
 from kvp2p.server.unix_socket.node_client import NodeClient
 
-_ALLOWED: Final = {
-    Route.KEY: (b"GET", b"HEAD", b"PUT", b"DELETE"),
-    Route.HISTORY: (b"GET", b"HEAD"),
-    Route.VERSION: (b"GET", b"HEAD"),
-    Route.NAMESPACE: (b"GET", b"HEAD", b"PUT", b"DELETE", b"POST"),
-    Route.WATCH: (b"GET",),
-    Route.URL_TOKEN: (b"POST",),
-    Route.NAMESPACES: (b"GET", b"HEAD"),
-    Route.HEALTH: (b"GET", b"HEAD"),
-    Route.READINESS: (b"GET", b"HEAD"),
-    Route.BINDING_KEY: (b"GET", b"PUT", b"DELETE"),
-    Route.BINDING_LIST: (b"GET",),
-    Route.BINDING_BULK: (b"POST",),
-}
 _NO_NODE: Final = "the node process of this machine is not running"
 _NO_ENVELOPE: Final = (
     "/proxy/{token}/{namespace} serves Miniflare's remote bindings, which send the header MF-URL; "
@@ -84,15 +70,13 @@ class Router:
     guard: DataPortGuard
     cors: Cors
     reads: ReadRouter
-    watch_handler: WatchHandler
+    watchers: Watchers
     write_handler: WriteHandler
     binding: BindingHandler
     batch: RequestBatch
     node: NodeClient
     pauses: PauseDetector
-    data_url: str
-    api_url: str
-    ready_lag_ms_max: int | None
+    config: NodeConfig
 
     def start(self, exchange: Exchange) -> None:
         """Answer a request, or send its write. The caller must then end the `RequestBatch`."""
@@ -113,12 +97,12 @@ class Router:
         assert fields is not None
         if target.route is Route.PROXY:
             raise RequestError("bad_request", _NO_ENVELOPE)
-        allowed = _ALLOWED.get(target.route)
-        if allowed is None:
+        allowed = METHODS[target.route]
+        if not allowed:
             raise RequestError(
                 "route_not_found",
                 "the data port serves /v1, /healthz and /readyz; administration, metrics and "
-                f"Cloudflare's REST API are on the API port, {self.api_url}",
+                f"Cloudflare's REST API are on the API port, {self.config.api_url}",
             )
         if exchange.method == b"OPTIONS" and b"origin" in fields.values and not target.is_open:
             return self.cors.preflight(fields)
@@ -160,7 +144,7 @@ class Router:
             return create_url_token(view, checker, target, fields)
         if target.route is Route.WATCH:
             fields.require_local("a watch")
-            exchange.watcher = self.watch_handler.watcher(target, fields)
+            exchange.watcher = self.watchers.watcher_for(target, fields)
             exchange.closes = True
             return stream_head()
         return self.reads.read(exchange, fields)
@@ -218,11 +202,7 @@ class Router:
         """
         self.pauses.check()
         if exchange.arrived_at < self.pauses.ended_at:
-            raise RequestError(
-                "deadline_passed",
-                "the gateway process was paused after the request arrived; "
-                "nothing was written; retry",
-            )
+            raise RequestError(PAUSED.code, PAUSED.message)
 
     def _readiness(self, target: Target) -> bytes:
         wanted = parse_query(target.query, frozenset({b"for"})).get(b"for")
@@ -232,7 +212,7 @@ class Router:
             refusal = self.node.readiness.write_refusal if self.node.connected else _NO_NODE
             return _readiness_response(is_ready=not refusal, reason=refusal)
         is_ready, reason = self.node.readiness.ready, self.node.readiness.reason
-        lost_ms, lag_ms_max = self.node.lost_ms(), self.ready_lag_ms_max
+        lost_ms, lag_ms_max = self.node.lost_ms(), self.config.ready_lag_ms_max
         if is_ready and lag_ms_max is not None and lost_ms > lag_ms_max:
             # This node has applied no writes while its process was down, so it lags by at least
             # `lost_ms`.
@@ -247,8 +227,8 @@ class Router:
             node_id=identity.node.hex(),
             cluster_id=identity.cluster.hex(),
             version=__version__,
-            data_url=self.data_url,
-            api_url=self.api_url,
+            data_url=self.config.data_url,
+            api_url=self.config.api_url,
         )
         return json_response(msgspec.json.encode(document))
 
@@ -284,7 +264,8 @@ class Router:
             )
             return
         self.batch.puts.submit()  # the writes of a connection stay in order
-        answered = without_value(operation)
+        # A Put in the callback would keep its value in memory until the write has ended [I9].
+        answered = ANY_PUT if isinstance(operation, Put) else operation
         self.node.submit_nowait(
             (operation,),
             WRITE_DEADLINE_MS,
@@ -305,14 +286,6 @@ def _readiness_response(*, is_ready: bool, reason: str) -> bytes:
     return json_response(body, 200 if is_ready else 503)
 
 
-# --- CORS: which web pages may use the data port from a browser.
-#
-# Decides: which origins are allowed: those in the setting `cors_origins`, and the node's console.
-# Keeps true: a page needs a token like any other client. Cookies are never used. Ports that need no
-# token allow no origin.
-# In and out: the headers of a request in, header lines for its response out.
-# Source: WHATWG, *Fetch Standard*, "CORS protocol".
-
 _CORS_ALLOWED: Final = (
     b"Access-Control-Allow-Origin: %b\r\nVary: Origin\r\nAccess-Control-Expose-Headers: "
     b"ETag, KV-Version, KV-Metadata, KV-Expires-At, KV-Visible, Retry-After\r\n"
@@ -327,7 +300,12 @@ _PORT: Final = re.compile(rb":\d+\Z")
 
 
 class Cors:
-    """The allowed origins. The console is at `api_url`, and at `api_port` of each of its hosts."""
+    """Which web pages may use the data port: those in `cors_origins`, and the node's console.
+
+    The console is at `api_url`, and at `api_port` of each of its hosts. A page needs a token like
+    any other client. Cookies are never used. Ports that need no token allow no origin.
+    Source: WHATWG, *Fetch Standard*, "CORS protocol".
+    """
 
     def __init__(self, origins: Iterable[str], api_url: str, api_port: int) -> None:
         self._origins = {origin.encode() for origin in (*origins, api_url)}

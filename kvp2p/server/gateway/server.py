@@ -18,19 +18,18 @@ import errno
 import socket
 from collections.abc import Mapping, Sequence
 from time import monotonic
-from types import MappingProxyType
 from typing import Final, cast
 from urllib.parse import quote
 
 import structlog
 import trio
 
-from kvp2p.core.limits import HTTP_ACCEPTS_MAX, HTTP_LARGE_WRITE_BYTES_MAX, HTTP_STREAMS_MAX
+from kvp2p.core.limits import HTTP_ACCEPTS_MAX
 from kvp2p.net.clocks import MONOTONIC_CLOCK, MonotonicClock
 from kvp2p.net.tls.tls_socket import TlsSocket
 from kvp2p.server.audit.audit_log import AuditLog
 from kvp2p.server.child_process import REQUESTS_DRAIN_SECONDS
-from kvp2p.server.config import HttpSettings
+from kvp2p.server.config import NodeConfig
 from kvp2p.server.gateway.connection.connection import Connection
 from kvp2p.server.gateway.connection.context import (
     ClientPoll,
@@ -46,7 +45,7 @@ from kvp2p.server.gateway.merged_puts import MergedPuts, RequestBatch
 from kvp2p.server.gateway.native.get import GetHandler
 from kvp2p.server.gateway.native.history import HistoryHandler
 from kvp2p.server.gateway.native.read_router import KeyWaits, ReadRouter
-from kvp2p.server.gateway.native.watch import Watchers, WatchHandler
+from kvp2p.server.gateway.native.watch import Watchers
 from kvp2p.server.gateway.native.writes import WriteHandler
 from kvp2p.server.gateway.request.guard import DataPortGuard
 from kvp2p.server.gateway.request.port_rules import DataPortRules, NamespacePortRules, PortRules
@@ -54,12 +53,13 @@ from kvp2p.server.gateway.response.delayed import DelayedResponses
 from kvp2p.server.gateway.response.responses import error_response, refresh_heads
 from kvp2p.server.gateway.response.values import ValueResponses
 from kvp2p.server.gateway.router import Cors, Router
+from kvp2p.server.gateway.workers_binding.freshness import Freshness
 from kvp2p.server.gateway.workers_binding.handler import BindingHandler
 from kvp2p.server.http.expiry_clock import ExpiryClock
 from kvp2p.server.http.pause_detector import PauseDetector
 from kvp2p.server.http.port_certificate import PortCertificate
-from kvp2p.server.http.uploads import BodyMemory, LargeWriteQueue
-from kvp2p.server.http.value_stream import ValueStreams
+from kvp2p.server.http.uploads import BodyMemory, LargeWriteQueue, active_bytes_max
+from kvp2p.server.http.value_stream import ValueStreams, streams_max
 from kvp2p.server.tokens.request_policy import RequestPolicy
 from kvp2p.server.tokens.token_check import TokenChecker
 from kvp2p.server.tokens.token_limits import SharedRates, TokenRules
@@ -76,40 +76,33 @@ class Gateway:
     """One gateway. It runs in `nursery`.
 
     `namespace_listeners` are ports and unix sockets that serve one namespace each, by id or title.
-    `merges_puts` is False if the leader limits the writes to each key. All gateways of a node share
-    `rates`. `api_port` is the port on this machine at which the node serves its console.
+    All gateways of a node share `rates`.
     """
 
     def __init__(
         self,
         nursery: trio.Nursery,
+        config: NodeConfig,
         listeners: Sequence[socket.socket],
+        namespace_listeners: Mapping[socket.socket, str],
         replica: Replica,
         node: NodeClient,
-        settings: HttpSettings,
         certificate: PortCertificate,
-        data_url: str,
-        api_url: str,
-        ready_lag_ms_max: int | None = None,
-        streams_max: int = HTTP_STREAMS_MAX,
-        large_write_bytes_max: int = HTTP_LARGE_WRITE_BYTES_MAX,
-        clock: MonotonicClock = MONOTONIC_CLOCK,
-        namespace_listeners: Mapping[socket.socket, str] = MappingProxyType({}),
-        *,
         audit: AuditLog,
         rates: SharedRates,
-        api_port: int,
-        merges_puts: bool = True,
+        clock: MonotonicClock = MONOTONIC_CLOCK,
     ) -> None:
-        self.token_checker = TokenChecker(lambda: node.readiness.reason, logged=audit.logged)
+        settings = config.http
+        checker = TokenChecker(lambda: node.readiness.reason, logged=audit.logged)
+        self.token_checker = checker
         self._audit, self._rules = audit, TokenRules(rates)
-        self.streams = ValueStreams(streams_max)
+        self.streams = ValueStreams(streams_max(config.gateways))
         self._replica = replica
         self._certificate = certificate
         replica.use_clock(ExpiryClock(node, replica.leader_time_from_file).now)
-        view = CurrentView(replica, self.token_checker)
+        view = CurrentView(replica, checker)
         pauses = PauseDetector(clock)
-        puts = MergedPuts(node, pauses, is_enabled=merges_puts)
+        puts = MergedPuts(node, pauses, is_enabled=config.replica.key_write_interval_ms == 0)
         batch = RequestBatch(view, puts)
         resume_queue = ResumeQueue(nursery, batch)
         puts.on_ended_at_once = resume_queue.resume_all_soon
@@ -117,17 +110,32 @@ class Gateway:
         delayed = DelayedResponses(nursery, view, resume_queue.resume_all)
         counters = Counters()
         values = ValueResponses(view, self.streams)
-        get_handler = GetHandler(view, self.token_checker, values)
-        self._watchers = Watchers(view, self.token_checker, lambda: node_lag_s(node))
+        get_handler = GetHandler(view, checker, values)
+        self._watchers = Watchers(view, checker, self._rules, lambda: node_lag_s(node))
         self._key_waits = KeyWaits(view)
         reads = ReadRouter(
             view,
             get_handler,
-            HistoryHandler(view, self.token_checker, values, audit.file_with_writes),
+            HistoryHandler(view, checker, values, audit.file_with_writes),
             self._key_waits,
             node,
             delayed,
             settings.min_version_wait_ms,
+        )
+        router = Router(
+            DataPortGuard(view, checker, RequestPolicy(self._rules, audit)),
+            Cors(settings.cors_origins, config.api_url, config.api_port),
+            reads,
+            self._watchers,
+            WriteHandler(view, checker),
+            BindingHandler(view, checker, values, self.streams, node, Freshness(view), delayed),
+            batch,
+            node,
+            pauses,
+            config,
+        )
+        repeated = RepeatedRequests(
+            batch, get_handler, checker.permitted, pauses, counters, settings.idle_timeout_seconds
         )
         self.context = ConnectionContext(
             nursery=nursery,
@@ -135,52 +143,25 @@ class Gateway:
             node=node,
             counters=counters,
             body_memory=BodyMemory(),
-            large_writes=LargeWriteQueue(large_write_bytes_max),
+            large_writes=LargeWriteQueue(active_bytes_max(config.gateways)),
             pauses=pauses,
             batch=batch,
             get_handler=get_handler,
-            router=Router(
-                DataPortGuard(view, self.token_checker, RequestPolicy(self._rules, audit)),
-                Cors(settings.cors_origins, api_url, api_port),
-                reads,
-                WatchHandler(view, self.token_checker, self._rules, self._watchers),
-                WriteHandler(view, self.token_checker),
-                BindingHandler(view, self.token_checker, self.streams, node, replica.now, delayed),
-                batch,
-                node,
-                pauses,
-                data_url,
-                api_url,
-                ready_lag_ms_max,
-            ),
+            router=router,
             resume_queue=resume_queue,
-            poll=ClientPoll(
-                batch,
-                # Only a `Connection` has a pattern.
-                cast(
-                    "RepeatedHandler",
-                    RepeatedRequests(
-                        batch,
-                        get_handler,
-                        self.token_checker,
-                        pauses,
-                        counters,
-                        settings.idle_timeout_seconds,
-                    ).handle,
-                ),
-            ),
+            # Only a `Connection` has a pattern.
+            poll=ClientPoll(batch, cast("RepeatedHandler", repeated.handle)),
         )
         self._listeners: dict[socket.socket, PortRules] = dict.fromkeys(
-            listeners, DataPortRules(view, self.token_checker)
+            listeners, DataPortRules(view, checker)
         )
-        for listener, namespace in namespace_listeners.items():
-            self._listeners[listener] = NamespacePortRules(quote(namespace).encode(), data_url)
+        for listener, name in namespace_listeners.items():
+            self._listeners[listener] = NamespacePortRules(quote(name).encode(), config.data_url)
         self._new_clients: set[NewClient] = set()
         self._connections: set[Connection] = set()
         self._all_closed = trio.Event()
 
     def start(self) -> None:
-        """Start to serve."""
         for listener in self._listeners:
             self.context.nursery.start_soon(self._accept, listener)
         self.context.nursery.start_soon(self._serve_clients)

@@ -1,4 +1,4 @@
-"""Strict JSON, with limits for texts that clients send.
+"""Strict JSON, with limits for texts that clients send, and the stored form of metadata.
 
 Keeps true: a hostile text costs neither much memory nor seconds of processor time [I9].
 """
@@ -107,7 +107,9 @@ def _is_deep_json(text: bytes) -> bool:
     return not parents and _is_plain_json(b"".join(parts))
 
 
-# --- Converts metadata between the JSON of clients and the compact JSON of the store.
+def ascii_json(value: object) -> bytes:
+    """Return compact JSON in which all characters outside ASCII are escaped."""
+    return json.dumps(value, separators=(",", ":")).encode("ascii")
 
 
 def compact_metadata(text: bytes) -> bytes | None:
@@ -132,7 +134,7 @@ def encode_metadata(value: object) -> bytes:
         return compact.encode("utf-8")
     # JavaScript strings may contain half a surrogate pair, which UTF-8 cannot express.
     except UnicodeEncodeError:
-        return json.dumps(value, separators=(",", ":")).encode("ascii")
+        return ascii_json(value)
 
 
 def require_metadata_size(compact: bytes) -> bytes:
@@ -149,10 +151,6 @@ def require_metadata_size(compact: bytes) -> bytes:
 
 def ascii_metadata(metadata: bytes) -> bytes:
     """Return stored metadata as a header value, with DEL and all non-ASCII characters escaped."""
-    if metadata.isascii():
-        return metadata.replace(b"\x7f", b"\\u007f")
-    return (
-        json.dumps(json.loads(metadata), separators=(",", ":"))
-        .encode("ascii")
-        .replace(b"\x7f", b"\\u007f")
-    )
+    if not metadata.isascii():
+        metadata = json.dumps(json.loads(metadata), separators=(",", ":")).encode("ascii")
+    return metadata.replace(b"\x7f", b"\\u007f")

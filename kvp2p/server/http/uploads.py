@@ -1,7 +1,8 @@
-"""One large value on its way from a client to the node.
+"""Large values on their way from clients to the node, and the memory for request bodies.
 
-Decides: where the value is cut into chunks, when the next chunk is sent, and when to stop reading
-from the client.
+Decides: where a value is cut into chunks, when the next chunk is sent, and when to stop reading
+from the client (`Upload`); when its write is sent to the node (`LargeWriteQueue`); whether a part
+of a body may be kept, and how many large values may arrive at the same time (`BodyMemory`).
 Keeps true:
 * I9. An upload holds the chunk that is arriving, and up to UPLOAD_CHUNKS_UNANSWERED_MAX chunks that
   the node has not stored yet. Each of them uses a chunk buffer of `BodyMemory`.
@@ -59,31 +60,6 @@ class Upload:
     `on_change` is called when the node has answered for a chunk, `on_start` when a wait for other
     uploads or writes has ended.
     """
-
-    __slots__ = (
-        "_buffer",
-        "_chunk_ids",
-        "_early_bytes",
-        "_has_buffer",
-        "_has_started",
-        "_has_waited",
-        "_is_closed",
-        "_is_queued",
-        "_is_waiting_for_buffer",
-        "_large_writes",
-        "_memory",
-        "_node",
-        "_number",
-        "_on_change",
-        "_on_start",
-        "_unanswered",
-        "_wait_refusal",
-        "failure",
-        "is_finished",
-        "is_submitted",
-        "value_bytes",
-        "wait_deadline",
-    )
 
     def __init__(
         self,
@@ -330,20 +306,6 @@ class Upload:
             self._large_writes.finish(self.value_bytes)
 
 
-# --- The order in which large values are written to the cluster.
-#
-# Decides: when the write of an uploaded value is sent to the node. Small values (of one chunk) go
-# before larger ones. But a larger value must not wait for ever: it goes next when the small values
-# that have overtaken it add up to its own size. Apart from that, the values go in the order of
-# their arrival.
-# Keeps true: [I9, I10] the leader can pull the chunks of each write before the deadline of the
-# write. It pulls the chunks of one node in the order of the writes, so each write waits for all
-# earlier ones. That is why a write starts only if the total size of all values being written,
-# including its own, stays within a limit. A value of 25 MiB must be written within 30 s, and its
-# limit is 100 MiB. A value of up to 1 MiB must be written within 6 s, and its limit is 20 MiB.
-# Without these limits, the last of many simultaneous uploads would miss their deadlines after all
-# their bytes were sent.
-
 _MIB: Final = 1024 * 1024
 
 
@@ -367,10 +329,17 @@ def active_bytes_max(gateways: int) -> int:
 class LargeWriteQueue:
     """The large writes of one process.
 
-    A write starts only if the total size of all values being written, including its own, stays
-    within a limit. This limit is `bytes_max` for the largest values. It is lower for smaller
-    values, because their deadlines are shorter. If no other write is active, the next one always
-    starts.
+    Small values (of one chunk) go before larger ones. But a larger value must not wait for ever: it
+    goes next when the small values that have overtaken it add up to its own size. Apart from that,
+    the values go in the order of their arrival.
+
+    [I9, I10] The leader must pull the chunks of each write before the deadline of the write. It
+    pulls the chunks of one node in the order of the writes, so each write waits for all earlier
+    ones. That is why a write starts only if the total size of all values being written, including
+    its own, stays within a limit. A value of 25 MiB must be written within 30 s, and its limit is
+    `bytes_max`, 100 MiB. A value of up to 1 MiB must be written within 6 s, and its limit is
+    20 MiB. Without these limits, the last of many simultaneous uploads would miss their deadlines
+    after all their bytes were sent. If no other write is active, the next one always starts.
     """
 
     __slots__ = ("_larger", "_passed_bytes", "_small", "active_bytes", "bytes_max")
@@ -438,24 +407,19 @@ class LargeWriteQueue:
             on_start()
 
 
-# --- The memory that request bodies of one process may use.
-#
-# Decides: whether a part of a body may be kept, and how many large values may arrive at the same
-# time.
-# Keeps true: [I9] the limit counts the bodies of all connections together.
-#
-# A large value needs a *chunk buffer* for the chunk that is arriving, and one for each chunk that
-# the node has not stored yet. Uploads wait in order for their first buffer. They get more buffers
-# only while no other upload waits. An upload with one buffer can always continue, so all uploads
-# finish.
-
 # One read from a socket may bring the end of a chunk and the start of the next one. So a buffer has
 # room for a chunk and one more read.
 BUFFER_BYTES: Final = CHUNK_BYTES + HTTP_RECEIVE_BYTES
 
 
 class BodyMemory:
-    """Counts the bytes that are reserved for bodies, including the chunk buffers."""
+    """Counts the bytes that are reserved for the bodies of all connections of a process [I9].
+
+    They include the *chunk buffers*. A large value needs one for the chunk that is arriving, and
+    one for each chunk that the node has not stored yet. Uploads wait in order for their first
+    buffer. They get more buffers only while no other upload waits. An upload with one buffer can
+    always continue, so all uploads finish.
+    """
 
     __slots__ = ("_waiting", "buffers", "buffers_max", "bytes_max", "held_bytes")
 
@@ -478,11 +442,10 @@ class BodyMemory:
         return True
 
     def release(self, count: int) -> None:
-        """Release reserved memory."""
         self.held_bytes -= count
         assert self.held_bytes >= 0, "more memory was released than reserved"
-        if self._waiting:
-            self._serve_waiting()
+        while self._waiting and self._take_buffer():
+            self._waiting.popleft()()
 
     def take_buffer(self) -> bool:
         """Take a chunk buffer. Return False if none is free, or if other uploads wait for one."""
@@ -505,11 +468,6 @@ class BodyMemory:
         self._waiting.remove(on_buffer)
 
     def return_buffer(self) -> None:
-        """Return a chunk buffer."""
         self.buffers -= 1
         assert self.buffers >= 0, "more buffers were returned than taken"
         self.release(BUFFER_BYTES)
-
-    def _serve_waiting(self) -> None:
-        while self._waiting and self._take_buffer():
-            self._waiting.popleft()()

@@ -7,7 +7,6 @@ Keeps true:
   duration of streams are limited.
 * I3. All chunks come from the transaction that the row was read in, so a stream never mixes two
   values. If a chunk cannot be read, the connection is closed.
-In and out: a source of chunks in, a `ValueStream` out.
 
 Streams over the limit are rejected and not queued: a stream may take 60 s, and few clients would
 wait that long.

@@ -49,6 +49,7 @@ from kvp2p.net.tls.contexts import link_client_context, link_server_context
 from kvp2p.server.audit.audit_log import JOIN_MEMBER, OUTCOMES, AuditLog
 from kvp2p.server.config import CA_FILE, NodeConfig
 from kvp2p.server.node.replica_driver import MS, ReplicaDriver
+from kvp2p.server.unix_socket.node_client import OutcomeWaiter
 from kvp2p.store.atomic_file import replace_atomically
 from kvp2p.store.lmdb_store import LmdbStore
 
@@ -99,11 +100,6 @@ class Certificates:
             self._renew(authority)
         self._use()
         self._write_ca_file()  # it may be missing, for example after a restore
-
-    @property
-    def authority_certificate(self) -> str:
-        """The certificate of the cluster's authority, in PEM."""
-        return self._authority_certificate
 
     @property
     def _authority(self) -> Authority:
@@ -170,7 +166,6 @@ class Certificates:
         return sorted(node for node in admitted - seen if node is not None)
 
     def gauges(self) -> dict[str, int]:
-        """Return the metrics about certificates."""
         return {"kvp2p_node_certificate_expiry_timestamp_seconds": self.credentials.expires_at}
 
     # --- renewal
@@ -253,7 +248,7 @@ class Certificates:
         """Use the present certificate for new links."""
         authority = self._authority
         material = (self.credentials.certificate, self.credentials.private_key)
-        self._authority_certificate = authority.certificate
+        self.authority_certificate = authority.certificate  # in PEM
         self.server_context = link_server_context(*material, authority.trusted)
         self._client_context = link_client_context(*material, authority.trusted)
         # For nodes that may not have been admitted. A removed member still has the keys of the
@@ -266,18 +261,11 @@ class Certificates:
     async def _submit(self, operations: tuple[Operation, ...]) -> Outcome:
         """Send a write to the leader, and wait for its outcome."""
         assert self.driver is not None, "the node has set it"
-        done = trio.Event()
-        outcomes: list[Outcome] = []
-
-        def on_outcome(outcome: Outcome) -> None:
-            outcomes.append(outcome)
-            done.set()
-
+        waiter = OutcomeWaiter()
         deadline_ns = time.monotonic_ns() + WRITE_DEADLINE_MS * MS
-        await self.driver.write(operations, deadline_ns, on_outcome)
+        await self.driver.write(operations, deadline_ns, waiter)
         self.driver.handle_events()
-        await done.wait()
-        return outcomes[0]
+        return await waiter.wait()
 
 
 def _key_of(txn: ReadTransaction, node: NodeId) -> bytes | None:

@@ -13,30 +13,22 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
+from contextlib import closing
 
 import structlog
 import trio
 from msgspec import structs
 
 from kvp2p.core.data.messages import Member
-from kvp2p.core.transaction.store_port import Identity
 from kvp2p.net.clocks import WallClock
 from kvp2p.net.mesh import Mesh
 from kvp2p.server.audit.audit_log import BEGIN_TO_LEAD, STOP_LEADING, AuditLog
 from kvp2p.server.child_process import NODE_DRAIN_SECONDS, ChildProcess
 from kvp2p.server.config import SOCKET_FILE, STORE_DIRECTORY, NodeConfig
+from kvp2p.server.node import status
 from kvp2p.server.node.certificates import Certificates
 from kvp2p.server.node.replica_driver import ReplicaDriver
-from kvp2p.server.node.status import (
-    CounterSums,
-    StoreEncryption,
-    audit_log_problem,
-    mesh_counters,
-    own_counters,
-    readiness,
-    status_document,
-    store_gauges,
-)
+from kvp2p.server.node.status import CounterSums, StoreEncryption, readiness
 from kvp2p.server.node.token_recovery import TokenRecovery
 from kvp2p.server.node.write_tracing import WriteTracer
 from kvp2p.server.unix_socket.node_server import LocalServer
@@ -57,7 +49,6 @@ log = structlog.get_logger("kvp2p.node")
 def run(config: NodeConfig, process: ChildProcess) -> None:
     """Run the node until SIGTERM. The working directory must be the node's data directory."""
     sys.setswitchinterval(_SWITCH_INTERVAL_S)
-    clock = WallClock(config.clock_offset_ms)
     with LmdbStore.open(STORE_DIRECTORY, map_bytes=config.store.map_bytes) as store:
         store.reader_check()
         store.history_bytes_max = config.store.history_bytes_max
@@ -70,43 +61,32 @@ def run(config: NodeConfig, process: ChildProcess) -> None:
             )
         with store.read() as txn:
             identity = txn.identity
-            stored = {member.node: member.incarnation for member in txn.members}
         process.show_in_ps(identity.name)
         encryption = StoreEncryption(store)
         if encryption.problem:
             log.warning("master_key_problem", check=encryption.problem)
-        me = Member(
-            identity.node,
-            # The incarnation must be greater than in all earlier runs. If the store was restored
-            # from a backup, it does not know the last incarnation. So use at least the current
-            # time.
-            max(stored.get(identity.node, 0) + 1, clock.now_ms()),
-            identity.name,
-            config.mesh_url,
-            config.data_url,
-            config.api_url,
-        )
-        audit = AuditLog(config.audit, config.directory, identity.name)
-        try:
-            certificates = Certificates(store, identity, config, clock, audit)
-            trio.run(
-                _serve, config, process, store, identity, certificates, encryption, me, clock, audit
-            )
-        finally:
-            audit.close()
+        with closing(AuditLog(config.audit, config.directory, identity.name)) as audit:
+            trio.run(_serve, config, process, store, encryption, audit)
 
 
 async def _serve(
     config: NodeConfig,
     process: ChildProcess,
     store: LmdbStore,
-    identity: Identity,
-    certificates: Certificates,
     encryption: StoreEncryption,
-    me: Member,
-    clock: WallClock,
     audit: AuditLog,
 ) -> None:
+    clock = WallClock(config.clock_offset_ms)
+    with store.read() as txn:
+        identity = txn.identity
+        stored = {member.node: member.incarnation for member in txn.members}
+    # The incarnation must be greater than in all earlier runs. If the store was restored from a
+    # backup, it does not know the last incarnation. So use at least the current time.
+    incarnation = max(stored.get(identity.node, 0) + 1, clock.now_ms())
+    me = Member(
+        identity.node, incarnation, identity.name, config.mesh_url, config.data_url, config.api_url
+    )
+    certificates = Certificates(store, identity, config, clock, audit)
     if clock.is_adjustable:
         log.warning(
             "clock_is_adjustable",
@@ -132,20 +112,20 @@ async def _serve(
 
     documents: dict[str, Callable[[], object]] = {
         "status": lambda: structs.replace(
-            status_document(driver, identity, config.ready_lag_ms_max, mesh.failed_dials),
+            status.status_document(driver, identity, config.ready_lag_ms_max, mesh.failed_dials),
             certificate_expires_at=certificates.credentials.expires_at,
             unseen_members=[node.hex() for node in certificates.unseen_members()],
             plain_http=config.answers_plain_http_to_others,
-            audit_log=audit_log_problem(sums()),
+            audit_log=status.audit_log_problem(sums()),
             encryption=encryption.status(),
             store_bytes=store.used_bytes(),
             disk_free_bytes=store.free_bytes(),
         ),
         "metrics": lambda: {
             **sums(),
-            **own_counters(driver),
-            **store_gauges(store),
-            **mesh_counters(mesh.traffic.sums()),
+            **status.own_counters(driver),
+            **status.store_gauges(store),
+            **status.mesh_counters(mesh.traffic.sums()),
             **certificates.gauges(),
             **encryption.gauges(),
         },
@@ -195,11 +175,8 @@ def _check_readers(store: LmdbStore) -> None:
         log.info("reader_slots_freed", slots=freed)
 
 
-# --- Records in the audit log when this node begins to lead, and when it stops.
-
-
 class LeadershipRecord:
-    """Compares the role of this node with its last one. Call `update` after each event batch."""
+    """Records in the audit log when this node begins to lead, and when it stops."""
 
     def __init__(self, driver: ReplicaDriver, audit: AuditLog) -> None:
         self._driver = driver
@@ -207,7 +184,7 @@ class LeadershipRecord:
         self._term = 0  # the term in which this node leads, or 0
 
     def update(self) -> None:
-        """Record a change of the role."""
+        """Record a change of the role. Call this after each event batch."""
         shared = self._driver.machine.shared
         self._set(shared.term if shared.leads else 0)
 

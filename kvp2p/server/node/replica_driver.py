@@ -1,5 +1,5 @@
 """Runs the replica machine. One task passes events from an inbox to the machine, and performs the
-effects that the machine returns, in order.
+effects that the machine returns, in order. A thread, `StoreWriter`, writes the batches.
 
 Decides: when events are handled, and how each effect becomes I/O.
 Keeps true:
@@ -84,6 +84,10 @@ from kvp2p.net.clocks import MONOTONIC_CLOCK, MonotonicClock, WallClock
 MS = 1_000_000
 _EVENT_BATCH_MAX = 64  # events handled before other tasks run; guess
 OutcomeCallback = Callable[[Outcome], None]
+BatchOutcome = BatchResult | StoreFull
+Results = Sequence[tuple[int, BatchOutcome]]
+_Item = tuple[int, Batch]
+_StoreRequest = Pull | SnapshotRequest | ChunkPull
 
 log = structlog.get_logger("kvp2p.replica")
 
@@ -152,9 +156,7 @@ class ReplicaDriver:
         self._new_links: deque[LinkPort] = deque()
         # The requests of each peer for stored data, in two queues: one for chunks (with True in its
         # key) and one for all others. So other requests never wait for a large value.
-        self._store_requests: dict[
-            tuple[NodeId, bool], deque[Pull | SnapshotRequest | ChunkPull]
-        ] = {}
+        self._store_requests: dict[tuple[NodeId, bool], deque[_StoreRequest]] = {}
         self._callbacks: dict[int, OutcomeCallback] = {}
         self._next_request = 1
         self._next_upload = 1
@@ -254,7 +256,6 @@ class ReplicaDriver:
         self._post(PeerUp(peer))
 
     async def on_link_down(self, peer: NodeId, reason: str) -> None:
-        """Report the end of a link to the machine."""
         await self.post(PeerDown(peer, reason))
 
     async def on_copy(
@@ -326,7 +327,7 @@ class ReplicaDriver:
         if self._arrivals:
             self._arrivals.unpark()
 
-    def _on_results(self, outcomes: Sequence[tuple[int, BatchOutcome]]) -> None:
+    def _on_results(self, outcomes: Results) -> None:
         self._inbox.extend(_result_of(ticket, outcome) for ticket, outcome in outcomes)
         self.handle_events()
 
@@ -459,15 +460,13 @@ class ReplicaDriver:
 
     # --- answers from the store
 
-    def _queue_request(self, peer: NodeId, request: Pull | SnapshotRequest | ChunkPull) -> None:
+    def _queue_request(self, peer: NodeId, request: _StoreRequest) -> None:
         assert self._nursery is not None
         queue_key = (peer, isinstance(request, ChunkPull))
         requests = self._store_requests.get(queue_key)
         if requests is None:
-            self._store_requests[queue_key] = deque([request])
-            self._nursery.start_soon(
-                self._answer_requests, queue_key, self._store_requests[queue_key]
-            )
+            requests = self._store_requests[queue_key] = deque([request])
+            self._nursery.start_soon(self._answer_requests, queue_key, requests)
         elif len(requests) < STORE_REQUESTS_PER_PEER_MAX:
             requests.append(request)
         else:
@@ -477,7 +476,7 @@ class ReplicaDriver:
             )
 
     async def _answer_requests(
-        self, queue_key: tuple[NodeId, bool], requests: deque[Pull | SnapshotRequest | ChunkPull]
+        self, queue_key: tuple[NodeId, bool], requests: deque[_StoreRequest]
     ) -> None:
         link = self._links.get(queue_key[0])
         while link is not None and requests:
@@ -514,25 +513,6 @@ def _result_of(ticket: int, outcome: BatchOutcome) -> Event:
     return Persisted(ticket, outcome)
 
 
-# --- The thread that writes all batches to the store. A transaction can apply many batches.
-#
-# Decides: which batches share a transaction. All batches that are queued while one transaction runs
-# share the next transaction, so that they need only one sync of the disk (group commit).
-# Keeps true:
-# * I4, I5. Results are reported after their transaction is synced, in the order of the batches.
-# * If the batches of a transaction do not fit into the store, each batch gets a transaction of its
-#   own. A batch that still does not fit is applied with the store's reserve, if its
-#   `may_use_reserve` is true. If this is not allowed, or the reserve is too small, only this batch
-#   fails with `StoreFull`.
-# * Any other error ends the node process. The supervisor then starts it again.
-# In and out: `submit(ticket, batch)` and the callback `on_results` run on the trio thread. The
-# callback gets the tickets and results of all batches that shared a transaction.
-
-BatchOutcome = BatchResult | StoreFull
-Results = Sequence[tuple[int, BatchOutcome]]
-_Item = tuple[int, Batch]
-
-
 class Store(Protocol):
     """The interface to the store that the driver and the writer need."""
 
@@ -554,7 +534,18 @@ class Writer(Protocol):
 
 
 class StoreWriter:
-    """Applies batches on its own thread while `run` runs."""
+    """Applies all batches to the store, on its own thread while `run` runs.
+
+    All batches that are queued while one transaction runs share the next transaction, so that they
+    need only one sync of the disk (group commit). `on_results` gets the tickets and results of one
+    transaction. It runs on the trio thread, as `submit` does.
+
+    * I4, I5. Results are reported after their transaction is synced, in the order of the batches.
+    * If the batches of a transaction do not fit into the store, each batch gets a transaction of
+      its own. A batch that still does not fit is applied with the store's reserve, if its
+      `may_use_reserve` is true. If this is not allowed, or the reserve is too small, only this
+      batch fails with `StoreFull`. Any other error ends the node process.
+    """
 
     def __init__(self, store: Store, on_results: Callable[[Results], None]) -> None:
         self._store = store

@@ -1,6 +1,6 @@
-"""The `status` document, and whether this node is ready.
+"""The `status` and `metrics` documents of the node process, and whether this node is ready.
 
-In and out: the state of the replica machine in; a `NodeStatus` out.
+`server/api/metrics.py` explains each metric.
 """
 
 from __future__ import annotations
@@ -20,11 +20,10 @@ from kvp2p.client.admin_documents import (
     PeerStatus,
     PurgeStatus,
 )
-from kvp2p.core.data.hybrid_clock import stamp_wall_ms
 from kvp2p.core.data.messages import Lane
 from kvp2p.core.data.operations import Acknowledge
 from kvp2p.core.errors import KvError
-from kvp2p.core.ids import VERSION_ZERO, version_stamp
+from kvp2p.core.ids import VERSION_ZERO, stamp_wall_ms, version_stamp
 from kvp2p.core.limits import CLOCK_JUMP_WAIT_MS
 from kvp2p.core.machine.replica import ReplicaMachine
 from kvp2p.core.machine.shared_state import SharedState
@@ -37,6 +36,7 @@ from kvp2p.store.lmdb_store import LmdbStore
 
 # The reason why a node is not ready names at most this many URLs that it cannot dial. Guess.
 _FAILED_DIALS_SHOWN_MAX = 3
+CHECK_SECONDS: Final = 1.0  # how often `StoreEncryption` checks the master key
 _NO_ROOM = "the disk of the leader, or of a majority of the voters, is full; only deletes work"
 _NEEDS_ALL = (
     "writes need all voters, but one is missing. Start it, or run "
@@ -255,17 +255,14 @@ def status_document(
     )
 
 
-# --- The counters of the `metrics` document: those of the node process, and of its local clients.
-#
-# Keeps true: a counter never decreases while the node process runs. So when a gateway or api
-# process ends, its counters stay in the sums. Its gauges, such as the number of open connections,
-# do not.
-# In and out: reports of local processes in; sums by the names of `server/api/metrics.py` out.
-# Reports have only integers. So a sum of durations arrives in microseconds, and leaves in seconds.
-
-
 class CounterSums:
-    """Sums the counters and gauges that the gateways and the api process report."""
+    """Sums the counters and gauges that the gateways and the api process report.
+
+    A counter never decreases while the node process runs. So when a gateway or api process ends,
+    its counters stay in the sums. Its gauges, such as the number of open connections, do not.
+    Reports have only integers. So a sum of durations arrives in microseconds, and leaves in
+    seconds.
+    """
 
     def __init__(self) -> None:
         self._live: dict[int, dict[str, int]] = {}
@@ -276,7 +273,7 @@ class CounterSums:
         self._live[connection] = dict(counters)
 
     def end(self, connection: int) -> None:
-        """Record that a process has ended. Its counters stay in the sums, its gauges do not."""
+        """Record that a process has ended."""
         for name, value in self._live.pop(connection, {}).items():
             if not _is_gauge(name):
                 self._ended[name] = self._ended.get(name, 0) + value
@@ -304,13 +301,9 @@ def _is_gauge(name: str) -> bool:
 
 def own_counters(driver: ReplicaDriver) -> dict[str, float]:
     """Return the counters and gauges of the node process."""
-    shared, readiness, large_values, purge_schedule = (
-        driver.machine.shared,
-        driver.machine.readiness,
-        driver.machine.large_values,
-        driver.machine.purge_schedule,
-    )
-    members = {member.node for member in driver.machine.members.all()}
+    machine = driver.machine
+    shared, readiness, large_values = machine.shared, machine.readiness, machine.large_values
+    members = {member.node for member in machine.members.all()}
     return {
         "kvp2p_node_syncs_total": driver.writer.syncs,
         "kvp2p_node_messages_dropped_total": driver.messages_dropped,
@@ -321,23 +314,23 @@ def own_counters(driver: ReplicaDriver) -> dict[str, float]:
         "kvp2p_node_batches_in_flight": shared.batches_in_flight(),
         "kvp2p_node_ready": int(readiness.is_ready),
         "kvp2p_node_leads": int(shared.leads),
-        "kvp2p_node_takes_writes": int(not write_refusal(driver.machine)),
+        "kvp2p_node_takes_writes": int(not write_refusal(machine)),
         "kvp2p_node_term": shared.term,
         "kvp2p_node_voters": len(shared.voters.nodes()),
         "kvp2p_node_spare_voters": spare_voters(shared),
-        "kvp2p_node_terms_led_total": driver.machine.election.terms_led,
+        "kvp2p_node_terms_led_total": machine.election.terms_led,
         "kvp2p_node_lag_seconds": readiness.lag_ms() / 1_000,
         "kvp2p_node_clock_skew_seconds": (readiness.skew_ms or 0) / 1_000,
         "kvp2p_node_leader_clock_ahead_seconds": (shared.leader_clock_ahead_ms() or 0) / 1_000,
         "kvp2p_node_diverged": int(readiness.is_diverged),
-        "kvp2p_node_copied_nodes": len(driver.machine.copied_nodes.texts()),
+        "kvp2p_node_copied_nodes": len(machine.copied_nodes.texts()),
         "kvp2p_node_disk_full": int(bool(shared.disk_full_reason)),
         "kvp2p_node_tail_entries": len(shared.store.tail.entries),
-        "kvp2p_node_other_epoch_peers": len(other_epochs(driver.machine)),
+        "kvp2p_node_other_epoch_peers": len(other_epochs(machine)),
         "kvp2p_node_journal_rows": shared.store.journal_size,
         "kvp2p_node_tombstones": shared.store.garbage.tombstones,
         "kvp2p_node_log_positions": shared.store.garbage.log_positions,
-        "kvp2p_node_purges_total": purge_schedule.purges,
+        "kvp2p_node_purges_total": machine.purge_schedule.purges,
         "kvp2p_node_uploads": len(large_values.uploads),
         "kvp2p_node_pending_values": len(shared.pending.since),
         "kvp2p_node_chunks_pulled_total": large_values.pulls.pulled,
@@ -363,19 +356,12 @@ def mesh_counters(traffic: Mapping[Lane, Traffic]) -> dict[str, int]:
     }
 
 
-# --- Whether this node's store is encrypted, and whether the node could start again.
-#
-# Keeps true: the event loop never reads the master key or `kvp2p.toml`, because they may be on a
-# slow network disk. A thread reads them every CHECK_SECONDS.
-# In and out: the store in; the field `encryption` of the status document, and metrics, out.
-
-CHECK_SECONDS: Final = 1.0
-
-
 class StoreEncryption:
-    """The state of the encryption.
+    """Whether this node's store is encrypted, and whether the node could start again.
 
-    `problem` says what is wrong with the setting `master_key` or with the key, or is "".
+    `problem` says what is wrong with the setting `master_key` or with the key, or is "". The event
+    loop never reads the master key or `kvp2p.toml`, because they may be on a slow network disk. A
+    thread reads them every CHECK_SECONDS.
     """
 
     def __init__(self, store: LmdbStore) -> None:
@@ -399,7 +385,6 @@ class StoreEncryption:
         )
 
     def gauges(self) -> dict[str, int]:
-        """Return the metrics about the encryption."""
         status = self.status()
         return {
             "kvp2p_node_store_encrypted": int(status.is_encrypted),

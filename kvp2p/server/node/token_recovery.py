@@ -4,7 +4,6 @@ Decides: who may do this: everyone who may use the data directory of the leader.
 read and change all data anyway.
 Keeps true: the text of the token never reaches this process, only its hash. Each recovery is in the
 audit log. If the log must not have gaps and cannot be written, no token is created.
-In and out: the hash of a new token in; the outcome of its write out.
 """
 
 from __future__ import annotations

@@ -7,11 +7,10 @@ Keeps true:
 * The file is complete or does not exist: it is written under another name, synced and renamed. An
   existing file is replaced only on request.
 * Only its owner can read it, because it has all values and the keys of the node.
-In and out: a data directory in, a file out.
 
 The file is an uncompressed tar with these files, in this order:
 
-    manifest.json   8192 bytes, see below; first in the file, but written last
+    manifest.json   8192 bytes, JSON padded with spaces; first in the file, but written last
     kvp2p.toml      the settings
     store.mdb       the compacted store. It has another name than in a data directory, because
                     unpacking is not enough: `restore.py` must also mark the store
@@ -21,13 +20,15 @@ from __future__ import annotations
 
 import hashlib
 import json
-import re
 import tarfile
 import time
 from collections.abc import Iterable, Iterator
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from pathlib import Path
-from typing import IO, Any, Final
+from typing import IO, Annotated, Any, Final
+
+import msgspec
+from msgspec import Meta, Struct
 
 import kvp2p
 from kvp2p.client.steps import OnProgress
@@ -40,10 +41,56 @@ from kvp2p.store.file_copy import FileCopy, open_file_copy
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.read_transaction import StoreReadTransaction
 
+BACKUP_FORMAT: Final = 1
+MANIFEST_FILE: Final = "manifest.json"
+STORE_FILE: Final = "store.mdb"
+MANIFEST_BYTES: Final = 8_192
+DIGEST_BYTES: Final = 32
 # `make_backup` refuses longer settings. A guess: real files are much shorter.
 _SETTINGS_BYTES_MAX: Final = 1 << 20
+_COUNT_MAX: Final = (1 << 63) - 1  # the greatest number in a manifest. No file has more bytes
+_Count = Annotated[int, Meta(ge=0, le=_COUNT_MAX)]
+_HexId = Annotated[str, Meta(pattern=r"^[0-9a-f]{32}\Z")]
 
-"""Called with the number of bytes that are done, and with the approximate total."""
+
+class StoredFile(Struct, frozen=True, kw_only=True):
+    """A file in a backup: its length and its BLAKE2b digest (32 bytes, in hex)."""
+
+    bytes: _Count
+    blake2b: Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")]
+
+
+class _ManifestHead(Struct, frozen=True, kw_only=True):
+    """The fields that manifests of all formats have."""
+
+    backup_format: Annotated[int, Meta(ge=1, le=_COUNT_MAX)]
+    made_by: Annotated[str, Meta(pattern=r"^[0-9A-Za-z.+_-]{1,64}\Z")]
+
+
+class Manifest(_ManifestHead, frozen=True, kw_only=True):
+    """The files, the node and the time (UTC) of a backup. `state_hash` is 0 for an encrypted store.
+
+    Each field of a decoded manifest has a valid form. In a damaged file, its value can still be
+    wrong. So `restore.py` compares all fields with the files and the store, except `made_at` and
+    `made_by`.
+    """
+
+    made_at: Annotated[str, Meta(pattern=r"^[0-9]{4}(-[0-9]{2}){2}T[0-9]{2}(:[0-9]{2}){2}Z\Z")]
+    cluster_id: _HexId
+    node_id: _HexId
+    name: Annotated[str, Meta(pattern=rf"^{NAME_FORM.pattern}\Z")]
+    state_hash: _HexId
+    other_members: _Count
+    files: dict[str, StoredFile]
+
+    def document(self) -> dict[str, Any]:
+        """Return the fields as JSON values."""
+        return dict(msgspec.to_builtins(self))
+
+    def encode(self) -> bytes:
+        text = json.dumps(self.document(), indent=1).encode()
+        assert len(text) <= MANIFEST_BYTES, "a manifest has few and short fields"
+        return text.ljust(MANIFEST_BYTES)
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,10 +153,7 @@ def make_backup(
 
 
 def _write(
-    stream: IO[bytes],
-    settings: bytes,
-    file_copy: FileCopy,
-    on_progress: OnProgress | None,
+    stream: IO[bytes], settings: bytes, file_copy: FileCopy, on_progress: OnProgress | None
 ) -> Manifest:
     made_at = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
     stream.write(bytes(tarfile.BLOCKSIZE + MANIFEST_BYTES))  # reserved for the manifest
@@ -168,73 +212,6 @@ def _header(name: str, length: int) -> bytes:
     return header
 
 
-# --- The manifest of a backup file: its files, its node and its time.
-#
-# Decides: the fields, and the valid form of each.
-# Keeps true: every field of a decoded `Manifest` has a valid form. In a damaged file, its value can
-# still be wrong. So `restore.py` compares all fields with the files and the store, except `made_at`
-# and `made_by`.
-# In and out: MANIFEST_BYTES bytes, JSON padded with spaces.
-
-BACKUP_FORMAT: Final = 1
-MANIFEST_FILE: Final = "manifest.json"
-STORE_FILE: Final = "store.mdb"
-MANIFEST_BYTES: Final = 8_192
-DIGEST_BYTES: Final = 32
-
-# The greatest number that a manifest may have. No file has more bytes.
-_COUNT_MAX: Final = (1 << 63) - 1
-_HEX_ID: Final = re.compile("[0-9a-f]{32}"), "32 lower-case hex digits"
-_FORMS: Final = {
-    "made_by": (re.compile("[0-9A-Za-z.+_-]{1,64}"), "a version"),
-    "made_at": (
-        re.compile("[0-9]{4}-[0-9]{2}-[0-9]{2}T[0-9]{2}:[0-9]{2}:[0-9]{2}Z"),
-        "a time like 2026-01-31T23:59:59Z",
-    ),
-    "cluster_id": _HEX_ID,
-    "node_id": _HEX_ID,
-    "name": (NAME_FORM, "the name of a node"),
-    "state_hash": _HEX_ID,
-    "blake2b": (re.compile("[0-9a-f]{64}"), "64 lower-case hex digits"),
-}
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class StoredFile:
-    """A file in a backup: its length and its BLAKE2b digest (32 bytes, in hex)."""
-
-    bytes: int
-    blake2b: str
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Manifest:
-    """The contents of a manifest. Ids and hashes are lower-case hex; `made_at` is UTC.
-
-    `state_hash` is 0 for an encrypted store.
-    """
-
-    backup_format: int
-    made_by: str
-    made_at: str
-    cluster_id: str
-    node_id: str
-    name: str
-    state_hash: str
-    other_members: int
-    files: dict[str, StoredFile]
-
-    def document(self) -> dict[str, Any]:
-        """Return the fields as JSON values."""
-        return asdict(self)
-
-    def encode(self) -> bytes:
-        """Return the bytes for the file."""
-        text = json.dumps(self.document(), indent=1).encode()
-        assert len(text) <= MANIFEST_BYTES, "a manifest has few and short fields"
-        return text.ljust(MANIFEST_BYTES)
-
-
 def describe_store(
     txn: StoreReadTransaction, *, made_by: str, made_at: str, files: dict[str, StoredFile]
 ) -> Manifest:
@@ -263,68 +240,23 @@ def decode_manifest(raw: bytes, where: str) -> Manifest:
     Raises StoreFormatError for an invalid manifest and for a newer format.
     """
     try:
-        document = _object(json.loads(raw), "the manifest")
-        made_format, made_by = (
-            _count(document, "backup_format", minimum=1),
-            _text(document, "made_by"),
-        )
-        if made_format != BACKUP_FORMAT:  # another format may have other fields
+        document = json.loads(raw)
+        head = msgspec.convert(document, _ManifestHead)
+        if head.backup_format != BACKUP_FORMAT:
             raise StoreFormatError(
-                f"{where} is a backup of format {made_format}, made by kvp2p {made_by};"
+                f"{where} is a backup of format {head.backup_format}, made by kvp2p {head.made_by};"
                 f" this version reads format {BACKUP_FORMAT}."
-                f" Restore it with kvp2p {made_by} or newer"
+                f" Restore it with kvp2p {head.made_by} or newer"
             )
-        return Manifest(
-            backup_format=made_format,
-            made_by=made_by,
-            made_at=_text(document, "made_at"),
-            cluster_id=_text(document, "cluster_id"),
-            node_id=_text(document, "node_id"),
-            name=_text(document, "name"),
-            state_hash=_text(document, "state_hash"),
-            other_members=_count(document, "other_members"),
-            files=_files(_object(document.get("files"), "files")),
-        )
-    except (ValueError, RecursionError) as error:
+        manifest = msgspec.convert(document, Manifest)
+        if set(manifest.files) != {CONFIG_FILE, STORE_FILE}:
+            raise ValueError(
+                f"the files are {', '.join(map(ascii, manifest.files))[:200] or 'missing'};"
+                " a backup has kvp2p.toml and store.mdb"
+            )
+        return manifest
+    except (msgspec.ValidationError, ValueError, RecursionError) as error:
         raise StoreFormatError(
             f"{where} is not a kvp2p backup, or it is damaged or incomplete:"
             f" its manifest is invalid ({error}). Use another backup"
         ) from error
-
-
-def _files(document: dict[str, Any]) -> dict[str, StoredFile]:
-    if set(document) != {CONFIG_FILE, STORE_FILE}:
-        raise ValueError(
-            f"the files are {', '.join(map(ascii, document))[:200] or 'missing'};"
-            " a backup has kvp2p.toml and store.mdb"
-        )
-    files = {}
-    for name, fields in document.items():
-        file = _object(fields, name)
-        files[name] = StoredFile(bytes=_count(file, "bytes"), blake2b=_text(file, "blake2b"))
-    return files
-
-
-def _object(value: object, what: str) -> dict[str, Any]:
-    if not isinstance(value, dict):
-        raise ValueError(f"{what} must be an object")  # noqa: TRY004  callers handle ValueError only
-    return value
-
-
-def _count(document: dict[str, Any], name: str, minimum: int = 0) -> int:
-    value = document.get(name)
-    if type(value) is not int or not minimum <= value <= _COUNT_MAX:
-        raise ValueError(f"{name} {_describe_invalid(value)}; it must be a number from {minimum}")
-    return value
-
-
-def _text(document: dict[str, Any], name: str) -> str:
-    value = document.get(name)
-    form, words = _FORMS[name]
-    if not isinstance(value, str) or not form.fullmatch(value):
-        raise ValueError(f"{name} {_describe_invalid(value)}; it must be {words}")
-    return value
-
-
-def _describe_invalid(value: object) -> str:
-    return "is missing" if value is None else f"is {ascii(value)[:80]}"

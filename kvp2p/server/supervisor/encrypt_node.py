@@ -8,7 +8,6 @@ Keeps true:
   took. A running node never has to run the command of a master key, because its requests would
   wait for it.
 * In `kvp2p.toml`, only the setting `master_key` changes.
-In and out: a data directory and a setting in; an encrypted store out.
 `store/encryption/whole_store.py` does the work in the store.
 """
 

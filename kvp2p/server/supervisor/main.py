@@ -3,7 +3,6 @@
 Decides: the order of the start, and the child processes of a node.
 Keeps true: all checks run before the first fork. A failed check raises an error of
 `core/errors.py`.
-In and out: a `NodeConfig` in, an exit status out.
 """
 
 from __future__ import annotations
@@ -19,15 +18,7 @@ from kvp2p.core.errors import StoreFormatError
 from kvp2p.server import log_output
 from kvp2p.server.child_process import ChildProcess
 from kvp2p.server.config import LOCK_FILE, PIDS_FILE, STORE_DIRECTORY, NodeConfig
-from kvp2p.server.supervisor.startup_checks import (
-    check_certificate,
-    check_dial_from,
-    check_ports,
-    lead_process_group,
-    lock_directory,
-    prevent_core_dumps,
-    raise_open_files_limit,
-)
+from kvp2p.server.supervisor import startup_checks
 from kvp2p.server.supervisor.supervisor import ChildSpec, Supervisor
 from kvp2p.server.tokens.token_limits import SharedRates
 from kvp2p.store.encryption.master_key import read_master_key
@@ -60,14 +51,14 @@ def serve(config: NodeConfig) -> int:
         read_master_key(config.master_key, config.directory)
     os.chdir(config.directory)
     log_output.configure(config.log_level, config.log_format, "supervisor")
-    lead_process_group()
-    lock = lock_directory(config.directory / LOCK_FILE)
+    startup_checks.lead_process_group()
+    lock = startup_checks.lock_directory(config.directory / LOCK_FILE)
     try:
-        check_ports(config)
-        check_dial_from(config)
-        check_certificate(config)
-        open_files = raise_open_files_limit()
-        prevent_core_dumps()
+        startup_checks.check_ports(config)
+        startup_checks.check_dial_from(config)
+        startup_checks.check_certificate(config)
+        open_files = startup_checks.raise_open_files_limit()
+        startup_checks.prevent_core_dumps()
         specs = child_specs(config)
         log_output.get_logger("kvp2p.supervisor").info(
             "starting",

@@ -3,7 +3,7 @@
 Keeps true: a reused process id is never mistaken for a process of the node. A supervisor is
 identified by its id and start time, its children by their process group and their working
 directory.
-In and out: /proc in (Linux, proc(5)); `Process` values out.
+Source: /proc (Linux, proc(5)).
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Creates a data directory from a backup file.
+"""Creates a data directory from a backup file, or reads the keys in a backup without a node.
 
 Decides: when a backup file is valid, and what changes in the restored directory.
 Keeps true:
@@ -11,7 +11,6 @@ Keeps true:
 * I2. The store gets a new disk id, because it has forgotten the votes of its node since the backup.
 * I7. The offset to the leader's clock is removed from the store, because it was measured at another
   time, and perhaps on another machine.
-In and out: a backup file in, a data directory out.
 """
 
 from __future__ import annotations
@@ -42,16 +41,8 @@ from kvp2p.core.ids import DISK_BYTES, EPOCH_BYTES, DiskId, EpochId
 from kvp2p.core.transaction.apply import apply_batch, mark_restored
 from kvp2p.core.transaction.batches import ForkBatch
 from kvp2p.server.config import CONFIG_FILE, STORE_DIRECTORY, load_config
-from kvp2p.server.supervisor.backup import (
-    DIGEST_BYTES,
-    MANIFEST_BYTES,
-    MANIFEST_FILE,
-    STORE_FILE,
-    Manifest,
-    StoredFile,
-    decode_manifest,
-    describe_store,
-)
+from kvp2p.server.supervisor import backup
+from kvp2p.server.supervisor.backup import MANIFEST_FILE, STORE_FILE, Manifest, StoredFile
 from kvp2p.server.supervisor.data_directory import new_directory
 from kvp2p.server.supervisor.encrypt_node import write_setting
 from kvp2p.store.atomic_file import sync_directory
@@ -63,10 +54,7 @@ from kvp2p.store.read_transaction import StoreReadTransaction
 from kvp2p.store.reads.replica import Replica
 
 _CHUNK_BYTES = 1 << 20
-_PLACES = {
-    CONFIG_FILE: CONFIG_FILE,
-    STORE_FILE: f"{STORE_DIRECTORY}/{DATA_FILE}",
-}
+_PLACES = {CONFIG_FILE: CONFIG_FILE, STORE_FILE: f"{STORE_DIRECTORY}/{DATA_FILE}"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,7 +136,7 @@ def _read_manifest(archive: tarfile.TarFile, file: Path) -> Manifest:
     with _reading(file, MANIFEST_FILE):
         try:
             name, content = _next_file(archive)
-            raw = content.read(MANIFEST_BYTES)
+            raw = content.read(backup.MANIFEST_BYTES)
         except tarfile.TarError as error:
             raise StoreFormatError(
                 f"{file} is not a kvp2p backup, or it is damaged or incomplete: it has no manifest"
@@ -159,7 +147,7 @@ def _read_manifest(archive: tarfile.TarFile, file: Path) -> Manifest:
             f"{file} is not a kvp2p backup: its first file is {name!r}. Use a file that"
             " `kvp2p backup` has created"
         )
-    return decode_manifest(raw, str(file))
+    return backup.decode_manifest(raw, str(file))
 
 
 def _next_file(archive: tarfile.TarFile) -> tuple[str, IO[bytes]]:
@@ -190,7 +178,7 @@ def _unpack(
                 f"{file} is damaged: it contains {name!r}, which is not in its manifest."
                 " Use another backup"
             )
-        digest, length = hashlib.blake2b(digest_size=DIGEST_BYTES), 0
+        digest, length = hashlib.blake2b(digest_size=backup.DIGEST_BYTES), 0
         descriptor = os.open(new / _PLACES[name], os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
         with os.fdopen(descriptor, "wb") as target:
             for chunk in _chunks(content, file, name):
@@ -234,7 +222,7 @@ def _mark(new: Path, file: Path, manifest: Manifest, *, leads_alone: bool) -> No
 def _compare(file: Path, manifest: Manifest, txn: StoreReadTransaction) -> None:
     """Raise StoreCorrupt if the store does not match the manifest."""
     document = manifest.document()
-    stored = describe_store(
+    stored = backup.describe_store(
         txn, made_by=manifest.made_by, made_at=manifest.made_at, files=manifest.files
     ).document()
     differing = ", ".join(name for name in document if document[name] != stored[name])
@@ -245,24 +233,17 @@ def _compare(file: Path, manifest: Manifest, txn: StoreReadTransaction) -> None:
         )
 
 
-# --- Reads keys and values from a backup file, without a node.
-#
-# Decides: readers see the keys as of the time of the backup, even those that have expired since.
-# Keeps true:
-# * The file is checked like a file that is restored, and it is never changed.
-# * The unpacked copy has the keys of the node. Only this user can read it, and its files are
-#   removed as soon as they are open. So no copy remains if the program is killed while it reads
-#   values.
-# In and out: a backup file in, a `Replica` out.
-
-
 def open_backup(
     file: Path, *, master_key: str | None = None, on_progress: OnProgress | None = None
 ) -> tuple[Replica, Manifest]:
     """Return a reader of the store in a backup, and its manifest. The caller closes the reader.
 
     LMDB cannot read a store inside a tar file. So the backup is unpacked into the directory for
-    temporary files. The arguments and errors are those of `restore_backup`.
+    temporary files. The arguments, checks and errors are those of `restore_backup`.
+
+    The unpacked copy has the keys of the node. Only this user can read it, and its files are
+    removed as soon as they are open. So no copy remains if the program is killed while it reads.
+    Readers see the keys as of the time of the backup, even those that have expired since.
     """
     with tempfile.TemporaryDirectory(prefix="kvp2p-backup-") as folder:
         try:

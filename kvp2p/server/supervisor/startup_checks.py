@@ -6,7 +6,6 @@ Keeps true:
   ended.
 * Two nodes never share a port. Gateways use SO_REUSEPORT, with which two nodes could share a port
   unnoticed. So each port is first bound without that option.
-In and out: a configuration in. Out: a lock, or an error that names the conflict.
 """
 
 from __future__ import annotations

@@ -18,7 +18,6 @@ In and out: child specs in; processes, `pids.json` and log events out.
 
 from __future__ import annotations
 
-import contextlib
 import json
 import os
 import select
@@ -51,6 +50,8 @@ SECOND_SIGNAL_SECONDS = 0.5
 # How long to wait for children after SIGKILL. A child takes longer only if the kernel blocks it.
 REAP_SECONDS = 2.0
 EXIT_REFUSED = 3
+# A restart cannot solve these errors, so they lead to EXIT_FATAL. All others lead to EXIT_FAILED.
+FATAL = (ConfigError, StoreFormatError, MasterKeyError)
 
 
 @dataclass(slots=True)
@@ -296,12 +297,7 @@ class Supervisor:
             return [one.process_id for one in self._children if one.spec.role == role]
 
         node, api = (of("node") or [None])[0], (of("api") or [None])[0]
-        document = {
-            "supervisor": os.getpid(),
-            "node": node,
-            "api": api,
-            "gateways": of("gateway"),
-        }
+        document = {"supervisor": os.getpid(), "node": node, "api": api, "gateways": of("gateway")}
         new = self._pids_file.with_suffix(".new")
         try:
             new.write_text(json.dumps(document) + "\n", encoding="ascii")
@@ -331,23 +327,6 @@ def _signal_name(number: int) -> str:
     return signal.Signals(number).name if number in list(signal.Signals) else str(number)
 
 
-# --- Forks a child process, and turns its errors into an exit status.
-#
-# Keeps true:
-# * A child has none of the supervisor's pipe ends and signal handlers. It ends when the supervisor
-#   ends.
-# * An error that a restart cannot solve leads to EXIT_FATAL, every other error to EXIT_FAILED.
-# In and out: a `ChildSpec` in. Out: a process id, and the *ready pipe*, through which the child
-# reports that it is ready to serve. The calling process must have only one thread and no event
-# loop, because other threads and event loops do not survive a fork.
-
-FATAL = (ConfigError, StoreFormatError, MasterKeyError)
-
-
-def _nothing_to_prepare() -> None:
-    """Do nothing: the default for `ChildSpec.prepare`."""
-
-
 @dataclass(frozen=True, slots=True)
 class ChildSpec:
     """A child process to keep running. `role` is node, api or gateway.
@@ -359,15 +338,16 @@ class ChildSpec:
     name: str
     role: str
     run: Callable[[ChildProcess], None]
-    prepare: Callable[[], None] = _nothing_to_prepare
+    prepare: Callable[[], None] = lambda: None
 
 
 def fork_child(spec: ChildSpec, parent_fd: int, close_fds: tuple[int, ...]) -> tuple[int, int]:
-    """Fork a child. Return its process id and the reading end of its ready pipe.
+    """Fork a child. Return its process id, and the pipe through which it reports that it is ready.
 
     `parent_fd` is the reading end of a pipe that closes when the supervisor ends. It tells the
     child to end too. `close_fds` are descriptors that only the supervisor needs, so the child
-    closes them.
+    closes them. It also drops the supervisor's signal handlers. The caller must have only one
+    thread and no event loop, because other threads and event loops do not survive a fork.
     """
     ready_reader, ready_writer = os.pipe()
     sys.stdout.flush()
@@ -391,7 +371,7 @@ def fork_child(spec: ChildSpec, parent_fd: int, close_fds: tuple[int, ...]) -> t
     finally:
         # End with os._exit: sys.exit would run the supervisor's clean-up code, which the fork has
         # copied.
-        with contextlib.suppress(OSError, ValueError):
+        with suppress(OSError, ValueError):
             sys.stdout.flush()
             sys.stderr.flush()
         os._exit(status)
@@ -437,14 +417,11 @@ def _leaves(error: BaseException) -> Iterator[BaseException]:
         yield error
 
 
-# --- Reports the state of the node to systemd (sd_notify(3)).
-#
-# Without NOTIFY_SOCKET in the environment this does nothing. Sending never blocks. If the socket is
-# full, the state is dropped.
-
-
 def notify_systemd(state: str) -> None:
-    """Send a state, such as `READY=1` or `STOPPING=1`, to the service manager if there is one."""
+    """Send a state, such as `READY=1`, to the service manager if there is one (sd_notify(3)).
+
+    This never blocks. If the socket is full, the state is dropped.
+    """
     address = os.environ.get("NOTIFY_SOCKET", "")
     if not address.startswith(("/", "@")):
         return

@@ -6,8 +6,6 @@ Keeps true:
   state hash of the system namespace changes, which each request checks in its own transaction.
 * I9. The caches are limited.
 * Until this node has received the tokens of the cluster, every request gets 503 and not 401.
-In and out: a view, the Authorization header and a raw path segment in; a Token, a NamespaceId or a
-RequestError out.
 
 A token sees all namespaces of its account, or only those that it is restricted to. For any other
 namespace the error is `namespace_not_found`. If the token sees the namespace but lacks the
@@ -254,13 +252,9 @@ class TokenChecker:
         """
         if not self._is_bootstrapped:
             raise self._not_arrived()
-        text = decode_name(segment)
-        named = (
-            self._table(view).get(NamespaceId(bytes.fromhex(text)))
-            if LOOKS_LIKE_ID.fullmatch(text)
-            else None
-        )
-        account = view.transaction.identity.account if named is None else named.account
+        first = view.transaction.identity.account
+        named = self._find_namespace(view, first, decode_name(segment))
+        account = first if named is None else named.account
         return Token(
             b"", "", "port", account, frozenset({Permission.READ, Permission.WRITE}), None, 0, 0
         )

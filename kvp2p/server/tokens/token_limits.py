@@ -2,7 +2,8 @@
 
 Decides: whether a token may send a request now, from this address.
 Keeps true: a token with an invalid address range is refused everywhere. A token over its limit gets
-429. The time in `Retry-After` is long enough if the token sends nothing else meanwhile.
+429. The time in `Retry-After` is long enough if the token sends nothing else meanwhile. A rate
+holds for the whole node, however many gateways it has.
 In and out: `admit` before each request, `add_bytes` after its response. Both ports use this module.
 
 Bytes are counted after the response, because its size is not known before. So the next request
@@ -151,24 +152,6 @@ def parse_addresses(value: object) -> tuple[str, ...]:
     return tuple(ranges)
 
 
-# --- How much each limited token has used, in memory that all processes of a node share.
-#
-# Decides: whether a token is within its rate, and if not, how long it must wait.
-# Keeps true: a rate holds for the whole node, however many gateways it has. [I9] The memory has a
-# fixed size.
-# In and out: the supervisor creates a `SharedRates` before it forks. The gateways and the api
-# process call `wait_ns` and `add`.
-# Source: the generic cell rate algorithm (ITU-T I.371, 2004).
-#
-# The algorithm needs one number for each token and rate: the time at which everything used so far
-# is paid for. A request that costs `interval_ns` moves this time forward by `interval_ns`. A token
-# may be ahead of the clock by BURST_NS. So a token that was idle may use its rate of one second at
-# once.
-#
-# There are no locks. If two processes change the same number at the same moment, one of the two
-# changes is lost. So a token can sometimes use slightly more than its rate. Each number is aligned
-# and has 8 bytes, so no process reads half of a change.
-
 BURST_NS: Final = 1_000_000_000
 REQUESTS, BYTES = 1, 2  # the rates of a token, and their places in its slot
 _SLOT_NUMBERS: Final = 4  # the token, its two times, and one unused number for the alignment
@@ -177,9 +160,20 @@ _PROBES_MAX: Final = 32
 
 
 class SharedRates:
-    """A hash table with a slot for each token that was used lately.
+    """How much each limited token has used, in memory that all processes of a node share.
 
-    When both times of a slot have passed, another token can use it.
+    The supervisor creates it before it forks. It is a hash table of a fixed size [I9], with a slot
+    for each token that was used lately. When both times of a slot have passed, another token can
+    use it.
+
+    The generic cell rate algorithm (ITU-T I.371, 2004) needs one number for each token and rate:
+    the time at which everything used so far is paid for. A request moves this time forward by its
+    `cost_ns`. A token may be ahead of the clock by BURST_NS. So a token that was idle may use its
+    rate of one second at once.
+
+    There are no locks. If two processes change the same number at the same moment, one of the two
+    changes is lost. So a token can sometimes use slightly more than its rate. Each number is
+    aligned and has 8 bytes, so no process reads half of a change.
     """
 
     def __init__(self) -> None:

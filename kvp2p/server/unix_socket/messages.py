@@ -7,6 +7,10 @@ one `LocalOutcome` or `QueryAnswer`, which has the same number.
 
 Deadlines are times on CLOCK_MONOTONIC, which all processes of a machine share. So the time that a
 request spends in a queue counts towards its deadline.
+
+A packet is its length in 4 bytes, big-endian, then one message in MessagePack. The format has no
+version number, because both ends belong to one installation. Operations and outcomes have the form
+and the checks of the mesh, so a node accepts only writes that it can forward.
 """
 
 from __future__ import annotations
@@ -233,13 +237,6 @@ LocalMessage = (
     | ReadinessReport
     | SetClock
 )
-
-
-# --- Encoding and decoding
-#
-# A packet is its length in 4 bytes, big-endian, then one message in MessagePack. The format has no
-# version number, because both ends belong to one installation. Operations and outcomes have the
-# form and the checks of the mesh, so a node accepts only writes that it can forward.
 
 
 class _EncodedWrite(_Message, tag="SubmitWrite"):

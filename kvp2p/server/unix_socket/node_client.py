@@ -25,7 +25,8 @@ import os
 import socket
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import closing
 from itertools import chain
 
 import structlog
@@ -97,6 +98,13 @@ TOO_LATE = "the node process was too busy to accept the request; nothing was sen
 TOO_MANY = "this node has too many open requests; nothing was sent; retry later"
 NOT_RUNNING = "the node process of this machine is not running; nothing was sent; retry"
 NOT_REACHED = "this process has not reached the node process yet"
+UPLOAD_LOST = (
+    "the connection to the node process ended during the upload; nothing was stored; retry"
+)
+_PENDING = unknown("the request is under way")
+
+AdminCommand = LocalForceLeader | LocalMoveLeader | LocalRejoin | LocalForgetJournal | RecoverToken
+OutcomeCallback = Callable[[Outcome], None]
 
 
 def _connected_socket(path: str) -> socket.socket:
@@ -149,7 +157,6 @@ class NodeClient:
 
     @property
     def connected(self) -> bool:
-        """Return whether there is a connection to the node process."""
         return self._stream is not None
 
     def lost_ms(self) -> int:
@@ -176,7 +183,6 @@ class NodeClient:
             self._end_all("this process is stopping", holds_writes=False)
 
     async def wait_connected(self) -> None:
-        """Wait until there is a connection to the node process."""
         while not self.connected:
             await self._connection_changed.wait()
 
@@ -257,9 +263,7 @@ class NodeClient:
         If this call is cancelled while the write is still in the queue, the write is never sent.
         """
         waiter = OutcomeWaiter()
-        request = self._write(
-            operations, deadline_ms, waiter, acknowledge=acknowledge, tokens=tokens
-        )
+        request = self._write(operations, deadline_ms, waiter, 0, acknowledge, tokens)
         return await self._submit_and_wait(request, waiter)
 
     async def read_index(self, deadline_ms: int = WRITE_DEADLINE_MS) -> Outcome:
@@ -315,9 +319,9 @@ class NodeClient:
         operations: Sequence[Operation],
         deadline_ms: int,
         callback: OutcomeCallback,
-        large_ms: int = 0,
-        acknowledge: Acknowledge = Acknowledge.DEFAULT,
-        tokens: Tokens = (),
+        large_ms: int,
+        acknowledge: Acknowledge,
+        tokens: Tokens,
     ) -> PendingRequest:
         deadline_ns = time.monotonic_ns() + (deadline_ms + large_ms) * MS
         message = SubmitWrite(self._number(), deadline_ns, tuple(operations), acknowledge, tokens)
@@ -445,7 +449,7 @@ class NodeClient:
         """Serve a connection until it ends."""
         reason = "the node process closed the connection"
         try:
-            with stream:
+            with closing(stream):
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(stream.push)
                     await self._read(stream)
@@ -530,29 +534,19 @@ class NodeClient:
         return encode_local(messages)
 
 
-# --- The requests that a local process sends to its node, and how they end.
-#
-# Keeps true:
-# * I10. A write, or an admin command, ends as *unknown* if it was sent and not answered.
-#   Every other unanswered request ends as *refused*.
-# * I10. A write ends as *unknown* only after its deadline, also if its connection is lost earlier.
-#   Until then the write may still enter a tail, so a linearizable read could miss it.
-# * I9. A request drops its message when it is sent. So a value does not take up memory while this
-#   process waits for the answer.
-
-
-AdminCommand = LocalForceLeader | LocalMoveLeader | LocalRejoin | LocalForgetJournal | RecoverToken
-OutcomeCallback = Callable[[Outcome], None]
-
-_PENDING = unknown("the request is under way")
-
-
 class PendingRequest:
     """A request that waits for its outcome.
 
     The client sends it by `deadline_ns`, or refuses it. After sending it, the client waits for the
     answer until `answer_by_ns`. Both are times of CLOCK_MONOTONIC, which the node process uses,
     too.
+
+    * I10. A write, or an admin command, ends as *unknown* if it was sent and not answered. Every
+      other unanswered request ends as *refused*.
+    * I10. A write ends as *unknown* only after its deadline, also if its connection is lost
+      earlier. Until then the write may still enter a tail, so a linearizable read could miss it.
+    * I9. A request drops its message when it is sent. So a value does not take up memory while this
+      process waits for the answer.
     """
 
     __slots__ = (
@@ -637,30 +631,19 @@ class OutcomeWaiter:
         self._event.set()
 
     async def wait(self) -> Outcome:
-        """Wait until the request has ended, and return its outcome."""
         await self._event.wait()
         return self._outcome
 
 
-# --- The queue of chunks that a local process sends to its node. The chunks of one write form an
-# upload.
-#
-# Decides: which chunk is sent next.
-# Keeps true:
-# * I9. At most LOCAL_CHUNKS_QUEUED_MAX chunks wait for their outcome. At most
-#   LOCAL_CHUNKS_IN_FLIGHT_MAX of them were sent, because the node holds them in memory until they
-#   are stored.
-# * An upload belongs to one connection. When the connection ends, the node drops the chunks of the
-#   upload, and this process sends no more of them.
-# In and out: `NodeClient` adds requests and takes the messages to send, in order.
-
-UPLOAD_LOST = (
-    "the connection to the node process ended during the upload; nothing was stored; retry"
-)
-
-
 class ChunkQueue:
-    """The uploads of one process and their chunks."""
+    """The chunks that a process sends to its node, in order. Those of one write form an upload.
+
+    * I9. At most LOCAL_CHUNKS_QUEUED_MAX chunks wait for their outcome. At most
+      LOCAL_CHUNKS_IN_FLIGHT_MAX of them were sent, because the node holds them in memory until they
+      are stored.
+    * An upload belongs to one connection. When the connection ends, the node drops the chunks of
+      the upload, and this process sends no more of them.
+    """
 
     def __init__(self) -> None:
         self._open: set[int] = set()
@@ -672,7 +655,7 @@ class ChunkQueue:
         self._sent = 0  # number of chunks that were sent and have no outcome yet
 
     @property
-    def waiting(self) -> Iterable[PendingRequest]:
+    def waiting(self) -> list[PendingRequest]:
         """Return the requests of all chunks that have no outcome yet."""
         return [request for request, _ in self._chunks.values()]
 
@@ -758,7 +741,7 @@ class ChunkQueue:
         """Forget all uploads, because the connection has ended. Return the requests of their
         chunks.
         """
-        requests = [request for request, _ in self._chunks.values()]
+        requests = self.waiting
         self._open.clear()
         self._ended.clear()
         self._chunks.clear()

@@ -17,6 +17,7 @@ import json
 import socket
 import time
 from collections.abc import Callable, Mapping
+from contextlib import closing
 
 import structlog
 import trio
@@ -140,19 +141,14 @@ class LocalServer:
         )
         refusal = put_refusal(self._driver.machine)
         reason, refusal = reason[:EXPLANATION_CHARS_MAX], refusal[:EXPLANATION_CHARS_MAX]
-        if (last.ready, last.reason, last.behind_since_ms, last.write_refusal) != (
-            is_ready,
-            reason,
-            behind_since_ms,
-            refusal,
-        ) or not is_clock_current:
+        reported = (last.ready, last.reason, last.behind_since_ms, last.write_refusal)
+        if reported != (is_ready, reason, behind_since_ms, refusal) or not is_clock_current:
             self._readiness = ReadinessReport(is_ready, reason, ahead_ms, behind_since_ms, refusal)
             for connection in self._connections.values():
                 connection.queue(self._readiness)
         self.send_answers()
 
     def send_answers(self) -> None:
-        """Send all queued answers."""
         for connection in self._connections.values():
             connection.send_answers()
 
@@ -176,7 +172,7 @@ class LocalServer:
         self._connections[connection.number] = connection
         connection.queue(self._readiness)
         try:
-            with connection.stream as stream, connection.cancel_scope:
+            with closing(connection.stream) as stream, connection.cancel_scope:
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(stream.push)
                     connection.send_answers()
@@ -286,7 +282,4 @@ def _bounded(deadline_ns: int) -> int:
 
 
 def _answer(connection: _LocalConnection, request: int) -> Callable[[Outcome], None]:
-    def send_outcome(outcome: Outcome) -> None:
-        connection.queue(LocalOutcome(request, outcome))
-
-    return send_outcome
+    return lambda outcome: connection.queue(LocalOutcome(request, outcome))

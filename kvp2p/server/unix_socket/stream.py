@@ -13,8 +13,6 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Callable
-from types import TracebackType
-from typing import Self
 
 import trio
 
@@ -37,17 +35,6 @@ class UnixStream:
         # bytes that `take` has returned and the kernel has not accepted yet
         self._unsent: bytes | memoryview = b""
         self._push_wanted = trio.lowlevel.ParkingLot()
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
-        self.close()
 
     def close(self) -> None:
         """Close the socket, and wake the tasks that wait for it."""

@@ -19,14 +19,16 @@ What each entry must satisfy:
 * A row of the journal has a valid format and checksum, and is stored under its version and key.
 * An entry of the expiry index or of the table of tombstones has a matching row.
 * The totals of a namespace are the count and hash of its rows. Deleted namespaces have none.
-* The last part of this file says what the entries of large values must satisfy.
+* `ChunkCheck` says what the entries of large values must satisfy.
 """
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterator
-from typing import Final, NamedTuple, Protocol
+from dataclasses import dataclass
+from functools import partial
+from typing import Final, NamedTuple
 
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.entry import (
@@ -61,24 +63,8 @@ from kvp2p.store.checks.damaged_tail import check_tail
 from kvp2p.store.encryption.data_keys import NOT_DECRYPTED
 from kvp2p.store.encryption.encrypted_tables import UNREADABLE_POSITION, UNREADABLE_ROW
 from kvp2p.store.read_transaction import StoreReadTransaction
-from kvp2p.store.tables.layout import (
-    CHUNKS,
-    CONTENT_MARK,
-    EXPIRY,
-    JOURNAL,
-    LOG,
-    MARKER_BYTES,
-    PENDING,
-    TOMBSTONES,
-    ReadableTables,
-    decode_chunk_state,
-    decode_keyed_row,
-    decode_pending,
-    expiry_key,
-    journal_key,
-    scan_rows,
-    tombstone_key,
-)
+from kvp2p.store.tables import layout
+from kvp2p.store.tables.layout import scan_rows, split_key
 from kvp2p.store.tables.meta import FIELDS
 
 # Added to the length of each entry, because checking even a short entry takes some time; guess.
@@ -169,12 +155,9 @@ class StoreCheck:
         self._stages.clear()
 
     def _found(self, what: str, full_key: bytes | None, message: str) -> None:
-        if full_key is None:
-            self.damage.append(Damage(what, None, None, message))
-        else:
-            self.damage.append(
-                Damage(what, NamespaceId(full_key[:ID_BYTES]), full_key[ID_BYTES:], message)
-            )
+        """Report damage. `full_key` is namespace ‖ key of the row, or None if it is unknown."""
+        namespace, key = (None, None) if full_key is None else split_key(full_key)
+        self.damage.append(Damage(what, namespace, key, message))
 
     def _check_facts(self, reader: StoreReadTransaction) -> bool:
         self._has_facts = True
@@ -195,7 +178,7 @@ class StoreCheck:
                 view.tables, self._after, after=bool(self._after), include_empty_markers=True
             ):
                 self._after = full_key
-                if not row and len(full_key) == MARKER_BYTES:
+                if not row and len(full_key) == layout.MARKER_BYTES:
                     self._found(
                         "marker_without_rows", full_key, "the marker of long keys has no rows"
                     )
@@ -224,7 +207,10 @@ class StoreCheck:
             self._found("row", full_key, str(error))
             return  # the other fields of a damaged row are not reliable
         expires_at = row_expires_at(row)
-        if expires_at and view.tables.get(EXPIRY, expiry_key(expires_at, full_key)) != full_key:
+        if (
+            expires_at
+            and view.tables.get(layout.EXPIRY, layout.expiry_key(expires_at, full_key)) != full_key
+        ):
             self._found(
                 "expiry_missing",
                 full_key,
@@ -310,7 +296,7 @@ class StoreCheck:
     def _expiry(self, view: CheckedView) -> Iterator[int]:
         def check(entry_key: bytes, full_key: bytes) -> None:
             row = view.row(full_key)
-            if row is None or expiry_key(row_expires_at(row), full_key) != entry_key:
+            if row is None or layout.expiry_key(row_expires_at(row), full_key) != entry_key:
                 expires_at = int.from_bytes(entry_key[:8], "big")
                 self._found(
                     "expiry_stale",
@@ -318,7 +304,7 @@ class StoreCheck:
                     f"the expiry index has the time {expires_at}, but no row expires then",
                 )
 
-        return self._entries(view, EXPIRY, check)
+        return self._entries(view, layout.EXPIRY, check)
 
     def _tombstones(self, view: CheckedView) -> Iterator[int]:
         def check(entry_key: bytes, full_key: bytes) -> None:
@@ -330,22 +316,24 @@ class StoreCheck:
                     f"the table of tombstones has the entry {entry_key.hex()}, but no row has it",
                 )
 
-        return self._entries(view, TOMBSTONES, check)
+        return self._entries(view, layout.TOMBSTONES, check)
 
     def _pending(self, view: CheckedView) -> Iterator[int]:
         return self._entries(
-            view,
-            PENDING,
-            lambda entry_key, raw: self._chunk_check.check_pending(view.reader, entry_key, raw),
+            view, layout.PENDING, partial(self._chunk_check.check_pending, view.reader)
         )
 
     def _chunks(self, view: CheckedView) -> Iterator[int]:
         def check(entry_key: bytes, raw: bytes) -> None:
-            self._chunk_check.check_chunk(
-                view.reader, entry_key, raw, is_one_transaction=self._is_one_transaction
-            )
+            chunk = ChunkId(entry_key[:-1])
+            if entry_key[-1:] == layout.CONTENT_MARK:
+                self._chunk_check.check_content(view.reader, chunk, raw)
+            else:
+                self._chunk_check.check_state(
+                    view.reader, chunk, raw, is_one_transaction=self._is_one_transaction
+                )
 
-        return self._entries(view, CHUNKS, check)
+        return self._entries(view, layout.CHUNKS, check)
 
     def _entries(
         self, view: CheckedView, table: str, check: Callable[[bytes, bytes], None]
@@ -370,7 +358,9 @@ class StoreCheck:
     def _log(self, view: CheckedView) -> Iterator[int]:
         if not self._after:
             self._log_upto = view.position
-        for position, full_key in view.tables.scan(LOG, self._after, after=bool(self._after)):
+        for position, full_key in view.tables.scan(
+            layout.LOG, self._after, after=bool(self._after)
+        ):
             self._after = position
             self.positions_seen += 1
             self._check_position(view, position, full_key)
@@ -411,9 +401,9 @@ class StoreCheck:
 
     def _journal(self, view: CheckedView) -> Iterator[int]:
         def check(entry_key: bytes, raw: bytes) -> None:
-            namespace, key, row = keyed_row = decode_keyed_row(raw)
+            namespace, key, row = keyed_row = layout.decode_keyed_row(raw)
             place = f"the row {entry_key[:VERSION_BYTES].hex()} of the journal"
-            if journal_key(keyed_row) != entry_key:
+            if layout.journal_key(keyed_row) != entry_key:
                 self._found("journal", None, f"{place} cannot be read")
                 return
             try:
@@ -423,18 +413,18 @@ class StoreCheck:
                 return
             self._chunk_check.check_references(view.reader, namespace + key, row)
 
-        return self._entries(view, JOURNAL, check)
+        return self._entries(view, layout.JOURNAL, check)
 
 
+@dataclass(slots=True)
 class _Counting:
     """Counts the totals of one namespace. `before` has the totals that were stored at the start."""
 
-    __slots__ = ("before", "live", "namespace", "rows", "state_hash")
-
-    def __init__(self, namespace: NamespaceId, before: NamespaceTotals | None) -> None:
-        self.namespace = namespace
-        self.before = before
-        self.state_hash = self.rows = self.live = 0
+    namespace: NamespaceId
+    before: NamespaceTotals | None
+    state_hash: int = 0
+    rows: int = 0
+    live: int = 0
 
     def add(self, key: bytes, row: bytes, seed: int) -> None:
         self.rows += 1
@@ -457,15 +447,12 @@ def _show(totals: NamespaceTotals | None) -> str:
     return f"{totals.rows} rows, {totals.live} of them values, hash {totals.state_hash:032x}"
 
 
-# --- The questions that the check asks about one read transaction.
-
-
 class CheckedView:
     """A read transaction, and some of its values, which are decoded only once."""
 
     def __init__(self, reader: StoreReadTransaction) -> None:
         self.reader = reader
-        self.tables: ReadableTables = reader.tables
+        self.tables = reader.tables
         self.position = reader.position
         self.log_start = reader.log_start
         self.has_uncovered_rows = reader.uncovered != VERSION_ZERO
@@ -474,7 +461,7 @@ class CheckedView:
 
     def row(self, full_key: bytes) -> bytes | None:
         """Return a row, or None if it is missing or too short to be a row."""
-        row = self.reader.row(NamespaceId(full_key[:ID_BYTES]), full_key[ID_BYTES:])
+        row = self.reader.row(*split_key(full_key))
         return row if row is not None and len(row) >= ROW_HEAD_BYTES else None
 
     def is_deleted(self, namespace: NamespaceId) -> bool:
@@ -494,9 +481,8 @@ class CheckedView:
         return version <= self.reader.uncovered or not self.reader.bootstrapped
 
     def has_tombstone(self, version: Version, full_key: bytes) -> bool:
-        """Return whether a tombstone is in the table of tombstones."""
-        place = tombstone_key(self.tables, version, full_key)
-        return self.tables.get(TOMBSTONES, place) == full_key
+        place = layout.tombstone_key(self.tables, version, full_key)
+        return self.tables.get(layout.TOMBSTONES, place) == full_key
 
     def lacks_position(self, version: Version, full_key: bytes) -> bool:
         """Return whether the log lacks the position of a covered row, although it reaches that far.
@@ -507,7 +493,7 @@ class CheckedView:
             position = moved_version(version, -back)
             if position <= self.log_start:
                 return False
-            found = self.tables.get(LOG, position)
+            found = self.tables.get(layout.LOG, position)
             if found == full_key:
                 return False
             if found is None:
@@ -515,44 +501,30 @@ class CheckedView:
         return True
 
 
-# --- Checks the chunks of large values.
-#
-# What each entry must satisfy:
-#
-# * A chunked row, whose value is in chunks, refers only to chunks that are in the table `chunks`.
-#   The row is pending if the content of one of them is not stored.
-# * An entry of the table `pending` belongs to a stored row, which has the same version and refers
-#   to chunks. The row that readers see until all chunks have arrived has a valid checksum.
-# * The chunks of a row of the tail are staged and stored. The tail does not count as a reference.
-# * A row of the journal counts as a reference to its chunks. Their contents may be missing.
-# * The content of a chunk matches the chunk's id. The chunk's state says correctly whether the
-#   content is stored. A row refers to the chunk, or the chunk is staged.
-#
-# The check also counts the references that all rows have to each chunk. It compares this count with
-# the stored count only if the whole check is one transaction. Otherwise a write could have changed
-# the counts in between.
+class ChunkCheck:
+    """Checks the chunks of large values. What each entry must satisfy:
 
+    * A chunked row, whose value is in chunks, refers only to chunks that are in the table `chunks`.
+      The row is pending if the content of one of them is not stored.
+    * An entry of the table `pending` belongs to a stored row, which has the same version and refers
+      to chunks. The row that readers see until all chunks have arrived has a valid checksum.
+    * The chunks of a row of the tail are staged and stored. The tail does not count as a reference.
+    * A row of the journal counts as a reference to its chunks. Their contents may be missing.
+    * The content of a chunk matches the chunk's id. The chunk's state says correctly whether the
+      content is stored. A row refers to the chunk, or the chunk is staged.
 
-class ReportDamage(Protocol):
-    """Report damage. `full_key` is namespace ‖ key of the damaged row, or None if the row is
-    unknown.
+    The check also counts the references that all rows have to each chunk. It compares this count
+    with the stored count only if the whole check is one transaction. Otherwise a write could have
+    changed the counts in between.
     """
 
-    def __call__(self, what: str, full_key: bytes | None, message: str) -> None: ...
-
-
-class ChunkCheck:
-    """The check of chunks and pending rows."""
-
-    def __init__(self, report: ReportDamage) -> None:
-        self._report = report
+    def __init__(self, report: Callable[[str, bytes | None, str], None]) -> None:
+        self._report = report  # `StoreCheck._found`
         # For each chunk: the first row that refers to it, and the number of all references.
         self._references: dict[ChunkId, tuple[bytes, int]] = {}
 
     def check_row_chunks(self, reader: StoreReadTransaction, full_key: bytes, row: bytes) -> None:
-        """Check the chunks that a row refers to. The caller has already checked the row's
-        checksum.
-        """
+        """Check the chunks of a row. The caller has already checked the row's checksum."""
         has_all_chunks = self.check_references(reader, full_key, row)
         if not has_all_chunks and reader.pending(row_version(row)) is None:
             self._report(
@@ -569,9 +541,7 @@ class ChunkCheck:
             state = reader.chunk_state(chunk)
             if state is None or not state.references:
                 self._report(
-                    "chunk_unknown",
-                    full_key,
-                    f"the row refers to the unknown chunk {chunk.hex()}",
+                    "chunk_unknown", full_key, f"the row refers to the unknown chunk {chunk.hex()}"
                 )
             has_all_chunks = has_all_chunks and state is not None and state.is_stored
         return has_all_chunks
@@ -585,8 +555,7 @@ class ChunkCheck:
                 self._report("tail_chunk", full_key, message)
 
     def check_pending(self, reader: StoreReadTransaction, entry_key: bytes, raw: bytes) -> None:
-        """Check an entry of the table `pending`."""
-        pending = decode_pending(entry_key, raw)
+        pending = layout.decode_pending(entry_key, raw)
         full_key = pending.namespace + pending.key
         row = reader.row(pending.namespace, pending.key)
         if (
@@ -618,22 +587,7 @@ class ChunkCheck:
         first, count = self._references.get(chunk, (full_key, 0))
         self._references[chunk] = (first, count + 1)
 
-    def check_chunk(
-        self,
-        reader: StoreReadTransaction,
-        entry_key: bytes,
-        raw: bytes,
-        *,
-        is_one_transaction: bool,
-    ) -> None:
-        """Check an entry of the table `chunks`: the content or the state of a chunk."""
-        chunk = ChunkId(entry_key[:-1])
-        if entry_key[-1:] == CONTENT_MARK:
-            self._check_content(reader, chunk, raw)
-        else:
-            self._check_state(reader, chunk, raw, is_one_transaction=is_one_transaction)
-
-    def _check_content(self, reader: StoreReadTransaction, chunk: ChunkId, content: bytes) -> None:
+    def check_content(self, reader: StoreReadTransaction, chunk: ChunkId, content: bytes) -> None:
         if chunk_id(content) != chunk:
             self._report(
                 "chunk", self._first_row_of(chunk), f"the chunk {chunk.hex()} does not match its id"
@@ -646,10 +600,10 @@ class ChunkCheck:
                 f"the chunk {chunk.hex()} is stored, but its state says that it is missing",
             )
 
-    def _check_state(
+    def check_state(
         self, reader: StoreReadTransaction, chunk: ChunkId, raw: bytes, *, is_one_transaction: bool
     ) -> None:
-        state = decode_chunk_state(raw)
+        state = layout.decode_chunk_state(raw)
         if state.is_stored and reader.chunk(chunk) is None:
             self._report(
                 "chunk_state",
@@ -667,5 +621,4 @@ class ChunkCheck:
             self._report("chunk_references", self._first_row_of(chunk), message)
 
     def _first_row_of(self, chunk: ChunkId) -> bytes | None:
-        first, _ = self._references.get(chunk, (None, 0))
-        return first
+        return self._references.get(chunk, (None, 0))[0]

@@ -18,6 +18,7 @@ import struct
 import sys
 import time
 from collections.abc import Callable
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -67,13 +68,6 @@ class Summary(NamedTuple):
     not_compared: list[NamespaceId]
 
 
-def check_store(path: Path | str) -> list[Damage]:
-    """Check a store in one transaction, and return all damage. Raises StoreError."""
-    found: list[Damage] = []
-    scrub(path, on_found=lambda one: found.append(one.damage), is_consistent=True)
-    return found
-
-
 def scrub(
     path: Path | str,
     *,
@@ -102,56 +96,48 @@ def scrub(
     return Summary(state.damaged, check.rows_seen, check.positions_seen, check.not_compared)
 
 
+@dataclass(slots=True)
 class _Scrub:
     """A check in progress. `pause` waits after a slice, to keep the speed limit."""
 
-    def __init__(
-        self,
-        on_found: Callable[[Finding], object],
-        on_progress: Callable[[ScrubProgress], object],
-        bytes_per_second: int | None,
-        sleep: Callable[[float], object],
-    ) -> None:
-        self.check = StoreCheck()
-        self.damaged = 0
-        self._on_found = on_found
-        self._on_progress = on_progress
-        self._rate = bytes_per_second
-        self._sleep = sleep
-        self._slice_bytes = SCRUB_SLICE_BYTES
-        if bytes_per_second is not None:
-            self._slice_bytes = max(
-                1, min(SCRUB_SLICE_BYTES, int(bytes_per_second * _SLICE_SECONDS))
-            )
-        self._bytes_seen = 0
-        self._pause_s = 0.0
+    on_found: Callable[[Finding], object]
+    on_progress: Callable[[ScrubProgress], object]
+    rate: int | None  # bytes per second
+    sleep: Callable[[float], object]
+    check: StoreCheck = field(default_factory=StoreCheck)
+    damaged: int = 0
+    bytes_seen: int = 0
+    pause_s: float = 0.0
 
     def take_slice(self, file_copy: FileCopy) -> None:
         begun = time.monotonic()
         check, reader, bytes_in_use = self.check, file_copy.reader, file_copy.bytes_in_use
+        slice_bytes = SCRUB_SLICE_BYTES
+        if self.rate is not None:
+            slice_bytes = max(1, min(slice_bytes, int(self.rate * _SLICE_SECONDS)))
         try:
-            damage, bytes_seen = check.go_on(reader, self._slice_bytes)
+            damage, bytes_seen = check.go_on(reader, slice_bytes)
         except lmdb.Error as error:
             check.give_up()
             message = f"LMDB cannot read the rest of the file: {error}"
             damage, bytes_seen = [*check.damage, Damage("file", None, None, message)], 0
-        self._bytes_seen += bytes_seen
+        self.bytes_seen += bytes_seen
         for one in damage:
             self.damaged += 1
             if self.damaged <= SCRUB_DAMAGE_MAX:
-                self._on_found(Finding(one, _title(reader, one.namespace)))
-        total = max(self._bytes_seen, bytes_in_use)
-        self._on_progress(
+                self.on_found(Finding(one, _title(reader, one.namespace)))
+        total = max(self.bytes_seen, bytes_in_use)
+        self.on_progress(
             ScrubProgress(
-                check.stage, self._bytes_seen, total, check.rows_seen, check.positions_seen
+                check.stage, self.bytes_seen, total, check.rows_seen, check.positions_seen
             )
         )
-        if self._rate is not None:
-            self._pause_s = bytes_seen / self._rate - (time.monotonic() - begun)
+        if self.rate is not None:
+            self.pause_s = bytes_seen / self.rate - (time.monotonic() - begun)
 
     def pause(self) -> None:
-        if self.check.stage and self._pause_s > 0:
-            self._sleep(self._pause_s)
+        if self.check.stage and self.pause_s > 0:
+            self.sleep(self.pause_s)
 
 
 def _title(reader: StoreReadTransaction, namespace: NamespaceId | None) -> str:

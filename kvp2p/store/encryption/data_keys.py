@@ -46,7 +46,6 @@ ENCRYPTED_START: Final = bytes([ENCRYPTED])
 VALUE_KEY_BYTES: Final = 8
 _NONCE_BYTES: Final = 12
 _BODY_AT: Final = VALUE_KEY_BYTES + _NONCE_BYTES
-ADDED_BYTES: Final = _BODY_AT + 16  # by how much encryption makes a value longer
 _KEY_BYTES: Final = 32
 _NUMBERS: Final = 128  # data keys have the numbers 0 to 127, then 0 again
 _VALUES_MAX: Final = 1 << 31
@@ -126,11 +125,7 @@ def decode_ring(raw: bytes) -> KeyRing:
 
 
 def make_ring(
-    data_keys: Mapping[int, bytes],
-    current: int,
-    masters: Sequence[MasterKey],
-    *,
-    has_plain: bool,
+    data_keys: Mapping[int, bytes], current: int, masters: Sequence[MasterKey], *, has_plain: bool
 ) -> KeyRing:
     """Encrypt data keys with each of the master keys."""
     return KeyRing(

@@ -33,7 +33,6 @@ from typing import Final
 from kvp2p.core.errors import ConfigError, KvError, MasterKeyError, MasterKeyUnavailable
 
 SETTING: Final = "master_key"
-MASTER_KEY_BYTES: Final = 32
 # How long the command may run; guess.
 COMMAND_SECONDS_MAX: Final = 10.0
 # After a failure, a process does not try again for this long. Otherwise each request to a gateway
@@ -85,7 +84,9 @@ def read_master_key(setting: str, directory: Path) -> MasterKey:
             f"the master key from {shown(setting)} is invalid ({len(text.strip())} characters);"
             " it must have 64 hex digits, as `openssl rand -hex 32` prints"
         )
-    return _remember(bytes.fromhex(text.strip()))
+    key = bytes.fromhex(text.strip())
+    fingerprint = blake2b(key, digest_size=8, person=b"kvp2p master key").hexdigest()
+    return _known.setdefault(fingerprint, MasterKey(key, fingerprint))
 
 
 def find_master_key(fingerprints: Collection[str], directory: Path) -> MasterKey:
@@ -160,11 +161,6 @@ def setting_of(directory: Path) -> str | None:
 def shown(setting: str) -> str:
     """Return a setting for error texts. A command is not shown, because it may have a password."""
     return "the command in kvp2p.toml" if setting.startswith("command:") else setting
-
-
-def _remember(key: bytes) -> MasterKey:
-    fingerprint = blake2b(key, digest_size=8, person=b"kvp2p master key").hexdigest()
-    return _known.setdefault(fingerprint, MasterKey(key, fingerprint))
 
 
 def _read_file(path: Path) -> str:

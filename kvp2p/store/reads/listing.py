@@ -18,6 +18,7 @@ from __future__ import annotations
 import binascii
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from hashlib import blake2b
 from typing import Final, NamedTuple
@@ -37,6 +38,12 @@ from kvp2p.core.limits import KEY_BYTES_MAX, LIST_ROWS_SCANNED_MAX
 from kvp2p.core.transaction.chunk_rows import shown_of
 from kvp2p.core.transaction.store_port import ReadTransaction
 from kvp2p.store.tables.layout import NEVER
+
+_VERSION = b"\x01"
+_CHECKSUM_BYTES = 8
+_KEY_AT = 1 + ID_BYTES
+CURSOR_CHARS_MAX: Final = (4 * (_KEY_AT + KEY_BYTES_MAX + _CHECKSUM_BYTES) + 2) // 3
+_DAMAGED: Final = "the cursor is damaged; pass the cursor of the previous page unchanged"
 
 
 class ListedKey(NamedTuple):
@@ -164,30 +171,21 @@ def _listed_key(
     return ListedKey(key, metadata, int.from_bytes(head[4:12], "big"), Version(head[12:32]))
 
 
-# --- Cursors of key lists: text that tells the next request where to continue.
-#
-# Decides: the format, base64url without padding:
-#
-#     version of the format (1 byte) ‖ namespace (16) ‖ last key ‖ checksum (8)
-#
-# Keeps true: C8, a cursor contains a key, not a position. So the list continues after this key,
-# even if other keys were written or deleted since the last page.
-#
-# The checksum is the blake2b-64 hash of all bytes before it. It detects damaged cursors. Clients
-# can forge cursors, but get no access to other data with them.
-
-_VERSION = b"\x01"
-_CHECKSUM_BYTES = 8
-_KEY_AT = 1 + ID_BYTES
-CURSOR_CHARS_MAX: Final = (4 * (_KEY_AT + KEY_BYTES_MAX + _CHECKSUM_BYTES) + 2) // 3
-
-
 def _checksum(body: bytes) -> bytes:
     return blake2b(body, digest_size=_CHECKSUM_BYTES).digest()
 
 
 def encode_cursor(namespace: NamespaceId, key: bytes) -> str:
-    """Return the cursor of a list that continues after `key`."""
+    """Return the cursor of a list that continues after `key`, in base64url without padding:
+
+        version of the format (1 byte) ‖ namespace (16) ‖ last key ‖ checksum (8)
+
+    A cursor contains a key, not a position. So the list continues after this key, even if other
+    keys were written or deleted since the last page [C8].
+
+    The checksum is the blake2b-64 hash of all bytes before it. It detects damaged cursors. Clients
+    can forge cursors, but get no access to other data with them.
+    """
     body = _VERSION + namespace + key
     return urlsafe_b64encode(body + _checksum(body)).rstrip(b"=").decode()
 
@@ -199,21 +197,15 @@ def decode_cursor(namespace: NamespaceId, cursor: str) -> bytes:
     """
     raw = b""
     if len(cursor) <= CURSOR_CHARS_MAX:
-        try:
+        with suppress(UnicodeEncodeError, binascii.Error):
             raw = urlsafe_b64decode(cursor.encode("ascii") + b"=" * (-len(cursor) % 4))
-        except (UnicodeEncodeError, binascii.Error):
-            raw = b""
     body, checksum = raw[:-_CHECKSUM_BYTES], raw[-_CHECKSUM_BYTES:]
     key = body[_KEY_AT:]
     if body[:1] != _VERSION or checksum != _checksum(body) or not 1 <= len(key) <= KEY_BYTES_MAX:
-        raise RequestError(
-            "bad_cursor", "the cursor is damaged; pass the cursor of the previous page unchanged"
-        )
+        raise RequestError("bad_cursor", _DAMAGED)
     if body[1:_KEY_AT] != namespace:
         raise RequestError("bad_cursor", "the cursor belongs to another namespace")
     # the decoder ignores invalid characters, so a changed cursor may get this far
     if encode_cursor(namespace, key) != cursor:
-        raise RequestError(
-            "bad_cursor", "the cursor is damaged; pass the cursor of the previous page unchanged"
-        )
+        raise RequestError("bad_cursor", _DAMAGED)
     return key

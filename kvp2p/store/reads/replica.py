@@ -1,7 +1,6 @@
-"""`Replica` reads the store of a node, from any process on the node's machine. Gateways use it,
-too.
+"""`Replica` reads the store of a node, from a gateway or any other process on the node's machine.
 
-Decides: what readers see of a key, and which namespace a name means.
+Decides: what readers see of a key and of a `Watch`, and which namespace a name means.
 Keeps true
 * I7: tombstones, expired rows and rows of deleted namespaces are never visible.
 * I3: while chunks of a new row are missing, readers see the previous row of the key, with the
@@ -26,7 +25,6 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from types import TracebackType
 from typing import Any, Final, NamedTuple, NoReturn, Self
 from weakref import WeakSet
 
@@ -125,12 +123,7 @@ class View:
             raise self._replica.store.translated(error) from error
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         self._transaction.abort()
         del self._transaction  # it would keep the file open in a child of `fork`
         if isinstance(error, lmdb.Error):
@@ -264,12 +257,7 @@ class Replica:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()
 
     def check(self) -> None:
@@ -311,11 +299,9 @@ class Replica:
         """Return the current time in unix seconds, by which rows expire. It is needed only for rows
         that have an expiry.
         """
-        return (
-            self._leader_time_from_file(self._known)
-            if self._given_now is None
-            else self._given_now()
-        )
+        if self._given_now is None:
+            return self._leader_time_from_file(self._known)
+        return self._given_now()
 
     # --- single keys
 
@@ -526,11 +512,6 @@ _replicas: WeakSet[Replica] = WeakSet()
 os.register_at_fork(after_in_child=Replica._open_all_again)  # noqa: SLF001
 
 
-# --- The namespaces that a `Replica` knows between two reads.
-#
-# Decides: which namespace a name means. An id wins over a title.
-
-
 @dataclass(frozen=True, slots=True)
 class KnownNamespaces:
     """All namespaces, ordered by id. This object never changes, so threads can share it."""
@@ -565,15 +546,6 @@ class KnownNamespaces:
         return found
 
 
-# --- `Replica.watch`: the changes of keys, for programs on the machine of a node.
-#
-# Decides: how a program sees the events of a `Watch`.
-# Keeps true: no transaction is open while the program handles a change. So a slow program delays
-# nothing but itself.
-# In and out: an open store in, `ReplicaChange` objects out. The store is polled, so the node need
-# not run.
-
-
 @dataclass(frozen=True, slots=True)
 class ReplicaChange:
     """An event of a watch. `docs/watch.md` describes the events.
@@ -597,7 +569,11 @@ class ReplicaChange:
 
 
 def follow(store: LmdbStore, watch: Watch, now_s: Callable[[], float]) -> Iterator[ReplicaChange]:
-    """Yield the events of a watch, and wait for more. The iteration has no end."""
+    """Yield the events of a watch, and wait for more. The iteration has no end.
+
+    The store is polled, so the node need not run. No transaction is open while the program handles
+    a change. So a slow program delays nothing but itself.
+    """
     while True:
         store.check_in_place()
         now = now_s()
@@ -616,7 +592,6 @@ def _change(event: Event, position: str | None) -> ReplicaChange:
     version = None if event.version == VERSION_ZERO else event.version
     if not row:
         return ReplicaChange(event.kind, key, version, None, None, 0, position)
-    value = event.small_value
     return ReplicaChange(
-        event.kind, key, version, value, metadata_of(row), row_expires_at(row), position
+        event.kind, key, version, event.small_value, metadata_of(row), row_expires_at(row), position
     )

@@ -1,12 +1,14 @@
 """A watch of the keys with a prefix: first the keys that are there, then their changes.
 
-Decides: when a watcher gets `ready` and `reset`.
+Decides: the order of changes and which event each one becomes, when a watcher gets `ready` and
+`reset`, and the text of its position.
 Keeps true
 * A watcher that applies all events has the keys of this node when it gets `ready`, and follows them
   from then on.
 * I9. The existing keys are read in several short transactions. A key that changes meanwhile is left
   out, and arrives as a change before `ready`.
-In and out: read transactions and the time in, groups of events out.
+In and out: read transactions and the time in, groups of events out. The same code reads a node's
+file and the stores of the simulator.
 """
 
 from __future__ import annotations
@@ -41,6 +43,9 @@ from kvp2p.core.transaction.pull_and_snapshot_sender import is_in_log, written_r
 from kvp2p.core.transaction.store_port import ReadTransaction
 from kvp2p.store.reads.listing import is_hidden
 from kvp2p.store.tables.layout import expiry_key
+
+# The text for a watcher without a position. If it returns with this text, it starts over.
+NO_POSITION: Final = "0"
 
 
 class Watch:
@@ -139,23 +144,11 @@ class Watch:
         self._listed_upto = None
 
 
-# --- The position of a watcher: which changes it has seen. Every node understands it.
-#
-# Decides: the text of a position, and whether a store still has all changes after a position.
-# Keeps true: a position belongs to one namespace and prefix. With others, the watcher starts over.
-# In and out: a `Position` in, text out, and the reverse. The text is base64url of these bytes:
-#
-#     checksum 4 ‖ length 1 ‖ `expired_upto` without its last bytes 0xff ‖ version 20 ‖
-#     `awaited` 20, unless it is zero
-
-# The text for a watcher without a position. If it returns with this text, it starts over.
-NO_POSITION: Final = "0"
-
-
 class Position(NamedTuple):
     """The watcher has seen the log up to `version`, and all expiries up to `expired_upto`.
 
-    `expired_upto` is a key of the expiry index, which is the same on every node.
+    `expired_upto` is a key of the expiry index, which is the same on every node. So every node
+    understands a position.
 
     `awaited` is a later write that has replaced a row which the watcher got as `skipped`, or
     VERSION_ZERO. In a log without that write, the watcher would never get the value of this key.
@@ -193,7 +186,13 @@ def is_left_behind(txn: ReadTransaction, version: Version) -> bool:
 
 
 def encode_position(position: Position | None, namespace: NamespaceId, prefix: bytes) -> str:
-    """Return the text of a position."""
+    """Return the text of a position: base64url of these bytes.
+
+        checksum 4 ‖ length 1 ‖ `expired_upto` without its last bytes 0xff ‖ version 20 ‖
+        `awaited` 20, unless it is zero
+
+    A position belongs to one namespace and prefix. With others, the watcher starts over.
+    """
     if position is None:
         return NO_POSITION
     expired_upto = position.expired_upto.rstrip(b"\xff")
@@ -225,19 +224,6 @@ def decode_position(text: str, namespace: NamespaceId, prefix: bytes) -> Positio
     expired_upto = body[1 : 1 + body[0]].ljust(EXPIRY_KEY_BYTES, b"\xff")
     awaited = Version(versions[VERSION_BYTES:] or VERSION_ZERO)
     return Position(Version(versions[:VERSION_BYTES]), expired_upto, awaited)
-
-
-# --- Reads the changes of keys after a position: writes from the log, expiries from their index.
-#
-# Decides: the order of changes, and which event each one becomes.
-# Keeps true
-# * Each write is reported once. If the store lacks its row, it is reported as `skipped`.
-# * Only the store is read, and never the tail. So each reported write is committed [I5].
-# * I3. A large value is reported when readers see it. Later changes wait for it.
-# * I7. An expired value is never reported with its content.
-# * I9. One call reads a limited number of positions and bytes.
-# In and out: read transactions and the time in, groups of events out. The same code reads a node's
-# file and the stores of the simulator.
 
 
 class EventKind(StrEnum):
@@ -287,7 +273,13 @@ class StopReason(Enum):
 
 
 class ChangeReader:
-    """Reads the changes of the keys that `wants` accepts.
+    """Reads the changes of the keys that `wants` accepts, from the log and the expiry index.
+
+    * Each write is reported once. If the store lacks its row, it is reported as `skipped`.
+    * Only the store is read, and never the tail. So each reported write is committed [I5].
+    * I3. A large value is reported when readers see it. Later changes wait for it.
+    * I7. An expired value is never reported with its content.
+    * I9. One call reads a limited number of positions and bytes.
 
     If a value lacks chunks, `must_wait` is called with its key. The reader passes over the value if
     the result is False. `progress` says why the last call of `read` has ended. One call reads up

@@ -59,12 +59,6 @@ from kvp2p.core.errors import StoreCorrupt
 from kvp2p.core.ids import ID_BYTES, VERSION_BYTES, NamespaceId, Version
 from kvp2p.core.transaction.store_port import ChunkState, NamespaceTotals, PendingRow
 
-# --- The tables of a store, and the operations that LMDB and the memory store both offer on them.
-#
-# Keeps true: a scan returns keys in ascending byte order, from one consistent state.
-# In and out: keys of 1 to 511 bytes (the limit of LMDB), values below 4 GiB. The layout above
-# defines their contents.
-
 ROWS: Final = "rows"
 LONG_KEYS: Final = "long_keys"
 TAIL: Final = "tail"
@@ -84,52 +78,6 @@ TABLE_NAMES: Final = (
 )
 
 TABLE_KEY_BYTES_MAX: Final = 511
-
-
-class ReadableTables(Protocol):
-    """The tables of a store in one transaction."""
-
-    def get(self, table: str, key: bytes) -> bytes | None:
-        """Return the value of a key, or None."""
-        ...
-
-    def get_many(self, table: str, keys: Sequence[bytes]) -> dict[bytes, bytes]:
-        """Return the values of all keys that exist. This is faster than several calls of `get`."""
-        ...
-
-    def scan(
-        self, table: str, start: bytes = b"", *, after: bool = False
-    ) -> Iterator[tuple[bytes, bytes]]:
-        """Iterate over (key, value) from the key `start` on. With `after`, leave out `start`
-        itself.
-
-        The table must not change during the iteration.
-        """
-        ...
-
-    def count(self, table: str) -> int:
-        """Return the number of keys in a table."""
-        ...
-
-
-class WritableTables(ReadableTables, Protocol):
-    """The tables of a store in a write transaction. Reads see the changes of the transaction."""
-
-    def put(self, table: str, key: bytes, value: bytes) -> None:
-        """Set the value of a key."""
-        ...
-
-    def put_many(self, table: str, items: Sequence[tuple[bytes, bytes]]) -> None:
-        """Set the values of several keys. This is faster than several calls of `put`."""
-        ...
-
-    def delete(self, table: str, key: bytes) -> None:
-        """Remove a key if it exists."""
-        ...
-
-
-# --- The layout of a store: the key and the value of every entry in its tables.
-
 MARKER_BYTES: Final = TABLE_KEY_BYTES_MAX
 LONG_KEY_BYTES_MIN: Final = MARKER_BYTES - ID_BYTES  # 495
 HASH_BYTES = 16
@@ -140,6 +88,44 @@ _ENTRY_POSITION = struct.Struct(">QH")
 _ENTRY_ROW = struct.Struct(">16sHI")
 CONTENT_MARK = b"c"
 STATE_MARK = b"r"
+
+
+class ReadableTables(Protocol):
+    """The tables of a store in one transaction, as LMDB and the memory store both offer them.
+
+    Keys have 1 to 511 bytes (the limit of LMDB), and values are below 4 GiB. A scan returns keys in
+    ascending byte order, from one consistent state.
+    """
+
+    def get(self, table: str, key: bytes) -> bytes | None:
+        """Return the value of a key, or None."""
+
+    def get_many(self, table: str, keys: Sequence[bytes]) -> dict[bytes, bytes]:
+        """Return the values of all keys that exist. This is faster than several calls of `get`."""
+
+    def scan(
+        self, table: str, start: bytes = b"", *, after: bool = False
+    ) -> Iterator[tuple[bytes, bytes]]:
+        """Iterate over (key, value) from the key `start` on. With `after`, leave out `start`.
+
+        The table must not change during the iteration.
+        """
+
+    def count(self, table: str) -> int:
+        """Return the number of keys in a table."""
+
+
+class WritableTables(ReadableTables, Protocol):
+    """The tables of a store in a write transaction. Reads see the changes of the transaction."""
+
+    def put(self, table: str, key: bytes, value: bytes) -> None:
+        """Set the value of a key."""
+
+    def put_many(self, table: str, items: Sequence[tuple[bytes, bytes]]) -> None:
+        """Set the values of several keys. This is faster than several calls of `put`."""
+
+    def delete(self, table: str, key: bytes) -> None:
+        """Remove a key if it exists."""
 
 
 def short_hash(data: bytes) -> bytes:

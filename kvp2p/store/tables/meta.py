@@ -13,24 +13,12 @@ from dataclasses import asdict, dataclass
 from typing import Any, Final, Generic, TypeVar
 
 from kvp2p import __version__
+from kvp2p.core import ids
 from kvp2p.core.data.admission import Credentials, decode_credentials, encode_credentials
 from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.messages import Member
 from kvp2p.core.errors import RemoteProtocolError, StoreFormatError
-from kvp2p.core.ids import (
-    DISK_BYTES,
-    EPOCH_BYTES,
-    FIRST_DISK,
-    ID_BYTES,
-    VERSION_BYTES,
-    VERSION_ZERO,
-    AccountId,
-    ClusterId,
-    DiskId,
-    EpochId,
-    NodeId,
-    Version,
-)
+from kvp2p.core.ids import VERSION_BYTES, VERSION_ZERO, DiskId, NodeId, Version
 from kvp2p.core.transaction.store_port import Identity, Purged, TermVote
 from kvp2p.store.tables.history import HistoryTotals
 
@@ -97,24 +85,24 @@ def _encode_identity(identity: Identity) -> bytes:
 def _decode_identity(raw: bytes) -> Identity:
     fields = json.loads(raw)
     return Identity(
-        ClusterId(bytes.fromhex(fields["cluster"])),
-        AccountId(bytes.fromhex(fields["account"])),
+        ids.ClusterId(bytes.fromhex(fields["cluster"])),
+        ids.AccountId(bytes.fromhex(fields["account"])),
         NodeId(bytes.fromhex(fields["node"])),
         str(fields["name"]),
     )
 
 
 def _decode_term_vote(raw: bytes) -> TermVote:
-    if len(raw) not in (4, 4 + ID_BYTES):
+    if len(raw) not in (4, 4 + ids.ID_BYTES):
         raise ValueError(f"a term with a vote cannot have {len(raw)} bytes")
     return TermVote(int.from_bytes(raw[:4], "big"), NodeId(raw[4:]) or None)
 
 
 def _decode_epoch(raw: bytes) -> Epoch:
-    if len(raw) % VERSION_BYTES != EPOCH_BYTES:
+    if len(raw) % VERSION_BYTES != ids.EPOCH_BYTES:
         raise ValueError(f"an epoch cannot have {len(raw)} bytes")
-    forks = (raw[at : at + VERSION_BYTES] for at in range(EPOCH_BYTES, len(raw), VERSION_BYTES))
-    return Epoch(EpochId(raw[:EPOCH_BYTES]), tuple(map(Version, forks)))
+    forks = (raw[at : at + VERSION_BYTES] for at in range(ids.EPOCH_BYTES, len(raw), VERSION_BYTES))
+    return Epoch(ids.EpochId(raw[: ids.EPOCH_BYTES]), tuple(map(Version, forks)))
 
 
 def _encode_members(members: tuple[Member, ...]) -> bytes:
@@ -128,14 +116,6 @@ def _decode_members(raw: bytes) -> tuple[Member, ...]:
     )
 
 
-def _encode_flag(flag: bool) -> bytes:
-    return b"\x01" if flag else b"\x00"
-
-
-def _decode_flag(raw: bytes) -> bool:
-    return raw == b"\x01"
-
-
 def _decode_version(raw: bytes) -> Version:
     if len(raw) != VERSION_BYTES:
         raise ValueError(f"a version has {len(raw)} bytes, not {VERSION_BYTES}")
@@ -143,8 +123,8 @@ def _decode_version(raw: bytes) -> Version:
 
 
 def _decode_disk(raw: bytes) -> DiskId:
-    if len(raw) != DISK_BYTES:
-        raise ValueError(f"the id of a disk has {len(raw)} bytes, not {DISK_BYTES}")
+    if len(raw) != ids.DISK_BYTES:
+        raise ValueError(f"the id of a disk has {len(raw)} bytes, not {ids.DISK_BYTES}")
     return DiskId(raw)
 
 
@@ -175,7 +155,9 @@ HISTORY_TOTALS: Final[Field[HistoryTotals]] = Field(
     lambda raw: HistoryTotals(int.from_bytes(raw[:8], "big"), int.from_bytes(raw[8:], "big")),
     HistoryTotals(),
 )
-BOOTSTRAPPED: Final[Field[bool]] = Field(b"bootstrapped", _encode_flag, _decode_flag, False)
+BOOTSTRAPPED: Final[Field[bool]] = Field(
+    b"bootstrapped", lambda flag: bytes([flag]), lambda raw: raw == b"\x01", False
+)
 CLOCK_OFFSET: Final[Field[int]] = Field(
     b"clock_offset_ms",
     lambda offset_ms: offset_ms.to_bytes(8, "big", signed=True),
@@ -188,7 +170,7 @@ TERM_VOTE: Final[Field[TermVote]] = Field(
     _decode_term_vote,
     TermVote(),
 )
-DISK: Final[Field[DiskId]] = Field(b"disk", bytes, _decode_disk, FIRST_DISK)
+DISK: Final[Field[DiskId]] = Field(b"disk", bytes, _decode_disk, ids.FIRST_DISK)
 MEMBERS: Final[Field[tuple[Member, ...]]] = Field(b"members", _encode_members, _decode_members, ())
 CREDENTIALS: Final[Field[Credentials | None]] = Field(
     SECRET_PREFIX + b"credentials",

@@ -27,13 +27,13 @@ from kvp2p.core.transaction.batches import AppendBatch, ApplyBatch, SnapshotBatc
 from kvp2p.core.transaction.judge import WriteGroup, judge
 from kvp2p.core.transaction.pull_and_snapshot_sender import serve
 from kvp2p.core.transaction.store_port import Identity
-from kvp2p.core.wire.mesh_decoder import unpack
 from kvp2p.core.wire.mesh_encoder import encode_message, pack
 from kvp2p.server.gateway.request.port_rules import DataPortRules
 from kvp2p.server.unix_socket.messages import LocalDecoder, SubmitWrite, encode_local
 from scripts.programs.fuzz.fake_node import FakeNode
 from scripts.programs.fuzz.http_target import AUTH, exchange, start_gateway
 from scripts.simulator.memory_store import MemoryStore
+from scripts.simulator.network import unpack
 
 _PACKAGE: Final = str(Path(kvp2p.__file__).parent)
 _FEW, _MANY = 20, 60

@@ -27,7 +27,7 @@ from kvp2p.core.ids import SYSTEM_NAMESPACE
 from kvp2p.net.tls.contexts import client_port_context
 from kvp2p.server.audit.audit_log import AuditLog
 from kvp2p.server.audit.settings import AuditSettings
-from kvp2p.server.config import HttpSettings
+from kvp2p.server.config import NodeConfig
 from kvp2p.server.gateway.connection.connection import Connection
 from kvp2p.server.gateway.request.exchange import Exchange
 from kvp2p.server.gateway.request.headers import HeaderFields
@@ -37,7 +37,7 @@ from kvp2p.server.http.port_certificate import PortCertificate
 from kvp2p.server.tokens.token_limits import SharedRates
 from kvp2p.store.reads.replica import Replica
 from scripts.programs.fuzz.fake_node import FakeNode
-from tests.server.gateway.rig import ADMIN, API_URL, DATA_URL, Writer, make_store
+from tests.server.gateway.rig import ADMIN, Writer, make_store
 
 ANSWER_SECONDS_MAX: Final = 20  # long enough for a loaded machine
 _BODILESS: Final = (100, 204, 304)
@@ -141,18 +141,10 @@ def audit_log() -> AuditLog:
 
 def start_gateway(nursery: trio.Nursery, node: FakeNode) -> Gateway:
     """Run a gateway without listeners on the store of `replica`."""
+    config = NodeConfig(directory=Path.cwd(), gateways=1)  # a gateway does not use the directory
+    certificate = PortCertificate(client_port_context(), config.http, replica())
     gateway = Gateway(
-        nursery,
-        [],
-        replica(),
-        node,
-        HttpSettings(),
-        PortCertificate(client_port_context(), HttpSettings(), replica()),
-        DATA_URL,
-        API_URL,
-        audit=audit_log(),
-        api_port=8788,
-        rates=SharedRates(),
+        nursery, config, [], {}, replica(), node, certificate, audit_log(), SharedRates()
     )
     gateway.start()
     return gateway

@@ -63,7 +63,6 @@ from kvp2p.core.transaction.apply import apply_batch, mark_restored, summarize, 
 from kvp2p.core.transaction.judge import judge
 from kvp2p.core.transaction.pull_and_snapshot_sender import serve
 from kvp2p.core.transaction.store_port import Identity, TermVote
-from kvp2p.core.wire.mesh_decoder import unpack
 from kvp2p.core.wire.mesh_encoder import encode_message, pack
 from kvp2p.server.unix_socket.messages import (
     AwaitVersion,
@@ -80,6 +79,7 @@ from kvp2p.store.checks.consistency import StoreCheck
 from scripts.programs.fuzz.container_limits import find_overlong
 from scripts.programs.fuzz.message_floods import flood
 from scripts.simulator.memory_store import MemoryStore
+from scripts.simulator.network import unpack
 
 MS: Final = 1_000_000
 EPOCH_MS: Final = 1_790_000_000_000

@@ -19,7 +19,6 @@ from kvp2p.core.data.messages import Message
 from kvp2p.core.data.operations import Acknowledge
 from kvp2p.core.errors import LocalProtocolError, RemoteProtocolError
 from kvp2p.core.machine.election.voting import Role
-from kvp2p.core.wire.mesh_decoder import unpack
 from kvp2p.core.wire.mesh_encoder import encode_message, pack
 from kvp2p.server.unix_socket.messages import (
     AwaitVersion,
@@ -33,6 +32,7 @@ from scripts.programs.fuzz.message_floods import KINDS
 from scripts.programs.fuzz.random_messages import MessageGenerator
 from scripts.programs.fuzz.random_values import CONTENTS, PEERS
 from scripts.programs.fuzz.replica_harness import Failure, ReplicaHarness, Step, peer_id
+from scripts.simulator.network import unpack
 
 STEPS_MAX = 240
 # The share of floods (many messages of one kind) among the steps. It is small, because a flood

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from kvp2p.core.data.entry import STATE_HASH_MASK, Kind, row_kind, row_state_hash
+from kvp2p.core.data.entry import STATE_HASH_MASK, is_tombstone, row_state_hash
 from kvp2p.core.ids import SYSTEM_NAMESPACE
 from kvp2p.core.transaction.apply import apply_batch
 from kvp2p.core.transaction.batches import ApplyBatch, Batch, BatchResult, NodeStateBatch
@@ -82,11 +82,7 @@ class TombstonesLost(Host):
             seed = state_hash_seed(txn)
             for namespace, key, row in list(txn.all_rows()):
                 totals = txn.totals(namespace)
-                if (
-                    row_kind(row) != Kind.TOMBSTONE
-                    or namespace == SYSTEM_NAMESPACE
-                    or totals is None
-                ):
+                if not is_tombstone(row) or namespace == SYSTEM_NAMESPACE or totals is None:
                     continue
                 state_hash = (
                     totals.state_hash - row_state_hash(namespace, key, row, seed)

@@ -1,6 +1,6 @@
 """Rows: their kind, and which of two rows of a key stays."""
 
-from kvp2p.core.data.entry import Kind, encode_row, join_rows, row_kind
+from kvp2p.core.data.entry import Kind, encode_row, join_rows
 from kvp2p.core.ids import FIRST_EPOCH, Stamp, make_version
 
 OLDER, NEWER = (
@@ -10,7 +10,7 @@ OLDER, NEWER = (
 
 
 def test_row_has_the_kind_that_was_encoded() -> None:
-    assert row_kind(OLDER) == Kind.VALUE
+    assert OLDER[0] == Kind.VALUE
 
 
 def test_row_with_the_greater_version_stays() -> None:

@@ -22,10 +22,8 @@ from kvp2p.core.data.entry import (
     join_rows,
     row_checksum_holds,
     row_expires_at,
-    row_kind,
     row_version,
 )
-from kvp2p.core.data.hybrid_clock import next_stamp, stamp_wall_ms
 from kvp2p.core.data.operations import (
     OPERATION_OVERHEAD_BYTES,
     CreateNamespace,
@@ -36,7 +34,7 @@ from kvp2p.core.data.operations import (
     operation_bytes,
 )
 from kvp2p.core.errors import ConfigError, RemoteProtocolError
-from kvp2p.core.ids import Version, version_stamp
+from kvp2p.core.ids import Version, next_stamp, stamp_wall_ms, version_stamp
 from kvp2p.core.limits import (
     KEY_BYTES_MAX,
     METADATA_BYTES_MAX,
@@ -104,7 +102,7 @@ def test_encoded_row_is_valid_and_is_decoded_again(key: bytes, row: bytes) -> No
         encode_row(entry.kind, entry.value, entry.metadata, entry.expires_at, entry.version) == row
     )
     assert entry.expires_at == row_expires_at(row)
-    assert entry.kind == row_kind(row)
+    assert entry.kind == row[0]
     assert (is_tombstone(row), is_value(row)) == (
         entry.kind == Kind.TOMBSTONE,
         entry.kind == Kind.VALUE,

@@ -59,7 +59,7 @@ def join_each(joiner: RowJoiner, rows: list[KeyedRow]) -> None:
 def content(store: MemoryStore) -> dict[str, list[tuple[bytes, bytes]]]:
     """Return all tables, without the queue of the history, whose order may differ."""
     with store.read() as txn:
-        tables = {name: list(txn._tables.scan(name)) for name in TABLE_NAMES}
+        tables = {name: list(txn.tables.scan(name)) for name in TABLE_NAMES}
     tables[HISTORY] = [entry for entry in tables[HISTORY] if entry[0].startswith(b"r")]
     tables[META] = [entry for entry in tables[META] if entry[0] != b"history"]
     return tables

@@ -47,7 +47,6 @@ from kvp2p.core.data.operations import (
 )
 from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.ids import AccountId, NodeId, Stamp
-from kvp2p.core.wire.mesh_decoder import unpack
 from kvp2p.core.wire.mesh_encoder import encode_message, pack
 from kvp2p.core.wire.mesh_format import Ping
 from kvp2p.core.wire.operation_codec import decode_operations, encode_operations
@@ -72,6 +71,7 @@ from kvp2p.server.unix_socket.messages import (
     SubmitWrite,
     encode_local,
 )
+from scripts.simulator.network import unpack
 from tests.core.wire.examples import CHUNK, DISK, EPOCH, NAMESPACE, ROW, VERSION, at
 
 ACCOUNT = AccountId(b"a" * 16)

@@ -63,10 +63,11 @@ from kvp2p.core.limits import (
 from kvp2p.core.transaction.apply import write_alone
 from kvp2p.core.transaction.judge import WriteGroup, judge
 from kvp2p.core.transaction.store_port import Identity
-from kvp2p.core.wire.mesh_decoder import unpack, unpack_link
+from kvp2p.core.wire.mesh_decoder import unpack_link
 from kvp2p.core.wire.mesh_encoder import encode_message, pack
 from kvp2p.core.wire.mesh_format import Credit, LinkMessage, Ping, Pong
 from scripts.simulator.memory_store import MemoryStore
+from scripts.simulator.network import unpack
 from tests.core.wire.examples import CHUNK, DISK, NAMESPACE, NEXT_NAMESPACE, ROW, VERSION, at
 from tests.core.wire.strategies import link_messages, messages
 

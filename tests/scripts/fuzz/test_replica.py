@@ -7,10 +7,10 @@ import pytest
 from kvp2p.core.data.messages import Digest, Vote
 from kvp2p.core.ids import FIRST_DISK
 from kvp2p.core.machine.replica import ReplicaMachine
-from kvp2p.core.wire.mesh_decoder import unpack
 from kvp2p.core.wire.mesh_encoder import encode_message, pack
 from scripts.programs.fuzz.replica_harness import ReplicaHarness
 from scripts.programs.fuzz.replica_target import dump, load, run_case, run_seed, shorten_case
+from scripts.simulator.network import unpack
 
 CORPUS = Path(__file__).parent / "corpus" / "replica"
 HEAD = {"seed": 1, "members": [0]}

@@ -12,6 +12,7 @@ from scripts.simulator.checkers import check
 from scripts.simulator.chunked_uploads import CHUNK_BYTES
 from scripts.simulator.host import Host
 from scripts.simulator.planted_bugs.forwarding_bugs import DeadlineFromArrival
+from scripts.simulator.store_inspection import chunk_states
 from tests.scripts.simulator.simulated_cluster import NAMESPACE, SYNC_MS, SimulatedCluster
 
 
@@ -306,7 +307,7 @@ def test_restarted_replica_pulls_only_the_missing_chunks() -> None:
     replica.crash(1.0, 5)
     assert sim.cluster.read(replica, NAMESPACE, b"k").content == before
     with replica.disk.store.read() as txn:
-        missing = sum(not state.is_stored for _, state, _ in txn.chunk_states())
+        missing = sum(not state.is_stored for _, state, _ in chunk_states(txn))
     assert 0 < missing <= 11
     replica.start()
     sim.until(sim.cluster.has_all_chunks)

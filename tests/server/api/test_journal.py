@@ -17,10 +17,16 @@ from kvp2p.core.data.entry import (
     encode_chunk_list,
     encode_row,
 )
-from kvp2p.core.data.hybrid_clock import first_stamp_at
 from kvp2p.core.data.log_entry import KeyedRow
 from kvp2p.core.data.operations import CreateNamespace, Delete, DeleteNamespace, Put, refused
-from kvp2p.core.ids import SYSTEM_NAMESPACE, EpochId, NamespaceId, Stamp, make_version
+from kvp2p.core.ids import (
+    SYSTEM_NAMESPACE,
+    EpochId,
+    NamespaceId,
+    Stamp,
+    first_stamp_at,
+    make_version,
+)
 from kvp2p.server.unix_socket.messages import LocalOutcome, SubmitWrite
 from tests.server.api.test_api_port import NAMESPACE, Served, serving_api
 

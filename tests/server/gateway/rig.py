@@ -19,7 +19,6 @@ from typing import Any, Self
 import trio
 
 from kvp2p.core.data.entry import ChunkId, ChunkList, chunk_id, encode_chunk_list
-from kvp2p.core.data.hybrid_clock import next_stamp
 from kvp2p.core.data.operations import CreateNamespace, Delete, Ending, Operation, Outcome, Put
 from kvp2p.core.data.system_rows import Permission, Token, encode_token, hash_token, token_key
 from kvp2p.core.ids import (
@@ -32,6 +31,7 @@ from kvp2p.core.ids import (
     Stamp,
     Version,
     make_version,
+    next_stamp,
 )
 from kvp2p.core.limits import CHUNK_BYTES
 from kvp2p.core.transaction.apply import apply_batch, write_alone
@@ -41,7 +41,7 @@ from kvp2p.net.clocks import MONOTONIC_CLOCK, MonotonicClock
 from kvp2p.net.tls.contexts import client_port_context
 from kvp2p.server.audit.audit_log import AuditLog
 from kvp2p.server.audit.settings import AuditSettings
-from kvp2p.server.config import HttpSettings
+from kvp2p.server.config import HttpSettings, NodeConfig
 from kvp2p.server.gateway.server import Gateway
 from kvp2p.server.http.port_certificate import PortCertificate
 from kvp2p.server.listeners import open_listener, open_unix_listener
@@ -133,7 +133,7 @@ class Writer:
         """Return the ids of all chunks in the store."""
         with self.store.read() as txn:
             return {
-                ChunkId(place[:-1]) for place, _ in txn._tables.scan(CHUNKS) if place[-1:] == b"c"
+                ChunkId(place[:-1]) for place, _ in txn.tables.scan(CHUNKS) if place[-1:] == b"c"
             }
 
     def add_token(
@@ -467,6 +467,9 @@ async def rig(
 ) -> AsyncIterator[Rig]:
     """Run a gateway during a `with` block."""
     settings = settings or HttpSettings()
+    config = NodeConfig(
+        directory=directory, gateways=1, ready_lag_ms_max=ready_lag_ms_max, http=settings
+    )
     log = AuditLog(audit or AuditSettings(), directory, "n1")
     writer = _open_store(directory, bootstrapped=bootstrapped, populated=populated)
     with writer.store, Replica(directory) as replica:
@@ -479,21 +482,15 @@ async def rig(
             namespace_socket = str(directory / "words.sock")
             gateway = Gateway(
                 nursery,
+                config,
                 [listener],
+                {open_unix_listener(namespace_socket, backlog=64, mode=0o600): TITLE},
                 replica,
                 port,
-                settings,
                 PortCertificate(client_port_context(), settings, replica),
-                DATA_URL,
-                API_URL,
-                ready_lag_ms_max,
-                clock=clock,
-                namespace_listeners={
-                    open_unix_listener(namespace_socket, backlog=64, mode=0o600): TITLE
-                },
-                audit=log,
-                api_port=8788,
-                rates=rates or SharedRates(),
+                log,
+                rates or SharedRates(),
+                clock,
             )
             await nursery.start(port.run)
             gateway.start()

@@ -40,6 +40,7 @@ from kvp2p.core.transaction.store_port import Identity
 from kvp2p.server.node.replica_driver import ReplicaDriver
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.write_transaction import StoreWriteTransaction
+from scripts.simulator.store_inspection import chunk_states
 from tests.waiting import until
 
 ACCOUNT = AccountId(b"a" * 16)
@@ -417,4 +418,4 @@ def large_value(store: LmdbStore, key: bytes) -> bytes | None:
 def chunks_kept(store: LmdbStore) -> int:
     """Return how many chunks a store knows, including those whose contents are missing."""
     with store.read() as txn:
-        return sum(1 for _ in txn.chunk_states())
+        return sum(1 for _ in chunk_states(txn))

@@ -34,11 +34,11 @@ from kvp2p.core.transaction.system_state import voters_of
 from kvp2p.server.supervisor.backup import MANIFEST_BYTES, make_backup
 from kvp2p.server.supervisor.data_directory import Created, create_cluster
 from kvp2p.server.supervisor.restore import open_backup, restore_backup
-from kvp2p.store.checks.scrub import check_store
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.reads.replica import Replica
 from kvp2p.store.tables.layout import TAIL
 from tests.store.batches import NAMESPACES, append, draw_batches, write
+from tests.store.whole_check import check_store
 
 SPACE = NamespaceId(b"1" * 16)
 BLOCK = 512

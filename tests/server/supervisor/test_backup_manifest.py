@@ -47,7 +47,7 @@ def test_error_names_a_missing_field(name: str) -> None:
     document = VALID.document()
     del document[name]
     message = refusal(json.dumps(document).encode())
-    assert f"({name} " in message
+    assert f"missing required field `{name}`" in message
     assert message.startswith("FILE is not a kvp2p backup, or it is damaged")
     assert message.endswith("Use another backup")
 
@@ -58,7 +58,7 @@ def test_error_names_a_missing_field(name: str) -> None:
 @pytest.mark.parametrize("name", FIELDS)
 def test_error_names_an_invalid_field(name: str, value: object) -> None:
     message = refusal(changed(**{name: value}))
-    assert f"({name} " in message or (name == "files" and "(the files " in message)
+    assert f"at `$.{name}" in message or (name == "files" and "(the files " in message)
     assert message.isprintable()
     assert len(message) < 500
 
@@ -69,17 +69,17 @@ FILES = VALID.document()["files"]
 @pytest.mark.parametrize(
     ("files", "message"),
     [
-        ({**FILES, "kvp2p.toml": None}, "kvp2p.toml must be an object"),
-        ({**FILES, "kvp2p.toml": {"bytes": 1}}, "blake2b is missing"),
-        ({**FILES, "kvp2p.toml": {"blake2b": "1a" * 32}}, "bytes is missing"),
+        ({**FILES, "kvp2p.toml": None}, "Expected `object`, got `null` - at `$.files[...]`"),
+        ({**FILES, "kvp2p.toml": {"bytes": 1}}, "missing required field `blake2b`"),
+        ({**FILES, "kvp2p.toml": {"blake2b": "1a" * 32}}, "missing required field `bytes`"),
         (
             {**FILES, "store.mdb": {"bytes": "1", "blake2b": "1a" * 32}},
-            "bytes is '1'; it must be a number from 0",
+            "Expected `int`, got `str` - at `$.files[...].bytes`",
         ),
-        ({**FILES, "store.mdb": {"bytes": 1, "blake2b": "1A" * 32}}, "blake2b is '1A1A"),
+        ({**FILES, "store.mdb": {"bytes": 1, "blake2b": "1A" * 32}}, "at `$.files[...].blake2b`"),
         (
             {**FILES, "store.mdb": {"bytes": 1, "blake2b": "1a" * 31}},
-            "it must be 64 lower-case hex digits",
+            "matching regex '^[0-9a-f]{64}",
         ),
         ({**FILES, "../outside": FILES["kvp2p.toml"]}, "'../outside'; a backup has kvp2p.toml"),
         (

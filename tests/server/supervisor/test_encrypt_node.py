@@ -21,12 +21,12 @@ from kvp2p.server.supervisor.data_directory import create_cluster
 from kvp2p.server.supervisor.encrypt_node import Encrypted, encrypt_node, write_setting
 from kvp2p.server.supervisor.restore import restore_backup
 from kvp2p.server.supervisor.startup_checks import lock_directory
-from kvp2p.store.checks.scrub import check_store
 from kvp2p.store.encryption import master_key, whole_store
 from kvp2p.store.encryption.whole_store import encryption_state, key_ring
 from kvp2p.store.lmdb_store import LmdbStore
 from tests.server.supervisor.members import member_of
 from tests.store.batches import draw_batches
+from tests.store.whole_check import check_store
 
 
 def forget_keys() -> None:

@@ -3,7 +3,7 @@
 import socket
 from collections import deque
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, closing, contextmanager
 
 import pytest
 import trio
@@ -20,7 +20,7 @@ def connected() -> Iterator[tuple[UnixStream, deque[bytes], trio.SocketStream]]:
     near, far = socket.socketpair(socket.AF_UNIX)
     queue: deque[bytes] = deque()
     other = trio.SocketStream(trio.socket.from_stdlib_socket(far))
-    with far, UnixStream(near, lambda: queue.popleft() if queue else b"") as stream:
+    with far, closing(UnixStream(near, lambda: queue.popleft() if queue else b"")) as stream:
         yield stream, queue, other
 
 

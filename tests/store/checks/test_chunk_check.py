@@ -13,7 +13,6 @@ from kvp2p.core.ids import FIRST_DISK, EpochId, NamespaceId
 from kvp2p.core.transaction.batches import ChunkBatch, EpochBatch, JournalTrim
 from kvp2p.core.transaction.store_port import ChunkState
 from kvp2p.store.checks.consistency import StoreCheck
-from kvp2p.store.checks.scrub import check_store
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.tables.layout import (
     CHUNKS,
@@ -36,6 +35,7 @@ from tests.store.batches import (
     split,
     write,
 )
+from tests.store.whole_check import check_store
 
 SPACE = NAMESPACES[0]
 CHUNK_LIST, CONTENTS = split(VALUES[0])
@@ -66,27 +66,27 @@ def store(tmp_path: Path) -> Iterator[LmdbStore]:
 def put_state(
     writer: StoreWriteTransaction, chunk: ChunkId, references: int, *, is_stored: bool
 ) -> None:
-    writer._tables.put(
+    writer.tables.put(
         CHUNKS, chunk + STATE_MARK, encode_chunk_state(ChunkState(references, is_stored))
     )
 
 
 def put_unused(writer: StoreWriteTransaction, content: bytes) -> None:
-    writer._tables.put(CHUNKS, chunk_id(content) + CONTENT_MARK, content)
+    writer.tables.put(CHUNKS, chunk_id(content) + CONTENT_MARK, content)
     put_state(writer, chunk_id(content), 0, is_stored=True)
 
 
 DAMAGES: dict[str, tuple[Callable[[StoreWriteTransaction], object], Found]] = {
     "changed byte in a chunk": (
-        lambda writer: writer._tables.put(CHUNKS, FIRST + CONTENT_MARK, b"?" + CONTENTS[0][1][1:]),
+        lambda writer: writer.tables.put(CHUNKS, FIRST + CONTENT_MARK, b"?" + CONTENTS[0][1][1:]),
         [("chunk", SPACE, b"large")],
     ),
     "missing content of a chunk": (
-        lambda writer: writer._tables.delete(CHUNKS, FIRST + CONTENT_MARK),
+        lambda writer: writer.tables.delete(CHUNKS, FIRST + CONTENT_MARK),
         [("chunk_state", SPACE, b"large")],
     ),
     "missing state of a chunk": (
-        lambda writer: writer._tables.delete(CHUNKS, FIRST + STATE_MARK),
+        lambda writer: writer.tables.delete(CHUNKS, FIRST + STATE_MARK),
         [
             ("chunk_unknown", SPACE, b"large"),
             ("chunk_missing", SPACE, b"large"),
@@ -106,7 +106,7 @@ DAMAGES: dict[str, tuple[Callable[[StoreWriteTransaction], object], Found]] = {
         [("chunk_unused", None, None)],
     ),
     "row without chunks that is not pending": (
-        lambda writer: writer._tables.delete(PENDING, PENDING_AT),
+        lambda writer: writer.tables.delete(PENDING, PENDING_AT),
         [("chunk_missing", SPACE, b"waits too")],
     ),
     "pending entry without its row": (
@@ -119,11 +119,11 @@ DAMAGES: dict[str, tuple[Callable[[StoreWriteTransaction], object], Found]] = {
         ],
     ),
     "tombstone that is missing in its table": (
-        lambda writer: writer._tables.delete(TOMBSTONES, at(4)),
+        lambda writer: writer.tables.delete(TOMBSTONES, at(4)),
         [("grave_missing", SPACE, b"deleted")],
     ),
     "value in the table of tombstones": (
-        lambda writer: writer._tables.put(TOMBSTONES, at(3), SPACE + b"waits"),
+        lambda writer: writer.tables.put(TOMBSTONES, at(3), SPACE + b"waits"),
         [("grave_stale", SPACE, b"waits")],
     ),
 }
@@ -146,7 +146,7 @@ def test_check_includes_the_row_that_readers_see_while_chunks_are_missing(
     with store.write() as writer:
         raw = writer.tables.get(PENDING, at(6))
         assert raw is not None
-        writer._tables.put(PENDING, at(6), raw[:-1] + b"?")
+        writer.tables.put(PENDING, at(6), raw[:-1] + b"?")
     found = check_store(store.directory)
     assert (found[0].what, found[0].namespace, found[0].key) == ("row", SPACE, b"large")
     assert "that readers see" in found[0].message

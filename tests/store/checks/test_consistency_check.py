@@ -18,7 +18,6 @@ from kvp2p.core.transaction.pull_and_snapshot_sender import serve
 from kvp2p.core.transaction.row_join import state_hash_seed
 from kvp2p.core.transaction.store_port import NamespaceTotals
 from kvp2p.store.checks.consistency import Damage, StoreCheck
-from kvp2p.store.checks.scrub import check_store
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.tables.layout import (
     EXPIRY,
@@ -50,6 +49,7 @@ from tests.store.batches import (
     purge,
     write,
 )
+from tests.store.whole_check import check_store
 
 SPACE, GONE = NAMESPACES[:2]
 # The positions of these operations in the log are 1, 2, 3 and so on.
@@ -95,15 +95,15 @@ Damaging = Callable[[StoreWriteTransaction], object]
 
 DAMAGES: dict[str, tuple[Damaging, list[tuple[str, NamespaceId | None, bytes | None]]]] = {
     "changed bit in a value": (
-        lambda writer: writer._tables.put(ROWS, SPACE + b"plain", damaged(writer, b"plain")),
+        lambda writer: writer.tables.put(ROWS, SPACE + b"plain", damaged(writer, b"plain")),
         [("row", SPACE, b"plain")],
     ),
     "changed bit in a value with a long key": (
-        lambda writer: writer._tables.put(LONG_KEYS, long_key(SPACE + LONG), damaged(writer, LONG)),
+        lambda writer: writer.tables.put(LONG_KEYS, long_key(SPACE + LONG), damaged(writer, LONG)),
         [("row", SPACE, LONG)],
     ),
     "truncated row": (
-        lambda writer: writer._tables.put(ROWS, SPACE + b"plain", b"\x01"),
+        lambda writer: writer.tables.put(ROWS, SPACE + b"plain", b"\x01"),
         [
             ("row", SPACE, b"plain"),
             ("totals", SPACE, None),
@@ -111,11 +111,11 @@ DAMAGES: dict[str, tuple[Damaging, list[tuple[str, NamespaceId | None, bytes | N
         ],
     ),
     "missing row": (
-        lambda writer: writer._tables.delete(ROWS, SPACE + b"plain"),
+        lambda writer: writer.tables.delete(ROWS, SPACE + b"plain"),
         [("totals", SPACE, None), ("position_without_row", SPACE, b"plain")],
     ),
     "row with an older version": (
-        lambda writer: writer._tables.put(ROWS, SPACE + b"plain", row(1)),
+        lambda writer: writer.tables.put(ROWS, SPACE + b"plain", row(1)),
         [
             ("position_missing", SPACE, b"plain"),
             ("totals", SPACE, None),
@@ -123,15 +123,15 @@ DAMAGES: dict[str, tuple[Damaging, list[tuple[str, NamespaceId | None, bytes | N
         ],
     ),
     "row with a version beyond that of the store": (
-        lambda writer: writer._tables.put(ROWS, SPACE + b"plain", row(99)),
+        lambda writer: writer.tables.put(ROWS, SPACE + b"plain", row(99)),
         [("uncovered_row", SPACE, b"plain"), ("totals", SPACE, None)],
     ),
     "missing marker of a long key": (
-        lambda writer: writer._tables.delete(ROWS, (SPACE + LONG)[:511]),
+        lambda writer: writer.tables.delete(ROWS, (SPACE + LONG)[:511]),
         [("totals", SPACE, None)],
     ),
     "marker without a long key": (
-        lambda writer: writer._tables.delete(LONG_KEYS, long_key(SPACE + LONG)),
+        lambda writer: writer.tables.delete(LONG_KEYS, long_key(SPACE + LONG)),
         [
             ("marker_without_rows", SPACE, (SPACE + LONG)[16:511]),
             ("totals", SPACE, None),
@@ -139,23 +139,23 @@ DAMAGES: dict[str, tuple[Damaging, list[tuple[str, NamespaceId | None, bytes | N
         ],
     ),
     "missing expiry entry": (
-        lambda writer: writer._tables.delete(EXPIRY, expiry(b"expires")),
+        lambda writer: writer.tables.delete(EXPIRY, expiry(b"expires")),
         [("expiry_missing", SPACE, b"expires")],
     ),
     "expiry entry of a row that does not expire": (
-        lambda writer: writer._tables.put(EXPIRY, expiry(b"plain"), SPACE + b"plain"),
+        lambda writer: writer.tables.put(EXPIRY, expiry(b"plain"), SPACE + b"plain"),
         [("expiry_stale", SPACE, b"plain")],
     ),
     "expiry entry with a wrong time": (
-        lambda writer: writer._tables.put(EXPIRY, expiry(b"expires", 7), SPACE + b"expires"),
+        lambda writer: writer.tables.put(EXPIRY, expiry(b"expires", 7), SPACE + b"expires"),
         [("expiry_stale", SPACE, b"expires")],
     ),
     "missing position": (
-        lambda writer: writer._tables.delete(LOG, at(3)),
+        lambda writer: writer.tables.delete(LOG, at(3)),
         [("position_missing", SPACE, b"plain")],
     ),
     "position beyond that of the store": (
-        lambda writer: writer._tables.put(LOG, at(99), SPACE + b"plain"),
+        lambda writer: writer.tables.put(LOG, at(99), SPACE + b"plain"),
         [("uncovered_position", SPACE, b"plain")],
     ),
     "changed bit in a row of the journal": (
@@ -163,17 +163,17 @@ DAMAGES: dict[str, tuple[Damaging, list[tuple[str, NamespaceId | None, bytes | N
         [("journal", SPACE, b"plain")],
     ),
     "changed key in the journal": (
-        lambda writer: writer._tables.put(
+        lambda writer: writer.tables.put(
             JOURNAL, journal_key((SPACE, b"a", row(3))), encode_keyed_row(SPACE, b"b", row(3))
         ),
         [("journal", None, None)],
     ),
     "invalid entry of the tail": (
-        lambda writer: writer._tables.put(TAIL, at(9), bytes(50)),
+        lambda writer: writer.tables.put(TAIL, at(9), bytes(50)),
         [("tail", None, None)],
     ),
     "position with an unknown key": (
-        lambda writer: writer._tables.put(LOG, at(3), SPACE + b"nothing"),
+        lambda writer: writer.tables.put(LOG, at(3), SPACE + b"nothing"),
         [("position_missing", SPACE, b"plain"), ("position_without_row", SPACE, b"nothing")],
     ),
     "wrong totals": (
@@ -185,7 +185,7 @@ DAMAGES: dict[str, tuple[Damaging, list[tuple[str, NamespaceId | None, bytes | N
         [("totals", SPACE, None)],
     ),
     "totals without rows": (
-        lambda writer: writer._tables.put(
+        lambda writer: writer.tables.put(
             HASHES, NAMESPACES[2], encode_totals(NamespaceTotals(1, 1, 1))
         ),
         [("totals", NAMESPACES[2], None)],
@@ -195,7 +195,7 @@ DAMAGES: dict[str, tuple[Damaging, list[tuple[str, NamespaceId | None, bytes | N
         [("totals", GONE, None)],
     ),
     "invalid position of the store": (
-        lambda writer: writer._tables.put(META, POSITION.name, b"?"),
+        lambda writer: writer.tables.put(META, POSITION.name, b"?"),
         [("fact", None, None)],
     ),
 }

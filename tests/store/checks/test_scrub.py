@@ -50,7 +50,7 @@ def damage(store: LmdbStore, *numbers: int) -> None:
             full_key = SPACE + b"%04d" % number
             row = writer.tables.get(ROWS, full_key)
             assert row is not None
-            writer._tables.put(ROWS, full_key, row[:-1] + b"!")
+            writer.tables.put(ROWS, full_key, row[:-1] + b"!")
 
 
 def test_scrub_without_a_speed_limit_reads_the_store_without_pauses(store: LmdbStore) -> None:
@@ -102,7 +102,7 @@ def test_damage_is_reported_with_the_title_of_its_namespace(store: LmdbStore) ->
     with store.write() as writer:
         totals = writer.totals(SPACE)
         assert totals is not None
-        writer._tables.put(HASHES, b"Q" * 16, encode_totals(totals))
+        writer.tables.put(HASHES, b"Q" * 16, encode_totals(totals))
     done, found, _, _ = run_scrub(store)
     assert done.damaged == 3
     assert [(one.damage.what, one.title, one.damage.key) for one in found] == [
@@ -117,7 +117,7 @@ def test_scrub_reports_a_limited_number_of_damaged_places_and_counts_the_rest(
 ) -> None:
     with store.write() as writer:
         for number in range(SCRUB_DAMAGE_MAX + 7):
-            writer._tables.put(HASHES, number.to_bytes(16, "big"), bytes(31) + b"\x01")
+            writer.tables.put(HASHES, number.to_bytes(16, "big"), bytes(31) + b"\x01")
     done, found, _, _ = run_scrub(store)
     assert (len(found), done.damaged >= SCRUB_DAMAGE_MAX + 6) == (SCRUB_DAMAGE_MAX, True)
 

@@ -20,7 +20,6 @@ from kvp2p.core.data.log_entry import KeyedRow
 from kvp2p.core.errors import StoreCorrupt, StoreFormatError
 from kvp2p.core.ids import SYSTEM_NAMESPACE
 from kvp2p.core.transaction.apply import apply_batch
-from kvp2p.store.checks.scrub import check_store
 from kvp2p.store.encryption import data_keys, master_key, whole_store
 from kvp2p.store.encryption.data_keys import (
     RING_NAME,
@@ -57,6 +56,7 @@ from kvp2p.store.tables.layout import (
 )
 from kvp2p.store.tables.meta import Field, decode_field
 from tests.store.batches import IDENTITY, NAMESPACES, draw_batches
+from tests.store.whole_check import check_store
 
 SPACE = NAMESPACES[0]
 EXAMPLE = 5, 150  # a seed and a number of batches that leave several entries in each table
@@ -554,7 +554,7 @@ def test_any_value_is_decrypted_at_its_own_place_only(
     keys._data_keys = {0: bytes(32)}
     keys.begin_writing(0)
     encrypted = keys.encrypt(value, context)
-    assert len(encrypted) == len(value) + data_keys.ADDED_BYTES
+    assert len(encrypted) == len(value) + 8 + 12 + 16  # the value key, the nonce and the tag
     assert keys.decrypt(encrypted, context) == value
     if other != context:
         with pytest.raises(StoreCorrupt):

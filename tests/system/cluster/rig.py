@@ -44,6 +44,7 @@ from scripts.programs.cluster.start_nodes import restart_node, start_cluster, wa
 from scripts.programs.cluster.state_file import Node, State, read_state
 from scripts.programs.cluster_clients import config_for
 from scripts.programs.outcome_client import Acked, ClientConfig, OutcomeClient, open_client
+from scripts.simulator.store_inspection import chunk_states
 
 Arguments = ParamSpec("Arguments")
 Result = TypeVar("Result")
@@ -235,7 +236,7 @@ class Cluster:
                 keys=set(dict(txn.rows(replica.resolve(namespace)))),
                 tombstones=txn.tombstones,
                 log_positions=txn.log_positions,
-                chunks={chunk: content is not None for chunk, _, content in txn.chunk_states()},
+                chunks={chunk: content is not None for chunk, _, content in chunk_states(txn)},
                 staged=len(list(txn.staged())),
                 pending=len(list(txn.pending_rows())),
                 clock_offset_ms=txn.clock_offset_ms,

@@ -16,7 +16,6 @@ import pytest
 import trio
 
 from kvp2p.core.limits import CHUNK_BYTES
-from kvp2p.store.checks.scrub import check_store
 from scripts.programs.outcome_client import (
     Acked,
     ClientConfig,
@@ -24,6 +23,7 @@ from scripts.programs.outcome_client import (
     Unknown,
     WriteOutcome,
 )
+from tests.store.whole_check import check_store
 from tests.system.cluster.rig import SECONDS_MAX, Cluster, clients_of, in_thread, until, until_equal
 
 MIB = 1 << 20

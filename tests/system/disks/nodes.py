@@ -11,11 +11,11 @@ from typing import Any, NamedTuple
 from unittest import mock
 
 from kvp2p.store.checks.consistency import Damage
-from kvp2p.store.checks.scrub import check_store
 from scripts.programs.cluster.disk_fault import limit_disk, unlimit_disk
 from scripts.programs.cluster.signals import stop_cluster, stop_node
 from scripts.programs.cluster.start_nodes import restart_node, start_cluster
 from scripts.programs.cluster.state_file import read_state
+from tests.store.whole_check import check_store
 
 ROOT = Path(__file__).resolve().parents[3]
 RESERVE_BYTES = 32 * 1024 * 1024  # disk space that puts cannot use

@@ -110,9 +110,7 @@ class VoterChanges:
     def _wanted(self, current: VoterIds, near: dict[NodeId, DiskId]) -> VoterIds:
         """Return the voters that the cluster should have now."""
         settings, removed = self.shared.cluster_settings.voters, self.shared.removals
-        present = {
-            voter_id.node: voter_id.disk for voter_id in current if voter_id.node not in removed
-        }
+        present = {node: disk for node, disk in current if node not in removed}
         if isinstance(settings, tuple):
             named = [node for node in settings if node not in removed]
             is_known = all(node in near or node in present for node in named)
@@ -141,9 +139,8 @@ class VoterChanges:
         return nodes[: count - (count + 1) % 2]
 
     def _is_gone(self, node: NodeId) -> bool:
-        silent_ms = (
-            self.shared.now.uptime_ns - self._heard_ns.get(node, self.shared.now.uptime_ns)
-        ) // MS
+        now_ns = self.shared.now.uptime_ns
+        silent_ms = (now_ns - self._heard_ns.get(node, now_ns)) // MS
         return silent_ms > self.shared.cluster_settings.replace_after_s * 1_000
 
     def _write(self, *sets: VoterIds) -> None:

@@ -417,11 +417,8 @@ class Election:
     def on_handover_timeout(self) -> None:
         """Give up a handover. The leader goes on, unless it has already made way."""
         assert self._successor is not None, "the timer ends with the handover"
-        shared, late = (
-            self.shared,
-            f"{self.members.name_of(self._successor)} did not take over in time",
-        )
-        if self.leader is not None and shared.is_voter:
+        late = f"{self.members.name_of(self._successor)} did not take over in time"
+        if self.leader is not None and self.shared.is_voter:
             self._answer_move(refused("unavailable", late))
         else:
             self._answer_move(unknown(f"{late}, but may still do so. See `kvp2p status`"))

@@ -11,8 +11,7 @@ In and out: the garbage of the store in; `PurgeLimits` and `LogTrim` out.
 
 from __future__ import annotations
 
-from kvp2p.core.data.hybrid_clock import first_stamp_at
-from kvp2p.core.ids import version_stamp
+from kvp2p.core.ids import first_stamp_at, version_stamp
 from kvp2p.core.limits import LOG_TRIM_MAX, PURGE_ROWS_MAX
 from kvp2p.core.machine.election.voting import Election
 from kvp2p.core.machine.shared_state import MS, SharedState, Timer
@@ -69,19 +68,13 @@ class PurgeSchedule:
         limits = PurgeLimits(deleted_before, max(0, expired_ms // 1_000), PURGE_ROWS_MAX)
         oldest = garbage.oldest_tombstone
         has_old_tombstone = oldest is not None and version_stamp(oldest) < deleted_before
-        return (
-            limits
-            if has_old_tombstone or 0 < garbage.first_expiry_s <= limits.expired_by_s
-            else None
-        )
+        has_expired_row = 0 < garbage.first_expiry_s <= limits.expired_by_s
+        return limits if has_old_tombstone or has_expired_row else None
 
     def _trim(self) -> None:
         shared, settings, garbage = self.shared, self.shared.settings, self.shared.store.garbage
-        if (
-            self._is_trimming
-            or shared.is_stopping
-            or not (garbage.log_positions or garbage.history_bytes)
-        ):
+        has_garbage = garbage.log_positions or garbage.history_bytes
+        if self._is_trimming or shared.is_stopping or not has_garbage:
             return
         removable = shared.position
         for node in shared.other_voters:

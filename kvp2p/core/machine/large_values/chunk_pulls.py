@@ -1,6 +1,7 @@
 """Chunk pulls: fetch missing chunks from peers, for rows and for writes in progress.
 
-Decides: which peer is asked for a chunk, and when a second peer is asked.
+Decides: which peer is asked for a chunk, and when a second peer is asked. Pulled and uploaded
+chunks reach the store through one queue (`ChunkDiskQueue`).
 Keeps true
 * I9. At most CHUNK_PULLS_MAX chunks are pulled at a time for rows, and WRITE_CHUNK_PULLS_MAX from
   each peer for writes. So memory is limited, and the slow link of one node does not delay the
@@ -34,7 +35,7 @@ from itertools import islice
 
 from kvp2p.core.data.entry import ChunkId
 from kvp2p.core.data.messages import ChunkMissing, ChunkPart, ChunkPull
-from kvp2p.core.data.operations import Outcome, refused
+from kvp2p.core.data.operations import Outcome, not_applied
 from kvp2p.core.ids import NodeId, Version
 from kvp2p.core.limits import (
     CHUNK_BYTES,
@@ -150,10 +151,8 @@ class ChunkPulls:
             return
         slots = CHUNK_PULLS_BUSY_MAX if self._is_busy else CHUNK_PULLS_MAX
         for chunk in self.shared.pending.wanted:
-            if (
-                self._paused_slots + sum(not pull.is_for_write for pull in self._pulls.values())
-                >= slots
-            ):
+            for_rows = sum(not pull.is_for_write for pull in self._pulls.values())
+            if self._paused_slots + for_rows >= slots:
                 return
             self._start(chunk, is_for_write=False)
 
@@ -188,10 +187,9 @@ class ChunkPulls:
             for peer, digest in self.shared.digests()
             if digest.bootstrapped and self._may_ask(chunk, peer)
         ]
-        leaders = [peer for peer in sources if self.shared.leader == peer]
-        if leaders or not sources:
-            return leaders[0] if leaders else None
-        return self.shared.choose(sources)
+        if self.shared.leader in sources:
+            return self.shared.leader
+        return self.shared.choose(sources) if sources else None
 
     def _may_ask(self, chunk: ChunkId, peer: NodeId) -> bool:
         requests = self._requests.get(peer, {})
@@ -265,8 +263,8 @@ class ChunkPulls:
             return
         del requests[chunk]
         self._avoid(chunk, peer)
-        reason = "the node that forwarded the write lacks one of its chunks; nothing was applied"
-        self._end_waits(chunk, (peer,), reason)
+        reason = "the node that forwarded the write lacks one of its chunks"
+        self._end_waits(chunk, (peer,), not_applied("bad_request", reason))
         self._continue(chunk)
 
     def on_peer_down(self, peer: NodeId) -> None:
@@ -329,16 +327,12 @@ class ChunkPulls:
             del self._pulls[chunk]
             if result is ChunkResult.NO_ROOM:
                 self._wait_for_disk()
-                self._end_waits(
-                    chunk,
-                    self._staging_peers(chunk),
-                    "the leader's disk is full; nothing was applied",
-                    "disk_full",
-                )
+                refusal = not_applied("disk_full", "the leader's disk is full")
+                self._end_waits(chunk, self._staging_peers(chunk), refusal)
             else:
                 self.pulled += 1
                 self._pause_slot(pull)
-                self._end_waits(chunk, self._staging_peers(chunk))
+                self._end_waits(chunk, self._staging_peers(chunk), None)
 
         self.disk_queue.add(chunk, b"".join(pull.parts), ended)
         pull.parts.clear()
@@ -373,26 +367,21 @@ class ChunkPulls:
         self._drop(chunk)
         for peer in pull.senders:
             self._avoid(chunk, peer)
-        reason = (
-            "the content of one of the write's chunks does not match its id; nothing was applied"
-        )
-        self._end_waits(chunk, tuple(pull.senders), reason)
+        reason = "the content of one of the write's chunks does not match its id"
+        self._end_waits(chunk, tuple(pull.senders), not_applied("bad_request", reason))
 
-    def _end_waits(
-        self, chunk: ChunkId, peers: Sequence[NodeId], reason: str = "", code: str = "bad_request"
-    ) -> None:
+    def _end_waits(self, chunk: ChunkId, peers: Sequence[NodeId], refusal: Outcome | None) -> None:
         """Tell the writes that wait for a chunk from these peers that it is stored.
 
-        With a `reason`, the chunk is not available: refuse these writes instead.
+        With a `refusal`, the chunk is not available: refuse these writes instead.
         """
         for peer in peers:
             for write, ended in list(self._waits.get(peer, {}).get(chunk, {}).items()):
                 self._remove_wait(chunk, write, peer)
-                ended(chunk, refused(code, reason) if reason else None)
+                ended(chunk, refusal)
         self.on_pending()
 
     def check(self) -> None:
-        """Assert what must hold between two events."""
         for_writes = sum(pull.is_for_write for pull in self._pulls.values())
         assert for_writes <= WRITE_CHUNK_PULLS_MAX * PEERS_MAX, (
             "the limit of chunk pulls for writes holds"
@@ -418,14 +407,6 @@ class ChunkPulls:
             assert all(waits.values()), "chunks without waits are removed"
 
 
-# --- The fsync queue of chunks.
-#
-# Decides: when a chunk is sent to the store. Chunks go in the order of arrival, a few at a time.
-# Keeps true: I9. At most CHUNK_BYTES_UNSYNCED_MAX bytes of chunks are on their way to the disk, so
-# a small write does not wait long behind them. The callers limit how many bytes wait in the queue.
-# In and out: contents of chunks in; one `ChunkBatch` for each chunk out.
-
-
 class ChunkResult(Enum):
     """What the queue did with a chunk."""
 
@@ -445,7 +426,11 @@ class _Content:
 
 
 class ChunkDiskQueue:
-    """Chunks that are queued for fsync. Callers check `waiting_bytes` before they add more."""
+    """Chunks that are queued for fsync. They go in the order of arrival, each in its own batch.
+
+    At most CHUNK_BYTES_UNSYNCED_MAX bytes are on their way to the disk, so a small write does not
+    wait long behind them. Callers check `waiting_bytes` before they add more [I9].
+    """
 
     def __init__(self, shared: SharedState) -> None:
         self.shared = shared
@@ -497,14 +482,11 @@ class ChunkDiskQueue:
         def done(result: BatchResult) -> None:
             end(ChunkResult.INVALID if result.chunks_refused else ChunkResult.STORED)
 
-        def failed(_: str) -> None:
-            end(ChunkResult.NO_ROOM)
-
         stage = (content.chunk,) if content.stage else ()
-        self.shared.persist(ChunkBatch(stage, ((content.chunk, content.content),)), done, failed)
+        batch = ChunkBatch(stage, ((content.chunk, content.content),))
+        self.shared.persist(batch, done, lambda _: end(ChunkResult.NO_ROOM))
 
     def check(self) -> None:
-        """Assert what must hold between two events."""
         assert 0 <= self._bytes_to_disk <= CHUNK_BYTES_UNSYNCED_MAX, (
             "the limit of bytes in flight holds"
         )

@@ -1,11 +1,10 @@
-"""Large values: all parts of the machine that handle chunks.
+"""Large values: the uploads of local clients, and the writes that wait for their chunks.
 
-    uploads             chunks that local clients send
-    large_writes        writes whose values are in chunks, at the leader
-    staging             the chunks of one write, at the leader and at each voter
-    chunk_pulls         chunks from peers
-    chunk_disk_queue    chunks on their way to the disk
-    chunk_references    which chunks the tail, uploads and writes in progress need
+`LargeValues` holds all parts of the machine that handle chunks:
+
+    Uploads, LargeWrites         in this file
+    Stagings, ChunkReferences    `staging.py`: the chunks that writes, uploads and the tail need
+    ChunkPulls, ChunkDiskQueue   `chunk_pulls.py`: chunks from peers, and on their way to the disk
 
 What happens to chunks when rows change is decided in the store's transaction (`chunk_rows.py`).
 """
@@ -19,7 +18,7 @@ from typing import Final
 
 from kvp2p.core.data.entry import ChunkId
 from kvp2p.core.data.messages import ChunksStaged, ReleaseChunks, StageChunks
-from kvp2p.core.data.operations import Ending, Outcome, chunks_of, refused
+from kvp2p.core.data.operations import Ending, Outcome, chunks_of, not_applied, refused
 from kvp2p.core.data.voters import VoterId
 from kvp2p.core.ids import NodeId
 from kvp2p.core.limits import (
@@ -31,10 +30,27 @@ from kvp2p.core.limits import (
 )
 from kvp2p.core.machine.events import EndUpload, Reply, StageChunk
 from kvp2p.core.machine.large_values.chunk_pulls import ChunkDiskQueue, ChunkPulls, ChunkResult
-from kvp2p.core.machine.large_values.chunk_references import ChunkReferences
-from kvp2p.core.machine.large_values.staging import Staging, Stagings
+from kvp2p.core.machine.large_values.staging import ChunkReferences, Staging, Stagings
 from kvp2p.core.machine.shared_state import Deadlines, Peer, SharedState, Timer
 from kvp2p.core.machine.writes.write_queue import SubmittedWrite, WriteQueue
+
+_OUTCOMES = {
+    ChunkResult.STORED: Outcome(Ending.ACKED),
+    ChunkResult.INVALID: refused(
+        "bad_request", "the chunk's content does not match its id; it was not stored"
+    ),
+    ChunkResult.NO_ROOM: refused("disk_full", "this node's disk is full; the chunk was not stored"),
+    ChunkResult.CANCELLED: refused("bad_request", "the upload has ended; the chunk was not stored"),
+}
+_LATE_AT_LEADER: Final = refused(
+    "deadline_passed",
+    "the write's chunks did not reach the leader before its deadline; nothing was applied. "
+    "Over a slow line, send large values to the leader's own port",
+)
+_LATE_AT_VOTERS: Final = not_applied(
+    "deadline_passed",
+    "the write's chunks did not reach a majority of the voters before its deadline",
+)
 
 
 class LargeValues:
@@ -54,34 +70,21 @@ class LargeValues:
         self.stagings.on_peer_down(peer)
 
     def check(self) -> None:
-        """Assert what must hold between two events."""
         for part in (self.references, self._disk_queue, self.pulls, self.writes):
             part.check()
 
 
-# --- Uploads: large values that local clients send to this node, one chunk at a time.
-#
-# Decides: which chunks are accepted, and when they are released.
-# Keeps true
-# * I5. A chunk is acknowledged when it is durable here. The write that lists the chunks is sent
-#   only after that.
-# * I9. The number of uploads, their chunks and the bytes that are queued for fsync have limits.
-# * I4. An upload keeps its chunks only until it ends. After an acknowledged write, the row of the
-#   written value keeps the chunks.
-# In and out: StageChunk and EndUpload in; one Reply for each StageChunk out.
-
-_OUTCOMES = {
-    ChunkResult.STORED: Outcome(Ending.ACKED),
-    ChunkResult.INVALID: refused(
-        "bad_request", "the chunk's content does not match its id; it was not stored"
-    ),
-    ChunkResult.NO_ROOM: refused("disk_full", "this node's disk is full; the chunk was not stored"),
-    ChunkResult.CANCELLED: refused("bad_request", "the upload has ended; the chunk was not stored"),
-}
-
-
 class Uploads:
-    """The uploads in progress, by the number that the host has chosen for each."""
+    """Large values that local clients send to this node, one chunk at a time.
+
+    The host chooses a number for each upload. Each StageChunk gets one Reply.
+
+    * I5. A chunk is acknowledged when it is durable here. The write that lists the chunks is sent
+      only after that.
+    * I9. The number of uploads, their chunks and the bytes that are queued for fsync have limits.
+    * I4. An upload keeps its chunks only until it ends. After an acknowledged write, the row of the
+      written value keeps the chunks.
+    """
 
     def __init__(
         self, shared: SharedState, references: ChunkReferences, disk_queue: ChunkDiskQueue
@@ -142,33 +145,6 @@ class Uploads:
         return None
 
 
-# --- Large writes: a write with values in chunks waits until a majority has all its chunks.
-#
-# Decides: when a large write enters the leader's queue.
-# Keeps true
-# * Small writes do not wait for large ones: a voter appends an entry only when it has its chunks,
-#   and by then a majority has them, and those of all earlier entries.
-# * I10. A waiting write is dropped when its deadline passes, its link closes or this node stops
-#   leading. It is never applied later.
-# * I9. At most LARGE_WRITES_MAX writes wait, each with at most CHUNKS_PER_WRITE_MAX chunks.
-# In and out: writes and ChunksStaged in; StageChunks, ReleaseChunks and writes for the queue out.
-#
-# Small writes can overtake a large write that waits for its chunks. So a program that promises to
-# keep the order of writes must not send the next write before a large write has ended. The gateway
-# does so for each connection.
-
-_LATE_AT_LEADER: Final = refused(
-    "deadline_passed",
-    "the write's chunks did not reach the leader before its deadline; nothing was applied. "
-    "Over a slow line, send large values to the leader's own port",
-)
-_LATE_AT_VOTERS: Final = refused(
-    "deadline_passed",
-    "the write's chunks did not reach a majority of the voters before its deadline; nothing was "
-    "applied",
-)
-
-
 @dataclass(slots=True, eq=False)
 class _LargeWrite:
     number: int
@@ -180,7 +156,18 @@ class _LargeWrite:
 
 
 class LargeWrites:
-    """The large writes at this leader, from their arrival to their end."""
+    """Writes with values in chunks. Each enters the leader's queue when a majority has its chunks.
+
+    * Small writes do not wait for large ones: a voter appends an entry only when it has its chunks,
+      and by then a majority has them, and those of all earlier entries.
+    * I10. A waiting write is dropped when its deadline passes, its link closes or this node stops
+      leading. It is never applied later.
+    * I9. At most LARGE_WRITES_MAX writes wait, each with at most CHUNKS_PER_WRITE_MAX chunks.
+
+    Small writes can overtake a large write that waits for its chunks. So a program that promises to
+    keep the order of writes must not send the next write before a large write has ended. The
+    gateway does so for each connection.
+    """
 
     def __init__(self, shared: SharedState, stagings: Stagings) -> None:
         self.shared = shared
@@ -196,10 +183,9 @@ class LargeWrites:
         refusal = queue.no_room()
         if len(chunks) > CHUNKS_PER_WRITE_MAX:
             limit = f"the write has {len(chunks)} chunks; the limit is {CHUNKS_PER_WRITE_MAX}"
-            refusal = refused("bad_request", f"{limit}; nothing was applied")
+            refusal = not_applied("bad_request", limit)
         elif len(self._waiting) + len(self._queued) >= LARGE_WRITES_MAX:
-            reason = "too many large writes wait at the leader; nothing was applied"
-            refusal = refused("overloaded", reason)
+            refusal = not_applied("overloaded", "too many large writes wait at the leader")
         if refusal is not None:
             submitted.end(self.shared, refusal)
             return
@@ -225,8 +211,7 @@ class LargeWrites:
         for write in list(self._waiting.values()):
             submitted = write.submitted
             if write.queue.closed_reason:
-                reason = f"{write.queue.closed_reason}; nothing was applied"
-                self._refuse(write, refused("no_leader", reason))
+                self._refuse(write, not_applied("no_leader", write.queue.closed_reason))
             elif (
                 submitted.peer is not None
                 and shared.peers.get(submitted.peer) is not submitted.link
@@ -274,7 +259,6 @@ class LargeWrites:
                 self.shared.send(node, ReleaseChunks(write.number))
 
     def check(self) -> None:
-        """Assert what must hold between two events."""
         assert len(self._waiting) + len(self._queued) <= LARGE_WRITES_MAX, (
             "the limit of large writes holds"
         )

@@ -2,7 +2,8 @@
 
 The leader stages the chunks from the node that has the upload, and each voter from the leader.
 
-Decides: when all chunks of a write are stored, and which stagings a voter keeps for its leader.
+Decides: when all chunks of a write are stored, which stagings a voter keeps for its leader, and
+when a staged chunk is released. The store then frees its content, unless a row lists it.
 Keeps true
 * I4. Staged chunks are kept even if the only row that lists them is deleted meanwhile.
 * I9. A voter keeps a limited number of stagings, and only while the link of their leader lasts.
@@ -18,13 +19,83 @@ from itertools import count
 
 from kvp2p.core.data.entry import ChunkId
 from kvp2p.core.data.messages import ChunksStaged, ReleaseChunks, StageChunks
-from kvp2p.core.data.operations import Outcome, refused
+from kvp2p.core.data.operations import Outcome, not_applied, refused
 from kvp2p.core.ids import NodeId
-from kvp2p.core.limits import LARGE_WRITES_MAX
+from kvp2p.core.limits import CHUNK_REFERENCES_RELEASED_MAX, LARGE_WRITES_MAX
 from kvp2p.core.machine.large_values.chunk_pulls import ChunkPulls
-from kvp2p.core.machine.large_values.chunk_references import ChunkReferences
-from kvp2p.core.machine.shared_state import SharedState
+from kvp2p.core.machine.shared_state import SharedState, Timer
 from kvp2p.core.transaction.batches import BatchResult, ChunkBatch
+
+
+class ChunkReferences:
+    """Counts how many uploads, writes in progress and entries of the tail need each staged chunk.
+
+    * The store records only whether a chunk is staged. The counts are in memory. After a restart
+      only the tail is left, so all other staged chunks are released.
+    * Each upload or write stages all its chunks, even those that are staged already. Batches are
+      applied in order, so a release that is already on its way to the store cannot undo this.
+    * I9. Releases go out one batch at a time, with at most CHUNK_REFERENCES_RELEASED_MAX chunks. A
+      release may use the reserve of a full disk.
+    """
+
+    def __init__(self, shared: SharedState) -> None:
+        self.shared = shared
+        self._counts: dict[ChunkId, int] = {}
+        self._unused: dict[ChunkId, None] = {}
+        self._is_releasing = False
+
+    def start(self, staged: Iterable[ChunkId]) -> None:
+        """Release the chunks that were staged before this node started."""
+        self._unused.update(dict.fromkeys(staged))
+        self.release_unused()
+
+    def add(self, chunks: Iterable[ChunkId]) -> None:
+        """Count one more reference to each chunk. The caller stages the chunks in the store."""
+        for chunk in chunks:
+            self._counts[chunk] = self._counts.get(chunk, 0) + 1
+
+    def release(self, chunks: Iterable[ChunkId]) -> None:
+        """Remove one reference from each chunk. Release the chunks that have none left."""
+        for chunk in chunks:
+            count = self._counts[chunk] - 1
+            if count:
+                self._counts[chunk] = count
+            else:
+                del self._counts[chunk]
+                self._unused[chunk] = None
+        self.release_unused()
+
+    def release_unused(self) -> None:
+        """Release chunks without references. The timer RELEASE retries this on a full disk."""
+        if self._is_releasing:
+            return
+        released: list[ChunkId] = []
+        for chunk in list(self._unused):
+            if len(released) == CHUNK_REFERENCES_RELEASED_MAX:
+                break
+            del self._unused[chunk]
+            # Keep a chunk that is needed again. It is released when its new references end.
+            if chunk not in self._counts:
+                released.append(chunk)
+        if not released:
+            return
+        self._is_releasing = True
+
+        def done(_: BatchResult) -> None:
+            self._is_releasing = False
+            self.release_unused()
+
+        def failed(_: str) -> None:
+            self._is_releasing = False
+            self._unused.update(dict.fromkeys(released))
+            self.shared.set_timer(Timer.RELEASE, self.shared.settings.digest_idle_ms)
+
+        self.shared.persist(ChunkBatch(release=tuple(released)), done, failed)
+
+    def check(self) -> None:
+        assert all(count > 0 for count in self._counts.values()), (
+            "chunks without references are removed"
+        )
 
 
 @dataclass(slots=True, eq=False)
@@ -91,8 +162,8 @@ class Stagings:
             staging.is_complete = True
             staging.done(None)
         elif source is None:
-            reason = f"{len(missing)} chunks of the write are missing here; nothing was applied"
-            self._fail(staging, refused("bad_request", reason))
+            reason = f"{len(missing)} chunks of the write are missing here"
+            self._fail(staging, not_applied("bad_request", reason))
         else:
             staging.missing = dict.fromkeys(missing)
             for chunk in missing:
@@ -119,7 +190,7 @@ class Stagings:
         for staging in lost:
             staging.missing.clear()
         for staging in lost:
-            self._fail(staging, refused("unavailable", "a link has closed; nothing was applied"))
+            self._fail(staging, not_applied("unavailable", "a link has closed"))
         for key in [key for key in self._requested if key[0] == peer]:
             self.end(self._requested.pop(key))
 

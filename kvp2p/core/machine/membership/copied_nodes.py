@@ -28,11 +28,7 @@ class CopiedNodes:
     """The current reports about copied nodes."""
 
     def __init__(
-        self,
-        shared: SharedState,
-        members: Membership,
-        election: Election,
-        readiness: Readiness,
+        self, shared: SharedState, members: Membership, election: Election, readiness: Readiness
     ) -> None:
         self.shared = shared
         self.members = members

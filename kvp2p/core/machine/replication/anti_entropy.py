@@ -2,7 +2,8 @@
 
 Decides: when a gap is pulled, from which peer, and when only a snapshot can close it.
 Keeps true: I9. One pull or one snapshot is in progress at a time.
-In and out: digests, committed entries and PullEnd in; Pull out. `log.py` applies the entries.
+In and out: digests, committed entries and PullEnd in; Pull and this node's digests out. `log.py`
+applies the entries.
 Source: Demers et al., *Epidemic Algorithms* (1987). Digests announce new entries, like the "I have"
 messages of Plumtree (Leitao et al. 2007). One position stands for all of them.
 """
@@ -141,21 +142,16 @@ class AntiEntropy:
         self.shared.drop_timer(Timer.PULL)
 
     def check(self) -> None:
-        """Assert what must hold between two events."""
         assert self._pull is None or self._pull.peer in self.shared.peers, "a pull has its link"
         self.snapshot.check()
 
 
-# --- Digests: what this node tells its peers about itself.
-#
-# Decides: when peers get a digest. All peers get one every `digest_busy_ms` while data changes, and
-# every `digest_idle_ms` otherwise. They get one at once when the term or the leader changes.
-# Keeps true: I5. The positions of a digest are durable.
-# In and out: the state of the machine in; `Digest` messages out.
-
-
 class DigestSender:
-    """Sends this node's digests."""
+    """Tells the peers the state of this node. The positions of a digest are durable [I5].
+
+    All peers get a digest every `digest_busy_ms` while data changes, and every `digest_idle_ms`
+    otherwise. They get one at once when the term or the leader changes.
+    """
 
     def __init__(self, shared: SharedState, election: Election, clock_offset_ms: int) -> None:
         self.shared = shared

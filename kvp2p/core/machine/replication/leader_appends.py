@@ -20,7 +20,6 @@ from dataclasses import dataclass
 from typing import Final
 
 from kvp2p.core.data.entry import Kind, encode_row
-from kvp2p.core.data.hybrid_clock import next_stamp
 from kvp2p.core.data.log_entry import KeyedRow, LogEntry, entry_of
 from kvp2p.core.data.messages import Ack, Append, Heartbeat
 from kvp2p.core.data.system_rows import VOTERS_KEY
@@ -32,6 +31,7 @@ from kvp2p.core.ids import (
     Stamp,
     Version,
     make_version,
+    next_stamp,
     version_term,
 )
 from kvp2p.core.machine.replication.log import Ended, Log

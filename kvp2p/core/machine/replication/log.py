@@ -20,9 +20,9 @@ from kvp2p.core.data.system_rows import VOTERS_KEY
 from kvp2p.core.data.voters import Voters
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, Version
 from kvp2p.core.limits import BATCH_BYTES_MIN, PERSIST_BYTES_IN_FLIGHT_MAX
-from kvp2p.core.machine.large_values.chunk_references import ChunkReferences
+from kvp2p.core.machine.large_values.staging import ChunkReferences
 from kvp2p.core.machine.shared_state import SharedState, Timer
-from kvp2p.core.transaction.batches import AppendBatch, ApplyBatch, BatchResult
+from kvp2p.core.transaction.batches import AppendBatch, ApplyBatch
 from kvp2p.core.transaction.system_state import voters_in
 
 # Called when a batch has ended: with "" if it is durable, else with the reason.
@@ -121,10 +121,7 @@ class Log:
             ended(failure)
             self.on_store_changed()
 
-        def done(_: BatchResult) -> None:
-            end("")
-
-        self.shared.persist(ApplyBatch(tuple(entries), may_use_reserve), done, end)
+        self.shared.persist(ApplyBatch(tuple(entries), may_use_reserve), lambda _: end(""), end)
 
     def _pause_if_full(self, failure: str) -> None:
         if failure:
@@ -187,7 +184,6 @@ class Log:
             self.shared.set_voters(newest)
 
     def check(self) -> None:
-        """Assert what must hold between two events."""
         after = self.tail.position
         for entry in self.tail.entries:
             assert entry.continues(after), "the tail has no gap"

@@ -13,9 +13,8 @@ In and out: digests and positions in; results for `status` and `/readyz`, and lo
 
 from __future__ import annotations
 
-from kvp2p.core.data.hybrid_clock import stamp_wall_ms
 from kvp2p.core.data.messages import Digest
-from kvp2p.core.ids import VERSION_ZERO, NodeId, Version, version_stamp
+from kvp2p.core.ids import VERSION_ZERO, NodeId, Version, stamp_wall_ms, version_stamp
 from kvp2p.core.limits import STAMP_AHEAD_WARNING_MS
 from kvp2p.core.machine.membership.peer_selection import Membership
 from kvp2p.core.machine.shared_state import MS, SharedState
@@ -142,9 +141,7 @@ class Readiness:
         now_ns = self.shared.now.mono_ns
         if self.shared.leads or self.shared.decides_alone:
             return now_ns
-        oldest_ns = now_ns
-        if self._behind_since_ns is not None:
-            oldest_ns = self._behind_since_ns
+        oldest_ns = now_ns if self._behind_since_ns is None else self._behind_since_ns
         if self.shared.leader not in self.shared.peers:
             oldest_ns = min(oldest_ns, self._leader_heard_ns)
         return oldest_ns
@@ -179,9 +176,5 @@ class Readiness:
         if is_skewed != self._is_skewed:
             self._is_skewed = is_skewed
             kind = "clock_skewed" if is_skewed else "clock_skew_over"
-            shared.notice(
-                kind,
-                "warning" if is_skewed else "info",
-                skew_ms=skew_ms,
-                limit_ms=shared.settings.skew_alarm_ms,
-            )
+            level = "warning" if is_skewed else "info"
+            shared.notice(kind, level, skew_ms=skew_ms, limit_ms=shared.settings.skew_alarm_ms)

@@ -159,7 +159,6 @@ class SnapshotTransfer:
         self.shared.persist(batch, lambda _: end(""), end)
 
     def check(self) -> None:
-        """Assert what must hold between two events."""
         assert self._current is None or self._current.peer in self.shared.peers, (
             "a snapshot comes from a connected peer"
         )

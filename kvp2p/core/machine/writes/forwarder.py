@@ -1,6 +1,7 @@
 """Forwarding: a follower sends the writes and linearizable reads of its clients to the leader.
 
-Decides: which writes are sent, which wait for a leader, and which are refused.
+Decides: which writes are sent, which wait for a leader, and which are refused. Also how long a
+reply is held until this replica shows the write (`HeldReplies`).
 Keeps true
 * I9. The number of unanswered writes has a limit.
 * I10. A write is sent again only after a refusal that applied nothing. Without an answer, its
@@ -24,6 +25,7 @@ from kvp2p.core.data.operations import (
     Operation,
     Outcome,
     chunked_value_bytes,
+    not_applied,
     refused,
     unknown,
     write_bytes,
@@ -41,6 +43,9 @@ from kvp2p.core.machine.events import Reply, Write
 from kvp2p.core.machine.shared_state import MS, Deadlines, SharedState, Timer
 
 _MIB = 1024 * 1024
+_NOT_CAUGHT_UP: Final = refused(
+    "not_caught_up", "this node does not show all writes up to the requested version yet"
+)
 
 
 class _Forwarded(NamedTuple):
@@ -236,23 +241,7 @@ class Forwarder:
             self.submit(write)
 
     def _refuse(self, request: int, code: str, reason: str) -> None:
-        self.shared.emit(Reply(request, refused(code, f"{reason}; nothing was applied")))
-
-
-# --- Held replies: some clients get their reply only when this replica shows a write.
-#
-# Decides: when a held reply is sent, and when a waiting reader may go on.
-# Keeps true
-# * I3. A write is reported as visible only when readers of this replica see it.
-# * I9. Every waiting request has a deadline, and at most HELD_REPLIES_MAX requests wait.
-# In and out: requests that wait for a version in; one Reply to each request out.
-#
-# A writer waits only for its own keys, so the large value of another client does not delay it. A
-# reader may read any key, so it waits until all writes up to its version are visible.
-
-_NOT_CAUGHT_UP: Final = refused(
-    "not_caught_up", "this node does not show all writes up to the requested version yet"
-)
+        self.shared.emit(Reply(request, not_applied(code, reason)))
 
 
 class _Held(NamedTuple):
@@ -265,7 +254,14 @@ class _Held(NamedTuple):
 
 
 class HeldReplies:
-    """The waiting requests."""
+    """Requests that get their reply only when this replica shows a write.
+
+    * I3. A write is reported as visible only when readers of this replica see it.
+    * I9. Every waiting request has a deadline, and at most HELD_REPLIES_MAX requests wait.
+
+    A writer waits only for its own keys, so the large value of another client does not delay it. A
+    reader may read any key, so it waits until all writes up to its version are visible.
+    """
 
     def __init__(self, shared: SharedState) -> None:
         self.shared = shared

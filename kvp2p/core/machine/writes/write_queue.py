@@ -19,7 +19,6 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple
 
-from kvp2p.core.data.hybrid_clock import stamp_wall_ms
 from kvp2p.core.data.log_entry import Tail
 from kvp2p.core.data.messages import Forward, ForwardOutcome
 from kvp2p.core.data.operations import (
@@ -28,12 +27,13 @@ from kvp2p.core.data.operations import (
     Operation,
     Outcome,
     Tokens,
+    not_applied,
     refused,
     unknown,
     write_bytes,
 )
 from kvp2p.core.fast_dataclass import fast_dataclass
-from kvp2p.core.ids import NodeId, Version, version_stamp
+from kvp2p.core.ids import NodeId, Version, stamp_wall_ms, version_stamp
 from kvp2p.core.limits import (
     GROUP_BYTES_MAX,
     GROUP_OPS_MAX,
@@ -48,9 +48,7 @@ from kvp2p.core.machine.shared_state import Peer, SharedState
 from kvp2p.core.transaction.batches import PurgeLimits
 from kvp2p.core.transaction.judge import WriteGroup
 
-_LATE: Final = refused(
-    "deadline_passed", "the write's deadline passed at the leader; nothing was applied"
-)
+_LATE: Final = not_applied("deadline_passed", "the write's deadline passed at the leader")
 _VOTERS_FULL: Final = refused(
     "disk_full",
     "too many voters have a full disk; nothing was applied. Delete something to free space",
@@ -131,11 +129,10 @@ class WriteQueue:
         """Add a write to the queue, or refuse it."""
         shared = self.shared
         if self._count >= WRITE_QUEUE_MAX or self._bytes + write.bytes_used > WRITE_QUEUE_BYTES_MAX:
-            reason = "the leader's queue of writes is full; nothing was applied"
-            write.end(shared, refused("overloaded", reason))
+            write.end(shared, not_applied("overloaded", "the leader's queue of writes is full"))
         elif self._needs_all(write) and shared.lacks_voter():
             reason = "the write needs all voters, but the leader cannot reach one"
-            write.end(shared, refused("unavailable", f"{reason}; nothing was applied"))
+            write.end(shared, not_applied("unavailable", reason))
         else:
             self._queue.append(write)
             self._count += 1
@@ -148,7 +145,7 @@ class WriteQueue:
             return None  # it finds out by trying
         if self.shared.decides_alone or reason:
             why = f" ({reason})" if reason else ""
-            return refused("disk_full", f"the leader's disk is full{why}; nothing was applied")
+            return not_applied("disk_full", f"the leader's disk is full{why}")
         return None if self.replication.has_majority_room() else _VOTERS_FULL
 
     def _needs_all(self, write: SubmittedWrite) -> bool:
@@ -295,7 +292,7 @@ class WriteQueue:
     def close(self, reason: str) -> None:
         """Refuse the queued writes. Those that are judged still get their outcomes."""
         self.closed_reason, self.purge = reason, None
-        self._drop_queued(lambda _: True, refused("no_leader", f"{reason}; nothing was applied"))
+        self._drop_queued(lambda _: True, not_applied("no_leader", reason))
 
     def end_all(self, reason: str) -> None:
         """End all writes, because this node no longer leads."""
@@ -320,9 +317,9 @@ class WriteQueue:
 
     def _give_up(self, waiting: Iterable[_Waiting], reason: str) -> None:
         may_be_applied = unknown(f"{reason}; the write may be applied")
-        not_applied = refused("no_leader", f"{reason}; nothing was applied")
+        refusal = not_applied("no_leader", reason)
         for one in waiting:
-            self._end(one.write, may_be_applied if one.has_rows else not_applied)
+            self._end(one.write, may_be_applied if one.has_rows else refusal)
 
 
 def _has_rows(write: SubmittedWrite, outcome: Outcome, before: Version) -> bool:

@@ -3,7 +3,6 @@
 Decides: which names are valid, and the id of a new account. Several accounts may have the same
 name.
 Keeps true: an account is never deleted, because namespaces and tokens refer to it.
-In and out: requests of an admin of the cluster in, JSON out. Writes are sent to the node process.
 `server/api/cloudflare/accounts.py` uses the functions of this module, too.
 """
 
@@ -15,23 +14,17 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from kvp2p.client.admin_documents import AccountInfo, AccountList
+from kvp2p.core.data import system_rows
 from kvp2p.core.data.entry import ROW_HEAD_BYTES, is_value
-from kvp2p.core.data.operations import Condition, Ending, Put
-from kvp2p.core.data.system_rows import (
-    ACCOUNT_PREFIX,
-    Account,
-    Permission,
-    account_key,
-    decode_account,
-    encode_account,
-)
+from kvp2p.core.data.operations import Condition, Put
+from kvp2p.core.data.system_rows import Account, Permission
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import ID_BYTES, SYSTEM_NAMESPACE, AccountId
 from kvp2p.core.limits import ACCOUNT_NAME_CHARS_MAX, ACCOUNTS_MAX
 from kvp2p.core.transaction.store_port import system_rows_under
 from kvp2p.server.api.admin.permissions import ClusterPermissions
 from kvp2p.server.api.guard import guarded, submit_write
-from kvp2p.server.api.json_responses import json_response, outcome_response, read_object
+from kvp2p.server.api.json_responses import json_response, parse_name, read_object, require_acked
 from kvp2p.server.unix_socket.node_client import NodeClient
 from kvp2p.store.reads.replica import View
 
@@ -50,15 +43,12 @@ class AdminAccounts:
         return json_response(AccountList(accounts=[_info(one) for one in accounts]))
 
     async def create(self, request: Request) -> Response:
-        """Create an account."""
         self._permissions.require(request, Permission.ADMIN)  # check before reading the body
         fields = await read_object(request)
         with self._permissions.view(request, Permission.ADMIN) as (view, _):
             account = new_account(view, fields.get("name"))
         guarded(request).subject = account.account.hex()
-        outcome = await submit_write(request, self._node, [account_creation(account)])
-        if outcome.ending is not Ending.ACKED:
-            return outcome_response(outcome)
+        require_acked(await submit_write(request, self._node, [account_creation(account)]))
         return json_response(_info(account), 201)
 
 
@@ -69,8 +59,8 @@ def _info(account: Account) -> AccountInfo:
 def all_accounts(view: View) -> list[Account]:
     """Return all accounts, ordered by id."""
     return [
-        decode_account(key, bytes(row[ROW_HEAD_BYTES:]))
-        for key, row in system_rows_under(view.transaction, ACCOUNT_PREFIX)
+        system_rows.decode_account(key, bytes(row[ROW_HEAD_BYTES:]))
+        for key, row in system_rows_under(view.transaction, system_rows.ACCOUNT_PREFIX)
         if is_value(row)
     ]
 
@@ -80,16 +70,7 @@ def new_account(view: View, name: object) -> Account:
 
     Raises RequestError if the name is invalid or there are too many accounts.
     """
-    if (
-        not isinstance(name, str)
-        or not 1 <= len(name) <= ACCOUNT_NAME_CHARS_MAX
-        or not name.isprintable()
-    ):
-        raise RequestError(
-            "bad_request",
-            f"name must be 1 to {ACCOUNT_NAME_CHARS_MAX} printable characters",
-            ACCOUNT_NAME_CHARS_MAX,
-        )
+    name = parse_name(name, ACCOUNT_NAME_CHARS_MAX)
     if len(all_accounts(view)) >= ACCOUNTS_MAX:
         raise RequestError(
             "bad_request",
@@ -101,5 +82,5 @@ def new_account(view: View, name: object) -> Account:
 
 def account_creation(account: Account) -> Put:
     """Return the write that creates an account."""
-    key, value = account_key(account.account), encode_account(account.name)
+    key, value = system_rows.account_key(account.account), system_rows.encode_account(account.name)
     return Put(SYSTEM_NAMESPACE, key, value, condition=Condition.ABSENT)

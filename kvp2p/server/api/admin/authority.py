@@ -7,7 +7,6 @@ Keeps true:
 * The private key of the authority never leaves the cluster.
 * A rotation needs no restart: each node issues its next certificate as soon as it has received the
   new authority, and certificates of the old one stay valid until then.
-In and out: requests of an admin of the cluster in, JSON out. Writes are sent to the node process.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ from kvp2p.core.data.admission import (
     join_token_creation,
 )
 from kvp2p.core.data.entry import ROW_HEAD_BYTES, is_value, row_version
-from kvp2p.core.data.operations import Condition, Ending, Put
+from kvp2p.core.data.operations import Condition, Put
 from kvp2p.core.data.system_rows import Permission
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, Version
@@ -37,7 +36,7 @@ from kvp2p.core.transaction.system_state import removed_members_of, voters_of
 from kvp2p.net.joining import SECRET_BYTES, JoinToken, fingerprint_of
 from kvp2p.server.api.admin.permissions import ClusterPermissions
 from kvp2p.server.api.guard import submit_write
-from kvp2p.server.api.json_responses import json_response, outcome_response
+from kvp2p.server.api.json_responses import json_response, require_acked
 from kvp2p.server.unix_socket.node_client import NodeClient
 from kvp2p.store.reads.replica import View
 
@@ -58,9 +57,7 @@ class AdminAuthority:
             url = next(one.mesh_url for one in transaction.members if one.node == me)
         secret = secrets.token_bytes(SECRET_BYTES)
         token = JoinToken(url.rpartition("://")[2], fingerprint_of(authority.certificate), secret)
-        outcome = await submit_write(request, self._node, [join_token_creation(secret)])
-        if outcome.ending is not Ending.ACKED:
-            return outcome_response(outcome)
+        require_acked(await submit_write(request, self._node, [join_token_creation(secret)]))
         expires_at = int(time.time()) + JOIN_TOKEN_SECONDS
         return json_response(NewJoinToken(join_token=token.text, expires_at=expires_at), 201)
 
@@ -99,9 +96,7 @@ class AdminAuthority:
             condition=Condition.VERSION_IS,
             if_version=version,
         )
-        outcome = await submit_write(request, self._node, [put])
-        if outcome.ending is not Ending.ACKED:
-            return outcome_response(outcome)
+        require_acked(await submit_write(request, self._node, [put]))
         return json_response(_info(successor))
 
 

@@ -4,7 +4,6 @@ Decides: which changes are rejected before anything is written.
 Keeps true: a change of the settings, and the removal of a member, is a write to the system
 namespace. It reaches every node like any other write. Admin commands about the leader go to the
 node process, which knows whether they are possible.
-In and out: requests of an admin of the cluster in, JSON out.
 """
 
 from __future__ import annotations
@@ -19,6 +18,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from kvp2p.client.admin_documents import LeaderInfo, ListedMember, SettingsInfo
+from kvp2p.core.data import system_rows
 from kvp2p.core.data.admission import admitted_key, admitted_with
 from kvp2p.core.data.entry import row_value_at, row_version
 from kvp2p.core.data.messages import Member
@@ -26,22 +26,11 @@ from kvp2p.core.data.operations import (
     ACKNOWLEDGE_NAMES,
     Acknowledge,
     Condition,
-    Ending,
     Operation,
     Outcome,
     Put,
 )
-from kvp2p.core.data.system_rows import (
-    LEADER_KEY,
-    SETTINGS_KEY,
-    ClusterSettings,
-    Permission,
-    decode_leader,
-    encode_removed,
-    encode_settings,
-    removed_key,
-    settings_as_json,
-)
+from kvp2p.core.data.system_rows import SETTINGS_KEY, ClusterSettings, Permission
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import ID_BYTES, SYSTEM_NAMESPACE, NodeId, version_term
 from kvp2p.core.limits import VOTERS_MAX, WRITE_DEADLINE_MS
@@ -49,12 +38,7 @@ from kvp2p.core.transaction.store_port import ReadTransaction
 from kvp2p.core.transaction.system_state import settings_of
 from kvp2p.server.api.admin.permissions import ClusterPermissions
 from kvp2p.server.api.guard import guarded, submit_write
-from kvp2p.server.api.json_responses import (
-    begin_write,
-    json_response,
-    outcome_response,
-    read_object,
-)
+from kvp2p.server.api.json_responses import begin_write, json_response, read_object, require_acked
 from kvp2p.server.unix_socket.messages import LocalForceLeader, LocalMoveLeader, LocalRejoin
 from kvp2p.server.unix_socket.node_client import AdminCommand, NodeClient
 from kvp2p.store.reads.replica import View
@@ -72,7 +56,6 @@ class AdminCluster:
     # --- members
 
     async def members(self, request: Request) -> Response:  # async is required by Endpoints
-        """Return the members of the cluster."""
         with self._permissions.view(request, Permission.ADMIN) as (view, _):
             return json_response({"members": listed_members(view.transaction)})
 
@@ -123,10 +106,9 @@ class AdminCluster:
     # --- settings
 
     async def settings(self, request: Request) -> Response:  # async is required by Endpoints
-        """Return the settings of the cluster."""
         with self._permissions.view(request, Permission.ADMIN) as (view, _):
             settings = settings_of(view.transaction)
-        return json_response(SettingsInfo(**settings_as_json(settings)))
+        return json_response(SettingsInfo(**system_rows.settings_as_json(settings)))
 
     async def change_settings(self, request: Request) -> Response:
         """Change the settings that the request contains, and return all of them."""
@@ -137,9 +119,8 @@ class AdminCluster:
         if outcome.code == "precondition_failed":  # this node lacked the latest settings
             await self._node.read_index()
             settings, outcome = await self._change_settings(request, fields)
-        if outcome.ending is not Ending.ACKED:
-            return outcome_response(outcome)
-        return json_response(SettingsInfo(**settings_as_json(settings)))
+        require_acked(outcome)
+        return json_response(SettingsInfo(**system_rows.settings_as_json(settings)))
 
     async def _change_settings(
         self, request: Request, fields: Mapping[str, object]
@@ -153,7 +134,7 @@ class AdminCluster:
         put = Put(
             SYSTEM_NAMESPACE,
             SETTINGS_KEY,
-            encode_settings(settings),
+            system_rows.encode_settings(settings),
             condition=Condition.ABSENT if row is None else Condition.VERSION_IS,
             if_version=None if row is None else row_version(row),
         )
@@ -180,10 +161,9 @@ class AdminCluster:
 
 
 def empty_response(outcome: Outcome) -> Response:
-    """Return status 204 for an acknowledged write or admin command, or else the error."""
-    if outcome.ending is Ending.ACKED:
-        return Response(status_code=204)
-    return outcome_response(outcome)
+    """Return status 204. Raises RequestError unless the outcome is *acked*."""
+    require_acked(outcome)
+    return Response(status_code=204)
 
 
 def parse_settings(
@@ -262,7 +242,11 @@ def _removal(view: View, node: NodeId) -> Operation:
             f"leader choose: kvp2p leader voters {len(wanted)}",
         )
     removed_ms = time.time_ns() // 1_000_000
-    return Put(SYSTEM_NAMESPACE, removed_key(node), encode_removed(name, removed_ms))
+    return Put(
+        SYSTEM_NAMESPACE,
+        system_rows.removed_key(node),
+        system_rows.encode_removed(name, removed_ms),
+    )
 
 
 def _parse_node(value: object) -> NodeId:
@@ -285,8 +269,8 @@ def parse_hex(value: object, count: int, what: str) -> bytes:
 
 def _last_leader(transaction: ReadTransaction) -> NodeId | None:
     """Return the node that the row `leader` names, or None if the row is missing or invalid."""
-    row = transaction.row(SYSTEM_NAMESPACE, LEADER_KEY) or b""
-    return decode_leader(row[row_value_at(row) :]) if row else None
+    row = transaction.row(SYSTEM_NAMESPACE, system_rows.LEADER_KEY) or b""
+    return system_rows.decode_leader(row[row_value_at(row) :]) if row else None
 
 
 def listed_members(transaction: ReadTransaction) -> list[ListedMember]:

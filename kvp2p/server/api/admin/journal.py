@@ -1,11 +1,10 @@
-"""The routes under /admin/v1/leader/journal.
+"""The routes under /admin/v1/leader/journal: they judge its rows, and write the winners again.
 
 Decides: what a `JournalStep` contains. A client repeats its request until `more` is false.
 Keeps true
 * I9. A request handles one slice of the journal. The first requests may return no rows, because the
   whole journal must be read once.
 * Merging removes nothing. The client removes the rows up to `upto` when it has shown their results.
-In and out: requests of an admin of the cluster in, JSON out.
 """
 
 from __future__ import annotations
@@ -34,7 +33,6 @@ from kvp2p.core.data.entry import (
     row_value_at,
     row_version,
 )
-from kvp2p.core.data.hybrid_clock import stamp_wall_ms
 from kvp2p.core.data.log_entry import KeyedRow, RowKey
 from kvp2p.core.data.operations import (
     Condition,
@@ -50,13 +48,7 @@ from kvp2p.core.data.operations import (
     is_large,
     refused,
 )
-from kvp2p.core.data.system_rows import (
-    TOKEN_PREFIX,
-    Permission,
-    StoredNamespace,
-    namespace_key,
-    namespace_of_key,
-)
+from kvp2p.core.data.system_rows import Permission, StoredNamespace
 from kvp2p.core.errors import RemoteProtocolError, RequestError
 from kvp2p.core.ids import (
     SYSTEM_NAMESPACE,
@@ -65,6 +57,7 @@ from kvp2p.core.ids import (
     NamespaceId,
     Stamp,
     Version,
+    stamp_wall_ms,
     version_stamp,
 )
 from kvp2p.core.limits import (
@@ -79,27 +72,11 @@ from kvp2p.core.transaction.system_state import is_namespace_deleted
 from kvp2p.server.api.admin.cluster import empty_response, parse_hex
 from kvp2p.server.api.admin.permissions import ClusterPermissions
 from kvp2p.server.api.guard import guarded
-from kvp2p.server.api.json_responses import (
-    begin_write,
-    json_response,
-    outcome_response,
-    read_object,
-)
+from kvp2p.server.api.json_responses import begin_write, json_response, read_object, require_acked
 from kvp2p.server.http.uploads import large_ms
 from kvp2p.server.unix_socket.messages import LocalForgetJournal
 from kvp2p.server.unix_socket.node_client import NodeClient, OutcomeWaiter
 from kvp2p.store.reads.replica import Replica
-
-# --- Decides for a row of the journal whether it is written again.
-#
-# Decides: last-writer-wins by the original stamp, against the stored row of the key.
-# Keeps true
-# * I11. Rows about tokens, admission, certificates, removed members and settings are never written.
-#   Otherwise a restored backup could bring a token into the cluster.
-# * A namespace is never deleted. No condition could protect the writes that arrive meanwhile.
-# * A put or a delete has a condition, so a value that a client writes meanwhile stays.
-# * A row that was merged has a newer stamp afterwards, so merging it again changes nothing.
-# In and out: a read transaction and a row in; a result and perhaps an operation out.
 
 # The leader refuses a value that expires sooner than this after it was judged here.
 _LIFE_SECONDS_MIN: Final = TTL_SECONDS_MIN + WRITE_DEADLINE_MS // 1_000
@@ -146,6 +123,13 @@ class RowJudge:
     """Judges rows of the journal against one state of the store.
 
     `now_s` is the leader's clock. With `includes_old`, rows that are too old to judge win.
+    The last writer wins: the original stamp of a row is compared with the stored row of its key.
+
+    * I11. Rows about tokens, admission, certificates, removed members and settings are never
+      written. Otherwise a restored backup could bring a token into the cluster.
+    * A namespace is never deleted. No condition could protect the writes that arrive meanwhile.
+    * A put or a delete has a condition, so a value that a client writes meanwhile stays.
+    * A row that was merged has a newer stamp afterwards, so merging it again changes nothing.
     """
 
     def __init__(
@@ -271,8 +255,6 @@ def _lost_to(current: bytes) -> Verdict:
     return Verdict(Result.LOST, f"{verb} by {row_version(current).hex()}")
 
 
-# --- The routes under /admin/v1/leader/journal.
-
 _INDEX_SECONDS_MAX: Final = 0.5  # for one request; a relayed request may take 2 s
 _TOKEN_ID_CHARS: Final = 16  # the public part of the hash of a token
 _SKIPPED: Final = Verdict(Result.SUPERSEDED, "the journal of another node has a newer write")
@@ -318,8 +300,7 @@ class JournalRoutes:
             merge = SliceMerge(self._replica, self._node, judge_in, open_rows)
             if rows:
                 guarded(request).subject = row_version(rows[-1][2]).hex()
-                if (outcome := await merge.run()).ending is not Ending.ACKED:
-                    return outcome_response(outcome)
+                require_acked(await merge.run())
         verdicts = {one: merge.verdicts.get(one, _SKIPPED) for one in rows}
         return self._step(index, VERSION_ZERO, verdicts)
 
@@ -395,10 +376,10 @@ def _shown_row(
     namespace, key, row = keyed_row
     kind = "key"
     if namespace == SYSTEM_NAMESPACE:
-        described = namespace_of_key(key)
+        described = system_rows.namespace_of_key(key)
         kind, namespace = ("system", namespace) if described is None else ("namespace", described)
-        if key.startswith(TOKEN_PREFIX):
-            key = key[: len(TOKEN_PREFIX) + _TOKEN_ID_CHARS]
+        if key.startswith(system_rows.TOKEN_PREFIX):
+            key = key[: len(system_rows.TOKEN_PREFIX) + _TOKEN_ID_CHARS]
     return JournalRow(
         id=_id_of(keyed_row),
         time_ms=stamp_wall_ms(stamp_of(row)),
@@ -414,21 +395,10 @@ def _shown_row(
 
 
 def _title_of(txn: ReadTransaction, index: JournalIndex, namespace: NamespaceId) -> str | None:
-    stored = txn.row(SYSTEM_NAMESPACE, namespace_key(namespace))
+    stored = txn.row(SYSTEM_NAMESPACE, system_rows.namespace_key(namespace))
     found = namespace_in(namespace, stored or index.namespaces.get(namespace))
     return None if found is None else found.title
 
-
-# --- Reads the journal in slices, and finds the newest row of each key.
-#
-# The journal is ordered by version, and may have several rows of a key. Only the newest may be
-# merged: a merged row gets a new stamp, and would then win against the newer ones.
-#
-# Decides: where a slice ends, and whether a row is superseded by a later one in the journal.
-# Keeps true
-# * A slice ends with the last row of a version, because rows leave the journal by version.
-# * I9. The index needs 4 bytes for each row, and an entry for each repeated key and each namespace.
-# In and out: read transactions in, one slice at a time; rows out.
 
 _BYTES_PER_ROW: Final = 4  # with 32 bits for each row, at most 3 % of the keys share a bit
 
@@ -445,7 +415,10 @@ def value_bytes_of(row: bytes) -> int:
 
 
 def slice_after(txn: ReadTransaction, after: Version) -> list[KeyedRow]:
-    """Return the next rows of the journal. The list is empty only at the end."""
+    """Return the next rows of the journal. The list is empty only at the end.
+
+    A slice ends with the last row of a version, because rows leave the journal by version.
+    """
     rows: list[KeyedRow] = []
     size, last = 0, after
     for keyed_row in txn.journal_rows(after):
@@ -472,7 +445,12 @@ def last_version(txn: ReadTransaction) -> Version:
 
 
 class JournalIndex:
-    """What one pass over the journal has found. It stays valid while rows only leave."""
+    """What one pass over the journal has found. It stays valid while rows only leave.
+
+    The journal is ordered by version, and may have several rows of a key. Only the newest may be
+    merged: a merged row gets a new stamp, and would then win against the newer ones.
+    I9. The index needs 4 bytes for each row, and an entry for each repeated key and each namespace.
+    """
 
     def __init__(self, txn: ReadTransaction) -> None:
         self.is_complete = False
@@ -497,7 +475,7 @@ class JournalIndex:
             if self._seen[at] >> bit & 1:
                 self._newest[row_key] = max(stamp_of(row), self._newest.get(row_key, Stamp(0)))
             self._seen[at] |= 1 << bit
-            described = namespace_of_key(key) if namespace == SYSTEM_NAMESPACE else None
+            described = system_rows.namespace_of_key(key) if namespace == SYSTEM_NAMESPACE else None
             if described is not None:
                 self.namespaces[described] = max(
                     row, self.namespaces.get(described, row), key=stamp_of
@@ -507,15 +485,6 @@ class JournalIndex:
         """Return whether a later row of the journal has the same key and a greater stamp."""
         return stamp_of(keyed_row[2]) < self._newest.get(keyed_row[:2], 0)
 
-
-# --- Writes the winning rows of one slice of the journal again.
-#
-# Decides: the order of the writes, and which refusals lead to a new judgement.
-# Keeps true
-# * Rows are judged only after a linearizable read, so the store has every acknowledged write.
-# * A namespace is created before its rows are written.
-# * A slice is either settled completely, or the merge fails. It may then simply be repeated.
-# In and out: rows of the journal in; writes to the node process, and a verdict for each row, out.
 
 # Guess: one round for namespaces, one for their rows, and the rest for races with clients.
 _ROUNDS_MAX: Final = 6
@@ -529,7 +498,12 @@ _UNSETTLED: Final = refused(
 
 
 class SliceMerge:
-    """The merge of one slice. `verdicts` gets the final verdict of each of the `rows`."""
+    """Writes the winning rows of a slice again. `verdicts` gets the final verdict of each row.
+
+    * Rows are judged only after a linearizable read, so the store has every acknowledged write.
+    * A namespace is created before its rows are written.
+    * A slice is either settled completely, or the merge fails. It may then simply be repeated.
+    """
 
     def __init__(
         self,

@@ -9,8 +9,7 @@ Keeps true:
 * Until this node has received the tokens of the cluster, every request gets 503 and not 401,
   because the token of the request may be valid.
 * Views are closed before each `await`, so a slow client cannot keep a transaction open.
-In and out: a request in, an open view and the token out. Raises RequestError `unauthorized`,
-`forbidden` or `not_ready`.
+Errors: RequestError `unauthorized`, `forbidden` or `not_ready`.
 """
 
 from __future__ import annotations

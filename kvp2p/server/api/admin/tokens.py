@@ -1,4 +1,4 @@
-"""Tokens: list, create, revoke.
+"""Tokens: list, create, revoke, and tell a token what it may see and do.
 
 Decides: which new tokens are valid, and their secret text.
 Keeps true:
@@ -7,7 +7,6 @@ Keeps true:
 * Each change is one write to the system namespace, and reaches every node like any other write.
 * The last token that may administer the cluster cannot be revoked. `token_revocation` describes a
   race that this check does not prevent.
-In and out: requests of an admin in, JSON out. Writes are sent to the node process.
 `server/api/cloudflare/tokens.py` uses the functions of this module, too.
 """
 
@@ -22,18 +21,10 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from kvp2p.client.admin_documents import TokenInfo, TokenList
+from kvp2p.core.data import system_rows
 from kvp2p.core.data.entry import ROW_HEAD_BYTES, is_value
-from kvp2p.core.data.operations import Condition, Delete, Ending, Put, Tokens
-from kvp2p.core.data.system_rows import (
-    TOKEN_PREFIX,
-    Permission,
-    Token,
-    account_key,
-    decode_token,
-    encode_token,
-    hash_token,
-    token_key,
-)
+from kvp2p.core.data.operations import Condition, Delete, Put, Tokens
+from kvp2p.core.data.system_rows import Permission, Token
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, NamespaceId, parse_id
 from kvp2p.core.limits import (
@@ -46,7 +37,7 @@ from kvp2p.core.limits import (
 from kvp2p.core.transaction.store_port import system_rows_under
 from kvp2p.server.api.admin.permissions import ClusterPermissions
 from kvp2p.server.api.guard import guarded, submit_write
-from kvp2p.server.api.json_responses import json_response, outcome_response, read_object
+from kvp2p.server.api.json_responses import json_response, parse_name, read_object, require_acked
 from kvp2p.server.tokens.token_limits import parse_addresses
 from kvp2p.server.unix_socket.node_client import NodeClient
 from kvp2p.store.reads.replica import View
@@ -89,8 +80,7 @@ class AdminTokens:
             text, token = _parse_token(fields, creator, view, self._permissions)
         guarded(request).subject = token.token_id
         outcome = await submit_write(request, self._node, [token_creation(token)])
-        if outcome.ending is not Ending.ACKED:
-            return outcome_response(outcome)
+        require_acked(outcome)
         version = "" if outcome.version is None else outcome.version.hex()
         return json_response(_info(token, text, version), 201)
 
@@ -99,17 +89,16 @@ class AdminTokens:
         with self._permissions.view(request, Permission.ADMIN) as (view, _):
             deletes, kept = token_revocation(view, request.path_params["token_id"])
         outcome = await submit_write(request, self._node, deletes, *kept)
-        if outcome.ending is not Ending.ACKED:
-            return outcome_response(outcome)
+        require_acked(outcome)
         headers = {} if outcome.version is None else {"KV-Version": outcome.version.hex()}
         return Response(status_code=204, headers=headers)
 
 
 def all_tokens(view: View) -> Iterator[Token]:
     """Yield all tokens, including expired tokens."""
-    for key, row in system_rows_under(view.transaction, TOKEN_PREFIX):
+    for key, row in system_rows_under(view.transaction, system_rows.TOKEN_PREFIX):
         if is_value(row):
-            yield decode_token(key, bytes(row[ROW_HEAD_BYTES:]))
+            yield system_rows.decode_token(key, bytes(row[ROW_HEAD_BYTES:]))
 
 
 def new_token(
@@ -135,12 +124,12 @@ def new_token(
             TOKENS_MAX,
         )
     text = f"kv_{secrets.token_urlsafe(32)}"
-    token_hash = hash_token(text)
+    token_hash = system_rows.hash_token(text)
     created_ms = time.time_ns() // 1_000_000
     return text, Token(
         token_hash,
         token_hash.hex()[:16],
-        _parse_name(name),
+        parse_name(name, TOKEN_NAME_CHARS_MAX),
         account,
         permissions,
         namespaces,
@@ -154,7 +143,7 @@ def new_token(
 
 def token_creation(token: Token) -> Put:
     """Return the write that creates a token."""
-    key, value = encode_token(token)
+    key, value = system_rows.encode_token(token)
     return Put(SYSTEM_NAMESPACE, key, value, condition=Condition.ABSENT)
 
 
@@ -181,7 +170,7 @@ def token_revocation(
             "this is the last token that may administer the cluster; "
             "create another admin token before you revoke it",
         )
-    return [Delete(SYSTEM_NAMESPACE, token_key(one.token_hash)) for one in found], kept
+    return [Delete(SYSTEM_NAMESPACE, system_rows.token_key(one.token_hash)) for one in found], kept
 
 
 def _administers(token: Token, account: AccountId, now: float) -> bool:
@@ -230,20 +219,6 @@ def _parse_token(
     )
 
 
-def _parse_name(value: object) -> str:
-    if (
-        not isinstance(value, str)
-        or not 1 <= len(value) <= TOKEN_NAME_CHARS_MAX
-        or not value.isprintable()
-    ):
-        raise RequestError(
-            "bad_request",
-            f"name must be 1 to {TOKEN_NAME_CHARS_MAX} printable characters",
-            TOKEN_NAME_CHARS_MAX,
-        )
-    return value
-
-
 def _parse_permissions(value: object) -> frozenset[Permission]:
     known = [one.value for one in Permission]
     if not isinstance(value, list) or not value or any(one not in known for one in value):
@@ -260,7 +235,7 @@ def _parse_account(value: object, creator: Token, view: View) -> AccountId:
         account = AccountId(parse_id(value if isinstance(value, str) else "", "account"))
     except ValueError as error:
         raise RequestError("bad_request", str(error)) from error
-    row = view.stored_row(SYSTEM_NAMESPACE, account_key(account))
+    row = view.stored_row(SYSTEM_NAMESPACE, system_rows.account_key(account))
     if row is None or not is_value(row):
         raise RequestError("bad_request", f"no account has the id {account.hex()}")
     return account
@@ -312,14 +287,11 @@ def _parse_expires_at(value: object) -> int:
     return value
 
 
-# --- Tells a token what it is, and what it may see and do.
-#
-# The console uses this to show only pages and buttons that work with the token.
-# In and out: a request with any valid token in, JSON values out.
-
-
 def describe_token(permissions: ClusterPermissions, request: Request) -> dict[str, object]:
-    """Return the token of a request, its rights, and the namespaces that it may list."""
+    """Return the token of a request, its rights, and the namespaces that it may list.
+
+    The console uses this to show only pages and buttons that work with the token.
+    """
     with permissions.view_for_any_token(request) as (view, token):
         is_admin = Permission.ADMIN in token.permissions
         may_read = is_admin or Permission.READ in token.permissions

@@ -5,8 +5,8 @@ token only its own. `/memberships` lists only the token's own account, even for 
 uses the accounts that `/accounts` and `/memberships` have in common, and fails if there are
 several.
 Keeps true: only an admin of the cluster creates accounts.
-In and out: calls in, responses out. kvp2p has no users, so `/user` describes the token. The email
-address in this response is in a domain that cannot exist (RFC 2606).
+kvp2p has no users, so `/user` describes the token. The email address in this response is in a
+domain that cannot exist (RFC 2606).
 """
 
 from __future__ import annotations
@@ -20,7 +20,6 @@ from kvp2p.core.errors import RequestError
 from kvp2p.server.api.admin.accounts import account_creation, all_accounts, new_account
 from kvp2p.server.api.cloudflare.call import Authorizer, Call
 from kvp2p.server.api.cloudflare.envelope import AUTHENTICATION, CloudflareError, result_response
-from kvp2p.server.api.cloudflare.pages import page_response
 from kvp2p.server.api.cloudflare.path_matching import RestRoute
 from kvp2p.server.api.guard import guarded
 from kvp2p.server.audit.audit_log import CREATE_ACCOUNT, LIST_ACCOUNTS
@@ -51,16 +50,14 @@ class Accounts:
         """Return a page of the accounts that the token sees."""
         with self._credentials.replica.view() as view:
             accounts = accessible_accounts(view, self._credentials.token(view, call))
-        return page_response(call, [_as_json(one) for one in accounts])
+        return call.page_response([_as_json(one) for one in accounts])
 
     async def get(self, call: Call) -> Response:  # async is required by Handler
-        """Return one account."""
         with self._credentials.replica.view() as view:
             accounts = accessible_accounts(view, self._credentials.token(view, call))
         return result_response(_as_json(account_in_path(call, accounts)))
 
     async def create(self, call: Call) -> Response:
-        """Create an account."""
         with self._credentials.replica.view() as view:
             self._require_cluster_admin(view, call)  # check before reading the body
         fields = await call.read_object()
@@ -76,12 +73,11 @@ class Accounts:
         with self._credentials.replica.view() as view:
             token = self._credentials.token(view, call)
             own = [one for one in accessible_accounts(view, token) if one.account == token.account]
-        return page_response(
-            call,
+        return call.page_response(
             [
                 {"id": one.account.hex(), "status": "accepted", "account": _as_json(one)}
                 for one in own
-            ],
+            ]
         )
 
     async def user(self, call: Call) -> Response:  # async is required by Handler

@@ -8,8 +8,7 @@ Keeps true:
   request is stored as one write: either all items are stored, or none.
 * I9. The bodies of all requests share a limited memory. Beside a body, only the operations of its
   next write are in memory. While a body is parsed, other tasks run every few milliseconds.
-In and out: calls in, responses out. The RequestError for an invalid item contains the number of the
-item.
+* The RequestError for an invalid item contains the number of the item.
 """
 
 from __future__ import annotations
@@ -145,18 +144,6 @@ class Bulk:
         return StreamedResponse(stream, {"Content-Type": "application/json"}, before, after)
 
 
-class _TimeSlice:
-    """Lets other tasks run every few milliseconds."""
-
-    def __init__(self) -> None:
-        self._ends_at = perf_counter() + _TIME_SLICE_SECONDS
-
-    async def yield_if_over(self) -> None:
-        if perf_counter() >= self._ends_at:
-            await trio.lowlevel.checkpoint()
-            self._ends_at = perf_counter() + _TIME_SLICE_SECONDS
-
-
 async def _check_items(body: bytearray, parse_item: ParseItem) -> list[ItemRange]:
     """Return where each item begins and ends in the body.
 
@@ -165,10 +152,12 @@ async def _check_items(body: bytearray, parse_item: ParseItem) -> list[ItemRange
     Raises RequestError if an item is invalid.
     """
     ranges: dict[bytes, ItemRange] = {}
-    time_slice, count = _TimeSlice(), 0
+    slice_ends_at, count = perf_counter() + _TIME_SLICE_SECONDS, 0
     try:
         for item_range in split_array(body):
-            await time_slice.yield_if_over()
+            if perf_counter() >= slice_ends_at:  # let other tasks run
+                await trio.lowlevel.checkpoint()
+                slice_ends_at = perf_counter() + _TIME_SLICE_SECONDS
             if item_range is None:
                 continue
             count += 1
@@ -229,16 +218,6 @@ def _put_of(item: object, namespace: NamespaceId, now: float) -> Put:
     return Put(namespace, key, value_of(item), compact, expires_at, expires_in=expires_in)
 
 
-# --- Splits a large JSON array into its items, without parsing them.
-#
-# Keeps true:
-# * The array is valid JSON if each of its items is valid JSON. So a caller that parses all items
-#   has checked the whole array.
-# * I9. No Python object is created for the whole array.
-# * The time is linear in the length of the body, even if the body is invalid.
-# In and out: the bytes of a body in, the positions of its items out. Raises ValueError if the
-# body is not an array.
-
 ItemRange = tuple[int, int]
 
 _OPENING: Final = re.compile(rb"[ \t\n\r]*+\[")
@@ -248,9 +227,15 @@ _TOKENS_PER_STEP: Final = 4_096  # a step takes about 2 ms (measured)
 
 
 def split_array(body: bytes | bytearray) -> Iterator[ItemRange | None]:
-    """Yield where each item begins and ends in the body.
+    """Yield where each item of a JSON array begins and ends in the body, without parsing it.
 
-    It also yields None about every 2 ms, so that the caller can let other tasks run.
+    It also yields None about every 2 ms, so that the caller can let other tasks run. Raises
+    ValueError if the body is not an array.
+
+    * The array is valid JSON if each of its items is valid JSON. So a caller that parses all items
+      has checked the whole array.
+    * I9. No Python object is created for the whole array.
+    * The time is linear in the length of the body, even if the body is invalid.
     """
     opening = _OPENING.match(body)
     if opening is None:

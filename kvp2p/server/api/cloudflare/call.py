@@ -1,10 +1,8 @@
-"""One request to Cloudflare's REST API.
+"""One request to Cloudflare's REST API: its path and query, its credentials, and its body.
 
-Decides: which key a path contains. The key is percent-decoded once.
+Decides: which key a path contains, the size of a page, and how slowly a client may send.
 Keeps true: everything after `/values/` belongs to the key, even slashes, because some SDKs do not
-escape them.
-In and out: Starlette's request and the raw path parameters in, keys and numbers out. Raises
-RequestError for an invalid key.
+escape them. The key is percent-decoded once.
 """
 
 from __future__ import annotations
@@ -18,6 +16,7 @@ from urllib.parse import unquote_to_bytes
 
 import trio
 from starlette.requests import ClientDisconnect, Request
+from starlette.responses import Response
 from starlette.types import Receive
 
 from kvp2p.core.data.operations import Ending, Operation, Outcome, Tokens
@@ -29,16 +28,8 @@ from kvp2p.core.limits import (
     HTTP_BODY_TIMEOUT_SECONDS,
     HTTP_DISCARDED_BODY_BYTES_MAX,
 )
-from kvp2p.server.api.cloudflare.envelope import (
-    AUTHENTICATION,
-    BAD_HEADERS,
-    BAD_NAMESPACE_ID,
-    NO_CREDENTIALS,
-    NOT_ROUTED,
-    UNKNOWN_KEY,
-    CloudflareError,
-    translate_outcome,
-)
+from kvp2p.server.api.cloudflare import envelope
+from kvp2p.server.api.cloudflare.envelope import CloudflareError, result_response, translate_outcome
 from kvp2p.server.api.guard import authorization_of, submit_write
 from kvp2p.server.api.json_responses import parse_object
 from kvp2p.server.http.cloudflare_rules import read_query, require_key
@@ -48,6 +39,11 @@ from kvp2p.server.unix_socket.node_client import NodeClient
 from kvp2p.store.reads.replica import Replica, View
 
 _WHOLE_NUMBER: Final = re.compile(rb"(-?[0-9]{1,16})(\.0*)?")
+_PAGE_DEFAULT: Final = 20
+_PAGE_MAX: Final = 1_000  # wrangler requests pages of this size
+# The time limit for a body is HTTP_BODY_TIMEOUT_SECONDS, plus one second for each
+# BODY_BYTES_PER_SECOND_MIN bytes received. This minimum rate is a guess.
+BODY_BYTES_PER_SECOND_MIN: Final = 64 * 1024
 
 
 class Call:
@@ -86,6 +82,34 @@ class Call:
         found = _WHOLE_NUMBER.fullmatch(raw)
         return None if found is None else int(found[1])
 
+    def page_response(self, items: Sequence[object]) -> Response:
+        """Return the page of `items` that the query requests. Raises RequestError `bad_query`.
+
+        A request for page 9 of 3 gets an empty page, and no error. Some clients read pages until
+        they get an empty page, others use `total_count`.
+        """
+        page, per_page = self.number(b"page", 1), self.number(b"per_page", _PAGE_DEFAULT)
+        if page is None or page < 1:
+            raise RequestError("bad_query", "page must be a number of at least 1")
+        if per_page is None or per_page < 1:
+            raise RequestError("bad_query", "per_page must be a number of at least 1")
+        per_page = min(per_page, _PAGE_MAX)
+        shown = items[(page - 1) * per_page : page * per_page]
+        info = {
+            "page": page,
+            "per_page": per_page,
+            "count": len(shown),
+            "total_count": len(items),
+            "total_pages": -(-len(items) // per_page),
+        }
+        return result_response(shown, info)
+
+    def not_routed(self) -> CloudflareError:
+        """Return the error for a path that names nothing."""
+        path = self.request.scope["raw_path"].decode("latin-1").removeprefix("/client/v4")
+        text = f"Could not route to {path[:1_024]}, perhaps your object identifier is invalid?"
+        return CloudflareError(404, envelope.NOT_ROUTED, text)
+
     async def read_object(self) -> dict[str, object]:
         """Read the body, which must be a small JSON object."""
         return parse_object(bytes(await self.body.read(API_BODY_BYTES_MAX, lambda _: None)))
@@ -107,20 +131,14 @@ class Call:
         return outcome
 
 
-# --- Checks the credentials of requests to Cloudflare's REST API.
-#
-# Decides: which header contains the token: `Authorization: Bearer`, `X-Auth-Key` or
-# `X-Auth-User-Service-Key`. `X-Auth-Email` is ignored.
-# Keeps true:
-# * A token stops working as soon as this node has received its revocation, because each request
-#   checks its token against the store.
-# * A token is valid only for its own account.
-# In and out: an open view and a call in, a token or a namespace out. Raises CloudflareError, or the
-# RequestError that `TokenChecker` raised.
-
-
 class Authorizer:
-    """Finds the token and the namespace of a call, and checks what the token permits."""
+    """Finds the token and the namespace of a call, and checks what the token permits.
+
+    The token is in `Authorization: Bearer`, `X-Auth-Key` or `X-Auth-User-Service-Key`.
+    `X-Auth-Email` is ignored. A token is valid only for its own account. It stops working as soon
+    as this node has received its revocation, because each request checks it against the store.
+    The methods raise CloudflareError, or the RequestError that `TokenChecker` raised.
+    """
 
     def __init__(self, replica: Replica, node: NodeClient) -> None:
         self.replica = replica
@@ -133,16 +151,18 @@ class Authorizer:
         authorization, field = headers.get("authorization"), authorization_of(headers)
         if field is None:
             raise CloudflareError(
-                400, NO_CREDENTIALS, "Missing X-Auth-Key, X-Auth-Email or Authorization headers"
+                400,
+                envelope.NO_CREDENTIALS,
+                "Missing X-Auth-Key, X-Auth-Email or Authorization headers",
             )
         if authorization is not None and not authorization.lower().startswith("bearer "):
-            raise CloudflareError(400, BAD_HEADERS, "Invalid request headers")
+            raise CloudflareError(400, envelope.BAD_HEADERS, "Invalid request headers")
         try:
             return self._token_checker.token(view, field.encode("latin-1"))
         except RequestError as error:
             if error.code == "unauthorized" and authorization is None:
                 raise CloudflareError(
-                    403, UNKNOWN_KEY, "Unknown X-Auth-Key or X-Auth-Email"
+                    403, envelope.UNKNOWN_KEY, "Unknown X-Auth-Key or X-Auth-Email"
                 ) from error
             raise
 
@@ -154,15 +174,10 @@ class Authorizer:
         token = self.token(view, call)
         account = call.path_parameters["account"].decode("latin-1")
         if not LOOKS_LIKE_ID.fullmatch(account):
-            path = call.request.scope["raw_path"].decode("latin-1").removeprefix("/client/v4")
-            raise CloudflareError(
-                404,
-                NOT_ROUTED,
-                f"Could not route to {path[:1_024]}, perhaps your object identifier is invalid?",
-            )
+            raise call.not_routed()
         is_allowed = permission is None or token.allows(permission, None, token.account)
         if token.account != bytes.fromhex(account) or not is_allowed:
-            raise CloudflareError(403, AUTHENTICATION, "Authentication error")
+            raise CloudflareError(403, envelope.AUTHENTICATION, "Authentication error")
         return token
 
     def namespace(self, view: View, call: Call, permission: Permission) -> StoredNamespace:
@@ -174,7 +189,7 @@ class Authorizer:
             shown = raw_id[:80].decode("ascii", "backslashreplace")
             raise CloudflareError(
                 400,
-                BAD_NAMESPACE_ID,
+                envelope.BAD_NAMESPACE_ID,
                 "could not parse UUID from request's namespace_id: "
                 f"'uuid: incorrect UUID length: {shown}'",
             )
@@ -190,20 +205,8 @@ class Authorizer:
         return self._token_checker.namespaces(view, token)
 
 
-# --- Reads the body of a request, part by part.
-#
-# Decides: how slowly a client may send, and how much of the body of a rejected request is read.
-# Keeps true: I9. `BulkBodyMemory` limits the memory for the bodies of all bulk requests together.
-# In and out: ASGI messages in, bytes out. Raises RequestError `value_too_large`, `request_timeout`
-# or `overloaded`.
-
-# The time limit for a body is HTTP_BODY_TIMEOUT_SECONDS, plus one second for each
-# BODY_BYTES_PER_SECOND_MIN bytes received. This minimum rate is a guess.
-BODY_BYTES_PER_SECOND_MIN: Final = 64 * 1024
-
-
 class BulkBodyMemory:
-    """Limits the memory that the bodies of all bulk requests take together."""
+    """Limits the memory that the bodies of all bulk requests take together [I9]."""
 
     def __init__(self, bytes_max: int) -> None:
         self._bytes_max = bytes_max
@@ -231,7 +234,10 @@ class BulkBodyMemory:
 
 
 class Body:
-    """The body of one request."""
+    """The body of one request, read part by part.
+
+    Raises RequestError `value_too_large`, `request_timeout` or `overloaded`.
+    """
 
     def __init__(self, receive: Receive) -> None:
         self._receive = receive

@@ -1,7 +1,14 @@
-"""The JSON envelope around every result and error of Cloudflare's REST API.
+"""The JSON envelope of Cloudflare's REST API, and the translation of kvp2p's errors into it.
 
-Keeps true: if there are errors, `success` is false and `result` is null.
-In and out: a result or a `CloudflareError` in, a response out.
+Decides: the code and the text of each error. The statuses are in `server/http/error_statuses.py`.
+Keeps true:
+* If there are errors, `success` is false and `result` is null.
+* The statuses must not change, because clients recognise errors by them. wrangler also needs the
+  code 10014 for a namespace title that is taken.
+* I10. A write with an unknown outcome gets the status 504, and no other error has this status.
+  Exception: after a bug the status is 500, and the text says whether a write may have been applied.
+Source: published responses of the live service. For all other errors, the code is GENERIC, or a
+guess that is marked.
 """
 
 from __future__ import annotations
@@ -34,12 +41,7 @@ def result_response(
     The status is always 200, even if the request created something.
     """
     messages = [] if warning is None else [{"code": warning.code, "message": warning.message}]
-    envelope: dict[str, object] = {
-        "success": True,
-        "errors": [],
-        "messages": messages,
-        "result": result,
-    }
+    envelope = {"success": True, "errors": [], "messages": messages, "result": result}
     if result_info is not None:
         envelope["result_info"] = result_info
     return json_response(envelope)
@@ -50,9 +52,8 @@ def envelope_around(member: str) -> tuple[bytes, bytes]:
 
     The caller sends the value between them.
     """
-    return b'{"success":true,"errors":[],"messages":[],"result":{%b:' % json.dumps(member).encode(
-        "ascii"
-    ), b"}}"
+    name = json.dumps(member).encode("ascii")
+    return b'{"success":true,"errors":[],"messages":[],"result":{%b:' % name, b"}}"
 
 
 def failure_response(*errors: CloudflareError) -> Response:
@@ -83,20 +84,6 @@ def internal_error_response(request: Request) -> Response:
     text = f"this is a bug in kvp2p; {outcome}; the log of the api process has the details"
     return failure_response(CloudflareError(500, GENERIC, text))
 
-
-# --- Cloudflare's error codes and texts, and the translation of kvp2p's errors into them.
-#
-# Decides: the code and the text of each error. The statuses are in `server/http/error_statuses.py`.
-# Keeps true:
-# * The statuses must not change, because clients recognise errors by them. wrangler also needs the
-#   code 10014 for a namespace title that is taken.
-# * I10. A write with an unknown outcome gets the status 504, and no other error has this status.
-#   Exception: after a bug the status is 500, and the text says whether a write may have been
-#   applied.
-# In and out: the name of an operation and its `RequestError` or `Outcome` in, a `CloudflareError`
-# out.
-# Source: published responses of the live service. For all other errors, the code is GENERIC, or a
-# guess that is marked.
 
 AUTHENTICATION: Final = 10000
 GENERIC: Final = 10001

@@ -2,7 +2,6 @@
 
 Decides: the order of a list, and the JSON of a namespace.
 Keeps true: all namespaces of an account have different titles. The leader checks this.
-In and out: calls in, responses out. Raises RequestError for an invalid request.
 """
 
 from __future__ import annotations
@@ -24,7 +23,6 @@ from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import ID_BYTES, NamespaceId
 from kvp2p.server.api.cloudflare.call import Authorizer, Call
 from kvp2p.server.api.cloudflare.envelope import result_response
-from kvp2p.server.api.cloudflare.pages import page_response
 from kvp2p.server.api.guard import guarded
 from kvp2p.server.http.path_decoding import require_title
 from kvp2p.server.unix_socket.node_client import NodeClient
@@ -51,17 +49,15 @@ class Namespaces:
             found.sort(key=lambda one: one.title)
         if direction == b"desc":
             found.reverse()
-        return page_response(call, [_as_json(one) for one in found])
+        return call.page_response([_as_json(one) for one in found])
 
     async def get(self, call: Call) -> Response:  # async is required by Handler
-        """Return one namespace."""
         with self._credentials.replica.view() as view:
             return result_response(
                 _as_json(self._credentials.namespace(view, call, Permission.READ))
             )
 
     async def create(self, call: Call) -> Response:
-        """Create a namespace."""
         with self._credentials.replica.view() as view:
             self._credentials.account(view, call, Permission.ADMIN)  # check before reading the body
         fields = await call.read_object()
@@ -88,7 +84,6 @@ class Namespaces:
         )
 
     async def rename(self, call: Call) -> Response:
-        """Change the title of a namespace."""
         with self._credentials.replica.view() as view:
             self._credentials.namespace(view, call, Permission.ADMIN)
         title = guarded(call.request).subject = _title_of(await call.read_object())

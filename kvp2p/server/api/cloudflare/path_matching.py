@@ -25,16 +25,9 @@ from starlette.routing import BaseRoute, Match
 from starlette.types import Receive, Scope, Send
 
 from kvp2p.core.errors import NodeUnavailable, RequestError, StoreError
+from kvp2p.server.api.cloudflare import envelope
 from kvp2p.server.api.cloudflare.call import Call
-from kvp2p.server.api.cloudflare.envelope import (
-    AUTHENTICATION,
-    GENERIC,
-    NO_ROUTE,
-    NOT_ROUTED,
-    CloudflareError,
-    failure_response,
-    translate_error,
-)
+from kvp2p.server.api.cloudflare.envelope import CloudflareError, failure_response, translate_error
 from kvp2p.server.api.endpoints import Endpoints
 from kvp2p.server.api.guard import guarded
 from kvp2p.server.audit.audit_log import Operation
@@ -83,7 +76,6 @@ class CloudflareRoutes(BaseRoute):
         return (Match.FULL if scope["type"] == "http" and is_cloudflare(scope) else Match.NONE), {}
 
     async def handle(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Serve a request."""
         request = Request(scope, receive, send)
         found = self._find(scope["raw_path"].removeprefix(PREFIX))
         call = Call(request, {} if found is None else found.path_parameters)
@@ -111,20 +103,14 @@ class CloudflareRoutes(BaseRoute):
 
     async def _answer(self, found: _MatchedRoute | None, call: Call) -> Response:
         if found is None:
-            shown = (
-                call.request.scope["raw_path"].decode("latin-1").removeprefix("/client/v4")[:1_024]
-            )
-            text = f"Could not route to {shown}, perhaps your object identifier is invalid?"
-            return failure_response(
-                CloudflareError(404, NOT_ROUTED, text),
-                CloudflareError(404, NO_ROUTE, "No route for that URI"),
-            )
+            no_route = CloudflareError(404, envelope.NO_ROUTE, "No route for that URI")
+            return failure_response(call.not_routed(), no_route)
         route = found.methods.get(call.request.method)
         if route is None:
             text = (
                 f"{call.request.method} method not allowed for the api_token authentication scheme"
             )
-            response = failure_response(CloudflareError(405, AUTHENTICATION, text))
+            response = failure_response(CloudflareError(405, envelope.AUTHENTICATION, text))
             response.headers["Allow"] = ", ".join(found.methods)
             return response
         _describe(call)
@@ -138,11 +124,13 @@ class CloudflareRoutes(BaseRoute):
             address = guarded(call.request).address
             return failure_response(translate_error(error, route.operation, address))
         except NodeUnavailable as error:
-            return failure_response(CloudflareError(503, GENERIC, str(error)))
+            return failure_response(CloudflareError(503, envelope.GENERIC, str(error)))
         except StoreError as error:
             _LOG.error("store_unreadable", route=route.pattern, reason=str(error))
             return failure_response(
-                CloudflareError(503, GENERIC, "this node cannot read its store; see its log")
+                CloudflareError(
+                    503, envelope.GENERIC, "this node cannot read its store; see its log"
+                )
             )
 
 

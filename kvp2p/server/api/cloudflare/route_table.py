@@ -6,8 +6,6 @@ Source: Cloudflare's API as its clients use it. `/workers/namespaces` is an olde
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
 from kvp2p.server.api.cloudflare.accounts import account_routes
 from kvp2p.server.api.cloudflare.bulk import Bulk
 from kvp2p.server.api.cloudflare.call import Authorizer
@@ -17,7 +15,6 @@ from kvp2p.server.api.cloudflare.tokens import token_routes
 from kvp2p.server.api.cloudflare.value_writer import ValueWriter
 from kvp2p.server.api.cloudflare.values import Values
 from kvp2p.server.api.endpoints import Endpoints
-from kvp2p.server.api.guard import ApiGuard
 from kvp2p.server.audit import audit_log
 from kvp2p.server.unix_socket.node_client import NodeClient
 from kvp2p.store.reads.replica import Replica
@@ -25,52 +22,30 @@ from kvp2p.store.reads.replica import Replica
 
 def cloudflare_routes(replica: Replica, node: NodeClient, endpoints: Endpoints) -> CloudflareRoutes:
     """Return all routes under /client/v4."""
-    credentials = Authorizer(replica, node)
-    return CloudflareRoutes(
-        [
-            *_storage_routes(credentials, node, endpoints.guard),
-            *account_routes(credentials, node),
-            *token_routes(credentials, node),
-        ],
-        endpoints,
-    )
-
-
-def _storage_routes(
-    credentials: Authorizer, node: NodeClient, guard: ApiGuard
-) -> Iterator[RestRoute]:
-    writer = ValueWriter(node)
-    namespaces, values, bulk = (
-        Namespaces(credentials, node),
-        Values(credentials, writer),
-        Bulk(credentials, writer, guard),
-    )
-    for prefix in ("storage/kv", "workers"):
-        collection = f"accounts/{{account}}/{prefix}/namespaces"
-        one = collection + "/{namespace}"
-        yield RestRoute(
-            "GET", collection, namespaces.list, "list namespaces", audit_log.LIST_NAMESPACES
-        )
-        yield RestRoute(
-            "POST", collection, namespaces.create, "create namespace", audit_log.CREATE_NAMESPACE
-        )
-        yield RestRoute("GET", one, namespaces.get, "get namespace", audit_log.LIST_NAMESPACES)
-        yield RestRoute(
-            "PUT", one, namespaces.rename, "rename namespace", audit_log.RENAME_NAMESPACE
-        )
-        yield RestRoute("DELETE", one, namespaces.delete, "", audit_log.DELETE_NAMESPACE)
-        yield RestRoute("GET", one + "/keys", values.list, "list keys", audit_log.LIST_KEYS)
-        yield RestRoute("GET", one + "/values/{key...}", values.get, "get", audit_log.GET_KEY)
-        yield RestRoute("PUT", one + "/values/{key...}", values.put, "put", audit_log.PUT_KEY)
-        yield RestRoute(
-            "DELETE", one + "/values/{key...}", values.delete, "remove key", audit_log.DELETE_KEY
-        )
-        yield RestRoute(
-            "GET", one + "/metadata/{key...}", values.metadata, "metadata", audit_log.GET_KEY
-        )
-        yield RestRoute("PUT", one + "/bulk", bulk.put, "put", audit_log.PUT_KEY)
-        yield RestRoute("DELETE", one + "/bulk", bulk.delete, "remove key", audit_log.DELETE_KEY)
-        yield RestRoute(
-            "POST", one + "/bulk/delete", bulk.delete, "remove key", audit_log.DELETE_KEY
-        )
-        yield RestRoute("POST", one + "/bulk/get", bulk.get, "bulk get keys", audit_log.GET_KEY)
+    credentials, writer = Authorizer(replica, node), ValueWriter(node)
+    namespaces, values = Namespaces(credentials, node), Values(credentials, writer)
+    bulk = Bulk(credentials, writer, endpoints.guard)
+    one = "/{namespace}"
+    storage = [
+        ("GET", "", namespaces.list, "list namespaces", audit_log.LIST_NAMESPACES),
+        ("POST", "", namespaces.create, "create namespace", audit_log.CREATE_NAMESPACE),
+        ("GET", one, namespaces.get, "get namespace", audit_log.LIST_NAMESPACES),
+        ("PUT", one, namespaces.rename, "rename namespace", audit_log.RENAME_NAMESPACE),
+        ("DELETE", one, namespaces.delete, "", audit_log.DELETE_NAMESPACE),
+        ("GET", one + "/keys", values.list, "list keys", audit_log.LIST_KEYS),
+        ("GET", one + "/values/{key...}", values.get, "get", audit_log.GET_KEY),
+        ("PUT", one + "/values/{key...}", values.put, "put", audit_log.PUT_KEY),
+        ("DELETE", one + "/values/{key...}", values.delete, "remove key", audit_log.DELETE_KEY),
+        ("GET", one + "/metadata/{key...}", values.metadata, "metadata", audit_log.GET_KEY),
+        ("PUT", one + "/bulk", bulk.put, "put", audit_log.PUT_KEY),
+        ("DELETE", one + "/bulk", bulk.delete, "remove key", audit_log.DELETE_KEY),
+        ("POST", one + "/bulk/delete", bulk.delete, "remove key", audit_log.DELETE_KEY),
+        ("POST", one + "/bulk/get", bulk.get, "bulk get keys", audit_log.GET_KEY),
+    ]
+    routes = [
+        RestRoute(method, f"accounts/{{account}}/{prefix}/namespaces{path}", handler, name, logged)
+        for prefix in ("storage/kv", "workers")
+        for method, path, handler, name, logged in storage
+    ]
+    routes += account_routes(credentials, node) + token_routes(credentials, node)
+    return CloudflareRoutes(routes, endpoints)

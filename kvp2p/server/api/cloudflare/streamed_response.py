@@ -4,7 +4,7 @@ Keeps true:
 * I3. The whole response comes from one transaction. If the response cannot be completed, the
   connection is closed, so that the client notices that a part is missing.
 * I9. Each response holds one chunk in memory, and keeps its transaction open for a limited time.
-In and out: a `ValueStream` in, ASGI messages out. The stream is always closed.
+* The stream is always closed.
 """
 
 from __future__ import annotations

@@ -31,7 +31,6 @@ from kvp2p.server.api.admin.tokens import all_tokens, new_token, token_creation,
 from kvp2p.server.api.cloudflare.accounts import accessible_accounts, account_in_path
 from kvp2p.server.api.cloudflare.call import Authorizer, Call
 from kvp2p.server.api.cloudflare.envelope import result_response
-from kvp2p.server.api.cloudflare.pages import page_response
 from kvp2p.server.api.cloudflare.path_matching import RestRoute
 from kvp2p.server.api.guard import guarded
 from kvp2p.server.audit.audit_log import CREATE_TOKEN, LIST_TOKENS, REVOKE_TOKEN
@@ -102,10 +101,9 @@ class Tokens:
         """Return a page of tokens, the oldest first."""
         with self._credentials.replica.view() as view:
             tokens = self._tokens(view, call)
-        return page_response(call, [_as_json(one) for one in tokens])
+        return call.page_response([_as_json(one) for one in tokens])
 
     async def get(self, call: Call) -> Response:  # async is required by Handler
-        """Return one token."""
         with self._credentials.replica.view() as view:
             return result_response(_as_json(self._token_in_path(view, call)))
 

@@ -6,7 +6,6 @@ Keeps true:
   bulk requests hold large values completely in memory.
 * I10. Each write is sent once. If a write of a request is not acknowledged, or if the client has
   disconnected, the rest of the request is not sent.
-In and out: a value in parts, or complete operations, in; outcomes out.
 """
 
 from __future__ import annotations
@@ -61,7 +60,6 @@ class RequestClient:
         self.on_outcome: Callable[[Sequence[bytes], Outcome], None] = lambda _keys, _outcome: None
 
     def notice_disconnect(self) -> None:
-        """Record that the client has disconnected."""
         self._is_disconnected = True
         self.on_disconnect()
 

@@ -1,11 +1,10 @@
-"""Single values, their metadata, and lists of keys.
+"""Single values, their metadata, the forms in which clients send both, and lists of keys.
 
 Keeps true:
 * If the body is not a form, the whole body is the value, whatever its content type. The live
   service does the same: it even stores the JSON in which old SDKs send a value and its metadata.
 * A put replaces the whole entry. So a put without metadata removes the previous metadata, and a put
   without an expiry removes the previous expiry.
-In and out: calls in, responses out. Raises CloudflareError or RequestError for an invalid request.
 """
 
 from __future__ import annotations
@@ -94,7 +93,6 @@ class Values:
             return result_response(json.loads(metadata_of(row) or b"null"))
 
     async def put(self, call: Call) -> Response:
-        """Store a value."""
         self._credentials.writable(call)
         key = call.key()
         expires_at, expires_in = expiry_of(call.query, self._replica.now())
@@ -185,16 +183,6 @@ def _key_as_json(one: ListedKey) -> dict[str, object]:
     return listed
 
 
-# --- Parses the forms in which wrangler and the SDKs send a value and its metadata.
-#
-# Decides: which fields of a form are used: `value` and `metadata`. All others are ignored.
-# Keeps true:
-# * The value is never converted, whatever the content type of its form field is.
-# * I9. The value is passed on piece by piece, and not kept.
-# In and out: pieces of the body in, pieces of the value out. Raises CloudflareError if the form is
-# invalid.
-# Source: RFC 7578 (2015).
-
 _MALFORMED: Final = "The body is not valid multipart/form-data"
 _HEADER_BYTES_MAX: Final = 8 * 1024  # the limit for one header line; a guess
 
@@ -218,7 +206,12 @@ def boundary_of(content_type: str) -> bytes | None:
 
 
 class ValueForm:
-    """A form that arrives in pieces. `metadata` is the text of its metadata field, or None."""
+    """A form (RFC 7578, 2015) in which wrangler and the SDKs send a value. It arrives in pieces.
+
+    Only the fields `value` and `metadata` are used. The value is never converted, whatever the
+    content type of its field is. It is passed on piece by piece, and not kept [I9]. `metadata` is
+    the text of its field, or None. Raises CloudflareError if the form is invalid.
+    """
 
     def __init__(self, boundary: bytes) -> None:
         self.metadata: bytearray | None = None

@@ -1,4 +1,8 @@
-"""The parts of a gateway that all its connections use."""
+"""The parts of a gateway that all its connections use, and the order in which connections run.
+
+Decides: when each connection is read (`ClientPoll`), when it continues after a response
+(`ResumeQueue`), and for how long it may work before other connections and tasks run.
+"""
 
 from __future__ import annotations
 
@@ -47,14 +51,6 @@ class ConnectionContext:
     is_draining: bool = False
 
 
-# --- Connections that can continue, because one of their requests has its response.
-#
-# Decides: when they continue, and for how long each may work before the others run.
-#
-# A group commit ends many writes at once. The connections continue only after the node client has
-# reported the outcomes of all these writes, so each connection sends its responses in one call.
-
-
 class Resumable(Protocol):
     """A connection."""
 
@@ -64,8 +60,10 @@ class Resumable(Protocol):
 
 
 class ResumeQueue:
-    """The connections of one gateway that can continue.
+    """The connections that can continue, because one of their requests has its response.
 
+    A group commit ends many writes at once. The connections continue only after the node client has
+    reported the outcomes of all these writes, so each connection sends its responses in one call.
     `time_slice_seconds` is how long a connection may work before the others run.
     """
 
@@ -111,17 +109,6 @@ class ResumeQueue:
         self.resume_all()
 
 
-# --- Reads from the sockets of all clients.
-#
-# Decides: when each connection is read, and when other tasks run.
-# Keeps true: in a round, each connection that has sent something is read once. So a busy client
-# does not delay the others. [I9] A connection that is not watched is not read.
-# In and out: received bytes go to `RepeatedRequests`, and to the connection if they need more work.
-#
-# One epoll instance watches all sockets, and one task serves them. With a task for each connection,
-# a third of the processor time of a GET was spent in trio, waiting for the socket (measured).
-
-
 class Readable(Protocol):
     """A non-blocking socket, encrypted or not."""
 
@@ -150,7 +137,14 @@ RepeatedHandler = Callable[[list[tuple[PolledClient, bytes]]], list[tuple[Polled
 
 
 class ClientPoll:
-    """The connections of one gateway that wait for their clients.
+    """Reads from the sockets of all clients of one gateway.
+
+    In a round, each connection that has sent something is read once. So a busy client does not
+    delay the others. [I9] A connection that is not watched is not read.
+
+    One epoll instance watches all sockets, and one task serves them. With a task for each
+    connection, a third of the processor time of a GET was spent in trio, waiting for the socket
+    (measured).
 
     `handle_repeated` gets the received bytes first. It returns those that it has not handled.
     """

@@ -3,7 +3,6 @@
 Decides: whether the connection is encrypted. TLS connections begin with another byte than HTTP.
 Keeps true: because of TLS, a plain connection needs four more system calls, once, when its first
 bytes arrive. [I9] Clients whose TLS handshake is slow count as connections.
-In and out: the socket of a listener in. `serve` gets the socket, or the encrypted one.
 """
 
 from __future__ import annotations
@@ -65,7 +64,8 @@ class NewClient:
         elif self._certificate.allows_plain(self._accepted.getsockname()):
             self._serve(self, self._accepted, data)
         else:
-            self._reject_plain()
+            reject(self._accepted, error_response("https_required", HTTPS_REQUIRED))
+            self.abort()
 
     async def _encrypt(self) -> None:
         encrypted = None
@@ -81,11 +81,6 @@ class NewClient:
             self.abort()
         else:
             self._serve(self, encrypted, b"")
-
-    def _reject_plain(self) -> None:
-        """Tell a client to use HTTPS."""
-        reject(self._accepted, error_response("https_required", HTTPS_REQUIRED))
-        self.abort()
 
     def expire(self) -> None:
         """Close the connection, because the client was too slow."""

@@ -35,7 +35,7 @@ from kvp2p.core.limits import (
 from kvp2p.server.gateway.connection.context import ConnectionContext, Resumable
 from kvp2p.server.gateway.connection.response_sender import ResponseSender
 from kvp2p.server.gateway.native.get import no_plain_value
-from kvp2p.server.gateway.native.watcher import Watcher
+from kvp2p.server.gateway.native.watch import Watcher
 from kvp2p.server.gateway.request.exchange import Exchange
 from kvp2p.server.gateway.request.headers import HeaderFields
 from kvp2p.server.gateway.request.target import Target

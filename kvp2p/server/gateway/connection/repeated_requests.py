@@ -12,20 +12,21 @@ In and out: the received bytes of many connections in. This module answers GETs,
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from time import monotonic
 from typing import Final, NamedTuple, Protocol, TypeVar
 
 from kvp2p.core.data.entry import PLAIN_HEAD
 from kvp2p.core.data.operations import Outcome, Put
 from kvp2p.core.data.system_rows import Permission
+from kvp2p.core.ids import NamespaceId
 from kvp2p.core.limits import INLINE_VALUE_BYTES_MAX, KEY_BYTES_MAX
 from kvp2p.server.gateway.counters import Counters
 from kvp2p.server.gateway.merged_puts import RequestBatch
 from kvp2p.server.gateway.native.get import GetHandler
 from kvp2p.server.gateway.response.responses import plain_value_response
 from kvp2p.server.http.pause_detector import PauseDetector
-from kvp2p.server.tokens.token_check import TokenChecker
 
 # The characters of a path (RFC 3986, section 3.3) except "%", which begins an escape.
 _KEY_CHARACTERS: Final = (
@@ -58,17 +59,11 @@ class PatternClient(Protocol):
     pattern: RequestPattern | None
     read_deadline: float
 
-    def begin_put(self, now: float) -> None:
-        """Note that a PUT of this connection has started. `MergedPuts` will call `end_put`."""
-        ...
+    def begin_put(self, now: float) -> None: ...
 
-    def end_put(self, outcome: Outcome) -> None:
-        """Answer the PUT."""
-        ...
+    def end_put(self, outcome: Outcome) -> None: ...
 
     def send(self, response: bytes) -> None: ...
-
-    def abort(self) -> None: ...
 
 
 _Client = TypeVar("_Client", bound=PatternClient)
@@ -109,24 +104,16 @@ def pattern_of(data: bytes, authorization: bytes, value_bytes: int) -> RequestPa
     )
 
 
+@dataclass(frozen=True, slots=True)
 class RepeatedRequests:
     """Handles requests of all connections of a gateway. An idle client may wait `idle_seconds`."""
 
-    def __init__(
-        self,
-        batch: RequestBatch,
-        get_handler: GetHandler,
-        token_checker: TokenChecker,
-        pauses: PauseDetector,
-        counters: Counters,
-        idle_seconds: float,
-    ) -> None:
-        self._batch = batch
-        self._get_handler = get_handler
-        self._permitted = token_checker.permitted
-        self._pauses = pauses
-        self._counters = counters
-        self._idle_seconds = idle_seconds
+    batch: RequestBatch
+    get_handler: GetHandler
+    permitted: Mapping[tuple[bytes | None, bytes, Permission], NamespaceId]  # of the `TokenChecker`
+    pauses: PauseDetector
+    counters: Counters
+    idle_seconds: float
 
     def handle(self, received: Sequence[tuple[_Client, bytes]]) -> list[tuple[_Client, bytes]]:
         """Handle the requests that repeat the last one of their connection. Return the others.
@@ -150,7 +137,7 @@ class RepeatedRequests:
             bytes_received += len(data)
             if response:
                 responses.append((client, response))
-        self._counters.bytes_received += bytes_received
+        self.counters.bytes_received += bytes_received
         if responses:
             self._send(responses, started_at)
         return others
@@ -170,28 +157,28 @@ class RepeatedRequests:
             or key.startswith(b".")  # may be "." or "..", which are invalid
         ):
             return None
-        view = self._batch.view.view or self._batch.view.open()  # this may clear `permitted`
-        namespace = self._permitted.get(access)
+        view = self.batch.view.view or self.batch.view.open()  # this may clear `permitted`
+        namespace = self.permitted.get(access)
         if namespace is None:
             return None
         if len(after_key) == rest_bytes:  # a GET has no value
             row = view.stored_row(namespace, key)
             if row is None or not row.startswith(PLAIN_HEAD):
-                return self._get_handler.small_value(view, row)
+                return self.get_handler.small_value(view, row)
             return plain_value_response(row)
-        if self._pauses.may_have_old_bytes(now):
+        if self.pauses.may_have_old_bytes(now):
             return None
         client.begin_put(now)
         value = data[len(data) - rest_bytes + len(after_key) :]
-        self._batch.puts.add(Put(namespace, key, value), client.end_put)
+        self.batch.puts.add(Put(namespace, key, value), client.end_put)
         return b""
 
     def _send(self, responses: list[tuple[_Client, bytes]], started_at: float) -> None:
-        idle_until = started_at + self._idle_seconds
+        idle_until = started_at + self.idle_seconds
         for client, response in responses:
             client.read_deadline = idle_until
             client.send(response)
-        counters = self._counters
+        counters = self.counters
         # The hot path sends only these two statuses.
         missing = sum(response.startswith(_NOT_FOUND) for _, response in responses)
         counters.values_read += len(responses) - missing

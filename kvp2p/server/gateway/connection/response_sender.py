@@ -42,21 +42,6 @@ class ResponseSender:
     the task of `_send_rest` has sent everything, `abort` when the connection must be closed.
     """
 
-    __slots__ = (
-        "_abort",
-        "_counters",
-        "_nursery",
-        "_on_sent",
-        "_send_deadline",
-        "_socket",
-        "_stream",
-        "_timeout_seconds",
-        "is_closed",
-        "is_sending",
-        "parts",
-        "waiting_bytes",
-    )
-
     def __init__(
         self,
         nursery: trio.Nursery,

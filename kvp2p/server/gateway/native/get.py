@@ -3,13 +3,14 @@
 Keeps true: reads work without the node process. A read asks the node only when it must wait for its
 KV-Min-Version, or is linearizable (`read_router.py`).
 [I9] A list reads a limited number of rows (`store/reads/listing.py`).
-In and out: target and headers of a request in, a response out. Raises RequestError and StoreError.
+The handlers raise RequestError and StoreError.
 """
 
 from __future__ import annotations
 
 import json
 from binascii import hexlify
+from dataclasses import dataclass
 from typing import Final
 
 from kvp2p.core.data.entry import PLAIN_HEAD, is_chunked, row_expires_at, row_value_at, row_version
@@ -39,7 +40,7 @@ from kvp2p.server.gateway.response.responses import (
     version_lines,
 )
 from kvp2p.server.gateway.response.values import ValueResponses
-from kvp2p.server.http.json_text import ascii_metadata
+from kvp2p.server.http.json_text import ascii_json, ascii_metadata
 from kvp2p.server.http.path_decoding import decode_key
 from kvp2p.server.http.value_stream import ValueStream
 from kvp2p.server.tokens.token_check import TokenChecker
@@ -55,15 +56,13 @@ _KEY_NOT_FOUND: Final = "the key does not exist"
 _MISSING: Final = error_response("key_not_found", _KEY_NOT_FOUND)[len(HEADS[404]) :]
 
 
+@dataclass
 class GetHandler:
     """Answers reads from the current view."""
 
-    def __init__(
-        self, view: CurrentView, token_checker: TokenChecker, values: ValueResponses
-    ) -> None:
-        self._current_view = view
-        self._token_checker = token_checker
-        self._values = values
+    view: CurrentView
+    token_checker: TokenChecker
+    values: ValueResponses
 
     def plain_value(self, raw_target: bytes, authorization: bytes) -> bytes | None:
         """Return the response to a simple GET of a key, or None if `value` must answer.
@@ -73,8 +72,8 @@ class GetHandler:
         """
         start = raw_target.find(b"/", 4) + 1  # where the key begins; 0 if there is no key
         # Open the view before the lookup in `permitted`: opening it may clear `permitted`.
-        view = self._current_view.view or self._current_view.open()
-        namespace = self._token_checker.permitted.get(
+        view = self.view.view or self.view.open()
+        namespace = self.token_checker.permitted.get(
             (authorization, raw_target[4 : start - 1], Permission.READ)
         )
         key = raw_target[start:]
@@ -108,8 +107,8 @@ class GetHandler:
 
     def row_key(self, target: Target, fields: HeaderFields) -> RowKey:
         """Return the namespace and the key of a request that may read them."""
-        view = self._current_view.open()
-        checker = self._token_checker
+        view = self.view.open()
+        checker = self.token_checker
         # An invalid token is reported before other errors.
         checker.token(view, fields.authorization)
         reject_query(target)
@@ -120,7 +119,7 @@ class GetHandler:
         self, target: Target, fields: HeaderFields, *, wants_body: bool = True
     ) -> bytes | ValueStream:
         """Answer GET of a key. Without `wants_body`, the caller cuts off the body."""
-        view = self._current_view.open()
+        view = self.view.open()
         namespace, key = self.row_key(target, fields)
         expected = fields.if_match()
         row = view.shown_row(namespace, key)
@@ -136,20 +135,20 @@ class GetHandler:
             )
         if fields.if_none_match(hexlify(version)):
             return not_modified_response(hexlify(version))
-        return self._values.respond(
+        return self.values.respond(
             view, (namespace, key), row, header_lines(row), wants_body=wants_body
         )
 
     def keys(self, target: Target, fields: HeaderFields) -> bytes:
         """Answer GET of a namespace: a page of its keys in byte order."""
-        view = self._current_view.open()
-        checker = self._token_checker
+        view = self.view.open()
+        checker = self.token_checker
         token = checker.token(view, fields.authorization)
         namespace = checker.namespace(view, token, target.namespace, Permission.READ).namespace
         query = parse_query(target.query, _LIST_PARAMETERS)
         prefix, delimiter = prefix_of(query), query.get(b"delimiter", b"")
         cursor = query.get(b"cursor", b"").decode("utf-8", "replace") or None
-        replica = self._current_view.replica
+        replica = self.view.replica
         limit = limit_of(query, LIST_KEYS_MAX)
         if fields.is_linearizable():
             # `Replica.list` is faster, but opens a transaction that `why_incomplete` has not seen.
@@ -161,33 +160,31 @@ class GetHandler:
         end = b"" if page.cursor is None else b',"cursor":"%b"' % page.cursor.encode("ascii")
         if delimiter:
             prefixes = [one.decode("utf-8", "replace") for one in page.prefixes]
-            end += b',"prefixes":' + json.dumps(prefixes, separators=(",", ":")).encode("ascii")
+            end += b',"prefixes":' + ascii_json(prefixes)
         complete = b"true" if page.list_complete else b"false"
         keys = b",".join([_listed(one) for one in page.keys])
         return json_response(b'{"keys":[%b],"list_complete":%b%b}' % (keys, complete, end))
 
     def namespaces(self, target: Target, fields: HeaderFields) -> bytes:
         """Answer GET of /v1: the namespaces that the token may see, in the order of their ids."""
-        view = self._current_view.open()
-        token = self._token_checker.token(view, fields.authorization)
+        view = self.view.open()
+        token = self.token_checker.token(view, fields.authorization)
         reject_query(target)
         if token.permissions.isdisjoint({Permission.READ, Permission.ADMIN}):
             raise RequestError(
                 "forbidden", f"the token {token.name!r} does not have the permission read"
             )
-        seen = self._token_checker.namespaces(view, token)
+        seen = self.token_checker.namespaces(view, token)
         listed = [{"id": one.namespace.hex(), "title": one.title} for one in seen]
-        return json_response(
-            json.dumps({"namespaces": listed}, separators=(",", ":")).encode("ascii")
-        )
+        return json_response(ascii_json({"namespaces": listed}))
 
     def require_token(self, fields: HeaderFields) -> None:
         """Raise RequestError unless a request has a valid token."""
-        self._token_checker.token(self._current_view.open(), fields.authorization)
+        self.token_checker.token(self.view.open(), fields.authorization)
 
     def why_incomplete(self, target: Target, fields: HeaderFields) -> str:
         """Return why the view may show a read some writes without the earlier ones, or else ""."""
-        view, checker = self._current_view.open(), self._token_checker
+        view, checker = self.view.open(), self.token_checker
         transaction = view.transaction
         if not transaction.bootstrapped or transaction.uncovered != VERSION_ZERO:
             return "it is still catching up with the log"
@@ -210,7 +207,7 @@ class GetHandler:
         """Return whether readers at this node see the write with this version, and all earlier
         writes [I3].
         """
-        return self._current_view.open().has_all_chunks(version)
+        return self.view.open().has_all_chunks(version)
 
 
 def no_plain_value(_raw_target: bytes, _authorization: bytes) -> None:

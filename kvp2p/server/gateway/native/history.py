@@ -1,13 +1,13 @@
 """Answers requests for the history of a key, and for one of its earlier versions.
 
 Decides: who learns the author of a version: only tokens that may write the key themselves.
-In and out: target and headers of a request in, a response out. Raises RequestError and StoreError.
+The handlers raise RequestError and StoreError.
 """
 
 from __future__ import annotations
 
-import json
 from binascii import hexlify
+from dataclasses import dataclass, field
 from itertools import islice
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -15,11 +15,10 @@ from typing import Final, NamedTuple
 import trio
 
 from kvp2p.core.data.entry import is_tombstone, row_version
-from kvp2p.core.data.hybrid_clock import stamp_wall_ms
 from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.system_rows import Permission
 from kvp2p.core.errors import RequestError
-from kvp2p.core.ids import Version, version_stamp
+from kvp2p.core.ids import Version, stamp_wall_ms, version_stamp
 from kvp2p.core.limits import AUDIT_SEARCHES_MAX, HISTORY_PAGE_DEFAULT
 from kvp2p.server.audit.authors import LoggedAuthor, find_authors
 from kvp2p.server.gateway.current_view import CurrentView
@@ -28,6 +27,7 @@ from kvp2p.server.gateway.request.headers import HeaderFields, parse_version
 from kvp2p.server.gateway.request.target import Target, limit_of, parse_query
 from kvp2p.server.gateway.response.responses import error_response, json_response, row_members
 from kvp2p.server.gateway.response.values import ValueResponses
+from kvp2p.server.http.json_text import ascii_json
 from kvp2p.server.http.path_decoding import decode_key
 from kvp2p.server.http.value_stream import ValueStream
 from kvp2p.server.tokens.token_check import TokenChecker
@@ -44,47 +44,41 @@ class _Page(NamedTuple):
     may_write: bool
 
 
+@dataclass(frozen=True, slots=True)
 class HistoryHandler:
     """Answers from the current view. `audit_file` is the audit log, if it has writes of keys."""
 
-    def __init__(
-        self,
-        view: CurrentView,
-        token_checker: TokenChecker,
-        values: ValueResponses,
-        audit_file: Path | None,
-    ) -> None:
-        self._view = view
-        self._token_checker = token_checker
-        self._values = values
-        self._audit_file = audit_file
-        self._one_search = trio.CapacityLimiter(1)
+    view: CurrentView
+    token_checker: TokenChecker
+    values: ValueResponses
+    audit_file: Path | None
+    _one_search: trio.CapacityLimiter = field(default_factory=lambda: trio.CapacityLimiter(1))
 
     def check(self, target: Target, fields: HeaderFields) -> tuple[RowKey, bool]:
         """Return the key of a request, and whether its token may also write the key."""
-        view = self._view.open()
-        token = self._token_checker.token(view, fields.authorization)
+        view = self.view.open()
+        token = self.token_checker.token(view, fields.authorization)
         key = decode_key(target.key)
-        found = self._token_checker.namespace(view, token, target.namespace, Permission.READ)
+        found = self.token_checker.namespace(view, token, target.namespace, Permission.READ)
         may_write = token.allows(Permission.WRITE, found.namespace, found.account)
         return (found.namespace, key), may_write
 
     async def versions(self, target: Target, fields: HeaderFields) -> bytes:
         """Answer `?history`: a page of the versions of a key, the newest first."""
         page = self._page(target, fields)
-        self._view.close()
+        self.view.close()
         authors: dict[Version, LoggedAuthor] = {}
-        if self._audit_file is not None and page.may_write and page.members:
+        if self.audit_file is not None and page.may_write and page.members:
             if self._one_search.statistics().tasks_waiting >= AUDIT_SEARCHES_MAX:
                 raise RequestError(
                     "overloaded", "too many requests wait for a search of the audit log; retry"
                 )
             authors = await trio.to_thread.run_sync(
-                find_authors, self._audit_file, page.members, limiter=self._one_search
+                find_authors, self.audit_file, page.members, limiter=self._one_search
             )
+        by = {version: b',"by":' + ascii_json(one._asdict()) for version, one in authors.items()}
         listed = b",".join(
-            b"{%b%b}" % (members, _author_member(authors.get(version)))
-            for version, members in page.members.items()
+            b"{%b%b}" % (members, by.get(version, b"")) for version, members in page.members.items()
         )
         end = b"true" if page.cursor is None else b'false,"cursor":"%b"' % hexlify(page.cursor)
         return json_response(b'{"versions":[%b],"list_complete":%b}' % (listed, end))
@@ -99,7 +93,7 @@ class HistoryHandler:
                 "bad_cursor",
                 "the cursor is damaged; pass the cursor of the previous page unchanged",
             )
-        found = versions_of(self._view.open().transaction, row_key, self._now_s(), newest)
+        found = versions_of(self.view.open().transaction, row_key, self.view.replica.now(), newest)
         members = {row_version(one.row): _members(one) for one in islice(found, limit)}
         following = next(found, None)
         return _Page(members, None if following is None else row_version(following.row), may_write)
@@ -112,8 +106,8 @@ class HistoryHandler:
         version = parse_version(parse_query(target.query, frozenset({b"version"}))[b"version"])
         if version is None:
             raise RequestError("bad_version", "version must be 40 lower-case hex digits")
-        view = self._view.open()
-        found = next(versions_of(view.transaction, row_key, self._now_s(), version), None)
+        view = self.view.open()
+        found = next(versions_of(view.transaction, row_key, self.view.replica.now(), version), None)
         if found is None or row_version(found.row) != version:
             why = "the key never had it, or the history does not reach back that far"
         elif is_tombstone(found.row):
@@ -122,12 +116,9 @@ class HistoryHandler:
             why = "it has expired, or it was over 32 KiB, and such values are not kept"
         else:
             lines = header_lines(found.row)
-            return self._values.respond(view, row_key, found.row, lines, wants_body=wants_body)
+            return self.values.respond(view, row_key, found.row, lines, wants_body=wants_body)
         # Not raised: the version may still arrive while the read waits for its KV-Min-Version.
         return error_response("version_not_found", f"this node has no value of this version: {why}")
-
-    def _now_s(self) -> float:
-        return self._view.replica.now()
 
 
 def _members(one: KeyVersion) -> bytes:
@@ -136,16 +127,8 @@ def _members(one: KeyVersion) -> bytes:
         hexlify(version),
         b"delete" if is_tombstone(one.row) else b"put",
         stamp_wall_ms(version_stamp(version)),
-        _json(one.is_current),
+        ascii_json(one.is_current),
     )
     if is_tombstone(one.row):
         return members
-    return b'%b%b,"has_value":%b' % (members, row_members(one.row), _json(one.has_value))
-
-
-def _author_member(author: LoggedAuthor | None) -> bytes:
-    return b"" if author is None else b',"by":' + _json(author._asdict())
-
-
-def _json(value: object) -> bytes:
-    return json.dumps(value, separators=(",", ":")).encode("ascii")
+    return b'%b%b,"has_value":%b' % (members, row_members(one.row), ascii_json(one.has_value))

@@ -160,16 +160,12 @@ class ReadRouter:
                 )
 
 
-# --- Reads that wait until their key changes: the header KV-Wait.
-#
-# Decides: when such a read is answered.
-# Keeps true: I9. Each connection has at most one waiting read, for at most KEY_WAIT_SECONDS_MAX. It
-# ends early when its client leaves or the gateway stops.
-# In and out: a key and the version that the client has in; `wait` returns when the answer is due.
-
-
 class KeyWaits:
-    """The waiting reads of one gateway."""
+    """The reads of one gateway that wait until their key changes: the header KV-Wait.
+
+    [I9] Each connection has at most one waiting read, for at most KEY_WAIT_SECONDS_MAX. It ends
+    early when its client leaves or the gateway stops.
+    """
 
     def __init__(self, view: CurrentView) -> None:
         self._view = view

@@ -1,13 +1,12 @@
 """Requests that create a URL token, and requests that use one (`server/tokens/url_tokens.py`).
 
 Decides: what a URL token may do: read and list the keys with its prefix, and watch them.
-In and out: target and headers of a request in. Raises RequestError and StoreError.
+The functions raise RequestError and StoreError.
 """
 
 from __future__ import annotations
 
 import copy
-import json
 import time
 from typing import Final
 
@@ -21,6 +20,7 @@ from kvp2p.core.limits import (
 from kvp2p.server.gateway.request.headers import HeaderFields
 from kvp2p.server.gateway.request.target import Route, Target, parse_query, prefix_of
 from kvp2p.server.gateway.response.responses import json_response
+from kvp2p.server.http.json_text import ascii_json
 from kvp2p.server.http.path_decoding import percent_decode
 from kvp2p.server.tokens.token_check import TokenChecker
 from kvp2p.server.tokens.url_tokens import IN_URL, UrlTokenClaims, parse_url_token
@@ -49,8 +49,7 @@ def create_url_token(
     expires_at = min(expires_at, parent.expires_at or expires_at)
     made = UrlTokenClaims(bytes.fromhex(parent.token_id), namespace, expires_at, prefix_of(query))
     document = {"token": made.text(view, parent), "expires_at": expires_at}
-    body = json.dumps(document, separators=(",", ":")).encode("ascii")
-    return json_response(body, lines=b"Cache-Control: no-store\r\n")
+    return json_response(ascii_json(document), lines=b"Cache-Control: no-store\r\n")
 
 
 def move_token_to_headers(target: Target, fields: HeaderFields) -> tuple[Target, HeaderFields]:

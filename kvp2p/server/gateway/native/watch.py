@@ -1,19 +1,25 @@
-"""All watchers of a gateway, and the task that sends them their events.
+"""Watches: the watchers of a gateway, the task that serves them, and their events as bytes.
 
 Decides: when the store is read, and which watcher is served next.
-Keeps true
+Keeps true:
+* I9. No events are read for a client that has not accepted the previous ones. They stay in the log,
+  and the client gets them at its own pace.
 * The token of a watcher is checked in the transaction that its events are read from.
 * A watcher that is new, slow or waits for a large value reads the log by itself. So it delays no
   other watcher. When it has caught up, it joins the `LiveWatchers`.
 * Other requests are served after each step, and after each millisecond of sending.
-In and out: watchers in, events out. The store is polled, so watches go on without the node process.
+In and out: the store is polled, so watches go on without the node process. Events leave through the
+`ResponseSender` of the connection.
+Source: WHATWG, *HTML Standard*, section 9.2, "Server-sent events".
 """
 
 from __future__ import annotations
 
+import base64
+import json
+from binascii import hexlify
 from collections import Counter
-from collections.abc import Callable
-from dataclasses import dataclass
+from collections.abc import Callable, Sequence
 from time import monotonic, thread_time
 from typing import Final
 
@@ -21,7 +27,7 @@ import structlog
 import trio
 
 from kvp2p.core.data.log_entry import RowKey
-from kvp2p.core.data.system_rows import Permission
+from kvp2p.core.data.system_rows import Permission, Token
 from kvp2p.core.errors import RequestError, StoreError
 from kvp2p.core.ids import NamespaceId
 from kvp2p.core.limits import (
@@ -31,10 +37,13 @@ from kvp2p.core.limits import (
     WATCH_POLL_SECONDS,
 )
 from kvp2p.core.transaction.store_port import ReadTransaction
+from kvp2p.server.gateway.connection.response_sender import ResponseSender
 from kvp2p.server.gateway.current_view import CurrentView
-from kvp2p.server.gateway.native.watcher import Watcher, encode_group, encode_heartbeat
 from kvp2p.server.gateway.request.headers import HeaderFields
 from kvp2p.server.gateway.request.target import Target, flag_of, parse_query, prefix_of
+from kvp2p.server.gateway.response.responses import HEADS, row_members
+from kvp2p.server.http.error_statuses import ERROR_STATUSES
+from kvp2p.server.http.json_text import ascii_json
 from kvp2p.server.tokens.token_check import TokenChecker
 from kvp2p.server.tokens.token_limits import TokenRules
 from kvp2p.store.reads.replica import View
@@ -46,6 +55,7 @@ from kvp2p.store.reads.watch import (
     Position,
     StopReason,
     Watch,
+    encode_position,
     expiries_upto,
 )
 
@@ -58,16 +68,109 @@ _FAILED: Final = RequestError(
     "unavailable",
     "this node cannot read its changes; use another node, and see the log of this one",
 )
+_PARAMETERS: Final = frozenset({b"watch", b"prefix", b"values", b"after", b"skip_existing"})
+# `retry` makes browsers reconnect after one second. X-Accel-Buffering makes nginx pass on each
+# event at once.
+_HEAD: Final = (
+    b"%bContent-Type: text/event-stream; charset=utf-8\r\nCache-Control: no-store\r\n"
+    b"X-Accel-Buffering: no\r\n\r\nretry: 1000\n\n"
+)
+_DATA_WITHOUT_KEY: Final = {
+    EventKind.READY: b"{}",
+    EventKind.RESET: (
+        b'{"message":"this node cannot continue from the position; forget all keys, '
+        b'their current state follows"}'
+    ),
+}
+
+
+class Watcher:
+    """A client that watches. `authorization` is checked again and again; `token` is its token."""
+
+    def __init__(
+        self,
+        watchers: Watchers,
+        watch: Watch,
+        authorization: bytes,
+        token: Token,
+        rules: TokenRules,
+        *,
+        has_values: bool,
+    ) -> None:
+        self._watchers = watchers
+        self._rules = rules
+        self._sender: ResponseSender | None = None
+        self._on_closed: Callable[[], None] = lambda: None
+        self.watch = watch
+        self.authorization = authorization
+        self.token = token
+        self.has_values = has_values
+        self.unsent: list[bytes] = []
+        self.heartbeat_at = monotonic()  # when the last heartbeat was sent
+        self.read_at = (0, 0)  # the commit and the second at which `watch` has last read the store
+
+    def start(self, sender: ResponseSender, on_closed: Callable[[], None]) -> None:
+        """Begin to send events. `on_closed` is called when no more will follow."""
+        self._sender, self._on_closed = sender, on_closed
+        self._watchers.add(self)
+
+    @property
+    def is_open(self) -> bool:
+        """Return whether the watch has started and not ended."""
+        return self._sender is not None
+
+    @property
+    def is_reading(self) -> bool:
+        """Return whether the client has accepted all events so far."""
+        return self._sender is not None and not self._sender.is_sending
+
+    @property
+    def accepts_more(self) -> bool:
+        """Return whether the client is reading, and its token may receive more bytes."""
+        return self.is_reading and not self._rules.has_used_its_bytes(self.token)
+
+    def id_of(self, position: Position | None) -> str:
+        """Return the id of an event after which the client has this position."""
+        return encode_position(position, self.watch.namespace, self.watch.prefix)
+
+    def flush(self) -> None:
+        """Send the events in `unsent`. If the client has gone, this closes the watcher."""
+        if self._sender is not None and self.unsent:
+            data = b"".join(self.unsent)
+            self.unsent.clear()
+            self._rules.add_bytes(self.token, len(data))
+            self._sender.add(data)
+            self._sender.flush()
+
+    def end(self, error: RequestError) -> None:
+        """Tell the client why its watch ends, and close it."""
+        is_retryable = ERROR_STATUSES[error.code].retryable
+        data = {"code": error.code, "message": error.message, "retryable": is_retryable}
+        self.unsent.append(b"event: end\ndata: %b\n\n" % ascii_json(data))
+        self.flush()
+        self.close()
+
+    def close(self) -> None:
+        """Send no more events. Idempotent."""
+        if self._sender is not None:
+            self._sender = None
+            self._watchers.remove(self)
+            self._on_closed()
 
 
 class Watchers:
     """The watchers of one gateway. `lag_s` returns for how long the node has been behind."""
 
     def __init__(
-        self, view: CurrentView, token_checker: TokenChecker, lag_s: Callable[[], float]
+        self,
+        view: CurrentView,
+        token_checker: TokenChecker,
+        rules: TokenRules,
+        lag_s: Callable[[], float],
     ) -> None:
         self._view = view
         self._token_checker = token_checker
+        self._rules = rules
         self._lag_s = lag_s
         self._all: dict[Watcher, None] = {}
         self._alone: dict[Watcher, None] = {}  # those that are not live, the next to serve first
@@ -77,6 +180,26 @@ class Watchers:
         self._live_read_at = (0, 0)  # the commit and the second that the live watchers have reached
         self._heartbeats_at = 0.0
         self._events = self._resets = 0
+
+    def watcher_for(self, target: Target, fields: HeaderFields) -> Watcher:
+        """Return the watcher of a request. It starts when the head of its response is sent.
+
+        Raises RequestError and StoreError.
+        """
+        view = self._view.open()
+        token = self._token_checker.token(view, fields.authorization)
+        namespace = self._token_checker.namespace(view, token, target.namespace, Permission.READ)
+        query = parse_query(target.query, _PARAMETERS)
+        # A browser reconnects with its first URL and the header, so the header is newer.
+        after = fields.values.get(b"last-event-id") or query.get(b"after")
+        watch = Watch(
+            namespace.namespace,
+            prefix_of(query),
+            after.decode("ascii", "replace") if after else None,
+            skips_existing=flag_of(query, b"skip_existing"),
+        )
+        has_values = flag_of(query, b"values")
+        return Watcher(self, watch, fields.authorization, token, self._rules, has_values=has_values)
 
     def add(self, watcher: Watcher) -> None:
         """Serve a watcher until it is closed."""
@@ -97,7 +220,6 @@ class Watchers:
             self._live.remove(watcher)
 
     def samples(self) -> dict[str, int]:
-        """Return the metrics of the watchers."""
         return {
             "kvp2p_gateway_watchers": len(self._all),
             "kvp2p_gateway_watch_events_total": self._events + self._live.events,
@@ -193,7 +315,7 @@ class Watchers:
             self._events += len(events)
             self._resets += events[0].kind is EventKind.RESET
             text = watcher.id_of(position)
-            watcher.unsent.append(encode_group(events, text, has_values=watcher.has_values))
+            watcher.unsent.append(_encode_group(events, text, has_values=watcher.has_values))
         has_more = watch.progress in {StopReason.MORE, StopReason.LOST}
         watcher.read_at = (0, 0) if has_more else (view.commit, int(now_s))
         self._alone[watcher] = self._alone.pop(watcher)  # the others are served first next time
@@ -212,65 +334,24 @@ class Watchers:
         if now < self._heartbeats_at:
             return
         self._heartbeats_at = now + WATCH_HEARTBEAT_SECONDS / 20
-        lag_s = int(self._lag_s())
+        data = b'{"lag_seconds":%d}' % int(self._lag_s())
         due_before = now - WATCH_HEARTBEAT_SECONDS
         for watcher in [one for one in self._all if one.heartbeat_at <= due_before]:
             if watcher.is_reading:
                 watcher.heartbeat_at = now
                 is_live = watcher in self._live
                 position = self._live.position if is_live else watcher.watch.position
-                watcher.unsent.append(encode_heartbeat(lag_s, watcher.id_of(position)))
+                watcher.unsent.append(_with_id("heartbeat", data, watcher.id_of(position)))
                 watcher.flush()
 
 
-# --- Handles the request that starts a watch.
-#
-# In and out: target and headers of a request in, a `Watcher` out. Raises RequestError and
-# StoreError.
-
-_PARAMETERS: Final = frozenset({b"watch", b"prefix", b"values", b"after", b"skip_existing"})
-
-
-@dataclass(frozen=True, slots=True)
-class WatchHandler:
-    """Creates the watchers of one gateway."""
-
-    view: CurrentView
-    token_checker: TokenChecker
-    rules: TokenRules
-    watchers: Watchers
-
-    def watcher(self, target: Target, fields: HeaderFields) -> Watcher:
-        """Return the watcher of a request. It starts when the head of its response is sent."""
-        view = self.view.open()
-        token = self.token_checker.token(view, fields.authorization)
-        namespace = self.token_checker.namespace(view, token, target.namespace, Permission.READ)
-        query = parse_query(target.query, _PARAMETERS)
-        # A browser reconnects with its first URL and the header, so the header is newer.
-        after = fields.values.get(b"last-event-id") or query.get(b"after")
-        watch = Watch(
-            namespace.namespace,
-            prefix_of(query),
-            after.decode("ascii", "replace") if after else None,
-            skips_existing=flag_of(query, b"skip_existing"),
-        )
-        has_values = flag_of(query, b"values")
-        return Watcher(
-            self.watchers, watch, fields.authorization, token, self.rules, has_values=has_values
-        )
-
-
-# --- The watchers that have caught up. One reader of the log serves them all.
-#
-# Decides: which watchers get a change.
-# Keeps true: all these watchers have the position of the shared reader. A watcher that leaves
-# continues from this position by itself, so it misses nothing.
-# In and out: read transactions in; encoded events are added to the watchers. Each change is read
-# once, and encoded once for each prefix that it matches.
-
-
 class LiveWatchers:
-    """Watchers by namespace and prefix. `on_left` gets each one that must go on by itself."""
+    """The watchers that have caught up, by namespace and prefix. One reader of the log serves them.
+
+    Each change is read once, and encoded once for each prefix that it matches. All these watchers
+    have the position of the shared reader. A watcher that leaves continues from this position by
+    itself, so it misses nothing. `on_left` gets each one that must go on by itself.
+    """
 
     def __init__(self, on_left: Callable[[Watcher], None]) -> None:
         self._on_left = on_left
@@ -304,7 +385,6 @@ class LiveWatchers:
         return True
 
     def remove(self, watcher: Watcher) -> None:
-        """Forget a watcher."""
         namespace, prefix = place = _prefix_of(watcher)
         del self._by_prefix[place][watcher]
         if not self._by_prefix[place]:
@@ -365,7 +445,7 @@ class LiveWatchers:
                 has_values = watcher.has_values
                 if has_values not in encoded:
                     position = watcher.id_of(group.position)
-                    encoded[has_values] = encode_group(events, position, has_values=has_values)
+                    encoded[has_values] = _encode_group(events, position, has_values=has_values)
                 watcher.unsent.append(encoded[has_values])
             self.with_events.update(watchers)
             self.events += len(events) * len(watchers)
@@ -373,3 +453,43 @@ class LiveWatchers:
 
 def _prefix_of(watcher: Watcher) -> RowKey:
     return watcher.watch.namespace, watcher.watch.prefix
+
+
+def stream_head() -> bytes:
+    """Return the start of the response. Its body ends when the connection closes."""
+    return _HEAD % HEADS[200]
+
+
+def _encode_group(events: Sequence[Event], position: str, *, has_values: bool) -> bytes:
+    """Return one event, or those of an atomic write.
+
+    The data of an event is one line of JSON, whatever its key and value contain. Only the last
+    event has an id. So after a break, the client gets the whole group again.
+    """
+    *first, last = events
+    parts = [
+        b"event: %b\ndata: %b\n\n" % (one.kind.encode(), _data(one, has_values, b',"more":true'))
+        for one in first
+    ]
+    return b"".join([*parts, _with_id(last.kind, _data(last, has_values, b""), position)])
+
+
+def _with_id(name: str, data: bytes, position: str) -> bytes:
+    return b"event: %b\ndata: %b\nid: %b\n\n" % (name.encode(), data, position.encode())
+
+
+def _data(event: Event, has_values: bool, more: bytes) -> bytes:
+    if not event.key:
+        return _DATA_WITHOUT_KEY[event.kind]
+    members = row_members(event.row) if event.row else b""
+    if has_values and (value := event.small_value) is not None:
+        members += _value_members(value)
+    key = json.dumps(event.key.decode("utf-8", "replace")).encode("ascii")
+    return b'{"key":%b,"version":"%b"%b%b}' % (key, hexlify(event.version), members, more)
+
+
+def _value_members(value: bytes) -> bytes:
+    try:
+        return b',"value":%b' % json.dumps(value.decode("utf-8")).encode("ascii")
+    except UnicodeDecodeError:
+        return b',"value":"%b","base64":true' % base64.b64encode(value)

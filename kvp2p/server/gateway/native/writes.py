@@ -3,14 +3,12 @@
 Decides: which writes are rejected before anything is sent, and the response to each outcome.
 Keeps true: [I10] the response says how the write ended: acknowledged, refused (not applied) or
 unknown.
-In and out: a request in, one Operation for the node out. Later an Outcome in, a response out.
 """
 
 from __future__ import annotations
 
-import json
 import secrets
-from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Any, Final
 
 from kvp2p.core.data.operations import (
@@ -40,14 +38,20 @@ from kvp2p.server.gateway.request.headers import HeaderFields, parse_version
 from kvp2p.server.gateway.request.target import Target, reject_query
 from kvp2p.server.gateway.response.responses import (
     error_response,
+    failure_of,
     json_response,
     no_content_response,
     stored_response,
     version_lines,
 )
 from kvp2p.server.http.cloudflare_bulk_items import value_of
-from kvp2p.server.http.error_statuses import ERROR_STATUSES, unknown_outcome_text, value_too_large
-from kvp2p.server.http.json_text import encode_metadata, require_metadata_size, strict_json
+from kvp2p.server.http.error_statuses import value_too_large
+from kvp2p.server.http.json_text import (
+    ascii_json,
+    encode_metadata,
+    require_metadata_size,
+    strict_json,
+)
 from kvp2p.server.http.path_decoding import decode_key, decode_title, require_key
 from kvp2p.server.tokens.token_check import TokenChecker
 
@@ -56,18 +60,12 @@ _HEADERS_OF_PUT: Final = (b"kv-metadata", b"kv-expires-in", b"kv-expires-at")
 _BODY_DROPPED: Final = "the token was unknown when the request began; retry"
 
 
+@dataclass(frozen=True, slots=True)
 class WriteHandler:
-    """Creates the operations. `random_bytes` draws the ids of new namespaces."""
+    """Creates the operations for the node."""
 
-    def __init__(
-        self,
-        view: CurrentView,
-        token_checker: TokenChecker,
-        random_bytes: Callable[[int], bytes] = secrets.token_bytes,
-    ) -> None:
-        self._current_view = view
-        self._token_checker = token_checker
-        self._random_bytes = random_bytes
+    view: CurrentView
+    token_checker: TokenChecker
 
     def put(
         self, target: Target, fields: HeaderFields, value: bytes | None, value_bytes: int
@@ -102,22 +100,22 @@ class WriteHandler:
         self, target: Target, fields: HeaderFields, body: bytes | None, body_bytes: int
     ) -> tuple[Put | Delete, ...]:
         """Return the operations of POST of a namespace. A dropped body is passed as None."""
-        view = self._current_view.open()
-        token = self._token_checker.token(view, fields.authorization)
+        view = self.view.open()
+        token = self.token_checker.token(view, fields.authorization)
         reject_query(target)
-        namespace = self._token_checker.namespace(view, token, target.namespace, Permission.WRITE)
+        namespace = self.token_checker.namespace(view, token, target.namespace, Permission.WRITE)
         fields.reject_conditions(
             (*_CONDITIONS, *_HEADERS_OF_PUT), "has no effect here; each operation has its own"
         )
         if body_bytes > ATOMIC_BODY_BYTES_MAX:
-            raise too_large(f"the body is {body_bytes} bytes")
+            raise _too_large(f"the body is {body_bytes} bytes")
         if body is None:
             raise RequestError("not_ready", _BODY_DROPPED)
-        return atomic_operations(namespace.namespace, body)
+        return _atomic_operations(namespace.namespace, body)
 
     def _place(self, target: Target, fields: HeaderFields) -> tuple[NamespaceId, bytes]:
-        checker, authorization = self._token_checker, fields.authorization
-        view = self._current_view.open()  # open it first: this may clear `permitted`
+        checker, authorization = self.token_checker, fields.authorization
+        view = self.view.open()  # open it first: this may clear `permitted`
         namespace = checker.permitted.get((authorization, target.namespace, Permission.WRITE))
         if namespace is None:
             checker.token(view, authorization)  # an invalid token is reported before other errors
@@ -132,8 +130,8 @@ class WriteHandler:
 
         The operation contains a new id, which is used only if no namespace has this title yet.
         """
-        view = self._current_view.open()
-        token = self._token_checker.token(view, fields.authorization)
+        view = self.view.open()
+        token = self.token_checker.token(view, fields.authorization)
         reject_query(target)
         fields.reject_conditions(_CONDITIONS, "has no effect on a namespace")
         title = decode_title(target.namespace)
@@ -143,16 +141,16 @@ class WriteHandler:
                 f"creating a namespace needs the permission admin; the token {token.name!r} "
                 "does not have it",
             )
-        return CreateNamespace(NamespaceId(self._random_bytes(ID_BYTES)), token.account, title)
+        return CreateNamespace(NamespaceId(secrets.token_bytes(ID_BYTES)), token.account, title)
 
     def delete_namespace(self, target: Target, fields: HeaderFields) -> Operation:
         """Return the operation of DELETE of a namespace."""
-        view = self._current_view.open()
-        token = self._token_checker.token(view, fields.authorization)
+        view = self.view.open()
+        token = self.token_checker.token(view, fields.authorization)
         reject_query(target)
         fields.reject_conditions(_CONDITIONS, "has no effect on a namespace")
         return DeleteNamespace(
-            self._token_checker.namespace(view, token, target.namespace, Permission.ADMIN).namespace
+            self.token_checker.namespace(view, token, target.namespace, Permission.ADMIN).namespace
         )
 
 
@@ -173,52 +171,22 @@ def _condition(fields: HeaderFields) -> tuple[Condition, Version | None]:
 ANY_PUT: Final = Put(SYSTEM_NAMESPACE, b"", b"")
 
 
-def without_value(operation: Operation) -> Operation:
-    """Return `ANY_PUT` instead of a Put, and any other operation unchanged.
-
-    The router keeps the result until the write has ended. The Put itself would keep its value in
-    memory until then [I9].
-    """
-    return ANY_PUT if isinstance(operation, Put) else operation
-
-
 def outcome_response(operation: Operation, outcome: Outcome) -> bytes:
     """Return the response to a write that has ended."""
     if outcome.ending != Ending.ACKED:
-        return _not_acked_response(outcome)
+        code, message = failure_of(outcome)
+        lines = version_lines(outcome.version) if code == "precondition_failed" else b""
+        return error_response(code, message, lines=lines)
     if isinstance(operation, Put):
         assert outcome.version is not None
         return stored_response(outcome.version, visible=outcome.visible)
     lines = version_lines(outcome.version, visible=outcome.visible)
-    match operation:
-        case CreateNamespace(namespace=drawn, title=title):
-            namespace = drawn if outcome.namespace is None else outcome.namespace
-            body = json.dumps(
-                {"id": namespace.hex(), "title": title}, separators=(",", ":")
-            ).encode("ascii")
-            return json_response(body, 201 if outcome.created else 200, lines)
-        case _:
-            return no_content_response(lines)
+    if not isinstance(operation, CreateNamespace):
+        return no_content_response(lines)
+    namespace = operation.namespace if outcome.namespace is None else outcome.namespace
+    body = ascii_json({"id": namespace.hex(), "title": operation.title})
+    return json_response(body, 201 if outcome.created else 200, lines)
 
-
-def _not_acked_response(outcome: Outcome) -> bytes:
-    status = ERROR_STATUSES.get(outcome.code)
-    if outcome.ending == Ending.UNKNOWN:
-        return error_response("outcome_unknown", unknown_outcome_text(outcome.message))
-    if status is None or status.applied != "no":
-        # The leader may run a newer kvp2p, and send a code that this node does not know. The write
-        # was refused, so nothing was applied.
-        return error_response("unavailable", f"{outcome.code}: {outcome.message}")
-    lines = version_lines(outcome.version) if outcome.code == "precondition_failed" else b""
-    return error_response(outcome.code, outcome.message, lines=lines)
-
-
-# --- The body of an atomic write: a JSON list of puts and deletes.
-#
-# Decides: which lists are rejected before anything is sent. Each operation has the limits and
-# errors of a single write.
-# Keeps true: I9. The write fits into one log entry, so every node applies it in one transaction.
-# In and out: the body in, operations out. Raises RequestError, which names the invalid operation.
 
 _DELETE_FIELDS: Final = ("op", "key", "if_version", "if_exists")
 _FIELDS: Final = {
@@ -229,8 +197,12 @@ _FIELDS: Final = {
 _PARTS_MAX: Final = ATOMIC_BYTES_MAX + 30 * ATOMIC_OPERATIONS_MAX
 
 
-def atomic_operations(namespace: NamespaceId, body: bytes) -> tuple[Put | Delete, ...]:
-    """Return the operations of an atomic write."""
+def _atomic_operations(namespace: NamespaceId, body: bytes) -> tuple[Put | Delete, ...]:
+    """Return the operations of an atomic write, whose body is a JSON list of puts and deletes.
+
+    Each operation has the limits and errors of a single write; the RequestError names the invalid
+    one. [I9] The write fits into one log entry, so every node applies it in one transaction.
+    """
     try:
         items = strict_json(body, _PARTS_MAX)
     except ValueError as error:
@@ -254,11 +226,11 @@ def atomic_operations(namespace: NamespaceId, body: bytes) -> tuple[Put | Delete
         operations[operation.key] = operation
     size = sum(map(_size, operations.values()))
     if size > ATOMIC_BYTES_MAX:
-        raise too_large(f"the keys, values and metadata are {size} bytes")
+        raise _too_large(f"the keys, values and metadata are {size} bytes")
     return tuple(operations.values())
 
 
-def too_large(what: str) -> RequestError:
+def _too_large(what: str) -> RequestError:
     """Return the error for an atomic write over the limit. `what` says how large it is."""
     return RequestError(
         "value_too_large",

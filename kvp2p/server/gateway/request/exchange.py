@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import Version
-from kvp2p.server.gateway.native.watcher import Watcher
+from kvp2p.server.gateway.native.watch import Watcher
 from kvp2p.server.gateway.request.headers import HeaderFields
 from kvp2p.server.gateway.request.target import Route, Target
 from kvp2p.server.http.uploads import Upload

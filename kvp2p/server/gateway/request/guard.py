@@ -1,9 +1,9 @@
 """Applies the `RequestPolicy` to the requests of the data port.
 
-Decides: which operation of the audit log a request is, and which keys it names.
+Decides: which methods each route has, which operation of the audit log a request is, and which keys
+it names.
 Keeps true: each request of a token with limits or address ranges passes here once. The hot path
 does not serve these tokens, and no requests that are logged (`TokenChecker.permitted`).
-In and out: an exchange in, before its handler. Raises RequestError if the request must not start.
 """
 
 from __future__ import annotations
@@ -14,18 +14,7 @@ from functools import partial
 from typing import Final
 from urllib.parse import unquote, unquote_to_bytes
 
-from kvp2p.server.audit.audit_log import (
-    CREATE_NAMESPACE,
-    CREATE_URL_TOKEN,
-    DELETE_KEY,
-    DELETE_NAMESPACE,
-    GET_KEY,
-    KEY_HISTORY,
-    LIST_KEYS,
-    LIST_NAMESPACES,
-    PUT_KEY,
-    WATCH_KEYS,
-)
+from kvp2p.server.audit import audit_log
 from kvp2p.server.gateway.current_view import CurrentView
 from kvp2p.server.gateway.request.exchange import Exchange
 from kvp2p.server.gateway.request.target import Route, Target
@@ -33,29 +22,37 @@ from kvp2p.server.gateway.response.responses import response_status, without_bod
 from kvp2p.server.tokens.request_policy import GuardedRequest, RequestPolicy
 from kvp2p.server.tokens.token_check import TokenChecker
 
-_OPERATIONS: Final = {
-    (Route.KEY, b"GET"): GET_KEY,
-    (Route.KEY, b"HEAD"): GET_KEY,
-    (Route.KEY, b"PUT"): PUT_KEY,
-    (Route.KEY, b"DELETE"): DELETE_KEY,
-    (Route.HISTORY, b"GET"): KEY_HISTORY,
-    (Route.HISTORY, b"HEAD"): KEY_HISTORY,
-    (Route.VERSION, b"GET"): GET_KEY,
-    (Route.VERSION, b"HEAD"): GET_KEY,
-    (Route.WATCH, b"GET"): WATCH_KEYS,
-    (Route.URL_TOKEN, b"POST"): CREATE_URL_TOKEN,
-    (Route.NAMESPACE, b"POST"): PUT_KEY,
-    (Route.NAMESPACE, b"GET"): LIST_KEYS,
-    (Route.NAMESPACE, b"HEAD"): LIST_KEYS,
-    (Route.NAMESPACE, b"PUT"): CREATE_NAMESPACE,
-    (Route.NAMESPACE, b"DELETE"): DELETE_NAMESPACE,
-    (Route.NAMESPACES, b"GET"): LIST_NAMESPACES,
-    (Route.NAMESPACES, b"HEAD"): LIST_NAMESPACES,
-    (Route.BINDING_KEY, b"GET"): GET_KEY,
-    (Route.BINDING_KEY, b"PUT"): PUT_KEY,
-    (Route.BINDING_KEY, b"DELETE"): DELETE_KEY,
-    (Route.BINDING_LIST, b"GET"): LIST_KEYS,
-    (Route.BINDING_BULK, b"POST"): GET_KEY,
+_READS: Final = (b"GET", b"HEAD")
+# The methods of each route, in the order of the header Allow, with their operations in the audit
+# log. Requests without an operation are neither limited nor logged.
+METHODS: Final[dict[Route, dict[bytes, audit_log.Operation | None]]] = {
+    Route.KEY: {
+        **dict.fromkeys(_READS, audit_log.GET_KEY),
+        b"PUT": audit_log.PUT_KEY,
+        b"DELETE": audit_log.DELETE_KEY,
+    },
+    Route.HISTORY: dict.fromkeys(_READS, audit_log.KEY_HISTORY),
+    Route.VERSION: dict.fromkeys(_READS, audit_log.GET_KEY),
+    Route.NAMESPACE: {
+        **dict.fromkeys(_READS, audit_log.LIST_KEYS),
+        b"PUT": audit_log.CREATE_NAMESPACE,
+        b"DELETE": audit_log.DELETE_NAMESPACE,
+        b"POST": audit_log.PUT_KEY,
+    },
+    Route.WATCH: {b"GET": audit_log.WATCH_KEYS},
+    Route.URL_TOKEN: {b"POST": audit_log.CREATE_URL_TOKEN},
+    Route.NAMESPACES: dict.fromkeys(_READS, audit_log.LIST_NAMESPACES),
+    Route.HEALTH: dict.fromkeys(_READS),
+    Route.READINESS: dict.fromkeys(_READS),
+    Route.BINDING_KEY: {
+        b"GET": audit_log.GET_KEY,
+        b"PUT": audit_log.PUT_KEY,
+        b"DELETE": audit_log.DELETE_KEY,
+    },
+    Route.BINDING_LIST: {b"GET": audit_log.LIST_KEYS},
+    Route.BINDING_BULK: {b"POST": audit_log.GET_KEY},
+    Route.PROXY: {},
+    Route.NONE: {},
 }
 
 
@@ -70,7 +67,7 @@ class DataPortGuard:
     def begin(self, exchange: Exchange) -> None:
         """Raise RequestError if a request must not start. Otherwise count and log it at its end."""
         target, fields = exchange.target, exchange.fields
-        operation = _OPERATIONS.get((target.route, exchange.method))
+        operation = METHODS[target.route].get(exchange.method)
         if operation is None or fields is None:
             return
         view = self.view.open()
@@ -95,13 +92,14 @@ class DataPortGuard:
         if request.operation.permission is None:  # it concerns a whole namespace
             request.subject = unquote(exchange.target.namespace, errors="backslashreplace")
             version = None
-        if request.operation is CREATE_NAMESPACE and status < 400:
+        if request.operation is audit_log.CREATE_NAMESPACE and status < 400:
             request.namespace = json.loads(exchange.response.partition(b"\r\n\r\n")[2])["id"]
         has_keys = exchange.keys or exchange.deleted_keys
         for key in exchange.keys if has_keys else (_key_of(exchange.target),):
             self.policy.record(request, key, status, version)
         for key in exchange.deleted_keys:
-            self.policy.record(replace(request, operation=DELETE_KEY), key, status, version)
+            deletion = replace(request, operation=audit_log.DELETE_KEY)
+            self.policy.record(deletion, key, status, version)
 
 
 def _key_of(target: Target) -> bytes | None:

@@ -3,7 +3,7 @@
 Decides: where a request ends, and which requests are rejected because of their head or framing.
 Keeps true: [I9] target, headers, chunk extensions and trailers are limited while they arrive. After
 a framing error, no further bytes of the connection are parsed as requests.
-In and out: `feed(bytes)` in. Requests go to a `RequestQueue` in their order. `RequestRules` says
+In and out: `feed(bytes)` in. Requests go to a `RequestQueue` in their order. `PortRules` says
 which resource a request names, and how large its body may be. If `rejection` is set, the connection
 must end after the earlier responses.
 Source: RFC 9112 (2022). httptools uses the parser llhttp, which rejects Content-Length with
@@ -36,42 +36,49 @@ from kvp2p.core.limits import (
 )
 from kvp2p.server.gateway.request.exchange import Exchange
 from kvp2p.server.gateway.request.headers import HeaderFields, Pairs
+from kvp2p.server.gateway.request.port_rules import PortRules
 from kvp2p.server.gateway.request.target import NO_TARGET, Target
 from kvp2p.server.http.error_statuses import value_too_large
 from kvp2p.server.http.uploads import BodyMemory
 
-# --- Receives the body of a request.
-#
-# Decides: whether the body is kept in memory, uploaded to the node in chunks, or dropped. Values of
-# up to INLINE_VALUE_BYTES_MAX are kept in memory, larger ones are uploaded.
-# Keeps true: [I9] the bodies that this process holds fit into its `BodyMemory`. Each is held in one
-# piece: a list of parts took twenty times the memory when the parts were tiny.
-# In and out: the parser calls `begin`, then `receive` for each part, and `finish`. The results are
-# stored in the `Exchange`.
+# The longest valid chunk header has 16 hex digits, the extension, CR and LF. A slice is longer.
+_SLICE_BYTES: Final = HTTP_CHUNK_EXTENSION_BYTES_MAX + 20
+_HTTP_VERSIONS: Final = frozenset({"1.1", "1.0"})
+_CHUNKED: Final = re.compile(rb"chunked", re.IGNORECASE)
 
 
-class UploadStarter(Protocol):
-    """Starts the upload of a large value."""
+class Phase(Enum):
+    """The part of a request that the next byte belongs to."""
 
-    def add_large(self, exchange: Exchange) -> None:
-        """Add a request whose body is still arriving, and set its `upload`."""
-        ...
+    BETWEEN = auto()
+    HEAD = auto()
+    BODY = auto()
+
+
+class RequestQueue(Protocol):
+    """Receives the parsed requests: the `Pipeline`, which documents these methods."""
+
+    def answer_plain_get(self, raw_target: bytes, fields: HeaderFields) -> bool: ...
+
+    def add(self, exchange: Exchange) -> None: ...
+
+    def add_large(self, exchange: Exchange) -> None: ...
+
+    def end_large(self, exchange: Exchange) -> None: ...
+
+    def send_continue(self) -> None: ...
 
 
 class RequestBody:
-    """The body of the request that a connection receives now."""
+    """The body of the request that a connection receives now. The results go to its `Exchange`.
 
-    __slots__ = (
-        "_content",
-        "_exchange",
-        "_memory",
-        "_memory_bytes_max",
-        "_starter",
-        "received_bytes",
-    )
+    Values of up to INLINE_VALUE_BYTES_MAX are kept in memory, larger ones are uploaded to the node
+    in chunks. [I9] The bodies that this process holds fit into its `BodyMemory`. Each is held in
+    one piece: a list of parts took twenty times the memory when the parts were tiny.
+    """
 
-    def __init__(self, starter: UploadStarter, memory: BodyMemory) -> None:
-        self._starter = starter
+    def __init__(self, queue: RequestQueue, memory: BodyMemory) -> None:
+        self._queue = queue
         self._memory = memory
         self._exchange: Exchange | None = None
         self._content: bytes | bytearray | None = None  # None: the body is uploaded or dropped
@@ -116,7 +123,10 @@ class RequestBody:
         elif not self._memory.reserve(len(part)):
             self.drop()
             assert self._exchange is not None, "a part follows `begin`"
-            self._exchange.error = _overloaded()
+            self._exchange.error = RequestError(
+                "overloaded",
+                "this gateway is receiving too many values; nothing was stored; retry later",
+            )
         elif isinstance(content, bytearray):
             content += part
         else:  # most bodies have only one part: keep it without a copy
@@ -127,7 +137,7 @@ class RequestBody:
         assert exchange is not None, "a part follows `begin`"
         self.drop()
         if exchange.is_key_write:  # no other request needs a large body
-            self._starter.add_large(exchange)
+            self._queue.add_large(exchange)
             assert exchange.upload is not None, "`add_large` sets it"
             for one in (early, part):
                 if one:
@@ -154,66 +164,6 @@ class RequestBody:
             self._memory.release(len(content))
 
 
-def _overloaded() -> RequestError:
-    return RequestError(
-        "overloaded",
-        "this gateway is receiving too many values; nothing was stored; retry later",
-    )
-
-
-# --- Parses the bytes of a connection into requests, with the checks that httptools does not make.
-
-# The longest valid chunk header has 16 hex digits, the extension, CR and LF. A slice is longer.
-_SLICE_BYTES: Final = HTTP_CHUNK_EXTENSION_BYTES_MAX + 20
-_HTTP_VERSIONS: Final = frozenset({"1.1", "1.0"})
-_CHUNKED: Final = re.compile(rb"chunked", re.IGNORECASE)
-
-
-class Phase(Enum):
-    """The part of a request that the next byte belongs to."""
-
-    BETWEEN = auto()
-    HEAD = auto()
-    BODY = auto()
-
-
-class RequestRules(Protocol):
-    """What the parser must know about a request before it reads the body."""
-
-    def resolve(
-        self, method: bytes, raw_target: bytes, fields: HeaderFields
-    ) -> tuple[Target, HeaderFields]:
-        """Return the target of a request, and its headers. Raises RequestError.
-
-        For an envelope of Miniflare, return the target and headers of the request inside it.
-        """
-        ...
-
-    def body_bytes_max(self, method: bytes, target: Target, fields: HeaderFields) -> int:
-        """Return the size limit of the body, or 0 if the body must be dropped."""
-        ...
-
-
-class RequestQueue(UploadStarter, Protocol):
-    """Receives the parsed requests."""
-
-    def answer_plain_get(self, raw_target: bytes, fields: HeaderFields) -> bool:
-        """Answer a simple GET at once. Return False if that is not possible."""
-        ...
-
-    def add(self, exchange: Exchange) -> None:
-        """Add a complete request."""
-        ...
-
-    def end_large(self, exchange: Exchange) -> None:
-        """Note that the body of a large value is complete."""
-        ...
-
-    def send_continue(self) -> None:
-        """Send "100 Continue" when the client may send the body of the arriving request."""
-        ...
-
-
 class _LastRequest(Exception):
     """A callback raises this to stop httptools after the last request of a connection."""
 
@@ -224,7 +174,7 @@ class RequestParser:
     def __init__(
         self,
         queue: RequestQueue,
-        rules: RequestRules,
+        rules: PortRules,
         memory: BodyMemory,
         clock: Callable[[], float],
     ) -> None:
@@ -236,7 +186,7 @@ class RequestParser:
         self._target = b""
         self._pairs: Pairs = []
         self._known_pairs: Pairs = []
-        self._fields = HeaderFields([])
+        self.fields = HeaderFields([])  # the headers of the latest request
         self._exchange: Exchange | None = None  # the request whose body is arriving
         self._head_bytes = 0  # bytes of an unfinished head, except those of its first `feed`
         self._events = 0  # how many pieces of bodies, chunk headers and chunk ends were parsed
@@ -254,11 +204,6 @@ class RequestParser:
         return self.is_last or self.rejection is not None
 
     @property
-    def fields(self) -> HeaderFields:
-        """The headers of the latest request."""
-        return self._fields
-
-    @property
     def target(self) -> Target:
         """The target of the request whose body is arriving, or NO_TARGET if there is none."""
         if self.phase is not Phase.BODY:
@@ -266,7 +211,7 @@ class RequestParser:
         if self._exchange is not None:
             return self._exchange.target
         try:
-            return self._rules.resolve(self._parser.get_method(), self._target, self._fields)[0]
+            return self._rules.resolve(self._parser.get_method(), self._target, self.fields)[0]
         except RequestError:
             return NO_TARGET
 
@@ -286,7 +231,7 @@ class RequestParser:
             return
         else:
             is_sliced = (
-                phase is Phase.HEAD or self._fields.is_chunked or _CHUNKED.search(data) is not None
+                phase is Phase.HEAD or self.fields.is_chunked or _CHUNKED.search(data) is not None
             )
         head_before = self.heads_begun if phase is Phase.HEAD else -1
         if is_sliced:
@@ -301,16 +246,21 @@ class RequestParser:
                 self._head_bytes > HTTP_URL_BYTES_MAX + HTTP_HEADER_BYTES_MAX
                 or len(self._pairs) > HTTP_HEADERS_MAX
             ):
-                self.rejection = _headers_too_large()
+                self.rejection = RequestError(
+                    "headers_too_large",
+                    f"the headers are longer than {HTTP_HEADER_BYTES_MAX} bytes, "
+                    f"or there are more than {HTTP_HEADERS_MAX}",
+                    HTTP_HEADER_BYTES_MAX,
+                )
 
     def _plain_body_bytes_left(self) -> int:
         """Return how many of the next bytes belong to a body with a Content-Length."""
-        if self.phase is not Phase.BODY or self._fields.is_chunked:
+        if self.phase is not Phase.BODY or self.fields.is_chunked:
             return 0
-        return self._fields.content_length - self._body.received_bytes
+        return self.fields.content_length - self._body.received_bytes
 
     def _is_chunked_body(self) -> bool:
-        return self.phase is Phase.BODY and self._fields.is_chunked
+        return self.phase is Phase.BODY and self.fields.is_chunked
 
     def _feed(self, data: bytes | memoryview) -> None:
         while data:
@@ -380,12 +330,10 @@ class RequestParser:
     # --- callbacks of httptools. Their exceptions arrive as HttpParserCallbackError.
 
     def on_message_begin(self) -> None:
-        """Start a request."""
         self.phase = Phase.HEAD
         self.heads_begun += 1
 
     def on_url(self, part: bytes) -> None:
-        """Collect the target."""
         self._target = self._target + part if self._target else part
         if len(self._target) > HTTP_URL_BYTES_MAX:
             raise RequestError(
@@ -403,11 +351,11 @@ class RequestParser:
         pairs = self._pairs
         if pairs != self._known_pairs:
             self._known_pairs = pairs
-            self._fields = HeaderFields(pairs)
+            self.fields = HeaderFields(pairs)
         self._pairs = []
         self.phase = Phase.BODY
         self._exchange = None
-        fields = self._fields
+        fields = self.fields
         if not fields.is_plain or fields.content_length or fields.has_keep_alive:
             self._check_head(fields)
 
@@ -447,7 +395,7 @@ class RequestParser:
         )
         lines = [b"%b: %b" % pair for pair in pairs if pair[0].lower() != b"upgrade"]
         self._repeated_head = b"\r\n".join([start, *lines, b"\r\n"])
-        self._known_pairs, self._fields = [], HeaderFields([])
+        self._known_pairs, self.fields = [], HeaderFields([])
 
     def _begin_body(self, method: bytes, fields: HeaderFields) -> None:
         target, target_fields = self._rules.resolve(method, self._target, fields)
@@ -463,26 +411,22 @@ class RequestParser:
             self._queue.send_continue()
 
     def on_body(self, part: bytes) -> None:
-        """Receive a part of the body."""
         self._events += 1
         self._body.receive(part)
 
     def on_chunk_header(self) -> None:
-        """Note the end of a chunk header."""
         self._events += 1
         self._is_in_chunk_header = False
 
     def on_chunk_complete(self) -> None:
-        """Note the end of a chunk."""
         self._events += 1
         self._is_in_chunk_header = True
 
     def on_message_complete(self) -> None:
-        """Pass the complete request on."""
         self.phase = Phase.BETWEEN
         if self._pairs:
             self._pairs = []  # drop the headers of the trailer
-        fields, parser = self._fields, self._parser
+        fields, parser = self.fields, self._parser
         method = parser.get_method()
         # An HTTP/1.0 client reuses a connection only if the response allows it. The responses of
         # the gateway never do.
@@ -519,12 +463,3 @@ class RequestParser:
 
 def _version_not_supported() -> RequestError:
     return RequestError("version_not_supported", "the data port supports HTTP/1.1 only")
-
-
-def _headers_too_large() -> RequestError:
-    return RequestError(
-        "headers_too_large",
-        f"the headers are longer than {HTTP_HEADER_BYTES_MAX} bytes, "
-        f"or there are more than {HTTP_HEADERS_MAX}",
-        HTTP_HEADER_BYTES_MAX,
-    )

@@ -7,6 +7,8 @@ permission. So clients without a token cannot use up the memory for bodies.
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+
 from kvp2p.core.data.system_rows import Permission
 from kvp2p.core.errors import RequestError, StoreError
 from kvp2p.core.limits import ATOMIC_BODY_BYTES_MAX, BULK_GET_BODY_BYTES_MAX, VALUE_BYTES_MAX
@@ -22,14 +24,13 @@ from kvp2p.server.gateway.workers_binding.protocol import (
 from kvp2p.server.tokens.token_check import TokenChecker
 
 
+@dataclass(frozen=True, slots=True)
 class DataPortRules:
     """The rules of the data port, which serves the native API and the Workers binding protocol."""
 
+    view: CurrentView
+    token_checker: TokenChecker
     has_native_api = True
-
-    def __init__(self, view: CurrentView, token_checker: TokenChecker) -> None:
-        self._view = view
-        self._token_checker = token_checker
 
     def resolve(
         self, method: bytes, raw_target: bytes, fields: HeaderFields
@@ -54,7 +55,7 @@ class DataPortRules:
         if not bytes_max:
             return 0
         try:
-            token = self._token_checker.token(self._view.open(), fields.authorization)
+            token = self.token_checker.token(self.view.open(), fields.authorization)
         except (RequestError, StoreError):
             return 0  # the router will answer with the error
         permission = Permission.READ if target.route is Route.BINDING_BULK else Permission.WRITE
@@ -62,6 +63,7 @@ class DataPortRules:
         return bytes_max if may_use else 0
 
 
+@dataclass(frozen=True, slots=True)
 class NamespacePortRules:
     """The rules of a port or unix socket that serves one namespace, without tokens.
 
@@ -69,11 +71,9 @@ class NamespacePortRules:
     contains `data_url`.
     """
 
+    namespace: bytes
+    data_url: str
     has_native_api = False
-
-    def __init__(self, namespace: bytes, data_url: str) -> None:
-        self._namespace = namespace
-        self._data_url = data_url
 
     def resolve(
         self, method: bytes, raw_target: bytes, fields: HeaderFields
@@ -90,9 +90,9 @@ class NamespacePortRules:
             raise RequestError(
                 "bad_request",
                 "this port serves one namespace to Workers, and has no other API; "
-                f"the data port is {self._data_url}",
+                f"the data port is {self.data_url}",
             )
-        return binding_target(method, raw_target, self._namespace)._replace(is_open=True), fields
+        return binding_target(method, raw_target, self.namespace)._replace(is_open=True), fields
 
     def body_bytes_max(self, method: bytes, target: Target, _fields: HeaderFields) -> int:
         """Return the size limit of the body, or 0 if the body must be dropped."""

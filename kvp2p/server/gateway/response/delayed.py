@@ -7,6 +7,7 @@ exception that leaves a task would cancel all others.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
 
 import structlog
 import trio
@@ -22,22 +23,20 @@ _LOG = structlog.get_logger("kvp2p.gateway")
 Response = bytes | ValueStream
 
 
+@dataclass(frozen=True, slots=True)
 class DelayedResponses:
     """Runs a task in `nursery` for each waiting request.
 
     When the response is ready, the task calls `resume_all`, so that the connection sends it.
     """
 
-    def __init__(
-        self, nursery: trio.Nursery, view: CurrentView, resume_all: Callable[[], None]
-    ) -> None:
-        self._nursery = nursery
-        self._view = view
-        self._resume_all = resume_all
+    nursery: trio.Nursery
+    view: CurrentView
+    resume_all: Callable[[], None]
 
     def wait_for(self, exchange: Exchange, find: Callable[[], Awaitable[Response]]) -> None:
         """Answer an exchange with what `find` returns, or with the error that `find` raises."""
-        self._nursery.start_soon(self._wait, exchange, find)
+        self.nursery.start_soon(self._wait, exchange, find)
 
     async def _wait(self, exchange: Exchange, find: Callable[[], Awaitable[Response]]) -> None:
         response: Response
@@ -52,6 +51,6 @@ class DelayedResponses:
             )
             response = error_response_for(exchange, bug)
         finally:
-            self._view.close()
+            self.view.close()
         exchange.end(response)
-        self._resume_all()
+        self.resume_all()

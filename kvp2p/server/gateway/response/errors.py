@@ -12,7 +12,7 @@ from kvp2p.core.data.operations import Operation, Outcome
 from kvp2p.core.errors import RequestError, StoreError
 from kvp2p.server.gateway.native.writes import outcome_response
 from kvp2p.server.gateway.request.exchange import Exchange
-from kvp2p.server.gateway.response.responses import request_error_response
+from kvp2p.server.gateway.response.responses import error_response, with_retry_after
 from kvp2p.server.gateway.workers_binding.protocol import (
     binding_error_response,
     binding_outcome_response,
@@ -30,7 +30,7 @@ def error_response_for(exchange: Exchange, error: RequestError | StoreError) -> 
         )
     if exchange.target.route.is_binding:
         return binding_error_response(error)
-    return request_error_response(error)
+    return with_retry_after(error_response(error.code, error.message, error.limit), error)
 
 
 def outcome_response_for(exchange: Exchange, operation: Operation, outcome: Outcome) -> bytes:

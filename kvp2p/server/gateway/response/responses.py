@@ -2,7 +2,6 @@
 
 Keeps true: each body has a Content-Length or is chunked. There is one exception: a body of unknown
 length may end where the connection ends.
-In and out: the fields of a row, a JSON document or an error in; head and body as one `bytes` out.
 Source: RFC 9110 (2022) for `Allow`, `Date`, `Retry-After` and `WWW-Authenticate`.
 
 The most frequent response, a value without metadata, is built by a single `%` format, which is
@@ -18,9 +17,14 @@ from http import HTTPStatus
 from typing import Final
 
 from kvp2p.core.data.entry import ROW_HEAD_BYTES, is_chunked, row_expires_at, row_value_at
+from kvp2p.core.data.operations import Ending, Outcome
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import Version
-from kvp2p.server.http.error_statuses import ERROR_STATUSES, RETRY_AFTER_SECONDS
+from kvp2p.server.http.error_statuses import (
+    ERROR_STATUSES,
+    RETRY_AFTER_SECONDS,
+    unknown_outcome_text,
+)
 from kvp2p.server.http.json_text import ascii_metadata
 from kvp2p.store.reads.large_values import chunk_list_of
 from kvp2p.store.reads.listing import metadata_of
@@ -136,9 +140,16 @@ def error_response(code: str, message: str, limit: int | None = None, lines: byt
     return json_response(body, status.status, lines)
 
 
-def request_error_response(error: RequestError) -> bytes:
-    """Return the response to an invalid request."""
-    return with_retry_after(error_response(error.code, error.message, error.limit), error)
+def failure_of(outcome: Outcome) -> tuple[str, str]:
+    """Return the error code and the message for a write that was not acknowledged."""
+    if outcome.ending is Ending.UNKNOWN:
+        return "outcome_unknown", unknown_outcome_text(outcome.message)
+    status = ERROR_STATUSES.get(outcome.code)
+    if status is None or status.applied != "no":
+        # The leader may run a newer kvp2p, and send a code that this node does not know. The write
+        # was refused, so nothing was applied.
+        return "unavailable", f"{outcome.code}: {outcome.message}"
+    return outcome.code, outcome.message
 
 
 def with_retry_after(response: bytes, error: RequestError) -> bytes:
@@ -168,11 +179,11 @@ def response_status(response: bytes) -> int:
     return int(response[9:12])
 
 
-# --- What watches and the history of a key say about a value, as JSON.
-
-
 def row_members(row: bytes) -> bytes:
-    """Return `size`, `metadata` and `expiration` as members of an object, each after a comma."""
+    """Return what watches and the history of a key say about a value.
+
+    These are `size`, `metadata` and `expiration`, as members of a JSON object, each after a comma.
+    """
     size = chunk_list_of(row).value_bytes if is_chunked(row) else len(row) - row_value_at(row)
     members = b',"size":%d' % size
     if (metadata := metadata_of(row)) is not None:

@@ -28,8 +28,7 @@ from kvp2p.core.errors import ConfigError
 from kvp2p.core.ids import SYSTEM_NAMESPACE
 from kvp2p.core.limits import HTTP_RESPONSE_BUFFER_BYTES_MAX
 from kvp2p.server.config import CA_FILE
-from kvp2p.server.gateway.current_view import CurrentView, node_lag_s
-from kvp2p.server.unix_socket.node_client import NodeClient
+from kvp2p.server.gateway.current_view import CurrentView
 
 ASK_SECONDS_MAX: Final = 2.0  # guess: most readers prefer an old value to a longer wait
 REST_SECONDS: Final = 5.0
@@ -41,17 +40,12 @@ _CONFIG: Final = PipelineConfig(response_bytes_max=RESPONSE_BYTES_MAX, ca_file=C
 
 
 class Freshness:
-    """Knows the lag of this node, and sends requests to the leader."""
+    """Sends requests to the leader."""
 
-    def __init__(self, node: NodeClient, view: CurrentView) -> None:
-        self._node = node
+    def __init__(self, view: CurrentView) -> None:
         self._current_view = view
         self._asked = 0
         self._rests_until = -math.inf
-
-    def lag_s(self) -> float:
-        """Return for how many seconds this node has been behind its leader."""
-        return node_lag_s(self._node)
 
     @property
     def may_ask(self) -> bool:

@@ -1,10 +1,14 @@
-"""Finds the key or namespace that a request of the Workers binding protocol names.
+"""The Workers binding protocol: what a request names, and the bytes of the responses.
 
 Decides: the route, namespace and key of a request from its path, or from Miniflare's envelope.
-Keeps true: the raw path is split before anything is decoded, so `bulk/get`, `v1` and `healthz` are
-valid keys. Clients write one key in several ways: `a+b` in a GET is `a%2Bb` in a DELETE. With the
-parameter `urlencoded=true`, both are decoded once, which gives the same key.
-In and out: raw targets and headers in, a `Target` out. RequestError has Cloudflare's texts.
+Keeps true:
+* The raw path is split before anything is decoded, so `bulk/get`, `v1` and `healthz` are valid
+  keys. Clients write one key in several ways: `a+b` in a GET is `a%2Bb` in a DELETE. With the
+  parameter `urlencoded=true`, both are decoded once, which gives the same key.
+* A 404 means that the key has no value, and the Worker receives null. So a request for a missing
+  namespace gets 400.
+* Error texts are Cloudflare's. They are in the reason phrase, in ASCII: workerd drops other texts.
+* I10. A write that may have been applied is 504.
 Source: the behaviour of workerd (`kv.c++`) and Miniflare (`kv/validator`). workerd sends every
 request to the host `fake-host`, which has no meaning.
 """
@@ -20,14 +24,24 @@ from kvp2p.core.errors import RequestError
 from kvp2p.core.limits import EXPLANATION_CHARS_MAX
 from kvp2p.server.gateway.request.headers import HeaderFields
 from kvp2p.server.gateway.request.target import ABSOLUTE, Route, Target
-from kvp2p.server.gateway.response.responses import HEADS, version_lines, with_retry_after
+from kvp2p.server.gateway.response.responses import (
+    HEADS,
+    failure_of,
+    version_lines,
+    with_retry_after,
+)
 from kvp2p.server.http.cloudflare_rules import cloudflare_text, require_key
-from kvp2p.server.http.error_statuses import ERROR_STATUSES, unknown_outcome_text
+from kvp2p.server.http.error_statuses import ERROR_STATUSES
 from kvp2p.server.http.path_decoding import BAD_ESCAPE
 
 _ENVELOPED: Final = b"mf-header-"
 _BULK_GET: Final = b"/bulk/get"
 _LOCAL_HOSTS: Final = frozenset({b"", b"fake-host", b"localhost", b"127.0.0.1"})
+CACHE_HIT: Final = b"CF-Cache-Status: HIT\r\n"
+CACHE_MISS: Final = b"CF-Cache-Status: MISS\r\n"
+CACHE_STALE: Final = b"CF-Cache-Status: STALE\r\n"
+_CONTROLS: Final = re.compile(rb"[\x00-\x1f\x7f]+")
+_EXTRA: Final = {429: b"Retry-After: 1\r\n", 503: b"Retry-After: 1\r\n"}
 
 
 def require_local_host(host: bytes) -> None:
@@ -78,11 +92,6 @@ def unwrap_proxy_request(
     return binding_target(method, url, proxy.key), HeaderFields(inner)
 
 
-def authorization_of(target: Target, fields: HeaderFields) -> bytes | None:
-    """Return the Authorization header, or None on a port without tokens."""
-    return None if target.is_open else fields.authorization
-
-
 def decode_binding_key(target: Target, query: dict[bytes, bytes]) -> bytes:
     """Return the bytes of a key. They are percent-decoded only if `query` has `urlencoded=true`.
 
@@ -97,25 +106,8 @@ def decode_binding_key(target: Target, query: dict[bytes, bytes]) -> bytes:
     return key
 
 
-# --- Responses of the Workers binding protocol. Their error text is in the reason phrase.
-#
-# Keeps true:
-# * A 404 means that the key has no value, and the Worker receives null. So a request for a missing
-#   namespace gets 400.
-# * The reason phrase is ASCII: workerd drops other texts.
-# * I10. A write that may have been applied is 504.
-#
-# The text is also in the body, for people who use curl.
-
-CACHE_HIT: Final = b"CF-Cache-Status: HIT\r\n"
-CACHE_MISS: Final = b"CF-Cache-Status: MISS\r\n"
-CACHE_STALE: Final = b"CF-Cache-Status: STALE\r\n"
-_CONTROLS: Final = re.compile(rb"[\x00-\x1f\x7f]+")
-_EXTRA: Final = {429: b"Retry-After: 1\r\n", 503: b"Retry-After: 1\r\n"}
-
-
 def text_response(status: int, text: str, lines: bytes = b"") -> bytes:
-    """Return a response with this text as its reason phrase and body."""
+    """Return a response with this text as its reason phrase, and as its body for users of curl."""
     phrase = _CONTROLS.sub(b" ", text[:EXPLANATION_CHARS_MAX].encode("ascii", "backslashreplace"))
     _, _, date = HEADS[status].partition(b"\r\n")
     return b"HTTP/1.1 %d %b\r\n%bContent-Type: text/plain\r\nContent-Length: %d\r\n%b%b\r\n%b" % (
@@ -148,9 +140,4 @@ def binding_outcome_response(outcome: Outcome) -> bytes:
             HEADS[200],
             version_lines(outcome.version, visible=outcome.visible),
         )
-    if outcome.ending is Ending.UNKNOWN:
-        return text_response(504, unknown_outcome_text(outcome.message))
-    status = ERROR_STATUSES.get(outcome.code)
-    if status is None or status.applied != "no":
-        return text_response(503, f"{outcome.code}: {outcome.message}")
-    return binding_error_response(RequestError(outcome.code, outcome.message))
+    return binding_error_response(RequestError(*failure_of(outcome)))

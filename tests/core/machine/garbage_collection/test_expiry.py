@@ -13,7 +13,6 @@ from kvp2p.core.data.entry import (
     row_expires_at,
     row_version,
 )
-from kvp2p.core.data.hybrid_clock import stamp_wall_ms
 from kvp2p.core.data.operations import (
     Condition,
     CreateNamespace,
@@ -23,7 +22,7 @@ from kvp2p.core.data.operations import (
     Outcome,
     Put,
 )
-from kvp2p.core.ids import SYSTEM_NAMESPACE, Version, version_stamp
+from kvp2p.core.ids import SYSTEM_NAMESPACE, Version, stamp_wall_ms, version_stamp
 from kvp2p.core.limits import TTL_SECONDS_MIN
 from kvp2p.core.machine.settings import ReplicaSettings
 from tests.core.harness import (

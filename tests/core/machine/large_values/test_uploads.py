@@ -8,7 +8,7 @@ from kvp2p.core.data.entry import ChunkId, chunk_id
 from kvp2p.core.data.operations import Ending
 from kvp2p.core.limits import CHUNK_BYTES, CHUNK_BYTES_UNSYNCED_MAX, CHUNKS_PER_VALUE_MAX
 from kvp2p.core.machine.events import Stop
-from kvp2p.core.machine.large_values import chunk_pulls, chunk_references, large_values
+from kvp2p.core.machine.large_values import chunk_pulls, large_values, staging
 from kvp2p.core.transaction.batches import ChunkBatch
 from tests.core.harness import SETTINGS, Cluster, Node, chunks_in, staged_in
 
@@ -88,7 +88,7 @@ def test_full_disk_refuses_chunks_but_releases_others() -> None:
 def test_chunks_staged_before_a_restart_are_released_in_slices(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(chunk_references, "CHUNK_REFERENCES_RELEASED_MAX", 2)
+    monkeypatch.setattr(staging, "CHUNK_REFERENCES_RELEASED_MAX", 2)
     cluster = Cluster()
     a = cluster.add("a", leads=True)
     for n in range(5):

@@ -5,9 +5,8 @@ usual start.
 from __future__ import annotations
 
 from kvp2p.core.data.epoch import Epoch
-from kvp2p.core.data.hybrid_clock import first_stamp_at
 from kvp2p.core.data.messages import Roster
-from kvp2p.core.ids import EpochId
+from kvp2p.core.ids import EpochId, first_stamp_at
 from tests.core.harness import (
     EPOCH_MS,
     Cluster,

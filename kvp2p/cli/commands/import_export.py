@@ -1,11 +1,15 @@
-"""`kvp2p import`: stores the entries of a file in Cloudflare's bulk format.
+"""`kvp2p import` and `export`: copy a namespace from or to a file in Cloudflare's bulk format.
 
 Decides: how many writes an import has in flight, and after which errors it stops.
 Keeps true:
-* The whole file is checked before the first write. Expired entries are skipped.
+* An import checks the whole file before the first write. Expired entries are skipped.
 * No write that may be stored is sent again. The final report counts acknowledged, refused, unknown
   and unsent writes, even after Ctrl-C [I10].
 * An import limits the number and the total size of the writes in flight [I9].
+* An export gives the same text for the same keys, whether they come from a node or from a backup.
+* An export holds one value in memory at a time [I9].
+* An export replaces an existing file only when the new one is complete.
+* An export prints nothing if the namespace is missing.
 
 The format is a JSON array of {"key", "value", "metadata"?, "expiration"?, "base64"?}.
 """
@@ -16,26 +20,32 @@ import json
 import signal
 import sys
 import time
-from collections.abc import AsyncIterator, Mapping
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Iterator, Mapping
+from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass, field
 from itertools import islice
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final, TextIO
 
 import typer
 
-from kvp2p.cli.commands.keys import Namespace
-from kvp2p.cli.failures import REFUSED, UNKNOWN, Failure, usage
-from kvp2p.cli.output import count_progress, say, shown
-from kvp2p.cli.session import Session, failure_for, print_json, with_session
-from kvp2p.client import OutcomeUnknown, RequestFailed
+from kvp2p.cli.commands.keys import Namespace, Prefix, value_fields
+from kvp2p.cli.commands.local_node import MasterKey, absolute_key_file
+from kvp2p.cli.failures import NOT_FOUND, REFUSED, UNKNOWN, Failure, not_written, usage
+from kvp2p.cli.output import byte_progress, count_progress, say, shown, without_none
+from kvp2p.cli.session import Session, Token, Url, failure_for, print_json, session_of, with_session
+from kvp2p.cli.standard_streams import utf8_text
+from kvp2p.client import Found, OutcomeUnknown, RequestFailed
+from kvp2p.client.status.wording import counted, listed
 from kvp2p.core.errors import RequestError
-from kvp2p.core.limits import EXPIRES_AT_MAX, EXPIRES_IN_MAX, TTL_SECONDS_MIN
+from kvp2p.core.ids import NamespaceId
+from kvp2p.core.limits import EXPIRES_AT_MAX, EXPIRES_IN_MAX, LIST_KEYS_MAX, TTL_SECONDS_MIN
 from kvp2p.server.http.cloudflare_bulk_items import value_of
+from kvp2p.store.atomic_file import replace_atomically
 
 if TYPE_CHECKING:
     from kvp2p.client.bulk_client import BulkClient
+    from kvp2p.store.reads.replica import Replica
 
 # An import stops after this many failed writes, because the others would probably fail too, for
 # example when there is no leader.
@@ -46,6 +56,8 @@ UNDERWAY_BYTES_MAX: Final = 64 * 1024 * 1024
 _HOPELESS_CODES: Final = frozenset({"namespace_not_found"})
 _FIELDS: Final = ("key", "value", "base64", "metadata", "expiration", "expiration_ttl")
 _UNKNOWN_FIELDS_SHOWN_MAX: Final = 5
+EXPORT_BATCH: Final = 64  # values requested at a time; they arrive one after the other
+_NAMESPACES_SHOWN_MAX: Final = 20
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,20 +93,13 @@ class Tally:
     def failed(self) -> int:
         return self.refused + self.unknown
 
-    def end(self) -> None:
-        """Count started writes without an answer as unknown."""
-        self.unknown = self.begun - self.acked - self.refused
-
 
 @with_session
 def import_file(
     session: Session,
     namespace: Namespace,
     file: Annotated[
-        Path,
-        typer.Argument(
-            help="JSON file in Cloudflare's bulk format; - is stdin.", show_default=False
-        ),
+        Path, typer.Argument(help="JSON file in Cloudflare's bulk format; - is stdin.")
     ],
     parallel: Annotated[int, typer.Option(help="Writes in flight.", min=1, max=1024)] = 128,
 ) -> None:
@@ -155,7 +160,7 @@ def import_file(
                 session.run_bulk(load, connections=min(4, parallel))
             except Failure as failure:
                 cut_short = failure
-    tally.end()
+    tally.unknown = tally.begun - tally.acked - tally.refused  # includes writes without an answer
     _report(tally, len(items), cut_short or tally.hopeless, as_json=session.as_json)
 
 
@@ -231,17 +236,14 @@ def _report(tally: Tally, total: int, cut_short: Failure | None, *, as_json: boo
         say(f"The last key that was sent, in the order of the file: {shown(tally.last_key)}")
     for one in tally.failures[:FAILURES_MAX]:
         say(f"  {one}")
-    if cut_short is not None and not tally.begun:
-        raise Failure(
-            cut_short.status, cut_short.code, cut_short.message, cut_short.advice, document
-        )
-    code, message = ("incomplete", "the import is not complete")
-    status = REFUSED
-    if cut_short is not None:
-        code, message, status = cut_short.code, f"{message}: {cut_short.message}", cut_short.status
+    status, code, message = REFUSED, "incomplete", "the import is not complete"
     advice = "Importing the file again writes all keys again."
-    if cut_short is not None and cut_short.advice:
-        advice = f"{cut_short.advice} {advice}"
+    if cut_short is not None:
+        status, code = cut_short.status, cut_short.code
+        if not tally.begun:
+            raise Failure(status, code, cut_short.message, cut_short.advice, document)
+        message = f"{message}: {cut_short.message}"
+        advice = f"{cut_short.advice} {advice}" if cut_short.advice else advice
     raise Failure(UNKNOWN if tally.unknown else status, code, message, advice, document)
 
 
@@ -274,8 +276,7 @@ def parse_bulk(document: object, now: float) -> list[Item]:
     if unknown := {name for entry in document for name in entry}.difference(_FIELDS):
         names = ", ".join(shown(one[:80]) for one in sorted(unknown)[:_UNKNOWN_FIELDS_SHOWN_MAX])
         say(f"Unknown fields are ignored: {names}. The known fields are {', '.join(_FIELDS)}.")
-    if len(items) < len(document):
-        left_out = len(document) - len(items)
+    if left_out := len(document) - len(items):
         count = "1 entry is" if left_out == 1 else f"{left_out} entries are"
         say(f"{count} skipped: a later entry has the same key")
     alive = [
@@ -283,8 +284,7 @@ def parse_bulk(document: object, now: float) -> list[Item]:
         for one in items.values()
         if one.expires_in_s is not None or (one.expires_at or EXPIRES_AT_MAX) > now
     ]
-    if len(alive) < len(items):
-        left_out = len(items) - len(alive)
+    if left_out := len(items) - len(alive):
         count = "1 expired entry was" if left_out == 1 else f"{left_out} expired entries were"
         say(f"{count} skipped")
     return alive
@@ -321,3 +321,166 @@ def _seconds_of(
     if type(seconds) not in (int, float) or not least <= seconds <= most:
         usage(f"{where}: {name} must be a number of seconds from {least} to {most}")
     return int(seconds)
+
+
+class _BulkFile:
+    """Writes the entries of a bulk file to a stream, one in each line."""
+
+    def __init__(self, stream: TextIO) -> None:
+        self.stream = stream
+        self.count = 0
+
+    def add(self, key: str, value: bytes, metadata: Any, expires_at: int | None) -> None:
+        document = {
+            "key": key,
+            **value_fields(value),
+            "metadata": metadata,
+            "expiration": expires_at,
+        }
+        text = json.dumps(without_none(document), ensure_ascii=False)
+        self.stream.write((",\n" if self.count else "[\n") + text)
+        self.count += 1
+
+    def end(self) -> None:
+        self.stream.write("\n]\n" if self.count else "[]\n")
+
+
+def export(
+    context: typer.Context,
+    namespace: Namespace,
+    prefix: Prefix = "",
+    output: Annotated[Path | None, typer.Option("--output", "-o", help="Write to a file.")] = None,
+    from_backup: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="FILE", help="Read a file that `kvp2p backup` made, instead of a node."
+        ),
+    ] = None,
+    master_key: MasterKey = None,
+    url: Url = None,
+    token: Token = None,
+) -> None:
+    """Print all keys and values as a file for `kvp2p import`.
+
+    Values that are not UTF-8 are encoded in base64. Keys of a node are read one after the
+    other, so the result does not show one moment.
+
+    --from-backup prints the keys as of the time of a backup, and needs no node and no token.
+    It unpacks the backup into TMPDIR. An encrypted backup needs its --master-key, unless the
+    key is still at the place that the node used.
+
+    Examples:
+      kvp2p export settings > dump.json
+      kvp2p export logs --prefix 2026-11- --output november.json
+      kvp2p export settings --from-backup n1-monday.backup --master-key file:master.key
+    """
+    if from_backup is not None:
+        if url is not None or token is not None:
+            usage("--from-backup asks no node; remove --url and --token")
+        if output is not None and output.resolve() == from_backup.resolve():
+            usage(f"--output would replace the backup {from_backup}; choose another file")
+        with _exiting_on_signals(), _bulk_file(output) as bulk:
+            _copy_backup(from_backup, absolute_key_file(master_key), namespace, prefix, bulk)
+        return
+    if master_key is not None:
+        usage("--master-key is only for --from-backup; a running node already has its key")
+    session = session_of(context, url, token, as_json=False)
+    with _bulk_file(output) as bulk:
+        session.run_bulk(lambda client: _copy_node(client, namespace, prefix, bulk))
+
+
+@contextmanager
+def _exiting_on_signals() -> Iterator[None]:
+    """Turn SIGTERM and SIGHUP into an exception, so that the block removes its temporary files."""
+    # A signal that is ignored, as under nohup, must stay ignored.
+    deadly = [
+        one for one in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(one) is signal.SIG_DFL
+    ]
+    for one in deadly:
+        signal.signal(one, lambda number, _: sys.exit(128 + number))
+    try:
+        yield
+    finally:
+        for one in deadly:
+            signal.signal(one, signal.SIG_DFL)
+
+
+@contextmanager
+def _bulk_file(output: Path | None) -> Iterator[_BulkFile]:
+    """Yield the bulk file at `output` or on stdout. Complete it if the block succeeds."""
+    try:
+        if output is None:
+            yield (bulk := _BulkFile(sys.stdout))
+            bulk.end()
+        else:
+            with replace_atomically(output) as raw:
+                stream = utf8_text(raw)
+                yield (bulk := _BulkFile(stream))
+                bulk.end()
+                stream.detach()
+    except OSError as error:
+        raise not_written(output, error) from error
+    say(counted(bulk.count, "key"))
+
+
+async def _copy_node(client: BulkClient, namespace: str, prefix: str, bulk: _BulkFile) -> None:
+    def add(key: str, found: Found) -> None:
+        bulk.add(key, found.value, found.metadata, found.expires_at)
+
+    cursor = None
+    while True:
+        page = await client.list_page(namespace, prefix, limit=LIST_KEYS_MAX, cursor=cursor)
+        for start in range(0, len(page.keys), EXPORT_BATCH):
+            batch = page.keys[start : start + EXPORT_BATCH]
+            await client.find_each(namespace, batch, add)
+        cursor = page.cursor
+        if cursor is None:
+            return
+
+
+def _copy_backup(
+    file: Path, master_key: str | None, namespace: str, prefix: str, bulk: _BulkFile
+) -> None:
+    from kvp2p.server.supervisor.restore import open_backup
+
+    with byte_progress("unpacking") as on_progress:
+        replica, manifest = open_backup(file, master_key=master_key, on_progress=on_progress)
+    with replica:
+        chosen = _find_namespace(replica, namespace, file)
+        say(f"Backup of node {manifest.name}, as of {manifest.made_at}")
+        total = sum(1 for _ in _keys(replica, chosen, prefix)) if sys.stderr.isatty() else 0
+        # On the same terminal, the bar would overwrite the entries.
+        with count_progress("exporting", total, is_shown=not bulk.stream.isatty()) as advance:
+            for key in _keys(replica, chosen, prefix):
+                found = replica.find(chosen, key, verify=True)
+                assert found is not None, "neither the store nor its clock changes"
+                metadata = None if found.metadata is None else json.loads(found.metadata)
+                bulk.add(key, found.value, metadata, found.expires_at or None)
+                advance()
+
+
+def _keys(replica: Replica, namespace: NamespaceId, prefix: str) -> Iterator[str]:
+    cursor = None
+    while True:
+        page = replica.list(namespace, prefix, cursor=cursor)
+        yield from (one.name for one in page.keys)
+        cursor = page.cursor
+        if cursor is None:
+            return
+
+
+def _find_namespace(replica: Replica, namespace: str, file: Path) -> NamespaceId:
+    """Return the id of a namespace. Raises Failure with the namespaces that the backup has."""
+    try:
+        return replica.resolve(namespace)
+    except RequestError as error:
+        known = sorted(
+            f"{shown(one.title)} ({one.namespace.hex()})" for one in replica.namespaces()
+        )
+        advice = "It has no namespaces."
+        if known:
+            left_out = len(known) - _NAMESPACES_SHOWN_MAX
+            advice = f"It has {listed(known[:_NAMESPACES_SHOWN_MAX])}"
+            advice += f", and {left_out} more." if left_out > 0 else "."
+            advice += " Titles work only for the first account; for others, use the id."
+        raise Failure(NOT_FOUND, error.code, f"{error.message} in {file}", advice) from error

@@ -1,26 +1,75 @@
-"""`kvp2p member list` and `remove`."""
+"""`kvp2p status`, `member`, `join-token` and `cluster`: the nodes and their authority.
+
+Decides: the exit code of `status`. Its table and the sentences below it come from `client/status/`.
+`join-token create` and `cluster ca` print only the token or the certificates to stdout, so that
+scripts can pass them on.
+"""
 
 from __future__ import annotations
 
 import sys
 import time
-from typing import Any
+from dataclasses import replace
+from operator import itemgetter
+from typing import Any, Final
 
 import typer
 
-from kvp2p.cli.failures import REFUSED, Failure
+from kvp2p.cli.failures import NOT_WELL, READ_ONLY, REFUSED, Failure
 from kvp2p.cli.nodes import Node, ask_members, find_member, leader_session
-from kvp2p.cli.output import add_command, confirm, print_table, say
+from kvp2p.cli.output import columns_shown, confirm, exit_code_kept, print_table, say
 from kvp2p.cli.session import Session, Yes, print_json, report, with_api_session
 from kvp2p.client.admin_documents import AuthorityInfo, ListedMember, NewJoinToken
+from kvp2p.client.status.members import ANSWER_TIMEOUT_S, missing_links
+from kvp2p.client.status.report import COLUMNS, State, remarks_about, row_of, state_of
 from kvp2p.client.status.wording import counted, listed
-from kvp2p.net.addresses import is_loopback, parse_mesh_url
+from kvp2p.net.addresses import CONSOLE_PATH, is_loopback, parse_mesh_url
 
-LEAVING_SECONDS_MAX = 5.0
+LEAVING_SECONDS_MAX: Final = 5.0
+WIDE_COLUMNS: Final = 120  # a terminal of this width also shows the column DATA
+_EXIT_CODES: Final = {
+    State.WELL: 0,
+    State.NOT_WELL: NOT_WELL,
+    State.READ_ONLY: READ_ONLY,
+    State.UNKNOWN: REFUSED,
+}
 
-app = typer.Typer(
-    no_args_is_help=True, help="List and remove the nodes of the cluster.", rich_markup_mode=None
-)
+
+@with_api_session
+def status(session: Session) -> None:
+    """Show all nodes, and what is wrong with the cluster.
+
+    ROLE      the leader, a voter that may become the leader, or a non-voter
+    LINKS     connected nodes / other nodes
+    LAG       how far the node is behind the leader
+    SKEW      difference between the node's clock and the leader's
+    POSITION  term and last digits of the last write that the node has applied
+    HASH      hash of all data. Nodes at the same position must have the same hash
+
+    Problems are explained below the table. --json prints all fields.
+
+    Exit codes: 0 all nodes are ready and accept writes; 1 writes are possible, but a node
+    has a problem; 6 no node accepts writes; 3 no answer, so the state is unknown.
+
+    Example:
+      kvp2p status
+    """
+    session = replace(session, timeout_s=ANSWER_TIMEOUT_S)
+    results = ask_members(session, session.members())
+    code = _EXIT_CODES[state_of(results)]
+    with exit_code_kept(code, "the status of the cluster could not be printed"):
+        if session.as_json:
+            print_json({"cluster_id": session.health.cluster_id, "members": results})
+        else:
+            width = columns_shown()
+            is_wide = width is None or width >= WIDE_COLUMNS
+            rows = [(*row_of(one), one.data_url) if is_wide else row_of(one) for one in results]
+            print_table((*COLUMNS, "DATA") if is_wide else COLUMNS, rows, folds="NODE")
+            for remark in remarks_about(results):
+                say(remark.text)
+            api_url = session.api_url or session.advertised(session.health.api_url)
+            say(f"The console is at {api_url}{CONSOLE_PATH}")
+    raise typer.Exit(code)
 
 
 @with_api_session
@@ -35,39 +84,28 @@ def list_members(session: Session) -> None:
     Example:
       kvp2p member list
     """
-    status = session.status()
+    seen = session.status()
+    roles = dict.fromkeys(seen.voters, "voter") | {seen.leader_node_id: "leader"}
     members: list[dict[str, Any]] = [
         {
             "name": one.name,
             "node_id": one.node_id,
             "data_url": one.data_url,
-            "role": "leader"
-            if one.node_id == status.leader_node_id
-            else "voter"
-            if one.node_id in status.voters
-            else "non-voter",
+            "role": roles.get(one.node_id, "non-voter"),
             "connected": one.linked,
         }
-        for one in sorted(status.members, key=lambda one: (one.name, one.node_id))
+        for one in sorted(seen.members, key=lambda one: (one.name, one.node_id))
     ]
     if session.as_json:
         print_json({"members": members})
         return
-    rows = [
-        (
-            one["name"],
-            one["node_id"],
-            one["data_url"],
-            one["role"],
-            "yes" if one["connected"] else "no",
-        )
-        for one in members
-    ]
+    texts = itemgetter("name", "node_id", "data_url", "role")
+    rows = [(*texts(one), "yes" if one["connected"] else "no") for one in members]
     print_table(("NODE", "ID", "ADDRESS", "ROLE", "CONNECTED"), rows, folds="NODE")
 
 
 @with_api_session
-def remove(session: Session, node: Node, yes: Yes = False) -> None:
+def remove_member(session: Session, node: Node, yes: Yes = False) -> None:
     """Remove a node from the cluster for good, for example because its machine is lost.
 
     The other nodes forget the node, and no longer wait for it. If it still runs, or returns
@@ -117,25 +155,8 @@ def _require_empty_journal(session: Session, member: ListedMember) -> None:
         )
 
 
-add_command(app, "list", list_members, only_reads=True)
-add_command(app, "remove", remove)
-
-
-# --- `kvp2p join-token create`, and `kvp2p cluster ca` and `rotate-ca`.
-#
-# `join-token create` and `cluster ca` print only the token or the certificates to stdout, so that
-# scripts can pass them on.
-
-join_token_app = typer.Typer(
-    no_args_is_help=True, help="Let new machines join the cluster.", rich_markup_mode=None
-)
-cluster_app = typer.Typer(
-    no_args_is_help=True, help="Manage the certificate authority.", rich_markup_mode=None
-)
-
-
 @with_api_session
-def create(session: Session) -> None:
+def create_join_token(session: Session) -> None:
     """Print a join token, with which one new machine can join the cluster.
 
     It works once, and for an hour. On the new machine, pass it to `init`:
@@ -186,8 +207,7 @@ def rotate_authority(session: Session) -> None:
     Example:
       kvp2p cluster rotate-ca
     """
-    status = session.status()
-    away = [one.name for one in status.members if not one.linked and one.node_id != status.node_id]
+    away = [one["name"] for one in missing_links(session.status())]
     authority = session.ask(AuthorityInfo, "POST", "/authority/rotate")
     report(session, authority, f"The new authority has the fingerprint {authority.fingerprint}.")
     say("Give clients the new certificate: kvp2p cluster ca > ca.pem")
@@ -196,8 +216,3 @@ def rotate_authority(session: Session) -> None:
             f"Still members, but not connected: {listed(away)}. They get the new authority when "
             "they return. If a machine was stolen, remove its node, then run this command again."
         )
-
-
-add_command(join_token_app, "create", create)
-add_command(cluster_app, "ca", show_authority, only_reads=True)
-add_command(cluster_app, "rotate-ca", rotate_authority)
