@@ -45,7 +45,7 @@ def find_member(members: Sequence[M], text: str) -> M:
 
 def session_with(session: Session, member: MemberInfo) -> Session:
     """Return a session with another member. Raises Failure if it does not answer."""
-    if member.node_id == session.health.node_id:
+    if member.node_id == session.health.node_id and session.api_url:
         return session
     found = replace(session, api_url=session.advertised(member.api_url))
     try:

@@ -16,8 +16,8 @@ import inspect
 import json
 import sys
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
-from dataclasses import dataclass
+from contextlib import AbstractContextManager, contextmanager
+from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import TYPE_CHECKING, Annotated, Any, Final, TypeVar
 
@@ -139,16 +139,20 @@ class Session:
             raise error from error.__cause__
 
     @cached_property
+    def _first_answer(self) -> tuple[Health, tuple[str, ...]]:
+        """The first answer to `/healthz`, and the addresses from that of its node on."""
+        with self.client() as client:
+            return client.health(api_url=self.api_url), self.urls[self.urls.index(client.url) :]
+
+    @property
     def health(self) -> Health:
         """The response of the first node that answers `/healthz`, which needs no token."""
-        with self.client() as client:
-            return client.health(api_url=self.api_url)
+        return self._first_answer[0]
 
     def api(self, method: str, path: str, document: object = None) -> dict[str, Any]:
-        """Send a request to /admin/v1 plus `path`, at the node that `health` describes."""
-        return self._at_api_port(
-            lambda client, url: client.admin(method, path, document, api_url=url)
-        )
+        """Send a request to /admin/v1 plus `path`, at the first node that can serve it."""
+        with self._admin_client() as client:
+            return client.admin(method, path, document, api_url=self.api_url)
 
     def ask(self, kind: type[T], method: str, path: str, document: object = None) -> T:
         """Send a request as `api` does, and return the response as a document of this type."""
@@ -160,17 +164,19 @@ class Session:
             raise Failure(status, "not_a_node", message) from error
 
     def status(self) -> NodeStatus:
-        """Return the status of the node that `health` describes."""
-        return self._at_api_port(lambda client, url: client.status(api_url=url))
+        """Return the status of the first node that can report it."""
+        with self._admin_client() as client:
+            return client.status(api_url=self.api_url)
 
     def members(self) -> list[ListedMember]:
-        """Return the members that this node knows, ordered by name."""
-        return self._at_api_port(lambda client, url: client.members(api_url=url))
+        """Return the members that a node knows, ordered by name."""
+        with self._admin_client() as client:
+            return client.members(api_url=self.api_url)
 
-    def _at_api_port(self, call: Callable[[Client, str], T]) -> T:
-        api_url = self.api_url or self.advertised(self.health.api_url)
-        with self.client(None if self.api_url else _ADVERTISED) as client:
-            return call(client, api_url)
+    def _admin_client(self) -> AbstractContextManager[Client]:
+        if self.api_url:
+            return self.client()
+        return replace(self, urls=self._first_answer[1]).client(_ADVERTISED)
 
     def advertised(self, url: str) -> str:
         """Return the address to use for an address that a node advertises."""

@@ -1,4 +1,5 @@
-"""The results and errors of `kvp2p.Client` and `kvp2p.AsyncClient`. See docs/clients.md.
+"""The results and errors of `kvp2p.Client` and `kvp2p.AsyncClient`, and the errors of
+`kvp2p.Replica`. See docs/clients.md.
 
 The two classes are in `client.py`. They are not imported here, because httpx takes long to load.
 """
@@ -18,6 +19,7 @@ from kvp2p.client.documents import (
 )
 from kvp2p.client.errors import ConditionFailed, OutcomeUnknown, RequestFailed, Unavailable
 from kvp2p.client.steps import FileChanged
+from kvp2p.core.errors import ConfigError, KvError, RequestError, StoreError
 
 __all__ = [
     "AtomicDelete",
@@ -25,14 +27,18 @@ __all__ = [
     "Author",
     "Change",
     "ConditionFailed",
+    "ConfigError",
     "FileChanged",
     "Found",
     "KeyInfo",
     "KeyPage",
+    "KvError",
     "Namespace",
     "OutcomeUnknown",
     "PastVersion",
+    "RequestError",
     "RequestFailed",
+    "StoreError",
     "Unavailable",
     "UrlToken",
     "WrittenVersion",

@@ -33,7 +33,7 @@ from kvp2p.client.documents import (
     past_version_of,
 )
 from kvp2p.client.errors import RequestFailed, Unavailable, failure_of
-from kvp2p.client.failover import Nodes, target_of
+from kvp2p.client.failover import Nodes, Rounds, target_of
 from kvp2p.client.steps import FileBody, Headers, OnProgress, Plan, Response, SendRequest, Series, T
 from kvp2p.client.watching import watch_events
 from kvp2p.core.limits import VALUE_BYTES_MAX
@@ -77,7 +77,7 @@ class Calls:
         try:
             target = target_of(namespace, key, version=version)
             response = yield from self._nodes.read(target, min_version, linearizable=linearizable)
-            return Found(response)
+            return _found(response)
         except RequestFailed as failure:
             if failure.code in ("key_not_found", "version_not_found"):
                 return None
@@ -107,6 +107,7 @@ class Calls:
             if failure.code == "key_not_found":
                 return None
             raise
+        head = _found(response)
         done, total = 0, int(response.headers.get(b"content-length", 0))
         while part := (yield steps.Receive()):
             if isinstance(part, steps.ConnectionLost):
@@ -116,7 +117,6 @@ class Calls:
             done += len(part)
             if on_progress is not None:
                 on_progress(done, total)
-        head = Found(response)
         return KeyInfo(key, head.version, head.metadata, head.expires_at)
 
     def put(
@@ -135,8 +135,9 @@ class Calls:
         """Store a value, and return its version. Text is stored as UTF-8.
 
         A seekable binary file is sent in parts, from its position to its end. After each part,
-        `on_progress` gets the bytes that are done and the total. If the file changes its size
-        meanwhile, nothing is stored, and FileChanged is raised.
+        `on_progress` gets the bytes that are done and the total; if it raises after the last part,
+        the value may be stored. If the file changes its size meanwhile, nothing is stored, and
+        FileChanged is raised.
 
         `metadata` is anything that JSON can express, up to 1024 bytes. The key expires in
         `expires_in_s` (at least 60), or at the unix time `expires_at`. Raises ConditionFailed if
@@ -301,18 +302,31 @@ class Calls:
     ) -> Plan[dict[str, Any]]:
         """Send a request to /admin/v1 plus `path`, and return the JSON of the response, or {}.
 
-        The request goes once to the API port at `api_url`. The default is the port that the first
-        node that answers advertises. Name the port for requests that concern one node, such as
-        POST /leader/force.
+        The request goes to the API port at `api_url`. Without one, it goes to the ports that the
+        nodes advertise, until one serves it. Paths below /leader/ concern the node that is asked,
+        so they need an `api_url`.
         """
-        if api_url is None:
-            advertised = (yield from self.health()).api_url
-            api_url = with_scheme_of(self._nodes.urls, advertised)
-        response = yield from self._ask_once(method, api_url, f"/admin/v1{path}", document)
+        if api_url is not None:
+            return (yield from self._admin_at(api_url, method, path, document))
+        if path.startswith("/leader/"):
+            raise ValueError(f"{path} concerns one node; name its API port with api_url")
+        nodes = self._nodes
+        rounds = Rounds(nodes, nodes.retry_s)
+        while True:
+            try:
+                health = yield from self.health(api_url=rounds.url)  # both ports answer it
+                api_url = with_scheme_of(nodes.urls, health.api_url)
+                return (yield from self._admin_at(api_url, method, path, document))
+            except Unavailable as failure:
+                nodes.current = rounds.next_node
+                yield from rounds.move_on(failure)
+
+    def _admin_at(self, url: str, method: str, path: str, document: object) -> Plan[dict[str, Any]]:
+        response = yield from self._ask_once(method, url, f"/admin/v1{path}", document)
         try:
             return {} if response.status == 204 else _document(response)
         except RequestFailed:
-            raise failure_of(response, api_url, is_write=method != "GET") from None
+            raise failure_of(response, url, is_write=method != "GET") from None
 
     def _ask_once(self, method: str, url: str, target: str, document: object) -> Plan[Response]:
         body = b"" if document is None else json.dumps(document).encode("ascii")
@@ -377,6 +391,13 @@ def _body_of(value: bytes | str | IO[bytes], on_progress: OnProgress | None) -> 
         message = f"the value has {len(body)} bytes; the limit is {VALUE_BYTES_MAX}"
         raise RequestFailed("value_too_large", message)
     return body if len(body) else b""
+
+
+def _found(response: Response) -> Found:
+    if b"kv-version" not in response.headers:
+        message = "the answer has no version, so it is not from a kvp2p node; check the address"
+        raise RequestFailed("not_a_node", message, response.status)
+    return Found(response)
 
 
 def _version(response: Response) -> WrittenVersion:

@@ -19,6 +19,7 @@ from urllib.parse import quote
 from kvp2p.client import steps
 from kvp2p.client.errors import OutcomeUnknown, RequestFailed, Unavailable, failure_of
 from kvp2p.client.steps import ConnectionLost, FileBody, Headers, Plan, Response
+from kvp2p.core.limits import HTTP_URL_BYTES_MAX, KEY_BYTES_MAX
 
 # Guesses. A new leader takes over within a second or a few.
 PAUSE_S_MIN: Final = 0.1
@@ -77,6 +78,11 @@ class Nodes:
     ) -> Plan[Response]:
         """Send a request until a node serves it, or until it must not be sent again."""
         steps.encode_fields(headers)  # raises ValueError for line breaks
+        if len(target) > HTTP_URL_BYTES_MAX:  # httpx would take a longer one for a bad address
+            message = f"the URL has {len(target)} bytes; the limit is {HTTP_URL_BYTES_MAX}"
+            raise RequestFailed(
+                "url_too_long", f"{message}. A key has at most {KEY_BYTES_MAX}", 414
+            )
         rounds = Rounds(self, self.retry_s)
         while True:
             result: Response | ConnectionLost = yield steps.SendRequest(

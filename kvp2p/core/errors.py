@@ -37,6 +37,12 @@ class KvError(Exception):
     applied: ClassVar[Applied] = "no"
     blame: ClassVar[Blame] = "us"
 
+    def __reduce__(self) -> tuple[object, ...]:
+        """Unpickle without `__init__`, whose parameters are not `args`. `multiprocessing` pickles
+        the error of a worker.
+        """
+        return Exception.__new__, (type(self), *self.args), vars(self)
+
 
 class LocalProtocolError(KvError):
     """A bug in kvp2p."""

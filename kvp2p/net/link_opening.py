@@ -45,8 +45,8 @@ from kvp2p.net.websocket_transport import CODE_NORMAL, Transport
 OWN_DIAL_GRACE_SECONDS: Final = 1.0
 REFUSAL_SECONDS: Final = 0.25  # time limit for sending the reason of a refusal; guess
 _LOST: Final = "connection_lost"
-# These refusals are logged at debug level only. The first three need no action, and the last one is
-# reported by the host.
+# These refusals are logged at debug level only. The host reports COPIED_NODE_ID, and the others
+# need no action.
 _QUIET: Final = {
     Refusal.ALREADY_LINKED,
     Refusal.SELF,

@@ -27,8 +27,8 @@ class FakeNode:
 
     `refusal` is the error that answers every write. With `cuts_writes`, the node closes the
     connection instead of answering a write. `page` is the status and body of an error page that
-    answers every write, as if a proxy had sent it. After `writes_answered_max` writes, the node
-    stops answering.
+    answers every write and a read of the key `page`, as if a proxy had sent it. After
+    `writes_answered_max` writes, the node stops answering.
     """
 
     values: dict[bytes, tuple[bytes, str | None]] = field(default_factory=dict)
@@ -155,7 +155,7 @@ class Handler(BaseHTTPRequestHandler):
             node.is_silent.set()
             node.is_over.wait(30)
             self.close_connection = True
-        elif self.command != "GET" and node.page is not None:
+        elif node.page is not None and (self.command != "GET" or self.path.endswith("/page")):
             self.answer(node.page[0], body=node.page[1])
         elif self.command != "GET" and node.cuts_writes:
             self.close_connection = True

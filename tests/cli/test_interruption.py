@@ -205,6 +205,13 @@ def test_error_page_of_a_proxy_leaves_a_key_write_unknown(
     assert kvp2p("namespace", "delete", "settings", "--yes").status == 4
 
 
+def test_page_of_another_program_is_not_taken_for_a_value(kvp2p: Run, node: Node) -> None:
+    node.page = (200, b"<html>Sign in</html>")
+    result = kvp2p("get", "settings", "page")
+    assert (result.status, result.out) == (3, b"")
+    assert "not from a kvp2p node" in result.err
+
+
 def test_error_page_with_403_means_that_nothing_was_written(kvp2p: Run, node: Node) -> None:
     node.page = (403, b"<html>Forbidden</html>")
     result = kvp2p("token", "create", "web", "-p", "read")

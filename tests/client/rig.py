@@ -94,10 +94,14 @@ class Relay:
     """Passes connections on to a node, until the node sends the bytes `stop_at`.
 
     The client does not get these bytes, nor any later ones of that connection. The relay closes the
-    connection, or leaves it open if `stays_silent` is true.
+    connection, or leaves it open if `stays_silent` is true. The first `responses_passed` responses
+    pass whatever they contain.
     """
 
-    def __init__(self, url: str, stop_at: bytes, *, stays_silent: bool = False) -> None:
+    def __init__(
+        self, url: str, stop_at: bytes, *, stays_silent: bool = False, responses_passed: int = 0
+    ) -> None:
+        self._responses_passed = responses_passed
         self._node = ("127.0.0.1", urlsplit(url).port or 0)
         self._stop_at = stop_at
         self._stays_silent = stays_silent
@@ -145,6 +149,10 @@ class Relay:
     def _pass_responses(self, node: socket.socket, client: socket.socket) -> None:
         with suppress(OSError):
             while part := node.recv(65_536):
+                if self._responses_passed:
+                    self._responses_passed -= 1
+                    client.sendall(part)
+                    continue
                 passed, found, _ = part.partition(self._stop_at)
                 self.has_stopped |= bool(found)
                 client.sendall(passed)

@@ -74,6 +74,7 @@ def test_refused_requests_raise_the_code_of_the_node(connect: Connect, space: st
     refused: list[tuple[str, Any]] = [
         ("namespace_not_found", lambda: client.get("unknown", "k")),
         ("namespace_not_found", lambda: next(client.watch("unknown"))),
+        ("url_too_long", lambda: client.get(space, "k" * 70_000)),
         ("bad_position", lambda: next(client.watch(space, after="?"))),
         ("unauthorized", lambda: connect(token="kv_wrong").put(space, "k", "v")),
         ("bad_expiry", lambda: client.put(space, "k", "v", expires_in_s=1)),

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable
 from contextlib import ExitStack
 from itertools import islice
+from pathlib import Path
 
 import pytest
 import trio
@@ -53,6 +55,29 @@ def test_write_whose_answer_is_lost_is_not_repeated(
 
 
 @pytest.mark.long
+def test_admin_request_goes_to_the_next_node_unless_it_concerns_one_node(
+    connect: Connect, urls: list[str]
+) -> None:
+    with Relay(urls[0], b"HTTP/1.1") as relay:
+        client = connect([relay.url, urls[1]])
+        assert client.admin("GET", "/settings")["acknowledge"] == "majority"
+    with pytest.raises(ValueError, match="concerns one node"):
+        client.admin("POST", "/leader/force")
+
+
+def test_import_sends_the_remaining_keys_to_the_next_node(
+    run_command: Callable[..., Result], space: str, urls: list[str], tmp_path: Path
+) -> None:
+    file = tmp_path / "bulk.json"
+    file.write_text(json.dumps([{"key": f"k{number}", "value": "v"} for number in range(400)]))
+    with Relay(urls[0], b"HTTP/1.1", responses_passed=1) as relay:
+        options = ("--url", f"{relay.url},{urls[1]}", "--parallel", "32", "--json")
+        result = run_command("import", space, str(file), *options)
+    assert result.status == 4
+    assert "0 refused" in result.err
+    assert " 0 not sent" in result.err
+
+
 def test_write_whose_answer_is_late_is_not_repeated(
     connect: Connect, admin: Client, space: str, urls: list[str]
 ) -> None:
@@ -170,7 +195,7 @@ def test_watches_miss_nothing_when_their_node_is_killed(
 
 @pytest.mark.long
 def test_watch_and_write_leave_a_node_that_is_cut_off(
-    cluster: Cluster, admin: Client, space: str, urls: list[str]
+    cluster: Cluster, admin: Client, space: str, urls: list[str], run_command: Callable[..., Result]
 ) -> None:
     breaks: list[Unavailable] = []
     cluster.let_lead("n1")
@@ -185,5 +210,9 @@ def test_watch_and_write_leave_a_node_that_is_cut_off(
             # By now, n3 knows that it has no leader, and refuses the write.
             client.put(space, "k", "w")
             assert len(list(client.history(space, "k"))) == 2
+            with Client([urls[2], urls[0]], retry_s=0) as other:
+                assert other.admin("POST", "/accounts", {"name": "shop"})["name"] == "shop"
+            created = run_command("account", "create", "two", "--url", f"{urls[2]},{urls[0]}")
+            assert created.status == 0, created.err
         finally:
             cluster.heal()

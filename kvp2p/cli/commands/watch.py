@@ -13,14 +13,13 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterable, Iterator
-from contextlib import closing
 from dataclasses import replace
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
 from kvp2p.cli.commands.keys import Namespace, Prefix, value_fields
-from kvp2p.cli.failures import EXEC_FAILED, Failure, usage
+from kvp2p.cli.failures import EXEC_FAILED, INTERRUPTED, Failure, usage
 from kvp2p.cli.nodes import other_data_urls
 from kvp2p.cli.output import say, shown, without_none
 from kvp2p.cli.session import Session, with_api_session
@@ -89,11 +88,15 @@ def watch(
             skip_existing=skip_existing,
             on_break=outage.report,
         )
-        with closing(events):
+        try:
             if command is None:
                 _print_lines(outage.follow(events))
             else:
                 _run_for_each(command, client, namespace, outage.follow(events), after)
+        except KeyboardInterrupt:
+            raise typer.Exit(INTERRUPTED) from None  # the usual end of a watch needs no message
+        finally:
+            events.close()
 
 
 class _Outage:

@@ -70,6 +70,8 @@ class ApiGuard:
     def check(self, request: Request, operation: Operation | None) -> None:
         """Raise RequestError if a request must not start. Also raises StoreError."""
         entry = guarded(request)
+        if len(request.headers.getlist("authorization")) > 1:  # a proxy may have checked the other
+            raise RequestError("bad_request", "the header Authorization must occur only once")
         authorization = authorization_of(request.headers)
         if authorization is not None:
             with self._replica.view() as view:

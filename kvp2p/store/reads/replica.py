@@ -125,7 +125,7 @@ class View:
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         self._transaction.abort()
-        del self._transaction  # it would keep the file open in a child of `fork`
+        del self._transaction  # see `Replica._open_all_again`
         if isinstance(error, lmdb.Error):
             raise self._replica.store.translated(error) from error
 
@@ -235,7 +235,11 @@ class Replica:
 
     @staticmethod
     def _open_all_again() -> None:
-        """In a child of `fork`, open each `Replica` again (see `lmdb_environment.py`)."""
+        """In a child of `fork`, open each `Replica` again (see `lmdb_environment.py`).
+
+        This fails while any transaction object of the parent exists, even an ended one. So no frame
+        that a kept exception or a waiting watch refers to may keep its transaction.
+        """
         for replica in _replicas:
             replica._fail_with(StoreError("the file belongs to the parent"))  # noqa: SLF001
         for replica in _replicas:
@@ -334,6 +338,7 @@ class Replica:
                             return row[ROW_HEAD_BYTES:]
             finally:
                 transaction.abort()
+                del transaction
         except (KeyError, TypeError, UnicodeEncodeError, lmdb.Error):
             pass  # `find` raises the error, if there is one
         found = self.find(namespace, key)
@@ -356,29 +361,22 @@ class Replica:
         values are always checked.
         """
         raw_key = _key_bytes(key)
+        if not 1 <= len(raw_key) <= KEY_BYTES_MAX:
+            message = f"the key has {len(raw_key)} bytes; it must have 1 to {KEY_BYTES_MAX}"
+            raise RequestError("bad_key", message, KEY_BYTES_MAX)
         try:
             transaction = self.begin(self._rows)
             try:
-                row = self._row(transaction, namespace, raw_key)
+                namespace_id = self._refresh(transaction).names.find(namespace)
+                row = self.stored_row(transaction, namespace_id + raw_key)
                 if row is not None and is_chunked(row):
                     return self._shown_in(transaction, row, verify=verify)
             finally:
                 transaction.abort()
+                del transaction
         except lmdb.Error as error:
             raise self.store.translated(error) from error
         return None if row is None else self._shown(row, verify=verify)
-
-    def _row(
-        self, transaction: lmdb.Transaction[bytes], namespace: str | bytes, key: bytes
-    ) -> bytes | None:
-        if not 1 <= len(key) <= KEY_BYTES_MAX:
-            raise RequestError(
-                "bad_key",
-                f"the key has {len(key)} bytes; it must have 1 to {KEY_BYTES_MAX}",
-                KEY_BYTES_MAX,
-            )
-        namespace_id = self._refresh(transaction).names.find(namespace)
-        return self.stored_row(transaction, namespace_id + key)
 
     def stored_row(self, transaction: lmdb.Transaction[bytes], full_key: bytes) -> bytes | None:
         """Return the stored row of a key, or None. `full_key` is the namespace id and the key."""
@@ -458,7 +456,7 @@ class Replica:
         """
         namespace_id = self.resolve(namespace)
         watch = Watch(namespace_id, _key_bytes(prefix), after, skips_existing=skip_existing)
-        return follow(self.store, watch, self._given_now or self.leader_time_from_file)
+        return follow(lambda: self.store, watch, self._given_now or self.leader_time_from_file)
 
     # --- namespaces
 
@@ -477,6 +475,7 @@ class Replica:
                 return self._refresh(transaction)
             finally:
                 transaction.abort()
+                del transaction
         except lmdb.Error as error:
             raise self.store.translated(error) from error
 
@@ -568,18 +567,22 @@ class ReplicaChange:
     position: str | None
 
 
-def follow(store: LmdbStore, watch: Watch, now_s: Callable[[], float]) -> Iterator[ReplicaChange]:
+def follow(
+    store: Callable[[], LmdbStore], watch: Watch, now_s: Callable[[], float]
+) -> Iterator[ReplicaChange]:
     """Yield the events of a watch, and wait for more. The iteration has no end.
 
     The store is polled, so the node need not run. No transaction is open while the program handles
-    a change. So a slow program delays nothing but itself.
+    a change. So a slow program delays nothing but itself. `store` returns the open store, which is
+    another one after a fork.
     """
     while True:
-        store.check_in_place()
+        store().check_in_place()
         now = now_s()
-        with store.read() as txn:
+        with store().read() as txn:
             require_namespace(txn, watch.namespace)
             groups = watch.read(txn, now)
+        del txn
         for (*first, last), position in groups:
             yield from (_change(event, None) for event in first)
             yield _change(last, encode_position(position, watch.namespace, watch.prefix))

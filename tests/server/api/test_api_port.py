@@ -229,6 +229,8 @@ async def test_admin_routes_need_an_admin_token_for_the_whole_cluster(short_tmp_
             assert await served.status_for(f"/admin/v1/{path}", "kv_wrong") == 401
             assert await served.status_for(f"/admin/v1/{path}", reader) == 403
             assert await served.status_for(f"/admin/v1/{path}", narrow) == 403
+        twice = [("Authorization", served.client.headers["Authorization"])] * 2
+        assert (await served.client.get("/admin/v1/tokens", headers=twice)).status_code == 400
         refusal = await served.client.get("/admin/v1/status", headers={"Authorization": ""})
         assert refusal.headers["www-authenticate"] == "Bearer"
         error = refusal.json()["error"]

@@ -534,6 +534,14 @@ import os, sys, kvp2p
 replica = kvp2p.Replica(sys.argv[1])
 with kvp2p.Replica(sys.argv[1]) as closed, replica.view() as ended:
     assert closed.get("things", "key") == b"value of key"
+watch = replica.watch("things")
+assert next(watch).key == "key"
+kept = []
+for read, *arguments in (replica.get, "typo", "key"), (replica.list, "typo"):
+    try:
+        read(*arguments)
+    except kvp2p.core.errors.RequestError as error:
+        kept.append(error)
 
 def readers():
     slots = replica.store.environment.handle.readers().splitlines()[1:]
@@ -541,6 +549,7 @@ def readers():
 
 if not os.fork():
     assert replica.get("things", "key") == b"value of key"
+    assert next(watch).event == "ready"
     print(os.getpid() in readers(), flush=True)
     replica.close()
     sys.exit()

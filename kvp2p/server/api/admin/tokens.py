@@ -5,8 +5,7 @@ Keeps true:
 * Only the hash of a token is stored. Its text is only in the response to the request that creates
   it.
 * Each change is one write to the system namespace, and reaches every node like any other write.
-* The last token that may administer the cluster cannot be revoked. `token_revocation` describes a
-  race that this check does not prevent.
+* The last token that may administer the cluster cannot be revoked.
 `server/api/cloudflare/tokens.py` uses the functions of this module, too.
 """
 

@@ -1,0 +1,24 @@
+"""Errors can cross from one process to another."""
+
+import pickle
+
+import pytest
+
+from kvp2p.client import OutcomeUnknown, Unavailable
+from kvp2p.core.errors import HandshakeRefused, KvError, RequestError, StoreFull
+
+
+@pytest.mark.parametrize(
+    "error",
+    [
+        RequestError("bad_key", "too long", 512, 513),
+        HandshakeRefused("self", "dialled itself", by_peer=True),
+        StoreFull("full"),
+        Unavailable("no_leader", "no leader", 503, 1),
+        OutcomeUnknown("timed out", 12.0),
+    ],
+    ids=lambda error: type(error).__name__,
+)
+def test_pickled_error_keeps_its_class_text_and_fields(error: KvError) -> None:
+    copy = pickle.loads(pickle.dumps(error))  # noqa: S301  the test has made these bytes
+    assert (type(copy), str(copy), vars(copy)) == (type(error), str(error), vars(error))
