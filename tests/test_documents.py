@@ -221,7 +221,7 @@ def running(commands: str, environment: dict[str, str]) -> Iterator[Callable[[st
             process.terminate()  # `timeout` passes the signal on to all its processes
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_readme_watches_a_flag_in_a_shell_and_in_python(five_minutes: FiveMinutes) -> None:
     readme, heading = ROOT / "README.md", "Be told when a key changes"
     (program,) = code_blocks(readme, heading, "python")
@@ -234,7 +234,7 @@ def test_readme_watches_a_flag_in_a_shell_and_in_python(five_minutes: FiveMinute
     run_shell("kvp2p delete settings flags/beta", ROOT, five_minutes.environment)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_documented_watches_see_an_atomic_write(five_minutes: FiveMinutes) -> None:
     environment = five_minutes.environment
 
@@ -263,7 +263,7 @@ def test_documented_watches_see_an_atomic_write(five_minutes: FiveMinutes) -> No
     assert "kvu_" in run(f"{authorization}\n{code_blocks(document, 'In a browser')[0]}")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_backup_restore_and_scrub_work_as_documented(five_minutes: FiveMinutes) -> None:
     document = ROOT / "kvp2p/docs/operations.md"
     (backup,) = code_blocks(document, "Back up and restore")
@@ -274,7 +274,7 @@ def test_backup_restore_and_scrub_work_as_documented(five_minutes: FiveMinutes) 
     assert (five_minutes.directory / "n1-again/store").exists()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_running_node_is_encrypted_as_documented(five_minutes: FiveMinutes) -> None:
     (commands,) = code_blocks(ROOT / "kvp2p/docs/operations.md", "Encrypt the disk")
     run_shell(commands, five_minutes.directory, five_minutes.environment)
@@ -285,7 +285,7 @@ def test_running_node_is_encrypted_as_documented(five_minutes: FiveMinutes) -> N
     assert encrypted == ["n1"]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_readme_writes_without_the_first_leader(five_minutes: FiveMinutes) -> None:
     commands, _, last = five_minutes.blocks[0].strip().rpartition("\n")
     assert "cluster stop" in last, "the fixture does this at the end"
@@ -341,7 +341,7 @@ def test_documented_commands_keep_a_cluster_alive_that_loses_its_machines(
         assert all(line in "".join(full) for line in "".join(short).splitlines())
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_second_machine_joins_as_the_readme_says(tmp_path: Path) -> None:
     first, create, second = (
         block.replace("10.0.0.1", "127.83.0.1")

@@ -151,7 +151,7 @@ def test_scrub_names_the_damaged_row_and_exits_with_1(kvp2p: Run, directory: Pat
     assert (damage["what"], damage["key"], damage["title"]) == ("row", "voters", "")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_scrub_reports_a_truncated_file_that_crashes_its_reader(
     kvp2p: Run, directory: Path
 ) -> None:

@@ -244,7 +244,7 @@ def test_expiry_is_kept_by_export_and_import(kvp2p: Run, node: Node, tmp_path: P
     assert node.expiries == before
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_large_values_can_be_exported_and_imported_up_to_the_limit(
     kvp2p: Run, node: Node, tmp_path: Path
 ) -> None:

@@ -233,7 +233,7 @@ def test_journal_is_discarded_after_a_confirmation(kvp2p: Run, node: Node) -> No
     assert node.journal == []
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_members_are_listed_and_removed(kvp2p: Run, node: Node) -> None:
     add_members(node)
     node.says = {"members": [{**one, "linked": one["name"] == "n1"} for one in node.members]}

@@ -243,7 +243,7 @@ def test_ctrl_c_ends_a_command_whose_reader_has_stopped_reading(kvp2p: Run) -> N
     signal.signal(signal.SIGALRM, before)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_arguments_and_output_are_utf_8_in_every_locale(node: Node) -> None:
     key = "é 😀"
     node.values = {key.encode(): ("ü".encode(), '{"half":"\\ud800"}')}

@@ -55,6 +55,7 @@ def test_keys_and_values_are_read_unchanged_from_the_other_node(cli: Cli) -> Non
     assert cli("get", "keys", "é").status == 1
 
 
+@pytest.mark.long
 def test_exported_namespace_can_be_imported_as_another(cli: Cli) -> None:
     entries = [
         {"key": f"k/{number}", "value": f"v{number}", "metadata": {"n": number}}

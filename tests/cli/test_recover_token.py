@@ -56,7 +56,7 @@ def test_recovered_token_administers_the_cluster(nodes: Nodes) -> None:
     assert text not in log.read_text()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_other_node_names_the_leader(nodes: Nodes) -> None:
     done = recover(nodes.directory / "n2")
     assert (done.returncode, done.stdout) == (3, "")
@@ -72,7 +72,7 @@ def test_token_that_cannot_be_printed_is_revoked(nodes: Nodes) -> None:
     assert lines[-2]["subject"] == lines[-1]["subject"]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_command_explains_why_it_cannot_use_a_node(nodes: Nodes, tmp_path: Path) -> None:
     assert "is not the data directory of a node" in recover(tmp_path).stderr
     directory = nodes.directory / "n2"

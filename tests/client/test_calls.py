@@ -137,6 +137,7 @@ def test_list_follows_pages_and_groups_keys(admin: Client, space: str) -> None:
     assert (first.prefixes, last.prefixes, last.cursor) == (("a/", "b/", "c/"), ("d/", "e/"), None)
 
 
+@pytest.mark.long
 def test_history_follows_pages_and_old_values_can_be_read(admin: Client, space: str) -> None:
     versions = [admin.put(space, "k", str(number), metadata=number) for number in range(101)]
     deleted = admin.delete(space, "k")

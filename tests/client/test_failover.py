@@ -118,6 +118,7 @@ def test_read_after_failover_waits_for_the_own_write(
         assert [client.get(space, "k") for client in clients] == [b"new"] * len(KINDS)
 
 
+@pytest.mark.long
 def test_node_that_is_cut_off_answers_no_linearizable_read(
     cluster: Cluster, admin: Client, space: str, urls: list[str], run_command: Callable[..., Result]
 ) -> None:

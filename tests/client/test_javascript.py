@@ -43,7 +43,7 @@ def test_package_has_the_version_of_kvp2p() -> None:
     assert json.loads((PACKAGE / "package.json").read_text())["version"] == __version__
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_module_passes_its_cases_against_real_nodes(space: str, urls: list[str]) -> None:
     with Relay(urls[0], b"HTTP/1.1") as loses, Relay(urls[0], b"4/middle") as cuts:
         nodes = {"urls": urls, "space": space, "nowhere": NOWHERE}
@@ -51,7 +51,7 @@ def test_module_passes_its_cases_against_real_nodes(space: str, urls: list[str])
         run("node", "client_cases.mjs", NODES=json.dumps(nodes))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_examples_print_what_their_comments_say(
     project: Path, admin: Client, urls: list[str]
 ) -> None:

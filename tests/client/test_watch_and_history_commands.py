@@ -201,6 +201,7 @@ def test_restore_key_explains_versions_without_a_value(
     assert admin.get(space, "k") is None
 
 
+@pytest.mark.long
 def test_expired_value_reaches_watches_and_cannot_be_restored(
     run_command: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -487,7 +487,7 @@ async def test_start_fails_when_the_port_is_in_use() -> None:
             await b.mesh.run("127.0.0.1", a.mesh.port)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_links_recover_from_random_restarts_and_disconnects() -> None:
     """At the end, all pairs must be linked again. `RecordingHost` checks the order of all calls."""
     random = Random(7)

@@ -21,7 +21,7 @@ def test_list_has_every_file_of_the_folder() -> None:
     assert [name for name in found if f"](../cli/deploy/{name}" not in guide] == []
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_command_lists_and_prints_the_files(tmp_path: Path) -> None:
     environment = shell_environment()
     listing = run_shell("kvp2p deploy; kvp2p deploy alerts.yml > a", tmp_path, environment)
@@ -33,6 +33,7 @@ def test_command_lists_and_prints_the_files(tmp_path: Path) -> None:
     assert "unknown file '../config.py'; the files are kvp2p.service, " in done.stderr
 
 
+@pytest.mark.long
 def test_commands_in_the_unit_the_image_and_the_alerts_exist() -> None:
     unit, image, alerts = (
         (FOLDER / name).read_text() for name in ("kvp2p.service", "Containerfile", "alerts.yml")

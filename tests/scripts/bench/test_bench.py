@@ -29,6 +29,7 @@ from scripts.programs.cluster.state_file import CannotError
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.long
 def test_document_has_machine_commit_method_and_a_spread_for_every_number(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -99,6 +100,7 @@ def test_moving_the_leadership_fails_no_write_and_a_lost_leader_is_replaced() ->
     assert moved.cells["failed_writes"].greatest == 0
 
 
+@pytest.mark.long
 def test_hops_of_a_write_add_up_to_the_time_that_its_client_waited() -> None:
     effort = Effort(seconds=0.3, repetitions=1, is_quick=True)
     figure = propagation.measure(effort, nodes=3, rate_per_s=100)

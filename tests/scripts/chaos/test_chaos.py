@@ -33,6 +33,7 @@ def directory(short_tmp_path: Path) -> Iterator[Path]:
     stop_cluster(short_tmp_path / "cluster")
 
 
+@pytest.mark.long
 async def test_no_acknowledged_write_is_lost_when_the_leader_is_lost_with_its_disk(
     directory: Path,
 ) -> None:

@@ -119,7 +119,6 @@ SCENARIOS: dict[str, tuple[scenarios.Scenario, str, bool]] = {
 
 # Of the bugs with a seed, the default run tests only these.
 QUICK = {
-    "entry shown before its commit",
     "conditions ignore the tail",
     "acknowledge before persist",
     "one gateway shows the previous value",
@@ -183,7 +182,7 @@ class NeverFull(Host):
         super().persist(ticket, batch)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_only_the_coverage_check_finds_a_fault_without_effect(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -54,7 +54,7 @@ class FailsAtDeletesAfterRestart(Host):
         super().deliver(event)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_shrinking_finds_a_small_part_of_a_run_that_still_fails() -> None:
     faults = (FaultPlan("crash_replica", 1.0), FaultPlan("reset", 1.0))
     clients = WorkloadPlan(sessions=2, think_ms=200, delete_share=0.5, namespace_share=0.0)

@@ -52,6 +52,7 @@ def test_good_seed_ends_with_totals_and_status_0(simulate: Program, tmp_path: Pa
     assert check([from_line(line) for line in file.read_text().splitlines()]) == []
 
 
+@pytest.mark.long
 def test_violation_ends_with_its_seed_its_claim_and_status_1(simulate: Program) -> None:
     status, output = simulate("--seed", "0", "--planted", BUG)
     assert status == 1, output
@@ -61,6 +62,7 @@ def test_violation_ends_with_its_seed_its_claim_and_status_1(simulate: Program) 
     assert f"reproduce: scripts/simulate --seed 0 --planted '{BUG}' --trace" in output
 
 
+@pytest.mark.long
 def test_trace_has_a_line_for_every_event_and_ends_in_silence_without_a_reader() -> None:
     program = f"{shlex.quote(sys.executable)} -m scripts.programs.simulate.main"
     done = subprocess.run(

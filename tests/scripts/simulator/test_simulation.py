@@ -25,8 +25,8 @@ from scripts.simulator.workload import WorkloadPlan
 
 # The runs of these seeds together contain every fault, every scenario and every size of cluster.
 QUICK_SEED = 2
-DEFAULT_SEEDS = (4, 19)
-LONG_SEEDS = (0, 3, 7, 9, 17, 20, 25, 27, 32, 36, 43, 49, 64, 77, 93, 97, 188, 451, 493)
+DEFAULT_SEEDS = (19,)
+LONG_SEEDS = (0, 3, 4, 7, 9, 17, 20, 25, 27, 32, 36, 43, 49, 64, 77, 93, 97, 188, 451, 493)
 
 
 def explain(report: Report) -> str:
@@ -72,7 +72,7 @@ def test_seeds_cover_every_fault_and_cluster_size() -> None:
     assert {plan.cluster.voters for plan in plans} == {*VOTERS}
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_watchers_of_a_calm_cluster_get_every_write_without_a_reset() -> None:
     cluster, workload = ClusterPlan(voters=3), WorkloadPlan(keys=4, bulk_share=0.3)
     report = Simulation(1, plan=RunPlan(cluster, workload, (), 12.0)).run()
@@ -118,7 +118,7 @@ def test_run_fails_with_too_few_acknowledged_writes(monkeypatch: pytest.MonkeyPa
     assert f"the minimum is {ACKED_MIN}" in str(report.violations[0])
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_run_fails_if_a_fault_had_no_effect(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(simulation_module, "SAFETY_S_MAX", 10.0)
     monkeypatch.setattr(simulation_module, "ACKED_MIN", 1)
@@ -175,7 +175,7 @@ def test_failure_of_a_machine_is_a_violation_with_a_trace(host_type: type[Host],
     assert report.lines, "the report has the last events"
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_history_of_a_run_is_equal_after_it_was_written_and_read() -> None:
     report = Simulation(2).run()
     assert len(report.history) > 2 * ACKED_MIN

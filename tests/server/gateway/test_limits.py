@@ -312,7 +312,7 @@ async def test_bodies_of_all_connections_share_one_limit(short_tmp_path: Path) -
         assert r.gateway.context.body_memory.held_bytes == 0
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_dropped_and_unfinished_bodies_release_their_memory(
     short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

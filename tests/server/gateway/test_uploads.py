@@ -276,7 +276,7 @@ async def test_continue_is_sent_after_the_request_was_checked(short_tmp_path: Pa
         assert (await wire.ask(GET)).body == value
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_client_is_not_read_while_its_chunks_wait_for_the_node(
     short_tmp_path: Path,
 ) -> None:
@@ -452,6 +452,7 @@ async def test_upload_fails_when_the_node_restarts_before_the_write(
         assert not r.node.submitted
 
 
+@pytest.mark.long
 async def test_submitted_large_write_is_unknown_when_the_node_dies(short_tmp_path: Path) -> None:
     async with rig(short_tmp_path) as r, await r.connect() as wire:
         r.node.answer = lambda _: None

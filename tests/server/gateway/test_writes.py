@@ -288,6 +288,7 @@ async def test_gateway_without_a_node_serves_reads_and_rejects_writes(short_tmp_
         assert (await wire.ask(request("PUT", "/v1/words/k", b"w"))).status == 200
 
 
+@pytest.mark.long
 async def test_write_is_unknown_when_the_node_dies(short_tmp_path: Path) -> None:
     async with rig(short_tmp_path) as r, await r.connect() as wire:
         r.node.answer = lambda _: None

@@ -61,6 +61,7 @@ def test_join_token_works_once(cluster: Cluster, tmp_path: Path) -> None:
     ]
 
 
+@pytest.mark.long
 async def test_rotation_renews_all_certificates_and_ends_no_request(cluster: Cluster) -> None:
     before = {name: certificate_of(cluster, name) for name in NODES}
     terms = cluster.status_of("n1")["term"]
@@ -95,6 +96,7 @@ def test_gateways_of_a_node_resume_the_same_tls_sessions(cluster: Cluster) -> No
     assert resumed == [False, *[True] * 11]
 
 
+@pytest.mark.long
 def test_machine_that_joined_but_never_started_is_shown_and_can_be_removed(
     cluster: Cluster, tmp_path: Path
 ) -> None:
@@ -105,6 +107,7 @@ def test_machine_that_joined_but_never_started_is_shown_and_can_be_removed(
     assert node not in cluster.kvp2p("status")
 
 
+@pytest.mark.long
 def test_removed_node_gets_nothing_but_the_news(cluster: Cluster) -> None:
     """It still has its certificate and its key, and tries to continue."""
     cluster.run("add")
@@ -132,6 +135,7 @@ def test_removed_node_gets_nothing_but_the_news(cluster: Cluster) -> None:
         assert "after-the-removal" not in {one.title for one in replica.namespaces()}
 
 
+@pytest.mark.long
 def test_traffic_contains_no_value_token_or_key() -> None:
     command = ["unshare", "--map-root-user", "--net"]
     done = subprocess.run(

@@ -262,6 +262,7 @@ def test_node_is_ready_again_after_its_node_process_is_killed(cluster: Cluster) 
     assert now["pids"]["gateways"] == before["pids"]["gateways"]
 
 
+@pytest.mark.long
 def test_stopped_cluster_resumes_with_its_data(cluster: Cluster) -> None:
     before = cluster.document("start")
 
@@ -296,6 +297,7 @@ def test_stopped_cluster_resumes_with_its_data(cluster: Cluster) -> None:
     ] * len(after["nodes"])
 
 
+@pytest.mark.long
 def test_added_node_has_the_same_data_and_can_be_removed(cluster: Cluster) -> None:
     added = cluster.document("add")
     assert set(added) == NODE_FIELDS
@@ -348,6 +350,7 @@ def test_unknown_node_is_a_usage_error(cluster: Cluster) -> None:
     assert "no node 'n77'; there are n1, n2" in cluster.run("kill", "n77", status=2).stderr
 
 
+@pytest.mark.long
 def test_start_names_a_taken_port_and_leaves_nothing_behind(
     tmp_path: Path, cluster: Cluster
 ) -> None:
@@ -387,6 +390,7 @@ def test_start_refuses_settings_for_a_cluster_that_exists(cluster: Cluster) -> N
     assert "edit its kvp2p.toml, then `restart` the node" in refused
 
 
+@pytest.mark.long
 def test_start_stops_the_nodes_that_it_started_when_one_fails() -> None:
     with tempfile.TemporaryDirectory(prefix="kvp2p-") as name:
         broken = Cluster(Path(name).resolve() / "c")

@@ -265,6 +265,7 @@ async def watch_node(client: OutcomeClient, name: str, seen: dict[str, Any]) -> 
     seen[name] = (shown, hidden, len((await client.list_keys("moments")).keys))
 
 
+@pytest.mark.long
 async def test_all_nodes_hide_an_expired_value_at_the_same_moment_despite_wrong_clocks(
     cluster: Cluster,
 ) -> None:

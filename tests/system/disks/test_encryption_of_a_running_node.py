@@ -60,6 +60,7 @@ def check_old_values(nodes: Nodes) -> None:
         assert nodes.get(f"old-{number}").body == SECRET * (10 if number % 2 else 20_000)
 
 
+@pytest.mark.long
 def test_no_write_is_lost_when_the_command_is_killed_again_and_again(nodes: Nodes) -> None:
     key = f"file:{make_key(nodes, 'first.key')}"
     writer = Writer(nodes)
@@ -110,6 +111,7 @@ def restart_child(nodes: Nodes, role: str) -> None:
     wait_until(works)
 
 
+@pytest.mark.long
 def test_restarted_processes_of_a_node_do_not_need_the_key_again(nodes: Nodes) -> None:
     first, second = make_key(nodes, "first.key"), make_key(nodes, "second.key")
     encrypt(nodes, "--master-key", f"file:{first}")
@@ -140,6 +142,7 @@ def test_status_warns_of_a_master_key_that_is_not_used_yet(nodes: Nodes) -> None
     wait_until(lambda: nodes.status()["encryption"] == encrypted)
 
 
+@pytest.mark.long
 def test_node_does_not_start_with_a_wrong_or_missing_key(nodes: Nodes) -> None:
     key = make_key(nodes, "first.key")
     encrypt(nodes, "--master-key", f"file:{key}")

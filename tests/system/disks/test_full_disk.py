@@ -75,6 +75,7 @@ def test_leader_with_a_full_disk_answers_507_to_puts_and_still_deletes_and_reads
         assert nodes.damage() == []
 
 
+@pytest.mark.long
 def test_replica_with_a_full_disk_serves_reads_and_is_unready_until_it_has_caught_up(
     short_tmp_path: Path,
 ) -> None:

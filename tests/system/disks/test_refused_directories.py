@@ -47,6 +47,7 @@ def serve(directory: Path, environment: dict[str, str] | None = None) -> str:
     return done.stderr
 
 
+@pytest.mark.long
 def test_other_format_is_refused_with_the_next_step(directory: Path) -> None:
     with lmdb.open(str(directory / "store"), max_dbs=16, lib_version=0) as environment:
         table = environment.open_db(META.encode())

@@ -89,6 +89,7 @@ def test_scrub_reports_no_damage_while_the_node_is_written_to(nodes: Nodes) -> N
         )
 
 
+@pytest.mark.long
 def test_scrub_finds_damage_in_the_file_of_a_running_node(nodes: Nodes) -> None:
     value = b"a value whose bytes occur nowhere else in the file"
     assert nodes.put("sound", b"good").status == 200

@@ -118,7 +118,7 @@ def run(seed: int, patch: pytest.MonkeyPatch) -> Ledger:
     return ledger
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_no_key_goes_back_in_random_plays(monkeypatch: pytest.MonkeyPatch) -> None:
     assert sum(run(seed, monkeypatch).removing_parts for seed in range(10)) > 10
 

@@ -392,6 +392,7 @@ class Dictionary:
         return operation.condition in (("", "present", value.version) if value else ("", "absent"))
 
 
+@pytest.mark.long
 def test_random_histories_of_a_correct_store_are_accepted() -> None:
     for seed in range(200):
         dictionary = Dictionary(Random(seed))

@@ -133,7 +133,7 @@ async def test_large_value_is_stored_in_chunks_also_from_a_form(short_tmp_path: 
         assert rest.node.uploads == {}
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_value_of_the_greatest_size_is_stored_and_one_byte_more_gets_413(
     short_tmp_path: Path,
 ) -> None:
