@@ -29,7 +29,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, TextIO
 
 import typer
 
-from kvp2p.cli.commands.keys import Namespace, Prefix, value_fields
+from kvp2p.cli.commands.keys import Namespace, Prefix, parts_of, value_fields
 from kvp2p.cli.commands.local_node import MasterKey, absolute_key_file
 from kvp2p.cli.failures import NOT_FOUND, REFUSED, UNKNOWN, Failure, not_written, usage
 from kvp2p.cli.output import byte_progress, count_progress, say, shown, without_none
@@ -252,7 +252,7 @@ def _report(tally: Tally, total: int, cut_short: Failure | None, *, as_json: boo
 
 def _read_json(file: Path) -> object:
     try:
-        raw = sys.stdin.buffer.read() if str(file) == "-" else file.read_bytes()
+        raw = b"".join(parts_of(sys.stdin.buffer)) if str(file) == "-" else file.read_bytes()
     except OSError as error:
         usage(f"cannot read {file}: {error.strerror}")
     try:

@@ -20,11 +20,11 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, nullcontext
-from functools import cache
-from io import BytesIO
+from functools import cache, partial
+from io import BufferedIOBase, BytesIO
 from pathlib import Path
 from tempfile import SpooledTemporaryFile
-from typing import IO, Annotated, Any, Final
+from typing import IO, Annotated, Any, Final, cast
 from urllib.parse import unquote_to_bytes
 
 import typer
@@ -370,12 +370,21 @@ def _opened(file: Path) -> IO[bytes]:
         usage(f"cannot read {file}: {error.strerror}")
 
 
+def parts_of(stream: IO[bytes]) -> Iterator[bytes]:
+    """Yield the bytes of a buffered stream as they arrive.
+
+    `read` would wait for more without handling a Ctrl-C that came together with some bytes.
+    """
+    return iter(partial(cast("BufferedIOBase", stream).read1, PART_BYTES), b"")
+
+
 def _put_aside(stream: IO[bytes], aside: IO[bytes], name: str) -> None:
     left = VALUE_BYTES_MAX + 1
     try:
-        while left and (part := stream.read(min(left, PART_BYTES))):
-            left -= len(part)
-            aside.write(part)
+        for part in parts_of(stream):
+            aside.write(part[:left])
+            if not (left := max(0, left - len(part))):
+                break
     except OSError as error:
         usage(f"cannot read {name}: {error.strerror}")
     if not left:
