@@ -55,8 +55,8 @@ def is_json(text: bytes) -> bool:
     """Return whether UTF-8 text is JSON.
 
     This is fast, because no Python objects are created: the worst text of 25 MiB takes 0.25 s here,
-    and 9 s in `strict_json`. Texts with more than about 1 000 levels are slower, so they may have
-    only _DEEP_BYTES_MAX bytes and _DEEP_BRACKETS_MAX brackets.
+    and 9 s in `strict_json`. Texts with more than about 1 000 levels (10 000 in CPython 3.13) are
+    slower, so they may have only _DEEP_BYTES_MAX bytes and _DEEP_BRACKETS_MAX brackets.
     """
     try:
         return _is_plain_json(text)
@@ -65,7 +65,7 @@ def is_json(text: bytes) -> bool:
 
 
 def _is_plain_json(text: bytes) -> bool:
-    """Return whether a text is JSON. Raises RecursionError after about 1 000 levels."""
+    """Return whether a text is JSON. Raises RecursionError if it has too many levels."""
     try:
         msgspec.json.decode(text, type=msgspec.Raw)
     except msgspec.DecodeError:

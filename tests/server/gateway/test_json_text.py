@@ -32,7 +32,9 @@ INVALID = (
     b"\xef\xbb\xbf1",
     b"'a'",
 )
-DEEP = 1_500  # more levels than Python and msgspec can parse
+# About the deepest JSON that CPython 3.11, 3.12 and 3.13 can parse
+LEVELS_MAX = (1_000, 1_500, 10_000)
+DEEP = 2 * max(LEVELS_MAX)
 
 
 @pytest.mark.parametrize("text", VALID)
@@ -71,7 +73,7 @@ def test_deeply_nested_json_is_checked(inner: bytes, is_valid: bool) -> None:
 
 
 def test_deeply_nested_metadata_raises_only_value_error() -> None:
-    for depth in range(900, 1_100):
+    for depth in (limit + offset for limit in LEVELS_MAX for offset in range(-100, 100)):
         text = b"[" * depth + b"]" * depth
         try:
             value = strict_json(text)
