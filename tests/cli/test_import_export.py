@@ -202,6 +202,17 @@ def test_import_with_an_unknown_outcome_exits_with_4(
     assert len(node.writes()) == 1
 
 
+@pytest.mark.parametrize(("nodes", "unknown"), [(1, 10), (3, 12)])
+def test_import_stops_after_ten_unknown_outcomes_plus_those_in_flight_for_each_further_node(
+    kvp2p: Run, node: Node, tmp_path: Path, nodes: int, unknown: int
+) -> None:
+    node.refusal = (504, "outcome_unknown", "the link has ended")
+    file = bulk_file(tmp_path, [{"key": f"k{number}", "value": "v"} for number in range(50)])
+    urls = ",".join([node.url] * nodes)
+    result = kvp2p("import", "settings", file, "--parallel", "1", "--json", "--url", urls)
+    assert (result.status, result.document["unknown"], len(node.writes())) == (4, unknown, unknown)
+
+
 def test_import_of_an_empty_file_sends_nothing(kvp2p: Run, node: Node) -> None:
     assert kvp2p("import", "settings", "-", stdin=b"[]").status == 0
     assert node.requests == []

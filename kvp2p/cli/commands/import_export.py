@@ -47,9 +47,9 @@ if TYPE_CHECKING:
     from kvp2p.client.bulk_client import BulkClient
     from kvp2p.store.reads.replica import Replica
 
-# An import stops after this many refused writes, because the others would probably fail too, for
-# example when there is no leader. It allows more unknown outcomes: a node that fails causes one for
-# each write in flight, and the other nodes can store the remaining keys.
+# An import stops after this many failed writes, because the others would probably fail too, for
+# example when there is no leader. With several nodes, it allows more unknown outcomes: when a node
+# fails, all writes in flight are unknown, but the next node can store the remaining keys.
 FAILURES_MAX: Final = 10
 # The limit for the total size of the values that an import has in flight. A guess: two values of
 # the greatest allowed size fit.
@@ -120,7 +120,7 @@ def import_file(
     """
     items = parse_bulk(_read_json(file), time.time())
     tally = Tally()
-    unknown_max = FAILURES_MAX + parallel * (len(session.urls) - 1)
+    failed_max = FAILURES_MAX + parallel * (len(session.urls) - 1)
 
     with count_progress("writing", len(items)) as advance:
 
@@ -136,7 +136,7 @@ def import_file(
                         if tally.is_over:
                             return
                         await _write(client, namespace, item, tally)
-                    if tally.refused >= FAILURES_MAX or tally.unknown >= unknown_max:
+                    if tally.refused >= FAILURES_MAX or tally.failed >= failed_max:
                         tally.is_over = True
                     advance()
 
