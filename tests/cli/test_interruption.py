@@ -2,6 +2,7 @@
 
 import array
 import fcntl
+import io
 import json
 import os
 import signal
@@ -16,6 +17,7 @@ from typing import Any
 
 import pytest
 
+from kvp2p.cli.commands.keys import parts_of
 from kvp2p.client.bulk_client import BulkClient
 from kvp2p.client.pipelining import ResponseParser
 
@@ -203,6 +205,30 @@ def test_error_page_of_a_proxy_leaves_a_key_write_unknown(
     assert kvp2p("put", "settings", "k", "v").status == 4
     assert kvp2p("delete", "settings", "k").status == 4
     assert kvp2p("namespace", "delete", "settings", "--yes").status == 4
+
+
+def test_json_of_another_program_leaves_a_token_write_unknown(kvp2p: Run, node: Node) -> None:
+    node.page = (200, b'{"ok": true}')
+    result = kvp2p("token", "create", "web", "-p", "read")
+    assert (result.status, result.out) == (4, b"")
+    assert "not from a kvp2p node" in result.err
+
+
+def test_stdin_is_passed_on_as_it_arrives_so_that_ctrl_c_is_not_lost() -> None:
+    reader, writer = os.pipe()
+    os.set_blocking(reader, False)  # a read that wants more returns, instead of hanging the test
+    os.write(writer, b"half")
+    sizes: list[int | None] = []
+
+    class Pipe(io.FileIO):
+        def readinto(self, buffer: Any) -> Any:
+            sizes.append(super().readinto(buffer))
+            return sizes[-1]
+
+    with io.BufferedReader(Pipe(reader)) as stdin:
+        assert next(parts_of(stdin)) == b"half"
+    os.close(writer)
+    assert sizes == [4]  # a second system call would block without running the signal handler
 
 
 def test_page_of_another_program_is_not_taken_for_a_value(kvp2p: Run, node: Node) -> None:
