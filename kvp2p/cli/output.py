@@ -27,7 +27,7 @@ def shown(text: str) -> str:
 
 
 def without_none(document: dict[str, Any]) -> dict[str, Any]:
-    """Return a document without the fields that are None."""
+    """Return a copy of a JSON object without its null fields."""
     return {name: field for name, field in document.items() if field is not None}
 
 

@@ -4,7 +4,7 @@ Decides: where `--url`, `--token` and `--json` come from. Options after the comm
 those before it, which override the environment.
 Keeps true: only this module turns errors of the client into failures of the command.
 In and out: `Session.client` opens a `kvp2p.Client` of all given nodes. `Session.api` sends a
-request to the API port of one node: the first that has answered.
+request to the API port of the first node that can serve it.
 
 A command that needs the API port takes its address from `--api-url`. Without this option, the
 command asks the data port for the address.
@@ -140,7 +140,7 @@ class Session:
 
     @cached_property
     def _first_answer(self) -> tuple[Health, tuple[str, ...]]:
-        """The first answer to `/healthz`, and the addresses from that of its node on."""
+        """The first answer to `/healthz`, and `urls` without the nodes that failed before it."""
         with self.client() as client:
             return client.health(api_url=self.api_url), self.urls[self.urls.index(client.url) :]
 

@@ -153,7 +153,7 @@ class NodeStatus(Struct, kw_only=True):
 
 
 class MemberReport(ListedMember, kw_only=True):
-    """A member that was asked for its status. Either `status` or `error` is None.
+    """A member with its `status`, or with the `error` that says why it did not answer.
 
     `no_link_to` has the id and the name of each member to which it has no link.
     """
@@ -206,7 +206,11 @@ class AccountList(Struct, kw_only=True):
 
 
 class TokenInfo(Struct, kw_only=True, omit_defaults=True):
-    """A token. `namespaces` is None for all. Only a new token has its text and a version."""
+    """A token as the API shows it.
+
+    If `namespaces` is None, the token may use every namespace of its account. `token` (the secret)
+    and `version` are set only in the response that creates the token.
+    """
 
     id: str
     name: str

@@ -303,7 +303,7 @@ class Calls:
         """Send a request to /admin/v1 plus `path`, and return the JSON of the response, or {}.
 
         The request goes to the API port at `api_url`. Without one, it goes to the ports that the
-        nodes advertise, until one serves it. Paths below /leader/ concern the node that is asked,
+        nodes advertise, until one serves it. Paths below /leader/ act on the node that gets them,
         so they need an `api_url`.
         """
         if api_url is not None:

@@ -101,7 +101,8 @@ def get(
                 linearizable=linearizable,
                 on_progress=on_progress,
             )
-            if found is None:  # inside the block, so that an existing output file stays
+            if found is None:
+                # Raise before the sink closes, or it would replace the output file by an empty one.
                 raise refused("key_not_found", f"the key {shown(key)!r} does not exist")
     except OSError as error:
         raise not_written(output, error) from error

@@ -240,7 +240,10 @@ class RowJudge:
 
 
 def _is_purged_delete(row: bytes, current: bytes) -> bool:
-    """Return whether a row stands for a delete of `current` whose own tombstone was purged."""
+    """Return whether `row` records that `current` was deleted, but not when.
+
+    The tombstone of that delete was purged, so `row` is a tombstone with the version of `current`.
+    """
     is_same_version = row_version(row) == row_version(current)
     return is_same_version and is_tombstone(row) and not is_tombstone(current)
 

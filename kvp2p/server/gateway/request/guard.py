@@ -89,7 +89,7 @@ class DataPortGuard:
         if request.operation is None:
             return
         status, version = response_status(exchange.response), exchange.version
-        if request.operation.permission is None:  # it concerns a whole namespace
+        if request.operation.permission is None:  # an operation on a namespace, not on keys
             request.subject = unquote(exchange.target.namespace, errors="backslashreplace")
             version = None
         if request.operation is audit_log.CREATE_NAMESPACE and status < 400:
