@@ -139,11 +139,11 @@ class FiveMinutes(NamedTuple):
 def five_minutes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[FiveMinutes]:
     """Follow the README until its cluster runs; stop the cluster at the end."""
     directory = tmp_path_factory.mktemp("kv")
-    first_port = choose_ports(9)[0]
+    first_port = choose_ports(6)[0]
     blocks = [
         block.replace("/tmp/kv", str(directory))  # noqa: S108  the README's own directory
         .replace("20000", str(first_port))
-        .replace("20003", str(first_port + 3))
+        .replace("20002", str(first_port + 2))
         for block in code_blocks(ROOT / "README.md", "Five minutes")
     ]
     try:

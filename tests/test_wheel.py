@@ -30,7 +30,7 @@ python import_all.py
 (umask 077; python -c 'import secrets; print(secrets.token_hex(32))' > master.key)
 export KVP2P_TOKEN=$(
     kvp2p init --dir n1 --gateways 1 --master-key file:master.key \\
-        --data-port $DATA_PORT --api-port $API_PORT --mesh-port $MESH_PORT | grep -o 'kv_[^ ]*'
+        --data-port $DATA_PORT --mesh-port $MESH_PORT | grep -o 'kv_[^ ]*'
 )
 export KVP2P_URL=http://127.0.0.1:$DATA_PORT
 timeout 380 kvp2p serve --dir n1 >log 2>&1 &
@@ -42,7 +42,7 @@ kvp2p get settings theme; echo
 python -c 'import kvp2p; print(kvp2p.Replica("n1").get("settings", "theme"))'
 python -c 'import httpx, os
 headers = {"Authorization": "Bearer " + os.environ["KVP2P_TOKEN"]}
-url = "http://127.0.0.1:" + os.environ["API_PORT"]
+url = os.environ["KVP2P_URL"]
 print("kvp2p_node_ready 1" in httpx.get(url + "/metrics", headers=headers).text)'
 touch worker.js
 kvp2p dev worker.js --bind KV=settings --print-config | grep -c kvNamespace
@@ -84,10 +84,10 @@ def test_installed_wheel_runs_a_node_without_the_clone(wheel: Path, tmp_path: Pa
         SECONDS_MAX,
     )
     (tmp_path / "import_all.py").write_text(IMPORT_ALL)
-    ports = map(str, choose_ports(3))
+    ports = map(str, choose_ports(2))
     environment = {
         "PATH": f"{tmp_path}/env/bin:{Path(shutil.which('bash') or '').parent}:/usr/bin",
-        **dict(zip(("DATA_PORT", "API_PORT", "MESH_PORT"), ports, strict=True)),
+        **dict(zip(("DATA_PORT", "MESH_PORT"), ports, strict=True)),
     }
     printed = run_shell(USE, tmp_path, environment, SECONDS_MAX).splitlines()
     assert printed == [

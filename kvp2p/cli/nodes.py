@@ -9,16 +9,18 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Annotated, Final, TypeVar
+from urllib.parse import urlsplit
 
 import typer
 
 from kvp2p.cli.failures import INTERRUPTED, REFUSED, Failure, usage
 from kvp2p.cli.session import Session
 from kvp2p.client.admin_documents import LeaderInfo, ListedMember, MemberInfo, MemberReport
-from kvp2p.client.status.members import ask_for_statuses
+from kvp2p.client.status.members import ANSWER_TIMEOUT_S, ask_for_statuses
+from kvp2p.net.addresses import is_loopback
 
 SHORT_ID_CHARS: Final = 8  # tables show this many digits of a node id
-MEMBERS_TIMEOUT_S: Final = 3.0  # a firewall may drop connections to the API port; guess
+MEMBERS_TIMEOUT_S: Final = 3.0  # the api process of the node may hang; guess
 
 M = TypeVar("M", bound=MemberInfo)
 Node = Annotated[str, typer.Argument(help="Name or id of a node, from `kvp2p status`.")]
@@ -43,11 +45,29 @@ def find_member(members: Sequence[M], text: str) -> M:
     return found[0]
 
 
+def url_of(session: Session, member: MemberInfo) -> str:
+    """Return the address of a member. Usually this is the one that it advertises, because --url may
+    be a load balancer.
+
+    But behind NAT or a tunnel, the node at a loopback --url may not answer at its advertised
+    address. Then return --url.
+    """
+    advertised = session.advertised(member.data_url)
+    is_local = is_loopback(urlsplit(session.url).hostname or "")
+    if advertised == session.url or not is_local or member.node_id != session.health.node_id:
+        return advertised
+    try:
+        there = replace(session, urls=(advertised,), timeout_s=ANSWER_TIMEOUT_S).health
+    except Failure as failure:
+        if failure.status == INTERRUPTED:
+            raise
+        return session.url
+    return advertised if there.node_id == member.node_id else session.url
+
+
 def session_with(session: Session, member: MemberInfo) -> Session:
-    """Return a session with another member. Raises Failure if it does not answer."""
-    if member.node_id == session.health.node_id and session.api_url:
-        return session
-    found = replace(session, api_url=session.advertised(member.api_url))
+    """Return a session with one member. Raises Failure if it does not answer."""
+    found = replace(session, urls=(url_of(session, member),))
     try:
         _ = found.health
     except Failure as failure:
@@ -60,7 +80,7 @@ def session_with(session: Session, member: MemberInfo) -> Session:
 def leader_session(session: Session) -> Session:
     """Return a session with the leader. Raises Failure if the leader is unknown or silent."""
     leader = session.ask(LeaderInfo, "GET", "/leader").leader
-    if leader is None or not leader.api_url:
+    if leader is None or not leader.data_url:
         raise Failure(
             REFUSED, "no_leader", f"the node {session.health.name} does not know the leader"
         )
@@ -72,9 +92,7 @@ def leader_session(session: Session) -> Session:
 
 def ask_members(session: Session, members: Sequence[ListedMember]) -> list[MemberReport]:
     """Return the members, each with its status or an error (see `ask_for_statuses`)."""
-    # --api-url is the address of one node only. Ask the others at their advertised addresses.
-    own = {session.health.node_id: session.api_url} if session.api_url else {}
-    urls = [own.get(one.node_id, session.advertised(one.api_url)) for one in members]
+    urls = [url_of(session, one) for one in members]
     return session.run(
         lambda: ask_for_statuses(members, urls, session.token or "", session.ca_file)
     )

@@ -4,10 +4,7 @@ Decides: where `--url`, `--token` and `--json` come from. Options after the comm
 those before it, which override the environment.
 Keeps true: only this module turns errors of the client into failures of the command.
 In and out: `Session.client` opens a `kvp2p.Client` of all given nodes. `Session.api` sends a
-request to the API port of the first node that can serve it.
-
-A command that needs the API port takes its address from `--api-url`. Without this option, the
-command asks the data port for the address.
+request for administration to the first node that can serve it.
 """
 
 from __future__ import annotations
@@ -36,11 +33,6 @@ if TYPE_CHECKING:
 
 TIMEOUT_S: Final = 15.0  # a node needs at most 6 s for a write
 
-# The advice when no connection to the advertised address of an API port is possible.
-_ADVERTISED: Final = (
-    "The node advertises this address for its API port. If the address is wrong, use --api-url, or "
-    "correct advertise and advertise_api_port in the node's kvp2p.toml."
-)
 _UNKNOWN_AUTHORITY: Final = (
     "Copy the file ca.pem from the directory of any node of this cluster, and set KVP2P_CA_FILE to "
     "its path. A copy from before `cluster rotate-ca`, or of another cluster, may not work."
@@ -54,12 +46,6 @@ Url = Annotated[
         "--url", help=f"Any node, or several with commas. [env: KVP2P_URL; default: {URL_DEFAULT}]"
     ),
 ]
-ApiUrl = Annotated[
-    str | None,
-    typer.Option(
-        "--api-url", help="Address of the API port, if it is not the one that the node advertises."
-    ),
-]
 Token = Annotated[str | None, typer.Option("--token", help="Token to use. [env: KVP2P_TOKEN]")]
 Json = Annotated[bool, typer.Option("--json", help="Print one JSON document, for programs.")]
 Yes = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask.")]
@@ -71,7 +57,6 @@ T = TypeVar("T")
 class Session:
     """The addresses and the token that a command uses.
 
-    Without an `api_url`, the session asks the nodes at `urls` for the address of an API port.
     `timeout_s` limits each request. For HTTPS, the certificates in `ca_file` are trusted, besides
     those of this machine.
     """
@@ -79,15 +64,12 @@ class Session:
     urls: tuple[str, ...]
     token: str | None
     as_json: bool
-    api_url: str | None = None
     timeout_s: float = TIMEOUT_S
     ca_file: str | None = None
 
     @contextmanager
-    def client(self, advice: str | None = None) -> Iterator[Client]:
-        """Open a client. A call tries each node once. Its errors leave the block as failures, with
-        `advice` if no node can be reached.
-        """
+    def client(self) -> Iterator[Client]:
+        """Open a client. A call tries each node once. Its errors leave the block as failures."""
         from kvp2p import Client
 
         with Client(
@@ -100,7 +82,7 @@ class Session:
             try:
                 yield client
             except (RequestFailed, OutcomeUnknown) as error:
-                raise failure_for(error, advice) from error
+                raise failure_for(error) from error
             except KeyboardInterrupt as error:
                 if client.has_sent_write:
                     raise unknown("interrupted before the answer came") from error
@@ -139,20 +121,24 @@ class Session:
             raise error from error.__cause__
 
     @cached_property
-    def _first_answer(self) -> tuple[Health, tuple[str, ...]]:
-        """The first answer to `/healthz`, and `urls` without the nodes that failed before it."""
+    def _first_answer(self) -> tuple[Health, str]:
         with self.client() as client:
-            return client.health(api_url=self.api_url), self.urls[self.urls.index(client.url) :]
+            return client.health(), client.url
 
     @property
     def health(self) -> Health:
         """The response of the first node that answers `/healthz`, which needs no token."""
         return self._first_answer[0]
 
+    @property
+    def url(self) -> str:
+        """The address of the first node that answers. A single address is not tried."""
+        return self._first_answer[1] if len(self.urls) > 1 else self.urls[0]
+
     def api(self, method: str, path: str, document: object = None) -> dict[str, Any]:
         """Send a request to /admin/v1 plus `path`, at the first node that can serve it."""
-        with self._admin_client() as client:
-            return client.admin(method, path, document, api_url=self.api_url)
+        with self._client_from_url() as client:
+            return client.admin(method, path, document)
 
     def ask(self, kind: type[T], method: str, path: str, document: object = None) -> T:
         """Send a request as `api` does, and return the response as a document of this type."""
@@ -165,32 +151,34 @@ class Session:
 
     def status(self) -> NodeStatus:
         """Return the status of the first node that can report it."""
-        with self._admin_client() as client:
-            return client.status(api_url=self.api_url)
+        with self._client_from_url() as client:
+            return client.status()
 
     def members(self) -> list[ListedMember]:
         """Return the members that a node knows, ordered by name."""
-        with self._admin_client() as client:
-            return client.members(api_url=self.api_url)
+        with self._client_from_url() as client:
+            return client.members()
 
-    def _admin_client(self) -> AbstractContextManager[Client]:
-        if self.api_url:
-            return self.client()
-        return replace(self, urls=self._first_answer[1]).client(_ADVERTISED)
+    def _client_from_url(self) -> AbstractContextManager[Client]:
+        """Open a client that begins at `url`, so that a command waits for a silent node once."""
+        return replace(self, urls=self.urls[self.urls.index(self.url) :]).client()
 
     def advertised(self, url: str) -> str:
-        """Return the address to use for an address that a node advertises."""
-        from kvp2p.client.calls import with_scheme_of
+        """Return the address to use for an address that a node advertises.
 
-        return with_scheme_of(self.urls, url)
+        If the user has chosen HTTPS, other nodes must not get the token without encryption. A port
+        that answers HTTP also answers HTTPS.
+        """
+        is_encrypted = any(one.startswith("https:") for one in self.urls)
+        return url.replace("http:", "https:", 1) if is_encrypted else url
 
 
-def failure_for(error: RequestFailed | OutcomeUnknown, advice: str | None = None) -> Failure:
-    """Return the failure for an error of the client. `advice` is for a node that is not reached."""
+def failure_for(error: RequestFailed | OutcomeUnknown) -> Failure:
+    """Return the failure for an error of the client."""
     if isinstance(error, OutcomeUnknown):
         return unknown(error.reason)
     if error.code == "not_sent":
-        return Failure(REFUSED, error.code, error.message, _advice(error.message, advice))
+        return Failure(REFUSED, error.code, error.message, _advice(error.message))
     if error.code == "connection_lost":
         return Failure(REFUSED, error.code, error.message, _NO_ANSWER)
     if error.code.startswith("http_"):
@@ -198,9 +186,9 @@ def failure_for(error: RequestFailed | OutcomeUnknown, advice: str | None = None
     return refused(error.code, error.message)
 
 
-def _advice(reason: str, otherwise: str | None = None) -> str | None:
+def _advice(reason: str) -> str | None:
     """Return what to do when a node cannot be reached for this reason."""
-    return _UNKNOWN_AUTHORITY if "unknown authority" in reason else otherwise
+    return _UNKNOWN_AUTHORITY if "unknown authority" in reason else None
 
 
 def _first_of(error: BaseException) -> BaseException:
@@ -211,11 +199,7 @@ def _first_of(error: BaseException) -> BaseException:
 
 
 def session_of(
-    context: typer.Context,
-    url: str | None,
-    token: str | None,
-    as_json: bool,
-    api_url: str | None = None,
+    context: typer.Context, url: str | None, token: str | None, as_json: bool
 ) -> Session:
     """Return the session of this command. Raises Failure for an invalid address or token."""
     root: Session = context.find_root().obj
@@ -226,9 +210,6 @@ def session_of(
         ),
         token or root.token,
         as_json or root.as_json,
-        _address("--api-url", api_url, "the URL of an API port, such as http://127.0.0.1:8788")
-        if api_url
-        else None,
         ca_file=root.ca_file,
     )
     if session.token is not None and not (session.token.isascii() and session.token.isprintable()):
@@ -237,8 +218,8 @@ def session_of(
     return session
 
 
-def with_api_session(command: Callable[..., None]) -> Callable[..., None]:
-    """Give a command the options --url, --api-url, --token and --json.
+def with_session(command: Callable[..., None]) -> Callable[..., None]:
+    """Give a command the options --url, --token and --json.
 
     The command gets the `Session` that they describe as its first argument.
     """
@@ -246,32 +227,19 @@ def with_api_session(command: Callable[..., None]) -> Callable[..., None]:
     def run(
         context: typer.Context,
         url: Url = None,
-        api_url: ApiUrl = None,
         token: Token = None,
         as_json: Json = False,
         **own: Any,
     ) -> None:
-        command(session_of(context, url, token, as_json, api_url), **own)
+        command(session_of(context, url, token, as_json), **own)
 
     # typer reads the signature: the context, the command's own parameters, then the options above
     context, *options, _ = inspect.signature(run, eval_str=True).parameters.values()
     _, *own = inspect.signature(command, eval_str=True).parameters.values()
-    _set_signature(run, [context, *own, *options])
+    named = [one.replace(kind=one.KEYWORD_ONLY) for one in (context, *own, *options)]
+    run.__signature__ = inspect.Signature(named)  # type: ignore[attr-defined]
     run.__doc__ = command.__doc__
     return run
-
-
-def with_session(command: Callable[..., None]) -> Callable[..., None]:
-    """Do the same without --api-url, for commands that need only the data port."""
-    run = with_api_session(command)
-    shown = inspect.signature(run).parameters.values()
-    _set_signature(run, [one for one in shown if one.name != "api_url"])
-    return run
-
-
-def _set_signature(run: Callable[..., None], parameters: list[inspect.Parameter]) -> None:
-    named = [one.replace(kind=one.KEYWORD_ONLY) for one in parameters]
-    run.__signature__ = inspect.Signature(named)  # type: ignore[attr-defined]
 
 
 def _address(option: str, url: str, expected: str) -> str:

@@ -11,14 +11,13 @@ from msgspec import Struct, field
 
 
 class Health(Struct, kw_only=True):
-    """The identity of a node. `/healthz` returns it on both ports, without a token."""
+    """The identity of a node. `/healthz` returns it without a token."""
 
     name: str
     node_id: str
     cluster_id: str
     version: str = ""
     data_url: str = ""
-    api_url: str
 
 
 class MemberInfo(Struct, kw_only=True):
@@ -28,7 +27,6 @@ class MemberInfo(Struct, kw_only=True):
     name: str = ""
     incarnation: int = 0
     data_url: str = ""
-    api_url: str = ""
     mesh_url: str = ""
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import builtins
 import json
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import IO, Any, Literal, cast
 
@@ -33,8 +33,8 @@ from kvp2p.client.documents import (
     past_version_of,
 )
 from kvp2p.client.errors import RequestFailed, Unavailable, failure_of
-from kvp2p.client.failover import Nodes, Rounds, target_of
-from kvp2p.client.steps import FileBody, Headers, OnProgress, Plan, Response, SendRequest, Series, T
+from kvp2p.client.failover import Nodes, target_of
+from kvp2p.client.steps import FileBody, Headers, OnProgress, Plan, Response, Series, T
 from kvp2p.client.watching import watch_events
 from kvp2p.core.limits import VALUE_BYTES_MAX
 
@@ -276,80 +276,44 @@ class Calls:
         """Delete a namespace with all its keys, and return the version of the deletion."""
         return _version((yield from self._write("DELETE", target_of(namespace))))
 
-    def health(self, *, api_url: str | None = None) -> Plan[Health]:
-        """Return the name, the ids and the addresses of a node. This needs no token.
+    def health(self) -> Plan[Health]:
+        """Return the name, the ids and the address of a node. This needs no token."""
+        return _typed(_document((yield from self._nodes.ask("GET", "/healthz"))), Health)
 
-        The call asks the first node that answers, or only the API port at `api_url`.
+    def status(self, *, url: str | None = None) -> Plan[NodeStatus]:
+        """Return the state of a node. This needs an admin token.
+
+        With `url`, ask the node there once, instead of the nodes of this client.
         """
-        if api_url is None:
-            response = yield from self._nodes.ask("GET", "/healthz")
-        else:
-            response = yield from self._ask_once("GET", api_url, "/healthz", None)
-        return _typed(_document(response), Health)
+        nodes = self._nodes if url is None else Nodes([url], self._nodes.timeout_s, 0)
+        return _typed(_document((yield from nodes.ask("GET", "/admin/v1/status"))), NodeStatus)
 
-    def status(self, *, api_url: str | None = None) -> Plan[NodeStatus]:
-        """Return the state of a node. This needs an admin token. `api_url` works as in `admin`."""
-        return _typed((yield from self.admin("GET", "/status", api_url=api_url)), NodeStatus)
-
-    def members(self, *, api_url: str | None = None) -> Plan[builtins.list[ListedMember]]:
-        """Return the members that a node knows, ordered by name. It works like `status`."""
-        document = yield from self.admin("GET", "/members", api_url=api_url)
+    def members(self) -> Plan[builtins.list[ListedMember]]:
+        """Return the members that a node knows, ordered by name. This needs an admin token."""
+        document = yield from self.admin("GET", "/members")
         members = _typed(document.get("members"), list[ListedMember])
         return sorted(members, key=lambda one: (one.name, one.node_id))
 
-    def admin(
-        self, method: str, path: str, document: object = None, *, api_url: str | None = None
-    ) -> Plan[dict[str, Any]]:
+    def admin(self, method: str, path: str, document: object = None) -> Plan[dict[str, Any]]:
         """Send a request to /admin/v1 plus `path`, and return the JSON of the response, or {}.
 
-        The request goes to the API port at `api_url`. Without one, it goes to the ports that the
-        nodes advertise, until one serves it. Paths below /leader/ act on the node that gets them,
-        so they need an `api_url`.
+        Paths below /leader/ act on the node that gets them, so they need a client of one node.
         """
-        if api_url is not None:
-            return (yield from self._admin_at(api_url, method, path, document))
-        if path.startswith("/leader/"):
-            raise ValueError(f"{path} concerns one node; name its API port with api_url")
-        nodes = self._nodes
-        rounds = Rounds(nodes, nodes.retry_s)
-        while True:
-            try:
-                health = yield from self.health(api_url=rounds.url)  # both ports answer it
-                api_url = with_scheme_of(nodes.urls, health.api_url)
-                return (yield from self._admin_at(api_url, method, path, document))
-            except Unavailable as failure:
-                nodes.current = rounds.next_node
-                yield from rounds.move_on(failure)
-
-    def _admin_at(self, url: str, method: str, path: str, document: object) -> Plan[dict[str, Any]]:
-        response = yield from self._ask_once(method, url, f"/admin/v1{path}", document)
+        if path.startswith("/leader/") and len(self._nodes.urls) > 1:
+            raise ValueError(f"{path} concerns one node; use a client that has only this node")
+        body = b"" if document is None else json.dumps(document).encode("ascii")
+        is_write = method != "GET"
+        target = f"/admin/v1{path}"
+        response = yield from self._nodes.ask(method, target, (), body, is_write=is_write)
         try:
             return {} if response.status == 204 else _document(response)
         except RequestFailed:
-            raise failure_of(response, url, is_write=method != "GET") from None
-
-    def _ask_once(self, method: str, url: str, target: str, document: object) -> Plan[Response]:
-        body = b"" if document is None else json.dumps(document).encode("ascii")
-        is_write = method != "GET"
-        result = yield SendRequest(method, url, target, (), body, self._nodes.timeout_s, is_write)
-        if isinstance(result, Response) and 200 <= result.status < 300:
-            return result
-        raise failure_of(result, url, is_write=is_write)
+            raise failure_of(response, "the server", is_write=is_write) from None
 
     def _write(
         self, method: str, target: str, headers: Headers = (), body: bytes | FileBody = b""
     ) -> Plan[Response]:
         return self._nodes.write(method, target, headers + self._write_headers, body)
-
-
-def with_scheme_of(chosen: Sequence[str], advertised: str) -> str:
-    """Return the address to use for an address that a node advertises.
-
-    If the user has chosen HTTPS, other ports and nodes must not get the token without encryption.
-    All ports that answer HTTP also answer HTTPS.
-    """
-    is_encrypted = any(url.lower().startswith("https:") for url in chosen)
-    return advertised.replace("http:", "https:", 1) if is_encrypted else advertised
 
 
 def put_headers(

@@ -129,9 +129,9 @@ HTTP_REQUESTS_BYTES_PER_SLICE: Final = 8 * 1024
 HTTP_ROUND_SECONDS: Final = 0.01
 # the shortest time slice, however many connections are busy; guess
 HTTP_TIME_SLICE_SECONDS_MIN: Final = 0.00025
-# After this many simple GETs, the gateway reads the clock to see whether the time slice is over.
-# They take 14 µs each, so a slice lasts less than 1 ms too long.
-HTTP_PLAIN_ANSWERS_PER_SLICE_MAX: Final = 64
+# Requests that wait for the api process: for administration, and for the REST API. Guess.
+HTTP_FORWARDED_MAX: Final = 256
+HTTP_FORWARDED_PER_TOKEN_MAX: Final = 64
 ACCESS_CACHED_MAX: Final = 16_384  # cached permissions, one for each token and namespace; guess
 
 # --- HTTP bodies and large values in one gateway
@@ -167,7 +167,7 @@ HTTP_STREAM_SECONDS_MAX: Final = 60.0  # enough for 25 MiB at 3.5 Mbit/s
 # stopped reading.
 HTTP_STREAM_NOT_SENT_BYTES: Final = 256 * 1024
 
-# --- API port
+# --- The api process
 
 # One request lists or merges about this many rows of the journal, or values of this size. Guess.
 JOURNAL_STEP_ROWS_MAX: Final = 256

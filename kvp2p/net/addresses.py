@@ -15,7 +15,7 @@ from typing import Final
 from urllib.parse import urlsplit
 
 URL_DEFAULT: Final = "http://127.0.0.1:8787"  # where commands and clients look for a node
-CONSOLE_PATH: Final = "/console/"  # on the API port
+CONSOLE_PATH: Final = "/console/"
 
 _IPV4_NOWHERE: Final = ipaddress.IPv4Network("0.0.0.0/8")  # RFC 1122, section 3.2.1.3
 _IPV4_BROADCAST: Final = ipaddress.IPv4Address("255.255.255.255")

@@ -64,12 +64,12 @@ class LinkSecurity(Protocol):
 
 
 async def secure_incoming(
-    stream: trio.abc.Stream, security: LinkSecurity | None, other_ports: str
+    stream: trio.abc.Stream, security: LinkSecurity | None, data_url: str
 ) -> trio.abc.Stream:
     """Return the stream for a connection that another machine has opened.
 
-    Raises LinkClosed if the TLS handshake fails, or if an HTTP client has connected. `other_ports`
-    tells this client where the other ports are.
+    Raises LinkClosed if the TLS handshake fails, or if an HTTP client has connected. That client
+    is sent to `data_url`.
     """
     if not isinstance(stream, trio.SocketStream):
         return stream
@@ -81,7 +81,7 @@ async def secure_incoming(
     try:
         if first == TLS_FIRST_BYTE and security is not None:
             await _start_tls(tcp, security.server_context, server_side=True)
-        await reject_http_client(tcp, other_ports)
+        await reject_http_client(tcp, data_url)
     except BaseException:
         await trio.aclose_forcefully(tcp)
         raise
@@ -110,18 +110,18 @@ async def _start_tls(tcp: TcpStream, context: ssl.SSLContext, *, server_side: bo
         raise LinkClosed(f"no encrypted link is possible: {error}") from error
 
 
-async def reject_http_client(stream: TcpStream, other_ports: str) -> None:
+async def reject_http_client(stream: TcpStream, data_url: str) -> None:
     """Answer an HTTP client, and raise LinkClosed. Do nothing if the client may be a node.
 
     A node that dials is never answered here, because its request asks for a websocket. The error
-    message for the client ends with `other_ports`, which says where the other ports are.
+    message sends the client to `data_url`.
     """
     try:
         first = await stream.peek()
         head, end, _ = first.lower().partition(b"\r\n\r\n")
         if not end or b" http/1." not in head or b"\r\nupgrade: websocket" in head:
             return
-        await stream.send_all(_response(other_ports))
+        await stream.send_all(_response(data_url))
         await stream.send_eof()
         with trio.move_on_after(_READ_ON_SECONDS):
             while await stream.receive_some():
@@ -131,10 +131,10 @@ async def reject_http_client(stream: TcpStream, other_ports: str) -> None:
     raise LinkClosed("an HTTP client has used the mesh port")
 
 
-def _response(other_ports: str) -> bytes:
+def _response(data_url: str) -> bytes:
     error = {
         "code": "route_not_found",
-        "message": f"this is the mesh port, which only nodes use; {other_ports}",
+        "message": f"this is the mesh port, which only nodes use; the data port is {data_url}",
         "retryable": False,
         "applied": "no",
     }

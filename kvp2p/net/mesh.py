@@ -75,7 +75,7 @@ class Mesh:
 
     With `security`, every link has TLS. Only simulations and tests leave it out.
 
-    `other_ports` tells HTTP clients that use the mesh port by mistake where the other ports are.
+    HTTP clients that use the mesh port by mistake are sent to `data_url`.
     `random` is used for back-off only; nonces come from `token_bytes`. A simulation passes its own
     `random`, `token_bytes`, `clock` and `sockets`.
     """
@@ -87,7 +87,7 @@ class Mesh:
         node: NodeId,
         key: bytes,
         host: MeshHost,
-        other_ports: str,
+        data_url: str,
         security: LinkSecurity | None = None,
         settings: MeshSettings | None = None,
         random: Random | None = None,
@@ -100,7 +100,7 @@ class Mesh:
         self.traffic = TrafficCounters()
         self._node = node
         self._host = host
-        self._other_ports = other_ports
+        self._data_url = data_url
         self._security = security
         self._sockets = sockets or TcpSockets()
         self._registry = LinkRegistry(settings.link_timeout_ms / 1_000)
@@ -231,7 +231,7 @@ class Mesh:
             nursery.cancel_scope.cancel()
 
     async def _upgrade(self, nursery: trio.Nursery, stream: trio.abc.Stream) -> Transport:
-        secure = await secure_incoming(stream, self._security, self._other_ports)
+        secure = await secure_incoming(stream, self._security, self._data_url)
         return await upgrade_server(nursery, secure)
 
     async def _serve(self, opening: Opening) -> None:

@@ -41,12 +41,13 @@ from kvp2p.server.audit.settings import AuditSettings
 from kvp2p.store.encryption.master_key import check_setting as check_master_key
 
 # The files in a data directory. This directory is the working directory of all processes of a node.
-# So they can use a relative path for the unix socket, whose path may have at most 107 bytes.
+# So they can use a relative path for the unix sockets, whose paths may have at most 107 bytes.
 CONFIG_FILE: Final = "kvp2p.toml"
 CA_FILE: Final = "ca.pem"
 LOCK_FILE: Final = "lock"
 STORE_DIRECTORY: Final = "store"
 SOCKET_FILE: Final = "node.sock"
+API_SOCKET_FILE: Final = "api.sock"
 SOCKET_PATH_BYTES_MAX: Final = 107
 PIDS_FILE: Final = "pids.json"
 
@@ -54,7 +55,7 @@ LOOPBACK: Final = "127.0.0.1"  # only this address has ports without tokens
 LOG_LEVELS: Final = ("debug", "info", "warning", "error")
 PLAIN_HTTP: Final = ("loopback", "always", "never")
 LOG_FORMATS: Final = ("console", "json")
-_PORTS: Final = ("data_port", "api_port", "mesh_port")
+_PORTS: Final = ("data_port", "mesh_port")
 GATEWAYS_MAX: Final = 64  # a guess: one gateway for each core of a large machine
 MAP_BYTES_MIN: Final = 1 << 24
 # Half of the address space that Linux gives a process on x86-64 (47 bits).
@@ -80,7 +81,7 @@ class StoreSettings:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HttpSettings:
-    """Settings of the data port and the API port."""
+    """Settings of the data port."""
 
     #: Open connections of each gateway. Further clients get 503.
     connections_max: int = HTTP_CONNECTIONS_MAX
@@ -88,13 +89,13 @@ class HttpSettings:
     head_timeout_seconds: float = HTTP_HEAD_TIMEOUT_SECONDS
     #: A connection is closed if a body or a response makes no progress for this long.
     body_timeout_seconds: float = HTTP_BODY_TIMEOUT_SECONDS
-    #: A connection without a request is closed after this time, on both ports.
+    #: A connection without a request is closed after this time.
     idle_timeout_seconds: float = HTTP_IDLE_TIMEOUT_SECONDS
-    #: Who may use the data port and the API port without TLS: "loopback" (programs on this
-    #: machine), "always" or "never".
+    #: Who may use the data port without TLS: "loopback" (programs on this machine), "always" or
+    #: "never".
     plain_http: str = "loopback"
-    #: A certificate for both ports, in PEM. Without it, they use the certificate that the cluster's
-    #: own authority has issued.
+    #: A certificate for the data port, in PEM. Without it, the port uses the certificate that the
+    #: cluster's own authority has issued.
     certificate_file: str | None = None
     key_file: str | None = None  #: The private key of `certificate_file`, in PEM.
     #: How long a read with `KV-Min-Version` may wait for this version. Guess.
@@ -150,14 +151,13 @@ class NodeConfig:
 
     directory: Path
     host: str = "127.0.0.1"  #: The address at which the node listens.
-    data_port: int = 8787  #: The port for keys and values.
-    #: The port for administration, metrics, the console and Cloudflare's REST API.
-    api_port: int = 8788
+    #: The port for all clients: keys and values, Cloudflare's protocols, administration, metrics
+    #: and the console.
+    data_port: int = 8787
     mesh_port: int = 8789  #: The port for links between nodes.
     advertise: str | None = None  #: The host that peers and clients are given, if it is not `host`.
     #: The data port that clients are given, if NAT or a container maps it to another.
     advertise_data_port: int | None = None
-    advertise_api_port: int | None = None  #: The same for the API port.
     advertise_mesh_port: int | None = None  #: The same for the mesh port.
     gateways: int = 2  #: Processes that answer reads. Use one for each core that they may have.
     #: More host names and addresses for the certificate of this node.
@@ -246,7 +246,7 @@ class NodeConfig:
 
     @property
     def answers_plain_http_to_others(self) -> bool:
-        """Whether other machines may use the client ports without TLS."""
+        """Whether other machines may use the data port without TLS."""
         return self.http.plain_http == "always" and not is_loopback(self.host)
 
     @property
@@ -255,13 +255,8 @@ class NodeConfig:
         return f"{self._scheme}://{self._advertised}:{self.advertise_data_port or self.data_port}"
 
     @property
-    def api_url(self) -> str:
-        """The advertised URL of the API port, without a slash at the end."""
-        return f"{self._scheme}://{self._advertised}:{self.advertise_api_port or self.api_port}"
-
-    @property
     def console_url(self) -> str:
-        return self.api_url + CONSOLE_PATH
+        return self.data_url + CONSOLE_PATH
 
     @property
     def mesh_url(self) -> str:

@@ -121,7 +121,7 @@ class Cluster:
         store = MemoryStore(identity, bootstrapped=name == "n1")
         store.history_bytes_max = plan.history_bytes_max
         url = f"ws://{name}:8789"
-        member = Member(identity.node, 0, name, url, "", "")
+        member = Member(identity.node, 0, name, url, "")
         disk = Disk(self.schedule, own.random("disk"), store, plan.sync_ms)
         join = () if name == "n1" else ("ws://n1:8789",)
         host = self._host_type(

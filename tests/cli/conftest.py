@@ -1,4 +1,4 @@
-"""A fake node that serves data port and API port in a thread, and a fixture that runs commands."""
+"""A fake node that runs in a thread, and a fixture that runs commands."""
 
 import io
 import json
@@ -71,7 +71,6 @@ class FakeNode:
     created_tokens: list[dict[str, Any]] = field(default_factory=list)
     refuses_to_revoke: bool = False
     url: str = ""
-    advertised_api_url: str = ""  # "" means `url`
 
     @property
     def targets(self) -> list[str]:
@@ -88,7 +87,7 @@ def version_of(number: int) -> str:
     return f"{number:040x}"
 
 
-# Answers of the API port that are always the same.
+# Answers to admin requests that are always the same.
 ANSWERS = {
     ("GET", "accounts"): {"accounts": [{"id": "a" * 32, "name": "shop"}]},
     ("POST", "join-tokens"): {"join_token": "127.0.0.1:8789/a/kvj_b", "expires_at": 1},
@@ -144,7 +143,7 @@ class Handler(BaseHTTPRequestHandler):
         parts = urlsplit(self.path)
         if parts.path == "/healthz":
             health = {"name": "n1", "node_id": "1" * 32, "cluster_id": "c" * 32}
-            self.answer(200, {**health, "api_url": node.advertised_api_url or node.url})
+            self.answer(200, health)
         elif self.headers.get("Authorization") != f"Bearer {TOKEN}":
             self.error(401, "unauthorized")
         elif (

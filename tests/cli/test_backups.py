@@ -77,7 +77,7 @@ def test_restore_of_a_member_explains_that_it_catches_up_first(
     kvp2p: Run, directory: Path, tmp_path: Path
 ) -> None:
     with LmdbStore.open(directory / "store") as store, store.write() as writer:
-        writer.set_members((Member(NodeId(b"2" * 16), 1, "n2", "", "", ""),))
+        writer.set_members((Member(NodeId(b"2" * 16), 1, "n2", "", ""),))
     kvp2p("backup", str(directory), str(tmp_path / "b"))
     told = kvp2p("restore", str(tmp_path / "b"), str(tmp_path / "again")).err
     assert "until it has caught up with another node" in told

@@ -10,7 +10,10 @@ from typing import Any
 
 import pytest
 
+from kvp2p.cli.nodes import url_of
+from kvp2p.cli.session import Session
 from kvp2p.cli.standard_streams import Stdout
+from kvp2p.client.admin_documents import MemberInfo
 
 Run = Callable[..., Any]
 Node = Any
@@ -155,7 +158,6 @@ def test_missing_keys_namespaces_and_tokens_exit_with_1(kvp2p: Run) -> None:
         ["list", "settings", "--limit", "1001"],
         ["get", "settings", "k", "--url", "ftp://127.0.0.1"],
         ["get", "settings", "k", "--url", "http://127.0.0.1:1/v1"],
-        ["token", "list", "--api-url", "ftp://127.0.0.1:1"],
         ["get", "settings", "k", "--token", "bäd"],
         ["init", "--dir", "d", "--name", "n", "--join", "ws://127.0.0.1:1"],
         ["namespace", "delete", "settings"],
@@ -233,16 +235,19 @@ def test_unreachable_node_is_reported_in_one_sentence(kvp2p: Run) -> None:
             assert "--url" in result.err
 
 
-def test_commands_use_the_given_address_of_a_mapped_api_port(kvp2p: Run, node: Node) -> None:
-    node.advertised_api_url = "http://127.0.0.1:1"
-    node.members = [{"name": "n1", "api_url": "http://127.0.0.1:1", "node_id": "1" * 32}]
-    node.members[0]["data_url"] = node.url
-    refused = kvp2p("token", "list")
-    assert refused.status == 3
-    assert "cannot reach http://127.0.0.1:1: " in refused.err
-    assert "use --api-url, or correct advertise and advertise_api_port" in refused.err
-    assert kvp2p("token", "list", "--api-url", node.url).status == 0
-    assert "The only node answers" in kvp2p("status", "--api-url", node.url).err
+def test_status_uses_the_given_address_of_a_tunnel_to_a_node(kvp2p: Run, node: Node) -> None:
+    node.members = [{"name": "n1", "data_url": "http://127.0.0.1:1", "node_id": "1" * 32}]
+    assert kvp2p("token", "list").status == 0
+    assert "The only node answers" in kvp2p("status").err
+
+
+def test_advertised_address_is_preferred_because_the_given_one_may_be_a_load_balancer(
+    node: Node,
+) -> None:
+    session = Session((node.url.replace("127.0.0.1", "localhost"),), None, as_json=False)
+    assert url_of(session, MemberInfo(node_id="1" * 32, data_url=node.url)) == node.url
+    silent = MemberInfo(node_id="2" * 32, data_url="http://127.0.0.1:1")
+    assert url_of(session, silent) == silent.data_url
 
 
 def test_missing_token_is_reported_with_advice(kvp2p: Run, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -377,9 +382,8 @@ def test_status_shows_members_with_and_without_an_answer(kvp2p: Run, node: Node)
         unused.bind(("127.0.0.1", 0))
         dead_url = f"http://127.0.0.1:{unused.getsockname()[1]}"
         node.members = [
-            {"name": "n1", "api_url": node.url, "data_url": node.url, "node_id": "1" * 32},
-            {"name": "n2", "api_url": dead_url, "data_url": dead_url, "node_id": "2" * 32}
-            | {"linked": False},
+            {"name": "n1", "data_url": node.url, "node_id": "1" * 32},
+            {"name": "n2", "data_url": dead_url, "node_id": "2" * 32} | {"linked": False},
         ]
         result = kvp2p("status")
         assert result.status == 1
@@ -396,7 +400,7 @@ def test_status_shows_members_with_and_without_an_answer(kvp2p: Run, node: Node)
             f"The console is at {node.url}/console/\n"
         )
         node.members[1]["linked"] = True
-        assert "So only the API port cannot be reached from here." in kvp2p("status").err
+        assert "So only the status cannot be read from here." in kvp2p("status").err
         document = kvp2p("status", "--json").document
         assert document["members"][0]["status"]["lag_ms"] == 0
         assert document["members"][1]["status"] is None
@@ -405,8 +409,8 @@ def test_status_shows_members_with_and_without_an_answer(kvp2p: Run, node: Node)
 @pytest.mark.slow
 def test_status_ignores_the_answer_of_a_node_with_another_id(kvp2p: Run, node: Node) -> None:
     node.members = [
-        {"name": "n1", "api_url": node.url, "data_url": node.url, "node_id": "1" * 32},
-        {"name": "gone", "api_url": node.url, "data_url": node.url, "node_id": "2" * 32},
+        {"name": "n1", "data_url": node.url, "node_id": "1" * 32},
+        {"name": "gone", "data_url": node.url, "node_id": "2" * 32},
     ]
     result = kvp2p("status")
     gone = result.out.decode().splitlines()[1].split("\t")
@@ -420,7 +424,7 @@ def test_status_ignores_the_answer_of_a_node_with_another_id(kvp2p: Run, node: N
 
 @pytest.mark.slow
 def test_status_says_that_nodes_with_the_same_data_are_equal(kvp2p: Run, node: Node) -> None:
-    one = {"name": "n1", "api_url": node.url, "data_url": node.url, "node_id": "1" * 32}
+    one = {"name": "n1", "data_url": node.url, "node_id": "1" * 32}
     node.members = [one]
     console = f"The console is at {node.url}/console/\n"
     assert kvp2p("status").err == f"The only node answers.\n{ALONE}\n{console}"
@@ -433,7 +437,7 @@ def test_status_says_that_nodes_with_the_same_data_are_equal(kvp2p: Run, node: N
 def test_status_does_not_call_nodes_equal_while_large_values_are_missing(
     kvp2p: Run, node: Node
 ) -> None:
-    one = {"name": "n1", "api_url": node.url, "data_url": node.url, "node_id": "1" * 32}
+    one = {"name": "n1", "data_url": node.url, "node_id": "1" * 32}
     node.members = [one, {**one, "name": "n2"}]
     node.says = {"pending_values": 2}
     told = kvp2p("status").err.splitlines()
@@ -446,7 +450,7 @@ def test_status_does_not_call_nodes_equal_while_large_values_are_missing(
 
 @pytest.mark.slow
 def test_status_reports_diverged_nodes_and_a_missing_leader(kvp2p: Run, node: Node) -> None:
-    one = {"name": "n1", "api_url": node.url, "data_url": node.url, "node_id": "1" * 32}
+    one = {"name": "n1", "data_url": node.url, "node_id": "1" * 32}
     node.members = [one, {**one, "name": "n2"}]
     node.says = {"leader": False, "takes_writes": False, "write_refusal": "no leader is known"}
     node.has_other_hash_each_time = True
@@ -458,7 +462,7 @@ def test_status_reports_diverged_nodes_and_a_missing_leader(kvp2p: Run, node: No
 
 
 def test_status_says_when_nodes_have_different_data(kvp2p: Run, node: Node) -> None:
-    one = {"name": "n1", "api_url": node.url, "data_url": node.url, "node_id": "1" * 32}
+    one = {"name": "n1", "data_url": node.url, "node_id": "1" * 32}
     node.members = [one, {**one, "name": "n2"}]
     node.has_writes_between_answers = True
     told = kvp2p("status").err.splitlines()
@@ -470,7 +474,7 @@ def test_status_says_when_nodes_have_different_data(kvp2p: Run, node: Node) -> N
 @pytest.mark.slow
 def test_status_waits_two_seconds_in_total_for_all_late_nodes(kvp2p: Run, node: Node) -> None:
     node.is_status_late = True
-    one = {"api_url": node.url, "data_url": node.url, "node_id": "1" * 32}
+    one = {"data_url": node.url, "node_id": "1" * 32}
     node.members = [{"name": f"n{number}", **one} for number in range(40)]
     begun = time.monotonic()
     result = kvp2p("status")
@@ -497,9 +501,7 @@ def test_tables_keep_ids_whole_on_a_narrow_terminal(
     monkeypatch.setattr(Stdout, "isatty", lambda _: True)
     monkeypatch.setenv("COLUMNS", "80")
     monkeypatch.setenv("TERM", "dumb")  # no colours
-    node.members = [
-        {"name": "node-1", "api_url": node.url, "data_url": node.url, "node_id": "1" * 32}
-    ]
+    node.members = [{"name": "node-1", "data_url": node.url, "node_id": "1" * 32}]
     node.says = {"lag_ms": 1234}
     heads, row = kvp2p("status").out.decode().splitlines()
     assert heads.split() == [
@@ -536,7 +538,7 @@ def test_tables_keep_ids_whole_on_a_narrow_terminal(
 def test_exit_code_of_status_tells_scripts_whether_writes_are_possible(
     kvp2p: Run, node: Node
 ) -> None:
-    node.members = [{"name": "n1", "api_url": node.url, "data_url": node.url, "node_id": "1" * 32}]
+    node.members = [{"name": "n1", "data_url": node.url, "node_id": "1" * 32}]
     for says, status in (
         ({}, 0),
         ({"ready": False, "ready_reason": "it is cold"}, 1),
@@ -556,7 +558,7 @@ def test_exit_code_of_status_tells_scripts_whether_writes_are_possible(
 
 
 def test_status_says_which_stores_are_encrypted_and_what_is_missing(kvp2p: Run, node: Node) -> None:
-    node.members = [{"name": "n1", "api_url": node.url, "data_url": node.url, "node_id": "1" * 32}]
+    node.members = [{"name": "n1", "data_url": node.url, "node_id": "1" * 32}]
     assert "encrypted" not in kvp2p("status").err
     state = {"is_encrypted": True, "bytes_left": 0, "problem": ""}
     node.says = {"encryption": state}
@@ -576,7 +578,7 @@ def test_join_token_of_a_loopback_address_is_explained(kvp2p: Run) -> None:
 
 
 def test_rotation_names_the_members_that_are_away(kvp2p: Run, node: Node) -> None:
-    one = {"api_url": node.url, "data_url": node.url}
+    one = {"data_url": node.url}
     node.members = [
         {**one, "name": "n1", "node_id": "1" * 32, "linked": False},
         {**one, "name": "n2", "node_id": "2" * 32},
@@ -589,7 +591,7 @@ def test_rotation_names_the_members_that_are_away(kvp2p: Run, node: Node) -> Non
 def test_status_reports_traffic_without_encryption_and_certificates_that_end(
     kvp2p: Run, node: Node
 ) -> None:
-    node.members = [{"name": "n1", "api_url": node.url, "data_url": node.url, "node_id": "1" * 32}]
+    node.members = [{"name": "n1", "data_url": node.url, "node_id": "1" * 32}]
     in_a_month = int(time.time()) + 30 * 86_400
     node.says = {"certificate_expires_at": in_a_month}
     day = time.strftime("%Y-%m-%d", time.gmtime(in_a_month))
@@ -611,32 +613,32 @@ def test_status_reports_traffic_without_encryption_and_certificates_that_end(
 
 
 def test_status_reports_two_nodes_with_one_name(kvp2p: Run, node: Node) -> None:
-    one = {"name": "n1", "api_url": node.url, "data_url": node.url}
+    one = {"name": "n1", "data_url": node.url}
     node.members = [{**one, "node_id": "1" * 32}, {**one, "node_id": "2" * 32}]
     assert "2 nodes have the name n1: 11111111, 22222222." in kvp2p("status").err
 
 
 def test_status_shows_why_a_restored_leader_waits(kvp2p: Run, node: Node) -> None:
-    node.members = [{"name": "n1", "api_url": node.url, "data_url": node.url, "node_id": "1" * 32}]
+    node.members = [{"name": "n1", "data_url": node.url, "node_id": "1" * 32}]
     node.says = {"leader": False, "role": "follower", "waiting": "waiting for a peer"}
     assert "n1 is to become the leader, but is waiting for a peer." in kvp2p("status").err
 
 
 def test_status_reports_a_problem_of_the_audit_log(kvp2p: Run, node: Node) -> None:
-    node.members = [{"name": "n1", "api_url": node.url, "data_url": node.url, "node_id": "1" * 32}]
+    node.members = [{"name": "n1", "data_url": node.url, "node_id": "1" * 32}]
     node.says = {"audit_log": "7 lines of the audit log were dropped"}
     assert "n1: 7 lines of the audit log were dropped.\n" in kvp2p("status").err
 
 
 def test_status_says_that_two_machines_run_one_node(kvp2p: Run, node: Node) -> None:
-    node.members = [{"name": "n1", "api_url": node.url, "data_url": node.url, "node_id": "1" * 32}]
+    node.members = [{"name": "n1", "data_url": node.url, "node_id": "1" * 32}]
     node.says = {"copied_nodes": {"3" * 32: "two machines run n3: 10.0.0.1 and 10.0.0.9; stop one"}}
     assert "\nTwo machines run n3: 10.0.0.1 and 10.0.0.9; stop one.\n" in kvp2p("status").err
 
 
 @pytest.mark.slow
 def test_status_reports_a_full_disk(kvp2p: Run, node: Node) -> None:
-    node.members = [{"name": "n1", "api_url": node.url, "data_url": node.url, "node_id": "1" * 32}]
+    node.members = [{"name": "n1", "data_url": node.url, "node_id": "1" * 32}]
     assert "is full" not in kvp2p("status").err
     node.says = {"disk_full": "the store in ./n1 is on a full disk; free some space there"}
     assert "The disk of n1 is full: the store in ./n1" in kvp2p("status").err

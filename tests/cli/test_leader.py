@@ -24,7 +24,7 @@ class Terminal(io.TextIOWrapper):
         (None, "does not know the leader"),
         ({"node_id": "1" * 32}, "does not know the leader"),
         (
-            {"name": "n7", "node_id": "7" * 32, "api_url": "http://127.0.0.1:1"},
+            {"name": "n7", "node_id": "7" * 32, "data_url": "http://127.0.0.1:1"},
             "the leader n7 does not answer",
         ),
     ],
@@ -42,7 +42,7 @@ def test_move_fails_without_a_leader(
 def add_members(node: Node) -> None:
     """Let the fake node answer for n1, which leads, and for n2."""
     node.members = [
-        {"name": name, "api_url": node.url, "data_url": node.url, "node_id": digit * 32}
+        {"name": name, "data_url": node.url, "node_id": digit * 32}
         for name, digit in (("n1", "1"), ("n2", "2"))
     ]
     node.leader = node.members[0]

@@ -59,7 +59,7 @@ def test_address_is_refused_as_a_join_token(kvp2p: Run, tmp_path: Path) -> None:
         ["--name", "n1"],
         ["--name", "n 1"],
         ["--name", "n1", "--data-port", "70000"],
-        ["--name", "n1", "--data-port", "9000", "--api-port", "9000"],
+        ["--name", "n1", "--data-port", "9000", "--mesh-port", "9000"],
         ["--name", "n1", "--join", "http://127.0.0.1:1"],
     ],
     ids=" ".join,
@@ -88,7 +88,7 @@ def test_config_prints_every_setting_as_toml_or_json(kvp2p: Run, tmp_path: Path)
 
 def test_init_stores_the_ports_that_a_container_maps(kvp2p: Run, tmp_path: Path) -> None:
     directory = str(tmp_path / "n1")
-    ports = {"advertise_data_port": 9787, "advertise_api_port": 9788, "advertise_mesh_port": 9789}
+    ports = {"advertise_data_port": 9787, "advertise_mesh_port": 9789}
     options = [f"--{name.replace('_', '-')}={port}" for name, port in ports.items()]
     assert kvp2p("init", "--dir", directory, "--name", "n1", *options).status == 0
     assert kvp2p("config", "--dir", directory, "--json").document.items() >= ports.items()

@@ -189,7 +189,7 @@ def test_token_is_revoked_if_its_file_cannot_be_closed(
 def test_problem_found_by_status_or_scrub_decides_the_exit_code_of_lost_output(
     kvp2p: Run, node: Node, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    node.members = [{"name": "n1", "node_id": "1" * 32, "data_url": node.url, "api_url": node.url}]
+    node.members = [{"name": "n1", "node_id": "1" * 32, "data_url": node.url}]
     node.says = {"takes_writes": False}
     monkeypatch.setattr("kvp2p.server.config.load_config", lambda _: None)
     damage = {"what": "row", "namespace": None, "key": None, "message": "a row is damaged"}

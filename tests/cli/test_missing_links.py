@@ -29,7 +29,7 @@ def answered(*unlinked: tuple[str, str], names: Sequence[str]) -> list[Answer]:
 
 @pytest.mark.slow
 def test_status_counts_links_and_lists_missing_ones_as_json(kvp2p: Run, node: Any) -> None:
-    address = {"api_url": node.url, "data_url": node.url}
+    address = {"data_url": node.url}
     node.members = [
         {"name": name, "node_id": digit * 32, **address}
         for name, digit in (("n1", "1"), ("n2", "1"))

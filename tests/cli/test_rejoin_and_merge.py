@@ -44,7 +44,7 @@ def test_writes_of_a_lost_epoch_are_merged_after_its_nodes_have_rejoined(
         # The command refuses, because it still reaches the leader. n3 itself does not.
         assert cli("leader", "force", "n3", "--yes", node="n3").status == 3
         path = "/admin/v1/leader/force"
-        http_request(cluster.node("n3"), "api", path, cluster.state.admin_token, "POST", b"")
+        http_request(cluster.node("n3"), path, cluster.state.admin_token, "POST", b"")
         trio.run(until, lambda: cluster.status_of("n3")["takes_writes"])
         run("n3", "put things lost-later first")
         run("n1", "put things lost-later second")

@@ -13,16 +13,16 @@ from tests.net.tls.connections import AUTHORITY
 def test_token_is_sent_only_over_https_if_the_user_has_chosen_it(url: str) -> None:
     session = Session((_address("--url", url, "a URL"),), "kv_secret", as_json=False)
     assert session.urls == ("https://10.0.0.1:8787",)
-    assert session.advertised("http://10.0.0.1:8788") == "https://10.0.0.1:8788"
+    assert session.advertised("http://10.0.0.2:8787") == "https://10.0.0.2:8787"
     plain = Session(("http://127.0.0.1:8787",), "kv_secret", as_json=False)
-    assert plain.advertised("http://127.0.0.1:8788") == "http://127.0.0.1:8788"
+    assert plain.advertised("http://127.0.0.1:8787") == "http://127.0.0.1:8787"
 
 
 def test_unknown_authority_is_explained() -> None:
-    advice = _advice("its certificate is from an unknown authority", "otherwise")
+    advice = _advice("its certificate is from an unknown authority")
     assert advice is not None
     assert "set KVP2P_CA_FILE" in advice
-    assert _advice("connection refused", "otherwise") == "otherwise"
+    assert _advice("connection refused") is None
 
 
 def test_worker_trusts_a_ca_file_without_its_last_newline(tmp_path: Path) -> None:

@@ -126,7 +126,7 @@ def node_id(name: str) -> NodeId:
 
 
 def member(name: str, incarnation: int = 1) -> Member:
-    return Member(node_id(name), incarnation, name, f"ws://{name}", "", "")
+    return Member(node_id(name), incarnation, name, f"ws://{name}", "")
 
 
 def put(key: bytes, value: bytes = b"value", namespace: NamespaceId = SYSTEM_NAMESPACE) -> Put:

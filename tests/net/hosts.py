@@ -22,7 +22,7 @@ from tests import waiting
 
 KEY = b"k" * 32
 CLUSTER = ClusterId(b"c" * 16)
-OTHER_PORTS = "the data port is http://10.0.0.1:8787"
+DATA_URL = "http://10.0.0.1:8787"
 QUICK = MeshSettings(
     ping_interval_ms=100,
     link_timeout_ms=2_000,
@@ -138,7 +138,7 @@ class Node:
             node=self.id,
             key=key,
             host=self.host,
-            other_ports=OTHER_PORTS,
+            data_url=DATA_URL,
             settings=settings,
             random=Random(name),
             security=security,

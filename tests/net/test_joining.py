@@ -24,7 +24,7 @@ from kvp2p.net.mesh import Mesh
 from kvp2p.net.mesh_settings import MeshSettings
 from kvp2p.net.tcp import PeerCertificate
 from kvp2p.net.tls.authority import create_authority
-from tests.net.hosts import CLUSTER, KEY, OTHER_PORTS, RecordingHost, node_id
+from tests.net.hosts import CLUSTER, DATA_URL, KEY, RecordingHost, node_id
 from tests.net.tls import connections
 from tests.net.tls.connections import AUTHORITY, contexts
 
@@ -72,7 +72,7 @@ async def member(
         node=node_id("a"),
         key=KEY,
         host=RecordingHost(),
-        other_ports=OTHER_PORTS,
+        data_url=DATA_URL,
         security=security,
         settings=settings or MeshSettings(),
     )

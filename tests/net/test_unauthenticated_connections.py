@@ -20,7 +20,7 @@ from kvp2p.net.mesh_settings import MeshSettings
 from kvp2p.net.rate_limited_log import NOTICE_SECONDS, RateLimitedLog
 from kvp2p.net.tcp import TcpStream
 from kvp2p.net.websocket_transport import upgrade_server
-from tests.net.hosts import CLUSTER, KEY, OTHER_PORTS, Node, node_id, numbered, running, until
+from tests.net.hosts import CLUSTER, DATA_URL, KEY, Node, node_id, numbered, running, until
 
 HASTY = MeshSettings(
     ping_interval_ms=100,
@@ -118,7 +118,7 @@ async def test_silent_connection_is_closed_after_the_handshake_timeout() -> None
 
 
 @pytest.mark.parametrize("body_bytes", [0, 3_000_000])
-async def test_http_client_is_told_where_the_other_ports_are(body_bytes: int) -> None:
+async def test_http_client_is_told_where_the_data_port_is(body_bytes: int) -> None:
     request = f"PUT /v1/words/k HTTP/1.1\r\nHost: a\r\nContent-Length: {body_bytes}\r\n\r\n"
     async with attacked_node() as a:
         stream = await trio.open_tcp_stream("127.0.0.1", a.mesh.port)
@@ -128,7 +128,10 @@ async def test_http_client_is_told_where_the_other_ports_are(body_bytes: int) ->
             nursery.cancel_scope.cancel()
     assert head.startswith("HTTP/1.1 404 ")
     error = json.loads(body)["error"]
-    assert error["message"] == f"this is the mesh port, which only nodes use; {OTHER_PORTS}"
+    assert (
+        error["message"]
+        == f"this is the mesh port, which only nodes use; the data port is {DATA_URL}"
+    )
     assert error["applied"] == "no"
 
 

@@ -32,9 +32,10 @@ def test_empty_file_gives_the_defaults(tmp_path: Path) -> None:
 def test_flags_override_the_file(tmp_path: Path) -> None:
     path = write(tmp_path, "data_port = 9000\ngateways = 3\n[replica]\nhold_ms = 5\n")
     config = load_config(
-        path, {"data_port": 9001, "api_port": None, "replica.hold_ms": 7, "http.connections_max": 9}
+        path,
+        {"data_port": 9001, "mesh_port": None, "replica.hold_ms": 7, "http.connections_max": 9},
     )
-    assert (config.data_port, config.api_port, config.gateways) == (9001, 8788, 3)
+    assert (config.data_port, config.mesh_port, config.gateways) == (9001, 8789, 3)
     assert (config.replica.hold_ms, config.http.connections_max) == (7, 9)
 
 
@@ -63,11 +64,8 @@ def test_directory_is_the_folder_of_the_file(
         ("data_port = '8787'", ": data_port must be a whole number, not '8787'"),
         ("data_port = true", ": data_port must be a whole number, not True"),
         (
-            "data_port = 8788",
-            (
-                ": data_port, api_port and mesh_port must differ: data_port 8788, api_port 8788, "
-                "mesh_port 8789"
-            ),
+            "data_port = 8789",
+            ": data_port and mesh_port must differ: data_port 8789, mesh_port 8789",
         ),
         ("gateways = 0", ": gateways must be from 1 to 64, not 0"),
         (
@@ -88,10 +86,10 @@ def test_directory_is_the_folder_of_the_file(
         ),
         ("advertise_mesh_port = 0", ": advertise_mesh_port must be from 1 to 65535, not 0"),
         (
-            "advertise_data_port = 8788",
+            "advertise_data_port = 8789",
             (
-                ": advertise_data_port, advertise_api_port and advertise_mesh_port must differ: "
-                "advertise_data_port 8788, advertise_api_port 8788, advertise_mesh_port 8789"
+                ": advertise_data_port and advertise_mesh_port must differ: "
+                "advertise_data_port 8789, advertise_mesh_port 8789"
             ),
         ),
         (
@@ -195,7 +193,7 @@ def test_configuration_cannot_be_changed(tmp_path: Path) -> None:
 
 def test_urls_use_the_advertised_host(tmp_path: Path) -> None:
     config = NodeConfig(directory=tmp_path, host="0.0.0.0", advertise="::1")
-    assert (config.data_url, config.api_url) == ("http://[::1]:8787", "http://[::1]:8788")
+    assert config.data_url == "http://[::1]:8787"
     assert config.mesh_url == "wss://[::1]:8789"
     assert NodeConfig(directory=tmp_path).data_url == "http://127.0.0.1:8787"
     # Nodes pass on tokens to this address, so it is encrypted even if plain HTTP is allowed.
@@ -210,10 +208,7 @@ def test_advertised_ports_may_differ_from_the_local_ports(tmp_path: Path) -> Non
         directory=tmp_path,
         advertise="n1.example",
         advertise_data_port=9787,
-        advertise_api_port=9788,
         advertise_mesh_port=443,
     )
-    assert (config.data_url, config.api_url, config.mesh_url) == (
-        *("https://n1.example:9787", "https://n1.example:9788", "wss://n1.example:443"),
-    )
-    assert (config.data_port, config.api_port, config.mesh_port) == (8787, 8788, 8789)
+    assert (config.data_url, config.mesh_url) == ("https://n1.example:9787", "wss://n1.example:443")
+    assert (config.data_port, config.mesh_port) == (8787, 8789)

@@ -226,7 +226,7 @@ class _Generator:
         if unswept:
             yield NamespaceSweep(unswept[0], 4)
         if kind == 0:
-            member = Member(IDENTITY.node, self.number, "n1", "ws://a:1", "http://a:2", "")
+            member = Member(IDENTITY.node, self.number, "n1", "ws://a:1", "http://a:2")
             yield NodeStateBatch(members=(member,))
         elif kind == 1:
             yield LogTrim(self.tail.position, Stamp(0), 40, 30)

@@ -93,7 +93,7 @@ def test_facts_are_visible_to_the_writer_and_to_later_transactions(store: Store)
     position = at(2**64 - 1, 2**31)
     epoch = Epoch(EpochId(b"next"), (at(1), at(2)))
     term_vote = TermVote(7, NodeId(b"n" * 16))
-    members = (Member(NodeId(b"m" * 16), 3, "naïve", "ws://h:1", "http://h:2", ""),)
+    members = (Member(NodeId(b"m" * 16), 3, "naïve", "ws://h:1", "http://h:2"),)
     totals = NamespaceTotals(2**128 - 1, 2**63, 5)
     with store.write() as writer:
         writer.set_tail(Tail(position))

@@ -18,7 +18,7 @@ import typer
 from kvp2p.cli.failures import NOT_WELL, READ_ONLY, REFUSED, Failure
 from kvp2p.cli.nodes import Node, ask_members, find_member, leader_session
 from kvp2p.cli.output import columns_shown, confirm, exit_code_kept, print_table, say
-from kvp2p.cli.session import Session, Yes, print_json, report, with_api_session
+from kvp2p.cli.session import Session, Yes, print_json, report, with_session
 from kvp2p.client.admin_documents import AuthorityInfo, ListedMember, NewJoinToken
 from kvp2p.client.status.members import ANSWER_TIMEOUT_S, missing_links
 from kvp2p.client.status.report import COLUMNS, State, remarks_about, row_of, state_of
@@ -35,7 +35,7 @@ _EXIT_CODES: Final = {
 }
 
 
-@with_api_session
+@with_session
 def status(session: Session) -> None:
     """Show all nodes, and what is wrong with the cluster.
 
@@ -67,12 +67,11 @@ def status(session: Session) -> None:
             print_table((*COLUMNS, "DATA") if is_wide else COLUMNS, rows, folds="NODE")
             for remark in remarks_about(results):
                 say(remark.text)
-            api_url = session.api_url or session.advertised(session.health.api_url)
-            say(f"The console is at {api_url}{CONSOLE_PATH}")
+            say(f"The console is at {session.url}{CONSOLE_PATH}")
     raise typer.Exit(code)
 
 
-@with_api_session
+@with_session
 def list_members(session: Session) -> None:
     """List the nodes of the cluster, as one node sees them.
 
@@ -104,7 +103,7 @@ def list_members(session: Session) -> None:
     print_table(("NODE", "ID", "ADDRESS", "ROLE", "CONNECTED"), rows, folds="NODE")
 
 
-@with_api_session
+@with_session
 def remove_member(session: Session, node: Node, yes: Yes = False) -> None:
     """Remove a node from the cluster for good, for example because its machine is lost.
 
@@ -144,7 +143,7 @@ def remove_member(session: Session, node: Node, yes: Yes = False) -> None:
 
 def _require_empty_journal(session: Session, member: ListedMember) -> None:
     """Refuse to remove a node that answers and has lost writes. It could not merge them later."""
-    asked = ask_members(session, [member]) if member.api_url else ()
+    asked = ask_members(session, [member]) if member.data_url else ()
     if rows := sum(one.status.journal_rows for one in asked if one.status):
         name = member.name
         raise Failure(
@@ -155,7 +154,7 @@ def _require_empty_journal(session: Session, member: ListedMember) -> None:
         )
 
 
-@with_api_session
+@with_session
 def create_join_token(session: Session) -> None:
     """Print a join token, with which one new machine can join the cluster.
 
@@ -179,7 +178,7 @@ def create_join_token(session: Session) -> None:
     say("It works once, and for an hour: kvp2p init --dir DIR --join TOKEN")
 
 
-@with_api_session
+@with_session
 def show_authority(session: Session) -> None:
     """Print the certificate that HTTPS clients of the cluster must trust, in PEM.
 
@@ -195,7 +194,7 @@ def show_authority(session: Session) -> None:
         sys.stdout.write(authority.certificate)
 
 
-@with_api_session
+@with_session
 def rotate_authority(session: Session) -> None:
     """Replace the cluster's certificate authority by a new one, without downtime.
 

@@ -22,7 +22,7 @@ from kvp2p.cli.commands.keys import Encoded, ExpiresIn, IfMatch, Key, Namespace,
 from kvp2p.cli.failures import NOT_FOUND, REFUSED, Failure, usage
 from kvp2p.cli.nodes import other_data_urls
 from kvp2p.cli.output import columns_shown, print_table, say, shown, without_none
-from kvp2p.cli.session import Session, print_json, with_api_session, with_session
+from kvp2p.cli.session import Session, print_json, with_session
 from kvp2p.client import Author, Found, PastVersion
 from kvp2p.client.status.wording import listed
 from kvp2p.core.limits import INLINE_VALUE_BYTES_MAX
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 AUTHORS_TIMEOUT_S: Final = 5.0  # a node searches its audit log for the authors; guess
 
 
-@with_api_session
+@with_session
 def history(
     session: Session,
     namespace: Namespace,

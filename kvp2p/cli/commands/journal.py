@@ -22,7 +22,7 @@ from msgspec import structs, to_builtins
 from kvp2p.cli.failures import REFUSED, UNKNOWN, Failure, usage
 from kvp2p.cli.nodes import ask_members, find_member, session_with
 from kvp2p.cli.output import confirm, print_table, say
-from kvp2p.cli.session import Session, Yes, report, with_api_session
+from kvp2p.cli.session import Session, Yes, report, with_session
 from kvp2p.cli.standard_streams import finish_output
 from kvp2p.client.admin_documents import JournalRow, JournalStep, MemberInfo
 from kvp2p.client.status.wording import counted, listed
@@ -33,7 +33,7 @@ _PATH: Final = "/leader/journal"
 _COLUMNS: Final = ("NODE", "TIME", "NAMESPACE", "KEY", "WRITE", "RESULT")
 
 
-@with_api_session
+@with_session
 def journal(
     session: Session,
     node: Annotated[str | None, typer.Argument(help="Only the journal of this node.")] = None,

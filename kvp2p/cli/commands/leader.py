@@ -19,7 +19,7 @@ import typer
 from kvp2p.cli.failures import REFUSED, UNKNOWN, Failure, usage
 from kvp2p.cli.nodes import Node, ask_members, find_member, leader_session, session_with
 from kvp2p.cli.output import confirm, say
-from kvp2p.cli.session import Session, Yes, print_json, report, with_api_session
+from kvp2p.cli.session import Session, Yes, print_json, report, with_session
 from kvp2p.client.admin_documents import MemberInfo, MemberReport, NodeStatus, SettingsInfo
 from kvp2p.client.status.leadership import may_elect, possible_losses
 from kvp2p.client.status.members import Answer, answers_in
@@ -31,7 +31,7 @@ PROGRESS_SECONDS: Final = 5.0  # between two lines of progress
 STALLED_SECONDS: Final = 60.0  # without progress, a command stops waiting; guess
 
 
-@with_api_session
+@with_session
 def move(session: Session, node: Node) -> None:
     """Move the leadership to another node, for example before maintenance.
 
@@ -67,7 +67,7 @@ def move(session: Session, node: Node) -> None:
     _report_leader(session, chosen, began)
 
 
-@with_api_session
+@with_session
 def force(session: Session, node: Node, yes: Yes = False) -> None:
     """Make a node the leader although a majority of the voters are lost for good.
 
@@ -152,7 +152,7 @@ def _report_leader(session: Session, chosen: MemberInfo, began: float) -> None:
     )
 
 
-@with_api_session
+@with_session
 def rejoin(
     session: Session,
     node: Node,
@@ -274,7 +274,7 @@ def _wait_for(
     )
 
 
-@with_api_session
+@with_session
 def voters(
     session: Session,
     wanted: Annotated[
@@ -337,7 +337,7 @@ def _ids(session: Session, wanted: list[str]) -> list[str]:
     return [find_member(members, text).node_id for text in wanted]
 
 
-@with_api_session
+@with_session
 def acknowledge(
     session: Session,
     when: Annotated[

@@ -27,14 +27,10 @@ Host = Annotated[str | None, typer.Option(help="Address to listen on. [default: 
 Advertise = Annotated[
     str | None, typer.Option(help="Address that other nodes and clients use. [default: --host]")
 ]
-DataPort = Annotated[int | None, typer.Option(help="Data port. [default: 8787]")]
-ApiPort = Annotated[int | None, typer.Option(help="API port. [default: 8788]")]
+DataPort = Annotated[int | None, typer.Option(help="Port for clients. [default: 8787]")]
 MeshPort = Annotated[int | None, typer.Option(help="Port for other nodes. [default: 8789]")]
 AdvertiseDataPort = Annotated[
     int | None, typer.Option(help="Data port that clients use. [default: --data-port]")
-]
-AdvertiseApiPort = Annotated[
-    int | None, typer.Option(help="API port that clients use. [default: --api-port]")
 ]
 AdvertiseMeshPort = Annotated[
     int | None, typer.Option(help="Port that other nodes use. [default: --mesh-port]")
@@ -82,10 +78,8 @@ def init(
     host: Host = None,
     advertise: Advertise = None,
     data_port: DataPort = None,
-    api_port: ApiPort = None,
     mesh_port: MeshPort = None,
     advertise_data_port: AdvertiseDataPort = None,
-    advertise_api_port: AdvertiseApiPort = None,
     advertise_mesh_port: AdvertiseMeshPort = None,
     gateways: Gateways = None,
     master_key: MasterKey = None,
@@ -107,10 +101,8 @@ def init(
         "host": host,
         "advertise": advertise,
         "data_port": data_port,
-        "api_port": api_port,
         "mesh_port": mesh_port,
         "advertise_data_port": advertise_data_port,
-        "advertise_api_port": advertise_api_port,
         "advertise_mesh_port": advertise_mesh_port,
         "gateways": gateways,
         "master_key": absolute_key_file(master_key),
@@ -151,10 +143,8 @@ def serve(
     host: Host = None,
     advertise: Advertise = None,
     data_port: DataPort = None,
-    api_port: ApiPort = None,
     mesh_port: MeshPort = None,
     advertise_data_port: AdvertiseDataPort = None,
-    advertise_api_port: AdvertiseApiPort = None,
     advertise_mesh_port: AdvertiseMeshPort = None,
     gateways: Gateways = None,
     bind_namespace: BindNamespace = None,
@@ -178,10 +168,8 @@ def serve(
             "host": host,
             "advertise": advertise,
             "data_port": data_port,
-            "api_port": api_port,
             "mesh_port": mesh_port,
             "advertise_data_port": advertise_data_port,
-            "advertise_api_port": advertise_api_port,
             "advertise_mesh_port": advertise_mesh_port,
             "gateways": gateways,
             "bind_namespaces": bind_namespace and list(map(_absolute, bind_namespace)),

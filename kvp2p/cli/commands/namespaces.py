@@ -11,7 +11,7 @@ from typing import Annotated
 import typer
 
 from kvp2p.cli.output import confirm, print_table, say
-from kvp2p.cli.session import Session, Yes, print_json, report, with_api_session, with_session
+from kvp2p.cli.session import Session, Yes, print_json, report, with_session
 from kvp2p.client.admin_documents import AccountInfo, AccountList
 
 
@@ -68,7 +68,7 @@ def delete(
     report(session, {"version": version}, "Deleted.")
 
 
-@with_api_session
+@with_session
 def create_account(
     session: Session,
     name: Annotated[str, typer.Argument(help="Name of the account.")],
@@ -88,7 +88,7 @@ def create_account(
     say("The account has no token yet. Create one: kvp2p token create NAME -p admin --account ID")
 
 
-@with_api_session
+@with_session
 def list_accounts(session: Session) -> None:
     """List all accounts.
 

@@ -25,7 +25,7 @@ from kvp2p.cli.commands.keys import Namespace, Prefix, moment
 from kvp2p.cli.commands.local_node import Directory
 from kvp2p.cli.failures import NOT_PRINTED, REFUSED, USAGE, Failure, unknown
 from kvp2p.cli.output import columns_shown, print_table, say, undone_if_not_printed
-from kvp2p.cli.session import Json, Session, print_json, report, with_api_session, with_session
+from kvp2p.cli.session import Json, Session, print_json, report, with_session
 from kvp2p.client.admin_documents import TokenInfo, TokenList
 from kvp2p.core import limits
 
@@ -38,7 +38,7 @@ CONNECT_SECONDS: Final = 5.0
 EXPIRES_IN_S_MIN: Final = 60
 
 
-@with_api_session
+@with_session
 def create(
     session: Session,
     name: Annotated[str, typer.Argument(help="Name of the token.")],
@@ -127,7 +127,7 @@ def _revoke_unseen(session: Session, token_id: str) -> None:
         ) from failure
 
 
-@with_api_session
+@with_session
 def list_tokens(session: Session) -> None:
     """List the tokens: ids, names, permissions and limits, but never the tokens themselves.
 
@@ -155,7 +155,7 @@ def list_tokens(session: Session) -> None:
     )
 
 
-@with_api_session
+@with_session
 def revoke(
     session: Session,
     token_id: Annotated[str, typer.Argument(help="Id of the token, from `token list`.")],

@@ -22,7 +22,7 @@ from kvp2p.cli.commands.keys import Namespace, Prefix, value_fields
 from kvp2p.cli.failures import EXEC_FAILED, INTERRUPTED, Failure, usage
 from kvp2p.cli.nodes import other_data_urls
 from kvp2p.cli.output import say, shown, without_none
-from kvp2p.cli.session import Session, with_api_session
+from kvp2p.cli.session import Session, with_session
 from kvp2p.client import Change, Unavailable
 
 if TYPE_CHECKING:
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 RETRY_PAUSE_S: Final = 2.0  # between attempts to read a large value; guess
 
 
-@with_api_session
+@with_session
 def watch(
     session: Session,
     namespace: Namespace,

@@ -62,7 +62,6 @@ spec:
   selector: {app.kubernetes.io/name: kvp2p}
   ports:
     - {name: data, port: 8787, targetPort: data}
-    - {name: api, port: 8788, targetPort: api}
 ---
 # A name for each node. A node needs it before it is ready, to get its data from the others.
 apiVersion: v1
@@ -130,7 +129,7 @@ spec:
             - --settings=/etc/kvp2p/kvp2p.toml
             - --service-account=/var/run/kubernetes
             - --secret=kvp2p-admin
-            - --api-url=https://kvp2p:8788
+            - --url=https://kvp2p:8787
           env:
             - name: POD_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
@@ -154,7 +153,6 @@ spec:
           command: [kvp2p, serve, --dir=/var/lib/kvp2p/node]
           ports:
             - {name: data, containerPort: 8787}
-            - {name: api, containerPort: 8788}
             - {name: mesh, containerPort: 8789}
           # An hour, because a new release may first rewrite the store.
           startupProbe:

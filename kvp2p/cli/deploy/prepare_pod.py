@@ -147,13 +147,13 @@ def update_settings(directory: Path, name: str, settings: Mapping[str, object]) 
 
 
 def create_node(
-    directory: Path, name: str, settings: Mapping[str, object], secret: AdminSecret, api_url: str
+    directory: Path, name: str, settings: Mapping[str, object], secret: AdminSecret, url: str
 ) -> str:
     """Create the node of this pod, and return what was done. Raises NotYet."""
     fields = secret.read()
     first = directory.with_name(f"{directory.name}.first")
     if not fields.get(_TOKEN) or not fields.get(CA_FILE):
-        _require_first_pod(name, secret, api_url)
+        _require_first_pod(name, secret, url)
         shutil.rmtree(first, ignore_errors=True)
         created = create_cluster(first, name, settings)
         fields = {_TOKEN: created.admin_token, CA_FILE: created.ca_file.read_text()}
@@ -165,7 +165,7 @@ def create_node(
     try:
         join_token = _json_of(
             "POST",
-            f"{api_url}/admin/v1/join-tokens",
+            f"{url}/admin/v1/join-tokens",
             {"Authorization": f"Bearer {fields[_TOKEN].strip()}"},
             ssl.create_default_context(cadata=fields[CA_FILE]),
         )["join_token"]
@@ -178,17 +178,17 @@ def create_node(
     return "joined the cluster"
 
 
-def _require_first_pod(name: str, secret: AdminSecret, api_url: str) -> None:
+def _require_first_pod(name: str, secret: AdminSecret, url: str) -> None:
     """Raise NotYet unless this pod may create a cluster."""
     try:
         # This request has no secret, and an answer only makes the pod wait. So trust everyone.
-        _json_of("GET", f"{api_url}/healthz", {}, trust=False)
+        _json_of("GET", f"{url}/healthz", {}, trust=False)
     except NotYet:
         if name.endswith("-0"):
             return
         raise NotYet(f"the first pod has not filled the Secret {secret.name} yet") from None
     raise NotYet(
-        f"a cluster runs at {api_url}, but the Secret {secret.name} is empty. Store an admin token"
+        f"a cluster runs at {url}, but the Secret {secret.name} is empty. Store an admin token"
         f" as `{_TOKEN}` in it, and the authority as `{CA_FILE}`"
     )
 
@@ -200,7 +200,7 @@ def main() -> None:
     parser.add_argument("--settings", type=Path, required=True, help="kvp2p.toml of all pods")
     parser.add_argument("--service-account", type=Path, required=True, help="has token and ca.crt")
     parser.add_argument("--secret", required=True, help="name of the Secret")
-    parser.add_argument("--api-url", required=True, help="API port of the nodes that are ready")
+    parser.add_argument("--url", required=True, help="address of the nodes that are ready")
     given = parser.parse_args()
     # The first process of a container ignores SIGTERM unless it has a handler.
     signal.signal(signal.SIGTERM, lambda number, _frame: sys.exit(128 + number))
@@ -211,7 +211,7 @@ def main() -> None:
         settings = read_settings(given.settings, directory)
         while not (directory / CONFIG_FILE).exists():
             try:
-                done = create_node(directory, name, settings, secret, given.api_url)
+                done = create_node(directory, name, settings, secret, given.url)
                 sys.stderr.write(f"{name} has {done}\n")
             except NotYet as error:
                 if str(error) != reason:

@@ -20,6 +20,6 @@ scrape_configs:
     authorization:
       credentials_file: kvp2p.token
     static_configs:
-      # The API port of every node. For kubernetes.yaml in the namespace NS, the first one is
-      # kvp2p-0.kvp2p-nodes.NS.svc:8788.
-      - targets: ["10.0.0.1:8788", "10.0.0.2:8788", "10.0.0.3:8788"]
+      # The data port of every node. For kubernetes.yaml in the namespace NS, the first one is
+      # kvp2p-0.kvp2p-nodes.NS.svc:8787.
+      - targets: ["10.0.0.1:8787", "10.0.0.2:8787", "10.0.0.3:8787"]

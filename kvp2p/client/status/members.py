@@ -27,27 +27,27 @@ class Answer(MemberReport, kw_only=True):
 
 
 async def ask_for_statuses(
-    members: Sequence[ListedMember], api_urls: Sequence[str], token: str, ca_file: str | None
+    members: Sequence[ListedMember], urls: Sequence[str], token: str, ca_file: str | None
 ) -> list[MemberReport]:
-    """Ask each member at its address in `api_urls`. Raises ConfigError for a bad `ca_file`."""
+    """Ask each member at its address in `urls`. Raises ConfigError for a bad `ca_file`."""
     import trio
 
     from kvp2p.client.client import AsyncClient
 
     answers: list[NodeStatus | str] = [
-        f"no answer from {url} in {ANSWER_TIMEOUT_S:g} s" for url in api_urls
+        f"no answer from {url} in {ANSWER_TIMEOUT_S:g} s" for url in urls
     ]
 
     async def ask(number: int) -> None:
         try:
-            answers[number] = await client.status(api_url=api_urls[number])
+            answers[number] = await client.status(url=urls[number])
         except RequestFailed as error:
             answers[number] = error.message
 
     async with AsyncClient(URL_DEFAULT, token, ca_file=ca_file or "") as client:
         with trio.move_on_after(ANSWER_TIMEOUT_S):
             async with trio.open_nursery() as nursery:
-                for number in range(len(api_urls)):
+                for number in range(len(urls)):
                     nursery.start_soon(ask, number)
     return [with_status(*pair) for pair in zip(members, answers, strict=True)]
 

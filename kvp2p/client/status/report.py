@@ -100,7 +100,7 @@ def _answers(
     """Yield remarks that say which nodes answer."""
     for one in results:
         if one.error is not None:
-            where = f", {one.api_url}" if one.error == ANOTHER else ""
+            where = f", {one.data_url}" if one.error == ANOTHER else ""
             yield Remark(f"{one.name} ({one.node_id[:8]}): {one.error}{where}.")
     silent = len(results) - len(answered)
     nodes = counted(len(results), "node")
@@ -116,8 +116,8 @@ def _answers(
         )
         if runs:
             yield Remark(
-                f"Other nodes have links to {listed(runs)}. So only the API port cannot be reached "
-                "from here."
+                f"Other nodes have links to {listed(runs)}. So only the status cannot be read from "
+                "here."
             )
     elif len(results) == 1:
         yield _fact("The only node answers.")

@@ -47,7 +47,7 @@ from kvp2p.core.limits import (
 
 ChunkId = NewType("ChunkId", bytes)  # 32 bytes: BLAKE2b-256 of the chunk's content
 
-_HEAD = struct.Struct(">BBHQ")
+ROW_START = struct.Struct(">BBHQ")  # kind, flags, length of the metadata, expires_at
 _HEAD_BYTES = 12
 CHUNK_ID_BYTES = 32
 _CHUNK_LIST_HEAD = struct.Struct(">QI")
@@ -103,16 +103,16 @@ def encode_row(
 ) -> bytes:
     """Encode a row, including its checksum."""
     if metadata is None:
-        head, body = _HEAD.pack(kind, 0, 0, expires_at), value
+        head, body = ROW_START.pack(kind, 0, 0, expires_at), value
     else:
         flags = FLAG_METADATA | (FLAG_METADATA_ASCII if metadata.isascii() else 0)
-        head, body = _HEAD.pack(kind, flags, len(metadata), expires_at), metadata + value
+        head, body = ROW_START.pack(kind, flags, len(metadata), expires_at), metadata + value
     return head + version + xxh3_128_digest(head + body) + body
 
 
 def decode_row(namespace: NamespaceId, key: bytes, row: bytes) -> Entry:
     """Decode a row that comes from the store, or that `check_row` has accepted."""
-    kind, flags, metadata_bytes, expires_at = _HEAD.unpack_from(row)
+    kind, flags, metadata_bytes, expires_at = ROW_START.unpack_from(row)
     value_at = ROW_HEAD_BYTES + metadata_bytes
     metadata = row[ROW_HEAD_BYTES:value_at] if flags & FLAG_METADATA else None
     return Entry(
@@ -233,7 +233,7 @@ def check_row(key: bytes, row: bytes) -> None:
         raise RemoteProtocolError(
             f"a row has {len(row)} bytes; its head alone needs {ROW_HEAD_BYTES}"
         )
-    kind, flags, metadata_bytes, _ = _HEAD.unpack_from(row)
+    kind, flags, metadata_bytes, _ = ROW_START.unpack_from(row)
     if kind not in _KINDS:
         raise RemoteProtocolError(f"a row has the unknown kind {kind}")
     value_bytes = len(row) - ROW_HEAD_BYTES - metadata_bytes

@@ -293,7 +293,6 @@ class Member:
     name: str
     mesh_url: str
     data_url: str
-    api_url: str
 
 
 @fast_dataclass

@@ -346,14 +346,13 @@ def _decode_roster(fields: _Fields) -> messages.Roster:
 
 
 def _decode_member(value: CborValue) -> messages.Member:
-    node, incarnation, name, mesh_url, data_url, api_url = record(value, "a member", MEMBER)
+    node, incarnation, name, mesh_url, data_url = record(value, "a member", MEMBER)
     return messages.Member(
         node=_node(node),
         incarnation=number(incarnation, "incarnation", limits.INCARNATION_MAX),
         name=text(name, "name", limits.MEMBER_NAME_CHARS_MAX),
         mesh_url=text(mesh_url, "mesh_url", limits.URL_CHARS_MAX),
         data_url=text(data_url, "data_url", limits.URL_CHARS_MAX),
-        api_url=text(api_url, "api_url", limits.URL_CHARS_MAX),
     )
 
 

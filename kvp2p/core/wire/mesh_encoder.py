@@ -160,5 +160,4 @@ def _encode_row_key(row_key: RowKey | None) -> CborValue:
 
 
 def _encode_member(member: messages.Member) -> list[CborValue]:
-    urls = (member.mesh_url, member.data_url, member.api_url)
-    return [member.node, member.incarnation, member.name, *urls]
+    return [member.node, member.incarnation, member.name, member.mesh_url, member.data_url]

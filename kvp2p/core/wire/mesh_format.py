@@ -16,8 +16,7 @@ number of its kind, then these fields. A number behind the name of a field is it
      7  Forward          request, term, deadline_ns, [operation, …], acknowledge,
                          [token hash 32, …]
      8  ForwardOutcome   request, outcome
-     9  Roster           [[node 16, incarnation, name, mesh_url, data_url, api_url], …], removed,
-                         epoch 4
+     9  Roster           [[node 16, incarnation, name, mesh_url, data_url], …], removed, epoch 4
     10  ChunkPull        chunk 32, offset, part_bytes
     11  ChunkPart        chunk 32, offset, total_bytes, data
     12  ChunkMissing     chunk 32
@@ -61,7 +60,7 @@ from typing import Final
 from kvp2p.core.data.messages import Lane
 from kvp2p.core.limits import MESH_MESSAGE_BYTES_MAX
 
-WIRE_VERSION: Final = 8
+WIRE_VERSION: Final = 9
 STATE_HASH_BYTES: Final = 16
 PACK_HEAD_BYTES: Final = 5  # the longest head that `pack` adds
 ELEMENT_BYTES_MAX: Final = MESH_MESSAGE_BYTES_MAX - PACK_HEAD_BYTES
@@ -103,7 +102,7 @@ _FIELDS: Final = {
 KINDS: Final = {
     kind: (name, (str(kind), *names.split())) for kind, (name, names) in _FIELDS.items()
 }
-MEMBER: Final = ("node", "incarnation", "name", "mesh_url", "data_url", "api_url")
+MEMBER: Final = ("node", "incarnation", "name", "mesh_url", "data_url")
 
 
 @dataclass(frozen=True, slots=True)

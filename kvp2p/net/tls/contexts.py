@@ -1,4 +1,4 @@
-"""TLS settings: for links between nodes, for the client ports, and for clients.
+"""TLS settings: for links between nodes, for the data port, and for clients.
 
 Decides: which versions of TLS are allowed, and whose certificates are trusted.
 Keeps true: links use TLS 1.3 with certificates on both sides. One exception: a machine that joins
@@ -62,7 +62,7 @@ def joining_context() -> ssl.SSLContext:
 
 
 def client_port_context() -> ssl.SSLContext:
-    """Return the settings for the data port or the API port, still without a certificate."""
+    """Return the settings for the data port, still without a certificate."""
     context = _context(ssl.PROTOCOL_TLS_SERVER, ssl.TLSVersion.TLSv1_2)
     # With TLS 1.2, a client could start a new handshake at any time, which costs the server more
     # than the client.

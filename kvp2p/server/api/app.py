@@ -1,4 +1,4 @@
-"""The routes of the API port.
+"""The routes of the api process.
 
 Decides: which handler serves which path, and what each JSON document contains.
 Keeps true: while the node process is down, this process still serves all documents that it can read
@@ -9,7 +9,6 @@ reads the store.
     path                                      permission  response
     GET    /, /console/...                    none        the console; see `console_files.py`
     GET    /kvp2p.js                          none        the client for browsers
-    GET    /healthz                           none        the same document as on the data port
     GET    /metrics                           read        the metrics of all processes of this node
     GET    /admin/v1/status                   admin       the node's status, and all namespaces
     GET    /admin/v1/cluster                  admin       the status of all nodes, also in words
@@ -46,11 +45,11 @@ from starlette.middleware import Middleware
 from starlette.requests import Request
 from starlette.responses import Response
 
-from kvp2p import __version__
-from kvp2p.client.admin_documents import Health, NamespaceStatus, NodeStatus
+from kvp2p.client.admin_documents import NamespaceStatus, NodeStatus
 from kvp2p.core.data.system_rows import Permission
 from kvp2p.core.errors import NodeUnavailable, RemoteProtocolError
 from kvp2p.net.addresses import CONSOLE_PATH
+from kvp2p.server.api import console_files
 from kvp2p.server.api.admin.accounts import AdminAccounts
 from kvp2p.server.api.admin.authority import AdminAuthority
 from kvp2p.server.api.admin.cluster import AdminCluster
@@ -61,7 +60,6 @@ from kvp2p.server.api.admin.tokens import AdminTokens, describe_token
 from kvp2p.server.api.cloudflare.envelope import internal_error_response
 from kvp2p.server.api.cloudflare.path_matching import is_cloudflare
 from kvp2p.server.api.cloudflare.route_table import cloudflare_routes
-from kvp2p.server.api.console_files import ConsoleFiles
 from kvp2p.server.api.endpoints import Endpoints
 from kvp2p.server.api.guard import ApiGuard
 from kvp2p.server.api.json_responses import json_response
@@ -80,7 +78,7 @@ T = TypeVar("T")
 
 
 class Api:
-    """The handlers of the API port. The gateways of the node use the same `rates`."""
+    """The handlers of the api process. The gateways of the node use the same `rates`."""
 
     def __init__(
         self,
@@ -97,7 +95,7 @@ class Api:
         self._config = config
         self._permissions = ClusterPermissions(replica, node)
         guard = ApiGuard(replica, node, audit, rates)
-        self.endpoints = Endpoints(config.data_url, guard, node)
+        self.endpoints = Endpoints(guard, node)
         self.pauses = PauseDetector(IdleClock())
         self.traffic = TrafficHistory(
             self._permissions, lambda: self._query_node("metrics", dict[str, Any])
@@ -108,15 +106,14 @@ class Api:
         permissions, node, route = self._permissions, self._node, self.endpoints.route
         accounts, tokens = AdminAccounts(permissions, node), AdminTokens(permissions, node)
         cluster, journal = AdminCluster(permissions, node), JournalRoutes(permissions, node)
-        authority, files = AdminAuthority(permissions, node), ConsoleFiles(self._config)
+        authority = AdminAuthority(permissions, node)
         nodes = AdminNodes(permissions, self._status, str(self._config.directory / CA_FILE))
         relay = (nodes.relay, SHOW_CLUSTER)
         routes = [
-            route("/", GET=(files.redirect, None)),
-            route(CONSOLE_PATH.rstrip("/"), GET=(files.redirect, None)),
-            route(CONSOLE_PATH + "{name:path}", GET=(files.console, None)),
-            route("/kvp2p.js", GET=(files.client, None)),
-            route("/healthz", GET=(self.health, None)),
+            route("/", GET=(console_files.redirect, None)),
+            route(CONSOLE_PATH.rstrip("/"), GET=(console_files.redirect, None)),
+            route(CONSOLE_PATH + "{name:path}", GET=(console_files.console, None)),
+            route("/kvp2p.js", GET=(console_files.client, None)),
             route("/metrics", GET=(self.metrics, SHOW_CLUSTER)),
             route("/admin/v1/status", GET=(self.status, SHOW_CLUSTER)),
             route("/admin/v1/cluster", GET=(nodes.cluster, SHOW_CLUSTER)),
@@ -177,21 +174,6 @@ class Api:
             self.endpoints.count("/client/v4/other", 500)
             return internal_error_response(request)
         return await self.endpoints.handle_exception(request, error)
-
-    async def health(self, _request: Request) -> Response:  # async is required by Endpoints
-        """Return the identity of this node. This needs no token."""
-        with self._replica.view() as view:
-            identity = view.transaction.identity
-        return json_response(
-            Health(
-                name=identity.name,
-                node_id=identity.node.hex(),
-                cluster_id=identity.cluster.hex(),
-                version=__version__,
-                data_url=self._config.data_url,
-                api_url=self._config.api_url,
-            )
-        )
 
     async def metrics(self, request: Request) -> Response:
         """Return the metrics of this node. Each value is the sum over all processes of the node."""

@@ -1,4 +1,4 @@
-"""Turns handlers of the API port into routes.
+"""Turns handlers of the api process into routes.
 
 Decides: the response to each error that a handler raises.
 Keeps true: each request is checked and logged by `ApiGuard`, and counted.
@@ -31,10 +31,9 @@ _LOG = structlog.get_logger("kvp2p.api")
 class Endpoints:
     """Turns handlers into routes, and counts their responses."""
 
-    def __init__(self, data_url: str, guard: ApiGuard, node: NodeClient) -> None:
+    def __init__(self, guard: ApiGuard, node: NodeClient) -> None:
         self._node = node
         self.guard = guard
-        self._data_url = data_url
         self._answered: Counter[tuple[str, int]] = Counter()
 
     def route(self, path: str, **methods: tuple[Handler, Operation | None]) -> Route:
@@ -87,10 +86,7 @@ class Endpoints:
         status = error.status_code if isinstance(error, HTTPException) else 500
         if status == 404:
             code = "route_not_found"
-            message = (
-                "the API port serves /console/, /healthz, /metrics, /admin/v1 and /client/v4; "
-                f"keys are on the data port, {self._data_url}"
-            )
+            message = "this path is unknown; see docs/http-api.md"
         elif status == 405:
             code = "method_not_allowed"
             message = "this path does not support this method; see the Allow header"

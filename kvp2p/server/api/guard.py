@@ -1,6 +1,7 @@
-"""Applies the `RequestPolicy` to the requests of the API port.
+"""Applies the `RequestPolicy` to the requests of the api process.
 
-Decides: which token a request has, in any of the headers that Cloudflare's clients use.
+Decides: which token a request has, in any of the headers that Cloudflare's clients use. The
+client's address is the header KV-Client-Address, which only a gateway can set.
 Keeps true: each request that has a handler passes here once. A change that may have been applied is
 logged even if a bug ends its request, or if the client has gone.
 In and out: a request in; lines of the audit log out. Raises RequestError if a request must not
@@ -10,7 +11,7 @@ token or namespace.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Final
@@ -23,10 +24,10 @@ from kvp2p.core.data.operations import Operation as WriteOperation
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import moved_version
 from kvp2p.core.limits import WRITE_DEADLINE_MS
-from kvp2p.net.addresses import plain_address
 from kvp2p.server.api.json_responses import begin_write, has_begun_write
 from kvp2p.server.audit.audit_log import AuditLog, Operation
 from kvp2p.server.http.error_statuses import ERROR_STATUSES
+from kvp2p.server.tokens.cloudflare_credentials import bearer_of
 from kvp2p.server.tokens.request_policy import GuardedRequest, RequestPolicy
 from kvp2p.server.tokens.token_check import TokenChecker
 from kvp2p.server.tokens.token_limits import SharedRates, TokenRules
@@ -38,7 +39,7 @@ _ENTRY: Final = "kvp2p.guarded"
 
 @dataclass(slots=True)
 class GuardedCall(GuardedRequest):
-    """A request of the API port. `body_bytes` is the size of its body."""
+    """A request of the api process. `body_bytes` is the size of its body."""
 
     has_lines: bool = False
     body_bytes: int = 0
@@ -58,7 +59,7 @@ class ApiGuard:
     @contextmanager
     def watching(self, request: Request) -> Iterator[GuardedCall]:
         """Log and count a request when the block ends. The block must set `response`."""
-        entry = GuardedCall(plain_address(request.scope.get("client")))
+        entry = GuardedCall(request.headers.get("kv-client-address", ""))
         length = request.headers.get("content-length", "")
         entry.body_bytes = int(length) if length.isdecimal() else 0
         request.scope[_ENTRY] = entry
@@ -72,11 +73,10 @@ class ApiGuard:
         entry = guarded(request)
         if len(request.headers.getlist("authorization")) > 1:  # a proxy may have checked the other
             raise RequestError("bad_request", "the header Authorization must occur only once")
-        authorization = authorization_of(request.headers)
-        if authorization is not None:
+        if authorization := bearer_of(dict(request.headers.raw)):
             with self._replica.view() as view:
                 self._token_checker.refresh(view)
-                entry.token = self._token_checker.find(view, authorization.encode("latin-1"))
+                entry.token = self._token_checker.find(view, authorization)
         self._policy.admit(entry, operation)
 
     def _end(self, entry: GuardedCall, *, has_begun_write: bool) -> None:
@@ -136,12 +136,6 @@ async def submit_write(
     tokens = tokens_of(request, *other_tokens)
     begin_write(request)
     return await node.submit(operations, WRITE_DEADLINE_MS, acknowledge, tokens)
-
-
-def authorization_of(headers: Mapping[str, str]) -> str | None:
-    """Return the credentials of a request as an Authorization header, or None if it has none."""
-    key = headers.get("x-auth-key") or headers.get("x-auth-user-service-key")
-    return headers.get("authorization") or (None if key is None else f"Bearer {key}")
 
 
 def _body_bytes(response: Response | None) -> int:

@@ -1,7 +1,7 @@
-"""The JSON of the API port: bodies of requests, responses, and errors.
+"""The JSON of the api process: bodies of requests, responses, and errors.
 
 Decides: the JSON of an error. Codes and statuses are in `server/http/error_statuses.py`, which the
-data port uses, too.
+gateways use, too.
 Keeps true: I10. If a bug ends a request after its write was sent, the response says that the
 outcome is unknown.
 """

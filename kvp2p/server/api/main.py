@@ -1,11 +1,13 @@
 """The start of the api process.
 
 Keeps true:
-* The port listens before the HTTP libraries are imported. This import is the slowest part of a
-  node's start. Clients that connect during the import wait, and are not refused.
+* The socket listens before the HTTP libraries are imported. This import is the slowest part of a
+  node's start. Gateways that connect during the import wait, and are not refused.
+* Only the node's user can open the socket, because this process trusts the client's address in
+  the requests.
 * The process has a low priority, so that the import does not slow down the node and the gateways.
 In and out: the supervisor calls `run` in a child process, whose working directory is the data
-directory. So the relative path of the node's socket is short enough for Unix.
+directory. So the relative paths of the sockets are short enough for Unix.
 """
 
 from __future__ import annotations
@@ -18,8 +20,8 @@ import trio
 
 from kvp2p.core.limits import API_BACKLOG_MAX
 from kvp2p.server.child_process import ChildProcess
-from kvp2p.server.config import SOCKET_FILE, NodeConfig
-from kvp2p.server.listeners import open_listener
+from kvp2p.server.config import API_SOCKET_FILE, SOCKET_FILE, NodeConfig
+from kvp2p.server.listeners import open_unix_listener
 from kvp2p.server.tokens.token_limits import SharedRates
 from kvp2p.store.reads.replica import Replica
 
@@ -28,9 +30,9 @@ NICENESS: Final = 5
 
 
 def run(config: NodeConfig, process: ChildProcess, rates: SharedRates) -> None:
-    """Serve the API port until the supervisor stops the process."""
+    """Serve the requests that the gateways forward, until the supervisor stops the process."""
     os.nice(NICENESS)
-    with open_listener(config.host, config.api_port, backlog=API_BACKLOG_MAX) as listener:
+    with open_unix_listener(API_SOCKET_FILE, backlog=API_BACKLOG_MAX, mode=0o600) as listener:
         trio.run(_run, config, process, listener, rates)
 
 

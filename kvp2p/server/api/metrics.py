@@ -234,8 +234,8 @@ METRIC_HELP: Final = {
     "kvp2p_gateway_streams_cut_total": (
         "Downloads of large values that ended early. The client has only a part of the value."
     ),
-    # --- the API port
-    "kvp2p_api_requests_total": "Requests to the API port, by route and HTTP status.",
+    # --- the api process
+    "kvp2p_api_requests_total": "Requests to the api process, by route and HTTP status.",
     # --- tokens and the audit log
     "kvp2p_token_refused_requests_total": (
         "Requests that were refused because their token was over its limit, or used from an address"

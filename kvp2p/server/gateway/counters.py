@@ -10,7 +10,7 @@ is in microseconds; the node converts it to seconds.
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections import Counter
+from collections import Counter, defaultdict
 from typing import Final
 
 import trio
@@ -68,14 +68,9 @@ class Histogram:
 
 
 class Counters:
-    """All counters of one gateway process.
-
-    `values_read` and `values_written` count the GETs and PUTs of the hot path that ended with 200.
-    """
+    """All counters of one gateway process."""
 
     def __init__(self) -> None:
-        self.values_read = 0
-        self.values_written = 0
         self.connections_accepted = 0
         self.connections_refused = 0
         self.connections_open = 0
@@ -87,17 +82,14 @@ class Counters:
         self.bytes_sent = 0
         self.reads = Histogram("kvp2p_gateway_read_duration")
         self.writes = Histogram("kvp2p_gateway_write_duration")
-        self._requests: Counter[tuple[bytes, int]] = Counter()
-
-    def count(self, method: bytes, status: int, times: int = 1) -> None:
-        """Count responses. Unknown methods count as `other`."""
-        self._requests[method if method in METHODS else b"other", status] += times
+        # By method and status. llhttp accepts only the methods that it knows.
+        self.responses: defaultdict[tuple[bytes, bytes], int] = defaultdict(int)
 
     def samples(self) -> dict[str, int]:
         """Return every sample by its Prometheus name."""
-        requests = self._requests.copy()
-        requests[b"GET", 200] += self.values_read
-        requests[b"PUT", 200] += self.values_written
+        requests = Counter({(b"GET", 200): 0, (b"PUT", 200): 0})
+        for (method, status), count in self.responses.items():
+            requests[method if method in METHODS else b"other", int(status)] += count
         result = {
             "kvp2p_gateway_requests_total"
             f'{{method="{method.decode("ascii")}",status="{status}"}}': count

@@ -12,10 +12,15 @@ from __future__ import annotations
 
 from time import monotonic
 
+from kvp2p.core.data.system_rows import Permission, Token
+from kvp2p.core.ids import NamespaceId
 from kvp2p.core.limits import LAG_REPORT_MS_MIN
 from kvp2p.server.tokens.token_check import TokenChecker
 from kvp2p.server.unix_socket.node_client import NodeClient
 from kvp2p.store.reads.replica import Replica, View
+
+# Reading a member of an enum takes 0.1 µs, so frequent requests use these names.
+READ, WRITE = Permission.READ, Permission.WRITE
 
 
 class CurrentView:
@@ -26,7 +31,7 @@ class CurrentView:
 
     def __init__(self, replica: Replica, token_checker: TokenChecker) -> None:
         self.replica = replica
-        self._token_checker = token_checker
+        self.token_checker = token_checker
         self.view: View | None = None
 
     def open(self) -> View:
@@ -34,8 +39,20 @@ class CurrentView:
         if self.view is None:
             view = self.replica.view().__enter__()
             self.view = view
-            self._token_checker.refresh(view)
+            self.token_checker.refresh(view)
         return self.view
+
+    def token(self, authorization: bytes | None) -> Token:
+        """Return the token of a request. Raises RequestError and StoreError."""
+        return self.token_checker.token(self.open(), authorization or b"")
+
+    def authorize(
+        self, authorization: bytes | None, segment: bytes, permission: Permission
+    ) -> NamespaceId:
+        """Return the namespace of a request, as `TokenChecker.authorize` does."""
+        return self.token_checker.authorize(
+            self.view or self.open(), authorization, segment, permission
+        )
 
     def hand_over(self) -> None:
         """Give the open view to a stream, which ends it. The next request gets a new view."""
@@ -54,5 +71,7 @@ def node_lag_s(node: NodeClient) -> float:
     While the node process is down, this node receives no writes. So that time counts, too.
     """
     behind_since_ms, lost_ms = node.readiness.behind_since_ms, node.lost_ms()
+    if not (behind_since_ms or lost_ms):
+        return 0.0
     lag_s = monotonic() - behind_since_ms / 1_000 if behind_since_ms else 0.0
     return max(lag_s, lost_ms / 1_000 if lost_ms >= LAG_REPORT_MS_MIN else 0.0)

@@ -1,14 +1,14 @@
 """Merges the puts that arrive together into one write.
 
 Decides: which puts share a write: those of one token to one namespace that arrive in one
-`RequestBatch` and have neither metadata, expiry, condition nor KV-Acknowledge. The node then
+`RequestBatch` and have no condition, no time of expiry and no KV-Acknowledge. The node then
 handles one message instead of dozens.
 Keeps true:
 * I10. Each client gets the outcome of its own put, with the version of its own row. All puts of a
   write are applied, or none. If this process was paused since the first put arrived, none is sent.
 * Writes are sent in the order in which they were added.
 
-The leader refuses a plain put only for reasons that concern all puts of a namespace, such as a full
+The leader refuses such a put only for reasons that concern all puts of a namespace, such as a full
 disk. There is one exception: with `key_write_interval_ms` it also refuses puts of keys that were
 written too recently. So nodes with this setting do not merge puts. If only the leader has it, the
 first refusal stops the merging for a minute.
@@ -20,16 +20,17 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from time import monotonic
-from typing import Final
+from typing import Final, TypeGuard
 
 import structlog
 
 from kvp2p.core.data.operations import (
-    OPERATION_OVERHEAD_BYTES,
     Ending,
+    Operation,
     Outcome,
     Put,
     Tokens,
+    operation_bytes,
     refused,
     unknown,
 )
@@ -46,6 +47,11 @@ PAUSED: Final = refused(
     "deadline_passed",
     "the gateway process was paused after the request arrived; nothing was written; retry",
 )
+
+
+def may_merge(operation: Operation) -> TypeGuard[Put]:
+    """Return whether an operation is a put that the leader refuses for no reason of its own."""
+    return type(operation) is Put and not (operation.condition or operation.expires_at)
 
 
 class MergedPuts:
@@ -69,8 +75,8 @@ class MergedPuts:
         self._is_submitting = False
 
     def add(self, put: Put, callback: OutcomeCallback, tokens: Tokens = ()) -> None:
-        """Add a plain put. `callback` gets its outcome once, after `submit` was called."""
-        put_bytes = OPERATION_OVERHEAD_BYTES + len(put.key) + len(put.value)
+        """Add a put that `may_merge`. `callback` gets its outcome once, after `submit`."""
+        put_bytes = operation_bytes(put)
         puts = self._puts
         if puts and (
             put.namespace != puts[0].namespace

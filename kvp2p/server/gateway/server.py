@@ -17,8 +17,9 @@ from __future__ import annotations
 import errno
 import socket
 from collections.abc import Mapping, Sequence
+from functools import partial
 from time import monotonic
-from typing import Final, cast
+from typing import Final
 from urllib.parse import quote
 
 import structlog
@@ -29,16 +30,15 @@ from kvp2p.net.clocks import MONOTONIC_CLOCK, MonotonicClock
 from kvp2p.net.tls.tls_socket import TlsSocket
 from kvp2p.server.audit.audit_log import AuditLog
 from kvp2p.server.child_process import REQUESTS_DRAIN_SECONDS
-from kvp2p.server.config import NodeConfig
+from kvp2p.server.config import API_SOCKET_FILE, NodeConfig
 from kvp2p.server.gateway.connection.connection import Connection
 from kvp2p.server.gateway.connection.context import (
     ClientPoll,
     ConnectionContext,
-    RepeatedHandler,
     ResumeQueue,
 )
+from kvp2p.server.gateway.connection.forwarding import ApiProcess
 from kvp2p.server.gateway.connection.new_client import NewClient, reject
-from kvp2p.server.gateway.connection.repeated_requests import RepeatedRequests
 from kvp2p.server.gateway.counters import Counters
 from kvp2p.server.gateway.current_view import CurrentView, node_lag_s
 from kvp2p.server.gateway.merged_puts import MergedPuts, RequestBatch
@@ -46,13 +46,15 @@ from kvp2p.server.gateway.native.get import GetHandler
 from kvp2p.server.gateway.native.history import HistoryHandler
 from kvp2p.server.gateway.native.read_router import KeyWaits, ReadRouter
 from kvp2p.server.gateway.native.watch import Watchers
-from kvp2p.server.gateway.native.writes import WriteHandler
+from kvp2p.server.gateway.request.body import BodyRules
 from kvp2p.server.gateway.request.guard import DataPortGuard
-from kvp2p.server.gateway.request.port_rules import DataPortRules, NamespacePortRules, PortRules
+from kvp2p.server.gateway.request.routes import Resolver, resolve, resolve_without_token
 from kvp2p.server.gateway.response.delayed import DelayedResponses
 from kvp2p.server.gateway.response.responses import error_response, refresh_heads
 from kvp2p.server.gateway.response.values import ValueResponses
-from kvp2p.server.gateway.router import Cors, Router
+from kvp2p.server.gateway.rest import RestHandler
+from kvp2p.server.gateway.router import Router
+from kvp2p.server.gateway.submitter import Submitter
 from kvp2p.server.gateway.workers_binding.freshness import Freshness
 from kvp2p.server.gateway.workers_binding.handler import BindingHandler
 from kvp2p.server.http.expiry_clock import ExpiryClock
@@ -91,9 +93,10 @@ class Gateway:
         audit: AuditLog,
         rates: SharedRates,
         clock: MonotonicClock = MONOTONIC_CLOCK,
+        api_socket: str = API_SOCKET_FILE,
     ) -> None:
         settings = config.http
-        checker = TokenChecker(lambda: node.readiness.reason, logged=audit.logged)
+        checker = TokenChecker(lambda: node.readiness.reason)
         self.token_checker = checker
         self._audit, self._rules = audit, TokenRules(rates)
         self.streams = ValueStreams(streams_max(config.gateways))
@@ -109,54 +112,48 @@ class Gateway:
         node.on_ended = resume_queue.resume_all
         delayed = DelayedResponses(nursery, view, resume_queue.resume_all)
         counters = Counters()
-        values = ValueResponses(view, self.streams)
-        get_handler = GetHandler(view, checker, values)
-        self._watchers = Watchers(view, checker, self._rules, lambda: node_lag_s(node))
+        values, memory = ValueResponses(view, self.streams), BodyMemory()
+        self._watchers = Watchers(view, self._rules, lambda: node_lag_s(node))
         self._key_waits = KeyWaits(view)
-        reads = ReadRouter(
-            view,
-            get_handler,
-            HistoryHandler(view, checker, values, audit.file_with_writes),
-            self._key_waits,
-            node,
-            delayed,
-            settings.min_version_wait_ms,
-        )
+        self._history = HistoryHandler(view, values, audit.file_with_writes)
+        wait_ms, submitter = settings.min_version_wait_ms, Submitter(batch, node, pauses)
         router = Router(
-            DataPortGuard(view, checker, RequestPolicy(self._rules, audit)),
-            Cors(settings.cors_origins, config.api_url, config.api_port),
-            reads,
-            self._watchers,
-            WriteHandler(view, checker),
-            BindingHandler(view, checker, values, self.streams, node, Freshness(view), delayed),
-            batch,
-            node,
-            pauses,
             config,
-        )
-        repeated = RepeatedRequests(
-            batch, get_handler, checker.permitted, pauses, counters, settings.idle_timeout_seconds
+            DataPortGuard(view, RequestPolicy(self._rules, audit)),
+            submitter,
+            ReadRouter(
+                view,
+                GetHandler(view, values),
+                self._history,
+                self._key_waits,
+                node,
+                delayed,
+                wait_ms,
+            ),
+            self._watchers,
+            BindingHandler(view, values, node, Freshness(view), delayed),
+            RestHandler(view, values, delayed),
         )
         self.context = ConnectionContext(
             nursery=nursery,
             settings=settings,
             node=node,
             counters=counters,
-            body_memory=BodyMemory(),
+            body_memory=memory,
             large_writes=LargeWriteQueue(active_bytes_max(config.gateways)),
             pauses=pauses,
             batch=batch,
-            get_handler=get_handler,
+            bodies=BodyRules(view, memory),
+            api=ApiProcess(api_socket, nursery, pauses),
             router=router,
+            submitter=submitter,
             resume_queue=resume_queue,
-            # Only a `Connection` has a pattern.
-            poll=ClientPoll(batch, cast("RepeatedHandler", repeated.handle)),
+            poll=ClientPoll(batch, pauses, counters),
         )
-        self._listeners: dict[socket.socket, PortRules] = dict.fromkeys(
-            listeners, DataPortRules(view, checker)
-        )
+        self._listeners: dict[socket.socket, Resolver] = dict.fromkeys(listeners, resolve)
         for listener, name in namespace_listeners.items():
-            self._listeners[listener] = NamespacePortRules(quote(name).encode(), config.data_url)
+            namespace = quote(name).encode()
+            self._listeners[listener] = partial(resolve_without_token, namespace, config.data_url)
         self._new_clients: set[NewClient] = set()
         self._connections: set[Connection] = set()
         self._all_closed = trio.Event()
@@ -236,30 +233,30 @@ class Gateway:
             if listener.family != socket.AF_UNIX:
                 accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             counters.connections_accepted += 1
-            rules = self._listeners[listener]
-            if rules.has_native_api:
-                self._await_first_bytes(accepted, rules)
+            if self._listeners[listener] is resolve:
+                self._await_first_bytes(accepted)
             else:  # only programs on this machine reach the ports of single namespaces
-                self.serve(accepted, rules)
+                self.serve(accepted, self._listeners[listener])
 
-    def _await_first_bytes(self, accepted: socket.socket, rules: PortRules) -> None:
+    def _await_first_bytes(self, accepted: socket.socket) -> None:
         """Wait until a client shows whether it uses TLS."""
 
         def begin(client: NewClient, sock: socket.socket | TlsSocket, data: bytes) -> None:
             self.context.poll.ignore(client)
             self._new_clients.discard(client)
-            connection = self.serve(sock, rules)
+            connection = self.serve(sock)
             if data:
-                connection.receive(data)
+                connection.receive(data, None)
+                connection.proceed()
 
         client = NewClient(self.context, accepted, self._certificate, begin, self._forget_new)
         self._new_clients.add(client)
         self.context.counters.connections_open = self._count()
         self.context.poll.watch(client)
 
-    def serve(self, sock: socket.socket | TlsSocket, rules: PortRules) -> Connection:
+    def serve(self, sock: socket.socket | TlsSocket, resolver: Resolver = resolve) -> Connection:
         """Serve a client that has connected."""
-        connection = Connection(self.context, sock, rules, self._forget)
+        connection = Connection(self.context, sock, resolver, self._forget)
         self._connections.add(connection)
         self.context.counters.connections_open = self._count()
         self.context.poll.watch(connection)
@@ -314,7 +311,6 @@ class Gateway:
 
     def _tick(self) -> None:
         refresh_heads()
-        self.token_checker.forget_expired()
         self._report()
         # If the store was replaced, this call ends the process. Then the supervisor starts a new
         # one.

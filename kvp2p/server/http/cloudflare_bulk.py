@@ -151,8 +151,7 @@ class BulkValues:
             yield from self._small_rows
             return
         for key, raw_key in zip(self._request.keys, self._request.raw_keys, strict=True):
-            row = self._view.shown_row(self._namespace, raw_key)
-            yield key, None if row is None or self._view.is_hidden(row) else row
+            yield key, self._view.visible_row(self._namespace, raw_key)
 
     def require_json(self) -> Iterator[None]:
         """If the request is for JSON, check that each value is JSON. Raises RequestError.

@@ -2,18 +2,20 @@
 
 The Workers binding protocol and the REST API share them.
 
-Decides: which keys, expiry times and metadata are valid, and the text of each error.
+Decides: which lists, expiry times and metadata are valid, and the text of each error.
 Keeps true: error texts are Cloudflare's, word for word, where they are known.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from functools import lru_cache
 from typing import Final
 from urllib.parse import unquote_to_bytes
 
 from kvp2p.core.errors import RequestError
+from kvp2p.core.ids import NamespaceId
 from kvp2p.core.limits import (
     CACHE_TTL_SECONDS_MIN,
     EXPIRES_AT_MAX,
@@ -23,11 +25,16 @@ from kvp2p.core.limits import (
     TTL_SECONDS_MIN,
 )
 from kvp2p.server.http.json_text import compact_metadata
+from kvp2p.server.http.path_decoding import InvalidKey, key_too_long
+from kvp2p.store.reads.listing import Page
+from kvp2p.store.reads.replica import Replica
 
 _NUMBER: Final = re.compile(rb"-?[0-9]{1,32}(\.[0-9]*)?")
+_WHOLE_NUMBER: Final = re.compile(rb"(-?[0-9]{1,16})(\.0*)?")
 
 
-def read_query(raw: bytes | None) -> dict[bytes, bytes]:
+@lru_cache(maxsize=64)  # most requests of a Worker have the same query
+def read_query(raw: bytes | None) -> Mapping[bytes, bytes]:
     """Parse a query in the encoding of HTML forms: `+` is a space.
 
     If a parameter is repeated, its last value counts. Callers ignore parameters that they do not
@@ -37,32 +44,29 @@ def read_query(raw: bytes | None) -> dict[bytes, bytes]:
     return {unquote_to_bytes(name): unquote_to_bytes(value) for name, _, value in parts}
 
 
-def require_key(key: bytes) -> None:
-    """Raise RequestError for an invalid key."""
+def whole_number(query: Mapping[bytes, bytes], name: bytes, default: int) -> int | None:
+    """Return a parameter as a whole number, or None if it is invalid. SDKs send `10.0` for 10."""
+    found = _WHOLE_NUMBER.fullmatch(query.get(name, b"%d" % default))
+    return None if found is None else int(found[1])
+
+
+def list_page(
+    replica: Replica, namespace: NamespaceId, query: Mapping[bytes, bytes], limit: int
+) -> Page:
+    """Return the page of keys that `prefix` and `cursor` select. Raises RequestError."""
+    prefix = query.get(b"prefix", b"")
+    if len(prefix) > KEY_BYTES_MAX:
+        raise key_too_long(prefix)
+    cursor = query.get(b"cursor", b"").decode("utf-8", "replace") or None
     try:
-        key.decode("utf-8")
-    except UnicodeDecodeError as error:
-        raise RequestError("bad_key", "Could not URL-decode key name") from error
-    if not key:
-        raise RequestError("bad_key", "Key names must not be empty")
-    if key in {b".", b".."}:
-        raise RequestError(
-            "bad_key", f'Illegal key name "{key.decode()}". Please use a different name.'
-        )
-    require_key_bytes(key)
+        return replica.list(namespace, prefix, limit, cursor)
+    except RequestError as error:
+        if error.code == "bad_cursor":
+            raise RequestError(error.code, "Invalid cursor") from error
+        raise
 
 
-def require_key_bytes(key: bytes) -> None:
-    """Raise RequestError for a key or prefix that is too long."""
-    if len(key) > KEY_BYTES_MAX:
-        raise RequestError(
-            "key_too_long",
-            f"UTF-8 encoded length of {len(key)} exceeds key length limit of {KEY_BYTES_MAX}.",
-            KEY_BYTES_MAX,
-        )
-
-
-def expiry_of(query: Mapping[bytes, bytes], now: float) -> tuple[int, int]:
+def expiry_of(query: Mapping[bytes, bytes], clock: Callable[[], float]) -> tuple[int, int]:
     """Return `expires_at` in unix seconds and `expires_in` in seconds; 0 means that it is not set.
 
     At most one of them is set. If a query has both parameters, `expiration_ttl` counts. Raises
@@ -84,7 +88,7 @@ def expiry_of(query: Mapping[bytes, bytes], now: float) -> tuple[int, int]:
     raw = query.get(b"expiration")
     if raw is None:
         return 0, 0
-    seconds, shown = number_of(raw)
+    (seconds, shown), now = number_of(raw), clock()
     if seconds <= now:
         raise _bad_expiry(
             f"Invalid expiration of {shown}. Please specify integer greater than "
@@ -160,6 +164,8 @@ def bounded_metadata(compact: bytes | None) -> bytes | None:
 
 def cloudflare_text(error: RequestError) -> str:
     """Return Cloudflare's text for an error, or ours if Cloudflare's is not known."""
+    if isinstance(error, InvalidKey):
+        return error.cloudflare_text
     if error.code == "value_too_large" and error.given is not None:
         return f"Value length of {error.given} exceeds limit of {error.limit}."
     is_rate = error.code in {"too_many_writes", "rate_limited"}

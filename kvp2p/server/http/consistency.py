@@ -1,4 +1,4 @@
-"""The header KV-Consistency, which the data port and the API port both accept."""
+"""The header KV-Consistency, which the gateways and the api process both accept."""
 
 from __future__ import annotations
 

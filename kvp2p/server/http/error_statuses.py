@@ -10,6 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
+from kvp2p.core.data.operations import Ending, Outcome
 from kvp2p.core.errors import Applied, RequestError
 from kvp2p.core.limits import VALUE_BYTES_MAX
 
@@ -84,6 +85,18 @@ ERROR_STATUSES: Final[dict[str, ErrorStatus]] = {
     "disk_full": ErrorStatus(507, "the leader or a majority has no room", retryable=True),
     "outcome_unknown": ErrorStatus(504, "the write was not confirmed", applied="unknown"),
 }
+
+
+def failure_of(outcome: Outcome) -> RequestError:
+    """Return the error for a write that was not acknowledged."""
+    if outcome.ending is Ending.UNKNOWN:
+        return RequestError("outcome_unknown", unknown_outcome_text(outcome.message))
+    status = ERROR_STATUSES.get(outcome.code)
+    if status is None or status.applied != "no":
+        # The leader may run a newer kvp2p, and send a code that this node does not know. The write
+        # was refused, so nothing was applied.
+        return RequestError("unavailable", f"{outcome.code}: {outcome.message}")
+    return RequestError(outcome.code, outcome.message)
 
 
 def unknown_outcome_text(reason: str) -> str:

@@ -45,7 +45,7 @@ class ExpiryClock:
             return self._stored_s()
         # Round down to milliseconds, as the leader does when it checks the condition of a write.
         # Otherwise a row could be hidden from reads while it still counts for conditions.
-        self._latest = max(
-            self._latest, (int(self._monotonic_s() * 1_000) + self._ahead_ms) / 1_000
-        )
+        now = (int(self._monotonic_s() * 1_000) + self._ahead_ms) / 1_000
+        if now > self._latest:  # noqa: PLR1730  `max` takes as long as the rest of this method
+            self._latest = now
         return self._latest

@@ -42,13 +42,17 @@ def strict_json(text: bytes, parts_max: int | None = None) -> object:
     ):
         raise ValueError(f"it has more than {parts_max} parts")
     try:
-        return json.loads(text.decode("utf-8"), parse_constant=_reject_constant)
+        return _DECODER.decode(text.decode("utf-8"))
     except RecursionError as error:
         raise ValueError("it is nested too deeply") from error
 
 
 def _reject_constant(word: str) -> NoReturn:
     raise ValueError(f"{word} is not valid JSON")
+
+
+_DECODER: Final = json.JSONDecoder(parse_constant=_reject_constant)
+_ENCODER: Final = json.JSONEncoder(separators=(",", ":"), ensure_ascii=False, allow_nan=False)
 
 
 def is_json(text: bytes) -> bool:
@@ -127,7 +131,7 @@ def encode_metadata(value: object) -> bytes:
     Raises ValueError for numbers that JSON cannot express, and for values nested too deeply.
     """
     try:
-        compact = json.dumps(value, separators=(",", ":"), ensure_ascii=False, allow_nan=False)
+        compact = _ENCODER.encode(value)
     except RecursionError as error:  # the encoder accepts a little less nesting than the parser
         raise ValueError("it is nested too deeply") from error
     try:

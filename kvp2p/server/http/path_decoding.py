@@ -1,6 +1,7 @@
 """Keys and namespaces in the raw path of a URL.
 
-Decides: how a path segment becomes a key, a namespace id or a title.
+Decides: how a path segment becomes a key, a namespace id or a title, and which keys are valid in
+all protocols.
 Keeps true: each segment is percent-decoded once, and `+` is an ordinary character. So each path
 names exactly one key.
 Source: RFC 3986 section 2.1.
@@ -9,14 +10,24 @@ Source: RFC 3986 section 2.1.
 from __future__ import annotations
 
 import re
+from binascii import a2b_qp
 from typing import Final
-from urllib.parse import unquote_to_bytes
 
 from kvp2p.core.errors import RequestError
 from kvp2p.core.limits import KEY_BYTES_MAX, NAMESPACE_TITLE_CHARS_MAX
 
-BAD_ESCAPE: Final = re.compile(rb"%(?![0-9A-Fa-f]{2})")
+_BAD_ESCAPE: Final = re.compile(rb"%(?![0-9A-Fa-f]{2})")
 LOOKS_LIKE_ID: Final = re.compile(r"[0-9A-Fa-f]{32}")
+_PERCENT, _HASH = b"%#"  # `in` finds a number ten times as fast as one byte
+_UNDECODABLE: Final = "Could not URL-decode key name"
+
+
+class InvalidKey(RequestError):
+    """A key is invalid. Cloudflare's clients get `cloudflare_text` instead of the message."""
+
+    def __init__(self, code: str, message: str, cloudflare_text: str) -> None:
+        super().__init__(code, message, KEY_BYTES_MAX if code == "key_too_long" else None)
+        self.cloudflare_text = cloudflare_text
 
 
 def percent_decode(raw: bytes, code: str, what: str) -> bytes:
@@ -25,45 +36,53 @@ def percent_decode(raw: bytes, code: str, what: str) -> bytes:
     If it is invalid, raise a RequestError with this `code`. Its message calls the part `what`, for
     example "key".
     """
-    if b"#" in raw:
-        raise RequestError(code, f"the {what} contains a bare #; write it as %23")
-    if b"%" not in raw:
+    if _HASH in raw:
+        raise InvalidKey(code, f"the {what} contains a bare #; write it as %23", _UNDECODABLE)
+    if _PERCENT not in raw:
         return raw
-    if bad := BAD_ESCAPE.search(raw):
+    if bad := _BAD_ESCAPE.search(raw):
         escape = raw[bad.start() : bad.start() + 3].decode("ascii", "replace")
-        raise RequestError(
-            code, f"the {what} contains the invalid escape {escape!r}; write a bare % as %25"
-        )
-    return unquote_to_bytes(raw)
+        message = f"the {what} contains the invalid escape {escape!r}; write a bare % as %25"
+        raise InvalidKey(code, message, _UNDECODABLE)
+    # Quoted-printable differs only in its escape character, and its decoder is written in C.
+    return a2b_qp(raw.replace(b"=", b"=3D").replace(b"%", b"="))
 
 
 def decode_key(raw: bytes) -> bytes:
-    """Return the bytes of a key. Raises RequestError `bad_key` or `key_too_long`."""
-    key = percent_decode(raw, "bad_key", "key")
-    if not key:
-        raise RequestError("bad_key", "the key is empty: the path ends with a slash")
-    return require_key(key)
+    """Return the bytes of a key in a URL. Raises InvalidKey."""
+    return require_key(percent_decode(raw, "bad_key", "key"))
 
 
 def require_key(key: bytes) -> bytes:
-    """Return a key that is not empty. Raises RequestError `bad_key` or `key_too_long`."""
+    """Return a key, if it is valid: 1 to 512 bytes of UTF-8, but not . or .. Raises InvalidKey."""
     if len(key) > KEY_BYTES_MAX:
-        raise RequestError(
-            "key_too_long",
-            f"the key is {len(key)} bytes; the limit is {KEY_BYTES_MAX}",
-            KEY_BYTES_MAX,
-        )
-    if key in {b".", b".."}:
-        raise RequestError("bad_key", 'a key must not be "." or ".."')
-    _require_utf8(key, "bad_key", "key")
+        raise key_too_long(key)
+    if key in {b"", b".", b".."}:
+        if not key:
+            message = "the key is empty: the path ends with a slash"
+            raise InvalidKey("bad_key", message, "Key names must not be empty")
+        text = f'Illegal key name "{key.decode()}". Please use a different name.'
+        raise InvalidKey("bad_key", 'a key must not be "." or ".."', text)
+    if not key.isascii():
+        _require_utf8(key, "bad_key", "key")
     return key
+
+
+def key_too_long(key: bytes) -> InvalidKey:
+    """Return the error for a key or prefix that is too long."""
+    return InvalidKey(
+        "key_too_long",
+        f"the key is {len(key)} bytes; the limit is {KEY_BYTES_MAX}",
+        f"UTF-8 encoded length of {len(key)} exceeds key length limit of {KEY_BYTES_MAX}.",
+    )
 
 
 def _require_utf8(text: bytes, code: str, what: str) -> str:
     try:
         return text.decode("utf-8")
     except UnicodeDecodeError as error:
-        raise RequestError(code, f"the {what} is not valid UTF-8 at byte {error.start}") from error
+        message = f"the {what} is not valid UTF-8 at byte {error.start}"
+        raise InvalidKey(code, message, _UNDECODABLE) from error
 
 
 def decode_name(raw: bytes) -> str:

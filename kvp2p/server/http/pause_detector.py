@@ -13,7 +13,6 @@ the kernel is asked for their age.
 
 from __future__ import annotations
 
-import math
 import socket
 import struct
 from time import monotonic
@@ -75,14 +74,15 @@ class PauseDetector:
         The result is the current time if no pause was recent. The kernel counts in ticks of some
         milliseconds, so bytes that arrive right after a pause may seem to be from before its end.
         For a unix socket the kernel does not know the time. In the first second after a pause, the
-        result is then -inf, so that the bytes count as old.
+        result is then a time before its end, so that the bytes count as old.
         """
         self.check()
         now = monotonic()
         if now > self.ended_at + OLD_BYTES_SECONDS:
             return now
         if sock.family == socket.AF_UNIX:
-            return now if now > self.ended_at + OLD_BYTES_UNIX_SECONDS else -math.inf
+            is_new = now > self.ended_at + OLD_BYTES_UNIX_SECONDS
+            return now if is_new else self.ended_at - PAUSE_SECONDS_MIN
         (age_ms,) = _LAST_DATA.unpack(
             sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _LAST_DATA.size)
         )

@@ -1,11 +1,11 @@
-"""The certificate of the client ports, and whether they also answer plain HTTP.
+"""The certificate of the data port, and whether the port also answers plain HTTP.
 
-Decides: which certificate a port uses: the files of the operator, or else the one that the
+Decides: which certificate the port uses: the files of the operator, or else the one that the
 cluster's authority has issued to this node.
 Keeps true: a renewed certificate is used within a second, without a restart. If the operator's new
 files cannot be used, the port keeps the old certificate, and the log says why.
-In and out: settings and the node's store in, a TLS context out. The gateways and the api process
-use this module.
+In and out: settings and the node's store in, a TLS context out. The gateways serve with the
+context. The api process only reports the expiry and the problem.
 """
 
 from __future__ import annotations

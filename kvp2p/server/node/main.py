@@ -83,9 +83,7 @@ async def _serve(
     # The incarnation must be greater than in all earlier runs. If the store was restored from a
     # backup, it does not know the last incarnation. So use at least the current time.
     incarnation = max(stored.get(identity.node, 0) + 1, clock.now_ms())
-    me = Member(
-        identity.node, incarnation, identity.name, config.mesh_url, config.data_url, config.api_url
-    )
+    me = Member(identity.node, incarnation, identity.name, config.mesh_url, config.data_url)
     certificates = Certificates(store, identity, config, clock, audit)
     if clock.is_adjustable:
         log.warning(
@@ -99,7 +97,7 @@ async def _serve(
         node=identity.node,
         key=certificates.credentials.cluster_key,
         host=driver,
-        other_ports=f"the data port is {config.data_url}, and the API port is {config.api_url}",
+        data_url=config.data_url,
         security=certificates,
         settings=config.mesh,
     )

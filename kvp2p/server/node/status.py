@@ -246,7 +246,6 @@ def status_document(
                 incarnation=member.incarnation,
                 mesh_url=member.mesh_url,
                 data_url=member.data_url,
-                api_url=member.api_url,
                 linked=member.node in shared.peers or member.node == identity.node,
             )
             for member in machine.members.all()

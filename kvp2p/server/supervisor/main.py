@@ -64,7 +64,6 @@ def serve(config: NodeConfig) -> int:
             "starting",
             pid=os.getpid(),
             data_url=config.data_url,
-            api_url=config.api_url,
             mesh_url=config.mesh_url,
             console_url=config.console_url,
             open_files=open_files,

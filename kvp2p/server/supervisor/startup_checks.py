@@ -92,7 +92,6 @@ def check_ports(config: NodeConfig) -> None:
     Raises ConfigError if it cannot. The message names the port, path or host.
     """
     check_port("data", "data_port", config.host, config.data_port)
-    check_port("api", "api_port", config.host, config.api_port)
     check_port("mesh", "mesh_port", config.host, config.mesh_port)
     for one in config.namespace_ports:
         if one.port:

@@ -1,9 +1,9 @@
-"""What both ports do around each request: check the limits of its token, and log it.
+"""What the gateways and the api process do around each request: check its limits, and log it.
 
 Decides: whether a request may start, and which lines the audit log gets.
 Keeps true: a change that must be logged does not start while the audit log has no room. A request
 is counted only if its token was admitted.
-In and out: each port describes its requests as `GuardedRequest`, in its own `guard.py`.
+In and out: each process describes its requests as `GuardedRequest`, in its own `guard.py`.
 """
 
 from __future__ import annotations
@@ -41,10 +41,6 @@ class RequestPolicy:
 
     rules: TokenRules
     log: AuditLog
-
-    def applies_to(self, operation: Operation, token: Token | None) -> bool:
-        """Return False if a request is neither logged nor limited."""
-        return self.log.may_log(operation) or (token is not None and token.is_restricted)
 
     def admit(self, request: GuardedRequest, operation: Operation | None) -> None:
         """Raise RequestError if a request must not start."""

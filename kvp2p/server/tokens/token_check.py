@@ -15,7 +15,7 @@ permission for the request, the error is `forbidden`.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from urllib.parse import unquote
 
 import structlog
@@ -48,20 +48,17 @@ _NONE_LEFT = "all tokens of this cluster are revoked, so no client can use it or
 class TokenChecker:
     """Checks tokens against the system rows, and caches the results.
 
-    The hot path reads `permitted` directly. `why_not_ready` returns why the node is not ready. The
-    use of the permissions in `logged` is in the audit log.
+    `why_not_ready` returns why the node is not ready.
     """
 
     def __init__(
-        self,
-        why_not_ready: Callable[[], str],
-        wall_s: Callable[[], float] = time.time,
-        logged: frozenset[Permission] = frozenset(),
+        self, why_not_ready: Callable[[], str], wall_s: Callable[[], float] = time.time
     ) -> None:
         self._why_not_ready = why_not_ready
-        self._logged = logged
+        self._now_s = wall_s()  # of the last `refresh`: all checks of one request must agree
         self._wall_s = wall_s
-        self._generation = b""
+        self._system_generation = b""
+        self.generation = 0  # grows whenever a granted permission may have ended
         self._is_bootstrapped = False
         self._tokens: dict[bytes, Token] = {}
         self._first_expiry = 0  # the earliest expiry of a cached token in unix seconds; 0: none
@@ -70,30 +67,31 @@ class TokenChecker:
         self._unreadable_rows = 0  # how many rows of namespaces are damaged or invalid
         self._decoded: dict[bytes, StoredNamespace] = {}
         # The namespaces for which a permission was granted, by the Authorization header, the raw
-        # namespace in the URL, and the permission. Requests to a port that was started with
-        # --bind-namespace need no header; they have None in its place. Permissions are missing here
-        # if each of their requests must be checked or logged, which the hot path does not do.
-        self.permitted: dict[tuple[bytes | None, bytes, Permission], NamespaceId] = {}
+        # namespace in the URL, the permission, and for the REST API the account. Requests to a port
+        # that was started with --bind-namespace need no header; they have None in its place.
+        self.permitted: dict[Hashable, NamespaceId] = {}
+        # The Authorization headers of cached tokens that have no limits, ranges or prefix.
+        self.unlimited: set[bytes | None] = {None}
 
     def refresh(self, view: View) -> None:
-        """Clear the caches if a system row changed. Call this first for each new view."""
+        """Clear the caches if a system row changed or a token expired. Call this for each view."""
+        self._now_s = self._wall_s()
+        if 0 < self._first_expiry <= self._now_s:
+            self._clear()
         generation = view.system_generation
-        if generation != self._generation:
-            self._generation = generation
+        if generation != self._system_generation:
+            self._system_generation = generation
             self._clear()
             self._namespaces = None
             self._is_bootstrapped = False  # a node that changes its epoch takes a new snapshot
         if not self._is_bootstrapped:
             self._is_bootstrapped = view.transaction.bootstrapped
 
-    def forget_expired(self) -> None:
-        """Clear the caches if a cached token has expired. Call this every second."""
-        if self._first_expiry and self._first_expiry <= self._wall_s():
-            self._clear()
-
     def _clear(self) -> None:
+        self.generation += 1
         self.permitted.clear()
         self._tokens.clear()
+        self.unlimited.intersection_update({None})
         self._first_expiry = 0
 
     def token(self, view: View, authorization: bytes) -> Token:
@@ -105,14 +103,16 @@ class TokenChecker:
             raise self._not_arrived()
         known = self._tokens.get(authorization)
         token = self._look_up(view, authorization) if known is None else known
-        if token.expires_at and token.expires_at <= self._wall_s():
-            # Do not cache the expired token. If a client kept sending it, `forget_expired` would
-            # clear all caches every second.
+        if token.expires_at and token.expires_at <= self._now_s:
+            # Do not cache the expired token. If a client kept sending it, `refresh` would clear all
+            # caches each time.
             raise RequestError("unauthorized", "the token has expired")
         if known is None:
             if len(self._tokens) >= ACCESS_CACHED_MAX:
                 self._clear()
             self._tokens[authorization] = token
+            if not (token.is_restricted or authorization.startswith(IN_URL)):
+                self.unlimited.add(authorization)
             if token.expires_at:
                 self._first_expiry = min(self._first_expiry or token.expires_at, token.expires_at)
         return token
@@ -236,12 +236,14 @@ class TokenChecker:
                 else self.token(view, authorization)
             )
             found = self.namespace(view, token, segment, permission).namespace
-            if token.is_restricted or permission in self._logged:
-                return found
-            if len(self.permitted) >= ACCESS_CACHED_MAX:
-                self.permitted.clear()
-            self.permitted[authorization, segment, permission] = found
+            self.remember((authorization, segment, permission), found)
         return found
+
+    def remember(self, access: Hashable, namespace: NamespaceId) -> None:
+        """Cache a granted permission. Its token must have passed `token` in this view."""
+        if len(self.permitted) >= ACCESS_CACHED_MAX:
+            self.permitted.clear()
+        self.permitted[access] = namespace
 
     def _token_of_port(self, view: View, segment: bytes) -> Token:
         """Return a token for requests on a port that was started with --bind-namespace.

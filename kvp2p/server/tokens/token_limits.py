@@ -4,7 +4,7 @@ Decides: whether a token may send a request now, from this address.
 Keeps true: a token with an invalid address range is refused everywhere. A token over its limit gets
 429. The time in `Retry-After` is long enough if the token sends nothing else meanwhile. A rate
 holds for the whole node, however many gateways it has.
-In and out: `admit` before each request, `add_bytes` after its response. Both ports use this module.
+In and out: `admit` before each request, `add_bytes` after its response.
 
 Bytes are counted after the response, because its size is not known before. So the next request
 waits for as long as the last one has exceeded the limit.

@@ -33,7 +33,9 @@ import lmdb
 from kvp2p.core.data.entry import (
     PLAIN_HEAD,
     ROW_HEAD_BYTES,
+    ROW_START,
     ChunkList,
+    Kind,
     is_chunked,
     is_value,
     row_checksum_holds,
@@ -75,6 +77,7 @@ _PLAIN_HEAD_END = PLAIN_HEAD[:-1] + b"\x01"
 # `View.has_all_chunks` reads at most this many pending rows (the number is a guess). If there are
 # more, the caller must ask the node.
 _PENDING_ROWS_READ_MAX = 16
+_VALUE = int(Kind.VALUE)
 
 
 class StoredValue(NamedTuple):
@@ -107,10 +110,11 @@ def _key_bytes(key: str | bytes) -> bytes:
 class View:
     """A read transaction with little overhead, for gateways. It returns copies."""
 
-    __slots__ = ("_replica", "_transaction")
+    __slots__ = ("_now_s", "_replica", "_transaction")
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
+        self._now_s = 0.0  # the clock is read once, when a row with an expiry needs it
         self._transaction: lmdb.Transaction[bytes]
 
     def __enter__(self) -> Self:
@@ -154,21 +158,26 @@ class View:
     def stored_row(self, namespace: NamespaceId, key: bytes) -> bytes | None:
         """Return the stored row of a key, even if some of its chunks are missing.
 
-        It may be a tombstone or an expired row, so check `is_hidden`.
+        It may be a tombstone or an expired row.
         """
         return self._replica.stored_row(self._transaction, namespace + key)
 
-    def shown_row(self, namespace: NamespaceId, key: bytes) -> bytes | None:
-        """Return the latest row of a key whose chunks are all stored [I3].
+    def visible_row(self, namespace: NamespaceId, key: bytes) -> bytes | None:
+        """Return the row whose value readers see at a key, or None if they see no value.
 
-        This may be a tombstone or an expired row, so check `is_hidden`.
+        It is the latest row whose chunks are all stored [I3].
         """
-        row = self.stored_row(namespace, key)
-        return row if row is None or not is_chunked(row) else shown_of(self.transaction, row)
-
-    def is_hidden(self, row: bytes) -> bool:
-        """Return whether a row is a tombstone or has expired."""
-        return is_hidden(row, self._replica.now)
+        replica = self._replica
+        row = replica.stored_row(self._transaction, namespace + key)
+        if row is None or row.startswith(PLAIN_HEAD):
+            return row
+        kind, _, _, expires_at = ROW_START.unpack_from(row)
+        if kind == _VALUE:
+            if expires_at and not self._now_s:
+                self._now_s = replica.now()
+            return None if 0 < expires_at <= self._now_s else row
+        row = shown_of(self.transaction, row) if is_chunked(row) else row
+        return None if row is None or is_hidden(row, replica.now) else row
 
     def has_all_chunks(self, version: Version) -> bool:
         """Return whether readers see the write with this version and all earlier writes.

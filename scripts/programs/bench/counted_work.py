@@ -28,7 +28,6 @@ from kvp2p.core.transaction.judge import WriteGroup, judge
 from kvp2p.core.transaction.pull_and_snapshot_sender import serve
 from kvp2p.core.transaction.store_port import Identity
 from kvp2p.core.wire.mesh_encoder import encode_message, pack
-from kvp2p.server.gateway.request.port_rules import DataPortRules
 from kvp2p.server.unix_socket.messages import LocalDecoder, SubmitWrite, encode_local
 from scripts.programs.fuzz.fake_node import FakeNode
 from scripts.programs.fuzz.http_target import AUTH, exchange, start_gateway
@@ -96,7 +95,7 @@ def _ask_gateway(request: bytes, headers: Sequence[bytes]) -> Callable[[int], No
             gateway = start_gateway(nursery, FakeNode(nursery))
             ours, theirs = socket.socketpair()
             ours.setblocking(False)
-            gateway.serve(ours, DataPortRules(gateway.context.batch.view, gateway.token_checker))
+            gateway.serve(ours)
             head, _, body = request.partition(b"\r\n\r\n")
             pieces = [
                 b"%b\r\n%b\r\n\r\n%b" % (head, headers[number % len(headers)], body)

@@ -42,8 +42,8 @@ def balance_of(value: bytes) -> int:
 async def ask_api(
     state: State, node: str, method: bytes, path: str, body: bytes = b""
 ) -> Response | ConnectionLost:
-    """Send one request to the API port of a node."""
-    url, config = state.node(node).api_url, CLIENT.connection
+    """Send one request for administration to a node."""
+    url, config = state.node(node).data_url, CLIENT.connection
     async with trio.open_nursery() as nursery:
         try:
             connection = await PipelinedConnection.open(

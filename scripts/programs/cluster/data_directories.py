@@ -30,7 +30,6 @@ from scripts.programs.cluster.state_file import (
 # This program chooses these settings for each node. The fields of `Node` have the values.
 _OWN_SETTINGS = {
     "data_port": "data_port",
-    "api_port": "api_port",
     "mesh_port": "mesh_port",
     "advertise_mesh_port": "proxy_port",
     "mesh.dial_from": "address",
@@ -87,7 +86,7 @@ def join(node: Node, member: Node, state: State) -> None:
     from kvp2p.net.joining import parse_join_token
     from kvp2p.server.supervisor.data_directory import create_member
 
-    answer = http_request(member, "api", "/admin/v1/join-tokens", state.admin_token, "POST")
+    answer = http_request(member, "/admin/v1/join-tokens", state.admin_token, "POST")
     if answer is None or answer[0] != 201:
         reason = "no answer" if answer is None else answer[1].decode("utf-8", "replace")
         raise CannotError(f"{member.name} has created no join token: {reason}")
@@ -176,9 +175,9 @@ def _new_node(
     directory: Path, number: int, ports: Sequence[int], settings: Mapping[str, object]
 ) -> Node:
     name = f"n{number}"
-    data_port, api_port, mesh_port, *more = ports
+    data_port, mesh_port, *more = ports
     is_https = settings.get("http.plain_http") == "never"
-    node = Node(name, str(directory / name), data_port, api_port, mesh_port, is_https=is_https)
+    node = Node(name, str(directory / name), data_port, mesh_port, is_https=is_https)
     if not more:
         return node
     # The fault proxy recognises each node by the address that it dials from. On Linux every address

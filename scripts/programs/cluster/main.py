@@ -207,7 +207,7 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
         "--base-port",
         type=int,
         metavar="P",
-        help="the first port of a new cluster, which uses 3 successive ports for each node, or 4 "
+        help="the first port of a new cluster, which uses 2 successive ports for each node, or 3 "
         "with --faults, all within 20000–32000 (default: `start` looks for free ports)",
     )
     starting.add_argument(

@@ -27,7 +27,7 @@ def move_leader(directory: Path, successor: str) -> None:
     leader, _ = found
     body = json.dumps({"node_id": status["node_id"]}).encode()
     path = "/admin/v1/leader/move"
-    answer = http_request(leader, "api", path, state.admin_token, "POST", body)
+    answer = http_request(leader, path, state.admin_token, "POST", body)
     if answer is None or answer[0] != 204:
         raise CannotError(f"{leader.name} does not hand over to {successor}: {answer}")
 
@@ -63,9 +63,7 @@ def remove_member(directory: Path, name: str) -> None:
             leader, status = found
             ids = [one["node_id"] for one in status["members"] if one["name"] == name]
             paths = [f"/admin/v1/members/{node}" for node in ids]
-            answers = [
-                http_request(leader, "api", path, state.admin_token, "DELETE") for path in paths
-            ]
+            answers = [http_request(leader, path, state.admin_token, "DELETE") for path in paths]
             if all(answer is not None and answer[0] == 204 for answer in answers):
                 return
             reason = f"{leader.name} answers {answers}"

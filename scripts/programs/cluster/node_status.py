@@ -24,22 +24,20 @@ STATUS_FIELDS = ("lag_ms", "state_hash", "position", "pending_values")
 
 
 def http_request(
-    node: Node, port: str, path: str, token: str = "", method: str = "GET", body: bytes = b""
+    node: Node, path: str, token: str = "", method: str = "GET", body: bytes = b""
 ) -> tuple[int, bytes] | None:
-    """Send a request to the port "data" or "api" of a node. Return status and body of the answer,
-    or None when there is no answer.
+    """Send a request to a node. Return status and body of the answer, or None if there is none.
 
     This function does not use the HTTP client of the standard library, because importing that
     client takes longer than a request.
     """
-    number = node.data_port if port == "data" else node.api_port
     authorization = f"Authorization: Bearer {token}\r\n" if token else ""
     request = (
-        f"{method} {path} HTTP/1.1\r\nHost: {HOST}:{number}\r\n{authorization}"
+        f"{method} {path} HTTP/1.1\r\nHost: {HOST}:{node.data_port}\r\n{authorization}"
         f"Content-Length: {len(body)}\r\nConnection: close\r\n\r\n"
     )
     try:
-        with _connect(node, number) as connection:
+        with _connect(node) as connection:
             connection.sendall(request.encode("ascii") + body)
             answer = b"".join(iter(lambda: connection.recv(65_536), b""))
     except OSError:
@@ -49,8 +47,8 @@ def http_request(
     return (int(words[1]), content) if len(words) == 3 and words[1].isdigit() else None
 
 
-def _connect(node: Node, port: int) -> socket.socket:
-    plain = socket.create_connection((HOST, port), timeout=HTTP_SECONDS)
+def _connect(node: Node) -> socket.socket:
+    plain = socket.create_connection((HOST, node.data_port), timeout=HTTP_SECONDS)
     if not node.is_https:
         return plain
     import ssl
@@ -62,13 +60,13 @@ def _connect(node: Node, port: int) -> socket.socket:
 
 def is_ready(node: Node) -> bool:
     """Return whether a node answers that it is ready."""
-    answer = http_request(node, "data", "/readyz")
+    answer = http_request(node, "/readyz")
     return answer is not None and answer[0] == 200
 
 
 def ask_status(state: State, node: Node) -> dict[str, Any] | None:
     """Return the status document of a node, or None when it does not answer."""
-    answer = http_request(node, "api", "/admin/v1/status", state.admin_token)
+    answer = http_request(node, "/admin/v1/status", state.admin_token)
     if answer is None or answer[0] != 200:
         return None
     try:
@@ -140,7 +138,7 @@ def describe(state: State, node: Node, *, fully: bool) -> dict[str, Any]:
         "name": node.name,
         "pid": node.pid if is_alive else None,
         "data_url": node.data_url,
-        "api_url": node.api_url,
+        "api_url": node.data_url,
         "mesh_url": node.mesh_url,
         "data_dir": node.data_dir,
         "leader": status.get("leader") is True,
@@ -195,7 +193,7 @@ def print_document(document: dict[str, Any], *, as_json: bool) -> None:
     # After the loss of a node, clients go on with the first of the others.
     nodes = document["nodes"]
     first = next((node for node in nodes if node.get("ready", True)), nodes[0])
-    print(f"console {first['api_url']}{CONSOLE_PATH}  (sign in with KVP2P_TOKEN)")
+    print(f"console {first['data_url']}{CONSOLE_PATH}  (sign in with KVP2P_TOKEN)")
     if "ca_file" in first:
         # Node.js programs read the second variable, and Python programs the third.
         names = ("KVP2P_CA_FILE", "NODE_EXTRA_CA_CERTS", "SSL_CERT_FILE")
@@ -203,7 +201,7 @@ def print_document(document: dict[str, Any], *, as_json: bool) -> None:
     print(f"export KVP2P_URL={first['data_url']} KVP2P_TOKEN={document['admin_token']}")
     # wrangler reads the first variable, and the SDKs the second. Without it, an SDK would send the
     # token to Cloudflare.
-    rest_url = f"{first['api_url']}/client/v4"
+    rest_url = f"{first['data_url']}/client/v4"
     print(f"export CLOUDFLARE_API_BASE_URL={rest_url} CLOUDFLARE_BASE_URL={rest_url}")
     print(
         f"export CLOUDFLARE_ACCOUNT_ID={document['account_id']} CLOUDFLARE_API_TOKEN=$KVP2P_TOKEN"
@@ -223,8 +221,7 @@ def print_node(node: dict[str, Any], *, as_json: bool) -> None:
         print(json.dumps(node, indent=1))
         return
     role = "leads" if node["leader"] else ""
-    line = f"{node['name']:<5}pid {node['pid'] or '-':<8}  {node['data_url']}  "
-    line += f"api {node['api_url']}  {role:<5}"
+    line = f"{node['name']:<5}pid {node['pid'] or '-':<8}  {node['data_url']}  {role:<5}"
     if "alive" in node:
         condition = "ready" if node["ready"] else "not ready" if node["alive"] else "not running"
         lag = "-" if node["lag_ms"] is None else f"{node['lag_ms']} ms"

@@ -16,7 +16,7 @@ from pathlib import Path
 from scripts.programs.cluster.state_file import HOST, CannotError, UsageError
 
 PORT_MIN, PORT_MAX = 20_000, 32_000
-PORTS_PER_NODE = 3  # with `start --faults` each node has a fourth port
+PORTS_PER_NODE = 2  # with `start --faults` each node has a third port
 # The lowest ports are left for `--base-port 20000`, which the README uses.
 _CHOSEN_PORT_MIN = 20_100
 # Not in $TMPDIR, because processes with different environments share the ports too.

@@ -51,7 +51,6 @@ class Node(NamedTuple):
     name: str
     data_dir: str
     data_port: int
-    api_port: int
     mesh_port: int
     pid: int | None = None
     started: int | None = None
@@ -74,15 +73,7 @@ class Node(NamedTuple):
 
     @property
     def data_url(self) -> str:
-        return f"{self._scheme}://{HOST}:{self.data_port}"
-
-    @property
-    def api_url(self) -> str:
-        return f"{self._scheme}://{HOST}:{self.api_port}"
-
-    @property
-    def _scheme(self) -> str:
-        return "https" if self.is_https else "http"
+        return f"{'https' if self.is_https else 'http'}://{HOST}:{self.data_port}"
 
     @property
     def ca_file(self) -> str:
@@ -96,9 +87,7 @@ class Node(NamedTuple):
     @property
     def ports(self) -> list[int]:
         return [
-            port
-            for port in (self.data_port, self.api_port, self.mesh_port, self.proxy_port)
-            if port is not None
+            port for port in (self.data_port, self.mesh_port, self.proxy_port) if port is not None
         ]
 
     def is_alive(self) -> bool:

@@ -82,7 +82,7 @@ class Demo:
 
     def print_nodes(self) -> None:
         for node in self.state.nodes:
-            console.print(f"  {node.name}  {node.data_url}  API {node.api_url}")
+            console.print(f"  {node.name}  {node.data_url}")
 
     async def _with_clients(
         self, step: Callable[[dict[str, OutcomeClient]], Awaitable[None]], nodes: Sequence[Node]

@@ -11,6 +11,7 @@ The gateway and its store are real. The node process is a fake, which acknowledg
 from __future__ import annotations
 
 import socket
+from binascii import hexlify
 from collections.abc import Iterable, Sequence
 from functools import cache
 from itertools import product
@@ -23,48 +24,49 @@ import trio
 from structlog.testing import capture_logs
 
 from kvp2p.core.data.operations import CreateNamespace, Operation, Put
+from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import SYSTEM_NAMESPACE
+from kvp2p.core.limits import HTTP_FORWARDED_MAX
 from kvp2p.net.tls.contexts import client_port_context
 from kvp2p.server.audit.audit_log import AuditLog
 from kvp2p.server.audit.settings import AuditSettings
 from kvp2p.server.config import NodeConfig
 from kvp2p.server.gateway.connection.connection import Connection
-from kvp2p.server.gateway.request.exchange import Exchange
-from kvp2p.server.gateway.request.headers import HeaderFields
-from kvp2p.server.gateway.request.port_rules import DataPortRules
+from kvp2p.server.gateway.request.exchange import FORWARDED, Exchange
 from kvp2p.server.gateway.server import Gateway
 from kvp2p.server.http.port_certificate import PortCertificate
 from kvp2p.server.tokens.token_limits import SharedRates
 from kvp2p.store.reads.replica import Replica
 from scripts.programs.fuzz.fake_node import FakeNode
-from tests.server.gateway.rig import ADMIN, Writer, make_store
+from tests.server.gateway.rig import ACCOUNT, ADMIN, NAMESPACE, Writer, make_store
 
 ANSWER_SECONDS_MAX: Final = 20  # long enough for a loaded machine
 _BODILESS: Final = (100, 204, 304)
 AUTH: Final = b"Host: kv\r\nAuthorization: Bearer " + ADMIN.encode() + b"\r\n"
+REST: Final = b"/client/v4/accounts/%b/storage/kv/namespaces/%b/" % (
+    hexlify(ACCOUNT),
+    hexlify(NAMESPACE),
+)
+_FORM: Final = b'--B\r\nContent-Disposition: form-data; name="value"\r\n\r\nhello\r\n--B--\r\n'
 
 
 def _record_methods(connection: Connection) -> list[bytes]:
     """Return an empty list. The gateway will add the method of each request that it has parsed."""
     methods: list[bytes] = []
     pipeline = connection.pipeline
-    answer_plain_get, add, add_large = pipeline.answer_plain_get, pipeline.add, pipeline.add_large
-
-    def record_plain_get(raw_target: bytes, fields: HeaderFields) -> bool:
-        is_answered = answer_plain_get(raw_target, fields)
-        if is_answered:
-            methods.append(b"GET")
-        return is_answered
+    add = pipeline.add
 
     def record(exchange: Exchange) -> None:
         methods.append(exchange.method)
         add(exchange)
 
-    def record_large(exchange: Exchange) -> None:
-        methods.append(exchange.method)
-        add_large(exchange)
+    def forget_rejected(exchange: Exchange, error: RequestError) -> None:
+        count = len(methods)
+        reject(exchange, error)
+        del methods[count:]
 
-    vars(pipeline).update(answer_plain_get=record_plain_get, add=record, add_large=record_large)
+    reject = pipeline.reject
+    vars(pipeline).update(add=record, reject=forget_rejected)
     return methods
 
 
@@ -123,11 +125,9 @@ async def _converse(
     async with trio.open_nursery() as nursery:
         node = FakeNode(nursery)
         gateway = start_gateway(nursery, node)
-        gateway.context.poll.handle_repeated = list  # here every request takes the general path
         ours, theirs = socket.socketpair()
-        rules = DataPortRules(gateway.context.batch.view, gateway.token_checker)
         ours.setblocking(False)
-        methods = _record_methods(gateway.serve(ours, rules))
+        methods = _record_methods(gateway.serve(ours))
         answers = await exchange(theirs, pieces, pause=3)
         nursery.cancel_scope.cancel()
     return tuple(methods), answers, tuple(node.submitted)
@@ -146,6 +146,8 @@ def start_gateway(nursery: trio.Nursery, node: FakeNode) -> Gateway:
     gateway = Gateway(
         nursery, config, [], {}, replica(), node, certificate, audit_log(), SharedRates()
     )
+    # There is no api process, so let its requests get 429 at once.
+    gateway.context.api.open_counts.update(dict.fromkeys(FORWARDED, HTTP_FORWARDED_MAX))
     gateway.start()
     return gateway
 
@@ -237,7 +239,10 @@ def _compare_with_h11(stream: bytes, seen: Seen) -> None:
         assert ours == method, f"h11 sees {method!r} where the gateway sees {ours!r}"
     bodies = [body for method, body in theirs if method == b"PUT"]
     if len(theirs) >= len(seen.methods):
-        assert all(value in bodies for value in puts), "h11 sees another body than the gateway"
+        forms = [body for body in bodies if b"form-data" in body.lower()]
+        for value in puts:
+            is_seen = value in bodies or any(b"\n" + value + b"\r" in form for form in forms)
+            assert is_seen, "h11 sees another body than the gateway"
 
 
 @cache
@@ -265,6 +270,9 @@ def seeds() -> list[bytes]:
         b"DELETE /v1/words/k",
         b"HEAD /v1/words/k",
         b"GET /v1/words?limit=1",
+        b"PUT " + REST + b"values/%6b",
+        b"GET " + REST + b"values/k",
+        b"PUT " + REST + b"bulk",
     ]
     bodies = [
         b"\r\n",
@@ -276,6 +284,8 @@ def seeds() -> list[bytes]:
         b"Content-Length: 5, 5\r\n\r\nhello",
         b"Expect: 100-continue\r\nContent-Length: 5\r\n\r\nhello",
         b"Connection: close\r\n\r\n",
+        b"Content-Type: multipart/form-data; boundary=B\r\n"
+        b"Content-Length: %d\r\n\r\n%b" % (len(_FORM), _FORM),
         b"Connection: upgrade\r\nUpgrade: h2c\r\n\r\n",
         b"Connection: upgrade\r\nUpgrade: h2c\r\nContent-Length: 5\r\n\r\nhello",
         b"KV-Min-Version: " + b"01" * 20 + b"\r\n\r\n",

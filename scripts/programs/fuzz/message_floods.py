@@ -93,7 +93,7 @@ def _rosters(number: int, _: ReplicaMachine) -> Message:
         NodeId(b"flood" + (number * members + index).to_bytes(11, "big"))
         for index in range(members)
     ]
-    urls = ["ws://" + "\U0001f41f" * 500, "", ""]
+    urls = ["ws://" + "\U0001f41f" * 500, ""]
     return Roster(tuple(Member(node, 1, f"n{node.hex()}", *urls) for node in nodes))
 
 
@@ -102,7 +102,7 @@ def _namesakes(number: int, _: ReplicaMachine) -> Message:
         NodeId(b"names" + (number * _NAMESAKES + index).to_bytes(11, "big"))
         for index in range(_NAMESAKES)
     ]
-    return Roster(tuple(Member(node, 1, "one name for all", "", "", "") for node in nodes))
+    return Roster(tuple(Member(node, 1, "one name for all", "", "") for node in nodes))
 
 
 def _large_writes(number: int, machine: ReplicaMachine) -> Message:

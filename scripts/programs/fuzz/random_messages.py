@@ -223,7 +223,6 @@ class MessageGenerator(ValueGenerator):
                     self.one_of(*names),
                     self.one_of(*urls),
                     "",
-                    "",
                 )
                 for _ in range(count)
             ),

@@ -432,7 +432,7 @@ class ReplicaHarness:
 
 
 def _member(node: NodeId, incarnation: int = 1) -> Member:
-    return Member(node, incarnation, node.hex()[:4], f"ws://{node.hex()[:4]}:1", "", "")
+    return Member(node, incarnation, node.hex()[:4], f"ws://{node.hex()[:4]}:1", "")
 
 
 def _name(event: Event) -> str:

@@ -35,9 +35,9 @@ def chromium() -> Iterator[Browser]:
             browser.close()
 
 
-def sign_in(page: Page, api_url: str, token: str, path: str = "") -> None:
+def sign_in(page: Page, url: str, token: str, path: str = "") -> None:
     """Open the console at a path such as `keys/settings`, and sign in."""
-    page.goto(f"{api_url}/console/#/{path}")
+    page.goto(f"{url}/console/#/{path}")
     page.get_by_label("Token").fill(token)
     page.keyboard.press("Enter")
     expect(button(page, "Sign out")).to_be_visible()

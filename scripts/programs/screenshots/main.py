@@ -70,11 +70,11 @@ class Camera:
 
 
 def show_empty(camera: Camera, node: Node) -> None:
-    camera.page.goto(node.api_url)
+    camera.page.goto(node.data_url)
     camera.take("empty-sign-in", "Sign in to kvp2p")
-    sign_in(camera.page, node.api_url, node.token)
+    sign_in(camera.page, node.data_url, node.token)
     camera.take("empty-namespaces", "no namespaces")
-    camera.visit("empty-cluster", "cluster", "Requests to the data ports")
+    camera.visit("empty-cluster", "cluster", "Reads and writes of keys")
     node.create_namespace("settings")
     camera.visit("empty-keys", "keys/settings", "has no keys")
 
@@ -104,7 +104,7 @@ def show_usual(camera: Camera, node: Node) -> None:
     camera.take("usual-selection", "dark-mode")
     button(page, "Copy").click()
     camera.take("usual-copy", "New prefix")
-    camera.visit("usual-cluster", "cluster", "Requests to the data ports")
+    camera.visit("usual-cluster", "cluster", "Reads and writes of keys")
     camera.visit("usual-members", "members", "Fingerprint")
     button(page, "Change settings").click()
     camera.take("usual-settings", "Replace after")
@@ -142,7 +142,7 @@ def show_full(camera: Camera, node: Node, state: State, keys: int) -> None:
     camera.take("full-tree-open", "00001/")
     page.route("**/traffic?*", invent_traffic)
     signal_node(state.nodes[-1], SIGNALS["KILL"])
-    camera.visit("full-cluster", "cluster", "Requests to the data ports")
+    camera.visit("full-cluster", "cluster", "Reads and writes of keys")
     camera.visit("full-members", "members", "Fingerprint")
     page.route(f"{node.data_url}/**", lambda route: route.abort())
     camera.visit("full-unreachable", "keys/settings", "cannot reach the data port")
@@ -199,7 +199,7 @@ def take_all(folder: Path, keys: int) -> list[str]:
         state = start_cluster(Path(name), 3, gateways=1)
         try:
             first, camera = state.nodes[0], Camera(browser.new_page(), folder)
-            with closing(Node(first.data_url, first.api_url, state.admin_token)) as node:
+            with closing(Node(first.data_url, state.admin_token)) as node:
                 show_empty(camera, node)
                 show_usual(camera, node)
                 show_full(camera, node, state, keys)

@@ -51,10 +51,10 @@ HOSTILE: Final[dict[str, str | bytes]] = {
 
 
 class Node:
-    """The two ports of a node, used with one token. Each method raises unless it succeeds."""
+    """A node, used with one token. Each method raises unless it succeeds."""
 
-    def __init__(self, data_url: str, api_url: str, token: str, ca_file: str | None = None) -> None:
-        self.data_url, self.api_url, self.token = data_url, api_url, token
+    def __init__(self, data_url: str, token: str, ca_file: str | None = None) -> None:
+        self.data_url, self.token = data_url, token
         headers = {"Authorization": f"Bearer {token}"}
         self.http = httpx.Client(
             base_url=data_url,
@@ -104,7 +104,7 @@ class Node:
         return [one["name"] for one in page["keys"]]
 
     def admin(self, method: str, path: str, document: object = None) -> Any:
-        answer = self.http.request(method, f"{self.api_url}/admin/v1/{path}", json=document)
+        answer = self.http.request(method, f"/admin/v1/{path}", json=document)
         return answer.raise_for_status().json() if answer.status_code != 204 else None
 
     def create_token(self, name: str, *permissions: str, **more: object) -> str:

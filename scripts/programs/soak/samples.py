@@ -91,7 +91,7 @@ class Samples:
                 history_mb = txn.history_totals.kept / 1e6
             self.add(node.name, "values", ROWS, 0, at_s, values)
             self.add(node.name, "history", MEMORY, 0, at_s, history_mb)
-            answer = http_request(node, "api", "/metrics", state.admin_token)
+            answer = http_request(node, "/metrics", state.admin_token)
             for metric, value in METRIC.findall(answer[1].decode()) if answer is not None else ():
                 if metric in GAUGES:
                     self.add(node.name, *GAUGES[metric], pids["node"], at_s, float(value))

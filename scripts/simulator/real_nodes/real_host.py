@@ -153,7 +153,7 @@ class _Process:
             node=host.node,
             key=2 * cluster,
             host=_Links(self.driver, network, host.node),
-            other_ports="",
+            data_url="",
             settings=MeshSettings(ping_interval_ms=timeout_ms // 5, link_timeout_ms=timeout_ms),
             random=Random(host.random.random()),
             token_bytes=host.random.randbytes,

@@ -206,19 +206,18 @@ def test_pods_form_one_cluster_even_if_the_first_loses_its_volume(
     wait_until(lambda: all(pod.passes_probes() for pod in pods))
     trust = ssl.create_default_context(cadata=kubernetes.field_of("ca.pem"))
     headers = {"Authorization": f"Bearer {kubernetes.field_of('token')}"}
-    transport = httpx.HTTPTransport(verify=trust, retries=8)  # the API port opens after the others
-    with httpx.Client(transport=transport, headers=headers, timeout=SECONDS_MAX) as client:
+    with httpx.Client(verify=trust, headers=headers, timeout=SECONDS_MAX) as client:
 
-        def ask(pod: Pod, port: str, path: str, method: str = "GET", **more: Any) -> httpx.Response:
-            return client.request(method, f"https://{pod.address}:{PORTS[port]}{path}", **more)
+        def ask(pod: Pod, path: str, method: str = "GET", **more: Any) -> httpx.Response:
+            return client.request(method, f"https://{pod.address}:{PORTS['data']}{path}", **more)
 
         wait_until(
             lambda: all(
-                ask(pod, "api", "/admin/v1/status").json().get("spare_voters") == 1 for pod in pods
+                ask(pod, "/admin/v1/status").json().get("spare_voters") == 1 for pod in pods
             )
         )
-        wait_until(lambda: ask(third, "data", "/v1/flags", "PUT").is_success)
-        wait_until(lambda: ask(third, "data", "/v1/flags/theme", "PUT", content="dark").is_success)
+        wait_until(lambda: ask(third, "/v1/flags", "PUT").is_success)
+        wait_until(lambda: ask(third, "/v1/flags/theme", "PUT", content="dark").is_success)
 
         first.stop()
         shutil.rmtree(first.volume / "node")
@@ -228,7 +227,7 @@ def test_pods_form_one_cluster_even_if_the_first_loses_its_volume(
         kubernetes.data = secret
         wait_until(first.passes_probes)
         assert first.has_logged("kvp2p-0 has joined the cluster")
-        wait_until(lambda: ask(first, "data", "/v1/flags/theme").text == "dark")
+        wait_until(lambda: ask(first, "/v1/flags/theme").text == "dark")
 
         third.stop()
         shutil.rmtree(kubernetes.service_account)  # a pod with a node does not ask Kubernetes

@@ -198,7 +198,7 @@ def scraping(cluster: Cluster, folder: Path) -> Iterator[httpx.Client]:
     (folder / "kvp2p.token").write_text(token)
     (folder / "kvp2p-ca.pem").write_text(cluster.printed_by("cluster", "ca"))
     targets = {
-        f"10.0.0.{number}:8788": f"127.0.0.1:{node.api_port}"
+        f"10.0.0.{number}:8787": f"127.0.0.1:{node.data_port}"
         for number, node in enumerate(cluster.state.nodes, 1)
     }
     settings = replaced((FOLDER / "prometheus.yml").read_text(), {"15s": "1s", **targets})
@@ -243,7 +243,7 @@ def test_prometheus_fills_the_dashboard_and_alerts_when_the_leader_is_lost(tmp_p
         def have_numbers(texts: list[str]) -> bool:
             for method in ("PUT", "GET"):  # without requests, their durations are NaN
                 path, token = "/v1/flags/theme", cluster.state.admin_token
-                http_request(cluster.node("n2"), "data", path, token, method)
+                http_request(cluster.node("n2"), path, token, method)
             results = (query(prometheus, text) for text in texts)
             return all(found and found[0]["value"][1] != "NaN" for found in results)
 

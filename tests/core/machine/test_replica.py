@@ -79,7 +79,7 @@ def test_row_with_the_greater_incarnation_stays() -> None:
     dialled = len(a.connects)
     a.receive("b", Roster((member("b", 4),)))
     assert len(a.connects) == dialled, "the mesh URL has not changed"
-    a.receive("b", Roster((Member(node_id("b"), 5, "b", "ws://elsewhere", "", ""),)))
+    a.receive("b", Roster((Member(node_id("b"), 5, "b", "ws://elsewhere", ""),)))
     assert a.connects[-1] == Connect(node_id("b"), "ws://elsewhere")
 
 
@@ -113,7 +113,7 @@ def test_member_replaces_an_invented_row_about_itself(incarnation: int) -> None:
     a, b, c = (cluster.add(name) for name in "abc")
     cluster.link("a", "b")
     a.connect_peer("z")
-    a.receive("z", Roster((Member(c.id, incarnation, "nobody", "ws://elsewhere", "", ""),)))
+    a.receive("z", Roster((Member(c.id, incarnation, "nobody", "ws://elsewhere", ""),)))
     cluster.settle()
     cluster.link("b", "c")
     cluster.link("a", "c")
@@ -135,7 +135,7 @@ def test_size_of_the_roster_is_limited_and_equal_names_are_logged(
     monkeypatch.setattr(peer_selection, "MEMBERS_MAX", 2)
     a = Cluster().add("a")
     a.connect_peer("b")
-    namesake = Member(node_id("b"), 1, "a", "", "", "")
+    namesake = Member(node_id("b"), 1, "a", "", "")
     a.receive("b", Roster((namesake, member("c"))))
     assert rows(a) == [("a", 1), ("a", 1)]
     assert ("two_members_with_one_name" in a.notices, "roster_full" in a.notices) == (True, True)
@@ -158,11 +158,11 @@ def test_roster_fits_one_message_whatever_the_names_of_members() -> None:
     a = Cluster().add("a")
     a.connect_peer("b")
     url = "\U0001f41f" * URL_CHARS_MAX
-    for number in range(60):
+    for number in range(90):
         node = NodeId(number.to_bytes(16, "big"))
-        a.receive("b", Roster((Member(node, 1, f"n{number}", url, url, url),)))
+        a.receive("b", Roster((Member(node, 1, f"n{number}", url, url),)))
     assert "roster_full" in a.notices
-    assert 30 < len(rows(a)) < 60
+    assert 45 < len(rows(a)) < 90
     known = a.machine.members.others()[0]
     a.receive("b", Roster((replace(known, incarnation=2, mesh_url="ws://b"),)))
     assert a.machine.members.others()[0].mesh_url == "ws://b", (
@@ -179,8 +179,7 @@ def test_roster_with_many_equal_names_is_logged_once() -> None:
         "b",
         Roster(
             tuple(
-                Member(NodeId(number.to_bytes(16, "big")), 1, "n", "", "", "")
-                for number in range(500)
+                Member(NodeId(number.to_bytes(16, "big")), 1, "n", "", "") for number in range(500)
             )
         ),
     )

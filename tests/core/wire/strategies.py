@@ -247,7 +247,7 @@ digests = st.builds(
     wall_ms=st.integers(0, WALL_MS_MAX),
     clock_ms=st.integers(0, WALL_MS_MAX),
 )
-members = st.builds(Member, nodes, u63, texts, texts, texts, texts)
+members = st.builds(Member, nodes, u63, texts, texts, texts)
 
 
 @st.composite

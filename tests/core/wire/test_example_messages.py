@@ -146,7 +146,7 @@ MESH_MESSAGES: list[Message] = [
     Forward(1, 2, 3, (OPERATIONS[0],), Acknowledge.ALL),
     Forward(1, 2, 3, ()),
     ForwardOutcome(1, Outcome(Ending.ACKED, version=VERSION)),
-    Roster((Member(NODE, 1, "n1", "ws://a:1", "", ""),), True, EPOCH),
+    Roster((Member(NODE, 1, "n1", "ws://a:1", ""),), True, EPOCH),
     ChunkPull(CHUNK, 1, 256),
     ChunkPart(CHUNK, 1, 9, b"part"),
     ChunkMissing(CHUNK),

@@ -80,7 +80,7 @@ def row_at(stamp: int) -> list[Any]:
 
 LATE = at(STAMP_MAX + 1)
 ROW_KEY = [NAMESPACE, b"m"]
-MEMBER = [b"i" * 16, 1, "n1", "ws://a:1", "http://a:2", "http://a:3"]
+MEMBER = [b"i" * 16, 1, "n1", "ws://a:1", "http://a:2"]
 OUTCOME = [0, "", "", None, None, False, True]
 
 INVALID: dict[str, tuple[list[Any], str]] = {

@@ -164,7 +164,7 @@ AT_LIMITS: list[Message] = [
     Ack(TERM_MAX, DISK, LAST, (1 << 63) - 1),
     Roster(()),
     Roster((), removed=True),
-    Roster((Member(NodeId(b"i" * 16), (1 << 63) - 1, "n1", "", "", ""),)),
+    Roster((Member(NodeId(b"i" * 16), (1 << 63) - 1, "n1", "", ""),)),
     PullEnd(LAST, PullResult.SERVED),
     ChunkPull(CHUNK, CHUNK_BYTES - 1, CHUNK_PART_BYTES_MIN),
     ChunkPart(CHUNK, CHUNK_BYTES - CHUNK_PART_BYTES, CHUNK_BYTES, bytes(CHUNK_PART_BYTES)),
@@ -195,7 +195,7 @@ INVALID: dict[str, tuple[Message, str]] = {
     ),
     "pull of 0 bytes": (Pull(at(0), 0), "peers would reject this Pull: bytes_max"),
     "roster that is too long": (
-        Roster((Member(NodeId(bytes(16)), 1, "n", *["u" * 512] * 3),) * 200),
+        Roster((Member(NodeId(bytes(16)), 1, "n", *["u" * 512] * 2),) * 300),
         "an encoded Roster has .* bytes; the limit is 262139",
     ),
 }

@@ -1,4 +1,4 @@
-"""The TLS settings of the client ports."""
+"""The TLS settings of the data port."""
 
 import ssl
 

@@ -1,4 +1,4 @@
-"""Fixtures for the tests of the API port."""
+"""Fixtures for the tests of the api process."""
 
 import pytest
 

@@ -1,18 +1,24 @@
-"""Runs the API port in the process of a test."""
+"""Runs the api server, and a gateway in front of it, in the process of a test."""
 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 
 import httpx
 import trio
 
+from kvp2p.core.limits import API_BACKLOG_MAX
+from kvp2p.net.tls.contexts import client_port_context
 from kvp2p.server.api import server
-from kvp2p.server.config import load_config
-from kvp2p.server.listeners import open_listener
+from kvp2p.server.audit.audit_log import AuditLog
+from kvp2p.server.config import API_SOCKET_FILE, CONFIG_FILE, SOCKET_FILE, NodeConfig, load_config
+from kvp2p.server.gateway.server import Gateway
+from kvp2p.server.http.port_certificate import PortCertificate
+from kvp2p.server.listeners import open_listener, open_unix_listener
 from kvp2p.server.supervisor.data_directory import Created
 from kvp2p.server.tokens.token_limits import SharedRates
+from kvp2p.server.unix_socket.node_client import NodeClient
 from kvp2p.store.reads.replica import Replica
 
 
@@ -20,24 +26,59 @@ from kvp2p.store.reads.replica import Replica
 async def running_api(
     created: Created, replica: Replica, token: str
 ) -> AsyncIterator[httpx.AsyncClient]:
-    """Run the API port of a node, and yield a client that uses `token`."""
-    config = load_config(created.directory / "kvp2p.toml")
-    listener = open_listener(config.host, config.api_port, backlog=64)
+    """Run the data port of a node, and yield a client that uses `token`."""
+    config, rates = load_config(created.directory / CONFIG_FILE), SharedRates()
+    node_socket = str(config.directory / SOCKET_FILE)
+    api_socket = str(config.directory / API_SOCKET_FILE)
+    listener = open_unix_listener(api_socket, backlog=API_BACKLOG_MAX, mode=0o600)
     ready, stop = trio.Event(), trio.Event()
     async with trio.open_nursery() as nursery:
-        socket = str(created.directory / "node.sock")
         nursery.start_soon(
-            server.serve, config, replica, socket, listener, ready.set, stop, SharedRates()
+            server.serve, config, replica, node_socket, listener, ready.set, stop, rates
         )
         await ready.wait()
         try:
-            # The deadline of the test ends a request that takes too long.
-            async with httpx.AsyncClient(
-                base_url=config.api_url,
-                headers={"Authorization": f"Bearer {token}"},
-                trust_env=False,
-                timeout=None,  # noqa: S113  see above
-            ) as client:
+            async with (
+                _running_gateway(config, replica, rates),
+                httpx.AsyncClient(
+                    base_url=config.data_url,
+                    headers={"Authorization": f"Bearer {token}"},
+                    trust_env=False,
+                    timeout=None,  # noqa: S113  the deadline of the test ends a slow request
+                ) as client,
+            ):
                 yield client
         finally:
             stop.set()
+
+
+@asynccontextmanager
+async def _running_gateway(
+    config: NodeConfig, replica: Replica, rates: SharedRates
+) -> AsyncIterator[None]:
+    node = NodeClient(str(config.directory / SOCKET_FILE), "gateway")
+    certificate = PortCertificate(client_port_context(), config.http, replica)
+    certificate.refresh()
+    with (
+        closing(AuditLog(config.audit, config.directory, replica.node_name)) as audit,
+        open_listener(config.host, config.data_port, backlog=64) as listener,
+    ):
+        async with trio.open_nursery() as nursery:
+            await nursery.start(node.run)
+            if (config.directory / SOCKET_FILE).exists():
+                await node.wait_connected()
+            gateway = Gateway(
+                nursery,
+                config,
+                [listener],
+                {},
+                replica,
+                node,
+                certificate,
+                audit,
+                rates,
+                api_socket=str(config.directory / API_SOCKET_FILE),
+            )
+            gateway.start()
+            yield
+            nursery.cancel_scope.cancel()

@@ -1,4 +1,4 @@
-"""Replacing the certificate authority through the API port."""
+"""Replacing the certificate authority through the admin API."""
 
 import time
 from dataclasses import replace
@@ -11,7 +11,7 @@ from kvp2p.core.data.voters import VoterId
 from kvp2p.core.ids import SYSTEM_NAMESPACE, NodeId
 from kvp2p.net.tls.authority import create_authority
 from tests.core.harness import value_row
-from tests.server.api.test_api_port import serving_api
+from tests.server.api.test_admin_routes import serving_api
 
 REMOVED = NodeId(b"r" * 16)
 

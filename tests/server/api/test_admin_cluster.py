@@ -14,14 +14,14 @@ from kvp2p.core.transaction.apply import apply_batch
 from kvp2p.core.transaction.batches import NodeStateBatch
 from kvp2p.server.api.admin.cluster import parse_settings
 from kvp2p.server.unix_socket.messages import LocalForceLeader, LocalMoveLeader, LocalRejoin
-from tests.server.api.test_api_port import Served, serving_api
+from tests.server.api.test_admin_routes import Served, serving_api
 
 N2, N3, STRANGER = (NodeId(name * 16) for name in (b"2", b"3", b"s"))
 
 
 def add_members(served: Served, leader: NodeId) -> None:
     members = tuple(
-        Member(node, 1, name, f"ws://{name}", "", "")
+        Member(node, 1, name, f"ws://{name}", "")
         for node, name in ((served.identity.node, "n1"), (N2, "n2"), (N3, "n3"))
     )
     served.node.apply((Put(SYSTEM_NAMESPACE, LEADER_KEY, encode_leader(leader, 1)),))

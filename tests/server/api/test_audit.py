@@ -1,4 +1,4 @@
-"""What the API port writes to the audit log, and how it refuses limited tokens."""
+"""What the api process writes to the audit log, and how it refuses limited tokens."""
 
 import json
 from pathlib import Path

@@ -16,12 +16,10 @@ from kvp2p.core.data.operations import CreateNamespace, Put
 from kvp2p.core.ids import NamespaceId, NodeId
 from kvp2p.core.transaction.apply import apply_batch
 from kvp2p.core.transaction.batches import NodeStateBatch
-from kvp2p.server.api.console_files import data_port_for
 from kvp2p.server.api.metrics import INTERVALS_MAX, Intervals
-from kvp2p.server.config import NodeConfig
 from kvp2p.server.gateway.counters import Counters
 from scripts.programs.cluster.ports import choose_ports
-from tests.server.api.test_api_port import NAMESPACE, Served, serving_api
+from tests.server.api.test_admin_routes import NAMESPACE, Served, serving_api
 
 OTHER = NodeId(b"\x22" * 16)
 NO_TOKEN = {"Authorization": ""}
@@ -35,45 +33,18 @@ async def test_files_need_no_token_and_may_load_nothing_from_elsewhere(
         get = partial(served.client.get, headers=NO_TOKEN, follow_redirects=True)
         page = await get("/")
         assert (page.url.path, page.status_code) == ("/console/", 200)
-        assert '<meta name="data-port" content="8787">' in page.text
         policy = page.headers["content-security-policy"]
         assert policy.startswith("default-src 'none'; script-src 'self'; style-src 'self';")
-        assert "connect-src 'self' 127.0.0.1:8787;" in policy
+        assert "connect-src 'self';" in policy
         for name in re.findall(r'(?:href|src)="(.*?)"', page.text):
             assert (await get(f"/console/{name}")).status_code == 200
         for name in ("kvp2p/docs/console.md", "%2e%2e/app.py", "keys", "/etc/passwd"):
             assert (await get(f"/console/{name}")).status_code == 404
-        for host in ("[::1]:8788", "a; script-src *"):
-            answer = await get("/console/", headers={"Host": host})
-            assert "connect-src 'self' *:8787;" in answer.headers["content-security-policy"]
         module = await get("/kvp2p.js")
         assert module.headers["access-control-allow-origin"] == "*"
         assert module.headers["content-type"].startswith("text/javascript")
         again = await get("/kvp2p.js", headers={"If-None-Match": module.headers["etag"]})
         assert (again.status_code, again.content) == (304, b"")
-
-
-@pytest.mark.parametrize(
-    ("host", "advertised_api_port", "data_port"),
-    [
-        ("kv.example:9788", 9788, 9787),
-        ("localhost:9788", 9788, 9787),
-        ("kv.example", 443, 9787),
-        ("kv.example:8788", None, 9787),
-        ("kv.example:8788", 9788, 8787),
-        ("10.0.0.1:8788", None, 8787),
-    ],
-)
-def test_browser_behind_nat_gets_the_advertised_data_port(
-    host: str, advertised_api_port: int | None, data_port: int
-) -> None:
-    config = NodeConfig(
-        directory=Path("/n1"),
-        advertise="kv.example",
-        advertise_data_port=9787,
-        advertise_api_port=advertised_api_port,
-    )
-    assert data_port_for(host, config) == (host.partition(":")[0], data_port)
 
 
 @pytest.mark.slow
@@ -119,7 +90,7 @@ async def other_member(
             requests.append(request)
 
     url = f"http://127.0.0.1:{port}"
-    member = Member(OTHER, 1, "n2", "wss://127.0.0.1:1", url, url)
+    member = Member(OTHER, 1, "n2", "wss://127.0.0.1:1", url)
     with served.node.store.write() as txn:
         apply_batch(txn, NodeStateBatch(members=(member,)))
     async with trio.open_nursery() as nursery:
@@ -131,7 +102,7 @@ async def other_member(
 @pytest.mark.slow
 async def test_order_is_sent_once_and_only_to_the_named_member(short_tmp_path: Path) -> None:
     (other_port,) = choose_ports(1)
-    health = {"node_id": "33" * 16, "name": "n2", "cluster_id": "", "api_url": ""}
+    health = {"node_id": "33" * 16, "name": "n2", "cluster_id": ""}
 
     async def error_of(path: str, node: str = OTHER.hex()) -> tuple[str, str]:
         error = (await served.client.post(f"/admin/v1/nodes/{node}/{path}")).json()["error"]

@@ -1,4 +1,4 @@
-"""Error responses of the API port after a bug in its own code."""
+"""Error responses of the api process after a bug in its own code."""
 
 from pathlib import Path
 from typing import Any

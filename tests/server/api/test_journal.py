@@ -28,7 +28,7 @@ from kvp2p.core.ids import (
     make_version,
 )
 from kvp2p.server.unix_socket.messages import LocalOutcome, SubmitWrite
-from tests.server.api.test_api_port import NAMESPACE, Served, serving_api
+from tests.server.api.test_admin_routes import NAMESPACE, Served, serving_api
 
 PATH = "/admin/v1/leader/journal"
 OTHER = NamespaceId(b"\x08" * 16)

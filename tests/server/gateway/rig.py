@@ -76,7 +76,7 @@ ADMIN, READER, WRITER, RESTRICTED = (
     "writer-token",
     "restricted-token",
 )
-DATA_URL, API_URL = "http://127.0.0.1:8787", "http://127.0.0.1:8788"
+DATA_URL = "http://127.0.0.1:8787"
 MAP_BYTES = 1 << 30
 
 
@@ -491,6 +491,7 @@ async def rig(
                 log,
                 rates or SharedRates(),
                 clock,
+                str(directory / "api.sock"),
             )
             await nursery.start(port.run)
             gateway.start()

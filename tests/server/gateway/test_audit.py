@@ -103,7 +103,7 @@ async def test_only_writes_are_logged_if_the_settings_say_so(short_tmp_path: Pat
             for _ in range(3):
                 await wire.ask(request("PUT", "/v1/words/k", b"v"))
                 await wire.ask(request("GET", "/v1/words/k"))
-        assert r.gateway.token_checker.permitted, "the hot path still serves reads"
+        assert r.gateway.token_checker.permitted, "permissions are still cached"
         lines = await logged(r, short_tmp_path / "audit.log", 3)
         assert {line["operation"] for line in lines} == {"key.put"}
 

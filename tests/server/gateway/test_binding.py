@@ -684,9 +684,7 @@ async def follower(directory: Path, leader_url: str) -> AsyncIterator[Rig]:
         patch.setattr("kvp2p.server.gateway.workers_binding.freshness.ASK_SECONDS_MAX", 15)
         async with rig(directory) as r:
             with r.writer.store.write() as txn:
-                txn.set_members(
-                    (Member(LEADER, 1, "leader", "ws://127.0.0.1:1", leader_url, leader_url),)
-                )
+                txn.set_members((Member(LEADER, 1, "leader", "ws://127.0.0.1:1", leader_url),))
             r.writer.write(Put(SYSTEM_NAMESPACE, LEADER_KEY, encode_leader(LEADER, 1)))
             behind_since_ms = time.monotonic_ns() // 1_000_000 - 100_000
             await r.node.push_readiness(ReadinessReport(True, "", behind_since_ms=1))

@@ -25,15 +25,12 @@ ALLOW = "access-control-allow-origin"
     ("origin", "is_allowed"),
     [
         (APP, True),
-        ("http://localhost:8788", True),  # the console, under the host name of the request
-        ("http://127.0.0.1:8788", True),  # the console, at its advertised URL
-        ("http://localhost:8789", False),
-        ("http://evil.example:8788", False),
+        ("http://localhost:3000", False),
         ("https://app.example.evil.example", False),
         ("null", False),
     ],
 )
-async def test_only_named_origins_and_the_console_may_read_responses(
+async def test_only_named_origins_may_read_responses(
     short_tmp_path: Path, origin: str, is_allowed: bool
 ) -> None:
     headers, allowed = {"Origin": origin}, origin if is_allowed else None
@@ -44,8 +41,7 @@ async def test_only_named_origins_and_the_console_may_read_responses(
             204 if is_allowed else 403,
             allowed,
         )
-        # The third request of a connection would take the hot path.
-        for token in (READER, READER, READER, None):
+        for token in (READER, None):
             reply = await wire.ask(request("GET", "/v1/words/k", token=token, headers=headers))
             assert (reply.headers.get(ALLOW), reply.headers["vary"]) == (allowed, "Origin")
         async with watching(r, headers=headers) as stream:

@@ -17,7 +17,7 @@ async def test_gateway_answers_the_same_before_and_after_the_encryption(
         master = make_master(short_tmp_path)
         for _ in range(2):
             encrypt_all(r.writer.store, master)
-            for _ in range(2):  # the second request repeats the first one, and takes the hot path
+            for _ in range(2):  # the second request uses the cached permission
                 after = [await wire.ask(request("GET", target)) for target in targets]
                 assert [(one.status, one.body) for one in after] == [
                     (one.status, one.body) for one in before

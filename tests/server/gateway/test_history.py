@@ -81,7 +81,7 @@ async def test_history_shows_the_authors_to_tokens_that_may_write(
 async def test_only_a_few_requests_wait_for_a_search_of_the_audit_log(short_tmp_path: Path) -> None:
     async with rig(short_tmp_path, audit=AuditSettings(keys="writes")) as r:
         r.writer.put(b"k", b"1")
-        search = r.gateway.context.router.reads.history._one_search
+        search = r.gateway._history._one_search
         async with search:
             for _ in range(AUDIT_SEARCHES_MAX):
                 async with await r.connect() as wire:

@@ -12,7 +12,7 @@ from kvp2p.core.data.operations import Outcome, refused
 from kvp2p.core.limits import CHUNK_BYTES, HTTP_LARGE_WRITE_BYTES_MAX, VALUE_BYTES_MAX
 from kvp2p.server.config import HttpSettings
 from kvp2p.server.http import uploads
-from kvp2p.server.http.uploads import LargeWriteQueue, active_bytes_max
+from kvp2p.server.http.uploads import LargeWriteQueue, Upload, active_bytes_max
 from kvp2p.server.unix_socket.messages import LocalOutcome, SubmitWrite
 from tests.server.gateway.rig import ADMIN, WRITER, Reply, Rig, Wire, request, rig
 from tests.server.gateway.test_uploads import MIB, no_upload_is_left, submitted, upload_of
@@ -312,7 +312,8 @@ async def test_large_write_starts_when_one_with_the_same_deadline_expires(
             (
                 (one, upload)
                 for one in r.gateway._connections
-                if one.pipeline._uploading and (upload := one.pipeline._uploading.upload)
+                if one.pipeline._uploading
+                and isinstance(upload := one.pipeline._uploading.upload, Upload)
             ),
             key=lambda pair: pair[1].value_bytes,
         )
@@ -476,12 +477,7 @@ async def test_drain_rejects_values_that_wait_for_others(
         await until(lambda: len(r.node.staged) == 4 + 4 + 3)
         fourth_message = request("PUT", "/v1/words/fourth", os.urandom(MIB))
         await fourth.send(fourth_message[:100])  # a part of the head
-        await until(
-            lambda: (
-                len([one for one in r.gateway._connections if one._parser.phase.name == "HEAD"])
-                == 1
-            )
-        )
+        await until(lambda: len([one for one in r.gateway._connections if one._parser.rest]) == 1)
         (write,) = r.node.submitted
         async with trio.open_nursery() as nursery:
             nursery.start_soon(r.gateway.drain)

@@ -3,25 +3,30 @@
 import json
 import socket
 import tracemalloc
+from functools import partial
 from pathlib import Path
-from time import monotonic
+from typing import cast
 
 import pytest
 import trio
 import trio.testing
 
 from kvp2p.core.data.operations import Outcome, Put
+from kvp2p.core.errors import RequestError
 from kvp2p.core.limits import HTTP_RESPONSE_BUFFER_BYTES_MAX
 from kvp2p.server.config import HttpSettings
-from kvp2p.server.gateway import router, server
+from kvp2p.server.gateway import server, submitter
 from kvp2p.server.gateway.connection.pipeline import Pipeline
+from kvp2p.server.gateway.current_view import CurrentView
+from kvp2p.server.gateway.request.body import BodyRules
 from kvp2p.server.gateway.request.exchange import Exchange
-from kvp2p.server.gateway.request.parser import Phase, RequestParser
-from kvp2p.server.gateway.request.port_rules import NamespacePortRules
+from kvp2p.server.gateway.request.parser import RequestParser
+from kvp2p.server.gateway.request.routes import resolve_without_token
 from kvp2p.server.gateway.response.responses import error_response
 from kvp2p.server.http.error_statuses import ERROR_STATUSES
 from kvp2p.server.http.uploads import BodyMemory
 from kvp2p.server.unix_socket import node_client
+from kvp2p.store.reads.replica import Replica
 from tests.server.gateway.rig import NAMESPACE, Rig, Wire, hex_version, request, rig
 from tests.waiting import until
 
@@ -46,7 +51,7 @@ async def test_client_with_many_requests_does_not_block_other_clients(
                 nursery.start_soon(greedy.send, request("GET", "/v1/words?limit=1000") * lists)
                 await until(lambda: r.gateway.context.counters.bytes_sent > 0)
                 assert (await wire.ask(request("GET", "/v1/words/k"))).body == b"v"
-                has_waited = any(one.pipeline._pending for one in r.gateway._connections)
+                has_waited = any(one.pipeline.pending for one in r.gateway._connections)
                 for _ in range(lists):
                     assert (await greedy.reply()).status == 200
             if has_waited:
@@ -331,7 +336,7 @@ async def test_dropped_and_unfinished_bodies_release_their_memory(
         await until(lambda: r.gateway.context.body_memory.held_bytes == 0)
         # The first write never ends. So the two requests behind it wait until the client leaves.
         r.node.answer = lambda _: None
-        monkeypatch.setattr(router, "WRITE_DEADLINE_MS", 200)
+        monkeypatch.setattr(submitter, "WRITE_DEADLINE_MS", 200)
         monkeypatch.setattr(node_client, "ANSWER_GRACE_MS", 200)
         async with await r.connect() as pipelined:
             reading = request("GET", "/v1/words/k")
@@ -348,9 +353,6 @@ class CollectedRequests:
     def __init__(self) -> None:
         self.exchanges: list[Exchange] = []
 
-    def answer_plain_get(self, *_: object) -> bool:
-        return False
-
     def add(self, exchange: Exchange) -> None:
         self.exchanges.append(exchange)
 
@@ -359,6 +361,9 @@ class CollectedRequests:
 
     end_large = add_large
 
+    def reject(self, exchange: Exchange, error: RequestError) -> None:
+        raise error
+
     def send_continue(self) -> None:
         return
 
@@ -366,7 +371,11 @@ class CollectedRequests:
 @pytest.mark.parametrize("chunk_bytes", [1, 2, 7])
 def test_body_in_tiny_chunks_takes_little_more_memory_than_is_counted(chunk_bytes: int) -> None:
     queue, memory = CollectedRequests(), BodyMemory()
-    parser = RequestParser(queue, NamespacePortRules(b"words", ""), memory, monotonic)
+    parser = RequestParser(
+        queue,
+        partial(resolve_without_token, b"words", ""),
+        BodyRules(cast("CurrentView", None), memory),
+    )
     some_chunks = (b"%x\r\n" % chunk_bytes + b"x" * chunk_bytes + b"\r\n") * 100
     tracemalloc.start()
     try:
@@ -425,7 +434,7 @@ async def test_bug_ends_only_its_own_connection(
         def fail(*_: object) -> bytes:
             raise ZeroDivisionError("a bug")
 
-        monkeypatch.setattr(r.gateway.context.get_handler, "keys", fail)
+        monkeypatch.setattr(Replica, "list", fail)
         await wire.send(request("GET", "/v1/words"))
         assert await wire.is_closed()
         assert (await r.ask("GET", "/healthz")).status == 200
@@ -442,9 +451,9 @@ async def test_bug_during_a_timeout_ends_only_its_own_connection(
             raise ZeroDivisionError("a bug")
 
         await wire.send(b"GET /v1")
-        await until(lambda: any(one._parser.phase is Phase.HEAD for one in r.gateway._connections))
+        await until(lambda: any(one._parser.rest for one in r.gateway._connections))
         with monkeypatch.context() as patch:
-            patch.setattr(Pipeline, "_advance", fail)
+            patch.setattr(Pipeline, "advance", fail)
             assert await wire.is_closed()
         assert (await r.ask("GET", "/healthz")).status == 200
     assert "a bug" in capsys.readouterr().out

@@ -18,10 +18,10 @@ from kvp2p.core.data.operations import (
 )
 from kvp2p.core.ids import VERSION_ZERO, NamespaceId
 from kvp2p.core.transaction.store_port import PendingRow
+from kvp2p.server.config import HttpSettings
 from kvp2p.server.unix_socket.messages import SubmitWrite
 from tests.server.gateway.rig import (
     ACCOUNT,
-    API_URL,
     NAMESPACE,
     READER,
     Rig,
@@ -198,8 +198,8 @@ async def test_read_asks_again_while_one_of_its_rows_is_pending(
 
 
 async def test_browser_may_send_the_header(short_tmp_path: Path) -> None:
-    async with rig(short_tmp_path) as r:
-        reply = await r.ask("OPTIONS", "/v1/words/k", headers={"Origin": API_URL})
+    async with rig(short_tmp_path, HttpSettings(cors_origins=("https://app.example",))) as r:
+        reply = await r.ask("OPTIONS", "/v1/words/k", headers={"Origin": "https://app.example"})
         assert "KV-Consistency" in reply.headers["access-control-allow-headers"]
 
 

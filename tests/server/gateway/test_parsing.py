@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from kvp2p.core.limits import HTTP_HEADER_BYTES_MAX, HTTP_HEADERS_MAX, HTTP_URL_BYTES_MAX
-from tests.server.gateway.rig import ADMIN, API_URL, Rig, Wire, request, rig
+from tests.server.gateway.rig import ADMIN, Rig, Wire, request, rig
 
 AUTH = b"Host: kv\r\nAuthorization: Bearer " + ADMIN.encode() + b"\r\n"
 PUT_HEAD = b"PUT /v1/words/k HTTP/1.1\r\n" + AUTH
@@ -79,8 +79,8 @@ SMUGGLED = request("DELETE", "/v1/words/victim")
         (PUT_HEAD + b"Content-Length: -5\r\n\r\nhello", 400, "malformed_request"),
         (PUT_HEAD + b"Content-Length: 99999999999999999999999\r\n\r\n", 400, "malformed_request"),
         (PUT_HEAD + b"Transfer-Encoding: gzip, chunked\r\n\r\n0\r\n\r\n", 501, "not_implemented"),
-        (PUT_HEAD + b"Transfer-Encoding: gzip\r\n\r\n", 501, "not_implemented"),
-        (PUT_HEAD + b"Transfer-Encoding: xchunked\r\n\r\n0\r\n\r\n", 501, "not_implemented"),
+        (PUT_HEAD + b"Transfer-Encoding: gzip\r\n\r\n", 400, "malformed_request"),
+        (PUT_HEAD + b"Transfer-Encoding: xchunked\r\n\r\n0\r\n\r\n", 400, "malformed_request"),
         (PUT_HEAD + b"Transfer-Encoding: chunked, gzip\r\n\r\n", 400, "malformed_request"),
         (
             PUT_HEAD + b"Transfer-Encoding: chunked\r\nTransfer-Encoding: chunked\r\n\r\n",
@@ -117,7 +117,7 @@ SMUGGLED = request("DELETE", "/v1/words/victim")
         (b"GET /v1/words/k HTTP/1.2\r\n" + AUTH + b"\r\n", 400, "malformed_request"),
         (b"FROB /v1/words/k HTTP/1.1\r\n" + AUTH + b"\r\n", 400, "malformed_request"),
         (b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03", 400, "malformed_request"),
-        (b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", 400, "malformed_request"),
+        (b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", 505, "version_not_supported"),
         (PUT_HEAD + b"Expect: a-cookie\r\nContent-Length: 1\r\n\r\nx", 417, "expectation_failed"),
         (
             b"CONNECT kv:80 HTTP/1.1\r\n" + AUTH + b"Content-Length: 1\r\n\r\nx",
@@ -347,8 +347,7 @@ async def test_body_without_a_token_is_dropped(short_tmp_path: Path) -> None:
         await wire.send(request("PUT", "/v1/words/k", b"x" * 100_000, token="nobody")[:-1])
         assert await serves_others(r)
         connections = list(r.gateway._connections)
-        bodies = [one._parser._body for one in connections]
-        assert [body._content for body in bodies if body.received_bytes] == [None]
+        assert [body._content for one in connections if (body := one._parser.body)] == [None]
         await wire.send(b"x")
         assert (await wire.reply()).status == 401
 
@@ -365,11 +364,10 @@ async def test_body_without_a_token_is_dropped(short_tmp_path: Path) -> None:
         ("PUT", "/healthz", 405, "method_not_allowed", "GET, HEAD"),
         ("POST", "/readyz", 405, "method_not_allowed", "GET, HEAD"),
         ("OPTIONS", "*", 404, "route_not_found", None),
-        ("GET", "/", 404, "route_not_found", None),
         ("GET", "/v2/words/k", 404, "route_not_found", None),
         ("GET", "//v1/words/k", 404, "route_not_found", None),
         ("GET", "/V1/words/k", 404, "route_not_found", None),
-        ("GET", "/client/v4/accounts", 404, "route_not_found", None),
+        ("GET", "/client/v3/accounts", 404, "route_not_found", None),
         ("GET", "/v1/", 400, "bad_namespace", None),
         ("GET", "/v1//k", 400, "bad_namespace", None),
         ("PUT", "/v1/words/", 400, "bad_key", None),
@@ -384,5 +382,5 @@ async def test_unknown_route_is_404_and_unknown_method_is_405(
         reply = await wire.ask(request(method, target))
         assert (reply.status, reply.code, reply.headers.get("allow")) == (status, code, allow)
         if code == "route_not_found":
-            assert f"on the API port, {API_URL}" in reply.error["message"]
+            assert "this port serves /v1" in reply.error["message"]
         assert (await wire.ask(request("GET", "/healthz"))).status == 200

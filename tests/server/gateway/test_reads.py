@@ -9,6 +9,7 @@ from kvp2p.core.data.system_rows import Permission, namespace_key
 from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, NamespaceId
 from tests.server.gateway.rig import (
     ADMIN,
+    DATA_URL,
     NAMESPACE,
     OTHER_NAMESPACE,
     READER,
@@ -26,7 +27,7 @@ async def test_value_has_its_version_by_title_and_by_id(short_tmp_path: Path) ->
     async with rig(short_tmp_path) as r, await r.connect() as wire:
         version = r.writer.put(b"k", b"\x00\xffvalue")
         for namespace in (TITLE, NAMESPACE.hex(), NAMESPACE.hex().upper()):
-            for _ in range(2):  # first the normal path, then the hot path
+            for _ in range(2):  # the second request uses the cached permission
                 reply = await wire.ask(request("GET", f"/v1/{namespace}/k"))
                 assert (reply.status, reply.reason, reply.body) == (200, "OK", b"\x00\xffvalue")
                 assert reply.headers["etag"] == f'"{version}"'
@@ -35,17 +36,6 @@ async def test_value_has_its_version_by_title_and_by_id(short_tmp_path: Path) ->
                 assert reply.headers["content-type"] == "application/octet-stream"
                 assert reply.headers["date"].endswith("GMT")
                 assert "kv-metadata" not in reply.headers
-
-
-async def test_hot_path_and_normal_path_return_the_same_bytes(short_tmp_path: Path) -> None:
-    async with rig(short_tmp_path) as r, await r.connect() as wire:
-        r.writer.put(b"k", b"v" * 200)
-        first = await wire.ask(request("GET", "/v1/words/k"))
-        assert r.gateway.context.counters.values_read == 0
-        second = await wire.ask(request("GET", "/v1/words/k"))
-        assert r.gateway.context.counters.values_read == 1
-        assert {**first.headers, "date": ""} == {**second.headers, "date": ""}
-        assert (first.status, first.body) == (second.status, second.body)
 
 
 async def test_list_does_not_return_a_value_of_a_namespace_with_a_shorter_name(
@@ -337,13 +327,10 @@ async def test_healthz_and_readyz_need_no_token(short_tmp_path: Path) -> None:
         reply = await r.ask("GET", "/healthz", token=None)
         assert reply.status == 200
         assert set(reply.json) == {
-            *("name", "node_id", "cluster_id", "version", "data_url", "api_url")
+            *("name", "node_id", "cluster_id", "version", "data_url")
         }
         assert (reply.json["name"], reply.json["cluster_id"]) == ("n1", (b"c" * 16).hex())
-        assert (reply.json["data_url"], reply.json["api_url"]) == (
-            "http://127.0.0.1:8787",
-            "http://127.0.0.1:8788",
-        )
+        assert reply.json["data_url"] == DATA_URL
         assert (await r.ask("GET", "/readyz", token=None)).status == 200
 
 

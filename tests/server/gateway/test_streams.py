@@ -101,7 +101,6 @@ async def test_pipelined_requests_with_large_values_are_answered_in_order(
         r.writer.put_large(b"o", other)
         r.writer.put(b"s", b"small")
         small, o = request("GET", "/v1/words/s"), request("GET", "/v1/words/o")
-        # After this request, the next one for the same key takes the hot path.
         assert (await wire.ask(small)).body == b"small"
         await wire.send((GET + small + o + request("PUT", "/v1/words/s", b"new") + small) * 5)
         for number in range(5):
@@ -438,7 +437,7 @@ async def test_stream_is_closed_when_its_client_left_during_the_wait(short_tmp_p
             )
             await until(lambda: len(r.node.awaited) == 1)
             (connection,) = r.gateway._connections
-            (exchange,) = connection.pipeline._pending
+            (exchange,) = connection.pipeline.pending
             leaving.reset_at_close()
         await until(lambda: not r.gateway._connections)
         r.node.gate.set()

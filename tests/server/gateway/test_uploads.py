@@ -56,8 +56,8 @@ def upload_of(r: Rig, key: bytes) -> Upload:
         one.upload
         for connection in r.gateway._connections
         if (one := connection.pipeline._uploading) is not None
-        and one.upload is not None
-        and one.target.key == key
+        and isinstance(one.upload, Upload)
+        and one.key == key
     ]
     return upload
 
@@ -354,8 +354,8 @@ async def test_client_that_leaves_during_a_second_value_gets_the_first_response(
         await wire.send(request("PUT", "/v1/words/l", bytes(MIB))[:100_000])
         await wire.stream.send_eof()
         (connection,) = r.gateway._connections
-        await until(lambda: len(connection.pipeline._pending) == 2)
-        await until(lambda: len(connection.pipeline._pending) == 1)
+        await until(lambda: len(connection.pipeline.pending) == 2)
+        await until(lambda: len(connection.pipeline.pending) == 1)
         r.node.gate.set()
         assert (await wire.reply()).status == 200
         assert await wire.is_closed()

@@ -415,8 +415,8 @@ async def test_second_write_in_another_packet_does_not_wait_for_the_first(
 async def test_outcomes_in_another_order_are_sorted(short_tmp_path: Path) -> None:
     async with rig(short_tmp_path) as r, await r.connect() as wire:
         r.node.answer = lambda _: None
-        # Puts with metadata are not merged into one write.
-        headers = {"KV-Metadata": "1"}
+        # Puts with a condition are not merged into one write.
+        headers = {"If-None-Match": "*"}
         puts = [request("PUT", f"/v1/words/k{n}", b"", headers=headers) for n in range(3)]
         await wire.send(b"".join(puts))
         await until(lambda: len(r.node.submitted) == 3)
@@ -434,7 +434,6 @@ async def test_outcomes_in_another_order_are_sorted(short_tmp_path: Path) -> Non
 
 async def test_pipelined_read_sees_the_write_before_it(short_tmp_path: Path) -> None:
     async with rig(short_tmp_path) as r, await r.connect() as wire:
-        # After this request, the next one for the same key takes the hot path.
         await wire.ask(request("GET", "/v1/words/k"))
         for n in range(20):
             value = b"%d" % n
@@ -689,7 +688,7 @@ async def test_deleted_namespace_is_missing_at_once(short_tmp_path: Path) -> Non
         assert await warm(r, wire, ADMIN) == 404
 
 
-async def test_expired_token_is_rejected_within_a_second(short_tmp_path: Path) -> None:
+async def test_expired_token_is_rejected_at_once(short_tmp_path: Path) -> None:
     async with rig(short_tmp_path) as r, await r.connect() as wire:
         now = [1_000.0]
         r.gateway.token_checker._wall_s = lambda: now[0]
@@ -697,7 +696,6 @@ async def test_expired_token_is_rejected_within_a_second(short_tmp_path: Path) -
         r.writer.add_token("short-lived", Permission.READ, expires_at=2_000)
         assert [await warm(r, wire, "short-lived") for _ in range(2)] == [200, 200]
         now[0] = 2_000.0
-        r.gateway.token_checker.forget_expired()
         reply = await wire.ask(request("GET", "/v1/words/k", token="short-lived"))
         assert (reply.status, reply.error["message"]) == (401, "the token has expired")
 
@@ -711,10 +709,7 @@ async def test_expired_token_does_not_clear_the_cache_of_other_tokens(
         r.writer.add_token("expired", Permission.READ, expires_at=2_000)
         assert await warm(r, wire, READER) == 200
         assert [await warm(r, wire, "expired") for _ in range(2)] == [401, 401]
-        access.forget_expired()
-        assert {authorization for authorization, _, _ in access.permitted} == {
-            f"Bearer {READER}".encode()
-        }
+        assert len(access.permitted) == 1
         assert list(access._tokens) == [f"Bearer {READER}".encode()]
 
 

@@ -121,7 +121,7 @@ def make_store(
 
 def member_of(node: NodeId) -> Member:
     url = f"ws://{node[:1].decode()}/mesh"
-    return Member(node, 1, node[:1].decode(), url, "http://127.0.0.1:1", "http://127.0.0.1:2")
+    return Member(node, 1, node[:1].decode(), url, "http://127.0.0.1:1")
 
 
 def a_put(key: bytes, value: bytes = b"value") -> tuple[Operation, ...]:

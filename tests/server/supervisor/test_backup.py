@@ -54,8 +54,8 @@ def node(tmp_path: Path) -> Created:
         txn.set_clock_offset_ms(-1_234)
         txn.set_members(
             (
-                Member(created.node_id, 1, "n1", "", "", ""),
-                Member(NodeId(b"2" * 16), 1, "n2", "", "", ""),
+                Member(created.node_id, 1, "n1", "", ""),
+                Member(NodeId(b"2" * 16), 1, "n2", "", ""),
             )
         )
     return created

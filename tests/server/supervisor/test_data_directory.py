@@ -49,7 +49,7 @@ def test_first_node_is_the_leader_of_its_cluster(tmp_path: Path) -> None:
     assert summary.state.tail.entries == ()
     assert system_rows.account_key(created.account_id) in values
     config = load_config(created.directory / "kvp2p.toml")
-    assert (config.data_port, config.api_port, config.join) == (20_001, 8788, ())
+    assert (config.data_port, config.mesh_port, config.join) == (20_001, 8789, ())
     assert config.mesh.dial_from == "127.0.0.5"
 
 

@@ -25,7 +25,7 @@ def serve(directory: Path) -> tuple[int, str]:
 
 
 def make_node(directory: Path, ports: list[int]) -> Path:
-    settings = {"data_port": ports[0], "api_port": ports[1], "mesh_port": ports[2]}
+    settings = {"data_port": ports[0], "mesh_port": ports[1]}
     return create_cluster(directory, "n1", settings).directory
 
 
@@ -41,7 +41,7 @@ def test_directory_without_a_node_is_refused_with_a_hint_to_init(tmp_path: Path)
 
 @pytest.mark.slow
 def test_directory_in_use_is_refused_before_any_process_starts(tmp_path: Path) -> None:
-    directory = make_node(tmp_path / "d", choose_ports(3))
+    directory = make_node(tmp_path / "d", choose_ports(2))
     lock = lock_directory(directory / "lock")
     status, output = serve(directory)
     os.close(lock)

@@ -53,9 +53,7 @@ def end_holder(holder: subprocess.Popen[bytes]) -> None:
 
 
 def config_on(directory: Path, ports: list[int], host: str = "127.0.0.1") -> NodeConfig:
-    return NodeConfig(
-        directory=directory, host=host, data_port=ports[0], api_port=ports[1], mesh_port=ports[2]
-    )
+    return NodeConfig(directory=directory, host=host, data_port=ports[0], mesh_port=ports[1])
 
 
 def test_locked_directory_is_refused_with_the_process_id_of_its_node(tmp_path: Path) -> None:
@@ -79,9 +77,9 @@ def test_lock_waits_for_the_children_of_an_ended_supervisor(tmp_path: Path) -> N
     os.close(lock_directory(tmp_path / "lock"))  # raises StoreLocked if the lock stays taken
 
 
-@pytest.mark.parametrize(("index", "word"), [(0, "data"), (1, "api"), (2, "mesh")])
+@pytest.mark.parametrize(("index", "word"), [(0, "data"), (1, "mesh")])
 def test_port_in_use_is_refused_with_its_name(tmp_path: Path, index: int, word: str) -> None:
-    ports = choose_ports(3)
+    ports = choose_ports(2)
     with socket.socket() as taken:
         # The gateways of a node share their port, so each one lets others use it too. The check
         # must still refuse the port of another node's gateway.
@@ -142,7 +140,7 @@ def test_namespace_socket_may_only_replace_an_unused_socket(
 def test_host_of_another_machine_is_refused_with_its_name(tmp_path: Path) -> None:
     # 192.0.2.0/24 is reserved for documentation (RFC 5737), so no machine has this address.
     with pytest.raises(ConfigError, match=r"192\.0\.2\.1 is not an address of this machine"):
-        check_ports(config_on(tmp_path, choose_ports(3), host="192.0.2.1"))
+        check_ports(config_on(tmp_path, choose_ports(2), host="192.0.2.1"))
 
 
 def test_dial_from_must_be_an_address_of_this_machine(tmp_path: Path) -> None:

@@ -386,7 +386,6 @@ async def test_status_describes_the_state_of_the_node(
             "incarnation": 1,
             "mesh_url": "ws://n/mesh",
             "data_url": "http://127.0.0.1:1",
-            "api_url": "http://127.0.0.1:2",
             "linked": True,
         }
     ]

@@ -14,7 +14,6 @@ from kvp2p.core.data.entry import (
     chunk_id,
     encode_chunk_list,
     encode_row,
-    is_tombstone,
 )
 from kvp2p.core.data.log_entry import LogEntry
 from kvp2p.core.data.operations import CreateNamespace, Delete, Operation, Put
@@ -114,7 +113,7 @@ def test_old_value_is_visible_until_all_chunks_of_the_new_one_arrive(
         assert (listed.key, listed.metadata, listed.version) == (key, b'"old"', old.version)
         assert type(listed.version) is bytes, "a view of the file ends with its transaction"
         with node.replica.view() as view:
-            row = view.shown_row(SPACE, key)
+            row = view.visible_row(SPACE, key)
             assert row is not None
             assert row[12:32] == old.version
             assert not view.has_all_chunks(version)
@@ -138,8 +137,7 @@ def test_new_key_is_not_visible_until_all_its_chunks_arrive(node: Follower) -> N
         assert node.replica.get("things", key) is None
         assert node.replica.find("things", key) is None
         with node.replica.view() as view:
-            row = view.shown_row(SPACE, key.encode())
-            assert row is None if key == "fresh" else row is not None and is_tombstone(row)
+            assert view.visible_row(SPACE, key.encode()) is None
     assert [one.key for one in node.replica.list("things").keys] == [b"z"]
     node.pull(LARGE, 0, 1, 2)
     node.pull(OTHER, 0, 1)
@@ -187,7 +185,7 @@ def test_damaged_or_missing_chunk_raises_store_corrupt(node: Follower, damage: s
     with pytest.raises(StoreCorrupt, match=chunks.ids[1].hex()):
         node.replica.get("things", "key")
     with node.replica.view() as view:
-        row = view.shown_row(SPACE, b"key")
+        row = view.visible_row(SPACE, b"key")
         assert row is not None
     view = node.replica.view().__enter__()
     value = view.open_value(chunk_list_of(row))
@@ -211,7 +209,7 @@ def test_open_value_is_read_to_its_end_after_it_was_replaced(node: Follower) -> 
     node.receive(b"key", LARGE)
     node.pull(LARGE, 0, 1, 2)
     view = node.replica.view().__enter__()
-    row = view.shown_row(SPACE, b"key")
+    row = view.visible_row(SPACE, b"key")
     assert row is not None
     value = view.open_value(chunk_list_of(row))
     parts = [value.next_chunk()]

@@ -190,25 +190,23 @@ async def _until_cut(wire: Wire) -> None:
 async def crowd_of_unfinished_tls(cluster: Cluster) -> str:
     first = first_message()
     node = cluster.node("n2")
-    ports = cycle((*(node.data_port,) * 9, node.api_port))
-    answering: set[int] = set()
+    answered = trio.Event()
 
     async def act() -> str:
-        port = next(ports)
-        async with Wire(await trio.open_tcp_stream("127.0.0.1", port)) as wire:
+        async with Wire(await trio.open_tcp_stream("127.0.0.1", node.data_port)) as wire:
             began = trio.current_time()
             await wire.send(first)
             # A busy node may not have begun this handshake when its time is over. Then it closes
             # the connection with unread bytes, which is a reset.
             with suppress(trio.BrokenResourceError):
                 while await wire.stream.receive_some():
-                    answering.add(port)
+                    answered.set()
             took_s = trio.current_time() - began
             assert HEAD_TIMEOUT_S - 0.1 <= took_s <= HEAD_TIMEOUT_S + SLACK_S, took_s
         return "closed"
 
     ending = await _in_crowd(300, act)
-    assert answering == {node.data_port, node.api_port}, "a port has begun no handshake"
+    assert answered.is_set(), "the node has begun no handshake"
     return ending
 
 

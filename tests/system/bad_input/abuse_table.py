@@ -47,7 +47,7 @@ ABUSE: tuple[PlayRow, ...] = (
         is_told=False,
     ),
     PlayRow(
-        what="300 TLS handshakes that stop, at the same time, also on the API port",
+        what="300 TLS handshakes that stop, at the same time",
         play="crowd_of_unfinished_tls",
         ends="closed",
         is_told=False,

@@ -41,10 +41,7 @@ CONFIG: tuple[ConfigRow, ...] = (
     ConfigRow(
         what="two ports with the same number",
         text="data_port = 8789",
-        says=(
-            "data_port, api_port and mesh_port must differ: data_port 8789, api_port 8788, "
-            "mesh_port 8789"
-        ),
+        says="data_port and mesh_port must differ: data_port 8789, mesh_port 8789",
     ),
     ConfigRow(
         what="a mesh URL with another scheme",

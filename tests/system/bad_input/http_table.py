@@ -1,4 +1,4 @@
-"""Bad requests to the data port and to the API port, with their responses."""
+"""Bad requests to the data port, with their responses."""
 
 from __future__ import annotations
 
@@ -367,12 +367,7 @@ def _as(token: str | None, *asked: tuple[str, str, bytes | None]) -> tuple[bytes
     return tuple(request(method, target, body, token=token) for method, target, body in asked)
 
 
-def _refused_tokens(*, api: bool) -> tuple[HttpRow, ...]:
-    asked = (
-        API_ROUTES
-        if api
-        else (*READS[::2], *WRITES, ("PUT", "/v1/bad", None), ("GET", "/v1", None))
-    )
+def _refused_tokens(*asked: tuple[str, str, bytes | None]) -> tuple[HttpRow, ...]:
     wrong = _as("wrong", *asked) + tuple(
         request(*asked[0], token=None, headers=(("Authorization", text),))
         for text in ("", "Bearer", "Bearer ", "Basic $admin", "$admin", b"Bearer \xff")
@@ -384,7 +379,7 @@ def _refused_tokens(*, api: bool) -> tuple[HttpRow, ...]:
         "a revoked token": _as("$revoked", *asked),
     }
     return tuple(
-        HttpRow(what=what, sends=sends, status=401, code="unauthorized", headers=BEARER, api=api)
+        HttpRow(what=what, sends=sends, status=401, code="unauthorized", headers=BEARER)
         for what, sends in kinds.items()
     )
 
@@ -448,7 +443,7 @@ CHANGES: tuple[HttpRow | StoredRow, ...] = (
 )
 
 TOKENS: tuple[HttpRow | StoredRow, ...] = (
-    *_refused_tokens(api=False),
+    *_refused_tokens(*READS[::2], *WRITES, ("PUT", "/v1/bad", None), ("GET", "/v1", None)),
     HttpRow(
         what="a token of another account, or a token for other namespaces",
         sends=(*_as("$foreign", *READS[::2], *WRITES), *_as("$restricted", *READS[::2], *WRITES)),
@@ -518,7 +513,7 @@ ROUTES: tuple[HttpRow | StoredRow, ...] = (
         what="an unknown path",
         sends=tuple(
             request("GET", one)
-            for one in ("/", "/v2/words/good", "//v1/words/good", "/V1/words/good", "*")
+            for one in ("/v2", "/v2/words/good", "//v1/words/good", "/V1/words/good", "*")
         ),
         status=404,
         code="route_not_found",
@@ -610,11 +605,12 @@ FRAMING: tuple[HttpRow | StoredRow, ...] = (
     HttpRow(
         what=(
             "`Content-Length` that is negative, not a number, repeated, or combined with "
-            "`Transfer-Encoding`; `chunked` twice"
+            "`Transfer-Encoding`; `chunked` twice, or not last"
         ),
         sends=(
             raw(*PUT_LINES, b"Content-Length: 1", CHUNKED, body=b"0\r\n\r\n"),
             raw(*PUT_LINES, CHUNKED, b"Content-Length: 1", body=b"0\r\n\r\n"),
+            raw(*PUT_LINES, b"Transfer-Encoding: gzip", body=b"0\r\n\r\n"),
             raw(*PUT_LINES, b"Transfer-Encoding: chunked, chunked", body=b"0\r\n\r\n"),
             *(
                 raw(*PUT_LINES, *lengths, body=b"v")
@@ -659,10 +655,10 @@ FRAMING: tuple[HttpRow | StoredRow, ...] = (
         closes=True,
     ),
     HttpRow(
-        what="a `Transfer-Encoding` other than `chunked`",
+        what="another transfer coding before `chunked`",
         sends=tuple(
             raw(*PUT_LINES, b"Transfer-Encoding: " + one, body=b"0\r\n\r\n")
-            for one in (b"gzip, chunked", b"gzip")
+            for one in (b"gzip, chunked", b"deflate, chunked")
         ),
         status=501,
         code="not_implemented",
@@ -679,9 +675,7 @@ FRAMING: tuple[HttpRow | StoredRow, ...] = (
         closes=True,
     ),
     HttpRow(
-        what=(
-            "bare newlines, folded headers, NUL, a missing or repeated `Host`, HTTP/2, random bytes"
-        ),
+        what=("bare newlines, folded headers, NUL, a missing or repeated `Host`, random bytes"),
         sends=(
             b"\n".join(GET_LINES) + b"\n\n",
             raw(*GET_LINES, b"X: 1", b" folded"),
@@ -692,7 +686,6 @@ FRAMING: tuple[HttpRow | StoredRow, ...] = (
             raw(*GET_LINES, b"Host: other"),
             raw(b"GET /v1/words/g\xc3\xb6 HTTP/1.1", *GET_LINES[1:]),
             raw(b"GET /v1/words/good HTTP/1.2", *GET_LINES[1:]),
-            b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n",
             b"\x00" * 1_000,
             b"\xff" * 1_000,
             b"no HTTP at all\r\n\r\n",
@@ -703,7 +696,11 @@ FRAMING: tuple[HttpRow | StoredRow, ...] = (
     ),
     HttpRow(
         what="HTTP/0.9 and HTTP/2.0",
-        sends=(b"GET /v1/words/good\r\n\r\n", raw(b"GET /v1/words/good HTTP/2.0", *GET_LINES[1:])),
+        sends=(
+            b"GET /v1/words/good\r\n\r\n",
+            raw(b"GET /v1/words/good HTTP/2.0", *GET_LINES[1:]),
+            b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n",
+        ),
         status=505,
         code="version_not_supported",
         closes=True,
@@ -748,7 +745,7 @@ FRAMING: tuple[HttpRow | StoredRow, ...] = (
 )
 
 API: tuple[HttpRow | StoredRow, ...] = (
-    *_refused_tokens(api=True),
+    *_refused_tokens(*API_ROUTES),
     HttpRow(
         what=(
             "a token without `admin`, a token for some namespaces only, or an admin token of "
@@ -766,7 +763,6 @@ API: tuple[HttpRow | StoredRow, ...] = (
         ),
         status=403,
         code="forbidden",
-        api=True,
     ),
     HttpRow(
         what="a method that the route does not support",
@@ -777,7 +773,6 @@ API: tuple[HttpRow | StoredRow, ...] = (
         ),
         status=405,
         code="method_not_allowed",
-        api=True,
     ),
     HttpRow(
         what="an unknown route",
@@ -788,12 +783,10 @@ API: tuple[HttpRow | StoredRow, ...] = (
                 "/admin",
                 "/admin/v1/status/",
                 "/admin/v1/../v1/status",
-                "/v1/words/good",
             )
         ),
         status=404,
         code="route_not_found",
-        api=True,
     ),
     HttpRow(
         what="a new token with an empty or long name",
@@ -806,7 +799,6 @@ API: tuple[HttpRow | StoredRow, ...] = (
         status=400,
         code="bad_request",
         limit=128,
-        api=True,
     ),
     HttpRow(
         what="a new token with invalid fields",
@@ -827,7 +819,6 @@ API: tuple[HttpRow | StoredRow, ...] = (
         ),
         status=400,
         code="bad_request",
-        api=True,
     ),
     HttpRow(
         what="a body of more than 64 KiB",
@@ -835,21 +826,18 @@ API: tuple[HttpRow | StoredRow, ...] = (
         status=413,
         code="value_too_large",
         limit=65_536,
-        api=True,
     ),
     HttpRow(
         what="the deletion of an unknown token",
         sends=(request("DELETE", "/admin/v1/tokens/0000000000000000"),),
         status=404,
         code="token_not_found",
-        api=True,
     ),
     HttpRow(
         what="the removal of an unknown member",
         sends=(request("DELETE", f"/admin/v1/members/{'0' * 32}"),),
         status=404,
         code="member_not_found",
-        api=True,
     ),
     HttpRow(
         what="an even or too large number of voters, and other invalid settings",
@@ -868,7 +856,6 @@ API: tuple[HttpRow | StoredRow, ...] = (
         ),
         status=400,
         code="bad_request",
-        api=True,
     ),
 )
 
@@ -882,5 +869,5 @@ HTTP_GROUPS: dict[str, tuple[HttpRow | StoredRow, ...]] = {
     "Tokens": TOKENS,
     "Methods and paths": ROUTES,
     "HTTP syntax": FRAMING,
-    "The API port": API,
+    "Administration": API,
 }

@@ -128,8 +128,8 @@ async def http_client(cluster: Cluster) -> str:
         await stream.send_all(cluster.spell(request("GET", "/v1/words/good")))
         received = (await read_to_end(stream)).decode()
     assert received.startswith("HTTP/1.1 404 ")
-    assert f"data port is {node.data_url}, and the API port is {node.api_url}" in received
-    return "404 with the URLs of the data port and the API port"
+    assert f"data port is {node.data_url}" in received
+    return "404 with the URL of the data port"
 
 
 async def timed_out(cluster: Cluster, *parts: bytes) -> str:
@@ -582,7 +582,7 @@ async def second_link(cluster: Cluster) -> str:
 async def two_with_one_name(cluster: Cluster) -> str:
     async with member(cluster) as bad:
         await bad.hears(Digest)
-        await bad.say(Roster((Row(NodeId(b"\xfe" * 16), 1, "n1", "", "", ""),)))
+        await bad.say(Roster((Row(NodeId(b"\xfe" * 16), 1, "n1", "", ""),)))
         await trio.sleep(0.3)
         assert bad.is_open
     return "the link stays open"

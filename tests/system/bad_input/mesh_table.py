@@ -21,7 +21,7 @@ STRANGERS: tuple[PlayRow, ...] = (
     PlayRow(
         what="an HTTP request of a client that expects the data port",
         play="http_client",
-        ends="404 with the URLs of the data port and the API port",
+        ends="404 with the URL of the data port",
         is_told=False,
     ),
     PlayRow(

@@ -40,7 +40,6 @@ class HttpRow:
     says      a part of the error message
     headers   some headers of the response
     closes    whether the node closes the connection and ignores later requests on it
-    api       whether the requests go to the API port
     before    number of successful responses to earlier requests in the same message
     """
 
@@ -52,7 +51,6 @@ class HttpRow:
     says: str = ""
     headers: Mapping[str, str] = field(default_factory=dict)
     closes: bool = False
-    api: bool = False
     before: int = 0
 
     @property

@@ -68,7 +68,7 @@ async def answers(
 
 async def check_refusal(cluster: Cluster, row: HttpRow, message: Message) -> None:
     node = cluster.node("n2")
-    async with await connect(node.api_port if row.api else node.data_port) as wire:
+    async with await connect(node.data_port) as wire:
         # When a refusal closes the connection, the node must ignore all later requests on it. So
         # send one more request after the refused one.
         smuggled = cluster.spell(request("PUT", "/v1/words/smuggled", b"x")) if row.closes else b""

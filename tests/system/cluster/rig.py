@@ -133,7 +133,7 @@ class Cluster:
         ids = sorted(one["node_id"] for one in status["members"] if one["name"] in names)
         body = json.dumps({"voters": ids}).encode()
         path, token = "/admin/v1/settings", state.admin_token
-        answer = http_request(leader, "api", path, token, "PUT", body)
+        answer = http_request(leader, path, token, "PUT", body)
         assert answer is not None
         assert answer[0] == 200, answer
         deadline = time.monotonic() + SECONDS_MAX
@@ -222,7 +222,7 @@ class Cluster:
 
     def metric(self, name: str, sample: str) -> int:
         """Return one sample of a node's metrics."""
-        answer = http_request(self.node(name), "api", "/metrics", self.state.admin_token)
+        answer = http_request(self.node(name), "/metrics", self.state.admin_token)
         assert answer is not None, f"{name} does not answer"
         for line in answer[1].decode().splitlines():
             if line.startswith(f"{sample} "):

@@ -75,7 +75,7 @@ async def test_rotation_renews_all_certificates_and_ends_no_request(cluster: Clu
     assert cluster.status_of("n1")["term"] == terms, "the leader has not changed"
     # The clients above trust the old authority only. New connections with it still work.
     for name in NODES:
-        assert http_request(cluster.node(name), "data", "/readyz") is not None
+        assert http_request(cluster.node(name), "/readyz") is not None
     await in_thread(cluster.restart, "n2")
     await until_equal(cluster)
 
@@ -124,7 +124,7 @@ def test_removed_node_gets_nothing_but_the_news(cluster: Cluster) -> None:
     news = b"an operator has removed this node"
 
     def is_unready_because_it_was_removed() -> bool:
-        status, body = http_request(node, "data", "/readyz") or (None, b"")
+        status, body = http_request(node, "/readyz") or (None, b"")
         assert status != 200
         return news in body
 

@@ -1,8 +1,10 @@
 """The program `scripts/cluster` with real nodes."""
 
+import json
 import os
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 import tempfile
@@ -24,6 +26,7 @@ from scripts.programs.cluster.state_file import CannotError, Node, State, write_
 from scripts.programs.docs_tables.metrics_table import type_of
 from tests.server.api.metric_rules import described_metrics, faults
 from tests.system.cluster.rig import PROGRAM, SECONDS_MAX, Cluster
+from tests.waiting import wait_until
 
 NODE_FIELDS = {"name", "pid", "data_url", "api_url", "mesh_url", "data_dir", "leader"}
 STATUS_FIELDS = NODE_FIELDS | {
@@ -79,21 +82,22 @@ def test_start_prints_one_document_and_nodes_keep_running(
     for node in document["nodes"]:
         assert set(node) == NODE_FIELDS
         assert Path(node["data_dir"]) == cluster.directory / node["name"]
-        for field, scheme in (("data_url", "http"), ("api_url", "http"), ("mesh_url", "wss")):
+        assert node["api_url"] == node["data_url"]
+        for field, scheme in (("data_url", "http"), ("mesh_url", "wss")):
             url = urlsplit(node[field])
             assert (url.scheme, url.hostname, url.path) == (scheme, "127.0.0.1", "")
             assert url.port is not None
             assert 20_000 <= url.port <= 32_000
             ports.add(url.port)
         assert read_process(node["pid"]) is not None
-    assert len(ports) == 6
+    assert len(ports) == 4
 
 
 def test_status_as_text_prints_the_environment_variables_for_clients(cluster: Cluster) -> None:
     text = cluster.run("status").stdout
     node = cluster.node("n1")
     assert f"export KVP2P_URL=http://127.0.0.1:{node.data_port} KVP2P_TOKEN=kv_" in text
-    api = f"http://127.0.0.1:{node.api_port}/client/v4"
+    api = f"http://127.0.0.1:{node.data_port}/client/v4"
     assert f"export CLOUDFLARE_API_BASE_URL={api} CLOUDFLARE_BASE_URL={api}\n" in text
     assert "export CLOUDFLARE_ACCOUNT_ID=" in text
 
@@ -138,7 +142,7 @@ def test_metrics_follow_the_conventions_and_match_the_documents(cluster: Cluster
     deadline = time.monotonic() + SECONDS_MAX
     text, names = "", set[str]()
     while names != METRIC_HELP.keys() and time.monotonic() < deadline:
-        answer = http_request(node, "api", "/metrics", cluster.state.admin_token)
+        answer = http_request(node, "/metrics", cluster.state.admin_token)
         assert answer is not None
         text = answer[1].decode()
         names = {one.name for one in described_metrics(text)}
@@ -184,7 +188,7 @@ def test_kill_ends_all_processes_of_a_node_and_restart_keeps_its_ports(cluster: 
     after = cluster.nodes()["n2"]
     assert after["ready"] is True
     assert after["pid"] != before["pid"]
-    urls = ("data_url", "api_url", "mesh_url")
+    urls = ("data_url", "mesh_url")
     assert [after[name] for name in urls] == [before[name] for name in urls]
 
 
@@ -260,6 +264,39 @@ def test_node_is_ready_again_after_its_node_process_is_killed(cluster: Cluster) 
         assert time.monotonic() < deadline, now
         time.sleep(0.05)
     assert now["pids"]["gateways"] == before["pids"]["gateways"]
+
+
+def test_health_checks_and_keys_do_not_need_the_api_process(cluster: Cluster) -> None:
+    node, token = cluster.node("n1"), cluster.state.admin_token
+    pids = cluster.pids("n1")
+
+    def status_of(path: str, method: str = "GET") -> int | None:
+        answer = http_request(node, path, token, method)
+        return None if answer is None else answer[0]
+
+    assert status_of("/v1/no-api", "PUT") == 201
+    namespace = json.loads((http_request(node, "/v1/no-api", token, "PUT") or (0, b""))[1])["id"]
+    rest = f"/client/v4/accounts/{cluster.state.account_id}/storage/kv/namespaces/{namespace}"
+
+    def check_the_gateways() -> None:
+        assert status_of(f"{rest}/values/k", "PUT") == 200
+        for path in ("/healthz", "/readyz", "/v1/no-api/k", f"{rest}/values/k", f"{rest}/keys"):
+            assert status_of(path) == 200, path
+
+    os.kill(pids["supervisor"], signal.SIGSTOP)  # so that it does not restart the api process
+    try:
+        os.kill(pids["api"], signal.SIGSTOP)
+        with socket.create_connection(("127.0.0.1", node.data_port)) as waiting:
+            waiting.sendall(b"GET /console/ HTTP/1.1\r\nHost: n1\r\n\r\n")
+            check_the_gateways()
+        os.kill(pids["api"], signal.SIGKILL)
+        check_the_gateways()
+        assert status_of("/admin/v1/status") == 503
+    finally:
+        os.kill(pids["api"], signal.SIGCONT)
+        os.kill(pids["supervisor"], signal.SIGCONT)
+    wait_until(lambda: status_of("/admin/v1/status") == 200)
+    assert status_of("/v1/no-api", "DELETE") == 204
 
 
 @pytest.mark.long
@@ -354,7 +391,7 @@ def test_unknown_node_is_a_usage_error(cluster: Cluster) -> None:
 def test_start_names_a_taken_port_and_leaves_nothing_behind(
     tmp_path: Path, cluster: Cluster
 ) -> None:
-    taken = cluster.node("n1").api_port
+    taken = cluster.node("n1").mesh_port
     other = Cluster(tmp_path / "c")
     refused = other.run("start", "--base-port", str(taken), status=1).stderr
     assert f"port {taken} is taken" in refused

@@ -336,7 +336,7 @@ async def test_only_voter_goes_on_leading_when_its_successor_dies_as_the_move_be
         await in_thread(pair.kill, "n2", signal.SIGSTOP)
         answer = await in_thread(
             httpx.post,
-            f"{pair.node('n1').api_url}/admin/v1/leader/move",
+            f"{pair.node('n1').data_url}/admin/v1/leader/move",
             json={"node_id": successor},
             headers={"Authorization": f"Bearer {pair.state.admin_token}"},
             timeout=SECONDS_MAX,
@@ -365,12 +365,12 @@ async def test_restored_backup_that_leads_alone_deposes_no_leader_and_brings_in_
         await until_acked(nodes["n3"], "restored", "foreign", b"")
         body = json.dumps({"name": "foreign", "permissions": ["read"]}).encode()
         path, admin_token = "/admin/v1/tokens", cluster.state.admin_token
-        answer = http_request(cluster.node("n3"), "api", path, admin_token, "POST", body)
+        answer = http_request(cluster.node("n3"), path, admin_token, "POST", body)
         assert answer is not None
         token = json.loads(answer[1])["token"]
 
         def status_with_token(name: str) -> int | None:
-            found = http_request(cluster.node(name), "data", "/v1/restored", token)
+            found = http_request(cluster.node(name), "/v1/restored", token)
             return None if found is None else found[0]
 
         def is_reported(name: str) -> bool:
@@ -395,10 +395,9 @@ async def test_restored_backup_that_leads_alone_deposes_no_leader_and_brings_in_
 
 async def ask(cluster: Cluster, name: str, method: str, path: str, token: str) -> httpx.Response:
     """Send a request to a node. A POST creates an admin token."""
-    node, is_admin = cluster.node(name), path.startswith("/admin")
     headers = {"Authorization": f"Bearer {token}"}
     headers |= {"KV-Consistency": "linearizable"} if method == "GET" else {}
-    url = f"http://{HOST}:{node.api_port if is_admin else node.data_port}{path}"
+    url = cluster.node(name).data_url + path
     body = {"name": "test", "permissions": ["admin"]} if method == "POST" else None
     send = partial(httpx.request, method, url, headers=headers, json=body, timeout=SECONDS_MAX)
     return await trio.to_thread.run_sync(send)

@@ -35,14 +35,16 @@ def processes(cluster: Cluster) -> list[Path]:
     return [Path(f"/proc/{pid}") for pid in found]
 
 
-def test_files_and_socket_can_only_be_used_by_their_owner(cluster: Cluster) -> None:
+def test_files_and_sockets_can_only_be_used_by_their_owner(cluster: Cluster) -> None:
     directory = cluster.node("n1").directory
     found = [directory, *directory.rglob("*")]
-    assert {"data.mdb", "node.sock", "audit.log", "ca.pem"} <= {path.name for path in found}
+    assert {"data.mdb", "node.sock", "api.sock", "audit.log", "ca.pem"} <= {
+        path.name for path in found
+    }
     assert [path for path in found if path.is_dir() and path.stat().st_mode & 0o077] == []
     # Other users cannot enter the directory. But a copy or a backup program may keep only the modes
     # of the files.
-    secret = [directory / "store" / "data.mdb", directory / "node.sock", directory / "audit.log"]
+    secret = [directory / name for name in ("store/data.mdb", "node.sock", "api.sock", "audit.log")]
     assert [path for path in secret if path.stat().st_mode & 0o077] == []
 
 

@@ -390,18 +390,17 @@ def copy_node(cluster: Cluster, name: str, directory: Path) -> Cluster:
     node = state.node(name)
     ignored = shutil.ignore_patterns("log", "*.sock")
     shutil.copytree(node.directory, directory / name, ignore=ignored)
-    data_port, api_port, mesh_port = choose_ports(3)
+    data_port, mesh_port = choose_ports(2)
     copy = node._replace(
         data_dir=str(directory / name),
         data_port=data_port,
-        api_port=api_port,
         mesh_port=mesh_port,
         pid=None,
         started=None,
     )
     settings = directory / name / "kvp2p.toml"
     text = settings.read_text()
-    for setting in ("data_port", "api_port", "mesh_port"):
+    for setting in ("data_port", "mesh_port"):
         text = re.sub(rf"(?m)^{setting} = \d+", f"{setting} = {getattr(copy, setting)}", text)
     settings.write_text(text)
     write_state(directory, state._replace(nodes=[copy]))
@@ -419,7 +418,7 @@ async def test_copy_of_the_leader_refuses_writes_while_the_leader_serves_them(
         node = copy.node("n1")
 
         def is_refused() -> bool:
-            answer = http_request(node, "data", "/readyz")
+            answer = http_request(node, "/readyz")
             return (
                 answer is not None and answer[0] == 503 and bool(REPORT.search(answer[1].decode()))
             )

@@ -58,8 +58,8 @@ def environment(cluster: Cluster, node: str = "n2") -> dict[str, str]:
     }
 
 
-def api_url(cluster: Cluster) -> str:
-    return f"https://127.0.0.1:{cluster.state.node('n2').api_port}"
+def https_url(cluster: Cluster) -> str:
+    return f"https://127.0.0.1:{cluster.state.node('n2').data_port}"
 
 
 def run_shell(commands: str, variables: Mapping[str, str], folder: Path) -> str:
@@ -225,7 +225,7 @@ def test_documented_wrangler_commands_write_to_a_node(
         "HOME": str(project),
         "XDG_CONFIG_HOME": str(project),
     }
-    code = recipe("wrangler").replace("http://127.0.0.1:8788", api_url(conformance_cluster))
+    code = recipe("wrangler").replace("http://127.0.0.1:8787", https_url(conformance_cluster))
     code = code.replace("ACCOUNT_ID=...", f"ACCOUNT_ID={state.account_id}").replace(
         "create labels", "create wranglers"
     )
@@ -238,7 +238,7 @@ def test_python_sdk_reads_the_value_that_it_wrote(
     conformance_cluster: Cluster, tmp_path: Path
 ) -> None:
     state = conformance_cluster.state
-    code = recipe("SDKs", "python").replace("http://127.0.0.1:8788", api_url(conformance_cluster))
+    code = recipe("SDKs", "python").replace("http://127.0.0.1:8787", https_url(conformance_cluster))
     names = f"token, account, id = {state.admin_token!r}, {state.account_id!r}, {SETTINGS!r}\n"
     (tmp_path / "program.py").write_text(names + code)
     python = installed("cloudflare-5") / "bin" / "python"
@@ -252,7 +252,7 @@ def test_typescript_sdk_reads_the_value_that_it_wrote(
     conformance_cluster: Cluster, project: Path
 ) -> None:
     state = conformance_cluster.state
-    code = recipe("SDKs", "ts").replace("http://127.0.0.1:8788", api_url(conformance_cluster))
+    code = recipe("SDKs", "ts").replace("http://127.0.0.1:8787", https_url(conformance_cluster))
     values = json.dumps([state.admin_token, state.account_id, SETTINGS])
     names = f"const [token, account, id] = {values};\n"
     more = """
@@ -280,7 +280,7 @@ def test_moved_namespace_keeps_metadata_and_expiry(
         **environment(conformance_cluster),
         "CLOUDFLARE_API_TOKEN": state.admin_token,
         # Send the requests to a node, not to Cloudflare.
-        "CLOUDFLARE_BASE_URL": f"{api_url(conformance_cluster)}/client/v4",
+        "CLOUDFLARE_BASE_URL": f"{https_url(conformance_cluster)}/client/v4",
     }
     names = f"namespace = {{'account_id': {state.account_id!r}, 'namespace_id': {SETTINGS!r}}}\n"
     (tmp_path / "program.py").write_text(names + recipe("Moving your data", "python"))

@@ -53,7 +53,7 @@ def results_of(
     @cache
     def run(sdk: str) -> dict[str, object]:
         state = conformance_cluster.state
-        near, far = (f"{state.node(name).api_url}/client/v4" for name in ("n2", "n3"))
+        near, far = (f"{state.node(name).data_url}/client/v4" for name in ("n2", "n3"))
         folder = tmp_path_factory.mktemp(sdk)
         write_cases(folder, sdk)
         place = {

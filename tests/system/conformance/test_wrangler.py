@@ -45,7 +45,7 @@ def wrangler(conformance_cluster: Cluster, tmp_path: Path) -> Run:
     }
 
     def run(node: str, command: str) -> subprocess.CompletedProcess[str]:
-        url = f"http://127.0.0.1:{state.node(node).api_port}/client/v4"
+        url = f"http://127.0.0.1:{state.node(node).data_port}/client/v4"
         return subprocess.run(
             ["node", str(program), *shlex.split(command)],
             cwd=tmp_path,

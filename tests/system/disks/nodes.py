@@ -59,7 +59,6 @@ class Nodes:
         self.directory = directory
         self.token = state.admin_token
         self.urls = [node.data_url for node in state.nodes]
-        self._api_urls = [node.api_url for node in state.nodes]
 
     def stop(self, node: int) -> None:
         stop_node(read_state(self.directory).node(f"n{node}"))
@@ -94,7 +93,7 @@ class Nodes:
 
     def status(self, node: int = 1) -> dict[str, Any]:
         document: dict[str, Any] = request(
-            "GET", self._api_urls[node - 1] + "/admin/v1/status", self.token
+            "GET", self.urls[node - 1] + "/admin/v1/status", self.token
         ).document
         return document
 

@@ -140,7 +140,7 @@ SMALL_DISK = """
 set -e
 mount -t tmpfs -o size=40m tmpfs "$1"
 "$2" -c 'from kvp2p.cli.main import main; main()' init --dir "$1/n1" --name n1 --json \\
-    --data-port "$3" --api-port "$4" --mesh-port "$5" --gateways 1 | tr -d '\\n'
+    --data-port "$3" --mesh-port "$4" --gateways 1 | tr -d '\\n'
 echo
 "$2" -m kvp2p.server.supervisor "$1/n1" 2> "$1.log" &
 read -r _
@@ -227,7 +227,7 @@ def test_leader_without_a_free_byte_refuses_even_deletes_and_recovers(
     short_tmp_path: Path,
     way: Callable[[Path, list[int]], AbstractContextManager[FillingDisk]],
 ) -> None:
-    with way(short_tmp_path, choose_ports(3)) as disk:
+    with way(short_tmp_path, choose_ports(2)) as disk:
         assert disk.ask("PUT", "/early", large("early")).status == 200
         disk.fill()
         assert disk.ask("PUT", "/full", large("full")).code == "disk_full"

@@ -22,9 +22,9 @@ pytestmark = pytest.mark.slow
 @pytest.fixture
 def directory(short_tmp_path: Path) -> Path:
     """Return the data directory of a leader that was never started."""
-    names = ("data_port", "api_port", "mesh_port")
+    names = ("data_port", "mesh_port")
     return create_cluster(
-        short_tmp_path / "n1", "n1", dict(zip(names, choose_ports(3), strict=True))
+        short_tmp_path / "n1", "n1", dict(zip(names, choose_ports(2), strict=True))
     ).directory
 
 

@@ -229,5 +229,5 @@ class Membership:
 
 def _member_bytes(member: Member) -> int:
     """Return the greatest number of bytes that a row takes in a message."""
-    texts = (member.name, member.mesh_url, member.data_url, member.api_url)
+    texts = (member.name, member.mesh_url, member.data_url)
     return _HEAD_BYTES + sum(len(text.encode()) for text in texts)

@@ -285,7 +285,6 @@ def _listed(member: Member, leader: NodeId | None) -> ListedMember:
         name=member.name,
         incarnation=member.incarnation,
         data_url=member.data_url,
-        api_url=member.api_url,
         mesh_url=member.mesh_url,
         leader=member.node == leader,
     )

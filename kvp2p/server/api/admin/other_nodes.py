@@ -6,7 +6,7 @@ Keeps true:
 * The token goes only to the advertised address of a member.
 * A change is sent once, and only after the node at that address has shown the member's id. If no
   answer comes, the response says that the outcome is unknown [I10].
-In and out: requests of an admin of the cluster in; requests to the API ports of members out.
+In and out: requests of an admin of the cluster in; requests to the data ports of members out.
 """
 
 from __future__ import annotations
@@ -35,7 +35,6 @@ from kvp2p.client.status.report import COLUMNS, remarks_about, row_of, state_of
 from kvp2p.core.data.system_rows import Permission
 from kvp2p.core.errors import ConfigError, NodeUnavailable, RequestError
 from kvp2p.core.limits import WRITE_DEADLINE_MS
-from kvp2p.net.addresses import URL_DEFAULT
 from kvp2p.server.api.admin.cluster import listed_members
 from kvp2p.server.api.admin.permissions import ClusterPermissions
 from kvp2p.server.api.json_responses import (
@@ -75,7 +74,7 @@ class AdminNodes:
         me, others = self._members(request)
         try:
             results = await ask_for_statuses(
-                others, [one.api_url for one in others], _token_of(request), self._ca_file
+                others, [one.data_url for one in others], _token_of(request), self._ca_file
             )
         except ConfigError as error:
             raise RequestError("unavailable", str(error)) from error
@@ -123,7 +122,9 @@ class AdminNodes:
         from kvp2p import AsyncClient
 
         try:
-            client = AsyncClient(URL_DEFAULT, _token_of(request), ca_file=self._ca_file)
+            client = AsyncClient(
+                member.data_url, _token_of(request), ca_file=self._ca_file, retry_s=0
+            )
         except ConfigError as error:
             raise RequestError("unavailable", str(error)) from error
         async with client:
@@ -148,10 +149,10 @@ def _token_of(request: Request) -> str:
 
 async def _require_identity(client: AsyncClient, member: ListedMember) -> None:
     """Raise RequestError unless the member answers at its address."""
-    reason = f"no answer from {member.api_url} in {ANSWER_TIMEOUT_S:g} s"
+    reason = f"no answer from {member.data_url} in {ANSWER_TIMEOUT_S:g} s"
     with trio.move_on_after(ANSWER_TIMEOUT_S):
         try:
-            health = await client.health(api_url=member.api_url)
+            health = await client.health()
             if health.node_id == member.node_id:
                 return
             reason = ANOTHER
@@ -170,7 +171,7 @@ async def _send(
     code, reason = "unavailable" if only_reads else "outcome_unknown", "the time is over"
     with trio.move_on_after(ANSWER_TIMEOUT_S if only_reads else _CHANGE_TIMEOUT_S):
         try:
-            answer = await client.admin(request.method, path, document, api_url=member.api_url)
+            answer = await client.admin(request.method, path, document)
             return json_response(answer) if answer else Response(status_code=204)
         except OutcomeUnknown as error:
             reason = error.reason

@@ -19,10 +19,11 @@ from kvp2p.core.data.system_rows import Account, Permission, Token
 from kvp2p.core.errors import RequestError
 from kvp2p.server.api.admin.accounts import account_creation, all_accounts, new_account
 from kvp2p.server.api.cloudflare.call import Authorizer, Call
-from kvp2p.server.api.cloudflare.envelope import AUTHENTICATION, CloudflareError, result_response
+from kvp2p.server.api.cloudflare.envelope import result_response
 from kvp2p.server.api.cloudflare.path_matching import RestRoute
 from kvp2p.server.api.guard import guarded
 from kvp2p.server.audit.audit_log import CREATE_ACCOUNT, LIST_ACCOUNTS
+from kvp2p.server.http.cloudflare_errors import AUTHENTICATION, CloudflareError
 from kvp2p.server.unix_socket.node_client import NodeClient
 from kvp2p.store.reads.replica import View
 

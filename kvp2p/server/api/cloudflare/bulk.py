@@ -35,27 +35,21 @@ from kvp2p.core.limits import (
     BULK_ITEMS_MAX,
 )
 from kvp2p.server.api.cloudflare.call import Authorizer, BulkBodyMemory, Call
-from kvp2p.server.api.cloudflare.envelope import (
-    BAD_BULK_GET,
-    CloudflareError,
-    envelope_around,
-    result_response,
-    translate_outcome,
-    with_operation,
-)
+from kvp2p.server.api.cloudflare.envelope import envelope_around, result_response, translate_outcome
 from kvp2p.server.api.cloudflare.streamed_response import STREAMS_MAX, StreamedResponse
 from kvp2p.server.api.cloudflare.value_writer import RequestClient, ValueWriter
 from kvp2p.server.api.guard import ApiGuard, guarded
 from kvp2p.server.api.json_responses import begin_write
 from kvp2p.server.http.cloudflare_bulk import BulkValues, parse_bulk_get
 from kvp2p.server.http.cloudflare_bulk_items import value_of
+from kvp2p.server.http.cloudflare_errors import BAD_BULK_GET, CloudflareError, with_operation
 from kvp2p.server.http.cloudflare_rules import (
     bounded_metadata,
     cloudflare_text,
     expiry_of,
-    require_key,
 )
 from kvp2p.server.http.json_text import JSON_STRING, encode_metadata, strict_json
+from kvp2p.server.http.path_decoding import require_key
 from kvp2p.server.http.value_stream import ValueStreams
 
 _TIME_SLICE_SECONDS: Final = 0.003
@@ -212,7 +206,7 @@ def _put_of(item: object, namespace: NamespaceId, now: float) -> Put:
         for name in ("expiration", "expiration_ttl")
         if item.get(name) is not None
     }
-    expires_at, expires_in = expiry_of(seconds, now)
+    expires_at, expires_in = expiry_of(seconds, lambda: now)
     metadata = item.get("metadata")
     compact = bounded_metadata(None if metadata is None else encode_metadata(metadata))
     return Put(namespace, key, value_of(item), compact, expires_at, expires_in=expires_in)

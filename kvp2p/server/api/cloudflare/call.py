@@ -1,18 +1,14 @@
 """One request to Cloudflare's REST API: its path and query, its credentials, and its body.
 
-Decides: which key a path contains, the size of a page, and how slowly a client may send.
-Keeps true: everything after `/values/` belongs to the key, even slashes, because some SDKs do not
-escape them. The key is percent-decoded once.
+Decides: the size of a page, and how slowly a client may send.
 """
 
 from __future__ import annotations
 
 import math
-import re
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from typing import Final
-from urllib.parse import unquote_to_bytes
 
 import trio
 from starlette.requests import ClientDisconnect, Request
@@ -26,19 +22,18 @@ from kvp2p.core.ids import NamespaceId
 from kvp2p.core.limits import (
     API_BODY_BYTES_MAX,
     HTTP_BODY_TIMEOUT_SECONDS,
-    HTTP_DISCARDED_BODY_BYTES_MAX,
 )
-from kvp2p.server.api.cloudflare import envelope
-from kvp2p.server.api.cloudflare.envelope import CloudflareError, result_response, translate_outcome
-from kvp2p.server.api.guard import authorization_of, submit_write
+from kvp2p.server.api.cloudflare.envelope import result_response, translate_outcome
+from kvp2p.server.api.guard import submit_write
 from kvp2p.server.api.json_responses import parse_object
-from kvp2p.server.http.cloudflare_rules import read_query, require_key
-from kvp2p.server.http.path_decoding import BAD_ESCAPE, LOOKS_LIKE_ID
+from kvp2p.server.http import cloudflare_errors
+from kvp2p.server.http.cloudflare_errors import CloudflareError
+from kvp2p.server.http.cloudflare_rules import read_query, whole_number
+from kvp2p.server.tokens.cloudflare_credentials import namespace_of, require_account, token_of
 from kvp2p.server.tokens.token_check import TokenChecker
 from kvp2p.server.unix_socket.node_client import NodeClient
 from kvp2p.store.reads.replica import Replica, View
 
-_WHOLE_NUMBER: Final = re.compile(rb"(-?[0-9]{1,16})(\.0*)?")
 _PAGE_DEFAULT: Final = 20
 _PAGE_MAX: Final = 1_000  # wrangler requests pages of this size
 # The time limit for a body is HTTP_BODY_TIMEOUT_SECONDS, plus one second for each
@@ -58,29 +53,7 @@ class Call:
     def require_local(self) -> None:
         """Raise RequestError if the client asks for a linearizable read, which this API lacks."""
         if self.request.headers.get("kv-consistency", "local") != "local":
-            raise RequestError(
-                "bad_request", "KV-Consistency must be local here; use /v1 on the data port"
-            )
-
-    def key(self) -> bytes:
-        """Return the key in the path, percent-decoded."""
-        raw = self.path_parameters["key"]
-        if BAD_ESCAPE.search(raw):
-            raise RequestError("bad_key", "Could not URL-decode key name")
-        key = unquote_to_bytes(raw)
-        require_key(key)
-        return key
-
-    def number(self, name: bytes, default: int) -> int | None:
-        """Return the query parameter `name` as a whole number, or None if it is invalid.
-
-        Return `default` if the parameter is missing. `10.0` is valid, because SDKs send it for 10.
-        """
-        raw = self.query.get(name)
-        if raw is None:
-            return default
-        found = _WHOLE_NUMBER.fullmatch(raw)
-        return None if found is None else int(found[1])
+            raise RequestError("bad_request", "KV-Consistency must be local here; use /v1")
 
     def page_response(self, items: Sequence[object]) -> Response:
         """Return the page of `items` that the query requests. Raises RequestError `bad_query`.
@@ -88,7 +61,8 @@ class Call:
         A request for page 9 of 3 gets an empty page, and no error. Some clients read pages until
         they get an empty page, others use `total_count`.
         """
-        page, per_page = self.number(b"page", 1), self.number(b"per_page", _PAGE_DEFAULT)
+        page = whole_number(self.query, b"page", 1)
+        per_page = whole_number(self.query, b"per_page", _PAGE_DEFAULT)
         if page is None or page < 1:
             raise RequestError("bad_query", "page must be a number of at least 1")
         if per_page is None or per_page < 1:
@@ -106,9 +80,7 @@ class Call:
 
     def not_routed(self) -> CloudflareError:
         """Return the error for a path that names nothing."""
-        path = self.request.scope["raw_path"].decode("latin-1").removeprefix("/client/v4")
-        text = f"Could not route to {path[:1_024]}, perhaps your object identifier is invalid?"
-        return CloudflareError(404, envelope.NOT_ROUTED, text)
+        return cloudflare_errors.not_routed(self.request.scope["raw_path"])
 
     async def read_object(self) -> dict[str, object]:
         """Read the body, which must be a small JSON object."""
@@ -134,9 +106,7 @@ class Call:
 class Authorizer:
     """Finds the token and the namespace of a call, and checks what the token permits.
 
-    The token is in `Authorization: Bearer`, `X-Auth-Key` or `X-Auth-User-Service-Key`.
-    `X-Auth-Email` is ignored. A token is valid only for its own account. It stops working as soon
-    as this node has received its revocation, because each request checks it against the store.
+    A token stops working as soon as this node has received its revocation.
     The methods raise CloudflareError, or the RequestError that `TokenChecker` raised.
     """
 
@@ -147,53 +117,21 @@ class Authorizer:
     def token(self, view: View, call: Call) -> Token:
         """Return the token of a call."""
         self._token_checker.refresh(view)
-        headers = call.request.headers
-        authorization, field = headers.get("authorization"), authorization_of(headers)
-        if field is None:
-            raise CloudflareError(
-                400,
-                envelope.NO_CREDENTIALS,
-                "Missing X-Auth-Key, X-Auth-Email or Authorization headers",
-            )
-        if authorization is not None and not authorization.lower().startswith("bearer "):
-            raise CloudflareError(400, envelope.BAD_HEADERS, "Invalid request headers")
-        try:
-            return self._token_checker.token(view, field.encode("latin-1"))
-        except RequestError as error:
-            if error.code == "unauthorized" and authorization is None:
-                raise CloudflareError(
-                    403, envelope.UNKNOWN_KEY, "Unknown X-Auth-Key or X-Auth-Email"
-                ) from error
-            raise
+        return token_of(self._token_checker, view, dict(call.request.headers.raw))
 
     def account(self, view: View, call: Call, permission: Permission | None = None) -> Token:
         """Return the token of a call. Raises an error unless it belongs to the account in the path.
 
         If `permission` is given, the token must also have this permission on the whole account.
         """
-        token = self.token(view, call)
-        account = call.path_parameters["account"].decode("latin-1")
-        if not LOOKS_LIKE_ID.fullmatch(account):
-            raise call.not_routed()
-        is_allowed = permission is None or token.allows(permission, None, token.account)
-        if token.account != bytes.fromhex(account) or not is_allowed:
-            raise CloudflareError(403, envelope.AUTHENTICATION, "Authentication error")
+        token, path = self.token(view, call), call.request.scope["raw_path"]
+        require_account(token, call.path_parameters["account"], path, permission)
         return token
 
     def namespace(self, view: View, call: Call, permission: Permission) -> StoredNamespace:
         """Return the namespace in the path. The token must have `permission` on it."""
-        token = self.account(view, call)
-        raw_id = call.path_parameters["namespace"]
-        text = raw_id.decode("latin-1").replace("-", "")
-        if not LOOKS_LIKE_ID.fullmatch(text):
-            shown = raw_id[:80].decode("ascii", "backslashreplace")
-            raise CloudflareError(
-                400,
-                envelope.BAD_NAMESPACE_ID,
-                "could not parse UUID from request's namespace_id: "
-                f"'uuid: incorrect UUID length: {shown}'",
-            )
-        return self._token_checker.namespace(view, token, text.encode("ascii"), permission)
+        token, raw_id = self.account(view, call), call.path_parameters["namespace"]
+        return namespace_of(self._token_checker, view, token, raw_id, permission)
 
     def writable(self, call: Call) -> NamespaceId:
         """Return the namespace in the path. The token must permit writing to it."""
@@ -284,18 +222,6 @@ class Body:
             reserve(len(part))
             body += part
         return body
-
-    async def discard_rest(self) -> None:
-        """Read and discard the rest of the body.
-
-        Call this before an error response, because many clients read the response only after they
-        have sent the whole body. It stops early if the whole body is longer than
-        HTTP_DISCARDED_BODY_BYTES_MAX. Raises RequestError if the rest arrives too slowly.
-        """
-        began_at, before = trio.current_time(), self.received_bytes
-        while self.received_bytes <= HTTP_DISCARDED_BODY_BYTES_MAX:
-            if not await self.next_part(_deadline(began_at, self.received_bytes - before)):
-                return
 
     @asynccontextmanager
     async def watching_client(self, on_disconnect: Callable[[], None]) -> AsyncIterator[None]:

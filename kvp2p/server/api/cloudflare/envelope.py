@@ -1,33 +1,24 @@
-"""The JSON envelope of Cloudflare's REST API, and the translation of kvp2p's errors into it.
-
-Decides: the code and the text of each error. The statuses are in `server/http/error_statuses.py`.
-Keeps true:
-* If there are errors, `success` is false and `result` is null.
-* The statuses must not change, because clients recognise errors by them. wrangler also needs the
-  code 10014 for a namespace title that is taken.
-* I10. A write with an unknown outcome gets the status 504, and no other error has this status.
-  Exception: after a bug the status is 500, and the text says whether a write may have been applied.
-Source: published responses of the live service. For all other errors, the code is GENERIC, or a
-guess that is marked.
-"""
+"""Responses with the JSON envelope of Cloudflare's REST API."""
 
 from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from typing import Final
 
 from starlette.requests import Request
 from starlette.responses import Response
 
-from kvp2p.core.data.operations import Ending, Outcome
-from kvp2p.core.errors import KvError, RequestError
+from kvp2p.core.data.operations import Outcome
 from kvp2p.server.api.json_responses import has_begun_write, json_response
-from kvp2p.server.http.cloudflare_rules import cloudflare_text
+from kvp2p.server.http.cloudflare_errors import (
+    GENERIC,
+    CloudflareError,
+    failure_body,
+    translate_error,
+)
 from kvp2p.server.http.error_statuses import (
-    ERROR_STATUSES,
     RETRY_AFTER_SECONDS,
-    unknown_outcome_text,
+    failure_of,
 )
 
 
@@ -58,18 +49,12 @@ def envelope_around(member: str) -> tuple[bytes, bytes]:
 
 def failure_response(*errors: CloudflareError) -> Response:
     """Return a response with errors. Its status is the status of the first error."""
-    status = errors[0].status
-    headers = {}
-    if status in {429, 503}:
-        headers["Retry-After"] = str(errors[0].retry_after_s or RETRY_AFTER_SECONDS)
-    if status in {500, 504}:
-        # Without this header, SDKs send the write again. If the first attempt was applied, the
-        # second attempt could replace newer writes of other clients [I10].
+    first, headers = errors[0], {"Cache-Control": "no-store"}
+    if first.status in {429, 503}:
+        headers["Retry-After"] = str(first.retry_after_s or RETRY_AFTER_SECONDS)
+    if not first.is_repeatable:
         headers["x-should-retry"] = "false"
-    shown = [{"code": one.code, "message": one.message} for one in errors]
-    return json_response(
-        {"success": False, "errors": shown, "messages": [], "result": None}, status, headers
-    )
+    return Response(failure_body(*errors), first.status, headers, media_type="application/json")
 
 
 def internal_error_response(request: Request) -> Response:
@@ -85,98 +70,6 @@ def internal_error_response(request: Request) -> Response:
     return failure_response(CloudflareError(500, GENERIC, text))
 
 
-AUTHENTICATION: Final = 10000
-GENERIC: Final = 10001
-NO_ROUTE: Final = 7000
-NOT_ROUTED: Final = 7003
-BAD_HEADERS: Final = 6003
-UNKNOWN_KEY: Final = 9103
-NO_CREDENTIALS: Final = 9106
-BAD_LOCATION: Final = 9109
-THROTTLED: Final = 971
-KEY_NOT_FOUND: Final = 10009
-BAD_NAMESPACE_ID: Final = 10011
-NAMESPACE_NOT_FOUND: Final = 10013
-TITLE_EXISTS: Final = 10014
-BAD_LIST_LIMIT: Final = 10028
-BAD_BULK_GET: Final = 10029
-
-# Cloudflare uses 10022, 10024 and 10030 for limits. Which code means which limit is a guess.
-_CODES: Final = {
-    "key_not_found": KEY_NOT_FOUND,
-    "namespace_not_found": NAMESPACE_NOT_FOUND,
-    "value_too_large": 10022,
-    "metadata_too_large": 10024,
-    "key_too_long": 10030,
-    "overloaded": THROTTLED,
-    "too_many_writes": THROTTLED,
-}
-# Cloudflare's texts, which replace kvp2p's own texts for these errors.
-_TEXTS: Final = {
-    "key_not_found": "key not found",
-    "namespace_not_found": "namespace not found",
-}
-
-
-class CloudflareError(KvError):
-    """An error in Cloudflare's form: an HTTP status, a code and a text.
-
-    `retry_after_s` has the same meaning as in a RequestError.
-    """
-
-    blame = "caller"
-
-    def __init__(self, status: int, code: int, message: str, retry_after_s: int = 0) -> None:
-        super().__init__(message)
-        self.retry_after_s = retry_after_s
-        self.status = status
-        self.code = code
-        self.message = message
-
-
-def with_operation(operation: str, text: str) -> str:
-    """Return an error text with the name of the operation, as in `get: 'key not found'`.
-
-    `operation` is "" if the live service names no operation in this error.
-    """
-    return f"{operation}: '{text}'" if operation else text
-
-
-def translate_error(error: RequestError, operation: str, address: str = "") -> CloudflareError:
-    """Return the CloudflareError for a RequestError. `address` is the client's IP address."""
-    status = ERROR_STATUSES[error.code].status
-    if error.code == "rate_limited":
-        return CloudflareError(
-            status,
-            THROTTLED,
-            "Please wait and consider throttling your request speed",
-            error.retry_after_s,
-        )
-    if error.code == "address_not_allowed":
-        return CloudflareError(
-            status, BAD_LOCATION, f"Cannot use the access token from location: {address}"
-        )
-    if status in {401, 403}:
-        return CloudflareError(status, AUTHENTICATION, "Authentication error")
-    if error.code == "bad_metadata":
-        return CloudflareError(status, GENERIC, "Invalid metadata JSON")
-    if error.code == "title_taken":
-        # The status is 400 and not kvp2p's own 409, because SDKs repeat a request after 409.
-        return CloudflareError(
-            400, TITLE_EXISTS, "a namespace with this account ID and title already exists"
-        )
-    text = _TEXTS.get(error.code) or cloudflare_text(error)
-    return CloudflareError(status, _CODES.get(error.code, GENERIC), with_operation(operation, text))
-
-
 def translate_outcome(outcome: Outcome, operation: str) -> CloudflareError:
     """Return the CloudflareError for a write that was not acknowledged [I10]."""
-    if outcome.ending is Ending.UNKNOWN:
-        text = unknown_outcome_text(outcome.message)
-        return CloudflareError(504, GENERIC, with_operation(operation, text))
-    meaning = ERROR_STATUSES.get(outcome.code)
-    if meaning is None or meaning.applied != "no":
-        return CloudflareError(
-            503, GENERIC, with_operation(operation, f"{outcome.code}: {outcome.message}")
-        )
-    return translate_error(RequestError(outcome.code, outcome.message), operation)
+    return translate_error(failure_of(outcome), operation)

@@ -1,22 +1,16 @@
 """Finds the handler of a request under /client/v4 by its raw path.
 
 Decides: which handler serves a request, and the response if the handler raises an error.
-Keeps true:
-* A path is split at its slashes before it is percent-decoded. So a key may contain any character,
-  and a key such as `bulk/get` is not mistaken for a route.
-* If a request is rejected, the rest of its body is read before the response is sent, because many
-  clients read the response only after they have sent the whole body.
+Keeps true: a path is split at its slashes before it is percent-decoded.
 In and out: an ASGI request in, a response out. Responses are counted by the pattern of the route.
 
-In a pattern, `{name}` matches one segment, and `{name...}` matches the rest of the path.
+In a pattern, `{name}` matches one segment.
 """
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import suppress
 from typing import Final, NamedTuple
-from urllib.parse import unquote_to_bytes
 
 import structlog
 from starlette.requests import ClientDisconnect, Request
@@ -25,12 +19,13 @@ from starlette.routing import BaseRoute, Match
 from starlette.types import Receive, Scope, Send
 
 from kvp2p.core.errors import NodeUnavailable, RequestError, StoreError
-from kvp2p.server.api.cloudflare import envelope
 from kvp2p.server.api.cloudflare.call import Call
-from kvp2p.server.api.cloudflare.envelope import CloudflareError, failure_response, translate_error
+from kvp2p.server.api.cloudflare.envelope import failure_response
 from kvp2p.server.api.endpoints import Endpoints
 from kvp2p.server.api.guard import guarded
 from kvp2p.server.audit.audit_log import Operation
+from kvp2p.server.http import cloudflare_errors
+from kvp2p.server.http.cloudflare_errors import CloudflareError, translate_error
 
 PREFIX: Final = b"/client/v4/"
 
@@ -82,9 +77,6 @@ class CloudflareRoutes(BaseRoute):
         try:
             with self._endpoints.guard.watching(request) as entry:
                 entry.response = response = await self._answer(found, call)
-                if response.status_code >= 400:
-                    with suppress(RequestError):  # respond even if the body is too slow
-                        await call.body.discard_rest()
                 entry.body_bytes = call.body.received_bytes
         except ClientDisconnect:
             return
@@ -103,14 +95,11 @@ class CloudflareRoutes(BaseRoute):
 
     async def _answer(self, found: _MatchedRoute | None, call: Call) -> Response:
         if found is None:
-            no_route = CloudflareError(404, envelope.NO_ROUTE, "No route for that URI")
+            no_route = CloudflareError(404, cloudflare_errors.NO_ROUTE, "No route for that URI")
             return failure_response(call.not_routed(), no_route)
         route = found.methods.get(call.request.method)
         if route is None:
-            text = (
-                f"{call.request.method} method not allowed for the api_token authentication scheme"
-            )
-            response = failure_response(CloudflareError(405, envelope.AUTHENTICATION, text))
+            response = failure_response(cloudflare_errors.method_not_allowed(call.request.method))
             response.headers["Allow"] = ", ".join(found.methods)
             return response
         _describe(call)
@@ -124,12 +113,12 @@ class CloudflareRoutes(BaseRoute):
             address = guarded(call.request).address
             return failure_response(translate_error(error, route.operation, address))
         except NodeUnavailable as error:
-            return failure_response(CloudflareError(503, envelope.GENERIC, str(error)))
+            return failure_response(CloudflareError(503, cloudflare_errors.GENERIC, str(error)))
         except StoreError as error:
             _LOG.error("store_unreadable", route=route.pattern, reason=str(error))
             return failure_response(
                 CloudflareError(
-                    503, envelope.GENERIC, "this node cannot read its store; see its log"
+                    503, cloudflare_errors.GENERIC, "this node cannot read its store; see its log"
                 )
             )
 
@@ -139,8 +128,6 @@ def _describe(call: Call) -> None:
     parameters, entry = call.path_parameters, guarded(call.request)
     entry.namespace = parameters.get("namespace", b"").decode("latin-1").replace("-", "")
     entry.subject = parameters.get("token", b"").decode("latin-1")
-    if "key" in parameters:
-        entry.keys = [unquote_to_bytes(parameters["key"])]
 
 
 def is_cloudflare(scope: Scope) -> bool:
@@ -155,9 +142,6 @@ def _match(pattern: Sequence[str], segments: Sequence[bytes]) -> dict[str, bytes
     for index, part in enumerate(pattern):
         if index >= len(segments):
             return None
-        if part.endswith("...}"):
-            path_parameters[part[1:-4]] = b"/".join(segments[index:])
-            return path_parameters
         if part.startswith("{"):
             path_parameters[part[1:-1]] = segments[index]
         elif segments[index] != part.encode("ascii"):

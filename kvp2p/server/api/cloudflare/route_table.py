@@ -1,4 +1,4 @@
-"""The table of all routes of Cloudflare's REST API.
+"""The routes of Cloudflare's REST API, except single values and lists: the gateways serve those.
 
 Source: Cloudflare's API as its clients use it. `/workers/namespaces` is an older name of
 `/storage/kv/namespaces`.
@@ -13,7 +13,6 @@ from kvp2p.server.api.cloudflare.namespaces import Namespaces
 from kvp2p.server.api.cloudflare.path_matching import CloudflareRoutes, RestRoute
 from kvp2p.server.api.cloudflare.tokens import token_routes
 from kvp2p.server.api.cloudflare.value_writer import ValueWriter
-from kvp2p.server.api.cloudflare.values import Values
 from kvp2p.server.api.endpoints import Endpoints
 from kvp2p.server.audit import audit_log
 from kvp2p.server.unix_socket.node_client import NodeClient
@@ -23,7 +22,7 @@ from kvp2p.store.reads.replica import Replica
 def cloudflare_routes(replica: Replica, node: NodeClient, endpoints: Endpoints) -> CloudflareRoutes:
     """Return all routes under /client/v4."""
     credentials, writer = Authorizer(replica, node), ValueWriter(node)
-    namespaces, values = Namespaces(credentials, node), Values(credentials, writer)
+    namespaces = Namespaces(credentials, node)
     bulk = Bulk(credentials, writer, endpoints.guard)
     one = "/{namespace}"
     storage = [
@@ -32,11 +31,6 @@ def cloudflare_routes(replica: Replica, node: NodeClient, endpoints: Endpoints) 
         ("GET", one, namespaces.get, "get namespace", audit_log.LIST_NAMESPACES),
         ("PUT", one, namespaces.rename, "rename namespace", audit_log.RENAME_NAMESPACE),
         ("DELETE", one, namespaces.delete, "", audit_log.DELETE_NAMESPACE),
-        ("GET", one + "/keys", values.list, "list keys", audit_log.LIST_KEYS),
-        ("GET", one + "/values/{key...}", values.get, "get", audit_log.GET_KEY),
-        ("PUT", one + "/values/{key...}", values.put, "put", audit_log.PUT_KEY),
-        ("DELETE", one + "/values/{key...}", values.delete, "remove key", audit_log.DELETE_KEY),
-        ("GET", one + "/metadata/{key...}", values.metadata, "metadata", audit_log.GET_KEY),
         ("PUT", one + "/bulk", bulk.put, "put", audit_log.PUT_KEY),
         ("DELETE", one + "/bulk", bulk.delete, "remove key", audit_log.DELETE_KEY),
         ("POST", one + "/bulk/delete", bulk.delete, "remove key", audit_log.DELETE_KEY),

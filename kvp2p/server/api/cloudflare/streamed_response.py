@@ -21,7 +21,7 @@ from kvp2p.core.limits import HTTP_STREAM_SECONDS_MAX
 from kvp2p.server.http.value_stream import ValueStream
 
 # How many large values, and how many bulk gets, may be sent at the same time. A guess: few are
-# needed, because Workers use the data port and not this API.
+# needed, because Workers use their own protocol and not this API.
 STREAMS_MAX = 16
 
 _LOG = structlog.get_logger("kvp2p.api")

@@ -1,25 +1,23 @@
-// The token, and the two ports of the node. The token is kept only in sessionStorage, so it is gone
+// The token, and the requests to the node. The token is kept only in sessionStorage, so it is gone
 // when the tab closes.
 
 import { Client, KvError } from "/kvp2p.js";
 
 const STORED = "kvp2p.token";
 const TIMEOUT_MS = 15_000; // a node needs at most 6 s for a write
-const dataPort = document.querySelector("meta[name=data-port]").content;
 
 export const session = {
-  dataUrl: `${location.protocol}//${location.hostname}:${dataPort}`,
   secret: sessionStorage.getItem(STORED),
   node: null, // the response to /healthz
   token: null, // this and `may` come from /admin/v1/self
   may: null,
-  client: null, // for the data port
+  client: null, // for keys and values
 };
 
 export async function signIn(secret) {
   if (!/^[!-~]+$/.test(secret)) throw new Error("this is not a token; tokens begin with kv_");
   const { token, may } = await request("GET", "/admin/v1/self", { secret });
-  const client = new Client({ url: session.dataUrl, token: secret, retrySeconds: 3 });
+  const client = new Client({ url: location.origin, token: secret, retrySeconds: 3 });
   Object.assign(session, { secret, token, may, client, node: await request("GET", "/healthz") });
   sessionStorage.setItem(STORED, secret);
 }

@@ -22,18 +22,15 @@ from time import monotonic
 
 import structlog
 
-from kvp2p.core.data.operations import Ending, Outcome
 from kvp2p.core.errors import RequestError
-from kvp2p.core.limits import HTTP_LINGER_SECONDS, HTTP_REQUESTS_BYTES_PER_SLICE
+from kvp2p.core.limits import HTTP_LINGER_SECONDS
 from kvp2p.net.tls.tls_socket import TlsSocket
 from kvp2p.server.gateway.connection.context import ConnectionContext
 from kvp2p.server.gateway.connection.pipeline import Pipeline
-from kvp2p.server.gateway.connection.repeated_requests import RequestPattern, pattern_of
+from kvp2p.server.gateway.connection.repeated_get import RepeatedGet
 from kvp2p.server.gateway.connection.response_sender import ResponseSender
-from kvp2p.server.gateway.native.writes import ANY_PUT, outcome_response
-from kvp2p.server.gateway.request.parser import Phase, RequestParser
-from kvp2p.server.gateway.request.port_rules import PortRules
-from kvp2p.server.gateway.response.responses import response_status, with_close
+from kvp2p.server.gateway.request.parser import RequestParser
+from kvp2p.server.gateway.request.routes import Resolver
 from kvp2p.server.tokens.token_limits import client_address
 
 _LOG = structlog.get_logger("kvp2p.gateway")
@@ -49,7 +46,7 @@ class Connection:
         self,
         context: ConnectionContext,
         sock: socket.socket | TlsSocket,
-        rules: PortRules,
+        resolve: Resolver,
         on_closed: Callable[[Connection], None],
     ) -> None:
         self.socket = sock
@@ -63,25 +60,16 @@ class Connection:
             self._resume_after_sending,
             self.abort,
         )
-        self.pipeline = Pipeline(
-            context,
-            self._sender,
-            self,
-            client_address(sock),
-            has_native_api=rules.has_native_api,
-        )
-        self._parser = RequestParser(self.pipeline, rules, context.body_memory, monotonic)
+        self.pipeline = Pipeline(context, self._sender, self, client_address(sock))
+        self._parser = RequestParser(self.pipeline, resolve, context.bodies)
         self._unparsed = b""  # received bytes that must wait, because the connection has to pause
         self._client_has_finished = False  # whether the client sends nothing more
-        self._timed_head = -1  # the number of the request head whose deadline was set
+        self._is_head_timed = False  # whether `read_deadline` is that of the incomplete head
         self._is_shut = False  # whether the sending side of the socket is closed
-        self.read_deadline = monotonic() + context.settings.idle_timeout_seconds
-        self._has_native_api = rules.has_native_api
-        # `pattern` is set only while the hot path may handle the next request.
-        self._last_pattern: RequestPattern | None = None
-        self.pattern: RequestPattern | None = None
-        self._has_put = False  # whether a PUT of the hot path has no outcome yet
-        self._put_began_at = 0.0
+        self._is_reading = True  # whether the socket is read, and the gateway is not stopping
+        self.repeated_get: RepeatedGet | None = None  # set only while the connection is idle
+        self._idle_seconds = context.settings.idle_timeout_seconds
+        self.read_deadline = monotonic() + self._idle_seconds
         self.is_closed = False
 
     @property
@@ -93,145 +81,133 @@ class Connection:
         """
         return min(self.read_deadline, self._sender.deadline, self.pipeline.wait_deadline)
 
-    # --- receiving
+    @property
+    def _is_between_requests(self) -> bool:
+        return self._parser.body is None and not self._parser.rest
 
-    def receive(self, data: bytes) -> None:
+    def receive(self, data: bytes, arrived_at: float | None) -> None:
         """Process what the client has sent. No bytes mean that it sends nothing more.
 
-        The caller must end the `RequestBatch` afterwards.
+        The caller must then call `proceed`, and end the `RequestBatch`.
         """
+        pipeline, context, self.repeated_get = self.pipeline, self._context, None
         if self.is_closed:
             return
-        self.pattern = None
-        if data:
-            if self.pipeline.is_ending or self._parser.is_over:
-                return  # drop everything after the last request
-            self._unparsed = data
-            self.pipeline.arrived_at = self._context.pauses.arrival_time(self.socket)
-        else:
-            self._client_has_finished = True
-            self._context.poll.ignore(self)
-        if self._has_put:
-            # The client does not wait for the response to its PUT. `end_put` goes on after that.
-            self._context.poll.ignore(self)
-        else:
-            self._run(self._parse if data else self._finish_receiving)
+        try:
+            if not data:
+                self._client_has_finished, self._is_reading = True, False
+                context.poll.ignore(self)
+                pipeline.client_finished()
+            elif not pipeline.is_ending:  # everything after the last request is dropped
+                pipeline.arrived_at = arrived_at or context.pauses.arrival_time(self.socket)
+                self._unparsed = self._parser.feed(data)
+            pipeline.advance()
+        except Exception:  # noqa: BLE001  a bug may end this connection, but not the others
+            self._fail()
 
-    def _finish_receiving(self) -> None:
-        """End the connection after the last response, which the client may still read."""
-        if self.pipeline.client_finished():
-            self._work()
+    def send(self, response: bytes, now: float) -> None:
+        """Send the response of `repeated_get`."""
+        self.read_deadline = now + self._idle_seconds
+        if not self._sender.send_now(response):
+            self.repeated_get = None
+            self.proceed()
 
-    def _parse(self) -> None:
-        """Process the received bytes.
+    def resume(self) -> None:
+        """Continue. The caller must end the `RequestBatch` afterwards."""
+        self.advance()
+        self.proceed()
 
-        Body bytes are processed in one step. But the bytes may also contain hundreds of small
-        requests. They are processed in small parts, so that other tasks run in between.
+    def advance(self) -> None:
+        """Go on after a request has got its response, or after all responses have been sent.
+
+        The caller must then call `proceed`.
         """
-        data, self._unparsed = self._unparsed, b""
-        if len(data) > HTTP_REQUESTS_BYTES_PER_SLICE and self._parser.phase is not Phase.BODY:
-            self._unparsed = data[HTTP_REQUESTS_BYTES_PER_SLICE:]
-            data = data[:HTTP_REQUESTS_BYTES_PER_SLICE]
-        self._parse_part(data)
-        is_over = self._parser.is_over or self.pipeline.is_ending
-        if self._unparsed and self._parser.phase is Phase.BODY and not is_over:
-            self._parse()
+        pipeline = self.pipeline
+        if self.is_closed:
+            return
+        try:
+            pipeline.start_time_slice()
+            pipeline.advance()
+            if self._unparsed:
+                pipeline.work()
+                if not (pipeline.is_full or pipeline.is_ending):
+                    self._unparsed = self._parser.feed(self._unparsed)
+                    pipeline.advance()
+        except Exception:  # noqa: BLE001  as in `receive`
+            self._fail()
 
-    def _parse_part(self, data: bytes) -> None:
-        context, parser, pipeline = self._context, self._parser, self.pipeline
-        started_at = monotonic()
-        heads_before = parser.heads_begun if parser.phase is Phase.BETWEEN else -1
-        parser.feed(data)
-        if parser.rejection is not None:
-            pipeline.reject(parser.rejection, parser.target)
-        self._work()
-        now = monotonic()
-        counters = context.counters
-        counters.bytes_received += len(data)
-        if pipeline.plain_answers:
-            counters.values_read += pipeline.plain_answers
-            counters.reads.observe(now - started_at, pipeline.plain_answers)
-            pipeline.plain_answers = 0
-        self._last_pattern = None
-        if (
-            parser.heads_begun == heads_before + 1
-            and parser.phase is Phase.BETWEEN
-            and parser.fields.is_plain
-            and self._has_native_api
-            and not (self._unparsed or parser.is_over)
-        ):
-            self._last_pattern = pattern_of(
-                data, parser.fields.authorization, parser.fields.content_length
-            )
-        self._set_deadline(now)
+    def proceed(self) -> None:
+        """Send the responses. Then decide what is next: parse the rest, read, wait, or end."""
+        pipeline, parser, sender = self.pipeline, self._parser, self._sender
+        try:
+            if sender.parts:
+                sender.flush()
+            if self._is_reading and not (
+                pipeline.is_ending
+                or sender.waiting_bytes
+                or parser.rest
+                or parser.body
+                or self._unparsed
+                or (pipeline.pending and not pipeline.waits_for_one)
+            ):  # the usual case
+                if pipeline.pending:
+                    self.read_deadline = math.inf
+                else:
+                    self.read_deadline = monotonic() + self._idle_seconds
+                    self.repeated_get = pipeline.repeated_get
+            elif not self.is_closed:
+                pipeline.work()
+                self._read_or_wait()
+        except Exception:  # noqa: BLE001  as in `receive`
+            self._fail()
 
     def _read_or_wait(self) -> None:
-        """Decide what happens next: parse the rest, read from the socket, or wait.
-
-        If requests or responses must end first, `resume` is called then.
-        """
+        """If requests or responses must end first, `resume` is called then."""
         pipeline, poll = self.pipeline, self._context.poll
+        is_sending = self._sender.is_sending or pipeline.watcher is not None
+        if pipeline.is_ending and not (self._is_shut or is_sending or self.is_closed):
+            self._shut()
         if self.is_closed:
             return
         if pipeline.is_ending or self._parser.is_over:
             self._unparsed = b""
-        if self._client_has_finished:
-            if not pipeline.is_busy:
-                self.abort()
-        elif pipeline.is_full or self._unparsed:
+        is_full, is_busy = pipeline.is_full, pipeline.is_busy
+        is_done = self._is_between_requests and not (
+            is_busy or pipeline.is_ending or self._unparsed
+        )
+        self._is_reading = False
+        self._set_deadline(is_full=is_full, is_busy=is_busy)
+        if (self._client_has_finished and not is_busy) or (is_done and self._context.is_draining):
+            self.abort()
+        elif is_full or self._unparsed:
             poll.ignore(self)
-            if not pipeline.is_full:
+            if not is_full:
                 self._context.resume_queue.resume_soon(self)
-        else:
-            is_idle = not (pipeline.is_busy or pipeline.is_ending)
-            self.pattern = self._last_pattern if is_idle else None
+        elif not self._client_has_finished:
             poll.watch(self)
+            self._is_reading = not self._context.is_draining
 
-    def _set_deadline(self, now: float) -> None:
-        settings, parser, pipeline = self._context.settings, self._parser, self.pipeline
-        if self._is_shut or self.is_closed:
+    def _set_deadline(self, *, is_full: bool, is_busy: bool) -> None:
+        settings, parser, now = self._context.settings, self._parser, monotonic()
+        is_same_head = self._is_head_timed and not parser.has_new_head
+        self._is_head_timed = parser.has_new_head = False
+        if self._is_shut:
             return
-        if parser.phase is Phase.BETWEEN or pipeline.watcher is not None:
+        if self._is_between_requests or parser.is_over or self.pipeline.watcher is not None:
             # A busy connection has no deadline here. The node client limits how long it waits for
             # the node, and `ResponseSender` limits how long it waits for the client.
-            self.read_deadline = (
-                math.inf if pipeline.is_busy else now + settings.idle_timeout_seconds
-            )
-        elif pipeline.is_full:
+            self.read_deadline = math.inf if is_busy else now + self._idle_seconds
+        elif is_full:
             # The gateway has stopped reading, so it is not the client's fault that nothing arrives.
-            # Three other deadlines apply: for the client to read its responses, for the node to
-            # store chunks, and for a large value that waits for other large values.
+            # Other deadlines apply: for the client to read its responses, for the node or the api
+            # process to accept bytes, and for a large value that waits for other large values.
             self.read_deadline = math.inf
-            self._timed_head = -1
-        elif parser.phase is Phase.BODY:
+        elif parser.body is not None:
             self.read_deadline = now + settings.body_timeout_seconds
-        # more bytes of the same head do not extend its deadline
-        elif self._timed_head != parser.heads_begun:
-            self._timed_head = parser.heads_begun
-            self.read_deadline = now + settings.head_timeout_seconds
-
-    # --- work that other tasks start
-
-    def resume(self) -> None:
-        """Continue after a request has got its response, or after all responses have been sent.
-
-        The caller must end the `RequestBatch` afterwards.
-        """
-        if not (self.is_closed or self._has_put):
-            self._run(self._resume)
-
-    def _resume(self) -> None:
-        self.pipeline.start_time_slice()
-        self._work()
-        if self._unparsed and not (
-            self.pipeline.is_full or self.pipeline.is_ending or self.is_closed
-        ):
-            self._parse()
         else:
-            self._set_deadline(monotonic())
-        is_idle = not (self.pipeline.is_busy or self.pipeline.is_ending or self._unparsed)
-        if self._context.is_draining and is_idle and self._parser.phase is Phase.BETWEEN:
-            self.abort()
+            self._is_head_timed = True
+            if not is_same_head:  # more bytes of the same head do not extend its deadline
+                self.read_deadline = now + settings.head_timeout_seconds
 
     def _resume_after_sending(self) -> None:
         try:
@@ -239,85 +215,9 @@ class Connection:
         finally:
             self._context.batch.end()
 
-    # --- puts of the hot path
-
-    def begin_put(self, now: float) -> None:
-        """Note that a PUT of this connection has started. `MergedPuts` will call `end_put`."""
-        self._has_put, self.pattern = True, None
-        self._put_began_at = now
-        self.read_deadline = math.inf
-
-    def end_put(self, outcome: Outcome) -> None:
-        """Answer the PUT, and go on with what the client has sent since."""
-        if not self.is_closed:
-            try:
-                self._answer_put(outcome)
-            except Exception:  # noqa: BLE001  as in `_run`
-                self._fail()
-
-    def _answer_put(self, outcome: Outcome) -> None:
-        context = self._context
-        now, counters = monotonic(), context.counters
-        response = outcome_response(ANY_PUT, outcome)
-        if outcome.ending is Ending.ACKED:
-            counters.values_written += 1
-        else:
-            counters.count(b"PUT", response_status(response))
-        counters.writes.observe(now - self._put_began_at)
-        self._has_put = False
-        self.pattern = self._last_pattern
-        self.read_deadline = now + context.settings.idle_timeout_seconds
-        closes = context.is_draining and not self._unparsed
-        if closes:
-            response = with_close(response)
-            self.pipeline.is_ending = True
-        self.send(response)
-        if self.is_closed:
-            return
-        if self._unparsed or self._client_has_finished:
-            self.pattern = None
-            context.resume_queue.add(self)
-        elif closes:
-            self._run(self._work)
-
-    def send(self, response: bytes) -> None:
-        """Send a response of the hot path. A task sends what the kernel does not accept at once."""
-        try:
-            sent = self.socket.send(response)
-        except BlockingIOError:
-            sent = 0
-        except OSError:
-            self.abort()
-            return
-        self._context.counters.bytes_sent += sent
-        if sent < len(response):
-            self._run(lambda: self._send_later(response[sent:]))
-
-    def _send_later(self, rest: bytes) -> None:
-        self.pattern = None
-        self._sender.add(rest)
-        self._sender.flush()
-        self._set_deadline(monotonic())
-
-    def _run(self, step: Callable[[], None]) -> None:
-        """Do a step. If it fails, close only this connection: the task also serves others."""
-        try:
-            step()
-            self._read_or_wait()
-        except Exception:  # noqa: BLE001  a bug may end this connection, but not the others
-            self._fail()
-
     def _fail(self) -> None:
         _LOG.exception("connection_failed")
         self.abort()
-
-    def _work(self) -> None:
-        """Answer and send what is possible now. Shut the connection after its last response."""
-        pipeline = self.pipeline
-        pipeline.work()
-        is_sending = self._sender.is_sending or pipeline.watcher is not None
-        if pipeline.is_ending and not (self._is_shut or is_sending or self.is_closed):
-            self._shut()
 
     # --- the end
 
@@ -347,35 +247,31 @@ class Connection:
         if (
             self._is_shut
             or self._sender.is_sending
-            or self._parser.phase is Phase.BETWEEN
+            or self._is_between_requests
             or self.pipeline.has_complete_requests
         ):
             self.abort()
             return
-        error = RequestError("request_timeout", "the request did not arrive in time")
-        self.pipeline.reject(error, self._parser.target)
-        self._parser.rejection = error
-        self._run(self._work)
+        self._parser.reject(RequestError("request_timeout", "the request did not arrive in time"))
+        self.resume()
 
     def drain(self) -> None:
         """End the connection after the current requests, or at once if there are none.
 
         The caller must end the `RequestBatch` afterwards.
         """
-        if self._has_put:
-            return  # `end_put` closes the connection
-        is_between_requests = self._parser.phase is Phase.BETWEEN
-        if is_between_requests and not self.pipeline.is_busy:
+        self._is_reading = False
+        if self._is_between_requests and not self.pipeline.is_busy:
             self.abort()
-        elif self.pipeline.drain(is_between_requests=is_between_requests):
+        else:
+            self.pipeline.drain(is_between_requests=self._is_between_requests)
             self.resume()
 
     def abort(self) -> None:
         """Close the socket. Idempotent."""
         if self.is_closed:
             return
-        self.is_closed = True
-        self.pattern = None
+        self.is_closed, self.repeated_get = True, None
         self._context.poll.ignore(self)
         self._sender.close()
         self._parser.close()

@@ -7,7 +7,6 @@ Decides: when each connection is read (`ClientPoll`), when it continues after a 
 from __future__ import annotations
 
 import select
-from collections.abc import Callable
 from dataclasses import dataclass
 from time import monotonic
 from typing import Protocol
@@ -22,11 +21,13 @@ from kvp2p.core.limits import (
     HTTP_TIME_SLICE_SECONDS_MIN,
 )
 from kvp2p.server.config import HttpSettings
-from kvp2p.server.gateway.connection.repeated_requests import RequestPattern
+from kvp2p.server.gateway.connection.forwarding import ApiProcess
+from kvp2p.server.gateway.connection.repeated_get import RepeatedGet
 from kvp2p.server.gateway.counters import Counters
 from kvp2p.server.gateway.merged_puts import RequestBatch
-from kvp2p.server.gateway.native.get import GetHandler
+from kvp2p.server.gateway.request.body import BodyRules
 from kvp2p.server.gateway.router import Router
+from kvp2p.server.gateway.submitter import Submitter
 from kvp2p.server.http.pause_detector import PauseDetector
 from kvp2p.server.http.uploads import BodyMemory, LargeWriteQueue
 from kvp2p.server.unix_socket.node_client import NodeClient
@@ -44,8 +45,10 @@ class ConnectionContext:
     large_writes: LargeWriteQueue
     pauses: PauseDetector
     batch: RequestBatch
-    get_handler: GetHandler
+    bodies: BodyRules
+    api: ApiProcess
     router: Router
+    submitter: Submitter
     resume_queue: ResumeQueue
     poll: ClientPoll
     is_draining: bool = False
@@ -54,9 +57,9 @@ class ConnectionContext:
 class Resumable(Protocol):
     """A connection."""
 
-    def resume(self) -> None:
-        """Continue. The caller must end the `RequestBatch` afterwards."""
-        ...
+    def advance(self) -> None: ...
+
+    def proceed(self) -> None: ...
 
 
 class ResumeQueue:
@@ -82,13 +85,15 @@ class ResumeQueue:
         """Let all connections in the queue continue. Call this after the last `add` of a group."""
         if not self._connections:
             return
-        connections, self._connections = self._connections, []
+        connections, self._connections = dict.fromkeys(self._connections), []
         self.time_slice_seconds = max(
             HTTP_TIME_SLICE_SECONDS_MIN, HTTP_ROUND_SECONDS / len(connections)
         )
         try:
-            for connection in dict.fromkeys(connections):
-                connection.resume()
+            for connection in connections:
+                connection.advance()
+            for connection in connections:  # a client process is woken once for many responses
+                connection.proceed()
         finally:
             self._batch.end()
 
@@ -118,22 +123,28 @@ class Readable(Protocol):
 
 
 class PolledClient(Protocol):
-    """A connection. If its `pattern` is set, it is also a `PatternClient`."""
+    """A connection, or a client that has not sent anything yet."""
 
     @property
     def socket(self) -> Readable: ...
 
     @property
-    def pattern(self) -> RequestPattern | None: ...
+    def repeated_get(self) -> RepeatedGet | None: ...
 
     def abort(self) -> None: ...
 
-    def receive(self, data: bytes) -> None:
-        """Process what the client has sent. No bytes mean that it sends nothing more."""
+    def send(self, response: bytes, now: float) -> None: ...
+
+    def receive(self, data: bytes, arrived_at: float | None) -> None:
+        """Process what the client has sent. No bytes mean that it sends nothing more.
+
+        `arrived_at` is None if this process was paused: then the bytes may be old.
+        """
         ...
 
-
-RepeatedHandler = Callable[[list[tuple[PolledClient, bytes]]], list[tuple[PolledClient, bytes]]]
+    def proceed(self) -> None:
+        """Send the responses. Call this after `receive`."""
+        ...
 
 
 class ClientPoll:
@@ -145,13 +156,12 @@ class ClientPoll:
     One epoll instance watches all sockets, and one task serves them. With a task for each
     connection, a third of the processor time of a GET was spent in trio, waiting for the socket
     (measured).
-
-    `handle_repeated` gets the received bytes first. It returns those that it has not handled.
     """
 
-    def __init__(self, batch: RequestBatch, handle_repeated: RepeatedHandler) -> None:
+    def __init__(self, batch: RequestBatch, pauses: PauseDetector, counters: Counters) -> None:
         self._batch = batch
-        self.handle_repeated = handle_repeated
+        self._counters = counters
+        self._pauses = pauses
         self._poll = select.epoll()
         self._clients: dict[int, PolledClient] = {}  # by the descriptor of the socket
 
@@ -186,7 +196,12 @@ class ClientPoll:
     def _serve_round(self) -> bool:
         """Read once from each client that has sent something. Return whether there was one."""
         received: list[tuple[PolledClient, bytes]] = []
-        for descriptor, _ in self._poll.poll(0, HTTP_CONNECTIONS_PER_ROUND):
+        ready = self._poll.poll(0, HTTP_CONNECTIONS_PER_ROUND)
+        if not ready:
+            return False
+        now = monotonic()
+        arrived_at = None if self._pauses.may_have_old_bytes(now) else now
+        for descriptor, _ in ready:
             client = self._clients[descriptor]
             try:
                 received.append((client, client.socket.recv(HTTP_RECEIVE_BYTES)))
@@ -194,11 +209,33 @@ class ClientPoll:
                 continue
             except OSError:
                 client.abort()
-        if not received:
-            return False
         try:
-            for client, data in self.handle_repeated(received):
-                client.receive(data)
+            self._answer(received, now, arrived_at)
         finally:
             self._batch.view.close()  # the next requests must see all writes that end until then
-        return True
+        return bool(received)
+
+    def _answer(
+        self, received: list[tuple[PolledClient, bytes]], now: float, arrived_at: float | None
+    ) -> None:
+        counters, repeated, others = self._counters, [], []
+        for client, data in received:
+            counters.bytes_received += len(data)
+            try:
+                response = (get := client.repeated_get) and get.answer(data)
+            except Exception:  # noqa: BLE001  the general path reports the bug
+                response = None
+            if response:
+                repeated.append((client, response))
+            else:
+                client.receive(data, arrived_at)
+                others.append(client)
+        # Send after the last lookup. So a client process is woken once for many responses, which
+        # takes less time in the kernel.
+        for client, response in repeated:
+            client.send(response, now)
+            counters.responses[b"GET", response[9:12]] += 1
+        if repeated:
+            counters.reads.observe(monotonic() - now, len(repeated))
+        for client in others:
+            client.proceed()

@@ -19,7 +19,6 @@ from kvp2p.core.errors import TlsFailed
 from kvp2p.net.tls.contexts import TLS_FIRST_BYTE
 from kvp2p.net.tls.tls_socket import TlsSocket, open_tls
 from kvp2p.server.gateway.connection.context import ConnectionContext
-from kvp2p.server.gateway.connection.repeated_requests import RequestPattern
 from kvp2p.server.gateway.response.responses import error_response, with_close
 from kvp2p.server.http.port_certificate import HTTPS_REQUIRED, PortCertificate
 
@@ -33,7 +32,7 @@ class NewClient:
     before, `on_gone` is called instead.
     """
 
-    pattern: RequestPattern | None = None
+    repeated_get = None
 
     def __init__(
         self,
@@ -53,7 +52,7 @@ class NewClient:
         self._is_gone = False
         self.deadline = monotonic() + context.settings.idle_timeout_seconds
 
-    def receive(self, data: bytes) -> None:
+    def receive(self, data: bytes, _arrived_at: float | None) -> None:
         """Handle the first bytes: the whole read of a plain client, or the first byte of TLS."""
         if data == TLS_FIRST_BYTE and self._certificate.is_loaded:
             self.deadline = monotonic() + self._context.settings.head_timeout_seconds
@@ -66,6 +65,12 @@ class NewClient:
         else:
             reject(self._accepted, error_response("https_required", HTTPS_REQUIRED))
             self.abort()
+
+    def proceed(self) -> None:
+        """Do nothing: `serve` has sent the responses."""
+
+    def send(self, _response: bytes, _now: float) -> None:
+        raise AssertionError("a new client repeats no request")
 
     async def _encrypt(self) -> None:
         encrypted = None

@@ -24,31 +24,26 @@ from functools import partial
 from time import monotonic
 from typing import Final
 
-from kvp2p.core.errors import RequestError, StoreError
+from kvp2p.core.errors import RequestError
 from kvp2p.core.limits import (
     HTTP_PENDING_BODY_BYTES_MAX,
     HTTP_PENDING_REQUESTS_MAX,
     HTTP_PIPELINED_WRITES_MAX,
-    HTTP_PLAIN_ANSWERS_PER_SLICE_MAX,
     HTTP_RESPONSE_BUFFER_BYTES_MAX,
 )
 from kvp2p.server.gateway.connection.context import ConnectionContext, Resumable
+from kvp2p.server.gateway.connection.forwarding import Forwarding
+from kvp2p.server.gateway.connection.repeated_get import RepeatedGet, repeated_get_of
 from kvp2p.server.gateway.connection.response_sender import ResponseSender
-from kvp2p.server.gateway.native.get import no_plain_value
-from kvp2p.server.gateway.native.watch import Watcher
-from kvp2p.server.gateway.request.exchange import Exchange
-from kvp2p.server.gateway.request.headers import HeaderFields
-from kvp2p.server.gateway.request.target import Target
+from kvp2p.server.gateway.request.exchange import FORWARDED, BodySink, EventSource, Exchange
 from kvp2p.server.gateway.response.errors import error_response_for
 from kvp2p.server.gateway.response.responses import (
     CONTINUE,
-    response_status,
     with_close,
     with_lines,
     without_body,
 )
 from kvp2p.server.http.uploads import DRAINING, OVERLOADED, Upload
-from kvp2p.server.tokens.url_tokens import IN_URL
 
 _NOT_SHARED: Final = b"Cache-Control: private, no-cache\r\n"
 _STOPPING: Final = RequestError("unavailable", "this node is stopping; use another one, or retry")
@@ -58,7 +53,7 @@ class Pipeline:
     """The requests of one connection that have no response yet.
 
     `connection` is resumed when one of its requests has got its response. `address` is the
-    client's IP address. `has_native_api` is False on a port that was started with --bind-namespace.
+    client's IP address.
     """
 
     def __init__(
@@ -67,31 +62,27 @@ class Pipeline:
         sender: ResponseSender,
         connection: Resumable,
         address: str,
-        *,
-        has_native_api: bool,
     ) -> None:
         self._context = context
         self._sender = sender
         self._address = address
-        self._has_native_api = has_native_api
-        self._plain_value = context.get_handler.plain_value if has_native_api else no_plain_value
         self._continue_soon = partial(context.resume_queue.resume_soon, connection)
         self._on_response = partial(context.resume_queue.add, connection)
-        self._pending: deque[Exchange] = deque()
-        self._pending_bytes = 0  # the total size of the bodies in `_pending`
-        self._started = 0  # how many requests at the start of `_pending` have started
-        # The last request of `_pending`, if it has a large value whose body is still arriving.
+        self.pending: deque[Exchange] = deque()
+        self._pending_bytes = 0  # the total size of the bodies in `pending`
+        self._started = 0  # how many requests at the start of `pending` have started
+        # The last request of `pending`, if it has a large value whose body is still arriving.
         self._receiving: Exchange | None = None
-        # The request of `_pending` whose large value is being uploaded or written, if any.
+        # The request of `pending` whose large value is being uploaded or written, if any.
         self._uploading: Exchange | None = None
         self._owes_continue = False  # whether the client waits for "100 Continue"
         self._may_wait = True
         self._slice_ends = 0.0
         self.is_preempted = False  # whether this connection has paused to let others run
         self.arrived_at = 0.0  # when the bytes that are parsed now reached this machine
-        self.plain_answers = 0  # responses of the hot path that `Counters` does not include yet
+        self.repeated_get: RepeatedGet | None = None  # of the last GET that could have one
         self.is_ending = False  # whether `_sender` has the last response of the connection
-        self.watcher: Watcher | None = None  # set while it adds events to the last response
+        self.watcher: EventSource | None = None  # set while it adds events to the last response
 
     # --- limits
 
@@ -100,7 +91,7 @@ class Pipeline:
         """Return whether the client must wait before it sends more."""
         return (
             self._sender.waiting_bytes >= HTTP_RESPONSE_BUFFER_BYTES_MAX
-            or len(self._pending) >= HTTP_PENDING_REQUESTS_MAX
+            or len(self.pending) >= HTTP_PENDING_REQUESTS_MAX
             or self._pending_bytes >= HTTP_PENDING_BODY_BYTES_MAX
             or (self._receiving is not None and _upload(self._receiving).is_full)
         )
@@ -108,12 +99,17 @@ class Pipeline:
     @property
     def is_busy(self) -> bool:
         """Return whether requests wait for a response, or responses for the client."""
-        return bool(self._pending or self._sender.waiting_bytes or self.watcher)
+        return bool(self.pending or self._sender.waiting_bytes or self.watcher)
+
+    @property
+    def waits_for_one(self) -> bool:
+        """Return whether there is only one request, which waits for something else to answer it."""
+        return self._started == len(self.pending) == 1 and self.pending[0].response is None
 
     @property
     def has_complete_requests(self) -> bool:
         """Return whether a request that arrived completely has no response yet."""
-        return len(self._pending) > (self._receiving is not None)
+        return len(self.pending) > (self._receiving is not None)
 
     @property
     def wait_deadline(self) -> float:
@@ -122,40 +118,24 @@ class Pipeline:
 
     # --- from the parser
 
-    def answer_plain_get(self, raw_target: bytes, fields: HeaderFields) -> bool:
-        """Answer a simple GET at once. Return False if that is not possible."""
-        sender = self._sender
-        if (
-            self._pending
-            or sender.waiting_bytes >= HTTP_RESPONSE_BUFFER_BYTES_MAX
-            or self._context.is_draining
-            # Now and then the normal path must check whether the time slice is over.
-            or self.plain_answers >= HTTP_PLAIN_ANSWERS_PER_SLICE_MAX
-        ):
-            return False
-        try:
-            response = self._plain_value(raw_target, fields.authorization)
-        except StoreError:
-            return False  # the normal path reports the error
-        if response is None:
-            return False
-        sender.parts.append(response)
-        sender.waiting_bytes += len(response)
-        self.plain_answers += 1
-        return True
-
     def add(self, exchange: Exchange) -> None:
         """Add a complete request."""
         self._owes_continue = False
-        exchange.arrived_at = self.arrived_at
+        exchange.address, exchange.arrived_at = self._address, self.arrived_at
         if self._context.is_draining:
             exchange.closes = True
-        self._pending.append(exchange)
-        self._pending_bytes += len(exchange.body or b"")
+        self.pending.append(exchange)
+        if exchange.body:
+            self._pending_bytes += len(exchange.body)
 
     def add_large(self, exchange: Exchange) -> None:
-        """Add a request whose body is still arriving, and set its `upload`."""
+        """Add a request whose body is passed on while it arrives, and set its `upload`."""
         context = self._context
+        self.add(exchange)
+        self._receiving, exchange.is_received = exchange, False
+        if exchange.route in FORWARDED:
+            exchange.upload = Forwarding(context.api, exchange, self._sender, self._continue_soon)
+            return
         exchange.upload = Upload(
             context.node,
             context.body_memory,
@@ -163,12 +143,8 @@ class Pipeline:
             self._on_response,
             self._continue_soon,
         )
-        exchange.is_received = False
         if context.is_draining:
-            exchange.closes = True
             exchange.upload.forbid_waiting(DRAINING)
-        self._receiving = exchange
-        self._pending.append(exchange)
 
     def end_large(self, exchange: Exchange) -> None:
         """Note that the body of a large value is complete."""
@@ -185,7 +161,7 @@ class Pipeline:
         If the request puts a large value, the pipeline checks its head before that.
         """
         self._owes_continue = True
-        if not self._pending:
+        if not self.pending:
             self._continue()
 
     def _continue(self) -> None:
@@ -193,72 +169,68 @@ class Pipeline:
             self._owes_continue = False
             self._sender.add(CONTINUE)
 
-    def reject(self, error: RequestError, target: Target) -> None:
+    def reject(self, exchange: Exchange, error: RequestError) -> None:
         """Send an error for the request that is arriving. The connection ends after that."""
-        exchange, self._receiving = self._receiving, None
-        if exchange is None:
-            exchange = Exchange(b"", target, None, monotonic())
-            self._pending.append(exchange)
-        if exchange.upload is not None:
-            exchange.upload.close()
+        if exchange.upload is None:
+            self.add(exchange)
         exchange.closes = exchange.is_received = True
-        exchange.response = error_response_for(exchange, error)
-        self._owes_continue = False
+        if isinstance(exchange.upload, Forwarding):
+            exchange.upload.refuse(error)
+        else:
+            exchange.response = error_response_for(exchange, error)
+        self._receiving, self._owes_continue = None, False
 
     # --- the client, the gateway or the connection ends
 
-    def client_finished(self) -> bool:
-        """Note that the client sends nothing more. Return whether `work` must be called."""
+    def client_finished(self) -> None:
+        """Note that the client sends nothing more."""
         exchange, self._receiving = self._receiving, None
         if exchange is not None:  # its body is incomplete
-            self._pending.pop().abandon()
-            self._started = min(self._started, len(self._pending))
+            self.pending.pop().abandon()
+            self._started = min(self._started, len(self.pending))
             if exchange is self._uploading:
                 self._uploading = None
         self._stop_waiting()
         if self.watcher is not None:
             self.watcher.close()
-        uploads = self._uploads()
-        for upload in uploads:
-            upload.client_finished()
-        return bool(uploads)
+        for one in self.pending:
+            if one.upload is not None:
+                one.upload.client_finished()
 
-    def drain(self, *, is_between_requests: bool) -> bool:
-        """End the connection after its last request. Return whether `resume` must be called."""
-        if self._pending:
+    def drain(self, *, is_between_requests: bool) -> None:
+        """End the connection after its last request."""
+        if self.pending:
             if is_between_requests or self._receiving is not None:
-                self._pending[-1].closes = True
+                self.pending[-1].closes = True
         elif is_between_requests:
             self.is_ending = True
         self._stop_waiting()
         if self.watcher is not None:
             self.watcher.end(_STOPPING)
-        uploads = self._uploads()
-        for upload in uploads:
-            upload.forbid_waiting(DRAINING)  # a wait could last longer than the drain
-        return bool(uploads)
+        for one in self.pending:
+            if isinstance(one.upload, Upload):
+                one.upload.forbid_waiting(DRAINING)  # a wait could last longer than the drain
 
     def _stop_waiting(self) -> None:
         """Let no read of this connection wait for a change any more."""
         self._may_wait = False
-        if self._pending and self._pending[0].stop_waiting is not None:
-            self._pending[0].stop_waiting()
-
-    def _uploads(self) -> list[Upload]:
-        return [one.upload for one in self._pending if one.upload is not None]
+        if self.pending and self.pending[0].stop_waiting is not None:
+            self.pending[0].stop_waiting()
 
     def fail_waiting_upload(self) -> None:
         """End the large value whose `wait_deadline` has passed."""
-        assert self._uploading is not None, "only an upload has this deadline"
-        _upload(self._uploading).fail(OVERLOADED)
+        upload = self._uploading and self._uploading.upload
+        assert isinstance(upload, Upload), "only an upload has this deadline"
+        upload.fail(OVERLOADED)
 
     def drop_pending(self) -> None:
-        """Drop all requests without a response."""
-        for exchange in self._pending:
+        """Drop all requests without a response. No response may follow."""
+        self.is_ending = True
+        for exchange in self.pending:
             exchange.abandon()
             self._context.body_memory.release(len(exchange.body or b""))
             exchange.body = None
-        self._pending.clear()
+        self.pending.clear()
         self._pending_bytes = 0
         self._receiving = self._uploading = None
 
@@ -270,27 +242,26 @@ class Pipeline:
         self.is_preempted = False
 
     def work(self) -> None:
-        """Answer and send until the node or the client must act."""
+        """Send, and answer more requests, until the node or the client must act."""
         sender = self._sender
-        self._advance()
         sender.flush()
         while (
-            self._pending
-            and not (sender.is_sending or self.is_ending or sender.is_closed or self.is_preempted)
+            self.pending
+            and not (sender.is_sending or self.is_ending or self.is_preempted)
             and (
                 not self._started
-                or (self._pending[0].response is not None and self._pending[0].is_received)
+                or (self.pending[0].response is not None and self.pending[0].is_received)
             )
         ):
-            # `_advance` stopped because too many bytes were unsent. Now they are sent, so continue.
-            self._advance()
+            # `advance` stopped because too many bytes were unsent. Now they are sent, so continue.
+            self.advance()
             sender.flush()
 
-    def _advance(self) -> None:
-        """Send the responses at the start of `_pending` that are ready, and start requests."""
-        pending = self._pending
+    def advance(self) -> None:
+        """Start requests, and pass the responses at the start of `pending` to the sender."""
+        pending = self.pending
         if self._uploading is not None:
-            self._context.router.advance_upload(self._uploading)
+            self._context.submitter.advance_upload(self._uploading)
         while (
             pending
             and self._sender.waiting_bytes < HTTP_RESPONSE_BUFFER_BYTES_MAX
@@ -302,16 +273,18 @@ class Pipeline:
             if self._owes_continue and not head.is_received:
                 self._continue_or_end(head)
             if head.response is None or not head.is_received:
-                self._start_following_writes(head)
+                if len(pending) > 1:
+                    self._start_following_writes(head)
                 return
             pending.popleft()
-            self._started = max(0, self._started - 1)
+            if self._started:
+                self._started -= 1
             if head is self._uploading:
                 self._uploading = None
             self._send_response(head)
             if pending and self._is_slice_over():
                 return
-        if not pending:
+        if self._owes_continue and not pending:
             self._continue()
 
     def _is_slice_over(self) -> bool:
@@ -338,7 +311,7 @@ class Pipeline:
 
         This is safe, because the node and the leader keep the order of the writes.
         """
-        pending = self._pending
+        pending = self.pending
         if not head.is_key_write:
             return
         while self._started < min(len(pending), HTTP_PIPELINED_WRITES_MAX):
@@ -347,53 +320,55 @@ class Pipeline:
                 not following.is_key_write
                 or following.response is not None
                 or pending[self._started - 1].upload is not None
+                or pending[self._started - 1].closes  # its response would never be sent
             ):
                 return
             self._start(following)
 
     def _start(self, exchange: Exchange) -> None:
         self._started += 1
-        exchange.address = self._address
-        body_bytes = len(exchange.body or b"")
         self._context.router.start(exchange)
-        exchange.body = None
-        self._pending_bytes -= body_bytes
-        self._context.body_memory.release(body_bytes)  # the node client holds the value now
+        if exchange.body:  # the node client holds the value now
+            body_bytes, exchange.body = len(exchange.body), None
+            self._pending_bytes -= body_bytes
+            self._context.body_memory.release(body_bytes)
         if exchange.response is None:
             exchange.on_response = self._on_response
             if not self._may_wait:
                 self._stop_waiting()
             if exchange.upload is not None:
                 self._uploading = exchange
-                self._context.router.advance_upload(exchange)
+                self._context.submitter.advance_upload(exchange)
 
     def _send_response(self, exchange: Exchange) -> None:
         response = exchange.response
         assert response is not None
-        method = exchange.method
-        if method == b"HEAD":
+        if exchange.route not in FORWARDED:  # the api process counts its own responses
+            counters = self._context.counters
+            counters.responses[exchange.method, response[9:12]] += 1
+            latencies = counters.writes if exchange.is_write else counters.reads
+            latencies.observe(monotonic() - exchange.arrived_at)
+        if exchange.read is not None and not self.pending:
+            self.repeated_get = (
+                repeated_get_of(self._context.batch.view, exchange) or self.repeated_get
+            )
+        if exchange.method == b"HEAD":
             response = without_body(response)
-        fields = exchange.fields
-        if fields is not None and b"origin" in fields.values and self._has_native_api:
-            response = with_lines(response, self._context.router.cors.lines(fields))
-        if fields is not None and fields.authorization.startswith(IN_URL) and not exchange.watcher:
+        if exchange.fields.origin is not None:
+            response = with_lines(response, self._context.router.cors_lines(exchange))
+        if exchange.has_url_token and not exchange.watcher:
             # Without a header Authorization, a shared cache could keep the response.
             response = with_lines(response, _NOT_SHARED)
         if exchange.closes:
             response = with_close(response)
-            self.is_ending = True
             self.drop_pending()
         self._sender.add(response)
         if exchange.stream is not None:
             self._sender.add_stream(exchange.stream)
-        if exchange.watcher is not None and self._may_wait:
+        elif exchange.watcher is not None and self._may_wait:
             self.watcher = exchange.watcher
             self._sender.limit_unsent_bytes()
             self.watcher.start(self._sender, self._on_watch_closed)
-        counters = self._context.counters
-        counters.count(method, response_status(response))
-        latencies = counters.writes if exchange.is_write else counters.reads
-        latencies.observe(monotonic() - exchange.received_at)
 
     def _on_watch_closed(self) -> None:
         self.watcher = None
@@ -401,6 +376,6 @@ class Pipeline:
             self._continue_soon()  # the connection ends when the last event is sent
 
 
-def _upload(exchange: Exchange) -> Upload:
+def _upload(exchange: Exchange) -> BodySink:
     assert exchange.upload is not None
     return exchange.upload

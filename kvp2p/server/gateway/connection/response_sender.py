@@ -105,7 +105,7 @@ class ResponseSender:
         if self.is_sending or self.is_closed:
             return
         if self.parts:
-            data = self._take_parts()
+            data, self.parts = b"".join(self.parts), []
             sent = self._send(data)
             if sent < len(data):
                 self._start_task(memoryview(data)[sent:])
@@ -113,16 +113,22 @@ class ResponseSender:
         if self._stream is not None:
             self._start_task(memoryview(b""))
 
+    def send_now(self, data: bytes) -> bool:
+        """Send bytes while nothing else is unsent. If the result is False, call `flush`."""
+        try:
+            sent = self._socket.send(data)
+        except OSError:
+            sent = 0  # `flush` finds the error again
+        self._counters.bytes_sent += sent
+        if sent == len(data):
+            return True
+        self.add(data[sent:])
+        return False
+
     def _start_task(self, rest: memoryview) -> None:
         if not self.is_closed:
             self.is_sending = True
             self._nursery.start_soon(self._send_rest, rest)
-
-    def _take_parts(self) -> bytes:
-        parts = self.parts
-        data = parts[0] if len(parts) == 1 else b"".join(parts)
-        parts.clear()
-        return data
 
     def _send(self, data: bytes | memoryview) -> int:
         try:
@@ -154,8 +160,9 @@ class ResponseSender:
         self._on_sent()
 
     def _next(self) -> bytes:
-        if self.parts:
-            return self._take_parts()
+        data, self.parts = b"".join(self.parts), []
+        if data:
+            return data
         chunk = b""
         if self._stream is not None:
             try:

@@ -21,16 +21,18 @@ from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import Version, stamp_wall_ms, version_stamp
 from kvp2p.core.limits import AUDIT_SEARCHES_MAX, HISTORY_PAGE_DEFAULT
 from kvp2p.server.audit.authors import LoggedAuthor, find_authors
-from kvp2p.server.gateway.current_view import CurrentView
-from kvp2p.server.gateway.native.get import header_lines
-from kvp2p.server.gateway.request.headers import HeaderFields, parse_version
-from kvp2p.server.gateway.request.target import Target, limit_of, parse_query
+from kvp2p.server.gateway.current_view import READ, CurrentView
+from kvp2p.server.gateway.native.get import NATIVE_FORMAT
+from kvp2p.server.gateway.request.exchange import Exchange, Response
+from kvp2p.server.gateway.request.headers import parse_version
+from kvp2p.server.gateway.request.query import (
+    limit_of,
+    parse_query,
+)
 from kvp2p.server.gateway.response.responses import error_response, json_response, row_members
 from kvp2p.server.gateway.response.values import ValueResponses
 from kvp2p.server.http.json_text import ascii_json
 from kvp2p.server.http.path_decoding import decode_key
-from kvp2p.server.http.value_stream import ValueStream
-from kvp2p.server.tokens.token_check import TokenChecker
 from kvp2p.store.reads.key_history import NEWEST, KeyVersion, versions_of
 
 _PARAMETERS: Final = frozenset({b"history", b"limit", b"cursor"})
@@ -49,23 +51,20 @@ class HistoryHandler:
     """Answers from the current view. `audit_file` is the audit log, if it has writes of keys."""
 
     view: CurrentView
-    token_checker: TokenChecker
     values: ValueResponses
     audit_file: Path | None
     _one_search: trio.CapacityLimiter = field(default_factory=lambda: trio.CapacityLimiter(1))
 
-    def check(self, target: Target, fields: HeaderFields) -> tuple[RowKey, bool]:
+    def check(self, exchange: Exchange) -> tuple[RowKey, bool]:
         """Return the key of a request, and whether its token may also write the key."""
-        view = self.view.open()
-        token = self.token_checker.token(view, fields.authorization)
-        key = decode_key(target.key)
-        found = self.token_checker.namespace(view, token, target.namespace, Permission.READ)
+        token, key = self.view.token(exchange.authorization), decode_key(exchange.key)
+        found = self.view.token_checker.namespace(self.view.open(), token, exchange.namespace, READ)
         may_write = token.allows(Permission.WRITE, found.namespace, found.account)
         return (found.namespace, key), may_write
 
-    async def versions(self, target: Target, fields: HeaderFields) -> bytes:
+    async def versions(self, exchange: Exchange) -> bytes:
         """Answer `?history`: a page of the versions of a key, the newest first."""
-        page = self._page(target, fields)
+        page = self._page(exchange)
         self.view.close()
         authors: dict[Version, LoggedAuthor] = {}
         if self.audit_file is not None and page.may_write and page.members:
@@ -83,9 +82,9 @@ class HistoryHandler:
         end = b"true" if page.cursor is None else b'false,"cursor":"%b"' % hexlify(page.cursor)
         return json_response(b'{"versions":[%b],"list_complete":%b}' % (listed, end))
 
-    def _page(self, target: Target, fields: HeaderFields) -> _Page:
-        row_key, may_write = self.check(target, fields)
-        query = parse_query(target.query, _PARAMETERS)
+    def _page(self, exchange: Exchange) -> _Page:
+        row_key, may_write = self.check(exchange)
+        query = parse_query(exchange.query, _PARAMETERS)
         limit = limit_of(query, HISTORY_PAGE_DEFAULT)
         newest = parse_version(query[b"cursor"]) if query.get(b"cursor") else NEWEST
         if newest is None:
@@ -98,12 +97,10 @@ class HistoryHandler:
         following = next(found, None)
         return _Page(members, None if following is None else row_version(following.row), may_write)
 
-    def value(
-        self, target: Target, fields: HeaderFields, *, wants_body: bool = True
-    ) -> bytes | ValueStream:
+    def value(self, exchange: Exchange) -> Response:
         """Answer `?version=`: the value that a key had with this version."""
-        row_key, _ = self.check(target, fields)
-        version = parse_version(parse_query(target.query, frozenset({b"version"}))[b"version"])
+        row_key, _ = self.check(exchange)
+        version = parse_version(parse_query(exchange.query, frozenset({b"version"}))[b"version"])
         if version is None:
             raise RequestError("bad_version", "version must be 40 lower-case hex digits")
         view = self.view.open()
@@ -115,8 +112,7 @@ class HistoryHandler:
         elif not found.has_value:
             why = "it has expired, or it was over 32 KiB, and such values are not kept"
         else:
-            lines = header_lines(found.row)
-            return self.values.respond(view, row_key, found.row, lines, wants_body=wants_body)
+            return self.values.respond(exchange, row_key, found.row, NATIVE_FORMAT)
         # Not raised: the version may still arrive while the read waits for its KV-Min-Version.
         return error_response("version_not_found", f"this node has no value of this version: {why}")
 

@@ -12,7 +12,10 @@ Source: ReadIndex; Ongaro, *Consensus: Bridging Theory and Practice* (2014), sec
 
 from __future__ import annotations
 
+import copy
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+from functools import partial
 from time import monotonic
 from typing import Final
 
@@ -24,13 +27,12 @@ from kvp2p.core.data.operations import Ending
 from kvp2p.core.errors import RequestError, StoreError
 from kvp2p.core.ids import Version
 from kvp2p.core.limits import WATCH_POLL_SECONDS, WRITE_DEADLINE_MS
-from kvp2p.server.gateway.current_view import CurrentView
+from kvp2p.server.gateway.current_view import READ, CurrentView
+from kvp2p.server.gateway.native import get
 from kvp2p.server.gateway.native.get import GetHandler
 from kvp2p.server.gateway.native.history import HistoryHandler
-from kvp2p.server.gateway.request.exchange import Exchange
-from kvp2p.server.gateway.request.headers import HeaderFields
-from kvp2p.server.gateway.request.target import Route
-from kvp2p.server.gateway.response.delayed import DelayedResponses, Response
+from kvp2p.server.gateway.request.exchange import Exchange, Response, Route
+from kvp2p.server.gateway.response.delayed import DelayedResponses
 from kvp2p.server.http.consistency import not_linearizable
 from kvp2p.server.unix_socket.node_client import NodeClient
 from kvp2p.store.reads.replica import View
@@ -51,28 +53,51 @@ class ReadRouter:
     delayed: DelayedResponses
     min_version_wait_ms: int
 
-    def read(self, exchange: Exchange, fields: HeaderFields) -> Response | None:
-        """Return the response to GET or HEAD, or None if it comes later."""
-        target = exchange.target
+    def read(self, answer: Callable[[Exchange], Response], exchange: Exchange) -> Response | None:
+        """Return what `answer` returns, or None if the read must wait first."""
+        fields = exchange.fields
+        if fields.has_options and (
+            fields.wait() or fields.is_linearizable() or not self._has_version(fields.min_version())
+        ):
+
+            async def answer_later() -> Response:  # async is required by `_wait`
+                return answer(exchange)
+
+            # A HEAD finds the errors of the request, and opens no stream.
+            check = copy.copy(exchange)
+            check.method = b"HEAD"
+            self._wait(exchange, partial(answer, check), answer_later)
+            return None
+        return answer(exchange)
+
+    def read_history(self, exchange: Exchange) -> None:
+        """Answer `?history`, which may have to wait for a search of the audit log."""
+        history = self.history
+        self._wait(exchange, partial(history.check, exchange), partial(history.versions, exchange))
+
+    def _has_version(self, version: Version | None) -> bool:
+        """Return whether readers see the write with this version, and all earlier writes [I3]."""
+        return version is None or self.view.open().has_all_chunks(version)
+
+    def _wait(
+        self,
+        exchange: Exchange,
+        check: Callable[[], object],
+        answer: Callable[[], Awaitable[Response]],
+    ) -> None:
+        """Answer when the headers allow it. `check` raises if the request is invalid."""
+        fields = exchange.fields
         version, wait = fields.min_version(), fields.wait()
-        if wait is not None and target.route is not Route.KEY:
+        if wait is not None and exchange.route is not Route.KEY:
             raise RequestError("bad_request", "KV-Wait is for one key; for many keys, use ?watch")
         if wait is not None:
             fields.require_local("a read with KV-Wait")
-        is_linearizable = fields.is_linearizable()
-        has_version = version is None or self.get_handler.has_version(version)
-        if (
-            has_version
-            and wait is None
-            and not is_linearizable
-            and target.route is not Route.HISTORY
-        ):
-            return self._read_now(exchange, fields, wants_body=exchange.method == b"GET")
+        is_linearizable, has_version = fields.is_linearizable(), self._has_version(version)
         try:
             if is_linearizable:
-                self.get_handler.require_token(fields)
+                self.view.token(exchange.authorization)
             else:
-                self._check(exchange, fields)
+                check()
         except RequestError as error:
             # A new namespace may arrive with the version.
             if has_version or error.code != "namespace_not_found":
@@ -84,44 +109,24 @@ class ReadRouter:
             if version is not None and not has_version:
                 await self._wait_for_version(version)
             if wait is not None:
-                await self._wait_for_change(exchange, fields, *wait, done)
+                await self._wait_for_change(exchange, *wait, done)
             if is_linearizable:
-                await self._wait_for_leader(exchange, fields)
-            if target.route is Route.HISTORY:
-                return await self.history.versions(target, fields)
-            return self._read_now(exchange, fields, wants_body=exchange.method == b"GET")
+                await self._wait_for_leader(exchange)
+            return await answer()
 
         self.delayed.wait_for(exchange, read_later)
-        return None
-
-    def _check(self, exchange: Exchange, fields: HeaderFields) -> None:
-        """Raise RequestError if a request is invalid or not allowed, so that it does not wait."""
-        if exchange.target.route is Route.HISTORY:
-            self.history.check(exchange.target, fields)
-        else:
-            self._read_now(exchange, fields, wants_body=False)
-
-    def _read_now(self, exchange: Exchange, fields: HeaderFields, *, wants_body: bool) -> Response:
-        target = exchange.target
-        if target.route is Route.KEY:
-            return self.get_handler.value(target, fields, wants_body=wants_body)
-        if target.route is Route.VERSION:
-            return self.history.value(target, fields, wants_body=wants_body)
-        if target.route is Route.NAMESPACE:
-            return self.get_handler.keys(target, fields)
-        return self.get_handler.namespaces(target, fields)
 
     async def _wait_for_version(self, version: Version) -> None:
         outcome = await self.node.await_version(version, self.min_version_wait_ms)
         # The node and this process use the same store, so a new view covers the version.
-        if outcome.ending != Ending.ACKED and not self.get_handler.has_version(version):
+        if outcome.ending != Ending.ACKED and not self._has_version(version):
             raise RequestError(
                 "not_caught_up",
                 f"this node did not reach KV-Min-Version within {self.min_version_wait_ms} ms: "
                 f"{outcome.message}",
             )
 
-    async def _wait_for_leader(self, exchange: Exchange, fields: HeaderFields) -> None:
+    async def _wait_for_leader(self, exchange: Exchange) -> None:
         """Return with an open view that shows every write that had ended before this call."""
         deadline = monotonic() + WRITE_DEADLINE_MS / 1_000
         why = ""  # why the last view could not be used
@@ -134,7 +139,7 @@ class ReadRouter:
                 raise not_linearizable(outcome.code, outcome.message)
             self.view.close()  # a view that is open now may be older than the node's answer
             # The node may have stored more since its answer, such as a part of a snapshot.
-            why = self.get_handler.why_incomplete(exchange.target, fields)
+            why = self.get_handler.why_incomplete(exchange)
             if not why:
                 return
             self.view.close()
@@ -142,18 +147,13 @@ class ReadRouter:
         raise not_linearizable("not_caught_up", why)
 
     async def _wait_for_change(
-        self,
-        exchange: Exchange,
-        fields: HeaderFields,
-        seconds: int,
-        known: Version | None,
-        done: trio.Event,
+        self, exchange: Exchange, seconds: int, known: Version | None, done: trio.Event
     ) -> None:
-        row_key = self.get_handler.row_key(exchange.target, fields)
+        row_key = get.row_key(self.view, exchange, READ)
         if not self.key_waits.is_changed(row_key, known):
             self.view.close()
             await self.key_waits.wait(row_key, known, seconds, done)
-            exchange.received_at = monotonic()  # the wait does not count as latency
+            exchange.arrived_at = monotonic()  # the wait does not count as latency
             if self.key_waits.is_behind(row_key, known):
                 raise RequestError(
                     "not_caught_up", "this node has not received the version in If-None-Match"
@@ -230,8 +230,8 @@ class KeyWaits:
 
 
 def _version_of(view: View, row_key: RowKey) -> Version | None:
-    row = view.shown_row(*row_key)
-    return None if row is None or view.is_hidden(row) else row_version(row)
+    row = view.visible_row(*row_key)
+    return None if row is None else row_version(row)
 
 
 def _differs(view: View, version: Version | None, known: Version | None) -> bool:

@@ -38,13 +38,16 @@ from kvp2p.core.limits import (
 )
 from kvp2p.core.transaction.store_port import ReadTransaction
 from kvp2p.server.gateway.connection.response_sender import ResponseSender
-from kvp2p.server.gateway.current_view import CurrentView
-from kvp2p.server.gateway.request.headers import HeaderFields
-from kvp2p.server.gateway.request.target import Target, flag_of, parse_query, prefix_of
+from kvp2p.server.gateway.current_view import READ, CurrentView
+from kvp2p.server.gateway.request.exchange import Exchange
+from kvp2p.server.gateway.request.query import (
+    flag_of,
+    parse_query,
+    prefix_of,
+)
 from kvp2p.server.gateway.response.responses import HEADS, row_members
 from kvp2p.server.http.error_statuses import ERROR_STATUSES
 from kvp2p.server.http.json_text import ascii_json
-from kvp2p.server.tokens.token_check import TokenChecker
 from kvp2p.server.tokens.token_limits import TokenRules
 from kvp2p.store.reads.replica import View
 from kvp2p.store.reads.watch import (
@@ -164,12 +167,11 @@ class Watchers:
     def __init__(
         self,
         view: CurrentView,
-        token_checker: TokenChecker,
         rules: TokenRules,
         lag_s: Callable[[], float],
     ) -> None:
         self._view = view
-        self._token_checker = token_checker
+        self._token_checker = view.token_checker
         self._rules = rules
         self._lag_s = lag_s
         self._all: dict[Watcher, None] = {}
@@ -181,25 +183,30 @@ class Watchers:
         self._heartbeats_at = 0.0
         self._events = self._resets = 0
 
-    def watcher_for(self, target: Target, fields: HeaderFields) -> Watcher:
-        """Return the watcher of a request. It starts when the head of its response is sent.
+    def watch(self, exchange: Exchange) -> bytes:
+        """Return the head of the response to `?watch`. The watcher starts when it is sent.
 
         Raises RequestError and StoreError.
         """
-        view = self._view.open()
-        token = self._token_checker.token(view, fields.authorization)
-        namespace = self._token_checker.namespace(view, token, target.namespace, Permission.READ)
-        query = parse_query(target.query, _PARAMETERS)
+        fields, authorization = exchange.fields, exchange.authorization or b""
+        fields.require_local("a watch")
+        token = self._view.token(authorization)
+        namespace = self._view.authorize(authorization, exchange.namespace, READ)
+        query = parse_query(exchange.query, _PARAMETERS)
         # A browser reconnects with its first URL and the header, so the header is newer.
         after = fields.values.get(b"last-event-id") or query.get(b"after")
         watch = Watch(
-            namespace.namespace,
+            namespace,
             prefix_of(query),
             after.decode("ascii", "replace") if after else None,
             skips_existing=flag_of(query, b"skip_existing"),
         )
         has_values = flag_of(query, b"values")
-        return Watcher(self, watch, fields.authorization, token, self._rules, has_values=has_values)
+        exchange.watcher = Watcher(
+            self, watch, authorization, token, self._rules, has_values=has_values
+        )
+        exchange.closes = True
+        return _HEAD % HEADS[200]
 
     def add(self, watcher: Watcher) -> None:
         """Serve a watcher until it is closed."""
@@ -453,11 +460,6 @@ class LiveWatchers:
 
 def _prefix_of(watcher: Watcher) -> RowKey:
     return watcher.watch.namespace, watcher.watch.prefix
-
-
-def stream_head() -> bytes:
-    """Return the start of the response. Its body ends when the connection closes."""
-    return _HEAD % HEADS[200]
 
 
 def _encode_group(events: Sequence[Event], position: str, *, has_values: bool) -> bytes:

@@ -1,8 +1,7 @@
-"""Handles the writes of the native API.
+"""Turns the writes of the native API into operations.
 
-Decides: which writes are rejected before anything is sent, and the response to each outcome.
-Keeps true: [I10] the response says how the write ended: acknowledged, refused (not applied) or
-unknown.
+Decides: which writes are rejected before anything is sent. The functions raise RequestError and
+StoreError.
 """
 
 from __future__ import annotations
@@ -16,14 +15,11 @@ from kvp2p.core.data.operations import (
     CreateNamespace,
     Delete,
     DeleteNamespace,
-    Ending,
-    Operation,
-    Outcome,
     Put,
 )
-from kvp2p.core.data.system_rows import Permission
+from kvp2p.core.data.system_rows import Permission, Token
 from kvp2p.core.errors import RequestError
-from kvp2p.core.ids import ID_BYTES, SYSTEM_NAMESPACE, NamespaceId, Version
+from kvp2p.core.ids import ID_BYTES, NamespaceId, Version
 from kvp2p.core.limits import (
     ATOMIC_BODY_BYTES_MAX,
     ATOMIC_BYTES_MAX,
@@ -31,33 +27,24 @@ from kvp2p.core.limits import (
     EXPIRES_AT_MAX,
     EXPIRES_IN_MAX,
     TTL_SECONDS_MIN,
-    VALUE_BYTES_MAX,
 )
-from kvp2p.server.gateway.current_view import CurrentView
+from kvp2p.server.gateway.current_view import WRITE, CurrentView
+from kvp2p.server.gateway.native.get import row_key
+from kvp2p.server.gateway.request.exchange import Exchange
 from kvp2p.server.gateway.request.headers import HeaderFields, parse_version
-from kvp2p.server.gateway.request.target import Target, reject_query
-from kvp2p.server.gateway.response.responses import (
-    error_response,
-    failure_of,
-    json_response,
-    no_content_response,
-    stored_response,
-    version_lines,
+from kvp2p.server.gateway.request.query import (
+    reject_query,
 )
 from kvp2p.server.http.cloudflare_bulk_items import value_of
-from kvp2p.server.http.error_statuses import value_too_large
 from kvp2p.server.http.json_text import (
-    ascii_json,
     encode_metadata,
     require_metadata_size,
     strict_json,
 )
-from kvp2p.server.http.path_decoding import decode_key, decode_title, require_key
-from kvp2p.server.tokens.token_check import TokenChecker
+from kvp2p.server.http.path_decoding import decode_title, require_key
 
 _CONDITIONS: Final = (b"if-match", b"if-none-match")
 _HEADERS_OF_PUT: Final = (b"kv-metadata", b"kv-expires-in", b"kv-expires-at")
-_BODY_DROPPED: Final = "the token was unknown when the request began; retry"
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,76 +52,49 @@ class WriteHandler:
     """Creates the operations for the node."""
 
     view: CurrentView
-    token_checker: TokenChecker
 
-    def put(
-        self, target: Target, fields: HeaderFields, value: bytes | None, value_bytes: int
-    ) -> Put:
-        """Return the operation of PUT of a key.
-
-        `value` is the body. A dropped body is passed as None, and one that is uploaded in chunks
-        as b"".
-        """
-        namespace, key = self._place(target, fields)
-        if value_bytes > VALUE_BYTES_MAX:
-            raise value_too_large(value_bytes)
-        if value is None:
-            # When the head of the request arrived, this node did not have the token yet, so it
-            # dropped the body. The token has arrived since.
-            raise RequestError("not_ready", _BODY_DROPPED)
-        if fields.is_plain:
+    def put(self, exchange: Exchange) -> Put:
+        """Return the operation of PUT of a key."""
+        (namespace, key), value = row_key(self.view, exchange, WRITE), exchange.value()
+        fields = exchange.fields
+        if not (fields.has_options or fields.has_conditions):
             return Put(namespace, key, value)
         expires_at, expires_in = fields.expiry()
         metadata = fields.metadata()
         condition, version = _condition(fields)
         return Put(namespace, key, value, metadata, expires_at, condition, version, expires_in)
 
-    def delete(self, target: Target, fields: HeaderFields) -> Operation:
+    def delete(self, exchange: Exchange) -> Delete:
         """Return the operation of DELETE of a key."""
-        namespace, key = self._place(target, fields)
-        fields.reject_conditions((b"if-none-match",), "has no effect on DELETE")
-        condition, version = _condition(fields)
-        return Delete(namespace, key, condition, version)
+        namespace, key = row_key(self.view, exchange, WRITE)
+        exchange.fields.reject_conditions((b"if-none-match",), "has no effect on DELETE")
+        return Delete(namespace, key, *_condition(exchange.fields))
 
-    def atomic(
-        self, target: Target, fields: HeaderFields, body: bytes | None, body_bytes: int
-    ) -> tuple[Put | Delete, ...]:
-        """Return the operations of POST of a namespace. A dropped body is passed as None."""
-        view = self.view.open()
-        token = self.token_checker.token(view, fields.authorization)
-        reject_query(target)
-        namespace = self.token_checker.namespace(view, token, target.namespace, Permission.WRITE)
-        fields.reject_conditions(
+    def atomic(self, exchange: Exchange) -> tuple[Put | Delete, ...]:
+        """Return the operations of POST of a namespace."""
+        self.view.token(exchange.authorization)
+        reject_query(exchange.query)
+        namespace = self.view.authorize(exchange.authorization, exchange.namespace, WRITE)
+        exchange.fields.reject_conditions(
             (*_CONDITIONS, *_HEADERS_OF_PUT), "has no effect here; each operation has its own"
         )
-        if body_bytes > ATOMIC_BODY_BYTES_MAX:
-            raise _too_large(f"the body is {body_bytes} bytes")
-        if body is None:
-            raise RequestError("not_ready", _BODY_DROPPED)
-        return _atomic_operations(namespace.namespace, body)
+        if exchange.body_bytes > ATOMIC_BODY_BYTES_MAX:
+            raise _too_large(f"the body is {exchange.body_bytes} bytes")
+        return _atomic_operations(namespace, exchange.value())
 
-    def _place(self, target: Target, fields: HeaderFields) -> tuple[NamespaceId, bytes]:
-        checker, authorization = self.token_checker, fields.authorization
-        view = self.view.open()  # open it first: this may clear `permitted`
-        namespace = checker.permitted.get((authorization, target.namespace, Permission.WRITE))
-        if namespace is None:
-            checker.token(view, authorization)  # an invalid token is reported before other errors
-        reject_query(target)
-        key = decode_key(target.key)
-        return namespace or checker.authorize(
-            view, authorization, target.namespace, Permission.WRITE
-        ), key
+    def _token_for_namespace(self, exchange: Exchange) -> Token:
+        token = self.view.token(exchange.authorization)
+        reject_query(exchange.query)
+        exchange.fields.reject_conditions(_CONDITIONS, "has no effect on a namespace")
+        return token
 
-    def create_namespace(self, target: Target, fields: HeaderFields) -> Operation:
+    def create(self, exchange: Exchange) -> CreateNamespace:
         """Return the operation of PUT of a namespace.
 
         The operation contains a new id, which is used only if no namespace has this title yet.
         """
-        view = self.view.open()
-        token = self.token_checker.token(view, fields.authorization)
-        reject_query(target)
-        fields.reject_conditions(_CONDITIONS, "has no effect on a namespace")
-        title = decode_title(target.namespace)
+        token = self._token_for_namespace(exchange)
+        title = decode_title(exchange.namespace)
         if not token.allows(Permission.ADMIN, None, token.account):
             raise RequestError(
                 "forbidden",
@@ -143,14 +103,12 @@ class WriteHandler:
             )
         return CreateNamespace(NamespaceId(secrets.token_bytes(ID_BYTES)), token.account, title)
 
-    def delete_namespace(self, target: Target, fields: HeaderFields) -> Operation:
+    def remove(self, exchange: Exchange) -> DeleteNamespace:
         """Return the operation of DELETE of a namespace."""
-        view = self.view.open()
-        token = self.token_checker.token(view, fields.authorization)
-        reject_query(target)
-        fields.reject_conditions(_CONDITIONS, "has no effect on a namespace")
+        self._token_for_namespace(exchange)
+        admin = Permission.ADMIN
         return DeleteNamespace(
-            self.token_checker.namespace(view, token, target.namespace, Permission.ADMIN).namespace
+            self.view.authorize(exchange.authorization, exchange.namespace, admin)
         )
 
 
@@ -166,26 +124,6 @@ def _condition(fields: HeaderFields) -> tuple[Condition, Version | None]:
     if match is None:
         return Condition.ALWAYS, None
     return (Condition.PRESENT, None) if isinstance(match, bool) else (Condition.VERSION_IS, match)
-
-
-ANY_PUT: Final = Put(SYSTEM_NAMESPACE, b"", b"")
-
-
-def outcome_response(operation: Operation, outcome: Outcome) -> bytes:
-    """Return the response to a write that has ended."""
-    if outcome.ending != Ending.ACKED:
-        code, message = failure_of(outcome)
-        lines = version_lines(outcome.version) if code == "precondition_failed" else b""
-        return error_response(code, message, lines=lines)
-    if isinstance(operation, Put):
-        assert outcome.version is not None
-        return stored_response(outcome.version, visible=outcome.visible)
-    lines = version_lines(outcome.version, visible=outcome.visible)
-    if not isinstance(operation, CreateNamespace):
-        return no_content_response(lines)
-    namespace = operation.namespace if outcome.namespace is None else outcome.namespace
-    body = ascii_json({"id": namespace.hex(), "title": operation.title})
-    return json_response(body, 201 if outcome.created else 200, lines)
 
 
 _DELETE_FIELDS: Final = ("op", "key", "if_version", "if_exists")

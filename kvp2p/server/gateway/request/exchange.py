@@ -1,106 +1,203 @@
 """One request and its response.
 
-In and out: the parser creates an exchange when a request is complete. A request with a large value
-gets its exchange before the body arrives, and an `Upload` then receives the body. A handler, or the
-outcome of the write, sets the response.
+In and out: `routes.py` creates an exchange from the head of a request, and the parser adds the
+body. A handler, or the outcome of the write, sets the response.
 """
 
 from __future__ import annotations
 
+from binascii import hexlify
 from collections.abc import Callable, Sequence
+from enum import Enum, auto
+from typing import Final, NamedTuple, Protocol
 
-from kvp2p.core.errors import RequestError
-from kvp2p.core.ids import Version
-from kvp2p.server.gateway.native.watch import Watcher
+from kvp2p.core.data.entry import ROW_HEAD_BYTES, ROW_START
+from kvp2p.core.data.operations import Operation
+from kvp2p.core.errors import RequestError, StoreError
+from kvp2p.core.ids import NamespaceId, Version
+from kvp2p.core.limits import VALUE_BYTES_MAX
+from kvp2p.server.gateway.connection.response_sender import ResponseSender
 from kvp2p.server.gateway.request.headers import HeaderFields
-from kvp2p.server.gateway.request.target import Route, Target
-from kvp2p.server.http.uploads import Upload
+from kvp2p.server.gateway.response.responses import HEADS, VALUE
+from kvp2p.server.http.cloudflare_errors import CloudflareError
+from kvp2p.server.http.error_statuses import value_too_large
+from kvp2p.server.http.json_text import ascii_metadata
 from kvp2p.server.http.value_stream import ValueStream
 
-WRITE_METHODS = frozenset({b"PUT", b"DELETE"})
+Response = bytes | ValueStream
+# The errors that a handler may raise. Each becomes a response.
+REFUSALS: Final = (RequestError, CloudflareError, StoreError)
+
+
+class Route(Enum):
+    """The kinds of paths. `docs/http-api.md` lists them."""
+
+    KEY = auto()
+    HISTORY = auto()  # a key with `?history`
+    VERSION = auto()  # a key with `?version=`
+    NAMESPACE = auto()
+    WATCH = auto()  # a namespace with `?watch`
+    URL_TOKEN = auto()  # a namespace with `?url_token`
+    NAMESPACES = auto()
+    HEALTH = auto()
+    READINESS = auto()
+    PROXY = auto()  # Miniflare's path, without its envelope
+    BINDING_KEY = auto()
+    BINDING_LIST = auto()
+    BINDING_BULK = auto()
+    REST_VALUE = auto()
+    REST_METADATA = auto()
+    REST_KEYS = auto()
+    REST_OTHER = auto()
+    ADMIN = auto()  # also the console and the metrics
+    NONE = auto()
+
+    __hash__ = object.__hash__  # faster than the hash of Enum; every request uses it
+
+
+BINDING: Final = frozenset({Route.BINDING_KEY, Route.BINDING_LIST, Route.BINDING_BULK})
+REST: Final = frozenset({Route.REST_VALUE, Route.REST_METADATA, Route.REST_KEYS, Route.REST_OTHER})
+FORWARDED: Final = frozenset({Route.REST_OTHER, Route.ADMIN})  # the api process answers these
+
+
+class BodySink(Protocol):
+    """Gets a body while it arrives: an `Upload` to the node, or a `Forwarding`."""
+
+    @property
+    def is_full(self) -> bool: ...
+
+    @property
+    def wait_deadline(self) -> float: ...
+
+    def begin(self) -> None: ...
+
+    def feed(self, part: bytes) -> None: ...
+
+    def finish(self) -> None: ...
+
+    def advance(self) -> None: ...
+
+    def client_finished(self) -> None: ...
+
+    def close(self) -> None: ...
+
+
+class EventSource(Protocol):
+    """Sends an endless body: a `Watcher`."""
+
+    def start(self, sender: ResponseSender, on_closed: Callable[[], None]) -> None: ...
+
+    def end(self, error: RequestError) -> None: ...
+
+    def close(self) -> None: ...
+
+
+class ValueFormat(NamedTuple):
+    """How a protocol answers the GET of a key.
+
+    `metadata` and `expiry` are the formats of their header lines; b"" sends none. `lines` are
+    further header lines. `missing` returns the response for a key without a value. `is_outdated`
+    returns whether the format may no longer be right for a request like the one that chose it.
+    """
+
+    metadata: bytes
+    expiry: bytes
+    lines: bytes
+    missing: Callable[[Exchange], bytes]
+    is_ascii: bool = False  # whether the metadata must be escaped
+    is_outdated: Callable[[], object] | None = None
+
+    def response(self, row: bytes, value_bytes: int | None = None) -> bytes:
+        """Return the 200 for a row. With `value_bytes`, return only the head for such a value."""
+        _, _, metadata_bytes, expires_at = ROW_START.unpack_from(row)
+        version, value_at, lines = hexlify(row[12:32]), ROW_HEAD_BYTES + metadata_bytes, self.lines
+        if metadata_bytes and self.metadata:
+            metadata = row[ROW_HEAD_BYTES:value_at]
+            lines += self.metadata % (ascii_metadata(metadata) if self.is_ascii else metadata)
+        if expires_at:
+            lines += self.expiry % expires_at
+        value = b"" if value_bytes else row[value_at:]
+        return VALUE % (HEADS[200], value_bytes or len(value), version, version, lines, value)
 
 
 class Exchange:
     """A request, and its response once it is known.
 
-    A request whose head did not arrive completely has no `fields`. A dropped body leaves only its
-    length, `body_bytes`. `error` is set if the request turned out to be invalid while its body
-    arrived.
-
-    `address` is the client's IP address. `keys` are those of a bulk get, or those that an atomic
-    write puts. `observers` are called when the response is known, even if the client has gone.
+    `namespace` and `key` are still percent-encoded. A URL without a `?` has no `query`.
+    `authorization` is None on a port that needs no token. Most requests keep the defaults of the
+    class, which cost no time.
     """
 
-    __slots__ = (
-        "address",
-        "arrived_at",
-        "body",
-        "body_bytes",
-        "closes",
-        "deleted_keys",
-        "error",
-        "fields",
-        "is_abandoned",
-        "is_key_write",
-        "is_received",
-        "is_write",
-        "keys",
-        "method",
-        "observers",
-        "on_response",
-        "received_at",
-        "response",
-        "stop_waiting",
-        "stream",
-        "target",
-        "upload",
-        "version",
-        "watcher",
-    )
+    account = b""  # in a path of the REST API
+    head = b""  # as the client sent it
+    address = ""  # the client's IP address
+    arrived_at = 0.0  # when the end of the request reached this machine, in monotonic seconds
+    is_write = is_key_write = False
+    is_received = True  # whether the whole request has arrived. The response waits for that
+    is_abandoned = has_url_token = False
+    closes = False  # whether the connection ends after the response
+    body: bytes | None = b""  # the value, if the body is a form. None: it was dropped
+    body_bytes = value_bytes = 0  # they differ if the body is a form
+    form_metadata: bytes | None = None
+    upload: BodySink | None = None
+    operation_of: Callable[[Exchange], Operation] | None = None  # of a value that is uploaded
+    error: RequestError | CloudflareError | None = None  # found while the body arrived
+    keys: Sequence[bytes] = ()  # of a bulk get, or those that an atomic write puts
+    deleted_keys: Sequence[bytes] = ()
+    version: Version | None = None  # of a write that was acknowledged
+    # What the GET of a key has used: its namespace, its format, and `TokenChecker.generation`.
+    read: tuple[NamespaceId, ValueFormat, int] | None = None
+    response: bytes | None = None
+    stream: ValueStream | None = None  # the body that follows `response`, if it is large
+    watcher: EventSource | None = None  # sends the body that follows `response`
+    stop_waiting: Callable[[], None] | None = None  # ends the wait of a read at once
+    observer: Callable[[Exchange], None] | None = None  # is called even if the client has gone
+    on_response: Callable[[], None] | None = None
 
     def __init__(
-        self, method: bytes, target: Target, fields: HeaderFields | None, received_at: float
+        self,
+        method: bytes,
+        route: Route,
+        fields: HeaderFields,
+        namespace: bytes = b"",
+        key: bytes = b"",
+        query: bytes | None = None,
     ) -> None:
         self.method = method
-        self.target = target
+        self.route = route
         self.fields = fields
-        self.body: bytes | None = b""
-        self.body_bytes = 0
-        self.error: RequestError | None = None
-        self.received_at = received_at  # when this process read the end of the request
-        self.arrived_at = received_at  # when the end of the request reached this machine
-        self.is_write = method in WRITE_METHODS or (
-            method == b"POST" and target.route is Route.NAMESPACE
-        )
-        self.is_key_write = self.is_write and bool(target.key)
-        self.closes = False  # whether the connection ends after the response
-        self.is_abandoned = False
-        self.response: bytes | None = None
-        self.stream: ValueStream | None = None  # the body that follows `response`, if it is large
-        self.upload: Upload | None = None  # the body of the request, if it is large
-        # Whether the whole request has arrived. The response waits for that.
-        self.is_received = True
-        self.address = ""
-        self.keys: Sequence[bytes] = ()
-        self.deleted_keys: Sequence[bytes] = ()
-        self.version: Version | None = None  # of a write that was acknowledged
-        self.watcher: Watcher | None = None  # sends the body that follows `response`
-        self.stop_waiting: Callable[[], None] | None = None  # ends the wait of a read at once
-        self.observers: list[Callable[[Exchange], None]] = []
-        self.on_response: Callable[[], None] | None = None
+        self.authorization: bytes | None = fields.authorization
+        self.namespace = namespace
+        self.key = key
+        self.query = query
+        if method != b"GET" and (
+            method in {b"PUT", b"DELETE"} or (method == b"POST" and route is Route.NAMESPACE)
+        ):
+            self.is_write, self.is_key_write = True, bool(key)
 
-    def end(self, response: bytes | ValueStream) -> None:
+    def value(self) -> bytes:
+        """Return the body, or b"" if it is uploaded in chunks. Raises one of REFUSALS."""
+        if self.error is not None:
+            raise self.error
+        if self.value_bytes > VALUE_BYTES_MAX:
+            raise value_too_large(self.value_bytes)
+        if self.body is None and self.upload is None:
+            # When the head of the request arrived, this node did not have the token yet, so it
+            # dropped the body. The token has arrived since.
+            raise RequestError("not_ready", "the token was unknown when the request began; retry")
+        return self.body or b""
+
+    def end(self, response: Response) -> None:
         """Set the response. Call this only once."""
         assert self.response is None
-        if isinstance(response, ValueStream):
-            self.response = response.head
-            self.stream = response
+        if isinstance(response, bytes):
+            self.response = response
+        else:
+            self.response, self.stream = response.head, response
             if self.is_abandoned:
                 response.close()
-        else:
-            self.response = response
-        for observe in self.observers:
-            observe(self)
+        if self.observer is not None:
+            self.observer(self)
         if self.on_response is not None:
             self.on_response()
 

@@ -2,17 +2,17 @@
 
 Decides: which headers are known, which may be repeated, and which requests are rejected because of
 their headers.
-Keeps true: [I9] the headers are limited in number and bytes. No request can be understood in two
-ways: this module rejects `Transfer-Encoding: gzip, chunked` and a repeated Host, which httptools
-accepts.
-In and out: header pairs from httptools in; a `HeaderFields` out. Most clients send the same
-headers with every request, so a connection reuses its last `HeaderFields` if the pairs are equal.
+Keeps true: no request can be understood in two ways: this module rejects
+`Transfer-Encoding: gzip, chunked` and a repeated Host, which llhttp accepts.
+In and out: header lines that llhttp has checked in; a `HeaderFields` out. It never changes, so a
+connection reuses it while only unknown headers change, such as `traceparent`.
 Source: RFC 9112 (2022) sections 3.2 and 6; RFC 9110 sections 10.1.1 and 13.
 """
 
 from __future__ import annotations
 
 import re
+from itertools import product
 from typing import Final
 
 from kvp2p.core.data.operations import ACKNOWLEDGE_NAMES, Acknowledge
@@ -21,26 +21,28 @@ from kvp2p.core.ids import Version
 from kvp2p.core.limits import (
     EXPIRES_AT_MAX,
     EXPIRES_IN_MAX,
-    HTTP_HEADER_BYTES_MAX,
-    HTTP_HEADERS_MAX,
     KEY_WAIT_SECONDS_MAX,
     TTL_SECONDS_MIN,
 )
 from kvp2p.server.http.consistency import is_linearizable
 from kvp2p.server.http.json_text import compact_metadata, require_metadata_size
 
-Pairs = list[tuple[bytes, bytes]]
-
-_KNOWN: Final = frozenset(
-    b"host authorization content-length transfer-encoding expect connection"
-    b" if-match if-none-match kv-metadata kv-min-version kv-expires-in kv-expires-at"
-    b" kv-acknowledge x-kv-namespace cf-kv-metadata mf-url mf-header-cf-kv-metadata"
-    b" kv-consistency kv-wait last-event-id origin".split()
+_CONDITIONS: Final = frozenset({b"if-match", b"if-none-match"})
+_OPTIONS: Final = frozenset(
+    b"kv-metadata kv-min-version kv-expires-in kv-expires-at kv-acknowledge kv-consistency"
+    b" kv-wait".split()
+)
+_USUAL: Final = frozenset(
+    b"host authorization content-length content-type connection x-kv-namespace cf-kv-metadata"
+    b" mf-url mf-header-cf-kv-metadata x-auth-key x-auth-user-service-key last-event-id".split()
+)
+_KNOWN: Final = _USUAL | _CONDITIONS | _OPTIONS | {b"transfer-encoding", b"expect", b"origin"}
+# The first four bytes of the known names, in every mix of upper and lower case.
+KNOWN_STARTS: Final = frozenset(
+    bytes(start) for name in _KNOWN for start in product(*zip(name[:4], name.upper(), strict=False))
 )
 # These headers are lists (RFC 9110). If one is repeated, its values are added to the list.
-_LISTS: Final = frozenset({b"connection", b"if-none-match", b"if-match"})
-# Requests with one of these headers are not served by the hot path.
-_SPECIAL: Final = _KNOWN - {b"host", b"authorization", b"content-length", b"connection"}
+_LISTS: Final = _CONDITIONS | {b"connection"}
 
 # Numbers with more digits are rejected. They are out of range, unless they have many leading zeros.
 _SECONDS_DIGITS_MAX: Final = 32
@@ -58,71 +60,48 @@ def _quoted_version(text: bytes) -> Version | None:
 
 
 class HeaderFields:
-    """The known headers of one request.
+    """The known headers of one request. Raises RequestError if they are ambiguous."""
 
-    With an `error`, close the connection: the end of this request is unclear.
-    """
+    origin: bytes | None = None
+    is_chunked = expects_continue = has_conditions = has_options = False
 
-    __slots__ = (
-        "authorization",
-        "content_length",
-        "error",
-        "expects_continue",
-        "has_host",
-        "has_keep_alive",
-        "is_chunked",
-        "is_plain",
-        "values",
-    )
-
-    def __init__(self, pairs: Pairs) -> None:
-        self.values: dict[bytes, bytes] = {}
-        self.error: RequestError | None = None
-        try:
-            self._read(pairs)
-        except RequestError as error:
-            self.error = error
-        values = self.values
-        self.authorization = values.get(b"authorization", b"")
-        self.content_length = int(values.get(b"content-length", b"0")) if self.error is None else 0
-        self.is_chunked = b"transfer-encoding" in values
-        self.expects_continue = b"expect" in values
-        self.has_host = b"host" in values
-        self.has_keep_alive = b"keep-alive" in values.get(b"connection", b"").lower()
-        self.is_plain = self.error is None and self.has_host and values.keys().isdisjoint(_SPECIAL)
-
-    def _read(self, pairs: Pairs) -> None:
-        if len(pairs) > HTTP_HEADERS_MAX:
-            raise RequestError(
-                "headers_too_large",
-                f"the request has {len(pairs)} headers; the limit is {HTTP_HEADERS_MAX}",
-                HTTP_HEADERS_MAX,
-            )
-        total = sum(len(name) + len(value) + 4 for name, value in pairs)
-        if total > HTTP_HEADER_BYTES_MAX:
-            raise RequestError(
-                "headers_too_large",
-                f"the headers are {total} bytes; the limit is {HTTP_HEADER_BYTES_MAX}",
-                HTTP_HEADER_BYTES_MAX,
-            )
-        values = self.values
-        for mixed_name, value in pairs:
-            name = mixed_name.lower()
+    def __init__(self, lines: list[bytes]) -> None:
+        values: dict[bytes, bytes] = {}
+        for line in lines:
+            name, _, value = line.partition(b":")
+            name = name.lower()
             if name not in _KNOWN:
                 continue
             if name not in values:
-                values[name] = value.rstrip(b" \t")
+                values[name] = value.strip()
             elif name in _LISTS:
-                values[name] += b", " + value
+                values[name] += b", " + value.strip()
             else:
-                raise RequestError(
-                    "malformed_request", f"the header {name.decode('ascii')} is repeated"
-                )
-        coding = values.get(b"transfer-encoding", b"chunked")
-        if coding.lower() != b"chunked":
+                raise RequestError("malformed_request", f"the header {name.decode()} is repeated")
+        self.lines, self.values = lines, values
+        self.authorization = values.get(b"authorization", b"")
+        self.namespace = values.get(b"x-kv-namespace")
+        self.content_length = int(values.get(b"content-length", b"0").lstrip(b"0") or b"0")
+        self.keeps_alive = self.is_usual = b"host" in values
+        self.has_body = self.content_length > 0
+        if (
+            not _USUAL.issuperset(values)
+            or values.get(b"connection", b"keep-alive") != b"keep-alive"
+        ):
+            self._read_unusual(values)
+
+    def _read_unusual(self, values: dict[bytes, bytes]) -> None:
+        self.is_usual = False
+        self.origin = values.get(b"origin")
+        self.is_chunked = b"transfer-encoding" in values
+        self.has_body |= self.is_chunked
+        self.expects_continue = b"expect" in values
+        self.has_conditions = not _CONDITIONS.isdisjoint(values)
+        self.has_options = not _OPTIONS.isdisjoint(values)
+        self.keeps_alive &= b"close" not in values.get(b"connection", b"").lower()
+        if self.is_chunked and values[b"transfer-encoding"].lower() != b"chunked":
             raise RequestError("not_implemented", "the only supported transfer coding is chunked")
-        expectation = values.get(b"expect", b"100-continue")
-        if expectation.lower() != b"100-continue":
+        if self.expects_continue and values[b"expect"].lower() != b"100-continue":
             raise RequestError(
                 "expectation_failed", "the only supported value of Expect is 100-continue"
             )

@@ -12,15 +12,12 @@ from dataclasses import dataclass
 import structlog
 import trio
 
-from kvp2p.core.errors import RequestError, StoreError
+from kvp2p.core.errors import RequestError
 from kvp2p.server.gateway.current_view import CurrentView
-from kvp2p.server.gateway.request.exchange import Exchange
+from kvp2p.server.gateway.request.exchange import REFUSALS, Exchange, Response
 from kvp2p.server.gateway.response.errors import error_response_for
-from kvp2p.server.http.value_stream import ValueStream
 
 _LOG = structlog.get_logger("kvp2p.gateway")
-
-Response = bytes | ValueStream
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,7 +39,7 @@ class DelayedResponses:
         response: Response
         try:
             response = await find()
-        except (RequestError, StoreError) as error:
+        except REFUSALS as error:
             response = error_response_for(exchange, error)
         except Exception:  # noqa: BLE001  a bug may end this request, but not the others
             _LOG.exception("read_failed")

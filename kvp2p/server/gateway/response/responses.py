@@ -4,30 +4,28 @@ Keeps true: each body has a Content-Length or is chunked. There is one exception
 length may end where the connection ends.
 Source: RFC 9110 (2022) for `Allow`, `Date`, `Retry-After` and `WWW-Authenticate`.
 
-The most frequent response, a value without metadata, is built by a single `%` format, which is
-fast. `refresh_heads` rebuilds the head of each status every second, because it contains the date.
+`refresh_heads` rebuilds the head of each status every second, because it contains the date.
 """
 
 from __future__ import annotations
 
 import json
+import re
 from binascii import hexlify
 from email.utils import formatdate
 from http import HTTPStatus
 from typing import Final
 
-from kvp2p.core.data.entry import ROW_HEAD_BYTES, is_chunked, row_expires_at, row_value_at
-from kvp2p.core.data.operations import Ending, Outcome
-from kvp2p.core.errors import RequestError
+from kvp2p.core.data.entry import is_chunked, row_expires_at, row_value_at
 from kvp2p.core.ids import Version
+from kvp2p.core.limits import EXPLANATION_CHARS_MAX
 from kvp2p.server.http.error_statuses import (
     ERROR_STATUSES,
     RETRY_AFTER_SECONDS,
-    unknown_outcome_text,
 )
-from kvp2p.server.http.json_text import ascii_metadata
+from kvp2p.server.http.json_text import ascii_json, ascii_metadata
 from kvp2p.store.reads.large_values import chunk_list_of
-from kvp2p.store.reads.listing import metadata_of
+from kvp2p.store.reads.listing import Page, metadata_of
 
 _STATUS_LINES: Final = {
     status: b"HTTP/1.1 %d %b\r\n" % (status, HTTPStatus(status).phrase.encode("ascii"))
@@ -44,13 +42,16 @@ CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
 # The status line and the Date header of each status, each with its CRLF.
 HEADS: Final[dict[int, bytes]] = {}
 
-_VALUE_HEAD: Final = (
-    b"%bContent-Type: application/octet-stream\r\nContent-Length: %d\r\n"
-    b'ETag: "%b"\r\nKV-Version: %b\r\n'
+# The console has the same origin as the values. So a browser must never run one as a script.
+# The arguments are HEADS[200], the length, the version in hex (twice), more lines and the value.
+VALUE: Final = (
+    b"%bContent-Type: application/octet-stream\r\nX-Content-Type-Options: nosniff\r\n"
+    b'Content-Length: %d\r\nETag: "%b"\r\nKV-Version: %b\r\n%b\r\n%b'
 )
-# The arguments of this format are HEADS[200], length, version in hex (twice) and value.
-VALUE: Final = _VALUE_HEAD + b"\r\n%b"
-_VALUE_WITH_LINES: Final = _VALUE_HEAD + b"%b\r\n%b"  # VALUE with more header lines
+NO_STORE: Final = b"Cache-Control: no-store\r\n"
+_CONTROLS: Final = re.compile(rb"[\x00-\x1f\x7f]+")
+# the ASCII characters that need no escape in a JSON string
+_JSON_PLAIN: Final = bytes(set(range(0x20, 0x7F)) - set(b'"\\'))
 _PENDING: Final = b"KV-Visible: pending\r\n"
 # The body has 54 bytes: the version has 40 digits. The arguments are HEADS[200], version (twice),
 # lines and version.
@@ -71,24 +72,47 @@ def refresh_heads() -> None:
 refresh_heads()
 
 
-def value_response(
-    version: bytes, lines: bytes, value: bytes | memoryview, value_bytes: int
-) -> bytes:
-    """Return a 200 with a value. `version` is 40 hex digits, `lines` are whole header lines.
-
-    `value` may be shorter than `value_bytes`: then the caller sends the rest.
-    """
-    return _VALUE_WITH_LINES % (HEADS[200], value_bytes, version, version, lines, value)
-
-
-def not_modified_response(version: bytes) -> bytes:
-    """Return a 304. `version` is 40 hex digits."""
-    return b'%bETag: "%b"\r\nKV-Version: %b\r\n\r\n' % (HEADS[304], version, version)
-
-
 def json_response(body: bytes, status: int = 200, lines: bytes = b"") -> bytes:
     """Return a JSON document. `lines` are whole header lines."""
     return _JSON % (HEADS[status], len(body), _EXTRA.get(status, b"") + lines, body)
+
+
+def rest_response(result: bytes, lines: bytes = b"") -> bytes:
+    """Return a 200 with JSON in the envelope of Cloudflare's REST API."""
+    body = b'{"success":true,"errors":[],"messages":[],"result":%b}' % result
+    return _JSON % (HEADS[200], len(body), NO_STORE + lines, body)
+
+
+def text_response(status: int, text: str, lines: bytes = b"") -> bytes:
+    """Return a response with this text as its reason phrase, and as its body for users of curl."""
+    phrase = _CONTROLS.sub(b" ", text[:EXPLANATION_CHARS_MAX].encode("ascii", "backslashreplace"))
+    lines = HEADS[status].partition(b"\r\n")[2] + _EXTRA.get(status, b"") + lines
+    head = b"HTTP/1.1 %d %b\r\nContent-Type: text/plain\r\nContent-Length: %d\r\n%b\r\n"
+    return head % (status, phrase, len(phrase), lines) + phrase
+
+
+def keys_json(page: Page, *, has_versions: bool = False, quotes_metadata: bool = False) -> bytes:
+    """Return the keys of a page as a JSON list. workerd expects metadata as a string of JSON."""
+    items = []
+    for one in page.keys:
+        if one.key.translate(None, _JSON_PLAIN):
+            item = b'{"name":' + ascii_json(one.key.decode("utf-8", "replace"))
+        else:
+            item = b'{"name":"%b"' % one.key
+        if one.expires_at:
+            item += b',"expiration":%d' % one.expires_at
+        if (metadata := one.metadata) is not None:
+            item += b',"metadata":' + (
+                ascii_json(metadata.decode()) if quotes_metadata else metadata
+            )
+        items.append(item + (b',"version":"%b"}' % hexlify(one.version) if has_versions else b"}"))
+    return b"[%b]" % b",".join(items)
+
+
+def page_json(page: Page, keys: bytes, end: bytes = b"") -> bytes:
+    """Return the JSON of a page around its `keys`. `end` has more members, each after a comma."""
+    state = b"true" if page.cursor is None else b'false,"cursor":"%b"' % page.cursor.encode()
+    return b'{"keys":%b,"list_complete":%b%b}' % (keys, state, end)
 
 
 def json_stream_head(*, is_framed: bool) -> bytes:
@@ -112,21 +136,10 @@ def version_lines(version: Version | None, *, visible: bool = True) -> bytes:
     return b'ETag: "%b"\r\nKV-Version: %b\r\n%b' % (text, text, pending)
 
 
-def plain_value_response(row: bytes) -> bytes:
-    """Return the response to GET of a key whose row has only a value."""
-    version, value = hexlify(row[12:32]), row[ROW_HEAD_BYTES:]
-    return VALUE % (HEADS[200], len(value), version, version, value)
-
-
 def stored_response(version: Version, *, visible: bool) -> bytes:
     """Return a 200 with the version of a new value. `visible` is that of `version_lines`."""
     text = hexlify(version)
     return _STORED % (HEADS[200], text, text, b"" if visible else _PENDING, text)
-
-
-def no_content_response(lines: bytes) -> bytes:
-    """Return a 204. RFC 9110 forbids a Content-Length there."""
-    return b"%b%b\r\n" % (HEADS[204], lines)
 
 
 def error_response(code: str, message: str, limit: int | None = None, lines: bytes = b"") -> bytes:
@@ -140,28 +153,14 @@ def error_response(code: str, message: str, limit: int | None = None, lines: byt
     return json_response(body, status.status, lines)
 
 
-def failure_of(outcome: Outcome) -> tuple[str, str]:
-    """Return the error code and the message for a write that was not acknowledged."""
-    if outcome.ending is Ending.UNKNOWN:
-        return "outcome_unknown", unknown_outcome_text(outcome.message)
-    status = ERROR_STATUSES.get(outcome.code)
-    if status is None or status.applied != "no":
-        # The leader may run a newer kvp2p, and send a code that this node does not know. The write
-        # was refused, so nothing was applied.
-        return "unavailable", f"{outcome.code}: {outcome.message}"
-    return outcome.code, outcome.message
-
-
-def with_retry_after(response: bytes, error: RequestError) -> bytes:
-    """If the error has a time for `Retry-After`, use it instead of the usual time."""
-    if not error.retry_after_s:
-        return response
-    return response.replace(_EXTRA[429], _RETRY_AFTER % error.retry_after_s, 1)
+def with_retry_after(response: bytes, seconds: int) -> bytes:
+    """Replace the usual time in `Retry-After`, unless `seconds` is 0."""
+    return response.replace(_EXTRA[429], _RETRY_AFTER % seconds, 1) if seconds else response
 
 
 def without_body(response: bytes) -> bytes:
     """Return the response to HEAD: the head of the response to GET."""
-    return response[: response.index(b"\r\n\r\n") + 4]
+    return b"".join(response.partition(b"\r\n\r\n")[:2])
 
 
 def with_lines(response: bytes, lines: bytes) -> bytes:
@@ -172,11 +171,6 @@ def with_lines(response: bytes, lines: bytes) -> bytes:
 def with_close(response: bytes) -> bytes:
     """Add the header that announces the end of the connection."""
     return with_lines(response, b"Connection: close\r\n")
-
-
-def response_status(response: bytes) -> int:
-    """Return the status of a response."""
-    return int(response[9:12])
 
 
 def row_members(row: bytes) -> bytes:

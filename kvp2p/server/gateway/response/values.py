@@ -1,4 +1,4 @@
-"""Responses with the value of a row, for all protocols of the data port.
+"""The GET of a key, for all protocols: from a namespace and a key to the bytes of the response.
 
 Decides: which values are streamed: those of more than one chunk.
 Keeps true: [I9] a response that is not streamed holds one chunk at most. A damaged value is not
@@ -8,18 +8,27 @@ sent, and its key is logged.
 from __future__ import annotations
 
 from binascii import hexlify
+from dataclasses import dataclass
 from typing import Final
 
 import structlog
 
-from kvp2p.core.data.entry import is_chunked, row_value_at
+from kvp2p.core.data.entry import (
+    is_chunked,
+    row_version,
+)
 from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.errors import RequestError, StoreCorrupt
 from kvp2p.server.gateway.current_view import CurrentView
-from kvp2p.server.gateway.response.responses import value_response
-from kvp2p.server.http.value_stream import ValueStream, ValueStreams
+from kvp2p.server.gateway.request.exchange import Exchange, Response, ValueFormat
+from kvp2p.server.gateway.response.errors import error_response_for
+from kvp2p.server.gateway.response.responses import (
+    HEADS,
+    version_lines,
+    with_lines,
+)
+from kvp2p.server.http.value_stream import ValueStreams
 from kvp2p.store.reads.large_values import chunk_list_of, read_chunk
-from kvp2p.store.reads.replica import View
 
 _LOG = structlog.get_logger("kvp2p.gateway")
 _DAMAGED: Final = (
@@ -27,50 +36,58 @@ _DAMAGED: Final = (
 )
 
 
+@dataclass(frozen=True, slots=True)
 class ValueResponses:
-    """Creates the responses, and opens the streams."""
+    """Creates the responses, and opens the streams. The methods raise one of REFUSALS."""
 
-    def __init__(self, view: CurrentView, streams: ValueStreams) -> None:
-        self._current_view = view
-        self._streams = streams
+    view: CurrentView
+    streams: ValueStreams
+
+    def get(self, exchange: Exchange, at: RowKey, value_format: ValueFormat) -> Response:
+        """Answer GET or HEAD of a key. `at` is the namespace and the key."""
+        row = (self.view.view or self.view.open()).visible_row(at[0], at[1])
+        if exchange.fields.has_conditions and (response := _unmet_condition(exchange, row)):
+            return response
+        exchange.read = (at[0], value_format, self.view.token_checker.generation)
+        if row is None:
+            return value_format.missing(exchange)
+        return self.respond(exchange, at, row, value_format)
 
     def respond(
-        self, view: View, at: RowKey, row: bytes, lines: bytes, *, wants_body: bool = True
-    ) -> bytes | ValueStream:
-        """Return a 200 with the value of a row.
-
-        `at` is the namespace and key of the row. `lines` are further header lines, each with its
-        CRLF. Raises RequestError.
-        """
+        self, exchange: Exchange, at: RowKey, row: bytes, value_format: ValueFormat
+    ) -> Response:
+        """Return a 200 with the value of a row."""
+        if not is_chunked(row):
+            return value_format.response(row)
+        view = self.view.open()
         try:
-            return self._respond(view, at, row, lines, wants_body=wants_body)
+            chunks = chunk_list_of(row)
+            head = value_format.response(row, chunks.value_bytes)
+            if exchange.method == b"HEAD":
+                return head
+            if len(chunks.ids) == 1:
+                return head + read_chunk(view.transaction, chunks, 0)
+            stream = self.streams.open(at, lambda: view.open_value(chunks))
+            self.view.hand_over()
+            stream.read_ahead()
         except StoreCorrupt as error:
-            namespace, key = at
             _LOG.error(
-                "value_damaged",
-                namespace=namespace.hex(),
-                key=key,
-                error=str(error),
-                advice=_DAMAGED,
+                "value_damaged", namespace=at[0].hex(), key=at[1], error=str(error), advice=_DAMAGED
             )
             raise RequestError(
                 "unavailable", "this node's copy of the value is damaged; use another node"
             ) from error
-
-    def _respond(
-        self, view: View, at: RowKey, row: bytes, lines: bytes, *, wants_body: bool
-    ) -> bytes | ValueStream:
-        version = hexlify(row[12:32])
-        if not is_chunked(row):
-            value = memoryview(row)[row_value_at(row) :]
-            return value_response(version, lines, value, len(value))
-        chunks = chunk_list_of(row)
-        if not wants_body or len(chunks.ids) == 1:
-            content = read_chunk(view.transaction, chunks, 0) if wants_body else b""
-            return value_response(version, lines, content, chunks.value_bytes)
-        stream = self._streams.open(at, lambda: view.open_value(chunks))
-        self._current_view.hand_over()
-        stream.read_ahead()
-        stream.body_bytes = chunks.value_bytes
-        stream.head = value_response(version, lines, b"", chunks.value_bytes)
+        stream.head, stream.body_bytes = head, chunks.value_bytes
         return stream
+
+
+def _unmet_condition(exchange: Exchange, row: bytes | None) -> bytes | None:
+    """Return the 412 for If-Match, the 304 for If-None-Match, or None."""
+    expected, version = exchange.fields.if_match(), None if row is None else row_version(row)
+    if expected is not None and (version is None or expected not in {True, version}):
+        why = "has another version; see the KV-Version header" if version else "does not exist"
+        error = RequestError("precondition_failed", f"the key {why}")
+        return with_lines(error_response_for(exchange, error), version_lines(version))
+    if version is not None and exchange.fields.if_none_match(hexlify(version)):
+        return b"%b%b\r\n" % (HEADS[304], version_lines(version))
+    return None

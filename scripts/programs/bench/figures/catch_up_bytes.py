@@ -245,7 +245,7 @@ class _Cuts:
 
     async def _received(self) -> dict[str, int]:
         """Return the bytes that the node has received on its mesh links, by lane."""
-        ask = partial(http_request, self._cut_off, "api", "/metrics", self._state.admin_token)
+        ask = partial(http_request, self._cut_off, "/metrics", self._state.admin_token)
         answer = await trio.to_thread.run_sync(ask)
         found = re.findall(
             r'^kvp2p_node_mesh_received_bytes_total{lane="(\w+)"} (\S+)$',

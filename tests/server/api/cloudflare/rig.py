@@ -1,4 +1,4 @@
-"""Runs the API port with a real store, hypercorn and a fake node.
+"""Runs a gateway and the api server with a real store and a fake node.
 
 The fake node applies writes and stores chunks as a leader does.
 """
@@ -103,9 +103,9 @@ class Rest:
 async def serving_rest(
     directory: Path, settings: Mapping[str, object] | None = None
 ) -> AsyncIterator[Rest]:
-    """Run the API port with one namespace, and a client with an admin token."""
+    """Run the REST API with one namespace, and a client with an admin token."""
     (port,) = choose_ports(1)
-    created = create_cluster(directory / "n1", "n1", {"api_port": port, **(settings or {})})
+    created = create_cluster(directory / "n1", "n1", {"data_port": port, **(settings or {})})
     store = LmdbStore.open(created.directory / "store")
     writer = Writer(store)
     writer.wall_ms = time.time_ns() // 1_000_000

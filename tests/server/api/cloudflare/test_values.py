@@ -14,6 +14,7 @@ from kvp2p.server.http.error_statuses import unknown_outcome_text
 from kvp2p.server.http.pause_detector import OLD_BYTES_UNIX_SECONDS, PAUSE_SECONDS_MIN
 from tests.server.api.cloudflare.rig import MISSING, NAMESPACE, in_parts, serving_rest
 from tests.server.gateway.rig import Wire, request
+from tests.waiting import until
 
 BOUNDARY = "----formdata-undici-049509307572"
 FORM = {"Content-Type": f"multipart/form-data; boundary={BOUNDARY}"}
@@ -147,7 +148,7 @@ async def test_value_of_the_greatest_size_is_stored_and_one_byte_more_gets_413(
             text,
         )
         assert len(rest.node.submitted) == 1
-        assert rest.node.uploads == {}
+        await until(lambda: not rest.node.uploads)
 
 
 BAD_PUTS: list[tuple[str, int, int, str]] = [

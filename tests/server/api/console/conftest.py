@@ -36,7 +36,7 @@ def cluster() -> Iterator[Cluster]:
 def node(cluster: Cluster) -> Iterator[Node]:
     """The node n1, with the admin token."""
     first, token = cluster.node("n1"), cluster.state.admin_token
-    with closing(Node(first.data_url, first.api_url, token, first.ca_file)) as opened:
+    with closing(Node(first.data_url, token, first.ca_file)) as opened:
         yield opened
 
 

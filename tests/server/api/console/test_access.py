@@ -22,11 +22,11 @@ pytestmark = pytest.mark.long
 
 
 def test_token_is_kept_only_in_the_tab_until_the_person_signs_out(page: Page, node: Node) -> None:
-    page.goto(node.api_url)
+    page.goto(node.data_url)
     page.get_by_label("Token").fill("kv_wrong")
     button(page, "Sign in").click()
     expect(page.get_by_role("alert")).to_have_text("Unknown or revoked token.")
-    sign_in(page, node.api_url, node.token)
+    sign_in(page, node.data_url, node.token)
     page.reload()
     expect(page.get_by_role("heading", name="Namespaces")).to_be_visible()
     assert page.context.storage_state() == {"cookies": [], "origins": []}
@@ -44,7 +44,7 @@ def test_read_only_token_sees_its_namespace_and_no_button_that_would_fail(
     node.create_namespace("secret")
     for value in ("old", "new"):
         node.put(namespace, "theme", value)
-    sign_in(page, node.api_url, node.create_token("web", "read", namespaces=[namespace]), "tokens")
+    sign_in(page, node.data_url, node.create_token("web", "read", namespaces=[namespace]), "tokens")
     expect(page.get_by_role("link")).to_have_text(["Keys", namespace])
     expect(page.get_by_role("button")).to_have_text(["Sign out"])
     link(page, namespace).click()
@@ -65,7 +65,7 @@ def test_read_only_token_sees_its_namespace_and_no_button_that_would_fail(
 def test_token_that_cannot_read_can_still_write_a_key(
     page: Page, node: Node, namespace: str
 ) -> None:
-    sign_in(page, node.api_url, node.create_token("feed", "write"))
+    sign_in(page, node.data_url, node.create_token("feed", "write"))
     button(page, "New key").click()
     page.get_by_label("Namespace").fill(namespace)
     page.get_by_label("Key", exact=True).fill("price")
@@ -75,7 +75,7 @@ def test_token_that_cannot_read_can_still_write_a_key(
 
 
 def test_admin_creates_an_account_and_a_token_and_revokes_it(page: Page, node: Node) -> None:
-    sign_in(page, node.api_url, node.token, "accounts")
+    sign_in(page, node.data_url, node.token, "accounts")
     button(page, "Create account").click()
     page.get_by_label("Name").fill("shop")
     confirm(page, "Create")
@@ -100,7 +100,7 @@ def test_admin_creates_an_account_and_a_token_and_revokes_it(page: Page, node: N
         re.compile(r"shop.*admin, read.*all.*\d\d:\d\d.*500 requests/s, 127.0.0.0/8, !127.0.0.9")
     )
     other = page.context.new_page()
-    sign_in(other, node.api_url, secret)
+    sign_in(other, node.data_url, secret)
     expect(other.get_by_text("This token sees no namespaces")).to_be_visible()
     expect(other.get_by_role("link")).to_have_text(["Keys"])
     button(page, "Revoke ops").click()
@@ -109,17 +109,16 @@ def test_admin_creates_an_account_and_a_token_and_revokes_it(page: Page, node: N
     assert node.http.get("/v1", headers={"Authorization": f"Bearer {secret}"}).status_code == 401
 
 
-def test_unreachable_data_port_is_explained_until_it_answers(
+def test_unreachable_node_is_reported_until_it_answers(
     page: Page, node: Node, namespace: str
 ) -> None:
     node.put(namespace, "theme", "dark")
-    api_url, data_url = (url.replace("http:", "https:") for url in (node.api_url, node.data_url))
-    page.route(f"{data_url}/**", lambda route: route.abort())
-    sign_in(page, api_url, node.token, f"keys/{namespace}")
-    problem = page.get_by_role("alert").filter(has_text="cannot reach the data port")
-    expect(problem).to_contain_text(re.compile(r"ca\.pem.*SSH tunnel.*cors_origins"))
-    expect(link(problem, f"{data_url}/healthz")).to_be_visible()
-    page.unroute(f"{data_url}/**")
+    url = node.data_url.replace("http:", "https:")
+    page.route(f"{url}/v1/**", lambda route: route.abort())
+    sign_in(page, url, node.token, f"keys/{namespace}")
+    problem = page.get_by_role("alert").filter(has_text="does not answer")
+    expect(problem).to_be_visible()
+    page.unroute(f"{url}/v1/**")
     expect(link(page, "theme")).to_be_visible()
     expect(problem).to_have_count(0)
 
@@ -127,7 +126,7 @@ def test_unreachable_data_port_is_explained_until_it_answers(
 def test_keyboard_alone_finds_and_edits_a_key(page: Page, node: Node, namespace: str) -> None:
     node.put_many(namespace, USUAL.items())
     keyboard = page.keyboard
-    page.goto(node.api_url)
+    page.goto(node.data_url)
     expect(page.get_by_label("Token")).to_be_focused()
     keyboard.type(f"{node.token}\n")
     tab_to(page, link(page, namespace))
@@ -157,7 +156,7 @@ def test_phone_shows_the_keys_or_one_key_without_scrolling_sideways(
 ) -> None:
     node.put(namespace, "W" * 512, "w" * 2_000)
     page.set_viewport_size({"width": 320, "height": 640})
-    sign_in(page, node.api_url, node.token, f"keys/{namespace}")
+    sign_in(page, node.data_url, node.token, f"keys/{namespace}")
     link(page, "W" * 512).click()
     expect(shown_value(page)).to_be_visible()
     expect(page.get_by_role("searchbox")).to_be_hidden()
@@ -183,18 +182,18 @@ def test_axe_finds_no_fault_in_the_pages_and_their_dialogs(
 
     node.put(namespace, "flags/checkout", "old")
     node.put_many(namespace, USUAL.items())
-    page.goto(node.api_url)
+    page.goto(node.data_url)
     check("Sign in to kvp2p")
-    sign_in(page, node.api_url, node.token)
+    sign_in(page, node.data_url, node.token)
     check(namespace)
-    page.goto(f"{node.api_url}/console/#/keys/{namespace}?key=flags/checkout")
+    page.goto(f"{node.data_url}/console/#/keys/{namespace}?key=flags/checkout")
     page.get_by_label("Select theme").check()
     check("History")
     check_dialog("Edit", "Valid JSON")
     check_dialog("Copy", "New prefix")
     check_dialog("Export", "The file is")
     link(page, "Cluster").click()
-    check("Requests to the data ports")
+    check("Reads and writes of keys")
     link(page, "Members").click()
     check("Fingerprint")
     check_dialog("Change settings", "Replace after")

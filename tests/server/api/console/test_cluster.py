@@ -31,7 +31,7 @@ def test_plots_add_up_the_intervals_of_all_nodes(page: Page, node: Node) -> None
     interval = {"end": end, "reads": [90, 10, 0], "writes": [0, 0, 0]}
     document = {"now": end + 5, "interval_s": 10, "bounds_s": [0.001, 0.011]}
     page.route("**/traffic?*", lambda one: one.fulfill(json={**document, "intervals": [interval]}))
-    sign_in(page, node.api_url, node.token, "cluster")
+    sign_in(page, node.data_url, node.token, "cluster")
     reads, latency = (page.get_by_role("slider", name=one) for one in ("Reads per", "Read latency"))
     expect(reads).to_have_attribute("aria-valuetext", re.compile(r": 30$"))
     expect(latency).to_have_attribute("aria-valuetext", re.compile(r"median 556 µs, p99 10 ms$"))
@@ -45,7 +45,7 @@ def test_operator_moves_the_leadership_and_changes_settings(
     page: Page, node: Node, cluster: Cluster
 ) -> None:
     cluster.let_lead("n1")
-    sign_in(page, node.api_url, node.token, "members")
+    sign_in(page, node.data_url, node.token, "members")
     for name in ("n2", "n3"):  # n1 sends the second command on to n2
         button(page, f"Make leader {name}").click()
         confirm(page, "Move")
@@ -70,7 +70,7 @@ def test_node_of_another_epoch_rejoins_and_shows_its_journal(page: Page, node: N
     other = {"node_id": peer["node_id"], "has_leader": True, "would_lose_rows": True}
     left["status"] |= {"other_epochs": [other], "journal_rows": 1}
     page.route("**/admin/v1/cluster", lambda route: route.fulfill(json=document))
-    sign_in(page, node.api_url, node.token, "members")
+    sign_in(page, node.data_url, node.token, "members")
     button(page, "Rejoin n3").click()
     expect(dialog(page)).to_contain_text("It has writes that n2 lacks.")
     with page.expect_response(f"**/admin/v1/nodes/{left['node_id']}/leader/rejoin") as answer:
@@ -87,7 +87,7 @@ def test_node_of_another_epoch_rejoins_and_shows_its_journal(page: Page, node: N
 def test_join_token_admits_a_machine_that_can_be_removed_again(
     page: Page, node: Node, cluster: Cluster, short_tmp_path: Path
 ) -> None:
-    sign_in(page, node.api_url, node.token, "members")
+    sign_in(page, node.data_url, node.token, "members")
     button(page, "Add a machine").click()
     button(page, "Create join token").click()
     command = page.get_by_label("Run this on the new machine").input_value()
@@ -110,7 +110,7 @@ def test_lost_nodes_are_explained_as_by_kvp2p_status_and_can_be_replaced(
     page: Page, node: Node, cluster: Cluster
 ) -> None:
     cluster.let_lead("n3")
-    sign_in(page, node.api_url, node.token, "cluster")
+    sign_in(page, node.data_url, node.token, "cluster")
     expect(page.get_by_role("heading", name="All nodes are ready")).to_be_visible()
     expect(row_with(page, "n3")).to_contain_text(re.compile(r"leader.*yes.*2/2.*iB free"))
     problems = page.get_by_role("list", name="Needs attention")
@@ -127,7 +127,7 @@ def test_lost_nodes_are_explained_as_by_kvp2p_status_and_can_be_replaced(
         if sorted(shown.all_inner_texts()) == sorted(printed):
             break
         assert time.monotonic() < deadline, (shown.all_inner_texts(), printed)
-    assert last == f"The console is at {node.api_url}/console/"
+    assert last == f"The console is at {node.data_url}/console/"
     assert accessibility_faults(page) == []
 
     link(page, "Members").click()

@@ -21,11 +21,11 @@ EXACT = '{"id":12345678901234567890}'  # JavaScript would round this number
 
 
 def open_keys(page: Page, node: Node, namespace: str, key: str = "") -> None:
-    sign_in(page, node.api_url, node.token, f"keys/{namespace}?key={quote(key, safe='')}")
+    sign_in(page, node.data_url, node.token, f"keys/{namespace}?key={quote(key, safe='')}")
 
 
 def test_new_user_creates_a_namespace_and_a_key_and_deletes_both(page: Page, node: Node) -> None:
-    sign_in(page, node.api_url, node.token)
+    sign_in(page, node.data_url, node.token)
     button(page, "Create namespace").click()
     page.get_by_label("Title").fill("my shop/ü?")
     confirm(page, "Create")
@@ -197,7 +197,7 @@ def test_values_are_shown_as_image_or_hex_and_files_go_in_and_out_unchanged(
 
 def test_hostile_keys_and_values_are_only_text(page: Page, node: Node, namespace: str) -> None:
     node.put_many(namespace, HOSTILE.items())
-    sign_in(page, node.api_url, node.token, f"keys/{namespace}?view=list")
+    sign_in(page, node.data_url, node.token, f"keys/{namespace}?view=list")
     links = page.get_by_role("region", name="Keys").get_by_role("link")
     expect(links).to_have_count(len(HOSTILE))
     for index, key in enumerate(sorted(HOSTILE)):

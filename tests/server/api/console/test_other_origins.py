@@ -20,8 +20,8 @@ WITH_EVENT_SOURCE = """({dataUrl, namespace, token}) => {
   events.addEventListener("put", ({data}) => document.body.append(JSON.parse(data).value + " "));
   events.onerror = () => document.body.append("refused ");
 }"""
-WITH_MODULE = """async ({apiUrl, dataUrl, namespace, token}) => {
-  const { Client } = await import(`${apiUrl}/kvp2p.js`);
+WITH_MODULE = """async ({dataUrl, namespace, token}) => {
+  const { Client } = await import(`${dataUrl}/kvp2p.js`);
   const onBreak = () => document.body.append("refused ");
   const events = new Client({url: dataUrl, token})
     .watch(namespace, {prefix: "flags/", values: true, onBreak});
@@ -62,7 +62,7 @@ def test_only_a_named_origin_can_watch_with_a_url_token(
 ) -> None:
     node.put(namespace, "flags/sale", "off")
     token = node.http.post(f"/v1/{namespace}?url_token&prefix=flags/").json()["token"]
-    given = {"apiUrl": node.api_url, "dataUrl": node.data_url, "namespace": namespace}
+    given = {"dataUrl": node.data_url, "namespace": namespace}
     body = page.locator("body")
     page.goto(f"http://localhost:{site_port}")
     page.evaluate(program, {**given, "token": token})

@@ -74,7 +74,7 @@ export function trafficSection(signal) {
       one.draw(ends.map(pointAt));
     }
     const names = silent.map(({ name }) => name).join(", ");
-    const about = `Requests to the data ports, in intervals of ${scale.interval_s} s.`;
+    const about = `Reads and writes of keys, in intervals of ${scale.interval_s} s.`;
     patch(remark, note(names ? `${about} No answer from ${names}: numbers are missing.` : about));
   }
 

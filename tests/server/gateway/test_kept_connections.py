@@ -1,6 +1,4 @@
-"""Requests that repeat the last one of their connection take the hot path, without a difference for
-their client. `scripts/fuzz repeated` compares both paths with random bytes.
-"""
+"""Connections that send many requests, and puts of several clients that share a write."""
 
 import os
 from pathlib import Path
@@ -14,8 +12,9 @@ from kvp2p.core.data.system_rows import Permission
 from kvp2p.core.limits import HTTP_REQUESTS_BYTES_PER_SLICE
 from kvp2p.server.child_process import REQUESTS_DRAIN_SECONDS
 from kvp2p.server.config import HttpSettings
+from kvp2p.server.gateway.router import Router
 from kvp2p.store.reads.replica import View
-from tests.server.gateway.rig import NAMESPACE, Rig, Wire, request, rig
+from tests.server.gateway.rig import ACCOUNT, ADMIN, NAMESPACE, Rig, Wire, request, rig
 from tests.waiting import until
 
 GET = request("GET", "/v1/words/k")
@@ -25,28 +24,40 @@ def put(key: str, value: bytes = b"v") -> bytes:
     return request("PUT", f"/v1/words/{key}", value)
 
 
-def parsed_heads(r: Rig) -> int:
-    """Return how many requests the parsers of the open connections have seen."""
-    return sum(one._parser.heads_begun for one in r.gateway._connections)
-
-
-async def repeating(r: Rig, first: bytes) -> Wire:
-    """Return a connection whose next request can repeat the first one."""
+async def used(r: Rig, first: bytes) -> Wire:
+    """Return a connection that has sent one request."""
     wire = await r.connect()
     await wire.ask(first)
     return wire
 
 
-async def test_repeated_requests_are_not_parsed(short_tmp_path: Path) -> None:
-    async with rig(short_tmp_path) as r:
-        for first in (GET, put("k")):
-            async with await repeating(r, first) as wire:
-                before = parsed_heads(r)
-                for key in ("a", "b/c", "k"):
-                    await wire.ask(first.replace(b"words/k", b"words/" + key.encode()))
-                assert parsed_heads(r) == before
-                await wire.ask(request("GET", "/v1/words/k", headers={"X-Trace": "1"}))
-                assert parsed_heads(r) == before + 1, "another header needs the parser"
+@pytest.mark.parametrize(
+    ("target", "headers"),
+    [
+        ("/v1/words/{}", {}),
+        ("/{}?urlencoded=true", {"X-KV-Namespace": "words"}),
+        (
+            f"/client/v4/accounts/{ACCOUNT.hex()}/workers/namespaces/{NAMESPACE.hex()}/values/{{}}",
+            {},
+        ),
+    ],
+)
+async def test_get_with_another_key_and_trace_skips_the_router_until_its_token_is_revoked(
+    short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch, target: str, headers: dict[str, str]
+) -> None:
+    def get(number: int) -> bytes:
+        traced = {**headers, "traceparent": str(number)}
+        return request("GET", target.format(f"user%3A{number}"), headers=traced)
+
+    async with rig(short_tmp_path) as r, await used(r, get(0)) as wire:
+        r.writer.put(b"user:2", b"two", b"{}", 2_000_000_000)
+        await wire.ask(get(1))
+        with monkeypatch.context() as patch:
+            patch.delattr(Router, "start")
+            assert (await wire.ask(get(2))).body == b"two"
+            assert (await wire.ask(get(3))).status == 404
+        r.writer.revoke(ADMIN)
+        assert (await wire.ask(get(2))).status == 401
 
 
 async def test_repeated_get_has_the_same_response_as_the_first(short_tmp_path: Path) -> None:
@@ -58,19 +69,19 @@ async def test_repeated_get_has_the_same_response_as_the_first(short_tmp_path: P
         for key in ("plain", "more", "expired", "large", "missing"):
             get = request("GET", f"/v1/words/{key}")
             async with await r.connect() as wire:
-                first, second = [await wire.ask(get) for _ in range(2)]
+                first, _, second = [await wire.ask(get) for _ in range(3)]
             assert (first.status, first.body) == (second.status, second.body)
             assert {**first.headers, "date": ""} == {**second.headers, "date": ""}
         counted = r.gateway.context.counters.samples()
-        assert counted['kvp2p_gateway_requests_total{method="GET",status="200"}'] == 6
-        assert counted['kvp2p_gateway_requests_total{method="GET",status="404"}'] == 4
+        assert counted['kvp2p_gateway_requests_total{method="GET",status="200"}'] == 9
+        assert counted['kvp2p_gateway_requests_total{method="GET",status="404"}'] == 6
 
 
 async def test_repeated_get_sees_each_write_that_ended_before(short_tmp_path: Path) -> None:
     async with (
         rig(short_tmp_path) as r,
-        await repeating(r, GET) as reader,
-        await repeating(r, put("k")) as writer,
+        await used(r, GET) as reader,
+        await used(r, put("k")) as writer,
     ):
         for number in range(50):
             value = b"%d" % number
@@ -84,13 +95,13 @@ async def test_revoked_token_stops_repeated_requests(short_tmp_path: Path) -> No
         for method, body in (("GET", None), ("PUT", b"v")):
             r.writer.add_token(method, Permission.READ, Permission.WRITE)
             asked = request(method, "/v1/words/k", body, token=method)
-            async with await repeating(r, asked) as wire:
+            async with await used(r, asked) as wire:
                 await wire.ask(asked)
                 r.writer.revoke(method)
                 assert (await wire.ask(asked)).status == 401
 
 
-async def test_error_of_a_repeated_request_ends_only_its_own_connection(
+async def test_error_of_a_request_ends_only_its_own_connection(
     short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def fail(*_: object) -> NoReturn:
@@ -98,11 +109,11 @@ async def test_error_of_a_repeated_request_ends_only_its_own_connection(
 
     async with (
         rig(short_tmp_path) as r,
-        await repeating(r, GET) as broken,
-        await repeating(r, put("k")) as other,
+        await used(r, GET) as broken,
+        await used(r, put("k")) as other,
     ):
         with monkeypatch.context() as patch:
-            patch.setattr(View, "stored_row", fail)
+            patch.setattr(View, "visible_row", fail)
             await broken.send(GET)
             await broken.is_closed()
         assert (await other.ask(put("k", b"n"))).status == 200
@@ -110,8 +121,8 @@ async def test_error_of_a_repeated_request_ends_only_its_own_connection(
     assert "a bug" in capsys.readouterr().out
 
 
-async def test_requests_behind_a_repeated_put_wait_for_it(short_tmp_path: Path) -> None:
-    async with rig(short_tmp_path) as r, await repeating(r, put("k")) as wire:
+async def test_requests_behind_a_put_wait_for_it(short_tmp_path: Path) -> None:
+    async with rig(short_tmp_path) as r, await used(r, put("k")) as wire:
         r.node.gate = trio.Event()
         await wire.send(put("k", b"n"))
         await until(lambda: len(r.node.submitted) == 2)
@@ -122,10 +133,10 @@ async def test_requests_behind_a_repeated_put_wait_for_it(short_tmp_path: Path) 
         assert (await wire.ask(GET)).body == b"n"
 
 
-async def test_client_that_stops_sending_after_a_repeated_put_gets_the_response(
+async def test_client_that_stops_sending_after_a_put_gets_the_response(
     short_tmp_path: Path,
 ) -> None:
-    async with rig(short_tmp_path) as r, await repeating(r, put("k")) as wire:
+    async with rig(short_tmp_path) as r, await used(r, put("k")) as wire:
         r.node.gate = trio.Event()
         await wire.send(put("k", b"n"))
         await wire.stream.send_eof()
@@ -135,8 +146,8 @@ async def test_client_that_stops_sending_after_a_repeated_put_gets_the_response(
         assert await wire.is_closed()
 
 
-async def test_draining_gateway_answers_a_repeated_put(short_tmp_path: Path) -> None:
-    async with rig(short_tmp_path) as r, await repeating(r, put("k")) as wire:
+async def test_draining_gateway_answers_a_put(short_tmp_path: Path) -> None:
+    async with rig(short_tmp_path) as r, await used(r, put("k")) as wire:
         r.node.gate = trio.Event()
         await wire.send(put("k", b"n"))
         await until(lambda: len(r.node.submitted) == 2)
@@ -149,10 +160,10 @@ async def test_draining_gateway_answers_a_repeated_put(short_tmp_path: Path) -> 
             assert await wire.is_closed()
 
 
-async def test_empty_line_after_a_repeated_put_does_not_delay_the_drain(
+async def test_empty_line_after_a_put_does_not_delay_the_drain(
     short_tmp_path: Path,
 ) -> None:
-    async with rig(short_tmp_path) as r, await repeating(r, put("k")) as wire:
+    async with rig(short_tmp_path) as r, await used(r, put("k")) as wire:
         r.node.gate = trio.Event()
         await wire.send(put("k", b"n"))
         await until(lambda: len(r.node.submitted) == 2)
@@ -195,7 +206,24 @@ async def test_nothing_is_written_after_the_last_response(short_tmp_path: Path) 
         assert len(r.node.submitted) == 1
 
 
-async def test_repeated_put_keeps_its_place_among_other_requests(short_tmp_path: Path) -> None:
+async def test_draining_gateway_stores_no_write_that_it_does_not_answer(
+    short_tmp_path: Path,
+) -> None:
+    async with rig(short_tmp_path) as r, await r.connect() as wire:
+        r.node.gate = trio.Event()
+        await wire.send(put("k", b"1"))
+        await until(lambda: len(r.node.submitted) == 1)
+        r.nursery.start_soon(r.gateway.drain)
+        await until(lambda: r.gateway.context.is_draining)
+        await wire.send(put("k", b"2"))
+        await until(lambda: any(len(one.pipeline.pending) == 2 for one in r.gateway._connections))
+        r.node.gate.set()
+        assert (await wire.reply()).headers["connection"] == "close"
+        assert await wire.is_closed()
+        assert len(r.node.submitted) == 1
+
+
+async def test_put_keeps_its_place_among_other_requests(short_tmp_path: Path) -> None:
     async with rig(short_tmp_path) as r, await r.connect() as wire:
         await r.ask("PUT", "/v1/words/k", b"0")
         await until(lambda: len(r.gateway._new_clients) == 1 and not r.gateway._connections)
@@ -219,7 +247,7 @@ async def test_draining_gateway_sends_all_responses_to_a_pipelining_client(
         r.node.gate = trio.Event()
         # The gateway parses all these requests at once, and the one behind them later.
         first = put("k") + request("GET", "/v1/words/v") * 20
-        small = request("HEAD", "/", token=None)
+        small = request("HEAD", "/x", token=None)
         room = HTTP_REQUESTS_BYTES_PER_SLICE - len(first)
         heads, padding = divmod(room - len("X: \r\n"), len(small))
         first += small * (heads - 1) + small[:-2] + b"X: %b\r\n\r\n" % (b"x" * padding)
@@ -240,7 +268,7 @@ async def test_busy_connection_is_not_idle(short_tmp_path: Path) -> None:
     settings = HttpSettings(idle_timeout_seconds=0.4, body_timeout_seconds=20.0)
     async with rig(short_tmp_path, settings) as r:
         r.writer.put(b"k", bytes(32_000))
-        async with await repeating(r, GET) as wire:
+        async with await used(r, GET) as wire:
             (connection,) = r.gateway._connections
             while not connection._sender.is_sending:  # the client does not read
                 await wire.send(GET)
@@ -255,7 +283,7 @@ async def test_error_while_a_write_is_sent_concerns_only_this_write(
     def fail(*_: object, **__: object) -> NoReturn:
         raise ZeroDivisionError("a bug")
 
-    async with rig(short_tmp_path) as r, await repeating(r, put("k")) as wire:
+    async with rig(short_tmp_path) as r, await used(r, put("k")) as wire:
         with monkeypatch.context() as patch:
             patch.setattr(r.node_port, "submit_nowait", fail)
             reply = await wire.ask(put("k"))
@@ -271,7 +299,7 @@ async def test_puts_that_arrive_together_share_a_write_and_keep_their_versions(
     short_tmp_path: Path,
 ) -> None:
     async with rig(short_tmp_path) as r:
-        wires = [await repeating(r, put(f"k{number}")) for number in range(8)]
+        wires = [await used(r, put(f"k{number}")) for number in range(8)]
         before = len(r.node.submitted)
         for number, wire in enumerate(wires):
             # without a checkpoint, so that the gateway reads all of them in one turn
@@ -305,7 +333,7 @@ async def test_refusal_of_one_key_stops_the_merging(short_tmp_path: Path) -> Non
 
 
 async def test_put_is_refused_at_once_without_a_node(short_tmp_path: Path) -> None:
-    async with rig(short_tmp_path) as r, await repeating(r, put("k")) as wire:
+    async with rig(short_tmp_path) as r, await used(r, put("k")) as wire:
         r.node.stop()
         await until(lambda: not r.node_port.connected)
         for _ in range(2):

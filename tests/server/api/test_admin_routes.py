@@ -1,4 +1,4 @@
-"""The API port with a real store and hypercorn. A fake node applies writes as a leader does."""
+"""The admin routes, through a gateway and hypercorn. A fake node applies writes like a leader."""
 
 import json
 import time
@@ -39,7 +39,7 @@ from kvp2p.core.transaction.batches import JournalTrim, NodeStateBatch
 from kvp2p.core.transaction.store_port import Identity
 from kvp2p.server.api import server
 from kvp2p.server.config import load_config
-from kvp2p.server.listeners import open_listener
+from kvp2p.server.listeners import open_unix_listener
 from kvp2p.server.supervisor.data_directory import create_cluster
 from kvp2p.server.tokens.token_limits import SharedRates
 from kvp2p.server.unix_socket.messages import (
@@ -154,7 +154,7 @@ class FakeNode:
 
 @dataclass
 class Served:
-    """A running API port, its store, and a client with an admin token."""
+    """A running api server, its store, and a client with an admin token."""
 
     client: httpx.AsyncClient
     node: FakeNode
@@ -173,7 +173,7 @@ class Served:
 
 @asynccontextmanager
 async def serving_api(directory: Path, *, member: bool = False) -> AsyncIterator[Served]:
-    settings = {"api_port": choose_ports(1)[0]}
+    settings = {"data_port": choose_ports(1)[0]}
     created = create_cluster(directory / "n1", "n1", settings)
     token = created.admin_token
     if member:
@@ -213,8 +213,7 @@ async def test_healthz_identifies_the_node_and_needs_no_token(short_tmp_path: Pa
             "node_id": served.identity.node.hex(),
             "cluster_id": served.identity.cluster.hex(),
             "version": kvp2p.__version__,
-            "data_url": "http://127.0.0.1:8787",
-            "api_url": str(served.client.base_url).rstrip("/"),
+            "data_url": str(served.client.base_url).rstrip("/"),
         }
 
 
@@ -409,9 +408,7 @@ async def test_status_contains_the_document_of_the_node_and_the_namespaces(
 async def test_members_and_leader_come_from_the_store(short_tmp_path: Path) -> None:
     async with serving_api(short_tmp_path) as served:
         own_id = served.identity.node
-        member = Member(
-            own_id, 3, "n1", "ws://127.0.0.1:1", "http://127.0.0.1:2", "http://127.0.0.1:3"
-        )
+        member = Member(own_id, 3, "n1", "ws://127.0.0.1:1", "http://127.0.0.1:2")
         served.node.apply((Put(SYSTEM_NAMESPACE, LEADER_KEY, encode_leader(own_id, 1)),))
         with served.node.store.write() as txn:
             apply_batch(txn, NodeStateBatch(members=(member,)))
@@ -459,22 +456,21 @@ async def test_metrics_contain_the_samples_of_the_node_as_prometheus_text(
 @pytest.mark.slow
 async def test_api_process_reports_its_request_counters_to_the_node(short_tmp_path: Path) -> None:
     async with serving_api(short_tmp_path) as served:
-        await served.client.get("/healthz")
+        await served.client.get("/admin/v1/members")
         await served.client.get("/admin/v1/nothing/here")
         with trio.fail_after(5):
             counters: dict[str, int] = {}
             while 'kvp2p_api_requests_total{route="other",status="404"}' not in counters:
                 await trio.sleep(0.05)
                 counters = dict(served.node.reports[-1].counters) if served.node.reports else {}
-        assert counters['kvp2p_api_requests_total{route="/healthz",status="200"}'] == 1
+        assert counters['kvp2p_api_requests_total{route="/admin/v1/members",status="200"}'] == 1
         assert counters['kvp2p_api_requests_total{route="other",status="404"}'] == 1
 
 
 async def test_unknown_path_or_method_gets_a_json_error(short_tmp_path: Path) -> None:
     async with serving_api(short_tmp_path) as served:
-        answer = await served.client.get("/nowhere")
+        answer = await served.client.get("/admin/v1/nowhere")
         assert (answer.status_code, answer.json()["error"]["code"]) == (404, "route_not_found")
-        assert "on the data port, http://127.0.0.1:8787" in answer.json()["error"]["message"]
         answer = await served.client.request("PATCH", "/admin/v1/tokens")
         assert (answer.status_code, answer.json()["error"]["code"]) == (405, "method_not_allowed")
         assert set(answer.headers["allow"].split(", ")) >= {"GET", "POST"}
@@ -483,7 +479,7 @@ async def test_unknown_path_or_method_gets_a_json_error(short_tmp_path: Path) ->
 async def test_status_and_writes_get_503_while_the_node_process_is_down(
     short_tmp_path: Path,
 ) -> None:
-    created = create_cluster(short_tmp_path / "n1", "n1", {"api_port": choose_ports(1)[0]})
+    created = create_cluster(short_tmp_path / "n1", "n1", {"data_port": choose_ports(1)[0]})
     with Replica(created.directory) as replica:
         async with running_api(created, replica, created.admin_token) as client:
             answer = await client.get("/admin/v1/status")
@@ -508,15 +504,16 @@ async def test_token_can_only_be_created_for_an_existing_account(short_tmp_path:
         assert (answer.status_code, answer.json()["account"]) == (201, other.hex())
 
 
-async def test_client_of_a_starting_api_process_waits_and_is_not_refused(
+async def test_request_to_a_starting_api_process_waits_and_is_not_refused(
     short_tmp_path: Path,
 ) -> None:
-    created = create_cluster(short_tmp_path / "n1", "n1", {"api_port": choose_ports(1)[0]})
+    created = create_cluster(short_tmp_path / "n1", "n1", {"data_port": choose_ports(1)[0]})
     config = load_config(created.directory / "kvp2p.toml")
     ready, stop = trio.Event(), trio.Event()
-    listener = open_listener(config.host, config.api_port, backlog=64)
-    stream = await trio.open_tcp_stream(config.host, config.api_port)
-    await stream.send_all(b"GET /healthz HTTP/1.1\r\nHost: n1\r\nConnection: close\r\n\r\n")
+    path = str(created.directory / "api.sock")
+    listener = open_unix_listener(path, backlog=64, mode=0o600)
+    stream = await trio.open_unix_socket(path)
+    await stream.send_all(b"GET /console/ HTTP/1.1\r\nHost: n1\r\nConnection: close\r\n\r\n")
     with Replica(created.directory) as replica:
         async with trio.open_nursery() as nursery, stream:
             socket = created.directory / "node.sock"

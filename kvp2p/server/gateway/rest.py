@@ -1,0 +1,118 @@
+"""Single values, their metadata, and lists of keys in Cloudflare's REST API.
+
+The api process serves its other routes.
+Keeps true:
+* If the body is not a form, the whole body is the value, whatever its content type. The live
+  service does the same: it even stores the JSON in which old SDKs send a value and its metadata.
+* A put replaces the whole entry, so it removes the previous metadata and expiry.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final
+
+import trio
+
+from kvp2p.core.data.operations import Delete, Put
+from kvp2p.core.data.system_rows import Permission
+from kvp2p.core.errors import RequestError
+from kvp2p.core.ids import NamespaceId
+from kvp2p.core.limits import LIST_KEYS_MAX
+from kvp2p.server.gateway.current_view import READ, WRITE, CurrentView
+from kvp2p.server.gateway.request.exchange import Exchange, Response, ValueFormat
+from kvp2p.server.gateway.response.delayed import DelayedResponses
+from kvp2p.server.gateway.response.errors import error_response_for
+from kvp2p.server.gateway.response.responses import NO_STORE, keys_json, rest_response
+from kvp2p.server.gateway.response.values import ValueResponses
+from kvp2p.server.http.cloudflare_errors import BAD_LIST_LIMIT, CloudflareError
+from kvp2p.server.http.cloudflare_rules import (
+    expiry_of,
+    list_page,
+    metadata_of_field,
+    read_query,
+    whole_number,
+)
+from kvp2p.server.http.path_decoding import decode_key
+from kvp2p.server.tokens.cloudflare_credentials import namespace_of, require_account, token_of
+from kvp2p.store.reads.listing import Page, metadata_of
+
+_LIST_KEYS_MIN: Final = 10
+
+
+@dataclass(frozen=True, slots=True)
+class RestHandler:
+    """Handles the requests. The methods raise one of REFUSALS."""
+
+    view: CurrentView
+    values: ValueResponses
+    delayed: DelayedResponses
+
+    def _namespace(self, exchange: Exchange, permission: Permission) -> NamespaceId:
+        view, checker = self.view.view or self.view.open(), self.view.token_checker
+        fields = exchange.fields
+        if fields.has_options and fields.values.get(b"kv-consistency", b"local") != b"local":
+            raise RequestError("bad_request", "KV-Consistency must be local here; use /v1")
+        access = (exchange.authorization, exchange.namespace, permission, exchange.account)
+        namespace = checker.permitted.get(access)
+        if namespace is None:
+            token = token_of(checker, view, fields.values)
+            require_account(token, exchange.account, exchange.head.split(None, 2)[1])
+            namespace = namespace_of(checker, view, token, exchange.namespace, permission).namespace
+            checker.remember(access, namespace)
+        return namespace
+
+    def get(self, exchange: Exchange) -> Response:
+        """Return a value, without a JSON envelope."""
+        at = self._namespace(exchange, READ), decode_key(exchange.key)
+        return self.values.get(exchange, at, _FORMAT)
+
+    def metadata(self, exchange: Exchange) -> bytes:
+        """Return the metadata of a key, or null if it has none."""
+        namespace, key = self._namespace(exchange, READ), decode_key(exchange.key)
+        row = self.view.open().visible_row(namespace, key)
+        return _missing(exchange) if row is None else rest_response(metadata_of(row) or b"null")
+
+    def put(self, exchange: Exchange) -> Put:
+        namespace, key = self._namespace(exchange, WRITE), decode_key(exchange.key)
+        expires_at, expires_in = expiry_of(read_query(exchange.query), self.view.replica.now)
+        metadata = metadata_of_field(exchange.form_metadata)
+        return Put(namespace, key, exchange.value(), metadata, expires_at, expires_in=expires_in)
+
+    def delete(self, exchange: Exchange) -> Delete:
+        return Delete(self._namespace(exchange, WRITE), decode_key(exchange.key))
+
+    def keys(self, exchange: Exchange) -> bytes | None:
+        """Return a page of keys. The cursor of the last page is "", so clients stop there."""
+        namespace, query = self._namespace(exchange, READ), read_query(exchange.query)
+        limit = whole_number(query, b"limit", LIST_KEYS_MAX) or 0
+        if not _LIST_KEYS_MIN <= limit <= LIST_KEYS_MAX:
+            bound = f"least {_LIST_KEYS_MIN}" if limit < _LIST_KEYS_MIN else f"most {LIST_KEYS_MAX}"
+            raise CloudflareError(400, BAD_LIST_LIMIT, f"limit argument must be at {bound}")
+        replica = self.view.replica
+        first = list_page(replica, namespace, query, limit)
+        if first.keys or not first.cursor:
+            return _page_response(first)
+
+        async def skip_empty_pages() -> bytes:
+            """SDKs stop at an empty page. Where many keys were deleted, more keys may follow it."""
+            page = first
+            while page.cursor and not page.keys and not exchange.is_abandoned:
+                await trio.lowlevel.checkpoint()
+                page = replica.list(namespace, query.get(b"prefix", b""), limit, page.cursor)
+            return _page_response(page)
+
+        self.delayed.wait_for(exchange, skip_empty_pages)
+        return None
+
+
+def _missing(exchange: Exchange) -> bytes:
+    return error_response_for(exchange, RequestError("key_not_found", "key not found"))
+
+
+_FORMAT: Final = ValueFormat(b"", b"expiration: %d\r\n", NO_STORE, _missing)
+
+
+def _page_response(page: Page) -> bytes:
+    info = b',"result_info":{"count":%d,"cursor":"%b"}'
+    return rest_response(keys_json(page) + info % (len(page.keys), (page.cursor or "").encode()))

@@ -1,0 +1,123 @@
+"""Sends the writes of all protocols to the node.
+
+Keeps true:
+* I10. Each write is submitted once, and its outcome becomes its response.
+* The writes of a connection stay in order.
+* The request to put a large value is checked before its chunks are sent to the node, and again
+  before the write, because the token may have been revoked meanwhile.
+In and out: a protocol passes a function that turns a request into its operation.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
+
+from kvp2p.core.data.operations import (
+    CreateNamespace,
+    Delete,
+    Ending,
+    Operation,
+    Outcome,
+    Put,
+    Tokens,
+)
+from kvp2p.core.errors import RequestError
+from kvp2p.core.limits import WRITE_DEADLINE_MS
+from kvp2p.server.gateway.merged_puts import PAUSED, RequestBatch, may_merge
+from kvp2p.server.gateway.request.exchange import REFUSALS, Exchange
+from kvp2p.server.gateway.response.errors import error_response_for, outcome_response_for
+from kvp2p.server.http.pause_detector import PauseDetector
+from kvp2p.server.http.uploads import Upload
+from kvp2p.server.unix_socket.node_client import NodeClient
+
+
+@dataclass(frozen=True, slots=True)
+class Submitter:
+    """Creates the handlers of writes. The caller of a handler must end the `RequestBatch`."""
+
+    batch: RequestBatch
+    node: NodeClient
+    pauses: PauseDetector
+
+    def handler(self, operation_of: Callable[[Exchange], Operation]) -> Callable[[Exchange], None]:
+        """Return a handler for requests that have one operation."""
+
+        def write(exchange: Exchange) -> None:
+            operation, acknowledge = operation_of(exchange), exchange.fields.acknowledge()
+            if exchange.upload is not None:
+                exchange.operation_of = operation_of
+                exchange.upload.begin()
+            elif not acknowledge and may_merge(operation):
+                self.batch.puts.add(operation, partial(_end, exchange), self._admit(exchange))
+            else:
+                self._submit(exchange, (operation,))
+
+        return write
+
+    def atomic_handler(
+        self, operations_of: Callable[[Exchange], Sequence[Put | Delete]]
+    ) -> Callable[[Exchange], None]:
+        """Return a handler for requests that have several operations."""
+
+        def write(exchange: Exchange) -> None:
+            operations = operations_of(exchange)
+            exchange.keys = [one.key for one in operations if isinstance(one, Put)]
+            exchange.deleted_keys = [one.key for one in operations if not isinstance(one, Put)]
+            self._submit(exchange, operations)
+
+        return write
+
+    def _submit(self, exchange: Exchange, operations: Sequence[Operation]) -> None:
+        acknowledge, tokens = exchange.fields.acknowledge(), self._admit(exchange)
+        # A Put in the callback would keep its value in memory until the write has ended [I9].
+        created = operations[0] if isinstance(operations[0], CreateNamespace) else None
+        end = partial(_end, exchange, operation=created)
+        self.batch.puts.submit()
+        self.node.submit_nowait(
+            tuple(operations), WRITE_DEADLINE_MS, end, acknowledge=acknowledge, tokens=tokens
+        )
+
+    def advance_upload(self, exchange: Exchange) -> None:
+        """Continue a request whose body is passed on: send it, submit its write, or answer."""
+        upload = exchange.upload
+        assert upload is not None, "only such requests are advanced"
+        upload.advance()
+        if exchange.response is not None or not isinstance(upload, Upload) or upload.is_submitted:
+            return
+        if upload.failure is not None:
+            _end(exchange, upload.failure)
+        elif exchange.error is not None:
+            exchange.end(error_response_for(exchange, exchange.error))
+        elif upload.is_ready:
+            assert exchange.operation_of is not None, "the upload has begun"
+            try:
+                put, tokens = exchange.operation_of(exchange), self._admit(exchange)
+            except REFUSALS as error:
+                upload.close()
+                exchange.end(error_response_for(exchange, error))
+            else:
+                assert isinstance(put, Put), "only values are uploaded"
+                self.batch.puts.submit()
+                upload.submit(put, partial(_end, exchange), exchange.fields.acknowledge(), tokens)
+
+    def _admit(self, exchange: Exchange) -> Tokens:
+        """Return the hash of a write's token, which the leader checks again.
+
+        Raises RequestError if this process was paused after the write arrived. During the pause the
+        client may have given up, and written a newer value through another node. The old write
+        would replace it [I10].
+        """
+        self.pauses.check()
+        if exchange.arrived_at < self.pauses.ended_at:
+            raise RequestError(PAUSED.code, PAUSED.message)
+        if exchange.authorization is None:
+            return ()
+        return (self.batch.view.token(exchange.authorization).token_hash,)
+
+
+def _end(exchange: Exchange, outcome: Outcome, operation: Operation | None = None) -> None:
+    if outcome.ending is Ending.ACKED:
+        exchange.version = outcome.version
+    exchange.end(outcome_response_for(exchange, outcome, operation))
