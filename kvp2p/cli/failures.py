@@ -32,6 +32,7 @@ _ADVICE: Final = {
     "too_many_writes": "Nothing was written. The leader limits writes to a key: retry in a moment.",
     "rate_limited": "Retry later. `kvp2p token list` shows the limits of all tokens.",
     "address_not_allowed": "`kvp2p token list` shows the addresses that may use each token.",
+    "admin_address_required": "Run the command on a machine that this setting allows.",
     "audit_log_unavailable": "`kvp2p status` and the log of the node say more.",
     "deadline_passed": "Nothing was written. Retry.",
     "disk_full": "Nothing was written. Free some space on the leader's disk.",

@@ -38,6 +38,7 @@ from kvp2p.core.machine.settings import ReplicaSettings
 from kvp2p.net.addresses import CONSOLE_PATH, dial_problem, is_loopback, parse_mesh_url
 from kvp2p.net.mesh_settings import MeshSettings
 from kvp2p.server.audit.settings import AuditSettings
+from kvp2p.server.tokens.token_limits import EXCLUDED, parse_range
 from kvp2p.store.encryption.master_key import check_setting as check_master_key
 
 # The files in a data directory. This directory is the working directory of all processes of a node.
@@ -102,6 +103,9 @@ class HttpSettings:
     min_version_wait_ms: int = 2_000
     #: The origins of web pages that may use the data port, such as "https://app.example".
     cors_origins: tuple[str, ...] = ()
+    #: The address ranges that may use administration, metrics and the console, such as "10.0.0.0/8"
+    #: or "!10.0.0.1". Include the other nodes. Without any, all addresses may.
+    admin_addresses: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
         _require_range("connections_max", self.connections_max, 1, 65_536)
@@ -117,6 +121,14 @@ class HttpSettings:
                     f"cors_origins has the invalid origin {origin!r}; write it as browsers do: in "
                     'lower case, without a path or a default port, such as "https://app.example"'
                 )
+        for one in self.admin_addresses:
+            try:
+                parse_range(one.removeprefix(EXCLUDED))
+            except ValueError as error:
+                raise ConfigError(
+                    f"admin_addresses has the invalid range {one!r}; write 10.0.0.0/8 or "
+                    "2001:db8::1"
+                ) from error
 
 
 class NamespacePort(NamedTuple):

@@ -67,6 +67,13 @@ def test_directory_is_the_folder_of_the_file(
             "data_port = 8789",
             ": data_port and mesh_port must differ: data_port 8789, mesh_port 8789",
         ),
+        (
+            "http.admin_addresses = ['10.0.0.0/8', '!10.0.0.1/8']",
+            (
+                ": [http] admin_addresses has the invalid range '!10.0.0.1/8'; write 10.0.0.0/8 or "
+                "2001:db8::1"
+            ),
+        ),
         ("gateways = 0", ": gateways must be from 1 to 64, not 0"),
         (
             "log_level = 'loud'",

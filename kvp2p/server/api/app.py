@@ -94,7 +94,7 @@ class Api:
         self._node = node
         self._config = config
         self._permissions = ClusterPermissions(replica, node)
-        guard = ApiGuard(replica, node, audit, rates)
+        guard = ApiGuard(replica, node, audit, rates, config.http.admin_addresses)
         self.endpoints = Endpoints(guard, node)
         self.pauses = PauseDetector(IdleClock())
         self.traffic = TrafficHistory(
@@ -110,9 +110,9 @@ class Api:
         nodes = AdminNodes(permissions, self._status, str(self._config.directory / CA_FILE))
         relay = (nodes.relay, SHOW_CLUSTER)
         routes = [
-            route("/", GET=(console_files.redirect, None)),
-            route(CONSOLE_PATH.rstrip("/"), GET=(console_files.redirect, None)),
-            route(CONSOLE_PATH + "{name:path}", GET=(console_files.console, None)),
+            route("/", GET=(console_files.redirect, SHOW_CLUSTER)),
+            route(CONSOLE_PATH.rstrip("/"), GET=(console_files.redirect, SHOW_CLUSTER)),
+            route(CONSOLE_PATH + "{name:path}", GET=(console_files.console, SHOW_CLUSTER)),
             route("/kvp2p.js", GET=(console_files.client, None)),
             route("/metrics", GET=(self.metrics, SHOW_CLUSTER)),
             route("/admin/v1/status", GET=(self.status, SHOW_CLUSTER)),

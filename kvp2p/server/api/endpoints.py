@@ -38,7 +38,8 @@ class Endpoints:
 
     def route(self, path: str, **methods: tuple[Handler, Operation | None]) -> Route:
         """Return a route. `methods` has the handler of each method, and its operation in the audit
-        log. The handler of GET also serves HEAD.
+        log. The handler of GET also serves HEAD. Only a route without an operation is open to
+        clients outside `admin_addresses`.
         """
 
         async def answer(request: Request) -> Response:
@@ -55,7 +56,7 @@ class Endpoints:
         self, request: Request, route: str, handler: Handler, operation: Operation | None
     ) -> Response:
         try:
-            self.guard.check(request, operation)
+            self.guard.check(request, operation, is_admin=operation is not None)
             await self._wait_if_linearizable(request)
             return await handler(request)
         except RequestError as error:

@@ -1,7 +1,8 @@
 """Applies the `RequestPolicy` to the requests of the api process.
 
 Decides: which token a request has, in any of the headers that Cloudflare's clients use. The
-client's address is the header KV-Client-Address, which only a gateway can set.
+client's address is the header KV-Client-Address, which only a gateway can set. Also which
+requests the setting `admin_addresses` limits.
 Keeps true: each request that has a handler passes here once. A change that may have been applied is
 logged even if a bug ends its request, or if the client has gone.
 In and out: a request in; lines of the audit log out. Raises RequestError if a request must not
@@ -25,16 +26,27 @@ from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import moved_version
 from kvp2p.core.limits import WRITE_DEADLINE_MS
 from kvp2p.server.api.json_responses import begin_write, has_begun_write
+from kvp2p.server.audit import audit_log
 from kvp2p.server.audit.audit_log import AuditLog, Operation
 from kvp2p.server.http.error_statuses import ERROR_STATUSES
 from kvp2p.server.tokens.cloudflare_credentials import bearer_of
 from kvp2p.server.tokens.request_policy import GuardedRequest, RequestPolicy
 from kvp2p.server.tokens.token_check import TokenChecker
-from kvp2p.server.tokens.token_limits import SharedRates, TokenRules
+from kvp2p.server.tokens.token_limits import SharedRates, TokenRules, is_allowed
 from kvp2p.server.unix_socket.node_client import NodeClient
 from kvp2p.store.reads.replica import Replica
 
 _ENTRY: Final = "kvp2p.guarded"
+# The operations of Cloudflare's REST API that `admin_addresses` limits. Namespaces are missing,
+# because programs can also create and delete them under /v1.
+_ADMIN_OPERATIONS: Final = frozenset(
+    {
+        audit_log.LIST_TOKENS,
+        audit_log.CREATE_TOKEN,
+        audit_log.REVOKE_TOKEN,
+        audit_log.CREATE_ACCOUNT,
+    }
+)
 
 
 @dataclass(slots=True)
@@ -50,8 +62,14 @@ class ApiGuard:
     """Checks and logs the requests of the api process."""
 
     def __init__(
-        self, replica: Replica, node: NodeClient, log: AuditLog, rates: SharedRates
+        self,
+        replica: Replica,
+        node: NodeClient,
+        log: AuditLog,
+        rates: SharedRates,
+        admin_addresses: tuple[str, ...],
     ) -> None:
+        self._admin_addresses = admin_addresses
         self._replica = replica
         self._token_checker = TokenChecker(lambda: node.readiness.reason)
         self._policy = RequestPolicy(TokenRules(rates), log)
@@ -68,8 +86,13 @@ class ApiGuard:
         finally:
             self._end(entry, has_begun_write=has_begun_write(request))
 
-    def check(self, request: Request, operation: Operation | None) -> None:
-        """Raise RequestError if a request must not start. Also raises StoreError."""
+    def check(
+        self, request: Request, operation: Operation | None, *, is_admin: bool = False
+    ) -> None:
+        """Raise RequestError if a request must not start. Also raises StoreError.
+
+        With `is_admin`, the client must be in `admin_addresses` whatever the operation is.
+        """
         entry = guarded(request)
         if len(request.headers.getlist("authorization")) > 1:  # a proxy may have checked the other
             raise RequestError("bad_request", "the header Authorization must occur only once")
@@ -77,6 +100,14 @@ class ApiGuard:
             with self._replica.view() as view:
                 self._token_checker.refresh(view)
                 entry.token = self._token_checker.find(view, authorization)
+        is_limited = self._admin_addresses and (is_admin or operation in _ADMIN_OPERATIONS)
+        if is_limited and not is_allowed(self._admin_addresses, entry.address):
+            entry.operation = operation
+            raise RequestError(
+                "admin_address_required",
+                f"the node {self._replica.node_name} allows no administration from the address "
+                f"{entry.address}; see admin_addresses in its kvp2p.toml",
+            )
         self._policy.admit(entry, operation)
 
     def _end(self, entry: GuardedCall, *, has_begun_write: bool) -> None:

@@ -119,6 +119,8 @@ def translate_error(error: RequestError, operation: str, address: str = "") -> C
         return CloudflareError(
             status, BAD_LOCATION, f"Cannot use the access token from location: {address}"
         )
+    if error.code == "admin_address_required":
+        return CloudflareError(status, BAD_LOCATION, error.message)
     if status in {401, 403}:
         return CloudflareError(status, AUTHENTICATION, "Authentication error")
     if error.code == "bad_metadata":
