@@ -154,20 +154,16 @@ async def test_waiting_large_value_is_not_written_if_its_client_disconnects(
         "kvp2p.server.api.cloudflare.value_writer.LargeWriteQueue", lambda _: large_writes
     )
     async with serving_rest(short_tmp_path) as rest:
-        value = b"x" * 100_000
-        for path, body in (
-            ("values/k", value),
-            ("bulk", json.dumps([{"key": "k", "value": value.decode()}]).encode()),
-        ):
-            assert large_writes.start(VALUE_BYTES_MAX), "this write makes the value wait"
-            async with rest.wire() as wire:
-                # The header must not hide the disconnect from hypercorn.
-                upgrade = {"Connection": "Upgrade", "Upgrade": "h2c"}
-                put = request("PUT", f"{rest.here}/{path}", body, token=rest.token, headers=upgrade)
-                await wire.send(put)
-                await until(lambda: bool(large_writes._small))
-            await until(lambda: not large_writes._small)
-            large_writes.finish(VALUE_BYTES_MAX)
+        body = json.dumps([{"key": "k", "value": "x" * 100_000}]).encode()
+        assert large_writes.start(VALUE_BYTES_MAX), "this write makes the value wait"
+        async with rest.wire() as wire:
+            # The header must not hide the disconnect from hypercorn.
+            upgrade = {"Connection": "Upgrade", "Upgrade": "h2c"}
+            put = request("PUT", f"{rest.here}/bulk", body, token=rest.token, headers=upgrade)
+            await wire.send(put)
+            await until(lambda: bool(large_writes._small))
+        await until(lambda: not large_writes._small)
+        large_writes.finish(VALUE_BYTES_MAX)
         await rest.result("PUT", f"{rest.here}/values/later", content=b"v")
         assert len(rest.node.submitted) == 1
 

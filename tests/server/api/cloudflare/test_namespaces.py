@@ -222,18 +222,18 @@ async def test_upgrade_is_ignored(short_tmp_path: Path) -> None:
                     request(method, path, body, token=rest.token, headers=headers)
                 )
                 assert (reply.status, reply.body == b"v") == (200, body is None)
+            listing = request("GET", rest.namespaces, token=rest.token, headers=headers)
+            assert (await wire.ask(listing)).status == 200
 
 
 @pytest.mark.slow
 async def test_rejected_client_gets_the_response_even_if_it_stops_sending(
-    short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    short_tmp_path: Path,
 ) -> None:
-    monkeypatch.setattr("kvp2p.server.api.cloudflare.call.HTTP_BODY_TIMEOUT_SECONDS", 0.1)
-
-    async with serving_rest(short_tmp_path) as rest:
+    async with serving_rest(short_tmp_path, {"http.body_timeout_seconds": 1}) as rest:
         async with rest.wire() as wire:
             put = request(
-                "PUT", f"{rest.here}/values/k", token="wrong", headers={"Content-Length": "2"}
+                "PUT", f"{rest.here}/bulk", token="wrong", headers={"Content-Length": "2"}
             )
             reply = await wire.ask(put + b"v")
         assert (reply.status, reply.json["errors"][0]["code"]) == (401, 10000)

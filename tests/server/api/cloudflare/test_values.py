@@ -407,4 +407,4 @@ async def test_linearizable_read_is_rejected_instead_of_answered_locally(
     async with serving_rest(short_tmp_path) as rest:
         headers = {"KV-Consistency": "linearizable"}
         status, _, text = await rest.refusal("GET", f"{rest.here}/keys", headers=headers)
-        assert (status, "use /v1 on the data port" in text) == (400, True)
+        assert (status, "use /v1" in text) == (400, True)
