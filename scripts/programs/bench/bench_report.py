@@ -45,15 +45,17 @@ def _figure_lines(figure: Mapping[str, Any]) -> Iterator[str]:
     )
     for table in _tables(figure["rows"]):
         yield from _table_lines(table)
-    for row in figure["rows"]:
-        for budget in row["budgets"]:
-            limit = (
-                f"≤ {budget['at_most']:g}" if "at_most" in budget else f"≥ {budget['at_least']:g}"
-            )
-            verdict = "kept" if budget["is_kept"] else "NOT kept"
-            median = shown(row["cells"][budget["column"]]["median"])
-            column = budget["column"].replace("_", " ")
-            yield f"  budget: {row['what']}, {column} {limit}: {verdict} ({median})"
+    goals = [_goal_line(row, budget) for row in figure["rows"] for budget in row["budgets"]]
+    if goals:
+        yield ""
+        yield from _aligned([["work", "goal", "result", ""], *goals])
+
+
+def _goal_line(row: _Row, budget: Mapping[str, Any]) -> list[str]:
+    limit = f"≤ {budget['at_most']:g}" if "at_most" in budget else f"≥ {budget['at_least']:g}"
+    work = f"{row['what']}, {budget['column'].replace('_', ' ')}"
+    result = _cell(row["cells"][budget["column"]])
+    return [work, limit, result, "reached" if budget["is_kept"] else "MISSED"]
 
 
 def _tables(rows: Sequence[_Row]) -> list[list[_Row]]:
@@ -73,6 +75,10 @@ def _table_lines(rows: Sequence[_Row]) -> Iterator[str]:
     table += [
         [row["what"], *(_cell(row["cells"].get(column)) for column in columns)] for row in rows
     ]
+    return _aligned(table)
+
+
+def _aligned(table: Sequence[Sequence[str]]) -> Iterator[str]:
     widths = [max(map(len, column)) for column in zip(*table, strict=True)]
     for first, *others in table:
         cells = "".join(

@@ -8,11 +8,15 @@ end do not matter.
 
 from __future__ import annotations
 
+import json
+import re
 import socket
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import cache
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from types import FrameType
 from typing import Any, Final
 
@@ -29,14 +33,19 @@ from kvp2p.core.transaction.pull_and_snapshot_sender import serve
 from kvp2p.core.transaction.store_port import Identity
 from kvp2p.core.wire.mesh_encoder import encode_message, pack
 from kvp2p.server.unix_socket.messages import LocalDecoder, SubmitWrite, encode_local
+from kvp2p.store.reads.replica import Replica
+from scripts.programs.bench.peers import templates
+from scripts.programs.bench.peers.templates import Address, Template
 from scripts.programs.fuzz.fake_node import FakeNode
-from scripts.programs.fuzz.http_target import AUTH, exchange, start_gateway
+from scripts.programs.fuzz.http_target import exchange, start_gateway
 from scripts.simulator.memory_store import MemoryStore
 from scripts.simulator.network import unpack
+from tests.server.gateway import rig
 
 _PACKAGE: Final = str(Path(kvp2p.__file__).parent)
 _FEW, _MANY = 20, 60
 _TURNS: Final = 12  # scheduler rounds between two requests, so that the gateway has answered
+_EXPIRES_AT: Final = 4_000_000_000  # in the year 2096
 _VALUE: Final = b"v" * 200
 _SPACE, _ACCOUNT = NamespaceId(b"n" * 16), AccountId(b"a" * 16)
 
@@ -87,29 +96,51 @@ def _count(work: Callable[[int], None]) -> float:
 # --- the gateway: all requests come from one client
 
 
-def _ask_gateway(request: bytes, headers: Sequence[bytes]) -> Callable[[int], None]:
-    """`headers` are sent in turn. If they differ, no request repeats the one before."""
+@cache
+def _replica() -> tuple[Replica, TemporaryDirectory[str]]:
+    """Return a store with the keys of the requests. Its directory is removed at the exit."""
+    directory = TemporaryDirectory(prefix="kvp2p-bench-")
+    metadata = json.dumps(templates.METADATA, separators=(",", ":")).encode()
+    with rig.make_store(Path(directory.name)) as store:
+        writer = rig.Writer(store)
+        writer.populate()
+        for number, value in enumerate(templates.VALUES[:_MANY]):
+            for form in (templates.KEY, templates.PLAIN_KEY):
+                key = (form % number).encode()
+                writer.write(
+                    Put(rig.NAMESPACE, key, value),
+                    Put(rig.OTHER_NAMESPACE, key, value, metadata, _EXPIRES_AT),
+                )
+    return Replica(directory.name), directory
+
+
+def _ask_gateway(
+    template: Template, namespace: NamespaceId = rig.NAMESPACE
+) -> Callable[[int], None]:
+    """Return work that sends each request for another key. All responses must be 200."""
+    address = Address("127.0.0.1:8787", rig.ACCOUNT.hex(), namespace.hex(), rig.ADMIN)
 
     async def ask(repetitions: int) -> None:
         async with trio.open_nursery() as nursery:
-            gateway = start_gateway(nursery, FakeNode(nursery))
+            gateway = start_gateway(nursery, FakeNode(nursery), _replica()[0])
             ours, theirs = socket.socketpair()
             ours.setblocking(False)
             gateway.serve(ours)
-            head, _, body = request.partition(b"\r\n\r\n")
-            pieces = [
-                b"%b\r\n%b\r\n\r\n%b" % (head, headers[number % len(headers)], body)
-                for number in range(repetitions)
-            ]
-            await exchange(theirs, pieces, _TURNS)
+            requests = list(template.requests(address, iter(range(repetitions))))
+            answers = await exchange(theirs, requests, _TURNS)
             nursery.cancel_scope.cancel()
+        statuses = re.findall(rb"HTTP/1\.1 (\d+)", answers)
+        assert statuses == [b"200"] * repetitions, f"{requests[0]!r} got {answers[:500]!r}"
 
     return lambda repetitions: trio.run(ask, repetitions)
 
 
-_GET = b"GET /v1/words/k HTTP/1.1\r\n" + AUTH + b"\r\n"
-_PUT = b"PUT /v1/words/k HTTP/1.1\r\n%bContent-Length: 200\r\n\r\n%b" % (AUTH, _VALUE)
-_SAME, _OTHER = (b"X-Id: 1",), (b"X-Id: 1", b"X-Id: 2")
+_GETS: Final = {
+    "GET with repeated headers": templates.PLAIN_GET,
+    "GET with a traceparent and escapes": templates.NATIVE_GET,
+    "GET of a Worker": templates.WORKER_GET,
+    "GET by REST": templates.PYTHON_GET,
+}
 
 
 # --- the node: each repetition is one row
@@ -163,10 +194,14 @@ def _join(count: int) -> None:
 
 
 WORK: Final[dict[str, Callable[[int], None]]] = {
-    "GET that repeats the one before": _ask_gateway(_GET, _SAME),
-    "GET with other headers": _ask_gateway(_GET, _OTHER),
-    "PUT that repeats the one before": _ask_gateway(_PUT, _SAME),
-    "PUT with other headers": _ask_gateway(_PUT, _OTHER),
+    **{name: _ask_gateway(template) for name, template in _GETS.items()},
+    **{
+        f"{name}, metadata and expiry": _ask_gateway(template, rig.OTHER_NAMESPACE)
+        for name, template in _GETS.items()
+    },
+    "PUT with a traceparent and escapes": _ask_gateway(templates.NATIVE_PUT),
+    "PUT of a Worker": _ask_gateway(templates.WORKER_PUT),
+    "PUT by REST": _ask_gateway(templates.PYTHON_PUT),
     "a put on its way to the node": _pass_to_node,
     "a put in the store": lambda count: _write(_store(), _puts(count)),
     "a put and its overwrite": lambda count: _write(_store(), _puts(count), _puts(count)),

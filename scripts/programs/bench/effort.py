@@ -17,7 +17,6 @@ class Effort:
 
     seconds: float = 3.0
     repetitions: int = 5
-    clients: int = 1
     is_quick: bool = False
     began: float = field(default_factory=time.monotonic)
 

@@ -6,10 +6,7 @@ Clients run on the same machine, and take processor time from the nodes.
 
 figures:
     replica         Replica.get, against a plain LMDB get
-    get             GET over HTTP, as many as possible
-    put             PUT over HTTP, as many as possible
     acknowledge     PUT that waits for a majority or for all voters (KV-Acknowledge)
-    commit          PUT at the leader of three nodes: one client, and 128
     round-trip      PUT with 40 ms between three nodes: one client, and 1000
     https           what HTTPS costs a gateway, for each request and for each connection
     failover        how long writes stop when the leader is killed or moves, or all nodes restart
@@ -20,7 +17,7 @@ figures:
     catch-up        a node restarts and fetches what it missed: entries/s
     catch-up-bytes  a node was cut off: the bytes that it receives, against the bytes that it missed
     encryption      reads, lists, GET and PUT with an encrypted store, against one that is not
-    peers           GET and PUT, against Redis, etcd, NATS and Miniflare, if they are installed here
+    peers           the goals for reads and writes, against etcd, Redis, NATS and Miniflare
     start           the start of a node with ten million keys
     memory          memory of the node, gateway and api processes, with few keys and with many
     large           values of 25 MiB: their throughput, and how much they delay small writes
@@ -51,10 +48,8 @@ from scripts.programs.bench.figures import (
     bootstrap,
     catch_up,
     catch_up_bytes,
-    commit,
     encryption,
     failover,
-    get_put,
     history,
     https,
     large_value_memory,
@@ -64,6 +59,7 @@ from scripts.programs.bench.figures import (
     peers,
     propagation,
     replica,
+    round_trip,
     start,
     watch,
 )
@@ -73,11 +69,8 @@ from scripts.programs.cluster.state_file import CannotError
 Measure = Callable[[Effort], Figure]
 FIGURES: dict[str, Measure] = {
     "replica": replica.measure,
-    "get": get_put.measure_get,
-    "put": get_put.measure_put,
     "acknowledge": acknowledge.measure,
-    "commit": commit.measure,
-    "round-trip": commit.measure_round_trip,
+    "round-trip": round_trip.measure,
     "https": https.measure,
     "failover": failover.measure,
     "propagation": propagation.measure,
@@ -136,13 +129,6 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
         help="how often each figure is measured, 3 or more (default: 5)",
     )
     parser.add_argument(
-        "--clients",
-        type=int,
-        choices=(1, 2),
-        default=1,
-        help="client processes of get and put (default: 1)",
-    )
-    parser.add_argument(
         "--quick", action="store_true", help="for a first look: 3 short repetitions and less data"
     )
     parser.add_argument(
@@ -155,7 +141,8 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
         "--against",
         type=Path,
         metavar="DIR",
-        help="instead of figures: compare PUT on three nodes with the checkout of kvp2p in DIR",
+        help="compare with the checkout of kvp2p in DIR: the bulk writes of the figure `peers`, or "
+        "without a figure, PUT on three nodes",
     )
     parser.add_argument(
         "--guard",
@@ -174,8 +161,8 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
         parser.error("--update needs --guard")
     if parsed.guard and (parsed.figures or parsed.json or parsed.quick or parsed.plot):
         parser.error("--guard takes only --update: it measures always the same")
-    if parsed.against and (parsed.figures or parsed.guard):
-        parser.error("--against takes no figures and no --guard: it measures only PUT")
+    if parsed.against and (parsed.figures not in ([], ["peers"]) or parsed.guard):
+        parser.error("--against takes no --guard, and no figure except `peers`")
     if parsed.against and not (parsed.against / "scripts" / "cluster").is_file():
         parser.error(f"{parsed.against} is not a checkout of kvp2p: it has no scripts/cluster")
     if parsed.plot and parsed.figures != ["peers"]:
@@ -198,7 +185,6 @@ def main() -> int:
     effort = Effort(
         seconds=arguments.seconds,
         repetitions=arguments.repetitions,
-        clients=arguments.clients,
         is_quick=arguments.quick,
     )
     if arguments.guard:
@@ -206,7 +192,9 @@ def main() -> int:
 
         return guard.run(updates=arguments.update)
     figures = FIGURES
-    if arguments.against:
+    if arguments.against and arguments.figures:
+        figures = {"peers": partial(peers.measure, checkout=arguments.against)}
+    elif arguments.against:
         figures = {"against": partial(other_checkout.measure, arguments.against)}
     document = run(arguments.figures or list(figures), effort, figures)
     print(json.dumps(document, indent=1) if arguments.json else text_of(document))

@@ -20,7 +20,7 @@ from typing import NamedTuple
 from urllib.parse import urlsplit
 
 from scripts.programs.bench.peers.load_client import RECEIVE_BYTES
-from scripts.programs.bench.peers.protocols import VALUE_BYTES
+from scripts.programs.bench.peers.templates import VALUE_BYTES
 from scripts.programs.bench.results import CannotMeasure
 
 ANSWER_SECONDS_MAX = 30.0

@@ -139,13 +139,12 @@ def audit_log() -> AuditLog:
     return AuditLog(AuditSettings(to="file:/dev/null"), Path(), "n1")
 
 
-def start_gateway(nursery: trio.Nursery, node: FakeNode) -> Gateway:
-    """Run a gateway without listeners on the store of `replica`."""
+def start_gateway(nursery: trio.Nursery, node: FakeNode, store: Replica | None = None) -> Gateway:
+    """Run a gateway without listeners on a store, by default that of `replica`."""
+    store = store or replica()
     config = NodeConfig(directory=Path.cwd(), gateways=1)  # a gateway does not use the directory
-    certificate = PortCertificate(client_port_context(), config.http, replica())
-    gateway = Gateway(
-        nursery, config, [], {}, replica(), node, certificate, audit_log(), SharedRates()
-    )
+    certificate = PortCertificate(client_port_context(), config.http, store)
+    gateway = Gateway(nursery, config, [], {}, store, node, certificate, audit_log(), SharedRates())
     # There is no api process, so let its requests get 429 at once.
     gateway.context.api.open_counts.update(dict.fromkeys(FORWARDED, HTTP_FORWARDED_MAX))
     gateway.start()

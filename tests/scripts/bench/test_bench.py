@@ -15,14 +15,13 @@ from scripts.programs.bench.bench_report import text_of
 from scripts.programs.bench.effort import Effort
 from scripts.programs.bench.figures import (
     catch_up,
-    commit,
     failover,
     other_checkout,
     propagation,
     replica,
+    round_trip,
     start,
 )
-from scripts.programs.bench.figures.get_put import Case
 from scripts.programs.bench.write_hops import TO_A_PEER, TO_THE_CLIENT
 from scripts.programs.cluster.state_file import CannotError
 
@@ -71,7 +70,7 @@ def test_node_that_restarts_fetches_all_missed_entries() -> None:
 @pytest.mark.long
 def test_delayed_put_takes_at_least_one_round_trip() -> None:
     effort = Effort(seconds=1.0, repetitions=1, is_quick=True)
-    _, _, single, crowd = commit.measure_round_trip(effort, Case("PUT", 4, 4)).rows
+    _, _, single, crowd = round_trip.measure(effort, many=16).rows
     assert single.cells["round_trips"].least >= 1
     assert crowd.cells["per_s_ratio"].least > 0
 
@@ -116,14 +115,16 @@ def test_hops_of_a_write_add_up_to_the_time_that_its_client_waited() -> None:
 
 @pytest.mark.long
 def test_checkout_is_compared_with_another_one() -> None:
-    single, crowd = other_checkout.measure(ROOT, Effort(seconds=0.2, repetitions=1)).rows
+    single, crowd = other_checkout.measure(
+        ROOT, Effort(seconds=0.2, repetitions=1, is_quick=True)
+    ).rows
     assert (single.what, crowd.what) == ("PUT × 1", "PUT × 128")
     assert crowd.cells["other_per_s"].least > single.cells["other_per_s"].least > 0
     assert single.cells["ratio"].least > 0
 
 
 @pytest.mark.parametrize(
-    ("more", "message"), [([], "is not a checkout of kvp2p"), (["put"], "takes no figures")]
+    ("more", "message"), [([], "is not a checkout of kvp2p"), (["watch"], "no figure except")]
 )
 def test_wrong_use_of_against_is_explained(
     more: list[str], message: str, capsys: pytest.CaptureFixture[str]

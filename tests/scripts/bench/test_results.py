@@ -81,8 +81,8 @@ def test_text_has_everything_that_the_document_has() -> None:
     assert "ratio        0.40 (0.30–0.90)\n" in text
     # This result shares no column with the others, so the report shows it in a separate table.
     assert "node mb\n  memory  23.5 (23.5–23.5)" in text
-    assert "budget: ratio, per s ≥ 0.5: NOT kept (0.40)" in text
-    assert "budget: ratio, per s ≤ 0.4: kept (0.40)" in text
+    assert "ratio, per s  ≥ 0.5  0.40 (0.30–0.90)   MISSED" in text
+    assert "ratio, per s  ≤ 0.4  0.40 (0.30–0.90)  reached" in text
     assert "large: not measured. this version cannot." in text
 
 
@@ -119,9 +119,9 @@ def test_time_of_an_event_is_read_from_the_log() -> None:
 
 def test_unknown_figure_is_wrong_usage(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as ended:
-        parse(["get", "nix"])
+        parse(["replica", "nix"])
     assert ended.value.code == 2
-    assert "'nix'; there are replica, get," in capsys.readouterr().err
+    assert "'nix'; there are replica, acknowledge," in capsys.readouterr().err
 
 
 def test_help_names_every_figure(capsys: pytest.CaptureFixture[str]) -> None:

@@ -6,22 +6,22 @@ Both nodes run during the whole measurement, and are measured in turn.
 from __future__ import annotations
 
 import secrets
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
-from dataclasses import replace
 
 from kvp2p import Replica
 from kvp2p.server.supervisor.encrypt_node import encrypt_node
 from scripts.programs.bench.effort import Effort
-from scripts.programs.bench.figures.get_put import Case, measure_case
 from scripts.programs.bench.figures.replica import rate_of, replica_getter
 from scripts.programs.bench.fill_keys import fill
 from scripts.programs.bench.measured_cluster import Cluster, cluster
+from scripts.programs.bench.peers.namespaces import Namespace, status_of
+from scripts.programs.bench.peers.templates import NATIVE_GET, NATIVE_PUT
 from scripts.programs.bench.results import Figure, Row, Spread
 
 KEYS = 10_000
 VALUE_BYTES = 200
-CASES = (Case("GET", 32, 16), Case("PUT", 128, 1))
+CASES = (("GET", NATIVE_GET, 32), ("PUT", NATIVE_PUT, 128))
 
 
 def measure(effort: Effort) -> Figure:
@@ -45,30 +45,23 @@ def measure(effort: Effort) -> Figure:
                 for _ in range(effort.repetitions)
             ]
             rows.append(_compare(what, runs))
-        once = replace(effort, repetitions=1)
-        for case in CASES:
+        served = [Namespace.create(status_of(one), "http") for one in pair]
+        for namespace in served:
+            namespace.fill(KEYS)
+        for kind, template, connections in CASES:
+            loads = [namespace.load(template, KEYS) for namespace in served]
             measured = [
-                [
-                    measure_case(case, one, one.leader, namespace, once).cells
-                    for one, namespace in zip(pair, namespaces, strict=True)
-                ]
+                [load.measure(connections, effort.seconds) for load in loads]
                 for _ in range(effort.repetitions)
             ]
-            rows.append(
-                _compare(
-                    case.name, [(one["per_s"].median, two["per_s"].median) for one, two in measured]
-                )
-            )
-            rows.append(
-                _compare(
-                    f"{case.name}, per processor",
-                    [(_per_processor(one), _per_processor(two)) for one, two in measured],
-                )
-            )
+            name = f"{kind} × {connections}"
+            rows.append(_compare(name, [(one.per_s, two.per_s) for one, two in measured]))
+            rates = [(1e6 / one.server_us, 1e6 / two.server_us) for one, two in measured]
+            rows.append(_compare(f"{name}, per processor", rates))
     method = (
         f"two nodes, one of them encrypted, each with {KEYS} keys of {VALUE_BYTES} B and one"
         f" gateway. They are measured in turn, for {seconds:g} s with Replica, and for"
-        f" {effort.seconds:g} s over HTTP (M × N: M connections with N requests under way). Each"
+        f" {effort.seconds:g} s over HTTP (× N: N connections). Each"
         " ratio compares two successive runs: 0.9 means that the encrypted node does 0.9 times as"
         " much. `per processor` counts only the processor time of the node. It leaves out the"
         " client and the waits for the disk."
@@ -90,11 +83,6 @@ def _lister(replica: Replica, namespace: str) -> Callable[[], None]:
             pass
 
     return list_all
-
-
-def _per_processor(cells: Mapping[str, Spread]) -> float:
-    """Return how many requests the processes of the node answer with a second of processor time."""
-    return 1e6 / (cells["gateway_µs"].median + cells["node_µs"].median)
 
 
 def _compare(what: str, runs: Sequence[tuple[float, float]]) -> Row:

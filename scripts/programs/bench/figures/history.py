@@ -8,11 +8,8 @@ from __future__ import annotations
 
 import math
 import sys
-import time
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, closing
-from typing import NamedTuple
-from urllib.parse import urlsplit
+from contextlib import ExitStack
 
 from kvp2p import Replica
 from kvp2p.core.data.entry import ROW_HEAD_BYTES
@@ -21,25 +18,15 @@ from kvp2p.server.config import STORE_DIRECTORY
 from kvp2p.store.lmdb_environment import DATA_FILE
 from kvp2p.store.tables.history import ROW_OVERHEAD_BYTES
 from scripts.programs.bench.effort import Effort
-from scripts.programs.bench.fill_keys import fill
 from scripts.programs.bench.measured_cluster import cluster
-from scripts.programs.bench.peers import protocols
-from scripts.programs.bench.peers.load_client import LoadClient
-from scripts.programs.bench.results import CannotMeasure, Figure, Row, Spread
-from scripts.programs.load_generator import percentile
-from scripts.programs.process_usage import cpu_seconds
+from scripts.programs.bench.peers.load_client import Measured
+from scripts.programs.bench.peers.namespaces import Namespace, status_of
+from scripts.programs.bench.peers.templates import NATIVE_PUT, VALUE_BYTES
+from scripts.programs.bench.results import Figure, Row, Spread
 
 CONNECTIONS = 128
 HOT_KEYS = 10
-VERSION_BYTES = ROW_HEAD_BYTES + protocols.VALUE_BYTES + ROW_OVERHEAD_BYTES  # as the limit counts
-
-
-class Measured(NamedTuple):
-    """One repetition on one node."""
-
-    per_s: float
-    p50_ms: float
-    node_us: float  # processor time of the node process for each write
+VERSION_BYTES = ROW_HEAD_BYTES + VALUE_BYTES + ROW_OVERHEAD_BYTES  # as the limit counts
 
 
 class _Writer:
@@ -48,21 +35,14 @@ class _Writer:
     def __init__(self, stack: ExitStack, history_bytes_max: int, keys: int) -> None:
         settings = {"store.history_bytes_max": history_bytes_max}
         running = stack.enter_context(cluster(1, settings=settings))
-        self._node, url = running.leader, urlsplit(running.leader.data_url)
-        namespace = fill(self._node.data_url, running.token, keys, protocols.VALUE)
-        puts = protocols.http("PUT", keys, url.netloc, f"/v1/{namespace}/", running.token)
-        # Each connection begins with another request, so there must be enough of them.
-        self._puts = puts._replace(requests=[*puts.requests] * math.ceil(CONNECTIONS / keys))
-        self._port = url.port or 0
+        self._node = running.leader
+        namespace = Namespace.create(status_of(running), "bench")
+        namespace.fill(keys)
+        puts = namespace.load(NATIVE_PUT, keys)
+        self._puts = puts._replace(processes=[self._node.node_process])
 
     def run(self, connections: int, seconds: float, count_max: int = sys.maxsize) -> Measured:
-        with closing(LoadClient(self._port, self._puts, connections)) as client:
-            began, before = time.perf_counter(), cpu_seconds([self._node.node_process])
-            durations = sorted(client.run(seconds, count_max))
-            took_s = time.perf_counter() - began
-            node_s = cpu_seconds([self._node.node_process]) - before
-        count = len(durations)
-        return Measured(count / took_s, percentile(durations, 50) * 1e3, node_s * 1e6 / count)
+        return self._puts.measure(connections, seconds, count_max)
 
     def file_bytes(self) -> int:
         return (self._node.directory / STORE_DIRECTORY / DATA_FILE).stat().st_size
@@ -76,15 +56,12 @@ def measure(effort: Effort) -> Figure:
     bytes_max = effort.pick(1 << 20, HISTORY_BYTES_DEFAULT)
     rows: list[Row] = []
     for keys in (HOT_KEYS, effort.pick(500, 10_000)):
-        try:
-            with ExitStack() as stack:
-                off, on = _Writer(stack, 0, keys), _Writer(stack, bytes_max, keys)
-                rows += _measure_pair(f"{keys} keys", off, on, bytes_max // VERSION_BYTES, effort)
-        except (protocols.WrongResponseError, OSError) as error:
-            raise CannotMeasure(f"{keys} keys: {error}") from error
+        with ExitStack() as stack:
+            off, on = _Writer(stack, 0, keys), _Writer(stack, bytes_max, keys)
+            rows += _measure_pair(f"{keys} keys", off, on, bytes_max // VERSION_BYTES, effort)
     method = (
         f"two nodes with one gateway each. `off` keeps no history, `on` keeps {bytes_max >> 20} "
-        f"MiB. One client process overwrites values of {protocols.VALUE_BYTES} B on each in turn. "
+        f"MiB. One client process overwrites values of {VALUE_BYTES} B (mean) on each in turn. "
         "× N: N connections, with one request under way on each. While the history grows, all "
         "repetitions together fill it once. When it is full, each repetition takes "
         f"{effort.seconds:g} s. `ratio` compares two successive runs: 0.9 means that `on` takes "
@@ -119,7 +96,7 @@ def _measure_pair(
 
 def _row(what: str, runs: Sequence[tuple[Measured, Measured]]) -> Row:
     cells = {"ratio": Spread.of([on.per_s / off.per_s for off, on in runs])}
-    for index, column in enumerate(("per_s", "p50_ms", "µs")):
-        cells[f"off_{column}"] = Spread.of([off[index] for off, _ in runs])
-        cells[f"on_{column}"] = Spread.of([on[index] for _, on in runs])
+    for field, column in (("per_s", "per_s"), ("p50_ms", "p50_ms"), ("server_us", "µs")):
+        cells[f"off_{column}"] = Spread.of([getattr(off, field) for off, _ in runs])
+        cells[f"on_{column}"] = Spread.of([getattr(on, field) for _, on in runs])
     return Row(what, cells)

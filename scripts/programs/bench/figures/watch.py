@@ -15,7 +15,7 @@ from kvp2p.server.supervisor.startup_checks import raise_open_files_limit
 from scripts.programs.bench.effort import Effort
 from scripts.programs.bench.fill_keys import fill
 from scripts.programs.bench.measured_cluster import cluster
-from scripts.programs.bench.peers.protocols import VALUE
+from scripts.programs.bench.peers.templates import VALUE_BYTES
 from scripts.programs.bench.results import CannotMeasure, Figure, Row, Spread, at_most, quantiles_ms
 from scripts.programs.bench.watch_client import GETS_PER_WRITE, Times, WatchClient
 from scripts.programs.process_usage import anonymous_mb, cpu_seconds
@@ -67,7 +67,7 @@ def measure(effort: Effort, watchers: int = WATCHERS) -> Figure:
     )
     method = (
         f"one node, one gateway, {watchers} watchers with values. For {effort.seconds:g} s, one "
-        f"client process on the same machine sends {WRITES_PER_S} writes of {len(VALUE)} B and "
+        f"client process on the same machine sends {WRITES_PER_S} writes of {VALUE_BYTES} B and "
         f"{WRITES_PER_S * GETS_PER_WRITE} GETs per second. p50 and p99: from the sending of a "
         "write, so before its commit, until the last of its watchers has received it. Each watcher "
         "must get each of its events once, in order. Watchers that do not read have full buffers. "
@@ -81,7 +81,7 @@ def measure(effort: Effort, watchers: int = WATCHERS) -> Figure:
 def _measure_once(case: Case, seconds: float) -> Measured:
     with cluster(1) as running:
         url, gateways = running.leader.data_url, running.leader.gateway_processes
-        namespace = fill(url, running.token, 1, VALUE)
+        namespace = fill(url, running.token, 1, b"v" * VALUE_BYTES)
         try:
             with closing(WatchClient(url, running.token, namespace, case.prefixes)) as client:
                 if case.blocked:

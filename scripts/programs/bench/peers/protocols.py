@@ -1,25 +1,22 @@
 """The requests that `load_client.py` sends to each kind of server, and how their responses end.
 
-All requests are encoded before the measurement. So the client does almost the same work for each
-server, and leaves the processor to the server.
-
-Some requests contain a number that the client knows only later: gRPC needs the number of a stream,
-and NATS an address for the response. So a request is a tuple of parts, and the client joins them
-with that number: `number.join(parts)`. Other requests have only one part.
+All servers get the keys and values of `templates.py`. `kind` is "GET" or "PUT", and `numbers` has
+the numbers of the keys, in the order in which they are used.
 """
 
 from __future__ import annotations
 
 import json
+import re
 import struct
-from collections.abc import Callable, Iterator, Sequence
-from itertools import count, repeat
+from base64 import b64encode
+from collections.abc import Callable, Iterator
+from itertools import count, cycle, islice, repeat, starmap
 from typing import NamedTuple
 
-VALUE_BYTES = 200
-VALUE = b"v" * VALUE_BYTES
+from scripts.programs.bench.peers.templates import KEY, VALUE_BYTES_MIN, VALUES, Address, Template
 
-Parts = tuple[bytes, ...]
+_KEY = KEY.encode()
 
 
 class WrongResponseError(Exception):
@@ -29,23 +26,20 @@ class WrongResponseError(Exception):
 class Conversation(NamedTuple):
     """What a client and a server send each other.
 
-    The client sends `greeting` once, and reads up to `greeting_end`. Then it sends the requests,
-    each after the response to the one before. `is_complete(data)` returns whether `data` is a
-    complete response. It raises WrongResponseError if that is not the expected one.
-    `numbers(connection)` yields the bytes to insert between the parts, for the greeting and
-    for each request.
+    `requests(connection)` yields the requests of the connection with that number. Each is sent
+    after the response to the one before. `is_complete(data)` returns whether `data` is a complete
+    response. It raises WrongResponseError if that is not the expected one. Before its requests, a
+    connection sends `greeting(connection)`, and reads up to `greeting_end`.
     """
 
-    greeting: Parts
-    requests: Sequence[Parts]
+    requests: Callable[[int], Iterator[bytes]]
     is_complete: Callable[[bytes], bool]
+    greeting: Callable[[int], bytes] = lambda _: b""
     greeting_end: bytes = b""
-    numbers: Callable[[int], Iterator[bytes]] = lambda _: repeat(b"")
 
 
-def key(number: int) -> bytes:
-    """Return the key with this number. All servers have the same keys."""
-    return b"key/%d" % number
+def _pairs(numbers: Iterator[int]) -> Iterator[tuple[bytes, bytes]]:
+    return zip(map(_KEY.__mod__, numbers), cycle(VALUES), strict=False)
 
 
 def _delimited(start: bytes, end: bytes) -> Callable[[bytes], bool]:
@@ -59,49 +53,84 @@ def _delimited(start: bytes, end: bytes) -> Callable[[bytes], bool]:
     return is_complete
 
 
-# --- HTTP/1.1: kvp2p and Miniflare
+# --- HTTP/1.1: kvp2p, Workers, and the JSON API of etcd
+
+_CONTENT_LENGTH = re.compile(rb"ontent-[Ll]ength: (\d+)\r")
 
 
-def http(kind: str, keys: int, host: str, path: str, token: str) -> Conversation:
-    """`path` is the part of the URL before the key, such as /v1/NAMESPACE/."""
-    lines = f"HTTP/1.1\r\nHost: {host}\r\nAuthorization: Bearer {token}\r\n".encode()
-    start = path.encode()
-    if kind == "GET":
-        requests = [(b"GET %b%b %b\r\n" % (start, key(one), lines),) for one in range(keys)]
-        return Conversation((), requests, _delimited(b"HTTP/1.1 200", VALUE))
-    head = b"%bContent-Length: %d\r\n\r\n%b" % (lines, VALUE_BYTES, VALUE)
-    requests = [(b"PUT %b%b %b" % (start, key(one), head),) for one in range(keys)]
-    return Conversation((), requests, _delimited(b"HTTP/1.1 200", b"}"))
+def http(requests: Iterator[bytes], body_bytes_min: int = 0) -> Conversation:
+    """Requests whose responses must have the status 200, and at least `body_bytes_min`."""
+
+    def is_complete(data: bytes) -> bool:
+        head_bytes = data.find(b"\r\n\r\n") + 4
+        if head_bytes < 4:
+            return False
+        length = _CONTENT_LENGTH.search(data, 0, head_bytes)
+        body_bytes = int(length[1]) if length else -1
+        if body_bytes < body_bytes_min or not data.startswith(b"HTTP/1.1 200"):
+            raise WrongResponseError(data[:600].decode("utf-8", "replace"))
+        return len(data) >= head_bytes + body_bytes
+
+    return Conversation(lambda _: requests, is_complete)
+
+
+def kvp2p(template: Template, address: Address, numbers: Iterator[int]) -> Conversation:
+    """The requests of one of the clients in `templates.py`."""
+    conversation = http(
+        template.requests(address, numbers), 0 if template.body else VALUE_BYTES_MIN
+    )
+    parse = conversation.is_complete
+
+    def is_complete(data: bytes) -> bool:
+        # The end of a value is found faster than the length in the head.
+        return (data[-1:] == b"." and data[9:12] == b"200" and b"\r\n\r\n" in data) or parse(data)
+
+    return conversation._replace(is_complete=is_complete)
+
+
+def etcd_json(kind: str, numbers: Iterator[int]) -> Conversation:
+    """Serializable ranges of one key, and puts."""
+    post = b"POST /v3/kv/%b HTTP/1.1\r\nHost: etcd\r\nContent-Length: %d\r\n\r\n%b"
+
+    def request(key: bytes, value: bytes) -> bytes:
+        if kind == "GET":
+            path, body = b"range", b'{"key":"%b","serializable":true}' % b64encode(key)
+        else:
+            path, body = b"put", b'{"key":"%b","value":"%b"}' % (b64encode(key), b64encode(value))
+        return post % (path, len(body), body)
+
+    # The response for a missing key has the status 200 too, and about 120 bytes.
+    return http(starmap(request, _pairs(numbers)), 250 if kind == "GET" else 0)
 
 
 # --- Redis: its protocol RESP2
 
 
-def redis(kind: str, keys: int) -> Conversation:
+def redis(kind: str, numbers: Iterator[int]) -> Conversation:
     """GET and SET."""
 
-    def command(*words: bytes) -> Parts:
-        return (
-            b"*%d\r\n%b"
-            % (len(words), b"".join(b"$%d\r\n%b\r\n" % (len(word), word) for word in words)),
-        )
+    def request(key: bytes, value: bytes) -> bytes:
+        if kind == "GET":
+            return b"*2\r\n$3\r\nGET\r\n$%d\r\n%b\r\n" % (len(key), key)
+        return b"*3\r\n$3\r\nSET\r\n$%d\r\n%b\r\n$%d\r\n%b\r\n" % (len(key), key, len(value), value)
 
-    if kind == "GET":
-        return Conversation(
-            (),
-            [command(b"GET", key(one)) for one in range(keys)],
-            _delimited(b"$200\r\n", VALUE + b"\r\n"),
-        )
-    requests = [command(b"SET", key(one), VALUE) for one in range(keys)]
-    return Conversation((), requests, _delimited(b"+OK", b"\r\n"))
+    requests = starmap(request, _pairs(numbers))
+    is_complete = _is_redis_value if kind == "GET" else _delimited(b"+OK", b"\r\n")
+    return Conversation(lambda _: requests, is_complete)
+
+
+def _is_redis_value(data: bytes) -> bool:
+    if data.startswith((b"$-", b"-")):
+        raise WrongResponseError(data[:300].decode("utf-8", "replace"))
+    return data.endswith(b".\r\n")
 
 
 # --- the text protocol of NATS, with its key-value bucket `bench`
 
 _NATS_CONNECT = (
-    b'CONNECT {"verbose":false,"headers":true,"no_responders":true}\r\nSUB answers.',
-    b" 1\r\nPING\r\n",
+    b'CONNECT {"verbose":false,"headers":true,"no_responders":true}\r\nSUB answers.%d 1\r\nPING\r\n'
 )
+_NATS_PUBLISH = b"PUB %b answers.%d %d\r\n%b\r\n"
 _NATS_BUCKET = {
     "name": "KV_bench",
     "subjects": ["$KV.bench.>"],
@@ -115,30 +144,29 @@ _NATS_BUCKET = {
 
 def nats_create_bucket() -> Conversation:
     """One request that creates the bucket."""
-    body = json.dumps(_NATS_BUCKET).encode()
-    request = (
-        b"PUB $JS.API.STREAM.CREATE.KV_bench answers.",
-        b" %d\r\n%b\r\n" % (len(body), body),
-    )
-    return _nats([request], _nats_acknowledged)
+    message = b"$JS.API.STREAM.CREATE.KV_bench", json.dumps(_NATS_BUCKET).encode()
+    return _nats(repeat(message), _nats_acknowledged)
 
 
-def _nats(requests: Sequence[Parts], is_complete: Callable[[bytes], bool]) -> Conversation:
-    return Conversation(
-        _NATS_CONNECT, requests, is_complete, b"PONG\r\n", lambda number: repeat(b"%d" % number)
-    )
-
-
-def nats(kind: str, keys: int) -> Conversation:
+def nats(kind: str, numbers: Iterator[int]) -> Conversation:
     """Direct reads, and publishing with an acknowledgement."""
     if kind == "GET":
-        reading = b"PUB $JS.API.DIRECT.GET.KV_bench.$KV.bench.%b answers."
-        return _nats([(reading % key(one), b" 0\r\n\r\n") for one in range(keys)], _nats_value)
-    writing, rest = b"PUB $KV.bench.%b answers.", b" %d\r\n%b\r\n" % (VALUE_BYTES, VALUE)
-    return _nats([(writing % key(one), rest) for one in range(keys)], _nats_acknowledged)
+        subject = b"$JS.API.DIRECT.GET.KV_bench.$KV.bench."
+        return _nats(((subject + key, b"") for key, _ in _pairs(numbers)), _nats_value)
+    puts = ((b"$KV.bench." + key, value) for key, value in _pairs(numbers))
+    return _nats(puts, _nats_acknowledged)
 
 
-_is_nats_value = _delimited(b"HMSG", VALUE + b"\r\n")
+def _nats(
+    messages: Iterator[tuple[bytes, bytes]], is_complete: Callable[[bytes], bool]
+) -> Conversation:
+    def requests(connection: int) -> Iterator[bytes]:
+        return (_NATS_PUBLISH % (to, connection, len(body), body) for to, body in messages)
+
+    return Conversation(requests, is_complete, _NATS_CONNECT.__mod__, b"PONG\r\n")
+
+
+_is_nats_value = _delimited(b"HMSG", b".\r\n")
 _is_nats_acknowledgement = _delimited(b"MSG", b"}\r\n")
 
 
@@ -156,29 +184,52 @@ def _nats_acknowledged(data: bytes) -> bool:
 
 _DATA, _HEADERS, _SETTINGS, _WINDOW_UPDATE = 0, 1, 4, 8
 _END_STREAM, _END_HEADERS = 1, 4
+ETCD_TXN_PUTS = 40  # they fit into one frame of 16 KiB
 _WINDOW_BYTES = 2**31 - 1  # the server never has to wait for the client
 
 
-def _frame(kind: int, flags: int, payload: bytes) -> tuple[bytes, bytes]:
-    """Return what stands before and after the number of the stream."""
-    return len(payload).to_bytes(3, "big") + bytes((kind, flags)), payload
+def _frame(kind: int, flags: int, stream: int, payload: bytes) -> bytes:
+    return struct.pack(">IBI", len(payload) << 8 | kind, flags, stream) + payload
 
 
-def etcd(kind: str, keys: int, host: str) -> Conversation:
+def _field(number: int, content: bytes) -> bytes:
+    """Return a field of Protocol Buffers. Its length is below 2^14."""
+    size = len(content)
+    if size < 128:
+        return b"%c%c%b" % (number << 3 | 2, size, content)
+    return b"%c%c%c%b" % (number << 3 | 2, size & 127 | 128, size >> 7, content)
+
+
+def _etcd_puts(numbers: Iterator[int]) -> Iterator[bytes]:
+    return (_field(1, key) + _field(2, value) for key, value in _pairs(numbers))
+
+
+def etcd_grpc(kind: str, numbers: Iterator[int]) -> Conversation:
     """Serializable ranges of one key, and puts."""
+    if kind == "GET":  # field 7 says that this member may answer alone
+        return _grpc("Range", (_field(1, key) + b"\x38\x01" for key, _ in _pairs(numbers)))
+    return _grpc("Put", _etcd_puts(numbers))
+
+
+def etcd_transactions(numbers: Iterator[int]) -> Conversation:
+    """Transactions with ETCD_TXN_PUTS puts each, which fill etcd faster than single puts."""
+    puts = (_field(2, _field(2, put)) for put in _etcd_puts(numbers))
+    return _grpc("Txn", (b"".join(islice(puts, ETCD_TXN_PUTS)) for _ in count()))
+
+
+def _grpc(method: str, messages: Iterator[bytes]) -> Conversation:
     window = struct.pack(">HI", 4, _WINDOW_BYTES)  # SETTINGS_INITIAL_WINDOW_SIZE
     greeting = (
         b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
-        + bytes(4).join(_frame(_SETTINGS, 0, window))
-        + bytes(4).join(_frame(_WINDOW_UPDATE, 0, struct.pack(">I", _WINDOW_BYTES - 65_535)))
-        + bytes(4).join(_frame(_SETTINGS, 1, b""))
+        + _frame(_SETTINGS, 0, 0, window)
+        + _frame(_WINDOW_UPDATE, 0, 0, struct.pack(">I", _WINDOW_BYTES - 65_535))
+        + _frame(_SETTINGS, 1, 0, b"")
     )
-    method = "Range" if kind == "GET" else "Put"
     headers = {
         ":method": "POST",
         ":scheme": "http",
         ":path": f"/etcdserverpb.KV/{method}",
-        ":authority": host,
+        ":authority": "etcd",
         "content-type": "application/grpc",
         "te": "trailers",
     }
@@ -186,23 +237,15 @@ def etcd(kind: str, keys: int, host: str) -> Conversation:
         b"\x10%c%b%c%b" % (len(name), name.encode(), len(text), text.encode())
         for name, text in headers.items()
     )
-    requests = []
-    for number in range(keys):
-        # Protocol Buffers: field 1 is the key, field 2 of a put its value, and field 7 of a range
-        # says that this member may answer alone.
-        message = b"\x0a%c%b" % (len(key(number)), key(number))
-        message += b"\x38\x01" if kind == "GET" else b"\x12\xc8\x01" + VALUE
-        before, block_end = _frame(_HEADERS, _END_HEADERS, block)
-        body = b"\0" + len(message).to_bytes(4, "big") + message
-        between, end = _frame(_DATA, _END_STREAM, body)
-        requests.append((before, block_end + between, end))
-    # A client uses odd stream numbers. The greeting has no number, so it takes the first one.
-    return Conversation(
-        (greeting,),
-        requests,
-        _grpc_ended,
-        numbers=lambda _: (stream.to_bytes(4, "big") for stream in count(1, 2)),
-    )
+
+    def requests(_connection: int) -> Iterator[bytes]:
+        for stream, message in zip(count(1, 2), messages, strict=False):
+            body = struct.pack(">BI", 0, len(message)) + message
+            yield _frame(_HEADERS, _END_HEADERS, stream, block) + _frame(
+                _DATA, _END_STREAM, stream, body
+            )
+
+    return Conversation(requests, _grpc_ended, lambda _: greeting)
 
 
 def _grpc_ended(data: bytes) -> bool:

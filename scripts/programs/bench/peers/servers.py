@@ -1,4 +1,4 @@
-"""Starts the servers that kvp2p is compared with, if they are installed.
+"""Starts the servers that kvp2p is compared with, and writes `keys` keys to each.
 
 All listen on loopback ports, and keep their data in a directory that is removed at the end.
 """
@@ -6,6 +6,7 @@ All listen on loopback ports, and keep their data in a directory that is removed
 from __future__ import annotations
 
 import json
+import math
 import os
 import re
 import shutil
@@ -13,76 +14,96 @@ import signal
 import socket
 import subprocess
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from itertools import cycle, repeat
 from pathlib import Path
-from typing import Any, Final
+from typing import Final, NamedTuple
 
-from scripts.programs import ROOT
-from scripts.programs.bench.fill_keys import fill
-from scripts.programs.bench.measured_cluster import cluster
-from scripts.programs.bench.peers.load_client import LoadClient
-from scripts.programs.bench.peers.protocols import VALUE, nats_create_bucket
+from scripts.programs.bench.peers import protocols
+from scripts.programs.bench.peers.load_client import Load
+from scripts.programs.bench.peers.namespaces import Namespace, ask
+from scripts.programs.bench.peers.protocols import Conversation
+from scripts.programs.bench.peers.templates import random_numbers
 from scripts.programs.bench.results import CannotMeasure
 from scripts.programs.cluster.ports import choose_ports
+from tests.system.conformance.installing import NPM, installed
+from tests.system.conformance.running import workerd_program
 
 HOST = "127.0.0.1"
 START_SECONDS_MAX = 20.0
-# What has happened to a write before its client gets the response. NATS syncs every 2 minutes.
-# Miniflare syncs its table of keys, but not the file with the value.
-ON_DISK, ON_MOST_DISKS, NOT_SYNCED = "on disk", "on disk at a majority", "not synced"
-# Where `npm install miniflare` and the tests of this project install Miniflare.
-MODULES = (ROOT / "node_modules", ROOT / ".clients" / "npm" / "node_modules")
+GETS_PER_REQUEST = 50  # of a Worker
+MINIFLARE_KEYS_MAX = 1_000  # it stores only some hundred keys a second
+_WORKER: Final = Path(__file__).with_name("worker.js")
+_WORKERD_CONFIG: Final = """using Workerd = import "/workerd/workerd.capnp";
+const config :Workerd.Config = (
+  services = [
+    (name = "main", worker = (
+      modules = [(name = "worker.js", esModule = embed "worker.js")],
+      compatibilityDate = "2025-05-01",
+      bindings = [(name = "KV", kvNamespace = "kv")],
+    )),
+    (name = "kv", external = (address = "{host}", http = (injectRequestHeaders = [
+      (name = "Authorization", value = "Bearer {token}"),
+      (name = "X-KV-Namespace", value = "{namespace}"),
+    ]))),
+  ],
+  sockets = [(name = "http", address = "127.0.0.1:{port}", http = (), service = "main")],
+);
+"""
 
 
-@dataclass(frozen=True, slots=True)
-class Server:
-    """A running server.
+class Server(NamedTuple):
+    """A running server, and one of its protocols. `short_name` has no version."""
 
-    `syncs` is ON_DISK, ON_MOST_DISKS or NOT_SYNCED. `protocol` is the name of a function of
-    `protocols.py`, and `options` are its arguments.
-    """
-
+    short_name: str
     name: str
-    syncs: str
     port: int
     processes: Sequence[int]
-    protocol: str
-    options: Mapping[str, Any]
+    protocol: Callable[[str, Iterator[int]], Conversation]
+
+    def load(self, kind: str, keys: int) -> Load:
+        """Return requests for random keys."""
+        return Load(self.port, self.processes, self.protocol(kind, random_numbers(keys)))
+
+    def filled(self, keys: int) -> Server:
+        """Write all keys, and return the server."""
+        puts = self.protocol("PUT", cycle(range(keys)))
+        Load(self.port, (), puts).measure(128, math.inf, keys)
+        return self
 
 
 @contextmanager
-def kvp2p(nodes: int = 1) -> Iterator[Server]:
-    """Run nodes with one gateway each. The clients use the leader."""
-    with cluster(nodes) as running:
-        leader = running.leader
-        namespace = fill(leader.data_url, running.token, 1, VALUE)
-        port = int(leader.data_url.rpartition(":")[2])
-        options = {
-            "host": f"{HOST}:{port}",
-            "path": f"/v1/{namespace}/",
-            "token": running.token,
-        }
-        syncs = ON_DISK if nodes == 1 else ON_MOST_DISKS
-        processes = [one for node in running.nodes for one in node.processes]
-        yield Server("kvp2p", syncs, port, processes, "http", options)
-
-
-@contextmanager
-def redis(directory: Path) -> Iterator[Server]:
+def redis(directory: Path, keys: int) -> Iterator[list[Server]]:
     """Run Redis with an append-only file that is synced for each write."""
     (port,) = choose_ports(1)
     settings = ("--save", "", "--appendonly", "yes", "--appendfsync", "always")
     run = ("redis-server", "--port", str(port), "--bind", HOST, "--dir", str(directory), *settings)
     with _running(run, port) as process:
-        yield Server(f"Redis {_version('redis-server')}", ON_DISK, port, [process], "redis", {})
+        name = f"Redis {_version('redis-server')}"
+        yield [Server("Redis", name, port, [process], protocols.redis).filled(keys)]
 
 
 @contextmanager
-def etcd(directory: Path, members: int = 1) -> Iterator[Server]:
-    """Run members of etcd. The clients use the leader."""
+def etcd(directory: Path, keys: int, members: int = 1) -> Iterator[list[Server]]:
+    """Run members of etcd. The clients use the leader, through JSON and through gRPC."""
     ports = choose_ports(2 * members)
+    with _etcd_members(directory, ports) as (port, _):
+        transactions = Load(port, (), protocols.etcd_transactions(cycle(range(keys))))
+        transactions.measure(8, math.inf, keys // protocols.ETCD_TXN_PUTS)
+        time.sleep(0.5)  # etcd commits its database every 0.1 s
+    # After these transactions, etcd 3.4 reads more slowly until it is restarted.
+    with _etcd_members(directory, ports) as (port, processes):
+        yield [
+            Server(f"etcd_{api}", f"etcd {_version('etcd')}, {api}", port, processes, protocol)
+            for api, protocol in (("JSON", protocols.etcd_json), ("gRPC", protocols.etcd_grpc))
+        ]
+
+
+@contextmanager
+def _etcd_members(directory: Path, ports: Sequence[int]) -> Iterator[tuple[int, list[int]]]:
+    """Run a member for every two ports. Yield the port of the leader, and all processes."""
+    members = len(ports) // 2
     names = [f"m{number}" for number in range(members)]
     peers = [f"http://{HOST}:{port}" for port in ports[members:]]
     together = ",".join(f"{name}={url}" for name, url in zip(names, peers, strict=True))
@@ -104,10 +125,7 @@ def etcd(directory: Path, members: int = 1) -> Iterator[Server]:
             processes.append(stack.enter_context(_starting(run)))
         for port in ports[:members]:
             _wait_for(port)
-        name = f"etcd {_version('etcd')}"
-        syncs = ON_DISK if members == 1 else ON_MOST_DISKS
-        port = ports[_etcd_leader(ports[:members])]
-        yield Server(name, syncs, port, processes, "etcd", {"host": f"{HOST}:{port}"})
+        yield ports[_etcd_leader(ports[:members])], processes
 
 
 def _etcd_leader(ports: Sequence[int]) -> int:
@@ -115,59 +133,56 @@ def _etcd_leader(ports: Sequence[int]) -> int:
     deadline = time.monotonic() + START_SECONDS_MAX
     while time.monotonic() < deadline:
         for index, port in enumerate(ports):
-            run = ["curl", "-s", f"http://{HOST}:{port}/metrics"]
-            metrics = subprocess.run(run, capture_output=True, text=True, check=False).stdout
-            if "\netcd_server_is_leader 1\n" in metrics:
+            if b"\netcd_server_is_leader 1\n" in ask(f"{HOST}:{port}", "GET", "/metrics"):
                 return index
         time.sleep(0.1)
     raise CannotMeasure("no member of etcd leads")
 
 
 @contextmanager
-def nats(directory: Path) -> Iterator[Server]:
-    """Run NATS with a key-value bucket on disk."""
+def nats(directory: Path, keys: int) -> Iterator[list[Server]]:
+    """Run NATS with a key-value bucket on disk, which it syncs every 2 minutes."""
     (port,) = choose_ports(1)
     run = ("nats-server", "-a", HOST, "-p", str(port), "-js", "-sd", str(directory))
     with _running(run, port) as process:
-        with closing(LoadClient(port, nats_create_bucket(), 1)) as client:
+        with Load(port, (), protocols.nats_create_bucket()).client(1) as client:
             client.run(START_SECONDS_MAX, 1)
-        yield Server(f"NATS {_version('nats-server')}", NOT_SYNCED, port, [process], "nats", {})
+        name = f"NATS {_version('nats-server')} (does not sync)"
+        yield [Server("NATS", name, port, [process], protocols.nats).filled(keys)]
+
+
+STARTERS: Final = {"etcd": etcd, "redis-server": redis, "nats-server": nats}  # by their programs
 
 
 @contextmanager
-def miniflare(directory: Path) -> Iterator[Server]:
-    """Run a Worker in Miniflare that reads and writes Miniflare's own KV."""
-    modules = next(one for one in MODULES if (one / "miniflare").exists())
-    (port,) = choose_ports(1)
-    program = Path(__file__).with_name("miniflare_server.cjs")
-    run = ("node", str(program), str(modules), str(port), str(directory))
-    with _running(run, port) as process:
-        children = Path(f"/proc/{process}/task/{process}/children").read_text().split()
-        package = json.loads((modules / "miniflare" / "package.json").read_text())
-        options = {"host": f"{HOST}:{port}", "path": "/", "token": "none"}
-        name = f"Miniflare {package['version']}"
-        processes = [process, *map(int, children)]
-        yield Server(name, NOT_SYNCED, port, processes, "http", options)
+def workers(directory: Path, namespace: Namespace, keys: int) -> Iterator[dict[str, Load]]:
+    """Run `worker.js` in workerd with a namespace of kvp2p, and in Miniflare with its own KV.
+
+    Both are the versions that the conformance tests pin. They are installed if they are missing.
+    """
+    modules = installed(NPM) / "node_modules"
+    ours, theirs = choose_ports(2)
+    shutil.copy(_WORKER, directory)
+    config = directory / "config.capnp"
+    config.write_text(_WORKERD_CONFIG.format(port=ours, **namespace.address._asdict()))
+    program = _WORKER.with_name("miniflare_server.cjs")
+    with (
+        _running((workerd_program(modules), "serve", str(config)), ours) as workerd,
+        _running(("node", str(program), str(modules), str(theirs), str(directory)), theirs) as node,
+    ):
+        few = min(keys, MINIFLARE_KEYS_MAX)
+        ask(f"{HOST}:{theirs}", "PUT", f"/?keys={few}")
+        children = Path(f"/proc/{node}/task/{node}/children").read_text().split()
+        version = json.loads((modules / "miniflare" / "package.json").read_text())["version"]
+        yield {
+            "kvp2p": _worker_load(ours, [workerd, *namespace.processes], keys),
+            f"Miniflare {version}": _worker_load(theirs, [node, *map(int, children)], few),
+        }
 
 
-STARTERS: Final[Mapping[str, Callable[[Path], AbstractContextManager[Server]]]] = {
-    "redis": redis,
-    "etcd": etcd,
-    "nats": nats,
-    "miniflare": miniflare,
-}
-
-
-def installed() -> dict[str, Callable[[Path], AbstractContextManager[Server]]]:
-    """Return the functions that start the servers of this machine, by name."""
-    programs = {"redis": ["redis-server"], "etcd": ["etcd", "curl"], "nats": ["nats-server"]}
-    has_miniflare = any((one / "miniflare").exists() for one in MODULES)
-    return {
-        name: start
-        for name, start in STARTERS.items()
-        if all(map(shutil.which, programs.get(name, ["node"])))
-        and (name != "miniflare" or has_miniflare)
-    }
+def _worker_load(port: int, processes: Sequence[int], keys: int) -> Load:
+    request = b"GET /?keys=%d&gets=%d HTTP/1.1\r\nHost: worker\r\n\r\n" % (keys, GETS_PER_REQUEST)
+    return Load(port, processes, protocols.http(repeat(request)), GETS_PER_REQUEST)
 
 
 def _version(program: str) -> str:
