@@ -53,6 +53,9 @@ HISTORY_BYTES_DEFAULT: Final = 64 * 1024 * 1024
 ATOMIC_BODY_BYTES_MAX: Final = 2 * 1024 * 1024  # its JSON, in which a byte may take six
 HISTORY_PAGE_DEFAULT: Final = 100  # versions on one page, up to LIST_KEYS_MAX
 HISTORY_TRIM_ROWS_MAX: Final = 256  # rows that one trim drops; each may change a page of the file
+# Links that a search for one version of a key follows. One in so many overwrites of a key changes a
+# page of the index. Guess.
+HISTORY_LINKS_MAX: Final = 16
 
 # --- Watches, and reads that wait for a change
 

@@ -20,7 +20,7 @@ import errno
 import os
 import resource
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -35,7 +35,7 @@ from kvp2p.store.tables.meta import FORMAT_KEY, check_format
 
 DATA_FILE: Final = "data.mdb"
 MAP_BYTES_DEFAULT: Final = 1 << 40
-TABLES_MAX: Final = 16  # a store has thirteen
+TABLES_MAX: Final = 16  # a store has fourteen
 LIB_VERSION: Final = 0  # the number for LMDB 0.9
 # With less free space than this, an I/O error means that the disk is full; guess.
 DISK_FULL_BYTES: Final = 16 * 1024 * 1024
@@ -313,6 +313,11 @@ class LmdbTables:
             return iter(())
         return cursor.iternext()
 
+    def last_before(self, table: str, key: bytes) -> tuple[bytes, bytes] | None:
+        cursor = self._transaction.cursor(self._handles[table])
+        is_found = cursor.prev() if cursor.set_range(key) else cursor.last()
+        return (bytes(cursor.key()), bytes(cursor.value())) if is_found else None
+
     def count(self, table: str) -> int:
         return self._transaction.stat(self._handles[table])["entries"]
 
@@ -324,5 +329,16 @@ class LmdbTables:
     def put_many(self, table: str, items: Sequence[tuple[bytes, bytes]]) -> None:
         self._transaction.cursor(self._handles[table]).putmulti(items)
 
+    def append_many(self, table: str, items: Sequence[tuple[bytes, bytes]]) -> None:
+        # With `append`, LMDB needs no search and fills each page. It skips keys that are too small.
+        cursor = self._transaction.cursor(self._handles[table])
+        if cursor.putmulti(items, append=True)[1] < len(items):
+            cursor.putmulti(items)
+
     def delete(self, table: str, key: bytes) -> None:
-        self._transaction.delete(key, db=self._handles[table])
+        self._transaction.delete(key, b"", self._handles[table])
+
+    def delete_many(self, table: str, keys: Iterable[bytes]) -> None:
+        delete, handle = self._transaction.delete, self._handles[table]
+        for key in keys:
+            delete(key, b"", handle)

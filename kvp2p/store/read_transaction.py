@@ -142,7 +142,8 @@ class StoreReadTransaction:
         return self.history_totals.kept
 
     def replaced_rows(self, row_key: RowKey, newest: Version) -> Iterator[bytes]:
-        return history.replaced_rows(self.tables, row_key[0] + row_key[1], newest)
+        full_key = row_key[0] + row_key[1]
+        return history.replaced_rows(self.tables, full_key, self._row_at(full_key), newest)
 
     def positions(self, after: Version) -> Iterator[tuple[Version, RowKey]]:
         for position, full_key in self.tables.scan(layout.LOG, after, after=True):

@@ -12,10 +12,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 from kvp2p.core.data.admission import Credentials
-from kvp2p.core.data.entry import STATE_HASH_MASK, ChunkId, is_tombstone
+from kvp2p.core.data.entry import STATE_HASH_MASK, ChunkId, is_tombstone, row_version
 from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.log_entry import KeyedRow, RowKey, Tail
 from kvp2p.core.data.messages import Member
@@ -27,6 +27,7 @@ from kvp2p.core.transaction.store_port import (
     NamespaceTotals,
     PendingRow,
     Purged,
+    Replacement,
     TermVote,
 )
 from kvp2p.store.read_transaction import StoreReadTransaction
@@ -43,6 +44,10 @@ from kvp2p.store.tables.layout import (
 from kvp2p.store.tables.meta import Field, decode_field
 
 T = TypeVar("T")
+
+# A full history drops this much more than it must. Then most small transactions drop nothing, and
+# do not change the pages at its start. Guess.
+_HISTORY_SPARE_BYTES: Final = 16 * 1024
 
 
 @dataclass(slots=True)
@@ -69,8 +74,8 @@ class StoreWriteTransaction(StoreReadTransaction):
         "_cache",
         "_changed_facts",
         "_changed_totals",
+        "_history_bytes_before",
         "_history_bytes_max",
-        "_replaced",
         "_rows",
         "_stored_tail",
     )
@@ -80,7 +85,7 @@ class StoreWriteTransaction(StoreReadTransaction):
         self.tables: WritableTables
         self._cache = cache
         self._history_bytes_max = history_bytes_max
-        self._replaced: list[tuple[bytes, int]] = []  # in the history, but not in its queue yet
+        self._history_bytes_before = self.history_bytes
         self._changed_facts: dict[bytes, Field[Any]] = {}
         self._stored_tail: Tail | None = None  # what the table has, if the tail has changed since
         self._changed_totals: dict[NamespaceId, None] = {}
@@ -141,25 +146,18 @@ class StoreWriteTransaction(StoreReadTransaction):
             self._index(full_key, before, row)
 
     def stored_rows(self, full_keys: Sequence[bytes]) -> dict[bytes, bytes]:
-        rows = self._rows
-        if len(rows) >= CACHED_ROWS_MAX:
-            rows.clear()
-        unknown = [key for key in full_keys if key not in rows and len(key) < MARKER_BYTES]
-        if unknown:
-            rows.update(dict.fromkeys(unknown))
-            rows.update(self.tables.get_many(ROWS, unknown))
+        if max(map(len, full_keys), default=MARKER_BYTES) < MARKER_BYTES:
+            return self.tables.get_many(ROWS, full_keys)
         return {key: row for key in full_keys if (row := self._row_at(key)) is not None}
 
     def put_plain_rows(self, rows: Mapping[bytes, bytes]) -> None:
-        short = [row for row in rows.items() if len(row[0]) < MARKER_BYTES]
-        self.tables.put_many(ROWS, short)
-        if len(self._rows) + len(short) > CACHED_ROWS_MAX:
-            self._rows.clear()
-        self._rows.update(short)
-        if len(short) < len(rows):
+        if max(map(len, rows), default=MARKER_BYTES) < MARKER_BYTES:
+            self.tables.put_many(ROWS, list(rows.items()))
+            for full_key in self._rows.keys() & rows.keys():
+                del self._rows[full_key]
+        else:
             for full_key, row in rows.items():
-                if len(full_key) >= MARKER_BYTES:
-                    self.put_row(NamespaceId(full_key[:ID_BYTES]), full_key[ID_BYTES:], row)
+                self.put_row(*layout.split_key(full_key), row)
 
     def delete_row(self, namespace: NamespaceId, key: bytes) -> None:
         full_key = namespace + key
@@ -200,9 +198,19 @@ class StoreWriteTransaction(StoreReadTransaction):
         if new != NEVER:
             self.tables.put(layout.EXPIRY, new + short_hash(full_key), full_key)
 
-    def keep_replaced(self, rows: Sequence[tuple[bytes, bytes]]) -> None:
+    def keep_replaced(self, replacements: Sequence[Replacement]) -> None:
         if self._history_bytes_max:
-            self._replaced += history.put_rows(self.tables, rows)
+            self._set_history(history.add_replaced(self.tables, self.history_totals, replacements))
+
+    def keep_loose(self, full_key: bytes, row: bytes) -> None:
+        if self._history_bytes_max:
+            stamp = version_stamp(max(self.position, self.uncovered, row_version(row)))
+            totals, stored = self.history_totals, self._row_at(full_key)
+            self._set_history(history.add_loose(self.tables, totals, full_key, stored, row, stamp))
+
+    def detach_history(self, full_key: bytes, row: bytes) -> None:
+        totals = self.history_totals
+        self._set_history(history.detach(self.tables, totals, full_key, row_version(row)))
 
     def trim_history(self, older_than: Stamp) -> bool:
         return self._drop_history(self._history_bytes_max, older_than, HISTORY_TRIM_ROWS_MAX)
@@ -210,27 +218,28 @@ class StoreWriteTransaction(StoreReadTransaction):
     def _drop_history(self, bytes_max: int, older_than: Stamp, rows_max: int) -> bool:
         before = self.history_totals
         totals, has_more = history.drop_oldest(self.tables, before, bytes_max, older_than, rows_max)
-        if totals != before:
-            self._set_fact(meta.HISTORY_TOTALS, totals)
+        self._set_history(totals)
         return has_more
 
-    def _enqueue_replaced(self) -> None:
-        before = self.history_totals
-        stamp = version_stamp(max(self.position, self.uncovered))
-        totals = history.enqueue(self.tables, before, stamp, self._replaced)
-        self._replaced = []
-        self._set_fact(meta.HISTORY_TOTALS, totals)
-        # Drop no more than was added. If the limit was lowered, trims drop the rest.
-        bytes_max = max(self._history_bytes_max, before.kept)
-        if totals.kept > bytes_max:
-            self._drop_history(bytes_max, Stamp(0), rows_max=totals.kept)
+    def _set_history(self, totals: history.HistoryTotals) -> None:
+        if totals != self.history_totals:
+            self._set_fact(meta.HISTORY_TOTALS, totals)
+
+    def _limit_history(self) -> None:
+        """Drop about as much as was added. If the limit was lowered, trims drop the rest."""
+        bytes_max, kept = (
+            max(self._history_bytes_max, self._history_bytes_before),
+            self.history_bytes,
+        )
+        if kept > bytes_max:
+            spare = min(bytes_max // 1_000, _HISTORY_SPARE_BYTES)
+            self._drop_history(bytes_max - spare, Stamp(0), rows_max=kept)
 
     def put_positions(self, positions: Iterable[tuple[Version, RowKey]]) -> None:
-        self.tables.put_many(LOG, [(at, namespace + key) for at, (namespace, key) in positions])
+        self.tables.append_many(LOG, [(at, namespace + key) for at, (namespace, key) in positions])
 
     def remove_positions(self, positions: Iterable[Version]) -> None:
-        for position in positions:
-            self.tables.delete(LOG, position)
+        self.tables.delete_many(LOG, positions)
 
     def put_journal_row(self, keyed_row: KeyedRow) -> bool:
         key = layout.journal_key(keyed_row)
@@ -361,15 +370,14 @@ class StoreWriteTransaction(StoreReadTransaction):
         self._changed_totals[namespace] = None
 
     def flush(self) -> WriteCache:
-        """Write the tail, the queue of the history, and the changed values of `meta` and totals.
+        """Limit the history, and write the tail and the changed values of `meta` and totals.
 
         Return the cache for the next transaction.
         """
         if self._stored_tail is not None:
             self._flush_tail(self._stored_tail)
             self._stored_tail = None
-        if self._replaced:
-            self._enqueue_replaced()
+        self._limit_history()
         for name, fact in self._changed_facts.items():
             self.tables.put(META, name, fact.encode(self._cache.facts[name]))
         for namespace in self._changed_totals:

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import threading
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 
 from kvp2p.core.errors import LocalProtocolError
@@ -76,6 +76,13 @@ class _Tables:
             key = held.keys[index]
             yield key, held.values[key]
 
+    def last_before(self, table: str, key: bytes) -> tuple[bytes, bytes] | None:
+        keys = self._tables[table].keys
+        for index in reversed(range(bisect_left(keys, key))):
+            if (value := self.get(table, keys[index])) is not None:
+                return keys[index], value
+        return None
+
     def count(self, table: str) -> int:
         return len(self._tables[table].keys)
 
@@ -120,6 +127,11 @@ class _Changes(_Tables):
         if value is not None:
             yield key, value
 
+    def last_before(self, table: str, key: bytes) -> tuple[bytes, bytes] | None:
+        changes = self.changes[table].items()
+        changed = [(one, value) for one, value in changes if one < key and value is not None]
+        return max(filter(None, (super().last_before(table, key), *changed)), default=None)
+
     def count(self, table: str) -> int:
         values = self._tables[table].values
         difference = sum(
@@ -135,8 +147,13 @@ class _Changes(_Tables):
         for key, value in items:
             self.put(table, key, value)
 
+    append_many = put_many
+
     def delete(self, table: str, key: bytes) -> None:
         self.changes[table][key] = None
+
+    def delete_many(self, table: str, keys: Iterable[bytes]) -> None:
+        self.changes[table].update(dict.fromkeys(keys))
 
 
 class MemoryStore:

@@ -22,9 +22,9 @@ from xxhash import xxh3_128_intdigest
 
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.entry import (
-    PLAIN_HEAD,
     ROW_HEAD_BYTES,
     STATE_HASH_MASK,
+    Kind,
     is_chunked,
     is_tombstone,
     is_value,
@@ -32,14 +32,21 @@ from kvp2p.core.data.entry import (
     row_state_hash,
 )
 from kvp2p.core.data.log_entry import KeyedRow
-from kvp2p.core.ids import ID_BYTES, SYSTEM_NAMESPACE, NamespaceId
+from kvp2p.core.ids import SYSTEM_NAMESPACE, NamespaceId
 from kvp2p.core.limits import NAMESPACE_SWEEP_ROWS_MAX
 from kvp2p.core.transaction.chunk_rows import ChunkRows
-from kvp2p.core.transaction.store_port import NamespaceTotals, ReadTransaction, WriteTransaction
+from kvp2p.core.transaction.store_port import (
+    NamespaceTotals,
+    ReadTransaction,
+    Replacement,
+    WriteTransaction,
+)
 from kvp2p.core.transaction.system_state import is_namespace_deleted
 
 # Keys and prefixes of the system rows that a replica machine needs to know.
 _SETTINGS: Final = (system_rows.VOTERS_KEY, system_rows.REMOVED_PREFIX, system_rows.SETTINGS_KEY)
+_VALUE: Final = int(Kind.VALUE)
+_NEVER: Final = bytes(8)
 
 
 def state_hash_seed(txn: ReadTransaction) -> int:
@@ -94,12 +101,14 @@ class RowJoiner:
         if stored is None:
             state.rows += 1
         else:
-            if not wins:
-                self._keep_older(namespace, key, stored, row)
-                if join_rows(stored, row) is stored:
-                    if is_chunked(stored):
-                        self.chunks.show_if_newer(stored, row)
-                    return
+            if not wins and join_rows(stored, row) is stored:
+                if row[12:32] != stored[12:32]:
+                    self.keep(namespace, key, row)
+                if is_chunked(stored):
+                    self.chunks.show_if_newer(stored, row)
+                return
+            if namespace != SYSTEM_NAMESPACE and row[12:32] != stored[12:32]:
+                self._keep_replaced([(namespace + key, stored, row)], is_lost=wins)
             state.state_hash -= row_state_hash(namespace, key, stored, self._seed)
             state.live -= not is_tombstone(stored)
         txn.put_row(namespace, key, row)
@@ -114,69 +123,63 @@ class RowJoiner:
     def join_all(self, rows: Iterable[KeyedRow], *, are_new: bool = False) -> None:
         """Join many rows. The result is the same as that of `join` for each of them.
 
-        Most rows have only a value, and replace such a row or none. They are joined in one loop,
-        which takes a third of the time. With `are_new`, the caller knows that none of the keys has
-        a row yet.
+        Most rows are values without expiry, and replace such a row or none. They are joined in one
+        loop, which takes a third of the time. With `are_new`, the caller knows that the keys
+        differ, and that none has a row yet.
         """
-        plain: dict[NamespaceId, dict[bytes, bytes]] = {}  # the newest row of each full key
-        last, group = SYSTEM_NAMESPACE, {}  # no plain row is in this namespace
-        for namespace, key, row in rows:
-            if not row.startswith(PLAIN_HEAD) or namespace == SYSTEM_NAMESPACE:
-                self.join(namespace, key, row)
+        run: list[KeyedRow] = []
+        for keyed_row in rows:
+            row = keyed_row[2]
+            if row[0] == _VALUE and row[4:12] == _NEVER and keyed_row[0] != SYSTEM_NAMESPACE:
+                run.append(keyed_row)
                 continue
-            if namespace != last:  # most rows are in the namespace of the row before
-                last, group = namespace, plain.setdefault(namespace, {})
-            full_key = namespace + key
-            if full_key in group:
-                self._keep_older(namespace, key, group[full_key], row)
-                group[full_key] = join_rows(group[full_key], row)
-            else:
-                group[full_key] = row
-        for namespace, group in plain.items():
-            self._join_plain(namespace, group, are_new=are_new)
+            if run:  # the history is fastest if the rows keep their order
+                self._join_plain(run, are_new=are_new)
+                run = []
+            self.join(*keyed_row)
+        self._join_plain(run, are_new=are_new)
 
-    def _join_plain(
-        self, namespace: NamespaceId, rows: dict[bytes, bytes], *, are_new: bool
-    ) -> None:
-        state = self._state_of(namespace)
-        if not state.is_live:
-            return
-        stored_rows = {} if are_new else self._txn.stored_rows(list(rows))
-        seed, state_hash, created = self._seed, 0, 0
+    def _join_plain(self, rows: list[KeyedRow], *, are_new: bool) -> None:
+        full_keys = [namespace + key for namespace, key, _ in rows]
+        current = {} if are_new else self._txn.stored_rows(full_keys)
+        seed, states = self._seed, self._states
         newer: dict[bytes, bytes] = {}
-        replaced: list[tuple[bytes, bytes]] = []
-        for full_key, row in rows.items():
-            stored = stored_rows.get(full_key)
-            if stored is None:
-                created += 1
-            elif stored.startswith(PLAIN_HEAD):
-                if stored[12:32] >= row[12:32] and join_rows(stored, row) is stored:
-                    self._keep_older(namespace, full_key[ID_BYTES:], stored, row)
-                    continue
-                replaced.append((full_key, stored))
-                state_hash -= xxh3_128_intdigest(full_key + stored[12:ROW_HEAD_BYTES], seed)
-            else:
-                self.join(namespace, full_key[ID_BYTES:], row)
+        replaced: list[Replacement] = []
+        others: list[KeyedRow] = []
+        for full_key, (namespace, key, row) in zip(full_keys, rows, strict=True):
+            state = states.get(namespace) or self._state_of(namespace)
+            if not state.is_live:
                 continue
-            state_hash += xxh3_128_intdigest(full_key + row[12:ROW_HEAD_BYTES], seed)
-            newer[full_key] = row
-        if replaced and self._keeps_history:
-            self._txn.keep_replaced(replaced)
-        if newer:
-            self._txn.put_plain_rows(newer)
-            state.state_hash += state_hash
-            state.rows += created
-            state.live += created
+            stored = current.get(full_key)
+            if stored is None:
+                state.rows += 1
+                state.live += 1
+            elif stored[0] == _VALUE and stored[4:12] == _NEVER and stored[12:32] < row[12:32]:
+                replaced.append((full_key, stored, row))
+                state.state_hash -= xxh3_128_intdigest(full_key + stored[12:ROW_HEAD_BYTES], seed)
+            else:
+                others.append((namespace, key, row))
+                continue
+            state.state_hash += xxh3_128_intdigest(full_key + row[12:ROW_HEAD_BYTES], seed)
             state.is_changed = True
+            current[full_key] = newer[full_key] = row
+        if replaced:
+            self._keep_replaced(replaced)
+        self._txn.put_plain_rows(newer)
+        for keyed_row in others:
+            self.join(*keyed_row)
 
-    def _keep_older(self, namespace: NamespaceId, key: bytes, one: bytes, other: bytes) -> None:
-        if one[12:32] != other[12:32]:
-            self.keep(namespace, key, one if one[12:32] < other[12:32] else other)
+    def _keep_replaced(self, replaced: list[Replacement], *, is_lost: bool = False) -> None:
+        if self._keeps_history and not is_lost:
+            self._txn.keep_replaced(replaced)
+        else:
+            for full_key, stored, _ in replaced:
+                self._txn.detach_history(full_key, stored)
 
     def keep(self, namespace: NamespaceId, key: bytes, row: bytes) -> None:
-        """Add a row to the history, unless it is a system row."""
+        """Add a row that is not stored to the history, unless it is a system row."""
         if self._keeps_history and namespace != SYSTEM_NAMESPACE:
-            self._txn.keep_replaced([(namespace + key, row)])
+            self._txn.keep_loose(namespace + key, row)
 
     def remove(self, namespace: NamespaceId, key: bytes, row: bytes) -> None:
         """Remove the stored row of a key."""
@@ -184,6 +187,7 @@ class RowJoiner:
         self.chunks.remove(row)
         state = self._state_of(namespace)
         if state.rows:  # `rows` is 0 for a deleted namespace: its rows are not counted
+            self._txn.detach_history(namespace + key, row)
             state.state_hash -= row_state_hash(namespace, key, row, self._seed)
             state.rows -= 1
             state.live -= not is_tombstone(row)

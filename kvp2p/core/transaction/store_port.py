@@ -31,6 +31,8 @@ from kvp2p.core.ids import (
     Version,
 )
 
+Replacement = tuple[bytes, bytes, bytes]  # a full key, its stored row, and the row that follows
+
 
 @dataclass(frozen=True, slots=True)
 class Identity:
@@ -259,8 +261,17 @@ class WriteTransaction(ReadTransaction, Protocol):
     def delete_row(self, namespace: NamespaceId, key: bytes) -> None:
         """Remove a row if it exists. Update the same indexes as `put_row`, but not the totals."""
 
-    def keep_replaced(self, rows: Sequence[tuple[bytes, bytes]]) -> None:
-        """Add pairs of a full key and a row to the history. The store limits its size."""
+    def keep_replaced(self, replacements: Sequence[Replacement]) -> None:
+        """Add stored rows to the history, in the order in which newer rows replace them.
+
+        The store limits the size of the history.
+        """
+
+    def keep_loose(self, full_key: bytes, row: bytes) -> None:
+        """Add a row to the history that is not stored: a late one, or one that was removed."""
+
+    def detach_history(self, full_key: bytes, row: bytes) -> None:
+        """Keep the history of a key readable, although its stored row goes and is not kept."""
 
     def trim_history(self, older_than: Stamp) -> bool:
         """Drop some rows that were replaced before a stamp, or that exceed the size limit.

@@ -5,7 +5,7 @@ has both while it is being encrypted for the first time. Afterwards, a plain val
 
     table             the encrypted value
     rows, long_keys   begins with a byte from 0x80; a row begins with its kind, 0 to 2
-    history           begins with a byte from 0x80; a plain entry begins with a row or a stamp
+    history           begins with a byte from 0x80; a plain entry begins with a small count
     tail              begins with a byte from 0x80; a plain entry begins with 0x00
     pending, journal  begins with a byte from 0x80; a plain entry begins with a length below 1 024
     log               begins with LOG_MARK, 8 bytes; a plain entry begins with a random namespace id
@@ -14,7 +14,8 @@ has both while it is being encrypted for the first time. Afterwards, a plain val
     meta              only values whose names begin with `secret_`; begins with a byte from 0x80
 
 Keeps true: keys stay readable, because they are an index. So do all values of the tables `expiry`,
-`graves` and `staging`, and the reference counts of chunks: they consist of keys and numbers.
+`graves`, `staging` and `history_index`, and the reference counts of chunks: they consist of keys
+and numbers.
 In and out: like `LmdbTables`. A damaged value raises StoreCorrupt, or is replaced (`UNREADABLE`).
 """
 
@@ -132,7 +133,7 @@ class EncryptedTables(LmdbTables):
         return self._decrypted(table, key, value)
 
     def get_many(self, table: str, keys: Sequence[bytes]) -> dict[bytes, bytes]:
-        assert table == ROWS, "the other tables are read one by one"
+        assert table in (ROWS, HISTORY), "the other tables are read one by one"
         found = super().get_many(table, keys)
         return {key: self._decrypted(table, key, row) or b"" for key, row in found.items()}
 
@@ -162,6 +163,9 @@ class EncryptedTables(LmdbTables):
         if table in CONTEXTS:
             items = [self._encrypted(table, key, value) for key, value in items]
         super().put_many(table, items)
+
+    def append_many(self, table: str, items: Sequence[tuple[bytes, bytes]]) -> None:
+        super().append_many(table, [self._encrypted(table, key, value) for key, value in items])
 
     def delete(self, table: str, key: bytes) -> None:
         super().delete(table, key)

@@ -352,12 +352,15 @@ class ChangeReader:
                 read_upto = position
                 continue
             self._advance(read_upto)
-            version, keys = _write_at(txn, position, row_key)
+            version, row, keys = _write_at(txn, position, row_key)
             keys = [key for key in keys if self._wants(key)]
             if any(_is_hidden(txn, key, version) and self._must_wait(key) for key in keys):
                 self.progress = StopReason.WAITING
                 return
-            events = [self._event(txn, key, version, now_s) for key in keys]
+            events = [
+                self._event(txn, key, version, row if key == row_key else None, now_s)
+                for key in keys
+            ]
             self._bytes_left -= sum(len(event.key) + len(event.row) for event in events)
             read_upto = version
             self._advance(version)
@@ -379,9 +382,15 @@ class ChangeReader:
         )
 
     def _event(
-        self, txn: ReadTransaction, row_key: RowKey, version: Version, now_s: float
+        self,
+        txn: ReadTransaction,
+        row_key: RowKey,
+        version: Version,
+        row: bytes | None,
+        now_s: float,
     ) -> Event:
-        row = txn.row(*row_key)
+        """Return the event of a write. `row` is its row, if the caller has found it already."""
+        row = row or txn.row(*row_key)
         newest = version if row is None else row_version(row)
         if newest != version:
             row = next(txn.replaced_rows(row_key, version), None)
@@ -427,8 +436,8 @@ class ChangeReader:
 
 def _write_at(
     txn: ReadTransaction, position: Version, row_key: RowKey
-) -> tuple[Version, list[RowKey]]:
-    """Return the version of the write at a position, and its keys from this position on.
+) -> tuple[Version, bytes | None, list[RowKey]]:
+    """Return the version and the row of the write at a position, and its keys from there on.
 
     Only a row says that a position belongs to an atomic write. So if the store lacks the row, the
     position stands for the version.
@@ -436,12 +445,12 @@ def _write_at(
     stored = txn.row(*row_key)
     row = None if stored is None else written_row(txn, position, row_key, stored)
     if row is None or row_version(row) == position:
-        return position, [row_key]
+        return position, row, [row_key]
     version = row_version(row)
     following = dict(takewhile(lambda one: one[0] <= version, txn.positions(position)))
     if version not in following or row_key in following.values():
-        return position, [row_key]  # the row is from a later write of the same key
-    return version, [row_key, *following.values()]
+        return position, None, [row_key]  # the row is from a later write of the same key
+    return version, row, [row_key, *following.values()]
 
 
 def _is_hidden(txn: ReadTransaction, row_key: RowKey, version: Version) -> bool:

@@ -1,85 +1,202 @@
-"""The table `history`: rows that newer writes of their keys have replaced.
+"""The history: rows that newer writes of their keys have replaced.
 
-Decides: the layout of the table, and that the rows that were replaced first are dropped first.
-Keeps true: I9. A transaction that adds rows also drops old ones, so the table keeps its size limit.
+Decides: the layout of its two tables, and that the rows that were replaced first are dropped first.
 In and out: replaced rows in; the earlier rows of a key out, the newest first.
 
-    'r' ‖ blake2b-16(namespace ‖ key) ‖ version 20, with all bits inverted → row
-    'q' ‖ bytes added so far 8 → stamp 8 ‖ the keys of up to 256 'r' entries
+    history        place → links 1 ‖ row
+    history_index  hash ‖ version 20 of a row → its place, without the hash
 
-The 'q' entries are a queue. Each lists rows that one transaction has added, and has the newest
-stamp that the store had then. Of a large value, only the row is kept, and not its chunks.
+    hash           blake2b-16(namespace ‖ key)
+    place          version 20 that replaced the row, with its term moved to the end ‖ hash
+                   or, for a loose row: stamp 8 of the store ‖ the same with its own version
+
+A place begins with the time of the replacement. So `history` grows at its end and shrinks at its
+start, and a transaction changes few of its pages. The rows of a key form a chain: the version of
+each row is a *link* to the place of the row before it. A *loose* row has no link that leads to it:
+it has arrived after a newer row, or it is a purged tombstone.
+
+Keeps true
+1. A row is in the index, or the next newer row of its key in the history links to it. For the
+   newest row in the history, the link comes from the stored row of the key.
+2. I9. `links` is 0 for a row in the index. Otherwise it counts the rows since the last such row,
+   and stays below HISTORY_LINKS_MAX. So a search follows at most that many links.
+3. I9. A transaction that adds rows also drops old ones, so the history keeps its size limit.
+
+Of a large value, only the row is kept, and not its chunks.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from itertools import takewhile
 from typing import Final, NamedTuple
 
-from kvp2p.core.data.entry import ROW_HEAD_BYTES
-from kvp2p.core.ids import VERSION_BYTES, Stamp, Version
+from kvp2p.core.data.entry import ROW_HEAD_BYTES, row_version
+from kvp2p.core.ids import VERSION_ZERO, Stamp, Version, version_stamp
+from kvp2p.core.limits import HISTORY_LINKS_MAX
+from kvp2p.core.transaction.store_port import Replacement
 from kvp2p.store.tables.layout import (
     HASH_BYTES,
     HISTORY,
+    HISTORY_INDEX,
     ReadableTables,
     WritableTables,
     short_hash,
 )
 
-_ROW_MARK: Final = b"r"
-_QUEUE_MARK: Final = b"q"
-_INVERTED: Final = bytes(range(255, -1, -1))
-_ROW_KEY_BYTES: Final = len(_ROW_MARK) + HASH_BYTES + VERSION_BYTES
-_ROWS_PER_QUEUE_ENTRY: Final = 256  # they are dropped together; guess
-# A row counts as this many bytes more: its key is stored twice, and LMDB adds ten bytes.
-ROW_OVERHEAD_BYTES: Final = 2 * _ROW_KEY_BYTES + 10
+# A row counts as this many bytes more: 47 for its place and for LMDB, and a share of the index.
+ROW_OVERHEAD_BYTES: Final = 84
+_LINKS: Final = [bytes([links]) for links in range(HISTORY_LINKS_MAX)]
 
 
 class HistoryTotals(NamedTuple):
-    """How many bytes were ever added to the history, and how many were dropped again."""
+    """The size of the history in bytes, and a bound for the rows that may be out of order.
 
-    added: int = 0
-    dropped: int = 0
+    A stored row with a version above `unordered_upto` is newer than the history of its key.
+    """
 
-    @property
-    def kept(self) -> int:
-        """The size of the history in bytes."""
-        return self.added - self.dropped
+    kept: int = 0
+    unordered_upto: Version = VERSION_ZERO
 
 
-def replaced_rows(tables: ReadableTables, full_key: bytes, newest: Version) -> Iterator[bytes]:
-    """Iterate over the replaced rows of a key, from the version `newest` to the oldest one."""
-    prefix = _ROW_MARK + short_hash(full_key)
-    entries = tables.scan(HISTORY, prefix + newest.translate(_INVERTED))
-    for _, row in takewhile(lambda entry: entry[0][: len(prefix)] == prefix, entries):
-        if len(row) >= ROW_HEAD_BYTES:  # an encrypted row that is damaged reads as empty
-            yield row
+class _Kept(NamedTuple):
+    """A row of the history."""
+
+    version: bytes
+    place: bytes
+    row: bytes
 
 
-def put_rows(
-    tables: WritableTables, rows: Sequence[tuple[bytes, bytes]]
-) -> list[tuple[bytes, int]]:
-    """Store pairs of namespace ‖ key and row. Return their keys and sizes, for `enqueue`."""
-    entries = [
-        (_ROW_MARK + short_hash(full_key) + row[12:32].translate(_INVERTED), row)
-        for full_key, row in rows
-    ]
-    tables.put_many(HISTORY, entries)
-    return [(key, len(row) + ROW_OVERHEAD_BYTES) for key, row in entries]
+def _place(version: bytes, key_hash: bytes) -> bytes:
+    return version[4:] + version[:4] + key_hash
 
 
-def enqueue(
-    tables: WritableTables, totals: HistoryTotals, stamp: Stamp, rows: Sequence[tuple[bytes, int]]
+def _linked(
+    tables: ReadableTables, key_hash: bytes, version: bytes, newest: bytes | None = None
+) -> _Kept | None:
+    """Return the row that a version has replaced. Follow further links down to `newest`."""
+    while True:
+        place = _place(version, key_hash)
+        entry = tables.get(HISTORY, place) or b""
+        older = bytes(entry[13:33])
+        if len(entry) <= ROW_HEAD_BYTES or older >= version:  # missing or damaged
+            return None
+        if newest is None or older <= newest:
+            return _Kept(older, place, entry[1:])
+        version = older
+
+
+def _indexed_below(tables: ReadableTables, key_hash: bytes, bound: bytes) -> _Kept | None:
+    """Return the newest row in the index whose version is below `bound`."""
+    while (found := tables.last_before(HISTORY_INDEX, key_hash + bound)) is not None:
+        if found[0][:HASH_BYTES] != key_hash:
+            break
+        bound, place = found[0][HASH_BYTES:], found[1] + key_hash
+        entry = tables.get(HISTORY, place) or b""
+        if entry[13:33] == bound:  # otherwise it is damaged
+            return _Kept(bound, place, entry[1:])
+    return None
+
+
+def _indexed_from(tables: ReadableTables, key_hash: bytes, bound: bytes) -> bytes | None:
+    """Return the oldest version in the index that is not below `bound`."""
+    key, _ = next(tables.scan(HISTORY_INDEX, key_hash + bound), (b"", b""))
+    return bytes(key[HASH_BYTES:]) if key[:HASH_BYTES] == key_hash else None
+
+
+def _walk(
+    tables: ReadableTables, key_hash: bytes, stored: bytes | None, newest: bytes
+) -> Iterator[_Kept]:
+    above = newest + b"\x00"
+    start = _indexed_from(tables, key_hash, above) or (stored and bytes(stored[12:32]))
+    linked = _linked(tables, key_hash, start, newest) if start else None
+    is_exact = linked is not None and linked.version == newest  # most callers need only this row
+    indexed = linked if is_exact else _indexed_below(tables, key_hash, above)
+    while (kept := max(filter(None, (linked, indexed)), default=None)) is not None:
+        yield kept
+        linked = _linked(tables, key_hash, kept.version)
+        if indexed is not None and indexed.version == kept.version:
+            indexed = _indexed_below(tables, key_hash, kept.version)
+
+
+def replaced_rows(
+    tables: ReadableTables, full_key: bytes, stored: bytes | None, newest: Version
+) -> Iterator[bytes]:
+    """Iterate over the replaced rows of a key, from the version `newest` to the oldest one.
+
+    `stored` is the stored row of the key.
+    """
+    return (kept.row for kept in _walk(tables, short_hash(full_key), stored, newest))
+
+
+def add_replaced(
+    tables: WritableTables, totals: HistoryTotals, replacements: Sequence[Replacement]
 ) -> HistoryTotals:
-    """Add rows that `put_rows` has stored to the end of the queue. Return the new totals."""
-    added = totals.added
-    for start in range(0, len(rows), _ROWS_PER_QUEUE_ENTRY):
-        keys, sizes = zip(*rows[start : start + _ROWS_PER_QUEUE_ENTRY], strict=True)
-        added += sum(sizes)
-        listed = stamp.to_bytes(8, "big") + b"".join(keys)
-        tables.put(HISTORY, _QUEUE_MARK + added.to_bytes(8, "big"), listed)
-    return totals._replace(added=added)
+    """Add stored rows that newer ones replace. Return the new totals."""
+    hashes = [short_hash(one[0]) for one in replacements]
+    # `_place` is written out twice here, to save two calls for each row.
+    links = [
+        row[16:32] + row[12:16] + key_hash
+        for (_, row, _), key_hash in zip(replacements, hashes, strict=True)
+    ]
+    earlier = tables.get_many(HISTORY, links)
+    entries: list[tuple[bytes, bytes]] = []
+    added, unordered_upto = 0, totals.unordered_upto
+    for (full_key, row, new), key_hash, link in zip(replacements, hashes, links, strict=True):
+        place = new[16:32] + new[12:16] + key_hash
+        if row[12:32] <= unordered_upto and (
+            _indexed_from(tables, key_hash, row[12:32]) or tables.get(HISTORY, place) is not None
+        ):
+            # The key has gone back to an older row, when this store changed its epoch.
+            totals = add_loose(tables, totals, full_key, row, row, version_stamp(row_version(new)))
+            continue
+        before = earlier.get(link)
+        count = (before[0] + 1) % HISTORY_LINKS_MAX if before else 1
+        if not count:
+            tables.put(HISTORY_INDEX, key_hash + row[12:32], place[:-HASH_BYTES])
+        entry = earlier[place] = _LINKS[count] + row
+        entries.append((place, entry))
+        added += len(row) + ROW_OVERHEAD_BYTES
+    tables.append_many(HISTORY, entries)
+    return HistoryTotals(totals.kept + added, unordered_upto)
+
+
+def add_loose(
+    tables: WritableTables,
+    totals: HistoryTotals,
+    full_key: bytes,
+    stored: bytes | None,
+    row: bytes,
+    stamp: Stamp,
+) -> HistoryTotals:
+    """Add a row that counts as replaced at `stamp`, unless it is there. Return the new totals."""
+    key_hash, version = short_hash(full_key), row_version(row)
+    before = next(_walk(tables, key_hash, stored, version), None)
+    if before is not None:
+        if before.version == version:
+            return totals
+        _put_indexed(tables, before)  # the new row comes between this one and its link
+    place = stamp.to_bytes(8, "big") + _place(version, key_hash)
+    _put_indexed(tables, _Kept(version, place, row))
+    kept = totals.kept + len(row) + ROW_OVERHEAD_BYTES
+    return HistoryTotals(kept, max(totals.unordered_upto, version))
+
+
+def detach(
+    tables: WritableTables, totals: HistoryTotals, full_key: bytes, version: Version
+) -> HistoryTotals:
+    """Index the row to which a stored row links, before that one goes. Return the new totals."""
+    linked = _linked(tables, short_hash(full_key), version)
+    if linked is None:
+        return totals
+    _put_indexed(tables, linked)
+    return HistoryTotals(totals.kept, max(totals.unordered_upto, version))
+
+
+def _put_indexed(tables: WritableTables, kept: _Kept) -> None:
+    index_key = kept.place[-HASH_BYTES:] + kept.version
+    if tables.get(HISTORY_INDEX, index_key) != kept.place[:-HASH_BYTES]:
+        tables.put(HISTORY, kept.place, _LINKS[0] + kept.row)
+        tables.put(HISTORY_INDEX, index_key, kept.place[:-HASH_BYTES])
 
 
 def drop_oldest(
@@ -87,19 +204,20 @@ def drop_oldest(
 ) -> tuple[HistoryTotals, bool]:
     """Drop rows while the history has more than `bytes_max`, or they were replaced before a stamp.
 
-    Stop after about `rows_max` rows. Return the new totals, and whether more rows must be dropped.
+    Stop after `rows_max` rows. Return the new totals, and whether more rows must be dropped.
     """
-    while totals.kept:
-        key, listed = next(tables.scan(HISTORY, _QUEUE_MARK), (b"", b""))
-        if not key.startswith(_QUEUE_MARK):  # only in a damaged store
-            return totals._replace(dropped=totals.added), False
-        if totals.kept <= bytes_max and int.from_bytes(listed[:8], "big") >= older_than:
+    kept, has_more = totals.kept, False
+    places: list[bytes] = []
+    for place, entry in tables.scan(HISTORY):
+        is_due = kept > bytes_max or int.from_bytes(place[:8], "big") < older_than
+        if not is_due or len(places) == rows_max:
+            has_more = is_due
             break
-        if rows_max <= 0:
-            return totals, True
-        for start in range(8, len(listed), _ROW_KEY_BYTES):
-            tables.delete(HISTORY, listed[start : start + _ROW_KEY_BYTES])
-        tables.delete(HISTORY, key)
-        rows_max -= len(listed) // _ROW_KEY_BYTES
-        totals = totals._replace(dropped=int.from_bytes(key[1:], "big"))
-    return totals, False
+        places.append(place)
+        kept -= len(entry) - 1 + ROW_OVERHEAD_BYTES
+        if entry[:1] == _LINKS[0]:
+            tables.delete(HISTORY_INDEX, place[-HASH_BYTES:] + entry[13:33])
+    else:
+        kept = 0  # the size of a damaged entry is unknown
+    tables.delete_many(HISTORY, places)
+    return HistoryTotals(max(0, kept), totals.unordered_upto), has_more

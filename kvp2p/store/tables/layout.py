@@ -18,7 +18,8 @@ length in bytes.
     graves   version 20 of a tombstone → namespace ‖ key
              version 20 ‖ blake2b-16(namespace ‖ key) → the same, if another tombstone of the same
              atomic write has the shorter key
-    history  rows that newer writes have replaced (`history.py`)
+    history, history_index
+             rows that newer writes have replaced (`history.py`)
     hashes   namespace → state hash 16 ‖ number of rows 8 ‖ number of values among them 8
     meta     name → value that describes the whole store (`meta.py`)
     chunks   chunk id 32 ‖ 'c' → content, at most 256 KiB
@@ -71,10 +72,11 @@ STAGING: Final = "staging"
 TOMBSTONES: Final = "graves"
 HASHES: Final = "hashes"
 HISTORY: Final = "history"
+HISTORY_INDEX: Final = "history_index"
 META: Final = "meta"
 TABLE_NAMES: Final = (
     *(ROWS, LONG_KEYS, LOG, EXPIRY, CHUNKS, PENDING, STAGING, TOMBSTONES),
-    *(TAIL, JOURNAL, HASHES, HISTORY, META),
+    *(TAIL, JOURNAL, HASHES, HISTORY, HISTORY_INDEX, META),
 )
 
 TABLE_KEY_BYTES_MAX: Final = 511
@@ -111,6 +113,9 @@ class ReadableTables(Protocol):
         The table must not change during the iteration.
         """
 
+    def last_before(self, table: str, key: bytes) -> tuple[bytes, bytes] | None:
+        """Return the last (key, value) before a key, or None. The table must not be encrypted."""
+
     def count(self, table: str) -> int:
         """Return the number of keys in a table."""
 
@@ -124,8 +129,14 @@ class WritableTables(ReadableTables, Protocol):
     def put_many(self, table: str, items: Sequence[tuple[bytes, bytes]]) -> None:
         """Set the values of several keys. This is faster than several calls of `put`."""
 
+    def append_many(self, table: str, items: Sequence[tuple[bytes, bytes]]) -> None:
+        """Do the same as `put_many`, but faster if each key is greater than all before it."""
+
     def delete(self, table: str, key: bytes) -> None:
         """Remove a key if it exists."""
+
+    def delete_many(self, table: str, keys: Iterable[bytes]) -> None:
+        """Remove several keys, from any table but `chunks`."""
 
 
 def short_hash(data: bytes) -> bytes:

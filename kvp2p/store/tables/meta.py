@@ -151,8 +151,8 @@ PURGED: Final[Field[Purged]] = Field(
 REJOIN_FORK: Final = _version_field(b"rejoin_fork")
 HISTORY_TOTALS: Final[Field[HistoryTotals]] = Field(
     b"history",
-    lambda totals: totals.added.to_bytes(8, "big") + totals.dropped.to_bytes(8, "big"),
-    lambda raw: HistoryTotals(int.from_bytes(raw[:8], "big"), int.from_bytes(raw[8:], "big")),
+    lambda totals: totals.kept.to_bytes(8, "big") + totals.unordered_upto,
+    lambda raw: HistoryTotals(int.from_bytes(raw[:8], "big"), _decode_version(raw[8:])),
     HistoryTotals(),
 )
 BOOTSTRAPPED: Final[Field[bool]] = Field(

@@ -11,7 +11,7 @@ from kvp2p.core.machine.settings import ReplicaSettings
 from kvp2p.core.transaction.apply import apply_batch
 from kvp2p.core.transaction.batches import ApplyBatch
 from kvp2p.store.tables.history import ROW_OVERHEAD_BYTES
-from kvp2p.store.tables.layout import HISTORY
+from kvp2p.store.tables.layout import HISTORY, HISTORY_INDEX
 from scripts.simulator.memory_store import MemoryStore
 from tests.core.harness import (
     SPACE,
@@ -28,7 +28,7 @@ from tests.core.logs import Log, receive, replaced_values, store_with_space
 
 def history_entries(store: MemoryStore) -> int:
     with store.read() as txn:
-        return txn.tables.count(HISTORY)
+        return txn.tables.count(HISTORY) + txn.tables.count(HISTORY_INDEX)
 
 
 def test_history_has_every_replaced_row_with_the_newest_first() -> None:

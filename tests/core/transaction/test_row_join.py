@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from itertools import product
 from random import Random
 
 from hypothesis import given, settings
@@ -13,7 +14,8 @@ from kvp2p.core.data.log_entry import KeyedRow
 from kvp2p.core.ids import SYSTEM_NAMESPACE, NamespaceId
 from kvp2p.core.limits import CACHED_ROWS_MAX
 from kvp2p.core.transaction.row_join import RowJoiner
-from kvp2p.store.tables.layout import HISTORY, META, TABLE_NAMES
+from kvp2p.store.reads.key_history import NEWEST
+from kvp2p.store.tables.layout import HISTORY, HISTORY_INDEX, META, TABLE_NAMES
 from scripts.simulator.memory_store import MemoryStore
 from tests.core.harness import SPACE, all_rows, recounted_hash, version
 from tests.core.logs import state, store_with_space
@@ -57,10 +59,15 @@ def join_each(joiner: RowJoiner, rows: list[KeyedRow]) -> None:
 
 
 def content(store: MemoryStore) -> dict[str, list[tuple[bytes, bytes]]]:
-    """Return all tables, without the queue of the history, whose order may differ."""
+    """Return all tables. Of the history, return what readers see, because its layout may differ."""
     with store.read() as txn:
         tables = {name: list(txn.tables.scan(name)) for name in TABLE_NAMES}
-    tables[HISTORY] = [entry for entry in tables[HISTORY] if entry[0].startswith(b"r")]
+        tables[HISTORY] = [
+            (key, row)
+            for namespace, key in product(NAMESPACES, KEYS)
+            for row in txn.replaced_rows((namespace, key), NEWEST)
+        ]
+    del tables[HISTORY_INDEX]
     tables[META] = [entry for entry in tables[META] if entry[0] != b"history"]
     return tables
 

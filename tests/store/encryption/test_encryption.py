@@ -566,7 +566,7 @@ def test_any_value_is_decrypted_at_its_own_place_only(
 
 
 def test_all_tables_with_values_are_encrypted() -> None:
-    assert set(TABLE_NAMES) - set(CONTEXTS) == {"expiry", "staging", "graves"}
+    assert set(TABLE_NAMES) - set(CONTEXTS) == {"expiry", "staging", "graves", "history_index"}
     assert len(set(CONTEXTS.values())) == len(CONTEXTS)
 
 
