@@ -134,10 +134,10 @@ _TITLE_BYTES_PER_CHAR_MAX: Final = 12  # JSON writes a character as up to two es
 
 def operation_bytes(operation: Operation) -> int:
     """Return an upper bound of the size of an operation in a queue, a message or a log entry."""
+    if type(operation) is Put:  # this takes half the time of a `match`
+        size = OPERATION_OVERHEAD_BYTES + len(operation[1]) + len(operation[2])
+        return size if operation[3] is None else size + len(operation[3])
     match operation:
-        case Put():
-            content_bytes = len(operation.value) + len(operation.metadata or b"")
-            return OPERATION_OVERHEAD_BYTES + len(operation.key) + content_bytes
         case Delete():
             return OPERATION_OVERHEAD_BYTES + len(operation.key)
         case CreateNamespace() | RenameNamespace():
@@ -152,6 +152,11 @@ def write_bytes(operations: tuple[Operation, ...]) -> int:
 
 
 _PLAIN_REST: Final = Put(NamespaceId(b""), b"", b"")[3:]
+
+
+def plain_put(namespace: NamespaceId, key: bytes, value: bytes) -> Put:
+    """Return `Put(namespace, key, value)`, in two thirds of the time."""
+    return tuple.__new__(Put, (namespace, key, value) + _PLAIN_REST)  # noqa: RUF005
 
 
 def is_plain_put(operation: Operation) -> bool:

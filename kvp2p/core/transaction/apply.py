@@ -45,7 +45,7 @@ from kvp2p.core.ids import (
     version_epoch,
     version_stamp,
     version_term,
-    with_stamp,
+    with_stamps,
 )
 from kvp2p.core.limits import (
     CHUNKS_SWEPT_MAX,
@@ -241,10 +241,10 @@ class _BatchApplier:
         if entry.purge is not None:
             apply_purge(txn, self.rows, entry.purge, entry.position)
         elif positions:
-            self.rows.join_all([rows[index] for _, index in positions])
-            txn.put_positions(
-                [(with_stamp(entry.position, stamp), rows[index][:2]) for stamp, index in positions]
-            )
+            written = [rows[index] for _, index in positions]
+            self.rows.join_all(written)
+            places = with_stamps(entry.position, [stamp for stamp, _ in positions])
+            txn.put_positions(zip(places, [row[:2] for row in written], strict=True))
             newest = Version(max([row[12:32] for _, _, row in rows]))
             if newest > entry.position:
                 txn.set_uncovered(max(txn.uncovered, newest))

@@ -12,6 +12,7 @@ In and out: a read transaction and a `WriteGroup` in; outcomes and entries out. 
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import replace
 from itertools import starmap
 from typing import Final, NamedTuple, assert_never, cast
@@ -29,7 +30,7 @@ from kvp2p.core.data.entry import (
     row_expires_at,
     row_version,
 )
-from kvp2p.core.data.log_entry import ROW_OVERHEAD_BYTES, KeyedRow, LogEntry, RowKey, Tail, entry_of
+from kvp2p.core.data.log_entry import ROW_OVERHEAD_BYTES, KeyedRow, LogEntry, RowKey, Tail
 from kvp2p.core.data.operations import (
     Condition,
     CreateNamespace,
@@ -43,7 +44,6 @@ from kvp2p.core.data.operations import (
     Tokens,
     is_atomic,
     is_large,
-    is_plain_put,
     not_applied,
     refused,
 )
@@ -60,6 +60,7 @@ from kvp2p.core.ids import (
     stamp_wall_ms,
     version_nonce,
     version_stamp,
+    with_stamps,
 )
 from kvp2p.core.limits import (
     ATOMIC_OPERATIONS_MAX,
@@ -78,6 +79,8 @@ _REVOKED: Final = (
         "last_admin_token", "another admin token was just revoked, so this may be the last one"
     ),
 )
+# The last fields of a Put without expiry, condition and chunks. No other operation has as many.
+_SIMPLE_REST: Final = Put(SYSTEM_NAMESPACE, b"", b"")[4:]
 
 
 class WriteGroup(NamedTuple):
@@ -134,7 +137,7 @@ class _Judge:
         self._last = self._after = group.tail.last
         self._stamp = next_stamp(self._last, group.term, group.wall_ms)
         self._entries: list[LogEntry] = []
-        self._entry_rows: dict[Stamp, KeyedRow] = {}  # the next entry, which follows `_after`
+        self._entry_rows: list[KeyedRow] = []  # the next entry, which follows `_after`
         self._entry_bytes = 0
 
     def judge(self) -> Judgement:
@@ -158,8 +161,8 @@ class _Judge:
                 return revoked
         if group.no_room is not None and not only_deletes(operations):
             return group.no_room
-        if not group.key_interval_ms and all(map(is_plain_put, operations)):
-            return self._write_plain_puts(cast("tuple[Put, ...]", operations))
+        if not group.key_interval_ms and all(one[4:] == _SIMPLE_REST for one in operations):
+            return self._write_simple_puts(cast("tuple[Put, ...]", operations))
         refusal = _shape_refusal(operations)
         for operation in operations:
             refusal = refusal or self._refusal(operation, group)
@@ -183,22 +186,24 @@ class _Judge:
             self._add(rows)
         return Outcome(Ending.ACKED, version=greatest, namespace=namespace, created=created)
 
-    def _write_plain_puts(self, puts: tuple[Put, ...]) -> Outcome:
-        """Judge a write that has only plain puts. They are refused only if a namespace is missing.
+    def _write_simple_puts(self, puts: tuple[Put, ...]) -> Outcome:
+        """Judge a write whose puts are refused only if a namespace is missing.
 
         Gateways merge the puts of many clients into such writes, so this is the usual case.
         """
         for namespace in dict.fromkeys([put.namespace for put in puts]):
             if not self._is_live(namespace):
                 return _no_namespace(namespace)
-        term, epoch, nonce = self._group.term, self._epoch, self._nonce
+        versions = with_stamps(self._version(0), range(self._stamp, self._stamp + len(puts)))
         rows = [
             (
-                put.namespace,
-                put.key,
-                encode_plain_row(put.value, make_version(term, Stamp(at), epoch, nonce)),
+                put[0],
+                put[1],
+                encode_plain_row(put[2], version)
+                if put[3] is None
+                else encode_row(Kind.VALUE, put[2], put[3], 0, version),
             )
-            for at, put in enumerate(puts, self._stamp)
+            for put, version in zip(puts, versions, strict=True)
         ]
         self._rows.update({(namespace, key): row for namespace, key, row in rows})
         self._add(rows)
@@ -214,15 +219,17 @@ class _Judge:
         size = sum([len(key) + len(row) + ROW_OVERHEAD_BYTES for _, key, row in rows])
         if self._entry_bytes + size > ENTRY_BYTES_MAX:
             self._end_entry()
-        self._entry_rows.update({Stamp(at): row for at, row in enumerate(rows, self._stamp)})
+        self._entry_rows += rows
         self._entry_bytes += size
         self._last = self._version(len(rows) - 1)
         self._stamp = Stamp(self._stamp + len(rows))
 
     def _end_entry(self) -> None:
-        if self._entry_rows:
-            self._entries.append(entry_of(self._after, self._last, self._entry_rows))
-            self._after, self._entry_rows, self._entry_bytes = self._last, {}, 0
+        if rows := tuple(self._entry_rows):
+            stamps = cast("Iterable[Stamp]", range(self._stamp - len(rows), self._stamp))
+            positions = tuple(zip(stamps, range(len(rows)), strict=True))
+            self._entries.append(LogEntry(self._after, self._last, positions, rows))
+            self._after, self._entry_rows, self._entry_bytes = self._last, [], 0
 
     def _row(self, namespace: NamespaceId, key: bytes) -> bytes | None:
         return self._rows.get((namespace, key)) or self._txn.row(namespace, key)

@@ -47,6 +47,7 @@ from kvp2p.core.data.operations import (
     Tokens,
     is_plain_put,
     operation_bytes,
+    plain_put,
 )
 from kvp2p.core.data.system_rows import TOKEN_HASH_BYTES
 from kvp2p.core.errors import LocalProtocolError, RemoteProtocolError
@@ -159,7 +160,7 @@ def _decode_plain_puts(value: list[CborValue]) -> list[Operation]:
             and len(content) <= ROW_VALUE_BYTES_MAX
             and not is_system
         ):
-            puts.append(Put(namespace, key, content))
+            puts.append(plain_put(namespace, key, content))
         else:  # this is slower, and raises an error if something is wrong
             body = blob(content, "value", ROW_VALUE_BYTES_MAX)
             puts.append(Put(*_row_key(value[1], key), body))

@@ -11,6 +11,7 @@ NODE_DRAIN_SECONDS.
 
 from __future__ import annotations
 
+import gc
 import sys
 from collections.abc import Callable
 from contextlib import closing
@@ -49,6 +50,9 @@ log = structlog.get_logger("kvp2p.node")
 def run(config: NodeConfig, process: ChildProcess) -> None:
     """Run the node until SIGTERM. The working directory must be the node's data directory."""
     sys.setswitchinterval(_SWITCH_INTERVAL_S)
+    # The tuples of a large write are freed without the collector. By default it would visit them
+    # several times, which takes a tenth of the time of a bulk write (measured).
+    gc.set_threshold(10_000)
     with LmdbStore.open(STORE_DIRECTORY, map_bytes=config.store.map_bytes) as store:
         store.reader_check()
         store.history_bytes_max = config.store.history_bytes_max
