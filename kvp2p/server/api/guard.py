@@ -125,7 +125,8 @@ class ApiGuard:
         code = "outcome_unknown" if outcome.ending is Ending.UNKNOWN else outcome.code
         refusal = ERROR_STATUSES.get(code, ERROR_STATUSES["unavailable"])
         entry.version = outcome.version if outcome.ending is Ending.ACKED else None
-        self._record(entry, keys, 200 if outcome.ending is Ending.ACKED else refusal.status)
+        if entry.operation is not None:  # otherwise nothing is logged
+            self._record(entry, keys, 200 if outcome.ending is Ending.ACKED else refusal.status)
         entry.has_lines = True
 
     def _record(self, entry: GuardedCall, keys: Sequence[bytes | None], status: int) -> None:

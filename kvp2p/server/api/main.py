@@ -12,6 +12,7 @@ directory. So the relative paths of the sockets are short enough for Unix.
 
 from __future__ import annotations
 
+import gc
 import os
 import socket
 from typing import Final
@@ -41,6 +42,7 @@ async def _run(
 ) -> None:
     from kvp2p.server.api.server import serve
 
+    gc.freeze()  # a bulk write would otherwise make the collector visit all imported modules
     async with process.supervised() as drain:
         with Replica(config.directory) as replica:
             process.show_in_ps(replica.node_name)

@@ -31,7 +31,8 @@ def value_of(item: Mapping[str, object]) -> bytes:
     text = item.get("value")
     if not isinstance(text, str):
         raise RequestError("bad_request", "value must be a string")
-    value = _decode_base64(text) if flag_of(item, "base64") else _encode_utf8(text)
+    is_base64 = "base64" in item and flag_of(item, "base64")
+    value = _decode_base64(text) if is_base64 else _encode_utf8(text)
     if len(value) > VALUE_BYTES_MAX:
         raise value_too_large(len(value))
     return value

@@ -6,25 +6,28 @@ Keeps true:
   have the same key, the last one counts.
 * If the rows of a request have at most WRITE_BYTES_MAX together, and no value is over 32 KiB, the
   request is stored as one write: either all items are stored, or none.
-* I9. The bodies of all requests share a limited memory. Beside a body, only the operations of its
-  next write are in memory. While a body is parsed, other tasks run every few milliseconds.
+* I9. The bodies of all requests share a limited memory. The operations of a small body count
+  towards it. Of a large body, only those of its next write are in memory. While a body is parsed,
+  other tasks run every few milliseconds.
 * The RequestError for an invalid item contains the number of the item.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import partial
+from itertools import chain
 from time import perf_counter
-from typing import Final
+from typing import Any, Final, Literal, NamedTuple
 
+import msgspec
 import trio
 from starlette.responses import Response
 
-from kvp2p.core.data.operations import Delete, Put
+from kvp2p.core.data.operations import Delete, Put, plain_put
 from kvp2p.core.data.system_rows import Permission
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import NamespaceId
@@ -56,6 +59,9 @@ _TIME_SLICE_SECONDS: Final = 0.003
 # How many strings, object members and array elements one item of a request may contain in total.
 # A valid item has fewer, because its metadata has at most 1 024 bytes.
 _ITEM_PARTS_MAX: Final = 5_000
+# The operations of a body up to this size stay in memory, so that it is parsed only once. A larger
+# body has large values, and parsing takes a small part of its time. Guess.
+_PARSED_ONCE_BYTES_MAX: Final = 8 * 1024 * 1024
 _BULK_GET_NAME: Final = "bulk get keys"
 _BULK_GET_ERRORS: Final = frozenset({"bad_limit", "bad_query", "bad_request"})
 
@@ -76,7 +82,7 @@ class Bulk:
     async def put(self, call: Call) -> Response:
         """Store an array of keys with their values."""
         namespace, now = self._credentials.writable(call), self._credentials.replica.now()
-        return await self._write(call, "put", lambda item: _put_of(item, namespace, now))
+        return await self._write(call, "put", partial(_put_of, namespace, now))
 
     async def delete(self, call: Call) -> Response:
         """Delete an array of keys."""
@@ -86,13 +92,13 @@ class Bulk:
     async def _write(self, call: Call, operation: str, parse_item: ParseItem) -> Response:
         with self._body_memory.reserving() as reserve:
             body = await call.body.read(BULK_BODY_BYTES_MAX, reserve)
-            ranges = await _check_items(body, parse_item)
+            operations = await checked_operations(body, parse_item, reserve)
             self._credentials.writable(call)  # check again: the token may have been revoked
             begin_write(call.request)
             client = RequestClient(call.request)
             client.on_outcome = partial(self._guard.log_keys, call.request)
             async with call.body.watching_client(client.notice_disconnect):
-                stored = await self._writer.store_all(_operations(body, ranges, parse_item), client)
+                stored = await self._writer.store_all(operations, client)
         failure = None if stored.failure is None else translate_outcome(stored.failure, operation)
         if failure is not None and not stored.acked_count:
             raise failure
@@ -138,33 +144,112 @@ class Bulk:
         return StreamedResponse(stream, {"Content-Type": "application/json"}, before, after)
 
 
-async def _check_items(body: bytearray, parse_item: ParseItem) -> list[ItemRange]:
-    """Return where each item begins and ends in the body.
+class _ItemRun(NamedTuple):
+    """Items that follow each other in a body, and their operations."""
 
-    If several items have the same key, only the last of them is returned.
+    place: ItemRange
+    operations: list[Put | Delete]
+
+
+async def checked_operations(
+    body: bytearray, parse_item: ParseItem, reserve: Callable[[int], None]
+) -> Iterable[Put | Delete]:
+    """Check all items, and return the operation of the last item for each key.
 
     Raises RequestError if an item is invalid.
     """
-    ranges: dict[bytes, ItemRange] = {}
+    kept: list[Put | Delete] | None = None
+    if len(body) <= _PARSED_ONCE_BYTES_MAX:
+        with suppress(RequestError):  # without memory for the operations, parse the body twice
+            reserve(len(body))
+            kept = []
+    places: list[ItemRange] = []
+    last_numbers: dict[bytes, int] = {}
     slice_ends_at, count = perf_counter() + _TIME_SLICE_SECONDS, 0
     try:
-        for item_range in split_array(body):
+        for run in _runs(body, parse_item):
             if perf_counter() >= slice_ends_at:  # let other tasks run
                 await trio.lowlevel.checkpoint()
                 slice_ends_at = perf_counter() + _TIME_SLICE_SECONDS
-            if item_range is None:
+            if run is None:
                 continue
-            count += 1
-            if count > BULK_ITEMS_MAX:
-                raise RequestError(
-                    "bad_limit", f"You can send a maximum of {BULK_ITEMS_MAX} keys", BULK_ITEMS_MAX
-                )
-            key = _parse_numbered_item(body, item_range, parse_item, count).key
-            ranges.pop(key, None)  # moves a repeated key to the end of the dict
-            ranges[key] = item_range
+            places.append(run.place)
+            last_numbers.update({one.key: at for at, one in enumerate(run.operations, count)})
+            count += len(run.operations)
+            if kept is not None:
+                kept += run.operations
     except ValueError as error:
         raise RequestError("bad_request", "The body must be a JSON array") from error
-    return list(ranges.values())
+    operations = kept or chain.from_iterable(_parse_again(body, one, parse_item) for one in places)
+    if len(last_numbers) == count:
+        return operations
+    return (one for at, one in enumerate(operations) if last_numbers[one.key] == at)
+
+
+def _runs(body: bytearray, parse_item: ParseItem) -> Iterator[_ItemRun | None]:
+    """Parse a body piece by piece. Yield None where other tasks may run.
+
+    msgspec parses many items in one call. Where that fails, the items are parsed one by one. So
+    only that slower way rejects a body. Raises ValueError and RequestError.
+    """
+    begin, count = _first_item_at(body), 0
+    while True:
+        run = _guess_run(body, begin, parse_item)
+        if run is not None and count + len(run.operations) <= BULK_ITEMS_MAX:
+            yield run
+            count += len(run.operations)
+            end = run.place[1]
+            if body[end] != _COMMA:
+                return
+        else:
+            for place in split_array(body, begin):
+                if place is None:
+                    yield None
+                    continue
+                count += 1
+                if count > BULK_ITEMS_MAX:
+                    text = f"You can send a maximum of {BULK_ITEMS_MAX} keys"
+                    raise RequestError("bad_limit", text, BULK_ITEMS_MAX)
+                yield _ItemRun(place, [_parse_numbered_item(body, place, parse_item, count)])
+                end = place[1]
+                # Pass all bytes that the guess has read, so that the time stays linear.
+                if end > begin + _RUN_BYTES_MAX and body[end] == _COMMA:
+                    break
+            else:
+                return
+        begin = end + 1
+
+
+def _guess_run(body: bytearray, begin: int, parse_item: ParseItem) -> _ItemRun | None:
+    """Return some items from `begin` on, or None if they are invalid, large or unusual.
+
+    The end of the run is a guess: it may be inside an item. Then the run is not valid JSON.
+    """
+    stop = begin + _RUN_BYTES_MAX
+    between = _BETWEEN_STRINGS if _STRING_START.match(body, begin, stop) else _BETWEEN_OBJECTS
+    if found := between.search(body, begin + _RUN_BYTES_MIN, stop):
+        end = found.end() - 1
+    elif len(body) <= stop and (rest := body[begin:].rstrip(b" \t\n\r")).endswith(b"]"):
+        end = begin + len(rest) - 1
+    else:
+        return None
+    try:
+        operations = _decode_run(body, (begin, end), parse_item)
+    except (ValueError, RecursionError, RequestError):
+        return None
+    return _ItemRun((begin, end), operations) if operations else None
+
+
+def _decode_run(body: bytearray, place: ItemRange, parse_item: ParseItem) -> list[Put | Delete]:
+    return list(map(parse_item, _RUN_DECODER.decode(b"[" + body[place[0] : place[1]] + b"]")))
+
+
+def _parse_again(body: bytearray, place: ItemRange, parse_item: ParseItem) -> list[Put | Delete]:
+    """Return the operations of a run that was checked."""
+    if place[1] - place[0] <= _RUN_BYTES_MAX:
+        with suppress(ValueError, RecursionError):
+            return _decode_run(body, place, parse_item)
+    return [_parse_numbered_item(body, place, parse_item, 0)]
 
 
 def _parse_numbered_item(
@@ -180,13 +265,6 @@ def _parse_numbered_item(
         ) from error
 
 
-def _operations(
-    body: bytearray, ranges: list[ItemRange], parse_item: ParseItem
-) -> Iterator[Put | Delete]:
-    for begin, end in ranges:
-        yield parse_item(strict_json(bytes(memoryview(body)[begin:end])))
-
-
 def _key_of(item: object) -> bytes:
     if not isinstance(item, str):
         raise RequestError("bad_request", "a key must be a string")
@@ -195,12 +273,14 @@ def _key_of(item: object) -> bytes:
     return key
 
 
-def _put_of(item: object, namespace: NamespaceId, now: float) -> Put:
+def _put_of(namespace: NamespaceId, now: float, item: object) -> Put:
     if not isinstance(item, dict):
         raise RequestError(
             "bad_request", 'an item must be an object: {"key": "...", "value": "..."}'
         )
     key = _key_of(item.get("key"))
+    if len(item) == 2 and "value" in item:  # the usual item
+        return plain_put(namespace, key, value_of(item))
     seconds = {
         name.encode("ascii"): str(item[name]).encode("utf-8", "replace")
         for name in ("expiration", "expiration_ttl")
@@ -218,10 +298,30 @@ _OPENING: Final = re.compile(rb"[ \t\n\r]*+\[")
 _SPACE: Final = re.compile(rb"[ \t\n\r]*+")
 _TOKEN: Final = re.compile(JSON_STRING + rb"|[\[\]{},]", re.DOTALL)
 _TOKENS_PER_STEP: Final = 4_096  # a step takes about 2 ms (measured)
+_COMMA: Final = ord(",")
+
+# A run of the shortest items takes 4 ms at the lower size. The upper one limits the objects that
+# msgspec creates, which may take thirty times as much.
+_RUN_BYTES_MIN: Final = 16 * 1024
+_RUN_BYTES_MAX: Final = 128 * 1024
+_STRING_START: Final = re.compile(rb'[ \t\n\r]*+"')
+_BETWEEN_STRINGS: Final = re.compile(rb'"\s*+,(?=\s*+")')
+_BETWEEN_OBJECTS: Final = re.compile(rb'\}\s*+,(?=\s*+\{\s*+"(?:key|value|base64|meta|expir))')
+_Member = Literal["key", "value", "base64", "metadata", "expiration", "expiration_ttl"]
+_RUN_DECODER: Final = msgspec.json.Decoder(list[str | dict[_Member, Any]])
 
 
-def split_array(body: bytes | bytearray) -> Iterator[ItemRange | None]:
+def _first_item_at(body: bytes | bytearray) -> int:
+    opening = _OPENING.match(body)
+    if opening is None:
+        raise ValueError("the array does not begin with [")
+    return opening.end()
+
+
+def split_array(body: bytes | bytearray, begin: int = 0) -> Iterator[ItemRange | None]:
     """Yield where each item of a JSON array begins and ends in the body, without parsing it.
+
+    `begin` is the start of an item, from which to continue.
 
     It also yields None about every 2 ms, so that the caller can let other tasks run. Raises
     ValueError if the body is not an array.
@@ -231,10 +331,7 @@ def split_array(body: bytes | bytearray) -> Iterator[ItemRange | None]:
     * I9. No Python object is created for the whole array.
     * The time is linear in the length of the body, even if the body is invalid.
     """
-    opening = _OPENING.match(body)
-    if opening is None:
-        raise ValueError("the array does not begin with [")
-    begin, depth = opening.end(), 0
+    begin, depth = begin or _first_item_at(body), 0
     for count, token in enumerate(_TOKEN.finditer(body, begin), 1):
         if count % _TOKENS_PER_STEP == 0:
             yield None
@@ -251,7 +348,7 @@ def split_array(body: bytes | bytearray) -> Iterator[ItemRange | None]:
             case _ if depth:
                 depth -= 1
             case _:
-                if begin > opening.end() or not _SPACE.fullmatch(body, begin, at):
+                if body[begin - 1] == _COMMA or not _SPACE.fullmatch(body, begin, at):
                     yield begin, at
                 if body[at : at + 1] != b"]" or not _SPACE.fullmatch(body, at + 1):
                     raise ValueError("the array does not end with the body")

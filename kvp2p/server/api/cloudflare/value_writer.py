@@ -1,9 +1,8 @@
-"""Sends the puts and deletes of Cloudflare's REST API to the node process.
+"""Sends the puts and deletes of bulk requests to the node process.
 
 Decides: which values are sent in chunks, and which operations share one write.
 Keeps true:
-* I9. A value over 32 KiB is sent chunk by chunk while it arrives (`server/http/uploads.py`). Only
-  bulk requests hold large values completely in memory.
+* I9. A value over 32 KiB is sent chunk by chunk (`server/http/uploads.py`).
 * I10. Each write is sent once. If a write of a request is not acknowledged, or if the client has
   disconnected, the rest of the request is not sent.
 """
@@ -11,8 +10,9 @@ Keeps true:
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import closing
 from time import monotonic
-from typing import NamedTuple
+from typing import NamedTuple, TypeGuard
 
 import trio
 from starlette.requests import Request
@@ -87,10 +87,10 @@ class ValueWriter:
 
     def __init__(self, node: NodeClient) -> None:
         self.node = node
-        self.body_memory = BodyMemory()
+        self._body_memory = BodyMemory()
         # Together, the large values that this process writes at the same time may have
         # VALUE_BYTES_MAX bytes. Each gateway process has a limit of its own.
-        self.large_writes = LargeWriteQueue(VALUE_BYTES_MAX)
+        self._large_writes = LargeWriteQueue(VALUE_BYTES_MAX)
 
     async def store_all(
         self, operations: Iterable[Put | Delete], client: RequestClient
@@ -118,16 +118,16 @@ class ValueWriter:
 
     async def _store(self, group: list[Put | Delete], client: RequestClient) -> Outcome:
         first = group[0]
-        if not isinstance(first, Put) or len(first.value) <= INLINE_VALUE_BYTES_MAX:
+        if not _is_large(first):
             return await self.node.submit(group, WRITE_DEADLINE_MS, tokens=client.tokens)
-        incoming = IncomingValue(self)
-        client.on_disconnect = incoming.notice_disconnect
-        try:
-            for at in range(0, len(first.value), CHUNK_BYTES):
-                await incoming.feed(first.value[at : at + CHUNK_BYTES])
-            return await incoming.store(first, client)
-        finally:
-            incoming.close()
+        value = _LargeValue(self.node, self._body_memory, self._large_writes)
+        client.on_disconnect = value.notice_disconnect
+        with closing(value.upload):
+            return await value.store(first, client)
+
+
+def _is_large(operation: Put | Delete) -> TypeGuard[Put]:
+    return isinstance(operation, Put) and len(operation.value) > INLINE_VALUE_BYTES_MAX
 
 
 def _group_operations(operations: Iterable[Put | Delete]) -> Iterator[list[Put | Delete]]:
@@ -135,10 +135,10 @@ def _group_operations(operations: Iterable[Put | Delete]) -> Iterator[list[Put |
     group: list[Put | Delete] = []
     group_bytes = 0
     for one in operations:
-        if isinstance(one, Put) and len(one.value) > INLINE_VALUE_BYTES_MAX:
+        size = operation_bytes(one)
+        if size > INLINE_VALUE_BYTES_MAX and _is_large(one):
             yield [one]
             continue
-        size = operation_bytes(one)
         if group and (group_bytes + size > WRITE_BYTES_MAX or len(group) == OPS_PER_WRITE_MAX):
             yield group
             group, group_bytes = [], 0
@@ -148,60 +148,22 @@ def _group_operations(operations: Iterable[Put | Delete]) -> Iterator[list[Put |
         yield group
 
 
-class IncomingValue:
-    """One value that arrives in parts. The caller must close it."""
+class _LargeValue:
+    """The upload of one value that is whole in memory. The caller must close `upload`."""
 
-    def __init__(self, writer: ValueWriter) -> None:
-        self._writer = writer
-        self._small_value = bytearray()  # the value, while it is small enough for a row
-        self._upload: Upload | None = None
-        self._upload_changed = trio.Event()
-        self.value_bytes = 0
-
-    async def feed(self, part: bytes) -> None:
-        """Add the next part of the value, and return when there is memory for another part.
-
-        If the value is too large, its bytes are counted, but not kept.
-        """
-        self.value_bytes += len(part)
-        if self.value_bytes > VALUE_BYTES_MAX:
-            self.close()
-        elif self._upload is not None:
-            await self._upload_part(self._upload, part)
-        elif self.value_bytes <= INLINE_VALUE_BYTES_MAX:
-            self._small_value += part
-        else:
-            self._upload = Upload(
-                self._writer.node,
-                self._writer.body_memory,
-                self._writer.large_writes,
-                self._wake,
-                self._wake,
-            )
-            self._upload.begin()
-            early, self._small_value = self._small_value, bytearray()
-            await self._upload_part(self._upload, bytes(early) + part)
-
-    async def _upload_part(self, upload: Upload, part: bytes) -> None:
-        upload.feed(part)
-        upload.advance()
-        await self._wait(upload, lambda: not upload.is_full)
+    def __init__(self, node: NodeClient, memory: BodyMemory, large_writes: LargeWriteQueue) -> None:
+        self.upload = Upload(node, memory, large_writes, self._wake, self._wake)
+        self._changed = trio.Event()
 
     async def store(self, put: Put, client: RequestClient) -> Outcome:
-        """Write the value with the key and metadata of `put`, and return the outcome.
-
-        A value over 32 KiB is not written if the client may have given up during the upload.
-        """
-        upload = self._upload
-        if upload is None:
-            return await self._writer.node.submit(
-                [put._replace(value=bytes(self._small_value))],
-                WRITE_DEADLINE_MS,
-                tokens=client.tokens,
-            )
+        """Write the value, unless the client may have given up during the upload."""
+        upload = self.upload
+        upload.begin()
+        for at in range(0, len(put.value), CHUNK_BYTES):
+            upload.feed(put.value[at : at + CHUNK_BYTES])
+            await self._advance_until(lambda: not upload.is_full)
         upload.finish()
-        upload.advance()
-        await self._wait(upload, lambda: upload.is_ready)
+        await self._advance_until(lambda: upload.is_ready)
         if upload.failure is not None:
             return upload.failure
         if client.may_have_given_up:
@@ -216,23 +178,19 @@ class IncomingValue:
         The value is not written if its upload has ever waited for memory or for other large values,
         or has to wait now. A write that was already sent continues.
         """
-        if self._upload is not None:
-            self._upload.client_finished()
-            self._wake()
-
-    def close(self) -> None:
-        """Discard the value. A write that was already sent continues."""
-        if self._upload is not None:
-            self._upload.close()
+        self.upload.client_finished()
+        self._wake()
 
     def _wake(self) -> None:
-        self._upload_changed.set()
+        self._changed.set()
 
-    async def _wait(self, upload: Upload, is_done: Callable[[], bool]) -> None:
+    async def _advance_until(self, is_done: Callable[[], bool]) -> None:
+        upload = self.upload
+        upload.advance()
         while upload.failure is None and not is_done():
-            self._upload_changed = trio.Event()
+            self._changed = trio.Event()
             with trio.move_on_at(trio.current_time() + upload.wait_deadline - monotonic()):
-                await self._upload_changed.wait()
+                await self._changed.wait()
             if monotonic() >= upload.wait_deadline:
                 upload.fail(OVERLOADED)
             upload.advance()

@@ -2,16 +2,22 @@
 
 import json
 import time
+from functools import partial
+from itertools import product
 from pathlib import Path
 from typing import Any
 
 import pytest
 import trio
 
-from kvp2p.core.data.operations import Outcome, refused, unknown
+from kvp2p.core.data.operations import Outcome, Put, refused, unknown
 from kvp2p.core.errors import RequestError
 from kvp2p.core.limits import VALUE_BYTES_MAX
-from kvp2p.server.api.cloudflare.bulk import split_array
+from kvp2p.server.api.cloudflare.bulk import (
+    _put_of,
+    checked_operations,
+    split_array,
+)
 from kvp2p.server.api.cloudflare.call import BulkBodyMemory
 from kvp2p.server.http.error_statuses import unknown_outcome_text
 from kvp2p.server.http.uploads import LargeWriteQueue
@@ -23,6 +29,10 @@ from tests.waiting import until
 
 def value_of(rest: Rest, key: str) -> bytes | None:
     return rest.replica.get(bytes(NAMESPACE), key)
+
+
+async def put_one(rest: Rest, key: str, value: str) -> None:
+    await rest.result("PUT", f"{rest.here}/bulk", json=[{"key": key, "value": value}])
 
 
 async def test_bulk_put_stores_every_kind_of_item_in_one_write(short_tmp_path: Path) -> None:
@@ -140,7 +150,7 @@ async def test_bulk_put_ends_after_the_current_write_if_the_client_disconnects(
                 request_scope.cancel()
         await trio.sleep(0.2)  # the server notices the disconnect meanwhile
         rest.node.gate.set()
-        await rest.result("PUT", f"{rest.here}/values/later", content=b"v")
+        await put_one(rest, "later", "v")
         assert len(rest.node.submitted) == 2, "one write of the bulk put, and the later put"
         assert (value_of(rest, "k0") is None, value_of(rest, "k14")) == (False, None)
 
@@ -164,7 +174,7 @@ async def test_waiting_large_value_is_not_written_if_its_client_disconnects(
             await until(lambda: bool(large_writes._small))
         await until(lambda: not large_writes._small)
         large_writes.finish(VALUE_BYTES_MAX)
-        await rest.result("PUT", f"{rest.here}/values/later", content=b"v")
+        await put_one(rest, "later", "v")
         assert len(rest.node.submitted) == 1
 
 
@@ -337,6 +347,72 @@ def test_array_is_split_into_its_items_whatever_they_contain() -> None:
     assert list(split_array(b" [ ] ")) == []
 
 
+PARSE_PUT = partial(_put_of, NAMESPACE, 0)
+# Texts that look like the end of an item, and texts that msgspec and json might read differently.
+UNUSUAL_ITEMS = (
+    rb'{"key":"a","value":"},{","metadata":[{"key":1},{"key":2},{"value":"\"},{\"key"}]}',
+    rb'{"key":"b","value":"\ud800"}',
+    rb'{"key":"c","value":"v","other":1}',
+    rb'{"value":"dg==","base64":true,"key":"d","expiration_ttl":1.2e2}',
+    rb'{"key":"e","value":"","metadata":[-0,-0.0,1e22,0.1,1E-400,123456789012345678901234567890]}',
+    rb'{"key":"x","key":"f","value":"\u00e9\ud83d\ude00","metadata":{"a":1,"b":2,"a":3}}',
+    b'{"key":"g","value":"%b"}' % (b"v" * 1_000),
+)
+
+
+def no_memory(_: int) -> None:
+    raise RequestError("overloaded", "no memory")
+
+
+@pytest.fixture
+def short_runs(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvp2p.server.api.cloudflare.bulk._RUN_BYTES_MIN", 40)
+    monkeypatch.setattr("kvp2p.server.api.cloudflare.bulk._RUN_BYTES_MAX", 200)
+
+
+@pytest.mark.usefixtures("short_runs")
+async def test_items_that_are_parsed_in_runs_equal_those_that_are_parsed_alone() -> None:
+    usual = [b'{"key":"%d","value":"%d"}' % (number % 9, number) for number in range(12)]
+    for unusual, at, comma in product(UNUSUAL_ITEMS, range(13), (b",", b" ,\n ")):
+        items = [*usual[:at], unusual, *usual[at:]]
+        expected = {one.key: one for one in (PARSE_PUT(json.loads(item)) for item in items)}
+        for reserve in (lambda _: None, no_memory):
+            body = bytearray(b" [%b] " % comma.join(items))
+            assert sorted(await checked_operations(body, PARSE_PUT, reserve)) == sorted(
+                expected.values()
+            )
+
+
+@pytest.mark.usefixtures("short_runs")
+async def test_error_after_several_runs_has_its_text_and_the_number_of_its_item() -> None:
+    for count in range(1, 20):
+        start = b"[" + b'{"key":"k","value":"v"},' * count
+        for end, text in (
+            (b'{"key":"","value":"v"}]', f"Item {count + 1}: Key names must not be empty"),
+            (b"]", "must be a JSON array"),
+            (b'{"key":"k","value":"v"}]]', "must be a JSON array"),
+            (b'{"key":"k","value":"\xff"}]', "must be a JSON array"),
+            (b'{"key":"k","value":"v","metadata":1e999}]', "must be a JSON array"),
+        ):
+            with pytest.raises(RequestError, match=text):
+                await checked_operations(bytearray(start + end), PARSE_PUT, no_memory)
+
+
+async def test_items_are_parsed_once_only_if_there_is_memory_for_their_operations() -> None:
+    body = bytearray(b'[{"key":"k","value":"v"}]')
+    reserved: list[int] = []
+    parsed: list[object] = []
+
+    def parse(item: object) -> Put:
+        parsed.append(item)
+        return PARSE_PUT(item)
+
+    list(await checked_operations(body, parse, reserved.append))
+    assert (reserved, len(parsed)) == ([len(body)], 1)
+    list(await checked_operations(body, parse, no_memory))
+    assert len(parsed) == 3
+
+
 def test_splitting_an_unterminated_string_takes_linear_time() -> None:
     body = b'["' + b'\\"' * 2_000_000
     began = time.process_time()
@@ -370,7 +446,7 @@ async def test_bulk_get_returns_values_with_metadata_and_expiry_and_null_for_mis
             "values": {"mark": "a\ufffdb"}
         }
         large = "é" * 200_000
-        await rest.result("PUT", f"{rest.here}/values/large", content=large.encode())
+        await put_one(rest, "large", large)
         assert await rest.result("POST", path, json={"keys": ["large"]}) == {
             "values": {"large": large}
         }
@@ -405,8 +481,7 @@ async def test_invalid_bulk_get_gets_cloudflares_error_text(short_tmp_path: Path
             refusal = await rest.refusal("POST", f"{rest.here}/bulk/get", json=body)
             assert refusal == (400, 10029, f"bulk get keys: '{text}'")
         for number in range(2):
-            half = bytes(VALUE_BYTES_MAX // 2 + number)
-            await rest.result("PUT", f"{rest.here}/values/half%20{number}", content=half)
+            await put_one(rest, f"half {number}", "x" * (VALUE_BYTES_MAX // 2 + number))
         refusal = await rest.refusal(
             "POST", f"{rest.here}/bulk/get", json={"keys": ["half 0", "half 1"]}
         )
