@@ -7,7 +7,7 @@ Keeps true:
 * If the rows of a request have at most WRITE_BYTES_MAX together, and no value is over 32 KiB, the
   request is stored as one write: either all items are stored, or none.
 * I9. The bodies of all requests share a limited memory. The operations of a small body count
-  towards it. Of a large body, only those of its next write are in memory. While a body is parsed,
+  towards it. Of a large body, only those of its next writes are in memory. While a body is parsed,
   other tasks run every few milliseconds.
 * The RequestError for an invalid item contains the number of the item.
 """

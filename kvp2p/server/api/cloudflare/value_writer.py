@@ -3,16 +3,17 @@
 Decides: which values are sent in chunks, and which operations share one write.
 Keeps true:
 * I9. A value over 32 KiB is sent chunk by chunk (`server/http/uploads.py`).
-* I10. Each write is sent once. If a write of a request is not acknowledged, or if the client has
-  disconnected, the rest of the request is not sent.
+* I10. Each write is sent once. When a write of a request has failed, or the client has
+  disconnected, the rest of the request is not sent. At most two writes are under way by then.
 """
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing
 from time import monotonic
-from typing import NamedTuple, TypeGuard
+from typing import Final, NamedTuple, TypeGuard
 
 import trio
 from starlette.requests import Request
@@ -39,6 +40,9 @@ from kvp2p.server.api.request_arrival import may_be_old
 from kvp2p.server.http.uploads import OVERLOADED, BodyMemory, LargeWriteQueue, Upload
 from kvp2p.server.unix_socket.node_client import NodeClient, OutcomeWaiter
 
+# A write with this many operations is prepared and sent while the node stores the one before it.
+# Writes of larger values would gain little, and take a second core from readers. Guess.
+_OVERLAP_OPERATIONS_MIN: Final = 100
 _CLIENT_GONE = refused(
     "deadline_passed",
     "the client disconnected, or the api process was paused, before this write was sent; "
@@ -75,7 +79,7 @@ class RequestClient:
 
 
 class WriteResult(NamedTuple):
-    """The number of acknowledged operations, the keys of all others, and the first failure."""
+    """The number of acknowledged operations, the keys of all others, and why they failed."""
 
     acked_count: int
     failed_keys: list[bytes]
@@ -98,22 +102,47 @@ class ValueWriter:
         """Send operations in as few writes as possible. Their keys must differ.
 
         Each value over 32 KiB is a write of its own. It may be sent before smaller operations that
-        precede it in `operations`.
+        precede it in `operations`. Two writes with many operations may be under way together.
         """
         count = 0
         failed_keys: list[bytes] = []
-        failure: Outcome | None = None
-        for group in _group_operations(operations):
-            if failure is None:
+        failures: list[Outcome] = []
+
+        async def store(
+            group: list[Put | Delete],
+            ended: trio.Event,
+            task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
+        ) -> None:
+            nonlocal count
+            task_status.started()
+            keys, is_acked = [one.key for one in group], False
+            if not failures:
                 outcome = (
                     _CLIENT_GONE if client.may_have_given_up else await self._store(group, client)
                 )
-                client.on_outcome([one.key for one in group], outcome)
-                if outcome.ending is Ending.ACKED:
-                    count += len(group)
-                    continue
-                failure = outcome
-            failed_keys += [one.key for one in group]
+                client.on_outcome(keys, outcome)
+                is_acked = outcome.ending is Ending.ACKED
+                if not is_acked:
+                    failures.append(outcome)
+            if is_acked:
+                count += len(keys)
+            else:
+                failed_keys.extend(keys)
+            ended.set()
+
+        under_way: deque[trio.Event] = deque()
+        async with trio.open_nursery() as nursery:
+            for group in _group_operations(operations):
+                may_overlap = len(group) >= _OVERLAP_OPERATIONS_MIN
+                while len(under_way) > (1 if may_overlap else 0):
+                    await under_way.popleft().wait()
+                if may_overlap:
+                    under_way.append(trio.Event())
+                    await nursery.start(store, group, under_way[-1])  # so they are sent in order
+                else:
+                    await store(group, trio.Event())
+        # A refusal says that nothing was applied. That is not true beside an unknown outcome [I10].
+        failure = max(failures, key=lambda one: one.ending is Ending.UNKNOWN, default=None)
         return WriteResult(count, failed_keys, failure)
 
     async def _store(self, group: list[Put | Delete], client: RequestClient) -> Outcome:

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import trio
 
-from kvp2p.core.data.operations import Outcome, Put, refused, unknown
+from kvp2p.core.data.operations import Ending, Outcome, Put, refused, unknown
 from kvp2p.core.errors import RequestError
 from kvp2p.core.limits import VALUE_BYTES_MAX
 from kvp2p.server.api.cloudflare.bulk import (
@@ -21,7 +21,7 @@ from kvp2p.server.api.cloudflare.bulk import (
 from kvp2p.server.api.cloudflare.call import BulkBodyMemory
 from kvp2p.server.http.error_statuses import unknown_outcome_text
 from kvp2p.server.http.uploads import LargeWriteQueue
-from kvp2p.server.unix_socket.messages import SubmitWrite
+from kvp2p.server.unix_socket.messages import LocalOutcome, SubmitWrite
 from tests.server.api.cloudflare.rig import NAMESPACE, Rest, in_parts, serving_rest
 from tests.server.gateway.rig import request
 from tests.waiting import until
@@ -134,6 +134,39 @@ async def test_bulk_put_lists_the_keys_that_failed_and_is_an_error_if_all_failed
             10001,
             "put: 'no node leads'",
         )
+
+
+async def test_two_writes_of_many_keys_overlap_and_none_is_sent_after_a_failure(
+    short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvp2p.server.api.cloudflare.value_writer.OPS_PER_WRITE_MAX", 100)
+    async with serving_rest(short_tmp_path) as rest:
+        keys = [f"k{number}" for number in range(400)]
+        items = [{"key": key, "value": "v"} for key in keys]
+        node = rest.node
+        node.answer = lambda _: None
+
+        async def answer_two(*outcomes: Outcome) -> None:
+            await until(lambda: len(node.submitted) == 2)
+            for write, outcome in zip(node.submitted, outcomes, strict=True):
+                await node._send(node._streams[0], LocalOutcome(write.request, outcome))
+                await trio.sleep(0.01)
+
+        async def put(*outcomes: Outcome) -> Any:
+            node.submitted.clear()
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(answer_two, *outcomes)
+                response = await rest.client.put(f"{rest.here}/bulk", json=items)
+            assert len(node.submitted) == 2
+            return response.json()
+
+        refusal = refused("overloaded", "the queue is full")
+        assert (await put(refusal, Outcome(Ending.ACKED)))["result"] == {
+            "successful_key_count": 100,
+            "unsuccessful_keys": keys[:100] + keys[200:],
+        }
+        (error,) = (await put(refusal, unknown("the link has ended")))["errors"]
+        assert unknown_outcome_text("the link has ended") in error["message"]
 
 
 @pytest.mark.slow
