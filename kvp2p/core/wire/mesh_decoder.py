@@ -212,9 +212,10 @@ def _decode_rows(value: CborValue) -> tuple[KeyedRow, ...]:
             and type(row) is bytes
             and len(namespace) == ID_BYTES
             and namespace != SYSTEM_NAMESPACE
-            and is_valid_plain_row(key, row)
             and _FIRST_STAMP <= row[4 + _ROW_VERSION_AT : 12 + _ROW_VERSION_AT] <= _LAST_STAMP
         ):
+            if not is_valid_plain_row(key, row):
+                check_row(key, row)
             rows.append((NamespaceId(namespace), key, row))  # the usual case
             continue
         if type(key) is not bytes or type(row) is not bytes:

@@ -87,6 +87,7 @@ _DROP = ("kind", "namespace")
 _OUTCOME = ("ending", "code", "message", "version", "namespace", "created", "visible")
 _ENDINGS = tuple(Ending)  # by number: indexing is faster than calling the Enum
 _ACKNOWLEDGE = tuple(Acknowledge)
+_ALWAYS, _VERSION_IS = Condition.ALWAYS, Condition.VERSION_IS  # faster than Enum attributes
 _CONDITIONS: dict[Condition, CborValue] = {
     Condition.ALWAYS: None,
     Condition.ABSENT: False,
@@ -121,6 +122,10 @@ def decode_operations(value: CborValue) -> tuple[Operation, ...]:
     operations: list[Operation] = []
     last_plain: NamespaceId | None = None
     for one in items(value, "operations", OPS_PER_WRITE_MAX):
+        if (put := _put_with_options(one)) is not None:
+            operations.append(put)
+            last_plain = None
+            continue
         if type(one) is list and one and one[0] == _PLAIN_PUTS:
             decoded = _decode_plain_puts(one)
         else:
@@ -144,6 +149,37 @@ def decode_tokens(value: CborValue) -> Tokens:
     """Decode the hashes of the tokens that a write needs."""
     hashes = items(value, "tokens", TOKENS_PER_WRITE_MAX)
     return tuple([fixed(one, TOKEN_HASH_BYTES, "the hash of a token") for one in hashes])
+
+
+def _put_with_options(value: CborValue) -> Put | None:
+    """Decode a valid Put that has metadata or an expiry, and nothing else. Otherwise return None.
+
+    Gateways merge many of them into one write. This takes half the time of the general way.
+    """
+    if type(value) is not list or len(value) != len(_PUT):
+        return None
+    kind, namespace, key, body, metadata, expiry, condition = value
+    if (
+        type(kind) is int
+        and kind == 0
+        and condition is None
+        and type(namespace) is bytes
+        and type(key) is bytes
+        and type(body) is bytes
+        and len(namespace) == ID_BYTES
+        and namespace != SYSTEM_NAMESPACE
+        and 1 <= len(key) <= KEY_BYTES_MAX
+        and len(body) <= ROW_VALUE_BYTES_MAX
+        and (
+            expiry is not None
+            if metadata is None
+            else type(metadata) is bytes and len(metadata) <= METADATA_BYTES_MAX
+        )
+    ):
+        expires_at, expires_in = _decode_expiry(expiry)
+        fields = (namespace, key, body, metadata, expires_at, _ALWAYS, None, expires_in)
+        return tuple.__new__(Put, (*fields, False, False))
+    return None
 
 
 def _decode_plain_puts(value: list[CborValue]) -> list[Operation]:
@@ -232,16 +268,16 @@ def _decode_operation(value: CborValue) -> Operation:
 
 
 def _encode_condition(condition: Condition, if_version: Version | None) -> CborValue:
-    if (condition is Condition.VERSION_IS) is (if_version is None):
+    if (condition is _VERSION_IS) is (if_version is None):
         raise LocalProtocolError(
             f"condition {condition.name} contradicts if_version {if_version!r}"
         )
-    return if_version if condition is Condition.VERSION_IS else _CONDITIONS[condition]
+    return if_version if condition is _VERSION_IS else _CONDITIONS[condition]
 
 
 def _decode_condition(value: CborValue) -> tuple[Condition, Version | None]:
     if value is None:
-        return Condition.ALWAYS, None
+        return _ALWAYS, None
     if type(value) is bool:
         return (Condition.PRESENT if value else Condition.ABSENT), None
     return Condition.VERSION_IS, version(value, "condition")

@@ -253,6 +253,25 @@ INVALID: dict[str, tuple[list[Any], str]] = {
         forward(put(metadata=bytes(METADATA_BYTES_MAX + 1))),
         "metadata must be",
     ),
+    **{
+        f"put with a TTL and {name}": (forward(put(expiry=[60], **change)), reason)
+        for name, change, reason in (
+            ("a short namespace", {"namespace": b"n"}, "namespace must be"),
+            ("a number as its namespace", {"namespace": 1}, "namespace must be"),
+            ("a key reserved for Purges", {"namespace": bytes(16), "key": b"\0"}, "reserved for"),
+            ("an empty key", {"key": b""}, "key must be"),
+            ("a long key", {"key": bytes(KEY_BYTES_MAX + 1)}, "key must be"),
+            ("text as its key", {"key": "k"}, "key must be"),
+            ("a long value", {"value": bytes(ROW_VALUE_BYTES_MAX + 1)}, "value must be"),
+            ("text as its value", {"value": "v"}, "value must be"),
+            ("text as its metadata", {"metadata": "{}"}, "metadata must be"),
+            ("a number as its condition", {"condition": 0}, "condition must be"),
+        )
+    },
+    "put with a TTL and a boolean as its kind": (
+        forward([False, *put(expiry=[60])[1:]]),
+        "the kind of an operation",
+    ),
     "put with a number as its condition": (forward(put(condition=0)), "condition must be 20 bytes"),
     "put with a short version as its condition": (
         forward(put(condition=bytes(10))),
