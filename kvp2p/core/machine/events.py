@@ -16,8 +16,8 @@ What the host promises
 * It answers `Judge` with one `Judged`, from `core.transaction.judge` and a new read transaction.
 * It answers `Serve` with `pull_and_snapshot_sender.serve` and a new read transaction, as fast as
   the link allows. The answer to a ChunkPull does not delay the answers to other requests.
-* A timer fires once, and never early. The host never cancels a timer: the machine ignores the
-  tokens of timers that it no longer needs.
+* A timer fires once, and never early. The host may leave out a replaced timer, but need not: the
+  machine ignores the tokens of timers that it no longer needs.
 """
 
 from __future__ import annotations
@@ -264,10 +264,14 @@ class Serve:
 
 @fast_dataclass
 class SetTimer:
-    """Send the event `TimerFired(token)` when the monotonic clock reaches `at_ns`."""
+    """Send the event `TimerFired(token)` when the monotonic clock reaches `at_ns`.
+
+    The host need not fire the timer with the token `replaces` any more. No timer has the token 0.
+    """
 
     token: int
     at_ns: int
+    replaces: int = 0
 
 
 @fast_dataclass

@@ -170,12 +170,12 @@ class SharedState:
     def set_timer(self, name: Timer, after_ms: float, key: object = None) -> None:
         """Set the timer (name, key); it replaces an earlier one of the same name and key."""
         token, self._next_token = self._next_token, self._next_token + 1
-        replaced = self._armed.get((name, key))
-        if replaced is not None:
+        replaced = self._armed.get((name, key), 0)
+        if replaced:
             del self._timers[replaced]
         self._armed[name, key] = token
         self._timers[token] = (name, key)
-        self.effects.append(SetTimer(token, self.now.mono_ns + int(after_ms * MS)))
+        self.effects.append(SetTimer(token, self.now.mono_ns + int(after_ms * MS), replaced))
 
     def drop_timer(self, name: Timer, key: object = None) -> None:
         """Remove a timer. The host still fires it, but the machine then ignores its token."""

@@ -203,7 +203,8 @@ class Replication:
             for entry in tail.entries:
                 if entry.position > has_upto:
                     shared.send(peer, Append(self.term, self.round, self.commit, entry))
-        self._count_acks()
+        if progress.round > self.confirmed_round or progress.position > self.commit:
+            self._count_acks()
 
     def _count_acks(self) -> None:
         shared, acks = self.shared, self.progress.values()
@@ -227,15 +228,12 @@ class Replication:
         self._committed_ns = now_ns
         if not is_stream or self._announced < self.awaited_by_peer:
             self.send_heartbeats()
-        elif not shared.has_timer(Timer.COMMIT):
+        else:  # each commit replaces the timer, so it fires only when the stream pauses
             shared.set_timer(Timer.COMMIT, _COMMIT_NOTICE_MS)
 
     def on_commit_timer(self) -> None:
         """Announce the commit position, unless an Append has done so."""
-        left_ms = _COMMIT_NOTICE_MS - (self.shared.now.mono_ns - self._committed_ns) // MS
-        if self._announced < self.commit and left_ms > 0:
-            self.shared.set_timer(Timer.COMMIT, left_ms)
-        elif self._announced < self.commit:
+        if self._announced < self.commit:
             self.send_heartbeats()
 
     def _positions(self) -> dict[VoterId, Version]:
