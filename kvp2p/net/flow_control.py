@@ -113,6 +113,8 @@ class SendLanes:
         elements = self._take(Lane.CONTROL, MESH_MESSAGE_BYTES_MAX - PACK_HEAD_BYTES)
         spent = PACK_HEAD_BYTES + sum(map(len, elements))
         for lane, in_flight in self._in_flight.items():
+            if not self._waiting[lane]:
+                continue
             payload_bytes_max = SHARED_PAYLOAD_BYTES_MAX if elements else PAYLOAD_BYTES_MAX[lane]
             more = self._take(
                 lane, min(payload_bytes_max, CREDIT_BYTES_MAX[lane] - in_flight) - spent
@@ -211,6 +213,12 @@ class ReceiveLanes:
                 messages += incoming.messages
                 incoming.messages = []
         return messages
+
+    def add_processed(self, lane: Lane, payload_bytes: int) -> bool:
+        """Count a payload that was processed without being queued. Return whether credit is due."""
+        incoming = self._lanes[lane]
+        incoming.processed += payload_bytes
+        return incoming.processed >= CREDIT_BYTES_MAX[lane] // CREDITS_PER_WINDOW
 
     def credit_due(self) -> list[Credit]:
         """Return the credit messages for the peer. Send them all: they are not repeated."""

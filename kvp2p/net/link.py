@@ -12,10 +12,11 @@ last messages may be lost.
 
 `run` has three tasks:
 
-* The reader puts received messages into limited queues. It never waits for the host, because
-  trio-websocket stops answering websocket pings when three messages are unread.
-* The writer is the only task that sends. It sends one payload at a time, as `flow_control.py` has
-  composed it.
+* The reader offers received messages to the host, or else puts them into limited queues. It never
+  waits for the host, because trio-websocket stops answering websocket pings when three messages
+  are unread.
+* The writer sends one payload at a time, as `flow_control.py` has composed it. While it has nothing
+  to do, `flush` sends a payload without waking it.
 * The heartbeat sends a ping every `ping_interval_ms`, and closes the link when the peer was silent
   for `link_timeout_ms`. The peer counts as silent if in this time neither a complete payload nor
   LINK_PROGRESS_BYTES_MIN of an incomplete payload has arrived. So a link over a slow line stays
@@ -56,6 +57,9 @@ class Pipe(Protocol):
     @property
     def received_bytes(self) -> int:
         """The number of received bytes, including those of incomplete payloads."""
+
+    def send_nowait(self, payload: bytes) -> bool:
+        """Return whether a payload could be sent at once. If not, pass it to `send` next."""
 
     async def send(self, payload: bytes) -> None:
         """Send one payload. Raises LinkClosed."""
@@ -101,7 +105,11 @@ class Traffic:
 
 
 class Link:
-    """A link to one peer. When it ends, `ended` is set and `reason` says why."""
+    """A link to one peer. When it ends, `ended` is set and `reason` says why.
+
+    Messages that arrive while a task waits in `receive` are first passed to `offer`. If that
+    returns True, they count as processed, and the task sleeps on.
+    """
 
     def __init__(
         self,
@@ -117,6 +125,7 @@ class Link:
         self.reason: str | None = None
         self.traffic = {lane: Traffic() for lane in Lane}
         self.rtt_ms: float | None = None
+        self.offer: Callable[[list[Message]], bool] = lambda _: False
         self._pipe = pipe
         self._settings = settings
         self._encoder = encoder or Encoder()
@@ -127,6 +136,7 @@ class Link:
         self._monotonic_clock = clock
         self._outgoing = SendLanes(clock)
         self._incoming = ReceiveLanes()
+        self._begun: bytes | None = None  # the payload that the writer must complete
         # the writer waits here until something may be sent
         self._can_send = trio.lowlevel.ParkingLot()
         self._room = trio.lowlevel.ParkingLot()  # `send` waits here until a lane has room
@@ -183,7 +193,12 @@ class Link:
         return self.reason is None and self._last_pong >= ping
 
     def try_send(self, message: Message) -> bool:
-        """Queue a message. Return False when its lane is full or the link has ended.
+        """Call `queue`, and let the writer send the message."""
+        self._can_send.unpark()
+        return self.queue(message)
+
+    def queue(self, message: Message) -> bool:
+        """Queue a message for `flush`. Return False when its lane is full or the link has ended.
 
         A full lane rejects a Forward and the messages of DROPPABLE. For any other message it ends
         the link, so that both nodes notice the loss. A Forward that is still queued at its deadline
@@ -200,8 +215,14 @@ class Link:
             if not may_fail:
                 self.close(f"the peer reads {lane.name.lower()} messages too slowly")
             return False
-        self._can_send.unpark()
         return True
+
+    def flush(self) -> None:
+        """Send the queued messages: one payload at once if possible, and the rest by the writer."""
+        if self._can_send and self.reason is None:  # otherwise the writer is at work, or has ended
+            self._send_next()
+            if self._begun is not None or not self._outgoing.is_empty:
+                self._can_send.unpark()
 
     async def send(self, message: Message) -> None:
         """Queue a message. First wait while over SEND_WAITS_ABOVE_BYTES are queued in its lane.
@@ -233,15 +254,17 @@ class Link:
             for credit in self._incoming.credit_due():
                 self._push_control(credit)
             if messages:
-                return [
-                    self._with_local_deadline(one) if isinstance(one, Forward) else one
-                    for one in messages
-                ]
+                return self._with_local_deadlines(messages)
             await self._arrival.park()
         raise LinkClosed(self.reason)
 
-    def _with_local_deadline(self, forward: Forward) -> Forward:
-        return replace(forward, deadline_ns=self._peer_clock.to_local(forward.deadline_ns))
+    def _with_local_deadlines(self, messages: list[Message]) -> list[Message]:
+        return [
+            replace(one, deadline_ns=self._peer_clock.to_local(one.deadline_ns))
+            if isinstance(one, Forward)
+            else one
+            for one in messages
+        ]
 
     async def _read(self) -> None:
         try:
@@ -274,6 +297,15 @@ class Link:
                 control.append(message)
             else:
                 others.append(message)
+        if not (control or others):
+            return
+        # While `receive` waits and the clock is known, no earlier message is queued. It does not
+        # wait after the end of the link [I10].
+        is_next = self._arrival and self._peer_clock.is_known
+        if is_next and self.offer(self._with_local_deadlines(control + others)):
+            if others and self._incoming.add_processed(lane, len(payload)):
+                self._arrival.unpark()  # `receive` returns the credit
+            return
         self._incoming.push(Lane.CONTROL, control, len(payload) if lane is Lane.CONTROL else 0)
         self._incoming.push(lane, others, len(payload))
         if self._arrival:
@@ -293,25 +325,36 @@ class Link:
         try:
             if self._acceptance is not None:
                 await self._pipe.send(self._acceptance)
-            while self.reason is None:
-                outgoing = self._outgoing.next_payload()
-                # `next_payload` may have made room even when it returns None, because it drops
-                # messages whose deadline has passed.
-                self._room.unpark_all()
-                if outgoing is None:
+            while self.reason is None or self._begun is not None:
+                if self._begun is None and not self._send_next():
                     await self._can_send.park()
                     continue
-                lane, count, payload = outgoing
-                await self._pipe.send(payload)
-                traffic = self.traffic[lane]
-                traffic.sent_messages += count
-                traffic.sent_bytes += len(payload)
+                if self._begun is not None:
+                    await self._pipe.send(self._begun)
+                    self._begun = None
                 if not self._outgoing.is_empty:
                     await trio.lowlevel.checkpoint()
         except LinkClosed as error:
             self.close(str(error))
         finally:
             self._written.set()
+
+    def _send_next(self) -> bool:
+        """Send the next payload, or begin to. Return False if nothing may be sent now."""
+        outgoing = self._outgoing.next_payload()
+        # `next_payload` may have made room even when it returns None, because it drops messages
+        # whose deadline has passed.
+        if self._room:
+            self._room.unpark_all()
+        if outgoing is None:
+            return False
+        lane, count, payload = outgoing
+        traffic = self.traffic[lane]
+        traffic.sent_messages += count
+        traffic.sent_bytes += len(payload)
+        if not self._pipe.send_nowait(payload):
+            self._begun = payload
+        return True
 
     async def _heartbeat(self) -> None:
         interval = self._settings.ping_interval_ms / 1_000

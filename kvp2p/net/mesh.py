@@ -58,6 +58,9 @@ class MeshHost(Protocol):
     async def on_messages(self, peer: NodeId, messages: Sequence[Message]) -> None:
         """Handle messages. The call is cancelled when the link ends."""
 
+    def offer_messages(self, peer: NodeId, messages: Sequence[Message]) -> bool:
+        """Handle messages without waiting, or return False to get them in `on_messages`."""
+
     async def on_copy(
         self, node: NodeId, addresses: tuple[str, str], refused_by: NodeId | None
     ) -> bool:
@@ -280,6 +283,7 @@ class Mesh:
         await self._host.on_link_down(peer, reason)
 
     async def _deliver(self, session: RegisteredLink) -> None:
+        session.link.offer = partial(self._host.offer_messages, session.peer.node)
         while True:
             try:
                 messages = await session.link.receive()

@@ -13,6 +13,7 @@ from __future__ import annotations
 import errno
 import socket
 import ssl
+from abc import abstractmethod
 from contextlib import suppress
 from typing import Final, NamedTuple, Protocol
 
@@ -46,6 +47,13 @@ class CountingStream(trio.abc.Stream):
     received_bytes = 0
     is_encrypted = False
     peer_certificate: PeerCertificate | None = None
+
+    @abstractmethod
+    def send_nowait(self, data: bytes) -> int:
+        """Write as many bytes as there is room for, and return their number.
+
+        Pass the rest to `send_all`. That call also raises the error of a broken stream.
+        """
 
 
 class TcpStream(CountingStream):
@@ -112,6 +120,12 @@ class TcpStream(CountingStream):
             self._is_more_likely = len(data) == wanted
             self.received_bytes += len(data)
             return data
+
+    def send_nowait(self, data: bytes) -> int:
+        try:
+            return self.socket.send(data)
+        except OSError:
+            return 0
 
     async def send_all(self, data: bytes | bytearray | memoryview) -> None:
         """Write all bytes. Wait while the kernel has no room."""

@@ -30,6 +30,8 @@ from trio_websocket import (
     wrap_client_stream,
     wrap_server_stream,
 )
+from wsproto.connection import ConnectionState
+from wsproto.events import BytesMessage
 from wsproto.utilities import ProtocolError
 
 from kvp2p.core.errors import LinkClosed, RemoteProtocolError
@@ -62,10 +64,12 @@ class Transport:
         self, websocket: WebSocketConnection, stream: trio.abc.Stream, reader: _GuardedReader
     ) -> None:
         self._websocket = websocket
-        websocket._stream_lock = cast("trio.StrictFIFOLock", _EagerLock())  # noqa: SLF001
+        self._lock = _EagerLock()
+        websocket._stream_lock = cast("trio.StrictFIFOLock", self._lock)  # noqa: SLF001
         self._stream = stream
         self._reader = reader
         self._is_sending = False
+        self._unsent: bytes | None = None  # the rest of the frame that `send_nowait` has begun
         self._failure: Exception | None = None
 
     @property
@@ -84,11 +88,35 @@ class Transport:
         """The certificate of the other side, if it has sent one."""
         return self._stream.peer_certificate if isinstance(self._stream, CountingStream) else None
 
+    def send_nowait(self, payload: bytes) -> bool:
+        """Try to send one payload without waiting. Return whether all of it was sent.
+
+        If not, a part may be sent, and the next call must be `send` with the same payload.
+        """
+        stream, websocket, lock = self._stream, self._websocket, self._lock.semaphore
+        if not (isinstance(stream, CountingStream) and lock.value and websocket.closed is None):
+            return False
+        if websocket._wsproto.state is not ConnectionState.OPEN:  # noqa: SLF001
+            return False  # `send` reports that the link is closing
+        frame = websocket._wsproto.send(BytesMessage(payload))  # noqa: SLF001
+        sent = stream.send_nowait(frame)
+        if sent == len(frame):
+            return True
+        lock.acquire_nowait()  # so that the library sends no frame of its own inside this one
+        self._unsent, self._is_sending = frame[sent:], True
+        return False
+
     async def send(self, payload: bytes) -> None:
         """Send one payload. Other tasks run only while the kernel has no room for its bytes."""
-        self._is_sending = True
+        unsent, self._unsent, self._is_sending = self._unsent, None, True
         try:
-            await self._websocket.send_message(payload)
+            if unsent is None:
+                await self._websocket.send_message(payload)
+            else:
+                try:
+                    await self._stream.send_all(unsent)
+                finally:
+                    self._lock.semaphore.release()
         except _BROKEN as error:
             raise LinkClosed(self._closing_reason()) from error
         # Do not move this to a `finally`. If the payload was not sent completely, the flag must
@@ -168,17 +196,17 @@ class _EagerLock:
     """Replaces the library's send lock. Taking it while it is free does not switch tasks."""
 
     def __init__(self) -> None:
-        self._lock = trio.StrictFIFOLock()
+        self.semaphore = trio.Semaphore(1)  # unlike a lock, another task may release it
 
     async def __aenter__(self) -> None:
         await trio.lowlevel.checkpoint_if_cancelled()
         try:
-            self._lock.acquire_nowait()
+            self.semaphore.acquire_nowait()
         except trio.WouldBlock:
-            await self._lock.acquire()
+            await self.semaphore.acquire()
 
     async def __aexit__(self, *_: object) -> None:
-        self._lock.release()
+        self.semaphore.release()
 
 
 class _DirectChannel:

@@ -97,6 +97,15 @@ class RecordingHost:
             self.messages.append(message)
             self._note("message", peer)
 
+    def offer_messages(self, peer: NodeId, messages: Sequence[Message]) -> bool:
+        assert peer in self.up
+        if self.gate is not None:
+            return False
+        for message in messages:
+            self.messages.append(message)
+            self._note("message", peer)
+        return True
+
     def _note(self, word: str, peer: NodeId) -> None:
         self.calls.append((word, peer))
         self._changed.set()

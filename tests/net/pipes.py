@@ -29,6 +29,16 @@ class MemoryPipe:
         self.closed_with: tuple[int, str] | None = None
         self.received_bytes = 0  # a test increases it to simulate an incomplete payload
 
+    def send_nowait(self, payload: bytes) -> bool:
+        if not self.may_send.is_set():
+            return False
+        try:
+            self._outgoing.send_nowait(payload)
+        except trio.BrokenResourceError:
+            return False
+        self.sent.append(payload)
+        return True
+
     async def send(self, payload: bytes) -> None:
         self.sent.append(payload)
         await self.may_send.wait()

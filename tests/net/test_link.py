@@ -96,6 +96,62 @@ async def test_waiting_messages_share_one_payload() -> None:
         assert len(mine.sent) == before + 1
 
 
+async def test_flush_sends_one_payload_at_once_and_the_writer_sends_the_rest() -> None:
+    async with links() as (a, b, mine, _):
+        await trio.testing.wait_all_tasks_blocked()
+        before, consumer = len(mine.sent), Consumer(b)
+        assert all(a.queue(big(number)) for number in range(3))
+        a.flush()
+        assert len(mine.sent) == before + 1
+        for number in range(3):
+            received = await consumer.receive()
+            assert isinstance(received, Forward)
+            assert received.request == number
+
+
+async def test_payload_that_flush_could_not_send_precedes_later_ones() -> None:
+    async with links() as (a, b, mine, _):
+        await trio.testing.wait_all_tasks_blocked()
+        mine.hold()
+        assert a.queue(ReleaseChunks(1))
+        a.flush()
+        mine.may_send.set()
+        assert a.queue(ReleaseChunks(2))
+        a.flush()
+        consumer = Consumer(b)
+        assert [await consumer.receive() for _ in range(2)] == [ReleaseChunks(1), ReleaseChunks(2)]
+
+
+async def test_offered_messages_return_credit_and_are_not_received_again() -> None:
+    offered: list[Message] = []
+
+    def take(messages: list[Message]) -> bool:
+        offered.extend(messages)
+        return True
+
+    async with links() as (a, b, _, _), trio.open_nursery() as nursery:
+        b.offer = take
+        nursery.start_soon(b.receive)
+        await trio.testing.wait_all_tasks_blocked()
+        count = 2 * DATA_CREDIT_BYTES_MAX // 190_000
+        for number in range(count):
+            assert a.try_send(big(number))
+            await trio.testing.wait_all_tasks_blocked()
+        assert len(offered) == count
+        assert nursery.child_tasks, "`receive` still waits"
+        nursery.cancel_scope.cancel()
+
+
+async def test_messages_are_not_offered_while_earlier_ones_are_processed() -> None:
+    async with links() as (a, b, _, _):
+        assert a.try_send(ReleaseChunks(1))
+        assert await b.receive() == [ReleaseChunks(1)]
+        b.offer = lambda _: pytest.fail("the host has not asked for more")
+        assert a.try_send(ReleaseChunks(2))
+        await trio.testing.wait_all_tasks_blocked()
+        assert await b.receive() == [ReleaseChunks(2)]
+
+
 async def test_control_messages_share_a_payload_with_small_data_messages() -> None:
     async with links() as (a, b, mine, _):
         await trio.testing.wait_all_tasks_blocked()

@@ -447,13 +447,20 @@ async def test_message_that_waits_for_the_host_is_dropped_with_its_link() -> Non
 class FailingHost(RecordingHost):
     """A host that fails when a message arrives."""
 
+    def offer_messages(self, peer: NodeId, messages: Sequence[Message]) -> bool:
+        if self.gate is None:
+            raise ZeroDivisionError
+        return False
+
     async def on_messages(self, peer: NodeId, messages: Sequence[Message]) -> None:
         await trio.lowlevel.checkpoint()
         raise ZeroDivisionError
 
 
-async def test_error_of_the_host_ends_the_mesh() -> None:
+@pytest.mark.parametrize("takes_offers", [True, False])
+async def test_error_of_the_host_ends_the_mesh(takes_offers: bool) -> None:
     a, b = Node("a"), Node("b", host=FailingHost())
+    b.host.gate = None if takes_offers else trio.Event()
     with pytest.RaisesGroup(pytest.RaisesExc(ZeroDivisionError), flatten_subgroups=True):
         async with running(a, b):
             a.mesh.connect(B, b.url)

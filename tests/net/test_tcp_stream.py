@@ -4,7 +4,7 @@ library's reader task.
 
 import socket
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 
 import pytest
 import trio
@@ -19,6 +19,7 @@ from kvp2p.net.websocket_transport import (
     upgrade_client,
     upgrade_server,
 )
+from tests.waiting import until
 
 
 @asynccontextmanager
@@ -185,3 +186,46 @@ async def test_small_payload_is_sent_without_a_switch_of_tasks() -> None:
         await client.send(b"x")
         assert not has_switched.is_set()
         assert await server.receive() == b"x"
+
+
+@asynccontextmanager
+async def receiving(transport: Transport) -> AsyncIterator[list[bytes]]:
+    """Yield the list of the payloads that a transport has received."""
+    payloads: list[bytes] = []
+
+    async def receive() -> None:
+        with suppress(LinkClosed):
+            await transport.receive_into(payloads.append)
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(receive)
+        await trio.testing.wait_all_tasks_blocked()
+        yield payloads
+        nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize("is_client", [True, False])
+async def test_frames_of_all_lengths_arrive(is_client: bool) -> None:
+    async with transports() as ends, trio.open_nursery() as nursery:
+        sender, receiver = ends if is_client else reversed(ends)
+        sent = [bytes([length % 251]) * length for length in (1, 125, 126, 127, 65_535, 65_536, 2)]
+
+        async def send() -> None:
+            for payload in sent:
+                if not sender.send_nowait(payload):
+                    await sender.send(payload)
+
+        nursery.start_soon(send)
+        assert [await receiver.receive() for _ in sent] == sent
+
+
+async def test_library_sends_no_frame_inside_one_that_was_begun() -> None:
+    async with transports() as (client, server), trio.open_nursery() as nursery:
+        payload, count = bytes(range(256)) * 1_000, 1
+        while client.send_nowait(payload):
+            count += 1
+        nursery.start_soon(client._websocket.pong)
+        async with receiving(server) as payloads:
+            await client.send(payload)
+            await until(lambda: len(payloads) == count)
+        assert payloads == [payload] * count

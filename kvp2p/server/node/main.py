@@ -149,7 +149,7 @@ async def _serve(
             server.send_answers()
         leadership.update()
 
-    driver.on_events_handled = report_changes
+    driver.on_events_handled, driver.on_judging = report_changes, server.send_answers
     async with process.supervised() as drain, trio.open_nursery() as nursery:
         await nursery.start(mesh.run, config.host, config.mesh_port)
         await nursery.start(driver.run)

@@ -14,7 +14,6 @@ thread ends the node process.
 from __future__ import annotations
 
 import heapq
-import math
 import queue
 import random
 import threading
@@ -27,7 +26,17 @@ import structlog
 import trio
 
 from kvp2p.core.data.entry import ChunkId, is_value
-from kvp2p.core.data.messages import ChunkPull, Forward, Member, Message, Pull, SnapshotRequest
+from kvp2p.core.data.messages import (
+    Ack,
+    Append,
+    ChunkPull,
+    Forward,
+    ForwardOutcome,
+    Member,
+    Message,
+    Pull,
+    SnapshotRequest,
+)
 from kvp2p.core.data.operations import Acknowledge, Operation, Outcome, Tokens
 from kvp2p.core.data.system_rows import removed_key
 from kvp2p.core.errors import LinkClosed, StoreFull
@@ -83,6 +92,7 @@ from kvp2p.net.clocks import MONOTONIC_CLOCK, MonotonicClock, WallClock
 
 MS = 1_000_000
 _EVENT_BATCH_MAX = 64  # events handled before other tasks run; guess
+_STEPS_OF_A_WRITE = frozenset((Write, Forward, Judged, Append, Ack, ForwardOutcome))
 OutcomeCallback = Callable[[Outcome], None]
 BatchOutcome = BatchResult | StoreFull
 Results = Sequence[tuple[int, BatchOutcome]]
@@ -95,10 +105,14 @@ log = structlog.get_logger("kvp2p.replica")
 class LinkPort(Protocol):
     """The interface to a peer's link that the driver needs."""
 
-    def try_send(self, message: Message) -> bool:
+    def queue(self, message: Message) -> bool:
         """Queue a message. Return False if its lane is full or the link has ended. A Forward that
         is still queued at its deadline is never sent.
         """
+        ...
+
+    def flush(self) -> None:
+        """Send the queued messages, now or as soon as possible."""
         ...
 
     async def send(self, message: Message) -> None:
@@ -139,6 +153,10 @@ class ReplicaDriver:
         # Called after each batch of events. In one batch the machine handles up to _EVENT_BATCH_MAX
         # events.
         self.on_events_handled: Callable[[], None] = lambda: None
+        # Called before a group is judged, so that the replies made so far need not wait for that.
+        self.on_judging: Callable[[], None] = lambda: None
+        # Set by each event that is not an ordinary step of a write. The reader resets it.
+        self.has_news = True
         self.messages_dropped = 0
         self._slept_ns = 0
         self._me = me
@@ -148,10 +166,13 @@ class ReplicaDriver:
         self._arrivals = trio.lowlevel.ParkingLot()
         self._room = trio.lowlevel.ParkingLot()
         self._timers: list[tuple[int, int]] = []
-        self._timer_set = trio.lowlevel.ParkingLot()
+        self._needed_timers: set[int] = set()  # the tokens in `_timers` that were not replaced
+        self._alarm = trio.CancelScope()  # its deadline wakes `_run_timers`
+        self._alarm_ns: int | None = None  # that deadline by the monotonic clock
         # The link to each peer. It changes only when the machine handles PeerUp and PeerDown, so
         # that the machine and the driver always agree on which links exist.
         self._links: dict[NodeId, LinkPort] = {}
+        self._unflushed: dict[LinkPort, None] = {}
         # one link for each PeerUp event in the inbox, in the same order
         self._new_links: deque[LinkPort] = deque()
         # The requests of each peer for stored data, in two queues: one for chunks (with True in its
@@ -286,6 +307,18 @@ class ReplicaDriver:
             self._add_message(peer, message)
         self.handle_events()
 
+    def offer_messages(self, peer: NodeId, messages: Sequence[Message]) -> bool:
+        """Do what `on_messages` does, or return False if the inbox lacks room for all messages."""
+        if (
+            len(self._inbox) + len(messages) > INBOX_EVENTS_MAX
+            or self._inbox_counts.get(peer, 0) + len(messages) > INBOX_EVENTS_PER_PEER_MAX
+        ):
+            return False
+        for message in messages:
+            self._add_message(peer, message)
+        self.handle_events()
+        return True
+
     def _add_message(self, peer: NodeId, message: Message) -> None:
         self._inbox.append(Received(peer, message))
         self._inbox_counts[peer] = self._inbox_counts.get(peer, 0) + 1
@@ -370,37 +403,51 @@ class ReplicaDriver:
             # Read the clocks only once. That is enough, because all events from outside
             # happened before this reading.
             now = self.now()
+            while self._timers and self._timers[0][0] <= now.mono_ns:
+                token = heapq.heappop(self._timers)[1]
+                self._needed_timers.discard(token)
+                self._inbox.append(TimerFired(token))
             for _ in range(_EVENT_BATCH_MAX):
                 if not self._inbox:
                     break
                 self._handle(self._inbox.popleft(), now)
-            self._room.unpark_all()
+            while self._unflushed:
+                self._unflushed.popitem()[0].flush()
             self.on_events_handled()
+            self._set_alarm()
+            if self._room:
+                self._room.unpark_all()
         except Exception as error:  # noqa: BLE001  `run` raises it
             self._failure = error
         if self._inbox or self._failure is not None:
             self._arrivals.unpark()
 
     async def _run_timers(self) -> None:
-        """Handle each timer when it is due.
-
-        This is a separate task, so that `run` needs no timeout while it waits for events.
-        """
+        """Wake up for timers that become due while nothing else happens."""
         while True:
-            while self._timers and self._timers[0][0] <= self.monotonic_clock.mono_ns():
-                self._inbox.append(TimerFired(heapq.heappop(self._timers)[1]))
-            if self._inbox:
-                self.handle_events()
-            due_s = (
-                (self._timers[0][0] - self.monotonic_clock.mono_ns()) / 1e9
-                if self._timers
-                else math.inf
-            )
-            with trio.move_on_after(max(0.0, due_s)):
-                await self._timer_set.park()
+            self._alarm, self._alarm_ns = trio.CancelScope(), None
+            with self._alarm:
+                self._set_alarm()
+                await trio.sleep_forever()
+            self.handle_events()
+
+    def _set_alarm(self) -> None:
+        """Set the alarm to the first timer that the machine still needs. This wakes no task."""
+        timers = self._timers
+        while timers and timers[0][1] not in self._needed_timers:
+            heapq.heappop(timers)
+        if timers and timers[0][0] != self._alarm_ns:
+            self._alarm_ns = timers[0][0]
+            left_ns = self._alarm_ns - self.monotonic_clock.mono_ns()
+            self._alarm.deadline = trio.current_time() + left_ns / 1e9
 
     def _handle(self, event: Event, now: Now) -> None:
         match event:
+            case Received():
+                peer = event.peer
+                self._inbox_counts[peer] -= 1
+                if not self._inbox_counts[peer]:
+                    del self._inbox_counts[peer]
             case PeerUp(peer=peer):
                 self._links[peer] = self._new_links.popleft()
             case PeerDown(peer=peer):
@@ -409,12 +456,9 @@ class ReplicaDriver:
                 self._links.pop(peer, None)
                 self._store_requests.pop((peer, False), None)
                 self._store_requests.pop((peer, True), None)
-            case Received(peer=peer):
-                self._inbox_counts[peer] -= 1
-                if not self._inbox_counts[peer]:
-                    del self._inbox_counts[peer]
             case _:
                 pass
+        self.has_news = self.has_news or not _is_step_of_a_write(event)
         for effect in self.machine.handle(event, now):
             self._perform(effect)
 
@@ -425,14 +469,15 @@ class ReplicaDriver:
             case Persist(ticket=ticket, batch=batch):
                 self.writer.submit(ticket, batch)
             case Judge(group=group):
+                self.on_judging()
                 with self.store.read() as txn:
                     self._inbox.append(Judged(group, judge(txn, group)))
             case Reply(request=request, outcome=outcome):
                 self._callbacks.pop(request)(outcome)
-            case SetTimer(token=token, at_ns=at_ns):
-                heapq.heappush(self._timers, (at_ns, token))
-                if self._timers[0][1] == token:
-                    self._timer_set.unpark()
+            case SetTimer():
+                heapq.heappush(self._timers, (effect.at_ns, effect.token))
+                self._needed_timers.add(effect.token)
+                self._needed_timers.discard(effect.replaces)
             case Serve(peer=peer, request=store_request):
                 self._queue_request(peer, store_request)
             case Notice(kind=kind, level=level, fields=fields):
@@ -449,9 +494,11 @@ class ReplicaDriver:
 
     def _send(self, peer: NodeId, message: Message) -> None:
         link = self._links.get(peer)
-        if link is None or link.try_send(message):
-            return  # if there is no link, the machine already knows that it has ended
-        if isinstance(message, Forward):
+        if link is None:
+            return  # the machine already knows that the link has ended
+        if link.queue(message):
+            self._unflushed[link] = None
+        elif isinstance(message, Forward):
             self._post(SendFailed(peer, message))
         else:
             # The link has ended, or the lane is full. If an entry is dropped because its lane is
@@ -501,6 +548,15 @@ class ReplicaDriver:
             del self._store_requests[queue_key]
 
 
+def _is_step_of_a_write(event: Event) -> bool:
+    """Return whether an event is an ordinary step of a write, which leaves a ready node ready."""
+    if isinstance(event, Persisted):
+        result = event.result
+        changes = (result.voters, result.removed, result.settings)
+        return changes == (None, None, None) and not result.is_full
+    return type(event.message if isinstance(event, Received) else event) in _STEPS_OF_A_WRITE
+
+
 def _is_removed(txn: ReadTransaction, peer: NodeId) -> bool:
     """Return whether a peer was removed, and does not take part any more as a voter."""
     row = txn.row(SYSTEM_NAMESPACE, removed_key(peer))
@@ -533,7 +589,7 @@ class Writer(Protocol):
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None: ...
 
 
-class StoreWriter:
+class StoreWriter(trio.abc.Instrument):
     """Applies all batches to the store, on its own thread while `run` runs.
 
     All batches that are queued while one transaction runs share the next transaction, so that they
@@ -551,13 +607,25 @@ class StoreWriter:
         self._store = store
         self._on_results = on_results
         self._queue: queue.SimpleQueue[_Item | None] = queue.SimpleQueue()
+        self._submitted: list[_Item] = []  # not in the queue yet
         self._failure: Exception | None = None
         self._has_ended = trio.Event()
         self.syncs = 0
 
     def submit(self, ticket: int, batch: Batch) -> None:
         """Queue a batch. The replica machine limits the number of queued batches [I9]."""
-        self._queue.put((ticket, batch))
+        self._submitted.append((ticket, batch))
+
+    def before_io_wait(self, timeout: float) -> None:
+        """Pass the batches to the thread. trio calls this at the end of each scheduler round.
+
+        If the thread woke earlier, it would compete with these tasks for the interpreter's lock,
+        and begin a transaction without their batches.
+        """
+        if self._submitted:
+            for item in self._submitted:
+                self._queue.put(item)
+            self._submitted.clear()
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Run the thread until this call is cancelled. Before it ends, the thread applies all
@@ -570,10 +638,13 @@ class StoreWriter:
             target=self._work, args=(token,), name="store-writer", daemon=True
         )
         thread.start()
+        trio.lowlevel.add_instrument(self)
         task_status.started()
         try:
             await self._has_ended.wait()
         finally:
+            trio.lowlevel.remove_instrument(self)
+            self.before_io_wait(0)
             self._queue.put(None)
             with trio.CancelScope(shield=True):
                 await self._has_ended.wait()

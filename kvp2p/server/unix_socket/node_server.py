@@ -118,10 +118,15 @@ class LocalServer:
         )
 
     def is_report_due(self) -> bool:
-        """Return False if `report` was called a moment ago, and a batch is being written.
+        """Return whether `report` may have something to tell.
 
-        The report then follows when the batch ends. So a write causes two reports, not five.
+        While all is well, the steps of a write cause no report. Otherwise a report waits for the
+        end of a batch that is being written, if the last one was a moment ago.
         """
+        last = self._readiness
+        is_well = last.ready and not (last.reason or last.behind_since_ms or last.write_refusal)
+        if is_well and not self._driver.has_news:
+            return False
         shared = self._driver.machine.shared
         is_recent = shared.now.mono_ns - self._reported_ns < _REPORT_INTERVAL_MS * MS
         return not (is_recent and shared.batches_in_flight())
@@ -129,6 +134,7 @@ class LocalServer:
     def report(self, is_ready: bool, reason: str) -> None:
         """Send all answers, and the readiness and the leader's clock if they have changed."""
         last, self._reported_ns = self._readiness, self._driver.machine.shared.now.mono_ns
+        self._driver.has_news = False
         ahead_ms = self._driver.machine.shared.clock_ahead_ms()
         # Do not tell the gateways when the estimate of the leader's clock has risen only a little.
         # They then hide expired values a little late, but never too early [I7].

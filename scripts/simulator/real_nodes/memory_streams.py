@@ -91,6 +91,13 @@ class MemoryStream(CountingStream):
         self.incoming.changed.unpark_all()
         return segment
 
+    def send_nowait(self, data: bytes) -> int:
+        sent = 0
+        while self.is_open and self.outgoing.room > 0 and sent < len(data):
+            self.outgoing.send(data[sent : sent + SEGMENT_BYTES])
+            sent += SEGMENT_BYTES
+        return min(sent, len(data))
+
     async def send_all(self, data: bytes | bytearray | memoryview) -> None:
         """Send all bytes. Wait while the window is full."""
         left = bytes(data)

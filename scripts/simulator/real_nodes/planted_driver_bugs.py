@@ -6,7 +6,6 @@ product has no switch for them.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import replace
 
 import trio
@@ -58,15 +57,10 @@ class _ReportedInReverse(SimulatedDriver):
 class _DeadlineFromArrival(SimulatedDriver):
     """The deadline of a forwarded write is counted from its arrival at the leader [I10]."""
 
-    async def on_messages(self, peer: NodeId, messages: Sequence[Message]) -> None:
-        deadline_ns = self.now().mono_ns + WRITE_DEADLINE_MS * MS
-        await super().on_messages(
-            peer,
-            [
-                replace(one, deadline_ns=deadline_ns) if isinstance(one, Forward) else one
-                for one in messages
-            ],
-        )
+    def _add_message(self, peer: NodeId, message: Message) -> None:
+        if isinstance(message, Forward):
+            message = replace(message, deadline_ns=self.now().mono_ns + WRITE_DEADLINE_MS * MS)
+        super()._add_message(peer, message)
 
 
 class ReportedBeforeSync(AcknowledgeBeforePersist, RealHost):

@@ -252,6 +252,7 @@ class _Links:
         self._network = network
         self._node = node
         self.on_messages = driver.on_messages
+        self.offer_messages = driver.offer_messages
         self.name_of = driver.name_of
 
     async def on_link_up(self, peer: NodeId, link: runtime.LinkPort) -> None:

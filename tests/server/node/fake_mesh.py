@@ -190,11 +190,15 @@ class FakeLink:
     def __init__(self, *refuses: type) -> None:
         self.refuses = refuses
         self.sent: list[Message] = []
+        self.flushed: list[int] = []  # the length of `sent` at each `flush`
         self.is_closed = False
         self.room = trio.Event()
         self.room.set()
 
-    def try_send(self, message: Message) -> bool:
+    def flush(self) -> None:
+        self.flushed.append(len(self.sent))
+
+    def queue(self, message: Message) -> bool:
         if self.is_closed or isinstance(message, self.refuses):
             return False
         self.sent.append(message)
@@ -266,7 +270,10 @@ class _End:
         self.sender, self.receiver = trio.open_memory_channel[Message](10_000)
         self.is_closed = False
 
-    def try_send(self, message: Message) -> bool:
+    def flush(self) -> None:
+        """Do nothing, because `queue` has passed the messages on."""
+
+    def queue(self, message: Message) -> bool:
         if self.is_closed:
             return False
         if not self._mesh.loses(self.source.node, self.target.node, message):
@@ -274,7 +281,7 @@ class _End:
         return True
 
     async def send(self, message: Message) -> None:
-        if not self.try_send(message):
+        if not self.queue(message):
             raise LinkClosed("the link has ended")
         await trio.lowlevel.checkpoint()
 

@@ -28,8 +28,14 @@ from kvp2p.core.data.messages import (
     SnapshotPart,
     SnapshotRequest,
 )
-from kvp2p.core.data.operations import Ending, Outcome
-from kvp2p.core.data.system_rows import encode_removed, removed_key
+from kvp2p.core.data.operations import Ending, Outcome, Put
+from kvp2p.core.data.system_rows import (
+    SETTINGS_KEY,
+    ClusterSettings,
+    encode_removed,
+    encode_settings,
+    removed_key,
+)
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NodeId, Now
 from kvp2p.core.limits import (
     INBOX_EVENTS_MAX,
@@ -50,6 +56,7 @@ from kvp2p.core.machine.events import (
     TimerFired,
 )
 from kvp2p.core.machine.replica import ReplicaMachine
+from kvp2p.net.clocks import MonotonicClock
 from kvp2p.server.node.replica_driver import ReplicaDriver
 from tests.server.node.fake_mesh import (
     NAMESPACE,
@@ -149,6 +156,24 @@ async def test_timers_fire_once_and_never_early(follower_store: GatedStore) -> N
     start, _, second, third = (now.mono_ns for now in machine.times)
     assert second - start >= 30 * MS
     assert third - start >= 60 * MS
+
+
+async def test_replaced_timer_does_not_fire(follower_store: GatedStore) -> None:
+    def answer(event: Event, now: Now) -> list[Effect]:
+        if isinstance(event, Start):
+            return [SetTimer(1, now.mono_ns + 3_600_000 * MS)]
+        if isinstance(event, PeerDown):
+            return [SetTimer(2, now.mono_ns + MS), SetTimer(3, now.mono_ns + 5 * MS, replaces=2)]
+        return []
+
+    driver, _ = make_driver(follower_store)
+    machine = ScriptedMachine(answer)
+    machine.install(driver)
+    async with running(driver):
+        await trio.testing.wait_all_tasks_blocked()
+        await driver.post(PeerDown(PEER))
+        await until(lambda: len(machine.events) > 2)
+    assert machine.events[2:] == [TimerFired(3)]
 
 
 async def test_timer_fires_while_events_keep_arriving(follower_store: GatedStore) -> None:
@@ -618,3 +643,58 @@ async def test_store_error_ends_the_driver(leader_store: GatedStore) -> None:
             await make_namespace(driver)
             leader_store.failure = OSError("the disk is gone")
             await write(driver, a_put(b"k"))
+
+
+# --- wake-ups
+
+
+async def test_offered_messages_are_answered_with_one_flush_unless_they_do_not_fit(
+    follower_store: GatedStore,
+) -> None:
+    driver, _ = make_driver(follower_store)
+    link = FakeLink()
+    ScriptedMachine(
+        lambda event, _: [Send(PEER, event.message)] if isinstance(event, Received) else []
+    ).install(driver)
+    async with running(driver):
+        await driver.on_link_up(PEER, link)
+        assert not driver.offer_messages(PEER, [Digest()] * (INBOX_EVENTS_PER_PEER_MAX + 1))
+        assert driver.offer_messages(PEER, [Digest()] * 3)
+        assert link.flushed == [3]
+        for _ in range(INBOX_EVENTS_MAX):
+            driver.end_upload(1)
+        assert not driver.offer_messages(PEER, [Digest()])
+
+
+async def test_only_writes_that_change_the_cluster_are_news(
+    leader_store: GatedStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    driver, _ = make_driver(leader_store)
+    settings = Put(SYSTEM_NAMESPACE, SETTINGS_KEY, encode_settings(ClusterSettings(3)))
+    async with running(driver):
+        await make_namespace(driver)
+        stopped_ns = time.monotonic_ns()  # so that no timer fires, which would be news
+        monkeypatch.setattr(MonotonicClock, "mono_ns", lambda _: stopped_ns)
+        driver.handle_events()
+        await until(lambda: not driver.machine.shared.batches_in_flight())
+        for operations, is_news in ((a_put(b"key"), False), ((settings,), True)):
+            driver.has_news = False
+            await driver.write(operations, in_ms(5_000), lambda _: None)
+            driver.handle_events()
+            await until(lambda: not driver.machine.shared.batches_in_flight())
+            assert driver.has_news is is_news
+
+
+async def test_replies_can_be_sent_before_the_next_group_is_judged(
+    leader_store: GatedStore,
+) -> None:
+    driver, _ = make_driver(leader_store)
+    steps: list[str] = []
+    async with running(driver):
+        await make_namespace(driver)
+        driver.on_judging = lambda: steps.append("judging")
+        for key in (b"first", b"second"):
+            await driver.write(a_put(key), in_ms(5_000), lambda _: steps.append("reply"))
+            driver.handle_events()
+        await until(lambda: steps.count("reply") == 2)
+    assert steps[-3:] == ["reply", "judging", "reply"]

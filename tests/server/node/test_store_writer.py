@@ -118,6 +118,17 @@ async def test_batches_queued_during_a_sync_share_the_next_sync(store: GatedStor
     assert len(keys_in(store)) == 41
 
 
+async def test_batches_of_one_scheduler_round_share_a_sync(store: GatedStore) -> None:
+    results = Results()
+    writer = StoreWriter(store, results)
+    async with running(writer):
+        writer.submit(1, a_batch(1))
+        threading.Event().wait(0.02)  # the thread could run now
+        writer.submit(2, a_batch(2, 1))
+        await until(lambda: len(results.items) == 2)
+    assert writer.syncs == 1
+
+
 async def test_result_is_reported_after_readers_can_see_the_rows(store: GatedStore) -> None:
     seen: list[bool] = []
     writer = StoreWriter(store, lambda _: seen.append(b"key-7" in keys_in(store)))

@@ -712,6 +712,7 @@ async def test_report_waits_only_for_a_moment_and_only_while_a_batch_is_written(
     async with serving(store, short_tmp_path / "node.sock") as node:
         shared = node.driver.machine.shared
         node.server.report(True, "")
+        node.driver.has_news = True
         with monkeypatch.context() as patch:
             patch.setattr(type(shared), "batches_in_flight", lambda _: 0)
             assert node.server.is_report_due()
@@ -719,3 +720,17 @@ async def test_report_waits_only_for_a_moment_and_only_while_a_batch_is_written(
             assert not node.server.is_report_due()
             patch.setattr(node.server, "_reported_ns", shared.now.mono_ns - 20_000_000)
             assert node.server.is_report_due()
+
+
+@pytest.mark.parametrize("is_ready", [True, False])
+async def test_steps_of_a_write_cause_a_report_only_while_something_is_wrong(
+    store: GatedStore, short_tmp_path: Path, is_ready: bool
+) -> None:
+    async with serving(store, short_tmp_path / "node.sock") as node:
+        await until(lambda: not node.driver.machine.shared.batches_in_flight())
+        node.server.report(is_ready, "")
+        assert node.server.is_report_due() is not is_ready
+        node.driver.end_upload(1)
+        node.driver.on_events_handled = lambda: None
+        node.driver.handle_events()
+        assert node.driver.has_news
