@@ -139,6 +139,7 @@ _GETS: Final = {
     "GET with repeated headers": templates.PLAIN_GET,
     "GET with a traceparent and escapes": templates.NATIVE_GET,
     "GET of a Worker": templates.WORKER_GET,
+    "GET with a condition": templates.CONDITIONAL_GET,
     "GET by REST": templates.PYTHON_GET,
 }
 

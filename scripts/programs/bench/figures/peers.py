@@ -39,6 +39,7 @@ GETS: Final = {
 MORE_GETS: Final = {
     "REST, TypeScript SDK": templates.TYPESCRIPT_GET,
     "REST, wrangler": templates.WRANGLER_GET,
+    "conditional": templates.CONDITIONAL_GET,  # it has no goal
 }
 PUTS: Final = {
     "native": templates.NATIVE_PUT,
@@ -97,7 +98,9 @@ class _Bench(NamedTuple):
                 [one.server_us / two.server_us for one, two in pairs]
             )
             goals += (at_most(TIME_TO_CHEAPEST_MAX, "time_to_cheapest"),)
-            self.ratios.append(Row(f"GET × 32: {name}", cells, goals))
+            self.ratios.append(
+                Row(f"GET × 32: {name}", cells, () if "conditional" in name else goals)
+            )
 
     def worker_gets(self, directory: Path, namespace: Namespace) -> None:
         case = "KV.get in workerd × 8"

@@ -77,6 +77,8 @@ _TRACE = "traceparent: 00-{random}-{span}-01\n"
 PLAIN_GET: Final = Template(PLAIN_KEY, "GET " + _NATIVE)
 TRACED_GET: Final = Template(PLAIN_KEY, "GET " + _NATIVE + _TRACE)
 NATIVE_GET: Final = Template(_ESCAPED, "GET " + _NATIVE + _TRACE)
+# A gateway answers it on its general path, and not as a repetition of an earlier GET.
+CONDITIONAL_GET: Final = Template(_ESCAPED, "GET " + _NATIVE + _TRACE + 'If-None-Match: "0"\n')
 NATIVE_PUT: Final = Template(
     _ESCAPED, "PUT " + _NATIVE + _TRACE + "Content-Length: {length}\n", "{value}"
 )
