@@ -102,6 +102,7 @@ def _hypercorn_config(config: NodeConfig, listener: socket.socket) -> Config:
     settings.bind = [f"fd://{listener.detach()}"]
     # Hypercorn's warnings and errors go to kvp2p's own log.
     settings.errorlog = logging.getLogger("kvp2p.api.hypercorn")
+    settings.errorlog.addFilter(_is_worth_logging)
     settings.include_server_header = False
     settings.graceful_timeout = REQUESTS_DRAIN_SECONDS
     settings.backlog = API_BACKLOG_MAX
@@ -110,3 +111,15 @@ def _hypercorn_config(config: NodeConfig, listener: socket.socket) -> Config:
     )
     settings.keep_alive_timeout = config.http.idle_timeout_seconds
     return settings
+
+
+def _is_worth_logging(record: logging.LogRecord) -> bool:
+    """Return False for the error of hypercorn when a client leaves in the middle of its body.
+
+    hypercorn then closes the connection while a response is being sent. A client without a token
+    could fill the log with these tracebacks.
+    """
+    error = record.exc_info[1] if record.exc_info else None
+    if isinstance(error, BaseExceptionGroup):
+        return error.split(trio.BusyResourceError)[1] is not None
+    return not isinstance(error, trio.BusyResourceError)

@@ -1,5 +1,6 @@
 """Error responses of the api process after a bug in its own code."""
 
+import logging
 from pathlib import Path
 from typing import Any
 
@@ -21,6 +22,7 @@ from kvp2p.server.supervisor.data_directory import create_cluster
 from kvp2p.server.tokens.token_limits import SharedRates
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.reads.replica import Replica
+from tests.server.api.cloudflare.rig import serving_rest
 from tests.server.audit.logs import lines_of
 
 TOKEN_ID = "0123456789abcdef"
@@ -98,3 +100,13 @@ async def test_nothing_was_applied_after_a_bug_that_precedes_the_write(
     error = await error_of(tmp_path / "n1", "POST", "/admin/v1/tokens", node)
     assert node.sent == []
     assert error["applied"] == "no"
+
+
+async def test_error_of_a_client_that_left_is_not_logged_but_a_bug_is(
+    short_tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    left, bug = trio.BusyResourceError(), RuntimeError()
+    async with serving_rest(short_tmp_path):
+        for group in (ExceptionGroup("left", [left]), ExceptionGroup("bug", [left, bug])):
+            logging.getLogger("kvp2p.api.hypercorn").error(group.message, exc_info=group)
+    assert caplog.messages == ["bug"]
