@@ -2,7 +2,8 @@
 
 Decides: the code and the text of each error. The statuses are in `server/http/error_statuses.py`.
 Keeps true:
-* If there are errors, `success` is false and `result` is null.
+* If there are errors, `success` is false. `result` is null, unless a bulk write was applied in
+  part.
 * The statuses must not change, because clients recognise errors by them. wrangler also needs the
   code 10014 for a namespace title that is taken.
 * I10. A write with an unknown outcome gets the status 504, and no other error has this status.
@@ -78,10 +79,10 @@ class CloudflareError(KvError):
         return self.status not in {500, 504}
 
 
-def failure_body(*errors: CloudflareError) -> bytes:
+def failure_body(*errors: CloudflareError, result: object = None) -> bytes:
     """Return the JSON envelope with these errors."""
     shown = [{"code": one.code, "message": one.message} for one in errors]
-    return ascii_json({"success": False, "errors": shown, "messages": [], "result": None})
+    return ascii_json({"success": False, "errors": shown, "messages": [], "result": result})
 
 
 def not_routed(target: bytes) -> CloudflareError:

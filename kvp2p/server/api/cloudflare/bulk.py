@@ -38,14 +38,24 @@ from kvp2p.core.limits import (
     BULK_ITEMS_MAX,
 )
 from kvp2p.server.api.cloudflare.call import Authorizer, BulkBodyMemory, Call
-from kvp2p.server.api.cloudflare.envelope import envelope_around, result_response, translate_outcome
+from kvp2p.server.api.cloudflare.envelope import (
+    envelope_around,
+    failure_response,
+    result_response,
+    translate_outcome,
+)
 from kvp2p.server.api.cloudflare.streamed_response import STREAMS_MAX, StreamedResponse
 from kvp2p.server.api.cloudflare.value_writer import RequestClient, ValueWriter
 from kvp2p.server.api.guard import ApiGuard, guarded
 from kvp2p.server.api.json_responses import begin_write
 from kvp2p.server.http.cloudflare_bulk import BulkValues, parse_bulk_get
 from kvp2p.server.http.cloudflare_bulk_items import value_of
-from kvp2p.server.http.cloudflare_errors import BAD_BULK_GET, CloudflareError, with_operation
+from kvp2p.server.http.cloudflare_errors import (
+    BAD_BULK_GET,
+    GENERIC,
+    CloudflareError,
+    with_operation,
+)
 from kvp2p.server.http.cloudflare_rules import (
     bounded_metadata,
     cloudflare_text,
@@ -99,16 +109,18 @@ class Bulk:
             client.on_outcome = partial(self._guard.log_keys, call.request)
             async with call.body.watching_client(client.notice_disconnect):
                 stored = await self._writer.store_all(operations, client)
-        failure = None if stored.failure is None else translate_outcome(stored.failure, operation)
-        if failure is not None and not stored.acked_count:
+        result = {
+            "successful_key_count": stored.acked_count,
+            "unsuccessful_keys": [key.decode("utf-8") for key in stored.failed_keys],
+        }
+        if stored.failure is None:
+            return result_response(result)
+        failure = translate_outcome(stored.failure, operation)
+        if not stored.acked_count:
             raise failure
-        return result_response(
-            {
-                "successful_key_count": stored.acked_count,
-                "unsuccessful_keys": [key.decode("utf-8") for key in stored.failed_keys],
-            },
-            warning=failure,
-        )
+        # wrangler takes any 200 for success, and other errors say that nothing was applied [I10].
+        text = f"Only {stored.acked_count} keys are known to be written. {failure.message}"
+        return failure_response(CloudflareError(504, GENERIC, text), result=result)
 
     async def get(self, call: Call) -> Response:
         """Return the values of up to a hundred keys."""

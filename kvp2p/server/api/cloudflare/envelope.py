@@ -22,17 +22,9 @@ from kvp2p.server.http.error_statuses import (
 )
 
 
-def result_response(
-    result: object,
-    result_info: Mapping[str, object] | None = None,
-    warning: CloudflareError | None = None,
-) -> Response:
-    """Return a response with a result. The warning, if any, is in `messages`.
-
-    The status is always 200, even if the request created something.
-    """
-    messages = [] if warning is None else [{"code": warning.code, "message": warning.message}]
-    envelope = {"success": True, "errors": [], "messages": messages, "result": result}
+def result_response(result: object, result_info: Mapping[str, object] | None = None) -> Response:
+    """Return a response with a result. The status is 200, even if the request created something."""
+    envelope = {"success": True, "errors": [], "messages": [], "result": result}
     if result_info is not None:
         envelope["result_info"] = result_info
     return json_response(envelope)
@@ -47,14 +39,16 @@ def envelope_around(member: str) -> tuple[bytes, bytes]:
     return b'{"success":true,"errors":[],"messages":[],"result":{%b:' % name, b"}}"
 
 
-def failure_response(*errors: CloudflareError) -> Response:
+def failure_response(*errors: CloudflareError, result: object = None) -> Response:
     """Return a response with errors. Its status is the status of the first error."""
     first, headers = errors[0], {"Cache-Control": "no-store"}
     if first.status in {429, 503}:
         headers["Retry-After"] = str(first.retry_after_s or RETRY_AFTER_SECONDS)
     if not first.is_repeatable:
         headers["x-should-retry"] = "false"
-    return Response(failure_body(*errors), first.status, headers, media_type="application/json")
+    return Response(
+        failure_body(*errors, result=result), first.status, headers, media_type="application/json"
+    )
 
 
 def internal_error_response(request: Request) -> Response:

@@ -4,7 +4,7 @@ The fake node applies writes and stores chunks as a leader does.
 """
 
 import time
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -85,17 +85,13 @@ class Rest:
         """Send a request that must succeed. Return its result."""
         return (await self.envelope(method, path, **options))["result"]
 
-    async def envelope(
-        self, method: str, path: str, messages: Sequence[str] = (), **options: Any
-    ) -> Mapping[str, Any]:
-        """Send a request that must succeed, with these `messages` in the response. Return the whole
-        JSON object of the response, not only its `result`.
-        """
+    async def envelope(self, method: str, path: str, **options: Any) -> Mapping[str, Any]:
+        """Send a request that must succeed. Return the whole JSON object of the response."""
         answer = await self.client.request(method, path, **options)
         assert answer.status_code == 200, answer.text
         envelope: Mapping[str, Any] = answer.json()
         assert (envelope["success"], envelope["errors"]) == (True, [])
-        assert [one["message"] for one in envelope["messages"]] == list(messages)
+        assert envelope["messages"] == []
         return envelope
 
 

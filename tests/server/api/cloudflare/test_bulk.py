@@ -106,7 +106,7 @@ async def test_large_bulk_put_becomes_several_writes_and_large_values_become_chu
 
 
 @pytest.mark.slow
-async def test_bulk_put_lists_the_keys_that_failed_and_is_an_error_if_all_failed(
+async def test_bulk_put_that_fails_in_part_is_an_error_that_lists_the_keys(
     short_tmp_path: Path,
 ) -> None:
     async with serving_rest(short_tmp_path) as rest:
@@ -118,12 +118,10 @@ async def test_bulk_put_lists_the_keys_that_failed_and_is_an_error_if_all_failed
             return rest.writer.write(*write.operations)
 
         rest.node.answer = fail_the_second
-        stored = await rest.result(
-            "PUT",
-            f"{rest.here}/bulk",
-            json=items,
-            messages=[f"put: '{unknown_outcome_text('the link has ended')}'"],
-        )
+        response = await rest.client.put(f"{rest.here}/bulk", json=items)
+        assert (response.status_code, response.headers["x-should-retry"]) == (504, "false")
+        (error,), stored = response.json()["errors"], response.json()["result"]
+        assert unknown_outcome_text("the link has ended") in error["message"]
         assert stored["successful_key_count"] == 7
         assert stored["unsuccessful_keys"] == [f"k{number}" for number in range(7, 15)]
         assert len(rest.node.submitted) == 2
