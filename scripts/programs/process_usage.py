@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Sequence
 from pathlib import Path
 
 
 def cpu_seconds(process_ids: Sequence[int]) -> float:
     """Return the processor time that processes have used so far, in user mode and in the kernel."""
-    ticks = 0
-    for process_id in process_ids:
-        fields = Path(f"/proc/{process_id}/stat").read_text().rpartition(")")[2].split()
-        ticks += int(fields[11]) + int(fields[12])  # utime and stime: fields 14 and 15 of proc(5)
-    return ticks / os.sysconf("SC_CLK_TCK")
+    # This is the clock id of clock_getcpuclockid(3). /proc counts only in steps of 10 ms.
+    return sum(time.clock_gettime(~process_id << 3 | 2) for process_id in process_ids)
 
 
 def busy_seconds() -> float:
