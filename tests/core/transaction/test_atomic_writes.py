@@ -140,3 +140,11 @@ def test_late_row_replaces_only_an_older_shown_row_of_a_pending_value() -> None:
     for stamp, row in enumerate(rows, 1):
         receive(store, entry_with(stamp - 1, stamp, key=b"k", row=row))
         assert shown_value(store, b"k") == b"shown"
+
+
+def test_late_row_is_shown_if_it_is_newer_than_the_shown_row_of_a_pending_value() -> None:
+    store = store_with_space()
+    rows = (value_row(5, b"shown"), chunked_row(9, bytes(250)), value_row(8, b"late"))
+    for stamp, row in enumerate(rows, 1):
+        receive(store, entry_with(stamp - 1, stamp, key=b"k", row=row))
+    assert shown_value(store, b"k") == b"late"

@@ -131,7 +131,7 @@ async def test_large_value_is_stored_in_chunks_also_from_a_form(short_tmp_path: 
                 True,
                 str(len(value)),
             )
-        assert rest.node.uploads == {}
+        await until(lambda: not rest.node.uploads)
 
 
 @pytest.mark.long
