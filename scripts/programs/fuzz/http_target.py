@@ -63,7 +63,8 @@ def _record_methods(connection: Connection) -> list[bytes]:
     def forget_rejected(exchange: Exchange, error: RequestError) -> None:
         count = len(methods)
         reject(exchange, error)
-        del methods[count:]
+        if exchange.method != b"HEAD":  # the error for a HEAD has no body
+            del methods[count:]
 
     reject = pipeline.reject
     vars(pipeline).update(add=record, reject=forget_rejected)

@@ -205,3 +205,14 @@ async def test_api_process_that_hangs_keeps_no_connection_for_ever(
         assert (await wire.ask(request("GET", "/metrics"))).status == 503
         await wire.send(request("PUT", BULK, bytes(8 * MIB)))
         assert await wire.is_closed()
+
+
+async def test_refused_request_that_expects_continue_keeps_its_connection(
+    short_tmp_path: Path,
+) -> None:
+    async with rig(short_tmp_path) as r, await r.connect() as wire:
+        r.gateway.context.api.open_counts[Route.REST_OTHER] = HTTP_FORWARDED_MAX
+        message = request("PUT", BULK, b"[]", headers={"Expect": "100-continue"})
+        assert (await wire.ask(message[:-2])).status == 100
+        assert (await wire.ask(b"[]")).status == 429
+        assert (await wire.ask(GET)).status == 404

@@ -298,8 +298,9 @@ class Pipeline:
         """Ask the client for the body of a large value, after its head was checked.
 
         If the request was rejected, do not read the body: the connection ends after the response.
+        The body of a forwarded request is always read, so its timing does not change the result.
         """
-        if exchange.response is None:
+        if exchange.response is None or exchange.route in FORWARDED:
             self._continue()
         else:
             exchange.closes = exchange.is_received = True
