@@ -218,12 +218,15 @@ def _compare_with_h11(stream: bytes, seen: Seen) -> None:
     puts = [one.value for one in seen.operations if isinstance(one, Put) and not one.is_chunked]
     theirs: list[tuple[bytes, bytes]] = []
     method, body = b"", bytearray()
+    forms: list[bytearray] = []
     try:
         connection.receive_data(stream)
         while connection.their_state is not h11.CLOSED:
             event = connection.next_event()
             if isinstance(event, h11.Request):
                 method, body = event.method, bytearray()
+                if dict(event.headers).get(b"content-type", b"").lower().startswith(b"multipart/"):
+                    forms.append(body)
             elif isinstance(event, h11.Data):
                 body += event.data
             elif isinstance(event, h11.EndOfMessage):
@@ -239,7 +242,6 @@ def _compare_with_h11(stream: bytes, seen: Seen) -> None:
         assert ours == method, f"h11 sees {method!r} where the gateway sees {ours!r}"
     bodies = [body for method, body in theirs if method == b"PUT"]
     if len(theirs) >= len(seen.methods):
-        forms = [body for body in bodies if b"form-data" in body.lower()]
         for value in puts:
             is_seen = value in bodies or any(b"\n" + value + b"\r" in form for form in forms)
             assert is_seen, "h11 sees another body than the gateway"
