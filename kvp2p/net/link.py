@@ -219,7 +219,8 @@ class Link:
 
     def flush(self) -> None:
         """Send the queued messages: one payload at once if possible, and the rest by the writer."""
-        if self._can_send and self.reason is None:  # otherwise the writer is at work, or has ended
+        # Send only while the link is open and its writer waits. A busy writer sends them itself.
+        if self._can_send and self.reason is None:
             self._send_next()
             if self._begun is not None or not self._outgoing.is_empty:
                 self._can_send.unpark()

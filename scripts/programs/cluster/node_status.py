@@ -26,7 +26,7 @@ STATUS_FIELDS = ("lag_ms", "state_hash", "position", "pending_values")
 def http_request(
     node: Node, path: str, token: str = "", method: str = "GET", body: bytes = b""
 ) -> tuple[int, bytes] | None:
-    """Send a request to a node. Return status and body of the answer, or None if there is none.
+    """Send a request to a node. Return its status and body, or None if it does not respond.
 
     This function does not use the HTTP client of the standard library, because importing that
     client takes longer than a request.

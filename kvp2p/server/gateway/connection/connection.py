@@ -149,7 +149,7 @@ class Connection:
                 or parser.body
                 or self._unparsed
                 or (pipeline.pending and not pipeline.waits_for_one)
-            ):  # the usual case
+            ):  # the connection is idle, or waits for one response
                 if pipeline.pending:
                     self.read_deadline = math.inf
                 else:

@@ -53,7 +53,8 @@ class DataPortGuard:
         if request.operation is None:
             return
         status, version = int(exchange.response[9:12]), exchange.version
-        if request.operation.permission is None:  # an operation on a namespace, not on keys
+        # Only operations on keys have a permission. For the others, log the namespace's name.
+        if request.operation.permission is None:
             request.subject = unquote(exchange.namespace, errors="backslashreplace")
             version = None
         if request.operation is audit_log.CREATE_NAMESPACE and status < 400:

@@ -82,7 +82,7 @@ def resolve(method: bytes, target: bytes, fields: HeaderFields) -> Exchange:
 def resolve_without_token(
     namespace: bytes, data_url: str, method: bytes, target: bytes, fields: HeaderFields
 ) -> Exchange:
-    """The `Resolver` of a port or unix socket that serves one namespace, once that is bound.
+    """Resolve a request to a port or unix socket that serves only `namespace`.
 
     It keeps web pages out: a page can make a browser send requests to a local port, but their Host
     header has the name of the page's own host. It also rejects clients that expect the native API:

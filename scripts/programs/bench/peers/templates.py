@@ -45,7 +45,7 @@ class Address(NamedTuple):
 
 
 class Template(NamedTuple):
-    """A request with {fields}, in which a line break stands for CR LF.
+    """The text of a request, with {fields} to fill in. Each line break is sent as CR LF.
 
     `key` has the escapes of this client, and %d for the number of the key. `{random}` is 32 hex
     digits that change with each request, `{span}` is 16 of them, and `{digits}` is 12 decimal ones.
