@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from kvp2p.core.limits import HTTP_FORWARDED_MAX
+from kvp2p.core.limits import BULK_BODY_BYTES_MAX, HTTP_FORWARDED_MAX
 from kvp2p.server.gateway.connection import forwarding
 from kvp2p.server.gateway.request.exchange import Route
 from kvp2p.server.listeners import open_unix_listener
@@ -216,3 +216,11 @@ async def test_refused_request_that_expects_continue_keeps_its_connection(
         assert (await wire.ask(message[:-2])).status == 100
         assert (await wire.ask(b"[]")).status == 429
         assert (await wire.ask(GET)).status == 404
+
+
+async def test_body_far_above_the_bulk_limit_is_rejected_unread(short_tmp_path: Path) -> None:
+    headers = {"Content-Length": str(2 * BULK_BODY_BYTES_MAX)}
+    async with with_api(short_tmp_path) as (r, _), await r.connect() as wire:
+        reply = await wire.ask(request("PUT", BULK, headers=headers))
+        assert (reply.status, reply.headers["connection"]) == (413, "close")
+        assert str(BULK_BODY_BYTES_MAX).encode() in reply.body

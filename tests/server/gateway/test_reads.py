@@ -34,6 +34,7 @@ async def test_value_has_its_version_by_title_and_by_id(short_tmp_path: Path) ->
                 assert reply.headers["kv-version"] == version
                 assert reply.headers["content-length"] == "7"
                 assert reply.headers["content-type"] == "application/octet-stream"
+                assert reply.headers["x-content-type-options"] == "nosniff"
                 assert reply.headers["date"].endswith("GMT")
                 assert "kv-metadata" not in reply.headers
 
