@@ -33,6 +33,7 @@ from kvp2p.server.http.cloudflare_rules import (
     read_query,
     whole_number,
 )
+from kvp2p.server.http.consistency import require_local
 from kvp2p.server.http.path_decoding import decode_key
 from kvp2p.server.tokens.cloudflare_credentials import namespace_of, require_account, token_of
 from kvp2p.store.reads.listing import Page, metadata_of
@@ -51,8 +52,8 @@ class RestHandler:
     def _namespace(self, exchange: Exchange, permission: Permission) -> NamespaceId:
         view, checker = self.view.view or self.view.open(), self.view.token_checker
         fields = exchange.fields
-        if fields.has_options and fields.values.get(b"kv-consistency", b"local") != b"local":
-            raise RequestError("bad_request", "KV-Consistency must be local here; use /v1")
+        if fields.has_options:
+            require_local(fields.values.get(b"kv-consistency", b"local"))
         access = (exchange.authorization, exchange.namespace, permission, exchange.account)
         namespace = checker.permitted.get(access)
         if namespace is None:

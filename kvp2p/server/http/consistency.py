@@ -19,6 +19,12 @@ def is_linearizable(value: bytes) -> bool:
     return value == b"linearizable"
 
 
+def require_local(value: bytes) -> None:
+    """Raise RequestError unless the value is `local`: Cloudflare's API has no other reads."""
+    if value != b"local":
+        raise RequestError("bad_request", "KV-Consistency must be local here; use /v1")
+
+
 def not_linearizable(code: str, why: str) -> RequestError:
     """Return the 503 for a linearizable read that the node has refused with this code."""
     return RequestError(

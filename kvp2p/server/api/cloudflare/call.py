@@ -29,6 +29,7 @@ from kvp2p.server.api.json_responses import parse_object
 from kvp2p.server.http import cloudflare_errors
 from kvp2p.server.http.cloudflare_errors import CloudflareError
 from kvp2p.server.http.cloudflare_rules import read_query, whole_number
+from kvp2p.server.http.consistency import require_local
 from kvp2p.server.tokens.cloudflare_credentials import namespace_of, require_account, token_of
 from kvp2p.server.tokens.token_check import TokenChecker
 from kvp2p.server.unix_socket.node_client import NodeClient
@@ -52,8 +53,7 @@ class Call:
 
     def require_local(self) -> None:
         """Raise RequestError if the client asks for a linearizable read, which this API lacks."""
-        if self.request.headers.get("kv-consistency", "local") != "local":
-            raise RequestError("bad_request", "KV-Consistency must be local here; use /v1")
+        require_local(self.request.headers.get("kv-consistency", "local").encode("latin-1"))
 
     def page_response(self, items: Sequence[object]) -> Response:
         """Return the page of `items` that the query requests. Raises RequestError `bad_query`.
