@@ -99,9 +99,8 @@ class MergedPuts:
             return
         puts, callbacks = tuple(self._puts), self._callbacks
         self._puts, self._callbacks, self._bytes = [], [], 0
-        self._pauses.check()
         self._is_submitting = True
-        if self._began_at < self._pauses.ended_at:
+        if self._pauses.has_paused_since(self._began_at):
             self._end(callbacks, PAUSED)
         else:
             try:

@@ -109,8 +109,7 @@ class Submitter:
         client may have given up, and written a newer value through another node. The old write
         would replace it [I10].
         """
-        self.pauses.check()
-        if exchange.arrived_at < self.pauses.ended_at:
+        if self.pauses.has_paused_since(exchange.arrived_at):
             raise RequestError(PAUSED.code, PAUSED.message)
         if exchange.authorization is None:
             return ()

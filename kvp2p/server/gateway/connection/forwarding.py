@@ -173,8 +173,7 @@ class Forwarding:
             if not self._unsent:
                 await self._changed.park()
                 continue
-            pauses.check()
-            is_old = exchange.is_received and exchange.arrived_at < pauses.ended_at
+            is_old = pauses.has_paused_since(exchange.arrived_at) and exchange.is_received
             if is_old and not self._is_read:
                 self.refuse(RequestError(PAUSED.code, PAUSED.message))
                 return
