@@ -135,8 +135,8 @@ _TITLE_BYTES_PER_CHAR_MAX: Final = 12  # JSON writes a character as up to two es
 def operation_bytes(operation: Operation) -> int:
     """Return an upper bound of the size of an operation in a queue, a message or a log entry."""
     if type(operation) is Put:  # this takes half the time of a `match`
-        size = OPERATION_OVERHEAD_BYTES + len(operation[1]) + len(operation[2])
-        return size if operation[3] is None else size + len(operation[3])
+        size = OPERATION_OVERHEAD_BYTES + len(operation.key) + len(operation.value)
+        return size if operation.metadata is None else size + len(operation.metadata)
     match operation:
         case Delete():
             return OPERATION_OVERHEAD_BYTES + len(operation.key)

@@ -197,11 +197,11 @@ class _Judge:
         versions = with_stamps(self._version(0), range(self._stamp, self._stamp + len(puts)))
         rows = [
             (
-                put[0],
-                put[1],
-                encode_plain_row(put[2], version)
-                if put[3] is None
-                else encode_row(Kind.VALUE, put[2], put[3], 0, version),
+                put.namespace,
+                put.key,
+                encode_plain_row(put.value, version)
+                if put.metadata is None
+                else encode_row(Kind.VALUE, put.value, put.metadata, 0, version),
             )
             for put, version in zip(puts, versions, strict=True)
         ]
