@@ -147,6 +147,20 @@ async def test_client_that_only_stops_sending_gets_the_response_to_a_read(
             assert (await wire.reply()).body == b"metrics"
 
 
+async def test_read_of_a_client_that_may_have_left_gives_up_its_place_soon(
+    short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(forwarding, "HALF_CLOSED_SECONDS", 0.05)
+    async with with_api(short_tmp_path) as (r, api), await r.connect() as wire:
+        await wire.send(request("GET", "/metrics"))
+        async with await api.accept() as stream:
+            await read_until(stream)
+            await wire.stream.send_eof()
+            with trio.fail_after(forwarding.STALL_SECONDS / 2):
+                assert not await stream.receive_some()
+        await until(lambda: not r.gateway.context.api.open_counts)
+
+
 async def test_without_the_api_process_each_protocol_has_its_own_error(
     short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

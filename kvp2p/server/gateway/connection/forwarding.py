@@ -36,7 +36,7 @@ from kvp2p.server.tokens.cloudflare_credentials import bearer_of
 
 _LOG: Final = structlog.get_logger("kvp2p.gateway")
 CONNECT_SECONDS = 2.0  # guess: time for the supervisor to start the api process again
-_HALF_CLOSED_SECONDS: Final = 2.0  # for a read whose client has stopped sending; guess
+HALF_CLOSED_SECONDS = 2.0  # for a read whose client has stopped sending; guess
 STALL_SECONDS = 60.0  # for the api process to accept more bytes, or to answer a read; guess
 _HELD_BYTES_MAX: Final = 256 * 1024  # more than any file of the console
 _HOST: Final = re.compile(rb"\A(\S+ +)https?://[^/ ]*/?", re.IGNORECASE)
@@ -116,7 +116,7 @@ class Forwarding:
     def client_finished(self) -> None:
         """Stop a change at once, and a read soon: the client may be gone."""
         if self._is_read:
-            self._scope.deadline = trio.current_time() + _HALF_CLOSED_SECONDS
+            self._scope.deadline = trio.current_time() + HALF_CLOSED_SECONDS
         else:
             self.refuse(RequestError("unavailable", _LEFT))
 
