@@ -206,8 +206,8 @@ class AccountList(Struct, kw_only=True):
 class TokenInfo(Struct, kw_only=True, omit_defaults=True):
     """A token as the API shows it.
 
-    If `namespaces` is None, the token may use every namespace of its account. Only the response
-    that creates a token has its `version`, and its secret text in `token`.
+    `namespaces` is None for a token that may use all namespaces of its account. The fields `token`
+    (the secret) and `version` are set only in the response that creates the token.
     """
 
     id: str
