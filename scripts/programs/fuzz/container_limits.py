@@ -79,6 +79,7 @@ LIMITS: Final[dict[str, int]] = {
     "Follower._early": _TAIL_MAX,
     "Election._votes": PEERS_MAX + 1,
     "Replication.progress": MEMBERS_MAX,
+    "Replication._sent_early": TAIL_ENTRIES_MAX,
     "Replication._unpushed": _TAIL_MAX,
     "WriteQueue._queue": WRITE_QUEUE_MAX,
     "WriteQueue._waiting": _AWAITING_ACKS_MAX,

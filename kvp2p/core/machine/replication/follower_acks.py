@@ -44,13 +44,16 @@ class Follower:
         self._staging: Staging | None = None  # pulls the chunks of the first one
         self._source: NodeId | None = None  # the node that has sent them
         self._round = 0
+        # The greatest commit position that this leader has sent, and so can serve. `log.committed`
+        # may be from another peer, while the leader has these entries only in its tail.
+        self._commit = VERSION_ZERO
         self._acked: Ack | None = None
 
     def reset(self) -> None:
         """Forget the leader, because the term or the epoch has changed."""
         while self._early:
             self._pop()
-        self._source, self._round, self._acked = None, 0, None
+        self._source, self._round, self._commit, self._acked = None, 0, VERSION_ZERO, None
 
     def on_heartbeat(self, leader: NodeId, heartbeat: Heartbeat) -> None:
         """Apply what is committed, and answer a new round."""
@@ -66,13 +69,14 @@ class Follower:
         needed = self._early[0].after if self._early else append.entry.after
         if needed <= self.log.applying or self.log.tail.has(needed):
             return False
-        if needed <= append.commit:
+        if needed <= self._commit:
             return True
         self.ack(has_gap=True)
         return False
 
     def _hear(self, leader: NodeId, message: Append | Heartbeat) -> None:
         self._source, self._round = leader, max(self._round, message.round)
+        self._commit = max(self._commit, message.commit)
         peer = self.shared.peers[leader]
         peer.committed = max(peer.committed, message.commit)
         self.log.commit(message.commit)

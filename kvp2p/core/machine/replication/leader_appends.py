@@ -69,6 +69,7 @@ class Replication:
         self.is_storing = False  # entries are on their way to this node's disk
         self.has_failed = False  # its disk had no room for entries that were already sent
         self.progress: dict[NodeId, VoterProgress] = {}
+        self._sent_early: Sequence[LogEntry] = ()  # sent, and not yet on this node's disk
         self._check_quorum_ns = int(shared.settings.check_quorum_ms * MS)
         self._quorum_until_ns = shared.now.uptime_ns + self._check_quorum_ns
         # Entries that non-voters get once this node has applied them.
@@ -105,7 +106,7 @@ class Replication:
         self._unpushed += entries
 
         def ended(failure: str) -> None:
-            self.is_storing = False
+            self.is_storing, self._sent_early = False, ()
             self.has_failed = bool(failure)
             if not failure and self.shared.leads and self.shared.term == self.term:
                 if syncs_first:
@@ -114,6 +115,7 @@ class Replication:
 
         self.log.append(entries, ended, may_use_reserve=True)
         if not syncs_first:
+            self._sent_early = entries
             self._send(entries)
 
     def append_system_rows(self, values: dict[bytes, bytes]) -> None:
@@ -200,7 +202,8 @@ class Replication:
             has_upto = max(
                 progress.position, ack.position if tail.has(ack.position) else tail.position
             )
-            for entry in tail.entries:
+            # Without the entries that are still syncing, the next Append would find a new gap.
+            for entry in (*tail.entries, *self._sent_early):
                 if entry.position > has_upto:
                     shared.send(peer, Append(self.term, self.round, self.commit, entry))
         if progress.round > self.confirmed_round or progress.position > self.commit:

@@ -157,6 +157,19 @@ def test_unacked_part_of_the_tail_is_sent_again_once_for_the_acks_of_one_gap() -
     assert [one.entry for one in b.sent_to("c", Append)] == [second.entry]
 
 
+def test_entry_that_the_leader_still_syncs_is_sent_again_with_the_tail() -> None:
+    # Without it, the next entry would find a new gap, and the whole tail would be sent once more.
+    b = played_leader()
+    b.hold_disk()
+    b.write(put(b"durable"))
+    b.finish()
+    b.write(put(b"syncing"))
+    durable, syncing = b.sent_to("c", Append)[-2:]
+    b.sent.clear()
+    b.receive("c", Ack(b.term, FIRST_DISK, b.position, syncing.round, has_gap=True))
+    assert [one.entry for one in b.sent_to("c", Append)] == [durable.entry, syncing.entry]
+
+
 def test_tail_of_an_earlier_term_is_sent_again_only_from_where_the_voter_has_got() -> None:
     b = played_voter()
     entries = chain(b.position, 3)
@@ -240,6 +253,23 @@ def test_follower_reports_a_gap_and_appends_nothing_behind_it() -> None:
     for entry in (*entries, entries[0]):
         b.receive("a", append(entry))
     assert tail_of(b) == [entry.position for entry in entries]
+
+
+def test_follower_reports_no_gap_that_its_leader_has_committed() -> None:
+    b = played_voter()
+    before, (first, second, third) = b.position, chain(b.position, 3)
+    b.receive("a", Append(2, 1, first.position, second))
+    b.receive("a", Append(2, 2, before, third))  # in a stream, this commit position may be older
+    assert [ack for ack in b.sent_to("a", Ack) if ack.has_gap] == []
+
+
+def test_follower_reports_a_gap_that_only_an_earlier_leader_knew_to_be_committed() -> None:
+    # The new leader may have these entries only in its tail, where no pull finds them.
+    b = played_voter()
+    first, second = chain(b.position, 2)
+    b.receive("a", heartbeat(first.position))
+    b.receive("c", append(second, 3))
+    assert b.sent_to("c", Ack)[-1].has_gap
 
 
 def test_follower_forgets_the_waiting_entries_of_an_earlier_leader() -> None:
