@@ -63,12 +63,16 @@ def test_entry_takes_the_bytes_of_namespace_key_and_row() -> None:
 
 @pytest.mark.long
 def test_node_that_was_cut_off_receives_only_what_it_missed() -> None:
-    # With this short timeout, nodes give up their links during the cut. So after the cut no bytes
-    # of an old link arrive. The cut is not shorter, because the writes of the second after it come
-    # one by one, each with the head of an entry.
-    settings = {"mesh.ping_interval_ms": 200, "mesh.link_timeout_ms": 1_000}
+    # With these timeouts, nodes give up their links during the cut, so no bytes of an old link
+    # arrive after it. But a machine that stalls ends no link and no term.
+    settings = {
+        "mesh.ping_interval_ms": 200,
+        "mesh.link_timeout_ms": 4_000,
+        "replica.election_timeout_ms": 4_000,
+    }
     effort = Effort(repetitions=1, is_quick=True)
-    figure = measure(effort, nodes=3, cut_s=8, settings=settings)
+    # No writes after the cut: how many of them arrive twice depends on the speed of this machine.
+    figure = measure(effort, nodes=3, cut_s=8, after_s=0, settings=settings)
     cells = {name: spread for row in figure.rows for name, spread in row.cells.items()}
     times = ("caught_up_s", "equal_s")  # these depend on the speed of this machine
     for budget in BUDGETS:

@@ -7,7 +7,8 @@ websocket and TCP. The size of an entry is the size of its namespace, key and ro
 what a message contains for each row.
 
 While the node catches up, the leader also sends it each new write at once. If the write arrives
-before earlier entries, the node drops it and pulls it later. So the node receives it twice.
+before earlier entries, the node drops it and pulls it later. So the node receives it twice. A voter
+also gets the leader's tail again when it reports a gap, so a few writes may arrive three times.
 """
 
 from __future__ import annotations
@@ -116,13 +117,17 @@ def measure(
     *,
     nodes: int = NODES,
     cut_s: float = 0.0,
+    after_s: float = 1.0,
     settings: Mapping[str, object] | None = None,
 ) -> Figure:
-    """Measure the figure. `cut_s` replaces the usual length of a cut."""
+    """Measure the figure.
+
+    `cut_s` replaces the usual length of a cut. After a cut, the writes go on for `after_s` seconds.
+    """
     rate = effort.pick(300, 1_000)
     cut_s = cut_s or effort.pick(6, 30)
     with cluster(nodes, has_faults=True, settings=settings) as running:
-        found = run_async(_measure, running, rate, cut_s, effort)
+        found = run_async(_measure, running, rate, cut_s, after_s, effort)
     cells = [one.cells() for one in found]
     spreads = {name: Spread.of([one[name] for one in cells]) for name in cells[0]}
     method = (
@@ -143,7 +148,9 @@ def measure(
     return Figure("catch-up-bytes", method, effort.repetitions, tuple(rows))
 
 
-async def _measure(running: Cluster, rate: int, cut_s: float, effort: Effort) -> list[CatchUp]:
+async def _measure(
+    running: Cluster, rate: int, cut_s: float, after_s: float, effort: Effort
+) -> list[CatchUp]:
     state = read_state(running.directory)
     async with AsyncExitStack() as stack:
         clients = await open_clients(stack, state, state.nodes, CLIENT)
@@ -155,7 +162,7 @@ async def _measure(running: Cluster, rate: int, cut_s: float, effort: Effort) ->
             effort.show(
                 f"catch-up-bytes: a cut of {cut_s:g} s, {number + 1} of {effort.repetitions}"
             )
-            found.append(await cuts.cut_and_heal(f"cut {number}", cut_s))
+            found.append(await cuts.cut_and_heal(f"cut {number}", cut_s, after_s))
         return found
 
 
@@ -199,17 +206,18 @@ class _Cuts:
         if summary.outcomes.get("acked", 0) < EXERCISED_SHARE_MIN * summary.count:
             raise CannotMeasure(f"too few writes were acknowledged: {summary.outcomes}")
 
-    async def cut_and_heal(self, prefix: str, cut_s: float) -> CatchUp:
+    async def cut_and_heal(self, prefix: str, cut_s: float, after_s: float) -> CatchUp:
         """Cut the node off while writes go on, connect it again, and return what it received."""
         await self._wait_until_equal()
         self._acked.clear()
         await trio.to_thread.run_sync(partition, self._directory, [self._cut_off.name])
+        await self.write(prefix, cut_s)  # to its end, even if the machine stalls
+        had = (await self._status(self._cut_off))["position"]
+        received, snapshots = await self._received(), self._count_snapshots()
+        wanted = (await self._status(self._leader))["position"]
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self.write, prefix, cut_s + 1.0)
-            await trio.sleep(cut_s)
-            had = (await self._status(self._cut_off))["position"]
-            received, snapshots = await self._received(), self._count_snapshots()
-            wanted = (await self._status(self._leader))["position"]
+            if after_s:
+                nursery.start_soon(self.write, f"{prefix}, healed", after_s)
             await trio.to_thread.run_sync(heal, self._directory)
             healed_at = trio.current_time()
             caught_up_s = await self._wait_until_covered(wanted, healed_at)
