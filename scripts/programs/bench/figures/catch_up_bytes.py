@@ -7,8 +7,9 @@ websocket and TCP. The size of an entry is the size of its namespace, key and ro
 what a message contains for each row.
 
 While the node catches up, the leader also sends it each new write at once. If the write arrives
-before earlier entries, the node drops it and pulls it later. So the node receives it twice. A voter
-also gets the leader's tail again when it reports a gap, so a few writes may arrive three times.
+before earlier entries, a pull may bring it again. A voter also gets the leader's tail again when it
+reports a gap. So these writes may arrive twice, and a few three times. If the leader stalls just
+after the cut, that can exceed the budget.
 """
 
 from __future__ import annotations

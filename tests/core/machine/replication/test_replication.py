@@ -10,6 +10,7 @@ from kvp2p.core.data.log_entry import LogEntry
 from kvp2p.core.data.messages import Ack, Append, ChunkPart, Heartbeat, Pull, SnapshotPart
 from kvp2p.core.data.operations import Condition, Delete, Ending
 from kvp2p.core.ids import FIRST_DISK, SYSTEM_NAMESPACE, DiskId, Version
+from kvp2p.core.machine.events import Received
 from kvp2p.core.machine.replication import follower_acks
 from kvp2p.core.transaction.batches import AppendBatch, ApplyBatch, SnapshotBatch
 from tests.core.harness import (
@@ -168,6 +169,33 @@ def test_entry_that_the_leader_still_syncs_is_sent_again_with_the_tail() -> None
     b.sent.clear()
     b.receive("c", Ack(b.term, FIRST_DISK, b.position, syncing.round, has_gap=True))
     assert [one.entry for one in b.sent_to("c", Append)] == [durable.entry, syncing.entry]
+
+
+def test_voter_that_catches_up_while_writes_go_on_receives_each_write_about_once(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    cluster, (a, *_, c) = started()
+    cluster.isolate(c)
+    monkeypatch.setattr(cluster, "settle", lambda: None)  # each message takes one step below
+    a.hold_disk()  # each ack finds the leader in a sync, and its applies lag behind
+    writes, rows = 150, 0
+    for step in range(writes + 50):
+        if step == 50:
+            cluster.heal()
+        while any(isinstance(one.batch, AppendBatch) for one in a.disk):
+            a.finish()
+        if step < writes:
+            a.write(stored(b"key%d" % step))
+        for _ in range(len(cluster.messages)):
+            sender, receiver, message = cluster.messages.popleft()
+            cluster.nodes[receiver].handle(Received(sender, message))
+            entry = message.entry if isinstance(message, Append) else message
+            if receiver == c.id and isinstance(entry, LogEntry):
+                rows += len(entry.rows)
+        cluster.pass_ms(1)
+    assert writes <= rows <= 1.1 * writes  # the budget of `scripts/bench catch-up-bytes`
+    a.release_disk()
+    cluster.assert_equal()
 
 
 def test_tail_of_an_earlier_term_is_sent_again_only_from_where_the_voter_has_got() -> None:
