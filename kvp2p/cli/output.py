@@ -15,7 +15,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from kvp2p.cli.failures import REFUSED, Failure, interrupted, usage
-from kvp2p.cli.standard_streams import NotPrinted, finish_output
+from kvp2p.cli.standard_streams import NotPrinted, finish_output, parts_of
 from kvp2p.client.steps import OnProgress
 
 
@@ -49,11 +49,11 @@ def confirm(question: str, undone: str) -> None:
     sys.stderr.write(f"{question} [y/N]: ")
     sys.stderr.flush()
     try:
-        answer = sys.stdin.readline()
+        answer = next(parts_of(sys.stdin.buffer), b"")
     except KeyboardInterrupt as error:
         sys.stderr.write("\n")
         raise interrupted() from error
-    if answer.strip().lower() not in ("y", "yes"):
+    if answer.strip().lower() not in (b"y", b"yes"):
         raise Failure(REFUSED, "declined", undone, "")
 
 

@@ -1,6 +1,6 @@
-r"""stdout and stderr of a program, and what happens when output is lost.
+r"""The standard streams of a program, and what happens when output is lost.
 
-Decides: `run_program` replaces both streams and ends the program.
+Decides: `run_program` replaces stdout and stderr, and ends the program.
 Keeps true:
 * Both streams are UTF-8, whatever the locale is. Characters that UTF-8 cannot express become
   escapes such as \ud800, which are also valid in JSON.
@@ -8,7 +8,7 @@ Keeps true:
   the reader has closed the pipe, as `head` does, the program ends quietly.
 * Writing to stderr never fails: text that cannot be written is dropped.
 * Ctrl-C ends the program with INTERRUPTED, also while a slow reader delays the output. In that
-  case, the output is lost.
+  case, the output is lost. It also ends a wait for input in `parts_of`.
 In and out: a program prints with `print`, `sys.stdout`, typer or rich. A write that fails raises
 `NotPrinted`. Catch it only to undo a change, or to report that a change was applied.
 """
@@ -22,9 +22,12 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from io import BufferedWriter, FileIO, TextIOWrapper
-from typing import IO, Any, NoReturn
+from typing import IO, Any, Final, NoReturn
 
 from kvp2p.cli.failures import INTERRUPTED, NOT_PRINTED
+
+INPUT_PART_BYTES_MAX: Final = 256 * 1024
+SIGNAL_CHECK_SECONDS: Final = 0.1
 
 
 class NotPrinted(Exception):
@@ -72,6 +75,19 @@ class Stderr(FileIO):
         with suppress(OSError):
             return super().write(data) or len(data)
         return len(data)
+
+
+def parts_of(stream: IO[bytes]) -> Iterator[bytes]:
+    """Yield the bytes of a file, pipe or terminal as they arrive. A terminal yields lines.
+
+    Python runs a signal handler only between system calls. A blocking `read` that starts just after
+    Ctrl-C would therefore wait on, so this function waits in short turns. Raises OSError.
+    """
+    while True:
+        if select.select([stream], [], [], SIGNAL_CHECK_SECONDS)[0]:
+            if not (part := os.read(stream.fileno(), INPUT_PART_BYTES_MAX)):
+                return
+            yield part
 
 
 def utf8_text(

@@ -2,7 +2,9 @@
 
 import io
 import json
+import os
 import sys
+import tempfile
 import threading
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
@@ -368,12 +370,14 @@ def run_command(
 
     def run(*arguments: str, stdin: bytes = b"") -> Result:
         monkeypatch.setattr(sys, "argv", ["kvp2p", *arguments])
-        monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(stdin), encoding="utf-8"))
         status: Any = 0
-        try:
-            main()
-        except SystemExit as ended:
-            status = ended.code or 0
+        with io.TextIOWrapper(tempfile.TemporaryFile(), encoding="utf-8") as source:
+            os.pwrite(source.fileno(), stdin, 0)
+            monkeypatch.setattr(sys, "stdin", source)
+            try:
+                main()
+            except SystemExit as ended:
+                status = ended.code or 0
         sys.stdout.flush()
         captured = capfdbinary.readouterr()
         return Result(status, captured.out, captured.err.decode())

@@ -1,14 +1,15 @@
 """Ctrl-C and failing proxies: how the command line reports writes without an answer."""
 
+import _thread
 import array
 import fcntl
-import io
 import json
 import os
 import signal
 import subprocess
 import sys
 import termios
+import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -17,7 +18,7 @@ from typing import Any
 
 import pytest
 
-from kvp2p.cli.commands.keys import parts_of
+from kvp2p.cli.main import main
 from kvp2p.client.bulk_client import BulkClient
 from kvp2p.client.pipelining import ResponseParser
 
@@ -214,21 +215,40 @@ def test_json_of_another_program_leaves_a_token_write_unknown(kvp2p: Run, node: 
     assert "not from a kvp2p node" in result.err
 
 
-def test_stdin_is_passed_on_as_it_arrives_so_that_ctrl_c_is_not_lost() -> None:
-    reader, writer = os.pipe()
-    os.set_blocking(reader, False)  # a read that wants more returns, instead of hanging the test
-    os.write(writer, b"half")
-    sizes: list[int | None] = []
+@pytest.mark.parametrize(
+    "arguments",
+    [("namespace", "delete", "settings"), ("put", "settings", "k"), ("import", "settings", "-")],
+    ids=" ".join,
+)
+def test_ctrl_c_that_interrupts_no_system_call_ends_the_wait_for_stdin(
+    node: Node, monkeypatch: pytest.MonkeyPatch, arguments: tuple[str, ...]
+) -> None:
+    """A signal that arrives just before `read` only sets a flag, as `interrupt_main` does."""
+    ours, theirs = os.openpty()
+    has_ended, was_stuck = threading.Event(), threading.Event()
+    command = threading.get_ident()
 
-    class Pipe(io.FileIO):
-        def readinto(self, buffer: Any) -> Any:
-            sizes.append(super().readinto(buffer))
-            return sizes[-1]
+    def press_ctrl_c() -> None:
+        while sys._current_frames()[command].f_code.co_name != "parts_of":
+            if has_ended.wait(0.01):
+                return
+        _thread.interrupt_main()
+        if not has_ended.wait(10):
+            was_stuck.set()
+            os.write(ours, b"\n")
 
-    with io.BufferedReader(Pipe(reader)) as stdin:
-        assert next(parts_of(stdin)) == b"half"
-    os.close(writer)
-    assert sizes == [4]  # a second system call would block without running the signal handler
+    monkeypatch.setenv("KVP2P_URL", node.url)
+    monkeypatch.setenv("KVP2P_TOKEN", TOKEN)
+    monkeypatch.setattr(sys, "argv", ["kvp2p", *arguments])
+    user = threading.Thread(target=press_ctrl_c)
+    with os.fdopen(theirs) as terminal, os.fdopen(ours):
+        monkeypatch.setattr(sys, "stdin", terminal)
+        user.start()
+        with pytest.raises(SystemExit) as ended:
+            main()
+        has_ended.set()
+        user.join()
+    assert (ended.value.code, was_stuck.is_set(), node.writes()) == (130, False, [])
 
 
 def test_page_of_another_program_is_not_taken_for_a_value(kvp2p: Run, node: Node) -> None:

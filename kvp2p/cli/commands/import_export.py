@@ -29,12 +29,12 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, TextIO
 
 import typer
 
-from kvp2p.cli.commands.keys import Namespace, Prefix, parts_of, value_fields
+from kvp2p.cli.commands.keys import Namespace, Prefix, value_fields
 from kvp2p.cli.commands.local_node import MasterKey, absolute_key_file
 from kvp2p.cli.failures import NOT_FOUND, REFUSED, UNKNOWN, Failure, not_written, usage
 from kvp2p.cli.output import byte_progress, count_progress, say, shown, without_none
 from kvp2p.cli.session import Session, Token, Url, failure_for, print_json, session_of, with_session
-from kvp2p.cli.standard_streams import utf8_text
+from kvp2p.cli.standard_streams import parts_of, utf8_text
 from kvp2p.client import Found, OutcomeUnknown, RequestFailed
 from kvp2p.client.status.wording import counted, listed
 from kvp2p.core.errors import RequestError

@@ -20,11 +20,11 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, nullcontext
-from functools import cache, partial
-from io import BufferedIOBase, BytesIO
+from functools import cache
+from io import BytesIO
 from pathlib import Path
 from tempfile import SpooledTemporaryFile
-from typing import IO, Annotated, Any, Final, cast
+from typing import IO, Annotated, Any, Final
 from urllib.parse import unquote_to_bytes
 
 import typer
@@ -32,13 +32,13 @@ import typer
 from kvp2p.cli.failures import not_written, refused, usage
 from kvp2p.cli.output import byte_progress, print_table, say, shown, without_none
 from kvp2p.cli.session import Session, print_json, with_session
+from kvp2p.cli.standard_streams import parts_of
 from kvp2p.client import FileChanged, KeyInfo, WrittenVersion
 from kvp2p.client.steps import OnProgress
 from kvp2p.core.limits import EXPIRES_AT_MAX, EXPIRES_IN_MAX, TTL_SECONDS_MIN, VALUE_BYTES_MAX
 from kvp2p.store.atomic_file import replace_atomically
 
 LARGE_BYTES: Final = 1024 * 1024  # a guess: smaller values need no progress bar
-PART_BYTES: Final = 256 * 1024
 _BAD_ENCODING: Final = re.compile("%(?![0-9A-Fa-f]{2})")
 
 Namespace = Annotated[str, typer.Argument(help="Title or id of the namespace.")]
@@ -369,14 +369,6 @@ def _opened(file: Path) -> IO[bytes]:
         return file.open("rb")
     except OSError as error:
         usage(f"cannot read {file}: {error.strerror}")
-
-
-def parts_of(stream: IO[bytes]) -> Iterator[bytes]:
-    """Yield the bytes of a buffered stream as they arrive.
-
-    `read` would wait for more without handling a Ctrl-C that came together with some bytes.
-    """
-    return iter(partial(cast("BufferedIOBase", stream).read1, PART_BYTES), b"")
 
 
 def _put_aside(stream: IO[bytes], aside: IO[bytes], name: str) -> None:
