@@ -2,7 +2,7 @@ r"""The standard streams of a program, and what happens when output is lost.
 
 Decides: `run_program` replaces stdout and stderr, and ends the program.
 Keeps true:
-* Both streams are UTF-8, whatever the locale is. Characters that UTF-8 cannot express become
+* stdout and stderr are UTF-8, whatever the locale is. Characters that UTF-8 cannot express become
   escapes such as \ud800, which are also valid in JSON.
 * If stdout cannot be written to, the program prints one message and exits with NOT_PRINTED. If only
   the reader has closed the pipe, as `head` does, the program ends quietly.

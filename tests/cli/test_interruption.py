@@ -19,6 +19,7 @@ from typing import Any
 import pytest
 
 from kvp2p.cli.main import main
+from kvp2p.cli.standard_streams import parts_of
 from kvp2p.client.bulk_client import BulkClient
 from kvp2p.client.pipelining import ResponseParser
 
@@ -229,13 +230,14 @@ def test_ctrl_c_that_interrupts_no_system_call_ends_the_wait_for_stdin(
     command = threading.get_ident()
 
     def press_ctrl_c() -> None:
-        while sys._current_frames()[command].f_code.co_name != "parts_of":
-            if has_ended.wait(0.01):
-                return
-        _thread.interrupt_main()
+        deadline = time.monotonic() + 20
+        while time.monotonic() < deadline and not has_ended.wait(0.01):
+            if sys._current_frames()[command].f_code is parts_of.__code__:
+                _thread.interrupt_main()
+                break
         if not has_ended.wait(10):
             was_stuck.set()
-            os.write(ours, b"\n")
+            os.write(ours, b"\x04")  # Ctrl-D ends the command, so that the test fails
 
     monkeypatch.setenv("KVP2P_URL", node.url)
     monkeypatch.setenv("KVP2P_TOKEN", TOKEN)
