@@ -15,6 +15,7 @@ import os
 import sys
 from collections.abc import Callable
 from functools import cache
+from pathlib import Path
 from typing import Annotated, Any
 
 import typer
@@ -35,6 +36,7 @@ from kvp2p.cli.commands import (
     watch,
 )
 from kvp2p.cli.failures import NOT_PRINTED, REFUSED, USAGE, Failure
+from kvp2p.cli.file_arguments import path_only
 from kvp2p.cli.output import exit_code_kept
 from kvp2p.cli.session import Json, Session, print_json
 from kvp2p.cli.standard_streams import run_program
@@ -155,8 +157,10 @@ def program(
     ] = URL_DEFAULT,
     token: Annotated[str | None, typer.Option(envvar="KVP2P_TOKEN", help="Token to use.")] = None,
     ca_file: Annotated[
-        str | None,
+        Path | None,
         typer.Option(
+            parser=path_only,
+            metavar="FILE",
             envvar="KVP2P_CA_FILE",
             help="Certificates to trust for https:// addresses: ca.pem of any node.",
         ),
@@ -171,7 +175,8 @@ def program(
 ) -> None:
     """Store the options that all commands share. They are also valid after the command's name."""
     del version
-    context.obj = Session(tuple(url.split(",")), token or None, as_json, ca_file=ca_file or None)
+    trusted = None if ca_file is None else str(ca_file)
+    context.obj = Session(tuple(url.split(",")), token or None, as_json, ca_file=trusted)
 
 
 @cache

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import os
 import threading
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 
@@ -28,6 +29,7 @@ class FileCopy:
         self._store = store
         self._transaction = transaction
         self._on_close = ExitStack()
+        self.begun_at = time.time()
         self.reader = StoreReadTransaction(store.tables(transaction), store.decoded)
 
     @property

@@ -135,7 +135,7 @@ def test_unusable_file_prints_nothing_and_says_why(
     (tmp_path / "short").write_bytes(whole[: len(whole) // 2])
     (tmp_path / "changed").write_bytes(whole.replace(b"the longest key", b"the longest kex"))
     for name, status, reason in [
-        ("missing", 2, "cannot be read: No such file"),
+        ("missing", 2, "missing: No such file"),
         ("json", 3, "is not a kvp2p backup"),
         ("short", 3, "is damaged or incomplete"),
         ("changed", 3, "does not match its digest"),

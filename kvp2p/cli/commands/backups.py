@@ -11,13 +11,15 @@ import signal
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import AbstractContextManager
 from pathlib import Path
-from typing import Annotated, Any, Final
+from typing import IO, Annotated, Any, Final
 
 import typer
 
 from kvp2p.cli.commands.local_node import MasterKey, absolute_key_file
-from kvp2p.cli.failures import DAMAGED, REFUSED, Failure
+from kvp2p.cli.failures import DAMAGED, NOT_PRINTED, REFUSED, Failure, usage
+from kvp2p.cli.file_arguments import DASH, file_or_dash, open_input, path_only
 from kvp2p.cli.output import byte_progress, exit_code_kept, say, shown
 from kvp2p.cli.session import Json, print_json
 from kvp2p.client.status.wording import counted
@@ -26,12 +28,17 @@ _LOST_DAMAGE: Final = "damage was found, but could not be printed"
 # Reading a damaged or truncated LMDB file can end the process with one of these signals.
 _DAMAGE_SIGNALS: Final = {signal.SIGABRT, signal.SIGBUS, signal.SIGSEGV}
 
-DataDirectory = Annotated[Path, typer.Argument(metavar="DIR", help="Data directory of a node.")]
+DataDirectory = Annotated[
+    Path, typer.Argument(parser=path_only, metavar="DIR", help="Data directory of a node.")
+]
 
 
 def backup(
     directory: DataDirectory,
-    file: Annotated[Path, typer.Argument(metavar="FILE", help="File to write.")],
+    file: Annotated[
+        Path,
+        typer.Argument(parser=file_or_dash, metavar="FILE", help="File to write; - is stdout."),
+    ],
     overwrite: Annotated[
         bool, typer.Option("--overwrite", help="Replace an existing FILE.")
     ] = False,
@@ -43,27 +50,48 @@ def backup(
     node. Keep it secret: it is enough to read every value and to pose as the node. FILE appears
     only when it is complete. It is a tar archive with a manifest and digests.
 
+    With -, the backup goes to stdout and needs no disk space. The store is then read twice. A
+    slow reader makes the file of a busy node grow.
+
     Examples:
       kvp2p backup ./n1 n1-monday.backup
       kvp2p backup ./n1 /mnt/backups/n1 --overwrite
+      kvp2p backup ./n1 - | ssh vault 'umask 077; cat > n1.backup'
     """
-    from kvp2p.server.supervisor.backup import make_backup
+    from kvp2p.server.supervisor.backup import make_backup, stream_backup
 
+    if file == DASH and as_json:
+        usage("--json and the backup cannot both go to stdout; remove --json, or name a file")
+    if file == DASH and sys.stdout.isatty():
+        usage(
+            "stdout is a terminal, and a backup is binary and secret; redirect it, or name a file"
+        )
+    stdout = sys.stdout.buffer  # a progress bar replaces sys.stdout
     with byte_progress("copying") as on_progress:
-        made = make_backup(directory, file, overwrites=overwrite, on_progress=on_progress)
+        if file == DASH:
+            # Unlike other output, a backup is a failure if its reader leaves early.
+            with exit_code_kept(NOT_PRINTED, "the backup is incomplete"):
+                made = stream_backup(directory, stdout, on_progress=on_progress)
+        else:
+            made = make_backup(directory, file, overwrites=overwrite, on_progress=on_progress)
     if as_json:
         print_json({"file": str(made.file), "bytes": made.file_bytes, **made.manifest.document()})
         return
-    say(
-        f"Wrote {made.file}: node {made.manifest.name} ({made.manifest.node_id}), "
-        f"{_size(made.file_bytes)}."
-    )
+    place, node = "to stdout" if file == DASH else made.file, made.manifest
+    say(f"Wrote {place}: node {node.name} ({node.node_id}), {_size(made.file_bytes)}.")
     say("Keep it secret: it contains all data and the keys of the node.")
 
 
 def restore(
-    file: Annotated[Path, typer.Argument(metavar="FILE", help="File that `kvp2p backup` made.")],
-    directory: Annotated[Path, typer.Argument(metavar="DIR", help="New or empty directory.")],
+    file: Annotated[
+        Path,
+        typer.Argument(
+            parser=file_or_dash, metavar="FILE", help="File that `kvp2p backup` made; - is stdin."
+        ),
+    ],
+    directory: Annotated[
+        Path, typer.Argument(parser=path_only, metavar="DIR", help="New or empty directory.")
+    ],
     lead_alone: Annotated[
         bool,
         typer.Option(
@@ -85,12 +113,13 @@ def restore(
     Examples:
       kvp2p restore n1-monday.backup ./n1
       kvp2p restore --lead-alone n1-monday.backup ./n1
+      gunzip < n1.backup.gz | kvp2p restore - ./n1
     """
     from kvp2p.server.supervisor.restore import restore_backup
 
-    with byte_progress("restoring") as on_progress:
+    with open_backup_file(file) as source, byte_progress("restoring") as on_progress:
         made = restore_backup(
-            file,
+            source,
             directory,
             leads_alone=lead_alone,
             master_key=absolute_key_file(master_key),
@@ -118,6 +147,13 @@ def restore(
     elif made.is_marked:
         say("The node cannot lead until it has caught up with another node.")
     say(f"Next: kvp2p serve --dir {shlex.quote(str(directory))}")
+
+
+def open_backup_file(file: Path) -> AbstractContextManager[IO[bytes]]:
+    """Open the argument that names a backup. Raises Failure."""
+    if file == DASH and sys.stdin.isatty():
+        usage("stdin is a terminal; pipe a backup into the command, or name a file")
+    return open_input(file)
 
 
 def scrub(

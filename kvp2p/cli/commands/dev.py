@@ -26,6 +26,7 @@ from urllib.parse import urlsplit
 import typer
 
 from kvp2p.cli.failures import REFUSED, Failure, refused, usage
+from kvp2p.cli.file_arguments import path_only
 from kvp2p.cli.output import say
 from kvp2p.cli.session import Session, Token, Url, session_of
 from kvp2p.server.config import LOOPBACK
@@ -42,7 +43,9 @@ _ESCAPES: Final = {code: f"\\x{code:02x}" for code in range(32)} | {
 
 def dev(
     context: typer.Context,
-    worker: Annotated[Path, typer.Argument(help="The Worker: one ES module.")],
+    worker: Annotated[
+        Path, typer.Argument(parser=path_only, metavar="WORKER", help="The Worker: one ES module.")
+    ],
     bind: Annotated[
         list[str] | None,
         typer.Option(

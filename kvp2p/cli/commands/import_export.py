@@ -29,12 +29,14 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, TextIO
 
 import typer
 
+from kvp2p.cli.commands.backups import open_backup_file
 from kvp2p.cli.commands.keys import Namespace, Prefix, value_fields
 from kvp2p.cli.commands.local_node import MasterKey, absolute_key_file
 from kvp2p.cli.failures import NOT_FOUND, REFUSED, UNKNOWN, Failure, not_written, usage
+from kvp2p.cli.file_arguments import DASH, file_or_dash, open_input
 from kvp2p.cli.output import byte_progress, count_progress, say, shown, without_none
 from kvp2p.cli.session import Session, Token, Url, failure_for, print_json, session_of, with_session
-from kvp2p.cli.standard_streams import parts_of, utf8_text
+from kvp2p.cli.standard_streams import utf8_text
 from kvp2p.client import Found, OutcomeUnknown, RequestFailed
 from kvp2p.client.status.wording import counted, listed
 from kvp2p.core.errors import RequestError
@@ -100,7 +102,12 @@ def import_file(
     session: Session,
     namespace: Namespace,
     file: Annotated[
-        Path, typer.Argument(help="JSON file in Cloudflare's bulk format; - is stdin.")
+        Path,
+        typer.Argument(
+            parser=file_or_dash,
+            metavar="FILE",
+            help="JSON file in Cloudflare's bulk format; - is stdin.",
+        ),
     ],
     parallel: Annotated[int, typer.Option(help="Writes in flight.", min=1, max=1024)] = 128,
 ) -> None:
@@ -252,7 +259,8 @@ def _report(tally: Tally, total: int, cut_short: Failure | None, *, as_json: boo
 
 def _read_json(file: Path) -> object:
     try:
-        raw = b"".join(parts_of(sys.stdin.buffer)) if str(file) == "-" else file.read_bytes()
+        with open_input(file) as stream:
+            raw = stream.read()
     except OSError as error:
         usage(f"cannot read {file}: {error.strerror}")
     try:
@@ -352,11 +360,22 @@ def export(
     context: typer.Context,
     namespace: Namespace,
     prefix: Prefix = "",
-    output: Annotated[Path | None, typer.Option("--output", "-o", help="Write to a file.")] = None,
+    output: Annotated[
+        Path | None,
+        typer.Option(
+            "--output",
+            "-o",
+            parser=file_or_dash,
+            metavar="FILE",
+            help="Write to a file; - is stdout.",
+        ),
+    ] = None,
     from_backup: Annotated[
         Path | None,
         typer.Option(
-            metavar="FILE", help="Read a file that `kvp2p backup` made, instead of a node."
+            parser=file_or_dash,
+            metavar="FILE",
+            help="Read a file that `kvp2p backup` made, instead of a node; - is stdin.",
         ),
     ] = None,
     master_key: MasterKey = None,
@@ -377,6 +396,7 @@ def export(
       kvp2p export logs --prefix 2026-11- --output november.json
       kvp2p export settings --from-backup n1-monday.backup --master-key file:master.key
     """
+    output = None if output == DASH else output
     if from_backup is not None:
         if url is not None or token is not None:
             usage("--from-backup asks no node; remove --url and --token")
@@ -446,10 +466,10 @@ def _copy_backup(
 ) -> None:
     from kvp2p.server.supervisor.restore import open_backup
 
-    with byte_progress("unpacking") as on_progress:
-        replica, manifest = open_backup(file, master_key=master_key, on_progress=on_progress)
+    with open_backup_file(file) as source, byte_progress("unpacking") as on_progress:
+        replica, manifest = open_backup(source, master_key=master_key, on_progress=on_progress)
     with replica:
-        chosen = _find_namespace(replica, namespace, file)
+        chosen = _find_namespace(replica, namespace, source.name)
         say(f"Backup of node {manifest.name}, as of {manifest.made_at}")
         total = sum(1 for _ in _keys(replica, chosen, prefix)) if sys.stderr.isatty() else 0
         # On the same terminal, the bar would overwrite the entries.
@@ -472,7 +492,7 @@ def _keys(replica: Replica, namespace: NamespaceId, prefix: str) -> Iterator[str
             return
 
 
-def _find_namespace(replica: Replica, namespace: str, file: Path) -> NamespaceId:
+def _find_namespace(replica: Replica, namespace: str, file: str) -> NamespaceId:
     """Return the id of a namespace. Raises Failure with the namespaces that the backup has."""
     try:
         return replica.resolve(namespace)

@@ -30,6 +30,7 @@ from urllib.parse import unquote_to_bytes
 import typer
 
 from kvp2p.cli.failures import not_written, refused, usage
+from kvp2p.cli.file_arguments import DASH, file_or_dash, open_file
 from kvp2p.cli.output import byte_progress, print_table, say, shown, without_none
 from kvp2p.cli.session import Session, print_json, with_session
 from kvp2p.cli.standard_streams import parts_of
@@ -68,7 +69,14 @@ def get(
     namespace: Namespace,
     key: Key,
     output: Annotated[
-        Path | None, typer.Option("--output", "-o", help="Write the value to a file.")
+        Path | None,
+        typer.Option(
+            "--output",
+            "-o",
+            parser=file_or_dash,
+            metavar="FILE",
+            help="Write the value to a file; - is stdout.",
+        ),
     ] = None,
     min_version: Annotated[
         str | None, typer.Option(help="Wait until the node has this version.", metavar="VERSION")
@@ -89,6 +97,7 @@ def get(
     """
     check_version("--min-version", min_version)
     name = key_of(key, encoded=encoded)
+    output = None if output == DASH else output
     kept = BytesIO()  # keeps the value if it is printed as JSON
     sink = nullcontext(kept.write) if session.as_json and output is None else open_sink(output)
     try:
@@ -121,7 +130,14 @@ def put(
         str | None, typer.Argument(help="Value. Default, or -: read it from stdin.")
     ] = None,
     file: Annotated[
-        Path | None, typer.Option("--file", "-f", help="Read the value from a file; - is stdin.")
+        Path | None,
+        typer.Option(
+            "--file",
+            "-f",
+            parser=file_or_dash,
+            metavar="FILE",
+            help="Read the value from a file; - is stdin.",
+        ),
     ] = None,
     metadata: Annotated[
         str | None, typer.Option(help="Any JSON value, up to 1024 bytes.", metavar="JSON")
@@ -346,14 +362,14 @@ def open_source(value: str | None, file: Path | None) -> Iterator[tuple[str, IO[
         name = "the value"
         if value not in (None, "-"):
             aside.write(os.fsencode(value))
-        elif file is None or str(file) == "-":
+        elif file is None or file == DASH:
             if file is None and sys.stdin.isatty():
                 say("Type the value, and end it with Ctrl-D.")
             name = "stdin"
             _put_aside(sys.stdin.buffer, aside, name)
         else:
             name = str(file)
-            with _opened(file) as stream:
+            with open_file(file) as stream:
                 # Files below /proc have the size 0, and are copied like pipes.
                 status = os.fstat(stream.fileno())
                 if stat.S_ISREG(status.st_mode) and status.st_size > LARGE_BYTES:
@@ -362,13 +378,6 @@ def open_source(value: str | None, file: Path | None) -> Iterator[tuple[str, IO[
                 _put_aside(stream, aside, name)
         aside.seek(0)
         yield name, aside
-
-
-def _opened(file: Path) -> IO[bytes]:
-    try:
-        return file.open("rb")
-    except OSError as error:
-        usage(f"cannot read {file}: {error.strerror}")
 
 
 def _put_aside(stream: IO[bytes], aside: IO[bytes], name: str) -> None:

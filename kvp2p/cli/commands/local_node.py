@@ -18,11 +18,14 @@ import typer
 
 from kvp2p.cli.deploy import FILES, path_of
 from kvp2p.cli.failures import DAMAGED, INTERRUPTED, Failure, usage
+from kvp2p.cli.file_arguments import path_only
 from kvp2p.cli.output import byte_progress, print_table, say, shown, undone_if_not_printed
 from kvp2p.cli.session import Json, print_json
 from kvp2p.client.status.wording import counted
 
-Directory = Annotated[Path, typer.Option("--dir", "-d", help="Data directory.")]
+Directory = Annotated[
+    Path, typer.Option("--dir", "-d", parser=path_only, metavar="DIR", help="Data directory.")
+]
 Host = Annotated[str | None, typer.Option(help="Address to listen on. [default: 127.0.0.1]")]
 Advertise = Annotated[
     str | None, typer.Option(help="Address that other nodes and clients use. [default: --host]")
@@ -186,6 +189,8 @@ def absolute_key_file(setting: str | None) -> str | None:
     the data directory.
     """
     kind, _, path = (setting or "").partition(":")
+    if (kind, path) == ("file", "-"):
+        usage("the master key cannot come from stdin, because it is read more than once")
     return f"file:{Path(path).absolute()}" if kind == "file" and path else setting
 
 

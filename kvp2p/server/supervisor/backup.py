@@ -7,10 +7,11 @@ Keeps true:
 * The file is complete or does not exist: it is written under another name, synced and renamed. An
   existing file is replaced only on request.
 * Only its owner can read it, because it has all values and the keys of the node.
+* A backup into a stream has the same bytes, and needs no temporary file.
 
 The file is an uncompressed tar with these files, in this order:
 
-    manifest.json   8192 bytes, JSON padded with spaces; first in the file, but written last
+    manifest.json   8192 bytes, JSON padded with spaces
     kvp2p.toml      the settings
     store.mdb       the compacted store. It has another name than in a data directory, because
                     unpacking is not enough: `restore.py` must also mark the store
@@ -22,7 +23,8 @@ import hashlib
 import json
 import tarfile
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, Annotated, Any, Final
@@ -95,7 +97,7 @@ class Manifest(_ManifestHead, frozen=True, kw_only=True):
 
 @dataclass(frozen=True, slots=True)
 class Backup:
-    """A finished backup."""
+    """A finished backup. `file` is `-` for a stream."""
 
     file: Path
     file_bytes: int
@@ -118,22 +120,25 @@ def make_backup(
     """
     file = file.absolute()
     if file.exists() and not file.is_file():
-        raise ConfigError(f"{file} exists and is not a regular file; choose another name")
+        raise ConfigError(
+            f"{file} exists and is not a regular file; choose another name, or - for stdout"
+        )
     if file.exists() and not overwrites:
         raise ConfigError(
             f"{file} already exists; choose another name, or replace it with --overwrite"
         )
     if not file.parent.is_dir():
         raise ConfigError(f"the directory {file.parent} does not exist")
-    load_config(directory / CONFIG_FILE)
-    settings = _small_file(directory / CONFIG_FILE)
-    with (
-        LmdbStore.open(directory / STORE_DIRECTORY, readonly=True) as store,
-        open_file_copy(store) as file_copy,
-    ):
+    with _contents_of(directory) as (settings, file_copy):
         try:
             with replace_atomically(file, is_secret=True) as stream:
-                manifest = _write(stream, settings, file_copy, on_progress)
+                # The head has the length and the digest of the store, so it is written last.
+                stream.seek(3 * tarfile.BLOCKSIZE + MANIFEST_BYTES + len(_padded(settings)))
+                store = _copy(file_copy, stream.write, on_progress)
+                stream.write(_end(store))
+                manifest = _manifest(file_copy, settings, store)
+                stream.seek(0)
+                stream.write(_head(manifest, settings))
                 if file.exists() and not overwrites:
                     raise ConfigError(
                         f"another program has created {file} in the meantime; choose another name"
@@ -152,29 +157,63 @@ def make_backup(
     return Backup(file, file.stat().st_size, manifest)
 
 
-def _write(
-    stream: IO[bytes], settings: bytes, file_copy: FileCopy, on_progress: OnProgress | None
-) -> Manifest:
-    made_at = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
-    stream.write(bytes(tarfile.BLOCKSIZE + MANIFEST_BYTES))  # reserved for the manifest
-    files = {CONFIG_FILE: _add(stream, CONFIG_FILE, [settings])}
-    files[STORE_FILE] = _add(stream, STORE_FILE, _with_progress(file_copy, on_progress))
-    stream.write(bytes(2 * tarfile.BLOCKSIZE))  # marks the end of a tar
-    manifest = describe_store(
-        file_copy.reader, made_by=kvp2p.__version__, made_at=made_at, files=files
-    )
-    stream.seek(0)
-    stream.write(_header(MANIFEST_FILE, MANIFEST_BYTES) + manifest.encode())
-    return manifest
+def stream_backup(
+    directory: Path, stream: IO[bytes], *, on_progress: OnProgress | None = None
+) -> Backup:
+    """Write a backup of the node in `directory` into a stream, such as a pipe.
+
+    A stream cannot seek, so the store is copied twice in one transaction: the first copy only finds
+    its length and digest. Raises the errors of the stream, and those of `make_backup` for the node.
+    """
+    report = on_progress or (lambda _done, _total: None)
+    with _contents_of(directory) as (settings, file_copy):
+        store = _copy(file_copy, len, lambda done, total: report(done // 2, total))
+        manifest = _manifest(file_copy, settings, store)
+        head, end = _head(manifest, settings), _end(store)
+        stream.write(head)
+        sent = _copy(
+            file_copy, stream.write, lambda done, total: report((total + done) // 2, total)
+        )
+        if sent != store:
+            raise StoreError(
+                f"two reads of the store in {directory} differ, so this backup cannot be restored."
+                " Check the store with `kvp2p scrub`"
+            )
+        stream.write(end)
+    return Backup(Path("-"), len(head) + store.bytes + len(end), manifest)
 
 
-def _with_progress(file_copy: FileCopy, on_progress: OnProgress | None) -> Iterator[bytes]:
+@contextmanager
+def _contents_of(directory: Path) -> Iterator[tuple[bytes, FileCopy]]:
+    """Yield the settings of a node, and one committed state of its store."""
+    load_config(directory / CONFIG_FILE)
+    settings = _small_file(directory / CONFIG_FILE)
+    with (
+        LmdbStore.open(directory / STORE_DIRECTORY, readonly=True) as store,
+        open_file_copy(store) as file_copy,
+    ):
+        yield settings, file_copy
+
+
+def _copy(
+    file_copy: FileCopy, write: Callable[[bytes], object], on_progress: OnProgress | None
+) -> StoredFile:
+    digest = hashlib.blake2b(digest_size=DIGEST_BYTES)
     done, total = 0, file_copy.bytes_in_use
     for chunk in file_copy.chunks():
-        yield chunk
+        write(chunk)
+        digest.update(chunk)
         done += len(chunk)
         if on_progress is not None:
             on_progress(done, max(done, total))
+    return StoredFile(bytes=done, blake2b=digest.hexdigest())
+
+
+def _manifest(file_copy: FileCopy, settings: bytes, store: StoredFile) -> Manifest:
+    digest = hashlib.blake2b(settings, digest_size=DIGEST_BYTES).hexdigest()
+    files = {CONFIG_FILE: StoredFile(bytes=len(settings), blake2b=digest), STORE_FILE: store}
+    made_at = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(file_copy.begun_at))
+    return describe_store(file_copy.reader, made_by=kvp2p.__version__, made_at=made_at, files=files)
 
 
 def _small_file(path: Path) -> bytes:
@@ -184,22 +223,24 @@ def _small_file(path: Path) -> bytes:
     return content
 
 
-def _add(stream: IO[bytes], name: str, chunks: Iterable[bytes]) -> StoredFile:
-    """Write a file into the tar. Its tar header is written last, because it contains the length."""
-    header_at = stream.tell()
-    stream.write(bytes(tarfile.BLOCKSIZE))
-    digest = hashlib.blake2b(digest_size=DIGEST_BYTES)
-    length = 0
-    for chunk in chunks:
-        stream.write(chunk)
-        digest.update(chunk)
-        length += len(chunk)
-    stream.write(bytes(-length % tarfile.BLOCKSIZE))
-    end_at = stream.tell()
-    stream.seek(header_at)
-    stream.write(_header(name, length))
-    stream.seek(end_at)
-    return StoredFile(bytes=length, blake2b=digest.hexdigest())
+def _head(manifest: Manifest, settings: bytes) -> bytes:
+    """Return the bytes of the tar before those of the store."""
+    return (
+        _header(MANIFEST_FILE, MANIFEST_BYTES)
+        + manifest.encode()
+        + _header(CONFIG_FILE, len(settings))
+        + _padded(settings)
+        + _header(STORE_FILE, manifest.files[STORE_FILE].bytes)
+    )
+
+
+def _padded(content: bytes) -> bytes:
+    return content + bytes(-len(content) % tarfile.BLOCKSIZE)
+
+
+def _end(store: StoredFile) -> bytes:
+    """Return the padding of the store, and the two empty blocks that end a tar."""
+    return bytes(-store.bytes % tarfile.BLOCKSIZE + 2 * tarfile.BLOCKSIZE)
 
 
 def _header(name: str, length: int) -> bytes:

@@ -23,7 +23,7 @@ import tarfile
 import tempfile
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
@@ -69,14 +69,14 @@ class Restored:
 
 
 def restore_backup(
-    file: Path,
+    source: Path | IO[bytes],
     directory: Path,
     *,
     leads_alone: bool = False,
     master_key: str | None = None,
     on_progress: OnProgress | None = None,
 ) -> Restored:
-    """Create a data directory from a backup file.
+    """Create a data directory from a backup: a file, or a stream with a `name` for messages.
 
     `master_key` is the new value of this setting; by default the setting of the backup is used.
     Raises MasterKeyError if the store is encrypted and the key is missing or wrong, or if the
@@ -84,7 +84,8 @@ def restore_backup(
     StoreFormatError for an invalid or newer manifest, StoreCorrupt for other damage, and StoreError
     if the disk cannot read the file. An error leaves no directory behind.
     """
-    with _open(file) as archive:
+    file = _name_of(source)
+    with _open(source, file) as archive:
         manifest = _read_manifest(archive, file)
         with new_directory(directory) as new:
             (new / STORE_DIRECTORY).mkdir(mode=0o700)
@@ -108,19 +109,31 @@ def restore_backup(
     return Restored(directory.absolute(), manifest, not leads_alone)
 
 
-def _open(file: Path) -> tarfile.TarFile:
-    try:
-        return tarfile.open(file, "r:")
-    except tarfile.TarError as error:
-        raise StoreFormatError(
-            f"{file} is not a kvp2p backup, or it is damaged: {error}. Use another backup"
-        ) from error
-    except OSError as error:
-        raise ConfigError(f"{file} cannot be read: {error.strerror}") from error
+def _name_of(source: Path | IO[bytes]) -> str:
+    return str(source if isinstance(source, Path) else source.name)
 
 
 @contextmanager
-def _reading(file: Path, what: str) -> Iterator[None]:
+def _open(source: Path | IO[bytes], file: str) -> Iterator[tarfile.TarFile]:
+    """Open a backup for one pass from its beginning to its end."""
+    with ExitStack() as stack:
+        try:
+            stream = stack.enter_context(source.open("rb")) if isinstance(source, Path) else source
+            archive = stack.enter_context(tarfile.open(None, "r|", stream, _CHUNK_BYTES))
+        except tarfile.TarError as error:
+            raise StoreFormatError(
+                f"{file} is not a kvp2p backup, or it is damaged: {error}. Use another backup"
+            ) from error
+        except OSError as error:
+            raise ConfigError(f"{file} cannot be read: {error.strerror}") from error
+        yield archive
+        # Read the end of the tar too, or the program that writes into a pipe would fail.
+        with suppress(OSError):
+            stream.read(_CHUNK_BYTES)
+
+
+@contextmanager
+def _reading(file: str, what: str) -> Iterator[None]:
     """Report read errors of the block as errors of the backup file, not of the new directory."""
     try:
         yield
@@ -132,7 +145,7 @@ def _reading(file: Path, what: str) -> Iterator[None]:
         raise StoreError(f"{file} cannot be read: {error.strerror}") from error
 
 
-def _read_manifest(archive: tarfile.TarFile, file: Path) -> Manifest:
+def _read_manifest(archive: tarfile.TarFile, file: str) -> Manifest:
     with _reading(file, MANIFEST_FILE):
         try:
             name, content = _next_file(archive)
@@ -147,7 +160,7 @@ def _read_manifest(archive: tarfile.TarFile, file: Path) -> Manifest:
             f"{file} is not a kvp2p backup: its first file is {name!r}. Use a file that"
             " `kvp2p backup` has created"
         )
-    return backup.decode_manifest(raw, str(file))
+    return backup.decode_manifest(raw, file)
 
 
 def _next_file(archive: tarfile.TarFile) -> tuple[str, IO[bytes]]:
@@ -161,7 +174,7 @@ def _next_file(archive: tarfile.TarFile) -> tuple[str, IO[bytes]]:
 
 def _unpack(
     archive: tarfile.TarFile,
-    file: Path,
+    file: str,
     manifest: Manifest,
     new: Path,
     on_progress: OnProgress | None,
@@ -196,7 +209,7 @@ def _unpack(
             )
 
 
-def _chunks(content: IO[bytes], file: Path, name: str) -> Iterator[bytes]:
+def _chunks(content: IO[bytes], file: str, name: str) -> Iterator[bytes]:
     while True:
         with _reading(file, name):
             chunk = content.read(_CHUNK_BYTES)
@@ -205,7 +218,7 @@ def _chunks(content: IO[bytes], file: Path, name: str) -> Iterator[bytes]:
         yield chunk
 
 
-def _mark(new: Path, file: Path, manifest: Manifest, *, leads_alone: bool) -> None:
+def _mark(new: Path, file: str, manifest: Manifest, *, leads_alone: bool) -> None:
     config = load_config(new / CONFIG_FILE)
     with LmdbStore.open(new / STORE_DIRECTORY, map_bytes=config.store.map_bytes) as store:
         drop_damaged_tail(store)  # `mark_restored` reads the tail to drop it
@@ -219,7 +232,7 @@ def _mark(new: Path, file: Path, manifest: Manifest, *, leads_alone: bool) -> No
     sync_directory(new / STORE_DIRECTORY)
 
 
-def _compare(file: Path, manifest: Manifest, txn: StoreReadTransaction) -> None:
+def _compare(file: str, manifest: Manifest, txn: StoreReadTransaction) -> None:
     """Raise StoreCorrupt if the store does not match the manifest."""
     document = manifest.document()
     stored = backup.describe_store(
@@ -234,7 +247,10 @@ def _compare(file: Path, manifest: Manifest, txn: StoreReadTransaction) -> None:
 
 
 def open_backup(
-    file: Path, *, master_key: str | None = None, on_progress: OnProgress | None = None
+    source: Path | IO[bytes],
+    *,
+    master_key: str | None = None,
+    on_progress: OnProgress | None = None,
 ) -> tuple[Replica, Manifest]:
     """Return a reader of the store in a backup, and its manifest. The caller closes the reader.
 
@@ -248,14 +264,14 @@ def open_backup(
     with tempfile.TemporaryDirectory(prefix="kvp2p-backup-") as folder:
         try:
             restored = restore_backup(
-                file, Path(folder, "node"), master_key=master_key, on_progress=on_progress
+                source, Path(folder, "node"), master_key=master_key, on_progress=on_progress
             )
         except ConfigError as error:
             if not isinstance(error.__cause__, OSError) or folder not in str(error):
                 raise
             raise StoreError(
-                f"{file} cannot be unpacked in {Path(folder).parent}: {error.__cause__.strerror}."
-                f" Set TMPDIR to a directory with more than {file.stat().st_size} free bytes"
+                f"{_name_of(source)} cannot be unpacked in {Path(folder).parent}:"
+                f" {error.__cause__.strerror}. Set TMPDIR to a directory with room for the backup"
             ) from error
         made_at = datetime.fromisoformat(restored.manifest.made_at).timestamp()
         return Replica(restored.directory, now=lambda: made_at), restored.manifest
