@@ -104,15 +104,14 @@ def test_import_accepts_what_wrangler_and_other_programs_write(
     kvp2p: Run, node: Node, tmp_path: Path
 ) -> None:
     entries = [
-        {"key": "broken lines", "value": "bGlu\r\nZXM=\n", "base64": True, "ttl": 60, "name": ""},
-        {"key": "fraction", "value": "\ud800", "base64": False, "expiration": CLOCK + 0.5},
+        {"key": "broken lines", "value": "bGlu\r\nZXM=\n", "base64": True},
+        {"key": "fraction", "value": "é", "base64": False, "expiration": CLOCK + 0.5},
     ]
     result = kvp2p("import", "settings", bulk_file(tmp_path, entries))
     assert result.status == 0
-    assert result.err.startswith("Unknown fields are ignored: name, ttl. The known fields are key,")
     assert node.values == {
         b"broken lines": (b"lines", None),
-        b"fraction": ("\ufffd".encode(), None),
+        b"fraction": ("é".encode(), None),
     }
     assert node.expiries == {b"fraction": CLOCK}
 
@@ -134,7 +133,15 @@ def test_import_reads_stdin_for_a_dash(kvp2p: Run, node: Node) -> None:
         [{"key": "", "value": "v"}],
         [{"key": 1, "value": "v"}],
         [{"key": "half \ud800", "value": "v"}],
+        [{"key": "k" * 513, "value": "v"}],
+        [{"key": "..", "value": "v"}],
         [{"key": "k", "value": 1}],
+        [{"key": "k", "value": "half \ud800"}],
+        [{"key": "k", "value": "v", "ttl": 60}],
+        [{"key": "k", "value": "v", "expirationTtl": 60}],
+        [{"key": "k", "value": "dg==", "encoding": "base64"}],
+        [{"key": "k", "value": "v", "metadata": "m" * 1023}],
+        [{"key": "k", "value": "v", "metadata": [float("inf")]}],
         [{"key": "k", "value": "***", "base64": True}],
         [{"key": "k", "value": "djI", "base64": True}],
         [{"key": "k", "value": "djI=", "base64": "false"}],
@@ -146,7 +153,7 @@ def test_import_reads_stdin_for_a_dash(kvp2p: Run, node: Node) -> None:
         [{"key": "k", "value": "v", "expiration_ttl": 59.9}],
         [{"key": "k", "value": "v", "expiration": float("nan")}],
     ],
-    ids=repr,
+    ids=lambda entries: repr(entries)[:80],
 )
 def test_file_with_an_invalid_entry_is_refused_before_the_first_write(
     kvp2p: Run, node: Node, tmp_path: Path, entries: Any
@@ -211,6 +218,21 @@ def test_import_stops_after_ten_unknown_outcomes_plus_those_in_flight_for_each_f
     urls = ",".join([node.url] * nodes)
     result = kvp2p("import", "settings", file, "--parallel", "1", "--json", "--url", urls)
     assert (result.status, result.document["unknown"], len(node.writes())) == (4, unknown, unknown)
+
+
+def test_keys_that_are_about_to_expire_are_counted_and_do_not_stop_the_import(
+    kvp2p: Run, node: Node, tmp_path: Path
+) -> None:
+    node.refusal = (400, "bad_expiry", "too soon")
+    entries = [{"key": f"k{number}", "value": "v", "expiration": CLOCK} for number in range(30)]
+    result = kvp2p("import", "settings", bulk_file(tmp_path, entries), "--parallel", "1")
+    assert (result.status, len(node.writes())) == (0, 30)
+    assert result.err.startswith("Skipped, because they expire within 60 seconds: 30\n")
+
+
+def test_expiration_in_milliseconds_gets_a_warning(kvp2p: Run, tmp_path: Path) -> None:
+    file = bulk_file(tmp_path, [{"key": "k", "value": "v", "expiration": 1_800_000_000_000}])
+    assert "1 key will expire after the year 9999" in kvp2p("import", "settings", file).err
 
 
 def test_import_of_an_empty_file_sends_nothing(kvp2p: Run, node: Node) -> None:

@@ -2,7 +2,8 @@
 
 Decides: how many writes an import has in flight, and after which errors it stops.
 Keeps true:
-* An import checks the whole file before the first write. Expired entries are skipped.
+* An import checks the whole file before the first write (`import_formats.py`).
+* An entry that expires too soon to be stored is skipped and counted.
 * No write that may be stored is sent again. The final report counts acknowledged, refused, unknown
   and unsent writes, even after Ctrl-C [I10].
 * An import limits the number and the total size of the writes in flight [I9].
@@ -20,7 +21,7 @@ import json
 import signal
 import sys
 import time
-from collections.abc import AsyncIterator, Iterator, Mapping
+from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass, field
 from itertools import islice
@@ -30,10 +31,11 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, TextIO
 import typer
 
 from kvp2p.cli.commands.backups import open_backup_file
+from kvp2p.cli.commands.import_formats import DumpFormat, Item, read_items
 from kvp2p.cli.commands.keys import Namespace, Prefix, value_fields
 from kvp2p.cli.commands.local_node import MasterKey, absolute_key_file
 from kvp2p.cli.failures import NOT_FOUND, REFUSED, UNKNOWN, Failure, not_written, usage
-from kvp2p.cli.file_arguments import DASH, file_or_dash, open_input
+from kvp2p.cli.file_arguments import DASH, file_or_dash
 from kvp2p.cli.output import byte_progress, count_progress, say, shown, without_none
 from kvp2p.cli.session import Session, Token, Url, failure_for, print_json, session_of, with_session
 from kvp2p.cli.standard_streams import utf8_text
@@ -41,8 +43,7 @@ from kvp2p.client import Found, OutcomeUnknown, RequestFailed
 from kvp2p.client.status.wording import counted, listed
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import NamespaceId
-from kvp2p.core.limits import EXPIRES_AT_MAX, EXPIRES_IN_MAX, LIST_KEYS_MAX, TTL_SECONDS_MIN
-from kvp2p.server.http.cloudflare_bulk_items import value_of
+from kvp2p.core.limits import LIST_KEYS_MAX, TTL_SECONDS_MIN
 from kvp2p.store.atomic_file import replace_atomically
 
 if TYPE_CHECKING:
@@ -57,21 +58,8 @@ FAILURES_MAX: Final = 10
 # the greatest allowed size fit.
 UNDERWAY_BYTES_MAX: Final = 64 * 1024 * 1024
 _HOPELESS_CODES: Final = frozenset({"namespace_not_found"})
-_FIELDS: Final = ("key", "value", "base64", "metadata", "expiration", "expiration_ttl")
-_UNKNOWN_FIELDS_SHOWN_MAX: Final = 5
 EXPORT_BATCH: Final = 64  # values requested at a time; they arrive one after the other
 _NAMESPACES_SHOWN_MAX: Final = 20
-
-
-@dataclass(frozen=True, slots=True)
-class Item:
-    """One valid item of a file."""
-
-    key: str
-    value: bytes
-    metadata: Any
-    expires_at: int | None
-    expires_in_s: int | None
 
 
 @dataclass(slots=True)
@@ -80,13 +68,14 @@ class Tally:
 
     `last_key` is the key of the write that was started last. Once `is_over` is true, the workers
     start no more writes. `hopeless` is an error that every other write would get, too, such as a
-    missing namespace.
+    missing namespace. An entry that is `expiring` does not count as `begun`.
     """
 
     begun: int = 0
     acked: int = 0
     refused: int = 0
     unknown: int = 0
+    expiring: int = 0
     last_key: str | None = None
     failures: list[str] = field(default_factory=list)
     is_over: bool = False
@@ -106,14 +95,21 @@ def import_file(
         typer.Argument(
             parser=file_or_dash,
             metavar="FILE",
-            help="JSON file in Cloudflare's bulk format; - is stdin.",
+            help="JSON file; - is stdin.",
         ),
     ],
+    dump_format: Annotated[
+        DumpFormat, typer.Option("--format", help="The program that wrote the file.")
+    ] = DumpFormat.KVP2P,
+    leases: Annotated[
+        str | None,
+        typer.Option(metavar="skip|keep|SECONDS", help="What to do with etcd's keys with a lease."),
+    ] = None,
     parallel: Annotated[int, typer.Option(help="Writes in flight.", min=1, max=1024)] = 128,
 ) -> None:
     """Store the entries of a JSON file.
 
-    The file is an array of objects with these fields:
+    The format kvp2p is also Cloudflare's bulk format: an array of objects with only these fields.
       key             required
       value           required; a string
       base64          true if the value is encoded in base64
@@ -121,11 +117,19 @@ def import_file(
       expiration      unix time in seconds; expired entries are skipped
       expiration_ttl  seconds, at least 60; overrides expiration
 
+    The format consul is the output of `consul kv export`. Flags other than 0 become the metadata
+    {"flags": N}.
+
+    The format etcd is the output of `etcdctl get -w json`. It does not say when a lease ends. So
+    keys with a lease need --leases: skip them, keep them for ever, or let them expire in SECONDS.
+
     Examples:
       kvp2p import settings dump.json
       kvp2p export settings | kvp2p import copy -
+      consul kv export app/ | kvp2p import settings - --format consul
+      etcdctl get --prefix /app/ -w json | kvp2p import settings - --format etcd
     """
-    items = parse_bulk(_read_json(file), time.time())
+    items = read_items(file, dump_format, leases, time.time())
     tally = Tally()
     failed_max = FAILURES_MAX + parallel * (len(session.urls) - 1)
 
@@ -172,7 +176,11 @@ def import_file(
             except Failure as failure:
                 cut_short = failure
     tally.unknown = tally.begun - tally.acked - tally.refused  # includes writes without an answer
-    _report(tally, len(items), cut_short or tally.hopeless, as_json=session.as_json)
+    if tally.expiring:
+        say(f"Skipped, because they expire within {TTL_SECONDS_MIN} seconds: {tally.expiring}")
+    _report(
+        tally, len(items) - tally.expiring, cut_short or tally.hopeless, as_json=session.as_json
+    )
 
 
 class _Room:
@@ -211,6 +219,10 @@ async def _write(client: BulkClient, namespace: str, item: Item, tally: Tally) -
         )
         tally.acked += 1
     except RequestFailed as error:
+        if error.code == "bad_expiry" and item.expires_in_s is None:
+            tally.begun -= 1
+            tally.expiring += 1
+            return
         tally.refused += 1
         is_unreachable = error.code == "not_sent" and not tally.acked
         if is_unreachable or error.code in _HOPELESS_CODES or error.status in (401, 403):
@@ -255,83 +267,6 @@ def _report(tally: Tally, total: int, cut_short: Failure | None, *, as_json: boo
         message = f"{message}: {cut_short.message}"
         advice = f"{cut_short.advice} {advice}" if cut_short.advice else advice
     raise Failure(UNKNOWN if tally.unknown else status, code, message, advice, document)
-
-
-def _read_json(file: Path) -> object:
-    try:
-        with open_input(file) as stream:
-            raw = stream.read()
-    except OSError as error:
-        usage(f"cannot read {file}: {error.strerror}")
-    try:
-        return json.loads(raw)
-    except (ValueError, RecursionError) as error:
-        usage(f"{file} is not valid JSON: {error}")
-
-
-def parse_bulk(document: object, now: float) -> list[Item]:
-    """Check a bulk document and return its items, without expired items.
-
-    If a key occurs twice, the last item wins, as at Cloudflare.
-    """
-    if not isinstance(document, list):
-        usage("the file must contain a JSON array of objects with key and value")
-    items: dict[str, Item] = {}
-    for number, entry in enumerate(document):
-        if not isinstance(entry, dict):
-            usage(f"entry {number} is not a JSON object")
-        item = _parse_item(number, entry)
-        items.pop(item.key, None)
-        items[item.key] = item
-    # wrangler, too, warns of unknown fields and continues.
-    if unknown := {name for entry in document for name in entry}.difference(_FIELDS):
-        names = ", ".join(shown(one[:80]) for one in sorted(unknown)[:_UNKNOWN_FIELDS_SHOWN_MAX])
-        say(f"Unknown fields are ignored: {names}. The known fields are {', '.join(_FIELDS)}.")
-    if left_out := len(document) - len(items):
-        count = "1 entry is" if left_out == 1 else f"{left_out} entries are"
-        say(f"{count} skipped: a later entry has the same key")
-    alive = [
-        one
-        for one in items.values()
-        if one.expires_in_s is not None or (one.expires_at or EXPIRES_AT_MAX) > now
-    ]
-    if left_out := len(items) - len(alive):
-        count = "1 expired entry was" if left_out == 1 else f"{left_out} expired entries were"
-        say(f"{count} skipped")
-    return alive
-
-
-def _parse_item(number: int, entry: Mapping[str, Any]) -> Item:
-    where = f"entry {number}"
-    key, value = entry.get("key"), entry.get("value")
-    if not isinstance(key, str) or not key or not isinstance(value, str):
-        usage(f"{where} must have a key and a value; both are strings, and the key is not empty")
-    where = f"{where}, key {shown(key)!r}"
-    if any("\ud800" <= one <= "\udfff" for one in key):
-        usage(f"{where}: unpaired surrogates are not valid Unicode")
-    try:
-        raw = value_of(entry)
-    except RequestError as error:
-        usage(f"{where}: {error.message}")
-    return Item(
-        key,
-        raw,
-        entry.get("metadata"),
-        _seconds_of(entry, "expiration", 1, EXPIRES_AT_MAX, where),
-        _seconds_of(entry, "expiration_ttl", TTL_SECONDS_MIN, EXPIRES_IN_MAX, where),
-    )
-
-
-def _seconds_of(
-    entry: Mapping[str, Any], name: str, least: int, most: int, where: str
-) -> int | None:
-    """Return a field in whole seconds, or None if it is missing. Drop a fraction, like the API."""
-    seconds = entry.get(name)
-    if seconds is None:
-        return None
-    if type(seconds) not in (int, float) or not least <= seconds <= most:
-        usage(f"{where}: {name} must be a number of seconds from {least} to {most}")
-    return int(seconds)
 
 
 class _BulkFile:

@@ -1,10 +1,10 @@
-"""Installs Cloudflare's clients and axe-core for the tests, into `.clients` beside `.venv`.
+"""Installs other makers' programs for the tests, into `.clients` beside `.venv`.
 
 Decides: whether to install a client again. It does so if the pinned versions have changed, or if
 the last installation did not finish. The last step of an installation writes a hash of the pinned
 versions to the file `ready`.
-Keeps true: only the pinned versions are installed, with matching hashes. Install scripts of
-packages do not run. No two installations of a client run at the same time.
+Keeps true: only the pinned versions are installed, from npm and PyPI with matching hashes. Install
+scripts of npm packages do not run. No two installations of a client run at the same time.
 In and out: `installed(client)` returns the folder of a client. As a program, this module installs
 the clients that its arguments name. `scripts/test` runs it in the background, before the tests.
 """
@@ -26,6 +26,7 @@ HERE = Path(__file__).resolve().parent
 CLIENTS = HERE.parents[2] / ".clients"
 NPM = "npm"
 AXE = "axe"  # checks the accessibility of the console
+STORES = "stores"  # Consul and etcd, whose dumps `kvp2p import` reads
 NPM_FOLDERS = {NPM: HERE, AXE: HERE.parents[1] / "server/api/console"}
 NPM_FILES = ("package.json", "package-lock.json", ".npmrc")
 SDKS = {
@@ -43,7 +44,7 @@ def installed(client: str) -> Path:
     """Return the folder of a client, `npm`, `axe` or an SDK, after installing it if needed."""
     folder = CLIENTS / client
     source = NPM_FOLDERS.get(client, HERE)
-    names = NPM_FILES if client in NPM_FOLDERS else (SDKS[client],)
+    names = NPM_FILES if client in NPM_FOLDERS else (SDKS.get(client, "conda-stores.txt"),)
     # The hash includes the path of the folder, because a virtual environment works only where it
     # was created. So a client is installed again after its folder was moved.
     made_from = hashlib.sha256(
@@ -56,6 +57,10 @@ def installed(client: str) -> Path:
             folder.mkdir()
             if client in NPM_FOLDERS:
                 _install_npm(folder, source)
+            elif client == STORES:
+                create = ("create", "--quiet", "--yes", "--override-channels", "-c", "conda-forge")
+                place = ("--prefix", str(folder / "environment"))
+                _run("micromamba", *create, *place, "--file", names[0], cwd=HERE)
             else:
                 _install_sdk(folder, HERE / SDKS[client])
             ready.write_text(made_from.hexdigest())

@@ -145,6 +145,7 @@ def test_invalid_file_is_rejected_before_any_key_is_imported(
     good = {"key": "good", "value": "1"}
     for entry, encoding, message in (
         ({"key": "café", "value": "1"}, "latin-1", "not UTF-8"),
+        ({"key": "port", "flags": 0, "value": "ODA4MA=="}, "utf-8", "unknown field flags"),
         ({"key": "é" * 300, "value": "1"}, "utf-8", "the key is 600 bytes"),
         ({"key": "k", "value": "1", "metadata": "m" * 1_023}, "utf-8", "metadata is 1025 bytes"),
     ):

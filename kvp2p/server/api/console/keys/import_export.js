@@ -120,10 +120,8 @@ function parseFile(bytes) {
   }
   const byKey = new Map(entries.map(putOf).map((put) => [put.key, put]));
   const puts = [...byKey.values()].filter((put) => !(put.expiresAt <= Date.now() / 1000));
-  const unknown = [...new Set(entries.flatMap(Object.keys))].filter((one) => !FIELDS.includes(one));
   const [repeated, expired] = [entries.length - byKey.size, byKey.size - puts.length];
   const notes = [
-    unknown.length && `Unknown fields were ignored: ${shown(unknown.slice(0, 5).join(", "))}.`,
     repeated && `Skipped, because a later entry has the same key: ${number(repeated)}.`,
     expired && `Skipped, because they have expired: ${number(expired)}.`,
   ];
@@ -145,7 +143,14 @@ function putOf(entry, index) {
     if (typeof found === "number" && found >= least) return Math.floor(found);
     reject(`${name} must be a number of seconds, at least ${least}`);
   };
-  if (!key.isWellFormed()) reject("unpaired surrogates are not valid Unicode");
+  const unknown = Object.keys(entry).find((name) => !FIELDS.includes(name));
+  if (unknown !== undefined) {
+    const advice = "For dumps of Consul and etcd, use `kvp2p import --format`";
+    reject(`unknown field ${shown(unknown.slice(0, 80).toWellFormed())}. ${advice}`);
+  }
+  if (!key.isWellFormed() || !value.isWellFormed()) {
+    reject("unpaired surrogates are not valid Unicode");
+  }
   if (key === "." || key === "..") reject('a key must not be "." or ".."');
   for (const [name, text] of Object.entries({ key, metadata: JSON.stringify(metadata) ?? "" })) {
     const [bytes, limit] = [byteLength(text), BYTES_MAX[name]];
@@ -157,7 +162,7 @@ function putOf(entry, index) {
   return {
     op: "put",
     key,
-    value: base64 ? (bytesOf(value) ?? reject("value is not valid base64")) : value.toWellFormed(),
+    value: base64 ? (bytesOf(value) ?? reject("value is not valid base64")) : value,
     metadata: metadata ?? undefined,
     ...(expiresIn ? { expiresIn } : { expiresAt }),
   };

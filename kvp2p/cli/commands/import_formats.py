@@ -1,0 +1,228 @@
+"""The files that `kvp2p import` reads: our own format, and the dumps of Consul and etcd.
+
+Decides: which files are valid. The dumps are first translated to entries of our own format.
+Keeps true: no key, value or expiry is changed or dropped in silence. A field that the format does
+not have may change what an entry means, so it makes the file invalid.
+In and out: `read_items` returns the items, reports what it skips, and raises Failure.
+
+    kvp2p   [{"key", "value", "base64"?, "metadata"?, "expiration"?, "expiration_ttl"?}, ...]
+    consul  [{"key", "flags", "value": base64}, ...]
+    etcd    {"header", "count"?, "kvs"?: [{"key": base64, "value"?: base64, "lease"?, ...}, ...]}
+            Fields that are 0 or empty are missing. etcd's HTTP API writes numbers as strings.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from enum import StrEnum
+from pathlib import Path
+from typing import Any, Final
+
+from kvp2p.cli.failures import usage
+from kvp2p.cli.file_arguments import open_input
+from kvp2p.cli.output import say, shown
+from kvp2p.client.status.wording import counted
+from kvp2p.core.errors import RequestError
+from kvp2p.core.limits import EXPIRES_AT_MAX, EXPIRES_IN_MAX, TTL_SECONDS_MIN
+from kvp2p.server.http.cloudflare_bulk_items import value_of
+from kvp2p.server.http.json_text import encode_metadata, require_metadata_size
+from kvp2p.server.http.path_decoding import require_key
+
+
+class DumpFormat(StrEnum):
+    """The values of `--format`."""
+
+    KVP2P = "kvp2p"
+    CONSUL = "consul"
+    ETCD = "etcd"
+
+
+_FIELDS: Final = {
+    DumpFormat.KVP2P: ("key", "value", "base64", "metadata", "expiration", "expiration_ttl"),
+    DumpFormat.CONSUL: ("key", "flags", "value"),
+    DumpFormat.ETCD: ("key", "value", "lease", "version", "create_revision", "mod_revision"),
+}
+_YEAR_10000: Final = 253_402_300_800  # in unix seconds; today's time in milliseconds is greater
+
+Entry = Mapping[str, Any]
+
+
+@dataclass(frozen=True, slots=True)
+class Item:
+    """One valid item of a file."""
+
+    key: str
+    value: bytes
+    metadata: Any
+    expires_at: int | None
+    expires_in_s: int | None
+
+
+def read_items(file: Path, dump_format: DumpFormat, leases: str | None, now: float) -> list[Item]:
+    """Check a whole file and return its items, without those that expire before `now`.
+
+    If a key occurs twice, the last item wins, as at Cloudflare. `leases` is the option `--leases`.
+    """
+    if leases is not None and dump_format is not DumpFormat.ETCD:
+        usage("--leases is only for --format etcd")
+    if leases not in (None, "skip", "keep") and not _is_ttl(str(leases)):
+        usage(f"--leases must be skip, keep, or a number of seconds, at least {TTL_SECONDS_MIN}")
+    document = _read_json(file)
+    if (found := _foreign_format(document)) not in (None, dump_format):
+        usage(f"the file looks like a dump of {found}; use --format {found}")
+    if dump_format is DumpFormat.ETCD:
+        entries = _from_etcd(document, leases)
+    elif dump_format is DumpFormat.CONSUL:
+        entries = _from_consul(document)
+    else:
+        entries = _entries(document, dump_format)
+    parsed = [_parse_item(where, entry) for where, entry in entries]
+    items = {one.key: one for one in parsed}
+    if left_out := len(parsed) - len(items):
+        count = "1 entry is" if left_out == 1 else f"{left_out} entries are"
+        say(f"{count} skipped: a later entry has the same key")
+    alive = [
+        one
+        for one in items.values()
+        if one.expires_in_s is not None or (one.expires_at or EXPIRES_AT_MAX) > now
+    ]
+    if left_out := len(items) - len(alive):
+        count = "1 expired entry was" if left_out == 1 else f"{left_out} expired entries were"
+        say(f"{count} skipped")
+    if late := sum((one.expires_at or 0) >= _YEAR_10000 for one in alive):
+        say(
+            f"Warning: {counted(late, 'key')} will expire after the year 9999."
+            " An expiration is in seconds, not in milliseconds."
+        )
+    return alive
+
+
+def _is_ttl(text: str) -> bool:
+    return text.isdecimal() and len(text) < 16 and int(text) >= TTL_SECONDS_MIN
+
+
+def _read_json(file: Path) -> object:
+    with open_input(file) as stream:
+        try:
+            return json.loads(stream.read(), object_pairs_hook=_object_of)
+        except OSError as error:
+            usage(f"cannot read {stream.name}: {error.strerror}")
+        except (ValueError, RecursionError) as error:
+            usage(f"{stream.name} is not valid JSON: {error}")
+
+
+def _object_of(members: list[tuple[str, object]]) -> dict[str, object]:
+    made = dict(members)
+    if len(made) < len(members):
+        [(name, _)] = Counter(name for name, _ in members).most_common(1)
+        raise ValueError(f"an object has the field {name[:80]!r} more than once")
+    return made
+
+
+def _foreign_format(document: object) -> DumpFormat | None:
+    match document:
+        case [{"key": _, "flags": _, "value": _}, *_]:
+            return DumpFormat.CONSUL
+        case {"header": {"revision": _}}:
+            return DumpFormat.ETCD
+    return None
+
+
+def _entries(array: object, dump_format: DumpFormat) -> Iterator[tuple[str, Entry]]:
+    """Yield the objects of an array, each with its name for messages."""
+    known = _FIELDS[dump_format]
+    if not isinstance(array, list):
+        usage("the file must contain a JSON array of objects with key and value")
+    for number, entry in enumerate(array):
+        if not isinstance(entry, dict):
+            usage(f"entry {number} is not a JSON object")
+        if (unknown := next((name for name in entry if name not in known), None)) is not None:
+            usage(
+                f"entry {number} has the unknown field {unknown[:80]!r}; the format {dump_format}"
+                f" has only {', '.join(known)}. Rename or remove the field, or use another --format"
+            )
+        yield f"entry {number}", entry
+
+
+def _from_consul(document: object) -> Iterator[tuple[str, Entry]]:
+    flagged = 0
+    for where, entry in _entries(document, DumpFormat.CONSUL):
+        if type(flags := entry.get("flags")) is not int:
+            usage(f"{where} has no number in flags, so `consul kv export` did not write this file")
+        flagged += bool(flags)
+        yield where, {**entry, "base64": True, "metadata": {"flags": flags} if flags else None}
+    if flagged:
+        say(f'The flags of {counted(flagged, "key")} become the metadata {{"flags": N}}')
+
+
+def _from_etcd(document: object, leases: str | None) -> Iterator[tuple[str, Entry]]:
+    if not isinstance(document, dict) or _foreign_format(document) is not DumpFormat.ETCD:
+        usage("the file is not the output of `etcdctl get --prefix PREFIX -w json`")
+    entries = list(_entries(document.get("kvs", []), DumpFormat.ETCD))
+    if (count := str(document.get("count", 0))) != str(len(entries)):
+        usage(
+            f"the dump has only {len(entries)} of {shown(count[:20])} keys;"
+            " make it again without --limit and --count-only"
+        )
+    if entries and not any("value" in entry for _, entry in entries):
+        usage(
+            "the dump has no values; make it again without --keys-only."
+            ' If all values are really empty, add "value": "" to one entry'
+        )
+    leased = {where for where, entry in entries if entry.get("lease", 0) not in (0, "0")}
+    if leased and leases is None:
+        usage(
+            f"the dump has {counted(len(leased), 'key')} with a lease, and does not say when a"
+            " lease ends. Add --leases skip, --leases keep (for ever), or --leases SECONDS"
+        )
+    if leased and leases == "skip":
+        say(f"Skipped, because they have a lease: {len(leased)}")
+    ttl = int(leases) if leases is not None and _is_ttl(leases) else None
+    for where, entry in entries:
+        if where in leased and leases == "skip":
+            continue
+        try:
+            key = value_of({"value": entry.get("key"), "base64": True}).decode()
+        except (RequestError, UnicodeDecodeError):
+            usage(f"{where}: the key must be UTF-8, encoded in base64; leave this key out")
+        value = {"value": entry.get("value", ""), "base64": True}
+        yield where, {"key": key, **value, "expiration_ttl": ttl if where in leased else None}
+
+
+def _parse_item(where: str, entry: Entry) -> Item:
+    key, value, metadata = entry.get("key"), entry.get("value"), entry.get("metadata")
+    if not isinstance(key, str) or not key or not isinstance(value, str):
+        usage(f"{where} must have a key and a value; both are strings, and the key is not empty")
+    where = f"{where}, key {shown(key[:80])!r}"
+    try:
+        require_key(key.encode())
+        value.encode()  # `value_of` would replace an unpaired surrogate
+        raw = value_of(entry)
+        if metadata is not None:
+            require_metadata_size(encode_metadata(metadata))
+    except UnicodeEncodeError:
+        usage(f"{where}: unpaired surrogates are not valid Unicode")
+    except RequestError as error:
+        usage(f"{where}: {error.message}")
+    except ValueError as error:
+        usage(f"{where}: the metadata is not valid JSON: {error}")
+    return Item(
+        key,
+        raw,
+        metadata,
+        _seconds_of(entry, "expiration", 1, EXPIRES_AT_MAX, where),
+        _seconds_of(entry, "expiration_ttl", TTL_SECONDS_MIN, EXPIRES_IN_MAX, where),
+    )
+
+
+def _seconds_of(entry: Entry, name: str, least: int, most: int, where: str) -> int | None:
+    """Return a field in whole seconds, or None if it is missing. Drop a fraction, like the API."""
+    seconds = entry.get(name)
+    if seconds is None:
+        return None
+    if type(seconds) not in (int, float) or not least <= seconds <= most:
+        usage(f"{where}: {name} must be a number of seconds from {least} to {most}")
+    return int(seconds)

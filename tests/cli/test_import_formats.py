@@ -1,0 +1,157 @@
+"""`kvp2p import --format`: the dumps of Consul and etcd.
+
+The long tests run the real servers, which micromamba installs from conda-forge.
+"""
+
+import json
+import os
+import shlex
+import shutil
+import subprocess
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from scripts.programs.cluster.ports import choose_ports
+from tests.cli.conftest import CLOCK
+from tests.system.conformance.installing import STORES, installed
+
+Run = Callable[..., Any]
+Node = Any
+
+VALUES = {"app/binary": b"\x00\xff", "app/empty": b"", "app/größe": b"x", "app/port": b"8080"}
+CONSUL = [{"key": "app/port", "flags": 0, "value": "ODA4MA=="}]
+HEADER = {"header": {"revision": "5"}}  # as etcd's HTTP API writes it
+PORT = {"key": "YXBwL3BvcnQ=", "version": "1", "value": "ODA4MA=="}
+ETCD = HEADER | {"kvs": [PORT, {"key": "bG9jaw==", "lease": "75878"}], "count": "2"}
+needs_micromamba = pytest.mark.skipif(
+    not shutil.which("micromamba"), reason="micromamba installs Consul and etcd"
+)
+
+
+def imported(kvp2p: Run, dump: object, options: str = "") -> Any:
+    raw = dump if isinstance(dump, bytes) else json.dumps(dump).encode()
+    return kvp2p("import", "settings", "-", *options.split(), stdin=raw)
+
+
+def stored(node: Node) -> dict[str, bytes]:
+    return {key.decode(): value for key, (value, _) in node.values.items()}
+
+
+def test_value_of_consul_is_decoded(kvp2p: Run, node: Node) -> None:
+    assert imported(kvp2p, CONSUL, "--format consul").status == 0
+    assert node.values == {b"app/port": (b"8080", None)}
+
+
+@pytest.mark.parametrize(
+    ("leases", "more", "expiries"),
+    [("skip", {}, {}), ("keep", {"lock": b""}, {}), ("90", {"lock": b""}, {b"lock": CLOCK + 90})],
+)
+def test_key_with_a_lease_is_skipped_kept_or_expires(
+    kvp2p: Run, node: Node, leases: str, more: dict[str, bytes], expiries: dict[bytes, int]
+) -> None:
+    assert imported(kvp2p, ETCD, f"--format etcd --leases {leases}").status == 0
+    assert (stored(node), node.expiries) == ({"app/port": b"8080"} | more, expiries)
+
+
+@pytest.mark.parametrize(
+    ("dump", "options", "message"),
+    [
+        (CONSUL, "", "use --format consul"),
+        (ETCD, "", "use --format etcd"),
+        (ETCD, "--format consul", "use --format etcd"),
+        (ETCD, "--format etcd", "1 key with a lease"),
+        (ETCD, "--format etcd --leases 59", "at least 60"),
+        (CONSUL, "--format consul --leases keep", "only for --format etcd"),
+        ([{"key": "k", "value": "dGV4"}], "--format consul", "did not write this file"),
+        ([CONSUL[0] | {"namespace": "a"}], "--format consul", "unknown field 'namespace'"),
+        ([], "--format etcd", "is not the output of"),
+        (HEADER | {"kvs": [PORT], "count": 2, "more": True}, "--format etcd", "only 1 of 2 keys"),
+        (HEADER | {"kvs": [{"key": "aw=="}], "count": 1}, "--format etcd", "--keys-only"),
+        (HEADER | {"kvs": [PORT | {"key": "/w=="}], "count": 1}, "--format etcd", "must be UTF-8"),
+        (b'[{"key": "k", "value": "1", "value": "2"}]', "", "'value' more than once"),
+    ],
+)
+def test_file_that_would_be_changed_in_silence_is_refused(
+    kvp2p: Run, node: Node, dump: object, options: str, message: str
+) -> None:
+    result = imported(kvp2p, dump, options)
+    assert (result.status, node.requests) == (2, [])
+    assert message in result.err
+
+
+@contextmanager
+def serving(
+    server: str, client: str, variables: dict[str, str], probe: str
+) -> Iterator[Callable[..., bytes]]:
+    """Run a server until `probe` succeeds. Yield a function that runs its client."""
+    programs = installed(STORES) / "environment" / "bin"
+    environment = {"PATH": f"{programs}:{os.defpath}", **variables}
+
+    def run(command: str, value: bytes = b"") -> bytes:
+        arguments = [client, *shlex.split(command)]
+        return subprocess.check_output(arguments, input=value, env=environment, timeout=60)
+
+    with subprocess.Popen(server.split(), env=environment, stdout=subprocess.DEVNULL) as process:
+        try:
+            for tries_left in reversed(range(300)):
+                try:
+                    run(probe)
+                    break
+                except subprocess.CalledProcessError:
+                    assert tries_left
+                    assert process.poll() is None
+                    time.sleep(0.1)
+            yield run
+        finally:
+            process.kill()
+
+
+@pytest.mark.long
+@needs_micromamba
+def test_export_of_a_real_consul_is_imported(kvp2p: Run, node: Node) -> None:
+    http, server, lan = choose_ports(3)
+    agent = (
+        f"consul agent -dev -bind 127.0.0.1 -http-port {http} -server-port {server}"
+        f" -serf-lan-port {lan} -serf-wan-port -1 -dns-port -1 -grpc-port -1"
+        " -hcl disable_update_check=true"
+    )
+    with serving(agent, "consul", {"CONSUL_HTTP_ADDR": f"127.0.0.1:{http}"}, "kv put up") as consul:
+        for key, value in VALUES.items():
+            consul(f"kv put -flags {42 * (value == b'x')} {key} -", value)
+        dump = consul("kv export app/")
+    assert imported(kvp2p, dump).status == 2
+    assert imported(kvp2p, dump, "--format consul").status == 0
+    assert stored(node) == VALUES
+    assert [metadata for _, metadata in node.values.values() if metadata] == ['{"flags":42}']
+
+
+@pytest.mark.long
+@needs_micromamba
+def test_dump_of_a_real_etcd_is_imported(kvp2p: Run, node: Node, tmp_path: Path) -> None:
+    url, peers = (f"http://127.0.0.1:{port}" for port in choose_ports(2))
+    server = (
+        f"etcd --data-dir {tmp_path} --listen-client-urls {url} --advertise-client-urls {url}"
+        f" --listen-peer-urls {peers}"
+    )
+    with serving(server, "etcdctl", {"ETCDCTL_ENDPOINTS": url}, "put up yes") as etcdctl:
+        for key, value in VALUES.items():
+            etcdctl(f"put {key}" if value else f'put {key} ""', value)
+        lease = etcdctl("lease grant 600").split()[1].decode()
+        etcdctl(f"put app/lock me --lease {lease}")
+        dump, *partial = (
+            etcdctl(f"get --prefix app/ -w json {option}")
+            for option in ("", "--limit 1", "--keys-only")
+        )
+    for one in partial:
+        assert imported(kvp2p, one, "--format etcd --leases keep").status == 2
+    assert imported(kvp2p, dump, "--format etcd").status == 2
+    assert imported(kvp2p, dump, "--format etcd --leases 600").status == 0
+    assert (stored(node), node.expiries) == (
+        VALUES | {"app/lock": b"me"},
+        {b"app/lock": CLOCK + 600},
+    )
