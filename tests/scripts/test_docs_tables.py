@@ -1,9 +1,13 @@
 """`scripts/docs_tables` prints the tables that the documents show, and writes them."""
 
+import ast
 import sys
 
 import pytest
 
+from kvp2p.core import limits
+from scripts.programs import ROOT
+from scripts.programs.docs_tables.limits_table import SECTIONS
 from scripts.programs.docs_tables.main import TABLES, main
 
 
@@ -30,6 +34,27 @@ def test_unknown_table_is_wrong_usage(
         main()
     assert ended.value.code == 2
     assert (
-        "unknown table prices; there are bad-input, compatibility, error-codes, settings, metrics"
+        "unknown table prices; there are bad-input, compatibility, error-codes, limits, settings"
         in capsys.readouterr().err
     )
+
+
+def test_every_limit_that_refuses_a_request_is_in_the_documents() -> None:
+    """Look at the names in each `if` that raises or returns a RequestError, or refuses a write."""
+    # A gateway divides or refuses a request before it reaches one of these.
+    behind_others = {"CHUNKS_PER_VALUE_MAX", "CHUNKS_PER_WRITE_MAX", "OPS_PER_WRITE_MAX"}
+    found = set()
+    for file in (ROOT / "kvp2p").rglob("*.py"):
+        for branch in ast.walk(ast.parse(file.read_bytes())):
+            if isinstance(branch, ast.If):
+                parts = (branch.test, branch.body[-1])
+                names = {
+                    one.id for part in parts for one in ast.walk(part) if isinstance(one, ast.Name)
+                }
+                if isinstance(parts[1], ast.Raise | ast.Return) and names & {
+                    "RequestError",
+                    "not_applied",
+                }:
+                    found |= {name for name in names if name.isupper() and hasattr(limits, name)}
+    assert "NAMESPACES_PER_ACCOUNT_MAX" in found
+    assert found.difference(behind_others, *SECTIONS.values()) == set()

@@ -3,6 +3,7 @@
     bad-input      what a node answers to bad input: the rows of tests/system/bad_input
     compatibility  Cloudflare's behaviour and that of kvp2p: the cases of tests/system/conformance
     error-codes    all error codes: kvp2p/server/http/error_statuses.py
+    limits         the limits that users can meet: kvp2p/core/limits.py
     settings       all settings: the `#:` comments of the settings classes
     metrics        all metrics and alerts: metrics.py and alerts.yml in kvp2p/
 
@@ -21,7 +22,7 @@ from typing import Final, NamedTuple
 
 from kvp2p.cli.standard_streams import run_program
 from scripts.programs import ROOT
-from scripts.programs.docs_tables import metrics_table, reference_tables
+from scripts.programs.docs_tables import limits_table, metrics_table, reference_tables
 from tests.system.bad_input import table as bad_input
 from tests.system.conformance import table as compatibility
 
@@ -46,6 +47,7 @@ TABLES: Final = {
         reference_tables.error_codes,
         reference_tables.put_error_codes_into,
     ),
+    "limits": Table(ROOT / "kvp2p/docs/limits.md", limits_table.markdown, limits_table.put_into),
     "settings": Table(
         ROOT / "kvp2p/docs/settings.md",
         reference_tables.settings,

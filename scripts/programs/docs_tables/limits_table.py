@@ -1,0 +1,101 @@
+"""The tables of kvp2p/docs/limits.md: the limits of `kvp2p/core/limits.py` that users can meet."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from kvp2p.core import limits
+from tests.document_tables import put_between, table_head, table_row
+
+SECTIONS: Final = {
+    "Keys and values": {
+        "KEY_BYTES_MAX": "a key or a prefix, as UTF-8",
+        "VALUE_BYTES_MAX": "a value",
+        "METADATA_BYTES_MAX": "the metadata of a key, as compact JSON",
+        "TTL_SECONDS_MIN": "the time until a new value expires",
+        "EXPIRES_AT_MAX": "a time of expiry, in unix seconds",
+        "EXPIRES_IN_MAX": "a time to live, in seconds",
+        "CACHE_TTL_SECONDS_MIN": "`cacheTtl`",
+    },
+    "Namespaces, accounts and tokens": {
+        "NAMESPACES_PER_ACCOUNT_MAX": "namespaces of one account",
+        "NAMESPACE_TITLE_CHARS_MAX": "the title of a namespace",
+        "ACCOUNTS_MAX": "accounts",
+        "ACCOUNT_NAME_CHARS_MAX": "the name of an account",
+        "TOKENS_MAX": "tokens of all accounts",
+        "TOKEN_NAME_CHARS_MAX": "the name of a token",
+        "TOKEN_ADDRESSES_MAX": "address ranges of a token",
+        "TOKEN_REQUESTS_PER_SECOND_MAX": "`requests_per_second` of a token",
+        "TOKEN_BYTES_PER_SECOND_MAX": "`bytes_per_second` of a token",
+        "URL_TOKEN_SECONDS_MIN": "the lifetime of a URL token",
+        "URL_TOKEN_SECONDS_MAX": "the lifetime of a URL token",
+    },
+    "One request": {
+        "LIST_KEYS_MAX": "keys or versions on one page",
+        "BULK_GET_KEYS_MAX": "keys of a bulk get",
+        "BULK_GET_BODY_BYTES_MAX": "the body of a bulk get",
+        "BULK_ITEMS_MAX": "keys of a bulk write or delete",
+        "BULK_BODY_BYTES_MAX": "the body of a bulk write or delete",
+        "ATOMIC_OPERATIONS_MAX": "operations of an atomic write",
+        "ATOMIC_BYTES_MAX": "keys, values and metadata of an atomic write",
+        "ATOMIC_BODY_BYTES_MAX": "the body of an atomic write",
+        "API_BODY_BYTES_MAX": "the body of a request about namespaces, tokens or the cluster",
+        "KEY_WAIT_SECONDS_MAX": "`KV-Wait`",
+        "HTTP_URL_BYTES_MAX": "the URL",
+        "HTTP_HEADER_BYTES_MAX": "all headers",
+        "HTTP_HEADERS_MAX": "headers",
+        "HTTP_HEAD_TIMEOUT_SECONDS": "the time to send the URL and the headers",
+        "HTTP_BODY_TIMEOUT_SECONDS": "a pause in the body",
+        "HTTP_IDLE_TIMEOUT_SECONDS": "the time between two requests on a connection",
+        "HTTP_STREAM_SECONDS_MAX": "the time to download a large value",
+    },
+    "At the same time, in one gateway": {
+        "HTTP_CONNECTIONS_MAX": "connections",
+        "HTTP_STREAMS_MAX": "downloads of large values",
+        "HTTP_BODY_BYTES_HELD_MAX": "bodies of requests in memory",
+        "HTTP_FORWARDED_MAX": "requests for administration and for bulk routes",
+        "HTTP_FORWARDED_PER_TOKEN_MAX": "such requests of one token",
+        "AUDIT_BUFFER_BYTES_MAX": "lines of the audit log that wait for the disk",
+        "AUDIT_SEARCHES_MAX": "requests for a history with its authors",
+    },
+    "At the same time, in one node": {
+        "UPLOADS_MAX": "uploads of large values",
+        "HTTP_LARGE_WRITE_BYTES_MAX": "large values that are being written",
+        "BULK_BYTES_HELD_MAX": "bodies of bulk writes in memory",
+        "WRITE_QUEUE_MAX": "writes that wait at the leader",
+        "LARGE_WRITES_MAX": "large writes that wait at the leader",
+    },
+    "The cluster": {
+        "PEERS_MAX": "other nodes that a node has links to",
+        "MEMBERS_MAX": "members",
+        "VOTERS_MAX": "voters",
+    },
+}
+
+
+def _amount(name: str) -> str:
+    """Return a limit with its unit, which is a word of its name."""
+    number, unit = int(getattr(limits, name)), ""
+    words = name.split("_")
+    if "BYTES" in words:
+        unit = "bytes"
+        for larger in ("KiB", "MiB", "GiB", "TiB"):
+            if number % 1024 == 0:
+                number, unit = number // 1024, larger
+    elif "SECONDS" in words:
+        unit = "s"
+    elif "CHARS" in words:
+        unit = "characters"
+    return f"{'at least' if 'MIN' in words else ''} {number:_} {unit}".replace("_", " ").strip()
+
+
+def markdown() -> str:
+    lines = [""]
+    for title, section in SECTIONS.items():
+        rows = [table_row(what, _amount(name)) for name, what in section.items()]
+        lines += [f"## {title}", "", *table_head("what", "limit"), *rows, ""]
+    return "\n".join(lines) + "\n"
+
+
+def put_into(text: str) -> str:
+    return put_between(text, "<!-- limits: begin -->", markdown(), "<!-- limits: end -->")
