@@ -44,8 +44,8 @@ def directory(tmp_path: Path) -> str:
 
 def parameters(group: typer.Typer) -> Iterator[tuple[str, inspect.Parameter]]:
     """Yield the parameters of all commands, each with the name of its command."""
-    for one in filter(None, [group.registered_callback, *group.registered_commands]):
-        assert one.callback is not None
+    commands: list[Any] = [group.registered_callback, *group.registered_commands]
+    for one in filter(None, commands):
         for parameter in inspect.signature(one.callback, eval_str=True).parameters.values():
             yield str(one.name), parameter
     for below in group.registered_groups:

@@ -6,7 +6,6 @@ The long tests run the real servers, which micromamba installs from conda-forge.
 import json
 import os
 import shlex
-import shutil
 import subprocess
 import time
 from collections.abc import Callable, Iterator
@@ -28,9 +27,6 @@ CONSUL = [{"key": "app/port", "flags": 0, "value": "ODA4MA=="}]
 HEADER = {"header": {"revision": "5"}}  # as etcd's HTTP API writes it
 PORT = {"key": "YXBwL3BvcnQ=", "version": "1", "value": "ODA4MA=="}
 ETCD = HEADER | {"kvs": [PORT, {"key": "bG9jaw==", "lease": "75878"}], "count": "2"}
-needs_micromamba = pytest.mark.skipif(
-    not shutil.which("micromamba"), reason="micromamba installs Consul and etcd"
-)
 
 
 def imported(kvp2p: Run, dump: object, options: str = "") -> Any:
@@ -112,7 +108,6 @@ def serving(
 
 
 @pytest.mark.long
-@needs_micromamba
 def test_export_of_a_real_consul_is_imported(kvp2p: Run, node: Node) -> None:
     http, server, lan = choose_ports(3)
     agent = (
@@ -131,7 +126,6 @@ def test_export_of_a_real_consul_is_imported(kvp2p: Run, node: Node) -> None:
 
 
 @pytest.mark.long
-@needs_micromamba
 def test_dump_of_a_real_etcd_is_imported(kvp2p: Run, node: Node, tmp_path: Path) -> None:
     url, peers = (f"http://127.0.0.1:{port}" for port in choose_ports(2))
     server = (
