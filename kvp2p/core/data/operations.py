@@ -87,14 +87,15 @@ class CreateNamespace(NamedTuple):
     """Create a namespace with the id `namespace`, unless the account already has a namespace with
     this title.
 
-    `jurisdiction` is one of JURISDICTIONS. It is only a label: it does not decide where data is
-    kept.
+    `jurisdiction` is one of JURISDICTIONS, and `mode` one of MODES. Both are only labels: they do
+    not decide where or how data is kept.
     """
 
     namespace: NamespaceId
     account: AccountId
     title: str
     jurisdiction: str = ""
+    mode: str = ""
 
 
 class RenameNamespace(NamedTuple):
@@ -123,6 +124,7 @@ Tokens = tuple[bytes, ...]
 TOKENS_PER_WRITE_MAX: Final = 2
 
 JURISDICTIONS = ("", "eu", "fedramp", "us")  # Cloudflare's names; "" means none
+MODES = ("", "instant")  # the same
 
 
 # What a row takes in a log entry besides key, value and metadata: its head, the id of its

@@ -7,7 +7,7 @@ Keeps true: I7: a namespace is deleted by replacing its system row with a tombst
 deleted namespace is never used again. Only the hash of a token is stored, not the token itself.
 In and out: converts typed values to (key, compact JSON), and back.
 
-    namespace/{32 hex}   {"account", "title", "created_ms", "jurisdiction"?}
+    namespace/{32 hex}   {"account", "title", "created_ms", "jurisdiction"?, "mode"?}
                          Without this value, the rows of the namespace count as deleted.
     token/{64 hex}       {"id", "name", "account", "permissions", "namespaces", "expires_at",
                           "created_ms", "requests_per_second"?, "bytes_per_second"?, "addresses"?}
@@ -75,13 +75,14 @@ class Permission(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class StoredNamespace:
-    """A namespace that is not deleted. Its row has no field `jurisdiction` if that is ""."""
+    """A namespace that is not deleted. Its row leaves out the fields that are ""."""
 
     namespace: NamespaceId
     account: AccountId
     title: str
     created_ms: int
     jurisdiction: str = ""
+    mode: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -160,6 +161,7 @@ class _NamespaceValue(Struct, omit_defaults=True):
     title: str
     created_ms: int
     jurisdiction: str = ""
+    mode: str = ""
 
 
 class _TokenValue(Struct, omit_defaults=True):
@@ -235,7 +237,11 @@ def namespace_of_key(key: bytes) -> NamespaceId | None:
 def encode_namespace(namespace: StoredNamespace) -> tuple[bytes, bytes]:
     """Return the key and the value of a namespace's row."""
     value = _NamespaceValue(
-        namespace.account.hex(), namespace.title, namespace.created_ms, namespace.jurisdiction
+        namespace.account.hex(),
+        namespace.title,
+        namespace.created_ms,
+        namespace.jurisdiction,
+        namespace.mode,
     )
     return namespace_key(namespace.namespace), encode_value(value)
 
@@ -246,7 +252,9 @@ def decode_namespace(key: bytes, value: bytes) -> StoredNamespace:
     if namespace is None or row is None:
         raise RemoteProtocolError(f"the system row {key[:80]!r} is not a namespace")
     account = AccountId(bytes.fromhex(row.account))
-    return StoredNamespace(namespace, account, row.title, row.created_ms, row.jurisdiction)
+    return StoredNamespace(
+        namespace, account, row.title, row.created_ms, row.jurisdiction, row.mode
+    )
 
 
 def token_key(token_hash: bytes) -> bytes:

@@ -362,6 +362,7 @@ class _Judge:
                     operation.title,
                     wall_ms,
                     operation.jurisdiction,
+                    operation.mode,
                 )
                 key, text = system_rows.encode_namespace(made)
                 row = encode_row(Kind.VALUE, text, None, 0, version)

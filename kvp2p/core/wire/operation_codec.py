@@ -9,7 +9,7 @@ kind. A number behind the name of a field is the length of the field in bytes.
     atomic Put       [8, …]  the fields of a Put
     atomic Delete    [9, …]  the fields of a Delete
     CreateNamespace  [2, namespace 16, account 16, title]
-                     [6, namespace 16, account 16, title, jurisdiction]
+                     [6, namespace 16, account 16, title, jurisdiction, mode]  one may be ""
     DeleteNamespace  [3, namespace 16]
     RenameNamespace  [5, namespace 16, title]
     several Puts     [7, namespace 16, key, value, key, value, …]  in one namespace, without
@@ -33,6 +33,7 @@ from typing import assert_never
 from kvp2p.core.data.entry import decode_chunk_list
 from kvp2p.core.data.operations import (
     JURISDICTIONS,
+    MODES,
     TOKENS_PER_WRITE_MAX,
     Acknowledge,
     Condition,
@@ -81,7 +82,7 @@ _ATOMIC_DELETE = 9
 _PUT = ("kind", "namespace", "key", "value", "metadata", "expiry", "condition")
 _DELETE = ("kind", "namespace", "key", "condition")
 _CREATE = ("kind", "namespace", "account", "title")
-_CREATE_IN = (*_CREATE, "jurisdiction")
+_CREATE_IN = (*_CREATE, "jurisdiction", "mode")
 _RENAME = ("kind", "namespace", "title")
 _DROP = ("kind", "namespace")
 _OUTCOME = ("ending", "code", "message", "version", "namespace", "created", "visible")
@@ -215,9 +216,9 @@ def _encode_operation(operation: Operation) -> list[CborValue]:
         case Delete(namespace, key, condition, if_version, is_atomic):
             kind = _ATOMIC_DELETE if is_atomic else 1
             return [kind, namespace, key, _encode_condition(condition, if_version)]
-        case CreateNamespace(namespace, account, title, jurisdiction):
-            if jurisdiction:
-                return [6, namespace, account, title, jurisdiction]
+        case CreateNamespace(namespace, account, title, jurisdiction, mode):
+            if jurisdiction or mode:
+                return [6, namespace, account, title, jurisdiction, mode]
             return [2, namespace, account, title]
         case RenameNamespace(namespace, title):
             return [5, namespace, title]
@@ -260,10 +261,10 @@ def _decode_operation(value: CborValue) -> Operation:
         _, namespace, title = record(value, "a RenameNamespace", _RENAME)
         return RenameNamespace(_namespace(namespace), _title(title))
     if kind == 6:
-        _, namespace, account, title, jurisdiction = record(value, "a CreateNamespace", _CREATE_IN)
-        if jurisdiction not in JURISDICTIONS[1:]:
-            raise RemoteProtocolError(f"jurisdiction must be one of {', '.join(JURISDICTIONS[1:])}")
-        return _creation(namespace, account, title)._replace(jurisdiction=str(jurisdiction))
+        _, *fields, jurisdiction, mode = record(value, "a CreateNamespace", _CREATE_IN)
+        if jurisdiction not in JURISDICTIONS or mode not in MODES or not (jurisdiction or mode):
+            raise RemoteProtocolError("a namespace has an unknown jurisdiction or mode, or neither")
+        return _creation(*fields)._replace(jurisdiction=str(jurisdiction), mode=str(mode))
     raise RemoteProtocolError("an operation has an unknown kind")
 
 

@@ -35,6 +35,7 @@ from kvp2p.core.data.messages import (
 )
 from kvp2p.core.data.operations import (
     JURISDICTIONS,
+    MODES,
     Acknowledge,
     Condition,
     CreateNamespace,
@@ -212,7 +213,12 @@ deletes = st.builds(
 )
 titles = st.text(min_size=1, max_size=512)
 creates = st.builds(
-    CreateNamespace, namespaces, id16.map(AccountId), titles, st.sampled_from(JURISDICTIONS)
+    CreateNamespace,
+    namespaces,
+    id16.map(AccountId),
+    titles,
+    st.sampled_from(JURISDICTIONS),
+    st.sampled_from(MODES),
 )
 renames = st.builds(RenameNamespace, namespaces, titles)
 operations: st.SearchStrategy[tuple[Operation, ...]] = st.lists(

@@ -211,9 +211,10 @@ INVALID: dict[str, tuple[list[Any], str]] = {
     "snapshot request for too many parts": ([5, 1, None, SNAPSHOT_PARTS_MAX + 1], "parts must be"),
     "operation of an unknown kind": (forward([10, NAMESPACE]), "unknown kind"),
     "unknown jurisdiction": (
-        forward([6, NAMESPACE, bytes(16), "t", "moon"]),
-        "jurisdiction must be one of eu, fedramp, us",
+        forward([6, NAMESPACE, bytes(16), "t", "moon", ""]),
+        "unknown jurisdiction",
     ),
+    "unknown mode": (forward([6, NAMESPACE, bytes(16), "t", "", "slow"]), "or mode"),
     "operation with a boolean as its kind": (
         forward([False, NAMESPACE]),
         "the kind of an operation",

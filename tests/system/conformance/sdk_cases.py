@@ -202,6 +202,53 @@ ACCOUNTS: Final = (
 
 ONLY_5: Final = (
     Case(
+        name="sdk5-namespace-fields",
+        behaviour="SDK 5: `create` of a namespace with `mode` or `jurisdiction`",
+        does="""
+            from typing import get_type_hints
+            from cloudflare.types.kv import NamespaceCreateParams
+            account = {"account_id": at["account_id"]}
+            found = {"schema": sorted(get_type_hints(NamespaceCreateParams))}
+            for name, label in {"mode": "instant", "jurisdiction": "eu"}.items():
+                made = kv.create(**account, title=title(name), **{name: label})
+                found[name] = [getattr(one, name) for one in (made, kv.get(made.id, **account))]
+            return found
+        """,
+        gives={
+            "schema": ["account_id", "jurisdiction", "mode", "title"],
+            "mode": ["instant", "instant"],
+            "jurisdiction": ["eu", "eu"],
+        },
+        cloudflare="the field is returned, and decides how or where the data is kept",
+        kvp2p="the field is returned, and changes nothing: every node has all data",
+    ),
+    Case(
+        name="sdk5-list-fields",
+        behaviour="SDK 5: `accounts.list` with `name`; `user.tokens.list` with `direction` and "
+        "`include_expired`",
+        does="""
+            import datetime, time
+            [account] = client.accounts.list()
+            tokens = client.user.tokens
+            policy = {
+                "effect": "allow",
+                "permission_groups": [{"id": "8b47d2786a534c08a1f94ee8f9f599ef"}],
+                "resources": {f"com.cloudflare.api.account.{account.id}": "*"},
+            }
+            end = datetime.datetime.fromtimestamp(int(time.time()) + 3, datetime.UTC)
+            made = tokens.create(name="short", policies=[policy], expires_on=end)
+            time.sleep(max(0, end.timestamp() - time.time()))
+            ids = lambda **query: [one.id for one in tokens.list(**query)]
+            return [
+                [len(list(client.accounts.list(name=name))) for name in (account.name, "other")],
+                made.id in ids(),
+                ids(include_expired=True, direction="desc")[0] == made.id,
+            ]
+        """,
+        gives=[[1, 0], False, True],
+        cloudflare="filters and orders the list",
+    ),
+    Case(
         name="sdk5-keys",
         behaviour="SDK 5: keys with `?`, `#`, `%2F`, `+` or a final slash",
         does="""

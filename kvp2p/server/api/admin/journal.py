@@ -227,7 +227,9 @@ class RowJudge:
         title, reason = (other_title, renamed) if self._is_taken(wanted) else (wanted.title, "")
         if present is not None:
             return Verdict(Result.WINS, reason, RenameNamespace(namespace, title))
-        creation = CreateNamespace(namespace, wanted.account, title, wanted.jurisdiction)
+        creation = CreateNamespace(
+            namespace, wanted.account, title, wanted.jurisdiction, wanted.mode
+        )
         return Verdict(Result.WINS, reason, creation)
 
     def _is_taken(self, wanted: StoredNamespace) -> bool:

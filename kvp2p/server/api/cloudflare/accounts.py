@@ -48,10 +48,11 @@ class Accounts:
         self._node = node
 
     async def list(self, call: Call) -> Response:  # async is required by Handler
-        """Return a page of the accounts that the token sees."""
+        """Return a page of the accounts that the token sees, filtered by `name`."""
         with self._credentials.replica.view() as view:
             accounts = accessible_accounts(view, self._credentials.token(view, call))
-        return call.page_response([_as_json(one) for one in accounts])
+        name = call.query.get(b"name", b"").decode("utf-8", "replace")
+        return call.page_response([_as_json(one) for one in accounts if name in ("", one.name)])
 
     async def get(self, call: Call) -> Response:  # async is required by Handler
         with self._credentials.replica.view() as view:

@@ -67,6 +67,10 @@ class Call:
             raise RequestError("bad_query", "page must be a number of at least 1")
         if per_page is None or per_page < 1:
             raise RequestError("bad_query", "per_page must be a number of at least 1")
+        direction = self.query.get(b"direction", b"asc")
+        if direction not in {b"asc", b"desc"}:
+            raise RequestError("bad_query", "direction must be asc or desc")
+        items = items[::-1] if direction == b"desc" else items
         per_page = min(per_page, _PAGE_MAX)
         shown = items[(page - 1) * per_page : page * per_page]
         info = {

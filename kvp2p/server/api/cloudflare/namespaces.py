@@ -14,6 +14,7 @@ from starlette.responses import Response
 
 from kvp2p.core.data.operations import (
     JURISDICTIONS,
+    MODES,
     CreateNamespace,
     DeleteNamespace,
     RenameNamespace,
@@ -42,13 +43,11 @@ class Namespaces:
             if token.permissions.isdisjoint({Permission.READ, Permission.ADMIN}):
                 raise RequestError("forbidden", "the token may not read")
             found = self._credentials.namespaces(view, token)
-        order, direction = call.query.get(b"order", b"id"), call.query.get(b"direction", b"asc")
-        if order not in {b"id", b"title"} or direction not in {b"asc", b"desc"}:
-            raise RequestError("bad_query", "order must be id or title, and direction asc or desc")
+        order = call.query.get(b"order", b"id")
+        if order not in {b"id", b"title"}:
+            raise RequestError("bad_query", "order must be id or title")
         if order == b"title":
             found.sort(key=lambda one: one.title)
-        if direction == b"desc":
-            found.reverse()
         return call.page_response([_as_json(one) for one in found])
 
     async def get(self, call: Call) -> Response:  # async is required by Handler
@@ -64,24 +63,16 @@ class Namespaces:
         with self._credentials.replica.view() as view:
             # Check again, because the token may have been revoked while the body arrived.
             token = self._credentials.account(view, call, Permission.ADMIN)
-        title, jurisdiction = _title_of(fields), fields.get("jurisdiction")
-        if jurisdiction is None:
-            jurisdiction = ""
-        if not isinstance(jurisdiction, str) or jurisdiction not in JURISDICTIONS:
-            raise RequestError(
-                "bad_request",
-                f"jurisdiction must be one of {', '.join(filter(None, JURISDICTIONS))}",
-            )
+        title = _title_of(fields)
+        labels = _label_of(fields, "jurisdiction", JURISDICTIONS), _label_of(fields, "mode", MODES)
         new_id = NamespaceId(secrets.token_bytes(ID_BYTES))
         entry = guarded(call.request)
         entry.namespace, entry.subject = new_id.hex(), title
-        operation = CreateNamespace(new_id, token.account, title, jurisdiction)
+        operation = CreateNamespace(new_id, token.account, title, *labels)
         outcome = await call.write(self._node, [operation], "create namespace")
         if not outcome.created:
             raise RequestError("title_taken", "the title is taken")
-        return result_response(
-            _as_json(StoredNamespace(new_id, token.account, title, 0, jurisdiction))
-        )
+        return result_response(_as_json(StoredNamespace(new_id, token.account, title, 0, *labels)))
 
     async def rename(self, call: Call) -> Response:
         with self._credentials.replica.view() as view:
@@ -114,6 +105,14 @@ def _title_of(fields: Mapping[str, object]) -> str:
     return title
 
 
+def _label_of(fields: Mapping[str, object], name: str, known: tuple[str, ...]) -> str:
+    label = fields.get(name)
+    if label is not None and label not in known:
+        choices = " or ".join(filter(None, known))
+        raise RequestError("bad_request", f"{name} must be {choices}, or be left out")
+    return str(label or "")
+
+
 def _as_json(namespace: StoredNamespace) -> dict[str, object]:
     shown: dict[str, object] = {
         "id": namespace.namespace.hex(),
@@ -122,4 +121,6 @@ def _as_json(namespace: StoredNamespace) -> dict[str, object]:
     }
     if namespace.jurisdiction:
         shown["jurisdiction"] = namespace.jurisdiction
+    if namespace.mode:
+        shown["mode"] = namespace.mode
     return shown

@@ -98,9 +98,11 @@ class Tokens:
         )
 
     async def list(self, call: Call) -> Response:  # async is required by Handler
-        """Return a page of tokens, the oldest first."""
+        """Return a page of tokens, the oldest first. Expired ones need `include_expired=true`."""
         with self._credentials.replica.view() as view:
             tokens = self._tokens(view, call)
+        if call.query.get(b"include_expired") != b"true":
+            tokens = [one for one in tokens if not 0 < one.expires_at <= time.time()]
         return call.page_response([_as_json(one) for one in tokens])
 
     async def get(self, call: Call) -> Response:  # async is required by Handler

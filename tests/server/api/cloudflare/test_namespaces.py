@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import AsyncIterator
+from itertools import product
 from pathlib import Path
 
 import httpx
@@ -33,21 +34,23 @@ async def test_namespace_is_created_read_and_deleted(short_tmp_path: Path) -> No
 
 
 @pytest.mark.slow
-async def test_renamed_namespace_keeps_its_jurisdiction_and_its_keys(short_tmp_path: Path) -> None:
+async def test_renamed_namespace_keeps_its_labels_and_its_keys(short_tmp_path: Path) -> None:
     async with serving_rest(short_tmp_path) as rest:
         made = await rest.result(
-            "POST", rest.namespaces, json={"title": "first", "jurisdiction": "eu"}
+            "POST",
+            rest.namespaces,
+            json={"title": "first", "jurisdiction": "eu", "mode": "instant"},
         )
         path = f"{rest.namespaces}/{made['id']}"
         await rest.result("PUT", f"{path}/values/k", content=b"v")
         renamed = await rest.result("PUT", path, json={"title": "second"})
         assert renamed == {**made, "title": "second"} == await rest.result("GET", path)
-        assert renamed["jurisdiction"] == "eu"
+        assert (renamed["jurisdiction"], renamed["mode"]) == ("eu", "instant")
         assert (await rest.client.get(f"{path}/values/k")).content == b"v"
         exists = (400, 10014, "a namespace with this account ID and title already exists")
         assert await rest.refusal("PUT", path, json={"title": TITLE}) == exists
-        for wrong in ("moon", False):
-            body = {"title": "x", "jurisdiction": wrong}
+        for name, wrong in product(("jurisdiction", "mode"), ("moon", False, ["eu"])):
+            body = {"title": "x", name: wrong}
             assert (await rest.refusal("POST", rest.namespaces, json=body))[0] == 400
 
 
