@@ -18,6 +18,7 @@ class Health(Struct, kw_only=True):
     cluster_id: str
     version: str = ""
     data_url: str = ""
+    through_proxy: bool = False  # whether the request had the header X-Forwarded-For
 
 
 class MemberInfo(Struct, kw_only=True):

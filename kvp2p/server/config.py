@@ -106,6 +106,9 @@ class HttpSettings:
     #: The address ranges that may use administration, metrics and the console, such as "10.0.0.0/8"
     #: or "!10.0.0.1". Include the other nodes. Without any, all addresses may.
     admin_addresses: tuple[str, ...] = ()
+    #: The address ranges of reverse proxies. Their header `X-Forwarded-For` names the client for
+    #: `admin_addresses`, the addresses of tokens and the audit log.
+    trusted_proxies: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
         _require_range("connections_max", self.connections_max, 1, 65_536)
@@ -121,14 +124,23 @@ class HttpSettings:
                     f"cors_origins has the invalid origin {origin!r}; write it as browsers do: in "
                     'lower case, without a path or a default port, such as "https://app.example"'
                 )
-        for one in self.admin_addresses:
-            try:
-                parse_range(one.removeprefix(EXCLUDED))
-            except ValueError as error:
-                raise ConfigError(
-                    f"admin_addresses has the invalid range {one!r}; write 10.0.0.0/8 or "
-                    "2001:db8::1"
-                ) from error
+        _require_address_ranges("admin_addresses", self.admin_addresses)
+        _require_address_ranges("trusted_proxies", self.trusted_proxies)
+        if self.trusted_proxies and all(one.startswith(EXCLUDED) for one in self.trusted_proxies):
+            raise ConfigError(
+                "trusted_proxies only excludes ranges, so all other clients could choose their "
+                "address; add the addresses of the proxies"
+            )
+
+
+def _require_address_ranges(name: str, ranges: tuple[str, ...]) -> None:
+    for one in ranges:
+        try:
+            parse_range(one.removeprefix(EXCLUDED))
+        except ValueError as error:
+            raise ConfigError(
+                f"{name} has the invalid range {one!r}; write 10.0.0.0/8 or 2001:db8::1"
+            ) from error
 
 
 class NamespacePort(NamedTuple):

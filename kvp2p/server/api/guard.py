@@ -32,7 +32,7 @@ from kvp2p.server.http.error_statuses import ERROR_STATUSES
 from kvp2p.server.tokens.cloudflare_credentials import bearer_of
 from kvp2p.server.tokens.request_policy import GuardedRequest, RequestPolicy
 from kvp2p.server.tokens.token_check import TokenChecker
-from kvp2p.server.tokens.token_limits import SharedRates, TokenRules, is_allowed
+from kvp2p.server.tokens.token_limits import SharedRates, TokenRules, describe_address, is_allowed
 from kvp2p.server.unix_socket.node_client import NodeClient
 from kvp2p.store.reads.replica import Replica
 
@@ -105,8 +105,8 @@ class ApiGuard:
             entry.operation = operation
             raise RequestError(
                 "admin_address_required",
-                f"the node {self._replica.node_name} allows no administration from the address "
-                f"{entry.address}; see admin_addresses in its kvp2p.toml",
+                f"the node {self._replica.node_name} allows no administration from "
+                f"{describe_address(entry.address)}; see admin_addresses in its kvp2p.toml",
             )
         self._policy.admit(entry, operation)
 

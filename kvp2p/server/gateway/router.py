@@ -24,6 +24,7 @@ from kvp2p.server.gateway.native.read_router import ReadRouter
 from kvp2p.server.gateway.native.url_tokens import create_url_token
 from kvp2p.server.gateway.native.watch import Watchers
 from kvp2p.server.gateway.native.writes import WriteHandler
+from kvp2p.server.gateway.request.client_address import is_from_proxy
 from kvp2p.server.gateway.request.exchange import (
     FORWARDED,
     REFUSALS,
@@ -51,6 +52,10 @@ _NO_ROUTE: Final = (
 _NO_ENVELOPE: Final = (
     "/proxy/{token}/{namespace} serves Miniflare's remote bindings, which send the header MF-URL; "
     "WebSockets are not supported"
+)
+_NO_PROXY: Final = (
+    "a port without tokens serves only programs on this machine; send the requests of a proxy to "
+    "the data port"
 )
 _CORS_ALLOWED: Final = (
     b"Access-Control-Allow-Origin: %b\r\nVary: Origin\r\nAccess-Control-Expose-Headers: "
@@ -109,6 +114,8 @@ class Router:
             ),
             (Route.HEALTH, b"GET HEAD", self._health, None),
             (Route.READINESS, b"GET HEAD", self._readiness, None),
+            (Route.HEALTH, b"OPTIONS", self._check_by_options, None),
+            (Route.READINESS, b"OPTIONS", self._check_by_options, None),
             (Route.BINDING_KEY, b"GET", binding.get, GET_KEY),
             (Route.BINDING_KEY, b"PUT", submit(binding.put), PUT_KEY),
             (Route.BINDING_KEY, b"DELETE", submit(binding.delete), DELETE_KEY),
@@ -132,6 +139,8 @@ class Router:
         found = self._handlers.get((exchange.route, exchange.method), self._other)
         handler, operation, is_logged = found
         try:
+            if exchange.authorization is None and is_from_proxy(exchange.head):
+                raise RequestError("forbidden", _NO_PROXY)
             if operation is not None:
                 self._view.open()  # first, because this may clear `_unlimited`
                 if is_logged or exchange.authorization not in self._unlimited:
@@ -143,6 +152,12 @@ class Router:
             if exchange.upload is not None:
                 exchange.upload.close()
             exchange.end(response)
+
+    def _check_by_options(self, exchange: Exchange) -> Response | None:
+        """Answer as for GET, because haproxy checks with OPTIONS. With Origin it is a preflight."""
+        if exchange.fields.origin is not None:
+            return self._answer_other(exchange)
+        return self._handlers[exchange.route, b"GET"][0](exchange)
 
     def _answer_other(self, exchange: Exchange) -> bytes | None:
         route, origin = exchange.route, exchange.fields.origin
@@ -197,7 +212,7 @@ class Router:
         body = json.dumps({"ready": is_ready, "reason": reason}).encode("ascii")
         return json_response(body, 200 if is_ready else 503)
 
-    def _health(self, _exchange: Exchange) -> bytes:
+    def _health(self, exchange: Exchange) -> bytes:
         identity = self._view.open().transaction.identity
         document = Health(
             name=identity.name,
@@ -205,5 +220,6 @@ class Router:
             cluster_id=identity.cluster.hex(),
             version=__version__,
             data_url=self._config.data_url,
+            through_proxy=is_from_proxy(exchange.head),
         )
         return json_response(msgspec.json.encode(document))

@@ -28,6 +28,7 @@ from kvp2p.net.tls.tls_socket import TlsSocket
 
 SECOND_NS: Final = 1_000_000_000
 EXCLUDED: Final = "!"  # begins a range from which a token may not be used
+UNKNOWN_ADDRESS: Final = "unknown"  # of a client behind a proxy. No range contains it
 
 Network = ipaddress.IPv4Network | ipaddress.IPv6Network
 
@@ -47,8 +48,7 @@ class TokenRules:
             self.refused_addresses += 1
             raise RequestError(
                 "address_not_allowed",
-                f"the token {token.name!r} must not be used from "
-                + (f"the address {address}" if address else "a client without an IP address"),
+                f"the token {token.name!r} must not be used from {describe_address(address)}",
             )
         rates, now_ns, cost_ns = self._rates, self._clock_ns(), 0
         wait_ns, limit = 0, ""
@@ -93,6 +93,16 @@ class TokenRules:
 
 def _count(number: int, unit: str) -> str:
     return f"{number} {unit}{'' if number == 1 else 's'}"
+
+
+def describe_address(address: str) -> str:
+    """Return the address of a client for the message of a refusal."""
+    if address == UNKNOWN_ADDRESS:
+        return (
+            "an unknown address (the proxy must be in trusted_proxies, and send an IP address in "
+            "X-Forwarded-For)"
+        )
+    return f"the address {address}" if address else "a client without an IP address"
 
 
 def client_address(connected: socket.socket | TlsSocket) -> str:

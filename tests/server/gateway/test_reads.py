@@ -327,7 +327,9 @@ async def test_healthz_and_readyz_need_no_token(short_tmp_path: Path) -> None:
     async with rig(short_tmp_path) as r:
         reply = await r.ask("GET", "/healthz", token=None)
         assert reply.status == 200
-        assert set(reply.json) == {*("name", "node_id", "cluster_id", "version", "data_url")}
+        assert set(reply.json) == {
+            *("name", "node_id", "cluster_id", "version", "data_url", "through_proxy")
+        }
         assert (reply.json["name"], reply.json["cluster_id"]) == ("n1", (b"c" * 16).hex())
         assert reply.json["data_url"] == DATA_URL
         assert (await r.ask("GET", "/readyz", token=None)).status == 200

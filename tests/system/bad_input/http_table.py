@@ -479,11 +479,18 @@ ROUTES: tuple[HttpRow | StoredRow, ...] = (
         headers=ALLOWED,
     ),
     HttpRow(
-        what="a method that `/v1`, `/healthz` or `/readyz` does not support",
-        sends=(request("DELETE", "/v1"), request("PUT", "/healthz"), request("POST", "/readyz")),
+        what="a method that `/v1` does not support",
+        sends=(request("DELETE", "/v1"),),
         status=405,
         code="method_not_allowed",
         headers={"allow": "GET, HEAD"},
+    ),
+    HttpRow(
+        what="a method that `/healthz` or `/readyz` does not support",
+        sends=(request("PUT", "/healthz"), request("POST", "/readyz")),
+        status=405,
+        code="method_not_allowed",
+        headers={"allow": "GET, HEAD, OPTIONS"},
     ),
     HttpRow(
         what="`/readyz` with a query other than `for=writes`",

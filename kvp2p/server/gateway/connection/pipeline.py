@@ -35,6 +35,7 @@ from kvp2p.server.gateway.connection.context import ConnectionContext, Resumable
 from kvp2p.server.gateway.connection.forwarding import Forwarding
 from kvp2p.server.gateway.connection.repeated_get import RepeatedGet, repeated_get_of
 from kvp2p.server.gateway.connection.response_sender import ResponseSender
+from kvp2p.server.gateway.request.client_address import Sender
 from kvp2p.server.gateway.request.exchange import FORWARDED, BodySink, EventSource, Exchange
 from kvp2p.server.gateway.response.errors import error_response_for
 from kvp2p.server.gateway.response.responses import (
@@ -53,7 +54,7 @@ class Pipeline:
     """The requests of one connection that have no response yet.
 
     `connection` is resumed when one of its requests has got its response. `address` is the
-    client's IP address.
+    IP address of its other end.
     """
 
     def __init__(
@@ -65,7 +66,7 @@ class Pipeline:
     ) -> None:
         self._context = context
         self._sender = sender
-        self._address = address
+        self._other_end = Sender(address, context.settings.trusted_proxies)
         self._continue_soon = partial(context.resume_queue.resume_soon, connection)
         self._on_response = partial(context.resume_queue.add, connection)
         self.pending: deque[Exchange] = deque()
@@ -121,7 +122,7 @@ class Pipeline:
     def add(self, exchange: Exchange) -> None:
         """Add a complete request."""
         self._owes_continue = False
-        exchange.address, exchange.arrived_at = self._address, self.arrived_at
+        exchange.sender, exchange.arrived_at = self._other_end, self.arrived_at
         if self._context.is_draining:
             exchange.closes = True
         self.pending.append(exchange)

@@ -4,7 +4,8 @@ Decides: which requests may skip the routing, the check of their token and the q
 such requests in all three protocols, also with escapes in the key and with tracing headers.
 Keeps true: the response has the same bytes as that of the general path, which uses the same
 functions to check the head, to decode the key and to build the response. `scripts/fuzz repeated`
-compares them. Anything unusual, and every error, is left to the general path.
+compares them. Anything unusual, and every error, is left to the general path. So is every request
+for which the client's address matters: on the connection of a proxy, it changes with each request.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from typing import Final
 from kvp2p.core.data.entry import is_chunked
 from kvp2p.core.limits import HTTP_URL_BYTES_MAX
 from kvp2p.server.gateway.current_view import CurrentView
+from kvp2p.server.gateway.request.client_address import is_from_proxy
 from kvp2p.server.gateway.request.exchange import BINDING, REFUSALS, Exchange
 from kvp2p.server.gateway.request.parser import check_head, known_lines_of
 from kvp2p.server.http.path_decoding import decode_key
@@ -53,6 +55,7 @@ class RepeatedGet:
         self._view, self._known_lines = view, exchange.fields.lines
         # The original holds its response, which may be large.
         self._exchange = Exchange(exchange.method, exchange.route, exchange.fields)
+        self._needs_no_token = exchange.authorization is None
         self._before_key, self._after_key = before_key, after_key
         self._key_at = slice(len(before_key), -len(after_key))
         self._headers = exchange.head.partition(b"\n")[2]
@@ -93,6 +96,8 @@ class RepeatedGet:
         value = headers[len(before) : -len(after)]
         if value and headers == before + value + after and not value.translate(None, _VALUE):
             return True  # most clients change only one header, and always the same
+        if self._needs_no_token and is_from_proxy(data):
+            return False
         lines = check_head(data)
         if data.find(b"\r\n\r\n") + 4 != len(data) or known_lines_of(lines) != self._known_lines:
             return False

@@ -17,6 +17,7 @@ from kvp2p.core.errors import RequestError, StoreError
 from kvp2p.core.ids import NamespaceId, Version
 from kvp2p.core.limits import VALUE_BYTES_MAX
 from kvp2p.server.gateway.connection.response_sender import ResponseSender
+from kvp2p.server.gateway.request.client_address import Sender
 from kvp2p.server.gateway.request.headers import HeaderFields
 from kvp2p.server.gateway.response.responses import HEADS, VALUE
 from kvp2p.server.http.cloudflare_errors import CloudflareError
@@ -130,7 +131,7 @@ class Exchange:
 
     account = b""  # in a path of the REST API
     head = b""  # as the client sent it
-    address = ""  # the client's IP address
+    sender = Sender()  # the client, or a proxy
     arrived_at = 0.0  # when the end of the request reached this machine, in monotonic seconds
     is_write = is_key_write = False
     is_received = True  # whether the whole request has arrived. The response waits for that
@@ -174,6 +175,11 @@ class Exchange:
             method in {b"PUT", b"DELETE"} or (method == b"POST" and route is Route.NAMESPACE)
         ):
             self.is_write, self.is_key_write = True, bool(key)
+
+    @property
+    def address(self) -> str:
+        """The client's IP address."""
+        return self.sender.client_of(self.head)
 
     def value(self) -> bytes:
         """Return the body, or b"" if it is uploaded in chunks. Raises one of REFUSALS."""
