@@ -1,7 +1,8 @@
 """The nodes of the cluster, for commands that are about nodes.
 
 Decides: which node an argument names, and how to reach it.
-One node lists the members. Then each of them can be asked at its advertised address.
+One node lists the members. Then each of them can be asked at its advertised address. Behind
+a proxy these addresses are not used: the node that gets a request sends it on.
 """
 
 from __future__ import annotations
@@ -12,11 +13,12 @@ from typing import Annotated, Final, TypeVar
 from urllib.parse import urlsplit
 
 import typer
+from msgspec import Struct
 
 from kvp2p.cli.failures import INTERRUPTED, REFUSED, Failure, usage
-from kvp2p.cli.session import Session
+from kvp2p.cli.session import TIMEOUT_S, Session
 from kvp2p.client.admin_documents import LeaderInfo, ListedMember, MemberInfo, MemberReport
-from kvp2p.client.status.members import ANSWER_TIMEOUT_S, ask_for_statuses
+from kvp2p.client.status.members import ANSWER_TIMEOUT_S, ask_for_statuses, with_status
 from kvp2p.net.addresses import is_loopback
 
 SHORT_ID_CHARS: Final = 8  # tables show this many digits of a node id
@@ -24,6 +26,10 @@ MEMBERS_TIMEOUT_S: Final = 3.0  # the api process of the node may hang; guess
 
 M = TypeVar("M", bound=MemberInfo)
 Node = Annotated[str, typer.Argument(help="Name or id of a node, from `kvp2p status`.")]
+
+
+class _Reports(Struct):
+    members: list[MemberReport]
 
 
 def find_member(members: Sequence[M], text: str) -> M:
@@ -67,9 +73,12 @@ def url_of(session: Session, member: MemberInfo) -> str:
 
 def session_with(session: Session, member: MemberInfo) -> Session:
     """Return a session with one member. Raises Failure if it does not answer."""
-    found = replace(session, urls=(url_of(session, member),))
+    if session.is_behind_proxy:
+        found = replace(session, relay_to=member.node_id)
+    else:
+        found = replace(session, urls=(url_of(session, member),))
     try:
-        _ = found.health
+        _ = found.members() if found.relay_to else found.health
     except Failure as failure:
         raise Failure(
             REFUSED, "not_sent", f"{member.name} does not answer: {failure.message}"
@@ -92,6 +101,11 @@ def leader_session(session: Session) -> Session:
 
 def ask_members(session: Session, members: Sequence[ListedMember]) -> list[MemberReport]:
     """Return the members, each with its status or an error (see `ask_for_statuses`)."""
+    if session.is_behind_proxy:
+        reports = replace(session, timeout_s=TIMEOUT_S).ask(_Reports, "GET", "/cluster").members
+        answers = {one.node_id: one.status or one.error or "" for one in reports}
+        unlisted = "the node behind the proxy does not know this member"
+        return [with_status(one, answers.get(one.node_id, unlisted)) for one in members]
     urls = [url_of(session, one) for one in members]
     return session.run(
         lambda: ask_for_statuses(members, urls, session.token or "", session.ca_file)
@@ -101,12 +115,15 @@ def ask_members(session: Session, members: Sequence[ListedMember]) -> list[Membe
 def other_data_urls(session: Session) -> list[str] | None:
     """Return the addresses in --url if there are several, or else those of all other members.
 
-    Return None if the node does not list its members, which needs an admin token.
+    Return None if the node does not list its members, which needs an admin token, or if it is
+    behind a proxy.
     """
     if len(session.urls) > 1:
         return list(session.urls)
     quick = replace(session, timeout_s=MEMBERS_TIMEOUT_S)
     try:
+        if quick.is_behind_proxy:
+            return None
         members = quick.members()
     except Failure as failure:
         if failure.status == INTERRUPTED:

@@ -25,7 +25,7 @@ from kvp2p.cli.failures import REFUSED, UNKNOWN, Failure, interrupted, refused, 
 from kvp2p.cli.output import say
 from kvp2p.client import OutcomeUnknown, RequestFailed
 from kvp2p.client.admin_documents import Health, ListedMember, NodeStatus
-from kvp2p.net.addresses import URL_DEFAULT, parse_url
+from kvp2p.net.addresses import URL_DEFAULT, parse_data_url
 
 if TYPE_CHECKING:
     from kvp2p import Client
@@ -37,13 +37,14 @@ _UNKNOWN_AUTHORITY: Final = (
     "Copy the file ca.pem from the directory of any node of this cluster, and set KVP2P_CA_FILE to "
     "its path. A copy from before `cluster rotate-ca`, or of another cluster, may not work."
 )
-_DATA_URL: Final = f"the URL of a data port, such as {URL_DEFAULT}"
 _NO_ANSWER: Final = "Ask another node (--url or KVP2P_URL), or try again."
 
 Url = Annotated[
     str | None,
     typer.Option(
-        "--url", help=f"Any node, or several with commas. [env: KVP2P_URL; default: {URL_DEFAULT}]"
+        "--url",
+        help="Any node or its proxy, or several with commas. "
+        f"[env: KVP2P_URL; default: {URL_DEFAULT}]",
     ),
 ]
 Token = Annotated[str | None, typer.Option("--token", help="Token to use. [env: KVP2P_TOKEN]")]
@@ -58,7 +59,8 @@ class Session:
     """The addresses and the token that a command uses.
 
     `timeout_s` limits each request. For HTTPS, the certificates in `ca_file` are trusted, besides
-    those of this machine.
+    those of this machine. With `relay_to`, the id of a member, the node at the address sends the
+    requests for administration on to that member.
     """
 
     urls: tuple[str, ...]
@@ -66,6 +68,7 @@ class Session:
     as_json: bool
     timeout_s: float = TIMEOUT_S
     ca_file: str | None = None
+    relay_to: str = ""
 
     @contextmanager
     def client(self) -> Iterator[Client]:
@@ -135,10 +138,16 @@ class Session:
         """The address of the first node that answers. A single address is not tried."""
         return self._first_answer[1] if len(self.urls) > 1 else self.urls[0]
 
+    @property
+    def is_behind_proxy(self) -> bool:
+        """Whether the address is that of a proxy. Then the nodes' own may be out of reach."""
+        return bool(parse_data_url(self.url)[2]) or self.health.through_proxy
+
     def api(self, method: str, path: str, document: object = None) -> dict[str, Any]:
         """Send a request to /admin/v1 plus `path`, at the first node that can serve it."""
+        relay = f"/nodes/{self.relay_to}" if self.relay_to else ""
         with self._client_from_url() as client:
-            return client.admin(method, path, document)
+            return client.admin(method, relay + path, document)
 
     def ask(self, kind: type[T], method: str, path: str, document: object = None) -> T:
         """Send a request as `api` does, and return the response as a document of this type."""
@@ -151,11 +160,16 @@ class Session:
 
     def status(self) -> NodeStatus:
         """Return the status of the first node that can report it."""
+        if self.relay_to:
+            return self.ask(NodeStatus, "GET", "/status")
         with self._client_from_url() as client:
             return client.status()
 
     def members(self) -> list[ListedMember]:
         """Return the members that a node knows, ordered by name."""
+        if self.relay_to:
+            members = self.ask(dict[str, list[ListedMember]], "GET", "/members")["members"]
+            return sorted(members, key=lambda one: (one.name, one.node_id))
         with self._client_from_url() as client:
             return client.members()
 
@@ -204,10 +218,7 @@ def session_of(
     """Return the session of this command. Raises Failure for an invalid address or token."""
     root: Session = context.find_root().obj
     session = Session(
-        tuple(
-            _address("--url", one.strip(), _DATA_URL)
-            for one in (url.split(",") if url else root.urls)
-        ),
+        tuple(_address("--url", one.strip()) for one in (url.split(",") if url else root.urls)),
         token or root.token,
         as_json or root.as_json,
         ca_file=root.ca_file,
@@ -242,13 +253,13 @@ def with_session(command: Callable[..., None]) -> Callable[..., None]:
     return run
 
 
-def _address(option: str, url: str, expected: str) -> str:
+def _address(option: str, url: str) -> str:
     """Return a URL with its scheme in lower case and without a slash at the end.
 
     Raises Failure if it is invalid.
     """
     try:
-        parse_url(url, "http", expected)
+        parse_data_url(url)
     except ValueError as error:
         usage(f"invalid {option} {url!r}: {error}")
     scheme, mark, rest = url.partition("://")

@@ -47,7 +47,7 @@ from kvp2p.client.calls import Acknowledge, Calls
 from kvp2p.client.failover import Nodes
 from kvp2p.client.steps import ConnectionLost, FileBody, Plan, Response, SendRequest, Series
 from kvp2p.core.errors import ConfigError
-from kvp2p.net.addresses import URL_DEFAULT, connection_failure, parse_url
+from kvp2p.net.addresses import URL_DEFAULT, connection_failure, parse_data_url
 from kvp2p.net.tls.contexts import client_context
 
 CONNECT_TIMEOUT_S: Final = 3.0  # long enough to repeat a lost SYN, which takes 1 s
@@ -96,7 +96,8 @@ class _Base(Generic[Http]):
         """Prepare a client; it connects with the first call. Raises ConfigError.
 
         url          the data port of a node, or of several nodes of one cluster: a list, or one
-                     text with commas. Default: KVP2P_URL, or else http://127.0.0.1:8787
+                     text with commas. Behind a proxy, it may have a path. Default: KVP2P_URL, or
+                     else http://127.0.0.1:8787
         token        default: KVP2P_TOKEN
         ca_file      certificates to trust besides those of this machine. Default: KVP2P_CA_FILE
         timeout_s    how long a node may be silent during a request. A write takes at most 6 s.
@@ -439,7 +440,7 @@ class AsyncClient(_Base[httpx.AsyncClient]):
 
 def _checked_url(url: str) -> str:
     try:
-        parse_url(url, "http", f"the URL of a data port, such as {URL_DEFAULT}")
+        parse_data_url(url)
     except ValueError as error:
         raise ConfigError(f"invalid url {url!r}: {error}") from None
     return url.rstrip("/")

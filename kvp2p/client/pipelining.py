@@ -41,7 +41,7 @@ from kvp2p.client.steps import (
     large_s,
 )
 from kvp2p.core.errors import TlsFailed
-from kvp2p.net.addresses import connection_failure, parse_url
+from kvp2p.net.addresses import connection_failure, parse_data_url
 from kvp2p.net.tcp import TcpStream
 from kvp2p.net.tls.contexts import client_context
 from kvp2p.net.tls.tls_socket import TlsSocket
@@ -137,7 +137,11 @@ class PipelinedConnection:
     """A pipelined connection to a data port. Any number of tasks may share it."""
 
     def __init__(
-        self, sock: socket.socket | TlsSocket, head_start: bytes, config: PipelineConfig
+        self,
+        sock: socket.socket | TlsSocket,
+        head_start: bytes,
+        config: PipelineConfig,
+        base_path: bytes = b"",
     ) -> None:
         self._socket = sock
         self._config = config
@@ -152,6 +156,7 @@ class PipelinedConnection:
         self._server_closes = False
         self._end_reason: str | None = None
         self._scope = trio.CancelScope()
+        self._before_target = b" " + base_path
         self._head_start = head_start
         self._bare_head = head_start + b"\r\n"
 
@@ -164,8 +169,8 @@ class PipelinedConnection:
         *,
         config: PipelineConfig | None = None,
     ) -> PipelinedConnection:
-        """Connect to `http://host:port` or `https://host:port`. The background tasks run in
-        `nursery`.
+        """Connect to `http://host:port` or `https://host:port`. A path in the URL is put before
+        each target. The background tasks run in `nursery`.
 
         Raises ValueError for an invalid address or token, and `NotSent` if the server does not
         answer in time.
@@ -173,7 +178,7 @@ class PipelinedConnection:
         config = config or PipelineConfig()
         start = head_start(data_url, token)
         stream = await dial(data_url, config.connect_timeout_ms, config.ca_file)
-        connection = cls(stream.socket, start, config)
+        connection = cls(stream.socket, start, config, parse_data_url(data_url)[2].encode())
         nursery.start_soon(connection._run)
         return connection
 
@@ -253,8 +258,8 @@ class PipelinedConnection:
                 f"a request target must not have spaces or control characters: {target!r}"
             )
         if not headers and not body and method not in _METHODS_WITH_BODY:
-            return method + b" " + target + self._bare_head
-        lines = [method, b" ", target, self._head_start, encode_fields(headers)]
+            return method + self._before_target + target + self._bare_head
+        lines = [method, self._before_target, target, self._head_start, encode_fields(headers)]
         if body or method in _METHODS_WITH_BODY:
             lines.append(b"Content-Length: %d\r\n" % len(body))
         lines += (b"\r\n", body)
@@ -474,7 +479,7 @@ async def dial(data_url: str, connect_timeout_ms: int, ca_file: str | None) -> T
     server does not answer in time or has no valid certificate.
     """
     try:
-        host, port = parse_url(data_url, "http", "the URL of a data port, http://host:port")
+        host, port, _ = parse_data_url(data_url)
     except ValueError as error:
         raise ValueError(f"invalid URL {data_url!r}: {error}") from None
     is_encrypted = data_url.lower().startswith("https:")

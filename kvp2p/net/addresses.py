@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import ipaddress
 import os
+import re
 import socket
 import ssl
 from typing import Final
@@ -19,6 +20,11 @@ CONSOLE_PATH: Final = "/console/"
 
 _IPV4_NOWHERE: Final = ipaddress.IPv4Network("0.0.0.0/8")  # RFC 1122, section 3.2.1.3
 _IPV4_BROADCAST: Final = ipaddress.IPv4Address("255.255.255.255")
+# The path under which a proxy serves a node: segments that need no escapes, without "." and "..".
+_BASE_PATH: Final = re.compile(
+    r"(/(?!\.\.?(/|$))([\w.~!$&'()*+;=:@-]|%[0-9A-Fa-f]{2})+)*", re.ASCII
+)
+_OWN_PATH: Final = re.compile(r"/(v1|client/v4|admin/v1|console)(/.*)?")
 # What to tell people about errors of the TLS library, by a part of its message.
 _PROBLEMS: Final = (
     ("certificate has expired", "its certificate has expired, or this machine's clock is wrong"),
@@ -82,6 +88,24 @@ def parse_url(url: str, scheme: str, expected: str) -> tuple[str, int | None]:
     if parts.scheme not in {scheme, f"{scheme}s"} or not host or port == 0 or not is_bare:
         raise ValueError(f"it must be {expected}")
     return host, port
+
+
+def parse_data_url(url: str) -> tuple[str, int | None, str]:
+    """Return the host, the port or None, and the path of a URL for clients.
+
+    A path is that under which a proxy serves the data port. It is returned without a slash at its
+    end. Raises ValueError, whose message says what to change.
+    """
+    expected = f"the URL of a data port, such as {URL_DEFAULT} or https://proxy.example/kv"
+    scheme, mark, rest = url.partition("://")
+    authority, slash, path = rest.partition("/")
+    host, port = parse_url(scheme + mark + authority, "http", expected)
+    path = (slash + path).rstrip("/")
+    if not _BASE_PATH.fullmatch(path):
+        raise ValueError(f"it must be {expected}")
+    if _OWN_PATH.fullmatch(path):
+        raise ValueError(f"it must be {expected}; leave out {path}")
+    return host, port, path
 
 
 def parse_mesh_url(url: str) -> tuple[str, int]:

@@ -11,7 +11,7 @@ from tests.net.tls.connections import AUTHORITY
 
 @pytest.mark.parametrize("url", ["https://10.0.0.1:8787", "HTTPS://10.0.0.1:8787/"])
 def test_token_is_sent_only_over_https_if_the_user_has_chosen_it(url: str) -> None:
-    session = Session((_address("--url", url, "a URL"),), "kv_secret", as_json=False)
+    session = Session((_address("--url", url),), "kv_secret", as_json=False)
     assert session.urls == ("https://10.0.0.1:8787",)
     assert session.advertised("http://10.0.0.2:8787") == "https://10.0.0.2:8787"
     plain = Session(("http://127.0.0.1:8787",), "kv_secret", as_json=False)

@@ -5,7 +5,13 @@ import socket
 
 import pytest
 
-from kvp2p.net.addresses import connection_failure, dial_problem, parse_mesh_url, parse_url
+from kvp2p.net.addresses import (
+    connection_failure,
+    dial_problem,
+    parse_data_url,
+    parse_mesh_url,
+    parse_url,
+)
 
 ALL_ADDRESSES = "it means all addresses of a machine"
 MANY_MACHINES = "it is a multicast or broadcast address"
@@ -75,3 +81,18 @@ def test_failed_connection_is_described_with_the_error_of_the_system() -> None:
     unknown_name = socket.gaierror(socket.EAI_NONAME, "Name or service not known")
     assert connection_failure(unknown_name) == "name or service not known"
     assert connection_failure(TimeoutError("timed out")) == "timed out"
+
+
+def test_url_for_clients_may_have_the_path_of_a_proxy() -> None:
+    assert parse_data_url("http://[::1]:8787/") == ("::1", 8787, "")
+    assert parse_data_url("https://a.example/api/v1/my%20kv/") == (
+        "a.example",
+        None,
+        "/api/v1/my%20kv",
+    )
+    for rest in ("/kv?a", "/kv#a", "?a/b", "/a b", "/é", "/a/../b", "/.", "//kv", "/%2", "/kv\n"):
+        with pytest.raises(ValueError, match="it must be the URL of a data port"):
+            parse_data_url(f"http://a.example{rest}")
+    for own in ("/v1", "/v1/settings", "/client/v4", "/console"):
+        with pytest.raises(ValueError, match=f"leave out {own}"):
+            parse_data_url(f"http://a.example{own}/")

@@ -35,6 +35,12 @@ COMPATIBILITY_DATE: Final = "2025-05-01"  # bindings have bulk reads since April
 SOURCE: Final = "source"
 _BINDING: Final = re.compile(r"[A-Za-z_$][A-Za-z0-9_$]*")
 _PEM_END: Final = "-----END CERTIFICATE-----"
+# workerd sends the requests of a binding to http://fake-host/KEY. A proxy needs its own host name
+# and path, so this Worker changes the URL.
+_TO_PROXY: Final = """export default {
+  fetch: (request, env) =>
+    env.PROXY.fetch(request.url.replace(/^\\w+:\\/\\/[^/?]*\\/?/, () => `${env.URL}/`), request),
+};"""
 _ESCAPES: Final = {code: f"\\x{code:02x}" for code in range(32)} | {
     ord('"'): '\\"',
     ord("\\"): "\\\\",
@@ -253,7 +259,19 @@ def workerd_config(worker: WorkerSettings, bindings: Mapping[str, str], session:
       ]{end})),"""
         for name, namespace in bindings.items()
     )
-    bound = [f'(name = "{name}", kvNamespace = "kv-{name}")' for name in bindings]
+    first = "proxy" if session.is_behind_proxy else "kv"
+    services += "".join(
+        f"""
+    (name = "proxy-{name}", worker = (
+      modules = [(name = "proxy.js", esModule = {_quoted(_TO_PROXY)})],
+      compatibilityDate = "{COMPATIBILITY_DATE}",
+      bindings = [
+        (name = "PROXY", service = "kv-{name}"), (name = "URL", text = {_quoted(url.geturl())}),
+      ])),"""
+        for name in bindings
+        if first == "proxy"
+    )
+    bound = [f'(name = "{name}", kvNamespace = "{first}-{name}")' for name in bindings]
     bound += [
         f'(name = "{name}", text = {_quoted(text)})' for name, text in worker.variables.items()
     ]

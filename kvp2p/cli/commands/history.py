@@ -87,7 +87,7 @@ def _with_authors(
     if urls is None:
         return versions, (
             "Only this node was asked who wrote the versions. "
-            "To ask the others, use an admin token, or name them all in --url."
+            "To ask the others, use an admin token and no proxy, or name them all in --url."
         )
 
     def authors_at(url: str) -> dict[str, Author] | None:

@@ -54,7 +54,7 @@ from kvp2p.server.api.admin.accounts import AdminAccounts
 from kvp2p.server.api.admin.authority import AdminAuthority
 from kvp2p.server.api.admin.cluster import AdminCluster
 from kvp2p.server.api.admin.journal import JournalRoutes
-from kvp2p.server.api.admin.other_nodes import AdminNodes
+from kvp2p.server.api.admin.other_nodes import AdminNodes, OwnNodeMiddleware
 from kvp2p.server.api.admin.permissions import ClusterPermissions
 from kvp2p.server.api.admin.tokens import AdminTokens, describe_token
 from kvp2p.server.api.cloudflare.envelope import internal_error_response
@@ -165,7 +165,11 @@ class Api:
             500: self._handle_internal_error,
         }
         noting = Middleware(ArrivalMiddleware, pauses=self.pauses)
-        application = Starlette(routes=routes, exception_handlers=handlers, middleware=[noting])
+        with self._replica.view() as view:
+            own = Middleware(OwnNodeMiddleware, node_id=view.transaction.identity.node.hex())
+        application = Starlette(
+            routes=routes, exception_handlers=handlers, middleware=[noting, own]
+        )
         application.router.redirect_slashes = False
         return application
 

@@ -39,8 +39,8 @@ _POLICY: Final = (
 
 
 async def redirect(_request: Request) -> Response:  # async is required by Endpoints
-    """Send a browser to the console."""
-    return RedirectResponse(CONSOLE_PATH, 302)
+    """Send a browser to the console. The URL is relative, because a proxy may add a path."""
+    return RedirectResponse(CONSOLE_PATH.removeprefix("/"), 302)
 
 
 async def console(request: Request) -> Response:  # async is required by Endpoints

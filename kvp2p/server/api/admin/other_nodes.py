@@ -1,4 +1,4 @@
-"""Asks other nodes on behalf of an admin, whose browser reaches only this node.
+"""Asks other nodes on behalf of an admin, whose browser or proxy reaches only this node.
 
 Decides: which requests may be sent on to another node.
 Keeps true:
@@ -19,6 +19,7 @@ import trio
 from msgspec import to_builtins
 from starlette.requests import Request
 from starlette.responses import Response
+from starlette.types import ASGIApp, Receive, Scope, Send
 
 from kvp2p.client import OutcomeUnknown, RequestFailed
 from kvp2p.client.admin_documents import ListedMember, NodeStatus
@@ -51,9 +52,31 @@ if TYPE_CHECKING:
 
 # The requests below /admin/v1 that only one particular node can answer.
 _RELAYED: Final = re.compile(
-    r"GET (traffic|leader/journal)|POST leader/(move|force|rejoin)|DELETE members/\w+", re.ASCII
+    r"GET (status|members|traffic|leader/journal)|DELETE members/\w+"
+    r"|POST leader/(move|force|rejoin|journal/merge|journal/forget)",
+    re.ASCII,
 )
 _CHANGE_TIMEOUT_S: Final = WRITE_DEADLINE_MS / 1_000 + ANSWER_TIMEOUT_S
+_MERGE_TIMEOUT_S: Final = 110.0  # it may write a value of 25 MiB; the command line waits 120 s
+
+
+class OwnNodeMiddleware:
+    """Middleware that lets this node answer a request which names it, instead of sending it on.
+
+    Behind a load balancer, a client must name the node, because it cannot choose the one it asks.
+    """
+
+    def __init__(self, app: ASGIApp, node_id: str) -> None:
+        self._app = app
+        self._prefix = f"/admin/v1/nodes/{node_id}/"
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        if scope.get("path", "").startswith(self._prefix):
+            route = scope["path"].removeprefix(self._prefix)
+            if _RELAYED.fullmatch(f"{scope['method']} {route}"):
+                scope["path"] = f"/admin/v1/{route}"
+                scope["raw_path"] = scope["path"].encode()
+        await self._app(scope, receive, send)
 
 
 class AdminNodes:
@@ -106,15 +129,16 @@ class AdminNodes:
 
     async def relay(self, request: Request) -> Response:
         """Send a request on to the member whose id is in the path, and return its response."""
-        me, others = self._members(request)
+        _, others = self._members(request)
         node_id, route = request.path_params["node_id"], request.path_params["route"]
         if not _RELAYED.fullmatch(f"{request.method} {route}"):
             raise RequestError(
                 "route_not_found",
-                "only these requests are sent on to a node: GET traffic, GET leader/journal, "
-                "POST leader/move, POST leader/force, POST leader/rejoin and DELETE members/ID",
+                "only these requests are sent on to a node: GET status, members, traffic and "
+                "leader/journal; POST leader/move, leader/force, leader/rejoin, "
+                "leader/journal/merge and leader/journal/forget; DELETE members/ID",
             )
-        member = next((one for one in me + others if one.node_id == node_id), None)
+        member = next((one for one in others if one.node_id == node_id), None)
         if member is None:
             raise RequestError("member_not_found", f"no member has the id {node_id[:80]!r}")
         body = await read_body(request)
@@ -123,7 +147,11 @@ class AdminNodes:
 
         try:
             client = AsyncClient(
-                member.data_url, _token_of(request), ca_file=self._ca_file, retry_s=0
+                member.data_url,
+                _token_of(request),
+                ca_file=self._ca_file,
+                timeout_s=_MERGE_TIMEOUT_S,
+                retry_s=0,
             )
         except ConfigError as error:
             raise RequestError("unavailable", str(error)) from error
@@ -169,7 +197,8 @@ async def _send(
         begin_write(request)
     path = f"/{request.path_params['route']}?{request.query_params}".removesuffix("?")
     code, reason = "unavailable" if only_reads else "outcome_unknown", "the time is over"
-    with trio.move_on_after(ANSWER_TIMEOUT_S if only_reads else _CHANGE_TIMEOUT_S):
+    change_s = _MERGE_TIMEOUT_S if path.startswith("/leader/journal/merge") else _CHANGE_TIMEOUT_S
+    with trio.move_on_after(ANSWER_TIMEOUT_S if only_reads else change_s):
         try:
             answer = await client.admin(request.method, path, document)
             return json_response(answer) if answer else Response(status_code=204)

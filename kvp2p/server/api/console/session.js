@@ -1,9 +1,11 @@
 // The token, and the requests to the node. The token is kept only in sessionStorage, so it is gone
 // when the tab closes.
 
-import { Client, KvError } from "/kvp2p.js";
+import { Client, KvError } from "../kvp2p.js";
 
-const STORED = "kvp2p.token";
+// A proxy may serve the node under a path, and other clusters under other paths.
+const BASE = new URL("..", import.meta.url).href.slice(0, -1);
+const STORED = `kvp2p.token ${BASE}`;
 const TIMEOUT_MS = 15_000; // a node needs at most 6 s for a write
 
 export const session = {
@@ -17,7 +19,7 @@ export const session = {
 export async function signIn(secret) {
   if (!/^[!-~]+$/.test(secret)) throw new Error("this is not a token; tokens begin with kv_");
   const { token, may } = await request("GET", "/admin/v1/self", { secret });
-  const client = new Client({ url: location.origin, token: secret, retrySeconds: 3 });
+  const client = new Client({ url: BASE, token: secret, retrySeconds: 3 });
   Object.assign(session, { secret, token, may, client, node: await request("GET", "/healthz") });
   sessionStorage.setItem(STORED, secret);
 }
@@ -33,9 +35,10 @@ export function noticeEndOfToken(error) {
   if (error.code === "unauthorized" && session.token) signOut(error.message);
 }
 
-// Send a request below /admin/v1. With `at`, this node sends it on to the node with that id.
+// Send a request below /admin/v1. With `at`, only the node with that id answers it, whichever node
+// a load balancer chooses.
 export function admin(method, path, { body, at, signal } = {}) {
-  const relay = at && at !== session.node.node_id ? `nodes/${at}/` : "";
+  const relay = at ? `nodes/${at}/` : "";
   return request(method, `/admin/v1/${relay}${path}`, { body, signal, secret: session.secret });
 }
 
@@ -47,7 +50,7 @@ async function request(method, path, { body, secret, signal } = {}) {
       : new KvError("outcome_unknown", reason, { applied: "unknown" });
   let response, text;
   try {
-    response = await fetch(path, {
+    response = await fetch(BASE + path, {
       method,
       headers: secret ? { Authorization: `Bearer ${secret}` } : {},
       body: body && JSON.stringify(body),
