@@ -1,0 +1,20 @@
+"""On a machine without nginx or haproxy, pytest leaves out the tests of this folder, and says so
+at the end. With CI=true it runs them, and they fail.
+"""
+
+from __future__ import annotations
+
+import os
+
+import pytest
+
+from tests.system.proxies.programs import PROGRAMS
+
+MISSING = [name for name, path in PROGRAMS.items() if path is None]
+collect_ignore = ["test_proxies.py"] if MISSING and os.environ.get("CI") != "true" else []
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    """Report the tests that were not collected."""
+    if collect_ignore:
+        terminalreporter.write_line(f"tests/system/proxies: not run without {', '.join(MISSING)}")

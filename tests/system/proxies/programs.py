@@ -1,0 +1,97 @@
+"""Runs nginx and haproxy with the configurations of kvp2p/docs/proxies.md.
+
+Keeps true: only addresses, files and the user differ from the text of the document.
+"""
+
+from __future__ import annotations
+
+import datetime as dt
+import os
+import shutil
+import socket
+import subprocess
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from ipaddress import ip_address
+from pathlib import Path
+from typing import Final
+
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+
+from scripts.programs.cluster.ports import choose_ports
+from tests.test_documents import ROOT, code_blocks
+from tests.waiting import wait_until
+
+DOCUMENT: Final = ROOT / "kvp2p/docs/proxies.md"
+_SEARCHED: Final = f"{os.environ['PATH']}:/usr/sbin"
+PROGRAMS: Final = {name: shutil.which(name, path=_SEARCHED) for name in ("nginx", "haproxy")}
+# What the package's nginx.conf has around the file. This one compresses every response.
+_NGINX_MAIN: Final = """
+daemon off;
+master_process off;
+pid nginx.pid;
+error_log stderr;
+events {}
+http {
+    access_log access.log;
+    client_body_temp_path temp; proxy_temp_path temp; fastcgi_temp_path temp;
+    uwsgi_temp_path temp; scgi_temp_path temp;
+    gzip on; gzip_types *;
+    include kvp2p.conf;
+}
+"""
+
+
+def write_certificate(file: Path) -> None:
+    """Write a key, and a certificate for this machine that it has signed itself."""
+    key = ec.generate_private_key(ec.SECP256R1())
+    name = x509.Name.from_rfc4514_string("CN=localhost")
+    now, day = dt.datetime.now(dt.UTC), dt.timedelta(days=1)
+    names = x509.SubjectAlternativeName(
+        [x509.IPAddress(ip_address("127.0.0.1")), x509.DNSName("localhost")]
+    )
+    builder = x509.CertificateBuilder(name, name, key.public_key(), 1, now - day, now + day)
+    certificate = builder.add_extension(names, critical=False).sign(key, hashes.SHA256())
+    pem = serialization.Encoding.PEM
+    secret = key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
+    file.write_bytes(secret + certificate.public_bytes(pem))
+    file.with_suffix(".crt").write_bytes(certificate.public_bytes(pem))
+
+
+@contextmanager
+def running_proxy(name: str, folder: Path, ports: Sequence[int], ca_file: str) -> Iterator[str]:
+    """Run a proxy for the nodes at two ports, and yield its URL. Clients trust `proxy.crt`."""
+    (port,) = choose_ports(1)
+    write_certificate(folder / "proxy.pem")
+    (text,) = code_blocks(DOCUMENT, name, name)
+    for documented, here in {
+        "10.0.0.1:8787": f"127.0.0.1:{ports[0]}",
+        "10.0.0.2:8787": f"127.0.0.1:{ports[1]}",
+        "listen 443": f"listen 127.0.0.1:{port}",
+        "bind :443": f"bind 127.0.0.1:{port}",
+        "/etc/kvp2p/ca.pem": ca_file,
+        "/etc/kvp2p/proxy.pem": str(folder / "proxy.pem"),
+        "user haproxy": "" if os.geteuid() else "user haproxy",  # only root can change its user
+        "group haproxy": "" if os.geteuid() else "group haproxy",
+    }.items():
+        text = text.replace(documented, here)
+    (folder / "kvp2p.conf").write_text(text)
+    (folder / "nginx.conf").write_text(_NGINX_MAIN)
+    arguments = {
+        "nginx": ("-e", "stderr", "-p", str(folder), "-c", "nginx.conf"),
+        "haproxy": ("-db", "-f", "kvp2p.conf"),
+    }
+    with subprocess.Popen([PROGRAMS[name] or name, *arguments[name]], cwd=folder) as process:
+
+        def listens() -> bool:
+            assert process.poll() is None, f"{name} has ended"
+            with socket.socket() as probe:
+                return probe.connect_ex(("127.0.0.1", port)) == 0
+
+        try:
+            wait_until(listens)
+            yield f"https://127.0.0.1:{port}/kv"
+        finally:
+            process.kill()
