@@ -10,6 +10,7 @@
     ├── ConfigError              a setting, flag or file is wrong
     ├── StoreError               the data directory cannot be used
     │   ├── StoreLocked          another node uses the data directory
+    │   ├── StoreAccessError     the mounts, permissions or limits of this process do not fit
     │   ├── StoreFormatError     the store has another format, or is not a store of kvp2p
     │   ├── StoreCorrupt         a row or chunk does not match its hash, or cannot be decrypted
     │   ├── MasterKeyError       the master key of an encrypted store is wrong or not configured
@@ -132,6 +133,10 @@ class StoreLocked(StoreError):
     """Another node uses the data directory."""
 
     retryable = True
+
+
+class StoreAccessError(StoreError):
+    """The mounts, permissions or limits of this process do not allow it to use the store."""
 
 
 class StoreFormatError(StoreError):

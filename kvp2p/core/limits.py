@@ -437,3 +437,5 @@ SCRUB_DAMAGE_MAX: Final = 1_000  # damaged places that a scrub reports; it count
 # Bytes that `kvp2p encrypt` encrypts in one transaction. Meanwhile the writes of the node wait, for
 # about 15 ms with rows of 200 bytes. Guess.
 ENCRYPTION_SLICE_BYTES: Final = 512 * 1024
+# Bytes that `kvp2p compact` holds in memory, and writes in one transaction. Guess.
+COMPACTION_SLICE_BYTES: Final = 4 * 1024 * 1024

@@ -33,6 +33,7 @@ from kvp2p.core.limits import (
     HTTP_HEAD_TIMEOUT_SECONDS,
     HTTP_IDLE_TIMEOUT_SECONDS,
     MEMBERS_MAX,
+    STORE_RESERVE_BYTES,
 )
 from kvp2p.core.machine.settings import ReplicaSettings
 from kvp2p.net.addresses import CONSOLE_PATH, dial_problem, is_loopback, parse_mesh_url
@@ -58,7 +59,7 @@ PLAIN_HTTP: Final = ("loopback", "always", "never")
 LOG_FORMATS: Final = ("console", "json")
 _PORTS: Final = ("data_port", "mesh_port")
 GATEWAYS_MAX: Final = 64  # a guess: one gateway for each core of a large machine
-MAP_BYTES_MIN: Final = 1 << 24
+MAP_BYTES_MIN: Final = 2 * STORE_RESERVE_BYTES  # only deletes may use the reserve
 # Half of the address space that Linux gives a process on x86-64 (47 bits).
 MAP_BYTES_MAX: Final = 1 << 46
 _ORIGIN: Final = re.compile(r"[a-z][a-z0-9+.-]*://([a-z0-9_.-]+|\[[0-9a-f:]+\])(:[0-9]{1,5})?")
@@ -69,8 +70,8 @@ _DEFAULT_PORT: Final = re.compile(r"http://.*:80|https://.*:443")
 class StoreSettings:
     """Settings of the store."""
 
-    #: The address space for the store's file, and so its greatest size. It uses no disk space. The
-    #: default is large, because all open readers fail when it must grow.
+    #: The address space for the store's file, and so its greatest size. It uses no memory and no
+    #: disk space. The node, all commands and `Replica` use it, but at most half of `ulimit -v`.
     map_bytes: int = 1 << 40
     #: Room for the earlier versions of keys. 0 keeps none.
     history_bytes_max: int = HISTORY_BYTES_DEFAULT

@@ -9,6 +9,7 @@ Errors of the operating system are raised unchanged, as OSError.
 from __future__ import annotations
 
 import os
+import secrets
 import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -29,7 +30,8 @@ def replace_atomically(path: Path, *, is_secret: bool = False) -> Iterator[IO[by
         with target.open("wb") as stream:
             yield stream
         return
-    beside = target.with_name(f".{target.name[:200]}.{os.getpid()}.part")
+    # The process id would not be unique: the program of each container has the id 1.
+    beside = target.with_name(f".{target.name[:200]}.{secrets.token_hex(4)}.part")
     try:
         descriptor = os.open(
             beside, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600 if is_secret else 0o666

@@ -16,6 +16,7 @@ from contextlib import ExitStack, contextmanager
 
 import lmdb
 
+from kvp2p.core.errors import StoreAccessError
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.read_transaction import StoreReadTransaction
 
@@ -55,7 +56,14 @@ class FileCopy:
                 os.close(writing)
 
         thread = threading.Thread(target=copy, name="store-copy", daemon=True)
-        thread.start()
+        try:
+            thread.start()
+        except RuntimeError as error:
+            os.close(reading)
+            os.close(writing)
+            raise StoreAccessError(
+                "no thread can be started to copy the store; raise `ulimit -u` or `ulimit -v`"
+            ) from error
         with ExitStack() as stack:
             stack.callback(thread.join)
             pipe = stack.enter_context(os.fdopen(reading, "rb", buffering=0))

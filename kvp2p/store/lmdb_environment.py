@@ -7,11 +7,13 @@ Keeps true
   `sync=False`, some files crashed the interpreter.
 * A process opens each file only once, as LMDB requires. All parts of the process share the open
   file.
+* Each read transaction has a slot in the lock file that the node uses. A process that cannot get
+  such slots cannot open the store.
 In and out: a directory in, an open `Environment` with its tables out.
 
-The memory map has 1 TiB of address space by default. The file is sparse, so this needs no disk
-space. The map cannot grow later, because all readers would get MapResizedError. The LMDB version is
-fixed to 0.9 (data format 1), so that environment variables cannot change the file format.
+Each process maps `map_bytes` of address space, but at most half of its limit (RLIMIT_AS). This
+needs no memory and no disk space. The map does not grow later. The LMDB version is fixed to 0.9
+(data format 1), so that environment variables cannot change the file format.
 """
 
 from __future__ import annotations
@@ -20,7 +22,9 @@ import errno
 import os
 import resource
 import threading
-from collections.abc import Callable, Iterable, Iterator, Sequence
+import tomllib
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -28,13 +32,21 @@ from typing import Any, Final
 
 import lmdb
 
-from kvp2p.core.errors import StoreError, StoreFormatError, StoreFull
+from kvp2p.core.errors import StoreAccessError, StoreError, StoreFormatError, StoreFull
 from kvp2p.core.limits import SPARE_TRANSACTIONS_MAX, STORE_READERS_MAX
+from kvp2p.store.atomic_file import sync_directory
+from kvp2p.store.file_locks import (
+    DATA_FILE,
+    READERS_FILE,
+    access_error,
+    lock_data_file,
+)
 from kvp2p.store.tables.layout import META, TABLE_NAMES
 from kvp2p.store.tables.meta import FORMAT_KEY, check_format
 
-DATA_FILE: Final = "data.mdb"
+COMPACTED_FILE: Final = "compacted.mdb"  # the new data file, until `kvp2p compact` renames it
 MAP_BYTES_DEFAULT: Final = 1 << 40
+_HALVED_MAP_BYTES_MIN: Final = 1 << 28  # if even this does not fit, memory is lacking; guess
 TABLES_MAX: Final = 16  # a store has fourteen
 LIB_VERSION: Final = 0  # the number for LMDB 0.9
 # With less free space than this, an I/O error means that the disk is full; guess.
@@ -83,7 +95,36 @@ def full_disk_advice(directory: Path) -> str:
     return "is on a full disk; free some space there"
 
 
-def translate(error: lmdb.Error, where: Path, free: Callable[[], int] | None = None) -> StoreError:
+def _address_space_bytes() -> int | None:
+    """Return the limit of this process's address space, or None if there is none."""
+    limit, _ = resource.getrlimit(resource.RLIMIT_AS)
+    return None if limit == resource.RLIM_INFINITY else limit
+
+
+def map_advice() -> str:
+    """Return a text that says how a process gets a larger map."""
+    advice = "raise `map_bytes` under [store] in kvp2p.toml"
+    if (limit := _address_space_bytes()) is None:
+        return advice
+    return f"{advice}, or `ulimit -v`, which is {limit >> 20} MiB and must be twice the map"
+
+
+def _map_setting(directory: Path) -> int:
+    """Return `map_bytes` of the node that a store belongs to. The node reports invalid settings."""
+    with suppress(OSError, ValueError, KeyError, TypeError):
+        settings = tomllib.loads((directory.parent / "kvp2p.toml").read_text(encoding="utf-8"))
+        if 0 < (map_bytes := int(settings["store"]["map_bytes"])) < 1 << 63:
+            return map_bytes
+    return MAP_BYTES_DEFAULT
+
+
+def _code_of(error: lmdb.Error | OSError) -> int:
+    return getattr(error, "errno" if isinstance(error, OSError) else "code", 0) or 0
+
+
+def translate(
+    error: lmdb.Error | OSError, where: Path, free: Callable[[], int] | None = None
+) -> StoreError:
     """Return the kvp2p error for an LMDB error. The failed transaction has changed nothing.
 
     LMDB reports a full disk as `Input/output error` after a partial write. So this function looks
@@ -91,10 +132,21 @@ def translate(error: lmdb.Error, where: Path, free: Callable[[], int] | None = N
     disk. `free` replaces `free_bytes`.
     """
     free = free or partial(free_bytes, where)
-    code = getattr(error, "code", 0)
+    code = _code_of(error)
     if isinstance(error, lmdb.MapFullError):
         return StoreFull(
-            f"the store in {where} has filled its map; raise store.map_bytes and restart the node"
+            f"the store in {where} has filled its map; {map_advice()}. Then restart the node"
+        )
+    if isinstance(error, lmdb.MapResizedError):
+        return StoreError(
+            f"the store in {where} has grown beyond the map of this process. Open it again. If this"
+            f" happens again, {map_advice()}"
+        )
+    if code == errno.ENOMEM:
+        return StoreAccessError(
+            f"this process has too little address space or memory for the store in {where}. Raise"
+            " `ulimit -v`, or lower `map_bytes` under [store] in kvp2p.toml. The map is never"
+            " smaller than the file, which `kvp2p compact` can shrink"
         )
     if code in _FULL or (code == errno.EIO and free() < DISK_FULL_BYTES):
         return StoreFull(
@@ -108,24 +160,39 @@ def translate(error: lmdb.Error, where: Path, free: Callable[[], int] | None = N
             "data"
         )
     if code in _FORBIDDEN:
-        return StoreError(
-            f"the store in {where} cannot be written: {error}. The user of kvp2p needs write "
+        reason = f"{error.filename}: {error.strerror}" if isinstance(error, OSError) else error
+        # A failing disk is often mounted read-only by the kernel, and may work again.
+        return (StoreError if code == errno.EROFS else StoreAccessError)(
+            f"the store in {where} cannot be written: {reason}. The user of kvp2p needs write "
             "access, and the file system must not be mounted read-only"
         )
     if isinstance(error, lmdb.InvalidError | lmdb.VersionMismatchError):
         return StoreFormatError(f"{where / DATA_FILE} is not an LMDB 0.9 file: {error}")
     if isinstance(error, lmdb.ReadersFullError):
-        return StoreError(f"all {STORE_READERS_MAX} reader slots of {where} are in use: {error}")
+        return StoreError(
+            f"all {STORE_READERS_MAX} reader slots of {where} are in use. Close some programs that"
+            " read the store, and try again. A running node frees the slots of ended programs"
+            " within 10 s"
+        )
     return StoreError(f"the store in {where} failed: {error}")
+
+
+def bytes_of(tree: Mapping[str, Any]) -> int:
+    """Return the size of the pages of a table. `tree` is the result of LMDB's `stat`."""
+    return int((tree["branch_pages"] + tree["leaf_pages"] + tree["overflow_pages"]) * tree["psize"])
 
 
 @dataclass(slots=True, eq=False)
 class Environment:
-    """An open file with its tables. `users` counts how often this process has it open."""
+    """An open file with its tables. `users` counts how often this process has it open.
+
+    `lock` is the descriptor from `lock_data_file`.
+    """
 
     directory: Path
     file: FileKey
     handle: lmdb.Environment
+    lock: int
     is_readonly: bool
     # LMDB's table handles by name. py-lmdb has no public type for them.
     tables: dict[str, Any] = field(default_factory=dict)
@@ -134,10 +201,7 @@ class Environment:
     def bytes_in_use(self, transaction: lmdb.Transaction[Any]) -> int:
         """Return the size of all pages that are in use, as the transaction sees them."""
         trees = [transaction.stat(), *(transaction.stat(table) for table in self.tables.values())]
-        pages = sum(
-            tree["branch_pages"] + tree["leaf_pages"] + tree["overflow_pages"] for tree in trees
-        )
-        return pages * trees[0]["psize"]
+        return sum(map(bytes_of, trees))
 
     def release(self) -> None:
         """End one use of the file in this process. The last use closes the file."""
@@ -146,6 +210,7 @@ class Environment:
             if self.users == 0 and hasattr(self, "handle"):  # see `_forget_inherited_files`
                 _open.pop(self.file, None)
                 self.handle.close()
+                os.close(self.lock)
 
 
 _open: dict[FileKey, Environment] = {}
@@ -172,6 +237,7 @@ def _forget_inherited_files() -> None:
     for environment in [one for one in _open.values() if one.is_readonly]:
         del _open[environment.file], environment.handle
         environment.tables.clear()
+        os.close(environment.lock)  # the parent's copy keeps its lock
 
 
 _held_during_fork: list[lmdb.Transaction[bytes]] = []
@@ -189,7 +255,7 @@ def file_key(directory: Path) -> FileKey | None:
     except FileNotFoundError:
         return None
     except OSError as error:
-        raise StoreError(f"the store in {directory} cannot be read: {error}") from error
+        raise access_error(directory, _code_of(error)) from error
     return status.st_dev, status.st_ino
 
 
@@ -200,21 +266,24 @@ def make_environment(directory: Path, map_bytes: int) -> Environment:
     """
     try:
         directory.mkdir(parents=True, exist_ok=True, mode=0o700)
-        handle = _open_file(directory, map_bytes, readonly=False)
+        with suppress(FileExistsError):
+            (directory / DATA_FILE).touch(mode=0o600, exist_ok=False)
     except OSError as error:
         raise StoreError(f"no store can be created in {directory}: {error}") from error
-    file = file_key(directory)
-    assert file is not None
-    if handle.stat()["entries"]:
-        handle.close()
+    with _lock:
+        environment = _open_file(directory, map_bytes, readonly=False)
+    if environment.handle.stat()["entries"]:
+        environment.release()
         raise StoreError(f"{directory} already has a store; nothing was changed")
-    return Environment(directory, file, handle, is_readonly=False)
+    return environment
 
 
-def open_environment(directory: Path, map_bytes: int, *, readonly: bool) -> Environment:
+def open_environment(directory: Path, map_bytes: int | None, *, readonly: bool) -> Environment:
     """Open the store in a directory. If this process has already opened it, share the open file.
 
-    Raises StoreFormatError for another format, and StoreError when there is no complete store.
+    Without `map_bytes`, the setting in the node's `kvp2p.toml` counts. Raises StoreFormatError for
+    another format, StoreAccessError if this process cannot use the store safely, StoreLocked during
+    a compaction, and StoreError when there is no complete store.
     """
     file = file_key(directory)
     if file is None:
@@ -230,18 +299,15 @@ def open_environment(directory: Path, map_bytes: int, *, readonly: bool) -> Envi
             return shared
         if (directory / DATA_FILE).stat().st_size == 0:
             raise _not_complete(directory)
-        handle = _open_file(directory, map_bytes, readonly=readonly)
-        environment = Environment(directory, file, handle, readonly)
+        environment = _open_file(directory, map_bytes or _map_setting(directory), readonly=readonly)
         try:
             _open_tables(environment)
-            if file_key(directory) != file:
-                raise StoreError(
-                    f"the store in {directory} was replaced while it was opened; open it again"
-                )
+            _require_in_place(directory, environment.file)
         except StoreError:
-            handle.close()
+            environment.handle.close()
+            os.close(environment.lock)
             raise
-        _open[file] = environment
+        _open[environment.file] = environment
         return environment
 
 
@@ -251,21 +317,87 @@ def _not_complete(directory: Path) -> StoreError:
     )
 
 
-def _open_file(directory: Path, map_bytes: int, *, readonly: bool) -> lmdb.Environment:
-    try:
-        return lmdb.open(
-            str(directory),
-            map_size=0 if readonly else map_bytes,  # 0: use the size that is stored in the file
-            readonly=readonly,
-            create=not readonly,
-            mode=0o600,
-            max_readers=STORE_READERS_MAX,
-            max_dbs=TABLES_MAX,
-            max_spare_txns=SPARE_TRANSACTIONS_MAX,
-            lib_version=LIB_VERSION,
+def _require_in_place(directory: Path, file: FileKey) -> None:
+    if file_key(directory) != file:
+        raise StoreError(
+            f"the store in {directory} was replaced while it was opened; open it again"
         )
-    except lmdb.Error as error:
-        raise translate(error, directory) from error
+
+
+def _open_file(directory: Path, map_bytes: int, *, readonly: bool) -> Environment:
+    """Lock the data file, open it, and check that this process gets reader slots."""
+    with ExitStack() as on_error:
+        try:
+            lock = lock_data_file(directory, readonly=readonly)
+            on_error.callback(os.close, lock)
+            status = os.fstat(lock)
+            file = status.st_dev, status.st_ino
+            _require_in_place(directory, file)  # from now on, no compaction can replace it
+            if not readonly:
+                # A compaction may have been killed before its rename, or before it has synced it.
+                (directory / COMPACTED_FILE).unlink(missing_ok=True)
+                sync_directory(directory)
+            # A killed process with the same id may have left slots, as in a restarted container.
+            # They look alive now, so the file would grow for ever. Closing frees them.
+            _map_file(directory, map_bytes, readonly=readonly).close()
+            handle = _map_file(directory, map_bytes, readonly=readonly)
+            on_error.callback(handle.close)
+            _require_slot(directory, handle)
+        except (OSError, lmdb.Error) as error:
+            raise _open_error(directory, error, readonly=readonly) from error
+        on_error.pop_all()
+    return Environment(directory, file, handle, lock, readonly)
+
+
+def _map_file(directory: Path, map_bytes: int, *, readonly: bool) -> lmdb.Environment:
+    limit = _address_space_bytes()
+    if limit is not None:
+        map_bytes = min(map_bytes, limit // 2)
+    while True:
+        try:
+            return lmdb.open(
+                str(directory),
+                map_size=map_bytes,
+                readonly=readonly,
+                create=not readonly,
+                mode=0o600,
+                max_readers=STORE_READERS_MAX,
+                max_dbs=TABLES_MAX,
+                max_spare_txns=SPARE_TRANSACTIONS_MAX,
+                lib_version=LIB_VERSION,
+            )
+        except lmdb.MemoryError:
+            # Some processors have less address space than the default map: many ARM boards have
+            # 512 GiB. Under a limit, a smaller map would differ between the processes of a node.
+            if limit is not None or map_bytes <= _HALVED_MAP_BYTES_MIN:
+                raise
+            map_bytes //= 2
+
+
+def _require_slot(directory: Path, handle: lmdb.Environment) -> None:
+    with handle.begin() as transaction:
+        facts = handle.info()
+        if not facts["num_readers"]:  # on a read-only mount, LMDB silently uses no lock file
+            raise access_error(directory, errno.EROFS)
+        if transaction.id() > facts["last_txnid"]:  # the first number comes from the lock file
+            raise StoreAccessError(
+                f"{directory / DATA_FILE} was replaced, but another program still uses the old file"
+                f" with {READERS_FILE}; end that program"
+            )
+
+
+def _open_error(directory: Path, error: OSError | lmdb.Error, *, readonly: bool) -> StoreError:
+    code = _code_of(error)
+    if code == errno.EAGAIN:
+        return StoreError(
+            f"another process with the id {os.getpid()} uses the store in {directory}, from another"
+            " PID namespace. LMDB tells its readers apart by their ids. Run this program in the PID"
+            " namespace of the node: `--pid container:NAME` in Docker, `pid: service:NAME` in"
+            " Compose, or `shareProcessNamespace: true` in Kubernetes"
+        )
+    if readonly and code in _FORBIDDEN:
+        return access_error(directory, code)
+    return translate(error, directory)
 
 
 def _open_tables(environment: Environment) -> None:

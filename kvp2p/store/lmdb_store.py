@@ -29,8 +29,8 @@ from kvp2p.core.transaction.store_port import Identity
 from kvp2p.store.atomic_file import sync_directory
 from kvp2p.store.encryption.data_keys import ENCRYPTED_START, RING_NAME, DataKeys, decode_ring
 from kvp2p.store.encryption.encrypted_tables import CONTEXTS, EncryptedTables
+from kvp2p.store.file_locks import DATA_FILE
 from kvp2p.store.lmdb_environment import (
-    DATA_FILE,
     MAP_BYTES_DEFAULT,
     Environment,
     LmdbTables,
@@ -38,6 +38,7 @@ from kvp2p.store.lmdb_environment import (
     free_bytes,
     full_disk_advice,
     make_environment,
+    map_advice,
     open_environment,
     translate,
 )
@@ -118,15 +119,14 @@ class LmdbStore:
         cls,
         path: Path | str,
         *,
-        map_bytes: int = MAP_BYTES_DEFAULT,
+        map_bytes: int | None = None,
         readonly: bool = False,
         free: Callable[[], int] | None = None,
     ) -> LmdbStore:
         """Open the store in a directory.
 
-        `map_bytes` has no effect with `readonly`: readers use the map size of the writer.
-        `open_environment` describes the errors. Raises MasterKeyError if the store is
-        encrypted and its master key cannot be read.
+        `open_environment` describes `map_bytes` and the errors. Raises MasterKeyError if the
+        store is encrypted and its master key cannot be read.
 
         With `readonly`, reading a damaged encrypted value raises StoreCorrupt. Otherwise the caller
         gets another value in its place, because a node must be able to replace it.
@@ -212,8 +212,11 @@ class LmdbStore:
         has changed nothing.
         """
         if not may_use_reserve and self._has_reserve_only():
+            advice = full_disk_advice(self.directory)
+            if self._bytes_below_map() < self._free():
+                advice = f"has filled its map; {map_advice()}. Then restart the node"
             raise StoreFull(
-                f"the store in {self.directory} {full_disk_advice(self.directory)}. Less than "
+                f"the store in {self.directory} {advice}. Less than "
                 f"{STORE_RESERVE_BYTES >> 20} MiB are left, and only deletes may use them"
             )
         try:
@@ -246,10 +249,10 @@ class LmdbStore:
         """Return whether the free space of the disk and the file together is smaller than the
         reserve.
 
-        LMDB files never shrink. So pages that deletes have freed stay in the file, and count as
-        free space.
+        The file shrinks only by `kvp2p compact`. So pages that deletes have freed stay in the file,
+        and count as free space.
         """
-        free = self._free()
+        free = self.free_bytes()
         if free >= STORE_RESERVE_BYTES:
             return False
         if free < STORE_RESERVE_BYTES // 2:
@@ -289,8 +292,14 @@ class LmdbStore:
         return self.environment.handle.stat()["psize"]
 
     def free_bytes(self) -> int:
-        """Return by how many bytes the file can grow."""
-        return self._free()
+        """Return by how many bytes the file can grow, on the disk and in the map."""
+        return min(self._free(), self._bytes_below_map())
+
+    def _bytes_below_map(self) -> int:
+        try:
+            return self.environment.handle.info()["map_size"] - self.used_bytes()
+        except lmdb.Error as error:
+            raise self.translated(error) from error
 
     def close(self) -> None:
         """Close the file. All transactions must have ended."""

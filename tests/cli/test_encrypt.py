@@ -46,6 +46,18 @@ def test_encrypt_stores_the_absolute_path_of_the_key(kvp2p: Run, directory: Path
     }
 
 
+def test_compact_prints_the_sizes_of_an_encrypted_store(kvp2p: Run, directory: Path) -> None:
+    assert kvp2p("encrypt", "--dir", "n1", "--master-key", "file:master.key").status == 0
+    file = directory / "store" / "data.mdb"
+    before = file.stat().st_size
+    assert kvp2p("compact", "--dir", "n1", "--drop-history", "--json").document == {
+        "directory": str(directory),
+        "bytes_before": before,
+        "bytes_after": file.stat().st_size,
+        "history_bytes": 0,
+    }
+
+
 def test_encrypt_says_when_old_values_are_left(
     kvp2p: Run, directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

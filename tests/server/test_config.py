@@ -124,7 +124,7 @@ def test_directory_is_the_folder_of_the_file(
         ),
         (
             "[store]\nmap_bytes = 4096",
-            f": [store] map_bytes must be from {1 << 24} to {1 << 46}, not 4096",
+            f": [store] map_bytes must be from {1 << 26} to {1 << 46}, not 4096",
         ),
         (
             "[http]\nidle_timeout_seconds = 0",

@@ -205,12 +205,13 @@ def test_reader_process_sees_committed_data_only(
 ) -> None:
     map_bytes = 1 << 30
     directory = tmp_path / "store"
+    (tmp_path / "kvp2p.toml").write_text(f"[store]\nmap_bytes = {map_bytes}\n")
     with (
         LmdbStore.create(directory, identity, bootstrapped=True, map_bytes=map_bytes) as store,
         start_process(READER, directory) as process,
     ):
         assert line_of(process) == "ready"
-        # A reader uses the map size that is in the file.
+        # A reader uses the map size of the node's settings.
         assert line_of(process, "a") == f"- {map_bytes}"
         for value in (b"1", b"2"):
             with store.write() as writer:
@@ -329,12 +330,12 @@ def test_full_map_raises_store_full_and_changes_nothing(
     with LmdbStore.create(
         tmp_path / "store", identity, bootstrapped=True, map_bytes=1 << 20
     ) as store:
-        with store.write() as writer:
+        with store.write(may_use_reserve=True) as writer:
             writer.put_row(SPACE, b"kept", make_row(b"kept"))
-        with pytest.raises(StoreFull, match="map"), store.write() as writer:
+        with pytest.raises(StoreFull, match="map"), store.write(may_use_reserve=True) as writer:
             for number in range(100):
                 writer.put_row(SPACE, b"%d" % number, make_row(b"v" * 100_000))
-        with store.write() as writer:
+        with store.write(may_use_reserve=True) as writer:
             assert [key for key, _ in writer.rows(SPACE)] == [b"kept"]
             writer.put_row(SPACE, b"more", make_row(b"more"))
         with store.read() as reader:

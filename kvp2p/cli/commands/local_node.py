@@ -1,4 +1,4 @@
-"""`kvp2p init`, `serve`, `config`, `encrypt` and `deploy`: set up and run a node on this machine.
+"""`kvp2p init`, `serve`, `config`, `encrypt`, `compact` and `deploy`: set up and run a local node.
 
 Keeps true: options override `kvp2p.toml` and are checked in the same way. Nothing is created or
 started with an invalid setting.
@@ -17,7 +17,7 @@ from typing import Annotated, Any
 import typer
 
 from kvp2p.cli.deploy import FILES, path_of
-from kvp2p.cli.failures import DAMAGED, INTERRUPTED, Failure, usage
+from kvp2p.cli.failures import DAMAGED, INTERRUPTED, REFUSED, Failure, usage
 from kvp2p.cli.file_arguments import path_only
 from kvp2p.cli.output import byte_progress, print_table, say, shown, undone_if_not_printed
 from kvp2p.cli.session import Json, print_json
@@ -260,6 +260,48 @@ def encrypt(directory: Directory, master_key: MasterKey = None, as_json: Json = 
     if done.damaged:
         message = f"{counted(done.damaged, 'damaged value')} could not be encrypted again"
         raise Failure(DAMAGED, "damaged", message, "`kvp2p scrub` lists them.")
+
+
+def compact(
+    directory: Directory,
+    drop_history: Annotated[
+        bool,
+        typer.Option("--drop-history", help="Also drop this node's replaced and deleted values."),
+    ] = False,
+    as_json: Json = False,
+) -> None:
+    """Shrink the file of a stopped node, for example after many deletes.
+
+    Stop the node first, and all programs that read its store with kvp2p.Replica. In a cluster,
+    compact one node at a time. The command writes a new file beside the old one, so the disk needs
+    room for the data in use. It may be interrupted at any time.
+
+    Deleted values stay in the history for a day, up to 64 MiB by default. --drop-history frees this
+    space too. Then `kvp2p history` and `restore-key` find no earlier versions on this node.
+
+    Examples:
+      kvp2p compact --dir ./n1
+      kvp2p compact --dir ./n1 --drop-history
+    """
+    from kvp2p.server.config import CONFIG_FILE, LOCK_FILE, STORE_DIRECTORY, load_config
+    from kvp2p.server.supervisor.startup_checks import running_supervisor
+    from kvp2p.store.compaction import compact_store
+
+    load_config(directory / CONFIG_FILE)
+    if running_supervisor(directory / LOCK_FILE) is not None:
+        message = f"the node in {directory} is running; nothing was changed"
+        raise Failure(REFUSED, "refused", message, "Stop it, compact it, and start it again.")
+    with byte_progress("compacting") as on_progress:
+        done = compact_store(
+            directory / STORE_DIRECTORY, drops_history=drop_history, on_progress=on_progress
+        )
+    if as_json:
+        print_json({"directory": str(directory.absolute()), **done._asdict()})
+        return
+    before, after, history = (f"{count / (1 << 20):.1f} MiB" for count in done)
+    say(f"Compacted {directory} from {before} to {after}.")
+    if done.history_bytes >= 1 << 20:
+        say(f"Replaced and deleted values take {history} of this. --drop-history removes them.")
 
 
 def deploy(

@@ -150,10 +150,15 @@ METRIC_HELP: Final = {
     # --- its disk
     "kvp2p_node_disk_full": "1 after a write did not fit on the disk, until a later write fits.",
     "kvp2p_node_disk_free_bytes": (
-        "By how much the store can grow until the disk is full or the file size limit is reached."
+        "By how much the store can grow until the disk, its map or the file size limit is full."
     ),
     "kvp2p_node_store_bytes": (
-        "Size of the store's file. It never shrinks: new data takes the space of removed data."
+        "Size of the store's file. New data takes the space of removed data. Only `kvp2p compact`"
+        " shrinks the file."
+    ),
+    "kvp2p_node_store_used_bytes": (
+        "Size of the pages in the store's file that have data. `kvp2p compact` gives back the rest"
+        " of the file, and also the unused parts of these pages."
     ),
     "kvp2p_node_store_encrypted": "1 if the store is encrypted (`kvp2p encrypt`).",
     "kvp2p_node_encryption_left_bytes": (

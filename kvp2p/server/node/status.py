@@ -342,6 +342,7 @@ def store_gauges(store: LmdbStore) -> dict[str, int]:
     """Return the size of the store, and by how much it can grow."""
     return {
         "kvp2p_node_store_bytes": store.used_bytes(),
+        "kvp2p_node_store_used_bytes": store.bytes_in_use(),
         "kvp2p_node_disk_free_bytes": store.free_bytes(),
     }
 

@@ -20,7 +20,7 @@ import re
 import time
 import tomllib
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -47,7 +47,7 @@ from kvp2p.store.encryption.whole_store import (
     key_ring,
     needs_fresh_memory,
 )
-from kvp2p.store.lmdb_environment import DATA_FILE
+from kvp2p.store.file_locks import DATA_FILE
 from kvp2p.store.lmdb_store import LmdbStore
 
 _SETTING_LINE: Final = re.compile(rf"(?m)^{SETTING}\s*=.*$")
@@ -122,7 +122,7 @@ def _encrypt(
     path, present = directory / CONFIG_FILE, config.master_key
     process = running_supervisor(directory / LOCK_FILE)
     if process is not None:
-        _require_able_node(process, chosen)
+        _require_able_node(process, directory / LOCK_FILE, chosen)
     with LmdbStore.open(directory / STORE_DIRECTORY, map_bytes=config.store.map_bytes) as store:
         ring = key_ring(store)
         accepted = [] if ring is None else ring.fingerprints()
@@ -205,19 +205,22 @@ def _require_owner(directory: Path) -> None:
         raise ConfigError(f"{directory} belongs to the user {name}; run the command as this user")
 
 
-def _require_able_node(process: int, setting: str) -> None:
+def _require_able_node(process: int, lock: Path, setting: str) -> None:
     """Raise ConfigError if the running node could not read the encrypted store."""
     kind, _, name = setting.partition(":")
     if kind != "environment":
         return
-    try:
-        variables = Path(f"/proc/{process}/environ").read_bytes().split(b"\0")
-    except OSError:
-        variables = []
+    variables = []
+    with suppress(OSError):
+        # If the node runs in another PID namespace, its id means another process here.
+        files = {os.path.realpath(one) for one in Path(f"/proc/{process}/fd").iterdir()}
+        if os.path.realpath(lock) in files:
+            variables = Path(f"/proc/{process}/environ").read_bytes().split(b"\0")
     if f"{name}={os.environ[name]}".encode() not in variables:
         raise ConfigError(
-            f"the running node does not have the environment variable {name} with this master key."
-            f" Stop the node, run this command again, and start the node with {name}"
+            f"the running node does not have the environment variable {name} with this master key,"
+            " or it runs in another container. Stop the node, run this command again, and start the"
+            f" node with {name}"
         )
 
 

@@ -48,7 +48,7 @@ from kvp2p.server.supervisor.encrypt_node import write_setting
 from kvp2p.store.atomic_file import sync_directory
 from kvp2p.store.checks.damaged_tail import drop_damaged_tail
 from kvp2p.store.encryption.master_key import setting_of
-from kvp2p.store.lmdb_environment import DATA_FILE
+from kvp2p.store.file_locks import DATA_FILE
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.read_transaction import StoreReadTransaction
 from kvp2p.store.reads.replica import Replica

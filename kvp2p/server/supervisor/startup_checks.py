@@ -55,7 +55,8 @@ def lock_directory(path: Path) -> int:
             holder = os.pread(descriptor, 32, 0).decode("ascii", "replace").strip()
             if _is_process(holder) or time.monotonic() > deadline:
                 os.close(descriptor)
-                alive = "" if _is_process(holder) else ", which has ended but left a child process"
+                gone = ", which has ended but left a child process, or runs in another container"
+                alive = "" if _is_process(holder) else gone
                 raise StoreLocked(
                     f"{path.parent} is in use by the node of process {holder or 'unknown'}{alive};"
                     " stop that node first"

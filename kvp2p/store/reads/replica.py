@@ -50,7 +50,7 @@ from kvp2p.core.machine.garbage_collection.leader_clock import OFFSET_CHANGE_MS_
 from kvp2p.core.transaction.chunk_rows import shown_of
 from kvp2p.core.transaction.store_port import ReadTransaction, system_rows_under
 from kvp2p.store.encryption.data_keys import ENCRYPTED_START
-from kvp2p.store.lmdb_environment import DATA_FILE
+from kvp2p.store.lmdb_environment import file_key
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.read_transaction import StoreReadTransaction
 from kvp2p.store.reads.large_values import OpenValue, read_whole_value
@@ -207,8 +207,8 @@ class Replica:
     current time in unix seconds, by which rows expire (default: `leader_time_from_file`). `wall_s`
     returns the time of the wall clock. `account` is the account whose namespaces can be named by
     their titles (default: the first account of the cluster). Raises StoreError when there is no
-    readable store, and MasterKeyError, one of its subclasses, when the store is encrypted and this
-    process cannot read the master key.
+    readable store. Its subclass StoreAccessError means that the process cannot read safely, for
+    example from a read-only mount. MasterKeyError means that it cannot read the master key.
     """
 
     def __init__(
@@ -220,7 +220,7 @@ class Replica:
         account: AccountId | None = None,
     ) -> None:
         directory = Path(path)
-        if not (directory / DATA_FILE).exists() and (directory / STORE_DIRECTORY).exists():
+        if file_key(directory) is None and (directory / STORE_DIRECTORY).exists():
             directory /= STORE_DIRECTORY
         self._given_now = now
         self._wall_s = wall_s

@@ -60,7 +60,7 @@ from kvp2p.server.unix_socket.messages import (
     encode_local,
 )
 from kvp2p.server.unix_socket.node_client import NodeClient
-from kvp2p.store.lmdb_environment import DATA_FILE
+from kvp2p.store.file_locks import DATA_FILE
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.reads.replica import Replica
 from kvp2p.store.tables.layout import CHUNKS

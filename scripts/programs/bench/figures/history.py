@@ -15,7 +15,7 @@ from kvp2p import Replica
 from kvp2p.core.data.entry import ROW_HEAD_BYTES
 from kvp2p.core.limits import HISTORY_BYTES_DEFAULT
 from kvp2p.server.config import STORE_DIRECTORY
-from kvp2p.store.lmdb_environment import DATA_FILE
+from kvp2p.store.file_locks import DATA_FILE
 from kvp2p.store.tables.history import ROW_OVERHEAD_BYTES
 from scripts.programs.bench.effort import Effort
 from scripts.programs.bench.measured_cluster import cluster

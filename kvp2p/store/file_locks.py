@@ -1,0 +1,110 @@
+"""The lock that each process takes on the data file before LMDB opens it.
+
+Decides: which processes may have a store open at the same time, and what the others are told.
+Keeps true
+1. All processes that have a data file open use the same lock file. LMDB's table of readers is in
+   that file. The node would overwrite pages that a reader with another table is still reading.
+2. No other process has a store open while it is compacted.
+In and out: a directory in, a descriptor of its data file out. Closing it ends the lock.
+
+Each process takes a shared lock on one byte of the data file, and the identity of its lock file
+decides which byte. So a lock on any other byte belongs to a process with another lock file. A
+compaction locks all bytes. The locks are advisory, and belong to the open file (F_OFD_SETLK in
+fcntl(2)). So they work between containers, and end when their process is killed.
+"""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import os
+import struct
+from contextlib import ExitStack, suppress
+from hashlib import blake2b
+from pathlib import Path
+from typing import Final
+
+from kvp2p.core.errors import StoreAccessError, StoreError, StoreLocked
+from kvp2p.core.limits import STORE_READERS_MAX
+
+DATA_FILE: Final = "data.mdb"
+READERS_FILE: Final = "lock.mdb"  # LMDB's lock file
+_READERS_FILE_BYTES: Final = 128 + 64 * STORE_READERS_MAX  # a head, and 64 bytes for each slot
+_FLOCK: Final = struct.Struct("hhqqi4x")  # type, whence, start, length (0: no end), process
+
+
+def lock_data_file(directory: Path, *, readonly: bool) -> int:
+    """Return a descriptor of the data file that holds the lock of this process.
+
+    Raises OSError, StoreLocked during a compaction, and StoreAccessError if other processes use
+    another lock file.
+    """
+    with ExitStack() as on_error:
+        descriptor = os.open(directory / DATA_FILE, os.O_RDONLY if readonly else os.O_RDWR)
+        on_error.callback(os.close, descriptor)
+        create_readers_file(directory)
+        status = (directory / READERS_FILE).stat()
+        identity = blake2b(f"{status.st_dev} {status.st_ino}".encode(), digest_size=7).digest()
+        own = 1 + int.from_bytes(identity, "big")
+        if not _try_lock(descriptor, fcntl.F_RDLCK, own, 1):
+            raise StoreLocked(f"`kvp2p compact` is working on {directory}; wait until it has ended")
+        if _is_locked(descriptor, 0, own) or _is_locked(descriptor, own + 1, 0):
+            raise StoreAccessError(
+                f"other processes use the store in {directory} with another {READERS_FILE}. In a"
+                " container, mount the whole directory of the store. If the file was removed or"
+                " replaced, stop the node and all programs that read the store, and start them"
+                " again"
+            )
+        on_error.pop_all()
+    return descriptor
+
+
+def try_lock_out_others(descriptor: int) -> bool:
+    """Make a lock of `lock_data_file` exclusive. Return False if another process has a lock."""
+    return _try_lock(descriptor, fcntl.F_WRLCK, 0, 0)
+
+
+def create_readers_file(directory: Path) -> None:
+    """Create LMDB's lock file if it is missing. Raises OSError.
+
+    LMDB would create a sparse file. On a full disk, the kernel would then end a process (SIGBUS)
+    that takes a slot in a page which was never used.
+    """
+    # Never open an existing file: closing it would end all locks that LMDB holds on it.
+    with suppress(FileExistsError), ExitStack() as stack:
+        descriptor = os.open(directory / READERS_FILE, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)
+        stack.callback(os.close, descriptor)
+        os.posix_fallocate(descriptor, 0, _READERS_FILE_BYTES)
+
+
+def access_error(directory: Path, code: int) -> StoreError:
+    """Return the error for a reader that cannot open the files of a store. `code` is an errno."""
+    why = f"Even a reader must write to {READERS_FILE}, or the node overwrites what it is reading"
+    if code == errno.EROFS:
+        return StoreAccessError(
+            f"the store in {directory} is mounted read-only. {why}. Mount"
+            f" {directory / READERS_FILE} writable; all other files may stay read-only"
+        )
+    if code in (errno.EACCES, errno.EPERM):
+        places = (directory / DATA_FILE, directory, *directory.parents)
+        owner = next(one for one in places if os.access(one, os.F_OK)).stat().st_uid
+        return StoreAccessError(
+            f"the user {os.geteuid()} may not use the store in {directory}. Run this program as the"
+            f" user of the node ({owner}), who needs write access. {why}"
+        )
+    return StoreError(f"the store in {directory} cannot be read: {os.strerror(code)}")
+
+
+def _try_lock(descriptor: int, kind: int, start: int, length: int) -> bool:
+    try:
+        fcntl.fcntl(descriptor, fcntl.F_OFD_SETLK, _FLOCK.pack(kind, os.SEEK_SET, start, length, 0))
+    except BlockingIOError:
+        return False
+    return True
+
+
+def _is_locked(descriptor: int, start: int, length: int) -> bool:
+    """Return whether another open file has a lock on any of these bytes."""
+    asked = _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, start, length, 0)
+    kind: int = _FLOCK.unpack(fcntl.fcntl(descriptor, fcntl.F_OFD_GETLK, asked))[0]
+    return kind != fcntl.F_UNLCK
