@@ -39,6 +39,7 @@ REQUESTS_DRAIN_SECONDS = STOP_SECONDS - NODE_STOP_SECONDS
 EXIT_ORPHANED = 75  # EX_TEMPFAIL of sysexits.h: the supervisor has ended
 EXIT_FATAL = 78  # EX_CONFIG: a restart cannot help, so the supervisor stops the node
 EXIT_FAILED = 70  # EX_SOFTWARE: the supervisor restarts the child
+EXIT_STORE_FAILED = 74  # EX_IOERR: the same, and without a limit, because the store may work again
 
 _SELF = Path("/proc/self")
 

@@ -6,6 +6,8 @@ Keeps true:
   child has lived for 10 s, its next delay is 0.1 s again. The log names the signal or exit status.
 * When a child ends with EXIT_FATAL, the node ends with exit status 3. All commands of `kvp2p` use
   this status for *refused*.
+* The node also ends in this way when a child fails STARTS_MAX times before the node was ever ready.
+  Failures of the disk do not count. A fork that fails is a failure of the child.
 * Draining first ends the gateways and the api process, so that no new requests reach the node
   process. Then it ends the node process. Children that still run after STOP_SECONDS are killed.
 * A second SIGTERM kills all children immediately. Exception: within 0.5 s of the first one it is
@@ -18,8 +20,10 @@ In and out: child specs in; processes, `pids.json` and log events out.
 
 from __future__ import annotations
 
+import errno
 import json
 import os
+import resource
 import select
 import signal
 import socket
@@ -30,11 +34,18 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from kvp2p.core.errors import ConfigError, MasterKeyError, StoreError, StoreFormatError
+from kvp2p.core.errors import (
+    ConfigError,
+    MasterKeyError,
+    StoreAccessError,
+    StoreError,
+    StoreFormatError,
+)
 from kvp2p.server import log_output
 from kvp2p.server.child_process import (
     EXIT_FAILED,
     EXIT_FATAL,
+    EXIT_STORE_FAILED,
     IGNORED_SIGNALS,
     REQUESTS_DRAIN_SECONDS,
     STOP_SECONDS,
@@ -46,11 +57,12 @@ from kvp2p.server.child_process import (
 BACKOFF_SECONDS_MIN = 0.1
 BACKOFF_SECONDS_MAX = 5.0
 STEADY_SECONDS = 10.0  # a child that has lived this long is restarted after the shortest delay
+STARTS_MAX = 5  # guess; the delays between them add up to 1.5 s
 SECOND_SIGNAL_SECONDS = 0.5
 # How long to wait for children after SIGKILL. A child takes longer only if the kernel blocks it.
 REAP_SECONDS = 2.0
 EXIT_REFUSED = 3
-# A restart cannot solve these errors, so they lead to EXIT_FATAL. All others lead to EXIT_FAILED.
+# A restart cannot solve these errors, so they lead to EXIT_FATAL.
 FATAL = (ConfigError, StoreFormatError, MasterKeyError)
 
 
@@ -63,6 +75,7 @@ class _Child:
     started: float = 0.0
     restart_at: float | None = 0.0
     failures: int = 0
+    failed_starts: int = 0
 
 
 class Supervisor:
@@ -100,7 +113,8 @@ class Supervisor:
             while not self._is_over():
                 self._start_due_children()
                 self._advance_drain()
-                self._wait()
+                if not self._is_over():  # a failed fork may have ended the node
+                    self._wait()
                 self._reap()
         finally:
             self._signal(self._children, signal.SIGKILL)
@@ -139,21 +153,27 @@ class Supervisor:
             one for one in self._children if one.restart_at is not None and one.restart_at <= now
         ]
         for child in due:
-            self._start(child)
+            if self._stop_at is None:  # a failed fork may have ended the node
+                self._start(child)
         if due:
             self._write_pids()
 
     def _start(self, child: _Child) -> None:
         child.spec.prepare()
         ready_fds = [one.ready_fd for one in self._children if one.ready_fd is not None]
-        child.process_id, child.ready_fd = fork_child(
-            child.spec,
-            self._parent_reader,
-            (self._parent_writer, self._wake_reader, self._wake_writer, *ready_fds),
-        )
-        self._poll.register(child.ready_fd, select.POLLIN)
         child.started = time.monotonic()
         child.restart_at = None
+        try:
+            child.process_id, child.ready_fd = fork_child(
+                child.spec,
+                self._parent_reader,
+                (self._parent_writer, self._wake_reader, self._wake_writer, *ready_fds),
+            )
+        except OSError as error:
+            self._log.error("child_failed", child=child.spec.name, reason=f"fork: {error.strerror}")
+            self._handle_exit(child, EXIT_FAILED)
+            return
+        self._poll.register(child.ready_fd, select.POLLIN)
         self._log.info("child_started", child=child.spec.name, pid=child.process_id)
 
     # --- waiting
@@ -244,10 +264,13 @@ class Supervisor:
         process_id, child.process_id, child.is_ready = child.process_id, None, False
         self._close_ready(child)
         about = {"child": child.spec.name, "pid": process_id, "lived_ms": lived_ms, **how}
+        if not self._was_ready and code != EXIT_STORE_FAILED:
+            child.failed_starts += 1
         if self._stop_at is not None:
             self._log.info("child_ended", **about)
-        elif code == EXIT_FATAL:
-            self._log.error("child_cannot_run", **about)
+        elif code == EXIT_FATAL or child.failed_starts >= STARTS_MAX:
+            advice = {} if code == EXIT_FATAL else {"check": _failed_starts_advice()}
+            self._log.error("child_cannot_run", **about, **advice)
             self._exit_status = EXIT_REFUSED
             self._begin_stop(now)
         else:
@@ -307,6 +330,23 @@ class Supervisor:
             self._log.warning("pids_not_written", reason=str(error))
 
 
+def _failed_starts_advice() -> str:
+    """Return what to check when a child cannot start. Small machines have low limits."""
+    limits = []
+    for what, option, limit, unit in (
+        ("address space", "-v", resource.RLIMIT_AS, 1_024),
+        ("open files", "-n", resource.RLIMIT_NOFILE, 1),
+        ("processes and threads", "-u", resource.RLIMIT_NPROC, 1),
+    ):
+        soft, _ = resource.getrlimit(limit)
+        if soft != resource.RLIM_INFINITY:
+            limits.append(f"{what} (ulimit {option} {soft // unit})")
+    return (
+        f"it has failed {STARTS_MAX} times, and child_failed above says why. If it lacks resources,"
+        f" raise the limits of the container, or those of {', '.join(limits)}"
+    )
+
+
 def _do_nothing(_number: int, _frame: object) -> None:
     """Do nothing. Python reports a signal on the wake-up descriptor only if a handler exists."""
 
@@ -358,7 +398,13 @@ def fork_child(spec: ChildSpec, parent_fd: int, close_fds: tuple[int, ...]) -> t
     mask = signal.pthread_sigmask(
         signal.SIG_BLOCK, (signal.SIGCHLD, *STOP_SIGNALS, *IGNORED_SIGNALS)
     )
-    process_id = os.fork()
+    try:
+        process_id = os.fork()
+    except OSError:
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+        os.close(ready_reader)
+        os.close(ready_writer)
+        raise
     if process_id:
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)
         os.close(ready_writer)
@@ -389,13 +435,21 @@ def _run(spec: ChildSpec, process: ChildProcess, close_fds: tuple[int, ...]) -> 
         if all(isinstance(leaf, FATAL) and not leaf.retryable for leaf in leaves):
             logger.error("child_cannot_start", child=spec.name, reason=reason)
             return EXIT_FATAL
+        status = EXIT_STORE_FAILED if all(map(_may_pass, leaves)) else EXIT_FAILED
         # A StoreError is an expected error, so its message is logged without a traceback.
         if all(isinstance(leaf, StoreError) for leaf in leaves):
             logger.error("child_failed", child=spec.name, reason=reason)
-            return EXIT_FAILED
-        logger.exception("child_failed", child=spec.name)
-        return EXIT_FAILED
+        else:
+            logger.exception("child_failed", child=spec.name)
+        return status
     return 0
+
+
+def _may_pass(error: BaseException) -> bool:
+    """Return whether an error comes from a disk or a store that may work again by itself."""
+    if isinstance(error, OSError):
+        return error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.EROFS)
+    return isinstance(error, StoreError) and not isinstance(error, StoreAccessError)
 
 
 def _leave_supervisor(close_fds: tuple[int, ...]) -> None:

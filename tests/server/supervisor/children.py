@@ -4,6 +4,7 @@ Each scenario is a supervisor with real forked processes. The children record ev
 DIRECTORY/events.
 """
 
+import errno
 import os
 import signal
 import sys
@@ -13,7 +14,7 @@ from pathlib import Path
 
 import trio
 
-from kvp2p.core.errors import StoreFormatError
+from kvp2p.core.errors import StoreError, StoreFormatError
 from kvp2p.server import log_output
 from kvp2p.server.child_process import NODE_DRAIN_SECONDS, ChildProcess
 from kvp2p.server.supervisor.supervisor import ChildSpec, Supervisor
@@ -57,6 +58,19 @@ def failing(_process: ChildProcess) -> None:
     raise RuntimeError("a planted failure")
 
 
+def on_a_failing_disk(_process: ChildProcess) -> None:
+    """Fail like a node process that cannot write."""
+    full = OSError(errno.ENOSPC, "no room for a socket")
+    raise ExceptionGroup("trio raises groups", [StoreError("the disk failed"), full])
+
+
+def fork_unless_forbidden(fork: Callable[[], int] = os.fork) -> int:
+    """Fail as at the limit of processes, which does not hold for root, while a file exists."""
+    if Path("no-forks").exists():
+        raise OSError(errno.EAGAIN, os.strerror(errno.EAGAIN))
+    return fork()
+
+
 def unreadable(_process: ChildProcess) -> None:
     """Fail like a node whose store has an unreadable format."""
     record("fatal up")
@@ -81,6 +95,10 @@ SCENARIOS: dict[str, list[ChildSpec]] = {
         ChildSpec("node", "node", failing, prepare=lambda: record(f"prepared {os.getpid()}")),
         ChildSpec("gateway-1", "gateway", obedient("gateway-1")),
     ],
+    "failing disk": [
+        ChildSpec("node", "node", on_a_failing_disk),
+        ChildSpec("gateway-1", "gateway", obedient("gateway-1")),
+    ],
     "fatal": [
         ChildSpec("node", "node", unreadable),
         ChildSpec("gateway-1", "gateway", obedient("gateway-1")),
@@ -90,5 +108,6 @@ SCENARIOS: dict[str, list[ChildSpec]] = {
 
 if __name__ == "__main__":
     os.chdir(sys.argv[1])
+    os.fork = fork_unless_forbidden
     log_output.configure("info", "json", "supervisor")
     sys.exit(Supervisor(SCENARIOS[sys.argv[2]], Path("pids.json")).run())

@@ -16,6 +16,7 @@ from typing import Any
 import pytest
 
 from kvp2p.server.supervisor.process_group import group_members, read_process
+from kvp2p.server.supervisor.supervisor import STARTS_MAX
 from tests.waiting import WAIT_S, wait_until
 
 CHILDREN = Path(__file__).with_name("children.py")
@@ -212,16 +213,44 @@ def test_supervisor_calls_prepare_before_each_start(short_tmp_path: Path) -> Non
 
 
 @pytest.mark.slow
-def test_restart_delay_of_a_failing_child_doubles(short_tmp_path: Path) -> None:
+def test_child_that_cannot_start_is_tried_with_doubling_delays_and_then_ends_the_node(
+    short_tmp_path: Path,
+) -> None:
     with running(short_tmp_path, "failing") as supervisor:
-        wait_until(lambda: len(supervisor.log("child_died")) >= 4)
-        deaths = supervisor.log("child_died")[:4]
+        assert supervisor.process.wait(WAIT_S) == 3
+        deaths = supervisor.log("child_died")
         assert [death["restart_in_ms"] for death in deaths] == [100, 200, 400, 800]
         assert {death["exit_status"] for death in deaths} == {70}
         ups = [float(line.split()[2]) for line in supervisor.events() if line.startswith("failing")]
         assert ups[2] - ups[1] >= 0.2
         assert "a planted failure" in supervisor.log_file.read_text()
+        assert "open files (ulimit -n" in supervisor.log("child_cannot_run")[0]["check"]
+        assert not supervisor.log("drain_took_too_long")
+
+
+@pytest.mark.long
+def test_failing_disk_does_not_end_a_node_that_is_starting(short_tmp_path: Path) -> None:
+    with running(short_tmp_path, "failing disk") as supervisor:
+        wait_until(lambda: len(supervisor.log("child_died")) > STARTS_MAX)
         supervisor.stop_by_draining()
+        assert supervisor.process.returncode == 0
+
+
+@pytest.mark.long
+def test_failed_forks_end_a_starting_node_but_not_a_running_one(short_tmp_path: Path) -> None:
+    forbidden = short_tmp_path / "no-forks"
+    with running(short_tmp_path, "obedient") as supervisor:
+        pids = supervisor.wait_until_ready()
+        forbidden.touch()
+        os.kill(pids["node"], signal.SIGKILL)
+        wait_until(lambda: len(supervisor.log("child_failed")) >= STARTS_MAX)
+        forbidden.unlink()
+        wait_until(lambda: supervisor.pids()["node"])
+        assert supervisor.pids()["gateways"] == pids["gateways"]
+    forbidden.touch()
+    with running(short_tmp_path, "obedient") as supervisor:
+        assert supervisor.process.wait(WAIT_S) == 3
+        assert "Traceback" not in supervisor.log_file.read_text()
 
 
 @pytest.mark.slow

@@ -1,0 +1,134 @@
+"""Under the limits of a small machine, kvp2p works, or it ends and names the limit."""
+
+import json
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from kvp2p.core.data.operations import CreateNamespace, Delete, Put
+from kvp2p.core.errors import StoreFull
+from kvp2p.core.limits import STORE_RESERVE_BYTES
+from kvp2p.core.transaction.apply import write_alone
+from kvp2p.server.config import MAP_BYTES_MAX
+from kvp2p.server.supervisor.data_directory import create_cluster
+from kvp2p.store.lmdb_store import LmdbStore
+from kvp2p.store.reads.replica import Replica
+from scripts.programs.cluster.ports import choose_ports
+from tests.store.batches import IDENTITY, NAMESPACES, write
+from tests.store.test_lmdb_store import READER, line_of, start_process
+from tests.system.disks.nodes import request
+from tests.test_documents import is_ready, run_shell, shell_environment
+from tests.waiting import WAIT_S, wait_until
+
+GIBIBYTE = 1 << 30
+SPACE = NAMESPACES[0]
+
+
+@contextmanager
+def serving(limit: str, directory: Path, port: int) -> Iterator[None]:
+    script = f"{limit}; exec kvp2p serve --dir {directory}"
+    with subprocess.Popen(["bash", "-c", script], env=shell_environment()) as node:
+        try:
+            wait_until(lambda: node.poll() is not None or is_ready(f"http://127.0.0.1:{port}"))
+            yield
+        finally:
+            node.terminate()
+    assert node.returncode == 0
+
+
+@pytest.mark.long
+def test_node_and_all_commands_work_with_little_address_space(short_tmp_path: Path) -> None:
+    limit = "ulimit -v 2097152 -n 128"
+    port, mesh_port = choose_ports(2)
+
+    def run(commands: str) -> str:
+        return run_shell(f"{limit}\n{commands}", short_tmp_path, shell_environment())
+
+    created = run(f"kvp2p init --dir n1 --data-port {port} --mesh-port {mesh_port} --json")
+    url, token = f"http://127.0.0.1:{port}", json.loads(created)["admin_token"]
+    large = bytes(25 << 20)
+    with serving(limit, short_tmp_path / "n1", port):
+        wait_until(lambda: request("PUT", f"{url}/v1/things", token).status in {200, 201})
+        assert request("PUT", f"{url}/v1/things/a", token, b"small").status == 200
+        assert request("PUT", f"{url}/v1/things/large", token, large).status == 200
+        status = request("GET", f"{url}/admin/v1/status", token).document
+        assert status["store_bytes"] + status["disk_free_bytes"] <= GIBIBYTE
+        printed = run(
+            """python -c 'import kvp2p; print(kvp2p.Replica("n1").get("things", "a"))'
+            kvp2p scrub n1 --mib-per-second 0; kvp2p backup n1 backup; kvp2p restore backup n2
+            kvp2p export things --from-backup backup --prefix a
+            (umask 077; printf %064d 0 > key); kvp2p encrypt --dir n1 --master-key file:key"""
+        )
+        assert printed.count("small") == 2
+        assert "is running; nothing was changed" in run("! kvp2p compact --dir n1 2>&1")
+    assert "Compacted n1 from" in run("kvp2p compact --dir n1 --drop-history 2>&1")
+    with serving(limit, short_tmp_path / "n1", port):
+        wait_until(lambda: request("PUT", f"{url}/v1/things/a", token, b"new").status == 200)
+        assert request("GET", f"{url}/v1/things/large", token).body == large
+
+
+@pytest.mark.long
+def test_node_whose_file_does_not_fit_into_the_address_space_ends(short_tmp_path: Path) -> None:
+    ports = dict(zip(("data_port", "mesh_port"), choose_ports(2), strict=True))
+    directory = create_cluster(short_tmp_path / "n1", "n1", ports).directory
+    with (directory / "store/data.mdb").open("r+b") as file:
+        page_bytes = int.from_bytes(file.read(44)[40:], sys.byteorder)
+        for meta_page in (0, page_bytes):  # claim 4 GiB: the number of the last page is at 136
+            file.seek(meta_page + 136)
+            file.write((4 * GIBIBYTE // page_bytes).to_bytes(8, sys.byteorder))
+    done = subprocess.run(
+        ["bash", "-c", f"ulimit -v 2097152; exec kvp2p serve --dir {directory}"],
+        env=shell_environment(),
+        capture_output=True,
+        text=True,
+        timeout=WAIT_S,
+        check=False,
+    )
+    assert done.returncode == 3
+    assert "Raise `ulimit -v`, or lower `map_bytes`" in done.stderr
+    assert "address space (ulimit -v 2097152)" in done.stderr
+    assert "Traceback" not in done.stderr
+
+
+def test_reader_follows_the_setting_when_it_is_lowered_or_raised(tmp_path: Path) -> None:
+    directory = create_cluster(tmp_path / "n1", "n1").directory
+    for map_bytes in (GIBIBYTE, 2 << 40):
+        (directory / "kvp2p.toml").write_text(f"[store]\nmap_bytes = {map_bytes}\n")
+        with Replica(directory) as replica:
+            assert replica.store.environment.handle.info()["map_size"] == map_bytes
+
+
+def test_map_is_smaller_if_the_processor_has_too_little_address_space(tmp_path: Path) -> None:
+    with LmdbStore.create(tmp_path, IDENTITY, bootstrapped=True, map_bytes=1 << 62) as store:
+        assert GIBIBYTE <= store.environment.handle.info()["map_size"] <= MAP_BYTES_MAX
+
+
+@pytest.mark.slow
+def test_full_map_refuses_puts_but_not_deletes(tmp_path: Path) -> None:
+    map_bytes = STORE_RESERVE_BYTES + (1 << 20)
+    with LmdbStore.create(tmp_path, IDENTITY, bootstrapped=True, map_bytes=map_bytes) as store:
+        write(store, CreateNamespace(SPACE, IDENTITY.account, "things"))
+        with pytest.raises(StoreFull, match="has filled its map; raise `map_bytes`"):
+            for number in range(100):
+                write(store, Put(SPACE, b"%d" % number, bytes(30_000)))
+        assert store.free_bytes() < STORE_RESERVE_BYTES
+        with store.write(may_use_reserve=True) as writer:
+            write_alone(writer, [Delete(SPACE, b"0")], 0)
+
+
+@pytest.mark.slow
+def test_reader_whose_map_is_outgrown_names_the_setting(tmp_path: Path) -> None:
+    (tmp_path / "kvp2p.toml").write_text("[store]\nmap_bytes = 200000\n")
+    program = f"try:{READER.replace(chr(10), chr(10) + ' ')}\nexcept Exception as e: print(e)"
+    with (
+        LmdbStore.create(tmp_path / "store", IDENTITY, bootstrapped=True) as store,
+        start_process(program, store.directory) as process,
+    ):
+        assert line_of(process) == "ready"
+        write(store, CreateNamespace(SPACE, IDENTITY.account, "things"))
+        write(store, *(Put(SPACE, b"%d" % number, bytes(30_000)) for number in range(10)))
+        assert "Open it again. If this happens again, raise `map_bytes`" in line_of(process, "a")
