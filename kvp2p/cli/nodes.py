@@ -7,8 +7,10 @@ a proxy these addresses are not used: the node that gets a request sends it on.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import os
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
+from functools import cache
 from typing import Annotated, Final, TypeVar
 from urllib.parse import urlsplit
 
@@ -17,7 +19,13 @@ from msgspec import Struct
 
 from kvp2p.cli.failures import INTERRUPTED, REFUSED, Failure, usage
 from kvp2p.cli.session import TIMEOUT_S, Session
-from kvp2p.client.admin_documents import LeaderInfo, ListedMember, MemberInfo, MemberReport
+from kvp2p.client.admin_documents import (
+    AuthorityInfo,
+    LeaderInfo,
+    ListedMember,
+    MemberInfo,
+    MemberReport,
+)
 from kvp2p.client.status.members import ANSWER_TIMEOUT_S, ask_for_statuses, with_status
 from kvp2p.net.addresses import is_loopback
 
@@ -51,6 +59,33 @@ def find_member(members: Sequence[M], text: str) -> M:
     return found[0]
 
 
+def trusting_members(session: Session, urls: Iterable[str]) -> Session:
+    """Return a session that can also use the HTTPS addresses of members.
+
+    A command on the machine of a node needs no CA file for this node. So it asks the node for the
+    cluster's authority. No attacker on the network can change that answer.
+    """
+    needs_authority = not session.ca_file and any(url.startswith("https:") for url in urls)
+    is_local = all(is_loopback(urlsplit(url).hostname or "") for url in session.urls)
+    if not (needs_authority and is_local):
+        return session
+    try:
+        authority = session.ask(AuthorityInfo, "GET", "/authority")
+    except Failure as failure:
+        if failure.status == INTERRUPTED:
+            raise
+        return session  # each member's error will say what is missing
+    return replace(session, ca_file=_file_with(authority.certificate))
+
+
+@cache
+def _file_with(certificate: str) -> str:
+    """Return the path of a file that exists only in the memory of this process."""
+    descriptor = os.memfd_create("authority")
+    os.write(descriptor, certificate.encode())
+    return f"/proc/self/fd/{descriptor}"
+
+
 def url_of(session: Session, member: MemberInfo) -> str:
     """Return the address of a member. Usually this is the one that it advertises, because --url may
     be a load balancer.
@@ -76,6 +111,7 @@ def session_with(session: Session, member: MemberInfo) -> Session:
     if session.is_behind_proxy:
         found = replace(session, relay_to=member.node_id)
     else:
+        session = trusting_members(session, [member.data_url])
         found = replace(session, urls=(url_of(session, member),))
     try:
         _ = found.members() if found.relay_to else found.health
@@ -106,6 +142,7 @@ def ask_members(session: Session, members: Sequence[ListedMember]) -> list[Membe
         answers = {one.node_id: one.status or one.error or "" for one in reports}
         unlisted = "the node behind the proxy does not know this member"
         return [with_status(one, answers.get(one.node_id, unlisted)) for one in members]
+    session = trusting_members(session, [one.data_url for one in members])
     urls = [url_of(session, one) for one in members]
     return session.run(
         lambda: ask_for_statuses(members, urls, session.token or "", session.ca_file)

@@ -54,6 +54,7 @@ SOCKET_PATH_BYTES_MAX: Final = 107
 PIDS_FILE: Final = "pids.json"
 
 LOOPBACK: Final = "127.0.0.1"  # only this address has ports without tokens
+AUTO: Final = "auto"  # a value of `host`; `listeners.py` finds the address
 LOG_LEVELS: Final = ("debug", "info", "warning", "error")
 PLAIN_HTTP: Final = ("loopback", "always", "never")
 LOG_FORMATS: Final = ("console", "json")
@@ -175,7 +176,9 @@ class NodeConfig:
     """
 
     directory: Path
-    host: str = "127.0.0.1"  #: The address at which the node listens.
+    #: The address at which the node listens. "auto" is the one from which this machine reaches
+    #: `join`, and follows changes. The data port also listens at 127.0.0.1.
+    host: str = "127.0.0.1"
     #: The port for all clients: keys and values, Cloudflare's protocols, administration, metrics
     #: and the console.
     data_port: int = 8787
@@ -189,7 +192,8 @@ class NodeConfig:
     certificate_names: tuple[str, ...] = ()
     log_level: str = "info"  #: "debug", "info", "warning" or "error".
     log_format: str = "console"  #: "console", or "json" for one object in each line.
-    #: Mesh URLs of members, for the first contact. `kvp2p init --join` writes them.
+    #: Mesh URLs of members, for the first contact, and after all addresses have changed.
+    #: `kvp2p init --join` writes them.
     join: tuple[str, ...] = ()
     #: Items "PORT=NAMESPACE" or "unix:PATH=NAMESPACE". There, Workers on this machine can use this
     #: namespace without a token.
@@ -234,6 +238,11 @@ class NodeConfig:
         _require_one_of("log_format", self.log_format, LOG_FORMATS)
         if len(self.join) > MEMBERS_MAX:
             raise ConfigError(f"join has {len(self.join)} URLs; the limit is {MEMBERS_MAX}")
+        if self.host == AUTO and not self.join:
+            raise ConfigError(
+                'host "auto" is the address from which this machine reaches the nodes in join, but '
+                "join is empty; set host to an address of this machine, such as 10.0.0.1"
+            )
         for url in self.join:
             try:
                 parse_mesh_url(url)

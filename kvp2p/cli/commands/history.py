@@ -20,7 +20,7 @@ import typer
 from kvp2p.cli.commands import keys
 from kvp2p.cli.commands.keys import Encoded, ExpiresIn, IfMatch, Key, Namespace, moment
 from kvp2p.cli.failures import NOT_FOUND, REFUSED, Failure, usage
-from kvp2p.cli.nodes import other_data_urls
+from kvp2p.cli.nodes import other_data_urls, trusting_members
 from kvp2p.cli.output import columns_shown, print_table, say, shown, without_none
 from kvp2p.cli.session import Session, print_json, with_session
 from kvp2p.client import Author, Found, PastVersion
@@ -89,6 +89,7 @@ def _with_authors(
             "Only this node was asked who wrote the versions. "
             "To ask the others, use an admin token and no proxy, or name them all in --url."
         )
+    session = trusting_members(session, urls)
 
     def authors_at(url: str) -> dict[str, Author] | None:
         try:

@@ -26,7 +26,10 @@ from kvp2p.client.status.wording import counted
 Directory = Annotated[
     Path, typer.Option("--dir", "-d", parser=path_only, metavar="DIR", help="Data directory.")
 ]
-Host = Annotated[str | None, typer.Option(help="Address to listen on. [default: 127.0.0.1]")]
+Host = Annotated[
+    str | None,
+    typer.Option(help="Address to listen on, or auto. [default: 127.0.0.1; with --join: auto]"),
+]
 Advertise = Annotated[
     str | None, typer.Option(help="Address that other nodes and clients use. [default: --host]")
 ]
@@ -92,12 +95,14 @@ def init(
 
     Without --join, the node is the first one of a new cluster. With --join, the cluster must run.
     Then the node listens at the address from which it reaches the cluster, unless you set --host.
+    It finds this address at each start, and follows when it changes.
 
     Examples:
       kvp2p init --dir ./n1 --host 10.0.0.1
       kvp2p init --dir ./n2 --join TOKEN
     """
     from kvp2p.server.config import CONFIG_FILE, load_config
+    from kvp2p.server.listeners import with_address
     from kvp2p.server.supervisor.data_directory import create_cluster, create_member
 
     settings: dict[str, object] = {
@@ -121,7 +126,7 @@ def init(
         "node_id": created.node_id.hex(),
         "directory": str(created.directory),
         "ca_file": str(created.ca_file),
-        "console_url": load_config(created.directory / CONFIG_FILE).console_url,
+        "console_url": with_address(load_config(created.directory / CONFIG_FILE)).console_url,
         "admin_token": created.admin_token or None,
     }
     lines = [

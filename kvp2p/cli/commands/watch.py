@@ -20,7 +20,7 @@ import typer
 
 from kvp2p.cli.commands.keys import Namespace, Prefix, value_fields
 from kvp2p.cli.failures import EXEC_FAILED, INTERRUPTED, Failure, usage
-from kvp2p.cli.nodes import other_data_urls
+from kvp2p.cli.nodes import other_data_urls, trusting_members
 from kvp2p.cli.output import say, shown, without_none
 from kvp2p.cli.session import Session, with_session
 from kvp2p.client import Change, Unavailable
@@ -79,7 +79,7 @@ def watch(
         usage("--exec must not be empty")
     outage = _Outage()
     urls = dict.fromkeys((*session.urls, *(other_data_urls(session) or ())))
-    with replace(session, urls=tuple(urls)).client() as client:
+    with replace(trusting_members(session, urls), urls=tuple(urls)).client() as client:
         events = client.watch(
             namespace,
             prefix,

@@ -26,7 +26,7 @@ from kvp2p.server.child_process import ChildProcess
 from kvp2p.server.config import LOOPBACK, SOCKET_FILE, NodeConfig
 from kvp2p.server.gateway.server import Gateway
 from kvp2p.server.http.port_certificate import PortCertificate
-from kvp2p.server.listeners import open_listener, open_unix_listener
+from kvp2p.server.listeners import data_hosts, open_listener, open_unix_listener
 from kvp2p.server.tokens.token_limits import SharedRates
 from kvp2p.server.unix_socket.node_client import NodeClient
 from kvp2p.store.reads.replica import Replica
@@ -60,15 +60,16 @@ async def _serve(
 ) -> None:
     node = NodeClient(SOCKET_FILE, "gateway")
     async with process.supervised() as drain, trio.open_nursery() as nursery:
-        listener = open_listener(
-            config.host, config.data_port, backlog=HTTP_BACKLOG_MAX, is_shared=True
-        )
+        listeners = [
+            open_listener(host, config.data_port, backlog=HTTP_BACKLOG_MAX, is_shared=True)
+            for host in data_hosts(config)
+        ]
         await nursery.start(node.run)
         certificate = PortCertificate(_TLS, config.http, replica)
         certificate.refresh()
         ports = _open_namespace_ports(config, index)
         gateway = Gateway(
-            nursery, config, [listener], ports, replica, node, certificate, audit, rates
+            nursery, config, listeners, ports, replica, node, certificate, audit, rates
         )
         gateway.start()
         _LOG.info("serving", index=index, url=config.data_url)

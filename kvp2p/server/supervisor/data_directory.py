@@ -41,9 +41,10 @@ from kvp2p.core.ids import ID_BYTES, SYSTEM_NAMESPACE, AccountId, ClusterId, Nod
 from kvp2p.core.transaction.apply import write_alone
 from kvp2p.core.transaction.store_port import Identity
 from kvp2p.net.handshake import KEY_BYTES
-from kvp2p.net.joining import JoinToken, Welcome, join_cluster, local_address, parse_join_token
+from kvp2p.net.joining import JoinToken, Welcome, join_cluster, parse_join_token
 from kvp2p.net.tls.authority import create_authority, create_private_key, issue, public_key_of
 from kvp2p.server.config import (
+    AUTO,
     CA_FILE,
     CONFIG_FILE,
     STORE_DIRECTORY,
@@ -51,6 +52,7 @@ from kvp2p.server.config import (
     put_setting,
     toml_value,
 )
+from kvp2p.server.listeners import with_address
 from kvp2p.store.atomic_file import sync_directory
 from kvp2p.store.encryption.master_key import read_master_key
 from kvp2p.store.encryption.whole_store import encrypt_new_store
@@ -111,7 +113,7 @@ def create_member(
     """
     token = parse_join_token(join_token)
     given = {key: value for key, value in (settings or {}).items() if value is not None}
-    defaults = {"host": local_address(token), "join": [f"wss://{token.address}"]}
+    defaults = {"host": AUTO, "join": [f"wss://{token.address}"]}
     return _create(directory, name, {**defaults, **given}, token)
 
 
@@ -139,7 +141,7 @@ def _create(
     document: dict[str, object] = {}
     for key, value in given.items():
         put_setting(document, key, value, f"node {name}")
-    config = build_config(directory, document, f"node {name}")
+    config = with_address(build_config(directory, document, f"node {name}"))
     node, private_key = NodeId(secrets.token_bytes(ID_BYTES)), create_private_key()
     with new_directory(directory) as new:
         _write_settings(new / CONFIG_FILE, name, given)

@@ -12,12 +12,14 @@ import importlib
 import os
 import sys
 import threading
+from functools import partial
 from pathlib import Path
 
 from kvp2p.core.errors import StoreFormatError
 from kvp2p.server import log_output
 from kvp2p.server.child_process import ChildProcess
-from kvp2p.server.config import LOCK_FILE, PIDS_FILE, STORE_DIRECTORY, NodeConfig
+from kvp2p.server.config import AUTO, LOCK_FILE, PIDS_FILE, STORE_DIRECTORY, NodeConfig
+from kvp2p.server.listeners import has_new_address, with_address
 from kvp2p.server.supervisor import startup_checks
 from kvp2p.server.supervisor.supervisor import ChildSpec, Supervisor
 from kvp2p.server.tokens.token_limits import SharedRates
@@ -54,29 +56,42 @@ def serve(config: NodeConfig) -> int:
     startup_checks.lead_process_group()
     lock = startup_checks.lock_directory(config.directory / LOCK_FILE)
     try:
-        startup_checks.check_ports(config)
-        startup_checks.check_dial_from(config)
-        startup_checks.check_certificate(config)
-        open_files = startup_checks.raise_open_files_limit()
-        startup_checks.prevent_core_dumps()
-        specs = child_specs(config)
-        log_output.get_logger("kvp2p.supervisor").info(
-            "starting",
-            pid=os.getpid(),
-            data_url=config.data_url,
-            mesh_url=config.mesh_url,
-            console_url=config.console_url,
-            open_files=open_files,
-        )
-        if config.answers_plain_http_to_others:
-            log_output.get_logger("kvp2p.supervisor").warning(
-                "plain_http_allowed",
-                check="other machines may send tokens and values without encryption, because "
-                'plain_http is "always"; when all clients use https, remove this setting',
-            )
-        return Supervisor(specs, Path(PIDS_FILE)).run()
+        while True:
+            status = _run_at(with_address(config), follows_address=config.host == AUTO)
+            if status is not None:
+                return status
     finally:
         os.close(lock)
+
+
+def _run_at(config: NodeConfig, *, follows_address: bool) -> int | None:
+    """Run the processes of a node at one address. Return the exit status, or None if they have
+    ended because the machine has a new address.
+    """
+    startup_checks.check_ports(config)
+    startup_checks.check_dial_from(config)
+    startup_checks.check_certificate(config)
+    open_files = startup_checks.raise_open_files_limit()
+    startup_checks.prevent_core_dumps()
+    specs = child_specs(config)
+    log_output.get_logger("kvp2p.supervisor").info(
+        "starting",
+        pid=os.getpid(),
+        data_url=config.data_url,
+        mesh_url=config.mesh_url,
+        console_url=config.console_url,
+        open_files=open_files,
+    )
+    if config.answers_plain_http_to_others:
+        log_output.get_logger("kvp2p.supervisor").warning(
+            "plain_http_allowed",
+            check="other machines may send tokens and values without encryption, because "
+            'plain_http is "always"; when all clients use https, remove this setting',
+        )
+    has_moved = partial(has_new_address, config) if follows_address else None
+    supervisor = Supervisor(specs, Path(PIDS_FILE), has_moved)
+    status = supervisor.run()
+    return None if supervisor.must_start_again else status
 
 
 def child_specs(config: NodeConfig) -> list[ChildSpec]:

@@ -22,6 +22,7 @@ from pathlib import Path
 from kvp2p.core.errors import ConfigError, StoreError, StoreLocked
 from kvp2p.net.tls.contexts import client_port_context, load_certificate_files
 from kvp2p.server.config import LOOPBACK, NodeConfig
+from kvp2p.server.listeners import data_hosts
 from kvp2p.server.supervisor.process_group import read_process
 
 # How long to wait for the lock if the earlier supervisor has died. Its children still hold the lock
@@ -92,7 +93,8 @@ def check_ports(config: NodeConfig) -> None:
 
     Raises ConfigError if it cannot. The message names the port, path or host.
     """
-    check_port("data", "data_port", config.host, config.data_port)
+    for host in data_hosts(config):
+        check_port("data", "data_port", host, config.data_port)
     check_port("mesh", "mesh_port", config.host, config.mesh_port)
     for one in config.namespace_ports:
         if one.port:
@@ -122,7 +124,7 @@ def check_port(word: str, setting: str, host: str, port: int) -> None:
         if isinstance(error, socket.gaierror) or error.errno == errno.EADDRNOTAVAIL:
             message = (
                 f"{name}: {host} is not an address of this machine ({error.strerror});"
-                " set another host"
+                ' set another host. In a cluster, host = "auto" follows changes of the address'
             )
         elif isinstance(error, PermissionError):
             message = (

@@ -59,6 +59,7 @@ BACKOFF_SECONDS_MAX = 5.0
 STEADY_SECONDS = 10.0  # a child that has lived this long is restarted after the shortest delay
 STARTS_MAX = 5  # guess; the delays between them add up to 1.5 s
 SECOND_SIGNAL_SECONDS = 0.5
+ADDRESS_CHECK_SECONDS = 1.0  # guess
 # How long to wait for children after SIGKILL. A child takes longer only if the kernel blocks it.
 REAP_SECONDS = 2.0
 EXIT_REFUSED = 3
@@ -81,10 +82,18 @@ class _Child:
 class Supervisor:
     """Runs child processes until a signal stops the node, or a child ends with EXIT_FATAL.
 
-    `run` may be called once.
+    `run` may be called once. It also ends the children when `has_moved` returns True. Then
+    `must_start_again` is True, unless a signal has asked the node to stop meanwhile.
     """
 
-    def __init__(self, specs: Sequence[ChildSpec], pids_file: Path) -> None:
+    def __init__(
+        self,
+        specs: Sequence[ChildSpec],
+        pids_file: Path,
+        has_moved: Callable[[], bool] | None = None,
+    ) -> None:
+        self.must_start_again = False
+        self._has_moved = has_moved
         self._children = [_Child(spec) for spec in specs]
         self._pids_file = pids_file
         self._log = log_output.get_logger("kvp2p.supervisor")
@@ -116,6 +125,7 @@ class Supervisor:
                 if not self._is_over():  # a failed fork may have ended the node
                     self._wait()
                 self._reap()
+                self._check_address()
         finally:
             self._signal(self._children, signal.SIGKILL)
             signal.set_wakeup_fd(-1)
@@ -142,6 +152,12 @@ class Supervisor:
                 "children_stuck", pids=[one.process_id for one in self._children if one.process_id]
             )
         return stuck
+
+    def _check_address(self) -> None:
+        if self._stop_at is None and self._has_moved is not None and self._has_moved():
+            self._log.info("draining", why="this machine has a new address")
+            self.must_start_again = True
+            self._begin_stop(time.monotonic())
 
     # --- starting
 
@@ -180,6 +196,8 @@ class Supervisor:
 
     def _wait(self) -> None:
         wake_at = [one.restart_at for one in self._children if one.restart_at is not None]
+        if self._has_moved is not None:
+            wake_at.append(time.monotonic() + ADDRESS_CHECK_SECONDS)
         if self._stop_at is not None:
             wake_at = [
                 self._stop_at + REQUESTS_DRAIN_SECONDS,
@@ -210,7 +228,9 @@ class Supervisor:
 
     def _handle_stop_signal(self, why: str) -> None:
         now = time.monotonic()
-        if self._stop_at is None:
+        if self.must_start_again:
+            self.must_start_again = False  # the children are ending already
+        elif self._stop_at is None:
             self._log.info("draining", why=why)
             self._begin_stop(now)
         elif now - self._stop_at >= SECOND_SIGNAL_SECONDS and not self._is_killed:
@@ -219,7 +239,8 @@ class Supervisor:
 
     def _begin_stop(self, now: float) -> None:
         self._stop_at = now
-        notify_systemd("STOPPING=1")
+        if not self.must_start_again:
+            notify_systemd("STOPPING=1")
         for child in self._children:
             child.restart_at = None
         self._signal(self._others(), signal.SIGTERM)
