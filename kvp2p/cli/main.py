@@ -145,8 +145,11 @@ _add_command(group, "rotate-ca", cluster.rotate_authority)
 def _print_version(asked: bool) -> None:
     if asked:
         from kvp2p import __version__
+        from kvp2p.core.wire.mesh_format import WIRE_VERSION
+        from kvp2p.store.tables.meta import FORMAT_VERSION
 
-        sys.stdout.write(f"kvp2p {__version__}\n")
+        formats = f"wire version {WIRE_VERSION}, store format {FORMAT_VERSION}"
+        sys.stdout.write(f"kvp2p {__version__} ({formats})\n")
         raise typer.Exit
 
 
@@ -170,7 +173,10 @@ def program(
     version: Annotated[
         bool,
         typer.Option(
-            "--version", is_eager=True, callback=_print_version, help="Print the version."
+            "--version",
+            is_eager=True,
+            callback=_print_version,
+            help="Print the release, its wire version and its store format.",
         ),
     ] = False,
 ) -> None:

@@ -17,6 +17,7 @@ class Health(Struct, kw_only=True):
     node_id: str
     cluster_id: str
     version: str = ""
+    wire_version: int = 0
     data_url: str = ""
     through_proxy: bool = False  # whether the request had the header X-Forwarded-For
 
@@ -41,6 +42,7 @@ class LinkedMember(MemberInfo, kw_only=True):
     """A member in the status of a node. `linked` is also true for that node itself."""
 
     linked: bool
+    link_problem: str = ""  # why the last dial of a member without a link has failed
 
 
 class PeerStatus(Struct, kw_only=True):
@@ -64,11 +66,14 @@ class OtherEpoch(Struct, kw_only=True):
 
 
 class PurgeStatus(Struct, kw_only=True):
-    """The GC horizon, and the garbage that the store still holds."""
+    """The GC horizon, and the garbage that the store still holds. `deleted_keys` are the
+    tombstones without those of the cluster's own rows, such as used join tokens.
+    """
 
     gc_horizon: str = ""
     gc_horizon_ms: int = 0
     tombstones: int = 0
+    deleted_keys: int = 0
     log_positions: int = 0
 
 
@@ -99,6 +104,7 @@ class NodeStatus(Struct, kw_only=True):
     cluster_id: str = ""
     account_id: str = ""
     version: str = ""
+    wire_version: int = 0  # of the protocol between nodes
     # Leadership
     leader: bool = False
     role: str = ""
@@ -118,9 +124,11 @@ class NodeStatus(Struct, kw_only=True):
     disk_full: str = ""
     copied_nodes: dict[str, str] = {}  # a description for each id that two processes use
     audit_log: str = ""
+    problems: list[str] = []  # other things that the operator should correct
+    logged_problems: list[str] = []  # events that the log has had within the last hour
     # Clocks
     lag_ms: int | None = None
-    skew_ms: int | None = None
+    skew_ms: int | None = None  # the leader's clock minus this node's
     leader_clock_ahead_ms: int | None = None
     clock_offset_ms: int | None = None  # only for a node whose clock tests may shift
     # Data
@@ -145,6 +153,7 @@ class NodeStatus(Struct, kw_only=True):
     peers: list[PeerStatus] = []
     members: list[LinkedMember] = []
     unseen_members: list[str] = []  # they have joined, but have never started
+    moved_from: str = ""  # the mesh URL before this start, until a peer is heard at the new one
     # TLS
     certificate_expires_at: int | None = None  # unix seconds
     certificate_problem: str | None = None

@@ -60,7 +60,8 @@ class HandshakeRefused(RemoteProtocolError):
 
     `by_peer` is True if the peer rejected this node. `reason` is one of the fixed words of
     `net/handshake.py`. If two processes run with one node id, `addresses` has the address of the
-    process that keeps its links, then that of the rejected process.
+    process that keeps its links, then that of the rejected process. If the two nodes have no wire
+    version in common, `versions` has the lowest and the highest one of the peer.
     """
 
     def __init__(
@@ -69,11 +70,13 @@ class HandshakeRefused(RemoteProtocolError):
         message: str,
         by_peer: bool = False,
         addresses: tuple[str, str] | None = None,
+        versions: tuple[int, int] | None = None,
     ) -> None:
         super().__init__(message)
         self.reason = reason
         self.by_peer = by_peer
         self.addresses = addresses
+        self.versions = versions
 
 
 class LinkClosed(KvError):

@@ -22,7 +22,7 @@ from kvp2p.core.ids import NodeId
 from kvp2p.core.limits import MEMBERS_MAX
 from kvp2p.net.addresses import connection_failure, parse_mesh_url
 from kvp2p.net.handshake import Refusal
-from kvp2p.net.link_opening import LinkOpener, Opening, refusal
+from kvp2p.net.link_opening import FailedDial, LinkOpener, Opening, refusal
 from kvp2p.net.link_registry import LinkRegistry
 from kvp2p.net.link_security import LinkSecurity, secure_outgoing
 from kvp2p.net.mesh_settings import MeshSettings
@@ -130,7 +130,12 @@ class Targets:
 
 @dataclass(eq=False)
 class Dialler:
-    """Keeps the list of targets, and dials them after `start`."""
+    """Keeps the list of targets, and dials them after `start`.
+
+    `failures` says why the last dial of each target without a link has failed. Its keys are node
+    ids, and the URLs of seeds [I9]. Incoming connections do not count: any program can make them
+    fail, and that must not alarm the operator.
+    """
 
     _opener: LinkOpener
     _registry: LinkRegistry
@@ -142,6 +147,7 @@ class Dialler:
 
     def __post_init__(self) -> None:
         self.targets = Targets()
+        self.failures: dict[NodeId | str, FailedDial] = {}
         self._nursery: trio.Nursery | None = None
 
     def start(self, nursery: trio.Nursery) -> None:
@@ -158,6 +164,7 @@ class Dialler:
 
     def stop(self, node: NodeId) -> None:
         """Stop dialling a node. An open link to the node stays."""
+        self.failures.pop(node, None)
         target = self.targets.remove(node)
         if target is not None:
             target.scope.cancel()
@@ -170,6 +177,7 @@ class Dialler:
                 if target.node is not None:
                     await self._registry.until_unlinked(target.node)
                 opening: Opening = await self._nursery.start(self._dial_once, target)
+                self._note_failure(target, opening)
                 if target.node is None and opening.reason == Refusal.SELF:
                     self.targets.remove(target.url)
                     return
@@ -184,6 +192,18 @@ class Dialler:
                     if age > self._settings.link_settled_ms / 1_000:
                         target.backoff.reset()
                 await trio.sleep(target.backoff.next_seconds())
+
+    def _note_failure(self, target: DialTarget, opening: Opening) -> None:
+        node, failure = target.node, opening.failure
+        if node is None:
+            failure = None if opening.node else failure
+        elif opening.node not in {None, node} or opening.reason == Refusal.SELF:
+            failure = FailedDial(target.url, "another node has this address now")
+        # The peer may have opened a link while this dial was under way.
+        if failure is None or (node is not None and self._registry.get(node) is not None):
+            self.failures.pop(node or target.url, None)
+        else:
+            self.failures[node or target.url] = failure
 
     async def _dial_once(
         self, target: DialTarget, *, task_status: trio.TaskStatus[Opening]

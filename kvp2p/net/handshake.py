@@ -16,7 +16,8 @@
 
 Either node may send `refuse` with a reason instead of any message. The reason `copied_node_id`
 makes the refused node stop serving writes. So this refusal counts only with a MAC, which covers the
-addresses in it as well.
+addresses in it as well. The refusal `other_version` contains the versions of its sender, because
+the dialler has got no hello.
 
 Decides: the protocol version of a link, the identity of the peer, and which node decides whether
 the link opens.
@@ -58,6 +59,7 @@ ADDRESS_CHARS_MAX: Final = 64
 _DOMAIN: Final = b"kvp2p link"
 _HELLO, _PROOF, _ACCEPT, _REFUSE = 1, 2, 3, 4
 _COPY_FIELDS: Final = 5  # of a refusal with the reason `copied_node_id`
+_VERSION_FIELDS: Final = 4  # of a refusal with the reason `other_version`
 _HELLO_FIELDS: Final = 9  # later versions may add fields: they are ignored, but the MAC covers them
 
 
@@ -89,9 +91,7 @@ CHECKS: Final[dict[str, str]] = {
     Refusal.OTHER_CLUSTER: (
         "the two nodes belong to different clusters: check the mesh URLs in `join`"
     ),
-    Refusal.OTHER_VERSION: (
-        "the two nodes use different protocol versions: run the same release of kvp2p on both"
-    ),
+    Refusal.OTHER_VERSION: "run the same release of kvp2p on all nodes",
     Refusal.WRONG_KEY: (
         "the two nodes have the same cluster id but different keys: replace the node that was"
         " restored or copied from elsewhere by a new one"
@@ -232,6 +232,14 @@ class Handshake:
         self.phase = HandshakePhase.OPEN
         return encode([_ACCEPT])
 
+    def refuse(self, error: HandshakeRefused) -> bytes:
+        """Return the message that tells the peer of a refusal by this node."""
+        if error.addresses:
+            return self.refuse_copy(error.addresses)
+        if error.versions:
+            return encode([_REFUSE, *self._identity.versions, error.reason])
+        return refuse(error.reason)
+
     def refuse_copy(self, addresses: tuple[str, str]) -> bytes:
         """Return the message that refuses a peer because another process has its node id.
 
@@ -250,9 +258,17 @@ class Handshake:
         reason = text(fields[-1], "reason", WORD_CHARS_MAX)
         if reason == Refusal.COPIED_NODE_ID:
             return self._refused_as_copy(fields)
+        if reason == Refusal.OTHER_VERSION and len(fields) == _VERSION_FIELDS:
+            least, greatest = (number(one, "version", UINT32_MAX) for one in fields[1:3])
+            return self._other_version((least, greatest), by_peer=True)
         # The reason will be logged, and any program may have sent it. So only known words are kept.
         word = reason if reason in set(Refusal) else "unknown"
         return HandshakeRefused(word, f"the peer refused the link: {word}", by_peer=True)
+
+    def _other_version(self, versions: tuple[int, int], *, by_peer: bool) -> HandshakeRefused:
+        own = versions_text(self._identity.versions)
+        message = f"the peer has wire version {versions_text(versions)} instead of {own}"
+        return HandshakeRefused(Refusal.OTHER_VERSION, message, by_peer, versions=versions)
 
     def _refused_as_copy(self, fields: list[CborValue]) -> HandshakeRefused:
         _, mac, *shown, reason = items(fields, "refusal", _COPY_FIELDS, _COPY_FIELDS)
@@ -279,11 +295,7 @@ class Handshake:
         local = self._identity
         self.version = min(greatest, local.versions[1])
         if self.version < max(least, local.versions[0]):
-            raise HandshakeRefused(
-                Refusal.OTHER_VERSION,
-                f"the peer supports protocol versions {least} to {greatest},"
-                f" this node {local.versions[0]} to {local.versions[1]}",
-            )
+            raise self._other_version((least, greatest), by_peer=False)
         if cluster != local.cluster:
             raise HandshakeRefused(
                 Refusal.OTHER_CLUSTER,
@@ -311,6 +323,11 @@ class Handshake:
         direction = b"D" if by_dialler else b"A"
         message = _DOMAIN + direction + self.version.to_bytes(4, "big") + transcript + refusal
         return hmac.digest(self._identity.key, message, "sha256")
+
+
+def versions_text(versions: tuple[int, int]) -> str:
+    """Return the lowest and the highest wire version of a node as "9" or "9 to 10"."""
+    return " to ".join(map(str, dict.fromkeys(versions)))
 
 
 def refuse(reason: str) -> bytes:

@@ -2,7 +2,7 @@
 
     new machine                                        member
     TLS, still without certificates         <--->
-    ask: versions                            --->
+    ask: wire version                        --->
                                             <---       authority: its certificate
     checks the authority's fingerprint, and
     that the member's certificate is from it
@@ -22,7 +22,6 @@ from __future__ import annotations
 
 import base64
 import hashlib
-import socket
 import ssl
 import time
 from contextlib import suppress
@@ -40,14 +39,15 @@ from kvp2p.core.errors import (
 from kvp2p.core.ids import ID_BYTES, AccountId, ClusterId, NodeId
 from kvp2p.core.limits import HANDSHAKE_BYTES_MAX
 from kvp2p.core.wire.cbor import CborValue, blob, decode, encode, fixed, items, number, text
+from kvp2p.core.wire.mesh_format import WIRE_VERSION
 from kvp2p.net.addresses import connection_failure, parse_mesh_url
-from kvp2p.net.handshake import KEY_BYTES, PROTOCOL, WORD_CHARS_MAX, Refusal
+from kvp2p.net.handshake import CHECKS, KEY_BYTES, PROTOCOL, WORD_CHARS_MAX, Refusal
 from kvp2p.net.link_security import LinkSecurity, secure_outgoing
 from kvp2p.net.tls.contexts import joining_context
 from kvp2p.net.websocket_transport import Transport, upgrade_client
 
 SECRET_BYTES: Final = 32
-VERSION: Final = 1
+VERSION: Final = WIRE_VERSION  # a node of another version could join, but never open a link
 _ASK, _AUTHORITY, _JOIN, _WELCOME, _REFUSE = 5, 6, 7, 8, 9
 _FINGERPRINT_BYTES: Final = 32
 _SECRET_MARK: Final = "kvj_"  # by this mark, the audit log and other tools find secrets
@@ -112,18 +112,6 @@ def parse_join_token(given: str) -> JoinToken:
             "`kvp2p join-token create`"
         ) from error
     return JoinToken(address, fingerprint, secret)
-
-
-def local_address(token: JoinToken) -> str | None:
-    """Return the address from which this machine reaches the member, or None if it cannot."""
-    host, port = parse_mesh_url(f"wss://{token.address}")
-    try:
-        family, kind, _, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM)[0]
-        with socket.socket(family, kind) as probe:
-            probe.connect(address)  # this only chooses the route, and sends nothing
-            return str(probe.getsockname()[0])
-    except OSError:
-        return None  # then joining fails too, with a clear error
 
 
 def join_cluster(token: JoinToken, node: NodeId, public_key: bytes) -> Welcome:
@@ -220,8 +208,12 @@ async def serve_joining(
     try:
         _, protocol, version = _request(await transport.receive(), _ASK, 3)
         text(protocol, "protocol", WORD_CHARS_MAX)
-        if protocol != PROTOCOL or number(version, "version") != VERSION:
-            raise RemoteProtocolError("the join request has another version")
+        if protocol != PROTOCOL:
+            raise RemoteProtocolError("the join request has another protocol")
+        if (asked := number(version, "version")) != VERSION:
+            problem = f"the new machine has wire version {asked} instead of {VERSION}"
+            await transport.send(encode([_REFUSE, f"{problem}; {CHECKS[Refusal.OTHER_VERSION]}"]))
+            raise RemoteProtocolError(problem)
         await transport.send(encode([_AUTHORITY, security.authority_certificate]))
         _, secret, node, public_key = _request(await transport.receive(), _JOIN, 4)
         request = (

@@ -29,7 +29,6 @@ from kvp2p.net.handshake import (
     LocalIdentity,
     Refusal,
     RemoteIdentity,
-    refuse,
 )
 from kvp2p.net.joining import serve_joining
 from kvp2p.net.link import Encoder, Link
@@ -62,6 +61,19 @@ _log = structlog.get_logger("kvp2p.mesh")
 
 
 @dataclass(frozen=True, slots=True)
+class FailedDial:
+    """Why a dial has opened no link. `problem` is a text for the operator.
+
+    `versions` are the wire versions of a peer that has none in common with this node. They are set
+    only if the peer has shown the certificate of the member that was dialled.
+    """
+
+    url: str
+    problem: str
+    versions: tuple[int, int] | None = None
+
+
+@dataclass(frozen=True, slots=True)
 class Opening:
     """The result of an attempt to open a link: a session, or the reason why it failed.
 
@@ -72,15 +84,12 @@ class Opening:
     session: RegisteredLink | None
     node: NodeId | None
     reason: str
+    failure: FailedDial | None = None
 
 
 @dataclass(eq=False)
 class LinkOpener:
-    """Opens links for one mesh.
-
-    While this node has no link, `failed_dials` maps the URLs that it could not dial to the reasons.
-    The mesh clears it when a link opens.
-    """
+    """Opens links for one mesh."""
 
     _identity: LocalIdentity
     _settings: MeshSettings
@@ -92,7 +101,6 @@ class LinkOpener:
     _security: LinkSecurity | None
 
     def __post_init__(self) -> None:
-        self.failed_dials: dict[str, str] = {}
         # a peer has refused this process as a copy, and no peer has accepted it since then
         self._is_copy = False
         # for each node id with which a refused copy asks for a link: the time of its first attempt
@@ -113,20 +121,25 @@ class LinkOpener:
         if node is not None:
             self._own_dials[node] = handshake_over
         try:
-            return await self._open(connect, url, handshake_over)
+            return await self._open(connect, url, handshake_over, node)
         finally:
             handshake_over.set()
             for one in [key for key, event in self._own_dials.items() if event is handshake_over]:
                 del self._own_dials[one]
 
     async def _open(
-        self, connect: Callable[[], Awaitable[Transport]], remote: str, own_dial: trio.Event | None
+        self,
+        connect: Callable[[], Awaitable[Transport]],
+        remote: str,
+        own_dial: trio.Event | None,
+        dialled: NodeId | None = None,
     ) -> Opening:
         is_dialled = own_dial is not None
         handshake = Handshake(
             self._identity, is_dialled, self._token_bytes(NONCE_BYTES), self._is_copy
         )
         transport: Transport | None = None
+        versions = None
         try:
             with trio.fail_after(self._settings.handshake_timeout_ms / 1_000) as time_limit:
                 transport = await connect()
@@ -146,9 +159,9 @@ class LinkOpener:
             reason, detail = error.reason, str(error)
             addresses = error.addresses
             if transport is not None and not error.by_peer:
-                await _send_refusal(
-                    transport, handshake.refuse_copy(addresses) if addresses else refuse(reason)
-                )
+                await _send_refusal(transport, handshake.refuse(error))
+            if error.versions and self._is_member(dialled, transport):
+                versions = error.versions
             if addresses and handshake.peer is not None:
                 await self._report_copy(handshake.peer.node, addresses, remote, error.by_peer)
         except RemoteProtocolError as error:
@@ -158,17 +171,28 @@ class LinkOpener:
         finally:
             if transport is not None and handshake.phase is not HandshakePhase.OPEN:
                 await transport.close(CODE_NORMAL, "no link")
-        self._log_failure(reason, detail, remote, is_dialled)
+        # A seed is only for the first contact. Its address may be out of date by now.
+        is_old_seed = is_dialled and dialled is None and self._registry.all()
+        if not (is_old_seed and transport is None):
+            self._log_failure(reason, detail, remote, is_dialled)
         # The peer may claim falsely that a link is open already, because a refusal needs no proof.
         # That does no harm: the dialler then finds no open link to the node, and dials again.
         linked_with = handshake.peer if reason == Refusal.ALREADY_LINKED else None
-        return Opening(None, None if linked_with is None else linked_with.node, reason)
+        problem = CHECKS.get(reason, detail)
+        if reason == Refusal.OTHER_VERSION:
+            problem = f"{detail}; {problem}"
+        node = None if linked_with is None else linked_with.node
+        return Opening(None, node, reason, FailedDial(remote, problem, versions))
+
+    def _is_member(self, node: NodeId | None, transport: Transport | None) -> bool:
+        """Return whether the other end of a dial has shown the certificate of this member."""
+        if node is None or transport is None:
+            return False
+        return self._security is None or not self._security.objection(
+            node, transport.peer_certificate, is_dialled=True
+        )
 
     def _log_failure(self, reason: str, detail: str, remote: str, is_dialled: bool) -> None:
-        # Incoming connections do not count: any program can make them fail, and that must not alarm
-        # the operator. While there is no link, no new URLs arrive, so their number is limited [I9].
-        if is_dialled and not self._registry.all():
-            self.failed_dials[remote] = CHECKS.get(reason, detail)
         if reason in _QUIET or (reason == _LOST and not is_dialled):
             _log.debug("handshake_ended", reason=reason, remote=remote, detail=detail)
             return

@@ -14,7 +14,7 @@ links, in the same trio run.
 from __future__ import annotations
 
 import secrets
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import fields
 from functools import partial
 from random import Random
@@ -32,7 +32,7 @@ from kvp2p.net.clocks import MONOTONIC_CLOCK, MonotonicClock
 from kvp2p.net.dialling import Dialler
 from kvp2p.net.handshake import INSTANCE_BYTES, LocalIdentity
 from kvp2p.net.link import Link, Traffic
-from kvp2p.net.link_opening import LinkOpener, Opening
+from kvp2p.net.link_opening import FailedDial, LinkOpener, Opening
 from kvp2p.net.link_registry import LinkRegistry, RegisteredLink
 from kvp2p.net.link_security import LinkSecurity, secure_incoming
 from kvp2p.net.mesh_settings import MeshSettings
@@ -156,9 +156,9 @@ class Mesh:
             task_status.started(self.port)
 
     @property
-    def failed_dials(self) -> dict[str, str]:
-        """The URLs that could not be dialled, and why. It is empty while this node has a link."""
-        return self._opener.failed_dials
+    def failed_dials(self) -> Mapping[NodeId | str, FailedDial]:
+        """The last failed dial of each node without a link, and of each seed by its URL."""
+        return self._dialler.failures
 
     def connect(self, node: NodeId | None, url: str) -> None:
         """Dial a URL whenever no link to `node` is open. A new URL replaces the node's old one.
@@ -266,7 +266,7 @@ class Mesh:
     async def _serve_up(self, session: RegisteredLink) -> None:
         peer, link = session.peer.node, session.link
         session.is_up = True
-        self._opener.failed_dials.clear()
+        self._dialler.failures.pop(peer, None)
         _log.info(
             "link_up", peer=self._host.name_of(peer), node_id=peer.hex(), dialled=session.is_dialled
         )

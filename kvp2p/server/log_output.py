@@ -1,7 +1,7 @@
 """Log output: structured events on stderr, as text or as JSON lines.
 
 Decides: the fields of each line: time (UTC), level, logger, event, process, then the event's own
-fields.
+fields. And which warnings and errors `status` and the metrics repeat: all but _NOT_REPEATED.
 Keeps true: each event is one write, so that events of several processes do not mix. It is one line,
 except that a traceback in text form has several.
 In and out: each process calls `configure` once. All modules log with
@@ -13,10 +13,11 @@ from __future__ import annotations
 import importlib
 import logging
 import sys
-from collections.abc import Iterator
+import time
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from types import ModuleType
-from typing import TYPE_CHECKING, TextIO
+from typing import TYPE_CHECKING, Final, TextIO
 
 if TYPE_CHECKING:
     from structlog.typing import EventDict, Processor
@@ -52,6 +53,46 @@ with _without_rich_and_asyncio():
 
 get_logger = structlog.get_logger
 
+LOGGED_PROBLEMS: Final = "kvp2p_node_logged_problems"
+PROBLEM_SECONDS: Final = 3_600  # how long a logged problem is reported; guess
+_NOT_REPEATED: Final = frozenset(
+    (
+        # `status` shows these states itself, and only as long as they last.
+        *("audit_log_failed", "audit_log_works_again", "bound_to_missing_namespace"),
+        *("certificate_unusable", "clock_skewed", "copied_node", "dial_failed", "disk_full"),
+        *("diverged", "epoch_changed", "fallen_behind", "master_key_problem", "other_epoch"),
+        *("plain_http_allowed", "removed", "two_members_with_one_name"),
+        # Any program that reaches a port can cause these.
+        *("handshake_refused", "join_refused", "library_message"),
+        # These need no action, or only tests cause them.
+        *("node_lost", "process_was_paused", "signal_ignored", "snapshot_abandoned"),
+        *("clock_is_adjustable", "clock_shifted", "stamps_ahead"),
+    )
+)
+# When this process last logged each problem. Events are fixed words, so there are few [I9]. A child
+# inherits the problems of the supervisor: that is how a new child reports that the old one died.
+_logged_at: dict[str, float] = {}
+
+
+def problem_samples() -> dict[str, int]:
+    """Return a gauge for each problem that this process has logged: 1 if it is recent."""
+    since = time.monotonic() - PROBLEM_SECONDS
+    # Without any sample, the metric would be missing.
+    times = {"value_damaged": since, **_logged_at}
+    return {f'{LOGGED_PROBLEMS}{{event="{event}"}}': int(at > since) for event, at in times.items()}
+
+
+def logged_problems(samples: Mapping[str, float]) -> list[str]:
+    """Return the events of the recent problems in the samples of a node."""
+    recent = (name for name, value in samples.items() if value and name.startswith(LOGGED_PROBLEMS))
+    return sorted(name.split('"')[1] for name in recent)
+
+
+def _note_problem(_logger: object, _method: str, event: EventDict) -> EventDict:
+    if event["level"] not in {"debug", "info"} and event["event"] not in _NOT_REPEATED:
+        _logged_at[event["event"]] = time.monotonic()
+    return event
+
 
 def configure(level: str, form: str, process: str, stream: TextIO | None = None) -> None:
     """Set up the logs of this process.
@@ -71,6 +112,7 @@ def configure(level: str, form: str, process: str, stream: TextIO | None = None)
         structlog.contextvars.merge_contextvars,
         structlog.stdlib.add_log_level,
         structlog.processors.TimeStamper(fmt="iso", utc=True),
+        _note_problem,
         name_process,
         _name_logger,
     ]

@@ -10,10 +10,13 @@ from typing import Any
 
 import pytest
 
+from kvp2p import __version__
 from kvp2p.cli.nodes import url_of
 from kvp2p.cli.session import Session
 from kvp2p.cli.standard_streams import Stdout
 from kvp2p.client.admin_documents import MemberInfo
+from kvp2p.core.wire.mesh_format import WIRE_VERSION
+from kvp2p.store.tables.meta import FORMAT_VERSION
 
 Run = Callable[..., Any]
 Node = Any
@@ -700,5 +703,7 @@ def test_help_explains_the_permissions(kvp2p: Run) -> None:
 
 
 def test_version_is_printed_without_a_node(kvp2p: Run, node: Node) -> None:
-    assert kvp2p("--version").out.startswith(b"kvp2p 0.")
+    assert kvp2p("--version").out.decode() == (
+        f"kvp2p {__version__} (wire version {WIRE_VERSION}, store format {FORMAT_VERSION})\n"
+    )
     assert node.requests == []

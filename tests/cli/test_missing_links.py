@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from kvp2p.client.admin_documents import NodeStatus
+from kvp2p.client.admin_documents import LinkedMember, NodeStatus
 from kvp2p.client.status.members import Answer, cuts, missing_links, show_links
 
 Run = Callable[..., Any]
@@ -73,3 +73,8 @@ def test_status_without_members_has_no_missing_links() -> None:
         [],
         "0/0",
     )
+
+
+def test_removed_node_counts_the_links_to_all_members() -> None:
+    members = [LinkedMember(node_id=name, linked=False) for name in "ab"]
+    assert show_links(NodeStatus(node_id="c", members=members)) == "0/2"

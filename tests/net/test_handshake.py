@@ -159,7 +159,10 @@ def test_handshake_uses_the_highest_common_version(
         dataclasses.replace(GREAT, versions=acceptor_versions),
     )
     if agreed is None:
-        assert refusal_of(acceptor, start(dialler)).reason == "other_version"
+        refused = refusal_of(acceptor, start(dialler))
+        assert (refused.reason, refused.versions) == ("other_version", dialler_versions)
+        told = refusal_of(dialler, acceptor.refuse(refused))
+        assert (told.reason, told.versions) == ("other_version", acceptor_versions)
     else:
         prove(dialler, acceptor)
         assert dialler.version == acceptor.version == agreed

@@ -11,13 +11,18 @@ import trio
 from kvp2p.core.data.admission import Authority
 from kvp2p.core.errors import ConfigError, RequestError
 from kvp2p.core.ids import NodeId
-from kvp2p.net.handshake import Refusal
+from kvp2p.core.wire.cbor import encode
+from kvp2p.core.wire.mesh_format import WIRE_VERSION
+from kvp2p.net.handshake import PROTOCOL, Refusal
 from kvp2p.net.joining import (
+    _ASK,
+    _AUTHORITY,
     JoinToken,
     Welcome,
+    _answer,
+    _connect,
     _join,
     fingerprint_of,
-    local_address,
     parse_join_token,
 )
 from kvp2p.net.mesh import Mesh
@@ -126,9 +131,17 @@ async def test_secret_is_not_sent_to_somebody_who_only_shows_the_right_authority
     assert security.asked == 0
 
 
-def test_new_node_listens_at_the_address_from_which_it_reaches_the_cluster() -> None:
-    assert local_address(JoinToken("127.0.0.1:1", bytes(32), SECRET)) == "127.0.0.1"
-    assert local_address(JoinToken("nowhere.invalid:1", bytes(32), SECRET)) is None
+async def test_machine_of_another_wire_version_learns_both_versions() -> None:
+    security = Security()
+    async with member(security) as token, trio.open_nursery() as nursery:
+        transport = await _connect(nursery, token.address)
+        await transport.send(encode([_ASK, PROTOCOL, WIRE_VERSION + 1]))
+        both = f"has wire version {WIRE_VERSION + 1} instead of {WIRE_VERSION}; run the same"
+        with pytest.raises(ConfigError, match=both):
+            _answer(await transport.receive(), _AUTHORITY, 1)
+        await transport.close()
+        nursery.cancel_scope.cancel()
+    assert security.asked == 0
 
 
 async def test_address_without_a_cluster_is_reported() -> None:

@@ -2,8 +2,10 @@
 dead connections and refused nodes.
 """
 
+import ssl
 import time
 from collections.abc import MutableMapping, Sequence
+from dataclasses import replace
 from random import Random
 from typing import Any
 
@@ -16,9 +18,12 @@ from kvp2p.core.data.messages import Forward, Lane, Message
 from kvp2p.core.data.operations import Put
 from kvp2p.core.ids import ClusterId, NamespaceId, NodeId
 from kvp2p.core.limits import DATA_CREDIT_BYTES_MAX, DATA_QUEUE_BYTES_MAX, LINK_PROGRESS_BYTES_MIN
+from kvp2p.core.wire.mesh_format import WIRE_VERSION
 from kvp2p.net import link_registry
-from kvp2p.net.handshake import CHECKS
+from kvp2p.net.handshake import CHECKS, Refusal
+from kvp2p.net.link_opening import FailedDial
 from kvp2p.net.mesh_settings import MeshSettings
+from kvp2p.net.tcp import PeerCertificate
 from scripts.programs.cluster.ports import choose_ports
 from tests.net.hosts import (
     Node,
@@ -31,6 +36,7 @@ from tests.net.hosts import (
     start,
     until,
 )
+from tests.net.tls.connections import contexts
 
 A, B, C = node_id("a"), node_id("b"), node_id("c")
 
@@ -365,25 +371,65 @@ async def test_node_with_a_wrong_key_or_cluster_is_refused_and_both_nodes_log_wh
     # Each node logs the refusal once, not at each attempt.
     assert warnings(logs) == [("handshake_refused", reason)] * 2
     assert {one["check"] for one in logs if one["log_level"] == "warning"} == {CHECKS[reason]}
-    assert (a.mesh.failed_dials, refused_node.mesh.failed_dials) == ({}, {a.url: CHECKS[reason]})
+    assert a.mesh.failed_dials == {}
+    assert refused_node.mesh.failed_dials == {a.url: FailedDial(a.url, CHECKS[reason])}
     assert "kkk" not in str(logs)
     assert "xxx" not in str(logs)
 
 
-async def test_next_link_clears_the_failed_dials() -> None:
+async def test_failed_dial_is_kept_until_its_node_has_a_link_or_is_removed() -> None:
     a, b, refused_node = Node("a"), Node("b"), Node("z", key=b"x" * 32)
     async with running(a, b, refused_node):
+        failed = a.mesh.failed_dials
         a.mesh.connect(refused_node.id, refused_node.url)
-        a.mesh.connect(C, "ws://127.0.0.1:1")
+        a.mesh.connect(B, "ws://127.0.0.1:1")
         a.mesh.connect(None, a.url)
-        await until(lambda: len(a.mesh.failed_dials) == 3)
-        assert a.mesh.failed_dials["ws://127.0.0.1:1"] == "connection refused"
-        assert "the URL leads to this node itself" in a.mesh.failed_dials[a.url]
-        a.mesh.stop_dialling(refused_node.id)
-        a.mesh.stop_dialling(C)
-        a.mesh.connect(B, b.url)
+        await until(lambda: len(failed) == 3)
+        assert failed[B].problem == "connection refused"
+        assert "the URL leads to this node itself" in failed[a.url].problem
+        b.mesh.connect(a.id, a.url)
         await a.host.until_up(B)
-        assert a.mesh.failed_dials == {}
+        assert failed.keys() == {refused_node.id, a.url}
+        a.mesh.stop_dialling(refused_node.id)
+        a.mesh.connect(C, b.url)
+        await until(lambda: C in failed and "another node has this address" in failed[C].problem)
+        assert failed.keys() == {C, a.url}
+
+
+async def test_wire_version_of_a_peer_counts_only_with_the_certificate_of_the_member() -> None:
+    """Node b answers at the address of c, with a certificate of the cluster."""
+    a, b = Node("a", security=Members(node_id("a"))), Node("b", security=Members(B))
+    b.mesh._opener._identity = replace(b.mesh._opener._identity, versions=(98, 99))
+    async with running(a, b):
+        failed = a.mesh.failed_dials
+        a.mesh.connect(B, b.url)
+        a.mesh.connect(C, b.url)
+        both = f"the peer has wire version 98 to 99 instead of {WIRE_VERSION}"
+        await until(lambda: sum(both in one.problem for one in failed.values()) == 2)
+        assert (failed[B].versions, failed[C].versions) == ((98, 99), None)
+        assert b.mesh.failed_dials == {}, "incoming connections do not count"
+
+
+class Members:
+    """Admits each node that has a certificate of the cluster with its own id."""
+
+    authority_certificate = ""
+
+    def __init__(self, node: NodeId) -> None:
+        self.server_context, self._client_context = contexts(node)
+
+    def client_context(self, node: NodeId | None) -> ssl.SSLContext:
+        return self._client_context
+
+    def objection(
+        self, node: NodeId, certificate: PeerCertificate | None, *, is_dialled: bool
+    ) -> Refusal | None:
+        return None if certificate and certificate.name == node.hex() else Refusal.NOT_ADMITTED
+
+    async def admit(  # async is required by LinkSecurity
+        self, secret: bytes, node: NodeId, public_key: bytes, remote: str
+    ) -> list[bytes]:
+        raise AssertionError("no machine joins")
 
 
 @pytest.mark.slow

@@ -42,7 +42,8 @@ def status(session: Session) -> None:
     ROLE      the leader, a voter that may become the leader, or a non-voter
     LINKS     connected nodes / other nodes
     LAG       how far the node is behind the leader
-    SKEW      difference between the node's clock and the leader's
+    SKEW      the leader's clock minus the node's, less the time that a message takes
+    KEYS      stored keys. An expired key counts until it is purged, usually for an hour
     POSITION  term and last digits of the last write that the node has applied
     HASH      hash of all data. Nodes at the same position must have the same hash
 

@@ -17,8 +17,9 @@ groups:
         annotations:
           summary: "{{ $labels.job }} has no leader that takes writes"
           description: >-
-            Writes are refused. Nodes that run still answer reads. Run `kvp2p status`, and start
-            the nodes that are down. Only if a majority of the voters are lost for good, run
+            Writes are refused. Nodes that run still answer reads. `kvp2p status` gives the
+            reason: nodes are down, have no links, or have full disks.
+            Only if a majority of the voters are lost for good, run
             `kvp2p leader force NODE`. If `status` finds no fault, Prometheus reaches no node:
             check its token and certificate.
 
@@ -235,6 +236,16 @@ groups:
           description: >-
             Lines are lost, or changes are refused, as the setting `when_full` says. Rotate the
             file, or free some space. The log of the node gives the reason.
+
+      - alert: Kvp2pProblemLogged
+        expr: kvp2p_node_logged_problems > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has logged a warning or an error"
+          description: >-
+            The label `event` and `kvp2p status` name it, and the log of the node has the details.
+            For damage, run `kvp2p scrub DIR`. The alert ends an hour after the last such line.
 
       - alert: Kvp2pRequestsFail
         expr: |

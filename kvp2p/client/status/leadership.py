@@ -10,16 +10,27 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from typing import Final
 
 from kvp2p.client.admin_documents import MemberReport
 from kvp2p.client.status.members import Answer
 from kvp2p.client.status.wording import counted, listed
 from kvp2p.core.ids import Version, version_stamp
 
+_SET_JOIN: Final = "set `join` in the kvp2p.toml of the other nodes"
+
 
 def are_writes_possible(answered: Sequence[Answer]) -> bool:
     """Return whether any node takes writes, and the voters have room for them."""
     return any(one.status.takes_writes and one.status.has_room for one in answered)
+
+
+def has_moved(answered: Sequence[Answer]) -> bool:
+    """Return whether a node has a new address, and has reached no other node from there.
+
+    Then the nodes that do not answer have probably moved too, and are not lost.
+    """
+    return any(one.status.moved_from for one in answered)
 
 
 def describe_leadership(answered: Sequence[Answer], names: Mapping[str, str]) -> Iterator[str]:
@@ -78,23 +89,31 @@ def _why_no_node_leads(members: Sequence[Answer], names: Mapping[str, str]) -> I
         return
     voters = [names.get(node, node[:8]) for node in status.voters]
     restored = [one.name for one in members if one.status.restored]
-    if len(voters) == 1 and restored == voters:
+    running = {one.node_id for one in members if not one.status.restored} & set(status.voters)
+    if 2 * len(running) > len(voters) > 1 and not status.next_voters:
+        yield (
+            "No node can lead, because the voters lack links to each other. A majority of them "
+            "runs, so repair the links. Then they elect a leader, and nothing is lost."
+        )
+    elif has_moved(members):
+        yield f"No node can lead until the nodes find each other. The voters are {listed(voters)}."
+    elif len(voters) == 1 and restored == voters:
         yield (
             f"{voters[0]} is the only voter, but its data directory was restored or copied. It "
             f"leads when it reaches another node. If all others are lost for good, {force}."
         )
     elif len(voters) == 1:
         yield (
-            f"No node can lead without {voters[0]}, the only voter. Start it. If it is "
-            f"lost for good, {force}."
+            f"No node can lead without {voters[0]}, the only voter. Start it. If it has a new "
+            f"address, {_SET_JOIN}. If it is lost for good, {force}."
         )
     else:
         successors = [names.get(node, node[:8]) for node in status.next_voters or ()]
         change = f", during a change to {listed(successors)}" if successors else ""
         yield (
             "No node can lead, because too few voters can vote. The voters are "
-            f"{listed(voters)}{change}. Start the missing ones. If they are lost for good, or were "
-            f"restored from a backup, {force}."
+            f"{listed(voters)}{change}. Start the missing ones. If they have new addresses, "
+            f"{_SET_JOIN}. If they are lost for good, or were restored from a backup, {force}."
         )
 
 

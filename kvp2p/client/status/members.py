@@ -76,8 +76,19 @@ def missing_links(node_status: NodeStatus) -> list[dict[str, str]]:
 
 def show_links(node_status: NodeStatus) -> str:
     """Return how many of the other members a node is linked to, such as "1/2" for one of two."""
-    others = max(0, len(node_status.members) - 1)
+    others = sum(member.node_id != node_status.node_id for member in node_status.members)
     return f"{others - len(missing_links(node_status))}/{others}"
+
+
+def link_problems(answered: Sequence[Answer]) -> Iterator[str]:
+    """Yield why links are missing. Nodes that have the same problem with a member share a line."""
+    dialling: defaultdict[tuple[str, str, str], list[str]] = defaultdict(list)
+    for one in answered:
+        for member in one.status.members:
+            if member.link_problem and not member.linked:
+                dialling[member.name, member.mesh_url, member.link_problem].append(one.name)
+    for (name, url, problem), nodes in sorted(dialling.items()):
+        yield f"{listed(nodes)} cannot open a link to {name} at {url}: {problem}."
 
 
 def cuts(answered: Sequence[Answer]) -> Iterator[str]:

@@ -14,14 +14,15 @@ from typing import Final, NamedTuple
 
 from kvp2p.client.admin_documents import MemberReport, NodeStatus
 from kvp2p.client.status import leadership
-from kvp2p.client.status.leadership import are_writes_possible, epochs_of
-from kvp2p.client.status.members import ANOTHER, Answer, answers_in, cuts, show_links
+from kvp2p.client.status.leadership import are_writes_possible, epochs_of, has_moved
+from kvp2p.client.status.members import ANOTHER, Answer, answers_in, cuts, link_problems, show_links
 from kvp2p.client.status.wording import counted, listed
 
 # A node renews its certificate when 7 days are left. With fewer days, something is wrong.
 EXPIRY_WARNING_SECONDS: Final = 5 * 86_400
 COLUMNS: Final = ("NODE", "ID", "ROLE", "READY", "LINKS", "LAG", "SKEW", "KEYS", "POSITION", "HASH")
 _REMOVAL: Final = " To remove a node that is lost for good, run `kvp2p member remove NODE`."
+_DAMAGE: Final = frozenset(("value_damaged", "tail_damaged", "store_failed", "store_unreadable"))
 
 
 class State(StrEnum):
@@ -80,6 +81,8 @@ def remarks_about(results: Sequence[MemberReport]) -> Iterator[Remark]:
     yield from map(
         Remark, (*copied.values(), *map(_unseen, unseen), *_namesakes(results), *missing)
     )
+    yield from map(Remark, link_problems(answered))
+    yield from _releases(answered)
     yield from map(Remark, leadership.describe_epochs(answered, names))
     are_writes_at_risk = any(_are_writes_at_risk(one.status) for one in answered)
     for line in leadership.describe_leadership(answered, names):
@@ -109,7 +112,7 @@ def _answers(
             member.node_id for one in answered for member in one.status.members if member.linked
         }
         runs = [one.name for one in results if not one.status and one.node_id in linked]
-        is_lost = len(runs) < silent and are_writes_possible(answered)
+        is_lost = len(runs) < silent and are_writes_possible(answered) and not has_moved(answered)
         yield Remark(
             f"{silent} of {nodes} {'does' if silent == 1 else 'do'} not answer."
             + (_REMOVAL if is_lost else "")
@@ -117,7 +120,7 @@ def _answers(
         if runs:
             yield Remark(
                 f"Other nodes have links to {listed(runs)}. So only the status cannot be read from "
-                "here."
+                "here. If an address has changed, correct `host` or `advertise` of that node."
             )
     elif len(results) == 1:
         yield _fact("The only node answers.")
@@ -125,6 +128,20 @@ def _answers(
         yield Remark(f"All {nodes} answer, but some links are missing.")
     else:
         yield _fact(f"All {nodes} answer.")
+
+
+def _releases(answered: Sequence[Answer]) -> Iterator[Remark]:
+    """Yield which nodes run which release, if they differ."""
+    nodes: defaultdict[tuple[int, str], list[str]] = defaultdict(list)
+    for one in answered:
+        nodes[one.status.wire_version, one.status.version].append(one.name)
+    if len(nodes) > 1:
+        parts = "; ".join(
+            f"{release} with wire version {wire} on {listed(names)}"
+            for (wire, release), names in sorted(nodes.items())
+        )
+        is_problem = len({wire for wire, _ in nodes}) > 1
+        yield Remark(f"The nodes run different releases: {parts}.", is_problem)
 
 
 def _are_writes_at_risk(node_status: NodeStatus) -> bool:
@@ -198,8 +215,14 @@ def _remarks_of(name: str, node_status: NodeStatus) -> Iterator[str]:
     yield from _traffic_encryption(name, node_status)
     if node_status.ready and node_status.ready_reason:
         yield f"{name}: {node_status.ready_reason}."
-    if node_status.audit_log:
-        yield f"{name}: {node_status.audit_log}."
+    for problem in filter(None, (node_status.audit_log, *node_status.problems)):
+        yield f"{name}: {problem}."
+    if events := node_status.logged_problems:
+        scrub = " Check its store with `kvp2p scrub DIR`." if _DAMAGE.intersection(events) else ""
+        yield f"{name} has logged {listed(events)} within the last hour. See its log.{scrub}"
+    if node_status.diverged:
+        yield f"{name} and a peer have the same writes, but other data. Run `kvp2p scrub` on both."
+    yield from _new_address(name, node_status)
     if node_status.disk_full:
         yield f"The disk of {name} is full: {node_status.disk_full}"
     if not (node_status.ready or node_status.disk_full):
@@ -209,6 +232,19 @@ def _remarks_of(name: str, node_status: NodeStatus) -> Iterator[str]:
             f"{name} still lacks parts of {node_status.pending_values} large values, and shows "
             "the previous values until they arrive."
         )
+
+
+def _new_address(name: str, node_status: NodeStatus) -> Iterator[str]:
+    """Yield how the other nodes can find a node that has moved."""
+    if not node_status.moved_from or len(node_status.members) < 2:
+        return
+    for member in node_status.members:
+        if member.node_id == node_status.node_id:
+            yield (
+                f"{name} has moved from {node_status.moved_from} to {member.mesh_url}, and has "
+                "reached no node since. If the others have moved too, set "
+                f'`join = ["{member.mesh_url}"]` in their kvp2p.toml, and restart them.'
+            )
 
 
 def _traffic_encryption(name: str, node_status: NodeStatus) -> Iterator[str]:

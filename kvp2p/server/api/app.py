@@ -47,7 +47,7 @@ from starlette.responses import Response
 
 from kvp2p.client.admin_documents import NamespaceStatus, NodeStatus
 from kvp2p.core.data.system_rows import Permission
-from kvp2p.core.errors import NodeUnavailable, RemoteProtocolError
+from kvp2p.core.errors import NodeUnavailable, RemoteProtocolError, RequestError
 from kvp2p.net.addresses import CONSOLE_PATH
 from kvp2p.server.api import console_files
 from kvp2p.server.api.admin.accounts import AdminAccounts
@@ -219,6 +219,13 @@ class Api:
                 )
         status.certificate_expires_at = self._earliest_expiry(status.certificate_expires_at)
         status.certificate_problem = self._certificate.problem
+        for port in self._config.namespace_ports:
+            try:
+                self._replica.resolve(port.namespace)
+            except RequestError:
+                status.problems.append(
+                    f"bind_namespaces has the namespace {port.namespace!r}, which does not exist"
+                )
         return status
 
     def _earliest_expiry(self, own: int | None) -> int | None:

@@ -26,6 +26,7 @@ from kvp2p.core.data.system_rows import Permission
 from kvp2p.core.errors import NodeUnavailable, RemoteProtocolError, RequestError
 from kvp2p.server.api.admin.permissions import ClusterPermissions
 from kvp2p.server.api.json_responses import json_response
+from kvp2p.server.log_output import LOGGED_PROBLEMS
 
 if TYPE_CHECKING:
     from prometheus_client.core import Metric
@@ -110,9 +111,12 @@ CERTIFICATE_EXPIRY: Final = "kvp2p_node_certificate_expiry_timestamp_seconds"
 # with the metrics of a real node. `scripts/docs_tables metrics` shows it in docs/metrics.md.
 METRIC_HELP: Final = {
     # --- the node
-    "kvp2p_node_ready": "1 if the node has the data that its peers have, 0 if it lacks some.",
+    "kvp2p_node_ready": "1 if `/readyz` answers 200: the node has the data that its peers have.",
     "kvp2p_node_leads": "1 if this node is the leader. Without a leader, no node accepts writes.",
-    "kvp2p_node_takes_writes": "1 if this node accepts writes now: it leads or reaches the leader.",
+    "kvp2p_node_takes_writes": (
+        "1 if `/readyz?for=writes` answers 200: this node leads or reaches the leader, and the"
+        " voters have room."
+    ),
     "kvp2p_node_term": "Number of the leader's term. It rises with each election.",
     "kvp2p_node_voters": "Nodes that elect the leader and acknowledge its writes.",
     "kvp2p_node_spare_voters": (
@@ -124,8 +128,7 @@ METRIC_HELP: Final = {
         "For how long the node has been behind the leader, or without a link to it."
     ),
     "kvp2p_node_clock_skew_seconds": (
-        "The leader's clock minus this node's. On the leader: the median of the other nodes' clocks"
-        " minus its own."
+        "The leader's clock minus this node's, less the time that a message takes. 0 on the leader."
     ),
     "kvp2p_node_leader_clock_ahead_seconds": (
         "On the leader: the clock by which values expire, minus the machine's clock. Above 0,"
@@ -139,6 +142,10 @@ METRIC_HELP: Final = {
     ),
     "kvp2p_node_other_epoch_peers": (
         "Linked members that are in another epoch. This node exchanges no data with them."
+    ),
+    LOGGED_PROBLEMS: (
+        "Above 0 for an hour after the node has logged this warning or error, by event. Problems"
+        " with a metric of their own are left out."
     ),
     "kvp2p_node_members": "Nodes that belong to the cluster, whether they run or not.",
     "kvp2p_node_links": "Members to which this node has a link.",
@@ -174,7 +181,10 @@ METRIC_HELP: Final = {
         "Sets of changes that are queued for fsync. The number stays high if the disk is too slow."
     ),
     # --- what the store keeps
-    "kvp2p_node_tombstones": "Deleted keys that still take up space in the store.",
+    "kvp2p_node_deleted_keys": "Deleted keys that still take up space in the store.",
+    "kvp2p_node_tombstones": (
+        "Deleted keys, plus deleted rows of the cluster itself, such as used join tokens."
+    ),
     "kvp2p_node_log_positions": "Writes in the log. Nodes that were away use them to catch up.",
     "kvp2p_node_purges_total": (
         "How often this node, as the leader, has ordered the removal of deleted and expired keys."

@@ -28,6 +28,7 @@ from kvp2p.server.child_process import REQUESTS_DRAIN_SECONDS
 from kvp2p.server.config import NodeConfig
 from kvp2p.server.http.expiry_clock import ExpiryClock
 from kvp2p.server.http.port_certificate import PortCertificate
+from kvp2p.server.log_output import problem_samples
 from kvp2p.server.tokens.token_limits import SharedRates
 from kvp2p.server.unix_socket.node_client import NodeClient
 from kvp2p.store.reads.replica import Replica
@@ -90,7 +91,7 @@ async def _report(
     """
     while True:
         api.pauses.check()
-        node.report(api.endpoints.samples())
+        node.report(api.endpoints.samples() | problem_samples())
         replica.check()
         certificate.refresh()
         await trio.sleep(REPORT_INTERVAL_S)

@@ -17,6 +17,7 @@ import msgspec
 from kvp2p import __version__
 from kvp2p.client.admin_documents import Health
 from kvp2p.core.errors import RequestError
+from kvp2p.core.wire.mesh_format import WIRE_VERSION
 from kvp2p.server.audit import audit_log
 from kvp2p.server.audit.audit_log import DELETE_KEY, GET_KEY, LIST_KEYS, PUT_KEY, Operation
 from kvp2p.server.config import NodeConfig
@@ -219,6 +220,7 @@ class Router:
             node_id=identity.node.hex(),
             cluster_id=identity.cluster.hex(),
             version=__version__,
+            wire_version=WIRE_VERSION,
             data_url=self._config.data_url,
             through_proxy=is_from_proxy(exchange.head),
         )

@@ -62,6 +62,7 @@ from kvp2p.server.http.pause_detector import PauseDetector
 from kvp2p.server.http.port_certificate import PortCertificate
 from kvp2p.server.http.uploads import BodyMemory, LargeWriteQueue, active_bytes_max
 from kvp2p.server.http.value_stream import ValueStreams, streams_max
+from kvp2p.server.log_output import problem_samples
 from kvp2p.server.tokens.request_policy import RequestPolicy
 from kvp2p.server.tokens.token_check import TokenChecker
 from kvp2p.server.tokens.token_limits import SharedRates, TokenRules
@@ -318,5 +319,5 @@ class Gateway:
         self._certificate.refresh()
 
     def _report(self) -> None:
-        counters = self.context.counters.samples() | self._watchers.samples()
+        counters = self.context.counters.samples() | self._watchers.samples() | problem_samples()
         self.context.node.report({**counters, **self._rules.samples(), **self._audit.samples()})

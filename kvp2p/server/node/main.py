@@ -20,12 +20,15 @@ import structlog
 import trio
 from msgspec import structs
 
+from kvp2p.client.admin_documents import NodeStatus
 from kvp2p.core.data.messages import Member
 from kvp2p.net.clocks import WallClock
 from kvp2p.net.mesh import Mesh
 from kvp2p.server.audit.audit_log import BEGIN_TO_LEAD, STOP_LEADING, AuditLog
 from kvp2p.server.child_process import NODE_DRAIN_SECONDS, ChildProcess
 from kvp2p.server.config import SOCKET_FILE, STORE_DIRECTORY, NodeConfig
+from kvp2p.server.listeners import has_lost_address
+from kvp2p.server.log_output import logged_problems, problem_samples
 from kvp2p.server.node import status
 from kvp2p.server.node.certificates import Certificates
 from kvp2p.server.node.replica_driver import ReplicaDriver
@@ -83,11 +86,12 @@ async def _serve(
     clock = WallClock(config.clock_offset_ms)
     with store.read() as txn:
         identity = txn.identity
-        stored = {member.node: member.incarnation for member in txn.members}
+        stored = next((one for one in txn.members if one.node == identity.node), None)
     # The incarnation must be greater than in all earlier runs. If the store was restored from a
     # backup, it does not know the last incarnation. So use at least the current time.
-    incarnation = max(stored.get(identity.node, 0) + 1, clock.now_ms())
+    incarnation = max((stored.incarnation if stored else 0) + 1, clock.now_ms())
     me = Member(identity.node, incarnation, identity.name, config.mesh_url, config.data_url)
+    moved_from = stored.mesh_url if stored and stored.mesh_url != me.mesh_url else ""
     certificates = Certificates(store, identity, config, clock, audit)
     if clock.is_adjustable:
         log.warning(
@@ -109,23 +113,35 @@ async def _serve(
     counters, tracer = CounterSums(), WriteTracer(driver)
 
     def sums() -> dict[str, float]:
-        counters.report(_OWN_COUNTERS, tuple(audit.samples().items()))
+        counters.report(_OWN_COUNTERS, tuple((audit.samples() | problem_samples()).items()))
         return counters.sums()
+
+    def own_status() -> NodeStatus:
+        found = status.status_document(driver, identity, config.ready_lag_ms_max, mesh.failed_dials)
+        if not any(one.received_messages for one in mesh.traffic.sums().values()):
+            found.moved_from = moved_from
+        if has_lost_address(config.host):
+            found.problems.append(
+                f"this machine does not have the address {config.host} any more. Unless `host` in "
+                'kvp2p.toml is "auto", correct it, and restart the node'
+            )
+        return found
 
     documents: dict[str, Callable[[], object]] = {
         "status": lambda: structs.replace(
-            status.status_document(driver, identity, config.ready_lag_ms_max, mesh.failed_dials),
+            own_status(),
             certificate_expires_at=certificates.credentials.expires_at,
             unseen_members=[node.hex() for node in certificates.unseen_members()],
             plain_http=config.answers_plain_http_to_others,
             audit_log=status.audit_log_problem(sums()),
+            logged_problems=logged_problems(sums()),
             encryption=encryption.status(),
             store_bytes=store.used_bytes(),
             disk_free_bytes=store.free_bytes(),
         ),
         "metrics": lambda: {
             **sums(),
-            **status.own_counters(driver),
+            **status.own_counters(driver, own_status()),
             **status.store_gauges(store),
             **status.mesh_counters(mesh.traffic.sums()),
             **certificates.gauges(),

@@ -1,11 +1,13 @@
 """The `status` and `metrics` documents of the node process, and whether this node is ready.
 
-`server/api/metrics.py` explains each metric.
+Keeps true: each fact has one source. `/readyz` and the status document use the same functions, and
+a metric that the status document also has is read from it. `server/api/metrics.py` explains each.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
 from dataclasses import asdict
 from typing import Final
 
@@ -23,12 +25,15 @@ from kvp2p.client.admin_documents import (
 from kvp2p.core.data.messages import Lane
 from kvp2p.core.data.operations import Acknowledge
 from kvp2p.core.errors import KvError
-from kvp2p.core.ids import VERSION_ZERO, stamp_wall_ms, version_stamp
+from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NodeId, stamp_wall_ms, version_stamp
 from kvp2p.core.limits import CLOCK_JUMP_WAIT_MS
 from kvp2p.core.machine.replica import ReplicaMachine
 from kvp2p.core.machine.shared_state import SharedState
 from kvp2p.core.transaction.store_port import Identity
+from kvp2p.core.wire.mesh_format import WIRE_VERSION
+from kvp2p.net.handshake import CHECKS, Refusal, versions_text
 from kvp2p.net.link import Traffic
+from kvp2p.net.link_opening import FailedDial
 from kvp2p.server.node.replica_driver import ReplicaDriver
 from kvp2p.store.encryption.master_key import restart_problem, setting_of
 from kvp2p.store.encryption.whole_store import encryption_state, key_ring
@@ -42,20 +47,21 @@ _NEEDS_ALL = (
     "writes need all voters, but one is missing. Start it, or run "
     "`kvp2p leader acknowledge majority`"
 )
+FailedDials = Mapping[NodeId | str, FailedDial]  # see `Mesh.failed_dials`
 
 
 def readiness(
-    driver: ReplicaDriver, lag_ms_max: int | None, failed_dials: Mapping[str, str]
+    driver: ReplicaDriver, lag_ms_max: int | None, failed_dials: FailedDials
 ) -> tuple[bool, str]:
     """Return whether this node is ready, and if not, the reason. For a ready node, the text is a
     warning for the operator, or "".
-
-    `failed_dials` maps URLs that could not be dialled to the reasons. It must be empty if the node
-    has a link.
     """
     facts = driver.machine.readiness
     if driver.machine.shared.exclusion:
         return False, driver.machine.shared.exclusion
+    is_left_out, other_version = _other_version(driver.machine, failed_dials)
+    if is_left_out:
+        return False, other_version
     if not facts.is_ready:
         # Do not show `disk_full_reason` here. It names directories, and everyone can read the
         # reason why a node is not ready.
@@ -64,10 +70,13 @@ def readiness(
                 "the node's disk is full, so it cannot store its peers' data."
                 " Free disk space; the node then continues by itself"
             )
-        elif failed_dials:
-            shown = list(failed_dials.items())[:_FAILED_DIALS_SHOWN_MAX]
-            reason = "no peer can be reached " + "; ".join(f"at {url}: {why}" for url, why in shown)
+        elif failed_dials and not driver.machine.shared.peers:
+            shown = list(failed_dials.values())[:_FAILED_DIALS_SHOWN_MAX]
+            reason = "no peer can be reached "
+            reason += "; ".join(f"at {one.url}: {one.problem}" for one in shown)
             reason += ". If the address is wrong, correct join in kvp2p.toml and restart this node"
+        elif facts.is_diverged:
+            reason = "a peer has the same writes, but other data: one of the two stores is damaged"
         elif facts.has_fallen_behind:
             reason = "the node has not yet caught up with its peers since its disk was full"
         elif facts.lacks_chunks:
@@ -82,7 +91,35 @@ def readiness(
         lag_ms = facts.lag_ms()
         if lag_ms > lag_ms_max:
             return False, f"the node is {lag_ms} ms behind; ready_lag_ms_max is {lag_ms_max}"
-    return True, _clock_warning(driver)
+    return True, other_version or _clock_warning(driver)
+
+
+def _other_version(machine: ReplicaMachine, failed_dials: FailedDials) -> tuple[bool, str]:
+    """Return whether the cluster goes on without this node, with another wire version. Also return
+    a text with both versions, unless this node works together with other nodes.
+
+    A node is left out if the members with one other version are at least half of all members, and
+    include a majority of the voters. So at most half of the nodes become unready, and never those
+    that can lead. A member counts only while it refuses dials: after a partition, reads go on.
+    """
+    others: defaultdict[tuple[int, int], set[NodeId]] = defaultdict(set)
+    for node, failed in failed_dials.items():
+        if failed.versions and not isinstance(node, str):
+            others[failed.versions].add(node)
+    if not others:
+        return False, ""
+    shared, voters = machine.shared, machine.shared.voters
+    versions, nodes = max(others.items(), key=lambda item: len(item[1]))
+    is_left_out = 2 * len(nodes) >= len(machine.members.all()) and voters.is_majority(
+        {one for one in voters.voter_ids() if one.node in nodes}
+    )
+    if shared.peers and machine.takes_writes and not is_left_out:
+        return False, ""
+    return is_left_out, (
+        f"this node has wire version {WIRE_VERSION}, and gets no data from the nodes with wire "
+        f"version {versions_text(versions)}: {machine.members.names_of(nodes)}; "
+        + CHECKS[Refusal.OTHER_VERSION]
+    )
 
 
 def write_refusal(machine: ReplicaMachine) -> str:
@@ -157,6 +194,22 @@ def _clock_warning(driver: ReplicaDriver) -> str:
     )
 
 
+def _skew_problem(machine: ReplicaMachine) -> Iterator[str]:
+    skew_ms = machine.readiness.skew_ms or 0
+    if abs(skew_ms) > machine.shared.settings.skew_alarm_ms:
+        yield (
+            f"its clock is {abs(skew_ms) / 1_000:.1f} s {'behind' if skew_ms > 0 else 'ahead of'} "
+            "the leader's. Check the time service of both machines"
+        )
+
+
+def _deleted_keys(driver: ReplicaDriver) -> int:
+    """Return the number of tombstones, without those of the cluster's own rows."""
+    with driver.store.read() as txn:
+        system = txn.totals(SYSTEM_NAMESPACE)
+        return txn.tombstones - (0 if system is None else system.rows - system.live)
+
+
 def audit_log_problem(samples: Mapping[str, float]) -> str:
     """Return what is wrong with the audit log of this node, or "". `samples` are its metrics."""
     failing = int(samples["kvp2p_audit_failing_processes"])
@@ -176,7 +229,7 @@ def status_document(
     driver: ReplicaDriver,
     identity: Identity,
     lag_ms_max: int | None,
-    failed_dials: Mapping[str, str],
+    failed_dials: FailedDials,
 ) -> NodeStatus:
     """Return the state of this node as far as the replica machine knows it."""
     machine = driver.machine
@@ -185,6 +238,7 @@ def status_document(
     is_ready, reason = readiness(driver, lag_ms_max, failed_dials)
     refusal = write_refusal(machine)
     store, sets = shared.store, shared.voters.sets
+    link_problems = {node: one.problem for node, one in failed_dials.items()}
     peers = [
         PeerStatus(
             node_id=node.hex(),
@@ -200,6 +254,7 @@ def status_document(
         cluster_id=identity.cluster.hex(),
         account_id=identity.account.hex(),
         version=kvp2p.__version__,
+        wire_version=WIRE_VERSION,
         leader=shared.leads,
         role=str(machine.election.role),
         waiting=machine.epochs.waiting,
@@ -215,6 +270,7 @@ def status_document(
         bootstrapped=store.bootstrapped,
         restored=not shared.is_voter and identity.node in shared.voters.nodes(),
         copied_nodes={node.hex(): text for node, text in machine.copied_nodes.texts().items()},
+        problems=list(_skew_problem(machine)),
         lag_ms=machine.readiness.lag_ms(),
         skew_ms=machine.readiness.skew_ms,
         leader_clock_ahead_ms=shared.leader_clock_ahead_ms(),
@@ -236,6 +292,7 @@ def status_document(
             gc_horizon=store.gc_horizon.hex(),
             gc_horizon_ms=stamp_wall_ms(version_stamp(store.gc_horizon)),
             tombstones=store.garbage.tombstones,
+            deleted_keys=_deleted_keys(driver),
             log_positions=store.garbage.log_positions,
         ),
         peers=peers,
@@ -247,6 +304,7 @@ def status_document(
                 mesh_url=member.mesh_url,
                 data_url=member.data_url,
                 linked=member.node in shared.peers or member.node == identity.node,
+                link_problem=link_problems.get(member.node, ""),
             )
             for member in machine.members.all()
             if member.node not in shared.removals
@@ -298,40 +356,42 @@ def _is_gauge(name: str) -> bool:
     return not base.endswith(("_total", "_bucket", "_count", "_sum"))
 
 
-def own_counters(driver: ReplicaDriver) -> dict[str, float]:
-    """Return the counters and gauges of the node process."""
+def own_counters(driver: ReplicaDriver, status: NodeStatus) -> dict[str, float]:
+    """Return the counters and gauges of the node process. `status` is its present status."""
     machine = driver.machine
-    shared, readiness, large_values = machine.shared, machine.readiness, machine.large_values
-    members = {member.node for member in machine.members.all()}
+    large_values = machine.large_values
+    others = [one for one in status.members if one.node_id != status.node_id]
     return {
+        "kvp2p_node_members": len(status.members),
+        "kvp2p_node_links": sum(one.linked for one in others),
+        "kvp2p_node_missing_links": sum(not one.linked for one in others),
+        "kvp2p_node_ready": int(status.ready),
+        "kvp2p_node_leads": int(status.leader),
+        "kvp2p_node_takes_writes": int(status.takes_writes and status.has_room),
+        "kvp2p_node_term": status.term,
+        "kvp2p_node_voters": len(status.voters),
+        "kvp2p_node_spare_voters": status.spare_voters,
+        "kvp2p_node_lag_seconds": (status.lag_ms or 0) / 1_000,
+        "kvp2p_node_clock_skew_seconds": (status.skew_ms or 0) / 1_000,
+        "kvp2p_node_leader_clock_ahead_seconds": (status.leader_clock_ahead_ms or 0) / 1_000,
+        "kvp2p_node_diverged": int(status.diverged),
+        "kvp2p_node_copied_nodes": len(status.copied_nodes),
+        "kvp2p_node_disk_full": int(bool(status.disk_full)),
+        "kvp2p_node_tail_entries": status.tail_entries,
+        "kvp2p_node_other_epoch_peers": len(status.other_epochs),
+        "kvp2p_node_journal_rows": status.journal_rows,
+        "kvp2p_node_tombstones": status.purge.tombstones,
+        "kvp2p_node_deleted_keys": status.purge.deleted_keys,
+        "kvp2p_node_log_positions": status.purge.log_positions,
+        "kvp2p_node_pending_values": status.pending_values,
+        # The status document does not have these.
         "kvp2p_node_syncs_total": driver.writer.syncs,
         "kvp2p_node_messages_dropped_total": driver.messages_dropped,
-        "kvp2p_node_members": len(members),
-        "kvp2p_node_links": len(shared.peers),
-        "kvp2p_node_missing_links": len(members - shared.peers.keys() - {shared.me.node}),
         "kvp2p_node_tasks": trio.lowlevel.current_statistics().tasks_living,
-        "kvp2p_node_batches_in_flight": shared.batches_in_flight(),
-        "kvp2p_node_ready": int(readiness.is_ready),
-        "kvp2p_node_leads": int(shared.leads),
-        "kvp2p_node_takes_writes": int(not write_refusal(machine)),
-        "kvp2p_node_term": shared.term,
-        "kvp2p_node_voters": len(shared.voters.nodes()),
-        "kvp2p_node_spare_voters": spare_voters(shared),
+        "kvp2p_node_batches_in_flight": machine.shared.batches_in_flight(),
         "kvp2p_node_terms_led_total": machine.election.terms_led,
-        "kvp2p_node_lag_seconds": readiness.lag_ms() / 1_000,
-        "kvp2p_node_clock_skew_seconds": (readiness.skew_ms or 0) / 1_000,
-        "kvp2p_node_leader_clock_ahead_seconds": (shared.leader_clock_ahead_ms() or 0) / 1_000,
-        "kvp2p_node_diverged": int(readiness.is_diverged),
-        "kvp2p_node_copied_nodes": len(machine.copied_nodes.texts()),
-        "kvp2p_node_disk_full": int(bool(shared.disk_full_reason)),
-        "kvp2p_node_tail_entries": len(shared.store.tail.entries),
-        "kvp2p_node_other_epoch_peers": len(other_epochs(machine)),
-        "kvp2p_node_journal_rows": shared.store.journal_size,
-        "kvp2p_node_tombstones": shared.store.garbage.tombstones,
-        "kvp2p_node_log_positions": shared.store.garbage.log_positions,
         "kvp2p_node_purges_total": machine.purge_schedule.purges,
         "kvp2p_node_uploads": len(large_values.uploads),
-        "kvp2p_node_pending_values": len(shared.pending.since),
         "kvp2p_node_chunks_pulled_total": large_values.pulls.pulled,
         "kvp2p_node_chunk_received_bytes_total": large_values.pulls.received_bytes,
         "kvp2p_node_chunks_refused_total": large_values.pulls.refused,

@@ -100,6 +100,7 @@ CASES = {
     "leader's clock": Case("ClockWrong", {"kvp2p_node_leader_clock_ahead_seconds": 5}, ("n1",)),
     "audit log": Case("AuditLogFails", {"kvp2p_audit_failing_processes": 1}),
     "audit lines": Case("AuditLogFails", {"kvp2p_audit_dropped_lines_total": "0+1"}),
+    "log": Case("ProblemLogged", {"kvp2p_node_logged_problems": 1}),
     "errors": Case("RequestsFail", {'kvp2p_gateway_requests_total{status="503"}': "0+100"}),
     "slow writes": Case("WritesSlow", {SLOW_WRITES: "0+900"}),
     "connections": Case("ConnectionsRefused", {"kvp2p_gateway_connections_refused_total": "0+1"}),

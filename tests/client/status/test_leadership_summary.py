@@ -77,7 +77,8 @@ def test_status_advises_when_the_successor_of_the_only_voter_is_lost() -> None:
     nodes = answered("ba", voters="a", spare=0, a=handed_over, b=NO_WRITES)
     assert list(describe_leadership(nodes, {})) == [
         (
-            "No node can lead without c, the only voter. Start it. If it is lost for good, run "
+            "No node can lead without c, the only voter. Start it. If it has a new address, set "
+            "`join` in the kvp2p.toml of the other nodes. If it is lost for good, run "
             "`kvp2p leader force a`."
         )
     ]
@@ -87,6 +88,20 @@ def test_status_names_the_change_of_voters_that_was_under_way() -> None:
     nodes = answered("b", voters="ab", spare=-1, b={**NO_WRITES, "next_voters": ["b"]})
     (line,) = describe_leadership(nodes, {})
     assert "The voters are a and b, during a change to b. Start the missing ones." in line
+
+
+def test_status_does_not_advise_force_while_a_majority_of_the_voters_runs() -> None:
+    nodes = answered("ab", voters="abc", spare=-1, a=NO_WRITES, b=NO_WRITES)
+    (line,) = describe_leadership(nodes, {})
+    assert "repair the links" in line
+    assert "force" not in line
+
+
+def test_status_does_not_advise_force_after_a_node_has_moved() -> None:
+    nodes = answered("a", voters="abc", spare=-1, a={**NO_WRITES, "moved_from": "wss://old:1"})
+    assert list(describe_leadership(nodes, {})) == [
+        "No node can lead until the nodes find each other. The voters are a, b and c."
+    ]
 
 
 def test_status_does_not_tell_to_start_a_restored_voter_that_runs() -> None:

@@ -317,6 +317,14 @@ def test_clock_skew_is_logged_when_it_begins_and_when_it_ends() -> None:
     assert a.machine.readiness.skew_ms == -3, "the sample with the shortest delay counts"
 
 
+def test_clock_skew_is_measured_anew_for_a_new_leader() -> None:
+    a = Cluster().add("a")
+    a.connect_peer("z", digest_of(leader="z", wall_ms=EPOCH_MS + 5_000))
+    assert a.machine.readiness.skew_ms == 5_000
+    a.connect_peer("y", replace(digest_of(leader="y", wall_ms=EPOCH_MS - 3), term=9))
+    assert a.machine.readiness.skew_ms == -3
+
+
 HOUR_MS = 3_600_000
 
 
@@ -340,7 +348,8 @@ def test_leader_reports_clock_skew_only_when_most_peers_show_it(
     a = Cluster().add("a", leads=True)
     for name, skew_ms in zip("wxyz", peers_ms, strict=False):
         a.connect_peer(name, digest_of(wall_ms=EPOCH_MS + skew_ms))
-    assert a.machine.readiness.skew_ms == leaders_skew_ms
+    assert a.machine.shared.peers_skew_ms() == leaders_skew_ms
+    assert a.machine.readiness.skew_ms == 0, "the leader has no skew against itself"
     skew_ms = leaders_skew_ms or 0
     assert a.notices.count("clock_skewed") - a.notices.count("clock_skew_over") == (
         abs(skew_ms) > 1_000

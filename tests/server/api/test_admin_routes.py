@@ -37,6 +37,7 @@ from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, NamespaceId, NodeId
 from kvp2p.core.transaction.apply import apply_batch, write_alone
 from kvp2p.core.transaction.batches import JournalTrim, NodeStateBatch
 from kvp2p.core.transaction.store_port import Identity
+from kvp2p.core.wire.mesh_format import WIRE_VERSION
 from kvp2p.server.api import server
 from kvp2p.server.config import load_config
 from kvp2p.server.listeners import open_unix_listener
@@ -213,6 +214,7 @@ async def test_healthz_identifies_the_node_and_needs_no_token(short_tmp_path: Pa
             "node_id": served.identity.node.hex(),
             "cluster_id": served.identity.cluster.hex(),
             "version": kvp2p.__version__,
+            "wire_version": WIRE_VERSION,
             "data_url": str(served.client.base_url).rstrip("/"),
         }
 

@@ -328,7 +328,15 @@ async def test_healthz_and_readyz_need_no_token(short_tmp_path: Path) -> None:
         reply = await r.ask("GET", "/healthz", token=None)
         assert reply.status == 200
         assert set(reply.json) == {
-            *("name", "node_id", "cluster_id", "version", "data_url", "through_proxy")
+            *(
+                "name",
+                "node_id",
+                "cluster_id",
+                "version",
+                "wire_version",
+                "data_url",
+                "through_proxy",
+            )
         }
         assert (reply.json["name"], reply.json["cluster_id"]) == ("n1", (b"c" * 16).hex())
         assert reply.json["data_url"] == DATA_URL

@@ -7,7 +7,7 @@ import pytest
 
 from kvp2p.core.data.operations import Acknowledge, Ending, Operation, Outcome
 from kvp2p.core.ids import NodeId
-from kvp2p.server.node.status import own_counters, readiness, status_document
+from kvp2p.server.node.status import readiness, status_document
 from kvp2p.server.unix_socket.messages import (
     LocalForceLeader,
     LocalMoveLeader,
@@ -15,7 +15,7 @@ from kvp2p.server.unix_socket.messages import (
     SubmitWrite,
 )
 from tests.server.node.fake_mesh import GatedStore, a_put, identity_of, in_ms, make_store
-from tests.server.unix_socket.test_local_server import NODE, serving
+from tests.server.unix_socket.test_local_server import NODE, metrics_of, serving
 
 
 @pytest.fixture
@@ -33,7 +33,7 @@ async def test_leader_answers_admin_commands_to_move_and_to_force(
         assert (await process.outcome(LocalForceLeader(2))).ending is Ending.ACKED
         refused = await process.outcome(LocalMoveLeader(3, NodeId(b"s" * 16)))
         assert (refused.ending, "is not a member" in refused.message) == (Ending.REFUSED, True)
-        counters = own_counters(node.driver)
+        counters = metrics_of(node.driver)
         assert [counters[f"kvp2p_node_{name}"] for name in ("leads", "takes_writes")] == [1, 1]
         assert counters["kvp2p_node_terms_led_total"] >= 1
         assert counters["kvp2p_node_term"] >= 1

@@ -1,12 +1,15 @@
-"""What `/readyz` and `status` say about a ready node whose clock is wrong."""
+"""What `/readyz` and `status` say about a wrong clock, and about other wire versions."""
 
 from __future__ import annotations
 
 from types import SimpleNamespace
 from typing import cast
 
+import pytest
+
+from kvp2p.net.link_opening import FailedDial
 from kvp2p.server.node.replica_driver import ReplicaDriver
-from kvp2p.server.node.status import readiness
+from kvp2p.server.node.status import FailedDials, _skew_problem, readiness
 from tests.core.harness import Cluster, Node
 
 HOUR_MS = 3_600_000
@@ -52,3 +55,45 @@ def test_only_node_follows_a_jump_after_ten_minutes_and_then_reports_that_values
     a.start()
     cluster.pass_ms(5_000)
     assert reason_of(a) == ""
+
+
+def test_follower_reports_a_clock_that_differs_from_the_leaders() -> None:
+    cluster = Cluster()
+    a, b, c = cluster.add_three()
+    c.wall_offset_ms = 5_000
+    cluster.pass_ms(30_000)
+    assert [list(_skew_problem(node.machine)) for node in (a, b)] == [[], []]
+    (problem,) = _skew_problem(c.machine)
+    assert problem.startswith("its clock is 5.0 s ahead of the leader's")
+
+
+@pytest.mark.parametrize(
+    ("members", "versions", "is_ready"),
+    [
+        pytest.param("abc", {"a": 99, "b": 99}, False, id="the others have one version"),
+        pytest.param("abc", {"a": 99}, True, id="one odd node"),
+        pytest.param("abc", {"a": 99, "b": None}, True, id="one odd node, one cut off"),
+        pytest.param("abc", {"a": None, "b": None}, True, id="partition"),
+        pytest.param("abc", {"a": 98, "b": 99}, True, id="three versions"),
+        pytest.param("abcde", {"a": 99, "b": 99}, True, id="most voters, but few members"),
+        pytest.param("abcde", dict.fromkeys("ade", 99), True, id="most members, but few voters"),
+        pytest.param("abcde", dict.fromkeys("abd", 99), False, id="most voters and members"),
+    ],
+)
+def test_node_is_unready_only_if_most_voters_and_members_have_one_other_wire_version(
+    members: str, versions: dict[str, int | None], is_ready: bool
+) -> None:
+    cluster = Cluster()
+    nodes = dict(zip("abc", cluster.add_three(), strict=True))
+    for name in members[3:]:
+        nodes[name] = cluster.add(name)
+        cluster.link(name, "a")
+    cluster.pass_ms(5_000)
+    machine = nodes["c"].machine
+    assert (len(machine.members.all()), len(machine.shared.voters.nodes())) == (len(members), 3)
+    failed: FailedDials = {
+        nodes[name].machine.shared.me.node: FailedDial("", "", (one, one) if one else None)
+        for name, one in versions.items()
+    }
+    found, reason = readiness(cast(ReplicaDriver, SimpleNamespace(machine=machine)), None, failed)
+    assert (found, "wire version 99" in reason) == (is_ready, not is_ready)

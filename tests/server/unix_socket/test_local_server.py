@@ -35,6 +35,7 @@ from kvp2p.core.machine.garbage_collection.leader_clock import LeaderClock
 from kvp2p.core.transaction.apply import mark_restored, write_alone
 from kvp2p.net.clocks import WallClock
 from kvp2p.net.link import Traffic
+from kvp2p.net.link_opening import FailedDial
 from kvp2p.server.api.metrics import families
 from kvp2p.server.audit.audit_log import AuditLog
 from kvp2p.server.audit.settings import AuditSettings
@@ -42,8 +43,10 @@ from kvp2p.server.listeners import open_unix_listener
 from kvp2p.server.node.replica_driver import MS, ReplicaDriver
 from kvp2p.server.node.status import (
     CounterSums,
+    FailedDials,
     mesh_counters,
     own_counters,
+    put_refusal,
     readiness,
     status_document,
     store_gauges,
@@ -161,6 +164,10 @@ def store(tmp_path: Path) -> Iterator[GatedStore]:
     made.close()
 
 
+def metrics_of(driver: ReplicaDriver) -> dict[str, float]:
+    return own_counters(driver, status_document(driver, identity_of(NODE), None, {}))
+
+
 @asynccontextmanager
 async def serving(
     store: GatedStore, path: Path, clock: WallClock | None = None, *, has_namespace: bool = True
@@ -172,7 +179,7 @@ async def serving(
     gone: list[None] = []
     documents: dict[str, Callable[[], object]] = {
         "status": lambda: status_document(driver, identity_of(NODE), None, {}),
-        "metrics": lambda: {**counters.sums(), **own_counters(driver)},
+        "metrics": lambda: {**counters.sums(), **metrics_of(driver)},
     }
     audit = AuditLog(AuditSettings(), path.parent, "n1")
     server = LocalServer(
@@ -212,7 +219,10 @@ async def test_write_returns_a_version_that_can_be_awaited(
 async def test_readiness_names_the_urls_that_cannot_be_dialled(
     store: GatedStore, short_tmp_path: Path
 ) -> None:
-    failed = {"ws://a:1": "connection refused", "ws://b:1": "check this"}
+    failed: FailedDials = {
+        url: FailedDial(url, problem)
+        for url, problem in (("ws://a:1", "connection refused"), ("ws://b:1", "check this"))
+    }
     async with serving(store, short_tmp_path / "node.sock") as node:
         assert readiness(node.driver, None, failed) == (True, "")
         node.driver.machine.readiness.is_ready = False
@@ -227,6 +237,15 @@ async def test_readiness_names_the_urls_that_cannot_be_dialled(
         )
 
 
+async def test_metric_says_like_readyz_that_a_node_without_room_takes_no_writes(
+    store: GatedStore, short_tmp_path: Path
+) -> None:
+    async with serving(store, short_tmp_path / "node.sock") as node:
+        node.driver.machine.shared.disk_full_reason = "the disk is full"
+        assert "only deletes work" in put_refusal(node.driver.machine)
+        assert metrics_of(node.driver)["kvp2p_node_takes_writes"] == 0
+
+
 async def test_copied_node_is_not_ready_and_says_where_the_other_process_runs(
     store: GatedStore, short_tmp_path: Path
 ) -> None:
@@ -236,8 +255,8 @@ async def test_copied_node_is_not_ready_and_says_where_the_other_process_runs(
         await until(lambda: bool(node.driver.machine.shared.exclusion))
         text = "two machines run n: 10.0.0.1 and 10.0.0.9; stop one"
         assert readiness(node.driver, None, {}) == (False, text)
-        assert own_counters(node.driver)["kvp2p_node_ready"] == 0
-        assert own_counters(node.driver)["kvp2p_node_copied_nodes"] == 1
+        assert metrics_of(node.driver)["kvp2p_node_ready"] == 0
+        assert metrics_of(node.driver)["kvp2p_node_copied_nodes"] == 1
         status = status_document(node.driver, identity_of(NODE), None, {})
     assert (status.ready_reason, status.copied_nodes) == (text, {NODE.hex(): text})
 
@@ -370,14 +389,14 @@ async def test_status_describes_the_state_of_the_node(
     assert (status["leader"], status["role"], status["term"]) == (True, "leader", 2)
     assert (status["ready"], status["ready_reason"], status["bootstrapped"]) == (True, "", True)
     assert status["disk_full"] == ""
-    assert (status["lag_ms"], status["skew_ms"], status["diverged"]) == (0, None, False)
+    assert (status["lag_ms"], status["skew_ms"], status["diverged"]) == (0, 0, False)
     assert status["position"] == status["last"] == version.hex()
     assert (status["uncovered"], status["tail_entries"], status["journal_rows"]) == (None, 0, 0)
     assert (status["epoch"], status["fork"], status["other_epochs"]) == ("00" * 4, None, [])
     assert len(status["state_hash"]) == 32
     assert int(status["state_hash"], 16) != 0
     assert (status["voters"], status["next_voters"], status["peers"]) == ([NODE.hex()], None, [])
-    purge = {"tombstones": 0, "log_positions": 5}
+    purge = {"tombstones": 0, "deleted_keys": 0, "log_positions": 5}
     assert status["purge"] == {"gc_horizon": "00" * 20, "gc_horizon_ms": 0, **purge}
     assert status["members"] == [
         {
@@ -387,6 +406,7 @@ async def test_status_describes_the_state_of_the_node(
             "mesh_url": "ws://n/mesh",
             "data_url": "http://127.0.0.1:1",
             "linked": True,
+            "link_problem": "",
         }
     ]
 
@@ -447,7 +467,7 @@ async def test_metrics_show_members_disk_space_and_a_full_disk(
     async with serving(store, short_tmp_path / "node.sock") as node:
         shared = node.driver.machine.shared
         shared.disk_full_reason = "the disk is full"
-        found = {**own_counters(node.driver), **store_gauges(store)}
+        found = {**metrics_of(node.driver), **store_gauges(store)}
     assert found["kvp2p_node_disk_full"] == 1
     assert (found["kvp2p_node_members"], found["kvp2p_node_missing_links"]) == (1, 0)
     assert found["kvp2p_node_store_bytes"] >= 8_192
@@ -694,10 +714,10 @@ async def test_node_without_all_chunks_is_not_ready(tmp_path: Path) -> None:
                 " when it started"
             ),
         )
-        assert own_counters(driver)["kvp2p_node_pending_values"] == 1
+        assert metrics_of(driver)["kvp2p_node_pending_values"] == 1
         await driver.on_messages(peer, [ChunkPart(chunk, 0, 7, content)])
         await until(lambda: readiness(driver, None, {})[0])
-        assert own_counters(driver)["kvp2p_node_chunks_pulled_total"] == 1
+        assert metrics_of(driver)["kvp2p_node_chunks_pulled_total"] == 1
     follower.close()
 
 

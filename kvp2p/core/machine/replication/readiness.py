@@ -43,6 +43,7 @@ class Readiness:
         self._behind_since_ns: int | None = shared.now.mono_ns
         self._leader_heard_ns = shared.now.mono_ns
         self._skews_ms: list[int] = []
+        self._measured_leader: NodeId | None = None  # the node whose clock the samples show
         self._is_skewed = False
 
     def on_contact_timeout(self) -> None:
@@ -124,13 +125,14 @@ class Readiness:
 
     @property
     def skew_ms(self) -> int | None:
-        """Return the leader's wall clock minus this node's, or None before the first digest.
-
-        On the leader itself, return the median of its peers' clocks minus its own clock instead.
-        """
+        """Return the leader's wall clock minus this node's, or None before its first digest."""
         if self.shared.leads:
-            return self.shared.peers_skew_ms()
-        return max(self._skews_ms) if self._skews_ms else None
+            return 0
+        return max(self._skews_ms) if self._skews_ms and self._is_leader_measured else None
+
+    @property
+    def _is_leader_measured(self) -> bool:
+        return self._measured_leader == self.shared.leader
 
     def lag_ms(self) -> int:
         """Return for how many ms this node has been behind the leader or disconnected from it."""
@@ -167,7 +169,9 @@ class Readiness:
 
     def _add_skew(self, digest: Digest) -> None:
         shared = self.shared
-        self._skews_ms = [*self._skews_ms[1 - _SKEW_SAMPLES :], digest.wall_ms - shared.now.wall_ms]
+        kept = self._skews_ms[1 - _SKEW_SAMPLES :] if self._is_leader_measured else []
+        self._skews_ms = [*kept, digest.wall_ms - shared.now.wall_ms]
+        self._measured_leader = shared.leader
         self._report_skew(max(self._skews_ms))
 
     def _report_skew(self, skew_ms: int) -> None:

@@ -273,7 +273,7 @@ def test_jump_of_the_leaders_clock_is_reported_and_changes_neither_expiry_nor_st
         assert "clock_skewed" in node.notices
         node.machine.shared.now = node.now()
         assert abs(node.machine.shared.clock_ms() - true_ms) < 10
-    assert a.machine.readiness.skew_ms == -HOUR_MS, "the median of its peers' clocks"
+    assert a.machine.shared.peers_skew_ms() == -HOUR_MS, "the median of its peers' clocks"
     assert b.machine.shared.leader_clock_ahead_ms() is None
     ahead_ms = a.machine.shared.leader_clock_ahead_ms()
     assert ahead_ms is not None
@@ -317,9 +317,9 @@ def test_leader_ignores_the_wrong_clock_of_one_peer() -> None:
     cluster.pass_ms(5_000)
     assert "clock_skewed" not in nodes[0].notices
     assert "clock_skewed" in nodes[3].notices
-    assert nodes[0].machine.readiness.skew_ms == 0
+    assert nodes[0].machine.shared.peers_skew_ms() == 0
 
 
 def test_leader_without_peers_has_no_skew() -> None:
     a = Cluster().add("a", leads=True)
-    assert a.machine.readiness.skew_ms is None
+    assert a.machine.shared.peers_skew_ms() is None

@@ -16,8 +16,8 @@ const STATES = {
   unknown: ["bad", "No answer, so the state is unknown"],
 };
 const LEGEND =
-  "Lag: how far a node is behind the leader. Skew: difference between its clock and the " +
-  "leader's. Data hash: the same on nodes that have the same data.";
+  "Lag: how far a node is behind the leader. Skew: the leader's clock minus the node's. Keys: " +
+  "expired keys count until they are purged. Data hash: the same on nodes that have the same data.";
 
 export function clusterPage(root, signal) {
   const problem = problemArea();
@@ -78,7 +78,7 @@ function nodeTable(members) {
     Skew: ({ cells }) => cells.SKEW,
     Keys: ofStatus(keys),
     Disk: ofStatus(disk),
-    Version: ofStatus((status) => status.version),
+    Version: ofStatus((status) => [status.version, " ", dim(`wire ${status.wire_version}`)]),
     "Data hash": ({ cells }) => el("span.id", {}, cells.HASH),
   });
 }

@@ -1,0 +1,104 @@
+"""What `/readyz`, `kvp2p status`, the metrics and the console say about real nodes."""
+
+import json
+import os
+import signal
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from kvp2p import __version__
+from kvp2p.core.wire.mesh_format import WIRE_VERSION
+from scripts.programs.cluster.node_status import ask_status, http_request
+from scripts.programs.cluster.signals import stop_node
+from scripts.programs.cluster.start_nodes import launch
+from tests.system.cluster.rig import Cluster, running_cluster
+from tests.waiting import wait_until
+
+pytestmark = pytest.mark.slow
+NEXT_RELEASE = "from kvp2p.core.wire import mesh_format\nmesh_format.WIRE_VERSION += 1\n"
+OLD, NEW = f"wire version {WIRE_VERSION}", f"wire version {WIRE_VERSION + 1}"
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[Cluster]:
+    settings = {"mesh.backoff_ms_max": 500, "replica.first_contact_ms": 500}
+    with running_cluster(settings=dict(settings)) as cluster:
+        yield cluster
+
+
+def document(cluster: Cluster, name: str, path: str) -> dict[str, Any]:
+    """Return the response of a node with its HTTP status as `code`, or {} without a response."""
+    answer = http_request(cluster.node(name), path, cluster.state.admin_token)
+    return {} if answer is None else {**json.loads(answer[1]), "code": answer[0]}
+
+
+def remarks(cluster: Cluster, name: str) -> str:
+    """Return the sentences that the console of a node shows."""
+    found = document(cluster, name, "/admin/v1/cluster").get("remarks", ())
+    return "\n".join(one["text"] for one in found)
+
+
+def test_new_cluster_shows_no_deleted_key_and_no_skew_of_the_leader(cluster: Cluster) -> None:
+    """The cluster has deleted the rows of two used join tokens."""
+    purge = cluster.status_of("n1")["purge"]
+    assert purge["tombstones"] > 0
+    assert purge["deleted_keys"] == cluster.metric("n1", "kvp2p_node_deleted_keys") == 0
+    members = document(cluster, "n1", "/admin/v1/cluster")["members"]
+    assert {one["cells"]["SKEW"] for one in members if one["cells"]["ROLE"] == "leader"} == {"0 ms"}
+
+
+def test_status_and_metrics_report_a_gateway_that_has_died(cluster: Cluster) -> None:
+    os.kill(cluster.pids("n2")["gateways"][0], signal.SIGKILL)
+    wait_until(lambda: "n2 has logged child_died within the last hour" in remarks(cluster, "n1"))
+    assert cluster.metric("n2", 'kvp2p_node_logged_problems{event="child_died"}') == 1
+
+
+def test_node_of_another_wire_version_is_not_ready_and_all_nodes_name_both_versions(
+    cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "sitecustomize.py").write_text(NEXT_RELEASE)
+    stop_node(cluster.node("n3"))
+    with monkeypatch.context() as patch:
+        patch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+        launch(cluster.directory, "n3")
+    reason = f"this node has {NEW}, and gets no data from the nodes with {OLD}: n1 and n2"
+    wait_until(lambda: reason in document(cluster, "n3", "/readyz").get("reason", ""))
+    assert document(cluster, "n3", "/readyz")["code"] == 503
+    assert cluster.metric("n3", "kvp2p_node_ready") == 0
+    assert document(cluster, "n3", "/healthz")["wire_version"] == WIRE_VERSION + 1
+    assert document(cluster, "n3", "/v1")["code"] == 200, "it still answers reads"
+    assert [document(cluster, name, "/readyz")["code"] for name in ("n1", "n2")] == [200, 200]
+    link = f"n1 and n2 cannot open a link to n3 at {cluster.node('n3').mesh_url}: the peer has"
+    wait_until(lambda: f"{link} {NEW} instead of {WIRE_VERSION};" in remarks(cluster, "n1"))
+    releases = f"with {OLD} on n1 and n2; {__version__} with {NEW} on n3."
+    wait_until(lambda: releases in remarks(cluster, "n3"))
+    assert f"n3 is not ready: {reason}" in cluster.kvp2p("status", node="n3", status=1)
+
+    # Now no side has a majority. Both go on with reads, and no node must be forced to lead.
+    stop_node(cluster.node("n2"))
+    wait_until(lambda: document(cluster, "n3", "/readyz")["code"] == 200)
+    wait_until(lambda: "repair the links" in remarks(cluster, "n1"))
+    for name in ("n1", "n3"):
+        answer = document(cluster, name, "/readyz")
+        assert (answer["code"], OLD in answer["reason"], NEW in answer["reason"]) == (
+            200,
+            True,
+            True,
+        )
+
+
+def test_all_reports_agree_that_a_node_which_lags_is_not_ready(cluster: Cluster) -> None:
+    for node in cluster.state.nodes:
+        stop_node(node)
+    settings = cluster.node("n1").directory / "kvp2p.toml"
+    added = 'ready_lag_ms_max = 1\nbind_namespaces = ["unix:flags.sock=flags"]\n'
+    settings.write_text(added + settings.read_text())
+    launch(cluster.directory, "n1")
+    wait_until(lambda: "ready_lag_ms_max" in document(cluster, "n1", "/readyz").get("reason", ""))
+    assert not wait_until(lambda: ask_status(cluster.state, cluster.node("n1")))["ready"]
+    assert cluster.metric("n1", "kvp2p_node_ready") == 0
+    assert document(cluster, "n1", "/admin/v1/cluster")["members"][0]["cells"]["READY"] == "no"
+    assert "n1: bind_namespaces has the namespace 'flags', which" in remarks(cluster, "n1")
