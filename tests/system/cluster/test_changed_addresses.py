@@ -1,0 +1,205 @@
+"""Machines that get new addresses. Each machine is a network namespace, and uses the default ports.
+
+The tests run in order, on one cluster. They need `ip`, `unshare` and `nsenter`, but no privilege.
+"""
+
+import json
+import re
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from tests.test_documents import ROOT, code_blocks, shell_environment
+from tests.waiting import wait_until
+
+pytestmark = pytest.mark.long
+KVP2P = (sys.executable, "-m", "kvp2p")
+# This program keeps a namespace alive. It reads requests, and prints the responses of the node.
+CLIENT = """import http.client, sys
+print(flush=True)
+for line in sys.stdin:
+    token, method, path, *body = line.split()
+    connection = http.client.HTTPConnection("127.0.0.1", 8787, timeout=10)
+    try:
+        connection.request(method, path, "".join(body), {"Authorization": "Bearer " + token})
+        print(connection.getresponse().read().decode().replace("\\n", ""), flush=True)
+    except (OSError, http.client.HTTPException):
+        print(flush=True)
+    connection.close()
+"""
+
+
+class Machine:
+    """A network namespace, which may run one node. It exists until `stack` is closed."""
+
+    def __init__(self, stack: ExitStack, directory: Path, *create: str) -> None:
+        self.directory = directory
+        self.environment = shell_environment()
+        self.environment["PATH"] += ":/usr/sbin:/sbin"
+        client, pipe = [*create, sys.executable, "-IS", "-c", CLIENT], subprocess.PIPE
+        process = stack.enter_context(subprocess.Popen(client, stdin=pipe, stdout=pipe, text=True))
+        assert process.stdin is not None
+        assert process.stdout is not None
+        self._requests, self._responses, self.pid = process.stdin, process.stdout, process.pid
+        assert self._responses.readline(), "this machine does not allow network namespaces"
+        self.enter = ("nsenter", f"--target={self.pid}", "-U", "-n", "--preserve-credentials")
+        self._node: subprocess.Popen[bytes] | None = None
+        stack.callback(self.stop)
+
+    def run(self, *command: str) -> subprocess.CompletedProcess[str]:
+        return subprocess.run(
+            [*self.enter, *command],
+            env=self.environment,
+            capture_output=True,
+            text=True,
+            timeout=60,
+            check=False,
+        )
+
+    def must_run(self, *command: str) -> str:
+        done = self.run(*command)
+        assert done.returncode == 0, done.stderr
+        return done.stdout
+
+    def ip(self, *commands: str) -> None:
+        for command in commands:
+            self.must_run("ip", *command.split())
+
+    def set_address(self, address: str) -> None:
+        self.ip("address flush dev eth0", f"address add {address}/24 dev eth0")
+
+    def set(self, line: str) -> None:
+        """Replace a setting in kvp2p.toml."""
+        file = self.directory / "kvp2p.toml"
+        others = re.sub(rf"(?m)^{line.split(maxsplit=1)[0]} = .*\n", "", file.read_text())
+        file.write_text(f"{line}\n{others}")
+
+    def start(self) -> None:
+        command = [
+            *self.enter,
+            sys.executable,
+            "-m",
+            "kvp2p.server.supervisor",
+            str(self.directory),
+        ]
+        self._node = subprocess.Popen(command, env=self.environment)
+
+    def stop(self) -> None:
+        node, self._node = self._node, None
+        if node is not None:
+            node.terminate()
+            assert node.wait(60) == 0
+
+    def ask(self, request: str) -> str:
+        """Send "METHOD PATH [BODY]" to 127.0.0.1. This is much cheaper than a command."""
+        print(self.environment["KVP2P_TOKEN"], request, file=self._requests, flush=True)
+        return str(self._responses.readline())
+
+    def wait_for(self, path: str, *texts: str) -> None:
+        """Wait until the node answers at 127.0.0.1, with all these texts."""
+
+        def has_texts() -> bool:
+            answer = self.ask(f"GET {path}")
+            if not (has_all := all(text in answer for text in texts)):
+                time.sleep(0.3)  # a request for the cluster costs three TLS handshakes
+            return has_all
+
+        wait_until(has_texts)
+
+    def wait_until_well(self, *addresses: str) -> None:
+        """Wait until all nodes have links, and answer at their addresses by HTTPS."""
+        urls = (f'"https://{address}:8787"' for address in addresses)
+        self.wait_for(
+            "/admin/v1/cluster", '"state":"well"', "All 3 nodes answer.", "any one", *urls
+        )
+
+
+@pytest.fixture(scope="module")
+def machines(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Machine]]:
+    """Run three nodes, which are set up as in the README."""
+    folder = tmp_path_factory.mktemp("moving")
+    with ExitStack() as stack:
+        switch = Machine(stack, folder, "unshare", "--map-root-user", "--net")
+        switch.ip("link add name switch type bridge", "link set switch up")
+        made = [Machine(stack, folder / f"n{n}", *switch.enter, "unshare", "--net") for n in "123"]
+        for number, machine in enumerate(made, 1):
+            switch.ip(
+                f"link add name port{number} type veth peer name eth0 netns {machine.pid}",
+                f"link set port{number} master switch up",
+            )
+            machine.ip("link set lo up", "link set eth0 up")
+            machine.set_address(f"10.0.0.{number}")
+        first, *others = made
+        init = (*KVP2P, "init", "--gateways", "1", "--json", "--dir")
+        created = json.loads(first.must_run(*init, str(first.directory), "--host", "10.0.0.1"))
+        for machine in made:
+            machine.environment["KVP2P_TOKEN"] = created["admin_token"]
+        first.start()
+        first.wait_for("/admin/v1/cluster", '"state":"well"')
+        for machine in others:
+            token = json.loads(first.ask("POST /admin/v1/join-tokens"))["join_token"]
+            machine.must_run(*init, str(machine.directory), "--join", token)
+            machine.set("mesh.backoff_ms_max = 500")
+            machine.start()
+        first.wait_until_well("10.0.0.1", "10.0.0.2", "10.0.0.3")
+        first.ask("PUT /v1/settings")
+        first.ask("PUT /v1/settings/theme dark")
+        yield made
+
+
+def test_joined_node_starts_at_a_new_address_and_commands_need_no_url(
+    machines: list[Machine],
+) -> None:
+    _, n2, _ = machines
+    n2.stop()
+    n2.set_address("10.0.0.22")
+    n2.start()
+    n2.wait_until_well("10.0.0.22")
+    n2.must_run(*KVP2P, "put", "settings", "size", "large")
+    assert "All 3 nodes answer." in n2.run(*KVP2P, "status").stderr, "without a CA file"
+
+
+def test_joined_node_serves_reads_without_a_network_and_follows_its_address(
+    machines: list[Machine],
+) -> None:
+    n1, _, n3 = machines
+    n3.wait_for("/v1/settings/theme", "dark")
+    n3.stop()
+    n3.ip("address flush dev eth0")
+    n3.start()
+    n3.wait_for("/v1/settings/theme", "dark")
+    for address in ("10.0.0.33", "10.0.0.34"):
+        n3.set_address(address)
+        n1.wait_until_well(address)
+
+
+def test_cluster_moves_to_new_addresses_as_documented(machines: list[Machine]) -> None:
+    n1, *others = machines
+    settings = code_blocks(ROOT / "kvp2p/docs/operations.md", "Change addresses", "toml")
+    host, join = (block.partition("#")[0].strip() for block in settings)
+    for machine in others:
+        machine.stop()
+    for number, machine in enumerate(machines, 1):
+        machine.set_address(f"10.1.0.{number}")
+    n1.wait_for("/admin/v1/status", "does not have the address 10.0.0.1 any more")
+    n1.stop()
+    n1.set(host)
+    for machine in machines:
+        machine.start()
+    n1.wait_for("/admin/v1/cluster", "No node can lead")
+    told = n1.run(*KVP2P, "status").stderr
+    assert f"If the others have moved too, set `{join}` in their kvp2p.toml" in told
+    assert "force" not in told
+    for machine in others:
+        machine.wait_for("/v1/settings/theme", "dark")
+        machine.stop()
+        machine.set(join)
+        machine.start()
+    n1.wait_until_well("10.1.0.1", "10.1.0.2", "10.1.0.3")
+    n1.wait_for("/admin/v1/status", '"epoch":"00000000"', '"moved_from":""')
+    assert '"10.1.0.1:8789/' in n1.ask("POST /admin/v1/join-tokens")
