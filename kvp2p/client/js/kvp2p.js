@@ -280,7 +280,6 @@ export class Client {
     const token = typeof this.#token === "function" ? await this.#token() : this.#token;
     if (typeof token !== "string") throw new TypeError("the token must be a string");
     const isForUrl = token.startsWith("kvu_");
-    // URLSearchParams would write a space as "+", and nodes read "+" as "+".
     const parameters = present({ ...query, token: isForUrl && token }).map(([name, value]) =>
       value === true ? name : `${name}=${encodeURIComponent(value)}`,
     );

@@ -2,6 +2,7 @@
 
 import time
 from pathlib import Path
+from urllib.parse import urlencode
 
 import pytest
 
@@ -94,6 +95,25 @@ async def test_url_token_may_only_read_the_keys_with_its_prefix(short_tmp_path: 
             reply = await r.ask(method, f"{target}token={token}", token=None)
             assert reply.status == status, (method, target)
         assert (await r.ask("GET", "/v1/words/g", token=token)).status == 401
+
+
+async def test_plus_is_a_space_in_a_query_and_a_plus_in_a_path(short_tmp_path: Path) -> None:
+    async with rig(short_tmp_path) as r:
+        for path in ("my%20docs/a%20b", "my+docs/a+b"):
+            assert (await r.ask("PUT", f"/v1/words/{path}", b"1")).status == 200
+        for mark, other in (" +", "+ "):
+            prefix = f"my{mark}docs/"
+            query = urlencode({"prefix": prefix})
+            page = (await r.ask("GET", f"/v1/words?{query}")).json
+            assert [one["name"] for one in page["keys"]] == [f"{prefix}a{mark}b"]
+            page = (await r.ask("GET", f"/v1/words?{urlencode({'delimiter': mark})}")).json
+            assert page["prefixes"] == [f"my{mark}"]
+            token = (await url_token(r, f"&{query}")).replace("_", "%5F")
+            async with watching(r, f"&{query}&values=True&token={token}", None) as stream:
+                assert await stream.until_ready() == [f"put {prefix}a{mark}b 1"]
+            foreign = urlencode({"prefix": f"my{other}docs/"})
+            reply = await r.ask("GET", f"/v1/words?{foreign}&token={token}", token=None)
+            assert reply.status == 403
 
 
 async def test_url_token_cannot_be_made_without_the_secret_of_the_cluster(

@@ -536,16 +536,16 @@ LISTING: Final = (
     ),
     Case(
         name="list-prefix",
-        behaviour="`list` with `\\`, `_`, `%`, `*` or capital letters in the prefix",
+        behaviour="`list` with `\\`, `_`, `%`, `*`, `+`, a space or capitals in the prefix",
         does=r"""
-            for (const name of ["a_1", "ab1", "a%1", "a\\1", "a*1", "A_1"])
+            for (const name of ["a_1", "ab1", "a%1", "a\\1", "a*1", "A_1", "a 1", "a+1", "a+2"])
                 await kv.put(`prefix/${name}`, "v");
             const found = [];
-            for (const one of ["a_", "a%", "a\\", "a*", "A"])
+            for (const one of ["a_", "a%", "a\\", "a*", "A", "a ", "a+"])
                 found.push(names(await far.list({ prefix: `prefix/${one}` })).length);
             return found;
         """,
-        gives=[1, 1, 1, 1, 1],
+        gives=[1, 1, 1, 1, 1, 1, 2],
         cloudflare="each character matches only itself",
     ),
     Case(

@@ -75,10 +75,10 @@ MANY: Final = (
         name="sdk-list",
         behaviour="`keys.list` over several pages",
         does="""
-            store({f"page/{number:02}": "v" for number in range(25)})
+            store({f"pa +ge/{number:02}": "v" for number in range(25)})
             return [key.name for key in far.keys.list(
-                **at, prefix="page/", limit=10,
-            )] == [f"page/{number:02}" for number in range(25)]
+                **at, prefix="pa +ge/", limit=10,
+            )] == [f"pa +ge/{number:02}" for number in range(25)]
         """,
         gives=True,
         cloudflare="each key once",

@@ -8,12 +8,12 @@ from kvp2p.server.http.path_decoding import percent_decode
 
 
 def parse_query(raw: bytes | None, names: frozenset[bytes] | None = None) -> dict[bytes, bytes]:
-    """Return the decoded parameters of a query; `+` stays `+`.
+    """Return the decoded parameters of a query. `+` is a space, as URL libraries write it.
 
     Raises RequestError `bad_query` for a repeated parameter, and for one that is not in `names`.
     """
     result: dict[bytes, bytes] = {}
-    for part in (raw or b"").split(b"&"):
+    for part in (raw or b"").replace(b"+", b"%20").split(b"&"):
         if not part:
             continue
         raw_name, _, raw_value = part.partition(b"=")
@@ -52,7 +52,7 @@ def limit_of(query: dict[bytes, bytes], default: int) -> int:
 
 def flag_of(query: dict[bytes, bytes], name: bytes) -> bool:
     """Return a parameter that is on or off. Raises RequestError `bad_query`."""
-    value = query.get(name, b"false")
+    value = query.get(name, b"false").lower()  # Python's libraries write `True`
     if value not in {b"", b"true", b"false"}:
         raise RequestError("bad_query", f"{name.decode()} must have no value, or be true or false")
     return value != b"false"

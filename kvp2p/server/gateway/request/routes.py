@@ -121,7 +121,7 @@ def _read_native_query(exchange: Exchange, query: bytes, routes: dict[bytes, Rou
     if token := next((part for part in parts if part.startswith(b"token=")), None):
         parts.remove(token)
         exchange.has_url_token = True
-        exchange.authorization = IN_URL + token.removeprefix(b"token=")
+        exchange.authorization = IN_URL + unquote_to_bytes(token.removeprefix(b"token="))
         exchange.query = b"&".join(parts) or None
 
 
