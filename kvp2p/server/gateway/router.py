@@ -28,6 +28,7 @@ from kvp2p.server.gateway.native.writes import WriteHandler
 from kvp2p.server.gateway.request.client_address import is_from_proxy
 from kvp2p.server.gateway.request.exchange import (
     FORWARDED,
+    NATIVE_WRITES,
     REFUSALS,
     REST,
     Exchange,
@@ -46,6 +47,7 @@ from kvp2p.server.http.cloudflare_errors import method_not_allowed
 # A handler returns the response, or None if it comes later. It raises one of REFUSALS.
 Handler = Callable[[Exchange], Response | None]
 
+_CHANGING: Final = frozenset({b"PUT", b"POST", b"PATCH", b"DELETE"})
 _NO_NODE: Final = "the node process of this machine is not running"
 _NO_ROUTE: Final = (
     "this port serves /v1, /client/v4, /admin/v1, /console/, /metrics, /healthz and /readyz"
@@ -146,6 +148,8 @@ class Router:
                 self._view.open()  # first, because this may clear `_unlimited`
                 if is_logged or exchange.authorization not in self._unlimited:
                     self._guard.begin(exchange, operation)
+            if not exchange.fields.is_usual and exchange.method in _CHANGING:
+                exchange.fields.require_understood(is_native=exchange.route in NATIVE_WRITES)
             response = handler(exchange)
         except REFUSALS as error:
             response = error_response_for(exchange, error)

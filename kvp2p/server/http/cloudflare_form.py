@@ -2,7 +2,7 @@
 
 Keeps true:
 * Only the fields `value` and `metadata` are used. The value is never converted, whatever the
-  content type of its field is.
+  content type of its field is. So an encoded field, such as one in base64, is rejected.
 * I9. The value is passed on piece by piece, and not kept. All other parts are limited.
 Source: RFC 7578 (2015), and RFC 2046 (1996) section 5.1.1.
 """
@@ -24,6 +24,9 @@ _BOUNDARY: Final = re.compile(rb';[ \t]*+(?i:boundary)="?([^";]{1,256})')
 _NAME: Final = re.compile(
     rb'\r\n(?i:content-disposition):[^\r;]*+(?:;(?:"[^"\r]*+"|[^"\r;])*+)*?'
     rb';[ \t]*+(?i:name)="?([^";\r]*)'
+)
+_ENCODED: Final = re.compile(
+    rb"\r\ncontent-(?:transfer-)?encoding:[ \t]*+(?!identity|binary|[78]bit|\r|\Z)", re.IGNORECASE
 )
 
 
@@ -61,6 +64,8 @@ class ValueForm:
                         raise _invalid(_MALFORMED)
                     break
                 self._begin_field(_NAME.search(data, at, end))
+                if self._field in {b"value", b"metadata"} and _ENCODED.search(data, at, end):
+                    raise _invalid("A field of the form is encoded; send its bytes as they are")
                 at = end + 4
             end = data.find(delimiter, at)
             while end >= 0 and not data.startswith((b"\r\n", b"--"), end + len(delimiter)):

@@ -66,6 +66,7 @@ ERROR_STATUSES: Final[dict[str, ErrorStatus]] = {
     "key_too_long": ErrorStatus(414, "the key has over 512 bytes"),
     "prefix_too_long": ErrorStatus(414, "the prefix has over 512 bytes"),
     "url_too_long": ErrorStatus(414, "the URL is over its limit"),
+    "unsupported_body": ErrorStatus(415, "the body is compressed, encoded or multipart"),
     "expectation_failed": ErrorStatus(417, "`Expect` is not `100-continue`"),
     "overloaded": ErrorStatus(429, "too many requests are in progress", retryable=True),
     "too_many_writes": ErrorStatus(429, "the key was written a moment ago", retryable=True),

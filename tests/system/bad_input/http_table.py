@@ -95,6 +95,26 @@ KEYS: tuple[HttpRow | StoredRow, ...] = (
 )
 
 VALUES: tuple[HttpRow | StoredRow, ...] = (
+    HttpRow(
+        what="a write with `Content-Range`, a digest or a header that overrides its method",
+        sends=(
+            put("good", ("Content-Range", "bytes 0-0/4")),
+            put("bad", ("Content-MD5", "njZp0ZtnW9VwWP1GZCBdKg==")),
+            put("good", ("X-HTTP-Method-Override", "DELETE"), body=b""),
+        ),
+        status=400,
+        code="bad_request",
+        says="is not supported",
+    ),
+    HttpRow(
+        what="a body with `Content-Encoding`, or a form as a value",
+        sends=(
+            put("bad", ("Content-Encoding", "gzip")),
+            put("bad", ("Content-Type", "multipart/form-data; boundary=B")),
+        ),
+        status=415,
+        code="unsupported_body",
+    ),
     StoredRow(
         what="a value of 25 MiB, with `Content-Length` and in chunks",
         sends=(

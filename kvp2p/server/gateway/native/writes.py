@@ -57,6 +57,12 @@ class WriteHandler:
         """Return the operation of PUT of a key."""
         (namespace, key), value = row_key(self.view, exchange, WRITE), exchange.value()
         fields = exchange.fields
+        if fields.values.get(b"content-type", b"")[:10].lower() == b"multipart/":
+            raise RequestError(
+                "unsupported_body",
+                "the body is multipart, and would be stored with its boundaries; send only the "
+                "value, as `curl --data-binary @FILE` does, or use another Content-Type",
+            )
         if not (fields.has_options or fields.has_conditions):
             return Put(namespace, key, value)
         expires_at, expires_in = fields.expiry()

@@ -58,6 +58,7 @@ class Route(Enum):
 
 BINDING: Final = frozenset({Route.BINDING_KEY, Route.BINDING_LIST, Route.BINDING_BULK})
 REST: Final = frozenset({Route.REST_VALUE, Route.REST_METADATA, Route.REST_KEYS, Route.REST_OTHER})
+NATIVE_WRITES: Final = frozenset({Route.KEY, Route.NAMESPACE})
 FORWARDED: Final = frozenset({Route.REST_OTHER, Route.ADMIN})  # the api process answers these
 
 

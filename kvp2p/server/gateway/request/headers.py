@@ -36,13 +36,39 @@ _USUAL: Final = frozenset(
     b"host authorization content-length content-type connection x-kv-namespace cf-kv-metadata"
     b" mf-url mf-header-cf-kv-metadata x-auth-key x-auth-user-service-key last-event-id".split()
 )
-_KNOWN: Final = _USUAL | _CONDITIONS | _OPTIONS | {b"transfer-encoding", b"expect", b"origin"}
+# Headers that change what a write means, and that kvp2p does not implement, each with its advice.
+_UNSUPPORTED: Final = {
+    name: advice
+    for names, advice in (
+        (b"content-range", "a write replaces the whole value, so send all of it"),
+        (
+            b"content-encoding content-transfer-encoding",
+            "nodes decode no body. Decode it, or leave out the header to store the encoded bytes",
+        ),
+        (
+            b"content-md5 content-digest repr-digest digest",
+            "nodes check no digest. Leave out the header; HTTPS protects the body on its way",
+        ),
+        (
+            b"x-http-method-override x-http-method x-method-override",
+            "send the request with the method itself",
+        ),
+        (b"if-unmodified-since", "values have no date. Use If-Match with a version, under /v1"),
+    )
+    for name in names.split()
+}
+_NO_ENCODING: Final = frozenset({b"", b"identity", b"binary", b"8bit", b"7bit"})
+# Only the writes of the native API follow these headers.
+_NATIVE_ONLY: Final = (*sorted(_CONDITIONS), b"kv-metadata", b"kv-expires-in", b"kv-expires-at")
+_KNOWN: Final = (
+    _USUAL | _CONDITIONS | _OPTIONS | {b"transfer-encoding", b"expect", b"origin", *_UNSUPPORTED}
+)
 # The first four bytes of the known names, in every mix of upper and lower case.
 KNOWN_STARTS: Final = frozenset(
     bytes(start) for name in _KNOWN for start in product(*zip(name[:4], name.upper(), strict=False))
 )
-# These headers are lists (RFC 9110). If one is repeated, its values are added to the list.
-_LISTS: Final = _CONDITIONS | {b"connection"}
+# These headers are lists (RFC 9110), or are rejected anyway. Repeated values are joined.
+_LISTS: Final = _CONDITIONS | {b"connection", *_UNSUPPORTED}
 
 # Numbers with more digits are rejected. They are out of range, unless they have many leading zeros.
 _SECONDS_DIGITS_MAX: Final = 32
@@ -105,6 +131,22 @@ class HeaderFields:
             raise RequestError(
                 "expectation_failed", "the only supported value of Expect is 100-continue"
             )
+
+    def require_understood(self, *, is_native: bool) -> None:
+        """Raise RequestError if a write has a header that would change it, but would be ignored."""
+        for name, value in self.values.items():
+            is_encoding = name.endswith(b"-encoding")
+            if name in _UNSUPPORTED and not (is_encoding and value.lower() in _NO_ENCODING):
+                raise RequestError(
+                    "unsupported_body" if is_encoding else "bad_request",
+                    f"the header {name.decode()} is not supported; {_UNSUPPORTED[name]}",
+                )
+        if not is_native:
+            self.reject_conditions(_NATIVE_ONLY, "has no effect here; it is for keys under /v1")
+
+    def unsupported_lines(self) -> list[bytes]:
+        """Return the header lines that `require_understood` checks in all protocols."""
+        return [b"%b:%b" % one for one in self.values.items() if one[0] in _UNSUPPORTED]
 
     def min_version(self) -> Version | None:
         """Return KV-Min-Version, or None. Raises RequestError `bad_version`."""

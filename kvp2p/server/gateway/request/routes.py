@@ -145,7 +145,8 @@ def _unwrap(method: bytes, path: bytes, fields: HeaderFields) -> Exchange:
     if not (url and token and namespace):
         return Exchange(method, Route.PROXY, fields)
     metadata = fields.values.get(b"mf-header-cf-kv-metadata")
-    inner = HeaderFields([] if metadata is None else [b"cf-kv-metadata:" + metadata])
+    lines = [] if metadata is None else [b"cf-kv-metadata:" + metadata]
+    inner = HeaderFields(lines + fields.unsupported_lines())
     exchange = _binding(method, url, inner, namespace)
     exchange.authorization = b"Bearer " + unquote_to_bytes(token)
     return exchange
