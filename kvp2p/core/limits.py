@@ -104,6 +104,10 @@ HTTP_BACKLOG_MAX: Final = 1_024  # connections that wait in the kernel to be acc
 # If many clients connect at once, a gateway accepts this many connections, and then serves the open
 # ones before it accepts more. Guess.
 HTTP_ACCEPTS_MAX: Final = 64
+# Of the connections over the limit, this many wait at a time, and so long, for their request: the
+# refusal depends on it. Guesses.
+HTTP_REFUSED_WAITING_MAX: Final = 256
+HTTP_REFUSED_WAIT_SECONDS: Final = 1.0
 HTTP_HEAD_TIMEOUT_SECONDS: Final = 10.0  # for the whole head of a request
 HTTP_BODY_TIMEOUT_SECONDS: Final = 30.0  # since the last byte of an unfinished body
 HTTP_IDLE_TIMEOUT_SECONDS: Final = 75.0  # between two requests

@@ -21,7 +21,8 @@ from tests.system.conformance.installing import has_node
 __all__ = ["run_command"]
 
 IS_LEFT_OUT = not has_node() and os.environ.get("CI") != "true"
-collect_ignore = ["test_javascript.py"] if IS_LEFT_OUT else []
+WITH_NODE = ["test_event_readers.py", "test_javascript.py"]
+collect_ignore = WITH_NODE if IS_LEFT_OUT else []
 DEADLINE_S = 180
 SETTINGS = {"audit.keys": "writes", "http.min_version_wait_ms": 300}
 
@@ -29,9 +30,9 @@ Connect = Callable[..., Client]
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """Report the test file that was not collected."""
+    """Report the test files that were not collected."""
     if IS_LEFT_OUT:
-        terminalreporter.write_line("tests/client: not run without Node: test_javascript.py")
+        terminalreporter.write_line(f"tests/client: not run without Node: {', '.join(WITH_NODE)}")
 
 
 @pytest.fixture(autouse=True)

@@ -19,7 +19,7 @@ import structlog
 import trio
 
 from kvp2p.core.errors import RequestError
-from kvp2p.core.limits import HTTP_BACKLOG_MAX, HTTP_FORWARDED_MAX
+from kvp2p.core.limits import HTTP_BACKLOG_MAX, HTTP_FORWARDED_MAX, HTTP_REFUSED_WAITING_MAX
 from kvp2p.net.tls.contexts import client_port_context
 from kvp2p.server.audit.audit_log import AuditLog
 from kvp2p.server.child_process import ChildProcess
@@ -32,7 +32,8 @@ from kvp2p.server.unix_socket.node_client import NodeClient
 from kvp2p.store.reads.replica import Replica
 
 _LOG = structlog.get_logger("kvp2p.gateway")
-_SPARE_DESCRIPTORS: Final = 64 + 2 * HTTP_FORWARDED_MAX  # for everything except client connections
+# For everything except the connections that are served.
+_SPARE_DESCRIPTORS: Final = 64 + 2 * HTTP_FORWARDED_MAX + HTTP_REFUSED_WAITING_MAX
 # The supervisor imports this module before it forks. So all gateways of a node have the same secret
 # for TLS sessions, and a client can resume its session at any of them.
 _TLS: Final = client_port_context()

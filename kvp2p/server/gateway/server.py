@@ -2,7 +2,7 @@
 
 Decides: how many connections are open, and which have waited too long.
 Keeps true:
-* I9. At most `connections_max` connections are open. Others get 503 and are closed.
+* I9. At most `connections_max` connections are served. Others get 503 and are closed.
 * Draining ends within REQUESTS_DRAIN_SECONDS. First the listeners are closed, then idle
   connections, then each other connection after its last response. Large values that still wait for
   other values are rejected: if the connection were just closed, the client could not know that
@@ -38,7 +38,7 @@ from kvp2p.server.gateway.connection.context import (
     ResumeQueue,
 )
 from kvp2p.server.gateway.connection.forwarding import ApiProcess
-from kvp2p.server.gateway.connection.new_client import NewClient, reject
+from kvp2p.server.gateway.connection.new_client import NewClient, RefusedClients
 from kvp2p.server.gateway.counters import Counters
 from kvp2p.server.gateway.current_view import CurrentView, node_lag_s
 from kvp2p.server.gateway.merged_puts import MergedPuts, RequestBatch
@@ -50,7 +50,7 @@ from kvp2p.server.gateway.request.body import BodyRules
 from kvp2p.server.gateway.request.guard import DataPortGuard
 from kvp2p.server.gateway.request.routes import Resolver, resolve, resolve_without_token
 from kvp2p.server.gateway.response.delayed import DelayedResponses
-from kvp2p.server.gateway.response.responses import error_response, refresh_heads
+from kvp2p.server.gateway.response.responses import refresh_heads
 from kvp2p.server.gateway.response.values import ValueResponses
 from kvp2p.server.gateway.rest import RestHandler
 from kvp2p.server.gateway.router import Router
@@ -156,6 +156,7 @@ class Gateway:
             namespace = quote(name).encode()
             self._listeners[listener] = partial(resolve_without_token, namespace, config.data_url)
         self._new_clients: set[NewClient] = set()
+        self._refused = RefusedClients(self.context)
         self._connections: set[Connection] = set()
         self._all_closed = trio.Event()
 
@@ -229,7 +230,8 @@ class Gateway:
                 return
             accepted.setblocking(False)
             if self._count() >= self.context.settings.connections_max:
-                self._reject(accepted)
+                counters.connections_refused += 1
+                self._refused.add(accepted, self._listeners[listener])
                 continue
             if listener.family != socket.AF_UNIX:
                 accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -265,15 +267,6 @@ class Gateway:
 
     def _count(self) -> int:
         return len(self._connections) + len(self._new_clients)
-
-    def _reject(self, accepted: socket.socket) -> None:
-        self.context.counters.connections_refused += 1
-        limit = self.context.settings.connections_max
-        response = error_response(
-            "too_many_connections", f"this gateway has {limit} connections, its limit", limit
-        )
-        reject(accepted, response)
-        accepted.close()
 
     def _forget_new(self, client: NewClient) -> None:
         self._new_clients.discard(client)

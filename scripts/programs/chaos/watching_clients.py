@@ -103,7 +103,9 @@ class WatchingClient:
 
 
 class _Parser:
-    """Reads the response of a watch. The head is ignored, because it has no field `event`."""
+    """Reads the response of a watch. Its head and the sizes of its chunks lie between the events,
+    and are ignored like unknown fields.
+    """
 
     def __init__(self) -> None:
         self._unread = b""

@@ -24,14 +24,24 @@ class EventStream:
         self.wire = wire
         self.headers = headers
         self.last_id = ""
+        self._unread = b""
+
+    async def _chunk(self) -> bytes:
+        wire = self.wire
+        while (end := wire._buffer.find(b"\r\n")) < 0:
+            await wire._more()
+        size = int(wire._take(end + 2), 16)
+        while len(wire._buffer) < size + 2:
+            await wire._more()
+        return wire._take(size + 2).removesuffix(b"\r\n")
+
+    async def has_ended(self) -> bool:
+        """Return whether the last chunk follows, and then the end of the connection."""
+        return not (self._unread or await self._chunk()) and await self.wire.is_closed()
 
     async def next(self) -> Received:
-        while (end := self.wire._buffer.find(b"\n\n")) < 0:
-            await self.wire._more()
-        lines = self.wire._take(end + 2).decode("ascii").split("\n")[:-2]
-        fields = dict(line.split(": ", 1) for line in lines)
-        if "event" not in fields:
-            return await self.next()
+        block, _, self._unread = (self._unread or await self._chunk()).partition(b"\n\n")
+        fields = dict(line.split(": ", 1) for line in block.decode("ascii").split("\n"))
         self.last_id = fields.get("id", self.last_id)
         return Received(fields["event"], json.loads(fields["data"]), fields.get("id"))
 

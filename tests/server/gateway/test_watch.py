@@ -1,5 +1,6 @@
 """Watches over HTTP: the stream of events, tokens, slow readers and the end of a watch."""
 
+import json
 import socket
 import time
 from contextlib import AsyncExitStack
@@ -14,6 +15,7 @@ from kvp2p.core.ids import Stamp
 from kvp2p.core.transaction.apply import apply_batch
 from kvp2p.core.transaction.batches import LogTrim
 from kvp2p.server.config import HttpSettings
+from kvp2p.server.gateway.connection import new_client
 from kvp2p.server.unix_socket.messages import ReadinessReport
 from kvp2p.store.reads.watch import Position, decode_position, encode_position
 from tests.server.gateway.event_streams import EventStream, watching
@@ -22,6 +24,7 @@ from tests.server.gateway.rig import (
     OTHER_NAMESPACE,
     READER,
     WRITER,
+    Reply,
     Rig,
     request,
     rig,
@@ -213,7 +216,7 @@ async def test_watch_ends_before_a_change_that_follows_the_revocation_of_its_tok
         r.writer.put(b"secret", b"1")
         end = await stream.next()
         assert (end.summary, end.data["retryable"]) == ("end unauthorized", False)
-        assert await stream.wire.is_closed()
+        assert await stream.has_ended()
 
 
 async def test_watch_ends_when_its_namespace_is_deleted(short_tmp_path: Path) -> None:
@@ -229,7 +232,82 @@ async def test_watch_ends_when_the_gateway_stops(short_tmp_path: Path) -> None:
         r.nursery.start_soon(r.gateway.drain)
         end = await stream.next()
         assert (end.summary, end.data["retryable"]) == ("end unavailable", True)
-        assert await stream.wire.is_closed()
+        assert await stream.has_ended()
+
+
+async def test_watch_that_begins_while_the_gateway_stops_is_told_so(short_tmp_path: Path) -> None:
+    async with rig(short_tmp_path) as r:
+        r.gateway.context.is_draining = True
+        async with watching(r) as stream:
+            assert await stream.summaries(1) == ["end unavailable"]
+            assert await stream.has_ended()
+
+
+async def test_watch_has_no_chunks_for_a_client_of_http_1_0(short_tmp_path: Path) -> None:
+    async with rig(short_tmp_path) as r, await r.connect() as wire:
+        await wire.send(request("GET", "/v1/words?watch", token=READER).replace(b"/1.1", b"/1.0"))
+        assert "transfer-encoding" not in (await wire.reply(is_head=True)).headers
+        while b"\n\n" not in wire._buffer:
+            await wire._more()
+        r.writer.revoke(READER)
+        body = bytes(wire._buffer) + b"".join([part async for part in wire.stream])
+    assert body.startswith(b"retry: 1000\nevent: ready\n")
+    assert body.endswith(b'"retryable":false}\n\n')
+
+
+APP = "https://app.example"
+EVENT_SOURCE = {"Accept": "text/event-stream", "Origin": APP}
+
+
+def refusal_in(reply: Reply) -> tuple[str, int]:
+    """Return the code and the pause in milliseconds of a stream that has only the event `end`."""
+    assert (reply.status, reply.headers["access-control-allow-origin"]) == (200, APP)
+    assert reply.headers["content-type"].startswith("text/event-stream")
+    retry, name, data, *rest = reply.body.decode().split("\n")
+    error = json.loads(data.removeprefix("data: "))
+    assert (name, error["retryable"], rest) == ("event: end", True, ["", ""])
+    return error["code"], int(retry.removeprefix("retry: "))
+
+
+async def test_event_source_is_told_when_its_token_may_watch_again(short_tmp_path: Path) -> None:
+    async with rig(short_tmp_path, HttpSettings(cors_origins=(APP,))) as r:
+        r.writer.add_token("limited", Permission.READ, bytes_per_second=1)
+        await r.ask("GET", "/v1/words/k", token="limited")
+        reply = await r.ask("GET", "/v1/words?watch", token="limited", headers=EVENT_SOURCE)
+        code, pause_ms = refusal_in(reply)
+        assert (code, pause_ms > 60_000) == ("rate_limited", True)
+        assert r.gateway.context.counters.responses[b"GET", b"429"] == 1
+        for target, token, headers, status in (
+            ("/v1/words?watch", "limited", {}, 429),
+            ("/v1/words", "limited", EVENT_SOURCE, 429),
+            ("/v1/words?watch", "wrong", EVENT_SOURCE, 401),
+        ):
+            assert (await r.ask("GET", target, token=token, headers=headers)).status == status
+
+
+async def test_event_source_may_return_to_a_node_that_is_not_ready(short_tmp_path: Path) -> None:
+    settings = HttpSettings(cors_origins=(APP,))
+    async with rig(short_tmp_path, settings, populated=False, bootstrapped=False) as r:
+        reply = await r.ask("GET", "/v1/words?watch", headers=EVENT_SOURCE)
+        assert refusal_in(reply) == ("not_ready", 1_000)
+
+
+async def test_event_source_may_return_to_a_gateway_with_too_many_connections(
+    short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(new_client, "HTTP_REFUSED_WAIT_SECONDS", 600)
+    settings = HttpSettings(cors_origins=(APP,), connections_max=1)
+    async with rig(short_tmp_path, settings) as r, watching(r):
+        reply = await r.ask("GET", "/v1/words?watch", headers=EVENT_SOURCE)
+        assert refusal_in(reply) == ("too_many_connections", 1_000)
+        for method, target in (("PUT", "/v1/words?watch"), ("GET", "/v1/words"), ("GET", "\x01")):
+            assert (await r.ask(method, target, headers=EVENT_SOURCE)).status == 503
+        async with await r.connect() as encrypted:
+            await encrypted.send(b"\x16\x03\x01")
+            assert await encrypted.is_closed()
+        monkeypatch.setattr(new_client, "HTTP_REFUSED_WAITING_MAX", 1)
+        async with await r.connect(), await r.connect() as second_silent_one:
+            assert (await second_silent_one.reply()).status == 503
 
 
 async def test_watch_ends_at_a_node_that_stays_behind_its_position(

@@ -27,11 +27,17 @@ CLIENTS = HERE.parents[2] / ".clients"
 NPM = "npm"
 AXE = "axe"  # checks the accessibility of the console
 STORES = "stores"  # Consul and etcd, whose dumps `kvp2p import` reads
-NPM_FOLDERS = {NPM: HERE, AXE: HERE.parents[1] / "server/api/console"}
+SSE_NPM, SSE_PYTHON = "sse-npm", "sse-python"  # libraries that read server-sent events
+NPM_FOLDERS = {
+    NPM: HERE,
+    AXE: HERE.parents[1] / "server/api/console",
+    SSE_NPM: HERE.parents[1] / "client/event_readers",
+}
 NPM_FILES = ("package.json", "package-lock.json", ".npmrc")
 SDKS = {
     "cloudflare-5": "requirements-cloudflare-5.txt",
     "cloudflare-4": "requirements-cloudflare-4.txt",
+    SSE_PYTHON: "requirements-sse-python.txt",
 }
 
 
@@ -41,7 +47,7 @@ def has_node() -> bool:
 
 
 def installed(client: str) -> Path:
-    """Return the folder of a client, `npm`, `axe` or an SDK, after installing it if needed."""
+    """Return the folder of a client of NPM_FOLDERS or SDKS, or of STORES, installed if needed."""
     folder = CLIENTS / client
     source = NPM_FOLDERS.get(client, HERE)
     names = NPM_FILES if client in NPM_FOLDERS else (SDKS.get(client, "conda-stores.txt"),)

@@ -1,6 +1,7 @@
 """A client that has connected, but has not sent anything yet.
 
 Decides: whether the connection is encrypted. TLS connections begin with another byte than HTTP.
+Also how a client is refused when the gateway has too many connections.
 Keeps true: because of TLS, a plain connection needs four more system calls, once, when its first
 bytes arrive. [I9] Clients whose TLS handshake is slow count as connections.
 """
@@ -9,17 +10,27 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Callable
+from contextlib import suppress
 from time import monotonic
 from typing import Final
 
 import structlog
 import trio
 
-from kvp2p.core.errors import TlsFailed
+from kvp2p.core.errors import RequestError, TlsFailed
+from kvp2p.core.limits import (
+    HTTP_RECEIVE_BYTES,
+    HTTP_REFUSED_WAIT_SECONDS,
+    HTTP_REFUSED_WAITING_MAX,
+)
 from kvp2p.net.tls.contexts import TLS_FIRST_BYTE
 from kvp2p.net.tls.tls_socket import TlsSocket, open_tls
 from kvp2p.server.gateway.connection.context import ConnectionContext
-from kvp2p.server.gateway.response.responses import error_response, with_close
+from kvp2p.server.gateway.request.headers import HeaderFields
+from kvp2p.server.gateway.request.parser import check_head, known_lines_of
+from kvp2p.server.gateway.request.routes import Resolver
+from kvp2p.server.gateway.response.event_stream import for_event_source
+from kvp2p.server.gateway.response.responses import error_response, with_close, with_lines
 from kvp2p.server.http.port_certificate import HTTPS_REQUIRED, PortCertificate
 
 _LOG: Final = structlog.get_logger("kvp2p.gateway")
@@ -102,6 +113,56 @@ class NewClient:
             self._context.poll.ignore(self)
             self._accepted.close()
         self._on_gone(self)
+
+
+class RefusedClients:
+    """The clients that connect while the gateway has `connections_max` connections.
+
+    Each gets its refusal when its request has arrived, because an EventSource needs another one
+    than other clients. [I9] The number of waiting clients and their time are limited.
+    """
+
+    def __init__(self, context: ConnectionContext) -> None:
+        self._context = context
+        self._waiting = 0
+
+    def add(self, accepted: socket.socket, resolve: Resolver) -> None:
+        """Refuse a client, and close its socket."""
+        if self._waiting < HTTP_REFUSED_WAITING_MAX:
+            self._waiting += 1
+            self._context.nursery.start_soon(self._wait, accepted, resolve)
+        else:
+            with accepted:
+                self._refuse(accepted, resolve)
+
+    async def _wait(self, accepted: socket.socket, resolve: Resolver) -> None:
+        with accepted:
+            with trio.move_on_after(HTTP_REFUSED_WAIT_SECONDS):
+                await trio.lowlevel.wait_readable(accepted)
+            self._waiting -= 1
+            self._refuse(accepted, resolve)
+
+    def _refuse(self, accepted: socket.socket, resolve: Resolver) -> None:
+        data = b""
+        with suppress(OSError):
+            data = accepted.recv(HTTP_RECEIVE_BYTES)
+        if data.startswith(TLS_FIRST_BYTE):
+            return  # a response would look like a port without TLS, which no client tries again
+        limit = self._context.settings.connections_max
+        response = error_response(
+            "too_many_connections", f"this gateway has {limit} connections, its limit", limit
+        )
+        head, end, _ = data.partition(b"\r\n\r\n")
+        if end and head.startswith(b"GET "):
+            with suppress(RequestError):
+                lines = check_head(head + end)
+                fields = HeaderFields(known_lines_of(lines))
+                exchange = resolve(b"GET", lines[0].split()[1], fields)
+                exchange.head = head
+                response = for_event_source(exchange, response)
+                if fields.origin is not None:
+                    response = with_lines(response, self._context.router.cors_lines(exchange))
+        reject(accepted, response)
 
 
 def reject(accepted: socket.socket, response: bytes) -> None:

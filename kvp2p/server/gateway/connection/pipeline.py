@@ -11,7 +11,7 @@ Keeps true:
 * I10. If the client leaves, a submitted write continues, and its outcome is dropped. A large value
   that is not submitted yet is written only if it never has to wait for large values of other
   clients.
-* A watch is the last request of its connection. Its response ends when the connection does.
+* A watch is the last request of its connection. The connection ends with its response.
 In and out: requests come from the parser, responses go to a `ResponseSender`.
 Source: RFC 9112 (2022) section 9.3.2.
 """
@@ -36,8 +36,9 @@ from kvp2p.server.gateway.connection.forwarding import Forwarding
 from kvp2p.server.gateway.connection.repeated_get import RepeatedGet, repeated_get_of
 from kvp2p.server.gateway.connection.response_sender import ResponseSender
 from kvp2p.server.gateway.request.client_address import Sender
-from kvp2p.server.gateway.request.exchange import FORWARDED, BodySink, EventSource, Exchange
+from kvp2p.server.gateway.request.exchange import FORWARDED, BodySink, EventSource, Exchange, Route
 from kvp2p.server.gateway.response.errors import error_response_for
+from kvp2p.server.gateway.response.event_stream import for_event_source
 from kvp2p.server.gateway.response.responses import (
     CONTINUE,
     with_close,
@@ -46,6 +47,7 @@ from kvp2p.server.gateway.response.responses import (
 )
 from kvp2p.server.http.uploads import DRAINING, OVERLOADED, Upload
 
+_WATCH: Final = Route.WATCH  # reading a member of an enum takes 0.1 µs
 _NOT_SHARED: Final = b"Cache-Control: private, no-cache\r\n"
 _STOPPING: Final = RequestError("unavailable", "this node is stopping; use another one, or retry")
 
@@ -356,21 +358,27 @@ class Pipeline:
             )
         if exchange.method == b"HEAD":
             response = without_body(response)
-        if exchange.fields.origin is not None:
-            response = with_lines(response, self._context.router.cors_lines(exchange))
         if exchange.has_url_token and not exchange.watcher:
             # Without a header Authorization, a shared cache could keep the response.
             response = with_lines(response, _NOT_SHARED)
+        if exchange.route is _WATCH:  # the counters and the audit log have the real status
+            response = for_event_source(exchange, response)
+        if exchange.fields.origin is not None:
+            response = with_lines(response, self._context.router.cors_lines(exchange))
         if exchange.closes:
             response = with_close(response)
             self.drop_pending()
         self._sender.add(response)
         if exchange.stream is not None:
             self._sender.add_stream(exchange.stream)
-        elif exchange.watcher is not None and self._may_wait:
-            self.watcher = exchange.watcher
+        elif exchange.watcher is not None:
+            self.watcher = watcher = exchange.watcher
             self._sender.limit_unsent_bytes()
-            self.watcher.start(self._sender, self._on_watch_closed)
+            watcher.start(self._sender, self._on_watch_closed)
+            if self._context.is_draining:
+                watcher.end(_STOPPING)
+            elif not self._may_wait:
+                watcher.close()
 
     def _on_watch_closed(self) -> None:
         self.watcher = None

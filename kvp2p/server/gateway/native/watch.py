@@ -45,9 +45,14 @@ from kvp2p.server.gateway.request.query import (
     parse_query,
     prefix_of,
 )
-from kvp2p.server.gateway.response.responses import HEADS, row_members
-from kvp2p.server.http.error_statuses import ERROR_STATUSES
-from kvp2p.server.http.json_text import ascii_json
+from kvp2p.server.gateway.response.event_stream import (
+    CHUNKED,
+    LAST_CHUNK,
+    end_event,
+    retry_line,
+    stream_head,
+)
+from kvp2p.server.gateway.response.responses import row_members
 from kvp2p.server.tokens.token_limits import TokenRules
 from kvp2p.store.reads.replica import View
 from kvp2p.store.reads.watch import (
@@ -71,12 +76,8 @@ _FAILED: Final = RequestError(
     "unavailable",
     "this node cannot read its changes; use another node, and see the log of this one",
 )
-_PARAMETERS: Final = frozenset({b"watch", b"prefix", b"values", b"after", b"skip_existing"})
-# `retry` makes browsers reconnect after one second. X-Accel-Buffering makes nginx pass on each
-# event at once.
-_HEAD: Final = (
-    b"%bContent-Type: text/event-stream; charset=utf-8\r\nCache-Control: no-store\r\n"
-    b"X-Accel-Buffering: no\r\n\r\nretry: 1000\n\n"
+_PARAMETERS: Final = frozenset(
+    {b"watch", b"prefix", b"values", b"after", b"lastEventId", b"skip_existing"}
 )
 _DATA_WITHOUT_KEY: Final = {
     EventKind.READY: b"{}",
@@ -99,11 +100,14 @@ class Watcher:
         rules: TokenRules,
         *,
         has_values: bool,
+        is_chunked: bool,
     ) -> None:
         self._watchers = watchers
         self._rules = rules
         self._sender: ResponseSender | None = None
         self._on_closed: Callable[[], None] = lambda: None
+        self._is_chunked = is_chunked
+        self._first_line = retry_line()  # becomes a part of the first event
         self.watch = watch
         self.authorization = authorization
         self.token = token
@@ -139,23 +143,23 @@ class Watcher:
     def flush(self) -> None:
         """Send the events in `unsent`. If the client has gone, this closes the watcher."""
         if self._sender is not None and self.unsent:
-            data = b"".join(self.unsent)
+            data, self._first_line = self._first_line + b"".join(self.unsent), b""
             self.unsent.clear()
             self._rules.add_bytes(self.token, len(data))
-            self._sender.add(data)
+            self._sender.add(b"%x\r\n%b\r\n" % (len(data), data) if self._is_chunked else data)
             self._sender.flush()
 
     def end(self, error: RequestError) -> None:
         """Tell the client why its watch ends, and close it."""
-        is_retryable = ERROR_STATUSES[error.code].retryable
-        data = {"code": error.code, "message": error.message, "retryable": is_retryable}
-        self.unsent.append(b"event: end\ndata: %b\n\n" % ascii_json(data))
+        self.unsent.append(end_event(error))
         self.flush()
         self.close()
 
     def close(self) -> None:
         """Send no more events. Idempotent."""
         if self._sender is not None:
+            if self._is_chunked and not self._sender.is_closed:
+                self._sender.add(LAST_CHUNK)
             self._sender = None
             self._watchers.remove(self)
             self._on_closed()
@@ -193,8 +197,10 @@ class Watchers:
         token = self._view.token(authorization)
         namespace = self._view.authorize(authorization, exchange.namespace, READ)
         query = parse_query(exchange.query, _PARAMETERS)
-        # A browser reconnects with its first URL and the header, so the header is newer.
-        after = fields.values.get(b"last-event-id") or query.get(b"after")
+        # An EventSource reconnects with its first URL and the header, and its polyfills add
+        # `lastEventId` instead. So these are newer than `after`.
+        newest = fields.values.get(b"last-event-id") or query.get(b"lastEventId")
+        after = newest or query.get(b"after")
         watch = Watch(
             namespace,
             prefix_of(query),
@@ -202,11 +208,19 @@ class Watchers:
             skips_existing=flag_of(query, b"skip_existing"),
         )
         has_values = flag_of(query, b"values")
+        # Many clients read a body without chunks only in full buffers. HTTP/1.0 has no chunks.
+        is_chunked = exchange.head.partition(b"\r\n")[0].endswith(b"HTTP/1.1")
         exchange.watcher = Watcher(
-            self, watch, authorization, token, self._rules, has_values=has_values
+            self,
+            watch,
+            authorization,
+            token,
+            self._rules,
+            has_values=has_values,
+            is_chunked=is_chunked,
         )
         exchange.closes = True
-        return _HEAD % HEADS[200]
+        return stream_head(CHUNKED if is_chunked else b"")
 
     def add(self, watcher: Watcher) -> None:
         """Serve a watcher until it is closed."""

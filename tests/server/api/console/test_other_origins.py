@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import threading
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -54,6 +55,21 @@ def cluster(site_port: int) -> Iterator[Cluster]:
     origins = [f"http://localhost:{site_port}"]
     with running_cluster(1, settings={"http.cors_origins": origins}) as running:
         yield running
+
+
+@pytest.mark.parametrize("program", [WITH_EVENT_SOURCE, WITH_MODULE], ids=["plain", "module"])
+def test_watches_over_the_rate_of_their_token_all_begin_in_the_end(
+    page: Page, node: Node, namespace: str, site_port: int, program: str
+) -> None:
+    node.put(namespace, "flags/sale", "on")
+    wanted = {"name": namespace, "permissions": ["read"], "requests_per_second": 1}
+    parent = node.http.post("/admin/v1/tokens", json=wanted).json()["token"]
+    target, headers = f"/v1/{namespace}?url_token", {"Authorization": f"Bearer {parent}"}
+    token = node.http.post(target, headers=headers).json()["token"]
+    page.goto(f"http://localhost:{site_port}")
+    for _ in range(3):  # a browser opens only six connections to a port
+        page.evaluate(program, {"dataUrl": node.data_url, "namespace": namespace, "token": token})
+    expect(page.locator("body")).to_have_text(re.compile(r"(on .*){3}"))
 
 
 @pytest.mark.parametrize("program", [WITH_EVENT_SOURCE, WITH_MODULE], ids=["plain", "module"])
