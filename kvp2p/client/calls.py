@@ -35,7 +35,7 @@ from kvp2p.client.documents import (
 from kvp2p.client.errors import RequestFailed, Unavailable, failure_of
 from kvp2p.client.failover import Nodes, target_of
 from kvp2p.client.steps import FileBody, Headers, OnProgress, Plan, Response, Series, T
-from kvp2p.client.watching import watch_events
+from kvp2p.client.watching import LargeValues, watch_events
 from kvp2p.core.limits import VALUE_BYTES_MAX
 
 Acknowledge = Literal["majority", "all"]
@@ -227,14 +227,17 @@ class Calls:
         prefix: str = "",
         *,
         values: bool = False,
+        large_values: bool = True,
         after: str | None = None,
         skip_existing: bool = False,
         on_break: Callable[[Unavailable], object] | None = None,
     ) -> Series[Change]:
         """Yield a `put` for each key with a prefix, then `ready`, then every change in order.
 
-        `values` adds values of up to 32 KiB. With `after`, the watch continues after the event that
-        had this `position`. `skip_existing` leaves out the keys that exist already.
+        `values` adds the values. Each one over 32 KiB takes a request of its own, and its event is
+        left out if the key has changed again by then. Without `large_values`, such events have no
+        value. With `after`, the watch continues after the event that had this `position`.
+        `skip_existing` leaves out the keys that exist already.
 
         After a break, the watch calls `on_break` for each failed connection, and continues at the
         next node. `ready` follows when it has caught up. Once it has begun, it retries without a
@@ -245,7 +248,10 @@ class Calls:
             flags = {"watch": True, "values": values, "skip_existing": skip_existing}
             return target_of(namespace, **flags, prefix=prefix, after=position)
 
-        return watch_events(self._nodes, target_after, after, on_break)
+        events = watch_events(self._nodes, target_after, after, on_break)
+        if values and large_values:
+            return LargeValues(self._nodes, namespace, on_break).add_to(events)
+        return events
 
     def url_token(
         self, namespace: str, prefix: str = "", *, expires_in_s: int | None = None

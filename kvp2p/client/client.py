@@ -186,6 +186,7 @@ class _Run:
     """Performs the steps of one call of a `Client`."""
 
     _sent: SendRequest
+    _streamed: SendRequest  # the request of the open stream
     _process: int  # the process that has sent it
     _parts: Iterator[bytes]
 
@@ -206,22 +207,26 @@ class _Run:
     def _perform(self, step: steps.Step) -> object:
         try:
             if isinstance(step, steps.Receive):
+                self._sent = self._streamed
                 if self._process != os.getpid():
                     return steps.Unanswered(
                         f"the connection to {self._sent.url} belongs to the parent"
                     )
                 return next(self._parts, b"")
-            self._cleanup.close()
             if isinstance(step, steps.Pause):
                 time.sleep(step.seconds)
                 return None
-            self._sent, self._process = step, os.getpid()
+            self._sent = step
             request = self._client._request(step)
             if step.is_write:
                 request.extensions["trace"] = self._note_write
+            if not step.is_stream:
+                return _response(response := self._client._http.send(request), response.content)
+            self._cleanup.close()
+            self._streamed, self._process = step, os.getpid()
             response = self._client._http.send(request, stream=True)
             self._cleanup.callback(response.close)
-            if step.is_stream and response.status_code == httpx.codes.OK:
+            if response.status_code == httpx.codes.OK:
                 self._parts = response.iter_bytes()
                 return _response(response, b"")
             return _response(response, response.read())
@@ -238,6 +243,7 @@ class _AsyncRun:
     """Performs the steps of one call of an `AsyncClient`."""
 
     _sent: SendRequest
+    _streamed: SendRequest
     _parts: AsyncIterator[bytes]
 
     def __init__(self, client: AsyncClient) -> None:
@@ -258,14 +264,16 @@ class _AsyncRun:
     async def _perform(self, step: steps.Step) -> object:
         try:
             if isinstance(step, steps.Receive):
+                self._sent = self._streamed
                 return await anext(self._parts, b"")
-            await self._cleanup.aclose()
             if isinstance(step, steps.Pause):
                 await anyio.sleep(step.seconds)
                 return None
             self._sent = step
             if not step.is_stream:
                 return await self._client._exchange(step)
+            await self._cleanup.aclose()
+            self._streamed = step
             response = await self._client._http.send(self._client._request(step), stream=True)
             if response.status_code == httpx.codes.OK:
                 self._parts = response.aiter_bytes()

@@ -128,8 +128,8 @@ class Change:
     `put`, `delete` and `expired` have a `key` and a `version`. `ready` means that the watch has
     caught up. `reset` means that changes were missed: forget all keys; the current ones follow.
 
-    Only a `put` has a `size`. It has a `value` if the watch asked for values, and the value has at
-    most 32 KiB. `has_more` is true if more events of the same atomic write follow at once.
+    Only a `put` has a `size`. It has a `value` if the watch asked for values. `has_more` is true if
+    more events of the same atomic write follow at once.
 
     To continue after this event, pass `position` as `after`. With `has_more`, the whole atomic
     write then comes again.

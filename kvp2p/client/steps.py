@@ -123,7 +123,7 @@ class SendRequest:
     """Send a request once. The result is a `Response` or a `ConnectionLost`.
 
     The node may be silent for `timeout_s`. With `is_stream`, the body of a 200 is not read: it
-    stays open for `Receive`, until the plan yields another `SendRequest`, pauses or ends.
+    stays open for `Receive`, until the plan asks for another stream, or ends.
     """
 
     method: str

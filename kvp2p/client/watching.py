@@ -3,7 +3,8 @@
 Decides: when to leave a node: when its stream ends, when it is silent, and when it reports that it
 lags. The watch then continues at the next node, after the last position.
 Keeps true: the events of an atomic write are delivered only when all of them have arrived. So a
-break never makes the caller see a part of a group, or a group twice.
+break never makes the caller see a part of a group, or a group twice. At `ready`, the caller has all
+keys, also those whose large values were read apart from the stream.
 Source: HTML Living Standard, section 9.2 (server-sent events), as far as nodes use it: lines end
 with a line feed, and an event has one line of data.
 """
@@ -13,15 +14,25 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from typing import Any, Final, get_args
 
 from kvp2p.client.documents import Change, EventKind, change_of
-from kvp2p.client.errors import RequestFailed, Unavailable, failure_of
-from kvp2p.client.failover import Nodes, Rounds
-from kvp2p.client.steps import ConnectionLost, Deliver, Receive, Response, SendRequest, Series
+from kvp2p.client.errors import ConditionFailed, RequestFailed, Unavailable, failure_of
+from kvp2p.client.failover import PAUSE_S_MAX, Nodes, Rounds, target_of
+from kvp2p.client.steps import (
+    ConnectionLost,
+    Deliver,
+    Pause,
+    Receive,
+    Response,
+    SendRequest,
+    Series,
+)
 
 SILENCE_S_MAX: Final = 25.0  # nodes send a heartbeat every 10 s
 EVENT_BYTES_MAX: Final = 2 << 20  # 192 KiB of control characters take 1.2 MB as JSON [I9]
+_INCOMPLETE: Final = "0"  # the position until all existing keys are sent
 _DELIVERED: Final = get_args(EventKind)
 
 
@@ -112,3 +123,69 @@ class EventStream:
 
     def _invalid(self, what: str) -> Unavailable:
         return Unavailable("not_a_node", f"{self.url} sent {what}")
+
+
+class LargeValues:
+    """Reads the values that nodes leave out of their events. None is part of an atomic write.
+
+    * The large values of the existing keys are read last. A node disconnects a client that is slow
+      to read its stream, and then the existing keys would start again, perhaps for ever.
+    * If a key has changed since its event, the event is left out: another one follows. `ready`
+      waits for that one, or the caller would take the key for a deleted one.
+    """
+
+    def __init__(
+        self, nodes: Nodes, namespace: str, on_break: Callable[[Unavailable], object] | None
+    ) -> None:
+        self._nodes = nodes
+        self._namespace = namespace
+        self._on_break = on_break
+        self._owed: dict[str, Change] = {}  # by key, the puts that the caller has not got
+        self._owes_ready = False
+
+    def add_to(self, events: Series[Change]) -> Series[Change]:
+        """Perform the steps of a watch, and deliver its events with all values."""
+        step = next(events)
+        while True:
+            if isinstance(step, Deliver):
+                yield from self._take(step.item)
+                step = next(events)
+            else:
+                step = events.send((yield step))
+
+    def _take(self, change: Change) -> Series[Change]:
+        self._owed.pop(change.key, None)
+        if change.event == "reset":
+            self._owed, self._owes_ready = {}, False
+        if change.event == "ready":
+            self._owes_ready = True
+            for put in list(self._owed.values()):
+                yield from self._deliver_with_value(put)
+        elif change.event == "put" and change.value is None:
+            self._owed[change.key] = change
+            if change.position != _INCOMPLETE:
+                yield from self._deliver_with_value(change)
+        else:
+            yield Deliver(change)
+        if self._owes_ready and not (self._owed or change.has_more):
+            self._owes_ready = False
+            yield Deliver(Change("ready", position=change.position))
+
+    def _deliver_with_value(self, put: Change) -> Series[Change]:
+        # A URL token may not use `?version=`.
+        version = put.version.encode("ascii")
+        headers = ((b"If-Match", b'"%b"' % version), (b"KV-Min-Version", version))
+        while True:
+            try:
+                target = target_of(self._namespace, put.key)
+                response = yield from self._nodes.ask("GET", target, headers)
+            except ConditionFailed:
+                return
+            except Unavailable as failure:
+                if self._on_break is not None:
+                    self._on_break(failure)
+                yield Pause(max(PAUSE_S_MAX, failure.retry_after_s))
+            else:
+                del self._owed[put.key]
+                yield Deliver(replace(put, value=response.body))
+                return

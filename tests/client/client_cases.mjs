@@ -137,6 +137,37 @@ test("a watch yields the state and changes, resumes and can be aborted", async (
   }
 });
 
+test("a watch has all large values when it is ready, also with a URL token", async () => {
+  const text = "\ufeff" + "é".repeat(150_000);
+  for (const key of ["a", "deleted", "replaced"]) await kv.put(space, `6/${key}`, text);
+  await kv.put(space, "6/small", "1");
+  const { token } = await kv.urlToken(space, { prefix: "6/" });
+  const events = connect(urls[0], { token }).watch(space, { prefix: "6/", values: true });
+  const next = async () => (await events.next()).value;
+  assert.equal((await next()).key, "6/small");
+  await kv.delete(space, "6/deleted");
+  const bytes = new Uint8Array(40_000).fill(255);
+  await kv.put(space, "6/replaced", bytes);
+  const [kept, deleted, replaced, ready] = [await next(), await next(), await next(), await next()];
+  await events.return();
+  assert.deepEqual([kept.key, kept.value, deleted.type], ["6/a", text, "delete"]);
+  assert.deepEqual([replaced.bytes, replaced.value, ready.type], [bytes, undefined, "ready"]);
+  assert.equal(ready.position, replaced.position);
+  for await (const one of kv.watch(space, { prefix: "6/", values: true, largeValues: false })) {
+    assert.deepEqual([one.key, one.bytes], ["6/a", undefined]);
+    break;
+  }
+});
+
+test("a large value gets more time than the timeout", async (context) => {
+  const { mock } = context.mock.method(globalThis, "setTimeout");
+  const large = () => mock.calls.filter((call) => call.arguments[1] === 102_000).length;
+  await kv.put(space, "large", new Uint8Array(40_000));
+  assert.equal(large(), 1);
+  await kv.get(space, "large");
+  assert.equal(large(), 2);
+});
+
 test("a request that was not sent goes to the next node", async () => {
   const version = await connect([nowhere, urls[1]]).put(space, "f", "1");
   assert.equal(version.length, 40);

@@ -166,7 +166,7 @@ def test_watch_yields_the_state_then_changes_and_resumes(connect: Connect, space
     assert [(one.event, one.key, one.value, one.size, one.has_more) for one in seen] == [
         ("delete", "f +/a", None, None, True),
         ("put", "f +/b", b"\xff", 1, False),
-        ("put", "f +/large", None, 40_000, False),
+        ("put", "f +/large", bytes(40_000), 40_000, False),
     ]
     for event, following in ((seen[0], seen), (seen[1], seen[2:])):
         resumed = until_ready(client.watch(space, "f +/", after=event.position))
@@ -198,6 +198,40 @@ def test_cancelled_or_closed_watch_closes_its_connection(space: str, run: Any) -
             assert pool._pool.connections == []
 
     run(main)
+
+
+def test_watch_has_all_large_values_when_it_is_ready(connect: Connect, space: str) -> None:
+    client, large = connect(), b"\xff" * 300_000
+    for key in ("a", "deleted", "replaced"):
+        client.put(space, key, large)
+    client.put(space, "small", "1")
+    events = client.watch(space, values=True)
+    assert next(events).key == "small", "the stream is read first"
+    client.delete(space, "deleted")
+    client.put(space, "replaced", large[1:])
+    seen = [(one.event, one.key, one.value) for one in until_ready(events)]
+    assert seen == [
+        ("put", "a", large),
+        ("delete", "deleted", None),
+        ("put", "replaced", large[1:]),
+    ]
+    client.write(space, [AtomicPut("b", large[:50_000]), AtomicPut("c", large[:60_000])])
+    client.put(space, "c", "replaced")
+    assert [(one.value, one.has_more) for one in changes(events, 2)] == [
+        (large[:50_000], True),
+        (large[:60_000], False),
+    ]
+    first = next(client.watch(space, values=True, large_values=False))
+    assert (first.key, first.value, first.size) == ("a", None, len(large))
+
+
+def test_watch_waits_until_its_token_may_read_a_large_value(admin: Client, space: str) -> None:
+    admin.put(space, "k", bytes(40_000))
+    wanted = {"name": space, "permissions": ["read"], "requests_per_second": 1}
+    with Client(token=admin.admin("POST", "/tokens", wanted)["token"], retry_s=0) as client:
+        assert [one.value for one in until_ready(client.watch(space, values=True))] == [
+            bytes(40_000)
+        ]
 
 
 def test_url_token_reads_only_below_its_prefix(admin: Client, space: str, urls: list[str]) -> None:

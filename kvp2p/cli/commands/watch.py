@@ -56,7 +56,7 @@ def watch(
 
     The field "event" of a line is one of these:
       put      with key, version, size, metadata, expiration and value. Other bytes than
-               UTF-8 have "base64": true. Values over 32 KiB are left out: use `kvp2p get`
+               UTF-8 have "base64": true
       delete   with key and version
       expired  with key and version
       ready    the watch has caught up: at the start, and after each break
@@ -84,6 +84,7 @@ def watch(
             namespace,
             prefix,
             values=True,
+            large_values=command is None,  # --exec holds the existing keys in memory
             after=after,
             skip_existing=skip_existing,
             on_break=outage.report,

@@ -5,7 +5,10 @@ export interface ClientOptions {
   url: string | string[];
   /** A token, a URL token, or a function that returns one. It is called for each request. */
   token: string | (() => string | Promise<string>);
-  /** The time for one request at one node. Default: 30. */
+  /**
+   * The time for one request at one node. Default: 30. A value of over 32 KiB gets 70 s more, and
+   * 2 s for each MiB.
+   */
   timeoutSeconds?: number;
   /** How long a call retries when all nodes fail. 0 tries each node once. Default: 10. */
   retrySeconds?: number;
@@ -100,8 +103,13 @@ export interface Namespace {
 
 export interface WatchOptions {
   prefix?: string;
-  /** Send values of up to 32 KiB with their events. */
+  /**
+   * Add the values. Each one over 32 KiB takes a request of its own, and its event is left out if
+   * the key has changed again by then.
+   */
   values?: boolean;
+  /** With false, no such requests are sent, and these events have no value. */
+  largeValues?: boolean;
   /** Continue after the `position` of an earlier event. */
   after?: string | null;
   /** Leave out the keys that exist already. */
@@ -125,7 +133,7 @@ export type WatchEvent = {
       size: number;
       metadata?: unknown;
       expiration?: number;
-      /** With `values`, unless the value is over 32 KiB. */
+      /** With `values`. */
       bytes?: Uint8Array;
       /** The same as text, if it is UTF-8. */
       value?: string;

@@ -8,6 +8,7 @@ const SILENCE_MS_MAX = 25_000; // nodes send a heartbeat every 10 s
 const PAUSE_MS_MIN = 100;
 const PAUSE_MS_MAX = 2_000;
 const SETTLE_SECONDS = 10; // twice the deadline of a write; a node adds 1 s for each MiB
+const INCOMPLETE = "0"; // the position of a watch until all existing keys are sent
 // Node.js reports these causes before it has sent a byte. Browsers report no cause.
 const NOT_SENT =
   /^(ECONNREFUSED|ENOTFOUND|EAI_AGAIN|UND_ERR_CONNECT_TIMEOUT)$|CERT|^UNABLE_TO_VERIFY/;
@@ -140,7 +141,66 @@ export class Client {
     return { token: made.token, expiresAt: made.expires_at };
   }
 
-  async *watch(namespace, { prefix, values, after, skipExisting, signal, onBreak } = {}) {
+  watch(namespace, options = {}) {
+    const events = this.#events(namespace, options);
+    const { values, largeValues = true } = options;
+    return values && largeValues ? this.#withLargeValues(namespace, events, options) : events;
+  }
+
+  // Nodes leave large values out of their events. Those of the existing keys are read last: a node
+  // disconnects a slow reader, and they would start again. If a key has changed since its event,
+  // another event follows, and `ready` waits for it.
+  async *#withLargeValues(namespace, events, options) {
+    const owed = new Map(); // by key, the puts that the caller has not got
+    let owesReady = false;
+    for await (const event of events) {
+      let due = [];
+      owed.delete(event.key);
+      if (event.type === "reset") {
+        owed.clear();
+        owesReady = false;
+      }
+      if (event.type === "ready") {
+        owesReady = true;
+        due = [...owed.values()];
+      } else if (event.type === "put" && !event.bytes) {
+        owed.set(event.key, event);
+        if (event.position !== INCOMPLETE) due = [event];
+      } else {
+        yield event;
+      }
+      for (const put of due) {
+        const bytes = await this.#largeValue(namespace, put, options);
+        if (options.signal?.aborted) return;
+        if (!bytes) continue;
+        owed.delete(put.key);
+        yield { ...put, ...textField(bytes), bytes };
+      }
+      if (owesReady && owed.size === 0 && !event.more && !options.signal?.aborted) {
+        owesReady = false;
+        yield { type: "ready", more: false, position: event.position };
+      }
+    }
+  }
+
+  // Return the value of a put, or null if its key has changed. A URL token may not use `?version=`.
+  async #largeValue(namespace, { key, version }, { signal, onBreak }) {
+    const headers = { "If-Match": quoted(version), "KV-Min-Version": version };
+    while (!signal?.aborted) {
+      try {
+        return (await this.#send({ path: keyPath(namespace, key), headers }, signal)).bytes;
+      } catch (cause) {
+        if (signal?.aborted || cause?.code === "precondition_failed") break;
+        const error = cause instanceof KvError ? cause : noToken(cause);
+        if (!error.retryable) throw error;
+        onBreak?.(error);
+        await sleep(pauseMs(Infinity, error), signal);
+      }
+    }
+    return null;
+  }
+
+  async *#events(namespace, { prefix, values, after, skipExisting, signal, onBreak }) {
     const path = namespacePath(namespace);
     const state = { position: after ?? null, hasEvents: false };
     let node = this.#current;
@@ -179,9 +239,8 @@ export class Client {
 
   // Yield the events of one connection. It always ends with an error that says why.
   async *#watchAt(node, request, state, signal) {
-    // The outage that breaks a watch often makes its token function fail, too.
     const target = await this.#target(node, request).catch((cause) => {
-      throw new KvError("no_token", `no usable token: ${cause}`, { retryable: true, cause });
+      throw noToken(cause);
     });
     const timer = new Timer(signal);
     try {
@@ -253,14 +312,16 @@ export class Client {
     const { isWrite = false, waitMs = 0, linearizable, body } = request;
     const headers = { ...request.headers };
     if (linearizable) headers["KV-Consistency"] = "linearizable";
-    else if (!request.method && this.#written) headers["KV-Min-Version"] = this.#written;
-    const settleSeconds = SETTLE_SECONDS + Math.floor((body?.size ?? body?.length ?? 0) / 2 ** 20);
+    else if (!request.method && this.#written) headers["KV-Min-Version"] ??= this.#written;
+    const bodyBytes = body?.size ?? body?.length ?? 0;
+    const settleSeconds = SETTLE_SECONDS + Math.floor(bodyBytes / 2 ** 20);
     const target = await this.#target(node, { ...request, headers });
     const timer = new Timer(signal);
     let response, bytes;
     try {
-      timer.start(this.#timeoutMs + waitMs);
+      timer.start(this.#timeoutMs + waitMs + largeMs(bodyBytes));
       response = await fetch(target.url, { ...target.init, signal: timer.signal });
+      timer.start(this.#timeoutMs + largeMs(Number(response.headers.get("Content-Length"))));
       bytes = new Uint8Array(await response.arrayBuffer());
     } catch (error) {
       signal?.throwIfAborted();
@@ -352,6 +413,14 @@ function eventOf(type, { base64, value, ...data }) {
   return { type, ...data, bytes: Uint8Array.from(atob(value), (char) => char.charCodeAt(0)) };
 }
 
+function textField(bytes) {
+  try {
+    return { value: new TextDecoder("utf-8", { ignoreBOM: true, fatal: true }).decode(bytes) };
+  } catch {
+    return {};
+  }
+}
+
 function responseError({ status, headers }, text, isWrite, settleSeconds) {
   let error;
   try {
@@ -373,6 +442,11 @@ function responseError({ status, headers }, text, isWrite, settleSeconds) {
   });
 }
 
+// The outage that breaks a watch often makes its token function fail, too.
+function noToken(cause) {
+  return new KvError("no_token", `no usable token: ${cause}`, { retryable: true, cause });
+}
+
 function connectionError(url, cause, isWrite, settleSeconds) {
   const message = `no answer from ${url}: ${cause.cause?.message || cause.message}`;
   const { code = "", syscall } = cause.cause ?? {};
@@ -382,6 +456,11 @@ function connectionError(url, cause, isWrite, settleSeconds) {
     return new KvError("outcome_unknown", `${message}; ${advice}`, details);
   }
   return new KvError("unreachable", message, { retryable: true, cause });
+}
+
+// The further time for a large value. A node may let it wait for 70 s, and then takes 2 s a MiB.
+function largeMs(bytes) {
+  return bytes > 32_768 ? 70_000 + Math.ceil(bytes / 2 ** 20) * 2_000 : 0;
 }
 
 // The random part keeps the clients of a lost node from returning all at once.

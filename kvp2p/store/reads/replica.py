@@ -47,13 +47,13 @@ from kvp2p.core.errors import RequestError, StoreCorrupt, StoreError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, AccountId, NamespaceId, Version
 from kvp2p.core.limits import KEY_BYTES_MAX, LIST_KEYS_MAX, WATCH_POLL_SECONDS
 from kvp2p.core.machine.garbage_collection.leader_clock import OFFSET_CHANGE_MS_MIN
-from kvp2p.core.transaction.chunk_rows import shown_of
+from kvp2p.core.transaction.chunk_rows import shown_of, shown_row
 from kvp2p.core.transaction.store_port import ReadTransaction, system_rows_under
 from kvp2p.store.encryption.data_keys import ENCRYPTED_START
 from kvp2p.store.lmdb_environment import file_key
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.read_transaction import StoreReadTransaction
-from kvp2p.store.reads.large_values import OpenValue, read_whole_value
+from kvp2p.store.reads.large_values import OpenValue, chunk_list_of, read_whole_value
 from kvp2p.store.reads.listing import Page, is_hidden, metadata_of, page_of, require_namespace
 from kvp2p.store.reads.watch import Event, EventKind, StopReason, Watch, encode_position
 from kvp2p.store.tables import meta
@@ -464,7 +464,13 @@ class Replica:
         and `namespace_not_found`, also when the namespace is deleted later.
         """
         namespace_id = self.resolve(namespace)
-        watch = Watch(namespace_id, _key_bytes(prefix), after, skips_existing=skip_existing)
+        watch = Watch(
+            namespace_id,
+            _key_bytes(prefix),
+            after,
+            skips_existing=skip_existing,
+            bytes_of=_whole_bytes,
+        )
         return follow(lambda: self.store, watch, self._given_now or self.leader_time_from_file)
 
     # --- namespaces
@@ -560,7 +566,7 @@ class ReplicaChange:
 
     event       `put`, `delete`, `expired`, `skipped`, `ready` or `reset`
     key         "" for `ready` and `reset`, which also have no version
-    value       only for `put`, and not for values over 32 KiB: read those with `Replica.get`
+    value       only for `put`
     metadata    compact JSON
     expires_at  unix seconds, 0 for never
     position    where a later watch can continue. It is None if more events of the same atomic
@@ -590,20 +596,34 @@ def follow(
         now = now_s()
         with store().read() as txn:
             require_namespace(txn, watch.namespace)
-            groups = watch.read(txn, now)
+            changes: list[ReplicaChange] = []
+            for (*first, last), position in watch.read(txn, now):
+                text = encode_position(position, watch.namespace, watch.prefix)
+                changes += [
+                    *(_change(txn, event, None) for event in first),
+                    _change(txn, last, text),
+                ]
         del txn
-        for (*first, last), position in groups:
-            yield from (_change(event, None) for event in first)
-            yield _change(last, encode_position(position, watch.namespace, watch.prefix))
+        yield from changes
         if watch.progress not in {StopReason.MORE, StopReason.LOST}:
             time.sleep(WATCH_POLL_SECONDS)
 
 
-def _change(event: Event, position: str | None) -> ReplicaChange:
+def _whole_bytes(row: bytes) -> int:
+    """Return the size of a row with its chunks. So a step ends after a large value [I9]."""
+    return chunk_list_of(row).value_bytes if row and is_chunked(row) else len(row)
+
+
+def _change(txn: ReadTransaction, event: Event, position: str | None) -> ReplicaChange:
     key, row = event.key.decode("utf-8", "surrogateescape"), event.row
     version = None if event.version == VERSION_ZERO else event.version
     if not row:
         return ReplicaChange(event.kind, key, version, None, None, 0, position)
+    value = event.small_value
+    if value is None:
+        if shown_row(txn, event.namespace, event.key) != row:  # replaced, so its chunks are gone
+            return ReplicaChange(EventKind.SKIPPED, key, version, None, None, 0, position)
+        value = read_whole_value(txn, row)
     return ReplicaChange(
-        event.kind, key, version, event.small_value, metadata_of(row), row_expires_at(row), position
+        event.kind, key, version, value, metadata_of(row), row_expires_at(row), position
     )

@@ -33,7 +33,6 @@ from kvp2p.core.ids import (
     version_epoch,
 )
 from kvp2p.core.limits import (
-    INLINE_VALUE_BYTES_MAX,
     WATCH_STEP_BYTES_MAX,
     WATCH_STEP_ROWS_MAX,
     WATCH_WAIT_SECONDS,
@@ -52,7 +51,8 @@ class Watch:
     """The state of one watcher. Call `read` again and again; `progress` says why it has stopped.
 
     `after` is the text of the position from which the watch continues. With `skips_existing`, it
-    reports only changes. One step reads up to `step_rows` rows. Raises RequestError `bad_position`.
+    reports only changes. One step reads up to `step_rows` rows. `bytes_of` returns how much of a
+    step's bytes a row takes. Raises RequestError `bad_position`.
     """
 
     def __init__(
@@ -63,12 +63,14 @@ class Watch:
         *,
         skips_existing: bool = False,
         step_rows: int = WATCH_STEP_ROWS_MAX,
+        bytes_of: Callable[[bytes], int] = len,
     ) -> None:
         self.namespace = namespace
         self.prefix = prefix
         self.progress = StopReason.MORE
         self._skips_existing = skips_existing
         self._step_rows = step_rows
+        self._bytes_of = bytes_of
         self._reader: ChangeReader | None = None
         # While the existing keys are read: the last one so far, or b"" before the first.
         self._listed_upto: bytes | None = None
@@ -90,7 +92,9 @@ class Watch:
 
     def continue_after(self, position: Position) -> None:
         """Go on from a position. The watcher has all changes up to there."""
-        self._reader = ChangeReader(position, self._wants, step_rows=self._step_rows)
+        self._reader = ChangeReader(
+            position, self._wants, step_rows=self._step_rows, bytes_of=self._bytes_of
+        )
 
     def _wants(self, row_key: RowKey) -> bool:
         return row_key[0] == self.namespace and row_key[1].startswith(self.prefix)
@@ -138,7 +142,7 @@ class Watch:
                 self.progress = StopReason.WAITING  # for the chunks of this value [I3]
                 return
             if is_unchanged and not is_hidden(row, lambda: now_s):
-                bytes_left -= len(key) + len(row)
+                bytes_left -= len(key) + self._bytes_of(row)
                 yield EventGroup((Event(EventKind.PUT, self.namespace, key, version, row),), None)
             self._listed_upto = key
         self._listed_upto = None
@@ -248,11 +252,8 @@ class Event(NamedTuple):
 
     @property
     def small_value(self) -> bytes | None:
-        """The value of a `put`, unless it is larger than INLINE_VALUE_BYTES_MAX."""
-        if not (self.row and is_value(self.row)):
-            return None
-        value = self.row[row_value_at(self.row) :]
-        return value if len(value) <= INLINE_VALUE_BYTES_MAX else None
+        """The value of a `put`, unless it is in chunks. The values of an atomic write never are."""
+        return self.row[row_value_at(self.row) :] if self.row and is_value(self.row) else None
 
 
 class EventGroup(NamedTuple):
@@ -283,7 +284,7 @@ class ChangeReader:
 
     If a value lacks chunks, `must_wait` is called with its key. The reader passes over the value if
     the result is False. `progress` says why the last call of `read` has ended. One call reads up
-    to `step_rows` rows.
+    to `step_rows` rows, and counts their bytes with `bytes_of`.
     """
 
     def __init__(
@@ -292,12 +293,14 @@ class ChangeReader:
         wants: Callable[[RowKey], bool],
         must_wait: Callable[[RowKey], bool] = lambda _: True,
         step_rows: int = WATCH_STEP_ROWS_MAX,
+        bytes_of: Callable[[bytes], int] = len,
     ) -> None:
         self.position = position
         self.progress = StopReason.MORE
         self._wants = wants
         self._must_wait = must_wait
         self._step_rows = step_rows
+        self._bytes_of = bytes_of
         self._behind_since_s: float | None = None
         self._rows_left = self._bytes_left = 0
 
@@ -361,7 +364,7 @@ class ChangeReader:
                 self._event(txn, key, version, row if key == row_key else None, now_s)
                 for key in keys
             ]
-            self._bytes_left -= sum(len(event.key) + len(event.row) for event in events)
+            self._bytes_left -= sum(len(one.key) + self._bytes_of(one.row) for one in events)
             read_upto = version
             self._advance(version)
             yield EventGroup(tuple(events), self.position)

@@ -348,7 +348,7 @@ async def test_requests_that_follow_a_watch_are_ignored(short_tmp_path: Path) ->
         stream = EventStream(wire, (await wire.reply(is_head=True)).headers)
         assert await stream.until_ready() == []
         r.writer.put(b"in its row, but over 32 KiB", b"x" * 40_000)
-        assert await stream.summaries(1) == ["put in its row, but over 32 KiB"]
+        assert await stream.summaries(1) == ["put in its row, but over 32 KiB " + "x" * 40_000]
 
 
 @pytest.mark.parametrize(

@@ -32,9 +32,22 @@ def test_replica_watch_blocks_until_the_next_change(tmp_path: Path) -> None:
         first, last = islice(changes, 2)
         later.join()
         assert (first.key, first.position, last.event) == ("f/b", None, "delete")
-        writer.put_large(b"f/large", bytes(40_000))
-        large = next(replica.watch("words", "f/", after=last.position))
-        assert (large.key, large.value) == ("f/large", None)
+        for value in (bytes(40_000), b"x" * 300_000):
+            writer.put_large(b"f/large", value)
+        large = islice(replica.watch("words", "f/", after=last.position), 2)
+        assert [(one.event, one.value) for one in large] == [("skipped", None), ("put", value)]
         writer.write(DeleteNamespace(NAMESPACE))
         with pytest.raises(RequestError, match="there is no namespace"):
             next(changes)
+
+
+def test_replica_watch_reads_one_large_value_at_a_time(tmp_path: Path) -> None:
+    with make_store(tmp_path) as store, Replica(tmp_path) as replica:
+        writer = Writer(store)
+        writer.populate()
+        for key in (b"a", b"b"):
+            writer.put_large(key, key * 100_000)
+        changes = replica.watch("words")
+        assert next(changes).value == b"a" * 100_000
+        writer.put(b"b", b"replaced before it was read")
+        assert [one.value for one in islice(changes, 2)] == [b"replaced before it was read", None]

@@ -45,7 +45,7 @@ export function exportKeys(namespace, selection) {
 // A watch sends all small values in one response, which is much faster than a request for each.
 // Its metadata is parsed already. So keys whose numbers may have been rounded are left for GET.
 async function readPrefix(namespace, prefix, lines, job) {
-  const options = { prefix, values: true, signal: job.stopped };
+  const options = { prefix, values: true, largeValues: false, signal: job.stopped };
   for await (const event of session.client.watch(namespace.id, options)) {
     const { type, key, bytes, metadata, expiration } = event;
     if (type === "ready") return;
