@@ -35,7 +35,7 @@ from kvp2p.client.documents import (
 from kvp2p.client.errors import RequestFailed, Unavailable, failure_of
 from kvp2p.client.failover import Nodes, target_of
 from kvp2p.client.steps import FileBody, Headers, OnProgress, Plan, Response, Series, T
-from kvp2p.client.watching import LargeValues, watch_events
+from kvp2p.client.watching import ValueFetcher, watch_events
 from kvp2p.core.limits import VALUE_BYTES_MAX
 
 Acknowledge = Literal["majority", "all"]
@@ -250,7 +250,7 @@ class Calls:
 
         events = watch_events(self._nodes, target_after, after, on_break)
         if values and large_values:
-            return LargeValues(self._nodes, namespace, on_break).add_to(events)
+            return ValueFetcher(self._nodes, namespace, on_break).add_to(events)
         return events
 
     def url_token(

@@ -468,4 +468,6 @@ def _lost(step: SendRequest, error: Exception) -> ConnectionLost:
         return steps.NotSent(
             f"{step.url} did not get the whole value, and stored nothing: {reason}"
         )
+    if step.is_stream and isinstance(error, httpx.RemoteProtocolError) and "chunked read" in reason:
+        return steps.Unanswered(f"{step.url} closed the connection")
     return steps.Unanswered(f"no answer from {step.url}: {reason}")

@@ -125,7 +125,7 @@ class EventStream:
         return Unavailable("not_a_node", f"{self.url} sent {what}")
 
 
-class LargeValues:
+class ValueFetcher:
     """Reads the values that nodes leave out of their events. None is part of an atomic write.
 
     * The large values of the existing keys are read last. A node disconnects a client that is slow

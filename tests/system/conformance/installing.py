@@ -37,8 +37,8 @@ NPM_FILES = ("package.json", "package-lock.json", ".npmrc")
 SDKS = {
     "cloudflare-5": "requirements-cloudflare-5.txt",
     "cloudflare-4": "requirements-cloudflare-4.txt",
-    SSE_PYTHON: "requirements-sse-python.txt",
 }
+REQUIREMENTS = {**SDKS, SSE_PYTHON: "requirements-sse-python.txt"}
 
 
 def has_node() -> bool:
@@ -47,10 +47,10 @@ def has_node() -> bool:
 
 
 def installed(client: str) -> Path:
-    """Return the folder of a client of NPM_FOLDERS or SDKS, or of STORES, installed if needed."""
+    """Return the folder of a client, after installing it if needed."""
     folder = CLIENTS / client
     source = NPM_FOLDERS.get(client, HERE)
-    names = NPM_FILES if client in NPM_FOLDERS else (SDKS.get(client, "conda-stores.txt"),)
+    names = NPM_FILES if client in NPM_FOLDERS else (REQUIREMENTS.get(client, "conda-stores.txt"),)
     # The hash includes the path of the folder, because a virtual environment works only where it
     # was created. So a client is installed again after its folder was moved.
     made_from = hashlib.sha256(
@@ -68,7 +68,7 @@ def installed(client: str) -> Path:
                 place = ("--prefix", str(folder / "environment"))
                 _run("micromamba", *create, *place, "--file", names[0], cwd=HERE)
             else:
-                _install_sdk(folder, HERE / SDKS[client])
+                _install_sdk(folder, HERE / REQUIREMENTS[client])
             ready.write_text(made_from.hexdigest())
     return folder
 
