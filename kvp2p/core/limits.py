@@ -76,9 +76,11 @@ URL_TOKEN_SECONDS_MAX: Final = 3_600  # guess: URLs end up in logs
 
 # Lines of one process that are not written yet. A bulk write of 10 000 keys has 3 MB of lines.
 AUDIT_BUFFER_BYTES_MAX: Final = 16 * 1024 * 1024
-# Lines about refused attempts (401, 403 and 429) of one process. Guess: more do not help an
+# Lines about refused attempts of one process, whatever their status. Guess: more do not help an
 # operator, and a client without a token must not be able to fill the disk.
 AUDIT_REFUSALS_PER_MINUTE_MAX: Final = 60
+# Lines of one event that requests may cause in the ordinary log of a process. Guess.
+LOG_EVENTS_PER_MINUTE_MAX: Final = 60
 # The history of a key looks for its authors in this much of the file: the last 200 000 lines.
 AUDIT_SEARCH_BYTES_MAX: Final = 64 * 1024 * 1024
 AUDIT_SEARCHES_MAX: Final = 8  # that wait in one gateway; each takes up to 0.2 s (measured)

@@ -3,7 +3,8 @@
 Decides: the fields of each line: time (UTC), level, logger, event, process, then the event's own
 fields. And which warnings and errors `status` and the metrics repeat: all but _NOT_REPEATED.
 Keeps true: each event is one write, so that events of several processes do not mix. It is one line,
-except that a traceback in text form has several.
+except that a traceback in text form has several. No line contains a token. Clients cannot fill the
+disk: an event that requests can cause has at most LOG_EVENTS_PER_MINUTE_MAX lines a minute.
 In and out: each process calls `configure` once. All modules log with
 `structlog.get_logger("kvp2p.gateway")` and fixed event words.
 """
@@ -14,10 +15,14 @@ import importlib
 import logging
 import sys
 import time
+from collections import Counter
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from types import ModuleType
 from typing import TYPE_CHECKING, Final, TextIO
+
+from kvp2p.core.limits import LOG_EVENTS_PER_MINUTE_MAX
+from kvp2p.server.secret_hiding import hide_secrets, hide_secrets_in_bytes
 
 if TYPE_CHECKING:
     from structlog.typing import EventDict, Processor
@@ -53,6 +58,8 @@ with _without_rich_and_asyncio():
 
 get_logger = structlog.get_logger
 
+_REQUEST_LOGGERS: Final = frozenset({"kvp2p.gateway", "kvp2p.api"})
+_LIBRARY_EVENT: Final = "library_message"
 LOGGED_PROBLEMS: Final = "kvp2p_node_logged_problems"
 PROBLEM_SECONDS: Final = 3_600  # how long a logged problem is reported; guess
 _NOT_REPEATED: Final = frozenset(
@@ -115,6 +122,7 @@ def configure(level: str, form: str, process: str, stream: TextIO | None = None)
         _note_problem,
         name_process,
         _name_logger,
+        _EventLimit(),
     ]
     last: list[Processor]
     if form == "json":
@@ -144,6 +152,31 @@ def configure(level: str, form: str, process: str, stream: TextIO | None = None)
     logging.root.setLevel(max(logging.WARNING, level_number))
 
 
+class _EventLimit:
+    """Drops the surplus lines of an event that requests can cause. Its next line counts them."""
+
+    def __init__(self) -> None:
+        self._minute_ends = 0.0
+        # By the event word. These words are fixed, so there are few of them.
+        self._counts: Counter[str] = Counter()
+        self._omitted: Counter[str] = Counter()
+
+    def __call__(self, _logger: object, method: str, event: EventDict) -> EventDict:
+        word = event["event"]
+        if method == "debug" or not (event["logger"] in _REQUEST_LOGGERS or word == _LIBRARY_EVENT):
+            return event
+        if (now := time.monotonic()) >= self._minute_ends:
+            self._minute_ends = now + 60
+            self._counts.clear()
+        self._counts[word] += 1
+        if self._counts[word] > LOG_EVENTS_PER_MINUTE_MAX:
+            self._omitted[word] += 1
+            raise structlog.DropEvent
+        if word in self._omitted:
+            event["omitted"] = self._omitted.pop(word)
+        return event
+
+
 class _LineLogger:
     """Writes each event in one write."""
 
@@ -153,7 +186,7 @@ class _LineLogger:
 
     def msg(self, message: str) -> None:
         try:
-            self._stream.write(message + "\n")
+            self._stream.write(hide_secrets(message) + "\n")
             self._stream.flush()
         except (OSError, ValueError):
             # The output may be a closed pipe or a file on a full disk. That must not end the node.
@@ -169,7 +202,7 @@ class _Bridge(logging.Handler):
         logger = structlog.get_logger(record.name)
         words = {logging.DEBUG: "debug", logging.INFO: "info", logging.WARNING: "warning"}
         getattr(logger, words.get(record.levelno, "error"))(
-            "library_message", message=record.getMessage(), exc_info=record.exc_info or None
+            _LIBRARY_EVENT, message=record.getMessage(), exc_info=record.exc_info or None
         )
 
 
@@ -179,4 +212,4 @@ def _name_logger(logger: object, _method: str, event: EventDict) -> EventDict:
 
 
 def _plain(value: object) -> object:
-    return value.hex() if isinstance(value, bytes) else str(value)
+    return hide_secrets_in_bytes(value).hex() if isinstance(value, bytes) else str(value)

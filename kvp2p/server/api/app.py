@@ -108,7 +108,6 @@ class Api:
         cluster, journal = AdminCluster(permissions, node), JournalRoutes(permissions, node)
         authority = AdminAuthority(permissions, node)
         nodes = AdminNodes(permissions, self._status, str(self._config.directory / CA_FILE))
-        relay = (nodes.relay, SHOW_CLUSTER)
         routes = [
             route("/", GET=(console_files.redirect, SHOW_CLUSTER)),
             route(CONSOLE_PATH.rstrip("/"), GET=(console_files.redirect, SHOW_CLUSTER)),
@@ -119,7 +118,12 @@ class Api:
             route("/admin/v1/cluster", GET=(nodes.cluster, SHOW_CLUSTER)),
             route("/admin/v1/traffic", GET=(self.traffic.show, SHOW_CLUSTER)),
             route("/admin/v1/self", GET=(self.own_token, SHOW_CLUSTER)),
-            route("/admin/v1/nodes/{node_id}/{route:path}", GET=relay, POST=relay, DELETE=relay),
+            route(
+                "/admin/v1/nodes/{node_id}/{route:path}",
+                GET=(nodes.relay, SHOW_CLUSTER),
+                POST=(nodes.relay, audit_log.RELAY_COMMAND),
+                DELETE=(nodes.relay, audit_log.REMOVE_MEMBER),
+            ),
             route("/admin/v1/members", GET=(cluster.members, SHOW_CLUSTER)),
             route(
                 "/admin/v1/members/{node_id}",

@@ -23,6 +23,7 @@ from kvp2p.core.limits import API_BODY_BYTES_MAX
 from kvp2p.server.api.request_arrival import may_be_old
 from kvp2p.server.http.error_statuses import ERROR_STATUSES, RETRY_AFTER_SECONDS
 from kvp2p.server.http.json_text import strict_json
+from kvp2p.server.secret_hiding import hide_secrets
 
 _WRITE_SENT: Final = "kvp2p.write_sent"
 
@@ -57,7 +58,7 @@ def error_response(
     RequestError.
     """
     meaning = ERROR_STATUSES[code]
-    error: dict[str, object] = {"code": code, "message": message}
+    error: dict[str, object] = {"code": code, "message": hide_secrets(message)}
     if limit is not None:
         error["limit"] = limit
     error |= {"retryable": meaning.retryable, "applied": applied or meaning.applied}

@@ -6,8 +6,10 @@ Keeps true:
 * A line is one JSON object in ASCII, with at most LINE_BYTES_MAX bytes. So no client can forge a
   line with a newline in a key.
 * I9. Lines that are not written yet take up at most AUDIT_BUFFER_BYTES_MAX.
-* Clients without permission cannot fill the log: each process logs at most
-  AUDIT_REFUSALS_PER_MINUTE_MAX refused attempts a minute, and counts the others.
+* Clients without permission cannot fill the log. Each process logs at most
+  AUDIT_REFUSALS_PER_MINUTE_MAX refused attempts a minute, whatever their status, and none in the
+  second half of the file. It counts the others.
+* A revocation is never refused. So its line also goes to the node's own log.
 In and out: operations that have ended in, lines out. `require_room` rejects further operations
 while the log cannot be written, if the settings say so.
 
@@ -20,7 +22,6 @@ from __future__ import annotations
 
 import json
 import os
-import re
 import threading
 import time
 from collections import deque
@@ -39,6 +40,7 @@ from kvp2p.core.ids import Version
 from kvp2p.core.limits import AUDIT_BUFFER_BYTES_MAX, AUDIT_REFUSALS_PER_MINUTE_MAX, KEY_BYTES_MAX
 from kvp2p.server.audit.outputs import Output, output_of
 from kvp2p.server.audit.settings import AuditSettings, parse_destination
+from kvp2p.server.secret_hiding import hide_secrets_in_bytes, hide_secrets_in_name
 
 _LOG = structlog.get_logger("kvp2p.audit")
 
@@ -52,8 +54,18 @@ WARNING_SECONDS: Final = 60.0  # between two warnings that the log cannot be wri
 CLOSE_SECONDS: Final = 0.5  # how long the end of a process may wait for the last lines
 _LINES_PER_WRITE: Final = 1_000  # guess
 _NAME_CHARS_MAX: Final = 40  # of a name that a client made up; guess
+_SUBJECT_CHARS_MAX: Final = 512  # of a change: the longest title, or settings with nine voters
+
+# The client had no permission, or was over its limit.
+_DENIED_STATUSES: Final = frozenset({401, 403, 429})
 
 _JSON = json.JSONEncoder(separators=(",", ":"))
+
+
+class _RefusalLine(bytes):
+    """A line about a refusal. `attempts` includes the omitted ones that it reports."""
+
+    attempts = 1
 
 
 class AuditLog:
@@ -86,12 +98,12 @@ class AuditLog:
         self._second_text = ""
         self._minute_ends = 0.0
         self._refusals = 0  # in this minute
-        self._omitted = 0  # refused attempts without a line, since the last line
         self._thread: threading.Thread | None = None
         # The thread and the other methods share the fields below.
         self._changed = threading.Condition()
         self._lines: deque[bytes] = deque()
         self._buffered_bytes = 0
+        self._omitted = 0  # refused attempts without a line, since the last line
         self._is_closing = False
         self._failure = ""  # why the last write failed
         self._written = 0
@@ -117,42 +129,52 @@ class AuditLog:
     ) -> None:
         """Log an operation that has ended. This never waits, and never raises.
 
-        `outcome` is `done`, `not_found`, `refused` or `unknown`. `namespace` is an id, or the name
-        that the client used. `subject` is what was changed, such as the id of a token or the name
-        of a member. `status` is the HTTP status, or 0 if there was no request. `version` is that of
-        a key that was written.
+        `outcome` is `done`, `unchanged`, `not_found`, `refused` or `unknown`. `namespace` is an id,
+        or the name that the client used. `subject` is what was changed, such as the id of a token
+        or the name of a member. `status` is the HTTP status, or 0 if there was no request.
+        `version` is that of a key that was written.
         """
-        is_stranger = operation is JOIN_MEMBER and outcome != "done"
-        if (is_stranger or status in REFUSED_STATUSES) and not self._may_log_refusal():
-            self._omitted += 1
-            return
+        is_refusal = _is_refusal(operation, outcome)
+        omitted = 0
+        if is_refusal or self._omitted:
+            with self._changed:
+                if is_refusal and not self._may_log_refusal():
+                    self._omitted += 1
+                    return
+                omitted, self._omitted = self._omitted, 0
         now = self._time()
         fields: dict[str, object] = {
             "time": now,
             "node": self._node,
             "address": address,
             "token_id": "" if token is None else token.token_id,
-            "token_name": "" if token is None else hide_secrets(token.name),
+            "token_name": "" if token is None else hide_secrets_in_name(token.name),
             "operation": operation.name,
             "namespace": shorten(namespace),
             "key": "" if key is None else _shown_key(key),
             "version": "" if version is None else version.hex(),
-            "subject": shorten(subject, 2 * _NAME_CHARS_MAX),
+            "subject": shorten(subject, _SUBJECT_CHARS_MAX),
             "outcome": outcome,
             "status": status,
-            "omitted_refusals": self._omitted,
+            "omitted_refusals": omitted,
         }
         fields = {name: value for name, value in fields.items() if value}
         document = _encode(fields)
+        if subject and (is_refusal or len(document) >= LINE_BYTES_MAX):
+            fields["subject"] = shorten(subject, 2 * _NAME_CHARS_MAX)
+            document = _encode(fields)
         for optional in ("token_name", "subject"):
             # A key of control characters leaves too little room for long names in other scripts.
             if len(document) >= LINE_BYTES_MAX:
                 fields.pop(optional, None)
                 document = _encode(fields)
-        self._omitted = 0
-        self._add(
-            self._output.encode(now, operation.name, document, is_refused=outcome == "refused")
-        )
+        line = self._output.encode(now, operation.name, document, is_refused=outcome == "refused")
+        if is_refusal:
+            line = _RefusalLine(line)
+            line.attempts += omitted
+        elif operation.revokes:
+            (_LOG.warning if self._is_full else _LOG.info)("access_revoked", **fields)
+        self._add(line)
 
     def _time(self) -> str:
         """Return the current time with microseconds. The rest is formatted once a second."""
@@ -165,7 +187,7 @@ class AuditLog:
     def may_log(self, operation: Operation, status: int | None = None) -> bool:
         """Return whether an operation is logged if it ends with this status, or with any status."""
         if operation.permission is None:
-            return not operation.only_reads or status is None or status in REFUSED_STATUSES
+            return not operation.only_reads or status is None or status in _DENIED_STATUSES
         return operation.permission in self.logged
 
     def _may_log_refusal(self) -> bool:
@@ -190,11 +212,16 @@ class AuditLog:
             self._thread = threading.Thread(target=self._run, name="audit-log", daemon=True)
             self._thread.start()
 
+    @property
+    def _is_full(self) -> bool:
+        return bool(self._failure) or self._buffered_bytes > AUDIT_BUFFER_BYTES_MAX // 2
+
     def require_room(self) -> None:
-        """Raise RequestError if the next operation must not begin, because it cannot be logged."""
-        if self._stops_writes and (
-            self._failure or self._buffered_bytes > AUDIT_BUFFER_BYTES_MAX // 2
-        ):
+        """Raise RequestError if the next operation must not begin, because it cannot be logged.
+
+        Do not call this for an operation that `revokes`.
+        """
+        if self._stops_writes and self._is_full:
             raise RequestError(
                 "audit_log_unavailable",
                 "nothing was written, because this node cannot write its audit log; "
@@ -224,6 +251,9 @@ class AuditLog:
         while self._wait_for_lines():
             with self._changed:
                 lines = tuple(islice(self._lines, _LINES_PER_WRITE))
+            lines = self._without_surplus_refusals(lines)
+            if not lines:
+                continue
             try:
                 count, failure = self._output.write(lines), ""
             except OSError as error:
@@ -239,6 +269,27 @@ class AuditLog:
                     if self._changed.wait_for(lambda: self._is_closing, RETRY_SECONDS):
                         break
         self._output.close()
+
+    def _without_surplus_refusals(self, lines: tuple[bytes, ...]) -> tuple[bytes, ...]:
+        """Drop the refusals that the output has no room for. `lines` are the first of `_lines`."""
+        if not any(isinstance(line, _RefusalLine) for line in lines):
+            return lines
+        room, kept, omitted = self._output.room_for_refusals(), [], 0
+        for line in lines:
+            if isinstance(line, _RefusalLine) and len(line) > room:
+                omitted += line.attempts
+            else:
+                kept.append(line)
+                room -= len(line)
+        with self._changed:
+            self._omitted += omitted
+            for _ in lines:
+                self._buffered_bytes -= len(self._lines.popleft())
+            self._lines.extendleft(reversed(kept))
+            self._buffered_bytes += sum(map(len, kept))
+            if not self._lines:
+                self._failure = ""  # no later write would clear it
+        return tuple(kept)
 
     def _wait_for_lines(self) -> bool:
         """Wait until there are lines to write. Return False when the log is closed."""
@@ -270,24 +321,28 @@ class AuditLog:
             _LOG.warning("audit_log_works_again", lines_dropped=self._dropped)
 
 
+def _is_refusal(operation: Operation, outcome: str) -> bool:
+    """Return whether an attempt has failed. The read of a missing key has not."""
+    if operation is JOIN_MEMBER:
+        return outcome != "done"  # even an unknown outcome needs no valid join token
+    return outcome == "refused" or (outcome == "not_found" and operation is not GET_KEY)
+
+
 def shorten(text: str, chars_max: int = _NAME_CHARS_MAX) -> str:
     """Return a text without secrets, cut after `chars_max` characters."""
-    shown = hide_secrets(text)
+    shown = hide_secrets_in_name(text)
     return shown if len(shown) <= chars_max else shown[:chars_max] + "..."
 
 
 def _shown_key(key: bytes) -> str:
     """Return a key without secrets, cut after KEY_BYTES_MAX bytes."""
-    hidden = hide_secrets(key.decode("latin-1")).encode("latin-1")
-    return hidden[:KEY_BYTES_MAX].decode("utf-8", "backslashreplace")
+    return hide_secrets_in_bytes(key)[:KEY_BYTES_MAX].decode("utf-8", "backslashreplace")
 
 
 def _encode(fields: dict[str, object]) -> bytes:
     return _JSON.encode(fields).encode("ascii")
 
 
-# The client had no permission, or was over its limit.
-REFUSED_STATUSES: Final = frozenset({401, 403, 429})
 # The outcome of an operation whose write ended in this way.
 OUTCOMES: Final = {Ending.ACKED: "done", Ending.REFUSED: "refused", Ending.UNKNOWN: "unknown"}
 
@@ -297,11 +352,13 @@ class Operation(NamedTuple):
 
     Changes of namespaces, tokens, accounts, members, settings and the leadership are always logged.
     Reading about them is logged only if it was refused. For keys, the settings decide.
+    An operation that `revokes` takes access away. It works even while the log is full.
     """
 
     name: str
     permission: Permission | None = None
     only_reads: bool = False
+    revokes: bool = False
 
 
 GET_KEY: Final = Operation("key.get", Permission.READ, only_reads=True)
@@ -318,7 +375,7 @@ DELETE_NAMESPACE: Final = Operation("namespace.delete")
 LIST_NAMESPACES: Final = Operation("namespace.list", only_reads=True)
 
 CREATE_TOKEN: Final = Operation("token.create")
-REVOKE_TOKEN: Final = Operation("token.revoke")
+REVOKE_TOKEN: Final = Operation("token.revoke", revokes=True)
 RECOVER_TOKEN: Final = Operation("token.recover")
 LIST_TOKENS: Final = Operation("token.list", only_reads=True)
 
@@ -326,13 +383,14 @@ CREATE_ACCOUNT: Final = Operation("account.create")
 LIST_ACCOUNTS: Final = Operation("account.list", only_reads=True)
 
 CREATE_JOIN_TOKEN: Final = Operation("join_token.create")
-ROTATE_AUTHORITY: Final = Operation("authority.rotate")
+ROTATE_AUTHORITY: Final = Operation("authority.rotate", revokes=True)
 JOIN_MEMBER: Final = Operation("member.join")
-REMOVE_MEMBER: Final = Operation("member.remove")
+REMOVE_MEMBER: Final = Operation("member.remove", revokes=True)
 CHANGE_SETTINGS: Final = Operation("settings.change")
 MOVE_LEADER: Final = Operation("leader.move")
 FORCE_LEADER: Final = Operation("leader.force")
 REJOIN: Final = Operation("leader.rejoin")
+RELAY_COMMAND: Final = Operation("leader.relay")
 MERGE_JOURNAL: Final = Operation("journal.merge")
 FORGET_JOURNAL: Final = Operation("journal.forget")
 BEGIN_TO_LEAD: Final = Operation("leader.begin")
@@ -346,18 +404,3 @@ def outcome_of(status: int) -> str:
     if status < 400:
         return "done"
     return {404: "not_found", 500: "unknown", 504: "unknown"}.get(status, "refused")
-
-
-# All secrets of kvp2p begin with `kv`, perhaps more letters, and `_`. Then follow 256 random bits
-# in base64.
-_SECRET: Final = re.compile(r"(kv[a-z]{0,16}_)[A-Za-z0-9_-]{43}")
-
-
-def hide_secrets(text: str) -> str:
-    """Return the text with `kv_(hidden)` in place of each token.
-
-    A client may send a token in the wrong place, such as a key or the name of a namespace.
-    """
-    if "kv" not in text:  # most texts; the search below takes ten times as long
-        return text
-    return _SECRET.sub(r"\1(hidden)", text)

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import errno
 import fcntl
+import math
 import os
 import re
 import select
@@ -39,6 +40,10 @@ class Output(Protocol):
 
     def write(self, lines: Sequence[bytes]) -> int:
         """Write lines, and return how many were written. Raises OSError if none was."""
+        ...
+
+    def room_for_refusals(self) -> float:
+        """Return how many more bytes lines about refused attempts may take."""
         ...
 
     def close(self) -> None: ...
@@ -90,6 +95,13 @@ class FileOutput(_JsonLines):
         if not count:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         return count
+
+    def room_for_refusals(self) -> float:
+        """Keep the second half of the file for operations that were carried out."""
+        try:
+            return self._bytes_max / 2 - self._path.stat().st_size
+        except OSError:
+            return self._bytes_max / 2  # `write` creates the file, or reports the error
 
     def _remove_part(self, part_bytes: int) -> None:
         """Remove the beginning of a line whose end did not fit on the disk.
@@ -145,6 +157,9 @@ class StdoutOutput(_JsonLines):
             written += count
         return written
 
+    def room_for_refusals(self) -> float:
+        return math.inf
+
     def close(self) -> None:
         """Leave stdout open."""
 
@@ -176,6 +191,9 @@ class SyslogOutput:
             if not count:
                 raise
         return count
+
+    def room_for_refusals(self) -> float:
+        return math.inf
 
     def _connect(self) -> socket.socket:
         kind, path, host, port = self._destination

@@ -62,7 +62,7 @@ class AuditSettings:
     #: The size at which the file counts as full. Guess: about four million lines.
     bytes_max: int = 1 << 30
     #: "stop_log" drops lines that cannot be written. "stop_writes" refuses all changes that must be
-    #: logged, until the log can be written again.
+    #: logged, except revocations, until the log can be written again.
     when_full: str = "stop_log"
 
     def __post_init__(self) -> None:

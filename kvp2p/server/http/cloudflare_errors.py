@@ -20,6 +20,7 @@ from kvp2p.core.errors import KvError, RequestError
 from kvp2p.server.http.cloudflare_rules import cloudflare_text
 from kvp2p.server.http.error_statuses import ERROR_STATUSES
 from kvp2p.server.http.json_text import ascii_json
+from kvp2p.server.secret_hiding import hide_secrets
 
 AUTHENTICATION: Final = 10000
 GENERIC: Final = 10001
@@ -81,7 +82,7 @@ class CloudflareError(KvError):
 
 def failure_body(*errors: CloudflareError, result: object = None) -> bytes:
     """Return the JSON envelope with these errors."""
-    shown = [{"code": one.code, "message": one.message} for one in errors]
+    shown = [{"code": one.code, "message": hide_secrets(one.message)} for one in errors]
     return ascii_json({"success": False, "errors": shown, "messages": [], "result": result})
 
 

@@ -54,7 +54,8 @@ class TokenRecovery:
             end(refused("not_leader", self._name_leader()))
             return
         try:
-            self._audit.require_room()
+            if not command.is_undone:
+                self._audit.require_room()
         except RequestError as error:
             callback(refused(error.code, error.message))
             return

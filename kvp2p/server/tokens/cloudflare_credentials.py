@@ -9,6 +9,7 @@ RequestError of the `TokenChecker`.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from urllib.parse import unquote
 
 from kvp2p.core.data.system_rows import Permission, StoredNamespace, Token
 from kvp2p.core.errors import RequestError
@@ -55,6 +56,13 @@ def require_account(
     is_allowed = permission is None or token.allows(permission, None, token.account)
     if token.account != bytes.fromhex(text) or not is_allowed:
         raise CloudflareError(403, errors.AUTHENTICATION, "Authentication error")
+
+
+def logged_namespace(raw_id: bytes) -> str:
+    """Return the id of a namespace as the audit log has it. Return anything else as it was sent."""
+    digits = raw_id.replace(b"-", b"").decode("latin-1")
+    is_id = LOOKS_LIKE_ID.fullmatch(digits)
+    return digits.lower() if is_id else unquote(raw_id, errors="backslashreplace")
 
 
 def namespace_of(

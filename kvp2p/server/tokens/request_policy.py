@@ -1,8 +1,8 @@
 """What the gateways and the api process do around each request: check its limits, and log it.
 
 Decides: whether a request may start, and which lines the audit log gets.
-Keeps true: a change that must be logged does not start while the audit log has no room. A request
-is counted only if its token was admitted.
+Keeps true: a change that must be logged does not start while the audit log has no room, unless
+it revokes access. A request is counted only if its token was admitted.
 In and out: each process describes its requests as `GuardedRequest`, in its own `guard.py`.
 """
 
@@ -33,6 +33,7 @@ class GuardedRequest:
     subject: str = ""
     keys: Sequence[bytes] = ()
     version: Version | None = None
+    outcome: str = ""  # replaces the one that the status implies
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,7 +46,7 @@ class RequestPolicy:
     def admit(self, request: GuardedRequest, operation: Operation | None) -> None:
         """Raise RequestError if a request must not start."""
         if operation is not None and self.log.may_log(operation):
-            if not operation.only_reads:
+            if not (operation.only_reads or operation.revokes):
                 self.log.require_room()
             request.operation = operation
         if request.token is not None and request.token.is_restricted:
@@ -64,7 +65,7 @@ class RequestPolicy:
         if request.operation is not None and self.log.may_log(request.operation, status):
             self.log.record(
                 request.operation,
-                outcome_of(status),
+                request.outcome or outcome_of(status),
                 address=request.address,
                 token=request.token,
                 namespace=request.namespace,

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing
+from dataclasses import dataclass, field
+from typing import Any
+from unittest.mock import patch
 
 import httpx
 import trio
@@ -11,6 +14,7 @@ import trio
 from kvp2p.core.limits import API_BACKLOG_MAX
 from kvp2p.net.tls.contexts import client_port_context
 from kvp2p.server.api import server
+from kvp2p.server.api.app import Api
 from kvp2p.server.audit.audit_log import AuditLog
 from kvp2p.server.config import API_SOCKET_FILE, CONFIG_FILE, SOCKET_FILE, NodeConfig, load_config
 from kvp2p.server.gateway.server import Gateway
@@ -22,9 +26,17 @@ from kvp2p.server.unix_socket.node_client import NodeClient
 from kvp2p.store.reads.replica import Replica
 
 
+@dataclass
+class Processes:
+    """The objects behind a data port, for tests that look into them. `running_api` sets them."""
+
+    api: Api = field(init=False)
+    gateway: Gateway = field(init=False)
+
+
 @asynccontextmanager
 async def running_api(
-    created: Created, replica: Replica, token: str
+    created: Created, replica: Replica, token: str, processes: Processes | None = None
 ) -> AsyncIterator[httpx.AsyncClient]:
     """Run the data port of a node, and yield a client that uses `token`."""
     config, rates = load_config(created.directory / CONFIG_FILE), SharedRates()
@@ -32,14 +44,21 @@ async def running_api(
     api_socket = str(config.directory / API_SOCKET_FILE)
     listener = open_unix_listener(api_socket, backlog=API_BACKLOG_MAX, mode=0o600)
     ready, stop = trio.Event(), trio.Event()
+    found = processes or Processes()
+
+    def make_api(*arguments: Any, **options: Any) -> Api:
+        found.api = Api(*arguments, **options)
+        return found.api
+
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(
-            server.serve, config, replica, node_socket, listener, ready.set, stop, rates
-        )
-        await ready.wait()
+        with patch.object(server, "Api", make_api):
+            nursery.start_soon(
+                server.serve, config, replica, node_socket, listener, ready.set, stop, rates
+            )
+            await ready.wait()
         try:
             async with (
-                _running_gateway(config, replica, rates),
+                _running_gateway(config, replica, rates) as found.gateway,
                 httpx.AsyncClient(
                     base_url=config.data_url,
                     headers={"Authorization": f"Bearer {token}"},
@@ -55,7 +74,7 @@ async def running_api(
 @asynccontextmanager
 async def _running_gateway(
     config: NodeConfig, replica: Replica, rates: SharedRates
-) -> AsyncIterator[None]:
+) -> AsyncIterator[Gateway]:
     node = NodeClient(str(config.directory / SOCKET_FILE), "gateway")
     certificate = PortCertificate(client_port_context(), config.http, replica)
     certificate.refresh()
@@ -80,5 +99,5 @@ async def _running_gateway(
                 api_socket=str(config.directory / API_SOCKET_FILE),
             )
             gateway.start()
-            yield
+            yield gateway
             nursery.cancel_scope.cancel()

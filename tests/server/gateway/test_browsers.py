@@ -12,8 +12,8 @@ from kvp2p.core.data.system_rows import Permission
 from kvp2p.core.errors import ConfigError
 from kvp2p.core.ids import SYSTEM_NAMESPACE
 from kvp2p.core.limits import LIST_ROWS_SCANNED_MAX
-from kvp2p.server.audit.audit_log import hide_secrets
 from kvp2p.server.config import HttpSettings
+from kvp2p.server.secret_hiding import hide_secrets
 from tests.server.gateway.event_streams import watching
 from tests.server.gateway.rig import ADMIN, NAMESPACE, READER, WRITER, Rig, request, rig
 

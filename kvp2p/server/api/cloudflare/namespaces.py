@@ -71,6 +71,7 @@ class Namespaces:
         operation = CreateNamespace(new_id, token.account, title, *labels)
         outcome = await call.write(self._node, [operation], "create namespace")
         if not outcome.created:
+            entry.namespace = "" if outcome.namespace is None else outcome.namespace.hex()
             raise RequestError("title_taken", "the title is taken")
         return result_response(_as_json(StoredNamespace(new_id, token.account, title, 0, *labels)))
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Final, NamedTuple
+from urllib.parse import unquote
 
 import structlog
 from starlette.requests import ClientDisconnect, Request
@@ -26,6 +27,7 @@ from kvp2p.server.api.guard import guarded
 from kvp2p.server.audit.audit_log import Operation
 from kvp2p.server.http import cloudflare_errors
 from kvp2p.server.http.cloudflare_errors import CloudflareError, translate_error
+from kvp2p.server.tokens.cloudflare_credentials import logged_namespace
 
 PREFIX: Final = b"/client/v4/"
 
@@ -126,8 +128,8 @@ class CloudflareRoutes(BaseRoute):
 def _describe(call: Call) -> None:
     """Tell the audit log what the path names."""
     parameters, entry = call.path_parameters, guarded(call.request)
-    entry.namespace = parameters.get("namespace", b"").decode("latin-1").replace("-", "")
-    entry.subject = parameters.get("token", b"").decode("latin-1")
+    entry.namespace = logged_namespace(parameters.get("namespace", b""))
+    entry.subject = unquote(parameters.get("token", b""), errors="backslashreplace")
 
 
 def is_cloudflare(scope: Scope) -> bool:

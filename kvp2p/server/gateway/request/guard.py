@@ -18,6 +18,7 @@ from kvp2p.server.gateway.native.url_tokens import require_allowed_by_url_token
 from kvp2p.server.gateway.request.exchange import BINDING, REST, Exchange
 from kvp2p.server.gateway.response.responses import without_body
 from kvp2p.server.gateway.workers_binding.handler import is_encoded
+from kvp2p.server.tokens.cloudflare_credentials import logged_namespace
 from kvp2p.server.tokens.request_policy import GuardedRequest, RequestPolicy
 from kvp2p.server.tokens.url_tokens import IN_URL
 
@@ -35,11 +36,13 @@ class DataPortGuard:
         authorization = exchange.authorization
         token = None if authorization is None else checker.find(view, authorization)
         request = GuardedRequest(exchange.address, token=token)
-        if self.policy.log.may_log(operation):
+        is_logged = self.policy.log.may_log(operation)
+        if is_logged and exchange.route in REST:
+            request.namespace = logged_namespace(exchange.namespace)
+        elif is_logged:
             account = view.transaction.identity.account if token is None else token.account
-            name = exchange.namespace.replace(b"-", b"" if exchange.route in REST else b"-")
             # Find the id now: after the deletion of a namespace, its title is unknown.
-            request.namespace = checker.namespace_id(view, account, name)
+            request.namespace = checker.namespace_id(view, account, exchange.namespace)
         exchange.observer = partial(self._end, request)
         self.policy.admit(request, operation)
         if authorization and authorization.startswith(IN_URL) and exchange.route not in REST:
@@ -59,6 +62,9 @@ class DataPortGuard:
             version = None
         if request.operation is audit_log.CREATE_NAMESPACE and status < 400:
             request.namespace = json.loads(exchange.response.partition(b"\r\n\r\n")[2])["id"]
+            request.outcome = "" if status == 201 else "unchanged"  # it existed already
+        if exchange.has_url_token:
+            request.subject = "URL token"  # its token is the one that has signed it
         has_keys = exchange.keys or exchange.deleted_keys
         for key in exchange.keys if has_keys else (_key_of(exchange),):
             self.policy.record(request, key, status, version)

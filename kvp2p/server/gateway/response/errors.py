@@ -31,6 +31,7 @@ from kvp2p.server.http.cloudflare_errors import CloudflareError, failure_body, t
 from kvp2p.server.http.cloudflare_rules import cloudflare_text
 from kvp2p.server.http.error_statuses import ERROR_STATUSES, failure_of
 from kvp2p.server.http.json_text import ascii_json
+from kvp2p.server.secret_hiding import hide_secrets
 
 _LOG = structlog.get_logger("kvp2p.gateway")
 # The names with which the error texts of the REST API begin.
@@ -60,9 +61,11 @@ def error_response_for(
         response = json_response(failure_body(error), error.status, lines)
     elif exchange.route in BINDING:
         status = ERROR_STATUSES[error.code].status
-        response = text_response(400 if status == 404 else status, cloudflare_text(error))
+        response = text_response(
+            400 if status == 404 else status, hide_secrets(cloudflare_text(error))
+        )
     else:
-        response = error_response(error.code, error.message, error.limit)
+        response = error_response(error.code, hide_secrets(error.message), error.limit)
     return with_retry_after(response, error.retry_after_s)
 
 

@@ -16,11 +16,13 @@ import trio
 from kvp2p.core.data.operations import CreateNamespace, Put
 from kvp2p.core.data.system_rows import Permission
 from kvp2p.core.ids import AccountId, NamespaceId
+from kvp2p.server.api.app import Api
+from kvp2p.server.gateway.server import Gateway
 from kvp2p.server.supervisor.data_directory import create_cluster
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.reads.replica import Replica
 from scripts.programs.cluster.ports import choose_ports
-from tests.server.api.running_api import running_api
+from tests.server.api.running_api import Processes, running_api
 from tests.server.gateway.rig import FakeNode, Wire, Writer
 from tests.waiting import until
 
@@ -47,6 +49,8 @@ class Rest:
     account: AccountId
     replica: Replica
     token: str
+    api: Api
+    gateway: Gateway
 
     @property
     def namespaces(self) -> str:
@@ -113,8 +117,18 @@ async def serving_rest(
         node = FakeNode(str(created.directory / "node.sock"), writer)
         async with trio.open_nursery() as nursery:
             await nursery.start(node.run)
-            async with running_api(created, replica, created.admin_token) as client:
+            found = Processes()
+            async with running_api(created, replica, created.admin_token, found) as client:
                 await until(lambda: node.hello)
-                yield Rest(client, node, writer, account, replica, created.admin_token)
+                yield Rest(
+                    client,
+                    node,
+                    writer,
+                    account,
+                    replica,
+                    created.admin_token,
+                    found.api,
+                    found.gateway,
+                )
             node.stop()
     store.close()
