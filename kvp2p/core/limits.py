@@ -38,6 +38,9 @@ LIST_ROWS_SCANNED_MAX: Final = 5_000
 BULK_GET_KEYS_MAX: Final = 100
 # 100 of the longest keys, with each byte escaped, take 300 KiB.
 BULK_GET_BODY_BYTES_MAX: Final = 512 * 1024
+# Levels of arrays and objects in a value that a bulk get returns as JSON. Each takes one byte while
+# the value is checked. Guess: far more than clients can parse.
+BULK_GET_JSON_LEVELS_MAX: Final = 100_000
 BULK_ITEMS_MAX: Final = 10_000  # keys in one bulk write or bulk delete of the REST API
 BULK_BODY_BYTES_MAX: Final = 100 * 1024 * 1024
 # all bulk bodies that the api process holds; guess
@@ -133,6 +136,9 @@ HTTP_READING_SECONDS: Final = 0.001
 # After a connection has parsed this many bytes of requests, it lets other connections run. This is
 # about a hundred small requests. Guess.
 HTTP_REQUESTS_BYTES_PER_SLICE: Final = 8 * 1024
+# Lists may take half of a gateway's time. When they are this far ahead of that, further ones wait
+# until other requests have run. Guess.
+HTTP_LISTS_AHEAD_SECONDS_MAX: Final = 0.005
 # Busy connections get time slices. One round, in which each has a slice, lasts this long. Guess:
 # with 50 busy connections, a single request on an idle connection waits about 15 ms.
 HTTP_ROUND_SECONDS: Final = 0.01
@@ -167,9 +173,9 @@ HTTP_LARGE_WRITE_WAIT_SECONDS: Final = 60.0
 # the connection.
 HTTP_DISCARDED_BODY_BYTES_MAX: Final = VALUE_BYTES_MAX + 1024 * 1024
 # Values of more than one chunk, and large responses to bulk gets, that a gateway sends at the same
-# time. Each holds a read transaction of the store open. Guess: well above the 50 that the tests
-# use.
-HTTP_STREAMS_MAX: Final = 64
+# time. Each holds a read transaction of the store open. Guess: the half that one token may have is
+# well above the 50 that the tests use.
+HTTP_STREAMS_MAX: Final = 128
 HTTP_STREAM_SECONDS_MAX: Final = 60.0  # enough for 25 MiB at 3.5 Mbit/s
 # The kernel keeps at most this many unsent bytes of a connection that streams a value. Without this
 # limit it would accept up to 4 MiB, and the gateway would notice too late that the client has

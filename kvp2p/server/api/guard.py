@@ -26,11 +26,13 @@ from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import moved_version
 from kvp2p.core.limits import WRITE_DEADLINE_MS
 from kvp2p.server.api.json_responses import begin_write, has_begun_write
+from kvp2p.server.api.request_arrival import received_bytes
 from kvp2p.server.audit import audit_log
 from kvp2p.server.audit.audit_log import AuditLog, Operation
 from kvp2p.server.http.error_statuses import ERROR_STATUSES
 from kvp2p.server.tokens.cloudflare_credentials import bearer_of
 from kvp2p.server.tokens.request_policy import GuardedRequest, RequestPolicy
+from kvp2p.server.tokens.shares import NO_TOKEN, Holder
 from kvp2p.server.tokens.token_check import TokenChecker
 from kvp2p.server.tokens.token_limits import SharedRates, TokenRules, describe_address, is_allowed
 from kvp2p.server.unix_socket.node_client import NodeClient
@@ -51,10 +53,10 @@ _ADMIN_OPERATIONS: Final = frozenset(
 
 @dataclass(slots=True)
 class GuardedCall(GuardedRequest):
-    """A request of the api process. `body_bytes` is the size of its body."""
+    """A request of the api process. `holder` has the shares that it uses."""
 
     has_lines: bool = False
-    body_bytes: int = 0
+    holder: Holder = NO_TOKEN
     response: Response | None = None
 
 
@@ -78,12 +80,12 @@ class ApiGuard:
     def watching(self, request: Request) -> Iterator[GuardedCall]:
         """Log and count a request when the block ends. The block must set `response`."""
         entry = GuardedCall(request.headers.get("kv-client-address", ""))
-        length = request.headers.get("content-length", "")
-        entry.body_bytes = int(length) if length.isdecimal() else 0
         request.scope[_ENTRY] = entry
         try:
             yield entry
         finally:
+            self._policy.count_received(entry, _head_bytes(request) + received_bytes(request))
+            self._policy.count(entry, _response_bytes(request, entry.response))
             self._end(entry, has_begun_write=has_begun_write(request))
 
     def check(
@@ -100,6 +102,7 @@ class ApiGuard:
             with self._replica.view() as view:
                 self._token_checker.refresh(view)
                 entry.token = self._token_checker.find(view, authorization)
+                entry.holder = self._token_checker.holder(view, authorization)
         is_limited = self._admin_addresses and (is_admin or operation in _ADMIN_OPERATIONS)
         if is_limited and not is_allowed(self._admin_addresses, entry.address):
             entry.operation = operation
@@ -109,13 +112,25 @@ class ApiGuard:
                 f"{describe_address(entry.address)}; see admin_addresses in its kvp2p.toml",
             )
         self._policy.admit(entry, operation)
+        length = request.headers.get("content-length", "")
+        announced = int(length) if length.isdecimal() else 0
+        self._policy.count_received(entry, _head_bytes(request) + announced)
+
+    def require_bytes(self, request: Request) -> None:
+        """Raise RequestError if other requests have used the bytes of the token since `check`."""
+        entry = guarded(request)
+        if entry.token is not None:
+            self._policy.rules.require_bytes(entry.token, entry.received_bytes)
+
+    def count(self, request: Request, more_bytes: int) -> None:
+        """Count bytes of a response that has no Content-Length."""
+        self._policy.count(guarded(request), more_bytes)
 
     def _end(self, entry: GuardedCall, *, has_begun_write: bool) -> None:
         response = entry.response
         if response is None and not has_begun_write:
             return  # the client has gone, and nothing was changed
         status = 500 if response is None else response.status_code
-        self._policy.count(entry, entry.body_bytes + _body_bytes(response))
         if entry.keys or not entry.has_lines:
             self._record(entry, entry.keys or (None,), status)
 
@@ -170,9 +185,19 @@ async def submit_write(
     return await node.submit(operations, WRITE_DEADLINE_MS, acknowledge, tokens)
 
 
-def _body_bytes(response: Response | None) -> int:
-    """Return the size of a response's body."""
+def _head_bytes(request: Request) -> int:
+    scope = request.scope
+    return len(scope["raw_path"]) + len(scope["query_string"]) + _header_bytes(scope["headers"])
+
+
+def _response_bytes(request: Request, response: Response | None) -> int:
+    """Return the size of a response, without a body that is streamed."""
     if response is None:
         return 0
-    length = response.headers.get("content-length", "")
-    return int(length) if length else getattr(response, "body_bytes", 0)
+    return _header_bytes(response.raw_headers) + (
+        0 if request.method == "HEAD" else len(response.body)
+    )
+
+
+def _header_bytes(headers: Sequence[tuple[bytes, bytes]]) -> int:
+    return sum(len(name) + len(value) + len(b": \r\n") for name, value in headers)

@@ -8,7 +8,7 @@ Keeps true: I10. The client of an old request may have given up, and written the
 another node. The old write must not replace the newer write. Only the last part of a request
 counts, because a client that is still sending has not given up.
 In and out: the middleware records when the last part of a request arrived. Before each write,
-`may_be_old` compares this time with the last pause.
+`may_be_old` compares this time with the last pause. It also counts the bytes of the body.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from kvp2p.net.clocks import MonotonicClock
 from kvp2p.server.http.pause_detector import OLD_BYTES_UNIX_SECONDS, PauseDetector
 
 _ARRIVAL: Final = "kvp2p.arrival"
+_RECEIVED_BYTES: Final = "kvp2p.received_bytes"
 
 
 class IdleClock(MonotonicClock):
@@ -53,10 +54,17 @@ class ArrivalMiddleware:
             message = await receive()
             if message["type"] == "http.request":
                 record_arrival()
+                scope[_RECEIVED_BYTES] += len(message.get("body", b""))
             return message
 
         record_arrival()
+        scope[_RECEIVED_BYTES] = 0
         await self._app(scope, receive_and_record, send)
+
+
+def received_bytes(request: Request) -> int:
+    """Return how many bytes of the body were read."""
+    return int(request.scope[_RECEIVED_BYTES])
 
 
 def may_be_old(request: Request) -> bool:

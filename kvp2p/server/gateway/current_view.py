@@ -15,6 +15,7 @@ from time import monotonic
 from kvp2p.core.data.system_rows import Permission, Token
 from kvp2p.core.ids import NamespaceId
 from kvp2p.core.limits import LAG_REPORT_MS_MIN
+from kvp2p.server.tokens.shares import NO_TOKEN, Holder
 from kvp2p.server.tokens.token_check import TokenChecker
 from kvp2p.server.unix_socket.node_client import NodeClient
 from kvp2p.store.reads.replica import Replica, View
@@ -45,6 +46,12 @@ class CurrentView:
     def token(self, authorization: bytes | None) -> Token:
         """Return the token of a request. Raises RequestError and StoreError."""
         return self.token_checker.token(self.open(), authorization or b"")
+
+    def holder(self, authorization: bytes | None) -> Holder:
+        """Return whose share a request uses. Raises StoreError."""
+        if not authorization:
+            return NO_TOKEN
+        return self.token_checker.holder(self.view or self.open(), authorization)
 
     def authorize(
         self, authorization: bytes | None, segment: bytes, permission: Permission

@@ -12,8 +12,6 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-import trio
-
 from kvp2p.core.data.operations import Delete, Put
 from kvp2p.core.data.system_rows import Permission
 from kvp2p.core.errors import RequestError
@@ -83,7 +81,7 @@ class RestHandler:
     def delete(self, exchange: Exchange) -> Delete:
         return Delete(self._namespace(exchange, WRITE), decode_key(exchange.key))
 
-    def keys(self, exchange: Exchange) -> bytes | None:
+    def keys(self, exchange: Exchange) -> Response | None:
         """Return a page of keys. The cursor of the last page is "", so clients stop there."""
         namespace, query = self._namespace(exchange, READ), read_query(exchange.query)
         limit = whole_number(query, b"limit", LIST_KEYS_MAX) or 0
@@ -93,15 +91,15 @@ class RestHandler:
         replica = self.view.replica
         first = list_page(replica, namespace, query, limit)
         if first.keys or not first.cursor:
-            return _page_response(first)
+            return self.values.document(exchange, _page_response(first))
 
-        async def skip_empty_pages() -> bytes:
+        async def skip_empty_pages() -> Response:
             """SDKs stop at an empty page. Where many keys were deleted, more keys may follow it."""
             page = first
             while page.cursor and not page.keys and not exchange.is_abandoned:
-                await trio.lowlevel.checkpoint()
+                await self.delayed.wait_for_step(exchange)
                 page = replica.list(namespace, query.get(b"prefix", b""), limit, page.cursor)
-            return _page_response(page)
+            return self.values.document(exchange, _page_response(page))
 
         self.delayed.wait_for(exchange, skip_empty_pages)
         return None

@@ -89,6 +89,7 @@ class Router:
         self._view, self._unlimited = guard.view, guard.view.token_checker.unlimited
         self._origins = {origin.encode() for origin in config.http.cors_origins}
         writes, submit = WriteHandler(guard.view), submitter.handler
+        costly = reads.delayed.costly
         value, keys = reads.get_handler.value, reads.get_handler.keys
         # The methods of a route are in the order of the header Allow. Requests without an operation
         # are neither limited nor logged.
@@ -98,7 +99,7 @@ class Router:
             (Route.KEY, b"DELETE", submit(writes.delete), DELETE_KEY),
             (Route.HISTORY, b"GET HEAD", reads.read_history, audit_log.KEY_HISTORY),
             (Route.VERSION, b"GET HEAD", partial(reads.read, reads.history.value), GET_KEY),
-            (Route.NAMESPACE, b"GET HEAD", partial(reads.read, keys), LIST_KEYS),
+            (Route.NAMESPACE, b"GET HEAD", costly(partial(reads.read, keys)), LIST_KEYS),
             (Route.NAMESPACE, b"PUT", submit(writes.create), audit_log.CREATE_NAMESPACE),
             (Route.NAMESPACE, b"DELETE", submit(writes.remove), audit_log.DELETE_NAMESPACE),
             (Route.NAMESPACE, b"POST", submitter.atomic_handler(writes.atomic), PUT_KEY),
@@ -112,7 +113,7 @@ class Router:
             (
                 Route.NAMESPACES,
                 b"GET HEAD",
-                partial(reads.read, reads.get_handler.namespaces),
+                costly(partial(reads.read, reads.get_handler.namespaces)),
                 audit_log.LIST_NAMESPACES,
             ),
             (Route.HEALTH, b"GET HEAD", self._health, None),
@@ -122,13 +123,13 @@ class Router:
             (Route.BINDING_KEY, b"GET", binding.get, GET_KEY),
             (Route.BINDING_KEY, b"PUT", submit(binding.put), PUT_KEY),
             (Route.BINDING_KEY, b"DELETE", submit(binding.delete), DELETE_KEY),
-            (Route.BINDING_LIST, b"GET", binding.keys, LIST_KEYS),
+            (Route.BINDING_LIST, b"GET", costly(binding.keys), LIST_KEYS),
             (Route.BINDING_BULK, b"POST", binding.bulk, GET_KEY),
             (Route.REST_VALUE, b"GET", rest.get, GET_KEY),
             (Route.REST_VALUE, b"PUT", submit(rest.put), PUT_KEY),
             (Route.REST_VALUE, b"DELETE", submit(rest.delete), DELETE_KEY),
             (Route.REST_METADATA, b"GET", rest.metadata, GET_KEY),
-            (Route.REST_KEYS, b"GET", rest.keys, LIST_KEYS),
+            (Route.REST_KEYS, b"GET", costly(rest.keys), LIST_KEYS),
         ]
         self._handlers = {
             (route, method): (handler, operation, operation and guard.policy.log.may_log(operation))

@@ -7,6 +7,7 @@ Keeps true:
   connections, then each other connection after its last response. Large values that still wait for
   other values are rejected: if the connection were just closed, the client could not know that
   nothing was written.
+* Within TICK_SECONDS after a token has ended, its downloads, uploads and waiting reads end too.
 
 One task reads from all connections, each listener has a task, and one task checks the time. Two
 more tasks serve all watches, and all reads that wait for a change.
@@ -17,6 +18,7 @@ from __future__ import annotations
 import errno
 import socket
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from time import monotonic
 from typing import Final
@@ -25,7 +27,8 @@ from urllib.parse import quote
 import structlog
 import trio
 
-from kvp2p.core.limits import HTTP_ACCEPTS_MAX
+from kvp2p.core.errors import StoreError
+from kvp2p.core.limits import HTTP_ACCEPTS_MAX, UPLOADS_MAX
 from kvp2p.net.clocks import MONOTONIC_CLOCK, MonotonicClock
 from kvp2p.net.tls.tls_socket import TlsSocket
 from kvp2p.server.audit.audit_log import AuditLog
@@ -49,7 +52,7 @@ from kvp2p.server.gateway.native.watch import Watchers
 from kvp2p.server.gateway.request.body import BodyRules
 from kvp2p.server.gateway.request.guard import DataPortGuard
 from kvp2p.server.gateway.request.routes import Resolver, resolve, resolve_without_token
-from kvp2p.server.gateway.response.delayed import DelayedResponses
+from kvp2p.server.gateway.response.delayed import DelayedResponses, WaitingPlaces
 from kvp2p.server.gateway.response.responses import refresh_heads
 from kvp2p.server.gateway.response.values import ValueResponses
 from kvp2p.server.gateway.rest import RestHandler
@@ -111,10 +114,16 @@ class Gateway:
         resume_queue = ResumeQueue(nursery, batch)
         puts.on_ended_at_once = resume_queue.resume_all_soon
         node.on_ended = resume_queue.resume_all
-        delayed = DelayedResponses(nursery, view, resume_queue.resume_all)
+        places = WaitingPlaces(settings.connections_max)
+        delayed = DelayedResponses(
+            nursery, view, resume_queue.resume_all, self._rules, places, self.streams.steps
+        )
         counters = Counters()
-        values, memory = ValueResponses(view, self.streams), BodyMemory()
-        self._watchers = Watchers(view, self._rules, lambda: node_lag_s(node))
+        values, memory = (
+            ValueResponses(view, self.streams),
+            BodyMemory(uploads_max=UPLOADS_MAX // config.gateways),
+        )
+        self._watchers = Watchers(view, self._rules, lambda: node_lag_s(node), places)
         self._key_waits = KeyWaits(view)
         self._history = HistoryHandler(view, values, audit.file_with_writes)
         wait_ms, submitter = settings.min_version_wait_ms, Submitter(batch, node, pauses)
@@ -145,7 +154,7 @@ class Gateway:
             pauses=pauses,
             batch=batch,
             bodies=BodyRules(view, memory),
-            api=ApiProcess(api_socket, nursery, pauses),
+            api=ApiProcess(api_socket, nursery, pauses, view),
             router=router,
             submitter=submitter,
             resume_queue=resume_queue,
@@ -159,6 +168,7 @@ class Gateway:
         self._refused = RefusedClients(self.context)
         self._connections: set[Connection] = set()
         self._all_closed = trio.Event()
+        self._checked_generation = 0  # of the token checker, at the last `_end_revoked`
 
     def start(self) -> None:
         for listener in self._listeners:
@@ -310,6 +320,22 @@ class Gateway:
         # one.
         self._replica.check()
         self._certificate.refresh()
+        try:
+            with suppress(StoreError):  # each request reports it
+                self._end_revoked()
+        finally:
+            self.context.batch.end()
+
+    def _end_revoked(self) -> None:
+        """End the downloads, uploads and waits of tokens that were revoked or have expired."""
+        if not self._connections:
+            return
+        view = self.context.batch.view
+        view.open()
+        if self._checked_generation != self.token_checker.generation:
+            self._checked_generation = self.token_checker.generation
+            for connection in list(self._connections):
+                connection.end_revoked()
 
     def _report(self) -> None:
         counters = self.context.counters.samples() | self._watchers.samples() | problem_samples()

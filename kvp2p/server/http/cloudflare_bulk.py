@@ -5,8 +5,8 @@ The Workers binding protocol and the REST API share it.
 Decides: which requests are valid, and how the JSON is written.
 Keeps true:
 * All values of a response come from one transaction.
-* I9. Responses with more than AT_ONCE_BYTES_MAX of values are streamed, chunk by chunk. Values of
-  type `json` are checked before the head is sent, one at a time, and other tasks run in between.
+* I9. Responses with more than AT_ONCE_BYTES_MAX of values are streamed. Values are checked before
+  the head is sent. Both happen in pieces of _PIECE_BYTES, and other tasks run in between.
 In and out: the body of the request in, bytes or a stream out. RequestError has Cloudflare's texts.
 
 A key without a value is null. Values are decoded like in JavaScript's `TextDecoder`: one byte order
@@ -27,7 +27,7 @@ from kvp2p.core.ids import NamespaceId
 from kvp2p.core.limits import BULK_GET_KEYS_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX
 from kvp2p.server.http.cloudflare_bulk_items import flag_of
 from kvp2p.server.http.cloudflare_rules import cache_ttl_of
-from kvp2p.server.http.json_text import is_json, strict_json
+from kvp2p.server.http.json_text import JsonCheck, strict_json
 from kvp2p.store.reads.large_values import chunk_list_of, read_chunk
 from kvp2p.store.reads.listing import metadata_of
 from kvp2p.store.reads.replica import View
@@ -37,6 +37,8 @@ from kvp2p.store.reads.replica import View
 AT_ONCE_BYTES_MAX: Final = 64 * 1024
 # Each streamed part except the last has at least this size, so small values are sent together.
 _PART_BYTES_MIN: Final = 64 * 1024
+# Escapes make a piece up to six times as long. Checking the worst piece takes about 5 ms.
+_PIECE_BYTES: Final = 32 * 1024
 # The JSON of a request may have this many strings, members and items in total. A request for a
 # hundred keys has about 210 of them.
 _JSON_PARTS_MAX: Final = 1_000
@@ -156,32 +158,34 @@ class BulkValues:
     def require_json(self) -> Iterator[None]:
         """If the request is for JSON, check that each value is JSON. Raises RequestError.
 
-        It yields after each value, so that the caller can let other tasks run.
+        It yields after each piece, so that the caller can let other tasks run.
         """
         for _, row in self._rows():
             if row is not None and self._request.is_json:
-                # To save memory, replace each character outside ASCII by `?`. In JSON, both `?` and
-                # these characters are valid only in strings.
-                parts = (text.encode("ascii", "replace") for text in self._decoded(row))
-                if not is_json(b"".join(parts)):
-                    raise RequestError("bad_request", _NOT_JSON)
-                yield
+                check = JsonCheck()
+                try:
+                    for piece in self._pieces(row):
+                        check.feed(piece)
+                        yield
+                    check.finish()
+                except ValueError as error:
+                    raise RequestError("bad_request", _NOT_JSON) from error
 
     def require_text(self) -> Iterator[None]:
         """If the request is for text, check that each value is UTF-8. Raises RequestError.
 
-        It yields after each value, so that the caller can let other tasks run.
+        It yields after each piece, so that the caller can let other tasks run.
         """
         for _, row in self._rows():
             if row is not None and not self._request.is_json:
                 decoder = codecs.getincrementaldecoder("utf-8")()
                 try:
-                    for content in self._contents(row):
-                        decoder.decode(content)
+                    for piece in self._pieces(row):
+                        decoder.decode(piece)
+                        yield
                     decoder.decode(b"", final=True)
                 except UnicodeDecodeError as error:
                     raise RequestError("bad_request", _NOT_TEXT) from error
-                yield
 
     def whole(self) -> bytes:
         """Return the JSON in one piece."""
@@ -241,9 +245,15 @@ class BulkValues:
             yield row[row_value_at(row) :].removeprefix(codecs.BOM_UTF8).decode("utf-8", "replace")
             return
         decoder = codecs.getincrementaldecoder("utf-8")("replace")
-        for index, content in enumerate(self._contents(row)):
-            yield decoder.decode(content if index else content.removeprefix(codecs.BOM_UTF8))
+        yield from map(decoder.decode, self._pieces(row))
         yield decoder.decode(b"", final=True)
+
+    def _pieces(self, row: bytes) -> Iterator[bytes]:
+        """Yield a value in pieces, without its byte order mark."""
+        for index, content in enumerate(self._contents(row)):
+            begin = 3 if not index and content.startswith(codecs.BOM_UTF8) else 0
+            for at in range(begin, len(content), _PIECE_BYTES):
+                yield content[at : at + _PIECE_BYTES]
 
     def _contents(self, row: bytes) -> Iterator[bytes]:
         if not is_chunked(row):

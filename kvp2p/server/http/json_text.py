@@ -13,19 +13,31 @@ from typing import Final, NoReturn
 import msgspec
 
 from kvp2p.core.errors import RequestError
-from kvp2p.core.limits import METADATA_BYTES_MAX
+from kvp2p.core.limits import BULK_GET_JSON_LEVELS_MAX, METADATA_BYTES_MAX
 
 # This also matches a string whose closing quote is missing. Compile it with DOTALL.
 JSON_STRING: Final = rb'"[^"\\]*+(?:\\.[^"\\]*+)*+"?'
 _PART: Final = re.compile(JSON_STRING + rb"|[\[{,]", re.DOTALL)
-# This matches at every position, up to the next bracket or the end. So it takes linear time.
-_TO_BRACKET: Final = re.compile(
-    rb'[^"\[\]{}]*+(?:%b[^"\[\]{}]*+)*+(?:([\[{])|([\]}])|\Z)' % JSON_STRING, re.DOTALL
-)
-_LEVELS: Final = 500  # half of what msgspec can check
-_DEEP_BRACKETS_MAX: Final = 200_000  # checking them takes 0.1 s (measured)
-_DEEP_BYTES_MAX: Final = 4 << 20  # checking them takes up to 0.15 s (measured)
-_SURROGATE: Final = re.compile(rb"\\u[dD][89a-fA-F][0-9a-fA-F]{2}")
+_NOT_BRACKETS: Final = bytes(set(range(256)) - set(b"[]{}"))
+# In JSON, `?` and all characters outside ASCII are valid only in strings.
+_TO_ASCII: Final = bytes(range(128)) + b"?" * 128
+_LONG_RUN: Final = re.compile(rb"([0-9]{2})[0-9]+|([ \t\n\r])[ \t\n\r]+")
+_SCALAR_BYTES_MAX: Final = 16  # ` -11.11e+11 `, after _LONG_RUN has shortened it
+_SHALLOW_BYTES: Final = 256  # a text of this size has few enough levels for msgspec
+_CLOSING: Final = bytes.maketrans(b"[{", b"]}")
+# By the innermost open bracket and the last bracket, comma or colon: a text that leads to this
+# place, and one that leads from there to where the bracket may be closed.
+_PLACES: Final = {
+    b"": (b"", b"0"),
+    b"]": (b"[]", b""),
+    b"[[": (b"[", b""),
+    b"[,": (b"[0,", b"0"),
+    b"[]": (b"[[]", b""),
+    b"{{": (b"{", b""),
+    b"{,": (b'{"":0,', b'"":0'),
+    b"{:": (b'{"":', b"0"),
+    b"{]": (b'{"":[]', b""),
+}
 
 
 def strict_json(text: bytes, parts_max: int | None = None) -> object:
@@ -52,63 +64,104 @@ def _reject_constant(word: str) -> NoReturn:
 
 
 _DECODER: Final = json.JSONDecoder(parse_constant=_reject_constant)
+_RAW_DECODER: Final = msgspec.json.Decoder(msgspec.Raw)
 _ENCODER: Final = json.JSONEncoder(separators=(",", ":"), ensure_ascii=False, allow_nan=False)
 
 
-def is_json(text: bytes) -> bool:
-    """Return whether UTF-8 text is JSON.
+class JsonCheck:
+    """Checks whether a text is JSON, piece by piece. The methods raise ValueError if it is not.
 
-    This is fast, because no Python objects are created: the worst text of 25 MiB takes 0.25 s here,
-    and 9 s in `strict_json`. Texts with more than about 1 000 levels (10 000 in CPython 3.13) are
-    slower, so they may have only _DEEP_BYTES_MAX bytes and _DEEP_BRACKETS_MAX brackets.
+    Time and memory of a call depend only on the size of its piece. Like JavaScript, this accepts
+    half a surrogate pair. Bytes outside ASCII may be anything in a string.
+
+    msgspec does the work, without creating objects. The content of the strings is checked first,
+    and dropped. The rest is cut after its last bracket, comma or colon, and completed to a JSON
+    text: the brackets that it closes are opened before it, and those that it opens are closed.
     """
+
+    def __init__(self) -> None:
+        self._escape = b""  # the end of the last piece, if it may be an incomplete escape
+        self._quote = b""  # a quote, if the last piece has ended in a string
+        self._scalar = b""  # what has followed the last bracket, comma or colon
+        self._open = bytearray()  # the brackets that are not closed yet
+        self._place = b""  # a key of _PLACES
+
+    def feed(self, piece: bytes) -> None:
+        """Check the next piece."""
+        text = self._escape + piece.translate(_TO_ASCII)
+        self._escape = b""
+        if b"\\" in text:
+            text = text.replace(b"\\\\", b"?").replace(b'\\"', b"?")
+            text = text.replace(b"\\ud", b"\\u0").replace(b"\\uD", b"\\u0")  # surrogates
+            if (at := text.rfind(b"\\", -len(b"\\u123"))) >= 0:
+                text, self._escape = text[:at], text[at:]
+        self._check_text(text)
+
+    def finish(self) -> None:
+        """Check that the text is complete."""
+        self._check_text(self._escape)
+        if self._quote or self._open:
+            raise ValueError("the text is incomplete")
+        _require_json(_PLACES[self._place][0] + self._scalar)
+
+    def _check_text(self, text: bytes) -> None:
+        parts = (self._quote + text).split(b'"')
+        self._quote = b"" if len(parts) % 2 else b'"'
+        _require_json(b'"%b"' % b" ".join(parts[1::2]))
+        structure = b'""'.join(parts[::2])
+        try:
+            self._check_structure(structure)
+        except RecursionError:
+            for at in range(0, len(structure), _SHALLOW_BYTES):
+                self._check_structure(structure[at : at + _SHALLOW_BYTES])
+
+    def _check_structure(self, text: bytes) -> None:
+        """Check a piece whose strings are empty. RecursionError leaves the state unchanged."""
+        text = self._scalar + text
+        end = max(map(text.rfind, b"[]{},:")) + 1
+        scalar = _LONG_RUN.sub(rb"\1\2", text[end:])
+        if len(scalar) > _SCALAR_BYTES_MAX:
+            raise ValueError("a value is invalid")
+        if end:
+            self._check_to_cut(text[:end])
+        self._scalar = scalar
+
+    def _check_to_cut(self, text: bytes) -> None:
+        closed, opened = _unmatched_brackets(text)
+        kept = max(0, len(self._open) - closed)
+        # One more bracket than the text closes says what may follow the last of them.
+        reopened = bytes(self._open[max(0, kept - 1) :])
+        still_open = reopened[: min(kept, 1)] + opened
+        place = still_open[-1:] + text[-1:].replace(b"}", b"]")
+        if place not in _PLACES or kept + len(opened) > BULK_GET_JSON_LEVELS_MAX:
+            raise ValueError("a comma or a colon is misplaced, or there are too many levels")
+        before = reopened[:-1].replace(b"{", b'{"":') + _PLACES[self._place][0]
+        _require_json(before + text + _PLACES[place][1] + still_open[::-1].translate(_CLOSING))
+        self._open[kept:], self._place = opened, place
+
+
+def _unmatched_brackets(text: bytes) -> tuple[int, bytes]:
+    """Return how many earlier brackets a text closes, and the brackets that it leaves open."""
+    brackets = text.translate(None, _NOT_BRACKETS)
+    for _ in range(4):  # much faster than the loop below, and enough for most texts
+        brackets = brackets.replace(b"[]", b"").replace(b"{}", b"")
+    closed, opened = 0, bytearray()
+    for bracket in brackets:
+        if bracket in b"[{":
+            opened.append(bracket)
+        elif opened:
+            opened.pop()
+        else:
+            closed += 1
+    return closed, bytes(opened)
+
+
+def _require_json(text: bytes) -> None:
+    """Raise ValueError for invalid JSON, and RecursionError for more than about 1 000 levels."""
     try:
-        return _is_plain_json(text)
-    except RecursionError:
-        return len(text) <= _DEEP_BYTES_MAX and _is_deep_json(text)
-
-
-def _is_plain_json(text: bytes) -> bool:
-    """Return whether a text is JSON. Raises RecursionError if it has too many levels."""
-    try:
-        msgspec.json.decode(text, type=msgspec.Raw)
-    except msgspec.DecodeError:
-        # JavaScript accepts an escape such as \ud800, which is half a surrogate pair. msgspec does
-        # not, so such escapes are replaced before the second try.
-        plain = _SURROGATE.sub(rb"\\u0000", text)
-        return plain != text and _is_plain_json(plain)
-    return True
-
-
-def _is_deep_json(text: bytes) -> bool:
-    """Return whether a text is JSON, however many levels it has.
-
-    Each array or object at every _LEVELS-th level is checked separately. In its parent, an empty
-    array replaces it. So no check sees too many levels.
-    """
-    parents: list[list[bytes]] = []  # for each open separate container, the parts of its parent
-    parts: list[bytes] = []
-    begin = level = 0
-    for count, match in enumerate(_TO_BRACKET.finditer(text)):
-        if count == _DEEP_BRACKETS_MAX:
-            return False
-        end = match.end()
-        if match[1]:
-            level += 1
-            if level % _LEVELS == 0:
-                parts.append(text[begin : end - 1])
-                parents.append(parts)
-                parts, begin = [], end - 1
-        elif match[2]:
-            if level % _LEVELS == 0 and parents:
-                parts.append(text[begin:end])
-                if not _is_plain_json(b"".join(parts)):
-                    return False
-                parts, begin = parents.pop(), end
-                parts.append(b"[]")
-            level -= 1
-    parts.append(text[begin:])
-    return not parents and _is_plain_json(b"".join(parts))
+        _RAW_DECODER.decode(text)
+    except msgspec.DecodeError as error:
+        raise ValueError(str(error)) from error
 
 
 def ascii_json(value: object) -> bytes:

@@ -16,7 +16,6 @@ In and out: `feed` and `finish` bring the body. The owner calls `advance` after 
 from __future__ import annotations
 
 import math
-from collections import deque
 from collections.abc import Callable
 from time import monotonic
 from typing import Final
@@ -32,10 +31,12 @@ from kvp2p.core.limits import (
     HTTP_RECEIVE_BYTES,
     HTTP_UPLOAD_BYTES_HELD_MAX,
     UPLOAD_CHUNKS_UNANSWERED_MAX,
+    UPLOADS_MAX,
     VALUE_BYTES_MAX,
     WRITE_DEADLINE_MS,
     WRITE_LARGE_MS_PER_MIB,
 )
+from kvp2p.server.tokens.shares import Holder, Shares
 from kvp2p.server.unix_socket.node_client import NodeClient
 
 OVERLOADED: Final = refused(
@@ -58,7 +59,7 @@ class Upload:
     """A large value that is arriving.
 
     `on_change` is called when the node has answered for a chunk, `on_start` when a wait for other
-    uploads or writes has ended.
+    uploads or writes has ended. The upload uses the share of `holder`, if there is one.
     """
 
     def __init__(
@@ -68,7 +69,9 @@ class Upload:
         large_writes: LargeWriteQueue,
         on_change: Callable[[], None],
         on_start: Callable[[], None],
+        holder: Holder | None = None,
     ) -> None:
+        self._holder = holder
         self._node = node
         self._memory = memory
         self._large_writes = large_writes
@@ -124,7 +127,7 @@ class Upload:
             # The upload has no chunk buffer yet, so it reserves memory for each part, like a small
             # body. After a chunk was sent, this is not needed: the buffer of that chunk has room
             # for one more read from the socket.
-            if not self._memory.reserve(len(part)):
+            if not self._memory.reserve(len(part), self._holder):
                 self.fail(OVERLOADED)
                 return
             self._early_bytes += len(part)
@@ -136,7 +139,7 @@ class Upload:
         if self._has_buffer and not self._buffer:
             # Other uploads can use the empty buffer while this one waits to be written.
             self._has_buffer = False
-            self._memory.return_buffer()
+            self._memory.return_buffer(self._holder)
 
     # --- to the node
 
@@ -145,13 +148,18 @@ class Upload:
         if self._is_closed:
             return
         assert self._number is None, "an upload begins once"
+        uploads, uploads_max, holder = self._memory.uploads, self._memory.uploads_max, self._holder
+        if holder is not None and not uploads.allows(holder, uploads_max):
+            self.fail(refused("overloaded", uploads.why_not(holder, uploads_max, "large uploads")))
+            return
+        uploads.add(holder)
         self._number = self._node.open_upload()
-        if self._memory.take_buffer():
+        if self._memory.take_buffer(holder):
             self._use_buffer()
         elif self._may_wait():
             self._is_waiting_for_buffer = True
             self.wait_deadline = monotonic() + HTTP_BUFFER_WAIT_SECONDS
-            self._memory.wait_for_buffer(self._take_first_buffer)
+            self._memory.wait_for_buffer(self._take_first_buffer, holder)
 
     def _may_wait(self) -> bool:
         """Return whether the upload may wait for others. If not, end it with an error."""
@@ -170,7 +178,7 @@ class Upload:
     def _use_buffer(self) -> None:
         self._has_buffer = True
         early_bytes, self._early_bytes = self._early_bytes, 0
-        self._memory.release(early_bytes)
+        self._memory.release(early_bytes, self._holder)
 
     def advance(self) -> None:
         """Send chunks. After the last one, start the write or wait for other writes."""
@@ -200,7 +208,7 @@ class Upload:
             content = bytes(memoryview(self._buffer)[:CHUNK_BYTES])
             del self._buffer[:CHUNK_BYTES]
             self._unanswered += 1  # the buffer stays taken until the node has answered
-            self._has_buffer = self._needs_buffer and self._memory.take_buffer()
+            self._has_buffer = self._needs_buffer and self._memory.take_buffer(self._holder)
             name = chunk_id(content)
             self._chunk_ids.append(name)
             assert self._number is not None, "an upload with a buffer has begun"
@@ -217,7 +225,7 @@ class Upload:
         if not self._has_buffer and self._needs_buffer:
             self._has_buffer = True  # reuse the buffer of the chunk that was answered
         else:
-            self._memory.return_buffer()
+            self._memory.return_buffer(self._holder)
         if outcome.ending is not Ending.ACKED:
             # Perhaps the node has stored the chunk, but no row lists it yet. So the client can be
             # told that nothing was written.
@@ -290,14 +298,15 @@ class Upload:
             self._memory.stop_waiting(self._take_first_buffer)
         if self._number is not None:
             self._node.end_upload(self._number)
+            self._memory.uploads.release(self._holder)
         self._buffer = bytearray()
         early_bytes, self._early_bytes = self._early_bytes, 0
         buffers = self._has_buffer + self._unanswered
         self._has_buffer = False
         self._unanswered = 0
-        self._memory.release(early_bytes)
+        self._memory.release(early_bytes, self._holder)
         for _ in range(buffers):
-            self._memory.return_buffer()
+            self._memory.return_buffer(self._holder)
         if self._is_queued:
             self._is_queued = False
             self._large_writes.stop_waiting(self._start_write)
@@ -417,57 +426,79 @@ class BodyMemory:
 
     They include the *chunk buffers*. A large value needs one for the chunk that is arriving, and
     one for each chunk that the node has not stored yet. Uploads wait in order for their first
-    buffer. They get more buffers only while no other upload waits. An upload with one buffer can
-    always continue, so all uploads finish.
-    """
+    buffer. They get more buffers only while no other upload waits that could have one. An upload
+    with one buffer can always continue, so all uploads finish.
 
-    __slots__ = ("_waiting", "buffers", "buffers_max", "bytes_max", "held_bytes")
+    A token has a share of the buffers, of the other bytes, and of the `uploads`, whose chunks the
+    node keeps. An upload that waits for the share of its token lets those of other tokens pass.
+    """
 
     def __init__(
         self,
         bytes_max: int = HTTP_BODY_BYTES_HELD_MAX,
         buffers_max: int = HTTP_UPLOAD_BYTES_HELD_MAX // BUFFER_BYTES,
+        uploads_max: int = UPLOADS_MAX,
     ) -> None:
         self.bytes_max = bytes_max
         self.buffers_max = buffers_max
-        self.held_bytes = 0
-        self.buffers = 0
-        self._waiting: deque[Callable[[], None]] = deque()
+        self.uploads_max = uploads_max
+        self.uploads = Shares()
+        self._buffers = Shares()
+        self._other_bytes = Shares()
+        self._waiting: dict[Callable[[], None], Holder | None] = {}  # in the order of arrival
 
-    def reserve(self, count: int) -> bool:
-        """Reserve memory. Return False, and reserve nothing, if the limit would be exceeded."""
-        if self.held_bytes + count > self.bytes_max:
+    @property
+    def buffers(self) -> int:
+        return self._buffers.used
+
+    @property
+    def held_bytes(self) -> int:
+        return self._other_bytes.used + self._buffers.used * BUFFER_BYTES
+
+    def reserve(self, count: int, holder: Holder | None = None) -> bool:
+        """Reserve memory. Return False, and reserve nothing, if a limit would be exceeded."""
+        size = self.bytes_max - self._buffers.used * BUFFER_BYTES
+        if not self._other_bytes.allows(holder, size, count):
             return False
-        self.held_bytes += count
+        self._other_bytes.add(holder, count)
         return True
 
-    def release(self, count: int) -> None:
-        self.held_bytes -= count
-        assert self.held_bytes >= 0, "more memory was released than reserved"
-        while self._waiting and self._take_buffer():
-            self._waiting.popleft()()
+    def release(self, count: int, holder: Holder | None = None) -> None:
+        self._other_bytes.release(holder, count)
+        if self._waiting:
+            self._serve_waiting()
 
-    def take_buffer(self) -> bool:
-        """Take a chunk buffer. Return False if none is free, or if other uploads wait for one."""
-        return not self._waiting and self._take_buffer()
+    def take_buffer(self, holder: Holder | None = None) -> bool:
+        """Take a chunk buffer. Return False if none is free for this holder.
 
-    def _take_buffer(self) -> bool:
-        if self.buffers >= self.buffers_max or not self.reserve(BUFFER_BYTES):
-            return False
-        self.buffers += 1
-        return True
-
-    def wait_for_buffer(self, on_buffer: Callable[[], None]) -> None:
-        """Take a chunk buffer as soon as the caller is first in the queue, and then call
-        `on_buffer`.
+        This overtakes no upload that waits: each gets its buffer as soon as there is one for it.
         """
-        self._waiting.append(on_buffer)
+        if self.held_bytes + BUFFER_BYTES > self.bytes_max:
+            return False
+        if not self._buffers.allows(holder, self.buffers_max):
+            return False
+        self._buffers.add(holder)
+        return True
+
+    def _serve_waiting(self) -> None:
+        without_share: set[Holder | None] = set()
+        for on_buffer, holder in list(self._waiting.items()):
+            if holder in without_share or on_buffer not in self._waiting:
+                continue  # a callback may have served others
+            if self.take_buffer(holder):
+                del self._waiting[on_buffer]
+                on_buffer()
+            else:
+                without_share.add(holder)
+
+    def wait_for_buffer(self, on_buffer: Callable[[], None], holder: Holder | None = None) -> None:
+        """Take a chunk buffer as soon as there is one for the caller, and then call `on_buffer`."""
+        self._waiting[on_buffer] = holder
 
     def stop_waiting(self, on_buffer: Callable[[], None]) -> None:
         """Cancel `wait_for_buffer`."""
-        self._waiting.remove(on_buffer)
+        del self._waiting[on_buffer]
 
-    def return_buffer(self) -> None:
-        self.buffers -= 1
-        assert self.buffers >= 0, "more buffers were returned than taken"
-        self.release(BUFFER_BYTES)
+    def return_buffer(self, holder: Holder | None = None) -> None:
+        self._buffers.release(holder)
+        self._serve_waiting()

@@ -4,7 +4,7 @@ Decides: how many values a process streams at the same time, and how long one st
 Keeps true:
 * I9. A stream holds one chunk in memory. Each stream keeps a read transaction open, which takes a
   reader slot of the store and keeps freed pages from being reused. So the number and the
-  duration of streams are limited.
+  duration of streams are limited. Each token has a share of them.
 * I3. All chunks come from the transaction that the row was read in, so a stream never mixes two
   values. If a chunk cannot be read, the connection is closed.
 
@@ -14,13 +14,14 @@ wait that long.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from time import monotonic
 from typing import Protocol
 
 from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.errors import RequestError
 from kvp2p.core.limits import HTTP_STREAM_SECONDS_MAX, HTTP_STREAMS_MAX, STORE_STREAMS_MAX
+from kvp2p.server.tokens.shares import Holder, Shares, StepQueue
 
 
 def streams_max(gateways: int) -> int:
@@ -46,47 +47,62 @@ class Source(Protocol):
 class ValueStreams:
     """Opens the streams of a process, and counts them."""
 
-    __slots__ = ("open_count", "streams_max")
+    __slots__ = ("shares", "steps", "streams_max")
 
     def __init__(self, streams_max: int = HTTP_STREAMS_MAX) -> None:
         self.streams_max = streams_max
-        self.open_count = 0
+        self.shares = Shares()
+        self.steps = StepQueue()
 
-    def open(self, at: RowKey, open_source: Callable[[], Source]) -> ValueStream:
+    @property
+    def open_count(self) -> int:
+        return self.shares.used
+
+    def open(self, holder: Holder, at: RowKey, open_source: Callable[[], Source]) -> ValueStream:
         """Open a stream for the value at `at`.
 
-        If too many streams are open, this raises RequestError `overloaded` without calling
-        `open_source`.
+        If the holder has its share of the streams, this raises RequestError `overloaded` without
+        calling `open_source`.
         """
-        if self.open_count >= self.streams_max:
-            raise RequestError(
-                "overloaded",
-                f"this gateway already sends {self.streams_max} large values, its limit; "
-                "retry later or use another node",
-                self.streams_max,
-            )
+        self.shares.require(holder, self.streams_max, "large downloads")
         source = open_source()
-        self.open_count += 1
-        return ValueStream(self, at, source)
+        self.shares.add(holder)
+        return ValueStream(self, holder, at, source)
 
 
 class ValueStream:
     """A value that is being sent. It must be closed.
 
     `head` is the head of the response, `at` the namespace and key of the value. `body_bytes` is the
-    size of the value. `deadline` is in monotonic seconds.
+    size of the value. If the body turns out longer, `on_more_bytes` gets the number of further
+    bytes. `deadline` is in monotonic seconds.
     """
 
-    __slots__ = ("_first_chunk", "_source", "_streams", "at", "body_bytes", "deadline", "head")
-
-    def __init__(self, streams: ValueStreams, at: RowKey, source: Source) -> None:
+    def __init__(self, streams: ValueStreams, holder: Holder, at: RowKey, source: Source) -> None:
         self._streams = streams
+        self._holder = holder
         self.at = at
         self._source: Source | None = source
         self.deadline = monotonic() + HTTP_STREAM_SECONDS_MAX
         self.head = b""
         self.body_bytes = 0
+        self.on_more_bytes: Callable[[int], None] = lambda _: None
+        self._sent_bytes = 0
         self._first_chunk = b""
+
+    async def check(self, steps: Iterator[None]) -> None:
+        """Do the steps of a check that precedes the head, and let other tasks run in between.
+
+        If a step raises, or the time of the stream is over, it closes the stream.
+        """
+        try:
+            await self._streams.steps.wait(self._holder)
+            for _ in steps:
+                _require_time_left(self.deadline)
+                await self._streams.steps.wait(self._holder)
+        except BaseException:
+            self.close()
+            raise
 
     def read_ahead(self) -> None:
         """Read the first chunk now, so that a damaged value is found before the head is sent.
@@ -94,20 +110,36 @@ class ValueStream:
         If that fails, it closes the stream. Raises StoreError.
         """
         try:
-            self._first_chunk = self.next_chunk()
+            self._first_chunk = self._read()
         except Exception:
             self.close()
             raise
 
     def next_chunk(self) -> bytes:
         """Return the next chunk, or b"" at the end. Raises StoreError."""
+        chunk, self._first_chunk = self._first_chunk or self._read(), b""
+        self._sent_bytes += len(chunk)
+        if self._sent_bytes > self.body_bytes:
+            self.on_more_bytes(self._sent_bytes - self.body_bytes)
+            self.body_bytes = self._sent_bytes
+        return chunk
+
+    def _read(self) -> bytes:
         assert self._source is not None, "the stream is closed"
-        first, self._first_chunk = self._first_chunk, b""
-        return first or self._source.next_chunk()
+        return self._source.next_chunk()
 
     def close(self) -> None:
         """End the read transaction. Idempotent."""
         source, self._source = self._source, None
         if source is not None:
-            self._streams.open_count -= 1
+            self._streams.shares.release(self._holder)
             source.close()
+
+
+def _require_time_left(deadline: float) -> None:
+    if monotonic() >= deadline:
+        raise RequestError(
+            "overloaded",
+            f"the values could not be checked within {HTTP_STREAM_SECONDS_MAX:g} s; "
+            "send fewer such requests at a time",
+        )

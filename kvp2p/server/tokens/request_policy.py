@@ -29,6 +29,7 @@ class GuardedRequest:
     operation: Operation | None = None
     token: Token | None = None
     is_counted: bool = False  # whether the bytes of this request count for a limit
+    received_bytes: int = 0  # how many of its own bytes were counted
     namespace: str = ""
     subject: str = ""
     keys: Sequence[bytes] = ()
@@ -53,10 +54,20 @@ class RequestPolicy:
             self.rules.admit(request.token, request.address)
             request.is_counted = True
 
-    def count(self, request: GuardedRequest, total_bytes: int) -> None:
-        """Count the bytes of a request and its response."""
+    def count(self, request: GuardedRequest, more_bytes: int) -> None:
+        """Count bytes of a response."""
         if request.token is not None and request.is_counted:
-            self.rules.add_bytes(request.token, total_bytes)
+            self.rules.add_bytes(request.token, more_bytes)
+
+    def count_received(self, request: GuardedRequest, total_bytes: int) -> None:
+        """Count the bytes of a request, as far as they are known. None is counted twice.
+
+        Count an announced length before the body arrives. Otherwise a token could begin many
+        uploads while it is within its limit.
+        """
+        if total_bytes > request.received_bytes:
+            self.count(request, total_bytes - request.received_bytes)
+            request.received_bytes = total_bytes
 
     def record(
         self, request: GuardedRequest, key: bytes | None, status: int, version: Version | None

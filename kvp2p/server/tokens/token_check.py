@@ -37,6 +37,7 @@ from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, NamespaceId
 from kvp2p.core.limits import ACCESS_CACHED_MAX
 from kvp2p.core.transaction.store_port import system_rows_under
 from kvp2p.server.http.path_decoding import LOOKS_LIKE_ID, decode_name
+from kvp2p.server.tokens.shares import NO_TOKEN, Holder
 from kvp2p.server.tokens.url_tokens import IN_URL, parse_url_token
 from kvp2p.store.reads.replica import View
 
@@ -61,6 +62,7 @@ class TokenChecker:
         self.generation = 0  # grows whenever a granted permission may have ended
         self._is_bootstrapped = False
         self._tokens: dict[bytes, Token] = {}
+        self._holders: dict[bytes, Holder] = {}  # of some of `_tokens`
         self._first_expiry = 0  # the earliest expiry of a cached token in unix seconds; 0: none
         self._namespaces: dict[NamespaceId, StoredNamespace] | None = None
         self._titles: dict[tuple[AccountId, str], NamespaceId] = {}
@@ -91,6 +93,7 @@ class TokenChecker:
         self.generation += 1
         self.permitted.clear()
         self._tokens.clear()
+        self._holders.clear()
         self.unlimited.intersection_update({None})
         self._first_expiry = 0
 
@@ -123,6 +126,18 @@ class TokenChecker:
             return self.token(view, authorization)
         except RequestError:
             return None
+
+    def holder(self, view: View, authorization: bytes) -> Holder:
+        """Return whose share the requests with this Authorization header use."""
+        holder = self._holders.get(authorization)
+        if holder is None:
+            token = self.find(view, authorization)
+            if token is None:
+                return NO_TOKEN
+            is_own = token.account == view.transaction.identity.account
+            holder = Holder(token.token_hash, b"" if is_own else token.account)
+            self._holders[authorization] = holder
+        return holder
 
     def _not_arrived(self) -> RequestError:
         return RequestError(

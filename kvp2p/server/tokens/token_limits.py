@@ -4,10 +4,11 @@ Decides: whether a token may send a request now, from this address.
 Keeps true: a token with an invalid address range is refused everywhere. A token over its limit gets
 429. The time in `Retry-After` is long enough if the token sends nothing else meanwhile. A rate
 holds for the whole node, however many gateways it has.
-In and out: `admit` before each request, `add_bytes` after its response.
+In and out: `admit` before each request, `add_bytes` as soon as their number is known, and
+`require_bytes` before a response that had to wait.
 
-Bytes are counted after the response, because its size is not known before. So the next request
-waits for as long as the last one has exceeded the limit.
+A request is not slowed down, however large it is. The next request waits for as long as the last
+one has exceeded the limit.
 """
 
 from __future__ import annotations
@@ -61,14 +62,27 @@ class TokenRules:
             if bytes_wait_ns > wait_ns:
                 wait_ns, limit = bytes_wait_ns, _count(token.bytes_per_second, "byte")
         if wait_ns:
-            self.refused_rates += 1
-            raise RequestError(
-                "rate_limited",
-                f"the token {token.name!r} may use {limit} a second at each node",
-                retry_after_s=-(-wait_ns // SECOND_NS),
-            )
+            raise self._over_limit(token, limit, wait_ns)
         if cost_ns:
             rates.add(token.token_hash, REQUESTS, cost_ns, now_ns)
+
+    def require_bytes(self, token: Token, own_bytes: int = 0) -> None:
+        """Raise RequestError `rate_limited` if other requests have used the bytes of a token.
+
+        `own_bytes` were counted for this request itself, so they do not stop it.
+        """
+        if rate := token.bytes_per_second:
+            own_ns = own_bytes * SECOND_NS // rate
+            if wait_ns := self._rates.wait_ns(token.token_hash, BYTES, -own_ns, self._clock_ns()):
+                raise self._over_limit(token, _count(rate, "byte"), wait_ns + own_ns)
+
+    def _over_limit(self, token: Token, limit: str, wait_ns: int) -> RequestError:
+        self.refused_rates += 1
+        return RequestError(
+            "rate_limited",
+            f"the token {token.name!r} may use {limit} a second at each node",
+            retry_after_s=-(-wait_ns // SECOND_NS),
+        )
 
     def add_bytes(self, token: Token, count: int) -> None:
         """Count the bytes of a request and its response."""

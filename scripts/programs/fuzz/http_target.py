@@ -32,7 +32,7 @@ from kvp2p.server.audit.audit_log import AuditLog
 from kvp2p.server.audit.settings import AuditSettings
 from kvp2p.server.config import NodeConfig
 from kvp2p.server.gateway.connection.connection import Connection
-from kvp2p.server.gateway.request.exchange import FORWARDED, Exchange
+from kvp2p.server.gateway.request.exchange import Exchange
 from kvp2p.server.gateway.server import Gateway
 from kvp2p.server.http.port_certificate import PortCertificate
 from kvp2p.server.tokens.token_limits import SharedRates
@@ -147,7 +147,8 @@ def start_gateway(nursery: trio.Nursery, node: FakeNode, store: Replica | None =
     certificate = PortCertificate(client_port_context(), config.http, store)
     gateway = Gateway(nursery, config, [], {}, store, node, certificate, audit_log(), SharedRates())
     # There is no api process, so let its requests get 429 at once.
-    gateway.context.api.open_counts.update(dict.fromkeys(FORWARDED, HTTP_FORWARDED_MAX))
+    for places in gateway.context.api.places.values():
+        places.add(None, HTTP_FORWARDED_MAX)
     gateway.start()
     return gateway
 

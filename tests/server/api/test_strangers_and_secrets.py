@@ -197,9 +197,9 @@ async def test_audit_lines_say_what_was_done(short_tmp_path: Path) -> None:
     async with serving_rest(short_tmp_path, {"audit.keys": "all"}) as rest:
         client, title = rest.client, "a long title " * 30
         rest.writer.add_token("parent", Permission.READ, account=rest.account)
-        expected: list[dict[str, object]] = []
+        expected: list[dict[str, str]] = []
 
-        async def check(*fields: dict[str, object]) -> None:
+        async def check(*fields: dict[str, str]) -> None:
             expected.extend(fields)
             for line, wanted in zip(await logged(rest, len(expected)), expected, strict=True):
                 assert line.items() >= wanted.items()

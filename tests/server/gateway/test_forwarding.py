@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 import trio
 
+from kvp2p.core.data.system_rows import Permission
 from kvp2p.core.limits import BULK_BODY_BYTES_MAX, HTTP_FORWARDED_MAX
 from kvp2p.server.gateway.connection import forwarding
 from kvp2p.server.gateway.request.exchange import Route
@@ -106,7 +107,7 @@ async def test_early_response_is_sent_after_the_rest_of_the_body(short_tmp_path:
         await wire.send(message[:1_000])
         async with await api.accept() as stream:
             await stream.send_all(response(b"no token", 401))
-        await until(lambda: not r.gateway.context.api.open_counts)
+        await until(lambda: not any(one.used for one in r.gateway.context.api.places.values()))
         assert (await wire.ask(message[1_000:])).body == b"no token"
         assert (await wire.ask(GET)).body == b"v"
 
@@ -158,7 +159,7 @@ async def test_read_of_a_client_that_may_have_left_gives_up_its_place_soon(
             await wire.stream.send_eof()
             with trio.fail_after(forwarding.STALL_SECONDS / 2):
                 assert not await stream.receive_some()
-        await until(lambda: not r.gateway.context.api.open_counts)
+        await until(lambda: not any(one.used for one in r.gateway.context.api.places.values()))
 
 
 async def test_without_the_api_process_each_protocol_has_its_own_error(
@@ -170,7 +171,7 @@ async def test_without_the_api_process_each_protocol_has_its_own_error(
         assert (reply.status, reply.code, reply.error["applied"]) == (503, "unavailable", "no")
         reply = await wire.ask(request("PUT", BULK, bytes(MIB)))
         assert (reply.status, reply.json["success"]) == (503, False)
-        r.gateway.context.api.open_counts[Route.ADMIN] = HTTP_FORWARDED_MAX
+        r.gateway.context.api.places[Route.ADMIN].add(None, HTTP_FORWARDED_MAX)
         assert (await wire.ask(request("GET", "/metrics"))).code == "overloaded"
         assert (await wire.ask(request("GET", "/healthz"))).status == 200
 
@@ -192,6 +193,7 @@ async def test_one_token_cannot_take_the_places_of_others(
 ) -> None:
     monkeypatch.setattr(forwarding, "HTTP_FORWARDED_PER_TOKEN_MAX", 1)
     async with with_api(short_tmp_path) as (r, api), await r.connect() as slow:
+        r.writer.add_token("tenant", Permission.WRITE)
         await slow.send(request("PUT", BULK, b"[]", token="tenant")[:-1])
         async with await api.accept(), await r.connect() as wire:
             assert (await wire.ask(request("PUT", BULK, b"[]", token=" tenant"))).status == 429
@@ -199,6 +201,21 @@ async def test_one_token_cannot_take_the_places_of_others(
             async with await api.accept() as stream:
                 await stream.send_all(response(b"stored"))
                 assert (await wire.reply()).body == b"stored"
+
+
+async def test_invented_tokens_count_as_one(
+    short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(forwarding, "HTTP_FORWARDED_PER_TOKEN_MAX", 1)
+    async with with_api(short_tmp_path) as (r, api), await r.connect() as slow:
+        await slow.send(request("GET", "/metrics", token="invented"))
+        async with await api.accept(), await r.connect() as wire:
+            for token in ("another", None):
+                assert (await wire.ask(request("GET", "/metrics", token=token))).status == 429
+            await wire.send(request("DELETE", "/admin/v1/tokens/1"))
+            async with await api.accept() as stream:
+                await stream.send_all(response(b"revoked"))
+                assert (await wire.reply()).body == b"revoked"
 
 
 async def test_invalid_body_of_a_change_that_has_begun_gets_no_error(short_tmp_path: Path) -> None:
@@ -225,7 +242,7 @@ async def test_refused_request_that_expects_continue_keeps_its_connection(
     short_tmp_path: Path,
 ) -> None:
     async with rig(short_tmp_path) as r, await r.connect() as wire:
-        r.gateway.context.api.open_counts[Route.REST_OTHER] = HTTP_FORWARDED_MAX
+        r.gateway.context.api.places[Route.REST_OTHER].add(None, HTTP_FORWARDED_MAX)
         message = request("PUT", BULK, b"[]", headers={"Expect": "100-continue"})
         assert (await wire.ask(message[:-2])).status == 100
         assert (await wire.ask(b"[]")).status == 429

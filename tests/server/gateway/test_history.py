@@ -9,7 +9,16 @@ from kvp2p.core.data.operations import Delete
 from kvp2p.core.limits import AUDIT_SEARCHES_MAX
 from kvp2p.server.audit import authors
 from kvp2p.server.audit.settings import AuditSettings
-from tests.server.gateway.rig import ADMIN, NAMESPACE, READER, WRITER, hex_version, request, rig
+from tests.server.gateway.rig import (
+    ADMIN,
+    NAMESPACE,
+    READER,
+    RESTRICTED,
+    WRITER,
+    hex_version,
+    request,
+    rig,
+)
 from tests.waiting import until
 
 
@@ -83,11 +92,14 @@ async def test_only_a_few_requests_wait_for_a_search_of_the_audit_log(short_tmp_
         r.writer.put(b"k", b"1")
         search = r.gateway._history._one_search
         async with search:
-            for _ in range(AUDIT_SEARCHES_MAX):
+            for _ in range(AUDIT_SEARCHES_MAX // 2):
                 async with await r.connect() as wire:
                     await wire.send(request("GET", "/v1/words/k?history"))
-            await until(lambda: search.statistics().tasks_waiting == AUDIT_SEARCHES_MAX)
+            await until(lambda: search.statistics().tasks_waiting == AUDIT_SEARCHES_MAX // 2)
             assert (await r.ask("GET", "/v1/words/k?history")).code == "overloaded"
+            async with await r.connect() as wire:
+                await wire.send(request("GET", "/v1/words/k?history", token=RESTRICTED))
+            await until(lambda: search.statistics().tasks_waiting > AUDIT_SEARCHES_MAX // 2)
 
 
 @pytest.mark.parametrize(

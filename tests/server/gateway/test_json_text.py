@@ -6,8 +6,11 @@ import json
 from contextlib import suppress
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
-from kvp2p.server.http.json_text import encode_metadata, is_json, strict_json
+from kvp2p.core.limits import BULK_GET_JSON_LEVELS_MAX
+from kvp2p.server.http.json_text import JsonCheck, encode_metadata, strict_json
 
 VALID = (
     b"0",
@@ -37,6 +40,44 @@ LEVELS_MAX = (1_000, 1_500, 10_000)
 DEEP = 2 * max(LEVELS_MAX)
 
 
+def is_json(text: bytes, piece_bytes: int = 32_768) -> bool:
+    check = JsonCheck()
+    try:
+        for at in range(0, len(text), piece_bytes):
+            check.feed(text[at : at + piece_bytes])
+        check.finish()
+    except ValueError:
+        return False
+    return True
+
+
+DOCUMENTS = st.recursive(
+    st.none()
+    | st.booleans()
+    | st.integers()
+    | st.floats(allow_nan=False)
+    | st.text('"\\[,ud\né\ud800'),
+    lambda inner: st.lists(inner) | st.dictionaries(st.text('"{:', max_size=2), inner),
+    max_leaves=12,
+)
+
+
+@given(DOCUMENTS, st.integers(0, 200), st.integers(0, 2), st.text('[]{},:"\\ u0e.-', max_size=2))
+def test_check_in_pieces_agrees_with_the_parser_wherever_the_text_is_cut(
+    document: object, at: int, removed: int, inserted: str
+) -> None:
+    whole = json.dumps(document).encode()
+    at %= len(whole)
+    for text in (whole, whole[:at] + inserted.encode() + whole[at + removed :]):
+        try:
+            strict_json(text)
+        except ValueError:
+            is_valid = False
+        else:
+            is_valid = True
+        assert {is_json(text, size) for size in (1, 2, 3, 7, 1_000)} == {is_valid}
+
+
 @pytest.mark.parametrize("text", VALID)
 def test_valid_json_is_accepted_by_both_checks(text: bytes) -> None:
     assert is_json(text)
@@ -61,9 +102,9 @@ def test_invalid_json_is_rejected_by_both_checks(text: bytes) -> None:
         (b"[", False),
         (b"]", False),
         (b'"', False),
-        (b"[]," * 200_000 + b"0", False),  # too many brackets
-        (b'"' + b"x" * 4_194_304 + b'"', False),  # too many bytes
+        (b"[" * BULK_GET_JSON_LEVELS_MAX + b"]" * BULK_GET_JSON_LEVELS_MAX, False),
     ],
+    ids=lambda one: repr(one)[:20],
 )
 def test_deeply_nested_json_is_checked(inner: bytes, is_valid: bool) -> None:
     for begin, end in ((b"[", b"]"), (b'{"a":[', b"]}")):

@@ -303,7 +303,7 @@ async def reported_counters(r: Rig) -> dict[str, int]:
 
 async def test_bodies_of_all_connections_share_one_limit(short_tmp_path: Path) -> None:
     async with rig(short_tmp_path) as r, await r.connect() as slow, await r.connect() as other:
-        r.gateway.context.body_memory.bytes_max = 40_000
+        r.gateway.context.body_memory.bytes_max = 80_000  # one token gets half of it
         most = request("PUT", "/v1/words/most", b"x" * 30_000)
         await slow.send(most[:-1])
         await until(lambda: r.gateway.context.body_memory.held_bytes >= 29_000)

@@ -243,13 +243,13 @@ async def test_streams_over_the_limit_are_429_and_other_requests_work(
         value = os.urandom(20 * MIB)
         r.writer.put_large(b"k", value)
         r.writer.put_large(b"m", value[:CHUNK_BYTES])
-        r.gateway.streams.streams_max = 2
+        r.gateway.streams.streams_max = 4  # one token gets half of them
         slow = [await r.connect() for _ in range(2)]
         for one in slow:
             await one.send(GET)
             await head_of(one)
         reply = await wire.ask(GET)
-        assert (reply.status, reply.code, reply.error["limit"]) == (429, "overloaded", 2)
+        assert (reply.status, reply.code, reply.error["limit"]) == (429, "overloaded", 4)
         assert reply.headers["retry-after"] == "1"
         assert (await wire.ask(request("GET", "/v1/words/m"))).body == value[:CHUNK_BYTES]
         assert (await wire.ask(request("HEAD", "/v1/words/k"))).headers["content-length"] == str(

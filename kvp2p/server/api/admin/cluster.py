@@ -101,6 +101,7 @@ class AdminCluster:
         self._permissions.require(request, Permission.ADMIN)
         node = _parse_node((await read_object(request)).get("node_id"))
         guarded(request).subject = node.hex()
+        self._permissions.require(request, Permission.ADMIN)  # it may have ended meanwhile
         return node
 
     # --- settings

@@ -292,6 +292,7 @@ class JournalRoutes:
         """
         self._permissions.require(request, Permission.ADMIN)
         fields = await read_object(request)
+        self._permissions.require(request, Permission.ADMIN)  # it may have ended meanwhile
         includes_old, skipped = fields.get("include_old", False), fields.get("skip", [])
         if not isinstance(skipped, list):
             raise RequestError("bad_request", "skip must be a list of the ids of rows")
@@ -313,6 +314,7 @@ class JournalRoutes:
         """Remove the rows up to the version `upto`, unless the node has left `epoch` since."""
         self._permissions.require(request, Permission.ADMIN)
         fields = await read_object(request)
+        self._permissions.require(request, Permission.ADMIN)  # it may have ended meanwhile
         upto = _parse_version(fields.get("upto"))
         guarded(request).subject = upto.hex()
         with self._replica.view() as view:

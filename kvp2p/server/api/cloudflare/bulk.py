@@ -100,8 +100,13 @@ class Bulk:
         return await self._write(call, "remove key", lambda item: Delete(namespace, _key_of(item)))
 
     async def _write(self, call: Call, operation: str, parse_item: ParseItem) -> Response:
-        with self._body_memory.reserving() as reserve:
-            body = await call.body.read(BULK_BODY_BYTES_MAX, reserve)
+        with self._body_memory.reserving(guarded(call.request).holder) as reserve:
+
+            def accept(count: int) -> None:
+                self._credentials.writable(call)  # a revoked token must not keep its memory
+                reserve(count)
+
+            body = await call.body.read(BULK_BODY_BYTES_MAX, accept)
             operations = await checked_operations(body, parse_item, reserve)
             self._credentials.writable(call)  # check again: the token may have been revoked
             begin_write(call.request)
@@ -138,21 +143,26 @@ class Bulk:
 
     async def _find(self, call: Call, body: bytes) -> Response:
         request = replace(parse_bulk_get(body), has_expiration=True)
-        guarded(call.request).keys = request.raw_keys
+        entry, (before, after) = guarded(call.request), envelope_around("values")
+        entry.keys = request.raw_keys
         with ExitStack() as stack:
             view = stack.enter_context(self._credentials.replica.view())
             namespace = self._credentials.namespace(view, call, Permission.READ).namespace
             values = BulkValues(view, namespace, request, is_framed=False)
-            stream = self._streams.open((namespace, b"many keys"), lambda: values)
+            steps = values.require_json() if request.is_json else values.require_text()
+            self._guard.require_bytes(call.request)
+            if values.is_small:
+                for _ in steps:
+                    pass
+                return Response(before + values.whole() + after, media_type="application/json")
+            stream = self._streams.open(entry.holder, (namespace, b"many keys"), lambda: values)
             stack.pop_all()  # from now on, the stream closes the view
-        try:
-            for _ in values.require_json() if request.is_json else values.require_text():
-                await trio.lowlevel.checkpoint()
-            stream.read_ahead()
-        except BaseException:
-            stream.close()
-            raise
-        before, after = envelope_around("values")
+        # Count the values before other requests run, and their escapes while they are sent.
+        stream.body_bytes = values.value_bytes
+        stream.on_more_bytes = partial(self._guard.count, call.request)
+        stream.on_more_bytes(values.value_bytes)
+        await stream.check(steps)
+        stream.read_ahead()
         return StreamedResponse(stream, {"Content-Type": "application/json"}, before, after)
 
 

@@ -31,6 +31,7 @@ from kvp2p.server.http.cloudflare_errors import CloudflareError
 from kvp2p.server.http.cloudflare_rules import read_query, whole_number
 from kvp2p.server.http.consistency import require_local
 from kvp2p.server.tokens.cloudflare_credentials import namespace_of, require_account, token_of
+from kvp2p.server.tokens.shares import Holder, Shares
 from kvp2p.server.tokens.token_check import TokenChecker
 from kvp2p.server.unix_socket.node_client import NodeClient
 from kvp2p.store.reads.replica import Replica, View
@@ -148,31 +149,35 @@ class Authorizer:
 
 
 class BulkBodyMemory:
-    """Limits the memory that the bodies of all bulk requests take together [I9]."""
+    """Limits the memory that the bodies of all bulk requests take together [I9].
+
+    Each token has a share of it.
+    """
 
     def __init__(self, bytes_max: int) -> None:
         self._bytes_max = bytes_max
-        self._reserved_bytes = 0
+        self._shares = Shares()
 
     @contextmanager
-    def reserving(self) -> Iterator[Callable[[int], None]]:
+    def reserving(self, holder: Holder | None = None) -> Iterator[Callable[[int], None]]:
         """Yield a function that reserves a number of bytes until the block ends."""
         own = 0
 
         def reserve(count: int) -> None:
             nonlocal own
-            if self._reserved_bytes + count > self._bytes_max:
+            if not self._shares.allows(holder, self._bytes_max, count):
                 raise RequestError(
                     "overloaded",
-                    "the node has too many bulk requests; nothing was written; retry later",
+                    "the node has too many bulk requests, in all or of this token; "
+                    "nothing was written; retry later",
                 )
-            self._reserved_bytes += count
+            self._shares.add(holder, count)
             own += count
 
         try:
             yield reserve
         finally:
-            self._reserved_bytes -= own
+            self._shares.release(holder, own)
 
 
 class Body:
@@ -184,7 +189,6 @@ class Body:
     def __init__(self, receive: Receive) -> None:
         self._receive = receive
         self.is_whole = False
-        self.received_bytes = 0
 
     async def next_part(self, deadline: float = math.inf) -> bytes:
         """Return the next part of the body, or b"" at its end. Raises ClientDisconnect if the
@@ -206,7 +210,6 @@ class Body:
             self.is_whole = not message.get("more_body", False)
             part: bytes = message.get("body", b"")
             if part:
-                self.received_bytes += len(part)
                 return part
         return b""
 

@@ -79,7 +79,6 @@ class CloudflareRoutes(BaseRoute):
         try:
             with self._endpoints.guard.watching(request) as entry:
                 entry.response = response = await self._answer(found, call)
-                entry.body_bytes = call.body.received_bytes
         except ClientDisconnect:
             return
         self._endpoints.count(

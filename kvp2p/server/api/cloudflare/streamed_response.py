@@ -20,7 +20,7 @@ from kvp2p.core.errors import StoreError
 from kvp2p.core.limits import HTTP_STREAM_SECONDS_MAX
 from kvp2p.server.http.value_stream import ValueStream
 
-# How many large values, and how many bulk gets, may be sent at the same time. A guess: few are
+# How many large responses to bulk gets may be sent at the same time. A guess: few are
 # needed, because Workers use their own protocol and not this API.
 STREAMS_MAX = 16
 
@@ -41,7 +41,6 @@ class StreamedResponse(Response):
         if "Content-Length" not in headers:
             del self.headers["content-length"]
         self._stream = stream
-        self.body_bytes = len(before) + stream.body_bytes + len(after)
         self._before = before
         self._after = after
 

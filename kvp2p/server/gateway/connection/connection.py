@@ -255,6 +255,16 @@ class Connection:
         self._parser.reject(RequestError("request_timeout", "the request did not arrive in time"))
         self.resume()
 
+    def end_revoked(self) -> None:
+        """End the response or the request that is under way, if its token is no longer valid.
+
+        Raises StoreError. The caller must end the `RequestBatch` afterwards.
+        """
+        if self.pipeline.is_sending_to_revoked():
+            self.abort()
+        else:
+            self.pipeline.end_revoked_request()
+
     def drain(self) -> None:
         """End the connection after the current requests, or at once if there are none.
 

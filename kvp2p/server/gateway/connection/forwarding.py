@@ -4,8 +4,8 @@ Keeps true:
 * Each request has its own connection to the api process. It is closed when the client leaves, so
   the api process stops a bulk write.
 * I9. A request holds about _HELD_BYTES_MAX in each direction, and their number is limited: for
-  administration, for the REST API, and for each token. So neither a client nor an api process that
-  hangs can use up what others need.
+  administration, for the REST API, and for each token. Requests without a valid token count as
+  one token. So neither a client nor an api process that hangs can use up what others need.
 * I10. An error of the gateway is sent only if the api process has got no byte of a change.
   Otherwise the client's connection ends without a response: the outcome is unknown.
 """
@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import math
 import re
-from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -24,15 +23,17 @@ import structlog
 import trio
 from httptools import HttpResponseParser
 
-from kvp2p.core.errors import RequestError
+from kvp2p.core.errors import RequestError, StoreError
 from kvp2p.core.limits import HTTP_FORWARDED_MAX, HTTP_FORWARDED_PER_TOKEN_MAX, HTTP_RECEIVE_BYTES
 from kvp2p.server.gateway.connection.response_sender import ResponseSender
+from kvp2p.server.gateway.current_view import CurrentView
 from kvp2p.server.gateway.merged_puts import PAUSED
-from kvp2p.server.gateway.request.exchange import Exchange, Route
+from kvp2p.server.gateway.request.exchange import FORWARDED, Exchange, Route
 from kvp2p.server.gateway.response.errors import error_response_for
 from kvp2p.server.gateway.response.responses import with_close
 from kvp2p.server.http.pause_detector import PauseDetector
 from kvp2p.server.tokens.cloudflare_credentials import bearer_of
+from kvp2p.server.tokens.shares import NO_TOKEN, Holder, Shares
 
 _LOG: Final = structlog.get_logger("kvp2p.gateway")
 CONNECT_SECONDS = 2.0  # guess: time for the supervisor to start the api process again
@@ -48,7 +49,7 @@ _DOWN: Final = (
     "single keys still work; retry, or use another node"
 )
 _LEFT: Final = "the client closed its side of the connection; nothing was changed"
-_BUSY: Final = "too many requests wait for the api process of this node; retry later"
+_BUSY: Final = "too many requests of this token wait for the api process of this node; retry later"
 
 
 @dataclass(slots=True)
@@ -58,7 +59,10 @@ class ApiProcess:
     path: str
     nursery: trio.Nursery
     pauses: PauseDetector
-    open_counts: Counter[Route | bytes] = field(default_factory=Counter)
+    view: CurrentView
+    places: dict[Route, Shares] = field(
+        default_factory=lambda: {one: Shares() for one in FORWARDED}
+    )
 
 
 class Forwarding:
@@ -83,6 +87,7 @@ class Forwarding:
         self._is_read = exchange.method in {b"GET", b"HEAD"}
         self._unsent: bytearray | None = bytearray(head + lines)  # None: the rest is dropped
         self._has_sent = self._has_head = self._is_complete = self._has_relayed = False
+        self._authorization: bytes | None = None  # set if it has a valid token
         self._changed = trio.lowlevel.ParkingLot()
         self._scope = trio.CancelScope()
 
@@ -90,6 +95,11 @@ class Forwarding:
     def is_full(self) -> bool:
         """Return whether the client must wait before it sends more."""
         return len(self._unsent or b"") >= _HELD_BYTES_MAX
+
+    @property
+    def relayed_authorization(self) -> bytes | None:
+        """The token of the request, if it had a valid one and a long response has begun."""
+        return self._authorization if self._has_relayed else None
 
     def feed(self, part: bytes) -> None:
         if self._unsent is not None:
@@ -102,13 +112,16 @@ class Forwarding:
 
     def begin(self) -> None:
         """Start to send the request. All earlier responses must be in the sender."""
-        counts, route = self._api.open_counts, self._exchange.route
-        token = b"".join(bearer_of(self._exchange.fields.values).split()[-1:])
-        if counts[route] >= HTTP_FORWARDED_MAX or counts[token] >= HTTP_FORWARDED_PER_TOKEN_MAX:
-            raise RequestError("overloaded", _BUSY)
-        counted = Counter[Route | bytes]((route, token))
-        counts.update(counted)
-        self._api.nursery.start_soon(self._run, counted)
+        places, holder = self._api.places[self._exchange.route], NO_TOKEN
+        authorization = bearer_of(self._exchange.fields.values)
+        with suppress(StoreError):  # the api process reports it, or does not need the store
+            holder = self._api.view.holder(authorization)
+        if places.held_by(holder) >= HTTP_FORWARDED_PER_TOKEN_MAX:
+            raise RequestError("overloaded", _BUSY, HTTP_FORWARDED_PER_TOKEN_MAX)
+        places.require(holder, HTTP_FORWARDED_MAX, "requests for the api process")
+        places.add(holder)
+        self._authorization = None if holder is NO_TOKEN else authorization
+        self._api.nursery.start_soon(self._run, holder)
 
     def advance(self) -> None:
         self._changed.unpark_all()
@@ -144,7 +157,7 @@ class Forwarding:
         is_unknown = self._has_relayed or (self._has_sent and not self._is_read)
         self._end(None if is_unknown else error_response_for(exchange, error))
 
-    async def _run(self, counted: Counter[Route | bytes]) -> None:
+    async def _run(self, holder: Holder) -> None:
         try:
             with self._scope:
                 async with await self._connect() as stream, trio.open_nursery() as nursery:
@@ -156,7 +169,7 @@ class Forwarding:
             _LOG.exception("connection_failed")
             self._end(None)
         finally:
-            self._api.open_counts -= counted
+            self._api.places[self._exchange.route].release(holder)
         self.refuse(RequestError("unavailable", _DOWN))  # unless there is a response
 
     async def _connect(self) -> trio.SocketStream:

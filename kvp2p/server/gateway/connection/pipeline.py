@@ -24,6 +24,7 @@ from functools import partial
 from time import monotonic
 from typing import Final
 
+from kvp2p.core.data.operations import refused
 from kvp2p.core.errors import RequestError
 from kvp2p.core.limits import (
     HTTP_PENDING_BODY_BYTES_MAX,
@@ -80,6 +81,7 @@ class Pipeline:
         self._uploading: Exchange | None = None
         self._owes_continue = False  # whether the client waits for "100 Continue"
         self._may_wait = True
+        self._stream_authorization: bytes | None = None  # of the last response with a stream
         self._slice_ends = 0.0
         self.is_preempted = False  # whether this connection has paused to let others run
         self.arrived_at = 0.0  # when the bytes that are parsed now reached this machine
@@ -145,6 +147,7 @@ class Pipeline:
             context.large_writes,
             self._on_response,
             self._continue_soon,
+            exchange.holder,
         )
         if context.is_draining:
             exchange.upload.forbid_waiting(DRAINING)
@@ -220,6 +223,38 @@ class Pipeline:
         if self.pending and self.pending[0].stop_waiting is not None:
             self.pending[0].stop_waiting()
 
+    def is_sending_to_revoked(self) -> bool:
+        """Return whether a large response is under way whose token is no longer valid."""
+        if self._sender.is_streaming:
+            return self._why_revoked(self._stream_authorization) is not None
+        upload = self._uploading and self._uploading.upload
+        return (
+            isinstance(upload, Forwarding)
+            and self._why_revoked(upload.relayed_authorization) is not None
+        )
+
+    def end_revoked_request(self) -> None:
+        """End the wait or the upload of the first request, if its token is no longer valid."""
+        head = self.pending[0] if self._started else None
+        if head is None or head.response is not None:
+            return
+        error = None if head.route in FORWARDED else self._why_revoked(head.authorization)
+        if error is None:
+            return
+        if head.stop_waiting is not None:
+            head.stop_waiting()  # then the read checks its token again
+        elif isinstance(head.upload, Upload) and not head.upload.is_submitted:
+            head.upload.fail(refused(error.code, error.message))
+            self._continue_soon()
+
+    def _why_revoked(self, authorization: bytes | None) -> RequestError | None:
+        try:
+            if authorization is not None:
+                self._context.batch.view.token(authorization)
+        except RequestError as error:
+            return error if error.code == "unauthorized" else None
+        return None
+
     def fail_waiting_upload(self) -> None:
         """End the large value whose `wait_deadline` has passed."""
         upload = self._uploading and self._uploading.upload
@@ -231,7 +266,7 @@ class Pipeline:
         self.is_ending = True
         for exchange in self.pending:
             exchange.abandon()
-            self._context.body_memory.release(len(exchange.body or b""))
+            self._context.body_memory.release(len(exchange.body or b""), exchange.holder)
             exchange.body = None
         self.pending.clear()
         self._pending_bytes = 0
@@ -335,7 +370,7 @@ class Pipeline:
         if exchange.body:  # the node client holds the value now
             body_bytes, exchange.body = len(exchange.body), None
             self._pending_bytes -= body_bytes
-            self._context.body_memory.release(body_bytes)
+            self._context.body_memory.release(body_bytes, exchange.holder)
         if exchange.response is None:
             exchange.on_response = self._on_response
             if not self._may_wait:
@@ -370,6 +405,7 @@ class Pipeline:
             self.drop_pending()
         self._sender.add(response)
         if exchange.stream is not None:
+            self._stream_authorization = exchange.authorization
             self._sender.add_stream(exchange.stream)
         elif exchange.watcher is not None:
             self.watcher = watcher = exchange.watcher

@@ -68,7 +68,7 @@ class GetHandler:
         """Answer GET of a key."""
         return self.values.get(exchange, row_key(self.view, exchange, READ), NATIVE_FORMAT)
 
-    def keys(self, exchange: Exchange) -> bytes:
+    def keys(self, exchange: Exchange) -> Response:
         """Answer GET of a namespace: a page of its keys in byte order."""
         namespace = self.view.authorize(exchange.authorization, exchange.namespace, READ)
         query, replica = parse_query(exchange.query, _LIST_PARAMETERS), self.view.replica
@@ -85,9 +85,10 @@ class GetHandler:
         if delimiter:
             prefixes = [one.decode("utf-8", "replace") for one in page.prefixes]
             end = b',"prefixes":' + ascii_json(prefixes)
-        return json_response(page_json(page, keys_json(page, has_versions=True), end))
+        body = page_json(page, keys_json(page, has_versions=True), end)
+        return self.values.document(exchange, json_response(body))
 
-    def namespaces(self, exchange: Exchange) -> bytes:
+    def namespaces(self, exchange: Exchange) -> Response:
         """Answer GET of /v1: the namespaces that the token may see, in the order of their ids."""
         token = self.view.token(exchange.authorization)
         reject_query(exchange.query)
@@ -97,7 +98,7 @@ class GetHandler:
             )
         seen = self.view.token_checker.namespaces(self.view.open(), token)
         listed = [{"id": one.namespace.hex(), "title": one.title} for one in seen]
-        return json_response(ascii_json({"namespaces": listed}))
+        return self.values.document(exchange, json_response(ascii_json({"namespaces": listed})))
 
     def why_incomplete(self, exchange: Exchange) -> str:
         """Return why the view may show a read some writes without the earlier ones, or else ""."""

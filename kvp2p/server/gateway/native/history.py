@@ -33,6 +33,7 @@ from kvp2p.server.gateway.response.responses import error_response, json_respons
 from kvp2p.server.gateway.response.values import ValueResponses
 from kvp2p.server.http.json_text import ascii_json
 from kvp2p.server.http.path_decoding import decode_key
+from kvp2p.server.tokens.shares import Shares
 from kvp2p.store.reads.key_history import NEWEST, KeyVersion, versions_of
 
 _PARAMETERS: Final = frozenset({b"history", b"limit", b"cursor"})
@@ -54,6 +55,7 @@ class HistoryHandler:
     values: ValueResponses
     audit_file: Path | None
     _one_search: trio.CapacityLimiter = field(default_factory=lambda: trio.CapacityLimiter(1))
+    _searches: Shares = field(default_factory=Shares)
 
     def check(self, exchange: Exchange) -> tuple[RowKey, bool]:
         """Return the key of a request, and whether its token may also write the key."""
@@ -62,25 +64,27 @@ class HistoryHandler:
         may_write = token.allows(Permission.WRITE, found.namespace, found.account)
         return (found.namespace, key), may_write
 
-    async def versions(self, exchange: Exchange) -> bytes:
+    async def versions(self, exchange: Exchange) -> Response:
         """Answer `?history`: a page of the versions of a key, the newest first."""
-        page = self._page(exchange)
+        page, holder = self._page(exchange), self.view.holder(exchange.authorization)
         self.view.close()
         authors: dict[Version, LoggedAuthor] = {}
         if self.audit_file is not None and page.may_write and page.members:
-            if self._one_search.statistics().tasks_waiting >= AUDIT_SEARCHES_MAX:
-                raise RequestError(
-                    "overloaded", "too many requests wait for a search of the audit log; retry"
+            self._searches.require(holder, AUDIT_SEARCHES_MAX, "searches of the audit log")
+            self._searches.add(holder)
+            try:
+                authors = await trio.to_thread.run_sync(
+                    find_authors, self.audit_file, page.members, limiter=self._one_search
                 )
-            authors = await trio.to_thread.run_sync(
-                find_authors, self.audit_file, page.members, limiter=self._one_search
-            )
+            finally:
+                self._searches.release(holder)
         by = {version: b',"by":' + ascii_json(one._asdict()) for version, one in authors.items()}
         listed = b",".join(
             b"{%b%b}" % (members, by.get(version, b"")) for version, members in page.members.items()
         )
         end = b"true" if page.cursor is None else b'false,"cursor":"%b"' % hexlify(page.cursor)
-        return json_response(b'{"versions":[%b],"list_complete":%b}' % (listed, end))
+        body = b'{"versions":[%b],"list_complete":%b}' % (listed, end)
+        return self.values.document(exchange, json_response(body))
 
     def _page(self, exchange: Exchange) -> _Page:
         row_key, may_write = self.check(exchange)

@@ -73,7 +73,13 @@ class ReadRouter:
     def read_history(self, exchange: Exchange) -> None:
         """Answer `?history`, which may have to wait for a search of the audit log."""
         history = self.history
-        self._wait(exchange, partial(history.check, exchange), partial(history.versions, exchange))
+
+        async def answer() -> Response:
+            if not exchange.fields.is_linearizable():  # such a read must keep its view
+                await self.delayed.wait_for_step(exchange)
+            return await history.versions(exchange)
+
+        self._wait(exchange, partial(history.check, exchange), answer)
 
     def _has_version(self, version: Version | None) -> bool:
         """Return whether readers see the write with this version, and all earlier writes [I3]."""
@@ -137,6 +143,8 @@ class ReadRouter:
                 if why and monotonic() >= deadline - _ASK_AGAIN_SECONDS:
                     break
                 raise not_linearizable(outcome.code, outcome.message)
+            if exchange.route is not Route.KEY:
+                await self.delayed.wait_for_step(exchange)
             self.view.close()  # a view that is open now may be older than the node's answer
             # The node may have stored more since its answer, such as a part of a snapshot.
             why = self.get_handler.why_incomplete(exchange)

@@ -45,6 +45,7 @@ from kvp2p.server.gateway.request.query import (
     parse_query,
     prefix_of,
 )
+from kvp2p.server.gateway.response.delayed import WaitingPlaces
 from kvp2p.server.gateway.response.event_stream import (
     CHUNKED,
     LAST_CHUNK,
@@ -53,6 +54,7 @@ from kvp2p.server.gateway.response.event_stream import (
     stream_head,
 )
 from kvp2p.server.gateway.response.responses import row_members
+from kvp2p.server.tokens.shares import NO_TOKEN
 from kvp2p.server.tokens.token_limits import TokenRules
 from kvp2p.store.reads.replica import View
 from kvp2p.store.reads.watch import (
@@ -112,6 +114,7 @@ class Watcher:
         self.authorization = authorization
         self.token = token
         self.has_values = has_values
+        self.holder = NO_TOKEN  # whose place it has; `Watchers.watch` sets it
         self.unsent: list[bytes] = []
         self.heartbeat_at = monotonic()  # when the last heartbeat was sent
         self.read_at = (0, 0)  # the commit and the second at which `watch` has last read the store
@@ -173,11 +176,13 @@ class Watchers:
         view: CurrentView,
         rules: TokenRules,
         lag_s: Callable[[], float],
+        places: WaitingPlaces,
     ) -> None:
         self._view = view
         self._token_checker = view.token_checker
         self._rules = rules
         self._lag_s = lag_s
+        self._places = places
         self._all: dict[Watcher, None] = {}
         self._alone: dict[Watcher, None] = {}  # those that are not live, the next to serve first
         self._live = LiveWatchers(self._add_alone)
@@ -210,7 +215,9 @@ class Watchers:
         has_values = flag_of(query, b"values")
         # Many clients read a body without chunks only in full buffers. HTTP/1.0 has no chunks.
         is_chunked = exchange.head.partition(b"\r\n")[0].endswith(b"HTTP/1.1")
-        exchange.watcher = Watcher(
+        holder = self._view.holder(authorization)
+        self._places.require_one(holder)
+        exchange.watcher = watcher = Watcher(
             self,
             watch,
             authorization,
@@ -219,12 +226,14 @@ class Watchers:
             has_values=has_values,
             is_chunked=is_chunked,
         )
+        watcher.holder = holder
         exchange.closes = True
         return stream_head(CHUNKED if is_chunked else b"")
 
     def add(self, watcher: Watcher) -> None:
         """Serve a watcher until it is closed."""
         self._all[watcher] = None
+        self._places.add(watcher.holder)
         self._add_alone(watcher)
         self._checked_at = (b"", 0)
         self._idle.unpark()
@@ -236,6 +245,7 @@ class Watchers:
     def remove(self, watcher: Watcher) -> None:
         """Forget a watcher that was closed."""
         del self._all[watcher]
+        self._places.release(watcher.holder)
         self._alone.pop(watcher, None)
         if watcher in self._live:
             self._live.remove(watcher)

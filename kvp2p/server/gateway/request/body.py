@@ -3,6 +3,7 @@
 Decides: whether a body is kept in memory, uploaded to the node in chunks, forwarded or dropped.
 Keeps true: [I9] the bodies that this process holds fit into its `BodyMemory`. A body is kept only
 if its token has the necessary permission, so clients without a token cannot use up this memory.
+A token has a share of it.
 Each is held in one piece: a list of parts took twenty times the memory when the parts were tiny.
 """
 
@@ -28,8 +29,12 @@ from kvp2p.server.http.cloudflare_errors import CloudflareError
 from kvp2p.server.http.cloudflare_form import ValueForm, form_of
 from kvp2p.server.http.error_statuses import value_too_large
 from kvp2p.server.http.uploads import BodyMemory
+from kvp2p.server.tokens.shares import NO_TOKEN, Holder
 
-_OVERLOADED: Final = "this gateway is receiving too many values; nothing was stored; retry later"
+_OVERLOADED: Final = (
+    "this gateway is receiving too many values, in all or of this token; nothing was stored; "
+    "retry later"
+)
 # The api process rejects a body over its own limit. The client can still finish sending it.
 _FORWARDED_BYTES_MAX: Final = BULK_BODY_BYTES_MAX + HTTP_DISCARDED_BODY_BYTES_MAX
 
@@ -74,6 +79,11 @@ class BodyRules:
             return 0  # the router will answer with the error
         return bytes_max if permission in granted or Permission.ADMIN in granted else 0
 
+    def holder(self, exchange: Exchange) -> Holder:
+        """Return whose share a body uses. Call this right after `kept_bytes_max` has allowed it."""
+        authorization = exchange.authorization
+        return NO_TOKEN if authorization is None else self.view.holder(authorization)
+
 
 class RequestBody:
     """One body. The results go to `exchange`, and the exchange goes to `queue`."""
@@ -96,6 +106,7 @@ class RequestBody:
         self._kept_bytes_max = self._rules.kept_bytes_max(exchange)
         if self._kept_bytes_max:
             self._content = b""
+            exchange.holder = self._rules.holder(exchange)
         if exchange.route is Route.REST_VALUE:
             self._form = form_of(fields.values.get(b"content-type", b""))
         if self._is_forwarded:
@@ -140,7 +151,7 @@ class RequestBody:
                 exchange.upload.feed(part)
         elif exchange.value_bytes > self._kept_bytes_max:
             self._start_upload(part)
-        elif not self._rules.memory.reserve(len(part)):
+        elif not self._rules.memory.reserve(len(part), exchange.holder):
             self.drop()
             exchange.error = RequestError("overloaded", _OVERLOADED)
         elif isinstance(content, bytearray):
@@ -189,4 +200,4 @@ class RequestBody:
             self.exchange.upload.close()
         content, self._content = self._content, None
         if content:
-            self._rules.memory.release(len(content))
+            self._rules.memory.release(len(content), self.exchange.holder)

@@ -24,6 +24,7 @@ from kvp2p.server.http.cloudflare_errors import CloudflareError
 from kvp2p.server.http.error_statuses import value_too_large
 from kvp2p.server.http.json_text import ascii_metadata
 from kvp2p.server.http.value_stream import ValueStream
+from kvp2p.server.tokens.shares import Holder
 
 Response = bytes | ValueStream
 # The errors that a handler may raise. Each becomes a response.
@@ -141,6 +142,7 @@ class Exchange:
     body: bytes | None = b""  # the value, if the body is a form. None: it was dropped
     body_bytes = value_bytes = 0  # they differ if the body is a form
     form_metadata: bytes | None = None
+    holder: Holder | None = None  # whose share of the memory the body uses
     upload: BodySink | None = None
     operation_of: Callable[[Exchange], Operation] | None = None  # of a value that is uploaded
     error: RequestError | CloudflareError | None = None  # found while the body arrived
@@ -154,6 +156,7 @@ class Exchange:
     watcher: EventSource | None = None  # sends the body that follows `response`
     stop_waiting: Callable[[], None] | None = None  # ends the wait of a read at once
     observer: Callable[[Exchange], None] | None = None  # is called even if the client has gone
+    count_body: Callable[[], None] | None = None  # counts the bytes of a request that is dropped
     on_response: Callable[[], None] | None = None
 
     def __init__(
@@ -204,6 +207,7 @@ class Exchange:
             if self.is_abandoned:
                 response.close()
         if self.observer is not None:
+            self.count_body = None
             self.observer(self)
         if self.on_response is not None:
             self.on_response()
@@ -211,6 +215,9 @@ class Exchange:
     def abandon(self) -> None:
         """Drop the exchange: the response will not be sent."""
         self.is_abandoned = True
+        count_body, self.count_body = self.count_body, None  # it refers to this exchange
+        if count_body is not None:
+            count_body()
         if self.stop_waiting is not None:
             self.stop_waiting()
         if self.stream is not None:

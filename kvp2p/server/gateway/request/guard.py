@@ -45,14 +45,23 @@ class DataPortGuard:
             request.namespace = checker.namespace_id(view, account, exchange.namespace)
         exchange.observer = partial(self._end, request)
         self.policy.admit(request, operation)
+        if exchange.upload is not None and request.is_counted:
+            self.policy.count_received(request, len(exchange.head) + exchange.fields.content_length)
+            exchange.count_body = partial(self._count_request, request, exchange)
         if authorization and authorization.startswith(IN_URL) and exchange.route not in REST:
             require_allowed_by_url_token(exchange, authorization)
+
+    def _count_request(self, request: GuardedRequest, exchange: Exchange) -> None:
+        self.policy.count_received(request, len(exchange.head) + exchange.body_bytes)
 
     def _end(self, request: GuardedRequest, exchange: Exchange) -> None:
         assert exchange.response is not None, "the exchange has ended"
         sent = without_body(exchange.response) if exchange.method == b"HEAD" else exchange.response
-        streamed_bytes = 0 if exchange.stream is None else exchange.stream.body_bytes
-        self.policy.count(request, exchange.body_bytes + len(sent) + streamed_bytes)
+        self._count_request(request, exchange)
+        self.policy.count(request, len(sent))
+        if exchange.stream is not None:
+            self.policy.count(request, exchange.stream.body_bytes)
+            exchange.stream.on_more_bytes = partial(self.policy.count, request)
         if request.operation is None:
             return
         status, version = int(exchange.response[9:12]), exchange.version

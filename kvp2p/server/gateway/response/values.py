@@ -1,6 +1,6 @@
 """The GET of a key, for all protocols: from a namespace and a key to the bytes of the response.
 
-Decides: which values are streamed: those of more than one chunk.
+Decides: which values are streamed: those of more than one chunk. Very long lists are, too.
 Keeps true: [I9] a response that is not streamed holds one chunk at most. A damaged value is not
 sent, and its key is logged.
 """
@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from binascii import hexlify
 from dataclasses import dataclass
+from io import BytesIO
 from typing import Final
 
 import structlog
@@ -19,6 +20,8 @@ from kvp2p.core.data.entry import (
 )
 from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.errors import RequestError, StoreCorrupt
+from kvp2p.core.ids import SYSTEM_NAMESPACE
+from kvp2p.core.limits import CHUNK_BYTES, HTTP_RESPONSE_BUFFER_BYTES_MAX
 from kvp2p.server.gateway.current_view import CurrentView
 from kvp2p.server.gateway.request.exchange import Exchange, Response, ValueFormat
 from kvp2p.server.gateway.response.errors import error_response_for
@@ -67,7 +70,9 @@ class ValueResponses:
                 return head
             if len(chunks.ids) == 1:
                 return head + read_chunk(view.transaction, chunks, 0)
-            stream = self.streams.open(at, lambda: view.open_value(chunks))
+            stream = self.streams.open(
+                self.view.holder(exchange.authorization), at, lambda: view.open_value(chunks)
+            )
             self.view.hand_over()
             stream.read_ahead()
         except StoreCorrupt as error:
@@ -79,6 +84,26 @@ class ValueResponses:
             ) from error
         stream.head, stream.body_bytes = head, chunks.value_bytes
         return stream
+
+    def document(self, exchange: Exchange, response: bytes) -> Response:
+        """Return a JSON response, as a stream if it is more than a connection may hold.
+
+        So one token cannot keep megabytes on each of its connections.
+        """
+        if len(response) <= HTTP_RESPONSE_BUFFER_BYTES_MAX or exchange.method == b"HEAD":
+            return response
+        head, empty_line, body = response.partition(b"\r\n\r\n")
+        holder = self.view.holder(exchange.authorization)
+        stream = self.streams.open(holder, (SYSTEM_NAMESPACE, b"a list"), lambda: _Document(body))
+        stream.head, stream.body_bytes = head + empty_line, len(body)
+        return stream
+
+
+class _Document(BytesIO):
+    """The source of a stream that is in memory already."""
+
+    def next_chunk(self) -> bytes:
+        return self.read(CHUNK_BYTES)
 
 
 def _unmet_condition(exchange: Exchange, row: bytes | None) -> bytes | None:

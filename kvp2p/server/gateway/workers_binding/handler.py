@@ -21,8 +21,6 @@ from functools import partial
 from typing import Final
 from urllib.parse import quote
 
-import trio
-
 from kvp2p.client.steps import Response as LeaderResponse
 from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.operations import Delete, Put
@@ -114,12 +112,13 @@ class BindingHandler:
         version = headers[b"kv-version"]
         return VALUE % (HEADS[200], len(answer.body), version, version, lines, answer.body)
 
-    def keys(self, exchange: Exchange) -> bytes:
+    def keys(self, exchange: Exchange) -> Response:
         status, query = self._cache_status(exchange, None), read_query(exchange.query)
         namespace = self.view.authorize(exchange.authorization, exchange.namespace, READ)
         limit = _limit(query.get(b"key_count_limit"))
         page = list_page(self.view.replica, namespace, query, limit)
-        return json_response(page_json(page, keys_json(page, quotes_metadata=True)), lines=status)
+        body = page_json(page, keys_json(page, quotes_metadata=True))
+        return self.values.document(exchange, json_response(body, lines=status))
 
     def bulk(self, exchange: Exchange) -> Response | None:
         namespace = self.view.authorize(exchange.authorization, exchange.namespace, READ)
@@ -129,8 +128,8 @@ class BindingHandler:
         asks_leader = request.cache_ttl is not None and self._must_ask_leader(exchange, status)
         if not asks_leader:
             values = BulkValues(self.view.open(), namespace, request, is_framed=not exchange.closes)
-            if values.is_small:
-                return _small_response(values)
+            if values.is_small and not self.delayed.must_wait:
+                return self.delayed.timed(_small_response, values)
         self.delayed.wait_for(
             exchange, lambda: self._find_bulk(exchange, namespace, request, asks_leader=asks_leader)
         )
@@ -143,18 +142,15 @@ class BindingHandler:
             response = await self._ask_leader(exchange, namespace, b"/bulk/get", request.encode())
             if response is not None and response.status == 200:
                 return json_response(response.body)
+        await self.delayed.wait_for_step(exchange)
         is_framed = not exchange.closes  # read it once: it may change during the waits below
         values = BulkValues(self.view.open(), namespace, request, is_framed=is_framed)
         if values.is_small:
             return _small_response(values)
-        stream = self.values.streams.open((namespace, b"many keys"), lambda: values)
+        holder = self.view.holder(exchange.authorization)
+        stream = self.values.streams.open(holder, (namespace, b"many keys"), lambda: values)
         self.view.hand_over()
-        try:
-            for _ in values.require_json():
-                await trio.lowlevel.checkpoint()
-        except BaseException:
-            stream.close()
-            raise
+        await stream.check(values.require_json())
         stream.head = json_stream_head(is_framed=is_framed)
         stream.body_bytes = values.value_bytes
         stream.read_ahead()
