@@ -189,7 +189,7 @@ class Upload:
             elif self._may_wait():
                 self._is_queued = True
                 self.wait_deadline = monotonic() + HTTP_LARGE_WRITE_WAIT_SECONDS
-                self._large_writes.wait(self.value_bytes, self._start_write)
+                self._large_writes.wait(self.value_bytes, self._start_write, self._holder)
 
     def _start_write(self) -> None:
         self._is_queued = False
@@ -340,7 +340,8 @@ class LargeWriteQueue:
 
     Small values (of one chunk) go before larger ones. But a larger value must not wait for ever: it
     goes next when the small values that have overtaken it add up to its own size. Apart from that,
-    the values go in the order of their arrival.
+    the values go in the order of their arrival, and the tokens alternate: when a value has
+    started, the other values of its token go to the end.
 
     [I9, I10] The leader must pull the chunks of each write before the deadline of the write. It
     pulls the chunks of one node in the order of the writes, so each write waits for all earlier
@@ -351,7 +352,7 @@ class LargeWriteQueue:
     after all their bytes were sent. If no other write is active, the next one always starts.
     """
 
-    __slots__ = ("_larger", "_passed_bytes", "_small", "active_bytes", "bytes_max")
+    __slots__ = ("_holders", "_larger", "_passed_bytes", "_small", "active_bytes", "bytes_max")
 
     def __init__(self, bytes_max: int = HTTP_LARGE_WRITE_BYTES_MAX) -> None:
         self.bytes_max = bytes_max
@@ -360,6 +361,7 @@ class LargeWriteQueue:
         # the values of one chunk, `_larger` all others.
         self._small: dict[Callable[[], None], int] = {}
         self._larger: dict[Callable[[], None], int] = {}
+        self._holders: dict[Callable[[], None], Holder] = {}  # of the waiting writes that have one
         # The total size of the small values that have started while the first of `_larger` waits.
         self._passed_bytes = 0
 
@@ -388,8 +390,12 @@ class LargeWriteQueue:
             self._passed_bytes += value_bytes
         return True
 
-    def wait(self, value_bytes: int, on_start: Callable[[], None]) -> None:
+    def wait(
+        self, value_bytes: int, on_start: Callable[[], None], holder: Holder | None = None
+    ) -> None:
         """Add a write to the queue. `on_start` is called when it has started."""
+        if holder is not None:
+            self._holders[on_start] = holder
         (self._small if value_bytes <= CHUNK_BYTES else self._larger)[on_start] = value_bytes
 
     def stop_waiting(self, on_start: Callable[[], None]) -> None:
@@ -398,6 +404,7 @@ class LargeWriteQueue:
             self._passed_bytes = 0  # no small value has passed the next larger value yet
         self._small.pop(on_start, None)
         self._larger.pop(on_start, None)
+        self._holders.pop(on_start, None)
         self._start_waiting()  # the write that is first now may be small enough to start
 
     def finish(self, value_bytes: int) -> None:
@@ -413,6 +420,9 @@ class LargeWriteQueue:
                 # Do not start a smaller value instead: this one could then wait for ever.
                 return
             del queue[on_start]
+            if (holder := self._holders.pop(on_start, None)) is not None:
+                for one in [one for one in queue if self._holders.get(one) == holder]:
+                    queue[one] = queue.pop(one)
             on_start()
 
 

@@ -87,7 +87,7 @@ class ValueStream:
         self.head = b""
         self.body_bytes = 0
         self.on_more_bytes: Callable[[int], None] = lambda _: None
-        self._sent_bytes = 0
+        self._read_bytes = 0
         self._first_chunk = b""
 
     async def check(self, steps: Iterator[None]) -> None:
@@ -110,23 +110,23 @@ class ValueStream:
         If that fails, it closes the stream. Raises StoreError.
         """
         try:
-            self._first_chunk = self._read()
+            self._first_chunk = self.next_chunk()
         except Exception:
             self.close()
             raise
 
     def next_chunk(self) -> bytes:
         """Return the next chunk, or b"" at the end. Raises StoreError."""
-        chunk, self._first_chunk = self._first_chunk or self._read(), b""
-        self._sent_bytes += len(chunk)
-        if self._sent_bytes > self.body_bytes:
-            self.on_more_bytes(self._sent_bytes - self.body_bytes)
-            self.body_bytes = self._sent_bytes
-        return chunk
-
-    def _read(self) -> bytes:
         assert self._source is not None, "the stream is closed"
-        return self._source.next_chunk()
+        first, self._first_chunk = self._first_chunk, b""
+        if first:
+            return first
+        chunk = self._source.next_chunk()
+        self._read_bytes += len(chunk)
+        if self._read_bytes > self.body_bytes:
+            self.on_more_bytes(self._read_bytes - self.body_bytes)
+            self.body_bytes = self._read_bytes
+        return chunk
 
     def close(self) -> None:
         """End the read transaction. Idempotent."""

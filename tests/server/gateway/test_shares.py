@@ -5,6 +5,7 @@ import time
 import tracemalloc
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from functools import partial
 from itertools import pairwise
 from pathlib import Path
 
@@ -20,6 +21,7 @@ from kvp2p.server.api.cloudflare.call import BulkBodyMemory
 from kvp2p.server.config import HttpSettings
 from kvp2p.server.gateway import server
 from kvp2p.server.http import json_text
+from kvp2p.server.http.uploads import LargeWriteQueue
 from kvp2p.server.tokens.shares import Holder, Shares, StepQueue
 from tests.server.api.cloudflare.rig import serving_rest
 from tests.server.gateway.rig import ADMIN, NAMESPACE, READER, WRITER, Rig, Wire, request, rig
@@ -161,6 +163,18 @@ async def test_unfinished_bodies_of_a_reader_leave_memory_for_writes(short_tmp_p
             assert (await r.ask("PUT", "/v1/words/k", bytes(5_000))).status == 200
 
 
+def test_large_write_does_not_wait_for_all_writes_of_another_token() -> None:
+    queue, names = LargeWriteQueue(MIB), [b"many"] * 5 + [b"one"]
+    started: list[bytes] = []
+    assert queue.start(MIB)
+    for name in names:
+        queue.wait(MIB, partial(started.append, name), Holder(name))
+    for _ in names:
+        queue.finish(MIB)
+    assert started == [b"many", b"one", *[b"many"] * 4]
+    assert not queue._holders
+
+
 def test_bulk_bodies_of_one_token_leave_memory_for_others() -> None:
     memory = BulkBodyMemory(100)
     with memory.reserving(Holder(b"a")) as reserve, memory.reserving(Holder(b"b")) as other:
@@ -170,15 +184,19 @@ def test_bulk_bodies_of_one_token_leave_memory_for_others() -> None:
         other(25)
 
 
-async def test_rest_bulk_gets_have_a_share_and_end_with_their_token(short_tmp_path: Path) -> None:
+async def test_rest_bulk_gets_have_a_share_and_end_with_their_token(
+    short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvp2p.server.api.cloudflare.bulk.STREAMS_MAX", 4)
+    monkeypatch.setattr("kvp2p.server.http.pause_detector.PAUSE_SECONDS_MIN", 60)
     async with serving_rest(short_tmp_path) as rest, AsyncExitStack() as stack:
         await rest.client.put("/v1/words/k", content=bytes(2 * MIB))  # 12 MiB as JSON
         get = request("POST", f"{rest.here}/bulk/get", b'{"keys":["k"]}', token="reader")
-        wires = [await stack.enter_async_context(rest.wire()) for _ in range(9)]
-        for wire in wires[:8]:
+        wires = [await stack.enter_async_context(rest.wire()) for _ in range(3)]
+        for wire in wires[:2]:
             await wire.send(get)
             assert (await wire.stream.receive_some(12)).endswith(b"200")
-        assert (await wires[8].ask(get)).status == 429
+        assert (await wires[2].ask(get)).status == 429
         assert (await rest.client.post(f"{rest.here}/bulk/get", json={"keys": ["k"]})).is_success
         rest.writer.revoke("reader")
         await until(lambda: not any(one.used for one in rest.gateway.context.api.places.values()))
