@@ -19,6 +19,8 @@ from tests.server.api.every_route import KEY, Example, every_route
 from tests.server.gateway.rig import request
 from tests.waiting import until
 
+pytestmark = pytest.mark.slow
+
 NOW_NS = 5 * SECOND_NS
 RATE = 1_000
 # These routes need no token, so they check none. A new route must not be added without a reason.
@@ -95,6 +97,7 @@ async def test_every_route_refuses_a_token_that_is_beyond_a_limit(
         assert not rest.node.submitted
 
 
+@pytest.mark.long
 async def test_every_route_counts_its_request(short_tmp_path: Path) -> None:
     async with with_stopped_clock(short_tmp_path) as rest:
         token, rules = add(rest, "limited", requests_per_second=1), rest.gateway._rules
@@ -105,7 +108,11 @@ async def test_every_route_counts_its_request(short_tmp_path: Path) -> None:
             assert (await Example("GET", "/v1").send(rest, token))[0].status_code == 429, example
 
 
-@pytest.mark.parametrize("value_bytes", [10_000, 300_000], ids=["at-once", "streamed"])
+@pytest.mark.parametrize(
+    "value_bytes",
+    [10_000, pytest.param(300_000, marks=pytest.mark.long)],
+    ids=["at-once", "streamed"],
+)
 async def test_every_route_counts_the_bytes_of_its_request_and_its_response(
     short_tmp_path: Path, value_bytes: int
 ) -> None:
@@ -129,6 +136,7 @@ async def test_every_route_counts_the_bytes_of_its_request_and_its_response(
 
 
 @pytest.mark.parametrize("path", ["/v1/words/k", "/admin/v1/tokens", "{here}/bulk/get"])
+@pytest.mark.long
 async def test_body_without_a_length_is_counted(short_tmp_path: Path, path: str) -> None:
     async with with_stopped_clock(short_tmp_path) as rest:
         token = add(rest, "limited", bytes_per_second=RATE)
@@ -143,6 +151,7 @@ async def test_body_without_a_length_is_counted(short_tmp_path: Path, path: str)
     [({"Content-Length": "900000"}, b""), ({"Transfer-Encoding": "chunked"}, b"f0000\r\n")],
     ids=["announced", "chunked"],
 )
+@pytest.mark.long
 async def test_upload_that_is_never_completed_is_counted(
     short_tmp_path: Path, path: str, headers: dict[str, str], start: bytes
 ) -> None:

@@ -24,6 +24,8 @@ from tests.server.api.test_audit import logged
 from tests.server.audit.logs import lines_of
 from tests.waiting import until
 
+pytestmark = pytest.mark.slow
+
 SECRET = "kv_Zq3-xW9vT_b7Ln2RkP5-mY8cJd4HsF6gA1eU0oNiKwE"
 FULL_STOPS = {"audit.keys": "all", "audit.when_full": "stop_writes"}
 
@@ -61,6 +63,7 @@ def has_part_of_secret(text: str) -> bool:
     return any(letters[at : at + 16] in plain for at in range(len(letters) - 15))
 
 
+@pytest.mark.long
 async def test_each_failed_attempt_of_a_stranger_or_a_reader_counts_as_a_refusal(
     short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch, own_log: io.StringIO
 ) -> None:
@@ -134,6 +137,7 @@ def test_event_that_requests_cause_has_few_lines_in_the_ordinary_log(
     assert json.loads(own_log.getvalue().splitlines()[-1])["omitted"] == 5
 
 
+@pytest.mark.long
 async def test_token_in_any_part_of_a_path_is_in_no_log_and_in_no_error(
     short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch, own_log: io.StringIO
 ) -> None:
@@ -153,12 +157,14 @@ async def test_token_in_any_part_of_a_path_is_in_no_log_and_in_no_error(
     assert not has_part_of_secret(own_log.getvalue())
 
 
-async def test_token_in_a_query_a_header_or_a_body_is_in_no_log_and_in_no_error(
+async def test_token_as_an_id_or_in_a_query_a_header_or_a_body_is_in_no_log_and_in_no_error(
     short_tmp_path: Path,
 ) -> None:
     async with serving_rest(short_tmp_path, {"audit.keys": "all"}) as rest:
         client, token = rest.client, {"name": "t", "permissions": ["read"]}
         for response in [
+            await client.delete(f"{rest.namespaces}/{SECRET}"),
+            await client.get(f"{rest.namespaces}/{SECRET}/keys"),
             await client.get(f"/v1/words?{SECRET}"),
             await client.put("/v1/words/k", headers={"KV-Expires-In": SECRET}),
             await client.put("/v1/words/k", headers={"KV-Acknowledge": SECRET}),

@@ -29,6 +29,8 @@ from tests.server.gateway.test_binding import binding, reply_in_chunks
 from tests.server.gateway.test_browsers import set_authority
 from tests.waiting import until
 
+pytestmark = pytest.mark.slow
+
 MIB = 1 << 20
 
 
@@ -184,6 +186,7 @@ def test_bulk_bodies_of_one_token_leave_memory_for_others() -> None:
         other(25)
 
 
+@pytest.mark.long
 async def test_rest_bulk_gets_have_a_share_and_end_with_their_token(
     short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -232,7 +235,8 @@ COSTLY_JSON: dict[str, Callable[[int], bytes]] = {
 @pytest.mark.parametrize(
     ("kind", "size"),
     [
-        *((kind, 4 * MIB) for kind in COSTLY_JSON),
+        ("surrogates", 4 * MIB),
+        *(pytest.param(kind, 4 * MIB, marks=pytest.mark.long) for kind in list(COSTLY_JSON)[1:]),
         pytest.param("surrogates", VALUE_BYTES_MAX, marks=pytest.mark.long),
     ],
 )
@@ -265,6 +269,7 @@ async def test_bulk_get_as_json_takes_little_memory_and_lets_other_reads_pass(
 
 
 @pytest.mark.parametrize("protocol", ["native", "workers"])
+@pytest.mark.long
 async def test_many_long_lists_let_other_reads_pass_and_count_as_downloads(
     short_tmp_path: Path, protocol: str
 ) -> None:
