@@ -230,6 +230,7 @@ class TokenInfo(Struct, kw_only=True, omit_defaults=True):
     requests_per_second: int = 0
     bytes_per_second: int = 0
     addresses: list[str] = []
+    ancestors: list[str] = []  # ids; the last is its parent, the token that has created it
     token: str = ""
     version: str = ""
 

@@ -162,6 +162,9 @@ def create_join_token(session: Session) -> None:
     It works once, and for an hour. On the new machine, pass it to `init`:
       kvp2p init --dir ./n2 --join TOKEN
 
+    It ends early if your token expires or is revoked. If your token is bound to addresses, the
+    new machine must have one of them.
+
     The token contains the address of the node that you ask, and the fingerprint of the
     cluster's certificate authority. So no attacker on the network can pose as it.
     """
@@ -176,7 +179,8 @@ def create_join_token(session: Session) -> None:
             f"Only this machine can use it, because its node advertises {address}. For other "
             "machines, set `host` or `advertise` in kvp2p.toml, and restart the node."
         )
-    say("It works once, and for an hour: kvp2p init --dir DIR --join TOKEN")
+    until = time.strftime("%H:%M:%S UTC", time.gmtime(created.expires_at))
+    say(f"It works once, until {until}: kvp2p init --dir DIR --join TOKEN")
 
 
 @with_session

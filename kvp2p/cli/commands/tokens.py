@@ -25,8 +25,9 @@ from kvp2p.cli.commands.keys import Namespace, Prefix, moment
 from kvp2p.cli.commands.local_node import Directory
 from kvp2p.cli.failures import NOT_PRINTED, REFUSED, USAGE, Failure, unknown
 from kvp2p.cli.output import columns_shown, print_table, say, undone_if_not_printed
-from kvp2p.cli.session import Json, Session, print_json, report, with_session
+from kvp2p.cli.session import Json, Session, print_json, with_session
 from kvp2p.client.admin_documents import TokenInfo, TokenList
+from kvp2p.client.status.wording import counted
 from kvp2p.core import limits
 
 if TYPE_CHECKING:
@@ -36,6 +37,7 @@ CONNECT_SECONDS: Final = 5.0
 # The shortest time for which a token can be valid. A guess: a node whose clock is ahead by more
 # than this time never accepts the token.
 EXPIRES_IN_S_MIN: Final = 60
+NAMED_MAX: Final = 20  # descendants that `revoke` names without --json
 
 
 @with_session
@@ -86,6 +88,9 @@ def create(
 
     A token that is limited to namespaces cannot administer the cluster.
 
+    Your own token becomes the parent. The new token inherits its expiry, addresses and rates,
+    and can only have less. A parent and all its descendants share the parent's rates.
+
     Examples:
       kvp2p token create web -p read -n settings
       kvp2p token create worker -p read -p write --expires-in 86400
@@ -131,6 +136,8 @@ def _revoke_unseen(session: Session, token_id: str) -> None:
 def list_tokens(session: Session) -> None:
     """List the tokens: ids, names, permissions and limits, but never the tokens themselves.
 
+    PARENT is the id of the token that has created a token.
+
     Example:
       kvp2p token list
     """
@@ -146,29 +153,68 @@ def list_tokens(session: Session) -> None:
             ",".join(one.permissions),
             _namespaces(one.namespaces, is_brief=is_brief),
             "never" if one.expires_at is None else _date(one.expires_at, is_brief=is_brief),
+            _parent(one, is_brief=is_brief),
             _limits(one),
         )
         for one in document.tokens
     ]
-    print_table(
-        ("ID", "NAME", "PERMISSIONS", "NAMESPACES", "EXPIRES", "LIMITS"), rows, folds="NAME"
-    )
+    columns = ("ID", "NAME", "PERMISSIONS", "NAMESPACES", "EXPIRES", "PARENT", "LIMITS")
+    print_table(columns, rows, folds="NAME")
 
 
 @with_session
 def revoke(
     session: Session,
     token_id: Annotated[str, typer.Argument(help="Id of the token, from `token list`.")],
+    with_children: Annotated[
+        bool,
+        typer.Option("--with-children", help="Also revoke the tokens that it created, and theirs."),
+    ] = False,
 ) -> None:
     """Revoke a token. Each node refuses the token as soon as it has received the revocation.
 
+    Its join tokens and URL tokens end with it. The other tokens that it created go on working,
+    and this command names them. If the token was stolen, use --with-children. That also works
+    for a token that is revoked already. If your own token descends from the revoked one, it
+    stays, with its own descendants.
+
     The last admin token of the cluster cannot be revoked. Create another one first.
-    Example:
+    Examples:
       kvp2p token revoke 3f2a9c0d11e84b57
+      kvp2p token revoke 3f2a9c0d11e84b57 --with-children
     """
-    _refuse_last_admin(token_id, session.ask(TokenList, "GET", "/tokens").tokens)
-    session.api("DELETE", f"/tokens/{quote(token_id, safe='')}")
-    report(session, {"revoked": token_id}, "Revoked.")
+    tokens = session.ask(TokenList, "GET", "/tokens").tokens
+    _refuse_last_admin(token_id, tokens)
+    before = [one for one in tokens if token_id in one.ancestors]
+    query = "?with_children=true" if with_children else ""
+    session.api("DELETE", f"/tokens/{quote(token_id, safe='')}{query}")
+    left = [] if with_children else before
+    with contextlib.suppress(Failure):  # this command's own token may be revoked now
+        tokens = session.ask(TokenList, "GET", "/tokens").tokens
+        left = [one for one in tokens if token_id in one.ancestors]
+    left_ids = {one.id for one in left}
+    taken = [one for one in before if with_children and one.id not in left_ids]
+    lines = [f"Revoked, with {_named(taken)}" if taken else "Revoked."]
+    if left:
+        lines.append(f"Not revoked: {_named(left)}")
+    if left and not with_children:
+        lines.append(f"To revoke them too: kvp2p token revoke {token_id} --with-children")
+    document = {
+        "revoked": token_id,
+        "descendants_revoked": [one.id for one in taken],
+        "descendants_left": [one.id for one in left],
+    }
+    if session.as_json:
+        print_json(document)
+        return
+    for line in lines:
+        say(line)
+
+
+def _named(descendants: list[TokenInfo]) -> str:
+    names = [f"{one.name} ({one.id})" for one in descendants[:NAMED_MAX]]
+    more = ", and others" if len(descendants) > NAMED_MAX else ""
+    return f"{counted(len(descendants), 'descendant')}: {', '.join(names)}{more}."
 
 
 @with_session
@@ -237,6 +283,10 @@ def _namespaces(ids: list[str] | None, *, is_brief: bool) -> str:
     if not is_brief:
         return ",".join(ids)
     return ids[0][:8] + ("" if len(ids) == 1 else f" +{len(ids) - 1}")
+
+
+def _parent(token: TokenInfo, *, is_brief: bool) -> str:
+    return token.ancestors[-1][: 8 if is_brief else None] if token.ancestors else "-"
 
 
 def _limits(token: TokenInfo) -> str:

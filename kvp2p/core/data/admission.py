@@ -11,8 +11,9 @@ In and out: typed values in, (key, compact JSON) out, and back. An invalid row c
                          The certificate authority, see `net/tls/authority.py`.
     admitted/{32 hex}    {"key"}: the public key of a member, as the SHA-256 hash of its
                          SubjectPublicKeyInfo (64 hex).
-    join/{64 hex}        {}: a join token that was not used yet, as the SHA-256 hash of its secret.
-                         The row expires with the token.
+    join/{64 hex}        {"parent"?}: a join token that was not used yet, as the SHA-256 hash of its
+                         secret. The row expires with the token. `parent` is the hash of the token
+                         that has created it.
 """
 
 from __future__ import annotations
@@ -48,6 +49,10 @@ class _AuthorityValue(Struct):
 
 class _AdmittedValue(Struct):
     key: _Hex
+
+
+class _JoinValue(Struct, omit_defaults=True):
+    parent: Annotated[str, Meta(pattern=r"^([0-9a-f]{64})?\Z")] = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,9 +128,19 @@ def join_token_key(secret: bytes) -> bytes:
     return JOIN_PREFIX + sha256(secret).hexdigest().encode()
 
 
-def join_token_creation(secret: bytes) -> Put:
-    """Return the write that creates a join token."""
-    return Put(SYSTEM_NAMESPACE, join_token_key(secret), b"{}", expires_in=JOIN_TOKEN_SECONDS)
+def join_token_creation(secret: bytes, *, parent: bytes = b"") -> Put:
+    """Return the write that creates a join token. `parent` is the hash of the creating token."""
+    value = encode_value(_JoinValue(parent.hex()))
+    return Put(SYSTEM_NAMESPACE, join_token_key(secret), value, expires_in=JOIN_TOKEN_SECONDS)
+
+
+def join_token_parent(row: bytes | None) -> bytes | None:
+    """Return the hash of the token that has created a join token, or b"" if no token has.
+
+    Return None if the row of the join token is missing or invalid.
+    """
+    value = None if row is None else decode_value(row[ROW_HEAD_BYTES:], _JoinValue)
+    return None if value is None else bytes.fromhex(value.parent)
 
 
 def admission_by_token(secret: bytes, node: NodeId, public_key: bytes) -> tuple[Delete, Put]:

@@ -10,7 +10,8 @@ In and out: converts typed values to (key, compact JSON), and back.
     namespace/{32 hex}   {"account", "title", "created_ms", "jurisdiction"?, "mode"?}
                          Without this value, the rows of the namespace count as deleted.
     token/{64 hex}       {"id", "name", "account", "permissions", "namespaces", "expires_at",
-                          "created_ms", "requests_per_second"?, "bytes_per_second"?, "addresses"?}
+                          "created_ms", "requests_per_second"?, "bytes_per_second"?, "addresses"?,
+                          "ancestors"?: [[id, requests a second, bytes a second], ...]}
                          The 64 digits are the SHA-256 hash of the token.
     account/{32 hex}     {"name"}
     leader               {"node", "term"}
@@ -30,7 +31,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import StrEnum
 from hashlib import sha256
-from typing import Annotated, Any, Literal, TypeVar
+from typing import Annotated, Any, Literal, NamedTuple, TypeVar
 
 from msgspec import Meta, Struct, convert, to_builtins
 
@@ -97,6 +98,18 @@ class Account:
     name: str
 
 
+class Ancestor(NamedTuple):
+    """A token that has created another one, directly or through others. It may be revoked.
+
+    The ancestor and all its descendants share these rates. A rate is 0 if the ancestor has none, or
+    has only inherited it.
+    """
+
+    token_id: Annotated[str, Meta(pattern=r"^[0-9a-f]{16}\Z")]
+    requests_per_second: int = 0
+    bytes_per_second: int = 0
+
+
 @dataclass(frozen=True, slots=True)
 class Token:
     """A stored token. Without a list of `namespaces`, it is valid for its whole account.
@@ -120,6 +133,11 @@ class Token:
     requests_per_second: int = 0
     bytes_per_second: int = 0
     addresses: tuple[str, ...] = ()
+    ancestors: tuple[Ancestor, ...] = ()  # the last one is its parent
+
+    def descends_from(self, token_id: str) -> bool:
+        """Return whether the token with this id has created this one, or one of its ancestors."""
+        return any(one.token_id == token_id for one in self.ancestors)
 
     @property
     def is_restricted(self) -> bool:
@@ -175,6 +193,7 @@ class _TokenValue(Struct, omit_defaults=True):
     requests_per_second: int = 0
     bytes_per_second: int = 0
     addresses: tuple[str, ...] = ()
+    ancestors: tuple[Ancestor, ...] = ()
 
 
 class _AccountValue(Struct):
@@ -275,6 +294,7 @@ def encode_token(token: Token) -> tuple[bytes, bytes]:
         token.requests_per_second,
         token.bytes_per_second,
         token.addresses,
+        token.ancestors,
     )
     return token_key(token.token_hash), encode_value(value)
 
@@ -298,6 +318,7 @@ def decode_token(key: bytes, value: bytes) -> Token:
         row.requests_per_second,
         row.bytes_per_second,
         row.addresses,
+        row.ancestors,
     )
 
 

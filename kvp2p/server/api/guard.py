@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
 from starlette.requests import Request
@@ -58,6 +58,7 @@ class GuardedCall(GuardedRequest):
     has_lines: bool = False
     holder: Holder = NO_TOKEN
     response: Response | None = None
+    revoked_too: list[str] = field(default_factory=list)  # ids of tokens; each gets its own line
 
 
 class ApiGuard:
@@ -133,6 +134,9 @@ class ApiGuard:
         status = 500 if response is None else response.status_code
         if entry.keys or not entry.has_lines:
             self._record(entry, entry.keys or (None,), status)
+        for token_id in entry.revoked_too:
+            entry.subject = token_id
+            self._record(entry, (None,), 200)
 
     def log_keys(self, request: Request, keys: Sequence[bytes], outcome: Outcome) -> None:
         """Log the keys of one write of a bulk request, which may have many writes."""

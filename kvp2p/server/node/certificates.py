@@ -29,12 +29,15 @@ from kvp2p.core.data.admission import (
     admitted_node,
     admitted_with,
     decode_authority,
+    join_token_key,
+    join_token_parent,
     key_hash,
 )
 from kvp2p.core.data.entry import ROW_HEAD_BYTES, is_value
-from kvp2p.core.data.operations import Ending, Operation, Outcome
+from kvp2p.core.data.operations import Ending, Operation, Outcome, Tokens, refused
+from kvp2p.core.data.system_rows import decode_token, token_key
 from kvp2p.core.data.voters import VoterId
-from kvp2p.core.errors import RequestError, StoreError, StoreFormatError
+from kvp2p.core.errors import RemoteProtocolError, RequestError, StoreError, StoreFormatError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, NodeId
 from kvp2p.core.limits import WRITE_DEADLINE_MS
 from kvp2p.core.transaction.store_port import Identity, ReadTransaction, system_rows_under
@@ -49,6 +52,7 @@ from kvp2p.net.tls.contexts import link_client_context, link_server_context
 from kvp2p.server.audit.audit_log import JOIN_MEMBER, OUTCOMES, AuditLog
 from kvp2p.server.config import CA_FILE, NodeConfig
 from kvp2p.server.node.replica_driver import MS, ReplicaDriver
+from kvp2p.server.tokens.token_limits import is_allowed
 from kvp2p.server.unix_socket.node_client import OutcomeWaiter
 from kvp2p.store.atomic_file import replace_atomically
 from kvp2p.store.lmdb_store import LmdbStore
@@ -61,6 +65,11 @@ VALID_SECONDS_MAX: Final = 15 * 86_400
 _USED: Final = (
     "the join token was used already, or has expired: it works once, and for an hour. Create a new "
     "one with `kvp2p join-token create`"
+)
+_PARENT_ENDED: Final = refused(
+    "unauthorized",
+    "the token that created the join token is revoked, or has expired. Create a new join token "
+    "with `kvp2p join-token create`",
 )
 _ADMITTED_MAX: Final = 1_000  # how many rows `status` reads; guess
 _TRY_AGAIN: Final = "Try again. If the join token is then refused, create a new one"
@@ -136,11 +145,12 @@ class Certificates:
     ) -> list[bytes]:
         """Admit a new node that has the secret of a join token."""
         self._audit.require_room()
-        outcome = await self._submit(admission_by_token(secret, node, public_key))
+        address = plain_address((remote.rpartition(":")[0].strip("[]"),))
+        outcome = await self._use_join_token(secret, node, public_key, address)
         self._audit.record(
             JOIN_MEMBER,
             OUTCOMES[outcome.ending],
-            address=plain_address((remote.rpartition(":")[0],)),
+            address=address,
             subject=node.hex(),
         )
         if outcome.ending is Ending.ACKED:
@@ -155,7 +165,37 @@ class Certificates:
         self._warnings.warn("join_refused", outcome.code, node_id=node.hex(), remote=remote)
         if outcome.code == "precondition_failed":
             raise RequestError("bad_request", _USED)
+        if outcome.code in {"unauthorized", "address_not_allowed"}:
+            raise RequestError(outcome.code, outcome.message)
         raise RequestError(outcome.code, f"{outcome.message}. {_TRY_AGAIN}")
+
+    async def _use_join_token(
+        self, secret: bytes, node: NodeId, public_key: bytes, address: str
+    ) -> Outcome:
+        """Admit a node, if the parent of its join token could be used now from this address."""
+        caught_up = await self._submit(())  # this node may lack the join token, or its parent
+        if caught_up.ending is not Ending.ACKED:
+            return caught_up
+        with self._store.read() as txn:
+            parent_hash = join_token_parent(txn.row(SYSTEM_NAMESPACE, join_token_key(secret)))
+            if parent_hash is None:
+                return refused("precondition_failed", _USED)
+            row = txn.row(SYSTEM_NAMESPACE, token_key(parent_hash))
+        if parent_hash:
+            try:
+                parent = decode_token(token_key(parent_hash), (row or b"")[ROW_HEAD_BYTES:])
+            except RemoteProtocolError:
+                return _PARENT_ENDED
+            if 0 < parent.expires_at <= self._now():
+                return _PARENT_ENDED
+            if parent.addresses and not is_allowed(parent.addresses, address):
+                return refused(
+                    "address_not_allowed",
+                    f"the token that created the join token must not be used from {address}. "
+                    "Create the join token with a token that this machine may use",
+                )
+        tokens = (parent_hash,) if parent_hash else ()
+        return await self._submit(admission_by_token(secret, node, public_key), tokens)
 
     def unseen_members(self) -> list[NodeId]:
         """Return the nodes that have joined, but have never started."""
@@ -258,12 +298,12 @@ class Certificates:
     def _now(self) -> float:
         return self._clock.now_ms() / 1_000
 
-    async def _submit(self, operations: tuple[Operation, ...]) -> Outcome:
+    async def _submit(self, operations: tuple[Operation, ...], tokens: Tokens = ()) -> Outcome:
         """Send a write to the leader, and wait for its outcome."""
         assert self.driver is not None, "the node has set it"
         waiter = OutcomeWaiter()
         deadline_ns = time.monotonic_ns() + WRITE_DEADLINE_MS * MS
-        await self.driver.write(operations, deadline_ns, waiter)
+        await self.driver.write(operations, deadline_ns, waiter, tokens=tokens)
         self.driver.handle_events()
         return await waiter.wait()
 

@@ -3,7 +3,8 @@
 Decides: whether a token may send a request now, from this address.
 Keeps true: a token with an invalid address range is refused everywhere. A token over its limit gets
 429. The time in `Retry-After` is long enough if the token sends nothing else meanwhile. A rate
-holds for the whole node, however many gateways it has.
+holds for the whole node, however many gateways it has. It also holds for a token and all its
+descendants together: a request counts for each ancestor that has a rate.
 In and out: `admit` before each request, `add_bytes` as soon as their number is known, and
 `require_bytes` before a response that had to wait.
 
@@ -51,50 +52,54 @@ class TokenRules:
                 "address_not_allowed",
                 f"the token {token.name!r} must not be used from {describe_address(address)}",
             )
-        rates, now_ns, cost_ns = self._rates, self._clock_ns(), 0
-        wait_ns, limit = 0, ""
-        if token.requests_per_second:
-            cost_ns = SECOND_NS // token.requests_per_second
-            wait_ns = rates.wait_ns(token.token_hash, REQUESTS, cost_ns, now_ns)
-            limit = _count(token.requests_per_second, "request")
-        if token.bytes_per_second:
-            bytes_wait_ns = rates.wait_ns(token.token_hash, BYTES, 1, now_ns)
-            if bytes_wait_ns > wait_ns:
-                wait_ns, limit = bytes_wait_ns, _count(token.bytes_per_second, "byte")
+        rates, now_ns = self._rates, self._clock_ns()
+        wait_ns, limit, costs = 0, "", []
+        for owner, requests_per_second, bytes_per_second in _rates_of(token):
+            if requests_per_second:
+                cost_ns = SECOND_NS // requests_per_second
+                costs.append((owner, cost_ns))
+                if (own_wait_ns := rates.wait_ns(owner, REQUESTS, cost_ns, now_ns)) > wait_ns:
+                    wait_ns, limit = (
+                        own_wait_ns,
+                        _limit(token, owner, requests_per_second, "request"),
+                    )
+            if (
+                bytes_per_second
+                and (own_wait_ns := rates.wait_ns(owner, BYTES, 1, now_ns)) > wait_ns
+            ):
+                wait_ns, limit = own_wait_ns, _limit(token, owner, bytes_per_second, "byte")
         if wait_ns:
-            raise self._over_limit(token, limit, wait_ns)
-        if cost_ns:
-            rates.add(token.token_hash, REQUESTS, cost_ns, now_ns)
+            raise self._over_limit(limit, wait_ns)
+        for owner, cost_ns in costs:
+            rates.add(owner, REQUESTS, cost_ns, now_ns)
 
     def require_bytes(self, token: Token, own_bytes: int = 0) -> None:
         """Raise RequestError `rate_limited` if other requests have used the bytes of a token.
 
         `own_bytes` were counted for this request itself, so they do not stop it.
         """
-        if rate := token.bytes_per_second:
-            own_ns = own_bytes * SECOND_NS // rate
-            if wait_ns := self._rates.wait_ns(token.token_hash, BYTES, -own_ns, self._clock_ns()):
-                raise self._over_limit(token, _count(rate, "byte"), wait_ns + own_ns)
+        for owner, _, rate in _rates_of(token):
+            if rate:
+                own_ns = own_bytes * SECOND_NS // rate
+                if wait_ns := self._rates.wait_ns(owner, BYTES, -own_ns, self._clock_ns()):
+                    raise self._over_limit(_limit(token, owner, rate, "byte"), wait_ns + own_ns)
 
-    def _over_limit(self, token: Token, limit: str, wait_ns: int) -> RequestError:
+    def _over_limit(self, limit: str, wait_ns: int) -> RequestError:
         self.refused_rates += 1
-        return RequestError(
-            "rate_limited",
-            f"the token {token.name!r} may use {limit} a second at each node",
-            retry_after_s=-(-wait_ns // SECOND_NS),
-        )
+        return RequestError("rate_limited", limit, retry_after_s=-(-wait_ns // SECOND_NS))
 
     def add_bytes(self, token: Token, count: int) -> None:
         """Count the bytes of a request and its response."""
-        if token.bytes_per_second:
-            cost_ns = count * SECOND_NS // token.bytes_per_second
-            self._rates.add(token.token_hash, BYTES, cost_ns, self._clock_ns())
+        for owner, _, bytes_per_second in _rates_of(token):
+            if bytes_per_second:
+                cost_ns = count * SECOND_NS // bytes_per_second
+                self._rates.add(owner, BYTES, cost_ns, self._clock_ns())
 
     def has_used_its_bytes(self, token: Token) -> bool:
-        """Return whether a token must wait because of its limit for bytes."""
-        return bool(
-            token.bytes_per_second
-            and self._rates.wait_ns(token.token_hash, BYTES, 1, self._clock_ns())
+        """Return whether a token must wait because of a limit for bytes."""
+        return any(
+            bytes_per_second and self._rates.wait_ns(owner, BYTES, 1, self._clock_ns())
+            for owner, _, bytes_per_second in _rates_of(token)
         )
 
     def samples(self) -> dict[str, int]:
@@ -105,8 +110,21 @@ class TokenRules:
         }
 
 
-def _count(number: int, unit: str) -> str:
-    return f"{number} {unit}{'' if number == 1 else 's'}"
+def _rates_of(token: Token) -> list[tuple[bytes, int, int]]:
+    """Return the hash or id, and the two rates, of a token and of its ancestors with rates."""
+    rates = [(token.token_hash, token.requests_per_second, token.bytes_per_second)]
+    for token_id, requests_per_second, bytes_per_second in token.ancestors:
+        if requests_per_second or bytes_per_second:
+            rates.append((bytes.fromhex(token_id), requests_per_second, bytes_per_second))
+    return rates
+
+
+def _limit(token: Token, owner: bytes, rate: int, unit: str) -> str:
+    """Describe a rate of a token, or of its ancestor `owner`."""
+    text = f"the token {token.name!r} may use {rate} {unit}{'' if rate == 1 else 's'} a second"
+    if owner == token.token_hash:
+        return f"{text} at each node"
+    return f"{text} at each node, together with the token {owner.hex()} and its other descendants"
 
 
 def describe_address(address: str) -> str:

@@ -4,6 +4,8 @@ Decides: the secret of a join token, and the successor of the authority.
 Keeps true:
 * Only the hash of a join token's secret is stored. Its text is only in the response that creates
   it.
+* A join token names its parent. It has the lifetime and the addresses of that token, and ends when
+  that is revoked (`server/node/certificates.py`).
 * The private key of the authority never leaves the cluster.
 * A rotation needs no restart: each node issues its next certificate as soon as it has received the
   new authority, and certificates of the old one stay valid until then.
@@ -50,15 +52,17 @@ class AdminAuthority:
 
     async def create_join_token(self, request: Request) -> Response:
         """Create a join token, with the address of this node. Only this response contains it."""
-        with self._permissions.view(request, Permission.ADMIN) as (view, _):
+        with self._permissions.view(request, Permission.ADMIN) as (view, parent):
             transaction = view.transaction
             authority, _ = _authority_of(view)
             me = transaction.identity.node
             url = next(one.mesh_url for one in transaction.members if one.node == me)
         secret = secrets.token_bytes(SECRET_BYTES)
         token = JoinToken(url.rpartition("://")[2], fingerprint_of(authority.certificate), secret)
-        require_acked(await submit_write(request, self._node, [join_token_creation(secret)]))
+        creation = join_token_creation(secret, parent=parent.token_hash)
+        require_acked(await submit_write(request, self._node, [creation]))
         expires_at = int(time.time()) + JOIN_TOKEN_SECONDS
+        expires_at = min(expires_at, parent.expires_at or expires_at)
         return json_response(NewJoinToken(join_token=token.text, expires_at=expires_at), 201)
 
     async def show(self, request: Request) -> Response:  # async is required by Endpoints

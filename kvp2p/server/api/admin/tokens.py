@@ -4,8 +4,10 @@ Decides: which new tokens are valid, and their secret text.
 Keeps true:
 * Only the hash of a token is stored. Its text is only in the response to the request that creates
   it.
-* Each change is one write to the system namespace, and reaches every node like any other write.
+* Each change is written to the system namespace, and reaches every node like any other write.
+* A new token never has more than the token that creates it (`server/tokens/inheritance.py`).
 * The last token that may administer the cluster cannot be revoked.
+* When a revocation with children is acknowledged, no descendant is left that it should revoke.
 `server/api/cloudflare/tokens.py` uses the functions of this module, too.
 """
 
@@ -13,7 +15,7 @@ from __future__ import annotations
 
 import secrets
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
 
 from starlette.requests import Request
@@ -22,24 +24,36 @@ from starlette.responses import Response
 from kvp2p.client.admin_documents import TokenInfo, TokenList
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.entry import ROW_HEAD_BYTES, is_value
-from kvp2p.core.data.operations import Condition, Delete, Put, Tokens
+from kvp2p.core.data.operations import (
+    Acknowledge,
+    Condition,
+    Delete,
+    Ending,
+    Outcome,
+    Put,
+    Tokens,
+    unknown,
+)
 from kvp2p.core.data.system_rows import Permission, Token
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, NamespaceId, parse_id
 from kvp2p.core.limits import (
     NAMESPACES_PER_ACCOUNT_MAX,
+    TOKEN_ANCESTORS_MAX,
     TOKEN_BYTES_PER_SECOND_MAX,
     TOKEN_NAME_CHARS_MAX,
     TOKEN_REQUESTS_PER_SECOND_MAX,
     TOKENS_MAX,
+    WRITE_DEADLINE_MS,
 )
 from kvp2p.core.transaction.store_port import system_rows_under
 from kvp2p.server.api.admin.permissions import ClusterPermissions
 from kvp2p.server.api.guard import guarded, submit_write
 from kvp2p.server.api.json_responses import json_response, parse_name, read_object, require_acked
+from kvp2p.server.tokens.inheritance import child_of
 from kvp2p.server.tokens.token_limits import parse_addresses
 from kvp2p.server.unix_socket.node_client import NodeClient
-from kvp2p.store.reads.replica import View
+from kvp2p.store.reads.replica import Replica, View
 
 _FIELDS: Final = frozenset(
     {
@@ -56,6 +70,7 @@ _FIELDS: Final = frozenset(
 # The limit for `expires_at`, in unix seconds. Up to this limit, clients that parse JSON numbers as
 # floating-point numbers read the exact value.
 _EXPIRES_AT_MAX: Final = 1 << 40
+_REVOKED_PER_WRITE: Final = 1_000  # they take 150 kB, and fit into one entry of the log
 
 
 class AdminTokens:
@@ -85,9 +100,9 @@ class AdminTokens:
 
     async def revoke(self, request: Request) -> Response:
         """Revoke the token whose id is in the path, unless it is the last admin token."""
-        with self._permissions.view(request, Permission.ADMIN) as (view, _):
-            deletes, kept = token_revocation(view, request.path_params["token_id"])
-        outcome = await submit_write(request, self._node, deletes, *kept)
+        caller = self._permissions.require(request, Permission.ADMIN)
+        replica, token_id = self._permissions.replica, request.path_params["token_id"]
+        outcome = await revoke_token(request, replica, self._node, caller, token_id)
         require_acked(outcome)
         headers = {} if outcome.version is None else {"KV-Version": outcome.version.hex()}
         return Response(status_code=204, headers=headers)
@@ -102,6 +117,7 @@ def all_tokens(view: View) -> Iterator[Token]:
 
 def new_token(
     view: View,
+    parent: Token,
     name: object,
     account: AccountId,
     permissions: frozenset[Permission],
@@ -113,8 +129,8 @@ def new_token(
 ) -> tuple[str, Token]:
     """Return the secret text of a new token, and the record that the caller must store.
 
-    `system_rows.Token` explains the parameters. Raises RequestError if the name is invalid or there
-    are too many tokens.
+    `system_rows.Token` explains the parameters. Raises RequestError if the name is invalid, there
+    are too many tokens, or the token would have more than `parent`.
     """
     if sum(1 for _ in all_tokens(view)) >= TOKENS_MAX:
         raise RequestError(
@@ -125,7 +141,7 @@ def new_token(
     text = f"kv_{secrets.token_urlsafe(32)}"
     token_hash = system_rows.hash_token(text)
     created_ms = time.time_ns() // 1_000_000
-    return text, Token(
+    wanted = Token(
         token_hash,
         token_hash.hex()[:16],
         parse_name(name, TOKEN_NAME_CHARS_MAX),
@@ -138,6 +154,7 @@ def new_token(
         bytes_per_second,
         addresses,
     )
+    return text, child_of(view.transaction, parent, wanted)
 
 
 def token_creation(token: Token) -> Put:
@@ -146,30 +163,104 @@ def token_creation(token: Token) -> Put:
     return Put(SYSTEM_NAMESPACE, key, value, condition=Condition.ABSENT)
 
 
-def token_revocation(
-    view: View, token_id: str, account: AccountId | None = None
-) -> tuple[list[Delete], Tokens]:
-    """Return the write that revokes a token, and the hash of an admin token that must remain, if
-    one must. If `account` is given, the token must belong to it.
+async def revoke_token(
+    request: Request, replica: Replica, node: NodeClient, caller: Token, token_id: str
+) -> Outcome:
+    """Revoke a token. With the query `with_children=true`, also revoke all its descendants.
 
-    Raises RequestError if the token is unknown, or if it is the last valid token that may
-    administer the cluster. The last admin token can still expire.
+    Raises RequestError, and revokes nothing, if there is no such token or no admin would be left.
+    A majority is enough, even if the settings ask for all voters: a lost voter must not keep a
+    stolen token alive.
     """
-    tokens = list(all_tokens(view))
-    found = [one for one in tokens if one.token_id == token_id and account in (None, one.account)]
-    if not found:
+    wanted = request.query_params.get("with_children", "false")
+    if wanted not in {"true", "false"}:
+        raise RequestError("bad_query", "with_children must be true or false")
+    with_children = wanted == "true"
+    with replica.view() as view:
+        tokens, kept = _revocation(view, caller, token_id, with_children=with_children)
+    if not tokens:
         raise RequestError("token_not_found", f"no token has the id {token_id[:80]!r}")
+    first = _deletes(tokens[:1])
+    outcome = await submit_write(request, node, first, *kept, acknowledge=Acknowledge.MAJORITY)
+    if outcome.ending is not Ending.ACKED or not with_children:
+        return outcome
+    if tokens[0].token_id != token_id:  # that token was revoked earlier
+        guarded(request).revoked_too.append(tokens[0].token_id)
+    if await _revoke_descendants(request, replica, node, caller, token_id):
+        return outcome
+    return unknown(
+        f"the token {token_id} is revoked, but some of its descendants may still work. Repeat "
+        "the revocation under /admin/v1, as `kvp2p token revoke --with-children` does"
+    )
+
+
+async def _revoke_descendants(
+    request: Request, replica: Replica, node: NodeClient, caller: Token, token_id: str
+) -> bool:
+    """Revoke the descendants of a revoked token until none is left. Return whether that worked.
+
+    They may create further tokens meanwhile. But the leader refuses the writes of revoked tokens,
+    so each round ends at least one generation.
+    """
+    for _ in range(TOKEN_ANCESTORS_MAX + 1):
+        if (await node.read_index()).ending is not Ending.ACKED:
+            return False
+        try:
+            with replica.view() as view:
+                tokens, kept = _revocation(view, caller, token_id, with_children=True)
+        except RequestError:  # the other admin tokens were revoked meanwhile
+            return False
+        if not tokens:
+            return True
+        for start in range(0, len(tokens), _REVOKED_PER_WRITE):
+            part = tokens[start : start + _REVOKED_PER_WRITE]
+            # The caller may have revoked itself. So the admin that must remain stands in for it.
+            outcome = await node.submit(
+                _deletes(part), WRITE_DEADLINE_MS, Acknowledge.MAJORITY, kept
+            )
+            if outcome.ending is not Ending.ACKED:
+                return False
+            guarded(request).revoked_too += [one.token_id for one in part]
+    return False
+
+
+def _deletes(tokens: Iterable[Token]) -> list[Delete]:
+    return [Delete(SYSTEM_NAMESPACE, system_rows.token_key(one.token_hash)) for one in tokens]
+
+
+def _revocation(
+    view: View, caller: Token, token_id: str, *, with_children: bool
+) -> tuple[list[Token], Tokens]:
+    """Return the tokens to revoke, each before its children, and the hash of an admin token that
+    must remain, if one must.
+
+    A caller that descends from the token stays, with its own descendants. Raises RequestError if no
+    valid token would be left that may administer the cluster. The last admin token can still
+    expire.
+    """
+    own_id = caller.token_id if caller.descends_from(token_id) else ""
+
+    def is_revoked(token: Token) -> bool:
+        if with_children and token.descends_from(token_id):
+            return not (token.token_id == own_id or token.descends_from(own_id))
+        return token.token_id == token_id
+
+    tokens = list(all_tokens(view))
     now, own = time.time(), view.transaction.identity.account
     admins = [one for one in tokens if _administers(one, own, now)]
-    is_admin = any(one in admins for one in found)
-    kept = tuple(one.token_hash for one in admins if is_admin and one not in found)[:1]
-    if is_admin and not kept:
+    revoked_admins = sum(map(is_revoked, admins))
+    kept = tuple(one.token_hash for one in admins if revoked_admins and not is_revoked(one))[:1]
+    if revoked_admins and not kept:
         raise RequestError(
             "last_admin_token",
-            "this is the last token that may administer the cluster; "
+            "all other admin tokens descend from this one; send the request with the one that "
+            "shall stay"
+            if revoked_admins > 1
+            else "this is the last token that may administer the cluster; "
             "create another admin token before you revoke it",
         )
-    return [Delete(SYSTEM_NAMESPACE, system_rows.token_key(one.token_hash)) for one in found], kept
+    found = filter(is_revoked, tokens)
+    return sorted(found, key=lambda one: (one.token_id != token_id, len(one.ancestors))), kept
 
 
 def _administers(token: Token, account: AccountId, now: float) -> bool:
@@ -189,6 +280,7 @@ def _info(token: Token, text: str = "", version: str = "") -> TokenInfo:
         requests_per_second=token.requests_per_second,
         bytes_per_second=token.bytes_per_second,
         addresses=list(token.addresses),
+        ancestors=[one.token_id for one in token.ancestors],
         token=text,
         version=version,
     )
@@ -207,6 +299,7 @@ def _parse_token(
     account = _parse_account(fields.get("account"), creator, view)
     return new_token(
         view,
+        creator,
         fields.get("name"),
         account,
         _parse_permissions(fields.get("permissions")),

@@ -15,7 +15,7 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
 from starlette.types import Receive
 
-from kvp2p.core.data.operations import Ending, Operation, Outcome, Tokens
+from kvp2p.core.data.operations import Ending, Operation, Outcome
 from kvp2p.core.data.system_rows import Permission, StoredNamespace, Token
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import NamespaceId
@@ -96,13 +96,12 @@ class Call:
         node: NodeClient,
         operations: Sequence[Operation],
         operation: str = "",
-        other_tokens: Tokens = (),
     ) -> Outcome:
         """Send a write once [I10]. Raises CloudflareError unless it was acknowledged.
 
         The text of the error begins with `operation`, for example `create namespace`.
         """
-        outcome = await submit_write(self.request, node, operations, *other_tokens)
+        outcome = await submit_write(self.request, node, operations)
         if outcome.ending is not Ending.ACKED:
             raise translate_outcome(outcome, operation)
         return outcome

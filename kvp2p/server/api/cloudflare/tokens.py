@@ -24,13 +24,14 @@ from typing import Any, Final
 
 from starlette.responses import Response
 
+from kvp2p.core.data.operations import Ending
 from kvp2p.core.data.system_rows import Permission, Token
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import AccountId, NamespaceId
-from kvp2p.server.api.admin.tokens import all_tokens, new_token, token_creation, token_revocation
+from kvp2p.server.api.admin.tokens import all_tokens, new_token, revoke_token, token_creation
 from kvp2p.server.api.cloudflare.accounts import accessible_accounts, account_in_path
 from kvp2p.server.api.cloudflare.call import Authorizer, Call
-from kvp2p.server.api.cloudflare.envelope import result_response
+from kvp2p.server.api.cloudflare.envelope import result_response, translate_outcome
 from kvp2p.server.api.cloudflare.path_matching import RestRoute
 from kvp2p.server.api.guard import guarded
 from kvp2p.server.audit.audit_log import CREATE_TOKEN, LIST_TOKENS, REVOKE_TOKEN
@@ -126,6 +127,7 @@ class Tokens:
             expires_at = _parse_expires_at(fields.get("expires_on"))
             text, token = new_token(
                 view,
+                self._credentials.token(view, call),
                 fields.get("name"),
                 account,
                 permissions,
@@ -138,11 +140,13 @@ class Tokens:
         return result_response({**_as_json(token), "value": text})
 
     async def delete(self, call: Call) -> Response:
-        """Revoke a token."""
+        """Revoke a token. The query `with_children=true` is an extension of kvp2p."""
         with self._credentials.replica.view() as view:
-            token = self._token_in_path(view, call)
-            deletes, kept = token_revocation(view, token.token_id, token.account)
-        await call.write(self._node, deletes, other_tokens=kept)
+            token, caller = self._token_in_path(view, call), self._credentials.token(view, call)
+        replica = self._credentials.replica
+        outcome = await revoke_token(call.request, replica, self._node, caller, token.token_id)
+        if outcome.ending is not Ending.ACKED:
+            raise translate_outcome(outcome, "")
         return result_response({"id": token.token_id})
 
     def _administered_accounts(self, view: View, call: Call) -> Collection[AccountId]:
@@ -318,6 +322,7 @@ def _as_json(token: Token) -> dict[str, object]:
         "issued_on": _time(token.created_ms / 1000),
         **_expiry_as_json(token),
         **_condition_as_json(token),
+        **({"parent": token.ancestors[-1].token_id} if token.ancestors else {}),  # only in kvp2p
         "policies": [
             {
                 "id": token.token_id,

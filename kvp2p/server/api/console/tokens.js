@@ -3,7 +3,7 @@
 import { ask, inform } from "./dialogs.js";
 import { el, fill, patch } from "./dom.js";
 import { expiresIn, expiryField } from "./duration.js";
-import { dateTime, number, shown } from "./format.js";
+import { count, dateTime, number, shown } from "./format.js";
 import { poll } from "./live.js";
 import { problemArea } from "./problems.js";
 import { admin, session } from "./session.js";
@@ -13,6 +13,7 @@ import {
 } from "./widgets.js";
 
 const POLL_MS = 10_000;
+const NAMED_MAX = 20;
 const PERMISSIONS = {
   read: "get and list keys, read metrics",
   write: "put and delete keys; does not include read",
@@ -37,11 +38,13 @@ export function tokensPage(root, signal) {
     const titles = new Map(namespaces.map(({ id, title }) => [id, shown(title)]));
     const titleOf = (id) => titles.get(id) ?? id.slice(0, 8);
     const names = new Map(accounts.map(({ id, name }) => [id, name]));
+    const tokenNames = new Map(tokens.map(({ id, name }) => [id, name]));
+    const parentOf = (id) => (id ? clamped(tokenNames.get(id) ?? `${id} (revoked)`) : "none");
     const admins = tokens.filter(administers);
     const revokeButton = (token) =>
       admins.length === 1 && admins[0] === token
         ? el("span.note", {}, "last admin token")
-        : rowButton("Revoke", token.name, () => revoke(token).then(refresh));
+        : rowButton("Revoke", token.name, () => revoke(token, tokens).then(refresh));
     const columns = {
       Name: ({ id, name }) => [
         clamped(name),
@@ -52,6 +55,7 @@ export function tokensPage(root, signal) {
       Permissions: ({ permissions }) => permissions.join(", "),
       Namespaces: (token) => clamped(token.namespaces?.map(titleOf).join(", ") ?? "all"),
       Expires: expiry,
+      Parent: ({ ancestors }) => parentOf(ancestors?.at(-1)),
       Limits: limits,
       "": revokeButton,
     };
@@ -108,6 +112,7 @@ async function create(accounts, namespaces) {
         note("Choose none for all. A token for some namespaces cannot administer the cluster."),
       ),
       expiryField(),
+      note("The token inherits the expiry and the limits of your own, and can only have less."),
       el(
         "details",
         {},
@@ -143,16 +148,24 @@ function fieldsOf(form) {
   };
 }
 
-async function revoke(token) {
+async function revoke(token, tokens) {
+  const children = tokens.filter(({ ancestors }) => ancestors?.includes(token.id));
+  const names = children.slice(0, NAMED_MAX).map(({ name }) => name);
+  if (children.length > NAMED_MAX) names.push("and others");
   const isRevoked = await ask({
     title: `Revoke ${token.name}?`,
     body: [
       el("p", {}, "Each node refuses the token as soon as it has received the revocation."),
       token.id === session.token.id && el("p", {}, "You use this token, and will be signed out."),
+      children.length > 0 &&
+        choice({ name: "children" }, `Also revoke ${count(children.length, "descendant")}:`,
+          names.join(", ")),
+      session.token.ancestors?.includes(token.id) &&
+        note("Your own token stays, with its descendants."),
     ],
     action: "Revoke",
     isDangerous: true,
-    submit: () => admin("DELETE", `tokens/${token.id}`),
+    submit: (form) => admin("DELETE", `tokens/${token.id}?with_children=${form.has("children")}`),
   });
   if (isRevoked) toast("Revoked.");
 }

@@ -93,7 +93,8 @@ async function addMachine() {
   if (!created) return;
   const address = created.join_token.split("/")[0];
   const command = `kvp2p init --dir ./node --join ${created.join_token}`;
-  const hint = "It works once, and for an hour. Then start the node: `kvp2p serve --dir ./node`.";
+  const until = new Date(created.expires_at * 1000).toLocaleTimeString("sv-SE");
+  const hint = `It works once, until ${until}. Then start the node: \`kvp2p serve --dir ./node\`.`;
   await inform("Join token", [
     secretField("Run this on the new machine", command, hint),
     /^(127\.|localhost:|\[::1\])/.test(address) &&
