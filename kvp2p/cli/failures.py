@@ -42,7 +42,13 @@ _ADVICE: Final = {
     "outcome_unknown": "Wait 10 s, and check with `kvp2p get --linearizable` before you retry.",
 }
 _NOT_FOUND_CODES: Final = frozenset(
-    {"key_not_found", "namespace_not_found", "token_not_found", "member_not_found"}
+    {
+        "key_not_found",
+        "namespace_not_found",
+        "token_not_found",
+        "account_not_found",
+        "member_not_found",
+    }
 )
 
 

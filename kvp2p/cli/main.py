@@ -109,9 +109,10 @@ _add_command(group, "create", namespaces.create)
 _add_command(group, "list", namespaces.list_namespaces, only_reads=True)
 _add_command(group, "delete", namespaces.delete)
 
-group = _add_group("account", "Create and list accounts.")
+group = _add_group("account", "Create and list accounts, and set their quotas.")
 _add_command(group, "create", namespaces.create_account)
 _add_command(group, "list", namespaces.list_accounts, only_reads=True)
+_add_command(group, "quota", namespaces.change_quota)
 
 group = _add_group("token", "Create, list, revoke and recover tokens; make tokens for URLs.")
 _add_command(group, "create", tokens.create)

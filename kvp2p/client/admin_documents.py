@@ -96,6 +96,17 @@ class NamespaceStatus(Struct, kw_only=True):
     state_hash: str = ""
 
 
+class AccountInfo(Struct, kw_only=True):
+    """An account. `usage` and `quota` have `bytes`, `keys`, `tokens` and `namespaces`. A quota of
+    None means that there is no limit.
+    """
+
+    id: str
+    name: str
+    usage: dict[str, int] = {}
+    quota: dict[str, int | None] = {}
+
+
 class NodeStatus(Struct, kw_only=True):
     """The state of one node: `/admin/v1/status`. A text that names a problem is "" without one."""
 
@@ -146,6 +157,7 @@ class NodeStatus(Struct, kw_only=True):
     journal_rows: int = 0
     purge: PurgeStatus = field(default_factory=PurgeStatus)
     namespaces: list[NamespaceStatus] = []
+    accounts: list[AccountInfo] = []
     store_bytes: int = 0
     disk_free_bytes: int = 0
     encryption: EncryptionStatus = field(default_factory=EncryptionStatus)
@@ -198,13 +210,6 @@ class NewJoinToken(Struct, kw_only=True):
 
     join_token: str
     expires_at: int
-
-
-class AccountInfo(Struct, kw_only=True):
-    """An account."""
-
-    id: str
-    name: str
 
 
 class AccountList(Struct, kw_only=True):

@@ -14,7 +14,15 @@ from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.log_entry import KeyedRow, RowKey, Tail
 from kvp2p.core.data.messages import Member
 from kvp2p.core.errors import StoreFormatError
-from kvp2p.core.ids import ID_BYTES, VERSION_BYTES, VERSION_ZERO, DiskId, NamespaceId, Version
+from kvp2p.core.ids import (
+    ID_BYTES,
+    VERSION_BYTES,
+    VERSION_ZERO,
+    AccountId,
+    DiskId,
+    NamespaceId,
+    Version,
+)
 from kvp2p.core.transaction.store_port import (
     ChunkState,
     Identity,
@@ -22,6 +30,7 @@ from kvp2p.core.transaction.store_port import (
     PendingRow,
     Purged,
     TermVote,
+    Usage,
 )
 from kvp2p.store.tables import history, layout, meta
 from kvp2p.store.tables.layout import MARKER_BYTES, META, ROWS, ReadableTables, scan_rows, split_key
@@ -205,6 +214,15 @@ class StoreReadTransaction:
     def all_totals(self) -> Iterator[tuple[NamespaceId, NamespaceTotals]]:
         for namespace, raw in self.tables.scan(layout.HASHES):
             yield NamespaceId(namespace), layout.decode_totals(raw)
+
+    def usage(self, account: AccountId) -> Usage:
+        return layout.decode_usage(self.tables.get(META, layout.USAGE_PREFIX + account))
+
+    def all_usage(self) -> Iterator[tuple[AccountId, Usage]]:
+        for name, raw in self.tables.scan(META, layout.USAGE_PREFIX):
+            if name[:-ID_BYTES] != layout.USAGE_PREFIX:
+                return
+            yield AccountId(bytes(name[-ID_BYTES:])), layout.decode_usage(raw)
 
     @property
     def state_hash(self) -> int:

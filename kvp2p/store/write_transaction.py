@@ -19,7 +19,7 @@ from kvp2p.core.data.entry import STATE_HASH_MASK, ChunkId, is_tombstone, row_ve
 from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.log_entry import KeyedRow, RowKey, Tail
 from kvp2p.core.data.messages import Member
-from kvp2p.core.ids import ID_BYTES, DiskId, NamespaceId, Stamp, Version, version_stamp
+from kvp2p.core.ids import ID_BYTES, AccountId, DiskId, NamespaceId, Stamp, Version, version_stamp
 from kvp2p.core.limits import CACHED_ROWS_MAX, HISTORY_TRIM_ROWS_MAX, KEY_BYTES_MAX
 from kvp2p.core.transaction.store_port import (
     ChunkState,
@@ -29,6 +29,7 @@ from kvp2p.core.transaction.store_port import (
     Purged,
     Replacement,
     TermVote,
+    Usage,
 )
 from kvp2p.store.read_transaction import StoreReadTransaction
 from kvp2p.store.tables import history, layout, meta
@@ -368,6 +369,12 @@ class StoreWriteTransaction(StoreReadTransaction):
             if before is None:
                 cache.totals = dict(sorted(everything.items()))
         self._changed_totals[namespace] = None
+
+    def set_usage(self, account: AccountId, usage: Usage) -> None:
+        if any(usage):
+            self.tables.put(META, layout.USAGE_PREFIX + account, layout.encode_usage(usage))
+        else:
+            self.tables.delete(META, layout.USAGE_PREFIX + account)
 
     def flush(self) -> WriteCache:
         """Limit the history, and write the tail and the changed values of `meta` and totals.

@@ -5,14 +5,20 @@
 
 from __future__ import annotations
 
+import re
 import sys
-from typing import Annotated
+from typing import Annotated, Final
 
 import typer
 
+from kvp2p.cli.failures import refused, usage
 from kvp2p.cli.output import confirm, print_table, say
 from kvp2p.cli.session import Session, Yes, print_json, report, with_session
 from kvp2p.client.admin_documents import AccountInfo, AccountList
+from kvp2p.client.status.quotas import used_of_quota
+
+_QUOTAS: Final = ("bytes", "keys", "tokens", "namespaces")
+_AMOUNT: Final = re.compile(r"([0-9]{1,16}) ?(?:([KMGT])(i?)B)?", re.IGNORECASE | re.ASCII)
 
 
 @with_session
@@ -90,7 +96,7 @@ def create_account(
 
 @with_session
 def list_accounts(session: Session) -> None:
-    """List all accounts.
+    """List all accounts, and what they use of their quotas.
 
     Example:
       kvp2p account list
@@ -99,4 +105,63 @@ def list_accounts(session: Session) -> None:
     if session.as_json:
         print_json(document)
     else:
-        print_table(("ID", "NAME"), [(one.id, one.name) for one in document.accounts], folds="NAME")
+        _print_accounts(document.accounts)
+
+
+def _print_accounts(accounts: list[AccountInfo]) -> None:
+    rows = [(one.id, one.name, *(used_of_quota(one, name) for name in _QUOTAS)) for one in accounts]
+    print_table(("ID", "NAME", *map(str.upper, _QUOTAS)), rows, folds="NAME")
+
+
+@with_session
+def change_quota(
+    session: Session,
+    account: Annotated[str, typer.Argument(help="Name or id of the account.")],
+    size: Annotated[
+        str | None, typer.Option("--bytes", metavar="SIZE", help="Such as 5000, 20MB or 10GiB.")
+    ] = None,
+    keys: Annotated[str | None, typer.Option(metavar="N", help="In all its namespaces.")] = None,
+    tokens: Annotated[str | None, typer.Option(metavar="N", help="Also expired ones.")] = None,
+    namespaces: Annotated[str | None, typer.Option(metavar="N", help="Up to 1000.")] = None,
+) -> None:
+    """Show or change how much an account may have. Only an admin of the cluster can do this.
+
+    A write that would exceed a quota is refused. Keys can always be deleted. A key counts as its
+    name, value and metadata, plus 48 bytes. An expired key counts until it is purged, by
+    default for an hour. A lower quota removes nothing.
+
+    The word `default` restores a default: no limit of bytes and keys, 500 tokens, and 1000
+    namespaces.
+
+    Examples:
+      kvp2p account quota shop --bytes 10GiB --keys 1000000
+      kvp2p account quota shop --keys default
+    """
+    given = zip(_QUOTAS, (size, keys, tokens, namespaces), strict=True)
+    changes = {name: _parse_amount(name, text) for name, text in given if text is not None}
+    accounts = session.ask(AccountList, "GET", "/accounts").accounts
+    found = [one for one in accounts if one.id == account]
+    found = found or [one for one in accounts if one.name == account]
+    if not found:
+        raise refused("account_not_found", f"no account has the name or id {account!r}")
+    if len(found) > 1:
+        usage(f"{len(found)} accounts have this name; use an id from `kvp2p account list`")
+    info = found[0]
+    if changes:
+        info = session.ask(AccountInfo, "PUT", f"/accounts/{info.id}/quota", changes)
+    if session.as_json:
+        print_json(info)
+    else:
+        _print_accounts([info])
+
+
+def _parse_amount(name: str, text: str) -> int | None:
+    if text == "default":
+        return None
+    match = _AMOUNT.fullmatch(text)
+    if match is None or (match[2] and name != "bytes"):
+        expected = "a size such as 10GiB" if name == "bytes" else "a whole number"
+        usage(f"invalid --{name} {text!r}: it must be {expected}, or the word default")
+    power = "KMGT".index(match[2].upper()) + 1 if match[2] else 0
+    factor: int = (1024 if match[3] else 1000) ** power
+    return int(match[1]) * factor

@@ -16,6 +16,7 @@ from kvp2p.client.admin_documents import MemberReport, NodeStatus
 from kvp2p.client.status import leadership
 from kvp2p.client.status.leadership import are_writes_possible, epochs_of, has_moved
 from kvp2p.client.status.members import ANOTHER, Answer, answers_in, cuts, link_problems, show_links
+from kvp2p.client.status.quotas import describe_quotas
 from kvp2p.client.status.wording import counted, listed
 
 # A node renews its certificate when 7 days are left. With fewer days, something is wrong.
@@ -90,6 +91,8 @@ def remarks_about(results: Sequence[MemberReport]) -> Iterator[Remark]:
     for one in originals:
         yield from map(Remark, _remarks_of(one.name, one.status))
     yield from map(Remark, leadership.describe_journals(answered))
+    for one in sorted(answered, key=lambda one: one.status.position)[-1:]:
+        yield from (Remark(*line) for line in describe_quotas(one.status.accounts))
     yield from _disk_encryption(answered)
     yield from map(_fact, _next_expiry(answered))
     if answered and not are_writes_possible(answered):

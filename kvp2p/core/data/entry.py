@@ -192,6 +192,15 @@ def row_chunks(row: bytes) -> tuple[ChunkId, ...]:
     return tuple(dict.fromkeys(ChunkId(row[at : at + CHUNK_ID_BYTES]) for at in starts))
 
 
+def counted_bytes(key: bytes, row: bytes) -> int:
+    """Return what a row counts for a quota: its key, its head, its metadata and its whole value."""
+    if row[0] != _CHUNKED:
+        return len(key) + len(row)
+    at = row_value_at(row)
+    value_bytes = int.from_bytes(row[at : at + 8], "big")
+    return len(key) + at + min(value_bytes, VALUE_BYTES_MAX)  # the row may be damaged
+
+
 def row_version(row: bytes) -> Version:
     """Return the version of a row."""
     return Version(row[12:32])

@@ -208,7 +208,7 @@ class Outcome(NamedTuple):
     code        "" if acknowledged, else the reason, such as `precondition_failed`,
                 `namespace_not_found`, `no_leader`, `overloaded`, `deadline_passed`, `disk_full`,
                 `outcome_unknown`, `bad_request`, `bad_expiry`, `namespace_limit`, `title_taken`,
-                `too_many_writes` (to one key)
+                `too_many_writes` (to one key), `quota_exceeded`
     version     the greatest version of the write's operations; for `precondition_failed` the
                 current version of the key, None if the key does not exist
     namespace   for CreateNamespace: the id of the new or existing namespace

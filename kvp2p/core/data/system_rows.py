@@ -13,7 +13,7 @@ In and out: converts typed values to (key, compact JSON), and back.
                           "created_ms", "requests_per_second"?, "bytes_per_second"?, "addresses"?,
                           "ancestors"?: [[id, requests a second, bytes a second], ...]}
                          The 64 digits are the SHA-256 hash of the token.
-    account/{32 hex}     {"name"}
+    account/{32 hex}     {"name", "quota"?: {"bytes"?, "keys"?, "tokens"?, "namespaces"?}}
     leader               {"node", "term"}
     voters               {"nodes": [voter id, ...], "next": [voter id, ...]?}
                          A voter id is the node in 32 hex digits. After the node's disk was
@@ -31,7 +31,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import StrEnum
 from hashlib import sha256
-from typing import Annotated, Any, Literal, NamedTuple, TypeVar
+from typing import Annotated, Any, Final, Literal, NamedTuple, TypeVar
 
 from msgspec import Meta, Struct, convert, to_builtins
 
@@ -48,7 +48,13 @@ from kvp2p.core.ids import (
     NodeId,
     Version,
 )
-from kvp2p.core.limits import REPLACE_VOTER_S, VOTERS_DEFAULT, VOTERS_MAX
+from kvp2p.core.limits import (
+    NAMESPACES_PER_ACCOUNT_MAX,
+    REPLACE_VOTER_S,
+    TOKENS_PER_ACCOUNT_DEFAULT,
+    VOTERS_DEFAULT,
+    VOTERS_MAX,
+)
 
 NAMESPACE_PREFIX = b"namespace/"
 TOKEN_PREFIX = b"token/"
@@ -86,6 +92,21 @@ class StoredNamespace:
     mode: str = ""
 
 
+class Quota(Struct, frozen=True, omit_defaults=True):
+    """How much an account may have. None means no limit. `core/transaction/quotas.py` enforces it.
+
+    `tokens` binds the account's own admins, and not those of the cluster.
+    """
+
+    bytes: int | None = None
+    keys: int | None = None
+    tokens: int = TOKENS_PER_ACCOUNT_DEFAULT
+    namespaces: int = NAMESPACES_PER_ACCOUNT_MAX
+
+
+DEFAULT_QUOTA: Final = Quota()
+
+
 @dataclass(frozen=True, slots=True)
 class Account:
     """An owner of namespaces and tokens.
@@ -96,6 +117,7 @@ class Account:
 
     account: AccountId
     name: str
+    quota: Quota = DEFAULT_QUOTA
 
 
 class Ancestor(NamedTuple):
@@ -196,8 +218,13 @@ class _TokenValue(Struct, omit_defaults=True):
     ancestors: tuple[Ancestor, ...] = ()
 
 
-class _AccountValue(Struct):
+class _AccountValue(Struct, omit_defaults=True):
     name: str
+    quota: Quota = DEFAULT_QUOTA
+
+
+class _OwnedValue(Struct):
+    account: _HexId
 
 
 class _LeaderValue(Struct):
@@ -327,9 +354,23 @@ def account_key(account: AccountId) -> bytes:
     return ACCOUNT_PREFIX + account.hex().encode()
 
 
-def encode_account(name: str) -> bytes:
+def encode_account(name: str, quota: Quota = DEFAULT_QUOTA) -> bytes:
     """Return the value of an account's row."""
-    return encode_value({"name": name})
+    return encode_value(
+        _AccountValue(name) if quota == DEFAULT_QUOTA else _AccountValue(name, quota)
+    )
+
+
+def decode_quota(value: bytes) -> Quota:
+    """Return the quota in an account's row. An invalid row has the default."""
+    row = decode_value(value, _AccountValue)
+    return DEFAULT_QUOTA if row is None else row.quota
+
+
+def decode_owner(value: bytes) -> AccountId | None:
+    """Return the account in the row of a namespace or a token, or None if the row is invalid."""
+    row = decode_value(value, _OwnedValue)
+    return None if row is None else AccountId(bytes.fromhex(row.account))
 
 
 def decode_account(key: bytes, value: bytes) -> Account:
@@ -337,7 +378,7 @@ def decode_account(key: bytes, value: bytes) -> Account:
     account, row = _id_in_key(key, ACCOUNT_PREFIX), decode_value(value, _AccountValue)
     if account is None or row is None:
         raise RemoteProtocolError(f"the system row {key[:80]!r} is not an account")
-    return Account(AccountId(account), row.name)
+    return Account(AccountId(account), row.name, row.quota)
 
 
 def encode_leader(node: NodeId, term: int) -> bytes:

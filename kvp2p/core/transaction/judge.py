@@ -70,6 +70,7 @@ from kvp2p.core.limits import (
 )
 from kvp2p.core.transaction.batches import PurgeLimits
 from kvp2p.core.transaction.garbage_collection import plan_purge
+from kvp2p.core.transaction.quotas import QuotaJudge, is_system_put
 from kvp2p.core.transaction.store_port import ReadTransaction, system_rows_under
 
 # The refusals for the first and the second of the `Tokens` of a write.
@@ -88,8 +89,9 @@ class WriteGroup(NamedTuple):
 
     A write without operations is a linearizable read. `wall_ms` is the leader's clock, by which
     values expire [I7]. A write to a key that was written less than `key_interval_ms` ago is
-    refused. With `no_room`, so is every write that does more than delete. With `purge`, a Purge
-    follows the writes if there is old garbage. `tokens` has those of each write, or is empty.
+    refused. With `no_room`, so is every write that frees no space, except for changes of tokens and
+    accounts by the cluster's admin. With `purge`, a Purge follows the writes if there is old
+    garbage. `tokens` has those of each write, or is empty.
     """
 
     term: int
@@ -134,6 +136,7 @@ class _Judge:
             for entry in group.tail.entries
             for namespace, key, row in entry.rows
         }
+        self._quotas = QuotaJudge(txn, group.tail, self._rows)
         self._last = self._after = group.tail.last
         self._stamp = next_stamp(self._last, group.term, group.wall_ms)
         self._entries: list[LogEntry] = []
@@ -159,13 +162,15 @@ class _Judge:
             row = self._row(SYSTEM_NAMESPACE, system_rows.token_key(token_hash))
             if row is None or not is_value(row):
                 return revoked
-        if group.no_room is not None and not only_deletes(operations):
+        if group.no_room is not None and not self._may_use_reserve(operations, tokens):
             return group.no_room
         if not group.key_interval_ms and all(one[4:] == _SIMPLE_REST for one in operations):
-            return self._write_simple_puts(cast("tuple[Put, ...]", operations))
+            return self._write_simple_puts(cast("tuple[Put, ...]", operations), tokens)
         refusal = _shape_refusal(operations)
         for operation in operations:
             refusal = refusal or self._refusal(operation, group)
+        namespaces = dict.fromkeys([one.namespace for one in operations])
+        refusal = refusal or self._quotas.admit(operations, namespaces, tokens)
         if refusal is not None:
             return refusal
         rows: list[KeyedRow] = []
@@ -182,18 +187,41 @@ class _Judge:
             greatest = self._version(len(operations) - 1 if is_atomic(operation) else len(rows))
             rows.append(self._row_of(operation, greatest, group.wall_ms))
             self._rows[rows[-1][:2]] = rows[-1][2]
+            self._quotas.on_row(*rows[-1][:2])
         if rows:
             self._add(rows)
         return Outcome(Ending.ACKED, version=greatest, namespace=namespace, created=created)
 
-    def _write_simple_puts(self, puts: tuple[Put, ...]) -> Outcome:
-        """Judge a write whose puts are refused only if a namespace is missing.
+    def _may_use_reserve(self, operations: tuple[Operation, ...], tokens: Tokens) -> bool:
+        """Return whether a write is accepted although the disks are full.
+
+        A delete of a missing key only adds a tombstone. A client could use up the reserve with such
+        deletes, and then no token could be revoked. So at least half of the keys must exist.
+        """
+        prefixes = (system_rows.TOKEN_PREFIX, system_rows.ACCOUNT_PREFIX)
+        if all(is_system_put(one, *prefixes) for one in operations):
+            return self._quotas.is_of_cluster(tokens)
+        if not only_deletes(operations):
+            return False
+        keys = [
+            (one.namespace, one.key)
+            for one in operations
+            if isinstance(one, Delete) and one.namespace != SYSTEM_NAMESPACE
+        ]
+        rows = filter(None, starmap(self._row, set(keys)))
+        return 2 * sum(not is_tombstone(row) for row in rows) >= len(keys)
+
+    def _write_simple_puts(self, puts: tuple[Put, ...], tokens: Tokens) -> Outcome:
+        """Judge a write whose puts are refused only for a missing namespace or a quota.
 
         Gateways merge the puts of many clients into such writes, so this is the usual case.
         """
-        for namespace in dict.fromkeys([put.namespace for put in puts]):
+        namespaces = dict.fromkeys([put.namespace for put in puts])
+        for namespace in namespaces:
             if not self._is_live(namespace):
                 return _no_namespace(namespace)
+        if (refusal := self._quotas.admit(puts, namespaces, tokens)) is not None:
+            return refusal
         versions = with_stamps(self._version(0), range(self._stamp, self._stamp + len(puts)))
         rows = [
             (
@@ -206,6 +234,8 @@ class _Judge:
             for put, version in zip(puts, versions, strict=True)
         ]
         self._rows.update({(namespace, key): row for namespace, key, row in rows})
+        for put in puts if SYSTEM_NAMESPACE in namespaces else ():
+            self._quotas.on_row(put.namespace, put.key)
         self._add(rows)
         return Outcome(Ending.ACKED, version=self._last)
 
@@ -265,11 +295,10 @@ class _Judge:
                 titles = self._namespaces_of(account)
                 if title in titles:
                     return None
-                if len(titles) >= NAMESPACES_PER_ACCOUNT_MAX:
+                limit = min(self._quotas.quota(account).namespaces, NAMESPACES_PER_ACCOUNT_MAX)
+                if len(titles) >= limit:
                     count = f"the account has {len(titles)} namespaces"
-                    return refused(
-                        "namespace_limit", f"{count}; the limit is {NAMESPACES_PER_ACCOUNT_MAX}"
-                    )
+                    return refused("namespace_limit", f"{count}; the limit is {limit}")
                 row = self._row(SYSTEM_NAMESPACE, system_rows.namespace_key(namespace))
                 if row is not None or namespace == SYSTEM_NAMESPACE:
                     return refused(

@@ -1,6 +1,7 @@
 """Join rows in one write transaction, and update the counts that depend on them.
 
-Decides: which of two rows of a key stays, and the new totals and state hash of each namespace.
+Decides: which of two rows of a key stays, the new totals and state hash of each namespace, and the
+new usage of each account.
 Keeps true
 * I1: the result does not depend on the order, grouping or repetition of rows.
 * I4: rows and totals change in the same transaction. `finish` stores the totals once for each
@@ -25,6 +26,7 @@ from kvp2p.core.data.entry import (
     ROW_HEAD_BYTES,
     STATE_HASH_MASK,
     Kind,
+    counted_bytes,
     is_chunked,
     is_tombstone,
     is_value,
@@ -32,13 +34,15 @@ from kvp2p.core.data.entry import (
     row_state_hash,
 )
 from kvp2p.core.data.log_entry import KeyedRow
-from kvp2p.core.ids import SYSTEM_NAMESPACE, NamespaceId
+from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, NamespaceId
 from kvp2p.core.limits import NAMESPACE_SWEEP_ROWS_MAX
 from kvp2p.core.transaction.chunk_rows import ChunkRows
+from kvp2p.core.transaction.quotas import namespace_owner_in, owner_changes, usage_of_totals
 from kvp2p.core.transaction.store_port import (
     NamespaceTotals,
     ReadTransaction,
     Replacement,
+    Usage,
     WriteTransaction,
 )
 from kvp2p.core.transaction.system_state import is_namespace_deleted
@@ -57,18 +61,42 @@ def state_hash_seed(txn: ReadTransaction) -> int:
 class _NamespaceState:
     """The totals of a namespace during a batch. `finish` reduces `state_hash` to 128 bits."""
 
-    __slots__ = ("is_changed", "is_live", "live", "rows", "state_hash")
+    __slots__ = (
+        "deleted_bytes",
+        "is_changed",
+        "is_live",
+        "live",
+        "live_bytes",
+        "rows",
+        "state_hash",
+    )
 
     def __init__(self, totals: NamespaceTotals | None, *, is_live: bool) -> None:
         self.is_live = is_live
-        self.state_hash = totals.state_hash if totals is not None else 0
-        self.rows = totals.rows if totals is not None else 0
-        self.live = totals.live if totals is not None else 0
+        totals = totals or NamespaceTotals(0, 0, 0)
+        self.state_hash = totals.state_hash
+        self.rows = totals.rows
+        self.live = totals.live
+        self.live_bytes = totals.live_bytes
+        self.deleted_bytes = totals.deleted_bytes
         self.is_changed = False
+
+    def count(self, key: bytes, row: bytes, sign: int) -> None:
+        """Count a row as a value or a tombstone. With the `sign` -1, undo that."""
+        if is_tombstone(row):
+            self.deleted_bytes += sign * counted_bytes(key, row)
+        else:
+            self.live += sign
+            self.live_bytes += sign * counted_bytes(key, row)
+
+    def totals(self) -> NamespaceTotals | None:
+        """Return the totals to store."""
+        counts = (self.rows, self.live, self.live_bytes, self.deleted_bytes)
+        return NamespaceTotals(self.state_hash & STATE_HASH_MASK, *counts) if self.is_live else None
 
     def clear(self) -> None:
         """Set the totals of a deleted namespace to 0. Its rows are swept only later [I7]."""
-        self.state_hash = self.rows = self.live = 0
+        self.state_hash = self.rows = self.live = self.live_bytes = self.deleted_bytes = 0
         self.is_changed = True
 
 
@@ -110,12 +138,12 @@ class RowJoiner:
             if namespace != SYSTEM_NAMESPACE and row[12:32] != stored[12:32]:
                 self._keep_replaced([(namespace + key, stored, row)], is_lost=wins)
             state.state_hash -= row_state_hash(namespace, key, stored, self._seed)
-            state.live -= not is_tombstone(stored)
+            state.count(key, stored, -1)
         txn.put_row(namespace, key, row)
         if is_chunked(row) or (stored is not None and is_chunked(stored)):
             self.chunks.replace(namespace, key, stored, row)
         state.state_hash += row_state_hash(namespace, key, row, self._seed)
-        state.live += not is_tombstone(row)
+        state.count(key, row, 1)
         state.is_changed = True
         if namespace == SYSTEM_NAMESPACE:
             self._system_row_changed(key, stored, row)
@@ -154,8 +182,10 @@ class RowJoiner:
             if stored is None:
                 state.rows += 1
                 state.live += 1
+                state.live_bytes += len(key) + len(row)
             elif stored[0] == _VALUE and stored[4:12] == _NEVER and stored[12:32] < row[12:32]:
                 replaced.append((full_key, stored, row))
+                state.live_bytes += len(row) - len(stored)
                 state.state_hash -= xxh3_128_intdigest(full_key + stored[12:ROW_HEAD_BYTES], seed)
             else:
                 others.append((namespace, key, row))
@@ -190,17 +220,26 @@ class RowJoiner:
             self._txn.detach_history(namespace + key, row)
             state.state_hash -= row_state_hash(namespace, key, row, self._seed)
             state.rows -= 1
-            state.live -= not is_tombstone(row)
+            state.count(key, row, -1)
             state.is_changed = True
         if namespace == SYSTEM_NAMESPACE:
             self._system_row_changed(key, row, None)
 
     def finish(self) -> None:
-        """Store the totals that have changed."""
+        """Store the totals that have changed, and the usage of their accounts."""
+        txn = self._txn
         for namespace, state in self._states.items():
             if state.is_changed:
-                totals = NamespaceTotals(state.state_hash & STATE_HASH_MASK, state.rows, state.live)
-                self._txn.set_totals(namespace, totals if state.is_live else None)
+                totals = state.totals()
+                row = txn.row(SYSTEM_NAMESPACE, system_rows.namespace_key(namespace))
+                if (owner := namespace_owner_in(row)) is not None:
+                    before = usage_of_totals(txn.totals(namespace))
+                    self._add_usage(owner, usage_of_totals(totals).minus(before))
+                txn.set_totals(namespace, totals)
+
+    def _add_usage(self, account: AccountId, change: Usage) -> None:
+        if any(change):
+            self._txn.set_usage(account, self._txn.usage(account).plus(change))
 
     def _state_of(self, namespace: NamespaceId) -> _NamespaceState:
         state = self._states.get(namespace)
@@ -212,6 +251,8 @@ class RowJoiner:
 
     def _system_row_changed(self, key: bytes, before: bytes | None, row: bytes | None) -> None:
         self.changed_settings.update(filter(key.startswith, _SETTINGS))
+        for account, change in owner_changes(self._txn, key, before, row):
+            self._add_usage(account, change)
         namespace = system_rows.namespace_of_key(key)
         was_live, is_live = (one is not None and is_value(one) for one in (before, row))
         if namespace is None or was_live == is_live:

@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import takewhile
+from operator import add, sub
 from typing import NamedTuple, Protocol
 
 from kvp2p.core.data.admission import Credentials
@@ -82,12 +83,33 @@ class PendingRow:
 class NamespaceTotals:
     """Totals of one namespace. `rows` counts all rows, `live` counts all but the tombstones.
 
-    `state_hash` is below 2**128.
+    `state_hash` is below 2**128. `live_bytes` and `deleted_bytes` are the sums of `counted_bytes`
+    over the values and over the tombstones.
     """
 
     state_hash: int
     rows: int
     live: int
+    live_bytes: int = 0
+    deleted_bytes: int = 0
+
+
+class Usage(NamedTuple):
+    """What an account has, or a change of that. The first three are sums of `NamespaceTotals`."""
+
+    bytes: int = 0
+    keys: int = 0
+    deleted_bytes: int = 0
+    tokens: int = 0
+    namespaces: int = 0
+
+    def plus(self, other: Usage) -> Usage:
+        """Return the sum of two usages."""
+        return Usage(*map(add, self, other))
+
+    def minus(self, other: Usage) -> Usage:
+        """Return the difference of two usages."""
+        return Usage(*map(sub, self, other))
 
 
 class Purged(NamedTuple):
@@ -235,6 +257,11 @@ class ReadTransaction(Protocol):
 
     def all_totals(self) -> Iterator[tuple[NamespaceId, NamespaceTotals]]: ...
 
+    def usage(self, account: AccountId) -> Usage: ...
+
+    def all_usage(self) -> Iterator[tuple[AccountId, Usage]]:
+        """Iterate over the accounts that have anything."""
+
     @property
     def state_hash(self) -> int:
         """The sum of the state hashes of all namespaces, below 2**128."""
@@ -329,6 +356,8 @@ class WriteTransaction(ReadTransaction, Protocol):
 
     def set_totals(self, namespace: NamespaceId, totals: NamespaceTotals | None) -> None:
         """Store the totals of a namespace. None removes them."""
+
+    def set_usage(self, account: AccountId, usage: Usage) -> None: ...
 
 
 def system_rows_under(txn: ReadTransaction, prefix: bytes) -> Iterator[tuple[bytes, bytes]]:

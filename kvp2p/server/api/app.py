@@ -26,6 +26,7 @@ reads the store.
     POST   /admin/v1/leader/journal/forget    admin       removes rows from the journal
     GET    /admin/v1/settings                 admin       settings of the cluster; PUT changes them
     GET    /admin/v1/accounts                 admin       all accounts; POST creates one
+    PUT    /admin/v1/accounts/{id}/quota      admin       changes the quota of an account
     GET    /admin/v1/tokens                   admin       all tokens; POST creates one
     DELETE /admin/v1/tokens/{token_id}        admin       revokes a token
     POST   /admin/v1/join-tokens              admin       creates a join token
@@ -50,7 +51,7 @@ from kvp2p.core.data.system_rows import Permission
 from kvp2p.core.errors import NodeUnavailable, RemoteProtocolError, RequestError
 from kvp2p.net.addresses import CONSOLE_PATH
 from kvp2p.server.api import console_files
-from kvp2p.server.api.admin.accounts import AdminAccounts
+from kvp2p.server.api.admin.accounts import AdminAccounts, account_info, all_accounts
 from kvp2p.server.api.admin.authority import AdminAuthority
 from kvp2p.server.api.admin.cluster import AdminCluster
 from kvp2p.server.api.admin.journal import JournalRoutes
@@ -149,6 +150,10 @@ class Api:
                 POST=(accounts.create, audit_log.CREATE_ACCOUNT),
             ),
             route(
+                "/admin/v1/accounts/{account_id}/quota",
+                PUT=(accounts.change_quota, audit_log.CHANGE_QUOTA),
+            ),
+            route(
                 "/admin/v1/tokens",
                 GET=(tokens.list, audit_log.LIST_TOKENS),
                 POST=(tokens.create, audit_log.CREATE_TOKEN),
@@ -209,6 +214,7 @@ class Api:
         status = await self._query_node("status", NodeStatus)
         known = self._replica.namespaces()
         with self._replica.view() as view:
+            status.accounts = [account_info(view, one) for one in all_accounts(view)]
             for one in known:
                 totals = view.transaction.totals(one.namespace)
                 status.namespaces.append(

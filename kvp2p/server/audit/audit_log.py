@@ -380,6 +380,7 @@ RECOVER_TOKEN: Final = Operation("token.recover")
 LIST_TOKENS: Final = Operation("token.list", only_reads=True)
 
 CREATE_ACCOUNT: Final = Operation("account.create")
+CHANGE_QUOTA: Final = Operation("quota.change")
 LIST_ACCOUNTS: Final = Operation("account.list", only_reads=True)
 
 CREATE_JOIN_TOKEN: Final = Operation("join_token.create")

@@ -11,7 +11,8 @@ Keeps true:
 The leader refuses such a put only for reasons that concern all puts of a namespace, such as a full
 disk. There is one exception: with `key_write_interval_ms` it also refuses puts of keys that were
 written too recently. So nodes with this setting do not merge puts. If only the leader has it, the
-first refusal stops the merging for a minute.
+first refusal stops the merging for a minute. A quota refuses all puts of a write, although some may
+fit. That stops the merging for a minute, too, but only for this namespace.
 """
 
 from __future__ import annotations
@@ -34,8 +35,8 @@ from kvp2p.core.data.operations import (
     refused,
     unknown,
 )
-from kvp2p.core.ids import version_stamp, with_stamp
-from kvp2p.core.limits import WRITE_BYTES_MAX, WRITE_DEADLINE_MS
+from kvp2p.core.ids import NamespaceId, version_stamp, with_stamp
+from kvp2p.core.limits import ACCESS_CACHED_MAX, WRITE_BYTES_MAX, WRITE_DEADLINE_MS
 from kvp2p.server.gateway.current_view import CurrentView
 from kvp2p.server.http.pause_detector import PauseDetector
 from kvp2p.server.unix_socket.node_client import NodeClient, OutcomeCallback
@@ -67,6 +68,7 @@ class MergedPuts:
         self._is_enabled = is_enabled
         self.on_ended_at_once: Callable[[], None] = lambda: None
         self._unmerged_until = 0.0
+        self._at_quota: dict[NamespaceId, float] = {}  # until when their puts are not merged
         self._began_at = 0.0  # when the first put was added
         self._puts: list[Put] = []
         self._callbacks: list[OutcomeCallback] = []
@@ -90,7 +92,8 @@ class MergedPuts:
         puts.append(put)
         self._callbacks.append(callback)
         self._bytes += put_bytes
-        if not self._is_enabled or self._began_at < self._unmerged_until:
+        unmerged_until = self._at_quota.get(put.namespace, self._unmerged_until)
+        if not self._is_enabled or self._began_at < unmerged_until:
             self.submit()
 
     def submit(self) -> None:
@@ -99,26 +102,40 @@ class MergedPuts:
             return
         puts, callbacks = tuple(self._puts), self._callbacks
         self._puts, self._callbacks, self._bytes = [], [], 0
-        self._is_submitting = True
+        namespace, self._is_submitting = puts[0].namespace, True
         if self._pauses.has_paused_since(self._began_at):
-            self._end(callbacks, PAUSED)
+            self._end(namespace, callbacks, PAUSED)
         else:
             try:
                 self._node.submit_nowait(
-                    puts, WRITE_DEADLINE_MS, partial(self._end, callbacks), tokens=self._tokens
+                    puts,
+                    WRITE_DEADLINE_MS,
+                    partial(self._end, namespace, callbacks),
+                    tokens=self._tokens,
                 )
             except Exception:  # noqa: BLE001  a bug may end these puts, but not the gateway
                 _LOG.exception("write_failed")
-                self._end(callbacks, unknown("this is a bug in kvp2p; see the log of the gateway"))
+                self._end(
+                    namespace,
+                    callbacks,
+                    unknown("this is a bug in kvp2p; see the log of the gateway"),
+                )
         self._is_submitting = False
 
-    def _end(self, waiting: list[OutcomeCallback], outcome: Outcome) -> None:
+    def _end(
+        self, namespace: NamespaceId, waiting: list[OutcomeCallback], outcome: Outcome
+    ) -> None:
         callbacks = waiting.copy()
         waiting.clear()  # each is called once, even if `submit_nowait` has failed halfway
         version = outcome.version
         if len(callbacks) == 1 or outcome.ending is not Ending.ACKED or version is None:
             if outcome.code == "too_many_writes":
                 self._unmerged_until = monotonic() + UNMERGED_SECONDS
+                self._at_quota.clear()
+            elif outcome.code == "quota_exceeded":
+                if len(self._at_quota) >= ACCESS_CACHED_MAX:
+                    self._at_quota.clear()
+                self._at_quota[namespace] = monotonic() + UNMERGED_SECONDS
             for callback in callbacks:
                 callback(outcome)
         else:

@@ -123,7 +123,7 @@ def translate_error(error: RequestError, operation: str, address: str = "") -> C
         )
     if error.code == "admin_address_required":
         return CloudflareError(status, BAD_LOCATION, error.message)
-    if status in {401, 403}:
+    if status in {401, 403} and error.code != "quota_exceeded":
         return CloudflareError(status, AUTHENTICATION, "Authentication error")
     if error.code == "bad_metadata":
         return CloudflareError(status, GENERIC, "Invalid metadata JSON")

@@ -37,6 +37,7 @@ from kvp2p.core.data.entry import (
     ChunkId,
     check_row,
     chunk_id,
+    counted_bytes,
     is_chunked,
     is_tombstone,
     is_value,
@@ -57,8 +58,9 @@ from kvp2p.core.ids import (
 )
 from kvp2p.core.limits import ATOMIC_OPERATIONS_MAX
 from kvp2p.core.transaction.garbage_collection import PURGE_MARK
+from kvp2p.core.transaction.quotas import count_usage
 from kvp2p.core.transaction.row_join import state_hash_seed
-from kvp2p.core.transaction.store_port import NamespaceTotals
+from kvp2p.core.transaction.store_port import NamespaceTotals, Usage
 from kvp2p.store.checks.damaged_tail import check_tail
 from kvp2p.store.encryption.data_keys import NOT_DECRYPTED
 from kvp2p.store.encryption.encrypted_tables import UNREADABLE_POSITION, UNREADABLE_ROW
@@ -196,6 +198,15 @@ class StoreCheck:
                     break
         self._end_counting(view)
         self._check_other_totals(view)
+        if self._is_one_transaction and not self.damage:  # other damage would explain a difference
+            self._check_usage(view.reader)
+
+    def _check_usage(self, reader: StoreReadTransaction) -> None:
+        stored, counted = dict(reader.all_usage()), count_usage(reader)
+        for account in sorted(stored.keys() | counted.keys()):
+            has, should = stored.get(account, Usage()), counted.get(account, Usage())
+            if has != should:
+                self._found("usage", None, f"the account {account.hex()} has {has}, not {should}")
 
     def _check_row(self, view: CheckedView, full_key: bytes, row: bytes) -> None:
         if row == UNREADABLE_ROW:
@@ -425,12 +436,18 @@ class _Counting:
     state_hash: int = 0
     rows: int = 0
     live: int = 0
+    live_bytes: int = 0
+    deleted_bytes: int = 0
 
     def add(self, key: bytes, row: bytes, seed: int) -> None:
         self.rows += 1
         if len(row) >= ROW_HEAD_BYTES:  # a shorter row is reported as damaged
             self.state_hash += row_state_hash(self.namespace, key, row, seed)
-            self.live += not is_tombstone(row)
+            if is_tombstone(row):
+                self.deleted_bytes += counted_bytes(key, row)
+            else:
+                self.live += 1
+                self.live_bytes += counted_bytes(key, row)
 
     def has_doubled(self, reader: StoreReadTransaction) -> bool:
         """Return whether writes have doubled the number of rows since the start of the count."""
@@ -438,13 +455,22 @@ class _Counting:
         return self.rows > 2 * rows_before and reader.totals(self.namespace) != self.before
 
     def totals(self) -> NamespaceTotals:
-        return NamespaceTotals(self.state_hash & STATE_HASH_MASK, self.rows, self.live)
+        return NamespaceTotals(
+            self.state_hash & STATE_HASH_MASK,
+            self.rows,
+            self.live,
+            self.live_bytes,
+            self.deleted_bytes,
+        )
 
 
 def _show(totals: NamespaceTotals | None) -> str:
     if totals is None:
         return "none"
-    return f"{totals.rows} rows, {totals.live} of them values, hash {totals.state_hash:032x}"
+    return (
+        f"{totals.rows} rows, {totals.live} of them values, hash {totals.state_hash:032x}, "
+        f"{totals.live_bytes} bytes in values and {totals.deleted_bytes} in tombstones"
+    )
 
 
 class CheckedView:

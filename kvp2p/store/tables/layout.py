@@ -20,8 +20,11 @@ length in bytes.
              atomic write has the shorter key
     history, history_index
              rows that newer writes have replaced (`history.py`)
-    hashes   namespace → state hash 16 ‖ number of rows 8 ‖ number of values among them 8
+    hashes   namespace → state hash 16 ‖ number of rows 8 ‖ number of values among them 8 ‖
+             bytes of the values 8 ‖ bytes of the tombstones 8
     meta     name → value that describes the whole store (`meta.py`)
+             'usage/' ‖ account → the five numbers of its `Usage`, 8 each. They are in this table
+             because each commit changes it anyway
     chunks   chunk id 32 ‖ 'c' → content, at most 256 KiB
              chunk id 32 ‖ 'r' → number of rows that refer to the chunk 8 ‖ is stored 1
     staging  chunk id 32 → empty, for a chunk that an unfinished write keeps
@@ -58,7 +61,7 @@ from kvp2p.core.data.entry import STATE_HASH_MASK
 from kvp2p.core.data.log_entry import EXPIRY_KEY_BYTES, KeyedRow, LogEntry, Purge, RowKey
 from kvp2p.core.errors import StoreCorrupt
 from kvp2p.core.ids import ID_BYTES, VERSION_BYTES, NamespaceId, Version
-from kvp2p.core.transaction.store_port import ChunkState, NamespaceTotals, PendingRow
+from kvp2p.core.transaction.store_port import ChunkState, NamespaceTotals, PendingRow, Usage
 
 ROWS: Final = "rows"
 LONG_KEYS: Final = "long_keys"
@@ -83,7 +86,11 @@ TABLE_KEY_BYTES_MAX: Final = 511
 MARKER_BYTES: Final = TABLE_KEY_BYTES_MAX
 LONG_KEY_BYTES_MIN: Final = MARKER_BYTES - ID_BYTES  # 495
 HASH_BYTES = 16
-TOTALS_BYTES = 32  # the totals of a namespace
+TOTALS_BYTES = 48  # the totals of a namespace
+USAGE_PREFIX: Final = b"usage/"
+# Sizes have a sign: when a damaged row is replaced, more may be subtracted than was added.
+_SIZES = struct.Struct(">2q")
+_USAGE = struct.Struct(">5q")
 NEVER = bytes(8)  # the expiry of a row that does not expire
 _ENTRY_HEAD = struct.Struct(">20sHH")
 _ENTRY_POSITION = struct.Struct(">QH")
@@ -161,11 +168,12 @@ def long_key(full_key: bytes) -> bytes:
 
 
 def encode_totals(totals: NamespaceTotals) -> bytes:
-    """Encode the totals of a namespace in 32 bytes."""
+    """Encode the totals of a namespace in 48 bytes."""
     return (
         totals.state_hash.to_bytes(16, "big")
         + totals.rows.to_bytes(8, "big")
         + totals.live.to_bytes(8, "big")
+        + _SIZES.pack(totals.live_bytes, totals.deleted_bytes)
     )
 
 
@@ -174,8 +182,20 @@ def decode_totals(raw: bytes) -> NamespaceTotals:
     return NamespaceTotals(
         int.from_bytes(raw[:16], "big"),
         int.from_bytes(raw[16:24], "big"),
-        int.from_bytes(raw[24:], "big"),
+        int.from_bytes(raw[24:32], "big"),
+        int.from_bytes(raw[32:40], "big", signed=True),
+        int.from_bytes(raw[40:], "big", signed=True),
     )
+
+
+def encode_usage(usage: Usage) -> bytes:
+    """Encode the usage of an account in 40 bytes."""
+    return _USAGE.pack(*usage)
+
+
+def decode_usage(raw: bytes | None) -> Usage:
+    """Decode the usage of an account. A missing or damaged entry counts as nothing."""
+    return Usage(*_USAGE.unpack(raw)) if raw and len(raw) == _USAGE.size else Usage()
 
 
 def sum_hashes(totals: Iterable[NamespaceTotals]) -> int:

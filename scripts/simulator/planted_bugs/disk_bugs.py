@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 
 from kvp2p.core.data.entry import STATE_HASH_MASK, is_tombstone, row_state_hash
 from kvp2p.core.ids import SYSTEM_NAMESPACE
 from kvp2p.core.transaction.apply import apply_batch
 from kvp2p.core.transaction.batches import ApplyBatch, Batch, BatchResult, NodeStateBatch
 from kvp2p.core.transaction.row_join import state_hash_seed
-from kvp2p.core.transaction.store_port import NamespaceTotals
 from scripts.simulator.host import Host
 from scripts.simulator.memory_store import MemoryStore
 
@@ -88,5 +88,7 @@ class TombstonesLost(Host):
                     totals.state_hash - row_state_hash(namespace, key, row, seed)
                 ) & STATE_HASH_MASK
                 txn.delete_row(namespace, key)
-                txn.set_totals(namespace, NamespaceTotals(state_hash, totals.rows - 1, totals.live))
+                txn.set_totals(
+                    namespace, replace(totals, state_hash=state_hash, rows=totals.rows - 1)
+                )
         super().start()

@@ -16,6 +16,7 @@ from kvp2p.core.data.admission import (
     decode_authority,
     encode_authority,
     join_token_creation,
+    join_token_parent,
     key_hash,
 )
 from kvp2p.core.data.entry import Kind, encode_row
@@ -67,3 +68,11 @@ def test_join_token_is_used_up_by_the_write_that_admits_a_node() -> None:
     use, admit = admission_by_token(b"secret", NODE, b"public key")
     assert (use.key, use.condition) == (created.key, Condition.PRESENT)
     assert admit.key == admitted_key(NODE)
+
+
+def test_join_token_names_its_parent() -> None:
+    for parent in (b"", b"p" * 32):
+        value = join_token_creation(b"secret", parent=parent).value
+        assert join_token_parent(encode_row(Kind.VALUE, value, None, 0, VERSION_ZERO)) == parent
+    assert join_token_parent(encode_row(Kind.TOMBSTONE, b"", None, 0, VERSION_ZERO)) is None
+    assert join_token_parent(None) is None

@@ -130,8 +130,19 @@ def test_large_group_is_cut_into_entries_between_its_writes() -> None:
 def test_only_deletes_and_reads_are_accepted_without_room() -> None:
     delete = Delete(SPACE, b"k")
     writes = ((put(b"l"),), (delete, put(b"m")), (delete,), (DeleteNamespace(SPACE),), ())
-    judgement = judged(Log().store, *writes, no_room=refused("disk_full", "full"))
+    log = Log()
+    log.put(b"k")
+    judgement = judged(log.store, *writes, no_room=refused("disk_full", "full"))
     assert codes(judgement) == ["disk_full", "disk_full", "", "", ""]
+
+
+def test_deletes_of_missing_keys_cannot_use_up_the_reserve() -> None:
+    log = Log()
+    log.put(b"k")
+    k, x, y = (Delete(SPACE, key) for key in (b"k", b"x", b"y"))
+    writes = ((x,), (k, x, y), (k, k, k), (k, x), (k,))
+    judgement = judged(log.store, *writes, no_room=refused("disk_full", "full"))
+    assert codes(judgement) == ["disk_full", "disk_full", "disk_full", "", "disk_full"]
 
 
 def test_creation_with_an_existing_title_returns_the_existing_namespace() -> None:

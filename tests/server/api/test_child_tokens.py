@@ -171,7 +171,7 @@ async def test_revocation_takes_along_all_descendants_also_those_created_meanwhi
         late = [token(f"late {n}", ancestors=ancestors) for n in range(1_600)]
 
         def write_after_late_children(write: SubmitWrite) -> LocalOutcome:
-            if write.operations and write.operations[0][1] == token_key(hash_token(last["token"])):
+            if Delete(SYSTEM_NAMESPACE, token_key(hash_token(last["token"]))) in write.operations:
                 served.node.apply(tuple(Put(SYSTEM_NAMESPACE, *encode_token(one)) for one in late))
             return LocalOutcome(write.request, served.node.apply(write.operations))
 

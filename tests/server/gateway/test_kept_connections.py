@@ -332,6 +332,16 @@ async def test_refusal_of_one_key_stops_the_merging(short_tmp_path: Path) -> Non
         assert [len(one.operations) for one in r.node.submitted] == [2, 1, 1, 1]
 
 
+async def test_quota_stops_the_merging_only_for_its_namespace(short_tmp_path: Path) -> None:
+    async with rig(short_tmp_path) as r, await r.connect() as wire:
+        r.node.answer = lambda _: refused("quota_exceeded", "one of them would fit")
+        two = put("k") + put("l")
+        for puts in (two, two, two.replace(b"/words/", b"/other/")):
+            await wire.send(puts)
+            assert [(await wire.reply()).status for _ in range(2)] == [403, 403]
+        assert [len(one.operations) for one in r.node.submitted] == [2, 1, 1, 2]
+
+
 async def test_put_is_refused_at_once_without_a_node(short_tmp_path: Path) -> None:
     async with rig(short_tmp_path) as r, await used(r, put("k")) as wire:
         r.node.stop()

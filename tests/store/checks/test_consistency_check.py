@@ -7,7 +7,14 @@ from pathlib import Path
 
 import pytest
 
-from kvp2p.core.data.entry import STATE_HASH_MASK, Kind, encode_row, is_tombstone, row_state_hash
+from kvp2p.core.data.entry import (
+    STATE_HASH_MASK,
+    Kind,
+    counted_bytes,
+    encode_row,
+    is_tombstone,
+    row_state_hash,
+)
 from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.messages import SnapshotPart, SnapshotRequest
 from kvp2p.core.data.operations import CreateNamespace, Delete, DeleteNamespace, Operation, Put
@@ -15,8 +22,9 @@ from kvp2p.core.errors import StoreError
 from kvp2p.core.ids import FIRST_DISK, VERSION_ZERO, EpochId, NamespaceId
 from kvp2p.core.transaction.batches import EpochBatch, JournalBatch, NamespaceSweep, SnapshotBatch
 from kvp2p.core.transaction.pull_and_snapshot_sender import serve
+from kvp2p.core.transaction.quotas import count_usage
 from kvp2p.core.transaction.row_join import state_hash_seed
-from kvp2p.core.transaction.store_port import NamespaceTotals
+from kvp2p.core.transaction.store_port import NamespaceTotals, Usage
 from kvp2p.store.checks.consistency import Damage, StoreCheck
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.tables.layout import (
@@ -306,7 +314,7 @@ def test_position_without_a_row_is_valid_when_the_log_cannot_serve_it(store: Lmd
     assert check_store(store.directory) == [], "positions of a deleted namespace need no rows"
     with store.write() as writer:
         writer.delete_row(SPACE, b"plain")
-        writer.set_totals(SPACE, recounted(writer))
+        recount(writer)
     assert what(check_store(store.directory)) == [("position_without_row", SPACE, b"plain")]
     for log_start, uncovered in ((at(3), VERSION_ZERO), (VERSION_ZERO, at(99))):
         with store.write() as writer:
@@ -315,12 +323,21 @@ def test_position_without_a_row_is_valid_when_the_log_cannot_serve_it(store: Lmd
         assert check_store(store.directory) == []
 
 
-def recounted(writer: StoreWriteTransaction) -> NamespaceTotals:
+def recount(writer: StoreWriteTransaction) -> None:
     rows = list(writer.rows(SPACE))
     state_hash = sum(row_state_hash(SPACE, *one, state_hash_seed(writer)) for one in rows)
-    return NamespaceTotals(
-        state_hash & STATE_HASH_MASK, len(rows), sum(not is_tombstone(one) for _, one in rows)
-    )
+    live = [counted_bytes(*one) for one in rows if not is_tombstone(one[1])]
+    deleted = [counted_bytes(*one) for one in rows if is_tombstone(one[1])]
+    counts = (len(rows), len(live), sum(live), sum(deleted))
+    writer.set_totals(SPACE, NamespaceTotals(state_hash & STATE_HASH_MASK, *counts))
+    for account, usage in count_usage(writer).items():
+        writer.set_usage(account, usage)
+
+
+def test_wrong_usage_of_an_account_is_damage(store: LmdbStore) -> None:
+    with store.write() as writer:
+        writer.set_usage(writer.identity.account, Usage(keys=1))
+    assert what(check_store(store.directory)) == [("usage", None, None)]
 
 
 def test_rows_of_a_namespace_whose_tombstone_is_purged_are_only_unswept(store: LmdbStore) -> None:

@@ -229,6 +229,11 @@ def test_leader_without_a_free_byte_refuses_even_deletes_and_recovers(
 ) -> None:
     with way(short_tmp_path, choose_ports(2)) as disk:
         assert disk.ask("PUT", "/early", large("early")).status == 200
+        for first in range(0, 1_000, 250):
+            puts = [
+                {"op": "put", "key": f"{n:0490}", "value": ""} for n in range(first, first + 250)
+            ]
+            assert disk.ask("POST", "", json.dumps(puts).encode()).status == 200
         disk.fill()
         assert disk.ask("PUT", "/full", large("full")).code == "disk_full"
         deleted = 0

@@ -43,10 +43,10 @@ from kvp2p.core.limits import (
     TOKEN_BYTES_PER_SECOND_MAX,
     TOKEN_NAME_CHARS_MAX,
     TOKEN_REQUESTS_PER_SECOND_MAX,
-    TOKENS_MAX,
     WRITE_DEADLINE_MS,
 )
 from kvp2p.core.transaction.store_port import system_rows_under
+from kvp2p.server.api.admin.accounts import account_info, find_account
 from kvp2p.server.api.admin.permissions import ClusterPermissions
 from kvp2p.server.api.guard import guarded, submit_write
 from kvp2p.server.api.json_responses import json_response, parse_name, read_object, require_acked
@@ -129,15 +129,9 @@ def new_token(
 ) -> tuple[str, Token]:
     """Return the secret text of a new token, and the record that the caller must store.
 
-    `system_rows.Token` explains the parameters. Raises RequestError if the name is invalid, there
-    are too many tokens, or the token would have more than `parent`.
+    `system_rows.Token` explains the parameters. Raises RequestError if the name is invalid, or the
+    token would have more than `parent`. The leader checks the number of tokens.
     """
-    if sum(1 for _ in all_tokens(view)) >= TOKENS_MAX:
-        raise RequestError(
-            "bad_request",
-            f"the cluster has {TOKENS_MAX} tokens, which is the limit; revoke some first",
-            TOKENS_MAX,
-        )
     text = f"kv_{secrets.token_urlsafe(32)}"
     token_hash = system_rows.hash_token(text)
     created_ms = time.time_ns() // 1_000_000
@@ -380,7 +374,7 @@ def _parse_expires_at(value: object) -> int:
 
 
 def describe_token(permissions: ClusterPermissions, request: Request) -> dict[str, object]:
-    """Return the token of a request, its rights, and the namespaces that it may list.
+    """Return the token of a request, its account, its rights, and the namespaces that it may list.
 
     The console uses this to show only pages and buttons that work with the token.
     """
@@ -393,8 +387,11 @@ def describe_token(permissions: ClusterPermissions, request: Request) -> dict[st
             keys = 0 if totals is None else totals.live
             namespaces.append({"id": one.namespace.hex(), "title": one.title, "keys": keys})
         own_account = view.transaction.identity.account
+        account = find_account(view, token.account)
+        info = None if account is None else account_info(view, account)
     return {
         "token": _info(token),
+        "account": info,
         "may": {
             "read": may_read,
             "write": is_admin or Permission.WRITE in token.permissions,

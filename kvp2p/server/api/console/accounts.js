@@ -1,13 +1,21 @@
-// `kvp2p account list` and `create`.
+// `kvp2p account list`, `create` and `quota`.
 
 import { ask } from "./dialogs.js";
 import { el, fill, patch } from "./dom.js";
+import { number, size } from "./format.js";
 import { poll } from "./live.js";
 import { problemArea } from "./problems.js";
 import { admin, session } from "./session.js";
-import { badge, button, field, heading, input, note, table, toast } from "./widgets.js";
+import { badge, button, field, heading, input, note, rowButton, table, toast } from "./widgets.js";
 
 const POLL_MS = 10_000;
+const NEARLY_FULL = 0.9; // as in `kvp2p status`
+const QUOTAS = {
+  bytes: ["Bytes", "A key counts as its name, value and metadata, plus 48 bytes."],
+  keys: ["Keys", "Expired keys count until they are purged."],
+  tokens: ["Tokens", "Expired tokens count until they are revoked."],
+  namespaces: ["Namespaces"],
+};
 
 export function accountsPage(root, signal) {
   const problem = problemArea();
@@ -27,6 +35,10 @@ export function accountsPage(root, signal) {
     const columns = {
       Name: ({ id, name }) => [name, " ", id === session.token.account && badge("yours")],
       ID: ({ id }) => el("span.id", {}, id),
+      ...Object.fromEntries(
+        Object.entries(QUOTAS).map(([name, [title]]) => [title, (one) => usedOfQuota(one, name)]),
+      ),
+      "": (account) => rowButton("Quota", account.name, () => changeQuota(account).then(refresh)),
     };
     patch(list, table("Accounts", accounts, columns));
   }
@@ -41,4 +53,29 @@ export function accountsPage(root, signal) {
     if (created) toast(`Created ${created.name}. The account has no token yet.`);
     refresh();
   }
+}
+
+function usedOfQuota({ usage, quota }, name) {
+  const [used, limit, show] = [usage[name], quota[name], name === "bytes" ? size : number];
+  if (limit === null) return show(used);
+  const warning = used >= limit ? "full" : used >= NEARLY_FULL * limit && "nearly full";
+  return [`${show(used)} of ${show(limit)} `, warning && badge(warning, "bad")];
+}
+
+async function changeQuota({ id, name, quota }) {
+  // The first account has no quota of tokens.
+  const names = Object.keys(QUOTAS).filter((one) => one !== "tokens" || quota.tokens !== null);
+  const box = (one) => input({ type: "number", name: one, min: 0, value: quota[one] ?? "" });
+  const valueIn = (form) => (one) => [one, form.get(one) === "" ? null : Number(form.get(one))];
+  const isChanged = await ask({
+    title: `Quota of ${name}`,
+    body: [
+      names.map((one) => field(QUOTAS[one][0], box(one), QUOTAS[one][1])),
+      note("An empty field restores the default, which is no limit for bytes and keys."),
+    ],
+    action: "Save",
+    submit: (form) =>
+      admin("PUT", `accounts/${id}/quota`, { body: Object.fromEntries(names.map(valueIn(form))) }),
+  });
+  if (isChanged) toast("Saved.");
 }

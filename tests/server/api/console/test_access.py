@@ -79,9 +79,15 @@ def test_admin_creates_an_account_and_a_token_and_revokes_it(page: Page, node: N
     button(page, "Create account").click()
     page.get_by_label("Name").fill("shop")
     confirm(page, "Create")
-    expect(row_with(page, "shop")).to_be_visible()
+    button(page, "Quota shop").click()
+    dialog(page).get_by_label("Bytes").fill("2048")
+    dialog(page).get_by_label("Tokens").fill("")
+    confirm(page, "Save")
+    expect(row_with(page, "shop")).to_contain_text(re.compile(r"0 bytes of 2.0 KiB.*0 of 500"))
     link(page, "Tokens").click()
-    expect(page.get_by_role("row", name="first admin token")).to_contain_text("last admin token")
+    expect(page.get_by_role("row", name=re.compile("^first admin token"))).to_contain_text(
+        "last admin token"
+    )
     button(page, "Create token").click()
     page.get_by_label("Name", exact=True).fill("ops")
     page.get_by_role("checkbox", name=re.compile(r"^admin")).check()
@@ -107,6 +113,18 @@ def test_admin_creates_an_account_and_a_token_and_revokes_it(page: Page, node: N
     confirm(page, "Revoke")
     expect(row_with(page, "ops")).to_have_count(0)
     assert node.http.get("/v1", headers={"Authorization": f"Bearer {secret}"}).status_code == 401
+
+
+def test_revocation_names_the_children_and_takes_them_along(page: Page, node: Node) -> None:
+    headers = {"Authorization": f"Bearer {node.create_token('deployer', 'admin')}"}
+    fields = {"name": "offspring", "permissions": ["read"]}
+    assert node.http.post("/admin/v1/tokens", json=fields, headers=headers).status_code == 201
+    sign_in(page, node.data_url, node.token, "tokens")
+    expect(row_with(page, "offspring")).to_contain_text("deployer")
+    button(page, "Revoke deployer").click()
+    dialog(page).get_by_label("Also revoke 1 descendant: offspring").check()
+    confirm(page, "Revoke")
+    expect(row_with(page, "offspring")).to_have_count(0)
 
 
 def test_unreachable_node_is_reported_until_it_answers(
@@ -202,6 +220,7 @@ def test_axe_finds_no_fault_in_the_pages_and_their_dialogs(
     check_dialog("Create token", "Choose none for all")
     link(page, "Accounts").click()
     check("yours")
+    check_dialog(f"Quota cluster of {node.admin('GET', 'status')['name']}", "An empty field")
     assert faults == []
     page.evaluate("document.querySelector('main').append(document.createElement('button'))")
     assert [fault.partition(":")[0] for fault in accessibility_faults(page)] == ["button-name"]
