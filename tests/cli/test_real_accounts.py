@@ -16,6 +16,7 @@ import trio
 
 from kvp2p.core.errors import ConfigError
 from kvp2p.server.api.cloudflare.tokens import ACCOUNT_RESOURCE, READ_GROUP
+from kvp2p.server.config import MAP_BYTES_MIN
 from kvp2p.server.supervisor.data_directory import create_member
 from tests.cli.test_real_cluster import Cli
 from tests.server.api.cloudflare.test_tokens import USER_TOKENS, policy
@@ -185,7 +186,7 @@ def test_quota_is_the_same_after_a_restart_and_with_another_leader(
 def test_admin_revokes_and_creates_tokens_when_an_account_has_filled_the_store(
     nodes: int, run_command: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    with running_cluster(nodes, settings={"store.map_bytes": 1 << 24}) as cluster:
+    with running_cluster(nodes, settings={"store.map_bytes": MAP_BYTES_MIN}) as cluster:
         cli = partial(Cli(cluster, run_command, monkeypatch), node=f"n{nodes}")
         _, token, _ = new_account(cli, "greedy")
         with client_of(cluster, token) as greedy:

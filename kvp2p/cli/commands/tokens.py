@@ -37,6 +37,7 @@ CONNECT_SECONDS: Final = 5.0
 # The shortest time for which a token can be valid. A guess: a node whose clock is ahead by more
 # than this time never accepts the token.
 EXPIRES_IN_S_MIN: Final = 60
+WIDE_COLUMNS: Final = 100  # a terminal of this width also shows the column PARENT
 NAMED_MAX: Final = 20  # descendants that `revoke` names without --json
 
 
@@ -136,7 +137,8 @@ def _revoke_unseen(session: Session, token_id: str) -> None:
 def list_tokens(session: Session) -> None:
     """List the tokens: ids, names, permissions and limits, but never the tokens themselves.
 
-    PARENT is the id of the token that has created a token.
+    PARENT is the id of the token that has created a token. A terminal shows this column if it
+    is at least 100 characters wide.
 
     Example:
       kvp2p token list
@@ -145,7 +147,8 @@ def list_tokens(session: Session) -> None:
     if session.as_json:
         print_json(document)
         return
-    is_brief = columns_shown() is not None
+    width = columns_shown()
+    is_brief, is_wide = width is not None, width is None or width >= WIDE_COLUMNS
     rows = [
         (
             one.id,
@@ -153,12 +156,13 @@ def list_tokens(session: Session) -> None:
             ",".join(one.permissions),
             _namespaces(one.namespaces, is_brief=is_brief),
             "never" if one.expires_at is None else _date(one.expires_at, is_brief=is_brief),
-            _parent(one, is_brief=is_brief),
+            *([_parent(one, is_brief=is_brief)] if is_wide else []),
             _limits(one),
         )
         for one in document.tokens
     ]
-    columns = ("ID", "NAME", "PERMISSIONS", "NAMESPACES", "EXPIRES", "PARENT", "LIMITS")
+    parent = ["PARENT"] if is_wide else []
+    columns = ("ID", "NAME", "PERMISSIONS", "NAMESPACES", "EXPIRES", *parent, "LIMITS")
     print_table(columns, rows, folds="NAME")
 
 

@@ -117,7 +117,8 @@ def test_tombstones_cannot_fill_the_disk(monkeypatch: pytest.MonkeyPatch) -> Non
 def test_changes_of_quotas_and_namespaces_count_within_their_group() -> None:
     log = shop(keys=1)
     a, b, c = (Put(MORE, key, b"") for key in (b"a", b"b", b"c"))
-    writes = [Put(GOODS, b"a", b""), a, DeleteNamespace(GOODS), a, b, quota(keys=2), b, c]
+    writes: list[Operation] = [Put(GOODS, b"a", b""), a, DeleteNamespace(GOODS), a, b]
+    writes += [quota(keys=2), b, c]
     outcomes = log.group((CreateNamespace(NamespaceId(b"N" * 16), ACCOUNT, "n"),), *zip(writes))
     assert [one.code for one in outcomes] == ["", "", OVER, "", "", OVER, "", "", OVER]
 

@@ -112,7 +112,7 @@ async function create(accounts, namespaces) {
         note("Choose none for all. A token for some namespaces cannot administer the cluster."),
       ),
       expiryField(),
-      note("The token inherits the expiry and the limits of your own, and can only have less."),
+      note("The token inherits the expiry, rates and addresses of your own, or has less."),
       el(
         "details",
         {},

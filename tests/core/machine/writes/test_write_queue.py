@@ -210,6 +210,7 @@ def test_only_voter_with_a_full_disk_refuses_the_puts_of_a_group_and_applies_its
 
 def test_delete_is_refused_when_even_the_reserve_is_used_up() -> None:
     a = alone()
+    a.commit(stored(b"k"))
     a.hold_disk()
     request = a.write(Delete(SPACE, b"k"))
     a.fail()
