@@ -24,7 +24,7 @@ from kvp2p.store.tables.history import HistoryTotals
 
 T = TypeVar("T")
 
-FORMAT_VERSION: Final = 8  # raise it with each change of the layout or of an encoding
+FORMAT_VERSION: Final = 9  # raise it with each change of the layout or of an encoding
 FORMAT_KEY: Final = b"format"
 
 SECRET_PREFIX: Final = b"secret_"
