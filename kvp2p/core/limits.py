@@ -27,9 +27,7 @@ NAMESPACES_PER_ACCOUNT_MAX: Final = 1_000
 ACCOUNTS_MAX: Final = 1_000  # guess: one response lists all accounts
 ACCOUNT_NAME_CHARS_MAX: Final = 128  # guess
 TOKENS_MAX: Final = 10_000  # guess
-TOKENS_RESERVED: Final = (
-    1_000  # the last ones; only an admin of the cluster may create them. Guess.
-)
+TOKENS_RESERVED: Final = 1_000  # the last ones, for the admins of the cluster; guess
 TOKENS_PER_ACCOUNT_DEFAULT: Final = 500  # guess: 18 such accounts fit into the cluster
 QUOTA_MAX: Final = 2**53 - 1  # of bytes or keys; all JSON parsers read it exactly
 # The tombstones of an account may take as many bytes as its quota, but at least this many. Guess:
