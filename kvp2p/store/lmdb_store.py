@@ -213,7 +213,7 @@ class LmdbStore:
         """
         if not may_use_reserve and self._has_reserve_only():
             advice = full_disk_advice(self.directory)
-            if self._bytes_below_map() < self._free():
+            if self._bytes_below_map() < STORE_RESERVE_BYTES:
                 advice = f"has filled its map; {map_advice()}. Then restart the node"
             raise StoreFull(
                 f"the store in {self.directory} {advice}. Less than "

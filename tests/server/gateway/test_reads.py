@@ -227,7 +227,7 @@ async def test_list_has_byte_order_prefix_limit_and_cursor(
         keys.remove(b"a/2")
         assert await names(r, "/v1/words") == ([key.decode() for key in keys], None)
         assert await names(r, "/v1/words?prefix=a%2F") == (["a/1", "a/3"], None)
-        assert await names(r, "/v1/words?prefix=b+") == (["b+c"], None)
+        assert await names(r, "/v1/words?prefix=b%2B") == (["b+c"], None)
         assert await names(r, "/v1/words?prefix=none") == ([], None)
         for limit in (1, 2, 3):
             seen: list[str] = []

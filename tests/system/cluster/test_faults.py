@@ -96,7 +96,8 @@ async def test_nodes_without_the_leader_serve_reads_and_refuse_writes_until_link
         assert [node["ready"] for node in cluster.nodes().values()] == [True] * 3
         told = await in_thread(cluster.kvp2p, "status", status=1)
         risk = "n3 is missing, and writes stop if another one is lost"
-        assert told.splitlines()[:4] == [
+        # The reason for a missing link appears only after a dial has timed out.
+        assert [one for one in told.splitlines() if "cannot open a link" not in one][:4] == [
             "All 3 nodes answer, but some links are missing.",
             "n3 has no link to n1 and n2.",
             f"n1 leads. The voters are n1, n2 and n3: {risk}.",

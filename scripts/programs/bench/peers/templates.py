@@ -103,9 +103,9 @@ Host: {host}
 Accept-Encoding: gzip, deflate
 Connection: keep-alive
 Accept: application/%s
-User-Agent: Cloudflare/Python 5.9.0
+User-Agent: Cloudflare/Python 5.11.0
 X-Stainless-Lang: python
-X-Stainless-Package-Version: 5.9.0
+X-Stainless-Package-Version: 5.11.0
 X-Stainless-OS: Linux
 X-Stainless-Arch: x64
 X-Stainless-Runtime: CPython

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvp2p.core.data.messages import Ack, Heartbeat, Pull, RequestVote, TimeoutNow, Vote
-from kvp2p.core.data.operations import Delete, Ending
+from kvp2p.core.data.operations import Delete, Ending, Put
 from kvp2p.core.ids import FIRST_DISK, SYSTEM_NAMESPACE, DiskId
 from kvp2p.core.limits import TERM_MAX
 from kvp2p.core.machine.shared_state import Timer
@@ -231,6 +231,7 @@ def test_voter_with_a_wrong_clock_or_a_full_disk_lets_others_go_first(
 
 def test_voter_leads_if_all_disks_are_full_and_keeps_the_leadership() -> None:
     cluster, (a, b, c) = started()
+    a.commit(Put(SPACE, b"k", b"v"))
     fill_disk(b)
     fill_disk(c)
     cluster.crash(a)

@@ -17,7 +17,7 @@ from kvp2p.core.data.messages import (
     ReleaseChunks,
     StageChunks,
 )
-from kvp2p.core.data.operations import Condition, Delete, Ending
+from kvp2p.core.data.operations import Condition, Delete, Ending, Put
 from kvp2p.core.ids import NodeId
 from kvp2p.core.machine.large_values import staging
 from tests.core.harness import (
@@ -197,6 +197,7 @@ def test_chunks_staged_for_a_write_that_has_ended_is_ignored() -> None:
 
 def test_large_write_whose_chunks_filled_the_disks_of_the_voters_does_not_hold_up_deletes() -> None:
     cluster, a, b, c = voters()
+    a.commit(Put(SPACE, b"l", b"v"))
     cluster.lost = (Append,)
     requests = [a.write_large(b"k", VALUE)]
     cluster.settle()
