@@ -73,6 +73,7 @@ class LmdbStore:
         # attribute, so that a thread that has just committed cannot mix them with those of another.
         self._cache: tuple[int, WriteCache] | None = None
         self._is_closed = False
+        self._last_page = self._grown_in = 0  # the end of the file, and the commit that reached it
         self.replaces_damage = replaces_damage
         self._keys = DataKeys(environment.directory.parent)
 
@@ -255,11 +256,22 @@ class LmdbStore:
         free = self.free_bytes()
         if free >= STORE_RESERVE_BYTES:
             return False
-        if free < STORE_RESERVE_BYTES // 2:
-            # LMDB cannot reuse free pages while an old read transaction may need them. Then the
-            # file grows. So half of the reserve must be free on the disk itself.
+        # LMDB cannot reuse free pages while an old read transaction may need them. Then the file
+        # grows. So half of the reserve must be free on the disk itself. The map never gets space
+        # back, so there this holds only while such a reader is open.
+        half = STORE_RESERVE_BYTES // 2
+        if free < half and (self._bytes_below_map() > free or self._has_grown_for_a_reader()):
             return True
         return free + self.used_bytes() - self.bytes_in_use() < STORE_RESERVE_BYTES
+
+    def _has_grown_for_a_reader(self) -> bool:
+        """Return whether a reader is open that began before the file last grew."""
+        facts = self.environment.handle.info()
+        if facts["last_pgno"] > self._last_page:
+            self._last_page, self._grown_in = facts["last_pgno"], facts["last_txnid"]
+        # After a heading, each line has a process, a thread, and a commit number or "-".
+        commits = (line.split()[-1] for line in self.environment.handle.readers().splitlines())
+        return any(one.isdecimal() and int(one) < self._grown_in for one in commits)
 
     def bytes_in_use(self) -> int:
         """Return the size of all pages that are in use now."""

@@ -39,6 +39,8 @@ from kvp2p.server.unix_socket.node_client import NodeClient
 from kvp2p.store.reads.replica import Replica
 
 _ENTRY: Final = "kvp2p.guarded"
+# Of a body that no handler has read, this much counts: a gateway may have passed it on already.
+_UNREAD_BYTES_MAX: Final = 512 * 1024
 # The operations of Cloudflare's REST API that `admin_addresses` limits. Namespaces are missing,
 # because programs can also create and delete them under /v1.
 _ADMIN_OPERATIONS: Final = frozenset(
@@ -85,7 +87,8 @@ class ApiGuard:
         try:
             yield entry
         finally:
-            self._policy.count_received(entry, _head_bytes(request) + received_bytes(request))
+            body_bytes = max(received_bytes(request), min(_announced(request), _UNREAD_BYTES_MAX))
+            self._policy.count_received(entry, _head_bytes(request) + body_bytes)
             self._policy.count(entry, _response_bytes(request, entry.response))
             self._end(entry, has_begun_write=has_begun_write(request))
 
@@ -113,9 +116,7 @@ class ApiGuard:
                 f"{describe_address(entry.address)}; see admin_addresses in its kvp2p.toml",
             )
         self._policy.admit(entry, operation)
-        length = request.headers.get("content-length", "")
-        announced = int(length) if length.isdecimal() else 0
-        self._policy.count_received(entry, _head_bytes(request) + announced)
+        self._policy.count_received(entry, _head_bytes(request) + _announced(request))
 
     def require_bytes(self, request: Request) -> None:
         """Raise RequestError if other requests have used the bytes of the token since `check`."""
@@ -187,6 +188,11 @@ async def submit_write(
     tokens = tokens_of(request, *other_tokens)
     begin_write(request)
     return await node.submit(operations, WRITE_DEADLINE_MS, acknowledge, tokens)
+
+
+def _announced(request: Request) -> int:
+    length = request.headers.get("content-length", "")
+    return int(length) if length.isdecimal() else 0
 
 
 def _head_bytes(request: Request) -> int:

@@ -43,6 +43,11 @@ OVERLOADED: Final = refused(
     "overloaded",
     "this gateway is receiving too many large values; nothing was stored; retry later",
 )
+OVER_QUOTA: Final = refused(
+    "overloaded",
+    "the unfinished uploads of this account are larger than its quota; nothing was stored; "
+    "send fewer large values at a time",
+)
 DRAINING: Final = refused(
     "unavailable",
     "this gateway is stopping, and the value was still waiting for other values; "
@@ -89,6 +94,7 @@ class Upload:
         self._is_closed = False
         self._number: int | None = None  # the upload's number at the node, once it has begun
         self._chunk_ids: list[ChunkId] = []
+        self._staged_bytes = 0
         self._unanswered = 0  # how many sent chunks the node has not answered for
         self.value_bytes = 0
         self.failure: Outcome | None = None
@@ -206,6 +212,10 @@ class Upload:
             if len(self._buffer) < CHUNK_BYTES and not (self.is_finished and self._buffer):
                 return
             content = bytes(memoryview(self._buffer)[:CHUNK_BYTES])
+            if not self._memory.stage(self._holder, len(content)):
+                self.fail(OVER_QUOTA)
+                return
+            self._staged_bytes += len(content)
             del self._buffer[:CHUNK_BYTES]
             self._unanswered += 1  # the buffer stays taken until the node has answered
             self._has_buffer = self._needs_buffer and self._memory.take_buffer(self._holder)
@@ -299,6 +309,7 @@ class Upload:
         if self._number is not None:
             self._node.end_upload(self._number)
             self._memory.uploads.release(self._holder)
+            self._memory.staged_bytes.release(self._holder, self._staged_bytes)
         self._buffer = bytearray()
         early_bytes, self._early_bytes = self._early_bytes, 0
         buffers = self._has_buffer + self._unanswered
@@ -441,6 +452,7 @@ class BodyMemory:
 
     A token has a share of the buffers, of the other bytes, and of the `uploads`, whose chunks the
     node keeps. An upload that waits for the share of its token lets those of other tokens pass.
+    These chunks take disk space before the leader counts them, so a quota limits them here.
     """
 
     def __init__(
@@ -453,9 +465,19 @@ class BodyMemory:
         self.buffers_max = buffers_max
         self.uploads_max = uploads_max
         self.uploads = Shares()
+        self.staged_bytes = Shares()  # of these uploads
         self._buffers = Shares()
         self._other_bytes = Shares()
         self._waiting: dict[Callable[[], None], Holder | None] = {}  # in the order of arrival
+
+    def stage(self, holder: Holder | None, count: int) -> bool:
+        """Count the bytes of a chunk, unless the account has too many. One value always fits."""
+        if holder is not None and holder.quota_bytes is not None:
+            held = self.staged_bytes.held_by_account(holder)
+            if held + count > max(holder.quota_bytes, VALUE_BYTES_MAX):
+                return False
+        self.staged_bytes.add(holder, count)
+        return True
 
     @property
     def buffers(self) -> int:

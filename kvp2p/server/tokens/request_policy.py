@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from kvp2p.core.data.system_rows import Token
 from kvp2p.core.ids import Version
 from kvp2p.server.audit.audit_log import AuditLog, Operation, outcome_of
-from kvp2p.server.tokens.token_limits import TokenRules
+from kvp2p.server.tokens.token_limits import TokenRules, for_revocations
 
 
 @dataclass(slots=True)
@@ -28,7 +28,7 @@ class GuardedRequest:
     address: str
     operation: Operation | None = None
     token: Token | None = None
-    is_counted: bool = False  # whether the bytes of this request count for a limit
+    payer: Token | None = None  # whose limits count the bytes of this request
     received_bytes: int = 0  # how many of its own bytes were counted
     namespace: str = ""
     subject: str = ""
@@ -50,24 +50,27 @@ class RequestPolicy:
             if not (operation.only_reads or operation.revokes):
                 self.log.require_room()
             request.operation = operation
-        if request.token is not None and request.token.is_restricted:
-            self.rules.admit(request.token, request.address)
-            request.is_counted = True
+        token = request.token
+        if token is not None and token.is_restricted:
+            if operation is not None and operation.revokes:
+                token = for_revocations(token)
+            self.rules.admit(token, request.address)
+            request.payer = token
 
     def count(self, request: GuardedRequest, more_bytes: int) -> None:
         """Count bytes of a response."""
-        if request.token is not None and request.is_counted:
-            self.rules.add_bytes(request.token, more_bytes)
+        if request.payer is not None and more_bytes:
+            self.rules.add_bytes(request.payer, more_bytes)
 
     def count_received(self, request: GuardedRequest, total_bytes: int) -> None:
-        """Count the bytes of a request, as far as they are known. None is counted twice.
+        """Count the bytes of a request. This replaces an earlier count for the same request.
 
         Count an announced length before the body arrives. Otherwise a token could begin many
-        uploads while it is within its limit.
+        uploads while it is within its limit. At the end, count the bytes that have arrived.
+        Otherwise a head alone could use up the rate that a token shares with others.
         """
-        if total_bytes > request.received_bytes:
-            self.count(request, total_bytes - request.received_bytes)
-            request.received_bytes = total_bytes
+        self.count(request, total_bytes - request.received_bytes)
+        request.received_bytes = total_bytes
 
     def record(
         self, request: GuardedRequest, key: bytes | None, status: int, version: Version | None

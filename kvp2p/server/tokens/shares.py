@@ -22,10 +22,12 @@ class Holder(NamedTuple):
     """Whose share a request uses: the hash of its token, and the id of the token's account.
 
     A URL token has the hash of the token that signed it. `account` is b"" for the cluster's own.
+    `quota_bytes` is the quota of another account, if it has one.
     """
 
     token: bytes
     account: bytes = b""
+    quota_bytes: int | None = None
 
 
 # All requests without a valid token share this one, so inventing tokens gains nothing.
@@ -46,6 +48,9 @@ class Shares:
 
     def held_by(self, holder: Holder) -> int:
         return self._held.get(holder.token, 0)
+
+    def held_by_account(self, holder: Holder) -> int:
+        return self._held.get(holder.account, 0)
 
     def allows(self, holder: Holder | None, size: int, count: int = 1) -> bool:
         """Return whether a holder may take `count` more."""
@@ -77,7 +82,7 @@ class Shares:
         """Count what a holder has taken."""
         self.used += count
         assert self.used >= 0, "more was released than taken"
-        for name in holder or ():
+        for name in holder[:2] if holder else ():
             if name and (held := self._held.pop(name, 0) + count):
                 self._held[name] = held
 

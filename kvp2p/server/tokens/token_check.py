@@ -27,7 +27,9 @@ from kvp2p.core.data.system_rows import (
     Permission,
     StoredNamespace,
     Token,
+    account_key,
     decode_namespace,
+    decode_quota,
     decode_token,
     hash_token,
     token_key,
@@ -134,8 +136,11 @@ class TokenChecker:
             token = self.find(view, authorization)
             if token is None:
                 return NO_TOKEN
-            is_own = token.account == view.transaction.identity.account
-            holder = Holder(token.token_hash, b"" if is_own else token.account)
+            holder = Holder(token.token_hash)
+            if token.account != view.transaction.identity.account:
+                row = view.transaction.row(SYSTEM_NAMESPACE, account_key(token.account)) or b""
+                quota = decode_quota(row[ROW_HEAD_BYTES:])
+                holder = Holder(token.token_hash, token.account, quota.bytes)
             self._holders[authorization] = holder
         return holder
 

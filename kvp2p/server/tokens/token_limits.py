@@ -18,11 +18,12 @@ import ipaddress
 import mmap
 import socket
 from collections.abc import Callable, Iterable
+from dataclasses import replace
 from functools import lru_cache
 from time import monotonic_ns
 from typing import Final
 
-from kvp2p.core.data.system_rows import Token
+from kvp2p.core.data.system_rows import Permission, Token
 from kvp2p.core.errors import RequestError
 from kvp2p.core.limits import TOKEN_ADDRESSES_MAX, TOKENS_MAX
 from kvp2p.net.addresses import plain_address
@@ -108,6 +109,16 @@ class TokenRules:
             'kvp2p_token_refused_requests_total{reason="address"}': self.refused_addresses,
             'kvp2p_token_refused_requests_total{reason="rate"}': self.refused_rates,
         }
+
+
+def for_revocations(token: Token) -> Token:
+    """Return a token with the same rates, but with a count of its own.
+
+    A revocation uses this count. So no descendant can prevent it by using up the shared rates.
+    """
+    if Permission.ADMIN not in token.permissions:
+        return token
+    return replace(token, token_hash=token.token_hash[::-1], ancestors=())
 
 
 def _rates_of(token: Token) -> list[tuple[bytes, int, int]]:
@@ -233,9 +244,9 @@ class SharedRates:
         return max(0, paid_at + cost_ns - BURST_NS - now_ns)
 
     def add(self, token: bytes, rate: int, cost_ns: int, now_ns: int) -> None:
-        """Add what a token has used, even if it is over its rate."""
+        """Add what a token has used, even if it is over its rate. A negative cost is a refund."""
         at = self._slot(token, now_ns) + rate
-        self._numbers[at] = max(self._numbers[at], now_ns) + cost_ns
+        self._numbers[at] = max(0, max(self._numbers[at], now_ns) + cost_ns)
 
     def _slot(self, token: bytes, now_ns: int) -> int:
         """Return where the slot of a token begins. Take a free slot if the token has none."""

@@ -29,8 +29,8 @@ SECTIONS: Final = {
         "TOKEN_ADDRESSES_MAX": "address ranges of a token",
         "TOKEN_REQUESTS_PER_SECOND_MAX": "`requests_per_second` of a token",
         "TOKEN_BYTES_PER_SECOND_MAX": "`bytes_per_second` of a token",
-        "URL_TOKEN_SECONDS_MIN": "the lifetime of a URL token",
-        "URL_TOKEN_SECONDS_MAX": "the lifetime of a URL token",
+        "URL_TOKEN_SECONDS_MIN": "the shortest lifetime of a URL token",
+        "URL_TOKEN_SECONDS_MAX": "the longest lifetime of a URL token",
     },
     "One request": {
         "LIST_KEYS_MAX": "keys or versions on one page",
@@ -53,7 +53,7 @@ SECTIONS: Final = {
         "HTTP_STREAM_SECONDS_MAX": "the time to download a large value",
     },
     "At the same time, in one gateway": {
-        "HTTP_CONNECTIONS_MAX": "connections",
+        "HTTP_CONNECTIONS_MAX": "connections, unless the setting `connections_max` says otherwise",
         "HTTP_STREAMS_MAX": "downloads of large values",
         "HTTP_BODY_BYTES_HELD_MAX": "bodies of requests in memory",
         "HTTP_FORWARDED_MAX": "requests for administration and for bulk routes",

@@ -11,7 +11,7 @@ import pytest
 import trio
 
 from kvp2p.core.data.operations import Outcome, Put, refused
-from kvp2p.core.data.system_rows import Permission, hash_token
+from kvp2p.core.data.system_rows import Ancestor, Permission, hash_token
 from kvp2p.server.tokens.token_limits import BYTES, SECOND_NS
 from kvp2p.server.unix_socket import node_client
 from tests.server.api.cloudflare.rig import NAMESPACE, Rest, in_parts, serving_rest
@@ -26,6 +26,7 @@ RATE = 1_000
 # These routes need no token, so they check none. A new route must not be added without a reason.
 PUBLIC = ("/healthz", "/readyz")
 FILES = ("/", "/console", "/console/{name:path}", "/kvp2p.js")
+REVOCATION = Example("DELETE", "/admin/v1/tokens/0123456789abcdef")
 
 
 @pytest.fixture(autouse=True)
@@ -63,9 +64,12 @@ def used_bytes(rest: Rest, text: str) -> Callable[[], int]:
     rates = rest.gateway._rules._rates
 
     def take() -> int:
-        at = rates._slot(hash_token(text), NOW_NS) + BYTES
-        paid_at, rates._numbers[at] = rates._numbers[at], 0
-        return max(0, paid_at - NOW_NS) * RATE // SECOND_NS
+        used_ns = 0
+        for owner in (hash_token(text), hash_token(text)[::-1]):  # the second is for revocations
+            at = rates._slot(owner, NOW_NS) + BYTES
+            used_ns += max(0, rates._numbers[at] - NOW_NS)
+            rates._numbers[at] = 0
+        return used_ns * RATE // SECOND_NS
 
     return take
 
@@ -86,6 +90,7 @@ async def test_every_route_refuses_a_token_that_is_beyond_a_limit(
     async with with_stopped_clock(short_tmp_path) as rest:
         token = add(rest, "limited", **limits)
         await Example("GET", "/v1").send(rest, token)  # this uses up its rate
+        await REVOCATION.send(rest, token)  # and this its rate for revocations
         escaped = {}
         for example in limited_routes(rest):
             if "expires_at" in limits and example.target in FILES:
@@ -105,7 +110,38 @@ async def test_every_route_counts_its_request(short_tmp_path: Path) -> None:
             for one in (rules, rest.api.endpoints.guard._policy.rules):
                 one._clock_ns = lambda now=NOW_NS + number * SECOND_NS: now  # type: ignore[misc]
             assert (await example.send(rest, token))[0].status_code != 429, str(example)
-            assert (await Example("GET", "/v1").send(rest, token))[0].status_code == 429, example
+            after = [await one.send(rest, token) for one in (Example("GET", "/v1"), REVOCATION)]
+            assert [one.status_code for one, _ in after].count(429) == 1, str(example)
+
+
+async def test_child_that_uses_up_the_shared_rates_can_be_revoked(short_tmp_path: Path) -> None:
+    async with with_stopped_clock(short_tmp_path) as rest:
+        rates = {"requests_per_second": 1, "bytes_per_second": 1}
+        parent = add(rest, "parent", **rates)
+        ancestor = Ancestor(hash_token(parent).hex()[:16], **rates)
+        child = add(rest, "child", ancestors=(ancestor,), **rates)
+        await Example("GET", "/v1").send(rest, child)
+        assert (await Example("GET", "/v1").send(rest, parent))[0].status_code == 429
+        rest.node.answer = None
+        revocation = Example("DELETE", f"/admin/v1/tokens/{hash_token(child).hex()[:16]}")
+        assert (await revocation.send(rest, parent))[0].is_success
+
+
+@pytest.mark.parametrize("target", ["GET /admin/v1/self", "PUT /v1/words/k", "PUT {here}/bulk"])
+async def test_bytes_that_are_announced_but_never_sent_are_given_back(
+    short_tmp_path: Path, target: str
+) -> None:
+    async with with_stopped_clock(short_tmp_path) as rest:
+        token, rules = add(rest, "limited", bytes_per_second=10**6), rest.gateway._rules
+        limited = rest.gateway.context.batch.view.token(b"Bearer limited")
+        rest.gateway.context.batch.end()
+        slot = rules._rates._slot(limited.token_hash, NOW_NS) + BYTES
+        async with rest.wire() as wire:
+            method, path = target.format(here=rest.here).split()
+            length = {"Content-Length": "25000000"}
+            await wire.send(request(method, path, token=token, headers=length))
+            await until(lambda: rules._rates._numbers[slot] > NOW_NS)
+        await until(lambda: not rules.has_used_its_bytes(limited))
 
 
 @pytest.mark.parametrize(

@@ -12,15 +12,15 @@ from pathlib import Path
 import pytest
 import trio
 
-from kvp2p.core.data.operations import Put
-from kvp2p.core.data.system_rows import Permission
+from kvp2p.core.data.operations import CreateNamespace, Put
+from kvp2p.core.data.system_rows import Permission, Quota, account_key, encode_account
 from kvp2p.core.errors import RequestError
-from kvp2p.core.ids import AccountId
+from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, NamespaceId
 from kvp2p.core.limits import CHUNK_BYTES, VALUE_BYTES_MAX
 from kvp2p.server.api.cloudflare.call import BulkBodyMemory
 from kvp2p.server.config import HttpSettings
 from kvp2p.server.gateway import server
-from kvp2p.server.http import json_text
+from kvp2p.server.http import json_text, uploads
 from kvp2p.server.http.uploads import LargeWriteQueue
 from kvp2p.server.tokens.shares import Holder, Shares, StepQueue
 from tests.server.api.cloudflare.rig import serving_rest
@@ -154,6 +154,26 @@ async def test_stalled_uploads_leave_buffers_for_others_and_end_with_their_token
             r.writer.revoke(WRITER)
             await until(lambda: (memory.held_bytes, memory.uploads.used) == (0, 0))
             assert (await wires[0].ask(put[1_000:])).status == 401
+
+
+async def test_unfinished_uploads_of_an_account_stay_within_its_quota(
+    short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(uploads, "VALUE_BYTES_MAX", CHUNK_BYTES)
+    shop, space = AccountId(b"s" * 16), NamespaceId(b"s" * 16)
+    row = encode_account("shop", Quota(bytes=3 * CHUNK_BYTES))
+    put = request("PUT", "/v1/things/k", bytes(2 * CHUNK_BYTES + 1), token="shop")
+    async with rig(short_tmp_path) as r:
+        r.writer.write(Put(SYSTEM_NAMESPACE, account_key(shop), row))
+        r.writer.write(CreateNamespace(space, shop, "things"))
+        r.writer.add_token("shop", Permission.WRITE, account=shop)
+        staged = r.gateway.context.body_memory.staged_bytes
+        async with unread(r, [put[:-1]]) as (first,), await r.connect() as second:
+            await until(lambda: staged.used == 2 * CHUNK_BYTES)
+            refused = await second.ask(put)
+            assert (refused.status, "its quota" in refused.error["message"]) == (429, True)
+            assert (await first.ask(put[-1:])).status == 200
+        assert staged.used == 0
 
 
 async def test_unfinished_bodies_of_a_reader_leave_memory_for_writes(short_tmp_path: Path) -> None:

@@ -120,6 +120,26 @@ def test_full_map_refuses_puts_but_not_deletes(tmp_path: Path) -> None:
             write_alone(writer, [Delete(SPACE, b"0")], 0)
 
 
+def test_map_that_an_old_reader_has_filled_takes_puts_again_when_the_reader_ends(
+    tmp_path: Path,
+) -> None:
+    map_bytes, puts = (
+        2 * STORE_RESERVE_BYTES,
+        [Put(SPACE, b"%d" % n, bytes(30_000)) for n in range(7)],
+    )
+    with LmdbStore.create(tmp_path, IDENTITY, bootstrapped=True, map_bytes=map_bytes) as store:
+        store.history_bytes_max = 0
+        write(store, CreateNamespace(SPACE, IDENTITY.account, "things"))
+        with store.read():
+            with pytest.raises(StoreFull, match="only deletes may use them"):
+                for _ in range(1_000):
+                    write(store, *puts)
+            assert STORE_RESERVE_BYTES // 4 < store.free_bytes() < STORE_RESERVE_BYTES // 2
+        for _ in range(100):
+            write(store, *puts)
+        assert store.free_bytes() > STORE_RESERVE_BYTES // 4
+
+
 @pytest.mark.slow
 def test_reader_whose_map_is_outgrown_names_the_setting(tmp_path: Path) -> None:
     (tmp_path / "kvp2p.toml").write_text("[store]\nmap_bytes = 200000\n")

@@ -45,7 +45,7 @@ class DataPortGuard:
             request.namespace = checker.namespace_id(view, account, exchange.namespace)
         exchange.observer = partial(self._end, request)
         self.policy.admit(request, operation)
-        if exchange.upload is not None and request.is_counted:
+        if exchange.upload is not None and request.payer is not None:
             self.policy.count_received(request, len(exchange.head) + exchange.fields.content_length)
             exchange.count_body = partial(self._count_request, request, exchange)
         if authorization and authorization.startswith(IN_URL) and exchange.route not in REST:

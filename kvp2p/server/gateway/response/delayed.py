@@ -87,7 +87,7 @@ class DelayedResponses:
         def answer(exchange: Exchange) -> Response | None:
             async def answer_later() -> Response | None:
                 await self.wait_for_step(exchange)
-                return handler(exchange)
+                return self.timed(handler, exchange)
 
             if not self.must_wait:
                 return self.timed(handler, exchange)
