@@ -194,7 +194,7 @@ HTTP_STREAM_NOT_SENT_BYTES: Final = 256 * 1024
 # One request lists or merges about this many rows of the journal, or values of this size. Guess.
 JOURNAL_STEP_ROWS_MAX: Final = 256
 JOURNAL_STEP_BYTES_MAX: Final = 8 * 1024 * 1024
-API_BACKLOG_MAX: Final = 100  # connections that wait in the kernel; the default of hypercorn
+API_BACKLOG_MAX: Final = 4_096  # connections that wait in the kernel: those of eight gateways
 API_BODY_BYTES_MAX: Final = 64 * 1024  # bodies other than values and bulk requests; guess
 
 # --- Clocks, terms and incarnations. A node must always be able to exceed what it has seen [I2].

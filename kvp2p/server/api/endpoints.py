@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable
 
 import structlog
 from starlette.exceptions import HTTPException
-from starlette.requests import Request
+from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
 from starlette.routing import Route
 
@@ -63,6 +63,8 @@ class Endpoints:
             return error_response(
                 error.code, error.message, error.limit, retry_after_s=error.retry_after_s
             )
+        except ClientDisconnect:
+            return error_response("bad_request", "the client left before the end of the body")
         except NodeUnavailable as error:
             return error_response("node_unavailable", str(error))
         except StoreError as error:

@@ -14,13 +14,18 @@ import logging
 import socket
 from collections.abc import Callable
 from contextlib import closing
-from typing import TYPE_CHECKING, Final, cast
+from functools import partial
+from typing import Any, Final, cast
 
-import hypercorn.trio
+import structlog
 import trio
+from hypercorn.app_wrappers import ASGIWrapper
 from hypercorn.config import Config
+from hypercorn.trio.tcp_server import TCPServer
+from hypercorn.trio.worker_context import WorkerContext
+from hypercorn.typing import ASGIFramework, ConnectionState
 
-from kvp2p.core.limits import API_BACKLOG_MAX, HTTP_HEADER_BYTES_MAX, HTTP_URL_BYTES_MAX
+from kvp2p.core.limits import HTTP_HEADER_BYTES_MAX, HTTP_URL_BYTES_MAX
 from kvp2p.net.tls.contexts import client_port_context
 from kvp2p.server.api.app import Api
 from kvp2p.server.audit.audit_log import AuditLog
@@ -33,9 +38,7 @@ from kvp2p.server.tokens.token_limits import SharedRates
 from kvp2p.server.unix_socket.node_client import NodeClient
 from kvp2p.store.reads.replica import Replica
 
-if TYPE_CHECKING:
-    from hypercorn.typing import ASGIFramework
-
+_LOG: Final = structlog.get_logger("kvp2p.api")
 REPORT_INTERVAL_S: Final = 1.0
 NODE_WAIT_S = 0.5  # at the start. If the node process is down, reads are served without it
 _ADDED_HEAD_BYTES_MAX: Final = 1_024  # the rest of the request line, and the headers of the gateway
@@ -52,8 +55,8 @@ async def serve(
 ) -> None:
     """Serve requests until `stop` is set, then close `listener`.
 
-    `announce_ready` is called when hypercorn accepts connections. The gateways of the node use the
-    same `rates`.
+    `announce_ready` is called when the process accepts connections. The gateways of the node use
+    the same `rates`.
     """
     with closing(AuditLog(config.audit, config.directory, replica.node_name)) as audit:
         node = NodeClient(socket_path, "api")
@@ -68,19 +71,39 @@ async def serve(
                 await node.wait_connected()
             nursery.start_soon(_report, api, node, replica, certificate)
             nursery.start_soon(api.traffic.run)
-
-            async def serve_http(task_status: trio.TaskStatus[list[str]]) -> None:
-                await hypercorn.trio.serve(
-                    cast("ASGIFramework", api.application()),
-                    _hypercorn_config(config, listener),
-                    shutdown_trigger=stop.wait,
-                    task_status=task_status,
-                    mode="asgi",
-                )
-                nursery.cancel_scope.cancel()
-
-            await nursery.start(serve_http)
+            application = ASGIWrapper(cast("ASGIFramework", api.application()))
             announce_ready()
+            await _serve_http(application, _hypercorn_config(config), listener, stop)
+            nursery.cancel_scope.cancel()
+
+
+async def _serve_http(
+    application: ASGIWrapper, settings: Config, listener: socket.socket, stop: trio.Event
+) -> None:
+    """Serve connections until `stop` is set, and then until they end or the time is over.
+
+    This replaces `hypercorn.trio.serve`, in which an error of one connection ends all.
+    """
+    context = WorkerContext(None)
+
+    async def serve_one(stream: Any) -> None:
+        try:
+            await TCPServer(application, settings, context, ConnectionState({}), stream).run()
+        except* trio.BusyResourceError:
+            pass  # see `_is_worth_logging`
+        except* Exception:  # noqa: BLE001  a bug may end this connection, but not the others
+            _LOG.exception("connection_failed")
+
+    listeners = [trio.SocketListener(trio.socket.from_stdlib_socket(listener))]
+    async with trio.open_nursery() as connections:
+        async with trio.open_nursery() as accepting:
+            accepting.start_soon(
+                partial(trio.serve_listeners, serve_one, listeners, handler_nursery=connections)
+            )
+            await stop.wait()
+            accepting.cancel_scope.cancel()
+        await context.terminated.set()
+        connections.cancel_scope.deadline = trio.current_time() + REQUESTS_DRAIN_SECONDS
 
 
 async def _report(
@@ -97,16 +120,12 @@ async def _report(
         await trio.sleep(REPORT_INTERVAL_S)
 
 
-def _hypercorn_config(config: NodeConfig, listener: socket.socket) -> Config:
+def _hypercorn_config(config: NodeConfig) -> Config:
     settings = Config()
-    # Pass only the descriptor, because hypercorn creates its own socket object and closes it.
-    settings.bind = [f"fd://{listener.detach()}"]
     # Hypercorn's warnings and errors go to kvp2p's own log.
     settings.errorlog = logging.getLogger("kvp2p.api.hypercorn")
     settings.errorlog.addFilter(_is_worth_logging)
     settings.include_server_header = False
-    settings.graceful_timeout = REQUESTS_DRAIN_SECONDS
-    settings.backlog = API_BACKLOG_MAX
     settings.h11_max_incomplete_size = (
         HTTP_URL_BYTES_MAX + HTTP_HEADER_BYTES_MAX + _ADDED_HEAD_BYTES_MAX
     )

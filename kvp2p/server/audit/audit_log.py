@@ -322,10 +322,12 @@ class AuditLog:
 
 
 def _is_refusal(operation: Operation, outcome: str) -> bool:
-    """Return whether an attempt has failed. The read of a missing key has not."""
+    """Return whether an attempt has done nothing. The read of a missing key is still a read."""
     if operation is JOIN_MEMBER:
         return outcome != "done"  # even an unknown outcome needs no valid join token
-    return outcome == "refused" or (outcome == "not_found" and operation is not GET_KEY)
+    return outcome in {"refused", "unchanged"} or (
+        outcome == "not_found" and operation is not GET_KEY
+    )
 
 
 def shorten(text: str, chars_max: int = _NAME_CHARS_MAX) -> str:

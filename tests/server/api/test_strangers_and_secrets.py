@@ -9,6 +9,8 @@ from typing import Any
 
 import pytest
 import structlog
+import trio
+from hypercorn.trio.tcp_server import TCPServer
 
 from kvp2p.core.data.entry import row_version
 from kvp2p.core.data.system_rows import Permission, hash_token
@@ -22,6 +24,7 @@ from tests.server.api.cloudflare.rig import NAMESPACE, Rest, serving_rest
 from tests.server.api.every_route import every_route
 from tests.server.api.test_audit import logged
 from tests.server.audit.logs import lines_of
+from tests.server.gateway.rig import request
 from tests.waiting import until
 
 pytestmark = pytest.mark.slow
@@ -229,3 +232,30 @@ async def test_audit_lines_say_what_was_done(short_tmp_path: Path) -> None:
         )
         await client.get(f"/v1/words/a?token={signed.json()['token']}")
         await check({}, {"token_name": "parent", "subject": "URL token"})
+
+
+async def test_requests_that_change_nothing_count_towards_the_cap(short_tmp_path: Path) -> None:
+    async with serving_rest(short_tmp_path) as rest:
+        for _ in range(AUDIT_REFUSALS_PER_MINUTE_MAX + 5):
+            assert (await rest.client.put("/v1/words")).status_code == 200
+        await rest.client.put("/v1/new")
+        assert (await logged(rest, AUDIT_REFUSALS_PER_MINUTE_MAX + 1))[-1]["omitted_refusals"] == 5
+
+
+async def test_clients_that_leave_within_their_body_end_nothing_and_log_no_traceback(
+    short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def collide(_: object) -> None:  # async is required by TCPServer
+        monkeypatch.undo()
+        raise trio.BusyResourceError  # as hypercorn does when it sends and closes at the same time
+
+    async with serving_rest(short_tmp_path) as rest:
+        monkeypatch.setattr(TCPServer, "run", collide)
+        assert (await rest.client.get("/admin/v1/tokens")).status_code == 503
+        token = rest.client.headers["Authorization"].split()[1]
+        async with rest.wire() as wire:
+            await wire.send(request("POST", "/admin/v1/tokens", b"{}", token=token)[:-1])
+            await until(lambda: any(one.used for one in rest.gateway.context.api.places.values()))
+            assert (await rest.client.get("/admin/v1/tokens")).status_code == 200
+        assert (await logged(rest, 1))[0]["status"] == 400
+    assert [one for one in caplog.records if one.exc_info] == []

@@ -1,7 +1,7 @@
 """Requests that the gateway streams to the api process, which a test plays by hand."""
 
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 
 import pytest
@@ -63,6 +63,23 @@ async def test_response_keeps_its_place_and_a_client_cannot_choose_its_address(
             assert (await r.ask("GET", "/v1/words/k")).body == b"v", "reads do not wait"
             await stream.send_all(response(b"status"))
             assert [(await wire.reply()).body for _ in range(3)] == [b"v", b"status", b"v"]
+
+
+async def test_write_waits_while_the_backlog_of_the_api_process_is_full(
+    short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(forwarding, "CONNECT_SECONDS", 60)
+    async with with_api(short_tmp_path) as (r, api), AsyncExitStack() as stack:
+        api.socket.listen(1)
+        wires = [await stack.enter_async_context(await r.connect()) for _ in range(5)]
+        for wire in wires:
+            await wire.send(request("PUT", BULK, b"[]"))
+        await until(lambda: sum(one.used for one in r.gateway.context.api.places.values()) == 5)
+        for _ in wires:
+            async with await api.accept() as stream:
+                await read_until(stream, b"[]")
+                await stream.send_all(response(b"stored"))
+        assert [(await wire.reply()).body for wire in wires] == [b"stored"] * 5
 
 
 async def test_chunked_body_is_passed_on_and_head_has_no_body(short_tmp_path: Path) -> None:

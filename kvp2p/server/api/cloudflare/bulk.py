@@ -25,6 +25,7 @@ from typing import Any, Final, Literal, NamedTuple
 
 import msgspec
 import trio
+from starlette.requests import ClientDisconnect
 from starlette.responses import Response
 
 from kvp2p.core.data.operations import Delete, Put, plain_put
@@ -36,6 +37,7 @@ from kvp2p.core.limits import (
     BULK_BYTES_HELD_MAX,
     BULK_GET_BODY_BYTES_MAX,
     BULK_ITEMS_MAX,
+    METADATA_BYTES_MAX,
 )
 from kvp2p.server.api.cloudflare.call import Authorizer, BulkBodyMemory, Call
 from kvp2p.server.api.cloudflare.envelope import (
@@ -66,7 +68,7 @@ from kvp2p.server.http.path_decoding import require_key
 from kvp2p.server.http.value_stream import ValueStreams
 
 _TIME_SLICE_SECONDS: Final = 0.003
-# How many strings, object members and array elements one item of a request may contain in total.
+# How many strings, brackets and commas one item of a request may contain in total.
 # A valid item has fewer, because its metadata has at most 1 024 bytes.
 _ITEM_PARTS_MAX: Final = 5_000
 # The operations of a body up to this size stay in memory, so that it is parsed only once. A larger
@@ -107,7 +109,7 @@ class Bulk:
                 reserve(count)
 
             body = await call.body.read(BULK_BODY_BYTES_MAX, accept)
-            operations = await checked_operations(body, parse_item, reserve)
+            operations = await _checked_unless_gone(call, body, parse_item, reserve)
             self._credentials.writable(call)  # check again: the token may have been revoked
             begin_write(call.request)
             client = RequestClient(call.request)
@@ -124,7 +126,9 @@ class Bulk:
         if not stored.acked_count:
             raise failure
         # wrangler takes any 200 for success, and other errors say that nothing was applied [I10].
-        text = f"Only {stored.acked_count} keys are known to be written. {failure.message}"
+        text = (
+            f"Only {stored.acked_count} keys are known to be written. The others: {failure.message}"
+        )
         return failure_response(CloudflareError(504, GENERIC, text), result=result)
 
     async def get(self, call: Call) -> Response:
@@ -171,6 +175,23 @@ class _ItemRun(NamedTuple):
 
     place: ItemRange
     operations: list[Put | Delete]
+
+
+async def _checked_unless_gone(
+    call: Call, body: bytearray, parse_item: ParseItem, reserve: Callable[[int], None]
+) -> Iterable[Put | Delete]:
+    """Run `checked_operations`, which may take long. Raises ClientDisconnect if the client goes."""
+    failure: Exception = ClientDisconnect()
+    operations = None
+    with trio.CancelScope() as checking:
+        async with call.body.watching_client(checking.cancel):
+            try:
+                operations = await checked_operations(body, parse_item, reserve)
+            except RequestError as error:
+                failure = error
+    if operations is None or checking.cancel_called:
+        raise failure
+    return operations
 
 
 async def checked_operations(
@@ -278,7 +299,7 @@ def _parse_numbered_item(
     body: bytearray, item_range: ItemRange, parse_item: ParseItem, number: int
 ) -> Put | Delete:
     begin, end = item_range
-    item = strict_json(bytes(memoryview(body)[begin:end]), _ITEM_PARTS_MAX)
+    item = strict_json(bytes(memoryview(body)[begin:end]))
     try:
         return parse_item(item)
     except RequestError as error:
@@ -346,17 +367,23 @@ def split_array(body: bytes | bytearray, begin: int = 0) -> Iterator[ItemRange |
     `begin` is the start of an item, from which to continue.
 
     It also yields None about every 2 ms, so that the caller can let other tasks run. Raises
-    ValueError if the body is not an array.
+    ValueError if the body is not an array, and RequestError for an item with too many parts.
 
     * The array is valid JSON if each of its items is valid JSON. So a caller that parses all items
       has checked the whole array.
     * I9. No Python object is created for the whole array.
     * The time is linear in the length of the body, even if the body is invalid.
     """
-    begin, depth = begin or _first_item_at(body), 0
+    begin, depth, count_before = begin or _first_item_at(body), 0, 0
     for count, token in enumerate(_TOKEN.finditer(body, begin), 1):
         if count % _TOKENS_PER_STEP == 0:
             yield None
+        if count - count_before > _ITEM_PARTS_MAX:
+            raise RequestError(
+                "bad_request",
+                f"An item has more than {_ITEM_PARTS_MAX} strings, brackets and commas. Its "
+                f"metadata may have {METADATA_BYTES_MAX} bytes",
+            )
         at = token.start()
         match body[at : at + 1]:
             case b'"':
@@ -366,7 +393,7 @@ def split_array(body: bytes | bytearray, begin: int = 0) -> Iterator[ItemRange |
             case b",":
                 if not depth:
                     yield begin, at
-                    begin = at + 1
+                    begin, count_before = at + 1, count
             case _ if depth:
                 depth -= 1
             case _:

@@ -45,6 +45,13 @@ READ_GROUP: Final = "8b47d2786a534c08a1f94ee8f9f599ef"
 WRITE_GROUP: Final = "f7f0eda5697f475c90846e879bab8666"
 ADMIN_GROUP: Final = b"kvp2p admin".hex().ljust(32, "0")  # Cloudflare has no such group
 _LAST_SECOND: Final = 253_402_300_799  # the end of 9999, datetime's last year
+# Fields that would restrict a token, each with the value that restricts nothing.
+_UNSUPPORTED: Final = {
+    "not_before": None,
+    "status": "active",
+    "requests_per_second": None,
+    "bytes_per_second": None,
+}
 _GROUPS: Final = {
     READ_GROUP: ("Workers KV Storage Read", frozenset({Permission.READ})),
     WRITE_GROUP: ("Workers KV Storage Write", frozenset({Permission.READ, Permission.WRITE})),
@@ -117,11 +124,12 @@ class Tokens:
         fields = await call.read_object()
         with self._credentials.replica.view() as view:
             accounts = self._administered_accounts(view, call)
-            if fields.get("not_before"):
-                raise RequestError(
-                    "bad_request",
-                    "not_before is not supported; without it the token would permit too much",
-                )
+            for name, harmless in _UNSUPPORTED.items():
+                if fields.get(name) and fields[name] != harmless:
+                    raise RequestError(
+                        "bad_request",
+                        f"{name} is not supported here; without it the token would permit too much",
+                    )
             permissions, resources = _parse_policies(fields.get("policies"))
             account, namespaces = self._account_and_namespaces(resources, accounts)
             expires_at = _parse_expires_at(fields.get("expires_on"))

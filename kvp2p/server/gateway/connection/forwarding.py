@@ -15,7 +15,7 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -175,8 +175,12 @@ class Forwarding:
     async def _connect(self) -> trio.SocketStream:
         with trio.move_on_after(CONNECT_SECONDS):
             while True:
-                with suppress(OSError):
-                    return await trio.open_unix_socket(self._api.path)
+                with suppress(OSError), ExitStack() as on_error:
+                    stream = await trio.open_unix_socket(self._api.path)
+                    on_error.callback(stream.socket.close)
+                    stream.socket.getpeername()  # with a full backlog, trio reports no error
+                    on_error.pop_all()
+                    return stream
                 await trio.sleep(0.05)
         raise ConnectionRefusedError
 

@@ -3,7 +3,7 @@
 import json
 import time
 from functools import partial
-from itertools import product
+from itertools import islice, product
 from pathlib import Path
 from typing import Any
 
@@ -442,6 +442,34 @@ async def test_items_are_parsed_once_only_if_there_is_memory_for_their_operation
     assert (reserved, len(parsed)) == ([len(body)], 1)
     list(await checked_operations(body, parse, no_memory))
     assert len(parsed) == 3
+
+
+def test_item_with_too_many_parts_is_refused_before_its_end_is_read() -> None:
+    body = b'[{"key":"k","value":"v","metadata":[' + b"{}," * 1_000_000
+    with pytest.raises(RequestError, match="Its metadata may have 1024 bytes"):
+        list(islice(split_array(body), 3))
+
+
+@pytest.mark.slow
+async def test_check_of_a_bulk_write_stops_when_its_client_leaves(
+    short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    begun, ended = trio.Event(), trio.Event()
+
+    async def check_for_ever(*_: object) -> None:
+        begun.set()
+        try:
+            await trio.sleep_forever()
+        finally:
+            ended.set()
+
+    monkeypatch.setattr("kvp2p.server.api.cloudflare.bulk.checked_operations", check_for_ever)
+    async with serving_rest(short_tmp_path) as rest:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(partial(rest.client.put, f"{rest.here}/bulk", json=[]))
+            await begun.wait()
+            nursery.cancel_scope.cancel()
+        await ended.wait()
 
 
 def test_splitting_an_unterminated_string_takes_linear_time() -> None:

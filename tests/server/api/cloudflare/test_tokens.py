@@ -134,6 +134,8 @@ async def test_policies_that_a_token_cannot_express_are_rejected(short_tmp_path:
             {"policies": [good], "condition": {"country": {"in": ["NZ"]}}},
             {"policies": [good], "condition": ["127.0.0.1"]},
             {"policies": [good], "not_before": "2100-01-01T00:00:00Z"},
+            {"policies": [good], "status": "disabled"},
+            {"policies": [good], "requests_per_second": 5},
             {"policies": [good], "expires_on": "2000-01-01T00:00:00Z"},
             {"policies": [good], "expires_on": "soon"},
             {"policies": [good], "name": ""},
