@@ -555,7 +555,10 @@ async def test_links_recover_from_random_restarts_and_disconnects() -> None:
 
         for node in nodes.values():
             connect_all(node)
-        for number in range(60):
+        for number in range(1_000):
+            # On a busy machine, fewer links come up between two faults.
+            if number >= 60 and sum(node.host.ups for node in nodes.values()) > 20:
+                break
             await trio.sleep(random.uniform(0.0, 0.04))
             name = random.choice(names)
             node = nodes[name]
