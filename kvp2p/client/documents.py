@@ -13,7 +13,7 @@ from typing import Any, Literal
 
 from kvp2p.client.steps import Response
 
-EventKind = Literal["put", "delete", "expired", "ready", "reset"]
+EventKind = Literal["put", "delete", "expired", "skipped", "ready", "reset"]
 
 
 class WrittenVersion(str):  # noqa: SLOT000  a subclass of str can have no slot
@@ -127,6 +127,7 @@ class Change:
 
     `put`, `delete` and `expired` have a `key` and a `version`. `ready` means that the watch has
     caught up. `reset` means that changes were missed: forget all keys; the current ones follow.
+    `skipped` means that this `version` of the `key` is gone; another event has its newer state.
 
     Only a `put` has a `size`. It has a `value` if the watch asked for values. `has_more` is true if
     more events of the same atomic write follow at once.

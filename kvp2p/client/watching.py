@@ -130,8 +130,9 @@ class ValueFetcher:
 
     * The large values of the existing keys are read last. A node disconnects a client that is slow
       to read its stream, and then the existing keys would start again, perhaps for ever.
-    * If a key has changed since its event, the event is left out: another one follows. `ready`
-      waits for that one, or the caller would take the key for a deleted one.
+    * If a key has changed since its event, another one follows. A change becomes `skipped`, and an
+      existing key is left out. `ready` waits for the next event, or the caller would take the key
+      for a deleted one.
     """
 
     def __init__(
@@ -154,7 +155,8 @@ class ValueFetcher:
                 step = events.send((yield step))
 
     def _take(self, change: Change) -> Series[Change]:
-        self._owed.pop(change.key, None)
+        if change.event != "skipped":
+            self._owed.pop(change.key, None)
         if change.event == "reset":
             self._owed, self._owes_ready = {}, False
         if change.event == "ready":
@@ -165,6 +167,9 @@ class ValueFetcher:
             self._owed[change.key] = change
             if change.position != _INCOMPLETE:
                 yield from self._deliver_with_value(change)
+                if change.key in self._owed:
+                    key, version, position = change.key, change.version, change.position
+                    yield Deliver(Change("skipped", key, version, position=position))
         else:
             yield Deliver(change)
         if self._owes_ready and not (self._owed or change.has_more):

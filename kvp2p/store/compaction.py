@@ -57,6 +57,11 @@ def compact_store(
     `drops_history`, it may have lost its history.
     """
     old, new = directory / DATA_FILE, directory / COMPACTED_FILE
+    if old.is_symlink():
+        raise StoreError(
+            f"{old} is a symbolic link, so its target would keep all old data. Move the whole"
+            f" directory {directory} to the other disk, and link that; nothing was changed"
+        )
     with ExitStack() as stack:
         store = stack.enter_context(LmdbStore.open(directory))
         # The lock must last until the rename, but LMDB must be closed before: its lock file has the

@@ -82,7 +82,7 @@ def test_backup_fails_if_its_reader_leaves_early(directory: str) -> None:
         assert backup.stdout.read(13) == b"manifest.json"
         backup.stdout.close()
         assert b"the backup is incomplete" in backup.stderr.read()
-    assert backup.returncode == 5
+    assert backup.returncode == 3
 
 
 def test_backup_on_stdin_is_exported_and_refused_if_it_is_incomplete(

@@ -149,10 +149,13 @@ test("a watch has all large values when it is ready, also with a URL token", asy
   const bytes = new Uint8Array(40_000).fill(255);
   await kv.put(space, "6/replaced", bytes);
   const [kept, deleted, replaced, ready] = [await next(), await next(), await next(), await next()];
-  await events.return();
   assert.deepEqual([kept.key, kept.value, deleted.type], ["6/a", text, "delete"]);
   assert.deepEqual([replaced.bytes, replaced.value, ready.type], [bytes, undefined, "ready"]);
   assert.equal(ready.position, replaced.position);
+  for (const value of [text, "small"]) await connect(urls[0]).put(space, "6/twice", value);
+  const [skipped, small] = [await next(), await next()];
+  await events.return();
+  assert.deepEqual([skipped.type, skipped.key, small.value], ["skipped", "6/twice", "small"]);
   for await (const one of kv.watch(space, { prefix: "6/", values: true, largeValues: false })) {
     assert.deepEqual([one.key, one.bytes], ["6/a", undefined]);
     break;

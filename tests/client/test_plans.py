@@ -8,9 +8,10 @@ from collections.abc import Sequence
 import pytest
 
 from kvp2p.client import OutcomeUnknown, RequestFailed, Unavailable
+from kvp2p.client.documents import Change
 from kvp2p.client.failover import Nodes
 from kvp2p.client.steps import Deliver, Pause, Receive, Response, SendRequest
-from kvp2p.client.watching import EVENT_BYTES_MAX, EventStream, watch_events
+from kvp2p.client.watching import EVENT_BYTES_MAX, EventStream, ValueFetcher, watch_events
 
 STORED = Response(200, [], b"", closes=False)
 
@@ -67,9 +68,19 @@ def test_events_are_the_same_wherever_the_stream_is_split() -> None:
         parser = EventStream("a", None, leaves_on_lag=True)
         events = [*parser.feed(stream[:cut]), *parser.feed(stream[cut:])]
         assert [(one.event, one.key, one.has_more, one.position) for one in events] == [
-            ("put", "é", False, "p1"),
+            ("put", "é", True, None),
+            ("skipped", "b", False, "p1"),
             ("expired", "c", False, "p2"),
         ]
+
+
+def test_large_value_that_was_replaced_before_it_was_read_is_reported_as_skipped() -> None:
+    events = (Deliver(Change("put", "k", "1" * 40, position="p1")) for _ in range(1))
+    plan = ValueFetcher(Nodes(["a"], 1, 0), "space", None).add_to(events)
+    assert isinstance(next(plan), SendRequest)
+    error = {"code": "precondition_failed", "message": "", "retryable": False, "applied": "no"}
+    step = plan.send(Response(412, [], json.dumps({"error": error}).encode(), closes=False))
+    assert step == Deliver(Change("skipped", "k", "1" * 40, position="p1"))
 
 
 def test_watch_pauses_when_each_connection_ends_after_an_event() -> None:

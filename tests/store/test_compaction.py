@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from kvp2p.core.data.operations import CreateNamespace, Delete, Put
-from kvp2p.core.errors import StoreLocked
+from kvp2p.core.errors import StoreError, StoreLocked
 from kvp2p.core.transaction.apply import apply_batch
 from kvp2p.server.node.status import store_gauges
 from kvp2p.server.supervisor.data_directory import create_cluster
@@ -166,3 +166,11 @@ def test_compaction_without_room_changes_nothing(directory: Path) -> None:
     limit = "resource.setrlimit(resource.RLIMIT_FSIZE, (50_000, 50_000))"
     assert "has no room for the compacted file" in compact_in_a_process(directory, limit).stdout
     assert (names(directory), entries(directory)) == (FILES, before)
+
+
+def test_data_file_that_is_a_link_is_refused(directory: Path, tmp_path: Path) -> None:
+    file = directory / "data.mdb"
+    file.symlink_to(file.rename(tmp_path / "elsewhere"))
+    with pytest.raises(StoreError, match="is a symbolic link"):
+        compact_store(directory)
+    assert file.is_symlink()

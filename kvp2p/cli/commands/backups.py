@@ -18,7 +18,7 @@ from typing import IO, Annotated, Any, Final
 import typer
 
 from kvp2p.cli.commands.local_node import MasterKey, absolute_key_file
-from kvp2p.cli.failures import DAMAGED, NOT_PRINTED, REFUSED, Failure, usage
+from kvp2p.cli.failures import DAMAGED, REFUSED, Failure, usage
 from kvp2p.cli.file_arguments import DASH, file_or_dash, open_input, path_only
 from kvp2p.cli.output import byte_progress, exit_code_kept, say, shown
 from kvp2p.cli.session import Json, print_json
@@ -70,7 +70,7 @@ def backup(
     with byte_progress("copying") as on_progress:
         if file == DASH:
             # Unlike other output, a backup is a failure if its reader leaves early.
-            with exit_code_kept(NOT_PRINTED, "the backup is incomplete"):
+            with exit_code_kept(REFUSED, "the backup is incomplete"):
                 made = stream_backup(directory, stdout, on_progress=on_progress)
         else:
             made = make_backup(directory, file, overwrites=overwrite, on_progress=on_progress)

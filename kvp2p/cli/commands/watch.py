@@ -59,13 +59,14 @@ def watch(
                UTF-8 have "base64": true
       delete   with key and version
       expired  with key and version
+      skipped  with key and version: this version is gone, and another line has a newer one
       ready    the watch has caught up: at the start, and after each break
       reset    changes were missed: forget all keys; the current ones follow
     "more": true means that the next line belongs to the same atomic write.
     After a break, the watch reconnects and misses nothing, also at another node.
 
-    With --exec, the command runs for each event but ready, one after another. It gets the
-    value on stdin, and the variables KVP2P_EVENT, KVP2P_NAMESPACE, KVP2P_KEY, KVP2P_VERSION,
+    With --exec, the command runs for each event but ready and skipped, one after another. It gets
+    the value on stdin, and the variables KVP2P_EVENT, KVP2P_NAMESPACE, KVP2P_KEY, KVP2P_VERSION,
     KVP2P_METADATA (JSON), KVP2P_EXPIRES_AT and KVP2P_POSITION. Some may be empty.
     If it fails, the watch ends with exit code 7, and says how to repeat this change.
     To ignore failures, end the command with `|| true`.
@@ -143,9 +144,9 @@ def _run_for_each(
     for change in _with_whole_states(events, begins_with_state=after is None):
         if "\0" in change.key:
             say(f"Skipped the key '{shown(change.key)}': a variable cannot contain NUL.")
-        elif (
-            change.event != "ready" and (value := _value_of(client, namespace, change)) is not None
-        ):
+        elif (value := _value_of(client, namespace, change)) is None:
+            say(f"Skipped the version {change.version} of '{shown(change.key)}': it was replaced.")
+        elif change.event != "ready":
             problem = _run(command, namespace, change, value)
             if problem:
                 where = f" of '{shown(change.key)}'" if change.key else ""
@@ -180,9 +181,11 @@ def _with_whole_states(events: Iterable[Change], *, begins_with_state: bool) -> 
 
 
 def _value_of(client: Client, namespace: str, change: Change) -> bytes | None:
-    """Return the stdin for an event. Return None for a large value that was replaced already;
-    the event of the newer write follows.
+    """Return the stdin for an event. Return None for a version that is gone; another event has
+    the newer write.
     """
+    if change.event == "skipped":
+        return None
     if change.event != "put" or change.value is not None:
         return change.value or b""
     while True:

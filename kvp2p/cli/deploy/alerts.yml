@@ -247,9 +247,10 @@ groups:
             The label `event` and `kvp2p status` name it, and the log of the node has the details.
             For damage, run `kvp2p scrub DIR`. The alert ends an hour after the last such line.
 
+      # Any stranger can cause 501 and 505, so they do not count.
       - alert: Kvp2pRequestsFail
         expr: |
-          sum by (job, instance) (rate(kvp2p_gateway_requests_total{status=~"5.."}[5m]))
+          sum by (job, instance) (rate(kvp2p_gateway_requests_total{status=~"50[0347]"}[5m]))
           / sum by (job, instance) (rate(kvp2p_gateway_requests_total[5m])) > 0.05
         for: 10m
         labels: {severity: warning}

@@ -138,7 +138,7 @@ export type WatchEvent = {
       /** The same as text, if it is UTF-8. */
       value?: string;
     }
-  | { type: "delete" | "expired"; key: string; version: string }
+  | { type: "delete" | "expired" | "skipped"; key: string; version: string }
   /** The watch has caught up. */
   | { type: "ready" }
   /** Changes were missed. Forget all keys; the current ones and `ready` follow. */

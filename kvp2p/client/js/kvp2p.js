@@ -155,7 +155,7 @@ export class Client {
     let owesReady = false;
     for await (const event of events) {
       let due = [];
-      owed.delete(event.key);
+      if (event.type !== "skipped") owed.delete(event.key);
       if (event.type === "reset") {
         owed.clear();
         owesReady = false;
@@ -172,7 +172,11 @@ export class Client {
       for (const put of due) {
         const bytes = await this.#largeValue(namespace, put, options);
         if (options.signal?.aborted) return;
-        if (!bytes) continue;
+        if (!bytes) {
+          const { key, version, position } = put;
+          if (put === event) yield { type: "skipped", key, version, more: false, position };
+          continue;
+        }
         owed.delete(put.key);
         yield { ...put, ...textField(bytes), bytes };
       }
@@ -251,7 +255,7 @@ export class Client {
       for await (const { type, id, data } of serverSentEvents(response.body, timer)) {
         if (type === "end") throw new KvError(data.code, data.message, data);
         state.hasEvents = true;
-        if (type !== "heartbeat" && type !== "skipped") group.push(eventOf(type, data));
+        if (type !== "heartbeat") group.push(eventOf(type, data));
         if (data.more) continue;
         const before = state.position;
         state.position = id ?? before;

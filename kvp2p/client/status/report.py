@@ -11,6 +11,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from enum import StrEnum
 from typing import Final, NamedTuple
+from urllib.parse import urlsplit
 
 from kvp2p.client.admin_documents import MemberReport, NodeStatus
 from kvp2p.client.status import leadership
@@ -18,6 +19,7 @@ from kvp2p.client.status.leadership import are_writes_possible, epochs_of, has_m
 from kvp2p.client.status.members import ANOTHER, Answer, answers_in, cuts, link_problems, show_links
 from kvp2p.client.status.quotas import describe_quotas
 from kvp2p.client.status.wording import counted, listed
+from kvp2p.net.addresses import is_loopback
 
 # A node renews its certificate when 7 days are left. With fewer days, something is wrong.
 EXPIRY_WARNING_SECONDS: Final = 5 * 86_400
@@ -242,7 +244,14 @@ def _new_address(name: str, node_status: NodeStatus) -> Iterator[str]:
     if not node_status.moved_from or len(node_status.members) < 2:
         return
     for member in node_status.members:
-        if member.node_id == node_status.node_id:
+        if member.node_id != node_status.node_id:
+            continue
+        if is_loopback(urlsplit(member.mesh_url).hostname or ""):
+            yield (
+                f"{name} has moved from {node_status.moved_from} to {member.mesh_url}, which other "
+                "machines cannot reach. Check its network."
+            )
+        else:
             yield (
                 f"{name} has moved from {node_status.moved_from} to {member.mesh_url}, and has "
                 "reached no node since. If the others have moved too, set "

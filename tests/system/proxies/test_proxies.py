@@ -269,29 +269,46 @@ class LosingNode(BaseHTTPRequestHandler):
         self.send_header("Content-Length", "0")
         self.end_headers()
 
+    do_GET = do_OPTIONS  # noqa: N815  http.server names it
+
     def do_DELETE(self) -> None:
         self.server.writes.append(self.path)
         self.close_connection = True
 
 
-@pytest.mark.parametrize("name", PROGRAMS)
-def test_write_without_an_answer_is_not_sent_again(name: str, tmp_path: Path) -> None:
+@pytest.fixture
+def server(tmp_path: Path) -> Iterator[Any]:
+    """A LosingNode, with the certificate `node.crt`."""
     write_certificate(tmp_path / "node.pem")
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(tmp_path / "node.pem")
     server: Any = ThreadingHTTPServer(("127.0.0.1", 0), LosingNode)
     server.socket, server.writes = context.wrap_socket(server.socket, server_side=True), []
     threading.Thread(target=server.serve_forever, args=(0.05,), daemon=True).start()
-    try:
-        with (
-            running_proxy(name, tmp_path, [server.server_port] * 2, f"{tmp_path}/node.crt") as url,
-            Client(url, "token", ca_file=tmp_path / "proxy.crt", timeout_s=WAIT_S) as client,
-            pytest.raises(OutcomeUnknown, match="answered 502"),
-        ):
-            client.delete("space", "k")
-    finally:
-        server.shutdown()
-        server.server_close()
+    yield server
+    server.shutdown()
+    server.server_close()
+
+
+def test_nginx_passes_a_read_to_the_next_node_if_one_has_stopped(
+    server: Any, tmp_path: Path
+) -> None:
+    ports = [*choose_ports(1), server.server_port]
+    with running_proxy("nginx", tmp_path, ports, f"{tmp_path}/node.crt") as url:
+        site = Site("nginx", url, f"{tmp_path}/proxy.crt", "token")
+        for number in range(1, 21):  # the address of a client chooses its first node
+            with site.http(f"127.0.0.{number}") as client:
+                assert client.get("/v1/space?watch").status_code == 200
+
+
+@pytest.mark.parametrize("name", PROGRAMS)
+def test_write_without_an_answer_is_not_sent_again(name: str, server: Any, tmp_path: Path) -> None:
+    with (
+        running_proxy(name, tmp_path, [server.server_port] * 2, f"{tmp_path}/node.crt") as url,
+        Client(url, "token", ca_file=tmp_path / "proxy.crt", timeout_s=WAIT_S) as client,
+        pytest.raises(OutcomeUnknown, match="answered 502"),
+    ):
+        client.delete("space", "k")
     assert server.writes == ["/v1/space/k"]
 
 

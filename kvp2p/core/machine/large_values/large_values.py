@@ -39,7 +39,9 @@ _OUTCOMES = {
     ChunkResult.INVALID: refused(
         "bad_request", "the chunk's content does not match its id; it was not stored"
     ),
-    ChunkResult.NO_ROOM: refused("disk_full", "this node's disk is full; the chunk was not stored"),
+    ChunkResult.NO_ROOM: refused(
+        "disk_full", "this node's disk is full, or its store has reached map_bytes"
+    ),
     ChunkResult.CANCELLED: refused("bad_request", "the upload has ended; the chunk was not stored"),
 }
 _LATE_AT_LEADER: Final = refused(

@@ -54,7 +54,7 @@ async function readPrefix(namespace, prefix, lines, job) {
       lines.set(key, isExact ? lineOf(key, bytes, metadata, expiration) : null);
     } else if (type === "reset") {
       for (const one of lines.keys()) if (one.startsWith(prefix)) lines.delete(one);
-    } else {
+    } else if (type !== "skipped") {
       lines.delete(key);
     }
     job.showFound(lines.size);
