@@ -9,7 +9,14 @@ import pytest
 
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.operations import Acknowledge
-from kvp2p.core.data.system_rows import Account, ClusterSettings, Permission, StoredNamespace, Token
+from kvp2p.core.data.system_rows import (
+    Account,
+    Ancestor,
+    ClusterSettings,
+    Permission,
+    StoredNamespace,
+    Token,
+)
 from kvp2p.core.data.voters import VoterId, Voters
 from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, DiskId, NamespaceId
@@ -220,3 +227,9 @@ def test_leader_row_names_its_node_unless_it_is_invalid() -> None:
     assert system_rows.decode_leader(system_rows.encode_leader(node_id("a"), 3)) == node_id("a")
     for value in (b"", b"[]", b"{}", b'{"node":1}', b'{"node":"z"}'):
         assert system_rows.decode_leader(value) is None
+
+
+def test_token_descends_from_each_of_its_ancestors_but_not_from_itself() -> None:
+    ancestors = (Ancestor("a" * 16), Ancestor("b" * 16, 5))
+    token = Token(bytes(32), "c" * 16, "t", ACCOUNT, frozenset(), None, 0, 0, ancestors=ancestors)
+    assert [token.descends_from(digit * 16) for digit in "abc"] == [True, True, False]
