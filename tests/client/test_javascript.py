@@ -52,6 +52,25 @@ def test_module_passes_its_cases_against_real_nodes(space: str, urls: list[str])
 
 
 @pytest.mark.long
+def test_ended_watch_disconnects_even_after_a_garbage_collection(
+    space: str, urls: list[str]
+) -> None:
+    program = f"""
+        import {{ Client }} from "{PACKAGE}/kvp2p.js";
+        const kv = new Client({{ url: "{urls[0]}", token: process.env.KVP2P_TOKEN }});
+        const events = kv.watch("{space}");
+        await events.next();
+        for (let round = 0; round < 3; round++) {{
+          gc();
+          await new Promise((resolve) => setTimeout(resolve, 20));
+        }}
+        await events.return();
+    """
+    # An open connection would keep Node running.
+    run("timeout", "60", "node", "--expose-gc", "--input-type=module", "--eval", program)
+
+
+@pytest.mark.long
 def test_examples_print_what_their_comments_say(
     project: Path, admin: Client, urls: list[str]
 ) -> None:
