@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from io import BufferedReader, RawIOBase
 from pathlib import Path
-from typing import IO, Any, Final
+from typing import IO, Annotated, Any, Final
 
 import typer
 
@@ -32,6 +32,14 @@ def path_only(text: str) -> Path:
     if text == "-":
         raise typer.BadParameter("this cannot be stdin or stdout; write ./- if that is its name")
     return file_or_dash(text)
+
+
+Output = Annotated[
+    Path | None,
+    typer.Option(
+        "--output", "-o", parser=file_or_dash, metavar="FILE", help="Write to a file; - is stdout."
+    ),
+]
 
 
 @contextmanager

@@ -35,7 +35,7 @@ from kvp2p.cli.commands.import_formats import DumpFormat, Item, read_items
 from kvp2p.cli.commands.keys import Namespace, Prefix, value_fields
 from kvp2p.cli.commands.local_node import MasterKey, absolute_key_file
 from kvp2p.cli.failures import NOT_FOUND, REFUSED, UNKNOWN, Failure, not_written, usage
-from kvp2p.cli.file_arguments import DASH, file_or_dash
+from kvp2p.cli.file_arguments import DASH, Output, file_or_dash
 from kvp2p.cli.output import byte_progress, count_progress, say, shown, without_none
 from kvp2p.cli.session import Session, Token, Url, failure_for, print_json, session_of, with_session
 from kvp2p.cli.standard_streams import utf8_text
@@ -295,16 +295,7 @@ def export(
     context: typer.Context,
     namespace: Namespace,
     prefix: Prefix = "",
-    output: Annotated[
-        Path | None,
-        typer.Option(
-            "--output",
-            "-o",
-            parser=file_or_dash,
-            metavar="FILE",
-            help="Write to a file; - is stdout.",
-        ),
-    ] = None,
+    output: Output = None,
     from_backup: Annotated[
         Path | None,
         typer.Option(

@@ -30,7 +30,7 @@ from urllib.parse import unquote_to_bytes
 import typer
 
 from kvp2p.cli.failures import not_written, refused, usage
-from kvp2p.cli.file_arguments import DASH, file_or_dash, open_file
+from kvp2p.cli.file_arguments import DASH, Output, file_or_dash, open_file
 from kvp2p.cli.output import byte_progress, print_table, say, shown, without_none
 from kvp2p.cli.session import Session, print_json, with_session
 from kvp2p.cli.standard_streams import parts_of
@@ -68,16 +68,7 @@ def get(
     session: Session,
     namespace: Namespace,
     key: Key,
-    output: Annotated[
-        Path | None,
-        typer.Option(
-            "--output",
-            "-o",
-            parser=file_or_dash,
-            metavar="FILE",
-            help="Write the value to a file; - is stdout.",
-        ),
-    ] = None,
+    output: Output = None,
     min_version: Annotated[
         str | None, typer.Option(help="Wait until the node has this version.", metavar="VERSION")
     ] = None,
