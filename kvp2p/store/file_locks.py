@@ -1,6 +1,6 @@
 """The lock that each process takes on the data file before LMDB opens it.
 
-Decides: which processes may have a store open at the same time, and what the others are told.
+Decides: which processes may have a store open at the same time, and the errors for the others.
 Keeps true
 1. All processes that have a data file open use the same lock file. LMDB's table of readers is in
    that file. The node would overwrite pages that a reader with another table is still reading.

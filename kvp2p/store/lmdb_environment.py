@@ -96,7 +96,7 @@ def full_disk_advice(directory: Path) -> str:
 
 
 def _address_space_bytes() -> int | None:
-    """Return the limit of this process's address space, or None if there is none."""
+    """Return RLIMIT_AS (`ulimit -v`) in bytes, or None if it is unlimited."""
     limit, _ = resource.getrlimit(resource.RLIMIT_AS)
     return None if limit == resource.RLIM_INFINITY else limit
 

@@ -85,7 +85,8 @@ def watch(
             namespace,
             prefix,
             values=True,
-            large_values=command is None,  # --exec holds the existing keys in memory
+            # --exec first collects all existing keys, so it reads each large value only later.
+            large_values=command is None,
             after=after,
             skip_existing=skip_existing,
             on_break=outage.report,

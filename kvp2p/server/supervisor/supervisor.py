@@ -122,7 +122,7 @@ class Supervisor:
             while not self._is_over():
                 self._start_due_children()
                 self._advance_drain()
-                if not self._is_over():  # a failed fork may have ended the node
+                if not self._is_over():  # a failed fork can stop the node
                     self._wait()
                 self._reap()
                 self._check_address()
@@ -169,7 +169,7 @@ class Supervisor:
             one for one in self._children if one.restart_at is not None and one.restart_at <= now
         ]
         for child in due:
-            if self._stop_at is None:  # a failed fork may have ended the node
+            if self._stop_at is None:  # a failed fork can stop the node
                 self._start(child)
         if due:
             self._write_pids()

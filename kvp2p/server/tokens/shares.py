@@ -35,7 +35,7 @@ NO_TOKEN: Final = Holder(b"no token")
 
 
 class Shares:
-    """Counts how much of one pool is used, and by whom. The owner knows the `size` of the pool.
+    """Counts how much of a pool each token and account uses. Callers pass the pool's `size`.
 
     A holder of None has no share: only the size limits it.
     """
@@ -57,7 +57,7 @@ class Shares:
         free = size - self.used - count  # afterwards
         if holder is None or free < 0:
             return free >= 0
-        # Without the 1, nobody could take the last slot.
+        # The + 1 lets a token that holds nothing take the last slot.
         return self._held.get(holder.token, 0) + count <= free + 1 and (
             not holder.account or self._held.get(holder.account, 0) + count <= 3 * free + 1
         )

@@ -40,7 +40,7 @@ _PARAMETER = re.compile(r"\{(\w+)(?::path)?\}")
 
 @dataclass(frozen=True)
 class Example:
-    """A request. `{name}` stands for a parameter, in the target and in the headers."""
+    """A request. `send` fills in placeholders such as `{key}` in its target and headers."""
 
     method: str
     target: str

@@ -208,7 +208,7 @@ async def _revoke_descendants(
             return True
         for start in range(0, len(tokens), _REVOKED_PER_WRITE):
             part = tokens[start : start + _REVOKED_PER_WRITE]
-            # The caller may have revoked itself. So the admin that must remain stands in for it.
+            # The caller's token may be revoked by now, so authorize this with the remaining admin.
             outcome = await node.submit(
                 _deletes(part), WRITE_DEADLINE_MS, Acknowledge.MAJORITY, kept
             )
