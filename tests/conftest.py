@@ -17,7 +17,7 @@ import tempfile
 from collections.abc import Generator, Iterator
 from contextlib import nullcontext
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 import pytest
 import structlog
@@ -143,7 +143,8 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
 
     test = pyfuncitem.nodeid
     is_stall_free = test.startswith(STALL_FREE) and not test.startswith(ABOUT_STALLS)
-    with stall_free_clock() if is_stall_free else nullcontext() as clock:
+    patches = cast("pytest.MonkeyPatch | None", pyfuncitem.funcargs.get("monkeypatch"))
+    with stall_free_clock(patches) if is_stall_free else nullcontext() as clock:
         trio.run(run_within_deadline, clock=clock)
     return True
 

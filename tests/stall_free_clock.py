@@ -46,10 +46,15 @@ class StallFreeClock(trio.abc.Clock):
 
 
 @contextmanager
-def stall_free_clock() -> Iterator[StallFreeClock]:
-    """Yield a clock for `trio.run`. Gateways in this process use it too."""
+def stall_free_clock(test_patches: pytest.MonkeyPatch | None) -> Iterator[StallFreeClock]:
+    """Yield a clock for `trio.run`. Gateways in this process use it too.
+
+    `test_patches` is the fixture `monkeypatch`, if the test has it. It then undoes these patches
+    too. Otherwise a name that both have patched would keep its patched value in later tests.
+    """
     clock = StallFreeClock()
-    with pytest.MonkeyPatch.context() as patch:
+    with pytest.MonkeyPatch.context() as own_patches:
+        patch = test_patches or own_patches
         for name, module in list(sys.modules.items()):
             if name.startswith(_GATEWAY) and name != _LEFT_OUT and hasattr(module, "monotonic"):
                 patch.setattr(module, "monotonic", clock.current_time)

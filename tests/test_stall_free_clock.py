@@ -2,7 +2,10 @@
 
 import time
 
-from tests.stall_free_clock import StallFreeClock
+import pytest
+
+from kvp2p.server.http import pause_detector
+from tests.stall_free_clock import StallFreeClock, stall_free_clock
 
 
 def test_stall_counts_only_if_the_loop_wanted_to_sleep() -> None:
@@ -21,3 +24,10 @@ def test_time_of_computing_counts_in_full() -> None:
     while time.thread_time() < ends_at:
         pass
     assert clock.current_time() - began >= 0.099
+
+
+def test_name_that_a_test_patches_too_gets_its_value_back() -> None:
+    before = pause_detector.PAUSE_SECONDS_MIN
+    with pytest.MonkeyPatch.context() as test_patches, stall_free_clock(test_patches):
+        test_patches.setattr(pause_detector, "PAUSE_SECONDS_MIN", 30)
+    assert before == pause_detector.PAUSE_SECONDS_MIN

@@ -211,7 +211,6 @@ async def test_rest_bulk_gets_have_a_share_and_end_with_their_token(
     short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("kvp2p.server.api.cloudflare.bulk.STREAMS_MAX", 4)
-    monkeypatch.setattr("kvp2p.server.http.pause_detector.PAUSE_SECONDS_MIN", 60)
     async with serving_rest(short_tmp_path) as rest, AsyncExitStack() as stack:
         await rest.client.put("/v1/words/k", content=bytes(2 * MIB))  # 12 MiB as JSON
         get = request("POST", f"{rest.here}/bulk/get", b'{"keys":["k"]}', token="reader")
