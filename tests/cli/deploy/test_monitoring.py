@@ -102,6 +102,9 @@ CASES = {
     "audit lines": Case("AuditLogFails", {"kvp2p_audit_dropped_lines_total": "0+1"}),
     "log": Case("ProblemLogged", {"kvp2p_node_logged_problems": 1}),
     "errors": Case("RequestsFail", {'kvp2p_gateway_requests_total{status="503"}': "0+100"}),
+    "faulty clients": Case(
+        "", {f'kvp2p_gateway_requests_total{{status="{status}"}}': "0+100" for status in (501, 505)}
+    ),
     "slow writes": Case("WritesSlow", {SLOW_WRITES: "0+900"}),
     "connections": Case("ConnectionsRefused", {"kvp2p_gateway_connections_refused_total": "0+1"}),
 }

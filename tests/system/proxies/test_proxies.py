@@ -10,6 +10,7 @@ import json
 import os
 import random
 import re
+import signal
 import ssl
 import subprocess
 import sys
@@ -318,6 +319,23 @@ def test_each_node_answers_the_requests_that_name_it(kv: Client) -> None:
         assert answer["node_id"] == member.node_id
         assert kv.admin("POST", f"/nodes/{member.node_id}/leader/journal/merge", {})["rows"] == []
     assert kv.health().through_proxy
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", PROGRAMS)
+def test_proxy_with_the_first_authority_works_after_rotations(name: str, tmp_path: Path) -> None:
+    with running_cluster(1) as alone:
+        node, first = alone.node("n1"), tmp_path / "first-ca.pem"
+        first.write_bytes(Path(node.ca_file).read_bytes())
+        for _ in range(3):
+            alone.kvp2p("cluster", "rotate-ca")
+        alone.kill("n1", signal.SIGTERM)  # after a restart, the node surely has the longest chain
+        alone.restart("n1")
+        with (
+            running_proxy(name, tmp_path, [node.data_port] * 2, str(first)) as url,
+            Client(url, ca_file=tmp_path / "proxy.crt", retry_s=WAIT_S) as client,
+        ):
+            assert client.health().name == "n1"
 
 
 @pytest.mark.long
