@@ -40,6 +40,7 @@ EXIT_ORPHANED = 75  # EX_TEMPFAIL of sysexits.h: the supervisor has ended
 EXIT_FATAL = 78  # EX_CONFIG: a restart cannot help, so the supervisor stops the node
 EXIT_FAILED = 70  # EX_SOFTWARE: the supervisor restarts the child
 EXIT_STORE_FAILED = 74  # EX_IOERR: the same, and without a limit, because the store may work again
+EXIT_MOVED = 68  # EX_NOHOST: the machine has a new address, so all children must start again
 
 _SELF = Path("/proc/self")
 
@@ -59,12 +60,13 @@ class ChildProcess:
     """The name of the child, such as `gateway-2`, and its ends of two pipes to its supervisor.
 
     Reading from `parent_fd` returns end of file when the supervisor has ended. The child writes one
-    byte to `ready_fd` when it is ready to serve.
+    byte to `ready_fd` when it is ready to serve. It ends with `exit_status` unless it raises.
     """
 
     name: str
     parent_fd: int
     ready_fd: int
+    exit_status: int = 0
 
     def show_in_ps(self, node: str) -> None:
         """Show the names of the node and of this process in `ps`, as in `kvp2p n1 gateway-2`.

@@ -6,6 +6,7 @@ Keeps true:
 * Only the node's user can open the socket, because this process trusts the client's address in
   the requests.
 * The process has a low priority, so that the import does not slow down the node and the gateways.
+* With `follows_address`, the process ends with EXIT_MOVED when the machine has a new address.
 In and out: the supervisor calls `run` in a child process, whose working directory is the data
 directory. So the relative paths of the sockets are short enough for Unix.
 """
@@ -20,31 +21,50 @@ from typing import Final
 import trio
 
 from kvp2p.core.limits import API_BACKLOG_MAX
-from kvp2p.server.child_process import ChildProcess
+from kvp2p.server.child_process import EXIT_MOVED, ChildProcess, Drain
 from kvp2p.server.config import API_SOCKET_FILE, SOCKET_FILE, NodeConfig
-from kvp2p.server.listeners import open_unix_listener
+from kvp2p.server.listeners import has_new_address, open_unix_listener
 from kvp2p.server.tokens.token_limits import SharedRates
 from kvp2p.store.reads.replica import Replica
 
 # On a busy machine, a process with this niceness gets a third of a gateway's processor time.
 NICENESS: Final = 5
+ADDRESS_CHECK_SECONDS: Final = 1.0  # guess
 
 
-def run(config: NodeConfig, process: ChildProcess, rates: SharedRates) -> None:
+def run(
+    config: NodeConfig, process: ChildProcess, rates: SharedRates, follows_address: bool
+) -> None:
     """Serve the requests that the gateways forward, until the supervisor stops the process."""
     os.nice(NICENESS)
     with open_unix_listener(API_SOCKET_FILE, backlog=API_BACKLOG_MAX, mode=0o600) as listener:
-        trio.run(_run, config, process, listener, rates)
+        trio.run(_run, config, process, listener, rates, follows_address)
 
 
 async def _run(
-    config: NodeConfig, process: ChildProcess, listener: socket.socket, rates: SharedRates
+    config: NodeConfig,
+    process: ChildProcess,
+    listener: socket.socket,
+    rates: SharedRates,
+    follows_address: bool,
 ) -> None:
     from kvp2p.server.api.server import serve
 
     gc.freeze()  # a bulk write would otherwise make the collector visit all imported modules
-    async with process.supervised() as drain:
+    async with process.supervised() as drain, trio.open_nursery() as nursery:
+        if follows_address:
+            nursery.start_soon(_end_at_new_address, config, process, drain)
         with Replica(config.directory) as replica:
             process.show_in_ps(replica.node_name)
             ready, stop = process.announce_ready, drain.requested
             await serve(config, replica, SOCKET_FILE, listener, ready, stop, rates)
+        nursery.cancel_scope.cancel()
+
+
+async def _end_at_new_address(config: NodeConfig, process: ChildProcess, drain: Drain) -> None:
+    while not drain.requested.is_set():
+        await trio.sleep(ADDRESS_CHECK_SECONDS)
+        # This may wait for a name server. So it needs a thread, and the supervisor has none.
+        if await trio.to_thread.run_sync(has_new_address, config, abandon_on_cancel=True):
+            process.exit_status = EXIT_MOVED
+            drain.requested.set()

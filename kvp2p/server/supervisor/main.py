@@ -12,14 +12,13 @@ import importlib
 import os
 import sys
 import threading
-from functools import partial
 from pathlib import Path
 
 from kvp2p.core.errors import StoreFormatError
 from kvp2p.server import log_output
 from kvp2p.server.child_process import ChildProcess
 from kvp2p.server.config import AUTO, LOCK_FILE, PIDS_FILE, STORE_DIRECTORY, NodeConfig
-from kvp2p.server.listeners import has_new_address, with_address
+from kvp2p.server.listeners import with_address
 from kvp2p.server.supervisor import startup_checks
 from kvp2p.server.supervisor.supervisor import ChildSpec, Supervisor
 from kvp2p.server.tokens.token_limits import SharedRates
@@ -73,7 +72,7 @@ def _run_at(config: NodeConfig, *, follows_address: bool) -> int | None:
     startup_checks.check_certificate(config)
     open_files = startup_checks.raise_open_files_limit()
     startup_checks.prevent_core_dumps()
-    specs = child_specs(config)
+    specs = child_specs(config, follows_address=follows_address)
     log_output.get_logger("kvp2p.supervisor").info(
         "starting",
         pid=os.getpid(),
@@ -88,20 +87,20 @@ def _run_at(config: NodeConfig, *, follows_address: bool) -> int | None:
             check="other machines may send tokens and values without encryption, because "
             'plain_http is "always"; when all clients use https, remove this setting',
         )
-    has_moved = partial(has_new_address, config) if follows_address else None
-    supervisor = Supervisor(specs, Path(PIDS_FILE), has_moved)
+    supervisor = Supervisor(specs, Path(PIDS_FILE))
     status = supervisor.run()
     return None if supervisor.must_start_again else status
 
 
-def child_specs(config: NodeConfig) -> list[ChildSpec]:
+def child_specs(config: NodeConfig, *, follows_address: bool = False) -> list[ChildSpec]:
     """Return the child processes of a node: the node process, the gateways, and the api process."""
     rates = SharedRates()  # a limit of a token holds for all processes together
     gateways = [
         _spec(config, f"gateway-{number}", "gateway", rates, number)
         for number in range(1, config.gateways + 1)
     ]
-    return [_spec(config, "node", "node"), *gateways, _spec(config, "api", "api", rates)]
+    api = _spec(config, "api", "api", rates, follows_address)
+    return [_spec(config, "node", "node"), *gateways, api]
 
 
 def _spec(config: NodeConfig, name: str, role: str, *arguments: object) -> ChildSpec:

@@ -45,6 +45,7 @@ from kvp2p.server import log_output
 from kvp2p.server.child_process import (
     EXIT_FAILED,
     EXIT_FATAL,
+    EXIT_MOVED,
     EXIT_STORE_FAILED,
     IGNORED_SIGNALS,
     REQUESTS_DRAIN_SECONDS,
@@ -59,7 +60,6 @@ BACKOFF_SECONDS_MAX = 5.0
 STEADY_SECONDS = 10.0  # a child that has lived this long is restarted after the shortest delay
 STARTS_MAX = 5  # guess; the delays between them add up to 1.5 s
 SECOND_SIGNAL_SECONDS = 0.5
-ADDRESS_CHECK_SECONDS = 1.0  # guess
 # How long to wait for children after SIGKILL. A child takes longer only if the kernel blocks it.
 REAP_SECONDS = 2.0
 EXIT_REFUSED = 3
@@ -82,18 +82,12 @@ class _Child:
 class Supervisor:
     """Runs child processes until a signal stops the node, or a child ends with EXIT_FATAL.
 
-    `run` may be called once. It also ends the children when `has_moved` returns True. Then
+    `run` may be called once. When a child ends with EXIT_MOVED, it ends the others too. Then
     `must_start_again` is True, unless a signal has asked the node to stop meanwhile.
     """
 
-    def __init__(
-        self,
-        specs: Sequence[ChildSpec],
-        pids_file: Path,
-        has_moved: Callable[[], bool] | None = None,
-    ) -> None:
+    def __init__(self, specs: Sequence[ChildSpec], pids_file: Path) -> None:
         self.must_start_again = False
-        self._has_moved = has_moved
         self._children = [_Child(spec) for spec in specs]
         self._pids_file = pids_file
         self._log = log_output.get_logger("kvp2p.supervisor")
@@ -122,10 +116,9 @@ class Supervisor:
             while not self._is_over():
                 self._start_due_children()
                 self._advance_drain()
-                if not self._is_over():  # a failed fork can stop the node
+                if not self._is_over():  # after a failed fork, there may be no child to wait for
                     self._wait()
                 self._reap()
-                self._check_address()
         finally:
             self._signal(self._children, signal.SIGKILL)
             signal.set_wakeup_fd(-1)
@@ -153,12 +146,6 @@ class Supervisor:
             )
         return stuck
 
-    def _check_address(self) -> None:
-        if self._stop_at is None and self._has_moved is not None and self._has_moved():
-            self._log.info("draining", why="this machine has a new address")
-            self.must_start_again = True
-            self._begin_stop(time.monotonic())
-
     # --- starting
 
     def _start_due_children(self) -> None:
@@ -169,7 +156,7 @@ class Supervisor:
             one for one in self._children if one.restart_at is not None and one.restart_at <= now
         ]
         for child in due:
-            if self._stop_at is None:  # a failed fork can stop the node
+            if self._stop_at is None:  # the failed fork of an earlier child may have begun a stop
                 self._start(child)
         if due:
             self._write_pids()
@@ -196,8 +183,6 @@ class Supervisor:
 
     def _wait(self) -> None:
         wake_at = [one.restart_at for one in self._children if one.restart_at is not None]
-        if self._has_moved is not None:
-            wake_at.append(time.monotonic() + ADDRESS_CHECK_SECONDS)
         if self._stop_at is not None:
             wake_at = [
                 self._stop_at + REQUESTS_DRAIN_SECONDS,
@@ -289,6 +274,10 @@ class Supervisor:
             child.failed_starts += 1
         if self._stop_at is not None:
             self._log.info("child_ended", **about)
+        elif code == EXIT_MOVED:
+            self._log.info("draining", why="this machine has a new address")
+            self.must_start_again = True
+            self._begin_stop(now)
         elif code == EXIT_FATAL or child.failed_starts >= STARTS_MAX:
             advice = {} if code == EXIT_FATAL else {"check": _failed_starts_advice()}
             self._log.error("child_cannot_run", **about, **advice)
@@ -463,7 +452,7 @@ def _run(spec: ChildSpec, process: ChildProcess, close_fds: tuple[int, ...]) -> 
         else:
             logger.exception("child_failed", child=spec.name)
         return status
-    return 0
+    return process.exit_status
 
 
 def _may_pass(error: BaseException) -> bool:

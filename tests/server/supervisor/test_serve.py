@@ -1,4 +1,4 @@
-"""`serve` refuses invalid directories before it starts any process."""
+"""`serve` refuses invalid directories before it starts any process, and always hears signals."""
 
 import json
 import os
@@ -11,6 +11,7 @@ import pytest
 from kvp2p.server.supervisor.data_directory import create_cluster
 from kvp2p.server.supervisor.startup_checks import lock_directory
 from scripts.programs.cluster.ports import choose_ports
+from tests.waiting import wait_until
 
 
 def serve(directory: Path) -> tuple[int, str]:
@@ -81,3 +82,35 @@ def test_json_log_has_one_object_per_line() -> None:
         "hypercorn",
         "from a library",
     )
+
+
+# Runs a node. Only its first search for its own address gets an answer from the name server.
+SILENT_NAME_SERVER = """import pathlib, socket, sys, time
+from kvp2p.server.supervisor.__main__ import main
+look_up, searches = socket.getaddrinfo, []
+def hang(host, *arguments, **options):
+    if host != "member.example":
+        return look_up(host, *arguments, **options)
+    if options.get("type") == socket.SOCK_DGRAM:
+        if searches:
+            pathlib.Path("searching").touch()
+            time.sleep(40)
+        searches.append(host)
+    raise socket.gaierror(socket.EAI_AGAIN, "no answer")
+socket.getaddrinfo = hang
+sys.exit(main())
+"""
+
+
+@pytest.mark.slow
+def test_node_stops_while_its_name_server_is_silent(short_tmp_path: Path) -> None:
+    directory = make_node(short_tmp_path / "d", choose_ports(2))
+    file = directory / "kvp2p.toml"
+    file.write_text('host = "auto"\njoin = ["wss://member.example:8789"]\n' + file.read_text())
+    with subprocess.Popen([sys.executable, "-c", SILENT_NAME_SERVER, directory]) as node:
+        try:
+            wait_until((directory / "searching").exists)
+            node.terminate()
+            assert node.wait(20) == 0
+        finally:
+            node.kill()
