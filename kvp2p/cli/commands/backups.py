@@ -22,7 +22,7 @@ from kvp2p.cli.failures import DAMAGED, REFUSED, Failure, usage
 from kvp2p.cli.file_arguments import DASH, file_or_dash, open_input, path_only
 from kvp2p.cli.output import byte_progress, exit_code_kept, say, shown
 from kvp2p.cli.session import Json, print_json
-from kvp2p.client.status.wording import counted
+from kvp2p.client.status.wording import counted, shown_size
 
 _LOST_DAMAGE: Final = "damage was found, but could not be printed"
 # Reading a damaged or truncated LMDB file can end the process with one of these signals.
@@ -78,7 +78,7 @@ def backup(
         print_json({"file": str(made.file), "bytes": made.file_bytes, **made.manifest.document()})
         return
     place, node = "to stdout" if file == DASH else made.file, made.manifest
-    say(f"Wrote {place}: node {node.name} ({node.node_id}), {_size(made.file_bytes)}.")
+    say(f"Wrote {place}: node {node.name} ({node.node_id}), {shown_size(made.file_bytes)}.")
     say("Keep it secret: it contains all data and the keys of the node.")
 
 
@@ -263,9 +263,3 @@ def _say_summary(summary: dict[str, Any]) -> None:
     else:
         say(f"{read}damage in {counted(count, 'place')}.")
         say("Restore a backup or, if other nodes have the data, replace this node by a new one.")
-
-
-def _size(count: int) -> str:
-    if count < 1 << 20:
-        return f"{count} bytes"
-    return f"{count / (1 << 20):.1f} MiB"

@@ -21,7 +21,7 @@ from kvp2p.cli.failures import DAMAGED, INTERRUPTED, REFUSED, Failure, usage
 from kvp2p.cli.file_arguments import path_only
 from kvp2p.cli.output import byte_progress, print_table, say, shown, undone_if_not_printed
 from kvp2p.cli.session import Json, print_json
-from kvp2p.client.status.wording import counted
+from kvp2p.client.status.wording import counted, shown_size
 
 Directory = Annotated[
     Path, typer.Option("--dir", "-d", parser=path_only, metavar="DIR", help="Data directory.")
@@ -303,7 +303,7 @@ def compact(
     if as_json:
         print_json({"directory": str(directory.absolute()), **done._asdict()})
         return
-    before, after, history = (f"{count / (1 << 20):.1f} MiB" for count in done)
+    before, after, history = map(shown_size, done)
     say(f"Compacted {directory} from {before} to {after}.")
     if done.history_bytes >= 1 << 20:
         say(f"Replaced and deleted values take {history} of this. --drop-history removes them.")

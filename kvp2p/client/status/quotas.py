@@ -9,17 +9,16 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from kvp2p.client.admin_documents import AccountInfo
-from kvp2p.client.status.wording import counted
+from kvp2p.client.status.wording import counted, shown_size
 
 NEARLY_FULL: Final = 0.9  # the share of a quota from which an account needs attention
 NAMED_MAX: Final = 5  # accounts that `status` names
-_UNITS: Final = ("bytes", "KiB", "MiB", "GiB", "TiB")
 
 
 def used_of_quota(account: AccountInfo, field: str) -> str:
     """Return one field of an account, such as "12 of 500", or "12" without a limit."""
     numbers = (account.usage.get(field, 0), account.quota.get(field))
-    show = _size if field == "bytes" else str
+    show = shown_size if field == "bytes" else str
     return " of ".join(show(one) for one in numbers if one is not None)
 
 
@@ -56,8 +55,3 @@ def _shares(account: AccountInfo) -> dict[str, float]:
 def _fields_to_show(account: AccountInfo) -> list[str]:
     shares = _shares(account)
     return [one for one in shares if one in {"bytes", "keys"} or shares[one] >= NEARLY_FULL]
-
-
-def _size(count: int) -> str:
-    power = min(max(count.bit_length() - 1, 0) // 10, len(_UNITS) - 1)
-    return f"{count / 1024**power:.1f}".removesuffix(".0") + f" {_UNITS[power]}"
