@@ -10,13 +10,13 @@ import pytest
 
 from tests.system.proxies.programs import PROGRAMS
 
-NOT_INSTALLED = [name for name, path in PROGRAMS.items() if path is None]
-collect_ignore = ["test_proxies.py"] if NOT_INSTALLED and os.environ.get("CI") != "true" else []
+MISSING_PROGRAMS = [name for name, path in PROGRAMS.items() if path is None]
+collect_ignore = ["test_proxies.py"] if MISSING_PROGRAMS and os.environ.get("CI") != "true" else []
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     """Report the tests that were not collected."""
     if collect_ignore:
         terminalreporter.write_line(
-            f"tests/system/proxies: not run without {', '.join(NOT_INSTALLED)}"
+            f"tests/system/proxies: not run without {', '.join(MISSING_PROGRAMS)}"
         )

@@ -93,9 +93,14 @@ class AdminAccounts:
                 )
             account = replace(account, quota=_parse_quota(fields, account.quota))
             info = account_info(view, account)
-            put = account_creation(account)._replace(
-                condition=Condition.VERSION_IS, if_version=row_version(row)
-            )
+        value = system_rows.encode_account(account.name, account.quota)
+        put = Put(
+            SYSTEM_NAMESPACE,
+            key,
+            value,
+            condition=Condition.VERSION_IS,
+            if_version=row_version(row),
+        )
         changes = (f"{name}={json.dumps(value)}" for name, value in fields.items())
         guarded(request).subject = " ".join((account_id.hex(), *changes))
         require_acked(await submit_write(request, self._node, [put]))
@@ -164,10 +169,5 @@ def new_account(view: View, name: object) -> Account:
 
 def account_creation(account: Account) -> Put:
     """Return the write that creates an account."""
-    value = system_rows.encode_account(account.name, account.quota)
-    return Put(
-        SYSTEM_NAMESPACE,
-        system_rows.account_key(account.account),
-        value,
-        condition=Condition.ABSENT,
-    )
+    key, value = system_rows.account_key(account.account), system_rows.encode_account(account.name)
+    return Put(SYSTEM_NAMESPACE, key, value, condition=Condition.ABSENT)

@@ -12,6 +12,7 @@ Keeps true:
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
 from time import monotonic, thread_time
 from typing import TypeVar
 
@@ -43,28 +44,20 @@ class WaitingPlaces(Shares):
         self.require(holder, self.size, "watches and waiting reads")
 
 
+@dataclass(slots=True, eq=False)
 class DelayedResponses:
     """Runs a task in `nursery` for each waiting request.
 
     When the response is ready, the task calls `resume_all`, so that the connection sends it.
     """
 
-    def __init__(
-        self,
-        nursery: trio.Nursery,
-        view: CurrentView,
-        resume_all: Callable[[], None],
-        rules: TokenRules,
-        places: WaitingPlaces,
-        steps: StepQueue,
-    ) -> None:
-        self._nursery = nursery
-        self._view = view
-        self._resume_all = resume_all
-        self._rules = rules
-        self._places = places
-        self._steps = steps
-        self._paid_at = 0.0  # when other requests have had as much time as the costly ones
+    _nursery: trio.Nursery
+    _view: CurrentView
+    _resume_all: Callable[[], None]
+    _rules: TokenRules
+    _places: WaitingPlaces
+    _steps: StepQueue
+    _paid_at: float = 0.0  # when other requests have had as much time as the costly ones
 
     @property
     def must_wait(self) -> bool:
