@@ -72,6 +72,7 @@ class FakeNode:
     )
     created_tokens: list[dict[str, Any]] = field(default_factory=list)
     refuses_to_revoke: bool = False
+    is_behind_proxy: bool = False
     url: str = ""
 
     @property
@@ -145,7 +146,7 @@ class Handler(BaseHTTPRequestHandler):
         parts = urlsplit(self.path)
         if parts.path == "/healthz":
             health = {"name": "n1", "node_id": "1" * 32, "cluster_id": "c" * 32}
-            self.answer(200, health)
+            self.answer(200, {**health, "through_proxy": node.is_behind_proxy})
         elif self.headers.get("Authorization") != f"Bearer {TOKEN}":
             self.error(401, "unauthorized")
         elif (

@@ -78,3 +78,11 @@ def test_status_without_members_has_no_missing_links() -> None:
 def test_removed_node_counts_the_links_to_all_members() -> None:
     members = [LinkedMember(node_id=name, linked=False) for name in "ab"]
     assert show_links(NodeStatus(node_id="c", members=members)) == "0/2"
+
+
+def test_status_asks_only_the_proxy_even_if_its_url_has_no_path(kvp2p: Run, node: Any) -> None:
+    node.members = [{"name": "n1", "data_url": node.url, "node_id": "1" * 32}]
+    node.is_behind_proxy = True
+    kvp2p("status")
+    assert "/admin/v1/cluster" in node.targets
+    assert "/admin/v1/status" not in node.targets

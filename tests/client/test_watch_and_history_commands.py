@@ -29,6 +29,12 @@ pytestmark = pytest.mark.slow
 Run = Callable[..., Result]
 
 
+def test_watch_prints_large_values(admin: Client, space: str, urls: list[str]) -> None:
+    admin.put(space, "large", "x" * 300_000)
+    with json_lines(KVP2P, "watch", space, "--url", urls[0]) as lines:
+        assert next(one for one in lines if "key" in one)["value"] == "x" * 300_000
+
+
 def test_watch_prints_each_line_at_once_until_ctrl_c(
     admin: Client, space: str, urls: list[str]
 ) -> None:

@@ -7,13 +7,15 @@ from typing import Any
 
 import httpx
 import pytest
+from starlette.requests import Request
 
-from kvp2p.core.data.operations import Delete, Put, refused
+from kvp2p.core.data.operations import Acknowledge, Delete, Put, refused
 from kvp2p.core.data.system_rows import Ancestor, Token, encode_token, hash_token, token_key
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import SYSTEM_NAMESPACE
 from kvp2p.core.limits import TOKEN_ADDRESSES_MAX, TOKEN_ANCESTORS_MAX
 from kvp2p.server.api.cloudflare.tokens import ACCOUNT_RESOURCE, ADMIN_GROUP
+from kvp2p.server.api.json_responses import read_object
 from kvp2p.server.tokens.inheritance import child_of
 from kvp2p.server.tokens.token_limits import SharedRates, TokenRules, is_allowed
 from kvp2p.server.unix_socket.messages import LocalOutcome, SubmitWrite
@@ -210,3 +212,32 @@ async def test_successor_of_the_first_admin_token_survives_its_revocation(
         assert (await revoke(served, first)).json()["error"]["code"] == "last_admin_token"
         assert (await revoke(served, first, successor)).status_code == 204
         assert set(await listed(served, successor)) == {"successor", "new program"}
+
+
+async def test_revocations_ask_only_for_a_majority_whatever_the_settings_say(
+    short_tmp_path: Path,
+) -> None:
+    async with serving_api(short_tmp_path) as served:
+        stolen = await create(served, "stolen")
+        await create(served, "child", stolen)
+        served.node.writes.clear()
+        assert (await revoke(served, stolen["id"])).status_code == 204
+        asked = [one.acknowledge for one in served.node.writes if one.operations]
+        assert asked == [Acknowledge.MAJORITY] * 2
+
+
+@pytest.mark.parametrize("command", ["move", "rejoin"])
+async def test_token_that_is_revoked_while_the_body_arrives_commands_nothing(
+    short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch, command: str
+) -> None:
+    async with serving_api(short_tmp_path) as served:
+        stolen = await create(served, "stolen")
+
+        async def read_and_revoke(request: Request) -> object:
+            served.node.apply((Delete(SYSTEM_NAMESPACE, token_key(hash_token(stolen["token"]))),))
+            return await read_object(request)
+
+        monkeypatch.setattr("kvp2p.server.api.admin.cluster.read_object", read_and_revoke)
+        path, body = f"/admin/v1/leader/{command}", {"node_id": "2" * 32}
+        assert (await served.client.post(path, json=body, headers=by(stolen))).status_code == 401
+        assert served.node.admin_commands == []

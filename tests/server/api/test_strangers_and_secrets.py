@@ -14,7 +14,11 @@ from hypercorn.trio.tcp_server import TCPServer
 
 from kvp2p.core.data.entry import row_version
 from kvp2p.core.data.system_rows import Permission, hash_token
-from kvp2p.core.limits import AUDIT_REFUSALS_PER_MINUTE_MAX, LOG_EVENTS_PER_MINUTE_MAX
+from kvp2p.core.limits import (
+    AUDIT_BUFFER_BYTES_MAX,
+    AUDIT_REFUSALS_PER_MINUTE_MAX,
+    LOG_EVENTS_PER_MINUTE_MAX,
+)
 from kvp2p.server import log_output
 from kvp2p.server.audit import audit_log
 from kvp2p.server.audit.audit_log import AuditLog
@@ -124,6 +128,21 @@ async def test_token_is_revoked_and_recorded_while_the_audit_log_is_full(
         assert (event["level"], event["subject"]) == ("warning", token_id)
         file.unlink()
         assert (await written(rest))[-1]["subject"] == token_id
+
+
+async def test_authority_and_members_can_be_replaced_while_the_audit_log_is_full(
+    short_tmp_path: Path,
+) -> None:
+    async with serving_rest(short_tmp_path, FULL_STOPS) as rest:
+        await written(rest)
+        logs_of(rest)[1]._buffered_bytes += AUDIT_BUFFER_BYTES_MAX
+        for method, path, is_refused in (
+            ("POST", "join-tokens", True),
+            ("POST", "authority/rotate", False),
+            ("DELETE", f"members/{'2' * 32}", False),
+        ):
+            answer = await rest.client.request(method, f"/admin/v1/{path}")
+            assert ("audit_log_unavailable" in answer.text) == is_refused, path
 
 
 def test_event_that_requests_cause_has_few_lines_in_the_ordinary_log(

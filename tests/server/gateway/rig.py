@@ -464,11 +464,12 @@ async def rig(
     clock: MonotonicClock = MONOTONIC_CLOCK,
     audit: AuditSettings | None = None,
     rates: SharedRates | None = None,
+    gateways: int = 1,
 ) -> AsyncIterator[Rig]:
     """Run a gateway during a `with` block."""
     settings = settings or HttpSettings()
     config = NodeConfig(
-        directory=directory, gateways=1, ready_lag_ms_max=ready_lag_ms_max, http=settings
+        directory=directory, gateways=gateways, ready_lag_ms_max=ready_lag_ms_max, http=settings
     )
     log = AuditLog(audit or AuditSettings(), directory, "n1")
     writer = _open_store(directory, bootstrapped=bootstrapped, populated=populated)

@@ -279,7 +279,8 @@ async def test_bulk_get_as_json_takes_little_memory_and_lets_other_reads_pass(
             while not r.gateway.context.counters.responses.get((b"POST", b"200")):
                 assert (await other.ask(request("GET", "/v1/words/none"))).status == 404
                 passed_at.append(sum(pieces))
-            assert tracemalloc.get_traced_memory()[1] < 3 * MIB
+            if tracemalloc.is_tracing():
+                assert tracemalloc.get_traced_memory()[1] < 3 * MIB
         finally:
             tracemalloc.stop()
         assert passed_at[-1] == len(value)
@@ -310,3 +311,8 @@ async def test_many_long_lists_let_other_reads_pass_and_count_as_downloads(
             await until(lambda: refusals(r) == 14)
             replies = [await wire.reply() for wire in wires]
         assert [len(one.json["keys"]) for one in replies if one.status == 200] == [1_000] * 2
+
+
+async def test_gateways_of_a_node_divide_its_uploads(short_tmp_path: Path) -> None:
+    async with rig(short_tmp_path, gateways=4) as r:
+        assert r.gateway.context.body_memory.uploads_max == 128

@@ -43,7 +43,13 @@ MINIFLARE: Write = ("PUT", f"/proxy/{ADMIN}/words", b"v", {"MF-URL": "https://fa
             400,
         ),
         (
-            {"If-Match": "*", "If-None-Match": "*", "KV-Metadata": "1", "KV-Expires-In": "60"},
+            {
+                "If-Match": "*",
+                "If-None-Match": "*",
+                "KV-Metadata": "1",
+                "KV-Expires-In": "60",
+                "KV-Expires-At": "4000000000",
+            },
             OTHERS,
             400,
         ),

@@ -1,7 +1,8 @@
-"""`serve` refuses invalid directories before it starts any process, and always hears signals."""
+"""How `serve` starts and stops, and which directories it refuses before it starts a process."""
 
 import json
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -10,6 +11,8 @@ import pytest
 
 from kvp2p.server.supervisor.data_directory import create_cluster
 from kvp2p.server.supervisor.startup_checks import lock_directory
+from kvp2p.server.supervisor.supervisor import STARTS_MAX
+from kvp2p.store.file_locks import lock_data_file, try_lock_out_others
 from scripts.programs.cluster.ports import choose_ports
 from tests.waiting import wait_until
 
@@ -114,3 +117,20 @@ def test_node_stops_while_its_name_server_is_silent(short_tmp_path: Path) -> Non
             assert node.wait(20) == 0
         finally:
             node.kill()
+
+
+@pytest.mark.long
+def test_node_that_is_started_during_a_compaction_waits_for_its_end(short_tmp_path: Path) -> None:
+    directory, log = make_node(short_tmp_path / "d", choose_ports(2)), short_tmp_path / "log"
+    command = [sys.executable, "-m", "kvp2p.server.supervisor", str(directory)]
+    lock = lock_data_file(directory / "store", readonly=False)
+    assert try_lock_out_others(lock)
+    with log.open("w") as output, subprocess.Popen(command, stderr=output) as node:
+        try:
+            # A child that fails so often for another reason ends the node.
+            wait_until(lambda: len(re.findall("child_died.*=node", log.read_text())) > STARTS_MAX)
+            os.close(lock)
+            wait_until(lambda: "all_children_ready" in log.read_text())
+        finally:
+            node.terminate()
+    assert node.returncode == 0

@@ -1,4 +1,7 @@
-"""What `/readyz`, `kvp2p status`, the metrics and the console say about real nodes."""
+"""What `/readyz`, `kvp2p status`, the metrics and the console say about real nodes.
+
+The tests run in order, on one cluster. The last one leaves two nodes stopped.
+"""
 
 import json
 import os

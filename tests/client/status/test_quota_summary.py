@@ -1,0 +1,17 @@
+"""What `kvp2p status` says about the quotas of accounts."""
+
+from kvp2p.client.admin_documents import AccountInfo
+from kvp2p.client.status.quotas import describe_quotas
+
+
+def test_status_names_the_five_fullest_accounts_and_warns_from_nine_tenths() -> None:
+    accounts = [
+        AccountInfo(id=f"id{keys}", name=f"a{keys}", usage={"keys": keys}, quota={"keys": 100})
+        for keys in (10, 90, 20, 89, 100, 30, 5)
+    ]
+    *named, rest = describe_quotas(accounts)
+    assert [text.split()[2] for text, _ in named] == ["a100", "a90", "a89", "a30", "a20"]
+    assert [needs_attention for _, needs_attention in named] == [True, True, False, False, False]
+    assert "`kvp2p account quota id90 --help`" in named[1][0]
+    assert named[2][0] == "The account a89 uses 89 of 100 keys."
+    assert rest == ("`kvp2p account list` shows the quotas of 2 further accounts.", False)
