@@ -465,7 +465,8 @@ async def test_api_process_reports_its_request_counters_to_the_node(short_tmp_pa
             counters: dict[str, int] = {}
             while 'kvp2p_api_requests_total{route="other",status="404"}' not in counters:
                 await trio.sleep(0.05)
-                counters = dict(served.node.reports[-1].counters) if served.node.reports else {}
+                # The gateway reports to the same node, so read all reports and not only the last.
+                counters = dict(pair for one in served.node.reports for pair in one.counters)
         assert counters['kvp2p_api_requests_total{route="/admin/v1/members",status="200"}'] == 1
         assert counters['kvp2p_api_requests_total{route="other",status="404"}'] == 1
 
