@@ -293,6 +293,13 @@ BATCH_BYTES_MIN: Final = 64 * 1024
 SNAPSHOT_PARTS_MAX: Final = 8
 # Local rows that one transaction compares with a part of a snapshot; guess.
 SNAPSHOT_ROWS_COMPARED_MAX: Final = 4_096
+# A run ends at one of these limits. Each run costs a hash, and each run that differs costs all its
+# rows. For ten differing rows among 10^6 of 200 bytes, both costs are of the same order.
+RUN_ROWS_MAX: Final = 128
+RUN_BYTES_MAX: Final = 64 * 1024
+RUN_DIGEST_BYTES: Final = 16
+# Runs in one request, which one transaction hashes. With the longest keys they take 18 KiB. Guess.
+RUNS_MAX: Final = 32
 
 # --- Epochs
 

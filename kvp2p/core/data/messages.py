@@ -9,6 +9,7 @@ In and out: `Message` is the union of all messages. `LANE_OF` gives the lane of 
 from __future__ import annotations
 
 from enum import IntEnum
+from typing import NamedTuple
 
 from kvp2p.core.data.entry import ChunkId
 from kvp2p.core.data.epoch import Epoch
@@ -213,6 +214,17 @@ class PullEnd:
 
     upto: Version
     result: PullResult
+
+
+class Run(NamedTuple):
+    """The hash of all rows in a range of keys (`transaction/row_runs.py`).
+
+    The range begins after the `upto` of the previous run, or after the `after` of the request. It
+    includes its own `upto`.
+    """
+
+    upto: RowKey
+    digest: bytes
 
 
 @fast_dataclass

@@ -1,0 +1,54 @@
+"""Runs of rows and their hashes, with which two nodes find the ranges of keys that differ.
+
+Decides: where a run ends, and which bytes its hash covers.
+Keeps true
+* Equal hashes mean equal rows. The hash is cryptographic, and covers each byte of each row. The
+  state hash covers only versions and checksums, so it misses a damaged value.
+* I9: one call reads at most RUNS_MAX runs.
+In and out: rows in the order of their keys in; `Run`s out. Only the node that asks cuts runs. The
+node that answers hashes its own rows between the same keys.
+Source: the block hashes of rsync (Tridgell and Mackerras 1996), with keys in place of offsets.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterable
+from hashlib import blake2b
+from typing import Final
+
+from kvp2p.core.data.log_entry import KeyedRow
+from kvp2p.core.data.messages import Run
+from kvp2p.core.limits import RUN_BYTES_MAX, RUN_DIGEST_BYTES, RUN_ROWS_MAX, RUNS_MAX
+
+_LENGTHS: Final = struct.Struct(">III")  # of the namespace, the key and the row
+
+
+def run_digest(rows: Iterable[KeyedRow]) -> bytes:
+    """Return the hash of some rows: BLAKE2b, 16 bytes."""
+    digest = blake2b(digest_size=RUN_DIGEST_BYTES)
+    for namespace, key, row in rows:
+        digest.update(_LENGTHS.pack(len(namespace), len(key), len(row)) + namespace + key + row)
+    return digest.digest()
+
+
+def hash_runs(rows: Iterable[KeyedRow]) -> tuple[Run, ...]:
+    """Cut ascending rows into runs, and hash each. Read no row beyond the last run.
+
+    A run ends with the row that reaches RUN_ROWS_MAX or RUN_BYTES_MAX, or with the last row. With
+    fewer than RUNS_MAX runs, all rows were read.
+    """
+    runs: list[Run] = []
+    run: list[KeyedRow] = []
+    run_bytes = 0
+    for keyed_row in rows:
+        run.append(keyed_row)
+        run_bytes += len(keyed_row[1]) + len(keyed_row[2])
+        if len(run) == RUN_ROWS_MAX or run_bytes >= RUN_BYTES_MAX:
+            runs.append(Run(keyed_row[:2], run_digest(run)))
+            run, run_bytes = [], 0
+            if len(runs) == RUNS_MAX:
+                break
+    if run:
+        runs.append(Run(run[-1][:2], run_digest(run)))
+    return tuple(runs)
