@@ -468,3 +468,29 @@ SCRUB_DAMAGE_MAX: Final = 1_000  # damaged places that a scrub reports; it count
 ENCRYPTION_SLICE_BYTES: Final = 512 * 1024
 # Bytes that `kvp2p compact` holds in memory, and writes in one transaction. Guess.
 COMPACTION_SLICE_BYTES: Final = 4 * 1024 * 1024
+
+# --- Edges. `core/edges/` has the timeouts of the protocol.
+
+EDGES_MAX: Final = 20_000  # twice the number that `scripts/simulate --edges` runs
+EDGE_NAME_CHARS_MAX: Final = 63  # of an edge or a site; as long as a label in DNS
+EDGE_PATTERNS_MAX: Final = 32  # the patterns of one edge; each can match many namespaces. Guess.
+EDGE_CERTIFICATE_MS: Final = 7 * 86_400_000  # a revocation is kept for as long. Guess.
+# An edge that has missed more changes of the signing key must join again. Each takes 150 bytes.
+SIGNING_KEYS_MAX: Final = 128
+DELTA_BYTES: Final = 64 * 1024  # a delta ends after this size: 2 s on a link of 256 kbit/s
+DELTA_BYTES_MAX: Final = 300 * 1024  # but no write is cut
+DELTA_POSITIONS_MAX: Final = 8_192  # positions of the log that one delta covers; guess
+EDGE_MESSAGE_BYTES_MAX: Final = 320 * 1024
+EDGE_QUEUE_BYTES_MAX: Final = 2 * 1024 * 1024  # unsent messages of a link; guess
+EDGE_PUSH_BYTES_MAX: Final = 1024 * 1024  # with more of them, a host drops deltas
+EDGE_KEPT_BYTES_MAX: Final = 4 * 1024 * 1024  # deltas that an edge keeps for its neighbours; guess
+EDGE_PARTS_BYTES_MAX: Final = 4 * 1024 * 1024  # parts of snapshots that it keeps for them; guess
+EDGE_UNSTORED_BYTES_MAX: Final = 2 * 1024 * 1024  # deltas that wait for its disk; guess
+EDGE_NEIGHBOURS_MAX: Final = 32  # that a member names; an edge remembers twice as many
+EDGE_LINKS_MAX: Final = 16  # that an edge accepts, and again as many that are not authenticated yet
+EDGE_HOPS_MAX: Final = 64  # the depth of a tree
+EDGE_REVOCATIONS_MAX: Final = 1_024  # with more, an edge takes all older certificates for void
+EDGE_WRITES_MAX: Final = 1_024  # writes, chunks and waiting reads of one edge; guess
+EDGE_UPLOAD_CHUNKS_MAX: Final = 4 * CHUNKS_PER_VALUE_MAX  # that one edge has at a member
+PUBLISHER_LINKS_MAX: Final = 8_192  # the links of edges to one member; guess
+PUBLISHER_UNPROVEN_MAX: Final = 512  # those of them that are not authenticated yet; guess

@@ -10,6 +10,7 @@ from typing import TypeVar
 
 from kvp2p.core.data.admission import Credentials
 from kvp2p.core.data.entry import ChunkId
+from kvp2p.core.data.edges import EdgeProgress, Enrolment
 from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.log_entry import KeyedRow, RowKey, Tail
 from kvp2p.core.data.messages import Member
@@ -123,6 +124,14 @@ class StoreReadTransaction:
     @property
     def credentials(self) -> Credentials | None:
         return self._fact(meta.CREDENTIALS)
+
+    @property
+    def enrolment(self) -> Enrolment | None:
+        return self._fact(meta.ENROLMENT)
+
+    @property
+    def edge_progress(self) -> EdgeProgress:
+        return self._fact(meta.EDGE_PROGRESS)
 
     def row(self, namespace: NamespaceId, key: bytes) -> bytes | None:
         return self._row_at(namespace + key)

@@ -16,6 +16,7 @@ from typing import Any, Final, TypeVar
 
 from kvp2p.core.data.admission import Credentials
 from kvp2p.core.data.entry import STATE_HASH_MASK, ChunkId, is_tombstone, row_version
+from kvp2p.core.data.edges import EdgeProgress, Enrolment
 from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.log_entry import KeyedRow, RowKey, Tail
 from kvp2p.core.data.messages import Member
@@ -345,6 +346,12 @@ class StoreWriteTransaction(StoreReadTransaction):
 
     def set_credentials(self, credentials: Credentials) -> None:
         self._set_fact(meta.CREDENTIALS, credentials)
+
+    def set_enrolment(self, enrolment: Enrolment) -> None:
+        self._set_fact(meta.ENROLMENT, enrolment)
+
+    def set_edge_progress(self, progress: EdgeProgress) -> None:
+        self._set_fact(meta.EDGE_PROGRESS, progress)
 
     def totals(self, namespace: NamespaceId) -> NamespaceTotals | None:
         return self._all_totals().get(namespace)

@@ -16,6 +16,7 @@ from operator import add, sub
 from typing import NamedTuple, Protocol
 
 from kvp2p.core.data.admission import Credentials
+from kvp2p.core.data.edges import EdgeProgress, Enrolment
 from kvp2p.core.data.entry import ChunkId
 from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.log_entry import KeyedRow, RowKey, Tail
@@ -186,6 +187,13 @@ class ReadTransaction(Protocol):
     def credentials(self) -> Credentials | None:
         """The secrets of this node. None in a simulation, and until `kvp2p init` stores them."""
 
+    @property
+    def enrolment(self) -> Enrolment | None:
+        """What an edge knows of its cluster. None in the store of a member."""
+
+    @property
+    def edge_progress(self) -> EdgeProgress: ...
+
     def row(self, namespace: NamespaceId, key: bytes) -> bytes | None:
         """Return a copy of the row of a key, which may be a tombstone. None if there is no row."""
 
@@ -353,6 +361,10 @@ class WriteTransaction(ReadTransaction, Protocol):
     def set_members(self, members: tuple[Member, ...]) -> None: ...
 
     def set_credentials(self, credentials: Credentials) -> None: ...
+
+    def set_enrolment(self, enrolment: Enrolment) -> None: ...
+
+    def set_edge_progress(self, progress: EdgeProgress) -> None: ...
 
     def set_totals(self, namespace: NamespaceId, totals: NamespaceTotals | None) -> None:
         """Store the totals of a namespace. None removes them."""

@@ -12,9 +12,12 @@ from collections.abc import Callable
 from dataclasses import asdict, dataclass
 from typing import Any, Final, Generic, TypeVar
 
+import msgspec
+
 from kvp2p import __version__
 from kvp2p.core import ids
 from kvp2p.core.data.admission import Credentials, decode_credentials, encode_credentials
+from kvp2p.core.data.edges import EdgeProgress, Enrolment
 from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.messages import Member
 from kvp2p.core.errors import RemoteProtocolError, StoreFormatError
@@ -24,7 +27,7 @@ from kvp2p.store.tables.history import HistoryTotals
 
 T = TypeVar("T")
 
-FORMAT_VERSION: Final = 9  # raise it with each change of the layout or of an encoding
+FORMAT_VERSION: Final = 10  # raise it with each change of the layout or of an encoding
 FORMAT_KEY: Final = b"format"
 
 SECRET_PREFIX: Final = b"secret_"
@@ -178,6 +181,12 @@ CREDENTIALS: Final[Field[Credentials | None]] = Field(
     decode_credentials,
     None,
 )
+ENROLMENT: Final[Field[Enrolment | None]] = Field(
+    b"enrolment", msgspec.json.encode, msgspec.json.Decoder(Enrolment).decode, None
+)
+EDGE_PROGRESS: Final[Field[EdgeProgress]] = Field(
+    b"edge_progress", msgspec.json.encode, msgspec.json.Decoder(EdgeProgress).decode, EdgeProgress()
+)
 
 FIELDS: Final[dict[str, Field[Any]]] = {
     "identity": IDENTITY,
@@ -195,6 +204,8 @@ FIELDS: Final[dict[str, Field[Any]]] = {
     "disk": DISK,
     "members": MEMBERS,
     "credentials": CREDENTIALS,
+    "enrolment": ENROLMENT,
+    "edge_progress": EDGE_PROGRESS,
 }
 """All values of the table except the format, by the name of their property in a transaction."""
 

@@ -1,0 +1,180 @@
+"""What members store about edges, and what an edge stores about itself.
+
+Decides: the keys and values of these system rows, and which namespaces a pattern matches.
+Keeps true: a change that takes namespaces from an edge also revokes its certificates, in the same
+write. So its neighbours learn of it before they pass on a later row.
+In and out: typed values in, writes and (key, compact JSON) out. An invalid row counts as missing.
+
+    edge/{name}      an `EdgeRow`. Only members have it.
+    revoked/{name}   no value. The certificates of this edge from before the row's version are void.
+                     The row expires after them. All edges get it.
+    rewind           the id of an epoch, in hex. An edge that is beyond the fork of this epoch may
+                     drop its data.
+    tls/signing      a `SigningRow`. Only members have it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from fnmatch import fnmatchcase
+from hashlib import blake2b
+from typing import Annotated, Final, NewType, TypeVar
+
+import msgspec
+from msgspec import Meta, Struct
+
+from kvp2p.core.data.entry import ROW_HEAD_BYTES, is_value
+from kvp2p.core.data.operations import Condition, Delete, Put
+from kvp2p.core.data.system_rows import StoredNamespace, decode_value, encode_value
+from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, NamespaceId, Version
+from kvp2p.core.limits import (
+    EDGE_CERTIFICATE_MS,
+    EDGE_NAME_CHARS_MAX,
+    EDGE_PATTERNS_MAX,
+    NAMESPACE_TITLE_CHARS_MAX,
+    SIGNING_KEYS_MAX,
+    URL_CHARS_MAX,
+)
+
+EDGE_PREFIX: Final = b"edge/"
+REVOKED_PREFIX: Final = b"revoked/"
+REWIND_KEY: Final = b"rewind"
+# Like the authority, this key comes after `removed/`, so that no removed member gets a new one.
+SIGNING_KEY: Final = b"tls/signing"
+NAME_PATTERN: Final = rf"^[A-Za-z0-9][A-Za-z0-9._-]{{0,{EDGE_NAME_CHARS_MAX - 1}}}\Z"
+_REVOCATION_SECONDS: Final = EDGE_CERTIFICATE_MS // 1_000 + 86_400  # a day more, for clocks
+
+StreamId = NewType("StreamId", bytes)  # 16 bytes: the hash of a set of patterns
+EdgeName = Annotated[str, Meta(pattern=NAME_PATTERN)]
+Url = Annotated[str, Meta(max_length=URL_CHARS_MAX)]
+Key32 = Annotated[bytes, Meta(min_length=32, max_length=32)]
+Signature = Annotated[bytes, Meta(min_length=64, max_length=64)]
+Patterns = Annotated[
+    tuple[Annotated[str, Meta(min_length=1, max_length=NAMESPACE_TITLE_CHARS_MAX)], ...],
+    Meta(min_length=1, max_length=EDGE_PATTERNS_MAX),
+]
+_T = TypeVar("_T")
+
+
+class EdgeRow(Struct, frozen=True, omit_defaults=True):
+    """An edge that the cluster has admitted.
+
+    public_key       its Ed25519 key. It never changes
+    namespaces       patterns: ids, or titles in the first account. `*` matches any text
+    site             edges of one site and with the same patterns link to each other
+    url              where its neighbours dial it, or ""
+    forget_after_s   the cluster removes the edge after this long without contact. 0: never
+    """
+
+    public_key: Key32
+    namespaces: Patterns
+    site: EdgeName | None = None
+    url: Url = ""
+    is_writable: bool = False
+    forget_after_s: Annotated[int, Meta(ge=0)] = 0
+
+
+class Succession(Struct, frozen=True, array_like=True):
+    """A public signing key, with the signature of the key before it. The first one signs itself."""
+
+    generation: Annotated[int, Meta(ge=0)]
+    public_key: Key32
+    signature: Signature
+
+
+Successions = Annotated[tuple[Succession, ...], Meta(max_length=SIGNING_KEYS_MAX)]
+
+
+class SigningRow(Struct, frozen=True):
+    """The key with which members sign. Its secret is derived from `salt` and the cluster's key.
+
+    The last of `keys` is its public key. The earlier ones lead to it.
+    """
+
+    salt: Key32
+    keys: Annotated[tuple[Succession, ...], Meta(min_length=1, max_length=SIGNING_KEYS_MAX)]
+
+
+class Address(Struct, frozen=True, array_like=True):
+    """The name and the mesh URL of a node."""
+
+    name: Annotated[str, Meta(max_length=URL_CHARS_MAX)]
+    url: Url
+
+
+class Enrolment(Struct, frozen=True):
+    """What an edge knows of its cluster. A store that has it is that of an edge.
+
+    key           the newest public signing key that it knows
+    members       where it dials
+    relays        the URLs of edges that tunnel its connections to a member, besides its neighbours
+    certificate   a signed `EdgeCertificate`. It is empty until the first renewal
+    neighbours    other edges of its site and stream
+    refusal       why the cluster does not feed it any more, or ""
+    """
+
+    key: Succession
+    members: tuple[Address, ...]
+    relays: tuple[str, ...] = ()
+    certificate: bytes = b""
+    neighbours: tuple[Address, ...] = ()
+    refusal: str = ""
+
+
+class EdgeProgress(Struct, frozen=True):
+    """How complete and how current the rows of an edge are.
+
+    holding       the hash of the ids of its namespaces
+    is_complete   False during a snapshot. The store's `uncovered` is then the position of the rows
+                  that deltas have brought
+    loading       namespaces that are new, and still lack rows. Readers must not use them
+    current_ms    by the cluster's clock, the store had all writes at this time
+    """
+
+    holding: bytes = b""
+    is_complete: bool = False
+    loading: tuple[NamespaceId, ...] = ()
+    current_ms: int = 0
+
+
+def decode_row_value(row: bytes | None, kind: type[_T]) -> _T | None:
+    """Return the value of a whole row, or None if the row is missing, deleted or invalid."""
+    return None if row is None or not is_value(row) else decode_value(row[ROW_HEAD_BYTES:], kind)
+
+
+def edge_key(name: str) -> bytes:
+    """Return the key of an edge's row."""
+    return EDGE_PREFIX + name.encode()
+
+
+def edge_put(name: str, edge: EdgeRow, replaces: Version | None) -> Put:
+    """Return the write of an edge's row. It fails unless the row has this version, or is absent."""
+    condition = Condition.ABSENT if replaces is None else Condition.VERSION_IS
+    return Put(SYSTEM_NAMESPACE, edge_key(name), encode_value(edge), None, 0, condition, replaces)
+
+
+def edge_change(name: str, edge: EdgeRow | None, replaces: Version) -> tuple[Put, Put | Delete]:
+    """Return the atomic write that changes what an edge may do, or removes the edge."""
+    key = REVOKED_PREFIX + name.encode()
+    revocation = Put(SYSTEM_NAMESPACE, key, b"", expires_in=_REVOCATION_SECONDS, is_atomic=True)
+    if edge is None:
+        condition = Condition.VERSION_IS
+        return revocation, Delete(SYSTEM_NAMESPACE, edge_key(name), condition, replaces, True)
+    return revocation, edge_put(name, edge, replaces)._replace(is_atomic=True)
+
+
+def stream_of(patterns: Iterable[str]) -> StreamId:
+    """Return the id of the stream that serves a set of patterns."""
+    return StreamId(blake2b(msgspec.json.encode(sorted(set(patterns))), digest_size=16).digest())
+
+
+def matches(patterns: Iterable[str], namespace: StoredNamespace, first: AccountId) -> bool:
+    """Return whether one of the patterns names a namespace. `first` is the first account."""
+    return any(
+        pattern == namespace.namespace.hex()
+        or (
+            namespace.account == first
+            and fnmatchcase(namespace.title, pattern.replace("[", "[[]").replace("?", "[?]"))
+        )
+        for pattern in patterns
+    )

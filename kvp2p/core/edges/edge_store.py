@@ -1,0 +1,313 @@
+"""Every change of the store of an edge. Each batch is applied in one transaction [I4].
+
+Decides: how deltas and the parts of a snapshot change rows, log and position.
+Keeps true
+* E1: rows enter by `join`, as on a member. A delta applies only if it starts at or before the
+  store's head. Its writes up to the head are ignored.
+* E2: no row is newer than the head.
+* During a snapshot, deltas still apply, but the position that readers see stands still. A new
+  namespace is hidden until the snapshot has ended.
+In and out: a batch in, an `EdgeResult` out. The machine has checked all signatures.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from dataclasses import dataclass, replace
+from itertools import islice, takewhile
+from typing import NamedTuple, assert_never
+
+from msgspec import structs
+
+from kvp2p.core.data.edges import REVOKED_PREFIX, EdgeProgress, Enrolment
+from kvp2p.core.data.entry import (
+    ChunkId,
+    is_tombstone,
+    row_checksum_holds,
+    row_chunks,
+    row_version,
+)
+from kvp2p.core.data.epoch import Epoch
+from kvp2p.core.data.log_entry import KeyedRow, Purge, RowKey, Tail
+from kvp2p.core.data.messages import Run
+from kvp2p.core.data.system_rows import namespace_of_key
+from kvp2p.core.edges.messages import Delta, RangeDelta
+from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, Stamp, Version
+from kvp2p.core.limits import LOG_TRIM_MAX, SNAPSHOT_ROWS_COMPARED_MAX
+from kvp2p.core.transaction.apply import apply_batch
+from kvp2p.core.transaction.batches import ChunkBatch, LogTrim
+from kvp2p.core.transaction.chunk_rows import PendingSummary, pending_of
+from kvp2p.core.transaction.garbage_collection import apply_purge, trim_log
+from kvp2p.core.transaction.row_join import RowJoiner
+from kvp2p.core.transaction.row_runs import hash_runs
+from kvp2p.core.transaction.store_port import (
+    Identity,
+    Purged,
+    ReadTransaction,
+    WriteTransaction,
+    system_rows_under,
+)
+from kvp2p.core.transaction.system_state import is_namespace_deleted
+
+
+@dataclass(frozen=True, slots=True)
+class DeltaBatch:
+    """Apply a delta."""
+
+    delta: Delta
+
+    @property
+    def may_use_reserve(self) -> bool:
+        """Return whether the delta has only deletes and system rows."""
+        return all(one[0] == SYSTEM_NAMESPACE or is_tombstone(one[2]) for one in self.delta.writes)
+
+
+@dataclass(frozen=True, slots=True)
+class HashBatch:
+    """Hash the next runs of rows. It is a batch, so that it sees all earlier ones."""
+
+    after: RowKey | None
+
+    may_use_reserve = True
+
+
+@dataclass(frozen=True, slots=True)
+class PartBatch:
+    """Make a range of keys equal to a part of a snapshot. The first part begins the snapshot.
+
+    `runs` are those of the request. Comparing may take several transactions: `compared_upto` is the
+    last key of the previous one.
+    """
+
+    part: RangeDelta
+    runs: tuple[Run, ...]
+    compared_upto: RowKey | None = None
+
+    @property
+    def may_use_reserve(self) -> bool:
+        """Return whether the part can only remove rows, or change system rows."""
+        return all(one[0] == SYSTEM_NAMESPACE for one in self.part.rows)
+
+
+@dataclass(frozen=True, slots=True)
+class SnapshotEnd:
+    """Show readers the head, because all parts are stored."""
+
+    may_use_reserve = True
+
+
+@dataclass(frozen=True, slots=True)
+class EnrolmentBatch:
+    """Store what the edge knows of its cluster."""
+
+    enrolment: Enrolment
+    epoch: Epoch
+    clock_offset_ms: int
+
+    may_use_reserve = True
+
+
+@dataclass(frozen=True, slots=True)
+class RewindBatch:
+    """Remove all rows and the log, a limited number at a time. Then change to an epoch."""
+
+    epoch: Epoch
+
+    may_use_reserve = True
+
+
+EdgeBatch = (
+    DeltaBatch
+    | HashBatch
+    | PartBatch
+    | SnapshotEnd
+    | EnrolmentBatch
+    | RewindBatch
+    | ChunkBatch
+    | LogTrim
+)
+
+
+class EdgeStoreState(NamedTuple):
+    """What the machine knows of its store.
+
+    `head` is the position of the last delta. It is beyond `position` only during a snapshot.
+    `wanted` has some missing chunks, each with a row that lists it.
+    """
+
+    epoch: Epoch
+    position: Version
+    head: Version
+    progress: EdgeProgress
+    bootstrapped: bool
+    pending: PendingSummary
+    wanted: tuple[tuple[RowKey, ChunkId], ...]
+
+
+class EdgeResult(NamedTuple):
+    """The state after a batch, the runs of a HashBatch, and the batch that continues this one."""
+
+    state: EdgeStoreState
+    runs: tuple[Run, ...] = ()
+    rest: EdgeBatch | None = None
+
+
+class EdgeSummary(NamedTuple):
+    """The store when a machine starts. `revocations` has their rows."""
+
+    identity: Identity
+    enrolment: Enrolment
+    state: EdgeStoreState
+    clock_offset_ms: int
+    revocations: tuple[KeyedRow, ...]
+
+
+def summarize_edge(txn: ReadTransaction) -> EdgeSummary:
+    """Return what a starting machine needs."""
+    assert txn.enrolment is not None, "this is the store of an edge"
+    revoked = [(SYSTEM_NAMESPACE, *one) for one in system_rows_under(txn, REVOKED_PREFIX)]
+    return EdgeSummary(txn.identity, txn.enrolment, _state(txn), txn.clock_offset_ms, (*revoked,))
+
+
+def apply_edge_batch(
+    txn: WriteTransaction, batch: EdgeBatch, *, is_full: bool = False
+) -> EdgeResult:
+    """Apply one batch. `is_full` means that only the reserve of the disk is left."""
+    rows = RowJoiner(txn, keeps_history=not is_full)
+    runs: tuple[Run, ...] = ()
+    rest: EdgeBatch | None = None
+    match batch:
+        case DeltaBatch():
+            _apply_delta(txn, rows, batch.delta)
+        case HashBatch():
+            runs = hash_runs(txn.all_rows(after=batch.after))
+        case PartBatch():
+            rest = _apply_part(txn, rows, batch)
+        case SnapshotEnd():
+            _end_snapshot(txn)
+        case EnrolmentBatch():
+            txn.set_enrolment(batch.enrolment)
+            txn.set_epoch(batch.epoch)
+            txn.set_clock_offset_ms(batch.clock_offset_ms)
+        case RewindBatch():
+            rest = _rewind(txn, rows, batch)
+        case ChunkBatch() | LogTrim():
+            rest = batch if apply_batch(txn, batch, is_full=is_full).rest else None
+        case _:
+            assert_never(batch)
+    rows.chunks.show_rows_with_all_chunks()
+    rows.finish()
+    return EdgeResult(_state(txn), runs, rest)
+
+
+def _head(txn: ReadTransaction) -> Version:
+    return max(txn.position, txn.uncovered)
+
+
+def _state(txn: ReadTransaction) -> EdgeStoreState:
+    pending = pending_of(txn)
+    missing = set(pending.wanted)
+    wanted: list[tuple[RowKey, ChunkId]] = []
+    for row_key, _ in takewhile(lambda _: missing, pending.since):
+        listed = [one for one in row_chunks(txn.row(*row_key) or b"-") if one in missing]
+        wanted += [(row_key, one) for one in listed]
+        missing.difference_update(listed)
+    positions = (txn.position, _head(txn))
+    return EdgeStoreState(
+        txn.epoch, *positions, txn.edge_progress, txn.bootstrapped, pending, tuple(wanted)
+    )
+
+
+def _apply_delta(txn: WriteTransaction, rows: RowJoiner, delta: Delta) -> None:
+    head, progress = _head(txn), txn.edge_progress
+    if delta.holding != progress.holding or not delta.after <= head <= delta.upto:
+        return  # the disk was too full for an earlier batch
+    written: list[tuple[Version, KeyedRow]] = []
+    for namespace, key, row, other_position in delta.writes:
+        position = other_position or row_version(row)
+        if position <= head:
+            continue
+        if namespace != SYSTEM_NAMESPACE:
+            written.append((position, (namespace, key, row)))
+        elif is_tombstone(row):
+            for stored in list(system_rows_under(txn, key)):
+                rows.remove(namespace, *stored)
+        else:
+            rows.join(namespace, key, row)
+    rows.join_all([keyed_row for _, keyed_row in written])
+    if not progress.is_complete:
+        # Watchers must not get these writes, because the log has a gap before them. The Purge must
+        # wait, too: a tombstone keeps an older part from bringing its key back.
+        txn.set_uncovered(delta.upto)
+        return
+    txn.put_positions([(position, keyed_row[:2]) for position, keyed_row in written])
+    if delta.purge is not None and head < delta.upto:
+        apply_purge(txn, rows, Purge(*delta.purge), delta.upto)
+    txn.set_tail(Tail(delta.upto))
+    current_ms = max(progress.current_ms, delta.clock_ms - delta.lag_ms)
+    txn.set_edge_progress(structs.replace(progress, current_ms=current_ms))
+
+
+def _apply_part(txn: WriteTransaction, rows: RowJoiner, batch: PartBatch) -> PartBatch | None:
+    part, progress = batch.part, txn.edge_progress
+    is_first_slice = batch.compared_upto is None
+    if part.after is None and is_first_slice:
+        progress = structs.replace(progress, holding=part.holding, is_complete=False)
+        txn.set_uncovered(max(_head(txn), part.position))
+    if part.position > _head(txn):
+        return None  # the disk was too full for a delta, and the machine starts over [E2]
+    in_range = takewhile(
+        lambda one: part.upto is None or one[:2] <= part.upto,
+        txn.all_rows(after=batch.compared_upto or part.after),
+    )
+    stored = list(islice(in_range, SNAPSHOT_ROWS_COMPARED_MAX))
+    sent = {keyed_row[:2]: keyed_row[2] for keyed_row in part.rows}
+    ends, head = [run.upto for run in batch.runs], _head(txn)
+    equal = {at for at, run in enumerate(batch.runs) if run.digest in part.equal}
+    for namespace, key, row in stored:
+        new = sent.get((namespace, key))
+        if new == row or (new is None and bisect_left(ends, (namespace, key)) in equal):
+            continue
+        if row_checksum_holds(row) and part.position < row_version(row) <= head:
+            continue  # a delta has brought it since
+        if new is None:
+            rows.remove(namespace, key, row)
+        else:
+            rows.join(namespace, key, new, wins=row_version(row) >= row_version(new))
+    if is_first_slice:
+        named = (namespace_of_key(one[1]) for one in part.rows if one[0] == SYSTEM_NAMESPACE)
+        new_ones = [one for one in named if one is not None and is_namespace_deleted(txn, one)]
+        loading = tuple(sorted({*progress.loading, *new_ones}))
+        txn.set_edge_progress(structs.replace(progress, loading=loading))
+        rows.join_all(part.rows)
+    if len(stored) == SNAPSHOT_ROWS_COMPARED_MAX:
+        return replace(batch, compared_upto=stored[-1][:2])
+    return None
+
+
+def _end_snapshot(txn: WriteTransaction) -> None:
+    head = _head(txn)
+    txn.set_log_start(head)  # a snapshot brings rows, but not their positions
+    txn.set_tail(Tail(head))
+    txn.set_uncovered(VERSION_ZERO)
+    txn.set_bootstrapped(True)
+    txn.set_edge_progress(structs.replace(txn.edge_progress, is_complete=True, loading=()))
+
+
+def _rewind(txn: WriteTransaction, rows: RowJoiner, batch: RewindBatch) -> RewindBatch | None:
+    txn.set_bootstrapped(False)
+    txn.set_edge_progress(EdgeProgress())
+    txn.set_log_start(txn.position)
+    trimmed = trim_log(txn, LogTrim(txn.position, Stamp(0), 0, LOG_TRIM_MAX))
+    stored = list(islice(txn.all_rows(), SNAPSHOT_ROWS_COMPARED_MAX))
+    for keyed_row in stored:
+        rows.remove(*keyed_row)
+    if trimmed or stored:
+        return batch
+    txn.set_tail(Tail())
+    txn.set_uncovered(VERSION_ZERO)
+    txn.set_log_start(VERSION_ZERO)
+    txn.set_gc_horizon(VERSION_ZERO)
+    txn.set_purged(Purged(expired_s=txn.purged.expired_s))
+    txn.set_epoch(batch.epoch)
+    return None

@@ -1,0 +1,176 @@
+"""Events and effects of the edge machine and of the publisher machine.
+
+Decides: the contract between these machines and their host: a process, the simulator or a test.
+In and out: `machine.handle(event, now) -> effects`. The publisher also gets a read transaction.
+
+What the host promises
+* It performs effects in order.
+* It sends `Wake` when the monotonic clock reaches `machine.wake_at_ns`, which each event may
+  change. It sends it to the publisher also when the store has changed. An extra `Wake` is harmless.
+* A link is a websocket in TLS. The host checks no certificate: the machines authenticate each
+  other, and bind their proofs to `tls_key`.
+* A link has a number. The machine gives negative ones to the links that it dials, and the host
+  positive ones to those that it accepts. No number is used twice.
+* Each link ends with one `LinkEnded`, unless the machine has closed it. So does a failed dial, and
+  a link with a message that cannot be decoded. The machine ignores events of closed links.
+* The messages of a link arrive in order. The host may drop a `Push` if the link is congested. For
+  any other message it closes the link.
+* It applies `StoreBatch`es in order with `edge_store.apply_edge_batch`. Each ends in one `Stored`
+  or `PersistFailed`, in the same order.
+"""
+
+from __future__ import annotations
+
+from kvp2p.core.data.operations import Acknowledge, Operation
+from kvp2p.core.data.system_rows import Token
+from kvp2p.core.edges.edge_store import EdgeBatch, EdgeResult
+from kvp2p.core.edges.messages import EdgeMessage, SliceRequest
+from kvp2p.core.fast_dataclass import fast_dataclass
+from kvp2p.core.machine.events import Await, EndUpload, Notice, PersistFailed, Reply, StageChunk
+
+LinkId = int
+
+# --- events
+
+
+@fast_dataclass
+class Wake:
+    """Time has passed."""
+
+
+@fast_dataclass
+class LinkOpened:
+    """A connection is open, but not authenticated.
+
+    `tls_key` is the SHA-256 hash of the public key in the TLS certificate of the end that has
+    accepted it. `address` is the IP address of the other end.
+    """
+
+    link: LinkId
+    tls_key: bytes
+    address: str = ""
+
+
+@fast_dataclass
+class LinkEnded:
+    """A link has ended, or a dial has failed."""
+
+    link: LinkId
+    reason: str = ""
+
+
+@fast_dataclass
+class Arrived:
+    """A message has arrived on a link."""
+
+    link: LinkId
+    message: EdgeMessage
+
+
+@fast_dataclass
+class Stored:
+    """A batch was applied and is durable."""
+
+    ticket: int
+    result: EdgeResult
+
+
+@fast_dataclass
+class CallerWrite:
+    """A write of a client of the edge, with the text of its token. The answer is one Reply.
+
+    Without operations, it is a linearizable read, which needs no token.
+    """
+
+    request: int
+    operations: tuple[Operation, ...]
+    deadline_ns: int
+    acknowledge: Acknowledge = Acknowledge.DEFAULT
+    token: bytes = b""
+
+
+@fast_dataclass
+class Resync:
+    """Compare all rows with those of a member, because the store of the edge is damaged."""
+
+
+@fast_dataclass
+class MemberClock:
+    """The fields of the member's latest `ReadinessReport`. Both are 0 if they are unknown.
+
+    While the node process is down, the host sets `behind_since_ms` to the time of its end.
+    """
+
+    clock_ahead_ms: int
+    behind_since_ms: int = 0
+
+
+# --- effects
+
+
+@fast_dataclass
+class Dial:
+    """Open a connection. With `is_tunnel`, `url` is an edge that connects it to some member."""
+
+    link: LinkId
+    url: str
+    is_tunnel: bool = False
+
+
+@fast_dataclass
+class Transmit:
+    """Send one message on each of these links."""
+
+    links: tuple[LinkId, ...]
+    message: EdgeMessage
+
+
+@fast_dataclass
+class CloseLink:
+    """Close a link after the messages that wait, or give up a dial."""
+
+    link: LinkId
+
+
+@fast_dataclass
+class StoreBatch:
+    """Apply a batch to the store of the edge."""
+
+    ticket: int
+    batch: EdgeBatch
+
+
+@fast_dataclass
+class ServeSlice:
+    """Send the result of `streams.read_slice` on a link, from a new read transaction."""
+
+    link: LinkId
+    request: SliceRequest
+
+
+@fast_dataclass
+class Submit:
+    """Pass a write to the member's replica. The host answers with one `Reply` event.
+
+    The publisher has checked that `token` and `edge` permit it. `token` is None for a linearizable
+    read, and for the publisher's own writes. `address` is that of the edge.
+    """
+
+    request: int
+    operations: tuple[Operation, ...]
+    deadline_ns: int
+    acknowledge: Acknowledge = Acknowledge.DEFAULT
+    token: Token | None = None
+    edge: str = ""
+    address: str = ""
+
+
+_LinkEvent = Wake | LinkOpened | LinkEnded | Arrived
+_LinkEffect = Transmit | CloseLink | Notice
+EdgeEvent = (
+    _LinkEvent | Stored | PersistFailed | CallerWrite | StageChunk | EndUpload | Await | Resync
+)
+EdgeEffect = _LinkEffect | Dial | StoreBatch | ServeSlice | Reply
+# The publisher is a client of the replica. So it emits what an edge gets, and the reverse.
+PublisherEvent = _LinkEvent | MemberClock | Reply
+PublisherEffect = _LinkEffect | Submit | StageChunk | EndUpload
