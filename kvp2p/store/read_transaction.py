@@ -9,8 +9,8 @@ from collections.abc import Iterator
 from typing import TypeVar
 
 from kvp2p.core.data.admission import Credentials
-from kvp2p.core.data.entry import ChunkId
 from kvp2p.core.data.edges import EdgeProgress, Enrolment
+from kvp2p.core.data.entry import ChunkId
 from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.log_entry import KeyedRow, RowKey, Tail
 from kvp2p.core.data.messages import Member

@@ -15,8 +15,8 @@ from dataclasses import dataclass, field
 from typing import Any, Final, TypeVar
 
 from kvp2p.core.data.admission import Credentials
-from kvp2p.core.data.entry import STATE_HASH_MASK, ChunkId, is_tombstone, row_version
 from kvp2p.core.data.edges import EdgeProgress, Enrolment
+from kvp2p.core.data.entry import STATE_HASH_MASK, ChunkId, is_tombstone, row_version
 from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.log_entry import KeyedRow, RowKey, Tail
 from kvp2p.core.data.messages import Member

@@ -32,7 +32,15 @@ from kvp2p.core.data.log_entry import KeyedRow, Purge, RowKey, Tail
 from kvp2p.core.data.messages import Run
 from kvp2p.core.data.system_rows import namespace_of_key
 from kvp2p.core.edges.messages import Delta, RangeDelta
-from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, Stamp, Version
+from kvp2p.core.edges.streams import rows_after
+from kvp2p.core.ids import (
+    SYSTEM_NAMESPACE,
+    VERSION_ZERO,
+    Stamp,
+    Version,
+    stamp_wall_ms,
+    version_stamp,
+)
 from kvp2p.core.limits import LOG_TRIM_MAX, SNAPSHOT_ROWS_COMPARED_MAX
 from kvp2p.core.transaction.apply import apply_batch
 from kvp2p.core.transaction.batches import ChunkBatch, LogTrim
@@ -132,7 +140,8 @@ class EdgeStoreState(NamedTuple):
     """What the machine knows of its store.
 
     `head` is the position of the last delta. It is beyond `position` only during a snapshot.
-    `wanted` has some missing chunks, each with a row that lists it.
+    `wanted` has some missing chunks, each with a row that lists it. `pending_since_ms` is when the
+    first of these rows was written, or 0.
     """
 
     epoch: Epoch
@@ -142,6 +151,7 @@ class EdgeStoreState(NamedTuple):
     bootstrapped: bool
     pending: PendingSummary
     wanted: tuple[tuple[RowKey, ChunkId], ...]
+    pending_since_ms: int
 
 
 class EdgeResult(NamedTuple):
@@ -180,7 +190,7 @@ def apply_edge_batch(
         case DeltaBatch():
             _apply_delta(txn, rows, batch.delta)
         case HashBatch():
-            runs = hash_runs(txn.all_rows(after=batch.after))
+            runs = hash_runs(rows_after(txn, (one for one, _ in txn.all_totals()), batch.after))
         case PartBatch():
             rest = _apply_part(txn, rows, batch)
         case SnapshotEnd():
@@ -212,10 +222,10 @@ def _state(txn: ReadTransaction) -> EdgeStoreState:
         listed = [one for one in row_chunks(txn.row(*row_key) or b"-") if one in missing]
         wanted += [(row_key, one) for one in listed]
         missing.difference_update(listed)
-    positions = (txn.position, _head(txn))
-    return EdgeStoreState(
-        txn.epoch, *positions, txn.edge_progress, txn.bootstrapped, pending, tuple(wanted)
-    )
+    first = next(txn.pending_rows(), None)
+    since_ms = 0 if first is None else stamp_wall_ms(version_stamp(first.version))
+    facts = (txn.epoch, txn.position, _head(txn), txn.edge_progress, txn.bootstrapped)
+    return EdgeStoreState(*facts, pending, tuple(wanted), since_ms)
 
 
 def _apply_delta(txn: WriteTransaction, rows: RowJoiner, delta: Delta) -> None:
@@ -266,13 +276,11 @@ def _apply_part(txn: WriteTransaction, rows: RowJoiner, batch: PartBatch) -> Par
     equal = {at for at, run in enumerate(batch.runs) if run.digest in part.equal}
     for namespace, key, row in stored:
         new = sent.get((namespace, key))
-        if new == row or (new is None and bisect_left(ends, (namespace, key)) in equal):
-            continue
-        if row_checksum_holds(row) and part.position < row_version(row) <= head:
-            continue  # a delta has brought it since
-        if new is None:
+        is_equal = new == row if new else bisect_left(ends, (namespace, key)) in equal
+        is_from_later_delta = row_checksum_holds(row) and part.position < row_version(row) <= head
+        if is_namespace_deleted(txn, namespace) or not (is_equal or is_from_later_delta or new):
             rows.remove(namespace, key, row)
-        else:
+        elif new and not (is_equal or is_from_later_delta):
             rows.join(namespace, key, new, wins=row_version(row) >= row_version(new))
     if is_first_slice:
         named = (namespace_of_key(one[1]) for one in part.rows if one[0] == SYSTEM_NAMESPACE)

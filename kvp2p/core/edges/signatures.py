@@ -37,7 +37,7 @@ class Purpose(StrEnum):
     LISTENER = "listener"  # the end that accepts a link has this TLS key
     DIALLER = "dialler"  # the end that has dialled talks to this TLS key now
     SUCCESSION = "succession"
-    URL_TOKEN = "url token"  # noqa: S105  a name
+    URL_TOKEN = "url token"
 
 
 def context(purpose: Purpose, cluster: ClusterId, subject: bytes = b"") -> bytes:

@@ -139,7 +139,11 @@ def read_changes(txn: ReadTransaction, holding: Holding, after: Version) -> Stre
             upto, whole = position, len(writes)
             if size >= DELTA_BYTES or count >= DELTA_POSITIONS_MAX:
                 break
-    return StreamChanges(upto, tuple(writes[:whole])) if upto > after or after == txn.position else None
+    return (
+        StreamChanges(upto, tuple(writes[:whole]))
+        if upto > after or after == txn.position
+        else None
+    )
 
 
 def _write_at(holding: Holding, position: Version, row_key: RowKey, row: bytes) -> _Write | None:
@@ -180,7 +184,8 @@ def read_range(
 
     Return None if the first row is damaged. The part must not skip it: the edge would remove it.
     """
-    rows = _rows_after(txn, holding, system_rows, request.after)
+    system = (one for one in system_rows if request.after is None or one[:2] > request.after)
+    rows = chain(system, rows_after(txn, holding.namespaces, request.after))
     ahead = list(islice(rows, 1))
     sent: list[KeyedRow] = []
     equal: list[bytes] = []
@@ -211,7 +216,9 @@ def read_range(
     return StreamRange(upto, tuple(sent), tuple(equal))
 
 
-def _take_run(ahead: list[KeyedRow], rows: Iterator[KeyedRow], end: RowKey | None) -> list[KeyedRow]:
+def _take_run(
+    ahead: list[KeyedRow], rows: Iterator[KeyedRow], end: RowKey | None
+) -> list[KeyedRow]:
     """Take the rows up to `end`, but no more than a run can have. `ahead` has the next row."""
     run: list[KeyedRow] = []
     size = 0
@@ -224,21 +231,19 @@ def _take_run(ahead: list[KeyedRow], rows: Iterator[KeyedRow], end: RowKey | Non
     return run
 
 
-def _rows_after(
-    txn: ReadTransaction, holding: Holding, system_rows: Sequence[KeyedRow], after: RowKey | None
+def rows_after(
+    txn: ReadTransaction, namespaces: Iterable[NamespaceId], after: RowKey | None
 ) -> Iterator[KeyedRow]:
+    """Iterate over the rows of some namespaces after a key, in the order of their keys."""
     first, first_key = after or (SYSTEM_NAMESPACE, b"")
-
-    def rows_of(namespace: NamespaceId) -> Iterator[KeyedRow]:
+    for namespace in sorted(one for one in namespaces if one >= first):
         for key, row in txn.rows(namespace, after=first_key if namespace == first else None):
             yield namespace, key, row
 
-    namespaces = sorted(one for one in holding.namespaces if one >= first)
-    system = (one for one in system_rows if one[:2] > (first, first_key))
-    return chain(system, chain.from_iterable(map(rows_of, namespaces)))
 
-
-def read_slice(txn: ReadTransaction, request: SliceRequest, holding: Holding | None = None) -> Slice:
+def read_slice(
+    txn: ReadTransaction, request: SliceRequest, holding: Holding | None = None
+) -> Slice:
     """Return a slice of a chunk. An edge passes no `holding`: it may pass on what it holds."""
     namespace, key = request.row_key
     is_held = (

@@ -1,0 +1,71 @@
+"""What both machines do with a link: the proofs of its handshake, and the limit on waste.
+
+    dialler (an edge)                          listener (a member or an edge)
+                            <--- Challenge     signs its TLS key
+    signs that TLS key  --- EdgeProof --->
+    and the nonce           <--- Renewal       only from a member
+
+Keeps true: E4. Both proofs name the TLS key of the listener. A relay that tunnels the connection
+does not have this key, so it can neither read nor change anything, nor use a proof elsewhere.
+No proof depends on a clock or on a certificate authority.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from kvp2p.core.edges.messages import PartRequest
+from kvp2p.core.edges.signatures import Purpose, context
+from kvp2p.core.errors import RemoteProtocolError
+from kvp2p.core.ids import VERSION_ZERO, ClusterId, Version
+
+MS: Final = 1_000_000  # nanoseconds
+NEVER: Final = 2**63
+HEARTBEAT_NS: Final = 2_000 * MS  # a heartbeat has 120 bytes, and most of the idle traffic
+REPORT_NS: Final = 30_000 * MS
+HANDSHAKE_NS: Final = 10_000 * MS  # guess
+# Each message that brings nothing new costs some of a link's allowance. An honest edge gets about
+# 1 500 small deltas twice when it changes its upstream, and repeats a request every few seconds.
+_ALLOWANCE: Final = 10_000
+_ALLOWANCE_PER_SECOND: Final = 100
+REPEATED_REQUEST: Final = 100
+
+
+def listener_context(cluster: ClusterId, tls_key: bytes) -> bytes:
+    """Return what the end that accepts a link signs."""
+    return context(Purpose.LISTENER, cluster, tls_key)
+
+
+def dialler_context(cluster: ClusterId, tls_key: bytes, nonce: bytes) -> bytes:
+    """Return what the end that dials signs."""
+    return context(Purpose.DIALLER, cluster, tls_key + nonce)
+
+
+class Allowance:
+    """A token bucket for the useless messages of one link [I9]."""
+
+    __slots__ = ("_at_ns", "_grafted", "_left", "_part_after")
+
+    def __init__(self, now_ns: int) -> None:
+        self._left = float(_ALLOWANCE)
+        self._at_ns = now_ns
+        self._grafted = VERSION_ZERO
+        self._part_after = (b"", b"")
+
+    def spend(self, cost: int, now_ns: int) -> None:
+        """Count a message. Raises RemoteProtocolError when the allowance is used up."""
+        earned = (now_ns - self._at_ns) * _ALLOWANCE_PER_SECOND / (1_000 * MS)
+        self._left, self._at_ns = min(_ALLOWANCE, self._left + earned) - cost, now_ns
+        if self._left < 0:
+            raise RemoteProtocolError("it sends too many messages that bring nothing new")
+
+    def count_graft(self, after: Version | None, now_ns: int) -> None:
+        """Count a Graft. It is almost free if it continues beyond all earlier ones."""
+        is_new = after is not None and after > self._grafted
+        self._grafted = max(self._grafted, after or VERSION_ZERO)
+        self.spend(0 if is_new else REPEATED_REQUEST, now_ns)
+
+    def count_part(self, request: PartRequest, now_ns: int) -> None:
+        """Count a PartRequest. It is free if it continues beyond the previous one."""
+        previous, self._part_after = self._part_after, request.after or (b"", b"")
+        self.spend(0 if self._part_after > previous else REPEATED_REQUEST, now_ns)

@@ -1,0 +1,168 @@
+"""The writes that edges pass to a publisher.
+
+Decides: whether the token and the edge permit a write.
+Keeps true
+* E6: a write needs the text of a token. The hash, which the edge knows, is not enough. The write
+  may only put and delete keys in the namespaces of a writable edge.
+* E3: a large value may list only chunks that the same link has uploaded. Otherwise an edge could
+  read a value of another namespace by the ids of its chunks.
+* I10: each request is submitted at most once, with the edge's deadline.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from itertools import count
+
+from kvp2p.core.data.entry import ROW_HEAD_BYTES, ChunkId, chunk_id
+from kvp2p.core.data.operations import Delete, Operation, Outcome, Put, chunks_of, not_applied
+from kvp2p.core.data.system_rows import (
+    Permission,
+    Token,
+    decode_token,
+    hash_token,
+    namespace_key,
+    token_key,
+)
+from kvp2p.core.edges.connection import MS
+from kvp2p.core.edges.events import LinkId, PublisherEffect, Submit, Transmit
+from kvp2p.core.edges.messages import UploadChunk, UploadEnd, WriteRequest, WriteResponse
+from kvp2p.core.edges.streams import Holding
+from kvp2p.core.errors import RemoteProtocolError, RequestError
+from kvp2p.core.ids import SYSTEM_NAMESPACE
+from kvp2p.core.limits import (
+    EDGE_MESSAGE_BYTES_MAX,
+    EDGE_UPLOAD_CHUNKS_MAX,
+    EDGE_WRITES_MAX,
+    WRITE_DEADLINE_MS,
+    WRITE_TIMEOUT_MS_MAX,
+)
+from kvp2p.core.machine.events import EndUpload, Reply, StageChunk
+from kvp2p.core.transaction.quotas import namespace_owner_in
+from kvp2p.core.transaction.store_port import ReadTransaction
+from kvp2p.core.wire import cbor
+from kvp2p.core.wire.operation_codec import decode_operations, encode_outcome
+
+
+@dataclass(slots=True, eq=False)
+class Writer:
+    """The writes of one link. `uploads` maps the edge's numbers to the publisher's, and chunks."""
+
+    link: LinkId
+    address: str
+    name: str = ""
+    is_linked: bool = True
+    unanswered: int = 0
+    uploads: dict[int, tuple[int, list[ChunkId]]] = field(default_factory=dict)
+
+
+class EdgeWrites:
+    """Checks the writes of edges, submits them, and returns their outcomes."""
+
+    def __init__(self, emit: Callable[[PublisherEffect], None]) -> None:
+        self._emit = emit
+        self._numbers = count(1)
+        self._submitted: dict[int, tuple[Writer, int]] = {}
+
+    def submit_own(self, put: Put, now_ns: int) -> None:
+        """Submit a write whose outcome does not matter."""
+        self._emit(Submit(next(self._numbers), (put,), now_ns + WRITE_DEADLINE_MS * MS))
+
+    def on_request(
+        self,
+        writer: Writer,
+        message: WriteRequest | UploadChunk | UploadEnd,
+        holding: Holding | None,
+        txn: ReadTransaction,
+        clock_ms: int,
+        now_ns: int,
+    ) -> None:
+        """Handle a message. `holding` is None if the edge is not writable."""
+        if isinstance(message, UploadEnd):
+            if message.upload in writer.uploads:
+                self._emit(EndUpload(writer.uploads.pop(message.upload)[0]))
+            return
+        try:
+            if writer.unanswered >= EDGE_WRITES_MAX:
+                raise RequestError("overloaded", f"this edge has {EDGE_WRITES_MAX} open writes")
+            if isinstance(message, UploadChunk):
+                effect: Submit | StageChunk = self._stage(writer, message, holding)
+            else:
+                operations = decode_operations(
+                    cbor.decode(message.operations, EDGE_MESSAGE_BYTES_MAX)
+                )
+                token = None
+                if operations:
+                    token = _token_of(txn, message.token, clock_ms)
+                    _check(txn, operations, token, _writable(holding), writer)
+                deadline_ns = min(message.deadline_ns, now_ns + WRITE_TIMEOUT_MS_MAX * MS)
+                write = (operations, deadline_ns, message.acknowledge, token)
+                effect = Submit(next(self._numbers), *write, writer.name, writer.address)
+        except RequestError as error:
+            self._respond(writer, message.request, not_applied(error.code, error.message))
+            return
+        writer.unanswered += 1
+        self._submitted[effect.request] = (writer, message.request)
+        self._emit(effect)
+
+    def _stage(self, writer: Writer, message: UploadChunk, holding: Holding | None) -> StageChunk:
+        _writable(holding)
+        if sum(len(chunks) for _, chunks in writer.uploads.values()) >= EDGE_UPLOAD_CHUNKS_MAX:
+            raise RequestError("overloaded", "this edge uploads too many large values at once")
+        upload, chunks = writer.uploads.setdefault(message.upload, (next(self._numbers), []))
+        chunks.append(chunk_id(message.content))
+        return StageChunk(next(self._numbers), upload, chunks[-1], message.content)
+
+    def on_reply(self, reply: Reply) -> None:
+        if reply.request in self._submitted:
+            writer, request = self._submitted.pop(reply.request)
+            writer.unanswered -= 1
+            self._respond(writer, request, reply.outcome)
+
+    def on_link_ended(self, writer: Writer) -> None:
+        writer.is_linked = False
+        for upload, _ in writer.uploads.values():
+            self._emit(EndUpload(upload))
+
+    def _respond(self, writer: Writer, request: int, outcome: Outcome) -> None:
+        if writer.is_linked:
+            response = WriteResponse(request, cbor.encode(encode_outcome(outcome)))
+            self._emit(Transmit((writer.link,), response))
+
+
+def _writable(holding: Holding | None) -> Holding:
+    if holding is None:
+        raise RequestError("forbidden", "this edge is not writable")
+    return holding
+
+
+def _token_of(txn: ReadTransaction, text: bytes, clock_ms: int) -> Token:
+    key = token_key(hash_token(text.decode("utf-8", "surrogateescape")))
+    try:
+        token = decode_token(key, (txn.row(SYSTEM_NAMESPACE, key) or b"")[ROW_HEAD_BYTES:])
+    except RemoteProtocolError as error:
+        raise RequestError("unauthorized", "unknown or revoked token") from error
+    if 0 < token.expires_at * 1_000 <= clock_ms:
+        raise RequestError("unauthorized", "the token has expired")
+    return token
+
+
+def _check(
+    txn: ReadTransaction,
+    operations: tuple[Operation, ...],
+    token: Token,
+    holding: Holding,
+    writer: Writer,
+) -> None:
+    if not all(isinstance(one, Put | Delete) for one in operations):
+        raise RequestError("forbidden", "through an edge, clients can only put and delete keys")
+    for namespace in {one.namespace for one in operations}:
+        owner = namespace_owner_in(txn.row(SYSTEM_NAMESPACE, namespace_key(namespace)))
+        if namespace not in holding.namespaces or owner is None:
+            raise RequestError("forbidden", "this edge does not hold the namespace")
+        if not token.allows(Permission.WRITE, namespace, owner):
+            raise RequestError("forbidden", f"the token {token.name!r} may not write here")
+    uploaded = {chunk for _, chunks in writer.uploads.values() for chunk in chunks}
+    if not uploaded.issuperset(chunks_of(operations)):
+        raise RequestError("unavailable", "the link to the member has changed during the upload")

@@ -1,0 +1,297 @@
+"""What an edge fetches on request: the parts of a snapshot, and the chunks of large values.
+
+Decides: whom the edge asks, and which parts it can use for itself and for its neighbours.
+* A snapshot begins at the position of its first part. From there deltas apply, as always. Each
+  further part waits until the head has reached its position. So no row is ahead of a revocation.
+* A relay asks its upstream for one part at a time, and keeps the parts for a minute. So edges that
+  start together fetch each part over the uplink once.
+* If the upstream brings nothing for PATIENCE_NS, the edge asks a member itself.
+Keeps true: E1. A part counts only with a valid signature, and only if each run that it leaves out
+is one of this edge's own. A chunk counts only if its hash is the id in a signed row.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import Final, NamedTuple
+
+from kvp2p.core.data.entry import ChunkId, check_row, chunk_id
+from kvp2p.core.data.log_entry import RowKey
+from kvp2p.core.data.messages import Run
+from kvp2p.core.edges.connection import MS
+from kvp2p.core.edges.edge_state import EdgeLink, EdgeState
+from kvp2p.core.edges.edge_store import EdgeResult, HashBatch, PartBatch, SnapshotEnd
+from kvp2p.core.edges.messages import (
+    Part,
+    PartRequest,
+    RangeDelta,
+    Slice,
+    SliceRequest,
+    decode_signed,
+)
+from kvp2p.core.edges.signatures import Purpose, context, is_signed
+from kvp2p.core.edges.tree import Tree
+from kvp2p.core.errors import RemoteProtocolError
+from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, Version
+from kvp2p.core.limits import CHUNK_PART_BYTES, EDGE_PARTS_BYTES_MAX
+from kvp2p.core.transaction.batches import ChunkBatch
+
+# All of these are guesses.
+PATIENCE_NS: Final = 10_000 * MS
+_PART_RETRY_NS: Final = 1_200 * MS
+_PART_KEPT_NS: Final = 60_000 * MS
+_SLICE_RETRY_NS: Final = 100 * MS  # the upstream may be fetching the chunk itself
+_PART_OVERHEAD_BYTES: Final = 1_000
+
+
+def _source(state: EdgeState, waiting_since_ns: int) -> EdgeLink | None:
+    """Return the upstream, or a member if the edge has waited for too long."""
+    if state.is_due(waiting_since_ns + PATIENCE_NS):
+        return state.member_link() or state.upstream
+    return state.upstream
+
+
+class _KeptPart(NamedTuple):
+    """A part without its rows, which are decoded again when they are needed."""
+
+    signed: bytes
+    after: RowKey | None
+    position: Version
+    holding: bytes
+    equal: frozenset[bytes]
+    arrived_ns: int
+
+    def answers(self, request: PartRequest) -> bool:
+        return (
+            self.after == request.after
+            and self.position >= request.least
+            and self.equal <= {digest for _, digest in request.runs}
+        )
+
+
+class Snapshots:
+    """Takes snapshots for this edge, and relays their parts."""
+
+    def __init__(self, state: EdgeState, tree: Tree) -> None:
+        self.state = state
+        self.tree = tree
+        self._is_running = False
+        self._attempt = 0  # results of the store for an earlier snapshot are ignored
+        self._after: RowKey | None = None
+        self._least = VERSION_ZERO
+        self._runs: tuple[Run, ...] | None = None  # None while the store works
+        self._waiting_since_ns = 0
+        self._asked: EdgeLink | None = None
+        self._asked_ns = self._ask_at_ns = 0
+        self._turn = 0
+        self._kept: deque[_KeptPart] = deque()
+        self._kept_bytes = 0
+
+    def reset(self) -> None:
+        """Give up the snapshot and the kept parts. If one is still needed, it starts over."""
+        if self._is_running:
+            self.tree.stop_following("the snapshot starts over")
+        self._is_running, self._runs = False, None
+        self._attempt += 1
+        self._kept.clear()
+        self._kept_bytes = 0
+
+    def advance(self) -> None:
+        state = self.state
+        is_waiting = self._is_running and self._after is None
+        if not (state.is_following or is_waiting) and state.is_due(state.paused_until_ns):
+            self.reset()
+            self._is_running = True
+            self._hash_after(None)
+        while self._kept and state.is_due(self._kept[0].arrived_ns + _PART_KEPT_NS):
+            self._drop_oldest()
+        unanswered = self._serve_neighbours()
+        if self._runs is not None and (own := self._use_own_part(self._runs)) is not None:
+            unanswered.append((own, _source(state, self._waiting_since_ns)))
+        if not unanswered:
+            return
+        asked = self._asked
+        if asked and asked.number in state.links and not state.is_due(self._asked_ns + PATIENCE_NS):
+            return
+        if state.is_due(self._ask_at_ns):
+            self._turn += 1
+            request, self._asked = unanswered[self._turn % len(unanswered)]
+            if self._asked is not None:
+                self._asked_ns = state.now_ns
+                state.send(self._asked, request)
+                state.is_due(self._asked_ns + PATIENCE_NS)
+
+    def on_delta(self) -> None:
+        """Note that the head has moved."""
+        if self._is_running and not self.tree.may_serve:
+            # An older part could bring back a revoked token. Or it could lack a row that the store
+            # has dropped, because the row of its namespace had not arrived.
+            self._least = self.state.head
+
+    # --- the snapshot of this edge
+
+    def _hash_after(self, after: RowKey | None) -> None:
+        attempt = self._attempt
+        self._after, self._runs = after, None
+
+        def on_hashed(result: EdgeResult) -> None:
+            if attempt == self._attempt:
+                self._runs, self._waiting_since_ns = result.runs, self.state.now_ns
+
+        self.state.persist(HashBatch(after), on_hashed)
+
+    def _use_own_part(self, runs: tuple[Run, ...]) -> PartRequest | None:
+        """Apply the next part if it has arrived. Return the request for it if it has not."""
+        state, is_first = self.state, self._after is None
+        request = PartRequest(self._after, state.head if is_first else self._least, runs)
+        usable = [one for one in self._kept if one.answers(request)]
+        if is_first and usable:
+            self._apply(decode_signed(usable[-1].signed, RangeDelta), runs)
+            return None
+        for kept in usable:
+            if kept.holding == state.holding and kept.position <= state.head:
+                self._apply(decode_signed(kept.signed, RangeDelta), runs)
+                return None
+        return None if any(one.position > state.head for one in usable) else request
+
+    def _apply(self, part: RangeDelta, runs: tuple[Run, ...]) -> None:
+        state, tree, attempt = self.state, self.tree, self._attempt
+        if part.after is None:
+            state.holding, state.is_following, self._least = part.holding, True, part.position
+            tree.restart_at(part.position)
+        tree.links.on_signed_rows(part.clock_ms, part.rows)
+        tree.may_serve = part.upto is None or part.upto[0] != SYSTEM_NAMESPACE
+        # Any key marks that the first part is there, so that a change of the holding starts over.
+        self._after, self._runs = part.upto or (SYSTEM_NAMESPACE, b""), None
+        state.counters.parts += 1
+
+        def on_stored(_: EdgeResult) -> None:
+            if attempt != self._attempt or not state.is_following:
+                return
+            if part.upto is not None:
+                self._hash_after(part.upto)
+                return
+            self._is_running = False
+            state.counters.snapshots += 1
+            state.notice("snapshot_finished", position=state.head.hex())
+            state.persist(SnapshotEnd())
+
+        state.persist(PartBatch(part, runs), on_stored)
+
+    # --- relaying
+
+    def _serve_neighbours(self) -> list[tuple[PartRequest, EdgeLink | None]]:
+        """Send the parts that neighbours wait for. Return the requests that are still open."""
+        state, tree = self.state, self.tree
+        unanswered: list[tuple[PartRequest, EdgeLink | None]] = []
+        for link in state.links.values():
+            request = link.wanted_part
+            if request is None or not tree.may_serve:
+                continue
+            usable = [
+                one
+                for one in self._kept
+                if one.answers(request)
+                and (one.holding == state.holding or one.position > state.head)
+                and (one.after is not None or tree.can_continue(one.position))
+            ]
+            # A part waits for the head, because a delta before it may revoke this neighbour [E3].
+            reached = [one for one in usable if one.position <= state.head]
+            if reached:
+                link.wanted_part = None
+                state.send(link, Part(reached[0].signed))
+            elif not usable and link is not state.upstream:
+                unanswered.append((request, state.upstream))
+        return unanswered
+
+    def on_part(self, link: EdgeLink, signed: bytes) -> None:
+        state = self.state
+        if link is not self._asked:
+            link.allowance.spend(10, state.now_ns)
+            return
+        self._asked = None
+        self._ask_at_ns = state.now_ns + _PART_RETRY_NS
+        if not signed:
+            return
+        covered = context(Purpose.PART, state.cluster, state.stream)
+        if not is_signed(state.enrolment.key.public_key, covered, signed):
+            raise RemoteProtocolError("a part of a snapshot has an invalid signature")
+        part = decode_signed(signed, RangeDelta)
+        for _, key, row in part.rows:
+            check_row(key, row)
+        if part.epoch != state.epoch.id or any(one.signed == signed for one in self._kept):
+            return
+        facts = (part.after, part.position, part.holding, frozenset(part.equal))
+        self._kept.append(_KeptPart(signed, *facts, state.now_ns))
+        self._kept_bytes += len(signed) + _PART_OVERHEAD_BYTES
+        while self._kept_bytes > EDGE_PARTS_BYTES_MAX:
+            self._drop_oldest()
+        self._ask_at_ns = 0
+
+    def _drop_oldest(self) -> None:
+        self._kept_bytes -= len(self._kept.popleft().signed) + _PART_OVERHEAD_BYTES
+
+
+class ChunkFetcher:
+    """Fetches the missing chunks of large values, one slice at a time."""
+
+    def __init__(self, state: EdgeState) -> None:
+        self.state = state
+        self._asked: EdgeLink | None = None
+        self._asked_ns = self._ask_at_ns = 0
+        self._waiting_since_ns: int | None = None
+        self._wanted: tuple[RowKey, ChunkId] | None = None
+        self._content = b""
+        self._skips = 0  # the first chunks may be gone, because their value was replaced
+        self._is_storing = False
+
+    def reset(self) -> None:
+        """Forget the batch that was being stored."""
+        self._is_storing = False
+
+    def advance(self) -> None:
+        state, wanted = self.state, self.state.store.wanted
+        if not wanted:
+            self._waiting_since_ns = None
+            return
+        if self._waiting_since_ns is None:
+            self._waiting_since_ns = state.now_ns
+        source, asked = _source(state, self._waiting_since_ns), self._asked
+        if asked and asked.number in state.links and not state.is_due(self._asked_ns + PATIENCE_NS):
+            return
+        is_paused = not state.is_due(max(self._ask_at_ns, state.paused_until_ns))
+        if source is None or self._is_storing or is_paused:
+            return
+        # All slices of a chunk come from one link, so that a wrong hash shows who has lied.
+        if self._wanted not in wanted or source is not asked:
+            self._wanted, self._content = wanted[self._skips % len(wanted)], b""
+        self._request(source)
+
+    def _request(self, source: EdgeLink) -> None:
+        assert self._wanted is not None, "a chunk was chosen"
+        self._asked, self._asked_ns = source, self.state.now_ns
+        self.state.send(source, SliceRequest(*self._wanted, len(self._content)))
+        self.state.is_due(self._asked_ns + PATIENCE_NS)
+
+    def on_slice(self, link: EdgeLink, piece: Slice) -> None:
+        state, wanted = self.state, self._wanted
+        expected = wanted and (wanted[1], len(self._content))
+        if link is not self._asked or (piece.chunk, piece.offset) != expected:
+            link.allowance.spend(10, state.now_ns)
+            return
+        self._asked = None
+        if not piece.data:
+            self._skips += 1
+            self._ask_at_ns = state.now_ns + _SLICE_RETRY_NS
+            return
+        content = self._content = self._content + piece.data
+        if len(content) < piece.total_bytes and len(piece.data) == CHUNK_PART_BYTES:
+            self._request(link)
+            return
+        if chunk_id(content) != piece.chunk:
+            raise RemoteProtocolError("a chunk does not match its hash")
+        self._is_storing, self._skips, self._content = True, 0, b""
+        if not link.is_member or link is state.upstream:
+            self._waiting_since_ns = state.now_ns
+        batch = ChunkBatch(contents=((piece.chunk, content),))
+        state.persist(batch, lambda _: self.reset(), len(content))
