@@ -494,3 +494,9 @@ EDGE_WRITES_MAX: Final = 1_024  # writes, chunks and waiting reads of one edge; 
 EDGE_UPLOAD_CHUNKS_MAX: Final = 4 * CHUNKS_PER_VALUE_MAX  # that one edge has at a member
 PUBLISHER_LINKS_MAX: Final = 8_192  # the links of edges to one member; guess
 PUBLISHER_UNPROVEN_MAX: Final = 512  # those of them that are not authenticated yet; guess
+# The first message of a link comes from a stranger. At a member it is a short proof. At an edge it
+# may have the signing keys, or a certificate with the longest patterns.
+PUBLISHER_FIRST_BYTES_MAX: Final = 4 * 1024
+EDGE_FIRST_BYTES_MAX: Final = 96 * 1024
+TUNNELS_MAX: Final = 128  # that one edge keeps open for others; each takes two sockets. Guess.
+TUNNEL_HOPS_MAX: Final = 8  # relays in a row. So a circle of relays ends. Guess.

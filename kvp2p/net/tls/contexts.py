@@ -1,8 +1,8 @@
 """TLS settings: for links between nodes, for the data port, and for clients.
 
 Decides: which versions of TLS are allowed, and whose certificates are trusted.
-Keeps true: links use TLS 1.3 with certificates on both sides. One exception: a machine that joins
-has no certificate yet, and can do nothing else on the mesh port.
+Keeps true: links use TLS 1.3, between members with certificates on both sides. A machine that joins
+has no certificate yet, and can do nothing else. Edges prove their keys inside TLS.
 In and out: certificates and keys as PEM text in, `ssl.SSLContext` out.
 """
 
@@ -19,6 +19,7 @@ from kvp2p.core.errors import ConfigError
 # The first byte of a TLS connection (RFC 8446, section 5.1: a handshake record). No HTTP request
 # begins with it.
 TLS_FIRST_BYTE: Final = b"\x16"
+EDGE_ALPN: Final = "kvp2p-edge"  # by this protocol name (RFC 7301), a member recognises an edge
 # The curve for the key exchange of links: P-256, which every implementation of TLS 1.3 has
 # (RFC 8446, section 9.1). Some machines are configured to prefer P-384, with which a handshake
 # takes 4 ms instead of 0.7 ms (measured). Clients use what the machines are configured for.
@@ -58,6 +59,24 @@ def joining_context() -> ssl.SSLContext:
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
     context.set_ecdh_curve(_LINK_CURVE)
+    return context
+
+
+def edge_server_context(chain: str, private_key: str) -> ssl.SSLContext:
+    """Return the settings for links that edges open. The proofs inside a link authenticate it."""
+    context = _context(ssl.PROTOCOL_TLS_SERVER, ssl.TLSVersion.TLSv1_3)
+    load_certificate(context, chain, private_key)
+    context.num_tickets = 0
+    context.set_ecdh_curve(_LINK_CURVE)
+    context.set_alpn_protocols([EDGE_ALPN])
+    return context
+
+
+@lru_cache(maxsize=1)
+def edge_client_context() -> ssl.SSLContext:
+    """Return the settings for links that an edge opens."""
+    context = joining_context()
+    context.set_alpn_protocols([EDGE_ALPN])
     return context
 
 

@@ -1,0 +1,257 @@
+"""`EdgeLinks` and tunnels, on real sockets."""
+
+import os
+import time
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from functools import cache, partial
+from typing import Any, TypeVar
+
+import pytest
+import trio
+from wsproto.events import BytesMessage, Event, Ping, TextMessage
+
+from kvp2p.core.edges.events import Arrived, CloseLink, Dial, LinkEnded, LinkOpened, Transmit
+from kvp2p.core.edges.messages import EdgeMessage, Goodbye, More, Part, Prune, Push, encode
+from kvp2p.core.errors import LinkClosed
+from kvp2p.core.ids import ClusterId, NodeId
+from kvp2p.core.limits import (
+    EDGE_FIRST_BYTES_MAX,
+    EDGE_MESSAGE_BYTES_MAX,
+    EDGE_PUSH_BYTES_MAX,
+    TUNNEL_HOPS_MAX,
+)
+from kvp2p.net import edge_links, tunnels
+from kvp2p.net.edge_links import EdgeLinks, LinkEvent
+from kvp2p.net.tls.authority import create_authority, create_private_key, issue
+from kvp2p.net.tunnels import open_way
+from tests.waiting import until
+
+_T = TypeVar("_T")
+LARGE = 200_000
+
+
+@cache
+def certificate(number: int) -> tuple[str, str]:
+    key, secret = create_private_key(), bytes([number]) * 32
+    authority = create_authority(ClusterId(bytes(16)), secret, time.time())
+    return issue(authority, secret, NodeId(bytes(16)), key, ["localhost"], time.time())[0], key
+
+
+class End:
+    """One machine: it listens, and notes its events."""
+
+    def __init__(self, nursery: trio.Nursery, number: int, **options: Any) -> None:
+        self.events: list[LinkEvent] = []
+        self.ways: list[tuple[str, bool]] = []
+        self.react: Callable[[LinkEvent], None] = lambda _: None
+        self.url = ""
+        self.links = EdgeLinks(
+            nursery, self._note, certificate=certificate(number), ways=lambda: self.ways, **options
+        )
+
+    def _note(self, event: LinkEvent) -> None:
+        self.events.append(event)
+        self.react(event)
+
+    def all(self, kind: type[_T]) -> list[_T]:
+        return [one for one in self.events if isinstance(one, kind)]
+
+    def messages(self) -> list[EdgeMessage]:
+        return [one.message for one in self.all(Arrived)]
+
+    def send(self, message: EdgeMessage, *links: int) -> None:
+        self.links.perform(Transmit(links, message))
+
+    async def dial(self, other: "End", number: int = -1, *, via: "End | None" = None) -> int:
+        """Return the number of the link at the other end. Its first message has arrived."""
+        before = len(other.all(Arrived))
+        self.links.perform(Dial(number, (via or other).url, is_tunnel=via is not None))
+        await until(lambda: any(one.link == number for one in self.all(LinkOpened)))
+        self.send(Prune(), number)
+        await until(lambda: len(other.all(Arrived)) > before)
+        return other.all(Arrived)[-1].link
+
+    async def send_frames(self, number: int, *events: Event) -> None:
+        link = self.links._links[number]
+        await link.stream.send_all(b"".join(map(link.websocket.send, events)))
+
+    async def ending(self) -> str:
+        await until(lambda: self.all(LinkEnded))
+        return self.all(LinkEnded)[0].reason
+
+    @property
+    def tunnels(self) -> int:
+        assert self.links.tunnels is not None
+        return self.links.tunnels.count
+
+
+@asynccontextmanager
+async def ends(count: int = 2, **options: Any) -> AsyncIterator[list[End]]:
+    async with trio.open_nursery() as nursery:
+        made = [End(nursery, number, **options) for number in range(count)]
+        for end in made:
+            serve = partial(trio.serve_tcp, end.links.accept, 0, host="127.0.0.1")
+            listeners: Any = await nursery.start(serve)
+            end.url = f"wss://127.0.0.1:{listeners[0].socket.getsockname()[1]}"
+        yield made
+        nursery.cancel_scope.cancel()
+
+
+async def test_both_ends_get_the_key_of_the_listener_and_messages_in_order() -> None:
+    async with ends(dial_from="127.0.0.7") as (edge, member):
+        link = await edge.dial(member)
+        sent = [Part(os.urandom(size)) for size in (1, LARGE, 20, LARGE, 16_384)]
+        for message in sent:
+            edge.send(message, -1)
+            member.send(message, link)
+        await until(lambda: edge.messages() == sent and member.messages()[1:] == sent)
+        await member.dial(edge)
+    here, back = edge.all(LinkOpened)
+    there = member.all(LinkOpened)[0]
+    assert here.tls_key == there.tls_key != back.tls_key
+    assert (here.address, there.address) == ("127.0.0.1", "127.0.0.7")
+
+
+async def test_closed_link_delivers_the_messages_that_wait_and_ends_only_at_the_peer() -> None:
+    async with ends() as (edge, member):
+        link = await edge.dial(member)
+        sent = [Prune(), *[Part(bytes(LARGE))] * 8, Goodbye("", "bye")]
+        edge.send(More(), -1)  # stays unread
+        for message in sent:
+            member.send(message, link)
+        member.links.perform(CloseLink(link))
+        assert await edge.ending() == "closed by the peer"
+    assert edge.messages() == sent
+    assert member.messages() == [Prune()]
+    assert not member.all(LinkEnded)
+
+
+async def test_failed_dial_ends_once_and_a_dial_that_is_given_up_does_not() -> None:
+    async with ends() as (edge, member):
+        edge.links.perform(Dial(-1, member.url))
+        edge.send(Goodbye("", ""), -1)
+        edge.links.perform(CloseLink(-1))
+        edge.links.perform(Dial(-2, "wss://127.0.0.1:1"))
+        edge.links.perform(Dial(-3, "nonsense"))
+        await edge.dial(member, -4)
+        await until(lambda: len(edge.all(LinkEnded)) == 2)
+    assert {one.link for one in edge.events} == {-2, -3, -4}
+    assert LinkEnded(-2, "connection refused") in edge.events
+
+
+async def test_congested_link_loses_deltas_and_ends_with_other_messages() -> None:
+    async with ends() as (edge, member):
+        link = await edge.dial(member)
+        for _ in range(100):  # the peer cannot read meanwhile
+            member.send(Push(bytes(LARGE)), link)
+        assert member.links.counters.dropped_deltas > 0
+        assert member.links._links[link].queued_bytes < EDGE_PUSH_BYTES_MAX + 2 * LARGE
+        assert member.links.counters.congested_links == 0
+        for _ in range(100):
+            member.send(Part(bytes(LARGE)), link)
+        assert "wait for the peer to read them" in await member.ending()
+
+
+@pytest.mark.parametrize(
+    ("frame", "reason"),
+    [
+        (BytesMessage(b"\xc1"), "a message is invalid"),
+        (TextMessage("hello"), "no binary message"),
+        (Ping(), "no binary message"),
+        (BytesMessage(bytes(EDGE_MESSAGE_BYTES_MAX + 1), message_finished=False), "has over"),
+    ],
+    ids=["garbage", "text", "ping", "large"],
+)
+async def test_invalid_frame_ends_the_link(frame: Event, reason: str) -> None:
+    async with ends() as (edge, member):
+        await edge.dial(member)
+        await edge.send_frames(-1, frame)
+        assert reason in await member.ending()
+
+
+async def test_first_message_of_a_link_must_be_small() -> None:
+    async with ends() as (edge, member):
+        edge.react = lambda _: edge.send(Part(bytes(EDGE_FIRST_BYTES_MAX)), -1)
+        edge.links.perform(Dial(-1, member.url))
+        assert await member.ending() == f"a message has over {EDGE_FIRST_BYTES_MAX} bytes"
+    assert not member.messages()
+
+
+async def test_flooding_link_does_not_delay_another() -> None:
+    async with ends() as (edge, member):
+        await edge.dial(member, -1)
+        await edge.dial(member, -2)
+        await edge.send_frames(-1, *[BytesMessage(encode(Prune()))] * 1_000)
+        edge.send(More(), -2)
+        await until(lambda: len(member.messages()) == 1_003)
+    assert member.messages().index(More()) < 500
+
+
+async def test_silent_connections_do_not_keep_an_edge_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(edge_links, "_PATIENCE_SECONDS", 1_000)
+    async with (
+        ends(handshakes_max=1) as (edge, member),
+        await open_way(member.url, is_tunnel=False) as silent,
+    ):
+        await until(lambda: member.links._opening)
+        edge.links.perform(Dial(-1, member.url))
+        await edge.ending()
+        monkeypatch.setattr(edge_links, "_PATIENCE_SECONDS", 0)
+        await edge.dial(member, -2)
+        assert await silent.receive_some() == b""
+
+
+async def test_http_client_is_sent_to_the_data_port() -> None:
+    async with (
+        ends(1, data_url="https://here:8787") as (edge,),
+        await open_way(edge.url, is_tunnel=False) as stream,
+    ):
+        await stream.send_all(b"GET / HTTP/1.1\r\nHost: here\r\n\r\n")
+        assert b"the data port is https://here:8787" in await stream.receive_some()
+
+
+async def test_link_through_two_relays_has_the_key_of_the_member() -> None:
+    async with ends(4) as (edge, near, far, member):
+        near.ways, far.ways = [(far.url, True)], [("wss://127.0.0.1:1", False), (member.url, False)]
+        link = await edge.dial(member, via=near)
+        member.send(Prune(), link)
+        member.send(Part(bytes(LARGE)), link)
+        member.links.perform(CloseLink(link))
+        await edge.ending()
+        await until(lambda: near.tunnels == far.tunnels == 0)
+    assert edge.messages() == [Prune(), Part(bytes(LARGE))]
+    assert edge.all(LinkOpened)[0].tls_key == member.all(LinkOpened)[0].tls_key
+    assert near.events == far.events == []
+
+
+async def test_circle_of_relays_ends_at_the_hop_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tunnels, "_NEXT_WAY_SECONDS", 1_000)
+    async with ends(3) as (edge, relay, member):
+        relay.ways = [(relay.url, True), (relay.url, True)]
+        with pytest.raises(LinkClosed, match="it cannot reach a member"):
+            await open_way(relay.url, is_tunnel=True, hops=999)
+        await until(lambda: relay.tunnels == 0)
+        relay.ways.append((member.url, False))
+        await edge.dial(member, via=relay)
+        assert relay.tunnels == TUNNEL_HOPS_MAX
+
+
+async def test_dialler_cannot_choose_the_target_of_a_tunnel() -> None:
+    async with ends() as (relay, member), await open_way(relay.url, is_tunnel=False) as stream:
+        relay.ways = [(member.url, False)]
+        await stream.send_all(b"CONNECT 127.0.0.1:22 HTTP/1.1\r\nMax-Forwards: 8\r\n\r\n")
+        assert await stream.receive_some() == b""
+
+
+async def test_tunnels_are_limited_in_number_and_idle_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tunnels, "TUNNELS_MAX", 1)
+    async with ends(3) as (edge, relay, member):
+        relay.ways = [(member.url, False)]
+        await edge.dial(member, via=relay)
+        with pytest.raises(LinkClosed, match="it has 1 tunnels already"):
+            await open_way(relay.url, is_tunnel=True)
+        monkeypatch.setattr(tunnels, "IDLE_SECONDS", 0.01)
+        edge.send(More(), -1)
+        await edge.ending()
+        await until(lambda: relay.tunnels == 0)
