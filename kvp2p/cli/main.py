@@ -137,6 +137,8 @@ _add_command(group, "remove", cluster.remove_member)
 
 group = _add_group("join-token", "Let new machines join the cluster.")
 _add_command(group, "create", cluster.create_join_token)
+_add_command(group, "list", cluster.list_join_tokens, only_reads=True)
+_add_command(group, "revoke", cluster.revoke_join_token)
 
 group = _add_group("cluster", "Manage the certificate authority.")
 _add_command(group, "ca", cluster.show_authority, only_reads=True)

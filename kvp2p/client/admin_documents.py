@@ -210,7 +210,30 @@ class NewJoinToken(Struct, kw_only=True):
     """A join token. It works until the unix time `expires_at`, in seconds."""
 
     join_token: str
+    id: str
     expires_at: int
+    unmatched: list[str] = []  # its patterns that match no namespace now
+
+
+class JoinTokenInfo(Struct, kw_only=True):
+    """A join token without its secret. `parent` is the id of the token that has created it."""
+
+    id: str
+    parent: str
+    uses: int
+    used: int
+    expires_at: int  # unix seconds
+    no_vote: bool
+    edge: bool
+    namespaces: list[str]
+    writable: bool
+    forget_after_s: int
+
+
+class JoinTokenList(Struct, kw_only=True):
+    """The join tokens that can still be used. The first one expires first."""
+
+    join_tokens: list[JoinTokenInfo]
 
 
 class AccountList(Struct, kw_only=True):

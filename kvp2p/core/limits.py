@@ -475,6 +475,10 @@ EDGES_MAX: Final = 20_000  # twice the number that `scripts/simulate --edges` ru
 EDGE_NAME_CHARS_MAX: Final = 63  # of an edge or a site; as long as a label in DNS
 EDGE_PATTERNS_MAX: Final = 32  # the patterns of one edge; each can match many namespaces. Guess.
 EDGE_CERTIFICATE_MS: Final = 7 * 86_400_000  # a revocation is kept for as long. Guess.
+EDGE_FORGET_SECONDS_MIN: Final = 60  # the silence after which an edge may be forgotten; guess
+EDGE_JOIN_TOKEN_USES_MAX: Final = 1_000_000  # an autoscaling group uses one for each start; guess
+EDGE_JOIN_TOKEN_SECONDS_MAX: Final = 366 * 86_400  # guess
+MEMBER_JOIN_TOKEN_SECONDS_MAX: Final = 86_400  # such a token yields the cluster's key; guess
 # An edge that has missed more changes of the signing key must join again. Each takes 150 bytes.
 SIGNING_KEYS_MAX: Final = 128
 DELTA_BYTES: Final = 64 * 1024  # a delta ends after this size: 2 s on a link of 256 kbit/s

@@ -1,4 +1,4 @@
-"""Joining: how a new machine becomes a member of the cluster, with the text of a join token.
+"""Joining: how a new machine becomes a member or an edge, with the text of a join token.
 
     new machine                                        member
     TLS, still without certificates         <--->
@@ -8,12 +8,15 @@
     that the member's certificate is from it
     join: secret, node id, public key        --->      the cluster admits the node
                                             <---       welcome: cluster, account, key, authority
+    or: secret, name, site, public key       --->      the cluster admits the edge
+                                            <---       welcome: cluster, account, enrolment
 
 Decides: the text of a join token, and these messages. They are arrays in CBOR, on the mesh port.
 Keeps true:
 * No attacker on the network can pose as the cluster. The new machine sends the secret only after it
   has checked the fingerprint in the token.
-* A token works once, and for an hour: see `core/data/admission.py`.
+* An edge repeats its request while the member is busy or the answer is lost. That uses its token
+  only once: see `server/node/admissions.py`.
 * The member answers nothing else to a machine without a certificate.
 In and out: a token and a public key in; a `Welcome` or a ConfigError out.
 """
@@ -22,13 +25,19 @@ from __future__ import annotations
 
 import base64
 import hashlib
+import random
+import re
 import ssl
 import time
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Final, NamedTuple
+from functools import partial
+from typing import Final, NamedTuple, TypeVar
 
 import trio
 
+from kvp2p.core.data.edges import NAME_PATTERN, Enrolment
+from kvp2p.core.data.system_rows import decode_value
 from kvp2p.core.errors import (
     ConfigError,
     HandshakeRefused,
@@ -37,44 +46,53 @@ from kvp2p.core.errors import (
     RequestError,
 )
 from kvp2p.core.ids import ID_BYTES, AccountId, ClusterId, NodeId
-from kvp2p.core.limits import HANDSHAKE_BYTES_MAX
+from kvp2p.core.limits import EDGE_NAME_CHARS_MAX, HANDSHAKE_BYTES_MAX
 from kvp2p.core.wire.cbor import CborValue, blob, decode, encode, fixed, items, number, text
 from kvp2p.core.wire.mesh_format import WIRE_VERSION
 from kvp2p.net.addresses import connection_failure, parse_mesh_url
 from kvp2p.net.handshake import CHECKS, KEY_BYTES, PROTOCOL, WORD_CHARS_MAX, Refusal
-from kvp2p.net.link_security import LinkSecurity, secure_outgoing
+from kvp2p.net.link_security import EdgeRequest, LinkSecurity, secure_outgoing
 from kvp2p.net.tls.contexts import joining_context
 from kvp2p.net.websocket_transport import Transport, upgrade_client
 
 SECRET_BYTES: Final = 32
 VERSION: Final = WIRE_VERSION  # a node of another version could join, but never open a link
-_ASK, _AUTHORITY, _JOIN, _WELCOME, _REFUSE = 5, 6, 7, 8, 9
+_ASK, _AUTHORITY, _JOIN, _WELCOME, _REFUSE, _JOIN_EDGE, _LATER = range(5, 12)
 _FINGERPRINT_BYTES: Final = 32
 _SECRET_MARK: Final = "kvj_"  # by this mark, the audit log and other tools find secrets
+_EDGE_MARK: Final = "edge"
+_EDGE_KEY_BYTES: Final = 32
 _PUBLIC_KEY_BYTES_MAX: Final = 256  # a key on the curve P-256 has 91
 _ANSWER_BYTES_MAX: Final = 65_536  # the authority with its predecessors has a few KB
 _MESSAGE_CHARS_MAX: Final = 400
 # The member answers when the leader has confirmed the write, or after its deadline of 5 s.
 JOIN_SECONDS: Final = 15.0
+EDGE_JOIN_SECONDS: Final = 120.0  # for all attempts of an edge, while hundreds join at once; guess
+_UNANSWERED_SECONDS: Final = 30.0  # it gives up earlier if no attempt reaches a member; guess
+_PAUSE_SECONDS_MAX: Final = 2.0  # between attempts; guess
 _AGAIN: Final = "Check the address, then try again; if the token was used already, create a new one"
 _CLOSING_SECONDS: Final = 1.0  # how long a member waits for the end of the connection; guess
+_T = TypeVar("_T")
 
 
 class JoinToken(NamedTuple):
     """A join token. Its text is ADDRESS/FINGERPRINT/kvj_SECRET, the last two in base64url.
 
     `address` is the host and port of a member's mesh port. `fingerprint` is the SHA-256 hash of the
-    authority's certificate (DER).
+    authority's certificate (DER). A token for edges has `edge/` before its last part.
     """
 
     address: str
     fingerprint: bytes
     secret: bytes
+    is_for_edges: bool = False
 
     @property
     def text(self) -> str:
         """The text that an operator copies to the new machine."""
-        return f"{self.address}/{_base64(self.fingerprint)}/{_SECRET_MARK}{_base64(self.secret)}"
+        kind = [_EDGE_MARK] if self.is_for_edges else []
+        secret = _SECRET_MARK + _base64(self.secret)
+        return "/".join([self.address, _base64(self.fingerprint), *kind, secret])
 
 
 class Welcome(NamedTuple):
@@ -84,6 +102,22 @@ class Welcome(NamedTuple):
     account: AccountId
     cluster_key: bytes
     authority: bytes
+
+
+class EdgeWelcome(NamedTuple):
+    """What a new edge needs to know. Nothing of it is secret."""
+
+    cluster: ClusterId
+    account: AccountId
+    enrolment: Enrolment
+
+
+class _UnreachableError(LinkClosed):
+    """Nothing listens at the address, or there is no way to it."""
+
+
+class _LaterError(LinkClosed):
+    """The member cannot admit a machine now."""
 
 
 def fingerprint_of(certificate: str) -> bytes:
@@ -100,18 +134,19 @@ def parse_join_token(given: str) -> JoinToken:
         )
     address, _, rest = given.strip().partition("/")
     parts = rest.split("/")
+    is_for_edges = parts[1:-1] == [_EDGE_MARK]
     try:
-        if len(parts) != 2:
+        if len(parts) != 2 + is_for_edges:
             raise ValueError("it must have three parts")
         fingerprint = _from_base64(parts[0])
-        secret = _from_base64(parts[1].removeprefix(_SECRET_MARK))
+        secret = _from_base64(parts[-1].removeprefix(_SECRET_MARK))
         parse_mesh_url(f"wss://{address}")
     except ValueError as error:
         raise ConfigError(
             f"the join token is damaged ({error}): copy the whole output of "
             "`kvp2p join-token create`"
         ) from error
-    return JoinToken(address, fingerprint, secret)
+    return JoinToken(address, fingerprint, secret, is_for_edges)
 
 
 def join_cluster(token: JoinToken, node: NodeId, public_key: bytes) -> Welcome:
@@ -119,38 +154,103 @@ def join_cluster(token: JoinToken, node: NodeId, public_key: bytes) -> Welcome:
     return trio.run(_join, token, node, public_key)
 
 
+def join_as_edge(token: JoinToken, edge: EdgeRequest, via: str | None = None) -> EdgeWelcome:
+    """Join as an edge, directly or through the tunnel of the edge at `via` (HOST:PORT).
+
+    Raises ConfigError if that is not possible.
+    """
+    return trio.run(_join_as_edge, token, edge, via)
+
+
 async def _join(token: JoinToken, node: NodeId, public_key: bytes) -> Welcome:
-    result: Welcome | Exception = LinkClosed(f"no answer within {JOIN_SECONDS:.0f} s")
+    try:
+        return await _attempt(token, None, lambda link: _converse(link, token, node, public_key))
+    except (LinkClosed, RemoteProtocolError) as error:
+        raise ConfigError(f"cannot join through {token.address}: {error}. {_AGAIN}") from error
+
+
+async def _join_as_edge(token: JoinToken, edge: EdgeRequest, via: str | None = None) -> EdgeWelcome:
+    began = trio.current_time()
+    seconds = 0.0
+    while True:
+        try:
+            return await _attempt(token, via, lambda link: _converse_as_edge(link, token, edge))
+        except (LinkClosed, RemoteProtocolError) as error:
+            if isinstance(error, _LaterError):
+                seconds = EDGE_JOIN_SECONDS
+            elif not isinstance(error, _UnreachableError | RemoteProtocolError):
+                seconds = max(seconds, _UNANSWERED_SECONDS)
+            if trio.current_time() >= began + seconds:
+                raise ConfigError(
+                    f"cannot join through {via or token.address}: {error}. Check the address, then "
+                    f"try again; if the name is then taken, run `kvp2p edge remove {edge.name}`"
+                ) from error
+        await trio.sleep(random.uniform(0, _PAUSE_SECONDS_MAX))
+
+
+async def _attempt(
+    token: JoinToken, via: str | None, converse: Callable[[Transport], Awaitable[_T]]
+) -> _T:
+    """Connect, and converse. Raises LinkClosed, RemoteProtocolError or ConfigError."""
+    result: _T | Exception = LinkClosed(f"no answer within {JOIN_SECONDS:.0f} s")
     with trio.move_on_after(JOIN_SECONDS):
         async with trio.open_nursery() as nursery:
             try:
-                transport = await _connect(nursery, token.address)
+                transport = await _connect(nursery, token.address, via)
                 try:
-                    result = await _converse(transport, token, node, public_key)
+                    result = await converse(transport)
                 finally:
                     await transport.close()
             except (LinkClosed, RemoteProtocolError, ConfigError) as error:
                 result = error  # the nursery would wrap an error that it raises
             nursery.cancel_scope.cancel()
-    if isinstance(result, ConfigError):
-        raise result
     if isinstance(result, Exception):
-        raise ConfigError(f"cannot join through {token.address}: {result}. {_AGAIN}") from result
+        raise result
     return result
 
 
-async def _connect(nursery: trio.Nursery, address: str) -> Transport:
-    host, port = parse_mesh_url(f"wss://{address}")
+async def _connect(nursery: trio.Nursery, address: str, via: str | None = None) -> Transport:
+    host, port = parse_mesh_url(f"wss://{via or address}")
     try:
         plain = await trio.open_tcp_stream(host, port)
     except (OSError, UnicodeError) as error:
-        raise LinkClosed(connection_failure(error)) from error
+        raise _UnreachableError(connection_failure(error)) from error
     return await upgrade_client(nursery, await secure_outgoing(plain, joining_context()), address)
 
 
 async def _converse(
     transport: Transport, token: JoinToken, node: NodeId, public_key: bytes
 ) -> Welcome:
+    await _check_authority(transport, token)
+    await transport.send(encode([_JOIN, token.secret, node, public_key]))
+    cluster, account, key, row = _answer(await transport.receive(), _WELCOME, 4)
+    return Welcome(
+        ClusterId(fixed(cluster, ID_BYTES, "cluster id")),
+        AccountId(fixed(account, ID_BYTES, "account id")),
+        fixed(key, KEY_BYTES, "cluster key"),
+        blob(row, "authority row", _ANSWER_BYTES_MAX),
+    )
+
+
+async def _converse_as_edge(
+    transport: Transport, token: JoinToken, edge: EdgeRequest
+) -> EdgeWelcome:
+    await _check_authority(transport, token)
+    request = [_JOIN_EDGE, token.secret, edge.name, edge.site or "", edge.public_key]
+    await transport.send(encode(request))
+    cluster, account, value = _answer(await transport.receive(), _WELCOME, 3)
+    enrolment = decode_value(blob(value, "enrolment", _ANSWER_BYTES_MAX), Enrolment)
+    if enrolment is None:
+        raise RemoteProtocolError("the enrolment is invalid")
+    return EdgeWelcome(
+        ClusterId(fixed(cluster, ID_BYTES, "cluster id")),
+        AccountId(fixed(account, ID_BYTES, "account id")),
+        enrolment,
+    )
+
+
+async def _check_authority(transport: Transport, token: JoinToken) -> None:
+    """Raise ConfigError unless the other end has a certificate from the token's authority."""
     from kvp2p.net.tls.authority import is_issued_by
 
     await transport.send(encode([_ASK, PROTOCOL, VERSION]))
@@ -161,8 +261,9 @@ async def _converse(
     peer = transport.peer_certificate
     if hashlib.sha256(certificate).digest() != token.fingerprint:
         raise ConfigError(
-            f"{token.address} belongs to another cluster than the join token, or an attacker on "
-            "the network poses as the cluster. Nothing was sent. Create a new token on a member"
+            f"{token.address} belongs to another cluster than the join token, or the token is from "
+            "before `kvp2p cluster rotate-ca`, or an attacker on the network poses as the cluster. "
+            "Nothing was sent. Create a new token on a member"
         )
     if peer is None or not is_issued_by(peer.certificate, certificate, time.time()):
         raise ConfigError(
@@ -170,14 +271,6 @@ async def _converse(
             "expired. Nothing was sent. Check the clocks of both machines; if they are right, "
             "an attacker on the network poses as the cluster"
         )
-    await transport.send(encode([_JOIN, token.secret, node, public_key]))
-    cluster, account, key, row = _answer(await transport.receive(), _WELCOME, 4)
-    return Welcome(
-        ClusterId(fixed(cluster, ID_BYTES, "cluster id")),
-        AccountId(fixed(account, ID_BYTES, "account id")),
-        fixed(key, KEY_BYTES, "cluster key"),
-        blob(row, "authority row", _ANSWER_BYTES_MAX),
-    )
 
 
 def _decoded(certificate: str) -> bytes:
@@ -190,8 +283,10 @@ def _decoded(certificate: str) -> bytes:
 def _answer(data: bytes, expected: int, count: int) -> list[CborValue]:
     """Return the fields of an answer. Raises ConfigError if it is a refusal."""
     fields = items(decode(data, _ANSWER_BYTES_MAX), "answer", 8, 2)
-    if fields[0] == _REFUSE:
+    if fields[0] in (_REFUSE, _LATER):
         printable = "".join(filter(str.isprintable, text(fields[1], "refusal", _MESSAGE_CHARS_MAX)))
+        if fields[0] == _LATER:
+            raise _LaterError(printable)
         raise ConfigError(f"the cluster refuses: {printable}")
     if fields[0] != expected or len(fields) != count + 1:
         raise RemoteProtocolError("the answer has an unknown form; use the same release of kvp2p")
@@ -215,24 +310,42 @@ async def serve_joining(
             await transport.send(encode([_REFUSE, f"{problem}; {CHECKS[Refusal.OTHER_VERSION]}"]))
             raise RemoteProtocolError(problem)
         await transport.send(encode([_AUTHORITY, security.authority_certificate]))
-        _, secret, node, public_key = _request(await transport.receive(), _JOIN, 4)
-        request = (
-            fixed(secret, SECRET_BYTES, "secret"),
-            NodeId(fixed(node, ID_BYTES, "node id")),
-            blob(public_key, "public key", _PUBLIC_KEY_BYTES_MAX, 1),
-            remote,
-        )
+        admit = _admission(await transport.receive(), security)
         time_limit.deadline = trio.current_time() + JOIN_SECONDS
         try:
-            welcome = await security.admit(*request)
+            welcome = await admit(remote)
         except RequestError as error:
-            await transport.send(encode([_REFUSE, error.message[:_MESSAGE_CHARS_MAX]]))
+            kind = _LATER if error.code == "unavailable" else _REFUSE
+            await transport.send(encode([kind, error.message[:_MESSAGE_CHARS_MAX]]))
         else:
             await transport.send(encode([_WELCOME, *welcome]))
         with suppress(LinkClosed), trio.move_on_after(_CLOSING_SECONDS):
             await transport.receive()  # the new machine closes the connection
     except RemoteProtocolError as error:
         raise HandshakeRefused(Refusal.NO_CERTIFICATE, str(error)) from error
+
+
+def _admission(data: bytes, security: LinkSecurity) -> Callable[[str], Awaitable[list[bytes]]]:
+    """Check the request of a new member or edge. Return the call that admits it."""
+    if items(decode(data, HANDSHAKE_BYTES_MAX), "join message", 8, 1)[0] == _JOIN_EDGE:
+        _, secret, name, site, public_key = _request(data, _JOIN_EDGE, 5)
+        key = fixed(public_key, _EDGE_KEY_BYTES, "public key")
+        edge = EdgeRequest(_name(name), None if site == "" else _name(site), key)
+        return partial(security.admit_edge, fixed(secret, SECRET_BYTES, "secret"), edge)
+    _, secret, node, public_key = _request(data, _JOIN, 4)
+    return partial(
+        security.admit,
+        fixed(secret, SECRET_BYTES, "secret"),
+        NodeId(fixed(node, ID_BYTES, "node id")),
+        blob(public_key, "public key", _PUBLIC_KEY_BYTES_MAX, 1),
+    )
+
+
+def _name(value: CborValue) -> str:
+    name = text(value, "name", EDGE_NAME_CHARS_MAX)
+    if not re.match(NAME_PATTERN, name):
+        raise RemoteProtocolError("the name of the edge or of its site is invalid")
+    return name
 
 
 def _request(data: bytes, expected: int, count: int) -> list[CborValue]:

@@ -12,7 +12,7 @@ from __future__ import annotations
 import json
 import socket
 import ssl
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
 import trio
 
@@ -25,6 +25,14 @@ from kvp2p.net.tls.contexts import TLS_FIRST_BYTE
 # How long to read on after the response. If a connection is closed while received bytes are unread,
 # the client may lose the response. Guess.
 _READ_ON_SECONDS: Final = 1.0
+
+
+class EdgeRequest(NamedTuple):
+    """What a new edge says about itself. `public_key` is its Ed25519 key."""
+
+    name: str
+    site: str | None
+    public_key: bytes
 
 
 class LinkSecurity(Protocol):
@@ -57,6 +65,9 @@ class LinkSecurity(Protocol):
         `remote` is the address of the new machine, for logs. Raises RequestError if the cluster
         does not admit it.
         """
+
+    async def admit_edge(self, secret: bytes, edge: EdgeRequest, remote: str) -> list[bytes]:
+        """Admit a new edge, as `admit` does for a member."""
 
     @property
     def authority_certificate(self) -> str:

@@ -93,7 +93,7 @@ def version_of(number: int) -> str:
 # Answers to admin requests that are always the same.
 ANSWERS = {
     ("GET", "accounts"): {"accounts": [{"id": "a" * 32, "name": "shop"}]},
-    ("POST", "join-tokens"): {"join_token": "127.0.0.1:8789/a/kvj_b", "expires_at": 1},
+    ("POST", "join-tokens"): {"join_token": "127.0.0.1:8789/a/kvj_b", "id": "0", "expires_at": 1},
     ("POST", "authority", "rotate"): {"fingerprint": "ab" * 32, "certificate": "-"},
 }
 

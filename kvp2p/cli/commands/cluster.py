@@ -7,6 +7,7 @@ scripts can pass them on.
 
 from __future__ import annotations
 
+import re
 import sys
 import time
 from dataclasses import replace
@@ -15,11 +16,17 @@ from typing import Annotated, Any, Final
 
 import typer
 
-from kvp2p.cli.failures import NOT_WELL, READ_ONLY, REFUSED, Failure
+from kvp2p.cli.failures import NOT_WELL, READ_ONLY, REFUSED, Failure, usage
 from kvp2p.cli.nodes import Node, ask_members, find_member, leader_session
 from kvp2p.cli.output import columns_shown, confirm, exit_code_kept, print_table, say
 from kvp2p.cli.session import Session, Yes, print_json, report, with_session
-from kvp2p.client.admin_documents import AuthorityInfo, ListedMember, NewJoinToken
+from kvp2p.client.admin_documents import (
+    AuthorityInfo,
+    JoinTokenInfo,
+    JoinTokenList,
+    ListedMember,
+    NewJoinToken,
+)
 from kvp2p.client.status.members import ANSWER_TIMEOUT_S, missing_links
 from kvp2p.client.status.report import COLUMNS, State, remarks_about, row_of, state_of
 from kvp2p.client.status.wording import counted, listed
@@ -160,22 +167,60 @@ def _require_empty_journal(session: Session, member: ListedMember) -> None:
 @with_session
 def create_join_token(
     session: Session,
+    edge: Annotated[
+        bool, typer.Option("--edge", help="Admit edges, which hold only some namespaces.")
+    ] = False,
+    namespace: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="PATTERN",
+            help="What the edges hold: an id, or a title in which * matches any text. Repeatable.",
+        ),
+    ] = None,
+    writable: Annotated[
+        bool, typer.Option("--writable", help="The edges pass on the writes of their clients.")
+    ] = False,
+    forget_after: Annotated[
+        int, typer.Option(metavar="SECONDS", help="Remove an edge that is silent for so long.")
+    ] = 0,
+    uses: Annotated[int, typer.Option(help="How many machines can join with the token.")] = 1,
+    expires_in: Annotated[
+        int, typer.Option(metavar="SECONDS", help="How long the token works.")
+    ] = 3_600,
     no_vote: Annotated[
         bool, typer.Option("--no-vote", help="The new member never becomes a voter or the leader.")
     ] = False,
 ) -> None:
-    """Print a join token, with which one new machine can join the cluster.
+    """Print a join token, with which new machines can join the cluster.
 
-    It works once, and for an hour. On the new machine, pass it to `init`:
+    A member gets all data and keys of the cluster. An edge gets only its namespaces. On the new
+    machine, pass the token to `init`:
       kvp2p init --dir ./n2 --join TOKEN
 
-    It ends early if your token expires or is revoked. If your token is bound to addresses, the
-    new machine must have one of them.
+    It ends early if your token expires or is revoked, and with `cluster rotate-ca`. If your token
+    is bound to addresses, the new machine must have one of them.
 
     The token contains the address of the node that you ask, and the fingerprint of the
     cluster's certificate authority. So no attacker on the network can pose as it.
+
+    Examples:
+      kvp2p join-token create
+      kvp2p join-token create --edge --namespace 'menu-*' --uses 200 --expires-in 2592000
     """
-    created = session.ask(NewJoinToken, "POST", "/join-tokens", {"no_vote": no_vote})
+    if not edge and (namespace or writable or forget_after):
+        usage("--namespace, --writable and --forget-after are only for edges; add --edge")
+    if edge and not namespace:
+        usage("an edge needs at least one --namespace; use '*' for all")
+    wanted = {
+        "uses": uses,
+        "expires_in": expires_in,
+        "no_vote": no_vote,
+        "edge": edge,
+        "namespaces": namespace or [],
+        "writable": writable,
+        "forget_after_s": forget_after,
+    }
+    created = session.ask(NewJoinToken, "POST", "/join-tokens", wanted)
     if session.as_json:
         print_json(created)
         return
@@ -186,8 +231,62 @@ def create_join_token(
             f"Only this machine can use it, because its node advertises {address}. For other "
             "machines, set `host` or `advertise` in kvp2p.toml, and restart the node."
         )
-    until = time.strftime("%H:%M:%S UTC", time.gmtime(created.expires_at))
-    say(f"It works once, until {until}: kvp2p init --dir DIR --join TOKEN")
+    for pattern in created.unmatched:
+        say(f"No namespace matches {pattern!r} now. The edges get those that match it later.")
+    times = "once" if uses == 1 else f"{uses} times"
+    say(f"It works {times}, until {_utc(created.expires_at)}: kvp2p init --dir DIR --join TOKEN")
+
+
+def _utc(seconds: int) -> str:
+    return time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(seconds))
+
+
+@with_session
+def list_join_tokens(session: Session) -> None:
+    """List the join tokens that can still be used. Their secrets are not stored.
+
+    Example:
+      kvp2p join-token list
+    """
+    found = session.ask(JoinTokenList, "GET", "/join-tokens")
+    if session.as_json:
+        print_json(found)
+        return
+    rows = [
+        (
+            one.id,
+            _admits(one),
+            f"{one.used}/{one.uses}",
+            _utc(one.expires_at),
+            ", ".join(one.namespaces) if one.edge else "all",
+        )
+        for one in found.join_tokens
+    ]
+    print_table(("ID", "ADMITS", "USED", "EXPIRES", "NAMESPACES"), rows, folds="NAMESPACES")
+
+
+def _admits(token: JoinTokenInfo) -> str:
+    if token.edge:
+        return "writable edges" if token.writable else "edges"
+    return "no-vote members" if token.no_vote else "members"
+
+
+@with_session
+def revoke_join_token(
+    session: Session,
+    token_id: Annotated[str, typer.Argument(metavar="ID", help="From `kvp2p join-token list`.")],
+) -> None:
+    """Revoke a join token. The machines that have joined with it stay in the cluster.
+
+    If the token was stolen, also look for machines that you do not know: kvp2p edge list
+
+    Example:
+      kvp2p join-token revoke 3f9a1c07d2b4e856
+    """
+    if not re.fullmatch("[0-9a-f]{16}", token_id):
+        usage("the id of a join token has 16 hex digits; `kvp2p join-token list` shows it")
+    session.api("DELETE", f"/join-tokens/{token_id}")
+    report(session, {"revoked": token_id}, f"Revoked the join token {token_id}.")
 
 
 @with_session

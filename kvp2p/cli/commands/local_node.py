@@ -81,6 +81,16 @@ def init(
             metavar="TOKEN",
         ),
     ] = None,
+    site: Annotated[
+        str | None, typer.Option(help="For an edge: edges of one site pass data to each other.")
+    ] = None,
+    via: Annotated[
+        str | None,
+        typer.Option(
+            metavar="HOST:PORT",
+            help="For an edge that reaches no member: the mesh port of an edge that does.",
+        ),
+    ] = None,
     host: Host = None,
     advertise: Advertise = None,
     data_port: DataPort = None,
@@ -95,15 +105,18 @@ def init(
 
     Without --join, the node is the first one of a new cluster. With --join, the cluster must run.
     Then the node listens at the address from which it reaches the cluster, unless you set --host.
-    It finds this address at each start, and follows when it changes.
+    It finds this address at each start, and follows when it changes. The join token decides whether
+    the node is a member or an edge. The name of an edge must be unique in its cluster.
 
     Examples:
       kvp2p init --dir ./n1 --host 10.0.0.1
       kvp2p init --dir ./n2 --join TOKEN
+      kvp2p init --dir ./till-1 --join TOKEN --site berlin
     """
+    from kvp2p.net.joining import parse_join_token
     from kvp2p.server.config import CONFIG_FILE, load_config
     from kvp2p.server.listeners import with_address
-    from kvp2p.server.supervisor.data_directory import create_cluster, create_member
+    from kvp2p.server.supervisor.data_directory import create_cluster, create_edge, create_member
 
     settings: dict[str, object] = {
         "host": host,
@@ -116,7 +129,11 @@ def init(
         "master_key": absolute_key_file(master_key),
     }
     name = name or directory.absolute().name
-    if join is None:
+    if join is not None and parse_join_token(join).is_for_edges:
+        created = create_edge(directory, name, join, settings, site=site, via=via)
+    elif site is not None or via is not None:
+        usage("--site and --via need a token from `kvp2p join-token create --edge`")
+    elif join is None:
         created = create_cluster(directory, name, settings)
     else:
         created = create_member(directory, name, join, settings)

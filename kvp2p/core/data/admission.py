@@ -12,9 +12,8 @@ In and out: typed values in, (key, compact JSON) out, and back. An invalid row c
     admitted/{32 hex}    {"key", "no_vote"?}: the public key of a member, as the SHA-256 hash of its
                          SubjectPublicKeyInfo (64 hex). With `no_vote`, the leader never makes the
                          member a voter.
-    join/{64 hex}        {"parent"?, "no_vote"?}: a join token that was not used yet, as the SHA-256
-                         hash of its secret. The row expires with the token. `parent` is the hash of
-                         the token that has created it. `no_vote` goes into the row of the member.
+    join/{64 hex}        `JoinTerms`: a join token, as the SHA-256 hash of its secret. The row
+                         expires a minute after the token: see `join_token_use`.
 """
 
 from __future__ import annotations
@@ -22,14 +21,16 @@ from __future__ import annotations
 import json
 from dataclasses import dataclass, field, fields
 from hashlib import sha256
-from typing import Annotated, Final, NamedTuple
+from typing import Annotated, Final
 
-from msgspec import Meta, Struct
+from msgspec import Meta, Struct, structs
 
-from kvp2p.core.data.entry import ROW_HEAD_BYTES, is_value
-from kvp2p.core.data.operations import Condition, Delete, Put
+from kvp2p.core.data.edges import EdgeTerms
+from kvp2p.core.data.entry import ROW_HEAD_BYTES, is_value, row_expires_at, row_version
+from kvp2p.core.data.operations import Condition, Put
 from kvp2p.core.data.system_rows import decode_value, encode_value, node_in_key
 from kvp2p.core.ids import SYSTEM_NAMESPACE, NodeId
+from kvp2p.core.limits import TTL_SECONDS_MIN
 
 # A node that copies all rows gets them in the order of their keys. This key comes after `removed/`.
 # So such a node knows of all removals before it could pass on a new authority to a removed member.
@@ -38,6 +39,7 @@ ADMITTED_PREFIX: Final = b"admitted/"
 JOIN_PREFIX: Final = b"join/"
 JOIN_TOKEN_SECONDS: Final = 3_600
 _Hex = Annotated[str, Meta(pattern=r"^([0-9a-f]{2})+\Z")]
+_Hash = Annotated[str, Meta(pattern=r"^([0-9a-f]{64})?\Z")]
 _Pem = Annotated[str, Meta(min_length=1)]
 
 
@@ -53,20 +55,32 @@ class _AdmittedValue(Struct, omit_defaults=True):
     no_vote: bool = False
 
 
-class _JoinValue(Struct, omit_defaults=True):
-    parent: Annotated[str, Meta(pattern=r"^([0-9a-f]{64})?\Z")] = ""
-    no_vote: bool = False
-
-
-class JoinTerms(NamedTuple):
+class JoinTerms(Struct, frozen=True, omit_defaults=True):
     """What the row of a join token says.
 
-    parent   the hash of the token that has created the join token, or b"" if no token has
-    no_vote  whether the new member must never be chosen as a voter
+    parent      the hash of the token that has created the join token, or "" if no token has
+    authority   the fingerprint in its text, or "" if it holds under every authority
+    uses, used  how many machines it admits, and how many it has admitted
+    no_vote     whether a new member must never be chosen as a voter
+    edge        None if it admits members. Otherwise it admits only edges
     """
 
-    parent: bytes = b""
+    parent: _Hash = ""
+    authority: _Hash = ""
+    uses: int = 1
+    used: int = 0
     no_vote: bool = False
+    edge: EdgeTerms | None = None
+
+    def is_for(self, fingerprint: bytes) -> bool:
+        """Return whether the token holds under the authority with this fingerprint.
+
+        A removed member can pose as an older authority, and so get the secrets of its tokens.
+        """
+        return self.authority in {"", fingerprint.hex()}
+
+
+_ONE_MEMBER: Final = JoinTerms()
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,27 +166,29 @@ def join_token_key(secret: bytes) -> bytes:
     return JOIN_PREFIX + sha256(secret).hexdigest().encode()
 
 
-def join_token_creation(secret: bytes, *, parent: bytes = b"", no_vote: bool = False) -> Put:
-    """Return the write that creates a join token. `JoinTerms` explains the arguments."""
-    value = encode_value(_JoinValue(parent.hex(), no_vote))
-    return Put(SYSTEM_NAMESPACE, join_token_key(secret), value, expires_in=JOIN_TOKEN_SECONDS)
+def join_token_creation(
+    secret: bytes, terms: JoinTerms = _ONE_MEMBER, seconds: int = JOIN_TOKEN_SECONDS
+) -> Put:
+    """Return the write that creates a join token, which lasts for `seconds`."""
+    key, lasts = join_token_key(secret), seconds + TTL_SECONDS_MIN
+    return Put(SYSTEM_NAMESPACE, key, encode_value(terms), expires_in=lasts)
 
 
-def join_token_terms(row: bytes | None) -> JoinTerms | None:
-    """Return the terms of a join token, or None if its row is missing or invalid."""
-    value = None if row is None else decode_value(row[ROW_HEAD_BYTES:], _JoinValue)
-    return None if value is None else JoinTerms(bytes.fromhex(value.parent), value.no_vote)
+def join_token_expiry(row: bytes) -> int:
+    """Return when the join token with this row expires, in unix seconds."""
+    return row_expires_at(row) - TTL_SECONDS_MIN
 
 
-def admission_by_token(
-    secret: bytes, node: NodeId, public_key: bytes, *, no_vote: bool = False
-) -> tuple[Delete, Put]:
-    """Return the write that admits a node and uses up its join token.
+def join_token_use(key: bytes, row: bytes, terms: JoinTerms, admitted: Put) -> tuple[Put, Put]:
+    """Return the write that counts a use of a join token, and stores the row of the new machine.
 
-    The leader applies both operations or none. So of two nodes with the same token, only one joins.
+    The leader applies both operations or none, and none if the token's row has changed. It refuses
+    a row that lasts for less than TTL_SECONDS_MIN with `bad_expiry`. So its clock ends the token.
     """
-    use = Delete(SYSTEM_NAMESPACE, join_token_key(secret), condition=Condition.PRESENT)
-    return use, admission(node, public_key, no_vote=no_vote)
+    value = encode_value(structs.replace(terms, used=terms.used + 1))
+    expires_at, version = row_expires_at(row), row_version(row)
+    use = Put(SYSTEM_NAMESPACE, key, value, None, expires_at, Condition.VERSION_IS, version)
+    return use._replace(is_atomic=True), admitted._replace(is_atomic=True)
 
 
 @dataclass(frozen=True, slots=True)

@@ -74,6 +74,18 @@ class EdgeRow(Struct, frozen=True, omit_defaults=True):
     forget_after_s: Annotated[int, Meta(ge=0)] = 0
 
 
+class EdgeTerms(Struct, frozen=True, omit_defaults=True):
+    """What a join token grants to each of its edges. `EdgeRow` explains the fields."""
+
+    namespaces: Patterns
+    is_writable: bool = False
+    forget_after_s: Annotated[int, Meta(ge=0)] = 0
+
+    def row(self, public_key: bytes, site: str | None) -> EdgeRow:
+        """Return the row of a new edge."""
+        return EdgeRow(public_key, self.namespaces, site, "", self.is_writable, self.forget_after_s)
+
+
 class Succession(Struct, frozen=True, array_like=True):
     """A public signing key, with the signature of the key before it. The first one signs itself."""
 

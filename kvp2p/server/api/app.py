@@ -54,6 +54,7 @@ from kvp2p.server.api import console_files
 from kvp2p.server.api.admin.accounts import AdminAccounts, account_info, all_accounts
 from kvp2p.server.api.admin.authority import AdminAuthority
 from kvp2p.server.api.admin.cluster import AdminCluster
+from kvp2p.server.api.admin.join_tokens import AdminJoinTokens
 from kvp2p.server.api.admin.journal import JournalRoutes
 from kvp2p.server.api.admin.other_nodes import AdminNodes, OwnNodeMiddleware
 from kvp2p.server.api.admin.permissions import ClusterPermissions
@@ -108,6 +109,7 @@ class Api:
         accounts, tokens = AdminAccounts(permissions, node), AdminTokens(permissions, node)
         cluster, journal = AdminCluster(permissions, node), JournalRoutes(permissions, node)
         authority = AdminAuthority(permissions, node)
+        join_tokens = AdminJoinTokens(permissions, node)
         nodes = AdminNodes(permissions, self._status, str(self._config.directory / CA_FILE))
         routes = [
             route("/", GET=(console_files.redirect, SHOW_CLUSTER)),
@@ -161,7 +163,12 @@ class Api:
             route("/admin/v1/tokens/{token_id}", DELETE=(tokens.revoke, audit_log.REVOKE_TOKEN)),
             route(
                 "/admin/v1/join-tokens",
-                POST=(authority.create_join_token, audit_log.CREATE_JOIN_TOKEN),
+                GET=(join_tokens.list, audit_log.LIST_JOIN_TOKENS),
+                POST=(join_tokens.create, audit_log.CREATE_JOIN_TOKEN),
+            ),
+            route(
+                "/admin/v1/join-tokens/{token_id}",
+                DELETE=(join_tokens.revoke, audit_log.REVOKE_JOIN_TOKEN),
             ),
             route("/admin/v1/authority", GET=(authority.show, SHOW_CLUSTER)),
             route(

@@ -24,35 +24,30 @@ from kvp2p.core.data.admission import (
     ADMITTED_PREFIX,
     AUTHORITY_KEY,
     Authority,
-    admission_by_token,
     admitted_key,
     admitted_node,
     admitted_with,
     decode_authority,
-    join_token_key,
-    join_token_terms,
     key_hash,
 )
 from kvp2p.core.data.entry import ROW_HEAD_BYTES, is_value
-from kvp2p.core.data.operations import Ending, Operation, Outcome, Tokens, refused
-from kvp2p.core.data.system_rows import decode_token, token_key
+from kvp2p.core.data.operations import Operation, Outcome, Tokens
 from kvp2p.core.data.voters import VoterId
-from kvp2p.core.errors import RemoteProtocolError, RequestError, StoreError, StoreFormatError
+from kvp2p.core.errors import StoreError, StoreFormatError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, NodeId
 from kvp2p.core.limits import ADMISSIONS_MAX, WRITE_DEADLINE_MS
 from kvp2p.core.transaction.store_port import Identity, ReadTransaction, system_rows_under
 from kvp2p.core.transaction.system_state import removed_members_of, voters_of
-from kvp2p.net.addresses import plain_address
 from kvp2p.net.clocks import WallClock
 from kvp2p.net.handshake import Refusal
+from kvp2p.net.link_security import EdgeRequest
 from kvp2p.net.mesh import Mesh
-from kvp2p.net.rate_limited_log import RateLimitedLog
 from kvp2p.net.tcp import PeerCertificate
 from kvp2p.net.tls.contexts import link_client_context, link_server_context
-from kvp2p.server.audit.audit_log import JOIN_MEMBER, OUTCOMES, AuditLog
+from kvp2p.server.audit.audit_log import AuditLog
 from kvp2p.server.config import CA_FILE, NodeConfig
+from kvp2p.server.node.admissions import Admissions
 from kvp2p.server.node.replica_driver import MS, ReplicaDriver
-from kvp2p.server.tokens.token_limits import is_allowed
 from kvp2p.server.unix_socket.node_client import OutcomeWaiter
 from kvp2p.store.atomic_file import replace_atomically
 from kvp2p.store.lmdb_store import LmdbStore
@@ -62,16 +57,6 @@ CHECK_SECONDS: Final = 1.0
 # A certificate is valid for 14 days, and renewed when 7 of them are over.
 RENEW_SECONDS_BEFORE_END: Final = 7 * 86_400
 VALID_SECONDS_MAX: Final = 15 * 86_400
-_USED: Final = (
-    "the join token was used already, or has expired: it works once, and for an hour. Create a new "
-    "one with `kvp2p join-token create`"
-)
-_PARENT_ENDED: Final = refused(
-    "unauthorized",
-    "the token that created the join token is revoked, or has expired. Create a new join token "
-    "with `kvp2p join-token create`",
-)
-_TRY_AGAIN: Final = "Try again. If the join token is then refused, create a new one"
 
 log = structlog.get_logger("kvp2p.certificates")
 
@@ -91,9 +76,8 @@ class Certificates:
         self._identity = identity
         self._names = config.names
         self._clock = clock
-        self._audit = audit
+        self._admissions = Admissions(store, clock, audit, self._submit)
         self.driver: ReplicaDriver | None = None  # set by the node before the mesh starts
-        self._warnings = RateLimitedLog()  # any machine can send join requests
         with store.read() as txn:
             credentials, authority = txn.credentials, _authority_row(txn)
             self._has_rows = _has_rows(txn)
@@ -143,60 +127,14 @@ class Certificates:
         self, secret: bytes, node: NodeId, public_key: bytes, remote: str
     ) -> list[bytes]:
         """Admit a new node that has the secret of a join token."""
-        self._audit.require_room()
-        address = plain_address((remote.rpartition(":")[0].strip("[]"),))
-        outcome = await self._use_join_token(secret, node, public_key, address)
-        self._audit.record(
-            JOIN_MEMBER,
-            OUTCOMES[outcome.ending],
-            address=address,
-            subject=node.hex(),
-        )
-        if outcome.ending is Ending.ACKED:
-            log.info("node_admitted", node_id=node.hex(), remote=remote)
-            identity, credentials = self._identity, self.credentials
-            return [
-                identity.cluster,
-                identity.account,
-                credentials.cluster_key,
-                credentials.authority,
-            ]
-        self._warnings.warn("join_refused", outcome.code, node_id=node.hex(), remote=remote)
-        if outcome.code == "precondition_failed":
-            raise RequestError("bad_request", _USED)
-        if outcome.code in {"unauthorized", "address_not_allowed", "member_limit"}:
-            raise RequestError(outcome.code, outcome.message)
-        raise RequestError(outcome.code, f"{outcome.message}. {_TRY_AGAIN}")
+        await self._admissions.admit_member(secret, node, public_key, remote)
+        identity, credentials = self._identity, self.credentials
+        return [identity.cluster, identity.account, credentials.cluster_key, credentials.authority]
 
-    async def _use_join_token(
-        self, secret: bytes, node: NodeId, public_key: bytes, address: str
-    ) -> Outcome:
-        """Admit a node, if the parent of its join token could be used now from this address."""
-        caught_up = await self._submit(())  # this node may lack the join token, or its parent
-        if caught_up.ending is not Ending.ACKED:
-            return caught_up
-        with self._store.read() as txn:
-            terms = join_token_terms(txn.row(SYSTEM_NAMESPACE, join_token_key(secret)))
-            if terms is None:
-                return refused("precondition_failed", _USED)
-            parent_hash = terms.parent
-            row = txn.row(SYSTEM_NAMESPACE, token_key(parent_hash))
-        if parent_hash:
-            try:
-                parent = decode_token(token_key(parent_hash), (row or b"")[ROW_HEAD_BYTES:])
-            except RemoteProtocolError:
-                return _PARENT_ENDED
-            if 0 < parent.expires_at <= self._now():
-                return _PARENT_ENDED
-            if parent.addresses and not is_allowed(parent.addresses, address):
-                return refused(
-                    "address_not_allowed",
-                    f"the token that created the join token must not be used from {address}. "
-                    "Create the join token with a token that this machine may use",
-                )
-        tokens = (parent_hash,) if parent_hash else ()
-        write = admission_by_token(secret, node, public_key, no_vote=terms.no_vote)
-        return await self._submit(write, tokens)
+    async def admit_edge(self, secret: bytes, edge: EdgeRequest, remote: str) -> list[bytes]:
+        """Admit a new edge that has the secret of a join token."""
+        enrolment = await self._admissions.admit_edge(secret, edge, remote)
+        return [self._identity.cluster, self._identity.account, enrolment]
 
     def unseen_members(self) -> list[NodeId]:
         """Return the nodes that have joined, but have never started."""

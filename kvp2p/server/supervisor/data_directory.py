@@ -1,13 +1,15 @@
-"""Creates data directories: for the first node of a new cluster, or for a new member.
+"""Creates data directories: for the first node of a new cluster, a new member, or an edge.
 
 Decides: the files that `kvp2p init` creates: `kvp2p.toml`, `ca.pem` and the store.
 Keeps true:
 * A directory is complete or does not exist. It is created under another name and then renamed.
 * The first rows of a new cluster are written like all later rows: in a group of the leader, with
   term 1. So they are also in the log [I4], and reach all members in the same way. These rows are
-  `voters`, the certificate authority, the admission of the node, the account and the first admin
-  token.
+  `voters`, the certificate authority, the signing key, the admission of the node, the account and
+  the first admin token.
 * A new member starts with an empty store, which is not bootstrapped. Its peers send it all data.
+* An edge has no secret of the cluster. In place of the cluster's key it has a random one, from
+  which its Ed25519 key is derived, and which seals a certificate authority of its own.
 In and out: a directory, a name and settings in, and the join token of a new member. Out: ids, and
 the text of the admin token, of which the store keeps only a hash.
 """
@@ -34,14 +36,18 @@ from kvp2p.core.data.admission import (
     decode_authority,
     encode_authority,
 )
+from kvp2p.core.data.edges import SIGNING_KEY, Address, Enrolment
 from kvp2p.core.data.operations import Ending, Put
 from kvp2p.core.data.voters import VoterId
+from kvp2p.core.edges.signatures import PrivateKey, next_signing_row
 from kvp2p.core.errors import ConfigError
 from kvp2p.core.ids import ID_BYTES, SYSTEM_NAMESPACE, AccountId, ClusterId, NodeId
 from kvp2p.core.transaction.apply import write_alone
 from kvp2p.core.transaction.store_port import Identity
+from kvp2p.net.addresses import parse_mesh_url
 from kvp2p.net.handshake import KEY_BYTES
-from kvp2p.net.joining import JoinToken, Welcome, join_cluster, parse_join_token
+from kvp2p.net.joining import JoinToken, Welcome, join_as_edge, join_cluster, parse_join_token
+from kvp2p.net.link_security import EdgeRequest
 from kvp2p.net.tls.authority import create_authority, create_private_key, issue, public_key_of
 from kvp2p.server.config import (
     AUTO,
@@ -85,6 +91,14 @@ class NewCluster(NamedTuple):
     admin_token: str
 
 
+class NewEdge(NamedTuple):
+    """How an edge joins: `via` is the HOST:PORT of another edge, which tunnels its connections."""
+
+    token: JoinToken
+    site: str | None
+    via: str | None
+
+
 def create_cluster(
     directory: Path, name: str, settings: Mapping[str, object] | None = None
 ) -> Created:
@@ -117,6 +131,28 @@ def create_member(
     return _create(directory, name, {**defaults, **given}, token)
 
 
+def create_edge(
+    directory: Path,
+    name: str,
+    join_token: str,
+    settings: Mapping[str, object] | None = None,
+    *,
+    site: str | None = None,
+    via: str | None = None,
+) -> Created:
+    """Create an edge, as `create_member` does for a member. `NewEdge` explains `via`."""
+    token = parse_join_token(join_token)
+    if site is not None:
+        _require_name("site", site)
+    try:
+        parse_mesh_url(url := f"wss://{token.address if via is None else via}")
+    except ValueError as error:
+        raise ConfigError(f"--via must be the HOST:PORT of an edge's mesh port: {error}") from error
+    given = {key: value for key, value in (settings or {}).items() if value is not None}
+    defaults = {"host": AUTO, "join": [url]}
+    return _create(directory, name, {**defaults, **given}, NewEdge(token, site, via))
+
+
 def make_token() -> str:
     """Return a new random token with 256 bits."""
     return (
@@ -125,18 +161,35 @@ def make_token() -> str:
     )
 
 
+def _require_name(kind: str, name: str) -> None:
+    if not NAME_FORM.fullmatch(name):
+        raise ConfigError(
+            f"invalid {kind} name {name[:80]!r}; a name has 1 to 63 characters of A-Z a-z 0-9 . _ -"
+            " and starts with a letter or digit"
+        )
+
+
+def _join_as_edge(name: str, edge: NewEdge) -> tuple[Welcome, Enrolment]:
+    """Join, and return the edge's own key and authority in place of those of the cluster."""
+    key = secrets.token_bytes(KEY_BYTES)
+    request = EdgeRequest(name, edge.site, PrivateKey(key).public_key)
+    cluster, account, enrolment = join_as_edge(edge.token, request, edge.via)
+    members, url = enrolment.members, f"wss://{edge.token.address}"
+    if all(one.url != url for one in members):  # NAT may give the member another address
+        members = (Address(edge.token.address, url), *members)
+    relays = () if edge.via is None else (f"wss://{edge.via}",)
+    authority = encode_authority(create_authority(cluster, key, time.time()))
+    return Welcome(cluster, account, key, authority), Enrolment(enrolment.key, members, relays)
+
+
 def _create(
     directory: Path,
     name: str,
     settings: Mapping[str, object],
-    cluster: NewCluster | JoinToken,
+    cluster: NewCluster | JoinToken | NewEdge,
 ) -> Created:
     directory = directory.absolute()
-    if not NAME_FORM.fullmatch(name):
-        raise ConfigError(
-            f"invalid node name {name[:80]!r}; a name has 1 to 63 characters of A-Z a-z 0-9 . _ -"
-            " and starts with a letter or digit"
-        )
+    _require_name("node", name)
     given = {key: value for key, value in settings.items() if value is not None}
     document: dict[str, object] = {}
     for key, value in given.items():
@@ -146,8 +199,11 @@ def _create(
     with new_directory(directory) as new:
         _write_settings(new / CONFIG_FILE, name, given)
         master = None if config.master_key is None else read_master_key(config.master_key, new)
-        # Join after all checks, because the token works only once.
-        if isinstance(cluster, JoinToken):
+        # Join after all checks, because that uses the token.
+        enrolment = None
+        if isinstance(cluster, NewEdge):
+            joined, enrolment = _join_as_edge(name, cluster)
+        elif isinstance(cluster, JoinToken):
             joined = join_cluster(cluster, node, public_key_of(private_key))
         else:
             joined = cluster.joined
@@ -165,7 +221,7 @@ def _create(
         )
         identity = Identity(joined.cluster, joined.account, node, name)
         (new / CA_FILE).write_text(authority.certificate, encoding="ascii")
-        admin_token = "" if isinstance(cluster, JoinToken) else cluster.admin_token
+        admin_token = cluster.admin_token if isinstance(cluster, NewCluster) else ""
         with LmdbStore.create(
             new / STORE_DIRECTORY,
             identity,
@@ -175,7 +231,7 @@ def _create(
         ) as store:
             if master is not None:  # before the first secret is written
                 encrypt_new_store(store, master)
-            _write_first_rows(store, identity, credentials, admin_token)
+            _write_first_rows(store, identity, credentials, admin_token, enrolment)
     return Created(
         directory, identity.cluster, identity.account, node, directory / CA_FILE, admin_token
     )
@@ -239,10 +295,16 @@ def _write_settings(path: Path, name: str, given: Mapping[str, object]) -> None:
 
 
 def _write_first_rows(
-    store: LmdbStore, identity: Identity, credentials: Credentials, admin_token: str
+    store: LmdbStore,
+    identity: Identity,
+    credentials: Credentials,
+    admin_token: str,
+    enrolment: Enrolment | None,
 ) -> None:
     with store.write() as txn:
         txn.set_credentials(credentials)
+        if enrolment is not None:
+            txn.set_enrolment(enrolment)
         if admin_token:
             wall_ms = time.time_ns() // 1_000_000
             outcome = write_alone(
@@ -265,9 +327,12 @@ def _first_rows(
         expires_at=0,
         created_ms=wall_ms,
     )
+    salt = secrets.token_bytes(KEY_BYTES)
+    signing = next_signing_row(identity.cluster, credentials.cluster_key, salt, None)
     rows: tuple[tuple[bytes, bytes], ...] = (
         system_rows.encode_token(token),
         (AUTHORITY_KEY, credentials.authority),
+        (SIGNING_KEY, system_rows.encode_value(signing)),
         admission(identity.node, public_key_of(credentials.private_key))[1:3],
         (system_rows.VOTERS_KEY, system_rows.encode_voters([VoterId(identity.node)])),
         (

@@ -6,20 +6,20 @@ import pytest
 
 from kvp2p.core.data.admission import (
     AUTHORITY_KEY,
-    JOIN_TOKEN_SECONDS,
     Authority,
     JoinTerms,
     admission,
-    admission_by_token,
     admitted_key,
     admitted_node,
     admitted_with,
     decode_authority,
     encode_authority,
     join_token_creation,
-    join_token_terms,
+    join_token_expiry,
+    join_token_use,
     key_hash,
 )
+from kvp2p.core.data.edges import EdgeRow, EdgeTerms, decode_row_value
 from kvp2p.core.data.entry import Kind, encode_row
 from kvp2p.core.data.operations import Condition
 from kvp2p.core.data.system_rows import removed_key
@@ -62,18 +62,28 @@ def test_admission_contains_the_hash_of_the_public_key() -> None:
     assert [admitted_with(one) for one in (None, tombstone, invalid)] == [None] * 3
 
 
-def test_join_token_is_used_up_by_the_write_that_admits_a_node() -> None:
-    created = join_token_creation(b"secret")
-    assert created.expires_in == JOIN_TOKEN_SECONDS
+def test_write_that_admits_a_machine_counts_a_use_and_keeps_the_expiry() -> None:
+    terms = JoinTerms(uses=3, edge=EdgeTerms(("a*",), is_writable=True))
+    created = join_token_creation(b"secret", terms, 100)
     assert b"secret" not in created.key + created.value
-    use, admit = admission_by_token(b"secret", NODE, b"public key")
-    assert (use.key, use.condition) == (created.key, Condition.PRESENT)
+    row = encode_row(Kind.VALUE, created.value, None, 1_000 + created.expires_in, VERSION_ZERO)
+    assert decode_row_value(row, JoinTerms) == terms
+    assert join_token_expiry(row) == 1_100
+    use, admit = join_token_use(created.key, row, terms, admission(NODE, b"public key"))
+    assert (use.key, use.condition) == (created.key, Condition.VERSION_IS)
+    used = encode_row(Kind.VALUE, use.value, None, use.expires_at, VERSION_ZERO)
+    assert decode_row_value(used, JoinTerms) == JoinTerms(uses=3, used=1, edge=terms.edge)
+    assert join_token_expiry(used) == 1_100
     assert admit.key == admitted_key(NODE)
 
 
-def test_join_token_keeps_its_terms() -> None:
-    for terms in (JoinTerms(), JoinTerms(b"p" * 32, no_vote=True)):
-        value = join_token_creation(b"secret", parent=terms.parent, no_vote=terms.no_vote).value
-        assert join_token_terms(encode_row(Kind.VALUE, value, None, 0, VERSION_ZERO)) == terms
-    assert join_token_terms(encode_row(Kind.TOMBSTONE, b"", None, 0, VERSION_ZERO)) is None
-    assert join_token_terms(None) is None
+def test_edge_gets_the_terms_of_its_join_token() -> None:
+    row = EdgeTerms(("a*",), is_writable=True, forget_after_s=60).row(bytes(32), "berlin")
+    assert row == EdgeRow(bytes(32), ("a*",), "berlin", is_writable=True, forget_after_s=60)
+
+
+def test_join_token_holds_only_under_its_authority() -> None:
+    terms = JoinTerms(authority="00" * 32)
+    assert terms.is_for(bytes(32))
+    assert not terms.is_for(b"x" * 32)
+    assert not terms.is_for(b"")

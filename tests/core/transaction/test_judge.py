@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from kvp2p.core.data import system_rows
-from kvp2p.core.data.admission import admission, admission_by_token, join_token_creation
+from kvp2p.core.data.admission import admission
 from kvp2p.core.data.operations import (
     Condition,
     CreateNamespace,
@@ -241,13 +241,12 @@ def test_number_of_namespaces_is_limited_and_ignores_invalid_rows() -> None:
 
 
 def joining(number: int) -> tuple[Operation, ...]:
-    return admission_by_token(bytes([number]), NodeId(bytes([number]) * 16), b"key")
+    return (admission(NodeId(bytes([number]) * 16), b"key"),)
 
 
 def with_members(count: int) -> Log:
-    """Return a log with this many members, and with unused join tokens for ten more."""
+    """Return a log with this many members."""
     log = Log()
-    log.write(*(join_token_creation(bytes([number])) for number in range(count + 10)))
     for number in range(count):
         log.write(*joining(number))
     return log
@@ -262,7 +261,7 @@ def test_limit_of_members_counts_the_store_the_tail_and_the_group() -> None:
     assert "kvp2p join-token create --edge" in judgement.outcomes[1].message
 
 
-def test_refused_machine_joins_with_the_same_token_when_a_member_was_removed() -> None:
+def test_refused_machine_joins_when_a_member_was_removed() -> None:
     log = with_members(MEMBERS_MAX)
     assert log.outcome(*joining(MEMBERS_MAX)).code == "member_limit"
     log.write(put(system_rows.removed_key(NodeId(bytes(16))), system_rows.encode_removed("a", 0)))

@@ -1,0 +1,233 @@
+"""Admits new members and edges that have the secret of a join token.
+
+Decides: whether a join token may be used now, and what the new machine learns.
+Keeps true:
+* A token admits no more machines than it has uses. The write that admits a machine also counts the
+  use, on the condition that the token's row has not changed. So a refused machine uses nothing.
+* Only a token for members yields the cluster's key. An edge learns nothing that is secret.
+* An edge may repeat its request, for example because the answer was lost. That is no further use.
+  A member may not: its request has no secret but the token, which others may have found since.
+In and out: requests from the mesh port in; writes to the leader, and the fields of a welcome out.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+import msgspec
+import structlog
+import trio
+
+from kvp2p.core.data.admission import (
+    AUTHORITY_KEY,
+    JoinTerms,
+    admission,
+    admitted_key,
+    decode_authority,
+    join_token_key,
+    join_token_use,
+)
+from kvp2p.core.data.edges import (
+    SIGNING_KEY,
+    Address,
+    EdgeRow,
+    Enrolment,
+    SigningRow,
+    decode_row_value,
+    edge_key,
+    edge_put,
+)
+from kvp2p.core.data.entry import ROW_HEAD_BYTES, is_value
+from kvp2p.core.data.operations import Ending, Operation, Outcome, Put, Tokens, refused
+from kvp2p.core.data.system_rows import decode_token, token_key
+from kvp2p.core.errors import RemoteProtocolError, RequestError
+from kvp2p.core.ids import SYSTEM_NAMESPACE, NodeId
+from kvp2p.core.transaction.store_port import ReadTransaction
+from kvp2p.core.transaction.system_state import removed_members_of
+from kvp2p.net.addresses import plain_address
+from kvp2p.net.clocks import WallClock
+from kvp2p.net.joining import fingerprint_of
+from kvp2p.net.link_security import EdgeRequest
+from kvp2p.net.rate_limited_log import RateLimitedLog
+from kvp2p.server.audit.audit_log import JOIN_EDGE, JOIN_MEMBER, OUTCOMES, AuditLog
+from kvp2p.server.tokens.token_limits import is_allowed
+from kvp2p.store.lmdb_store import LmdbStore
+
+# A member begins no write later than this after a request. With the write's deadline, its answer
+# arrives within JOIN_SECONDS.
+_WAIT_SECONDS: Final = 8.0
+_JITTER_SECONDS: Final = 0.05  # after another member was faster; about the time of a write
+_CREATE: Final = "Create a new join token with `kvp2p join-token create`"
+_EXPIRED: Final = refused("unauthorized", f"the join token has expired. {_CREATE}")
+_PARENT_ENDED: Final = (
+    f"the token that created the join token is revoked, or has expired. {_CREATE}"
+)
+_BUSY: Final = refused("overloaded", "too many machines join at once")
+_FINAL_CODES: Final = frozenset(
+    {"unauthorized", "address_not_allowed", "bad_request", "member_limit", "edge_limit"}
+)
+
+Submit = Callable[[tuple[Operation, ...], Tokens], Awaitable[Outcome]]
+# Returns the row of the new machine, or None if it has one already. Raises RequestError.
+_Admission = Callable[[ReadTransaction, JoinTerms], Put | None]
+
+log = structlog.get_logger("kvp2p.admissions")
+
+
+class Admissions:
+    """Uses join tokens. Its methods raise RequestError if the machine is not admitted."""
+
+    def __init__(self, store: LmdbStore, clock: WallClock, audit: AuditLog, submit: Submit) -> None:
+        self._store = store
+        self._clock = clock
+        self._audit = audit
+        self._submit = submit
+        self._warnings = RateLimitedLog()  # any machine can send join requests
+        self._one_at_a_time = trio.Lock()  # of several uses of a token at once, only one succeeds
+
+    async def admit_member(
+        self, secret: bytes, node: NodeId, public_key: bytes, remote: str
+    ) -> None:
+        """Admit a new member."""
+
+        def row(txn: ReadTransaction, terms: JoinTerms) -> Put:
+            if terms.edge is not None:
+                raise RequestError("unauthorized", "the join token admits only edges")
+            if txn.row(SYSTEM_NAMESPACE, admitted_key(node)) is not None:
+                raise RequestError("bad_request", "the cluster has a node with this id already")
+            return admission(node, public_key, no_vote=terms.no_vote)
+
+        await self._admit(secret, row, remote, node.hex(), is_edge=False)
+        log.info("node_admitted", node_id=node.hex(), remote=remote)
+
+    async def admit_edge(self, secret: bytes, edge: EdgeRequest, remote: str) -> bytes:
+        """Admit a new edge, and return its `Enrolment` in JSON."""
+
+        def row(txn: ReadTransaction, terms: JoinTerms) -> Put | None:
+            if terms.edge is None:
+                raise RequestError("unauthorized", "the join token admits only members")
+            _enrolment(txn)  # it must not fail after the write
+            known = decode_row_value(txn.row(SYSTEM_NAMESPACE, edge_key(edge.name)), EdgeRow)
+            if known is not None and known.public_key == edge.public_key:
+                return None
+            if known is not None or any(one.name == edge.name for one in _members(txn)):
+                hint = f", or run `kvp2p edge remove {edge.name}`" if known else ""
+                raise RequestError(
+                    "bad_request",
+                    f"the cluster has {'an edge' if known else 'a member'} with the name "
+                    f"{edge.name} already. Choose another name with --name{hint}",
+                )
+            return edge_put(edge.name, terms.edge.row(edge.public_key, edge.site), None)
+
+        await self._admit(secret, row, remote, edge.name, is_edge=True)
+        log.info("edge_admitted", edge=edge.name, remote=remote)
+        with self._store.read() as txn:
+            return msgspec.json.encode(_enrolment(txn))
+
+    async def _admit(
+        self, secret: bytes, row: _Admission, remote: str, subject: str, *, is_edge: bool
+    ) -> None:
+        self._audit.require_room()
+        address = plain_address((remote.rpartition(":")[0].strip("[]"),))
+        try:
+            outcome = await self._use_token(join_token_key(secret), row, address)
+        except RequestError as error:
+            outcome = refused(error.code, error.message)
+        operation = JOIN_EDGE if is_edge else JOIN_MEMBER
+        self._audit.record(operation, OUTCOMES[outcome.ending], address=address, subject=subject)
+        if outcome.ending is Ending.ACKED:
+            return
+        self._warnings.warn("join_refused", outcome.code, node=subject, remote=remote)
+        if outcome.code in _FINAL_CODES:
+            raise RequestError(outcome.code, outcome.message)
+        raise RequestError("unavailable", outcome.message)
+
+    async def _use_token(self, key: bytes, row: _Admission, address: str) -> Outcome:
+        deadline = trio.current_time() + _WAIT_SECONDS
+        outcome = await self._submit((), ())  # this node may lack the token, or its parent
+        if outcome.ending is not Ending.ACKED or self._write(key, row, address) is None:
+            return outcome
+        with trio.move_on_at(deadline) as waiting:  # only valid requests wait here
+            await self._one_at_a_time.acquire()
+        if waiting.cancelled_caught:
+            return _BUSY
+        try:
+            outcome = await self._write_until_no_conflict(key, row, address, deadline)
+        finally:
+            self._one_at_a_time.release()
+        return _EXPIRED if outcome.code == "bad_expiry" else outcome
+
+    async def _write_until_no_conflict(
+        self, key: bytes, row: _Admission, address: str, deadline: float
+    ) -> Outcome:
+        while trio.current_time() < deadline:
+            write = self._write(key, row, address)
+            outcome = await self._submit(*write or ((), ()))
+            if outcome.code != "precondition_failed":
+                return outcome
+            await trio.sleep(random.uniform(0, _JITTER_SECONDS))
+        return _BUSY
+
+    def _write(
+        self, key: bytes, row: _Admission, address: str
+    ) -> tuple[tuple[Operation, ...], Tokens] | None:
+        """Return the write that admits a machine, or None if it is admitted already."""
+        with self._store.read() as txn:
+            stored = txn.row(SYSTEM_NAMESPACE, key)
+            terms = decode_row_value(stored, JoinTerms)
+            if stored is None or terms is None:
+                why = "unknown: it has expired, was revoked, or is damaged"
+                why = why if stored is None or is_value(stored) else "revoked"
+                raise RequestError("unauthorized", f"the join token is {why}. {_CREATE}")
+            self._check_parent(txn, bytes.fromhex(terms.parent), address)
+            if not terms.is_for(_fingerprint(txn)):
+                message = "the join token is from before `kvp2p cluster rotate-ca`"
+                raise RequestError("unauthorized", f"{message}. {_CREATE}")
+            admitted = row(txn, terms)
+        if admitted is None:
+            return None
+        if terms.used >= terms.uses:
+            times = "once" if terms.uses == 1 else f"{terms.uses} times"
+            message = f"the join token was used already: it works {times}. {_CREATE}"
+            raise RequestError("unauthorized", message)
+        tokens = (bytes.fromhex(terms.parent),) if terms.parent else ()
+        return join_token_use(key, stored, terms, admitted), tokens
+
+    def _check_parent(self, txn: ReadTransaction, token_hash: bytes, address: str) -> None:
+        """Raise RequestError unless the parent of a join token could be used now from there."""
+        if not token_hash:
+            return
+        row = txn.row(SYSTEM_NAMESPACE, token_key(token_hash))
+        try:
+            parent = decode_token(token_key(token_hash), (row or b"")[ROW_HEAD_BYTES:])
+        except RemoteProtocolError as error:
+            raise RequestError("unauthorized", _PARENT_ENDED) from error
+        if 0 < parent.expires_at <= self._clock.now_ms() / 1_000:
+            raise RequestError("unauthorized", _PARENT_ENDED)
+        if parent.addresses and not is_allowed(parent.addresses, address):
+            raise RequestError(
+                "address_not_allowed",
+                f"the token that created the join token must not be used from {address}. "
+                "Create the join token with a token that this machine may use",
+            )
+
+
+def _fingerprint(txn: ReadTransaction) -> bytes:
+    """Return the fingerprint of the cluster's authority, or b"" if this node lacks its row."""
+    row = txn.row(SYSTEM_NAMESPACE, AUTHORITY_KEY) or b""
+    authority = decode_authority(row[ROW_HEAD_BYTES:])
+    return b"" if authority is None else fingerprint_of(authority.certificate)
+
+
+def _members(txn: ReadTransaction) -> tuple[Address, ...]:
+    removed = removed_members_of(txn)
+    return tuple(Address(one.name, one.mesh_url) for one in txn.members if one.node not in removed)
+
+
+def _enrolment(txn: ReadTransaction) -> Enrolment:
+    signing = decode_row_value(txn.row(SYSTEM_NAMESPACE, SIGNING_KEY), SigningRow)
+    if signing is None:
+        raise RequestError("not_ready", "this member has not received the signing key yet")
+    return Enrolment(signing.keys[-1], _members(txn))
