@@ -7,6 +7,7 @@ What the host promises
 * It performs effects in order.
 * It sends `Wake` when the monotonic clock reaches `machine.wake_at_ns`, which each event may
   change. It sends it to the publisher also when the store has changed. An extra `Wake` is harmless.
+* It sends `Wake` before it reads the lag or the readiness, which are those of the last event.
 * A link is a websocket in TLS. The host checks no certificate: the machines authenticate each
   other, and bind their proofs to `tls_key`.
 * A link has a number. The machine gives negative ones to the links that it dials, and the host

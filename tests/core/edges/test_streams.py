@@ -1,0 +1,260 @@
+"""Which rows a stream has, and where its deltas and parts end."""
+
+import pytest
+
+from kvp2p.core.data.edges import SIGNING_KEY, matches
+from kvp2p.core.data.entry import ROW_HEAD_BYTES, row_version
+from kvp2p.core.data.operations import CreateNamespace, Delete, Put
+from kvp2p.core.data.system_rows import StoredNamespace, decode_token, namespace_key
+from kvp2p.core.edges import events
+from kvp2p.core.edges.messages import (
+    Delta,
+    Part,
+    PassReport,
+    Push,
+    decode_message,
+    decode_signed,
+    encode,
+)
+from kvp2p.core.errors import RemoteProtocolError
+from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, NamespaceId, Stamp, moved_version
+from kvp2p.core.limits import EDGE_MESSAGE_BYTES_MAX, STAMP_MAX
+from kvp2p.core.transaction.batches import ApplyBatch, PurgeLimits
+from kvp2p.core.transaction.judge import WriteGroup, judge
+from tests.core.edges.test_transfers import fill, trim_log
+from tests.core.edges.world import ACCOUNT, MENU, SECRETS, EdgeNode, World
+
+OTHER_ACCOUNT = AccountId(b"o" * 16)
+
+
+def system_keys(edge: EdgeNode) -> set[bytes]:
+    with edge.store.read() as txn:
+        return {key for key, _ in txn.rows(SYSTEM_NAMESPACE)}
+
+
+def purge(world: World) -> None:
+    with world.store.read() as txn:
+        limits = PurgeLimits(Stamp(STAMP_MAX), 0, 100)
+        judged = judge(txn, WriteGroup(1, txn.tail, (), world.now().wall_ms, purge=limits))
+    world.apply(ApplyBatch(judged.entries, may_use_reserve=False))
+
+
+def damage(world: World, namespace: NamespaceId, key: bytes) -> bytes:
+    with world.store.write() as txn:
+        row = txn.row(namespace, key) or b""
+        txn.put_row(namespace, key, row[:-1] + b"?")
+    return row
+
+
+@pytest.mark.parametrize(
+    ("pattern", "title", "account", "expected"),
+    [
+        ("menu-*", "menu-paris", ACCOUNT, True),
+        ("menu-*", "Menu-paris", ACCOUNT, False),
+        ("menu-*", "menu-paris", OTHER_ACCOUNT, False),
+        (MENU.hex(), "any", OTHER_ACCOUNT, True),
+        ("a?[bc]", "a?[bc]", ACCOUNT, True),
+        ("a?[bc]", "axb", ACCOUNT, False),
+    ],
+)
+def test_pattern_matches_an_id_or_a_title_of_the_first_account(
+    pattern: str, title: str, account: AccountId, *, expected: bool
+) -> None:
+    assert matches([pattern], StoredNamespace(MENU, account, title, 0), ACCOUNT) == expected
+
+
+@pytest.mark.parametrize("is_live", [False, True])
+def test_edge_gets_only_the_tokens_that_concern_its_namespaces(*, is_live: bool) -> None:
+    world = World()
+    world.write(Put(SYSTEM_NAMESPACE, b"token/invalid", b"{"))
+    edge = world.add_edge("till")
+    world.run(1 if is_live else 0)
+    both, revoked = world.add_token("both", MENU, SECRETS), world.add_token("revoked")
+    foreign = [world.add_token("a", SECRETS), world.add_token("b", account=OTHER_ACCOUNT)]
+    world.run(0.1 if is_live else 0)
+    world.write(Delete(SYSTEM_NAMESPACE, revoked), Delete(SYSTEM_NAMESPACE, foreign[0]))
+    world.run(1)
+    assert system_keys(edge) == {namespace_key(MENU), both, world.add_token("writer")}
+    sent = b"".join(map(encode, edge.received))
+    assert not any(one in sent for one in (*foreign, SECRETS.hex().encode(), SIGNING_KEY))
+    with edge.store.read() as txn:
+        row = txn.row(SYSTEM_NAMESPACE, both) or b""
+    assert decode_token(both, row[ROW_HEAD_BYTES:]).namespaces == {MENU}
+
+
+def test_token_that_was_revoked_since_is_never_sent() -> None:
+    world = World()
+    edge = world.add_edge("till")
+    world.run(1)
+    edge.stop()
+    key = world.add_token("short-lived")
+    world.write(Delete(SYSTEM_NAMESPACE, key))
+    edge.start()
+    world.run(1)
+    assert not any(key in encode(one) for one in edge.received)
+    assert edge.machine.state.counters.snapshots == 0
+
+
+def test_delta_never_ends_inside_an_atomic_write() -> None:
+    world = World()
+    edge = world.add_edge("till")
+    world.run(1)
+    edge.stop()
+    for name in b"abc":
+        puts = [
+            Put(MENU, bytes([name, index]), bytes(30_000), is_atomic=True) for index in range(5)
+        ]
+        world.write(*puts)
+    edge.start()
+    world.run_until(edge.has_same_rows)
+    sizes = [len(decode_signed(one.signed, Delta).writes) for one in edge.got(Push)]
+    assert [size for size in sizes if size] == [5, 5, 5]
+
+
+@pytest.mark.parametrize(("between", "snapshots"), [(1, 0), (12, 1)])
+def test_no_row_is_newer_than_its_delta_when_the_history_lacks_one(
+    between: int, snapshots: int
+) -> None:
+    world = World()
+    world.store.history_bytes_max = 0
+    edge = world.add_edge("till")
+    world.run(1)
+    edge.stop()
+    world.put(b"k", b"old")
+    for index in range(between):
+        world.put(b"%d" % index, bytes(30_000))
+    world.put(b"k", b"new")
+    edge.start()
+    world.run(2)
+    assert edge.has_same_rows()
+    assert edge.machine.state.counters.snapshots == snapshots
+    for delta in (decode_signed(one.signed, Delta) for one in edge.got(Push)):
+        assert all(row_version(one[2]) <= delta.upto for one in delta.writes)
+
+
+def test_purge_removes_the_same_tombstones_at_an_edge() -> None:
+    world = World()
+    world.store.history_bytes_max = 0
+    edge = world.add_edge("till")
+    world.put(b"k")
+    world.run(1)
+    world.write(Delete(MENU, b"k"))
+    world.run(1)
+    purge(world)
+    world.run(1)
+    with edge.store.read() as txn:
+        assert txn.row(MENU, b"k") is None
+    assert edge.machine.state.counters.snapshots == 1
+    world.write(Delete(MENU, b"other"))
+    world.run(1)
+    edge.stop()
+    world.put(b"k", b"old")
+    purge(world)
+    world.put(b"k", b"new")
+    edge.start()
+    world.run_until(edge.has_same_rows)
+
+
+def test_edge_that_has_missed_a_purged_delete_loses_the_key() -> None:
+    world = World()
+    world.put(b"k")
+    edge = world.add_edge("till")
+    world.run(1)
+    edge.stop()
+    world.write(Delete(MENU, b"k"))
+    purge(world)
+    edge.start()
+    world.run_until(lambda: edge.value(b"k") is None)
+
+
+def test_edge_trims_its_log() -> None:
+    world = World()
+    edge = world.add_edge("till")
+    world.run(1)
+    world.put(b"k")
+    world.run(1)
+    edge.stop()
+    world.run(2 * 86_400)
+    edge.start()
+    world.run(601)
+    with edge.store.read() as txn:
+        assert txn.log_positions == 0
+
+
+def test_long_log_of_other_namespaces_is_passed_in_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvp2p.core.edges.streams.DELTA_POSITIONS_MAX", 100)
+    world = World()
+    edge = world.add_edge("till")
+    world.run(1)
+    fill(world, 500, SECRETS)
+    world.put(b"k")
+    world.run_until(lambda: edge.value(b"k"), 0.1)
+
+
+def test_edges_take_a_snapshot_when_their_member_has_taken_one() -> None:
+    world = World()
+    edge = world.add_edge("till")
+    world.run(1)
+    version = world.put(b"k")
+    with world.store.write() as txn:
+        txn.set_uncovered(moved_version(version, 1))
+    late = world.add_edge("late")
+    world.run(10)
+    assert (edge.value(b"k"), late.value(b"k")) == (None, None)
+    assert edge.lag_ms() > 9_000
+    with world.store.write() as txn:
+        txn.set_uncovered(bytes(20))  # type: ignore[arg-type]
+    trim_log(world)
+    world.run_until(lambda: edge.has_same_rows() and late.has_same_rows())
+
+
+@pytest.mark.parametrize("namespace", [MENU, SYSTEM_NAMESPACE])
+def test_damaged_row_of_a_member_is_neither_sent_nor_skipped(namespace: NamespaceId) -> None:
+    world = World()
+    fill(world, 10)
+    live = world.add_edge("live")
+    world.run(1)
+    key = world.add_token("any") if namespace == SYSTEM_NAMESPACE else b"00005"
+    world.put(b"00005", b"new")
+    row = damage(world, namespace, key)
+    edge = world.add_edge("till")
+    world.run(5)
+    assert Part(b"") in edge.got(Part)
+    assert edge.machine.unready_reason()
+    assert live.value(b"00005") == bytes(200)
+    with world.store.write() as txn:
+        txn.put_row(namespace, key, row)
+    world.run_until(lambda: edge.has_same_rows() and live.has_same_rows())
+
+
+def test_forged_and_replayed_reports_are_ignored() -> None:
+    world = World()
+    root, other = world.add_site(2)
+    old = next(one for one in root.got(PassReport))
+    world.run(40)
+    contact = world.member.machine.contacts["e1"]
+    newest = root.got(PassReport)[-1].signed
+    for signed in (old.signed, b"", bytes(64) + newest[64:], newest.replace(b"e1", b"e9")):
+        other.send(other.link_to(root), PassReport(signed))
+    other.send(other.link_to(root), PassReport(newest, 64))
+    world.run(0.1)
+    assert world.member.machine.contacts["e1"] == contact
+    assert not world.member.noticed("edge_link_rejected")
+
+
+def test_member_without_a_clock_or_with_an_invalid_namespace_row_does_no_harm() -> None:
+    world = World()
+    world.write(CreateNamespace(NamespaceId(b"x" * 16), ACCOUNT, "menu-x"))
+    damage(world, SYSTEM_NAMESPACE, b"namespace/" + (b"x" * 16).hex().encode())
+    world.member.handle(events.MemberClock(0))
+    edge = world.add_edge("till")
+    world.run(1)
+    assert "not ready for edges" in edge.machine.link_problem()
+
+
+@pytest.mark.parametrize(
+    "data", [b"", b"\x91\x63", b"\x92\x08\xa1x", bytes(EDGE_MESSAGE_BYTES_MAX + 1)], ids=len
+)
+def test_invalid_message_is_a_protocol_error(data: bytes) -> None:
+    with pytest.raises(RemoteProtocolError):
+        decode_message(data)

@@ -1,0 +1,258 @@
+"""Snapshots and large values at edges, directly and through relays."""
+
+from random import Random
+
+import pytest
+from msgspec import structs
+
+from kvp2p.core.data.entry import chunk_id
+from kvp2p.core.data.operations import (
+    CreateNamespace,
+    Delete,
+    DeleteNamespace,
+    Put,
+    RenameNamespace,
+)
+from kvp2p.core.edges import events
+from kvp2p.core.edges.messages import (
+    EdgeMessage,
+    Part,
+    PartRequest,
+    Push,
+    Slice,
+    SliceRequest,
+    encode,
+)
+from kvp2p.core.ids import SYSTEM_NAMESPACE, NamespaceId, Stamp
+from kvp2p.core.limits import STAMP_MAX
+from kvp2p.core.transaction.batches import LogTrim
+from tests.core.edges.world import ACCOUNT, MENU, SECRETS, EdgeNode, Node, World
+
+LARGE = Random(1).randbytes(600_000)
+
+
+def fill(world: World, count: int, namespace: NamespaceId = MENU) -> None:
+    for start in range(0, count, 500):
+        keys = range(start, min(count, start + 500))
+        world.write(*(Put(namespace, b"%05d" % index, bytes(200)) for index in keys))
+
+
+def trim_log(world: World) -> None:
+    with world.store.read() as txn:
+        position = txn.position
+    world.apply(LogTrim(position, Stamp(STAMP_MAX), 0, 100_000))
+
+
+def part_bytes(edge: EdgeNode) -> int:
+    return sum(len(one.signed) for one in edge.got(Part))
+
+
+def loading(edge: EdgeNode) -> tuple[NamespaceId, ...]:
+    return edge.machine.state.store.progress.loading
+
+
+def test_edge_beyond_the_log_fetches_only_the_runs_that_differ() -> None:
+    world = World()
+    fill(world, 6_000)
+    edge = world.add_edge("till")
+    world.run_until(edge.has_same_rows)
+    edge.stop()
+    world.write(Put(MENU, b"00100", b"new"), Delete(MENU, b"05000"), Put(MENU, b"99999", b"v"))
+    trim_log(world)
+    edge.received.clear()
+    edge.start()
+    world.run_until(edge.has_same_rows)
+    assert 0 < part_bytes(edge) < 80_000
+
+
+def test_writes_during_a_snapshot_are_kept_and_deleted_keys_stay_deleted() -> None:
+    world = World()
+    fill(world, 2_000)
+    first = world.add_edge("e0", "shop")
+    world.run(5)
+    second = world.add_edge("e1", "shop")
+    second.disk_ns *= 50
+    world.cut([second], world.members)  # it gets the older parts that its neighbour has kept
+    second.machine.links.ways.append(type(second.machine.links.ways[0])(first.url, is_tunnel=True))
+    world.run_until(lambda: second.value(b"00000"))
+    assert loading(second) == (MENU,)
+    world.write(Delete(MENU, b"01999"), Put(MENU, b"01998", b"new"), Put(MENU, b"01997x", b"v"))
+    world.run_until(lambda: second.value(b"01998"))
+    world.run_until(lambda: second.value(b"01999") or second.has_same_rows())
+    assert second.has_same_rows()
+    assert loading(second) == ()
+
+
+def test_edges_that_start_together_fetch_each_part_over_the_uplink_once() -> None:
+    world = World()
+    edges = world.add_site(4)
+    fill(world, 2_000, SECRETS)
+    world.run(70)
+    for edge in edges:
+        edge.received.clear()
+    world.member.received.clear()
+    world.write(RenameNamespace(SECRETS, "menu-2"))
+    world.run_until(lambda: all(one.has_same_rows(SECRETS) and not loading(one) for one in edges))
+    assert part_bytes(edges[0]) < 650_000
+    assert len(world.member.got(PartRequest)) == len(edges[0].got(Part))
+
+
+def test_new_namespace_under_a_pattern_arrives_and_a_deleted_one_goes(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("kvp2p.core.edges.edge_store.SNAPSHOT_ROWS_COMPARED_MAX", 50)
+    world = World()
+    fill(world, 300)
+    edge = world.add_edge("till")
+    world.run(2)
+    other = NamespaceId(b"o" * 16)
+    world.write(CreateNamespace(other, ACCOUNT, "menu-paris"))
+    world.put(b"k", namespace=other)
+    world.run_until(lambda: edge.value(b"k", other), 1)
+    world.write(DeleteNamespace(MENU))
+    world.run(1)
+    with edge.store.read() as txn:
+        assert {namespace for namespace, _, _ in txn.all_rows()} == {SYSTEM_NAMESPACE, other}
+
+
+def test_snapshot_starts_over_when_the_namespaces_change_or_the_edge_restarts() -> None:
+    world = World()
+    fill(world, 2_000)
+    fill(world, 100, SECRETS)
+    edge = world.add_edge("till")
+    world.run_until(lambda: edge.value(b"00300"))
+    world.write(RenameNamespace(SECRETS, "menu-2"))
+    world.run_until(lambda: edge.value(b"01000"))
+    edge.stop()
+    edge.start()
+    world.run_until(lambda: edge.has_same_rows() and edge.has_same_rows(SECRETS))
+
+
+def test_token_that_is_revoked_during_a_snapshot_does_not_come_back() -> None:
+    world = World()
+    keys = sorted(world.add_token(f"token {index}") for index in range(500))
+    edge = world.add_edge("till")
+    world.run_until(lambda: edge.machine.state.is_following)
+    world.write(Delete(SYSTEM_NAMESPACE, keys[-1]))
+    world.run_until(edge.has_same_rows)
+    with edge.store.read() as txn:
+        assert txn.row(SYSTEM_NAMESPACE, keys[-1]) is None
+        assert txn.row(SYSTEM_NAMESPACE, keys[-2]) is not None
+
+
+def test_relay_that_swaps_the_hashes_of_runs_cannot_make_an_edge_keep_old_rows() -> None:
+    world = World()
+    fill(world, 300)
+    liar, victim = world.add_site(2)
+    world.run(70)
+    with victim.store.write() as txn:
+        txn.delete_row(MENU, b"00200")
+    with liar.store.read() as txn:
+        from kvp2p.core.transaction.row_runs import hash_runs
+
+        runs = hash_runs(txn.all_rows())
+    liar.filter = lambda _, one: (
+        structs.replace(one, runs=runs) if isinstance(one, PartRequest) else one
+    )
+    victim.handle(events.Resync())
+    world.run_until(victim.has_same_rows, 20)
+    assert len(world.member.got(PartRequest)) < 50
+
+
+@pytest.mark.parametrize("answer", [None, Part(b""), Part(bytes(100))])
+def test_edge_gets_its_snapshot_although_the_relay_sends_no_true_part(answer: Part | None) -> None:
+    world = World()
+    liar, victim = world.add_site(2)
+    liar.filter = lambda _, one: answer if isinstance(one, Part) else one
+    world.put(b"k", namespace=SECRETS)
+    world.write(RenameNamespace(SECRETS, "menu-2"))
+    world.run_until(lambda: victim.value(b"k", SECRETS), 25)
+
+
+def test_snapshot_on_a_full_disk_goes_on_when_there_is_room() -> None:
+    world = World()
+    fill(world, 1_000)
+    edge = world.add_edge("till")
+    world.run_until(lambda: edge.value(b"00300"))
+    edge.is_full = True
+    world.put(b"k")
+    world.run(10)
+    edge.is_full = False
+    world.run_until(edge.has_same_rows)
+
+
+def test_resync_replaces_a_damaged_row() -> None:
+    world = World()
+    fill(world, 300)
+    edge = world.add_edge("till")
+    world.run(2)
+    with edge.store.write() as txn:
+        txn.put_row(MENU, b"00007", (txn.row(MENU, b"00007") or b"")[:-1] + b"x")
+    edge.handle(events.Resync())
+    world.run_until(edge.has_same_rows)
+
+
+def test_large_value_crosses_the_uplink_once_and_shows_when_it_is_whole() -> None:
+    world = World()
+    world.put(b"k", b"small")
+    edges = world.add_site(3)
+    listed = world.put_large(b"k", LARGE)
+    world.run(0.1)
+    assert [one.value(b"k") for one in edges] == [b"small"] * 3
+    world.run_until(lambda: all(one.value(b"k") == listed for one in edges), 2)
+    assert sum(len(one.data) for one in edges[0].got(Slice)) == len(LARGE)
+    assert len(world.member.got(SliceRequest)) == 10
+
+
+def change_slice(_: Node, message: EdgeMessage) -> EdgeMessage:
+    is_data = isinstance(message, Slice) and message.data
+    return structs.replace(message, data=bytes(len(message.data))) if is_data else message  # type: ignore[union-attr]
+
+
+def test_changed_chunk_closes_the_link() -> None:
+    world = World()
+    liar, victim = world.add_site(2)
+    liar.filter = change_slice
+    listed = world.put_large(b"k", LARGE)
+    world.run_until(lambda: victim.value(b"k") == listed)
+    assert "does not match its hash" in str(victim.noticed("edge_link_rejected")[0].fields)
+
+
+def test_withheld_chunk_shows_as_lag_and_comes_from_a_member() -> None:
+    world = World()
+    liar, victim = world.add_site(2)
+    liar.filter = lambda _, one: None if isinstance(one, Slice) else one
+    listed = world.put_large(b"k", LARGE)
+    world.run(8)
+    assert victim.lag_ms() >= 7_900
+    world.run_until(lambda: victim.value(b"k") == listed)
+
+
+def test_chunk_of_another_namespace_is_not_served() -> None:
+    world = World()
+    edge = world.add_edge("till")
+    world.put_large(b"k", LARGE, SECRETS)
+    world.put(b"k")
+    world.run(1)
+    chunk = chunk_id(LARGE[: 256 * 1024])
+    for namespace in (SECRETS, MENU):
+        edge.send(edge.link_to(world.member), SliceRequest((namespace, b"k"), chunk, 0))
+    world.run(1)
+    assert [one.data for one in edge.got(Slice)] == [b"", b""]
+
+
+def test_relay_passes_on_no_rows_while_it_may_lack_a_revocation() -> None:
+    world = World()
+    listed = world.put_large(b"large", LARGE)
+    relay, other = world.add_site(2)
+    world.member.filter = lambda peer, one: None if peer is relay and isinstance(one, Part) else one
+    relay.handle(events.Resync())
+    world.cut([other], world.members)
+    other.received.clear()
+    world.put(b"k", b"not yet")
+    other.send(other.link_to(relay), SliceRequest((MENU, b"large"), listed[12:44], 0))  # type: ignore[arg-type]
+    other.send(other.link_to(relay), PartRequest(None, bytes(20)))  # type: ignore[arg-type]
+    world.run(0.3)
+    assert any(b"not yet" in one.signed for one in relay.got(Push))
+    assert not any(b"not yet" in encode(one) for one in other.received)
+    assert [one.data for one in other.got(Slice)] == [b""]

@@ -1,0 +1,356 @@
+"""How deltas reach the edges of a site, also when relays die or lie."""
+
+from collections.abc import Callable
+
+import pytest
+from msgspec import structs
+
+from kvp2p.core.data.edges import stream_of
+from kvp2p.core.data.operations import Delete, Put
+from kvp2p.core.edges import events
+from kvp2p.core.edges.messages import (
+    Announce,
+    Delta,
+    EdgeMessage,
+    Graft,
+    Lacks,
+    More,
+    Push,
+    decode_signed,
+    encode,
+)
+from kvp2p.core.edges.signatures import PrivateKey, Purpose, context
+from kvp2p.core.ids import ClusterId, Version
+from tests.core.edges.world import CLUSTER, MENU, SECRETS, START_MS, EdgeNode, Node, World
+
+FAR = Version(b"\x7f" * 20)
+DAY_MS = 86_400_000
+
+
+def deltas_with_writes(node: Node) -> list[Delta]:
+    deltas = (decode_signed(one.signed, Delta) for one in node.got(Push))
+    return [one for one in deltas if one.writes]
+
+
+def withhold(_: Node, message: EdgeMessage) -> EdgeMessage | None:
+    return None if isinstance(message, Push) else message
+
+
+def test_edge_gets_old_and_new_writes_of_its_namespaces_only() -> None:
+    world = World()
+    world.put(b"old")
+    world.put(b"old", namespace=SECRETS)
+    edge = world.add_edge("till")
+    assert "not received its data" in edge.machine.unready_reason()
+    world.run(1)
+    world.put(b"new")
+    world.write(Delete(MENU, b"old"))
+    world.put(b"new", namespace=SECRETS)
+    world.run(0.05)
+    assert (edge.value(b"old"), edge.value(b"new")) == (None, b"v")
+    assert (edge.lag_ms(), edge.machine.unready_reason()) == (0, "")
+    assert not any(SECRETS in encode(one) for one in edge.received)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_write_crosses_the_uplink_of_a_site_once_and_reaches_each_edge_once(seed: int) -> None:
+    world = World(3, seed)
+    edges = world.add_site(8)
+    for edge in edges:
+        edge.received.clear()
+    for index in range(10):
+        world.put(b"%d" % index)
+        world.run(0.2)
+    assert [len(deltas_with_writes(one)) for one in edges] == [10] * 8
+    assert sum(len(one.machine.sessions) for one in world.members) == 1
+    assert all(one.has_same_rows() for one in edges)
+
+
+@pytest.mark.parametrize("is_silent", [False, True])
+@pytest.mark.parametrize("seed", range(3))
+def test_site_is_current_within_five_seconds_after_its_root_and_its_member_die(
+    seed: int, *, is_silent: bool
+) -> None:
+    world = World(3, seed)
+    root, *others = world.add_site(6)
+    member = next(one for one in world.members if one.machine.sessions)
+    root.stop(is_silent=is_silent)
+    member.stop(is_silent=is_silent)
+    world.put(b"k")
+    world.run_until(lambda: all(one.value(b"k") for one in others), 5)
+    world.run(60)
+    assert len(world.roots(others)) == 1
+
+
+def test_site_that_is_cut_off_converges_by_itself_and_reports_its_lag() -> None:
+    world = World()
+    edges = world.add_site(3)
+    edges[2].stop()
+    for index in range(100):
+        world.put(b"%d" % index, bytes(10_000))
+        world.run(0.01)
+    world.run(1)
+    world.cut(edges, world.members)
+    world.run(60)
+    edges[2].start()
+    world.run_until(edges[2].has_same_rows)
+    assert edges[2].got(More)
+    world.run(30)
+    assert [one.lag_ms() for one in edges] == [pytest.approx(91_500, abs=1_500)] * 3
+    assert [one.machine.unready_reason() for one in edges] == [""] * 3
+    assert "reaches no member" in edges[0].machine.link_problem()
+    world.put(b"later")
+    world.cuts.clear()
+    world.run_until(lambda: all(one.value(b"later") for one in edges), 20)
+
+
+def test_edge_asks_a_member_when_no_neighbour_has_kept_its_deltas() -> None:
+    world = World()
+    first, second = world.add_site(2)
+    second.stop()
+    for index in range(150):
+        world.put(b"%d" % index, bytes(30_000))
+        world.run(0.01)
+    second.start()
+    world.run_until(second.has_same_rows)
+    assert second.got(Lacks)
+    assert second.machine.state.counters.snapshots == 0
+    world.run(30)
+    assert second.upstream == first.name
+
+
+def test_lag_counts_the_time_before_a_restart_without_network() -> None:
+    world = World()
+    edge = world.add_edge("till")
+    world.run(200)
+    edge.stop()
+    world.member.stop()
+    world.run(20 * 86_400)
+    edge.start()
+    assert 20 * DAY_MS <= edge.lag_ms() <= 20 * DAY_MS + 65_000
+    assert edge.machine.unready_reason() == "this edge is catching up"
+    world.run(4)
+    assert edge.machine.unready_reason() == ""
+
+
+@pytest.mark.parametrize("error_ms", [-365 * DAY_MS, 365 * DAY_MS])
+def test_clock_that_is_a_year_off_is_corrected_by_a_member(error_ms: int) -> None:
+    world = World()
+    edge = world.add_edge("till")
+    world.run(1)
+    edge.stop()
+    edge.clock_error_ms = error_ms
+    edge.start()
+    world.run(5)
+    assert edge.lag_ms() == 0
+    assert 0 <= world.now().wall_ms - edge.machine.state.clock_ms() < 2_100
+
+
+def forgeries(world: World) -> dict[str, Callable[[bytes], bytes]]:
+    stream = stream_of(["menu*"])
+
+    def signed_by(key: PrivateKey, cluster: ClusterId, stream: bytes) -> Callable[[bytes], bytes]:
+        return lambda signed: key.sign(context(Purpose.DELTA, cluster, stream), signed[64:])
+
+    return {
+        "changed": lambda signed: signed.replace(b"honest", b"forged"),
+        "truncated": lambda signed: signed[:-3],
+        "signed by the relay": signed_by(PrivateKey(b"e0"), CLUSTER, stream),
+        "of another cluster": signed_by(world.key, ClusterId(bytes(16)), stream),
+        "of another stream": signed_by(world.key, CLUSTER, stream_of(["secrets"])),
+    }
+
+
+@pytest.mark.parametrize("kind", forgeries(World()))
+def test_false_delta_closes_the_link_and_the_true_one_arrives(kind: str) -> None:
+    world = World()
+    liar, victim = world.add_site(2)
+    forge = forgeries(world)[kind]
+    liar.filter = lambda _, one: Push(forge(one.signed)) if isinstance(one, Push) else one
+    world.put(b"k", b"honest")
+    world.run_until(lambda: victim.value(b"k"), 3)
+    assert victim.value(b"k") == b"honest"
+    assert victim.noticed("edge_link_rejected")[0].fields["peer"] == "e0"
+
+
+def test_replayed_delta_brings_back_no_deleted_key() -> None:
+    world = World()
+    liar, victim = world.add_site(2)
+    world.put(b"k")
+    world.run(0.1)
+    old = victim.got(Push)[-1]
+    world.write(Delete(MENU, b"k"))
+    world.run(0.1)
+    liar.send(liar.link_to(victim), old)
+    world.run(0.1)
+    assert victim.value(b"k") is None
+
+
+def test_relay_cannot_drop_a_delta_from_the_middle() -> None:
+    world = World()
+    liar, victim = world.add_site(2)
+    liar.filter = lambda _, one: None if b"dropped" in encode(one) else one
+    world.put(b"first", b"dropped")
+    world.run(0.1)
+    world.put(b"second")
+    world.run_until(lambda: victim.value(b"second"), 5)
+    assert victim.value(b"first") == b"dropped"
+
+
+def test_lost_delta_is_fetched_again_from_the_same_upstream() -> None:
+    world = World()
+    edge = world.add_edge("till")
+    world.run(1)
+    world.put(b"before")
+    world.run(0.1)
+    world.member.filter = withhold
+    world.put(b"first")
+    world.run(0.1)
+    world.member.filter = lambda _, message: message
+    world.put(b"second")
+    world.run_until(edge.has_same_rows, 0.2)
+
+
+def test_edge_leaves_an_upstream_that_withholds_and_returns_ever_more_seldom() -> None:
+    world = World()
+    liar, victim = world.add_site(2)
+    liar.filter = withhold
+    world.put(b"k")
+    world.run_until(lambda: victim.value(b"k"), 4)
+    grafts = len(liar.got(Graft))
+    world.run(600)
+    assert victim.upstream == "member"
+    assert 1 <= len(liar.got(Graft)) - grafts <= 7
+
+
+def test_announced_position_repairs_the_tree_before_the_heartbeat_is_missed() -> None:
+    world = World()
+    root, victim, other = world.add_site(3)
+    root.filter = lambda peer, one: withhold(peer, one) if peer is victim else one
+    world.put(b"k")
+    world.run_until(lambda: victim.value(b"k"), 0.7)
+    assert victim.upstream == other.name
+
+
+def test_false_announcement_does_not_change_the_upstream() -> None:
+    world = World()
+    root, liar = world.add_site(2)
+    liar.filter = lambda peer, one: Announce(FAR, "a", 0) if isinstance(one, Announce) else None
+    liar.send(liar.link_to(root), Announce(FAR, "a", 0))
+    changes = root.machine.state.counters.upstream_changes
+    world.run(30)
+    assert (root.upstream, root.machine.state.counters.upstream_changes) == ("member", changes)
+
+
+def test_edge_leaves_a_relay_that_passes_on_each_delta_a_minute_late() -> None:
+    world = World()
+    liar, victim = world.add_site(2)
+    link = victim.link_to(liar)
+    delay_s = [0.0]
+
+    def trickle(peer: Node, message: EdgeMessage) -> EdgeMessage | None:
+        if peer is not victim or not isinstance(message, Push):
+            return message
+        delay_s[0] += 0.4
+        world.schedule.after(delay_s[0] * 1e9, lambda: victim.deliver(link, message))
+        return None
+
+    liar.filter = trickle
+    world.run(100)
+    assert victim.upstream == "e0"
+    assert victim.lag_ms() > 15_000
+    world.run_until(lambda: victim.upstream == "member", 200)
+
+
+def test_root_leaves_a_member_that_is_far_behind_the_leader() -> None:
+    world = World(2)
+    edge = world.add_edge("till")
+    world.run(5)
+    behind = next(one for one in world.members if one.machine.sessions)
+    behind.handle(events.MemberClock(START_MS, behind_since_ms=5_000))
+    world.run(25)
+    assert edge.lag_ms() > 20_000
+    world.run_until(lambda: edge.lag_ms() == 0, 60)
+    assert not behind.machine.sessions
+
+
+@pytest.mark.parametrize("message", [Graft(None), Announce(FAR, None, 0), More(), Lacks()])
+def test_neighbour_that_floods_loses_its_link(message: EdgeMessage) -> None:
+    world = World()
+    root, liar = world.add_site(2)
+    for _ in range(200 if isinstance(message, Graft) else 10_001):
+        root.handle(events.Arrived(root.link_to(liar), message))
+        if root.noticed("edge_link_rejected"):
+            break
+    assert "nothing new" in str(root.noticed("edge_link_rejected")[0].fields["reason"])
+
+
+def test_slow_disk_limits_the_deltas_that_wait_for_it() -> None:
+    world = World()
+    edge = world.add_edge("till")
+    world.run(1)
+    edge.disk_ns = 1_000_000_000
+    world.write(*(Put(MENU, b"a%d" % index, bytes(30_000)) for index in range(5)))
+    for index in range(200):
+        world.put(b"%d" % index, bytes(30_000))
+    world.run(0.5)
+    assert 1_000_000 < edge.machine.state.storing_bytes < 2_300_000
+    world.run_until(edge.has_same_rows, 30)
+
+
+def test_edge_with_a_full_disk_is_not_ready_and_catches_up_when_it_has_room() -> None:
+    world = World()
+    full, other = world.add_site(2)
+    full.is_full = True
+    world.put(b"first")
+    world.put(b"x", namespace=SECRETS)
+    world.run(0.0205)
+    world.write(Delete(MENU, b"second"))
+    world.run(20)
+    assert "disk is too full" in full.machine.unready_reason()
+    assert full.lag_ms() >= 20_000
+    assert len(full.noticed("fallen_behind")) == 1
+    assert other.has_same_rows()
+    full.is_full = False
+    world.run_until(lambda: not full.machine.unready_reason())
+    assert full.has_same_rows()
+
+
+def test_member_learns_lag_and_upstream_of_each_edge_through_the_tree() -> None:
+    world = World()
+    edges = world.add_site(4)
+    with world.store.read() as txn:
+        position = txn.position
+    world.run(100)
+    for edge in edges:
+        report = world.member.machine.contacts[edge.name].report
+        assert (report.upstream, report.lag_ms, report.position) == (edge.upstream, 0, position)
+        assert world.now().wall_ms - report.clock_ms < 31_000
+    with world.store.read() as txn:
+        assert txn.position == position
+
+
+def test_copied_directory_is_noticed_and_both_copies_get_the_data() -> None:
+    world = World()
+    edge = world.add_edge("till")
+    world.run(5)
+    edge.stop()
+    edge.start()
+    world.run(40)
+    assert world.member.machine.contacts["till"].copied_ms == 0
+    copy = EdgeNode(world, "copy", edge.store.copy(), edge.secret)
+    world.put(b"k")
+    world.run(65)
+    assert world.member.machine.contacts["till"].copied_ms
+    assert copy.value(b"k") == edge.value(b"k") == b"v"
+
+
+def test_delta_of_another_epoch_changes_nothing() -> None:
+    world = World()
+    liar, victim = world.add_site(2)
+    delta = structs.replace(decode_signed(victim.got(Push)[-1].signed, Delta), epoch=b"else")
+    covered = context(Purpose.DELTA, CLUSTER, stream_of(["menu*"]))
+    signed = world.key.sign(covered, encode(structs.replace(delta, start=delta.upto, upto=FAR)))
+    liar.send(liar.link_to(victim), Push(signed))
+    world.run(0.1)
+    assert victim.machine.state.head < FAR

@@ -1,0 +1,194 @@
+"""Writes and waiting reads through an edge, and what a member checks."""
+
+import pytest
+from msgspec import structs
+
+from kvp2p.core.data.entry import chunk_id
+from kvp2p.core.data.operations import DeleteNamespace, Ending, Operation, Put
+from kvp2p.core.data.system_rows import Permission, hash_token
+from kvp2p.core.edges import events
+from kvp2p.core.edges.messages import Push, UploadChunk, WriteRequest, WriteResponse
+from kvp2p.core.ids import SYSTEM_NAMESPACE, Version
+from kvp2p.core.machine.events import Await, EndUpload, StageChunk
+from scripts.simulator.virtual_time import SECOND
+from tests.core.edges.world import MENU, SECRETS, EdgeNode, World, large_put
+
+PUT = Put(MENU, b"k", b"v")
+
+
+def writable() -> tuple[World, EdgeNode]:
+    world = World()
+    edge = world.add_edge("till", is_writable=True)
+    world.run(1)
+    return world, edge
+
+
+def wait_for(edge: EdgeNode, version: Version) -> int:
+    request = next(edge.world.numbers)
+    edge.handle(Await(request, version, edge.world.schedule.now_ns + SECOND))
+    return request
+
+
+def upload(edge: EdgeNode, contents: list[bytes]) -> list[int]:
+    requests = [next(edge.world.numbers) for _ in contents]
+    for request, content in zip(requests, contents, strict=True):
+        edge.handle(StageChunk(request, 7, chunk_id(content), content))
+    return requests
+
+
+def test_client_reads_its_own_write_and_no_relay_sees_its_token() -> None:
+    world = World()
+    root, edge = world.add_site(2, is_writable=True)
+    request = edge.write(PUT)
+    assert edge.machine.callers.is_busy
+    outcome = edge.outcome(request)
+    assert (outcome.ending, outcome.visible, edge.value(b"k")) == (Ending.ACKED, True, b"v")
+    assert not root.got(WriteRequest)
+    submitted = world.member.submitted[-1]
+    assert submitted.token is not None
+    assert (submitted.edge, submitted.token.token_hash) == ("e1", hash_token("writer"))
+    world.run(65)
+    assert len(world.member.machine.sessions) == 1
+
+
+def test_client_reads_its_own_write_although_the_upstream_withholds() -> None:
+    world = World()
+    root, edge = world.add_site(2, is_writable=True)
+    root.filter = lambda _, one: None if isinstance(one, Push) else one
+    assert edge.outcome(edge.write(PUT)).visible
+
+
+def test_write_that_the_edge_cannot_show_is_acknowledged_as_pending() -> None:
+    _, edge = writable()
+    edge.is_full = True
+    outcome = edge.outcome(edge.write(PUT))
+    assert (outcome.ending, outcome.visible) == (Ending.ACKED, False)
+
+
+def test_linearizable_read_needs_no_token_and_no_writable_edge() -> None:
+    world = World()
+    edge = world.add_edge("till")
+    world.run(1)
+    version = world.put(b"k", namespace=SECRETS)
+    assert edge.outcome(edge.write(token=b"")).ending is Ending.ACKED
+    assert edge.machine.state.store.position >= version
+
+
+def test_wait_for_a_version_of_another_namespace_ends_before_the_next_heartbeat() -> None:
+    world, edge = writable()
+    request = wait_for(edge, world.put(b"k", namespace=SECRETS))
+    world.run(0.4)
+    assert edge.replies[request].ending is Ending.ACKED
+    assert edge.outcome(wait_for(edge, Version(b"\x7f" * 20))).code == "not_caught_up"
+
+
+@pytest.mark.parametrize(
+    ("operation", "token", "code"),
+    [
+        (PUT, b"", "unauthorized"),
+        (PUT, hash_token("writer"), "unauthorized"),
+        (PUT, b"expired", "unauthorized"),
+        (PUT, b"reader", "forbidden"),
+        (Put(SECRETS, b"k", b"v"), b"writer", "forbidden"),
+        (Put(SYSTEM_NAMESPACE, b"voters", b"{}"), b"writer", "forbidden"),
+        (DeleteNamespace(MENU), b"writer", "forbidden"),
+    ],
+)
+def test_member_refuses_what_token_or_edge_does_not_permit(
+    operation: Operation, token: bytes, code: str
+) -> None:
+    world, edge = writable()
+    world.add_token("expired", expires_at=1)
+    world.add_token("reader", permissions=frozenset({Permission.READ}))
+    assert edge.outcome(edge.write(operation, token=token)).code == code
+    assert not world.member.submitted
+
+
+def test_edge_that_is_not_writable_cannot_write_even_if_it_lies() -> None:
+    world = World()
+    edge = world.add_edge("till")
+    world.run(1)
+    assert "--writable" in edge.outcome(edge.write(PUT)).message
+    state = edge.machine.state
+    assert state.certificate is not None
+    state.certificate = structs.replace(state.certificate, is_writable=True)
+    assert edge.outcome(edge.write(PUT)).code == "forbidden"
+    assert edge.outcome(upload(edge, [b"chunk"])[0]).code == "forbidden"
+
+
+def test_write_without_a_member_is_refused_and_never_sent() -> None:
+    world, edge = writable()
+    world.member.stop()
+    world.run(1)
+    short, usual = edge.write(PUT, seconds=1), edge.write(PUT)
+    assert (edge.outcome(short).code, edge.outcome(usual).code) == ("deadline_passed", "no_leader")
+
+
+@pytest.mark.parametrize("is_silent", [False, True])
+def test_write_without_an_answer_is_unknown_only_after_its_deadline(*, is_silent: bool) -> None:
+    world, edge = writable()
+    world.member.answers_writes = False
+    deadline_ns = world.schedule.now_ns + 5 * SECOND
+    write, read = edge.write(PUT), edge.write()
+    world.run(0.1)
+    world.member.stop(is_silent=is_silent)
+    assert edge.outcome(write).ending is Ending.UNKNOWN
+    assert world.schedule.now_ns == deadline_ns >= world.member.submitted[0].deadline_ns
+    assert edge.outcome(read).ending is Ending.REFUSED
+    assert len(world.member.got(WriteRequest)) == 2
+
+
+def test_answer_after_the_deadline_is_ignored() -> None:
+    world, edge = writable()
+    assert edge.outcome(edge.write(PUT, seconds=0.03)).ending is Ending.UNKNOWN
+    world.run(0.1)
+
+
+def test_deadline_stays_useful_on_a_link_that_is_old() -> None:
+    world, edge = writable()
+    world.run(1_500)
+    assert edge.outcome(edge.write(PUT)).ending is Ending.ACKED
+    assert world.member.submitted[0].deadline_ns > world.schedule.now_ns + 4.5 * SECOND
+
+
+def test_large_value_is_uploaded_and_shown() -> None:
+    world, edge = writable()
+    put, contents = large_put(b"k", bytes(range(251)) * 8_000)
+    assert [edge.outcome(one).ending for one in upload(edge, contents)] == [Ending.ACKED] * 8
+    assert edge.outcome(edge.write(put)).visible
+    assert edge.value(b"k") == put.value
+    edge.handle(EndUpload(7))
+    edge.handle(EndUpload(7))
+    world.run(0.1)
+    assert len(world.member.ended_uploads) == 1
+
+
+def test_write_cannot_list_chunks_that_the_edge_has_not_uploaded() -> None:
+    world, edge = writable()
+    world.put_large(b"secret", bytes(300_000), SECRETS)
+    put, _ = large_put(b"k", bytes(300_000))
+    assert edge.outcome(edge.write(put)).ending is Ending.REFUSED
+    assert not world.member.submitted
+
+
+def test_uploads_end_with_their_link() -> None:
+    world, edge = writable()
+    edge.handle(EndUpload(1))
+    upload(edge, [b"chunk"])
+    world.run(0.0205)
+    world.member.handle(events.LinkEnded(world.member.link_to(edge)))
+    world.member.handle(events.LinkEnded(10**6))
+    world.run(0.1)
+    assert len(world.member.ended_uploads) == 1
+    assert not edge.got(WriteResponse)
+
+
+def test_waiting_requests_are_limited_on_both_sides(monkeypatch: pytest.MonkeyPatch) -> None:
+    world, edge = writable()
+    monkeypatch.setattr("kvp2p.core.edges.edge_writes.EDGE_UPLOAD_CHUNKS_MAX", 1)
+    assert [edge.outcome(one).code for one in upload(edge, [b"a", b"b"])] == ["", "overloaded"]
+    monkeypatch.setattr("kvp2p.core.edges.edge_writes.EDGE_WRITES_MAX", 1)
+    monkeypatch.setattr("kvp2p.core.edges.caller_requests.EDGE_WRITES_MAX", 2)
+    requests = [edge.write(PUT), edge.write(PUT), edge.write(PUT), wait_for(edge, world.put(b"x"))]
+    assert [edge.outcome(one).code for one in requests] == ["", *["overloaded"] * 3]
+    assert (len(world.member.got(WriteRequest)), len(world.member.got(UploadChunk))) == (2, 2)
