@@ -169,6 +169,7 @@ class EdgeMachine:
         self.tree.stop_following("the cluster has begun a new epoch")
         self.snapshots.reset()
         state.paused_until_ns, state.current_ms = NEVER, 0
+        state.store = state.store._replace(bootstrapped=False)
 
         def on_stored(_: EdgeResult) -> None:
             state.epoch, self._is_resetting, self._was_ready = epoch, True, False

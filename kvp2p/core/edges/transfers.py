@@ -44,11 +44,39 @@ _SLICE_RETRY_NS: Final = 100 * MS  # the upstream may be fetching the chunk itse
 _PART_OVERHEAD_BYTES: Final = 1_000
 
 
-def _source(state: EdgeState, waiting_since_ns: int) -> EdgeLink | None:
-    """Return the upstream, or a member if the edge has waited for too long."""
-    if state.is_due(waiting_since_ns + PATIENCE_NS):
-        return state.member_link() or state.upstream
-    return state.upstream
+class _Asker:
+    """Sends one request at a time: to the upstream, or to a member once the edge has waited."""
+
+    def __init__(self, state: EdgeState) -> None:
+        self.state = state
+        self.asked: EdgeLink | None = None
+        self.ask_at_ns = 0
+        self.waiting_since_ns = state.now_ns
+        self._asked_ns = 0
+
+    def source(self) -> EdgeLink | None:
+        """Return whom to ask for something that this edge needs itself."""
+        state = self.state
+        if state.is_due(self.waiting_since_ns + PATIENCE_NS):
+            return state.member_link() or state.upstream
+        return state.upstream
+
+    def may_ask(self, source: EdgeLink | None) -> bool:
+        """Return whether a request may go to this link now."""
+        state, asked = self.state, self.asked
+        is_open = asked is not None and asked is source and asked.number in state.links
+        is_waiting = is_open and not state.is_due(self._asked_ns + PATIENCE_NS)
+        return source is not None and not is_waiting and state.is_due(self.ask_at_ns)
+
+    def ask(self, source: EdgeLink, request: PartRequest | SliceRequest) -> None:
+        self.asked, self._asked_ns = source, self.state.now_ns
+        self.state.send(source, request)
+        self.state.is_due(self._asked_ns + PATIENCE_NS)
+
+    def on_progress(self, link: EdgeLink | None) -> None:
+        """Go on with the upstream if it has helped. Otherwise stay with the member."""
+        if link is self.state.upstream:
+            self.waiting_since_ns = self.state.now_ns
 
 
 class _KeptPart(NamedTuple):
@@ -80,9 +108,9 @@ class Snapshots:
         self._after: RowKey | None = None
         self._least = VERSION_ZERO
         self._runs: tuple[Run, ...] | None = None  # None while the store works
-        self._waiting_since_ns = 0
-        self._asked: EdgeLink | None = None
-        self._asked_ns = self._ask_at_ns = 0
+        self._asker = _Asker(state)
+        self._request: PartRequest | None = None  # the last one that was sent
+        self._last_source: EdgeLink | None = None
         self._turn = 0
         self._kept: deque[_KeptPart] = deque()
         self._kept_bytes = 0
@@ -101,25 +129,18 @@ class Snapshots:
         is_waiting = self._is_running and self._after is None
         if not (state.is_following or is_waiting) and state.is_due(state.paused_until_ns):
             self.reset()
-            self._is_running = True
+            self._is_running, self._asker.waiting_since_ns = True, state.now_ns
             self._hash_after(None)
         while self._kept and state.is_due(self._kept[0].arrived_ns + _PART_KEPT_NS):
             self._drop_oldest()
-        unanswered = self._serve_neighbours()
+        unanswered, source = self._serve_neighbours(), state.upstream
         if self._runs is not None and (own := self._use_own_part(self._runs)) is not None:
-            unanswered.append((own, _source(state, self._waiting_since_ns)))
-        if not unanswered:
-            return
-        asked = self._asked
-        if asked and asked.number in state.links and not state.is_due(self._asked_ns + PATIENCE_NS):
-            return
-        if state.is_due(self._ask_at_ns):
+            unanswered.append(own)
+            source = self._asker.source()
+        if unanswered and source is not None and self._asker.may_ask(source):
             self._turn += 1
-            request, self._asked = unanswered[self._turn % len(unanswered)]
-            if self._asked is not None:
-                self._asked_ns = state.now_ns
-                state.send(self._asked, request)
-                state.is_due(self._asked_ns + PATIENCE_NS)
+            self._request = unanswered[self._turn % len(unanswered)]
+            self._asker.ask(source, self._request)
 
     def on_delta(self) -> None:
         """Note that the head has moved."""
@@ -136,7 +157,7 @@ class Snapshots:
 
         def on_hashed(result: EdgeResult) -> None:
             if attempt == self._attempt:
-                self._runs, self._waiting_since_ns = result.runs, self.state.now_ns
+                self._runs = result.runs
 
         self.state.persist(HashBatch(after), on_hashed)
 
@@ -164,6 +185,7 @@ class Snapshots:
         # Any key marks that the first part is there, so that a change of the holding starts over.
         self._after, self._runs = part.upto or (SYSTEM_NAMESPACE, b""), None
         state.counters.parts += 1
+        self._asker.on_progress(self._last_source)
 
         def on_stored(_: EdgeResult) -> None:
             if attempt != self._attempt or not state.is_following:
@@ -180,10 +202,10 @@ class Snapshots:
 
     # --- relaying
 
-    def _serve_neighbours(self) -> list[tuple[PartRequest, EdgeLink | None]]:
+    def _serve_neighbours(self) -> list[PartRequest]:
         """Send the parts that neighbours wait for. Return the requests that are still open."""
         state, tree = self.state, self.tree
-        unanswered: list[tuple[PartRequest, EdgeLink | None]] = []
+        unanswered: list[PartRequest] = []
         for link in state.links.values():
             request = link.wanted_part
             if request is None or not tree.may_serve:
@@ -201,16 +223,15 @@ class Snapshots:
                 link.wanted_part = None
                 state.send(link, Part(reached[0].signed))
             elif not usable and link is not state.upstream:
-                unanswered.append((request, state.upstream))
+                unanswered.append(request)
         return unanswered
 
     def on_part(self, link: EdgeLink, signed: bytes) -> None:
-        state = self.state
-        if link is not self._asked:
+        state, asker = self.state, self._asker
+        if link is not asker.asked or self._request is None:
             link.allowance.spend(10, state.now_ns)
             return
-        self._asked = None
-        self._ask_at_ns = state.now_ns + _PART_RETRY_NS
+        asker.asked, asker.ask_at_ns = None, state.now_ns + _PART_RETRY_NS
         if not signed:
             return
         covered = context(Purpose.PART, state.cluster, state.stream)
@@ -219,14 +240,15 @@ class Snapshots:
         part = decode_signed(signed, RangeDelta)
         for _, key, row in part.rows:
             check_row(key, row)
-        if part.epoch != state.epoch.id or any(one.signed == signed for one in self._kept):
-            return
         facts = (part.after, part.position, part.holding, frozenset(part.equal))
-        self._kept.append(_KeptPart(signed, *facts, state.now_ns))
-        self._kept_bytes += len(signed) + _PART_OVERHEAD_BYTES
-        while self._kept_bytes > EDGE_PARTS_BYTES_MAX:
-            self._drop_oldest()
-        self._ask_at_ns = 0
+        kept = _KeptPart(signed, *facts, state.now_ns)
+        is_new = all(one.signed != signed for one in self._kept)
+        if part.epoch == state.epoch.id and kept.answers(self._request) and is_new:
+            self._kept.append(kept)
+            self._kept_bytes += len(signed) + _PART_OVERHEAD_BYTES
+            while self._kept_bytes > EDGE_PARTS_BYTES_MAX:
+                self._drop_oldest()
+            asker.ask_at_ns, self._last_source = 0, link
 
     def _drop_oldest(self) -> None:
         self._kept_bytes -= len(self._kept.popleft().signed) + _PART_OVERHEAD_BYTES
@@ -237,9 +259,8 @@ class ChunkFetcher:
 
     def __init__(self, state: EdgeState) -> None:
         self.state = state
-        self._asked: EdgeLink | None = None
-        self._asked_ns = self._ask_at_ns = 0
-        self._waiting_since_ns: int | None = None
+        self._asker = _Asker(state)
+        self._is_idle = True
         self._wanted: tuple[RowKey, ChunkId] | None = None
         self._content = b""
         self._skips = 0  # the first chunks may be gone, because their value was replaced
@@ -250,48 +271,36 @@ class ChunkFetcher:
         self._is_storing = False
 
     def advance(self) -> None:
-        state, wanted = self.state, self.state.store.wanted
-        if not wanted:
-            self._waiting_since_ns = None
+        state, wanted, asker = self.state, self.state.store.wanted, self._asker
+        if self._is_idle:
+            asker.waiting_since_ns = state.now_ns
+        self._is_idle = not wanted
+        if self._is_idle or self._is_storing or not state.is_due(state.paused_until_ns):
             return
-        if self._waiting_since_ns is None:
-            self._waiting_since_ns = state.now_ns
-        source, asked = _source(state, self._waiting_since_ns), self._asked
-        if asked and asked.number in state.links and not state.is_due(self._asked_ns + PATIENCE_NS):
-            return
-        is_paused = not state.is_due(max(self._ask_at_ns, state.paused_until_ns))
-        if source is None or self._is_storing or is_paused:
-            return
-        # All slices of a chunk come from one link, so that a wrong hash shows who has lied.
-        if self._wanted not in wanted or source is not asked:
+        source = asker.source()
+        if source is not None and asker.may_ask(source):
+            # All slices of a chunk come from one link, so that a wrong hash shows who has lied.
             self._wanted, self._content = wanted[self._skips % len(wanted)], b""
-        self._request(source)
-
-    def _request(self, source: EdgeLink) -> None:
-        assert self._wanted is not None, "a chunk was chosen"
-        self._asked, self._asked_ns = source, self.state.now_ns
-        self.state.send(source, SliceRequest(*self._wanted, len(self._content)))
-        self.state.is_due(self._asked_ns + PATIENCE_NS)
+            asker.ask(source, SliceRequest(*self._wanted, 0))
 
     def on_slice(self, link: EdgeLink, piece: Slice) -> None:
-        state, wanted = self.state, self._wanted
+        state, wanted, asker = self.state, self._wanted, self._asker
         expected = wanted and (wanted[1], len(self._content))
-        if link is not self._asked or (piece.chunk, piece.offset) != expected:
+        if not wanted or link is not asker.asked or (piece.chunk, piece.offset) != expected:
             link.allowance.spend(10, state.now_ns)
             return
-        self._asked = None
+        asker.asked = None
         if not piece.data:
             self._skips += 1
-            self._ask_at_ns = state.now_ns + _SLICE_RETRY_NS
+            asker.ask_at_ns = state.now_ns + _SLICE_RETRY_NS
             return
         content = self._content = self._content + piece.data
         if len(content) < piece.total_bytes and len(piece.data) == CHUNK_PART_BYTES:
-            self._request(link)
+            asker.ask(link, SliceRequest(*wanted, len(content)))
             return
         if chunk_id(content) != piece.chunk:
             raise RemoteProtocolError("a chunk does not match its hash")
         self._is_storing, self._skips, self._content = True, 0, b""
-        if not link.is_member or link is state.upstream:
-            self._waiting_since_ns = state.now_ns
+        asker.on_progress(link)
         batch = ChunkBatch(contents=((piece.chunk, content),))
         state.persist(batch, lambda _: self.reset(), len(content))

@@ -326,7 +326,6 @@ def test_edge_dials_again_when_its_only_link_dies_silently() -> None:
 
 def test_edge_goes_on_trying_while_members_bring_nothing_new() -> None:
     world = World(3)
-    old = world.store.copy()
     edge = world.add_edge("till")
     old = world.store.copy()
     world.put(b"k")

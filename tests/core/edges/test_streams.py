@@ -100,6 +100,7 @@ def test_delta_never_ends_inside_an_atomic_write() -> None:
     edge = world.add_edge("till")
     world.run(1)
     edge.stop()
+    world.run(1)
     for name in b"abc":
         puts = [
             Put(MENU, bytes([name, index]), bytes(30_000), is_atomic=True) for index in range(5)
@@ -197,7 +198,7 @@ def test_edges_take_a_snapshot_when_their_member_has_taken_one() -> None:
     world.run(1)
     version = world.put(b"k")
     with world.store.write() as txn:
-        txn.set_uncovered(moved_version(version, 1))
+        txn.set_uncovered(moved_version(version, 2**40))
     late = world.add_edge("late")
     world.run(10)
     assert (edge.value(b"k"), late.value(b"k")) == (None, None)

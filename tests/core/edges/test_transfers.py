@@ -26,6 +26,7 @@ from kvp2p.core.edges.messages import (
 from kvp2p.core.ids import SYSTEM_NAMESPACE, NamespaceId, Stamp
 from kvp2p.core.limits import STAMP_MAX
 from kvp2p.core.transaction.batches import LogTrim
+from kvp2p.core.transaction.row_runs import hash_runs
 from tests.core.edges.world import ACCOUNT, MENU, SECRETS, EdgeNode, Node, World
 
 LARGE = Random(1).randbytes(600_000)
@@ -68,12 +69,10 @@ def test_edge_beyond_the_log_fetches_only_the_runs_that_differ() -> None:
 def test_writes_during_a_snapshot_are_kept_and_deleted_keys_stay_deleted() -> None:
     world = World()
     fill(world, 2_000)
-    first = world.add_edge("e0", "shop")
+    world.add_edge("e0", "shop")
     world.run(5)
-    second = world.add_edge("e1", "shop")
+    second = world.add_edge("e1", "shop")  # it gets the older parts that its neighbour has kept
     second.disk_ns *= 50
-    world.cut([second], world.members)  # it gets the older parts that its neighbour has kept
-    second.machine.links.ways.append(type(second.machine.links.ways[0])(first.url, is_tunnel=True))
     world.run_until(lambda: second.value(b"00000"))
     assert loading(second) == (MENU,)
     world.write(Delete(MENU, b"01999"), Put(MENU, b"01998", b"new"), Put(MENU, b"01997x", b"v"))
@@ -81,6 +80,7 @@ def test_writes_during_a_snapshot_are_kept_and_deleted_keys_stay_deleted() -> No
     world.run_until(lambda: second.value(b"01999") or second.has_same_rows())
     assert second.has_same_rows()
     assert loading(second) == ()
+    assert len(world.member.got(PartRequest)) < 1.5 * second.machine.state.counters.parts
 
 
 def test_edges_that_start_together_fetch_each_part_over_the_uplink_once() -> None:
@@ -148,8 +148,6 @@ def test_relay_that_swaps_the_hashes_of_runs_cannot_make_an_edge_keep_old_rows()
     with victim.store.write() as txn:
         txn.delete_row(MENU, b"00200")
     with liar.store.read() as txn:
-        from kvp2p.core.transaction.row_runs import hash_runs
-
         runs = hash_runs(txn.all_rows())
     liar.filter = lambda _, one: (
         structs.replace(one, runs=runs) if isinstance(one, PartRequest) else one

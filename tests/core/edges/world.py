@@ -267,7 +267,9 @@ class EdgeNode(Node):
         return request
 
     def outcome(self, request: int) -> Outcome:
-        self.world.run_until(lambda: request in self.replies, 70)
+        schedule = self.world.schedule
+        if request not in self.replies:
+            schedule.run_until(schedule.now_ns + 70 * SECOND, lambda: request in self.replies)
         return self.replies[request]
 
 
@@ -303,8 +305,12 @@ class World:
         self.schedule.run_until(self.schedule.now_ns + int(seconds * SECOND))
 
     def run_until(self, is_true: Callable[[], object], seconds: float = 10) -> None:
-        until_ns = self.schedule.now_ns + int(seconds * SECOND)
-        assert is_true() or self.schedule.run_until(until_ns, lambda: bool(is_true()))
+        """Run until something is true. Look each millisecond, and then ever more seldom."""
+        started_ns = self.schedule.now_ns
+        while not is_true():
+            passed_s = (self.schedule.now_ns - started_ns) / SECOND
+            assert passed_s < seconds
+            self.run(min(max(0.001, passed_s / 20), seconds - passed_s + 1e-6))
 
     # --- the log
 
@@ -434,18 +440,17 @@ class World:
 
         def connect() -> None:
             if target is not None and edge.machine is machine and dial.link in machine.state.links:
-                theirs = self._connect(edge, dial.link, target)
-                if dial.is_tunnel:
-                    self._tunnels |= {(edge.name, dial.link), (target.name, theirs)}
+                self._connect(edge, dial.link, target, is_tunnel=dial.is_tunnel)
 
         self.schedule.after(MS, connect)
 
-    def _connect(self, dialler: Node, own: int, target: Node) -> int:
+    def _connect(self, dialler: Node, own: int, target: Node, *, is_tunnel: bool = False) -> None:
         theirs = next(self.numbers)
+        if is_tunnel:
+            self._tunnels |= {(dialler.name, own), (target.name, theirs)}
         dialler.links[own], target.links[theirs] = (target, theirs), (dialler, own)
         dialler.handle(events.LinkOpened(own, target.tls_key))
         target.handle(events.LinkOpened(theirs, target.tls_key, "192.0.2.1"))
-        return theirs
 
     def raw(self, target: Node) -> Node:
         """Connect a node without a machine. Its link has the number -1."""
