@@ -62,7 +62,7 @@ class _Passed:
 
 
 @dataclass(slots=True)
-class _Waiting:
+class _HeldAnswer:
     """A reply that waits until readers see a version. `late` is the reply at the deadline."""
 
     version: Version
@@ -79,7 +79,7 @@ class CallerRequests:
         self.state = state
         self.links = links
         self._passed: dict[int, _Passed] = {}
-        self._waiting: dict[int, _Waiting] = {}
+        self._waiting: dict[int, _HeldAnswer] = {}
         self._link: EdgeLink | None = None  # the member keeps uploads only for one link
         self._pulled_ns = 0
 
@@ -111,7 +111,7 @@ class CallerRequests:
     def on_await(self, event: Await) -> None:
         if self._has_room(event.request):
             pull_at_ns, outcome = self.state.now_ns + _PULL_NS, Outcome(Ending.ACKED)
-            self._waiting[event.request] = _Waiting(
+            self._waiting[event.request] = _HeldAnswer(
                 event.version, event.deadline_ns, pull_at_ns, outcome, _NOT_CAUGHT_UP
             )
 
@@ -140,12 +140,12 @@ class CallerRequests:
         if not isinstance(event, CallerWrite) or outcome.ending is not Ending.ACKED or not version:
             self._reply(event.request, outcome)
             return
-        waiting = _Waiting(version, passed.deadline_ns, 0, outcome, _NOT_CAUGHT_UP)
+        waiting = _HeldAnswer(version, passed.deadline_ns, 0, outcome, _NOT_CAUGHT_UP)
         if event.operations:
             large_ms = chunked_value_bytes(event.operations) * WRITE_LARGE_MS_PER_MIB >> 20
             until_ns = min(passed.deadline_ns, state.now_ns + (HELD_REPLY_MS + large_ms) * MS)
             seen, late = outcome._replace(visible=True), outcome._replace(visible=False)
-            waiting = _Waiting(version, until_ns, state.now_ns + _PULL_NS, seen, late)
+            waiting = _HeldAnswer(version, until_ns, state.now_ns + _PULL_NS, seen, late)
         self._waiting[event.request] = waiting
 
     # --- what is due

@@ -46,7 +46,7 @@ from kvp2p.core.wire.operation_codec import decode_operations, encode_outcome
 
 
 @dataclass(slots=True, eq=False)
-class Writer:
+class LinkWrites:
     """The writes of one link. `uploads` maps the edge's numbers to the publisher's, and chunks."""
 
     link: LinkId
@@ -63,7 +63,7 @@ class EdgeWrites:
     def __init__(self, emit: Callable[[PublisherEffect], None]) -> None:
         self._emit = emit
         self._numbers = count(1)
-        self._submitted: dict[int, tuple[Writer, int]] = {}
+        self._submitted: dict[int, tuple[LinkWrites, int]] = {}
 
     def submit_own(self, put: Put, now_ns: int) -> None:
         """Submit a write whose outcome does not matter."""
@@ -71,7 +71,7 @@ class EdgeWrites:
 
     def on_request(
         self,
-        writer: Writer,
+        writer: LinkWrites,
         message: WriteRequest | UploadChunk | UploadEnd,
         holding: Holding | None,
         txn: ReadTransaction,
@@ -106,7 +106,9 @@ class EdgeWrites:
         self._submitted[effect.request] = (writer, message.request)
         self._emit(effect)
 
-    def _stage(self, writer: Writer, message: UploadChunk, holding: Holding | None) -> StageChunk:
+    def _stage(
+        self, writer: LinkWrites, message: UploadChunk, holding: Holding | None
+    ) -> StageChunk:
         _writable(holding)
         if sum(len(chunks) for _, chunks in writer.uploads.values()) >= EDGE_UPLOAD_CHUNKS_MAX:
             raise RequestError("overloaded", "this edge uploads too many large values at once")
@@ -120,12 +122,12 @@ class EdgeWrites:
             writer.unanswered -= 1
             self._respond(writer, request, reply.outcome)
 
-    def on_link_ended(self, writer: Writer) -> None:
+    def on_link_ended(self, writer: LinkWrites) -> None:
         writer.is_linked = False
         for upload, _ in writer.uploads.values():
             self._emit(EndUpload(upload))
 
-    def _respond(self, writer: Writer, request: int, outcome: Outcome) -> None:
+    def _respond(self, writer: LinkWrites, request: int, outcome: Outcome) -> None:
         if writer.is_linked:
             response = WriteResponse(request, cbor.encode(encode_outcome(outcome)))
             self._emit(Transmit((writer.link,), response))
@@ -153,7 +155,7 @@ def _check(
     operations: tuple[Operation, ...],
     token: Token,
     holding: Holding,
-    writer: Writer,
+    writer: LinkWrites,
 ) -> None:
     if not all(isinstance(one, Put | Delete) for one in operations):
         raise RequestError("forbidden", "through an edge, clients can only put and delete keys")

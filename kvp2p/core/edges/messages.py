@@ -61,11 +61,11 @@ _Label = Annotated[str, Meta(max_length=128, pattern=r"^[^\x00-\x1f\x7f-\x9f]*\Z
 _Small = Annotated[bytes, Meta(max_length=4_096)]
 
 
-class _Document(Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class _Signed(Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """Something that is signed."""
 
 
-class Delta(_Document, frozen=True):
+class Delta(_Signed, frozen=True):
     """The committed writes of a stream in (after, upto]. One without writes is a heartbeat.
 
     holding   the hash of the ids of the namespaces that the stream has
@@ -92,7 +92,7 @@ class Delta(_Document, frozen=True):
         return self.upto if self.start is None else self.start
 
 
-class RangeDelta(_Document, frozen=True):
+class RangeDelta(_Signed, frozen=True):
     """A part of a snapshot: the rows of a stream with keys in (after, upto], at a position.
 
     None is the start or the end of all keys. The range has `rows`, and the rows of the runs whose
@@ -109,7 +109,7 @@ class RangeDelta(_Document, frozen=True):
     equal: Annotated[tuple[_Digest, ...], Meta(max_length=RUNS_MAX)] = ()
 
 
-class EdgeCertificate(_Document, frozen=True):
+class EdgeCertificate(_Signed, frozen=True):
     """Says that an edge may get a stream. A revocation after `position` makes it void."""
 
     name: EdgeName
@@ -121,7 +121,7 @@ class EdgeCertificate(_Document, frozen=True):
     issued_ms: _Milliseconds
 
 
-class EdgeReport(_Document, frozen=True):
+class EdgeReport(_Signed, frozen=True):
     """What an edge says about itself. `instance` is random for each start of its process."""
 
     name: EdgeName

@@ -33,7 +33,7 @@ from kvp2p.core.edges.connection import (
     listener_context,
 )
 from kvp2p.core.edges.directory import Directory, KnownEdge
-from kvp2p.core.edges.edge_writes import EdgeWrites, Writer
+from kvp2p.core.edges.edge_writes import EdgeWrites, LinkWrites
 from kvp2p.core.edges.events import (
     Arrived,
     CloseLink,
@@ -115,7 +115,7 @@ class _Session:
     nonce: bytes
     heard_ns: int
     allowance: Allowance
-    writer: Writer
+    writer: LinkWrites
     name: str = ""
     edge: KnownEdge | None = None  # as it was at the handshake
     stream: _Stream | None = None
@@ -283,7 +283,7 @@ class PublisherMachine:
 
     def _on_opened(self, event: LinkOpened) -> None:
         nonce = self._random.randbytes(messages.NONCE_BYTES)
-        allowance, writer = Allowance(self._now_ns), Writer(event.link, event.address)
+        allowance, writer = Allowance(self._now_ns), LinkWrites(event.link, event.address)
         session = _Session(event.link, event.tls_key, nonce, self._now_ns, allowance, writer)
         self.sessions[event.link], self._unproven[event.link] = session, None
         if len(self._unproven) > PUBLISHER_UNPROVEN_MAX:

@@ -58,7 +58,7 @@ _ANSWER_BYTES: Final = 4 * DELTA_BYTES
 _DELTA_OVERHEAD_BYTES: Final = 300  # what a small delta takes in memory besides its bytes
 
 
-class _Kept(NamedTuple):
+class _KeptDelta(NamedTuple):
     after: Version
     upto: Version
     signed: bytes
@@ -74,7 +74,7 @@ class Tree:
         # False while the edge may lack a revocation. It then passes on no rows [E3].
         self.may_serve = state.is_following
         self.head_current_ms = state.current_ms  # what `current_ms` is when the head is stored
-        self._kept: deque[_Kept] = deque()
+        self._kept: deque[_KeptDelta] = deque()
         self._kept_bytes = 0
         self._heartbeat = b""  # the newest delta, if it has no writes
         self._clock_ms = 0  # of the newest delta
@@ -353,13 +353,13 @@ class Tree:
         self.head_current_ms = max(self.head_current_ms, delta.clock_ms - delta.lag_ms)
         is_new_position, state.head = delta.upto > state.head, delta.upto
         if is_new_position:
-            self._keep(_Kept(delta.after, delta.upto, signed))
+            self._keep(_KeptDelta(delta.after, delta.upto, signed))
             self._last_write = delta.upto if delta.writes else self._last_write
         is_old = self.head_current_ms - state.store.progress.current_ms >= _STORE_CLOCK_MS
         if is_new_position or (is_old and not state.storing):
             state.persist(DeltaBatch(delta), None, len(signed) + _DELTA_OVERHEAD_BYTES)
 
-    def _keep(self, kept: _Kept) -> None:
+    def _keep(self, kept: _KeptDelta) -> None:
         self._kept.append(kept)
         self._kept_bytes += len(kept.signed) + _DELTA_OVERHEAD_BYTES
         while self._kept_bytes > EDGE_KEPT_BYTES_MAX:

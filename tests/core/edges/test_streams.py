@@ -79,7 +79,7 @@ def test_edge_gets_only_the_tokens_that_concern_its_namespaces(*, is_live: bool)
     assert not any(one in sent for one in (*foreign, SECRETS.hex().encode(), SIGNING_KEY))
     with edge.store.read() as txn:
         row = txn.row(SYSTEM_NAMESPACE, both) or b""
-    assert decode_token(both, row[ROW_HEAD_BYTES:]).namespaces == {MENU}
+    assert decode_token(both, row[ROW_HEAD_BYTES:]).namespaces == frozenset({MENU})
 
 
 def test_token_that_was_revoked_since_is_never_sent() -> None:

@@ -49,7 +49,7 @@ def test_edge_gets_old_and_new_writes_of_its_namespaces_only() -> None:
     world.run(0.05)
     assert (edge.value(b"old"), edge.value(b"new")) == (None, b"v")
     assert (edge.lag_ms(), edge.machine.unready_reason()) == (0, "")
-    assert not any(SECRETS in encode(one) for one in edge.received)
+    assert not any(encode(one).count(SECRETS) for one in edge.received)
 
 
 @pytest.mark.parametrize("seed", range(3))
