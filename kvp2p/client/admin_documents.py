@@ -42,6 +42,7 @@ class LinkedMember(MemberInfo, kw_only=True):
     """A member in the status of a node. `linked` is also true for that node itself."""
 
     linked: bool
+    no_vote: bool = False  # it has joined with `--no-vote`
     link_problem: str = ""  # why the last dial of a member without a link has failed
 
 

@@ -233,16 +233,18 @@ ENTRY_BYTES_MAX: Final = 224 * 1024  # rows in one log entry or snapshot part, b
 ENTRY_POSITIONS_MAX: Final = 4_096
 CBOR_DEPTH_MAX: Final = 8  # nested arrays; the deepest message has 5 levels
 HANDSHAKE_BYTES_MAX: Final = 512  # one message of a handshake; a hello has 88 bytes
-MEMBERS_MAX: Final = 1_024
-# The whole roster must fit into one message, and into the answer to `kvp2p status`. Guess: twice
-# what 1 000 ordinary members need.
-MEMBERS_BYTES_MAX: Final = 224 * 1024
+# Each member holds all data and may have a link to each other one. Further nodes are edges. Guess.
+MEMBERS_MAX: Final = 32
+# A node that was away may hear of new members before it hears that the old ones were removed.
+ROSTER_ROWS_MAX: Final = 2 * MEMBERS_MAX
+ROSTER_BYTES_MAX: Final = 224 * 1024  # the whole roster must fit into one message
 MEMBER_NAME_CHARS_MAX: Final = 128  # guess
 URL_CHARS_MAX: Final = 512  # guess: scheme, host name of 253 characters, port
 
 # --- Links between nodes
 
-PEERS_MAX: Final = 32  # each node has a link to every other node, up to this number
+# The links of a member: one to each other member, and one to a removed member that is leaving.
+PEERS_MAX: Final = MEMBERS_MAX
 # Connections to the mesh port that have not finished their handshake; guess.
 UNAUTHENTICATED_LINKS_MAX: Final = 64
 CONTROL_QUEUE_BYTES_MAX: Final = 1024 * 1024
@@ -271,6 +273,7 @@ VOTERS_MAX: Final = 9  # each write waits for a majority of them; guess
 # shorter than a night.
 REPLACE_VOTER_S: Final = 3_600
 REMOVED_MEMBERS_MAX: Final = 4_096  # removed members that a node knows; guess
+ADMISSIONS_MAX: Final = MEMBERS_MAX + REMOVED_MEMBERS_MAX  # a removed member keeps its row
 # A leader that hands over continues to lead if no other node leads after this time. Guess.
 HANDOVER_MS_MAX: Final = 5_000
 # Writes wait for a new leader, unless there has been none for this long. Then they are refused at

@@ -1,7 +1,7 @@
 """Dials peers: one task for each target, which dials whenever no link to the target is open.
 
 Decides: when to dial, and how long to wait between two attempts.
-Keeps true: a mesh has at most MEMBERS_MAX targets, the nodes that it dials [I9]. Between two
+Keeps true: a mesh has at most ROSTER_ROWS_MAX targets, the nodes that it dials [I9]. Between two
 attempts to dial the same target, at least half of `backoff_ms_min` passes.
 In and out: node ids and URLs in. `LinkOpener` makes each attempt, and the callback `serve` gets the
 result.
@@ -19,7 +19,7 @@ import trio
 
 from kvp2p.core.errors import LinkClosed
 from kvp2p.core.ids import NodeId
-from kvp2p.core.limits import MEMBERS_MAX
+from kvp2p.core.limits import ROSTER_ROWS_MAX
 from kvp2p.net.addresses import connection_failure, parse_mesh_url
 from kvp2p.net.handshake import Refusal
 from kvp2p.net.link_opening import FailedDial, LinkOpener, Opening, refusal
@@ -95,7 +95,7 @@ class Targets:
         """Add a target. Return False if it was not added.
 
         If the same node is a target already, only its URL is replaced. A seed is not added if its
-        URL is known. There are at most MEMBERS_MAX targets.
+        URL is known. There are at most ROSTER_ROWS_MAX targets.
         """
         key = target.url if target.node is None else target.node
         present = self._by_key.get(key)
@@ -107,7 +107,7 @@ class Targets:
         is_known_by_node = target.node is None and any(
             other.url == target.url for other in self._by_key.values()
         )
-        if is_known_by_node or len(self._by_key) >= MEMBERS_MAX:
+        if is_known_by_node or len(self._by_key) >= ROSTER_ROWS_MAX:
             return False
         self._by_key[key] = target
         return True

@@ -165,7 +165,7 @@ class Mesh:
 
         The caller may not know the node behind a URL. Then the mesh learns it from the handshake.
         The call does nothing if the URL is invalid, or if `node` is this node. If the mesh has
-        MEMBERS_MAX targets, it adds no other, but still replaces the URL of a present one.
+        ROSTER_ROWS_MAX targets, it adds no other, but still replaces the URL of a present one.
         """
         if node == self._node:
             return

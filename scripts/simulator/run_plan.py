@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from random import Random
 from typing import Final
 
-from kvp2p.core.limits import HISTORY_BYTES_DEFAULT, LEADER_SKEW_MS_MAX, PEERS_MAX
+from kvp2p.core.limits import HISTORY_BYTES_DEFAULT, LEADER_SKEW_MS_MAX, MEMBERS_MAX
 from kvp2p.core.machine.settings import ReplicaSettings
 from scripts.simulator.cluster import ClusterPlan
 from scripts.simulator.faults.all_faults import FAULTS, SCENARIOS
@@ -46,8 +46,7 @@ NODES: Final = (
 )
 # Most clusters elect their leader. The others have one voter, as small clusters do.
 VOTERS: Final = (1, 3, 3, 3, 3, 5, 5, 7)
-# the largest cluster in which every node has a link to every other
-MANY_NODES: Final = PEERS_MAX + 1
+MANY_NODES: Final = MEMBERS_MAX
 MANY_NODES_CHANCE: Final = 0.01
 # In a large cluster each write takes a transaction on every node, and each round of digests takes a
 # thousand messages. With these settings, a run still needs only a few seconds of processor time.

@@ -7,7 +7,7 @@ import pytest
 
 from kvp2p.core.errors import ConfigError
 from kvp2p.core.ids import NodeId
-from kvp2p.core.limits import MEMBERS_MAX
+from kvp2p.core.limits import ROSTER_ROWS_MAX
 from kvp2p.net.dialling import Backoff, DialTarget, Targets
 from kvp2p.net.mesh_settings import MeshSettings
 from tests.net.hosts import Node, running, until
@@ -81,9 +81,9 @@ def test_number_of_targets_is_limited() -> None:
     targets = Targets()
     added = [
         targets.add(target(NodeId(bytes(14) + at.to_bytes(2, "big")), "ws://a:1"))
-        for at in range(MEMBERS_MAX + 1)
+        for at in range(ROSTER_ROWS_MAX + 1)
     ]
-    assert added == [True] * MEMBERS_MAX + [False]
+    assert added == [True] * ROSTER_ROWS_MAX + [False]
     first = targets.all()[0]
     assert not targets.add(target(first.node, "ws://b:1"))
     assert first.url == "ws://b:1", "a node that has moved is still dialled"

@@ -11,7 +11,7 @@ import sys
 import time
 from dataclasses import replace
 from operator import itemgetter
-from typing import Any, Final
+from typing import Annotated, Any, Final
 
 import typer
 
@@ -39,7 +39,8 @@ _EXIT_CODES: Final = {
 def status(session: Session) -> None:
     """Show all nodes, and what is wrong with the cluster.
 
-    ROLE      the leader, a voter that may become the leader, or a non-voter
+    ROLE      the leader, a voter that may become the leader, a non-voter that may become a
+              voter, or no-vote: a member that has joined with --no-vote
     LINKS     connected nodes / other nodes
     LAG       how far the node is behind the leader
     SKEW      the leader's clock minus the node's, less the time that a message takes
@@ -76,7 +77,7 @@ def status(session: Session) -> None:
 def list_members(session: Session) -> None:
     """List the nodes of the cluster, as one node sees them.
 
-    ROLE       the leader, a voter that may become the leader, or a non-voter
+    ROLE       the leader, a voter that may become the leader, a non-voter, or no-vote
     CONNECTED  whether the node that answers has a link to it
 
     `kvp2p status` asks every node, and explains problems.
@@ -85,7 +86,8 @@ def list_members(session: Session) -> None:
       kvp2p member list
     """
     seen = session.status()
-    roles = dict.fromkeys(seen.voters, "voter") | {seen.leader_node_id: "leader"}
+    roles = {one.node_id: "no-vote" for one in seen.members if one.no_vote}
+    roles |= dict.fromkeys(seen.voters, "voter") | {seen.leader_node_id or "": "leader"}
     members: list[dict[str, Any]] = [
         {
             "name": one.name,
@@ -156,7 +158,12 @@ def _require_empty_journal(session: Session, member: ListedMember) -> None:
 
 
 @with_session
-def create_join_token(session: Session) -> None:
+def create_join_token(
+    session: Session,
+    no_vote: Annotated[
+        bool, typer.Option("--no-vote", help="The new member never becomes a voter or the leader.")
+    ] = False,
+) -> None:
     """Print a join token, with which one new machine can join the cluster.
 
     It works once, and for an hour. On the new machine, pass it to `init`:
@@ -168,7 +175,7 @@ def create_join_token(session: Session) -> None:
     The token contains the address of the node that you ask, and the fingerprint of the
     cluster's certificate authority. So no attacker on the network can pose as it.
     """
-    created = session.ask(NewJoinToken, "POST", "/join-tokens")
+    created = session.ask(NewJoinToken, "POST", "/join-tokens", {"no_vote": no_vote})
     if session.as_json:
         print_json(created)
         return

@@ -49,7 +49,8 @@ def describe_leadership(answered: Sequence[Answer], names: Mapping[str, str]) ->
         leader = names.get(status.leader_node_id or "", "an unknown node")
         linked = {member.node_id for member in status.members if member.linked}
         missing = [names.get(node, node[:8]) for node in status.voters if node not in linked]
-        yield _what_writes_survive(leader, voters, missing, status.spare_voters, len(names))
+        able = len(names) - sum(member.no_vote for member in status.members)
+        yield _what_writes_survive(leader, voters, missing, status.spare_voters, able, len(names))
     elif main.answered and not main.has_leader:
         yield from _why_no_node_leads(main.answered, names)
     refusals: defaultdict[str, list[str]] = defaultdict(list)
@@ -118,8 +119,9 @@ def _why_no_node_leads(members: Sequence[Answer], names: Mapping[str, str]) -> I
 
 
 def _what_writes_survive(
-    leader: str, voters: Sequence[str], missing: Sequence[str], spare: int, members: int
+    leader: str, voters: Sequence[str], missing: Sequence[str], spare: int, able: int, members: int
 ) -> str:
+    """`able` is the number of members that may vote."""
     if len(voters) > 1:
         begin = f"{leader} leads. The voters are {listed(voters)}: "
         if spare > 0:
@@ -129,9 +131,10 @@ def _what_writes_survive(
         problem = "one of them has a new disk or another epoch"
         problem = f"{listed(missing)} {verb} missing" if missing else problem
         return f"{begin}{problem}, and writes stop if another one is lost."
-    if members > 2:
+    if able > 2:
         return f"{leader} leads, and is the only voter: writes stop if it is lost."
-    third = "a third node" if members == 2 else "three nodes"
+    third = "a third node" if able == 2 else "three nodes"
+    third += " that may vote" if able < members else ""
     return f"{leader} leads. Writes stop if it is lost; with {third}, they would go on."
 
 

@@ -335,7 +335,12 @@ def _role(node_status: NodeStatus) -> str:
         return "leader"
     if node_status.role == "candidate":
         return "candidate"
-    return "voter" if node_status.node_id in node_status.voters else "non-voter"
+    if node_status.node_id in node_status.voters:
+        return "voter"
+    has_no_vote = any(
+        one.no_vote and one.node_id == node_status.node_id for one in node_status.members
+    )
+    return "no-vote" if has_no_vote else "non-voter"
 
 
 def _milliseconds(value: object) -> str:

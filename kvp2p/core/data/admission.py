@@ -9,11 +9,12 @@ In and out: typed values in, (key, compact JSON) out, and back. An invalid row c
 
     tls/authority        {"certificate", "sealed_key", "bridges", "previous"}
                          The certificate authority, see `net/tls/authority.py`.
-    admitted/{32 hex}    {"key"}: the public key of a member, as the SHA-256 hash of its
-                         SubjectPublicKeyInfo (64 hex).
-    join/{64 hex}        {"parent"?}: a join token that was not used yet, as the SHA-256 hash of its
-                         secret. The row expires with the token. `parent` is the hash of the token
-                         that has created it.
+    admitted/{32 hex}    {"key", "no_vote"?}: the public key of a member, as the SHA-256 hash of its
+                         SubjectPublicKeyInfo (64 hex). With `no_vote`, the leader never makes the
+                         member a voter.
+    join/{64 hex}        {"parent"?, "no_vote"?}: a join token that was not used yet, as the SHA-256
+                         hash of its secret. The row expires with the token. `parent` is the hash of
+                         the token that has created it. `no_vote` goes into the row of the member.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from __future__ import annotations
 import json
 from dataclasses import dataclass, field, fields
 from hashlib import sha256
-from typing import Annotated, Final
+from typing import Annotated, Final, NamedTuple
 
 from msgspec import Meta, Struct
 
@@ -47,12 +48,25 @@ class _AuthorityValue(Struct):
     previous: tuple[_Pem, ...]
 
 
-class _AdmittedValue(Struct):
+class _AdmittedValue(Struct, omit_defaults=True):
     key: _Hex
+    no_vote: bool = False
 
 
 class _JoinValue(Struct, omit_defaults=True):
     parent: Annotated[str, Meta(pattern=r"^([0-9a-f]{64})?\Z")] = ""
+    no_vote: bool = False
+
+
+class JoinTerms(NamedTuple):
+    """What the row of a join token says.
+
+    parent   the hash of the token that has created the join token, or b"" if no token has
+    no_vote  whether the new member must never be chosen as a voter
+    """
+
+    parent: bytes = b""
+    no_vote: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,9 +115,9 @@ def admitted_node(key: bytes) -> NodeId | None:
     return node_in_key(key, ADMITTED_PREFIX)
 
 
-def admission(node: NodeId, public_key: bytes) -> Put:
+def admission(node: NodeId, public_key: bytes, *, no_vote: bool = False) -> Put:
     """Return the write that admits a node with its public key (SubjectPublicKeyInfo in DER)."""
-    value = encode_value({"key": key_hash(public_key).hex()})
+    value = encode_value(_AdmittedValue(key_hash(public_key).hex(), no_vote))
     return Put(SYSTEM_NAMESPACE, admitted_key(node), value, condition=Condition.ABSENT)
 
 
@@ -117,10 +131,20 @@ def admitted_with(row: bytes | None) -> bytes | None:
 
     Return None if the row is missing or invalid.
     """
+    admitted = _decode_admitted(row)
+    return None if admitted is None else bytes.fromhex(admitted.key)
+
+
+def has_no_vote(row: bytes | None) -> bool:
+    """Return whether a row under `admitted/` says that its member must not become a voter."""
+    admitted = _decode_admitted(row)
+    return admitted is not None and admitted.no_vote
+
+
+def _decode_admitted(row: bytes | None) -> _AdmittedValue | None:
     if row is None or not is_value(row):
         return None
-    admitted = decode_value(row[ROW_HEAD_BYTES:], _AdmittedValue)
-    return None if admitted is None else bytes.fromhex(admitted.key)
+    return decode_value(row[ROW_HEAD_BYTES:], _AdmittedValue)
 
 
 def join_token_key(secret: bytes) -> bytes:
@@ -128,28 +152,27 @@ def join_token_key(secret: bytes) -> bytes:
     return JOIN_PREFIX + sha256(secret).hexdigest().encode()
 
 
-def join_token_creation(secret: bytes, *, parent: bytes = b"") -> Put:
-    """Return the write that creates a join token. `parent` is the hash of the creating token."""
-    value = encode_value(_JoinValue(parent.hex()))
+def join_token_creation(secret: bytes, *, parent: bytes = b"", no_vote: bool = False) -> Put:
+    """Return the write that creates a join token. `JoinTerms` explains the arguments."""
+    value = encode_value(_JoinValue(parent.hex(), no_vote))
     return Put(SYSTEM_NAMESPACE, join_token_key(secret), value, expires_in=JOIN_TOKEN_SECONDS)
 
 
-def join_token_parent(row: bytes | None) -> bytes | None:
-    """Return the hash of the token that has created a join token, or b"" if no token has.
-
-    Return None if the row of the join token is missing or invalid.
-    """
+def join_token_terms(row: bytes | None) -> JoinTerms | None:
+    """Return the terms of a join token, or None if its row is missing or invalid."""
     value = None if row is None else decode_value(row[ROW_HEAD_BYTES:], _JoinValue)
-    return None if value is None else bytes.fromhex(value.parent)
+    return None if value is None else JoinTerms(bytes.fromhex(value.parent), value.no_vote)
 
 
-def admission_by_token(secret: bytes, node: NodeId, public_key: bytes) -> tuple[Delete, Put]:
+def admission_by_token(
+    secret: bytes, node: NodeId, public_key: bytes, *, no_vote: bool = False
+) -> tuple[Delete, Put]:
     """Return the write that admits a node and uses up its join token.
 
     The leader applies both operations or none. So of two nodes with the same token, only one joins.
     """
     use = Delete(SYSTEM_NAMESPACE, join_token_key(secret), condition=Condition.PRESENT)
-    return use, admission(node, public_key)
+    return use, admission(node, public_key, no_vote=no_vote)
 
 
 @dataclass(frozen=True, slots=True)

@@ -126,6 +126,7 @@ class SharedState:
         self.stored_voters = store.voters  # they are committed
         self.set_voters(store.voters)
         self.removals = store.removed  # the members that an operator has removed
+        self.no_vote = store.no_vote  # the members that the leader never makes voters
         self.cluster_settings = store.settings
         self.is_digest_due = False  # all peers get a digest at the end of this event
         self.peers: dict[NodeId, Peer] = {}
@@ -216,6 +217,8 @@ class SharedState:
             self.stored_voters = result.voters
         if result.removed is not None:
             self.removals = result.removed
+        if result.no_vote is not None:
+            self.no_vote = result.no_vote
         if result.settings is not None:
             self.cluster_settings = result.settings
         if result.is_full:

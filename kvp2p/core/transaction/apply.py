@@ -19,6 +19,7 @@ from itertools import islice, takewhile
 from typing import assert_never
 
 from kvp2p.core.data import system_rows
+from kvp2p.core.data.admission import ADMITTED_PREFIX
 from kvp2p.core.data.entry import (
     ChunkId,
     Kind,
@@ -63,6 +64,7 @@ from kvp2p.core.transaction.store_port import Purged, ReadTransaction, TermVote,
 from kvp2p.core.transaction.system_state import (
     deleted_namespaces_with_rows,
     is_namespace_deleted,
+    no_vote_members_of,
     removed_members_of,
     settings_of,
     voters_of,
@@ -126,6 +128,7 @@ def summarize(txn: ReadTransaction) -> batches.StoreSummary:
         members=txn.members,
         voters=voters_of(txn),
         removed=removed_members_of(txn),
+        no_vote=no_vote_members_of(txn),
         settings=settings_of(txn),
         namespaces_to_sweep=deleted_namespaces_with_rows(txn),
         pending=pending_of(txn),
@@ -215,6 +218,7 @@ class _BatchApplier:
             tuple(rows.deleted_namespaces),
             voters_of(txn) if system_rows.VOTERS_KEY in changed else None,
             removed_members_of(txn) if system_rows.REMOVED_PREFIX in changed else None,
+            no_vote_members_of(txn) if ADMITTED_PREFIX in changed else None,
             settings_of(txn) if system_rows.SETTINGS_KEY in changed else None,
             pending_of(txn) if rows.chunks.is_changed else None,
             self.chunks_missing,

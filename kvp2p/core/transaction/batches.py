@@ -236,6 +236,7 @@ class StoreSummary:
     members: tuple[Member, ...]
     voters: Voters
     removed: frozenset[NodeId]
+    no_vote: frozenset[NodeId]
     settings: ClusterSettings
     namespaces_to_sweep: tuple[NamespaceId, ...]  # deleted, but not swept yet
     pending: PendingSummary
@@ -250,9 +251,10 @@ class BatchResult(NamedTuple):
     is_full: bool = False  # the batch has used the reserve
     # namespaces that this batch has deleted, or has swept only in part
     namespaces_to_sweep: tuple[NamespaceId, ...] = ()
-    # Each of the next four fields is None if the batch has not changed it.
+    # Each of the next five fields is None if the batch has not changed it.
     voters: Voters | None = None
     removed: frozenset[NodeId] | None = None
+    no_vote: frozenset[NodeId] | None = None
     settings: ClusterSettings | None = None
     pending: PendingSummary | None = None
     # chunks that a ChunkBatch has staged, but whose contents are not stored

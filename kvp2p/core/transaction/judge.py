@@ -18,6 +18,7 @@ from itertools import starmap
 from typing import Final, NamedTuple, assert_never, cast
 
 from kvp2p.core.data import system_rows
+from kvp2p.core.data.admission import ADMITTED_PREFIX, admitted_node
 from kvp2p.core.data.entry import (
     Entry,
     Kind,
@@ -53,6 +54,7 @@ from kvp2p.core.ids import (
     VERSION_ZERO,
     AccountId,
     NamespaceId,
+    NodeId,
     Stamp,
     Version,
     make_version,
@@ -65,6 +67,7 @@ from kvp2p.core.ids import (
 from kvp2p.core.limits import (
     ATOMIC_OPERATIONS_MAX,
     ENTRY_BYTES_MAX,
+    MEMBERS_MAX,
     NAMESPACES_PER_ACCOUNT_MAX,
     TTL_SECONDS_MIN,
 )
@@ -79,6 +82,11 @@ _REVOKED: Final = (
     not_applied(
         "last_admin_token", "another admin token was just revoked, so this may be the last one"
     ),
+)
+_TOO_MANY_MEMBERS: Final = refused(
+    "member_limit",
+    f"the cluster has {MEMBERS_MAX} members, which is the limit. Join as an edge, with a token "
+    "from `kvp2p join-token create --edge`, or first remove a member",
 )
 # The last fields of a Put without expiry, condition and chunks. No other operation has as many.
 _SIMPLE_REST: Final = Put(SYSTEM_NAMESPACE, b"", b"")[4:]
@@ -170,7 +178,7 @@ class _Judge:
         for operation in operations:
             refusal = refusal or self._refusal(operation, group)
         namespaces = dict.fromkeys([one.namespace for one in operations])
-        refusal = refusal or self._quotas.admit(operations, namespaces, tokens)
+        refusal = refusal or self._limit_refusal(operations, namespaces, tokens)
         if refusal is not None:
             return refusal
         rows: list[KeyedRow] = []
@@ -191,6 +199,37 @@ class _Judge:
         if rows:
             self._add(rows)
         return Outcome(Ending.ACKED, version=greatest, namespace=namespace, created=created)
+
+    def _limit_refusal(
+        self, operations: tuple[Operation, ...], namespaces: dict[NamespaceId, None], tokens: Tokens
+    ) -> Outcome | None:
+        """Refuse a write that exceeds the number of members, or a quota."""
+        if SYSTEM_NAMESPACE in namespaces and self._admits_too_many(operations):
+            return _TOO_MANY_MEMBERS
+        return self._quotas.admit(operations, namespaces, tokens)
+
+    def _admits_too_many(self, operations: tuple[Operation, ...]) -> bool:
+        """Return whether a write adds members, and there would be more than MEMBERS_MAX."""
+        added = {
+            admitted_node(one.key) for one in operations if is_system_put(one, ADMITTED_PREFIX)
+        }
+        if not added:
+            return False
+        members = self._nodes_under(ADMITTED_PREFIX)
+        removed = self._nodes_under(system_rows.REMOVED_PREFIX)
+        return not added <= members and len((members | added) - removed) > MEMBERS_MAX
+
+    def _nodes_under(self, prefix: bytes) -> set[NodeId | None]:
+        rows = self._system_rows(prefix).items()
+        return {system_rows.node_in_key(key, prefix) for key, row in rows if is_value(row)} - {None}
+
+    def _system_rows(self, prefix: bytes) -> dict[bytes, bytes]:
+        """Return the system rows under a prefix, with those of the tail and of this group."""
+        rows = dict(system_rows_under(self._txn, prefix))
+        for (owner, key), row in self._rows.items():
+            if owner == SYSTEM_NAMESPACE and key.startswith(prefix):
+                rows[key] = row
+        return rows
 
     def _may_use_reserve(self, operations: tuple[Operation, ...], tokens: Tokens) -> bool:
         """Return whether a write is accepted although the disks are full.
@@ -220,7 +259,7 @@ class _Judge:
         for namespace in namespaces:
             if not self._is_live(namespace):
                 return _no_namespace(namespace)
-        if (refusal := self._quotas.admit(puts, namespaces, tokens)) is not None:
+        if (refusal := self._limit_refusal(puts, namespaces, tokens)) is not None:
             return refusal
         versions = with_stamps(self._version(0), range(self._stamp, self._stamp + len(puts)))
         rows = [
@@ -417,11 +456,7 @@ class _Judge:
 
     def _namespaces_of(self, account: AccountId) -> dict[str, tuple[NamespaceId, Version]]:
         titles = {}
-        rows = dict(system_rows_under(self._txn, system_rows.NAMESPACE_PREFIX))
-        for (owner, key), row in self._rows.items():
-            if owner == SYSTEM_NAMESPACE and key.startswith(system_rows.NAMESPACE_PREFIX):
-                rows[key] = row
-        for key, row in rows.items():
+        for key, row in self._system_rows(system_rows.NAMESPACE_PREFIX).items():
             entry = decode_row(SYSTEM_NAMESPACE, key, row)
             namespace = _decode_if_valid(entry) if entry.kind == Kind.VALUE else None
             if namespace is not None and namespace.account == account:

@@ -22,6 +22,7 @@ from typing import Final
 from xxhash import xxh3_128_intdigest
 
 from kvp2p.core.data import system_rows
+from kvp2p.core.data.admission import ADMITTED_PREFIX
 from kvp2p.core.data.entry import (
     ROW_HEAD_BYTES,
     STATE_HASH_MASK,
@@ -48,7 +49,12 @@ from kvp2p.core.transaction.store_port import (
 from kvp2p.core.transaction.system_state import is_namespace_deleted
 
 # Keys and prefixes of the system rows that a replica machine needs to know.
-_SETTINGS: Final = (system_rows.VOTERS_KEY, system_rows.REMOVED_PREFIX, system_rows.SETTINGS_KEY)
+_SETTINGS: Final = (
+    system_rows.VOTERS_KEY,
+    system_rows.REMOVED_PREFIX,
+    system_rows.SETTINGS_KEY,
+    ADMITTED_PREFIX,
+)
 _VALUE: Final = int(Kind.VALUE)
 _NEVER: Final = bytes(8)
 

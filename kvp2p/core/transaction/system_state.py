@@ -2,7 +2,7 @@
 
 Decides: what a missing or invalid row means.
 Keeps true: I9. A faulty member can write any number of system rows, so only some are read.
-In and out: a transaction in; voters, settings, removed members and deleted namespaces
+In and out: a transaction in; voters, settings, sets of members and deleted namespaces
 out. `core/data/system_rows.py` has the formats of the rows.
 """
 
@@ -11,11 +11,12 @@ from __future__ import annotations
 from itertools import islice
 
 from kvp2p.core.data import system_rows
+from kvp2p.core.data.admission import ADMITTED_PREFIX, admitted_node, has_no_vote
 from kvp2p.core.data.entry import is_value, row_value_at, row_version
 from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.voters import Voters
 from kvp2p.core.ids import SYSTEM_NAMESPACE, NamespaceId, NodeId
-from kvp2p.core.limits import KEY_BYTES_MAX, REMOVED_MEMBERS_MAX
+from kvp2p.core.limits import ADMISSIONS_MAX, KEY_BYTES_MAX, REMOVED_MEMBERS_MAX
 from kvp2p.core.transaction.store_port import ReadTransaction, system_rows_under
 
 
@@ -65,4 +66,11 @@ def removed_members_of(txn: ReadTransaction) -> frozenset[NodeId]:
     """Return the members that an operator has removed."""
     rows = islice(system_rows_under(txn, system_rows.REMOVED_PREFIX), REMOVED_MEMBERS_MAX)
     nodes = (system_rows.removed_node(key) for key, row in rows if is_value(row))
+    return frozenset(node for node in nodes if node is not None)
+
+
+def no_vote_members_of(txn: ReadTransaction) -> frozenset[NodeId]:
+    """Return the nodes that have joined with `--no-vote`, also the removed ones."""
+    rows = islice(system_rows_under(txn, ADMITTED_PREFIX), ADMISSIONS_MAX)
+    nodes = (admitted_node(key) for key, row in rows if has_no_vote(row))
     return frozenset(node for node in nodes if node is not None)

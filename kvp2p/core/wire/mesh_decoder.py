@@ -342,7 +342,7 @@ def _decode_forward_outcome(fields: _Fields) -> ForwardOutcome:
 
 def _decode_roster(fields: _Fields) -> messages.Roster:
     _, members, removed, epoch = fields
-    rows = tuple(map(_decode_member, items(members, "members", limits.MEMBERS_MAX)))
+    rows = tuple(map(_decode_member, items(members, "members", limits.ROSTER_ROWS_MAX)))
     return messages.Roster(rows, flag(removed, "removed"), _epoch(epoch))
 
 

@@ -30,7 +30,7 @@ from kvp2p.core.data.admission import (
     admitted_with,
     decode_authority,
     join_token_key,
-    join_token_parent,
+    join_token_terms,
     key_hash,
 )
 from kvp2p.core.data.entry import ROW_HEAD_BYTES, is_value
@@ -39,7 +39,7 @@ from kvp2p.core.data.system_rows import decode_token, token_key
 from kvp2p.core.data.voters import VoterId
 from kvp2p.core.errors import RemoteProtocolError, RequestError, StoreError, StoreFormatError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, NodeId
-from kvp2p.core.limits import WRITE_DEADLINE_MS
+from kvp2p.core.limits import ADMISSIONS_MAX, WRITE_DEADLINE_MS
 from kvp2p.core.transaction.store_port import Identity, ReadTransaction, system_rows_under
 from kvp2p.core.transaction.system_state import removed_members_of, voters_of
 from kvp2p.net.addresses import plain_address
@@ -71,7 +71,6 @@ _PARENT_ENDED: Final = refused(
     "the token that created the join token is revoked, or has expired. Create a new join token "
     "with `kvp2p join-token create`",
 )
-_ADMITTED_MAX: Final = 1_000  # how many rows `status` reads; guess
 _TRY_AGAIN: Final = "Try again. If the join token is then refused, create a new one"
 
 log = structlog.get_logger("kvp2p.certificates")
@@ -165,7 +164,7 @@ class Certificates:
         self._warnings.warn("join_refused", outcome.code, node_id=node.hex(), remote=remote)
         if outcome.code == "precondition_failed":
             raise RequestError("bad_request", _USED)
-        if outcome.code in {"unauthorized", "address_not_allowed"}:
+        if outcome.code in {"unauthorized", "address_not_allowed", "member_limit"}:
             raise RequestError(outcome.code, outcome.message)
         raise RequestError(outcome.code, f"{outcome.message}. {_TRY_AGAIN}")
 
@@ -177,9 +176,10 @@ class Certificates:
         if caught_up.ending is not Ending.ACKED:
             return caught_up
         with self._store.read() as txn:
-            parent_hash = join_token_parent(txn.row(SYSTEM_NAMESPACE, join_token_key(secret)))
-            if parent_hash is None:
+            terms = join_token_terms(txn.row(SYSTEM_NAMESPACE, join_token_key(secret)))
+            if terms is None:
                 return refused("precondition_failed", _USED)
+            parent_hash = terms.parent
             row = txn.row(SYSTEM_NAMESPACE, token_key(parent_hash))
         if parent_hash:
             try:
@@ -195,12 +195,13 @@ class Certificates:
                     "Create the join token with a token that this machine may use",
                 )
         tokens = (parent_hash,) if parent_hash else ()
-        return await self._submit(admission_by_token(secret, node, public_key), tokens)
+        write = admission_by_token(secret, node, public_key, no_vote=terms.no_vote)
+        return await self._submit(write, tokens)
 
     def unseen_members(self) -> list[NodeId]:
         """Return the nodes that have joined, but have never started."""
         with self._store.read() as txn:
-            rows = islice(system_rows_under(txn, ADMITTED_PREFIX), _ADMITTED_MAX)
+            rows = islice(system_rows_under(txn, ADMITTED_PREFIX), ADMISSIONS_MAX)
             admitted = {admitted_node(key) for key, row in rows if is_value(row)}
             seen = {one.node for one in txn.members} | removed_members_of(txn)
         return sorted(node for node in admitted - seen if node is not None)

@@ -304,6 +304,7 @@ def status_document(
                 mesh_url=member.mesh_url,
                 data_url=member.data_url,
                 linked=member.node in shared.peers or member.node == identity.node,
+                no_vote=member.node in shared.no_vote,
                 link_problem=link_problems.get(member.node, ""),
             )
             for member in machine.members.all()

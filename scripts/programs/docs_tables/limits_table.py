@@ -69,7 +69,6 @@ SECTIONS: Final = {
         "LARGE_WRITES_MAX": "large writes that wait at the leader",
     },
     "The cluster": {
-        "PEERS_MAX": "other nodes that a node has links to",
         "MEMBERS_MAX": "members",
         "VOTERS_MAX": "voters",
     },

@@ -16,6 +16,7 @@ from typing import Any, Final
 from kvp2p.core.data.log_entry import LogEntry
 from kvp2p.core.data.operations import TOKENS_PER_WRITE_MAX
 from kvp2p.core.limits import (
+    ADMISSIONS_MAX,
     CHUNK_PULLS_MAX,
     CHUNKS_PER_VALUE_MAX,
     CHUNKS_PER_WRITE_MAX,
@@ -33,6 +34,7 @@ from kvp2p.core.limits import (
     PEERS_MAX,
     PENDING_VERSIONS_MAX,
     REMOVED_MEMBERS_MAX,
+    ROSTER_ROWS_MAX,
     TAIL_ENTRIES_MAX,
     UPLOADS_MAX,
     VOTERS_MAX,
@@ -46,7 +48,7 @@ _CHUNKS_KEPT_MAX: Final = (
 )
 _QUESTIONS_MAX: Final = CHUNK_PULLS_MAX + WRITE_CHUNK_PULLS_MAX * PEERS_MAX
 # A machine may set a timer for each member and for each pull of a chunk, and some other timers.
-_TIMERS_MAX: Final = 2 * MEMBERS_MAX + _QUESTIONS_MAX
+_TIMERS_MAX: Final = 2 * ROSTER_ROWS_MAX + _QUESTIONS_MAX
 _TAIL_MAX: Final = FOLLOWER_TAIL_FACTOR * TAIL_ENTRIES_MAX
 _STAGINGS_MAX: Final = 3 * LARGE_WRITES_MAX + 1  # for other leaders, own writes, and the tail
 # A heap of deadlines may be longer than the list of open requests, because a request that has ended
@@ -64,6 +66,7 @@ LIMITS: Final[dict[str, int]] = {
     "SharedState._timers": _TIMERS_MAX,
     "SharedState.effects": 0,
     "SharedState.peers": PEERS_MAX,
+    "SharedState.no_vote": ADMISSIONS_MAX,
     "SharedState.removals": REMOVED_MEMBERS_MAX,
     "SharedState.pending.wanted": MISSING_CHUNKS_MAX + MISSING_CHUNK_ROWS_MAX,
     "VoterChanges._heard_ns": 2 * VOTERS_MAX,
@@ -78,7 +81,7 @@ LIMITS: Final[dict[str, int]] = {
     "Log._voters": _TAIL_MAX,
     "Follower._early": _TAIL_MAX,
     "Election._votes": PEERS_MAX + 1,
-    "Replication.progress": MEMBERS_MAX,
+    "Replication.progress": ROSTER_ROWS_MAX,
     "Replication._sent_early": TAIL_ENTRIES_MAX,
     "Replication._unpushed": _TAIL_MAX,
     "WriteQueue._queue": WRITE_QUEUE_MAX,
@@ -97,7 +100,7 @@ LIMITS: Final[dict[str, int]] = {
     "Staging.missing": CHUNKS_PER_WRITE_MAX,
     "_LargeWrite.asked": 2 * VOTERS_MAX,
     "_LargeWrite.holders": 2 * VOTERS_MAX,
-    "_Fetch.asked": MEMBERS_MAX,
+    "_Fetch.asked": ROSTER_ROWS_MAX,
     "_Fetch.progress": 3,
     "_Transfer.after": 2,
     "Voters.sets": 2,
@@ -111,7 +114,7 @@ LIMITS: Final[dict[str, int]] = {
     "ChunkPulls._waits[]": LARGE_WRITES_MAX * CHUNKS_PER_WRITE_MAX,
     "ChunkPulls._waits[][]": LARGE_WRITES_MAX,
     "ClusterSettings.voters": VOTERS_MAX,
-    "CopiedNodes._reports": MEMBERS_MAX,
+    "CopiedNodes._reports": ROSTER_ROWS_MAX,
     "Deadlines._heap": _FOR_EACH_REQUEST,
     "Forwarder._sent": FORWARDS_IN_FLIGHT_MAX,
     "Forwarder._waiting": FORWARDS_IN_FLIGHT_MAX,
@@ -120,9 +123,9 @@ LIMITS: Final[dict[str, int]] = {
     "LargeWrites._waiting": LARGE_WRITES_MAX,
     "LargeWrites._queued": LARGE_WRITES_MAX,
     "LeaderClock._readings": 16,
-    "Membership._rows": MEMBERS_MAX,
+    "Membership._rows": ROSTER_ROWS_MAX,
     "Membership.seeds": MEMBERS_MAX,
-    "Readiness._counted_peers": MEMBERS_MAX,
+    "Readiness._counted_peers": ROSTER_ROWS_MAX,
     "Readiness._skews_ms": 8,
     "ReplicaMachine._sweeping": MEMBERS_MAX,
     "ChunkReferences._counts": _CHUNKS_KEPT_MAX,

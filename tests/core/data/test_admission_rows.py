@@ -8,6 +8,7 @@ from kvp2p.core.data.admission import (
     AUTHORITY_KEY,
     JOIN_TOKEN_SECONDS,
     Authority,
+    JoinTerms,
     admission,
     admission_by_token,
     admitted_key,
@@ -16,7 +17,7 @@ from kvp2p.core.data.admission import (
     decode_authority,
     encode_authority,
     join_token_creation,
-    join_token_parent,
+    join_token_terms,
     key_hash,
 )
 from kvp2p.core.data.entry import Kind, encode_row
@@ -70,9 +71,9 @@ def test_join_token_is_used_up_by_the_write_that_admits_a_node() -> None:
     assert admit.key == admitted_key(NODE)
 
 
-def test_join_token_names_its_parent() -> None:
-    for parent in (b"", b"p" * 32):
-        value = join_token_creation(b"secret", parent=parent).value
-        assert join_token_parent(encode_row(Kind.VALUE, value, None, 0, VERSION_ZERO)) == parent
-    assert join_token_parent(encode_row(Kind.TOMBSTONE, b"", None, 0, VERSION_ZERO)) is None
-    assert join_token_parent(None) is None
+def test_join_token_keeps_its_terms() -> None:
+    for terms in (JoinTerms(), JoinTerms(b"p" * 32, no_vote=True)):
+        value = join_token_creation(b"secret", parent=terms.parent, no_vote=terms.no_vote).value
+        assert join_token_terms(encode_row(Kind.VALUE, value, None, 0, VERSION_ZERO)) == terms
+    assert join_token_terms(encode_row(Kind.TOMBSTONE, b"", None, 0, VERSION_ZERO)) is None
+    assert join_token_terms(None) is None

@@ -132,7 +132,7 @@ def test_member_replaces_an_invented_row_about_itself(incarnation: int) -> None:
 def test_size_of_the_roster_is_limited_and_equal_names_are_logged(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(peer_selection, "MEMBERS_MAX", 2)
+    monkeypatch.setattr(peer_selection, "ROSTER_ROWS_MAX", 2)
     a = Cluster().add("a")
     a.connect_peer("b")
     namesake = Member(node_id("b"), 1, "a", "", "")

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from kvp2p.core.data import system_rows
+from kvp2p.core.data.admission import admission, admission_by_token, join_token_creation
 from kvp2p.core.data.operations import (
     Condition,
     CreateNamespace,
@@ -20,8 +21,8 @@ from kvp2p.core.data.operations import (
     RenameNamespace,
     refused,
 )
-from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, NamespaceId
-from kvp2p.core.limits import ENTRY_BYTES_MAX, NAMESPACES_PER_ACCOUNT_MAX
+from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, NamespaceId, NodeId
+from kvp2p.core.limits import ENTRY_BYTES_MAX, MEMBERS_MAX, NAMESPACES_PER_ACCOUNT_MAX
 from kvp2p.core.transaction.batches import AppendBatch
 from kvp2p.core.transaction.judge import Judgement, WriteGroup, judge
 from scripts.simulator.memory_store import MemoryStore
@@ -237,3 +238,39 @@ def test_number_of_namespaces_is_limited_and_ignores_invalid_rows() -> None:
     log.write(*(put(*system_rows.encode_namespace(one)) for one in made))
     more = [(CreateNamespace(NamespaceId(name.encode() * 16), ACCOUNT, name),) for name in "YZ"]
     assert [outcome.code for outcome in log.group(*more)] == ["", "namespace_limit"]
+
+
+def joining(number: int) -> tuple[Operation, ...]:
+    return admission_by_token(bytes([number]), NodeId(bytes([number]) * 16), b"key")
+
+
+def with_members(count: int) -> Log:
+    """Return a log with this many members, and with unused join tokens for ten more."""
+    log = Log()
+    log.write(*(join_token_creation(bytes([number])) for number in range(count + 10)))
+    for number in range(count):
+        log.write(*joining(number))
+    return log
+
+
+def test_limit_of_members_counts_the_store_the_tail_and_the_group() -> None:
+    first = MEMBERS_MAX - 2
+    store = with_members(first).store
+    assert codes(judged(store, joining(first))) == [""]
+    judgement = judged(store, joining(first + 1), joining(first + 2), joining(first + 3))
+    assert codes(judgement) == ["", "member_limit", "member_limit"]
+    assert "kvp2p join-token create --edge" in judgement.outcomes[1].message
+
+
+def test_refused_machine_joins_with_the_same_token_when_a_member_was_removed() -> None:
+    log = with_members(MEMBERS_MAX)
+    assert log.outcome(*joining(MEMBERS_MAX)).code == "member_limit"
+    log.write(put(system_rows.removed_key(NodeId(bytes(16))), system_rows.encode_removed("a", 0)))
+    log.write(*joining(MEMBERS_MAX))
+    assert log.outcome(*joining(MEMBERS_MAX + 1)).code == "member_limit"
+
+
+def test_limit_of_members_holds_for_puts_without_a_condition() -> None:
+    log = with_members(MEMBERS_MAX)
+    known, new = (put(*admission(NodeId(bytes([n]) * 16), b"key")[1:3]) for n in (0, 255))
+    assert [log.outcome(one).code for one in (known, new)] == ["", "member_limit"]

@@ -94,9 +94,18 @@ class VoterChanges:
             if wanted != current and is_near:
                 self._write(current, wanted)
 
+    def _barred(self) -> frozenset[NodeId]:
+        """Return the nodes that must not be voters.
+
+        One that was forced to lead stays a voter only until another node can replace it.
+        """
+        return self.shared.removals | self.shared.no_vote
+
     def _near(self) -> dict[NodeId, DiskId]:
-        """Return the members that have almost everything that this leader has, with their disks."""
-        members = {member.node for member in self.members.all()} - self.shared.removals
+        """Return the members that may vote, and have almost everything that this leader has, with
+        their disks.
+        """
+        members = {member.node for member in self.members.all()} - self._barred()
         near = {
             node: digest.disk
             for node, digest in self.shared.digests()
@@ -109,10 +118,10 @@ class VoterChanges:
 
     def _wanted(self, current: VoterIds, near: dict[NodeId, DiskId]) -> VoterIds:
         """Return the voters that the cluster should have now."""
-        settings, removed = self.shared.cluster_settings.voters, self.shared.removals
-        present = {node: disk for node, disk in current if node not in removed}
+        settings, barred = self.shared.cluster_settings.voters, self._barred()
+        present = {node: disk for node, disk in current if node not in barred}
         if isinstance(settings, tuple):
-            named = [node for node in settings if node not in removed]
+            named = [node for node in settings if node not in barred]
             is_known = all(node in near or node in present for node in named)
             nodes = named if is_known else list(present)
         else:

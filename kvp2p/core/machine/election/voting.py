@@ -398,6 +398,10 @@ class Election:
             return refused("bad_request", "this node is stopping")
         if successor not in {member.node for member in self.members.all()}:
             return refused("bad_request", f"{name} is not a member of this cluster")
+        if successor in shared.no_vote:
+            return refused(
+                "bad_request", f"{name} has joined with --no-vote, so it cannot lead. Name a voter"
+            )
         if digest is None:
             return refused("unavailable", f"the leader cannot reach {name}")
         if not digest.bootstrapped:

@@ -13,7 +13,7 @@ from __future__ import annotations
 from typing import Final
 
 from kvp2p.core.ids import NodeId
-from kvp2p.core.limits import MEMBERS_MAX
+from kvp2p.core.limits import ROSTER_ROWS_MAX
 from kvp2p.core.machine.election.voting import Election
 from kvp2p.core.machine.events import CopyFound
 from kvp2p.core.machine.membership.peer_selection import Membership
@@ -45,7 +45,7 @@ class CopiedNodes:
         """Record that two processes run with one node id."""
         key = event.refused_by or event.node
         if key not in self._reports:
-            if len(self._reports) >= MEMBERS_MAX:
+            if len(self._reports) >= ROSTER_ROWS_MAX:
                 return
             if event.node not in self.texts():
                 self.shared.notice("copied_node", "error", reason=self._text(event))

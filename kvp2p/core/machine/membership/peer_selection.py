@@ -4,7 +4,7 @@ Decides: which row of a member is current, and when a row is passed on to peers.
 Keeps true
 * The row with the greatest incarnation wins. Each member issues its own row. If a member receives a
   different row of itself, it soon raises its incarnation above that of the received row.
-* I9. A roster has at most MEMBERS_MAX rows and MEMBERS_BYTES_MAX bytes, so it fits into one
+* I9. A roster has at most ROSTER_ROWS_MAX rows and ROSTER_BYTES_MAX bytes, so it fits into one
   message.
 * A member that an operator has removed is never added again. If it connects, it gets a roster that
   says so. A removed voter stays a member until the voters have changed.
@@ -19,7 +19,7 @@ from dataclasses import replace
 
 from kvp2p.core.data.messages import Member, Roster
 from kvp2p.core.ids import NodeId
-from kvp2p.core.limits import INCARNATION_OBSERVED_MAX, MEMBERS_BYTES_MAX, MEMBERS_MAX
+from kvp2p.core.limits import INCARNATION_OBSERVED_MAX, ROSTER_BYTES_MAX, ROSTER_ROWS_MAX
 from kvp2p.core.machine.events import Connect, Disconnect, StopDialling
 from kvp2p.core.machine.shared_state import SharedState, Timer
 from kvp2p.core.transaction.batches import NodeStateBatch
@@ -176,7 +176,7 @@ class Membership:
             if known is None or known.mesh_url != member.mesh_url:
                 self.shared.emit(Connect(member.node, member.mesh_url))
         if refused is not None:
-            limits = {"members_max": MEMBERS_MAX, "bytes_max": MEMBERS_BYTES_MAX}
+            limits = {"members_max": ROSTER_ROWS_MAX, "bytes_max": ROSTER_BYTES_MAX}
             self.shared.notice("roster_full", "error", **limits, refused=refused.name)
         if news:
             self._warn_of_namesake(news)
@@ -204,10 +204,10 @@ class Membership:
     def _has_room_for(self, member: Member, known: Member | None) -> bool:
         if known is None:
             return (
-                len(self._rows) < MEMBERS_MAX
-                and self._bytes + _member_bytes(member) <= MEMBERS_BYTES_MAX
+                len(self._rows) < ROSTER_ROWS_MAX
+                and self._bytes + _member_bytes(member) <= ROSTER_BYTES_MAX
             )
-        return self._bytes + _member_bytes(member) - _member_bytes(known) <= MEMBERS_BYTES_MAX
+        return self._bytes + _member_bytes(member) - _member_bytes(known) <= ROSTER_BYTES_MAX
 
     def _warn_of_namesake(self, news: list[Member]) -> None:
         names: dict[str, NodeId] = {}

@@ -38,7 +38,7 @@ from kvp2p.core.transaction.system_state import removed_members_of, voters_of
 from kvp2p.net.joining import SECRET_BYTES, JoinToken, fingerprint_of
 from kvp2p.server.api.admin.permissions import ClusterPermissions
 from kvp2p.server.api.guard import submit_write
-from kvp2p.server.api.json_responses import json_response, require_acked
+from kvp2p.server.api.json_responses import json_response, parse_object, read_body, require_acked
 from kvp2p.server.unix_socket.node_client import NodeClient
 from kvp2p.store.reads.replica import View
 
@@ -52,6 +52,9 @@ class AdminAuthority:
 
     async def create_join_token(self, request: Request) -> Response:
         """Create a join token, with the address of this node. Only this response contains it."""
+        self._permissions.require(request, Permission.ADMIN)  # check before reading the body
+        body = await read_body(request)
+        no_vote = _parse_no_vote(parse_object(body) if body else {})
         with self._permissions.view(request, Permission.ADMIN) as (view, parent):
             transaction = view.transaction
             authority, _ = _authority_of(view)
@@ -59,7 +62,7 @@ class AdminAuthority:
             url = next(one.mesh_url for one in transaction.members if one.node == me)
         secret = secrets.token_bytes(SECRET_BYTES)
         token = JoinToken(url.rpartition("://")[2], fingerprint_of(authority.certificate), secret)
-        creation = join_token_creation(secret, parent=parent.token_hash)
+        creation = join_token_creation(secret, parent=parent.token_hash, no_vote=no_vote)
         require_acked(await submit_write(request, self._node, [creation]))
         expires_at = int(time.time()) + JOIN_TOKEN_SECONDS
         expires_at = min(expires_at, parent.expires_at or expires_at)
@@ -102,6 +105,16 @@ class AdminAuthority:
         )
         require_acked(await submit_write(request, self._node, [put]))
         return json_response(_info(successor))
+
+
+def _parse_no_vote(fields: dict[str, object]) -> bool:
+    """Return the field `no_vote`. Raises RequestError if it is invalid, or if there is another."""
+    if unknown := sorted(fields.keys() - {"no_vote"}):
+        raise RequestError("bad_request", f"unknown field {unknown[0][:80]!r}; use no_vote")
+    no_vote = fields.get("no_vote", False)
+    if not isinstance(no_vote, bool):
+        raise RequestError("bad_request", "no_vote must be true or false")
+    return no_vote
 
 
 def _authority_of(view: View) -> tuple[Authority, Version]:

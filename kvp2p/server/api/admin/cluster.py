@@ -35,7 +35,7 @@ from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import ID_BYTES, SYSTEM_NAMESPACE, NodeId, version_term
 from kvp2p.core.limits import VOTERS_MAX, WRITE_DEADLINE_MS
 from kvp2p.core.transaction.store_port import ReadTransaction
-from kvp2p.core.transaction.system_state import settings_of
+from kvp2p.core.transaction.system_state import no_vote_members_of, settings_of
 from kvp2p.server.api.admin.permissions import ClusterPermissions
 from kvp2p.server.api.guard import guarded, submit_write
 from kvp2p.server.api.json_responses import begin_write, json_response, read_object, require_acked
@@ -129,6 +129,7 @@ class AdminCluster:
         with self._permissions.view(request, Permission.ADMIN) as (view, _):
             known = {one.node for one in view.transaction.members}
             settings = parse_settings(fields, settings_of(view.transaction), known)
+            _require_votes(view.transaction, settings)
             row = view.stored_row(SYSTEM_NAMESPACE, SETTINGS_KEY)
         # With the condition, this write cannot overwrite a change that another operator has made
         # since the settings were read.
@@ -213,6 +214,19 @@ def _parse_voters(value: object, members: set[NodeId]) -> int | tuple[NodeId, ..
     if len(set(nodes)) < len(nodes):
         raise RequestError("bad_request", "a node is listed twice in voters")
     return nodes
+
+
+def _require_votes(transaction: ReadTransaction, settings: ClusterSettings) -> None:
+    """Raise RequestError if the settings name a voter that has joined with `--no-vote`."""
+    named = settings.voters if isinstance(settings.voters, tuple) else ()
+    barred = no_vote_members_of(transaction).intersection(named)
+    for member in transaction.members:
+        if member.node in barred:
+            raise RequestError(
+                "bad_request",
+                f"{member.name} has joined with --no-vote, so it cannot be a voter. Name other "
+                "nodes, or remove it and let it join again without that option",
+            )
 
 
 def _removal(view: View, node: NodeId) -> Operation:

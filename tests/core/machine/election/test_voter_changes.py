@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import pytest
 
+from kvp2p.core.data.admission import admission
 from kvp2p.core.data.messages import Ack, Roster
 from kvp2p.core.data.operations import Ending
 from kvp2p.core.data.system_rows import VOTERS_KEY, ClusterSettings
-from kvp2p.core.ids import SYSTEM_NAMESPACE
+from kvp2p.core.ids import SYSTEM_NAMESPACE, NodeId
 from tests.core.harness import (
     SETTINGS,
     Cluster,
@@ -245,3 +246,51 @@ def test_voters_do_not_change_to_nodes_that_are_down() -> None:
     cluster.restart(c)
     mend(cluster)
     assert (c.role, c.voters) == ("leader", ["c"])
+
+
+def admit_without_vote(leader: Node, name: str) -> None:
+    leader.commit(admission(node_id(name), b"key", no_vote=True))
+
+
+def test_member_without_a_vote_is_not_chosen_as_a_voter() -> None:
+    cluster, (a, *_) = from_one_voter("bcd")
+    admit_without_vote(a, "b")
+    pass_a_while(cluster)
+    assert a.voters == ["acd"]
+
+
+@pytest.mark.parametrize("voters", [3, tuple(map(node_id, "abd"))])
+def test_member_without_a_vote_replaces_no_voter(voters: int | tuple[NodeId, ...]) -> None:
+    cluster = Cluster()
+    a, *_ = cluster.add_voters("abc", "d")
+    admit_without_vote(a, "d")
+    configure(a, ClusterSettings(voters))
+    a.write(put_removal("c"))
+    pass_a_while(cluster)
+    assert "d" not in "".join(a.voters)
+    assert "c" not in "".join(a.voters)
+
+
+def test_only_voter_does_not_hand_over_to_a_member_without_a_vote() -> None:
+    cluster, (a, _) = from_one_voter("b")
+    admit_without_vote(a, "b")
+    pass_a_while(cluster)
+    request = a.move_leader("b")
+    assert "b has joined with --no-vote" in a.replies[request].message
+
+
+def test_member_without_a_vote_that_is_forced_to_lead_makes_way_for_another() -> None:
+    cluster, (a, b, c) = from_one_voter("bc")
+    admit_without_vote(a, "b")
+    pass_a_while(cluster)
+    for other in "bc":
+        cluster.cut("a", other)
+    pass_a_while(cluster)
+    request = b.force_leader()
+    pass_a_while(cluster)
+    assert b.replies[request].ending is Ending.ACKED
+    for _ in range(3):
+        if node_id("c") not in b.machine.shared.peers:  # a change of the epoch closes the link
+            cluster.link("b", "c")
+        pass_a_while(cluster)
+    assert (c.voters, c.machine.shared.leads) == (["c"], True)

@@ -114,7 +114,7 @@ def test_report_of_two_processes_with_one_address_does_not_name_two_machines() -
 
 
 def test_number_of_reports_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvp2p.core.machine.membership.copied_nodes.MEMBERS_MAX", 2)
+    monkeypatch.setattr("kvp2p.core.machine.membership.copied_nodes.ROSTER_ROWS_MAX", 2)
     b = Cluster().add("b")
     for name in "acd":
         b.handle(CopyFound(node_id(name), ADDRESSES))
