@@ -35,12 +35,12 @@ from kvp2p.core.ids import (
     version_stamp,
     version_term,
 )
-from kvp2p.core.limits import STAMP_MAX, TERM_MAX
+from kvp2p.core.limits import ROSTER_ROWS_MAX, STAMP_MAX, TERM_MAX
 from kvp2p.core.machine.replica import ReplicaMachine
 from kvp2p.core.wire.mesh_encoder import encode_message, pack
 
 _SPACE: Final = NamespaceId(b"F" * 16)
-_NAMESAKES: Final = 1_000  # the number of members in one roster
+_NAMESAKES: Final = ROSTER_ROWS_MAX  # the number of members in one roster
 
 
 def _next_entry(machine: ReplicaMachine, value: bytes) -> LogEntry | None:
