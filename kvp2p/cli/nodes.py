@@ -1,8 +1,8 @@
 """The nodes of the cluster, for commands that are about nodes.
 
 Decides: which node an argument names, and how to reach it.
-One node lists the members. Then each of them can be asked at its advertised address. Behind
-a proxy these addresses are not used: the node that gets a request sends it on.
+One node lists the members, and gets the status of all. A command for one member goes to its
+advertised address. Behind a proxy, the node that gets the command sends it on.
 """
 
 from __future__ import annotations
@@ -18,15 +18,14 @@ import typer
 from msgspec import Struct
 
 from kvp2p.cli.failures import INTERRUPTED, REFUSED, Failure, usage
-from kvp2p.cli.session import TIMEOUT_S, Session
+from kvp2p.cli.session import Session
 from kvp2p.client.admin_documents import (
     AuthorityInfo,
     LeaderInfo,
-    ListedMember,
     MemberInfo,
     MemberReport,
 )
-from kvp2p.client.status.members import ANSWER_TIMEOUT_S, ask_for_statuses, with_status
+from kvp2p.client.status.members import ANSWER_TIMEOUT_S, with_status
 from kvp2p.net.addresses import is_loopback
 
 SHORT_ID_CHARS: Final = 8  # tables show this many digits of a node id
@@ -135,18 +134,11 @@ def leader_session(session: Session) -> Session:
         raise Failure(REFUSED, "no_leader", f"the leader {failure.message}") from failure
 
 
-def ask_members(session: Session, members: Sequence[ListedMember]) -> list[MemberReport]:
-    """Return the members, each with its status or an error (see `ask_for_statuses`)."""
-    if session.is_behind_proxy:
-        reports = replace(session, timeout_s=TIMEOUT_S).ask(_Reports, "GET", "/cluster").members
-        answers = {one.node_id: one.status or one.error or "" for one in reports}
-        unlisted = "the node behind the proxy does not know this member"
-        return [with_status(one, answers.get(one.node_id, unlisted)) for one in members]
-    session = trusting_members(session, [one.data_url for one in members])
-    urls = [url_of(session, one) for one in members]
-    return session.run(
-        lambda: ask_for_statuses(members, urls, session.token or "", session.ca_file)
-    )
+def ask_members(session: Session) -> list[MemberReport]:
+    """Return all members by name, each with its status or an error. One node asks the others."""
+    asked = replace(session, timeout_s=ANSWER_TIMEOUT_S + MEMBERS_TIMEOUT_S)
+    reports = asked.ask(_Reports, "GET", "/cluster").members
+    return [with_status(one, one.status or one.error or "") for one in reports]
 
 
 def other_data_urls(session: Session) -> list[str] | None:

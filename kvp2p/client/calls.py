@@ -286,13 +286,9 @@ class Calls:
         """Return the name, the ids and the address of a node. This needs no token."""
         return _typed(_document((yield from self._nodes.ask("GET", "/healthz"))), Health)
 
-    def status(self, *, url: str | None = None) -> Plan[NodeStatus]:
-        """Return the state of a node. This needs an admin token.
-
-        With `url`, ask the node there once, instead of the nodes of this client.
-        """
-        nodes = self._nodes if url is None else Nodes([url], self._nodes.timeout_s, 0)
-        return _typed(_document((yield from nodes.ask("GET", "/admin/v1/status"))), NodeStatus)
+    def status(self) -> Plan[NodeStatus]:
+        """Return the state of a node. This needs an admin token."""
+        return _typed((yield from self.admin("GET", "/status")), NodeStatus)
 
     def members(self) -> Plan[builtins.list[ListedMember]]:
         """Return the members that a node knows, ordered by name. This needs an admin token."""

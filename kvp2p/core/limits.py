@@ -265,6 +265,15 @@ SHARED_PAYLOAD_BYTES_MAX: Final = 16 * 1024
 # largest message. Guess.
 LINK_PROGRESS_BYTES_MIN: Final = 16 * 1024
 
+# --- Questions to a member, such as for its status
+
+QUESTION_MS_MAX: Final = 2_000  # a healthy member answers within a few round trips; guess
+# The questions that a node remembers, each for QUESTION_MS_MAX. Guess: in the largest cluster, 16
+# calls of `status` in a second.
+QUESTIONS_MAX: Final = 1_024
+DOCUMENT_NAME_CHARS_MAX: Final = 64
+DOCUMENT_BYTES_MAX: Final = 128 * 1024  # compressed: a status with about 2 000 namespaces
+
 # --- Voters: the nodes that elect the leader and acknowledge its writes
 
 VOTERS_DEFAULT: Final = 3  # writes go on when one of them is lost
@@ -370,7 +379,9 @@ LOCAL_VERSION_WAITS_MAX: Final = 4_096
 LOCAL_ANSWERS_MAX: Final = 65_536
 LOCAL_COUNTERS_MAX: Final = 4_096  # metrics of one process; guess
 LOCAL_COUNTER_NAME_CHARS_MAX: Final = 512  # name and labels of one metric
-LOCAL_NAME_CHARS_MAX: Final = 64  # the role of a process, or the name of a document
+LOCAL_NAME_CHARS_MAX: Final = (
+    DOCUMENT_NAME_CHARS_MAX  # the role of a process, or the name of a document
+)
 # entries of `server/node/write_tracing.py`, with up to 105 bytes each; all fit into one message
 SPAN_MARKS_MAX: Final = 8_192
 # The estimate of the leader's clock changes by some ms with each digest. The node reports a lower

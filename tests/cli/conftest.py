@@ -57,6 +57,7 @@ class FakeNode:
     )
     says: dict[str, Any] = field(default_factory=dict)  # more fields for its status document
     is_status_late: bool = False
+    statuses_made: int = 0
     has_writes_between_answers: bool = False  # then each `status` shows another position
     has_other_hash_each_time: bool = False
     tokens: list[dict[str, Any]] = field(
@@ -83,6 +84,7 @@ class FakeNode:
         return [request for request in self.requests if request[0] != "GET"]
 
 
+SILENT = {"error": "no answer over the links"}
 TOKEN_DEFAULTS: dict[str, Any] = {"account": "a" * 32, "created_ms": 0}
 
 
@@ -247,6 +249,42 @@ class Handler(BaseHTTPRequestHandler):
         upto, last = (due[0]["version"], due[-1]["version"]) if due else ("", "")
         self.answer(200, {**step, "upto": upto, "last": last})
 
+    def status(self) -> dict[str, Any]:
+        self.node.statuses_made += 1
+        status = {
+            **PLACE,
+            "leader": True,
+            "role": "leader",
+            "leader_node_id": "1" * 32,
+            "voters": ["1" * 32],
+            "spare_voters": 0,
+            "takes_writes": True,
+            "write_refusal": "",
+            "ready": True,
+            "ready_reason": "",
+            "lag_ms": 0,
+            "skew_ms": 3,
+            "state_hash": "ab" * 16,
+            "node_id": "1" * 32,
+            "members": [{"linked": True, **member} for member in self.node.members],
+            **self.node.says,
+        }
+        namespaces = [{"keys": len(self.node.values)}]
+        if self.node.has_other_hash_each_time:
+            status["state_hash"] = f"{self.node.statuses_made:032x}"
+        if self.node.has_writes_between_answers:
+            status["position"] = f"{1:08x}{self.node.statuses_made:016x}{0:016x}"
+        return {**status, "namespaces": namespaces}
+
+    def cluster(self) -> dict[str, Any]:
+        """Return all members. Those with the address of this node answer."""
+        return {
+            "members": [
+                one | ({"status": self.status()} if one["data_url"] == self.node.url else SILENT)
+                for one in sorted(self.node.members, key=lambda one: one["name"])
+            ]
+        }
+
     def admin(self, path: str, body: bytes) -> None:
         match self.command, path.removeprefix("/admin/v1/").split("/"):
             case "POST", ["tokens"]:
@@ -285,35 +323,12 @@ class Handler(BaseHTTPRequestHandler):
                 self.journal(action, json.loads(body or b"{}"))
             case "DELETE", ["members", _]:
                 self.answer(204)
-            case "GET", ["status"]:
+            case "GET", ["status" | "cluster" as route]:
                 if self.node.is_status_late:
                     self.node.is_over.wait(30)
                     self.close_connection = True
                     return
-                status = {
-                    **PLACE,
-                    "leader": True,
-                    "role": "leader",
-                    "leader_node_id": "1" * 32,
-                    "voters": ["1" * 32],
-                    "spare_voters": 0,
-                    "takes_writes": True,
-                    "write_refusal": "",
-                    "ready": True,
-                    "ready_reason": "",
-                    "lag_ms": 0,
-                    "skew_ms": 3,
-                    "state_hash": "ab" * 16,
-                    "node_id": "1" * 32,
-                    "members": [{"linked": True, **member} for member in self.node.members],
-                    **self.node.says,
-                }
-                namespaces = [{"keys": len(self.node.values)}]
-                if self.node.has_other_hash_each_time:
-                    status["state_hash"] = f"{len(self.node.requests):032x}"
-                if self.node.has_writes_between_answers:
-                    status["position"] = f"{1:08x}{len(self.node.requests):016x}{0:016x}"
-                self.answer(200, {**status, "namespaces": namespaces})
+                self.answer(200, self.status() if route == "status" else self.cluster())
             case method, names if (method, *names) in ANSWERS:
                 self.answer(200, ANSWERS[method, *names])
             case _:

@@ -238,10 +238,11 @@ def test_unreachable_node_is_reported_in_one_sentence(kvp2p: Run) -> None:
             assert "--url" in result.err
 
 
-def test_status_uses_the_given_address_of_a_tunnel_to_a_node(kvp2p: Run, node: Node) -> None:
-    node.members = [{"name": "n1", "data_url": "http://127.0.0.1:1", "node_id": "1" * 32}]
-    assert kvp2p("token", "list").status == 0
-    assert "The only node answers" in kvp2p("status").err
+def test_given_address_of_a_tunnel_is_used_if_the_advertised_one_does_not_answer(
+    node: Node,
+) -> None:
+    member = MemberInfo(node_id="1" * 32, data_url="http://127.0.0.1:1")
+    assert url_of(Session((node.url,), None, as_json=False), member) == node.url
 
 
 def test_advertised_address_is_preferred_because_the_given_one_may_be_a_load_balancer(
@@ -396,14 +397,14 @@ def test_status_shows_members_with_and_without_an_answer(kvp2p: Run, node: Node)
         assert dict(zip(heads, second, strict=True))["READY"] == "no answer"
         assert [first[1], second[1]] == ["1" * 8, "2" * 8]
         assert result.err == (
-            f"n2 (22222222): cannot reach {dead_url}: connection refused.\n"
+            "n2 (22222222): no answer over the links.\n"
             "1 of 2 nodes does not answer. To remove a node that is lost for good, run "
             "`kvp2p member remove NODE`.\n"
             "n1 leads. Writes stop if it is lost; with a third node, they would go on.\n"
             f"The console is at {node.url}/console/\n"
         )
         node.members[1]["linked"] = True
-        assert "So only the status cannot be read from here." in kvp2p("status").err
+        assert "one of its processes hangs" in kvp2p("status").err
         document = kvp2p("status", "--json").document
         assert document["members"][0]["status"]["lag_ms"] == 0
         assert document["members"][1]["status"] is None
@@ -586,9 +587,9 @@ def test_rotation_names_the_members_that_are_away(kvp2p: Run, node: Node) -> Non
         {**one, "name": "n1", "node_id": "1" * 32, "linked": False},
         {**one, "name": "n2", "node_id": "2" * 32},
     ]
-    assert "not connected" not in kvp2p("cluster", "rotate-ca").err
+    assert "without an answer" not in kvp2p("cluster", "rotate-ca").err
     node.members[1]["linked"] = False
-    assert "Still members, but not connected: n2." in kvp2p("cluster", "rotate-ca").err
+    assert "Still members, but without an answer: n2." in kvp2p("cluster", "rotate-ca").err
 
 
 def test_status_reports_traffic_without_encryption_and_certificates_that_end(

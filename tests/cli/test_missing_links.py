@@ -6,8 +6,16 @@ from typing import Any
 
 import pytest
 
-from kvp2p.client.admin_documents import LinkedMember, NodeStatus
-from kvp2p.client.status.members import Answer, cuts, missing_links, show_links
+from kvp2p.client.admin_documents import LinkedMember, ListedMember, MemberReport, NodeStatus
+from kvp2p.client.status.members import (
+    Answer,
+    cuts,
+    missing_links,
+    show_links,
+    unlinked_pairs,
+    with_status,
+)
+from kvp2p.client.status.report import State, remarks_about, state_of
 
 Run = Callable[..., Any]
 
@@ -60,11 +68,13 @@ def test_cut_is_reported_once_from_its_smaller_side(sides: list[str], told: list
     apart = [
         (one, other) for here, there in combinations(sides, 2) for one in here for other in there
     ]
-    assert list(cuts(answered(*apart, names="".join(sides)))) == told
+    nodes = answered(*apart, names="".join(sides))
+    assert list(cuts(nodes, unlinked_pairs(nodes))) == told
 
 
 def test_unrelated_missing_links_are_reported_separately() -> None:
-    lines = list(cuts(answered(("a", "b"), ("c", "d"), names="abcd")))
+    nodes = answered(("a", "b"), ("c", "d"), names="abcd")
+    lines = list(cuts(nodes, unlinked_pairs(nodes)))
     assert lines == ["a has no link to b.", "c has no link to d."]
 
 
@@ -80,9 +90,65 @@ def test_removed_node_counts_the_links_to_all_members() -> None:
     assert show_links(NodeStatus(node_id="c", members=members)) == "0/2"
 
 
-def test_status_asks_only_the_proxy_even_if_its_url_has_no_path(kvp2p: Run, node: Any) -> None:
+def test_status_asks_only_one_node(kvp2p: Run, node: Any) -> None:
     node.members = [{"name": "n1", "data_url": node.url, "node_id": "1" * 32}]
-    node.is_behind_proxy = True
     kvp2p("status")
-    assert "/admin/v1/cluster" in node.targets
-    assert "/admin/v1/status" not in node.targets
+    assert [one for one in node.targets if "admin" in one] == ["/admin/v1/cluster"]
+
+
+def cluster_without(unlinked: str, voters: str, cut_off: str = "") -> list[MemberReport]:
+    """Return six nodes, of which a leads. `unlinked` has pairs, such as "ab cd"."""
+    pairs, reports = [set(pair) for pair in unlinked.split()], []
+    for name in "abcdef":
+        members = [
+            LinkedMember(
+                node_id=other, name=other, linked={name, other} not in pairs, link_problem="refused"
+            )
+            for other in "abcdef"
+        ]
+        linked = sum(one.linked and one.node_id in voters for one in members)
+        status = NodeStatus(
+            node_id=name,
+            leader=name == "a",
+            leader_node_id="a",
+            voters=list(voters),
+            spare_voters=linked - len(voters) // 2 - 1,
+            ready=True,
+            takes_writes=name not in cut_off,
+            bootstrapped=True,
+            position="00" * 20,
+            members=members,
+        )
+        reports.append(with_status(ListedMember(node_id=name, name=name), status))
+    return reports
+
+
+def problems_of(reports: list[MemberReport]) -> list[str]:
+    return [one.text for one in remarks_about(reports) if one.is_problem]
+
+
+@pytest.mark.parametrize(
+    ("unlinked", "voters"), [("af cf df ef", "abc"), ("de ef", "abc"), ("bc", "abcde")]
+)
+def test_missing_link_that_is_not_needed_is_no_fault(unlinked: str, voters: str) -> None:
+    reports = cluster_without(unlinked, voters)
+    assert (state_of(reports), problems_of(reports)) == (State.WELL, [])
+    assert any("does not need these links" in one.text for one in remarks_about(reports))
+
+
+@pytest.mark.parametrize(
+    ("unlinked", "voters", "cut_off", "told"),
+    [
+        ("bc ef", "abc", "", "b has no link to c."),
+        ("ab", "abcde", "", "a has no link to b."),
+        ("bc bd", "abcde", "", "b has no link to c and d."),
+        ("af bf cf df ef", "abc", "f", "f has no link to a, b, c, d and e."),
+    ],
+)
+def test_missing_link_is_a_fault_if_it_endangers_the_majority_or_cuts_off_a_member(
+    unlinked: str, voters: str, cut_off: str, told: str
+) -> None:
+    reports = cluster_without(unlinked, voters, cut_off)
+    assert state_of(reports) is State.NOT_WELL
+    assert [text for text in problems_of(reports) if "no link to" in text] == [told]
+    assert any("cannot open a link" in text for text in problems_of(reports))

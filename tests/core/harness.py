@@ -65,9 +65,12 @@ from kvp2p.core.ids import (
     version_term,
 )
 from kvp2p.core.machine.events import (
+    AskMember,
     Await,
     Connect,
     Disconnect,
+    DocumentFound,
+    DocumentMade,
     Effect,
     EndUpload,
     Event,
@@ -75,6 +78,7 @@ from kvp2p.core.machine.events import (
     ForgetJournal,
     Judge,
     Judged,
+    MakeDocument,
     MoveLeader,
     Notice,
     PeerDown,
@@ -373,6 +377,7 @@ class Node:
 
     def start(self, seeds: tuple[str, ...] = (), me: Member | None = None) -> None:
         self.machine = ReplicaMachine(self.settings, self.cluster.random, PART_BYTES)
+        self.documents: dict[int, bytes] = {}
         self.replies: dict[int, Outcome] = {}
         self.notices: list[str] = []
         self.connects: list[Connect] = []
@@ -447,6 +452,11 @@ class Node:
             case Reply(request=request, outcome=outcome):
                 assert request not in self.replies, "a request gets one reply"
                 self.replies[request] = outcome
+            case MakeDocument(number=number, what=what):
+                self.handle(DocumentMade(number, f"{what} of {self.name}".encode()))
+            case DocumentFound(request=request, document=document):
+                assert request not in self.documents, "a question gets one answer"
+                self.documents[request] = document
             case Connect():
                 self.connects.append(effect)
             case StopDialling(node=node):
@@ -539,6 +549,12 @@ class Node:
     def forget_journal(self, upto: Version) -> int:
         request, self.next_request = self.next_request, self.next_request + 1
         self.handle(ForgetJournal(request, upto))
+        return request
+
+    def ask(self, name: str) -> int:
+        """Ask a member for its status. The answer goes to `documents`."""
+        request, self.next_request = self.next_request, self.next_request + 1
+        self.handle(AskMember(request, node_id(name), "status"))
         return request
 
     def commit(self, *operations: Operation) -> Version:

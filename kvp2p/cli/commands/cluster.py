@@ -20,7 +20,7 @@ from kvp2p.cli.nodes import Node, ask_members, find_member, leader_session
 from kvp2p.cli.output import columns_shown, confirm, exit_code_kept, print_table, say
 from kvp2p.cli.session import Session, Yes, print_json, report, with_session
 from kvp2p.client.admin_documents import AuthorityInfo, ListedMember, NewJoinToken
-from kvp2p.client.status.members import ANSWER_TIMEOUT_S, missing_links
+from kvp2p.client.status.members import ANSWER_TIMEOUT_S
 from kvp2p.client.status.report import COLUMNS, State, remarks_about, row_of, state_of
 from kvp2p.client.status.wording import counted, listed
 from kvp2p.net.addresses import CONSOLE_PATH, is_loopback, parse_mesh_url
@@ -41,7 +41,7 @@ def status(session: Session) -> None:
 
     ROLE      the leader, a voter that may become the leader, a non-voter that may become a
               voter, or no-vote: a member that has joined with --no-vote
-    LINKS     connected nodes / other nodes
+    LINKS     connected nodes / other nodes. Only the voters need links to each other
     LAG       how far the node is behind the leader
     SKEW      the leader's clock minus the node's, less the time that a message takes
     KEYS      stored keys. An expired key counts until it is purged, usually for an hour
@@ -51,13 +51,14 @@ def status(session: Session) -> None:
     Problems are explained below the table. --json prints all fields.
 
     Exit codes: 0 all nodes are ready and accept writes; 1 writes are possible, but a node
-    has a problem; 6 no node accepts writes; 3 no answer, so the state is unknown.
+    has a problem, or lacks a link that is needed; 6 no node accepts writes;
+    3 no answer, so the state is unknown.
 
     Example:
       kvp2p status
     """
     session = replace(session, timeout_s=ANSWER_TIMEOUT_S)
-    results = ask_members(session, session.members())
+    results = ask_members(session)
     code = _EXIT_CODES[state_of(results)]
     with exit_code_kept(code, "the status of the cluster could not be printed"):
         if session.as_json:
@@ -80,7 +81,7 @@ def list_members(session: Session) -> None:
     ROLE       the leader, a voter that may become the leader, a non-voter, or no-vote
     CONNECTED  whether the node that answers has a link to it
 
-    `kvp2p status` asks every node, and explains problems.
+    `kvp2p status` shows the view of every node, and explains problems.
 
     Example:
       kvp2p member list
@@ -146,7 +147,7 @@ def remove_member(session: Session, node: Node, yes: Yes = False) -> None:
 
 def _require_empty_journal(session: Session, member: ListedMember) -> None:
     """Refuse to remove a node that answers and has lost writes. It could not merge them later."""
-    asked = ask_members(session, [member]) if member.data_url else ()
+    asked = [one for one in ask_members(session) if one.node_id == member.node_id]
     if rows := sum(one.status.journal_rows for one in asked if one.status):
         name = member.name
         raise Failure(
@@ -218,12 +219,13 @@ def rotate_authority(session: Session) -> None:
     Example:
       kvp2p cluster rotate-ca
     """
-    away = [one["name"] for one in missing_links(session.status())]
+    away = [one.name for one in ask_members(session) if one.status is None]
     authority = session.ask(AuthorityInfo, "POST", "/authority/rotate")
     report(session, authority, f"The new authority has the fingerprint {authority.fingerprint}.")
     say("Give clients the new certificate: kvp2p cluster ca > ca.pem")
     if away:
         say(
-            f"Still members, but not connected: {listed(away)}. They get the new authority when "
-            "they return. If a machine was stolen, remove its node, then run this command again."
+            f"Still members, but without an answer: {listed(away)}. They get the new authority "
+            "when they return. If a machine was stolen, remove its node, then run this command "
+            "again."
         )

@@ -139,11 +139,11 @@ class _Journal:
 
 def _journals(session: Session, node: str | None) -> tuple[list[_Journal], bool]:
     """Return the journals that have rows, and whether all nodes that were asked have answered."""
-    members, silent = session.members(), []
+    silent = []
     if node is not None:
-        members = [find_member(members, node)]
+        members = [find_member(session.members(), node)]
     else:
-        results = ask_members(session, members)
+        results = ask_members(session)
         silent = [one for one in results if one.status is None]
         members = [one for one in results if one.status and one.status.journal_rows]
     for one in silent:

@@ -101,7 +101,7 @@ def force(session: Session, node: Node, yes: Yes = False) -> None:
             REFUSED,
             "not_sent",
             f"{chosen.name} cannot be forced to lead: {chosen.error}",
-            "Start that node, or force another one to lead.",
+            "Start that node, or force another one to lead. If it runs, name it in --url.",
         )
     say(
         f"{chosen.name} will fetch what the nodes that it reaches have, and start a new epoch "
@@ -130,7 +130,7 @@ def _ask_after_election(session: Session, node: str) -> tuple[list[MemberReport]
     """
     deadline = time.monotonic() + ELECTION_SECONDS
     while True:
-        results = ask_members(session, session.members())
+        results = ask_members(session)
         chosen = find_member(results, node)
         peers = _same_epoch(results, chosen)
         if (

@@ -145,14 +145,14 @@ groups:
             `kvp2p status` shows missing links.
 
       - alert: Kvp2pLinksMissing
-        expr: max by (job) (kvp2p_node_missing_links) > 0
+        expr: max by (job) (kvp2p_node_missing_voter_links) > 0
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "Some nodes of {{ $labels.job }} have no link to each other"
+          summary: "Some voters of {{ $labels.job }} have no link to each other"
           description: >-
             `kvp2p status` names them. Start nodes that are down, and remove lost ones with
-            `kvp2p member remove NODE`. The mesh port must be reachable in both directions.
+            `kvp2p member remove NODE`. Of two voters, one must reach the mesh port of the other.
 
       - alert: Kvp2pLargeValuesMissing
         expr: |

@@ -1,55 +1,33 @@
-"""Asks all members for their status at the same time, and finds the links that they lack.
+"""The reports of members, and the links that they lack.
 
-Keeps true: members that do not answer delay the result by 2 s in total, however many they are. A
-status is used only if it has the member's node id, because another node may now use the address.
+Decides: which missing links are faults. A member needs only some chain of links to the leader. The
+voters need the links with which they commit writes, and with which they would elect another leader.
+Keeps true: a status is used only if it has the member's node id, because another node may now use
+the member's address.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Set as AbstractSet
+from itertools import combinations
 from typing import Final
 
-from kvp2p.client import RequestFailed
 from kvp2p.client.admin_documents import ListedMember, MemberReport, NodeStatus
 from kvp2p.client.status.wording import listed
-from kvp2p.net.addresses import URL_DEFAULT
+from kvp2p.core.limits import QUESTION_MS_MAX, VOTERS_MAX
 
-# This number is a guess. A healthy node answers within milliseconds.
-ANSWER_TIMEOUT_S: Final = 2.0
+ANSWER_TIMEOUT_S: Final = QUESTION_MS_MAX / 1_000
+NOT_OVER_LINKS: Final = "no answer over the links"
 ANOTHER: Final = "a different node answers at the advertised address"
+Pair = frozenset[str]  # the ids of two members
 
 
 class Answer(MemberReport, kw_only=True):
     """The report of a member that has answered."""
 
     status: NodeStatus
-
-
-async def ask_for_statuses(
-    members: Sequence[ListedMember], urls: Sequence[str], token: str, ca_file: str | None
-) -> list[MemberReport]:
-    """Ask each member at its address in `urls`. Raises ConfigError for a bad `ca_file`."""
-    import trio
-
-    from kvp2p.client.client import AsyncClient
-
-    answers: list[NodeStatus | str] = [
-        f"no answer from {url} in {ANSWER_TIMEOUT_S:g} s" for url in urls
-    ]
-
-    async def ask(number: int) -> None:
-        try:
-            answers[number] = await client.status(url=urls[number])
-        except RequestFailed as error:
-            answers[number] = error.message
-
-    async with AsyncClient(URL_DEFAULT, token, ca_file=ca_file or "") as client:
-        with trio.move_on_after(ANSWER_TIMEOUT_S):
-            async with trio.open_nursery() as nursery:
-                for number in range(len(urls)):
-                    nursery.start_soon(ask, number)
-    return [with_status(*pair) for pair in zip(members, answers, strict=True)]
 
 
 def with_status(member: ListedMember, answer: NodeStatus | str) -> MemberReport:
@@ -80,30 +58,62 @@ def show_links(node_status: NodeStatus) -> str:
     return f"{others - len(missing_links(node_status))}/{others}"
 
 
-def link_problems(answered: Sequence[Answer]) -> Iterator[str]:
-    """Yield why links are missing. Nodes that have the same problem with a member share a line."""
+def unlinked_pairs(answered: Sequence[Answer]) -> set[Pair]:
+    """Return the pairs of members that answer, and have no link to each other.
+
+    It is enough that one of the two has noticed it. That takes at most `link_timeout_ms`.
+    """
+    nodes = {one.node_id for one in answered}
+    return {
+        frozenset((one.node_id, other["node_id"]))
+        for one in answered
+        for other in one.no_link_to or ()
+        if other["node_id"] in nodes
+    }
+
+
+def needed_links(answered: Sequence[Answer]) -> set[Pair]:
+    """Return the missing links that are faults: those of a member that is not ready or takes no
+    writes, and those that endanger the majority of the voters.
+    """
+    missing = unlinked_pairs(answered)
+    suffering = {
+        one.node_id for one in answered if not (one.status.ready and one.status.takes_writes)
+    }
+    needed = {pair for pair in missing if pair & suffering}
+    for leader in (one for one in answered if one.status.leader):
+        voters = leader.status.voters
+        needed |= {pair for pair in missing if leader.node_id in pair and pair <= set(voters)}
+        # Any majority may be all that is left. One of its voters must then reach all the others.
+        for left in map(set, combinations(voters[: 2 * VOTERS_MAX], len(voters) // 2 + 1)):
+            between = {pair for pair in missing if pair <= left}
+            if all(any(voter in pair for pair in between) for voter in left):
+                needed |= between
+    return needed
+
+
+def link_problems(answered: Sequence[Answer], harmless: AbstractSet[Pair]) -> Iterator[str]:
+    """Yield why links are missing, except for the harmless ones. Nodes that have the same problem
+    with a member share a line.
+    """
     dialling: defaultdict[tuple[str, str, str], list[str]] = defaultdict(list)
     for one in answered:
         for member in one.status.members:
-            if member.link_problem and not member.linked:
+            is_harmless = frozenset((one.node_id, member.node_id)) in harmless
+            if member.link_problem and not (member.linked or is_harmless):
                 dialling[member.name, member.mesh_url, member.link_problem].append(one.name)
     for (name, url, problem), nodes in sorted(dialling.items()):
         yield f"{listed(nodes)} cannot open a link to {name} at {url}: {problem}."
 
 
-def cuts(answered: Sequence[Answer]) -> Iterator[str]:
-    """Yield lines such as "a and b have no link to c." for members that answer.
-
-    Each missing link is reported once, in as few lines as possible, even if only one of the two
-    nodes has noticed it. A node notices a lost link after at most `link_timeout_ms`.
-    """
+def cuts(answered: Sequence[Answer], pairs: AbstractSet[Pair]) -> Iterator[str]:
+    """Yield lines such as "a and b have no link to c.", each pair once, in as few as possible."""
     names = {one.node_id: one.name for one in answered}
-    lacks: defaultdict[str, set[str]] = defaultdict(set)
-    for one in answered:
-        for other in one.no_link_to or ():
-            if other["node_id"] in names:
-                lacks[one.node_id].add(other["node_id"])
-                lacks[other["node_id"]].add(one.node_id)
+    lacks = {
+        node: others
+        for node in names
+        if (others := {other for pair in pairs if node in pair for other in pair} - {node})
+    }
     while lacks:
         sides: defaultdict[frozenset[str], list[str]] = defaultdict(list)
         for node, others in lacks.items():

@@ -16,7 +16,16 @@ from urllib.parse import urlsplit
 from kvp2p.client.admin_documents import MemberReport, NodeStatus
 from kvp2p.client.status import leadership
 from kvp2p.client.status.leadership import are_writes_possible, epochs_of, has_moved
-from kvp2p.client.status.members import ANOTHER, Answer, answers_in, cuts, link_problems, show_links
+from kvp2p.client.status.members import (
+    ANOTHER,
+    Answer,
+    answers_in,
+    cuts,
+    link_problems,
+    needed_links,
+    show_links,
+    unlinked_pairs,
+)
 from kvp2p.client.status.quotas import describe_quotas
 from kvp2p.client.status.wording import counted, listed
 from kvp2p.net.addresses import is_loopback
@@ -32,7 +41,7 @@ class State(StrEnum):
     """The state of a whole cluster."""
 
     WELL = "well"  # all nodes are ready and accept writes
-    NOT_WELL = "not_well"  # writes are possible, but a node has a problem
+    NOT_WELL = "not_well"  # writes are possible, but a node has a problem, or lacks a link
     READ_ONLY = "read_only"  # no node accepts writes
     UNKNOWN = "unknown"  # no node answers
 
@@ -65,7 +74,7 @@ def state_of(results: Sequence[MemberReport]) -> State:
         for one in answered
     )
     are_one = len(epochs_of(answered)) == 1 and not _are_different(_hashes(answered))
-    return State.WELL if are_well and are_one else State.NOT_WELL
+    return State.WELL if are_well and are_one and not needed_links(answered) else State.NOT_WELL
 
 
 def remarks_about(results: Sequence[MemberReport]) -> Iterator[Remark]:
@@ -73,7 +82,8 @@ def remarks_about(results: Sequence[MemberReport]) -> Iterator[Remark]:
     answered = answers_in(results)
     names = {one.node_id: one.name for one in results}
     originals = [one for one in answered if not _is_refused_copy(one.status)]
-    missing = list(cuts(answered))
+    needed = needed_links(answered)
+    missing, harmless = list(cuts(answered, needed)), unlinked_pairs(answered) - needed
     copied = {
         node: f"{text[:1].upper()}{text[1:]}."
         for one in answered
@@ -84,7 +94,9 @@ def remarks_about(results: Sequence[MemberReport]) -> Iterator[Remark]:
     yield from map(
         Remark, (*copied.values(), *map(_unseen, unseen), *_namesakes(results), *missing)
     )
-    yield from map(Remark, link_problems(answered))
+    yield from map(Remark, link_problems(answered, harmless))
+    if harmless:
+        yield _fact(f"{' '.join(cuts(answered, harmless))} The cluster does not need these links.")
     yield from _releases(answered)
     yield from map(Remark, leadership.describe_epochs(answered, names))
     are_writes_at_risk = any(_are_writes_at_risk(one.status) for one in answered)
@@ -124,8 +136,8 @@ def _answers(
         )
         if runs:
             yield Remark(
-                f"Other nodes have links to {listed(runs)}. So only the status cannot be read from "
-                "here. If an address has changed, correct `host` or `advertise` of that node."
+                f"Other nodes have links to {listed(runs)}. So that node runs, but one of its "
+                "processes hangs, or its line is overloaded. See its log."
             )
     elif len(results) == 1:
         yield _fact("The only node answers.")
@@ -150,8 +162,9 @@ def _releases(answered: Sequence[Answer]) -> Iterator[Remark]:
 
 
 def _are_writes_at_risk(node_status: NodeStatus) -> bool:
-    """Return whether a node takes no writes, or has lost all its spare voters."""
-    has_no_spare = len(node_status.voters) > 1 and node_status.spare_voters <= 0
+    """Return whether a node takes no writes, or is a voter that has lost all its spare voters."""
+    is_voter = node_status.node_id in node_status.voters  # others need no links to the voters
+    has_no_spare = is_voter and len(node_status.voters) > 1 and node_status.spare_voters <= 0
     return has_no_spare or not node_status.takes_writes
 
 

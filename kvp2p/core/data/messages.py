@@ -309,6 +309,28 @@ class Roster:
 
 
 @fast_dataclass
+class Question:
+    """Ask `member` for the document with the name `what`, also through other nodes.
+
+    `number` is random, and stays the same on the way. `asked` has the nodes that are known to have
+    got the question. The receiver sends one Answer.
+    """
+
+    number: int
+    member: NodeId
+    what: str
+    asked: tuple[NodeId, ...]
+
+
+@fast_dataclass
+class Answer:
+    """The answer to a Question. `document` is empty if the sender has found none."""
+
+    number: int
+    document: bytes
+
+
+@fast_dataclass
 class ChunkPull:
     """Ask for the content of a chunk, starting at `offset`.
 
@@ -361,6 +383,8 @@ LANE_OF: dict[type, Lane] = {
     Forward: Lane.DATA,
     ForwardOutcome: Lane.CONTROL,
     Roster: Lane.CONTROL,
+    Question: Lane.CONTROL,
+    Answer: Lane.DATA,  # a long one must not delay heartbeats
     ChunkPull: Lane.CONTROL,
     ChunkPart: Lane.CHUNKS,
     ChunkMissing: Lane.CONTROL,
@@ -387,10 +411,13 @@ Message = (
     | Forward
     | ForwardOutcome
     | Roster
+    | Question
+    | Answer
     | ChunkPull
     | ChunkPart
     | ChunkMissing
 )
 
-# The host may drop these when a link has no room, because the receiver gets their content later.
-DROPPABLE = (Append, LogEntry, TailEntry, Digest, Roster)
+# The host may drop these when a link has no room, because the receiver gets their content later,
+# or stops waiting for it.
+DROPPABLE = (Append, LogEntry, TailEntry, Digest, Roster, Question, Answer)

@@ -16,6 +16,7 @@ What the host promises
 * It answers `Judge` with one `Judged`, from `core.transaction.judge` and a new read transaction.
 * It answers `Serve` with `pull_and_snapshot_sender.serve` and a new read transaction, as fast as
   the link allows. The answer to a ChunkPull does not delay the answers to other requests.
+* It answers `MakeDocument` with at most one `DocumentMade`.
 * A timer fires once, and never early. The host may leave out a replaced timer, but need not: the
   machine ignores the tokens of timers that it no longer needs.
 """
@@ -221,6 +222,23 @@ class ForgetJournal:
     upto: Version
 
 
+@fast_dataclass
+class AskMember:
+    """Ask a member for a document over the links. The answer is one `DocumentFound`."""
+
+    request: int
+    member: NodeId
+    what: str
+
+
+@fast_dataclass
+class DocumentMade:
+    """The document for a `MakeDocument`: at most DOCUMENT_BYTES_MAX, and empty if there is none."""
+
+    number: int
+    document: bytes
+
+
 Event = (
     Start
     | Stop
@@ -241,6 +259,8 @@ Event = (
     | MoveLeader
     | Rejoin
     | ForgetJournal
+    | AskMember
+    | DocumentMade
 )
 
 # --- effects
@@ -298,6 +318,22 @@ class Reply:
 
 
 @fast_dataclass
+class MakeDocument:
+    """Make the document with the name `what`, because a member asks for it."""
+
+    number: int
+    what: str
+
+
+@fast_dataclass
+class DocumentFound:
+    """Answer an `AskMember`. `document` is empty if the member was not reached, or has none."""
+
+    request: int
+    document: bytes
+
+
+@fast_dataclass
 class Connect:
     """Dial a mesh URL whenever there is no link to `node`.
 
@@ -334,5 +370,16 @@ class Notice:
 
 
 Effect = (
-    Send | Serve | Judge | SetTimer | Persist | Reply | Connect | StopDialling | Disconnect | Notice
+    Send
+    | Serve
+    | Judge
+    | SetTimer
+    | Persist
+    | Reply
+    | Connect
+    | StopDialling
+    | Disconnect
+    | Notice
+    | MakeDocument
+    | DocumentFound
 )

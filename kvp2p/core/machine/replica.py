@@ -4,7 +4,7 @@ Decides: which part handles an event. Afterwards, each part may take the steps t
 possible (`advance`).
 Keeps true
 * No message that `wire` has accepted makes the machine raise an exception.
-* I11. Of a peer with another epoch, only the digests are read.
+* I11. Of a peer with another epoch, only digests, rosters, questions and answers are read.
 In and out: `events.py` describes the contract. The host calls `handle` from one task, for one event
 at a time.
 """
@@ -33,6 +33,7 @@ from kvp2p.core.machine.garbage_collection.purge_schedule import PurgeSchedule
 from kvp2p.core.machine.large_values.large_values import LargeValues
 from kvp2p.core.machine.membership.copied_nodes import CopiedNodes
 from kvp2p.core.machine.membership.peer_selection import Membership
+from kvp2p.core.machine.membership.questions import Questions
 from kvp2p.core.machine.replication.anti_entropy import AntiEntropy, DigestSender
 from kvp2p.core.machine.replication.follower_acks import Follower
 from kvp2p.core.machine.replication.log import Log
@@ -69,6 +70,7 @@ class ReplicaMachine:
         self.forwarder = Forwarder(shared, self.held_replies, self.epochs)
         self.readiness = Readiness(shared, members)
         self.copied_nodes = CopiedNodes(shared, members, self.election, self.readiness)
+        self.questions = Questions(shared)
         self.purge_schedule = PurgeSchedule(shared, self.election)
         members.on_excluded = self._on_excluded
         self.epochs.on_changed = self.readiness.on_new_epoch
@@ -110,6 +112,7 @@ class ReplicaMachine:
             Timer.RENEWAL: self.members.renew,
             Timer.REMOVED_LINK: self.members.close_removed_link,
             Timer.COPY: self.copied_nodes.forget,
+            Timer.QUESTION: self.questions.on_timeout,
             Timer.LARGE_WRITE: self.large_values.writes.on_timer,
             Timer.RELEASE: self.large_values.references.release_unused,
             Timer.CHUNK: pulls.on_timeout,
@@ -180,6 +183,10 @@ class ReplicaMachine:
                 self.epochs.force(event)
             case events.Rejoin():
                 self.epochs.rejoin(event)
+            case events.AskMember():
+                self.questions.ask(event)
+            case events.DocumentMade():
+                self.questions.on_answer(self.shared.me.node, event.number, event.document)
             case events.ForgetJournal():
                 self.epochs.forget_journal(event)
             case _:
@@ -231,6 +238,7 @@ class ReplicaMachine:
     def _on_peer_down(self, peer: NodeId) -> None:
         if self.shared.peers.pop(peer, None) is None:
             return
+        self.questions.on_peer_down(peer)
         self.large_values.on_peer_down(peer)
         self.forwarder.on_peer_down(peer)
         self.anti_entropy.on_peer_down(peer)
@@ -245,6 +253,10 @@ class ReplicaMachine:
             self._on_digest(peer, state, message)
         elif isinstance(message, messages.Roster):
             self.members.on_roster(peer, message)
+        elif isinstance(message, messages.Question):
+            self.questions.on_question(peer, message)
+        elif isinstance(message, messages.Answer):
+            self.questions.on_answer(peer, message.number, message.document)
         elif state.digest is not None:  # the peer has shown that it has this node's epoch
             self._on_vote_or_append(peer, message)
 

@@ -52,6 +52,7 @@ class Timer(Enum):
     RENEWAL = auto()  # raise this node's incarnation
     REMOVED_LINK = auto()  # key: a removed peer
     COPY = auto()  # key: a peer; end its report of a copied node
+    QUESTION = auto()  # key: the number of a question; forget it
     LARGE_WRITE = auto()  # deadlines of writes that wait for chunks
     RELEASE = auto()  # release chunks again
     CHUNK = auto()  # key: a chunk; ask another peer

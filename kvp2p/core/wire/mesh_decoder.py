@@ -357,6 +357,23 @@ def _decode_member(value: CborValue) -> messages.Member:
     )
 
 
+def _decode_question(fields: _Fields) -> messages.Question:
+    _, serial, member, what, asked = fields
+    return messages.Question(
+        number(serial, "number", INT64_MAX),
+        _node(member),
+        text(what, "what", limits.DOCUMENT_NAME_CHARS_MAX),
+        tuple(map(_node, items(asked, "asked", limits.ROSTER_ROWS_MAX))),
+    )
+
+
+def _decode_answer(fields: _Fields) -> messages.Answer:
+    _, serial, document = fields
+    return messages.Answer(
+        number(serial, "number", INT64_MAX), blob(document, "document", limits.DOCUMENT_BYTES_MAX)
+    )
+
+
 def _decode_chunk_pull(fields: _Fields) -> messages.ChunkPull:
     _, chunk, offset, part_bytes = fields
     return messages.ChunkPull(
@@ -442,6 +459,8 @@ _DECODERS: dict[int, Callable[[_Fields], Message | LinkMessage]] = {
     21: lambda fields: messages.ReleaseChunks(number(fields[1], "request")),
     22: lambda _: messages.TailPull(),
     23: lambda fields: messages.TailEntry(_decode_entry(fields)),
+    29: _decode_question,
+    30: _decode_answer,
     32: lambda fields: Ping(number(fields[1], "number")),
     33: _decode_pong,
     34: _decode_credit,

@@ -118,6 +118,10 @@ def _to_raw(message: Message | LinkMessage) -> CborValue:  # noqa: C901 - one ca
             return [22]
         case messages.TailEntry(entry):
             return [23, *_encode_entry(entry)]
+        case messages.Question(serial, member, what, asked):
+            return [29, serial, member, what, list(asked)]
+        case messages.Answer(serial, document):
+            return [30, serial, document]
         case Ping(serial):
             return [32, serial]
         case Pong(serial, clock_ns):

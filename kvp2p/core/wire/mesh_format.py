@@ -31,6 +31,8 @@ number of its kind, then these fields. A number behind the name of a field is it
     21  ReleaseChunks    request
     22  TailPull
     23  TailEntry        entry
+    29  Question         number, member 16, what, [node 16, …]
+    30  Answer           number, document
     32  Ping             number
     33  Pong             number, clock_ns
     34  Credit           lane, taken_bytes
@@ -60,7 +62,7 @@ from typing import Final
 from kvp2p.core.data.messages import Lane
 from kvp2p.core.limits import MESH_MESSAGE_BYTES_MAX
 
-WIRE_VERSION: Final = 10
+WIRE_VERSION: Final = 11
 STATE_HASH_BYTES: Final = 16
 PACK_HEAD_BYTES: Final = 5  # the longest head that `pack` adds
 ELEMENT_BYTES_MAX: Final = MESH_MESSAGE_BYTES_MAX - PACK_HEAD_BYTES
@@ -94,6 +96,8 @@ _FIELDS: Final = {
     21: ("a ReleaseChunks", "request"),
     22: ("a TailPull", ""),
     23: ("a TailEntry", _ENTRY),
+    29: ("a Question", "number member what asked"),
+    30: ("an Answer", "number document"),
     32: ("a Ping", "number"),
     33: ("a Pong", "number clock_ns"),
     34: ("a Credit", "lane taken_bytes"),

@@ -55,6 +55,7 @@ from kvp2p.server.api.admin.accounts import AdminAccounts, account_info, all_acc
 from kvp2p.server.api.admin.authority import AdminAuthority
 from kvp2p.server.api.admin.cluster import AdminCluster
 from kvp2p.server.api.admin.journal import JournalRoutes
+from kvp2p.server.api.admin.member_documents import MemberDocuments
 from kvp2p.server.api.admin.other_nodes import AdminNodes, OwnNodeMiddleware
 from kvp2p.server.api.admin.permissions import ClusterPermissions
 from kvp2p.server.api.admin.tokens import AdminTokens, describe_token
@@ -101,6 +102,7 @@ class Api:
         self.traffic = TrafficHistory(
             self._permissions, lambda: self._query_node("metrics", dict[str, Any])
         )
+        self.documents = MemberDocuments(node, self._status, self.traffic.document)
 
     def application(self) -> Starlette:
         """Return the ASGI application."""
@@ -108,7 +110,9 @@ class Api:
         accounts, tokens = AdminAccounts(permissions, node), AdminTokens(permissions, node)
         cluster, journal = AdminCluster(permissions, node), JournalRoutes(permissions, node)
         authority = AdminAuthority(permissions, node)
-        nodes = AdminNodes(permissions, self._status, str(self._config.directory / CA_FILE))
+        nodes = AdminNodes(
+            permissions, self._status, self.documents, str(self._config.directory / CA_FILE)
+        )
         routes = [
             route("/", GET=(console_files.redirect, SHOW_CLUSTER)),
             route(CONSOLE_PATH.rstrip("/"), GET=(console_files.redirect, SHOW_CLUSTER)),

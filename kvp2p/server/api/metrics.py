@@ -150,6 +150,7 @@ METRIC_HELP: Final = {
     "kvp2p_node_members": "Nodes that belong to the cluster, whether they run or not.",
     "kvp2p_node_links": "Members to which this node has a link.",
     "kvp2p_node_missing_links": "Members to which this node has no link.",
+    "kvp2p_node_missing_voter_links": "Voters to which this voter has no link; 0 on a non-voter.",
     CERTIFICATE_EXPIRY: (
         "When the first certificate of this node expires, in unix seconds. A node renews its own"
         " certificate when 7 days are left. If you have set certificate_file, replace it in time."
@@ -315,14 +316,16 @@ class TrafficHistory:
         after = request.query_params.get("after", "0")
         if not (after.isascii() and after.isdigit() and len(after) <= 12):
             raise RequestError("bad_query", "after must be a time in unix seconds")
-        return json_response(
-            {
-                "now": int(time.time()),
-                "interval_s": INTERVAL_S,
-                "bounds_s": self.intervals.bounds_s,
-                "intervals": [one for one in self.intervals.kept if one["end"] > int(after)],
-            }
-        )
+        return json_response(self.document(int(after)))
+
+    def document(self, after: int) -> dict[str, object]:
+        """Return the intervals that end later than a time in unix seconds, and their scales."""
+        return {
+            "now": int(time.time()),
+            "interval_s": INTERVAL_S,
+            "bounds_s": self.intervals.bounds_s,
+            "intervals": [one for one in self.intervals.kept if one["end"] > after],
+        }
 
 
 class Intervals:

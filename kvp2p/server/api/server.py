@@ -71,6 +71,7 @@ async def serve(
                 await node.wait_connected()
             nursery.start_soon(_report, api, node, replica, certificate)
             nursery.start_soon(api.traffic.run)
+            nursery.start_soon(api.documents.run)
             application = ASGIWrapper(cast("ASGIFramework", api.application()))
             announce_ready()
             await _serve_http(application, _hypercorn_config(config), listener, stop)

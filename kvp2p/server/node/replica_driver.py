@@ -52,6 +52,7 @@ from kvp2p.core.machine.events import (
     Connect,
     CopyFound,
     Disconnect,
+    DocumentFound,
     Effect,
     EndUpload,
     Event,
@@ -59,6 +60,7 @@ from kvp2p.core.machine.events import (
     ForgetJournal,
     Judge,
     Judged,
+    MakeDocument,
     MoveLeader,
     Notice,
     PeerDown,
@@ -155,6 +157,7 @@ class ReplicaDriver:
         self.on_events_handled: Callable[[], None] = lambda: None
         # Called before a group is judged, so that the replies made so far need not wait for that.
         self.on_judging: Callable[[], None] = lambda: None
+        self.on_document: Callable[[MakeDocument | DocumentFound], None] = lambda _: None
         # Set by each event that is not an ordinary step of a write. The reader resets it.
         self.has_news = True
         self.messages_dropped = 0
@@ -480,6 +483,8 @@ class ReplicaDriver:
                 self._needed_timers.discard(effect.replaces)
             case Serve(peer=peer, request=store_request):
                 self._queue_request(peer, store_request)
+            case MakeDocument() | DocumentFound():
+                self.on_document(effect)
             case Notice(kind=kind, level=level, fields=fields):
                 getattr(log, level)(kind, **fields)
             case Connect(node=node, url=url):

@@ -366,6 +366,9 @@ def own_counters(driver: ReplicaDriver, status: NodeStatus) -> dict[str, float]:
         "kvp2p_node_members": len(status.members),
         "kvp2p_node_links": sum(one.linked for one in others),
         "kvp2p_node_missing_links": sum(not one.linked for one in others),
+        "kvp2p_node_missing_voter_links": sum(
+            not one.linked and {one.node_id, status.node_id} <= set(status.voters) for one in others
+        ),
         "kvp2p_node_ready": int(status.ready),
         "kvp2p_node_leads": int(status.leader),
         "kvp2p_node_takes_writes": int(status.takes_writes and status.has_room),

@@ -165,10 +165,15 @@ class Report(_Message):
 
 
 class Query(_Message):
-    """Request a JSON document, such as `status`. The node answers with a QueryAnswer."""
+    """Request a JSON document, such as `status`. The node answers with a QueryAnswer.
+
+    With `member`, the node asks that member over the links. There, the node sends a Query to its
+    api process. Such a document is compressed, and empty if there is none.
+    """
 
     request: _Count
     what: _Name
+    member: _NodeId | None = None
 
 
 class LocalOutcome(_Message):
@@ -179,7 +184,7 @@ class LocalOutcome(_Message):
 
 
 class QueryAnswer(_Message):
-    """A JSON document as bytes."""
+    """The document that a Query has asked for."""
 
     request: _Count
     body: bytes

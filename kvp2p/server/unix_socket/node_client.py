@@ -44,7 +44,7 @@ from kvp2p.core.data.operations import (
     unknown,
 )
 from kvp2p.core.errors import NodeUnavailable, RemoteProtocolError
-from kvp2p.core.ids import Version
+from kvp2p.core.ids import NodeId, Version
 from kvp2p.core.limits import (
     CHUNK_STORE_TIMEOUT_MS,
     FORWARDS_IN_FLIGHT_MAX,
@@ -139,6 +139,7 @@ class NodeClient:
         # Unsent messages that the node does not answer, such as reports. They are sent before the
         # queued requests. Only the latest message of each type is kept.
         self._latest_notes: dict[type[LocalMessage], LocalMessage] = {}
+        self._answers: list[QueryAnswer] = []  # unsent answers to queries of the node
         # the counters that were last reported on this connection
         self._reported: tuple[tuple[str, int], ...] | None = None
         self._stream: UnixStream | None = None
@@ -150,6 +151,8 @@ class NodeClient:
         # The tasks of this client first call the callbacks of one or more requests, and then this
         # function once. So the owner can react to all these outcomes together.
         self.on_ended: Callable[[], None] = lambda: None
+        # Called when another member asks for a document. The owner then calls `answer`.
+        self.on_query: Callable[[Query], None] = lambda query: self.answer(query, b"")
         self._lost_at = time.monotonic()
         # The last readiness that the node process reported. It stays valid when the connection
         # ends, because the store keeps its data.
@@ -290,15 +293,21 @@ class NodeClient:
         request = PendingRequest(make(self._number()), deadline_ns, ANSWER_GRACE_MS, 64, waiter)
         return await self._submit_and_wait(request, waiter)
 
-    async def query(self, what: str) -> bytes:
-        """Request a JSON document (`status` or `metrics`) from the node. Raises NodeUnavailable."""
+    async def query(self, what: str, member: NodeId | None = None) -> bytes:
+        """Request a document from the node, or from another member. Raises NodeUnavailable."""
         deadline_ns = time.monotonic_ns() + QUERY_TIMEOUT_MS * MS
         waiter = OutcomeWaiter()
-        question = PendingRequest(Query(self._number(), what), deadline_ns, 0, 64, waiter)
+        question = PendingRequest(Query(self._number(), what, member), deadline_ns, 0, 64, waiter)
         outcome = await self._submit_and_wait(question, waiter)
         if question.body is None:
             raise NodeUnavailable(f"{outcome.message} ({outcome.code})")
         return question.body
+
+    def answer(self, query: Query, document: bytes) -> None:
+        """Answer a query of the node. If the connection has ended, nobody waits for it any more."""
+        if self._stream is not None:
+            self._answers.append(QueryAnswer(query.request, document))
+            self._stream.flush()
 
     def report(self, counters: Mapping[str, int]) -> None:
         """Send this process's counters to the node, if they have changed since the last report."""
@@ -423,6 +432,7 @@ class NodeClient:
         self._queue.clear()
         self._queue_bytes = 0
         self._latest_notes.clear()
+        self._answers.clear()
         for request in requests:
             if request.hold(reason) and holds_writes:
                 self._requests[request.number] = request
@@ -497,6 +507,8 @@ class NodeClient:
                         raise RemoteProtocolError("the node answered a write with a document")
                     request.body = body
                     request.callback(Outcome(Ending.ACKED))
+            case Query():
+                self.on_query(message)
             case ReadinessReport():
                 if (message.ready, message.reason) != (self.readiness.ready, self.readiness.reason):
                     _LOG.info("readiness_changed", ready=message.ready, reason=message.reason)
@@ -511,10 +523,11 @@ class NodeClient:
 
         From now on their requests count as sent, even if sending fails.
         """
-        if not (self._queue or self._latest_notes or self._chunks.has_next):
+        if not (self._queue or self._latest_notes or self._answers or self._chunks.has_next):
             return b""
-        messages = list(self._latest_notes.values())
+        messages = [*self._latest_notes.values(), *self._answers]
         self._latest_notes.clear()
+        self._answers.clear()
         messages += self._chunks.take_ended()
         queue = self._queue
         now_ns = time.monotonic_ns()

@@ -7,6 +7,7 @@ Keeps true:
 * I7. Gateways get the estimate of the leader's clock as soon as this node has one, and again when
   it has changed enough to matter.
 * When a connection ends, its uploads end too.
+* The api process makes the documents that other members ask for.
 In and out: messages of `messages.py`. When a connection ends, `on_process_gone` is
 called, so that the store can clean up: the process may have died inside a read transaction.
 """
@@ -18,6 +19,7 @@ import socket
 import time
 from collections.abc import Callable, Mapping
 from contextlib import closing
+from itertools import count
 
 import structlog
 import trio
@@ -27,12 +29,14 @@ from kvp2p.core.data.operations import Ending, Outcome, refused
 from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.limits import (
     CLOCK_REPORT_MS_MIN,
+    DOCUMENT_BYTES_MAX,
     EXPLANATION_CHARS_MAX,
     LAG_REPORT_MS_MIN,
     LOCAL_ANSWERS_MAX,
     LOCAL_UPLOADS_MAX,
     WRITE_TIMEOUT_MS_MAX,
 )
+from kvp2p.core.machine.events import AskMember, DocumentFound, DocumentMade, MakeDocument
 from kvp2p.server.listeners import open_unix_listener
 from kvp2p.server.node.replica_driver import MS, ReplicaDriver
 from kvp2p.server.node.status import CounterSums, put_refusal
@@ -69,6 +73,7 @@ class _LocalConnection:
 
     def __init__(self, number: int, connected: socket.socket) -> None:
         self.number = number
+        self.role = ""
         self.stream = UnixStream(connected, self._take)
         self.cancel_scope = trio.CancelScope()
         # Maps the upload numbers of the process to those of the driver.
@@ -112,6 +117,10 @@ class LocalServer:
         self._on_process_gone = on_process_gone
         self._connections: dict[int, _LocalConnection] = {}
         self._next = 1
+        # The open queries for other members, with the numbers that their processes have chosen.
+        self._asking: dict[int, tuple[_LocalConnection, int]] = {}
+        self._query_numbers = count()
+        driver.on_document = self._on_document
         self._reported_ns = 0
         self._readiness = ReadinessReport(
             ready=False, reason="the node is starting", write_refusal="the node is starting"
@@ -237,6 +246,12 @@ class LocalServer:
                 await self._token_recovery.handle(message, _answer(connection, request))
             case Report(counters=counters):
                 self._counters.report(connection.number, counters)
+            case Query(request=request, what=what, member=member) if member is not None:
+                number = next(self._query_numbers)
+                await self._driver.post(AskMember(number, member, what))
+                self._asking[number] = (connection, request)  # before the event is handled
+            case QueryAnswer(request=number, body=body) if len(body) <= DOCUMENT_BYTES_MAX:
+                await self._driver.post(DocumentMade(number, body))
             case Query(request=request, what=what):
                 make = self._documents.get(what)
                 if make is None:
@@ -247,11 +262,22 @@ class LocalServer:
             case SetClock(request=request, offset_ms=offset_ms):
                 connection.queue(LocalOutcome(request, self._shift_clock(offset_ms)))
             case Hello(role=role, process_id=process_id):
+                connection.role = role
                 log.debug("process_connected", role=role, pid=process_id)
             case _:
                 raise RemoteProtocolError(
                     f"unexpected message {type(message).__name__} from a local process"
                 )
+
+    def _on_document(self, effect: MakeDocument | DocumentFound) -> None:
+        if isinstance(effect, DocumentFound):
+            connection, request = self._asking.pop(effect.request)
+            connection.queue(QueryAnswer(request, effect.document))
+            return
+        # Without an api process, the question ends at its timeout.
+        for connection in self._connections.values():
+            if connection.role == "api":
+                connection.queue(Query(effect.number, effect.what))
 
     def _shift_clock(self, offset_ms: int) -> Outcome:
         clock = self._driver.wall_clock

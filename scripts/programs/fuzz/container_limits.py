@@ -33,6 +33,7 @@ from kvp2p.core.limits import (
     OPS_PER_WRITE_MAX,
     PEERS_MAX,
     PENDING_VERSIONS_MAX,
+    QUESTIONS_MAX,
     REMOVED_MEMBERS_MAX,
     ROSTER_ROWS_MAX,
     TAIL_ENTRIES_MAX,
@@ -47,8 +48,8 @@ _CHUNKS_KEPT_MAX: Final = (
     LARGE_WRITES_MAX * CHUNKS_PER_WRITE_MAX + UPLOADS_MAX * CHUNKS_PER_VALUE_MAX
 )
 _QUESTIONS_MAX: Final = CHUNK_PULLS_MAX + WRITE_CHUNK_PULLS_MAX * PEERS_MAX
-# A machine may set a timer for each member and for each pull of a chunk, and some other timers.
-_TIMERS_MAX: Final = 2 * ROSTER_ROWS_MAX + _QUESTIONS_MAX
+# A machine may set a timer for each member, pull of a chunk and question, and some other timers.
+_TIMERS_MAX: Final = 2 * ROSTER_ROWS_MAX + _QUESTIONS_MAX + QUESTIONS_MAX
 _TAIL_MAX: Final = FOLLOWER_TAIL_FACTOR * TAIL_ENTRIES_MAX
 _STAGINGS_MAX: Final = 3 * LARGE_WRITES_MAX + 1  # for other leaders, own writes, and the tail
 # A heap of deadlines may be longer than the list of open requests, because a request that has ended
@@ -125,6 +126,8 @@ LIMITS: Final[dict[str, int]] = {
     "LeaderClock._readings": 16,
     "Membership._rows": ROSTER_ROWS_MAX,
     "Membership.seeds": MEMBERS_MAX,
+    "Questions._searches": QUESTIONS_MAX,
+    "_Search.awaited": PEERS_MAX,
     "Readiness._counted_peers": ROSTER_ROWS_MAX,
     "Readiness._skews_ms": 8,
     "ReplicaMachine._sweeping": MEMBERS_MAX,

@@ -17,6 +17,7 @@ from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.log_entry import LogEntry, Purge, RowKey
 from kvp2p.core.data.messages import (
     Ack,
+    Answer,
     Append,
     ChunkMissing,
     ChunkPart,
@@ -31,6 +32,7 @@ from kvp2p.core.data.messages import (
     Pull,
     PullEnd,
     PullResult,
+    Question,
     ReleaseChunks,
     RequestVote,
     Roster,
@@ -53,7 +55,7 @@ from kvp2p.core.ids import (
     version_stamp,
     version_term,
 )
-from kvp2p.core.limits import PULL_BYTES_MAX, WALL_MS_MAX
+from kvp2p.core.limits import PULL_BYTES_MAX, ROSTER_ROWS_MAX, WALL_MS_MAX
 from kvp2p.core.machine.election.voting import Role
 from scripts.programs.fuzz.random_values import CONTENTS, ValueGenerator
 from scripts.programs.fuzz.replica_harness import SPACES, ReplicaHarness
@@ -70,6 +72,7 @@ _REQUESTS: Final = (
     SnapshotRequest,
     ChunkPull,
     Forward,
+    Question,
 )
 
 
@@ -95,6 +98,7 @@ class MessageGenerator(ValueGenerator):
             *(self._make_request, self._chunk_part, self._outcome, self._snapshot_part),
             lambda: self._pull_end(self.position()),
             lambda: TailEntry(self.entry()),
+            self._question,
         )
         return self.one_of(*makers)()
 
@@ -209,6 +213,10 @@ class MessageGenerator(ValueGenerator):
             clock_ms=self.one_of(0, 1, WALL_MS_MAX) if self.chance(0.2) else wall_ms,
         )
 
+    def _question(self) -> Question:
+        asked = tuple(self.node() for _ in range(self.one_of(0, 1, 3, ROSTER_ROWS_MAX)))
+        return Question(int(self.random.random() * 9), self.node(), "status", asked)
+
     def roster(self) -> Roster:
         """Return a roster."""
         incarnations = (1, 2, 9, (1 << 63) - 1, (1 << 63) - 2)
@@ -277,6 +285,8 @@ class MessageGenerator(ValueGenerator):
                 return self._append() if self.chance(0.7) else self._heartbeat()
             case StageChunks(request=number):
                 return ChunksStaged(number)
+            case Question(number=number):
+                return Answer(number, self.one_of(b"", b"document"))
             case TailPull():
                 return TailEntry(self.entry())
             case Pull(after=after):

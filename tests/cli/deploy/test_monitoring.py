@@ -83,7 +83,7 @@ CASES = {
     "journal": Case("JournalHasRows", {"kvp2p_node_journal_rows": 7}),
     "not ready": Case("NodeNotReady", {"kvp2p_node_ready": 0}),
     "cut off": Case("NodeRefusesWrites NodeLags", NO_WRITES),
-    "no link": Case("LinksMissing", {"kvp2p_node_missing_links": 1}),
+    "no link": Case("LinksMissing", {"kvp2p_node_missing_voter_links": 1}),
     "no chunks": Case("LargeValuesMissing", {"kvp2p_node_pending_values": 2}),
     "chunks": Case("", {"kvp2p_node_pending_values": 2, "kvp2p_node_chunks_pulled_total": "0+9"}),
     "full": Case("DiskFull", {"kvp2p_node_disk_full": 1}),

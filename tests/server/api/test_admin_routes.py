@@ -146,6 +146,8 @@ class FakeNode:
             case LocalMoveLeader(number) | LocalForceLeader(number) | LocalRejoin(number):
                 self.admin_commands.append(message)
                 return LocalOutcome(number, Outcome(Ending.ACKED))
+            case Query(number, what, member) if member is not None:
+                return QueryAnswer(number, self.documents.get(f"{member.hex()}/{what}", b""))
             case Query(number, what):
                 return QueryAnswer(number, self.documents[what])
             case Report():

@@ -62,8 +62,8 @@ export function roleOf({ cells }) {
 
 function nodeTable(members) {
   const ofStatus = (cell) => (one) => (one.status ? cell(one.status) : "-");
-  const links = ({ cells, no_link_to: missing }) =>
-    missing?.length ? badge(cells.LINKS, "warn") : cells.LINKS;
+  const links = ({ cells, lacks_needed_link: isFault }) =>
+    isFault ? badge(cells.LINKS, "warn") : cells.LINKS;
   const keys = ({ namespaces }) => number(namespaces.reduce((sum, one) => sum + one.keys, 0));
   const disk = (status) => {
     const free = `${size(status.disk_free_bytes)} free`;
