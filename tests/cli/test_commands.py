@@ -476,15 +476,11 @@ def test_status_says_when_nodes_have_different_data(kvp2p: Run, node: Node) -> N
 
 
 @pytest.mark.slow
-def test_status_waits_two_seconds_in_total_for_all_late_nodes(kvp2p: Run, node: Node) -> None:
+def test_status_gives_up_when_the_api_process_hangs(kvp2p: Run, node: Node) -> None:
     node.is_status_late = True
-    one = {"data_url": node.url, "node_id": "1" * 32}
-    node.members = [{"name": f"n{number}", **one} for number in range(40)]
-    begun = time.monotonic()
     result = kvp2p("status")
     assert result.status == 3
-    assert 2 <= time.monotonic() - begun < 8
-    assert "40 of 40 nodes do not answer." in result.err
+    assert "timed out\nAsk another node" in result.err
 
 
 @pytest.mark.slow
@@ -583,12 +579,9 @@ def test_join_token_of_a_loopback_address_is_explained(kvp2p: Run) -> None:
 
 def test_rotation_names_the_members_that_are_away(kvp2p: Run, node: Node) -> None:
     one = {"data_url": node.url}
-    node.members = [
-        {**one, "name": "n1", "node_id": "1" * 32, "linked": False},
-        {**one, "name": "n2", "node_id": "2" * 32},
-    ]
+    node.members = [{**one, "name": "n1", "node_id": "1" * 32}]
     assert "without an answer" not in kvp2p("cluster", "rotate-ca").err
-    node.members[1]["linked"] = False
+    node.members.append({"name": "n2", "node_id": "2" * 32, "data_url": "http://127.0.0.1:1"})
     assert "Still members, but without an answer: n2." in kvp2p("cluster", "rotate-ca").err
 
 

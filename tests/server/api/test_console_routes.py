@@ -2,6 +2,8 @@
 
 import json
 import re
+import socket
+import zlib
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import partial
@@ -14,6 +16,7 @@ import trio
 from kvp2p.core.data.messages import Member
 from kvp2p.core.data.operations import CreateNamespace, Put
 from kvp2p.core.ids import NamespaceId, NodeId
+from kvp2p.core.limits import MEMBERS_MAX
 from kvp2p.core.transaction.apply import apply_batch
 from kvp2p.core.transaction.batches import NodeStateBatch
 from kvp2p.server.api.metrics import INTERVALS_MAX, Intervals
@@ -123,6 +126,25 @@ async def test_order_is_sent_once_and_only_to_the_named_member(short_tmp_path: P
         cluster = (await served.client.get("/admin/v1/cluster")).json()
         assert cluster["state"] == "unknown"
         assert cluster["remarks"][0]["text"].endswith(": connection refused.")
+
+
+@pytest.mark.slow
+async def test_silent_members_delay_the_status_by_two_seconds_in_total(
+    short_tmp_path: Path,
+) -> None:
+    with socket.create_server(("127.0.0.1", 0), backlog=MEMBERS_MAX) as silent:
+        url = f"http://127.0.0.1:{silent.getsockname()[1]}"
+        members = tuple(Member(NodeId(b"%016d" % one), 1, f"n{one}", "", url) for one in range(31))
+        async with serving_api(short_tmp_path) as served:
+            with served.node.store.write() as txn:
+                apply_batch(txn, NodeStateBatch(members=members))
+            status = json.dumps({"node_id": members[0].node.hex(), "position": "00" * 20}).encode()
+            for one in members[:2]:  # the second one claims to be the first
+                served.node.documents[f"{one.node.hex()}/status"] = zlib.compress(status)
+            with trio.fail_after(15):
+                cluster = (await served.client.get("/admin/v1/cluster", timeout=15)).json()
+    assert [one["name"] for one in cluster["members"] if one["status"]] == ["n0"]
+    assert cluster["members"][1]["error"] == f"no answer over the links, nor from {url}"
 
 
 def samples_after(reads: int, write_seconds: float = 60) -> dict[str, float]:

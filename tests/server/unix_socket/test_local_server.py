@@ -406,6 +406,7 @@ async def test_status_describes_the_state_of_the_node(
             "mesh_url": "ws://n/mesh",
             "data_url": "http://127.0.0.1:1",
             "linked": True,
+            "no_vote": False,
             "link_problem": "",
         }
     ]

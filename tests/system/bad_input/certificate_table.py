@@ -141,6 +141,12 @@ JOINING: tuple[PlayRow, ...] = (
         log="join_refused precondition_failed",
     ),
     PlayRow(
+        what="a valid join token, in a cluster that has 32 members",
+        play="one_member_too_many",
+        ends="the cluster refuses: the cluster has 32 members, which is the limit. …",
+        log="join_refused member_limit",
+    ),
+    PlayRow(
         what="a join token that was used before",
         play="token_used_twice",
         ends="the cluster refuses: the join token was used already, or has expired: …",

@@ -25,7 +25,8 @@ from cryptography.x509.oid import NameOID
 
 from kvp2p.core.data.admission import Authority, admission, decode_authority
 from kvp2p.core.data.operations import Put
-from kvp2p.core.ids import ClusterId, NodeId
+from kvp2p.core.data.system_rows import encode_removed, removed_key
+from kvp2p.core.ids import SYSTEM_NAMESPACE, ClusterId, NodeId
 from kvp2p.net.joining import Welcome
 from kvp2p.net.tls.authority import (
     create_authority,
@@ -74,6 +75,11 @@ class AdmittedNodes:
         """Return the writes that admit the nodes."""
         public_key = public_key_of(self.private_key)
         return [admission(node, public_key) for node in self._ids]
+
+    def removals(self) -> list[Put]:
+        """Return the writes that remove the nodes. Then they do not count as members."""
+        value = encode_removed("by hand", 0)
+        return [Put(SYSTEM_NAMESPACE, removed_key(node), value) for node in self._ids]
 
     def take(self) -> NodeId:
         """Return an admitted node id that no present link uses."""

@@ -336,7 +336,11 @@ def _fill(cluster: Cluster) -> None:
     writes: list[Iterable[Operation]] = [
         spaces,
         [*keys, *tokens, Put(SYSTEM_NAMESPACE, EXPIRING_KEY, b"{}", expires_in=TTL_SECONDS_MIN)],
+        # The tests need more ids than a cluster has members, and the leader admits them only
+        # while they are removed.
+        cluster.nodes.removals(),
         cluster.nodes.admissions(),
+        [Delete(*one[:2]) for one in cluster.nodes.removals()],
         [
             Delete(SYSTEM_NAMESPACE, revoked),
             Put(

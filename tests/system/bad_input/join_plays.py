@@ -7,12 +7,15 @@ from __future__ import annotations
 
 import os
 import time
+from functools import wraps
 
 import trio
 
 from kvp2p.core.data.admission import admitted_key, join_token_creation
 from kvp2p.core.data.entry import row_expires_at
 from kvp2p.core.data.messages import Pull
+from kvp2p.core.data.operations import Delete
+from kvp2p.core.data.system_rows import removed_key
 from kvp2p.core.errors import ConfigError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NodeId
 from kvp2p.core.wire.cbor import encode
@@ -59,12 +62,35 @@ async def _answer(token: JoinToken, node: NodeId | None = None) -> str:
     return "joined"
 
 
+def _with_room(play: Play) -> Play:
+    """Remove the hand-made members during a play, because they fill the cluster."""
+
+    @wraps(play)
+    async def with_room(cluster: Cluster) -> str:
+        removals = [
+            one for one in cluster.nodes.removals() if one.key != removed_key(cluster.removed)
+        ]
+        await write(cluster, removals)
+        ending = await play(cluster)
+        await write(cluster, [Delete(*one[:2]) for one in removals])
+        return ending
+
+    return with_room
+
+
+async def one_member_too_many(cluster: Cluster) -> str:
+    token = await _new_token(cluster)
+    return one_of({await _answer(token), await _answer(token)})
+
+
+@_with_room
 async def token_used_twice(cluster: Cluster) -> str:
     token = await _new_token(cluster)
     assert await _answer(token) == "joined"
     return await _answer(token)
 
 
+@_with_room
 async def token_used_by_many_at_once(cluster: Cluster) -> str:
     token, answers = await _new_token(cluster), []
 
@@ -95,6 +121,7 @@ async def token_of_another_cluster(cluster: Cluster) -> str:
     return await _answer(_token(cluster, bytes(SECRET_BYTES))._replace(fingerprint=bytes(32)))
 
 
+@_with_room
 async def join_as_another_member(cluster: Cluster) -> str:
     token, node = await _new_token(cluster), cluster.node_ids["n2"]
     before = cluster.row("n1", SYSTEM_NAMESPACE, admitted_key(node))
@@ -144,6 +171,7 @@ async def link_without_a_certificate(cluster: Cluster) -> str:
 PLAYS: dict[str, Play] = {
     play.__name__: play
     for play in (
+        one_member_too_many,
         token_used_twice,
         token_used_by_many_at_once,
         expired_token,
@@ -154,4 +182,11 @@ PLAYS: dict[str, Play] = {
         link_without_a_certificate,
     )
 }
-CHANGING = frozenset({"token_used_twice", "token_used_by_many_at_once", "join_as_another_member"})
+CHANGING = frozenset(
+    {
+        "one_member_too_many",
+        "token_used_twice",
+        "token_used_by_many_at_once",
+        "join_as_another_member",
+    }
+)

@@ -5,6 +5,7 @@ Each test checks what clients see during a fault, and that all nodes have the sa
 
 from __future__ import annotations
 
+import os
 import re
 import shutil
 import signal
@@ -34,6 +35,7 @@ from tests.system.cluster.rig import (
     until_equal,
     value_of,
 )
+from tests.waiting import wait_until
 
 HOUR_MS = 3_600_000
 # The addresses depend on which node has dialled the other.
@@ -437,3 +439,23 @@ async def test_copy_of_the_leader_refuses_writes_while_the_leader_serves_them(
             assert REPORT.search(report)
         finally:
             copy.kill("n1")
+
+
+@pytest.mark.slow
+@pytest.mark.long
+def test_status_travels_through_a_peer_and_reports_the_missing_link_of_two_voters(
+    cluster: Cluster,
+) -> None:
+    mend(cluster)
+    for pair in (("n2", "n3"), ("n3", "n2")):
+        cluster.set_link(*pair, cut=True)
+    wait_until(lambda: cluster.metric("n2", "kvp2p_node_missing_voter_links") == 1)
+    # The data port of n3 does not answer while its only gateway is stopped.
+    (gateway,) = cluster.pids("n3")["gateways"]
+    os.kill(gateway, signal.SIGSTOP)
+    try:
+        told = cluster.kvp2p("status", node="n2", status=1)
+    finally:
+        os.kill(gateway, signal.SIGCONT)
+        cluster.heal()
+    assert told.startswith("All 3 nodes answer, but some links are missing.\nn2 has no link to n3.")

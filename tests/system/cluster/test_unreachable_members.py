@@ -1,0 +1,120 @@
+"""Real nodes, one of which has joined with `--no-vote` and can be reached by nobody."""
+
+import json
+import os
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+import trio
+
+from kvp2p.core.errors import ConfigError
+from kvp2p.core.ids import NodeId
+from kvp2p.core.limits import MEMBERS_MAX
+from kvp2p.net.joining import _join, parse_join_token
+from kvp2p.server.supervisor.data_directory import create_member
+from scripts.programs.cluster.node_status import http_request
+from scripts.programs.cluster.ports import choose_ports
+from tests.system.cluster.rig import Cluster, in_thread, running_cluster
+from tests.waiting import wait_until
+
+pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.deadline_s(120)]
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[Cluster]:
+    with running_cluster() as cluster:
+        yield cluster
+
+
+def get(cluster: Cluster, node: str, path: str, method: str = "GET") -> dict[str, Any]:
+    answer = http_request(
+        cluster.node(node), f"/admin/v1/{path}", cluster.state.admin_token, method
+    )
+    return {} if answer is None else dict(json.loads(answer[1]))
+
+
+def shop_in(document: dict[str, Any]) -> dict[str, Any]:
+    return next((one for one in document.get("members", ()) if one["name"] == "shop"), {})
+
+
+@pytest.fixture(scope="module")
+def shop(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    """Run a member that advertises ports at which nothing listens, as behind NAT."""
+    directory = tmp_path_factory.mktemp("nat") / "shop"
+    data, mesh, closed_data, closed_mesh = choose_ports(4)
+    settings = {
+        "gateways": 1,
+        "data_port": data,
+        "mesh_port": mesh,
+        "advertise_data_port": closed_data,
+        "advertise_mesh_port": closed_mesh,
+    }
+    token = cluster.printed_by("join-token", "create", "--no-vote")
+    create_member(directory, "shop", token, settings)
+    command = [sys.executable, "-m", "kvp2p", "serve", "--dir", str(directory)]
+    with subprocess.Popen(command, stderr=subprocess.DEVNULL) as process:
+        try:
+            wait_until(
+                lambda: shop_in(found := get(cluster, "n1", "cluster")) and found["state"] == "well"
+            )
+            yield
+        finally:
+            process.terminate()
+
+
+@pytest.mark.usefixtures("shop")
+def test_status_and_console_show_a_member_that_nobody_can_dial(cluster: Cluster) -> None:
+    row = shop_in(json.loads(cluster.printed_by("status", "--json")))
+    assert row["status"]["accounts"] == cluster.status_of("n1")["accounts"] != []
+    assert row["status"]["store_bytes"] > 0
+    assert "\tno-vote\tyes\t" in cluster.printed_by("status")
+    assert get(cluster, "n2", f"nodes/{row['node_id']}/traffic?after=0")["interval_s"] == 10
+
+
+@pytest.mark.usefixtures("shop")
+def test_member_without_a_vote_cannot_be_named_as_voter_or_leader(cluster: Cluster) -> None:
+    for command in (("voters", "n1", "n2", "shop"), ("move", "shop")):
+        assert "shop has joined with --no-vote" in cluster.kvp2p("leader", *command, status=3)
+
+
+@pytest.mark.usefixtures("shop")
+def test_hung_member_delays_the_status_only_for_a_moment(cluster: Cluster) -> None:
+    cluster.let_lead("n1")
+    cluster.kill("n3", signal.SIGSTOP)
+    try:
+        begun = time.monotonic()
+        told = cluster.kvp2p("status", status=1)
+        assert time.monotonic() - begun < 15
+    finally:
+        cluster.kill("n3", signal.SIGCONT)
+    assert "1 of 4 nodes does not answer" in told
+    assert "no answer over the links, nor from http" in told
+
+
+async def test_last_places_are_filled_exactly_and_a_refused_token_stays_unused(
+    cluster: Cluster,
+) -> None:
+    tokens = [get(cluster, "n1", "join-tokens", "POST")["join_token"] for _ in range(MEMBERS_MAX)]
+    members, refused = len(cluster.status_of("n1")["members"]), {}
+
+    async def join(token: str) -> None:
+        try:
+            await _join(parse_join_token(token), NodeId(os.urandom(16)), b"public key")
+        except ConfigError as error:
+            refused[token] = str(error)
+
+    async with trio.open_nursery() as nursery:
+        for token in tokens:
+            nursery.start_soon(join, token)
+    assert len(refused) == members
+    assert all("`kvp2p join-token create --edge`" in text for text in refused.values())
+    unseen = cluster.status_of("n1")["unseen_members"][0]
+    await in_thread(cluster.kvp2p, "member", "remove", unseen, "--yes")
+    token, _ = refused.popitem()
+    await join(token)
+    assert token not in refused
