@@ -114,6 +114,26 @@ async def test_nodes_without_the_leader_serve_reads_and_refuse_writes_until_link
 
 
 @pytest.mark.slow
+@pytest.mark.long
+def test_status_travels_through_a_peer_and_reports_the_missing_link_of_two_voters(
+    cluster: Cluster,
+) -> None:
+    mend(cluster)
+    for pair in (("n2", "n3"), ("n3", "n2")):
+        cluster.set_link(*pair, cut=True)
+    wait_until(lambda: cluster.metric("n2", "kvp2p_node_missing_voter_links") == 1)
+    # The data port of n3 does not answer while its only gateway is stopped.
+    (gateway,) = cluster.pids("n3")["gateways"]
+    os.kill(gateway, signal.SIGSTOP)
+    try:
+        told = cluster.kvp2p("status", node="n2", status=1)
+    finally:
+        os.kill(gateway, signal.SIGCONT)
+        cluster.heal()
+    assert told.startswith("All 3 nodes answer, but some links are missing.\nn2 has no link to n3.")
+
+
+@pytest.mark.slow
 def test_commands_for_links_print_the_faults_that_they_leave(cluster: Cluster) -> None:
     mend(cluster)
     assert cluster.run("partition", "n1,n2", "n3").stdout == "n1,n2 | n3\n"
@@ -439,23 +459,3 @@ async def test_copy_of_the_leader_refuses_writes_while_the_leader_serves_them(
             assert REPORT.search(report)
         finally:
             copy.kill("n1")
-
-
-@pytest.mark.slow
-@pytest.mark.long
-def test_status_travels_through_a_peer_and_reports_the_missing_link_of_two_voters(
-    cluster: Cluster,
-) -> None:
-    mend(cluster)
-    for pair in (("n2", "n3"), ("n3", "n2")):
-        cluster.set_link(*pair, cut=True)
-    wait_until(lambda: cluster.metric("n2", "kvp2p_node_missing_voter_links") == 1)
-    # The data port of n3 does not answer while its only gateway is stopped.
-    (gateway,) = cluster.pids("n3")["gateways"]
-    os.kill(gateway, signal.SIGSTOP)
-    try:
-        told = cluster.kvp2p("status", node="n2", status=1)
-    finally:
-        os.kill(gateway, signal.SIGCONT)
-        cluster.heal()
-    assert told.startswith("All 3 nodes answer, but some links are missing.\nn2 has no link to n3.")
