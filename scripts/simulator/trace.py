@@ -170,7 +170,7 @@ _MESSAGES: dict[type, Callable[[Any], str]] = {
     ),
     messages.ChunkMissing: lambda missing: f"ChunkMissing {missing.chunk.hex()[:4]}",
     messages.Question: lambda one: f"Question {one.number:x} to {_show_id(one.member)}",
-    messages.Answer: lambda one: f"Answer {one.number:x} of {len(one.document)} bytes",
+    messages.MemberAnswer: lambda one: f"MemberAnswer {one.number:x} of {len(one.document)} bytes",
     messages.Roster: lambda roster: f"Roster of {len(roster.members)}",
     messages.Ack: lambda one: (
         f"Ack term {one.term} {show_version(one.position)}{' gap' if one.has_gap else ''}"

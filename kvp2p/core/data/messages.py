@@ -313,7 +313,7 @@ class Question:
     """Ask `member` for the document with the name `what`, also through other nodes.
 
     `number` is random, and stays the same on the way. `asked` has the nodes that are known to have
-    got the question. The receiver sends one Answer.
+    got the question. The receiver sends one MemberAnswer.
     """
 
     number: int
@@ -323,7 +323,7 @@ class Question:
 
 
 @fast_dataclass
-class Answer:
+class MemberAnswer:
     """The answer to a Question. `document` is empty if the sender has found none."""
 
     number: int
@@ -384,7 +384,7 @@ LANE_OF: dict[type, Lane] = {
     ForwardOutcome: Lane.CONTROL,
     Roster: Lane.CONTROL,
     Question: Lane.CONTROL,
-    Answer: Lane.DATA,  # a long one must not delay heartbeats
+    MemberAnswer: Lane.DATA,  # a long one must not delay heartbeats
     ChunkPull: Lane.CONTROL,
     ChunkPart: Lane.CHUNKS,
     ChunkMissing: Lane.CONTROL,
@@ -412,7 +412,7 @@ Message = (
     | ForwardOutcome
     | Roster
     | Question
-    | Answer
+    | MemberAnswer
     | ChunkPull
     | ChunkPart
     | ChunkMissing
@@ -420,4 +420,4 @@ Message = (
 
 # The host may drop these when a link has no room, because the receiver gets their content later,
 # or stops waiting for it.
-DROPPABLE = (Append, LogEntry, TailEntry, Digest, Roster, Question, Answer)
+DROPPABLE = (Append, LogEntry, TailEntry, Digest, Roster, Question, MemberAnswer)

@@ -255,7 +255,7 @@ class ReplicaMachine:
             self.members.on_roster(peer, message)
         elif isinstance(message, messages.Question):
             self.questions.on_question(peer, message)
-        elif isinstance(message, messages.Answer):
+        elif isinstance(message, messages.MemberAnswer):
             self.questions.on_answer(peer, message.number, message.document)
         elif state.digest is not None:  # the peer has shown that it has this node's epoch
             self._on_vote_or_append(peer, message)

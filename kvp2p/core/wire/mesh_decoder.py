@@ -367,9 +367,9 @@ def _decode_question(fields: _Fields) -> messages.Question:
     )
 
 
-def _decode_answer(fields: _Fields) -> messages.Answer:
+def _decode_answer(fields: _Fields) -> messages.MemberAnswer:
     _, serial, document = fields
-    return messages.Answer(
+    return messages.MemberAnswer(
         number(serial, "number", INT64_MAX), blob(document, "document", limits.DOCUMENT_BYTES_MAX)
     )
 

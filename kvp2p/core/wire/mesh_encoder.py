@@ -120,7 +120,7 @@ def _to_raw(message: Message | LinkMessage) -> CborValue:  # noqa: C901 - one ca
             return [23, *_encode_entry(entry)]
         case messages.Question(serial, member, what, asked):
             return [29, serial, member, what, list(asked)]
-        case messages.Answer(serial, document):
+        case messages.MemberAnswer(serial, document):
             return [30, serial, document]
         case Ping(serial):
             return [32, serial]

@@ -32,7 +32,7 @@ number of its kind, then these fields. A number behind the name of a field is it
     22  TailPull
     23  TailEntry        entry
     29  Question         number, member 16, what, [node 16, …]
-    30  Answer           number, document
+    30  MemberAnswer     number, document
     32  Ping             number
     33  Pong             number, clock_ns
     34  Credit           lane, taken_bytes
@@ -97,7 +97,7 @@ _FIELDS: Final = {
     22: ("a TailPull", ""),
     23: ("a TailEntry", _ENTRY),
     29: ("a Question", "number member what asked"),
-    30: ("an Answer", "number document"),
+    30: ("a MemberAnswer", "number document"),
     32: ("a Ping", "number"),
     33: ("a Pong", "number clock_ns"),
     34: ("a Credit", "lane taken_bytes"),

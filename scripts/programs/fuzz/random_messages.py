@@ -17,7 +17,6 @@ from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.log_entry import LogEntry, Purge, RowKey
 from kvp2p.core.data.messages import (
     Ack,
-    Answer,
     Append,
     ChunkMissing,
     ChunkPart,
@@ -28,6 +27,7 @@ from kvp2p.core.data.messages import (
     ForwardOutcome,
     Heartbeat,
     Member,
+    MemberAnswer,
     Message,
     Pull,
     PullEnd,
@@ -286,7 +286,7 @@ class MessageGenerator(ValueGenerator):
             case StageChunks(request=number):
                 return ChunksStaged(number)
             case Question(number=number):
-                return Answer(number, self.one_of(b"", b"document"))
+                return MemberAnswer(number, self.one_of(b"", b"document"))
             case TailPull():
                 return TailEntry(self.entry())
             case Pull(after=after):

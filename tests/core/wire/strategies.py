@@ -7,7 +7,6 @@ from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.log_entry import KeyedRow, LogEntry, Purge, RowKey
 from kvp2p.core.data.messages import (
     Ack,
-    Answer,
     Append,
     ChunkMissing,
     ChunkPart,
@@ -19,6 +18,7 @@ from kvp2p.core.data.messages import (
     Heartbeat,
     Lane,
     Member,
+    MemberAnswer,
     Message,
     Pull,
     PullEnd,
@@ -280,7 +280,7 @@ messages: st.SearchStrategy[Message] = st.one_of(
     st.builds(ReleaseChunks, u64),
     st.builds(TailPull),
     st.builds(Question, u63, nodes, st.text(max_size=64), st.lists(nodes, max_size=9).map(tuple)),
-    st.builds(Answer, u63, st.binary(max_size=99)),
+    st.builds(MemberAnswer, u63, st.binary(max_size=99)),
     st.builds(TailEntry, entries()),
     st.builds(Pull, positions, st.integers(1, PULL_BYTES_MAX)),
     st.builds(PullEnd, positions, st.sampled_from(PullResult)),

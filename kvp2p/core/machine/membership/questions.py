@@ -19,7 +19,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from kvp2p.core.data.messages import Answer, Question
+from kvp2p.core.data.messages import MemberAnswer, Question
 from kvp2p.core.ids import NodeId
 from kvp2p.core.limits import QUESTION_MS_MAX, QUESTIONS_MAX, ROSTER_ROWS_MAX
 from kvp2p.core.machine.events import AskMember, DocumentFound, MakeDocument
@@ -103,4 +103,4 @@ class Questions:
         if isinstance(asker, int):
             self.shared.emit(DocumentFound(asker, document))
         elif asker in self.shared.peers:
-            self.shared.send(asker, Answer(number, document))
+            self.shared.send(asker, MemberAnswer(number, document))

@@ -8,7 +8,7 @@ from random import Random
 import pytest
 
 from kvp2p.core.data.epoch import Epoch
-from kvp2p.core.data.messages import Answer, Question
+from kvp2p.core.data.messages import MemberAnswer, Question
 from kvp2p.core.ids import EpochId
 from kvp2p.core.limits import QUESTION_MS_MAX, QUESTIONS_MAX, ROSTER_ROWS_MAX
 from kvp2p.core.machine.events import DocumentMade
@@ -38,7 +38,7 @@ def test_linked_member_costs_one_question_and_nothing_is_sent_while_nobody_asks(
     cluster, nodes = linked("abcd", list(combinations("abcd", 2)))
     assert found(cluster, nodes[0], "c") == b"status of c"
     cluster.pass_ms(10 * QUESTION_MS_MAX)
-    assert (sent(nodes, Question), sent(nodes, Answer)) == (1, 1)
+    assert (sent(nodes, Question), sent(nodes, MemberAnswer)) == (1, 1)
 
 
 def test_question_follows_a_chain() -> None:
@@ -50,7 +50,7 @@ def test_question_follows_a_chain() -> None:
 def test_search_for_a_dead_member_asks_each_node_of_a_full_mesh_once() -> None:
     cluster, nodes = linked("abcde", list(combinations("abcde", 2)))
     assert found(cluster, nodes[0], "z") == b""
-    assert (sent(nodes, Question), sent(nodes, Answer)) == (4, 4)
+    assert (sent(nodes, Question), sent(nodes, MemberAnswer)) == (4, 4)
 
 
 @pytest.mark.parametrize("seed", range(20))
@@ -66,7 +66,7 @@ def test_exactly_the_members_with_a_path_are_found(seed: int) -> None:
         expected = f"status of {name}".encode() if name in reached else b""
         assert found(cluster, nodes[0], name) == expected
         assert sent(nodes, Question) - before <= 2 * len(pairs)
-    assert sent(nodes, Answer) == sent(nodes, Question)
+    assert sent(nodes, MemberAnswer) == sent(nodes, Question)
 
 
 def test_hung_peer_does_not_delay_the_answer_over_another_path() -> None:
@@ -97,7 +97,7 @@ def test_question_ends_when_its_link_ends() -> None:
     assert a.documents == {request: b""}
     c.go_on()
     cluster.settle()
-    assert not b.sent_to("a", Answer)
+    assert not b.sent_to("a", MemberAnswer)
 
 
 def test_peer_of_another_epoch_is_answered() -> None:
@@ -105,7 +105,7 @@ def test_peer_of_another_epoch_is_answered() -> None:
     a.connect_peer("z", digest_of(epoch=Epoch(EpochId(b"else"), (version(1),))))
     assert a.machine.shared.peers[node_id("z")].foreign is not None
     a.receive("z", Question(7, a.id, "status", ()))
-    assert a.sent_to("z", Answer) == [Answer(7, b"status of a")]
+    assert a.sent_to("z", MemberAnswer) == [MemberAnswer(7, b"status of a")]
 
 
 def test_removed_member_is_neither_asked_nor_answered() -> None:
@@ -114,7 +114,7 @@ def test_removed_member_is_neither_asked_nor_answered() -> None:
     a.connect_peer("z", digest_of())
     a.receive("z", Question(7, a.id, "status", ()))
     assert found(cluster, a, "z") == b""
-    assert sent([a], Question) == sent([a], Answer) == 0
+    assert sent([a], Question) == sent([a], MemberAnswer) == 0
 
 
 def test_only_a_node_that_was_asked_can_answer() -> None:
@@ -123,9 +123,9 @@ def test_only_a_node_that_was_asked_can_answer() -> None:
         a.connect_peer(name, digest_of())
     request = a.ask("z")
     (question,) = a.sent_to("z", Question)
-    a.receive("y", Answer(question.number, b"invented"))
+    a.receive("y", MemberAnswer(question.number, b"invented"))
     a.handle(DocumentMade(question.number, b"invented"))
-    a.receive("z", Answer(question.number, b"true"))
+    a.receive("z", MemberAnswer(question.number, b"true"))
     assert a.documents == {request: b"true"}
 
 
@@ -134,7 +134,7 @@ def test_question_with_a_full_list_is_not_passed_on() -> None:
     for name in "yz":
         a.connect_peer(name, digest_of())
     a.receive("y", Question(7, node_id("z"), "status", (node_id("y"),) * ROSTER_ROWS_MAX))
-    assert (a.sent_to("z", Question), a.sent_to("y", Answer)) == ([], [Answer(7, b"")])
+    assert (a.sent_to("z", Question), a.sent_to("y", MemberAnswer)) == ([], [MemberAnswer(7, b"")])
 
 
 def test_questions_above_the_limit_find_nothing_until_older_ones_are_forgotten() -> None:
