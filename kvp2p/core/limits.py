@@ -243,6 +243,8 @@ URL_CHARS_MAX: Final = 512  # guess: scheme, host name of 253 characters, port
 # --- Links between nodes
 
 PEERS_MAX: Final = 32  # each node has a link to every other node, up to this number
+# Relays between a member and the leader. Each can make a deadline up to 0.6 s earlier. Guess.
+RELAYS_MAX: Final = 6
 # Connections to the mesh port that have not finished their handshake; guess.
 UNAUTHENTICATED_LINKS_MAX: Final = 64
 CONTROL_QUEUE_BYTES_MAX: Final = 1024 * 1024

@@ -215,7 +215,8 @@ class Dialler:
         """
         async with trio.open_nursery() as nursery:
             connect = partial(self._connect, nursery, target)
-            opening = await self._opener.dial(connect, target.node, target.url)
+            node, url = target.node, target.url
+            opening = await self._opener.dial(connect, node, url, has_failed=node in self.failures)
             task_status.started(opening)
             await self._serve(opening)
             nursery.cancel_scope.cancel()

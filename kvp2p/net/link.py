@@ -17,10 +17,14 @@ last messages may be lost.
   are unread.
 * The writer sends one payload at a time, as `flow_control.py` has composed it. While it has nothing
   to do, `flush` sends a payload without waking it.
-* The heartbeat sends a ping every `ping_interval_ms`, and closes the link when the peer was silent
-  for `link_timeout_ms`. The peer counts as silent if in this time neither a complete payload nor
-  LINK_PROGRESS_BYTES_MIN of an incomplete payload has arrived. So a link over a slow line stays
-  open, but the link to a peer that sends only a few bytes is closed.
+* The heartbeat sends a ping every `ping_interval_ms` while the host sends messages, and closes the
+  link when the peer was silent for `link_timeout_ms`. The peer counts as silent if in this time
+  neither a complete payload nor LINK_PROGRESS_BYTES_MIN of an incomplete payload has arrived. So a
+  link over a slow line stays open, but the link to a peer that sends only a few bytes is closed.
+
+A link on which the host sends nothing is *quiet*. The quiet links of a node share one ping in each
+`ping_interval_ms`, so their cost does not grow with their number. Silence counts only from one
+interval before an unanswered ping. The first message on a quiet link takes a ping along.
 """
 
 from __future__ import annotations
@@ -48,6 +52,9 @@ from kvp2p.net.websocket_transport import CLOSE_GRACE_SECONDS, CODE_NORMAL, CODE
 # answers. They must not fill the queue, because `try_send` needs room in it.
 SEND_WAITS_ABOVE_BYTES: Final = 2 * MESH_MESSAGE_BYTES_MAX
 _PINGS_REMEMBERED: Final = 16
+# After this many intervals without a ping, a Forward waits for a Pong. Otherwise the age of the
+# last one would take too much of its time (`PeerClock`).
+_STALE_INTERVALS: Final = 3
 _DIVERGENCE_DIVISOR: Final = 5  # two clocks diverge by at most a fifth of the time, see `PeerClock`
 
 
@@ -108,7 +115,8 @@ class Link:
     """A link to one peer. When it ends, `ended` is set and `reason` says why.
 
     Messages that arrive while a task waits in `receive` are first passed to `offer`. If that
-    returns True, they count as processed, and the task sleeps on.
+    returns True, they count as processed, and the task sleeps on. `count_links` returns how many
+    links this node has.
     """
 
     def __init__(
@@ -119,6 +127,7 @@ class Link:
         encoder: Encoder | None = None,
         acceptance: bytes | None = None,
         clock: MonotonicClock = MONOTONIC_CLOCK,
+        count_links: Callable[[], int] = lambda: 1,
     ) -> None:
         self.peer = peer
         self.ended = trio.Event()
@@ -147,6 +156,13 @@ class Link:
         self._peer_clock = PeerClock(clock)
         # for each unanswered ping: when it was sent, by trio's clock and by the monotonic clock
         self._pings: dict[int, tuple[float, Reading]] = {}
+        self._count_links = count_links
+        self._interval = settings.ping_interval_ms / 1_000
+        self._pinged_at = -math.inf
+        self._asked_at: float | None = None  # the first ping since the peer's last payload
+        self._is_used = False  # the host has sent a message since the last ping
+        self._is_quiet = False  # the heartbeat has left out a ping
+        self._awaits_pong = True  # no message is delivered before the next Pong
         self._last_ping = 0
         self._last_pong = 0
         self._answer = trio.lowlevel.ParkingLot()  # `answers` waits here for a Pong
@@ -208,6 +224,7 @@ class Link:
         lane = lane_of(message)
         if self.reason is not None:
             return False
+        self._use()
         expires_ns = message.deadline_ns if isinstance(message, Forward) else None
         may_fail = expires_ns is not None or isinstance(message, DROPPABLE)
         if not self._outgoing.push(lane, element, expires_ns, may_use_reserve=not may_fail):
@@ -237,9 +254,16 @@ class Link:
             await self._room.park()
         if self.reason is not None:
             raise LinkClosed(self.reason)
+        self._use()
         is_queued = self._outgoing.push(lane, element)
         assert is_queued, "`send` has waited until the lane has room for any message"
         self._can_send.unpark()
+
+    def _use(self) -> None:
+        if self._is_quiet:
+            self._ping()
+        else:
+            self._is_used = True
 
     async def receive(self) -> list[Message]:
         """Wait for messages and return all that have arrived, control first. Raises LinkClosed.
@@ -251,7 +275,7 @@ class Link:
         Forwards cannot be translated to the local clock [I10].
         """
         while self.reason is None:
-            messages = self._incoming.take() if self._peer_clock.is_known else []
+            messages = [] if self._awaits_pong else self._incoming.take()
             for credit in self._incoming.credit_due():
                 self._push_control(credit)
             if messages:
@@ -277,7 +301,7 @@ class Link:
             self.close(str(error))
 
     def _process_payload(self, payload: bytes) -> None:
-        self._received_at = trio.current_time()
+        self._received_at, self._asked_at = trio.current_time(), None
         self._received_bytes = self._pipe.received_bytes
         messages = unpack_link(payload)
         lane = lane_of(messages[-1])
@@ -300,9 +324,13 @@ class Link:
                 others.append(message)
         if not (control or others):
             return
-        # While `receive` waits and the clock is known, no earlier message is queued. It does not
+        is_stale = self._received_at - self._pinged_at > _STALE_INTERVALS * self._interval
+        if is_stale and any(isinstance(one, Forward) for one in others):
+            self._awaits_pong = True
+            self._ping()
+        # While `receive` waits and no Pong is awaited, no earlier message is queued. It does not
         # wait after the end of the link [I10].
-        is_next = self._arrival and self._peer_clock.is_known
+        is_next = self._arrival and not self._awaits_pong
         if is_next and self.offer(self._with_local_deadlines(control + others)):
             if others and self._incoming.add_processed(lane, len(payload)):
                 self._arrival.unpark()  # `receive` returns the credit
@@ -358,15 +386,20 @@ class Link:
         return True
 
     async def _heartbeat(self) -> None:
-        interval = self._settings.ping_interval_ms / 1_000
-        timeout = self._settings.link_timeout_ms / 1_000
+        interval, timeout = self._interval, self._settings.link_timeout_ms / 1_000
         ping_at = -math.inf
+        left_out = 0  # pings, since the last one that this task has sent
         answered_by = trio.current_time() + timeout
         while True:
             if trio.current_time() >= ping_at:
-                self._ping()
+                left_out = left_out + 1 if self._is_quiet else 1
+                is_waiting = self._awaits_pong or self._asked_at is not None
+                if self._is_used or is_waiting or left_out >= self._count_links():
+                    self._ping()
+                else:
+                    self._is_quiet = True
                 ping_at = trio.current_time() + interval
-            wake_at = min(ping_at, self._received_at + timeout)
+            wake_at = min(ping_at, self._silent_since() + timeout)
             await trio.sleep_until(wake_at)
             now = trio.current_time()
             if now - wake_at > interval:
@@ -374,7 +407,7 @@ class Link:
                 # the peer may be waiting in the socket. So do not count the time until now as
                 # silence of the peer.
                 self._received_at = now
-            elif now >= self._received_at + timeout:
+            elif now >= self._silent_since() + timeout:
                 # Do not write the condition above as `now - self._received_at >= timeout`. Because
                 # of rounding, that could be false at `wake_at`, and the loop would run again and
                 # again without sleeping.
@@ -387,9 +420,18 @@ class Link:
                 self.close(f"the peer answered no ping for {timeout:g} s")
                 return
 
+    def _silent_since(self) -> float:
+        """Return since when the peer is silent, or infinity if it owes no answer."""
+        if self._asked_at is None:
+            return math.inf
+        return max(self._received_at, self._asked_at - self._interval)
+
     def _ping(self) -> None:
+        self._pinged_at, self._is_used, self._is_quiet = trio.current_time(), False, False
+        if self._asked_at is None:
+            self._asked_at = self._pinged_at
         self._last_ping = serial = self._last_ping + 1
-        self._pings[serial] = (trio.current_time(), self._monotonic_clock.read())
+        self._pings[serial] = (self._pinged_at, self._monotonic_clock.read())
         # Forget an old ping. Otherwise a peer that answers no pings would make this table grow.
         self._pings.pop(serial - _PINGS_REMEMBERED, None)
         self._push_control(Ping(serial))
@@ -398,7 +440,7 @@ class Link:
         ping = self._pings.pop(serial, None)
         if ping is not None:
             sent_at, pinged = ping
-            self._last_pong = serial
+            self._last_pong, self._awaits_pong = serial, False
             self._answer.unpark_all()
             self.rtt_ms = (trio.current_time() - sent_at) * 1_000
             self._peer_clock.update(pinged, clock_ns)
@@ -414,9 +456,9 @@ class Link:
 class PeerClock:
     """Translates deadlines from a peer's CLOCK_MONOTONIC to that of this node, in nanoseconds.
 
-    Keeps true: I10. A translated deadline is not later than the peer's own deadline, except for up
-    to a second after a hypervisor has paused this machine (see below). So the leader does not apply
-    a write after the sender has reported *unknown* to its client. A deadline that is too early does
+    Keeps true: I10. A translated deadline is not later than the peer's own deadline, except for a
+    moment after a hypervisor has paused this machine (see below). So the leader does not apply a
+    write after the sender has reported *unknown* to its client. A deadline that is too early does
     less harm: at worst, the write fails.
 
     The local clock shows r0 when this node sends a Ping, and r1 when the Pong arrives. The Pong
@@ -433,17 +475,17 @@ class PeerClock:
     * The clocks run at different rates. Quartz clocks differ by 0.01 %. A clock that is being
       corrected differs more: 0.05 % with ntpd, up to 8.3 % with chronyd (its maxslewrate). Two such
       clocks diverge by 18 % at most (1.083 / 0.917), so a fifth of the bound's age is subtracted
-      from the bound. With one ping each second, this makes a deadline at most 0.2 s earlier. That
-      is little, because a write has 5 s.
+      from the bound. With one ping each second, this makes a deadline at most 0.2 s earlier, and
+      0.6 s on a quiet link. That is little, because a write has 5 s.
     * This machine was suspended. CLOCK_MONOTONIC stops during a suspension, and CLOCK_BOOTTIME
       continues, so their difference shows how long the suspension was. Each translation subtracts
       this time. So the deadlines of messages that waited in kernel buffers meanwhile are correct
       too.
     * A hypervisor paused this machine with all its clocks. The next Pong reveals the pause, because
       its upper bound is below the stored lower bound. The lower bound from this Pong then replaces
-      the stored bound. Until this Pong arrives, for one second at most, a deadline may be late by
-      the length of the pause. (During the pause this node is silent, so after 5 s its peers close
-      their links.)
+      the stored bound. Until this Pong arrives, for three seconds at most, a deadline may be late
+      by the length of the pause. (During the pause this node is silent, so after 5 s its peers
+      close their links.)
 
     If the *peer* was suspended, its deadlines become too early. Stopping a process with SIGSTOP
     does no harm, because the clocks of the machine continue.

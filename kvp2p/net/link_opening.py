@@ -114,14 +114,22 @@ class LinkOpener:
         return await self._open(connect, remote, None)
 
     async def dial(
-        self, connect: Callable[[], Awaitable[Transport]], node: NodeId | None, url: str
+        self,
+        connect: Callable[[], Awaitable[Transport]],
+        node: NodeId | None,
+        url: str,
+        *,
+        has_failed: bool = False,
     ) -> Opening:
-        """Open a link on a connection that this node makes. A seed URL has no `node`."""
+        """Open a link on a connection that this node makes. A seed URL has no `node`.
+
+        `has_failed` says that the previous dial of this node has failed.
+        """
         handshake_over = trio.Event()
         if node is not None:
             self._own_dials[node] = handshake_over
         try:
-            return await self._open(connect, url, handshake_over, node)
+            return await self._open(connect, url, handshake_over, node, has_failed=has_failed)
         finally:
             handshake_over.set()
             for one in [key for key, event in self._own_dials.items() if event is handshake_over]:
@@ -133,6 +141,8 @@ class LinkOpener:
         remote: str,
         own_dial: trio.Event | None,
         dialled: NodeId | None = None,
+        *,
+        has_failed: bool = False,
     ) -> Opening:
         is_dialled = own_dial is not None
         handshake = Handshake(
@@ -171,9 +181,10 @@ class LinkOpener:
         finally:
             if transport is not None and handshake.phase is not HandshakePhase.OPEN:
                 await transport.close(CODE_NORMAL, "no link")
-        # A seed is only for the first contact. Its address may be out of date by now.
-        is_old_seed = is_dialled and dialled is None and self._registry.all()
-        if not (is_old_seed and transport is None):
+        # A node with other links logs an unreachable member once, because it may not need that
+        # link. A seed is only for the first contact, and its address may be out of date by now.
+        is_optional = is_dialled and (dialled is None or has_failed) and self._registry.all()
+        if not (is_optional and transport is None):
             self._log_failure(reason, detail, remote, is_dialled)
         # The peer may claim falsely that a link is open already, because a refusal needs no proof.
         # That does no harm: the dialler then finds no open link to the node, and dials again.
@@ -239,7 +250,8 @@ class LinkOpener:
             handshake.receive(await transport.receive())
         # There must be no `await` between `objection` and `add`. Otherwise another link to the peer
         # could be registered in between.
-        link = Link(peer.node, transport, self._settings, self._encoder, acceptance, self._clock)
+        parts = (self._settings, self._encoder, acceptance, self._clock)
+        link = Link(peer.node, transport, *parts, count_links=lambda: len(self._registry.all()))
         session = self._registry.add(peer, link, is_dialled)
         session.address = _host_of(remote)
         session.certificate = transport.peer_certificate

@@ -130,6 +130,8 @@ def _show_digest(digest: messages.Digest) -> str:
         f"Digest epoch {_show_id(digest.epoch.id)} {positions} H {digest.state_hash.hex()[:6]} "
         f"term {digest.term} leader {_show_id(digest.leader)}{' serves' if digest.serves else ''}"
         f"{'' if digest.bootstrapped else ' not bootstrapped'}"
+        f"{' no route' if digest.relays is None else ''}"
+        f"{''.join(f' via {_show_id(relay)}' for relay in digest.relays or ())}"
     )
 
 

@@ -149,7 +149,7 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "Some nodes of {{ $labels.job }} have no link to each other"
+          summary: "Some nodes of {{ $labels.job }} lack a link that they need"
           description: >-
             `kvp2p status` names them. Start nodes that are down, and remove lost ones with
             `kvp2p member remove NODE`. The mesh port must be reachable in both directions.

@@ -145,7 +145,7 @@ class TailEntry:
 
 @fast_dataclass
 class Digest:
-    """The state of the sender. It is sent at least every 250 ms while data changes, else every 2 s.
+    """The state of the sender. `DigestSender` decides which peers get it, and when.
 
     position      the last position that its store has applied
     last          the last position of its tail, or `position`
@@ -157,7 +157,10 @@ class Digest:
     serves        the sender leads and takes writes
     wall_ms       its wall clock
     clock_ms      its estimate of the leader's clock, never ahead of it; 0 if unknown
-    has_room      False if the sender leads, and refuses puts because disks are full
+    has_room      False if the leader refuses puts because disks are full
+    relays        the nodes between the sender and a leader that takes writes, the nearest first;
+                  None if it has no route to such a leader
+    lag_ms        for how long it has been behind the leader
     """
 
     epoch: Epoch = Epoch()
@@ -174,6 +177,13 @@ class Digest:
     wall_ms: int = 0
     clock_ms: int = 0
     has_room: bool = True
+    relays: tuple[NodeId, ...] | None = None
+    lag_ms: int = 0
+
+    @property
+    def relay(self) -> NodeId | None:
+        """The peer that must push new entries to the sender, if that lacks a link to the leader."""
+        return self.relays[0] if self.relays else None
 
     @property
     def is_covered(self) -> bool:
@@ -263,6 +273,8 @@ class Forward:
 
     The follower gives up at `deadline_ns`, a time on its CLOCK_MONOTONIC. The receiving link
     converts it to the receiver's clock. This can make the deadline earlier, but never later.
+
+    At most `relays` nodes may pass it on, the receiver included.
     """
 
     request: int
@@ -271,6 +283,7 @@ class Forward:
     operations: tuple[Operation, ...]
     acknowledge: Acknowledge = Acknowledge.DEFAULT
     tokens: Tokens = ()
+    relays: int = 0
 
 
 @fast_dataclass

@@ -17,7 +17,7 @@ from typing import Any
 from kvp2p.core.data import messages
 from kvp2p.core.data.log_entry import LogEntry
 from kvp2p.core.data.messages import Digest, Forward, Message
-from kvp2p.core.data.operations import Outcome, is_large, not_applied, refused
+from kvp2p.core.data.operations import Outcome, is_large, refused
 from kvp2p.core.ids import NamespaceId, NodeId, Now, version_term
 from kvp2p.core.limits import (
     CHUNK_PART_BYTES,
@@ -33,6 +33,7 @@ from kvp2p.core.machine.garbage_collection.purge_schedule import PurgeSchedule
 from kvp2p.core.machine.large_values.large_values import LargeValues
 from kvp2p.core.machine.membership.copied_nodes import CopiedNodes
 from kvp2p.core.machine.membership.peer_selection import Membership
+from kvp2p.core.machine.membership.route import Route
 from kvp2p.core.machine.replication.anti_entropy import AntiEntropy, DigestSender
 from kvp2p.core.machine.replication.follower_acks import Follower
 from kvp2p.core.machine.replication.log import Log
@@ -40,6 +41,7 @@ from kvp2p.core.machine.replication.readiness import Readiness
 from kvp2p.core.machine.settings import ReplicaSettings
 from kvp2p.core.machine.shared_state import Peer, Random, SharedState, Timer
 from kvp2p.core.machine.writes.forwarder import Forwarder, HeldReplies
+from kvp2p.core.machine.writes.relay import Relay
 from kvp2p.core.machine.writes.write_queue import SubmittedWrite, submitted
 from kvp2p.core.transaction.batches import BatchResult, NamespaceSweep
 
@@ -64,13 +66,16 @@ class ReplicaMachine:
         self.election = Election(shared, members, self.log, self.follower)
         self.epochs = Epochs(shared, self.election)
         self.anti_entropy = AntiEntropy(shared, members, self.log)
-        self.digests = DigestSender(shared, self.election, store.clock_offset_ms)
-        self.held_replies = HeldReplies(shared)
-        self.forwarder = Forwarder(shared, self.held_replies, self.epochs)
+        self.route = Route(shared, self.election)
         self.readiness = Readiness(shared, members)
+        self.digests = DigestSender(shared, self.election, self.readiness, store.clock_offset_ms)
+        self.held_replies = HeldReplies(shared)
+        self.forwarder = Forwarder(shared, self.held_replies, self.epochs, self.route)
+        self.relay = Relay(shared, self.large_values.stagings, self.forwarder.next_hop)
         self.copied_nodes = CopiedNodes(shared, members, self.election, self.readiness)
         self.purge_schedule = PurgeSchedule(shared, self.election)
         members.on_excluded = self._on_excluded
+        self.log.on_applying = self.route.push
         self.epochs.on_changed = self.readiness.on_new_epoch
         self.anti_entropy.on_forked = self.epochs.on_forked_log
         self._timers = self._timer_handlers()
@@ -96,13 +101,14 @@ class ReplicaMachine:
             Timer.HANDOVER: self.election.on_handover_timeout,
             Timer.CONTACT: self._on_contact_timeout,
             Timer.FORK: self.epochs.on_fork_timeout,
-            Timer.DIGEST: self.digests.on_timer,
+            Timer.DIGEST: self._on_digest_timer,
             Timer.GRACE: self.anti_entropy.on_grace_over,
             Timer.PULL: self.anti_entropy.on_pull_timeout,
             Timer.SNAPSHOT: self.anti_entropy.snapshot.on_timeout,
             Timer.APPLY: self.log.on_pause_over,
             Timer.ROOM: self.shared.probe_room,
             Timer.FORWARD: self.forwarder.on_timer,
+            Timer.RELAY: self.relay.on_timer,
             Timer.HOLD: self.held_replies.on_timer,
             Timer.PURGE: self.purge_schedule.on_timer,
             Timer.SWEEP: self._sweep,
@@ -134,6 +140,7 @@ class ReplicaMachine:
         self.election.advance()
         self.anti_entropy.advance()
         if shared.is_digest_due:
+            self.route.update()
             shared.is_digest_due = False
             self.digests.send(shared.peers)
         return shared.pop_effects()
@@ -174,6 +181,7 @@ class ReplicaMachine:
                 self.follower.ack()
             case events.SendFailed():
                 self.forwarder.on_send_failed(event.message)
+                self.relay.on_send_failed(event.message)
             case events.MoveLeader():
                 self.election.move(event)
             case events.ForceLeader():
@@ -191,13 +199,17 @@ class ReplicaMachine:
     @property
     def takes_writes(self) -> bool:
         """Return whether this node or a leader that it can reach accepts new writes."""
-        return self.election.serves or self.forwarder.reachable_leader() is not None
+        return self.election.serves or self.forwarder.next_hop() is not None
 
     def _on_timer(self, token: int) -> None:
         named = self.shared.pop_timer(token)
         if named is not None:  # otherwise the timer was replaced or dropped before it fired
             timer, key = named
             self._timers[timer](*() if key is None else (key,))
+
+    def _on_digest_timer(self) -> None:
+        self.route.update()  # the leader or the relay may have fallen silent
+        self.digests.on_timer()
 
     def _on_commit_timer(self) -> None:
         if self.election.leader is not None:
@@ -231,8 +243,10 @@ class ReplicaMachine:
     def _on_peer_down(self, peer: NodeId) -> None:
         if self.shared.peers.pop(peer, None) is None:
             return
+        self.route.update()
         self.large_values.on_peer_down(peer)
         self.forwarder.on_peer_down(peer)
+        self.relay.on_peer_down(peer)
         self.anti_entropy.on_peer_down(peer)
         if self.election.leader is not None:
             self.election.leader.writes.on_peer_down(peer)
@@ -265,6 +279,7 @@ class ReplicaMachine:
                 self._on_forward(peer, message)
             case messages.ForwardOutcome():
                 self.forwarder.on_outcome(peer, message)
+                self.relay.on_outcome(peer, message)
             case messages.RequestVote():
                 election.on_request_vote(peer, message)
             case messages.Vote():
@@ -309,9 +324,11 @@ class ReplicaMachine:
             state.digest, state.foreign = None, digest
             self.epochs.on_foreign_digest(peer, digest, is_first=is_first)
             return
+        had_route = state.digest is not None and state.digest.relays is not None
         state.digest, state.digest_ns = digest, shared.now.uptime_ns
         state.committed = max(state.committed, digest.position)
         self.election.on_digest(peer, digest)
+        self.route.on_digest(peer)
         if digest.clock_ms and not shared.leads:
             shared.clock.add_reading(digest.clock_ms, shared.now)
         # Rows beyond a peer's position are committed, too. This node's tail may be their only copy.
@@ -321,6 +338,8 @@ class ReplicaMachine:
         if is_first:
             self.anti_entropy.pull()
         self.readiness.on_digest(peer, digest)
+        if had_route and digest.relays is None and shared.relays is not None:
+            self.digests.send((peer,))  # offer this node's route
         self.large_values.pulls.pull()
 
     # --- writes
@@ -345,9 +364,7 @@ class ReplicaMachine:
         elif forward.term == shared.term and self.election.serves:
             self._submit(write)
         else:
-            # In a later term, the sender may already have reported the outcome as unknown [I10].
-            reason = "the node that received the write takes no writes now"
-            write.end(shared, not_applied("no_leader", reason))
+            self.relay.submit(write, forward)
 
     def _submit(self, write: SubmittedWrite) -> None:
         assert self.election.leader is not None, "only a leader takes writes"
@@ -372,6 +389,7 @@ class ReplicaMachine:
         if is_moved or state.uncovered != before.uncovered:
             self.election.accepts_term(version_term(max(shared.position, state.uncovered)))
             self.forwarder.on_store_changed()
+            self.relay.on_store_changed()
             self.digests.on_change()
         if is_moved or result.pending is not None:
             self.held_replies.on_store_changed()

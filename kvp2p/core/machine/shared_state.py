@@ -45,6 +45,7 @@ class Timer(Enum):
     APPLY = auto()  # apply entries again after the disk was full
     ROOM = auto()  # find out whether the full disk has room again
     FORWARD = auto()  # deadlines of forwarded writes
+    RELAY = auto()  # deadlines of relayed writes
     HOLD = auto()  # deadlines of held replies
     PURGE = auto()
     SWEEP = auto()  # key: a namespace
@@ -119,6 +120,10 @@ class SharedState:
         self.term, self.voted_for = store.term_vote
         self.leader: NodeId | None = None
         self.leads = False
+        # `membership/route.py` changes the next two: the peer through which this node reaches the
+        # leader if it has no link to it, and the whole route as `Digest.relays` has it.
+        self.relay: NodeId | None = None
+        self.relays: tuple[NodeId, ...] | None = None
         newest_term = version_term(max(store.state.tail.last, store.state.uncovered))
         if newest_term > self.term:
             self.term, self.voted_for = newest_term, None
@@ -354,8 +359,23 @@ class SharedState:
             if node in self.peers:
                 self.send(node, message)
 
+    def upstream_digest(self) -> Digest | None:
+        """Return the latest digest of this node's relay, or else of the leader if it is a peer."""
+        node = self.relay or self.leader
+        peer = None if node is None else self.peers.get(node)
+        return None if peer is None else peer.digest
+
+    def leader_has_room(self) -> bool:
+        """Return False if another node leads, and refuses puts because disks are full."""
+        digest = self.upstream_digest()
+        return digest is None or digest.has_room
+
     def digests(self) -> list[tuple[NodeId, Digest]]:
-        """Return the latest digest of each connected peer of this epoch, oldest link first."""
+        """Return the latest digest of each connected peer of this epoch, oldest link first.
+
+        The leader's are all recent. Those of another node may be half a minute old in their
+        positions, hashes and clocks (`DigestSender`).
+        """
         return [(node, peer.digest) for node, peer in self.peers.items() if peer.digest is not None]
 
 

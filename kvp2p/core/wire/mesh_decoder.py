@@ -231,7 +231,8 @@ def _decode_rows(value: CborValue) -> tuple[KeyedRow, ...]:
 
 def _decode_digest(fields: _Fields) -> messages.Digest:
     epoch, forks, position, last, uncovered, log_start, state_hash = fields[1:8]
-    bootstrapped, disk, term, leader, serves, wall_ms, clock_ms, has_room = fields[8:]
+    bootstrapped, disk, term, leader, serves, wall_ms, clock_ms, has_room = fields[8:16]
+    relays, lag_ms = fields[16:]
     versions = tuple(
         _position(one, "a fork") for one in items(forks, "forks", limits.EPOCH_FORKS_MAX)
     )
@@ -252,6 +253,12 @@ def _decode_digest(fields: _Fields) -> messages.Digest:
         wall_ms=number(wall_ms, "wall_ms", limits.WALL_MS_MAX),
         clock_ms=number(clock_ms, "clock_ms", limits.WALL_MS_MAX),
         has_room=flag(has_room, "has_room"),
+        relays=(
+            None
+            if relays is None
+            else tuple(map(_node, items(relays, "relays", limits.RELAYS_MAX)))
+        ),
+        lag_ms=number(lag_ms, "lag_ms", limits.WALL_MS_MAX),
     )
 
 
@@ -324,7 +331,7 @@ def _decode_row_key(value: CborValue) -> RowKey | None:
 
 
 def _decode_forward(fields: _Fields) -> Forward:
-    _, request, term, deadline_ns, operations, acknowledge, tokens = fields
+    _, request, term, deadline_ns, operations, acknowledge, tokens, relays = fields
     return Forward(
         number(request, "request"),
         _term(term),
@@ -332,6 +339,7 @@ def _decode_forward(fields: _Fields) -> Forward:
         decode_operations(operations),
         decode_acknowledge(acknowledge),
         decode_tokens(tokens),
+        number(relays, "relays", limits.RELAYS_MAX),
     )
 
 

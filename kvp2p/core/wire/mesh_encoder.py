@@ -75,7 +75,7 @@ def _to_raw(message: Message | LinkMessage) -> CborValue:  # noqa: C901 - one ca
         case Forward():
             write = (encode_operations(message.operations), int(message.acknowledge))
             head = (message.request, message.term, message.deadline_ns)
-            return [7, *head, *write, [*message.tokens]]
+            return [7, *head, *write, [*message.tokens], message.relays]
         case ForwardOutcome():
             return [8, message.request, encode_outcome(message.outcome)]
         case LogEntry():
@@ -148,7 +148,9 @@ def _encode_digest(digest: messages.Digest) -> list[CborValue]:
     leader = (digest.term, digest.leader, digest.serves)
     clocks = (digest.wall_ms, digest.clock_ms)
     forks: list[CborValue] = list(digest.epoch.forks)
-    return [2, digest.epoch.id, forks, *log, *store, *leader, *clocks, digest.has_room]
+    relays: CborValue = None if digest.relays is None else list(digest.relays)
+    route = (digest.has_room, relays, digest.lag_ms)
+    return [2, digest.epoch.id, forks, *log, *store, *leader, *clocks, *route]
 
 
 def _encode_rows(rows: tuple[KeyedRow, ...]) -> list[CborValue]:

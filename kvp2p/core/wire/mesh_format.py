@@ -6,7 +6,7 @@ number of its kind, then these fields. A number behind the name of a field is it
      1  LogEntry         entry
      2  Digest           epoch 4, [fork 20, …], position 20, last 20, uncovered 20, log_start 20,
                          state_hash 16, bootstrapped, disk 8, term, leader 16 | null, serves,
-                         wall_ms, clock_ms, has_room
+                         wall_ms, clock_ms, has_room, [relay 16, …] | null, lag_ms
      3  Pull             after 20, bytes_max
      4  PullEnd          upto 20, result
      5  SnapshotRequest  snapshot, [namespace 16, key] | null, parts
@@ -14,7 +14,7 @@ number of its kind, then these fields. A number behind the name of a field is it
                          uncovered 20, gc_horizon 20, [chunk 32, content, …],
                          [namespace 16, key, row, …]
      7  Forward          request, term, deadline_ns, [operation, …], acknowledge,
-                         [token hash 32, …]
+                         [token hash 32, …], relays
      8  ForwardOutcome   request, outcome
      9  Roster           [[node 16, incarnation, name, mesh_url, data_url], …], removed, epoch 4
     10  ChunkPull        chunk 32, offset, part_bytes
@@ -60,7 +60,7 @@ from typing import Final
 from kvp2p.core.data.messages import Lane
 from kvp2p.core.limits import MESH_MESSAGE_BYTES_MAX
 
-WIRE_VERSION: Final = 10
+WIRE_VERSION: Final = 11
 STATE_HASH_BYTES: Final = 16
 PACK_HEAD_BYTES: Final = 5  # the longest head that `pack` adds
 ELEMENT_BYTES_MAX: Final = MESH_MESSAGE_BYTES_MAX - PACK_HEAD_BYTES
@@ -68,7 +68,7 @@ ELEMENT_BYTES_MAX: Final = MESH_MESSAGE_BYTES_MAX - PACK_HEAD_BYTES
 _ENTRY: Final = "after position positions rows purge"
 _DIGEST: Final = (
     "epoch forks position last uncovered log_start state_hash bootstrapped disk term leader serves "
-    "wall_ms clock_ms has_room"
+    "wall_ms clock_ms has_room relays lag_ms"
 )
 _FIELDS: Final = {
     1: ("a LogEntry", _ENTRY),
@@ -77,7 +77,7 @@ _FIELDS: Final = {
     4: ("a PullEnd", "upto result"),
     5: ("a SnapshotRequest", "snapshot after parts"),
     6: ("a SnapshotPart", "snapshot after upto rows position uncovered gc_horizon chunks deleted"),
-    7: ("a Forward", "request term deadline_ns operations acknowledge tokens"),
+    7: ("a Forward", "request term deadline_ns operations acknowledge tokens relays"),
     8: ("a ForwardOutcome", "request outcome"),
     9: ("a Roster", "members removed epoch"),
     10: ("a ChunkPull", "chunk offset part_bytes"),

@@ -149,7 +149,10 @@ METRIC_HELP: Final = {
     ),
     "kvp2p_node_members": "Nodes that belong to the cluster, whether they run or not.",
     "kvp2p_node_links": "Members to which this node has a link.",
-    "kvp2p_node_missing_links": "Members to which this node has no link.",
+    "kvp2p_node_missing_links": (
+        "Links that this node needs and lacks: as a voter, to other voters; without a route to the"
+        " leader, to any member."
+    ),
     CERTIFICATE_EXPIRY: (
         "When the first certificate of this node expires, in unix seconds. A node renews its own"
         " certificate when 7 days are left. If you have set certificate_file, replace it in time."

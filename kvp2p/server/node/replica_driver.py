@@ -327,8 +327,8 @@ class ReplicaDriver:
         """Refuse new writes, and wait until all accepted writes are durable and answered, but not
         longer than `patience_s`.
 
-        This includes forwarded writes and held replies. If this node leads, also wait until another
-        voter does.
+        This includes forwarded and relayed writes, and held replies. If this node leads, also wait
+        until another voter does.
         """
         with trio.move_on_after(patience_s):
             await self.post(Stop())
@@ -337,6 +337,7 @@ class ReplicaDriver:
                 is_busy = bool(
                     self._inbox
                     or self._callbacks
+                    or self.machine.relay
                     or self.machine.shared.batches_in_flight()
                     or self.machine.election.is_handing_over
                 )

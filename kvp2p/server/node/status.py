@@ -129,7 +129,9 @@ def write_refusal(machine: ReplicaMachine) -> str:
         return shared.exclusion
     if machine.takes_writes:
         needs_all = shared.cluster_settings.acknowledge is Acknowledge.ALL
-        return _NEEDS_ALL if needs_all and shared.lacks_voter() else ""
+        # Only voters are expected to have links to all voters. The leader checks each write.
+        is_lacking = shared.lacks_voter() and shared.is_voter and shared.relay is None
+        return _NEEDS_ALL if needs_all and is_lacking else ""
     if shared.is_stopping:
         return "this node is stopping"
     return machine.forwarder.why_no_leader() or (
@@ -144,7 +146,7 @@ def has_room(machine: ReplicaMachine) -> bool:
     shared, leader = machine.shared, machine.election.leader
     if leader is not None:
         return leader.has_room
-    return all(digest.has_room for node, digest in shared.digests() if node == shared.leader)
+    return shared.leader_has_room()
 
 
 def put_refusal(machine: ReplicaMachine) -> str:
@@ -364,7 +366,7 @@ def own_counters(driver: ReplicaDriver, status: NodeStatus) -> dict[str, float]:
     return {
         "kvp2p_node_members": len(status.members),
         "kvp2p_node_links": sum(one.linked for one in others),
-        "kvp2p_node_missing_links": sum(not one.linked for one in others),
+        "kvp2p_node_missing_links": _missing_links(machine.shared, others),
         "kvp2p_node_ready": int(status.ready),
         "kvp2p_node_leads": int(status.leader),
         "kvp2p_node_takes_writes": int(status.takes_writes and status.has_room),
@@ -396,6 +398,14 @@ def own_counters(driver: ReplicaDriver, status: NodeStatus) -> dict[str, float]:
         "kvp2p_node_chunk_received_bytes_total": large_values.pulls.received_bytes,
         "kvp2p_node_chunks_refused_total": large_values.pulls.refused,
     }
+
+
+def _missing_links(shared: SharedState, others: list[LinkedMember]) -> int:
+    """Return how many links this node needs and lacks. Without a route, any link may help."""
+    missing = {NodeId(bytes.fromhex(one.node_id)) for one in others if not one.linked}
+    if shared.relays is None:
+        return len(missing)
+    return len(missing.intersection(shared.other_voters)) if shared.is_voter else 0
 
 
 def store_gauges(store: LmdbStore) -> dict[str, int]:

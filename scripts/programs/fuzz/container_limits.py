@@ -32,6 +32,7 @@ from kvp2p.core.limits import (
     OPS_PER_WRITE_MAX,
     PEERS_MAX,
     PENDING_VERSIONS_MAX,
+    RELAYS_MAX,
     REMOVED_MEMBERS_MAX,
     TAIL_ENTRIES_MAX,
     UPLOADS_MAX,
@@ -48,7 +49,7 @@ _QUESTIONS_MAX: Final = CHUNK_PULLS_MAX + WRITE_CHUNK_PULLS_MAX * PEERS_MAX
 # A machine may set a timer for each member and for each pull of a chunk, and some other timers.
 _TIMERS_MAX: Final = 2 * MEMBERS_MAX + _QUESTIONS_MAX
 _TAIL_MAX: Final = FOLLOWER_TAIL_FACTOR * TAIL_ENTRIES_MAX
-_STAGINGS_MAX: Final = 3 * LARGE_WRITES_MAX + 1  # for other leaders, own writes, and the tail
+_STAGINGS_MAX: Final = 4 * LARGE_WRITES_MAX + 1  # other leaders, own and relayed writes, the tail
 # A heap of deadlines may be longer than the list of open requests, because a request that has ended
 # stays in the heap until its deadline.
 _FOR_EACH_REQUEST: Final = 2 * (HELD_REPLIES_MAX + FORWARDS_IN_FLIGHT_MAX)
@@ -115,6 +116,12 @@ LIMITS: Final[dict[str, int]] = {
     "Deadlines._heap": _FOR_EACH_REQUEST,
     "Forwarder._sent": FORWARDS_IN_FLIGHT_MAX,
     "Forwarder._waiting": FORWARDS_IN_FLIGHT_MAX,
+    "Relay._open": FORWARDS_IN_FLIGHT_MAX,
+    "Relay._staged": LARGE_WRITES_MAX,
+    "Relay._unanswerable": FORWARDS_IN_FLIGHT_MAX,
+    "Route._outdated": PEERS_MAX,
+    "SharedState.relays": RELAYS_MAX,
+    "DigestSender._dependent": PEERS_MAX,
     "HeldReplies._hidden": HELD_REPLIES_MAX,
     "HeldReplies._waiting": HELD_REPLIES_MAX,
     "LargeWrites._waiting": LARGE_WRITES_MAX,

@@ -53,7 +53,7 @@ from kvp2p.core.ids import (
     version_stamp,
     version_term,
 )
-from kvp2p.core.limits import PULL_BYTES_MAX, WALL_MS_MAX
+from kvp2p.core.limits import PULL_BYTES_MAX, RELAYS_MAX, WALL_MS_MAX
 from kvp2p.core.machine.election.voting import Role
 from scripts.programs.fuzz.random_values import CONTENTS, ValueGenerator
 from scripts.programs.fuzz.replica_harness import SPACES, ReplicaHarness
@@ -207,6 +207,10 @@ class MessageGenerator(ValueGenerator):
             serves=self.chance(0.5),
             wall_ms=self.one_of(0, WALL_MS_MAX) if self.chance(0.1) else wall_ms,
             clock_ms=self.one_of(0, 1, WALL_MS_MAX) if self.chance(0.2) else wall_ms,
+            relays=self.one_of(
+                None, (), (), (self.node(),), (shared.me.node,), (peer,) * RELAYS_MAX
+            ),
+            lag_ms=self.one_of(0, 0, 3_000, WALL_MS_MAX),
         )
 
     def roster(self) -> Roster:
@@ -238,7 +242,8 @@ class MessageGenerator(ValueGenerator):
         acknowledge = self.one_of(*Acknowledge)
         request = int(self.random.random() * 50)
         tokens = self.one_of((), (), (), (bytes(32),))
-        return Forward(request, self.term(), deadline_ns, self.operations(), acknowledge, tokens)
+        write = (self.operations(), acknowledge, tokens)
+        return Forward(request, self.term(), deadline_ns, *write, self.one_of(0, 1, RELAYS_MAX))
 
     def _outcome(self) -> Message:
         request = int(self.random.random() * max(2, self.harness.next_request))

@@ -5,6 +5,7 @@
     scripts/simulate --minutes 20         run after run, for 20 minutes
     scripts/simulate --weeks 3            clusters that live for weeks, with days between events
     scripts/simulate --grade              how many seeds it takes to find each planted bug
+    scripts/simulate --traffic            the bytes that a node sends, with 3 and with 24 members
 
 A seed determines the whole run: at the same commit it gives the same events on every machine. After
 a violation the program prints the seed, the commit, the violated claim and the last events. With
@@ -15,7 +16,7 @@ the virtual time in seconds and the name of a node. Then `<` marks an input of t
 reaction, and `--` an action of the simulator.
 
 Exit status: 0 no violation; 1 a violation (with --twice: a seed gave two different runs; with
---grade: a planted bug was not found); 2 wrong usage.
+--grade: a planted bug was not found; with --traffic: a figure misses its goal); 2 wrong usage.
 """
 
 from __future__ import annotations
@@ -37,6 +38,7 @@ from scripts.programs.simulate.simulation_report import show_failure, show_total
 from scripts.simulator.history import to_line
 from scripts.simulator.planted_bugs import PLANTED_BUGS
 from scripts.simulator.real_nodes.planted_driver_bugs import PLANTED_DRIVER_BUGS
+from scripts.simulator.real_nodes.traffic import show_traffic
 from scripts.simulator.shrinking import failed_claim
 from scripts.simulator.simulation import Report
 
@@ -73,6 +75,11 @@ def parse() -> argparse.Namespace:
         "--minutes",
         type=float,
         help="simulate seed after seed for this many minutes, beginning with --first",
+    )
+    which.add_argument(
+        "--traffic",
+        action="store_true",
+        help="measure the bytes between members, and fail if they grow with their number",
     )
     parser.add_argument(
         "--first",
@@ -212,6 +219,8 @@ def simulate_weeks(options: argparse.Namespace, jobs: int) -> int:
 
 def main() -> int:
     options = parse()
+    if options.traffic:
+        return show_traffic()
     jobs = options.jobs if options.jobs is not None else os.cpu_count() or 1
     is_alone = jobs < 2 or options.seed is not None or options.trace or options.history is not None
     if options.weeks:

@@ -21,6 +21,7 @@ from scripts.simulator.faults.link_faults import datagrams, drop, reset, slow
 from scripts.simulator.faults.nemesis import FaultKind
 from scripts.simulator.faults.network_partitions import (
     bridge,
+    chain,
     cut,
     flap,
     isolate,
@@ -53,6 +54,7 @@ from scripts.simulator.faults.scenarios.purge_scenarios import (
     purge_overtakes_log,
     return_after_purge,
 )
+from scripts.simulator.faults.scenarios.relay_scenarios import members_behind_relays
 from scripts.simulator.faults.scenarios.scenario import play
 from scripts.simulator.faults.scenarios.write_scenarios import crash_during_bulk_write, late_entries
 
@@ -70,6 +72,7 @@ FAULTS: Final[dict[str, FaultKind]] = {
         FaultKind(one_way_cut),
         FaultKind(isolate),
         FaultKind(bridge, nodes_min=3),
+        FaultKind(chain, every_s=14.0, nodes_min=3),
         FaultKind(flap),
         FaultKind(swizzle),
         FaultKind(slow),
@@ -110,5 +113,6 @@ SCENARIOS: Final[dict[str, FaultKind]] = {
         successor_dies,
         votes_are_split,
         voter_forgets_its_acks,
+        members_behind_relays,
     )
 }

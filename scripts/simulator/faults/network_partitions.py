@@ -8,6 +8,7 @@ Source: `swizzle` is a fault of FoundationDB's simulator, `bridge` one of Jepsen
 from __future__ import annotations
 
 from collections.abc import Callable
+from itertools import pairwise
 from random import Random
 
 from scripts.simulator.faults.nemesis import Nemesis
@@ -47,6 +48,21 @@ def bridge(nemesis: Nemesis, random: Random) -> None:
         nemesis.count_effect("bridge")
         nemesis.cluster.note(f"only {middle.name} connects both halves")
         nemesis.cut_for(_seconds(random), directions)
+
+
+def chain(nemesis: Nemesis, random: Random) -> None:
+    """For a long time, let up to three nodes reach the leader only through a chain of relays."""
+    hosts, leader = nemesis.cluster.hosts, nemesis.cluster.leader()
+    others = [host for host in hosts if host is not leader]
+    row = [host.node for host in random.sample(others, random.randint(2, min(4, len(others))))]
+    kept = {*pairwise(row), *pairwise(row[::-1])}
+    pairs = [(one, host.node) for one in row[1:] for host in hosts if host.node != one]
+    both_ways = dict.fromkeys(pairs + [(other, one) for one, other in pairs])
+    directions = [direction for direction in both_ways if direction not in kept]
+    if any(pair in directions for pair in nemesis.cluster.network.links_up()):
+        nemesis.count_effect("chain")
+        nemesis.cluster.note(f"a chain of {len(row)} nodes begins")
+        nemesis.cut_for(7 + 7 * random.random(), directions)
 
 
 def flap(nemesis: Nemesis, random: Random) -> None:

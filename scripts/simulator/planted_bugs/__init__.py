@@ -52,6 +52,8 @@ PLANTED_BUGS: dict[str, type[Host]] = {
     "write applied after its deadline": forwarding_bugs.DeadlineFromArrival,
     "forwarded write retried as new": forwarding_bugs.RetriedAsNew,
     "write reported visible too early": forwarding_bugs.VisibleTooEarly,
+    "relay refuses a write that it has sent": forwarding_bugs.RelayRefusesSentWrite,
+    "relay pushes nothing": forwarding_bugs.RelayPushesNothing,
     # large values
     "chunk freed while referenced": chunk_bugs.ChunkFreed,
     "chunk counted twice": chunk_bugs.ChunkCountedTwice,

@@ -1,14 +1,16 @@
-"""Planted bugs of forwarding: writes accepted too late, sent twice or reported too early."""
+"""Planted bugs of forwarding and of relays: writes that are late, repeated or wrongly reported."""
 
 from __future__ import annotations
 
 from dataclasses import replace
 from functools import cached_property
 
+from kvp2p.core.data.log_entry import LogEntry
 from kvp2p.core.data.messages import Forward, ForwardOutcome
-from kvp2p.core.data.operations import Ending
+from kvp2p.core.data.operations import Ending, not_applied
+from kvp2p.core.ids import NodeId
 from kvp2p.core.limits import WRITE_DEADLINE_MS
-from kvp2p.core.machine.events import Effect, Event, Received, Reply, Write
+from kvp2p.core.machine.events import Effect, Event, PeerDown, Received, Reply, Send, Write
 from scripts.simulator.host import Host
 from scripts.simulator.virtual_time import MS
 
@@ -61,6 +63,38 @@ class RetriedAsNew(Host):
                 self.request(lambda request: Write(request, write.operations, deadline_ns), tell)
 
         self.world.schedule.after(100 * MS, retry)
+
+
+class RelayRefusesSentWrite(Host):
+    """When its link to the leader closes, a relay refuses the writes that it has passed on [I10]."""
+
+    @cached_property
+    def _unanswered(self) -> dict[tuple[NodeId, int], None]:
+        return {}
+
+    def deliver(self, event: Event) -> None:
+        shared = None if self.machine is None else getattr(self.machine, "shared", None)
+        if isinstance(event, Received) and isinstance(event.message, Forward):
+            self._unanswered[event.peer, event.message.request] = None
+        elif isinstance(event, PeerDown) and shared is not None and event.peer == shared.leader:
+            refusal = not_applied("no_leader", "the link to the leader has closed")
+            for peer, request in list(self._unanswered):
+                self.perform(Send(peer, ForwardOutcome(request, refusal)))
+        super().deliver(event)
+
+    def perform(self, effect: Effect) -> None:
+        if isinstance(effect, Send) and isinstance(effect.message, ForwardOutcome):
+            self._unanswered.pop((effect.peer, effect.message.request), None)
+        super().perform(effect)
+
+
+class RelayPushesNothing(Host):
+    """Only the leader pushes entries, so a member behind a relay must pull them [C18]."""
+
+    def perform(self, effect: Effect) -> None:
+        is_push = isinstance(effect, Send) and isinstance(effect.message, LogEntry)
+        if not is_push or self.machine is None or self.machine.shared.leads:
+            super().perform(effect)
 
 
 class VisibleTooEarly(Host):

@@ -12,7 +12,7 @@ as in `scripts.simulator.network`.
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Iterator
 from random import Random
 from typing import Final
@@ -41,6 +41,9 @@ class ByteNetwork(Network):
     ) -> None:
         super().__init__(schedule, random, profile, note)
         self.listeners: dict[str, Listener] = {}  # by URL
+        # by sender, for `traffic.py`; what a cut has held back counts again
+        self.sent_bytes: Counter[NodeId] = Counter()
+        self.sent_segments: Counter[NodeId] = Counter()
         self._connections: list[tuple[MemoryStream, MemoryStream]] = []
         self._healed = trio.lowlevel.ParkingLot()
         # contains (node, peer) while the node has a link to the peer
@@ -75,6 +78,8 @@ class ByteNetwork(Network):
 
     def _carry(self, way: Way, segment_bytes: int) -> None:
         """Deliver a segment after a delay, or hold it back if the direction is cut."""
+        self.sent_bytes[way.pair[0]] += segment_bytes
+        self.sent_segments[way.pair[0]] += 1
         if self._cuts.get(way.pair):
             way.held_back.append(segment_bytes)
             return

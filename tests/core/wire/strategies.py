@@ -252,6 +252,8 @@ digests = st.builds(
     has_room=st.booleans(),
     wall_ms=st.integers(0, WALL_MS_MAX),
     clock_ms=st.integers(0, WALL_MS_MAX),
+    relays=st.none() | st.lists(nodes, max_size=3).map(tuple),
+    lag_ms=u32,
 )
 members = st.builds(Member, nodes, u63, texts, texts, texts)
 

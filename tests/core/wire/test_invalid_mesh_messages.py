@@ -19,6 +19,7 @@ from kvp2p.core.limits import (
     KEY_BYTES_MAX,
     METADATA_BYTES_MAX,
     OPS_PER_WRITE_MAX,
+    RELAYS_MAX,
     PULL_BYTES_MAX,
     ROW_VALUE_BYTES_MAX,
     SNAPSHOT_PARTS_MAX,
@@ -50,7 +51,7 @@ def digest(**changes: object) -> list[Any]:
     given: dict[str, object] = {"epoch": EPOCH, "forks": [], "position": AT, "last": AT}
     given |= {"uncovered": AT, "log_start": AT, "state_hash": bytes(16), "bootstrapped": True}
     given |= {"disk": DISK, "term": 1, "leader": None, "serves": False, "wall_ms": 0, "clock_ms": 0}
-    given |= {"has_room": True}
+    given |= {"has_room": True, "relays": None, "lag_ms": 0}
     return [2, *(given | changes).values()]
 
 
@@ -67,7 +68,7 @@ def put(**changes: object) -> list[Any]:
 
 
 def forward(*operations: object) -> list[Any]:
-    return [7, 1, 1, 1_000, list(operations), 0, []]
+    return [7, 1, 1, 1_000, list(operations), 0, [], 0]
 
 
 def roster(*members: object) -> list[Any]:
@@ -176,15 +177,15 @@ INVALID: dict[str, tuple[list[Any], str]] = {
         "the limit is 229376",
     ),
     "forward with a deadline of 64 bits": (
-        [7, 1, 1, 1 << 63, [[3, NAMESPACE]], 0, []],
+        [7, 1, 1, 1 << 63, [[3, NAMESPACE]], 0, [], 0],
         "deadline_ns",
     ),
     "forward with an unknown acknowledgement": (
-        [7, 1, 1, 1_000, [[3, NAMESPACE]], max(Acknowledge) + 1, []],
+        [7, 1, 1, 1_000, [[3, NAMESPACE]], max(Acknowledge) + 1, [], 0],
         "acknowledge must be a number from 0 to 2",
     ),
     "forward with a boolean as its acknowledgement": (
-        [7, 1, 1, 1_000, [[3, NAMESPACE]], True, []],
+        [7, 1, 1, 1_000, [[3, NAMESPACE]], True, [], 0],
         "acknowledge must be a number",
     ),
     "pong with a clock of 64 bits": ([33, 1, 1 << 63], "clock_ns"),
@@ -196,7 +197,10 @@ INVALID: dict[str, tuple[list[Any], str]] = {
         forward([7, NAMESPACE, *[b"k", b""] * (OPS_PER_WRITE_MAX + 1)]),
         f"the limit is {OPS_PER_WRITE_MAX}",
     ),
-    "forward with three tokens": ([7, 1, 1, 1, [], 0, [bytes(32)] * 3], "tokens must"),
+    "forward with three tokens": ([7, 1, 1, 1, [], 0, [bytes(32)] * 3, 0], "tokens must"),
+    "forward with too many relays": ([7, 1, 1, 1, [], 0, [], RELAYS_MAX + 1], "relays must"),
+    "digest with too many relays": (digest(relays=[bytes(16)] * (RELAYS_MAX + 1)), "relays must"),
+    "digest with a short relay": (digest(relays=[bytes(8)]), "node must"),
     "list of one put": (forward([7, NAMESPACE, b"k", b"v"]), "two or more keys"),
     "list of puts with an empty key": (forward([7, NAMESPACE, b"", b"v", b"l", b"v"]), "key must"),
     "list of puts with text as a value": (

@@ -113,7 +113,7 @@ class Epochs:
             is_new = shared.store.uncovered == VERSION_ZERO
             return is_new and not any(one.bootstrapped for _, one in shared.digests())
         has_leader = shared.leads or any(one.serves for _, one in shared.digests())
-        if has_leader:
+        if has_leader or shared.relay is not None:
             return False
         if shared.voters.is_alone(shared.me.node):  # it has not begun to lead, and must not
             return digest.leader not in (None, shared.me.node)
@@ -221,7 +221,8 @@ class Epochs:
         # A non-voter gets no heartbeats. It hears the leader only when a digest arrives.
         silent_ms = self.election.silent_ms()
         silent_ms -= 0 if shared.is_voter else shared.settings.digest_idle_ms
-        if leader not in shared.peers or silent_ms >= shared.settings.check_quorum_ms:
+        is_heard = leader in shared.peers and silent_ms < shared.settings.check_quorum_ms
+        if leader is None or not (is_heard or shared.relay is not None):
             return None
         return refused(
             "bad_request",

@@ -153,6 +153,13 @@ class Election:
             shared.leader = None  # it has stepped down, or was restarted
             self._set_short_timeout()
 
+    def on_relayed_leader(self, leader: NodeId | None) -> None:
+        """Learn the leader of this term from a relay, or forget it with the relay.
+
+        The election timeout goes on: a voter supports only a leader that it hears itself.
+        """
+        self.shared.leader = leader
+
     def distrust_disk(self) -> None:
         """Give up this node's voter id, because its disk may have forgotten votes and acks."""
         self.resign("this node's disk may be an older copy")

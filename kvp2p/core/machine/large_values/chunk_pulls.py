@@ -15,9 +15,10 @@ Keeps true
 * Chunks that are no longer needed are not pulled, and their late parts are dropped.
 In and out: missing chunks and parts in; ChunkPull, and chunks for the disk queue, out.
 
-For rows, this node asks the leader first, which has every chunk of its own writes. If that is not
-possible, it asks any bootstrapped peer. For a write, the leader asks only the node that forwarded
-it, because that node has staged the chunks.
+For rows, this node asks the leader first, which has every chunk of its own writes, or its relay. If
+that is not possible, it asks any bootstrapped peer. A relay pushes a row before it has the chunks,
+so it is soon asked again. For a write, the leader asks only the node that forwarded it, because
+that node has staged the chunks.
 
 Chunks for rows give way to other work. If other entries arrived while a chunk was on its way, fewer
 chunks are pulled at a time, and each pull is followed by a pause of the same length. So chunks use
@@ -171,7 +172,12 @@ class ChunkPulls:
             self._request(chunk, peer)
         elif not self._is_waiting:
             self._is_waiting = True
-            self.shared.set_timer(Timer.CHUNK_RETRY, self.shared.settings.pull_timeout_ms)
+            self.shared.set_timer(Timer.CHUNK_RETRY, self._retry_ms(self.shared.relay))
+
+    def _retry_ms(self, peer: NodeId | None) -> int:
+        settings = self.shared.settings
+        is_relay = peer is not None and peer == self.shared.relay
+        return settings.pull_grace_ms if is_relay else settings.pull_timeout_ms
 
     # --- sources
 
@@ -187,8 +193,8 @@ class ChunkPulls:
             for peer, digest in self.shared.digests()
             if digest.bootstrapped and self._may_ask(chunk, peer)
         ]
-        if self.shared.leader in sources:
-            return self.shared.leader
+        if (upstream := self.shared.relay or self.shared.leader) in sources:
+            return upstream
         return self.shared.choose(sources) if sources else None
 
     def _may_ask(self, chunk: ChunkId, peer: NodeId) -> bool:
@@ -217,10 +223,10 @@ class ChunkPulls:
         del self._pulls[chunk]
         self.shared.drop_timer(Timer.CHUNK, chunk)
 
-    def _avoid(self, chunk: ChunkId, peer: NodeId) -> None:
+    def _avoid(self, chunk: ChunkId, peer: NodeId, for_ms: int) -> None:
         now_ns = self.shared.now.mono_ns
         self._avoided = {place: until for place, until in self._avoided.items() if until > now_ns}
-        self._avoided[chunk, peer] = now_ns + self.shared.settings.pull_timeout_ms * MS
+        self._avoided[chunk, peer] = now_ns + for_ms * MS
 
     def _is_avoided(self, chunk: ChunkId, peer: NodeId) -> bool:
         return self._avoided.get((chunk, peer), 0) > self.shared.now.mono_ns
@@ -262,7 +268,7 @@ class ChunkPulls:
         if chunk not in requests:
             return
         del requests[chunk]
-        self._avoid(chunk, peer)
+        self._avoid(chunk, peer, self._retry_ms(peer))
         reason = "the node that forwarded the write lacks one of its chunks"
         self._end_waits(chunk, (peer,), not_applied("bad_request", reason))
         self._continue(chunk)
@@ -366,7 +372,7 @@ class ChunkPulls:
         self.shared.notice("chunk_refused", "warning", chunk=chunk.hex(), senders=senders)
         self._drop(chunk)
         for peer in pull.senders:
-            self._avoid(chunk, peer)
+            self._avoid(chunk, peer, self.shared.settings.pull_timeout_ms)
         reason = "the content of one of the write's chunks does not match its id"
         self._end_waits(chunk, tuple(pull.senders), not_applied("bad_request", reason))
 

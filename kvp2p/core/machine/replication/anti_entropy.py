@@ -16,17 +16,21 @@ from dataclasses import dataclass
 from kvp2p.core.data.log_entry import LogEntry
 from kvp2p.core.data.messages import Digest, Pull, PullEnd, PullResult
 from kvp2p.core.ids import VERSION_ZERO, NodeId, Version
-from kvp2p.core.limits import PULL_BYTES_MAX
+from kvp2p.core.limits import PULL_BYTES_MAX, WALL_MS_MAX
 from kvp2p.core.machine.election.voting import Election
 from kvp2p.core.machine.garbage_collection.leader_clock import OFFSET_CHANGE_MS_MIN
 from kvp2p.core.machine.membership.peer_selection import Membership
 from kvp2p.core.machine.replication.log import Log
+from kvp2p.core.machine.replication.readiness import Readiness
 from kvp2p.core.machine.replication.snapshot_receiver import SnapshotTransfer
-from kvp2p.core.machine.shared_state import MS, SharedState, Timer
+from kvp2p.core.machine.shared_state import MS, Peer, SharedState, Timer
 from kvp2p.core.transaction.batches import NodeStateBatch
 
 # An answer has at least one entry, whatever its size. So a limit of 1 byte asks for one entry.
 _ONE_ENTRY = 1
+# The other peers that get a digest in each `digest_idle_ms`. `scripts/simulate --traffic` measures
+# what they cost.
+GOSSIP_PEERS = 2
 
 
 @dataclass(slots=True)
@@ -149,13 +153,21 @@ class AntiEntropy:
 class DigestSender:
     """Tells the peers the state of this node. The positions of a digest are durable [I5].
 
-    All peers get a digest every `digest_busy_ms` while data changes, and every `digest_idle_ms`
-    otherwise. They get one at once when the term or the leader changes.
+    The peers that depend on it (`_depends`) get a digest every `digest_busy_ms` while data changes,
+    and every `digest_idle_ms` otherwise. The others take turns, GOSSIP_PEERS in each
+    `digest_idle_ms`. So only the leader's traffic grows with the number of members. All peers get a
+    digest at once when the term, the leader or the route changes.
     """
 
-    def __init__(self, shared: SharedState, election: Election, clock_offset_ms: int) -> None:
+    def __init__(
+        self, shared: SharedState, election: Election, readiness: Readiness, clock_offset_ms: int
+    ) -> None:
         self.shared = shared
         self.election = election
+        self.readiness = readiness
+        self._dependent: set[NodeId] = set()  # the peers that depended on the last round
+        self._gossip_at_ns = 0
+        self._last_in_turn = shared.me.node
         self._clock_offset_ms = clock_offset_ms
         self._changed_ns = 0  # when this node's data has last changed
 
@@ -165,7 +177,7 @@ class DigestSender:
 
     def send(self, peers: Iterable[NodeId]) -> None:
         """Send a digest to connected peers."""
-        shared, store = self.shared, self.shared.store
+        shared, store, leader = self.shared, self.shared.store, self.election.leader
         digest = Digest(
             epoch=store.epoch,
             position=shared.position,
@@ -180,7 +192,9 @@ class DigestSender:
             serves=self.election.serves,
             wall_ms=shared.now.wall_ms,
             clock_ms=shared.clock_ms() if shared.leads or shared.clock.is_known else 0,
-            has_room=self.election.leader is None or self.election.leader.has_room,
+            has_room=shared.leader_has_room() if leader is None else leader.has_room,
+            relays=shared.relays,
+            lag_ms=min(self.readiness.lag_ms(), WALL_MS_MAX),
         )
         for peer in peers:
             shared.send(peer, digest)
@@ -195,10 +209,42 @@ class DigestSender:
     def _is_busy(self) -> bool:
         return self.shared.now.mono_ns - self._changed_ns < self.shared.settings.busy_ms * MS
 
+    def _depends(self, node: NodeId, peer: Peer) -> bool:
+        """Return whether a peer needs each digest of this node."""
+        shared, digest = self.shared, peer.digest
+        return (
+            shared.leads
+            or node == (shared.relay or shared.leader)
+            or (shared.is_voter and node in shared.other_voters)
+            # Without a leader, nodes need each other's state: to catch up, or to start an epoch.
+            or shared.relays is None
+            or digest is None
+            or digest.relays is None
+            or digest.relay == shared.me.node
+            or not digest.is_covered  # it needs peers that are far enough for a snapshot
+            or peer.diverged
+        )
+
+    def _next_round(self) -> list[NodeId]:
+        """Return the peers that get a digest now."""
+        shared, earlier = self.shared, self._dependent
+        self._dependent = {node for node, peer in shared.peers.items() if self._depends(node, peer)}
+        # One more digest shows a peer that the reason has ended, such as a different state hash.
+        chosen = self._dependent | earlier
+        if shared.now.mono_ns >= self._gossip_at_ns:
+            self._gossip_at_ns = shared.now.mono_ns + shared.settings.digest_idle_ms * MS
+            last = self._last_in_turn
+            others = sorted(shared.peers.keys() - chosen, key=lambda node: (node <= last, node))
+            for node in others[:GOSSIP_PEERS]:
+                chosen.add(node)
+                self._last_in_turn = node
+        return [node for node in shared.peers if node in chosen]
+
     def on_timer(self) -> None:
-        """Send digests to all peers."""
+        """Send a round of digests."""
         shared, settings = self.shared, self.shared.settings
-        shared.is_digest_due = True
+        if not shared.is_digest_due:
+            self.send(self._next_round())
         shared.set_timer(
             Timer.DIGEST, settings.digest_busy_ms if self._is_busy() else settings.digest_idle_ms
         )

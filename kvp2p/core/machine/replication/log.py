@@ -40,6 +40,8 @@ class Log:
     def __init__(self, shared: SharedState, references: ChunkReferences) -> None:
         self.shared = shared
         self.references = references
+        # called with committed entries when they start on their way to the store
+        self.on_applying: Callable[[Sequence[LogEntry]], None] = lambda _: None
         self.tail = shared.store.tail
         self.applying = shared.position
         self.committed = VERSION_ZERO
@@ -113,6 +115,7 @@ class Log:
         size = max(BATCH_BYTES_MIN, sum([entry.size() for entry in entries]))
         self._bytes_applying += size
         self.applying = entries[-1].position
+        self.on_applying(entries)
 
         def end(failure: str) -> None:
             self._bytes_applying -= size

@@ -78,8 +78,9 @@ class Readiness:
         if shared.disk_full_reason:
             self.on_disk_full()
         if shared.leader == peer:
-            self._leader_heard_ns = shared.now.mono_ns
             self._add_skew(digest)
+        if peer == (shared.relay or shared.leader):
+            self._leader_heard_ns = shared.now.mono_ns
             self._leader_position = digest.position
         self.on_store_changed()
 
@@ -144,9 +145,11 @@ class Readiness:
         if self.shared.leads or self.shared.decides_alone:
             return now_ns
         oldest_ns = now_ns if self._behind_since_ns is None else self._behind_since_ns
-        if self.shared.leader not in self.shared.peers:
-            oldest_ns = min(oldest_ns, self._leader_heard_ns)
-        return oldest_ns
+        upstream = self.shared.upstream_digest()
+        if upstream is None:
+            return min(oldest_ns, self._leader_heard_ns)
+        # A node that has all that its relay has is as far behind as the relay.
+        return min(oldest_ns, now_ns - upstream.lag_ms * MS)
 
     def _compare_hashes(self, peer: NodeId, digest: Digest) -> None:
         shared = self.shared

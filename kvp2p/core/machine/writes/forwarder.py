@@ -10,7 +10,11 @@ Keeps true
 In and out: `Write` events and outcomes from the leader in; forwards and replies out.
 
 While the leadership moves from one node to another, writes wait here. So their clients notice a
-delay, but no error.
+delay, but no error. A node without a link to the leader sends them to its relay (`relay.py`).
+
+Writes keep their order, which is that of their request numbers. So they wait while earlier ones
+are on another route, and a refused write is not sent again if a later one was accepted. Only a
+large write, or one whose outcome is unknown, can be overtaken.
 """
 
 from __future__ import annotations
@@ -25,6 +29,7 @@ from kvp2p.core.data.operations import (
     Operation,
     Outcome,
     chunked_value_bytes,
+    is_large,
     not_applied,
     refused,
     unknown,
@@ -40,6 +45,7 @@ from kvp2p.core.limits import (
 )
 from kvp2p.core.machine.election.epochs import Epochs
 from kvp2p.core.machine.events import Reply, Write
+from kvp2p.core.machine.membership.route import Route
 from kvp2p.core.machine.shared_state import MS, Deadlines, SharedState, Timer
 
 _MIB = 1024 * 1024
@@ -57,10 +63,14 @@ class _Forwarded(NamedTuple):
 class Forwarder:
     """The writes of local clients that another node must judge."""
 
-    def __init__(self, shared: SharedState, held_replies: HeldReplies, epochs: Epochs) -> None:
+    def __init__(
+        self, shared: SharedState, held_replies: HeldReplies, epochs: Epochs, route: Route
+    ) -> None:
         self.shared = shared
         self.held_replies = held_replies
         self.epochs = epochs
+        self.route = route
+        self._last_hop: NodeId | None = None  # the peer that got the latest write
         self._sent: dict[int, _Forwarded] = {}
         self._waiting: dict[int, Write] = {}  # writes that wait for a leader
         self._has_unanswerable = False  # the link of some sent write has closed
@@ -74,7 +84,7 @@ class Forwarder:
     def submit(self, write: Write) -> None:
         """Forward a write to the leader, let it wait for a leader, or refuse it."""
         shared, request = self.shared, write.request
-        leader = self.reachable_leader()
+        hop = self.next_hop()
         if shared.is_stopping:
             self._refuse(request, "no_leader", "this node is stopping")
         elif len(self._sent) + len(self._waiting) >= FORWARDS_IN_FLIGHT_MAX:
@@ -83,26 +93,36 @@ class Forwarder:
             self._refuse(
                 request, "deadline_passed", "the write's deadline had passed before it was sent"
             )
-        elif leader is not None:
-            self._sent[request] = _Forwarded(leader, shared.term, write)
+        elif hop is not None and not self._waiting and not self._would_reorder(request):
+            self._sent[request], self._last_hop = _Forwarded(hop, shared.term, write), hop
             self._deadlines.add(write.deadline_ns, request)
             fields = (write.deadline_ns, write.operations, write.acknowledge, write.tokens)
-            shared.send(leader, Forward(request, shared.term, *fields))
-        elif reason := self.why_no_leader():
+            shared.send(hop, Forward(request, shared.term, *fields, len(shared.relays or ())))
+        elif hop is None and (reason := self.why_no_leader()):
             message = f"{reason}; nothing was applied. Local reads still work"
             shared.emit(Reply(request, refused("no_leader", message)))
         else:
             self._waiting[request] = write
             self._deadlines.add(write.deadline_ns, request)
 
-    def reachable_leader(self) -> NodeId | None:
-        """Return the leader, if it is another node that is connected and takes writes."""
-        shared = self.shared
-        peer = None if shared.leader is None else shared.peers.get(shared.leader)
-        digest = None if peer is None else peer.digest
-        if digest is None or not digest.serves or digest.term != shared.term:
+    def next_hop(self) -> NodeId | None:
+        """Return the peer that takes writes: the leader, or else this node's relay."""
+        shared, digest = self.shared, self.shared.upstream_digest()
+        if digest is None or digest.term != shared.term or digest is self._outdated:
             return None
-        return None if digest is self._outdated else shared.leader
+        return shared.relay or (shared.leader if digest.serves else None)
+
+    def _would_reorder(self, request: int) -> bool:
+        """Return whether writes of this term are on another route, or later ones on this route."""
+        if self.next_hop() == self._last_hop and request > next(reversed(self._sent), 0):
+            return False
+        return any(
+            # Small writes overtake a large one anyway, and it may take long.
+            one.peer is not None
+            and one.term == self.shared.term
+            and not is_large(one.write.operations)
+            for one in self._sent.values()
+        )
 
     def why_no_leader(self) -> str:
         """Return why no node will take writes soon, or "" if one probably will.
@@ -114,6 +134,8 @@ class Forwarder:
             return f"this node is {epochs.waiting}"
         if epochs.is_changing or not shared.store.bootstrapped:
             return "no leader is known"
+        if self.route.is_expected:
+            return ""
         connected = shared.connected_voter_ids()
         if len(voters.nodes()) == 1:
             (only,) = voters.nodes()
@@ -151,12 +173,12 @@ class Forwarder:
 
     @property
     def has_waiting(self) -> bool:
-        """Return whether writes wait for a leader."""
-        return bool(self._waiting)
+        """Return whether writes wait for a leader, and not for the outcomes of other writes."""
+        return bool(self._waiting) and not (self._sent and self._would_reorder(min(self._waiting)))
 
     def pop_waiting(self) -> list[Write]:
         """Return the writes that wait for a leader, oldest first, and forget them."""
-        waiting, self._waiting = list(self._waiting.values()), {}
+        waiting, self._waiting = [write for _, write in sorted(self._waiting.items())], {}
         return waiting
 
     def on_send_failed(self, forward: Forward) -> None:
@@ -177,7 +199,10 @@ class Forwarder:
             if digest is not None and digest.term == sent.term:
                 self._outdated = digest
             self.submit(write)
-        elif outcome.ending is not Ending.ACKED or outcome.version is None:
+            return
+        if self._waiting and write.operations and outcome.ending is not Ending.REFUSED:
+            self._refuse_overtaken(write.request)
+        if outcome.ending is not Ending.ACKED or outcome.version is None:
             shared.emit(Reply(write.request, outcome))
         elif not write.operations:
             self.held_replies.hold_reader(
@@ -194,6 +219,12 @@ class Forwarder:
             )
             shown = outcome if outcome.visible else outcome._replace(visible=True)
             self.held_replies.hold_writer(write.request, shown, write.operations, deadline_ns)
+
+    def _refuse_overtaken(self, later: int) -> None:
+        for request, write in list(self._waiting.items()):
+            if request < later and write.operations:
+                del self._waiting[request]
+                self._refuse(request, "no_leader", "the leader took no writes for a moment")
 
     def on_peer_down(self, peer: NodeId) -> None:
         """Give up the answers of a closed link. A read can simply be sent again."""

@@ -80,6 +80,8 @@ def adapt_plan(
         workload = replace(workload, large_share=0.5)
     if name == "position_without_row":  # only the scenario deletes a key
         workload = replace(workload, delete_share=0.0, expiry_share=0.0)
+    if name == "members_behind_relays":  # relays stage the chunks of large values
+        workload = replace(workload, chunked_share=0.2)
     if name == "crash_during_bulk_write":
         workload = replace(workload, bulk_share=0.4)
     if name in WITH_THREE_NODES:

@@ -245,8 +245,8 @@ def test_expired_value_does_not_return_under_a_new_leader_with_a_slow_clock() ->
 def test_node_with_a_wrong_clock_is_not_forced_to_lead() -> None:
     settings = ReplicaSettings(leader_skew_ms_max=60_000)
     cluster = Cluster()
-    _, b, _ = cluster.add_three(settings)
-    cluster.cut("a", "b")
+    a, b, _ = cluster.add_three(settings)
+    cluster.crash(a)
     for offset_ms, where in ((24 * HOUR_MS, "ahead of"), (-24 * HOUR_MS, "behind")):
         b.wall_offset_ms = offset_ms
         cluster.pass_ms(5_000)
