@@ -16,7 +16,8 @@ from kvp2p.net.addresses import dial_problem
 class MeshSettings:
     """The mesh section of a configuration. All nodes of a cluster should use the same values."""
 
-    ping_interval_ms: int = 1_000  #: Time between the pings of a link.
+    #: Time between the pings of a link that is in use. The other links of a node take turns.
+    ping_interval_ms: int = 1_000
     #: A link is closed when the peer was silent for this long: at least two pings.
     link_timeout_ms: int = 5_000
     handshake_timeout_ms: int = 5_000  #: Time for connecting and the handshake together.

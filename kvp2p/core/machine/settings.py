@@ -24,9 +24,11 @@ _GREATEST: Final = {
 class ReplicaSettings:
     """The settings of a replica machine."""
 
-    #: Time between the digests that a node sends to its peers, while data is changing.
+    #: Time between the digests that a node and the leader exchange, while data is changing.
     digest_busy_ms: int = 250
-    digest_idle_ms: int = 2_000  #: Time between digests otherwise.
+    #: Time between them otherwise. In this time two other peers get one, too. Use the same value on
+    #: all nodes.
+    digest_idle_ms: int = 2_000
     busy_ms: int = 2_000  #: Data counts as changing for this long after a write.
     #: When a digest shows a new position, the node waits this long before it pulls, because the
     #: entry may be on its way. Guess.

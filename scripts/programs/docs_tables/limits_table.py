@@ -70,6 +70,7 @@ SECTIONS: Final = {
     },
     "The cluster": {
         "PEERS_MAX": "other nodes that a node has links to",
+        "RELAYS_MAX": "relays between a member and the leader",
         "MEMBERS_MAX": "members",
         "VOTERS_MAX": "voters",
     },

@@ -66,7 +66,7 @@ class RetriedAsNew(Host):
 
 
 class RelayRefusesSentWrite(Host):
-    """When its link to the leader closes, a relay refuses the writes that it has passed on [I10]."""
+    """A relay that loses the leader refuses the writes that it has passed on [I10]."""
 
     @cached_property
     def _unanswered(self) -> dict[tuple[NodeId, int], None]:

@@ -41,6 +41,8 @@ SEEDS: dict[str, tuple[int, str, bool]] = {
     "reply with a version too low": (167, "check_serializability", AMONG_OTHERS),
     "forwarded write retried as new": (167, "check_writes_are_applied_once", AMONG_OTHERS),
     "write reported visible too early": (167, "check_outcomes_are_honest", AMONG_OTHERS),
+    "relay refuses a write that it has sent": (86, "check_writes_are_applied_once", AMONG_OTHERS),
+    "relay pushes nothing": (86, "check_no_alarm", AMONG_OTHERS),
     "chunk freed while referenced": (323, "check_chunk_counts", AMONG_OTHERS),
     "chunk counted twice": (327, "check_chunk_counts", ALONE),
     "value shown before its chunks arrive": (196, "check_nothing_invented", AMONG_OTHERS),

@@ -309,8 +309,7 @@ async def until_equal(cluster: Cluster) -> list[dict[str, Any]]:
         state = cluster.state
         # A node that is starting may not answer yet.
         statuses[:] = [ask_status(state, node) or {} for node in state.nodes]
-        # Nodes also become equal through a third node. But a replica refuses writes until it has a
-        # link to the leader.
+        # Nodes also become equal through a third node.
         return are_equal(statuses) and all(
             len(status["peers"]) == len(statuses) - 1 for status in statuses
         )

@@ -23,7 +23,8 @@ from scripts.simulator.faults.scenarios.scenario import (
 from scripts.simulator.faults.scenarios.scenario_plan import VOTERS
 from scripts.simulator.host import Host
 
-SETTLE_S: Final = 8.0  # for links to time out or to return, and for an election
+CUT_S: Final = 3.0  # for links to time out
+RECOVERY_S: Final = 7.0  # for links to return, and for an election
 PROBES: Final = 5  # at each member
 # A hop takes about 6 ms in a scenario, and a lost packet 20 times as long. Without a push, each hop
 # would take at least `pull_grace_ms`, 200 ms.
@@ -39,32 +40,35 @@ def members_behind_relays(nemesis: Nemesis, random: Random) -> Steps:
     ends = random.choice(([(far, last)], [(far, last), (other, last)]))
     with Control(nemesis) as control:
         control.connect_only(voters, (relay, near), (near, far), *ends)
+        yield control.wait(CUT_S)
         yield from _check_service(nemesis, control)
-        for _ in range(20):
-            cluster.network.reset(relay.node, random.choice((cluster.leader() or other, near)).node)
-            yield control.wait(0.6)
+        for _ in range(3):
+            for neighbour in (cluster.leader() or other, near):
+                # Break a link of the relay when a write has passed it, but not yet the answer.
+                cluster.write(near, _probe(nemesis))
+                yield control.wait((2 * cluster.plan.network.delay_ms + 3) / 1_000)
+                cluster.network.reset(relay.node, neighbour.node)
+                yield control.wait(0.8)
         victim = random.choice((relay, near, cluster.leader() or other))
         nemesis.kill(victim, random)
         yield control.wait(3 * random.random())
         nemesis.restart(victim)
+        yield control.wait(RECOVERY_S)
         yield from _check_service(nemesis, control)
 
 
 def _check_service(nemesis: Nemesis, control: Control) -> Steps:
     """Write at each member that does not vote, and time the way of the leader's position to it."""
     cluster = nemesis.cluster
-    yield control.wait(SETTLE_S)
     for host in cluster.hosts[VOTERS:]:
         late = 0
         for _ in range(PROBES):
             outcomes: list[Outcome | None] = []
-            value = b"probe at %d" % cluster.schedule.now_ns
-            put = Put(namespace_of(cluster.hosts[0]), b"relayed", value)
-            cluster.write(host, put, on_outcome=outcomes.append)
+            cluster.write(host, _probe(nemesis), on_outcome=outcomes.append)
             yield partial(bool, outcomes)
             if outcomes[0] is None or outcomes[0].ending is not Ending.ACKED:
                 cluster.recorder.alarm(host, "C18", f"a relayed write ended as {outcomes[0]}")
-            yield control.wait(0.13)
+            yield control.wait(0.05)
             position = max(map(position_of, cluster.hosts))
             has_arrived = partial(_has, host, position)
             yield either(has_arrived, control.wait(ARRIVAL_S_MAX))
@@ -72,6 +76,11 @@ def _check_service(nemesis: Nemesis, control: Control) -> Steps:
         if 2 * late > PROBES:
             text = f"{late} of {PROBES} entries took over {ARRIVAL_S_MAX} s to arrive"
             cluster.recorder.alarm(host, "C18", text)
+
+
+def _probe(nemesis: Nemesis) -> Put:
+    value = b"probe at %d" % nemesis.cluster.schedule.now_ns
+    return Put(namespace_of(nemesis.cluster.hosts[0]), b"relayed", value)
 
 
 def _has(host: Host, position: Version) -> bool:

@@ -44,6 +44,8 @@ def adapt_plan(
     if name == "return_after_purge":  # short logs, so a node that was away must fetch a snapshot
         settings = replace(settings, log_positions_max=20)
         timeout_ms = 1_000.0
+    if name == "members_behind_relays":
+        timeout_ms = 1_000.0
     if name == "late_entries":  # short timeout, after which a node pulls from another peer
         settings = replace(settings, pull_timeout_ms=300)
     network = replace(
@@ -81,7 +83,7 @@ def adapt_plan(
     if name == "position_without_row":  # only the scenario deletes a key
         workload = replace(workload, delete_share=0.0, expiry_share=0.0)
     if name == "members_behind_relays":  # relays stage the chunks of large values
-        workload = replace(workload, chunked_share=0.2)
+        workload = replace(workload, chunked_share=0.2, think_ms=300.0)
     if name == "crash_during_bulk_write":
         workload = replace(workload, bulk_share=0.4)
     if name in WITH_THREE_NODES:
