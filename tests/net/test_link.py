@@ -440,6 +440,59 @@ def test_pings_keep_idle_links_open_and_measure_the_round_trip() -> None:
     in_mock_time(main)
 
 
+@asynccontextmanager
+async def one_of_twenty_links() -> AsyncIterator[tuple[Link, Link]]:
+    """Yield both ends of a link between nodes with twenty links."""
+    a, b = (Link(PEER, pipe, SETTINGS, count_links=lambda: 20) for pipe in pipe_pair())
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(a.run)
+        nursery.start_soon(b.run)
+        yield a, b
+        nursery.cancel_scope.cancel()
+
+
+def test_quiet_link_stays_open_with_its_share_of_the_pings() -> None:
+    async def main() -> None:
+        async with one_of_twenty_links() as (a, b):
+            await trio.sleep(200.5)
+            assert a.reason is b.reason is None
+            assert a.traffic[Lane.CONTROL].sent_messages == 2 * 11  # pings and pongs
+
+    in_mock_time(main)
+
+
+@pytest.mark.parametrize(("sends_at", "ends_at"), [(10.5, 14.5), (30.0, 24.0)])
+def test_quiet_link_to_a_dead_peer_ends_after_a_message_or_its_next_ping(
+    sends_at: float, ends_at: float
+) -> None:
+    async def main() -> None:
+        mine, theirs = pipe_pair()
+        link, begin = Link(PEER, mine, SETTINGS, count_links=lambda: 20), trio.current_time()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(link.run)
+            await trio.sleep(0.1)
+            await theirs.send(pack([encode_message(Pong(1, 1))]))
+            with trio.move_on_at(begin + sends_at):
+                await link.ended.wait()
+            link.try_send(CONTROL)
+            await link.ended.wait()
+            assert trio.current_time() - begin == pytest.approx(ends_at, abs=0.01)
+
+    in_mock_time(main)
+
+
+def test_forward_on_a_quiet_link_is_delivered_after_a_new_pong() -> None:
+    async def main() -> None:
+        async with one_of_twenty_links() as (a, b):
+            await trio.sleep(10.5)
+            b.rtt_ms = None
+            a.try_send(big(1))
+            assert isinstance(await Consumer(b).receive(), Forward)
+            assert b.rtt_ms is not None
+
+    in_mock_time(main)
+
+
 async def test_forward_waits_for_the_peers_clock_and_gets_a_local_deadline() -> None:
     far_ahead_ns = time.monotonic_ns() + (1 << 60)  # the peer's clock is far ahead
     async with link_and_remote_pipe() as (link, _, theirs):

@@ -19,7 +19,7 @@ from kvp2p.core.data.operations import Put
 from kvp2p.core.ids import ClusterId, NamespaceId, NodeId
 from kvp2p.core.limits import DATA_CREDIT_BYTES_MAX, DATA_QUEUE_BYTES_MAX, LINK_PROGRESS_BYTES_MIN
 from kvp2p.core.wire.mesh_format import WIRE_VERSION
-from kvp2p.net import link_registry
+from kvp2p.net import link_registry, rate_limited_log
 from kvp2p.net.handshake import CHECKS, Refusal
 from kvp2p.net.link_opening import FailedDial
 from kvp2p.net.mesh_settings import MeshSettings
@@ -211,6 +211,28 @@ async def test_log_says_that_a_dialled_port_is_not_a_mesh_port() -> None:
     assert detail.startswith(
         "this is not a mesh port, because it refused the websocket upgrade with HTTP status 404"
     )
+
+
+async def test_node_with_other_links_logs_an_unreachable_member_once(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(rate_limited_log, "NOTICE_SECONDS", 0.0)
+    attempts = 0
+
+    async def hang_up(stream: trio.SocketStream) -> None:
+        nonlocal attempts
+        attempts += 1
+        await stream.aclose()
+
+    a, b = Node("a"), Node("b")
+    with structlog.testing.capture_logs() as logs:
+        async with running(a, b) as nursery:
+            a.mesh.connect(node_id("b"), b.url)
+            await until(lambda: bool(a.mesh.links()))
+            listeners = await nursery.start(trio.serve_tcp, hang_up, 0)
+            a.mesh.connect(node_id("c"), f"ws://127.0.0.1:{listeners[0].socket.getsockname()[1]}")
+            await until(lambda: attempts >= 4)
+    assert [event for event, _ in warnings(logs)] == ["dial_failed"]
 
 
 async def test_failed_dials_are_repeated_with_back_off() -> None:

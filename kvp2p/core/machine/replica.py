@@ -33,7 +33,7 @@ from kvp2p.core.machine.garbage_collection.purge_schedule import PurgeSchedule
 from kvp2p.core.machine.large_values.large_values import LargeValues
 from kvp2p.core.machine.membership.copied_nodes import CopiedNodes
 from kvp2p.core.machine.membership.peer_selection import Membership
-from kvp2p.core.machine.membership.route import Route
+from kvp2p.core.machine.membership.route import LeaderRoute
 from kvp2p.core.machine.replication.anti_entropy import AntiEntropy, DigestSender
 from kvp2p.core.machine.replication.follower_acks import Follower
 from kvp2p.core.machine.replication.log import Log
@@ -66,7 +66,7 @@ class ReplicaMachine:
         self.election = Election(shared, members, self.log, self.follower)
         self.epochs = Epochs(shared, self.election)
         self.anti_entropy = AntiEntropy(shared, members, self.log)
-        self.route = Route(shared, self.election)
+        self.route = LeaderRoute(shared, self.election)
         self.readiness = Readiness(shared, members)
         self.digests = DigestSender(shared, self.election, self.readiness, store.clock_offset_ms)
         self.held_replies = HeldReplies(shared)

@@ -119,7 +119,7 @@ LIMITS: Final[dict[str, int]] = {
     "Relay._open": FORWARDS_IN_FLIGHT_MAX,
     "Relay._staged": LARGE_WRITES_MAX,
     "Relay._unanswerable": FORWARDS_IN_FLIGHT_MAX,
-    "Route._outdated": PEERS_MAX,
+    "LeaderRoute._outdated": PEERS_MAX,
     "SharedState.relays": RELAYS_MAX,
     "DigestSender._dependent": PEERS_MAX,
     "HeldReplies._hidden": HELD_REPLIES_MAX,

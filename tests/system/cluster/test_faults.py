@@ -65,6 +65,36 @@ async def clients(cluster: Cluster, namespace: str) -> AsyncIterator[dict[str, O
 
 
 @pytest.mark.slow
+@pytest.mark.long
+@pytest.mark.deadline_s(120)
+async def test_node_without_a_link_to_the_leader_reads_and_writes_through_a_relay(
+    cluster: Cluster,
+) -> None:
+    async with clients(cluster, "relayed") as nodes:
+        for source, target in (("n1", "n3"), ("n3", "n1")):
+            await in_thread(cluster.set_link, source, target, cut=True)
+
+        def is_relayed() -> bool:
+            status = cluster.status_of("n3")
+            return len(status["peers"]) == 1 and bool(status["takes_writes"])
+
+        await until(is_relayed)
+        large = bytes(range(256)) * 4_000
+        for value in (b"small", large):
+            assert isinstance(await nodes["n3"].put("relayed", "up", value), Acked)
+            assert isinstance(await nodes["n1"].put("relayed", "down", value[::-1]), Acked)
+            for name, key, wanted in (("n1", "up", value), ("n3", "down", value[::-1])):
+                found = await nodes[name].get("relayed", key, linearizable=True)
+                assert found is not None
+                assert found.value == wanted
+        status = await in_thread(cluster.status_of, "n3")
+        assert (len(status["peers"]), status["ready"]) == (1, True)
+        assert status["leader_node_id"] == cluster.status_of("n1")["node_id"]
+        await in_thread(cluster.heal)
+        await until_equal(cluster)
+
+
+@pytest.mark.slow
 @pytest.mark.deadline_s(120)
 async def test_nodes_without_the_leader_serve_reads_and_refuse_writes_until_links_are_mended(
     cluster: Cluster,

@@ -27,7 +27,7 @@ from kvp2p.core.machine.election.voting import Election
 from kvp2p.core.machine.shared_state import MS, Peer, SharedState
 
 
-class Route:
+class LeaderRoute:
     """Chooses this node's relay, and pushes entries to the peers that have chosen this node."""
 
     def __init__(self, shared: SharedState, election: Election) -> None:

@@ -45,7 +45,7 @@ from kvp2p.core.limits import (
 )
 from kvp2p.core.machine.election.epochs import Epochs
 from kvp2p.core.machine.events import Reply, Write
-from kvp2p.core.machine.membership.route import Route
+from kvp2p.core.machine.membership.route import LeaderRoute
 from kvp2p.core.machine.shared_state import MS, Deadlines, SharedState, Timer
 
 _MIB = 1024 * 1024
@@ -64,7 +64,7 @@ class Forwarder:
     """The writes of local clients that another node must judge."""
 
     def __init__(
-        self, shared: SharedState, held_replies: HeldReplies, epochs: Epochs, route: Route
+        self, shared: SharedState, held_replies: HeldReplies, epochs: Epochs, route: LeaderRoute
     ) -> None:
         self.shared = shared
         self.held_replies = held_replies
