@@ -118,3 +118,26 @@ async def test_last_places_are_filled_exactly_and_a_refused_token_stays_unused(
     token, _ = refused.popitem()
     await join(token)
     assert token not in refused
+
+
+def test_status_is_well_with_a_member_whose_only_link_leads_to_a_follower() -> None:
+    with running_cluster(4, has_faults=True) as cluster:
+        cluster.choose_voters("n1", "n2", "n3")
+        cluster.let_lead("n1")
+        for other in ("n1", "n3"):
+            cluster.set_link("n4", other, cut=True)
+            cluster.set_link(other, "n4", cut=True)
+        (gateway,) = cluster.pids("n4")["gateways"]
+        os.kill(gateway, signal.SIGSTOP)  # now the data port of n4 does not answer
+
+        def is_well_with_one_link() -> bool:
+            found = get(cluster, "n1", "cluster")
+            links = [one["cells"]["LINKS"] for one in found.get("members", ())]
+            return links == ["2/3", "3/3", "2/3", "1/3"] and found["state"] == "well"
+
+        try:
+            wait_until(is_well_with_one_link)
+            told = cluster.kvp2p("status", status=0)
+        finally:
+            os.kill(gateway, signal.SIGCONT)
+    assert "n4 has no link to n1 and n3. The cluster does not need these links." in told
