@@ -245,6 +245,8 @@ URL_CHARS_MAX: Final = 512  # guess: scheme, host name of 253 characters, port
 
 # The links of a member: one to each other member, and one to a removed member that is leaving.
 PEERS_MAX: Final = MEMBERS_MAX
+# Relays between a member and the leader. Each can make a deadline up to 0.6 s earlier. Guess.
+RELAYS_MAX: Final = 6
 # Connections to the mesh port that have not finished their handshake; guess.
 UNAUTHENTICATED_LINKS_MAX: Final = 64
 CONTROL_QUEUE_BYTES_MAX: Final = 1024 * 1024
@@ -264,6 +266,15 @@ SHARED_PAYLOAD_BYTES_MAX: Final = 16 * 1024
 # unfinished message have arrived. So the slowest usable line has 26 kbit/s and needs 80 s for the
 # largest message. Guess.
 LINK_PROGRESS_BYTES_MIN: Final = 16 * 1024
+
+# --- Questions to a member, such as for its status
+
+QUESTION_MS_MAX: Final = 2_000  # a healthy member answers within a few round trips; guess
+# The questions that a node remembers, each for QUESTION_MS_MAX. Guess: in the largest cluster, 16
+# calls of `status` in a second.
+QUESTIONS_MAX: Final = 1_024
+DOCUMENT_NAME_CHARS_MAX: Final = 64
+DOCUMENT_BYTES_MAX: Final = 128 * 1024  # compressed: a status with about 2 000 namespaces
 
 # --- Voters: the nodes that elect the leader and acknowledge its writes
 
@@ -377,7 +388,9 @@ LOCAL_VERSION_WAITS_MAX: Final = 4_096
 LOCAL_ANSWERS_MAX: Final = 65_536
 LOCAL_COUNTERS_MAX: Final = 4_096  # metrics of one process; guess
 LOCAL_COUNTER_NAME_CHARS_MAX: Final = 512  # name and labels of one metric
-LOCAL_NAME_CHARS_MAX: Final = 64  # the role of a process, or the name of a document
+LOCAL_NAME_CHARS_MAX: Final = (
+    DOCUMENT_NAME_CHARS_MAX  # the role of a process, or the name of a document
+)
 # entries of `server/node/write_tracing.py`, with up to 105 bytes each; all fit into one message
 SPAN_MARKS_MAX: Final = 8_192
 # The estimate of the leader's clock changes by some ms with each digest. The node reports a lower

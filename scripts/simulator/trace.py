@@ -130,6 +130,8 @@ def _show_digest(digest: messages.Digest) -> str:
         f"Digest epoch {_show_id(digest.epoch.id)} {positions} H {digest.state_hash.hex()[:6]} "
         f"term {digest.term} leader {_show_id(digest.leader)}{' serves' if digest.serves else ''}"
         f"{'' if digest.bootstrapped else ' not bootstrapped'}"
+        f"{' no route' if digest.relays is None else ''}"
+        f"{''.join(f' via {_show_id(relay)}' for relay in digest.relays or ())}"
     )
 
 
@@ -169,6 +171,8 @@ _MESSAGES: dict[type, Callable[[Any], str]] = {
         f"ChunkPart {part.chunk.hex()[:4]} {part.offset} + {len(part.data)} of {part.total_bytes}"
     ),
     messages.ChunkMissing: lambda missing: f"ChunkMissing {missing.chunk.hex()[:4]}",
+    messages.Question: lambda one: f"Question {one.number:x} to {_show_id(one.member)}",
+    messages.MemberAnswer: lambda one: f"MemberAnswer {one.number:x} of {len(one.document)} bytes",
     messages.Roster: lambda roster: f"Roster of {len(roster.members)}",
     messages.Ack: lambda one: (
         f"Ack term {one.term} {show_version(one.position)}{' gap' if one.has_gap else ''}"

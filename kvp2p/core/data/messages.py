@@ -146,7 +146,7 @@ class TailEntry:
 
 @fast_dataclass
 class Digest:
-    """The state of the sender. It is sent at least every 250 ms while data changes, else every 2 s.
+    """The state of the sender. `DigestSender` decides which peers get it, and when.
 
     position      the last position that its store has applied
     last          the last position of its tail, or `position`
@@ -158,7 +158,10 @@ class Digest:
     serves        the sender leads and takes writes
     wall_ms       its wall clock
     clock_ms      its estimate of the leader's clock, never ahead of it; 0 if unknown
-    has_room      False if the sender leads, and refuses puts because disks are full
+    has_room      False if the leader refuses puts because disks are full
+    relays        the nodes between the sender and a leader that takes writes, the nearest first;
+                  None if it has no route to such a leader
+    lag_ms        for how long it has been behind the leader
     """
 
     epoch: Epoch = Epoch()
@@ -175,6 +178,13 @@ class Digest:
     wall_ms: int = 0
     clock_ms: int = 0
     has_room: bool = True
+    relays: tuple[NodeId, ...] | None = None
+    lag_ms: int = 0
+
+    @property
+    def relay(self) -> NodeId | None:
+        """The peer that must push new entries to the sender, if that lacks a link to the leader."""
+        return self.relays[0] if self.relays else None
 
     @property
     def is_covered(self) -> bool:
@@ -275,6 +285,8 @@ class Forward:
 
     The follower gives up at `deadline_ns`, a time on its CLOCK_MONOTONIC. The receiving link
     converts it to the receiver's clock. This can make the deadline earlier, but never later.
+
+    At most `relays` nodes may pass it on, the receiver included.
     """
 
     request: int
@@ -283,6 +295,7 @@ class Forward:
     operations: tuple[Operation, ...]
     acknowledge: Acknowledge = Acknowledge.DEFAULT
     tokens: Tokens = ()
+    relays: int = 0
 
 
 @fast_dataclass
@@ -318,6 +331,28 @@ class Roster:
     members: tuple[Member, ...]
     removed: bool = False
     epoch: EpochId = FIRST_EPOCH
+
+
+@fast_dataclass
+class Question:
+    """Ask `member` for the document with the name `what`, also through other nodes.
+
+    `number` is random, and stays the same on the way. `asked` has the nodes that are known to have
+    got the question. The receiver sends one MemberAnswer.
+    """
+
+    number: int
+    member: NodeId
+    what: str
+    asked: tuple[NodeId, ...]
+
+
+@fast_dataclass
+class MemberAnswer:
+    """The answer to a Question. `document` is empty if the sender has found none."""
+
+    number: int
+    document: bytes
 
 
 @fast_dataclass
@@ -373,6 +408,8 @@ LANE_OF: dict[type, Lane] = {
     Forward: Lane.DATA,
     ForwardOutcome: Lane.CONTROL,
     Roster: Lane.CONTROL,
+    Question: Lane.CONTROL,
+    MemberAnswer: Lane.DATA,  # a long one must not delay heartbeats
     ChunkPull: Lane.CONTROL,
     ChunkPart: Lane.CHUNKS,
     ChunkMissing: Lane.CONTROL,
@@ -399,10 +436,13 @@ Message = (
     | Forward
     | ForwardOutcome
     | Roster
+    | Question
+    | MemberAnswer
     | ChunkPull
     | ChunkPart
     | ChunkMissing
 )
 
-# The host may drop these when a link has no room, because the receiver gets their content later.
-DROPPABLE = (Append, LogEntry, TailEntry, Digest, Roster)
+# The host may drop these when a link has no room, because the receiver gets their content later,
+# or stops waiting for it.
+DROPPABLE = (Append, LogEntry, TailEntry, Digest, Roster, Question, MemberAnswer)

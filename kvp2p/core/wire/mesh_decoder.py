@@ -231,7 +231,8 @@ def _decode_rows(value: CborValue) -> tuple[KeyedRow, ...]:
 
 def _decode_digest(fields: _Fields) -> messages.Digest:
     epoch, forks, position, last, uncovered, log_start, state_hash = fields[1:8]
-    bootstrapped, disk, term, leader, serves, wall_ms, clock_ms, has_room = fields[8:]
+    bootstrapped, disk, term, leader, serves, wall_ms, clock_ms, has_room = fields[8:16]
+    relays, lag_ms = fields[16:]
     versions = tuple(
         _position(one, "a fork") for one in items(forks, "forks", limits.EPOCH_FORKS_MAX)
     )
@@ -252,6 +253,12 @@ def _decode_digest(fields: _Fields) -> messages.Digest:
         wall_ms=number(wall_ms, "wall_ms", limits.WALL_MS_MAX),
         clock_ms=number(clock_ms, "clock_ms", limits.WALL_MS_MAX),
         has_room=flag(has_room, "has_room"),
+        relays=(
+            None
+            if relays is None
+            else tuple(map(_node, items(relays, "relays", limits.RELAYS_MAX)))
+        ),
+        lag_ms=number(lag_ms, "lag_ms", limits.WALL_MS_MAX),
     )
 
 
@@ -324,7 +331,7 @@ def _decode_row_key(value: CborValue) -> RowKey | None:
 
 
 def _decode_forward(fields: _Fields) -> Forward:
-    _, request, term, deadline_ns, operations, acknowledge, tokens = fields
+    _, request, term, deadline_ns, operations, acknowledge, tokens, relays = fields
     return Forward(
         number(request, "request"),
         _term(term),
@@ -332,6 +339,7 @@ def _decode_forward(fields: _Fields) -> Forward:
         decode_operations(operations),
         decode_acknowledge(acknowledge),
         decode_tokens(tokens),
+        number(relays, "relays", limits.RELAYS_MAX),
     )
 
 
@@ -354,6 +362,23 @@ def _decode_member(value: CborValue) -> messages.Member:
         name=text(name, "name", limits.MEMBER_NAME_CHARS_MAX),
         mesh_url=text(mesh_url, "mesh_url", limits.URL_CHARS_MAX),
         data_url=text(data_url, "data_url", limits.URL_CHARS_MAX),
+    )
+
+
+def _decode_question(fields: _Fields) -> messages.Question:
+    _, serial, member, what, asked = fields
+    return messages.Question(
+        number(serial, "number", INT64_MAX),
+        _node(member),
+        text(what, "what", limits.DOCUMENT_NAME_CHARS_MAX),
+        tuple(map(_node, items(asked, "asked", limits.ROSTER_ROWS_MAX))),
+    )
+
+
+def _decode_answer(fields: _Fields) -> messages.MemberAnswer:
+    _, serial, document = fields
+    return messages.MemberAnswer(
+        number(serial, "number", INT64_MAX), blob(document, "document", limits.DOCUMENT_BYTES_MAX)
     )
 
 
@@ -442,6 +467,8 @@ _DECODERS: dict[int, Callable[[_Fields], Message | LinkMessage]] = {
     21: lambda fields: messages.ReleaseChunks(number(fields[1], "request")),
     22: lambda _: messages.TailPull(),
     23: lambda fields: messages.TailEntry(_decode_entry(fields)),
+    29: _decode_question,
+    30: _decode_answer,
     32: lambda fields: Ping(number(fields[1], "number")),
     33: _decode_pong,
     34: _decode_credit,

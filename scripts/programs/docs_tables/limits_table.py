@@ -69,6 +69,7 @@ SECTIONS: Final = {
         "LARGE_WRITES_MAX": "large writes that wait at the leader",
     },
     "The cluster": {
+        "RELAYS_MAX": "relays between a member and the leader",
         "MEMBERS_MAX": "members",
         "VOTERS_MAX": "voters",
     },

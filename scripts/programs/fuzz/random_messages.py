@@ -27,10 +27,12 @@ from kvp2p.core.data.messages import (
     ForwardOutcome,
     Heartbeat,
     Member,
+    MemberAnswer,
     Message,
     Pull,
     PullEnd,
     PullResult,
+    Question,
     ReleaseChunks,
     RequestVote,
     Roster,
@@ -53,7 +55,7 @@ from kvp2p.core.ids import (
     version_stamp,
     version_term,
 )
-from kvp2p.core.limits import PULL_BYTES_MAX, WALL_MS_MAX
+from kvp2p.core.limits import PULL_BYTES_MAX, RELAYS_MAX, ROSTER_ROWS_MAX, WALL_MS_MAX
 from kvp2p.core.machine.election.voting import Role
 from scripts.programs.fuzz.random_values import CONTENTS, ValueGenerator
 from scripts.programs.fuzz.replica_harness import SPACES, ReplicaHarness
@@ -70,6 +72,7 @@ _REQUESTS: Final = (
     SnapshotRequest,
     ChunkPull,
     Forward,
+    Question,
 )
 
 
@@ -95,6 +98,7 @@ class MessageGenerator(ValueGenerator):
             *(self._make_request, self._chunk_part, self._outcome, self._snapshot_part),
             lambda: self._pull_end(self.position()),
             lambda: TailEntry(self.entry()),
+            self._question,
         )
         return self.one_of(*makers)()
 
@@ -207,7 +211,15 @@ class MessageGenerator(ValueGenerator):
             serves=self.chance(0.5),
             wall_ms=self.one_of(0, WALL_MS_MAX) if self.chance(0.1) else wall_ms,
             clock_ms=self.one_of(0, 1, WALL_MS_MAX) if self.chance(0.2) else wall_ms,
+            relays=self.one_of(
+                None, (), (), (self.node(),), (shared.me.node,), (peer,) * RELAYS_MAX
+            ),
+            lag_ms=self.one_of(0, 0, 3_000, WALL_MS_MAX),
         )
+
+    def _question(self) -> Question:
+        asked = tuple(self.node() for _ in range(self.one_of(0, 1, 3, ROSTER_ROWS_MAX)))
+        return Question(int(self.random.random() * 9), self.node(), "status", asked)
 
     def roster(self) -> Roster:
         """Return a roster."""
@@ -238,7 +250,8 @@ class MessageGenerator(ValueGenerator):
         acknowledge = self.one_of(*Acknowledge)
         request = int(self.random.random() * 50)
         tokens = self.one_of((), (), (), (bytes(32),))
-        return Forward(request, self.term(), deadline_ns, self.operations(), acknowledge, tokens)
+        write = (self.operations(), acknowledge, tokens)
+        return Forward(request, self.term(), deadline_ns, *write, self.one_of(0, 1, RELAYS_MAX))
 
     def _outcome(self) -> Message:
         request = int(self.random.random() * max(2, self.harness.next_request))
@@ -277,6 +290,8 @@ class MessageGenerator(ValueGenerator):
                 return self._append() if self.chance(0.7) else self._heartbeat()
             case StageChunks(request=number):
                 return ChunksStaged(number)
+            case Question(number=number):
+                return MemberAnswer(number, self.one_of(b"", b"document"))
             case TailPull():
                 return TailEntry(self.entry())
             case Pull(after=after):

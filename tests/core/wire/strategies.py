@@ -18,10 +18,12 @@ from kvp2p.core.data.messages import (
     Heartbeat,
     Lane,
     Member,
+    MemberAnswer,
     Message,
     Pull,
     PullEnd,
     PullResult,
+    Question,
     ReleaseChunks,
     RequestVote,
     Roster,
@@ -252,6 +254,8 @@ digests = st.builds(
     has_room=st.booleans(),
     wall_ms=st.integers(0, WALL_MS_MAX),
     clock_ms=st.integers(0, WALL_MS_MAX),
+    relays=st.none() | st.lists(nodes, max_size=3).map(tuple),
+    lag_ms=u32,
 )
 members = st.builds(Member, nodes, u63, texts, texts, texts)
 
@@ -277,6 +281,8 @@ messages: st.SearchStrategy[Message] = st.one_of(
     st.builds(ChunksStaged, u64),
     st.builds(ReleaseChunks, u64),
     st.builds(TailPull),
+    st.builds(Question, u63, nodes, st.text(max_size=64), st.lists(nodes, max_size=9).map(tuple)),
+    st.builds(MemberAnswer, u63, st.binary(max_size=99)),
     st.builds(TailEntry, entries()),
     st.builds(Pull, positions, st.integers(1, PULL_BYTES_MAX)),
     st.builds(PullEnd, positions, st.sampled_from(PullResult)),

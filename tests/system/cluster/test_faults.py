@@ -5,6 +5,7 @@ Each test checks what clients see during a fault, and that all nodes have the sa
 
 from __future__ import annotations
 
+import os
 import re
 import shutil
 import signal
@@ -34,6 +35,7 @@ from tests.system.cluster.rig import (
     until_equal,
     value_of,
 )
+from tests.waiting import wait_until
 
 HOUR_MS = 3_600_000
 # The addresses depend on which node has dialled the other.
@@ -62,6 +64,36 @@ async def clients(cluster: Cluster, namespace: str) -> AsyncIterator[dict[str, O
     await until_equal(cluster)
     async with clients_of(cluster, namespace) as opened:
         yield opened
+
+
+@pytest.mark.slow
+@pytest.mark.long
+@pytest.mark.deadline_s(120)
+async def test_node_without_a_link_to_the_leader_reads_and_writes_through_a_relay(
+    cluster: Cluster,
+) -> None:
+    async with clients(cluster, "relayed") as nodes:
+        for source, target in (("n1", "n3"), ("n3", "n1")):
+            await in_thread(cluster.set_link, source, target, cut=True)
+
+        def is_relayed() -> bool:
+            status = cluster.status_of("n3")
+            return len(status["peers"]) == 1 and bool(status["takes_writes"])
+
+        await until(is_relayed)
+        large = bytes(range(256)) * 4_000
+        for value in (b"small", large):
+            assert isinstance(await nodes["n3"].put("relayed", "up", value), Acked)
+            assert isinstance(await nodes["n1"].put("relayed", "down", value[::-1]), Acked)
+            for name, key, wanted in (("n1", "up", value), ("n3", "down", value[::-1])):
+                found = await nodes[name].get("relayed", key, linearizable=True)
+                assert found is not None
+                assert found.value == wanted
+        status = await in_thread(cluster.status_of, "n3")
+        assert (len(status["peers"]), status["ready"]) == (1, True)
+        assert status["leader_node_id"] == cluster.status_of("n1")["node_id"]
+        await in_thread(cluster.heal)
+        await until_equal(cluster)
 
 
 @pytest.mark.slow
@@ -109,6 +141,26 @@ async def test_nodes_without_the_leader_serve_reads_and_refuse_writes_until_link
             assert await value_of(client, "cut", "key") == b"n2"
             assert await value_of(client, "cut", "abandoned") is None
         assert isinstance(await nodes["n3"].put("cut", "key", b"n3"), Acked)
+
+
+@pytest.mark.slow
+@pytest.mark.long
+def test_status_travels_through_a_peer_and_reports_the_missing_link_of_two_voters(
+    cluster: Cluster,
+) -> None:
+    mend(cluster)
+    for pair in (("n2", "n3"), ("n3", "n2")):
+        cluster.set_link(*pair, cut=True)
+    wait_until(lambda: cluster.metric("n2", "kvp2p_node_missing_links") == 1)
+    # The data port of n3 does not answer while its only gateway is stopped.
+    (gateway,) = cluster.pids("n3")["gateways"]
+    os.kill(gateway, signal.SIGSTOP)
+    try:
+        told = cluster.kvp2p("status", node="n2", status=1)
+    finally:
+        os.kill(gateway, signal.SIGCONT)
+        cluster.heal()
+    assert told.startswith("All 3 nodes answer, but some links are missing.\nn2 has no link to n3.")
 
 
 @pytest.mark.slow
