@@ -20,6 +20,7 @@ class Health(Struct, kw_only=True):
     wire_version: int = 0
     data_url: str = ""
     through_proxy: bool = False  # whether the request had the header X-Forwarded-For
+    is_edge: bool = False
 
 
 class MemberInfo(Struct, kw_only=True):
@@ -167,6 +168,11 @@ class NodeStatus(Struct, kw_only=True):
     members: list[LinkedMember] = []
     unseen_members: list[str] = []  # they have joined, but have never started
     moved_from: str = ""  # the mesh URL before this start, until a peer is heard at the new one
+    # Only for an edge, whose `role` is "edge"
+    site: str | None = None
+    patterns: list[str] = []  # of the namespaces that it holds
+    upstream: str | None = None  # the node that sends it deltas
+    neighbours: list[str] = []  # the edges to which it has links
     # TLS
     certificate_expires_at: int | None = None  # unix seconds
     certificate_problem: str | None = None

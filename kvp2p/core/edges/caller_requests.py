@@ -98,7 +98,7 @@ class CallerRequests:
         state = self.state
         is_read = isinstance(event, CallerWrite) and not event.operations
         if not is_read and (refusal := self.write_refusal()):
-            self._reply(event.request, not_applied("forbidden", refusal))
+            self._reply(event.request, not_applied("member_required", refusal))
         elif isinstance(event, CallerWrite) and not (is_read or event.token):
             reason = "a write through an edge needs a token, also on a port that reads without one"
             self._reply(event.request, not_applied("unauthorized", reason))

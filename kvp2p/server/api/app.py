@@ -200,7 +200,7 @@ class Api:
         # Import prometheus_client only here, because many nodes never get a request for metrics.
         from prometheus_client import CONTENT_TYPE_LATEST
 
-        self._permissions.require(request, Permission.READ)
+        self._permissions.require_for_node(request, Permission.READ)
         samples = await self._query_node("metrics", dict[str, Any])
         samples[CERTIFICATE_EXPIRY] = self._earliest_expiry(samples.get(CERTIFICATE_EXPIRY)) or 0
         try:
@@ -214,8 +214,13 @@ class Api:
 
     async def status(self, request: Request) -> Response:
         """Return the node's status, and the totals of each namespace."""
-        self._permissions.require(request, Permission.ADMIN)
-        return json_response(await self._status())
+        token = self._permissions.require_for_node(request, Permission.ADMIN)
+        status = await self._status()
+        if self._replica.is_edge:
+            with self._permissions.view_for_any_token(request) as (view, _):
+                seen = {one.namespace.hex() for one in self._permissions.namespaces(view, token)}
+            status.namespaces = [one for one in status.namespaces if one.id in seen]
+        return json_response(status)
 
     async def _status(self) -> NodeStatus:
         status = await self._query_node("status", NodeStatus)
@@ -240,8 +245,9 @@ class Api:
             try:
                 self._replica.resolve(port.namespace)
             except RequestError:
+                what = "this edge lacks" if self._replica.is_edge else "does not exist"
                 status.problems.append(
-                    f"bind_namespaces has the namespace {port.namespace!r}, which does not exist"
+                    f"bind_namespaces has the namespace {port.namespace!r}, which {what}"
                 )
         return status
 

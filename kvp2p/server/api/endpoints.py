@@ -25,6 +25,7 @@ from kvp2p.server.unix_socket.node_client import NodeClient
 
 Handler = Callable[[Request], Awaitable[Response]]
 
+_ROUTES_OF_EDGES = ("/admin/v1/status", "/admin/v1/self")
 _LOG = structlog.get_logger("kvp2p.api")
 
 
@@ -56,7 +57,9 @@ class Endpoints:
         self, request: Request, route: str, handler: Handler, operation: Operation | None
     ) -> Response:
         try:
-            self.guard.check(request, operation, is_admin=operation is not None)
+            needs_member = route.startswith("/admin/") and route not in _ROUTES_OF_EDGES
+            is_admin = operation is not None
+            self.guard.check(request, operation, is_admin=is_admin, needs_member=needs_member)
             await self._wait_if_linearizable(request)
             return await handler(request)
         except RequestError as error:

@@ -33,7 +33,7 @@ from kvp2p.server.http.error_statuses import ERROR_STATUSES
 from kvp2p.server.tokens.cloudflare_credentials import bearer_of
 from kvp2p.server.tokens.request_policy import GuardedRequest, RequestPolicy
 from kvp2p.server.tokens.shares import NO_TOKEN, Holder
-from kvp2p.server.tokens.token_check import TokenChecker
+from kvp2p.server.tokens.token_check import TokenChecker, member_required
 from kvp2p.server.tokens.token_limits import SharedRates, TokenRules, describe_address, is_allowed
 from kvp2p.server.unix_socket.node_client import NodeClient
 from kvp2p.store.reads.replica import Replica
@@ -51,6 +51,12 @@ _ADMIN_OPERATIONS: Final = frozenset(
         audit_log.CREATE_ACCOUNT,
     }
 )
+# What an edge refuses of Cloudflare's REST API.
+_MEMBER_OPERATIONS: Final = _ADMIN_OPERATIONS | {
+    audit_log.CREATE_NAMESPACE,
+    audit_log.RENAME_NAMESPACE,
+    audit_log.DELETE_NAMESPACE,
+}
 
 
 @dataclass(slots=True)
@@ -58,6 +64,7 @@ class GuardedCall(GuardedRequest):
     """A request of the api process. `holder` has the shares that it uses."""
 
     has_lines: bool = False
+    tokens: Tokens = ()  # what its writes carry
     holder: Holder = NO_TOKEN
     response: Response | None = None
     revoked_too: list[str] = field(default_factory=list)  # ids of tokens; each gets its own line
@@ -93,7 +100,12 @@ class ApiGuard:
             self._end(entry, has_begun_write=has_begun_write(request))
 
     def check(
-        self, request: Request, operation: Operation | None, *, is_admin: bool = False
+        self,
+        request: Request,
+        operation: Operation | None,
+        *,
+        is_admin: bool = False,
+        needs_member: bool = False,
     ) -> None:
         """Raise RequestError if a request must not start. Also raises StoreError.
 
@@ -107,6 +119,8 @@ class ApiGuard:
                 self._token_checker.refresh(view)
                 entry.token = self._token_checker.find(view, authorization)
                 entry.holder = self._token_checker.holder(view, authorization)
+                if entry.token is not None:
+                    entry.tokens = self._token_checker.tokens_of_write(view, authorization)
         is_limited = self._admin_addresses and (is_admin or operation in _ADMIN_OPERATIONS)
         if is_limited and not is_allowed(self._admin_addresses, entry.address):
             entry.operation = operation
@@ -115,6 +129,9 @@ class ApiGuard:
                 f"the node {self._replica.node_name} allows no administration from "
                 f"{describe_address(entry.address)}; see admin_addresses in its kvp2p.toml",
             )
+        if self._replica.is_edge and (needs_member or operation in _MEMBER_OPERATIONS):
+            with self._replica.view() as view:
+                raise member_required(view)
         self._policy.admit(entry, operation)
         self._policy.count_received(entry, _head_bytes(request) + _announced(request))
 
@@ -167,14 +184,14 @@ def guarded(request: Request) -> GuardedCall:
 
 
 def tokens_of(request: Request, *others: bytes) -> Tokens:
-    """Return the hashes of the tokens that a write of this request needs at the leader.
+    """Return the tokens that a write of this request needs at the leader.
 
     Raises RequestError if the request's token has reached this node only after the request.
     """
-    token = guarded(request).token
-    if token is None:
+    tokens = guarded(request).tokens
+    if not tokens:
         raise RequestError("not_ready", "the token was unknown when the request began; retry")
-    return (token.token_hash, *others)
+    return (*tokens, *others)
 
 
 async def submit_write(

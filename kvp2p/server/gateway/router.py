@@ -228,5 +228,6 @@ class Router:
             wire_version=WIRE_VERSION,
             data_url=self._config.data_url,
             through_proxy=is_from_proxy(exchange.head),
+            is_edge=self._view.replica.is_edge,
         )
         return json_response(msgspec.json.encode(document))

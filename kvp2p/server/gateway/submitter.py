@@ -103,7 +103,7 @@ class Submitter:
                 upload.submit(put, partial(_end, exchange), exchange.fields.acknowledge(), tokens)
 
     def _admit(self, exchange: Exchange) -> Tokens:
-        """Return the hash of a write's token, which the leader checks again.
+        """Return a write's token in the form in which the leader checks it again.
 
         Raises RequestError if this process was paused after the write arrived. During the pause the
         client may have given up, and written a newer value through another node. The old write
@@ -113,7 +113,8 @@ class Submitter:
             raise RequestError(PAUSED.code, PAUSED.message)
         if exchange.authorization is None:
             return ()
-        return (self.batch.view.token(exchange.authorization).token_hash,)
+        view = self.batch.view
+        return view.token_checker.tokens_of_write(view.view or view.open(), exchange.authorization)
 
 
 def _end(exchange: Exchange, outcome: Outcome, operation: Operation | None = None) -> None:

@@ -71,6 +71,8 @@ ERROR_STATUSES: Final[dict[str, ErrorStatus]] = {
     "url_too_long": ErrorStatus(414, "the URL is over its limit"),
     "unsupported_body": ErrorStatus(415, "the body is compressed, encoded or multipart"),
     "expectation_failed": ErrorStatus(417, "`Expect` is not `100-continue`"),
+    "namespace_not_held": ErrorStatus(421, "this edge does not hold the namespace; ask a member"),
+    "member_required": ErrorStatus(421, "this edge does not administer, or is not writable"),
     "overloaded": ErrorStatus(429, "too many requests are in progress", retryable=True),
     "too_many_writes": ErrorStatus(429, "the key was written a moment ago", retryable=True),
     "rate_limited": ErrorStatus(429, "the token is over its rate", retryable=True),

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import ssl
 import time
+from collections.abc import Callable
 from dataclasses import replace
 from itertools import islice
 from pathlib import Path
@@ -61,26 +62,19 @@ VALID_SECONDS_MAX: Final = 15 * 86_400
 log = structlog.get_logger("kvp2p.certificates")
 
 
-class Certificates:
-    """The certificate of a node, and the rules for its links. It implements `LinkSecurity`."""
+class OwnCertificate:
+    """The certificate of a member or an edge. `now_ms` returns the time by which it is valid.
 
-    def __init__(
-        self,
-        store: LmdbStore,
-        identity: Identity,
-        config: NodeConfig,
-        clock: WallClock,
-        audit: AuditLog,
-    ) -> None:
+    An edge has no row of the cluster's authority. So it keeps using its own.
+    """
+
+    def __init__(self, store: LmdbStore, config: NodeConfig, now_ms: Callable[[], int]) -> None:
         self._store = store
-        self._identity = identity
         self._names = config.names
-        self._clock = clock
-        self._admissions = Admissions(store, clock, audit, self._submit)
-        self.driver: ReplicaDriver | None = None  # set by the node before the mesh starts
+        self._now_ms = now_ms
         with store.read() as txn:
+            self._identity = txn.identity
             credentials, authority = txn.credentials, _authority_row(txn)
-            self._has_rows = _has_rows(txn)
         if credentials is None:
             raise StoreFormatError(
                 f"the store in {config.directory} has no credentials; restore a backup, or create"
@@ -90,7 +84,6 @@ class Certificates:
         authority = authority or credentials.authority
         if self._needs_renewal(authority):
             self._renew(authority)
-        self._use()
         self._write_ca_file()  # it may be missing, for example after a restore
 
     @property
@@ -100,74 +93,26 @@ class Certificates:
         assert authority is not None, "only a valid authority issues a certificate"
         return authority
 
-    # --- the rules for links
-
-    def client_context(self, node: NodeId | None) -> ssl.SSLContext:
-        """Return the settings for a link to a node."""
-        with self._store.read() as txn:
-            is_known = node is not None and _key_of(txn, node) is not None
-        return self._client_context if self._has_rows or is_known else self._strict_context
-
-    def objection(
-        self, node: NodeId, certificate: PeerCertificate | None, *, is_dialled: bool
-    ) -> Refusal | None:
-        """Return why a node may not have a link, or None if it may."""
-        if certificate is None:
-            return Refusal.NOT_ENCRYPTED
-        with self._store.read() as txn:
-            admitted = _key_of(txn, node)
-        if certificate.name != node.hex():
-            return Refusal.NOT_ADMITTED
-        if admitted is None and not self._has_rows:
-            # This node can rely only on the addresses that it knows. So it must dial itself.
-            return None if is_dialled else Refusal.LACKS_ADMISSIONS
-        return None if admitted == key_hash(certificate.public_key) else Refusal.NOT_ADMITTED
-
-    async def admit(
-        self, secret: bytes, node: NodeId, public_key: bytes, remote: str
-    ) -> list[bytes]:
-        """Admit a new node that has the secret of a join token."""
-        await self._admissions.admit_member(secret, node, public_key, remote)
-        identity, credentials = self._identity, self.credentials
-        return [identity.cluster, identity.account, credentials.cluster_key, credentials.authority]
-
-    async def admit_edge(self, secret: bytes, edge: EdgeRequest, remote: str) -> list[bytes]:
-        """Admit a new edge that has the secret of a join token."""
-        enrolment = await self._admissions.admit_edge(secret, edge, remote)
-        return [self._identity.cluster, self._identity.account, enrolment]
-
-    def unseen_members(self) -> list[NodeId]:
-        """Return the nodes that have joined, but have never started."""
-        with self._store.read() as txn:
-            rows = islice(system_rows_under(txn, ADMITTED_PREFIX), ADMISSIONS_MAX)
-            admitted = {admitted_node(key) for key, row in rows if is_value(row)}
-            seen = {one.node for one in txn.members} | removed_members_of(txn)
-        return sorted(node for node in admitted - seen if node is not None)
-
     def gauges(self) -> dict[str, int]:
         return {"kvp2p_node_certificate_expiry_timestamp_seconds": self.credentials.expires_at}
 
-    # --- renewal
-
-    async def run(self, mesh: Mesh) -> None:
+    async def keep_valid(self) -> None:
         """Renew the certificate in time, until cancelled."""
         while True:
-            try:
-                await self._check(mesh)
-            except StoreError as error:  # for example a full disk; the next check tries again
-                log.warning("certificate_not_renewed", reason=str(error))
+            await self._renew_if_due()
             await trio.sleep(CHECK_SECONDS)
 
-    async def _check(self, mesh: Mesh) -> None:
-        with self._store.read() as txn:
-            self._has_rows = _has_rows(txn)
-            authority = _authority_row(txn) or self.credentials.authority
-        if self._has_rows:
-            # Close links from the time before this node knew who was admitted.
-            mesh.close_links_without_admission()
-        if self._needs_renewal(authority):
-            await trio.to_thread.run_sync(self._renew, authority)
-            self._use()
+    async def _renew_if_due(self) -> bool:
+        """Return whether the certificate was renewed."""
+        try:
+            with self._store.read() as txn:
+                authority = _authority_row(txn) or self.credentials.authority
+            if self._needs_renewal(authority):
+                await trio.to_thread.run_sync(self._renew, authority)
+                return True
+        except StoreError as error:  # for example a full disk; the next check tries again
+            log.warning("certificate_not_renewed", reason=str(error))
+        return False
 
     def _needs_renewal(self, authority: bytes) -> bool:
         present = self.credentials
@@ -223,6 +168,85 @@ class Certificates:
         except OSError as error:  # for example a full disk; the node itself works without this file
             log.warning("ca_file_not_written", path=str(path.absolute()), reason=str(error))
 
+    def _now(self) -> float:
+        return self._now_ms() / 1_000
+
+
+class Certificates(OwnCertificate):
+    """The certificate of a member, and the rules for its links. It implements `LinkSecurity`."""
+
+    def __init__(
+        self,
+        store: LmdbStore,
+        identity: Identity,
+        config: NodeConfig,
+        clock: WallClock,
+        audit: AuditLog,
+    ) -> None:
+        super().__init__(store, config, clock.now_ms)
+        self._identity = identity
+        self._admissions = Admissions(store, clock, audit, self._submit)
+        self.driver: ReplicaDriver | None = None  # set by the node before the mesh starts
+        with store.read() as txn:
+            self._has_rows = _has_rows(txn)
+        self._use()
+
+    # --- the rules for links
+
+    def client_context(self, node: NodeId | None) -> ssl.SSLContext:
+        """Return the settings for a link to a node."""
+        with self._store.read() as txn:
+            is_known = node is not None and _key_of(txn, node) is not None
+        return self._client_context if self._has_rows or is_known else self._strict_context
+
+    def objection(
+        self, node: NodeId, certificate: PeerCertificate | None, *, is_dialled: bool
+    ) -> Refusal | None:
+        """Return why a node may not have a link, or None if it may."""
+        if certificate is None:
+            return Refusal.NOT_ENCRYPTED
+        with self._store.read() as txn:
+            admitted = _key_of(txn, node)
+        if certificate.name != node.hex():
+            return Refusal.NOT_ADMITTED
+        if admitted is None and not self._has_rows:
+            # This node can rely only on the addresses that it knows. So it must dial itself.
+            return None if is_dialled else Refusal.LACKS_ADMISSIONS
+        return None if admitted == key_hash(certificate.public_key) else Refusal.NOT_ADMITTED
+
+    async def admit(
+        self, secret: bytes, node: NodeId, public_key: bytes, remote: str
+    ) -> list[bytes]:
+        """Admit a new node that has the secret of a join token."""
+        await self._admissions.admit_member(secret, node, public_key, remote)
+        identity, credentials = self._identity, self.credentials
+        return [identity.cluster, identity.account, credentials.cluster_key, credentials.authority]
+
+    async def admit_edge(self, secret: bytes, edge: EdgeRequest, remote: str) -> list[bytes]:
+        """Admit a new edge that has the secret of a join token."""
+        enrolment = await self._admissions.admit_edge(secret, edge, remote)
+        return [self._identity.cluster, self._identity.account, enrolment]
+
+    def unseen_members(self) -> list[NodeId]:
+        """Return the nodes that have joined, but have never started."""
+        with self._store.read() as txn:
+            rows = islice(system_rows_under(txn, ADMITTED_PREFIX), ADMISSIONS_MAX)
+            admitted = {admitted_node(key) for key, row in rows if is_value(row)}
+            seen = {one.node for one in txn.members} | removed_members_of(txn)
+        return sorted(node for node in admitted - seen if node is not None)
+
+    async def run(self, mesh: Mesh) -> None:
+        """Renew the certificate in time, and close links without an admission, until cancelled."""
+        while True:
+            with self._store.read() as txn:
+                self._has_rows = _has_rows(txn)
+            if self._has_rows:
+                # Close links from the time before this node knew who was admitted.
+                mesh.close_links_without_admission()
+            if await self._renew_if_due():
+                self._use()
+            await trio.sleep(CHECK_SECONDS)
+
     def _use(self) -> None:
         """Use the present certificate for new links."""
         authority = self._authority
@@ -233,9 +257,6 @@ class Certificates:
         # For nodes that may not have been admitted. A removed member still has the keys of the
         # older authorities, so trust only the newest one.
         self._strict_context = link_client_context(*material, authority.certificate)
-
-    def _now(self) -> float:
-        return self._clock.now_ms() / 1_000
 
     async def _submit(self, operations: tuple[Operation, ...], tokens: Tokens = ()) -> Outcome:
         """Send a write to the leader, and wait for its outcome."""

@@ -1,4 +1,5 @@
-"""The node process: store, replica machine, mesh and unix socket.
+"""The node process: store, replica machine, mesh and unix socket. An edge goes on in
+`edge_main.py`.
 
 Decides: the order in which the parts of the node start and stop.
 Keeps true:
@@ -22,31 +23,24 @@ from msgspec import structs
 
 from kvp2p.client.admin_documents import NodeStatus
 from kvp2p.core.data.messages import Member
-from kvp2p.net.clocks import WallClock
 from kvp2p.net.mesh import Mesh
 from kvp2p.server.audit.audit_log import BEGIN_TO_LEAD, STOP_LEADING, AuditLog
 from kvp2p.server.child_process import NODE_DRAIN_SECONDS, ChildProcess
 from kvp2p.server.config import SOCKET_FILE, STORE_DIRECTORY, NodeConfig
-from kvp2p.server.listeners import has_lost_address
-from kvp2p.server.log_output import logged_problems, problem_samples
 from kvp2p.server.node import status
 from kvp2p.server.node.certificates import Certificates
 from kvp2p.server.node.replica_driver import ReplicaDriver
-from kvp2p.server.node.status import CounterSums, StoreEncryption, readiness
+from kvp2p.server.node.status import ProcessFacts, readiness
 from kvp2p.server.node.token_recovery import TokenRecovery
 from kvp2p.server.node.write_tracing import WriteTracer
-from kvp2p.server.unix_socket.node_server import LocalServer
+from kvp2p.server.unix_socket.node_server import MemberServer
 from kvp2p.store.checks.damaged_tail import drop_damaged_tail
 from kvp2p.store.lmdb_store import LmdbStore
 
-# How often the store looks for read transactions of dead processes, and removes them. As long as a
-# read transaction exists, the store cannot reuse the pages that were freed after it began.
-_READER_CHECK_S = 10.0
 # How long a busy Python thread may run before another thread runs. Each write switches
 # several times between the store thread and the event loop. With Python's default, each switch
 # could take 5 ms.
 _SWITCH_INTERVAL_S = 0.0005
-_OWN_COUNTERS = 0  # the number under which this process reports. Connections begin with 1
 log = structlog.get_logger("kvp2p.node")
 
 
@@ -67,23 +61,20 @@ def run(config: NodeConfig, process: ChildProcess) -> None:
                 "until it has caught up; run `kvp2p scrub`, and check the disk",
             )
         with store.read() as txn:
-            identity = txn.identity
-        process.show_in_ps(identity.name)
-        encryption = StoreEncryption(store)
-        if encryption.problem:
-            log.warning("master_key_problem", check=encryption.problem)
-        with closing(AuditLog(config.audit, config.directory, identity.name)) as audit:
-            trio.run(_serve, config, process, store, encryption, audit)
+            name, is_edge = txn.identity.name, txn.enrolment is not None
+        process.show_in_ps(name)
+        with closing(AuditLog(config.audit, config.directory, name)) as audit:
+            facts = ProcessFacts(config, store, audit)
+            if is_edge:
+                from kvp2p.server.node import edge_main
+
+                trio.run(edge_main.serve, process, facts)
+            else:
+                trio.run(_serve, process, facts)
 
 
-async def _serve(
-    config: NodeConfig,
-    process: ChildProcess,
-    store: LmdbStore,
-    encryption: StoreEncryption,
-    audit: AuditLog,
-) -> None:
-    clock = WallClock(config.clock_offset_ms)
+async def _serve(process: ChildProcess, facts: ProcessFacts) -> None:
+    config, store, clock, audit = facts.config, facts.store, facts.clock, facts.audit
     with store.read() as txn:
         identity = txn.identity
         stored = next((one for one in txn.members if one.node == identity.node), None)
@@ -93,12 +84,6 @@ async def _serve(
     me = Member(identity.node, incarnation, identity.name, config.mesh_url, config.data_url)
     moved_from = stored.mesh_url if stored and stored.mesh_url != me.mesh_url else ""
     certificates = Certificates(store, identity, config, clock, audit)
-    if clock.is_adjustable:
-        log.warning(
-            "clock_is_adjustable",
-            offset_ms=clock.offset_ms,
-            check="use --clock-offset-ms for tests only",
-        )
     driver = ReplicaDriver(store, config.replica, me, config.join, clock)
     mesh = Mesh(
         cluster=identity.cluster,
@@ -110,51 +95,33 @@ async def _serve(
         settings=config.mesh,
     )
     driver.dialler, certificates.driver = mesh, driver
-    counters, tracer = CounterSums(), WriteTracer(driver)
-
-    def sums() -> dict[str, float]:
-        counters.report(_OWN_COUNTERS, tuple((audit.samples() | problem_samples()).items()))
-        return counters.sums()
+    counters, tracer = facts.counters, WriteTracer(driver)
 
     def own_status() -> NodeStatus:
         found = status.status_document(driver, identity, config.ready_lag_ms_max, mesh.failed_dials)
         if not any(one.received_messages for one in mesh.traffic.sums().values()):
             found.moved_from = moved_from
-        if has_lost_address(config.host):
-            found.problems.append(
-                f"this machine does not have the address {config.host} any more. Unless `host` in "
-                'kvp2p.toml is "auto", correct it, and restart the node'
-            )
         return found
 
     documents: dict[str, Callable[[], object]] = {
         "status": lambda: structs.replace(
-            own_status(),
-            certificate_expires_at=certificates.credentials.expires_at,
+            facts.status(own_status(), certificates.credentials),
             unseen_members=[node.hex() for node in certificates.unseen_members()],
-            plain_http=config.answers_plain_http_to_others,
-            audit_log=status.audit_log_problem(sums()),
-            logged_problems=logged_problems(sums()),
-            encryption=encryption.status(),
-            store_bytes=store.used_bytes(),
-            disk_free_bytes=store.free_bytes(),
         ),
         "metrics": lambda: {
-            **sums(),
+            **facts.metrics(),
             **status.own_counters(driver, own_status()),
-            **status.store_gauges(store),
             **status.mesh_counters(mesh.traffic.sums()),
             **certificates.gauges(),
-            **encryption.gauges(),
         },
         "spans": tracer.take,
     }
     leadership = LeadershipRecord(driver, audit)
-    server = LocalServer(
+    server = MemberServer(
         driver,
         counters,
         documents,
-        on_process_gone=lambda: _check_readers(store),
+        on_process_gone=facts.check_readers,
         token_recovery=TokenRecovery(driver, identity, audit),
     )
 
@@ -171,26 +138,13 @@ async def _serve(
         await nursery.start(driver.run)
         await nursery.start(server.run, SOCKET_FILE)
         nursery.start_soon(certificates.run, mesh)
-        nursery.start_soon(encryption.run)
-        nursery.start_soon(_check_readers_regularly, store)
+        nursery.start_soon(facts.run)
         log.info("node_serving", node_id=identity.node.hex(), mesh_url=config.mesh_url)
         process.announce_ready()
         await drain.requested.wait()
         await driver.stop(NODE_DRAIN_SECONDS)
         leadership.end()
         nursery.cancel_scope.cancel()
-
-
-async def _check_readers_regularly(store: LmdbStore) -> None:
-    while True:
-        await trio.sleep(_READER_CHECK_S)
-        _check_readers(store)
-
-
-def _check_readers(store: LmdbStore) -> None:
-    freed = store.reader_check()
-    if freed:
-        log.info("reader_slots_freed", slots=freed)
 
 
 class LeadershipRecord:

@@ -20,7 +20,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
-from typing import Protocol
+from typing import Generic, Protocol, TypeVar
 
 import structlog
 import trio
@@ -96,7 +96,6 @@ _STEPS_OF_A_WRITE = frozenset((Write, Forward, Judged, Append, Ack, ForwardOutco
 OutcomeCallback = Callable[[Outcome], None]
 BatchOutcome = BatchResult | StoreFull
 Results = Sequence[tuple[int, BatchOutcome]]
-_Item = tuple[int, Batch]
 _StoreRequest = Pull | SnapshotRequest | ChunkPull
 
 log = structlog.get_logger("kvp2p.replica")
@@ -148,7 +147,7 @@ class ReplicaDriver:
         self.wall_clock = wall_clock or WallClock()
         self.monotonic_clock: MonotonicClock = MONOTONIC_CLOCK
         self.machine = ReplicaMachine(settings, random.SystemRandom())
-        self.writer: Writer = StoreWriter(store, self._on_results)
+        self.writer: Writer = StoreWriter(store, apply_batch, self._on_results)
         self.dialler: MeshPort | None = None  # set by the node before `run`
         # Called after each batch of events. In one batch the machine handles up to _EVENT_BATCH_MAX
         # events.
@@ -589,12 +588,22 @@ class Writer(Protocol):
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None: ...
 
 
-class StoreWriter(trio.abc.Instrument):
+class _Storable(Protocol):
+    @property
+    def may_use_reserve(self) -> bool: ...
+
+
+_B = TypeVar("_B", bound=_Storable)
+_R = TypeVar("_R")
+
+
+class StoreWriter(trio.abc.Instrument, Generic[_B, _R]):
     """Applies all batches to the store, on its own thread while `run` runs.
 
     All batches that are queued while one transaction runs share the next transaction, so that they
     need only one sync of the disk (group commit). `on_results` gets the tickets and results of one
-    transaction. It runs on the trio thread, as `submit` does.
+    transaction. It runs on the trio thread, as `submit` does. `apply` is `apply_batch` on a member,
+    and `apply_edge_batch` on an edge.
 
     * I4, I5. Results are reported after their transaction is synced, in the order of the batches.
     * If the batches of a transaction do not fit into the store, each batch gets a transaction of
@@ -603,17 +612,23 @@ class StoreWriter(trio.abc.Instrument):
       batch fails with `StoreFull`. Any other error ends the node process.
     """
 
-    def __init__(self, store: Store, on_results: Callable[[Results], None]) -> None:
+    def __init__(
+        self,
+        store: Store,
+        apply: Callable[..., _R],
+        on_results: Callable[[Sequence[tuple[int, _R | StoreFull]]], None],
+    ) -> None:
         self._store = store
+        self._apply_batch = apply
         self._on_results = on_results
-        self._queue: queue.SimpleQueue[_Item | None] = queue.SimpleQueue()
-        self._submitted: list[_Item] = []  # not in the queue yet
+        self._queue: queue.SimpleQueue[tuple[int, _B] | None] = queue.SimpleQueue()
+        self._submitted: list[tuple[int, _B]] = []  # not in the queue yet
         self._failure: Exception | None = None
         self._has_ended = trio.Event()
         self.syncs = 0
 
-    def submit(self, ticket: int, batch: Batch) -> None:
-        """Queue a batch. The replica machine limits the number of queued batches [I9]."""
+    def submit(self, ticket: int, batch: _B) -> None:
+        """Queue a batch. The machine limits the number of queued batches [I9]."""
         self._submitted.append((ticket, batch))
 
     def before_io_wait(self, timeout: float) -> None:
@@ -659,7 +674,7 @@ class StoreWriter(trio.abc.Instrument):
             self._failure = error
         token.run_sync_soon(self._has_ended.set)
 
-    def _take(self) -> list[_Item] | None:
+    def _take(self) -> list[tuple[int, _B]] | None:
         """Wait for a batch. Return the queued batches, at most BATCHES_PER_SYNC_MAX, or None if the
         thread must end.
         """
@@ -678,11 +693,11 @@ class StoreWriter(trio.abc.Instrument):
             items.append(item)
         return items
 
-    def _apply(self, items: list[_Item]) -> list[tuple[int, BatchOutcome]]:
+    def _apply(self, items: list[tuple[int, _B]]) -> list[tuple[int, _R | StoreFull]]:
         self.syncs += 1
         try:
             with self._store.write() as txn:
-                results = [(ticket, apply_batch(txn, batch)) for ticket, batch in items]
+                results = [(ticket, self._apply_batch(txn, batch)) for ticket, batch in items]
         except StoreFull as full:
             if len(items) == 1:
                 return [self._apply_into_reserve(*items[0], full)]
@@ -690,8 +705,8 @@ class StoreWriter(trio.abc.Instrument):
         return list(results)
 
     def _apply_into_reserve(
-        self, ticket: int, batch: Batch, full: StoreFull
-    ) -> tuple[int, BatchOutcome]:
+        self, ticket: int, batch: _B, full: StoreFull
+    ) -> tuple[int, _R | StoreFull]:
         """Apply a batch that does not fit into the store, if the batch may use the reserve. The
         reserve exists so that clients can still delete data when the disk is full.
         """
@@ -699,7 +714,7 @@ class StoreWriter(trio.abc.Instrument):
             return ticket, full
         try:
             with self._store.write(may_use_reserve=True) as txn:
-                result = apply_batch(txn, batch, is_full=True)
+                result = self._apply_batch(txn, batch, is_full=True)
         except StoreFull as still_full:
             return ticket, still_full
         return ticket, result

@@ -11,6 +11,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import asdict
 from typing import Final
 
+import structlog
 import trio
 
 import kvp2p
@@ -22,19 +23,26 @@ from kvp2p.client.admin_documents import (
     PeerStatus,
     PurgeStatus,
 )
+from kvp2p.core.data.admission import Credentials
 from kvp2p.core.data.messages import Lane
 from kvp2p.core.data.operations import Acknowledge
 from kvp2p.core.errors import KvError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NodeId, stamp_wall_ms, version_stamp
 from kvp2p.core.limits import CLOCK_JUMP_WAIT_MS
 from kvp2p.core.machine.replica import ReplicaMachine
+from kvp2p.core.machine.settings import ReplicaSettings
 from kvp2p.core.machine.shared_state import SharedState
 from kvp2p.core.transaction.store_port import Identity
 from kvp2p.core.wire.mesh_format import WIRE_VERSION
+from kvp2p.net.clocks import WallClock
 from kvp2p.net.handshake import CHECKS, Refusal, versions_text
 from kvp2p.net.link import Traffic
 from kvp2p.net.link_opening import FailedDial
-from kvp2p.server.node.replica_driver import ReplicaDriver
+from kvp2p.server.audit.audit_log import AuditLog
+from kvp2p.server.config import NodeConfig
+from kvp2p.server.listeners import has_lost_address
+from kvp2p.server.log_output import logged_problems, problem_samples
+from kvp2p.server.node.replica_driver import ReplicaDriver, Store
 from kvp2p.store.encryption.master_key import restart_problem, setting_of
 from kvp2p.store.encryption.whole_store import encryption_state, key_ring
 from kvp2p.store.lmdb_store import LmdbStore
@@ -47,6 +55,11 @@ _NEEDS_ALL = (
     "writes need all voters, but one is missing. Start it, or run "
     "`kvp2p leader acknowledge majority`"
 )
+# How often the store looks for read transactions of dead processes, and removes them. As long as a
+# read transaction exists, the store cannot reuse the pages that were freed after it began.
+_READER_CHECK_S = 10.0
+_OWN_COUNTERS = 0  # the number under which this process reports. Connections begin with 1
+log = structlog.get_logger("kvp2p.node")
 FailedDials = Mapping[NodeId | str, FailedDial]  # see `Mesh.failed_dials`
 
 
@@ -194,18 +207,18 @@ def _clock_warning(driver: ReplicaDriver) -> str:
     )
 
 
-def _skew_problem(machine: ReplicaMachine) -> Iterator[str]:
-    skew_ms = machine.readiness.skew_ms or 0
-    if abs(skew_ms) > machine.shared.settings.skew_alarm_ms:
+def skew_problem(skew_ms: int | None, settings: ReplicaSettings) -> Iterator[str]:
+    """Yield what is wrong with this machine's clock. The leader's is `skew_ms` ahead of it."""
+    if skew_ms is not None and abs(skew_ms) > settings.skew_alarm_ms:
         yield (
             f"its clock is {abs(skew_ms) / 1_000:.1f} s {'behind' if skew_ms > 0 else 'ahead of'} "
             "the leader's. Check the time service of both machines"
         )
 
 
-def _deleted_keys(driver: ReplicaDriver) -> int:
+def deleted_keys(store: Store) -> int:
     """Return the number of tombstones, without those of the cluster's own rows."""
-    with driver.store.read() as txn:
+    with store.read() as txn:
         system = txn.totals(SYSTEM_NAMESPACE)
         return txn.tombstones - (0 if system is None else system.rows - system.live)
 
@@ -270,7 +283,7 @@ def status_document(
         bootstrapped=store.bootstrapped,
         restored=not shared.is_voter and identity.node in shared.voters.nodes(),
         copied_nodes={node.hex(): text for node, text in machine.copied_nodes.texts().items()},
-        problems=list(_skew_problem(machine)),
+        problems=list(skew_problem(machine.readiness.skew_ms, shared.settings)),
         lag_ms=machine.readiness.lag_ms(),
         skew_ms=machine.readiness.skew_ms,
         leader_clock_ahead_ms=shared.leader_clock_ahead_ms(),
@@ -292,7 +305,7 @@ def status_document(
             gc_horizon=store.gc_horizon.hex(),
             gc_horizon_ms=stamp_wall_ms(version_stamp(store.gc_horizon)),
             tombstones=store.garbage.tombstones,
-            deleted_keys=_deleted_keys(driver),
+            deleted_keys=deleted_keys(driver.store),
             log_positions=store.garbage.log_positions,
         ),
         peers=peers,
@@ -311,6 +324,64 @@ def status_document(
             if member.node not in shared.removals
         ],
     )
+
+
+class ProcessFacts:
+    """What the node process of a member and of an edge both have, watch and report."""
+
+    def __init__(self, config: NodeConfig, store: LmdbStore, audit: AuditLog) -> None:
+        self.config = config
+        self.store = store
+        self.audit = audit
+        self.counters = CounterSums()
+        self.clock = WallClock(config.clock_offset_ms)
+        self._encryption = StoreEncryption(store)
+        if self._encryption.problem:
+            log.warning("master_key_problem", check=self._encryption.problem)
+        if self.clock.is_adjustable:
+            log.warning(
+                "clock_is_adjustable",
+                offset_ms=self.clock.offset_ms,
+                check="use --clock-offset-ms for tests only",
+            )
+
+    async def run(self) -> None:
+        """Check the master key and the readers of the store, until cancelled."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._encryption.run)
+            while True:
+                await trio.sleep(_READER_CHECK_S)
+                self.check_readers()
+
+    def check_readers(self) -> None:
+        """End the read transactions of dead processes."""
+        if freed := self.store.reader_check():
+            log.info("reader_slots_freed", slots=freed)
+
+    def _sums(self) -> dict[str, float]:
+        own = self.audit.samples() | problem_samples()
+        self.counters.report(_OWN_COUNTERS, tuple(own.items()))
+        return self.counters.sums()
+
+    def status(self, status: NodeStatus, credentials: Credentials) -> NodeStatus:
+        """Complete the status document that a machine has begun."""
+        config, sums = self.config, self._sums()
+        if has_lost_address(config.host):
+            status.problems.append(
+                f"this machine does not have the address {config.host} any more. Unless `host` in "
+                'kvp2p.toml is "auto", correct it, and restart the node'
+            )
+        status.certificate_expires_at = credentials.expires_at
+        status.plain_http = config.answers_plain_http_to_others
+        status.audit_log, status.logged_problems = audit_log_problem(sums), logged_problems(sums)
+        status.encryption = self._encryption.status()
+        status.store_bytes = self.store.used_bytes()
+        status.disk_free_bytes = self.store.free_bytes()
+        return status
+
+    def metrics(self) -> dict[str, float]:
+        """Return the metrics of the other processes, of the logs and of the store."""
+        return {**self._sums(), **store_gauges(self.store), **self._encryption.gauges()}
 
 
 class CounterSums:

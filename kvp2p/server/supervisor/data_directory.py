@@ -149,7 +149,7 @@ def create_edge(
     except ValueError as error:
         raise ConfigError(f"--via must be the HOST:PORT of an edge's mesh port: {error}") from error
     given = {key: value for key, value in (settings or {}).items() if value is not None}
-    defaults = {"host": AUTO, "join": [url]}
+    defaults = {"host": AUTO, "join": [url], "gateways": 1}
     return _create(directory, name, {**defaults, **given}, NewEdge(token, site, via))
 
 

@@ -9,18 +9,21 @@ Keeps true:
 
 A token sees all namespaces of its account, or only those that it is restricted to. For any other
 namespace the error is `namespace_not_found`. If the token sees the namespace but lacks the
-permission for the request, the error is `forbidden`.
+permission for the request, the error is `forbidden`. An edge says `namespace_not_held` instead of
+`namespace_not_found`, because it cannot know which namespaces exist.
 """
 
 from __future__ import annotations
 
 import time
 from collections.abc import Callable, Hashable
+from typing import Final
 from urllib.parse import unquote
 
 import structlog
 
 from kvp2p.core.data.entry import ROW_HEAD_BYTES, is_value
+from kvp2p.core.data.operations import Tokens
 from kvp2p.core.data.system_rows import (
     NAMESPACE_PREFIX,
     TOKEN_PREFIX,
@@ -41,11 +44,15 @@ from kvp2p.core.transaction.store_port import system_rows_under
 from kvp2p.server.http.path_decoding import LOOKS_LIKE_ID, decode_name
 from kvp2p.server.tokens.shares import NO_TOKEN, Holder
 from kvp2p.server.tokens.url_tokens import IN_URL, parse_url_token
+from kvp2p.store.reads.listing import missing_namespace, still_loading
 from kvp2p.store.reads.replica import View
 
 _LOG = structlog.get_logger("kvp2p.gateway")
 
 _NONE_LEFT = "all tokens of this cluster are revoked, so no client can use it or create a token"
+_UNKNOWN: Final = "unknown or revoked token"
+_UNKNOWN_AT_EDGE: Final = f"{_UNKNOWN}. This edge knows only the tokens for its own namespaces"
+_PORT_OF_EDGE: Final = "a write through an edge needs a token; send it to the data port"
 
 
 class TokenChecker:
@@ -62,7 +69,7 @@ class TokenChecker:
         self._wall_s = wall_s
         self._system_generation = b""
         self.generation = 0  # grows whenever a granted permission may have ended
-        self._is_bootstrapped = False
+        self._is_bootstrapped = self.is_edge = False
         self._tokens: dict[bytes, Token] = {}
         self._holders: dict[bytes, Holder] = {}  # of some of `_tokens`
         self._first_expiry = 0  # the earliest expiry of a cached token in unix seconds; 0: none
@@ -86,7 +93,7 @@ class TokenChecker:
         if generation != self._system_generation:
             self._system_generation = generation
             self._clear()
-            self._namespaces = None
+            self._namespaces, self.is_edge = None, view.is_edge
             self._is_bootstrapped = False  # a node that changes its epoch takes a new snapshot
         if not self._is_bootstrapped:
             self._is_bootstrapped = view.transaction.bootstrapped
@@ -121,6 +128,11 @@ class TokenChecker:
             if token.expires_at:
                 self._first_expiry = min(self._first_expiry or token.expires_at, token.expires_at)
         return token
+
+    def tokens_of_write(self, view: View, authorization: bytes) -> Tokens:
+        """Return what a write carries: the hash of its token, or on an edge its text [E6]."""
+        token = self.token(view, authorization)
+        return (authorization.partition(b" ")[2].strip() if self.is_edge else token.token_hash,)
 
     def find(self, view: View, authorization: bytes) -> Token | None:
         """Return the token of an Authorization header, or None if it has no valid one."""
@@ -161,7 +173,7 @@ class TokenChecker:
             row = view.stored_row(SYSTEM_NAMESPACE, key)
             if row is not None and is_value(row):
                 return _decoded_token(key, row)
-        has_tokens = self._has_tokens(view)
+        has_tokens = self.is_edge or self._has_tokens(view)
         if has_tokens is None:
             raise self._not_arrived()
         if not has_tokens:
@@ -173,7 +185,7 @@ class TokenChecker:
             )
         if scheme.lower() != b"bearer" or not text:
             raise RequestError("unauthorized", "the Authorization header must be: Bearer <token>")
-        raise RequestError("unauthorized", "unknown or revoked token")
+        raise RequestError("unauthorized", _UNKNOWN_AT_EDGE if self.is_edge else _UNKNOWN)
 
     def _has_tokens(self, view: View) -> bool | None:
         """Return whether the cluster has tokens that are not revoked.
@@ -210,6 +222,11 @@ class TokenChecker:
         if found is None:
             self._require_readable()
         if found is None or not _sees(token, found):
+            if self.is_edge:
+                error = missing_namespace(text, is_edge=True)
+                if token.namespaces is not None:
+                    raise RequestError(error.code, f"{error.message}, or use another token")
+                raise error
             raise RequestError(
                 "namespace_not_found", f"there is no namespace with the id or title {text[:80]!r}"
             )
@@ -219,6 +236,8 @@ class TokenChecker:
                 f"the token {token.name!r} does not have the permission {permission} "
                 "on this namespace",
             )
+        if self.is_edge and found.namespace in view.transaction.edge_progress.loading:
+            raise still_loading(text)
         return found
 
     def _find_namespace(self, view: View, account: AccountId, text: str) -> StoredNamespace | None:
@@ -250,6 +269,8 @@ class TokenChecker:
         """
         found = self.permitted.get((authorization, segment, permission))
         if found is None:
+            if self.is_edge and authorization is None and permission is not Permission.READ:
+                raise RequestError("unauthorized", _PORT_OF_EDGE)
             token = (
                 self._token_of_port(view, segment)
                 if authorization is None
@@ -307,6 +328,17 @@ class TokenChecker:
                 self._titles[namespace.account, namespace.title] = namespace.namespace
             self._namespaces = table
         return self._namespaces
+
+
+def member_required(view: View) -> RequestError:
+    """Return the error for administration on an edge."""
+    enrolment = view.transaction.enrolment
+    names = sorted(one.name or one.url for one in enrolment.members) if enrolment else []
+    return RequestError(
+        "member_required",
+        f"{view.transaction.identity.name} is an edge, and only members administer the cluster; "
+        f"send this request to a member{f', such as {names[0]}' if names else ''}",
+    )
 
 
 def _decoded_token(key: bytes, row: bytes) -> Token:

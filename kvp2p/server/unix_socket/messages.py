@@ -15,7 +15,7 @@ and the checks of the mesh, so a node accepts only writes that it can forward.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import reduce
 from operator import or_
 from typing import Annotated, Any, Final, cast, get_args
@@ -54,6 +54,7 @@ _Name = Annotated[str, Meta(max_length=LOCAL_NAME_CHARS_MAX)]
 _CounterName = Annotated[str, Meta(min_length=1, max_length=LOCAL_COUNTER_NAME_CHARS_MAX)]
 _NodeId = Annotated[NodeId, _bytes(ID_BYTES)]
 _Version = Annotated[Version, _bytes(VERSION_BYTES)]
+_TokenText = Annotated[list[Annotated[bytes, Meta(max_length=4_096)]], Meta(max_length=1)]
 
 
 class _Message(Struct, array_like=True, tag=True, forbid_unknown_fields=True):
@@ -68,7 +69,10 @@ class Hello(_Message):
 
 
 class SubmitWrite(_Message):
-    """A write. The node answers with a LocalOutcome."""
+    """A write. The node answers with a LocalOutcome.
+
+    On an edge, `tokens` has the text of the caller's token instead of its hash [E6].
+    """
 
     request: _Count
     deadline_ns: _Count
@@ -195,7 +199,8 @@ class ReadinessReport(_Message):
 
     `behind_since_ms`: at this time on CLOCK_MONOTONIC, the node began to lack entries of the
     leader. While the leader is disconnected, this is the time of the leader's last message, or
-    earlier. Lags below LAG_REPORT_MS_MIN are not reported: the field is 0.
+    earlier. It is negative if that was before the start of the machine. Lags below
+    LAG_REPORT_MS_MIN are not reported: the field is 0.
 
     `write_refusal` says why this node accepts no writes now. It is "" if it accepts them.
     """
@@ -203,7 +208,7 @@ class ReadinessReport(_Message):
     ready: bool
     reason: str
     clock_ahead_ms: _Count = 0
-    behind_since_ms: _Count = 0
+    behind_since_ms: int = 0
     write_refusal: str = ""
 
 
@@ -297,10 +302,11 @@ def _encode_one(message: LocalMessage) -> bytes:
 class LocalDecoder:
     """Decodes a stream of packets, and buffers at most one [I9]. An error ends the stream."""
 
-    __slots__ = ("_buffer",)
+    __slots__ = ("_buffer", "_decode_tokens")
 
-    def __init__(self) -> None:
+    def __init__(self, *, is_edge: bool = False) -> None:
         self._buffer = bytearray()
+        self._decode_tokens = _decode_token_text if is_edge else decode_tokens
 
     def feed(self, data: bytes) -> list[LocalMessage]:
         """Add received bytes, and return the messages of all complete packets.
@@ -320,19 +326,26 @@ class LocalDecoder:
             end = at + _PREFIX_BYTES + length
             if len(buffer) < end:
                 break
-            messages.append(_decode_one(buffer[at + _PREFIX_BYTES : end]))
+            messages.append(_decode_one(buffer[at + _PREFIX_BYTES : end], self._decode_tokens))
             at = end
         del buffer[:at]
         return messages
 
 
-def _decode_one(body: bytearray) -> LocalMessage:
+def _decode_token_text(value: Any) -> Tokens:
+    try:
+        return tuple(msgspec.convert(value, _TokenText))
+    except msgspec.ValidationError as error:
+        raise RemoteProtocolError(f"invalid token of a write: {error}") from error
+
+
+def _decode_one(body: bytearray, tokens_of: Callable[[Any], Tokens]) -> LocalMessage:
     try:
         message = _decode(body)
     except (msgspec.MsgspecError, ValueError, TypeError, OverflowError, RecursionError) as error:
         raise RemoteProtocolError(f"invalid message: {error}") from error
     if isinstance(message, _EncodedWrite):
-        operations, tokens = decode_operations(message.operations), decode_tokens(message.tokens)
+        operations, tokens = decode_operations(message.operations), tokens_of(message.tokens)
         return SubmitWrite(
             message.request, message.deadline_ns, operations, message.acknowledge, tokens
         )

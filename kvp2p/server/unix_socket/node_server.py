@@ -1,6 +1,6 @@
 """The server for the gateways and the api process, on the unix socket.
 
-Decides: how requests of local processes reach the replica driver, and when answers are sent.
+Decides: how requests of local processes reach the driver, and when answers are sent.
 Keeps true:
 * I10. Each request gets one answer, or its connection ends.
 * I9. A process that does not read its answers loses its connection.
@@ -18,13 +18,16 @@ import socket
 import time
 from collections.abc import Callable, Mapping
 from contextlib import closing
+from typing import Generic, Protocol, TypeVar
 
 import structlog
 import trio
 from msgspec import to_builtins
 
-from kvp2p.core.data.operations import Ending, Outcome, refused
+from kvp2p.core.data.entry import ChunkId
+from kvp2p.core.data.operations import Acknowledge, Ending, Operation, Outcome, Tokens, refused
 from kvp2p.core.errors import RemoteProtocolError
+from kvp2p.core.ids import Version
 from kvp2p.core.limits import (
     CLOCK_REPORT_MS_MIN,
     EXPLANATION_CHARS_MAX,
@@ -33,8 +36,9 @@ from kvp2p.core.limits import (
     LOCAL_UPLOADS_MAX,
     WRITE_TIMEOUT_MS_MAX,
 )
+from kvp2p.net.clocks import WallClock
 from kvp2p.server.listeners import open_unix_listener
-from kvp2p.server.node.replica_driver import MS, ReplicaDriver
+from kvp2p.server.node.replica_driver import MS, OutcomeCallback, ReplicaDriver
 from kvp2p.server.node.status import CounterSums, put_refusal
 from kvp2p.server.node.token_recovery import TokenRecovery
 from kvp2p.server.unix_socket.messages import (
@@ -64,7 +68,7 @@ _REPORT_INTERVAL_MS = 20  # the least time between two reports while a batch is 
 log = structlog.get_logger("kvp2p.node")
 
 
-class _LocalConnection:
+class LocalConnection:
     """The connection to one local process."""
 
     def __init__(self, number: int, connected: socket.socket) -> None:
@@ -82,6 +86,10 @@ class _LocalConnection:
             return
         self._answers.append(message)
 
+    def answer(self, request: int) -> OutcomeCallback:
+        """Return the callback that queues the outcome of a request."""
+        return lambda outcome: self.queue(LocalOutcome(request, outcome))
+
     def send_answers(self) -> None:
         """Send all queued messages together."""
         if self._answers:
@@ -94,64 +102,73 @@ class _LocalConnection:
         return encode_local(answers)
 
 
-class LocalServer:
-    """Serves the unix socket of one node."""
+class Driver(Protocol):
+    """What the drivers of a member and of an edge both do for local processes."""
+
+    wall_clock: WallClock
+
+    async def write(
+        self,
+        operations: tuple[Operation, ...],
+        deadline_ns: int,
+        callback: OutcomeCallback,
+        acknowledge: Acknowledge,
+        tokens: Tokens,
+    ) -> None: ...
+
+    async def await_version(
+        self, version: Version, deadline_ns: int, callback: OutcomeCallback
+    ) -> None: ...
+
+    async def stage_chunk(
+        self, upload: int, chunk: ChunkId, content: bytes, callback: OutcomeCallback
+    ) -> None: ...
+
+    def new_upload(self) -> int: ...
+
+    def end_upload(self, upload: int) -> None: ...
+
+    def handle_events(self) -> None: ...
+
+
+_D = TypeVar("_D", bound=Driver)
+
+
+class LocalServer(Generic[_D]):
+    """Serves the unix socket of one node. Members and edges add their own commands."""
+
+    is_edge = False
 
     def __init__(
         self,
-        driver: ReplicaDriver,
+        driver: _D,
         counters: CounterSums,
         documents: Mapping[str, Callable[[], object]],
         on_process_gone: Callable[[], None],
-        token_recovery: TokenRecovery,
     ) -> None:
         self._driver = driver
-        self._token_recovery = token_recovery
         self._counters = counters
         self._documents = documents
         self._on_process_gone = on_process_gone
-        self._connections: dict[int, _LocalConnection] = {}
+        self._connections: dict[int, LocalConnection] = {}
         self._next = 1
-        self._reported_ns = 0
         self._readiness = ReadinessReport(
             ready=False, reason="the node is starting", write_refusal="the node is starting"
         )
 
-    def is_report_due(self) -> bool:
-        """Return whether `report` may have something to tell.
-
-        While all is well, the steps of a write cause no report. Otherwise a report waits for the
-        end of a batch that is being written, if the last one was a moment ago.
-        """
-        last = self._readiness
-        is_well = last.ready and not (last.reason or last.behind_since_ms or last.write_refusal)
-        if is_well and not self._driver.has_news:
-            return False
-        shared = self._driver.machine.shared
-        is_recent = shared.now.mono_ns - self._reported_ns < _REPORT_INTERVAL_MS * MS
-        return not (is_recent and shared.batches_in_flight())
-
-    def report(self, is_ready: bool, reason: str) -> None:
-        """Send all answers, and the readiness and the leader's clock if they have changed."""
-        last, self._reported_ns = self._readiness, self._driver.machine.shared.now.mono_ns
-        self._driver.has_news = False
-        ahead_ms = self._driver.machine.shared.clock_ahead_ms()
+    def publish(self, report: ReadinessReport) -> None:
+        """Send all answers, and the report if it has changed."""
+        last, ahead_ms = self._readiness, report.clock_ahead_ms
+        report.reason = report.reason[:EXPLANATION_CHARS_MAX]
+        report.write_refusal = report.write_refusal[:EXPLANATION_CHARS_MAX]
         # Do not tell the gateways when the estimate of the leader's clock has risen only a little.
         # They then hide expired values a little late, but never too early [I7].
-        is_clock_current = (
-            last.clock_ahead_ms <= ahead_ms < last.clock_ahead_ms + CLOCK_REPORT_MS_MIN
-        )
-        facts = self._driver.machine.readiness
-        behind_since_ms = (
-            facts.behind_since_ns() // MS if facts.lag_ms() >= LAG_REPORT_MS_MIN else 0
-        )
-        refusal = put_refusal(self._driver.machine)
-        reason, refusal = reason[:EXPLANATION_CHARS_MAX], refusal[:EXPLANATION_CHARS_MAX]
-        reported = (last.ready, last.reason, last.behind_since_ms, last.write_refusal)
-        if reported != (is_ready, reason, behind_since_ms, refusal) or not is_clock_current:
-            self._readiness = ReadinessReport(is_ready, reason, ahead_ms, behind_since_ms, refusal)
+        if last.clock_ahead_ms <= ahead_ms < last.clock_ahead_ms + CLOCK_REPORT_MS_MIN:
+            report.clock_ahead_ms = last.clock_ahead_ms
+        if report != last:
+            report.clock_ahead_ms, self._readiness = ahead_ms, report
             for connection in self._connections.values():
-                connection.queue(self._readiness)
+                connection.queue(report)
         self.send_answers()
 
     def send_answers(self) -> None:
@@ -173,7 +190,7 @@ class LocalServer:
             await trio.serve_listeners(self._serve, [trio.SocketListener(listener)])
 
     async def _serve(self, accepted: trio.SocketStream) -> None:
-        connection = _LocalConnection(self._next, socket.socket(fileno=accepted.socket.detach()))
+        connection = LocalConnection(self._next, socket.socket(fileno=accepted.socket.detach()))
         self._next += 1
         self._connections[connection.number] = connection
         connection.queue(self._readiness)
@@ -195,8 +212,8 @@ class LocalServer:
                 self._driver.end_upload(upload)  # only this process could use these chunks
             self._on_process_gone()
 
-    async def _receive(self, connection: _LocalConnection) -> None:
-        decoder = LocalDecoder()
+    async def _receive(self, connection: LocalConnection) -> None:
+        decoder = LocalDecoder(is_edge=self.is_edge)
         while data := await connection.stream.receive():
             try:
                 for message in decoder.feed(data):
@@ -205,36 +222,26 @@ class LocalServer:
                 self._driver.handle_events()
             connection.send_answers()  # also those to queries, which are no events
 
-    async def _take(self, message: LocalMessage, connection: _LocalConnection) -> None:
+    async def _take(self, message: LocalMessage, connection: LocalConnection) -> None:
         match message:
             case SubmitWrite():
                 await self._driver.write(
                     message.operations,
                     _bounded(message.deadline_ns),
-                    _answer(connection, message.request),
+                    connection.answer(message.request),
                     message.acknowledge,
                     message.tokens,
                 )
             case AwaitVersion(request=request, version=version, deadline_ns=deadline_ns):
                 await self._driver.await_version(
-                    version, _bounded(deadline_ns), _answer(connection, request)
+                    version, _bounded(deadline_ns), connection.answer(request)
                 )
             case LocalStageChunk(request=request, upload=upload, chunk=chunk, content=content):
                 number = self._upload(connection, upload)
-                await self._driver.stage_chunk(number, chunk, content, _answer(connection, request))
+                await self._driver.stage_chunk(number, chunk, content, connection.answer(request))
             case LocalEndUpload(upload=upload):
                 if upload in connection.uploads:
                     self._driver.end_upload(connection.uploads.pop(upload))
-            case LocalRejoin(request=request, peer=peer):
-                await self._driver.rejoin(peer, _answer(connection, request))
-            case LocalForgetJournal(request=request, upto=upto):
-                await self._driver.forget_journal(upto, _answer(connection, request))
-            case LocalForceLeader(request=request):
-                await self._driver.force_leader(_answer(connection, request))
-            case LocalMoveLeader(request=request, successor=successor):
-                await self._driver.move_leader(successor, _answer(connection, request))
-            case RecoverToken(request=request):
-                await self._token_recovery.handle(message, _answer(connection, request))
             case Report(counters=counters):
                 self._counters.report(connection.number, counters)
             case Query(request=request, what=what):
@@ -249,9 +256,17 @@ class LocalServer:
             case Hello(role=role, process_id=process_id):
                 log.debug("process_connected", role=role, pid=process_id)
             case _:
-                raise RemoteProtocolError(
-                    f"unexpected message {type(message).__name__} from a local process"
-                )
+                await self._take_command(message, connection)
+
+    async def _take_command(  # async is required by MemberServer
+        self, message: LocalMessage, connection: LocalConnection
+    ) -> None:
+        raise RemoteProtocolError(
+            f"unexpected message {type(message).__name__} from a local process"
+        )
+
+    def _on_clock_shifted(self) -> None:
+        """Tell the gateways now, because the next event of the driver may be 2 s away."""
 
     def _shift_clock(self, offset_ms: int) -> Outcome:
         clock = self._driver.wall_clock
@@ -262,12 +277,10 @@ class LocalServer:
             )
         clock.shift(offset_ms)
         log.warning("clock_shifted", offset_ms=offset_ms)
-        self._driver.machine.shared.now = self._driver.now()
-        # Tell the gateways now, because the next event of the driver may be 2 s away.
-        self.report(self._readiness.ready, self._readiness.reason)
+        self._on_clock_shifted()
         return Outcome(Ending.ACKED)
 
-    def _upload(self, connection: _LocalConnection, upload: int) -> int:
+    def _upload(self, connection: LocalConnection, upload: int) -> int:
         """Return the driver's number for an upload of a process. A new upload gets a new number."""
         number = connection.uploads.get(upload)
         if number is None:
@@ -279,13 +292,66 @@ class LocalServer:
         return number
 
 
+class MemberServer(LocalServer[ReplicaDriver]):
+    """Serves the unix socket of a member."""
+
+    def __init__(
+        self,
+        driver: ReplicaDriver,
+        counters: CounterSums,
+        documents: Mapping[str, Callable[[], object]],
+        on_process_gone: Callable[[], None],
+        token_recovery: TokenRecovery,
+    ) -> None:
+        super().__init__(driver, counters, documents, on_process_gone)
+        self._token_recovery = token_recovery
+        self._reported_ns = 0
+
+    def is_report_due(self) -> bool:
+        """Return whether `report` may have something to tell.
+
+        While all is well, the steps of a write cause no report. Otherwise a report waits for the
+        end of a batch that is being written, if the last one was a moment ago.
+        """
+        last = self._readiness
+        is_well = last.ready and not (last.reason or last.behind_since_ms or last.write_refusal)
+        if is_well and not self._driver.has_news:
+            return False
+        shared = self._driver.machine.shared
+        is_recent = shared.now.mono_ns - self._reported_ns < _REPORT_INTERVAL_MS * MS
+        return not (is_recent and shared.batches_in_flight())
+
+    def report(self, is_ready: bool, reason: str) -> None:
+        """Send all answers, and the readiness and the leader's clock if they have changed."""
+        machine = self._driver.machine
+        self._reported_ns, self._driver.has_news = machine.shared.now.mono_ns, False
+        ahead_ms, facts = machine.shared.clock_ahead_ms(), machine.readiness
+        since_ms = facts.behind_since_ns() // MS if facts.lag_ms() >= LAG_REPORT_MS_MIN else 0
+        self.publish(ReadinessReport(is_ready, reason, ahead_ms, since_ms, put_refusal(machine)))
+
+    def _on_clock_shifted(self) -> None:
+        self._driver.machine.shared.now = self._driver.now()
+        self.report(self._readiness.ready, self._readiness.reason)
+
+    async def _take_command(self, message: LocalMessage, connection: LocalConnection) -> None:
+        match message:
+            case LocalRejoin(request=request, peer=peer):
+                await self._driver.rejoin(peer, connection.answer(request))
+            case LocalForgetJournal(request=request, upto=upto):
+                await self._driver.forget_journal(upto, connection.answer(request))
+            case LocalForceLeader(request=request):
+                await self._driver.force_leader(connection.answer(request))
+            case LocalMoveLeader(request=request, successor=successor):
+                await self._driver.move_leader(successor, connection.answer(request))
+            case RecoverToken(request=request):
+                await self._token_recovery.handle(message, connection.answer(request))
+            case _:
+                await super()._take_command(message, connection)
+
+
 def _bounded(deadline_ns: int) -> int:
     """Return the deadline, but at most WRITE_TIMEOUT_MS_MAX from now.
 
     So no request waits longer than WRITE_TIMEOUT_MS_MAX, neither here nor at the leader [I9].
     """
     return min(deadline_ns, time.monotonic_ns() + WRITE_TIMEOUT_MS_MAX * MS)
-
-
-def _answer(connection: _LocalConnection, request: int) -> Callable[[Outcome], None]:
-    return lambda outcome: connection.queue(LocalOutcome(request, outcome))

@@ -90,10 +90,26 @@ def metadata_of(row: bytes) -> bytes | None:
 
 
 def require_namespace(transaction: ReadTransaction, namespace: NamespaceId) -> None:
-    """Raise RequestError `namespace_not_found` if a namespace was deleted since it was found."""
+    """Raise RequestError if a namespace was deleted since it was found, or has left this edge."""
     row = transaction.row(SYSTEM_NAMESPACE, namespace_key(namespace))
     if row is None or not is_value(row):
-        raise RequestError("namespace_not_found", f"there is no namespace {namespace.hex()!r}")
+        raise missing_namespace(namespace.hex(), is_edge=transaction.enrolment is not None)
+    if namespace in transaction.edge_progress.loading:
+        raise still_loading(namespace.hex())
+
+
+def missing_namespace(name: str, *, is_edge: bool) -> RequestError:
+    """Return the error for an unknown namespace. An edge cannot know whether it exists."""
+    if is_edge:
+        message = f"this edge does not hold the namespace {name[:80]!r}; ask a member"
+        return RequestError("namespace_not_held", message)
+    return RequestError("namespace_not_found", f"there is no namespace {name[:80]!r}")
+
+
+def still_loading(name: str) -> RequestError:
+    """Return the error for a namespace of which an edge has only some rows."""
+    message = f"this edge has not received all keys of the namespace {name[:80]!r} yet; retry"
+    return RequestError("not_ready", message)
 
 
 def page_of(

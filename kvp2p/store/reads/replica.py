@@ -54,7 +54,15 @@ from kvp2p.store.lmdb_environment import file_key
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.read_transaction import StoreReadTransaction
 from kvp2p.store.reads.large_values import OpenValue, chunk_list_of, read_whole_value
-from kvp2p.store.reads.listing import Page, is_hidden, metadata_of, page_of, require_namespace
+from kvp2p.store.reads.listing import (
+    Page,
+    is_hidden,
+    metadata_of,
+    missing_namespace,
+    page_of,
+    require_namespace,
+    still_loading,
+)
 from kvp2p.store.reads.watch import Event, EventKind, StopReason, Watch, encode_position
 from kvp2p.store.tables import meta
 from kvp2p.store.tables.layout import (
@@ -140,8 +148,16 @@ class View:
 
     @property
     def system_generation(self) -> bytes:
-        """The totals of the system namespace. They change whenever a system row changes."""
-        return self._transaction.get(SYSTEM_NAMESPACE, b"", self._replica.tables[HASHES])
+        """Bytes that change whenever the system rows or their meaning change."""
+        replica = self._replica
+        if replica.is_edge:
+            return replica.generation_of_edge(self._transaction)
+        return self._transaction.get(SYSTEM_NAMESPACE, b"", replica.tables[HASHES])
+
+    @property
+    def is_edge(self) -> bool:
+        """Whether the store is that of an edge."""
+        return self._replica.is_edge
 
     @property
     def position(self) -> Version:
@@ -209,6 +225,9 @@ class Replica:
     their titles (default: the first account of the cluster). Raises StoreError when there is no
     readable store. Its subclass StoreAccessError means that the process cannot read safely, for
     example from a read-only mount. MasterKeyError means that it cannot read the master key.
+
+    On an edge, each method raises RequestError `namespace_not_held` in place of
+    `namespace_not_found`, and `not_ready` for a namespace that has not arrived completely.
     """
 
     def __init__(
@@ -241,6 +260,14 @@ class Replica:
         self.checked_transaction = -1  # the last one that `update_plain_rows_end` has read
         self._known = _Known(-1, 0, b"", KnownNamespaces((), {}))
         self._hot = (self._known.transaction, self._known.names.ids)
+        self._edge_generation = (-1, b"")  # with the number of its transaction
+        try:
+            with self.begin() as transaction:
+                enrolment = transaction.get(meta.ENROLMENT.name, None, self.tables[META])
+        except lmdb.Error as error:
+            self.store.close()
+            raise self.store.translated(error) from error
+        self.is_edge = enrolment is not None
 
     @staticmethod
     def _open_all_again() -> None:
@@ -500,13 +527,30 @@ class Replica:
         if self.plain_rows_end and not self.store.plain_rows_end(transaction):
             self.plain_rows_end = self._plain_head_end = b""
 
+    def generation_of_edge(self, transaction: lmdb.Transaction[bytes]) -> bytes:
+        """Return the totals of the system rows, and what else decides what an edge may show."""
+        number, generation = self._edge_generation
+        if number != transaction.id():
+            reader = StoreReadTransaction(self.store.tables(transaction), self.store.decoded)
+            enrolment = reader.enrolment
+            assert enrolment is not None, "an edge stays an edge"
+            totals = transaction.get(SYSTEM_NAMESPACE, b"", self.tables[HASHES])
+            facts = (totals, enrolment.key.public_key, bytes([reader.bootstrapped]))
+            generation = b"".join((*facts, *reader.edge_progress.loading))
+            self._edge_generation = (transaction.id(), generation)
+        return generation
+
     def _refresh(self, transaction: lmdb.Transaction[bytes]) -> _Known:
         known = self._known
         number = transaction.id()
         if known.transaction == number:
             return known
         self.update_plain_rows_end(transaction)
-        generation = transaction.get(SYSTEM_NAMESPACE, b"", self.tables[HASHES])
+        generation = (
+            self.generation_of_edge(transaction)
+            if self.is_edge
+            else transaction.get(SYSTEM_NAMESPACE, b"", self.tables[HASHES])
+        )
         raw_offset = transaction.get(meta.CLOCK_OFFSET.name, None, self.tables[META])
         offset_ms = cached_field(meta.CLOCK_OFFSET, raw_offset, self.store.decoded)
         names = known.names
@@ -532,6 +576,9 @@ class KnownNamespaces:
 
     namespaces: tuple[StoredNamespace, ...]
     ids: dict[str | bytes, NamespaceId]  # by 16 bytes, by 32 hex digits, by title
+    is_edge: bool = False
+    # The names of the namespaces that an edge is still receiving, or None if it has no data yet.
+    loading: frozenset[str | bytes] | None = frozenset()
 
     @classmethod
     def read(cls, transaction: ReadTransaction, account: AccountId) -> KnownNamespaces:
@@ -546,7 +593,13 @@ class KnownNamespaces:
         }
         for one in namespaces:  # after the titles, so that an id wins over a title
             ids[one.namespace.hex()] = ids[bytes(one.namespace)] = one.namespace
-        return cls(namespaces, ids)
+        if transaction.enrolment is None:
+            return cls(namespaces, ids)
+        if not transaction.bootstrapped:
+            return cls(namespaces, {}, True, None)
+        loading = transaction.edge_progress.loading
+        whole = {name: one for name, one in ids.items() if one not in loading}
+        return cls(namespaces, whole, True, frozenset(ids.keys() - whole.keys()))
 
     def find(self, namespace: str | bytes) -> NamespaceId:
         """Return the id of a namespace. Raises RequestError `namespace_not_found`."""
@@ -556,7 +609,9 @@ class KnownNamespaces:
             found = self.ids.get(namespace.lower())
         if found is None:
             shown = namespace if isinstance(namespace, str) else namespace.hex()
-            raise RequestError("namespace_not_found", f"there is no namespace {shown[:80]!r}")
+            if self.loading is None or not self.loading.isdisjoint((namespace, shown.lower())):
+                raise still_loading(shown)
+            raise missing_namespace(shown, is_edge=self.is_edge)
         return found
 
 

@@ -176,6 +176,11 @@ def has_changes_after(txn: ReadTransaction, position: Position) -> bool:
         purged.expired_s
     )
     needed = (one for one in (seen, position.awaited) if seen <= one < txn.position)
+    if txn.enrolment is not None:
+        # The log of an edge has only the positions of its namespaces, but all of those.
+        return has_expiries and all(
+            one >= txn.log_start and not txn.epoch.excludes(one) for one in needed
+        )
     return has_expiries and all(is_in_log(txn, one) for one in needed)
 
 

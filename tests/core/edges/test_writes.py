@@ -108,7 +108,8 @@ def test_edge_that_is_not_writable_cannot_write_even_if_it_lies() -> None:
     world = World()
     edge = world.add_edge("till")
     world.run(1)
-    assert "--writable" in edge.outcome(edge.write(PUT)).message
+    refusal = edge.outcome(edge.write(PUT))
+    assert (refusal.code, "--writable" in refusal.message) == ("member_required", True)
     state = edge.machine.state
     assert state.certificate is not None
     state.certificate = structs.replace(state.certificate, is_writable=True)

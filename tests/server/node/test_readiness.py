@@ -9,7 +9,7 @@ import pytest
 
 from kvp2p.net.link_opening import FailedDial
 from kvp2p.server.node.replica_driver import ReplicaDriver
-from kvp2p.server.node.status import FailedDials, _skew_problem, readiness
+from kvp2p.server.node.status import FailedDials, readiness, skew_problem
 from tests.core.harness import Cluster, Node
 
 HOUR_MS = 3_600_000
@@ -62,8 +62,11 @@ def test_follower_reports_a_clock_that_differs_from_the_leaders() -> None:
     a, b, c = cluster.add_three()
     c.wall_offset_ms = 5_000
     cluster.pass_ms(30_000)
-    assert [list(_skew_problem(node.machine)) for node in (a, b)] == [[], []]
-    (problem,) = _skew_problem(c.machine)
+    machines = (node.machine for node in (a, b, c))
+    *others, (problem,) = (
+        list(skew_problem(one.readiness.skew_ms, one.shared.settings)) for one in machines
+    )
+    assert others == [[], []]
     assert problem.startswith("its clock is 5.0 s ahead of the leader's")
 
 

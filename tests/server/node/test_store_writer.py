@@ -24,6 +24,7 @@ from kvp2p.core.ids import (
     Version,
     make_version,
 )
+from kvp2p.core.transaction.apply import apply_batch
 from kvp2p.core.transaction.batches import ApplyBatch, Batch, BatchResult, NodeStateBatch
 from kvp2p.server.node.replica_driver import BatchOutcome, StoreWriter
 from tests.server.node.fake_mesh import GatedStore, make_store
@@ -31,6 +32,7 @@ from tests.waiting import until
 
 NODE = NodeId(b"n" * 16)
 ROOM = 1 << 40
+Writer = StoreWriter[Batch, BatchResult]
 
 
 class Disk:
@@ -87,14 +89,14 @@ def keys_in(store: GatedStore) -> list[bytes]:
 
 
 @asynccontextmanager
-async def running(writer: StoreWriter) -> AsyncIterator[None]:
+async def running(writer: Writer) -> AsyncIterator[None]:
     async with trio.open_nursery() as nursery:
         await nursery.start(writer.run)
         yield
         nursery.cancel_scope.cancel()
 
 
-async def submit_while_the_disk_is_busy(writer: StoreWriter, store: GatedStore, count: int) -> None:
+async def submit_while_the_disk_is_busy(writer: Writer, store: GatedStore, count: int) -> None:
     """Submit batch 0, wait until the disk is busy with it, then submit batches 1 to `count`."""
     store.close_gate()
     began = store.began
@@ -106,7 +108,7 @@ async def submit_while_the_disk_is_busy(writer: StoreWriter, store: GatedStore, 
 
 async def test_batches_queued_during_a_sync_share_the_next_sync(store: GatedStore) -> None:
     results = Results()
-    writer = StoreWriter(store, results)
+    writer = Writer(store, apply_batch, results)
     async with running(writer):
         await submit_while_the_disk_is_busy(writer, store, 40)
         assert results.items == [], "no result before the batch is durable [I5]"
@@ -120,7 +122,7 @@ async def test_batches_queued_during_a_sync_share_the_next_sync(store: GatedStor
 
 async def test_batches_of_one_scheduler_round_share_a_sync(store: GatedStore) -> None:
     results = Results()
-    writer = StoreWriter(store, results)
+    writer = Writer(store, apply_batch, results)
     async with running(writer):
         writer.submit(1, a_batch(1))
         threading.Event().wait(0.02)  # the thread could run now
@@ -131,7 +133,7 @@ async def test_batches_of_one_scheduler_round_share_a_sync(store: GatedStore) ->
 
 async def test_result_is_reported_after_readers_can_see_the_rows(store: GatedStore) -> None:
     seen: list[bool] = []
-    writer = StoreWriter(store, lambda _: seen.append(b"key-7" in keys_in(store)))
+    writer = Writer(store, apply_batch, lambda _: seen.append(b"key-7" in keys_in(store)))
     async with running(writer):
         writer.submit(1, a_batch(7))
         await until(lambda: bool(seen))
@@ -140,7 +142,7 @@ async def test_result_is_reported_after_readers_can_see_the_rows(store: GatedSto
 
 async def test_group_size_is_limited_and_results_keep_their_order(store: GatedStore) -> None:
     results = Results()
-    writer = StoreWriter(store, results)
+    writer = Writer(store, apply_batch, results)
     async with running(writer):
         await submit_while_the_disk_is_busy(writer, store, 300)
         store.open_gate()
@@ -153,7 +155,7 @@ async def test_full_disk_fails_only_the_batch_that_does_not_fit(
     store: GatedStore, disk: Disk
 ) -> None:
     results = Results()
-    writer = StoreWriter(store, results)
+    writer = Writer(store, apply_batch, results)
     async with running(writer):
         await submit_while_the_disk_is_busy(writer, store, 2)
         writer.submit(3, a_batch(1_003, 1_001))
@@ -178,7 +180,7 @@ async def test_full_disk_accepts_only_batches_that_may_use_the_reserve(
     store: GatedStore, disk: Disk
 ) -> None:
     results = Results()
-    writer = StoreWriter(store, results)
+    writer = Writer(store, apply_batch, results)
     disk.answers = repeat(0)
     async with running(writer):
         for ticket, batch in enumerate(
@@ -198,7 +200,7 @@ async def test_delete_fails_when_the_reserve_is_full_too(
     store: GatedStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     results = Results()
-    writer = StoreWriter(store, results)
+    writer = Writer(store, apply_batch, results)
     monkeypatch.setattr(store, "write", _always_full)
     async with running(writer):
         writer.submit(0, NodeStateBatch())
@@ -214,7 +216,7 @@ async def test_other_errors_end_the_writer_without_results(
     store: GatedStore,
 ) -> None:
     results = Results()
-    writer = StoreWriter(store, results)
+    writer = Writer(store, apply_batch, results)
     with pytest.RaisesGroup(pytest.RaisesExc(StoreError, match="the disk is gone")):
         async with trio.open_nursery() as nursery:
             await nursery.start(writer.run)
@@ -227,7 +229,7 @@ async def test_other_errors_end_the_writer_without_results(
 
 async def test_cancelled_writer_applies_queued_batches(store: GatedStore) -> None:
     results = Results()
-    writer = StoreWriter(store, results)
+    writer = Writer(store, apply_batch, results)
     async with trio.open_nursery() as nursery:
         await nursery.start(writer.run)
         await submit_while_the_disk_is_busy(writer, store, 5)

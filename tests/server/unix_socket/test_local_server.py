@@ -70,7 +70,7 @@ from kvp2p.server.unix_socket.messages import (
     encode_local,
 )
 from kvp2p.server.unix_socket.node_client import AdminCommand
-from kvp2p.server.unix_socket.node_server import LocalServer
+from kvp2p.server.unix_socket.node_server import MemberServer
 from tests.server.node.fake_mesh import (
     ACCOUNT,
     NAMESPACE,
@@ -145,7 +145,7 @@ class LocalNode:
     path: Path
     driver: ReplicaDriver
     counters: CounterSums
-    server: LocalServer
+    server: MemberServer
     gone: list[None] = field(default_factory=list)
 
     @asynccontextmanager
@@ -182,7 +182,7 @@ async def serving(
         "metrics": lambda: {**counters.sums(), **metrics_of(driver)},
     }
     audit = AuditLog(AuditSettings(), path.parent, "n1")
-    server = LocalServer(
+    server = MemberServer(
         driver,
         counters,
         documents,

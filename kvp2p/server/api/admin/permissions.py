@@ -59,6 +59,19 @@ class ClusterPermissions:
         """Return the namespaces that a token may see."""
         return self._token_checker.namespaces(view, token)
 
+    def require_for_node(self, request: Request, permission: Permission) -> Token:
+        """Return the token of a request for the state of this node.
+
+        An edge accepts each token that may read, because it must not be shown a mightier one.
+        """
+        if not self.replica.is_edge:
+            return self.require(request, permission)
+        with self.view_for_any_token(request) as (_, token):
+            if token.permissions.isdisjoint({Permission.READ, Permission.ADMIN}):
+                message = f"the token {token.name!r} needs the permission read"
+                raise RequestError("forbidden", message)
+            return token
+
     def require(self, request: Request, permission: Permission) -> Token:
         """Return the token of a request. Raises RequestError unless it has `permission` on the
         whole cluster.

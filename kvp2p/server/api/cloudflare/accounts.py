@@ -95,6 +95,8 @@ class Accounts:
 
 def accessible_accounts(view: View, token: Token) -> Sequence[Account]:
     """Return the accounts that a token sees, ordered by id."""
+    if view.is_edge:  # it has no rows of accounts
+        return [Account(token.account, token.account.hex())]
     sees_all = _is_cluster_admin(view, token)
     return [one for one in all_accounts(view) if sees_all or one.account == token.account]
 

@@ -39,6 +39,7 @@ from kvp2p.store.reads.replica import View
 from kvp2p.store.reads.watch import is_left_behind
 
 _ASK_AGAIN_SECONDS: Final = 0.02  # guess: time for the node to store some chunks or rows
+_NO_NAMESPACE: Final = ("namespace_not_found", "namespace_not_held")
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,7 +107,7 @@ class ReadRouter:
                 check()
         except RequestError as error:
             # A new namespace may arrive with the version.
-            if has_version or error.code != "namespace_not_found":
+            if has_version or error.code not in _NO_NAMESPACE:
                 raise
         done = trio.Event()
         exchange.stop_waiting = done.set

@@ -42,6 +42,7 @@ from kvp2p.server.http.json_text import (
     strict_json,
 )
 from kvp2p.server.http.path_decoding import decode_title, require_key
+from kvp2p.server.tokens.token_check import member_required
 
 _CONDITIONS: Final = (b"if-match", b"if-none-match")
 _HEADERS_OF_PUT: Final = (b"kv-metadata", b"kv-expires-in", b"kv-expires-at")
@@ -89,6 +90,8 @@ class WriteHandler:
         return _atomic_operations(namespace, exchange.value())
 
     def _token_for_namespace(self, exchange: Exchange) -> Token:
+        if self.view.replica.is_edge:
+            raise member_required(self.view.open())
         token = self.view.token(exchange.authorization)
         reject_query(exchange.query)
         exchange.fields.reject_conditions(_CONDITIONS, "has no effect on a namespace")

@@ -1,0 +1,202 @@
+"""Runs the edge machine, and performs its effects.
+
+Decides: when events are handled, and the advice in the log.
+Keeps true:
+* Everything that `core/edges/events.py` demands of the host of an edge machine.
+* I9. Each source of events has them handled before it reads on. So the inbox holds at most what one
+  read of a socket or one transaction brings.
+In and out: events from links, local processes, the store thread and the clock in; messages, batches
+and replies out. An error of the machine or of the store thread ends the node process.
+"""
+
+from __future__ import annotations
+
+import random
+from collections import deque
+from collections.abc import Callable, Sequence
+from itertools import count
+from typing import Final
+
+import structlog
+import trio
+
+from kvp2p.core.data.entry import ChunkId
+from kvp2p.core.data.operations import Acknowledge, Operation, Tokens, not_applied
+from kvp2p.core.edges.edge import EdgeMachine
+from kvp2p.core.edges.edge_store import EdgeBatch, EdgeResult, apply_edge_batch, summarize_edge
+from kvp2p.core.edges.events import (
+    CallerWrite,
+    EdgeEffect,
+    EdgeEvent,
+    ServeSlice,
+    StoreBatch,
+    Stored,
+    Transmit,
+    Wake,
+)
+from kvp2p.core.edges.streams import read_slice
+from kvp2p.core.errors import StoreFull
+from kvp2p.core.ids import Now, Version
+from kvp2p.core.machine.events import Await, EndUpload, Notice, PersistFailed, Reply, StageChunk
+from kvp2p.net.clocks import MONOTONIC_CLOCK, WallClock
+from kvp2p.net.edge_links import EdgeLinks
+from kvp2p.server.config import NodeConfig
+from kvp2p.server.node.replica_driver import MS, OutcomeCallback, StoreWriter
+from kvp2p.store.lmdb_store import LmdbStore
+
+STOPPING: Final = "this edge is stopping"
+_WAKE_NS_MAX: Final = 1_000 * MS  # the lag grows without events, and gateways must learn of it
+_ADVICE: Final = {
+    "edge_link_rejected": "if this repeats, check that node, or run `kvp2p edge remove` for it",
+    "edge_refused": "this edge still answers reads, but gets no new data; see `kvp2p edge list`",
+    "edge_rewinds": "this edge drops its data, and answers no reads until it has the new data",
+    "fallen_behind": "free some disk space; this edge then continues by itself",
+}
+log = structlog.get_logger("kvp2p.edge")
+
+
+class EdgeDriver:
+    """Runs the machine of one edge. The node sets `links` before it calls `run`."""
+
+    links: EdgeLinks
+
+    def __init__(self, store: LmdbStore, config: NodeConfig, wall_clock: WallClock) -> None:
+        self.store = store
+        self.wall_clock = wall_clock
+        self.writer = StoreWriter[EdgeBatch, EdgeResult](store, apply_edge_batch, self._on_results)
+        self.on_events_handled: Callable[[], None] = lambda: None
+        self.is_stopping = False
+        self._slept_ns = 0
+        self._inbox: deque[EdgeEvent] = deque()
+        self._callbacks: dict[int, OutcomeCallback] = {}
+        self._numbers = count(1)  # of requests and uploads
+        self._alarm = trio.CancelScope()  # its deadline wakes `run`
+        self._failure: Exception | None = None
+        with store.read() as txn:
+            summary, credentials = summarize_edge(txn), txn.credentials
+        assert credentials is not None, "an edge has them since it has joined"
+        secret, chance = credentials.cluster_key, random.SystemRandom()
+        self.machine = EdgeMachine(
+            summary, secret, config.mesh_url, config.replica, chance, self._now()
+        )
+
+    # --- requests of local processes. After the last one, the caller must call `handle_events`.
+
+    async def write(  # async is required by Driver
+        self,
+        operations: tuple[Operation, ...],
+        deadline_ns: int,
+        callback: OutcomeCallback,
+        acknowledge: Acknowledge,
+        tokens: Tokens,
+    ) -> None:
+        """Pass on a client's write. `tokens` has the text of its token, if it has one."""
+        if self.is_stopping:
+            callback(not_applied("node_unavailable", STOPPING))
+            return
+        request, token = self._register(callback), b"".join(tokens)
+        self._inbox.append(CallerWrite(request, operations, deadline_ns, acknowledge, token))
+
+    async def await_version(  # async is required by Driver
+        self, version: Version, deadline_ns: int, callback: OutcomeCallback
+    ) -> None:
+        """Call `callback` when the write with this version is visible here, or at the deadline."""
+        self._inbox.append(Await(self._register(callback), version, deadline_ns))
+
+    async def stage_chunk(  # async is required by Driver
+        self, upload: int, chunk: ChunkId, content: bytes, callback: OutcomeCallback
+    ) -> None:
+        """Pass on a chunk of a client's value."""
+        self._inbox.append(StageChunk(self._register(callback), upload, chunk, content))
+
+    def new_upload(self) -> int:
+        """Return an upload number that this process has not used before."""
+        return next(self._numbers)
+
+    def end_upload(self, upload: int) -> None:
+        """Tell the member that the chunks of an upload are no longer needed."""
+        self.handle(EndUpload(upload))
+
+    def _register(self, callback: OutcomeCallback) -> int:
+        request = next(self._numbers)
+        self._callbacks[request] = callback
+        return request
+
+    async def stop(self, patience_s: float) -> None:
+        """Refuse new writes, and wait for at most `patience_s` until the others are answered."""
+        self.is_stopping = True
+        self.handle(Wake())
+        with trio.move_on_after(patience_s):
+            is_busy = True
+            while is_busy:
+                is_busy = bool(self._callbacks)
+                # Also sleep after the last answer, so that it can be sent before this process ends.
+                await trio.sleep(0.01)
+
+    # --- the machine
+
+    async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Wake the machine when it asks for it, until cancelled."""
+        async with trio.open_nursery() as nursery:
+            await nursery.start(self.writer.run)
+            self.handle(Wake())
+            task_status.started()
+            while self._failure is None:
+                with trio.CancelScope() as self._alarm:
+                    self._set_alarm()
+                    await trio.sleep_forever()
+                self.handle(Wake())
+            raise self._failure
+
+    def handle(self, event: EdgeEvent) -> None:
+        """Handle an event now, after those in the inbox."""
+        self._inbox.append(event)
+        self.handle_events()
+
+    def handle_events(self) -> None:
+        """Handle the inbox. Errors are raised by `run`: they concern the node, not the caller."""
+        if self._failure is not None or not self._inbox:
+            return
+        try:
+            now = self._now()
+            while self._inbox:
+                for effect in self.machine.handle(self._inbox.popleft(), now):
+                    self._perform(effect)
+            self.on_events_handled()
+            self._set_alarm()
+        except Exception as error:  # noqa: BLE001  `run` raises it
+            self._failure = error
+            self._alarm.cancel()
+
+    def _set_alarm(self) -> None:
+        left_ns = min(self.machine.wake_at_ns - MONOTONIC_CLOCK.mono_ns(), _WAKE_NS_MAX)
+        self._alarm.deadline = trio.current_time() + left_ns / 1e9
+
+    def _now(self) -> Now:
+        reading = MONOTONIC_CLOCK.read()
+        # `read` may return too short a sleep, never too long a one. So the longest is the best.
+        self._slept_ns = max(self._slept_ns, reading.slept_ns)
+        return Now(reading.mono_ns, self.wall_clock.now_ms(), self._slept_ns // MS)
+
+    def _on_results(self, results: Sequence[tuple[int, EdgeResult | StoreFull]]) -> None:
+        self._inbox.extend(
+            PersistFailed(ticket, str(one)) if isinstance(one, StoreFull) else Stored(ticket, one)
+            for ticket, one in results
+        )
+        self.handle_events()
+
+    def _perform(self, effect: EdgeEffect) -> None:
+        match effect:
+            case StoreBatch():
+                self.writer.submit(effect.ticket, effect.batch)
+            case Reply():
+                self._callbacks.pop(effect.request)(effect.outcome)
+            case ServeSlice():
+                with self.store.read() as txn:
+                    piece = read_slice(txn, effect.request)
+                self.links.perform(Transmit((effect.link,), piece))
+            case Notice():
+                advice = {"check": _ADVICE[effect.kind]} if effect.kind in _ADVICE else {}
+                getattr(log, effect.level)(effect.kind, **effect.fields, **advice)
+            case _:
+                self.links.perform(effect)

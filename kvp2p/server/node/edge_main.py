@@ -1,0 +1,238 @@
+"""The node process of an edge: its parts, and what it tells gateways, `status` and the metrics.
+
+Decides: the order in which the parts start and stop, and by which clock values expire.
+Keeps true:
+* I7. Gateways get only a clock that rests on a signed reading. They never turn it back, so a wrong
+  clock of this machine would hide values for as long as they run.
+* `/readyz`, the status document and the metrics use the same functions.
+In and out: `main.py` calls `serve`, which returns after SIGTERM.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import asdict
+from functools import partial
+from typing import Final
+
+import structlog
+import trio
+
+import kvp2p
+from kvp2p.client.admin_documents import NodeStatus, PurgeStatus
+from kvp2p.core.data.operations import refused
+from kvp2p.core.edges.events import Wake
+from kvp2p.core.ids import VERSION_ZERO, stamp_wall_ms, version_stamp
+from kvp2p.core.limits import LAG_REPORT_MS_MIN
+from kvp2p.core.transaction.apply import state_of
+from kvp2p.core.wire.mesh_format import WIRE_VERSION
+from kvp2p.net.edge_links import EdgeLinks
+from kvp2p.server.child_process import NODE_DRAIN_SECONDS, ChildProcess
+from kvp2p.server.config import SOCKET_FILE, NodeConfig
+from kvp2p.server.node import status
+from kvp2p.server.node.certificates import OwnCertificate
+from kvp2p.server.node.edge_driver import STOPPING, EdgeDriver
+from kvp2p.server.node.replica_driver import MS
+from kvp2p.server.node.status import ProcessFacts
+from kvp2p.server.unix_socket.messages import LocalMessage, ReadinessReport, RecoverToken
+from kvp2p.server.unix_socket.node_server import LocalConnection, LocalServer
+
+_WARNING_NS: Final = 60_000 * MS  # between two warnings that no member is reached; guess
+_DIAL_ADVICE: Final = (
+    "this edge answers reads from its own data, and keeps dialling. Check its network, and that "
+    "the mesh port of a member can be reached"
+)
+log = structlog.get_logger("kvp2p.edge")
+
+
+async def serve(process: ChildProcess, facts: ProcessFacts) -> None:
+    """Run an edge until SIGTERM."""
+    config, store = facts.config, facts.store
+    driver = EdgeDriver(store, config, facts.clock)
+    machine = driver.machine
+    # By the cluster's clock, so that clients accept the certificate of a machine with a wrong one.
+    certificate = OwnCertificate(store, config, machine.state.clock_ms)
+    reports = Reports(driver, config)
+
+    def documents_of(make: Callable[[NodeStatus], object]) -> object:
+        driver.handle(Wake())  # so that the machine has the present time
+        return make(reports.status())
+
+    documents: dict[str, Callable[[], object]] = {
+        "status": partial(documents_of, lambda own: facts.status(own, certificate.credentials)),
+        "metrics": partial(
+            documents_of,
+            lambda own: {**facts.metrics(), **_metrics(driver, own), **certificate.gauges()},
+        ),
+    }
+    server = EdgeServer(driver, facts.counters, documents, facts.check_readers)
+    driver.on_events_handled = lambda: server.publish(reports.update())
+    async with process.supervised() as drain, trio.open_nursery() as nursery:
+        driver.links = EdgeLinks(
+            nursery,
+            driver.handle,
+            certificate=(certificate.credentials.certificate, certificate.credentials.private_key),
+            ways=lambda: machine.links.ways,
+            dial_from=config.mesh.dial_from,
+            data_url=config.data_url,
+        )
+        await nursery.start(driver.run)
+        listen = partial(trio.serve_tcp, driver.links.accept, config.mesh_port, host=config.host)
+        await nursery.start(listen)
+        await nursery.start(server.run, SOCKET_FILE)
+        nursery.start_soon(certificate.keep_valid)
+        nursery.start_soon(facts.run)
+        log.info("node_serving", role="edge", mesh_url=config.mesh_url, lag_ms=machine.lag_ms())
+        process.announce_ready()
+        await drain.requested.wait()
+        await driver.stop(NODE_DRAIN_SECONDS)
+        nursery.cancel_scope.cancel()
+
+
+class EdgeServer(LocalServer[EdgeDriver]):
+    """Serves the unix socket of an edge."""
+
+    is_edge = True
+
+    def _on_clock_shifted(self) -> None:
+        self._driver.handle(Wake())
+
+    async def _take_command(self, message: LocalMessage, connection: LocalConnection) -> None:
+        if isinstance(message, RecoverToken):
+            reason = "this is an edge; run the command on the machine of the leader"
+            connection.answer(message.request)(refused("member_required", reason))
+        else:
+            await super()._take_command(message, connection)
+
+
+class Reports:
+    """What an edge says about itself."""
+
+    def __init__(self, driver: EdgeDriver, config: NodeConfig) -> None:
+        self._driver = driver
+        self._machine = driver.machine
+        self._config = config
+        self._warn_at_ns = 0
+        self._signed_ms = 0  # the last signed time at which the store had all writes
+        self._signed_ahead_ms = 0  # by at least this, the cluster's clock is ahead of monotonic
+        with driver.store.read() as txn:
+            self._stored_offset_ms = txn.clock_offset_ms
+
+    def update(self) -> ReadinessReport:
+        """Return the report for the gateways, and log what the machine does not."""
+        machine, state = self._machine, self._machine.state
+        if state.upstream is None and machine.links.failure and state.now_ns >= self._warn_at_ns:
+            self._warn_at_ns = state.now_ns + _WARNING_NS
+            log.warning("dial_failed", reason=machine.links.failure, check=_DIAL_ADVICE)
+        lag_ms = machine.lag_ms()
+        since_ms = (state.now_ns // MS - lag_ms or -1) if lag_ms >= LAG_REPORT_MS_MIN else 0
+        reason = self._unready_reason(lag_ms)
+        return ReadinessReport(
+            not reason, reason, self._clock_ahead_ms(), since_ms, self._write_refusal()
+        )
+
+    def _clock_ahead_ms(self) -> int:
+        """Return 0 while the gateways should use this machine's clock and the stored offset."""
+        state = self._machine.state
+        mono_ms = state.now_ns // MS
+        if state.is_clock_known:
+            return max(0, state.clock_ms() - mono_ms)
+        # No member has answered since the start. But deltas show that this clock is behind.
+        if state.current_ms != self._signed_ms:
+            self._signed_ms = state.current_ms
+            if (
+                self._signed_ahead_ms
+                or state.current_ms > state.now.wall_ms + self._stored_offset_ms
+            ):
+                self._signed_ahead_ms = max(self._signed_ahead_ms, state.current_ms - mono_ms)
+        return self._signed_ahead_ms
+
+    def _unready_reason(self, lag_ms: int) -> str:
+        machine, lag_ms_max = self._machine, self._config.ready_lag_ms_max
+        reason = machine.unready_reason()
+        if machine.state.disk_full_reason and not machine.state.enrolment.refusal:
+            # The machine's reason names directories, and everyone can read this one.
+            return "the edge's disk is full. Free disk space; the edge then continues by itself"
+        if not reason and lag_ms_max is not None and lag_ms > lag_ms_max:
+            return f"the edge is {lag_ms} ms behind; ready_lag_ms_max is {lag_ms_max}"
+        return reason
+
+    def _write_refusal(self) -> str:
+        machine = self._machine
+        if self._driver.is_stopping:
+            return STOPPING
+        is_cut_off = machine.state.upstream is None and machine.links.failure
+        return machine.callers.write_refusal() or ("it reaches no member" if is_cut_off else "")
+
+    def status(self) -> NodeStatus:
+        """Return the state of this edge as far as its machine and its store know it."""
+        machine, state, clock = self._machine, self._machine.state, self._driver.wall_clock
+        with self._driver.store.read() as txn:
+            identity, store = txn.identity, state_of(txn)
+        reason, refusal = self._unready_reason(machine.lag_ms()), self._write_refusal()
+        skew_ms = state.clock_ms() - state.now.wall_ms if state.is_clock_known else None
+        certificate = state.certificate
+        return NodeStatus(
+            name=identity.name,
+            node_id=identity.node.hex(),
+            cluster_id=identity.cluster.hex(),
+            account_id=identity.account.hex(),
+            version=kvp2p.__version__,
+            wire_version=WIRE_VERSION,
+            role="edge",
+            takes_writes=not refusal,
+            write_refusal=refusal,
+            ready=not reason,
+            ready_reason=reason,
+            disk_full=state.disk_full_reason,
+            problems=[
+                *filter(None, [machine.link_problem()]),
+                *status.skew_problem(skew_ms, self._config.replica),
+            ],
+            lag_ms=machine.lag_ms(),
+            skew_ms=skew_ms,
+            clock_offset_ms=clock.offset_ms if clock.is_adjustable else None,
+            bootstrapped=store.bootstrapped,
+            position=state.store.position.hex(),
+            last=state.head.hex(),
+            uncovered=None if store.uncovered == VERSION_ZERO else store.uncovered.hex(),
+            state_hash=f"{store.state_hash:032x}",
+            pending_values=len(state.store.pending.since),
+            epoch=store.epoch.id.hex(),
+            fork=store.epoch.forks[-1].hex() if store.epoch.forks else None,
+            purge=PurgeStatus(
+                gc_horizon=store.gc_horizon.hex(),
+                gc_horizon_ms=stamp_wall_ms(version_stamp(store.gc_horizon)),
+                tombstones=store.garbage.tombstones,
+                deleted_keys=status.deleted_keys(self._driver.store),
+                log_positions=store.garbage.log_positions,
+            ),
+            site=None if certificate is None else certificate.site,
+            patterns=[] if certificate is None else list(certificate.namespaces),
+            upstream=None if state.upstream is None else state.upstream.name,
+            neighbours=sorted({one.name for one in state.open_links(to_members=False)}),
+        )
+
+
+def _metrics(driver: EdgeDriver, own: NodeStatus) -> dict[str, float]:
+    """Return the counters and gauges of the node process. `own` is its present status."""
+    state, links = driver.machine.state, driver.links
+    totals = asdict(state.counters) | asdict(links.counters)
+    return {
+        "kvp2p_node_ready": int(own.ready),
+        "kvp2p_node_lag_seconds": (own.lag_ms or 0) / 1_000,
+        "kvp2p_node_clock_skew_seconds": (own.skew_ms or 0) / 1_000,
+        "kvp2p_node_disk_full": int(bool(own.disk_full)),
+        "kvp2p_node_tombstones": own.purge.tombstones,
+        "kvp2p_node_deleted_keys": own.purge.deleted_keys,
+        "kvp2p_node_log_positions": own.purge.log_positions,
+        "kvp2p_node_pending_values": own.pending_values,
+        "kvp2p_node_syncs_total": driver.writer.syncs,
+        "kvp2p_node_tasks": trio.lowlevel.current_statistics().tasks_living,
+        "kvp2p_node_batches_in_flight": len(state.storing),
+        "kvp2p_edge_takes_writes": int(own.takes_writes),
+        "kvp2p_edge_has_upstream": int(own.upstream is not None),
+        "kvp2p_edge_neighbours": len(own.neighbours),
+        "kvp2p_edge_tunnels": 0 if links.tunnels is None else links.tunnels.count,
+        **{f"kvp2p_edge_{name}_total": total for name, total in totals.items()},
+    }
