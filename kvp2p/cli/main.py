@@ -25,6 +25,7 @@ from kvp2p.cli.commands import (
     backups,
     cluster,
     dev,
+    edges,
     history,
     import_export,
     journal,
@@ -134,6 +135,12 @@ _add_command(group, "acknowledge", leader.acknowledge)
 group = _add_group("member", "List and remove the nodes of the cluster.")
 _add_command(group, "list", cluster.list_members, only_reads=True)
 _add_command(group, "remove", cluster.remove_member)
+
+group = _add_group("edge", "List, change and remove edges: nodes that hold only some namespaces.")
+_add_command(group, "list", edges.list_edges, only_reads=True)
+_add_command(group, "set", edges.change)
+_add_command(group, "remove", edges.remove)
+_add_command(group, "rewind", edges.rewind)
 
 group = _add_group("join-token", "Let new machines join the cluster.")
 _add_command(group, "create", cluster.create_join_token)

@@ -190,6 +190,69 @@ class MemberReport(ListedMember, kw_only=True):
     error: str | None = None
 
 
+class EdgeSettings(Struct, kw_only=True):
+    """What the cluster stores about an edge. `namespaces` are patterns."""
+
+    name: str
+    site: str | None
+    namespaces: list[str]
+    writable: bool
+    forget_after_s: int  # 0: never
+
+
+class EdgeInfo(EdgeSettings, kw_only=True):
+    """An edge, with its last report, which is `silent_ms` old.
+
+    `state` is `current`, `behind`, `silent` or `unknown`. In the last two, `upstream` and `lag_ms`
+    are None. `unknown` replaces `silent` while a member does not answer or has just started.
+    """
+
+    url: str = ""  # where its neighbours dial it
+    state: str
+    upstream: str | None = None  # the name of a member or of an edge
+    lag_ms: int | None = None
+    silent_ms: int | None = None
+    version: str = ""
+    copied: bool = False  # two processes use its name
+    beyond_fork: bool = False  # it has writes that the epoch of the cluster lacks
+    problems: list[str] = []
+
+
+class SiteInfo(Struct, kw_only=True):
+    """The edges of a site, or those without one. `lag_ms` is the greatest that is known."""
+
+    name: str | None
+    edges: int
+    states: dict[str, int]
+    problems: int  # edges that have any
+    lag_ms: int | None
+    upstreams: list[str]  # the members that feed it
+
+
+class EdgeTotals(Struct, kw_only=True):
+    """The numbers of all edges. Lists of edges have only the first 20 names."""
+
+    edges: int = 0
+    sites: int = 0
+    states: dict[str, int] = {}
+    copied: int = 0
+    copied_names: list[str] = []
+    beyond_fork: int = 0
+    beyond_fork_names: list[str] = []
+    unanswered: list[str] = []  # members whose reports are missing
+
+
+class EdgeList(Struct, kw_only=True):
+    """Some edges. Without a limit, there would be `matches`. The rest describes all edges."""
+
+    edges: list[EdgeInfo]
+    matches: int
+    sites: list[SiteInfo]
+    members: list[str]
+    summary: EdgeTotals
+    epoch: str
+
+
 class LeaderInfo(Struct, kw_only=True):
     """The last leader whose first entry a node has applied, and its term."""
 

@@ -12,11 +12,12 @@ import json
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import IO, Any, Literal, cast
+from urllib.parse import quote
 
 import msgspec
 
 from kvp2p.client import steps
-from kvp2p.client.admin_documents import Health, ListedMember, NodeStatus
+from kvp2p.client.admin_documents import EdgeList, EdgeSettings, Health, ListedMember, NodeStatus
 from kvp2p.client.documents import (
     AtomicDelete,
     AtomicPut,
@@ -300,6 +301,41 @@ class Calls:
         members = _typed(document.get("members"), list[ListedMember])
         return sorted(members, key=lambda one: (one.name, one.node_id))
 
+    def edges(self, *, site: str | None = None) -> Plan[EdgeList]:
+        """Return the edges with their last reports, ordered by name. This needs an admin token."""
+        query = "" if site is None else f"?site={quote(site, safe='')}"
+        return _typed((yield from self.admin("GET", f"/edges{query}")), EdgeList)
+
+    def change_edge(
+        self,
+        name: str,
+        *,
+        namespaces: Iterable[str] | None = None,
+        writable: bool | None = None,
+        forget_after_s: int | None = None,
+    ) -> Plan[EdgeSettings]:
+        """Change the settings of an edge that are not None, and return all of them.
+
+        `namespaces` replaces all its patterns. This needs an admin token.
+        """
+        if isinstance(namespaces, str):
+            raise TypeError("namespaces must be a list of patterns, not one text")
+        patterns = None if namespaces is None else [*namespaces]
+        fields = {"namespaces": patterns, "writable": writable, "forget_after_s": forget_after_s}
+        changes = {field: value for field, value in fields.items() if value is not None}
+        return _typed((yield from self.admin("PUT", _edge_path(name), changes)), EdgeSettings)
+
+    def remove_edge(self, name: str) -> Plan[None]:
+        """Remove an edge from the cluster for good. This needs an admin token."""
+        yield from self.admin("DELETE", _edge_path(name))
+
+    def rewind_edges(self, epoch: str) -> Plan[None]:
+        """Let each edge drop its data if it has writes that the present epoch lacks.
+
+        `epoch` must be that of `edges()`. This needs an admin token.
+        """
+        yield from self.admin("POST", "/rewind-edges", {"epoch": epoch})
+
     def admin(self, method: str, path: str, document: object = None) -> Plan[dict[str, Any]]:
         """Send a request to /admin/v1 plus `path`, and return the JSON of the response, or {}.
 
@@ -320,6 +356,10 @@ class Calls:
         self, method: str, target: str, headers: Headers = (), body: bytes | FileBody = b""
     ) -> Plan[Response]:
         return self._nodes.write(method, target, headers + self._write_headers, body)
+
+
+def _edge_path(name: str) -> str:
+    return "/edges/" + quote(name, safe="").replace(".", "%2E")  # `..` must not leave the path
 
 
 def put_headers(

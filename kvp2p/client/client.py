@@ -382,6 +382,10 @@ class Client(_Base[httpx.Client]):
     health = _blocking(Calls.health)
     status = _blocking(Calls.status)
     members = _blocking(Calls.members)
+    edges = _blocking(Calls.edges)
+    change_edge = _blocking(Calls.change_edge)
+    remove_edge = _blocking(Calls.remove_edge)
+    rewind_edges = _blocking(Calls.rewind_edges)
     admin = _blocking(Calls.admin)
 
     @property
@@ -430,6 +434,10 @@ class AsyncClient(_Base[httpx.AsyncClient]):
     health = _awaited(Calls.health)
     status = _awaited(Calls.status)
     members = _awaited(Calls.members)
+    edges = _awaited(Calls.edges)
+    change_edge = _awaited(Calls.change_edge)
+    remove_edge = _awaited(Calls.remove_edge)
+    rewind_edges = _awaited(Calls.rewind_edges)
     admin = _awaited(Calls.admin)
 
     async def _exchange(self, step: SendRequest) -> Response | ConnectionLost:

@@ -23,3 +23,11 @@ def shown_size(count: int) -> str:
     """Return a number of bytes with its unit, such as "12 bytes" or "1.5 MiB"."""
     power = min(max(count.bit_length() - 1, 0) // 10, len(_UNITS) - 1)
     return f"{count / 1024**power:.1f}".removesuffix(".0") + f" {_UNITS[power]}"
+
+
+def shown_duration(milliseconds: int) -> str:
+    """Return a time in whole units, rounded down, such as "0 ms", "90 s" or "3 days"."""
+    for unit, length in (("days", 86_400_000), ("h", 3_600_000), ("min", 60_000), ("s", 1_000)):
+        if milliseconds >= 2 * length:
+            return f"{milliseconds // length} {unit}"
+    return f"{milliseconds} ms"

@@ -134,6 +134,9 @@ class EdgeReport(_Signed, frozen=True):
     problem: _Text
 
 
+BEYOND_FORK: Final = "the cluster has begun the epoch"  # the start of such an edge's `problem`
+
+
 class _EdgeMessage(Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """A message. Its tag is a number."""
 

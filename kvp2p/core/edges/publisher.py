@@ -84,10 +84,13 @@ _CLOCK_AHEAD_MS_MAX: Final = 60_000  # of a report; guess
 class Contact(NamedTuple):
     """The last report of an edge that has reached this member. It never enters the log.
 
+    It has arrived at `heard_ns`. `first_ms` is the clock in the first report of the same process.
     `copied_ms` is when two processes last reported under this name in turns, or 0.
     """
 
     report: EdgeReport
+    heard_ns: int
+    first_ms: int
     previous_instance: bytes = b""
     copied_ms: int = 0
 
@@ -455,11 +458,13 @@ class PublisherMachine:
             and is_signed(known.row.public_key, context(Purpose.REPORT, self._cluster), signed)
         ):
             return
-        contact = Contact(report) if last is None else last._replace(report=report)
-        if last is not None and report.instance != last.report.instance:
+        contact = Contact(report, self._now_ns, report.clock_ms)
+        if last is not None and report.instance == last.report.instance:
+            contact = last._replace(report=report, heard_ns=self._now_ns)
+        elif last is not None:
             is_copy = report.instance == last.previous_instance
             copied_ms = report.clock_ms if is_copy else last.copied_ms
-            contact = Contact(report, last.report.instance, copied_ms)
+            contact = contact._replace(previous_instance=last.report.instance, copied_ms=copied_ms)
         self.contacts[report.name] = contact
 
     def _serve_next(self) -> None:

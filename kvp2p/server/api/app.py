@@ -17,6 +17,9 @@ reads the store.
     any    /admin/v1/nodes/{node_id}/...      admin       sends a request on to another node
     GET    /admin/v1/members                  admin       the members that this node knows
     DELETE /admin/v1/members/{node_id}        admin       removes a member
+    GET    /admin/v1/edges                    admin       the edges, with their last reports
+    PUT    /admin/v1/edges/{name}             admin       changes an edge; DELETE removes it
+    POST   /admin/v1/rewind-edges             admin       lets edges drop writes of an old epoch
     GET    /admin/v1/leader                   admin       the last leader that the node knows
     POST   /admin/v1/leader/move              admin       hands over; only the leader does it
     POST   /admin/v1/leader/force             admin       makes this node lead without a majority
@@ -54,6 +57,7 @@ from kvp2p.server.api import console_files
 from kvp2p.server.api.admin.accounts import AdminAccounts, account_info, all_accounts
 from kvp2p.server.api.admin.authority import AdminAuthority
 from kvp2p.server.api.admin.cluster import AdminCluster
+from kvp2p.server.api.admin.edges import AdminEdges, EdgeSurvey
 from kvp2p.server.api.admin.join_tokens import AdminJoinTokens
 from kvp2p.server.api.admin.journal import JournalRoutes
 from kvp2p.server.api.admin.other_nodes import AdminNodes, OwnNodeMiddleware
@@ -79,6 +83,10 @@ from kvp2p.store.reads.replica import Replica
 T = TypeVar("T")
 
 
+async def _no_contacts(*_: object) -> None:  # async is required by EdgeSurvey
+    return None
+
+
 class Api:
     """The handlers of the api process. The gateways of the node use the same `rates`."""
 
@@ -97,6 +105,7 @@ class Api:
         self._config = config
         self._permissions = ClusterPermissions(replica, node)
         guard = ApiGuard(replica, node, audit, rates, config.http.admin_addresses)
+        self.edges = EdgeSurvey(self._permissions, node, _no_contacts)
         self.endpoints = Endpoints(guard, node)
         self.pauses = PauseDetector(IdleClock())
         self.traffic = TrafficHistory(
@@ -106,6 +115,7 @@ class Api:
     def application(self) -> Starlette:
         """Return the ASGI application."""
         permissions, node, route = self._permissions, self._node, self.endpoints.route
+        edges = AdminEdges(permissions, node, self.edges)
         accounts, tokens = AdminAccounts(permissions, node), AdminTokens(permissions, node)
         cluster, journal = AdminCluster(permissions, node), JournalRoutes(permissions, node)
         authority = AdminAuthority(permissions, node)
@@ -132,6 +142,13 @@ class Api:
                 "/admin/v1/members/{node_id}",
                 DELETE=(cluster.remove_member, audit_log.REMOVE_MEMBER),
             ),
+            route("/admin/v1/edges", GET=(edges.list, SHOW_CLUSTER)),
+            route(
+                "/admin/v1/edges/{name}",
+                PUT=(edges.change, audit_log.CHANGE_EDGE),
+                DELETE=(edges.remove, audit_log.REMOVE_EDGE),
+            ),
+            route("/admin/v1/rewind-edges", POST=(edges.rewind, audit_log.REWIND_EDGES)),
             route("/admin/v1/leader", GET=(cluster.leader, SHOW_CLUSTER)),
             route("/admin/v1/leader/move", POST=(cluster.move_leader, audit_log.MOVE_LEADER)),
             route("/admin/v1/leader/force", POST=(cluster.force_leader, audit_log.FORCE_LEADER)),

@@ -69,6 +69,7 @@ async def serve(
             # Requests may already wait at the listener. Without the node they would get 503.
             with trio.move_on_after(NODE_WAIT_S):
                 await node.wait_connected()
+            nursery.start_soon(api.edges.run, audit)
             nursery.start_soon(_report, api, node, replica, certificate)
             nursery.start_soon(api.traffic.run)
             application = ASGIWrapper(cast("ASGIFramework", api.application()))

@@ -58,6 +58,7 @@ ERROR_STATUSES: Final[dict[str, ErrorStatus]] = {
     "token_not_found": ErrorStatus(404, "no token has this id"),
     "account_not_found": ErrorStatus(404, "no account has this id"),
     "member_not_found": ErrorStatus(404, "no member has this id"),
+    "edge_not_found": ErrorStatus(404, "no edge has this name"),
     "route_not_found": ErrorStatus(404, "the path is unknown"),
     "method_not_allowed": ErrorStatus(405, "the path does not have this method"),
     "request_timeout": ErrorStatus(408, "the request did not arrive in time", retryable=True),

@@ -71,7 +71,7 @@ class AdminCluster:
         """Return the last leader whose first entry this node has applied, and its term."""
         with self._permissions.view(request, Permission.ADMIN) as (view, _):
             transaction = view.transaction
-            members, leader = transaction.members, _last_leader(transaction)
+            members, leader = transaction.members, last_leader(transaction)
             term = version_term(transaction.position)
         shown = next((_listed(one, leader) for one in members if one.node == leader), None)
         if shown is None and leader is not None:
@@ -238,7 +238,7 @@ def _removal(view: View, node: NodeId) -> Operation:
     if member is None and admitted is None:
         raise RequestError("member_not_found", f"no member has the id {node.hex()}")
     name = node.hex() if member is None else member.name
-    if _last_leader(transaction) == node:
+    if last_leader(transaction) == node:
         raise RequestError(
             "bad_request",
             f"{name} is the leader. Move the leadership first: kvp2p leader move NODE. If "
@@ -282,7 +282,7 @@ def parse_hex(value: object, count: int, what: str) -> bytes:
     return parsed
 
 
-def _last_leader(transaction: ReadTransaction) -> NodeId | None:
+def last_leader(transaction: ReadTransaction) -> NodeId | None:
     """Return the node that the row `leader` names, or None if the row is missing or invalid."""
     row = transaction.row(SYSTEM_NAMESPACE, system_rows.LEADER_KEY) or b""
     return system_rows.decode_leader(row[row_value_at(row) :]) if row else None
@@ -290,7 +290,7 @@ def _last_leader(transaction: ReadTransaction) -> NodeId | None:
 
 def listed_members(transaction: ReadTransaction) -> list[ListedMember]:
     """Return the members as the API shows them."""
-    leader = _last_leader(transaction)
+    leader = last_leader(transaction)
     return [_listed(one, leader) for one in transaction.members]
 
 

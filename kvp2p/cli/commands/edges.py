@@ -1,0 +1,162 @@
+"""`kvp2p edge`: list, change, remove and rewind edges.
+
+Keeps true: `remove` removes nothing unless the cluster has all edges that it names.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Final
+
+import typer
+from msgspec import to_builtins
+
+from kvp2p.cli.failures import usage
+from kvp2p.cli.output import confirm, print_table, say
+from kvp2p.cli.session import Session, Yes, print_json, report, with_session
+from kvp2p.client.status.edges import EDGE_COLUMNS, describe_edges, edge_row, some_of
+from kvp2p.client.status.wording import counted, shown_duration
+
+_NAME_HELP: Final = "Name of an edge, from `kvp2p edge list`."
+
+
+@with_session
+def list_edges(
+    session: Session,
+    site: Annotated[
+        str | None, typer.Option("--site", metavar="SITE", help="Only the edges of this site.")
+    ] = None,
+) -> None:
+    """List the edges, with the last report of each. An edge reports every 30 s.
+
+    STATE         current; behind; silent: no report for 75 s; or unknown: no report, but a
+                  member does not answer or has just started
+    UPSTREAM      the member or the edge from which it gets new writes
+    LAG           for how long it had missed writes, at its last contact. ? without a recent one
+    LAST CONTACT  the age of its last report. Members keep reports only in memory
+
+    Example:
+      kvp2p edge list --site berlin
+    """
+    with session.client() as client:
+        found = client.edges(site=site)
+    if session.as_json:
+        print_json({"edges": found.edges, "summary": found.summary})
+        return
+    print_table(EDGE_COLUMNS, map(edge_row, found.edges), folds="PROBLEM")
+    if not found.summary.edges:
+        say("The cluster has no edges. To add some: kvp2p join-token create --edge --help")
+    elif not found.edges:
+        say(f"No edge has the site {site!r}.")
+    elif site is None:
+        for text, _ in describe_edges(found.summary):
+            say(text)
+
+
+@with_session
+def remove(
+    session: Session,
+    names: Annotated[list[str], typer.Argument(metavar="NAME...", help=_NAME_HELP)],
+    yes: Yes = False,
+) -> None:
+    """Remove edges from the cluster for good, for example because a machine was stolen.
+
+    They get no further writes, neither from members nor from other edges. They keep the data
+    that they have, and go on answering reads. If a machine was stolen, also revoke the tokens
+    that its clients have used.
+
+    Example:
+      kvp2p edge remove till-1 till-2
+    """
+    names = list(dict.fromkeys(names))
+    with session.client() as client:
+        known = {one.name for one in client.edges().edges}
+    if unknown := [one for one in names if one not in known]:
+        usage(f"no edge has the name {unknown[0]!r}; nothing was removed. See `kvp2p edge list`")
+    if not yes:
+        chosen = some_of(names, len(names))
+        confirm(f"Remove {chosen} from the cluster for good?", "nothing was removed")
+    with session.client() as client:
+        for name in names:
+            client.remove_edge(name)
+            if not session.as_json:
+                say(f"Removed {name}.")
+    if session.as_json:
+        print_json({"removed": names})
+
+
+@with_session
+def change(
+    session: Session,
+    name: Annotated[str, typer.Argument(help=_NAME_HELP)],
+    namespaces: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--namespace",
+            metavar="PATTERN",
+            help="An id, or a title in which * matches any text. Repeat it for each namespace.",
+        ),
+    ] = None,
+    writable: Annotated[
+        bool | None,
+        typer.Option("--writable/--read-only", help="Whether its clients may write through it."),
+    ] = None,
+    forget_after: Annotated[
+        int | None,
+        typer.Option(
+            metavar="SECONDS", help="Remove it after this long without contact. 0: never."
+        ),
+    ] = None,
+) -> None:
+    """Change what an edge holds, and what it may do.
+
+    --namespace replaces all its namespaces. The edge fetches the new ones, and deletes the
+    others. An edge that is away does this when it returns.
+
+    Example:
+      kvp2p edge set till-1 --namespace settings --namespace 'menu-*' --read-only
+    """
+    if not namespaces and writable is None and forget_after is None:
+        usage("nothing to change; use --namespace, --writable, --read-only or --forget-after")
+    with session.client() as client:
+        edge = client.change_edge(
+            name, namespaces=namespaces or None, writable=writable, forget_after_s=forget_after
+        )
+    silence = shown_duration(1_000 * edge.forget_after_s)
+    report(
+        session,
+        to_builtins(edge),
+        f"{name} holds {', '.join(edge.namespaces)}. It is "
+        f"{'writable' if edge.writable else 'read-only'}, and is "
+        + (f"forgotten after {silence} of silence." if edge.forget_after_s else "never forgotten."),
+    )
+
+
+@with_session
+def rewind(session: Session, yes: Yes = False) -> None:
+    """Let edges drop writes that the cluster has lost.
+
+    After `kvp2p leader force` or `kvp2p restore`, the cluster has a new epoch. An edge that has
+    writes which this epoch lacks keeps its data, and gets no new writes. After this command,
+    each such edge drops all its data, and fetches that of the cluster. Meanwhile it answers no
+    reads. This also applies to edges that return later, until the next epoch begins.
+
+    To save the lost writes, first run `kvp2p export` against such an edge.
+
+    Example:
+      kvp2p edge rewind
+    """
+    with session.client() as client:
+        found = client.edges()
+    names = [one.name for one in found.edges if one.beyond_fork]
+    away = sum(one.lag_ms is None and not one.beyond_fork for one in found.edges)
+    if not session.as_json:
+        known = some_of(names, len(names)) if names else "none"
+        say(f"Edges that report writes which the cluster has lost: {known}.")
+        if away:
+            say(f"Without a recent report: {counted(away, 'edge')}, which may have some, too.")
+    if not yes:
+        confirm("Let such edges drop all their data, and fetch it again?", "nothing was changed")
+    with session.client() as client:
+        client.rewind_edges(found.epoch)
+    text = "Each such edge drops its data within a minute, or when it returns."
+    report(session, {"epoch": found.epoch, "edges": names}, text)

@@ -1,0 +1,61 @@
+"""What is to say about the edges.
+
+Decides: the cells of `kvp2p edge list`, and the sentences of `kvp2p status` about edges.
+Keeps true: a silent edge is no problem of the cluster, because shops close at night.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from kvp2p.client.admin_documents import EdgeInfo, EdgeTotals
+from kvp2p.client.status.wording import counted, listed, shown_duration
+
+EDGE_COLUMNS: Final = (
+    *("EDGE", "SITE", "NAMESPACES", "STATE", "UPSTREAM", "LAG", "LAST CONTACT", "VERSION"),
+    "PROBLEM",
+)
+_NAMED_MAX: Final = 5
+
+
+def edge_row(edge: EdgeInfo) -> tuple[str, ...]:
+    """Return the cells of an edge, in the order of EDGE_COLUMNS."""
+    return (
+        edge.name,
+        edge.site or "-",
+        ",".join(edge.namespaces) + " (writable)" * edge.writable,
+        edge.state,
+        edge.upstream or "-",
+        "?" if edge.lag_ms is None else shown_duration(edge.lag_ms),
+        "-" if edge.silent_ms is None else f"{shown_duration(edge.silent_ms)} ago",
+        edge.version or "-",
+        "; ".join(edge.problems) or "-",
+    )
+
+
+def some_of(names: Sequence[str], count: int) -> str:
+    """Return the first of `count` names, such as "a, b, c, d, e and 2 more"."""
+    shown = sorted(names)[:_NAMED_MAX]
+    more = count - len(shown)
+    return f"{', '.join(shown)} and {more} more" if more else listed(shown)
+
+
+def describe_edges(summary: EdgeTotals) -> Iterator[tuple[str, bool]]:
+    """Yield sentences about all edges, each with whether it needs attention."""
+    if not summary.edges:
+        return
+    sites = f" in {counted(summary.sites, 'site')}" if summary.sites else ""
+    states = ", ".join(f"{count} {state}" for state, count in summary.states.items() if count)
+    yield f"{counted(summary.edges, 'edge')}{sites}: {states}.", False
+    if summary.unanswered:
+        lacking = f"The reports that reach {listed(summary.unanswered)} are missing."
+        yield f"{lacking} No edge is forgotten until all members answer.", False
+    if summary.copied:
+        names = some_of(summary.copied_names, summary.copied)
+        advice = "Run `kvp2p edge remove NAME`, and let each machine join again."
+        yield f"Two processes run as the edge {names}: its directory was copied. {advice}", True
+    if summary.beyond_fork:
+        names = some_of(summary.beyond_fork_names, summary.beyond_fork)
+        advice = "Such edges get no new writes until you run `kvp2p edge rewind`."
+        yield f"The cluster has lost writes that are still on {names}. {advice}", True

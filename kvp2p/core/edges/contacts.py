@@ -1,0 +1,138 @@
+"""What the members together know about the edges, and which edges the leader forgets.
+
+Decides: how the contacts of a member are cut into pages, which report of an edge counts, and when
+an edge has been silent for too long.
+Keeps true: an edge is forgotten only if every member says that it has listened for the whole time,
+and has heard nothing. These times are monotonic, so a clock that jumps forgets no edge.
+In and out: the contacts of a publisher in, pages out; the pages of all members in, names out.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Final
+
+from msgspec import Struct, structs
+
+from kvp2p.core.edges.connection import MS, REPORT_NS
+from kvp2p.core.edges.directory import KnownEdge
+from kvp2p.core.edges.publisher import Contact
+from kvp2p.core.ids import Version
+
+SILENT_MS: Final = 5 * REPORT_NS // 2 // MS  # then two reports are missing
+ROUND_MS: Final = REPORT_NS // MS  # between two calls of `Forgetting.decide`
+_OVERLAP_MS: Final = 5_000  # the clocks of two processes of an edge may differ by this; guess
+
+
+class LastReport(Struct, frozen=True, array_like=True):
+    """A contact on its way between members. The report has arrived `age_ms` ago.
+
+    `first_ms`, `clock_ms` and `copied_ms` are times of the cluster's clock, as in a `Contact`.
+    """
+
+    name: str
+    instance: bytes
+    first_ms: int
+    clock_ms: int
+    age_ms: int
+    lag_ms: int
+    upstream: str
+    version: str
+    problem: str
+    copied_ms: int
+
+
+class ContactPage(Struct, frozen=True, array_like=True):
+    """Contacts of one member, ordered by name. It has collected them for `listened_ms`."""
+
+    listened_ms: int
+    reports: list[LastReport]
+    has_more: bool = False
+
+
+def page_of(
+    contacts: Mapping[str, Contact], after: str, count: int, started_ns: int, now_ns: int
+) -> ContactPage:
+    """Return up to `count` contacts whose names follow `after`."""
+    names = sorted(contacts)
+    start = bisect_right(names, after)
+    reports = [_last_report(contacts[name], now_ns) for name in names[start : start + count]]
+    return ContactPage((now_ns - started_ns) // MS, reports, start + count < len(names))
+
+
+def _last_report(contact: Contact, now_ns: int) -> LastReport:
+    report = contact.report
+    times = (contact.first_ms, report.clock_ms, (now_ns - contact.heard_ns) // MS, report.lag_ms)
+    texts = (report.upstream, report.version, report.problem)
+    return LastReport(report.name, report.instance, *times, *texts, contact.copied_ms)
+
+
+def newest_reports(pages: Iterable[ContactPage]) -> dict[str, LastReport]:
+    """Return the newest report of each edge, with the age of the last one that has arrived.
+
+    Two processes of one edge may report to different members. Then their times overlap.
+    """
+    newest: dict[str, LastReport] = {}
+    for page in pages:
+        for report in page.reports:
+            other = newest.setdefault(report.name, report)
+            if other is not report:
+                newest[report.name] = _joined(other, report)
+    return newest
+
+
+def _joined(one: LastReport, other: LastReport) -> LastReport:
+    older, newer = (one, other) if one.clock_ms < other.clock_ms else (other, one)
+    is_copy = older.instance != newer.instance and newer.first_ms + _OVERLAP_MS < older.clock_ms
+    copied_ms = max(older.copied_ms, newer.copied_ms, older.clock_ms if is_copy else 0)
+    return structs.replace(newer, age_ms=min(older.age_ms, newer.age_ms), copied_ms=copied_ms)
+
+
+class Forgetting:
+    """Decides in rounds which edges to forget. All times are monotonic.
+
+    An edge must be overdue in three rounds in a row. So after a pause of the members, or when a
+    partition has healed, edges have the time of two reports to show that they are alive.
+    """
+
+    def __init__(self) -> None:
+        # For each edge that can be forgotten: the version of its row, and its last sign of life.
+        self._alive: dict[str, tuple[Version, int]] = {}
+        self._overdue_since: dict[str, int] = {}
+        self._decided_ms = 0
+
+    def is_due(self, edges: Mapping[str, KnownEdge], now_ms: int) -> bool:
+        """Return whether the members must be asked. A new or changed row is a sign of life."""
+        before, self._alive = self._alive, {}
+        for name, edge in edges.items():
+            if edge.row.forget_after_s:
+                version, alive_ms = before.get(name, (None, 0))
+                self._alive[name] = (edge.version, alive_ms if version == edge.version else now_ms)
+        return bool(self._overdue(edges, now_ms))
+
+    def decide(
+        self, edges: Mapping[str, KnownEdge], answers: Sequence[ContactPage | None], now_ms: int
+    ) -> list[str]:
+        """Return the edges to forget. `answers` has all contacts of each member, or None for a
+        member that has not answered. They were requested at `now_ms`, after a call of `is_due`.
+        """
+        pages = [one for one in answers if one is not None]
+        if not pages or len(pages) < len(answers):
+            self._overdue_since = {}
+            return []
+        listened_ms, reports = min(one.listened_ms for one in pages), newest_reports(pages)
+        for name, (version, alive_ms) in self._alive.items():
+            silent_ms = min(listened_ms, reports[name].age_ms) if name in reports else listened_ms
+            self._alive[name] = (version, max(alive_ms, now_ms - silent_ms))
+        before = self._overdue_since if now_ms < self._decided_ms + 2 * ROUND_MS else {}
+        self._decided_ms = now_ms
+        self._overdue_since = {one: before.get(one, now_ms) for one in self._overdue(edges, now_ms)}
+        return [name for name, at in self._overdue_since.items() if now_ms >= at + 2 * ROUND_MS]
+
+    def _overdue(self, edges: Mapping[str, KnownEdge], now_ms: int) -> list[str]:
+        return [
+            name
+            for name, (_, alive_ms) in self._alive.items()
+            if now_ms - alive_ms >= 1_000 * edges[name].row.forget_after_s
+        ]
