@@ -1,0 +1,242 @@
+"""The routes of edges, and forgetting. The store is real, and the contacts are made up."""
+
+import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, closing
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import pytest
+import trio
+from msgspec import structs
+
+from kvp2p.core.data.edges import (
+    REVOKED_PREFIX,
+    REWIND_KEY,
+    EdgeRow,
+    decode_row_value,
+    edge_key,
+    edge_put,
+)
+from kvp2p.core.data.messages import Member
+from kvp2p.core.data.operations import Put
+from kvp2p.core.data.system_rows import LEADER_KEY, encode_leader
+from kvp2p.core.edges.contacts import ROUND_MS, ContactPage, LastReport
+from kvp2p.core.edges.messages import BEYOND_FORK
+from kvp2p.core.ids import SYSTEM_NAMESPACE, NodeId
+from kvp2p.core.transaction.apply import apply_batch
+from kvp2p.core.transaction.batches import NodeStateBatch
+from kvp2p.server.audit.audit_log import AuditLog
+from kvp2p.server.audit.settings import AuditSettings
+from tests.server.api.cloudflare.rig import Rest, serving_rest
+from tests.server.api.test_audit import logged
+from tests.server.audit.logs import lines_of
+
+N2 = NodeId(b"2" * 16)
+HOUR_MS = 3_600_000
+EDGES = "/admin/v1/edges"
+
+
+@dataclass
+class Mesh:
+    """The members n1 and n2. One that is not in `reports` does not answer."""
+
+    rest: Rest
+    n1: NodeId
+    reports: dict[NodeId, list[LastReport]]
+    listened_ms: int = HOUR_MS
+    questions: list[str] = field(default_factory=list)
+
+    async def fetch(self, member: NodeId, name: str, _: object) -> ContactPage | None:
+        await trio.lowlevel.checkpoint()
+        self.questions.append(name)
+        if member not in self.reports:
+            return None
+        after = name.removeprefix("contacts?")
+        rest = sorted((one for one in self.reports[member] if one.name > after), key=repr)
+        return ContactPage(self.listened_ms, rest[:2], len(rest) > 2)
+
+    def add(self, name: str, site: str | None = None, forget_after_s: int = 0) -> None:
+        row = EdgeRow(bytes(32), ("menu-*",), site, forget_after_s=forget_after_s)
+        assert self.rest.writer.write(edge_put(name, row, None)).version
+
+    def report(self, member: NodeId, name: str, age_ms: int = 0, **fields: Any) -> None:
+        clock_ms = int(self.rest.replica.now() * 1_000) - age_ms
+        report = LastReport(name, b"aaaa", 0, clock_ms, age_ms, 0, "n1", "1.0", "", 0)
+        self.reports[member].append(structs.replace(report, **fields))
+
+    def lead(self, node: NodeId) -> None:
+        self.rest.writer.write(Put(SYSTEM_NAMESPACE, LEADER_KEY, encode_leader(node, 1)))
+
+    def row(self, key: bytes) -> bytes | None:
+        with self.rest.replica.view() as view:
+            return view.stored_row(SYSTEM_NAMESPACE, key)
+
+    async def listed(self, query: str = "") -> Any:
+        answer = await self.rest.client.get(f"{EDGES}?{query}")
+        assert answer.status_code == 200, answer.text
+        return answer.json()
+
+    async def names(self, query: str = "") -> list[str]:
+        return [one["name"] for one in (await self.listed(query))["edges"]]
+
+
+@asynccontextmanager
+async def two_members(directory: Path) -> AsyncIterator[Mesh]:
+    async with serving_rest(directory) as rest:
+        with rest.writer.store.write() as txn:
+            n1 = txn.identity.node
+            named = ((n1, "n1"), (N2, "n2"))
+            members = tuple(Member(node, 1, name, f"ws://{name}", "") for node, name in named)
+            apply_batch(txn, NodeStateBatch(members=members))
+        mesh = Mesh(rest, n1, {n1: [], N2: []})
+        rest.api.edges.fetch = mesh.fetch
+        yield mesh
+
+
+@pytest.fixture(autouse=True)
+def _share_no_answers(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvp2p.server.api.admin.edges._SHARED_S", 0)
+
+
+async def test_list_shows_the_newest_report_over_all_members(short_tmp_path: Path) -> None:
+    async with two_members(short_tmp_path) as mesh:
+        assert (await mesh.names(), mesh.questions) == ([], [])
+        for name in ("away", "copy", "fork", "full", "late", "moved", "new"):
+            mesh.add(name, None if name == "new" else "berlin")
+        mesh.report(mesh.n1, "away", HOUR_MS // 2)
+        mesh.report(mesh.n1, "copy", copied_ms=time.time_ns() // 1_000_000)
+        mesh.report(mesh.n1, "fork", lag_ms=9_000, upstream="", problem=f"{BEYOND_FORK} 7")
+        mesh.report(mesh.n1, "full", problem="the disk is too full")
+        mesh.report(mesh.n1, "moved", HOUR_MS // 2, lag_ms=5_000)
+        mesh.report(N2, "late", lag_ms=4_000, upstream="moved")
+        mesh.report(N2, "moved", upstream="n2")
+        mesh.report(N2, "removed")
+        found = await mesh.listed()
+        assert [
+            (one["name"], one["state"], one["upstream"], one["lag_ms"], *one["problems"])
+            for one in found["edges"]
+        ] == [
+            ("away", "silent", None, None),
+            ("copy", "current", "n1", 0, "two processes use this name: its directory was copied"),
+            ("fork", "behind", None, 9_000, f"{BEYOND_FORK} 7"),
+            ("full", "behind", "n1", 0, "the disk is too full"),
+            ("late", "behind", "moved", 4_000),
+            ("moved", "current", "n2", 0),
+            ("new", "silent", None, None, "never seen, or not since a member started 60 min ago"),
+        ]
+        summary = found["summary"]
+        assert summary["states"] == {"current": 2, "behind": 3, "silent": 2, "unknown": 0}
+        assert (summary["copied_names"], summary["beyond_fork_names"]) == (["copy"], ["fork"])
+        assert [(one["name"], one["lag_ms"], one["upstreams"]) for one in found["sites"]] == [
+            (None, None, []),
+            ("berlin", 9_000, ["n1", "n2"]),
+        ]
+        assert await mesh.names("site=") == ["new"]
+        assert await mesh.names("site=berlin&search=F") == ["fork", "full"]
+        assert await mesh.names("limit=3") == ["fork", "copy", "late"]
+        assert (await mesh.rest.client.get(f"{EDGES}?limit=-1")).status_code == 400
+
+
+async def test_edge_is_not_called_silent_while_its_report_may_be_missing(
+    short_tmp_path: Path,
+) -> None:
+    async with two_members(short_tmp_path) as mesh:
+        mesh.add("till")
+        mesh.listened_ms = 5_000
+        assert (await mesh.listed())["edges"][0]["state"] == "unknown"
+        mesh.listened_ms = HOUR_MS
+        del mesh.reports[N2]
+        found = await mesh.listed()
+        assert (found["edges"][0]["state"], found["summary"]["unanswered"]) == ("unknown", ["n2"])
+
+
+async def test_only_a_change_of_rights_revokes_the_certificates_of_an_edge(
+    short_tmp_path: Path,
+) -> None:
+    async with two_members(short_tmp_path) as mesh:
+        client, revoked = mesh.rest.client, REVOKED_PREFIX + b"till"
+        mesh.add("till", "berlin")
+        assert (await client.put(f"{EDGES}/till", json={"forget_after_s": 60})).status_code == 200
+        revocations = [mesh.row(revoked)]
+        for change in ({"writable": True}, {"namespaces": ["a", "b*"]}):
+            assert (await client.put(f"{EDGES}/till", json=change)).status_code == 200
+            revocations.append(mesh.row(revoked))
+        expected = EdgeRow(bytes(32), ("a", "b*"), "berlin", "", True, 60)
+        assert decode_row_value(mesh.row(edge_key("till")), EdgeRow) == expected
+        assert (await client.delete(f"{EDGES}/till")).status_code == 204
+        assert (revocations[0], len({*revocations, mesh.row(revoked)})) == (None, 4)
+        assert (await client.delete(f"{EDGES}/till")).json()["error"]["code"] == "edge_not_found"
+        assert [(one["operation"], one["subject"]) for one in await logged(mesh.rest, 5)][2:4] == [
+            ("edge.change", 'till {"namespaces": ["a", "b*"]}'),
+            ("edge.remove", "till"),
+        ]
+
+
+async def test_invalid_change_of_an_edge_is_refused(short_tmp_path: Path) -> None:
+    async with two_members(short_tmp_path) as mesh:
+        mesh.add("till")
+        before = mesh.row(edge_key("till"))
+        for body in (
+            *(b"{}", b'{"site":"x"}', b'{"writable":1}', b'{"writable":null}', b'{"\\ud800":1}'),
+            *(b'{"namespaces":%s}' % one for one in (b"[]", b'"a"', b'[""]', b'["\\n"]')),
+            *(b'{"forget_after_s":%d}' % one for one in (-1, 59, 2**70)),
+        ):
+            answer = await mesh.rest.client.put(f"{EDGES}/till", content=body)
+            assert answer.status_code == 400, body
+        assert mesh.row(edge_key("till")) == before
+
+
+async def test_rewind_is_stored_only_for_the_epoch_that_the_operator_has_seen(
+    short_tmp_path: Path,
+) -> None:
+    async with two_members(short_tmp_path) as mesh:
+        client, epoch = mesh.rest.client, (await mesh.listed())["epoch"]
+        other = await client.post("/admin/v1/rewind-edges", json={"epoch": "ff" * 4})
+        assert (other.status_code, mesh.row(REWIND_KEY)) == (400, None)
+        assert (await client.post("/admin/v1/rewind-edges", json={"epoch": epoch})).is_success
+        assert (mesh.row(REWIND_KEY) or b"").endswith(epoch.encode())
+        assert (await logged(mesh.rest, 2))[1]["operation"] == "edge.rewind"
+
+
+async def test_only_the_leader_forgets_and_only_when_all_members_answer(
+    short_tmp_path: Path,
+) -> None:
+    async with two_members(short_tmp_path) as mesh:
+        gone = [f"gone-{number:03}" for number in range(130)]  # more than one write can remove
+        for name in (*gone, "alive"):
+            mesh.add(name, forget_after_s=60)
+        mesh.report(N2, "alive")
+        times = iter(range(0, HOUR_MS, ROUND_MS))
+        with closing(AuditLog(AuditSettings(), short_tmp_path, "n1")) as audit:
+
+            async def left_after_five_rounds() -> int:
+                for _ in range(5):
+                    await mesh.rest.api.edges.forget_silent(audit, next(times))
+                return len(mesh.rest.api.edges.rows())
+
+            mesh.lead(N2)
+            assert (await left_after_five_rounds(), mesh.questions) == (131, [])
+            mesh.lead(mesh.n1)
+            reports = mesh.reports.pop(N2)
+            assert await left_after_five_rounds() == 131
+            mesh.reports[N2] = reports
+            assert await left_after_five_rounds() == 1
+        assert await mesh.names() == ["alive"]
+        assert mesh.row(REVOKED_PREFIX + b"gone-129")
+        lines = lines_of(short_tmp_path / "audit.log")
+        assert sorted(one["subject"] for one in lines if one["operation"] == "edge.forget") == gone
+
+
+async def test_only_the_leader_asks_the_members_for_metrics(short_tmp_path: Path) -> None:
+    async with two_members(short_tmp_path) as mesh:
+        mesh.add("till", "berlin")
+        mesh.report(N2, "till", lag_ms=4_500)
+        mesh.lead(N2)
+        assert await mesh.rest.api.edges.samples() == {"kvp2p_edges_forgotten_total": 0}
+        assert mesh.questions == []
+        mesh.lead(mesh.n1)
+        samples = await mesh.rest.api.edges.samples()
+        assert samples['kvp2p_edges{state="behind"}'] == samples["kvp2p_edges_sites"] == 1
+        assert samples["kvp2p_edges_greatest_lag_seconds"] == pytest.approx(4.5)
