@@ -502,5 +502,7 @@ PUBLISHER_UNPROVEN_MAX: Final = 512  # those of them that are not authenticated 
 # may have the signing keys, or a certificate with the longest patterns.
 PUBLISHER_FIRST_BYTES_MAX: Final = 4 * 1024
 EDGE_FIRST_BYTES_MAX: Final = 96 * 1024
+PUBLISHER_CHUNKS_MAX: Final = 4 * EDGE_UPLOAD_CHUNKS_MAX  # of all edges at one member; guess
+SILENT_CONNECTIONS_MAX: Final = 512  # to a member's mesh port, before their first message; guess
 TUNNELS_MAX: Final = 128  # that one edge keeps open for others; each takes two sockets. Guess.
 TUNNEL_HOPS_MAX: Final = 8  # relays in a row. So a circle of relays ends. Guess.

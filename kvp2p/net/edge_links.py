@@ -194,7 +194,7 @@ class EdgeLinks:
     # --- opening
 
     async def _dial(self, link: _EdgeConnection, dial: Dial) -> None:
-        stream, tls_key = None, b""
+        stream, tls_key, address = None, b"", ""
         try:
             with link.reading, trio.move_on_after(OPENING_SECONDS):
                 try:

@@ -1,4 +1,5 @@
-"""Encrypts new connections between nodes, and turns HTTP clients away from the mesh port.
+"""Sorts the connections to the mesh port: encrypts those of members, hands those of edges to
+another process, and turns HTTP clients away.
 
 Decides: what happens before the websocket upgrade, and how problems with certificates are reported.
 Keeps true: a node always dials with TLS. It reads an incoming connection without TLS only to say
@@ -12,6 +13,7 @@ from __future__ import annotations
 import json
 import socket
 import ssl
+from contextlib import suppress
 from typing import Final, NamedTuple, Protocol
 
 import trio
@@ -20,11 +22,19 @@ from kvp2p.core.errors import LinkClosed, TlsFailed
 from kvp2p.core.ids import NodeId
 from kvp2p.net.handshake import Refusal
 from kvp2p.net.tcp import PeerCertificate, TcpStream
-from kvp2p.net.tls.contexts import TLS_FIRST_BYTE
+from kvp2p.net.tls.contexts import EDGE_ALPN, TLS_FIRST_BYTE
 
 # How long to read on after the response. If a connection is closed while received bytes are unread,
 # the client may lose the response. Guess.
 _READ_ON_SECONDS: Final = 1.0
+_RECORD_HEAD_BYTES: Final = 5  # RFC 8446, section 5.1; the last two are the length
+_HELLO_BYTES_MAX: Final = 4_096  # the ClientHello of an edge has about 300
+# The extension 16 with one protocol name, each part behind its length (RFC 7301, section 3.1).
+_EDGE_MARK: Final = (
+    bytes((0, 16, 0, len(EDGE_ALPN) + 3, 0, len(EDGE_ALPN) + 1, len(EDGE_ALPN)))
+    + EDGE_ALPN.encode()
+)
+_HANDOVER_BYTES: Final = 1024 * 1024  # a waiting connection takes 768; Linux may allow less
 
 
 class EdgeRequest(NamedTuple):
@@ -72,6 +82,66 @@ class LinkSecurity(Protocol):
     @property
     def authority_certificate(self) -> str:
         """The certificate of the cluster's authority, in PEM."""
+
+
+async def is_from_edge(stream: trio.SocketStream) -> bool:
+    """Wait for the first message of a connection, and leave it unread. The caller limits the time.
+
+    This parses nothing. A stranger who imitates an edge only reaches the handshake for edges.
+    """
+    connection, wanted = stream.socket, 1
+    try:
+        while True:
+            first = await connection.recv(_HELLO_BYTES_MAX, socket.MSG_PEEK)
+            if len(first) < wanted or first[:1] != TLS_FIRST_BYTE:
+                return False
+            length = int.from_bytes(first[3:5]) if len(first) >= _RECORD_HEAD_BYTES else 0
+            wanted = min(_RECORD_HEAD_BYTES + length, _HELLO_BYTES_MAX)
+            if len(first) >= wanted:
+                return _EDGE_MARK in first
+            connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, wanted)
+            await trio.lowlevel.wait_readable(connection)  # until the rest has come, or the end
+            connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, 1)
+    except OSError:
+        return False  # the next read reports it
+
+
+class EdgeHandover:
+    """Passes connections from the node process to the publisher process (SCM_RIGHTS, unix(7)).
+
+    The supervisor creates it before it forks. So connections wait in it while the publisher starts.
+    """
+
+    def __init__(self) -> None:
+        kind = socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK
+        self._sender, self._receiver = socket.socketpair(socket.AF_UNIX, kind)
+        self._sender.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _HANDOVER_BYTES)
+
+    def fileno(self) -> int:
+        """Return a descriptor that is readable while a connection waits."""
+        return self._receiver.fileno()
+
+    def send(self, stream: trio.SocketStream) -> bool:
+        """Pass a connection on. Return False if too many wait. The caller closes `stream`."""
+        try:
+            socket.send_fds(self._sender, [b"\0"], [stream.socket.fileno()])
+        except OSError:
+            return False
+        return True
+
+    async def receive(self) -> trio.SocketStream:
+        """Wait for the next connection."""
+        while True:
+            await trio.lowlevel.wait_readable(self._receiver)
+            # The list is empty if this process has too many open files.
+            for descriptor in socket.recv_fds(self._receiver, 1, 1)[1]:
+                with suppress(OSError):  # the connection may have ended already
+                    plain = trio.socket.from_stdlib_socket(socket.socket(fileno=descriptor))
+                    return trio.SocketStream(plain)
+
+    def close(self) -> None:
+        self._sender.close()
+        self._receiver.close()
 
 
 async def secure_incoming(

@@ -26,7 +26,7 @@ import trio
 from kvp2p.core.data.messages import Lane, Message
 from kvp2p.core.errors import LinkClosed
 from kvp2p.core.ids import ClusterId, NodeId
-from kvp2p.core.limits import UNAUTHENTICATED_LINKS_MAX
+from kvp2p.core.limits import SILENT_CONNECTIONS_MAX, UNAUTHENTICATED_LINKS_MAX
 from kvp2p.net.addresses import parse_mesh_url
 from kvp2p.net.clocks import MONOTONIC_CLOCK, MonotonicClock
 from kvp2p.net.dialling import Dialler
@@ -34,7 +34,7 @@ from kvp2p.net.handshake import INSTANCE_BYTES, LocalIdentity
 from kvp2p.net.link import Link, Traffic
 from kvp2p.net.link_opening import FailedDial, LinkOpener, Opening
 from kvp2p.net.link_registry import LinkRegistry, RegisteredLink
-from kvp2p.net.link_security import LinkSecurity, secure_incoming
+from kvp2p.net.link_security import EdgeHandover, LinkSecurity, is_from_edge, secure_incoming
 from kvp2p.net.mesh_settings import MeshSettings
 from kvp2p.net.rate_limited_log import RateLimitedLog
 from kvp2p.net.tcp import Sockets, TcpSockets
@@ -78,7 +78,8 @@ class Mesh:
 
     With `security`, every link has TLS. Only simulations and tests leave it out.
 
-    HTTP clients that use the mesh port by mistake are sent to `data_url`.
+    HTTP clients that use the mesh port by mistake are sent to `data_url`. The connections of edges
+    go to `edges`.
     `random` is used for back-off only; nonces come from `token_bytes`. A simulation passes its own
     `random`, `token_bytes`, `clock` and `sockets`.
     """
@@ -92,6 +93,7 @@ class Mesh:
         host: MeshHost,
         data_url: str,
         security: LinkSecurity | None = None,
+        edges: EdgeHandover | None = None,
         settings: MeshSettings | None = None,
         random: Random | None = None,
         token_bytes: Callable[[int], bytes] = secrets.token_bytes,
@@ -107,6 +109,9 @@ class Mesh:
         self._security = security
         self._sockets = sockets or TcpSockets()
         self._registry = LinkRegistry(settings.link_timeout_ms / 1_000)
+        self._edges = edges
+        self._silent: dict[trio.CancelScope, None] = {}  # oldest first
+        self._silence_seconds = settings.handshake_timeout_ms / 1_000
         self._unauthenticated = 0
         self._warnings = RateLimitedLog()
         identity = LocalIdentity(cluster, node, token_bytes(INSTANCE_BYTES), key)
@@ -221,6 +226,8 @@ class Mesh:
 
     async def _accept(self, stream: trio.abc.Stream) -> None:
         remote = self._sockets.remote_of(stream)
+        if not await self._is_for_mesh(stream, remote):
+            return
         if self._unauthenticated >= UNAUTHENTICATED_LINKS_MAX:
             self._warnings.warn("handshake_refused", "too_many_unproven", remote=remote)
             return
@@ -232,6 +239,26 @@ class Mesh:
                 self._unauthenticated -= 1
             await self._serve(opening)
             nursery.cancel_scope.cancel()
+
+    async def _is_for_mesh(self, stream: trio.abc.Stream, remote: str) -> bool:
+        """Wait for the first message, and hand over an edge. So edges take no place of a member."""
+        if self._edges is None or not isinstance(stream, trio.SocketStream):
+            return True
+        if len(self._silent) >= SILENT_CONNECTIONS_MAX:
+            oldest = next(iter(self._silent))
+            del self._silent[oldest]
+            oldest.cancel()
+        with trio.move_on_after(self._silence_seconds) as scope:
+            self._silent[scope] = None
+            try:
+                is_edge = await is_from_edge(stream)
+            finally:
+                self._silent.pop(scope, None)
+            if is_edge and not self._edges.send(stream):
+                self._warnings.warn("handshake_refused", "too_many_edges", remote=remote)
+            return not is_edge
+        self._warnings.warn("handshake_refused", "timeout", remote=remote)
+        return False
 
     async def _upgrade(self, nursery: trio.Nursery, stream: trio.abc.Stream) -> Transport:
         secure = await secure_incoming(stream, self._security, self._data_url)

@@ -70,7 +70,7 @@ _NOT_REPEATED: Final = frozenset(
         *("diverged", "epoch_changed", "fallen_behind", "master_key_problem", "other_epoch"),
         *("plain_http_allowed", "removed", "two_members_with_one_name", "edge_refused"),
         # Any program that reaches a port can cause these.
-        *("handshake_refused", "join_refused", "library_message"),
+        *("edge_link_rejected", "handshake_refused", "join_refused", "library_message"),
         # These need no action, or only tests cause them.
         *("node_lost", "process_was_paused", "signal_ignored", "snapshot_abandoned"),
         *("clock_is_adjustable", "clock_shifted", "stamps_ahead"),

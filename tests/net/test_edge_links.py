@@ -116,7 +116,7 @@ async def test_both_ends_get_the_key_of_the_listener_and_messages_in_order() -> 
 async def test_closed_link_delivers_the_messages_that_wait_and_ends_only_at_the_peer() -> None:
     async with ends() as (edge, member):
         link = await edge.dial(member)
-        sent = [Prune(), *[Part(bytes(LARGE))] * 8, Goodbye("", "bye")]
+        sent: list[EdgeMessage] = [Prune(), *[Part(bytes(LARGE))] * 8, Goodbye("", "bye")]
         edge.send(More(), -1)  # stays unread
         for message in sent:
             member.send(message, link)

@@ -222,6 +222,27 @@ METRIC_HELP: Final = {
     "kvp2p_node_mesh_dropped_messages_total": (
         "Messages that were not sent because the link to the peer was full, by lane."
     ),
+    # --- the edges that a member serves
+    "kvp2p_publisher_links": "Open links of edges to this member. Most edges of a site need none.",
+    "kvp2p_publisher_streams": "Different sets of namespaces that these edges hold.",
+    "kvp2p_publisher_signed_deltas_total": "Deltas and heartbeats that this member has signed.",
+    "kvp2p_publisher_dropped_deltas_total": (
+        "Deltas that were not sent, because the link to an edge was full. The edge asks for them"
+        " later."
+    ),
+    "kvp2p_publisher_sent_bytes_total": "Bytes sent to edges.",
+    "kvp2p_publisher_received_bytes_total": "Bytes received from edges.",
+    "kvp2p_publisher_writes_total": "Writes with a valid token that edges have passed on.",
+    "kvp2p_publisher_congested_links_total": (
+        "Links that were closed, because the edge did not read the answers to its requests."
+    ),
+    "kvp2p_publisher_rejected_links_total": (
+        "Links that were closed, because the other end broke the protocol or flooded it."
+    ),
+    "kvp2p_publisher_refused_connections_total": (
+        "Connections that were closed, because too many edges were in their handshake. The edges"
+        " try again."
+    ),
     # --- the data port
     "kvp2p_gateway_requests_total": "Requests to the data port, by method and HTTP status.",
     "kvp2p_gateway_read_duration_seconds": "Time from the arrival of a read to its response.",

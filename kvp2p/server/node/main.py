@@ -23,6 +23,7 @@ from msgspec import structs
 
 from kvp2p.client.admin_documents import NodeStatus
 from kvp2p.core.data.messages import Member
+from kvp2p.net.link_security import EdgeHandover
 from kvp2p.net.mesh import Mesh
 from kvp2p.server.audit.audit_log import BEGIN_TO_LEAD, STOP_LEADING, AuditLog
 from kvp2p.server.child_process import NODE_DRAIN_SECONDS, ChildProcess
@@ -44,7 +45,7 @@ _SWITCH_INTERVAL_S = 0.0005
 log = structlog.get_logger("kvp2p.node")
 
 
-def run(config: NodeConfig, process: ChildProcess) -> None:
+def run(config: NodeConfig, process: ChildProcess, edges: EdgeHandover) -> None:
     """Run the node until SIGTERM. The working directory must be the node's data directory."""
     sys.setswitchinterval(_SWITCH_INTERVAL_S)
     # The tuples of a large write are freed without the collector. By default it would visit them
@@ -70,10 +71,10 @@ def run(config: NodeConfig, process: ChildProcess) -> None:
 
                 trio.run(edge_main.serve, process, facts)
             else:
-                trio.run(_serve, process, facts)
+                trio.run(_serve, process, facts, edges)
 
 
-async def _serve(process: ChildProcess, facts: ProcessFacts) -> None:
+async def _serve(process: ChildProcess, facts: ProcessFacts, edges: EdgeHandover) -> None:
     config, store, clock, audit = facts.config, facts.store, facts.clock, facts.audit
     with store.read() as txn:
         identity = txn.identity
@@ -92,6 +93,7 @@ async def _serve(process: ChildProcess, facts: ProcessFacts) -> None:
         host=driver,
         data_url=config.data_url,
         security=certificates,
+        edges=edges,
         settings=config.mesh,
     )
     driver.dialler, certificates.driver = mesh, driver
@@ -109,6 +111,7 @@ async def _serve(process: ChildProcess, facts: ProcessFacts) -> None:
             unseen_members=[node.hex() for node in certificates.unseen_members()],
         ),
         "metrics": lambda: {
+            **status.PublisherSamples().named(),  # the publisher may not have started
             **facts.metrics(),
             **status.own_counters(driver, own_status()),
             **status.mesh_counters(mesh.traffic.sums()),

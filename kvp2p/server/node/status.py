@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict
-from typing import Final
+from typing import Final, NamedTuple
 
 import structlog
 import trio
@@ -486,6 +486,24 @@ def mesh_counters(traffic: Mapping[Lane, Traffic]) -> dict[str, int]:
         for lane, lane_traffic in traffic.items()
         for name, count in asdict(lane_traffic).items()
     }
+
+
+class PublisherSamples(NamedTuple):
+    """The metrics of the publisher process."""
+
+    links: int = 0
+    streams: int = 0
+    signed_deltas_total: int = 0
+    dropped_deltas_total: int = 0
+    sent_bytes_total: int = 0
+    received_bytes_total: int = 0
+    writes_total: int = 0
+    congested_links_total: int = 0
+    rejected_links_total: int = 0
+    refused_connections_total: int = 0
+
+    def named(self) -> dict[str, int]:
+        return {f"kvp2p_publisher_{name}": value for name, value in self._asdict().items()}
 
 
 class StoreEncryption:

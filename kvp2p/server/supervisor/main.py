@@ -12,9 +12,12 @@ import importlib
 import os
 import sys
 import threading
+from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 
 from kvp2p.core.errors import StoreFormatError
+from kvp2p.net.link_security import EdgeHandover
 from kvp2p.server import log_output
 from kvp2p.server.child_process import ChildProcess
 from kvp2p.server.config import AUTO, LOCK_FILE, PIDS_FILE, STORE_DIRECTORY, NodeConfig
@@ -27,11 +30,13 @@ from kvp2p.store.encryption.master_key import read_master_key
 # The module of each kind of child process, in the order of their start. The node process is first,
 # because writes need it. The supervisor imports each module before it forks. So the children share
 # the memory of the imported code, and a restarted child is ready in milliseconds. Only the api
-# process imports large libraries after its fork, while the other children already work.
+# process imports large libraries after its fork, while the other children already work. The
+# publisher starts only when an edge connects, and imports its modules itself.
 CHILD_MODULES = {
     "node": "kvp2p.server.node.main",
     "gateway": "kvp2p.server.gateway.main",
     "api": "kvp2p.server.api.main",
+    "publisher": "kvp2p.server.publisher.main",
 }
 
 
@@ -72,7 +77,6 @@ def _run_at(config: NodeConfig, *, follows_address: bool) -> int | None:
     startup_checks.check_certificate(config)
     open_files = startup_checks.raise_open_files_limit()
     startup_checks.prevent_core_dumps()
-    specs = child_specs(config, follows_address=follows_address)
     log_output.get_logger("kvp2p.supervisor").info(
         "starting",
         pid=os.getpid(),
@@ -87,20 +91,26 @@ def _run_at(config: NodeConfig, *, follows_address: bool) -> int | None:
             check="other machines may send tokens and values without encryption, because "
             'plain_http is "always"; when all clients use https, remove this setting',
         )
-    supervisor = Supervisor(specs, Path(PIDS_FILE))
-    status = supervisor.run()
+    with closing(EdgeHandover()) as edges:
+        specs = child_specs(config, edges, follows_address=follows_address)
+        supervisor = Supervisor(specs, Path(PIDS_FILE))
+        status = supervisor.run()
     return None if supervisor.must_start_again else status
 
 
-def child_specs(config: NodeConfig, *, follows_address: bool = False) -> list[ChildSpec]:
-    """Return the child processes of a node: the node process, the gateways, and the api process."""
+def child_specs(
+    config: NodeConfig, edges: EdgeHandover, *, follows_address: bool = False
+) -> list[ChildSpec]:
+    """Return the child processes of a node: node process, gateways, api process, publisher."""
     rates = SharedRates()  # a limit of a token holds for all processes together
     gateways = [
         _spec(config, f"gateway-{number}", "gateway", rates, number)
         for number in range(1, config.gateways + 1)
     ]
     api = _spec(config, "api", "api", rates, follows_address)
-    return [_spec(config, "node", "node"), *gateways, api]
+    publisher = _spec(config, "publisher", "publisher", rates, edges)
+    publisher = replace(publisher, prepare=lambda: None, starts_on=edges.fileno())
+    return [_spec(config, "node", "node", edges), *gateways, api, publisher]
 
 
 def _spec(config: NodeConfig, name: str, role: str, *arguments: object) -> ChildSpec:

@@ -4,6 +4,7 @@ Decides: when a child is restarted, and in which order the children end.
 Keeps true:
 * A child that ends is restarted after 0.1 s. The delay doubles with each restart, up to 5 s. When a
   child has lived for 10 s, its next delay is 0.1 s again. The log names the signal or exit status.
+* A child with `starts_on` costs nothing until it is needed. The node is ready without it.
 * When a child ends with EXIT_FATAL, the node ends with exit status 3. All commands of `kvp2p` use
   this status for *refused*.
 * The node also ends in this way when a child fails STARTS_MAX times before the node was ever ready.
@@ -97,6 +98,12 @@ class Supervisor:
             os.set_blocking(descriptor, False)
         self._poll = select.poll()
         self._poll.register(self._wake_reader, select.POLLIN)
+        # the children that were not needed yet, by their `starts_on`
+        self._unneeded: dict[int, _Child] = {}
+        for child in self._children:
+            if child.spec.starts_on is not None:
+                child.restart_at, self._unneeded[child.spec.starts_on] = None, child
+                self._poll.register(child.spec.starts_on, select.POLLIN)
         self._was_ready = False
         self._stop_at: float | None = None  # when the drain began
         self._is_node_signalled = False
@@ -198,6 +205,9 @@ class Supervisor:
         ):
             if descriptor == self._wake_reader:
                 self._read_signals()
+            elif descriptor in self._unneeded:
+                self._poll.unregister(descriptor)
+                self._unneeded.pop(descriptor).restart_at = 0.0
             else:
                 self._read_ready(descriptor)
 
@@ -238,7 +248,8 @@ class Supervisor:
             return  # the child is ending, and will be reaped in a moment
         child.is_ready = True
         self._log.debug("child_ready", child=child.spec.name, pid=child.process_id)
-        if not self._was_ready and all(one.is_ready for one in self._children):
+        needed = (one for one in self._children if one.spec.starts_on is None)
+        if not self._was_ready and all(one.is_ready for one in needed):
             self._was_ready = True
             self._log.info("all_children_ready")
             notify_systemd("READY=1")
@@ -329,8 +340,8 @@ class Supervisor:
         def of(role: str) -> list[int | None]:
             return [one.process_id for one in self._children if one.spec.role == role]
 
-        node, api = (of("node") or [None])[0], (of("api") or [None])[0]
-        document = {"supervisor": os.getpid(), "node": node, "api": api, "gateways": of("gateway")}
+        single = {role: (of(role) or [None])[0] for role in ("node", "api", "publisher")}
+        document = {"supervisor": os.getpid(), **single, "gateways": of("gateway")}
         new = self._pids_file.with_suffix(".new")
         try:
             new.write_text(json.dumps(document) + "\n", encoding="ascii")
@@ -379,16 +390,18 @@ def _signal_name(number: int) -> str:
 
 @dataclass(frozen=True, slots=True)
 class ChildSpec:
-    """A child process to keep running. `role` is node, api or gateway.
+    """A child process to keep running. `role` is node, api, publisher or gateway.
 
     `run` is the child's whole work, and returns after a drain. The supervisor calls `prepare`
-    before each fork, to import modules whose memory the children then share.
+    before each fork, to import modules whose memory the children then share. With `starts_on`, the
+    child first starts when this descriptor is readable.
     """
 
     name: str
     role: str
     run: Callable[[ChildProcess], None]
     prepare: Callable[[], None] = lambda: None
+    starts_on: int | None = None
 
 
 def fork_child(spec: ChildSpec, parent_fd: int, close_fds: tuple[int, ...]) -> tuple[int, int]:

@@ -122,7 +122,7 @@ class NodeClient:
     """The connection to this machine's node process.
 
     `path` is the path of the node's socket. Pass a relative path, because the system allows at most
-    107 bytes. `role` says what the local process is: `gateway` or `api`.
+    107 bytes. `role` says what the local process is: `gateway`, `api` or `publisher`.
     """
 
     def __init__(self, path: str, role: str) -> None:
@@ -196,6 +196,7 @@ class NodeClient:
         large_ms: int = 0,
         acknowledge: Acknowledge = Acknowledge.DEFAULT,
         tokens: Tokens = (),
+        deadline_ns: int | None = None,
     ) -> None:
         """Send a write. `callback(outcome)` is called exactly once, and must not raise.
 
@@ -209,9 +210,12 @@ class NodeClient:
 
         Otherwise a task of this client calls the callback later, and then `on_ended`.
 
-        `large_ms` is extra time for large values. It is added to the deadline.
+        `large_ms` is extra time for large values. It is added to the deadline. `deadline_ns` is a
+        time on CLOCK_MONOTONIC, and replaces both.
         """
-        request = self._write(operations, deadline_ms, callback, large_ms, acknowledge, tokens)
+        if deadline_ns is None:
+            deadline_ns = time.monotonic_ns() + (deadline_ms + large_ms) * MS
+        request = self._write(operations, deadline_ns, callback, acknowledge, tokens)
         if upload is not None and not self._chunks.is_open(upload):
             request.end_unsent("node_unavailable", UPLOAD_LOST)
         else:
@@ -263,7 +267,8 @@ class NodeClient:
         If this call is cancelled while the write is still in the queue, the write is never sent.
         """
         waiter = OutcomeWaiter()
-        request = self._write(operations, deadline_ms, waiter, 0, acknowledge, tokens)
+        deadline_ns = time.monotonic_ns() + deadline_ms * MS
+        request = self._write(operations, deadline_ns, waiter, acknowledge, tokens)
         return await self._submit_and_wait(request, waiter)
 
     async def read_index(self, deadline_ms: int = WRITE_DEADLINE_MS) -> Outcome:
@@ -317,13 +322,11 @@ class NodeClient:
     def _write(
         self,
         operations: Sequence[Operation],
-        deadline_ms: int,
+        deadline_ns: int,
         callback: OutcomeCallback,
-        large_ms: int,
         acknowledge: Acknowledge,
         tokens: Tokens,
     ) -> PendingRequest:
-        deadline_ns = time.monotonic_ns() + (deadline_ms + large_ms) * MS
         message = SubmitWrite(self._number(), deadline_ns, tuple(operations), acknowledge, tokens)
         estimated_bytes = sum(map(operation_bytes, operations))
         return PendingRequest(message, deadline_ns, ANSWER_GRACE_MS, estimated_bytes, callback)

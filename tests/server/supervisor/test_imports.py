@@ -16,7 +16,8 @@ from kvp2p.server.config import load_config
 from kvp2p.server import log_output
 from kvp2p.server.supervisor import main
 
-for spec in main.child_specs(load_config(Path(sys.argv[1]) / "kvp2p.toml")):
+config = load_config(Path(sys.argv[1]) / "kvp2p.toml")
+for spec in main.child_specs(config, main.EdgeHandover()):
     spec.prepare()
 for form in ("console", "json"):
     log_output.configure("info", form, "supervisor")

@@ -178,8 +178,11 @@ async def many_unproven(cluster: Cluster) -> str:
     waiting = [
         await trio.open_tcp_stream("127.0.0.1", port) for _ in range(UNAUTHENTICATED_LINKS_MAX)
     ]
+    for stream in waiting:
+        await stream.send_all(b"G")
     began = trio.current_time()
     async with await trio.open_tcp_stream("127.0.0.1", port) as one_more:
+        await one_more.send_all(b"G")
         assert await read_to_end(one_more) == b""
     assert trio.current_time() - began < HANDSHAKE_TIMEOUT_S / 2
     for stream in waiting:

@@ -1,0 +1,195 @@
+"""Passes the writes of edges from the publisher machine to the node process.
+
+Decides: which of them a gateway would have refused. The machine has checked the permissions, and
+the leader checks conditions, expiry and quotas. But a stolen edge skips its own gateway.
+Keeps true
+* Keys, metadata and the sizes of large values are valid, whatever an edge sends.
+* The address ranges and rates of a token hold, and the audit log names the edge.
+* I10: a write is sent once, and its deadline is never later than that of the edge.
+* I9: the chunks that edges have uploaded, and no write has used yet, are limited.
+In and out: `Submit`, `StageChunk` and `EndUpload` in; one `Reply` for each of the first two out.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import Final
+
+import trio
+
+from kvp2p.core.data.entry import ChunkId, decode_chunk_list
+from kvp2p.core.data.operations import (
+    Delete,
+    Ending,
+    Operation,
+    Outcome,
+    Put,
+    chunked_value_bytes,
+    not_applied,
+    write_bytes,
+)
+from kvp2p.core.edges.events import Submit
+from kvp2p.core.errors import RequestError
+from kvp2p.core.limits import CHUNK_BYTES, PUBLISHER_CHUNKS_MAX
+from kvp2p.core.machine.events import EndUpload, Reply, StageChunk
+from kvp2p.server.audit.audit_log import DELETE_KEY, PUT_KEY
+from kvp2p.server.child_process import REQUESTS_DRAIN_SECONDS
+from kvp2p.server.http.error_statuses import ERROR_STATUSES, failure_of
+from kvp2p.server.http.json_text import compact_metadata, require_metadata_size
+from kvp2p.server.http.path_decoding import require_key
+from kvp2p.server.tokens.request_policy import GuardedRequest, RequestPolicy
+from kvp2p.server.unix_socket.node_client import NodeClient
+
+_DRAIN_SECONDS: Final = REQUESTS_DRAIN_SECONDS - 1.0  # the audit log needs the rest
+_STATUS_DONE: Final = 204
+_TOO_MANY_CHUNKS: Final = not_applied("overloaded", "edges upload too many large values at once")
+
+
+@dataclass(slots=True)
+class _PassedUpload:
+    """`number` is that of the node client. `sizes` has the chunks that were sent, by id."""
+
+    number: int
+    sizes: dict[ChunkId, int] = field(default_factory=dict)
+
+
+class PassedWrites:
+    """The open writes and uploads of all edges. `count` is the number of writes so far."""
+
+    def __init__(
+        self, node: NodeClient, policy: RequestPolicy, on_reply: Callable[[Reply], None]
+    ) -> None:
+        self.count = 0
+        self._node = node
+        self._policy = policy
+        self._on_reply = on_reply
+        self._uploads: dict[int, _PassedUpload] = {}
+        self._staging: dict[int, int] = {}  # the upload of each chunk without a reply
+        self._unanswered = 0
+        self._drained: trio.Event | None = None
+
+    def perform(self, effect: Submit | StageChunk | EndUpload) -> None:
+        """Perform an effect. A refusal may be replied before this call returns."""
+        if isinstance(effect, Submit):
+            self._submit(effect)
+        elif isinstance(effect, StageChunk):
+            self._stage(effect)
+        else:
+            self._end_upload(effect.upload)
+
+    async def drain(self) -> None:
+        """Refuse further writes, and wait for the outcomes of the others."""
+        self._drained = trio.Event()
+        if self._unanswered:
+            with trio.move_on_after(_DRAIN_SECONDS):
+                await self._drained.wait()
+
+    # --- writes
+
+    def _submit(self, submit: Submit) -> None:
+        token, operations, upload = submit.token, submit.operations, None
+        request = GuardedRequest(submit.address, token=token, subject=f"edge {submit.edge}")
+        # Keep no values in memory while the write is open [I9].
+        keys = [
+            one._replace(value=b"") if isinstance(one, Put) else one
+            for one in operations
+            if isinstance(one, Put | Delete)
+        ]
+        end = partial(self._end, submit.request, request, keys)
+        self._unanswered += 1
+        try:
+            if self._drained is not None:
+                raise RequestError("unavailable", "this member is stopping")
+            if token is not None:
+                self.count += 1
+                self._policy.admit(request, PUT_KEY)
+                size = write_bytes(operations) + chunked_value_bytes(operations)
+                self._policy.count_received(request, size)
+                operations, upload = tuple(map(_checked, operations)), self._upload_of(operations)
+        except RequestError as error:
+            end(not_applied(error.code, error.message))
+            return
+        self._node.submit_nowait(
+            operations,
+            0,
+            end,
+            upload=upload,
+            acknowledge=submit.acknowledge,
+            tokens=() if token is None else (token.token_hash,),
+            deadline_ns=submit.deadline_ns,
+        )
+
+    def _end(
+        self, number: int, request: GuardedRequest, keys: list[Put | Delete], outcome: Outcome
+    ) -> None:
+        if request.operation is not None:
+            is_acked = outcome.ending is Ending.ACKED
+            status = _STATUS_DONE if is_acked else ERROR_STATUSES[failure_of(outcome).code].status
+            deletion = replace(request, operation=DELETE_KEY)
+            for one in keys:
+                logged = deletion if isinstance(one, Delete) else request
+                logged.namespace = one.namespace.hex()
+                has_version = is_acked and (one.is_atomic or one is keys[-1])
+                self._policy.record(
+                    logged, one.key, status, outcome.version if has_version else None
+                )
+        self._unanswered -= 1
+        self._on_reply(Reply(number, outcome))
+        if self._drained is not None and not self._unanswered:
+            self._drained.set()
+
+    # --- large values
+
+    def _stage(self, chunk: StageChunk) -> None:
+        if sum(len(one.sizes) for one in self._uploads.values()) >= PUBLISHER_CHUNKS_MAX:
+            self._on_reply(Reply(chunk.request, _TOO_MANY_CHUNKS))
+            return
+        if chunk.upload not in self._uploads:
+            self._uploads[chunk.upload] = _PassedUpload(self._node.open_upload())
+        upload = self._uploads[chunk.upload]
+        upload.sizes[chunk.chunk], self._staging[chunk.request] = len(chunk.content), chunk.upload
+        staged = partial(self._end_staging, chunk.request)
+        self._node.stage_nowait(upload.number, chunk.chunk, chunk.content, staged)
+
+    def _end_staging(self, request: int, outcome: Outcome) -> None:
+        if self._staging.pop(request, None) is not None:
+            self._on_reply(Reply(request, outcome))
+
+    def _end_upload(self, number: int) -> None:
+        if number in self._uploads:
+            self._node.end_upload(self._uploads.pop(number).number)
+        # The node client answers no more chunks of this upload.
+        for request in [one for one, upload in self._staging.items() if upload == number]:
+            self._end_staging(request, not_applied("unavailable", "the upload has ended"))
+
+    def _upload_of(self, operations: tuple[Operation, ...]) -> int | None:
+        """Return the upload of a large value. Its chunks must have the sizes that the write claims.
+
+        Otherwise readers would get a value of another length, and quotas would count too little.
+        """
+        large = [one for one in operations if isinstance(one, Put) and one.is_chunked]
+        if not large:
+            return None
+        if len(operations) > 1:
+            raise RequestError("bad_request", "a large value must be alone in its write")
+        value_bytes, chunk_bytes, ids = decode_chunk_list(large[0].value)
+        claimed = [min(CHUNK_BYTES, value_bytes - at) for at in range(0, value_bytes, CHUNK_BYTES)]
+        for upload in reversed(self._uploads.values()):
+            if chunk_bytes == CHUNK_BYTES and [upload.sizes.get(one) for one in ids] == claimed:
+                return upload.number
+        raise RequestError("bad_request", "the chunks of the value do not have the listed sizes")
+
+
+def _checked(operation: Operation) -> Operation:
+    """Return an operation as a gateway would have made it. Raises RequestError."""
+    assert isinstance(operation, Put | Delete), "the machine permits no others"
+    require_key(operation.key)
+    if isinstance(operation, Delete) or operation.metadata is None:
+        return operation
+    try:
+        compact = compact_metadata(operation.metadata)
+    except ValueError as error:
+        raise RequestError("bad_metadata", "the metadata must be valid JSON in UTF-8") from error
+    return operation._replace(metadata=compact and require_metadata_size(compact))
