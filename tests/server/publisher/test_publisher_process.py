@@ -1,0 +1,202 @@
+"""The publisher process of a real member, with edges that send whatever a test wants."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import time
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from itertools import count
+from typing import Any
+
+import httpx
+import pytest
+import trio
+
+from kvp2p import Client
+from kvp2p.core.data.entry import ChunkList, chunk_id, encode_chunk_list
+from kvp2p.core.data.operations import Acknowledge, Delete, Ending, Operation, Outcome, Put
+from kvp2p.core.edges.messages import UploadChunk, UploadEnd, WriteRequest, WriteResponse
+from kvp2p.core.ids import NamespaceId
+from kvp2p.core.limits import CHUNK_BYTES, UNAUTHENTICATED_LINKS_MAX
+from kvp2p.core.wire import cbor
+from kvp2p.core.wire.operation_codec import decode_outcome, encode_operations
+from scripts.programs.bench.bare_edges import BareEdge, BareEdges, admission
+from tests.system.cluster.rig import Cluster, running_cluster
+from tests.waiting import until, wait_until
+
+pytestmark = pytest.mark.slow
+NUMBERS = count(1)
+
+
+@dataclass
+class Member:
+    cluster: Cluster
+    client: Client
+    namespace: NamespaceId
+
+    def create_token(self, **limits: Any) -> str:
+        answer = httpx.post(
+            f"{self.client.url}/admin/v1/tokens",
+            json={"name": f"t{next(NUMBERS)}", "permissions": ["read", "write"], **limits},
+            headers={"Authorization": f"Bearer {self.cluster.state.admin_token}"},
+            trust_env=False,
+        )
+        assert answer.is_success, answer.text
+        return str(answer.json()["token"])
+
+    def audit_lines(self, key: str) -> list[dict[str, Any]]:
+        text = (self.cluster.node("n1").directory / "audit.log").read_text()
+        lines = map(json.loads, text.split("\n")[:-1])
+        return [line for line in lines if line.get("key") == key]
+
+
+@pytest.fixture(scope="module")
+def member() -> Iterator[Member]:
+    with running_cluster(1, settings={"audit.keys": "writes"}) as cluster:
+        assert cluster.pids("n1")["publisher"] is None  # no edge has connected yet
+        assert cluster.metric("n1", "kvp2p_publisher_links") == 0
+        with Client(cluster.node("n1").data_url, cluster.state.admin_token) as client:
+            namespace = NamespaceId(bytes.fromhex(client.create_namespace("menu").id))
+            assert cluster.submit("n1", admission("till", ["menu"], is_writable=True)).version
+            yield Member(cluster, client, namespace)
+
+
+@dataclass
+class Till:
+    """An edge with an open link. It passes on writes without looking at them."""
+
+    crowd: BareEdges
+    edge: BareEdge
+    token: str
+
+    async def write(self, *operations: Operation, seconds: int = 20) -> Outcome:
+        number, deadline_ns = next(NUMBERS), time.monotonic_ns() + seconds * 10**9
+        body = cbor.encode(encode_operations(operations))
+        write = WriteRequest(number, deadline_ns, body, Acknowledge.DEFAULT, self.token.encode())
+        return await self.ask(write)
+
+    async def ask(self, message: WriteRequest | UploadChunk) -> Outcome:
+        self.edge.inbox.clear()
+        self.crowd.send(self.edge, message)
+        await until(lambda: self.edge.inbox)
+        (response,) = self.edge.inbox
+        assert isinstance(response, WriteResponse)
+        return decode_outcome(cbor.decode(response.outcome, 4_096))
+
+    async def until_lag(self, *, is_behind: bool) -> None:
+        await until(lambda: self.crowd.latest and bool(self.crowd.latest.lag_ms) == is_behind)
+
+
+@asynccontextmanager
+async def linked(member: Member) -> AsyncIterator[Till]:
+    node = member.cluster.node("n1")
+    async with trio.open_nursery() as nursery:
+        crowd = BareEdges(nursery, node.directory, f"wss://127.0.0.1:{node.mesh_port}", ["menu"])
+        edge = crowd.dial("till")
+        await until(lambda: edge.head or edge.ending)
+        assert not edge.ending, edge.inbox
+        yield Till(crowd, edge, member.cluster.state.admin_token)
+        nursery.cancel_scope.cancel()
+
+
+async def test_first_edge_starts_the_publisher_and_gets_each_write(member: Member) -> None:
+    async with linked(member) as till:
+        for key in ("a", "b"):
+            member.client.put("menu", key, "1")
+        await until(lambda: till.crowd.arrivals.keys() == {b"a", b"b"})
+        await until(lambda: member.cluster.metric("n1", "kvp2p_publisher_links") == 1)
+    pids = member.cluster.pids("n1")
+    node, publisher = (os.getpriority(os.PRIO_PROCESS, pids[x]) for x in ("node", "publisher"))
+    assert publisher == min(19, node + 5)
+
+
+async def test_edge_needs_no_place_of_the_handshakes_of_members(member: Member) -> None:
+    port = member.cluster.node("n1").mesh_port
+    others = [await trio.open_tcp_stream("127.0.0.1", port) for _ in range(UNAUTHENTICATED_LINKS_MAX)]
+    for stream in others:
+        await stream.send_all(b"G")
+    async with linked(member):
+        for stream in others:
+            await stream.aclose()
+
+
+async def test_write_of_an_edge_is_stored_and_logged_with_its_name(member: Member) -> None:
+    async with linked(member) as till:
+        put = await till.write(Put(member.namespace, b"logged", b"v", b'{ "a": 1 }'))
+        found = member.client.find("menu", "logged")
+        assert found is not None
+        assert (found.value, found.metadata) == (b"v", {"a": 1})
+        deletion = await till.write(Delete(member.namespace, b"logged"))
+        assert (await till.write()).ending is Ending.ACKED  # a linearizable read
+    wait_until(lambda: len(member.audit_lines("logged")) == 2)
+    assert [
+        (line["operation"], line["subject"], line["address"], bytes.fromhex(line["version"]))
+        for line in member.audit_lines("logged")
+    ] == [
+        ("key.put", "edge till", "127.0.0.1", put.version),
+        ("key.delete", "edge till", "127.0.0.1", deletion.version),
+    ]
+
+
+async def test_stolen_edge_cannot_write_what_a_gateway_would_refuse(member: Member) -> None:
+    good = Put(member.namespace, b"refused", b"v")
+    async with linked(member) as till:
+        for bad, code in (
+            (good._replace(key=b"\xff"), "bad_key"),
+            (Delete(member.namespace, b".."), "bad_key"),
+            (good._replace(metadata=b"{\r\nSet-Cookie: a"), "bad_metadata"),
+            (good._replace(expires_in=1), "bad_expiry"),
+        ):
+            assert (await till.write(bad)).code == code
+        assert (await till.write(good, seconds=-1)).code == "deadline_passed"
+        till.token = member.create_token(addresses=["10.0.0.0/8"])
+        assert (await till.write(good)).code == "address_not_allowed"
+        till.token = member.create_token(bytes_per_second=100)
+        assert (await till.write(Put(member.namespace, b"costly", bytes(30_000)))).code == ""
+        assert (await till.write(good)).code == "rate_limited"
+    assert member.client.get("menu", "refused") is None
+    wait_until(lambda: {403, 429} <= {line["status"] for line in member.audit_lines("refused")})
+
+
+async def test_large_value_must_have_the_size_that_its_write_claims(member: Member) -> None:
+    pieces = (os.urandom(CHUNK_BYTES), os.urandom(1_000))
+
+    def put(value_bytes: int) -> Put:
+        chunks = ChunkList(value_bytes, CHUNK_BYTES, tuple(map(chunk_id, pieces)))
+        return Put(member.namespace, b"large", encode_chunk_list(chunks), is_chunked=True)
+
+    async with linked(member) as till:
+        for piece in pieces:
+            assert (await till.ask(UploadChunk(next(NUMBERS), 7, piece))).ending is Ending.ACKED
+        assert (await till.write(put(CHUNK_BYTES + 1))).code == "bad_request"
+        assert (await till.write(put(CHUNK_BYTES + 1_000))).ending is Ending.ACKED
+        till.crowd.send(till.edge, UploadEnd(7))
+    assert member.client.get("menu", "large") == b"".join(pieces)
+
+
+@pytest.mark.long
+async def test_time_without_the_node_process_counts_as_lag(member: Member) -> None:
+    node = member.cluster.pids("n1")["node"]
+    async with linked(member) as till:
+        await till.until_lag(is_behind=False)
+        os.kill(node, signal.SIGSTOP)
+        try:
+            await till.until_lag(is_behind=True)
+        finally:
+            os.kill(node, signal.SIGKILL)
+        await till.until_lag(is_behind=False)
+        assert till.crowd.latest is not None
+        assert abs(till.crowd.latest.clock_ms / 1_000 - time.time()) < 60
+        assert not till.edge.ending
+
+
+async def test_edge_that_connects_while_the_publisher_is_down_waits_for_it(member: Member) -> None:
+    async with linked(member) as till:
+        os.kill(member.cluster.pids("n1")["publisher"], signal.SIGKILL)
+        await until(lambda: till.edge.ending)
+    async with linked(member):
+        pass
