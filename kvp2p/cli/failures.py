@@ -38,6 +38,8 @@ _ADVICE: Final = {
     "disk_full": "Nothing was written. Free some space on the leader's disk.",
     "not_sent": "Nothing was sent. Start the node, or use another one (--url or KVP2P_URL).",
     "namespace_not_found": "`kvp2p namespace list` shows the existing namespaces.",
+    "namespace_not_held": "`kvp2p namespace list` shows the namespaces of this edge.",
+    "member_required": "Nothing was changed. Name a member with --url or KVP2P_URL.",
     "precondition_failed": "Nothing was written. Read the key again before you retry.",
     "outcome_unknown": "Wait 10 s, and check with `kvp2p get --linearizable` before you retry.",
 }

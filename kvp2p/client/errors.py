@@ -40,6 +40,11 @@ class RequestFailed(KvError):
     def __str__(self) -> str:
         return self.message
 
+    @property
+    def is_misdirected(self) -> bool:
+        """Whether an edge has refused a request that another node may serve."""
+        return self.code in {"namespace_not_held", "member_required"}
+
 
 class ConditionFailed(RequestFailed):
     """A key does not meet the condition of the write. Read it again before you retry."""

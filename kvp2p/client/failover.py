@@ -1,7 +1,8 @@
 """Which node gets a request, and when the request is sent again.
 
 Decides: a client stays with one node until this node fails, and then moves to the next. A request
-goes to each node once. After that, further rounds follow with growing pauses, for `retry_s`.
+goes to each node once. After that, further rounds follow with growing pauses, for `retry_s`. What
+an edge cannot serve goes to the next node, but the client stays with the edge.
 Keeps true: a write is sent again only with proof that it was not applied [I10]. A read asks for
 the newest version that this client has written, so it shows that write at any node.
 """
@@ -93,7 +94,7 @@ class Nodes:
             failure = failure_of(result, rounds.url, is_write=is_write, body_bytes=len(body))
             if isinstance(failure, Unavailable | OutcomeUnknown):
                 self.current = rounds.next_node
-            if not isinstance(failure, Unavailable):
+            if isinstance(failure, OutcomeUnknown):
                 raise failure
             yield from rounds.move_on(failure)
 
@@ -106,13 +107,14 @@ class Rounds:
         self._node = nodes.current
         self.start_again(retry_s)
         self._failures = 0
-        self._answer: RequestFailed | None = None  # the last failure that came from a node
+        self._answer: RequestFailed | None = None  # the failure that says most
 
     def start_again(self, retry_s: float) -> None:
         """Allow retries for `retry_s` from now. The next failure ends a round, with the shortest
         pause. So a watch pauses even if each of its connections brings an event before it ends.
         """
         self._failures = -1
+        self._misdirected: set[int] = set()  # the edges that cannot serve this call
         self._pause_s = PAUSE_S_MIN
         self._deadline = time.monotonic() + retry_s
 
@@ -127,10 +129,19 @@ class Rounds:
     def move_on(self, failure: RequestFailed) -> Plan[None]:
         """Move to the next node. When all nodes have failed, pause first, or raise a failure if the
         time for retries is over. The answer of a node says more than a failed connection.
+
+        Raise a refusal at once, unless another node may serve the request.
         """
+        if failure.is_misdirected:
+            self._misdirected.add(self._node)
+        may_move = failure.is_misdirected and len(self._misdirected) < len(self._urls)
+        if not (may_move or isinstance(failure, Unavailable)):
+            raise failure
         self._node = self.next_node
         self._failures += 1
-        self._answer = failure if failure.status else self._answer
+        has_answer = self._answer is not None and self._answer.status
+        if not may_move and (failure.status or not has_answer):
+            self._answer = failure
         if self._failures % len(self._urls):
             return
         failure, self._answer = self._answer or failure, None

@@ -53,12 +53,12 @@ def watch_events(
         stream = EventStream(rounds.url, position, leaves_on_lag=len(nodes.urls) > 1)
         try:
             yield from _follow(stream, target_after(position))
-        except Unavailable as failure:
+        except RequestFailed as failure:
             position = stream.position
             if stream.has_events:
                 has_begun = True
                 rounds.start_again(math.inf)
-            if has_begun and on_break is not None:
+            if has_begun and on_break is not None and isinstance(failure, Unavailable):
                 on_break(failure)
             yield from rounds.move_on(failure)
 

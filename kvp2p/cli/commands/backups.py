@@ -146,6 +146,8 @@ def restore(
         )
     elif made.is_marked:
         say("The node cannot lead until it has caught up with another node.")
+    elif made.is_edge:
+        say("It is an edge. It fetches the newer writes as soon as it reaches its cluster.")
     say(f"Next: kvp2p serve --dir {shlex.quote(str(directory))}")
 
 

@@ -12,7 +12,7 @@ import sys
 import time
 from dataclasses import replace
 from operator import itemgetter
-from typing import Annotated, Any, Final
+from typing import Annotated, Any, Final, NoReturn
 
 import typer
 
@@ -28,7 +28,16 @@ from kvp2p.client.admin_documents import (
     NewJoinToken,
 )
 from kvp2p.client.status.members import ANSWER_TIMEOUT_S, missing_links
-from kvp2p.client.status.report import COLUMNS, State, remarks_about, row_of, state_of
+from kvp2p.client.status.report import (
+    COLUMNS,
+    EDGE_COLUMNS,
+    State,
+    remarks_about,
+    remarks_about_edge,
+    row_of,
+    row_of_edge,
+    state_of,
+)
 from kvp2p.client.status.wording import counted, listed
 from kvp2p.net.addresses import CONSOLE_PATH, is_loopback, parse_mesh_url
 
@@ -57,6 +66,9 @@ def status(session: Session) -> None:
 
     Problems are explained below the table. --json prints all fields.
 
+    An edge shows only itself, to each token that may read there. It exits with 1 if it is not
+    ready or gets no writes.
+
     Exit codes: 0 all nodes are ready and accept writes; 1 writes are possible, but a node
     has a problem; 6 no node accepts writes; 3 no answer, so the state is unknown.
 
@@ -64,6 +76,8 @@ def status(session: Session) -> None:
       kvp2p status
     """
     session = replace(session, timeout_s=ANSWER_TIMEOUT_S)
+    if session.health.is_edge:
+        _show_edge(session)
     results = ask_members(session, session.members())
     code = _EXIT_CODES[state_of(results)]
     with exit_code_kept(code, "the status of the cluster could not be printed"):
@@ -77,6 +91,21 @@ def status(session: Session) -> None:
             for remark in remarks_about(results):
                 say(remark.text)
             say(f"The console is at {session.url}{CONSOLE_PATH}")
+    raise typer.Exit(code)
+
+
+def _show_edge(session: Session) -> NoReturn:
+    """Show the edge that the session talks to. It knows nothing of the other nodes."""
+    edge = session.status()
+    remarks = list(remarks_about_edge(edge))
+    code = 0 if edge.ready and edge.upstream and not edge.encryption.problem else NOT_WELL
+    with exit_code_kept(code, "the status of the edge could not be printed"):
+        if session.as_json:
+            print_json({"cluster_id": edge.cluster_id, "edge": edge})
+        else:
+            print_table(EDGE_COLUMNS, [row_of_edge(edge)], folds="NODE")
+            for remark in remarks:
+                say(remark)
     raise typer.Exit(code)
 
 

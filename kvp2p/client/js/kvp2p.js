@@ -293,6 +293,7 @@ export class Client {
     const deadline = performance.now() + this.#retryMs;
     const count = this.#urls.length;
     let node = this.#current;
+    const misdirected = new Set(); // the edges that cannot serve this request
     for (let attempts = 1; ; attempts++) {
       signal?.throwIfAborted();
       try {
@@ -302,7 +303,8 @@ export class Client {
         if (error.retryable || error.applied === "unknown") {
           this.#current = node = (node + 1) % count;
         }
-        if (!error.retryable) throw error;
+        if (error.status === 421 && misdirected.add(node).size < count) node = (node + 1) % count;
+        else if (!error.retryable) throw error;
         if (attempts % count === 0) {
           const ms = pauseMs(attempts / count - 1, error);
           if (performance.now() + ms >= deadline) throw error;

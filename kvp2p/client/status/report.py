@@ -24,6 +24,7 @@ from kvp2p.net.addresses import is_loopback
 # A node renews its certificate when 7 days are left. With fewer days, something is wrong.
 EXPIRY_WARNING_SECONDS: Final = 5 * 86_400
 COLUMNS: Final = ("NODE", "ID", "ROLE", "READY", "LINKS", "LAG", "SKEW", "KEYS", "POSITION", "HASH")
+EDGE_COLUMNS: Final = ("NODE", "ROLE", "SITE", "READY", "UPSTREAM", "LAG", "KEYS", "POSITION")
 _REMOVAL: Final = " To remove a node that is lost for good, run `kvp2p member remove NODE`."
 _DAMAGE: Final = frozenset(("value_damaged", "tail_damaged", "store_failed", "store_unreadable"))
 
@@ -328,6 +329,27 @@ def row_of(one: MemberReport) -> tuple[str, ...]:
         _position(node_status.position),
         (node_status.state_hash or "-")[:8],
     )
+
+
+def row_of_edge(edge: NodeStatus) -> tuple[str, ...]:
+    """Return the cells of an edge that has answered itself, in the order of EDGE_COLUMNS."""
+    keys = sum(namespace.keys for namespace in edge.namespaces)
+    state = ("yes" if edge.ready else "no", edge.upstream or "-", _milliseconds(edge.lag_ms))
+    return (edge.name, edge.role, edge.site or "-", *state, str(keys), _position(edge.position))
+
+
+def remarks_about_edge(edge: NodeStatus) -> Iterator[str]:
+    """Yield the sentences below the table of an edge."""
+    name = edge.name
+    if edge.patterns:
+        yield f"{name} holds the namespaces that match {listed(edge.patterns)}."
+    if edge.neighbours:
+        yield f"It has links to its neighbours {listed(edge.neighbours)}."
+    yield "It passes on writes." if edge.takes_writes else f"No writes: {edge.write_refusal}."
+    yield from _remarks_of(name, edge)
+    if edge.encryption.problem:
+        yield f"{name}: {edge.encryption.problem}."
+    yield "To see the cluster, ask a member."
 
 
 def _role(node_status: NodeStatus) -> str:

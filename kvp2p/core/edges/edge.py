@@ -38,6 +38,7 @@ from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.ids import VERSION_ZERO, Now, first_stamp_at
 from kvp2p.core.limits import EDGE_HOPS_MAX, EXPLANATION_CHARS_MAX, LOG_TRIM_MAX
 from kvp2p.core.machine.events import Await, EndUpload, PersistFailed, StageChunk
+from kvp2p.core.machine.garbage_collection.leader_clock import OFFSET_CHANGE_MS_MIN
 from kvp2p.core.machine.settings import ReplicaSettings
 from kvp2p.core.machine.shared_state import Random
 from kvp2p.core.transaction.batches import LogTrim
@@ -136,6 +137,10 @@ class EdgeMachine:
         self.links.advance()
         if len(state.links) < links:
             state.wake_at_ns = state.now_ns  # the other parts must see that a link has ended
+        change_ms = abs(state.clock_ms() - state.now.wall_ms - state.stored_offset_ms)
+        is_rewinding = state.paused_until_ns == NEVER  # the store may have another epoch soon
+        if state.is_clock_known and change_ms > OFFSET_CHANGE_MS_MIN and not is_rewinding:
+            state.store_enrolment()  # the wall clock was set, and readers of the file rely on it
         if state.is_due(self._trim_at_ns):
             self._trim_at_ns = state.now_ns + _TRIM_NS
             settings = self._settings

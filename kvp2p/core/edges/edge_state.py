@@ -118,6 +118,7 @@ class EdgeState:
         self._tickets = 0
         self._penalties: dict[str, _Penalty] = {}
         self.is_clock_known = False
+        self.stored_offset_ms = summary.clock_offset_ms  # the cluster's clock minus the wall clock
         self._ahead_ms = max(now.wall_ms + summary.clock_offset_ms, self.current_ms)
         self._ahead_ms -= self._elapsed_ms()
         self.use(summary.enrolment)
@@ -161,7 +162,8 @@ class EdgeState:
         self.effects.append(StoreBatch(self._tickets, batch))
 
     def store_enrolment(self) -> None:
-        self.persist(EnrolmentBatch(self.enrolment, self.epoch, self.clock_ms() - self.now.wall_ms))
+        self.stored_offset_ms = self.clock_ms() - self.now.wall_ms
+        self.persist(EnrolmentBatch(self.enrolment, self.epoch, self.stored_offset_ms))
 
     def on_stored(self, result: EdgeResult) -> None:
         done = self.storing.popleft()

@@ -134,6 +134,21 @@ METRIC_HELP: Final = {
         "On the leader: the clock by which values expire, minus the machine's clock. Above 0,"
         " values expire too early. `kvp2p status` reports more than 1 s, and says what to do."
     ),
+    "kvp2p_edge_takes_writes": "1 if this edge is writable, and not cut off from the members.",
+    "kvp2p_edge_has_upstream": "1 while a member or a neighbour sends deltas to this edge.",
+    "kvp2p_edge_neighbours": "Other edges to which this edge has links.",
+    "kvp2p_edge_tunnels": "Connections of other edges that this edge passes on to a member.",
+    "kvp2p_edge_deltas_total": "Deltas that this edge has accepted, heartbeats included.",
+    "kvp2p_edge_duplicate_deltas_total": "Deltas that brought this edge nothing new.",
+    "kvp2p_edge_dropped_deltas_total": "Deltas not passed on, because a link was congested.",
+    "kvp2p_edge_parts_total": "Parts of snapshots that this edge has applied.",
+    "kvp2p_edge_snapshots_total": "Snapshots that this edge has finished.",
+    "kvp2p_edge_upstream_changes_total": "How often this edge has taken a new upstream.",
+    "kvp2p_edge_rejected_links_total": "Links closed because the other end broke the protocol.",
+    "kvp2p_edge_congested_links_total": "Links closed because the other end did not read.",
+    "kvp2p_edge_refused_connections_total": "Connections closed because too many were opening.",
+    "kvp2p_edge_sent_bytes_total": "Bytes that this edge has sent on its links, without tunnels.",
+    "kvp2p_edge_received_bytes_total": "The same for received bytes.",
     "kvp2p_node_diverged": (
         "1 if a peer has applied the same writes, but has other data: one of the two is damaged."
     ),

@@ -72,6 +72,15 @@ class CurrentView:
             view.__exit__(None, None, None)
 
 
+def assume_stored_lag(node: NodeClient, replica: Replica) -> None:
+    """Take the lag from the store, until the node process has reported it."""
+    with replica.view() as view:
+        current_ms = view.transaction.edge_progress.current_ms
+    lag_ms = int(replica.leader_time_from_file() * 1_000) - current_ms
+    if current_ms and lag_ms >= LAG_REPORT_MS_MIN:
+        node.readiness.behind_since_ms = int(monotonic() * 1_000) - lag_ms or -1
+
+
 def node_lag_s(node: NodeClient) -> float:
     """Return the lag in seconds, or 0 if it is below LAG_REPORT_MS_MIN.
 

@@ -24,6 +24,7 @@ from kvp2p.net.tls.contexts import client_port_context
 from kvp2p.server.audit.audit_log import AuditLog
 from kvp2p.server.child_process import ChildProcess
 from kvp2p.server.config import LOOPBACK, SOCKET_FILE, NodeConfig
+from kvp2p.server.gateway.current_view import assume_stored_lag
 from kvp2p.server.gateway.server import Gateway
 from kvp2p.server.http.port_certificate import PortCertificate
 from kvp2p.server.listeners import data_hosts, open_listener, open_unix_listener
@@ -60,6 +61,7 @@ async def _serve(
     rates: SharedRates,
 ) -> None:
     node = NodeClient(SOCKET_FILE, "gateway")
+    assume_stored_lag(node, replica)
     async with process.supervised() as drain, trio.open_nursery() as nursery:
         listeners = [
             open_listener(host, config.data_port, backlog=HTTP_BACKLOG_MAX, is_shared=True)

@@ -171,6 +171,7 @@ class Gateway:
         self._checked_generation = 0  # of the token checker, at the last `_end_revoked`
 
     def start(self) -> None:
+        refresh_heads(node_lag_s(self.context.node))
         for listener in self._listeners:
             self.context.nursery.start_soon(self._accept, listener)
         self.context.nursery.start_soon(self._serve_clients)
@@ -314,7 +315,7 @@ class Gateway:
             await trio.sleep(interval)
 
     def _tick(self) -> None:
-        refresh_heads()
+        refresh_heads(node_lag_s(self.context.node))
         self._report()
         # If the store was replaced, this call ends the process. Then the supervisor starts a new
         # one.

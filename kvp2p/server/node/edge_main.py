@@ -115,8 +115,6 @@ class Reports:
         self._warn_at_ns = 0
         self._signed_ms = 0  # the last signed time at which the store had all writes
         self._signed_ahead_ms = 0  # by at least this, the cluster's clock is ahead of monotonic
-        with driver.store.read() as txn:
-            self._stored_offset_ms = txn.clock_offset_ms
 
     def update(self) -> ReadinessReport:
         """Return the report for the gateways, and log what the machine does not."""
@@ -142,7 +140,7 @@ class Reports:
             self._signed_ms = state.current_ms
             if (
                 self._signed_ahead_ms
-                or state.current_ms > state.now.wall_ms + self._stored_offset_ms
+                or state.current_ms > state.now.wall_ms + state.stored_offset_ms
             ):
                 self._signed_ahead_ms = max(self._signed_ahead_ms, state.current_ms - mono_ms)
         return self._signed_ahead_ms

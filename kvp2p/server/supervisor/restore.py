@@ -60,12 +60,13 @@ _PLACES = {CONFIG_FILE: CONFIG_FILE, STORE_FILE: f"{STORE_DIRECTORY}/{DATA_FILE}
 @dataclass(frozen=True, slots=True)
 class Restored:
     """A restored data directory. If `is_marked`, the node leads only after it has reached a
-    peer.
+    peer. An edge never leads.
     """
 
     directory: Path
     manifest: Manifest
     is_marked: bool
+    is_edge: bool
 
 
 def restore_backup(
@@ -100,13 +101,13 @@ def restore_backup(
                     f" --master-key {shlex.quote(setting)}"
                 )
             try:
-                _mark(new, file, manifest, leads_alone=leads_alone)
+                is_edge = _mark(new, file, manifest, leads_alone=leads_alone)
             except MasterKeyError as error:
                 reason = str(error).replace(f"the store in {new}", "this backup").partition(". ")[0]
                 raise MasterKeyError(
                     f"{file} is encrypted: {reason}. Say with --master-key where the right key is"
                 ) from error
-    return Restored(directory.absolute(), manifest, not leads_alone)
+    return Restored(directory.absolute(), manifest, not (leads_alone or is_edge), is_edge)
 
 
 def _name_of(source: Path | IO[bytes]) -> str:
@@ -218,18 +219,26 @@ def _chunks(content: IO[bytes], file: str, name: str) -> Iterator[bytes]:
         yield chunk
 
 
-def _mark(new: Path, file: str, manifest: Manifest, *, leads_alone: bool) -> None:
+def _mark(new: Path, file: str, manifest: Manifest, *, leads_alone: bool) -> bool:
+    """Mark the store as restored. Return whether it is that of an edge."""
     config = load_config(new / CONFIG_FILE)
     with LmdbStore.open(new / STORE_DIRECTORY, map_bytes=config.store.map_bytes) as store:
         drop_damaged_tail(store)  # `mark_restored` reads the tail to drop it
         with store.write(may_use_reserve=True) as writer:
             _compare(file, manifest, writer)
+            is_edge = writer.enrolment is not None
+            if is_edge and leads_alone:
+                raise ConfigError(
+                    f"{file} is the backup of an edge, which cannot lead and has only some of the "
+                    "data; remove --lead-alone, or use the backup of a member"
+                )
             disk = DiskId(secrets.token_bytes(DISK_BYTES))
             mark_restored(writer, disk)
             if leads_alone:
                 epoch = EpochId(secrets.token_bytes(EPOCH_BYTES))
                 apply_batch(writer, ForkBatch(epoch, disk, time.time_ns() // 1_000_000))
     sync_directory(new / STORE_DIRECTORY)
+    return is_edge
 
 
 def _compare(file: str, manifest: Manifest, txn: StoreReadTransaction) -> None:

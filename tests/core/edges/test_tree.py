@@ -146,6 +146,16 @@ def test_clock_that_is_a_year_off_is_corrected_by_a_member(error_ms: int) -> Non
     assert 0 <= world.now().wall_ms - edge.machine.state.clock_ms() < 2_100
 
 
+def test_edge_stores_the_new_offset_when_its_wall_clock_is_set() -> None:
+    world = World()
+    edge = world.add_edge("till")
+    world.run(1)
+    edge.clock_error_ms = DAY_MS
+    world.run(3)
+    with edge.store.read() as txn:
+        assert abs(txn.clock_offset_ms + DAY_MS) < 1_000
+
+
 def forgeries(world: World) -> dict[str, Callable[[bytes], bytes]]:
     stream = stream_of(["menu*"])
 

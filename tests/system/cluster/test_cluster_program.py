@@ -141,13 +141,14 @@ def test_metrics_follow_the_conventions_and_match_the_documents(cluster: Cluster
     # Each process reports its counters once a second.
     deadline = time.monotonic() + SECONDS_MAX
     text, names = "", set[str]()
-    while names != METRIC_HELP.keys() and time.monotonic() < deadline:
+    of_members = {name for name in METRIC_HELP if not name.startswith("kvp2p_edge_")}
+    while names != of_members and time.monotonic() < deadline:
         answer = http_request(node, "/metrics", cluster.state.admin_token)
         assert answer is not None
         text = answer[1].decode()
         names = {one.name for one in described_metrics(text)}
         time.sleep(0.05)
-    assert names == METRIC_HELP.keys()
+    assert names == of_members
     assert list(faults(text)) == []
     assert [one.name for one in described_metrics(text) if one.kind != type_of(one.name)] == []
     assert len(set(METRIC_HELP.values())) == len(METRIC_HELP), "each metric has its own help text"

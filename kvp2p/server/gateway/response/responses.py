@@ -39,7 +39,7 @@ _EXTRA: Final = {
 }
 
 CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
-# The status line and the Date header of each status, each with its CRLF.
+# The status line and the headers Date and KV-Lag of each status, each with its CRLF.
 HEADS: Final[dict[int, bytes]] = {}
 
 # The console has the same origin as the values. So a browser must never run one as a script.
@@ -62,11 +62,12 @@ _STORED: Final = (
 _JSON: Final = b"%bContent-Type: application/json\r\nContent-Length: %d\r\n%b\r\n%b"
 
 
-def refresh_heads() -> None:
-    """Rebuild the head of every status with the current date."""
+def refresh_heads(lag_s: float = 0.0) -> None:
+    """Rebuild the head of every status with the current date, and with the lag if there is one."""
     date = b"Date: %b\r\n" % formatdate(usegmt=True).encode("ascii")
+    lag = b"KV-Lag: %d\r\n" % lag_s if lag_s else b""
     for status, line in _STATUS_LINES.items():
-        HEADS[status] = line + date
+        HEADS[status] = line + date + lag
 
 
 refresh_heads()
