@@ -26,6 +26,13 @@ export function latency(seconds) {
   return seconds < 1 ? `${rounded(seconds * 1e3)} ms` : `${rounded(seconds)} s`;
 }
 
+// In whole units, as `kvp2p edge list` does: 0 ms, 90 s, 3 days.
+export function duration(ms) {
+  const units = [["days", 86_400_000], ["h", 3_600_000], ["min", 60_000], ["s", 1_000]];
+  const [unit, length] = units.find(([, one]) => ms >= 2 * one) ?? ["ms", 1];
+  return `${Math.floor(ms / length)} ${unit}`;
+}
+
 // In the browser's time zone: 2026-11-05 14:03:59. Swedish dates follow ISO 8601.
 export function dateTime(ms) {
   const date = new Date(ms);

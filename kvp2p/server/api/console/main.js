@@ -5,6 +5,7 @@
 
 import { accountsPage } from "./accounts.js";
 import { clusterPage } from "./cluster/cluster.js";
+import { edgesPage } from "./cluster/edges.js";
 import { membersPage } from "./cluster/members.js";
 import { hasDraft } from "./dialogs.js";
 import { el, fill } from "./dom.js";
@@ -19,6 +20,7 @@ const PAGES = {
   keys: (root, signal, name) => (name ? keysPage : namespacesPage)(root, signal, name),
   cluster: clusterPage,
   members: membersPage,
+  edges: edgesPage,
   tokens: tokensPage,
   accounts: accountsPage,
 };

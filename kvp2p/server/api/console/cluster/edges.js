@@ -1,0 +1,135 @@
+// `kvp2p edge`: the page of all edges, and that of one site. The node counts, searches and chooses,
+// so a page never loads more than some hundred edges.
+
+import { ask } from "../dialogs.js";
+import { el, fill, patch } from "../dom.js";
+import { count, duration, number, sentence } from "../format.js";
+import { poll } from "../live.js";
+import { problemArea } from "../problems.js";
+import { admin } from "../session.js";
+import { empty, heading, input, note, rowButton, table, toast, withCode } from "../widgets.js";
+import { NO_SITE, lagOf, meshPicture, siteLink, stateOf, treePicture } from "./mesh.js";
+
+const POLL_MS = 5_000; // an edge reports every 30 s, and when something changes
+const LISTED_MAX = 50;
+const DRAWN_MAX = 500; // edges of one site
+const STATES =
+  "Behind: it lacks writes, or has a problem. Silent: no report for 75 s, so its lag is unknown.";
+
+export function edgesPage(root, signal, site) {
+  (site ? sitePage : meshPage)(root, signal, site);
+}
+
+function meshPage(root, signal) {
+  const problem = problemArea();
+  const [state, picture, list] = [el("div"), el("div"), el("div")];
+  const about = { "aria-label": "Search edges and sites", placeholder: "Search edges and sites" };
+  const search = input({ type: "search", ...about, oninput: () => refresh() });
+  const found = el("p.note", { role: "status" });
+  const refresh = poll(load, POLL_MS, problem, signal);
+  fill(
+    root,
+    heading(1, "Edges", el("div", { role: "search" }, search)),
+    problem.element,
+    el("div.stale-after-problem.content", {}, state, picture, found, list),
+  );
+
+  async function load() {
+    const text = search.value.trim();
+    const query = new URLSearchParams({ search: text, limit: LISTED_MAX });
+    const answer = await admin("GET", `edges?${query}`, { signal });
+    const { edges, matches, summary } = answer;
+    state.hidden = picture.hidden = text !== "";
+    if (summary.edges === 0) {
+      patch(state, empty("No edges", "To add some, see `kvp2p join-token create --edge --help`."));
+    } else {
+      patch(state, stateSummary(summary));
+    }
+    patch(picture, summary.edges > 0 && !text && meshPicture(answer));
+    patch(found, (summary.edges > 0 || text) && listTitle(edges.length, matches, text));
+    patch(list, edges.length > 0 && edgeTable(edges, refresh));
+  }
+}
+
+function listTitle(shown, matches, text) {
+  const all = count(matches, "edge") + (text && ` with “${text}” in the name or the site`);
+  return shown < matches ? `${shown} of ${all}. Those that need attention come first.` : `${all}.`;
+}
+
+function sitePage(root, signal, site) {
+  const problem = problemArea();
+  const content = el("div.stale-after-problem.content");
+  const refresh = poll(load, POLL_MS, problem, signal);
+  const title = site === NO_SITE ? "Without a site" : site;
+  const path = [el("a", { href: "#/edges" }, "Edges"), " / ", title];
+  fill(root, heading(1, path), problem.element, content);
+
+  async function load() {
+    const query = new URLSearchParams({ site: site === NO_SITE ? "" : site, limit: DRAWN_MAX });
+    const answer = await admin("GET", `edges?${query}`, { signal });
+    const { edges, matches, members, sites, summary } = answer;
+    const totals = sites.find((one) => (one.name ?? NO_SITE) === site);
+    if (!totals) return patch(content, empty("This site has no edges"));
+    patch(
+      content,
+      stateSummary({ ...totals, unanswered: summary.unanswered }),
+      edges.length < matches && note(listTitle(edges.length, matches, "")),
+      treePicture(edges, members, (edge) => removeButton(edge, refresh)),
+      note(STATES),
+    );
+  }
+}
+
+// The numbers of all edges, or of those of a site.
+function stateSummary({ edges, sites, states, copied, beyond_fork: beyondFork, unanswered }) {
+  const remarks = [
+    copied > 0 && `Two processes use the name of ${count(copied, "edge")}.`,
+    beyondFork > 0 &&
+      `The cluster has lost writes that are still on ${count(beyondFork, "edge")}. Such edges ` +
+        "get no new writes until you run `kvp2p edge rewind`.",
+    unanswered.length > 0 && `The reports that reach ${unanswered.join(", ")} are missing.`,
+  ].filter(Boolean);
+  const counts = Object.entries(states)
+    .filter(([name, value]) => value > 0 || name !== "unknown")
+    .map(([name, value]) => stateOf(name, `${number(value)} ${name}`));
+  const title = count(edges, "edge") + (sites ? ` in ${count(sites, "site")}` : "");
+  return el(
+    "section.totals.panel",
+    { "aria-label": "State" },
+    el("h2", {}, title),
+    counts,
+    remarks.map((text) => el("p.warning", {}, withCode(text))),
+  );
+}
+
+function edgeTable(edges, refresh) {
+  const problems = (edge) => edge.problems.map((text) => el("p.warning", {}, sentence(text)));
+  return table("Edges", edges, {
+    Edge: ({ name }) => el("strong", {}, name),
+    Site: ({ site }) => siteLink(site, {}, site ?? "none"),
+    State: (edge) => [stateOf(edge.state), problems(edge)],
+    Lag: lagOf,
+    "Last contact": ({ silent_ms: ms }) => (ms === null ? "-" : `${duration(ms)} ago`),
+    Upstream: ({ upstream }) => upstream ?? "-",
+    Namespaces: (edge) => [edge.namespaces.join(", "), edge.writable && " (writable)"],
+    Version: ({ version }) => version || "-",
+    "": (edge) => removeButton(edge, refresh),
+  });
+}
+
+function removeButton({ name }, refresh) {
+  return rowButton("Remove", name, async () => {
+    const isRemoved = await ask({
+      title: `Remove ${name} from the cluster for good?`,
+      body: [
+        el("p", {}, "It gets no further writes. It keeps its data, and goes on answering reads."),
+        el("p", {}, "If the machine was stolen, also revoke the tokens of its clients."),
+      ],
+      action: "Remove",
+      isDangerous: true,
+      submit: () => admin("DELETE", `edges/${name}`),
+    });
+    if (isRemoved) toast(`Removed ${name}.`);
+    refresh();
+  });
+}

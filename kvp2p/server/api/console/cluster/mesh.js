@@ -1,0 +1,124 @@
+// The pictures of the mesh: the members with their sites, and the tree of one site. They are nested
+// lists whose lines are drawn by CSS, so they also work on a phone and with a screen reader.
+
+import { el } from "../dom.js";
+import { count, duration, number, sentence } from "../format.js";
+
+export const NO_SITE = "-"; // in an address. No site can have this name
+const NAMED_MAX = 6; // the further sites of a member are dots
+const NUMERIC = { numeric: true }; // till-2 comes before till-10
+
+export function stateOf(state, text = state) {
+  return el(`span.state.${state}`, {}, text);
+}
+
+export function lagOf({ lag_ms: ms }) {
+  return ms === null ? "?" : duration(ms);
+}
+
+export function siteLink(site, attributes, ...content) {
+  return el("a", { href: `#/edges/${site ?? NO_SITE}`, ...attributes }, content);
+}
+
+// A site hangs on each member that feeds it.
+export function meshPicture({ members, sites, summary }) {
+  const columns = members.map((name) => {
+    const own = sites.filter((site) => site.upstreams.includes(name));
+    const isAway = summary.unanswered.includes(name);
+    const text = isAway ? "no answer" : count(own.filter((site) => site.name).length, "site");
+    return branch(hub(name, text, isAway && "away"), siteItems(own));
+  });
+  const loose = sites.filter((site) => site.upstreams.length === 0);
+  if (loose.length > 0) {
+    const text = count(loose.length, "site");
+    columns.push(branch(hub("No link to a member", text, "loose"), siteItems(loose), true));
+  }
+  return el("section.mesh.panel", { "aria-label": "Members and their sites" }, columns);
+}
+
+function hub(name, text, kind) {
+  const label = [el("strong", {}, name), " ", el("span", {}, text)];
+  return el("div.hub-row", {}, el(kind ? `h3.hub.${kind}` : "h3.hub", {}, label));
+}
+
+function branch(head, items, isLoose) {
+  const list = items.length > 0 && el("ul.branches", {}, items);
+  return el(isLoose ? "div.branch.loose" : "div.branch", {}, head, list);
+}
+
+function worstState({ states }) {
+  return ["behind", "silent", "unknown"].find((state) => states[state] > 0) ?? "current";
+}
+
+function siteItems(sites) {
+  const rank = (site) =>
+    4 * (site.states.behind > 0) + 2 * (site.problems > 0) + (worstState(site) !== "current");
+  const sorted = sites.toSorted((one, other) => rank(other) - rank(one));
+  const named = sorted.slice(0, sites.length > NAMED_MAX + 2 ? NAMED_MAX : undefined);
+  const others = sites.filter((site) => !named.includes(site));
+  const more = [el("span.note", {}, `${number(others.length)} more`), others.map(siteDot)];
+  const items = named.map((site) => el("li", {}, siteCard(site)));
+  return others.length > 0 ? [...items, el("li", {}, el("div.dots", {}, more))] : items;
+}
+
+function describe(site) {
+  const present = Object.entries(site.states).filter(([, value]) => value > 0);
+  return present.map(([state, value]) => `${number(value)} ${state}`).join(", ");
+}
+
+function siteCard(site) {
+  const problems = site.problems > 0 && `; ${count(site.problems, "problem")}`;
+  return siteLink(
+    site.name,
+    { class: "card" },
+    stateOf(worstState(site), el("strong", {}, site.name ?? "without a site")),
+    el("span.lag", {}, ` lag ${lagOf(site)} `),
+    el("span.note", {}, describe(site), problems),
+  );
+}
+
+// Hundreds of dots would be in the way of the Tab key. The search finds each site, too.
+function siteDot(site) {
+  const title = `${site.name ?? "without a site"}: ${describe(site)}; lag ${lagOf(site)}`;
+  const attributes = { class: `state ${worstState(site)}`, title, tabindex: -1 };
+  return siteLink(site.name, attributes);
+}
+
+// Each edge hangs on its upstream. Reports are of different ages, and an edge may lie. So an
+// upstream may be missing, and upstreams may form a circle.
+export function treePicture(edges, members, actionsOf) {
+  const sorted = edges.toSorted((one, other) => one.name.localeCompare(other.name, "en", NUMERIC));
+  const below = Map.groupBy(sorted, (edge) => edge.upstream);
+  const left = new Set(sorted);
+  const items = (some = []) => some.filter((edge) => left.delete(edge)).map(item);
+  const item = (edge) => {
+    const children = items(below.get(edge.name));
+    const list = children.length > 0 && el("ul.branches", {}, children);
+    return el("li", {}, edgeCard(edge, actionsOf(edge)), list);
+  };
+  const fed = members.map((name) => [name, items(below.get(name))]);
+  const trees = fed.filter(([, own]) => own.length > 0);
+  const names = new Set(sorted.map((edge) => edge.name));
+  const loose = items(sorted.filter((edge) => !names.has(edge.upstream)));
+  for (const edge of left) loose.push(...items([edge]));
+  return el(
+    "section.tree.panel",
+    { "aria-label": "Tree of edges" },
+    trees.map(([name, own]) => branch(hub(name, "member"), own)),
+    loose.length > 0 && branch(hub("No known way to a member", "", "loose"), loose, true),
+  );
+}
+
+function edgeCard(edge, actions) {
+  const contact = edge.silent_ms === null ? "no report" : `${duration(edge.silent_ms)} ago`;
+  const facts = [contact, edge.namespaces.join(", "), edge.writable && "writable", edge.version];
+  return el(
+    "div.card",
+    {},
+    stateOf(edge.state, el("strong", {}, edge.name)),
+    el(`span.lag.${edge.state}`, {}, ` ${edge.state}, lag ${lagOf(edge)} `),
+    el("span.note", {}, facts.filter(Boolean).join(" · ")),
+    actions,
+    edge.problems.map((text) => el("p.warning", {}, sentence(text))),
+  );
+}
