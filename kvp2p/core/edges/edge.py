@@ -61,7 +61,7 @@ class EdgeMachine:
         now: Now,
     ) -> None:
         self.state = state = EdgeState(summary, secret, random, now)
-        self.links = Links(state, url, self._rewind)
+        self.links = Links(state, url, self._rewind, self._send_report)
         self.tree = Tree(state, self.links)
         self.snapshots = Snapshots(state, self.tree)
         self.chunks = ChunkFetcher(state)
@@ -207,7 +207,7 @@ class EdgeMachine:
             case messages.EdgeProof() if link.number > 0:
                 self.links.on_proof(link, message)
             case messages.Renewal() if link.is_member and link.nonce:
-                self.links.on_renewal(link, message)
+                self._on_renewal(link, message)
                 self._report_at_ns = 0
             case _:
                 raise RemoteProtocolError(f"a link cannot begin with a {type(message).__name__}")
@@ -228,13 +228,19 @@ class EdgeMachine:
             case messages.Slice():
                 self.chunks.on_slice(link, message)
             case messages.Renewal() if link.is_member:
-                self.links.on_renewal(link, message)
+                self._on_renewal(link, message)
             case messages.WriteResponse() if link.is_member:
                 self.callers.on_response(link, message)
             case _ if not link.is_member:
                 self._on_request(link, message)
             case _:
                 raise RemoteProtocolError(f"a member must not send a {type(message).__name__}")
+
+    def _on_renewal(self, link: EdgeLink, renewal: messages.Renewal) -> None:
+        state = self.state
+        self.links.on_renewal(link, renewal)
+        if link.number in state.links and state.upstream not in (None, link):
+            self._send_report(link, state.clock_ms(), self.unready_reason())
 
     def _on_request(self, link: EdgeLink, message: EdgeMessage) -> None:
         state = self.state
@@ -308,16 +314,20 @@ class EdgeMachine:
             return
         self._reported, self._reported_ns = facts, state.now_ns
         self._report_at_ns = state.now_ns + REPORT_NS
+        self._send_report(link, state.clock_ms(), facts[0])
+        state.is_due(self._report_at_ns)
+
+    def _send_report(self, link: EdgeLink, clock_ms: int, problem: str) -> None:
+        state, upstream = self.state, self.state.upstream
         report = EdgeReport(
             state.name,
             self._instance,
-            state.clock_ms(),
+            clock_ms,
             state.store.position if state.store.bootstrapped else VERSION_ZERO,
             self.lag_ms(),
             upstream.name if upstream else "",
             __version__,
-            "".join(filter(str.isprintable, facts[0][:EXPLANATION_CHARS_MAX])),
+            "".join(filter(str.isprintable, problem[:EXPLANATION_CHARS_MAX])),
         )
         covered = context(Purpose.REPORT, state.cluster)
         state.send(link, PassReport(state.private_key.sign(covered, messages.encode(report))))
-        state.is_due(self._report_at_ns)

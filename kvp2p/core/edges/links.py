@@ -30,6 +30,7 @@ from kvp2p.core.edges.connection import (
 from kvp2p.core.edges.edge_state import EdgeLink, EdgeState
 from kvp2p.core.edges.events import CloseLink, Dial, LinkOpened
 from kvp2p.core.edges.messages import (
+    BEYOND_FORK,
     NONCE_BYTES,
     NOT_ADMITTED,
     RENEW,
@@ -80,15 +81,25 @@ class Way(NamedTuple):
 
 
 class Links:
-    """Opens and closes links. `failure` says why the last dial to a member has failed."""
+    """Opens and closes links. `failure` says why the last dial to a member has failed.
 
-    def __init__(self, state: EdgeState, url: str, on_rewind: Callable[[Epoch], None]) -> None:
+    `report` sends a report on a link, with a reading of the cluster's clock and a problem.
+    """
+
+    def __init__(
+        self,
+        state: EdgeState,
+        url: str,
+        on_rewind: Callable[[Epoch], None],
+        report: Callable[[EdgeLink, int, str], None],
+    ) -> None:
         self.state = state
         self.failure = ""
         self.failed_dials = 0  # since the last link to a member was opened
         self.ways: list[Way] = []
         self._url = url
         self._on_rewind = on_rewind
+        self._report = report
         self._dials = 0
         self._attempts = 0
         self._dial_at_ns = 0
@@ -445,11 +456,13 @@ class Links:
         epoch = Epoch(renewal.epoch, renewal.forks)
         is_beyond_fork = epoch.id != state.epoch.id and not epoch.includes(state.epoch, state.head)
         if is_beyond_fork and not renewal.may_rewind:
-            self.close(link, "it is in another epoch")
-            self._on_refused(
-                f"the cluster has begun the epoch {epoch.id.hex()}, which lacks writes that this "
-                "edge has. The edge keeps its data until an administrator runs `kvp2p edge rewind`"
+            reason = (
+                f"{BEYOND_FORK} {epoch.id.hex()}, which lacks writes that this edge has. The edge "
+                "keeps its data until an administrator runs `kvp2p edge rewind`"
             )
+            self._report(link, renewal.clock_ms, reason)
+            self.close(link, "it is in another epoch")
+            self._on_refused(reason)
             return
         revoked_at = self._revoked.get(state.name, VERSION_ZERO)
         if certificate.position < revoked_at and not is_beyond_fork:
@@ -469,7 +482,9 @@ class Links:
                 state.epoch = epoch
         self._enrol(link, renewal)
         self.failure, self.failed_dials, self._renewed_ns = "", 0, state.now_ns
-        self._renew_at_ns = state.now_ns + state.jitter(_RENEWAL_NS)
+        # Each renewal brings a member a report. So no relay can have this edge forgotten.
+        renewal_ns = min(_RENEWAL_NS, renewal.forget_after_s * 1_000 * MS or NEVER)
+        self._renew_at_ns = state.now_ns + state.jitter(renewal_ns)
         self.review()
 
     def _enrol(self, link: EdgeLink, renewal: Renewal) -> None:

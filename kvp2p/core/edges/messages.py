@@ -187,6 +187,7 @@ class Renewal(_EdgeMessage, frozen=True, tag=4):
     may_rewind: bool
     clock_ms: _Milliseconds
     mono_ns: _Count
+    forget_after_s: _Count = 0
 
 
 class Goodbye(_EdgeMessage, frozen=True, tag=5):

@@ -405,8 +405,8 @@ class PublisherMachine:
         neighbours = self.directory.neighbours_of(session.name, self._random)
         rewind = (txn.row(SYSTEM_NAMESPACE, REWIND_KEY) or b"")[ROW_HEAD_BYTES:]
         epoch = (*txn.epoch, rewind == txn.epoch.id.hex().encode())
-        renewal = messages.Renewal(certificate, members, neighbours, *epoch, clock_ms, self._now_ns)
-        self._send(session, renewal)
+        times = (clock_ms, self._now_ns, row.forget_after_s)
+        self._send(session, messages.Renewal(certificate, members, neighbours, *epoch, *times))
 
     # --- requests
 

@@ -9,11 +9,13 @@ from kvp2p.core.data.system_rows import encode_removed, removed_key
 from kvp2p.core.edges import events
 from kvp2p.core.edges.connection import dialler_context
 from kvp2p.core.edges.messages import (
+    BEYOND_FORK,
     Challenge,
     EdgeMessage,
     EdgeProof,
     Goodbye,
     Graft,
+    PassReport,
     Prune,
     Push,
     Renew,
@@ -367,10 +369,25 @@ def test_edge_beyond_the_fork_keeps_its_data_until_an_administrator_says_so() ->
     world.run(100)
     assert (edge.value(b"lost"), edge.value(b"new")) == (b"v", None)
     assert "kvp2p edge rewind" in edge.machine.unready_reason()
+    report = world.member.machine.contacts["till"].report
+    assert report.problem.startswith(BEYOND_FORK)
+    assert world.now().wall_ms - report.clock_ms < 31_000
     world.write(Put(SYSTEM_NAMESPACE, REWIND_KEY, NEW_EPOCH.hex().encode()))
     world.run_until(lambda: not edge.machine.unready_reason(), 40)
     assert edge.has_same_rows(MENU)
     assert edge.value(b"lost") is None
+
+
+def test_relay_that_drops_reports_cannot_have_its_neighbour_forgotten() -> None:
+    world = World()
+    relay, edge = world.add_site(2)
+    world.change_edge("e1", forget_after_s=200)
+    world.run(30)
+    relay.filter = lambda _, one: None if isinstance(one, PassReport) else one
+    for _ in range(100):
+        world.run(10)
+        assert edge.upstream == "e0"
+        assert world.now().wall_ms - world.member.machine.contacts["e1"].report.clock_ms < 201_000
 
 
 def test_change_of_an_edge_is_one_atomic_write_with_its_revocation() -> None:
