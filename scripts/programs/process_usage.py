@@ -29,3 +29,11 @@ def anonymous_mb(process_id: int) -> float:
         if line.startswith("RssAnon:"):
             return int(line.split()[1]) * 1024 / 1e6
     raise ProcessLookupError(f"/proc/{process_id}/status has no RssAnon: the process has ended")
+
+
+def proportional_anonymous_mb(process_id: int) -> float:
+    """Return a process's share of anonymous memory in MB. A page that forks share counts once in
+    the sum over all of them.
+    """
+    rollup = Path(f"/proc/{process_id}/smaps_rollup").read_text()
+    return int(rollup.partition("Pss_Anon:")[2].split()[0]) * 1024 / 1e6

@@ -57,7 +57,7 @@ class BareEdges:
     """Edges with the same patterns, at the member with this data directory and mesh URL.
 
     `arrivals` has for each key how many edges have got it, and `time.monotonic()` at the last one.
-    `latest` is the last delta that any edge has got.
+    `latest` is the last delta that any edge has got. `deltas` counts those of all edges.
     """
 
     def __init__(
@@ -71,6 +71,7 @@ class BareEdges:
         self.edges: dict[int, BareEdge] = {}
         self.arrivals: dict[bytes, tuple[int, float]] = {}
         self.latest: Delta | None = None
+        self.deltas = 0
         self._public_key = signing.keys[-1].public_key
         self._covered = context(Purpose.DELTA, self._cluster, stream_of(patterns))
         self._verified: dict[bytes, Delta] = {}
@@ -133,3 +134,4 @@ class BareEdges:
         for _, key, _, _ in delta.writes:
             self.arrivals[key] = (self.arrivals.get(key, (0,))[0] + 1, time.monotonic())
         edge.head = delta.upto
+        self.deltas += 1

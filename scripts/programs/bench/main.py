@@ -12,6 +12,7 @@ figures:
     failover        how long writes stop when the leader is killed or moves, or all nodes restart
     propagation     from the acknowledgement of a write until all 5 nodes show it
     watch           1000 watchers: from a write until the last one has it, and what each one costs
+    edges           1000 edges at one member: the time of a write; reads and memory of an edge
     history         overwrites with the history of keys, against a node that keeps none
     bootstrap       an empty node joins: MB/s, against a plain websocket
     catch-up        a node restarts and fetches what it missed: entries/s
@@ -23,8 +24,8 @@ figures:
     large           values of 25 MiB: their throughput, and how much they delay small writes
     large-memory    memory while 50 values of 25 MiB are written, or read, at once
 
-Exit status: 0 all figures were measured, whether budgets were kept or not; 1 a figure could not be
-measured; 2 wrong usage.
+Exit status: 0 all figures were measured; 1 a figure could not be measured, or `edges` has missed a
+goal; 2 wrong usage. The goals of the other figures do not change it.
 """
 
 from __future__ import annotations
@@ -48,6 +49,7 @@ from scripts.programs.bench.figures import (
     bootstrap,
     catch_up,
     catch_up_bytes,
+    edges,
     encryption,
     failover,
     history,
@@ -75,6 +77,7 @@ FIGURES: dict[str, Measure] = {
     "failover": failover.measure,
     "propagation": propagation.measure,
     "watch": watch.measure,
+    "edges": edges.measure,
     "history": history.measure,
     "bootstrap": bootstrap.measure,
     "catch-up": catch_up.measure,
@@ -200,7 +203,13 @@ def main() -> int:
     print(json.dumps(document, indent=1) if arguments.json else text_of(document))
     if arguments.plot and document["figures"]:
         arguments.plot.write_text(bar_chart(document["figures"][0]), encoding="utf-8")
-    return 1 if document["not_measured"] else 0
+    return exit_status(document)
+
+
+def exit_status(document: Mapping[str, Any]) -> int:
+    rows = (row for one in document["figures"] if one["name"] == "edges" for row in one["rows"])
+    is_missed = any(not budget["is_kept"] for row in rows for budget in row["budgets"])
+    return 1 if document["not_measured"] or is_missed else 0
 
 
 if __name__ == "__main__":

@@ -1,0 +1,333 @@
+"""Measures what many edges cost one member, and what one real edge needs to answer reads.
+
+Both parts compare two cases that take turns: writes with and without edges, and reads at an edge
+and at its member.
+"""
+
+from __future__ import annotations
+
+import http.client
+import json
+import os
+import random
+import statistics
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Executor, ProcessPoolExecutor
+from contextlib import closing, contextmanager
+from multiprocessing import get_context
+from pathlib import Path
+from typing import Any, NamedTuple
+from urllib.parse import urlsplit
+
+import trio
+
+from kvp2p import Client
+from kvp2p.core.data.operations import Ending
+from kvp2p.core.errors import KvError
+from kvp2p.core.limits import WRITE_DEADLINE_MS
+from kvp2p.server.config import PIDS_FILE
+from kvp2p.server.supervisor.startup_checks import raise_open_files_limit
+from scripts.programs.bench.bare_edges import BareEdges, admission
+from scripts.programs.bench.effort import Effort
+from scripts.programs.bench.fill_keys import NAMESPACE, fill
+from scripts.programs.bench.measured_cluster import Cluster, cluster, node_client
+from scripts.programs.bench.peers.templates import VALUE_BYTES
+from scripts.programs.bench.results import (
+    CannotMeasure,
+    Figure,
+    Row,
+    Spread,
+    at_least,
+    at_most,
+    quantiles_ms,
+    run_async,
+)
+from scripts.programs.cluster.ports import choose_ports
+from scripts.programs.cluster.state_file import read_state
+from scripts.programs.load_generator import run_closed_loop
+from scripts.programs.outcome_client import ClientConfig, open_client
+from scripts.programs.process_usage import anonymous_mb, cpu_seconds, proportional_anonymous_mb
+
+EDGES = 1_000
+WRITES_PER_S = 5
+CONNECTIONS = 32  # of the client that reads
+TURNS = 10  # of each reader in a repetition, so that both meet the same load of the machine
+WAIT_SECONDS = 60.0
+# The goals.
+LAST_EDGE_MS_MAX = 250
+PUT_RATIO_MAX = 1.5
+READ_RATIO_MIN = 0.95
+EDGE_MB_MAX = 70
+
+_DIALS_AT_ONCE = 100
+_KVP2P = (sys.executable, "-c", "from kvp2p.cli.main import main; main()")
+
+
+class TimedPut(NamedTuple):
+    """A write, with its start and end by `time.monotonic()`, which all processes share."""
+
+    key: str
+    began: float
+    ended: float
+
+
+class FanOut(NamedTuple):
+    """One repetition of the writes. The costs are for each delta that an edge has got."""
+
+    put_ms: list[float]
+    put_alone_ms: list[float]
+    last_edge_ms: list[float]
+    publisher_us: float
+    edges_us: float
+    publisher_mb: float
+
+
+class Reads(NamedTuple):
+    """The GETs of one node in one repetition."""
+
+    per_s: float
+    gateway_us: float
+
+
+def measure(effort: Effort, edges: int = EDGES) -> Figure:
+    raise_open_files_limit()
+    writes, keys = effort.pick(5, 100), effort.pick(100, 10_000)
+    with cluster(1) as running:
+        fill(running.leader.data_url, running.token, keys, b"v" * VALUE_BYTES)
+        with _real_edge(running, f"key/{keys - 1}") as (url, directory):
+            rows = run_async(_measure_real_edge, running, url, directory, keys, effort)
+        with ProcessPoolExecutor(1, get_context("spawn")) as writer:
+            runs = run_async(_measure_fan_out, running, writer, edges, writes, effort)
+    method = (
+        f"one member with one gateway. Writes: a process sends {writes} PUTs of {VALUE_BYTES} B, "
+        f"each at a random time in its {1000 / WRITES_PER_S:g} ms. It does so first without edges, "
+        f"and then with {edges} websocket connections in TLS from another process, which verifies "
+        "each distinct delta once and stores nothing. The time until the last edge has a write "
+        "counts from the sending of the PUT. µs: processor time for each delta that an edge gets. "
+        f"Reads: a real edge with one gateway and {keys} keys, and the member, take {TURNS} turns "
+        f"of {effort.seconds / TURNS:g} s each, with {CONNECTIONS} connections. The client is "
+        "slower than a gateway, so the ratio is that of the GETs for each second of the gateway's "
+        "processor time. Memory: all processes of that edge after the reads, in MB (10^6 bytes). "
+        "They share pages: `anonymous` counts each page once (Pss_Anon), and `sum of processes` "
+        "counts it in each of them (RssAnon)."
+    )
+    return Figure("edges", method, effort.repetitions, (*_fan_out_rows(runs, edges), *rows))
+
+
+# --- many edges
+
+
+async def _measure_fan_out(
+    running: Cluster, writer: Executor, edges: int, writes: int, effort: Effort
+) -> list[FanOut]:
+    member, names = running.leader, [f"bare-{number}" for number in range(edges)]
+    mesh_url = f"wss://127.0.0.1:{read_state(running.directory).node(member.name).mesh_port}"
+    async with node_client(member) as node:
+        for at in range(0, edges, 100):
+            admissions = [admission(name, [NAMESPACE]) for name in names[at : at + 100]]
+            outcome = await node.submit(admissions, WRITE_DEADLINE_MS)
+            if outcome.ending is not Ending.ACKED:
+                raise CannotMeasure(f"the edges were not admitted: {outcome.message}")
+    publisher = _pids(member.directory)["publisher"]  # the real edge has started it
+
+    async def write(prefix: str) -> list[TimedPut]:
+        puts = writer.submit(_put_all, member.data_url, running.token, prefix, writes)
+        return await trio.to_thread.run_sync(puts.result, abandon_on_cancel=True)
+
+    async def measure_once(number: int) -> FanOut:
+        alone = await write(f"alone/{number}")
+        async with trio.open_nursery() as nursery:
+            crowd = BareEdges(nursery, member.directory, mesh_url, [NAMESPACE])
+            await _link_all(crowd, names)
+            nursery.start_soon(crowd.report_regularly)
+            before = (cpu_seconds([publisher]), time.process_time(), crowd.deltas)
+            puts = await write(f"shared/{number}")
+            arrivals = crowd.arrivals
+            await _until(
+                lambda: all(arrivals.get(one.key.encode(), (0,))[0] == edges for one in puts),
+                "not each edge has got each write once",
+            )
+            deltas = crowd.deltas - before[2]
+            found = FanOut(
+                [(one.ended - one.began) * 1e3 for one in puts],
+                [(one.ended - one.began) * 1e3 for one in alone],
+                [(arrivals[one.key.encode()][1] - one.began) * 1e3 for one in puts],
+                (cpu_seconds([publisher]) - before[0]) * 1e6 / deltas,
+                (time.process_time() - before[1]) * 1e6 / deltas,
+                proportional_anonymous_mb(publisher),
+            )
+            nursery.cancel_scope.cancel()
+        await _until_idle(publisher)
+        return found
+
+    runs = []
+    for number in range(effort.repetitions):
+        effort.show(f"edges: {edges} links, repetition {number + 1} of {effort.repetitions}")
+        runs.append(await measure_once(number))
+    return runs
+
+
+async def _link_all(crowd: BareEdges, names: Sequence[str]) -> None:
+    linked = crowd.edges.values()
+    for at in range(0, len(names), _DIALS_AT_ONCE):
+        for name in names[at : at + _DIALS_AT_ONCE]:
+            crowd.dial(name)
+        await _until(lambda: all(one.head or one.ending for one in linked), "edges got no link")
+    for one in linked:
+        if one.ending:
+            raise CannotMeasure(f"the link of {one.name} has ended: {one.ending}")
+
+
+async def _until(condition: Callable[[], bool], failure: str) -> None:
+    ends_at = time.monotonic() + WAIT_SECONDS
+    while not condition():
+        if time.monotonic() > ends_at:
+            raise CannotMeasure(f"{failure} within {WAIT_SECONDS:g} s")
+        await trio.sleep(0.05)
+
+
+async def _until_idle(process_id: int) -> None:
+    """Wait until the publisher has closed its links, which would slow the next case."""
+    before = -1.0
+    while (used := cpu_seconds([process_id])) > before + 0.005:
+        before = used
+        await trio.sleep(0.1)
+
+
+def _put_all(url: str, token: str, prefix: str, writes: int) -> list[TimedPut]:
+    """Send the writes. This runs in a process of its own, so the edges do not delay its clock."""
+    puts, headers = [], {"Authorization": f"Bearer {token}"}
+    with closing(http.client.HTTPConnection(urlsplit(url).netloc, timeout=WAIT_SECONDS)) as member:
+        member.connect()
+        start = time.monotonic()
+        for number in range(writes):
+            # Even intervals would keep each write away from the deltas of the one before it.
+            time.sleep(max(0, start + (number + random.random()) / WRITES_PER_S - time.monotonic()))
+            key, began = f"{prefix}/{number}", time.monotonic()
+            member.request("PUT", f"/v1/{NAMESPACE}/{key}", b"v" * VALUE_BYTES, headers)
+            response = member.getresponse()
+            body = response.read()
+            if response.status >= 300:
+                raise CannotMeasure(f"a write has failed: {body!r}")
+            puts.append(TimedPut(key, began, time.monotonic()))
+    return puts
+
+
+def _fan_out_rows(runs: Sequence[FanOut], edges: int) -> tuple[Row, ...]:
+    ratios = [statistics.median(one.put_ms) / statistics.median(one.put_alone_ms) for one in runs]
+    costs = {
+        name: Spread.of([getattr(one, name) for one in runs])
+        for name in ("publisher_us", "edges_us", "publisher_mb")
+    }
+    return (
+        Row(
+            f"until the last of {edges} edges has a write",
+            quantiles_ms([one.last_edge_ms for one in runs]),
+            (at_most(LAST_EDGE_MS_MAX, "p99_ms"),),
+        ),
+        Row("PUT without edges", quantiles_ms([one.put_alone_ms for one in runs])),
+        Row(
+            "PUT with edges",
+            {**quantiles_ms([one.put_ms for one in runs]), "p50_ratio": Spread.of(ratios)},
+            (at_most(PUT_RATIO_MAX, "p50_ratio"),),
+        ),
+        Row("what these edges cost", costs),
+    )
+
+
+# --- one real edge
+
+
+@contextmanager
+def _real_edge(running: Cluster, last_key: str) -> Iterator[tuple[str, Path]]:
+    """Run an edge until the block ends. Yield its URL and directory when it has all keys."""
+    directory, (data_port, mesh_port) = running.directory.parent / "edge", choose_ports(2)
+    token = _run_kvp2p(running, "join-token", "create", "--edge", "--namespace", NAMESPACE)
+    ports = ("--data-port", str(data_port), "--mesh-port", str(mesh_port))
+    _run_kvp2p(running, "init", "--dir", str(directory), "--join", token, "--gateways", "1", *ports)
+    url, serve = f"http://127.0.0.1:{data_port}", (*_KVP2P, "serve", "--dir", str(directory))
+    with subprocess.Popen(serve, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as process:
+        try:
+            run_async(_until, lambda: _has(url, running.token, last_key), "the edge got no data")
+            yield url, directory
+        finally:
+            process.terminate()
+
+
+def _run_kvp2p(running: Cluster, *arguments: str) -> str:
+    member = {"KVP2P_URL": running.leader.data_url, "KVP2P_TOKEN": running.token}
+    done = subprocess.run(
+        (*_KVP2P, *arguments), capture_output=True, text=True, env=os.environ | member, check=False
+    )
+    if done.returncode:
+        raise CannotMeasure(f"kvp2p {arguments[0]} has failed: {done.stderr.strip()}")
+    return done.stdout.strip()
+
+
+def _has(url: str, token: str, key: str) -> bool:
+    try:
+        with Client(url, token) as client:
+            return client.get(NAMESPACE, key) is not None
+    except KvError:
+        return False
+
+
+def _pids(directory: Path) -> dict[str, Any]:
+    found: dict[str, Any] = json.loads((directory / PIDS_FILE).read_text())
+    return found
+
+
+async def _measure_real_edge(
+    running: Cluster, url: str, directory: Path, keys: int, effort: Effort
+) -> tuple[Row, ...]:
+    pids, member = _pids(directory), running.leader
+    processes = [pids["supervisor"], pids["node"], pids["api"], *pids["gateways"]]
+    targets = ((member.data_url, member.gateway_processes), (url, pids["gateways"]))
+    at_member, at_edge, memory = [], [], []
+    for number in range(effort.repetitions):
+        effort.show(f"edges: reads, repetition {number + 1} of {effort.repetitions}")
+        turns = [
+            [await _read(*target, running.token, keys, effort.seconds / TURNS) for target in targets]
+            for _ in range(TURNS)
+        ]
+        for found, own in zip((at_member, at_edge), zip(*turns, strict=True), strict=True):
+            found.append(Reads(*map(statistics.median, zip(*own, strict=True))))
+        memory.append([sum(map(of, processes)) for of in (proportional_anonymous_mb, anonymous_mb)])
+    ratios = [one.gateway_us / two.gateway_us for one, two in zip(at_member, at_edge, strict=True)]
+    once, in_each = map(Spread.of, zip(*memory, strict=True))
+    return (
+        Row("GET at the member", _read_cells(at_member)),
+        Row(
+            "GET at an edge",
+            {**_read_cells(at_edge), "ratio": Spread.of(ratios)},
+            (at_least(READ_RATIO_MIN, "ratio"),),
+        ),
+        Row(
+            "memory of an edge",
+            {"anonymous_mb": once, "sum_of_processes_mb": in_each},
+            (at_most(EDGE_MB_MAX, "anonymous_mb"),),
+        ),
+    )
+
+
+async def _read(url: str, gateways: Sequence[int], token: str, keys: int, seconds: float) -> Reads:
+    async with open_client(url, token, config=ClientConfig(connections=CONNECTIONS)) as client:
+
+        async def read(number: int) -> str:
+            found = await client.get(NAMESPACE, f"key/{number % keys}")
+            return "missing" if found is None else "found"
+
+        await run_closed_loop([read], depth=CONNECTIONS, count_max=4 * CONNECTIONS)  # connect
+        before = cpu_seconds(gateways)
+        summary = await run_closed_loop([read], depth=CONNECTIONS, duration_s=seconds)
+        used = cpu_seconds(gateways) - before
+    if summary.outcomes.keys() - {"found", "unfinished"}:
+        raise CannotMeasure(f"not all reads succeeded: {summary.outcomes}")
+    return Reads(summary.per_second, used * 1e6 / max(1, summary.outcomes.get("found", 0)))
+
+
+def _read_cells(runs: Sequence[Reads]) -> dict[str, Spread]:
+    return dict(zip(Reads._fields, map(Spread.of, zip(*runs, strict=True)), strict=True))
