@@ -49,10 +49,11 @@ from kvp2p.core.ids import ID_BYTES, AccountId, ClusterId, NodeId
 from kvp2p.core.limits import EDGE_NAME_CHARS_MAX, HANDSHAKE_BYTES_MAX
 from kvp2p.core.wire.cbor import CborValue, blob, decode, encode, fixed, items, number, text
 from kvp2p.core.wire.mesh_format import WIRE_VERSION
-from kvp2p.net.addresses import connection_failure, parse_mesh_url
+from kvp2p.net.addresses import parse_mesh_url
 from kvp2p.net.handshake import CHECKS, KEY_BYTES, PROTOCOL, WORD_CHARS_MAX, Refusal
 from kvp2p.net.link_security import EdgeRequest, LinkSecurity, secure_outgoing
 from kvp2p.net.tls.contexts import joining_context
+from kvp2p.net.tunnels import open_way
 from kvp2p.net.websocket_transport import Transport, upgrade_client
 
 SECRET_BYTES: Final = 32
@@ -171,7 +172,7 @@ async def _join(token: JoinToken, node: NodeId, public_key: bytes) -> Welcome:
 
 async def _join_as_edge(token: JoinToken, edge: EdgeRequest, via: str | None = None) -> EdgeWelcome:
     began = trio.current_time()
-    seconds = 0.0
+    seconds = 0.0  # a wrong address fails at once
     while True:
         try:
             return await _attempt(token, via, lambda link: _converse_as_edge(link, token, edge))
@@ -210,11 +211,10 @@ async def _attempt(
 
 
 async def _connect(nursery: trio.Nursery, address: str, via: str | None = None) -> Transport:
-    host, port = parse_mesh_url(f"wss://{via or address}")
     try:
-        plain = await trio.open_tcp_stream(host, port)
-    except (OSError, UnicodeError) as error:
-        raise _UnreachableError(connection_failure(error)) from error
+        plain = await open_way(f"wss://{via or address}", is_tunnel=via is not None)
+    except LinkClosed as error:
+        raise _UnreachableError(str(error)) from error
     return await upgrade_client(nursery, await secure_outgoing(plain, joining_context()), address)
 
 

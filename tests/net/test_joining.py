@@ -3,16 +3,20 @@
 import ssl
 import time
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
+from functools import partial
 
 import pytest
 import trio
 
 from kvp2p.core.data.admission import Authority
-from kvp2p.core.errors import ConfigError, RequestError
+from kvp2p.core.data.edges import Address, Enrolment, Succession
+from kvp2p.core.data.system_rows import encode_value
+from kvp2p.core.errors import ConfigError, LinkClosed, RequestError
 from kvp2p.core.ids import NodeId
 from kvp2p.core.wire.cbor import encode
 from kvp2p.core.wire.mesh_format import WIRE_VERSION
+from kvp2p.net import joining
 from kvp2p.net.handshake import PROTOCOL, Refusal
 from kvp2p.net.joining import (
     _ASK,
@@ -22,19 +26,24 @@ from kvp2p.net.joining import (
     _answer,
     _connect,
     _join,
+    _join_as_edge,
     fingerprint_of,
     parse_join_token,
 )
+from kvp2p.net.link_security import EdgeRequest
 from kvp2p.net.mesh import Mesh
 from kvp2p.net.mesh_settings import MeshSettings
 from kvp2p.net.tcp import PeerCertificate
 from kvp2p.net.tls.authority import create_authority
+from kvp2p.net.tunnels import Tunnels
 from tests.net.hosts import CLUSTER, DATA_URL, KEY, RecordingHost, node_id
 from tests.net.tls import connections
 from tests.net.tls.connections import AUTHORITY, contexts
 
 SECRET = b"s" * 32
 WELCOME: list[bytes] = [bytes(CLUSTER), b"a" * 16, KEY, b"{}"]
+EDGE = EdgeRequest("till-1", "berlin", b"p" * 32)
+ENROLMENT = Enrolment(Succession(0, b"k" * 32, b"s" * 64), (Address("n1", "wss://10.0.0.1:1"),))
 
 
 class Security:
@@ -44,6 +53,8 @@ class Security:
         self.server_context: ssl.SSLContext = contexts(node_id("a"), authority)[0]
         self.authority_certificate = shown.certificate
         self.admitted: dict[NodeId, bytes] = {}
+        self.edges: list[EdgeRequest] = []
+        self.failures: list[Exception] = []  # of the next requests of edges
         self.asked = 0
         self.takes_seconds = 0.0
         self.refusal = "the join token was used already"
@@ -65,6 +76,12 @@ class Security:
             raise RequestError("bad_request", self.refusal)
         self.admitted[node] = public_key
         return WELCOME
+
+    async def admit_edge(self, secret: bytes, edge: EdgeRequest, remote: str) -> list[bytes]:
+        self.edges.append(edge)
+        if self.failures:
+            raise self.failures.pop(0)
+        return [*WELCOME[:2], encode_value(ENROLMENT)]
 
 
 @asynccontextmanager
@@ -94,6 +111,42 @@ async def test_new_node_learns_what_it_needs_and_a_token_works_once() -> None:
         assert security.admitted == {node_id("b"): b"key of b"}
         with pytest.raises(ConfigError, match="cluster refuses: the join token was used already"):
             await _join(token, node_id("c"), b"key of c")
+
+
+async def test_edge_asks_again_while_the_member_is_busy_or_the_answer_is_lost(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(joining, "_PAUSE_SECONDS_MAX", 0.01)
+    security = Security()
+    security.failures = [LinkClosed("lost"), RequestError("unavailable", "busy")]
+    async with member(security) as token:
+        assert (await _join_as_edge(token, EDGE)).enrolment == ENROLMENT
+        assert security.edges == [EDGE] * 3
+        security.failures = [RequestError("unauthorized", "it is revoked")]
+        with pytest.raises(ConfigError, match="the cluster refuses: it is revoked"):
+            await _join_as_edge(token, EDGE)
+
+
+async def test_edge_joins_through_a_relay_when_it_cannot_reach_the_address_of_its_token() -> None:
+    security = Security()
+    async with member(security) as token, trio.open_nursery() as nursery:
+        tunnels = Tunnels(lambda: [(f"wss://{token.address}", False)], None)
+
+        async def relay(stream: trio.SocketStream) -> None:
+            with suppress(LinkClosed):
+                await tunnels.serve(stream, await tunnels.read_request(stream))
+
+        (listener,) = await nursery.start(partial(trio.serve_tcp, relay, 0, host="127.0.0.1"))
+        via = f"127.0.0.1:{listener.socket.getsockname()[1]}"
+        unreachable = token._replace(address="127.0.0.1:1")
+        with pytest.raises(ConfigError, match="connection refused"):
+            await _join_as_edge(unreachable, EDGE)
+        assert (await _join_as_edge(unreachable, EDGE, via)).enrolment == ENROLMENT
+        # A relay can lead to another cluster, but that gets no secret.
+        with pytest.raises(ConfigError, match="Nothing was sent"):
+            await _join_as_edge(unreachable._replace(fingerprint=bytes(32)), EDGE, via)
+        nursery.cancel_scope.cancel()
+    assert security.edges == [EDGE]
 
 
 async def test_slow_leader_may_take_longer_than_a_handshake() -> None:
@@ -159,6 +212,8 @@ def test_token_survives_as_text() -> None:
         assert parse_join_token(token.text) == token
         assert parse_join_token(f" {token.text}\n") == token
         assert not token.text.startswith("-")
+        for_edges = token._replace(is_for_edges=True)
+        assert parse_join_token(for_edges.text) == for_edges
 
 
 @pytest.mark.parametrize(
@@ -171,6 +226,7 @@ def test_token_survives_as_text() -> None:
         (f"10.0.0.1:8789/{'a' * 43}", "the join token is damaged"),
         (f"10.0.0.1:8789/{'a' * 43}/{'a' * 42}", "the join token is damaged"),
         (f"10.0.0.1:8789/{'a' * 43}/{'é' * 43}", "the join token is damaged"),
+        (f"10.0.0.1:8789/{'a' * 43}/other/{'a' * 43}", "the join token is damaged"),
         (f"10.0.0.1/{'a' * 43}/{'a' * 43}", "the join token is damaged"),
         (f"0.0.0.0:1/{'a' * 43}/{'a' * 43}", "no node can connect to 0.0.0.0"),
     ],

@@ -26,7 +26,7 @@ from msgspec import Meta, Struct
 from kvp2p.core.data.entry import ROW_HEAD_BYTES, is_value
 from kvp2p.core.data.operations import Condition, Delete, Put
 from kvp2p.core.data.system_rows import StoredNamespace, decode_value, encode_value
-from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, NamespaceId, Version
+from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, NamespaceId, NodeId, Version
 from kvp2p.core.limits import (
     EDGE_CERTIFICATE_MS,
     EDGE_NAME_CHARS_MAX,
@@ -100,11 +100,22 @@ Successions = Annotated[tuple[Succession, ...], Meta(max_length=SIGNING_KEYS_MAX
 class SigningRow(Struct, frozen=True):
     """The key with which members sign. Its secret is derived from `salt` and the cluster's key.
 
-    The last of `keys` is its public key. The earlier ones lead to it.
+    The last of `keys` is its public key. The earlier ones lead to it. `occasion` is the
+    `signing_occasion` of the state in which the key was made.
     """
 
     salt: Key32
     keys: Annotated[tuple[Succession, ...], Meta(min_length=1, max_length=SIGNING_KEYS_MAX)]
+    occasion: bytes = b""
+
+
+def signing_occasion(authority: bytes, removed: Iterable[NodeId]) -> bytes:
+    """Return a hash of the authority row's value and the removed members.
+
+    The signing key is replaced when it changes. Comparing versions would not do: a removal may be
+    committed between the decision to replace the key and its write.
+    """
+    return blake2b(b"".join(sorted(removed)) + authority, digest_size=16).digest()
 
 
 class Address(Struct, frozen=True, array_like=True):

@@ -75,7 +75,11 @@ def is_signed(public_key: bytes, covered: bytes, signed: bytes) -> bool:
 
 
 def next_signing_row(
-    cluster: ClusterId, cluster_key: bytes, salt: bytes, present: SigningRow | None
+    cluster: ClusterId,
+    cluster_key: bytes,
+    salt: bytes,
+    present: SigningRow | None,
+    occasion: bytes = b"",
 ) -> SigningRow:
     """Return the row of a new signing key. `salt` is 32 random bytes."""
     new = PrivateKey(cluster_key, salt)
@@ -84,7 +88,7 @@ def next_signing_row(
     generation = keys[-1].generation + 1 if keys else 0
     signature = old.sign(_succession(cluster, generation, new.public_key))
     keys = (*keys, Succession(generation, new.public_key, signature))
-    return SigningRow(salt, keys[-SIGNING_KEYS_MAX:])
+    return SigningRow(salt, keys[-SIGNING_KEYS_MAX:], occasion)
 
 
 def newest_key(cluster: ClusterId, known: Succession, keys: Sequence[Succession]) -> Succession:

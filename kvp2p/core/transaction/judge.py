@@ -19,6 +19,7 @@ from typing import Final, NamedTuple, assert_never, cast
 
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.admission import ADMITTED_PREFIX, admitted_node
+from kvp2p.core.data.edges import EDGE_PREFIX
 from kvp2p.core.data.entry import (
     Entry,
     Kind,
@@ -66,6 +67,7 @@ from kvp2p.core.ids import (
 )
 from kvp2p.core.limits import (
     ATOMIC_OPERATIONS_MAX,
+    EDGES_MAX,
     ENTRY_BYTES_MAX,
     MEMBERS_MAX,
     NAMESPACES_PER_ACCOUNT_MAX,
@@ -87,6 +89,11 @@ _TOO_MANY_MEMBERS: Final = refused(
     "member_limit",
     f"the cluster has {MEMBERS_MAX} members, which is the limit. Join as an edge, with a token "
     "from `kvp2p join-token create --edge`, or first remove a member",
+)
+_TOO_MANY_EDGES: Final = refused(
+    "edge_limit",
+    f"the cluster has {EDGES_MAX} edges, which is the limit. First remove one with "
+    "`kvp2p edge remove`",
 )
 # The last fields of a Put without expiry, condition and chunks. No other operation has as many.
 _SIMPLE_REST: Final = Put(SYSTEM_NAMESPACE, b"", b"")[4:]
@@ -203,9 +210,11 @@ class _Judge:
     def _limit_refusal(
         self, operations: tuple[Operation, ...], namespaces: dict[NamespaceId, None], tokens: Tokens
     ) -> Outcome | None:
-        """Refuse a write that exceeds the number of members, or a quota."""
+        """Refuse a write that exceeds the number of members or of edges, or a quota."""
         if SYSTEM_NAMESPACE in namespaces and self._admits_too_many(operations):
             return _TOO_MANY_MEMBERS
+        if SYSTEM_NAMESPACE in namespaces and self._adds_too_many_edges(operations):
+            return _TOO_MANY_EDGES
         return self._quotas.admit(operations, namespaces, tokens)
 
     def _admits_too_many(self, operations: tuple[Operation, ...]) -> bool:
@@ -218,6 +227,16 @@ class _Judge:
         members = self._nodes_under(ADMITTED_PREFIX)
         removed = self._nodes_under(system_rows.REMOVED_PREFIX)
         return not added <= members and len((members | added) - removed) > MEMBERS_MAX
+
+    def _adds_too_many_edges(self, operations: tuple[Operation, ...]) -> bool:
+        """Return whether a write adds edges, and there would be more than EDGES_MAX."""
+        keys = {one.key for one in operations if is_system_put(one, EDGE_PREFIX)}
+        rows = [self._row(SYSTEM_NAMESPACE, key) for key in keys]
+        added = sum(row is None or not is_value(row) for row in rows)
+        totals = self._txn.totals(SYSTEM_NAMESPACE) if added else None
+        if totals is None or totals.live + len(self._rows) + added <= EDGES_MAX:
+            return False  # counting takes long, so do it only near the limit
+        return sum(map(is_value, self._system_rows(EDGE_PREFIX).values())) + added > EDGES_MAX
 
     def _nodes_under(self, prefix: bytes) -> set[NodeId | None]:
         rows = self._system_rows(prefix).items()

@@ -11,7 +11,8 @@ from __future__ import annotations
 from itertools import islice
 
 from kvp2p.core.data import system_rows
-from kvp2p.core.data.admission import ADMITTED_PREFIX, admitted_node, has_no_vote
+from kvp2p.core.data.admission import ADMITTED_PREFIX, AUTHORITY_KEY, admitted_node, has_no_vote
+from kvp2p.core.data.edges import SIGNING_KEY, SigningRow, decode_row_value, signing_occasion
 from kvp2p.core.data.entry import is_value, row_value_at, row_version
 from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.voters import Voters
@@ -67,6 +68,21 @@ def removed_members_of(txn: ReadTransaction) -> frozenset[NodeId]:
     rows = islice(system_rows_under(txn, system_rows.REMOVED_PREFIX), REMOVED_MEMBERS_MAX)
     nodes = (system_rows.removed_node(key) for key, row in rows if is_value(row))
     return frozenset(node for node in nodes if node is not None)
+
+
+def occasion_for_new_signing_key(txn: ReadTransaction) -> bytes | None:
+    """Return the occasion of the next signing key, or None if the present one must stay for now.
+
+    A removed member gets all rows as long as it is a voter. So the new key waits for the voters.
+    """
+    present = decode_row_value(txn.row(SYSTEM_NAMESPACE, SIGNING_KEY), SigningRow)
+    authority, removed = txn.row(SYSTEM_NAMESPACE, AUTHORITY_KEY), removed_members_of(txn)
+    if present is None or authority is None:
+        return None
+    if removed & {txn.identity.node, *voters_of(txn).nodes()}:
+        return None
+    occasion = signing_occasion(authority[row_value_at(authority) :], removed)
+    return None if occasion == present.occasion else occasion
 
 
 def no_vote_members_of(txn: ReadTransaction) -> frozenset[NodeId]:

@@ -46,6 +46,7 @@ ERROR_STATUSES: Final[dict[str, ErrorStatus]] = {
     "bad_expiry": ErrorStatus(400, "the expiry is invalid, or less than 60 s away"),
     "namespace_limit": ErrorStatus(400, "no more namespaces can be created"),
     "member_limit": ErrorStatus(400, "no more members can join"),
+    "edge_limit": ErrorStatus(400, "no more edges can join"),
     "unauthorized": ErrorStatus(401, "the token is missing, unknown or expired"),
     "forbidden": ErrorStatus(403, "the token lacks a permission"),
     "https_required": ErrorStatus(403, "this client must use HTTPS"),

@@ -44,6 +44,7 @@ from kvp2p.core.data.operations import Ending, Operation, Outcome, Put, Tokens, 
 from kvp2p.core.data.system_rows import decode_token, token_key
 from kvp2p.core.errors import RemoteProtocolError, RequestError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, NodeId
+from kvp2p.core.limits import UNAUTHENTICATED_LINKS_MAX
 from kvp2p.core.transaction.store_port import ReadTransaction
 from kvp2p.core.transaction.system_state import removed_members_of
 from kvp2p.net.addresses import plain_address
@@ -58,6 +59,8 @@ from kvp2p.store.lmdb_store import LmdbStore
 # A member begins no write later than this after a request. With the write's deadline, its answer
 # arrives within JOIN_SECONDS.
 _WAIT_SECONDS: Final = 8.0
+# More requests are told to come again. They would take the places of members that open links.
+_WAITING_MAX: Final = UNAUTHENTICATED_LINKS_MAX // 4
 _JITTER_SECONDS: Final = 0.05  # after another member was faster; about the time of a write
 _CREATE: Final = "Create a new join token with `kvp2p join-token create`"
 _EXPIRED: Final = refused("unauthorized", f"the join token has expired. {_CREATE}")
@@ -135,6 +138,8 @@ class Admissions:
             outcome = await self._use_token(join_token_key(secret), row, address)
         except RequestError as error:
             outcome = refused(error.code, error.message)
+        if outcome is _BUSY:
+            raise RequestError("unavailable", outcome.message)
         operation = JOIN_EDGE if is_edge else JOIN_MEMBER
         self._audit.record(operation, OUTCOMES[outcome.ending], address=address, subject=subject)
         if outcome.ending is Ending.ACKED:
@@ -149,6 +154,8 @@ class Admissions:
         outcome = await self._submit((), ())  # this node may lack the token, or its parent
         if outcome.ending is not Ending.ACKED or self._write(key, row, address) is None:
             return outcome
+        if self._one_at_a_time.statistics().tasks_waiting >= _WAITING_MAX:
+            return _BUSY
         with trio.move_on_at(deadline) as waiting:  # only valid requests wait here
             await self._one_at_a_time.acquire()
         if waiting.cancelled_caught:

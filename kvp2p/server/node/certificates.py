@@ -1,6 +1,7 @@
 """The certificate of this node, and who may have a link to it.
 
-Decides: when the certificate is renewed, and whether a node may have a link.
+Decides: when the certificate is renewed, whether a node may have a link, and when the leader
+replaces the signing key.
 Keeps true:
 * Each link has TLS with certificates on both sides.
 * A renewal ends no link and no process. Gateways and the api process read the new certificate from
@@ -10,6 +11,7 @@ In and out: system rows in. The certificate and the admissions of new nodes go i
 
 from __future__ import annotations
 
+import secrets
 import ssl
 import time
 from collections.abc import Callable
@@ -31,16 +33,22 @@ from kvp2p.core.data.admission import (
     decode_authority,
     key_hash,
 )
-from kvp2p.core.data.entry import ROW_HEAD_BYTES, is_value
-from kvp2p.core.data.operations import Operation, Outcome, Tokens
+from kvp2p.core.data.edges import SIGNING_KEY, SigningRow, decode_row_value
+from kvp2p.core.data.entry import ROW_HEAD_BYTES, is_value, row_version
+from kvp2p.core.data.operations import Condition, Ending, Operation, Outcome, Put, Tokens
+from kvp2p.core.data.system_rows import encode_value
 from kvp2p.core.data.voters import VoterId
 from kvp2p.core.errors import StoreError, StoreFormatError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, NodeId
 from kvp2p.core.limits import ADMISSIONS_MAX, WRITE_DEADLINE_MS
 from kvp2p.core.transaction.store_port import Identity, ReadTransaction, system_rows_under
-from kvp2p.core.transaction.system_state import removed_members_of, voters_of
+from kvp2p.core.transaction.system_state import (
+    occasion_for_new_signing_key,
+    removed_members_of,
+    voters_of,
+)
 from kvp2p.net.clocks import WallClock
-from kvp2p.net.handshake import Refusal
+from kvp2p.net.handshake import KEY_BYTES, Refusal
 from kvp2p.net.link_security import EdgeRequest
 from kvp2p.net.mesh import Mesh
 from kvp2p.net.tcp import PeerCertificate
@@ -236,7 +244,7 @@ class Certificates(OwnCertificate):
         return sorted(node for node in admitted - seen if node is not None)
 
     async def run(self, mesh: Mesh) -> None:
-        """Renew the certificate in time, and close links without an admission, until cancelled."""
+        """Keep the certificate, the links and the signing key valid, until cancelled."""
         while True:
             with self._store.read() as txn:
                 self._has_rows = _has_rows(txn)
@@ -245,7 +253,26 @@ class Certificates(OwnCertificate):
                 mesh.close_links_without_admission()
             if await self._renew_if_due():
                 self._use()
+            if self.driver is not None and self.driver.machine.shared.leads:
+                await self._replace_signing_key()
             await trio.sleep(CHECK_SECONDS)
+
+    async def _replace_signing_key(self) -> None:
+        """Write a new signing key if one is due. If the write fails, the next check tries again."""
+        with self._store.read() as txn:
+            occasion = occasion_for_new_signing_key(txn)
+            row = txn.row(SYSTEM_NAMESPACE, SIGNING_KEY)
+        if occasion is None or row is None:
+            return
+        from kvp2p.core.edges.signatures import next_signing_row
+
+        cluster, key = self._identity.cluster, self.credentials.cluster_key
+        present = decode_row_value(row, SigningRow)
+        new = next_signing_row(cluster, key, secrets.token_bytes(KEY_BYTES), present, occasion)
+        put = Put(SYSTEM_NAMESPACE, SIGNING_KEY, encode_value(new), condition=Condition.VERSION_IS)
+        outcome = await self._submit((put._replace(if_version=row_version(row)),))
+        if outcome.ending is Ending.ACKED:
+            log.info("signing_key_replaced", generation=new.keys[-1].generation)
 
     def _use(self) -> None:
         """Use the present certificate for new links."""

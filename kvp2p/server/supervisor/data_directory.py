@@ -36,7 +36,7 @@ from kvp2p.core.data.admission import (
     decode_authority,
     encode_authority,
 )
-from kvp2p.core.data.edges import SIGNING_KEY, Address, Enrolment
+from kvp2p.core.data.edges import SIGNING_KEY, Address, Enrolment, signing_occasion
 from kvp2p.core.data.operations import Ending, Put
 from kvp2p.core.data.voters import VoterId
 from kvp2p.core.edges.signatures import PrivateKey, next_signing_row
@@ -327,8 +327,8 @@ def _first_rows(
         expires_at=0,
         created_ms=wall_ms,
     )
-    salt = secrets.token_bytes(KEY_BYTES)
-    signing = next_signing_row(identity.cluster, credentials.cluster_key, salt, None)
+    salt, occasion = secrets.token_bytes(KEY_BYTES), signing_occasion(credentials.authority, ())
+    signing = next_signing_row(identity.cluster, credentials.cluster_key, salt, None, occasion)
     rows: tuple[tuple[bytes, bytes], ...] = (
         system_rows.encode_token(token),
         (AUTHORITY_KEY, credentials.authority),

@@ -4,11 +4,11 @@ A browser's EventSource cannot send headers, so its token must be in the URL. UR
 
 Decides: the format. A URL token is `kvu_`, and then base64url of these bytes:
 
-    signature 16 ‖ id of the parent token 8 ‖ namespace 16 ‖ expiry in unix seconds 8 ‖ prefix
+    signature 64 ‖ id of the parent token 8 ‖ namespace 16 ‖ expiry in unix seconds 8 ‖ prefix
 
-The signature is HMAC-SHA-256 of the rest and of the parent's hash. Its key is the sealed key of the
-certificate authority: all nodes have it, an encrypted store hides it, and `rotate-ca` replaces it.
-The hash alone would not do, because it is the key of a row, and keys are not encrypted.
+The signature covers the rest and the parent's hash. Members make it with the cluster's signing key.
+Edges have only the public key, so they can verify URL tokens, but not create them. A new signing
+key ends all URL tokens. `cryptography` is imported when the first one is made or verified.
 Keeps true: a URL token is not stored. So creating one needs no leader, and it works at once at
 every node. It never allows more than its parent, and stops working when its parent is revoked.
 """
@@ -16,23 +16,22 @@ every node. It never allows more than its parent, and stops working when its par
 from __future__ import annotations
 
 import base64
-import hmac
 import struct
 from dataclasses import replace
 from typing import Final, NamedTuple
 
-from kvp2p.core.data.admission import AUTHORITY_KEY, decode_authority
-from kvp2p.core.data.entry import ROW_HEAD_BYTES
+from kvp2p.core.data.edges import SIGNING_KEY, SigningRow, decode_row_value
 from kvp2p.core.data.system_rows import Permission, Token
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, NamespaceId
+from kvp2p.core.transaction.store_port import ReadTransaction
 from kvp2p.store.reads.replica import View
 
 # The start of the `authorization` of a request that has a URL token. No header can contain a line
 # break. So a URL token works only in the URL, where the gateway also checks its prefix.
 IN_URL: Final = b"\n"
 _START: Final = b"kvu_"
-_SIGNATURE_BYTES: Final = 16
+_SIGNATURE_BYTES: Final = 64  # Ed25519
 _FIELDS: Final = struct.Struct(">8s16sQ")
 
 
@@ -48,24 +47,31 @@ class UrlTokenClaims(NamedTuple):
     def _signed_bytes(self) -> bytes:
         return _FIELDS.pack(self.parent_id, self.namespace, self.expires_at) + self.prefix
 
-    def _signature(self, view: View, parent: Token) -> bytes:
-        row = view.stored_row(SYSTEM_NAMESPACE, AUTHORITY_KEY)
-        authority = None if row is None else decode_authority(row[ROW_HEAD_BYTES:])
-        if authority is None:
-            raise RequestError(
-                "not_ready", "URL tokens need the certificate authority, which this node lacks"
-            )
-        signed = parent.token_hash + self._signed_bytes()
-        return hmac.digest(authority.sealed_key, signed, "sha256")[:_SIGNATURE_BYTES]
-
     def text(self, view: View, parent: Token) -> str:
-        """Return the signed token."""
-        content = self._signature(view, parent) + self._signed_bytes()
+        """Return the signed token. Raises RequestError at an edge."""
+        txn = view.transaction
+        if txn.enrolment is not None:
+            raise RequestError(
+                "forbidden",
+                "this node is an edge, which cannot sign URL tokens; request the token from a "
+                "member. It then works at this edge, too",
+            )
+        from kvp2p.core.edges.signatures import PrivateKey, Purpose, context
+
+        salt, credentials = _signing_row(txn).salt, txn.credentials
+        assert credentials is not None, "`kvp2p init` has created them"
+        covered = context(Purpose.URL_TOKEN, txn.identity.cluster, parent.token_hash)
+        content = PrivateKey(credentials.cluster_key, salt).sign(covered, self._signed_bytes())
         return (_START + base64.urlsafe_b64encode(content).rstrip(b"=")).decode("ascii")
 
     def token_of(self, view: View, parent: Token) -> Token | None:
-        """Return what the URL token allows, or None if `parent` has not signed it."""
-        if not hmac.compare_digest(self.signature, self._signature(view, parent)):
+        """Return what the URL token allows, or None if no member has signed it for `parent`."""
+        from kvp2p.core.edges.signatures import Purpose, context, is_signed
+
+        txn = view.transaction
+        key = _signing_row(txn).keys[-1] if txn.enrolment is None else txn.enrolment.key
+        covered = context(Purpose.URL_TOKEN, txn.identity.cluster, parent.token_hash)
+        if not is_signed(key.public_key, covered, self.signature + self._signed_bytes()):
             return None
         if not parent.allows(Permission.READ, self.namespace, None):
             return None
@@ -75,6 +81,13 @@ class UrlTokenClaims(NamedTuple):
             namespaces=frozenset({self.namespace}),
             expires_at=min(self.expires_at, parent.expires_at or self.expires_at),
         )
+
+
+def _signing_row(txn: ReadTransaction) -> SigningRow:
+    signing = decode_row_value(txn.row(SYSTEM_NAMESPACE, SIGNING_KEY), SigningRow)
+    if signing is None:
+        raise RequestError("not_ready", "URL tokens need the signing key, which this node lacks")
+    return signing
 
 
 def parse_url_token(text: bytes) -> UrlTokenClaims:

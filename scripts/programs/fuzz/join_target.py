@@ -10,6 +10,7 @@ must never send its secret to a server that cannot prove that it belongs to the 
 
 from __future__ import annotations
 
+import re
 import ssl
 import time
 from collections.abc import Sequence
@@ -22,6 +23,8 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from kvp2p.core.data.admission import encode_authority
+from kvp2p.core.data.edges import NAME_PATTERN, Enrolment, Succession
+from kvp2p.core.data.system_rows import encode_value
 from kvp2p.core.errors import (
     ConfigError,
     HandshakeRefused,
@@ -36,16 +39,18 @@ from kvp2p.net.joining import (
     _ASK,
     _AUTHORITY,
     _JOIN,
+    _JOIN_EDGE,
     _REFUSE,
     _WELCOME,
     SECRET_BYTES,
     VERSION,
     JoinToken,
     _converse,
+    _converse_as_edge,
     fingerprint_of,
     serve_joining,
 )
-from kvp2p.net.link_security import LinkSecurity, secure_incoming
+from kvp2p.net.link_security import EdgeRequest, LinkSecurity, secure_incoming
 from kvp2p.net.tcp import PeerCertificate
 from kvp2p.net.tls.authority import create_authority, create_private_key, issue
 from kvp2p.net.tls.contexts import joining_context, link_server_context, public_key_in
@@ -53,6 +58,8 @@ from kvp2p.net.websocket_transport import Transport, upgrade_server
 
 _SECRET: Final = b"s" * SECRET_BYTES
 _NODE: Final = NodeId(b"n" * 16)
+_EDGE: Final = EdgeRequest("till-1", "berlin", bytes(32))
+_ENROLMENT: Final = encode_value(Enrolment(Succession(0, bytes(32), bytes(64)), ()))
 _UPGRADE: Final = (
     b"GET / HTTP/1.1\r\nHost: a\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"
     b"Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Version: 13\r\n\r\n"
@@ -153,6 +160,12 @@ class _Security:
             raise RequestError("bad_request", "the secret is wrong")
         return [b"c" * 16, b"a" * 16, b"k" * 32, _own().row]
 
+    async def admit_edge(self, secret: bytes, edge: EdgeRequest, remote: str) -> list[bytes]:
+        assert re.match(NAME_PATTERN, edge.name)
+        assert edge.site is None or re.match(NAME_PATTERN, edge.site)
+        assert len(edge.public_key) == len(_EDGE.public_key)
+        return [*(await self.admit(secret, _NODE, edge.public_key, remote))[:2], _ENROLMENT]
+
 
 _SECURITY: Final = cast("LinkSecurity", _Security())
 
@@ -185,16 +198,20 @@ async def _serve(messages: Sequence[bytes]) -> None:
 
 async def _ask(messages: Sequence[bytes]) -> None:
     """Join through a member, and through a server whose certificate is from another cluster."""
-    await _join_through(ScriptedTransport(messages, _own().certificate))
-    impostor = ScriptedTransport(messages, _other().certificate)
-    await _join_through(impostor)
-    assert not any(_SECRET in one for one in impostor.sent), "an impostor got the secret"
+    for is_edge in (False, True):
+        await _join_through(ScriptedTransport(messages, _own().certificate), is_edge=is_edge)
+        impostor = ScriptedTransport(messages, _other().certificate)
+        await _join_through(impostor, is_edge=is_edge)
+        assert not any(_SECRET in one for one in impostor.sent), "an impostor got the secret"
 
 
-async def _join_through(transport: ScriptedTransport) -> None:
+async def _join_through(transport: ScriptedTransport, *, is_edge: bool) -> None:
     token = JoinToken("127.0.0.1:1", fingerprint_of(_own().authority), _SECRET)
     with suppress(ConfigError, LinkClosed, RemoteProtocolError):
-        await _converse(cast("Transport", transport), token, _NODE, b"key")
+        if is_edge:
+            await _converse_as_edge(cast("Transport", transport), token, _EDGE)
+        else:
+            await _converse(cast("Transport", transport), token, _NODE, b"key")
 
 
 def _with_lengths(side: int, *messages: bytes) -> bytes:
@@ -208,6 +225,12 @@ def join_seeds() -> list[bytes]:
     return [
         _with_lengths(0, ask, encode([_JOIN, _SECRET, _NODE, b"key"])),
         _with_lengths(0, ask, encode([_JOIN, bytes(SECRET_BYTES), _NODE, b"key"])),
+        _with_lengths(0, ask, encode([_JOIN_EDGE, _SECRET, *_EDGE])),
+        _with_lengths(
+            1,
+            encode([_AUTHORITY, _own().authority]),
+            encode([_WELCOME, b"c" * 16, b"a" * 16, _ENROLMENT]),
+        ),
         *(
             _with_lengths(1, encode([_AUTHORITY, one.authority]), welcome)
             for one in (_own(), _other())

@@ -8,7 +8,16 @@ from typing import Any
 import pytest
 
 from kvp2p.core.data import system_rows
-from kvp2p.core.data.admission import admission
+from kvp2p.core.data.admission import AUTHORITY_KEY, admission
+from kvp2p.core.data.edges import (
+    SIGNING_KEY,
+    EdgeRow,
+    SigningRow,
+    Succession,
+    edge_key,
+    edge_put,
+    signing_occasion,
+)
 from kvp2p.core.data.operations import (
     Condition,
     CreateNamespace,
@@ -21,10 +30,12 @@ from kvp2p.core.data.operations import (
     RenameNamespace,
     refused,
 )
+from kvp2p.core.data.voters import VoterId
 from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, NamespaceId, NodeId
 from kvp2p.core.limits import ENTRY_BYTES_MAX, MEMBERS_MAX, NAMESPACES_PER_ACCOUNT_MAX
 from kvp2p.core.transaction.batches import AppendBatch
 from kvp2p.core.transaction.judge import Judgement, WriteGroup, judge
+from kvp2p.core.transaction.system_state import occasion_for_new_signing_key
 from scripts.simulator.memory_store import MemoryStore
 from tests.core.harness import (
     ACCOUNT,
@@ -273,3 +284,69 @@ def test_limit_of_members_holds_for_puts_without_a_condition() -> None:
     log = with_members(MEMBERS_MAX)
     known, new = (put(*admission(NodeId(bytes([n]) * 16), b"key")[1:3]) for n in (0, 255))
     assert [log.outcome(one).code for one in (known, new)] == ["", "member_limit"]
+
+
+def new_edge(name: str) -> tuple[Operation, ...]:
+    return (edge_put(name, EdgeRow(bytes(32), ("*",)), None),)
+
+
+def test_limit_of_edges_counts_the_store_the_tail_and_the_group(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("kvp2p.core.transaction.judge.EDGES_MAX", 20)
+    log = Log()
+    for number in range(18):
+        log.write(*new_edge(f"e{number}"))
+    assert codes(judged(log.store, new_edge("a"))) == [""]
+    assert codes(judged(log.store, *map(new_edge, "bcd"))) == ["", "edge_limit", "edge_limit"]
+
+
+def test_edges_can_be_changed_and_replaced_at_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvp2p.core.transaction.judge.EDGES_MAX", 1)
+    log = Log()
+    log.write(*new_edge("a"))
+    assert log.outcome(*new_edge("b")).code == "edge_limit"
+    log.write(put(edge_key("a"), b"{}"))
+    log.write(Delete(SYSTEM_NAMESPACE, edge_key("a")))
+    log.write(*new_edge("b"))
+    assert log.outcome(*new_edge("a")).code == "edge_limit"
+
+
+def test_new_signing_key_is_due_when_a_removed_member_is_no_voter_any_more() -> None:
+    log, gone, other = Log(), NodeId(b"g" * 16), NodeId(b"o" * 16)
+
+    def due() -> bytes | None:
+        with log.store.read() as txn:
+            return occasion_for_new_signing_key(txn)
+
+    def sign(occasion: bytes | None) -> None:
+        assert occasion is not None
+        row = SigningRow(bytes(32), (Succession(0, bytes(32), bytes(64)),), occasion)
+        log.write(put(SIGNING_KEY, system_rows.encode_value(row)))
+
+    def remove(node: NodeId) -> None:
+        log.write(put(system_rows.removed_key(node), system_rows.encode_removed("a", 0)))
+
+    assert due() is None
+    log.write(put(AUTHORITY_KEY, b"first"))
+    sign(signing_occasion(b"first", ()))
+    assert due() is None
+    log.write(put(AUTHORITY_KEY, b"second"))
+    sign(due())
+    log.write(put(system_rows.VOTERS_KEY, system_rows.encode_voters([VoterId(gone)])))
+    assert due() is None
+    remove(gone)
+    assert due() is None, "a voter would get the key"
+    both = system_rows.encode_voters([VoterId(gone)], [VoterId(NodeId(b"v" * 16))])
+    log.write(put(system_rows.VOTERS_KEY, both))
+    assert due() is None
+    log.write(put(system_rows.VOTERS_KEY, system_rows.encode_voters([VoterId(NodeId(b"v" * 16))])))
+    decided = due()
+    remove(other)
+    sign(decided)
+    sign(due())  # the removal came between the decision and the write
+    assert due() is None
+    with log.store.read() as txn:
+        me = txn.identity.node
+    remove(me)
+    assert due() is None, "a removed leader makes no key"

@@ -209,10 +209,10 @@ async def test_purged_delete_is_merged_only_on_request(
 async def test_rows_about_access_and_settings_are_never_merged(opening: Opening) -> None:
     async with opening as journal:
         keys = [b"token/" + b"ab" * 32, b"tls/authority", b"admitted/a", b"join/a", b"removed/a"]
-        for key in (*keys, b"settings"):
+        for key in (*keys, b"settings", b"tls/signing", b"edge/a", b"revoked/a", b"rewind"):
             journal.add(SYSTEM_NAMESPACE, key, b"{}")
         results = await journal.merge()
-        assert [result for _, result in results] == ["not_merged"] * 6
+        assert [result for _, result in results] == ["not_merged"] * 10
         assert results[0][0] == "token/" + "ab" * 8
         assert not any(write.operations for write in journal.served.node.writes)
 

@@ -6,9 +6,11 @@ from urllib.parse import urlencode
 
 import pytest
 
-from kvp2p.core.data.admission import AUTHORITY_KEY, Authority, encode_authority
+from kvp2p.core.data.admission import Credentials
+from kvp2p.core.data.edges import SIGNING_KEY, Enrolment, SigningRow
 from kvp2p.core.data.operations import Delete, Put
-from kvp2p.core.data.system_rows import Permission
+from kvp2p.core.data.system_rows import Permission, encode_value
+from kvp2p.core.edges.signatures import next_signing_row
 from kvp2p.core.errors import ConfigError
 from kvp2p.core.ids import SYSTEM_NAMESPACE
 from kvp2p.core.limits import LIST_ROWS_SCANNED_MAX
@@ -62,13 +64,17 @@ def test_origin_that_no_browser_sends_is_rejected(origin: str) -> None:
         HttpSettings(cors_origins=(origin,))
 
 
-def set_authority(r: Rig, sealed_key: bytes = b"secret") -> None:
-    row = encode_authority(Authority("certificate", sealed_key))
-    r.writer.write(Put(SYSTEM_NAMESPACE, AUTHORITY_KEY, row))
+def set_signing_key(r: Rig, salt: bytes = bytes(32)) -> SigningRow:
+    with r.writer.store.write() as txn:
+        txn.set_credentials(txn.credentials or Credentials(b"k" * 32, "", "", 0))
+        assert txn.credentials is not None
+        row = next_signing_row(txn.identity.cluster, txn.credentials.cluster_key, salt, None)
+    r.writer.write(Put(SYSTEM_NAMESPACE, SIGNING_KEY, encode_value(row)))
+    return row
 
 
 async def url_token(r: Rig, query: str = "&prefix=f/", parent: str = ADMIN) -> str:
-    set_authority(r)
+    set_signing_key(r)
     return str((await r.ask("POST", f"/v1/words?url_token{query}", token=parent)).json["token"])
 
 
@@ -125,8 +131,25 @@ async def test_url_token_cannot_be_made_without_the_secret_of_the_cluster(
         target = f"/v1/words/f/a?token={await url_token(r)}"
         reply = await r.ask("GET", target, token=None)
         assert (reply.status, reply.headers["cache-control"]) == (200, "private, no-cache")
-        set_authority(r, b"replaced by rotate-ca")
+        set_signing_key(r, b"n" * 32)
         assert (await r.ask("GET", target, token=None)).status == 401
+
+
+async def test_edge_verifies_url_tokens_with_the_key_of_its_enrolment_and_creates_none(
+    short_tmp_path: Path,
+) -> None:
+    async with rig(short_tmp_path) as r:
+        r.writer.put(b"f/a", b"1")
+        other, signing = set_signing_key(r, b"n" * 32), set_signing_key(r)
+        target = f"/v1/words/f/a?token={await url_token(r)}"
+        r.writer.write(Delete(SYSTEM_NAMESPACE, SIGNING_KEY))
+        for known, status in ((other, 401), (signing, 200), (other, 401)):
+            with r.writer.store.write() as txn:
+                txn.set_enrolment(Enrolment(known.keys[-1], ()))
+            assert (await r.ask("GET", target, token=None)).status == status
+        refused = await r.ask("POST", "/v1/words?url_token")
+        assert refused.status == 403
+        assert "request the token from a member" in refused.json["error"]["message"]
 
 
 async def test_url_token_is_not_kept_for_the_next_request(short_tmp_path: Path) -> None:
@@ -142,7 +165,7 @@ async def test_changed_url_tokens_and_ordinary_tokens_in_the_url_are_rejected(
 ) -> None:
     async with rig(short_tmp_path) as r:
         token = await url_token(r, "&prefix=f/long")
-        changed = [token[:at] + "AB"[token[at] == "A"] + token[at + 1 :] for at in (4, 30, 66)]
+        changed = [token[:at] + "AB"[token[at] == "A"] + token[at + 1 :] for at in (4, 30, 94, 130)]
         for text in (*changed, token[:-4], token[4:], "kvu_", READER):
             reply = await r.ask("GET", f"/v1/words/f/long?token={text}", token=None)
             assert reply.status == 401, text
@@ -169,7 +192,7 @@ async def test_watch_ends_with_its_url_token(short_tmp_path: Path) -> None:
 
 async def test_url_token_has_the_limits_of_its_parent(short_tmp_path: Path) -> None:
     async with rig(short_tmp_path) as r:
-        set_authority(r)
+        set_signing_key(r)
         soon = int(time.time()) + 100
         r.writer.add_token("soon", Permission.READ, expires_at=soon, requests_per_second=1)
         made = (await r.ask("POST", "/v1/words?url_token", token="soon")).json

@@ -26,7 +26,7 @@ from kvp2p.server.tokens.shares import Holder, Shares, StepQueue
 from tests.server.api.cloudflare.rig import serving_rest
 from tests.server.gateway.rig import ADMIN, NAMESPACE, READER, WRITER, Rig, Wire, request, rig
 from tests.server.gateway.test_binding import binding, reply_in_chunks
-from tests.server.gateway.test_browsers import set_authority
+from tests.server.gateway.test_browsers import set_signing_key
 from tests.waiting import until
 
 pytestmark = pytest.mark.slow
@@ -99,7 +99,7 @@ async def test_url_tokens_share_the_downloads_of_their_parent_and_lose_them_at_i
     async with rig(short_tmp_path) as r:
         r.writer.put_large(b"k", bytes(8 * MIB))
         r.gateway.streams.streams_max = 4
-        set_authority(r)
+        set_signing_key(r)
         gets = []
         for prefix in ("", "k") * 2:
             signed = await r.ask("POST", f"/v1/words?url_token&prefix={prefix}", token=READER)

@@ -173,7 +173,7 @@ async def test_nobody_joins_if_the_log_must_have_it_and_cannot_be_written(
         audit_log(tmp_path, to="file:/dev/full", when_full="stop_writes") as log,
     ):
         wait_until(lambda: log._failure)
-        certificates._audit = log
+        certificates._admissions._audit = log
         with pytest.raises(RequestError) as caught:
             await certificates.admit(bytes(32), OTHER, OTHER_KEY, "10.0.0.1:5")
     assert caught.value.code == "audit_log_unavailable"

@@ -60,7 +60,7 @@ WINDOW_S_MIN = 1.5  # enough for 60 requests of the witness
 
 HEAD_TIMEOUT_S, BODY_TIMEOUT_S, IDLE_TIMEOUT_S = 1.5, 2.0, 5.0
 HANDSHAKE_TIMEOUT_S, LINK_TIMEOUT_S = 2.0, 3.0
-# A join token that expires as soon as the leader allows.
+# A join token that expires at once.
 EXPIRING_SECRET = b"e" * SECRET_BYTES
 EXPIRING_KEY = join_token_key(EXPIRING_SECRET)
 SETTINGS = {

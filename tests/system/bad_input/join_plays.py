@@ -10,8 +10,13 @@ import time
 
 import trio
 
-from kvp2p.core.data.admission import admitted_key, join_token_creation
-from kvp2p.core.data.entry import row_expires_at
+from kvp2p.core.data.admission import (
+    JoinTerms,
+    admitted_key,
+    join_token_creation,
+    join_token_expiry,
+)
+from kvp2p.core.data.edges import EdgeTerms
 from kvp2p.core.data.messages import Pull
 from kvp2p.core.errors import ConfigError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NodeId
@@ -21,6 +26,7 @@ from kvp2p.net.handshake import PROTOCOL
 from kvp2p.net.joining import (
     _ASK,
     _JOIN,
+    _JOIN_EDGE,
     SECRET_BYTES,
     VERSION,
     JoinToken,
@@ -83,8 +89,14 @@ async def token_used_by_many_at_once(cluster: Cluster) -> str:
 async def expired_token(cluster: Cluster) -> str:
     row = cluster.row("n1", SYSTEM_NAMESPACE, EXPIRING_KEY)
     assert row is not None, "the token is still stored"
-    await trio.sleep(max(0, row_expires_at(row) + 1 - time.time()))
+    await trio.sleep(max(0, join_token_expiry(row) + 1 - time.time()))
     return await _answer(_token(cluster, EXPIRING_SECRET))
+
+
+async def member_with_a_token_for_edges(cluster: Cluster) -> str:
+    secret = os.urandom(SECRET_BYTES)
+    await write(cluster, [join_token_creation(secret, JoinTerms(edge=EdgeTerms(("*",))))])
+    return await _answer(_token(cluster, secret))
 
 
 async def damaged_token(cluster: Cluster) -> str:
@@ -125,6 +137,9 @@ async def invalid_join_requests(cluster: Cluster) -> str:
         (ask, encode([_JOIN, secret, node, bytes(257)])),
         (ask, encode([_JOIN, secret, node, "text"])),
         (ask, encode([_JOIN, secret, node])),
+        (ask, encode([_JOIN_EDGE, secret, "a/b", "", bytes(32)])),
+        (ask, encode([_JOIN_EDGE, secret, "a", "b\n", bytes(32)])),
+        (ask, encode([_JOIN_EDGE, secret, "a", "", key])),
     ):
         async with upgraded(cluster, joining_context()) as link:
             for message in messages:
@@ -148,10 +163,18 @@ PLAYS: dict[str, Play] = {
         token_used_by_many_at_once,
         expired_token,
         damaged_token,
+        member_with_a_token_for_edges,
         token_of_another_cluster,
         join_as_another_member,
         invalid_join_requests,
         link_without_a_certificate,
     )
 }
-CHANGING = frozenset({"token_used_twice", "token_used_by_many_at_once", "join_as_another_member"})
+CHANGING = frozenset(
+    {
+        "token_used_twice",
+        "token_used_by_many_at_once",
+        "join_as_another_member",
+        "member_with_a_token_for_edges",
+    }
+)

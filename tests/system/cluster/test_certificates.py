@@ -49,7 +49,7 @@ def certificate_of(cluster: Cluster, name: str) -> str:
 def test_join_token_works_once(cluster: Cluster, tmp_path: Path) -> None:
     token = cluster.printed_by("join-token", "create")
     create_member(tmp_path / "n8", "n8", token)
-    with pytest.raises(ConfigError, match="was used already, or has expired"):
+    with pytest.raises(ConfigError, match="was used already: it works once"):
         create_member(tmp_path / "n9", "n9", token)
     assert not (tmp_path / "n9").exists()
     audit_log = cluster.node("n1").directory / "audit.log"

@@ -21,6 +21,7 @@ from xxhash import xxh3_64_hexdigest
 
 from kvp2p.client.admin_documents import JournalRow, JournalStep
 from kvp2p.core.data import system_rows
+from kvp2p.core.data.edges import SIGNING_KEY
 from kvp2p.core.data.entry import (
     ROW_HEAD_BYTES,
     Kind,
@@ -125,8 +126,9 @@ class RowJudge:
     `now_s` is the leader's clock. With `includes_old`, rows that are too old to judge win.
     The last writer wins: the original stamp of a row is compared with the stored row of its key.
 
-    * I11. Rows about tokens, admission, certificates, removed members and settings are never
-      written. Otherwise a restored backup could bring a token into the cluster.
+    * I11. Rows about tokens, admission, certificates, the signing key, edges, removed members and
+      settings are never written. Otherwise a restored backup could bring a token, or a key that a
+      removed member knows, into the cluster.
     * A namespace is never deleted. No condition could protect the writes that arrive meanwhile.
     * A put or a delete has a condition, so a value that a client writes meanwhile stays.
     * A row that was merged has a newer stamp afterwards, so merging it again changes nothing.
@@ -153,6 +155,8 @@ class RowJudge:
                 return absent
         elif (described := system_rows.namespace_of_key(key)) is not None:
             return self._namespace_verdict(described, row)
+        elif key == SIGNING_KEY:
+            return Verdict(Result.NOT_MERGED, "edges that have got this key must join again")
         elif not key.startswith(system_rows.ACCOUNT_PREFIX):
             return Verdict(Result.NOT_MERGED, "repeat this change by hand if you still want it")
         return self._key_verdict(keyed_row)

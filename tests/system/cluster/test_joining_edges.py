@@ -1,0 +1,187 @@
+"""Edges join real members, and the members replace their signing key."""
+
+import json
+from collections import Counter
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+import trio
+
+from kvp2p import Replica
+from kvp2p.core.data.edges import (
+    EDGE_PREFIX,
+    SIGNING_KEY,
+    EdgeRow,
+    SigningRow,
+    decode_row_value,
+    edge_key,
+)
+from kvp2p.core.edges.signatures import PrivateKey, newest_key
+from kvp2p.core.errors import ConfigError
+from kvp2p.core.ids import SYSTEM_NAMESPACE, NodeId
+from kvp2p.core.transaction.store_port import system_rows_under
+from kvp2p.net.joining import JoinToken, _join, _join_as_edge, parse_join_token
+from kvp2p.net.link_security import EdgeRequest
+from kvp2p.server.supervisor.data_directory import create_edge
+from scripts.programs.cluster.node_status import http_request
+from tests.server.audit.logs import lines_of
+from tests.system.cluster.rig import Cluster, in_thread, running_cluster, until, until_equal
+from tests.waiting import wait_until
+
+pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.deadline_s(180)]
+NODES = ("n1", "n2", "n3")
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[Cluster]:
+    with running_cluster() as cluster:
+        yield cluster
+
+
+def admin(cluster: Cluster, method: str, path: str, **fields: object) -> Any:
+    body = json.dumps(fields).encode() if fields else None
+    token = cluster.state.admin_token
+    answer = http_request(cluster.node("n1"), f"/admin/v1/{path}", token, method, body)
+    assert answer is not None
+    assert answer[0] < 300, answer
+    return json.loads(answer[1] or b"null")
+
+
+def new_token(cluster: Cluster, **fields: object) -> tuple[JoinToken, str]:
+    """Return a join token for edges, and its id."""
+    made = admin(cluster, "POST", "join-tokens", edge=True, namespaces=["menu-*"], **fields)
+    return parse_join_token(made["join_token"]), made["id"]
+
+
+async def answer(token: JoinToken, name: str, key: bytes = b"k" * 32) -> str:
+    try:
+        await _join_as_edge(token, EdgeRequest(name, None, key))
+    except ConfigError as error:
+        return str(error)
+    return "joined"
+
+
+def row_at(cluster: Cluster, name: str, key: bytes) -> bytes | None:
+    with Replica(cluster.node(name).directory) as replica, replica.view() as view:
+        return view.transaction.row(SYSTEM_NAMESPACE, key)
+
+
+def signing_at(cluster: Cluster, name: str) -> SigningRow:
+    row = decode_row_value(row_at(cluster, name, SIGNING_KEY), SigningRow)
+    assert row is not None
+    return row
+
+
+def test_directory_of_an_edge_has_its_enrolment_and_no_secret_of_the_cluster(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    options = ("--edge", "--namespace", "menu-*", "--writable", "--forget-after", "600")
+    token, directory = cluster.printed_by("join-token", "create", *options), tmp_path / "till-1"
+    cluster.kvp2p("init", "--dir", str(directory), "--join", token, "--site", "berlin")
+    with Replica(directory) as replica, replica.view() as view:
+        txn = view.transaction
+        enrolment, own, rows = txn.enrolment, txn.credentials, list(txn.all_rows())
+    with Replica(cluster.node("n1").directory) as replica, replica.view() as view:
+        members = view.transaction.credentials
+    assert enrolment is not None
+    assert own is not None
+    assert members is not None
+    assert rows == []
+    assert enrolment.key == signing_at(cluster, "n1").keys[-1]
+    assert sorted(one.name for one in enrolment.members) == list(NODES)
+    assert own.cluster_key != members.cluster_key
+    assert own.authority != members.authority
+    public_key = PrivateKey(own.cluster_key).public_key
+    assert decode_row_value(row_at(cluster, "n1", edge_key("till-1")), EdgeRow) == EdgeRow(
+        public_key, ("menu-*",), "berlin", is_writable=True, forget_after_s=600
+    )
+    with pytest.raises(ConfigError, match="was used already: it works once"):
+        create_edge(tmp_path / "till-2", "till-2", token)
+    assert not (tmp_path / "till-2").exists()
+    audit_log = cluster.node("n1").directory / "audit.log"
+    wait_until(lambda: "till-2" in audit_log.read_text())
+    lines = [line for line in lines_of(audit_log) if line["operation"] == "edge.join"][-2:]
+    assert [(line["subject"], line["outcome"]) for line in lines] == [
+        ("till-1", "done"),
+        ("till-2", "refused"),
+    ]
+
+
+async def test_token_admits_exactly_its_uses_when_200_edges_join_through_all_members(
+    cluster: Cluster,
+) -> None:
+    token, _ = new_token(cluster, uses=150)
+    addresses = [f"127.0.0.1:{cluster.node(name).mesh_port}" for name in NODES]
+    answers: dict[str, str] = {}
+
+    async def join(name: str, address: str) -> None:
+        answers[name] = await answer(token._replace(address=address), name)
+
+    async with trio.open_nursery() as nursery:
+        for number in range(200):
+            nursery.start_soon(join, f"many-{number}", addresses[number % 3])
+    counts = Counter(one.partition(".")[0] for one in answers.values())
+    used_up = "the cluster refuses: the join token was used already: it works 150 times"
+    assert counts == {"joined": 150, used_up: 50}
+    await until_equal(cluster)
+    with Replica(cluster.node("n2").directory) as replica, replica.view() as view:
+        stored = {key for key, _ in system_rows_under(view.transaction, EDGE_PREFIX + b"many-")}
+    assert stored == {edge_key(name) for name, one in answers.items() if one == "joined"}
+
+
+async def test_refused_and_repeated_requests_use_nothing(cluster: Cluster) -> None:
+    token, token_id = new_token(cluster, uses=2)
+    assert [await answer(token, "a"), await answer(token, "a")] == ["joined"] * 2
+    assert "has an edge with the name a already" in await answer(token, "a", b"o" * 32)
+    assert "has a member with the name n2 already" in await answer(token, "n2")
+    with pytest.raises(ConfigError, match="the join token admits only edges"):
+        await _join(token._replace(is_for_edges=False), NodeId(b"x" * 16), b"key")
+    for_members = parse_join_token(admin(cluster, "POST", "join-tokens")["join_token"])
+    assert "admits only members" in await answer(for_members, "b")
+    assert f"{token_id}\tedges\t1/2" in await in_thread(cluster.printed_by, "join-token", "list")
+    assert [await answer(token, "b"), await answer(token, "b")] == ["joined"] * 2
+    assert "it works 2 times" in await answer(token, "c")
+    assert token_id not in str(admin(cluster, "GET", "join-tokens"))
+
+
+async def test_revoked_and_expired_tokens_say_so(cluster: Cluster) -> None:
+    (revoked, token_id), (brief, brief_id) = new_token(cluster), new_token(cluster, expires_in=1)
+    await in_thread(cluster.kvp2p, "join-token", "revoke", token_id)
+    assert "the join token is revoked" in await answer(revoked, "late")
+    await until(lambda: brief_id not in str(admin(cluster, "GET", "join-tokens")))
+    await trio.sleep(1)  # the leader counts whole seconds
+    assert "the join token has expired" in await answer(brief, "late")
+
+
+async def test_new_authority_ends_join_tokens_and_the_signing_key(cluster: Cluster) -> None:
+    (token, _), before = new_token(cluster), signing_at(cluster, "n1")
+    fingerprint = bytes.fromhex(admin(cluster, "POST", "authority/rotate")["fingerprint"])
+    await until(lambda: all(signing_at(cluster, one) != before for one in NODES))
+    assert signing_at(cluster, "n1").keys[:-1] == before.keys
+    ca_file = cluster.node("n1").directory / "ca.pem"
+    await until(lambda: admin(cluster, "GET", "authority")["certificate"] == ca_file.read_text())
+    await until(lambda: "certificate_issued" in cluster.node("n1").log.read_text())
+    assert "from before `kvp2p cluster rotate-ca`" in await answer(token, "old")
+    # A removed member has posed as the old authority, got the secret, and knows the new one.
+    refusal = await answer(token._replace(fingerprint=fingerprint), "old")
+    assert "refuses: the join token is from before" in refusal
+
+
+def test_removed_voter_never_gets_the_next_signing_key(cluster: Cluster) -> None:
+    """It runs, and takes part until the voters have changed. The last test: n3 is gone then."""
+    cluster.let_lead("n1")
+    wait_until(lambda: len(cluster.status_of("n1")["voters"]) == 3)
+    before = signing_at(cluster, "n1")
+    cluster.kvp2p("member", "remove", "n3", "--yes")
+    wait_until(lambda: signing_at(cluster, "n2") != before)
+    after = signing_at(cluster, "n2")
+    wait_until(lambda: "an operator has removed this node" in cluster.node("n3").log.read_text())
+    with Replica(cluster.node("n3").directory) as replica, replica.view() as view:
+        txn = view.transaction
+        in_tail = [key for entry in txn.tail.entries for _, key, _ in entry.rows]
+        assert newest_key(txn.identity.cluster, before.keys[-1], after.keys) == after.keys[-1]
+    assert after.keys[:-1] == before.keys
+    assert signing_at(cluster, "n3") == before
+    assert SIGNING_KEY not in in_tail
