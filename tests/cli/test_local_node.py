@@ -8,6 +8,7 @@ import pytest
 
 from kvp2p.core.data.system_rows import hash_token, token_key
 from kvp2p.core.ids import SYSTEM_NAMESPACE
+from kvp2p.net.joining import JoinToken
 from kvp2p.store.reads.replica import Replica
 
 Run = Callable[..., Any]
@@ -43,6 +44,26 @@ def test_name_of_the_directory_is_the_default_name_of_the_node(kvp2p: Run, tmp_p
     assert kvp2p("init", "--dir", str(tmp_path / "office-3")).status == 0
     with Replica(tmp_path / "office-3") as replica, replica.view() as view:
         assert view.transaction.identity.name == "office-3"
+
+
+@pytest.mark.parametrize(
+    ("is_for_edges", "arguments", "message"),
+    [
+        (False, ["--site", "berlin"], "need a token from `kvp2p join-token create --edge`"),
+        (False, ["--via", "127.0.0.1:1"], "need a token from `kvp2p join-token create --edge`"),
+        (True, ["--site", "new york"], "invalid site name 'new york'"),
+        (True, ["--via", "till-1"], "--via must be the HOST:PORT"),
+        (True, ["--via", "127.0.0.1:2"], "cannot join through 127.0.0.1:2: connection refused"),
+    ],
+)
+def test_invalid_options_of_an_edge_leave_no_directory(
+    kvp2p: Run, tmp_path: Path, is_for_edges: bool, arguments: list[str], message: str
+) -> None:
+    token = JoinToken("127.0.0.1:1", bytes(32), bytes(32), is_for_edges).text
+    result = kvp2p("init", "--dir", str(tmp_path / "e"), "--join", token, *arguments)
+    assert result.status == 2
+    assert message in " ".join(result.err.split())
+    assert not (tmp_path / "e").exists()
 
 
 def test_address_is_refused_as_a_join_token(kvp2p: Run, tmp_path: Path) -> None:

@@ -198,7 +198,7 @@ METRIC_HELP: Final = {
     # --- what the store keeps
     "kvp2p_node_deleted_keys": "Deleted keys that still take up space in the store.",
     "kvp2p_node_tombstones": (
-        "Deleted keys, plus deleted rows of the cluster itself, such as used join tokens."
+        "Deleted keys, plus deleted rows of the cluster itself, such as revoked tokens."
     ),
     "kvp2p_node_log_positions": "Writes in the log. Nodes that were away use them to catch up.",
     "kvp2p_node_purges_total": (

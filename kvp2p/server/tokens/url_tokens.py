@@ -52,7 +52,7 @@ class UrlTokenClaims(NamedTuple):
         txn = view.transaction
         if txn.enrolment is not None:
             raise RequestError(
-                "forbidden",
+                "member_required",
                 "this node is an edge, which cannot sign URL tokens; request the token from a "
                 "member. It then works at this edge, too",
             )

@@ -71,6 +71,12 @@ SECTIONS: Final = {
     "The cluster": {
         "MEMBERS_MAX": "members",
         "VOTERS_MAX": "voters",
+        "EDGES_MAX": "edges",
+        "EDGE_NAME_CHARS_MAX": "the name of an edge or a site",
+        "EDGE_PATTERNS_MAX": "patterns of namespaces that an edge has",
+        "EDGE_JOIN_TOKEN_USES_MAX": "uses of a join token for edges",
+        "EDGE_JOIN_TOKEN_SECONDS_MAX": "the lifetime of a join token for edges",
+        "MEMBER_JOIN_TOKEN_SECONDS_MAX": "the lifetime of a join token for members",
     },
 }
 

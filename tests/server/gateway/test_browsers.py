@@ -6,7 +6,6 @@ from urllib.parse import urlencode
 
 import pytest
 
-from kvp2p.core.data.admission import Credentials
 from kvp2p.core.data.edges import SIGNING_KEY, Enrolment, SigningRow
 from kvp2p.core.data.operations import Delete, Put
 from kvp2p.core.data.system_rows import Permission, encode_value
@@ -16,8 +15,10 @@ from kvp2p.core.ids import SYSTEM_NAMESPACE
 from kvp2p.core.limits import LIST_ROWS_SCANNED_MAX
 from kvp2p.server.config import HttpSettings
 from kvp2p.server.secret_hiding import hide_secrets
+from tests.net.tls.connections import KEY
 from tests.server.gateway.event_streams import watching
 from tests.server.gateway.rig import ADMIN, NAMESPACE, READER, WRITER, Rig, request, rig
+from tests.server.gateway.test_https import renew
 
 APP = "https://app.example"
 SETTINGS = HttpSettings(cors_origins=(APP,))
@@ -65,10 +66,11 @@ def test_origin_that_no_browser_sends_is_rejected(origin: str) -> None:
 
 
 def set_signing_key(r: Rig, salt: bytes = bytes(32)) -> SigningRow:
-    with r.writer.store.write() as txn:
-        txn.set_credentials(txn.credentials or Credentials(b"k" * 32, "", "", 0))
-        assert txn.credentials is not None
-        row = next_signing_row(txn.identity.cluster, txn.credentials.cluster_key, salt, None)
+    with r.writer.store.read() as txn:
+        credentials, cluster = txn.credentials, txn.identity.cluster
+    if credentials is None:
+        renew(r)
+    row = next_signing_row(cluster, credentials.cluster_key if credentials else KEY, salt, None)
     r.writer.write(Put(SYSTEM_NAMESPACE, SIGNING_KEY, encode_value(row)))
     return row
 
@@ -146,9 +148,10 @@ async def test_edge_verifies_url_tokens_with_the_key_of_its_enrolment_and_create
         for known, status in ((other, 401), (signing, 200), (other, 401)):
             with r.writer.store.write() as txn:
                 txn.set_enrolment(Enrolment(known.keys[-1], ()))
+            r.gateway._replica.is_edge = True  # a real edge is one from the start
             assert (await r.ask("GET", target, token=None)).status == status
         refused = await r.ask("POST", "/v1/words?url_token")
-        assert refused.status == 403
+        assert refused.code == "member_required"
         assert "request the token from a member" in refused.json["error"]["message"]
 
 

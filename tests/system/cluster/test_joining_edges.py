@@ -41,7 +41,7 @@ def cluster() -> Iterator[Cluster]:
 
 
 def admin(cluster: Cluster, method: str, path: str, **fields: object) -> Any:
-    body = json.dumps(fields).encode() if fields else None
+    body = json.dumps(fields).encode() if fields else b""
     token = cluster.state.admin_token
     answer = http_request(cluster.node("n1"), f"/admin/v1/{path}", token, method, body)
     assert answer is not None
