@@ -2,17 +2,24 @@
 
 Keeps true: an edge authenticates, subscribes and reports as a real one does. Each distinct delta is
 verified once. A delta that leaves a gap is an error.
+
+The edges share the processors with the member that is measured. So one task reads all sockets, and
+cuts their frames itself: with `EdgeLinks`, they would need four times as long as the publisher.
 """
 
 from __future__ import annotations
 
+import hashlib
+import select
 import time
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
-from itertools import count
 from pathlib import Path
 
 import trio
+from wsproto import WSConnection
+from wsproto.connection import CLIENT, Connection
+from wsproto.events import BytesMessage, Request
 
 from kvp2p.core.data.edges import (
     SIGNING_KEY,
@@ -25,13 +32,18 @@ from kvp2p.core.data.edges import (
 from kvp2p.core.data.operations import Put
 from kvp2p.core.edges import messages
 from kvp2p.core.edges.connection import REPORT_NS, dialler_context, listener_context
-from kvp2p.core.edges.events import Arrived, Dial, LinkOpened, Transmit
 from kvp2p.core.edges.messages import Delta, EdgeMessage
 from kvp2p.core.edges.signatures import PrivateKey, Purpose, context, is_signed
+from kvp2p.core.errors import TlsFailed
 from kvp2p.core.ids import SYSTEM_NAMESPACE, Version
-from kvp2p.net.edge_links import EdgeLinks, LinkEvent
+from kvp2p.net.tcp import TcpStream
+from kvp2p.net.tls.contexts import edge_client_context
+from kvp2p.net.tunnels import open_way
 from kvp2p.store.reads.replica import Replica
 from scripts.programs.bench.results import CannotMeasure
+
+_RECEIVE_BYTES = 65_536
+_HEAD_BYTES = {126: 4, 127: 10}  # of a frame, by its second byte
 
 
 def admission(name: str, patterns: Sequence[str], *, is_writable: bool = False) -> Put:
@@ -45,8 +57,9 @@ class BareEdge:
     """`head` is None until the first delta. `inbox` has all messages except deltas."""
 
     name: str
-    link: int
     key: PrivateKey
+    stream: TcpStream = field(init=False)
+    unread: bytes = b""
     tls_key: bytes = b""
     head: Version | None = None
     inbox: list[EdgeMessage] = field(default_factory=list)
@@ -68,7 +81,7 @@ class BareEdges:
             signing = decode_row_value(txn.row(SYSTEM_NAMESPACE, SIGNING_KEY), SigningRow)
         if signing is None:
             raise CannotMeasure("the cluster has no signing key")
-        self.edges: dict[int, BareEdge] = {}
+        self.edges: list[BareEdge] = []
         self.arrivals: dict[bytes, tuple[int, float]] = {}
         self.latest: Delta | None = None
         self.deltas = 0
@@ -76,24 +89,33 @@ class BareEdges:
         self._covered = context(Purpose.DELTA, self._cluster, stream_of(patterns))
         self._verified: dict[bytes, Delta] = {}
         self._url = url
-        self._numbers = count(-1, -1)
-        self._links = EdgeLinks(nursery, self._on_event)
+        self._nursery = nursery
+        self._framer = Connection(CLIENT)
+        self._poll = select.epoll()
+        self._by_descriptor: dict[int, BareEdge] = {}
+        nursery.start_soon(self._read_all)
 
     def dial(self, name: str) -> BareEdge:
         """Begin to open the link of an edge."""
-        edge = BareEdge(name, next(self._numbers), PrivateKey(name.encode()))
-        self.edges[edge.link] = edge
-        self._links.perform(Dial(edge.link, self._url))
+        edge = BareEdge(name, PrivateKey(name.encode()))
+        self.edges.append(edge)
+        self._nursery.start_soon(self._open, edge)
         return edge
 
     def send(self, edge: BareEdge, message: EdgeMessage) -> None:
-        self._links.perform(Transmit((edge.link,), message))
+        """Send a message. This blocks while the kernel has no room."""
+        frame = self._framer.send(BytesMessage(messages.encode(message)))
+        while frame:
+            try:
+                frame = frame[edge.stream.socket.send(frame) :]
+            except BlockingIOError:
+                time.sleep(0.001)
 
     async def report_regularly(self) -> None:
         """Send the reports of the edges, evenly spread, until cancelled."""
         covered = context(Purpose.REPORT, self._cluster)
         while True:
-            for edge in list(self.edges.values()):
+            for edge in list(self.edges):
                 await trio.sleep(REPORT_NS / 1e9 / len(self.edges))
                 if edge.head is not None and self.latest is not None:
                     facts = (self.latest.clock_ms, edge.head, 0, "", "", "")
@@ -101,16 +123,52 @@ class BareEdges:
                     self.send(edge, messages.PassReport(edge.key.sign(covered, body)))
             await trio.lowlevel.checkpoint()
 
-    def _on_event(self, event: LinkEvent) -> None:
-        edge = self.edges[event.link]
-        if isinstance(event, LinkOpened):
-            edge.tls_key = event.tls_key
-        elif not isinstance(event, Arrived):
-            edge.ending = event.reason
-        elif isinstance(event.message, messages.Push):
-            self._on_delta(edge, event.message.signed)
-        else:
-            self._on_message(edge, event.message)
+    async def _open(self, edge: BareEdge) -> None:
+        async with TcpStream(await open_way(self._url, is_tunnel=False)) as edge.stream:
+            try:
+                await edge.stream.start_tls(edge_client_context(), server_side=False)
+                await edge.stream.send_all(WSConnection(CLIENT).send(Request("kvp2p", "/")))
+                response = await edge.stream.receive_some()  # one TLS record
+            except (TlsFailed, trio.BrokenResourceError) as error:
+                response = str(error).encode()
+            if not response.startswith(b"HTTP/1.1 101") or edge.stream.peer_certificate is None:
+                edge.ending = f"no websocket: {response!r}"
+                return
+            edge.tls_key = hashlib.sha256(edge.stream.peer_certificate.public_key).digest()
+            self._by_descriptor[edge.stream.socket.fileno()] = edge
+            self._poll.register(edge.stream.socket.fileno(), select.EPOLLIN)
+            await trio.sleep_forever()
+
+    async def _read_all(self) -> None:
+        with self._poll:
+            while True:
+                await trio.lowlevel.wait_readable(self._poll.fileno())
+                for descriptor, _ in self._poll.poll(0):
+                    self._read(self._by_descriptor[descriptor])
+
+    def _read(self, edge: BareEdge) -> None:
+        try:
+            data = edge.stream.socket.recv(_RECEIVE_BYTES)
+        except BlockingIOError:
+            return
+        except OSError:
+            data = b""
+        if not data:
+            edge.ending = "closed by the member"
+            self._poll.unregister(edge.stream.socket.fileno())
+        data = edge.unread + data
+        # A member sends each message as one frame without a mask (RFC 6455, section 5.2).
+        while len(data) >= 2:
+            start = _HEAD_BYTES.get(data[1], 2)
+            end = start + (data[1] if start == 2 else int.from_bytes(data[2:start]))
+            if len(data) < end:
+                break
+            message, data = messages.decode_message(data[start:end]), data[end:]
+            if isinstance(message, messages.Push):
+                self._on_delta(edge, message.signed)
+            else:
+                self._on_message(edge, message)
+        edge.unread = data
 
     def _on_message(self, edge: BareEdge, message: EdgeMessage) -> None:
         edge.inbox.append(message)

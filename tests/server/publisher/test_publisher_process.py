@@ -116,7 +116,9 @@ async def test_first_edge_starts_the_publisher_and_gets_each_write(member: Membe
 
 async def test_edge_needs_no_place_of_the_handshakes_of_members(member: Member) -> None:
     port = member.cluster.node("n1").mesh_port
-    others = [await trio.open_tcp_stream("127.0.0.1", port) for _ in range(UNAUTHENTICATED_LINKS_MAX)]
+    others = [
+        await trio.open_tcp_stream("127.0.0.1", port) for _ in range(UNAUTHENTICATED_LINKS_MAX)
+    ]
     for stream in others:
         await stream.send_all(b"G")
     async with linked(member):

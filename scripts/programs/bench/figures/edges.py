@@ -171,7 +171,7 @@ async def _measure_fan_out(
 
 
 async def _link_all(crowd: BareEdges, names: Sequence[str]) -> None:
-    linked = crowd.edges.values()
+    linked = crowd.edges
     for at in range(0, len(names), _DIALS_AT_ONCE):
         for name in names[at : at + _DIALS_AT_ONCE]:
             crowd.dial(name)
@@ -290,7 +290,10 @@ async def _measure_real_edge(
     for number in range(effort.repetitions):
         effort.show(f"edges: reads, repetition {number + 1} of {effort.repetitions}")
         turns = [
-            [await _read(*target, running.token, keys, effort.seconds / TURNS) for target in targets]
+            [
+                await _read(*target, running.token, keys, effort.seconds / TURNS)
+                for target in targets
+            ]
             for _ in range(TURNS)
         ]
         for found, own in zip((at_member, at_edge), zip(*turns, strict=True), strict=True):

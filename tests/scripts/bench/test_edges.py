@@ -1,0 +1,29 @@
+"""The figure `edges` of `scripts/bench`."""
+
+import pytest
+
+from scripts.programs.bench.effort import Effort
+from scripts.programs.bench.figures import edges
+from scripts.programs.bench.main import exit_status
+from scripts.programs.bench.results import Figure, Row, Spread, at_most
+
+
+@pytest.mark.parametrize(
+    ("name", "p99_ms", "status"), [("edges", 250, 0), ("edges", 251, 1), ("watch", 251, 0)]
+)
+def test_missed_goal_of_the_edges_fails_the_run(name: str, p99_ms: int, status: int) -> None:
+    row = Row("a write", {"p99_ms": Spread.of([p99_ms])}, (at_most(250, "p99_ms"),))
+    figures = [Figure(name, "", 1, (row,)).as_json()]
+    assert exit_status({"figures": figures, "not_measured": {}}) == status
+
+
+@pytest.mark.slow
+@pytest.mark.long
+@pytest.mark.deadline_s(300)
+def test_writes_reads_and_memory_are_measured_with_their_four_goals() -> None:
+    figure = edges.measure(Effort(seconds=0.3, repetitions=1, is_quick=True), edges=20)
+    goals = [(row.cells[one.column], one.limit) for row in figure.rows for one in row.budgets]
+    assert [limit for _, limit in goals] == [250, 1.5, 0.95, 70]
+    assert all(measured.median > 0 for measured, _ in goals)
+    memory = figure.rows[-1].cells
+    assert 10 < memory["anonymous_mb"].median < memory["sum_of_processes_mb"].median
