@@ -42,5 +42,4 @@ def shift_clock(directory: Path, name: str, offset_ms: int) -> None:
                 raise CannotError(f"{error}; the clock of {name} is unchanged") from error
             if outcome.ending is not Ending.ACKED:
                 raise CannotError(f"{name} refuses: {outcome.message} ({outcome.code})")
-        state.put(node._replace(clock_offset_ms=offset_ms))
-        write_state(directory, state)
+        write_state(directory, state.updated(node._replace(clock_offset_ms=offset_ms)))

@@ -14,6 +14,7 @@ from pathlib import Path
 
 from scripts.programs.cluster.node_status import http_request
 from scripts.programs.cluster.ports import PORTS_PER_NODE, choose_ports, ports_from
+from scripts.programs.cluster.proxy_process import ensure_proxy
 from scripts.programs.cluster.state_file import (
     HOST,
     STATE_FILE,
@@ -65,7 +66,7 @@ def make_cluster(
     each = PORTS_PER_NODE + has_faults
     ports = choose_ports(each * count) if base_port is None else ports_from(base_port, each * count)
     nodes = [
-        _new_node(directory, index + 1, ports[each * index :][:each], given)
+        _new_node(directory, f"n{index + 1}", ports[each * index :][:each], given)
         for index in range(count)
     ]
     state = State("", "", "", gateways, nodes, has_faults, settings=dict(given))
@@ -83,22 +84,52 @@ def make_cluster(
 def join(node: Node, member: Node, state: State) -> None:
     """Make the data directory of a new node, which joins through a running member."""
     from kvp2p.core.errors import KvError
-    from kvp2p.net.joining import parse_join_token
     from kvp2p.server.supervisor.data_directory import create_member
 
-    answer = http_request(member, "/admin/v1/join-tokens", state.admin_token, "POST")
+    try:
+        create_member(
+            node.directory, node.name, _join_token(member, state), _settings_of(node, state)
+        )
+    except KvError as error:
+        raise CannotError(str(error)) from error
+
+
+def _join_token(member: Node, state: State, **terms: object) -> str:
+    body = json.dumps(terms).encode()
+    answer = http_request(member, "/admin/v1/join-tokens", state.admin_token, "POST", body)
     if answer is None or answer[0] != 201:
         reason = "no answer" if answer is None else answer[1].decode("utf-8", "replace")
         raise CannotError(f"{member.name} has created no join token: {reason}")
-    token = parse_join_token(json.loads(answer[1])["join_token"])
-    # Join directly, because the fault proxy forwards only connections of nodes. Links between nodes
-    # use the proxy.
-    direct = token._replace(address=f"{HOST}:{member.mesh_port}")
-    settings = {**_settings_of(node, state), "join": [member.mesh_url]}
-    try:
-        create_member(node.directory, node.name, direct.text, settings)
-    except KvError as error:
-        raise CannotError(str(error)) from error
+    return str(json.loads(answer[1])["join_token"])
+
+
+def join_edge(
+    directory: Path, namespaces: Sequence[str], site: str | None, *, is_writable: bool = False
+) -> str:
+    """Make the data directory of a new edge, add it to the state file, and return its name."""
+    from kvp2p.core.errors import KvError
+    from kvp2p.server.supervisor.data_directory import create_edge
+
+    ensure_proxy(directory)
+    with changing(directory):
+        state = read_state(directory)
+        token = _join_token(
+            _running_node(state), state, edge=True, namespaces=namespaces, writable=is_writable
+        )
+        number = state.edges_max + 1
+        edge = _new_node(directory, f"e{number}", _more_ports(state), state.settings or {})
+        try:
+            create_edge(edge.directory, edge.name, token, _settings_of(edge, state), site=site)
+        except KvError as error:
+            raise CannotError(str(error)) from error
+        write_state(directory, state._replace(edges=(*state.edges, edge), edges_max=number))
+    return edge.name
+
+
+def _more_ports(state: State) -> list[int]:
+    # The ports of stopped nodes are free, but those nodes need them again.
+    taken = {port for node in state.all_nodes for port in node.ports}
+    return choose_ports(PORTS_PER_NODE + state.has_faults, taken=taken)
 
 
 def add_member(directory: Path) -> str:
@@ -106,14 +137,12 @@ def add_member(directory: Path) -> str:
 
     Return the name of the node.
     """
+    ensure_proxy(directory)
     with changing(directory):
         state = read_state(directory)
         member = _running_node(state)
         number = 1 + max(state.removed_max, *(node.number for node in state.nodes))
-        # The ports of stopped nodes are free, but those nodes need them again.
-        taken = {port for node in state.nodes for port in node.ports}
-        ports = choose_ports(PORTS_PER_NODE + state.has_faults, taken=taken)
-        node = _new_node(directory, number, ports, state.settings or {})
+        node = _new_node(directory, f"n{number}", _more_ports(state), state.settings or {})
         join(node, member, state)
         state.nodes.append(node)
         write_state(directory, state)
@@ -172,9 +201,8 @@ def _replacing(node: Node) -> Iterator[None]:
 
 
 def _new_node(
-    directory: Path, number: int, ports: Sequence[int], settings: Mapping[str, object]
+    directory: Path, name: str, ports: Sequence[int], settings: Mapping[str, object]
 ) -> Node:
-    name = f"n{number}"
     data_port, mesh_port, *more = ports
     is_https = settings.get("http.plain_http") == "never"
     node = Node(name, str(directory / name), data_port, mesh_port, is_https=is_https)
@@ -182,7 +210,7 @@ def _new_node(
         return node
     # The fault proxy recognises each node by the address that it dials from. On Linux every address
     # of 127.0.0.0/8 belongs to this machine.
-    address = f"127.0.{1 + number // 250}.{1 + number % 250}"
+    address = f"127.{int(node.is_edge)}.{1 + node.number // 250}.{1 + node.number % 250}"
     return node._replace(proxy_port=more[0], address=address, clock_offset_ms=0)
 
 

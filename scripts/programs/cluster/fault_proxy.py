@@ -2,7 +2,8 @@
 
 For each node, the proxy has a port that other nodes dial instead of the node's own port. Each node
 dials from its own address. So the proxy knows from the address which node dials, and from the port
-which node it wants to reach.
+which node it wants to reach. A program that dials from 127.0.0.1, such as `kvp2p init --join`, gets
+a link without faults.
 Keeps true: the proxy connects to the dialled node only when neither direction is cut. It keeps at
 most CONNECTIONS_MAX connections from one node to another. When there is one more, it resets the
 oldest.
@@ -139,6 +140,10 @@ class FaultProxy:
     async def _answer(self, near: socket.socket, route: Route) -> None:
         """Serve a connection from one node to another."""
         try:
+            if near.getpeername()[0] == HOST:
+                links = FaultLink("", route.name), FaultLink(route.name, "")
+                await Connection(*links, near, await _connect(HOST, route.mesh_port)).run()
+                return
             dialler = self._routes.get(near.getpeername()[0])
             there = self.links.get((dialler.name, route.name)) if dialler is not None else None
             if dialler is None or there is None:

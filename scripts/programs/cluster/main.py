@@ -2,7 +2,8 @@
 
 DIR is the directory of the cluster. Its file `cluster.json` describes the cluster and contains the
 admin token, so only the owner can read it. Each node has a data directory `nX` in DIR, and writes
-its output to `nX/log`. Nodes keep running after this program has ended.
+its output to `nX/log`. Nodes keep running after this program has ended. `add --edge` makes the
+edges e1, e2, …. All commands take their names as they take those of the members.
 
 `start --faults` makes a cluster in which all connections between nodes pass through one more
 process, the fault proxy. In such a cluster `partition`, `heal` and `link` can cut, delay and reset
@@ -74,9 +75,22 @@ def restart(arguments: argparse.Namespace) -> None:
 
 def add(arguments: argparse.Namespace) -> None:
     from scripts.programs.cluster.node_status import describe, print_node
-    from scripts.programs.cluster.start_nodes import add_node
+    from scripts.programs.cluster.start_nodes import add_edges, add_node
 
-    node = add_node(arguments.dir)
+    if arguments.edge and not arguments.namespace:
+        raise UsageError("an edge needs at least one --namespace")
+    if arguments.edge:
+        (node,) = add_edges(
+            arguments.dir,
+            1,
+            arguments.namespace,
+            site=arguments.site,
+            is_writable=arguments.writable,
+        )
+    elif arguments.namespace or arguments.site is not None or arguments.writable:
+        raise UsageError("--namespace, --site and --writable need --edge")
+    else:
+        node = add_node(arguments.dir)
     print_node(describe(read_state(arguments.dir), node, fully=False), as_json=arguments.json)
 
 
@@ -84,7 +98,8 @@ def remove(arguments: argparse.Namespace) -> None:
     from scripts.programs.cluster.members import remove_node
 
     remove_node(arguments.dir, arguments.name)
-    print(f"{arguments.name} is no member any more, its data is deleted")
+    kind = "edge" if arguments.name.startswith("e") else "member"
+    print(f"{arguments.name} is no {kind} any more, its data is deleted")
 
 
 def partition(arguments: argparse.Namespace) -> None:
@@ -182,7 +197,7 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
                 "--json", action="store_true", help="print one JSON document and nothing else"
             )
         if name:
-            one.add_argument("name", metavar="NAME", help="the node: n1, n2, …")
+            one.add_argument("name", metavar="NAME", help="the node: n1, n2, …, or e1, e2, …")
         return one
 
     starting = command(
@@ -238,7 +253,17 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
         help="KILL, TERM, STOP or CONT (default: KILL)",
     )
     command(restart, "stop a node if it runs, and start it; returns when it is ready", name=True)
-    command(add, "add an empty node to the cluster; returns when it is ready", json_form=True)
+    adding = command(add, "add a member or an edge; returns when it is ready", json_form=True)
+    adding.add_argument("--edge", action="store_true", help="add an edge, and not a member")
+    adding.add_argument(
+        "--namespace",
+        action="append",
+        metavar="NAME",
+        help="a namespace of the edge: a title, in which * matches any text, or an id; may be "
+        "repeated",
+    )
+    adding.add_argument("--site", help="the site of the edge (default: none)")
+    adding.add_argument("--writable", action="store_true", help="let clients write through the edge")
     command(remove, "stop a node, remove it from the cluster, and delete its data", name=True)
     cutting = command(
         partition,

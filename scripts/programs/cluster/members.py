@@ -63,8 +63,12 @@ def remove_member(directory: Path, name: str) -> None:
             leader, status = found
             ids = [one["node_id"] for one in status["members"] if one["name"] == name]
             paths = [f"/admin/v1/members/{node}" for node in ids]
+            if state.node(name).is_edge:
+                paths = [f"/admin/v1/edges/{name}"]
+            # An edge may be gone already, after `kvp2p edge remove`.
+            done = {204, 404} if state.node(name).is_edge else {204}
             answers = [http_request(leader, path, state.admin_token, "DELETE") for path in paths]
-            if all(answer is not None and answer[0] == 204 for answer in answers):
+            if all(answer is not None and answer[0] in done for answer in answers):
                 return
             reason = f"{leader.name} answers {answers}"
         time.sleep(POLL_SECONDS)

@@ -21,6 +21,7 @@ from scripts.programs.cluster.state_file import HOST, Node, State, read_state
 HTTP_SECONDS = 6.0
 POLL_SECONDS = 0.02
 STATUS_FIELDS = ("lag_ms", "state_hash", "position", "pending_values")
+EDGE_FIELDS = ("site", "upstream")
 
 
 def http_request(
@@ -143,6 +144,8 @@ def describe(state: State, node: Node, *, fully: bool) -> dict[str, Any]:
         "data_dir": node.data_dir,
         "leader": status.get("leader") is True,
     }
+    if node.is_edge:
+        document |= {name: status.get(name) for name in EDGE_FIELDS}
     if node.is_https:
         document["ca_file"] = node.ca_file
     if fully:
@@ -159,12 +162,13 @@ def describe_all(directory: Path, state: State, *, fully: bool) -> dict[str, Any
     from concurrent.futures import ThreadPoolExecutor
 
     with ThreadPoolExecutor(max_workers=16) as pool:
-        nodes = list(pool.map(lambda node: describe(state, node, fully=fully), state.nodes))
+        found = list(pool.map(lambda node: describe(state, node, fully=fully), state.all_nodes))
     document: dict[str, Any] = {
         "cluster_id": state.cluster_id,
         "account_id": state.account_id,
         "admin_token": state.admin_token,
-        "nodes": nodes,
+        "nodes": found[: len(state.nodes)],
+        "edges": found[len(state.nodes) :],
     }
     if state.has_faults:
         document |= _describe_faults(directory, state)
@@ -188,7 +192,7 @@ def print_document(document: dict[str, Any], *, as_json: bool) -> None:
         print(json.dumps(document, indent=1))
         return
     print(f"cluster {document['cluster_id']}  account {document['account_id']}")
-    for node in document["nodes"]:
+    for node in document["nodes"] + document["edges"]:
         print_node(node, as_json=False)
     # After the loss of a node, clients go on with the first of the others.
     nodes = document["nodes"]
@@ -220,7 +224,7 @@ def print_node(node: dict[str, Any], *, as_json: bool) -> None:
     if as_json:
         print(json.dumps(node, indent=1))
         return
-    role = "leads" if node["leader"] else ""
+    role = "leads" if node["leader"] else "edge" if "site" in node else ""
     line = f"{node['name']:<5}pid {node['pid'] or '-':<8}  {node['data_url']}  {role:<5}"
     if "alive" in node:
         condition = "ready" if node["ready"] else "not ready" if node["alive"] else "not running"
@@ -230,4 +234,5 @@ def print_node(node: dict[str, Any], *, as_json: bool) -> None:
             line += f"  {node['pending_values']} large values incomplete"
         if node.get("clock_offset_ms"):
             line += f"  clock {node['clock_offset_ms']:+} ms"
+    line += "".join(f"  {name} {node[name]}" for name in EDGE_FIELDS if node.get(name))
     print(line.rstrip())

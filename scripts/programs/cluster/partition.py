@@ -25,7 +25,7 @@ def partition(directory: Path, groups: Sequence[str]) -> list[list[str]]:
         if name in seen:
             raise UsageError(f"{name} is in two groups, or twice in one")
         seen.add(name)
-    rest = [node.name for node in state.nodes if node.name not in seen]
+    rest = [node.name for node in state.all_nodes if node.name not in seen]
     whole = [*named, rest] if rest else named
     if len(whole) < 2:
         raise UsageError(
@@ -76,7 +76,7 @@ def show_fault(fault: dict[str, Any]) -> str:
 
 
 def _all_pairs(state: State) -> list[Pair]:
-    names = [node.name for node in state.nodes]
+    names = [node.name for node in state.all_nodes]
     return [(one, other) for one in names for other in names if one != other]
 
 

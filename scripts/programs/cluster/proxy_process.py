@@ -65,7 +65,7 @@ def ensure_proxy(directory: Path) -> bool:
             "port": node.proxy_port,
             "mesh_port": node.mesh_port,
         }
-        for node in state.nodes
+        for node in state.all_nodes
     ]
     deadline = time.monotonic() + START_SECONDS
     while True:

@@ -32,9 +32,9 @@ def stop_cluster(directory: Path) -> list[str]:
     from scripts.programs.cluster.proxy_process import end_proxy
 
     state = read_state(directory)
-    running = [node.name for node in state.nodes if node.is_alive()]
-    with ThreadPoolExecutor(max_workers=max(1, len(state.nodes))) as pool:
-        list(pool.map(stop_node, state.nodes))
+    running = [node.name for node in state.all_nodes if node.is_alive()]
+    with ThreadPoolExecutor(max_workers=max(1, len(state.all_nodes))) as pool:
+        list(pool.map(stop_node, state.all_nodes))
     end_proxy(state)
     return running
 

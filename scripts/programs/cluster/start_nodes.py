@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from kvp2p.server.supervisor.process_group import read_process
-from scripts.programs.cluster.data_directories import add_member, join, make_cluster
+from scripts.programs.cluster.data_directories import add_member, join, join_edge, make_cluster
 from scripts.programs.cluster.node_status import find_leader, is_ready
 from scripts.programs.cluster.proxy_process import end_proxy, ensure_proxy, require_faults
 from scripts.programs.cluster.signals import signal_node, stop_node
@@ -95,7 +95,7 @@ def start_cluster(
                 settings=settings,
             )
             write_state(directory, state)
-    for node in state.nodes[: 1 if is_new else None]:
+    for node in state.all_nodes[: 1 if is_new else None]:
         require_data(node)  # check all nodes before any of them starts
     is_new_proxy = ensure_proxy(directory)
     launches: dict[str, Launch] = {}
@@ -104,14 +104,14 @@ def start_cluster(
             launches[state.nodes[0].name] = first = launch(directory, state.nodes[0].name)
             _join_others(first, state)
             state = read_state(directory)
-        for node in state.nodes:
+        for node in state.all_nodes:
             if not node.is_alive():
                 # Kill what is left of the node: if its supervisor has just died, the children may
                 # still run.
                 signal_node(node, signal.SIGKILL)
                 launches[node.name] = launch(directory, node.name)
         state = read_state(directory)
-        wait_until_ready(state.nodes, launches)
+        wait_until_ready(state.all_nodes, launches)
         wait_for_leader(state, spare_voters=int(is_new and len(state.nodes) >= 3))
     except (CannotError, KeyboardInterrupt):
         for one in launches.values():
@@ -148,6 +148,23 @@ def add_node(directory: Path, ready_seconds: float = READY_SECONDS) -> Node:
     return read_state(directory).node(name)
 
 
+def add_edges(
+    directory: Path,
+    count: int,
+    namespaces: Sequence[str],
+    *,
+    site: str | None = None,
+    is_writable: bool = False,
+) -> list[Node]:
+    """Add edges to a running cluster, and return them when they are ready."""
+    names = [join_edge(directory, namespaces, site, is_writable=is_writable) for _ in range(count)]
+    ensure_proxy(directory)
+    launches = {name: launch(directory, name) for name in names}
+    edges = [one.node for one in launches.values()]
+    wait_until_ready(edges, launches)
+    return edges
+
+
 def require_data(node: Node) -> None:
     """Raise CannotError for a node whose data directory is missing."""
     if not node.directory.is_dir():
@@ -180,9 +197,7 @@ def launch(directory: Path, name: str) -> Launch:
     seen = read_process(process.pid)
     node = node._replace(pid=process.pid, started=seen.started if seen else None)
     with changing(directory):
-        state = read_state(directory)
-        state.put(node)
-        write_state(directory, state)
+        write_state(directory, read_state(directory).updated(node))
     return Launch(node, process, log_from)
 
 

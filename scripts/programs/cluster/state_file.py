@@ -64,6 +64,10 @@ class Node(NamedTuple):
         return int(self.name[1:])
 
     @property
+    def is_edge(self) -> bool:
+        return self.name.startswith("e")
+
+    @property
     def directory(self) -> Path:
         return Path(self.data_dir)
 
@@ -107,6 +111,9 @@ class State(NamedTuple):
     cluster has one. `settings` holds the settings of `start --set`, which nodes that are added
     later get too. `removed_max` is the greatest number of a removed node: a new node gets a greater
     one, because the fault proxy still knows the removed node.
+
+    `nodes` are the members n1, n2, …, and `edges` the edges e1, e2, …. `edges_max` is the greatest
+    number that an edge has had.
     """
 
     cluster_id: str
@@ -119,14 +126,21 @@ class State(NamedTuple):
     proxy_started: int | None = None
     settings: dict[str, object] | None = None
     removed_max: int = 0
+    edges: tuple[Node, ...] = ()
+    edges_max: int = 0
+
+    @property
+    def all_nodes(self) -> list[Node]:
+        """The members and the edges."""
+        return [*self.nodes, *self.edges]
 
     def node(self, name: str) -> Node:
-        """Return the node with this name. Raises UsageError."""
-        for node in self.nodes:
+        """Return the member or edge with this name. Raises UsageError."""
+        for node in self.all_nodes:
             if node.name == name:
                 return node
         raise UsageError(
-            f"no node {name!r}; there are {', '.join(node.name for node in self.nodes)}"
+            f"no node {name!r}; there are {', '.join(node.name for node in self.all_nodes)}"
         )
 
     def has_proxy(self) -> bool:
@@ -135,12 +149,17 @@ class State(NamedTuple):
 
     def without(self, node: Node) -> State:
         """Return the state after the removal of a node."""
+        if node.is_edge:
+            return self._replace(edges=tuple(one for one in self.edges if one != node))
         nodes = [one for one in self.nodes if one != node]
         return self._replace(nodes=nodes, removed_max=max(self.removed_max, node.number))
 
-    def put(self, node: Node) -> None:
-        """Store a node in the place of the node that has the same name."""
-        self.nodes[self.nodes.index(self.node(node.name))] = node
+    def updated(self, node: Node) -> State:
+        """Return the state with a node in the place of the node that has the same name."""
+        return self._replace(
+            nodes=[node if one.name == node.name else one for one in self.nodes],
+            edges=tuple(node if one.name == node.name else one for one in self.edges),
+        )
 
 
 def read_state(directory: Path) -> State:
@@ -151,7 +170,9 @@ def read_state(directory: Path) -> State:
         raise CannotError(
             f"{directory} has no cluster; `start --dir {directory}` makes one"
         ) from error
-    return State(**{**document, "nodes": [Node(**node) for node in document["nodes"]]})
+    document["nodes"] = [Node(**node) for node in document["nodes"]]
+    document["edges"] = tuple(Node(**edge) for edge in document["edges"])
+    return State(**document)
 
 
 def write_state(directory: Path, state: State) -> None:
@@ -159,9 +180,8 @@ def write_state(directory: Path, state: State) -> None:
     new = directory / f"{STATE_FILE}.new"
     descriptor = os.open(new, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
     with os.fdopen(descriptor, "w", encoding="utf-8") as file:
-        json.dump(
-            {**state._asdict(), "nodes": [node._asdict() for node in state.nodes]}, file, indent=1
-        )
+        nodes, edges = ([one._asdict() for one in kind] for kind in (state.nodes, state.edges))
+        json.dump({**state._asdict(), "nodes": nodes, "edges": edges}, file, indent=1)
     new.replace(directory / STATE_FILE)
 
 

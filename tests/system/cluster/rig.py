@@ -143,7 +143,7 @@ class Cluster:
 
     def start(self) -> None:
         """Start the nodes that do not run."""
-        if not all(node.is_alive() for node in self.state.nodes):
+        if not all(node.is_alive() for node in self.state.all_nodes):
             start_cluster(self.directory)
 
     def kill(self, name: str, number: signal.Signals = signal.SIGKILL) -> None:
@@ -196,13 +196,13 @@ class Cluster:
     def nodes(self) -> dict[str, dict[str, Any]]:
         """Return the entries of `status` by node name."""
         document = describe_all(self.directory, self.state, fully=True)
-        return {node["name"]: node for node in document["nodes"]}
+        return {node["name"]: node for node in document["nodes"] + document["edges"]}
 
     def processes(self) -> dict[str, int]:
         """Return the number of living processes of each node."""
-        nodes = json.loads((self.directory / "cluster.json").read_text())["nodes"]
         return {
-            node["name"]: len(group_members(node["pid"], Path(node["data_dir"]))) for node in nodes
+            node.name: 0 if node.pid is None else len(group_members(node.pid, node.directory))
+            for node in self.state.all_nodes
         }
 
     def node(self, name: str) -> Node:

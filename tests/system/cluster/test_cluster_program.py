@@ -74,7 +74,7 @@ def test_start_prints_one_document_and_nodes_keep_running(
     started: tuple[Cluster, dict[str, Any]],
 ) -> None:
     cluster, document = started
-    assert list(document) == ["cluster_id", "account_id", "admin_token", "nodes"]
+    assert list(document) == ["cluster_id", "account_id", "admin_token", "nodes", "edges"]
     assert (len(document["cluster_id"]), len(document["account_id"])) == (32, 32)
     assert [node["name"] for node in document["nodes"]] == ["n1", "n2"]
     assert [node["leader"] for node in document["nodes"]] == [True, False]
