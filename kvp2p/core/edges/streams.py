@@ -11,6 +11,7 @@ In and out: a read transaction in; the content of deltas out, still without cloc
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from hashlib import blake2b
@@ -57,6 +58,7 @@ from kvp2p.core.transaction.store_port import ReadTransaction, system_rows_under
 
 _ROW_OVERHEAD_BYTES: Final = 48  # a namespace, a position, and the heads of MessagePack
 _TOKEN_ID_KEY_BYTES: Final = len(TOKEN_PREFIX) + 16
+_NAMESPACE_ID: Final = re.compile("[0-9a-f]{32}")
 _Write = tuple[NamespaceId, bytes, bytes, Version | None]
 
 
@@ -75,7 +77,12 @@ def holding_of(
     held = [one for one in namespaces if matches(patterns, one, first)]
     ids = frozenset(one.namespace for one in held)
     digest = blake2b(b"".join(sorted(ids)), digest_size=HOLDING_BYTES).digest()
-    return Holding(ids, frozenset(one.account for one in held), digest)
+    accounts = {one.account for one in held}
+    # A title concerns the first account even while nothing matches it. Without any token, such an
+    # edge could show neither its status nor its metrics.
+    if not all(_NAMESPACE_ID.fullmatch(pattern) for pattern in patterns):
+        accounts.add(first)
+    return Holding(ids, frozenset(accounts), digest)
 
 
 def _system_row(holding: Holding, key: bytes, row: bytes) -> KeyedRow | None:

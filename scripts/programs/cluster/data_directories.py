@@ -116,13 +116,17 @@ def join_edge(
         token = _join_token(
             _running_node(state), state, edge=True, namespaces=namespaces, writable=is_writable
         )
+        # Never use a name twice: an attempt that seems to fail may have taken it.
         number = state.edges_max + 1
-        edge = _new_node(directory, f"e{number}", _more_ports(state), state.settings or {})
-        try:
-            create_edge(edge.directory, edge.name, token, _settings_of(edge, state), site=site)
-        except KvError as error:
-            raise CannotError(str(error)) from error
-        write_state(directory, state._replace(edges=(*state.edges, edge), edges_max=number))
+        write_state(directory, state._replace(edges_max=number))
+    edge = _new_node(directory, f"e{number}", _more_ports(state), state.settings or {})
+    try:
+        create_edge(edge.directory, edge.name, token, _settings_of(edge, state), site=site)
+    except KvError as error:
+        raise CannotError(str(error)) from error
+    with changing(directory):
+        state = read_state(directory)
+        write_state(directory, state._replace(edges=(*state.edges, edge)))
     return edge.name
 
 

@@ -263,7 +263,9 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
         "repeated",
     )
     adding.add_argument("--site", help="the site of the edge (default: none)")
-    adding.add_argument("--writable", action="store_true", help="let clients write through the edge")
+    adding.add_argument(
+        "--writable", action="store_true", help="let clients write through the edge"
+    )
     command(remove, "stop a node, remove it from the cluster, and delete its data", name=True)
     cutting = command(
         partition,

@@ -82,6 +82,18 @@ def test_edge_gets_only_the_tokens_that_concern_its_namespaces(*, is_live: bool)
     assert decode_token(both, row[ROW_HEAD_BYTES:]).namespaces == frozenset({MENU})
 
 
+@pytest.mark.parametrize(("pattern", "has_token"), [("later", True), ("0" * 32, False)])
+def test_edge_with_a_title_has_the_tokens_of_the_first_account_before_the_title_exists(
+    pattern: str, *, has_token: bool
+) -> None:
+    world = World()
+    token = world.add_token("monitoring")
+    world.add_token("limited", MENU)
+    edge = world.add_edge("till", namespaces=(pattern,))
+    world.run(1)
+    assert system_keys(edge) == ({token} if has_token else set())
+
+
 def test_token_that_was_revoked_since_is_never_sent() -> None:
     world = World()
     edge = world.add_edge("till")

@@ -371,8 +371,16 @@ async def test_dial_to_a_node_that_is_down_is_reset() -> None:
             assert await is_reset(stream)
 
 
-@pytest.mark.parametrize("address", [None, "127.0.7.1"])
-async def test_connection_from_an_unknown_address_is_reset(address: str | None) -> None:
+async def test_program_that_is_no_node_gets_a_link_without_faults() -> None:
+    async with running() as pair:
+        change(pair.back, cut=True)
+        near = await pair.b.dial(pair.a.route.port, None)
+        await near.send_all(b"join")
+        assert await receive(await pair.a.accept(), 4) == b"join"
+
+
+@pytest.mark.parametrize("address", ["127.0.7.9", "127.0.7.1"])
+async def test_connection_from_an_unknown_address_is_reset(address: str) -> None:
     async with running() as pair:
         stream = await pair.b.dial(pair.a.route.port, address)
         assert await is_reset(stream)
@@ -447,7 +455,7 @@ async def test_log_lines_of_the_proxy_start_with_the_time_as_those_of_nodes(
 ) -> None:
     async with (
         running() as pair,
-        await trio.open_tcp_stream("127.0.0.1", pair.b.route.port) as stranger,
+        await pair.a.dial(pair.b.route.port, "127.0.7.9") as stranger,
     ):
         with pytest.raises(trio.BrokenResourceError):
             await stranger.receive_some()
