@@ -38,6 +38,7 @@ from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.ids import VERSION_ZERO, Now, first_stamp_at
 from kvp2p.core.limits import EDGE_HOPS_MAX, EXPLANATION_CHARS_MAX, LOG_TRIM_MAX
 from kvp2p.core.machine.events import Await, EndUpload, PersistFailed, StageChunk
+from kvp2p.core.machine.garbage_collection.leader_clock import OFFSET_CHANGE_MS_MIN
 from kvp2p.core.machine.settings import ReplicaSettings
 from kvp2p.core.machine.shared_state import Random
 from kvp2p.core.transaction.batches import LogTrim
@@ -60,7 +61,7 @@ class EdgeMachine:
         now: Now,
     ) -> None:
         self.state = state = EdgeState(summary, secret, random, now)
-        self.links = Links(state, url, self._rewind)
+        self.links = Links(state, url, self._rewind, self._send_report)
         self.tree = Tree(state, self.links)
         self.snapshots = Snapshots(state, self.tree)
         self.chunks = ChunkFetcher(state)
@@ -136,6 +137,10 @@ class EdgeMachine:
         self.links.advance()
         if len(state.links) < links:
             state.wake_at_ns = state.now_ns  # the other parts must see that a link has ended
+        change_ms = abs(state.clock_ms() - state.now.wall_ms - state.stored_offset_ms)
+        is_rewinding = state.paused_until_ns == NEVER  # the store may have another epoch soon
+        if state.is_clock_known and change_ms > OFFSET_CHANGE_MS_MIN and not is_rewinding:
+            state.store_enrolment()  # the wall clock was set, and readers of the file rely on it
         if state.is_due(self._trim_at_ns):
             self._trim_at_ns = state.now_ns + _TRIM_NS
             settings = self._settings
@@ -202,7 +207,7 @@ class EdgeMachine:
             case messages.EdgeProof() if link.number > 0:
                 self.links.on_proof(link, message)
             case messages.Renewal() if link.is_member and link.nonce:
-                self.links.on_renewal(link, message)
+                self._on_renewal(link, message)
                 self._report_at_ns = 0
             case _:
                 raise RemoteProtocolError(f"a link cannot begin with a {type(message).__name__}")
@@ -223,13 +228,19 @@ class EdgeMachine:
             case messages.Slice():
                 self.chunks.on_slice(link, message)
             case messages.Renewal() if link.is_member:
-                self.links.on_renewal(link, message)
+                self._on_renewal(link, message)
             case messages.WriteResponse() if link.is_member:
                 self.callers.on_response(link, message)
             case _ if not link.is_member:
                 self._on_request(link, message)
             case _:
                 raise RemoteProtocolError(f"a member must not send a {type(message).__name__}")
+
+    def _on_renewal(self, link: EdgeLink, renewal: messages.Renewal) -> None:
+        state = self.state
+        self.links.on_renewal(link, renewal)
+        if link.number in state.links and state.upstream not in (None, link):
+            self._send_report(link, state.clock_ms(), self.unready_reason())
 
     def _on_request(self, link: EdgeLink, message: EdgeMessage) -> None:
         state = self.state
@@ -303,16 +314,20 @@ class EdgeMachine:
             return
         self._reported, self._reported_ns = facts, state.now_ns
         self._report_at_ns = state.now_ns + REPORT_NS
+        self._send_report(link, state.clock_ms(), facts[0])
+        state.is_due(self._report_at_ns)
+
+    def _send_report(self, link: EdgeLink, clock_ms: int, problem: str) -> None:
+        state, upstream = self.state, self.state.upstream
         report = EdgeReport(
             state.name,
             self._instance,
-            state.clock_ms(),
+            clock_ms,
             state.store.position if state.store.bootstrapped else VERSION_ZERO,
             self.lag_ms(),
             upstream.name if upstream else "",
             __version__,
-            "".join(filter(str.isprintable, facts[0][:EXPLANATION_CHARS_MAX])),
+            "".join(filter(str.isprintable, problem[:EXPLANATION_CHARS_MAX])),
         )
         covered = context(Purpose.REPORT, state.cluster)
         state.send(link, PassReport(state.private_key.sign(covered, messages.encode(report))))
-        state.is_due(self._report_at_ns)

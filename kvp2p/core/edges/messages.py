@@ -134,6 +134,9 @@ class EdgeReport(_Signed, frozen=True):
     problem: _Text
 
 
+BEYOND_FORK: Final = "the cluster has begun the epoch"  # the start of such an edge's `problem`
+
+
 class _EdgeMessage(Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """A message. Its tag is a number."""
 
@@ -184,6 +187,7 @@ class Renewal(_EdgeMessage, frozen=True, tag=4):
     may_rewind: bool
     clock_ms: _Milliseconds
     mono_ns: _Count
+    forget_after_s: _Count = 0
 
 
 class Goodbye(_EdgeMessage, frozen=True, tag=5):

@@ -134,6 +134,21 @@ METRIC_HELP: Final = {
         "On the leader: the clock by which values expire, minus the machine's clock. Above 0,"
         " values expire too early. `kvp2p status` reports more than 1 s, and says what to do."
     ),
+    "kvp2p_edge_takes_writes": "1 if this edge is writable, and not cut off from the members.",
+    "kvp2p_edge_has_upstream": "1 while a member or a neighbour sends deltas to this edge.",
+    "kvp2p_edge_neighbours": "Other edges to which this edge has links.",
+    "kvp2p_edge_tunnels": "Connections of other edges that this edge passes on to a member.",
+    "kvp2p_edge_deltas_total": "Deltas that this edge has accepted, heartbeats included.",
+    "kvp2p_edge_duplicate_deltas_total": "Deltas that brought this edge nothing new.",
+    "kvp2p_edge_dropped_deltas_total": "Deltas not passed on, because a link was congested.",
+    "kvp2p_edge_parts_total": "Parts of snapshots that this edge has applied.",
+    "kvp2p_edge_snapshots_total": "Snapshots that this edge has finished.",
+    "kvp2p_edge_upstream_changes_total": "How often this edge has taken a new upstream.",
+    "kvp2p_edge_rejected_links_total": "Links closed because the other end broke the protocol.",
+    "kvp2p_edge_congested_links_total": "Links closed because the other end did not read.",
+    "kvp2p_edge_refused_connections_total": "Connections closed because too many were opening.",
+    "kvp2p_edge_sent_bytes_total": "Bytes that this edge has sent on its links, without tunnels.",
+    "kvp2p_edge_received_bytes_total": "The same for received bytes.",
     "kvp2p_node_diverged": (
         "1 if a peer has applied the same writes, but has other data: one of the two is damaged."
     ),
@@ -186,7 +201,7 @@ METRIC_HELP: Final = {
     # --- what the store keeps
     "kvp2p_node_deleted_keys": "Deleted keys that still take up space in the store.",
     "kvp2p_node_tombstones": (
-        "Deleted keys, plus deleted rows of the cluster itself, such as used join tokens."
+        "Deleted keys, plus deleted rows of the cluster itself, such as revoked tokens."
     ),
     "kvp2p_node_log_positions": "Writes in the log. Nodes that were away use them to catch up.",
     "kvp2p_node_purges_total": (
@@ -224,6 +239,27 @@ METRIC_HELP: Final = {
     "kvp2p_node_mesh_received_bytes_total": "Bytes received from peers, by lane.",
     "kvp2p_node_mesh_dropped_messages_total": (
         "Messages that were not sent because the link to the peer was full, by lane."
+    ),
+    # --- the edges that a member serves
+    "kvp2p_publisher_links": "Open links of edges to this member. Most edges of a site need none.",
+    "kvp2p_publisher_streams": "Different sets of namespaces that these edges hold.",
+    "kvp2p_publisher_signed_deltas_total": "Deltas and heartbeats that this member has signed.",
+    "kvp2p_publisher_dropped_deltas_total": (
+        "Deltas that were not sent, because the link to an edge was full. The edge asks for them"
+        " later."
+    ),
+    "kvp2p_publisher_sent_bytes_total": "Bytes sent to edges.",
+    "kvp2p_publisher_received_bytes_total": "Bytes received from edges.",
+    "kvp2p_publisher_writes_total": "Writes with a valid token that edges have passed on.",
+    "kvp2p_publisher_congested_links_total": (
+        "Links that were closed, because the edge did not read the answers to its requests."
+    ),
+    "kvp2p_publisher_rejected_links_total": (
+        "Links that were closed, because the other end broke the protocol or flooded it."
+    ),
+    "kvp2p_publisher_refused_connections_total": (
+        "Connections that were closed, because too many edges were in their handshake. The edges"
+        " try again."
     ),
     # --- the data port
     "kvp2p_gateway_requests_total": "Requests to the data port, by method and HTTP status.",

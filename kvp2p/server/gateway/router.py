@@ -62,7 +62,7 @@ _NO_PROXY: Final = (
 )
 _CORS_ALLOWED: Final = (
     b"Access-Control-Allow-Origin: %b\r\nVary: Origin\r\nAccess-Control-Expose-Headers: "
-    b"ETag, KV-Version, KV-Metadata, KV-Expires-At, KV-Visible, Retry-After\r\n"
+    b"ETag, KV-Version, KV-Metadata, KV-Expires-At, KV-Visible, KV-Lag, Retry-After\r\n"
 )
 _PREFLIGHT: Final = (
     b"Access-Control-Allow-Methods: GET, HEAD, PUT, POST, DELETE\r\n"
@@ -228,5 +228,6 @@ class Router:
             wire_version=WIRE_VERSION,
             data_url=self._config.data_url,
             through_proxy=is_from_proxy(exchange.head),
+            is_edge=self._view.replica.is_edge,
         )
         return json_response(msgspec.json.encode(document))

@@ -137,8 +137,8 @@ JOINING: tuple[PlayRow, ...] = (
     PlayRow(
         what="a join token with a wrong secret",
         play="damaged_token",
-        ends="the cluster refuses: the join token was used already, or has expired: …",
-        log="join_refused precondition_failed",
+        ends="the cluster refuses: the join token is unknown: …",
+        log="join_refused unauthorized",
     ),
     PlayRow(
         what="a valid join token, in a cluster that has 32 members",
@@ -149,28 +149,33 @@ JOINING: tuple[PlayRow, ...] = (
     PlayRow(
         what="a join token that was used before",
         play="token_used_twice",
-        ends="the cluster refuses: the join token was used already, or has expired: …",
-        log="join_refused precondition_failed",
+        ends="the cluster refuses: the join token was used already: it works once. …",
+        log="join_refused unauthorized",
     ),
     PlayRow(
         what="a join token that 10 machines use at the same time",
         play="token_used_by_many_at_once",
         ends="one of them joins",
         is_told=False,
-        log="join_refused precondition_failed",
+        log="join_refused unauthorized",
     ),
     PlayRow(
         what="a valid join token, with the id of a member",
         play="join_as_another_member",
-        ends="the cluster refuses: the join token was used already, or has expired: …",
-        log="join_refused precondition_failed",
+        ends="the cluster refuses: the cluster has a node with this id already",
+        log="join_refused bad_request",
         note="the member keeps its key",
     ),
-    # The last row, because it waits until the cluster is a minute old.
+    PlayRow(
+        what="a join token for edges, from a machine that asks to be a member",
+        play="member_with_a_token_for_edges",
+        ends="the cluster refuses: the join token admits only edges",
+        log="join_refused unauthorized",
+    ),
     PlayRow(
         what="an expired join token",
         play="expired_token",
-        ends="the cluster refuses: the join token was used already, or has expired: …",
-        log="join_refused precondition_failed",
+        ends="the cluster refuses: the join token has expired. …",
+        log="join_refused unauthorized",
     ),
 )
