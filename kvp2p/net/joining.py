@@ -236,8 +236,8 @@ async def _converse_as_edge(
     transport: Transport, token: JoinToken, edge: EdgeRequest
 ) -> EdgeWelcome:
     await _check_authority(transport, token)
-    request = [_JOIN_EDGE, token.secret, edge.name, edge.site or "", edge.public_key]
-    await transport.send(encode(request))
+    name, site, public_key = edge
+    await transport.send(encode([_JOIN_EDGE, token.secret, name, site or "", public_key]))
     cluster, account, value = _answer(await transport.receive(), _WELCOME, 3)
     enrolment = decode_value(blob(value, "enrolment", _ANSWER_BYTES_MAX), Enrolment)
     if enrolment is None:

@@ -78,6 +78,7 @@ class Security:
         return WELCOME
 
     async def admit_edge(self, secret: bytes, edge: EdgeRequest, remote: str) -> list[bytes]:
+        await trio.lowlevel.checkpoint()
         self.edges.append(edge)
         if self.failures:
             raise self.failures.pop(0)

@@ -6,6 +6,7 @@ import trio
 
 from kvp2p.core.ids import NodeId
 from kvp2p.net.handshake import Refusal
+from kvp2p.net.link_security import EdgeRequest
 from kvp2p.net.tcp import PeerCertificate
 from tests.net.hosts import Node, node_id, running
 from tests.net.tls.connections import AUTHORITY, contexts
@@ -35,6 +36,9 @@ class Security:
     ) -> list[bytes]:
         await trio.lowlevel.checkpoint()
         raise AssertionError("nobody joins in these tests")
+
+    async def admit_edge(self, secret: bytes, edge: EdgeRequest, remote: str) -> list[bytes]:
+        return await self.admit(secret, NodeId(bytes(16)), edge.public_key, remote)
 
 
 async def test_link_that_is_not_admitted_any_more_is_closed() -> None:

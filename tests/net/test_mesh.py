@@ -22,6 +22,7 @@ from kvp2p.core.wire.mesh_format import WIRE_VERSION
 from kvp2p.net import link_registry, rate_limited_log
 from kvp2p.net.handshake import CHECKS, Refusal
 from kvp2p.net.link_opening import FailedDial
+from kvp2p.net.link_security import EdgeRequest
 from kvp2p.net.mesh_settings import MeshSettings
 from kvp2p.net.tcp import PeerCertificate
 from scripts.programs.cluster.ports import choose_ports
@@ -452,6 +453,9 @@ class Members:
         self, secret: bytes, node: NodeId, public_key: bytes, remote: str
     ) -> list[bytes]:
         raise AssertionError("no machine joins")
+
+    async def admit_edge(self, secret: bytes, edge: EdgeRequest, remote: str) -> list[bytes]:
+        return await self.admit(secret, NodeId(bytes(16)), edge.public_key, remote)
 
 
 @pytest.mark.slow
