@@ -1,0 +1,137 @@
+"""Runs one member and some edges, each as `kvp2p serve` does."""
+
+import json
+import subprocess
+import sys
+import urllib.error
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+from kvp2p import Client
+from kvp2p.server.config import CONFIG_FILE, load_config
+from kvp2p.server.listeners import with_address
+from kvp2p.server.supervisor.data_directory import create_cluster, create_edge
+from scripts.programs.cluster.ports import choose_ports
+from tests.system.disks.nodes import ROOT, Answer, request
+from tests.waiting import WAIT_S, wait_until
+
+DAY_MS = 86_400_000
+
+
+class Served:
+    """A node, and the token with which a test uses it."""
+
+    def __init__(self, directory: Path, token: str) -> None:
+        self.directory, self.token = directory, token
+        self.config = with_address(load_config(directory / CONFIG_FILE))
+        self.url = self.config.data_url
+        self._process: subprocess.Popen[bytes] | None = None
+
+    def start(self, clock_offset_ms: int | None = None) -> None:
+        """Start the node, and wait until its gateway has heard from its node process."""
+        command = [sys.executable, "-m", "kvp2p.server.supervisor", str(self.directory)]
+        if clock_offset_ms is not None:
+            command += ["--clock-offset-ms", str(clock_offset_ms)]
+        with (self.directory / "log").open("ab") as log:
+            self._process = subprocess.Popen(command, stdout=log, stderr=log, cwd=ROOT)
+        wait_until(self._answers)
+
+    def _answers(self) -> bool:
+        assert self._process is not None
+        assert self._process.poll() is None, self.log()
+        with suppress(urllib.error.URLError, ConnectionError):
+            return b"has not reached the node process" not in self.ask("GET", "/readyz").body
+        return False
+
+    def stop(self) -> None:
+        process, self._process = self._process, None
+        if process is not None:
+            process.terminate()
+            assert process.wait(WAIT_S) == 0, self.log()
+
+    def wait_until_ready(self) -> None:
+        wait_until(lambda: self.ask("GET", "/readyz").status == 200)
+
+    def ask(self, method: str, path: str, body: bytes | None = None, **headers: str) -> Answer:
+        return request(method, self.url + path, self.token, body, **headers)
+
+    def client(self) -> Client:
+        return Client(self.url, self.token)
+
+    def status(self) -> dict[str, Any]:
+        document: dict[str, Any] = self.ask("GET", "/admin/v1/status").document
+        return document
+
+    def command(self, *arguments: str) -> subprocess.CompletedProcess[str]:
+        """Run the command line with the address and the token of this node."""
+        return subprocess.run(
+            [sys.executable, "-m", "kvp2p", *arguments],
+            env={"KVP2P_URL": self.url, "KVP2P_TOKEN": self.token, "COLUMNS": "200"},
+            capture_output=True,
+            text=True,
+            timeout=WAIT_S,
+            check=False,
+            cwd=ROOT,
+        )
+
+    def pids(self) -> dict[str, Any]:
+        pids: dict[str, Any] = json.loads((self.directory / "pids.json").read_text())
+        return pids
+
+    def log(self) -> str:
+        return (self.directory / "log").read_text()
+
+
+class EdgeCluster:
+    """A member with the namespaces `menu` and `secrets`. Edges hold those that match `menu*`.
+
+    `token` may read and write all namespaces, but is no admin token.
+    """
+
+    def __init__(self, directory: Path, stack: ExitStack) -> None:
+        self._directory, self._stack = directory, stack
+        created = create_cluster(directory / "n1", "n1", {**_ports(), "gateways": 1})
+        self.account = created.account_id.hex()
+        self.member = Served(created.directory, created.admin_token)
+        stack.callback(self.member.stop)
+        self.member.start()
+        self.admin = stack.enter_context(self.member.client())
+        self.menu = self.admin.create_namespace("menu").id
+        self.secrets = self.admin.create_namespace("secrets").id
+        self.token = self.new_token("read", "write")
+
+    def new_token(self, *permissions: str, **fields: object) -> str:
+        wanted = {"name": "test", "permissions": permissions, **fields}
+        return str(self.admin.admin("POST", "/tokens", wanted)["token"])
+
+    def add_edge(
+        self,
+        name: str,
+        settings: Mapping[str, object] | None = None,
+        *,
+        is_writable: bool = False,
+        site: str | None = None,
+        via: str | None = None,
+    ) -> Served:
+        """Join and start an edge, and wait until it is ready."""
+        terms = {"edge": True, "namespaces": ["menu*"], "writable": is_writable}
+        join_token = self.admin.admin("POST", "/join-tokens", terms)["join_token"]
+        all_settings = {**_ports(), **(settings or {})}
+        create_edge(self._directory / name, name, join_token, all_settings, site=site, via=via)
+        edge = Served(self._directory / name, self.token)
+        self._stack.callback(edge.stop)
+        edge.start()
+        edge.wait_until_ready()
+        return edge
+
+
+def _ports() -> dict[str, object]:
+    return dict(zip(("data_port", "mesh_port"), choose_ports(2), strict=True))
+
+
+@contextmanager
+def edge_cluster(directory: Path) -> Iterator[EdgeCluster]:
+    with ExitStack() as stack:
+        yield EdgeCluster(directory, stack)

@@ -1,0 +1,163 @@
+"""An edge without a network, with a wrong clock, with a full disk, and behind another edge."""
+
+import os
+import resource
+import secrets
+import ssl
+import time
+import urllib.request
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from kvp2p import Replica
+from kvp2p.client import ConfigError, RequestFailed
+from kvp2p.server.supervisor.backup import make_backup
+from kvp2p.server.supervisor.encrypt_node import encrypt_node
+from kvp2p.server.supervisor.restore import restore_backup
+from tests.store.whole_check import check_store
+from tests.system.disks.nodes import RESERVE_BYTES
+from tests.system.edges.rig import DAY_MS, EdgeCluster, Served, edge_cluster
+from tests.waiting import wait_until
+
+pytestmark = [pytest.mark.slow, pytest.mark.long]
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EdgeCluster]:
+    with edge_cluster(tmp_path_factory.mktemp("edges")) as running:
+        running.admin.put("menu", "early", "before the edge", expires_in_s=3_600)
+        yield running
+
+
+def lag_header(edge: Served) -> int:
+    with urllib.request.urlopen(f"{edge.url}/healthz", timeout=20) as answer:  # noqa: S310
+        return int(answer.headers.get("KV-Lag", 0))
+
+
+def test_encrypted_edge_restarts_without_a_network_and_reports_its_lag(tmp_path: Path) -> None:
+    key = tmp_path / "master.key"
+    key.write_text(secrets.token_hex(32))
+    key.chmod(0o600)
+    with edge_cluster(tmp_path) as cluster:
+        cluster.admin.put("menu", "tea", "a value that the disk must not show")
+        cluster.admin.put("menu", "offer", "for an hour", expires_in_s=3_600)
+        edge = cluster.add_edge("till", {"replica.first_contact_ms": 100}, is_writable=True)
+        encrypt_node(edge.directory, f"file:{key}")
+        assert edge.status()["encryption"]["is_encrypted"]
+        cluster.member.stop()
+        edge.stop()
+        assert b"must not show" not in (edge.directory / "store" / "data.mdb").read_bytes()
+
+        edge.start(clock_offset_ms=20 * DAY_MS)
+        edge.wait_until_ready()
+        assert edge.ask("GET", "/v1/menu/tea").body == b"a value that the disk must not show"
+        assert 20 * DAY_MS <= edge.status()["lag_ms"] < 20 * DAY_MS + 600_000
+        wait_until(lambda: lag_header(edge) >= 20 * 86_400)
+        assert edge.ask("PUT", "/v1/menu/tea", b"x").code == "no_leader"
+        shown = edge.command("status")
+        assert (shown.returncode, "reaches no member" in shown.stderr) == (1, True)
+        assert "dial_failed" in edge.log()
+        assert edge.ask("GET", "/v1/menu/offer").status == 200
+
+        cluster.member.start(clock_offset_ms=20 * DAY_MS)
+        wait_until(lambda: edge.status()["lag_ms"] == lag_header(edge) == 0)
+        wait_until(lambda: edge.ask("GET", "/v1/menu/offer").status == 404)
+        assert edge.ask("PUT", "/v1/menu/tea", b"x").status == 200
+
+
+@pytest.mark.parametrize("days", [365, -365])
+def test_edge_whose_clock_is_a_year_off_goes_by_the_clock_of_the_cluster(
+    cluster: EdgeCluster, days: int
+) -> None:
+    edge = cluster.add_edge(f"till{days}", {"clock_offset_ms": days * DAY_MS}, is_writable=True)
+    assert edge.ask("GET", "/v1/menu/early").status == 200, "it has not expired"
+    assert edge.ask("PUT", "/v1/menu/clock", b"x", KV_Expires_In="60").status == 200
+    assert edge.ask("GET", "/v1/menu/clock").status == 200
+    wait_until(lambda: edge.status()["lag_ms"] == 0)
+    assert any("Check the time service" in one for one in edge.status()["problems"])
+    wait_until(lambda: 0 < edge.status()["certificate_expires_at"] - time.time() < 15 * 86_400)
+    trusted = ssl.create_default_context(cafile=edge.directory / "ca.pem")
+
+    def answers_https() -> bool:
+        try:
+            url = f"{edge.url.replace('http', 'https')}/healthz"
+            with urllib.request.urlopen(url, timeout=20, context=trusted):  # noqa: S310
+                return True
+        except OSError:
+            return False
+
+    wait_until(answers_https)
+    edge.stop()
+
+
+def test_edge_with_a_full_disk_answers_reads_and_catches_up_by_itself(cluster: EdgeCluster) -> None:
+    edge = cluster.add_edge("full")
+    node, size = edge.pids()["node"], (edge.directory / "store" / "data.mdb").stat().st_size
+    unlimited = resource.prlimit(node, resource.RLIMIT_FSIZE)
+    resource.prlimit(node, resource.RLIMIT_FSIZE, (size + RESERVE_BYTES + 200_000, unlimited[1]))
+    values = {f"full/{n}": os.urandom(200_000 if n % 4 == 3 else 30_000) for n in range(24)}
+    for key, value in values.items():
+        cluster.admin.put("menu", key, value)
+    wait_until(lambda: b"disk is full" in edge.ask("GET", "/readyz").body)
+    assert edge.ask("GET", "/v1/menu/early").body == b"before the edge"
+    assert "free some disk space" in edge.log()
+
+    resource.prlimit(node, resource.RLIMIT_FSIZE, unlimited)
+    edge.wait_until_ready()
+    for key, value in values.items():
+        wait_until(lambda: edge.ask("GET", f"/v1/menu/{key}").body == value)  # noqa: B023
+    assert edge.pids()["node"] == node
+    assert check_store(edge.directory / "store") == []
+    edge.stop()
+
+
+def test_edge_that_reaches_only_another_edge_joins_reads_and_writes(cluster: EdgeCluster) -> None:
+    # From ::1, the edge cannot dial the member at 127.0.0.1.
+    relay = cluster.add_edge("relay", {"host": "::1"})
+    via, settings = relay.config.mesh_url.removeprefix("wss://"), {"mesh.dial_from": "::1"}
+    hidden = cluster.add_edge("hidden", settings, is_writable=True, via=via)
+    assert hidden.ask("GET", "/v1/menu/early").body == b"before the edge"
+    assert hidden.ask("PUT", "/v1/menu/tunnelled", b"x").status == 200
+    assert cluster.admin.get("menu", "tunnelled") == b"x"
+    assert b"\nkvp2p_edge_tunnels 0.0" not in relay.ask("GET", "/metrics").body
+    relay.stop()
+    wait_until(lambda: hidden.status()["upstream"] is None)
+    hidden.stop()
+
+
+def test_edge_follows_changes_of_its_namespaces_and_returns_from_a_backup(
+    cluster: EdgeCluster, tmp_path: Path
+) -> None:
+    edge = cluster.add_edge("changing")
+    make_backup(edge.directory, tmp_path / "backup")
+    cluster.admin.put("secrets", "key", "now shared")
+    with edge.client() as client:
+        watch = client.watch("menu", skip_existing=True)
+        assert next(watch).event == "ready"
+        cluster.admin.change_edge("changing", namespaces=["secrets"])
+        with pytest.raises(RequestFailed, match="does not hold"):
+            list(watch)
+
+    def has_secrets(node: Served) -> bool:
+        answer = node.ask("GET", "/v1/secrets/key")
+        assert answer.status != 404
+        return answer.body == b"now shared"
+
+    wait_until(lambda: has_secrets(edge))
+    with Replica(edge.directory) as replica:
+        assert [one.title for one in replica.namespaces()] == ["secrets"]
+    assert check_store(edge.directory / "store") == []
+    edge.stop()
+
+    with pytest.raises(ConfigError, match="backup of an edge"):
+        restore_backup(tmp_path / "backup", tmp_path / "restored", leads_alone=True)
+    restored = Served(
+        restore_backup(tmp_path / "backup", tmp_path / "restored").directory, edge.token
+    )
+    restored.start()
+    try:
+        wait_until(lambda: has_secrets(restored))
+    finally:
+        restored.stop()

@@ -1,0 +1,241 @@
+"""A running edge: reads, writes and refusals on all protocols. The tests share one cluster."""
+
+import base64
+import json
+import random
+from collections.abc import Iterator
+from itertools import islice
+from pathlib import Path
+
+import pytest
+
+from kvp2p import Client, Replica
+from kvp2p.client import AtomicDelete, AtomicPut, RequestError, RequestFailed
+from kvp2p.core.data.admission import decode_authority
+from kvp2p.core.data.system_rows import hash_token
+from kvp2p.server.api.metrics import METRIC_HELP
+from kvp2p.store.lmdb_store import LmdbStore
+from scripts.programs.cluster.ports import choose_ports
+from tests.server.api.metric_rules import described_metrics, faults
+from tests.store.whole_check import check_store
+from tests.system.disks.nodes import request
+from tests.system.edges.rig import EdgeCluster, Served, edge_cluster
+from tests.waiting import wait_until
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EdgeCluster]:
+    with edge_cluster(tmp_path_factory.mktemp("edges")) as running:
+        running.admin.put("secrets", "the-secret-key", "the secret value")
+        running.admin.put("menu", "early", "before the edge")
+        yield running
+
+
+@pytest.fixture(scope="module")
+def edge(cluster: EdgeCluster) -> Served:
+    """A writable edge, with a port that needs no token."""
+    settings = {"bind_namespaces": [f"{choose_ports(1)[0]}=menu"]}
+    return cluster.add_edge("till-1", settings, is_writable=True, site="berlin")
+
+
+@pytest.fixture(scope="module")
+def reader(cluster: EdgeCluster, edge: Served) -> Served:
+    """A neighbour that is not writable."""
+    return cluster.add_edge("till-2", site="berlin")
+
+
+def rest(cluster: EdgeCluster, namespace: str) -> str:
+    return f"/client/v4/accounts/{cluster.account}/storage/kv/namespaces/{namespace}".rstrip("/")
+
+
+def test_edge_answers_reads_on_all_protocols(cluster: EdgeCluster, edge: Served) -> None:
+    cluster.admin.put("menu", "tea", "2.00")
+    version = cluster.admin.put("menu", "tea", "2.50", metadata={"unit": "EUR"})
+    assert edge.ask("GET", "/v1/menu/tea", KV_Min_Version=version).body == b"2.50"
+    with edge.client() as client:
+        assert client.get("menu", "early") == b"before the edge"
+        assert [one.name for one in client.list("menu", "te")] == ["tea"]
+        assert len(list(client.history("menu", "tea"))) == 2
+        assert [one.title for one in client.namespaces()] == ["menu"]
+    assert edge.ask("GET", "/tea", X_KV_Namespace="menu").body == b"2.50"
+    assert edge.ask("GET", "/none", X_KV_Namespace="menu").status == 404
+    menu = rest(cluster, cluster.menu)
+    assert edge.ask("GET", f"{menu}/values/tea").body == b"2.50"
+    bulk = edge.ask("POST", f"{menu}/bulk/get", b'{"keys":["tea"]}')
+    assert bulk.document["result"]["values"] == {"tea": "2.50"}
+    assert [one["title"] for one in edge.ask("GET", rest(cluster, "")).document["result"]] == [
+        "menu"
+    ]
+    accounts = edge.ask("GET", "/client/v4/accounts").document["result"]
+    assert [one["id"] for one in accounts] == [cluster.account]
+    with Replica(edge.directory) as replica:
+        assert replica.get_with_metadata("menu", "tea") == (b"2.50", b'{"unit":"EUR"}')
+
+
+def test_edge_waits_for_a_version_of_another_namespace_and_for_the_leader(
+    cluster: EdgeCluster, reader: Served
+) -> None:
+    version = cluster.admin.put("secrets", "other", "x")
+    assert reader.ask("GET", "/v1/menu/early", KV_Min_Version=version).status == 200
+    cluster.admin.put("menu", "latest", "now")
+    assert reader.ask("GET", "/v1/menu/latest", KV_Consistency="linearizable").body == b"now"
+
+
+def test_namespace_that_the_edge_does_not_hold_is_never_a_missing_key(
+    cluster: EdgeCluster, edge: Served
+) -> None:
+    secrets = rest(cluster, cluster.secrets)
+    for answer in (
+        edge.ask("GET", "/v1/secrets/the-secret-key"),
+        edge.ask("GET", "/v1/secrets"),
+        edge.ask("GET", "/v1/secrets?watch"),
+        edge.ask("PUT", "/v1/secrets/new", b"x"),
+        edge.ask("GET", "/the-secret-key", X_KV_Namespace="secrets"),
+        edge.ask("GET", f"{secrets}/values/the-secret-key"),
+        edge.ask("POST", f"{secrets}/bulk/get", b'{"keys":["the-secret-key"]}'),
+    ):
+        assert answer.status == 421
+        assert b"this edge does not hold the namespace" in answer.body
+    with edge.client() as client, pytest.raises(RequestFailed) as failed:
+        client.get("secrets", "the-secret-key")
+    with Replica(edge.directory) as replica, pytest.raises(RequestError) as raised:
+        replica.get("secrets", "the-secret-key")
+    assert failed.value.code == raised.value.code == "namespace_not_held"
+    unknown = request("GET", f"{edge.url}/v1/menu/early", "kv_unknown")
+    assert (unknown.status, b"only the tokens for its own" in unknown.body) == (401, True)
+
+
+def test_client_asks_the_next_node_for_what_an_edge_cannot_do(
+    cluster: EdgeCluster, reader: Served
+) -> None:
+    assert reader.ask("PUT", "/v1/menu/refused", b"x").code == "member_required"
+    assert reader.ask("GET", "/readyz?for=writes").status == 503
+    with Client([reader.url, cluster.member.url], cluster.token) as client:
+        assert client.get("secrets", "the-secret-key") == b"the secret value"
+        assert next(client.watch("secrets", "the-")).key == "the-secret-key"
+        client.put("menu", "through the member", "x")
+        assert client.get("menu", "through the member") == b"x"
+        assert client.url == reader.url
+
+
+def test_watch_continues_at_an_edge_from_the_position_of_a_member_and_back(
+    cluster: EdgeCluster, edge: Served
+) -> None:
+    admin = cluster.admin
+    admin.put("secrets", "other", "the log of the edge lacks this position")
+    position = next(admin.watch("menu", "w/")).position
+    with edge.client() as client:
+        for number, node in enumerate((client, admin, client)):
+            version = admin.put("menu", f"w/{number}", "x")
+            admin.put("secrets", "other", "x")
+            client.find("menu", "early", min_version=version)
+            put, ready = islice(node.watch("menu", "w/", after=position), 2)
+            assert (put.event, put.key, ready.event) == ("put", f"w/{number}", "ready")
+            position = ready.position
+
+
+def test_writes_through_an_edge_are_visible_there_at_once(
+    cluster: EdgeCluster, edge: Served, reader: Served
+) -> None:
+    large, menu = random.Random(1).randbytes(700_000), rest(cluster, cluster.menu)
+    assert edge.ask("PUT", "/v1/menu/large", large).status == 200
+    assert edge.ask("PUT", "/worker", b"w", X_KV_Namespace="menu").status == 200
+    assert edge.ask("PUT", f"{menu}/values/rest", b"r").status == 200
+    items = [{"key": "bulk", "value": "b"}, {"key": "bulk-large", "value": "l" * 100_000}]
+    assert edge.ask("PUT", f"{menu}/bulk", json.dumps(items).encode()).status == 200
+    with edge.client() as client:
+        client.put("menu", "gone", "x")
+        version = client.write("menu", [AtomicPut("atomic", "a"), AtomicDelete("gone")])
+    expected = {"large": large, "worker": b"w", "rest": b"r", "bulk": b"b", "atomic": b"a"}
+    for key, value in (expected | {"bulk-large": b"l" * 100_000}).items():
+        assert edge.ask("GET", f"/v1/menu/{key}").body == value
+        assert cluster.admin.get("menu", key) == value
+        wait_until(lambda: reader.ask("GET", f"/v1/menu/{key}").body == value)  # noqa: B023
+    assert reader.ask("GET", "/v1/menu/gone", KV_Min_Version=version).status == 404
+    assert check_store(edge.directory / "store") == check_store(reader.directory / "store") == []
+
+
+def test_write_needs_a_token_that_may_write(cluster: EdgeCluster, edge: Served) -> None:
+    port = f"http://127.0.0.1:{edge.config.namespace_ports[0].port}"
+    assert request("GET", f"{port}/early", cluster.token).body == b"before the edge"
+    assert request("PUT", f"{port}/early", cluster.token, b"x").status == 401
+    may_read = cluster.new_token("read")
+    wait_until(lambda: request("GET", f"{edge.url}/v1/menu/early", may_read).status == 200)
+    assert request("PUT", f"{edge.url}/v1/menu/early", may_read, b"x").code == "forbidden"
+    cluster.admin.admin("DELETE", f"/tokens/{hash_token(may_read).hex()[:16]}")
+    wait_until(lambda: request("GET", f"{edge.url}/v1/menu/early", may_read).status == 401)
+    assert cluster.admin.get("menu", "early") == b"before the edge"
+
+
+def test_administration_gets_an_error_that_names_a_member(
+    cluster: EdgeCluster, edge: Served
+) -> None:
+    for method, path in (
+        ("GET", "/admin/v1/tokens"),
+        ("GET", "/admin/v1/members"),
+        ("POST", "/admin/v1/leader/force"),
+        ("POST", "/admin/v1/join-tokens"),
+        ("PUT", "/v1/menu-new"),
+        ("DELETE", "/v1/menu"),
+        ("DELETE", rest(cluster, cluster.menu)),
+        ("GET", "/client/v4/user/tokens"),
+    ):
+        answer = request(method, edge.url + path, cluster.member.token)
+        assert (answer.status, b"a member, such as n1" in answer.body) == (421, True), path
+    recovery = edge.command("token", "recover", "--dir", str(edge.directory))
+    assert (recovery.returncode, "this is an edge" in recovery.stderr) == (3, True)
+
+
+def test_status_and_metrics_show_the_edge(edge: Served, reader: Served) -> None:
+    wait_until(lambda: reader.status()["upstream"] == "till-1")
+    status = edge.status()
+    assert (status["role"], status["site"], status["patterns"]) == ("edge", "berlin", ["menu*"])
+    assert (status["upstream"], status["neighbours"]) == ("n1", ["till-2"])
+    shown = reader.command("status")
+    assert shown.returncode == 0, shown.stderr
+    assert shown.stdout.splitlines()[1].split()[:5] == ["till-2", "edge", "berlin", "yes", "till-1"]
+    text = edge.ask("GET", "/metrics").body.decode()
+    names = {one.name for one in described_metrics(text)}
+    assert {name for name in METRIC_HELP if name.startswith("kvp2p_edge_")} <= names
+    assert "kvp2p_node_lag_seconds" in names
+    assert list(faults(text)) == []
+    assert not edge.pids().get("publisher")
+
+
+def test_disk_of_a_stolen_edge_has_nothing_but_its_own_namespaces(
+    cluster: EdgeCluster, edge: Served
+) -> None:
+    foreign = cluster.new_token("read", namespaces=["secrets"])
+    with edge.client() as client:
+        client.put("menu", "last", "so the edge has passed the new token")
+    with (
+        LmdbStore.open(cluster.member.directory / "store", readonly=True) as store,
+        store.read() as txn,
+    ):
+        credentials = txn.credentials
+    assert credentials is not None
+    authority = decode_authority(credentials.authority)
+    assert authority is not None
+    foreign_hash = hash_token(foreign).hex().encode()
+    of_the_member = [
+        credentials.private_key.splitlines()[1].encode(),
+        credentials.cluster_key,
+        authority.sealed_key,
+        bytes.fromhex(cluster.secrets),
+        *(b"the-secret-key", b"the secret value", b"secrets", foreign_hash),
+        *(b"tls/signing", b"tls/authority", b"admitted/", b"edge/till-1", b"voters"),
+    ]
+
+    def found_in(directory: Path, wanted: list[bytes]) -> list[bytes]:
+        disk = b"".join(one.read_bytes() for one in directory.rglob("*") if one.is_file())
+        return [one for one in wanted if any(form in disk for form in forms_of(one))]
+
+    assert found_in(cluster.member.directory, of_the_member) == of_the_member
+    tokens = [one.encode() for one in (cluster.token, cluster.member.token)]
+    assert found_in(edge.directory, of_the_member + tokens) == []
+
+
+def forms_of(secret: bytes) -> list[bytes]:
+    return [secret, secret.hex().encode(), base64.b64encode(secret)]
