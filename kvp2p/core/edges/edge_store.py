@@ -99,7 +99,9 @@ class PartBatch:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotEnd:
-    """Show readers the head, because all parts are stored."""
+    """Show readers the head, because all parts are stored. It had all writes at `current_ms`."""
+
+    current_ms: int
 
     may_use_reserve = True
 
@@ -194,7 +196,7 @@ def apply_edge_batch(
         case PartBatch():
             rest = _apply_part(txn, rows, batch)
         case SnapshotEnd():
-            _end_snapshot(txn)
+            _end_snapshot(txn, batch.current_ms)
         case EnrolmentBatch():
             txn.set_enrolment(batch.enrolment)
             txn.set_epoch(batch.epoch)
@@ -293,13 +295,16 @@ def _apply_part(txn: WriteTransaction, rows: RowJoiner, batch: PartBatch) -> Par
     return None
 
 
-def _end_snapshot(txn: WriteTransaction) -> None:
+def _end_snapshot(txn: WriteTransaction, current_ms: int) -> None:
     head = _head(txn)
     txn.set_log_start(head)  # a snapshot brings rows, but not their positions
     txn.set_tail(Tail(head))
     txn.set_uncovered(VERSION_ZERO)
     txn.set_bootstrapped(True)
-    txn.set_edge_progress(structs.replace(txn.edge_progress, is_complete=True, loading=()))
+    progress = txn.edge_progress
+    txn.set_edge_progress(
+        EdgeProgress(progress.holding, True, (), max(progress.current_ms, current_ms))
+    )
 
 
 def _rewind(txn: WriteTransaction, rows: RowJoiner, batch: RewindBatch) -> RewindBatch | None:

@@ -32,7 +32,7 @@ from kvp2p.core.edges.messages import (
 from kvp2p.core.edges.signatures import Purpose, context, is_signed
 from kvp2p.core.edges.tree import Tree
 from kvp2p.core.errors import RemoteProtocolError
-from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, Version
+from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, Version, stamp_wall_ms, version_stamp
 from kvp2p.core.limits import CHUNK_PART_BYTES, EDGE_PARTS_BYTES_MAX
 from kvp2p.core.transaction.batches import ChunkBatch
 
@@ -196,7 +196,9 @@ class Snapshots:
             self._is_running = False
             state.counters.snapshots += 1
             state.notice("snapshot_finished", position=state.head.hex())
-            state.persist(SnapshotEnd())
+            # The member may be behind, so only the time of the last write is certain [E5].
+            written_ms = min(part.clock_ms, stamp_wall_ms(version_stamp(part.position)))
+            state.persist(SnapshotEnd(max(tree.head_current_ms, written_ms)))
 
         state.persist(PartBatch(part, runs), on_stored)
 

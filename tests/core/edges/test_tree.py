@@ -119,10 +119,11 @@ def test_edge_asks_a_member_when_no_neighbour_has_kept_its_deltas() -> None:
     assert second.upstream == first.name
 
 
-def test_lag_counts_the_time_before_a_restart_without_network() -> None:
+@pytest.mark.parametrize("seconds", [0.5, 200])
+def test_lag_counts_the_time_before_a_restart_without_network(seconds: float) -> None:
     world = World()
     edge = world.add_edge("till")
-    world.run(200)
+    world.run(seconds)
     edge.stop()
     world.member.stop()
     world.run(20 * 86_400)

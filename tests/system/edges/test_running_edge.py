@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from itertools import islice
 from pathlib import Path
 
+import httpx
 import pytest
 
 from kvp2p import Client, Replica
@@ -158,9 +159,9 @@ def test_writes_through_an_edge_are_visible_there_at_once(
 
 
 def test_write_needs_a_token_that_may_write(cluster: EdgeCluster, edge: Served) -> None:
-    port = f"http://127.0.0.1:{edge.config.namespace_ports[0].port}"
-    assert request("GET", f"{port}/early", cluster.token).body == b"before the edge"
-    assert request("PUT", f"{port}/early", cluster.token, b"x").status == 401
+    url = f"http://127.0.0.1:{edge.config.namespace_ports[0].port}/early"
+    assert httpx.get(url).content == b"before the edge"
+    assert httpx.put(url, content=b"x").status_code == 401
     may_read = cluster.new_token("read")
     wait_until(lambda: request("GET", f"{edge.url}/v1/menu/early", may_read).status == 200)
     assert request("PUT", f"{edge.url}/v1/menu/early", may_read, b"x").code == "forbidden"
