@@ -510,7 +510,8 @@ EDGE_REVOCATIONS_MAX: Final = 1_024  # with more, an edge takes all older certif
 EDGE_WRITES_MAX: Final = 1_024  # writes, chunks and waiting reads of one edge; guess
 EDGE_UPLOAD_CHUNKS_MAX: Final = 4 * CHUNKS_PER_VALUE_MAX  # that one edge has at a member
 PUBLISHER_LINKS_MAX: Final = 8_192  # the links of edges to one member; guess
-PUBLISHER_UNPROVEN_MAX: Final = 512  # those of them that are not authenticated yet; guess
+PUBLISHER_LINKS_PER_EDGE_MAX: Final = 8  # so a stolen edge cannot take them all. An edge dials 6
+PUBLISHER_UNPROVEN_MAX: Final = 512  # the links that are not authenticated yet; guess
 # The first message of a link comes from a stranger. At a member it is a short proof. At an edge it
 # may have the signing keys, or a certificate with the longest patterns.
 PUBLISHER_FIRST_BYTES_MAX: Final = 4 * 1024

@@ -15,7 +15,7 @@ import trio
 from kvp2p.core.data.messages import Message, Pull
 from kvp2p.core.ids import VERSION_ZERO, ClusterId, NodeId, with_stamp
 from kvp2p.net.link import Link
-from kvp2p.net.link_security import LinkSecurity
+from kvp2p.net.link_security import EdgeHandover, LinkSecurity
 from kvp2p.net.mesh import Mesh
 from kvp2p.net.mesh_settings import MeshSettings
 from tests import waiting
@@ -139,6 +139,7 @@ class Node:
         cluster: ClusterId = CLUSTER,
         host: RecordingHost | None = None,
         security: LinkSecurity | None = None,
+        edges: EdgeHandover | None = None,
     ) -> None:
         self.id = node_id(name)
         self.host = host or RecordingHost()
@@ -151,6 +152,7 @@ class Node:
             settings=settings,
             random=Random(name),
             security=security,
+            edges=edges,
         )
         self._scope = trio.CancelScope()
         self._stopped = trio.Event()

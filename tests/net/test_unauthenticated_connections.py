@@ -2,9 +2,10 @@
 
 import json
 import socket
+import ssl
 import struct
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, closing, suppress
 
 import pytest
 import structlog
@@ -16,9 +17,11 @@ from kvp2p.core.limits import MESH_MESSAGE_BYTES_MAX, NOT_SENT_BYTES_MAX, UNAUTH
 from kvp2p.core.wire.mesh_encoder import encode_message, pack
 from kvp2p.core.wire.mesh_format import Pong
 from kvp2p.net.handshake import Handshake, HandshakePhase, LocalIdentity
+from kvp2p.net.link_security import EdgeHandover
 from kvp2p.net.mesh_settings import MeshSettings
 from kvp2p.net.rate_limited_log import NOTICE_SECONDS, RateLimitedLog
 from kvp2p.net.tcp import TcpStream
+from kvp2p.net.tls.contexts import edge_client_context
 from kvp2p.net.websocket_transport import upgrade_server
 from tests.net.hosts import CLUSTER, DATA_URL, KEY, Node, node_id, numbered, running, until
 
@@ -150,6 +153,36 @@ async def test_number_of_unauthenticated_connections_is_limited() -> None:
             await stream.aclose()
         b.mesh.connect(a.id, a.url)
         await a.host.until_up(b.id)
+
+
+async def test_edge_is_handed_over_unread_also_if_its_hello_comes_in_pieces() -> None:
+    sent = ssl.MemoryBIO()
+    with suppress(ssl.SSLWantReadError):
+        edge_client_context().wrap_bio(ssl.MemoryBIO(), sent).do_handshake()
+    hello = sent.read()
+    with closing(EdgeHandover()) as edges:
+        a = Node("a", settings=MeshSettings(), edges=edges)
+        async with running(a), await trio.open_tcp_stream("127.0.0.1", a.mesh.port) as edge:
+            for piece in (hello[:2], hello[2:40], hello[40:]):
+                await until(lambda: a.mesh._silent)
+                await trio.testing.wait_all_tasks_blocked(0.01)
+                await edge.send_all(piece)
+            async with await edges.receive() as handed:
+                assert await handed.receive_some() == hello
+                await edge.send_all(b"!")
+                assert await handed.receive_some() == b"!"
+
+
+async def test_silent_connections_make_room_for_a_member(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvp2p.net.mesh.SILENT_CONNECTIONS_MAX", 1)
+    with closing(EdgeHandover()) as edges:
+        patient = MeshSettings(handshake_timeout_ms=60_000)
+        a, b = Node("a", settings=patient, edges=edges), Node("b", settings=HASTY)
+        async with running(a, b), await trio.open_tcp_stream("127.0.0.1", a.mesh.port) as silent:
+            await until(lambda: a.mesh._silent)
+            b.mesh.connect(a.id, a.url)
+            await a.host.until_up(b.id)
+            assert await ended(silent) == b""
 
 
 @asynccontextmanager

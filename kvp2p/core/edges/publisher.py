@@ -67,7 +67,12 @@ from kvp2p.core.ids import (
     stamp_wall_ms,
     version_stamp,
 )
-from kvp2p.core.limits import EXPLANATION_CHARS_MAX, PUBLISHER_LINKS_MAX, PUBLISHER_UNPROVEN_MAX
+from kvp2p.core.limits import (
+    EXPLANATION_CHARS_MAX,
+    PUBLISHER_LINKS_MAX,
+    PUBLISHER_LINKS_PER_EDGE_MAX,
+    PUBLISHER_UNPROVEN_MAX,
+)
 from kvp2p.core.machine.events import Notice, Reply
 from kvp2p.core.machine.shared_state import Random
 from kvp2p.core.transaction.pull_and_snapshot_sender import is_in_log
@@ -378,6 +383,10 @@ class PublisherMachine:
         session.writer.name = proof.name
         session.stream = self.streams.get(known.stream) or self._open_stream(known)
         session.stream.links += 1
+        own = [one for one in self.sessions.values() if one.name == proof.name]
+        if len(own) > PUBLISHER_LINKS_PER_EDGE_MAX:
+            oldest = next(one for one in own if one is not session)
+            self._close(oldest, f"this edge has {PUBLISHER_LINKS_PER_EDGE_MAX} other links here")
         url = proof.url if known.row.site else ""
         if url != known.row.url and proof.name not in self._url_changed_ns:
             self._url_changed_ns[proof.name] = self._now_ns

@@ -24,7 +24,7 @@ from kvp2p.core.edges.messages import (
 )
 from kvp2p.core.edges.signatures import PrivateKey
 from kvp2p.core.ids import SYSTEM_NAMESPACE, DiskId, EpochId, NodeId
-from kvp2p.core.limits import EDGE_LINKS_MAX, EDGE_NEIGHBOURS_MAX
+from kvp2p.core.limits import EDGE_LINKS_MAX, EDGE_NEIGHBOURS_MAX, PUBLISHER_LINKS_PER_EDGE_MAX
 from kvp2p.core.transaction.batches import ForkBatch
 from scripts.simulator.memory_store import MemoryStore
 from tests.core.edges.world import CLUSTER, MENU, SECRETS, EdgeNode, MemberNode, Node, World
@@ -153,6 +153,17 @@ def test_silent_and_surplus_connections_are_closed(monkeypatch: pytest.MonkeyPat
         assert not any(one.links for one in others)
     monkeypatch.setattr("kvp2p.core.edges.publisher.PUBLISHER_LINKS_MAX", 1)
     assert "1 links to edges already" in refusal(world.raw(world.member))
+
+
+def test_stolen_edge_cannot_take_all_links_of_a_member() -> None:
+    world = World()
+    (edge,) = world.add_site(1)
+    edge.stop()
+    first, *others = [
+        pose_as(world, world.member, edge) for _ in range(PUBLISHER_LINKS_PER_EDGE_MAX + 1)
+    ]
+    assert refusal(first) == f"this edge has {PUBLISHER_LINKS_PER_EDGE_MAX} other links here"
+    assert all(one.links for one in others)
 
 
 def test_edge_accepts_a_limited_number_of_links(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -33,6 +33,7 @@ from kvp2p.core.data.messages import (
 )
 from kvp2p.core.data.messages import Member as Row
 from kvp2p.core.data.operations import Ending, Put
+from kvp2p.core.edges.messages import Goodbye
 from kvp2p.core.errors import LinkClosed
 from kvp2p.core.ids import (
     FIRST_DISK,
@@ -58,6 +59,7 @@ from kvp2p.core.wire.cbor import CborValue, encode
 from kvp2p.core.wire.mesh_encoder import encode_message, pack
 from kvp2p.net.handshake import LocalIdentity
 from kvp2p.net.tcp import TcpStream
+from scripts.programs.bench.bare_edges import BareEdges
 from tests.system.bad_input.by_hand import (
     ENDS_WITHIN_S,
     PROOF,
@@ -196,6 +198,18 @@ async def many_unproven(cluster: Cluster) -> str:
                     await late.hears(Digest)
                     is_accepted = True
     return "the 65th is closed at once"
+
+
+async def unknown_edge(cluster: Cluster) -> str:
+    node = cluster.node("n1")
+    async with trio.open_nursery() as nursery:
+        edges = BareEdges(nursery, node.directory, f"wss://127.0.0.1:{node.mesh_port}", ["*"])
+        edge = edges.dial("stranger")
+        await until(lambda: edge.ending)
+        nursery.cancel_scope.cancel()
+    assert edge.head is None
+    assert isinstance(edge.inbox[-1], Goodbye)
+    return edge.inbox[-1].reason.partition(". ")[0]
 
 
 async def no_hello(cluster: Cluster) -> str:
@@ -600,6 +614,7 @@ PLAYS: dict[str, Play] = {
         drip_upgrade,
         reset_in_upgrade,
         many_unproven,
+        unknown_edge,
         no_hello,
         other_cluster,
         other_version,

@@ -52,6 +52,11 @@ STRANGERS: tuple[PlayRow, ...] = (
         log="handshake_refused too_many_unproven",
     ),
     PlayRow(
+        what="a stranger who connects as an edge, with a key that the cluster has not admitted",
+        play="unknown_edge",
+        ends="the cluster has no edge stranger with this key: it was removed or forgotten",
+    ),
+    PlayRow(
         what="a first message that is empty, text, random, incomplete, or over 512 bytes",
         play="no_hello",
         ends="malformed",
