@@ -37,6 +37,7 @@ from kvp2p.core.data.system_rows import (
 )
 from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, ClusterId, EpochId, NamespaceId, NodeId
 from kvp2p.core.limits import TTL_SECONDS_MIN
+from kvp2p.core.transaction.system_state import occasion_for_new_signing_key
 from kvp2p.net.joining import SECRET_BYTES, Welcome
 from kvp2p.server.unix_socket.node_client import NodeClient
 from kvp2p.store.reads.listing import encode_cursor
@@ -51,6 +52,7 @@ from scripts.programs.load_generator import percentile
 from tests.system.bad_input.certificates import AdmittedNodes
 from tests.system.bad_input.honest_client import CLIENTS
 from tests.system.bad_input.rows import Large, Message
+from tests.waiting import until
 
 ROOT = Path(__file__).resolve().parents[3]
 WORDS, OTHERS, HONEST = NamespaceId(b"w" * 16), NamespaceId(b"o" * 16), NamespaceId(b"h" * 16)
@@ -316,6 +318,13 @@ async def write(cluster: Cluster, *writes: Iterable[Operation]) -> None:
             outcome = await port.submit([*operations], 5_000)
             assert outcome.ending is Ending.ACKED, outcome
         nursery.cancel_scope.cancel()
+    # After a removal, the leader replaces the signing key. No later test may see that as a change.
+    await until(lambda: not _is_signing_key_due(cluster))
+
+
+def _is_signing_key_due(cluster: Cluster) -> bool:
+    with cluster.replicas["n1"].view() as view:
+        return occasion_for_new_signing_key(view.transaction) is not None
 
 
 def _fill(cluster: Cluster) -> None:

@@ -19,9 +19,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from kvp2p.core.data.admission import AUTHORITY_KEY
+from kvp2p.core.data.edges import SIGNING_KEY
 from kvp2p.core.data.log_entry import LogEntry
 from kvp2p.core.data.messages import Digest
-from kvp2p.core.ids import NodeId
+from kvp2p.core.ids import SYSTEM_NAMESPACE, NodeId
 from kvp2p.core.limits import LEADERLESS_MS_MAX, RELAYS_MAX
 from kvp2p.core.machine.election.voting import Election
 from kvp2p.core.machine.shared_state import MS, Peer, SharedState
@@ -127,5 +129,17 @@ class LeaderRoute:
         for node, digest in shared.digests():
             if digest.relay == shared.me.node and digest.bootstrapped:
                 for entry in entries:
-                    if entry.position > digest.position:
+                    if entry.position > digest.position and not _has_key_of_cluster(entry):
                         shared.send(node, entry)
+
+
+def _has_key_of_cluster(entry: LogEntry) -> bool:
+    """Return whether an entry has a new authority or signing key. The peer must pull it.
+
+    An earlier entry that is still on its way to the store may remove the peer. A pull is answered
+    from the store, and only if the store does not contain this removal.
+    """
+    return any(
+        namespace == SYSTEM_NAMESPACE and key in (AUTHORITY_KEY, SIGNING_KEY)
+        for namespace, key, _ in entry.rows
+    )

@@ -4,10 +4,15 @@ from __future__ import annotations
 
 from itertools import pairwise
 
+import pytest
+
+from kvp2p.core.data.admission import AUTHORITY_KEY
+from kvp2p.core.data.edges import SIGNING_KEY
 from kvp2p.core.data.log_entry import LogEntry
 from kvp2p.core.data.messages import Digest, Pull
-from kvp2p.core.data.operations import Ending
+from kvp2p.core.data.operations import Ending, Put
 from kvp2p.core.data.system_rows import SETTINGS_KEY, ClusterSettings, encode_settings
+from kvp2p.core.ids import SYSTEM_NAMESPACE
 from kvp2p.core.limits import LEADERLESS_MS_MAX, RELAYS_MAX
 from kvp2p.core.machine.replication.anti_entropy import GOSSIP_PEERS
 from tests.core.harness import (
@@ -42,6 +47,19 @@ def test_entry_is_pushed_once_along_a_chain_without_any_wait() -> None:
         if isinstance(message, LogEntry | Pull)
     ]
     assert pushes == [("b", "d"), ("d", "e"), ("d", "f")]
+
+
+@pytest.mark.parametrize("key", [AUTHORITY_KEY, SIGNING_KEY])
+def test_new_key_of_the_cluster_is_pulled_from_a_relay_and_never_pushed(key: bytes) -> None:
+    """A relay pushes before it has stored earlier entries, which may remove the peer."""
+    cluster, nodes = behind_relays("bd")
+    for node in nodes.values():
+        node.sent.clear()
+    nodes["a"].commit(Put(SYSTEM_NAMESPACE, key, b"new"))
+    assert not any(isinstance(message, LogEntry) for _, message in nodes["b"].sent)
+    cluster.pass_ms(2 * SETTINGS.digest_idle_ms)
+    cluster.assert_equal()
+    assert any(isinstance(message, Pull) for _, message in nodes["d"].sent)
 
 
 def test_member_behind_a_relay_knows_the_leader_and_is_ready_without_lag() -> None:
