@@ -96,6 +96,7 @@ class Network:
             0,
         )
         self.datagrams: Datagrams | None = None
+        self.distances_ms: dict[Direction, float] = {}  # added to the delays of the profile
         self._note = note
         self._links: dict[Pair, Link] = {}
         # (node, URL) -> `life` of the process that dials
@@ -280,7 +281,8 @@ class Network:
         if self._cuts.get((sender, to.host.node)):
             self._hold_back(to, lane)
             return
-        arrival_ns = self.schedule.now_ns + int(self._delay_ms() * MS)
+        delay_ms = self._delay_ms() + self.distances_ms.get((sender, to.host.node), 0.0)
+        arrival_ns = self.schedule.now_ns + int(delay_ms * MS)
         slow_ms = self._slow_ms.get(((sender, to.host.node), lane))
         if slow_ms:
             self.counts["slowed"] += 1

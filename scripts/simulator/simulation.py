@@ -88,6 +88,8 @@ class Report:
     acts: tuple[Act, ...] = field(repr=False)
     lines: tuple[str, ...] = field(repr=False)
     history: tuple[Record, ...] = field(repr=False)
+    edges: int = 0
+    edge_acked: int = 0  # writes through edges
 
     @property
     def is_good(self) -> bool:

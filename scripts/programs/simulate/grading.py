@@ -13,9 +13,9 @@ from dataclasses import dataclass
 from multiprocessing import get_context
 from statistics import median
 
+from scripts.programs.simulate.run_seeds import run_seed
 from scripts.simulator.checkers import CHECKERS, check
-from scripts.simulator.planted_bugs import PLANTED_BUGS
-from scripts.simulator.simulation import Report, Simulation
+from scripts.simulator.simulation import Report
 
 GRADE_SEEDS = 50  # the length of a range; a bug that needs more seeds counts as not found
 RANGE_STEP = 1_000  # between the first seeds of two successive ranges
@@ -49,7 +49,7 @@ def finders_of(report: Report) -> tuple[str, ...]:
 def find(name: str, seeds: Iterable[int]) -> Found:
     """Run seeds with a planted bug until one run shows a violation."""
     for tried, seed in enumerate(seeds, 1):
-        report = Simulation(seed, host_type=PLANTED_BUGS[name]).run()
+        report = run_seed(seed, name)
         if not report.is_good:
             return Found(name, seed, tried, report.violations[0].claim, finders_of(report))
     return Found(name, 0, 0, "", ())

@@ -6,6 +6,9 @@
     scripts/simulate --weeks 3            clusters that live for weeks, with days between events
     scripts/simulate --grade              how many seeds it takes to find each planted bug
     scripts/simulate --traffic            the bytes that a node sends, with 3 and with 24 members
+    scripts/simulate --edges              the figures of a mesh of 10 000 edges
+
+Every fifth seed (4, 9, 14 and so on) has edges, and relays that lie.
 
 A seed determines the whole run: at the same commit it gives the same events on every machine. After
 a violation the program prints the seed, the commit, the violated claim and the last events. With
@@ -16,7 +19,8 @@ the virtual time in seconds and the name of a node. Then `<` marks an input of t
 reaction, and `--` an action of the simulator.
 
 Exit status: 0 no violation; 1 a violation (with --twice: a seed gave two different runs; with
---grade: a planted bug was not found; with --traffic: a figure misses its goal); 2 wrong usage.
+--grade: a planted bug was not found; with --traffic or --edges: a figure misses its goal); 2 wrong
+usage.
 """
 
 from __future__ import annotations
@@ -29,14 +33,17 @@ from dataclasses import replace
 from pathlib import Path
 
 from kvp2p.cli.standard_streams import run_program
+from kvp2p.core.limits import EDGES_MAX
+from scripts.programs.simulate.edge_figures import show_figures
 from scripts.programs.simulate.grading import GRADE_SEEDS, RANGE_STEP, grade
 from scripts.programs.simulate.run_seeds import run_seed, run_seeds, seeds_for, with_progress
 from scripts.programs.simulate.run_twice import compare
 from scripts.programs.simulate.run_weeks import run_lives, show_lives
 from scripts.programs.simulate.shrink_failure import read_part, shrink
 from scripts.programs.simulate.simulation_report import show_failure, show_totals
+from scripts.simulator.edges.figures import EDGES, SITE_EDGES
 from scripts.simulator.history import to_line
-from scripts.simulator.planted_bugs import PLANTED_BUGS
+from scripts.simulator.planted_bugs import PLANTED_BUGS, PLANTED_EDGE_BUGS
 from scripts.simulator.real_nodes.planted_driver_bugs import PLANTED_DRIVER_BUGS
 from scripts.simulator.real_nodes.traffic import show_traffic
 from scripts.simulator.shrinking import failed_claim
@@ -98,9 +105,17 @@ def parse() -> argparse.Namespace:
         action="store_true",
         help="simulate real nodes, with their driver, mesh, links and websockets, in virtual time",
     )
+    kind.add_argument(
+        "--edges",
+        type=int,
+        nargs="?",
+        const=EDGES,
+        metavar="N",
+        help=f"print the figures of a mesh of N edges, {SITE_EDGES} in each site (default: {EDGES})",
+    )
     parser.add_argument(
         "--planted",
-        choices=sorted(PLANTED_BUGS | PLANTED_DRIVER_BUGS),
+        choices=sorted(PLANTED_BUGS | PLANTED_EDGE_BUGS | PLANTED_DRIVER_BUGS),
         metavar="BUG",
         help="plant this bug in the code; an unknown name prints the names of all bugs (some bugs "
         "need --real)",
@@ -151,6 +166,13 @@ def parse() -> argparse.Namespace:
 def _find_wrong_usage(options: argparse.Namespace) -> str:
     """Return why the given options cannot be combined, or "" if they can."""
     other = options.shrink or options.twice or options.grade
+    if options.edges is not None:
+        unfit = (options.seeds, options.minutes, options.planted, options.part, options.history)
+        if other or options.trace or any(unfit):
+            return "--edges can be combined only with --seed"
+        return "" if 1 <= options.edges <= EDGES_MAX else f"--edges must be from 1 to {EDGES_MAX}"
+    if options.planted in PLANTED_EDGE_BUGS and options.weeks:
+        return f"the bug {options.planted!r} does not go with --weeks"
     if options.real and other:
         return "--real cannot be combined with --shrink, --twice or --grade"
     if options.weeks and (other or options.part or options.history):
@@ -162,7 +184,7 @@ def _find_wrong_usage(options: argparse.Namespace) -> str:
     if options.planted and options.twice:
         return "--planted cannot be combined with --twice, which plants no bug"
     if options.planted and options.planted not in (
-        PLANTED_DRIVER_BUGS if options.real else PLANTED_BUGS
+        PLANTED_DRIVER_BUGS if options.real else PLANTED_BUGS | PLANTED_EDGE_BUGS
     ):
         need = "does not go with" if options.real else "needs"
         return f"the bug {options.planted!r} {need} --real"
@@ -202,7 +224,7 @@ def grade_all(options: argparse.Namespace, jobs: int) -> int:
     """Grade the simulator, and return the exit status."""
     first = options.first or 0
     firsts = range(first, first + options.ranges * RANGE_STEP, RANGE_STEP)
-    names = [options.planted] if options.planted else list(PLANTED_BUGS)
+    names = [options.planted] if options.planted else [*PLANTED_BUGS, *PLANTED_EDGE_BUGS]
     return grade(
         names, [range(one, one + GRADE_SEEDS) for one in firsts], jobs, by_checkers=options.checkers
     )
@@ -223,6 +245,8 @@ def main() -> int:
         return show_traffic()
     jobs = options.jobs if options.jobs is not None else os.cpu_count() or 1
     is_alone = jobs < 2 or options.seed is not None or options.trace or options.history is not None
+    if options.edges is not None:
+        return show_figures(options.edges, options.seed or 0)
     if options.weeks:
         return simulate_weeks(options, 1 if is_alone else jobs)
     if options.grade:

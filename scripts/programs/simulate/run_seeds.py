@@ -17,8 +17,9 @@ from typing import Protocol, TypeVar
 
 from scripts.programs.progress import elapsed, progress
 from scripts.simulator.checkers import Violation
+from scripts.simulator.edges.simulation import EdgeSimulation, has_edges
 from scripts.simulator.host import Host
-from scripts.simulator.planted_bugs import PLANTED_BUGS
+from scripts.simulator.planted_bugs import PLANTED_BUGS, PLANTED_EDGE_BUGS
 from scripts.simulator.real_nodes.planted_driver_bugs import PLANTED_DRIVER_BUGS
 from scripts.simulator.real_nodes.real_host import RealHost
 from scripts.simulator.real_nodes.real_simulation import simulate
@@ -82,6 +83,10 @@ def run_seed(
         return simulate(
             seed, host_type=PLANTED_DRIVER_BUGS[planted] if planted else RealHost, printer=printer
         )
+    if planted in PLANTED_EDGE_BUGS:
+        return EdgeSimulation(seed, part=part, bug=PLANTED_EDGE_BUGS[planted], printer=printer).run()
+    if has_edges(seed) and not planted:
+        return EdgeSimulation(seed, part=part, printer=printer).run()
     return Simulation(
         seed, part=part, host_type=PLANTED_BUGS[planted] if planted else Host, printer=printer
     ).run()

@@ -12,8 +12,8 @@ from collections.abc import Iterable
 
 HASH_SEEDS = ("1", "4294967295")
 PROGRAM = (
-    "import sys; from scripts.simulator.simulation import Simulation; "
-    "print(Simulation(int(sys.argv[1])).run().trace_digest)"
+    "import sys; from scripts.programs.simulate.run_seeds import run_seed; "
+    "print(run_seed(int(sys.argv[1]), None).trace_digest)"
 )
 
 

@@ -79,6 +79,9 @@ def show_totals(reports: Sequence[Report], seconds: float) -> None:
         "readers": _describe_readers(reports),
         "watchers": describe_watching(watching),
         "atomic": _describe_atomic_views(reports),
+        "edges": f"{sum(one.edges for one in reports)} in "
+        f"{sum(bool(one.edges) for one in reports)} runs; "
+        f"{sum(one.edge_acked for one in reports)} writes through them acked",
         "faults": f"{faults.total()}: "
         f"{', '.join(f'{kind} {count}' for kind, count in sorted(faults.items()))}",
         "recovery": f"until all nodes were equal: median {median(recoveries_s):.1f} s, "

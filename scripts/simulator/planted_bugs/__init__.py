@@ -10,12 +10,14 @@ docstring says what the bug does, and which rule it breaks.
 
 from __future__ import annotations
 
+from scripts.simulator.edges.simulation import EdgeBug
 from scripts.simulator.host import Host
 from scripts.simulator.planted_bugs import (
     chunk_bugs,
     commit_bugs,
     condition_bugs,
     disk_bugs,
+    edge_bugs,
     election_bugs,
     expiry_bugs,
     forwarding_bugs,
@@ -85,4 +87,16 @@ PLANTED_BUGS: dict[str, type[Host]] = {
     "snapshot removes nothing": host_with_rules(purge_bugs.SnapshotRemovesNothing()),
     "snapshot leaves the log start behind": host_with_rules(purge_bugs.LogStartLeftBySnapshot()),
     "snapshot ends at its last position": host_with_rules(purge_bugs.SnapshotEndsAtLastPosition()),
+}
+
+# Each of these is a subclass of `EdgeHost` or `PublisherHost`. With one, every seed has edges.
+PLANTED_EDGE_BUGS: dict[str, EdgeBug] = {
+    "edge ignores signatures": edge_bugs.SignatureIgnored,
+    "edge ignores a gap": edge_bugs.GapIgnored,
+    "edge keeps purged rows": edge_bugs.SnapshotKeepsRows,
+    "edge keeps a revoked token": edge_bugs.RevocationIgnored,
+    "relay feeds a removed edge": edge_bugs.RemovedEdgeIsFed,
+    "renamed namespace stays in its stream": edge_bugs.LeavingNamespaceIsSent,
+    "lag counts from the restart": edge_bugs.LagFromStart,
+    "write judged by another token": edge_bugs.TokenOfEarlierWrite,
 }

@@ -1,0 +1,50 @@
+"""Prints the figures of a large mesh of edges, and whether they meet their goals."""
+
+from __future__ import annotations
+
+import gc
+import textwrap
+
+from scripts.programs.progress import elapsed, progress
+from scripts.simulator.edges import figures, network
+from scripts.simulator.edges.mesh import MAP_MS
+
+WHAT_IS_COUNTED = (
+    f"Members and sites lie on a square of {MAP_MS:.0f} ms, and an uplink adds "
+    f"{network.ACCESS_MS:.0f} ms. A hop in a site takes {network.LAN_MS} ms, and a sync 1 ms. "
+    "Processors take no time.",
+    f"Copies: the deltas with a write that any link carries, for {figures.WRITES} writes of "
+    f"{figures.VALUE_BYTES} bytes to random keys, {figures.WRITES_PER_SECOND} a second.",
+    "Time: from the commit at the leader until an edge has stored the write, over all writes and "
+    "edges. The shortest path is a direct link from the leader to the edge.",
+    f"Idle traffic: the bytes that an edge with {figures.NAMESPACES} namespaces sends and receives "
+    f"on all links in {figures.IDLE_S} s, with websocket frames and TLS records, without TCP and IP.",
+    "Deaths: the member is the leader, and no link is reset. An edge is current when it has stored "
+    "the first write of the next leader.",
+)
+
+
+def show_figures(edges: int, seed: int) -> int:
+    """Measure and print the figures. Return 1 if a goal is missed."""
+    sites = -(-edges // figures.SITE_EDGES)
+    print(f"{edges} edges in {sites} sites, {figures.MEMBERS} members, seed {seed}", flush=True)
+    passed, missed = elapsed(), 0
+    gc.disable()  # the run makes few cycles, and each collection would visit all edges
+    try:
+        with progress("simulate") as shown:
+
+            def on_step(step: str) -> None:
+                shown.begin(lambda: f"{passed()}, {step}")
+
+            for figure in figures.Measurement(edges, seed, on_step).run():
+                missed += figure.is_missed
+                value = f"{figure.value:.{0 if figure.value >= 50 else 2}f} {figure.unit}".strip()
+                verdict = "MISSED" if figure.is_missed else "met"
+                goal = "" if figure.goal is None else f" (goal {figure.goal:g}: {verdict})"
+                with shown.aside():
+                    print(f"{figure.what:<62} {value}{goal}", flush=True)
+    finally:
+        gc.enable()
+    for text in WHAT_IS_COUNTED:
+        print(textwrap.fill(text, 100, initial_indent="* ", subsequent_indent="  "))
+    return 1 if missed else 0

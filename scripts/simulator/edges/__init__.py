@@ -1,0 +1,1 @@
+"""Edges in the simulator: real edge machines and publishers beside a simulated cluster."""

@@ -1,0 +1,242 @@
+"""The checks of edges. Each comes from a promise, and knows only the committed log.
+
+The inspector looks at the store of an edge after each batch, at each message that an honest node
+sends to an edge, and at the lag of each edge twice a second.
+Keeps true: it raises an alarm unless all of this holds.
+* E1. An edge stores only committed rows and chunks. Readers see no row older than one that they
+  have seen, or than the edge's position. At its position it has the rows that the members had.
+* E2. No row is newer than a revocation that the edge lacks.
+* E3. An edge gets only rows of its namespaces, and none from after its removal.
+* E5. Its lag is not less than the age of the first write that it lacks.
+* E8. It drops its data for a new epoch only after an administrator has allowed that.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
+from typing import Final
+
+from kvp2p.core.data.edges import REVOKED_PREFIX, REWIND_KEY
+from kvp2p.core.data.entry import (
+    ROW_HEAD_BYTES,
+    chunk_id,
+    is_value,
+    row_chunks,
+    row_expires_at,
+    row_version,
+)
+from kvp2p.core.data.log_entry import KeyedRow, RowKey
+from kvp2p.core.data.system_rows import TOKEN_PREFIX, decode_token, namespace_of_key
+from kvp2p.core.edges import messages
+from kvp2p.core.edges.edge_store import EdgeBatch, EnrolmentBatch, HashBatch, RewindBatch
+from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NamespaceId, Version
+from kvp2p.core.transaction.chunk_rows import shown_of
+from kvp2p.core.transaction.store_port import ReadTransaction
+from scripts.simulator.commit_ledger import Problem
+from scripts.simulator.edges.committed_log import CommittedLog, State
+from scripts.simulator.edges.hosts import EdgeHost
+from scripts.simulator.edges.mesh import Mesh
+from scripts.simulator.edges.network import End
+from scripts.simulator.history import Alarm
+from scripts.simulator.trace import show_version
+from scripts.simulator.virtual_time import MS
+
+# An edge reports no lag while heartbeats are at most 2.5 s old. The rest is for the way of the
+# clock's reading from the leader to the edge.
+UNNOTICED_MS: Final = 2_500 + 500
+_LOOK_MS: Final = 500
+_TOKEN_ID_BYTES: Final = len(TOKEN_PREFIX) + 16
+
+
+@dataclass(slots=True)
+class _Seen:
+    """What the readers of an edge have seen: its position, and the newest version of each key."""
+
+    position: Version = VERSION_ZERO
+    versions: dict[RowKey, Version] = field(default_factory=dict)
+
+
+def _name(row_key: RowKey) -> str:
+    return f"{row_key[1][:32]!r} of {row_key[0].hex()[:8]}"
+
+
+def visible_namespaces(txn: ReadTransaction) -> set[NamespaceId]:
+    """Return the namespaces for which an edge answers reads."""
+    named = {namespace_of_key(key) for key, _ in txn.rows(SYSTEM_NAMESPACE)}
+    hidden = txn.edge_progress.loading
+    return {one for one in named if one and one not in hidden} if txn.bootstrapped else set()
+
+
+class Inspector:
+    """Watches a mesh. `blind` has the edges that cannot know the time, with the number of the
+    process: their clock was set back while they were down.
+    """
+
+    def __init__(self, mesh: Mesh, log: CommittedLog) -> None:
+        self.mesh, self.log = mesh, log
+        self.blind: set[tuple[EdgeHost, int]] = set()
+        self.checks_lag = True
+        self.has_failed = False
+        self._seen: dict[EdgeHost, _Seen] = {}
+        self._everywhere_ns: dict[Version, int] = {}  # when the last member got a position
+        self._reported: set[tuple[str, str]] = set()
+        mesh.around.on_stored, mesh.network.on_sent = self._on_stored, self._on_sent
+        self._look()
+
+    def alarm(self, name: str, problems: Iterable[Problem]) -> None:
+        """Record the first violation of each claim by each node."""
+        cluster = self.mesh.cluster
+        for claim, text in problems:
+            if (name, claim) not in self._reported:
+                self._reported.add((name, claim))
+                self.has_failed = True
+                cluster.note(f"{name} violates {claim}: {text}")
+                cluster.history.append(Alarm(cluster.schedule.now_ns, name, claim, text))
+
+    # --- stores
+
+    def _on_stored(self, edge: EdgeHost, batch: EdgeBatch) -> None:
+        if isinstance(batch, RewindBatch):
+            self._seen.pop(edge, None)
+            allowed = (SYSTEM_NAMESPACE, REWIND_KEY), batch.epoch.id.hex().encode()
+            if not any((one[:2], one[2][ROW_HEAD_BYTES:]) == allowed for one in self.log.rows):
+                self.alarm(edge.name, [Problem("E8", "drops its data without an administrator")])
+        elif not isinstance(batch, HashBatch | EnrolmentBatch):
+            with edge.store.read() as txn:
+                self.alarm(edge.name, self._check_store(edge, txn))
+
+    def _check_store(self, edge: EdgeHost, txn: ReadTransaction) -> Iterator[Problem]:
+        stored = list(txn.all_rows())
+        yield from self._check_rights(edge.name, stored)
+        head = max(txn.position, txn.uncovered)
+        if txn.position not in self.log.states or head not in self.log.states:
+            yield Problem("E1", f"is at {show_version(head)}, which is not committed")
+            return
+        if not self.mesh.cluster.recorder.ledger.is_exact:
+            return  # an epoch began with rows of which its log knows nothing
+        for one in stored:
+            if one not in self.log.rows and not one[1].startswith(TOKEN_PREFIX):
+                yield Problem("E1", f"stores a row at {_name(one[:2])} that was never committed")
+                return
+        yield from self._check_readers(self._seen.setdefault(edge, _Seen()), txn, stored, head)
+
+    def _check_readers(
+        self, seen: _Seen, txn: ReadTransaction, stored: list[KeyedRow], head: Version
+    ) -> Iterator[Problem]:
+        if txn.position < seen.position:
+            yield Problem("E1", f"went back from {show_version(seen.position)}")
+        seen.position, visible = txn.position, visible_namespaces(txn)
+        rows = {one[:2]: one[2] for one in stored if one[0] in visible}
+        # During a snapshot, each key may be as it was at any position up to the head.
+        states = [self.log.states[txn.position], *(x for _, x in self.log.between(seen.position, head))]
+        for row_key in rows.keys() | {one for one in states[0].rows if one[0] in visible}:
+            row = rows.get(row_key)
+            if not any(_is_as_in(state, row_key, row) for state in states):
+                found = "lacks" if row is None else f"has {show_version(row_version(row))} at"
+                yield Problem("E1", f"{found} {_name(row_key)} at {show_version(txn.position)}")
+        newest = txn.position
+        for row_key, row in rows.items():
+            shown = shown_of(txn, row)
+            if shown is None:
+                continue
+            version = row_version(shown)
+            newest = max(newest, version)
+            if version < seen.versions.get(row_key, version):
+                yield Problem("E1", f"shows {_name(row_key)} in an older version than before")
+            seen.versions[row_key] = version
+            if any(chunk_id(txn.chunk(one) or b"") != one for one in row_chunks(shown)):
+                yield Problem("E1", f"shows {_name(row_key)} without its chunks")
+        if visible and newest in self.log.states:
+            yield from self._check_tokens(txn, self.log.states[newest])
+
+    @staticmethod
+    def _check_tokens(txn: ReadTransaction, state: State) -> Iterator[Problem]:
+        for key, row in txn.rows(SYSTEM_NAMESPACE):
+            last = state.rows.get((SYSTEM_NAMESPACE, key), row)
+            if key.startswith(TOKEN_PREFIX) and row_version(row) < row_version(last):
+                yield Problem("E2", f"shows data from after the revocation of {key[:22]!r}")
+
+    # --- links
+
+    def _on_sent(self, end: End, message: messages.EdgeMessage) -> None:
+        assert end.peer is not None, "the link is open"
+        sender, receiver = end.node, end.peer.node
+        if not receiver.lan or (isinstance(sender, EdgeHost) and sender.lie is not None):
+            return
+        rows: Iterable[KeyedRow] = ()
+        if isinstance(message, messages.Push):
+            rows = [one[:3] for one in messages.decode_signed(message.signed, messages.Delta).writes]
+        elif isinstance(message, messages.Part) and message.signed:
+            rows = messages.decode_signed(message.signed, messages.RangeDelta).rows
+        problems = self._check_rights(receiver.name, rows)
+        self.alarm(sender.name, (Problem(x, f"sends to {receiver.name}, which {y}") for x, y in problems))
+
+    def _check_rights(self, name: str, rows: Iterable[KeyedRow]) -> Iterator[Problem]:
+        limits: dict[NamespaceId, Version] = {}
+        for namespace, key, row in rows:
+            concerned = [namespace] if namespace != SYSTEM_NAMESPACE else _concerned(key, row)
+            if not concerned:
+                yield Problem("E3", f"gets the system row {key[:32]!r}")
+            for one in concerned:
+                if one not in limits:
+                    limits[one] = self.log.allowed_upto(name, one)
+                if row_version(row) > limits[one]:
+                    yield Problem("E3", f"gets {_name((namespace, key))}, but may not have it")
+
+    # --- lag
+
+    def _look(self) -> None:
+        cluster = self.mesh.cluster
+        cluster.schedule.after(_LOOK_MS * MS, self._look)
+        if not self.checks_lag or cluster.recorder.ledger.may_fork:
+            return
+        position = self.least_position()
+        while position > VERSION_ZERO and position not in self._everywhere_ns:
+            self._everywhere_ns[position] = cluster.schedule.now_ns
+            position = self.log.states[position].after
+        for edge in self.mesh.edges:
+            if edge.is_alive:
+                self.alarm(edge.name, self._check_lag(edge))
+
+    def least_position(self) -> Version:
+        """Return the position of the member that is furthest behind."""
+        positions = []
+        for host in self.mesh.cluster.hosts:
+            with host.disk.store.read() as txn:
+                positions.append(txn.position)
+        return min(positions)
+
+    def _check_lag(self, edge: EdgeHost) -> Iterator[Problem]:
+        """The lag counts from when all members had a write. Their own lag is not judged here."""
+        lag_ms, state = edge.lag_ms(), edge.machine.state
+        if (edge, edge.life) in self.blind and not state.is_clock_known:
+            return
+        with edge.store.read() as txn:
+            visible, pending = visible_namespaces(txn), [x.version for x in txn.pending_rows()]
+            later = self.log.between(txn.position, max(self._everywhere_ns, default=VERSION_ZERO))
+        missed = [at for at, one in later if one.written is not None and one.written[0] in visible]
+        first = min((*pending, *missed[:1]), default=None)
+        if visible and first in self._everywhere_ns:
+            true_ms = (self.mesh.cluster.schedule.now_ns - self._everywhere_ns[first]) // MS
+            if lag_ms < true_ms - (UNNOTICED_MS if lag_ms == 0 else 500 + true_ms // 500):
+                yield Problem("E5", f"reports a lag of {lag_ms} ms, but it is {true_ms} ms")
+
+
+def _is_as_in(state: State, row_key: RowKey, row: bytes | None) -> bool:
+    true = state.rows.get(row_key)
+    if row is not None and is_value(row):
+        return row == true
+    is_gone = true is None or not is_value(true) or row_key[0] not in state.titles
+    return is_gone or 0 < row_expires_at(true or b"") <= state.purged_s
+
+
+def _concerned(key: bytes, row: bytes) -> list[NamespaceId]:
+    """Return the namespaces that an edge needs for a system row. Empty: no edge may have it."""
+    if (namespace := namespace_of_key(key)) is not None:
+        return [namespace]
+    if key.startswith(TOKEN_PREFIX) and is_value(row):
+        namespaces = decode_token(key, row[ROW_HEAD_BYTES:]).namespaces
+        return [SYSTEM_NAMESPACE] if namespaces is None else sorted(namespaces)
+    is_token_id = key.startswith(TOKEN_PREFIX) and len(key) <= _TOKEN_ID_BYTES
+    return [SYSTEM_NAMESPACE] if is_token_id or key.startswith(REVOKED_PREFIX) else []
