@@ -47,6 +47,8 @@ class EdgeLink:
     nonce: bytes = b""
     certificate: EdgeCertificate | None = None  # of a neighbour
     heard_ns: int = 0
+    opening_ns: int = 0  # how long the dial has taken
+    is_race: bool = False  # it was dialled only to find a member that is nearer than the upstream
     answer_due_ns: int = NEVER  # the link is closed unless a message arrives before
     # Of a member: a reading of its monotonic clock, and this edge's clock when it had arrived.
     clocks_ns: tuple[int, int] = (0, 0)

@@ -3,6 +3,7 @@
 Decides
 * An edge dials a member only while it needs one. It tries the members in a random order, and then
   tunnels through other edges.
+* The root of a site also dials some other members once. It moves to one that answers sooner.
 * It links to its first neighbour that answers in the order of names, and to a random one. So the
   links of a site form a ring with shortcuts.
 Keeps true: E3. A neighbour has a certificate for the same site and stream, from the newest signing
@@ -66,6 +67,9 @@ _REFUSED_NS: Final = 30_000 * MS
 _MEMBER_IDLE_NS: Final = 60_000 * MS
 MEMBER_SILENCE_NS: Final = 20_000 * MS  # enough for the largest delta at 128 kbit/s
 _SILENCE_NS: Final = 150_000 * MS
+_RACE_AFTER_NS: Final = 5_000 * MS  # by then the trees of a site have merged
+_NEAR_NS: Final = 30 * MS  # a member whose link opens in this time is near enough
+_ADDRESSES_NS: Final = 60_000 * MS  # a root that cannot reach a neighbour renews this often
 _DIALS_MAX: Final = 6  # to members, and again to neighbours
 _NOT_MEMBER: Final = (
     "it has not proved that it is a member: it may be behind, removed, or restored from a backup "
@@ -115,6 +119,7 @@ class Links:
         self._shortcut = state.random.random()
         self._retries: dict[str, tuple[int, int]] = {}  # by name: when to dial, and the back-off
         self._review_at_ns = 0
+        self._raced_ns = -NEVER
         self._order_ways()
 
     def _order_ways(self) -> None:
@@ -133,6 +138,9 @@ class Links:
             self._dial_member()
         else:
             self._attempts = 0
+        upstream = state.upstream
+        if upstream is not None and upstream.is_member and upstream.opening_ns > _NEAR_NS:
+            self._race(upstream)
         if state.is_due(self._review_at_ns):
             # The state of the links changes seldom, so do not look at them after each event.
             wake_at_ns, state.wake_at_ns = state.wake_at_ns, state.now_ns + MEMBER_SILENCE_NS
@@ -193,12 +201,24 @@ class Links:
             self.close(opened[0], "it brings nothing new")
         return len(opened) < 2
 
-    def _dial(self, name: str, url: str, *, is_member: bool, is_tunnel: bool = False) -> None:
+    def _race(self, upstream: EdgeLink) -> None:
+        """Dial other members. Give up each dial that is not clearly quicker than the upstream's."""
+        state = self.state
+        if state.is_due(max(upstream.began_ns + _RACE_AFTER_NS, self._raced_ns + _RENEWAL_NS)):
+            self._raced_ns = state.now_ns
+            others = [one for one in self.ways if not one.is_tunnel and one.url != upstream.url]
+            for way in others[: _DIALS_MAX - 1]:
+                link = self._dial("", way.url, is_member=True)
+                link.is_race, link.answer_due_ns = True, state.now_ns + upstream.opening_ns * 4 // 5
+                self.review()
+
+    def _dial(self, name: str, url: str, *, is_member: bool, is_tunnel: bool = False) -> EdgeLink:
         state = self.state
         self._dials += 1
         link = self._add(-self._dials, is_member=is_member, name=name)
         link.url, link.is_tunnel = url, is_tunnel
         state.effects.append(Dial(link.number, url, is_tunnel))
+        return link
 
     def _add(self, number: int, *, is_member: bool, name: str) -> EdgeLink:
         now_ns = self.state.now_ns
@@ -281,7 +301,7 @@ class Links:
         if state.upstream is link:
             state.upstream = None
             state.notice("upstream_lost", upstream=link.name, reason=reason)
-        if link.is_member and not link.is_open:
+        if link.is_member and not (link.is_open or link.is_race):
             self.failed_dials += 1
             if not link.is_tunnel or not self.failure:
                 self.failure = f"{link.url}: {reason}"
@@ -290,6 +310,9 @@ class Links:
             previous_ns = 0 if has_lasted else self._retries.get(link.name, (0, 0))[1]
             wait_ns = min(2 * previous_ns or 1_000 * MS, _NEIGHBOUR_BACKOFF_NS_MAX)
             self._retries[link.name] = (state.now_ns + state.jitter(wait_ns), wait_ns)
+            if state.upstream is not None and state.upstream.is_member:
+                # The neighbour may have another address, and be the root of a second tree.
+                self._renew_at_ns = min(self._renew_at_ns, self._renewed_ns + _ADDRESSES_NS)
         self.review()
 
     def on_goodbye(self, link: EdgeLink, goodbye: Goodbye) -> None:
@@ -330,8 +353,9 @@ class Links:
     def on_opened(self, event: LinkOpened) -> None:
         state = self.state
         if event.link < 0:
-            if event.link in state.links:
-                state.links[event.link].tls_key = event.tls_key
+            if (link := state.links.get(event.link)) is not None:
+                link.tls_key, link.opening_ns = event.tls_key, state.now_ns - link.began_ns
+                link.answer_due_ns += HANDSHAKE_NS * link.is_race
             return
         unproven = [one for one in state.links.values() if one.number > 0 and not one.is_open]
         if len(unproven) >= EDGE_LINKS_MAX:

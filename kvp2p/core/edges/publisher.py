@@ -125,6 +125,7 @@ class _Session:
     allowance: Allowance
     writer: LinkWrites
     name: str = ""
+    url: str = ""
     edge: KnownEdge | None = None  # as it was at the handshake
     stream: _Stream | None = None
 
@@ -387,11 +388,7 @@ class PublisherMachine:
         if len(own) > PUBLISHER_LINKS_PER_EDGE_MAX:
             oldest = next(one for one in own if one is not session)
             self._close(oldest, f"this edge has {PUBLISHER_LINKS_PER_EDGE_MAX} other links here")
-        url = proof.url if known.row.site else ""
-        if url != known.row.url and proof.name not in self._url_changed_ns:
-            self._url_changed_ns[proof.name] = self._now_ns
-            put = edge_put(proof.name, structs.replace(known.row, url=url), known.version)
-            self._writes.submit_own(put, self._now_ns)
+        session.url = proof.url if known.row.site else ""
         self._renew(session, known)
 
     def _open_stream(self, known: KnownEdge) -> _Stream:
@@ -404,6 +401,10 @@ class PublisherMachine:
 
     def _renew(self, session: _Session, known: KnownEdge) -> None:
         txn, row, clock_ms = self._txn, known.row, self._clock_ms()
+        if session.url != row.url and session.name not in self._url_changed_ns:
+            self._url_changed_ns[session.name] = self._now_ns
+            put = edge_put(session.name, structs.replace(row, url=session.url), known.version)
+            self._writes.submit_own(put, self._now_ns)
         rights = (session.name, row.public_key, row.site, row.namespaces, row.is_writable)
         issued = (self.directory.position, max(0, clock_ms - self._lag_ms()))
         body = encode(messages.EdgeCertificate(*rights, *issued))

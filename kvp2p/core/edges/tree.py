@@ -173,9 +173,13 @@ class Tree:
             state.is_due(chosen.grafted_ns + STALE_NS)
 
     def _is_worth_a_trial(self, link: EdgeLink) -> bool:
-        return (self._is_ahead(link) or self._has_better_route(link)) and self.state.is_trusted(
-            link.name
-        )
+        is_better = self._is_ahead(link) or self._has_better_route(link) or self._is_nearer(link)
+        return is_better and self.state.is_trusted(link.name)
+
+    def _is_nearer(self, link: EdgeLink) -> bool:
+        upstream = self.state.upstream
+        is_root = upstream is not None and upstream.is_member
+        return is_root and link.is_race and link.opening_ns < (upstream or link).opening_ns
 
     def _is_ahead(self, link: EdgeLink) -> bool:
         state = self.state

@@ -38,7 +38,8 @@ def show_figures(edges: int, seed: int) -> int:
 
             for figure in figures.Measurement(edges, seed, on_step).run():
                 missed += figure.is_missed
-                value = f"{figure.value:.{0 if figure.value >= 50 else 2}f} {figure.unit}".strip()
+                digits = 0 if isinstance(figure.value, int) or figure.value >= 20 else 2
+                value = f"{figure.value:.{digits}f} {figure.unit}".strip()
                 verdict = "MISSED" if figure.is_missed else "met"
                 goal = "" if figure.goal is None else f" (goal {figure.goal:g}: {verdict})"
                 with shown.aside():

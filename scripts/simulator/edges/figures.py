@@ -42,7 +42,7 @@ EDGES: Final = 10_000
 SITE_EDGES: Final = 20
 MEMBERS: Final = 5
 NAMESPACES: Final = 10
-WRITES: Final = 20
+WRITES: Final = 10
 WRITES_PER_SECOND: Final = 5
 VALUE_BYTES: Final = 200
 DEAD_SHARE: Final = 0.1
@@ -184,7 +184,6 @@ class Measurement:
             edge.start()
         seconds = self._seconds_until(lambda edge: edge.machine.state.store.bootstrapped)
         yield Figure("all start at once, empty: until all have their data", seconds, None, "s")
-        self.cluster.run_for(SETTLE_S)
         self._on_step("all edges return at once")
         for edge in self.mesh.edges:
             edge.crash((), is_silent=False)
