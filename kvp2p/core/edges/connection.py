@@ -29,6 +29,7 @@ HANDSHAKE_NS: Final = 10_000 * MS  # guess
 _ALLOWANCE: Final = 10_000
 _ALLOWANCE_PER_SECOND: Final = 100
 REPEATED_REQUEST: Final = 100
+PASSED_REPORT: Final = 2  # a relay uses at most half of its allowance for the reports of others
 
 
 def listener_context(cluster: ClusterId, tls_key: bytes) -> bytes:
@@ -44,20 +45,26 @@ def dialler_context(cluster: ClusterId, tls_key: bytes, nonce: bytes) -> bytes:
 class Allowance:
     """A token bucket for the useless messages of one link [I9]."""
 
-    __slots__ = ("_at_ns", "_grafted", "_left", "_part_after")
+    __slots__ = ("_at_ns", "_grafted", "_left", "_part")
 
     def __init__(self, now_ns: int) -> None:
         self._left = float(_ALLOWANCE)
         self._at_ns = now_ns
         self._grafted = VERSION_ZERO
-        self._part_after = (b"", b"")
+        self._part: PartRequest | None = None
 
     def spend(self, cost: int, now_ns: int) -> None:
         """Count a message. Raises RemoteProtocolError when the allowance is used up."""
-        earned = (now_ns - self._at_ns) * _ALLOWANCE_PER_SECOND / (1_000 * MS)
-        self._left, self._at_ns = min(_ALLOWANCE, self._left + earned) - cost, now_ns
-        if self._left < 0:
+        if not self.take(cost, now_ns):
             raise RemoteProtocolError("it sends too many messages that bring nothing new")
+
+    def take(self, cost: int, now_ns: int) -> bool:
+        """Count a message if there is room for it. Return whether there is."""
+        earned = (now_ns - self._at_ns) * _ALLOWANCE_PER_SECOND / (1_000 * MS)
+        self._left, self._at_ns = min(_ALLOWANCE, self._left + earned), now_ns
+        has_room = self._left >= cost
+        self._left -= cost * has_room
+        return has_room
 
     def count_graft(self, after: Version | None, now_ns: int) -> None:
         """Count a Graft. It is almost free if it continues beyond all earlier ones."""
@@ -66,6 +73,6 @@ class Allowance:
         self.spend(0 if is_new else REPEATED_REQUEST, now_ns)
 
     def count_part(self, request: PartRequest, now_ns: int) -> None:
-        """Count a PartRequest. It is free if it continues beyond the previous one."""
-        previous, self._part_after = self._part_after, request.after or (b"", b"")
-        self.spend(0 if self._part_after > previous else REPEATED_REQUEST, now_ns)
+        """Count a PartRequest. Only a repetition costs: a relay asks for several edges in turn."""
+        previous, self._part = self._part, request
+        self.spend(REPEATED_REQUEST if request == previous else 0, now_ns)

@@ -14,7 +14,7 @@ from kvp2p import __version__
 from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.edges import messages
 from kvp2p.core.edges.caller_requests import CallerRequests
-from kvp2p.core.edges.connection import MS, NEVER, REPORT_NS
+from kvp2p.core.edges.connection import MS, NEVER, PASSED_REPORT, REPORT_NS, Allowance
 from kvp2p.core.edges.edge_state import EdgeLink, EdgeState
 from kvp2p.core.edges.edge_store import EdgeResult, EdgeSummary, RewindBatch
 from kvp2p.core.edges.events import (
@@ -75,6 +75,7 @@ class EdgeMachine:
         self._reported: tuple[object, ...] = ()
         self._reported_ns = -NEVER
         self._report_at_ns = 0
+        self._passed_reports = Allowance(now.mono_ns)
         self._trim_at_ns = now.mono_ns + state.jitter(_TRIM_NS)
         self.links.on_signed_rows(0, summary.revocations)
 
@@ -263,10 +264,16 @@ class EdgeMachine:
                     state.send(link, messages.Slice(message.chunk, message.offset, 0, b""))
             case PassReport():
                 link.allowance.spend(1, state.now_ns)
-                if state.upstream not in (None, link) and message.hops < EDGE_HOPS_MAX:
-                    state.send(state.upstream, PassReport(message.signed, message.hops + 1))
+                self._pass_report(link, message)
             case _:
                 raise RemoteProtocolError(f"an edge must not send a {type(message).__name__}")
+
+    def _pass_report(self, link: EdgeLink, report: PassReport) -> None:
+        """Drop what is too much. Otherwise a flood from below would cost this edge its upstream."""
+        state, upstream = self.state, self.state.upstream
+        has_way = upstream is not link and report.hops < EDGE_HOPS_MAX
+        if upstream and has_way and self._passed_reports.take(PASSED_REPORT, state.now_ns):
+            state.send(upstream, PassReport(report.signed, report.hops + 1))
 
     # --- readiness and reports
 

@@ -145,6 +145,7 @@ LIMITS: Final[dict[str, int]] = {
     "_ChunkPull.parts": 1_024,
     "_ChunkPull.senders": PEERS_MAX,
 }
+EDGE_LIMITS: Final[dict[str, int]] = {}
 # `container_lengths` does not look inside objects of these modules. They are immutable values that
 # the codec or the store has checked, or they belong to the host.
 _OPAQUE: Final = (
@@ -152,6 +153,8 @@ _OPAQUE: Final = (
     "kvp2p.core.machine.settings",
     "kvp2p.core.machine.events",
     "kvp2p.core.data.operations",
+    "kvp2p.core.edges.messages",
+    "kvp2p.core.edges.events",
 )
 _CONTAINERS: Final = (dict, list, set, frozenset, deque, tuple)
 
@@ -176,10 +179,10 @@ def container_lengths(machine: object) -> dict[str, int]:
     return found
 
 
-def find_overlong(machine: object) -> Iterator[str]:
+def find_overlong(machine: object, limits: dict[str, int] = LIMITS) -> Iterator[str]:
     """Yield a text for each container that exceeds its limit or has no limit."""
     for place, length in container_lengths(machine).items():
-        limit = LIMITS.get(place)
+        limit = limits.get(place)
         if limit is None:
             yield f"{place} has no limit in scripts/programs/fuzz/container_limits.py; add one"
         elif length > limit:

@@ -1,6 +1,8 @@
 """Feed a part of kvp2p random and hostile input, and save what breaks it.
 
     scripts/fuzz mesh --seconds 60          bytes as a message from a peer (also: local, cbor)
+    scripts/fuzz delta --seconds 60         bytes as a message of an edge, or as a signed delta
+    scripts/fuzz edges --seconds 60         an edge and a publisher, with a hostile neighbour
     scripts/fuzz http --seconds 60          bytes as one connection to a gateway
     scripts/fuzz join --seconds 60          the messages of a new machine, or of the member it asks
     scripts/fuzz connection --seconds 60    the first bytes of a connection to the mesh port

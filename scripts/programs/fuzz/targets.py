@@ -9,7 +9,13 @@ from random import Random
 from typing import Final, NamedTuple
 
 from scripts.programs import ROOT
-from scripts.programs.fuzz import codec_targets, http_target, join_target, repeated_target
+from scripts.programs.fuzz import (
+    codec_targets,
+    edge_targets,
+    http_target,
+    join_target,
+    repeated_target,
+)
 from scripts.programs.fuzz.mutation import mutate
 
 CORPUS: Final = ROOT / "tests" / "scripts" / "fuzz" / "corpus"
@@ -28,6 +34,8 @@ TARGETS: Final[dict[str, Target]] = {
     "mesh": Target(codec_targets.feed_mesh, partial(codec_targets.seeds, "mesh")),
     "local": Target(codec_targets.feed_local, partial(codec_targets.seeds, "local")),
     "cbor": Target(codec_targets.feed_cbor, partial(codec_targets.seeds, "cbor")),
+    "delta": Target(edge_targets.feed_delta, edge_targets.delta_seeds),
+    "edges": Target(edge_targets.feed_edges, edge_targets.edges_seeds),
     "http": Target(http_target.feed_http, http_target.seeds),
     "repeated": Target(repeated_target.feed_repeated, repeated_target.seeds),
     "join": Target(join_target.feed_join, join_target.join_seeds),

@@ -111,7 +111,7 @@ def parse() -> argparse.Namespace:
         nargs="?",
         const=EDGES,
         metavar="N",
-        help=f"print the figures of a mesh of N edges, {SITE_EDGES} in each site (default: {EDGES})",
+        help=f"print the figures of N edges, {SITE_EDGES} in each site (default: {EDGES})",
     )
     parser.add_argument(
         "--planted",

@@ -84,7 +84,9 @@ def run_seed(
             seed, host_type=PLANTED_DRIVER_BUGS[planted] if planted else RealHost, printer=printer
         )
     if planted in PLANTED_EDGE_BUGS:
-        return EdgeSimulation(seed, part=part, bug=PLANTED_EDGE_BUGS[planted], printer=printer).run()
+        return EdgeSimulation(
+            seed, part=part, bug=PLANTED_EDGE_BUGS[planted], printer=printer
+        ).run()
     if has_edges(seed) and not planted:
         return EdgeSimulation(seed, part=part, printer=printer).run()
     return Simulation(

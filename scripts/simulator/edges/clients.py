@@ -53,7 +53,11 @@ class EdgeClients:
     def __init__(self, inspector: Inspector, namespaces: list[NamespaceId], random: Random) -> None:
         self.is_stopped = False
         self.waiting = self.acked = 0
-        self._inspector, self._mesh, self._cluster = inspector, inspector.mesh, inspector.mesh.cluster
+        self._inspector, self._mesh, self._cluster = (
+            inspector,
+            inspector.mesh,
+            inspector.mesh.cluster,
+        )
         self._namespaces, self._random = namespaces, random
         self._tokens: dict[str, Token] = {}  # by their text; also the revoked ones
         self._writes = _WRITES_FROM
@@ -82,11 +86,15 @@ class EdgeClients:
             return
         host, recent = random.choice(cluster.alive()), list(self._tokens.values())[-_TOKENS_MAX:]
         if len(recent) > 1 and random.random() < 0.4:
-            cluster.write(host, Delete(SYSTEM_NAMESPACE, token_key(random.choice(recent).token_hash)))
+            cluster.write(
+                host, Delete(SYSTEM_NAMESPACE, token_key(random.choice(recent).token_hash))
+            )
             return
         text = f"token {len(self._tokens)} of the edges"
         permission = random.choice((Permission.WRITE,) * 4 + (Permission.READ,))
-        namespaces = None if random.random() < 0.6 else frozenset(random.choices(self._namespaces, k=2))
+        namespaces = (
+            None if random.random() < 0.6 else frozenset(random.choices(self._namespaces, k=2))
+        )
         names = (hash_token(text), hash_token(text).hex()[:16], text, cluster.account)
         token = self._tokens[text] = Token(*names, frozenset({permission}), namespaces, 0, 0)
         cluster.write(host, Put(SYSTEM_NAMESPACE, *encode_token(token)))
@@ -176,7 +184,9 @@ class EdgeClients:
         self.waiting -= 1
         edge, history, now_ns = write.edge, self._cluster.history, self._cluster.schedule.now_ns
         if outcome is None:
-            history.append(Ended(now_ns, write.number, "lost", "", (), visible=False, covered=False))
+            history.append(
+                Ended(now_ns, write.number, "lost", "", (), visible=False, covered=False)
+            )
             return
         if any(isinstance(one, Put) and one.is_chunked for one in write.operations):
             edge.deliver(EndUpload(write.number))

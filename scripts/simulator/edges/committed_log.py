@@ -65,7 +65,8 @@ class CommittedLog:
                 after = txn.epoch.forks[-1] if txn.epoch.forks else VERSION_ZERO
                 for position, row_key in txn.positions(after):
                     row = txn.row(*row_key)
-                    self._proposed.setdefault(position, (after, row and (*row_key, row) or None, 0))
+                    written = None if row is None else (*row_key, row)
+                    self._proposed.setdefault(position, (after, written, 0))
                     after = position
             position, new = txn.position, []
         while position not in self.states:
@@ -100,7 +101,9 @@ class CommittedLog:
             granted[edge.namespaces] = max(position, granted.get(edge.namespaces, position))
         for patterns in self.all_patterns:
             for one in state.matching(patterns):
-                self.matched[patterns, one] = max(position, self.matched.get((patterns, one), position))
+                self.matched[patterns, one] = max(
+                    position, self.matched.get((patterns, one), position)
+                )
 
     def allowed_upto(self, name: str, namespace: NamespaceId) -> Version:
         """Return the last position at which an edge was allowed to get a namespace."""

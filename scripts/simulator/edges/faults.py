@@ -82,7 +82,10 @@ class EdgeNemesis:
         def on_sent(end: End, message: messages.EdgeMessage) -> None:
             inspect(end, message)
             is_lie = isinstance(end.node, EdgeHost) and end.node.lie is not None
-            if isinstance(message, messages.Push | messages.Part | messages.EdgeProof) and not is_lie:
+            if (
+                isinstance(message, messages.Push | messages.Part | messages.EdgeProof)
+                and not is_lie
+            ):
                 self.loot.messages.append(message)
 
         self.mesh.network.on_sent = on_sent
@@ -125,6 +128,7 @@ class EdgeNemesis:
         relays = [one for one in self.mesh.edges if one.is_alive and _has_subscriber(one)]
         is_enough = 3 * len(self.liars) >= len(self.mesh.edges)
         edge = self.random.choice(list(self.liars) if is_enough else relays or [edge])
+        self.inspector.liars.add(edge.name)
         self.liars[edge] = Liar(edge, LIES[kind], self.loot, self.random)
 
     def repair_later(self, repair: Callable[[], None]) -> None:
@@ -241,7 +245,9 @@ def copy_edge(nemesis: EdgeNemesis, edge: EdgeHost) -> None:
     edges, random = nemesis.mesh.edges, Random(nemesis.random.random())
     if sum(one.name == edge.name for one in edges) > 1:
         return
-    twin = type(edge)(edge.around, edge.name, edge.lan, edge.place, edge.store.copy(), edge.secret, random)
+    twin = type(edge)(
+        edge.around, edge.name, edge.lan, edge.place, edge.store.copy(), edge.secret, random
+    )
     twin.url, twin.tls_key, twin.has_uplink = f"{edge.url}/copy", edge.tls_key, edge.has_uplink
     twin.clock_offset_ms = edge.clock_offset_ms
     if (edge, edge.life + 1) in nemesis.inspector.blind:
@@ -260,7 +266,9 @@ def change_edge(nemesis: EdgeNemesis, edge: EdgeHost) -> None:
     """Give an edge other namespaces, or another right to write."""
     patterns = nemesis.random.choice(nemesis.inspector.log.all_patterns)
     is_writable = nemesis.random.random() < 0.7
-    nemesis.change(edge, lambda row: structs.replace(row, namespaces=patterns, is_writable=is_writable))
+    nemesis.change(
+        edge, lambda row: structs.replace(row, namespaces=patterns, is_writable=is_writable)
+    )
 
 
 def remove_edge(nemesis: EdgeNemesis, edge: EdgeHost) -> None:
@@ -279,7 +287,9 @@ def replace_signing_key(nemesis: EdgeNemesis, _edge: EdgeHost) -> None:
     new = next_signing_row(mesh.cluster.cluster, CLUSTER_KEY, nemesis.random.randbytes(32), present)
     put = Put(SYSTEM_NAMESPACE, SIGNING_KEY, encode_value(new))
     nemesis.write(put._replace(condition=Condition.VERSION_IS, if_version=row_version(row)))
-    nemesis.loot.old_keys.append((present.keys[-1].generation, PrivateKey(CLUSTER_KEY, present.salt)))
+    nemesis.loot.old_keys.append(
+        (present.keys[-1].generation, PrivateKey(CLUSTER_KEY, present.salt))
+    )
     original = mesh.publishers[nemesis.random.choice(mesh.cluster.hosts)]
     if original.member.is_alive and mesh.network.listeners.get(original.url) is original:
         removed = RemovedMember(original)

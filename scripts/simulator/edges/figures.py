@@ -13,8 +13,6 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from typing import ClassVar, Final, NamedTuple
 
-from msgspec import structs
-
 from kvp2p.core.data.edges import Enrolment
 from kvp2p.core.data.operations import CreateNamespace, Ending, Outcome, Put
 from kvp2p.core.edges.edge_store import (
@@ -25,15 +23,14 @@ from kvp2p.core.edges.edge_store import (
     EnrolmentBatch,
 )
 from kvp2p.core.edges.messages import Delta, EdgeMessage, Push, decode_signed
-from kvp2p.core.ids import VERSION_ZERO, NamespaceId, NodeId, Version
+from kvp2p.core.ids import VERSION_ZERO, NamespaceId, Version
 from kvp2p.core.transaction.batches import Batch
 from scripts.simulator.cluster import Cluster, ClusterPlan
-from scripts.simulator.edges.hosts import EdgeHost, Surroundings
+from scripts.simulator.edges.hosts import EdgeHost
 from scripts.simulator.edges.mesh import Mesh
 from scripts.simulator.edges.network import End, delay_ms
 from scripts.simulator.host import Host
 from scripts.simulator.memory_store import MemoryStore
-from scripts.simulator.network import Endpoint, Network
 from scripts.simulator.network_links import NetworkProfile
 from scripts.simulator.seeds import Seeds
 from scripts.simulator.virtual_time import MS, SECOND
@@ -231,7 +228,11 @@ class Measurement:
         with leader.disk.store.read() as txn:
             first = txn.position
         unwatched = (mesh.network.on_sent, mesh.on_applied, mesh.around.on_stored)
-        mesh.network.on_sent, mesh.on_applied, mesh.around.on_stored = on_sent, on_applied, on_stored
+        mesh.network.on_sent, mesh.on_applied, mesh.around.on_stored = (
+            on_sent,
+            on_applied,
+            on_stored,
+        )
         for _ in range(WRITES):
             cluster.write(leader, self._put(self._random.choice(self._namespaces)))
             cluster.run_for(self._random.expovariate(WRITES_PER_SECOND))
@@ -239,7 +240,9 @@ class Measurement:
         cluster.run_for(3.0)
         mesh.network.on_sent, mesh.on_applied, mesh.around.on_stored = unwatched
         sites = len({one.lan for one in mesh.edges})
-        yield Figure("copies of a write for each edge", copies.total() / WRITES / len(reached), 1.05)
+        yield Figure(
+            "copies of a write for each edge", copies.total() / WRITES / len(reached), 1.05
+        )
         yield Figure("copies of a write for each uplink", copies[True] / WRITES / sites, 1.1)
         p99_ms = float("inf") if is_lost else _p99(times_ms)
         path_ms = _p99(list(shortest_ms.values()))
@@ -283,4 +286,6 @@ class Measurement:
         seconds = self._seconds_until(
             lambda edge: bool(versions) and edge.machine.state.store.position >= versions[0]
         )
-        yield Figure("10 % of the edges and a member die: the others are current in", seconds, 5, "s")
+        yield Figure(
+            "10 % of the edges and a member die: the others are current in", seconds, 5, "s"
+        )

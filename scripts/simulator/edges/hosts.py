@@ -57,6 +57,7 @@ class Surroundings:
     network: EdgeNetwork
     is_traced: bool = True
     on_stored: Callable[[EdgeHost, EdgeBatch], None] = lambda _edge, _batch: None
+    on_notice: Callable[[Endpoint, Notice], None] = lambda _node, _notice: None
 
 
 def _show(item: object) -> str:
@@ -250,7 +251,7 @@ class EdgeHost(_Process):
             case Reply(request=number, outcome=outcome):
                 self._waiting.pop(number)(outcome)
             case Notice():
-                pass
+                self.around.on_notice(self, effect)
 
     def transmit(self, links: tuple[int, ...], message: EdgeMessage) -> None:
         """Send a message of the machine."""
@@ -361,7 +362,7 @@ class PublisherHost(_Process):
             case EndUpload(upload=upload):
                 member.deliver(EndUpload(upload + _UPLOADS_FROM))
             case Notice():
-                pass
+                self.around.on_notice(self, effect)
 
     def _reply_to(self, request: int) -> OnOutcome:
         def reply(outcome: Outcome | None) -> None:

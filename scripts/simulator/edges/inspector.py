@@ -8,7 +8,8 @@ Keeps true: it raises an alarm unless all of this holds.
 * E2. No row is newer than a revocation that the edge lacks.
 * E3. An edge gets only rows of its namespaces, and none from after its removal.
 * E5. Its lag is not less than the age of the first write that it lacks.
-* E8. It drops its data for a new epoch only after an administrator has allowed that.
+* I9. No node takes an honest one for a liar, whatever the liars send to that one.
+* I11. An edge drops its data for a new epoch only after an administrator has allowed that.
 """
 
 from __future__ import annotations
@@ -31,13 +32,14 @@ from kvp2p.core.data.system_rows import TOKEN_PREFIX, decode_token, namespace_of
 from kvp2p.core.edges import messages
 from kvp2p.core.edges.edge_store import EdgeBatch, EnrolmentBatch, HashBatch, RewindBatch
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NamespaceId, Version
+from kvp2p.core.machine.events import Notice
 from kvp2p.core.transaction.chunk_rows import shown_of
 from kvp2p.core.transaction.store_port import ReadTransaction
 from scripts.simulator.commit_ledger import Problem
 from scripts.simulator.edges.committed_log import CommittedLog, State
 from scripts.simulator.edges.hosts import EdgeHost
 from scripts.simulator.edges.mesh import Mesh
-from scripts.simulator.edges.network import End
+from scripts.simulator.edges.network import End, Endpoint
 from scripts.simulator.history import Alarm
 from scripts.simulator.trace import show_version
 from scripts.simulator.virtual_time import MS
@@ -76,12 +78,14 @@ class Inspector:
     def __init__(self, mesh: Mesh, log: CommittedLog) -> None:
         self.mesh, self.log = mesh, log
         self.blind: set[tuple[EdgeHost, int]] = set()
+        self.liars: set[str] = set()  # the names of the edges that have ever lied
         self.checks_lag = True
         self.has_failed = False
         self._seen: dict[EdgeHost, _Seen] = {}
         self._everywhere_ns: dict[Version, int] = {}  # when the last member got a position
         self._reported: set[tuple[str, str]] = set()
         mesh.around.on_stored, mesh.network.on_sent = self._on_stored, self._on_sent
+        mesh.around.on_notice = self._on_notice
         self._look()
 
     def alarm(self, name: str, problems: Iterable[Problem]) -> None:
@@ -101,7 +105,7 @@ class Inspector:
             self._seen.pop(edge, None)
             allowed = (SYSTEM_NAMESPACE, REWIND_KEY), batch.epoch.id.hex().encode()
             if not any((one[:2], one[2][ROW_HEAD_BYTES:]) == allowed for one in self.log.rows):
-                self.alarm(edge.name, [Problem("E8", "drops its data without an administrator")])
+                self.alarm(edge.name, [Problem("I11", "drops its data without an administrator")])
         elif not isinstance(batch, HashBatch | EnrolmentBatch):
             with edge.store.read() as txn:
                 self.alarm(edge.name, self._check_store(edge, txn))
@@ -129,7 +133,10 @@ class Inspector:
         seen.position, visible = txn.position, visible_namespaces(txn)
         rows = {one[:2]: one[2] for one in stored if one[0] in visible}
         # During a snapshot, each key may be as it was at any position up to the head.
-        states = [self.log.states[txn.position], *(x for _, x in self.log.between(seen.position, head))]
+        states = [
+            self.log.states[txn.position],
+            *(x for _, x in self.log.between(seen.position, head)),
+        ]
         for row_key in rows.keys() | {one for one in states[0].rows if one[0] in visible}:
             row = rows.get(row_key)
             if not any(_is_as_in(state, row_key, row) for state in states):
@@ -166,11 +173,23 @@ class Inspector:
             return
         rows: Iterable[KeyedRow] = ()
         if isinstance(message, messages.Push):
-            rows = [one[:3] for one in messages.decode_signed(message.signed, messages.Delta).writes]
+            rows = [
+                one[:3] for one in messages.decode_signed(message.signed, messages.Delta).writes
+            ]
         elif isinstance(message, messages.Part) and message.signed:
             rows = messages.decode_signed(message.signed, messages.RangeDelta).rows
         problems = self._check_rights(receiver.name, rows)
-        self.alarm(sender.name, (Problem(x, f"sends to {receiver.name}, which {y}") for x, y in problems))
+        self.alarm(
+            sender.name, (Problem(x, f"sends to {receiver.name}, which {y}") for x, y in problems)
+        )
+
+    def _on_notice(self, node: Endpoint, notice: Notice) -> None:
+        if notice.kind != "edge_link_rejected":
+            return
+        peer, reason = str(notice.fields["peer"]), str(notice.fields["reason"])
+        # A member that lacks the newest signing key looks like a removed one.
+        if peer not in self.liars and "proved that it is a member" not in reason:
+            self.alarm(node.name, [Problem("I9", f"rejects {peer}, which is honest: {reason}")])
 
     def _check_rights(self, name: str, rows: Iterable[KeyedRow]) -> Iterator[Problem]:
         limits: dict[NamespaceId, Version] = {}

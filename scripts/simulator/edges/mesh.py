@@ -111,7 +111,9 @@ class Mesh:
         """Return the signing key that the leader has."""
         return decode_row_value(self.system_row(SIGNING_KEY), SigningRow)
 
-    def join(self, name: str, site: str | None, patterns: Sequence[str], *, is_writable: bool) -> Put:
+    def join(
+        self, name: str, site: str | None, patterns: Sequence[str], *, is_writable: bool
+    ) -> Put:
         """Add an edge that has joined, but not started. Return the write that admits it."""
         random, lan = self.seeds.random(f"edge {name}"), site or name
         secret = random.randbytes(32)
@@ -125,7 +127,9 @@ class Mesh:
         """Return the store that an edge has after its join."""
         cluster = self.cluster
         node = NodeId(self.seeds.random(f"id of {name}").randbytes(16))
-        store = MemoryStore(Identity(cluster.cluster, cluster.account, node, name), bootstrapped=False)
+        store = MemoryStore(
+            Identity(cluster.cluster, cluster.account, node, name), bootstrapped=False
+        )
         members = tuple(Address(host.name, host.url) for host in cluster.hosts)
         with store.write() as txn:
             txn.set_enrolment(Enrolment(self.signing.keys[-1], members))

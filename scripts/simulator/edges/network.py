@@ -191,7 +191,10 @@ class EdgeNetwork:
         """End the links of a node, and those of `others` that it tunnels."""
         node.is_alive = False
         tunnels = [
-            end for one in others for end in one.ends.values() if end.link and end.link.relay is node
+            end
+            for one in others
+            for end in one.ends.values()
+            if end.link and end.link.relay is node
         ]
         for end in (*node.ends.values(), *tunnels):
             if end.link is not None and is_silent:

@@ -122,8 +122,12 @@ class EdgeSimulation(Simulation):
         self.inspector = Inspector(self.mesh, self.log)
         # The lag is a difference of two readings of the cluster's clock, so that must not jump.
         self.inspector.checks_lag = all(one.kind != "clock" for one in self.plan.faults)
-        self.edge_nemesis = EdgeNemesis(self.inspector, self.mesh_plan.kinds, seeds.random("faults"))
-        self.clients = EdgeClients(self.inspector, self.workload.namespaces, seeds.random("clients"))
+        self.edge_nemesis = EdgeNemesis(
+            self.inspector, self.mesh_plan.kinds, seeds.random("faults")
+        )
+        self.clients = EdgeClients(
+            self.inspector, self.workload.namespaces, seeds.random("clients")
+        )
         self._random = seeds.random("sites")
 
     def _boot(self) -> bool:
@@ -258,7 +262,9 @@ class EdgeSimulation(Simulation):
     def _converge_without_uplink(self) -> bool:
         """Let one edge of a site miss a write. Then cut the uplink, and let this edge return."""
         group, network = max(self._groups(), key=len, default=[]), self.mesh.network
-        leaves = [x for x in group if not any(y.subscribed_at for y in x.machine.state.links.values())]
+        leaves = [
+            x for x in group if not any(y.subscribed_at for y in x.machine.state.links.values())
+        ]
         if len(group) < 2 or not leaves:
             return True
         late, others = leaves[0], [one for one in group if one is not leaves[0]]
@@ -281,7 +287,9 @@ class EdgeSimulation(Simulation):
     def _report(self, real_s: float) -> Report:
         report = super()._report(real_s)
         fired = {**report.fired, **self.edge_nemesis.fired}
-        return replace(report, fired=fired, edges=len(self.mesh.edges), edge_acked=self.clients.acked)
+        return replace(
+            report, fired=fired, edges=len(self.mesh.edges), edge_acked=self.clients.acked
+        )
 
 
 def _live_rows(txn: ReadTransaction, held: set[NamespaceId] | None) -> dict[RowKey, bytes]:

@@ -15,12 +15,14 @@ from kvp2p.core.edges.messages import (
     Graft,
     Lacks,
     More,
+    PartRequest,
+    PassReport,
     Push,
     decode_signed,
     encode,
 )
 from kvp2p.core.edges.signatures import PrivateKey, Purpose, context
-from kvp2p.core.ids import ClusterId, Version
+from kvp2p.core.ids import VERSION_ZERO, ClusterId, Version
 from tests.core.edges.world import CLUSTER, MENU, SECRETS, START_MS, EdgeNode, Node, World
 
 FAR = Version(b"\x7f" * 20)
@@ -365,3 +367,51 @@ def test_delta_of_another_epoch_changes_nothing() -> None:
     liar.send(liar.link_to(victim), Push(signed))
     world.run(0.1)
     assert victim.machine.state.head < FAR
+
+
+def test_flood_of_reports_does_not_cost_the_relay_its_upstream() -> None:
+    world = World()
+    root, *liars = world.add_site(3)
+    for liar in liars:
+        for _ in range(5_500):
+            root.handle(events.Arrived(root.link_to(liar), PassReport(b"nothing")))
+    world.run(0.1)
+    assert not world.member.noticed("edge_link_rejected")
+    assert root.upstream == "member"
+
+
+def test_relay_may_ask_for_the_parts_of_two_edges_in_turn() -> None:
+    world = World()
+    edge = world.add_edge("till")
+    world.run(1)
+    for key in (b"a", b"z") * 150:
+        edge.send(edge.link_to(world.member), PartRequest((MENU, key), VERSION_ZERO))
+    world.run(0.1)
+    assert not world.member.noticed("edge_link_rejected")
+
+
+def test_root_moves_to_a_nearer_member() -> None:
+    world = World(member_count=3)
+    world.opening_ms = {one.url: 200 for one in world.members}
+    edge = world.add_edge("till")
+    world.run(2)
+    near = next(one for one in world.members if not one.links)
+    world.opening_ms[near.url] = 100
+    world.run(10)
+    assert [one for one in world.members if one.links] == [near]
+    assert edge.lag_ms() == 0
+    assert not edge.machine.links.failure
+
+
+def test_two_roots_find_each_other_after_both_have_moved() -> None:
+    world = World()
+    edges = world.add_site(2)
+    for edge in edges:
+        edge.stop()
+        del world.nodes[edge.url]
+        edge.url += "/new"
+        world.nodes[edge.url] = edge
+        edge.start()
+    world.run(10)
+    assert len(world.roots(edges)) == 2
+    world.run_until(lambda: len(world.roots(edges)) == 1, 300)

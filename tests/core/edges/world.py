@@ -280,6 +280,7 @@ class World:
     member_count: int = 1
     seed: int = 0
     nodes: dict[str, Node] = field(default_factory=dict)
+    opening_ms: dict[str, int] = field(default_factory=dict)  # how long a dial takes, by URL
     cuts: set[frozenset[str]] = field(default_factory=set)
 
     def __post_init__(self) -> None:
@@ -442,7 +443,7 @@ class World:
             if target is not None and edge.machine is machine and dial.link in machine.state.links:
                 self._connect(edge, dial.link, target, is_tunnel=dial.is_tunnel)
 
-        self.schedule.after(MS, connect)
+        self.schedule.after(self.opening_ms.get(dial.url, 1) * MS, connect)
 
     def _connect(self, dialler: Node, own: int, target: Node, *, is_tunnel: bool = False) -> None:
         theirs = next(self.numbers)

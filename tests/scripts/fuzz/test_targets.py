@@ -22,7 +22,7 @@ def test_saved_inputs_break_the_target_no_more(name: str) -> None:
     } == {}
 
 
-@pytest.mark.parametrize("name", ["join", "connection", "certificate"])
+@pytest.mark.parametrize("name", ["join", "connection", "certificate", "delta"])
 def test_first_inputs_do_not_break_the_target(name: str) -> None:
     target = TARGETS[name]
     assert [find_fault(target, seed) for seed in target.seeds()] == [""] * len(target.seeds())
@@ -44,6 +44,8 @@ def find_with(name: str, seed: int, count: int) -> tuple[bytes, str]:
         ("mesh", 2_000),
         ("local", 1_000),
         ("cbor", 2_000),
+        ("delta", 2_000),
+        ("edges", 30),
         ("http", 200),
         ("repeated", 200),
         ("join", 500),
@@ -62,6 +64,7 @@ def test_random_inputs_do_not_break_the_target(name: str, count: int) -> None:
         ("mesh", 4_000),
         ("local", 2_000),
         ("cbor", 4_000),
+        ("edges", 150),
         ("http", 500),
         ("repeated", 500),
         ("join", 2_000),
