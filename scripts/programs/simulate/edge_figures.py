@@ -5,9 +5,18 @@ from __future__ import annotations
 import gc
 
 from scripts.programs.progress import elapsed, progress
-from scripts.simulator.edges.figures import IDLE_S, MEMBERS, NAMESPACES, SITE_EDGES, VALUE_BYTES, WRITES, WRITES_PER_SECOND, Measurement
-from scripts.simulator.edges.network import ACCESS_MS, LAN_MS
+from scripts.simulator.edges.figures import (
+    IDLE_S,
+    MEMBERS,
+    NAMESPACES,
+    SITE_EDGES,
+    VALUE_BYTES,
+    WRITES,
+    WRITES_PER_SECOND,
+    Measurement,
+)
 from scripts.simulator.edges.mesh import MAP_MS
+from scripts.simulator.edges.network import ACCESS_MS, LAN_MS
 
 WHAT_IS_COUNTED = f"""\
 * Members and sites lie on a square of {MAP_MS:.0f} ms, and an uplink adds {ACCESS_MS:.0f} ms.

@@ -29,7 +29,7 @@ from kvp2p.core.edges.messages import (
     encode,
 )
 from kvp2p.core.edges.signatures import SIGNATURE_BYTES, PrivateKey, Purpose, context
-from kvp2p.core.ids import VERSION_BYTES, VERSION_ZERO, ClusterId, Version
+from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_BYTES, VERSION_ZERO, ClusterId, Version
 from scripts.simulator.edges.hosts import CLUSTER_KEY, EdgeHost
 from scripts.simulator.virtual_time import MS
 
@@ -109,6 +109,7 @@ def _forged(signed: bytes) -> bytes:
     writes = tuple(
         (namespace, key, encode_row(Kind.VALUE, b"forged", None, 0, Version(row[12:32])), at)
         for namespace, key, row, at in delta.writes
+        if namespace != SYSTEM_NAMESPACE
     )
     return encode(structs.replace(delta, writes=writes, clock_ms=delta.clock_ms + 1))
 

@@ -408,6 +408,7 @@ def test_two_roots_find_each_other_after_both_have_moved() -> None:
     edges = world.add_site(2)
     for edge in edges:
         edge.stop()
+    for edge in edges:
         del world.nodes[edge.url]
         edge.url += "/new"
         world.nodes[edge.url] = edge

@@ -1,0 +1,39 @@
+"""Short runs with edges: one member, one site, and chosen faults."""
+
+from __future__ import annotations
+
+from itertools import product
+
+from kvp2p.core.machine.settings import ReplicaSettings
+from scripts.simulator.cluster import ClusterPlan
+from scripts.simulator.edges.hosts import EdgeHost
+from scripts.simulator.edges.simulation import EdgeBug, EdgeSimulation, MeshPlan
+from scripts.simulator.run_plan import RunPlan
+from scripts.simulator.simulation import Part, Report
+from scripts.simulator.workload import WorkloadPlan
+
+SECONDS = 25.0
+PLAN = RunPlan(
+    ClusterPlan(nodes=1, settings=ReplicaSettings(purge_after_ms=500, purge_interval_ms=1_000)),
+    WorkloadPlan(sessions=1, keys=8, delete_share=0.3, namespace_share=0.05, rename_share=0.05),
+    (),
+    SECONDS,
+)
+# For each planted bug: the faults that show it, and the claim that it breaks.
+BUG_RUNS: dict[str, tuple[tuple[str, ...], str]] = {
+    "edge ignores signatures": (("forge",), "E1"),
+    "edge ignores a gap": (("drop_some",), "E1"),
+    "edge keeps purged rows": (("crash_edge", "cut_site"), "E1"),
+    "edge keeps a revoked token": ((), "E2"),
+    "relay feeds a removed edge": (("remove_edge", "change_edge"), "E3"),
+    "renamed namespace stays in its stream": ((), "E3"),
+    "lag counts from the restart": (("cut_site", "crash_edge", "cut_power"), "E5"),
+    "write judged by another token": ((), "E6"),
+}
+
+
+def short_run(seed: int, kinds: tuple[str, ...], bug: EdgeBug = EdgeHost) -> Report:
+    """Run a site of four edges with these faults and lies."""
+    part = Part(SECONDS, frozenset(), frozenset(product((1,), range(1_000))))
+    mesh = MeshPlan((4,), kinds)
+    return EdgeSimulation(seed, plan=PLAN, mesh_plan=mesh, part=part, bug=bug).run()
