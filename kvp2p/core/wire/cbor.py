@@ -221,4 +221,5 @@ def _describe(value: CborValue) -> str:
         return str(value)
     kinds: dict[type, str] = {bytes: "byte string", str: "text", list: "array"}
     length = len(value) if isinstance(value, bytes | str | list) else 0
-    return f"a {kinds[type(value)]} of length {length}"
+    # The unix socket uses MessagePack, which also has maps and floats.
+    return f"a {kinds.get(type(value), type(value).__name__)} of length {length}"

@@ -14,7 +14,7 @@ Check = Callable[..., Any]
 CASES: list[tuple[Check, tuple[Any, ...], list[Any], list[Any]]] = [
     (cbor.number, ("field", 9, 2), [2, 9], [1, 10, True, None, b"5", "5", [5]]),
     (cbor.number, ("field",), [0, (1 << 64) - 1], [False]),
-    (cbor.fixed, (3, "field"), [b"abc"], [b"ab", b"abcd", "abc", 3, None, [1, 2, 3]]),
+    (cbor.fixed, (3, "field"), [b"abc"], [b"ab", b"abcd", "abc", 3, None, [1, 2, 3], {}]),
     (cbor.blob, ("field", 3, 1), [b"a", b"abc"], [b"", b"abcd", "abc", True]),
     (cbor.text, ("field", 3, 1), ["a", "äöü"], ["", "abcd", b"abc", 7]),
     (cbor.flag, ("field",), [True, False], [0, 1, None, b"\x01", []]),
