@@ -16,7 +16,7 @@ def behind_relays(*links: str) -> tuple[Cluster, dict[str, Node]]:
         if other not in nodes:
             nodes[other] = cluster.add(other, bootstrapped=False)
         cluster.link(one, other)
-        cluster.pass_ms(1_000)
+        cluster.pass_ms(2_000)
     return cluster, nodes
 
 

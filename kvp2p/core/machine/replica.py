@@ -102,6 +102,7 @@ class ReplicaMachine:
             Timer.CONTACT: self._on_contact_timeout,
             Timer.FORK: self.epochs.on_fork_timeout,
             Timer.DIGEST: self._on_digest_timer,
+            Timer.ROUTE: self.route.update,
             Timer.GRACE: self.anti_entropy.on_grace_over,
             Timer.PULL: self.anti_entropy.on_pull_timeout,
             Timer.SNAPSHOT: self.anti_entropy.snapshot.on_timeout,

@@ -39,6 +39,7 @@ class Timer(Enum):
     CONTACT = auto()  # stop waiting for the first digest of a peer
     FORK = auto()  # stop waiting for what peers have, and start a new epoch
     DIGEST = auto()
+    ROUTE = auto()  # choose a relay again
     GRACE = auto()  # pull what a peer has shown, unless it has arrived
     PULL = auto()  # ask another peer
     SNAPSHOT = auto()  # start over

@@ -12,7 +12,8 @@ Keeps true
 In and out: digests and applied entries in; `shared.relay`, `shared.relays` and entries out.
 Source: path vectors, as in BGP (RFC 4271). When a leader dies, nodes that tried each other's old
 routes would send very many digests (Labovitz et al. 2000). So a node that loses its route forgets
-all offers. Its digest says so, and the peers that still have a route answer at once.
+all offers. Its digest says so, and the peers that still have a route answer at once. If the
+new route ends at once too, the node takes no other for half a second (a *hold-down*, as in RIP).
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from kvp2p.core.data.messages import Digest
 from kvp2p.core.ids import NodeId
 from kvp2p.core.limits import LEADERLESS_MS_MAX, RELAYS_MAX
 from kvp2p.core.machine.election.voting import Election
-from kvp2p.core.machine.shared_state import MS, Peer, SharedState
+from kvp2p.core.machine.shared_state import MS, Peer, SharedState, Timer
 
 
 class LeaderRoute:
@@ -35,7 +36,8 @@ class LeaderRoute:
         self.election = election
         self._outdated: set[NodeId] = set()  # peers without a digest since the route was lost
         self._last_relay: NodeId | None = None  # the relay of the latest route
-        self._lost_ns = 0
+        self._found_ns = 0  # when this node has last got a route after it had none
+        self._expected_until_ns = 0
 
     @property
     def is_expected(self) -> bool:
@@ -43,14 +45,10 @@ class LeaderRoute:
         shared = self.shared
         if shared.relays is not None:
             return shared.relay is not None
-        is_recent = shared.now.uptime_ns - self._lost_ns <= LEADERLESS_MS_MAX * MS
         # The last relay may wait for an election. Another peer may be about to repeat its offer.
-        return is_recent and (
+        return shared.now.uptime_ns < self._expected_until_ns and (
             self._last_relay in shared.peers
-            or (
-                self._last_relay is not None
-                and any(one.relays == () for _, one in shared.digests())
-            )
+            or any(digest.relays is not None for _, digest in shared.digests())
         )
 
     def on_digest(self, peer: NodeId) -> None:
@@ -68,13 +66,27 @@ class LeaderRoute:
             self.election.on_relayed_leader(leader)
         if relays == shared.relays:
             return
+        if shared.relays is None:
+            self._found_ns = shared.now.uptime_ns
         shared.relays, shared.is_digest_due = relays, True
         if relays is None:
-            self._outdated, self._lost_ns = set(shared.peers), shared.now.uptime_ns
+            self._outdated = set(shared.peers)
+            if before is not None:
+                self._on_relay_lost()
             return
-        if relay is not None and relay != self._last_relay:
+        if relay is None:
+            self._expected_until_ns = 0
+        elif relay != self._last_relay:
             shared.notice("relay_chosen", relay=self.election.members.name_of(relay))
         self._last_relay = relay
+
+    def _on_relay_lost(self) -> None:
+        shared, now_ns = self.shared, self.shared.now.uptime_ns
+        if now_ns - self._found_ns > shared.settings.check_quorum_ms * MS:
+            self._expected_until_ns = now_ns + LEADERLESS_MS_MAX * MS
+        else:
+            # The relay had only not noticed the leader's end yet. Wait until such offers are gone.
+            shared.set_timer(Timer.ROUTE, 2 * shared.settings.heartbeat_ms)
 
     def _choose(self) -> tuple[NodeId | None, tuple[NodeId, ...] | None, NodeId | None]:
         """Return the relay, the whole route, and the leader to which a relay leads."""
@@ -91,7 +103,7 @@ class LeaderRoute:
             if digest.relays is not None and self._is_offer(node, digest, digest.relays)
         ]
         is_lost = shared.relays is not None and all(one[2] != shared.relay for one in offers)
-        if is_lost or not offers:
+        if is_lost or not offers or shared.has_timer(Timer.ROUTE):
             return None, None, None
         # Avoid a peer that is behind, then a long route, then a change.
         *_, relay, digest = min(offers, key=lambda one: (*one[:2], one[2] != shared.relay))

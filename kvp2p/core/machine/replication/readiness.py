@@ -149,7 +149,8 @@ class Readiness:
         if upstream is None:
             return min(oldest_ns, self._leader_heard_ns)
         # A node that has all that its relay has is as far behind as the relay.
-        return min(oldest_ns, now_ns - upstream.lag_ms * MS)
+        # This machine may have run for less time than that, and the host takes 0 for no lag.
+        return min(oldest_ns, max(MS, now_ns - upstream.lag_ms * MS))
 
     def _compare_hashes(self, peer: NodeId, digest: Digest) -> None:
         shared = self.shared

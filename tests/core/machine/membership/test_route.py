@@ -105,6 +105,23 @@ def test_write_behind_a_relay_waits_for_an_election() -> None:
     assert value_at(nodes["e"].store, b"k") == b"value"
 
 
+def test_write_is_refused_at_once_after_the_offer_of_a_dead_leaders_peer() -> None:
+    a = Cluster().add("a")
+    a.connect_peer("y", offer())
+    a.receive("y", digest_of(term=1))
+    assert a.replies[a.write(put(b"k"))].code == "no_leader"
+
+
+def test_member_pauses_after_a_route_that_has_ended_at_once() -> None:
+    a = Cluster().add("a")
+    a.connect_peer("y", offer())
+    a.receive("y", digest_of(term=1))
+    a.connect_peer("x", offer())
+    assert relay_of(a) == ""
+    a.cluster.pass_ms(500)
+    assert relay_of(a) == "x"
+
+
 def test_silent_relay_is_given_up_before_its_link_closes() -> None:
     a = Cluster().add("a")
     a.connect_peer("y", offer())
