@@ -301,6 +301,18 @@ RUN_DIGEST_BYTES: Final = 16
 # Runs in one request, which one transaction hashes. With the longest keys they take 18 KiB. Guess.
 RUNS_MAX: Final = 32
 
+# --- Repair
+
+# A node remembers its state hashes at this many positions, for digests that are behind. Guess.
+STATE_HASHES_MAX: Final = 1_024
+# A part of a peer is too old for a repair if the log has gone on by this many positions. Guess.
+REPAIR_POSITIONS_MAX: Final = 16_384
+# One transaction of a recount reads this many rows, or rows and chunks of this size. Writes wait
+# meanwhile. Guess.
+RECOUNT_ROWS_MAX: Final = 2_048
+RECOUNT_BYTES_MAX: Final = 2 * 1024 * 1024
+DAMAGED_CHUNKS_MAX: Final = 1_024  # that one recount lists; guess
+
 # --- Epochs
 
 EPOCH_FORKS_MAX: Final = 16  # forks that an epoch remembers; each digest has them. Guess.

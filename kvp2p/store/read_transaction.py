@@ -29,6 +29,7 @@ from kvp2p.core.transaction.store_port import (
     NamespaceTotals,
     PendingRow,
     Purged,
+    Recount,
     TermVote,
     Usage,
 )
@@ -95,6 +96,10 @@ class StoreReadTransaction:
     @property
     def rejoin_fork(self) -> Version:
         return self._fact(meta.REJOIN_FORK)
+
+    @property
+    def recount(self) -> Recount | None:
+        return self._fact(meta.RECOUNT)
 
     @property
     def history_totals(self) -> history.HistoryTotals:

@@ -10,8 +10,9 @@ and changed totals of namespaces stay in memory until `flush` writes them.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import islice
 from typing import Any, Final, TypeVar
 
 from kvp2p.core.data.admission import Credentials
@@ -27,6 +28,7 @@ from kvp2p.core.transaction.store_port import (
     NamespaceTotals,
     PendingRow,
     Purged,
+    Recount,
     Replacement,
     TermVote,
     Usage,
@@ -199,6 +201,44 @@ class StoreWriteTransaction(StoreReadTransaction):
         if new != NEVER:
             self.tables.put(layout.EXPIRY, new + short_hash(full_key), full_key)
 
+    def index_row(self, namespace: NamespaceId, key: bytes, row: bytes) -> int:
+        full_key, tables = namespace + key, self.tables
+        if is_tombstone(row):
+            table, place = layout.TOMBSTONES, layout.tombstone_key(tables, row[12:32], full_key)
+        elif row[4:12] != NEVER:
+            table, place = layout.EXPIRY, row[4:12] + short_hash(full_key)
+        else:
+            return 0
+        if tables.get(table, place) == full_key:
+            return 0
+        tables.put(table, place, full_key)
+        return 1
+
+    def drop_stale_expiries(self, after: bytes, count_max: int) -> tuple[int, bytes | None]:
+        def place_of(full_key: bytes, row: bytes) -> bytes:
+            return row[4:12] + short_hash(full_key)
+
+        return self._drop_stale(layout.EXPIRY, place_of, after, count_max)
+
+    def drop_stale_tombstones(self, after: bytes, count_max: int) -> tuple[int, bytes | None]:
+        def place_of(full_key: bytes, row: bytes) -> bytes:
+            place = layout.tombstone_key(self.tables, row[12:32], full_key)
+            return place if is_tombstone(row) else b""
+
+        return self._drop_stale(layout.TOMBSTONES, place_of, after, count_max)
+
+    def _drop_stale(
+        self, table: str, place_of: Callable[[bytes, bytes], bytes], after: bytes, count_max: int
+    ) -> tuple[int, bytes | None]:
+        entries = list(islice(self.tables.scan(table, after, after=bool(after)), count_max))
+        stale = [
+            place
+            for place, full_key in entries
+            if not (row := full_key and self._row_at(full_key)) or place_of(full_key, row) != place
+        ]
+        self.tables.delete_many(table, stale)
+        return len(stale), entries[-1][0] if len(entries) == count_max else None
+
     def keep_replaced(self, replacements: Sequence[Replacement]) -> None:
         if self._history_bytes_max:
             self._set_history(history.add_replaced(self.tables, self.history_totals, replacements))
@@ -327,6 +367,10 @@ class StoreWriteTransaction(StoreReadTransaction):
 
     def set_rejoin_fork(self, position: Version) -> None:
         self._set_fact(meta.REJOIN_FORK, position)
+
+    def set_recount(self, recount: Recount | None) -> None:
+        if recount != self.recount:
+            self._set_fact(meta.RECOUNT, recount)
 
     def set_bootstrapped(self, bootstrapped: bool) -> None:
         self._set_fact(meta.BOOTSTRAPPED, bootstrapped)

@@ -64,6 +64,7 @@ from kvp2p.core.ids import (
     make_version,
     version_term,
 )
+from kvp2p.core.limits import SNAPSHOT_PARTS_MAX
 from kvp2p.core.machine.events import (
     Await,
     Connect,
@@ -84,6 +85,7 @@ from kvp2p.core.machine.events import (
     PersistFailed,
     Received,
     Rejoin,
+    RepairStore,
     Reply,
     Send,
     Serve,
@@ -102,6 +104,7 @@ from kvp2p.core.transaction.chunk_rows import shown_row
 from kvp2p.core.transaction.judge import judge
 from kvp2p.core.transaction.pull_and_snapshot_sender import next_snapshot_request, serve
 from kvp2p.core.transaction.row_join import state_hash_seed
+from kvp2p.core.transaction.row_runs import hash_runs
 from kvp2p.core.transaction.store_port import Identity
 from kvp2p.core.transaction.system_state import is_namespace_deleted
 from scripts.simulator.memory_store import MemoryStore
@@ -536,6 +539,11 @@ class Node:
         self.handle(Rejoin(request, node_id(peer)))
         return request
 
+    def repair(self) -> int:
+        request, self.next_request = self.next_request, self.next_request + 1
+        self.handle(RepairStore(request))
+        return request
+
     def forget_journal(self, upto: Version) -> int:
         request, self.next_request = self.next_request, self.next_request + 1
         self.handle(ForgetJournal(request, upto))
@@ -763,6 +771,11 @@ class Cluster:
         for node in self.nodes.values():
             assert all_rows(node.store) == all_rows(next(iter(self.nodes.values())).store)
             assert node.machine.shared.store.state_hash == recounted_hash(node.store)
+
+
+def first_request(node: Node, snapshot: int) -> SnapshotRequest:
+    """Return the request with which a node begins a snapshot. It has the hashes of its rows."""
+    return SnapshotRequest(snapshot, None, SNAPSHOT_PARTS_MAX, hash_runs(all_rows(node.store)))
 
 
 def follower() -> Node:

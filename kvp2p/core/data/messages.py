@@ -183,6 +183,11 @@ class Digest:
 
 
 @fast_dataclass
+class DigestRequest:
+    """Ask for a Digest now, because a state hash differs."""
+
+
+@fast_dataclass
 class Pull:
     """Ask for the committed entries after a position.
 
@@ -234,11 +239,19 @@ class SnapshotRequest:
     The peer sends up to `parts` messages, with rows in the order of (namespace, key). A snapshot
     begins with `after` None. The requester numbers its snapshots, and the answer repeats the number
     `snapshot`.
+
+    `runs` are the hashes of the requester's next rows. The peer leaves out the runs that it has
+    too, and its answer ends with the last run.
     """
 
     snapshot: int
     after: RowKey | None
     parts: int = 1
+    runs: tuple[Run, ...] = ()
+
+    def ends_at(self, upto: RowKey | None) -> bool:
+        """Return whether no part follows one that reaches `upto`, whatever `parts` is."""
+        return upto is None or (bool(self.runs) and upto >= self.runs[-1].upto)
 
 
 @fast_dataclass
@@ -253,6 +266,8 @@ class SnapshotPart:
 
     `deleted` has the tombstones of the namespaces in the range. The part with the system rows may
     be older than such a delete, and the receiver would then take the namespace for an empty one.
+
+    `equal` has the ranges (after, upto] whose rows are left out, because they match their runs.
     """
 
     snapshot: int
@@ -264,6 +279,16 @@ class SnapshotPart:
     gc_horizon: Version = VERSION_ZERO
     chunks: tuple[tuple[ChunkId, bytes], ...] = ()
     deleted: tuple[KeyedRow, ...] = ()
+    equal: tuple[tuple[RowKey | None, RowKey], ...] = ()
+
+    def differing_ranges(self, after: RowKey | None) -> list[tuple[RowKey | None, RowKey | None]]:
+        """Return the ranges (after, upto] beyond a key in which `rows` has all rows."""
+        ranges: list[tuple[RowKey | None, RowKey | None]] = []
+        for start, end in self.equal:
+            if start is not None and (after is None or after < start):
+                ranges.append((after, start))
+            after = end if after is None else max(after, end)
+        return [*ranges, (after, self.upto)]
 
 
 @fast_dataclass
@@ -366,6 +391,7 @@ LANE_OF: dict[type, Lane] = {
     TailEntry: Lane.DATA,
     LogEntry: Lane.DATA,
     Digest: Lane.CONTROL,
+    DigestRequest: Lane.CONTROL,
     Pull: Lane.CONTROL,
     PullEnd: Lane.DATA,  # so that it arrives after the entries
     SnapshotRequest: Lane.CONTROL,
@@ -392,6 +418,7 @@ Message = (
     | TailEntry
     | LogEntry
     | Digest
+    | DigestRequest
     | Pull
     | PullEnd
     | SnapshotRequest

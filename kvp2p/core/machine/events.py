@@ -221,6 +221,13 @@ class ForgetJournal:
     upto: Version
 
 
+@fast_dataclass
+class RepairStore:
+    """A scrub has found damage in this node's store. The Reply comes when the repair has begun."""
+
+    request: int
+
+
 Event = (
     Start
     | Stop
@@ -241,6 +248,7 @@ Event = (
     | MoveLeader
     | Rejoin
     | ForgetJournal
+    | RepairStore
 )
 
 # --- effects

@@ -37,6 +37,7 @@ from kvp2p.core.machine.replication.anti_entropy import AntiEntropy, DigestSende
 from kvp2p.core.machine.replication.follower_acks import Follower
 from kvp2p.core.machine.replication.log import Log
 from kvp2p.core.machine.replication.readiness import Readiness
+from kvp2p.core.machine.replication.repair import Repair
 from kvp2p.core.machine.settings import ReplicaSettings
 from kvp2p.core.machine.shared_state import Peer, Random, SharedState, Timer
 from kvp2p.core.machine.writes.forwarder import Forwarder, HeldReplies
@@ -65,6 +66,7 @@ class ReplicaMachine:
         self.epochs = Epochs(shared, self.election)
         self.anti_entropy = AntiEntropy(shared, members, self.log)
         self.digests = DigestSender(shared, self.election, store.clock_offset_ms)
+        self.repair = Repair(shared, members, self.log, self.large_values.pulls)
         self.held_replies = HeldReplies(shared)
         self.forwarder = Forwarder(shared, self.held_replies, self.epochs)
         self.readiness = Readiness(shared, members)
@@ -81,6 +83,8 @@ class ReplicaMachine:
         self.purge_schedule.start()
         self.digests.start()
         self._sweep(*store.namespaces_to_sweep)
+        if store.is_recounting:
+            self.repair.suspect("the node has stopped during a repair")
         if members.is_alone():
             self._on_contact_timeout()
         else:
@@ -100,6 +104,7 @@ class ReplicaMachine:
             Timer.GRACE: self.anti_entropy.on_grace_over,
             Timer.PULL: self.anti_entropy.on_pull_timeout,
             Timer.SNAPSHOT: self.anti_entropy.snapshot.on_timeout,
+            Timer.REPAIR: self.repair.on_timer,
             Timer.APPLY: self.log.on_pause_over,
             Timer.ROOM: self.shared.probe_room,
             Timer.FORWARD: self.forwarder.on_timer,
@@ -182,6 +187,8 @@ class ReplicaMachine:
                 self.epochs.rejoin(event)
             case events.ForgetJournal():
                 self.epochs.forget_journal(event)
+            case events.RepairStore():
+                self.repair.on_command(event)
             case _:
                 assert isinstance(event, events.Stop), "all other events are handled"
                 self.shared.is_stopping = True
@@ -234,6 +241,7 @@ class ReplicaMachine:
         self.large_values.on_peer_down(peer)
         self.forwarder.on_peer_down(peer)
         self.anti_entropy.on_peer_down(peer)
+        self.repair.on_peer_down(peer)
         if self.election.leader is not None:
             self.election.leader.writes.on_peer_down(peer)
 
@@ -287,6 +295,9 @@ class ReplicaMachine:
                 self.anti_entropy.on_pull_end(peer, message)
             case messages.SnapshotPart():
                 self.anti_entropy.snapshot.on_part(peer, message)
+                self.repair.on_part(peer, message)
+            case messages.DigestRequest():
+                self.digests.send((peer,))
             case messages.ChunkPart():
                 large.pulls.on_part(peer, message)
             case messages.ChunkMissing():
@@ -320,6 +331,7 @@ class ReplicaMachine:
                 self.log.commit(committed)
         if is_first:
             self.anti_entropy.pull()
+        self.repair.on_digest(peer, digest, is_first=is_first)
         self.readiness.on_digest(peer, digest)
         self.large_values.pulls.pull()
 
@@ -379,6 +391,7 @@ class ReplicaMachine:
         if state.bootstrapped != before.bootstrapped:
             shared.is_digest_due = True
         self.follower.on_store_changed()
+        self.repair.on_store_changed()
 
     def _sweep(self, *namespaces: NamespaceId) -> None:
         for namespace in namespaces:
@@ -399,6 +412,7 @@ class ReplicaMachine:
         assert shared.me.node not in shared.peers, "no node is its own peer"
         self.log.check()
         self.anti_entropy.check()
+        self.repair.check()
         self.large_values.check()
 
 

@@ -42,6 +42,7 @@ class Timer(Enum):
     GRACE = auto()  # pull what a peer has shown, unless it has arrived
     PULL = auto()  # ask another peer
     SNAPSHOT = auto()  # start over
+    REPAIR = auto()  # end a round of a repair, or give up its source
     APPLY = auto()  # apply entries again after the disk was full
     ROOM = auto()  # find out whether the full disk has room again
     FORWARD = auto()  # deadlines of forwarded writes

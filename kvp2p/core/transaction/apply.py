@@ -2,19 +2,21 @@
 
 Decides: how each batch changes rows, log, tail, position and state hash.
 Keeps true
-* I1: rows enter the store only by `join`, whether they come from the log or from a snapshot.
+* I1: rows enter the store only by `join`, whether they come from the log or from a snapshot. Only
+  a repair replaces them (`repair_rows.py`).
 * I3: an entry behind a gap changes nothing. The position rises in the transaction that stores the
   rows.
 * I4: the caller commits all changes of a batch, or none.
 * I5: applying never judges or refuses: the leader has done that (`judge.py`).
-* I6: a snapshot also removes rows. The position rises only at its end.
+* I6: a snapshot also removes rows, except in the ranges that it calls equal.
+  The position rises only at its end.
 * I9: a part of a snapshot is compared with a limited number of stored rows in one transaction.
 In and out: a `Batch` in, a `BatchResult` out.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from itertools import islice, takewhile
 from typing import assert_never
 
@@ -29,7 +31,7 @@ from kvp2p.core.data.entry import (
     row_expires_at,
     row_version,
 )
-from kvp2p.core.data.log_entry import KeyedRow, LogEntry, Tail, entry_of
+from kvp2p.core.data.log_entry import KeyedRow, LogEntry, RowKey, Tail, entry_of
 from kvp2p.core.data.messages import SnapshotPart
 from kvp2p.core.data.operations import Operation, Outcome
 from kvp2p.core.data.voters import VoterId
@@ -57,7 +59,8 @@ from kvp2p.core.transaction import batches
 from kvp2p.core.transaction.chunk_rows import pending_of
 from kvp2p.core.transaction.garbage_collection import apply_purge, trim_log
 from kvp2p.core.transaction.judge import WriteGroup, judge
-from kvp2p.core.transaction.pull_and_snapshot_sender import is_in_log
+from kvp2p.core.transaction.pull_and_snapshot_sender import is_in_log, runs_after
+from kvp2p.core.transaction.repair_rows import recount, repair_range
 from kvp2p.core.transaction.row_join import RowJoiner
 from kvp2p.core.transaction.store_port import Purged, ReadTransaction, TermVote, WriteTransaction
 from kvp2p.core.transaction.system_state import (
@@ -88,12 +91,16 @@ def apply_batch(
             tail = tail.appended(entry)
         txn.set_tail(tail)
         return batches.BatchResult(state_of(txn), is_full)
+    if isinstance(batch, batches.HashBatch):
+        return batches.BatchResult(state_of(txn), is_full, runs=runs_after(txn, batch.after))
     applier = _BatchApplier(txn, is_full=is_full)
     match batch:
         case batches.ApplyBatch():
             applier.apply_entries(batch.entries)
         case batches.SnapshotBatch():
             applier.apply_snapshot_part(batch)
+        case batches.RepairBatch() | batches.RecountBatch():
+            return applier.repair(batch)
         case batches.NodeStateBatch():
             _store_node_state(txn, batch)
         case batches.ForkBatch():
@@ -130,6 +137,7 @@ def summarize(txn: ReadTransaction) -> batches.StoreSummary:
         namespaces_to_sweep=deleted_namespaces_with_rows(txn),
         pending=pending_of(txn),
         staged=tuple(txn.staged()),
+        is_recounting=txn.recount is not None,
     )
 
 
@@ -189,6 +197,12 @@ def _store_node_state(txn: WriteTransaction, batch: batches.NodeStateBatch) -> N
         txn.set_members(batch.members)
     if batch.clock_offset_ms is not None:
         txn.set_clock_offset_ms(batch.clock_offset_ms)
+
+
+def _rows_between(
+    txn: ReadTransaction, after: RowKey | None, upto: RowKey | None
+) -> Iterator[KeyedRow]:
+    return takewhile(lambda one: upto is None or one[:2] <= upto, txn.all_rows(after=after))
 
 
 class _BatchApplier:
@@ -267,7 +281,7 @@ class _BatchApplier:
         txn, part = self.txn, batch.part
         txn.set_uncovered(max(txn.uncovered, part.position, part.uncovered))
         txn.set_gc_horizon(max(txn.gc_horizon, part.gc_horizon))
-        has_rows_here = self._remove_absent_rows(batch)
+        has_rows_here = self._remove_absent_rows(batch) or bool(part.equal)
         if batch.compared_upto is None:
             # The first slice stores the rows. The next part may come before the next slice, and
             # its rows need the system rows of their namespaces.
@@ -296,7 +310,7 @@ class _BatchApplier:
                 if is_chunked(row) and self._is_abandoned(old) and old[12:32] != row[12:32]:
                     # Otherwise readers would see the old row until the new one has its chunks.
                     self.rows.remove(namespace, key, old)
-                elif old[12:32] > row[12:32]:
+                elif old[12:32] >= row[12:32] and old != row:
                     self.rows.join(namespace, key, row, wins=True)
         self.rows.join_all(part.rows, are_new=not has_rows_here)
         self.rows.join_all(part.deleted)
@@ -310,8 +324,8 @@ class _BatchApplier:
         """Remove the rows that the sender lacks. Return whether the range had any rows here."""
         part = batch.part
         start = part.after if batch.compared_upto is None else batch.compared_upto
-        in_range = takewhile(
-            lambda one: part.upto is None or one[:2] <= part.upto, self.txn.all_rows(after=start)
+        in_range = (
+            row for ends in part.differing_ranges(start) for row in _rows_between(self.txn, *ends)
         )
         stored = list(islice(in_range, SNAPSHOT_ROWS_COMPARED_MAX))
         sent = {keyed_row[:2] for keyed_row in part.rows} if stored else set()
@@ -321,6 +335,14 @@ class _BatchApplier:
         if len(stored) == SNAPSHOT_ROWS_COMPARED_MAX:
             self.rest = batches.SnapshotBatch(part, batch.end, stored[-1][:2])
         return bool(stored)
+
+    def repair(self, batch: batches.RepairBatch | batches.RecountBatch) -> batches.BatchResult:
+        txn, rows = self.txn, self.rows
+        if isinstance(batch, batches.RecountBatch):
+            found, self.rest = recount(txn, rows, batch)
+            return self.result()._replace(found=found)
+        repaired = repair_range(txn, rows, batch.part, has_majority=batch.has_majority)
+        return self.result()._replace(repaired=repaired)
 
     # --- epochs
 

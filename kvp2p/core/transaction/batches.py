@@ -11,16 +11,17 @@ In and out: the machine emits `Persist(ticket, batch)`, and receives `Persisted(
 from __future__ import annotations
 
 from dataclasses import dataclass
+from enum import Enum, auto
 from typing import NamedTuple
 
 from kvp2p.core.data.entry import ChunkId
 from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.log_entry import LogEntry, RowKey, Tail
-from kvp2p.core.data.messages import Member, SnapshotPart
+from kvp2p.core.data.messages import Member, Run, SnapshotPart
 from kvp2p.core.data.system_rows import ClusterSettings
 from kvp2p.core.data.voters import Voters
 from kvp2p.core.fast_dataclass import fast_dataclass
-from kvp2p.core.ids import DiskId, EpochId, NamespaceId, NodeId, Stamp, Version
+from kvp2p.core.ids import SYSTEM_NAMESPACE, DiskId, EpochId, NamespaceId, NodeId, Stamp, Version
 from kvp2p.core.transaction.chunk_rows import PendingSummary
 from kvp2p.core.transaction.store_port import Identity, TermVote
 
@@ -59,6 +60,63 @@ class SnapshotBatch:
     def may_use_reserve(self) -> bool:
         """Return whether the part has no rows: such a batch can only remove rows."""
         return not self.part.rows
+
+
+@dataclass(frozen=True, slots=True)
+class HashBatch:
+    """Hash the runs of rows after a key. It changes nothing, but sees all earlier batches."""
+
+    after: RowKey | None
+
+    may_use_reserve = True
+
+
+@dataclass(frozen=True, slots=True)
+class RepairBatch:
+    """Replace damaged rows by those of a part. `repair_rows.py` explains `has_majority`."""
+
+    part: SnapshotPart
+    has_majority: bool
+
+    may_use_reserve = False
+
+
+class Repaired(NamedTuple):
+    """How many rows a RepairBatch has replaced, and up to which key. None is the last key."""
+
+    rows: int
+    upto: RowKey | None
+
+
+class Findings(NamedTuple):
+    """What a recount has found. `corrections` counts totals, usages and entries of indexes."""
+
+    damaged_rows: int = 0  # they do not match their checksums
+    damaged_chunks: tuple[ChunkId, ...] = ()
+    corrections: int = 0
+
+
+class RecountStep(Enum):
+    """The table that a recount reads."""
+
+    ROWS = auto()
+    EXPIRY = auto()
+    TOMBSTONES = auto()
+
+
+@dataclass(frozen=True, slots=True)
+class RecountBatch:
+    """Derive the totals, indexes and usages from the rows again, and check rows and chunks.
+
+    One transaction reads a slice: what follows the key `after`, in a namespace or in an index.
+    """
+
+    step: RecountStep = RecountStep.ROWS
+    namespace: NamespaceId = SYSTEM_NAMESPACE
+    after: bytes = b""
+    found: Findings = Findings()  # noqa: RUF009  it is immutable
+
+    may_use_reserve = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -175,6 +233,9 @@ Batch = (
     AppendBatch
     | ApplyBatch
     | SnapshotBatch
+    | HashBatch
+    | RepairBatch
+    | RecountBatch
     | NodeStateBatch
     | ForkBatch
     | EpochBatch
@@ -241,6 +302,7 @@ class StoreSummary:
     pending: PendingSummary
     # chunks that were staged for the tail, or for writes of the previous process
     staged: tuple[ChunkId, ...]
+    is_recounting: bool  # the previous process has ended during a repair
 
 
 class BatchResult(NamedTuple):
@@ -260,3 +322,6 @@ class BatchResult(NamedTuple):
     chunks_refused: tuple[ChunkId, ...] = ()  # contents that do not match their ids
     # If the work did not fit into one transaction: the batch that continues it.
     rest: Batch | None = None
+    runs: tuple[Run, ...] = ()  # of a HashBatch
+    repaired: Repaired | None = None  # of a RepairBatch, unless its part was too old
+    found: Findings | None = None  # of a RecountBatch

@@ -14,12 +14,19 @@ In and out: changed rows and contents of chunks in; missing chunks out.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from itertools import islice
 from typing import NamedTuple
 
-from kvp2p.core.data.entry import ChunkId, chunk_id, is_chunked, row_chunks, row_version
+from kvp2p.core.data.entry import (
+    ChunkId,
+    chunk_id,
+    is_chunked,
+    row_checksum_holds,
+    row_chunks,
+    row_version,
+)
 from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.ids import VERSION_ZERO, NamespaceId, Version
 from kvp2p.core.limits import (
@@ -73,9 +80,7 @@ def pending_of(txn: ReadTransaction) -> PendingSummary:
             break
         since.append(((pending.namespace, pending.key), pending.since))
         if len(wanted) < MISSING_CHUNKS_MAX and len(since) <= MISSING_CHUNK_ROWS_MAX:
-            row = txn.row(pending.namespace, pending.key)
-            assert row is not None, "a pending row is stored"
-            missing = (chunk for chunk in row_chunks(row) if not _state(txn, chunk).is_stored)
+            missing = _missing_chunks(txn, pending)
             wanted.update(
                 dict.fromkeys(islice(missing, max(1, MISSING_CHUNKS_FIRST_MAX - len(wanted))))
             )
@@ -173,8 +178,41 @@ class ChunkRows:
         """Undo `add_references`. An empty `row` lists no chunks."""
         for chunk in row_chunks(row) if row else ():
             state = _state(self._txn, chunk)
-            assert state.references > 0, "a stored row refers to the chunk"
-            self._set_state(chunk, ChunkState(state.references - 1, state.is_stored))
+            # A damaged row may list chunks that nothing has counted.
+            self._set_state(chunk, ChunkState(max(0, state.references - 1), state.is_stored))
+
+    def replace_damaged(self, old: bytes | None, row: bytes | None) -> None:
+        """Update the references after a repair has replaced `old`. None is no row.
+
+        Damage changes no counts. So the chunks of `row` are usually counted already, and those of
+        an `old` row with a wrong checksum are not. `row` is not pending, because readers must not
+        take its key for absent. They get an error until its chunks are here.
+        """
+        kept = row_chunks(row) if row else ()
+        if old and is_chunked(old) and self._txn.pending(row_version(old)):
+            self.remove(old)
+        elif old and row_checksum_holds(old):
+            for chunk in [chunk for chunk in row_chunks(old) if chunk not in kept]:
+                state = _state(self._txn, chunk)
+                self._set_state(chunk, ChunkState(max(0, state.references - 1), state.is_stored))
+        self._keep(kept)
+
+    def _keep(self, chunks: Iterable[ChunkId]) -> None:
+        for chunk in chunks:
+            if not (state := _state(self._txn, chunk)).references:
+                self._txn.set_chunk_state(chunk, ChunkState(1, state.is_stored))
+
+    def verify(self, row: bytes) -> tuple[list[ChunkId], int]:
+        """Return the chunks of a stored row that are damaged or lost, and the bytes read."""
+        chunks, damaged, bytes_read = row_chunks(row), [], 0
+        self._keep(chunks)
+        for chunk in chunks:
+            content, is_stored = self._txn.chunk(chunk), _state(self._txn, chunk).is_stored
+            bytes_read += len(content or b"")
+            is_on_its_way = not is_stored and self._txn.pending(row_version(row))
+            if not is_on_its_way and not (is_stored and content and chunk_id(content) == chunk):
+                damaged.append(chunk)
+        return damaged, bytes_read
 
     def _set_state(self, chunk: ChunkId, state: ChunkState) -> None:
         is_kept = state.references > 0 or self._txn.is_staged(chunk)
@@ -200,8 +238,10 @@ class ChunkRows:
             state = _state(self._txn, chunk)
             if chunk_id(content) != chunk:
                 refused.append(chunk)
-            # ignore a chunk that is already stored or no longer needed
-            elif not state.is_stored and (state.references or self._txn.is_staged(chunk)):
+            # ignore a chunk that is no longer needed, or is stored and not damaged
+            elif (state.references or self._txn.is_staged(chunk)) and (
+                not state.is_stored or self._txn.chunk(chunk) != content
+            ):
                 self._txn.put_chunk(chunk, content)
                 self._txn.set_chunk_state(chunk, ChunkState(state.references, is_stored=True))
                 self.is_changed = True
@@ -224,12 +264,15 @@ class ChunkRows:
         while not is_done:
             is_done = True
             for pending in list(islice(txn.pending_rows(), MISSING_CHUNK_ROWS_MAX)):
-                row = txn.row(pending.namespace, pending.key)
-                assert row is not None, "a pending row is stored"
-                if all(_state(txn, chunk).is_stored for chunk in row_chunks(row)):
+                if next(_missing_chunks(txn, pending), None) is None:
                     txn.delete_pending(pending.version)
                     self.drop_references(pending.shown)
                     is_done = False
+
+
+def _missing_chunks(txn: ReadTransaction, pending: PendingRow) -> Iterator[ChunkId]:
+    row = txn.row(pending.namespace, pending.key)  # it is missing only in a damaged store
+    return (chunk for chunk in row_chunks(row or b"\0") if not _state(txn, chunk).is_stored)
 
 
 def _state(txn: ReadTransaction, chunk: ChunkId) -> ChunkState:

@@ -74,7 +74,8 @@ def apply_purge(txn: WriteTransaction, rows: RowJoiner, purge: Purge, position: 
     ]
     for namespace, key in dict.fromkeys(keys):
         row = txn.row(namespace, key)
-        assert row is not None, "an index contains only stored rows"
+        if row is None:  # damage; the state hash will differ, and a repair corrects the index
+            continue
         rows.remove(namespace, key, row)
         if is_tombstone(row):
             rows.keep(namespace, key, row)  # so that the history still shows the delete
@@ -89,8 +90,8 @@ def _expired(txn: ReadTransaction, upto: bytes) -> Iterator[tuple[bytes, RowKey,
     """Iterate over the expiry index up to a key: index key, row key and version of each row."""
     for index_key, row_key in takewhile(lambda one: one[0] <= upto, txn.expiring()):
         row = txn.row(*row_key)
-        assert row is not None, "an index contains only stored rows"
-        yield index_key, row_key, row_version(row)
+        # A row is missing only in a damaged store. The Purge then shows that in the state hash.
+        yield index_key, row_key, txn.position if row is None else row_version(row)
 
 
 def trim_log(txn: WriteTransaction, trim: LogTrim) -> int:

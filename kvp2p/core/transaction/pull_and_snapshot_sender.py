@@ -7,6 +7,7 @@ Keeps true
   be served. Only the store is read, so all that is sent is committed [I5].
 * An atomic write is not split between two entries, so readers never see a part of it.
 * I6: a part of a snapshot is sent with the position of the transaction that read its rows.
+* I9: a part compares at most RUNS_MAX runs, and reads no more of each than a run can have.
 * I7: if a position belongs to a deleted namespace, the peer gets the tombstone of the namespace
   instead of the row.
 * A damaged row is not sent: the entry or snapshot part ends before it. If a snapshot part skipped
@@ -39,6 +40,7 @@ from kvp2p.core.data.messages import (
     Pull,
     PullEnd,
     PullResult,
+    Run,
     SnapshotPart,
     SnapshotRequest,
 )
@@ -52,8 +54,15 @@ from kvp2p.core.ids import (
     moved_version,
     version_stamp,
 )
-from kvp2p.core.limits import ATOMIC_OPERATIONS_MAX, ENTRY_BYTES_MAX, ENTRY_POSITIONS_MAX
+from kvp2p.core.limits import (
+    ATOMIC_OPERATIONS_MAX,
+    ENTRY_BYTES_MAX,
+    ENTRY_POSITIONS_MAX,
+    RUN_BYTES_MAX,
+    RUN_ROWS_MAX,
+)
 from kvp2p.core.transaction.garbage_collection import purge_at
+from kvp2p.core.transaction.row_runs import hash_runs, run_digest
 from kvp2p.core.transaction.store_port import ReadTransaction
 from kvp2p.core.transaction.system_state import is_namespace_deleted, last_key_of
 
@@ -215,12 +224,21 @@ def _serve_snapshot(txn: ReadTransaction, request: SnapshotRequest) -> Iterator[
     rows: list[KeyedRow] = []
     deleted: list[KeyedRow] = []
     chunks: dict[ChunkId, bytes] = {}
+    equal: list[tuple[RowKey | None, RowKey]] = []
     bytes_used = 0
     reached, upto = request.after, None
-    for row_key, keyed_row in _rows_of_snapshot(txn, request.after):
+    for row_key, keyed_row, is_equal in _differing_rows(txn, request):
+        if keyed_row is None:  # the end of a run
+            if is_equal:
+                start = equal.pop()[0] if equal and equal[-1][1] == reached else reached
+                equal.append((start, row_key))
+            reached = upto = row_key
+            continue
         row = keyed_row[2]
         is_intact = row_checksum_holds(row)
-        chunk = _small_chunk(txn, row) if is_intact and is_chunked(row) else None
+        # A peer that has sent runs has the chunks of most rows in a run that differs.
+        has_chunk = is_intact and is_chunked(row) and not request.runs
+        chunk = _small_chunk(txn, row) if has_chunk else None
         more = _row_bytes(keyed_row) + (len(chunk[1]) + _CHUNK_OVERHEAD_BYTES if chunk else 0)
         if reached != request.after and (not is_intact or bytes_used + more > ENTRY_BYTES_MAX):
             upto = reached
@@ -235,9 +253,52 @@ def _serve_snapshot(txn: ReadTransaction, request: SnapshotRequest) -> Iterator[
         bytes_used += more
         reached = row_key
     state = (txn.position, txn.uncovered, txn.gc_horizon)
-    yield SnapshotPart(
-        request.snapshot, request.after, upto, (*rows,), *state, (*chunks.items(),), (*deleted,)
-    )
+    others = ((*chunks.items(),), (*deleted,), (*equal,))
+    yield SnapshotPart(request.snapshot, request.after, upto, (*rows,), *state, *others)
+
+
+def _differing_rows(
+    txn: ReadTransaction, request: SnapshotRequest
+) -> Iterator[tuple[RowKey, KeyedRow | None, bool]]:
+    """Iterate over the rows that a request needs, as `rows_of_snapshot` does.
+
+    After the rows of each run, yield its last key, None, and whether the run is equal. An equal run
+    has no rows.
+    """
+    rows = rows_of_snapshot(txn, request.after)
+    if not request.runs:
+        yield from ((row_key, keyed_row, False) for row_key, keyed_row in rows)
+    ahead = next(rows, None)
+    for upto, digest in request.runs:
+        read: list[tuple[RowKey, KeyedRow]] = []
+        size = 0
+        while ahead and ahead[0] <= upto and len(read) < RUN_ROWS_MAX and size < RUN_BYTES_MAX:
+            read.append(ahead)
+            size += len(ahead[0][1]) + len(ahead[1][2])
+            ahead = next(rows, None)
+        if (ahead is None or ahead[0] > upto) and run_digest(map(_hashed, read)) == digest:
+            yield upto, None, True
+            continue
+        yield from ((row_key, keyed_row, False) for row_key, keyed_row in read)
+        while ahead and ahead[0] <= upto:
+            yield *ahead, False
+            ahead = next(rows, None)
+        if ahead and ahead[0][0] == upto[0] and ahead[0] != ahead[1][:2]:
+            # The run ends in a namespace that is deleted here. Without its tombstone, the peer
+            # would show the namespace with a part of its keys.
+            yield *ahead, False
+            yield ahead[0], None, False
+            return
+        yield upto, None, False
+
+
+def _hashed(item: tuple[RowKey, KeyedRow]) -> KeyedRow:
+    return *item[0], item[1][2]
+
+
+def runs_after(txn: ReadTransaction, after: RowKey | None) -> tuple[Run, ...]:
+    """Return the runs for a SnapshotRequest: the hashes of this store's rows after a key."""
+    return hash_runs(map(_hashed, rows_of_snapshot(txn, after)))
 
 
 def _small_chunk(txn: ReadTransaction, row: bytes) -> tuple[ChunkId, bytes] | None:
@@ -262,9 +323,11 @@ def next_snapshot_request(
     last = answer[-1] if answer else None
     if not isinstance(request, SnapshotRequest) or not isinstance(last, SnapshotPart):
         return None
-    if last.upto is None or request.parts == 1:
+    if last.upto is None or request.ends_at(last.upto) or request.parts == 1:
         return None
-    return SnapshotRequest(request.snapshot, last.upto, request.parts - 1)
+    # If the part has ended within a run, the rest of the run does not match its hash.
+    runs = tuple(run for run in request.runs if run.upto > last.upto)
+    return SnapshotRequest(request.snapshot, last.upto, request.parts - 1, runs)
 
 
 def _serve_chunk(txn: ReadTransaction, pull: ChunkPull) -> Iterator[Message]:
@@ -278,7 +341,7 @@ def _serve_chunk(txn: ReadTransaction, pull: ChunkPull) -> Iterator[Message]:
         )
 
 
-def _rows_of_snapshot(
+def rows_of_snapshot(
     txn: ReadTransaction, after: RowKey | None
 ) -> Iterator[tuple[RowKey, KeyedRow]]:
     """Iterate over the rows after a key, each with the key up to which the snapshot has then got.

@@ -8,6 +8,7 @@ Keeps true
   batch.
 * I7: rows exist only in a namespace whose system row has a value. Without it, the state hash no
   longer counts the namespace, even if its rows are not swept yet.
+* A change of a row that a recount has passed changes the recount too.
 * A row of a client that loses against another one is added to the history.
 In and out: rows in; changed rows and totals out. The attributes of `RowJoiner` say what else the
 batch changed, such as the deleted namespaces.
@@ -23,6 +24,7 @@ from xxhash import xxh3_128_intdigest
 
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.entry import (
+    PLAIN_HEAD,
     ROW_HEAD_BYTES,
     STATE_HASH_MASK,
     Kind,
@@ -39,6 +41,7 @@ from kvp2p.core.limits import NAMESPACE_SWEEP_ROWS_MAX
 from kvp2p.core.transaction.chunk_rows import ChunkRows
 from kvp2p.core.transaction.quotas import namespace_owner_in, owner_changes, usage_of_totals
 from kvp2p.core.transaction.store_port import (
+    RECOUNT_DUE,
     NamespaceTotals,
     ReadTransaction,
     Replacement,
@@ -91,7 +94,8 @@ class _NamespaceState:
 
     def totals(self) -> NamespaceTotals | None:
         """Return the totals to store."""
-        counts = (self.rows, self.live, self.live_bytes, self.deleted_bytes)
+        # In a damaged store, more may be subtracted than was added.
+        counts = (max(0, self.rows), max(0, self.live), self.live_bytes, self.deleted_bytes)
         return NamespaceTotals(self.state_hash & STATE_HASH_MASK, *counts) if self.is_live else None
 
     def clear(self) -> None:
@@ -110,6 +114,7 @@ class RowJoiner:
         self._txn = txn
         self._keeps_history = keeps_history
         self._seed = state_hash_seed(txn)
+        self._is_recounting = txn.recount not in (None, RECOUNT_DUE)
         self._states: dict[NamespaceId, _NamespaceState] = {}
         self.chunks = ChunkRows(txn)
         self.deleted_namespaces: list[NamespaceId] = []
@@ -140,6 +145,8 @@ class RowJoiner:
             state.state_hash -= row_state_hash(namespace, key, stored, self._seed)
             state.count(key, stored, -1)
         txn.put_row(namespace, key, row)
+        if self._is_recounting:
+            self._update_recount(namespace, key, stored, row)
         if is_chunked(row) or (stored is not None and is_chunked(stored)):
             self.chunks.replace(namespace, key, stored, row)
         state.state_hash += row_state_hash(namespace, key, row, self._seed)
@@ -155,6 +162,10 @@ class RowJoiner:
         loop, which takes a third of the time. With `are_new`, the caller knows that the keys
         differ, and that none has a row yet.
         """
+        if self._is_recounting:
+            for keyed_row in rows:
+                self.join(*keyed_row)
+            return
         run: list[KeyedRow] = []
         for keyed_row in rows:
             row = keyed_row[2]
@@ -214,6 +225,7 @@ class RowJoiner:
     def remove(self, namespace: NamespaceId, key: bytes, row: bytes) -> None:
         """Remove the stored row of a key."""
         self._txn.delete_row(namespace, key)
+        self._update_recount(namespace, key, row, None)
         self.chunks.remove(row)
         state = self._state_of(namespace)
         if state.rows:  # `rows` is 0 for a deleted namespace: its rows are not counted
@@ -224,6 +236,61 @@ class RowJoiner:
             state.is_changed = True
         if namespace == SYSTEM_NAMESPACE:
             self._system_row_changed(key, row, None)
+
+    def replace_damaged(
+        self, namespace: NamespaceId, key: bytes, old: bytes | None, row: bytes | None
+    ) -> None:
+        """Replace the stored row `old`, whatever its version is. None is no row.
+
+        A namespace whose own row comes back keeps its rows. Only a recount adds them to its totals.
+        """
+        txn, state = self._txn, self._state_of(namespace)
+        if row is None:
+            txn.delete_row(namespace, key)
+        else:
+            txn.put_row(namespace, key, row)
+        self.chunks.replace_damaged(old, row)
+        for one, sign in ((old, -1), (row, 1)):
+            if one:
+                self._add(state, namespace, key, one, sign)
+        state.is_changed = True
+        if namespace == SYSTEM_NAMESPACE:
+            self._system_row_changed(key, old or None, row, keeps_rows=True)
+
+    def _add(
+        self, state: _NamespaceState, namespace: NamespaceId, key: bytes, row: bytes, sign: int
+    ) -> None:
+        state.state_hash += sign * row_state_hash(namespace, key, row, self._seed)
+        state.rows += sign
+        state.count(key, row, sign)
+
+    def pad_truncated(self, namespace: NamespaceId, key: bytes) -> bytes:
+        """Replace a row that is shorter than a head by one with a wrong checksum. Return that."""
+        row = PLAIN_HEAD.ljust(ROW_HEAD_BYTES, b"\0")
+        self._txn.put_plain_rows({namespace + key: row})
+        return row
+
+    def counted(
+        self,
+        totals: NamespaceTotals,
+        namespace: NamespaceId,
+        rows: Iterable[tuple[bytes, bytes]],
+        sign: int,
+    ) -> NamespaceTotals:
+        """Return totals with some (key, row) added. With the `sign` -1, subtract them."""
+        state = _NamespaceState(totals, is_live=True)
+        for key, row in rows:
+            self._add(state, namespace, key, row, sign)
+        return state.totals() or totals
+
+    def _update_recount(
+        self, namespace: NamespaceId, key: bytes, old: bytes | None, row: bytes | None
+    ) -> None:
+        recount = self._txn.recount
+        if recount is not None and recount.namespace == namespace and key <= recount.upto:
+            totals = self.counted(recount.totals, namespace, [(key, row)] if row else [], 1)
+            totals = self.counted(totals, namespace, [(key, old)] if old else [], -1)
+            self._txn.set_recount(recount._replace(totals=totals))
 
     def finish(self) -> None:
         """Store the totals that have changed, and the usage of their accounts."""
@@ -249,7 +316,9 @@ class RowJoiner:
             self._states[namespace] = state
         return state
 
-    def _system_row_changed(self, key: bytes, before: bytes | None, row: bytes | None) -> None:
+    def _system_row_changed(
+        self, key: bytes, before: bytes | None, row: bytes | None, *, keeps_rows: bool = False
+    ) -> None:
         self.changed_settings.update(filter(key.startswith, _SETTINGS))
         for account, change in owner_changes(self._txn, key, before, row):
             self._add_usage(account, change)
@@ -262,6 +331,7 @@ class RowJoiner:
         state.clear()
         if was_live:
             self.deleted_namespaces.append(namespace)
+        if was_live or keeps_rows:
             return
         # A namespace comes back only if it was deleted in another epoch. Its totals begin at 0, so
         # rows that are not swept yet must go now.

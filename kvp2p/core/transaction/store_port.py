@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import takewhile
 from operator import add, sub
-from typing import NamedTuple, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from kvp2p.core.data.admission import Credentials
 from kvp2p.core.data.entry import ChunkId
@@ -94,6 +94,24 @@ class NamespaceTotals:
     deleted_bytes: int = 0
 
 
+NO_TOTALS: Final = NamespaceTotals(0, 0, 0)
+
+
+class Recount(NamedTuple):
+    """The totals of the rows of a namespace up to the key `upto`, while a repair counts them.
+
+    Each change of these rows changes `totals` too. So writes go on during a recount.
+    """
+
+    namespace: NamespaceId
+    upto: bytes
+    totals: NamespaceTotals
+
+
+# No namespace is being counted, but a repair has not ended. After a restart it begins again.
+RECOUNT_DUE: Final = Recount(SYSTEM_NAMESPACE, b"", NO_TOTALS)
+
+
 class Usage(NamedTuple):
     """What an account has, or a change of that. The first three are sums of `NamespaceTotals`."""
 
@@ -164,6 +182,9 @@ class ReadTransaction(Protocol):
 
         Otherwise it is VERSION_ZERO.
         """
+
+    @property
+    def recount(self) -> Recount | None: ...
 
     @property
     def bootstrapped(self) -> bool:
@@ -288,6 +309,18 @@ class WriteTransaction(ReadTransaction, Protocol):
     def delete_row(self, namespace: NamespaceId, key: bytes) -> None:
         """Remove a row if it exists. Update the same indexes as `put_row`, but not the totals."""
 
+    def index_row(self, namespace: NamespaceId, key: bytes, row: bytes) -> int:
+        """Add the entries of a stored row that the indexes lack. Return their number."""
+
+    def drop_stale_expiries(self, after: bytes, count_max: int) -> tuple[int, bytes | None]:
+        """Check some entries of the expiry index after a key, and drop those without their row.
+
+        Return how many were dropped, and the last key that was checked, or None at the end.
+        """
+
+    def drop_stale_tombstones(self, after: bytes, count_max: int) -> tuple[int, bytes | None]:
+        """Do the same as `drop_stale_expiries` for the index of tombstones."""
+
     def keep_replaced(self, replacements: Sequence[Replacement]) -> None:
         """Add stored rows to the history, in the order in which newer rows replace them.
 
@@ -341,6 +374,8 @@ class WriteTransaction(ReadTransaction, Protocol):
     def set_purged(self, purged: Purged) -> None: ...
 
     def set_rejoin_fork(self, position: Version) -> None: ...
+
+    def set_recount(self, recount: Recount | None) -> None: ...
 
     def set_bootstrapped(self, bootstrapped: bool) -> None: ...
 

@@ -63,6 +63,7 @@ from kvp2p.core.wire.mesh_format import (
     LinkMessage,
     Ping,
     Pong,
+    shared_bytes,
 )
 from kvp2p.core.wire.operation_codec import (
     decode_acknowledge,
@@ -271,13 +272,50 @@ def _decode_pull_end(fields: _Fields) -> messages.PullEnd:
 
 
 def _decode_snapshot_request(fields: _Fields) -> messages.SnapshotRequest:
-    _, snapshot, after, parts = fields
+    _, snapshot, after, parts, runs = fields
     wanted = number(parts, "parts", limits.SNAPSHOT_PARTS_MAX, 1)
-    return messages.SnapshotRequest(number(snapshot, "snapshot"), _decode_row_key(after), wanted)
+    start = _decode_row_key(after)
+    hashed = _decode_runs(runs, start)
+    return messages.SnapshotRequest(number(snapshot, "snapshot"), start, wanted, hashed)
+
+
+def _decode_runs(value: CborValue, after: RowKey | None) -> tuple[messages.Run, ...]:
+    flat = items(value, "runs", 3 * limits.RUNS_MAX)
+    if len(flat) % 3:
+        raise RemoteProtocolError("runs are not in groups of three")
+    runs: list[messages.Run] = []
+    before = b""
+    for shared, rest, digest in zip(flat[::3], flat[1::3], flat[2::3], strict=True):
+        length = number(shared, "the shared bytes of a run", len(before))
+        full_key = before[:length] + blob(rest, "the key of a run", ID_BYTES + limits.KEY_BYTES_MAX)
+        upto = _decode_row_key([full_key[:ID_BYTES], full_key[ID_BYTES:]])
+        if upto is None or (after and upto <= after) or shared_bytes(before, full_key) != length:
+            raise RemoteProtocolError("runs do not ascend, or one repeats bytes that it shares")
+        runs.append(messages.Run(upto, fixed(digest, limits.RUN_DIGEST_BYTES, "digest")))
+        before, after = full_key, upto
+    return tuple(runs)
+
+
+def _decode_equal(
+    value: CborValue, after: RowKey | None, upto: RowKey | None
+) -> tuple[tuple[RowKey | None, RowKey], ...]:
+    """Decode the equal ranges of the part (after, upto]."""
+    flat = [_decode_row_key(one) for one in items(value, "equal", 2 * limits.RUNS_MAX)]
+    if len(flat) % 2:
+        raise RemoteProtocolError("the ends of equal ranges are not in pairs")
+    ranges: list[tuple[RowKey | None, RowKey]] = []
+    for start, end in zip(flat[::2], flat[1::2], strict=True):
+        # () is below each key, as None is here.
+        if end is None or not (after or ()) <= (start or ()) < end <= (upto or end):
+            raise RemoteProtocolError("equal ranges do not ascend within their SnapshotPart")
+        ranges.append((start, end))
+        after = end
+    return tuple(ranges)
 
 
 def _decode_snapshot_part(fields: _Fields) -> messages.SnapshotPart:
-    _, snapshot, after, upto, rows, position, uncovered, gc_horizon, chunks, deleted = fields
+    snapshot, after, upto, rows, position, uncovered, gc_horizon = fields[1:8]
+    chunks, deleted, equal = fields[8:]
     start, end, keyed_rows = _decode_row_key(after), _decode_row_key(upto), _decode_rows(rows)
     before = start
     for namespace, key, _ in keyed_rows:
@@ -300,6 +338,7 @@ def _decode_snapshot_part(fields: _Fields) -> messages.SnapshotPart:
         _position(gc_horizon, "gc_horizon"),
         _decode_chunks(chunks),
         _decode_rows(deleted),
+        _decode_equal(equal, start, end),
     )
 
 
@@ -442,6 +481,7 @@ _DECODERS: dict[int, Callable[[_Fields], Message | LinkMessage]] = {
     21: lambda fields: messages.ReleaseChunks(number(fields[1], "request")),
     22: lambda _: messages.TailPull(),
     23: lambda fields: messages.TailEntry(_decode_entry(fields)),
+    27: lambda _: messages.DigestRequest(),
     32: lambda fields: Ping(number(fields[1], "number")),
     33: _decode_pong,
     34: _decode_credit,

@@ -15,7 +15,14 @@ from kvp2p.core.data.messages import Ack, Append, Forward, ForwardOutcome, Heart
 from kvp2p.core.errors import LocalProtocolError, RemoteProtocolError
 from kvp2p.core.wire.cbor import CborValue, array_head, encode
 from kvp2p.core.wire.mesh_decoder import decode_one
-from kvp2p.core.wire.mesh_format import ELEMENT_BYTES_MAX, Credit, LinkMessage, Ping, Pong
+from kvp2p.core.wire.mesh_format import (
+    ELEMENT_BYTES_MAX,
+    Credit,
+    LinkMessage,
+    Ping,
+    Pong,
+    shared_bytes,
+)
 from kvp2p.core.wire.operation_codec import encode_operations, encode_outcome
 
 # Messages that are not checked here, because their contents were checked before: rows by the store,
@@ -86,14 +93,15 @@ def _to_raw(message: Message | LinkMessage) -> CborValue:  # noqa: C901 - one ca
             return [3, after, bytes_max]
         case messages.PullEnd(upto, result):
             return [4, upto, int(result)]
-        case messages.SnapshotRequest(snapshot, after_key, parts):
-            return [5, snapshot, _encode_row_key(after_key), parts]
+        case messages.SnapshotRequest(snapshot, after_key, parts, runs):
+            return [5, snapshot, _encode_row_key(after_key), parts, _encode_runs(runs)]
         case messages.SnapshotPart():
             ends = (_encode_row_key(message.after), _encode_row_key(message.upto))
             state = (message.position, message.uncovered, message.gc_horizon)
             contents: list[CborValue] = [part for chunk in message.chunks for part in chunk]
             rows, deleted = _encode_rows(message.rows), _encode_rows(message.deleted)
-            return [6, message.snapshot, *ends, rows, *state, contents, deleted]
+            equal = [_encode_row_key(end) for both in message.equal for end in both]
+            return [6, message.snapshot, *ends, rows, *state, contents, deleted, equal]
         case messages.Roster(members, removed, epoch):
             return [9, [_encode_member(member) for member in members], removed, epoch]
         case messages.ChunkPull(chunk, offset, part_bytes):
@@ -118,6 +126,8 @@ def _to_raw(message: Message | LinkMessage) -> CborValue:  # noqa: C901 - one ca
             return [22]
         case messages.TailEntry(entry):
             return [23, *_encode_entry(entry)]
+        case messages.DigestRequest():
+            return [27]
         case Ping(serial):
             return [32, serial]
         case Pong(serial, clock_ns):
@@ -153,6 +163,17 @@ def _encode_digest(digest: messages.Digest) -> list[CborValue]:
 
 def _encode_rows(rows: tuple[KeyedRow, ...]) -> list[CborValue]:
     return [part for row in rows for part in row]
+
+
+def _encode_runs(runs: tuple[messages.Run, ...]) -> list[CborValue]:
+    flat: list[CborValue] = []
+    before = b""
+    for (namespace, key), digest in runs:
+        full_key = namespace + key
+        shared = shared_bytes(before, full_key)
+        flat += (shared, full_key[shared:], digest)
+        before = full_key
+    return flat
 
 
 def _encode_row_key(row_key: RowKey | None) -> CborValue:

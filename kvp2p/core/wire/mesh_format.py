@@ -9,10 +9,11 @@ number of its kind, then these fields. A number behind the name of a field is it
                          wall_ms, clock_ms, has_room
      3  Pull             after 20, bytes_max
      4  PullEnd          upto 20, result
-     5  SnapshotRequest  snapshot, [namespace 16, key] | null, parts
+     5  SnapshotRequest  snapshot, [namespace 16, key] | null, parts,
+                         [shared, rest, digest 16, …]
      6  SnapshotPart     snapshot, after, upto, [namespace 16, key, row, …], position 20,
                          uncovered 20, gc_horizon 20, [chunk 32, content, …],
-                         [namespace 16, key, row, …]
+                         [namespace 16, key, row, …], [after, upto, …]
      7  Forward          request, term, deadline_ns, [operation, …], acknowledge,
                          [token hash 32, …]
      8  ForwardOutcome   request, outcome
@@ -31,6 +32,7 @@ number of its kind, then these fields. A number behind the name of a field is it
     21  ReleaseChunks    request
     22  TailPull
     23  TailEntry        entry
+    27  DigestRequest
     32  Ping             number
     33  Pong             number, clock_ns
     34  Credit           lane, taken_bytes
@@ -42,6 +44,8 @@ number of its kind, then these fields. A number behind the name of a field is it
   At a thousand writes a second a step takes one to five bytes, while a stamp takes nine. A step is
   at least 1, so the positions always ascend. The first step counts from 0, because the stamp of
   `after` may be greater if it is from an earlier term.
+* The namespace and key at which a run ends are sent as the number of bytes that they share with
+  those of the previous run, and the rest. For usual keys, this halves a SnapshotRequest.
 * `operation_codec.py` has the format of operations and outcomes.
 * `deadline_ns` and `clock_ns` are times on the sender's CLOCK_MONOTONIC. The link of the receiver
   converts them (`net/link.py`).
@@ -60,7 +64,7 @@ from typing import Final
 from kvp2p.core.data.messages import Lane
 from kvp2p.core.limits import MESH_MESSAGE_BYTES_MAX
 
-WIRE_VERSION: Final = 10
+WIRE_VERSION: Final = 11
 STATE_HASH_BYTES: Final = 16
 PACK_HEAD_BYTES: Final = 5  # the longest head that `pack` adds
 ELEMENT_BYTES_MAX: Final = MESH_MESSAGE_BYTES_MAX - PACK_HEAD_BYTES
@@ -70,13 +74,14 @@ _DIGEST: Final = (
     "epoch forks position last uncovered log_start state_hash bootstrapped disk term leader serves "
     "wall_ms clock_ms has_room"
 )
+_PART: Final = "snapshot after upto rows position uncovered gc_horizon chunks deleted equal"
 _FIELDS: Final = {
     1: ("a LogEntry", _ENTRY),
     2: ("a Digest", _DIGEST),
     3: ("a Pull", "after bytes_max"),
     4: ("a PullEnd", "upto result"),
-    5: ("a SnapshotRequest", "snapshot after parts"),
-    6: ("a SnapshotPart", "snapshot after upto rows position uncovered gc_horizon chunks deleted"),
+    5: ("a SnapshotRequest", "snapshot after parts runs"),
+    6: ("a SnapshotPart", _PART),
     7: ("a Forward", "request term deadline_ns operations acknowledge tokens"),
     8: ("a ForwardOutcome", "request outcome"),
     9: ("a Roster", "members removed epoch"),
@@ -94,6 +99,7 @@ _FIELDS: Final = {
     21: ("a ReleaseChunks", "request"),
     22: ("a TailPull", ""),
     23: ("a TailEntry", _ENTRY),
+    27: ("a DigestRequest", ""),
     32: ("a Ping", "number"),
     33: ("a Pong", "number clock_ns"),
     34: ("a Credit", "lane taken_bytes"),
@@ -103,6 +109,12 @@ KINDS: Final = {
     kind: (name, (str(kind), *names.split())) for kind, (name, names) in _FIELDS.items()
 }
 MEMBER: Final = ("node", "incarnation", "name", "mesh_url", "data_url")
+
+
+def shared_bytes(one: bytes, other: bytes) -> int:
+    """Return the length of the longest prefix of both byte strings."""
+    differing = (at for at, (a, b) in enumerate(zip(one, other, strict=False)) if a != b)
+    return next(differing, min(len(one), len(other)))
 
 
 @dataclass(frozen=True, slots=True)

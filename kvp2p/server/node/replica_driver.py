@@ -68,6 +68,7 @@ from kvp2p.core.machine.events import (
     PersistFailed,
     Received,
     Rejoin,
+    RepairStore,
     Reply,
     Send,
     SendFailed,
@@ -236,6 +237,11 @@ class ReplicaDriver:
         """Remove rows from the journal. `callback` is called with the outcome."""
         await self._wait_for_room()
         self._inbox.append(ForgetJournal(self._register(callback), upto))
+
+    async def repair(self, callback: OutcomeCallback) -> None:
+        """Repair the store. `callback` is called when the repair has begun, or is refused."""
+        await self._wait_for_room()
+        self._inbox.append(RepairStore(self._register(callback)))
 
     async def force_leader(self, callback: OutcomeCallback) -> None:
         """Make this node the leader and only voter. `callback` is called with the outcome."""

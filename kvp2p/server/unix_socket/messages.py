@@ -111,6 +111,12 @@ class LocalForgetJournal(_Message):
     upto: _Version
 
 
+class LocalRepair(_Message):
+    """Repair this node's store from its peers. The node answers when the repair has begun."""
+
+    request: _Count
+
+
 class LocalForceLeader(_Message):
     """Make this node the leader and the only voter, because a majority of the voters are lost.
 
@@ -226,6 +232,7 @@ LocalMessage = (
     | LocalEndUpload
     | LocalRejoin
     | LocalForgetJournal
+    | LocalRepair
     | LocalForceLeader
     | LocalMoveLeader
     | RecoverToken

@@ -68,6 +68,7 @@ from kvp2p.server.unix_socket.messages import (
     LocalMoveLeader,
     LocalOutcome,
     LocalRejoin,
+    LocalRepair,
     LocalStageChunk,
     Query,
     QueryAnswer,
@@ -103,7 +104,14 @@ UPLOAD_LOST = (
 )
 _PENDING = unknown("the request is under way")
 
-AdminCommand = LocalForceLeader | LocalMoveLeader | LocalRejoin | LocalForgetJournal | RecoverToken
+AdminCommand = (
+    LocalForceLeader
+    | LocalMoveLeader
+    | LocalRejoin
+    | LocalForgetJournal
+    | LocalRepair
+    | RecoverToken
+)
 OutcomeCallback = Callable[[Outcome], None]
 
 

@@ -48,6 +48,7 @@ from kvp2p.server.unix_socket.messages import (
     LocalMoveLeader,
     LocalOutcome,
     LocalRejoin,
+    LocalRepair,
     LocalStageChunk,
     Query,
     QueryAnswer,
@@ -229,6 +230,8 @@ class LocalServer:
                 await self._driver.rejoin(peer, _answer(connection, request))
             case LocalForgetJournal(request=request, upto=upto):
                 await self._driver.forget_journal(upto, _answer(connection, request))
+            case LocalRepair(request=request):
+                await self._driver.repair(_answer(connection, request))
             case LocalForceLeader(request=request):
                 await self._driver.force_leader(_answer(connection, request))
             case LocalMoveLeader(request=request, successor=successor):

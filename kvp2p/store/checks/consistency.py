@@ -60,7 +60,7 @@ from kvp2p.core.limits import ATOMIC_OPERATIONS_MAX
 from kvp2p.core.transaction.garbage_collection import PURGE_MARK
 from kvp2p.core.transaction.quotas import count_usage
 from kvp2p.core.transaction.row_join import state_hash_seed
-from kvp2p.core.transaction.store_port import NamespaceTotals, Usage
+from kvp2p.core.transaction.store_port import NO_TOTALS, NamespaceTotals, Usage
 from kvp2p.store.checks.damaged_tail import check_tail
 from kvp2p.store.encryption.data_keys import NOT_DECRYPTED
 from kvp2p.store.encryption.encrypted_tables import UNREADABLE_POSITION, UNREADABLE_ROW
@@ -71,7 +71,6 @@ from kvp2p.store.tables.meta import FIELDS
 
 # Added to the length of each entry, because checking even a short entry takes some time; guess.
 _ENTRY_BYTES: Final = 64
-_NO_TOTALS: Final = NamespaceTotals(0, 0, 0)
 _AFTER_ALL_KEYS: Final = b"\xff"  # keys are UTF-8, which has no such byte
 _PURGE: Final = SYSTEM_NAMESPACE + PURGE_MARK
 
@@ -268,7 +267,7 @@ class StoreCheck:
             self._check_totals_of_deleted(namespace, stored)
         elif stored != counting.before:
             self.not_compared.append(namespace)
-        elif (stored or _NO_TOTALS) != counting.totals():
+        elif (stored or NO_TOTALS) != counting.totals():
             self._totals_differ(
                 namespace,
                 f"the totals are {_show(stored)}, but the rows have {_show(counting.totals())}",
@@ -286,7 +285,7 @@ class StoreCheck:
                 self._check_totals_of_deleted(namespace, stored)
             elif next(view.reader.rows(namespace), None) is not None:
                 self.not_compared.append(namespace)
-            elif stored != _NO_TOTALS:
+            elif stored != NO_TOTALS:
                 self._totals_differ(
                     namespace, f"the totals are {_show(stored)}, but there are no rows"
                 )

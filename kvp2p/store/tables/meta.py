@@ -19,12 +19,13 @@ from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.messages import Member
 from kvp2p.core.errors import RemoteProtocolError, StoreFormatError
 from kvp2p.core.ids import VERSION_BYTES, VERSION_ZERO, DiskId, NodeId, Version
-from kvp2p.core.transaction.store_port import Identity, Purged, TermVote
+from kvp2p.core.transaction.store_port import Identity, Purged, Recount, TermVote
 from kvp2p.store.tables.history import HistoryTotals
+from kvp2p.store.tables.layout import TOTALS_BYTES, decode_totals, encode_totals, split_key
 
 T = TypeVar("T")
 
-FORMAT_VERSION: Final = 9  # raise it with each change of the layout or of an encoding
+FORMAT_VERSION: Final = 10  # raise it with each change of the layout or of an encoding
 FORMAT_KEY: Final = b"format"
 
 SECRET_PREFIX: Final = b"secret_"
@@ -128,6 +129,22 @@ def _decode_disk(raw: bytes) -> DiskId:
     return DiskId(raw)
 
 
+def _encode_recount(recount: Recount | None) -> bytes:
+    """Return 0x00, or 0x01 ‖ totals 48 ‖ namespace ‖ key."""
+    if recount is None:
+        return b"\0"
+    return b"\1" + encode_totals(recount.totals) + recount.namespace + recount.upto
+
+
+def _decode_recount(raw: bytes) -> Recount | None:
+    if raw == b"\0":
+        return None
+    totals, full_key = raw[1 : 1 + TOTALS_BYTES], raw[1 + TOTALS_BYTES :]
+    if len(full_key) < ids.ID_BYTES:
+        raise ValueError(f"a recount cannot have {len(raw)} bytes")
+    return Recount(*split_key(full_key), decode_totals(totals))
+
+
 def _version_field(name: bytes) -> Field[Version]:
     return Field(name, bytes, _decode_version, VERSION_ZERO)
 
@@ -149,6 +166,10 @@ PURGED: Final[Field[Purged]] = Field(
     Purged(),
 )
 REJOIN_FORK: Final = _version_field(b"rejoin_fork")
+# An encrypted store hides its totals, and so this part of them too.
+RECOUNT: Final[Field[Recount | None]] = Field(
+    SECRET_PREFIX + b"recount", _encode_recount, _decode_recount, None
+)
 HISTORY_TOTALS: Final[Field[HistoryTotals]] = Field(
     b"history",
     lambda totals: totals.kept.to_bytes(8, "big") + totals.unordered_upto,
@@ -188,6 +209,7 @@ FIELDS: Final[dict[str, Field[Any]]] = {
     "gc_horizon": GC_HORIZON,
     "purged": PURGED,
     "rejoin_fork": REJOIN_FORK,
+    "recount": RECOUNT,
     "history_totals": HISTORY_TOTALS,
     "bootstrapped": BOOTSTRAPPED,
     "clock_offset_ms": CLOCK_OFFSET,

@@ -23,6 +23,7 @@ from kvp2p.core.data.messages import (
     ChunkPull,
     ChunksStaged,
     Digest,
+    DigestRequest,
     Forward,
     ForwardOutcome,
     Heartbeat,
@@ -34,6 +35,7 @@ from kvp2p.core.data.messages import (
     ReleaseChunks,
     RequestVote,
     Roster,
+    Run,
     SnapshotPart,
     SnapshotRequest,
     StageChunks,
@@ -55,6 +57,8 @@ from kvp2p.core.ids import (
 )
 from kvp2p.core.limits import PULL_BYTES_MAX, WALL_MS_MAX
 from kvp2p.core.machine.election.voting import Role
+from kvp2p.core.transaction.pull_and_snapshot_sender import runs_after
+from kvp2p.core.transaction.row_runs import run_digest
 from scripts.programs.fuzz.random_values import CONTENTS, ValueGenerator
 from scripts.programs.fuzz.replica_harness import SPACES, ReplicaHarness
 
@@ -67,6 +71,7 @@ _REQUESTS: Final = (
     StageChunks,
     TailPull,
     Pull,
+    DigestRequest,
     SnapshotRequest,
     ChunkPull,
     Forward,
@@ -258,9 +263,19 @@ class MessageGenerator(ValueGenerator):
     def _make_request(self) -> Message:
         pull = Pull(self.position(), self.one_of(1, PULL_BYTES_MAX))
         chunk = chunk_id(self.one_of(*CONTENTS))
-        snapshot = SnapshotRequest(1, self.one_of(None, self.row_key()))
-        choices: tuple[Message, ...] = (pull, snapshot, ChunkPull(chunk, self.one_of(0, 50), 256))
+        chunk_pull = ChunkPull(chunk, self.one_of(0, 50), 256)
+        choices: tuple[Message, ...] = (pull, self._snapshot_request(), chunk_pull, DigestRequest())
         return self.one_of(*choices)
+
+    def _snapshot_request(self) -> SnapshotRequest:
+        """Return a request with no runs, with invented ones, or with those of the replica."""
+        after = self.one_of(None, self.row_key())
+        ends = sorted({self.row_key() for _ in range(self.one_of(0, 0, 1, 3))})
+        runs = tuple(Run(one, run_digest(())) for one in ends if after is None or one > after)
+        if self.chance(0.3):
+            with self.harness.store.read() as txn:
+                runs = runs_after(txn, after)
+        return SnapshotRequest(1, after, self.one_of(1, 2), runs)
 
     def _answer(self, peer: NodeId) -> Message | None:
         sent = [one for receiver, one in self.harness.sent if receiver == peer]
@@ -281,6 +296,8 @@ class MessageGenerator(ValueGenerator):
                 return TailEntry(self.entry())
             case Pull(after=after):
                 return self.entry() if self.chance(0.5) else self._pull_end(after)
+            case DigestRequest():
+                return self.digest(peer)
             case SnapshotRequest():
                 return self._next_part(peer, request)
             case ChunkPull():
@@ -312,7 +329,11 @@ class MessageGenerator(ValueGenerator):
         content = self.one_of(*CONTENTS)
         chunks = ((chunk_id(content), self.one_of(content, b"bad")),) if self.chance(0.2) else ()
         position = max([self.position(), *versions])
-        return SnapshotPart(snapshot, after, upto, rows, position, uncovered, gc_horizon, chunks)
+        end = self.row_key()
+        is_inside = (after is None or after < end) and (upto is None or end <= upto)
+        equal = ((after, end),) if is_inside and self.chance(0.3) else ()
+        state = (position, uncovered, gc_horizon)
+        return SnapshotPart(snapshot, after, upto, rows, *state, chunks, equal=equal)
 
     def _chunk_part(self, request: ChunkPull | None = None) -> Message:
         contents = {chunk_id(content): content for content in CONTENTS}

@@ -46,6 +46,7 @@ from kvp2p.core.machine.events import (
     PersistFailed,
     Received,
     Rejoin,
+    RepairStore,
     Reply,
     Send,
     SendFailed,
@@ -229,6 +230,8 @@ class ReplicaHarness:
                 self._handle(Rejoin(self._request(), peer_id(what[0])))
             case "forget_journal":
                 self._handle(ForgetJournal(self._request(), Version(bytes.fromhex(what[0]))))
+            case "repair":
+                self._handle(RepairStore(self._request()))
             case "stop":
                 if not self.is_stopping:
                     self.is_stopping = True

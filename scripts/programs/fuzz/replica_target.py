@@ -184,6 +184,7 @@ def _step(harness: ReplicaHarness, generator: MessageGenerator, random: Random) 
         admin_commands: list[Step] = [
             *(["force_leader"], ["move", number], ["unsent", 0], ["rejoin", number]),
             ["forget_journal", generator.version().hex()],
+            ["repair"],
         ]
         return random.choice(admin_commands)
     return random.choice([["restart"], ["restart"], ["stop"]])

@@ -12,12 +12,14 @@ from tests.core.harness import (
     Node,
     digest_of,
     log_entry,
+    new_store,
     put,
+    recounted_hash,
     snapshot_part,
     value_at,
     version,
 )
-from tests.core.logs import keys_in
+from tests.core.logs import keys_in, receive
 from tests.core.plays import fill_disk, started
 
 DELETE = Delete(SPACE, b"k")
@@ -101,7 +103,8 @@ def test_only_a_part_of_a_snapshot_without_rows_may_use_the_reserve() -> None:
 def replica_with_a_full_disk() -> Node:
     """Start a ready replica whose disk is too full for a new entry of its leader z."""
     a = Cluster().add("a", knows="z")
-    a.connect_peer("z", digest_of(1, leader="z"))
+    state_hash = recounted_hash(receive(new_store(), log_entry(0, 1)))
+    a.connect_peer("z", digest_of(1, leader="z", state_hash=state_hash))
     a.receive("z", log_entry(0, 1))
     assert a.machine.readiness.is_ready
     a.is_disk_full = True

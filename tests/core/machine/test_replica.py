@@ -26,11 +26,14 @@ from tests.core.harness import (
     digest_of,
     log_entry,
     member,
+    new_store,
     node_id,
     put,
+    recounted_hash,
     value_row,
     version,
 )
+from tests.core.logs import receive
 
 
 def rows(node: Node) -> list[tuple[str, int]]:
@@ -231,7 +234,8 @@ def test_readiness_does_not_wait_for_entries_shown_after_first_contact() -> None
 
 def test_readiness_waits_for_the_first_digest_of_each_peer() -> None:
     a = Cluster().add("a", knows="b")
-    a.connect_peer("b", digest_of(1))
+    first = recounted_hash(receive(new_store(), log_entry(0, 1)))
+    a.connect_peer("b", digest_of(1, state_hash=first))
     a.connect_peer("c", digest_of(2))
     a.receive("b", log_entry(0, 1))
     assert not a.machine.readiness.is_ready

@@ -11,7 +11,7 @@ from kvp2p.core.data.log_entry import KeyedRow
 from kvp2p.core.data.messages import SnapshotPart, SnapshotRequest
 from kvp2p.core.data.operations import DeleteNamespace
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NamespaceId
-from kvp2p.core.limits import ENTRY_BYTES_MAX, KEY_BYTES_MAX, SNAPSHOT_PARTS_MAX
+from kvp2p.core.limits import ENTRY_BYTES_MAX, KEY_BYTES_MAX
 from kvp2p.core.transaction import apply as applying
 from kvp2p.core.transaction.batches import SnapshotBatch
 from kvp2p.core.transaction.pull_and_snapshot_sender import serve
@@ -23,6 +23,7 @@ from tests.core.harness import (
     answer,
     apply,
     digest_of,
+    first_request,
     log_entry,
     new_store,
     recounted_hash,
@@ -86,7 +87,7 @@ def test_node_applies_all_slices_of_a_part_before_the_position_rises() -> None:
     receive(a.store, log_entry(0, 1, 2, 3, 4, 5))
     a.start()
     a.connect_peer("z", digest_of(version(9), log_start=version(9)))
-    assert a.sent_to("z", SnapshotRequest) == [SnapshotRequest(1, None, SNAPSHOT_PARTS_MAX)]
+    assert a.sent_to("z", SnapshotRequest) == [first_request(a, 1)]
     a.hold_disk()
     a.receive("z", SnapshotPart(1, None, None, (SENT,), version(9)))
     for left in ([b"key3", b"key4", b"key5"], [b"key4", b"key5"]):
@@ -107,6 +108,9 @@ def test_rows_of_a_new_namespace_are_stored_while_the_part_before_is_still_compa
     row = (SPACE, b"k", value_row(7))
     a.hold_disk()
     a.receive("z", SnapshotPart(1, None, made[:2], (made,), version(9)))
+    a.finish()
+    a.finish()
+    assert a.disk, "the first part is still compared when the next request leaves"
     a.receive("z", SnapshotPart(1, made[:2], row[:2], (row,), version(9)))
     a.receive("z", SnapshotPart(1, row[:2], None, (), version(9)))
     a.release_disk()

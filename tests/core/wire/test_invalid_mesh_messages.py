@@ -21,6 +21,7 @@ from kvp2p.core.limits import (
     OPS_PER_WRITE_MAX,
     PULL_BYTES_MAX,
     ROW_VALUE_BYTES_MAX,
+    RUNS_MAX,
     SNAPSHOT_PARTS_MAX,
     STAMP_MAX,
     WALL_MS_MAX,
@@ -64,6 +65,17 @@ def put(**changes: object) -> list[Any]:
         "condition": None,
     }
     return [0, *(given | changes).values()]
+
+
+HASH = bytes(16)
+
+
+def runs(*fields: object) -> list[Any]:
+    return [5, 1, None, 1, [*fields]]
+
+
+def equal(*ends: object) -> list[Any]:
+    return [6, 1, None, ROW_KEY, [], AT, AT, AT, [], [], [*ends]]
 
 
 def forward(*operations: object) -> list[Any]:
@@ -149,22 +161,22 @@ INVALID: dict[str, tuple[list[Any], str]] = {
     "ack with a round of 64 bits": ([13, 1, DISK, AT, 1 << 63, True, False], "round must be"),
     "pull of 0 bytes": ([3, AT, 0], "bytes_max must be a number from 1"),
     "pull of too many bytes": ([3, AT, PULL_BYTES_MAX + 1], "bytes_max must be a number"),
-    "snapshot after a long key": ([5, 1, [NAMESPACE, b"k" * 513], 1], "key must be 0 to 512"),
-    "snapshot after a namespace without a key": ([5, 1, [NAMESPACE], 1], "a row key must be"),
+    "snapshot after a long key": ([5, 1, [NAMESPACE, b"k" * 513], 1, []], "key must be 0 to 512"),
+    "snapshot after a namespace without a key": ([5, 1, [NAMESPACE], 1, []], "a row key must be"),
     "snapshot part with a repeated row": (
-        [6, 1, None, None, [NAMESPACE, b"k", ROW] * 2, AT, AT, AT, [], []],
+        [6, 1, None, None, [NAMESPACE, b"k", ROW] * 2, AT, AT, AT, [], [], []],
         "do not ascend",
     ),
     "snapshot part with a row before its start": (
-        [6, 1, ROW_KEY, None, KEYED_ROW, AT, AT, AT, [], []],
+        [6, 1, ROW_KEY, None, KEYED_ROW, AT, AT, AT, [], [], []],
         "do not ascend",
     ),
     "snapshot part with a row after its end": (
-        [6, 1, None, [NAMESPACE, b"j"], KEYED_ROW, AT, AT, AT, [], []],
+        [6, 1, None, [NAMESPACE, b"j"], KEYED_ROW, AT, AT, AT, [], [], []],
         "ends before its last row",
     ),
     "snapshot part that ends at its start": (
-        [6, 1, ROW_KEY, ROW_KEY, [], AT, AT, AT, [], []],
+        [6, 1, ROW_KEY, ROW_KEY, [], AT, AT, AT, [], [], []],
         "before its start",
     ),
     "forward with too many operations": (
@@ -205,10 +217,25 @@ INVALID: dict[str, tuple[list[Any], str]] = {
     ),
     "puts that are not in one list": (forward(put(), put()), "must be in one list"),
     "chunks that are not in pairs": (
-        [6, 1, None, None, [], AT, AT, AT, [bytes(32)], []],
+        [6, 1, None, None, [], AT, AT, AT, [bytes(32)], [], []],
         "chunks are not in pairs",
     ),
-    "snapshot request for too many parts": ([5, 1, None, SNAPSHOT_PARTS_MAX + 1], "parts must be"),
+    "snapshot request for too many parts": (
+        [5, 1, None, SNAPSHOT_PARTS_MAX + 1, []],
+        "parts must be",
+    ),
+    "too many runs": (runs(*[0, NAMESPACE, HASH] * (RUNS_MAX + 1)), "runs must be"),
+    "runs that are not in groups of three": (runs(0, NAMESPACE), "not in groups of three"),
+    "run that shares too much": (runs(1, NAMESPACE, HASH), "the shared bytes of a run must be"),
+    "run without a namespace": (runs(0, b"k", HASH), "namespace must be"),
+    "run with a short hash": (runs(0, NAMESPACE, b"h"), "digest must be"),
+    "repeated run": (runs(0, NAMESPACE, HASH, 16, b"", HASH), "runs do not ascend"),
+    "run with repeated bytes": (runs(0, NAMESPACE, HASH, 0, NAMESPACE + b"k", HASH), "repeats"),
+    "equal range without an end": (equal(None), "not in pairs"),
+    "equal range up to the last key": (equal(None, None), "do not ascend within"),
+    "empty equal range": (equal(ROW_KEY, ROW_KEY), "do not ascend within"),
+    "equal ranges that overlap": (equal(None, ROW_KEY, None, ROW_KEY), "do not ascend within"),
+    "equal range beyond its part": (equal(None, [NAMESPACE, b"zz"]), "do not ascend within"),
     "operation of an unknown kind": (forward([10, NAMESPACE]), "unknown kind"),
     "unknown jurisdiction": (
         forward([6, NAMESPACE, bytes(16), "t", "moon", ""]),
@@ -340,11 +367,11 @@ INVALID: dict[str, tuple[list[Any], str]] = {
     "row with the stamp 0": (entry(rows=row_at(0)), "the stamp of a row must be a number from 1"),
     "row with a stamp after 2262": (entry(rows=row_at(STAMP_MAX + 1)), "the stamp of a row must"),
     "snapshot part with a row after 2262": (
-        [6, 1, None, None, row_at(STAMP_MAX + 1), AT, AT, AT, [], []],
+        [6, 1, None, None, row_at(STAMP_MAX + 1), AT, AT, AT, [], [], []],
         "the stamp of a row must be",
     ),
     "snapshot part with uncovered rows after 2262": (
-        [6, 1, None, None, [], AT, LATE, AT, [], []],
+        [6, 1, None, None, [], AT, LATE, AT, [], [], []],
         "the stamp of uncovered",
     ),
     "digest with a position after 2262": (digest(position=LATE), "the stamp of position"),

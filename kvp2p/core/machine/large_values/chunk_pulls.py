@@ -44,6 +44,7 @@ from kvp2p.core.limits import (
     CHUNK_PULLS_BUSY_MAX,
     CHUNK_PULLS_MAX,
     MISSING_CHUNKS_FIRST_MAX,
+    MISSING_CHUNKS_MAX,
     PEERS_MAX,
     STORE_REQUESTS_PER_PEER_MAX,
     WRITE_CHUNK_PULLS_MAX,
@@ -85,6 +86,8 @@ class ChunkPulls:
         self.pulled = 0
         self.received_bytes = 0  # the size of all parts that have arrived, wanted or not
         self.refused = 0  # chunks whose content did not match their id
+        self.damaged: dict[ChunkId, None] = {}  # chunks of stored rows that a repair needs
+        self._on_replaced: Callable[[], None] = lambda: None
         self._part_bytes = part_bytes
         self._pulls: dict[ChunkId, _ChunkPull] = {}
         self._requests: dict[NodeId, dict[ChunkId, None]] = {}  # open requests, by peer
@@ -128,8 +131,16 @@ class ChunkPulls:
                 self._drop(chunk)
         self.pull()
 
+    def replace_damaged(self, chunks: Iterable[ChunkId], on_replaced: Callable[[], None]) -> None:
+        """Pull these chunks in place of the earlier ones. Call `on_replaced` after each."""
+        self.damaged, self._on_replaced = dict.fromkeys(chunks), on_replaced
+        self.on_pending()
+
+    def _for_rows(self) -> tuple[ChunkId, ...]:
+        return (*self.shared.pending.wanted, *islice(self.damaged, MISSING_CHUNKS_MAX))
+
     def _is_wanted(self, chunk: ChunkId) -> bool:
-        wanted = self.shared.pending.wanted
+        wanted = self._for_rows()
         # The store lists only the first missing chunks. If that list is full, this chunk may be
         # missing although it is not listed.
         return (
@@ -150,7 +161,7 @@ class ChunkPulls:
         if self._is_disk_full:
             return
         slots = CHUNK_PULLS_BUSY_MAX if self._is_busy else CHUNK_PULLS_MAX
-        for chunk in self.shared.pending.wanted:
+        for chunk in self._for_rows():
             for_rows = sum(not pull.is_for_write for pull in self._pulls.values())
             if self._paused_slots + for_rows >= slots:
                 return
@@ -180,7 +191,7 @@ class ChunkPulls:
         for peer in self._staging_peers(chunk):
             if self._may_ask(chunk, peer):
                 return peer
-        if chunk not in self.shared.pending.wanted:
+        if chunk not in self._for_rows():
             return None
         sources = [
             peer
@@ -331,6 +342,9 @@ class ChunkPulls:
                 self._end_waits(chunk, self._staging_peers(chunk), refusal)
             else:
                 self.pulled += 1
+                if chunk in self.damaged:
+                    del self.damaged[chunk]
+                    self._on_replaced()
                 self._pause_slot(pull)
                 self._end_waits(chunk, self._staging_peers(chunk), None)
 

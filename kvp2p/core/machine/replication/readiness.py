@@ -1,4 +1,4 @@
-"""Readiness: whether this replica is up to date, how far it is behind, and whether it is damaged.
+"""Readiness: whether this replica is up to date, and how far it is behind.
 
 Decides: when a node is ready.
 * After a start it becomes ready when it has everything that its peers had at first contact, chunks
@@ -7,7 +7,6 @@ Decides: when a node is ready.
 * After that it stays ready, even without a leader. There are two exceptions. A node whose full disk
   has no room for its peers' entries is unready until it has stored them. A node that peers refuse
   because another process has its id is unready until a peer accepts it and it has caught up.
-Keeps true: I7. Different state hashes at equal positions are reported as damage.
 In and out: digests and positions in; results for `status` and `/readyz`, and log lines, out.
 """
 
@@ -71,7 +70,6 @@ class Readiness:
             self._has_heard = True
             self._counted_peers.add(peer)
             self._target = max(self._target, digest.position)
-        self._compare_hashes(peer, digest)
         self._report_stamps_ahead(peer, digest)
         if shared.leads:
             self._report_skew(shared.peers_skew_ms() or 0)
@@ -147,16 +145,6 @@ class Readiness:
         if self.shared.leader not in self.shared.peers:
             oldest_ns = min(oldest_ns, self._leader_heard_ns)
         return oldest_ns
-
-    def _compare_hashes(self, peer: NodeId, digest: Digest) -> None:
-        shared = self.shared
-        if not (digest.is_covered and shared.is_covered and digest.position == shared.position):
-            return
-        is_diverged = digest.state_hash != shared.store.state_hash.to_bytes(16, "big")
-        if is_diverged and not shared.peers[peer].diverged:
-            name = self.members.name_of(peer)
-            shared.notice("diverged", "error", peer=name, position=shared.position.hex())
-        shared.peers[peer].diverged = is_diverged
 
     def _report_stamps_ahead(self, peer: NodeId, digest: Digest) -> None:
         """Log stamps that are far in the future. They count all the same: they are committed."""

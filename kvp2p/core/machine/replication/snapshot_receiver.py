@@ -7,16 +7,20 @@ Keeps true
   changed rows after it had sent them. Rows of later parts stay uncovered until the log has them.
 * I6. The peer's position is not below any row of this store, and no entry is applied meanwhile. So
   a snapshot never brings back an older value or a deleted key.
+* I6. Each request has the hashes of this store's next rows, and the peer leaves out equal runs.
+  These rows do not change meanwhile: earlier parts change only earlier keys, or delete whole
+  namespaces. So an equal run is as good as its rows.
 * I9. The next parts are requested only when the disk keeps up.
-In and out: SnapshotPart in; SnapshotRequest and `SnapshotBatch` out.
+In and out: SnapshotPart in; SnapshotRequest, `HashBatch` and `SnapshotBatch` out.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from kvp2p.core.data.log_entry import RowKey
-from kvp2p.core.data.messages import SnapshotPart, SnapshotRequest
+from kvp2p.core.data.messages import Run, SnapshotPart, SnapshotRequest
 from kvp2p.core.ids import NodeId, Version
 from kvp2p.core.limits import (
     MESH_MESSAGE_BYTES_MAX,
@@ -26,7 +30,7 @@ from kvp2p.core.limits import (
 from kvp2p.core.machine.membership.peer_selection import Membership
 from kvp2p.core.machine.replication.log import Log
 from kvp2p.core.machine.shared_state import SharedState, Timer
-from kvp2p.core.transaction.batches import SnapshotBatch
+from kvp2p.core.transaction.batches import BatchResult, HashBatch, SnapshotBatch
 
 _TIMEOUT_FACTOR_MAX = 64
 _PARTS_IN_FLIGHT_MAX = PERSIST_BYTES_IN_FLIGHT_MAX // MESH_MESSAGE_BYTES_MAX
@@ -37,6 +41,8 @@ class _Transfer:
     number: int
     peer: NodeId
     least: Version  # no part may be older than this position
+    has_rows: bool  # this store may have rows after `after`
+    request: SnapshotRequest | None = None  # the latest one; None while its runs are hashed
     after: RowKey | None = None  # the last key of the latest part
     first_position: Version | None = None  # the peer's position when it sent the first part
     last_part: SnapshotPart | None = None  # it waits for earlier parts to become durable
@@ -71,7 +77,8 @@ class SnapshotTransfer:
         # Choose at random: if a peer has a damaged row, every snapshot from that peer fails.
         peer = shared.choose(sources)
         self._started += 1
-        self._current, self.log.is_copying = _Transfer(self._started, peer, least), True
+        has_rows = shared.store.state_hash != 0
+        self._current, self.log.is_copying = _Transfer(self._started, peer, least, has_rows), True
         reason = (
             "no log reaches back to the missing entries"
             if shared.store.bootstrapped
@@ -88,10 +95,12 @@ class SnapshotTransfer:
             current is None
             or (current.peer, current.number, current.after) != (peer, part.snapshot, part.after)
             or not current.parts_awaited
+            or current.request is None
             or part.position < current.least
         ):
             return
-        current.parts_awaited = 0 if part.upto is None else current.parts_awaited - 1
+        is_answered = current.request.ends_at(part.upto)
+        current.parts_awaited = 0 if is_answered else current.parts_awaited - 1
         current.first_position = current.least = current.first_position or part.position
         current.after = part.upto
         self._set_timer()
@@ -109,7 +118,7 @@ class SnapshotTransfer:
     def on_timeout(self) -> None:
         """Abandon the snapshot if the peer has not sent the requested part in time."""
         assert self._current is not None, "the timer ends with the snapshot"
-        if not self._current.parts_awaited:
+        if not self._current.parts_awaited or self._current.request is None:
             self._set_timer()  # the peer has sent the part, but this node's disk is slow
             return
         self._timeout_factor = min(2 * self._timeout_factor, _TIMEOUT_FACTOR_MAX)
@@ -132,9 +141,18 @@ class SnapshotTransfer:
                 shared.notice("snapshot_received", peer=self.members.name_of(current.peer))
                 self._persist(SnapshotBatch(current.last_part, current.first_position))
         elif not current.parts_awaited and self._parts_in_flight <= _PARTS_IN_FLIGHT_MAX // 2:
-            current.parts_awaited = SNAPSHOT_PARTS_MAX
-            request = SnapshotRequest(current.number, current.after, SNAPSHOT_PARTS_MAX)
-            shared.send(current.peer, request)
+            current.parts_awaited, current.request = SNAPSHOT_PARTS_MAX, None
+            if current.has_rows:
+                self._persist(HashBatch(current.after), lambda one: self._ask(current, one.runs))
+            else:
+                self._ask(current, ())
+
+    def _ask(self, transfer: _Transfer, runs: tuple[Run, ...]) -> None:
+        if transfer is self._current:
+            transfer.has_rows = bool(runs)
+            request = SnapshotRequest(transfer.number, transfer.after, SNAPSHOT_PARTS_MAX, runs)
+            transfer.request = request
+            self.shared.send(transfer.peer, request)
 
     def _abandon(self, reason: str) -> None:
         assert self._current is not None, "only a snapshot in progress can be abandoned"
@@ -144,7 +162,9 @@ class SnapshotTransfer:
         self.shared.drop_timer(Timer.SNAPSHOT)
         self._continue()
 
-    def _persist(self, batch: SnapshotBatch) -> None:
+    def _persist(
+        self, batch: SnapshotBatch | HashBatch, done: Callable[[BatchResult], None] = lambda _: None
+    ) -> None:
         self._parts_in_flight += 1
 
         def end(failure: str) -> None:
@@ -156,7 +176,11 @@ class SnapshotTransfer:
             else:
                 self._continue()
 
-        self.shared.persist(batch, lambda _: end(""), end)
+        def succeed(result: BatchResult) -> None:
+            done(result)
+            end("")
+
+        self.shared.persist(batch, succeed, end)
 
     def check(self) -> None:
         assert self._current is None or self._current.peer in self.shared.peers, (

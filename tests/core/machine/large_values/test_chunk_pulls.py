@@ -34,10 +34,11 @@ from tests.core.harness import (
     log_entry,
     new_store,
     put,
+    recounted_hash,
     shown_value,
     version,
 )
-from tests.core.logs import store_with_space
+from tests.core.logs import receive, store_with_space
 
 VALUE = Random(1).randbytes(250)
 LARGE = Random(2).randbytes(950)
@@ -360,8 +361,10 @@ def test_readers_wait_for_all_chunks_up_to_their_version() -> None:
 
 def test_new_node_is_ready_when_its_values_have_all_chunks() -> None:
     a = Cluster().add("a", knows="z", store=store_with_space())
-    a.connect_peer("z", digest_of(1, leader="z"))
-    a.receive("z", entry_with(0, 1, key=b"k", row=chunked_row(1, VALUE)))
+    entry = entry_with(0, 1, key=b"k", row=chunked_row(1, VALUE))
+    state_hash = recounted_hash(receive(store_with_space(), entry))
+    a.connect_peer("z", digest_of(1, leader="z", state_hash=state_hash))
+    a.receive("z", entry)
     assert not a.machine.readiness.is_ready
     for content in chunks_of_value(VALUE):
         assert not a.machine.readiness.is_ready

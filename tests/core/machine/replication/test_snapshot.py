@@ -19,6 +19,7 @@ from tests.core.harness import (
     apply,
     digest_of,
     entry_with,
+    first_request,
     log_entry,
     new_store,
     node_id,
@@ -93,12 +94,24 @@ def test_snapshot_starts_over_when_its_peer_disconnects() -> None:
     a.disconnect_peer("z")
     assert "snapshot_abandoned" in a.notices
     assert a.position == VERSION_ZERO
-    assert a.sent_to("y", SnapshotRequest) == [SnapshotRequest(2, None, SNAPSHOT_PARTS_MAX)], (
+    assert a.sent_to("y", SnapshotRequest) == [first_request(a, 2)], (
         "the new snapshot starts at the first key [I6]"
     )
     a.disconnect_peer("y")
     a.connect_peer("z", digest_of(1))
-    assert a.sent_to("z", SnapshotRequest)[-1] == SnapshotRequest(3, None, SNAPSHOT_PARTS_MAX)
+    assert a.sent_to("z", SnapshotRequest)[-1] == first_request(a, 3)
+
+
+def test_snapshot_that_is_abandoned_while_its_runs_are_hashed_sends_no_request() -> None:
+    a = Cluster().add("a", store=receive(new_store(), log_entry(0, 1)))
+    a.connect_peer("z", digest_of(1))
+    a.hold_disk()
+    a.receive("z", digest_of(9, log_start=version(9)))
+    a.cluster.pass_ms(SETTINGS.pull_grace_ms + 2 * SETTINGS.snapshot_timeout_ms)
+    assert "snapshot_abandoned" not in a.notices, "the peer is not to blame for the slow disk"
+    a.disconnect_peer("z")
+    a.release_disk()
+    assert ("snapshot_abandoned" in a.notices, a.sent_to("z", SnapshotRequest)) == (True, [])
 
 
 def test_snapshot_starts_over_when_its_peer_is_silent() -> None:
@@ -125,9 +138,9 @@ def test_snapshot_timeout_doubles_with_each_silent_peer_and_a_finished_snapshot_
     assert a.machine.shared.store.bootstrapped
     a.receive("z", digest_of(9, log_start=version(9)))
     a.cluster.pass_ms(SETTINGS.pull_grace_ms)
-    assert a.sent_to("z", SnapshotRequest)[-1] == SnapshotRequest(10, None, SNAPSHOT_PARTS_MAX)
+    assert a.sent_to("z", SnapshotRequest)[-1] == first_request(a, 10)
     a.cluster.pass_ms(SETTINGS.snapshot_timeout_ms + SETTINGS.pull_grace_ms)
-    assert a.sent_to("z", SnapshotRequest)[-1] == SnapshotRequest(11, None, SNAPSHOT_PARTS_MAX)
+    assert a.sent_to("z", SnapshotRequest)[-1] == first_request(a, 11)
 
 
 def test_bootstrapped_node_repeats_an_abandoned_snapshot_after_a_grace() -> None:
@@ -225,7 +238,8 @@ def test_digest_causes_no_second_snapshot_while_the_last_part_is_being_stored(sa
     receive(a.store, log_entry(0, 1))
     a.start()
     a.connect_peer("z", digest_of(9, log_start=version(9)))
-    assert a.sent_to("z", SnapshotRequest) == [SnapshotRequest(1, None, SNAPSHOT_PARTS_MAX)]
+    request = first_request(a, 1)
+    assert a.sent_to("z", SnapshotRequest) == [request]
     a.hold_disk()
     a.receive("z", SnapshotPart(1, None, None, (), version(9)))
     a.connect_peer("y", digest_of(9, log_start=version(9)))
@@ -235,10 +249,7 @@ def test_digest_causes_no_second_snapshot_while_the_last_part_is_being_stored(sa
     a.release_disk()
     assert a.position == version(9)
     a.cluster.pass_ms(2 * SETTINGS.pull_grace_ms)
-    assert (a.sent_to("y", SnapshotRequest), a.sent_to("z", SnapshotRequest)) == (
-        [],
-        [SnapshotRequest(1, None, SNAPSHOT_PARTS_MAX)],
-    )
+    assert (a.sent_to("y", SnapshotRequest), a.sent_to("z", SnapshotRequest)) == ([], [request])
 
 
 def test_positions_that_a_snapshot_did_not_bring_are_pulled_after_its_end() -> None:

@@ -1,0 +1,190 @@
+"""The two transactions of a repair: count the rows again, and replace rows by those of a peer.
+
+Decides: which rows a part of a peer replaces while the log goes on, and what the totals, indexes
+and states of chunks are afterwards.
+Keeps true
+* I7. A part from the position P changes only keys that the log has not written since P. For these
+  keys, the state at P is the state now. With a Purge since P, the part changes nothing.
+* A recount changes no row. It derives everything else from the rows, so afterwards the state hash
+  shows missing and extra rows, and wrong versions.
+* I9. One transaction reads a limited number of rows, positions and bytes.
+In and out: a `RecountBatch` or a `RepairBatch` in; the findings and the rest of the work out.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import islice, takewhile
+
+from kvp2p.core.data.entry import ROW_HEAD_BYTES, ChunkId, row_checksum_holds, row_version
+from kvp2p.core.data.log_entry import RowKey
+from kvp2p.core.data.messages import SnapshotPart
+from kvp2p.core.ids import VERSION_ZERO, NamespaceId
+from kvp2p.core.limits import (
+    DAMAGED_CHUNKS_MAX,
+    RECOUNT_BYTES_MAX,
+    RECOUNT_ROWS_MAX,
+    REPAIR_POSITIONS_MAX,
+    SNAPSHOT_ROWS_COMPARED_MAX,
+)
+from kvp2p.core.transaction.batches import Findings, RecountBatch, RecountStep, Repaired
+from kvp2p.core.transaction.pull_and_snapshot_sender import is_in_log, rows_of_snapshot
+from kvp2p.core.transaction.quotas import count_usage
+from kvp2p.core.transaction.row_join import RowJoiner
+from kvp2p.core.transaction.store_port import (
+    NO_TOTALS,
+    RECOUNT_DUE,
+    ReadTransaction,
+    Recount,
+    Usage,
+    WriteTransaction,
+)
+from kvp2p.core.transaction.system_state import is_namespace_deleted, last_key_of
+
+# --- replacing rows
+
+
+def repair_range(
+    txn: WriteTransaction, rows: RowJoiner, part: SnapshotPart, *, has_majority: bool
+) -> Repaired | None:
+    """Make the rows in the range of a part equal to the sender's. Return None if it is too old.
+
+    Without `has_majority`, replace only rows that do not match their checksums.
+    """
+    written = _keys_written_since(txn, part)
+    if written is None:
+        return None
+    ranges = part.differing_ranges(part.after)
+    differing = (row_key for ends in ranges for row_key in _keys_between(txn, *ends))
+    stored = list(islice(differing, SNAPSHOT_ROWS_COMPARED_MAX))
+    upto = stored[-1] if len(stored) == SNAPSHOT_ROWS_COMPARED_MAX else part.upto
+    sent = {(namespace, key): row for namespace, key, row in part.rows}
+    replaced = 0
+    # In this order, the row of a namespace is repaired before the rows in it.
+    for row_key in sorted({*stored, *sent}):
+        old, new = txn.row(*row_key), sent.get(row_key)
+        if old == new or is_namespace_deleted(txn, row_key[0]):
+            continue
+        # A version beyond the position is wrong, and the newer writes have lost against it.
+        is_newer = row_key in written and (old is None or row_version(old) <= txn.position)
+        if not is_newer and (has_majority or (old is not None and not row_checksum_holds(old))):
+            rows.replace_damaged(*row_key, old, new)
+            txn.set_recount(RECOUNT_DUE)
+            replaced += 1
+    return Repaired(replaced, upto)
+
+
+def _keys_between(
+    txn: ReadTransaction, after: RowKey | None, upto: RowKey | None
+) -> Iterator[RowKey]:
+    keys = (row_key for row_key, _ in rows_of_snapshot(txn, after))
+    return takewhile(lambda row_key: upto is None or row_key <= upto, keys)
+
+
+def _keys_written_since(txn: ReadTransaction, part: SnapshotPart) -> set[RowKey] | None:
+    """Return the keys that may have changed since the sender read a part, or None if unknown."""
+    is_comparable = (
+        txn.bootstrapped
+        and txn.uncovered == part.uncovered == VERSION_ZERO
+        and txn.purged.position <= part.position
+        and is_in_log(txn, part.position)
+    )
+    keys = [row_key for _, row_key in islice(txn.positions(part.position), REPAIR_POSITIONS_MAX)]
+    return set(keys) if is_comparable and len(keys) < REPAIR_POSITIONS_MAX else None
+
+
+# --- counting again
+
+
+def recount(
+    txn: WriteTransaction, rows: RowJoiner, batch: RecountBatch
+) -> tuple[Findings, RecountBatch | None]:
+    """Do the next slice of a recount. Return the findings so far, and the batch that continues."""
+    if batch.step is RecountStep.ROWS:
+        return _recount_rows(txn, rows, batch)
+    is_expiry = batch.step is RecountStep.EXPIRY
+    drop = txn.drop_stale_expiries if is_expiry else txn.drop_stale_tombstones
+    dropped, last = drop(batch.after, RECOUNT_ROWS_MAX)
+    found = batch.found._replace(corrections=batch.found.corrections + dropped)
+    if last is not None:
+        return found, RecountBatch(batch.step, after=last, found=found)
+    if is_expiry:
+        return found, RecountBatch(RecountStep.TOMBSTONES, found=found)
+    if not (found.damaged_rows or found.damaged_chunks):
+        txn.set_recount(None)
+    return found._replace(corrections=found.corrections + _recount_usage(txn)), None
+
+
+def _recount_rows(
+    txn: WriteTransaction, rows: RowJoiner, batch: RecountBatch
+) -> tuple[Findings, RecountBatch]:
+    """Check and count some rows of one namespace. At its end, store its totals."""
+    namespace, (damaged_rows, known_chunks, corrections) = batch.namespace, batch.found
+    is_live = not is_namespace_deleted(txn, namespace)
+    counted = txn.recount.totals if batch.after and txn.recount is not None else NO_TOTALS
+    damaged_chunks: dict[ChunkId, None] = dict.fromkeys(known_chunks)
+    checked: list[tuple[bytes, bytes]] = []
+    bytes_read, is_at_end = 0, True
+    for key, row in _next_rows(txn, namespace, batch.after) if is_live else ():
+        if len(checked) == RECOUNT_ROWS_MAX or bytes_read >= RECOUNT_BYTES_MAX:
+            is_at_end = False
+            break
+        if len(row) < ROW_HEAD_BYTES:  # other code relies on the head of a row
+            row = rows.pad_truncated(namespace, key)  # noqa: PLW2901
+        checked.append((key, row))
+        bytes_read += len(row)
+        if row_checksum_holds(row):
+            corrections += txn.index_row(namespace, key, row)
+            damaged, chunk_bytes = rows.chunks.verify(row)
+            damaged_chunks.update(dict.fromkeys(damaged))
+            bytes_read += chunk_bytes
+        else:
+            damaged_rows += 1
+    counted = rows.counted(counted, namespace, checked, 1)
+    chunks = tuple(islice(damaged_chunks, DAMAGED_CHUNKS_MAX))
+    if not is_at_end:
+        txn.set_recount(Recount(namespace, checked[-1][0], counted))
+        found = Findings(damaged_rows, chunks, corrections)
+        return found, RecountBatch(batch.step, namespace, checked[-1][0], found)
+    txn.set_recount(RECOUNT_DUE)
+    totals = counted if is_live else NO_TOTALS
+    if totals != (txn.totals(namespace) or NO_TOTALS):
+        txn.set_totals(namespace, totals if is_live else None)
+        corrections += 1
+    found, following = Findings(damaged_rows, chunks, corrections), _next_namespace(txn, namespace)
+    if following is None:
+        return found, RecountBatch(RecountStep.EXPIRY, found=found)
+    return found, RecountBatch(batch.step, following, found=found)
+
+
+def _next_rows(
+    txn: ReadTransaction, namespace: NamespaceId, after: bytes
+) -> list[tuple[bytes, bytes]]:
+    """Return the rows of one slice, and one more. The caller may change tables meanwhile."""
+    rows, bytes_read = [], 0
+    for key, row in islice(txn.rows(namespace, after=after), RECOUNT_ROWS_MAX + 1):
+        rows.append((key, row))
+        if bytes_read >= RECOUNT_BYTES_MAX:
+            break
+        bytes_read += len(row)
+    return rows
+
+
+def _next_namespace(txn: ReadTransaction, namespace: NamespaceId) -> NamespaceId | None:
+    """Return the next namespace that has rows or totals."""
+    with_rows = (one for one, _, _ in txn.all_rows(after=last_key_of(namespace)))
+    with_totals = (one for one, _ in txn.all_totals() if one > namespace)
+    return min([*islice(with_rows, 1), *islice(with_totals, 1)], default=None)
+
+
+def _recount_usage(txn: WriteTransaction) -> int:
+    """Store the usage of the accounts that follows from the totals. Return how many were wrong."""
+    stored, counted = dict(txn.all_usage()), count_usage(txn)
+    wrong = [
+        account
+        for account in sorted({*stored, *counted})
+        if stored.get(account, Usage()) != counted.get(account, Usage())
+    ]
+    for account in wrong:
+        txn.set_usage(account, counted.get(account, Usage()))
+    return len(wrong)
