@@ -131,7 +131,14 @@ def test_scrub_of_an_undamaged_store_prints_what_it_read(kvp2p: Run, directory: 
     document = kvp2p(
         "scrub", str(directory), "--consistent", "--mib-per-second", "0", "--json"
     ).document
-    assert document == {"damage": [], "damaged": 0, "rows": 5, "positions": 5, "not_compared": []}
+    assert document == {
+        "damage": [],
+        "damaged": 0,
+        "rows": 5,
+        "positions": 5,
+        "not_compared": [],
+        "repair": None,
+    }
 
 
 @pytest.mark.slow
@@ -144,7 +151,7 @@ def test_scrub_names_the_damaged_row_and_exits_with_1(kvp2p: Run, directory: Pat
         == f"row\t{SYSTEM_NAMESPACE.hex()}/voters\ta row does not match its checksum\n"
     )
     assert "damage in 1 place" in result.err
-    assert "Restore a backup" in result.err
+    assert "Not repaired: the node does not run" in result.err
     asked_for_json = kvp2p("scrub", str(directory), "--json")
     assert asked_for_json.status == 1
     (damage,) = asked_for_json.document["damage"]

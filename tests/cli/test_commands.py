@@ -464,6 +464,22 @@ def test_status_reports_diverged_nodes_and_a_missing_leader(kvp2p: Run, node: No
     ]
 
 
+@pytest.mark.parametrize(
+    ("says", "remark"),
+    [
+        ({"repair": "running"}, "n1 is repairing its store from its peers."),
+        ({"repair": "waiting"}, "n1 cannot repair its store, because no majority"),
+        ({"repaired_rows": 2, "logged_problems": ["repaired"]}, "n1 has repaired 2 damaged rows"),
+    ],
+)
+def test_status_reports_a_repair(
+    kvp2p: Run, node: Node, says: dict[str, object], remark: str
+) -> None:
+    node.members = [{"name": "n1", "data_url": node.url, "node_id": "1" * 32}]
+    node.says = says
+    assert remark in kvp2p("status").err
+
+
 def test_status_says_when_nodes_have_different_data(kvp2p: Run, node: Node) -> None:
     one = {"name": "n1", "data_url": node.url, "node_id": "1" * 32}
     node.members = [one, {**one, "name": "n2"}]
@@ -546,6 +562,7 @@ def test_exit_code_of_status_tells_scripts_whether_writes_are_possible(
         ({}, 0),
         ({"ready": False, "ready_reason": "it is cold"}, 1),
         ({"diverged": True}, 1),
+        ({"repair": "waiting"}, 1),
         ({"takes_writes": False}, 6),
         ({"disk_full": "free some space"}, 1),
         ({"has_room": False}, 6),

@@ -5,6 +5,7 @@ Keeps true: only `--overwrite` replaces existing files. Long work shows its prog
 
 from __future__ import annotations
 
+import contextlib
 import json
 import shlex
 import signal
@@ -27,6 +28,18 @@ from kvp2p.client.status.wording import counted, shown_size
 _LOST_DAMAGE: Final = "damage was found, but could not be printed"
 # Reading a damaged or truncated LMDB file can end the process with one of these signals.
 _DAMAGE_SIGNALS: Final = {signal.SIGABRT, signal.SIGBUS, signal.SIGSEGV}
+# With such damage, a repair could end the node's process.
+_UNREADABLE: Final = ("file", "fact")
+_CONNECT_SECONDS: Final = 2.0  # guess
+_POLL_SECONDS: Final = 0.1
+_REPLACE: Final = (
+    "Restore a backup or, if other nodes have the data, replace this node by a new one"
+)
+_NOT_RUNNING: Final = (
+    "the node does not run, or this user cannot reach it. If other nodes have the data, start the "
+    "node and run this command again as its user. Restore a backup otherwise"
+)
+_WAITING: Final = "no majority of the members has equal and intact data. The node keeps trying"
 
 DataDirectory = Annotated[
     Path, typer.Argument(parser=path_only, metavar="DIR", help="Data directory of a node.")
@@ -171,7 +184,7 @@ def scrub(
 
     The node may be running. This reads all rows, chunks, indexes and log entries, and checks that
     they match their digests and each other. Damage is printed with namespace and key, and the exit
-    code is 1. Nothing is repaired: restore a backup, or replace the node by a new one.
+    code is 1. A running node then repairs its store from other members, and it is checked again.
 
     Totals of a namespace are not checked if the node writes to it at the same time. --consistent
     checks them too, in one long transaction. Until this transaction ends, the node's file grows.
@@ -183,29 +196,99 @@ def scrub(
     from kvp2p.server.config import CONFIG_FILE, STORE_DIRECTORY, load_config
 
     load_config(directory / CONFIG_FILE)
-    found: list[dict[str, Any]] = []
-    done: dict[str, Any] | None = None
     mode = "consistent" if consistent else "slices"
     arguments = [str(directory / STORE_DIRECTORY), str(mib_per_second << 20), mode]
+    found, summary = _check(arguments, prints=not as_json)
+    if not as_json:
+        _say_summary(summary)
+    repair = _repair(directory, arguments, found) if found else None
+    if as_json:
+        with exit_code_kept(DAMAGED if found else 0, _LOST_DAMAGE):
+            print_json({"damage": found, **summary, "repair": repair})
+    elif repair is not None:
+        say(repair["message"])
+    if found:
+        raise typer.Exit(DAMAGED)
+
+
+def _check(arguments: list[str], *, prints: bool) -> tuple[list[dict[str, Any]], dict[str, Any]]:
+    """Check a store once. Return the damage and the summary."""
+    found: list[dict[str, Any]] = []
+    done: dict[str, Any] | None = None
     with byte_progress("scrubbing") as on_progress:
         for told in _scrubbed(arguments):
             if "error" in told:
                 raise Failure(REFUSED, "refused", told["error"], "")
             if "damage" in told:
                 found.append(told["damage"])
-                if not as_json:
+                if prints:
                     _print_damage(told["damage"])
             elif "progress" in told:
                 on_progress(told["progress"]["bytes_seen"], told["progress"]["bytes_total"])
             done = told.get("done", done)
     summary = done or {"damaged": len(found), "rows": None, "positions": None, "not_compared": []}
-    if as_json:
-        with exit_code_kept(DAMAGED if found else 0, _LOST_DAMAGE):
-            print_json({"damage": found, **summary})
+    return found, summary
+
+
+def _repair(directory: Path, arguments: list[str], found: list[dict[str, Any]]) -> dict[str, Any]:
+    """Let the node repair its store, and check the store again. Return the field `repair`."""
+    import trio
+
+    from kvp2p.server import log_output
+
+    log_output.configure("error", "console", "scrub")
+    if any(one["what"] in _UNREADABLE for one in found):
+        rows, problem = 0, f"the file cannot be read. {_REPLACE}"
     else:
-        _say_summary(summary)
-    if found:
-        raise typer.Exit(DAMAGED)
+        # The path of a socket may have 107 bytes. So use its name, which is relative.
+        with contextlib.chdir(directory):
+            rows, problem = trio.run(_wait_for_repair)
+    if not problem and (left := _check(arguments, prints=False)[1]["damaged"]):
+        problem = f"damage is left in {counted(left, 'place')}. {_REPLACE}"
+    message = (
+        f"Not repaired: {problem}."
+        if problem
+        else f"Repaired: the node has taken {counted(rows, 'row')} from its peers, and a second "
+        "check has found no damage. Check the disk."
+    )
+    return {"is_repaired": not problem, "rows": rows, "message": message}
+
+
+async def _wait_for_repair() -> tuple[int, str]:
+    """Return how many rows the node has replaced, and why it has not finished, or ""."""
+    import trio
+
+    from kvp2p.core.data.operations import Ending
+    from kvp2p.core.errors import NodeUnavailable
+    from kvp2p.core.limits import WRITE_DEADLINE_MS
+    from kvp2p.server.config import SOCKET_FILE
+    from kvp2p.server.unix_socket.messages import LocalRepair
+    from kvp2p.server.unix_socket.node_client import NodeClient
+
+    async def follow(node: NodeClient) -> tuple[int, str]:
+        before = json.loads(await node.query("status"))
+        outcome = await node.admin_command(LocalRepair, WRITE_DEADLINE_MS)
+        if outcome.ending is not Ending.ACKED:
+            return 0, f"{outcome.message}. {_REPLACE}"
+        status: dict[str, Any] = {"repair": "running"}
+        while status["repair"] == "running":
+            await trio.sleep(_POLL_SECONDS)
+            status = json.loads(await node.query("status"))
+        rows = status["repaired_rows"] - before["repaired_rows"]
+        return rows, _WAITING if status["repair"] == "waiting" else ""
+
+    result = 0, _NOT_RUNNING
+    if not await trio.Path(SOCKET_FILE).exists():
+        return result
+    async with trio.open_nursery() as nursery:
+        node = NodeClient(SOCKET_FILE, "scrub")
+        await nursery.start(node.run)
+        with trio.move_on_after(_CONNECT_SECONDS):
+            await node.wait_connected()
+        with contextlib.suppress(NodeUnavailable):
+            result = await follow(node) if node.connected else result
+        nursery.cancel_scope.cancel()
+    return result
 
 
 def _scrubbed(arguments: list[str]) -> Iterator[dict[str, Any]]:
@@ -262,4 +345,3 @@ def _say_summary(summary: dict[str, Any]) -> None:
         say(f"{read}no damage found.")
     else:
         say(f"{read}damage in {counted(count, 'place')}.")
-        say("Restore a backup or, if other nodes have the data, replace this node by a new one.")

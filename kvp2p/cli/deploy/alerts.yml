@@ -54,8 +54,9 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} and a peer have the same writes, but other state hashes"
           description: >-
-            One of the two stores is damaged. `kvp2p status` shows which node differs. Run
-            `kvp2p scrub DIR` on both machines, and replace the damaged node by a new one.
+            One of the two stores is damaged. A node repairs itself when a majority of the members
+            have equal data, and `kvp2p status` shows whether it can. If not, run `kvp2p scrub DIR`
+            on both machines, and replace the damaged node by a new one.
 
       - alert: Kvp2pNodeRunsTwice
         expr: max by (job) (kvp2p_node_copied_nodes) > 0

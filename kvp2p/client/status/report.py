@@ -60,6 +60,7 @@ def state_of(results: Sequence[MemberReport]) -> State:
         and one.status.ready
         and not one.status.disk_full
         and not one.status.diverged
+        and one.status.repair == "none"
         and not one.status.copied_nodes
         and not one.status.encryption.problem
         for one in answered
@@ -213,6 +214,22 @@ def _namesakes(results: Sequence[MemberReport]) -> Iterator[str]:
             yield f"{len(same)} nodes have the name {name}: {', '.join(sorted(same))}."
 
 
+def _damage(name: str, node_status: NodeStatus) -> Iterator[str]:
+    if node_status.diverged:
+        yield f"{name} and a peer have the same writes, but other data."
+    if node_status.repair == "running":
+        yield f"{name} is repairing its store from its peers."
+    elif node_status.repair == "waiting":
+        yield (
+            f"{name} cannot repair its store, because no majority of the members has equal and "
+            "intact data. Start the missing members. If none is missing, run `kvp2p scrub` on all, "
+            "and replace the damaged node."
+        )
+    if node_status.repaired_rows and "repaired" in node_status.logged_problems:
+        rows = counted(node_status.repaired_rows, "damaged row")
+        yield f"{name} has repaired {rows} since its start. Check its disk."
+
+
 def _remarks_of(name: str, node_status: NodeStatus) -> Iterator[str]:
     """Yield a line for each problem of a node."""
     if node_status.waiting:
@@ -225,8 +242,7 @@ def _remarks_of(name: str, node_status: NodeStatus) -> Iterator[str]:
     if events := node_status.logged_problems:
         scrub = " Check its store with `kvp2p scrub DIR`." if _DAMAGE.intersection(events) else ""
         yield f"{name} has logged {listed(events)} within the last hour. See its log.{scrub}"
-    if node_status.diverged:
-        yield f"{name} and a peer have the same writes, but other data. Run `kvp2p scrub` on both."
+    yield from _damage(name, node_status)
     yield from _new_address(name, node_status)
     if node_status.disk_full:
         yield f"The disk of {name} is full: {node_status.disk_full}"

@@ -137,6 +137,11 @@ METRIC_HELP: Final = {
     "kvp2p_node_diverged": (
         "1 if a peer has applied the same writes, but has other data: one of the two is damaged."
     ),
+    "kvp2p_node_repairing": (
+        "1 while this node repairs its store, or waits for peers from which it can repair it."
+    ),
+    "kvp2p_node_repairs_total": "Repairs after which this node had the data of the majority.",
+    "kvp2p_node_repaired_rows_total": "Rows that repairs have replaced, added or removed.",
     "kvp2p_node_copied_nodes": (
         "Nodes that run twice now, because someone has copied a node directory."
     ),

@@ -28,6 +28,7 @@ from kvp2p.core.errors import KvError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NodeId, stamp_wall_ms, version_stamp
 from kvp2p.core.limits import CLOCK_JUMP_WAIT_MS
 from kvp2p.core.machine.replica import ReplicaMachine
+from kvp2p.core.machine.replication.repair import RepairState
 from kvp2p.core.machine.shared_state import SharedState
 from kvp2p.core.transaction.store_port import Identity
 from kvp2p.core.wire.mesh_format import WIRE_VERSION
@@ -285,6 +286,8 @@ def status_document(
         other_epochs=other_epochs(machine),
         journal_rows=store.journal_size,
         diverged=machine.readiness.is_diverged,
+        repair=str(machine.repair.state),
+        repaired_rows=machine.repair.replaced_rows,
         voters=sorted(node.hex() for node in shared.voters.nodes()),
         next_voters=sorted(one.node.hex() for one in sets[1]) if len(sets) > 1 else None,
         spare_voters=spare_voters(shared),
@@ -375,6 +378,8 @@ def own_counters(driver: ReplicaDriver, status: NodeStatus) -> dict[str, float]:
         "kvp2p_node_clock_skew_seconds": (status.skew_ms or 0) / 1_000,
         "kvp2p_node_leader_clock_ahead_seconds": (status.leader_clock_ahead_ms or 0) / 1_000,
         "kvp2p_node_diverged": int(status.diverged),
+        "kvp2p_node_repairing": int(status.repair != RepairState.NONE),
+        "kvp2p_node_repaired_rows_total": status.repaired_rows,
         "kvp2p_node_copied_nodes": len(status.copied_nodes),
         "kvp2p_node_disk_full": int(bool(status.disk_full)),
         "kvp2p_node_tail_entries": status.tail_entries,
@@ -390,6 +395,7 @@ def own_counters(driver: ReplicaDriver, status: NodeStatus) -> dict[str, float]:
         "kvp2p_node_tasks": trio.lowlevel.current_statistics().tasks_living,
         "kvp2p_node_batches_in_flight": machine.shared.batches_in_flight(),
         "kvp2p_node_terms_led_total": machine.election.terms_led,
+        "kvp2p_node_repairs_total": machine.repair.repairs,
         "kvp2p_node_purges_total": machine.purge_schedule.purges,
         "kvp2p_node_uploads": len(large_values.uploads),
         "kvp2p_node_chunks_pulled_total": large_values.pulls.pulled,

@@ -103,4 +103,5 @@ def test_scrub_finds_damage_in_the_file_of_a_running_node(nodes: Nodes) -> None:
     for options in ((), ("--consistent",)):
         status, document = scrub(nodes.directory / "n1", *options)
         assert (status, [one["key"] for one in document["damage"]]) == (1, ["spoilt"])
+        assert "no other member to repair from" in document["repair"]["message"]
     assert nodes.get("sound").body == b"good"

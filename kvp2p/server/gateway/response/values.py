@@ -34,9 +34,7 @@ from kvp2p.server.http.value_stream import ValueStreams
 from kvp2p.store.reads.large_values import chunk_list_of, read_chunk
 
 _LOG = structlog.get_logger("kvp2p.gateway")
-_DAMAGED: Final = (
-    "run `kvp2p scrub` to find all damaged rows; then restore a backup, or replace this node"
-)
+_DAMAGED: Final = "run `kvp2p scrub` to find all damaged rows, and to repair them from other nodes"
 
 
 @dataclass(frozen=True, slots=True)
