@@ -197,9 +197,12 @@ class Readers:
                 self._recorder.alarm(
                     host, "I3", f"told a reader that {version.hex()} is visible, and lacks it"
                 )
+            # A fault damages only system rows. Until their repair, nothing is promised of them.
+            spoilt = SYSTEM_NAMESPACE if host is self._recorder.damaged else None
             for one in self._acked:
                 if (
                     one.version <= version
+                    and one.namespace != spoilt
                     and not self._shows(txn, one)
                     and self._has(txn, one.version)
                 ):

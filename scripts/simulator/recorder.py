@@ -46,7 +46,8 @@ from scripts.simulator.history import (
 from scripts.simulator.host import Host
 from scripts.simulator.virtual_time import MS, Schedule
 
-# Notices of a machine that report a broken rule, each with the number of the rule.
+# Notices of a machine that report a broken rule, each with the number of the rule. They are
+# expected only while a fault has damaged a store.
 ALARMS = {"diverged": "I7"}
 
 
@@ -103,6 +104,7 @@ class Recorder:
         # at this moment
         self.on_election: Callable[[Host, str], None] = lambda _host, _kind: None
         self.ledger = CommitLedger()
+        self.damaged: Host | None = None  # a fault has damaged its rows
         self.last_leader: Host | None = None
         self._schedule = schedule
         # by position: the entries that leaders have made, and that no disk has yet
@@ -182,6 +184,8 @@ class Recorder:
         """Check a store after a batch. Record the operations that became durable with it."""
         for claim, text in self.ledger.on_applied(host.disk.store, batch):
             self.alarm(host, claim, text)
+        if result.repaired is not None and result.repaired.rows and host is not self.damaged:
+            self.alarm(host, "I7", f"replaced {result.repaired.rows} rows that were not damaged")
         for text in self._atomic_views.on_applied(host, batch, result):
             self.alarm(host, "C17", text)
         for entry in batch.entries if isinstance(batch, AppendBatch | ApplyBatch) else ():
@@ -269,7 +273,7 @@ class Recorder:
 
     def on_notice(self, host: Host, notice: Notice) -> None:
         """Record an alarm if the notice reports a broken rule, or an election without a reason."""
-        if notice.kind in ALARMS:
+        if notice.kind in ALARMS and self.damaged is None:
             self.alarm(host, ALARMS[notice.kind], f"{notice.kind} {notice.fields}")
         elif notice.kind in ("asks_for_votes", "voted", "leading"):
             if notice.kind == "asks_for_votes":

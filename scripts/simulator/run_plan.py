@@ -86,9 +86,12 @@ def draw_plan(seeds: Seeds) -> RunPlan:
     random = seeds.random("plan")
     plan = _draw_swarm(seeds, random.choice(NODES), random.choice((2, 3, 4, 5, 8)))
     random = seeds.random("plot")
-    if random.random() >= SCENARIO_CHANCE * len(SCENARIOS):
-        return plan
-    name = random.choice(list(SCENARIOS))
+    # Damage has a generator of its own, so all other runs are the same without it.
+    *others, name = SCENARIOS
+    if seeds.random("damaged disk").random() >= SCENARIO_CHANCE:
+        if random.random() >= SCENARIO_CHANCE * len(others):
+            return plan
+        name = random.choice(others)
     cluster, workload = adapt_plan(name, plan.cluster, plan.workload)
     return replace(
         plan, cluster=cluster, workload=workload, faults=(FaultPlan(name, SCENARIOS[name].every_s),)

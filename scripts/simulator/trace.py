@@ -74,6 +74,8 @@ def show_batch(batch: batches.Batch) -> str:
         case batches.SnapshotBatch(part=part, end=end):
             ending = "" if end is None else f" end {show_version(end)}"
             return f"SnapshotBatch {show_message(part)}{ending}"
+        case batches.RepairBatch(part=part, has_majority=has_majority):
+            return f"RepairBatch {show_message(part)}{'' if has_majority else ' checksums only'}"
         case batches.NodeStateBatch(term_vote=term_vote) if term_vote is not None:
             return f"NodeStateBatch term {term_vote.term} for {_show_id(term_vote.voted_for)}"
         case batches.EpochBatch(epoch=epoch, discards_after=discards):
@@ -153,10 +155,11 @@ _MESSAGES: dict[type, Callable[[Any], str]] = {
     messages.PullEnd: lambda end: f"PullEnd {show_version(end.upto)} {end.result.name}",
     messages.SnapshotRequest: lambda snapshot: (
         f"SnapshotRequest {snapshot.snapshot} after {snapshot.after and snapshot.after[1][:24]!r}"
+        f" with {len(snapshot.runs)} runs"
     ),
     messages.SnapshotPart: lambda part: (
         f"SnapshotPart {part.snapshot} {len(part.rows)} rows {show_version(part.position)}"
-        f"{'' if part.upto else ' last'}"
+        f" {len(part.equal)} equal{'' if part.upto else ' last'}"
     ),
     messages.Forward: lambda forward: (
         f"Forward {forward.request} ({len(forward.operations)} operations)"

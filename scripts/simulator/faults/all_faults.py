@@ -35,6 +35,7 @@ from scripts.simulator.faults.process_faults import (
     pause,
     replace_node,
 )
+from scripts.simulator.faults.scenarios.damage_scenarios import rows_are_damaged
 from scripts.simulator.faults.scenarios.election_scenarios import (
     lagging_node_stands,
     last_writes_arrive_after_vote,
@@ -110,5 +111,6 @@ SCENARIOS: Final[dict[str, FaultKind]] = {
         successor_dies,
         votes_are_split,
         voter_forgets_its_acks,
+        rows_are_damaged,  # `draw_plan` expects it last
     )
 }

@@ -21,6 +21,7 @@ from scripts.simulator.planted_bugs import (
     forwarding_bugs,
     purge_bugs,
     reader_bugs,
+    repair_bugs,
     watch_bugs,
 )
 from scripts.simulator.planted_bugs.store_rules import host_with_rules
@@ -83,4 +84,7 @@ PLANTED_BUGS: dict[str, type[Host]] = {
     "snapshot removes nothing": host_with_rules(purge_bugs.SnapshotRemovesNothing()),
     "snapshot leaves the log start behind": host_with_rules(purge_bugs.LogStartLeftBySnapshot()),
     "snapshot ends at its last position": host_with_rules(purge_bugs.SnapshotEndsAtLastPosition()),
+    # repair
+    "repair keeps a greater version": host_with_rules(repair_bugs.RepairJoins()),
+    "repair from a peer without a majority": repair_bugs.OnePeerIsAMajority,
 }

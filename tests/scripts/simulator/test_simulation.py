@@ -26,7 +26,7 @@ from scripts.simulator.workload import WorkloadPlan
 # The runs of these seeds together contain every fault, every scenario and every size of cluster.
 QUICK_SEED = 2
 DEFAULT_SEEDS = (19,)
-LONG_SEEDS = (0, 3, 4, 7, 9, 17, 20, 25, 27, 32, 36, 43, 49, 64, 77, 93, 97, 188, 451, 493)
+LONG_SEEDS = (0, 3, 4, 7, 9, 17, 20, 25, 27, 32, 33, 36, 43, 49, 64, 77, 93, 97, 188, 451, 493)
 
 
 def explain(report: Report) -> str:

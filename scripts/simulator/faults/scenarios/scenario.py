@@ -32,8 +32,8 @@ Steps = Generator[Condition, None, None]
 def play(
     name: str, steps: Callable[[Nemesis, Random], Steps], nemesis: Nemesis, random: Random
 ) -> None:
-    """Start a scenario if all nodes are connected and in one epoch, none is paused, and one of
-    the first voters leads. Otherwise do nothing.
+    """Start a scenario if all nodes are connected and in one epoch, none is paused or damaged,
+    and one of the first voters leads. Otherwise do nothing.
     """
     hosts, plan = nemesis.cluster.hosts, nemesis.cluster.plan
     pairs = len(hosts) * (len(hosts) - 1) // 2
@@ -49,6 +49,7 @@ def play(
         and leader.serves
         and (leader in hosts[: plan.voters] or not plan.are_named)
         and not any(host.is_paused for host in hosts)
+        and nemesis.cluster.recorder.damaged is None
     ):
         _Running(nemesis, name, steps(nemesis, random))
 

@@ -44,6 +44,8 @@ def adapt_plan(
     if name == "return_after_purge":  # short logs, so a node that was away must fetch a snapshot
         settings = replace(settings, log_positions_max=20)
         timeout_ms = 1_000.0
+    if name == "rows_are_damaged":  # a Purge makes the parts that are on their way useless
+        settings = replace(settings, purge_interval_ms=500, snapshot_timeout_ms=2_000)
     if name == "late_entries":  # short timeout, after which a node pulls from another peer
         settings = replace(settings, pull_timeout_ms=300)
     network = replace(

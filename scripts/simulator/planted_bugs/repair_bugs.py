@@ -1,0 +1,38 @@
+"""Planted bugs of the repair of damaged rows."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from kvp2p.core.data.entry import join_rows
+from kvp2p.core.data.messages import Digest
+from kvp2p.core.machine.events import Event, Received
+from kvp2p.core.machine.replica import ReplicaMachine
+from kvp2p.core.transaction.apply import apply_batch
+from kvp2p.core.transaction.batches import Batch, BatchResult, RepairBatch
+from kvp2p.core.transaction.store_port import WriteTransaction
+from scripts.simulator.host import Host
+from scripts.simulator.planted_bugs.store_rules import StoreRules
+
+
+class RepairJoins(StoreRules):
+    """A repair joins rows, so a damaged row with a greater version stays [I7]."""
+
+    def apply(self, txn: WriteTransaction, batch: Batch, *, is_full: bool = False) -> BatchResult:
+        if isinstance(batch, RepairBatch):
+            rows = tuple(
+                (*one[:2], join_rows(txn.row(*one[:2]), one[2])) for one in batch.part.rows
+            )
+            batch = replace(batch, part=replace(batch.part, rows=rows))
+        return apply_batch(txn, batch, is_full=is_full)
+
+
+class OnePeerIsAMajority(Host):
+    """A node takes the hash of one peer that differs for that of the majority [I7]."""
+
+    def deliver(self, event: Event) -> None:
+        super().deliver(event)
+        if isinstance(event, Received) and isinstance(event.message, Digest):
+            assert isinstance(self.machine, ReplicaMachine), "a running process has got the event"
+            offsets = self.machine.repair.hashes.offsets
+            offsets.update(dict.fromkeys(offsets, max(offsets.values(), default=0)))
