@@ -16,6 +16,7 @@ figures:
     bootstrap       an empty node joins: MB/s, against a plain websocket
     catch-up        a node restarts and fetches what it missed: entries/s
     catch-up-bytes  a node was cut off: the bytes that it receives, against the bytes that it missed
+    repair-bytes    ten rows among a million differ: the bytes that make them equal
     encryption      reads, lists, GET and PUT with an encrypted store, against one that is not
     peers           the goals for reads and writes, against etcd, Redis, NATS and Miniflare
     start           the start of a node with ten million keys
@@ -58,6 +59,7 @@ from scripts.programs.bench.figures import (
     other_checkout,
     peers,
     propagation,
+    repair_bytes,
     replica,
     round_trip,
     start,
@@ -79,6 +81,7 @@ FIGURES: dict[str, Measure] = {
     "bootstrap": bootstrap.measure,
     "catch-up": catch_up.measure,
     "catch-up-bytes": catch_up_bytes.measure,
+    "repair-bytes": repair_bytes.measure,
     "encryption": encryption.measure,
     "peers": peers.measure,
     "start": start.measure,
