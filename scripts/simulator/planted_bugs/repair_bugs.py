@@ -5,8 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from kvp2p.core.data.entry import join_rows
-from kvp2p.core.data.messages import Digest
-from kvp2p.core.machine.events import Event, Received
+from kvp2p.core.machine.events import Event, Start
 from kvp2p.core.machine.replica import ReplicaMachine
 from kvp2p.core.transaction.apply import apply_batch
 from kvp2p.core.transaction.batches import Batch, BatchResult, RepairBatch
@@ -32,7 +31,7 @@ class OnePeerIsAMajority(Host):
 
     def deliver(self, event: Event) -> None:
         super().deliver(event)
-        if isinstance(event, Received) and isinstance(event.message, Digest):
-            assert isinstance(self.machine, ReplicaMachine), "a running process has got the event"
-            offsets = self.machine.repair.hashes.offsets
-            offsets.update(dict.fromkeys(offsets, max(offsets.values(), default=0)))
+        if isinstance(event, Start):
+            assert isinstance(self.machine, ReplicaMachine), "the process has started"
+            hashes = self.machine.repair.hashes
+            hashes.majority = lambda: max(hashes.offsets.values(), default=None)  # type: ignore[method-assign]

@@ -5,13 +5,16 @@ no scenario breaks a promise.
 """
 
 from collections.abc import Callable
+from random import Random
 
 from kvp2p.core.data.messages import Ack, Append, Heartbeat, Message, RequestVote
 from kvp2p.core.data.operations import Condition, Ending, Put
-from kvp2p.core.ids import Version, version_term
+from kvp2p.core.ids import SYSTEM_NAMESPACE, Version, version_term
 from kvp2p.core.machine.events import Effect, Send
 from kvp2p.core.machine.settings import ReplicaSettings
+from scripts.simulator.faults.scenarios.damage_scenarios import FRAGILE_KEYS, damage_rows
 from scripts.simulator.host import Host
+from scripts.simulator.virtual_time import SECOND
 from tests.scripts.simulator.simulated_cluster import NAMESPACE, SimulatedCluster
 
 Scenario = Callable[[type[Host]], SimulatedCluster]
@@ -222,4 +225,20 @@ def writes_go_on_during_a_snapshot(host_type: type[Host]) -> SimulatedCluster:
     sim.until(lambda: sim.has_row(away, b"large 0"))
     for number in range(10):
         assert sim.put(leader, b"key %d" % number, b"value") is Ending.ACKED
+    return sim
+
+
+def damaged_node_has_a_slow_disk(host_type: type[Host]) -> SimulatedCluster:
+    """A follower shows a wrong state hash for some seconds, before it can repair its rows."""
+    sim = ThreeVoters(host_type)
+    for key in FRAGILE_KEYS:
+        sim.cluster.write(sim.a, Put(SYSTEM_NAMESPACE, key, b"value"))
+    sim.run(1.0)
+    sim.cluster.recorder.damaged = sim.b
+    # With this seed the first key goes missing. A source stops at a row with a wrong checksum.
+    damage_rows(sim.b, Random(2), changes_totals=True)
+    sim.restart(sim.b)
+    sim.run(0.3)
+    sim.b.disk.stall_ns = 4 * SECOND
+    sim.run(15.0)
     return sim

@@ -66,8 +66,6 @@ SEEDS: dict[str, tuple[int, str, bool]] = {
     "value purged before it expires": (2, "check_no_acknowledged_write_lost", ALONE),
     "tombstones never purged": (327, "check_garbage_is_collected", ALONE),
     "snapshot removes nothing": (54, "check_convergence", AMONG_OTHERS),
-    "repair keeps a greater version": (33, "check_no_alarm", AMONG_OTHERS),
-    "repair from a peer without a majority": (33, "check_no_alarm", AMONG_OTHERS),
 }
 # The same for bugs that few seeds find.
 SCENARIOS: dict[str, tuple[scenarios.Scenario, str, bool]] = {
@@ -115,6 +113,16 @@ SCENARIOS: dict[str, tuple[scenarios.Scenario, str, bool]] = {
     "snapshot ends at its last position": (
         scenarios.writes_go_on_during_a_snapshot,
         "check_no_acknowledged_write_lost",
+        AMONG_OTHERS,
+    ),
+    "repair keeps a greater version": (
+        scenarios.damaged_node_has_a_slow_disk,
+        "check_convergence",
+        AMONG_OTHERS,
+    ),
+    "repair from a peer without a majority": (
+        scenarios.damaged_node_has_a_slow_disk,
+        "check_no_alarm",
         AMONG_OTHERS,
     ),
 }

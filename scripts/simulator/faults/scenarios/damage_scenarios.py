@@ -26,7 +26,7 @@ from scripts.simulator.host import Host
 REPAIR_S_MAX: Final = 25.0  # enough for a crash, a request without an answer, and a second source
 _SCRUB_EVERY_S: Final = 8.0  # a crash may come before the node has stored a scrub's report
 _FAR: Final = 1 << 40  # stamps: no write of the run wins against a row that is this far ahead
-_KEYS: Final = tuple(b"fragile %d" % number for number in range(8))
+FRAGILE_KEYS: Final = tuple(b"fragile %d" % number for number in range(8))
 _EXTRA: Final = b"fragile, and never written"
 
 # What becomes of a row. None is no row.
@@ -65,9 +65,9 @@ def rows_are_damaged(nemesis: Nemesis, random: Random) -> Steps:
 
 def _damage_and_wait(nemesis: Nemesis, control: Control, host: Host, random: Random) -> Steps:
     ended: list[Outcome | None] = []
-    for key in _KEYS:
+    for key in FRAGILE_KEYS:
         nemesis.cluster.write(host, Put(SYSTEM_NAMESPACE, key, b"value"), on_outcome=ended.append)
-    yield lambda: len(ended) == len(_KEYS)
+    yield lambda: len(ended) == len(FRAGILE_KEYS)
     yield control.wait(0.5)
     damage_rows(host, random, changes_totals=random.random() < 0.5)
     deadline = control.wait(REPAIR_S_MAX)
@@ -83,7 +83,7 @@ def damage_rows(host: Host, random: Random, *, changes_totals: bool) -> None:
         seed, totals = state_hash_seed(txn), txn.totals(SYSTEM_NAMESPACE)
         assert totals is not None, "the store has system rows"
         state_hash = totals.state_hash
-        stored = {key: row for key in _KEYS if (row := txn.row(SYSTEM_NAMESPACE, key))}
+        stored = {key: row for key in FRAGILE_KEYS if (row := txn.row(SYSTEM_NAMESPACE, key))}
         keys = random.sample(sorted(stored), len(stored))
         rows = {key: change(stored[key]) for key, change in zip(keys, _CHANGES, strict=False)}
         rows[_EXTRA] = encode_row(Kind.VALUE, b"extra", None, 0, txn.position)
@@ -111,7 +111,7 @@ def _disturb(nemesis: Nemesis, control: Control, host: Host, random: Random) -> 
     cluster, others = nemesis.cluster, _others(nemesis, host)
     if random.random() < 0.5:
         scrub(host)
-    for key in random.sample(_KEYS, 2):
+    for key in random.sample(FRAGILE_KEYS, 2):
         yield control.wait(random.random())
         operation = random.choice(
             (Put(SYSTEM_NAMESPACE, key, b"new"), Delete(SYSTEM_NAMESPACE, key))
@@ -140,7 +140,7 @@ def _is_repaired(nemesis: Nemesis, host: Host) -> bool:
     """Return whether a node has the same rows as all others, and a scrub finds nothing."""
     return all(
         row_of(host, SYSTEM_NAMESPACE, key) == row_of(other, SYSTEM_NAMESPACE, key)
-        for key in (*_KEYS, _EXTRA)
+        for key in (*FRAGILE_KEYS, _EXTRA)
         for other in _others(nemesis, host)
     ) and not _has_damage(host)
 
