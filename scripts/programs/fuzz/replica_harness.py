@@ -269,6 +269,9 @@ class ReplicaHarness:
         while check.stage:
             with self.store.read() as txn:
                 found = check.go_on(txn).damage
+                if txn.recount is not None:
+                    # A repair stores a row before its chunks, and ends only when it has them.
+                    found = [one for one in found if one.what != "chunk_missing"]
             for damage in found:
                 if damage.what in NO_LIES or not (damage.what in LOG_LIES or self.head.get("liar")):
                     raise Failure(f"the store contradicts itself: {damage.what}: {damage.message}")
