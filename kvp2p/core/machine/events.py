@@ -239,6 +239,13 @@ class DocumentMade:
     document: bytes
 
 
+@fast_dataclass
+class RepairStore:
+    """A scrub has found damage in this node's store. The Reply comes when the repair has begun."""
+
+    request: int
+
+
 Event = (
     Start
     | Stop
@@ -261,6 +268,7 @@ Event = (
     | ForgetJournal
     | AskMember
     | DocumentMade
+    | RepairStore
 )
 
 # --- effects

@@ -39,6 +39,7 @@ from kvp2p.core.machine.replication.anti_entropy import AntiEntropy, DigestSende
 from kvp2p.core.machine.replication.follower_acks import Follower
 from kvp2p.core.machine.replication.log import Log
 from kvp2p.core.machine.replication.readiness import Readiness
+from kvp2p.core.machine.replication.repair import Repair
 from kvp2p.core.machine.settings import ReplicaSettings
 from kvp2p.core.machine.shared_state import Peer, Random, SharedState, Timer
 from kvp2p.core.machine.writes.forwarder import Forwarder, HeldReplies
@@ -68,6 +69,7 @@ class ReplicaMachine:
         self.epochs = Epochs(shared, self.election)
         self.anti_entropy = AntiEntropy(shared, members, self.log)
         self.route = LeaderRoute(shared, self.election)
+        self.repair = Repair(shared, members, self.log, self.large_values.pulls)
         self.readiness = Readiness(shared, members)
         self.digests = DigestSender(shared, self.election, self.readiness, store.clock_offset_ms)
         self.held_replies = HeldReplies(shared)
@@ -88,6 +90,8 @@ class ReplicaMachine:
         self.purge_schedule.start()
         self.digests.start()
         self._sweep(*store.namespaces_to_sweep)
+        if store.is_recounting:
+            self.repair.suspect("the node has stopped during a repair")
         if members.is_alone():
             self._on_contact_timeout()
         else:
@@ -108,6 +112,7 @@ class ReplicaMachine:
             Timer.GRACE: self.anti_entropy.on_grace_over,
             Timer.PULL: self.anti_entropy.on_pull_timeout,
             Timer.SNAPSHOT: self.anti_entropy.snapshot.on_timeout,
+            Timer.REPAIR: self.repair.on_timer,
             Timer.APPLY: self.log.on_pause_over,
             Timer.ROOM: self.shared.probe_room,
             Timer.FORWARD: self.forwarder.on_timer,
@@ -198,6 +203,8 @@ class ReplicaMachine:
                 self.questions.on_answer(self.shared.me.node, event.number, event.document)
             case events.ForgetJournal():
                 self.epochs.forget_journal(event)
+            case events.RepairStore():
+                self.repair.on_command(event)
             case _:
                 assert isinstance(event, events.Stop), "all other events are handled"
                 self.shared.is_stopping = True
@@ -257,6 +264,7 @@ class ReplicaMachine:
         self.forwarder.on_peer_down(peer)
         self.relay.on_peer_down(peer)
         self.anti_entropy.on_peer_down(peer)
+        self.repair.on_peer_down(peer)
         if self.election.leader is not None:
             self.election.leader.writes.on_peer_down(peer)
 
@@ -315,6 +323,9 @@ class ReplicaMachine:
                 self.anti_entropy.on_pull_end(peer, message)
             case messages.SnapshotPart():
                 self.anti_entropy.snapshot.on_part(peer, message)
+                self.repair.on_part(peer, message)
+            case messages.DigestRequest():
+                self.digests.send((peer,))
             case messages.ChunkPart():
                 large.pulls.on_part(peer, message)
             case messages.ChunkMissing():
@@ -350,6 +361,7 @@ class ReplicaMachine:
                 self.log.commit(committed)
         if is_first:
             self.anti_entropy.pull()
+        self.repair.on_digest(peer, digest, is_first=is_first)
         self.readiness.on_digest(peer, digest)
         if had_route and digest.relays is None and shared.relays is not None:
             self.digests.send((peer,))  # offer this node's route
@@ -410,6 +422,7 @@ class ReplicaMachine:
         if state.bootstrapped != before.bootstrapped:
             shared.is_digest_due = True
         self.follower.on_store_changed()
+        self.repair.on_store_changed()
 
     def _sweep(self, *namespaces: NamespaceId) -> None:
         for namespace in namespaces:
@@ -430,6 +443,7 @@ class ReplicaMachine:
         assert shared.me.node not in shared.peers, "no node is its own peer"
         self.log.check()
         self.anti_entropy.check()
+        self.repair.check()
         self.large_values.check()
 
 

@@ -56,6 +56,7 @@ from kvp2p.server.unix_socket.messages import (
     LocalMoveLeader,
     LocalOutcome,
     LocalRejoin,
+    LocalRepair,
     LocalStageChunk,
     Query,
     QueryAnswer,
@@ -365,6 +366,8 @@ class MemberServer(LocalServer[ReplicaDriver]):
                 await self._driver.rejoin(peer, connection.answer(request))
             case LocalForgetJournal(request=request, upto=upto):
                 await self._driver.forget_journal(upto, connection.answer(request))
+            case LocalRepair(request=request):
+                await self._driver.repair(connection.answer(request))
             case LocalForceLeader(request=request):
                 await self._driver.force_leader(connection.answer(request))
             case LocalMoveLeader(request=request, successor=successor):

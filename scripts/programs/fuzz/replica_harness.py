@@ -46,6 +46,7 @@ from kvp2p.core.machine.events import (
     PersistFailed,
     Received,
     Rejoin,
+    RepairStore,
     Reply,
     Send,
     SendFailed,
@@ -229,6 +230,8 @@ class ReplicaHarness:
                 self._handle(Rejoin(self._request(), peer_id(what[0])))
             case "forget_journal":
                 self._handle(ForgetJournal(self._request(), Version(bytes.fromhex(what[0]))))
+            case "repair":
+                self._handle(RepairStore(self._request()))
             case "stop":
                 if not self.is_stopping:
                     self.is_stopping = True
@@ -266,6 +269,9 @@ class ReplicaHarness:
         while check.stage:
             with self.store.read() as txn:
                 found = check.go_on(txn).damage
+                if txn.recount is not None:
+                    # A repair stores a row before its chunks, and ends only when it has them.
+                    found = [one for one in found if one.what != "chunk_missing"]
             for damage in found:
                 if damage.what in NO_LIES or not (damage.what in LOG_LIES or self.head.get("liar")):
                     raise Failure(f"the store contradicts itself: {damage.what}: {damage.message}")

@@ -36,6 +36,7 @@ from scripts.simulator.faults.process_faults import (
     pause,
     replace_node,
 )
+from scripts.simulator.faults.scenarios.damage_scenarios import rows_are_damaged
 from scripts.simulator.faults.scenarios.election_scenarios import (
     lagging_node_stands,
     last_writes_arrive_after_vote,
@@ -114,5 +115,6 @@ SCENARIOS: Final[dict[str, FaultKind]] = {
         votes_are_split,
         voter_forgets_its_acks,
         members_behind_relays,
+        rows_are_damaged,  # `draw_plan` expects it last
     )
 }

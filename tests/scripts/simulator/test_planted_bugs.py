@@ -117,6 +117,16 @@ SCENARIOS: dict[str, tuple[scenarios.Scenario, str, bool]] = {
         "check_no_acknowledged_write_lost",
         AMONG_OTHERS,
     ),
+    "repair keeps a greater version": (
+        scenarios.damaged_node_has_a_slow_disk,
+        "check_convergence",
+        AMONG_OTHERS,
+    ),
+    "repair from a peer without a majority": (
+        scenarios.damaged_node_has_a_slow_disk,
+        "check_no_alarm",
+        AMONG_OTHERS,
+    ),
 }
 
 # Of the bugs with a seed, the default run tests only these.

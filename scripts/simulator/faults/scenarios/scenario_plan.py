@@ -46,6 +46,8 @@ def adapt_plan(
         timeout_ms = 1_000.0
     if name == "members_behind_relays":
         timeout_ms = 1_000.0
+    if name == "rows_are_damaged":  # a Purge makes the parts that are on their way useless
+        settings = replace(settings, purge_interval_ms=500, snapshot_timeout_ms=2_000)
     if name == "late_entries":  # short timeout, after which a node pulls from another peer
         settings = replace(settings, pull_timeout_ms=300)
     network = replace(
