@@ -35,6 +35,7 @@ class FakeNode(NodeClient):
         large_ms: int = 0,
         acknowledge: Acknowledge = Acknowledge.DEFAULT,
         tokens: Tokens = (),
+        deadline_ns: int | None = None,
     ) -> None:
         self.submitted += operations
         self._nursery.start_soon(self._answer, callback)

@@ -8,15 +8,12 @@ from __future__ import annotations
 
 import http.client
 import json
-import os
 import random
 import statistics
-import subprocess
-import sys
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import Executor, ProcessPoolExecutor
-from contextlib import closing, contextmanager
+from contextlib import closing
 from multiprocessing import get_context
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -24,9 +21,7 @@ from urllib.parse import urlsplit
 
 import trio
 
-from kvp2p import Client
 from kvp2p.core.data.operations import Ending
-from kvp2p.core.errors import KvError
 from kvp2p.core.limits import WRITE_DEADLINE_MS
 from kvp2p.server.config import PIDS_FILE
 from kvp2p.server.supervisor.startup_checks import raise_open_files_limit
@@ -45,7 +40,8 @@ from scripts.programs.bench.results import (
     quantiles_ms,
     run_async,
 )
-from scripts.programs.cluster.ports import choose_ports
+from scripts.programs.cluster.signals import stop_node
+from scripts.programs.cluster.start_nodes import add_edges
 from scripts.programs.cluster.state_file import read_state
 from scripts.programs.load_generator import run_closed_loop
 from scripts.programs.outcome_client import ClientConfig, open_client
@@ -63,7 +59,6 @@ READ_RATIO_MIN = 0.95
 EDGE_MB_MAX = 70
 
 _DIALS_AT_ONCE = 100
-_KVP2P = (sys.executable, "-c", "from kvp2p.cli.main import main; main()")
 
 
 class TimedPut(NamedTuple):
@@ -97,8 +92,9 @@ def measure(effort: Effort, edges: int = EDGES) -> Figure:
     writes, keys = effort.pick(5, 100), effort.pick(100, 10_000)
     with cluster(1) as running:
         fill(running.leader.data_url, running.token, keys, b"v" * VALUE_BYTES)
-        with _real_edge(running, f"key/{keys - 1}") as (url, directory):
-            rows = run_async(_measure_real_edge, running, url, directory, keys, effort)
+        (edge,) = add_edges(running.directory, 1, [NAMESPACE])
+        rows = run_async(_measure_real_edge, running, edge.data_url, edge.directory, keys, effort)
+        stop_node(edge)
         with ProcessPoolExecutor(1, get_context("spawn")) as writer:
             runs = run_async(_measure_fan_out, running, writer, edges, writes, effort)
     method = (
@@ -241,40 +237,6 @@ def _fan_out_rows(runs: Sequence[FanOut], edges: int) -> tuple[Row, ...]:
 # --- one real edge
 
 
-@contextmanager
-def _real_edge(running: Cluster, last_key: str) -> Iterator[tuple[str, Path]]:
-    """Run an edge until the block ends. Yield its URL and directory when it has all keys."""
-    directory, (data_port, mesh_port) = running.directory.parent / "edge", choose_ports(2)
-    token = _run_kvp2p(running, "join-token", "create", "--edge", "--namespace", NAMESPACE)
-    ports = ("--data-port", str(data_port), "--mesh-port", str(mesh_port))
-    _run_kvp2p(running, "init", "--dir", str(directory), "--join", token, "--gateways", "1", *ports)
-    url, serve = f"http://127.0.0.1:{data_port}", (*_KVP2P, "serve", "--dir", str(directory))
-    with subprocess.Popen(serve, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as process:
-        try:
-            run_async(_until, lambda: _has(url, running.token, last_key), "the edge got no data")
-            yield url, directory
-        finally:
-            process.terminate()
-
-
-def _run_kvp2p(running: Cluster, *arguments: str) -> str:
-    member = {"KVP2P_URL": running.leader.data_url, "KVP2P_TOKEN": running.token}
-    done = subprocess.run(
-        (*_KVP2P, *arguments), capture_output=True, text=True, env=os.environ | member, check=False
-    )
-    if done.returncode:
-        raise CannotMeasure(f"kvp2p {arguments[0]} has failed: {done.stderr.strip()}")
-    return done.stdout.strip()
-
-
-def _has(url: str, token: str, key: str) -> bool:
-    try:
-        with Client(url, token) as client:
-            return client.get(NAMESPACE, key) is not None
-    except KvError:
-        return False
-
-
 def _pids(directory: Path) -> dict[str, Any]:
     found: dict[str, Any] = json.loads((directory / PIDS_FILE).read_text())
     return found
@@ -285,17 +247,13 @@ async def _measure_real_edge(
 ) -> tuple[Row, ...]:
     pids, member = _pids(directory), running.leader
     processes = [pids["supervisor"], pids["node"], pids["api"], *pids["gateways"]]
-    targets = ((member.data_url, member.gateway_processes), (url, pids["gateways"]))
-    at_member, at_edge, memory = [], [], []
+    targets = ((member.data_url, member.gateway_processes), (url, tuple(pids["gateways"])))
+    at_member: list[Reads] = []
+    at_edge: list[Reads] = []
+    memory, reading = [], (running.token, keys, effort.seconds / TURNS)
     for number in range(effort.repetitions):
         effort.show(f"edges: reads, repetition {number + 1} of {effort.repetitions}")
-        turns = [
-            [
-                await _read(*target, running.token, keys, effort.seconds / TURNS)
-                for target in targets
-            ]
-            for _ in range(TURNS)
-        ]
+        turns = [[await _read(*target, *reading) for target in targets] for _ in range(TURNS)]
         for found, own in zip((at_member, at_edge), zip(*turns, strict=True), strict=True):
             found.append(Reads(*map(statistics.median, zip(*own, strict=True))))
         memory.append([sum(map(of, processes)) for of in (proportional_anonymous_mb, anonymous_mb)])
