@@ -68,6 +68,27 @@ groups:
             A node directory was copied, or a backup was restored beside the original.
             `kvp2p status` names both addresses. Stop one of the two.
 
+      - alert: Kvp2pEdgesStuck
+        expr: max by (job) (kvp2p_cluster_copied_edges + kvp2p_cluster_edges_beyond_fork) > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "Edges of {{ $labels.job }} need an administrator"
+          description: >-
+            The directory of an edge was copied, or edges have writes that the cluster has lost.
+            `kvp2p status` names them, and says what to do.
+
+      # Silent edges cause no alert, because shops close at night.
+      - alert: Kvp2pEdgesBehind
+        expr: max by (job) (kvp2p_cluster_edge_lag_seconds) > 300
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "An edge of {{ $labels.job }} reports, but is more than 5 minutes behind"
+          description: >-
+            `kvp2p edge list` shows which one, and its problem. Most often its disk is full, or
+            its line is too slow.
+
       - alert: Kvp2pEpochsDiffer
         expr: max by (job) (kvp2p_node_other_epoch_peers) > 0
         for: 1m

@@ -223,6 +223,7 @@ class Api:
 
         self._permissions.require_for_node(request, Permission.READ)
         samples = await self._query_node("metrics", dict[str, Any])
+        samples |= await self.edges.samples()
         samples[CERTIFICATE_EXPIRY] = self._earliest_expiry(samples.get(CERTIFICATE_EXPIRY)) or 0
         try:
             return Response(exposition(samples), media_type=CONTENT_TYPE_LATEST)

@@ -295,6 +295,21 @@ METRIC_HELP: Final = {
     ),
     # --- the api process
     "kvp2p_api_requests_total": "Requests to the api process, by route and HTTP status.",
+    # --- all edges of the cluster
+    "kvp2p_cluster_edges": (
+        "On the leader: the edges of the cluster, by state: current, behind, silent or unknown."
+    ),
+    "kvp2p_cluster_sites": "On the leader: the sites that have edges.",
+    "kvp2p_cluster_edge_lag_seconds": (
+        "On the leader: the greatest lag that an edge reports. Silent edges do not count."
+    ),
+    "kvp2p_cluster_copied_edges": (
+        "On the leader: edges that run twice, because someone has copied their directory."
+    ),
+    "kvp2p_cluster_edges_beyond_fork": (
+        "On the leader: edges that have writes which the cluster has lost with a new epoch."
+    ),
+    "kvp2p_api_forgotten_edges_total": "Silent edges that this node has removed as the leader.",
     # --- tokens and the audit log
     "kvp2p_token_refused_requests_total": (
         "Requests that were refused because their token was over its limit, or used from an address"

@@ -2,7 +2,7 @@
 
 Starts a cluster of three nodes, and shows it empty, with usual data, and very full with a lost
 node. Each picture is made at three widths, light and dark: DIR/usual-keys-390-dark.png. All data is
-real, except the plots of the full cluster: an hour of traffic is invented for them.
+real, except the reports of the edges, and an hour of traffic for the plots of the full cluster.
 
 Needs Chromium. Fails if a page is wider than its window, or if a script of the page fails.
 """
@@ -28,6 +28,7 @@ from scripts.programs.cluster.start_nodes import start_cluster
 from scripts.programs.cluster.state_file import CannotError, State
 from scripts.programs.screenshots.browser import WAIT_MS_MAX, button, chromium, link, sign_in
 from scripts.programs.screenshots.sample_data import HOSTILE, USUAL, Node, many_keys
+from scripts.programs.screenshots.sample_edges import SampleEdge, admit, report, sample_mesh
 
 WINDOWS: Final = ((390, 800), (900, 800), (1400, 860))
 
@@ -112,6 +113,23 @@ def show_usual(camera: Camera, node: Node) -> None:
     camera.visit("usual-tokens", "tokens", "deploy")
     button(page, "Create token").click()
     camera.take("usual-new-token", "Choose none for all")
+
+
+def show_edges(camera: Camera, state: State) -> None:
+    camera.visit("empty-edges", "edges", "No edges")
+    edges = sample_mesh([one.name for one in state.nodes], 500, 20)
+    usual = [one for index, one in enumerate(edges[:160]) if index % 20 < 7]
+    usual.append(SampleEdge("kiosk", None, "n1", "n1"))
+    admit(state.nodes[0], usual)
+    report(state.nodes, usual)
+    camera.visit("usual-edges", "edges", "without a site")
+    camera.visit("usual-site", "edges/paris-1", "paris-1-till-7")
+    admit(state.nodes[0], [one for one in edges if one not in usual])
+    report(state.nodes, edges)
+    camera.visit("full-edges", "edges", "in 500 sites")
+    camera.page.get_by_role("searchbox").fill("paris-1-till-1")
+    camera.take("full-edges-search", "11 edges with")
+    camera.visit("full-site", "edges/oslo-1", "oslo-1-till-20")
 
 
 def show_full(camera: Camera, node: Node, state: State, keys: int) -> None:
@@ -202,6 +220,7 @@ def take_all(folder: Path, keys: int) -> list[str]:
             with closing(Node(first.data_url, state.admin_token)) as node:
                 show_empty(camera, node)
                 show_usual(camera, node)
+                show_edges(camera, state)
                 show_full(camera, node, state, keys)
         finally:
             stop_cluster(Path(name))

@@ -234,9 +234,9 @@ async def test_only_the_leader_asks_the_members_for_metrics(short_tmp_path: Path
         mesh.add("till", "berlin")
         mesh.report(N2, "till", lag_ms=4_500)
         mesh.lead(N2)
-        assert await mesh.rest.api.edges.samples() == {"kvp2p_edges_forgotten_total": 0}
+        assert not any((await mesh.rest.api.edges.samples()).values())
         assert mesh.questions == []
         mesh.lead(mesh.n1)
         samples = await mesh.rest.api.edges.samples()
-        assert samples['kvp2p_edges{state="behind"}'] == samples["kvp2p_edges_sites"] == 1
-        assert samples["kvp2p_edges_greatest_lag_seconds"] == pytest.approx(4.5)
+        assert samples['kvp2p_cluster_edges{state="behind"}'] == samples["kvp2p_cluster_sites"] == 1
+        assert samples["kvp2p_cluster_edge_lag_seconds"] == pytest.approx(4.5)

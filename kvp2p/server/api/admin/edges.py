@@ -93,7 +93,7 @@ class EdgeSurvey:
         self._answers: list[_MemberContacts] = []
         self._answered_at = float("-inf")
         self._forgetting = Forgetting()
-        self.forgotten = 0
+        self._forgotten = 0
 
     def rows(self) -> dict[str, KnownEdge]:
         """Return the edges of the store. The next call changes this mapping."""
@@ -156,17 +156,14 @@ class EdgeSurvey:
 
     async def samples(self) -> dict[str, float]:
         """Return the metrics of the edges. Only the leader asks the members for them."""
-        samples: dict[str, float] = {"kvp2p_edges_forgotten_total": self.forgotten}
-        if not self._leads():
-            return samples
-        edges, summary = await self.survey()
-        for state, count in summary.states.items():
-            samples[f'kvp2p_edges{{state="{state}"}}'] = count
-        return samples | {
-            "kvp2p_edges_sites": summary.sites,
-            "kvp2p_edges_copied": summary.copied,
-            "kvp2p_edges_beyond_fork": summary.beyond_fork,
-            "kvp2p_edges_greatest_lag_seconds": (_greatest_lag_ms(edges) or 0) / 1_000,
+        edges, summary = await self.survey() if self._leads() else ([], _summary([], []))
+        return {
+            **{f'kvp2p_cluster_edges{{state="{one}"}}': summary.states[one] for one in STATES},
+            "kvp2p_cluster_sites": summary.sites,
+            "kvp2p_cluster_copied_edges": summary.copied,
+            "kvp2p_cluster_edges_beyond_fork": summary.beyond_fork,
+            "kvp2p_cluster_edge_lag_seconds": (_greatest_lag_ms(edges) or 0) / 1_000,
+            "kvp2p_api_forgotten_edges_total": self._forgotten,
         }
 
     async def run(self, audit: AuditLog) -> None:
@@ -197,7 +194,7 @@ class EdgeSurvey:
                 audit.record(FORGET_EDGE, OUTCOMES[outcome.ending], subject=name)
             if outcome.ending is Ending.UNKNOWN:
                 return
-            self.forgotten += len(some)
+            self._forgotten += len(some)
             _LOG.info("edges_forgotten", names=" ".join(some))
 
 

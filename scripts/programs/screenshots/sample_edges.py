@@ -1,0 +1,115 @@
+"""A mesh of edges that do not run. Their rows are real, and the members get real, signed reports."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+import trio
+
+from kvp2p import __version__
+from kvp2p.core.data.edges import EdgeRow, edge_put
+from kvp2p.core.edges import messages
+from kvp2p.core.edges.signatures import PrivateKey, Purpose, context
+from kvp2p.core.ids import VERSION_ZERO
+from kvp2p.core.limits import ATOMIC_OPERATIONS_MAX, WRITE_DEADLINE_MS
+from kvp2p.server.unix_socket.messages import SubmitWrite
+from kvp2p.store.reads.replica import Replica
+from scripts.programs.bench.bare_edges import BareEdge, BareEdges
+from scripts.programs.cluster.node_socket import send_request
+from scripts.programs.cluster.state_file import CannotError, Node
+
+PATTERNS: Final = ("settings", "menu-*")
+_CITIES: Final = ("berlin", "paris", "lisbon", "oslo", "vienna", "dublin", "turin", "gdansk")
+_REPORTS_PER_LINK: Final = 500  # a member limits what one link may send
+_FULL: Final = "the disk is too full for new writes: 0 bytes are free"
+
+
+class SampleEdge(NamedTuple):
+    """An edge, and what it reports to `member`. The report is `age_ms` old."""
+
+    name: str
+    site: str | None
+    member: str
+    upstream: str
+    lag_ms: int = 0
+    age_ms: int = 0
+    problem: str = ""
+
+
+def sample_mesh(members: Sequence[str], sites: int, edges_per_site: int) -> list[SampleEdge]:
+    """Return sites in which each edge feeds two others. Of 40 sites, one has an edge with a full
+    disk, one is closed, and one has a branch that is behind.
+    """
+    edges = []
+    for number in range(sites):
+        site = f"{_CITIES[number % len(_CITIES)]}-{number // len(_CITIES) + 1}"
+        member, kind = members[number % len(members)], number % 40
+        for till in range(1, edges_per_site + 1):
+            upstream = member if till == 1 else f"{site}-till-{till // 2}"
+            edge = SampleEdge(f"{site}-till-{till}", site, member, upstream)
+            if kind == 1 and till == 3:
+                edge = edge._replace(lag_ms=540_000, problem=_FULL)
+            elif kind == 2 or (kind, till) == (1, edges_per_site):
+                edge = edge._replace(age_ms=5 * 3_600_000)
+            elif kind == 3 and till % 2 == 0:
+                edge = edge._replace(lag_ms=12_000)
+            edges.append(edge)
+    return edges
+
+
+def admit(node: Node, edges: Sequence[SampleEdge]) -> None:
+    """Write the rows of edges."""
+    for start in range(0, len(edges), ATOMIC_OPERATIONS_MAX):
+        puts = tuple(
+            edge_put(one.name, EdgeRow(_key(one).public_key, PATTERNS, one.site), None)
+            for one in edges[start : start + ATOMIC_OPERATIONS_MAX]
+        )
+        deadline_ns = time.monotonic_ns() + WRITE_DEADLINE_MS * 1_000_000
+        outcome = send_request(node, SubmitWrite(1, deadline_ns, puts))
+        if outcome.version is None:
+            raise CannotError(f"the rows of edges were not written: {outcome.message}")
+
+
+def report(nodes: Sequence[Node], edges: Sequence[SampleEdge], instance: bytes = b"1234") -> None:
+    """Send one report of each edge, and wait until the members have read them."""
+    for node in nodes:
+        trio.run(_report, node, [one for one in edges if one.member == node.name], instance)
+
+
+def _key(edge: SampleEdge) -> PrivateKey:
+    return PrivateKey(edge.name.encode())  # as `BareEdges` expects
+
+
+async def _report(node: Node, edges: Sequence[SampleEdge], instance: bytes) -> None:
+    with Replica(node.directory) as replica, replica.store.read() as txn:
+        covered = context(Purpose.REPORT, txn.identity.cluster)
+    async with trio.open_nursery() as nursery:
+        links = BareEdges(nursery, node.directory, node.mesh_url, PATTERNS)
+        for start in range(0, len(edges), _REPORTS_PER_LINK):
+            some = edges[start : start + _REPORTS_PER_LINK]
+            with trio.fail_after(60):
+                relay = links.dial(some[-1].name)
+                while not (renewal := await _next_renewal(relay)):
+                    relay = links.dial(some[-1].name)  # the member may lack the row for a moment
+                for one in some:
+                    times = (renewal.clock_ms - one.age_ms, VERSION_ZERO, one.lag_ms)
+                    texts = (one.upstream, __version__, one.problem)
+                    body = messages.encode(messages.EdgeReport(one.name, instance, *times, *texts))
+                    links.send(relay, messages.PassReport(_key(one).sign(covered, body)))
+                links.send(relay, messages.Renew())  # its answer follows the reports
+                if not await _next_renewal(relay):
+                    raise CannotError(f"{node.name} has closed the link: {relay.ending}")
+                links.send(relay, messages.Goodbye("", ""))
+        nursery.cancel_scope.cancel()
+
+
+async def _next_renewal(relay: BareEdge) -> messages.Renewal | None:
+    """Wait for a Renewal. Return None if the link ends before."""
+    while not relay.ending:
+        await trio.sleep(0.02)
+        while relay.inbox:
+            if isinstance(message := relay.inbox.pop(0), messages.Renewal):
+                return message
+    return None
