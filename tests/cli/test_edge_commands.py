@@ -1,0 +1,124 @@
+"""`kvp2p edge` and `kvp2p status` with real members, to which made-up edges report."""
+
+from __future__ import annotations
+
+import os
+import random
+import signal
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import pytest
+
+from kvp2p.core.data.edges import REWIND_KEY
+from kvp2p.core.edges.messages import BEYOND_FORK
+from kvp2p.core.ids import SYSTEM_NAMESPACE
+from kvp2p.store.reads.replica import Replica
+from scripts.programs.screenshots.sample_edges import SampleEdge, admit, report
+from tests.cli.test_real_cluster import Cli
+from tests.system.cluster.rig import Cluster, running_cluster
+from tests.waiting import wait_until
+
+pytestmark = pytest.mark.long
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[Cluster]:
+    with running_cluster(2) as running:
+        yield running
+
+
+@pytest.fixture
+def cli(cluster: Cluster, run_command: Callable[..., Any], monkeypatch: pytest.MonkeyPatch) -> Cli:
+    return Cli(cluster, run_command, monkeypatch)
+
+
+def add(cli: Cli, *edges: SampleEdge) -> None:
+    """Admit edges, let them report, and wait until n2 shows the reports."""
+    admit(cli.cluster.node("n1"), edges)
+    report(cli.cluster.state.nodes, edges)
+    wait_until(lambda: all(one["version"] for one in listed(cli, "--site", str(edges[0].site))))
+
+
+def listed(cli: Cli, *options: str) -> Any:
+    return cli("edge", "list", "--json", *options).document["edges"]
+
+
+def test_member_shows_the_reports_of_the_others_and_silent_edges_are_no_fault(cli: Cli) -> None:
+    assert "has no edges" in cli("edge", "list").err
+    add(
+        cli,
+        SampleEdge("till-1", "berlin", "n1", "n1"),
+        SampleEdge("till-2", "berlin", "n1", "till-1", lag_ms=12_000),
+        SampleEdge("till-3", "berlin", "n1", "till-1", age_ms=5 * 3_600_000 + 60_000),
+    )
+    head, *rows = (line.split("\t") for line in cli("edge", "list").out.decode().splitlines())
+    assert head[:7] == ["EDGE", "SITE", "NAMESPACES", "STATE", "UPSTREAM", "LAG", "LAST CONTACT"]
+    assert [row[:6] for row in rows[:2]] == [
+        ["till-1", "berlin", "settings,menu-*", "current", "n1", "0 ms"],
+        ["till-2", "berlin", "settings,menu-*", "behind", "till-1", "12 s"],
+    ]
+    assert rows[2][4:7] == ["-", "?", "5 h ago"]
+    assert "No edge has the site 'paris'" in cli("edge", "list", "--site", "paris").err
+    wait_until(lambda: cli("status").status == 0)
+    assert "3 edges in 1 site: 1 current, 1 behind, 1 " in cli("status").err
+    assert cli.cluster.pids("n2")["publisher"] is None  # n2 answers without one
+    assert cli("status", "--json", node="n1").document["edges"]["unanswered"] == []
+    assert cli.cluster.metric("n1", "kvp2p_cluster_edge_lag_seconds") == 12
+
+
+def test_edges_are_changed_and_removed_only_as_a_whole_and_after_a_question(cli: Cli) -> None:
+    add(cli, *(SampleEdge(f"oslo-{one}", "oslo", "n1", "n1") for one in "abc"))
+    changed = cli("edge", "set", "oslo-a", "--namespace", "x*", "--writable", "--forget-after", "600")
+    assert changed.err == "oslo-a holds x*. It is writable, and is forgotten after 10 min of silence.\n"
+    edge = cli("edge", "set", "oslo-a", "--read-only", "--json").document
+    assert (edge["namespaces"], edge["writable"], edge["forget_after_s"]) == (["x*"], False, 600)
+    assert cli("edge", "set", "oslo-a").status == 2
+    assert "no edge has the name '..'" in cli("edge", "set", "..", "--writable").err
+    assert "use --yes" in cli("edge", "remove", "oslo-a").err
+    assert "nothing was removed" in cli("edge", "remove", "oslo-a", "oslo-z", "--yes").err
+    assert len(listed(cli, "--site", "oslo")) == 3
+    assert cli("edge", "remove", "oslo-a", "oslo-c", "oslo-a", "--yes").status == 0
+    assert [one["name"] for one in listed(cli, "--site", "oslo")] == ["oslo-b"]
+
+
+def test_status_names_a_copy_that_reports_to_another_member(cli: Cli) -> None:
+    original = SampleEdge("twin", "turin", "n1", "n1", age_ms=30_000)
+    add(cli, original)
+    copy, nodes = original._replace(member="n2"), cli.cluster.state.nodes
+    report(nodes, [copy, copy._replace(age_ms=0)], instance=b"copy")
+    report(nodes, [original._replace(age_ms=0)])
+    wait_until(lambda: "Two processes run as the edge twin" in cli("status").err)
+
+
+def test_rewind_names_the_edges_beyond_the_fork_and_asks(cli: Cli) -> None:
+    def stored() -> bytes | None:
+        with Replica(cli.cluster.node("n2").directory) as replica, replica.view() as view:
+            return view.stored_row(SYSTEM_NAMESPACE, REWIND_KEY)
+
+    add(cli, SampleEdge("stuck", "dublin", "n2", "", problem=f"{BEYOND_FORK} 7"))
+    assert "writes that are still on stuck." in cli("status").err
+    unasked = cli("edge", "rewind")
+    assert (unasked.status, "has lost: stuck." in unasked.err, stored()) == (2, True, None)
+    done = cli("edge", "rewind", "--yes", "--json").document
+    assert done["edges"] == ["stuck"]
+    assert (stored() or b"").endswith(done["epoch"].encode())
+
+
+def test_edges_with_the_longest_texts_do_not_hide_the_others(cli: Cli) -> None:
+    noise = random.Random(1)
+    letters = [chr(one) for one in range(0x20000, 0x2A000)]
+    texts = ["".join(noise.choices(letters, k=900)) for _ in range(120)]
+    add(cli, *(SampleEdge(f"z{n:062}", "z", "n1", "", problem=one) for n, one in enumerate(texts)))
+    assert [one["problems"] for one in listed(cli, "--site", "z")] == [[one] for one in texts]
+
+
+def test_member_whose_publisher_hangs_is_named(cli: Cli) -> None:
+    add(cli, SampleEdge("hidden", "vienna", "n1", "n1"))
+    publisher = cli.cluster.pids("n1")["publisher"]
+    os.kill(publisher, signal.SIGSTOP)
+    try:
+        wait_until(lambda: "The reports that reach n1 are missing." in cli("status").err)
+        assert [one["state"] for one in listed(cli, "--site", "vienna")] == ["unknown"]
+    finally:
+        os.kill(publisher, signal.SIGCONT)
