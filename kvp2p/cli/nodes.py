@@ -15,12 +15,13 @@ from typing import Annotated, Final, TypeVar
 from urllib.parse import urlsplit
 
 import typer
-from msgspec import Struct
+from msgspec import Struct, field
 
 from kvp2p.cli.failures import INTERRUPTED, REFUSED, Failure, usage
 from kvp2p.cli.session import Session
 from kvp2p.client.admin_documents import (
     AuthorityInfo,
+    EdgeTotals,
     LeaderInfo,
     MemberInfo,
     MemberReport,
@@ -37,6 +38,7 @@ Node = Annotated[str, typer.Argument(help="Name or id of a node, from `kvp2p sta
 
 class _Reports(Struct):
     members: list[MemberReport]
+    edges: EdgeTotals = field(default_factory=EdgeTotals)
 
 
 def find_member(members: Sequence[M], text: str) -> M:
@@ -136,9 +138,15 @@ def leader_session(session: Session) -> Session:
 
 def ask_members(session: Session) -> list[MemberReport]:
     """Return all members by name, each with its status or an error. One node asks the others."""
+    return ask_cluster(session)[0]
+
+
+def ask_cluster(session: Session) -> tuple[list[MemberReport], EdgeTotals]:
+    """Return what `ask_members` returns, and the numbers of the edges."""
     asked = replace(session, timeout_s=ANSWER_TIMEOUT_S + MEMBERS_TIMEOUT_S)
-    reports = asked.ask(_Reports, "GET", "/cluster").members
-    return [with_status(one, one.status or one.error or "") for one in reports]
+    reports = asked.ask(_Reports, "GET", "/cluster")
+    members = [with_status(one, one.status or one.error or "") for one in reports.members]
+    return members, reports.edges
 
 
 def other_data_urls(session: Session) -> list[str] | None:

@@ -273,7 +273,7 @@ QUESTION_MS_MAX: Final = 2_000  # a healthy member answers within a few round tr
 # The questions that a node remembers, each for QUESTION_MS_MAX. Guess: in the largest cluster, 16
 # calls of `status` in a second.
 QUESTIONS_MAX: Final = 1_024
-DOCUMENT_NAME_CHARS_MAX: Final = 64
+DOCUMENT_NAME_CHARS_MAX: Final = 80  # a word, and the name of an edge
 DOCUMENT_BYTES_MAX: Final = 128 * 1024  # compressed: a status with about 2 000 namespaces
 
 # --- Voters: the nodes that elect the leader and acknowledge its writes

@@ -69,8 +69,13 @@ def test_member_shows_the_reports_of_the_others_and_silent_edges_are_no_fault(cl
 
 def test_edges_are_changed_and_removed_only_as_a_whole_and_after_a_question(cli: Cli) -> None:
     add(cli, *(SampleEdge(f"oslo-{one}", "oslo", "n1", "n1") for one in "abc"))
-    changed = cli("edge", "set", "oslo-a", "--namespace", "x*", "--writable", "--forget-after", "600")
-    assert changed.err == "oslo-a holds x*. It is writable, and is forgotten after 10 min of silence.\n"
+    changed = cli(
+        "edge", "set", "oslo-a", "--namespace", "x*", "--writable", "--forget-after", "600"
+    )
+    assert (
+        changed.err
+        == "oslo-a holds x*. It is writable, and is forgotten after 10 min of silence.\n"
+    )
     edge = cli("edge", "set", "oslo-a", "--read-only", "--json").document
     assert (edge["namespaces"], edge["writable"], edge["forget_after_s"]) == (["x*"], False, 600)
     assert cli("edge", "set", "oslo-a").status == 2

@@ -17,7 +17,7 @@ from typing import Annotated, Any, Final, NoReturn
 import typer
 
 from kvp2p.cli.failures import NOT_WELL, READ_ONLY, REFUSED, Failure, usage
-from kvp2p.cli.nodes import Node, ask_members, find_member, leader_session
+from kvp2p.cli.nodes import Node, ask_cluster, ask_members, find_member, leader_session
 from kvp2p.cli.output import columns_shown, confirm, exit_code_kept, print_table, say
 from kvp2p.cli.session import Session, Yes, print_json, report, with_session
 from kvp2p.client.admin_documents import (
@@ -64,7 +64,8 @@ def status(session: Session) -> None:
     POSITION  term and last digits of the last write that the node has applied
     HASH      hash of all data. Nodes at the same position must have the same hash
 
-    Problems are explained below the table. --json prints all fields.
+    Problems are explained below the table. --json prints all fields. Edges are only counted,
+    and do not change the exit code: `kvp2p edge list` shows them.
 
     An edge shows only itself, to each token that may read there. It exits with 1 if it is not
     ready or gets no writes.
@@ -79,17 +80,19 @@ def status(session: Session) -> None:
     session = replace(session, timeout_s=ANSWER_TIMEOUT_S)
     if session.health.is_edge:
         _show_edge(session)
-    results = ask_members(session)
+    results, edges = ask_cluster(session)
     code = _EXIT_CODES[state_of(results)]
     with exit_code_kept(code, "the status of the cluster could not be printed"):
         if session.as_json:
-            print_json({"cluster_id": session.health.cluster_id, "members": results})
+            print_json(
+                {"cluster_id": session.health.cluster_id, "members": results, "edges": edges}
+            )
         else:
             width = columns_shown()
             is_wide = width is None or width >= WIDE_COLUMNS
             rows = [(*row_of(one), one.data_url) if is_wide else row_of(one) for one in results]
             print_table((*COLUMNS, "DATA") if is_wide else COLUMNS, rows, folds="NODE")
-            for remark in remarks_about(results):
+            for remark in remarks_about(results, edges):
                 say(remark.text)
             say(f"The console is at {session.url}{CONSOLE_PATH}")
     raise typer.Exit(code)

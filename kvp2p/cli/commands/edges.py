@@ -13,7 +13,7 @@ from msgspec import to_builtins
 from kvp2p.cli.failures import usage
 from kvp2p.cli.output import confirm, print_table, say
 from kvp2p.cli.session import Session, Yes, print_json, report, with_session
-from kvp2p.client.status.edges import EDGE_COLUMNS, describe_edges, edge_row, some_of
+from kvp2p.client.status.edges import LIST_COLUMNS, describe_edges, edge_row, some_of
 from kvp2p.client.status.wording import counted, shown_duration
 
 _NAME_HELP: Final = "Name of an edge, from `kvp2p edge list`."
@@ -42,7 +42,7 @@ def list_edges(
     if session.as_json:
         print_json({"edges": found.edges, "summary": found.summary})
         return
-    print_table(EDGE_COLUMNS, map(edge_row, found.edges), folds="PROBLEM")
+    print_table(LIST_COLUMNS, map(edge_row, found.edges), folds="PROBLEM")
     if not found.summary.edges:
         say("The cluster has no edges. To add some: kvp2p join-token create --edge --help")
     elif not found.edges:

@@ -12,7 +12,7 @@ from typing import Final
 from kvp2p.client.admin_documents import EdgeInfo, EdgeTotals
 from kvp2p.client.status.wording import counted, listed, shown_duration
 
-EDGE_COLUMNS: Final = (
+LIST_COLUMNS: Final = (
     *("EDGE", "SITE", "NAMESPACES", "STATE", "UPSTREAM", "LAG", "LAST CONTACT", "VERSION"),
     "PROBLEM",
 )
@@ -20,7 +20,7 @@ _NAMED_MAX: Final = 5
 
 
 def edge_row(edge: EdgeInfo) -> tuple[str, ...]:
-    """Return the cells of an edge, in the order of EDGE_COLUMNS."""
+    """Return the cells of an edge, in the order of LIST_COLUMNS."""
     return (
         edge.name,
         edge.site or "-",

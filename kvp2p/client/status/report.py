@@ -13,8 +13,9 @@ from enum import StrEnum
 from typing import Final, NamedTuple
 from urllib.parse import urlsplit
 
-from kvp2p.client.admin_documents import MemberReport, NodeStatus
+from kvp2p.client.admin_documents import EdgeTotals, MemberReport, NodeStatus
 from kvp2p.client.status import leadership
+from kvp2p.client.status.edges import describe_edges
 from kvp2p.client.status.leadership import are_writes_possible, epochs_of, has_moved
 from kvp2p.client.status.members import (
     ANOTHER,
@@ -79,7 +80,9 @@ def state_of(results: Sequence[MemberReport]) -> State:
     return State.WELL if are_well and are_one and not needed_links(answered) else State.NOT_WELL
 
 
-def remarks_about(results: Sequence[MemberReport]) -> Iterator[Remark]:
+def remarks_about(
+    results: Sequence[MemberReport], edges: EdgeTotals | None = None
+) -> Iterator[Remark]:
     """Yield all remarks about the cluster."""
     answered = answers_in(results)
     names = {one.node_id: one.name for one in results}
@@ -114,6 +117,7 @@ def remarks_about(results: Sequence[MemberReport]) -> Iterator[Remark]:
     if answered and not are_writes_possible(answered):
         yield Remark("No node accepts writes. Reads still work.")
     yield from _comparison(originals, are_all=len(originals) == len(results))
+    yield from (Remark(*line) for line in describe_edges(edges or EdgeTotals()))
 
 
 def _answers(

@@ -84,10 +84,6 @@ from kvp2p.store.reads.replica import Replica
 T = TypeVar("T")
 
 
-async def _no_contacts(*_: object) -> None:  # async is required by EdgeSurvey
-    return None
-
-
 class Api:
     """The handlers of the api process. The gateways of the node use the same `rates`."""
 
@@ -106,13 +102,13 @@ class Api:
         self._config = config
         self._permissions = ClusterPermissions(replica, node)
         guard = ApiGuard(replica, node, audit, rates, config.http.admin_addresses)
-        self.edges = EdgeSurvey(self._permissions, node, _no_contacts)
         self.endpoints = Endpoints(guard, node)
         self.pauses = PauseDetector(IdleClock())
         self.traffic = TrafficHistory(
             self._permissions, lambda: self._query_node("metrics", dict[str, Any])
         )
         self.documents = MemberDocuments(node, self._status, self.traffic.document)
+        self.edges = EdgeSurvey(self._permissions, node, self.documents.fetch)
 
     def application(self) -> Starlette:
         """Return the ASGI application."""
@@ -123,7 +119,11 @@ class Api:
         authority = AdminAuthority(permissions, node)
         join_tokens = AdminJoinTokens(permissions, node)
         nodes = AdminNodes(
-            permissions, self._status, self.documents, str(self._config.directory / CA_FILE)
+            permissions,
+            self._status,
+            self.documents,
+            self.edges,
+            str(self._config.directory / CA_FILE),
         )
         routes = [
             route("/", GET=(console_files.redirect, SHOW_CLUSTER)),

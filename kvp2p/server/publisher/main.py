@@ -22,6 +22,7 @@ from typing import Final
 import trio
 
 from kvp2p.core.edges.connection import MS, NEVER
+from kvp2p.core.edges.contacts import page_of
 from kvp2p.core.edges.events import (
     CloseLink,
     MemberClock,
@@ -38,6 +39,7 @@ from kvp2p.net.edge_links import EdgeLinks
 from kvp2p.net.link_security import EdgeHandover
 from kvp2p.net.rate_limited_log import RateLimitedLog
 from kvp2p.server import log_output
+from kvp2p.server.api.admin.member_documents import first_that_fits
 from kvp2p.server.audit.audit_log import AuditLog
 from kvp2p.server.child_process import ChildProcess
 from kvp2p.server.config import SOCKET_FILE, NodeConfig
@@ -45,6 +47,7 @@ from kvp2p.server.node.status import PublisherSamples
 from kvp2p.server.publisher.writes import PassedWrites
 from kvp2p.server.tokens.request_policy import RequestPolicy
 from kvp2p.server.tokens.token_limits import SharedRates, TokenRules
+from kvp2p.server.unix_socket.messages import Query
 from kvp2p.server.unix_socket.node_client import NodeClient
 from kvp2p.store.reads.replica import Replica
 
@@ -57,6 +60,8 @@ DELTA_SECONDS_MIN: Final = 0.005
 # looks at the store after this time. Guess.
 _COMMIT_WAIT_MS: Final = 100
 _CLOCK_WAIT_SECONDS: Final = 1.0  # for the first report of the node process
+# The first page delays deltas by about 10 ms. The last one fits even with the longest texts.
+_PAGE_SIZES: Final = (2_500, 500, 100, 20)
 _log = log_output.get_logger("kvp2p.publisher")
 
 
@@ -118,7 +123,9 @@ class PublisherHost:
         self._timer_ns = NEVER
         self._has_links = trio.Event()
         self._warnings = RateLimitedLog()
+        self._started_ns = time.monotonic_ns()
         node.on_ended = self._follow_clock
+        node.on_query = self._on_query
 
     async def run(self, handover: EdgeHandover) -> None:
         """Serve the connections of `handover` until cancelled."""
@@ -162,6 +169,13 @@ class PublisherHost:
             self._warnings.warn(effect.kind, "faulty_edge" if is_edge else "stranger", **fields)
         else:
             self.writes.perform(effect)
+
+    def _on_query(self, query: Query) -> None:
+        """Answer `contacts?NAME` with a page of the contacts that follow this name."""
+        after, contacts = query.what.removeprefix("contacts?"), self.machine.contacts
+        times = (self._started_ns, time.monotonic_ns())
+        pages = (page_of(contacts, after, count, *times) for count in _PAGE_SIZES)
+        self._node.answer(query, first_that_fits(pages))
 
     async def _run_timer(self) -> None:
         while True:

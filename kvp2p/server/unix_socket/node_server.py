@@ -7,7 +7,8 @@ Keeps true:
 * I7. Gateways get the estimate of the leader's clock as soon as this node has one, and again when
   it has changed enough to matter.
 * When a connection ends, its uploads end too.
-* The api process makes the documents that other members ask for.
+* The api process makes the documents that other members ask for. The publisher process makes
+  those with the contacts of edges.
 In and out: messages of `messages.py`. When a connection ends, `on_process_gone` is
 called, so that the store can clean up: the process may have died inside a read transaction.
 """
@@ -158,6 +159,7 @@ class LocalServer(Generic[_D]):
         self._on_process_gone = on_process_gone
         self._connections: dict[int, LocalConnection] = {}
         self._next = 1
+        self._publisher_ended_ns = time.monotonic_ns()
         self._readiness = ReadinessReport(
             ready=False, reason="the node is starting", write_refusal="the node is starting"
         )
@@ -213,6 +215,8 @@ class LocalServer(Generic[_D]):
             log.error("local_protocol_error", reason=str(errors.exceptions[0]))
         finally:
             del self._connections[connection.number]
+            if connection.role == "publisher":
+                self._publisher_ended_ns = time.monotonic_ns()
             self._counters.end(connection.number)
             for upload in connection.uploads.values():
                 self._driver.end_upload(upload)  # only this process could use these chunks
@@ -323,10 +327,15 @@ class MemberServer(LocalServer[ReplicaDriver]):
             connection, request = self._asking.pop(effect.request)
             connection.queue(QueryAnswer(request, effect.document))
             return
-        # Without an api process, the question ends at its timeout.
-        for connection in self._connections.values():
-            if connection.role == "api":
-                connection.queue(Query(effect.number, effect.what))
+        by_role = {one.role: one for one in self._connections.values()}
+        role, what = "api", effect.what
+        if what.startswith("contacts?"):
+            if "publisher" in by_role:
+                role = "publisher"
+            else:  # it starts only when an edge connects
+                what = f"no-contacts?{(time.monotonic_ns() - self._publisher_ended_ns) // MS}"
+        if role in by_role:  # otherwise the question ends at its timeout
+            by_role[role].queue(Query(effect.number, what))
 
     def is_report_due(self) -> bool:
         """Return whether `report` may have something to tell.

@@ -59,7 +59,7 @@ from kvp2p.server.unix_socket.node_client import NodeClient
 
 _LOG: Final = structlog.get_logger("kvp2p.api")
 STATES: Final = ("current", "behind", "silent", "unknown")
-_SHARED_S: Final = 1.0  # for so long, the answers of the members serve further requests; guess
+_SHARED_S: Final = 2.0  # for so long, the answers of the members serve further requests; guess
 _ASKING_S: Final = 3.0  # for all pages of a member; guess
 _COPIED_MS: Final = 4 * SILENT_MS  # two processes count as a problem for so long; guess
 _NAMES_MAX: Final = 20  # in each list of a summary

@@ -1,4 +1,4 @@
-"""The documents that members send each other over the links: their status and their traffic.
+"""The documents that members send each other over the links: status, traffic, contacts of edges.
 
 Decides: the names and the encoding of these documents: JSON, compressed with zlib.
 Keeps true:
@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import re
 import zlib
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import suppress
 from typing import Final, TypeVar
 
@@ -24,6 +24,7 @@ import trio
 from msgspec import structs
 
 from kvp2p.client.admin_documents import NamespaceStatus, NodeStatus
+from kvp2p.core.edges.contacts import ContactPage
 from kvp2p.core.errors import KvError
 from kvp2p.core.ids import NodeId
 from kvp2p.core.limits import DOCUMENT_BYTES_MAX, MEMBERS_MAX
@@ -31,6 +32,8 @@ from kvp2p.server.unix_socket.messages import Query
 from kvp2p.server.unix_socket.node_client import NodeClient
 
 _NAME: Final = re.compile(r"status|traffic(?:\?after=(\d{1,12}))?", re.ASCII)
+# The node process asks for this instead of `contacts` while no publisher runs, for so many ms.
+_NO_CONTACTS: Final = re.compile(r"no-contacts\?(\d{1,15})", re.ASCII)
 _UNPACKED_BYTES_MAX: Final = 32 * DOCUMENT_BYTES_MAX  # zlib shrinks a status to about a sixth
 T = TypeVar("T")
 
@@ -79,15 +82,18 @@ class MemberDocuments:
             self._node.answer(query, document)
 
     async def _make(self, name: str) -> bytes:
+        if found := _NO_CONTACTS.fullmatch(name):
+            return first_that_fits([ContactPage(int(found[1]), [])])
         found = _NAME.fullmatch(name)
         if found is None:
             return b""
         if name == "status":
-            return _first_that_fits(_ever_shorter(await self._status()))
-        return _first_that_fits(iter([self._traffic(int(found[1] or 0))]))
+            return first_that_fits(_ever_shorter(await self._status()))
+        return first_that_fits([self._traffic(int(found[1] or 0))])
 
 
-def _first_that_fits(documents: Iterator[object]) -> bytes:
+def first_that_fits(documents: Iterable[object]) -> bytes:
+    """Return the first document that fits into a message, packed, or else b""."""
     for text in map(msgspec.json.encode, documents):
         if len(text) <= _UNPACKED_BYTES_MAX:
             packed = zlib.compress(text)

@@ -42,6 +42,7 @@ from kvp2p.core.errors import ConfigError, KvError, RequestError
 from kvp2p.core.ids import NodeId
 from kvp2p.core.limits import WRITE_DEADLINE_MS
 from kvp2p.server.api.admin.cluster import listed_members
+from kvp2p.server.api.admin.edges import EdgeSurvey
 from kvp2p.server.api.admin.member_documents import MemberDocuments, travels_over_links
 from kvp2p.server.api.admin.permissions import ClusterPermissions
 from kvp2p.server.api.json_responses import (
@@ -95,11 +96,13 @@ class AdminNodes:
         permissions: ClusterPermissions,
         own_status: Callable[[], Awaitable[NodeStatus]],
         documents: MemberDocuments,
+        edges: EdgeSurvey,
         ca_file: str,
     ) -> None:
         self._permissions = permissions
         self._own_status = own_status
         self._documents = documents
+        self._edges = edges
         self._ca_file = ca_file
 
     async def cluster(self, request: Request) -> Response:
@@ -116,6 +119,7 @@ class AdminNodes:
         async with trio.open_nursery() as nursery:
             for member in (*me, *others):
                 nursery.start_soon(add, member)
+            _, edges = await self._edges.survey()
         results.sort(key=lambda one: (one.name, one.node_id))
         answered = answers_in(results)
         # With a majority, the voters elect a leader by themselves, and nothing is lost.
@@ -135,8 +139,10 @@ class AdminNodes:
             }
             for one in results
         ]
-        remarks = [remark._asdict() for remark in remarks_about(results)]
-        return json_response({"state": state_of(results), "remarks": remarks, "members": members})
+        remarks = [remark._asdict() for remark in remarks_about(results, edges)]
+        return json_response(
+            {"state": state_of(results), "remarks": remarks, "members": members, "edges": edges}
+        )
 
     async def _own_report(self, me: ListedMember) -> MemberReport:
         with trio.move_on_after(ANSWER_TIMEOUT_S):
