@@ -102,7 +102,7 @@ def test_rewind_names_the_edges_beyond_the_fork_and_asks(cli: Cli) -> None:
             return view.stored_row(SYSTEM_NAMESPACE, REWIND_KEY)
 
     add(cli, SampleEdge("stuck", "dublin", "n2", "", problem=f"{BEYOND_FORK} 7"))
-    assert "writes that are still on stuck." in cli("status").err
+    wait_until(lambda: "writes that are still on stuck." in cli("status").err)
     unasked = cli("edge", "rewind")
     assert (unasked.status, "has lost: stuck." in unasked.err, stored()) == (2, True, None)
     done = cli("edge", "rewind", "--yes", "--json").document

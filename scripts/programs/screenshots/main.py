@@ -127,6 +127,7 @@ def show_edges(camera: Camera, state: State) -> None:
     admit(state.nodes[0], [one for one in edges if one not in usual])
     report(state.nodes, edges)
     camera.visit("full-edges", "edges", "in 500 sites")
+    report(state.nodes, edges[:80])
     camera.page.get_by_role("searchbox").fill("paris-1-till-1")
     camera.take("full-edges-search", "11 edges with")
     camera.visit("full-site", "edges/oslo-1", "oslo-1-till-20")

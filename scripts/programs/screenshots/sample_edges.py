@@ -1,4 +1,4 @@
-"""A mesh of edges that do not run. Their rows are real, and the members get real, signed reports."""
+"""A mesh of edges that do not run. Their rows are real, and members get their signed reports."""
 
 from __future__ import annotations
 

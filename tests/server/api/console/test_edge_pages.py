@@ -13,6 +13,7 @@ from scripts.programs.screenshots.sample_data import ATTACK, Node
 from scripts.programs.screenshots.sample_edges import SampleEdge, admit, report, sample_mesh
 from tests.server.api.console.person import accessibility_faults, confirm, row_with
 from tests.system.cluster.rig import Cluster, running_cluster
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.long
 EDGES = sample_mesh(("n1", "n2", "n3"), 500, 20)
@@ -37,6 +38,10 @@ def test_mesh_of_ten_thousand_edges_is_drawn_and_searched_in_a_small_page(
     page: Page, node: Node, cluster: Cluster
 ) -> None:
     report(cluster.state.nodes, EDGES)
+    wait_until(lambda: all(one["version"] for one in node.admin("GET", "edges")["edges"]))
+    # On a busy machine, the first reports are too old by now.
+    paris = [one for one in EDGES if one.site == "paris-1"]
+    report(cluster.state.nodes, [*EDGES[::20], *paris])
     with page.expect_response("**/admin/v1/edges?*") as answer:
         sign_in(page, node.data_url, node.token, "edges")
     expect(page.get_by_role("heading", name="10,000 edges in 500 sites")).to_be_visible()
@@ -50,6 +55,7 @@ def test_mesh_of_ten_thousand_edges_is_drawn_and_searched_in_a_small_page(
     assert len(answer.value.body()) < ANSWER_BYTES_MAX
     assert accessibility_faults(page) == []
 
+    report(cluster.state.nodes, paris)
     page.get_by_role("searchbox").fill("PARIS-1-till-3")
     expect(page.get_by_role("row")).to_have_count(2)
     expect(row_with(page, "paris-1-till-3")).to_contain_text("The disk is too full")
@@ -57,7 +63,7 @@ def test_mesh_of_ten_thousand_edges_is_drawn_and_searched_in_a_small_page(
     tree = page.get_by_role("region", name="Tree of edges")
     branch = item_of(tree, page, "paris-1-till-3").locator("strong")
     expect(branch).to_have_text([f"paris-1-till-{one}" for one in (3, 6, 12, 13, 7, 14, 15)])
-    expect(item_of(tree, page, "paris-1-till-20")).to_contain_text("lag ? 5 h ago")
+    expect(item_of(tree, page, "paris-1-till-20")).to_contain_text("lag ? seen 5 h ago")
     assert accessibility_faults(page) == []
     button(page, "Remove paris-1-till-3").click()
     confirm(page, "Remove")

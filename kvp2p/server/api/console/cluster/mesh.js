@@ -67,7 +67,7 @@ function describe(site) {
 }
 
 function siteCard(site) {
-  const problems = site.problems > 0 && `; ${count(site.problems, "problem")}`;
+  const problems = site.problems > site.states.behind && `; ${count(site.problems, "problem")}`;
   return siteLink(
     site.name,
     { class: "card" },
@@ -110,7 +110,7 @@ export function treePicture(edges, members, actionsOf) {
 }
 
 function edgeCard(edge, actions) {
-  const contact = edge.silent_ms === null ? "no report" : `${duration(edge.silent_ms)} ago`;
+  const contact = edge.silent_ms === null ? "no report" : `seen ${duration(edge.silent_ms)} ago`;
   const facts = [contact, edge.namespaces.join(", "), edge.writable && "writable", edge.version];
   return el(
     "div.card",
