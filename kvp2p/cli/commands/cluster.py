@@ -347,6 +347,8 @@ def rotate_authority(session: Session) -> None:
     old authority go on working, but they also go on trusting it. So give them the new
     certificate: kvp2p cluster ca
 
+    All join tokens and URL tokens end. Edges get a new signing key by themselves.
+
     Example:
       kvp2p cluster rotate-ca
     """
@@ -354,6 +356,7 @@ def rotate_authority(session: Session) -> None:
     authority = session.ask(AuthorityInfo, "POST", "/authority/rotate")
     report(session, authority, f"The new authority has the fingerprint {authority.fingerprint}.")
     say("Give clients the new certificate: kvp2p cluster ca > ca.pem")
+    say("Earlier join tokens work no more. Create new ones where machines still have to join.")
     if away:
         say(
             f"Still members, but without an answer: {listed(away)}. They get the new authority "

@@ -129,7 +129,8 @@ def init(
         "master_key": absolute_key_file(master_key),
     }
     name = name or directory.absolute().name
-    if join is not None and parse_join_token(join).is_for_edges:
+    is_edge = join is not None and parse_join_token(join).is_for_edges
+    if join is not None and is_edge:
         created = create_edge(directory, name, join, settings, site=site, via=via)
     elif site is not None or via is not None:
         usage("--site and --via need a token from `kvp2p join-token create --edge`")
@@ -151,8 +152,11 @@ def init(
         f"account id   {document['account_id']}",
         f"node id      {document['node_id']}  ({name})",
         f"CA file      {created.ca_file}  (HTTPS clients need it; it is not secret)",
-        f"console      {document['console_url']}  (when the node runs)",
     ]
+    if is_edge:
+        document["console_url"] = None  # only members have the console
+    else:
+        lines.append(f"console      {document['console_url']}  (when the node runs)")
     if created.admin_token:
         lines.append(f"admin token  {created.admin_token}  (store it now: it is shown only once)")
     with undone_if_not_printed(lambda: shutil.rmtree(created.directory)):
