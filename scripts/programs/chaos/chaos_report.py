@@ -13,8 +13,8 @@ from statistics import median
 from typing import Any
 
 from scripts.programs.chaos.fault_injection import NO_EFFECT, RECOVERED
-from scripts.programs.chaos.fault_plan import KINDS
-from scripts.programs.chaos.final_state import EQUAL_AFTER
+from scripts.programs.chaos.fault_plan import ALL_KINDS
+from scripts.programs.chaos.final_state import EDGE_ROWS, EQUAL_AFTER
 from scripts.programs.chaos.impossible_faults import NEVER_MADE
 from scripts.programs.chaos.journal import Journal
 from scripts.programs.chaos.steady_load import load_lines
@@ -34,6 +34,7 @@ from scripts.simulator.history import (
     Read,
     Record,
     StoreState,
+    WatchOpened,
 )
 
 OPERATIONS = (Invoked, Read, Listing, LinearizableRead)
@@ -56,7 +57,7 @@ def describe(history: Sequence[Record], violations: Sequence[Violation]) -> dict
         "listings": sum(isinstance(one, Listing) for one in history),
         "linearizable_reads": sum(isinstance(one, LinearizableRead) for one in history),
         "watching": dict(count_watching(history)),
-        "faults": {kind: effects[kind] for kind in KINDS if kind in enabled},
+        "faults": {kind: effects[kind] for kind in ALL_KINDS if kind in enabled},
         "without_effect": dict(
             Counter(
                 one.what.removeprefix(NO_EFFECT)
@@ -64,16 +65,38 @@ def describe(history: Sequence[Record], violations: Sequence[Violation]) -> dict
                 if one.what.startswith(NO_EFFECT)
             )
         ),
-        "not_made": [kind for kind in KINDS if kind not in enabled],
+        "not_made": [kind for kind in ALL_KINDS if kind not in enabled],
         "recovered_s": {
-            kind: _spread(_seconds(measured, RECOVERED + kind)) for kind in KINDS if kind in enabled
+            kind: _spread(_seconds(measured, RECOVERED + kind))
+            for kind in ALL_KINDS
+            if kind in enabled
         },
         "without_leader_s": _spread(_seconds_without_leader(history)),
         "windows_without_writes_s": _gaps([one for one in ended if one.ending == "acked"]),
         "equal_after_s": next(iter(_seconds(measured, EQUAL_AFTER)), None),
         "rows_compared": sum(len(one.rows) for one in history if isinstance(one, StoreState)),
+        "edges": _describe_edges(history, measured),
         "violations": [str(violation) for violation in violations],
     }
+
+
+def _describe_edges(history: Sequence[Record], measured: Sequence[Measured]) -> dict[str, int]:
+    """Return what clients did at the edges, and how many of their rows were compared."""
+    rows = {one.node: one.value for one in measured if one.what == EDGE_ROWS}
+    writes = {one.write for one in history if isinstance(one, Invoked) and one.node in rows}
+    counts = {
+        "acked writes": sum(
+            isinstance(one, Ended) and one.ending == "acked" and one.write in writes
+            for one in history
+        ),
+        "reads": sum(
+            isinstance(one, Read | Listing | LinearizableRead) and one.node in rows
+            for one in history
+        ),
+        "watches": sum(isinstance(one, WatchOpened) and one.node in rows for one in history),
+        "rows compared": sum(rows.values()),
+    }
+    return counts if rows else {}
 
 
 def show_counts(journal: Journal) -> str:
@@ -133,6 +156,7 @@ def print_table(document: Mapping[str, Any]) -> None:
         ("reads", f"{document['reads']} of single keys, {document['listings']} of whole lists"),
         ("linearizable reads", document["linearizable_reads"]),
         *([("watchers", describe_watching(document["watching"]))] if document["watching"] else []),
+        *([("at edges", _show(document["edges"]))] if document["edges"] else []),
         *load_lines(document.get("load")),
         ("faults with an effect", _show(document["faults"])),
         ("without an effect", _show(document["without_effect"])),

@@ -19,7 +19,7 @@ from scripts.programs.chaos.contending_sessions import ContendingSession
 from scripts.programs.chaos.fault_injection import inject_faults
 from scripts.programs.chaos.fault_plan import last_partition, plan
 from scripts.programs.chaos.final_reads import read_everything
-from scripts.programs.chaos.final_state import wait_for_final_state
+from scripts.programs.chaos.final_state import compare_edges, wait_for_final_state
 from scripts.programs.chaos.impossible_faults import find_impossible_faults
 from scripts.programs.chaos.journal import Journal, journal_at
 from scripts.programs.chaos.presets import Preset
@@ -30,7 +30,7 @@ from scripts.programs.chaos.steady_load import (
     find_violations,
     judged_seconds,
 )
-from scripts.programs.chaos.target_cluster import TargetCluster
+from scripts.programs.chaos.target_cluster import NAMESPACE, TargetCluster
 from scripts.programs.chaos.watching_clients import WatchingClient
 from scripts.programs.cluster.start_nodes import start_cluster
 from scripts.programs.cluster_clients import create_namespace, open_clients
@@ -88,10 +88,11 @@ async def run(preset: Preset, seed: int, directory: Path) -> dict[str, Any]:
         async with AsyncExitStack() as stack:
             config = LOAD_CLIENT if preset.writes_per_s else CLIENT
             clients = await open_clients(stack, state, state.nodes, config)
-            namespace = await create_namespace("chaos", list(clients.values()))
+            namespace = await create_namespace(NAMESPACE, list(clients.values()))
+            await target.add_edges(preset.edges)
 
             async def make_session(number: int, names: Sequence[str]) -> Session:
-                nodes = [state.node(name) for name in names]
+                nodes = [target.node(name) for name in names]
                 own = await open_clients(stack, state, nodes, config)
                 randomness = random.Random(f"{seed}/session/{number}")
                 if 0 < number <= CONTENDING_SESSIONS:
@@ -101,10 +102,10 @@ async def run(preset: Preset, seed: int, directory: Path) -> dict[str, Any]:
             probes = Probes(
                 {
                     name: await make_session(SESSIONS + 1 + index, [name])
-                    for index, name in enumerate(target.names)
+                    for index, name in enumerate(target.names + target.edges)
                 }
             )
-            strikes = plan(target.names, seconds, seed, kinds, fired_min)
+            strikes = plan(target.names, seconds, seed, kinds, fired_min, edges=target.edges)
             if preset.writes_per_s and "cut" in kinds:
                 strikes.append(last_partition(target.names, seconds, seed))
             inject = partial(inject_faults, target, strikes, probes.write_through)
@@ -139,7 +140,11 @@ async def _run_sessions(
 
     The watchers go on until the nodes are equal, and then catch up.
     """
-    sessions = [await make_session(number + 1, target.names) for number in range(SESSIONS)]
+    # Contending sessions create namespaces and tokens, which needs a member.
+    sessions = [
+        await make_session(number, target.names + target.edges * (number > CONTENDING_SESSIONS))
+        for number in range(1, SESSIONS + 1)
+    ]
     ended = trio.Event()
     async with trio.open_nursery() as watching:
         for watcher in watchers:
@@ -212,3 +217,4 @@ async def _read_everywhere(
 async def _finish(target: TargetCluster, probes: Probes, preset: Preset, shown: Progress) -> None:
     shown.begin(lambda: f"waiting until all nodes are equal, {show_counts(target.journal)}")
     await wait_for_final_state(target, probes, preset.equal_seconds_max)
+    await compare_edges(target)

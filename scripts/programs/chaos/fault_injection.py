@@ -14,8 +14,8 @@ from typing import Final, Protocol
 import trio
 
 from kvp2p.core.errors import KvError
-from scripts.programs.chaos import member_faults, network_faults, process_faults
-from scripts.programs.chaos.fault_plan import LEADER, Strike
+from scripts.programs.chaos import edge_faults, member_faults, network_faults, process_faults
+from scripts.programs.chaos.fault_plan import LEADER, LIE_KINDS, Strike
 from scripts.programs.chaos.target_cluster import Effect, TargetCluster
 from scripts.programs.cluster.state_file import CannotError
 from scripts.simulator.history import Measured
@@ -54,6 +54,10 @@ _FAULTS: Final[dict[str, tuple[Fault, str]]] = {
     "slow": (network_faults.slow, "slow"),
     "stall": (network_faults.stall, "stall"),
     "reset": (network_faults.reset, ""),
+    "kill_edge": (process_faults.kill, "node"),
+    "pause_edge": (edge_faults.pause_edge, "node"),
+    "cut_site": (edge_faults.cut_site, "cut_site"),
+    **dict.fromkeys(LIE_KINDS, (edge_faults.lie, "lie")),
 }
 
 

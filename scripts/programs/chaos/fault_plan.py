@@ -112,9 +112,25 @@ KINDS: Final[dict[str, Kind]] = {
     "reset": Kind(40, (0.0, 0.0), _pair),
 }
 
+LIE_KINDS: Final = ("forge", "replay", "withhold", "flood")  # see lying_relay.py
+# These kinds choose their nodes from the edges.
+EDGE_KINDS: Final[dict[str, Kind]] = {
+    "kill_edge": Kind(30, (0.2, 10.0), any_node, _KILLED_AGAIN_MS),
+    "pause_edge": Kind(45, _LONGER_THAN_ANY_TIMEOUT, any_node),
+    "cut_site": Kind(60, (2.0, 25.0), _all_nodes),  # an edge gives up a member after 20 s
+    **dict.fromkeys(LIE_KINDS, Kind(120, (3.0, 10.0), _all_nodes)),
+}
+ALL_KINDS: Final = KINDS | EDGE_KINDS
+
 
 def plan(
-    names: Sequence[str], seconds: float, seed: int, kinds: Mapping[str, Kind], count_min: int
+    names: Sequence[str],
+    seconds: float,
+    seed: int,
+    kinds: Mapping[str, Kind],
+    count_min: int,
+    *,
+    edges: Sequence[str] = (),
 ) -> list[Strike]:
     """Draw the faults of a run, at least `count_min` of each kind.
 
@@ -131,7 +147,7 @@ def plan(
                 Strike(
                     at_s,
                     name,
-                    kind.nodes(randomness, names, index),
+                    kind.nodes(randomness, edges if name in EDGE_KINDS else names, index),
                     randomness.uniform(*kind.hold_s),
                     randomness.randint(*kind.amount),
                 )

@@ -17,16 +17,18 @@ import trio
 from kvp2p.store.reads.replica import Replica
 from scripts.programs.chaos.client_sessions import Probes
 from scripts.programs.chaos.journal import issued_positions
-from scripts.programs.chaos.target_cluster import POLL_SECONDS, TargetCluster, in_thread
+from scripts.programs.chaos.target_cluster import NAMESPACE, POLL_SECONDS, TargetCluster, in_thread
 from scripts.programs.cluster.node_socket import read_leader_clock_ms
 from scripts.programs.cluster.node_status import are_equal
 from scripts.programs.cluster.partition import heal
 from scripts.programs.cluster.state_file import CannotError
+from scripts.simulator.checkers.violations import SYSTEM
 from scripts.simulator.history import Measured, StoreState
 from scripts.simulator.store_inspection import state_of
 
 WAIT_SECONDS_MAX = 60.0  # for each step
 EQUAL_AFTER = "equal after ms"  # the name of a `Measured` record
+EDGE_ROWS = "rows of an edge compared"  # another one
 
 Statuses = Sequence[Mapping[str, Any]]  # the status documents of all nodes
 
@@ -43,7 +45,7 @@ async def wait_for_final_state(
     journal = target.journal
     with trio.move_on_after(WAIT_SECONDS_MAX) as scope:
         async with trio.open_nursery() as nursery:
-            for name in target.names:
+            for name in target.names + target.edges:
                 nursery.start_soon(probes.write_through, name)
     if scope.cancelled_caught:
         text = f"not every node takes writes {WAIT_SECONDS_MAX:.0f} s after the last repair"
@@ -72,6 +74,40 @@ async def wait_for_final_state(
             ]
     for state in states:
         journal.add(state)
+
+
+async def compare_edges(target: TargetCluster) -> None:
+    """Check that each edge becomes ready, with the rows of its namespace and no others."""
+    journal = target.journal
+    for name in target.edges:
+        edge = member = None
+        with trio.move_on_after(WAIT_SECONDS_MAX) as scope:
+            while edge is None or member is None or edge.position != member.position:
+                await trio.sleep(POLL_SECONDS)
+                status = await target.status(name)
+                if status.get("ready") and not status["pending_values"]:
+                    edge = await in_thread(_read_store, target, name)
+                    member = await in_thread(_read_store, target, target.names[0])
+        if scope.cancelled_caught or edge is None or member is None:
+            text = f"it lacks writes or is not ready {WAIT_SECONDS_MAX:.0f} s after the last repair"
+            journal.add_alarm(name, "L", text)
+            continue
+        with Replica(target.node(member.node).directory) as replica:
+            namespace = replica.resolve(NAMESPACE).hex()
+        for text in differences(member, edge, namespace):
+            journal.add_alarm(name, "C1", text)
+        count = sum(row.namespace == namespace for row in edge.rows)
+        journal.add(Measured(journal.now_ns(), name, EDGE_ROWS, count, 0))
+
+
+def differences(member: StoreState, edge: StoreState, namespace: str) -> list[str]:
+    """Return how the store of an edge differs from one namespace of a member."""
+    wanted = {row for row in member.rows if row.namespace == namespace}
+    found = {row for row in edge.rows if row.namespace != SYSTEM}
+    return [
+        *sorted(f"it lacks {row}, which {member.node} has" for row in wanted - found),
+        *sorted(f"it must not have {row}" for row in found - wanted),
+    ]
 
 
 async def _wait_until(

@@ -26,7 +26,7 @@ def find_impossible_faults() -> dict[str, str]:
         found["full_disk"] = f"the size of another process's files cannot be limited: {reason}"
     if (reason := _try_address()) is not None:
         found |= dict.fromkeys(
-            ("cut", "cut_one_way", "slow", "stall", "reset"),
+            ("cut", "cut_one_way", "slow", "stall", "reset", "cut_site"),
             f"nodes cannot have addresses of their own: {reason}",
         )
     return found

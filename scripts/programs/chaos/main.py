@@ -2,7 +2,8 @@
 
 Faults strike one after the other and at the same time: processes are killed and paused, links are
 cut, slowed and reset, disks fill up, clocks are wrong, machines are lost for good, also that of the
-leader. Meanwhile the leadership moves, and members come and go. Then everything is repaired.
+leader. Meanwhile the leadership moves, and members come and go. Clients also use a site of
+edges. These are killed, paused and cut off, and lying relays join them. Then everything is repaired.
 All nodes must become equal, and the checkers of the simulator judge the whole history (see
 kvp2p/docs/guarantees.md). DIR/history.jsonl keeps the history; --check judges it again.
 
@@ -29,7 +30,7 @@ from pathlib import Path
 from kvp2p.cli.standard_streams import run_program
 from scripts.programs.chaos.chaos_report import describe, print_table
 from scripts.programs.chaos.chaos_run import run
-from scripts.programs.chaos.fault_plan import KINDS
+from scripts.programs.chaos.fault_plan import ALL_KINDS, EDGE_KINDS
 from scripts.programs.chaos.journal import read_journal
 from scripts.programs.chaos.presets import PRESETS
 from scripts.programs.cluster_trial import make_parser, run_trial
@@ -53,13 +54,16 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
         "--faults",
         metavar="KIND,...",
         help="make only these kinds of faults. The preset mixed can make "
-        f"{', '.join(KINDS)} (default: all of these)",
+        f"{', '.join(ALL_KINDS)} (default: all of these)",
     )
     parser.add_argument(
         "--rate", type=float, metavar="R", help="writes per second, for a preset with a steady load"
     )
     parser.add_argument(
-        "--nodes", type=int, metavar="N", help="nodes of the cluster, 3 or more (default: 5)"
+        "--nodes", type=int, metavar="N", help="members of the cluster, 3 or more (default: 5)"
+    )
+    parser.add_argument(
+        "--edges", type=int, metavar="N", help="honest edges, for the preset mixed (default: 3)"
     )
     parser.add_argument(
         "--check",
@@ -69,6 +73,11 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
     )
     parsed = parser.parse_args(arguments)
     preset = PRESETS[parsed.preset]
+    if parsed.edges is not None:
+        if parsed.edges < 0 or (parsed.edges and preset.writes_per_s):
+            parser.error("--edges must be 0 or more, and needs the preset mixed")
+        kinds = {n: one for n, one in preset.kinds.items() if parsed.edges or n not in EDGE_KINDS}
+        preset = replace(preset, edges=parsed.edges, kinds=kinds)
     if parsed.faults is not None:
         names = parsed.faults.split(",")
         if unknown := set(names) - preset.kinds.keys():

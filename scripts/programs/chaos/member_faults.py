@@ -35,7 +35,7 @@ async def lose(target: TargetCluster, strike: Strike) -> Effect:
         await in_thread(signal_node, target.node(name), signal.SIGKILL)
         await trio.sleep(strike.hold_s)
         mending_at = trio.current_time()
-        await _retry(partial(replace_node, target.directory, name))
+        await retry(partial(replace_node, target.directory, name))
         target.journal.disks[name] += 1
         await target.start(name, strike.amount)
     return Effect(f"replaced after {strike.hold_s:.1f} s", mending_at)
@@ -59,7 +59,7 @@ async def move(target: TargetCluster, _: Strike) -> Effect:
 
 async def join(target: TargetCluster, strike: Strike) -> Effect:
     """Add a node to the cluster, and remove it again."""
-    name = await _retry(partial(add_member, target.directory))
+    name = await retry(partial(add_member, target.directory))
     await in_thread(restart_node, target.directory, name, READY_SECONDS)
     await trio.sleep(strike.hold_s)
     mending_at = trio.current_time()
@@ -67,7 +67,7 @@ async def join(target: TargetCluster, strike: Strike) -> Effect:
     return Effect(f"{name} for {strike.hold_s:.1f} s", mending_at)
 
 
-async def _retry(let_join: Callable[[], Result]) -> Result:
+async def retry(let_join: Callable[[], Result]) -> Result:
     """Let a new node join, and try again if that fails, as an operator would.
 
     Joining needs a leader, and other faults may leave the cluster without one for some seconds.

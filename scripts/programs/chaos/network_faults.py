@@ -31,24 +31,24 @@ async def cut(target: TargetCluster, strike: Strike) -> Effect:
     others = [name for name in target.names if name not in strike.nodes]
     pairs = [(one, other) for one in strike.nodes for other in others]
     both_ways = [*pairs, *((other, one) for one, other in pairs)]
-    return await _hold(target, strike, both_ways, {"cut": True})
+    return await hold(target, strike, both_ways, {"cut": True})
 
 
 async def cut_one_way(target: TargetCluster, strike: Strike) -> Effect:
     """Cut the link from one node to another. The other direction still works."""
-    return await _hold(target, strike, [_pair(strike)], {"cut": True})
+    return await hold(target, strike, [_pair(strike)], {"cut": True})
 
 
 async def stall(target: TargetCluster, strike: Strike) -> Effect:
     """Hold the bytes from one node to another, as if the receiver did not read."""
-    return await _hold(target, strike, [_pair(strike)], {"stall": True})
+    return await hold(target, strike, [_pair(strike)], {"stall": True})
 
 
 async def slow(target: TargetCluster, strike: Strike) -> Effect:
     """Delay a link and limit its rate, in both directions."""
     one, other = _pair(strike)
     faults = {"delay_ms": strike.amount, "rate_kbps": RATE_KBPS}
-    return await _hold(target, strike, [(one, other), (other, one)], faults)
+    return await hold(target, strike, [(one, other), (other, one)], faults)
 
 
 async def reset(target: TargetCluster, strike: Strike) -> Effect:
@@ -68,7 +68,7 @@ def _pair(strike: Strike) -> Pair:
     return one, other
 
 
-async def _hold(
+async def hold(
     target: TargetCluster, strike: Strike, pairs: Sequence[Pair], faults: dict[str, Any]
 ) -> Effect:
     """Put faults on links for the planned time, and watch whether bytes wait there."""

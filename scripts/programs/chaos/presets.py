@@ -6,7 +6,14 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
 
-from scripts.programs.chaos.fault_plan import KINDS, Kind, leader, leader_or_any, no_node, one_side
+from scripts.programs.chaos.fault_plan import (
+    ALL_KINDS,
+    Kind,
+    leader,
+    leader_or_any,
+    no_node,
+    one_side,
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -22,6 +29,7 @@ class Preset:
     kinds: Mapping[str, Kind]
     writes_per_s: float = 0.0
     nodes: int = 5
+    edges: int = 0  # of one site; only sessions use them, not a steady load
     # How long the nodes may take to become equal after the last fault. This is long, because a node
     # may still be copying all data then, and large values may be on their way.
     equal_seconds_max: float = 60.0
@@ -35,7 +43,8 @@ PRESETS: Final[dict[str, Preset]] = {
     "mixed": Preset(
         question="does every promise hold under all kinds of faults at once?",
         minutes=10,
-        kinds=KINDS,
+        kinds=ALL_KINDS,
+        edges=3,
     ),
     "kill-leader": Preset(
         question="how many writes fail while the leader and other nodes are killed?",

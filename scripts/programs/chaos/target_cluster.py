@@ -1,8 +1,8 @@
 """The cluster under test: starts its nodes, and tells faults and checks what state they are in.
 
 Keeps true: the processes of a node have at most one fault at a time. There is also never more than
-one `cut`, one `stall`, one `slow` and one new member at a time. So the repair of one fault never
-ends another one. A node loses its disk only while all other voters still have theirs: more
+one `cut`, `cut_site`, `stall`, `slow`, liar and new member at a time. So the repair of one fault
+never ends another one. A node loses its disk only while all other voters still have theirs: more
 could cost acknowledged writes. Blocking calls run in threads, so that the clients can work
 meanwhile.
 """
@@ -14,6 +14,7 @@ import time
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
@@ -23,10 +24,12 @@ from scripts.programs.chaos.fault_plan import Strike
 from scripts.programs.chaos.journal import Journal
 from scripts.programs.cluster.node_status import ask_status, find_leader, read_pids
 from scripts.programs.cluster.signals import signal_node
-from scripts.programs.cluster.start_nodes import launch, wait_until_ready
+from scripts.programs.cluster.start_nodes import add_edges, launch, wait_until_ready
 from scripts.programs.cluster.state_file import CannotError, Node, read_state
 from scripts.simulator.history import Measured
 
+NAMESPACE = "chaos"  # of the sessions, and the only one of the edges
+SITE = "shop"
 POLL_SECONDS = 0.05
 # How long a node may take to become ready, and the nodes to have a leader. This is long, because a
 # partition may separate a node from those that have the data it lacks.
@@ -68,18 +71,24 @@ class Outage(NamedTuple):
 
 
 class TargetCluster:
-    """A cluster made with `start --faults`. `names` are its first nodes. Faults may add others for
-    a while.
+    """A cluster made with `start --faults`. `names` are its first members, and `edges` its honest
+    edges. Faults may add other nodes for a while.
     """
 
     def __init__(self, directory: Path, journal: Journal) -> None:
         self.directory = directory
         self.journal = journal
         self.names = tuple(node.name for node in read_state(directory).nodes)
+        self.edges: tuple[str, ...] = ()
         self.clock_ahead_ms = 0  # the clock of a leader was ahead by at most this
         self.outages: list[Outage] = []
         # A lock for each node, and for each kind of fault that happens once at a time.
         self.locks: defaultdict[str, trio.Lock] = defaultdict(trio.Lock)
+
+    async def add_edges(self, count: int) -> None:
+        """Start a site of writable edges."""
+        add = partial(add_edges, self.directory, count, [NAMESPACE], site=SITE, is_writable=True)
+        self.edges = tuple(edge.name for edge in await in_thread(add))
 
     def node(self, name: str) -> Node:
         """Return a node of the state file."""

@@ -69,7 +69,9 @@ class WatchingClient:
     async def _watch(self, *, ends_when_ready: bool) -> bool:
         """Watch at any node. Return True if it ends at `ready`, False if the node ends it."""
         journal, state = self._target.journal, read_state(self._target.directory)
-        node = self._random.choice([one for one in state.nodes if one.name in self._target.names])
+        # End at a member: the checkers compare the keys of a watcher with the store of its node.
+        edges = () if ends_when_ready else self._target.edges
+        node = state.node(self._random.choice([*self._target.names, *edges]))
         request = (
             f"GET /v1/{self._namespace}?watch&values&prefix={self._prefix} HTTP/1.1\r\n"
             f"Host: {HOST}\r\nAuthorization: Bearer {state.admin_token}\r\n"
