@@ -63,7 +63,7 @@ class LyingLinks(EdgeLinks):
         return link is not None and link.is_open and not link.is_member
 
     def _on_link_event(self, event: LinkEvent) -> None:
-        """Take deltas only from a member. So this edge is a root, and is never below its victims."""
+        """Take deltas only from a member. So this edge is a root, and never below its victims."""
         if isinstance(event, Arrived) and self._is_neighbour(event.link):
             if isinstance(event.message, Push):
                 return

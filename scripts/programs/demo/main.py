@@ -2,8 +2,9 @@
 
 The demo starts three nodes and writes the translations of the pycountry package through a node that
 does not lead. It reads every key at every node, and kills the leader for good. Then it shows how
-soon writes go on, and compares everything again. All traffic is encrypted, and so are the disks. At
-the end, the demo looks for clear text there.
+soon writes go on, and compares everything again. All traffic is encrypted, and so are the disks.
+The demo looks for clear text there. At the end, a shop with three edges is cut off, keeps
+answering, and catches up.
 
 Exit status: 0 everything worked; 1 a step failed or a value differed; 130 interrupted. No process
 keeps running, except with --keep.
@@ -28,6 +29,7 @@ from scripts.programs.cluster.start_nodes import start_cluster
 from scripts.programs.cluster.state_file import STATE_FILE, CannotError, UsageError
 from scripts.programs.demo.catalogues import DOMAINS, read_catalogues
 from scripts.programs.demo.output import console, heading
+from scripts.programs.demo.shop import show_shop
 from scripts.programs.demo.steps import NAMESPACE, Demo, StepFailed
 
 NODES = 3
@@ -98,6 +100,7 @@ def main() -> int:
         settings = {**SETTINGS, "master_key": create_master_key(place)}
         demo = Demo(directory, start_cluster(directory, NODES, settings=settings), entries)
         demo.run()
+        show_shop(place / "shop", settings, demo.summary)
         console.print()
         demo.summary.print()
         console.print(f"{time.monotonic() - began:.0f} s in all")

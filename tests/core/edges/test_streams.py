@@ -91,7 +91,7 @@ def test_edge_with_a_title_has_the_tokens_of_the_first_account_before_the_title_
     world.add_token("limited", MENU)
     edge = world.add_edge("till", namespaces=(pattern,))
     world.run(1)
-    assert system_keys(edge) == ({token} if has_token else set())
+    assert system_keys(edge) == ({token, world.add_token("writer")} if has_token else set())
 
 
 def test_token_that_was_revoked_since_is_never_sent() -> None:

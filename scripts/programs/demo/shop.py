@@ -1,0 +1,151 @@
+"""The last steps of the demo: a site of edges is cut off, keeps answering, and catches up.
+
+They have a cluster of their own, because only links through the fault proxy can be cut. That proxy
+would slow down the earlier steps.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from contextlib import AsyncExitStack
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import trio
+
+from kvp2p.client import RequestFailed
+from scripts.programs.cluster.node_status import POLL_SECONDS, ask_status
+from scripts.programs.cluster.partition import heal, partition
+from scripts.programs.cluster.signals import stop_cluster
+from scripts.programs.cluster.start_nodes import add_edges, start_cluster
+from scripts.programs.cluster.state_file import STATE_FILE, State, read_state
+from scripts.programs.cluster_clients import create_namespace, open_clients
+from scripts.programs.demo.output import Summary, console, heading
+from scripts.programs.demo.steps import CLIENT, WAIT_SECONDS_MAX, StepFailed, in_parallel
+from scripts.programs.outcome_client import Acked, OutcomeClient
+
+EDGES = 3
+PRICES, PAYROLL = "prices", "payroll"
+KEYS = [f"item/{number}" for number in range(100)]
+OLD_PRICE, NEW_PRICE = b"4.20", b"4.50"
+
+_Statuses = dict[str, dict[str, Any]]  # by the name of the edge
+
+
+def show_shop(directory: Path, settings: Mapping[str, object], summary: Summary) -> None:
+    """Run these steps on a new cluster in `directory`, and stop it."""
+    heading(f"8  Another cluster: one member, and a shop with {EDGES} edges that hold {PRICES!r}")
+    try:
+        start_cluster(directory, 1, gateways=1, has_faults=True, settings=settings)
+        trio.run(_Shop(directory, summary).run)
+    finally:
+        if (directory / STATE_FILE).exists():
+            stop_cluster(directory)
+
+
+class _Shop:
+    def __init__(self, directory: Path, summary: Summary) -> None:
+        self._directory = directory
+        self._summary = summary
+        self._edges: dict[str, OutcomeClient] = {}
+
+    @property
+    def _state(self) -> State:
+        return read_state(self._directory)
+
+    async def run(self) -> None:
+        # This unwraps an error from the nurseries of the clients.
+        await in_parallel([self._run])
+
+    async def _run(self) -> None:
+        async with AsyncExitStack() as stack:
+            (member,) = (await open_clients(stack, self._state, self._state.nodes, CLIENT)).values()
+            for title in (PRICES, PAYROLL):
+                await create_namespace(title, [member])
+            await _set_prices(member, OLD_PRICE)
+            add = partial(add_edges, self._directory, EDGES, [PRICES], site="shop")
+            edges = await trio.to_thread.run_sync(add)
+            self._edges = await open_clients(stack, self._state, edges, CLIENT)
+            await self._show_tree()
+            await self._cut_off(member)
+            await self._catch_up()
+
+    async def _show_tree(self) -> None:
+        def has_one_root(statuses: _Statuses) -> bool:
+            upstreams = [one["upstream"] for one in statuses.values()]
+            return all(upstreams) and upstreams.count("n1") == 1
+
+        for name, status in (await self._wait_for("formed one tree", has_one_root)).items():
+            console.print(f"  {name} gets its writes from {status['upstream']}")
+        console.print("  So a write crosses the line to the shop once. Nobody has configured this.")
+        try:
+            await self._edges["e1"].get(PAYROLL, "anna")
+        except RequestFailed as error:
+            console.print(f"  A read of {PAYROLL!r} at e1 is refused: {error.code}")
+        else:
+            raise StepFailed(f"e1 answers for {PAYROLL!r}, which it must not hold")
+
+    async def _cut_off(self, member: OutcomeClient) -> None:
+        heading(f"9  Cut the line to the shop. Meanwhile the member raises all {len(KEYS)} prices")
+        await trio.to_thread.run_sync(partition, self._directory, [",".join(self._edges)])
+        await _set_prices(member, NEW_PRICE)
+        statuses = await self._wait_for(
+            "noticed the cut", lambda found: all(one["lag_ms"] for one in found.values())
+        )
+        counts = await self._count(OLD_PRICE)
+        for name, count in counts.items():
+            console.print(
+                f"  {name} answers {count} reads with the old price, and reports a lag of "
+                f"{statuses[name]['lag_ms'] / 1_000:.1f} s"
+            )
+        answered, asked = sum(counts.values()), EDGES * len(KEYS)
+        self._summary.add(
+            "reads at edges that are cut off", f"{answered} of {asked}", good=answered == asked
+        )
+
+    async def _catch_up(self) -> None:
+        heading("10  Repair the line")
+        await trio.to_thread.run_sync(heal, self._directory)
+        began = trio.current_time()
+        await self._wait_for(
+            "caught up", lambda found: not any(one["lag_ms"] for one in found.values())
+        )
+        seconds = trio.current_time() - began
+        new, asked = sum((await self._count(NEW_PRICE)).values()), EDGES * len(KEYS)
+        console.print(f"  After {seconds:.1f} s no edge lags, and {new} reads get the new price.")
+        self._summary.add(
+            "new prices at the edges", f"{new} of {asked}, after {seconds:.1f} s", good=new == asked
+        )
+
+    async def _count(self, price: bytes) -> dict[str, int]:
+        """Read all keys at each edge, and return how many have this price."""
+        return {
+            name: sum(
+                found is not None and found.value == price
+                for found in await client.get_many(PRICES, KEYS)
+            )
+            for name, client in self._edges.items()
+        }
+
+    async def _wait_for(self, what: str, condition: Callable[[_Statuses], bool]) -> _Statuses:
+        state = self._state
+        with trio.move_on_after(WAIT_SECONDS_MAX):
+            while True:
+                statuses = {
+                    edge.name: await trio.to_thread.run_sync(ask_status, state, edge) or {}
+                    for edge in state.edges
+                }
+                if all(statuses.values()) and condition(statuses):
+                    return statuses
+                await trio.sleep(POLL_SECONDS)
+        raise StepFailed(f"the edges have not {what} within {WAIT_SECONDS_MAX:.0f} s")
+
+
+async def _set_prices(member: OutcomeClient, price: bytes) -> None:
+    async def put(key: str) -> None:
+        outcome = await member.put(PRICES, key, price)
+        if not isinstance(outcome, Acked):
+            raise StepFailed(f"the write of {key!r} was not acknowledged: {outcome}")
+
+    await in_parallel([partial(put, key) for key in KEYS])

@@ -1,0 +1,207 @@
+"""Three data centres and three branches behind NAT, set up with the commands of the documents.
+
+    dc1 dc2 dc3    198.51.100.1 to 3
+    berlin         till-1, and till-2, which can reach only till-1
+    paris          till-3
+    office         a member that does not vote, and can dial only dc3
+
+Each machine is a network namespace, and each branch has a router that masquerades. The tests run in
+order, on one cluster. They need `ip`, `nft`, `unshare` and `nsenter`, but no privilege.
+"""
+
+import json
+import shlex
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import pytest
+
+from tests.system.cluster.test_changed_addresses import Machine
+from tests.test_documents import ROOT, code_blocks
+from tests.waiting import wait_until
+
+pytestmark = [pytest.mark.long, pytest.mark.deadline_s(300)]
+GUIDE = ROOT / "kvp2p/docs/edges.md"
+INTERNET, LAN = "198.51.100", "192.168.1"  # all branches have the same private addresses
+# `random` gives each connection another port, so no connection from outside can use a mapping.
+ROUTER_RULES = """table ip router {
+    chain translate { type nat hook postrouting priority 100; oifname eth0 masquerade random; }
+    chain pass { type filter hook forward priority 0; iifname eth0 ct state new drop; %s }
+}"""
+
+
+class Company(NamedTuple):
+    machines: dict[str, Machine]
+    routers: dict[str, Machine]
+
+
+def plug(machine: Machine, switch: Machine, address: str) -> None:
+    switch.ip(
+        f"link add name port{machine.pid} type veth peer name eth0 netns {machine.pid}",
+        f"link set port{machine.pid} master switch up",
+    )
+    machine.ip("link set lo up", "link set eth0 up", f"address add {address}/24 dev eth0")
+
+
+def build_network(stack: ExitStack, folder: Path) -> Company:
+    internet = Machine(stack, folder, "unshare", "--map-root-user", "--net")
+    internet.ip("link add name switch type bridge", "link set switch up")
+
+    def new(name: str, switch: Machine, address: str) -> Machine:
+        machine = Machine(stack, folder / name, *internet.enter, "unshare", "--net")
+        plug(machine, switch, address)
+        return machine
+
+    machines = {f"dc{n}": new(f"dc{n}", internet, f"{INTERNET}.{n}") for n in (1, 2, 3)}
+    routers = {}
+    branches = {
+        "berlin": (["till-1", "till-2"], f"iifname switch oifname eth0 ip saddr {LAN}.11 drop;"),
+        "paris": (["till-3"], ""),
+        "office": (["office"], f"ip daddr {{ {INTERNET}.1, {INTERNET}.2 }} drop;"),
+    }
+    for number, (branch, (names, firewall)) in enumerate(branches.items(), 101):
+        router = routers[branch] = new(f"{branch}-router", internet, f"{INTERNET}.{number}")
+        router.ip("link add name switch type bridge", "link set switch up")
+        router.ip(f"address add {LAN}.1/24 dev switch")
+        router.must_run("sh", "-c", "echo 1 > /proc/sys/net/ipv4/ip_forward")
+        router.must_run("nft", ROUTER_RULES % firewall)
+        for host, name in enumerate(names, 10):
+            machines[name] = new(name, router, f"{LAN}.{host}")
+            machines[name].ip(f"route add default via {LAN}.1")
+    return Company(machines, routers)
+
+
+def commands_of(heading: str) -> list[str]:
+    """Return the commands in a section of the guide."""
+    return "".join(code_blocks(GUIDE, heading)).replace("\\\n", "").splitlines()
+
+
+def type_in(machine: Machine, command: str) -> str:
+    """Run a command in the folder that has the directories of the nodes, and return its output."""
+    folder = shlex.quote(str(machine.directory.parent))
+    return machine.must_run("sh", "-c", f"cd {folder} && {command}").strip()
+
+
+def listed_edges(company: Company) -> dict[str, dict[str, Any]]:
+    found = json.loads(company.machines["dc1"].ask("GET /admin/v1/edges"))
+    return {one["name"]: one for one in found["edges"]}
+
+
+@pytest.fixture(scope="module")
+def company(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Company]:
+    with ExitStack() as stack:
+        company = build_network(stack, tmp_path_factory.mktemp("shops"))
+        machines = company.machines
+        dc1 = machines["dc1"]
+        init = "kvp2p init --gateways 1 --dir"
+        created = json.loads(type_in(dc1, f"{init} dc1 --host {INTERNET}.1 --json"))
+        for machine in machines.values():
+            machine.environment["KVP2P_TOKEN"] = created["admin_token"]
+        dc1.start()
+        dc1.wait_for("/admin/v1/cluster", '"state":"well"')
+        token = json.loads(dc1.ask('POST /admin/v1/join-tokens {"uses":2}'))["join_token"]
+        for name in ("dc2", "dc3"):
+            type_in(machines[name], f"{init} {name} --join {token}")
+            machines[name].start()
+        for title in ("settings", "menu-berlin", "payroll"):
+            dc1.ask(f"PUT /v1/{title}")
+        dc1.ask("PUT /v1/settings/theme dark")
+
+        create, join, serve, _ = commands_of("Add edges")
+        assert serve == "kvp2p serve --dir ./till-1", "`Machine.start` does the same"
+        token = type_in(dc1, f"{create} --writable")
+        join = join.replace("TOKEN", token)
+        type_in(machines["till-1"], join)
+        machines["till-1"].start()
+        type_in(machines["till-3"], join.replace("till-1", "till-3").replace("berlin", "paris"))
+        machines["till-3"].start()
+        machines["till-1"].wait_for("/v1/settings/theme", "dark")
+        (join_through_till_1,) = commands_of("Sites")
+        type_in(machines["till-2"], join_through_till_1.replace("TOKEN", token))
+        machines["till-2"].start()
+
+        # A join token has the address of the node that has created it.
+        dc1.wait_for("/admin/v1/cluster", "All 3 nodes answer.", "any one")
+        token = type_in(machines["dc3"], "kvp2p join-token create --no-vote")
+        type_in(machines["office"], f"{init} office --join {token}")
+        machines["office"].start()
+        for machine in machines.values():
+            machine.wait_for("/v1/settings/theme", "dark")
+        yield company
+
+
+def test_nat_and_firewalls_block_what_they_should(company: Company) -> None:
+    def reaches(name: str, address: str) -> bool:
+        dial = f"exec 3<>/dev/tcp/{address}/8789"
+        return company.machines[name].run("timeout", "0.5", "bash", "-c", dial).returncode == 0
+
+    assert not reaches("dc1", f"{INTERNET}.101")
+    assert not reaches("dc1", f"{LAN}.10")
+    assert not reaches("till-2", f"{INTERNET}.1")
+    assert not reaches("office", f"{INTERNET}.1")
+    wait_until(lambda: reaches("till-1", f"{INTERNET}.1"))
+
+
+def test_each_branch_writes_and_all_others_see_it(company: Company) -> None:
+    machines = company.machines
+    assert json.loads(machines["dc1"].ask("GET /admin/v1/status"))["leader"]
+    for name in ("till-1", "till-2", "till-3", "office"):
+        assert '"version"' in machines[name].ask(f"PUT /v1/settings/{name} from-{name}")
+        assert machines[name].ask(f"GET /v1/settings/{name}").strip() == f"from-{name}"
+        for machine in machines.values():
+            machine.wait_for(f"/v1/settings/{name}", f"from-{name}")
+
+
+def test_token_of_the_guide_reads_at_an_edge_which_holds_only_its_namespaces(
+    company: Company,
+) -> None:
+    dc1, till = company.machines["dc1"], company.machines["till-2"]
+    token = type_in(dc1, commands_of("Add edges")[-1])
+    read = ("env", f"KVP2P_TOKEN={token}", "kvp2p", "get", "settings", "theme")
+    wait_until(lambda: till.run(*read).stdout == "dark")
+    assert "namespace_not_held" in till.ask("GET /v1/payroll/anna")
+
+
+def test_shops_go_on_when_a_router_and_a_till_get_new_addresses(company: Company) -> None:
+    machines = company.machines
+    company.routers["berlin"].set_address(f"{INTERNET}.201")
+    machines["till-3"].set_address(f"{LAN}.77")
+    machines["till-3"].ip(f"route add default via {LAN}.1")
+    machines["dc1"].ask("PUT /v1/settings/theme light")
+    for name in ("till-1", "till-2", "till-3"):
+        till = machines[name]
+        till.wait_for("/v1/settings/theme", "light")
+        wait_until(lambda till=till: '"version"' in till.ask("PUT /v1/settings/moved yes"))  # type: ignore[misc]
+
+
+def test_edge_list_shows_the_shops_and_status_exits_with_0(company: Company) -> None:
+    dc1 = company.machines["dc1"]
+
+    def upstreams() -> dict[str, str]:
+        return {name: one["upstream"] or "" for name, one in listed_edges(company).items()}
+
+    wait_until(lambda: all(upstreams().values()) and upstreams()["till-2"] == "till-1")
+    rows = type_in(dc1, commands_of("Watch and change edges")[0]).splitlines()
+    assert [row.split()[:2] for row in rows if row.startswith("till")] == [
+        ["till-1", "berlin"],
+        ["till-2", "berlin"],
+        ["till-3", "paris"],
+    ]
+    dc1.wait_for("/admin/v1/cluster", '"state":"well"', "All 4 nodes answer.")
+    for name in ("dc1", "office", "till-2"):
+        type_in(company.machines[name], "kvp2p status")
+
+
+def test_edge_is_changed_and_removed_as_documented(company: Company) -> None:
+    dc1, till = company.machines["dc1"], company.machines["till-1"]
+    _, change, remove = commands_of("Watch and change edges")
+    type_in(dc1, change)
+    till.wait_for("/v1/menu-berlin/soup", "namespace_not_held")
+    # till-2 has other namespaces than till-1 now, so it gets its writes through the tunnel.
+    dc1.ask("PUT /v1/menu-berlin/soup leek")
+    company.machines["till-2"].wait_for("/v1/menu-berlin/soup", "leek")
+    type_in(dc1, remove)
+    till.wait_for("/readyz", "removed")
+    till.wait_for("/v1/settings/theme", "light")
