@@ -132,10 +132,9 @@ class _Shop:
         state = self._state
         with trio.move_on_after(WAIT_SECONDS_MAX):
             while True:
-                statuses = {
-                    edge.name: await trio.to_thread.run_sync(ask_status, state, edge) or {}
-                    for edge in state.edges
-                }
+                statuses = await trio.to_thread.run_sync(
+                    lambda: {edge.name: ask_status(state, edge) or {} for edge in state.edges}
+                )
                 if all(statuses.values()) and condition(statuses):
                     return statuses
                 await trio.sleep(POLL_SECONDS)

@@ -10,6 +10,7 @@ import pytest
 
 from scripts.programs.chaos.chaos_run import WATCHERS, run
 from scripts.programs.chaos.fault_plan import (
+    EDGE_KINDS,
     KINDS,
     Kind,
     any_node,
@@ -69,6 +70,16 @@ async def test_promises_hold_when_nodes_are_killed_lost_and_cut_off_and_links_re
     assert document["rows_compared"] > 0
     assert document["watching"]["finished"] == WATCHERS
     assert document["watching"]["resumes at another node"] > 0
+
+
+@pytest.mark.long
+async def test_promises_hold_at_edges_that_are_killed_cut_off_and_lied_to(directory: Path) -> None:
+    names = ("kill_edge", "cut_site", "forge", "withhold")
+    kinds = {name: EDGE_KINDS[name]._replace(hold_s=(1.0, 1.0), amount=(0, 0)) for name in names}
+    document = await run(replace(SMALL, kinds=kinds, edges=2), 1, directory)
+    assert document["violations"] == []
+    assert document["faults"] == dict.fromkeys(kinds, 1)
+    assert min(document["edges"].values()) > 0
 
 
 @pytest.mark.long

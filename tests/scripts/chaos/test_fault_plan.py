@@ -5,7 +5,14 @@ from collections import Counter
 
 import pytest
 
-from scripts.programs.chaos.fault_plan import KINDS, LEADER, last_partition, plan
+from scripts.programs.chaos.fault_plan import (
+    ALL_KINDS,
+    EDGE_KINDS,
+    KINDS,
+    LEADER,
+    last_partition,
+    plan,
+)
 from scripts.programs.chaos.presets import PRESETS
 
 NAMES = ("n1", "n2", "n3", "n4", "n5")
@@ -44,6 +51,12 @@ def test_strikes_are_possible(seed: int) -> None:
         assert bool(strike.nodes) == (strike.kind not in {"move", "join"})
     lost = {name for strike in strikes if strike.kind == "lose" for name in strike.nodes}
     assert lost > {LEADER}
+
+
+def test_faults_of_edges_strike_only_edges_and_leave_the_others_as_they_are() -> None:
+    strikes = plan(NAMES, 600, 7, ALL_KINDS, 3, edges=("e1", "e2"))
+    assert [one for one in strikes if one.kind in KINDS] == plan(NAMES, 600, 7, KINDS, 3)
+    assert {name for one in strikes if one.kind in EDGE_KINDS for name in one.nodes} == {"e1", "e2"}
 
 
 def test_leader_is_killed_first_and_every_second_time_in_the_presets_for_it() -> None:
