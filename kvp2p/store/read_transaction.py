@@ -115,6 +115,10 @@ class StoreReadTransaction:
         return self._fact(meta.CLOCK_OFFSET)
 
     @property
+    def current_at_ms(self) -> int:
+        return self._fact(meta.CURRENT_AT)
+
+    @property
     def term_vote(self) -> TermVote:
         return self._fact(meta.TERM_VOTE)
 

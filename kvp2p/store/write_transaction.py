@@ -376,6 +376,9 @@ class StoreWriteTransaction(StoreReadTransaction):
     def set_bootstrapped(self, bootstrapped: bool) -> None:
         self._set_fact(meta.BOOTSTRAPPED, bootstrapped)
 
+    def set_current_at_ms(self, at_ms: int) -> None:
+        self._set_fact(meta.CURRENT_AT, at_ms)
+
     def set_clock_offset_ms(self, offset_ms: int) -> None:
         self._set_fact(meta.CLOCK_OFFSET, offset_ms)
 

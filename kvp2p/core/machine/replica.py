@@ -70,7 +70,7 @@ class ReplicaMachine:
         self.anti_entropy = AntiEntropy(shared, members, self.log)
         self.route = LeaderRoute(shared, self.election)
         self.repair = Repair(shared, members, self.log, self.large_values.pulls)
-        self.readiness = Readiness(shared, members)
+        self.readiness = Readiness(shared, members, store.current_ms)
         self.digests = DigestSender(shared, self.election, self.readiness, store.clock_offset_ms)
         self.held_replies = HeldReplies(shared)
         self.forwarder = Forwarder(shared, self.held_replies, self.epochs, self.route)

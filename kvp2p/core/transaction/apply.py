@@ -45,6 +45,7 @@ from kvp2p.core.ids import (
     Version,
     make_version,
     next_stamp,
+    stamp_wall_ms,
     version_epoch,
     version_stamp,
     version_term,
@@ -129,6 +130,7 @@ def summarize(txn: ReadTransaction) -> batches.StoreSummary:
     return batches.StoreSummary(
         state=state_of(txn),
         clock_offset_ms=txn.clock_offset_ms,
+        current_ms=current_ms_of(txn),
         term_vote=txn.term_vote,
         disk=txn.disk,
         identity=txn.identity,
@@ -142,6 +144,14 @@ def summarize(txn: ReadTransaction) -> batches.StoreSummary:
         staged=tuple(txn.staged()),
         is_recounting=txn.recount is not None,
     )
+
+
+def current_ms_of(txn: ReadTransaction) -> int:
+    """Return the last known time of the leader's clock at which a store had all writes, or 0."""
+    if txn.enrolment is not None:
+        return txn.edge_progress.current_ms
+    written_ms = stamp_wall_ms(version_stamp(txn.position))
+    return max(txn.current_at_ms, written_ms) if txn.bootstrapped else 0
 
 
 def state_of(txn: ReadTransaction) -> batches.StoreState:
@@ -200,6 +210,8 @@ def _store_node_state(txn: WriteTransaction, batch: batches.NodeStateBatch) -> N
         txn.set_members(batch.members)
     if batch.clock_offset_ms is not None:
         txn.set_clock_offset_ms(batch.clock_offset_ms)
+    if batch.current_at_ms is not None:
+        txn.set_current_at_ms(batch.current_at_ms)
 
 
 def _rows_between(

@@ -131,6 +131,7 @@ class NodeStateBatch:
     disk: DiskId | None = None
     members: tuple[Member, ...] | None = None
     clock_offset_ms: int | None = None
+    current_at_ms: int | None = None
     may_use_reserve: bool = True
 
 
@@ -291,6 +292,7 @@ class StoreSummary:
 
     state: StoreState
     clock_offset_ms: int
+    current_ms: int  # see `current_ms_of`
     term_vote: TermVote
     disk: DiskId
     identity: Identity

@@ -196,6 +196,10 @@ class ReadTransaction(Protocol):
         """The leader's clock minus this machine's wall clock, when it was last stored."""
 
     @property
+    def current_at_ms(self) -> int:
+        """A time of the leader's clock at which this member did not lag, or 0."""
+
+    @property
     def term_vote(self) -> TermVote: ...
 
     @property
@@ -388,6 +392,8 @@ class WriteTransaction(ReadTransaction, Protocol):
     def set_bootstrapped(self, bootstrapped: bool) -> None: ...
 
     def set_clock_offset_ms(self, offset_ms: int) -> None: ...
+
+    def set_current_at_ms(self, at_ms: int) -> None: ...
 
     def set_term_vote(self, term_vote: TermVote) -> None: ...
 

@@ -15,6 +15,7 @@ from time import monotonic
 from kvp2p.core.data.system_rows import Permission, Token
 from kvp2p.core.ids import NamespaceId
 from kvp2p.core.limits import LAG_REPORT_MS_MIN
+from kvp2p.core.transaction.apply import current_ms_of
 from kvp2p.server.tokens.shares import NO_TOKEN, Holder
 from kvp2p.server.tokens.token_check import TokenChecker
 from kvp2p.server.unix_socket.node_client import NodeClient
@@ -75,7 +76,7 @@ class CurrentView:
 def assume_stored_lag(node: NodeClient, replica: Replica) -> None:
     """Take the lag from the store, until the node process has reported it."""
     with replica.view() as view:
-        current_ms = view.transaction.edge_progress.current_ms
+        current_ms = current_ms_of(view.transaction)
     lag_ms = int(replica.leader_time_from_file() * 1_000) - current_ms
     if current_ms and lag_ms >= LAG_REPORT_MS_MIN:
         node.readiness.behind_since_ms = int(monotonic() * 1_000) - lag_ms or -1

@@ -188,6 +188,12 @@ CLOCK_OFFSET: Final[Field[int]] = Field(
     lambda raw: int.from_bytes(raw, "big", signed=True),
     0,
 )
+CURRENT_AT: Final[Field[int]] = Field(
+    b"current_at_ms",
+    lambda at_ms: at_ms.to_bytes(8, "big"),
+    lambda raw: int.from_bytes(raw, "big"),
+    0,
+)
 TERM_VOTE: Final[Field[TermVote]] = Field(
     b"term_vote",
     lambda vote: vote.term.to_bytes(4, "big") + (vote.voted_for or b""),
@@ -222,6 +228,7 @@ FIELDS: Final[dict[str, Field[Any]]] = {
     "history_totals": HISTORY_TOTALS,
     "bootstrapped": BOOTSTRAPPED,
     "clock_offset_ms": CLOCK_OFFSET,
+    "current_at_ms": CURRENT_AT,
     "term_vote": TERM_VOTE,
     "disk": DISK,
     "members": MEMBERS,

@@ -300,6 +300,17 @@ def test_leader_has_no_lag_and_a_node_without_a_leader_lags_since_its_start() ->
     )
 
 
+def test_member_that_starts_offline_lags_since_it_was_last_current() -> None:
+    cluster = Cluster()
+    nodes = cluster.add_three()
+    cluster.pass_ms(150_000)  # without writes, so the position does not show the time
+    for node in nodes:
+        cluster.crash(node)
+    cluster.pass_ms(20 * 86_400_000)
+    cluster.restart(nodes[1])
+    assert 0 <= nodes[1].machine.readiness.lag_ms() - 20 * 86_400_000 < 65_000
+
+
 def test_suspension_of_a_node_causes_no_clock_skew() -> None:
     a = Cluster().add("a")
     a.connect_peer("b", digest_of())

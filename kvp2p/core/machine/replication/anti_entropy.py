@@ -248,6 +248,7 @@ class DigestSender:
         shared.set_timer(
             Timer.DIGEST, settings.digest_busy_ms if self._is_busy() else settings.digest_idle_ms
         )
+        self.readiness.store_current_time()
         # The next start needs the leader's clock minus this node's wall clock, and so do programs
         # that only read the data file.
         offset_ms = shared.clock.offset_ms(shared.now)

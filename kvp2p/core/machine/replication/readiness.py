@@ -17,16 +17,20 @@ from kvp2p.core.ids import VERSION_ZERO, NodeId, Version, stamp_wall_ms, version
 from kvp2p.core.limits import STAMP_AHEAD_WARNING_MS
 from kvp2p.core.machine.membership.peer_selection import Membership
 from kvp2p.core.machine.shared_state import MS, SharedState
+from kvp2p.core.transaction.batches import NodeStateBatch
 
 # The number of samples kept. A sample is the leader's clock in a digest, minus this node's clock at
 # its arrival. The greatest sample counts, because its digest had the shortest delay.
 _SKEW_SAMPLES = 8
+# An idle node syncs this often. After a restart, its lag may be too great by this much. Guess.
+_STORE_CURRENT_MS = 60_000
 
 
 class Readiness:
     """Decides whether this replica is ready, and measures how far it is behind."""
 
-    def __init__(self, shared: SharedState, members: Membership) -> None:
+    def __init__(self, shared: SharedState, members: Membership, current_ms: int) -> None:
+        """`current_ms` is when the store last had all writes, by the leader's clock, or 0."""
         self.shared = shared
         self.members = members
         self.is_ready = False
@@ -39,7 +43,9 @@ class Readiness:
         # have shown while its disk was full.
         self._target = VERSION_ZERO
         self._leader_position: Version | None = None
-        self._behind_since_ns: int | None = shared.now.mono_ns
+        self._current_ms = current_ms
+        stored_lag_ms = max(0, shared.clock.read(shared.now) - current_ms) if current_ms else 0
+        self._behind_since_ns: int | None = shared.now.mono_ns - stored_lag_ms * MS
         self._leader_heard_ns = shared.now.mono_ns
         self._skews_ms: list[int] = []
         self._measured_leader: NodeId | None = None  # the node whose clock the samples show
@@ -100,7 +106,7 @@ class Readiness:
         if shared.leads:
             self._leader_heard_ns, self._behind_since_ns = shared.now.mono_ns, None
         elif self._leader_position is None:
-            pass  # until the leader's first digest, the lag counts from the start of this node
+            pass  # until the leader's first digest, the lag counts from the stored time
         elif shared.position >= self._leader_position:
             self._behind_since_ns = None
         elif self._behind_since_ns is None:
@@ -132,6 +138,17 @@ class Readiness:
     @property
     def _is_leader_measured(self) -> bool:
         return self._measured_leader == self.shared.leader
+
+    def store_current_time(self) -> None:
+        """Let the next start know its lag. While there are writes, the position shows it."""
+        shared = self.shared
+        if not (shared.clock.is_known and shared.store.bootstrapped):
+            return
+        current_ms = shared.clock_ms() - self.lag_ms()
+        known_ms = max(self._current_ms, stamp_wall_ms(version_stamp(shared.position)))
+        if current_ms >= known_ms + _STORE_CURRENT_MS:
+            self._current_ms = current_ms
+            shared.persist(NodeStateBatch(current_at_ms=current_ms))  # no retry on a full disk
 
     def lag_ms(self) -> int:
         """Return for how many ms this node has been behind the leader or disconnected from it."""
