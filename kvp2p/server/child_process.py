@@ -41,6 +41,7 @@ EXIT_FATAL = 78  # EX_CONFIG: a restart cannot help, so the supervisor stops the
 EXIT_FAILED = 70  # EX_SOFTWARE: the supervisor restarts the child
 EXIT_STORE_FAILED = 74  # EX_IOERR: the same, and without a limit, because the store may work again
 EXIT_MOVED = 68  # EX_NOHOST: the machine has a new address, so all children must start again
+EXIT_UNNEEDED = 69  # EX_UNAVAILABLE: the supervisor starts the child when it is needed again
 
 _SELF = Path("/proc/self")
 

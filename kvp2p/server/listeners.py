@@ -16,8 +16,13 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
+import trio
+
 from kvp2p.net.addresses import is_loopback, parse_mesh_url
+from kvp2p.server.child_process import EXIT_MOVED, ChildProcess, Drain
 from kvp2p.server.config import AUTO, LOOPBACK, NodeConfig
+
+ADDRESS_CHECK_SECONDS = 1.0  # guess
 
 
 def with_address(config: NodeConfig) -> NodeConfig:
@@ -117,3 +122,13 @@ def open_unix_listener(path: str, *, backlog: int, mode: int) -> socket.socket:
         listener.close()
         raise
     return listener
+
+
+async def end_at_new_address(config: NodeConfig, process: ChildProcess, drain: Drain) -> None:
+    """Let this process end with EXIT_MOVED when the machine has a new address."""
+    while not drain.requested.is_set():
+        await trio.sleep(ADDRESS_CHECK_SECONDS)
+        # This may wait for a name server. So it needs a thread, and the supervisor has none.
+        if await trio.to_thread.run_sync(has_new_address, config, abandon_on_cancel=True):
+            process.exit_status = EXIT_MOVED
+            drain.requested.set()

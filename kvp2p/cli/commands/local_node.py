@@ -189,24 +189,26 @@ def serve(
       kvp2p serve --dir ./n1 --log-format json --log-level warning
     """
     from kvp2p.server.config import CONFIG_FILE, load_config
+    from kvp2p.server.supervisor.__main__ import replace_process
     from kvp2p.server.supervisor.main import serve as run
+    from kvp2p.server.supervisor.startup_checks import is_edge
 
-    config = load_config(
-        directory / CONFIG_FILE,
-        {
-            "host": host,
-            "advertise": advertise,
-            "data_port": data_port,
-            "mesh_port": mesh_port,
-            "advertise_data_port": advertise_data_port,
-            "advertise_mesh_port": advertise_mesh_port,
-            "gateways": gateways,
-            "bind_namespaces": bind_namespace and list(map(_absolute, bind_namespace)),
-            "log_level": log_level,
-            "log_format": log_format,
-            "clock_offset_ms": clock_offset_ms,
-        },
-    )
+    overrides: dict[str, object] = {
+        "host": host,
+        "advertise": advertise,
+        "data_port": data_port,
+        "mesh_port": mesh_port,
+        "advertise_data_port": advertise_data_port,
+        "advertise_mesh_port": advertise_mesh_port,
+        "gateways": gateways,
+        "bind_namespaces": bind_namespace and list(map(_absolute, bind_namespace)),
+        "log_level": log_level,
+        "log_format": log_format,
+        "clock_offset_ms": clock_offset_ms,
+    }
+    config = load_config(directory / CONFIG_FILE, overrides)
+    if is_edge(config):
+        replace_process(config.directory, overrides)
     raise typer.Exit(run(config))
 
 

@@ -14,6 +14,7 @@ directory. So the relative paths of the sockets are short enough for Unix.
 from __future__ import annotations
 
 import gc
+import math
 import os
 import socket
 from typing import Final
@@ -21,24 +22,36 @@ from typing import Final
 import trio
 
 from kvp2p.core.limits import API_BACKLOG_MAX
-from kvp2p.server.child_process import EXIT_MOVED, ChildProcess, Drain
+from kvp2p.server.child_process import EXIT_UNNEEDED, ChildProcess
 from kvp2p.server.config import API_SOCKET_FILE, SOCKET_FILE, NodeConfig
-from kvp2p.server.listeners import has_new_address, open_unix_listener
+from kvp2p.server.listeners import end_at_new_address, open_unix_listener
 from kvp2p.server.tokens.token_limits import SharedRates
 from kvp2p.store.reads.replica import Replica
 
 # On a busy machine, a process with this niceness gets a third of a gateway's processor time.
 NICENESS: Final = 5
-ADDRESS_CHECK_SECONDS: Final = 1.0  # guess
+# Prometheus asks every 15 to 60 s. It would cost more to start for each of its requests.
+IDLE_SECONDS: Final = 90.0
 
 
 def run(
-    config: NodeConfig, process: ChildProcess, rates: SharedRates, follows_address: bool
+    config: NodeConfig,
+    process: ChildProcess,
+    rates: SharedRates,
+    follows_address: bool,
+    kept_listener: socket.socket | None = None,
 ) -> None:
-    """Serve the requests that the gateways forward, until the supervisor stops the process."""
+    """Serve the requests that the gateways forward, until the supervisor stops the process.
+
+    With a listener that the supervisor keeps, also end after IDLE_SECONDS without a request.
+    """
     os.nice(NICENESS)
-    with open_unix_listener(API_SOCKET_FILE, backlog=API_BACKLOG_MAX, mode=0o600) as listener:
-        trio.run(_run, config, process, listener, rates, follows_address)
+    idle_s = math.inf if kept_listener is None else IDLE_SECONDS
+    listener = kept_listener or open_unix_listener(
+        API_SOCKET_FILE, backlog=API_BACKLOG_MAX, mode=0o600
+    )
+    with listener:
+        trio.run(_run, config, process, listener, rates, follows_address, idle_s)
 
 
 async def _run(
@@ -47,24 +60,18 @@ async def _run(
     listener: socket.socket,
     rates: SharedRates,
     follows_address: bool,
+    idle_s: float,
 ) -> None:
     from kvp2p.server.api.server import serve
 
     gc.freeze()  # a bulk write would otherwise make the collector visit all imported modules
     async with process.supervised() as drain, trio.open_nursery() as nursery:
         if follows_address:
-            nursery.start_soon(_end_at_new_address, config, process, drain)
+            nursery.start_soon(end_at_new_address, config, process, drain)
         with Replica(config.directory) as replica:
             process.show_in_ps(replica.node_name)
             ready, stop = process.announce_ready, drain.requested
-            await serve(config, replica, SOCKET_FILE, listener, ready, stop, rates)
+            await serve(config, replica, SOCKET_FILE, listener, ready, stop, rates, idle_s)
+        if not drain.requested.is_set():
+            process.exit_status = EXIT_UNNEEDED
         nursery.cancel_scope.cancel()
-
-
-async def _end_at_new_address(config: NodeConfig, process: ChildProcess, drain: Drain) -> None:
-    while not drain.requested.is_set():
-        await trio.sleep(ADDRESS_CHECK_SECONDS)
-        # This may wait for a name server. So it needs a thread, and the supervisor has none.
-        if await trio.to_thread.run_sync(has_new_address, config, abandon_on_cancel=True):
-            process.exit_status = EXIT_MOVED
-            drain.requested.set()

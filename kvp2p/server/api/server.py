@@ -11,6 +11,7 @@ The request counters are sent to the node process every second.
 from __future__ import annotations
 
 import logging
+import math
 import socket
 from collections.abc import Callable
 from contextlib import closing
@@ -52,8 +53,9 @@ async def serve(
     announce_ready: Callable[[], None],
     stop: trio.Event,
     rates: SharedRates,
+    idle_s: float = math.inf,
 ) -> None:
-    """Serve requests until `stop` is set, then close `listener`.
+    """Serve requests until `stop` is set, or none came for `idle_s`. Then close `listener`.
 
     `announce_ready` is called when the process accepts connections. The gateways of the node use
     the same `rates`.
@@ -69,32 +71,44 @@ async def serve(
             # Requests may already wait at the listener. Without the node they would get 503.
             with trio.move_on_after(NODE_WAIT_S):
                 await node.wait_connected()
-            nursery.start_soon(api.edges.run, audit)
+            if not replica.is_edge:
+                nursery.start_soon(api.edges.run, audit)
             nursery.start_soon(_report, api, node, replica, certificate)
             nursery.start_soon(api.traffic.run)
             nursery.start_soon(api.documents.run)
             application = ASGIWrapper(cast("ASGIFramework", api.application()))
             announce_ready()
-            await _serve_http(application, _hypercorn_config(config), listener, stop)
+            await _serve_http(application, _hypercorn_config(config), listener, stop, idle_s)
             nursery.cancel_scope.cancel()
 
 
 async def _serve_http(
-    application: ASGIWrapper, settings: Config, listener: socket.socket, stop: trio.Event
+    application: ASGIWrapper,
+    settings: Config,
+    listener: socket.socket,
+    stop: trio.Event,
+    idle_s: float,
 ) -> None:
     """Serve connections until `stop` is set, and then until they end or the time is over.
 
     This replaces `hypercorn.trio.serve`, in which an error of one connection ends all.
     """
-    context = WorkerContext(None)
+    context, idle, open_count = WorkerContext(None), trio.CancelScope(), 0
+    idle.deadline = trio.current_time() + idle_s
 
     async def serve_one(stream: Any) -> None:
+        nonlocal open_count
+        open_count, idle.deadline = open_count + 1, math.inf
         try:
             await TCPServer(application, settings, context, ConnectionState({}), stream).run()
         except* trio.BusyResourceError:
             pass  # see `_is_worth_logging`
         except* Exception:  # noqa: BLE001  a bug may end this connection, but not the others
             _LOG.exception("connection_failed")
+        finally:
+            open_count -= 1
+            if not open_count:
+                idle.deadline = trio.current_time() + idle_s
 
     listeners = [trio.SocketListener(trio.socket.from_stdlib_socket(listener))]
     async with trio.open_nursery() as connections:
@@ -102,7 +116,8 @@ async def _serve_http(
             accepting.start_soon(
                 partial(trio.serve_listeners, serve_one, listeners, handler_nursery=connections)
             )
-            await stop.wait()
+            with idle:
+                await stop.wait()
             accepting.cancel_scope.cancel()
         await context.terminated.set()
         connections.cancel_scope.deadline = trio.current_time() + REQUESTS_DRAIN_SECONDS

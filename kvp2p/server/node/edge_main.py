@@ -5,7 +5,7 @@ Keeps true:
 * I7. Gateways get only a clock that rests on a signed reading. They never turn it back, so a wrong
   clock of this machine would hide values for as long as they run.
 * `/readyz`, the status document and the metrics use the same functions.
-In and out: `main.py` calls `serve`, which returns after SIGTERM.
+In and out: `run` returns after SIGTERM, or with EXIT_MOVED when the machine has a new address.
 """
 
 from __future__ import annotations
@@ -29,11 +29,12 @@ from kvp2p.core.wire.mesh_format import WIRE_VERSION
 from kvp2p.net.edge_links import EdgeLinks
 from kvp2p.server.child_process import NODE_DRAIN_SECONDS, ChildProcess
 from kvp2p.server.config import SOCKET_FILE, NodeConfig
+from kvp2p.server.listeners import end_at_new_address
 from kvp2p.server.node import status
 from kvp2p.server.node.certificates import OwnCertificate
 from kvp2p.server.node.edge_driver import STOPPING, EdgeDriver
 from kvp2p.server.node.replica_driver import MS
-from kvp2p.server.node.status import ProcessFacts
+from kvp2p.server.node.status import ProcessFacts, node_process
 from kvp2p.server.unix_socket.messages import LocalMessage, ReadinessReport, RecoverToken
 from kvp2p.server.unix_socket.node_server import LocalConnection, LocalServer
 
@@ -45,8 +46,13 @@ _DIAL_ADVICE: Final = (
 log = structlog.get_logger("kvp2p.edge")
 
 
-async def serve(process: ChildProcess, facts: ProcessFacts) -> None:
-    """Run an edge until SIGTERM."""
+def run(config: NodeConfig, process: ChildProcess, follows_address: bool) -> None:
+    """Run the edge until SIGTERM. The working directory must be its data directory."""
+    with node_process(config, process, is_edge=True) as facts:
+        trio.run(_serve, process, facts, follows_address)
+
+
+async def _serve(process: ChildProcess, facts: ProcessFacts, follows_address: bool) -> None:
     config, store = facts.config, facts.store
     driver = EdgeDriver(store, config, facts.clock)
     machine = driver.machine
@@ -82,6 +88,8 @@ async def serve(process: ChildProcess, facts: ProcessFacts) -> None:
         await nursery.start(server.run, SOCKET_FILE)
         nursery.start_soon(certificate.keep_valid)
         nursery.start_soon(facts.run)
+        if follows_address:
+            nursery.start_soon(end_at_new_address, config, process, drain)
         log.info("node_serving", role="edge", mesh_url=config.mesh_url, lag_ms=machine.lag_ms())
         process.announce_ready()
         await drain.requested.wait()

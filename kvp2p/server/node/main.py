@@ -1,5 +1,4 @@
-"""The node process: store, replica machine, mesh and unix socket. An edge goes on in
-`edge_main.py`.
+"""The node process of a member: store, replica machine, mesh and unix socket.
 
 Decides: the order in which the parts of the node start and stop.
 Keeps true:
@@ -12,10 +11,7 @@ NODE_DRAIN_SECONDS.
 
 from __future__ import annotations
 
-import gc
-import sys
 from collections.abc import Callable
-from contextlib import closing
 
 import structlog
 import trio
@@ -27,51 +23,30 @@ from kvp2p.net.link_security import EdgeHandover
 from kvp2p.net.mesh import Mesh
 from kvp2p.server.audit.audit_log import BEGIN_TO_LEAD, STOP_LEADING, AuditLog
 from kvp2p.server.child_process import NODE_DRAIN_SECONDS, ChildProcess
-from kvp2p.server.config import SOCKET_FILE, STORE_DIRECTORY, NodeConfig
+from kvp2p.server.config import SOCKET_FILE, NodeConfig
 from kvp2p.server.node import status
 from kvp2p.server.node.certificates import Certificates
 from kvp2p.server.node.replica_driver import ReplicaDriver
-from kvp2p.server.node.status import ProcessFacts, readiness
+from kvp2p.server.node.status import ProcessFacts, node_process, readiness
 from kvp2p.server.node.token_recovery import TokenRecovery
 from kvp2p.server.node.write_tracing import WriteTracer
 from kvp2p.server.unix_socket.node_server import MemberServer
 from kvp2p.store.checks.damaged_tail import drop_damaged_tail
-from kvp2p.store.lmdb_store import LmdbStore
 
-# How long a busy Python thread may run before another thread runs. Each write switches
-# several times between the store thread and the event loop. With Python's default, each switch
-# could take 5 ms.
-_SWITCH_INTERVAL_S = 0.0005
 log = structlog.get_logger("kvp2p.node")
 
 
 def run(config: NodeConfig, process: ChildProcess, edges: EdgeHandover) -> None:
     """Run the node until SIGTERM. The working directory must be the node's data directory."""
-    sys.setswitchinterval(_SWITCH_INTERVAL_S)
-    # The tuples of a large write are freed without the collector. By default it would visit them
-    # several times, which takes a tenth of the time of a bulk write (measured).
-    gc.set_threshold(10_000)
-    with LmdbStore.open(STORE_DIRECTORY, map_bytes=config.store.map_bytes) as store:
-        store.reader_check()
-        store.history_bytes_max = config.store.history_bytes_max
-        if damage := drop_damaged_tail(store):
+    with node_process(config, process) as facts:
+        if damage := drop_damaged_tail(facts.store):
             log.error(
                 "tail_damaged",
                 damage=damage,
                 advice="this node has dropped the rest of its tail, and does not count as a voter "
                 "until it has caught up; run `kvp2p scrub`, and check the disk",
             )
-        with store.read() as txn:
-            name, is_edge = txn.identity.name, txn.enrolment is not None
-        process.show_in_ps(name)
-        with closing(AuditLog(config.audit, config.directory, name)) as audit:
-            facts = ProcessFacts(config, store, audit)
-            if is_edge:
-                from kvp2p.server.node import edge_main
-
-                trio.run(edge_main.serve, process, facts)
-            else:
-                trio.run(_serve, process, facts, edges)
+        trio.run(_serve, process, facts, edges)
 
 
 async def _serve(process: ChildProcess, facts: ProcessFacts, edges: EdgeHandover) -> None:

@@ -6,8 +6,11 @@ a metric that the status document also has is read from it. `server/api/metrics.
 
 from __future__ import annotations
 
+import gc
+import sys
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
+from contextlib import closing, contextmanager
 from dataclasses import asdict
 from typing import Final, NamedTuple
 
@@ -26,7 +29,7 @@ from kvp2p.client.admin_documents import (
 from kvp2p.core.data.admission import Credentials
 from kvp2p.core.data.messages import Lane
 from kvp2p.core.data.operations import Acknowledge
-from kvp2p.core.errors import KvError
+from kvp2p.core.errors import ConfigError, KvError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NodeId, stamp_wall_ms, version_stamp
 from kvp2p.core.limits import CLOCK_JUMP_WAIT_MS
 from kvp2p.core.machine.replica import ReplicaMachine
@@ -40,7 +43,8 @@ from kvp2p.net.handshake import CHECKS, Refusal, versions_text
 from kvp2p.net.link import Traffic
 from kvp2p.net.link_opening import FailedDial
 from kvp2p.server.audit.audit_log import AuditLog
-from kvp2p.server.config import NodeConfig
+from kvp2p.server.child_process import ChildProcess
+from kvp2p.server.config import STORE_DIRECTORY, NodeConfig
 from kvp2p.server.listeners import has_lost_address
 from kvp2p.server.log_output import logged_problems, problem_samples
 from kvp2p.server.node.replica_driver import ReplicaDriver, Store
@@ -59,6 +63,10 @@ _NEEDS_ALL = (
 # How often the store looks for read transactions of dead processes, and removes them. As long as a
 # read transaction exists, the store cannot reuse the pages that were freed after it began.
 _READER_CHECK_S = 10.0
+# How long a busy Python thread may run before another thread runs. Each write switches
+# several times between the store thread and the event loop. With Python's default, each switch
+# could take 5 ms.
+_SWITCH_INTERVAL_S = 0.0005
 _OWN_COUNTERS = 0  # the number under which this process reports. Connections begin with 1
 log = structlog.get_logger("kvp2p.node")
 FailedDials = Mapping[NodeId | str, FailedDial]  # see `Mesh.failed_dials`
@@ -329,6 +337,27 @@ def status_document(
             if member.node not in shared.removals
         ],
     )
+
+
+@contextmanager
+def node_process(
+    config: NodeConfig, process: ChildProcess, *, is_edge: bool = False
+) -> Iterator[ProcessFacts]:
+    """Prepare the node process of a member or an edge, and open its store and its audit log."""
+    sys.setswitchinterval(_SWITCH_INTERVAL_S)
+    # The tuples of a large write are freed without the collector. By default it would visit them
+    # several times, which takes a tenth of the time of a bulk write (measured).
+    gc.set_threshold(10_000)
+    with LmdbStore.open(STORE_DIRECTORY, map_bytes=config.store.map_bytes) as store:
+        store.reader_check()
+        store.history_bytes_max = config.store.history_bytes_max
+        with store.read() as txn:
+            name = txn.identity.name
+            if is_edge != (txn.enrolment is not None):
+                raise ConfigError("the store could not be read at the start; start the node again")
+        process.show_in_ps(name)
+        with closing(AuditLog(config.audit, config.directory, name)) as audit:
+            yield ProcessFacts(config, store, audit)
 
 
 class ProcessFacts:

@@ -10,18 +10,27 @@ from __future__ import annotations
 import gc
 import importlib
 import os
+import socket
 import sys
 import threading
-from contextlib import closing
+from contextlib import ExitStack, closing
 from dataclasses import replace
 from pathlib import Path
 
 from kvp2p.core.errors import StoreFormatError
+from kvp2p.core.limits import API_BACKLOG_MAX
 from kvp2p.net.link_security import EdgeHandover
 from kvp2p.server import log_output
 from kvp2p.server.child_process import ChildProcess
-from kvp2p.server.config import AUTO, LOCK_FILE, PIDS_FILE, STORE_DIRECTORY, NodeConfig
-from kvp2p.server.listeners import with_address
+from kvp2p.server.config import (
+    API_SOCKET_FILE,
+    AUTO,
+    LOCK_FILE,
+    PIDS_FILE,
+    STORE_DIRECTORY,
+    NodeConfig,
+)
+from kvp2p.server.listeners import open_unix_listener, with_address
 from kvp2p.server.supervisor import startup_checks
 from kvp2p.server.supervisor.supervisor import ChildSpec, Supervisor
 from kvp2p.server.tokens.token_limits import SharedRates
@@ -34,6 +43,7 @@ from kvp2p.store.encryption.master_key import read_master_key
 # publisher starts only when an edge connects, and imports its modules itself.
 CHILD_MODULES = {
     "node": "kvp2p.server.node.main",
+    "edge": "kvp2p.server.node.edge_main",
     "gateway": "kvp2p.server.gateway.main",
     "api": "kvp2p.server.api.main",
     "publisher": "kvp2p.server.publisher.main",
@@ -91,8 +101,13 @@ def _run_at(config: NodeConfig, *, follows_address: bool) -> int | None:
             check="other machines may send tokens and values without encryption, because "
             'plain_http is "always"; when all clients use https, remove this setting',
         )
-    with closing(EdgeHandover()) as edges:
-        specs = child_specs(config, edges, follows_address=follows_address)
+    with ExitStack() as stack:
+        if startup_checks.is_edge(config):
+            api = open_unix_listener(API_SOCKET_FILE, backlog=API_BACKLOG_MAX, mode=0o600)
+            specs = edge_specs(config, stack.enter_context(api), follows_address=follows_address)
+        else:
+            edges = stack.enter_context(closing(EdgeHandover()))
+            specs = child_specs(config, edges, follows_address=follows_address)
         supervisor = Supervisor(specs, Path(PIDS_FILE))
         status = supervisor.run()
     return None if supervisor.must_start_again else status
@@ -103,14 +118,35 @@ def child_specs(
 ) -> list[ChildSpec]:
     """Return the child processes of a node: node process, gateways, api process, publisher."""
     rates = SharedRates()  # a limit of a token holds for all processes together
-    gateways = [
-        _spec(config, f"gateway-{number}", "gateway", rates, number)
-        for number in range(1, config.gateways + 1)
-    ]
     api = _spec(config, "api", "api", rates, follows_address)
     publisher = _spec(config, "publisher", "publisher", rates, edges)
     publisher = replace(publisher, prepare=lambda: None, starts_on=edges.fileno())
-    return [_spec(config, "node", "node", edges), *gateways, api, publisher]
+    return [_spec(config, "node", "node", edges), *_gateways(config, rates), api, publisher]
+
+
+def edge_specs(
+    config: NodeConfig, api_listener: socket.socket, *, follows_address: bool
+) -> list[ChildSpec]:
+    """Return the child processes of an edge. Its machine may be small, so the api process, which
+    takes a quarter of the memory, runs only while it gets requests.
+    """
+    rates = SharedRates()
+    for module in (
+        "edge",
+        "gateway",
+        "api",
+    ):  # all before the first fork: more pages are shared
+        _import_before_fork(CHILD_MODULES[module])
+    node = replace(_spec(config, "node", "edge", follows_address), role="node")
+    api = _spec(config, "api", "api", rates, False, api_listener)
+    return [node, *_gateways(config, rates), replace(api, starts_on=api_listener.fileno())]
+
+
+def _gateways(config: NodeConfig, rates: SharedRates) -> list[ChildSpec]:
+    return [
+        _spec(config, f"gateway-{number}", "gateway", rates, number)
+        for number in range(1, config.gateways + 1)
+    ]
 
 
 def _spec(config: NodeConfig, name: str, role: str, *arguments: object) -> ChildSpec:

@@ -21,9 +21,12 @@ from pathlib import Path
 
 from kvp2p.core.errors import ConfigError, StoreError, StoreLocked
 from kvp2p.net.tls.contexts import client_port_context, load_certificate_files
-from kvp2p.server.config import LOOPBACK, NodeConfig
+from kvp2p.server.config import LOOPBACK, STORE_DIRECTORY, NodeConfig
 from kvp2p.server.listeners import data_hosts
 from kvp2p.server.supervisor.process_group import read_process
+from kvp2p.store.lmdb_environment import open_environment
+from kvp2p.store.tables.layout import META
+from kvp2p.store.tables.meta import ENROLMENT
 
 # How long to wait for the lock if the earlier supervisor has died. Its children still hold the lock
 # then, but they end within 1 s.
@@ -86,6 +89,31 @@ def running_supervisor(path: Path) -> int | None:
     finally:
         os.close(descriptor)
     return None
+
+
+def is_edge(config: NodeConfig) -> bool:
+    """Return whether the store is that of an edge. If it cannot be read, the node process says why.
+
+    A child reads it, because a damaged file can end the process that opens it. This needs no
+    master key.
+    """
+    reader, writer = os.pipe()
+    with os.fdopen(reader, "rb") as answer, contextlib.suppress(OSError):
+        with os.fdopen(writer, "wb", buffering=0) as pipe:
+            if (child := os.fork()) == 0:
+                try:
+                    found = open_environment(
+                        config.directory / STORE_DIRECTORY, None, readonly=True
+                    )
+                    enrolment = found.handle.begin(found.tables[META]).get(ENROLMENT.name)
+                    pipe.write(b"" if enrolment is None else b"edge")
+                finally:
+                    os._exit(0)
+        is_found = bool(answer.read())
+        with contextlib.suppress(ChildProcessError):  # SIGCHLD may be ignored
+            os.waitpid(child, 0)
+        return is_found
+    return False
 
 
 def check_ports(config: NodeConfig) -> None:

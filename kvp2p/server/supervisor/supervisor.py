@@ -48,6 +48,7 @@ from kvp2p.server.child_process import (
     EXIT_FATAL,
     EXIT_MOVED,
     EXIT_STORE_FAILED,
+    EXIT_UNNEEDED,
     IGNORED_SIGNALS,
     REQUESTS_DRAIN_SECONDS,
     STOP_SECONDS,
@@ -98,12 +99,11 @@ class Supervisor:
             os.set_blocking(descriptor, False)
         self._poll = select.poll()
         self._poll.register(self._wake_reader, select.POLLIN)
-        # the children that were not needed yet, by their `starts_on`
+        # the children that are not needed now, by their `starts_on`
         self._unneeded: dict[int, _Child] = {}
         for child in self._children:
             if child.spec.starts_on is not None:
-                child.restart_at, self._unneeded[child.spec.starts_on] = None, child
-                self._poll.register(child.spec.starts_on, select.POLLIN)
+                self._start_when_needed(child, child.spec.starts_on)
         self._was_ready = False
         self._stop_at: float | None = None  # when the drain began
         self._is_node_signalled = False
@@ -154,6 +154,10 @@ class Supervisor:
         return stuck
 
     # --- starting
+
+    def _start_when_needed(self, child: _Child, descriptor: int) -> None:
+        child.restart_at, self._unneeded[descriptor] = None, child
+        self._poll.register(descriptor, select.POLLIN)
 
     def _start_due_children(self) -> None:
         if self._stop_at is not None:
@@ -285,6 +289,9 @@ class Supervisor:
             child.failed_starts += 1
         if self._stop_at is not None:
             self._log.info("child_ended", **about)
+        elif code == EXIT_UNNEEDED and child.spec.starts_on is not None:
+            self._log.info("child_ended", **about)
+            self._start_when_needed(child, child.spec.starts_on)
         elif code == EXIT_MOVED:
             self._log.info("draining", why="this machine has a new address")
             self.must_start_again = True
@@ -394,7 +401,8 @@ class ChildSpec:
 
     `run` is the child's whole work, and returns after a drain. The supervisor calls `prepare`
     before each fork, to import modules whose memory the children then share. With `starts_on`, the
-    child first starts when this descriptor is readable.
+    child starts when this descriptor is readable: at first, and after it has ended with
+    EXIT_UNNEEDED.
     """
 
     name: str

@@ -29,9 +29,11 @@ class Served:
         self.url = self.config.data_url
         self._process: subprocess.Popen[bytes] | None = None
 
-    def start(self, clock_offset_ms: int | None = None) -> None:
+    def start(self, clock_offset_ms: int | None = None, *, by_command: bool = False) -> None:
         """Start the node, and wait until its gateway has heard from its node process."""
         command = [sys.executable, "-m", "kvp2p.server.supervisor", str(self.directory)]
+        if by_command:
+            command[2:3] = ["kvp2p", "serve", "--dir"]
         if clock_offset_ms is not None:
             command += ["--clock-offset-ms", str(clock_offset_ms)]
         with (self.directory / "log").open("ab") as log:

@@ -16,6 +16,7 @@ from kvp2p.client import ConfigError, RequestFailed
 from kvp2p.server.supervisor.backup import make_backup
 from kvp2p.server.supervisor.encrypt_node import encrypt_node
 from kvp2p.server.supervisor.restore import restore_backup
+from scripts.programs.process_usage import proportional_anonymous_mb
 from tests.store.whole_check import check_store
 from tests.system.disks.nodes import RESERVE_BYTES
 from tests.system.edges.rig import DAY_MS, EdgeCluster, Served, edge_cluster
@@ -50,9 +51,13 @@ def test_encrypted_edge_restarts_without_a_network_and_reports_its_lag(tmp_path:
         edge.stop()
         assert b"must not show" not in (edge.directory / "store" / "data.mdb").read_bytes()
 
-        edge.start(clock_offset_ms=20 * DAY_MS)
+        edge.start(clock_offset_ms=20 * DAY_MS, by_command=True)
         edge.wait_until_ready()
         assert edge.ask("GET", "/v1/menu/tea").body == b"a value that the disk must not show"
+        pids = edge.pids()
+        assert (pids["api"], pids["publisher"]) == (None, None), "no request has needed them"
+        running = (pids["supervisor"], pids["node"], *pids["gateways"])
+        assert sum(map(proportional_anonymous_mb, running)) <= 70
         assert 20 * DAY_MS <= edge.status()["lag_ms"] < 20 * DAY_MS + 600_000
         wait_until(lambda: lag_header(edge) >= 20 * 86_400)
         assert edge.ask("PUT", "/v1/menu/tea", b"x").code == "no_leader"

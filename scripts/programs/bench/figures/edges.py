@@ -246,7 +246,7 @@ async def _measure_real_edge(
     running: Cluster, url: str, directory: Path, keys: int, effort: Effort
 ) -> tuple[Row, ...]:
     pids, member = _pids(directory), running.leader
-    processes = [pids["supervisor"], pids["node"], pids["api"], *pids["gateways"]]
+    processes = [*filter(None, (pids["supervisor"], pids["node"], pids["api"], *pids["gateways"]))]
     targets = ((member.data_url, member.gateway_processes), (url, tuple(pids["gateways"])))
     at_member: list[Reads] = []
     at_edge: list[Reads] = []
