@@ -40,6 +40,7 @@ _NOT_RUNNING: Final = (
     "node and run this command again as its user. Restore a backup otherwise"
 )
 _WAITING: Final = "no majority of the members has equal and intact data. The node keeps trying"
+_EDGE_WAITING: Final = "the edge gets no data from its cluster. It keeps trying"
 
 DataDirectory = Annotated[
     Path, typer.Argument(parser=path_only, metavar="DIR", help="Data directory of a node.")
@@ -277,7 +278,8 @@ async def _wait_for_repair() -> tuple[int, str]:
             await trio.sleep(_POLL_SECONDS)
             status = json.loads(await node.query("status"))
         rows = status["repaired_rows"] - before["repaired_rows"]
-        return rows, _WAITING if status["repair"] == "waiting" else ""
+        waiting = _EDGE_WAITING if status["role"] == "edge" else _WAITING
+        return rows, waiting if status["repair"] == "waiting" else ""
 
     result = 0, _NOT_RUNNING
     if not await trio.Path(SOCKET_FILE).exists():

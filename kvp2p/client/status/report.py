@@ -237,6 +237,8 @@ def _damage(name: str, node_status: NodeStatus) -> Iterator[str]:
         yield f"{name} and a peer have the same writes, but other data."
     if node_status.repair == "running":
         yield f"{name} is repairing its store from its peers."
+    elif node_status.repair == "waiting" and node_status.role == "edge":
+        yield f"{name} will repair its store when it reaches its cluster."
     elif node_status.repair == "waiting":
         yield (
             f"{name} cannot repair its store, because no majority of the members has equal and "
@@ -245,7 +247,8 @@ def _damage(name: str, node_status: NodeStatus) -> Iterator[str]:
         )
     if node_status.repaired_rows and "repaired" in node_status.logged_problems:
         rows = counted(node_status.repaired_rows, "damaged row")
-        yield f"{name} has repaired {rows} since its start. Check its disk."
+        what = "its store" if node_status.role == "edge" else rows  # an edge counts whole runs
+        yield f"{name} has repaired {what} since its start. Check its disk."
 
 
 def _remarks_of(name: str, node_status: NodeStatus) -> Iterator[str]:

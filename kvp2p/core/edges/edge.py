@@ -31,6 +31,7 @@ from kvp2p.core.edges.events import (
 )
 from kvp2p.core.edges.links import Links
 from kvp2p.core.edges.messages import EdgeMessage, EdgeReport, PassReport
+from kvp2p.core.edges.repair import EdgeRepair
 from kvp2p.core.edges.signatures import Purpose, context
 from kvp2p.core.edges.transfers import ChunkFetcher, Snapshots
 from kvp2p.core.edges.tree import STALE_NS, Tree
@@ -65,6 +66,7 @@ class EdgeMachine:
         self.tree = Tree(state, self.links)
         self.snapshots = Snapshots(state, self.tree)
         self.chunks = ChunkFetcher(state)
+        self.repair = EdgeRepair(state, self.tree, is_due=summary.is_recounting)
         self.callers = CallerRequests(state, self.links)
         self._settings = settings
         self._instance = random.randbytes(4)
@@ -104,6 +106,7 @@ class EdgeMachine:
                 state.on_disk_full(event.reason)
                 self.snapshots.reset()
                 self.chunks.reset()
+                self.repair.on_disk_full()
                 self._is_resetting = True
             case CallerWrite() | StageChunk():
                 self.callers.on_write(event)
@@ -112,7 +115,7 @@ class EdgeMachine:
             case Await():
                 self.callers.on_await(event)
             case Resync():
-                self.tree.stop_following("the store is damaged")
+                self.repair.begin()
             case _:
                 assert_never(event)
         self._advance()
@@ -130,6 +133,7 @@ class EdgeMachine:
             self.tree.forget_deltas()
             self.snapshots.reset()
         self.snapshots.advance()
+        self.repair.advance()
         self.tree.advance()
         self.chunks.advance()
         self.callers.advance()

@@ -16,12 +16,15 @@ from dataclasses import dataclass
 from typing import Final
 
 from kvp2p.core.data.edges import Enrolment, stream_of
+from kvp2p.core.data.entry import ChunkId
+from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.edges.connection import MS, NEVER, Allowance
 from kvp2p.core.edges.edge_store import EdgeBatch, EdgeResult, EdgeSummary, EnrolmentBatch
 from kvp2p.core.edges.events import EdgeEffect, LinkId, StoreBatch, Transmit
 from kvp2p.core.edges.messages import EdgeCertificate, EdgeMessage, PartRequest, decode_signed
 from kvp2p.core.edges.signatures import PrivateKey, Purpose, context
 from kvp2p.core.ids import VERSION_ZERO, Now, Version
+from kvp2p.core.limits import DAMAGED_CHUNKS_MAX
 from kvp2p.core.machine.events import Notice
 from kvp2p.core.machine.shared_state import Random
 
@@ -80,6 +83,7 @@ class EdgeCounters:
     deltas: int = 0
     duplicate_deltas: int = 0
     parts: int = 0
+    part_rows: int = 0
     snapshots: int = 0
     upstream_changes: int = 0
     rejected_links: int = 0
@@ -117,6 +121,7 @@ class EdgeState:
         self.paused_until_ns = 0  # the edge takes no deltas before this time
         self.storing: deque[_Storing] = deque()
         self.storing_bytes = 0
+        self.damaged_chunks: dict[ChunkId, RowKey] = {}  # each with a row that lists it
         self._tickets = 0
         self._penalties: dict[str, _Penalty] = {}
         self.is_clock_known = False
@@ -171,6 +176,8 @@ class EdgeState:
         done = self.storing.popleft()
         self.storing_bytes -= done.size
         self.store = result.state
+        for row_key, chunk in result.damaged[: DAMAGED_CHUNKS_MAX - len(self.damaged_chunks)]:
+            self.damaged_chunks[chunk] = row_key
         self.current_ms = max(self.current_ms, result.state.progress.current_ms)
         if result.rest is not None:
             self.persist(result.rest, done.on_stored)

@@ -41,14 +41,16 @@ from kvp2p.core.ids import (
     stamp_wall_ms,
     version_stamp,
 )
-from kvp2p.core.limits import LOG_TRIM_MAX, SNAPSHOT_ROWS_COMPARED_MAX
+from kvp2p.core.limits import LOG_TRIM_MAX, RECOUNT_ROWS_MAX, SNAPSHOT_ROWS_COMPARED_MAX
 from kvp2p.core.transaction.apply import apply_batch
-from kvp2p.core.transaction.batches import ChunkBatch, LogTrim
+from kvp2p.core.transaction.batches import ChunkBatch, LogTrim, RecountBatch
 from kvp2p.core.transaction.chunk_rows import PendingSummary, pending_of
 from kvp2p.core.transaction.garbage_collection import apply_purge, trim_log
+from kvp2p.core.transaction.repair_rows import recount
 from kvp2p.core.transaction.row_join import RowJoiner
 from kvp2p.core.transaction.row_runs import hash_runs
 from kvp2p.core.transaction.store_port import (
+    RECOUNT_DUE,
     Identity,
     Purged,
     ReadTransaction,
@@ -135,6 +137,7 @@ EdgeBatch = (
     | RewindBatch
     | ChunkBatch
     | LogTrim
+    | RecountBatch
 )
 
 
@@ -157,11 +160,15 @@ class EdgeStoreState(NamedTuple):
 
 
 class EdgeResult(NamedTuple):
-    """The state after a batch, the runs of a HashBatch, and the batch that continues this one."""
+    """The state after a batch, the runs of a HashBatch, and the batch that continues this one.
+
+    `damaged` has the chunks that a RecountBatch has found damaged, each with a row that lists it.
+    """
 
     state: EdgeStoreState
     runs: tuple[Run, ...] = ()
     rest: EdgeBatch | None = None
+    damaged: tuple[tuple[RowKey, ChunkId], ...] = ()
 
 
 class EdgeSummary(NamedTuple):
@@ -172,13 +179,15 @@ class EdgeSummary(NamedTuple):
     state: EdgeStoreState
     clock_offset_ms: int
     revocations: tuple[KeyedRow, ...]
+    is_recounting: bool
 
 
 def summarize_edge(txn: ReadTransaction) -> EdgeSummary:
     """Return what a starting machine needs."""
     assert txn.enrolment is not None, "this is the store of an edge"
     revoked = [(SYSTEM_NAMESPACE, *one) for one in system_rows_under(txn, REVOKED_PREFIX)]
-    return EdgeSummary(txn.identity, txn.enrolment, _state(txn), txn.clock_offset_ms, (*revoked,))
+    facts = (txn.identity, txn.enrolment, _state(txn), txn.clock_offset_ms)
+    return EdgeSummary(*facts, (*revoked,), txn.recount is not None)
 
 
 def apply_edge_batch(
@@ -188,6 +197,7 @@ def apply_edge_batch(
     rows = RowJoiner(txn, keeps_history=not is_full)
     runs: tuple[Run, ...] = ()
     rest: EdgeBatch | None = None
+    damaged: tuple[tuple[RowKey, ChunkId], ...] = ()
     match batch:
         case DeltaBatch():
             _apply_delta(txn, rows, batch.delta)
@@ -205,11 +215,32 @@ def apply_edge_batch(
             rest = _rewind(txn, rows, batch)
         case ChunkBatch() | LogTrim():
             rest = batch if apply_batch(txn, batch, is_full=is_full).rest else None
+        case RecountBatch():
+            found, rest = recount(txn, rows, batch)
+            damaged = _rows_listing(
+                txn, batch, {*found.damaged_chunks} - {*batch.found.damaged_chunks}
+            )
         case _:
             assert_never(batch)
     rows.chunks.show_rows_with_all_chunks()
     rows.finish()
-    return EdgeResult(_state(txn), runs, rest)
+    return EdgeResult(_state(txn), runs, rest, damaged)
+
+
+def _rows_listing(
+    txn: ReadTransaction, batch: RecountBatch, chunks: set[ChunkId]
+) -> tuple[tuple[RowKey, ChunkId], ...]:
+    """Return these chunks, each with a row that lists it in this slice of a recount."""
+    counted = islice(
+        txn.rows(batch.namespace, after=batch.after), RECOUNT_ROWS_MAX if chunks else 0
+    )
+    listing = {
+        chunk: (batch.namespace, key)
+        for key, row in counted
+        for chunk in (row_chunks(row) if row_checksum_holds(row) else ())
+        if chunk in chunks
+    }
+    return tuple((row_key, chunk) for chunk, row_key in listing.items())
 
 
 def _head(txn: ReadTransaction) -> Version:
@@ -279,8 +310,12 @@ def _apply_part(txn: WriteTransaction, rows: RowJoiner, batch: PartBatch) -> Par
     for namespace, key, row in stored:
         new = sent.get((namespace, key))
         is_equal = new == row if new else bisect_left(ends, (namespace, key)) in equal
-        is_from_later_delta = row_checksum_holds(row) and part.position < row_version(row) <= head
-        if is_namespace_deleted(txn, namespace) or not (is_equal or is_from_later_delta or new):
+        is_intact = row_checksum_holds(row)
+        is_from_later_delta = is_intact and part.position < row_version(row) <= head
+        if not is_intact:
+            rows.replace_damaged(namespace, key, row, new)
+            txn.set_recount(RECOUNT_DUE)
+        elif is_namespace_deleted(txn, namespace) or not (is_equal or is_from_later_delta or new):
             rows.remove(namespace, key, row)
         elif new and not (is_equal or is_from_later_delta):
             rows.join(namespace, key, new, wins=row_version(row) >= row_version(new))

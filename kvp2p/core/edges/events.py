@@ -92,7 +92,7 @@ class CallerWrite:
 
 @fast_dataclass
 class Resync:
-    """Compare all rows with those of a member, because the store of the edge is damaged."""
+    """Repair the store of the edge, because a scrub has found damage."""
 
 
 @fast_dataclass

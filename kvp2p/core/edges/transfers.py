@@ -185,6 +185,7 @@ class Snapshots:
         # Any key marks that the first part is there, so that a change of the holding starts over.
         self._after, self._runs = part.upto or (SYSTEM_NAMESPACE, b""), None
         state.counters.parts += 1
+        state.counters.part_rows += len(part.rows)
         self._asker.on_progress(self._last_source)
 
         def on_stored(_: EdgeResult) -> None:
@@ -257,7 +258,7 @@ class Snapshots:
 
 
 class ChunkFetcher:
-    """Fetches the missing chunks of large values, one slice at a time."""
+    """Fetches the missing and the damaged chunks of large values, one slice at a time."""
 
     def __init__(self, state: EdgeState) -> None:
         self.state = state
@@ -274,6 +275,7 @@ class ChunkFetcher:
 
     def advance(self) -> None:
         state, wanted, asker = self.state, self.state.store.wanted, self._asker
+        wanted += tuple((row_key, chunk) for chunk, row_key in state.damaged_chunks.items())
         if self._is_idle:
             asker.waiting_since_ns = state.now_ns
         self._is_idle = not wanted
@@ -294,6 +296,8 @@ class ChunkFetcher:
         asker.asked = None
         if not piece.data:
             self._skips += 1
+            if link.is_member:
+                state.damaged_chunks.pop(piece.chunk, None)  # its value was replaced
             asker.ask_at_ns = state.now_ns + _SLICE_RETRY_NS
             return
         content = self._content = self._content + piece.data
@@ -305,4 +309,9 @@ class ChunkFetcher:
         self._is_storing, self._skips, self._content = True, 0, b""
         asker.on_progress(link)
         batch = ChunkBatch(contents=((piece.chunk, content),))
-        state.persist(batch, lambda _: self.reset(), len(content))
+
+        def on_stored(_: EdgeResult) -> None:
+            state.damaged_chunks.pop(piece.chunk, None)
+            self.reset()
+
+        state.persist(batch, on_stored, len(content))

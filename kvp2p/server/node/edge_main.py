@@ -20,8 +20,8 @@ import trio
 
 import kvp2p
 from kvp2p.client.admin_documents import NodeStatus, PurgeStatus
-from kvp2p.core.data.operations import refused
-from kvp2p.core.edges.events import Wake
+from kvp2p.core.data.operations import Ending, Outcome, refused
+from kvp2p.core.edges.events import Resync, Wake
 from kvp2p.core.ids import VERSION_ZERO, stamp_wall_ms, version_stamp
 from kvp2p.core.limits import LAG_REPORT_MS_MIN
 from kvp2p.core.transaction.apply import state_of
@@ -35,7 +35,12 @@ from kvp2p.server.node.certificates import OwnCertificate
 from kvp2p.server.node.edge_driver import STOPPING, EdgeDriver
 from kvp2p.server.node.replica_driver import MS
 from kvp2p.server.node.status import ProcessFacts, node_process
-from kvp2p.server.unix_socket.messages import LocalMessage, ReadinessReport, RecoverToken
+from kvp2p.server.unix_socket.messages import (
+    LocalMessage,
+    LocalRepair,
+    ReadinessReport,
+    RecoverToken,
+)
 from kvp2p.server.unix_socket.node_server import LocalConnection, LocalServer
 
 _WARNING_NS: Final = 60_000 * MS  # between two warnings that no member is reached; guess
@@ -106,7 +111,10 @@ class EdgeServer(LocalServer[EdgeDriver]):
         self._driver.handle(Wake())
 
     async def _take_command(self, message: LocalMessage, connection: LocalConnection) -> None:
-        if isinstance(message, RecoverToken):
+        if isinstance(message, LocalRepair):
+            self._driver.handle(Resync())
+            connection.answer(message.request)(Outcome(Ending.ACKED))
+        elif isinstance(message, RecoverToken):
             reason = "this is an edge; run the command on the machine of the leader"
             connection.answer(message.request)(refused("member_required", reason))
         else:
@@ -167,8 +175,20 @@ class Reports:
         machine = self._machine
         if self._driver.is_stopping:
             return STOPPING
-        is_cut_off = machine.state.upstream is None and machine.links.failure
-        return machine.callers.write_refusal() or ("it reaches no member" if is_cut_off else "")
+        return machine.callers.write_refusal() or (
+            "it reaches no member" if self._is_cut_off() else ""
+        )
+
+    def _repair_state(self) -> str:
+        if not self._machine.repair.is_running:
+            return "none"
+        return "waiting" if self._is_cut_off() else "running"
+
+    def _is_cut_off(self) -> bool:
+        machine = self._machine
+        return machine.state.upstream is None and bool(
+            machine.links.failure or machine.state.enrolment.refusal
+        )
 
     def status(self) -> NodeStatus:
         """Return the state of this edge as far as its machine and its store know it."""
@@ -203,6 +223,8 @@ class Reports:
             last=state.head.hex(),
             uncovered=None if store.uncovered == VERSION_ZERO else store.uncovered.hex(),
             state_hash=f"{store.state_hash:032x}",
+            repair=self._repair_state(),
+            repaired_rows=machine.repair.rows,
             pending_values=len(state.store.pending.since),
             epoch=store.epoch.id.hex(),
             fork=store.epoch.forks[-1].hex() if store.epoch.forks else None,
@@ -229,6 +251,8 @@ def _metrics(driver: EdgeDriver, own: NodeStatus) -> dict[str, float]:
         "kvp2p_node_lag_seconds": (own.lag_ms or 0) / 1_000,
         "kvp2p_node_clock_skew_seconds": (own.skew_ms or 0) / 1_000,
         "kvp2p_node_disk_full": int(bool(own.disk_full)),
+        "kvp2p_node_repairing": int(own.repair != "none"),
+        "kvp2p_node_repaired_rows_total": own.repaired_rows,
         "kvp2p_node_tombstones": own.purge.tombstones,
         "kvp2p_node_deleted_keys": own.purge.deleted_keys,
         "kvp2p_node_log_positions": own.purge.log_positions,

@@ -482,6 +482,7 @@ class CheckedView:
         self.log_start = reader.log_start
         self.has_uncovered_rows = reader.uncovered != VERSION_ZERO
         self.seed = state_hash_seed(reader)
+        self._is_edge = reader.enrolment is not None
         self._deleted: dict[NamespaceId, bool] = {SYSTEM_NAMESPACE: False}
 
     def row(self, full_key: bytes) -> bytes | None:
@@ -514,6 +515,9 @@ class CheckedView:
 
         The position of a row of an atomic write may be before its version.
         """
+        # An edge logs no system rows, and the parts of its snapshot bring rows without positions.
+        if self._is_edge and (self.has_uncovered_rows or full_key.startswith(SYSTEM_NAMESPACE)):
+            return False
         for back in range(ATOMIC_OPERATIONS_MAX):
             position = moved_version(version, -back)
             if position <= self.log_start:

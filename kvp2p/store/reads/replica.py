@@ -535,8 +535,10 @@ class Replica:
             enrolment = reader.enrolment
             assert enrolment is not None, "an edge stays an edge"
             totals = transaction.get(SYSTEM_NAMESPACE, b"", self.tables[HASHES])
-            facts = (totals, enrolment.key.public_key, bytes([reader.bootstrapped]))
-            generation = b"".join((*facts, *reader.edge_progress.loading))
+            progress = reader.edge_progress
+            flags = (reader.bootstrapped, progress.is_complete)
+            facts = (totals, enrolment.key.public_key, bytes(flags))
+            generation = b"".join((*facts, *progress.loading))
             self._edge_generation = (transaction.id(), generation)
         return generation
 

@@ -183,6 +183,7 @@ EDGE_LIMITS: Final[dict[str, int]] = {
     "EdgeProgress.loading": _NAMESPACES_MAX,
     "EdgeRow.namespaces": EDGE_PATTERNS_MAX,
     "EdgeState._penalties": 256,
+    "EdgeState.damaged_chunks": DAMAGED_CHUNKS_MAX,
     "EdgeState.effects": 0,
     "EdgeState.epoch.forks": EPOCH_FORKS_MAX,
     "EdgeState.links": 3 * EDGE_LINKS_MAX,  # accepted, not authenticated, and dialled

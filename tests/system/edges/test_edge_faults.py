@@ -1,6 +1,8 @@
 """An edge without a network, with a wrong clock, with a full disk, and behind another edge."""
 
+import json
 import os
+import re
 import resource
 import secrets
 import ssl
@@ -115,6 +117,25 @@ def test_edge_with_a_full_disk_answers_reads_and_catches_up_by_itself(cluster: E
         wait_until(lambda: edge.ask("GET", f"/v1/menu/{key}").body == value)  # noqa: B023
     assert edge.pids()["node"] == node
     assert check_store(edge.directory / "store") == []
+    edge.stop()
+
+
+def test_scrub_of_an_edge_repairs_the_damage_that_it_finds(cluster: EdgeCluster) -> None:
+    values = {"scrub/small": b"a small value", "scrub/large": os.urandom(100_000)}
+    for key, value in values.items():
+        cluster.admin.put("menu", key, value)
+    edge = cluster.add_edge("damaged")
+    wait_until(lambda: edge.ask("GET", "/v1/menu/scrub/large").status == 200)
+    file = edge.directory / "store" / "data.mdb"
+    with file.open("r+b") as disk:
+        for value in values.values():
+            for found in re.finditer(re.escape(value[:12]), file.read_bytes()):
+                os.pwrite(disk.fileno(), b"??", found.start())
+    scrub = edge.command("scrub", str(edge.directory), "--json")
+    report = json.loads(scrub.stdout)
+    assert {one["what"] for one in report["damage"]} >= {"row", "chunk"}
+    assert report["repair"]["is_repaired"], report
+    assert {key: edge.ask("GET", f"/v1/menu/{key}").body for key in values} == values
     edge.stop()
 
 

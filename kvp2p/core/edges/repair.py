@@ -1,0 +1,77 @@
+"""The repair of an edge's store, after a scrub has found damage.
+
+Decides: its steps. They are those of a member (`machine/replication/repair.py`), but signed parts
+need no majority.
+
+1. *Count* the rows again, so that the totals name all namespaces that have rows.
+2. *Copy* the rows that differ, with a snapshot.
+3. *Recount*, because the totals have lost damaged rows instead of those that they had counted.
+4. *Fetch* the chunks that the recount has found damaged.
+
+Keeps true: a repair goes on after a restart, or when a full disk has room again.
+"""
+
+from __future__ import annotations
+
+from enum import Enum, auto
+
+from kvp2p.core.edges.edge_state import EdgeState
+from kvp2p.core.edges.edge_store import EdgeResult
+from kvp2p.core.edges.tree import Tree
+from kvp2p.core.transaction.batches import RecountBatch
+
+
+class _RepairStep(Enum):
+    NONE = auto()
+    DUE = auto()
+    STORING = auto()  # one of the two counts
+    COPYING = auto()
+    FETCHING = auto()
+
+
+class EdgeRepair:
+    """Repairs the store. `rows` counts those that all repairs have received."""
+
+    def __init__(self, state: EdgeState, tree: Tree, *, is_due: bool) -> None:
+        self.state = state
+        self.tree = tree
+        self.rows = 0
+        self._step = _RepairStep.DUE if is_due else _RepairStep.NONE
+        self._snapshots = self._part_rows = 0  # the counters when the copy began
+
+    @property
+    def is_running(self) -> bool:
+        return self._step is not _RepairStep.NONE
+
+    def begin(self) -> None:
+        """Begin a repair, unless one is running."""
+        if not self.is_running:
+            self.state.notice("repair_started", reason="a scrub has found damage")
+            self._step = _RepairStep.DUE
+
+    def on_disk_full(self) -> None:
+        """Start over, because the results of the waiting batches are lost."""
+        if self.is_running:
+            self._step = _RepairStep.DUE
+
+    def advance(self) -> None:
+        state, step = self.state, self._step
+        if step is _RepairStep.DUE and state.is_due(state.paused_until_ns):
+            self._step = _RepairStep.STORING
+            state.persist(RecountBatch(), self._copy)
+        elif step is _RepairStep.COPYING and state.counters.snapshots > self._snapshots:
+            self._step = _RepairStep.STORING
+            self.rows += state.counters.part_rows - self._part_rows
+            state.persist(RecountBatch(), self._fetch)
+        elif step is _RepairStep.FETCHING and not state.damaged_chunks:
+            self._step = _RepairStep.NONE
+            state.notice("repaired", "warning", rows=state.counters.part_rows - self._part_rows)
+
+    def _copy(self, _: EdgeResult) -> None:
+        counters = self.state.counters
+        self._step = _RepairStep.COPYING
+        self._snapshots, self._part_rows = counters.snapshots, counters.part_rows
+        self.tree.stop_following("the store is damaged")
+
+    def _fetch(self, _: EdgeResult) -> None:
+        self._step = _RepairStep.FETCHING

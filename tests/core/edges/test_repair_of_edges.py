@@ -1,0 +1,126 @@
+"""The repair of an edge's store, and what a scrub says about the store of an edge."""
+
+from collections.abc import Callable
+from random import Random
+
+import pytest
+
+from kvp2p.core.data.entry import row_chunks
+from kvp2p.core.data.operations import RenameNamespace
+from kvp2p.core.data.system_rows import namespace_key
+from kvp2p.core.edges.events import Resync
+from kvp2p.core.edges.messages import PartRequest
+from kvp2p.core.ids import SYSTEM_NAMESPACE
+from kvp2p.core.machine.events import PersistFailed
+from kvp2p.store.checks.consistency import StoreCheck
+from kvp2p.store.tables.layout import ROWS
+from kvp2p.store.write_transaction import StoreWriteTransaction
+from tests.core.edges.test_transfers import fill
+from tests.core.edges.world import MENU, SECRETS, EdgeNode, World
+
+LARGE = Random(1).randbytes(100_000)
+Damage = Callable[[StoreWriteTransaction], object]
+
+
+def found_in(edge: EdgeNode) -> list[str]:
+    with edge.store.read() as txn:
+        return [one.what for one in StoreCheck().go_on(txn).damage]
+
+
+def changing(full_key: bytes, change: Callable[[bytes], bytes]) -> Damage:
+    return lambda txn: txn.tables.put(ROWS, full_key, change(txn.tables.get(ROWS, full_key) or b""))
+
+
+def damage_chunk(txn: StoreWriteTransaction) -> None:
+    txn.put_chunk(row_chunks(txn.row(MENU, b"large") or b"")[0], b"other bytes")
+
+
+DAMAGE: dict[str, Damage] = {
+    "value": changing(MENU + b"00007", lambda row: row[:-1] + b"x"),
+    "version": changing(MENU + b"00007", lambda row: row[:12] + b"\xff" + row[13:]),
+    "truncated row": changing(MENU + b"00007", lambda row: row[:5]),
+    "lost row": lambda txn: txn.tables.delete(ROWS, MENU + b"00007"),
+    "extra row": changing(MENU + b"extra", lambda _: bytes(60)),
+    "list of chunks": changing(MENU + b"large", lambda row: row[:-1] + bytes([row[-1] ^ 1])),
+    "namespace": changing(SYSTEM_NAMESPACE + namespace_key(MENU), lambda row: row[:-1] + b"x"),
+    "totals": lambda txn: txn.set_totals(MENU, None),
+    "chunk": damage_chunk,
+}
+
+
+def damaged_edge(damage: Damage) -> tuple[World, EdgeNode]:
+    world = World()
+    fill(world, 300)
+    world.put_large(b"large", LARGE)
+    edge = world.add_edge("till")
+    world.run(2)
+    with edge.store.write() as txn:
+        damage(txn)
+    assert found_in(edge)
+    return world, edge
+
+
+def assert_gets_repaired(world: World, edge: EdgeNode) -> None:
+    world.run_until(lambda: edge.noticed("repaired"), 30)
+    assert found_in(edge) == []
+    assert edge.has_same_rows()
+
+
+@pytest.mark.parametrize("kind", DAMAGE)
+def test_edge_repairs_what_a_scrub_finds(kind: str) -> None:
+    world, edge = damaged_edge(DAMAGE[kind])
+    edge.handle(Resync())
+    edge.handle(Resync())
+    assert_gets_repaired(world, edge)
+    assert len(edge.noticed("repair_started")) == 1
+    assert edge.machine.repair.rows < 300, "equal runs are not sent"
+
+
+def test_repair_goes_on_after_a_restart() -> None:
+    world, edge = damaged_edge(DAMAGE["value"])
+    world.member.stop()
+    edge.handle(Resync())
+    world.run(1)
+    edge.stop()
+    edge.start()
+    assert edge.machine.repair.is_running
+
+
+def test_repair_starts_over_after_a_full_disk() -> None:
+    world, edge = damaged_edge(DAMAGE["value"])
+    edge.machine.handle(Resync(), world.now())  # its batch does not reach the store
+    edge.handle(PersistFailed(0, "full"))
+    assert_gets_repaired(world, edge)
+
+
+def test_damaged_chunk_of_a_replaced_value_is_not_awaited() -> None:
+    world, edge = damaged_edge(damage_chunk)
+    edge.handle(Resync())
+    world.put(b"large", b"small now")
+    edge.machine.state.damaged_chunks[row_chunks(edge_row(edge))[0]] = (MENU, b"large")
+    assert_gets_repaired(world, edge)
+
+
+def edge_row(edge: EdgeNode) -> bytes:
+    with edge.store.read() as txn:
+        return txn.row(MENU, b"large") or b""
+
+
+def test_scrub_finds_no_damage_at_any_step_of_a_snapshot() -> None:
+    world = World()
+    edge = world.add_edge("till")
+    world.run(1)
+    fill(world, 1_000, SECRETS)
+    world.put(b"logged")
+    world.add_token("new")
+    world.run(1)
+    assert found_in(edge) == []
+    world.write(RenameNamespace(SECRETS, "menu-2"))
+    steps = 0
+    while not (edge.has_same_rows(SECRETS) and edge.machine.state.store.progress.is_complete):
+        world.put(b"%d" % steps)
+        world.run(0.005)
+        steps += bool(edge.machine.state.store.progress.loading)
+        assert found_in(edge) == []
+    assert steps > 2
+    assert len(world.member.got(PartRequest)) > 3
