@@ -379,6 +379,10 @@ class Links:
                 "the same release of kvp2p on both"
             )
         covered = listener_context(state.cluster, link.tls_key)
+        if link.is_member and challenge.certificate:
+            # No fault: a member behind NAT may have the same private address in another network.
+            self.close(link, "this address belongs to an edge, not to a member")
+            return
         if link.is_member:
             key = newest_key(state.cluster, state.enrolment.key, challenge.keys)
             if not is_signed(key.public_key, covered, challenge.proof):

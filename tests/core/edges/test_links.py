@@ -94,6 +94,7 @@ def test_proof_for_the_tls_key_of_a_relay_is_worthless_at_a_member() -> None:
         ({"cluster": bytes(16)}, "another cluster"),
         ({"wire_version": 1}, "wire version 1"),
         ({"proof": bytes(64)}, "not proved that it is a member"),
+        ({"certificate": b"of an edge"}, "belongs to an edge"),
     ],
 )
 def test_edge_sends_no_proof_to_a_false_member(change: dict[str, object], expected: str) -> None:
