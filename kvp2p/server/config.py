@@ -187,7 +187,9 @@ class NodeConfig:
     #: The data port that clients are given, if NAT or a container maps it to another.
     advertise_data_port: int | None = None
     advertise_mesh_port: int | None = None  #: The same for the mesh port.
-    gateways: int = 2  #: Processes that answer reads. Use one for each core that they may have.
+    #: Processes that answer reads. Use one for each core that they may have. For an edge,
+    #: `kvp2p init` sets 1.
+    gateways: int = 2
     #: More host names and addresses for the certificate of this node.
     certificate_names: tuple[str, ...] = ()
     log_level: str = "info"  #: "debug", "info", "warning" or "error".

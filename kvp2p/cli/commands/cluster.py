@@ -77,9 +77,9 @@ def status(session: Session) -> None:
     Example:
       kvp2p status
     """
-    session = replace(session, timeout_s=ANSWER_TIMEOUT_S)
+    patient, session = session, replace(session, timeout_s=ANSWER_TIMEOUT_S)
     if session.health.is_edge:
-        _show_edge(session)
+        _show_edge(replace(patient, urls=(session.url,)))  # its api process may have to start
     results, edges = ask_cluster(session)
     code = _EXIT_CODES[state_of(results)]
     with exit_code_kept(code, "the status of the cluster could not be printed"):

@@ -208,6 +208,7 @@ export class Client {
     const path = namespacePath(namespace);
     const state = { position: after ?? null, hasEvents: false };
     let node = this.#current;
+    const misdirected = new Set(); // the edges that lack the namespace
     let failures = 0; // connections in a row that brought no progress
     // Until the first event, the time for retries is limited, so that a wrong address is noticed.
     let deadline = performance.now() + this.#retryMs;
@@ -227,7 +228,9 @@ export class Client {
         // A token function can replace a token that expired while the stream ran.
         const isRenewable =
           error.code === "unauthorized" && typeof this.#token === "function" && state.hasEvents;
-        if (!(error instanceof KvError && (error.retryable || isRenewable))) throw error;
+        const mayMove =
+          error.code === "namespace_not_held" && misdirected.add(node).size < this.#urls.length;
+        if (!(error instanceof KvError && (error.retryable || isRenewable || mayMove))) throw error;
         onBreak?.(error);
         failures = state.hasEvents ? 0 : failures + 1;
         if (state.hasEvents) deadline = Infinity;

@@ -16,7 +16,7 @@ import trio
 
 from kvp2p.core.errors import StoreError, StoreFormatError
 from kvp2p.server import log_output
-from kvp2p.server.child_process import NODE_DRAIN_SECONDS, ChildProcess
+from kvp2p.server.child_process import EXIT_UNNEEDED, NODE_DRAIN_SECONDS, ChildProcess
 from kvp2p.server.supervisor.supervisor import ChildSpec, Supervisor
 
 EVENTS = Path("events")
@@ -80,6 +80,18 @@ def unreadable(_process: ChildProcess) -> None:
         raise ExceptionGroup("trio raises groups", [error]) from error
 
 
+def on_demand() -> ChildSpec:
+    """Return a child that starts for a line in the pipe `requests`, and ends after it."""
+    os.mkfifo("requests")
+    requests = os.open("requests", os.O_RDWR)
+
+    def run(process: ChildProcess) -> None:
+        record(f"api got {os.read(requests, 100).decode()}")
+        process.exit_status = EXIT_UNNEEDED
+
+    return ChildSpec("api", "api", run, starts_on=requests)
+
+
 SCENARIOS: dict[str, list[ChildSpec]] = {
     "obedient": [
         ChildSpec("node", "node", obedient("node")),
@@ -110,4 +122,7 @@ if __name__ == "__main__":
     os.chdir(sys.argv[1])
     os.fork = fork_unless_forbidden
     log_output.configure("info", "json", "supervisor")
+    SCENARIOS["on demand"] = [ChildSpec("node", "node", obedient("node"))]
+    if sys.argv[2] == "on demand":
+        SCENARIOS["on demand"].append(on_demand())
     sys.exit(Supervisor(SCENARIOS[sys.argv[2]], Path("pids.json")).run())

@@ -93,6 +93,18 @@ def running(
 
 
 @pytest.mark.slow
+def test_child_that_was_not_needed_starts_again_for_the_next_request(short_tmp_path: Path) -> None:
+    with running(short_tmp_path, "on demand") as supervisor:
+        assert supervisor.wait_until_ready()["api"] is None
+        for count, request in enumerate(("first", "second"), 1):
+            (short_tmp_path / "requests").write_text(request)
+            wait_until(lambda: len(supervisor.log("child_ended")) == count)  # noqa: B023
+        assert supervisor.events()[1:] == ["api got first", "api got second"]
+        assert not supervisor.log("child_died")
+        supervisor.stop_by_draining()
+
+
+@pytest.mark.slow
 def test_pids_file_lists_all_child_processes(short_tmp_path: Path) -> None:
     with running(short_tmp_path, "obedient") as supervisor:
         pids = supervisor.wait_until_ready()
