@@ -1,0 +1,41 @@
+"""An operator lists, rewinds and removes a real edge."""
+
+import shutil
+from pathlib import Path
+
+import pytest
+
+from kvp2p.server.supervisor.backup import make_backup
+from kvp2p.server.supervisor.restore import restore_backup
+from tests.system.edges.rig import edge_cluster
+from tests.waiting import wait_until
+
+pytestmark = [pytest.mark.slow, pytest.mark.long]
+
+
+def test_edge_beyond_the_fork_is_named_until_it_is_rewound(tmp_path: Path) -> None:
+    with edge_cluster(tmp_path) as cluster:
+        member, admin, edge = cluster.member, cluster.admin, cluster.add_edge("till")
+        wait_until(lambda: admin.edges().summary.states["current"] == 1)
+        assert [(one.upstream, one.lag_ms) for one in admin.edges().edges] == [("n1", 0)]
+        make_backup(member.directory, tmp_path / "backup")
+        admin.put("menu", "lost", "only the edge will have this")
+        wait_until(lambda: edge.ask("GET", "/v1/menu/lost").status == 200)
+        member.stop()
+        shutil.rmtree(member.directory)
+        restore_backup(tmp_path / "backup", member.directory, leads_alone=True)
+        member.start()
+        member.wait_until_ready()
+        wait_until(lambda: admin.edges().summary.beyond_fork_names == ["till"])
+        assert edge.ask("GET", "/v1/menu/lost").status == 200
+
+        edge.stop()  # or it would wait for up to 30 s until it asks again
+        admin.rewind_edges(admin.edges().epoch)
+        edge.start()
+        wait_until(lambda: edge.ask("GET", "/v1/menu/lost").status == 404)
+        wait_until(lambda: admin.edges().summary.states["current"] == 1)
+        assert admin.edges().summary.beyond_fork == 0
+
+        admin.remove_edge("till")
+        wait_until(lambda: b"removed or forgotten" in edge.ask("GET", "/readyz").body)
+        assert admin.edges().edges == []
