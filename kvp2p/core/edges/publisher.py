@@ -161,7 +161,7 @@ class PublisherMachine:
         """Handle one event against the present state of the store, and return the effects."""
         self._now_ns, self._txn, self._cluster = now.mono_ns, txn, txn.identity.cluster
         if isinstance(event, MemberClock):
-            self._clock = event
+            self._set_clock(event)
         self._follow_store()
         match event:
             case Arrived():
@@ -188,6 +188,14 @@ class PublisherMachine:
 
     def _send(self, session: _Session, message: EdgeMessage) -> None:
         self._emit(Transmit((session.number,), message))
+
+    def _set_clock(self, clock: MemberClock) -> None:
+        """Move the contacts if the clock is set back. They would make all new reports look old."""
+        back_ms, self._clock = self._clock.clock_ahead_ms - clock.clock_ahead_ms, clock
+        if clock.clock_ahead_ms and back_ms > REPORT_NS // MS:
+            for name, contact in self.contacts.items():
+                report = structs.replace(contact.report, clock_ms=contact.report.clock_ms - back_ms)
+                self.contacts[name] = Contact(report, contact.heard_ns, report.clock_ms)
 
     def _clock_ms(self) -> int:
         return self._clock.clock_ahead_ms + self._now_ns // MS

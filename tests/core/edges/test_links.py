@@ -8,6 +8,7 @@ from kvp2p.core.data.operations import Put
 from kvp2p.core.data.system_rows import encode_removed, removed_key
 from kvp2p.core.edges import events
 from kvp2p.core.edges.connection import dialler_context
+from kvp2p.core.edges.events import MemberClock
 from kvp2p.core.edges.messages import (
     BEYOND_FORK,
     Challenge,
@@ -27,7 +28,16 @@ from kvp2p.core.ids import SYSTEM_NAMESPACE, DiskId, EpochId, NodeId
 from kvp2p.core.limits import EDGE_LINKS_MAX, EDGE_NEIGHBOURS_MAX, PUBLISHER_LINKS_PER_EDGE_MAX
 from kvp2p.core.transaction.batches import ForkBatch
 from scripts.simulator.memory_store import MemoryStore
-from tests.core.edges.world import CLUSTER, MENU, SECRETS, EdgeNode, MemberNode, Node, World
+from tests.core.edges.world import (
+    CLUSTER,
+    MENU,
+    SECRETS,
+    START_MS,
+    EdgeNode,
+    MemberNode,
+    Node,
+    World,
+)
 
 NEW_EPOCH = EpochId(b"next")
 
@@ -388,6 +398,17 @@ def test_edge_beyond_the_fork_keeps_its_data_until_an_administrator_says_so() ->
     world.run_until(lambda: not edge.machine.unready_reason(), 40)
     assert edge.has_same_rows(MENU)
     assert edge.value(b"lost") is None
+
+
+def test_reports_still_count_after_the_clock_of_the_cluster_was_set_back() -> None:
+    world = World()
+    world.member.handle(MemberClock(START_MS + 86_400_000))
+    world.add_edge("till")
+    world.run(10)
+    world.member.handle(MemberClock(START_MS))
+    assert world.member.machine.contacts["till"].report.clock_ms <= world.now().wall_ms
+    world.run(120)
+    assert world.now().mono_ns - world.member.machine.contacts["till"].heard_ns < 31 * 10**9
 
 
 def test_relay_that_drops_reports_cannot_have_its_neighbour_forgotten() -> None:
