@@ -53,9 +53,9 @@ from kvp2p.store.reads.replica import Replica
 
 NICENESS: Final = 5  # that of the api process
 REPORT_SECONDS: Final = 1.0
-# Commits that follow each other more quickly share a delta. Each delta costs every edge a
-# signature check and a sync. Guess.
-DELTA_SECONDS_MIN: Final = 0.005
+# The publisher waits this long after a commit. So the answer to the write gets the processor before
+# a thousand links do, and commits that follow at once share a delta. Guess.
+DELTA_DELAY_SECONDS: Final = 0.003
 # The node reports a commit only when it has the chunks of all large values. So the publisher also
 # looks at the store after this time. Guess.
 _COMMIT_WAIT_MS: Final = 100
@@ -198,8 +198,8 @@ class PublisherHost:
             is_silent = outcome.code in {"node_unavailable", "deadline_passed"}
             self._silent_since_ms = (self._silent_since_ms or asked_ms) if is_silent else 0
             self._follow_clock()
+            await trio.sleep(_COMMIT_WAIT_MS / 1_000 if is_silent else DELTA_DELAY_SECONDS)
             self.handle(Wake())
-            await trio.sleep(_COMMIT_WAIT_MS / 1_000 if is_silent else DELTA_SECONDS_MIN)
 
     def _follow_clock(self) -> None:
         report, clock = self._node.readiness, self._clock

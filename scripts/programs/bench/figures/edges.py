@@ -253,7 +253,7 @@ async def _measure_real_edge(
     memory, reading = [], (running.token, keys, effort.seconds / TURNS)
     for number in range(effort.repetitions):
         effort.show(f"edges: reads, repetition {number + 1} of {effort.repetitions}")
-        turns = [[await _read(*target, *reading) for target in targets] for _ in range(TURNS)]
+        turns = [[await _read(at, ids, *reading) for at, ids in targets] for _ in range(TURNS)]
         for found, own in zip((at_member, at_edge), zip(*turns, strict=True), strict=True):
             found.append(Reads(*map(statistics.median, zip(*own, strict=True))))
         memory.append([sum(map(of, processes)) for of in (proportional_anonymous_mb, anonymous_mb)])
