@@ -63,7 +63,8 @@ async def lie(target: TargetCluster, strike: Strike) -> Effect:
     program = (sys.executable, "-P", "-m", "scripts.programs.chaos.lying_relay")
     with (target.directory / f"{name}.log").open("wb") as log:
         liar = await trio.lowlevel.open_process(
-            [*program, target.node(name).data_dir, strike.kind],
+            [*program, strike.kind],
+            cwd=target.node(name).data_dir,
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=log,

@@ -1,8 +1,8 @@
 """A program: an edge that has joined a site, becomes the upstream of its neighbours, and lies.
 
-    python -m scripts.programs.chaos.lying_relay DIR LIE
+    python -m scripts.programs.chaos.lying_relay LIE
 
-It runs the real machine, driver and links on the store in DIR, and changes the messages in between.
+It runs in its data directory, with the real machine, driver and links, and changes the messages.
 It is honest until a neighbour follows it. Its first line of output says that it has lied. It ends
 when its input is closed.
 """
@@ -167,4 +167,4 @@ async def _serve(directory: Path, lie: Lie) -> None:
 
 if __name__ == "__main__":
     structlog.configure(logger_factory=structlog.PrintLoggerFactory(sys.stderr))
-    trio.run(_serve, Path(sys.argv[1]), LIES[sys.argv[2]])
+    trio.run(_serve, Path.cwd(), LIES[sys.argv[1]])
