@@ -15,11 +15,12 @@ from scripts.simulator import simulation as simulation_module
 from scripts.simulator.checkers import CHECKERS
 from scripts.simulator.faults.nemesis import FaultPlan
 from scripts.simulator.host import Host
-from scripts.simulator.planted_bugs import PLANTED_BUGS
+from scripts.simulator.planted_bugs import PLANTED_BUGS, PLANTED_EDGE_BUGS
 from scripts.simulator.run_plan import draw_plan
 from scripts.simulator.seeds import Seeds
 from scripts.simulator.simulation import Simulation
 from tests.scripts.simulator import bug_scenarios as scenarios
+from tests.scripts.simulator.edge_runs import BUG_RUNS, short_run
 
 DESIGN = Path(simulation_module.__file__).parent / "planted_bugs/DESIGN.md"
 ALONE, AMONG_OTHERS = True, False
@@ -143,6 +144,16 @@ def is_found(finders: tuple[str, ...], checker: str, *, is_alone: bool) -> bool:
 
 def test_every_planted_bug_has_a_seed_or_a_scenario() -> None:
     assert sorted([*SEEDS, *SCENARIOS]) == sorted(PLANTED_BUGS)
+    assert list(BUG_RUNS) == list(PLANTED_EDGE_BUGS)
+
+
+@pytest.mark.slow
+@pytest.mark.long
+@pytest.mark.parametrize("name", BUG_RUNS)
+def test_planted_bug_of_edges_breaks_its_promise(name: str) -> None:
+    kinds, claim = BUG_RUNS[name]
+    runs = (short_run(seed, kinds, PLANTED_EDGE_BUGS[name]) for seed in range(10))
+    assert any(one.claim == claim for run in runs for one in run.violations)
 
 
 @pytest.mark.slow
@@ -214,4 +225,8 @@ def test_every_planted_bug_is_documented() -> None:
         run, alone = "seed" if name in SEEDS else "scenario", "yes" if is_alone else "no"
         finder = checker.removeprefix("check_").replace("_", " ")
         rows.append(f"| {name} | {summary} | {run} | {finder} | {alone} |")
+    for name, bug in PLANTED_EDGE_BUGS.items():
+        summary = (bug.__doc__ or "").splitlines()[0]
+        assert summary.endswith(f"[{BUG_RUNS[name][1]}].")
+        rows.append(f"| {name} | {summary} | scenario | no alarm | no |")
     assert [line for line in DESIGN.read_text().splitlines() if line.startswith("|")][2:] == rows
