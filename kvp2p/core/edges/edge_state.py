@@ -178,7 +178,8 @@ class EdgeState:
         self.store = result.state
         for row_key, chunk in result.damaged[: DAMAGED_CHUNKS_MAX - len(self.damaged_chunks)]:
             self.damaged_chunks[chunk] = row_key
-        self.current_ms = max(self.current_ms, result.state.progress.current_ms)
+        if result.state.progress.current_ms <= self.clock_ms():
+            self.current_ms = max(self.current_ms, result.state.progress.current_ms)
         if result.rest is not None:
             self.persist(result.rest, done.on_stored)
         elif done.on_stored is not None:

@@ -15,7 +15,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from dataclasses import dataclass, replace
 from itertools import islice, takewhile
-from typing import NamedTuple, assert_never
+from typing import Final, NamedTuple, assert_never
 
 from msgspec import structs
 
@@ -58,6 +58,8 @@ from kvp2p.core.transaction.store_port import (
     system_rows_under,
 )
 from kvp2p.core.transaction.system_state import is_namespace_deleted
+
+_SET_BACK_MS: Final = 5_000  # the clocks of members agree better than this; guess
 
 
 @dataclass(frozen=True, slots=True)
@@ -287,7 +289,9 @@ def _apply_delta(txn: WriteTransaction, rows: RowJoiner, delta: Delta) -> None:
     if delta.purge is not None and head < delta.upto:
         apply_purge(txn, rows, Purge(*delta.purge), delta.upto)
     txn.set_tail(Tail(delta.upto))
-    current_ms = max(progress.current_ms, delta.clock_ms - delta.lag_ms)
+    # A later time is kept, unless it is from before the cluster's clock was set back.
+    kept_ms = progress.current_ms if progress.current_ms <= delta.clock_ms + _SET_BACK_MS else 0
+    current_ms = max(kept_ms, delta.clock_ms - delta.lag_ms)
     txn.set_edge_progress(structs.replace(progress, current_ms=current_ms))
 
 

@@ -470,9 +470,11 @@ class PublisherMachine:
         except RemoteProtocolError:
             return
         known, last = self.directory.edges.get(report.name), self.contacts.get(report.name)
-        earliest_ms = 0 if last is None else last.report.clock_ms + 1
+        latest_ms = self._clock_ms() + _CLOCK_AHEAD_MS_MAX
+        is_first = last is None or last.report.clock_ms > latest_ms  # the clock was set back
+        earliest_ms = 0 if last is None or is_first else last.report.clock_ms + 1
         if known is None or not (
-            earliest_ms <= report.clock_ms <= self._clock_ms() + _CLOCK_AHEAD_MS_MAX
+            earliest_ms <= report.clock_ms <= latest_ms
             and is_signed(known.row.public_key, context(Purpose.REPORT, self._cluster), signed)
         ):
             return

@@ -92,6 +92,10 @@ class Tree:
 
     def advance(self) -> None:
         state = self.state
+        if max(self._clock_ms, self.head_current_ms) > state.clock_ms():
+            # A member has shown that the cluster's clock was set back.
+            self._clock_ms = self._trial_clock_ms = self.head_current_ms = 0
+            self._heartbeat = b""
         upstream = state.upstream
         if upstream is not None and state.is_due(self._heard_ns + STALE_NS):
             state.notice("upstream_silent", upstream=upstream.name)
@@ -359,7 +363,7 @@ class Tree:
         if is_new_position:
             self._keep(_KeptDelta(delta.after, delta.upto, signed))
             self._last_write = delta.upto if delta.writes else self._last_write
-        is_old = self.head_current_ms - state.store.progress.current_ms >= _STORE_CLOCK_MS
+        is_old = abs(self.head_current_ms - state.store.progress.current_ms) >= _STORE_CLOCK_MS
         if is_new_position or (is_old and not state.storing):
             state.persist(DeltaBatch(delta), None, len(signed) + _DELTA_OVERHEAD_BYTES)
 

@@ -21,9 +21,19 @@ from kvp2p.core.edges.messages import (
     decode_signed,
     encode,
 )
+from kvp2p.core.edges.publisher import PublisherMachine
 from kvp2p.core.edges.signatures import PrivateKey, Purpose, context
 from kvp2p.core.ids import VERSION_ZERO, ClusterId, Version
-from tests.core.edges.world import CLUSTER, MENU, SECRETS, START_MS, EdgeNode, Node, World
+from tests.core.edges.world import (
+    CLUSTER,
+    CLUSTER_KEY,
+    MENU,
+    SECRETS,
+    START_MS,
+    EdgeNode,
+    Node,
+    World,
+)
 
 FAR = Version(b"\x7f" * 20)
 DAY_MS = 86_400_000
@@ -416,3 +426,21 @@ def test_two_roots_find_each_other_after_both_have_moved() -> None:
     world.run(10)
     assert len(world.roots(edges)) == 2
     world.run_until(lambda: len(world.roots(edges)) == 1, 300)
+
+
+def test_lag_is_true_after_the_clock_of_the_cluster_was_set_back_by_a_year() -> None:
+    world = World()
+    world.member.handle(events.MemberClock(START_MS + 365 * 86_400_000))
+    edge = world.add_edge("till")
+    world.run(3)
+    world.member.stop()
+    world.member.is_up = True
+    world.member.machine = PublisherMachine(CLUSTER_KEY, world.random)
+    world.member.handle(events.MemberClock(START_MS))
+    world.run(15)
+    assert (edge.upstream, edge.lag_ms()) == ("member", 0)
+    world.cut([edge], world.members)
+    edge.stop()
+    edge.start()
+    world.run(60)
+    assert 60_000 <= edge.lag_ms() < 90_000
