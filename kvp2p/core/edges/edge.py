@@ -163,7 +163,8 @@ class EdgeMachine:
             self.tree.restart_at(store.head)
             self._full_ms = state.clock_ms()
         elif state.is_following and store.progress.is_complete:
-            state.current_ms = max(state.current_ms, self.tree.head_current_ms)
+            if not store.pending.since:
+                state.current_ms = max(state.current_ms, self.tree.head_current_ms)
             if (
                 state.disk_full_reason
                 and self.tree.head_current_ms > self._full_ms
@@ -284,10 +285,9 @@ class EdgeMachine:
     def lag_ms(self) -> int:
         """Return for how long readers may have missed writes, or 0 while heartbeats are on time."""
         state = self.state
-        since_ms = min(state.current_ms, state.store.pending_since_ms or state.current_ms)
-        if not since_ms:
+        if not state.current_ms:
             return (state.now_ns - state.started_ns) // MS + 1  # the edge has no data yet
-        lag_ms = state.clock_ms() - since_ms
+        lag_ms = state.clock_ms() - state.current_ms
         is_on_time = state.upstream is not None and lag_ms <= STALE_NS // MS
         return 0 if is_on_time else max(1, lag_ms)
 

@@ -38,8 +38,6 @@ from kvp2p.core.ids import (
     VERSION_ZERO,
     Stamp,
     Version,
-    stamp_wall_ms,
-    version_stamp,
 )
 from kvp2p.core.limits import LOG_TRIM_MAX, RECOUNT_ROWS_MAX, SNAPSHOT_ROWS_COMPARED_MAX
 from kvp2p.core.transaction.apply import apply_batch
@@ -147,8 +145,7 @@ class EdgeStoreState(NamedTuple):
     """What the machine knows of its store.
 
     `head` is the position of the last delta. It is beyond `position` only during a snapshot.
-    `wanted` has some missing chunks, each with a row that lists it. `pending_since_ms` is when the
-    first of these rows was written, or 0.
+    `wanted` has some missing chunks, each with a row that lists it.
     """
 
     epoch: Epoch
@@ -158,7 +155,6 @@ class EdgeStoreState(NamedTuple):
     bootstrapped: bool
     pending: PendingSummary
     wanted: tuple[tuple[RowKey, ChunkId], ...]
-    pending_since_ms: int
 
 
 class EdgeResult(NamedTuple):
@@ -257,10 +253,8 @@ def _state(txn: ReadTransaction) -> EdgeStoreState:
         listed = [one for one in row_chunks(txn.row(*row_key) or b"-") if one in missing]
         wanted += [(row_key, one) for one in listed]
         missing.difference_update(listed)
-    first = next(txn.pending_rows(), None)
-    since_ms = 0 if first is None else stamp_wall_ms(version_stamp(first.version))
     facts = (txn.epoch, txn.position, _head(txn), txn.edge_progress, txn.bootstrapped)
-    return EdgeStoreState(*facts, pending, tuple(wanted), since_ms)
+    return EdgeStoreState(*facts, pending, tuple(wanted))
 
 
 def _apply_delta(txn: WriteTransaction, rows: RowJoiner, delta: Delta) -> None:
@@ -291,8 +285,15 @@ def _apply_delta(txn: WriteTransaction, rows: RowJoiner, delta: Delta) -> None:
     txn.set_tail(Tail(delta.upto))
     # A later time is kept, unless it is from before the cluster's clock was set back.
     kept_ms = progress.current_ms if progress.current_ms <= delta.clock_ms + _SET_BACK_MS else 0
-    current_ms = max(kept_ms, delta.clock_ms - delta.lag_ms)
-    txn.set_edge_progress(structs.replace(progress, current_ms=current_ms))
+    txn.set_edge_progress(structs.replace(progress, current_ms=kept_ms))
+    _note_current(txn, delta.clock_ms - delta.lag_ms)
+
+
+def _note_current(txn: WriteTransaction, current_ms: int) -> None:
+    """Store that the edge had all writes at a time, unless it lacks chunks."""
+    progress = txn.edge_progress
+    if current_ms > progress.current_ms and next(txn.pending_rows(), None) is None:
+        txn.set_edge_progress(structs.replace(progress, current_ms=current_ms))
 
 
 def _apply_part(txn: WriteTransaction, rows: RowJoiner, batch: PartBatch) -> PartBatch | None:
@@ -341,9 +342,8 @@ def _end_snapshot(txn: WriteTransaction, current_ms: int) -> None:
     txn.set_uncovered(VERSION_ZERO)
     txn.set_bootstrapped(True)
     progress = txn.edge_progress
-    txn.set_edge_progress(
-        EdgeProgress(progress.holding, True, (), max(progress.current_ms, current_ms))
-    )
+    txn.set_edge_progress(structs.replace(progress, is_complete=True, loading=()))
+    _note_current(txn, current_ms)
 
 
 def _rewind(txn: WriteTransaction, rows: RowJoiner, batch: RewindBatch) -> RewindBatch | None:

@@ -28,7 +28,7 @@ from kvp2p.core.edges import events, messages
 from kvp2p.core.edges.connection import NEVER
 from kvp2p.core.edges.events import MemberClock, PublisherEffect, PublisherEvent
 from kvp2p.core.edges.signatures import PrivateKey, next_signing_row
-from kvp2p.core.ids import FIRST_EPOCH, SYSTEM_NAMESPACE, Now
+from kvp2p.core.ids import SYSTEM_NAMESPACE, Now
 from scripts.simulator.edges.hosts import CLUSTER_KEY, EdgeHost, PublisherHost
 from scripts.simulator.edges.inspector import Inspector
 from scripts.simulator.edges.lies import LIES, Liar, Loot
@@ -162,7 +162,7 @@ class EdgeNemesis:
     def _allow_rewind(self) -> None:
         self.cluster.schedule.after(10 * SECOND, self._allow_rewind)
         leader = self.cluster.running_leader()
-        if leader is not None and self.cluster.epoch_of(leader) != FIRST_EPOCH:
+        if leader is not None and self.cluster.recorder.ledger.may_fork:
             value = self.cluster.epoch_of(leader).hex().encode()
             if not (self.mesh.system_row(REWIND_KEY) or b"").endswith(value):
                 self.cluster.write(leader, Put(SYSTEM_NAMESPACE, REWIND_KEY, value))

@@ -184,7 +184,7 @@ class Inspector:
         )
 
     def _on_notice(self, node: Endpoint, notice: Notice) -> None:
-        if notice.kind != "edge_link_rejected":
+        if notice.kind != "edge_link_rejected" or node.name in self.liars:
             return
         peer, reason = str(notice.fields["peer"]), str(notice.fields["reason"])
         # A member that lacks the newest signing key looks like a removed one.

@@ -25,6 +25,7 @@ from kvp2p.core.edges.messages import (
 )
 from kvp2p.core.ids import SYSTEM_NAMESPACE, NamespaceId, Stamp
 from kvp2p.core.limits import STAMP_MAX
+from kvp2p.core.transaction.apply import write_alone
 from kvp2p.core.transaction.batches import LogTrim
 from kvp2p.core.transaction.row_runs import hash_runs
 from tests.core.edges.world import ACCOUNT, MENU, SECRETS, EdgeNode, Node, World
@@ -255,3 +256,15 @@ def test_relay_passes_on_no_rows_while_it_may_lack_a_revocation() -> None:
     assert any(b"not yet" in one.signed for one in relay.got(Push))
     assert not any(b"not yet" in encode(one) for one in other.received)
     assert [one.data for one in other.got(Slice)] == [b""]
+
+
+def test_missing_chunk_shows_as_lag_although_its_stamp_is_ahead_of_the_clock() -> None:
+    world = World()
+    edge = world.add_edge("till")
+    world.run(3)
+    with world.store.write() as txn:
+        write_alone(txn, (Put(MENU, b"ahead", b""),), world.now().wall_ms + 60_000)
+    world.member.filter = lambda _, message: None if isinstance(message, Slice) else message
+    world.put_large(b"large", bytes(100))
+    world.run(8)
+    assert edge.lag_ms() >= 8_000
