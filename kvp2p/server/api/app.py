@@ -18,7 +18,7 @@ reads the store.
     GET    /admin/v1/members                  admin       the members that this node knows
     DELETE /admin/v1/members/{node_id}        admin       removes a member
     GET    /admin/v1/edges                    admin       the edges, with their last reports
-    PUT    /admin/v1/edges/{name}             admin       changes an edge; DELETE removes it
+    PUT    /admin/v1/edges/{edge}             admin       changes an edge; DELETE removes it
     POST   /admin/v1/rewind-edges             admin       lets edges drop writes of an old epoch
     GET    /admin/v1/leader                   admin       the last leader that the node knows
     POST   /admin/v1/leader/move              admin       hands over; only the leader does it
@@ -148,7 +148,7 @@ class Api:
             ),
             route("/admin/v1/edges", GET=(edges.list, SHOW_CLUSTER)),
             route(
-                "/admin/v1/edges/{name}",
+                "/admin/v1/edges/{edge}",
                 PUT=(edges.change, audit_log.CHANGE_EDGE),
                 DELETE=(edges.remove, audit_log.REMOVE_EDGE),
             ),

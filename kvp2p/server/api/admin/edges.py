@@ -323,7 +323,7 @@ class AdminEdges:
     async def change(self, request: Request) -> Response:
         """Change the fields of an edge that the request contains, and return all of them."""
         self._permissions.require(request, Permission.ADMIN)  # check before reading the body
-        fields, name = await read_object(request), request.path_params["name"]
+        fields, name = await read_object(request), request.path_params["edge"]
         guarded(request).subject = f"{name} {json.dumps(fields)}"
         changes = _parse_change(fields)
         known = await self._find(request, name)
@@ -345,7 +345,7 @@ class AdminEdges:
     async def remove(self, request: Request) -> Response:
         """Remove the edge whose name is in the path, and revoke its certificates."""
         self._permissions.require(request, Permission.ADMIN)
-        name = request.path_params["name"]
+        name = request.path_params["edge"]
         revocation, removal = edge_change(name, None, (await self._find(request, name)).version)
         # An edge can change the address in its row. It must not escape its removal in this way.
         writes = (revocation, removal._replace(condition=Condition.PRESENT, if_version=None))
