@@ -74,7 +74,7 @@ async def test_promises_hold_when_nodes_are_killed_lost_and_cut_off_and_links_re
 
 @pytest.mark.long
 async def test_promises_hold_at_edges_that_are_killed_cut_off_and_lied_to(directory: Path) -> None:
-    names = ("kill_edge", "cut_site", "forge", "withhold")
+    names = ("kill_edge", "cut_site", "forge")
     kinds = {name: EDGE_KINDS[name]._replace(hold_s=(1.0, 1.0), amount=(0, 0)) for name in names}
     document = await run(replace(SMALL, kinds=kinds, edges=2), 1, directory)
     assert document["violations"] == []

@@ -87,7 +87,8 @@ def type_in(machine: Machine, command: str) -> str:
 
 def write(machine: Machine, path: str, value: str = "") -> None:
     """Repeat a PUT until it is acknowledged."""
-    wait_until(lambda: '"version"' in machine.ask(f"PUT /v1/{path} {value}"))
+    done = '"version"' if value else '"id"'  # without a value, it creates a namespace
+    wait_until(lambda: done in machine.ask(f"PUT /v1/{path} {value}"))
 
 
 def listed_edges(company: Company) -> dict[str, dict[str, Any]]:
