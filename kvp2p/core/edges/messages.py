@@ -96,7 +96,7 @@ class RangeDelta(_Signed, frozen=True):
     """A part of a snapshot: the rows of a stream with keys in (after, upto], at a position.
 
     None is the start or the end of all keys. The range has `rows`, and the rows of the runs whose
-    hashes are in `equal`. It has no others.
+    hashes are in `equal`. It has no others. At `clock_ms` or later, the member had all writes.
     """
 
     epoch: _Epoch

@@ -289,7 +289,9 @@ class PublisherMachine:
             txn.position,
         )
         if not (is_at_end and self._is_covered):
-            lag_ms = max(lag_ms, clock_ms - stamp_wall_ms(version_stamp(upto)))
+            # A stamp that is ahead of the clock does not say when its write was made.
+            written_ms = stamp_wall_ms(version_stamp(upto))
+            lag_ms = max(lag_ms, clock_ms - written_ms if written_ms <= clock_ms else clock_ms)
         start = None if after == upto else after
         head = (txn.epoch.id, stream.holding.digest, start, upto, clock_ms, lag_ms)
         body = encode(messages.Delta(*head, changes.writes, changes.purge))
@@ -531,7 +533,8 @@ class PublisherMachine:
             rows = stream.system_rows
             found = None if rows is None else read_range(txn, stream.holding, rows, request)
             if found is not None:
-                head = (txn.epoch.id, stream.holding.digest, position, self._clock_ms())
+                current_ms = max(0, self._clock_ms() - self._lag_ms())
+                head = (txn.epoch.id, stream.holding.digest, position, current_ms)
                 body = encode(messages.RangeDelta(*head, request.after, *found))
                 signed = self._key.sign(context(Purpose.PART, self._cluster, stream.id), body)
         self._send(session, messages.Part(signed))

@@ -20,7 +20,15 @@ from typing import Final
 
 from kvp2p.core.data.edges import SIGNING_KEY, Address, EdgeRow, Enrolment, edge_put
 from kvp2p.core.data.entry import ChunkList, chunk_id, encode_chunk_list
-from kvp2p.core.data.operations import Acknowledge, CreateNamespace, Delete, Ending, Outcome, Put
+from kvp2p.core.data.operations import (
+    Acknowledge,
+    CreateNamespace,
+    Delete,
+    Ending,
+    Operation,
+    Outcome,
+    Put,
+)
 from kvp2p.core.data.system_rows import encode_value, namespace_key
 from kvp2p.core.edges import events, messages
 from kvp2p.core.edges.connection import MS, dialler_context
@@ -105,14 +113,14 @@ def _member_stores() -> tuple[MemoryStore, ...]:
         )
         for name in ("till", "thief")
     ]
-    first = (
+    first: tuple[Operation, ...] = (
         CreateNamespace(_MENU, _ACCOUNT, "menu"),
         CreateNamespace(_SECRETS, _ACCOUNT, "secrets"),
         Put(SYSTEM_NAMESPACE, SIGNING_KEY, encode_value(_SIGNING)),
         *puts,
         Put(_MENU, b"tea", b"1"),
     )
-    later = (
+    later: tuple[Operation, ...] = (
         Put(_MENU, b"tea", b"2"),
         _large(_SECRETS, _SECRET_CHUNK),
         _large(_MENU, _CHUNK),

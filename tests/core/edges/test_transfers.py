@@ -28,7 +28,7 @@ from kvp2p.core.limits import STAMP_MAX
 from kvp2p.core.transaction.apply import write_alone
 from kvp2p.core.transaction.batches import LogTrim
 from kvp2p.core.transaction.row_runs import hash_runs
-from tests.core.edges.world import ACCOUNT, MENU, SECRETS, EdgeNode, Node, World
+from tests.core.edges.world import ACCOUNT, MENU, SECRETS, START_MS, EdgeNode, Node, World
 
 LARGE = Random(1).randbytes(600_000)
 
@@ -268,3 +268,15 @@ def test_missing_chunk_shows_as_lag_although_its_stamp_is_ahead_of_the_clock() -
     world.put_large(b"large", bytes(100))
     world.run(8)
     assert edge.lag_ms() >= 8_000
+
+
+def test_snapshot_from_a_member_that_is_behind_does_not_hide_the_lag() -> None:
+    world = World()
+    with world.store.write() as txn:
+        write_alone(txn, (Put(MENU, b"ahead", b""),), world.now().wall_ms + 60_000)
+    world.member.handle(events.MemberClock(START_MS, behind_since_ms=1))
+    world.run(10)
+    edge = world.add_edge("till")
+    world.run(1)
+    assert edge.has_same_rows()
+    assert edge.lag_ms() >= 10_000
