@@ -272,14 +272,18 @@ class Measurement:
         cluster.cut_off([leader])
         versions: list[Version] = []
 
-        def write(outcome: Outcome | None = None) -> None:
+        def on_outcome(outcome: Outcome | None) -> None:
             if outcome is not None and outcome.ending is Ending.ACKED and outcome.version:
                 versions.append(outcome.version)
-            elif (successor := cluster.running_leader()) in (None, leader):
+            else:
                 cluster.schedule.after(10 * MS, write)
-            elif successor is not None:
-                put = self._put(self._namespaces[0])
-                cluster.schedule.after(MS, lambda: cluster.write(successor, put, on_outcome=write))
+
+        def write() -> None:
+            successor = cluster.running_leader()
+            if successor is None:
+                on_outcome(None)
+            else:
+                cluster.write(successor, self._put(self._namespaces[0]), on_outcome=on_outcome)
 
         cluster.crash(leader)
         write()
