@@ -38,6 +38,8 @@ from kvp2p.core.ids import (
     VERSION_ZERO,
     Stamp,
     Version,
+    stamp_wall_ms,
+    version_stamp,
 )
 from kvp2p.core.limits import LOG_TRIM_MAX, RECOUNT_ROWS_MAX, SNAPSHOT_ROWS_COMPARED_MAX
 from kvp2p.core.transaction.apply import apply_batch
@@ -290,9 +292,15 @@ def _apply_delta(txn: WriteTransaction, rows: RowJoiner, delta: Delta) -> None:
 
 
 def _note_current(txn: WriteTransaction, current_ms: int) -> None:
-    """Store that the edge had all writes at a time, unless it lacks chunks."""
-    progress = txn.edge_progress
-    if current_ms > progress.current_ms and next(txn.pending_rows(), None) is None:
+    """Store that the edge had all writes at a time, unless it lacks chunks.
+
+    An edge that has never had all chunks counts from the first write that it cannot show.
+    """
+    progress, pending = txn.edge_progress, next(txn.pending_rows(), None)
+    if pending is not None:
+        written_ms = stamp_wall_ms(version_stamp(pending.version))
+        current_ms = progress.current_ms or min(current_ms, written_ms)
+    if current_ms > progress.current_ms:
         txn.set_edge_progress(structs.replace(progress, current_ms=current_ms))
 
 

@@ -280,3 +280,14 @@ def test_snapshot_from_a_member_that_is_behind_does_not_hide_the_lag() -> None:
     world.run(1)
     assert edge.has_same_rows()
     assert edge.lag_ms() >= 10_000
+
+
+def test_edge_that_has_never_had_all_chunks_keeps_its_lag_over_a_restart() -> None:
+    world = World()
+    world.put_large(b"large", bytes(100))
+    world.member.filter = lambda _, message: None if isinstance(message, Slice) else message
+    edge = world.add_edge("till")
+    world.run(8)
+    edge.stop()
+    edge.start()
+    assert 7_900 <= edge.lag_ms() < 9_000
