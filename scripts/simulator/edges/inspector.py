@@ -18,7 +18,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Final
 
-from kvp2p.core.data.edges import REVOKED_PREFIX, REWIND_KEY
+from kvp2p.core.data.edges import REVOKED_PREFIX, REWIND_KEY, edge_key
 from kvp2p.core.data.entry import (
     ROW_HEAD_BYTES,
     chunk_id,
@@ -28,7 +28,7 @@ from kvp2p.core.data.entry import (
     row_version,
 )
 from kvp2p.core.data.log_entry import KeyedRow, RowKey
-from kvp2p.core.data.system_rows import TOKEN_PREFIX, decode_token, namespace_of_key
+from kvp2p.core.data.system_rows import TOKEN_PREFIX, decode_token, namespace_key, namespace_of_key
 from kvp2p.core.edges import messages
 from kvp2p.core.edges.edge_store import EdgeBatch, EnrolmentBatch, HashBatch, RewindBatch
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NamespaceId, Version
@@ -232,7 +232,16 @@ class Inspector:
         if (edge, edge.life) in self.blind and not state.is_clock_known:
             return
         with edge.store.read() as txn:
-            visible, pending = visible_namespaces(txn), [x.version for x in txn.pending_rows()]
+            visible, rows = visible_namespaces(txn), self.log.states.get(txn.position, State()).rows
+            # An old row may have entered the stream later, by a change of its title or of the edge.
+            pending = [
+                max(
+                    one.version,
+                    row_version(rows.get((SYSTEM_NAMESPACE, namespace_key(one.namespace)), b"")),
+                    row_version(rows.get((SYSTEM_NAMESPACE, edge_key(edge.name)), b"")),
+                )
+                for one in txn.pending_rows()
+            ]
             later = self.log.between(txn.position, max(self._everywhere_ns, default=VERSION_ZERO))
         missed = [at for at, one in later if one.written is not None and one.written[0] in visible]
         first = min((*pending, *missed[:1]), default=None)
