@@ -483,7 +483,9 @@ class Links:
         certificate = decode_signed(renewal.certificate, EdgeCertificate)
         epoch = Epoch(renewal.epoch, renewal.forks)
         is_beyond_fork = epoch.id != state.epoch.id and not epoch.includes(state.epoch, state.head)
-        if is_beyond_fork and not renewal.may_rewind:
+        # A permission from before the two epochs parted was meant for an earlier fork.
+        may_rewind = renewal.rewind is not None and not state.epoch.includes(epoch, renewal.rewind)
+        if is_beyond_fork and not may_rewind:
             reason = (
                 f"{BEYOND_FORK} {epoch.id.hex()}, which lacks writes that this edge has. The edge "
                 "keeps its data until an administrator runs `kvp2p edge rewind`"

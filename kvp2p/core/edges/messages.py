@@ -176,7 +176,7 @@ class Renew(_EdgeMessage, frozen=True, tag=3):
 class Renewal(_EdgeMessage, frozen=True, tag=4):
     """A member's answer to an EdgeProof or a Renew. `mono_ns` is its monotonic clock.
 
-    With `may_rewind`, an edge that is beyond the fork of this epoch drops its data.
+    `rewind` is the version of an administrator's permission to go back to this epoch.
     """
 
     certificate: bytes
@@ -184,7 +184,7 @@ class Renewal(_EdgeMessage, frozen=True, tag=4):
     neighbours: Annotated[tuple[Address, ...], Meta(max_length=EDGE_NEIGHBOURS_MAX)]
     epoch: _Epoch
     forks: Annotated[tuple[_Version, ...], Meta(max_length=EPOCH_FORKS_MAX)]
-    may_rewind: bool
+    rewind: _Version | None
     clock_ms: _Milliseconds
     mono_ns: _Count
     forget_after_s: _Count = 0

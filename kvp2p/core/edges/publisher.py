@@ -18,7 +18,7 @@ from typing import Final, NamedTuple, assert_never
 from msgspec import structs
 
 from kvp2p.core.data.edges import REWIND_KEY, Address, SigningRow, StreamId, edge_put
-from kvp2p.core.data.entry import ROW_HEAD_BYTES
+from kvp2p.core.data.entry import ROW_HEAD_BYTES, row_version
 from kvp2p.core.data.log_entry import KeyedRow
 from kvp2p.core.edges import messages
 from kvp2p.core.edges.connection import (
@@ -423,8 +423,9 @@ class PublisherMachine:
             Address(one.name, one.mesh_url) for one in txn.members if one.node not in self._removed
         )
         neighbours = self.directory.neighbours_of(session.name, self._random)
-        rewind = (txn.row(SYSTEM_NAMESPACE, REWIND_KEY) or b"")[ROW_HEAD_BYTES:]
-        epoch = (*txn.epoch, rewind == txn.epoch.id.hex().encode())
+        rewind = txn.row(SYSTEM_NAMESPACE, REWIND_KEY) or b""
+        is_for_this_epoch = rewind[ROW_HEAD_BYTES:] == txn.epoch.id.hex().encode()
+        epoch = (*txn.epoch, row_version(rewind) if is_for_this_epoch else None)
         times = (clock_ms, self._now_ns, row.forget_after_s)
         self._send(session, messages.Renewal(certificate, members, neighbours, *epoch, *times))
 

@@ -24,7 +24,7 @@ from kvp2p.core.edges.messages import (
     encode,
 )
 from kvp2p.core.edges.signatures import PrivateKey
-from kvp2p.core.ids import SYSTEM_NAMESPACE, DiskId, EpochId, NodeId
+from kvp2p.core.ids import FIRST_EPOCH, SYSTEM_NAMESPACE, DiskId, EpochId, NodeId
 from kvp2p.core.limits import EDGE_LINKS_MAX, EDGE_NEIGHBOURS_MAX, PUBLISHER_LINKS_PER_EDGE_MAX
 from kvp2p.core.transaction.batches import ForkBatch
 from scripts.simulator.memory_store import MemoryStore
@@ -398,6 +398,22 @@ def test_edge_beyond_the_fork_keeps_its_data_until_an_administrator_says_so() ->
     world.run_until(lambda: not edge.machine.unready_reason(), 40)
     assert edge.has_same_rows(MENU)
     assert edge.value(b"lost") is None
+
+
+def test_member_of_an_earlier_epoch_cannot_rewind_an_edge_with_an_old_permission() -> None:
+    world = World()
+    world.write(Put(SYSTEM_NAMESPACE, REWIND_KEY, FIRST_EPOCH.hex().encode()))
+    edge = world.add_edge("till")
+    world.run(1)
+    left_behind = world.store.copy()
+    begin_epoch(world, world.store)
+    world.put(b"new")
+    world.run_until(lambda: edge.value(b"new"), 20)
+    world.store = world.member.store = left_behind
+    world.run(60)
+    assert edge.value(b"new") == b"v"
+    world.write(Put(SYSTEM_NAMESPACE, REWIND_KEY, FIRST_EPOCH.hex().encode()))
+    world.run_until(edge.has_same_rows, 40)
 
 
 def test_reports_still_count_after_the_clock_of_the_cluster_was_set_back() -> None:
