@@ -106,7 +106,8 @@ def _system_row(holding: Holding, key: bytes, row: bytes) -> KeyedRow | None:
     return SYSTEM_NAMESPACE, key, reduced
 
 
-def _size(key: bytes, row: bytes) -> int:
+def sent_bytes(key: bytes, row: bytes) -> int:
+    """Return what a row counts towards the size of a delta or a part."""
     return len(key) + len(row) + _ROW_OVERHEAD_BYTES
 
 
@@ -138,7 +139,7 @@ def read_changes(txn: ReadTransaction, holding: Holding, after: Version) -> Stre
                 break
             if (sent := _write_at(holding, position, row_key, row)) is not None:
                 writes.append(sent)
-                size += _size(sent[1], sent[2])
+                size += sent_bytes(sent[1], sent[2])
                 newest = max(newest, row_version(row))
         if size > DELTA_BYTES_MAX or count > DELTA_POSITIONS_MAX + ATOMIC_OPERATIONS_MAX:
             break
@@ -213,7 +214,7 @@ def read_range(
                     part = StreamRange(reached, tuple(sent), tuple(equal))
                     return None if reached == request.after else part
                 sent.append(keyed_row)
-                size += _size(*keyed_row[1:])
+                size += sent_bytes(*keyed_row[1:])
                 reached = keyed_row[:2]
             if has_ended:
                 break

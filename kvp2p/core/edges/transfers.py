@@ -5,7 +5,7 @@ Decides: whom the edge asks, and which parts it can use for itself and for its n
   further part waits until the head has reached its position. So no row is ahead of a revocation.
 * A relay asks its upstream for one part at a time, and keeps the parts for a minute. So edges that
   start together fetch each part over the uplink once.
-* If the upstream brings nothing for PATIENCE_NS, the edge asks a member itself.
+* If the upstream brings no full part for PATIENCE_NS, the edge asks a member itself.
 Keeps true: E1. A part counts only with a valid signature, and only if each run that it leaves out
 is one of this edge's own. A chunk counts only if its hash is the id in a signed row.
 """
@@ -30,10 +30,11 @@ from kvp2p.core.edges.messages import (
     decode_signed,
 )
 from kvp2p.core.edges.signatures import Purpose, context, is_signed
+from kvp2p.core.edges.streams import sent_bytes
 from kvp2p.core.edges.tree import Tree
 from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, Version, stamp_wall_ms, version_stamp
-from kvp2p.core.limits import CHUNK_PART_BYTES, EDGE_PARTS_BYTES_MAX
+from kvp2p.core.limits import CHUNK_PART_BYTES, DELTA_BYTES, EDGE_PARTS_BYTES_MAX
 from kvp2p.core.transaction.batches import ChunkBatch
 
 # All of these are guesses.
@@ -134,9 +135,11 @@ class Snapshots:
         while self._kept and state.is_due(self._kept[0].arrived_ns + _PART_KEPT_NS):
             self._drop_oldest()
         unanswered, source = self._serve_neighbours(), state.upstream
+        # Also while the store works. Otherwise the link to a member would be closed as unused.
+        own_source = self._asker.source() if self._is_running else None
         if self._runs is not None and (own := self._use_own_part(self._runs)) is not None:
             unanswered.append(own)
-            source = self._asker.source()
+            source = own_source
         if unanswered and source is not None and self._asker.may_ask(source):
             self._turn += 1
             self._request = unanswered[self._turn % len(unanswered)]
@@ -164,7 +167,9 @@ class Snapshots:
     def _use_own_part(self, runs: tuple[Run, ...]) -> PartRequest | None:
         """Apply the next part if it has arrived. Return the request for it if it has not."""
         state, is_first = self.state, self._after is None
-        request = PartRequest(self._after, state.head if is_first else self._least, runs)
+        # With a first part of the former holding, a relay could have this edge start over for ever.
+        least = max(state.head, self.tree.changed_at) if is_first else self._least
+        request = PartRequest(self._after, least, runs)
         usable = [one for one in self._kept if one.answers(request)]
         if is_first and usable:
             self._apply(decode_signed(usable[-1].signed, RangeDelta), runs)
@@ -186,7 +191,8 @@ class Snapshots:
         self._after, self._runs = part.upto or (SYSTEM_NAMESPACE, b""), None
         state.counters.parts += 1
         state.counters.part_rows += len(part.rows)
-        self._asker.on_progress(self._last_source)
+        if _is_full(part, runs):
+            self._asker.on_progress(self._last_source)
 
         def on_stored(_: EdgeResult) -> None:
             if attempt != self._attempt or not state.is_following:
@@ -245,7 +251,9 @@ class Snapshots:
             check_row(key, row)
         facts = (part.after, part.position, part.holding, frozenset(part.equal))
         kept = _KeptPart(signed, *facts, state.now_ns)
-        is_new = all(one.signed != signed for one in self._kept)
+        # A part with an empty range would answer the next request too, and so on.
+        has_range = part.after is None or part.upto is None or part.after < part.upto
+        is_new = has_range and all(one.signed != signed for one in self._kept)
         if part.epoch == state.epoch.id and kept.answers(self._request) and is_new:
             self._kept.append(kept)
             self._kept_bytes += len(signed) + _PART_OVERHEAD_BYTES
@@ -255,6 +263,12 @@ class Snapshots:
 
     def _drop_oldest(self) -> None:
         self._kept_bytes -= len(self._kept.popleft().signed) + _PART_OVERHEAD_BYTES
+
+
+def _is_full(part: RangeDelta, runs: tuple[Run, ...]) -> bool:
+    """Return whether a part is as large as a member makes it. A relay can ask for tiny ones."""
+    is_past_runs = part.upto is None or (bool(runs) and part.upto >= runs[-1].upto)
+    return is_past_runs or sum(sent_bytes(*one[1:]) for one in part.rows) >= DELTA_BYTES
 
 
 class ChunkFetcher:

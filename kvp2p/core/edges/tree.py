@@ -21,6 +21,8 @@ from collections import deque
 from itertools import dropwhile
 from typing import Final, NamedTuple
 
+from msgspec import structs
+
 from kvp2p.core.data.entry import check_row
 from kvp2p.core.edges.connection import HEARTBEAT_NS, MS
 from kvp2p.core.edges.edge_state import EdgeLink, EdgeState, Route
@@ -39,7 +41,7 @@ from kvp2p.core.edges.messages import (
 )
 from kvp2p.core.edges.signatures import is_signed
 from kvp2p.core.errors import RemoteProtocolError
-from kvp2p.core.ids import VERSION_ZERO, Version
+from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, Version
 from kvp2p.core.limits import (
     DELTA_BYTES,
     EDGE_HOPS_MAX,
@@ -71,9 +73,10 @@ class Tree:
         self.state = state
         self.links = links
         self.route: Route | None = None
-        # False while the edge may lack a revocation. It then passes on no rows [E3].
+        # False while the edge may lack a revocation. It then takes and passes on no values [E3].
         self.may_serve = state.is_following
         self.head_current_ms = state.current_ms  # what `current_ms` is when the head is stored
+        self.changed_at = VERSION_ZERO  # the position of a delta with another holding
         self._kept: deque[_KeptDelta] = deque()
         self._kept_bytes = 0
         self._heartbeat = b""  # the newest delta, if it has no writes
@@ -303,6 +306,7 @@ class Tree:
             self._promote(link)
             return None
         if state.is_following and delta.holding != state.holding:
+            self.changed_at = delta.upto
             self.stop_following("the set of namespaces has changed")
         if state.is_following and not self._continues(link, delta):
             return None
@@ -365,6 +369,11 @@ class Tree:
             self._last_write = delta.upto if delta.writes else self._last_write
         is_old = abs(self.head_current_ms - state.store.progress.current_ms) >= _STORE_CLOCK_MS
         if is_new_position or (is_old and not state.storing):
+            if not self.may_serve:
+                # A revocation may be in a part that is still missing [E2]. The later parts bring
+                # the other rows, because they are not older than the head.
+                system = tuple(one for one in delta.writes if one[0] == SYSTEM_NAMESPACE)
+                delta = structs.replace(delta, writes=system)
             state.persist(DeltaBatch(delta), None, len(signed) + _DELTA_OVERHEAD_BYTES)
 
     def _keep(self, kept: _KeptDelta) -> None:
@@ -386,6 +395,7 @@ class Tree:
         self._kept.clear()
         self._kept_bytes = self._clock_ms = self._trial_clock_ms = 0
         self._heartbeat, self._last_write = b"", VERSION_ZERO
+        self.changed_at = VERSION_ZERO
 
     # --- passing deltas on
 

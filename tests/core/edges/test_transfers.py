@@ -16,19 +16,22 @@ from kvp2p.core.data.operations import (
 from kvp2p.core.edges import events
 from kvp2p.core.edges.messages import (
     EdgeMessage,
+    Graft,
     Part,
     PartRequest,
     Push,
+    RangeDelta,
     Slice,
     SliceRequest,
     encode,
 )
+from kvp2p.core.edges.signatures import Purpose, context
 from kvp2p.core.ids import SYSTEM_NAMESPACE, NamespaceId, Stamp
 from kvp2p.core.limits import STAMP_MAX
 from kvp2p.core.transaction.apply import write_alone
 from kvp2p.core.transaction.batches import LogTrim
 from kvp2p.core.transaction.row_runs import hash_runs
-from tests.core.edges.world import ACCOUNT, MENU, SECRETS, START_MS, EdgeNode, Node, World
+from tests.core.edges.world import ACCOUNT, CLUSTER, MENU, SECRETS, START_MS, EdgeNode, Node, World
 
 LARGE = Random(1).randbytes(600_000)
 
@@ -291,3 +294,64 @@ def test_edge_that_has_never_had_all_chunks_keeps_its_lag_over_a_restart() -> No
     edge.stop()
     edge.start()
     assert 7_900 <= edge.lag_ms() < 9_000
+
+
+def send_empty_parts(world: World, liar: EdgeNode, step: int = 0) -> None:
+    """Replace each part by one without rows. A member signs it for a request with such runs."""
+    state = liar.machine.state
+
+    def empty(_: Node, message: EdgeMessage) -> EdgeMessage:
+        if not isinstance(message, Part):
+            return message
+        head = (state.epoch.id, state.holding, state.head, world.now().wall_ms)
+        requests = liar.got(PartRequest)
+        upto = (SYSTEM_NAMESPACE, b"a%09d" % (step * len(requests)))
+        part = RangeDelta(*head, requests[-1].after, upto, ())
+        return Part(world.key.sign(context(Purpose.PART, CLUSTER, state.stream), encode(part)))
+
+    liar.filter = empty
+
+
+def test_relay_cannot_use_a_snapshot_to_pass_on_a_write_without_an_earlier_revocation() -> None:
+    world = World()
+    token = world.add_token("leaked")
+    liar, victim = world.add_site(2)
+    send_empty_parts(world, liar)
+    world.write(RenameNamespace(SECRETS, "menu-2"))
+    world.write(Delete(SYSTEM_NAMESPACE, token))
+    world.run(3)
+    world.put(b"after the revocation")
+    world.run(1)
+    with victim.store.read() as txn:
+        assert txn.row(SYSTEM_NAMESPACE, token) is not None
+    assert victim.value(b"after the revocation") is None
+    liar.filter = lambda _, one: one
+    world.run_until(victim.has_same_rows, 20)
+    with victim.store.read() as txn:
+        assert txn.row(SYSTEM_NAMESPACE, token) is None
+
+
+@pytest.mark.parametrize("step", [0, 1])
+def test_edge_asks_a_member_if_the_relay_sends_only_parts_without_rows(step: int) -> None:
+    world = World()
+    liar, victim = world.add_site(2)
+    send_empty_parts(world, liar, step)
+    victim.disk_ns *= 50
+    world.put(b"k", namespace=SECRETS)
+    world.write(RenameNamespace(SECRETS, "menu-2"))
+    world.run_until(lambda: victim.value(b"k", SECRETS), 15)
+
+
+def test_relay_cannot_keep_an_edge_in_a_snapshot_of_its_former_namespaces() -> None:
+    world = World()
+    liar, victim = world.add_site(2)
+    world.put(b"k", namespace=SECRETS)
+    world.run(70)
+    liar.send(liar.link_to(world.member), PartRequest(None, liar.machine.state.head))
+    world.run(0.1)
+    old = liar.got(Part)[-1]
+    liar.filter = lambda _, one: old if isinstance(one, Part) else one
+    # An honest relay would close the link after so many Grafts.
+    victim.filter = lambda peer, one: None if peer is liar and isinstance(one, Graft) else one
+    world.write(RenameNamespace(SECRETS, "menu-2"))
+    world.run_until(lambda: victim.value(b"k", SECRETS), 60)
