@@ -78,7 +78,7 @@ def test_only_reading_commands_may_lose_output_without_a_message() -> None:
         if type(command) is TyperCommand:
             yield name
 
-    groups = ("namespace", "account", "token", "member")
+    groups = ("namespace", "account", "token", "member", "edge", "join-token")
     assert set(reading(typer.main.get_command(app), "")) == {
         *("serve", "config", "scrub", "get", "list", "export", "status"),
         *(f"{group} list" for group in groups),

@@ -26,6 +26,7 @@ from kvp2p.core.edges.edge_state import DRIFT_PARTS, EdgeLink, EdgeState
 from kvp2p.core.edges.events import CallerWrite
 from kvp2p.core.edges.links import Links
 from kvp2p.core.edges.messages import Graft, UploadChunk, UploadEnd, WriteRequest, WriteResponse
+from kvp2p.core.edges.tree import STALE_NS
 from kvp2p.core.ids import Version
 from kvp2p.core.limits import (
     CHUNK_STORE_TIMEOUT_MS,
@@ -160,10 +161,10 @@ class CallerRequests:
         state = self.state
         self.links.keep_member()
         member = state.member_link()
-        if self._link is None or self._link.number not in state.links:
+        if not self._is_alive(self._link):
             self._link = member
         link = self._link
-        is_open = link is not None and self.links.has_fresh_clock(link)
+        is_open = link is not None and self._is_alive(link) and self.links.has_fresh_clock(link)
         sent_bytes = 0
         for request, passed in list(self._passed.items()):
             if passed.link is not None:
@@ -177,6 +178,13 @@ class CallerRequests:
             elif state.is_due(passed.arrived_ns + _CONNECT_NS):
                 why = state.enrolment.refusal or self.links.failure or "no answer"
                 self._end(request, not_applied("no_leader", f"this edge reaches no member ({why})"))
+
+    def _is_alive(self, link: EdgeLink | None) -> bool:
+        """Return False also if heartbeats are missing. A write on such a link would end unknown."""
+        if link is None or link.number not in self.state.links:
+            return False
+        since_ns = max(link.heard_ns, link.grafted_ns)
+        return not link.is_grafted or self.state.now_ns < since_ns + STALE_NS
 
     def _send(self, passed: _Passed, link: EdgeLink) -> int:
         event = passed.event

@@ -75,7 +75,7 @@ class DeltaBatch:
 
 
 @dataclass(frozen=True, slots=True)
-class HashBatch:
+class EdgeHashBatch:
     """Hash the next runs of rows. It is a batch, so that it sees all earlier ones."""
 
     after: RowKey | None
@@ -132,7 +132,7 @@ class RewindBatch:
 
 EdgeBatch = (
     DeltaBatch
-    | HashBatch
+    | EdgeHashBatch
     | PartBatch
     | SnapshotEnd
     | EnrolmentBatch
@@ -160,7 +160,7 @@ class EdgeStoreState(NamedTuple):
 
 
 class EdgeResult(NamedTuple):
-    """The state after a batch, the runs of a HashBatch, and the batch that continues this one.
+    """The state after a batch, the runs of a EdgeHashBatch, and the batch that continues this one.
 
     `damaged` has the chunks that a RecountBatch has found damaged, each with a row that lists it.
     """
@@ -201,7 +201,7 @@ def apply_edge_batch(
     match batch:
         case DeltaBatch():
             _apply_delta(txn, rows, batch.delta)
-        case HashBatch():
+        case EdgeHashBatch():
             runs = hash_runs(rows_after(txn, (one for one, _ in txn.all_totals()), batch.after))
         case PartBatch():
             rest = _apply_part(txn, rows, batch)

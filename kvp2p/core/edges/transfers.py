@@ -20,7 +20,7 @@ from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.messages import Run
 from kvp2p.core.edges.connection import MS
 from kvp2p.core.edges.edge_state import EdgeLink, EdgeState
-from kvp2p.core.edges.edge_store import EdgeResult, HashBatch, PartBatch, SnapshotEnd
+from kvp2p.core.edges.edge_store import EdgeHashBatch, EdgeResult, PartBatch, SnapshotEnd
 from kvp2p.core.edges.messages import (
     Part,
     PartRequest,
@@ -162,7 +162,7 @@ class Snapshots:
             if attempt == self._attempt:
                 self._runs = result.runs
 
-        self.state.persist(HashBatch(after), on_hashed)
+        self.state.persist(EdgeHashBatch(after), on_hashed)
 
     def _use_own_part(self, runs: tuple[Run, ...]) -> PartRequest | None:
         """Apply the next part if it has arrived. Return the request for it if it has not."""

@@ -117,10 +117,11 @@ def test_edge_that_is_not_writable_cannot_write_even_if_it_lies() -> None:
     assert edge.outcome(upload(edge, [b"chunk"])[0]).code == "forbidden"
 
 
-def test_write_without_a_member_is_refused_and_never_sent() -> None:
+@pytest.mark.parametrize("is_silent", [False, True])
+def test_write_without_a_member_is_refused_and_never_sent(*, is_silent: bool) -> None:
     world, edge = writable()
-    world.member.stop()
-    world.run(1)
+    world.member.stop(is_silent=is_silent)
+    world.run(3)
     short, usual = edge.write(PUT, seconds=1), edge.write(PUT)
     assert (edge.outcome(short).code, edge.outcome(usual).code) == ("deadline_passed", "no_leader")
 

@@ -8,6 +8,7 @@ from kvp2p.core.data.messages import Digest, Vote
 from kvp2p.core.ids import FIRST_DISK
 from kvp2p.core.machine.replica import ReplicaMachine
 from kvp2p.core.wire.mesh_encoder import encode_message, pack
+from scripts.programs.fuzz.container_limits import LIMITS
 from scripts.programs.fuzz.replica_harness import ReplicaHarness
 from scripts.programs.fuzz.replica_target import dump, load, run_case, run_seed, shorten_case
 from scripts.simulator.network import unpack
@@ -52,7 +53,7 @@ def test_failing_case_is_reported_and_shortened(monkeypatch: pytest.MonkeyPatch)
 
 
 def test_container_without_a_limit_is_a_failure(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("scripts.programs.fuzz.container_limits.LIMITS", {})
+    monkeypatch.delitem(LIMITS, "SharedState.peers")
     assert "has no limit" in run_case([HEAD])
 
 

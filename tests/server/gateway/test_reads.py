@@ -330,6 +330,7 @@ async def test_healthz_and_readyz_need_no_token(short_tmp_path: Path) -> None:
         assert set(reply.json) == {
             *(
                 "name",
+                "is_edge",
                 "node_id",
                 "cluster_id",
                 "version",

@@ -706,7 +706,7 @@ async def test_node_without_all_chunks_is_not_ready(tmp_path: Path) -> None:
     driver.dialler = FakeDialler()
     async with running(driver):
         await driver.on_link_up(peer, FakeLink())
-        await driver.on_messages(peer, [Digest(position=at, last=at, term=1), entry])
+        await driver.on_messages(peer, [Digest(position=at, last=at, uncovered=at, term=1), entry])
         await until(lambda: driver.machine.shared.position == at)
         assert readiness(driver, None, {}) == (
             False,

@@ -84,7 +84,7 @@ INVALID: dict[str, tuple[Any, str]] = {
     "write with a short token hash": (["SubmitWrite", 1, 1, WRITE, 0, [b"h"]], "must be 32 bytes"),
     "short version": (["AwaitVersion", 1, bytes(19), 1], "length >= 20"),
     "counter without a name": (["Report", [["", 1]]], "length >= 1"),
-    "query with a long name": (["Query", 1, "w" * 65], "length <= 64"),
+    "query with a long name": (["Query", 1, "w" * 81], "length <= 80"),
     "truncated outcome": (["LocalOutcome", 1, [0, "", ""]], "an Outcome must be"),
     "chunk with a short id": (["LocalStageChunk", 1, 1, bytes(16), b"c"], "length >= 32"),
     "empty chunk": (["LocalStageChunk", 1, 1, bytes(32), b""], "length >= 1"),
