@@ -287,7 +287,7 @@ class EdgeMachine:
         state = self.state
         if not state.current_ms:
             return (state.now_ns - state.started_ns) // MS + 1  # the edge has no data yet
-        lag_ms = state.clock_ms() - state.current_ms
+        lag_ms = state.clock_ms() - state.current_ms + state.lost_clock_ms
         is_on_time = state.upstream is not None and lag_ms <= STALE_NS // MS
         return 0 if is_on_time else max(1, lag_ms)
 
@@ -301,6 +301,8 @@ class EdgeMachine:
         if not state.store.bootstrapped:
             problem = self.link_problem()
             return "this edge has not received its data yet" + (f": {problem}" if problem else "")
+        if not self._was_ready and state.store.progress.loading:
+            return "this edge has not received all its data yet"
         if not self._was_ready:
             first_contact_ns = state.started_ns + self._settings.first_contact_ms * MS
             is_alone = state.is_due(first_contact_ns) and state.upstream is None

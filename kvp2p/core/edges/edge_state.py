@@ -127,6 +127,8 @@ class EdgeState:
         self.is_clock_known = False
         self.stored_offset_ms = summary.clock_offset_ms  # the cluster's clock minus the wall clock
         self._ahead_ms = max(now.wall_ms + summary.clock_offset_ms, self.current_ms)
+        # A machine whose clock has gone back cannot tell for how long it was off.
+        self.lost_clock_ms = self._ahead_ms - now.wall_ms - summary.clock_offset_ms
         self._ahead_ms -= self._elapsed_ms()
         self.use(summary.enrolment)
 
@@ -213,7 +215,7 @@ class EdgeState:
         if is_too_far or clock_ms > self.clock_ms():
             self._ahead_ms = clock_ms - self._elapsed_ms()
         if is_too_far:
-            self.is_clock_known = True
+            self.is_clock_known, self.lost_clock_ms = True, 0
             self.current_ms = min(self.current_ms, clock_ms)
 
     # --- neighbours that have misbehaved

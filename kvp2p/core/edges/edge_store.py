@@ -41,7 +41,12 @@ from kvp2p.core.ids import (
     stamp_wall_ms,
     version_stamp,
 )
-from kvp2p.core.limits import LOG_TRIM_MAX, RECOUNT_ROWS_MAX, SNAPSHOT_ROWS_COMPARED_MAX
+from kvp2p.core.limits import (
+    LOG_TRIM_MAX,
+    PENDING_VERSIONS_MAX,
+    RECOUNT_ROWS_MAX,
+    SNAPSHOT_ROWS_COMPARED_MAX,
+)
 from kvp2p.core.transaction.apply import apply_batch
 from kvp2p.core.transaction.batches import ChunkBatch, LogTrim, RecountBatch
 from kvp2p.core.transaction.chunk_rows import PendingSummary, pending_of
@@ -224,6 +229,7 @@ def apply_edge_batch(
             assert_never(batch)
     rows.chunks.show_rows_with_all_chunks()
     rows.finish()
+    _end_loading(txn)
     return EdgeResult(_state(txn), runs, rest, damaged)
 
 
@@ -350,8 +356,17 @@ def _end_snapshot(txn: WriteTransaction, current_ms: int) -> None:
     txn.set_uncovered(VERSION_ZERO)
     txn.set_bootstrapped(True)
     progress = txn.edge_progress
-    txn.set_edge_progress(structs.replace(progress, is_complete=True, loading=()))
+    txn.set_edge_progress(structs.replace(progress, is_complete=True))
     _note_current(txn, current_ms)
+
+
+def _end_loading(txn: WriteTransaction) -> None:
+    """Show the new namespaces when the snapshot has ended, and its large values have arrived."""
+    progress = txn.edge_progress
+    if progress.loading and progress.is_complete:
+        pending = islice(txn.pending_rows(), PENDING_VERSIONS_MAX)
+        if all(one.since >= txn.log_start for one in pending):
+            txn.set_edge_progress(structs.replace(progress, loading=()))
 
 
 def _rewind(txn: WriteTransaction, rows: RowJoiner, batch: RewindBatch) -> RewindBatch | None:

@@ -280,8 +280,7 @@ class Links:
     def close(self, link: EdgeLink, reason: str = "", code: str = "") -> None:
         """Close a link, and tell the other end why."""
         state = self.state
-        if link.tls_key:
-            state.send(link, Goodbye(code, reason[:EXPLANATION_CHARS_MAX]))
+        state.send(link, Goodbye(code, reason[:EXPLANATION_CHARS_MAX]))
         state.effects.append(CloseLink(link.number))
         self.on_ended(link, reason)
 

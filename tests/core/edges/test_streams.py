@@ -7,22 +7,30 @@ from kvp2p.core.data.entry import ROW_HEAD_BYTES, row_version
 from kvp2p.core.data.operations import CreateNamespace, Delete, Put
 from kvp2p.core.data.system_rows import StoredNamespace, decode_token, namespace_key
 from kvp2p.core.edges import events
+from kvp2p.core.edges.connection import dialler_context
 from kvp2p.core.edges.messages import (
+    Challenge,
     Delta,
+    EdgeProof,
+    Goodbye,
+    Graft,
     Part,
+    PartRequest,
     PassReport,
     Push,
     decode_message,
     decode_signed,
     encode,
 )
+from kvp2p.core.edges.signatures import PrivateKey
 from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, NamespaceId, Stamp, moved_version
 from kvp2p.core.limits import EDGE_MESSAGE_BYTES_MAX, STAMP_MAX
+from kvp2p.core.transaction.apply import current_ms_of
 from kvp2p.core.transaction.batches import ApplyBatch, PurgeLimits
 from kvp2p.core.transaction.judge import WriteGroup, judge
 from tests.core.edges.test_transfers import fill, trim_log
-from tests.core.edges.world import ACCOUNT, MENU, SECRETS, EdgeNode, World
+from tests.core.edges.world import ACCOUNT, CLUSTER, MENU, SECRETS, START_MS, EdgeNode, World
 
 OTHER_ACCOUNT = AccountId(b"o" * 16)
 
@@ -271,3 +279,68 @@ def test_member_without_a_clock_or_with_an_invalid_namespace_row_does_no_harm() 
 def test_invalid_message_is_a_protocol_error(data: bytes) -> None:
     with pytest.raises(RemoteProtocolError):
         decode_message(data)
+
+
+def test_member_with_uncovered_rows_serves_no_log_and_no_parts() -> None:
+    world = World()
+    edge = world.add_edge("till")
+    world.run(1)
+    old = edge.machine.state.head
+    version = world.put(b"k")
+    world.run(1)
+    raw = world.raw(world.member)
+    with world.store.write() as txn:
+        txn.set_uncovered(moved_version(version, 2**40))
+    covered = dialler_context(CLUSTER, world.member.tls_key, raw.got(Challenge)[0].nonce)
+    raw.send(-1, EdgeProof("till", PrivateKey(edge.secret).sign(covered), ""))
+    edge.send(edge.link_to(world.member), PartRequest(None, old))
+    world.run(0.05)
+    assert edge.got(Part)[-1] == Part(b"")
+    edge.send(edge.link_to(world.member), Graft(old))
+    world.run(0.05)
+    assert raw.got(Goodbye) == edge.got(Goodbye)[:1] == [Goodbye("", "this member is catching up")]
+
+
+def test_delta_does_not_end_at_a_purge_if_it_has_a_newer_row() -> None:
+    world = World()
+    world.store.history_bytes_max = 0
+    edge = world.add_edge("till")
+    world.write(Delete(MENU, b"other"))
+    world.run(1)
+    edge.stop()
+    world.put(b"k", b"old")
+    purge(world)
+    world.run(1)
+    world.put(b"k", b"new")
+    edge.start()
+    world.run_until(edge.has_same_rows)
+    assert edge.machine.state.counters.snapshots == 1
+
+
+def test_missing_row_of_a_member_ends_the_delta() -> None:
+    world = World()
+    edge = world.add_edge("till")
+    world.run(1)
+    world.put(b"lost")
+    with world.store.write() as txn:
+        txn.delete_row(MENU, b"lost")
+    world.put(b"k")
+    world.run_until(edge.has_same_rows)
+    assert edge.machine.state.counters.snapshots == 2
+
+
+def test_last_edge_of_a_site_leaves_no_trace_in_the_directory() -> None:
+    world = World()
+    world.add_site(1)
+    world.change_edge("e0")
+    world.run(1)
+    assert not world.member.machine.directory.edges
+    assert world.add_site(1)[0].machine.state.enrolment.neighbours == ()
+
+
+def test_store_of_an_edge_says_when_it_was_current() -> None:
+    world = World()
+    edge = world.add_edge("till")
+    world.run(1)
+    with edge.store.read() as txn:
+        assert START_MS <= current_ms_of(txn) <= world.now().wall_ms

@@ -14,7 +14,9 @@ from kvp2p.core.data.operations import (
     RenameNamespace,
 )
 from kvp2p.core.edges import events
+from kvp2p.core.edges.edge_store import DeltaBatch, PartBatch, apply_edge_batch
 from kvp2p.core.edges.messages import (
+    Delta,
     EdgeMessage,
     Graft,
     Part,
@@ -355,3 +357,97 @@ def test_relay_cannot_keep_an_edge_in_a_snapshot_of_its_former_namespaces() -> N
     victim.filter = lambda peer, one: None if peer is liar and isinstance(one, Graft) else one
     world.write(RenameNamespace(SECRETS, "menu-2"))
     world.run_until(lambda: victim.value(b"k", SECRETS), 60)
+
+
+def test_new_namespace_is_hidden_until_its_large_values_have_arrived() -> None:
+    world = World()
+    listed = world.put_large(b"k", LARGE)
+    edge = world.add_edge("till")
+    world.run_until(lambda: edge.machine.state.store.bootstrapped)
+    assert (edge.value(b"k"), loading(edge)) == (None, (MENU,))
+    assert "not received all its data" in edge.machine.unready_reason()
+    world.run_until(lambda: not loading(edge))
+    assert edge.value(b"k") == listed
+
+
+def test_full_disk_ends_a_snapshot_whose_batches_still_wait() -> None:
+    world = World()
+    fill(world, 1_000)
+    edge = world.add_edge("till")
+    world.run_until(lambda: edge.value(b"00300"))
+    edge.disk_ns *= 100
+    world.run(0.2)
+    for _ in range(8):  # the disk fills up at each step of the snapshot in turn
+        edge.is_full = True
+        for index in range(5):
+            world.put(b"k%d" % index)
+            world.run(0.04)
+        edge.is_full = False
+        world.run(2.33)
+    world.run_until(edge.has_same_rows, 20)
+
+
+def test_part_beyond_the_head_of_the_store_changes_nothing() -> None:
+    world = World()
+    edge = world.add_edge("till")
+    world.run(1)
+    version = world.put(b"k")
+    with world.store.read() as txn:
+        rows = ((MENU, b"k", txn.row(MENU, b"k") or b""),)
+    state = edge.machine.state
+    part = RangeDelta(state.epoch.id, state.holding, version, 0, (MENU, b"a"), None, rows)
+    delta = Delta(state.epoch.id, state.holding, version, version, 0, 0, ((*rows[0], None),))
+    with edge.store.write() as txn:
+        apply_edge_batch(txn, PartBatch(part, ()))
+        apply_edge_batch(txn, DeltaBatch(delta))
+    assert edge.value(b"k") is None
+
+
+def test_part_waits_for_the_deltas_before_it_at_a_relay() -> None:
+    world = World()
+    relay, other = world.add_site(2)
+    fill(world, 300)
+    world.run(70)
+    world.member.filter = lambda _, one: None if isinstance(one, Push) else one
+    version = world.put(b"k", b"not yet")
+    other.send(other.link_to(relay), PartRequest((MENU, b"00299"), version))
+    world.run(1)
+    assert b"not yet" in relay.got(Part)[-1].signed
+    assert not any(b"not yet" in one.signed for one in other.got(Part))
+
+
+def test_relay_keeps_a_limited_size_of_parts(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvp2p.core.edges.transfers.EDGE_PARTS_BYTES_MAX", 150_000)
+    world = World()
+    fill(world, 1_500)
+    first = world.add_edge("e0", "shop")
+    world.run(5)
+    second = world.add_edge("e1", "shop")
+    world.run_until(second.has_same_rows)
+    assert part_bytes(first) > 1.9 * part_bytes(second)
+
+
+@pytest.mark.parametrize("passed_ms", range(0, 240, 40))
+def test_new_signing_key_at_any_step_of_a_snapshot_makes_it_start_over(passed_ms: int) -> None:
+    world = World()
+    fill(world, 600)
+    edge = world.add_edge("till")
+    edge.disk_ns *= 100
+    world.run_until(lambda: edge.value(b"00000"))
+    world.run(passed_ms / 1_000)
+    world.rotate_key()
+    world.run_until(edge.has_same_rows)
+
+
+def test_own_part_waits_for_the_deltas_before_it() -> None:
+    world = World()
+    fill(world, 600)
+    edge = world.add_edge("till")
+    world.run_until(lambda: edge.value(b"00000"))
+    world.member.filter = lambda _, one: None if isinstance(one, Push) else one
+    world.put(b"00300", b"new")
+    world.run(1)
+    assert b"new" in edge.got(Part)[-1].signed
+    assert edge.value(b"00300") is None
+    world.member.filter = lambda _, one: one
+    world.run_until(edge.has_same_rows)

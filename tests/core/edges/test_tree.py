@@ -169,6 +169,49 @@ def test_edge_stores_the_new_offset_when_its_wall_clock_is_set() -> None:
         assert abs(txn.clock_offset_ms + DAY_MS) < 1_000
 
 
+def test_edge_whose_clock_has_gone_back_does_not_report_a_small_lag() -> None:
+    world = World()
+    edge = world.add_edge("till")
+    world.run(5)
+    edge.stop()
+    world.member.stop()
+    world.run(20 * 86_400)
+    edge.clock_error_ms = -365 * DAY_MS
+    edge.start()
+    assert edge.lag_ms() > 20 * DAY_MS
+
+
+def test_edge_leaves_an_upstream_that_says_it_lacks_its_deltas() -> None:
+    world = World()
+    root, other = world.add_site(2)
+    other.handle(events.Arrived(other.machine.state.upstream.number, Lacks()))  # type: ignore[union-attr]
+    assert other.upstream is None
+    world.put(b"k")
+    world.run_until(other.has_same_rows, 2)
+    root.handle(events.Arrived(10**6, Lacks()))
+    root.handle(events.LinkEnded(10**6))
+    root.handle(events.LinkOpened(-(10**6), b""))
+    assert root.upstream == "member"
+
+
+def test_old_answer_of_a_member_that_lacks_deltas_causes_no_snapshot() -> None:
+    world = World()
+    edge = world.add_edge("till")
+    world.run(1)
+    world.put(b"k")
+    world.run(1)
+    world.member.send(world.member.link_to(edge), Lacks())
+    world.run(1)
+    assert edge.machine.state.counters.snapshots == 1
+
+
+def test_edge_remembers_a_limited_number_of_penalties() -> None:
+    state = World().add_edge("till").machine.state
+    for index in range(300):
+        state.penalize(f"e{index}")
+    assert (state.is_trusted("e0"), state.is_trusted("e299")) == (True, False)
+
+
 def forgeries(world: World) -> dict[str, Callable[[bytes], bytes]]:
     stream = stream_of(["menu*"])
 

@@ -7,7 +7,7 @@ from kvp2p.core.data.entry import chunk_id
 from kvp2p.core.data.operations import DeleteNamespace, Ending, Operation, Put
 from kvp2p.core.data.system_rows import Permission, hash_token
 from kvp2p.core.edges import events
-from kvp2p.core.edges.messages import Push, UploadChunk, WriteRequest, WriteResponse
+from kvp2p.core.edges.messages import More, Push, UploadChunk, WriteRequest, WriteResponse
 from kvp2p.core.ids import SYSTEM_NAMESPACE, Version
 from kvp2p.core.machine.events import Await, EndUpload, StageChunk
 from scripts.simulator.virtual_time import SECOND
@@ -142,8 +142,20 @@ def test_write_without_an_answer_is_unknown_only_after_its_deadline(*, is_silent
 
 def test_answer_after_the_deadline_is_ignored() -> None:
     world, edge = writable()
-    assert edge.outcome(edge.write(PUT, seconds=0.03)).ending is Ending.UNKNOWN
+    request = edge.write(PUT, seconds=0.03)
+    world.member.send(world.member.link_to(edge), More())  # so the link stays
+    assert edge.outcome(request).ending is Ending.UNKNOWN
     world.run(0.1)
+    assert edge.got(WriteResponse)
+
+
+def test_link_that_brings_nothing_during_a_write_is_closed() -> None:
+    world = World()
+    _, edge = world.add_site(2, is_writable=True)
+    assert edge.outcome(edge.write(PUT)).ending is Ending.ACKED
+    world.member.links.pop(world.member.link_to(edge))  # a NAT has forgotten the connection
+    assert edge.outcome(edge.write(PUT)).ending is Ending.UNKNOWN
+    assert edge.outcome(edge.write(PUT)).ending is Ending.ACKED
 
 
 def test_deadline_stays_useful_on_a_link_that_is_old() -> None:
