@@ -127,7 +127,7 @@ def spoil(directory: Path, key: bytes) -> None:
 def test_scrub_of_an_undamaged_store_prints_what_it_read(kvp2p: Run, directory: Path) -> None:
     result = kvp2p("scrub", str(directory))
     assert (result.status, result.out) == (0, b"")
-    assert result.err == "5 rows and 5 log entries: no damage found.\n"
+    assert result.err == "6 rows and 6 log entries: no damage found.\n"
     document = kvp2p(
         "scrub", str(directory), "--consistent", "--mib-per-second", "0", "--json"
     ).document
