@@ -18,7 +18,7 @@ from msgspec import Struct, structs
 from kvp2p.core.edges.connection import MS, REPORT_NS
 from kvp2p.core.edges.directory import KnownEdge
 from kvp2p.core.edges.publisher import Contact
-from kvp2p.core.ids import Version
+from kvp2p.core.ids import VERSION_ZERO, Version
 
 SILENT_MS: Final = 5 * REPORT_NS // 2 // MS  # then two reports are missing
 ROUND_MS: Final = REPORT_NS // MS  # between two calls of `Forgetting.decide`
@@ -41,6 +41,7 @@ class LastReport(Struct, frozen=True, array_like=True):
     version: str
     problem: str
     copied_ms: int
+    position: Version = VERSION_ZERO
 
 
 class ContactPage(Struct, frozen=True, array_like=True):
@@ -65,7 +66,9 @@ def _last_report(contact: Contact, now_ns: int) -> LastReport:
     report = contact.report
     times = (contact.first_ms, report.clock_ms, (now_ns - contact.heard_ns) // MS, report.lag_ms)
     texts = (report.upstream, report.version, report.problem)
-    return LastReport(report.name, report.instance, *times, *texts, contact.copied_ms)
+    return LastReport(
+        report.name, report.instance, *times, *texts, contact.copied_ms, report.position
+    )
 
 
 def newest_reports(pages: Iterable[ContactPage]) -> dict[str, LastReport]:

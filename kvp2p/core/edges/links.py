@@ -284,6 +284,11 @@ class Links:
         state.effects.append(CloseLink(link.number))
         self.on_ended(link, reason)
 
+    def leave_member(self, link: EdgeLink, reason: str) -> None:
+        """Close the link to a member, and dial the others first."""
+        self.close(link, reason)
+        self.ways.sort(key=lambda way: way == Way(link.url, link.is_tunnel))
+
     def reject(self, link: EdgeLink, reason: str) -> None:
         """Close a link whose other end has broken the protocol."""
         state = self.state

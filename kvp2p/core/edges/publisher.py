@@ -533,7 +533,10 @@ class PublisherMachine:
                 stream.system_rows = system_rows_of(txn, stream.holding)
             rows = stream.system_rows
             found = None if rows is None else read_range(txn, stream.holding, rows, request)
-            if found is not None:
+            if found is None:
+                reason = "a damaged row cannot be sent to edges; run `kvp2p scrub` to repair it"
+                self._emit(Notice("row_damaged", "error", {"reason": reason}))
+            else:
                 current_ms = max(0, self._clock_ms() - self._lag_ms())
                 head = (txn.epoch.id, stream.holding.digest, position, current_ms)
                 body = encode(messages.RangeDelta(*head, request.after, *found))

@@ -40,6 +40,7 @@ from kvp2p.core.transaction.batches import ChunkBatch
 # All of these are guesses.
 PATIENCE_NS: Final = 10_000 * MS
 _PART_RETRY_NS: Final = 1_200 * MS
+_REFUSALS_MAX: Final = 4
 _PART_KEPT_NS: Final = 60_000 * MS
 _SLICE_RETRY_NS: Final = 100 * MS  # the upstream may be fetching the chunk itself
 _PART_OVERHEAD_BYTES: Final = 1_000
@@ -112,7 +113,7 @@ class Snapshots:
         self._asker = _Asker(state)
         self._request: PartRequest | None = None  # the last one that was sent
         self._last_source: EdgeLink | None = None
-        self._turn = 0
+        self._turn = self._refusals = 0
         self._kept: deque[_KeptPart] = deque()
         self._kept_bytes = 0
 
@@ -241,6 +242,11 @@ class Snapshots:
             link.allowance.spend(10, state.now_ns)
             return
         asker.asked, asker.ask_at_ns = None, state.now_ns + _PART_RETRY_NS
+        # A neighbour could ask for a position that no member has.
+        self._refusals = 0 if signed else self._refusals + (self._request.least <= state.head)
+        if link.is_member and self._refusals >= _REFUSALS_MAX:  # its store may be damaged
+            self._refusals = 0
+            self.tree.links.leave_member(link, "it does not serve a part of the snapshot")
         if not signed:
             return
         covered = context(Purpose.PART, state.cluster, state.stream)

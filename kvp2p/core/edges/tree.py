@@ -169,8 +169,7 @@ class Tree:
             if chosen is not None:
                 self._compare_at_ns = None
             elif upstream.is_member:
-                self.links.close(upstream, "it is far behind")  # the next dial is to another one
-                self.links.ways.append(self.links.ways.pop(0))
+                self.links.leave_member(upstream, "it is far behind")
                 self._compare_at_ns = None
             else:
                 state.needs_member = True

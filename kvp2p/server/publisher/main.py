@@ -165,8 +165,8 @@ class PublisherHost:
             # Any program can cause a notice, so their number is limited.
             fields = {**effect.fields, "detail": effect.fields.get("reason", "")}
             fields.pop("reason", None)
-            is_edge = effect.level == "warning"
-            self._warnings.warn(effect.kind, "faulty_edge" if is_edge else "stranger", **fields)
+            cause = {"info": "stranger", "warning": "faulty_edge", "error": "own_store"}
+            self._warnings.warn(effect.kind, cause[effect.level], **fields)
         else:
             self.writes.perform(effect)
 

@@ -30,7 +30,16 @@ from kvp2p.core.transaction.apply import current_ms_of
 from kvp2p.core.transaction.batches import ApplyBatch, PurgeLimits
 from kvp2p.core.transaction.judge import WriteGroup, judge
 from tests.core.edges.test_transfers import fill, trim_log
-from tests.core.edges.world import ACCOUNT, CLUSTER, MENU, SECRETS, START_MS, EdgeNode, World
+from tests.core.edges.world import (
+    ACCOUNT,
+    CLUSTER,
+    MENU,
+    SECRETS,
+    START_MS,
+    EdgeNode,
+    MemberNode,
+    World,
+)
 
 OTHER_ACCOUNT = AccountId(b"o" * 16)
 
@@ -344,3 +353,18 @@ def test_store_of_an_edge_says_when_it_was_current() -> None:
     world.run(1)
     with edge.store.read() as txn:
         assert START_MS <= current_ms_of(txn) <= world.now().wall_ms
+
+
+def test_edge_takes_its_snapshot_from_another_member_if_one_has_a_damaged_row() -> None:
+    world = World(2)
+    fill(world, 10)
+    edge = world.add_edge("till")
+    damaged = world.nodes[edge.machine.links.ways[-1].url]  # it was dialled just now
+    assert isinstance(damaged, MemberNode)
+    damaged.store, world.store = world.store, world.store.copy()
+    for member in world.members:
+        member.store = member.store if member is damaged else world.store
+    with damaged.store.write() as txn:
+        txn.put_row(MENU, b"00005", (txn.row(MENU, b"00005") or b"")[:-1] + b"?")
+    world.run_until(edge.has_same_rows)
+    assert damaged.noticed("row_damaged")

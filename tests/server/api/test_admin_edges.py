@@ -24,7 +24,7 @@ from kvp2p.core.data.operations import Put
 from kvp2p.core.data.system_rows import LEADER_KEY, encode_leader
 from kvp2p.core.edges.contacts import ROUND_MS, ContactPage, LastReport
 from kvp2p.core.edges.messages import BEYOND_FORK
-from kvp2p.core.ids import SYSTEM_NAMESPACE, NodeId
+from kvp2p.core.ids import SYSTEM_NAMESPACE, EpochId, NodeId, Stamp, make_version
 from kvp2p.core.transaction.apply import apply_batch
 from kvp2p.core.transaction.batches import NodeStateBatch
 from kvp2p.server.audit.audit_log import AuditLog
@@ -98,6 +98,15 @@ async def two_members(directory: Path) -> AsyncIterator[Mesh]:
 @pytest.fixture(autouse=True)
 def _share_no_answers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvp2p.server.api.admin.edges._SHARED_S", 0)
+
+
+async def test_edge_that_follows_another_epoch_is_not_current(short_tmp_path: Path) -> None:
+    async with two_members(short_tmp_path) as mesh:
+        mesh.add("till")
+        mesh.report(N2, "till", position=make_version(9, Stamp(1), EpochId(b"else")))
+        (edge,) = (await mesh.listed())["edges"]
+        assert (edge["state"], edge["beyond_fork"]) == ("behind", True)
+        assert "another epoch" in edge["problems"][0]
 
 
 async def test_list_shows_the_newest_report_over_all_members(short_tmp_path: Path) -> None:

@@ -28,6 +28,7 @@ from starlette.responses import Response
 from kvp2p.client.admin_documents import EdgeInfo, EdgeList, EdgeSettings, EdgeTotals, SiteInfo
 from kvp2p.client.status.wording import shown_duration
 from kvp2p.core.data.edges import REWIND_KEY, EdgeRow, Patterns, edge_change, edge_put
+from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.operations import Acknowledge, Condition, Delete, Ending, Outcome, Put
 from kvp2p.core.data.system_rows import Permission
 from kvp2p.core.edges.contacts import (
@@ -119,8 +120,10 @@ class EdgeSurvey:
         unanswered = sorted(one.member for one in answers if one.contacts is None)
         listened_ms = 0 if unanswered else min((one.listened_ms for one in pages), default=0)
         reports, clock_ms, rows = newest_reports(pages), int(self._replica.now() * 1e3), self.rows()
+        with self._replica.view() as view:
+            epoch = view.transaction.epoch
         edges = [
-            _describe(name, rows[name].row, reports.get(name), listened_ms, clock_ms)
+            _describe(name, rows[name].row, reports.get(name), listened_ms, clock_ms, epoch)
             for name in sorted(rows)
         ]
         return edges, _summary(edges, unanswered)
@@ -199,7 +202,12 @@ class EdgeSurvey:
 
 
 def _describe(
-    name: str, row: EdgeRow, report: LastReport | None, listened_ms: int, clock_ms: int
+    name: str,
+    row: EdgeRow,
+    report: LastReport | None,
+    listened_ms: int,
+    clock_ms: int,
+    epoch: Epoch,
 ) -> EdgeInfo:
     """Return an edge. All members have collected reports for `listened_ms`."""
     edge = EdgeInfo(
@@ -220,10 +228,13 @@ def _describe(
     edge.silent_ms, edge.version = max(0, clock_ms - report.clock_ms), report.version
     edge.copied = report.copied_ms > 0 and clock_ms - report.copied_ms < _COPIED_MS
     edge.beyond_fork = report.problem.startswith(BEYOND_FORK)
+    if not edge.beyond_fork and epoch.excludes(report.position):
+        edge.beyond_fork = True
+        edge.problems.append("it follows another epoch; stop or rejoin the members of that epoch")
     if edge.copied:
         edge.problems.append("two processes use this name: its directory was copied")
     if edge.silent_ms <= SILENT_MS:
-        edge.state = "behind" if report.lag_ms or report.problem else "current"
+        edge.state = "behind" if report.lag_ms or report.problem or edge.beyond_fork else "current"
         edge.lag_ms, edge.upstream = report.lag_ms, report.upstream or None
     if report.problem:
         edge.problems.append("at its last contact, " * (edge.lag_ms is None) + report.problem)
