@@ -95,8 +95,8 @@ SCENARIOS: dict[str, tuple[scenarios.Scenario, str, bool]] = {
     "deposed leader goes on": (scenarios.deposed_leader_returns, "check_convergence", ALONE),
     "restart loses tombstones": (
         scenarios.node_restarts_after_a_delete,
-        "check_convergence",
-        AMONG_OTHERS,
+        "check_no_alarm",  # the node notices the loss, and repairs it
+        ALONE,
     ),
     "condition checked by a replica": (
         scenarios.lagging_node_gets_a_condition,

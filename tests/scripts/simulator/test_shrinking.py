@@ -49,7 +49,8 @@ def test_omitted_strike_does_not_change_what_happens_before(
 
 class FailsAtDeletesAfterRestart(Host):
     def deliver(self, event: Event) -> None:
-        if self.life > 1 and isinstance(event, Write) and isinstance(event.operations[0], Delete):
+        operations = event.operations if isinstance(event, Write) else ()
+        if self.life > 1 and any(isinstance(one, Delete) for one in operations):
             raise MachineFailed("a delete after a restart")
         super().deliver(event)
 
