@@ -24,6 +24,7 @@ import msgspec
 from msgspec import Meta, Struct
 
 from kvp2p.core.data.entry import ROW_HEAD_BYTES, is_value
+from kvp2p.core.data.log_entry import Purge
 from kvp2p.core.data.operations import Condition, Delete, Put
 from kvp2p.core.data.system_rows import StoredNamespace, decode_value, encode_value
 from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, NamespaceId, NodeId, Version
@@ -152,12 +153,14 @@ class EdgeProgress(Struct, frozen=True):
                   that deltas have brought
     loading       namespaces that are new, and still lack rows. Readers must not use them
     current_ms    by the cluster's clock, the store had all writes at this time
+    purge         the greatest fields of the Purges that wait for the end of the snapshot
     """
 
     holding: bytes = b""
     is_complete: bool = False
     loading: tuple[NamespaceId, ...] = ()
     current_ms: int = 0
+    purge: Purge | None = None
 
 
 def decode_row_value(row: bytes | None, kind: type[_T]) -> _T | None:

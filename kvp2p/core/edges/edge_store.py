@@ -211,7 +211,7 @@ def apply_edge_batch(
         case PartBatch():
             rest = _apply_part(txn, rows, batch)
         case SnapshotEnd():
-            _end_snapshot(txn, batch.current_ms)
+            _end_snapshot(txn, rows, batch.current_ms)
         case EnrolmentBatch():
             txn.set_enrolment(batch.enrolment)
             txn.set_epoch(batch.epoch)
@@ -286,6 +286,9 @@ def _apply_delta(txn: WriteTransaction, rows: RowJoiner, delta: Delta) -> None:
         # Watchers must not get these writes, because the log has a gap before them. The Purge must
         # wait, too: a tombstone keeps an older part from bringing its key back.
         txn.set_uncovered(delta.upto)
+        if delta.purge is not None:
+            purge = Purge(*map(max, delta.purge, progress.purge or delta.purge))
+            txn.set_edge_progress(structs.replace(progress, purge=purge))
         return
     txn.put_positions([(position, keyed_row[:2]) for position, keyed_row in written])
     if delta.purge is not None and head < delta.upto:
@@ -349,14 +352,15 @@ def _apply_part(txn: WriteTransaction, rows: RowJoiner, batch: PartBatch) -> Par
     return None
 
 
-def _end_snapshot(txn: WriteTransaction, current_ms: int) -> None:
-    head = _head(txn)
+def _end_snapshot(txn: WriteTransaction, rows: RowJoiner, current_ms: int) -> None:
+    head, progress = _head(txn), txn.edge_progress
+    if progress.purge is not None:
+        apply_purge(txn, rows, progress.purge, head)
     txn.set_log_start(head)  # a snapshot brings rows, but not their positions
     txn.set_tail(Tail(head))
     txn.set_uncovered(VERSION_ZERO)
     txn.set_bootstrapped(True)
-    progress = txn.edge_progress
-    txn.set_edge_progress(structs.replace(progress, is_complete=True))
+    txn.set_edge_progress(structs.replace(progress, is_complete=True, purge=None))
     _note_current(txn, current_ms)
 
 

@@ -60,7 +60,7 @@ from kvp2p.store.lmdb_store import LmdbStore
 # arrives within JOIN_SECONDS.
 _WAIT_SECONDS: Final = 8.0
 # More requests are told to come again. They would take the places of members that open links.
-_WAITING_MAX: Final = UNAUTHENTICATED_LINKS_MAX // 4
+_WAITING_MAX: Final = UNAUTHENTICATED_LINKS_MAX // 2
 _JITTER_SECONDS: Final = 0.05  # after another member was faster; about the time of a write
 _CREATE: Final = "Create a new join token with `kvp2p join-token create`"
 _EXPIRED: Final = refused("unauthorized", f"the join token has expired. {_CREATE}")

@@ -368,3 +368,14 @@ def test_edge_takes_its_snapshot_from_another_member_if_one_has_a_damaged_row() 
         txn.put_row(MENU, b"00005", (txn.row(MENU, b"00005") or b"")[:-1] + b"?")
     world.run_until(edge.has_same_rows)
     assert damaged.noticed("row_damaged")
+
+
+def test_purge_during_a_snapshot_is_applied_at_its_end() -> None:
+    world = World()
+    fill(world, 1_000)
+    world.write(Delete(MENU, b"00001"))
+    edge = world.add_edge("till")
+    world.run_until(lambda: edge.value(b"00000"))
+    purge(world)
+    world.run_until(lambda: edge.machine.state.store.bootstrapped)
+    assert edge.has_same_rows()

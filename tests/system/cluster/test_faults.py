@@ -92,6 +92,8 @@ async def test_node_without_a_link_to_the_leader_reads_and_writes_through_a_rela
         status = await in_thread(cluster.status_of, "n3")
         assert (len(status["peers"]), status["ready"]) == (1, True)
         assert status["leader_node_id"] == cluster.status_of("n1")["node_id"]
+        for key in ("up", "down"):  # other tests of this cluster expect no chunks
+            assert isinstance(await nodes["n1"].delete("relayed", key), Acked)
         await in_thread(cluster.heal)
         await until_equal(cluster)
 

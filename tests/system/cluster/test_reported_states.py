@@ -44,8 +44,9 @@ def remarks(cluster: Cluster, name: str) -> str:
     return "\n".join(one["text"] for one in found)
 
 
-def test_new_cluster_shows_no_deleted_key_and_no_skew_of_the_leader(cluster: Cluster) -> None:
-    """The cluster has deleted the rows of two used join tokens."""
+def test_revoked_token_is_no_deleted_key_and_the_leader_has_no_skew(cluster: Cluster) -> None:
+    created = cluster.printed_by("--json", "token", "create", "brief", "--permission", "read")
+    cluster.kvp2p("token", "revoke", json.loads(created)["id"])
     purge = cluster.status_of("n1")["purge"]
     assert purge["tombstones"] > 0
     assert purge["deleted_keys"] == cluster.metric("n1", "kvp2p_node_deleted_keys") == 0
