@@ -287,7 +287,8 @@ def _apply_delta(txn: WriteTransaction, rows: RowJoiner, delta: Delta) -> None:
         # wait, too: a tombstone keeps an older part from bringing its key back.
         txn.set_uncovered(delta.upto)
         if delta.purge is not None:
-            purge = Purge(*map(max, delta.purge, progress.purge or delta.purge))
+            horizon, expired_upto = progress.purge or delta.purge
+            purge = Purge(max(horizon, delta.purge[0]), max(expired_upto, delta.purge[1]))
             txn.set_edge_progress(structs.replace(progress, purge=purge))
         return
     txn.put_positions([(position, keyed_row[:2]) for position, keyed_row in written])
