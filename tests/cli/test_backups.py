@@ -134,8 +134,8 @@ def test_scrub_of_an_undamaged_store_prints_what_it_read(kvp2p: Run, directory: 
     assert document == {
         "damage": [],
         "damaged": 0,
-        "rows": 5,
-        "positions": 5,
+        "rows": 6,
+        "positions": 6,
         "not_compared": [],
         "repair": None,
     }

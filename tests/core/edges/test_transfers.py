@@ -35,6 +35,7 @@ from kvp2p.core.transaction.batches import LogTrim
 from kvp2p.core.transaction.row_runs import hash_runs
 from tests.core.edges.world import ACCOUNT, CLUSTER, MENU, SECRETS, START_MS, EdgeNode, Node, World
 
+pytestmark = pytest.mark.long
 LARGE = Random(1).randbytes(600_000)
 
 

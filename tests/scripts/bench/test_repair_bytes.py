@@ -1,5 +1,7 @@
 """Ten differing rows cost their runs and the hashes of all others, on real stores."""
 
+import pytest
+
 from kvp2p.core.limits import RUN_ROWS_MAX
 from scripts.programs.bench.effort import Effort
 from scripts.programs.bench.figures import repair_bytes
@@ -7,6 +9,7 @@ from scripts.programs.bench.figures import repair_bytes
 KEYS = 20_000
 
 
+@pytest.mark.long
 def test_ten_differing_rows_would_cost_under_a_megabyte_among_a_million() -> None:
     rows = repair_bytes.measure(Effort(is_quick=True), KEYS).rows
     assert len(rows) == 2

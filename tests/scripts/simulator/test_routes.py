@@ -10,7 +10,7 @@ from scripts.simulator.seeds import Seeds
 MEMBERS = 24
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_failover_among_many_members_takes_few_rounds_of_digests() -> None:
     cluster = Cluster(Seeds(0), ClusterPlan(nodes=MEMBERS, voters=3))
     cluster.start()
