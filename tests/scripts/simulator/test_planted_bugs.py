@@ -29,7 +29,7 @@ ALONE, AMONG_OTHERS = True, False
 # seeds.
 SEEDS: dict[str, tuple[int, str, bool]] = {
     "entry shown before its commit": (195, "check_no_alarm", ALONE),
-    "conditions ignore the tail": (195, "check_serializability", AMONG_OTHERS),
+    "conditions ignore the tail": (1, "check_serializability", AMONG_OTHERS),
     "linearizable read without the leader": (195, "check_serializability", ALONE),
     "two votes in one term": (44, "check_no_alarm", AMONG_OTHERS),
     "restored disk votes twice": (77, "check_no_acknowledged_write_lost", AMONG_OTHERS),
