@@ -331,7 +331,7 @@ class PublisherHost(_Process):
 
     def _wake_at_ns(self) -> int:
         at_ns, member = self.machine.wake_at_ns, self.member
-        if at_ns >= NEVER or member.is_paused or not self._has_member():
+        if at_ns >= NEVER or member.is_paused or self._late or not self._has_member():
             return NEVER
         return member.oscillator.true_ns(at_ns + member.booted_ns)
 
