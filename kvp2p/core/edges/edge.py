@@ -159,7 +159,7 @@ class EdgeMachine:
             self._is_resetting = False
             state.paused_until_ns = state.now_ns + (_FULL_RETRY_NS if state.disk_full_reason else 0)
             state.epoch, state.holding = store.epoch, store.progress.holding
-            state.is_following = self.tree.may_serve = store.progress.is_complete
+            state.is_following = self.tree.has_all_revocations = store.progress.is_complete
             self.tree.restart_at(store.head)
             self._full_ms = state.clock_ms()
         elif state.is_following and store.progress.is_complete:
@@ -263,7 +263,7 @@ class EdgeMachine:
                 link.allowance.count_part(message, state.now_ns)
                 link.wanted_part = message
             case messages.SliceRequest():
-                if self.tree.may_serve:
+                if self.tree.has_all_revocations:
                     state.effects.append(ServeSlice(link.number, message))
                 else:
                     state.send(link, messages.Slice(message.chunk, message.offset, 0, b""))

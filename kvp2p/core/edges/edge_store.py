@@ -48,7 +48,7 @@ from kvp2p.core.limits import (
     SNAPSHOT_ROWS_COMPARED_MAX,
 )
 from kvp2p.core.transaction.apply import apply_batch
-from kvp2p.core.transaction.batches import ChunkBatch, LogTrim, RecountBatch
+from kvp2p.core.transaction.batches import ChunkBatch, HashBatch, LogTrim, RecountBatch
 from kvp2p.core.transaction.chunk_rows import PendingSummary, pending_of
 from kvp2p.core.transaction.garbage_collection import apply_purge, trim_log
 from kvp2p.core.transaction.repair_rows import recount
@@ -77,15 +77,6 @@ class DeltaBatch:
     def may_use_reserve(self) -> bool:
         """Return whether the delta has only deletes and system rows."""
         return all(one[0] == SYSTEM_NAMESPACE or is_tombstone(one[2]) for one in self.delta.writes)
-
-
-@dataclass(frozen=True, slots=True)
-class EdgeHashBatch:
-    """Hash the next runs of rows. It is a batch, so that it sees all earlier ones."""
-
-    after: RowKey | None
-
-    may_use_reserve = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,7 +128,7 @@ class RewindBatch:
 
 EdgeBatch = (
     DeltaBatch
-    | EdgeHashBatch
+    | HashBatch
     | PartBatch
     | SnapshotEnd
     | EnrolmentBatch
@@ -165,7 +156,7 @@ class EdgeStoreState(NamedTuple):
 
 
 class EdgeResult(NamedTuple):
-    """The state after a batch, the runs of a EdgeHashBatch, and the batch that continues this one.
+    """The state after a batch, the runs of a HashBatch, and the batch that continues this one.
 
     `damaged` has the chunks that a RecountBatch has found damaged, each with a row that lists it.
     """
@@ -206,7 +197,7 @@ def apply_edge_batch(
     match batch:
         case DeltaBatch():
             _apply_delta(txn, rows, batch.delta)
-        case EdgeHashBatch():
+        case HashBatch():
             runs = hash_runs(rows_after(txn, (one for one, _ in txn.all_totals()), batch.after))
         case PartBatch():
             rest = _apply_part(txn, rows, batch)

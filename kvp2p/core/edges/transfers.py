@@ -20,7 +20,7 @@ from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.messages import Run
 from kvp2p.core.edges.connection import MS
 from kvp2p.core.edges.edge_state import EdgeLink, EdgeState
-from kvp2p.core.edges.edge_store import EdgeHashBatch, EdgeResult, PartBatch, SnapshotEnd
+from kvp2p.core.edges.edge_store import EdgeResult, PartBatch, SnapshotEnd
 from kvp2p.core.edges.messages import (
     Part,
     PartRequest,
@@ -35,7 +35,7 @@ from kvp2p.core.edges.tree import Tree
 from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, Version, stamp_wall_ms, version_stamp
 from kvp2p.core.limits import CHUNK_PART_BYTES, DELTA_BYTES, EDGE_PARTS_BYTES_MAX
-from kvp2p.core.transaction.batches import ChunkBatch
+from kvp2p.core.transaction.batches import ChunkBatch, HashBatch
 
 # All of these are guesses.
 PATIENCE_NS: Final = 10_000 * MS
@@ -148,7 +148,7 @@ class Snapshots:
 
     def on_delta(self) -> None:
         """Note that the head has moved."""
-        if self._is_running and not self.tree.may_serve:
+        if self._is_running and not self.tree.has_all_revocations:
             # An older part could bring back a revoked token. Or it could lack a row that the store
             # has dropped, because the row of its namespace had not arrived.
             self._least = self.state.head
@@ -163,7 +163,7 @@ class Snapshots:
             if attempt == self._attempt:
                 self._runs = result.runs
 
-        self.state.persist(EdgeHashBatch(after), on_hashed)
+        self.state.persist(HashBatch(after), on_hashed)
 
     def _use_own_part(self, runs: tuple[Run, ...]) -> PartRequest | None:
         """Apply the next part if it has arrived. Return the request for it if it has not."""
@@ -187,7 +187,7 @@ class Snapshots:
             state.holding, state.is_following, self._least = part.holding, True, part.position
             tree.restart_at(part.position)
         tree.links.on_signed_rows(part.clock_ms, part.rows)
-        tree.may_serve = part.upto is None or part.upto[0] != SYSTEM_NAMESPACE
+        tree.has_all_revocations = part.upto is None or part.upto[0] != SYSTEM_NAMESPACE
         # Any key marks that the first part is there, so that a change of the holding starts over.
         self._after, self._runs = part.upto or (SYSTEM_NAMESPACE, b""), None
         state.counters.parts += 1
@@ -218,7 +218,7 @@ class Snapshots:
         unanswered: list[PartRequest] = []
         for link in state.links.values():
             request = link.wanted_part
-            if request is None or not tree.may_serve:
+            if request is None or not tree.has_all_revocations:
                 continue
             usable = [
                 one

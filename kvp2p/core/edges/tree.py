@@ -74,7 +74,7 @@ class Tree:
         self.links = links
         self.route: Route | None = None
         # False while the edge may lack a revocation. It then takes and passes on no values [E3].
-        self.may_serve = state.is_following
+        self.has_all_revocations = state.is_following
         self.head_current_ms = state.current_ms  # what `current_ms` is when the head is stored
         self.changed_at = VERSION_ZERO  # the position of a delta with another holding
         self._kept: deque[_KeptDelta] = deque()
@@ -271,7 +271,7 @@ class Tree:
         state = self.state
         if state.is_following:
             state.notice("snapshot_needed", reason=reason)
-        state.is_following = self.may_serve = False
+        state.is_following = self.has_all_revocations = False
 
     def on_push(self, link: EdgeLink, signed: bytes) -> Delta | None:
         """Handle a delta. Return it if the edge has accepted it."""
@@ -350,7 +350,7 @@ class Tree:
         self._clock_ms = delta.clock_ms
         self._heartbeat = b"" if delta.writes else signed
         self.links.on_signed_rows(delta.clock_ms, delta.writes)
-        if self.may_serve or not delta.writes:
+        if self.has_all_revocations or not delta.writes:
             receivers = [
                 one.number
                 for one in state.links.values()
@@ -368,7 +368,7 @@ class Tree:
             self._last_write = delta.upto if delta.writes else self._last_write
         is_old = abs(self.head_current_ms - state.store.progress.current_ms) >= _STORE_CLOCK_MS
         if is_new_position or (is_old and not state.storing):
-            if not self.may_serve:
+            if not self.has_all_revocations:
                 # A revocation may be in a part that is still missing [E2]. The later parts bring
                 # the other rows, because they are not older than the head.
                 system = tuple(one for one in delta.writes if one[0] == SYSTEM_NAMESPACE)
@@ -409,7 +409,7 @@ class Tree:
         link.subscribed_at = None
         state.send(link, self.hint())
         last = b""
-        if after is not None and self.may_serve:
+        if after is not None and self.has_all_revocations:
             if not self.can_continue(after):
                 state.send(link, Lacks())
                 return

@@ -30,9 +30,10 @@ from kvp2p.core.data.entry import (
 from kvp2p.core.data.log_entry import KeyedRow, RowKey
 from kvp2p.core.data.system_rows import TOKEN_PREFIX, decode_token, namespace_key, namespace_of_key
 from kvp2p.core.edges import messages
-from kvp2p.core.edges.edge_store import EdgeBatch, EdgeHashBatch, EnrolmentBatch, RewindBatch
+from kvp2p.core.edges.edge_store import EdgeBatch, EnrolmentBatch, RewindBatch
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NamespaceId, Version
 from kvp2p.core.machine.events import Notice
+from kvp2p.core.transaction.batches import HashBatch
 from kvp2p.core.transaction.chunk_rows import shown_of
 from kvp2p.core.transaction.store_port import ReadTransaction
 from scripts.simulator.commit_ledger import Problem
@@ -106,7 +107,7 @@ class Inspector:
             allowed = (SYSTEM_NAMESPACE, REWIND_KEY), batch.epoch.id.hex().encode()
             if not any((one[:2], one[2][ROW_HEAD_BYTES:]) == allowed for one in self.log.rows):
                 self.alarm(edge.name, [Problem("I11", "drops its data without an administrator")])
-        elif not isinstance(batch, EdgeHashBatch | EnrolmentBatch):
+        elif not isinstance(batch, HashBatch | EnrolmentBatch):
             with edge.store.read() as txn:
                 self.alarm(edge.name, self._check_store(edge, txn))
 

@@ -252,7 +252,7 @@ def test_relay_passes_on_no_rows_while_it_may_lack_a_revocation() -> None:
     relay, other = world.add_site(2)
     world.member.filter = lambda peer, one: None if peer is relay and isinstance(one, Part) else one
     relay.handle(events.Resync())
-    world.run_until(lambda: not relay.machine.tree.may_serve)
+    world.run_until(lambda: not relay.machine.tree.has_all_revocations)
     world.cut([other], world.members)
     other.received.clear()
     world.put(b"k", b"not yet")
