@@ -78,7 +78,7 @@ class EdgeWrites:
         clock_ms: int,
         now_ns: int,
     ) -> None:
-        """Handle a message. `holding` is None if the edge is not writable."""
+        """Handle a message. `holding` has the writable namespaces: None for a read-only edge."""
         if isinstance(message, UploadEnd):
             if message.upload in writer.uploads:
                 self._emit(EndUpload(writer.uploads.pop(message.upload)[0]))

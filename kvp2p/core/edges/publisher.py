@@ -259,7 +259,7 @@ class PublisherMachine:
             found = (
                 read_changes(txn, stream.holding, stream.scanned) if self._is_same(stream) else None
             )
-            if found is None:  # the edges will see a gap, or another holding
+            if found is None:  # the gap or the new holding makes the edges take a snapshot
                 stream.published, is_due = txn.position, True
             changes = found or StreamChanges(txn.position)
         stream.scanned = changes.upto

@@ -67,7 +67,7 @@ class _KeptDelta(NamedTuple):
 
 
 class Tree:
-    """Gets deltas, and passes them on. `route` is None while this edge gets none."""
+    """Receives and relays deltas. `route` is None while this edge has no upstream."""
 
     def __init__(self, state: EdgeState, links: Links) -> None:
         self.state = state

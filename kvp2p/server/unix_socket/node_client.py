@@ -317,7 +317,7 @@ class NodeClient:
         return question.body
 
     def answer(self, query: Query, document: bytes) -> None:
-        """Answer a query of the node. If the connection has ended, nobody waits for it any more."""
+        """Answer a query of the node. Drop the answer if the connection has ended."""
         if self._stream is not None:
             self._answers.append(QueryAnswer(query.request, document))
             self._stream.flush()

@@ -8,7 +8,7 @@ Keeps true
   A node that gets it again over another path answers that it has nothing.
 * Each question gets one answer: the first document, or none when all peers have answered or
   QUESTION_MS_MAX is over. So a search for a dead member ends at once.
-* I9. A node remembers at most QUESTIONS_MAX questions. Nothing is sent while nobody asks.
+* I9. A node remembers at most QUESTIONS_MAX questions. An idle cluster sends none.
 * I11. Questions pass between epochs, because operators must see both. They change no state.
 In and out: `AskMember`, `DocumentMade`, questions and answers in; `MakeDocument`, `DocumentFound`,
 questions and answers out. The machine does not read the documents.

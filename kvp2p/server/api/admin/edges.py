@@ -4,7 +4,7 @@ Decides: the state of an edge, and when the members are asked for their contacts
 Keeps true:
 * An edge without a recent report has no lag and no upstream: they are unknown.
 * Members are asked only for a request, or by the leader when an edge may be due to be forgotten.
-  Requests that arrive together share the answers. Without edges, nobody is asked.
+  Requests that arrive together share the answers. Without edges, no member is asked.
 * A change of an edge fails if its row has changed since it was read.
 In and out: the rows of the store, and the contacts of each member's publisher, in; documents and
 writes out. `core/edges/contacts.py` joins the contacts, and decides which edges to forget.

@@ -253,7 +253,7 @@ def test_purge_of_missing_rows_ends_in_a_repair() -> None:
     assert_repaired(a)
 
 
-# --- who may repair from whom
+# --- choosing the source of a repair
 
 
 def test_two_nodes_with_different_hashes_keep_their_rows_and_report_it() -> None:
