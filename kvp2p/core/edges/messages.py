@@ -11,7 +11,7 @@ A signed document travels as bytes, so that a relay passes on exactly what was s
 from __future__ import annotations
 
 from functools import cache
-from typing import Annotated, Any, Final, TypeVar, cast
+from typing import Annotated, Final, TypeVar, cast
 
 import msgspec
 from msgspec import Meta, Struct
@@ -345,11 +345,7 @@ EdgeMessage = (
 )
 
 encode: Final = msgspec.msgpack.Encoder().encode  # a message, or the body of a signed document
-
-
-@cache
-def _decoder(kind: object) -> msgspec.msgpack.Decoder[Any]:
-    return msgspec.msgpack.Decoder(kind)
+_decoder: Final = cache(msgspec.msgpack.Decoder)
 
 
 def _decode(data: bytes, kind: object) -> object:
