@@ -21,7 +21,7 @@ from kvp2p.core.data.operations import (
     refused,
     unknown,
 )
-from kvp2p.core.edges.connection import MS
+from kvp2p.core.edges.connection import MS, NOT_WRITABLE
 from kvp2p.core.edges.edge_state import DRIFT_PARTS, EdgeLink, EdgeState
 from kvp2p.core.edges.events import CallerWrite
 from kvp2p.core.edges.links import Links
@@ -45,9 +45,6 @@ _PULL_NS: Final = 250 * MS  # a caller waits this long for the tree, and then be
 _SENT_BYTES_MAX: Final = EDGE_QUEUE_BYTES_MAX // 2
 _NOT_CAUGHT_UP: Final = refused(
     "not_caught_up", "this edge does not show all writes up to the requested version yet"
-)
-_NOT_WRITABLE: Final = (
-    "this edge takes no writes; write through a member, or run `kvp2p edge set NAME --writable`"
 )
 
 
@@ -93,12 +90,12 @@ class CallerRequests:
         """Return why this edge passes on no writes, or ""."""
         certificate = self.state.certificate
         is_read_only = certificate is not None and not certificate.is_writable
-        return self.state.enrolment.refusal or (_NOT_WRITABLE if is_read_only else "")
+        return self.state.enrolment.refusal or (NOT_WRITABLE if is_read_only else "")
 
     def on_write(self, event: CallerWrite | StageChunk) -> None:
         state = self.state
         is_read = isinstance(event, CallerWrite) and not event.operations
-        if not is_read and (refusal := self.write_refusal()):
+        if refusal := (state.enrolment.refusal if is_read else self.write_refusal()):
             self._reply(event.request, not_applied("member_required", refusal))
         elif isinstance(event, CallerWrite) and not (is_read or event.token):
             reason = "a write through an edge needs a token, also on a port that reads without one"

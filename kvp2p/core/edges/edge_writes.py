@@ -25,7 +25,7 @@ from kvp2p.core.data.system_rows import (
     namespace_key,
     token_key,
 )
-from kvp2p.core.edges.connection import MS
+from kvp2p.core.edges.connection import MS, NOT_WRITABLE
 from kvp2p.core.edges.events import LinkId, PublisherEffect, Submit, Transmit
 from kvp2p.core.edges.messages import UploadChunk, UploadEnd, WriteRequest, WriteResponse
 from kvp2p.core.edges.streams import Holding
@@ -46,6 +46,14 @@ from kvp2p.core.wire.operation_codec import decode_operations, encode_outcome
 
 
 @dataclass(slots=True, eq=False)
+class EdgeLoad:
+    """What an edge has open at a member. Its links share this, so more links bring it no more."""
+
+    requests: int = 0
+    chunks: int = 0
+
+
+@dataclass(slots=True, eq=False)
 class LinkWrites:
     """The writes of one link. `uploads` maps the edge's numbers to the publisher's, and chunks."""
 
@@ -53,7 +61,7 @@ class LinkWrites:
     address: str
     name: str = ""
     is_linked: bool = True
-    unanswered: int = 0
+    load: EdgeLoad = field(default_factory=EdgeLoad)
     uploads: dict[int, tuple[int, list[ChunkId]]] = field(default_factory=dict)
 
 
@@ -81,10 +89,10 @@ class EdgeWrites:
         """Handle a message. `holding` has the writable namespaces: None for a read-only edge."""
         if isinstance(message, UploadEnd):
             if message.upload in writer.uploads:
-                self._emit(EndUpload(writer.uploads.pop(message.upload)[0]))
+                self._end_upload(writer, message.upload)
             return
         try:
-            if writer.unanswered >= EDGE_WRITES_MAX:
+            if writer.load.requests >= EDGE_WRITES_MAX:
                 raise RequestError("overloaded", f"this edge has {EDGE_WRITES_MAX} open writes")
             if isinstance(message, UploadChunk):
                 effect: Submit | StageChunk = self._stage(writer, message, holding)
@@ -102,7 +110,7 @@ class EdgeWrites:
         except RequestError as error:
             self._respond(writer, message.request, not_applied(error.code, error.message))
             return
-        writer.unanswered += 1
+        writer.load.requests += 1
         self._submitted[effect.request] = (writer, message.request)
         self._emit(effect)
 
@@ -110,22 +118,28 @@ class EdgeWrites:
         self, writer: LinkWrites, message: UploadChunk, holding: Holding | None
     ) -> StageChunk:
         _writable(holding)
-        if sum(len(chunks) for _, chunks in writer.uploads.values()) >= EDGE_UPLOAD_CHUNKS_MAX:
+        if writer.load.chunks >= EDGE_UPLOAD_CHUNKS_MAX:
             raise RequestError("overloaded", "this edge uploads too many large values at once")
         upload, chunks = writer.uploads.setdefault(message.upload, (next(self._numbers), []))
         chunks.append(chunk_id(message.content))
+        writer.load.chunks += 1
         return StageChunk(next(self._numbers), upload, chunks[-1], message.content)
+
+    def _end_upload(self, writer: LinkWrites, number: int) -> None:
+        upload, chunks = writer.uploads.pop(number)
+        writer.load.chunks -= len(chunks)
+        self._emit(EndUpload(upload))
 
     def on_reply(self, reply: Reply) -> None:
         if reply.request in self._submitted:
             writer, request = self._submitted.pop(reply.request)
-            writer.unanswered -= 1
+            writer.load.requests -= 1
             self._respond(writer, request, reply.outcome)
 
     def on_link_ended(self, writer: LinkWrites) -> None:
         writer.is_linked = False
-        for upload, _ in writer.uploads.values():
-            self._emit(EndUpload(upload))
+        for number in list(writer.uploads):
+            self._end_upload(writer, number)
 
     def _respond(self, writer: LinkWrites, request: int, outcome: Outcome) -> None:
         if writer.is_linked:
@@ -135,7 +149,7 @@ class EdgeWrites:
 
 def _writable(holding: Holding | None) -> Holding:
     if holding is None:
-        raise RequestError("forbidden", "this edge is not writable")
+        raise RequestError("member_required", NOT_WRITABLE)
     return holding
 
 

@@ -390,14 +390,15 @@ class PublisherMachine:
             self._close(session, "this member is catching up")
             return
         del self._unproven[session.number]
+        others = [one for one in self.sessions.values() if one.name == proof.name]
         session.name, session.edge, session.heard_ns = proof.name, known, self._now_ns
         session.writer.name = proof.name
         session.stream = self.streams.get(known.stream) or self._open_stream(known)
         session.stream.links += 1
-        own = [one for one in self.sessions.values() if one.name == proof.name]
-        if len(own) > PUBLISHER_LINKS_PER_EDGE_MAX:
-            oldest = next(one for one in own if one is not session)
-            self._close(oldest, f"this edge has {PUBLISHER_LINKS_PER_EDGE_MAX} other links here")
+        if others:
+            session.writer.load = others[0].writer.load
+        if len(others) >= PUBLISHER_LINKS_PER_EDGE_MAX:
+            self._close(others[0], f"this edge has {PUBLISHER_LINKS_PER_EDGE_MAX} other links here")
         session.url = proof.url if known.row.site else ""
         self._renew(session, known)
 

@@ -113,8 +113,17 @@ def test_edge_that_is_not_writable_cannot_write_even_if_it_lies() -> None:
     state = edge.machine.state
     assert state.certificate is not None
     state.certificate = structs.replace(state.certificate, is_writable=True)
-    assert edge.outcome(edge.write(PUT)).code == "forbidden"
-    assert edge.outcome(upload(edge, [b"chunk"])[0]).code == "forbidden"
+    assert edge.outcome(edge.write(PUT)) == refusal
+    assert edge.outcome(upload(edge, [b"chunk"])[0]) == refusal
+    assert (len(world.member.got(WriteRequest)), world.member.submitted) == (1, [])
+
+
+def test_removed_edge_refuses_a_linearizable_read_for_good() -> None:
+    world, edge = writable()
+    world.change_edge("till")
+    world.run_until(edge.machine.unready_reason, 20)
+    refusal = edge.outcome(edge.write())
+    assert (refusal.code, "it was removed" in refusal.message) == ("member_required", True)
 
 
 @pytest.mark.parametrize("is_silent", [False, True])
@@ -206,3 +215,14 @@ def test_waiting_requests_are_limited_on_both_sides(monkeypatch: pytest.MonkeyPa
     requests = [edge.write(PUT), edge.write(PUT), edge.write(PUT), wait_for(edge, world.put(b"x"))]
     assert [edge.outcome(one).code for one in requests] == ["", *["overloaded"] * 3]
     assert (len(world.member.got(WriteRequest)), len(world.member.got(UploadChunk))) == (2, 2)
+
+
+def test_more_links_let_a_stolen_edge_upload_no_more(monkeypatch: pytest.MonkeyPatch) -> None:
+    world, edge = writable()
+    copy = EdgeNode(world, "copy", edge.store.copy(), edge.secret)
+    world.run(5)
+    monkeypatch.setattr("kvp2p.core.edges.edge_writes.EDGE_UPLOAD_CHUNKS_MAX", 1)
+    assert edge.outcome(upload(edge, [b"a"])[0]).code == ""
+    assert copy.outcome(upload(copy, [b"b"])[0]).code == "overloaded"
+    edge.handle(EndUpload(7))
+    assert copy.outcome(upload(copy, [b"b"])[0]).code == ""
