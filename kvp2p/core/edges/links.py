@@ -495,8 +495,10 @@ class Links:
                 "keeps its data until an administrator runs `kvp2p edge rewind`"
             )
             self._report(link, renewal.clock_ms, reason)
-            self.close(link, "it is in another epoch")
-            self._on_refused(reason)
+            self.leave_member(link, "it is in another epoch")
+            # This member may be the only one that is left in its epoch.
+            if state.upstream is None and self._attempts >= len(state.enrolment.members):
+                self._on_refused(reason)
             return
         revoked_at = self._revoked.get(state.name, VERSION_ZERO)
         if certificate.position < revoked_at and not is_beyond_fork:

@@ -400,6 +400,22 @@ def test_edge_beyond_the_fork_keeps_its_data_until_an_administrator_says_so() ->
     assert edge.value(b"lost") is None
 
 
+@pytest.mark.parametrize("seed", range(4))
+def test_member_that_is_left_in_the_old_epoch_does_not_make_an_edge_unready(seed: int) -> None:
+    world = World(member_count=2, seed=seed)
+    edge = world.add_edge("till")
+    world.run(1)
+    left_behind = world.store.copy()
+    begin_epoch(world, world.store)
+    world.put(b"new")
+    world.run_until(lambda: edge.value(b"new"), 20)
+    world.members[1].store = left_behind
+    edge.start()
+    world.put(b"later")
+    world.run_until(lambda: edge.value(b"later"), 20)
+    assert not edge.noticed("edge_refused")
+
+
 def test_member_of_an_earlier_epoch_cannot_rewind_an_edge_with_an_old_permission() -> None:
     world = World()
     world.write(Put(SYSTEM_NAMESPACE, REWIND_KEY, FIRST_EPOCH.hex().encode()))
