@@ -409,9 +409,12 @@ SPAN_MARKS_MAX: Final = 8_192
 # estimate to its gateways at once, but a higher one only when it has risen by at least this much.
 # So the gateways may hide expired values a little late, but never early. Guess.
 CLOCK_REPORT_MS_MIN: Final = 20
-# The node reports its lag to its gateways when the lag is at least this much. They compare it
-# with the `cacheTtl` of reads, which is at least three times as long (CACHE_TTL_SECONDS_MIN).
-LAG_REPORT_MS_MIN: Final = 10_000
+# The node reports its lag to its other processes when the lag is at least this much. That is no
+# longer than an edge waits for a heartbeat, so the lag of a member soon shows at its edges.
+LAG_REPORT_MS_MIN: Final = 2_000
+# Gateways ignore a shorter lag. They compare it with the `cacheTtl` of reads, which is at least
+# three times as long (CACHE_TTL_SECONDS_MIN).
+LAG_SHOWN_MS_MIN: Final = 10_000
 
 # --- Large values: their size and chunks
 
@@ -520,7 +523,7 @@ EDGE_LINKS_MAX: Final = 16  # that an edge accepts, and again as many that are n
 EDGE_HOPS_MAX: Final = 64  # the depth of a tree
 EDGE_REVOCATIONS_MAX: Final = 1_024  # with more, an edge takes all older certificates for void
 EDGE_WRITES_MAX: Final = 1_024  # writes, chunks and waiting reads of one edge; guess
-EDGE_UPLOAD_CHUNKS_MAX: Final = 4 * CHUNKS_PER_VALUE_MAX  # that one link has at a member
+EDGE_UPLOAD_CHUNKS_MAX: Final = 4 * CHUNKS_PER_VALUE_MAX  # that one edge has at a member
 PUBLISHER_LINKS_MAX: Final = 8_192  # the links of edges to one member; guess
 PUBLISHER_LINKS_PER_EDGE_MAX: Final = 8  # so a stolen edge cannot take them all. An edge dials 6
 PUBLISHER_UNPROVEN_MAX: Final = 512  # the links that are not authenticated yet; guess

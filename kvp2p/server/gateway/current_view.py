@@ -14,7 +14,7 @@ from time import monotonic
 
 from kvp2p.core.data.system_rows import Permission, Token
 from kvp2p.core.ids import NamespaceId
-from kvp2p.core.limits import LAG_REPORT_MS_MIN
+from kvp2p.core.limits import LAG_SHOWN_MS_MIN
 from kvp2p.core.transaction.apply import current_ms_of
 from kvp2p.server.tokens.shares import NO_TOKEN, Holder
 from kvp2p.server.tokens.token_check import TokenChecker
@@ -78,17 +78,17 @@ def assume_stored_lag(node: NodeClient, replica: Replica) -> None:
     with replica.view() as view:
         current_ms = current_ms_of(view.transaction)
     lag_ms = int(replica.leader_time_from_file() * 1_000) - current_ms
-    if current_ms and lag_ms >= LAG_REPORT_MS_MIN:
+    if current_ms and lag_ms >= LAG_SHOWN_MS_MIN:
         node.readiness.behind_since_ms = int(monotonic() * 1_000) - lag_ms or -1
 
 
 def node_lag_s(node: NodeClient) -> float:
-    """Return the lag in seconds, or 0 if it is below LAG_REPORT_MS_MIN.
+    """Return the lag in seconds, or 0 if it is below LAG_SHOWN_MS_MIN.
 
     While the node process is down, this node receives no writes. So that time counts, too.
     """
     behind_since_ms, lost_ms = node.readiness.behind_since_ms, node.lost_ms()
     if not (behind_since_ms or lost_ms):
         return 0.0
-    lag_s = monotonic() - behind_since_ms / 1_000 if behind_since_ms else 0.0
-    return max(lag_s, lost_ms / 1_000 if lost_ms >= LAG_REPORT_MS_MIN else 0.0)
+    lag_ms = max(lost_ms, monotonic() * 1_000 - behind_since_ms if behind_since_ms else 0.0)
+    return lag_ms / 1_000 if lag_ms >= LAG_SHOWN_MS_MIN else 0.0

@@ -7,8 +7,7 @@ Reads work without the leader: after a failure, no read asks the leader again wi
 In and out: the lag comes from the node process. The request goes to the leader's data port, in the
 same protocol.
 
-The node process reports only lags of at least LAG_REPORT_MS_MIN. That is enough here, because every
-valid `cacheTtl` is longer.
+Lags below LAG_SHOWN_MS_MIN count as 0. That is enough here: every valid `cacheTtl` is longer.
 """
 
 from __future__ import annotations
