@@ -127,9 +127,8 @@ def _what_writes_survive(
         if spare > 0:
             which = "any one of them is" if spare == 1 else f"any {spare} of them are"
             return f"{begin}writes go on if {which} lost."
-        verb = "is" if len(missing) == 1 else "are"
         problem = "one of them has a new disk or another epoch"
-        problem = f"{listed(missing)} {verb} missing" if missing else problem
+        problem = f"the leader has no link to {listed(missing)}" if missing else problem
         return f"{begin}{problem}, and writes stop if another one is lost."
     if able > 2:
         return f"{leader} leads, and is the only voter: writes stop if it is lost."

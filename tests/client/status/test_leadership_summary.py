@@ -20,8 +20,13 @@ NO_WRITES = {"takes_writes": False, "leader": False}
             "are a, b and c: writes go on if any one of them is lost.",
         ),
         ("abcde", "abcde", 2, "writes go on if any 2 of them are lost."),
-        ("ab", "abc", 0, "c is missing, and writes stop if another one is lost."),
-        ("abc", "abcde", 0, "d and e are missing, and writes stop if another one is lost."),
+        ("ab", "abc", 0, "the leader has no link to c, and writes stop if another one is lost."),
+        (
+            "abc",
+            "abcde",
+            0,
+            "the leader has no link to d and e, and writes stop if another one is lost.",
+        ),
         (
             "abc",
             "abc",

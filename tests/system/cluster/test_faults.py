@@ -129,7 +129,7 @@ async def test_nodes_without_the_leader_serve_reads_and_refuse_writes_until_link
         assert values == [b"n2", b"n2", b"before"]
         assert [node["ready"] for node in cluster.nodes().values()] == [True] * 3
         told = await in_thread(cluster.kvp2p, "status", status=1)
-        risk = "n3 is missing, and writes stop if another one is lost"
+        risk = "the leader has no link to n3, and writes stop if another one is lost"
         # The reason for a missing link appears only after a dial has timed out.
         assert [one for one in told.splitlines() if "cannot open a link" not in one][:4] == [
             "All 3 nodes answer, but some links are missing.",

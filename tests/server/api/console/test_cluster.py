@@ -116,7 +116,7 @@ def test_lost_nodes_are_explained_as_by_kvp2p_status_and_can_be_replaced(
     problems = page.get_by_role("list", name="Needs attention")
     expect(problems).to_have_count(0)
     cluster.kill("n2")
-    expect(problems).to_contain_text("n2 is missing, and writes stop if another one is lost.")
+    expect(problems).to_contain_text("no link to n2, and writes stop if another one is lost.")
     cluster.kill("n3")
     expect(problems).to_contain_text("No node can lead, because too few voters can vote")
     expect(page.get_by_role("heading", name="No node accepts writes")).to_be_visible()
