@@ -178,6 +178,7 @@ class EdgeState:
         done = self.storing.popleft()
         self.storing_bytes -= done.size
         self.store = result.state
+        self.counters.part_rows += result.changed_rows
         for row_key, chunk in result.damaged[: DAMAGED_CHUNKS_MAX - len(self.damaged_chunks)]:
             self.damaged_chunks[chunk] = row_key
         if result.state.progress.current_ms <= self.clock_ms():

@@ -159,12 +159,14 @@ class EdgeResult(NamedTuple):
     """The state after a batch, the runs of a HashBatch, and the batch that continues this one.
 
     `damaged` has the chunks that a RecountBatch has found damaged, each with a row that lists it.
+    `changed_rows` counts those that a PartBatch has replaced, added or removed.
     """
 
     state: EdgeStoreState
     runs: tuple[Run, ...] = ()
     rest: EdgeBatch | None = None
     damaged: tuple[tuple[RowKey, ChunkId], ...] = ()
+    changed_rows: int = 0
 
 
 class EdgeSummary(NamedTuple):
@@ -194,13 +196,14 @@ def apply_edge_batch(
     runs: tuple[Run, ...] = ()
     rest: EdgeBatch | None = None
     damaged: tuple[tuple[RowKey, ChunkId], ...] = ()
+    changed_rows = 0
     match batch:
         case DeltaBatch():
             _apply_delta(txn, rows, batch.delta)
         case HashBatch():
             runs = hash_runs(rows_after(txn, (one for one, _ in txn.all_totals()), batch.after))
         case PartBatch():
-            rest = _apply_part(txn, rows, batch)
+            rest, changed_rows = _apply_part(txn, rows, batch)
         case SnapshotEnd():
             _end_snapshot(txn, rows, batch.current_ms)
         case EnrolmentBatch():
@@ -221,7 +224,7 @@ def apply_edge_batch(
     rows.chunks.show_rows_with_all_chunks()
     rows.finish()
     _end_loading(txn)
-    return EdgeResult(_state(txn), runs, rest, damaged)
+    return EdgeResult(_state(txn), runs, rest, damaged, changed_rows)
 
 
 def _rows_listing(
@@ -305,14 +308,17 @@ def _note_current(txn: WriteTransaction, current_ms: int) -> None:
         txn.set_edge_progress(structs.replace(progress, current_ms=current_ms))
 
 
-def _apply_part(txn: WriteTransaction, rows: RowJoiner, batch: PartBatch) -> PartBatch | None:
+def _apply_part(
+    txn: WriteTransaction, rows: RowJoiner, batch: PartBatch
+) -> tuple[PartBatch | None, int]:
+    """Return the batch that continues this one, and the number of rows that have differed."""
     part, progress = batch.part, txn.edge_progress
     is_first_slice = batch.compared_upto is None
     if part.after is None and is_first_slice:
         progress = structs.replace(progress, holding=part.holding, is_complete=False)
         txn.set_uncovered(max(_head(txn), part.position))
     if part.position > _head(txn):
-        return None  # the disk was too full for a delta, and the machine starts over [E2]
+        return None, 0  # the disk was too full for a delta, and the machine starts over [E2]
     in_range = takewhile(
         lambda one: part.upto is None or one[:2] <= part.upto,
         txn.all_rows(after=batch.compared_upto or part.after),
@@ -321,6 +327,7 @@ def _apply_part(txn: WriteTransaction, rows: RowJoiner, batch: PartBatch) -> Par
     sent = {keyed_row[:2]: keyed_row[2] for keyed_row in part.rows}
     ends, head = [run.upto for run in batch.runs], _head(txn)
     equal = {at for at, run in enumerate(batch.runs) if run.digest in part.equal}
+    changed = sum(txn.row(*one) != row for one, row in sent.items()) if is_first_slice else 0
     for namespace, key, row in stored:
         new = sent.get((namespace, key))
         is_equal = new == row if new else bisect_left(ends, (namespace, key)) in equal
@@ -329,8 +336,10 @@ def _apply_part(txn: WriteTransaction, rows: RowJoiner, batch: PartBatch) -> Par
         if not is_intact:
             rows.replace_damaged(namespace, key, row, new)
             txn.set_recount(RECOUNT_DUE)
+            changed += new is None
         elif is_namespace_deleted(txn, namespace) or not (is_equal or is_from_later_delta or new):
             rows.remove(namespace, key, row)
+            changed += 1
         elif new and not (is_equal or is_from_later_delta):
             rows.join(namespace, key, new, wins=row_version(row) >= row_version(new))
     if is_first_slice:
@@ -340,8 +349,8 @@ def _apply_part(txn: WriteTransaction, rows: RowJoiner, batch: PartBatch) -> Par
         txn.set_edge_progress(structs.replace(progress, loading=loading))
         rows.join_all(part.rows)
     if len(stored) == SNAPSHOT_ROWS_COMPARED_MAX:
-        return replace(batch, compared_upto=stored[-1][:2])
-    return None
+        return replace(batch, compared_upto=stored[-1][:2]), changed
+    return None, changed
 
 
 def _end_snapshot(txn: WriteTransaction, rows: RowJoiner, current_ms: int) -> None:

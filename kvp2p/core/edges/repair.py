@@ -30,7 +30,7 @@ class _RepairStep(Enum):
 
 
 class EdgeRepair:
-    """Repairs the store. `rows` counts those that all repairs have received."""
+    """Repairs the store. `rows` counts those that all repairs have changed."""
 
     def __init__(self, state: EdgeState, tree: Tree, *, is_due: bool) -> None:
         self.state = state

@@ -191,7 +191,6 @@ class Snapshots:
         # Any key marks that the first part is there, so that a change of the holding starts over.
         self._after, self._runs = part.upto or (SYSTEM_NAMESPACE, b""), None
         state.counters.parts += 1
-        state.counters.part_rows += len(part.rows)
         if _is_full(part, runs):
             self._asker.on_progress(self._last_source)
 

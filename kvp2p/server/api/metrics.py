@@ -142,7 +142,7 @@ METRIC_HELP: Final = {
     "kvp2p_edge_duplicate_deltas_total": "Deltas that brought this edge nothing new.",
     "kvp2p_edge_dropped_deltas_total": "Deltas not passed on, because a link was congested.",
     "kvp2p_edge_parts_total": "Parts of snapshots that this edge has applied.",
-    "kvp2p_edge_part_rows_total": "Rows in these parts.",
+    "kvp2p_edge_part_rows_total": "Rows that these parts have replaced, added or removed.",
     "kvp2p_edge_snapshots_total": "Snapshots that this edge has finished.",
     "kvp2p_edge_upstream_changes_total": "How often this edge has taken a new upstream.",
     "kvp2p_edge_rejected_links_total": "Links closed because the other end broke the protocol.",

@@ -9,7 +9,7 @@ from kvp2p.core.data.entry import row_chunks
 from kvp2p.core.data.operations import RenameNamespace
 from kvp2p.core.data.system_rows import namespace_key
 from kvp2p.core.edges.events import Resync
-from kvp2p.core.edges.messages import PartRequest
+from kvp2p.core.edges.messages import Part, PartRequest, RangeDelta, decode_signed
 from kvp2p.core.ids import SYSTEM_NAMESPACE
 from kvp2p.core.machine.events import PersistFailed
 from kvp2p.store.checks.consistency import StoreCheck
@@ -69,11 +69,14 @@ def assert_gets_repaired(world: World, edge: EdgeNode) -> None:
 @pytest.mark.parametrize("kind", DAMAGE)
 def test_edge_repairs_what_a_scrub_finds(kind: str) -> None:
     world, edge = damaged_edge(DAMAGE[kind])
+    edge.received.clear()
     edge.handle(Resync())
     edge.handle(Resync())
     assert_gets_repaired(world, edge)
     assert len(edge.noticed("repair_started")) == 1
-    assert edge.machine.repair.rows < 300, "equal runs are not sent"
+    assert edge.machine.repair.rows == (0 if kind in {"totals", "chunk"} else 1)
+    parts = [decode_signed(one.signed, RangeDelta) for one in edge.got(Part)]
+    assert sum(len(one.rows) for one in parts) < 300, "equal runs are not sent"
 
 
 def test_repair_goes_on_after_a_restart() -> None:
