@@ -185,9 +185,9 @@ class Reports:
         return "waiting" if self._is_cut_off() else "running"
 
     def _is_cut_off(self) -> bool:
-        machine = self._machine
-        return machine.state.upstream is None and bool(
-            machine.links.failure or machine.state.enrolment.refusal
+        state, links = self._machine.state, self._machine.links
+        return state.upstream is None and bool(
+            links.failure or state.enrolment.refusal or not state.is_clock_known
         )
 
     def status(self) -> NodeStatus:

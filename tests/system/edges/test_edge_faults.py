@@ -56,6 +56,7 @@ def test_encrypted_edge_restarts_without_a_network_and_reports_its_lag(tmp_path:
         edge.start(clock_offset_ms=20 * DAY_MS, by_command=True)
         edge.wait_until_ready()
         assert edge.ask("GET", "/v1/menu/tea").body == b"a value that the disk must not show"
+        assert edge.ask("GET", "/readyz?for=writes").status == 503
         pids = edge.pids()
         assert (pids["api"], pids["publisher"]) == (None, None), "no request has needed them"
         running = (pids["supervisor"], pids["node"], *pids["gateways"])
