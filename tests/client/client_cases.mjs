@@ -243,6 +243,16 @@ test("a write is repeated only with proof that it was not applied", async (conte
   assert.deepEqual(asked(), ["a", "b", "a"]);
 });
 
+test("a request that an edge cannot serve goes to each other node once", async (context) => {
+  const misdirected = () => Response.json({ error: { code: "member_required" } }, { status: 421 });
+  const done = () => Response.json({ version: "1" });
+  const asked = answerWith(context, misdirected, done, misdirected, misdirected);
+  const client = connect(["http://a", "http://b"]);
+  await client.put(space, "k", "");
+  await assert.rejects(client.put(space, "k", ""), { code: "member_required", status: 421 });
+  assert.deepEqual(asked(), ["a", "b", "a", "b"]);
+});
+
 test("a write goes to the next node if a machine is unreachable", async (context) => {
   const fails = (syscall) => () => {
     throw new TypeError("fetch failed", { cause: { code: "EHOSTUNREACH", syscall } });
