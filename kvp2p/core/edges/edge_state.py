@@ -30,6 +30,7 @@ from kvp2p.core.machine.shared_state import Random
 
 # The estimate runs slower than the monotonic clock by this part, as in `leader_clock.py`.
 DRIFT_PARTS: Final = 2_000
+_PENALTY_NS_MAX: Final = 240_000 * MS  # for this long, a site may have a second uplink; guess
 
 Route = tuple[str, int]  # the root of a tree, and the number of links to it
 
@@ -226,7 +227,7 @@ class EdgeState:
         penalty = self._penalties.pop(name, None)
         if penalty is None or self.now_ns > penalty.until_ns + 20 * penalty.length_ns:
             penalty = _Penalty()
-        penalty.length_ns = min(2 * penalty.length_ns, 3_600_000 * MS)
+        penalty.length_ns = min(2 * penalty.length_ns, _PENALTY_NS_MAX)
         penalty.until_ns = self.now_ns + penalty.length_ns
         self._penalties[name] = penalty
         if len(self._penalties) > 256:
