@@ -410,12 +410,15 @@ class PublisherMachine:
         self._publish_at_ns = min(self._publish_at_ns, stream.heartbeat_at_ns)
         return stream
 
+    def _store_address(self, session: _Session, known: KnownEdge) -> None:
+        if session.url != known.row.url and session.name not in self._url_changed_ns:
+            self._url_changed_ns[session.name] = self._now_ns
+            put = edge_put(session.name, structs.replace(known.row, url=session.url), known.version)
+            self._writes.submit_own(put, self._now_ns)
+
     def _renew(self, session: _Session, known: KnownEdge) -> None:
         txn, row, clock_ms = self._txn, known.row, self._clock_ms()
-        if session.url != row.url and session.name not in self._url_changed_ns:
-            self._url_changed_ns[session.name] = self._now_ns
-            put = edge_put(session.name, structs.replace(row, url=session.url), known.version)
-            self._writes.submit_own(put, self._now_ns)
+        self._store_address(session, known)
         rights = (session.name, row.public_key, row.site, row.namespaces, row.is_writable)
         issued = (self.directory.position, max(0, clock_ms - self._lag_ms()))
         body = encode(messages.EdgeCertificate(*rights, *issued))
@@ -440,6 +443,7 @@ class PublisherMachine:
             case messages.PassReport():
                 allowance.spend(1, now_ns)
                 self._on_report(message.signed)
+                self._store_address(session, known)  # a write may have failed, or a copy has run
             case Graft(is_once=True):
                 allowance.spend(10, now_ns)
                 self._queued.setdefault((session.number, Graft), message)

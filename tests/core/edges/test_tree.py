@@ -5,7 +5,7 @@ from collections.abc import Callable
 import pytest
 from msgspec import structs
 
-from kvp2p.core.data.edges import stream_of
+from kvp2p.core.data.edges import edge_put, stream_of
 from kvp2p.core.data.operations import Delete, Put
 from kvp2p.core.edges import events
 from kvp2p.core.edges.messages import (
@@ -210,6 +210,17 @@ def test_edge_remembers_a_limited_number_of_penalties() -> None:
     for index in range(300):
         state.penalize(f"e{index}")
     assert (state.is_trusted("e0"), state.is_trusted("e299")) == (True, False)
+
+
+def test_longest_penalty_ends_after_four_minutes() -> None:
+    world = World()
+    state = world.add_edge("till").machine.state
+    for _ in range(20):
+        state.penalize("e1")
+    world.run(230)
+    assert not state.is_trusted("e1")
+    world.run(15)
+    assert state.is_trusted("e1")
 
 
 def forgeries(world: World) -> dict[str, Callable[[bytes], bytes]]:
@@ -469,6 +480,16 @@ def test_two_roots_find_each_other_after_both_have_moved() -> None:
     world.run(10)
     assert len(world.roots(edges)) == 2
     world.run_until(lambda: len(world.roots(edges)) == 1, 300)
+
+
+def test_root_corrects_the_address_that_a_copy_of_it_has_left_in_its_row() -> None:
+    world = World()
+    first = world.add_edge("e0", "shop")
+    world.run(70)
+    known = world.member.machine.directory.edges["e0"]
+    world.write(edge_put("e0", structs.replace(known.row, url="wss://copy:1"), known.version))
+    second = world.add_edge("e1", "shop")
+    world.run_until(lambda: second.upstream == first.name, 200)
 
 
 def test_lag_is_true_after_the_clock_of_the_cluster_was_set_back_by_a_year() -> None:
