@@ -109,8 +109,10 @@ class EdgeClients:
             if outcome is None or outcome.ending is not Ending.ACKED:
                 return
             with edge.store.read() as txn:
+                visible = visible_namespaces(txn)  # a read of any other one gets an error
                 is_behind = txn.position < version or any(
-                    one.version <= version for one in txn.pending_rows()
+                    one.version <= version and one.namespace in visible
+                    for one in txn.pending_rows()
                 )
             if is_behind and not self._cluster.recorder.ledger.may_fork:
                 problem = Problem("I3", "lets a reader go on before it shows an acknowledged write")

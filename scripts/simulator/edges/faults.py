@@ -164,7 +164,10 @@ class EdgeNemesis:
         leader = self.cluster.running_leader()
         if leader is not None and self.cluster.recorder.ledger.may_fork:
             value = self.cluster.epoch_of(leader).hex().encode()
-            if not (self.mesh.system_row(REWIND_KEY) or b"").endswith(value):
+            # A permission holds only for the forks before it, so each refusal needs a new one.
+            refusals = (one.summary().enrolment.refusal for one in self.mesh.edges)
+            is_waiting = any(one.startswith(messages.BEYOND_FORK) for one in refusals)
+            if is_waiting or not (self.mesh.system_row(REWIND_KEY) or b"").endswith(value):
                 self.cluster.write(leader, Put(SYSTEM_NAMESPACE, REWIND_KEY, value))
 
 

@@ -233,7 +233,8 @@ class Inspector:
         if (edge, edge.life) in self.blind and not state.is_clock_known:
             return
         with edge.store.read() as txn:
-            visible, rows = visible_namespaces(txn), self.log.states.get(txn.position, State()).rows
+            visible = visible_namespaces(txn)
+            rows = self.log.states.get(max(txn.position, txn.uncovered), State()).rows
             # An old row may have entered the stream later, by a change of its title or of the edge.
             pending = [
                 max(

@@ -39,7 +39,7 @@ from scripts.simulator.simulation import Part, Report, Simulation
 
 EDGES_EVERY: Final = 5  # one seed of this many has edges
 CURRENT_S_MAX: Final = 120.0  # a refused edge asks again after 30 s, a lag counts after 30 s; guess
-ONE_UPLINK_S_MAX: Final = 300.0  # enough for the penalties that a run gives; guess
+ONE_UPLINK_S_MAX: Final = 300.0  # a minute more than the longest penalty
 CUT_OFF_S_MAX: Final = 60.0
 _KEPT: Final = NamespaceId(b"never is deleted")
 _PATTERNS: Final[list[Patterns]] = [
@@ -275,7 +275,14 @@ class EdgeSimulation(Simulation):
             assert version is not None, "the write was acknowledged"
             return (one.name for one in edges if one.machine.state.store.position < version)
 
+        def snapshots() -> int:
+            return sum(one.machine.state.counters.snapshots for one in others)
+
+        before = snapshots()
         is_spread = self._reach_none("a write spreads", CURRENT_S_MAX, lambda: lacking(others))
+        if snapshots() > before:  # the promise holds as far as the kept deltas reach back
+            late.start()
+            return is_spread
         network.cut(uplink_of(late.lan))
         late.start()
         is_equal = is_spread and self._reach_none(
