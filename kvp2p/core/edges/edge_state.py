@@ -126,6 +126,7 @@ class EdgeState:
         self._tickets = 0
         self._penalties: dict[str, _Penalty] = {}
         self.is_clock_known = False
+        self.was_set_back = False  # the cluster's clock was, and the tree still has the old times
         self.stored_offset_ms = summary.clock_offset_ms  # the cluster's clock minus the wall clock
         self._ahead_ms = max(now.wall_ms + summary.clock_offset_ms, self.current_ms)
         # A machine whose clock has gone back cannot tell for how long it was off.
@@ -178,11 +179,11 @@ class EdgeState:
     def on_stored(self, result: EdgeResult) -> None:
         done = self.storing.popleft()
         self.storing_bytes -= done.size
-        self.store = result.state
+        before_ms, self.store = self.store.progress.current_ms, result.state
         self.counters.part_rows += result.changed_rows
         for row_key, chunk in result.damaged[: DAMAGED_CHUNKS_MAX - len(self.damaged_chunks)]:
             self.damaged_chunks[chunk] = row_key
-        if result.state.progress.current_ms <= self.clock_ms():
+        if before_ms != result.state.progress.current_ms <= self.clock_ms():
             self.current_ms = max(self.current_ms, result.state.progress.current_ms)
         if result.rest is not None:
             self.persist(result.rest, done.on_stored)
@@ -214,6 +215,9 @@ class EdgeState:
         is_too_far = age_ms_max is not None and (
             not self.is_clock_known or self.clock_ms() > clock_ms + age_ms_max + 1_000
         )
+        if is_too_far and self.is_clock_known:  # the edge is as far behind as before
+            self.current_ms = max(0, self.current_ms - (self.clock_ms() - clock_ms))
+            self.was_set_back = True
         if is_too_far or clock_ms > self.clock_ms():
             self._ahead_ms = clock_ms - self._elapsed_ms()
         if is_too_far:

@@ -54,6 +54,7 @@ STALE_NS: Final = HEARTBEAT_NS + 500 * MS
 _AHEAD_NS: Final = 300 * MS  # how long the upstream may take to bring an announced position
 _ANNOUNCE_NS: Final = 250 * MS
 _IDLE_ANNOUNCE_NS: Final = 60_000 * MS
+_LACKS_NS: Final = 30_000 * MS  # then ask again: the answer may have been for an earlier Graft
 _LAG_MS_MAX: Final = 30_000  # an upstream that is later than this is compared with a member
 _STORE_CLOCK_MS: Final = 60_000  # heartbeats without a new position are stored this often
 _ANSWER_BYTES: Final = 4 * DELTA_BYTES
@@ -95,8 +96,8 @@ class Tree:
 
     def advance(self) -> None:
         state = self.state
-        if max(self._clock_ms, self.head_current_ms) > state.clock_ms():
-            # A member has shown that the cluster's clock was set back.
+        if state.was_set_back or max(self._clock_ms, self.head_current_ms) > state.clock_ms():
+            state.was_set_back = False
             self._clock_ms = self._trial_clock_ms = self.head_current_ms = 0
             self._heartbeat = b""
         upstream = state.upstream
@@ -135,7 +136,9 @@ class Tree:
                 self._graft(link)
 
     def _may_graft(self, link: EdgeLink) -> bool:
-        is_useless = self.state.is_following and link.lacks == self.state.head
+        state = self.state
+        has_lacked = state.is_following and link.lacks == state.head
+        is_useless = has_lacked and not state.is_due(link.grafted_ns + _LACKS_NS)
         return link.needs_graft or not (link.is_grafted or is_useless)
 
     def _graft(self, link: EdgeLink) -> None:
@@ -347,6 +350,8 @@ class Tree:
         for _, key, row, _ in delta.writes:
             check_row(key, row)
         state.counters.deltas += 1
+        if delta.clock_ms < self._clock_ms - STALE_NS // MS:
+            self.links.renew_early()  # only a member can show that the clock was set back
         self._clock_ms = delta.clock_ms
         self._heartbeat = b"" if delta.writes else signed
         self.links.on_signed_rows(delta.clock_ms, delta.writes)

@@ -492,6 +492,43 @@ def test_root_corrects_the_address_that_a_copy_of_it_has_left_in_its_row() -> No
     world.run_until(lambda: second.upstream == first.name, 200)
 
 
+def test_clock_that_is_set_back_does_not_shorten_the_lag() -> None:
+    world = World()
+    edge = world.add_edge("till")
+    world.run(3)
+    world.cut([edge], world.members)
+    world.run(20)
+    before_ms, state = edge.lag_ms(), edge.machine.state
+    state.add_reading(state.clock_ms() - 10_000, 0)
+    state.store_enrolment()
+    world.run(1)
+    assert edge.lag_ms() > before_ms
+
+
+def test_edge_that_gets_writes_notices_that_the_clock_was_set_back() -> None:
+    world = World()
+    world.member.handle(events.MemberClock(START_MS + 10_000))
+    edge = world.add_edge("till")
+    world.run(15)
+    world.member.handle(events.MemberClock(START_MS))
+    for _ in range(10):
+        world.put(b"k")
+        world.run(1)
+    assert edge.lag_ms() == 0
+
+
+def test_roots_merge_without_writes_after_one_has_got_an_old_answer() -> None:
+    world = World()
+    first, second = edges = world.add_site(2)
+    first.filter = lambda _, one: None if isinstance(one, Push) else one
+    world.run(5)
+    first.filter = lambda _, one: one
+    for link in second.machine.state.open_links(to_members=False):
+        link.lacks = second.machine.state.head
+    assert len(world.roots(edges)) == 2
+    world.run_until(lambda: len(world.roots(edges)) == 1, 60)
+
+
 def test_lag_is_true_after_the_clock_of_the_cluster_was_set_back_by_a_year() -> None:
     world = World()
     world.member.handle(events.MemberClock(START_MS + 365 * 86_400_000))
