@@ -89,7 +89,7 @@ class Tree:
         self._last_write = VERSION_ZERO
         self._announced = VERSION_ZERO
         self._announced_ns = self._all_announced_ns = state.now_ns
-        self._was_root = False
+        self._was_root = self._is_late = False
         self._former = ""  # the neighbour that was the upstream when the news stopped
 
     # --- what is due
@@ -350,8 +350,7 @@ class Tree:
         for _, key, row, _ in delta.writes:
             check_row(key, row)
         state.counters.deltas += 1
-        if delta.clock_ms < self._clock_ms - STALE_NS // MS:
-            self.links.renew_early()  # only a member can show that the clock was set back
+        self._doubt_clock(delta)
         self._clock_ms = delta.clock_ms
         self._heartbeat = b"" if delta.writes else signed
         self.links.on_signed_rows(delta.clock_ms, delta.writes)
@@ -379,6 +378,14 @@ class Tree:
                 system = tuple(one for one in delta.writes if one[0] == SYSTEM_NAMESPACE)
                 delta = structs.replace(delta, writes=system)
             state.persist(DeltaBatch(delta), None, len(signed) + _DELTA_OVERHEAD_BYTES)
+
+    def _doubt_clock(self, delta: Delta) -> None:
+        """Ask a member once if the cluster's clock may have been set back. Only it can tell."""
+        # Deltas with writes are also late when they are those that the edge has missed.
+        expected_ms = self._clock_ms if delta.writes else self.state.clock_ms()
+        was_late, self._is_late = self._is_late, delta.clock_ms < expected_ms - STALE_NS // MS
+        if self._is_late and not was_late:
+            self.links.renew_early()
 
     def _keep(self, kept: _KeptDelta) -> None:
         self._kept.append(kept)
