@@ -362,7 +362,11 @@ class ChangeReader:
             self._advance(read_upto)
             version, row, keys = _write_at(txn, position, row_key)
             keys = [key for key in keys if self._wants(key)]
-            if any(_is_hidden(txn, key, version) and self._must_wait(key) for key in keys):
+            # A snapshot removes the tombstones that its sender has purged. It ends with a reset.
+            is_gone = txn.uncovered != VERSION_ZERO and txn.row(*row_key) is None
+            if is_gone or any(
+                _is_hidden(txn, one, version) and self._must_wait(one) for one in keys
+            ):
                 self.progress = StopReason.WAITING
                 return
             events = [

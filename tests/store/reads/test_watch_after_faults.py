@@ -100,6 +100,21 @@ def test_watcher_does_not_pass_an_expiry_whose_row_a_snapshot_has_removed() -> N
     assert client.move_to(log.store).read(NOW_S + 99) == ["reset", "ready"]
 
 
+def test_watcher_does_not_skip_a_delete_whose_tombstone_a_snapshot_has_removed() -> None:
+    log = Log()
+    log.put(b"k")
+    follower = log.replicate()
+    client = ready_client(follower)
+    log.delete(b"k")
+    log.replicate(follower)
+    log.purge(before_s=NOW_S + 60)
+    apply(follower, SnapshotBatch(replace(log.snapshot(), upto=(SPACE, b"z")), None))
+    assert client.read(NOW_S + 99) == []
+    part = log.snapshot()
+    apply(follower, SnapshotBatch(part, part.position))
+    assert client.read(NOW_S + 99) == ["reset", "ready"]
+
+
 def test_watcher_starts_over_if_it_has_missed_one_of_the_purged_expiries_of_a_second() -> None:
     log = Log()
     log.put(b"a", expires_at=NOW_S + 60)
