@@ -186,8 +186,9 @@ class Reports:
 
     def _is_cut_off(self) -> bool:
         state, links = self._machine.state, self._machine.links
+        has_met_member = state.is_clock_known  # only a member's answer tells the time
         return state.upstream is None and bool(
-            links.failure or state.enrolment.refusal or not state.is_clock_known
+            links.failure or state.enrolment.refusal or not has_met_member
         )
 
     def status(self) -> NodeStatus:
