@@ -174,7 +174,8 @@ class EdgeState:
 
     def store_enrolment(self) -> None:
         self.stored_offset_ms = self.clock_ms() - self.now.wall_ms
-        self.persist(EnrolmentBatch(self.enrolment, self.epoch, self.stored_offset_ms))
+        times = (self.stored_offset_ms, self.current_ms)
+        self.persist(EnrolmentBatch(self.enrolment, self.epoch, *times))
 
     def on_stored(self, result: EdgeResult) -> None:
         done = self.storing.popleft()
@@ -183,8 +184,10 @@ class EdgeState:
         self.counters.part_rows += result.changed_rows
         for row_key, chunk in result.damaged[: DAMAGED_CHUNKS_MAX - len(self.damaged_chunks)]:
             self.damaged_chunks[chunk] = row_key
-        if before_ms != result.state.progress.current_ms <= self.clock_ms():
-            self.current_ms = max(self.current_ms, result.state.progress.current_ms)
+        stored_ms = result.state.progress.current_ms
+        # An unchanged time may be from before the cluster's clock was set back.
+        if stored_ms != before_ms and stored_ms <= self.clock_ms():
+            self.current_ms = max(self.current_ms, stored_ms)
         if result.rest is not None:
             self.persist(result.rest, done.on_stored)
         elif done.on_stored is not None:

@@ -108,11 +108,15 @@ class SnapshotEnd:
 
 @dataclass(frozen=True, slots=True)
 class EnrolmentBatch:
-    """Store what the edge knows of its cluster."""
+    """Store what the edge knows of its cluster.
+
+    The stored `current_ms` is lowered to this one, which follows the clock when that is set back.
+    """
 
     enrolment: Enrolment
     epoch: Epoch
     clock_offset_ms: int
+    current_ms: int
 
     may_use_reserve = True
 
@@ -210,6 +214,8 @@ def apply_edge_batch(
             txn.set_enrolment(batch.enrolment)
             txn.set_epoch(batch.epoch)
             txn.set_clock_offset_ms(batch.clock_offset_ms)
+            current_ms = min(txn.edge_progress.current_ms, batch.current_ms)
+            txn.set_edge_progress(structs.replace(txn.edge_progress, current_ms=current_ms))
         case RewindBatch():
             rest = _rewind(txn, rows, batch)
         case ChunkBatch() | LogTrim():

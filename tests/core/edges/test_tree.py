@@ -503,6 +503,18 @@ def test_clock_that_is_set_back_does_not_shorten_the_lag() -> None:
     state.store_enrolment()
     world.run(1)
     assert edge.lag_ms() > before_ms
+    edge.stop()
+    edge.start()
+    assert edge.lag_ms() > before_ms
+
+
+def test_edge_asks_a_member_for_the_time_when_heartbeats_seem_late() -> None:
+    world = World()
+    _, edge = world.add_site(2)
+    state = edge.machine.state
+    state.add_reading(state.clock_ms() + 10_000)  # signed by a member whose clock was ahead
+    assert edge.lag_ms() >= 10_000
+    world.run_until(lambda: edge.lag_ms() == 0, 20)
 
 
 def test_edge_that_gets_writes_notices_that_the_clock_was_set_back() -> None:
