@@ -215,10 +215,9 @@ class EdgeState:
 
     def add_reading(self, clock_ms: int, age_ms_max: int | None = None) -> None:
         """Use a signed reading. Only a member's answer to a request has a known greatest age."""
-        is_too_far = age_ms_max is not None and (
-            not self.is_clock_known or self.clock_ms() > clock_ms + age_ms_max + 1_000
-        )
-        if is_too_far and self.is_clock_known:  # the edge is as far behind as before
+        is_ahead = age_ms_max is not None and self.clock_ms() > clock_ms + age_ms_max + 1_000
+        is_too_far = is_ahead or (age_ms_max is not None and not self.is_clock_known)
+        if is_ahead:  # the edge may be as far behind as before, until a delta shows otherwise
             self.current_ms = max(0, self.current_ms - (self.clock_ms() - clock_ms))
             self.was_set_back = True
         if is_too_far or clock_ms > self.clock_ms():

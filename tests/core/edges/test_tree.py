@@ -506,6 +506,10 @@ def test_clock_that_is_set_back_does_not_shorten_the_lag() -> None:
     edge.stop()
     edge.start()
     assert edge.lag_ms() > before_ms
+    state = edge.machine.state
+    state.add_reading(state.clock_ms() - 10_000, 0)  # the first one after the start
+    state.store_enrolment()
+    assert edge.lag_ms() > before_ms
 
 
 def test_edge_asks_a_member_for_the_time_when_heartbeats_seem_late() -> None:
