@@ -30,6 +30,7 @@ from kvp2p.core.machine.shared_state import Random
 
 # The estimate runs slower than the monotonic clock by this part, as in `leader_clock.py`.
 DRIFT_PARTS: Final = 2_000
+_JUMP_MS: Final = 1_000  # a reading that differs by more shows that the clock was set; guess
 _PENALTY_NS_MAX: Final = 240_000 * MS  # for this long, a site may have a second uplink; guess
 
 Route = tuple[str, int]  # the root of a tree, and the number of links to it
@@ -129,7 +130,8 @@ class EdgeState:
         self.was_set_back = False  # the cluster's clock was, and the tree still has the old times
         self.stored_offset_ms = summary.clock_offset_ms  # the cluster's clock minus the wall clock
         self._ahead_ms = max(now.wall_ms + summary.clock_offset_ms, self.current_ms)
-        # A machine whose clock has gone back cannot tell for how long it was off.
+        # The estimate may be behind by this much, until a member answers. For example, a machine
+        # whose clock has gone back cannot tell for how long it was off.
         self.lost_clock_ms = self._ahead_ms - now.wall_ms - summary.clock_offset_ms
         self._ahead_ms -= self._elapsed_ms()
         self.use(summary.enrolment)
@@ -213,18 +215,24 @@ class EdgeState:
         """Return the estimate. Until a member has answered, it rests on this machine's clock."""
         return self._ahead_ms + self._elapsed_ms()
 
-    def add_reading(self, clock_ms: int, age_ms_max: int | None = None) -> None:
-        """Use a signed reading. Only a member's answer to a request has a known greatest age."""
-        is_ahead = age_ms_max is not None and self.clock_ms() > clock_ms + age_ms_max + 1_000
-        is_too_far = is_ahead or (age_ms_max is not None and not self.is_clock_known)
-        if is_ahead:  # the edge may be as far behind as before, until a delta shows otherwise
-            self.current_ms = max(0, self.current_ms - (self.clock_ms() - clock_ms))
-            self.was_set_back = True
-        if is_too_far or clock_ms > self.clock_ms():
-            self._ahead_ms = clock_ms - self._elapsed_ms()
-        if is_too_far:
-            self.is_clock_known, self.lost_clock_ms = True, 0
+    def raise_clock(self, clock_ms: int) -> None:
+        """Use the time in a delta, whose age is unknown."""
+        step_ms = clock_ms - self.clock_ms()
+        if step_ms > _JUMP_MS and self.is_clock_known and self.current_ms:
+            # The clock was set forward. This delta may be as old as the lag was until now.
+            self.lost_clock_ms += self.clock_ms() - self.current_ms
+        self._ahead_ms += max(0, step_ms)
+
+    def set_clock(self, clock_ms: int, age_ms_max: int) -> None:
+        """Use the time in a member's answer to a request."""
+        step_ms = clock_ms - self.clock_ms()
+        is_set_back = -step_ms > age_ms_max + _JUMP_MS
+        if is_set_back:  # the edge may be as far behind as before, until a delta shows otherwise
+            self.current_ms, self.was_set_back = max(0, self.current_ms + step_ms), True
+        if is_set_back or step_ms > 0 or not self.is_clock_known:
+            self._ahead_ms += step_ms
             self.current_ms = min(self.current_ms, clock_ms)
+        self.is_clock_known, self.lost_clock_ms = True, 0
 
     # --- neighbours that have misbehaved
 

@@ -71,6 +71,7 @@ _RACE_AFTER_NS: Final = 5_000 * MS  # by then the trees of a site have merged
 _NEAR_NS: Final = 30 * MS  # a member whose link opens in this time is near enough
 _ADDRESSES_NS: Final = 60_000 * MS  # a root that cannot reach a neighbour renews this often
 _DIALS_MAX: Final = 6  # to members, and again to neighbours
+_RELAYS_MAX: Final = 2  # the first one, which `--via` may have named, and the last that worked
 _NOT_MEMBER: Final = (
     "it has not proved that it is a member: it may be behind, removed, or restored from a backup "
     "that is older than this edge's signing key"
@@ -505,7 +506,7 @@ class Links:
             self.close(link, "it is behind, and does not know of the last change of this edge")
             return
         age_ms = (state.now_ns - (link.renew_sent_ns or link.began_ns)) // MS
-        state.add_reading(renewal.clock_ms, age_ms)
+        state.set_clock(renewal.clock_ms, age_ms)
         self._signed_ms = min(self._signed_ms, renewal.clock_ms)
         link.is_open, link.renew_sent_ns, link.answer_due_ns = True, 0, NEVER
         link.clocks_ns = (renewal.mono_ns, state.now_ns)
@@ -526,10 +527,12 @@ class Links:
     def _enrol(self, link: EdgeLink, renewal: Renewal) -> None:
         state = self.state
         before, stream = state.enrolment, state.stream
-        members = renewal.members or before.members
-        state.use(
-            structs.replace(before, certificate=renewal.certificate, members=members, refusal="")
-        )
+        members, relays = renewal.members or before.members, before.relays
+        if link.is_tunnel and link.url not in relays:
+            # This may be the only way to a member, even when the relay is no neighbour any more.
+            relays = (*relays[: _RELAYS_MAX - 1], link.url)
+        renewed = structs.replace(before, certificate=renewal.certificate, refusal="")
+        state.use(structs.replace(renewed, members=members, relays=relays))
         linked = {one.name for one in state.open_links(to_members=False)}
         if state.stream != stream:
             self._close_others(link, "this edge has other namespaces now")

@@ -55,7 +55,8 @@ _AHEAD_NS: Final = 300 * MS  # how long the upstream may take to bring an announ
 _ANNOUNCE_NS: Final = 250 * MS
 _IDLE_ANNOUNCE_NS: Final = 60_000 * MS
 _LACKS_NS: Final = 30_000 * MS  # then ask again: the answer may have been for an earlier Graft
-_LAG_MS_MAX: Final = 30_000  # an upstream that is later than this is compared with a member
+_LAGGING_NS: Final = 30_000 * MS  # an upstream that is late for this long is compared with a member
+_IDLE_LAGGING_NS: Final = 10_000 * MS  # the same for a relay whose heartbeats are late
 _STORE_CLOCK_MS: Final = 60_000  # heartbeats without a new position are stored this often
 _ANSWER_BYTES: Final = 4 * DELTA_BYTES
 _DELTA_OVERHEAD_BYTES: Final = 300  # what a small delta takes in memory besides its bytes
@@ -200,19 +201,20 @@ class Tree:
         return offered is not None and self.route is not None and offered < self.route
 
     def _is_comparison_due(self) -> bool:
-        """Return whether deltas have arrived far too late for a while.
+        """Return whether deltas have arrived late for a while.
 
-        The cause may be a slow uplink. So only about one edge of the site tries a member.
+        The cause may be a slow uplink, or members without a leader. So only about one edge of the
+        site tries a member. Neither explains a late heartbeat, so then each edge tries soon.
         """
         state = self.state
-        if not state.is_following or state.clock_ms() - self.head_current_ms < _LAG_MS_MAX:
+        if not state.is_following or state.clock_ms() - self.head_current_ms <= STALE_NS // MS:
             self._compare_at_ns = None
             return False
         if self._compare_at_ns is None:
-            edges = 1 + len(state.enrolment.neighbours)
-            self._compare_at_ns = state.now_ns + int(
-                _LAG_MS_MAX * MS * (0.2 + edges * state.random.random())
-            )
+            turn = (1 + len(state.enrolment.neighbours)) * state.random.random()
+            self._compare_at_ns = state.now_ns + int(_LAGGING_NS * (1 + turn))
+        if self._is_late and not self._was_root:
+            self._compare_at_ns = min(self._compare_at_ns, state.now_ns + _IDLE_LAGGING_NS)
         return state.is_due(self._compare_at_ns)
 
     def _announce(self) -> None:
@@ -303,7 +305,7 @@ class Tree:
             link.allowance.spend(1, state.now_ns)
             self.links.renew_early()
             return None
-        state.add_reading(delta.clock_ms)
+        state.raise_clock(delta.clock_ms)
         if not is_news:
             self._promote(link)
             return None
@@ -380,11 +382,11 @@ class Tree:
             state.persist(DeltaBatch(delta), None, len(signed) + _DELTA_OVERHEAD_BYTES)
 
     def _doubt_clock(self, delta: Delta) -> None:
-        """Ask a member once if the cluster's clock may have been set back. Only it can tell."""
+        """Ask a member if the cluster's clock may have been set. Only it can tell."""
         # Deltas with writes are also late when they are those that the edge has missed.
         expected_ms = self._clock_ms if delta.writes else self.state.clock_ms()
         was_late, self._is_late = self._is_late, delta.clock_ms < expected_ms - STALE_NS // MS
-        if self._is_late and not was_late:
+        if (self._is_late and not was_late) or self.state.lost_clock_ms:
             self.links.renew_early()
 
     def _keep(self, kept: _KeptDelta) -> None:

@@ -459,3 +459,16 @@ def test_change_of_an_edge_is_one_atomic_write_with_its_revocation() -> None:
     revocation, removal = edge_change("till", None, World().put(b"k"))
     assert revocation.is_atomic
     assert removal.is_atomic
+
+
+def test_edge_without_uplink_keeps_its_tunnel_when_the_relay_is_no_neighbour_any_more() -> None:
+    world = World()
+    _, edge = world.add_site(2)
+    world.cut([edge], world.members)
+    world.change_edge(edge.name, namespaces=("menu*", "other"))
+    world.run_until(lambda: edge.upstream == "member", 60)
+    world.run(1)
+    edge.stop()
+    edge.start()
+    world.put(b"k")
+    world.run_until(lambda: edge.value(b"k"), 30)

@@ -319,26 +319,6 @@ def test_false_announcement_does_not_change_the_upstream() -> None:
     assert (root.upstream, root.machine.state.counters.upstream_changes) == ("member", changes)
 
 
-def test_edge_leaves_a_relay_that_passes_on_each_delta_a_minute_late() -> None:
-    world = World()
-    liar, victim = world.add_site(2)
-    link = victim.link_to(liar)
-    delay_s = [0.0]
-
-    def trickle(peer: Node, message: EdgeMessage) -> EdgeMessage | None:
-        if peer is not victim or not isinstance(message, Push):
-            return message
-        delay_s[0] += 0.4
-        world.schedule.after(delay_s[0] * 1e9, lambda: victim.deliver(link, message))
-        return None
-
-    liar.filter = trickle
-    world.run(100)
-    assert victim.upstream == "e0"
-    assert victim.lag_ms() > 15_000
-    world.run_until(lambda: victim.upstream == "member", 200)
-
-
 def test_root_leaves_a_member_that_is_far_behind_the_leader() -> None:
     world = World(2)
     edge = world.add_edge("till")
@@ -499,7 +479,7 @@ def test_clock_that_is_set_back_does_not_shorten_the_lag() -> None:
     world.cut([edge], world.members)
     world.run(20)
     before_ms, state = edge.lag_ms(), edge.machine.state
-    state.add_reading(state.clock_ms() - 10_000, 0)
+    state.set_clock(state.clock_ms() - 10_000, 0)
     state.store_enrolment()
     world.run(1)
     assert edge.lag_ms() > before_ms
@@ -507,7 +487,7 @@ def test_clock_that_is_set_back_does_not_shorten_the_lag() -> None:
     edge.start()
     assert edge.lag_ms() > before_ms
     state = edge.machine.state
-    state.add_reading(state.clock_ms() - 10_000, 0)  # the first one after the start
+    state.set_clock(state.clock_ms() - 10_000, 0)  # the first one after the start
     state.store_enrolment()
     assert edge.lag_ms() > before_ms
 
@@ -516,7 +496,7 @@ def test_edge_asks_a_member_for_the_time_when_heartbeats_seem_late() -> None:
     world = World()
     _, edge = world.add_site(2)
     state = edge.machine.state
-    state.add_reading(state.clock_ms() + 10_000)  # signed by a member whose clock was ahead
+    state.set_clock(state.clock_ms() + 10_000, 0)  # from a member whose clock was ahead
     assert edge.lag_ms() >= 10_000
     world.run_until(lambda: edge.lag_ms() == 0, 20)
 
@@ -561,3 +541,59 @@ def test_lag_is_true_after_the_clock_of_the_cluster_was_set_back_by_a_year() -> 
     edge.start()
     world.run(60)
     assert 60_000 <= edge.lag_ms() < 90_000
+
+
+def delay_deltas(world: World, liar: EdgeNode, victim: EdgeNode, seconds_max: float) -> None:
+    """Let a relay pass on each delta a little later than the last, so that no gap shows."""
+    link, delay_s = victim.link_to(liar), 0.0
+
+    def trickle(peer: Node, message: EdgeMessage) -> EdgeMessage | None:
+        nonlocal delay_s
+        if peer is not victim or not isinstance(message, Push):
+            return message
+        delay_s = min(delay_s + 0.4, seconds_max)
+        world.schedule.after(delay_s * 1e9, lambda: victim.deliver(link, message))
+        return None
+
+    liar.filter = trickle
+
+
+@pytest.mark.parametrize("delay_s", [4, 60])
+def test_edge_leaves_a_relay_that_passes_on_each_heartbeat_late(delay_s: int) -> None:
+    world = World()
+    liar, victim = world.add_site(2)
+    delay_deltas(world, liar, victim, delay_s)
+    world.run_until(lambda: victim.upstream == "member", 30)
+    world.run(60)
+    assert (victim.upstream, victim.lag_ms()) == ("member", 0)
+
+
+def test_edge_leaves_a_relay_that_passes_on_each_write_late() -> None:
+    world = World()
+    liar, victim = world.add_site(2)
+    delay_deltas(world, liar, victim, 4)
+    for second in range(100):
+        world.put(b"k")
+        world.run(1)
+        assert second > 30 or victim.upstream == liar.name, "the uplink may only be slow"
+    assert (victim.upstream, victim.lag_ms()) == ("member", 0)
+
+
+def test_relay_cannot_hide_a_delay_behind_a_forward_jump_of_the_clock() -> None:
+    world = World()
+    liar, victim = world.add_site(2)
+    liar.filter = withhold
+    world.member.handle(events.MemberClock(START_MS + DAY_MS))
+    world.put(b"first")
+    world.run(0.1)
+    held = liar.got(Push)[-1]
+    world.cut([liar, victim], world.members)
+    world.put(b"second")
+    world.run(20)
+    liar.filter = lambda peer, one: one if one is held else withhold(peer, one)
+    liar.send(liar.link_to(victim), held)
+    world.run(0.1)
+    assert (victim.value(b"first"), victim.value(b"second")) == (b"v", None)
+    assert 20_000 <= victim.lag_ms() < 25_000
+    world.cuts.clear()
+    world.run_until(lambda: victim.lag_ms() == 0, 30)
