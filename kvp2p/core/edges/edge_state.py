@@ -128,6 +128,7 @@ class EdgeState:
         self._penalties: dict[str, _Penalty] = {}
         self.is_clock_known = False
         self.was_set_back = False  # the cluster's clock was, and the tree still has the old times
+        self.old_clock_before = VERSION_ZERO  # deltas that end earlier may have the old times
         self.stored_offset_ms = summary.clock_offset_ms  # the cluster's clock minus the wall clock
         self._ahead_ms = max(now.wall_ms + summary.clock_offset_ms, self.current_ms)
         # The estimate may be behind by this much, until a member answers. For example, a machine
@@ -223,12 +224,13 @@ class EdgeState:
             self.lost_clock_ms += self.clock_ms() - self.current_ms
         self._ahead_ms += max(0, step_ms)
 
-    def set_clock(self, clock_ms: int, age_ms_max: int) -> None:
-        """Use the time in a member's answer to a request."""
+    def set_clock(self, clock_ms: int, age_ms_max: int, position: Version) -> None:
+        """Use the time in the answer of a member that is at this position."""
         step_ms = clock_ms - self.clock_ms()
         is_set_back = -step_ms > age_ms_max + _JUMP_MS
         if is_set_back:  # the edge may be as far behind as before, until a delta shows otherwise
             self.current_ms, self.was_set_back = max(0, self.current_ms + step_ms), True
+        self.old_clock_before = position if is_set_back else min(position, self.old_clock_before)
         if is_set_back or step_ms > 0 or not self.is_clock_known:
             self._ahead_ms += step_ms
             self.current_ms = min(self.current_ms, clock_ms)

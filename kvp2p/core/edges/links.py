@@ -506,7 +506,7 @@ class Links:
             self.close(link, "it is behind, and does not know of the last change of this edge")
             return
         age_ms = (state.now_ns - (link.renew_sent_ns or link.began_ns)) // MS
-        state.set_clock(renewal.clock_ms, age_ms)
+        state.set_clock(renewal.clock_ms, age_ms, certificate.position)
         self._signed_ms = min(self._signed_ms, renewal.clock_ms)
         link.is_open, link.renew_sent_ns, link.answer_due_ns = True, 0, NEVER
         link.clocks_ns = (renewal.mono_ns, state.now_ns)

@@ -305,6 +305,8 @@ class Tree:
             link.allowance.spend(1, state.now_ns)
             self.links.renew_early()
             return None
+        if delta.upto < state.old_clock_before:  # its time proves nothing [E5]
+            delta = structs.replace(delta, lag_ms=delta.clock_ms)
         state.raise_clock(delta.clock_ms)
         if not is_news:
             self._promote(link)

@@ -479,7 +479,7 @@ def test_clock_that_is_set_back_does_not_shorten_the_lag() -> None:
     world.cut([edge], world.members)
     world.run(20)
     before_ms, state = edge.lag_ms(), edge.machine.state
-    state.set_clock(state.clock_ms() - 10_000, 0)
+    state.set_clock(state.clock_ms() - 10_000, 0, state.head)
     state.store_enrolment()
     world.run(1)
     assert edge.lag_ms() > before_ms
@@ -487,7 +487,7 @@ def test_clock_that_is_set_back_does_not_shorten_the_lag() -> None:
     edge.start()
     assert edge.lag_ms() > before_ms
     state = edge.machine.state
-    state.set_clock(state.clock_ms() - 10_000, 0)  # the first one after the start
+    state.set_clock(state.clock_ms() - 10_000, 0, state.head)  # the first one after the start
     state.store_enrolment()
     assert edge.lag_ms() > before_ms
 
@@ -496,7 +496,7 @@ def test_edge_asks_a_member_for_the_time_when_heartbeats_seem_late() -> None:
     world = World()
     _, edge = world.add_site(2)
     state = edge.machine.state
-    state.set_clock(state.clock_ms() + 10_000, 0)  # from a member whose clock was ahead
+    state.set_clock(state.clock_ms() + 10_000, 0, state.head)  # from a member whose clock was ahead
     assert edge.lag_ms() >= 10_000
     world.run_until(lambda: edge.lag_ms() == 0, 20)
 
@@ -597,3 +597,21 @@ def test_relay_cannot_hide_a_delay_behind_a_forward_jump_of_the_clock() -> None:
     assert 20_000 <= victim.lag_ms() < 25_000
     world.cuts.clear()
     world.run_until(lambda: victim.lag_ms() == 0, 30)
+
+
+def test_delta_from_before_the_clock_was_set_back_does_not_end_the_lag() -> None:
+    world = World()
+    world.member.handle(events.MemberClock(START_MS + 20_000))
+    liar, victim = world.add_site(2)
+    world.member.filter = lambda peer, one: withhold(peer, one) if peer is victim else one
+    liar.filter = withhold
+    world.put(b"first")
+    world.run(0.1)
+    held = liar.got(Push)[-1]
+    world.put(b"second")
+    world.member.handle(events.MemberClock(START_MS))
+    world.run(20)  # now the clock shows the time of that delta again
+    victim.deliver(victim.link_to(liar), held)
+    world.run(0.1)
+    assert (victim.value(b"first"), victim.value(b"second")) == (b"v", None)
+    assert victim.lag_ms() >= 20_000
