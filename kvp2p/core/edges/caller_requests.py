@@ -22,7 +22,7 @@ from kvp2p.core.data.operations import (
     unknown,
 )
 from kvp2p.core.edges.connection import MS, NOT_WRITABLE
-from kvp2p.core.edges.edge_state import DRIFT_PARTS, EdgeLink, EdgeState
+from kvp2p.core.edges.edge_state import EdgeLink, EdgeState
 from kvp2p.core.edges.events import CallerWrite
 from kvp2p.core.edges.links import Links
 from kvp2p.core.edges.messages import Graft, UploadChunk, UploadEnd, WriteRequest, WriteResponse
@@ -37,6 +37,7 @@ from kvp2p.core.limits import (
     WRITE_LARGE_MS_PER_MIB,
 )
 from kvp2p.core.machine.events import Await, Reply, StageChunk
+from kvp2p.core.machine.garbage_collection.leader_clock import DRIFT_PARTS
 from kvp2p.core.wire import cbor
 from kvp2p.core.wire.operation_codec import decode_outcome, encode_operations
 

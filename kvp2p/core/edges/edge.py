@@ -144,7 +144,7 @@ class EdgeMachine:
             state.wake_at_ns = state.now_ns  # the other parts must see that a link has ended
         change_ms = abs(state.clock_ms() - state.now.wall_ms - state.stored_offset_ms)
         is_rewinding = state.paused_until_ns == NEVER  # the store may have another epoch soon
-        if state.is_clock_known and change_ms > OFFSET_CHANGE_MS_MIN and not is_rewinding:
+        if state.clock.is_known and change_ms > OFFSET_CHANGE_MS_MIN and not is_rewinding:
             state.store_enrolment()  # the wall clock was set, and readers of the file rely on it
         if state.is_due(self._trim_at_ns):
             self._trim_at_ns = state.now_ns + _TRIM_NS
@@ -287,7 +287,7 @@ class EdgeMachine:
         state = self.state
         if not state.current_ms:
             return (state.now_ns - state.started_ns) // MS + 1  # the edge has no data yet
-        lag_ms = state.clock_ms() - state.current_ms + state.lost_clock_ms
+        lag_ms = state.clock.age_ms(state.current_ms)
         is_on_time = state.upstream is not None and lag_ms <= STALE_NS // MS
         return 0 if is_on_time else max(1, lag_ms)
 
@@ -305,8 +305,10 @@ class EdgeMachine:
             return "this edge has not received all its data yet"
         if not self._was_ready:
             first_contact_ns = state.started_ns + self._settings.first_contact_ms * MS
-            is_alone = state.is_due(first_contact_ns) and state.upstream is None
-            self._was_ready = is_alone or self.lag_ms() == 0
+            # Members without a leader lag, too. Then this edge has all that it can get.
+            has_all = self.tree.is_idle and state.current_ms >= self.tree.head_current_ms
+            is_settled = state.is_due(first_contact_ns) and (has_all or state.upstream is None)
+            self._was_ready = is_settled or self.lag_ms() == 0
         return "" if self._was_ready else "this edge is catching up"
 
     def link_problem(self) -> str:

@@ -1,8 +1,6 @@
 """The state that the parts of the edge machine share: links, clock, and the way to the store.
 
-Decides: the edge's estimate of the cluster's clock, and when the machine wakes up.
-Keeps true: E5. A relay can only raise the estimate, and only by a time that a member has signed. So
-a relay that delays deltas cannot hide the delay.
+Decides: when the machine wakes up, and for how long it avoids a neighbour.
 
 The parts have no timers. After each event, each part does what is due, and calls `is_due` for each
 time that it waits for.
@@ -18,6 +16,7 @@ from typing import Final
 from kvp2p.core.data.edges import Enrolment, stream_of
 from kvp2p.core.data.entry import ChunkId
 from kvp2p.core.data.log_entry import RowKey
+from kvp2p.core.edges.clock import EdgeClock
 from kvp2p.core.edges.connection import MS, NEVER, Allowance
 from kvp2p.core.edges.edge_store import EdgeBatch, EdgeResult, EdgeSummary, EnrolmentBatch
 from kvp2p.core.edges.events import EdgeEffect, LinkId, StoreBatch, Transmit
@@ -28,9 +27,6 @@ from kvp2p.core.limits import DAMAGED_CHUNKS_MAX
 from kvp2p.core.machine.events import Notice
 from kvp2p.core.machine.shared_state import Random
 
-# The estimate runs slower than the monotonic clock by this part, as in `leader_clock.py`.
-DRIFT_PARTS: Final = 2_000
-_JUMP_MS: Final = 1_000  # a reading that differs by more shows that the clock was set; guess
 _PENALTY_NS_MAX: Final = 240_000 * MS  # for this long, a site may have a second uplink; guess
 
 Route = tuple[str, int]  # the root of a tree, and the number of links to it
@@ -126,15 +122,10 @@ class EdgeState:
         self.damaged_chunks: dict[ChunkId, RowKey] = {}  # each with a row that lists it
         self._tickets = 0
         self._penalties: dict[str, _Penalty] = {}
-        self.is_clock_known = False
         self.was_set_back = False  # the cluster's clock was, and the tree still has the old times
-        self.old_clock_before = VERSION_ZERO  # deltas that end earlier may have the old times
         self.stored_offset_ms = summary.clock_offset_ms  # the cluster's clock minus the wall clock
-        self._ahead_ms = max(now.wall_ms + summary.clock_offset_ms, self.current_ms)
-        # The estimate may be behind by this much, until a member answers. For example, a machine
-        # whose clock has gone back cannot tell for how long it was off.
-        self.lost_clock_ms = self._ahead_ms - now.wall_ms - summary.clock_offset_ms
-        self._ahead_ms -= self._elapsed_ms()
+        guess_ms = now.wall_ms + summary.clock_offset_ms
+        self.clock = EdgeClock(lambda: self.now.uptime_ns // MS, guess_ms, self.current_ms)
         self.use(summary.enrolment)
 
     def use(self, enrolment: Enrolment) -> None:
@@ -208,33 +199,15 @@ class EdgeState:
 
     # --- the cluster's clock
 
-    def _elapsed_ms(self) -> int:
-        uptime_ms = self.now.uptime_ns // MS
-        return uptime_ms - uptime_ms // DRIFT_PARTS
-
     def clock_ms(self) -> int:
-        """Return the estimate. Until a member has answered, it rests on this machine's clock."""
-        return self._ahead_ms + self._elapsed_ms()
+        """Return the time by which values expire."""
+        return self.clock.earliest_ms()
 
-    def raise_clock(self, clock_ms: int) -> None:
-        """Use the time in a delta, whose age is unknown."""
-        step_ms = clock_ms - self.clock_ms()
-        if step_ms > _JUMP_MS and self.is_clock_known and self.current_ms:
-            # The clock was set forward. This delta may be as old as the lag was until now.
-            self.lost_clock_ms += self.clock_ms() - self.current_ms
-        self._ahead_ms += max(0, step_ms)
-
-    def set_clock(self, clock_ms: int, age_ms_max: int, position: Version) -> None:
-        """Use the time in the answer of a member that is at this position."""
-        step_ms = clock_ms - self.clock_ms()
-        is_set_back = -step_ms > age_ms_max + _JUMP_MS
-        if is_set_back:  # the edge may be as far behind as before, until a delta shows otherwise
-            self.current_ms, self.was_set_back = max(0, self.current_ms + step_ms), True
-        self.old_clock_before = position if is_set_back else min(position, self.old_clock_before)
-        if is_set_back or step_ms > 0 or not self.is_clock_known:
-            self._ahead_ms += step_ms
-            self.current_ms = min(self.current_ms, clock_ms)
-        self.is_clock_known, self.lost_clock_ms = True, 0
+    def set_clock(self, clock_ms: int, round_trip_ms: int, position: Version) -> None:
+        """Use a member's answer. If the clock was set back, the edge is as far behind as before."""
+        back_ms = self.clock.add_answer(clock_ms, round_trip_ms, position)
+        self.current_ms = max(0, min(self.current_ms - back_ms, self.clock_ms()))
+        self.was_set_back = back_ms > 0
 
     # --- neighbours that have misbehaved
 

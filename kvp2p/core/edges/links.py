@@ -59,6 +59,7 @@ from kvp2p.core.wire.mesh_format import WIRE_VERSION
 _RENEWAL_NS: Final = 3_600_000 * MS
 _OPEN_RENEWAL_NS: Final = 600_000 * MS  # on an open link, whose clock reading must stay fresh
 _EARLY_RENEWAL_NS: Final = 10_000 * MS  # a hint causes a renewal at most this often
+_SLOW_RENEWAL_NS: Final = 30_000 * MS  # after a slow answer, which makes the lag look too large
 _NEXT_DIAL_NS: Final = 400 * MS  # then dial the next member too, as RFC 8305 does with addresses
 _BACKOFF_NS_MAX: Final = 5_000 * MS
 _NEIGHBOUR_BACKOFF_NS_MAX: Final = 30_000 * MS
@@ -100,7 +101,6 @@ class Links:
     ) -> None:
         self.state = state
         self.failure = ""
-        self.failed_dials = 0  # since the last link to a member was opened
         self.ways: list[Way] = []
         self._url = url
         self._on_rewind = on_rewind
@@ -307,7 +307,6 @@ class Links:
             state.upstream = None
             state.notice("upstream_lost", upstream=link.name, reason=reason)
         if link.is_member and not (link.is_open or link.is_race):
-            self.failed_dials += 1
             if not link.is_tunnel or not self.failure:
                 self.failure = f"{link.url}: {reason}"
         elif not link.is_member and link.number < 0:
@@ -401,7 +400,7 @@ class Links:
                 self._close_others(link, "the cluster has a new signing key")
         elif not self._admit(link, challenge.certificate, covered, challenge.proof):
             return
-        link.nonce, link.renew_sent_ns = challenge.nonce, link.began_ns
+        link.nonce, link.renew_sent_ns = challenge.nonce, state.now_ns
         proof = state.private_key.sign(dialler_context(state.cluster, link.tls_key, link.nonce))
         certificate = b"" if link.is_member else state.enrolment.certificate
         state.send(link, EdgeProof(state.name, proof, self._url, certificate))
@@ -507,7 +506,7 @@ class Links:
             return
         age_ms = (state.now_ns - (link.renew_sent_ns or link.began_ns)) // MS
         state.set_clock(renewal.clock_ms, age_ms, certificate.position)
-        self._signed_ms = min(self._signed_ms, renewal.clock_ms)
+        self._signed_ms = max(certificate.issued_ms, min(self._signed_ms, renewal.clock_ms))
         link.is_open, link.renew_sent_ns, link.answer_due_ns = True, 0, NEVER
         link.clocks_ns = (renewal.mono_ns, state.now_ns)
         if epoch.id != state.epoch.id:
@@ -518,9 +517,10 @@ class Links:
             else:
                 state.epoch = epoch
         self._enrol(link, renewal)
-        self.failure, self.failed_dials, self._renewed_ns = "", 0, state.now_ns
+        self.failure, self._renewed_ns = "", state.now_ns
         # Each renewal brings a member a report. So no relay can have this edge forgotten.
         renewal_ns = min(_RENEWAL_NS, renewal.forget_after_s * 1_000 * MS or NEVER)
+        renewal_ns = renewal_ns if state.clock.is_precise else _SLOW_RENEWAL_NS
         self._renew_at_ns = state.now_ns + state.jitter(renewal_ns)
         self.review()
 

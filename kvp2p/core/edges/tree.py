@@ -90,8 +90,14 @@ class Tree:
         self._last_write = VERSION_ZERO
         self._announced = VERSION_ZERO
         self._announced_ns = self._all_announced_ns = state.now_ns
-        self._was_root = self._is_late = False
+        self._was_root = self._is_late = self._has_compared = False
         self._former = ""  # the neighbour that was the upstream when the news stopped
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether the last delta was a heartbeat that has brought no new position."""
+        is_kept = bool(self._kept) and self._kept[-1].signed == self._heartbeat
+        return self.state.is_following and bool(self._heartbeat) and not is_kept
 
     # --- what is due
 
@@ -166,12 +172,16 @@ class Tree:
                     return
                 self._prune(link)
                 state.penalize(link.name)
+                if link.is_tunnel:  # its relay may be the one that delays the deltas
+                    self.links.leave_member(link, "this tunnel brings nothing new")
+                    self.links.renew_early()
+                    return
         better = [one for one in others if self._is_worth_a_trial(one) and self._may_graft(one)]
         chosen = min(better, key=lambda one: one.route or ("", 0), default=None)
-        if chosen is None and self._is_comparison_due():
+        if chosen is None and self._is_comparison_due(upstream):
             chosen = next((one for one in others if one.is_member), None)
             if chosen is not None:
-                self._compare_at_ns = None
+                self._compare_at_ns, self._has_compared = None, True
             elif upstream.is_member:
                 self.links.leave_member(upstream, "it is far behind")
                 self._compare_at_ns = None
@@ -200,22 +210,26 @@ class Tree:
         offered = _route_through(link)
         return offered is not None and self.route is not None and offered < self.route
 
-    def _is_comparison_due(self) -> bool:
+    def _is_comparison_due(self, upstream: EdgeLink) -> bool:
         """Return whether deltas have arrived late for a while.
 
         The cause may be a slow uplink, or members without a leader. So only about one edge of the
-        site tries a member. Neither explains a late heartbeat, so then each edge tries soon.
+        site tries a member. A trial costs little while there are no writes, so after late
+        heartbeats each edge tries once, and soon.
         """
         state = self.state
-        if not state.is_following or state.clock_ms() - self.head_current_ms <= STALE_NS // MS:
-            self._compare_at_ns = None
+        lag_ns = state.clock.age_ms(self.head_current_ms) * MS
+        if not state.is_following or lag_ns <= STALE_NS:
+            self._compare_at_ns, self._has_compared = None, False
             return False
         if self._compare_at_ns is None:
             turn = (1 + len(state.enrolment.neighbours)) * state.random.random()
             self._compare_at_ns = state.now_ns + int(_LAGGING_NS * (1 + turn))
-        if self._is_late and not self._was_root:
+        if self._is_late and not (upstream.is_member or self._has_compared):
             self._compare_at_ns = min(self._compare_at_ns, state.now_ns + _IDLE_LAGGING_NS)
-        return state.is_due(self._compare_at_ns)
+        # To leave a member interrupts the whole site. Only a relay or a long lag is worth that.
+        is_relayed = upstream.is_tunnel or not upstream.is_member
+        return state.is_due(self._compare_at_ns) and (is_relayed or lag_ns > _LAGGING_NS)
 
     def _announce(self) -> None:
         state, upstream = self.state, self.state.upstream
@@ -301,13 +315,13 @@ class Tree:
                 "a delta has an invalid signature: it was forged or changed, or is of another "
                 "cluster, another stream or a removed member"
             )
-        if delta.epoch != state.epoch.id:
-            link.allowance.spend(1, state.now_ns)
-            self.links.renew_early()
-            return None
-        if delta.upto < state.old_clock_before:  # its time proves nothing [E5]
-            delta = structs.replace(delta, lag_ms=delta.clock_ms)
-        state.raise_clock(delta.clock_ms)
+        if delta.epoch != state.epoch.id or not state.clock.add_delta(delta):
+            self.links.renew_early()  # only a member can tell whether epoch or clock have changed
+            if delta.epoch != state.epoch.id or not state.is_following or delta.upto <= state.head:
+                link.allowance.spend(1, state.now_ns)
+                return None
+            # Its writes count, but its time does not end the lag [E5].
+            delta = structs.replace(delta, clock_ms=state.clock_ms(), lag_ms=state.clock_ms())
         if not is_news:
             self._promote(link)
             return None
@@ -384,11 +398,11 @@ class Tree:
             state.persist(DeltaBatch(delta), None, len(signed) + _DELTA_OVERHEAD_BYTES)
 
     def _doubt_clock(self, delta: Delta) -> None:
-        """Ask a member if the cluster's clock may have been set. Only it can tell."""
+        """Ask a member once if the cluster's clock may have been set back. Only it can tell."""
         # Deltas with writes are also late when they are those that the edge has missed.
         expected_ms = self._clock_ms if delta.writes else self.state.clock_ms()
         was_late, self._is_late = self._is_late, delta.clock_ms < expected_ms - STALE_NS // MS
-        if (self._is_late and not was_late) or self.state.lost_clock_ms:
+        if self._is_late and not was_late:
             self.links.renew_early()
 
     def _keep(self, kept: _KeptDelta) -> None:

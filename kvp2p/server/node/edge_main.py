@@ -149,7 +149,7 @@ class Reports:
         """Return 0 while the gateways should use this machine's clock and the stored offset."""
         state = self._machine.state
         mono_ms = state.now_ns // MS
-        if state.is_clock_known:
+        if state.clock.is_known:
             return max(0, state.clock_ms() - mono_ms)
         # No member has answered since the start. But deltas show that this clock is behind.
         if state.current_ms != self._signed_ms:
@@ -186,7 +186,7 @@ class Reports:
 
     def _is_cut_off(self) -> bool:
         state, links = self._machine.state, self._machine.links
-        has_met_member = state.is_clock_known  # only a member's answer tells the time
+        has_met_member = state.clock.is_known  # only a member's answer tells the time
         return state.upstream is None and bool(
             links.failure or state.enrolment.refusal or not has_met_member
         )
@@ -197,7 +197,7 @@ class Reports:
         with self._driver.store.read() as txn:
             identity, store = txn.identity, state_of(txn)
         reason, refusal = self._unready_reason(machine.lag_ms()), self._write_refusal()
-        skew_ms = state.clock_ms() - state.now.wall_ms if state.is_clock_known else None
+        skew_ms = state.clock_ms() - state.now.wall_ms if state.clock.is_known else None
         certificate = state.certificate
         return NodeStatus(
             name=identity.name,

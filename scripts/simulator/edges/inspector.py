@@ -230,7 +230,7 @@ class Inspector:
     def _check_lag(self, edge: EdgeHost) -> Iterator[Problem]:
         """The lag counts from when all members had a write. Their own lag is not judged here."""
         lag_ms, state = edge.lag_ms(), edge.machine.state
-        if (edge, edge.life) in self.blind and not state.is_clock_known:
+        if (edge, edge.life) in self.blind and not state.clock.is_known:
             return
         with edge.store.read() as txn:
             visible = visible_namespaces(txn)

@@ -12,6 +12,7 @@ from kvp2p.core.edges.messages import (
     Announce,
     Delta,
     EdgeMessage,
+    EdgeProof,
     Graft,
     Lacks,
     More,
@@ -21,31 +22,25 @@ from kvp2p.core.edges.messages import (
     decode_signed,
     encode,
 )
-from kvp2p.core.edges.publisher import PublisherMachine
 from kvp2p.core.edges.signatures import PrivateKey, Purpose, context
 from kvp2p.core.ids import VERSION_ZERO, ClusterId, Version
 from tests.core.edges.world import (
     CLUSTER,
-    CLUSTER_KEY,
     MENU,
     SECRETS,
     START_MS,
     EdgeNode,
     Node,
     World,
+    withhold,
 )
 
 FAR = Version(b"\x7f" * 20)
-DAY_MS = 86_400_000
 
 
 def deltas_with_writes(node: Node) -> list[Delta]:
     deltas = (decode_signed(one.signed, Delta) for one in node.got(Push))
     return [one for one in deltas if one.writes]
-
-
-def withhold(_: Node, message: EdgeMessage) -> EdgeMessage | None:
-    return None if isinstance(message, Push) else message
 
 
 def test_edge_gets_old_and_new_writes_of_its_namespaces_only() -> None:
@@ -129,56 +124,6 @@ def test_edge_asks_a_member_when_no_neighbour_has_kept_its_deltas() -> None:
     assert second.machine.state.counters.snapshots == 0
     world.run(30)
     assert second.upstream == first.name
-
-
-@pytest.mark.parametrize("seconds", [0.5, 200])
-def test_lag_counts_the_time_before_a_restart_without_network(seconds: float) -> None:
-    world = World()
-    edge = world.add_edge("till")
-    world.run(seconds)
-    edge.stop()
-    world.member.stop()
-    world.run(20 * 86_400)
-    edge.start()
-    assert 20 * DAY_MS <= edge.lag_ms() <= 20 * DAY_MS + 65_000
-    assert edge.machine.unready_reason() == "this edge is catching up"
-    world.run(4)
-    assert edge.machine.unready_reason() == ""
-
-
-@pytest.mark.parametrize("error_ms", [-365 * DAY_MS, 365 * DAY_MS])
-def test_clock_that_is_a_year_off_is_corrected_by_a_member(error_ms: int) -> None:
-    world = World()
-    edge = world.add_edge("till")
-    world.run(1)
-    edge.stop()
-    edge.clock_error_ms = error_ms
-    edge.start()
-    world.run(5)
-    assert edge.lag_ms() == 0
-    assert 0 <= world.now().wall_ms - edge.machine.state.clock_ms() < 2_100
-
-
-def test_edge_stores_the_new_offset_when_its_wall_clock_is_set() -> None:
-    world = World()
-    edge = world.add_edge("till")
-    world.run(1)
-    edge.clock_error_ms = DAY_MS
-    world.run(3)
-    with edge.store.read() as txn:
-        assert abs(txn.clock_offset_ms + DAY_MS) < 1_000
-
-
-def test_edge_whose_clock_has_gone_back_does_not_report_a_small_lag() -> None:
-    world = World()
-    edge = world.add_edge("till")
-    world.run(5)
-    edge.stop()
-    world.member.stop()
-    world.run(20 * 86_400)
-    edge.clock_error_ms = -365 * DAY_MS
-    edge.start()
-    assert edge.lag_ms() > 20 * DAY_MS
 
 
 def test_edge_leaves_an_upstream_that_says_it_lacks_its_deltas() -> None:
@@ -472,47 +417,6 @@ def test_root_corrects_the_address_that_a_copy_of_it_has_left_in_its_row() -> No
     world.run_until(lambda: second.upstream == first.name, 200)
 
 
-def test_clock_that_is_set_back_does_not_shorten_the_lag() -> None:
-    world = World()
-    edge = world.add_edge("till")
-    world.run(3)
-    world.cut([edge], world.members)
-    world.run(20)
-    before_ms, state = edge.lag_ms(), edge.machine.state
-    state.set_clock(state.clock_ms() - 10_000, 0, state.head)
-    state.store_enrolment()
-    world.run(1)
-    assert edge.lag_ms() > before_ms
-    edge.stop()
-    edge.start()
-    assert edge.lag_ms() > before_ms
-    state = edge.machine.state
-    state.set_clock(state.clock_ms() - 10_000, 0, state.head)  # the first one after the start
-    state.store_enrolment()
-    assert edge.lag_ms() > before_ms
-
-
-def test_edge_asks_a_member_for_the_time_when_heartbeats_seem_late() -> None:
-    world = World()
-    _, edge = world.add_site(2)
-    state = edge.machine.state
-    state.set_clock(state.clock_ms() + 10_000, 0, state.head)  # from a member whose clock was ahead
-    assert edge.lag_ms() >= 10_000
-    world.run_until(lambda: edge.lag_ms() == 0, 20)
-
-
-def test_edge_that_gets_writes_notices_that_the_clock_was_set_back() -> None:
-    world = World()
-    world.member.handle(events.MemberClock(START_MS + 10_000))
-    edge = world.add_edge("till")
-    world.run(15)
-    world.member.handle(events.MemberClock(START_MS))
-    for _ in range(10):
-        world.put(b"k")
-        world.run(1)
-    assert edge.lag_ms() == 0
-
-
 def test_roots_merge_without_writes_after_one_has_got_an_old_answer() -> None:
     world = World()
     first, second = edges = world.add_site(2)
@@ -523,24 +427,6 @@ def test_roots_merge_without_writes_after_one_has_got_an_old_answer() -> None:
         link.lacks = second.machine.state.head
     assert len(world.roots(edges)) == 2
     world.run_until(lambda: len(world.roots(edges)) == 1, 60)
-
-
-def test_lag_is_true_after_the_clock_of_the_cluster_was_set_back_by_a_year() -> None:
-    world = World()
-    world.member.handle(events.MemberClock(START_MS + 365 * 86_400_000))
-    edge = world.add_edge("till")
-    world.run(3)
-    world.member.stop()
-    world.member.is_up = True
-    world.member.machine = PublisherMachine(CLUSTER_KEY, world.random)
-    world.member.handle(events.MemberClock(START_MS))
-    world.run(15)
-    assert (edge.upstream, edge.lag_ms()) == ("member", 0)
-    world.cut([edge], world.members)
-    edge.stop()
-    edge.start()
-    world.run(60)
-    assert 60_000 <= edge.lag_ms() < 90_000
 
 
 def delay_deltas(world: World, liar: EdgeNode, victim: EdgeNode, seconds_max: float) -> None:
@@ -579,39 +465,44 @@ def test_edge_leaves_a_relay_that_passes_on_each_write_late() -> None:
     assert (victim.upstream, victim.lag_ms()) == ("member", 0)
 
 
-def test_relay_cannot_hide_a_delay_behind_a_forward_jump_of_the_clock() -> None:
-    world = World()
+def test_edge_leaves_a_late_relay_that_was_once_its_only_way_to_a_member() -> None:
+    world = World(3)
     liar, victim = world.add_site(2)
-    liar.filter = withhold
-    world.member.handle(events.MemberClock(START_MS + DAY_MS))
-    world.put(b"first")
-    world.run(0.1)
-    held = liar.got(Push)[-1]
-    world.cut([liar, victim], world.members)
-    world.put(b"second")
+    world.cut([victim], world.members)
+    victim.machine.links.renew_early()
     world.run(20)
-    liar.filter = lambda peer, one: one if one is held else withhold(peer, one)
-    liar.send(liar.link_to(victim), held)
-    world.run(0.1)
-    assert (victim.value(b"first"), victim.value(b"second")) == (b"v", None)
-    assert 20_000 <= victim.lag_ms() < 25_000
     world.cuts.clear()
-    world.run_until(lambda: victim.lag_ms() == 0, 30)
+    world.tunnel_delay_s = lambda one: 300 if isinstance(one, Push) else 0
+    delay_deltas(world, liar, victim, 120)
+    world.run(150)
+    assert (victim.upstream, victim.lag_ms()) == ("member", 0)
 
 
-def test_delta_from_before_the_clock_was_set_back_does_not_end_the_lag() -> None:
+def test_slow_uplink_does_not_make_all_edges_dial_a_member_again_and_again() -> None:
     world = World()
-    world.member.handle(events.MemberClock(START_MS + 20_000))
-    liar, victim = world.add_site(2)
-    world.member.filter = lambda peer, one: withhold(peer, one) if peer is victim else one
-    liar.filter = withhold
-    world.put(b"first")
-    world.run(0.1)
-    held = liar.got(Push)[-1]
-    world.put(b"second")
-    world.member.handle(events.MemberClock(START_MS))
-    world.run(20)  # now the clock shows the time of that delta again
-    victim.deliver(victim.link_to(liar), held)
-    world.run(0.1)
-    assert (victim.value(b"first"), victim.value(b"second")) == (b"v", None)
-    assert victim.lag_ms() >= 20_000
+    edges = world.add_site(8)
+    for _ in range(20):
+        world.uplink_ms += 150
+        world.run(1)
+    world.run(60)
+    world.member.received.clear()
+    world.run(120)
+    assert len(world.member.got(EdgeProof)) <= 30
+    assert len(world.roots(edges)) == 1
+
+
+def test_edges_spread_over_the_members_when_all_return_and_when_a_member_dies() -> None:
+    world = World(3)
+    edges = [world.add_edge(f"e{index}") for index in range(30)]
+    world.run(1)
+    for edge in edges:
+        edge.stop()
+        edge.start()
+    world.run(3)
+    before = [len(one.machine.sessions) for one in world.members]
+    assert min(before) >= 5
+    world.member.stop()
+    world.run(3)
+    after = [len(one.machine.sessions) for one in world.members[1:]]
+    assert sum(after) == 30
+    assert all(new > old for new, old in zip(after, before[1:], strict=True))

@@ -46,7 +46,7 @@ from kvp2p.core.data.system_rows import (
 from kvp2p.core.edges import events
 from kvp2p.core.edges.edge import EdgeMachine
 from kvp2p.core.edges.edge_store import apply_edge_batch, summarize_edge
-from kvp2p.core.edges.messages import EdgeMessage, decode_message, encode
+from kvp2p.core.edges.messages import EdgeMessage, Push, decode_message, encode
 from kvp2p.core.edges.publisher import PublisherMachine
 from kvp2p.core.edges.signatures import PrivateKey, next_signing_row
 from kvp2p.core.edges.streams import read_slice
@@ -105,7 +105,9 @@ class Node:
         sent = self.filter(peer, message)
         if sent is not None and self.world.can_reach(self, peer, number):
             data = encode(sent)
-            self.world.later(self, peer, lambda: peer.deliver(theirs, decode_message(data)))
+            is_tunnel = isinstance(self, MemberNode) and (self.name, number) in self.world.tunnels
+            held_s = self.world.tunnel_delay_s(sent) if is_tunnel else 0
+            self.world.later(self, peer, lambda: peer.deliver(theirs, decode_message(data)), held_s)
 
     def deliver(self, number: int, message: EdgeMessage) -> None:
         if number in self.links and self.is_up:
@@ -282,10 +284,12 @@ class World:
     nodes: dict[str, Node] = field(default_factory=dict)
     opening_ms: dict[str, int] = field(default_factory=dict)  # how long a dial takes, by URL
     cuts: set[frozenset[str]] = field(default_factory=set)
+    uplink_ms: int = 20
 
     def __post_init__(self) -> None:
+        self.tunnel_delay_s: Callable[[EdgeMessage], float] = lambda _: 0  # of what members send
         self.schedule, self.random, self.numbers = Schedule(), Random(self.seed), count(1)
-        self._tunnels: set[tuple[str, int]] = set()
+        self.tunnels: set[tuple[str, int]] = set()
         self.store = MemoryStore(Identity(CLUSTER, ACCOUNT, NodeId(b"n" * 16), "member"))
         self.members: list[MemberNode] = []
         names = [f"m{index}" for index in range(self.member_count)]
@@ -423,11 +427,11 @@ class World:
 
     def can_reach(self, one: Node, other: Node, number: int = 0) -> bool:
         is_cut = frozenset((one.name, other.name)) in self.cuts
-        return one.is_up and other.is_up and (not is_cut or (one.name, number) in self._tunnels)
+        return one.is_up and other.is_up and (not is_cut or (one.name, number) in self.tunnels)
 
-    def later(self, one: Node, other: Node, action: Callable[[], None]) -> None:
+    def later(self, one: Node, other: Node, action: Callable[[], None], held_s: float = 0) -> None:
         is_local = isinstance(one, EdgeNode) and isinstance(other, EdgeNode)
-        self.schedule.after(MS if is_local else 20 * MS, action)
+        self.schedule.after((MS if is_local else self.uplink_ms * MS) + held_s * SECOND, action)
 
     def dial(self, edge: EdgeNode, dial: events.Dial) -> None:
         target, machine = self.nodes.get(dial.url), edge.machine
@@ -448,7 +452,7 @@ class World:
     def _connect(self, dialler: Node, own: int, target: Node, *, is_tunnel: bool = False) -> None:
         theirs = next(self.numbers)
         if is_tunnel:
-            self._tunnels |= {(dialler.name, own), (target.name, theirs)}
+            self.tunnels |= {(dialler.name, own), (target.name, theirs)}
         dialler.links[own], target.links[theirs] = (target, theirs), (dialler, own)
         dialler.handle(events.LinkOpened(own, target.tls_key))
         target.handle(events.LinkOpened(theirs, target.tls_key, "192.0.2.1"))
@@ -466,3 +470,7 @@ def large_put(key: bytes, value: bytes, namespace: NamespaceId = MENU) -> tuple[
     contents = [value[at : at + CHUNK_BYTES] for at in range(0, len(value), CHUNK_BYTES)]
     listed = encode_chunk_list(ChunkList(len(value), CHUNK_BYTES, tuple(map(chunk_id, contents))))
     return Put(namespace, key, listed, is_chunked=True), contents
+
+
+def withhold(_: Node, message: EdgeMessage) -> EdgeMessage | None:
+    return None if isinstance(message, Push) else message

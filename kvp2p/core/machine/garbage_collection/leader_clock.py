@@ -46,10 +46,10 @@ _READINGS: Final = 16
 # Readings that arrive within this time count as one. Otherwise the old digests that a stalled link
 # delivers all at once would push out every good reading. Guess.
 _READING_NS: Final = 250 * _NS_PER_MS
-# While another node leads, the estimate runs slower than the monotonic clock by 1 / _DRIFT_PARTS,
+# While another node leads, the estimate runs slower than the monotonic clock by 1 / DRIFT_PARTS,
 # which is 500 ppm. The leader's clock may be slower by about as much: to correct a clock, Linux
 # slows it down by at most 500 ppm. Uncorrected clocks drift apart by 200 ppm at most.
-_DRIFT_PARTS: Final = 2_000
+DRIFT_PARTS: Final = 2_000
 OFFSET_CHANGE_MS_MIN: Final = 500  # a smaller change of the offset is not stored; guess
 
 
@@ -136,7 +136,7 @@ class LeaderClock:
 
     def _elapsed_ns(self, now: Now) -> int:
         """Return the time since the start of this machine, slowed down while another node leads."""
-        return now.uptime_ns if self._leads else now.uptime_ns - now.uptime_ns // _DRIFT_PARTS
+        return now.uptime_ns if self._leads else now.uptime_ns - now.uptime_ns // DRIFT_PARTS
 
     def read(self, now: Now) -> int:
         """Return the estimate in milliseconds since 1970."""
