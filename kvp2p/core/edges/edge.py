@@ -115,7 +115,7 @@ class EdgeMachine:
             case Await():
                 self.callers.on_await(event)
             case Resync():
-                self.repair.begin()
+                self.repair.begin("a scrub has found damage")
             case _:
                 assert_never(event)
         self._advance()
@@ -223,7 +223,8 @@ class EdgeMachine:
     def _on_open_link(self, link: EdgeLink, message: EdgeMessage) -> None:
         match message:
             case messages.Push():
-                if self.tree.on_push(link, message.signed) is not None:
+                if (delta := self.tree.on_push(link, message.signed)) is not None:
+                    self.repair.on_delta(delta)
                     self.snapshots.on_delta()
             case messages.More():
                 self.tree.on_more(link)

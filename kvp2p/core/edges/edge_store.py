@@ -32,7 +32,7 @@ from kvp2p.core.data.log_entry import KeyedRow, Purge, RowKey, Tail
 from kvp2p.core.data.messages import Run
 from kvp2p.core.data.system_rows import namespace_of_key
 from kvp2p.core.edges.messages import Delta, RangeDelta
-from kvp2p.core.edges.streams import rows_after
+from kvp2p.core.edges.streams import rows_after, state_digest
 from kvp2p.core.ids import (
     SYSTEM_NAMESPACE,
     VERSION_ZERO,
@@ -147,7 +147,7 @@ class EdgeStoreState(NamedTuple):
     """What the machine knows of its store.
 
     `head` is the position of the last delta. It is beyond `position` only during a snapshot.
-    `wanted` has some missing chunks, each with a row that lists it.
+    `wanted` has some missing chunks, each with a row that lists it. `digest` is as in a `Delta`.
     """
 
     epoch: Epoch
@@ -157,6 +157,7 @@ class EdgeStoreState(NamedTuple):
     bootstrapped: bool
     pending: PendingSummary
     wanted: tuple[tuple[RowKey, ChunkId], ...]
+    digest: int
 
 
 class EdgeResult(NamedTuple):
@@ -262,7 +263,8 @@ def _state(txn: ReadTransaction) -> EdgeStoreState:
         wanted += [(row_key, one) for one in listed]
         missing.difference_update(listed)
     facts = (txn.epoch, txn.position, _head(txn), txn.edge_progress, txn.bootstrapped)
-    return EdgeStoreState(*facts, pending, tuple(wanted))
+    held = [one for one, _ in txn.all_totals() if one != SYSTEM_NAMESPACE]
+    return EdgeStoreState(*facts, pending, tuple(wanted), state_digest(txn, held))
 
 
 def _apply_delta(txn: WriteTransaction, rows: RowJoiner, delta: Delta) -> None:

@@ -75,6 +75,7 @@ class Delta(_Signed, frozen=True):
     writes    namespace, key, row, and the position if it is not the row's version. No row is newer
               than `upto`. A tombstone of a system row removes the rows that begin with its key
     purge     the fields of a Purge at the position `upto`
+    digest    now and then: the `state_digest` of the stream's namespaces at `upto`
     """
 
     epoch: _Epoch
@@ -85,6 +86,7 @@ class Delta(_Signed, frozen=True):
     lag_ms: _Milliseconds
     writes: tuple[tuple[_Namespace, _Key, bytes, _Version | None], ...] = ()
     purge: tuple[_Version, Annotated[bytes, _bytes(24)]] | None = None
+    digest: _Count | None = None
 
     @property
     def after(self) -> Version:

@@ -55,6 +55,7 @@ from kvp2p.core.edges.streams import (
     read_changes,
     read_range,
     read_slice,
+    state_digest,
     system_rows_of,
 )
 from kvp2p.core.errors import RemoteProtocolError
@@ -82,6 +83,7 @@ from kvp2p.core.wire.mesh_format import WIRE_VERSION
 
 _SILENCE_NS: Final = 4 * REPORT_NS
 _REVIEW_NS: Final = 1_000 * MS
+_DIGEST_NS: Final = 10_000 * MS  # between two deltas with the state hash; guess
 _URL_CHANGE_NS: Final = 60_000 * MS  # an edge can cause one write in this time; guess
 _CLOCK_AHEAD_MS_MAX: Final = 60_000  # of a report; guess
 
@@ -111,6 +113,7 @@ class _Stream:
     scanned: Version
     published: Version
     heartbeat_at_ns: int
+    digest_at_ns: int = 0
     system_rows: list[KeyedRow] | None = None
     links: int = 0
     subscribers: dict[LinkId, None] = field(default_factory=dict)
@@ -265,11 +268,18 @@ class PublisherMachine:
         stream.scanned = changes.upto
         if is_due or changes.writes or changes.purge:
             if stream.subscribers:
-                push = self._sign_delta(stream, stream.published, changes)
+                push = self._sign_delta(stream, stream.published, changes, self._due_digest(stream))
                 self._emit(Transmit(tuple(stream.subscribers), push))
             stream.published, stream.heartbeat_at_ns = changes.upto, self._now_ns + HEARTBEAT_NS
         has_more = self._is_covered and stream.scanned < txn.position
         self._publish_at_ns = min(self._publish_at_ns, 0 if has_more else stream.heartbeat_at_ns)
+
+    def _due_digest(self, stream: _Stream) -> int | None:
+        is_at_end = self._is_covered and stream.scanned == self._txn.position
+        if not is_at_end or self._now_ns < stream.digest_at_ns:
+            return None
+        stream.digest_at_ns = self._now_ns + _DIGEST_NS
+        return state_digest(self._txn, stream.holding.namespaces)
 
     def _is_same(self, stream: _Stream) -> bool:
         """Update the holding of a stream. Return whether it has the same namespaces as before."""
@@ -282,7 +292,9 @@ class PublisherMachine:
     def _holding(self, patterns: tuple[str, ...]) -> Holding:
         return holding_of(patterns, self.directory.namespaces.values(), self._txn.identity.account)
 
-    def _sign_delta(self, stream: _Stream, after: Version, changes: StreamChanges) -> messages.Push:
+    def _sign_delta(
+        self, stream: _Stream, after: Version, changes: StreamChanges, digest: int | None = None
+    ) -> messages.Push:
         txn, upto, clock_ms, lag_ms = self._txn, changes.upto, self._clock_ms(), self._lag_ms()
         is_at_end = upto == txn.position or (upto, stream.scanned) == (
             stream.published,
@@ -294,7 +306,7 @@ class PublisherMachine:
             lag_ms = max(lag_ms, clock_ms - written_ms if written_ms <= clock_ms else clock_ms)
         start = None if after == upto else after
         head = (txn.epoch.id, stream.holding.digest, start, upto, clock_ms, lag_ms)
-        body = encode(messages.Delta(*head, changes.writes, changes.purge))
+        body = encode(messages.Delta(*head, changes.writes, changes.purge, digest))
         self.deltas_signed += 1
         return messages.Push(self._key.sign(context(Purpose.DELTA, self._cluster, stream.id), body))
 

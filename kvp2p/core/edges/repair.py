@@ -1,4 +1,4 @@
-"""The repair of an edge's store, after a scrub has found damage.
+"""The repair of an edge's store, after a scrub has found damage, or when its state hash differs.
 
 Decides: its steps. They are those of a member (`machine/replication/repair.py`), but signed parts
 need no majority.
@@ -14,11 +14,20 @@ Keeps true: a repair goes on after a restart, or when a full disk has room again
 from __future__ import annotations
 
 from enum import Enum, auto
+from typing import Final
 
+from msgspec import structs
+
+from kvp2p.core.edges.connection import MS
 from kvp2p.core.edges.edge_state import EdgeState
 from kvp2p.core.edges.edge_store import EdgeResult
+from kvp2p.core.edges.messages import Delta
 from kvp2p.core.edges.tree import Tree
 from kvp2p.core.transaction.batches import RecountBatch
+
+# The member may be the damaged one, and needs time for its own repair. Both are guesses.
+_DIFFERENT_NS: Final = 30_000 * MS  # it doubles with each repair that does not help
+_DIFFERENT_NS_MAX: Final = 600_000 * MS
 
 
 class _RepairStep(Enum):
@@ -38,15 +47,17 @@ class EdgeRepair:
         self.rows = 0
         self._step = _RepairStep.DUE if is_due else _RepairStep.NONE
         self._snapshots = self._part_rows = 0  # the counters when the copy began
+        self._expected: Delta | None = None  # the last one with a digest, until it is stored
+        self._repair_at_ns = self._patience_ns = 0  # 0 while the state hash is the member's
 
     @property
     def is_running(self) -> bool:
         return self._step is not _RepairStep.NONE
 
-    def begin(self) -> None:
+    def begin(self, reason: str) -> None:
         """Begin a repair, unless one is running."""
         if not self.is_running:
-            self.state.notice("repair_started", reason="a scrub has found damage")
+            self.state.notice("repair_started", reason=reason)
             self._step = _RepairStep.DUE
 
     def on_disk_full(self) -> None:
@@ -54,7 +65,32 @@ class EdgeRepair:
         if self.is_running:
             self._step = _RepairStep.DUE
 
+    def on_delta(self, delta: Delta) -> None:
+        """Note a delta that the edge has accepted."""
+        if delta.digest is not None:
+            self._expected = structs.replace(delta, writes=(), purge=None)
+
+    def _compare(self, delta: Delta) -> None:
+        state, store = self.state, self.state.store
+        is_comparable = (store.position, store.progress.holding) == (delta.upto, delta.holding)
+        if self.is_running or not (is_comparable and store.progress.is_complete):
+            return
+        if store.digest == delta.digest:
+            self._repair_at_ns = self._patience_ns = 0
+        elif state.now_ns >= self._repair_at_ns:
+            if self._patience_ns:
+                self.begin("its state hash differs from that of a member")
+            else:
+                state.notice("edge_diverged", "warning", position=store.position.hex())
+                if state.upstream is not None and state.upstream.is_member:
+                    self.tree.links.leave_member(state.upstream, "it has another state hash")
+            self._patience_ns = min(2 * self._patience_ns or _DIFFERENT_NS, _DIFFERENT_NS_MAX)
+            self._repair_at_ns = state.now_ns + self._patience_ns
+
     def advance(self) -> None:
+        if self._expected is not None and self._expected.upto <= self.state.store.position:
+            self._compare(self._expected)
+            self._expected = None
         state, step = self.state, self._step
         if step is _RepairStep.DUE and state.is_due(state.paused_until_ns):
             self._step = _RepairStep.STORING

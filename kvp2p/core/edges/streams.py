@@ -54,7 +54,7 @@ from kvp2p.core.limits import (
 from kvp2p.core.transaction.garbage_collection import purge_at
 from kvp2p.core.transaction.pull_and_snapshot_sender import written_row
 from kvp2p.core.transaction.row_runs import run_digest
-from kvp2p.core.transaction.store_port import ReadTransaction, system_rows_under
+from kvp2p.core.transaction.store_port import NO_TOTALS, ReadTransaction, system_rows_under
 
 _ROW_OVERHEAD_BYTES: Final = 48  # a namespace, a position, and the heads of MessagePack
 _TOKEN_ID_KEY_BYTES: Final = len(TOKEN_PREFIX) + 16
@@ -83,6 +83,11 @@ def holding_of(
     if not all(_NAMESPACE_ID.fullmatch(pattern) for pattern in patterns):
         accounts.add(first)
     return Holding(ids, frozenset(accounts), digest)
+
+
+def state_digest(txn: ReadTransaction, namespaces: Iterable[NamespaceId]) -> int:
+    """Return 63 bits of the state hash of some namespaces. It finds damage, not forgery."""
+    return sum((txn.totals(one) or NO_TOTALS).state_hash for one in namespaces) % 2**63
 
 
 def _system_row(holding: Holding, key: bytes, row: bytes) -> KeyedRow | None:

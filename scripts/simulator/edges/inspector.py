@@ -8,6 +8,7 @@ Keeps true: it raises an alarm unless all of this holds.
 * E2. No row is newer than a revocation that the edge lacks.
 * E3. An edge gets only rows of its namespaces, and none from after its removal.
 * E5. Its lag is not less than the age of the first write that it lacks.
+* C1. An edge finds no difference between its state hash and a member's.
 * I9. No node takes an honest one for a liar, whatever the liars send to that one.
 * I11. An edge drops its data for a new epoch only after an administrator has allowed that.
 """
@@ -185,6 +186,8 @@ class Inspector:
         )
 
     def _on_notice(self, node: Endpoint, notice: Notice) -> None:
+        if notice.kind == "edge_diverged" and self.mesh.cluster.recorder.ledger.is_exact:
+            self.alarm(node.name, [Problem("C1", "has another state hash than a member")])
         if notice.kind != "edge_link_rejected" or node.name in self.liars:
             return
         peer, reason = str(notice.fields["peer"]), str(notice.fields["reason"])

@@ -6,7 +6,7 @@ from random import Random
 import pytest
 
 from kvp2p.core.data.entry import row_chunks
-from kvp2p.core.data.operations import RenameNamespace
+from kvp2p.core.data.operations import Delete, RenameNamespace
 from kvp2p.core.data.system_rows import namespace_key
 from kvp2p.core.edges.events import Resync
 from kvp2p.core.edges.messages import Part, PartRequest, RangeDelta, decode_signed
@@ -15,6 +15,7 @@ from kvp2p.core.machine.events import PersistFailed
 from kvp2p.store.checks.consistency import StoreCheck
 from kvp2p.store.tables.layout import ROWS
 from kvp2p.store.write_transaction import StoreWriteTransaction
+from scripts.simulator.memory_store import MemoryStore
 from tests.core.edges.test_transfers import fill
 from tests.core.edges.world import MENU, SECRETS, EdgeNode, World
 
@@ -127,3 +128,50 @@ def test_scrub_finds_no_damage_at_any_step_of_a_snapshot() -> None:
         assert found_in(edge) == []
     assert steps > 2
     assert len(world.member.got(PartRequest)) > 3
+
+
+def rename_row(store: MemoryStore, old: bytes, new: bytes) -> None:
+    """Change a key as a faulty disk would. The totals stay."""
+    with store.write() as txn:
+        txn.tables.put(ROWS, MENU + new, txn.row(MENU, old) or b"")
+        txn.tables.delete(ROWS, MENU + old)
+
+
+@pytest.mark.parametrize("is_busy", [False, True])
+def test_edges_that_have_copied_a_damaged_key_find_it_by_the_state_hash(*, is_busy: bool) -> None:
+    world = World()
+    world.put(b"price-2")
+    rename_row(world.store, b"price-2", b"price-3")
+    edges = world.add_site(2)
+    assert all(one.value(b"price-3") for one in edges)
+    rename_row(world.store, b"price-3", b"price-2")
+    for _ in range(60):
+        world.write(Delete(MENU if is_busy else SECRETS, b"other"))
+        world.run(1)
+    for edge in edges:
+        assert edge.has_same_rows()
+        assert len(edge.noticed("edge_diverged")) == len(edge.noticed("repaired")) == 1
+
+
+def test_repair_that_does_not_help_is_repeated_ever_more_seldom() -> None:
+    world = World()
+    world.put(b"price-2")
+    rename_row(world.store, b"price-2", b"price-3")
+    edge = world.add_edge("till")
+    edge.disk_ns *= 3_000  # so state hashes also arrive during a repair
+    world.run(400)
+    assert len(edge.noticed("repair_started")) == 3
+
+
+def test_healthy_edge_leaves_a_member_with_a_wrong_state_hash_and_keeps_its_rows() -> None:
+    world = World(2)
+    world.put(b"k")
+    edge = world.add_edge("till")
+    world.run(5)
+    damaged = next(one for one in world.members if one.links)
+    damaged.store = world.store.copy()
+    with damaged.store.write() as txn:
+        txn.set_totals(MENU, None)
+    world.run(90)
+    assert not damaged.links
+    assert not edge.noticed("repair_started")
