@@ -43,6 +43,7 @@ from kvp2p.core.wire.operation_codec import decode_outcome, encode_operations
 
 _CONNECT_NS: Final = 3_000 * MS  # how long a write waits for a link; guess
 _PULL_NS: Final = 250 * MS  # a caller waits this long for the tree, and then between pulls; guess
+_LEADERLESS_NS: Final = 5_000 * MS  # for a missing leader, an edge changes its member this often
 _SENT_BYTES_MAX: Final = EDGE_QUEUE_BYTES_MAX // 2
 _NOT_CAUGHT_UP: Final = refused(
     "not_caught_up", "this edge does not show all writes up to the requested version yet"
@@ -80,6 +81,7 @@ class CallerRequests:
         self._passed: dict[int, _Passed] = {}
         self._waiting: dict[int, _HeldAnswer] = {}
         self._link: EdgeLink | None = None  # the member keeps uploads only for one link
+        self._leaderless: EdgeLink | None = None  # it is closed when it has answered all requests
         self._pulled_ns = 0
 
     @property
@@ -135,6 +137,10 @@ class CallerRequests:
         if passed is None or passed.link is not link:
             return
         del self._passed[response.request]
+        if outcome.code == "no_leader":
+            outcome = outcome._replace(message=f"the member {link.name} says: {outcome.message}")
+            if state.now_ns > link.began_ns + _LEADERLESS_NS:
+                self._leaderless = link
         event, version = passed.event, outcome.version
         if not isinstance(event, CallerWrite) or outcome.ending is not Ending.ACKED or not version:
             self._reply(event.request, outcome)
@@ -150,6 +156,11 @@ class CallerRequests:
     # --- what is due
 
     def advance(self) -> None:
+        link = self._leaderless
+        if link is not None and all(one.link is not link for one in self._passed.values()):
+            self._leaderless = None
+            if link.number in self.state.links:
+                self.links.leave_member(link, "it reaches no leader")
         if self._passed:
             self._pass_on()
         if self._waiting:
@@ -179,7 +190,7 @@ class CallerRequests:
 
     def _is_alive(self, link: EdgeLink | None) -> bool:
         """Return False also if heartbeats are missing. A write on such a link would end unknown."""
-        if link is None or link.number not in self.state.links:
+        if link is None or link is self._leaderless or link.number not in self.state.links:
             return False
         since_ns = max(link.heard_ns, link.grafted_ns)
         return not link.is_grafted or self.state.now_ns < since_ns + STALE_NS

@@ -132,13 +132,13 @@ class EdgeMachine:
             self._signer = signer
             self.tree.forget_deltas()
             self.snapshots.reset()
+        links = len(state.links)
         self.snapshots.advance()
         self.repair.advance()
         self.tree.advance()
         self.chunks.advance()
         self.callers.advance()
         self._report()
-        links = len(state.links)
         self.links.advance()
         if len(state.links) < links:
             state.wake_at_ns = state.now_ns  # the other parts must see that a link has ended

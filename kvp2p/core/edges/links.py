@@ -179,6 +179,8 @@ class Links:
             return
         busy = {Way(one.url, one.is_tunnel) for one in links}
         way = next((one for one in self.ways if one not in busy), self.ways[0])
+        if way in busy and any(one.tls_key and not one.is_open for one in links):
+            return  # the line is slow, and a second handshake would not be quicker
         self.ways.remove(way)
         self.ways.append(way)
         self._dial("", way.url, is_member=True, is_tunnel=way.is_tunnel)

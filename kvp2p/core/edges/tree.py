@@ -56,7 +56,7 @@ _ANNOUNCE_NS: Final = 250 * MS
 _IDLE_ANNOUNCE_NS: Final = 60_000 * MS
 _LACKS_NS: Final = 30_000 * MS  # then ask again: the answer may have been for an earlier Graft
 _LAGGING_NS: Final = 30_000 * MS  # an upstream that is late for this long is compared with a member
-_IDLE_LAGGING_NS: Final = 10_000 * MS  # the same for a relay whose heartbeats are late
+_IDLE_LAGGING_NS: Final = 5_000 * MS  # the same while there are only heartbeats
 _STORE_CLOCK_MS: Final = 60_000  # heartbeats without a new position are stored this often
 _ANSWER_BYTES: Final = 4 * DELTA_BYTES
 _DELTA_OVERHEAD_BYTES: Final = 300  # what a small delta takes in memory besides its bytes
@@ -98,6 +98,11 @@ class Tree:
         """Whether the last delta was a heartbeat that has brought no new position."""
         is_kept = bool(self._kept) and self._kept[-1].signed == self._heartbeat
         return self.state.is_following and bool(self._heartbeat) and not is_kept
+
+    @property
+    def is_member_behind(self) -> bool:
+        """Whether the heartbeats say that their member gets nothing from a leader."""
+        return self.is_idle and self._clock_ms - self.head_current_ms > STALE_NS // MS
 
     # --- what is due
 
@@ -184,7 +189,7 @@ class Tree:
                 self._compare_at_ns, self._has_compared = None, True
             elif upstream.is_member:
                 self.links.leave_member(upstream, "it is far behind")
-                self._compare_at_ns = None
+                self._compare_at_ns, self._has_compared = None, True
             else:
                 state.needs_member = True
         if chosen is not None:
@@ -215,7 +220,7 @@ class Tree:
 
         The cause may be a slow uplink, or members without a leader. So only about one edge of the
         site tries a member. A trial costs little while there are no writes, so after late
-        heartbeats each edge tries once, and soon.
+        heartbeats each edge tries once, and soon. So does a root whose member is behind.
         """
         state = self.state
         lag_ns = state.clock.age_ms(self.head_current_ms) * MS
@@ -225,11 +230,12 @@ class Tree:
         if self._compare_at_ns is None:
             turn = (1 + len(state.enrolment.neighbours)) * state.random.random()
             self._compare_at_ns = state.now_ns + int(_LAGGING_NS * (1 + turn))
-        if self._is_late and not (upstream.is_member or self._has_compared):
+        is_to_blame = self.is_member_behind if upstream.is_member else self._is_late
+        if is_to_blame and not self._has_compared:
             self._compare_at_ns = min(self._compare_at_ns, state.now_ns + _IDLE_LAGGING_NS)
-        # To leave a member interrupts the whole site. Only a relay or a long lag is worth that.
-        is_relayed = upstream.is_tunnel or not upstream.is_member
-        return state.is_due(self._compare_at_ns) and (is_relayed or lag_ns > _LAGGING_NS)
+        # To leave a member interrupts the whole site. A short queue at the uplink is no reason.
+        is_queued = upstream.is_member and not (upstream.is_tunnel or is_to_blame)
+        return state.is_due(self._compare_at_ns) and not (is_queued and lag_ns <= _LAGGING_NS)
 
     def _announce(self) -> None:
         state, upstream = self.state, self.state.upstream

@@ -175,9 +175,11 @@ class Reports:
         machine = self._machine
         if self._driver.is_stopping:
             return STOPPING
-        return machine.callers.write_refusal() or (
-            "it reaches no member" if self._is_cut_off() else ""
-        )
+        if refusal := machine.callers.write_refusal():
+            return refusal
+        if self._is_cut_off():
+            return "it reaches no member"
+        return "its member gets nothing from a leader" if machine.tree.is_member_behind else ""
 
     def _repair_state(self) -> str:
         if not self._machine.repair.is_running:

@@ -270,9 +270,10 @@ def test_root_leaves_a_member_that_is_far_behind_the_leader() -> None:
     world.run(5)
     behind = next(one for one in world.members if one.machine.sessions)
     behind.handle(events.MemberClock(START_MS, behind_since_ms=5_000))
-    world.run(25)
-    assert edge.lag_ms() > 20_000
-    world.run_until(lambda: edge.lag_ms() == 0, 60)
+    world.run(6)
+    assert edge.lag_ms() > 5_000
+    assert edge.machine.tree.is_member_behind
+    world.run_until(lambda: edge.lag_ms() == 0, 6)
     assert not behind.machine.sessions
 
 

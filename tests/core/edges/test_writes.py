@@ -7,7 +7,14 @@ from kvp2p.core.data.entry import chunk_id
 from kvp2p.core.data.operations import DeleteNamespace, Ending, Operation, Put
 from kvp2p.core.data.system_rows import Permission, hash_token
 from kvp2p.core.edges import events
-from kvp2p.core.edges.messages import More, Push, UploadChunk, WriteRequest, WriteResponse
+from kvp2p.core.edges.messages import (
+    EdgeProof,
+    More,
+    Push,
+    UploadChunk,
+    WriteRequest,
+    WriteResponse,
+)
 from kvp2p.core.ids import SYSTEM_NAMESPACE, Version
 from kvp2p.core.machine.events import Await, EndUpload, StageChunk
 from scripts.simulator.virtual_time import SECOND
@@ -226,3 +233,34 @@ def test_more_links_let_a_stolen_edge_upload_no_more(monkeypatch: pytest.MonkeyP
     assert copy.outcome(upload(copy, [b"b"])[0]).code == "overloaded"
     edge.handle(EndUpload(7))
     assert copy.outcome(upload(copy, [b"b"])[0]).code == ""
+
+
+@pytest.mark.parametrize("writer", [0, 1], ids=["root", "leaf"])
+def test_edge_leaves_a_member_without_a_leader_after_its_last_answer(writer: int) -> None:
+    world = World(2)
+    edge = world.add_site(2, is_writable=True)[writer]
+    edge.outcome(edge.write(PUT))
+    world.run(6)
+    next(one for one in world.members if one.got(WriteRequest)).has_leader = False
+    for request in [edge.write(PUT), edge.write(PUT)]:
+        assert edge.outcome(request).message == "the member member says: there is no leader"
+    assert edge.outcome(edge.write(PUT)).ending is Ending.ACKED
+
+
+def test_edge_does_not_dial_for_each_write_while_no_member_has_a_leader() -> None:
+    world, edge = writable()
+    world.member.has_leader = False
+    for _ in range(50):
+        assert edge.outcome(edge.write(PUT)).code == "no_leader"
+    assert len(world.member.got(EdgeProof)) == 1
+
+
+def test_member_without_a_leader_may_end_before_its_last_answer() -> None:
+    world, edge = writable()
+    world.run(6)
+    world.member.has_leader = False
+    first = edge.write(PUT)
+    world.run(0.03)
+    second = edge.write(PUT)
+    world.member.stop()
+    assert [edge.outcome(one).ending for one in (first, second)] == [Ending.REFUSED, Ending.UNKNOWN]

@@ -35,7 +35,7 @@ from kvp2p.core.data.entry import (
     row_version,
 )
 from kvp2p.core.data.messages import Member
-from kvp2p.core.data.operations import CreateNamespace, Ending, Operation, Outcome, Put
+from kvp2p.core.data.operations import CreateNamespace, Ending, Operation, Outcome, Put, refused
 from kvp2p.core.data.system_rows import (
     Permission,
     Token,
@@ -164,7 +164,7 @@ class MemberNode(Node):
         self.machine = PublisherMachine(CLUSTER_KEY, Random(name))
         self.submitted: list[events.Submit] = []
         self.ended_uploads: list[int] = []
-        self.answers_writes = True
+        self.answers_writes = self.has_leader = True
         self.handle(events.MemberClock(START_MS))
 
     def handle(self, event: object) -> None:
@@ -185,6 +185,8 @@ class MemberNode(Node):
         if isinstance(effect, StageChunk):
             world.apply(ChunkBatch((effect.chunk,), ((effect.chunk, effect.content),)))
             outcome = Outcome(Ending.ACKED)
+        elif not self.has_leader:
+            outcome = refused("no_leader", "there is no leader")
         else:
             self.submitted.append(effect)
             outcome = world.judge(*effect.operations)

@@ -271,6 +271,16 @@ def test_different_state_hash_is_logged_once_and_keeps_a_node_unready() -> None:
 # --- lag and skew
 
 
+def test_lag_starts_at_the_last_digest_of_a_silent_leader_whose_link_is_still_open() -> None:
+    cluster = Cluster()
+    a = cluster.add("a")
+    a.connect_peer("z", digest_of(leader="z"))
+    for passed_ms, lag_ms in ((2_400, 0), (200, 2_600)):
+        cluster.pass_ms(passed_ms)
+        a.handle(TimerFired(10_000))
+        assert a.machine.readiness.lag_ms() == lag_ms
+
+
 def test_lag_starts_when_an_entry_is_missing() -> None:
     cluster = Cluster()
     a = cluster.add("a")

@@ -24,6 +24,7 @@ from kvp2p.core.transaction.batches import NodeStateBatch
 _SKEW_SAMPLES = 8
 # An idle node syncs this often. After a restart, its lag may be too great by this much. Guess.
 _STORE_CURRENT_MS = 60_000
+_DIGEST_DELAY_MS = 500  # a digest may be this late before that counts as lag; guess
 
 
 class Readiness:
@@ -161,8 +162,12 @@ class Readiness:
             return now_ns
         oldest_ns = now_ns if self._behind_since_ns is None else self._behind_since_ns
         upstream = self.shared.upstream_digest()
+        # A link that is cut stays open for seconds after its last digest.
+        overdue_ms = self.shared.settings.digest_idle_ms + _DIGEST_DELAY_MS
+        if upstream is None or now_ns > self._leader_heard_ns + overdue_ms * MS:
+            oldest_ns = min(oldest_ns, self._leader_heard_ns)
         if upstream is None:
-            return min(oldest_ns, self._leader_heard_ns)
+            return oldest_ns
         # A node that has all that its relay has is as far behind as the relay.
         # This machine may have run for less time than that, and the host takes 0 for no lag.
         return min(oldest_ns, max(MS, now_ns - upstream.lag_ms * MS))
