@@ -195,7 +195,7 @@ class NodeConfig:
     log_level: str = "info"  #: "debug", "info", "warning" or "error".
     log_format: str = "console"  #: "console", or "json" for one object in each line.
     #: Mesh URLs of members, for the first contact, and after all addresses have changed.
-    #: `kvp2p init --join` writes them.
+    #: `kvp2p init --join` writes them. At an edge, they may also be edges that tunnel to a member.
     join: tuple[str, ...] = ()
     #: Items "PORT=NAMESPACE" or "unix:PATH=NAMESPACE". There, Workers on this machine can use this
     #: namespace without a token.

@@ -60,9 +60,10 @@ class EdgeMachine:
         settings: ReplicaSettings,
         random: Random,
         now: Now,
+        join: tuple[str, ...] = (),
     ) -> None:
         self.state = state = EdgeState(summary, secret, random, now)
-        self.links = Links(state, url, self._rewind, self._send_report)
+        self.links = Links(state, url, join, self._rewind, self._send_report)
         self.tree = Tree(state, self.links)
         self.snapshots = Snapshots(state, self.tree)
         self.chunks = ChunkFetcher(state)

@@ -87,7 +87,7 @@ class Way(NamedTuple):
 
 
 class Links:
-    """Opens and closes links. `failure` says why the last dial to a member has failed.
+    """Opens and closes links. `join` has the URLs from the settings: of members or of relays.
 
     `report` sends a report on a link, with a reading of the cluster's clock and a problem.
     """
@@ -96,13 +96,14 @@ class Links:
         self,
         state: EdgeState,
         url: str,
+        join: tuple[str, ...],
         on_rewind: Callable[[Epoch], None],
         report: Callable[[EdgeLink, int, str], None],
     ) -> None:
         self.state = state
-        self.failure = ""
         self.ways: list[Way] = []
-        self._url = url
+        self._url, self._join = url, join
+        self._failures = ["", ""]  # of the last direct dial, and of the last one through a relay
         self._on_rewind = on_rewind
         self._report = report
         self._dials = 0
@@ -123,11 +124,19 @@ class Links:
         self._raced_ns = -NEVER
         self._order_ways()
 
+    @property
+    def failure(self) -> str:
+        """Why the last dials to a member have failed, or ""."""
+        return "; ".join(filter(None, self._failures))
+
     def _order_ways(self) -> None:
         enrolment, random = self.state.enrolment, self.state.random
-        direct = sorted((Way(one.url) for one in enrolment.members), key=lambda _: random.random())
-        relays = dict.fromkeys((*enrolment.relays, *(one.url for one in enrolment.neighbours[:3])))
-        self.ways = [*direct[:3], *(Way(url, is_tunnel=True) for url in relays), *direct[3:]]
+        members, relays = [one.url for one in enrolment.members], list(enrolment.relays)
+        unknown = [url for url in self._join if url not in members + relays]
+        direct = sorted(map(Way, members + unknown), key=lambda _: random.random())
+        relays += unknown + [one.url for one in enrolment.neighbours[:3]]
+        tunnels = (Way(url, is_tunnel=True) for url in dict.fromkeys(relays))
+        self.ways = [*direct[:3], *tunnels, *direct[3:]]
 
     # --- what is due
 
@@ -309,8 +318,7 @@ class Links:
             state.upstream = None
             state.notice("upstream_lost", upstream=link.name, reason=reason)
         if link.is_member and not (link.is_open or link.is_race):
-            if not link.is_tunnel or not self.failure:
-                self.failure = f"{link.url}: {reason}"
+            self._failures[link.is_tunnel] = f"{'via ' * link.is_tunnel}{link.url}: {reason}"
         elif not link.is_member and link.number < 0:
             has_lasted = link.is_open and state.now_ns - link.began_ns > _NEIGHBOUR_BACKOFF_NS_MAX
             previous_ns = 0 if has_lasted else self._retries.get(link.name, (0, 0))[1]
@@ -519,7 +527,7 @@ class Links:
             else:
                 state.epoch = epoch
         self._enrol(link, renewal)
-        self.failure, self._renewed_ns = "", state.now_ns
+        self._failures, self._renewed_ns = ["", ""], state.now_ns
         # Each renewal brings a member a report. So no relay can have this edge forgotten.
         renewal_ns = min(_RENEWAL_NS, renewal.forget_after_s * 1_000 * MS or NEVER)
         renewal_ns = renewal_ns if state.clock.is_precise else _SLOW_RENEWAL_NS
@@ -546,7 +554,7 @@ class Links:
         state.store_enrolment()
         self._order_ways()
         way = Way(link.url, link.is_tunnel)
-        # A member may be reachable only by the address in the join token, so keep what works.
+        # Other ways may not work from here, so try this one first next time.
         self.ways = [way, *(one for one in self.ways if one != way)]
 
     def _remember(self, neighbours: list[Address]) -> None:

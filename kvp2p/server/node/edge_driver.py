@@ -77,7 +77,7 @@ class EdgeDriver:
         assert credentials is not None, "an edge has them since it has joined"
         secret, chance = credentials.cluster_key, random.SystemRandom()
         self.machine = EdgeMachine(
-            summary, secret, config.mesh_url, config.replica, chance, self._now()
+            summary, secret, config.mesh_url, config.replica, chance, self._now(), config.join
         )
 
     # --- requests of local processes. After the last one, the caller must call `handle_events`.

@@ -36,7 +36,7 @@ from kvp2p.core.data.admission import (
     decode_authority,
     encode_authority,
 )
-from kvp2p.core.data.edges import SIGNING_KEY, Address, Enrolment, signing_occasion
+from kvp2p.core.data.edges import SIGNING_KEY, Enrolment, signing_occasion
 from kvp2p.core.data.operations import Ending, Put
 from kvp2p.core.data.voters import VoterId
 from kvp2p.core.edges.signatures import PrivateKey, next_signing_row
@@ -147,7 +147,8 @@ def create_edge(
     try:
         parse_mesh_url(url := f"wss://{token.address if via is None else via}")
     except ValueError as error:
-        raise ConfigError(f"--via must be the HOST:PORT of an edge's mesh port: {error}") from error
+        message = "--via must be the HOST:PORT of an edge's mesh port, such as 10.0.0.5:8789"
+        raise ConfigError(message) from error
     given = {key: value for key, value in (settings or {}).items() if value is not None}
     defaults = {"host": AUTO, "join": [url], "gateways": 1}
     return _create(directory, name, {**defaults, **given}, NewEdge(token, site, via))
@@ -174,12 +175,11 @@ def _join_as_edge(name: str, edge: NewEdge) -> tuple[Welcome, Enrolment]:
     key = secrets.token_bytes(KEY_BYTES)
     request = EdgeRequest(name, edge.site, PrivateKey(key).public_key)
     cluster, account, enrolment = join_as_edge(edge.token, request, edge.via)
-    members, url = enrolment.members, f"wss://{edge.token.address}"
-    if all(one.url != url for one in members):  # NAT may give the member another address
-        members = (Address(edge.token.address, url), *members)
     relays = () if edge.via is None else (f"wss://{edge.via}",)
     authority = encode_authority(create_authority(cluster, key, time.time()))
-    return Welcome(cluster, account, key, authority), Enrolment(enrolment.key, members, relays)
+    return Welcome(cluster, account, key, authority), Enrolment(
+        enrolment.key, enrolment.members, relays
+    )
 
 
 def _create(

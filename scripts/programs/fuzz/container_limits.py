@@ -197,6 +197,8 @@ EDGE_LIMITS: Final[dict[str, int]] = {
     "Enrolment.neighbours": 2 * EDGE_NEIGHBOURS_MAX,
     "Enrolment.relays": EDGE_NEIGHBOURS_MAX,
     "LinkWrites.uploads": EDGE_UPLOAD_CHUNKS_MAX,
+    "Links._failures": 2,
+    "Links._join": ROSTER_ROWS_MAX,
     "Links._retries": 2 * EDGE_NEIGHBOURS_MAX,
     "Links._revoked": EDGE_REVOCATIONS_MAX,
     "Links.ways": ROSTER_ROWS_MAX + 2 * EDGE_NEIGHBOURS_MAX,

@@ -472,3 +472,19 @@ def test_edge_without_uplink_keeps_its_tunnel_when_the_relay_is_no_neighbour_any
     edge.start()
     world.put(b"k")
     world.run_until(lambda: edge.value(b"k"), 30)
+
+
+@pytest.mark.parametrize("is_relay", [False, True])
+def test_edge_dials_the_address_in_its_settings_when_all_others_fail(*, is_relay: bool) -> None:
+    world = World()
+    relay = world.add_edge("relay")
+    edge = world.add_edge("till", relay=relay)
+    world.run(1)
+    edge.stop()
+    world.nodes = {"wss://new:1": relay if is_relay else world.member}
+    edge.start()
+    world.run(5)
+    assert "wss://m0:1: refused; via wss://relay:1: refused" in edge.machine.link_problem()
+    edge.stop()
+    edge.start("wss://new:1")
+    world.run_until(lambda: edge.upstream == "member")

@@ -205,12 +205,12 @@ class EdgeNode(Node):
         self.clock_error_ms = 0
         self.start()
 
-    def start(self) -> None:
+    def start(self, *join: str) -> None:
         self.is_up, self.links = True, {}
         with self.store.read() as txn:
             summary = summarize_edge(txn)
         random = Random(self.world.random.random())
-        facts = (self.secret, self.url, ReplicaSettings(), random, self._now())
+        facts = (self.secret, self.url, ReplicaSettings(), random, self._now(), join)
         self.machine = EdgeMachine(summary, *facts)
         self.handle(events.Wake())
 
