@@ -524,6 +524,7 @@ EDGE_HOPS_MAX: Final = 64  # the depth of a tree
 EDGE_REVOCATIONS_MAX: Final = 1_024  # with more, an edge takes all older certificates for void
 EDGE_WRITES_MAX: Final = 1_024  # writes, chunks and waiting reads of one edge; guess
 EDGE_UPLOAD_CHUNKS_MAX: Final = 4 * CHUNKS_PER_VALUE_MAX  # that one edge has at a member
+EDGE_UPLOADS_MAX: Final = UPLOADS_MAX // 8  # large values that one edge is uploading to a member
 PUBLISHER_LINKS_MAX: Final = 8_192  # the links of edges to one member; guess
 PUBLISHER_LINKS_PER_EDGE_MAX: Final = 8  # so a stolen edge cannot take them all. An edge dials 6
 PUBLISHER_UNPROVEN_MAX: Final = 512  # the links that are not authenticated yet; guess

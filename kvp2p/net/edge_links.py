@@ -242,7 +242,7 @@ class EdgeLinks:
                 self._links[link.number] = link
                 await self._serve(link, LinkOpened(link.number, tls_key, address))
             elif hops is not None and self.tunnels is not None:
-                await self.tunnels.serve(plain, hops)
+                await self.tunnels.serve(plain, hops, address)
         finally:
             await trio.aclose_forcefully(stream)
 

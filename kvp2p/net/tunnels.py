@@ -9,7 +9,8 @@ Decides: these two messages, and which of its ways a relay takes.
 Keeps true
 * The dialler cannot name a target. So a relay is no proxy to other hosts.
 * E4: a relay only sees encrypted bytes.
-* I9: the number of tunnels, their idle time and the relays in a row are limited.
+* I9: the number of tunnels, their idle time and the relays in a row are limited. When all places
+  are taken, the address with the most tunnels loses one.
 In and out: `open_way` returns a TCP connection that is used as if it led to a member's mesh port.
 Source: CONNECT and Max-Forwards of RFC 9110, sections 9.3.6 and 7.6.2.
 """
@@ -18,6 +19,7 @@ from __future__ import annotations
 
 import re
 import socket
+from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Final
@@ -95,9 +97,13 @@ class Tunnels:
     """The tunnels that an edge keeps open for others. `count` is their number."""
 
     def __init__(self, ways: Ways, dial_from: str | None) -> None:
-        self.count = 0
+        self._open: dict[trio.CancelScope, str] = {}  # with the dialler's address, oldest first
         self._ways = ways
         self._dial_from = dial_from
+
+    @property
+    def count(self) -> int:
+        return len(self._open)
 
     @staticmethod
     async def read_request(stream: trio.SocketStream) -> int:
@@ -107,22 +113,33 @@ class Tunnels:
             raise LinkClosed("the request for a tunnel is invalid")
         return min(int(request[1]), TUNNEL_HOPS_MAX)
 
-    async def serve(self, stream: trio.SocketStream, hops: int) -> None:
+    async def serve(self, stream: trio.SocketStream, hops: int, address: str) -> None:
         """Answer a request, and copy bytes until one end closes. The caller closes `stream`."""
-        if self.count >= TUNNELS_MAX:
+        if self.count >= TUNNELS_MAX and not self._make_room(address):
             await _refuse(stream, f"it has {TUNNELS_MAX} tunnels already")
             return
-        self.count += 1
-        try:
-            onward = await self._open_onward(hops - 1)
-            if onward is None:
-                await _refuse(stream, "it cannot reach a member")
-                return
-            async with TcpStream(stream) as near, TcpStream(onward) as far:
-                near.send_nowait(_OPENED)  # a new socket has room for it
-                await _copy_both(near, far)
-        finally:
-            self.count -= 1
+        with trio.CancelScope() as scope:
+            self._open[scope] = address
+            try:
+                onward = await self._open_onward(hops - 1)
+                if onward is None:
+                    await _refuse(stream, "it cannot reach a member")
+                    return
+                async with TcpStream(stream) as near, TcpStream(onward) as far:
+                    near.send_nowait(_OPENED)  # a new socket has room for it
+                    await _copy_both(near, far)
+            finally:
+                self._open.pop(scope, None)
+
+    def _make_room(self, address: str) -> bool:
+        counts = Counter(self._open.values())
+        ((greediest, most),) = counts.most_common(1)
+        if most <= counts[address] + 1:
+            return False
+        newest = next(scope for scope, one in reversed(self._open.items()) if one == greediest)
+        newest.cancel()
+        del self._open[newest]
+        return True
 
     async def _open_onward(self, hops: int) -> trio.SocketStream | None:
         """Take the first way that opens. Only the first may be a tunnel, so none branches."""

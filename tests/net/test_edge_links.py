@@ -255,3 +255,15 @@ async def test_tunnels_are_limited_in_number_and_idle_time(monkeypatch: pytest.M
         edge.send(More(), -1)
         await edge.ending()
         await until(lambda: relay.tunnels == 0)
+
+
+async def test_one_address_cannot_keep_all_tunnels(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tunnels, "TUNNELS_MAX", 2)
+    async with ends(3) as (edge, relay, member):
+        relay.ways = [(member.url, False)]
+        take = partial(open_way, relay.url, is_tunnel=True, dial_from="127.0.0.9")
+        async with await take(), await take() as second:
+            await edge.dial(member, via=relay)
+            assert await second.receive_some() == b""
+            with pytest.raises(LinkClosed, match="it has 2 tunnels already"):
+                await take()

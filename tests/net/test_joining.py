@@ -135,7 +135,7 @@ async def test_edge_joins_through_a_relay_when_it_cannot_reach_the_address_of_it
 
         async def relay(stream: trio.SocketStream) -> None:
             with suppress(LinkClosed):
-                await tunnels.serve(stream, await tunnels.read_request(stream))
+                await tunnels.serve(stream, await tunnels.read_request(stream), "")
 
         (listener,) = await nursery.start(partial(trio.serve_tcp, relay, 0, host="127.0.0.1"))
         via = f"127.0.0.1:{listener.socket.getsockname()[1]}"

@@ -7,6 +7,8 @@ Keeps true
 * E3: a large value may list only chunks that the same link has uploaded. Otherwise an edge could
   read a value of another namespace by the ids of its chunks.
 * I10: each request is submitted at most once, with the edge's deadline.
+* I9: linearizable reads need no token, so all edges together have only one open at the member. A
+  read shares the next one that is submitted after it has arrived.
 """
 
 from __future__ import annotations
@@ -34,6 +36,7 @@ from kvp2p.core.ids import SYSTEM_NAMESPACE
 from kvp2p.core.limits import (
     EDGE_MESSAGE_BYTES_MAX,
     EDGE_UPLOAD_CHUNKS_MAX,
+    EDGE_UPLOADS_MAX,
     EDGE_WRITES_MAX,
     WRITE_DEADLINE_MS,
     WRITE_TIMEOUT_MS_MAX,
@@ -50,6 +53,7 @@ class EdgeLoad:
     """What an edge has open at a member. Its links share this, so more links bring it no more."""
 
     requests: int = 0
+    uploads: int = 0
     chunks: int = 0
 
 
@@ -71,7 +75,9 @@ class EdgeWrites:
     def __init__(self, emit: Callable[[PublisherEffect], None]) -> None:
         self._emit = emit
         self._numbers = count(1)
-        self._submitted: dict[int, tuple[LinkWrites, int]] = {}
+        self._submitted: dict[int, list[tuple[LinkWrites, int]]] = {}
+        self._open_read = 0
+        self._next_readers: list[tuple[LinkWrites, int]] = []
 
     def submit_own(self, put: Put, now_ns: int) -> None:
         """Submit a write whose outcome does not matter."""
@@ -100,10 +106,13 @@ class EdgeWrites:
                 operations = decode_operations(
                     cbor.decode(message.operations, EDGE_MESSAGE_BYTES_MAX)
                 )
-                token = None
-                if operations:
-                    token = _token_of(txn, message.token, clock_ms)
-                    _check(txn, operations, token, _writable(holding), writer)
+                if not operations:
+                    writer.load.requests += 1
+                    self._next_readers.append((writer, message.request))
+                    self._submit_read(now_ns)
+                    return
+                token = _token_of(txn, message.token, clock_ms)
+                _check(txn, operations, token, _writable(holding), writer)
                 deadline_ns = min(message.deadline_ns, now_ns + WRITE_TIMEOUT_MS_MAX * MS)
                 write = (operations, deadline_ns, message.acknowledge, token)
                 effect = Submit(next(self._numbers), *write, writer.name, writer.address)
@@ -111,30 +120,39 @@ class EdgeWrites:
             self._respond(writer, message.request, not_applied(error.code, error.message))
             return
         writer.load.requests += 1
-        self._submitted[effect.request] = (writer, message.request)
+        self._submitted[effect.request] = [(writer, message.request)]
         self._emit(effect)
+
+    def _submit_read(self, now_ns: int) -> None:
+        if self._next_readers and self._open_read not in self._submitted:
+            self._open_read = next(self._numbers)
+            self._submitted[self._open_read], self._next_readers = self._next_readers, []
+            self._emit(Submit(self._open_read, (), now_ns + WRITE_DEADLINE_MS * MS))
 
     def _stage(
         self, writer: LinkWrites, message: UploadChunk, holding: Holding | None
     ) -> StageChunk:
         _writable(holding)
-        if writer.load.chunks >= EDGE_UPLOAD_CHUNKS_MAX:
+        uploads = writer.load.uploads + (message.upload not in writer.uploads)
+        if writer.load.chunks >= EDGE_UPLOAD_CHUNKS_MAX or uploads > EDGE_UPLOADS_MAX:
             raise RequestError("overloaded", "this edge uploads too many large values at once")
         upload, chunks = writer.uploads.setdefault(message.upload, (next(self._numbers), []))
         chunks.append(chunk_id(message.content))
+        writer.load.uploads = uploads
         writer.load.chunks += 1
         return StageChunk(next(self._numbers), upload, chunks[-1], message.content)
 
     def _end_upload(self, writer: LinkWrites, number: int) -> None:
         upload, chunks = writer.uploads.pop(number)
+        writer.load.uploads -= 1
         writer.load.chunks -= len(chunks)
         self._emit(EndUpload(upload))
 
-    def on_reply(self, reply: Reply) -> None:
-        if reply.request in self._submitted:
-            writer, request = self._submitted.pop(reply.request)
+    def on_reply(self, reply: Reply, now_ns: int) -> None:
+        for writer, request in self._submitted.pop(reply.request, ()):
             writer.load.requests -= 1
             self._respond(writer, request, reply.outcome)
+        self._submit_read(now_ns)
 
     def on_link_ended(self, writer: LinkWrites) -> None:
         writer.is_linked = False

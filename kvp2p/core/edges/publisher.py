@@ -177,7 +177,7 @@ class PublisherMachine:
                 if event.link in self.sessions:
                     self._forget(self.sessions[event.link])
             case Reply():
-                self._writes.on_reply(event)
+                self._writes.on_reply(event, self._now_ns)
             case _:
                 assert_never(event)
         self.wake_at_ns = min(self._publish_at_ns, self._review_at_ns) if self.sessions else NEVER

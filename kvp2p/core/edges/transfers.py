@@ -42,6 +42,7 @@ PATIENCE_NS: Final = 10_000 * MS
 _PART_RETRY_NS: Final = 1_200 * MS
 _REFUSALS_MAX: Final = 4
 _PART_KEPT_NS: Final = 60_000 * MS
+_FIRST_PART_AGE_MS_MAX: Final = 120_000
 _SLICE_RETRY_NS: Final = 100 * MS  # the upstream may be fetching the chunk itself
 _PART_OVERHEAD_BYTES: Final = 1_000
 
@@ -114,6 +115,8 @@ class Snapshots:
         self._request: PartRequest | None = None  # the last one that was sent
         self._last_source: EdgeLink | None = None
         self._turn = self._refusals = 0
+        self._is_own = False  # whether `_request` is for this edge
+        self._relay_at_ns = 0  # a neighbour's useless request must not delay those of this edge
         self._kept: deque[_KeptPart] = deque()
         self._kept_bytes = 0
 
@@ -136,14 +139,18 @@ class Snapshots:
         while self._kept and state.is_due(self._kept[0].arrived_ns + _PART_KEPT_NS):
             self._drop_oldest()
         unanswered, source = self._serve_neighbours(), state.upstream
+        if unanswered and not state.is_due(self._relay_at_ns):
+            unanswered = []
         # Also while the store works. Otherwise the link to a member would be closed as unused.
         own_source = self._asker.source() if self._is_running else None
-        if self._runs is not None and (own := self._use_own_part(self._runs)) is not None:
+        own = None if self._runs is None else self._use_own_part(self._runs)
+        if own is not None:
             unanswered.append(own)
             source = own_source
         if unanswered and source is not None and self._asker.may_ask(source):
             self._turn += 1
             self._request = unanswered[self._turn % len(unanswered)]
+            self._is_own = self._request == own
             self._asker.ask(source, self._request)
 
     def on_delta(self) -> None:
@@ -231,7 +238,7 @@ class Snapshots:
             if reached:
                 link.wanted_part = None
                 state.send(link, Part(reached[0].signed))
-            elif not usable and link is not state.upstream:
+            elif not usable and link is not state.upstream and request.least <= state.head:
                 unanswered.append(request)
         return unanswered
 
@@ -240,14 +247,21 @@ class Snapshots:
         if link is not asker.asked or self._request is None:
             link.allowance.spend(10, state.now_ns)
             return
-        asker.asked, asker.ask_at_ns = None, state.now_ns + _PART_RETRY_NS
-        # A neighbour could ask for a position that no member has.
-        self._refusals = 0 if signed else self._refusals + (self._request.least <= state.head)
+        asker.asked = None
+        if signed and self._keep(link, self._request, signed):
+            self._last_source = link
+        elif self._is_own:
+            asker.ask_at_ns = state.now_ns + _PART_RETRY_NS
+        else:
+            self._relay_at_ns = state.now_ns + _PART_RETRY_NS
+        self._refusals = 0 if signed else self._refusals + 1
         if link.is_member and self._refusals >= _REFUSALS_MAX:  # its store may be damaged
             self._refusals = 0
             self.tree.links.leave_member(link, "it does not serve a part of the snapshot")
-        if not signed:
-            return
+
+    def _keep(self, link: EdgeLink, request: PartRequest, signed: bytes) -> bool:
+        """Keep a part if it answers the request. Return whether it does."""
+        state = self.state
         covered = context(Purpose.PART, state.cluster, state.stream)
         if not is_signed(state.enrolment.key.public_key, covered, signed):
             raise RemoteProtocolError("a part of a snapshot has an invalid signature")
@@ -259,12 +273,17 @@ class Snapshots:
         # A part with an empty range would answer the next request too, and so on.
         has_range = part.after is None or part.upto is None or part.after < part.upto
         is_new = has_range and all(one.signed != signed for one in self._kept)
-        if part.epoch == state.epoch.id and kept.answers(self._request) and is_new:
-            self._kept.append(kept)
-            self._kept_bytes += len(signed) + _PART_OVERHEAD_BYTES
-            while self._kept_bytes > EDGE_PARTS_BYTES_MAX:
-                self._drop_oldest()
-            asker.ask_at_ns, self._last_source = 0, link
+        # A new edge has no position that would keep a relay from giving it last week's tokens.
+        issued_ms = state.certificate.issued_ms if state.certificate else 0
+        is_old = state.head == VERSION_ZERO and part.clock_ms < issued_ms - _FIRST_PART_AGE_MS_MAX
+        is_useful = part.epoch == state.epoch.id and kept.answers(request) and is_new
+        if not is_useful or (is_old and not link.is_member):
+            return False
+        self._kept.append(kept)
+        self._kept_bytes += len(signed) + _PART_OVERHEAD_BYTES
+        while self._kept_bytes > EDGE_PARTS_BYTES_MAX:
+            self._drop_oldest()
+        return True
 
     def _drop_oldest(self) -> None:
         self._kept_bytes -= len(self._kept.popleft().signed) + _PART_OVERHEAD_BYTES

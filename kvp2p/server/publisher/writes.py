@@ -32,7 +32,12 @@ from kvp2p.core.data.operations import (
 )
 from kvp2p.core.edges.events import Submit
 from kvp2p.core.errors import RequestError
-from kvp2p.core.limits import CHUNK_BYTES, PUBLISHER_CHUNKS_MAX
+from kvp2p.core.limits import (
+    CHUNK_BYTES,
+    PUBLISHER_CHUNKS_MAX,
+    UPLOAD_BYTES_WAITING_MAX,
+    UPLOADS_MAX,
+)
 from kvp2p.core.machine.events import EndUpload, Reply, StageChunk
 from kvp2p.server.audit.audit_log import DELETE_KEY, PUT_KEY
 from kvp2p.server.child_process import REQUESTS_DRAIN_SECONDS
@@ -143,7 +148,12 @@ class PassedWrites:
     # --- large values
 
     def _stage(self, chunk: StageChunk) -> None:
-        if sum(len(one.sizes) for one in self._uploads.values()) >= PUBLISHER_CHUNKS_MAX:
+        # Half of each limit of the node process stays for the member's own clients.
+        if (
+            sum(len(one.sizes) for one in self._uploads.values()) >= PUBLISHER_CHUNKS_MAX
+            or len(self._uploads) + (chunk.upload not in self._uploads) > UPLOADS_MAX // 2
+            or len(self._staging) * CHUNK_BYTES >= UPLOAD_BYTES_WAITING_MAX // 2
+        ):
             self._on_reply(Reply(chunk.request, _TOO_MANY_CHUNKS))
             return
         if chunk.upload not in self._uploads:

@@ -77,6 +77,8 @@ SECTIONS: Final = {
         "EDGE_PATTERNS_MAX": "patterns of namespaces that an edge has",
         "EDGE_WRITES_MAX": "writes that wait at one edge",
         "EDGE_UPLOAD_CHUNKS_MAX": "chunks of 256 KiB that one edge is uploading",
+        "EDGE_UPLOADS_MAX": "large values that one edge is uploading",
+        "TUNNELS_MAX": "tunnels that an edge keeps open for others",
         "EDGE_FORGET_SECONDS_MIN": "the time after which a silent edge is forgotten",
         "EDGE_JOIN_TOKEN_USES_MAX": "uses of a join token for edges",
         "EDGE_JOIN_TOKEN_SECONDS_MAX": "the lifetime of a join token for edges",

@@ -192,6 +192,7 @@ EDGE_LIMITS: Final[dict[str, int]] = {
     "EdgeState.store.pending.wanted": 2 * MISSING_CHUNKS_MAX,
     "EdgeState.store.wanted": 2 * MISSING_CHUNKS_MAX,
     "EdgeState.storing": EDGE_UNSTORED_BYTES_MAX // 300,
+    "EdgeWrites._next_readers": _EDGE_REQUESTS_MAX,
     "EdgeWrites._submitted": _EDGE_REQUESTS_MAX,
     "Enrolment.members": ROSTER_ROWS_MAX,
     "Enrolment.neighbours": 2 * EDGE_NEIGHBOURS_MAX,

@@ -349,7 +349,7 @@ class PublisherHost(_Process):
                 network.transmit(self, links, message)
             case events.CloseLink(link=link):
                 network.close(self, link)
-            case events.Submit(edge=""):
+            case events.Submit(edge="") if effect.operations:
                 self.around.cluster.write(member, *effect.operations)
             case events.Submit():
                 write = (effect.operations, effect.deadline_ns, effect.acknowledge)

@@ -28,11 +28,12 @@ from kvp2p.core.edges.messages import (
     encode,
 )
 from kvp2p.core.edges.signatures import Purpose, context
-from kvp2p.core.ids import SYSTEM_NAMESPACE, NamespaceId, Stamp
-from kvp2p.core.limits import STAMP_MAX
+from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NamespaceId, Stamp, Version
+from kvp2p.core.limits import RUN_DIGEST_BYTES, RUNS_MAX, STAMP_MAX
 from kvp2p.core.transaction.apply import write_alone
 from kvp2p.core.transaction.batches import LogTrim
 from kvp2p.core.transaction.row_runs import hash_runs
+from tests.core.edges.test_links import pose_as
 from tests.core.edges.world import ACCOUNT, CLUSTER, MENU, SECRETS, START_MS, EdgeNode, Node, World
 
 pytestmark = pytest.mark.long
@@ -410,8 +411,8 @@ def test_part_waits_for_the_deltas_before_it_at_a_relay() -> None:
     fill(world, 300)
     world.run(70)
     world.member.filter = lambda _, one: None if isinstance(one, Push) else one
-    version = world.put(b"k", b"not yet")
-    other.send(other.link_to(relay), PartRequest((MENU, b"00299"), version))
+    world.put(b"k", b"not yet")
+    other.send(other.link_to(relay), PartRequest((MENU, b"00299"), VERSION_ZERO))
     world.run(1)
     assert b"not yet" in relay.got(Part)[-1].signed
     assert not any(b"not yet" in one.signed for one in other.got(Part))
@@ -452,3 +453,37 @@ def test_own_part_waits_for_the_deltas_before_it() -> None:
     assert edge.value(b"00300") is None
     world.member.filter = lambda _, one: one
     world.run_until(edge.has_same_rows)
+
+
+@pytest.mark.parametrize("least", [Version(b"\xff" * 20), VERSION_ZERO], ids=["future", "empty"])
+def test_useless_request_of_a_neighbour_does_not_slow_down_a_snapshot(least: Version) -> None:
+    world = World()
+    victim, liar = world.add_site(2)
+    liar.stop()
+    for index in range(100):
+        world.put(b"%d" % index, bytes(10_000), SECRETS)
+    runs = (((MENU, b"a"), bytes(RUN_DIGEST_BYTES)),) * RUNS_MAX
+    world.write(RenameNamespace(SECRETS, "menu-2"))
+    pose_as(world, victim, liar).send(-1, PartRequest((MENU, b"z"), least, runs))
+    world.run_until(lambda: victim.has_same_rows(SECRETS), 3)
+
+
+def test_removed_edge_cannot_give_a_new_edge_an_old_snapshot() -> None:
+    world = World()
+    world.put(b"k", b"old")
+    thief = world.add_edge("thief", "shop")
+    world.run(5)
+    thief.stop()
+    world.change_edge("thief")
+    world.put(b"k", b"new")
+    world.run(3_600)
+    world.member.filter = lambda _, one: None if isinstance(one, Push | Part) else one
+    victim = world.add_edge("victim", "shop")
+    world.run(0.2)
+    raw = pose_as(world, victim, thief)
+    for message in (thief.got(Push)[-1], thief.got(Part)[0]):
+        raw.send(-1, message)
+        world.run(0.1)
+    assert victim.value(b"k") is None
+    world.member.filter = lambda _, one: one
+    world.run_until(lambda: victim.value(b"k") == b"new", 30)

@@ -16,6 +16,7 @@ from kvp2p.core.edges.messages import (
     WriteResponse,
 )
 from kvp2p.core.ids import SYSTEM_NAMESPACE, Version
+from kvp2p.core.limits import EDGE_UPLOADS_MAX
 from kvp2p.core.machine.events import Await, EndUpload, StageChunk
 from scripts.simulator.virtual_time import SECOND
 from tests.core.edges.world import MENU, SECRETS, EdgeNode, World, large_put
@@ -264,3 +265,23 @@ def test_member_without_a_leader_may_end_before_its_last_answer() -> None:
     second = edge.write(PUT)
     world.member.stop()
     assert [edge.outcome(one).ending for one in (first, second)] == [Ending.REFUSED, Ending.UNKNOWN]
+
+
+def test_edge_has_a_limited_number_of_uploads_however_small() -> None:
+    world, edge = writable()
+
+    def begin(number: int) -> str:
+        edge.handle(StageChunk(request := next(world.numbers), number, chunk_id(b"x"), b"x"))
+        return edge.outcome(request).code
+
+    assert not any(map(begin, range(EDGE_UPLOADS_MAX)))
+    assert (begin(0), begin(EDGE_UPLOADS_MAX)) == ("", "overloaded")
+    edge.handle(EndUpload(0))
+    assert begin(EDGE_UPLOADS_MAX) == ""
+
+
+def test_linearizable_reads_share_a_request_that_begins_after_them() -> None:
+    world, edge = writable()
+    requests = [edge.write() for _ in range(100)]
+    assert {edge.outcome(one).ending for one in requests} == {Ending.ACKED}
+    assert len(world.member.submitted) == 2

@@ -21,7 +21,7 @@ from kvp2p.core.data.entry import ChunkList, chunk_id, encode_chunk_list
 from kvp2p.core.data.operations import Acknowledge, Delete, Ending, Operation, Outcome, Put
 from kvp2p.core.edges.messages import UploadChunk, UploadEnd, WriteRequest, WriteResponse
 from kvp2p.core.ids import NamespaceId
-from kvp2p.core.limits import CHUNK_BYTES, UNAUTHENTICATED_LINKS_MAX
+from kvp2p.core.limits import CHUNK_BYTES, EDGE_UPLOADS_MAX, UNAUTHENTICATED_LINKS_MAX, UPLOADS_MAX
 from kvp2p.core.wire import cbor
 from kvp2p.core.wire.operation_codec import decode_outcome, encode_operations
 from scripts.programs.bench.bare_edges import BareEdge, BareEdges, admission
@@ -202,3 +202,21 @@ async def test_edge_that_connects_while_the_publisher_is_down_waits_for_it(membe
         await until(lambda: till.edge.ending)
     async with linked(member):
         pass
+
+
+@pytest.mark.long
+async def test_stolen_edges_cannot_use_up_the_uploads_of_a_member(member: Member) -> None:
+    async def fill_uploads(name: str) -> None:
+        member.cluster.submit("n1", admission(name, ["menu"], is_writable=True))
+        thief = till.crowd.dial(name)
+        await until(lambda: thief.head)
+        thief.inbox.clear()
+        for _ in range(EDGE_UPLOADS_MAX):
+            till.crowd.send(thief, UploadChunk(next(NUMBERS), next(NUMBERS), b"x"))
+        await until(lambda: len(thief.inbox) >= EDGE_UPLOADS_MAX)
+
+    async with linked(member) as till:
+        for index in range(UPLOADS_MAX // EDGE_UPLOADS_MAX):
+            await fill_uploads(f"thief-{index}")
+        member.client.put("menu", "own", bytes(2 * CHUNK_BYTES))
+        assert member.client.get("menu", "own") == bytes(2 * CHUNK_BYTES)
