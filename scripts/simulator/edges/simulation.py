@@ -259,7 +259,7 @@ class EdgeSimulation(Simulation):
             if len(roots) != 1:
                 yield f"the roots of {group[0].lan} are {roots}"
 
-    def _converge_without_uplink(self) -> bool:
+    def _converge_without_uplink(self, attempts: int = 5) -> bool:
         """Let one edge of a site miss a write. Then cut the uplink, and let this edge return."""
         group, network = max(self._groups(), key=len, default=[]), self.mesh.network
         leaves = [
@@ -280,9 +280,10 @@ class EdgeSimulation(Simulation):
 
         before = snapshots()
         is_spread = self._reach_none("a write spreads", CURRENT_S_MAX, lambda: lacking(others))
-        if snapshots() > before:  # the promise holds as far as the kept deltas reach back
+        if is_spread and snapshots() > before and attempts:
+            # The promise holds as far as the kept deltas reach back. So try it with another write.
             late.start()
-            return is_spread
+            return self.reach_current("again") and self._converge_without_uplink(attempts - 1)
         network.cut(uplink_of(late.lan))
         late.start()
         is_equal = is_spread and self._reach_none(
