@@ -461,7 +461,7 @@ def test_status_reports_diverged_nodes_and_a_missing_leader(kvp2p: Run, node: No
     assert kvp2p("status").err.splitlines()[1:-1] == [
         "n1 and n2 take no writes: no leader is known.",
         "No node accepts writes. Reads still work.",
-        "Nodes at the same POSITION have a different HASH: their data differs. This is a bug.",
+        "Nodes at the same POSITION have a different HASH: run `kvp2p scrub` at each node.",
     ]
 
 

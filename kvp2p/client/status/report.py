@@ -335,7 +335,7 @@ def _comparison(answered: Sequence[Answer], *, are_all: bool) -> Iterator[Remark
     hashes = _hashes(answered)
     if _are_different(hashes):
         yield Remark(
-            "Nodes at the same POSITION have a different HASH: their data differs. This is a bug."
+            "Nodes at the same POSITION have a different HASH: run `kvp2p scrub` at each node."
         )
     elif len(epochs_of(answered)) > 1:
         return

@@ -264,6 +264,7 @@ def test_member_without_a_leader_may_end_before_its_last_answer() -> None:
     world.run(0.03)
     second = edge.write(PUT)
     world.member.stop()
+    world.run(20)
     assert [edge.outcome(one).ending for one in (first, second)] == [Ending.REFUSED, Ending.UNKNOWN]
 
 

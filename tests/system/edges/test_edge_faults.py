@@ -34,8 +34,8 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EdgeCluster]:
         yield running
 
 
-def lag_header(edge: Served) -> int:
-    with urllib.request.urlopen(f"{edge.url}/healthz", timeout=20) as answer:  # noqa: S310
+def lag_header(edge: Served, path: str = "/healthz") -> int:
+    with urllib.request.urlopen(f"{edge.url}{path}", timeout=20) as answer:  # noqa: S310
         return int(answer.headers.get("KV-Lag", 0))
 
 
@@ -63,6 +63,7 @@ def test_encrypted_edge_restarts_without_a_network_and_reports_its_lag(tmp_path:
         assert sum(map(proportional_anonymous_mb, running)) <= 70
         assert 20 * DAY_MS <= edge.status()["lag_ms"] < 20 * DAY_MS + 600_000
         wait_until(lambda: lag_header(edge) >= 20 * 86_400)
+        assert lag_header(edge, "/console/") >= 20 * 86_400, "also from the api process"
         assert edge.ask("PUT", "/v1/menu/tea", b"x").code == "no_leader"
         shown = edge.command("status")
         assert (shown.returncode, "reaches no member" in shown.stderr) == (1, True)

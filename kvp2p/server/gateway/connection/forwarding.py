@@ -30,7 +30,7 @@ from kvp2p.server.gateway.current_view import CurrentView
 from kvp2p.server.gateway.merged_puts import PAUSED
 from kvp2p.server.gateway.request.exchange import FORWARDED, Exchange, Route
 from kvp2p.server.gateway.response.errors import error_response_for
-from kvp2p.server.gateway.response.responses import with_close
+from kvp2p.server.gateway.response.responses import with_close, with_lag
 from kvp2p.server.http.pause_detector import PauseDetector
 from kvp2p.server.tokens.cloudflare_credentials import bearer_of
 from kvp2p.server.tokens.shares import NO_TOKEN, Holder, Shares
@@ -217,7 +217,7 @@ class Forwarding:
             held += data
             if self._has_head and not had_head:
                 head, empty_line, body = held.partition(b"\r\n\r\n")
-                held = _OWN_HEADERS.sub(b"", head) + empty_line + body
+                held = with_lag(_OWN_HEADERS.sub(b"", head) + empty_line) + body
             if self._is_complete or (self._has_head and exchange.method == b"HEAD"):
                 self._end(held)
                 return

@@ -169,6 +169,12 @@ def with_lines(response: bytes, lines: bytes) -> bytes:
     return response.replace(b"\r\n", b"\r\n" + lines, 1)
 
 
+def with_lag(response: bytes) -> bytes:
+    """Add the header KV-Lag, if there is a lag, to a response of the api process."""
+    _status, _date, lag = HEADS[200].split(b"\r\n", 2)
+    return with_lines(response, lag)
+
+
 def with_close(response: bytes) -> bytes:
     """Add the header that announces the end of the connection."""
     return with_lines(response, b"Connection: close\r\n")
