@@ -4,7 +4,8 @@ Decides: by which time values expire (the earliest), from which the lag counts (
 whether the time in a delta is credible.
 Keeps true
 * E5. Only a member's answer to a request sets the latest time, and its round trip counts. So
-  neither a relay nor a tunnel can hide a delay of more than TOLERANCE_MS.
+  neither a relay nor a tunnel can hide a delay of more than TOLERANCE_MS, plus any forward jump of
+  the cluster's clock that this edge has not seen.
 * I7. A delta raises the earliest time, but not beyond the latest. So the replay of a delta from a
   clock that was wrong expires no value.
 In and out: signed readings in; milliseconds since 1970 out.
@@ -35,6 +36,7 @@ class EdgeClock:
         self._earliest_ms = self._latest_ms = max(guess_ms, signed_ms)
         # A machine whose clock has gone back cannot tell for how long it was off.
         self._lost_ms = self._earliest_ms - guess_ms
+        self._has_jumped = False
         self._set_back_at = VERSION_ZERO  # a delta that ends earlier may be from the former clock
 
     def _elapsed_ms(self, drift: int) -> int:
@@ -53,8 +55,9 @@ class EdgeClock:
 
     def add_delta(self, delta: Delta) -> bool:
         """Use the time in a delta if it is credible. Return whether it is."""
-        is_ahead = delta.clock_ms > self._latest_ms + self._elapsed_ms(1) + TOLERANCE_MS
-        if self.is_known and (is_ahead or delta.upto < self._set_back_at):
+        if self.is_known and delta.clock_ms > self._latest_ms + self._elapsed_ms(1) + TOLERANCE_MS:
+            self._has_jumped = True  # from now on, a delta that is late could look new
+        if self._has_jumped or delta.upto < self._set_back_at:
             return False
         self._earliest_ms += max(0, delta.clock_ms - self.earliest_ms())
         return True
@@ -69,7 +72,8 @@ class EdgeClock:
             if clock_ms <= latest_ms:
                 self._latest_ms = min(self._latest_ms, latest_ms)
         self._set_back_at = position if is_set_back else min(position, self._set_back_at)
-        self._read_at_ms, self._lost_ms, self.is_known = self._uptime_ms(), 0, True
+        self._read_at_ms, self._lost_ms = self._uptime_ms(), 0
+        self.is_known, self._has_jumped = True, False
         return earliest_ms - clock_ms if is_set_back else 0
 
     @property

@@ -15,7 +15,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from dataclasses import dataclass, replace
 from itertools import islice, takewhile
-from typing import Final, NamedTuple, assert_never
+from typing import NamedTuple, assert_never
 
 from msgspec import structs
 
@@ -64,8 +64,6 @@ from kvp2p.core.transaction.store_port import (
 )
 from kvp2p.core.transaction.system_state import is_namespace_deleted
 
-_SET_BACK_MS: Final = 5_000  # the clocks of members agree better than this; guess
-
 
 @dataclass(frozen=True, slots=True)
 class DeltaBatch:
@@ -99,8 +97,9 @@ class PartBatch:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotEnd:
-    """Show readers the head, because all parts are stored. It had all writes at `current_ms`."""
+    """Show the head, because all parts are stored. `head` was the last position at `current_ms`."""
 
+    head: Version
     current_ms: int
 
     may_use_reserve = True
@@ -210,7 +209,7 @@ def apply_edge_batch(
         case PartBatch():
             rest, changed_rows = _apply_part(txn, rows, batch)
         case SnapshotEnd():
-            _end_snapshot(txn, rows, batch.current_ms)
+            _end_snapshot(txn, rows, batch)
         case EnrolmentBatch():
             txn.set_enrolment(batch.enrolment)
             txn.set_epoch(batch.epoch)
@@ -297,9 +296,6 @@ def _apply_delta(txn: WriteTransaction, rows: RowJoiner, delta: Delta) -> None:
     if delta.purge is not None and head < delta.upto:
         apply_purge(txn, rows, Purge(*delta.purge), delta.upto)
     txn.set_tail(Tail(delta.upto))
-    # A later time is kept, unless it is from before the cluster's clock was set back.
-    kept_ms = progress.current_ms if progress.current_ms <= delta.clock_ms + _SET_BACK_MS else 0
-    txn.set_edge_progress(structs.replace(progress, current_ms=kept_ms))
     _note_current(txn, delta.clock_ms - delta.lag_ms)
 
 
@@ -361,7 +357,7 @@ def _apply_part(
     return None, changed
 
 
-def _end_snapshot(txn: WriteTransaction, rows: RowJoiner, current_ms: int) -> None:
+def _end_snapshot(txn: WriteTransaction, rows: RowJoiner, end: SnapshotEnd) -> None:
     head, progress = _head(txn), txn.edge_progress
     if progress.purge is not None:
         apply_purge(txn, rows, progress.purge, head)
@@ -370,7 +366,9 @@ def _end_snapshot(txn: WriteTransaction, rows: RowJoiner, current_ms: int) -> No
     txn.set_uncovered(VERSION_ZERO)
     txn.set_bootstrapped(True)
     txn.set_edge_progress(structs.replace(progress, is_complete=True, purge=None))
-    _note_current(txn, current_ms)
+    is_reached = head >= end.head  # the disk may have been too full for a delta [E5]
+    written_ms = min(end.current_ms, stamp_wall_ms(version_stamp(head)))
+    _note_current(txn, end.current_ms if is_reached else written_ms)
 
 
 def _end_loading(txn: WriteTransaction) -> None:

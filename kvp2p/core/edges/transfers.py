@@ -210,9 +210,11 @@ class Snapshots:
             self._is_running = False
             state.counters.snapshots += 1
             state.notice("snapshot_finished", position=state.head.hex())
-            # The member may be behind, so only the time of the last write is certain [E5].
+            # The member may be behind, so only the time of the last write is certain. The clock may
+            # have jumped, so only an edge that knows no other time uses even that [E5].
             written_ms = min(part.clock_ms, stamp_wall_ms(version_stamp(part.position)))
-            state.persist(SnapshotEnd(max(tree.head_current_ms, written_ms)))
+            current_ms = tree.head_current_ms or state.current_ms or written_ms
+            state.persist(SnapshotEnd(state.head, min(current_ms, state.clock_ms())))
 
         state.persist(PartBatch(part, runs), on_stored)
 

@@ -2,8 +2,10 @@
 
 import pytest
 
+from kvp2p.core.data.operations import RenameNamespace
 from kvp2p.core.edges import events
 from kvp2p.core.edges.clock import EdgeClock
+from kvp2p.core.edges.edge_store import SnapshotEnd, apply_edge_batch
 from kvp2p.core.edges.messages import (
     Challenge,
     Delta,
@@ -13,6 +15,7 @@ from kvp2p.core.edges.publisher import PublisherMachine
 from kvp2p.core.ids import VERSION_ZERO, EpochId
 from tests.core.edges.world import (
     CLUSTER_KEY,
+    SECRETS,
     START_MS,
     World,
     withhold,
@@ -232,3 +235,44 @@ def test_edge_that_restarts_while_the_members_have_no_leader_becomes_ready() -> 
     world.run(5)
     assert edge.lag_ms() >= 14_000
     assert (edge.upstream, edge.machine.unready_reason()) == ("member", "")
+
+
+def test_no_delta_is_credible_between_a_forward_jump_and_the_answer_of_a_member() -> None:
+    uptime_ms = 0
+    clock = EdgeClock(lambda: uptime_ms, START_MS, 0)
+    clock.add_answer(START_MS, 40, VERSION_ZERO)
+    delta = Delta(EpochId(bytes(4)), b"", None, VERSION_ZERO, START_MS + 3_000, 0)
+    assert not clock.add_delta(delta)
+    uptime_ms = 3_000
+    assert not clock.add_delta(delta), "it looks new, but is 3 s old"
+    clock.add_answer(START_MS + 6_000, 40, VERSION_ZERO)
+    assert clock.add_delta(delta)
+
+
+def test_lag_survives_a_snapshot_and_a_restart_just_after_a_forward_jump() -> None:
+    world = World()
+    world.member.handle(events.MemberClock(START_MS - 60_000))
+    edge = world.add_edge("till")
+    world.run(1)
+    world.member.handle(events.MemberClock(START_MS))
+    world.write(RenameNamespace(SECRETS, "menu-2"))
+    world.run(1)
+    world.put(b"k")
+    world.run(1)
+    edge.stop()
+    world.member.stop()
+    world.run(100)
+    edge.start()
+    assert edge.lag_ms() >= 100_000
+
+
+def test_end_of_a_snapshot_does_not_count_the_time_of_a_delta_that_did_not_fit() -> None:
+    world = World()
+    edge = world.add_edge("till")
+    world.run(1)
+    edge.stop()
+    world.run(10)
+    with edge.store.write() as txn:
+        apply_edge_batch(txn, SnapshotEnd(world.put(b"k"), world.now().wall_ms))
+    edge.start()
+    assert edge.lag_ms() >= 10_000
