@@ -363,6 +363,7 @@ def test_second_machine_joins_as_the_readme_says(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_first_node_works_as_getting_started_says(tmp_path: Path) -> None:
     document = ROOT / "kvp2p/docs/getting-started.md"
     init, serve = code_blocks(document, "Start a node")[0].splitlines()

@@ -107,6 +107,7 @@ def test_wrong_usage_is_refused_before_anything_is_created(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("ending", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
+@pytest.mark.long
 def test_token_is_deleted_from_the_disk_when_the_command_ends(
     node: Node, worker: str, tmp_path: Path, ending: signal.Signals
 ) -> None:

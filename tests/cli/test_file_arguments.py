@@ -64,6 +64,7 @@ def test_every_path_argument_decides_what_a_dash_means() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_backup_goes_through_a_pipe_into_restore(directory: str) -> None:
     with subprocess.Popen([*KVP2P, "backup", directory, "-"], stdout=subprocess.PIPE) as backup:
         subprocess.run([*KVP2P, "restore", "-", "again"], stdin=backup.stdout, check=True)

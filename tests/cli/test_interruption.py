@@ -67,6 +67,7 @@ def interrupted(
     ],
     ids=" ".join,
 )
+@pytest.mark.long
 def test_interrupted_write_exits_with_4_if_it_was_sent(
     node: Node, arguments: tuple[str, ...]
 ) -> None:
@@ -129,6 +130,7 @@ def test_namespace_is_deleted_only_after_the_answer_yes(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("parallel", [1, 5])
+@pytest.mark.long
 def test_interrupted_import_reports_its_progress(node: Node, tmp_path: Path, parallel: int) -> None:
     node.writes_answered_max = 20
     file = tmp_path / "bulk.json"

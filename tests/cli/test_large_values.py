@@ -165,6 +165,7 @@ def half_reading_server(body_bytes: int) -> Iterator[tuple[str, threading.Event]
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("body_bytes", "status"), [(100_000, 130), (20_000_000, 4)])
+@pytest.mark.long
 def test_interrupted_upload_is_unknown_only_after_its_last_byte_was_sent(
     tmp_path: Path, body_bytes: int, status: int
 ) -> None:

@@ -50,6 +50,7 @@ def test_storm_is_too_slow_in_comparison_with_the_time_before(
     [MEMBER_STORMS, STRANGER_STORMS, CLIENT_STORMS],
     ids=["members", "strangers", "clients"],
 )
+@pytest.mark.long
 def test_honest_clients_get_right_answers_during_a_storm(
     cluster: Cluster, storms: dict[str, Storm]
 ) -> None:

@@ -53,6 +53,7 @@ def find_with(name: str, seed: int, count: int) -> tuple[bytes, str]:
         ("certificate", 2_000),
     ],
 )
+@pytest.mark.long
 def test_random_inputs_do_not_break_the_target(name: str, count: int) -> None:
     assert find_with(name, 1, count) == (b"", "")
 

@@ -31,6 +31,7 @@ def test_seed_with_edges_gives_the_same_good_run_twice() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_small_mesh_meets_the_goals(capsys: pytest.CaptureFixture[str]) -> None:
     assert show_figures(40, 0) == 0
     assert capsys.readouterr().out.count(": met)") == 5

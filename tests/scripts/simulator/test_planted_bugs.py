@@ -130,13 +130,6 @@ SCENARIOS: dict[str, tuple[scenarios.Scenario, str, bool]] = {
     ),
 }
 
-# Of the bugs with a seed, the default run tests only these.
-QUICK = {
-    "conditions ignore the tail",
-    "acknowledge before persist",
-    "one gateway shows the previous value",
-}
-
 
 def is_found(finders: tuple[str, ...], checker: str, *, is_alone: bool) -> bool:
     return finders == (checker,) if is_alone else checker in finders
@@ -157,10 +150,8 @@ def test_planted_bug_of_edges_breaks_its_promise(name: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "name",
-    [pytest.param(name, marks=() if name in QUICK else pytest.mark.long) for name in SEEDS],
-)
+@pytest.mark.parametrize("name", SEEDS)
+@pytest.mark.long
 def test_planted_bug_is_found(name: str, record_property: Callable[[str, object], None]) -> None:
     seed, checker, is_alone = SEEDS[name]
     seeds = iter((seed, *range(GRADE_SEEDS)))

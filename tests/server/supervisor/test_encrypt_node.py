@@ -111,6 +111,7 @@ class Killed(BaseException):
     ],
 )
 @pytest.mark.parametrize("is_after", [False, True])
+@pytest.mark.long
 def test_node_can_be_read_after_a_crash_at_each_step_and_the_command_continues(
     directory: Path,
     setting: str,

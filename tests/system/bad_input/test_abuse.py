@@ -69,6 +69,7 @@ def together(bad_input_cluster: Cluster) -> Acted:
 
 
 @pytest.mark.parametrize("row", ROWS)
+@pytest.mark.long
 def test_slow_or_many_clients_end_as_documented_and_delay_no_honest_client(
     cluster: Cluster, together: Acted, row: PlayRow
 ) -> None:

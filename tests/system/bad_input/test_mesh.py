@@ -110,6 +110,7 @@ async def assert_logged(cluster: Cluster, line: str, acted: Acted) -> None:
 
 
 @pytest.mark.parametrize("row", ROWS)
+@pytest.mark.long
 async def test_link_of_a_bad_peer_ends_as_documented_and_changes_nothing(
     cluster: Cluster, began: float, slow: Acted, row: PlayRow
 ) -> None:

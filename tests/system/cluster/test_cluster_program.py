@@ -414,6 +414,7 @@ def test_start_names_a_taken_port_and_leaves_nothing_behind(
         ("log_level", 2, "must be NAME=VALUE"),
     ],
 )
+@pytest.mark.long
 def test_start_refuses_a_wrong_setting_and_leaves_nothing_behind(
     tmp_path: Path, setting: str, status: int, message: str
 ) -> None:

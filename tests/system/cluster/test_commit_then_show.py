@@ -281,6 +281,7 @@ async def kill_leader_during_a_large_put(
     await in_thread(cluster.heal)
 
 
+@pytest.mark.long
 async def test_acknowledged_value_survives_a_leader_that_is_lost_while_it_overwrites_it(
     cluster: Cluster,
 ) -> None:

@@ -100,6 +100,7 @@ async def test_node_without_a_link_to_the_leader_reads_and_writes_through_a_rela
 
 @pytest.mark.slow
 @pytest.mark.deadline_s(120)
+@pytest.mark.long
 async def test_nodes_without_the_leader_serve_reads_and_refuse_writes_until_links_are_mended(
     cluster: Cluster,
 ) -> None:
@@ -373,6 +374,7 @@ def test_clock_that_is_shifted_while_its_node_is_down_is_wrong_after_the_start(
         (("link", "n1", "n2", "--delay-ms", "-1"), "must be from 0 to 60000"),
     ],
 )
+@pytest.mark.long
 def test_command_for_an_impossible_fault_changes_nothing(
     cluster: Cluster, arguments: tuple[str, ...], message: str
 ) -> None:

@@ -130,6 +130,7 @@ async def assert_shows_only(
         assert sorted(key.name for key in listed.keys) == sorted(keys), name
 
 
+@pytest.mark.long
 async def test_node_that_missed_a_purge_and_a_log_trim_brings_no_deleted_key_back(
     cluster: Cluster,
 ) -> None:

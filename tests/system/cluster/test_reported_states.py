@@ -44,6 +44,7 @@ def remarks(cluster: Cluster, name: str) -> str:
     return "\n".join(one["text"] for one in found)
 
 
+@pytest.mark.long
 def test_revoked_token_is_no_deleted_key_and_the_leader_has_no_skew(cluster: Cluster) -> None:
     created = cluster.printed_by("--json", "token", "create", "brief", "--permission", "read")
     cluster.kvp2p("token", "revoke", json.loads(created)["id"])
@@ -60,6 +61,7 @@ def test_status_and_metrics_report_a_gateway_that_has_died(cluster: Cluster) -> 
     assert cluster.metric("n2", 'kvp2p_node_logged_problems{event="child_died"}') == 1
 
 
+@pytest.mark.long
 def test_node_of_another_wire_version_is_not_ready_and_all_nodes_name_both_versions(
     cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -116,6 +116,7 @@ def project(tmp_path: Path) -> Path:
     return tmp_path
 
 
+@pytest.mark.long
 def test_worker_reads_from_a_node_and_is_loaded_again_after_a_change(
     conformance_cluster: Cluster, project: Path
 ) -> None:

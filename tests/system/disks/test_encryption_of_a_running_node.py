@@ -130,6 +130,7 @@ def test_restarted_processes_of_a_node_do_not_need_the_key_again(nodes: Nodes) -
     wait_until(lambda: nodes.status()["encryption"]["problem"] == "")
 
 
+@pytest.mark.long
 def test_status_warns_of_a_master_key_that_is_not_used_yet(nodes: Nodes) -> None:
     key = make_key(nodes, "first.key")
     nodes.stop(1)

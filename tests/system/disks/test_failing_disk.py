@@ -29,6 +29,7 @@ FAILED_COMMIT = "failed: mdb_txn_commit: Input/output error. Check the kernel lo
         ),
     ],
 )
+@pytest.mark.long
 def test_node_process_restarts_until_the_disk_works_and_reads_continue(
     short_tmp_path: Path, disk_shim: Path, fault: str, number: int, message: str
 ) -> None:
