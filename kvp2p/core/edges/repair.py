@@ -1,7 +1,7 @@
 """The repair of an edge's store, after a scrub has found damage, or when its state hash differs.
 
-Decides: its steps. They are those of a member (`machine/replication/repair.py`), but signed parts
-need no majority.
+Decides: when a different state hash starts a repair, and its steps. They are those of a member
+(`machine/replication/repair.py`), but signed parts need no majority.
 
 1. *Count* the rows again, so that the totals name all namespaces that have rows.
 2. *Copy* the rows that differ, with a snapshot.
