@@ -526,11 +526,14 @@ class Links:
                 self._on_rewind(epoch)
             else:
                 state.epoch = epoch
+        # New edges that start together get their answers before any of their addresses is stored.
+        is_too_early = state.certificate is None and certificate.site and not renewal.neighbours
         self._enrol(link, renewal)
         self._failures, self._renewed_ns = ["", ""], state.now_ns
         # Each renewal brings a member a report. So no relay can have this edge forgotten.
         renewal_ns = min(_RENEWAL_NS, renewal.forget_after_s * 1_000 * MS or NEVER)
         renewal_ns = renewal_ns if state.clock.is_precise else _SLOW_RENEWAL_NS
+        renewal_ns = _EARLY_RENEWAL_NS // 2 if is_too_early else renewal_ns
         self._renew_at_ns = state.now_ns + state.jitter(renewal_ns)
         self.review()
 

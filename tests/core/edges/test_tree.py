@@ -507,3 +507,10 @@ def test_edges_spread_over_the_members_when_all_return_and_when_a_member_dies() 
     after = [len(one.machine.sessions) for one in world.members[1:]]
     assert sum(after) == 30
     assert all(new > old for new, old in zip(after, before[1:], strict=True))
+
+
+def test_new_edges_that_start_at_the_same_moment_form_one_tree() -> None:
+    world = World()
+    edges = [world.add_edge(f"e{index}", "shop") for index in range(3)]
+    world.run(12)
+    assert world.roots(edges) == ["e0"]
