@@ -1,0 +1,69 @@
+"""Times that a user types, such as '10 minutes ago', and times that a command prints.
+
+Decides: a time without a zone is in UTC, as all times that the commands print.
+Keeps true: `parse_time` accepts what `format_time` returns, and loses no millisecond.
+In and out: text in, unix milliseconds out, and the reverse.
+"""
+
+from __future__ import annotations
+
+import re
+from datetime import UTC, datetime, timedelta
+from fractions import Fraction
+from typing import Final
+
+from kvp2p.cli.failures import usage
+
+_START: Final = datetime(1970, 1, 1, tzinfo=UTC)
+_MILLISECOND: Final = timedelta(milliseconds=1)
+_UNIT_MS: Final = {
+    name: length_ms
+    for length_ms, names in (
+        (1_000, "s sec secs second seconds"),
+        (60_000, "m min mins minute minutes"),
+        (3_600_000, "h hour hours"),
+        (86_400_000, "d day days"),
+        (604_800_000, "w week weeks"),
+    )
+    for name in names.split()
+}
+_AGO: Final = re.compile(r"([0-9]{1,12}(?:\.[0-9]{1,6})?) *([a-z]+) +ago")
+# `fromisoformat` would also read a plain number as a date.
+_DATE: Final = re.compile(r"[0-9]{4}-[0-9]{2}-[0-9]{2}")
+
+
+def parse_time(text: str, now_ms: int) -> int:
+    """Return a time in unix milliseconds. It may be in the future.
+
+    `text` is 'now', like '10 minutes ago', or in ISO 8601. Raises Failure for any other text, and
+    for a time before 1970.
+    """
+    time_ms = _parsed(text.strip().lower(), now_ms)
+    if time_ms is None:
+        usage(
+            f"invalid time {text!r}; write it like '10 minutes ago', '2 hours ago' or "
+            f"{format_time(now_ms // 1_000 * 1_000).replace('.000', '')} (without a zone it is UTC)"
+        )
+    if time_ms < 0:
+        usage(f"the time {text!r} is before 1970; use a later one")
+    return time_ms
+
+
+def _parsed(text: str, now_ms: int) -> int | None:
+    if text == "now":
+        return now_ms
+    if (ago := _AGO.fullmatch(text)) and ago[2] in _UNIT_MS:
+        return now_ms - int(Fraction(ago[1]) * _UNIT_MS[ago[2]])
+    if not _DATE.match(text):
+        return None
+    try:
+        moment = datetime.fromisoformat(text.upper().replace(" UTC", "Z"))
+    except ValueError:
+        return None
+    return (moment.replace(tzinfo=moment.tzinfo or UTC) - _START) // _MILLISECOND
+
+
+def format_time(time_ms: int) -> str:
+    """Return unix milliseconds as text in UTC, such as 2026-03-01T12:30:05.250Z."""
+    moment = _START + time_ms * _MILLISECOND
+    return moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")
