@@ -97,9 +97,9 @@ CHECKS: Final[dict[str, str]] = {
         " restored or copied from elsewhere by a new one"
     ),
     Refusal.NOT_ADMITTED: (
-        "the cluster does not know this node, or knows it with another key. If its directory was"
-        " not copied or restored from elsewhere, create a new node: `kvp2p join-token create`, then"
-        " `kvp2p init --join`"
+        "the cluster does not know this node, or knows it with another key. A cluster that was"
+        " restored from an archive knows no member of the original. If no directory was copied or"
+        " restored, create a new node: `kvp2p join-token create`, then `kvp2p init --join`"
     ),
     Refusal.NOT_ENCRYPTED: "links need TLS: check that no proxy between the nodes removes it",
     Refusal.SELF: "the URL leads to this node itself: `join` needs the URL of another node",

@@ -262,8 +262,8 @@ async def _check_authority(transport: Transport, token: JoinToken) -> None:
     if hashlib.sha256(certificate).digest() != token.fingerprint:
         raise ConfigError(
             f"{token.address} belongs to another cluster than the join token, or the token is from "
-            "before `kvp2p cluster rotate-ca`, or an attacker on the network poses as the cluster. "
-            "Nothing was sent. Create a new token on a member"
+            "before `kvp2p cluster rotate-ca` or a restore, or an attacker on the network poses as "
+            "the cluster. Nothing was sent. Create a new token on a member"
         )
     if peer is None or not is_issued_by(peer.certificate, certificate, time.time()):
         raise ConfigError(

@@ -103,11 +103,20 @@ class SigningRow(Struct, frozen=True):
 
     The last of `keys` is its public key. The earlier ones lead to it. `occasion` is the
     `signing_occasion` of the state in which the key was made.
+
+    `withheld` is the generation of the key that a restore has made, or 0 after `kvp2p edge adopt`.
+    Members show only the later keys, so no edge of the original cluster can follow them [E8].
     """
 
     salt: Key32
     keys: Annotated[tuple[Succession, ...], Meta(min_length=1, max_length=SIGNING_KEYS_MAX)]
     occasion: bytes = b""
+    withheld: Annotated[int, Meta(ge=0)] = 0
+
+    @property
+    def shown_keys(self) -> tuple[Succession, ...]:
+        """The successions that a member sends to an edge."""
+        return tuple(one for one in self.keys if one.generation > self.withheld)
 
 
 def signing_occasion(authority: bytes, removed: Iterable[NodeId]) -> bytes:

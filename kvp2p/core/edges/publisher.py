@@ -328,7 +328,7 @@ class PublisherMachine:
             return
         proof = self._key.sign(listener_context(self._cluster, event.tls_key))
         head = (WIRE_VERSION, self._cluster, self._txn.identity.name, nonce, proof)
-        self._send(session, messages.Challenge(*head, self._signing.keys))
+        self._send(session, messages.Challenge(*head, self._signing.shown_keys))
 
     def _close(self, session: _Session, reason: str, code: str = "") -> None:
         self._send(session, messages.Goodbye(code, reason[:EXPLANATION_CHARS_MAX]))

@@ -80,15 +80,20 @@ def next_signing_row(
     salt: bytes,
     present: SigningRow | None,
     occasion: bytes = b"",
+    old_cluster_key: bytes | None = None,
 ) -> SigningRow:
-    """Return the row of a new signing key. `salt` is 32 random bytes."""
+    """Return the row of a new signing key. `salt` is 32 random bytes.
+
+    A restore passes the `old_cluster_key` of `present`. The succession is then withheld [E8].
+    """
     new = PrivateKey(cluster_key, salt)
-    old = new if present is None else PrivateKey(cluster_key, present.salt)
+    old = new if present is None else PrivateKey(old_cluster_key or cluster_key, present.salt)
     keys = () if present is None else present.keys
     generation = keys[-1].generation + 1 if keys else 0
     signature = old.sign(_succession(cluster, generation, new.public_key))
     keys = (*keys, Succession(generation, new.public_key, signature))
-    return SigningRow(salt, keys[-SIGNING_KEYS_MAX:], occasion)
+    withheld = generation if old_cluster_key or present is None else present.withheld
+    return SigningRow(salt, keys[-SIGNING_KEYS_MAX:], occasion, withheld)
 
 
 def newest_key(cluster: ClusterId, known: Succession, keys: Sequence[Succession]) -> Succession:

@@ -78,9 +78,16 @@ def public_key_of(private_key: str) -> bytes:
 
 
 def create_authority(
-    cluster: ClusterId, cluster_key: bytes, now: float, replaced: Authority | None = None
+    cluster: ClusterId,
+    cluster_key: bytes,
+    now: float,
+    replaced: Authority | None = None,
+    old_cluster_key: bytes | None = None,
 ) -> Authority:
-    """Create an authority for a cluster, or the successor of `replaced`."""
+    """Create an authority for a cluster, or the successor of `replaced`.
+
+    After a restore, `replaced` is sealed with `old_cluster_key`.
+    """
     key = ec.generate_private_key(ec.SECP256R1())
     # Each authority has its own name. Otherwise a client that trusts several of them could not tell
     # which one has issued a certificate.
@@ -93,7 +100,7 @@ def create_authority(
     previous: tuple[str, ...] = ()
     if replaced is not None:
         with suppress(StoreCorrupt):  # then clients need the new certificate at once
-            older_key = _load(unseal(replaced, cluster_key))
+            older_key = _load(unseal(replaced, old_cluster_key or cluster_key))
             older = x509.load_pem_x509_certificate(replaced.certificate.encode())
             bridge = _sign(older_key, older.subject, key, name)
             bridges = (bridge, *replaced.bridges)[:PREVIOUS_MAX]

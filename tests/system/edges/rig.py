@@ -12,8 +12,9 @@ from typing import Any
 from kvp2p import Client
 from kvp2p.server.config import CONFIG_FILE, load_config
 from kvp2p.server.listeners import with_address
-from kvp2p.server.supervisor.data_directory import create_cluster, create_edge
+from kvp2p.server.supervisor.data_directory import create_cluster, create_edge, create_member
 from scripts.programs.cluster.ports import choose_ports
+from tests.server.supervisor.restored_copy import restored_copy
 from tests.system.disks.nodes import ROOT, Answer, request
 from tests.waiting import WAIT_S, wait_until
 
@@ -127,6 +128,26 @@ class EdgeCluster:
         edge.start()
         edge.wait_until_ready()
         return edge
+
+    def add_member(self, name: str, through: Served) -> Served:
+        """Join and start a member, and wait until it is ready."""
+        with through.client() as admin:
+            join_token = admin.admin("POST", "/join-tokens", {})["join_token"]
+        directory = through.directory.with_name(f"{through.directory.name}-{name}")
+        create_member(directory, name, join_token, {**_ports(), "gateways": 1})
+        member = Served(directory, through.token)
+        self._stack.callback(member.stop)
+        member.start()
+        member.wait_until_ready()
+        return member
+
+    def restore(self, name: str, mesh_port: int) -> Served:
+        """Return a node that is restored with the present data. It does not run yet."""
+        settings = {**_ports(), "mesh_port": mesh_port, "gateways": 1}
+        restored_copy(self.member.directory, self._directory / name, settings)
+        restored = Served(self._directory / name, self.member.token)
+        self._stack.callback(restored.stop)
+        return restored
 
 
 def _ports() -> dict[str, object]:
