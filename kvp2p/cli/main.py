@@ -141,6 +141,7 @@ _add_command(group, "list", edges.list_edges, only_reads=True)
 _add_command(group, "set", edges.change)
 _add_command(group, "remove", edges.remove)
 _add_command(group, "rewind", edges.rewind)
+_add_command(group, "adopt", edges.adopt)
 
 group = _add_group("join-token", "Let new machines join the cluster.")
 _add_command(group, "create", cluster.create_join_token)

@@ -217,6 +217,7 @@ class EdgeInfo(EdgeSettings, kw_only=True):
     version: str = ""
     copied: bool = False  # two processes use its name
     beyond_fork: bool = False  # it has writes that the epoch of the cluster lacks
+    awaits_adoption: bool = False  # it is from before the restore of the cluster
     problems: list[str] = []
 
 
@@ -241,6 +242,7 @@ class EdgeTotals(Struct, kw_only=True):
     copied_names: list[str] = []
     beyond_fork: int = 0
     beyond_fork_names: list[str] = []
+    awaiting_adoption: int = 0
     unanswered: list[str] = []  # members whose reports are missing
 
 

@@ -332,6 +332,13 @@ class Calls:
         """
         yield from self.admin("POST", "/rewind-edges", {"epoch": epoch})
 
+    def adopt_edges(self, epoch: str) -> Plan[None]:
+        """Let the edges of the original follow this cluster, which was restored from an archive.
+
+        `epoch` must be that of `edges()`. This needs an admin token.
+        """
+        yield from self.admin("POST", "/adopt-edges", {"epoch": epoch})
+
     def admin(self, method: str, path: str, document: object = None) -> Plan[dict[str, Any]]:
         """Send a request to /admin/v1 plus `path`, and return the JSON of the response, or {}.
 

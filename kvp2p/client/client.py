@@ -386,6 +386,7 @@ class Client(_Base[httpx.Client]):
     change_edge = _blocking(Calls.change_edge)
     remove_edge = _blocking(Calls.remove_edge)
     rewind_edges = _blocking(Calls.rewind_edges)
+    adopt_edges = _blocking(Calls.adopt_edges)
     admin = _blocking(Calls.admin)
 
     @property
@@ -438,6 +439,7 @@ class AsyncClient(_Base[httpx.AsyncClient]):
     change_edge = _awaited(Calls.change_edge)
     remove_edge = _awaited(Calls.remove_edge)
     rewind_edges = _awaited(Calls.rewind_edges)
+    adopt_edges = _awaited(Calls.adopt_edges)
     admin = _awaited(Calls.admin)
 
     async def _exchange(self, step: SendRequest) -> Response | ConnectionLost:

@@ -110,6 +110,11 @@ def test_rewind_names_the_edges_beyond_the_fork_and_asks(cli: Cli) -> None:
     assert (stored() or b"").endswith(done["epoch"].encode())
 
 
+def test_adopt_changes_nothing_in_a_cluster_that_was_not_restored(cli: Cli) -> None:
+    done = cli("edge", "adopt")
+    assert (done.status, done.err) == (0, "No edge waits for adoption; nothing was changed.\n")
+
+
 def test_edges_with_the_longest_texts_do_not_hide_the_others(cli: Cli) -> None:
     noise = random.Random(1)
     letters = [chr(one) for one in range(0x20000, 0x2A000)]

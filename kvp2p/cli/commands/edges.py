@@ -1,4 +1,4 @@
-"""`kvp2p edge`: list, change, remove and rewind edges.
+"""`kvp2p edge`: list, change, remove, rewind and adopt edges.
 
 Keeps true: `remove` removes nothing unless the cluster has all edges that it names.
 """
@@ -160,3 +160,37 @@ def rewind(session: Session, yes: Yes = False) -> None:
         client.rewind_edges(found.epoch)
     text = "Each such edge drops its data within a minute, or when it returns."
     report(session, {"epoch": found.epoch, "edges": names}, text)
+
+
+@with_session
+def adopt(session: Session, yes: Yes = False) -> None:
+    """Let the edges of the original follow a cluster that was restored from an archive.
+
+    Until this command, the restored cluster feeds none of them, so a trial restore does no harm.
+    After it, each edge that reaches this cluster leaves the original for good, without joining
+    again. An edge with later writes drops all its data, and answers no reads until it has the
+    restored data. Watchers get `reset`.
+
+    First check the restored data, and stop the members of the original: an edge stays with them
+    while they answer. Also remove the edges that were removed after the restored time.
+
+    An edge finds this cluster at the address of an old member, or by its setting `join`.
+
+    Example:
+      kvp2p edge adopt
+    """
+    with session.client() as client:
+        found = client.edges()
+    names = [one.name for one in found.edges if one.awaits_adoption]
+    document = {"epoch": found.epoch, "edges": names}
+    if not names:
+        report(session, document, "No edge waits for adoption; nothing was changed.")
+        return
+    if not yes:
+        chosen = some_of(names, len(names))
+        question = f"Let {chosen} leave the original for good, and drop all later writes?"
+        confirm(question, "nothing was changed")
+    with session.client() as client:
+        client.adopt_edges(found.epoch)
+    text = "Each follows this cluster when it reaches a member; see `kvp2p edge list`."
+    report(session, document, f"Adopted {counted(len(names), 'edge')}. {text}")

@@ -59,3 +59,7 @@ def describe_edges(summary: EdgeTotals) -> Iterator[tuple[str, bool]]:
         names = some_of(summary.beyond_fork_names, summary.beyond_fork)
         advice = "Such edges get no new writes until you run `kvp2p edge rewind`."
         yield f"The cluster has lost writes that are still on {names}. {advice}", True
+    if summary.awaiting_adoption:
+        waiting = f"Waiting for adoption: {counted(summary.awaiting_adoption, 'edge')}."
+        advice = "This restored cluster feeds no edge of the original until `kvp2p edge adopt`."
+        yield f"{waiting} {advice}", True

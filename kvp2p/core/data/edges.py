@@ -21,13 +21,13 @@ from hashlib import blake2b
 from typing import Annotated, Final, NewType, TypeVar
 
 import msgspec
-from msgspec import Meta, Struct
+from msgspec import Meta, Struct, structs
 
 from kvp2p.core.data.entry import ROW_HEAD_BYTES, is_value
 from kvp2p.core.data.log_entry import Purge
 from kvp2p.core.data.operations import Condition, Delete, Put
 from kvp2p.core.data.system_rows import StoredNamespace, decode_value, encode_value
-from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, NamespaceId, NodeId, Version
+from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, EpochId, NamespaceId, NodeId, Version
 from kvp2p.core.limits import (
     EDGE_CERTIFICATE_MS,
     EDGE_NAME_CHARS_MAX,
@@ -65,6 +65,7 @@ class EdgeRow(Struct, frozen=True, omit_defaults=True):
     site             edges of one site and with the same patterns link to each other
     url              where its neighbours dial it, or ""
     forget_after_s   the cluster removes the edge after this long without contact. 0: never
+    generation       that of the signing key when the edge joined
     """
 
     public_key: Key32
@@ -73,6 +74,7 @@ class EdgeRow(Struct, frozen=True, omit_defaults=True):
     url: Url = ""
     is_writable: bool = False
     forget_after_s: Annotated[int, Meta(ge=0)] = 0
+    generation: Annotated[int, Meta(ge=0)] = 0
 
 
 class EdgeTerms(Struct, frozen=True, omit_defaults=True):
@@ -82,9 +84,10 @@ class EdgeTerms(Struct, frozen=True, omit_defaults=True):
     is_writable: bool = False
     forget_after_s: Annotated[int, Meta(ge=0)] = 0
 
-    def row(self, public_key: bytes, site: str | None) -> EdgeRow:
+    def row(self, public_key: bytes, site: str | None, generation: int) -> EdgeRow:
         """Return the row of a new edge."""
-        return EdgeRow(public_key, self.namespaces, site, "", self.is_writable, self.forget_after_s)
+        terms = (self.is_writable, self.forget_after_s)
+        return EdgeRow(public_key, self.namespaces, site, "", *terms, generation)
 
 
 class Succession(Struct, frozen=True, array_like=True):
@@ -196,6 +199,18 @@ def edge_change(name: str, edge: EdgeRow | None, replaces: Version) -> tuple[Put
         condition = Condition.VERSION_IS
         return revocation, Delete(SYSTEM_NAMESPACE, edge_key(name), condition, replaces, True)
     return revocation, edge_put(name, edge, replaces)._replace(is_atomic=True)
+
+
+def edge_rewind(epoch: EpochId) -> Put:
+    """Return the write that lets edges drop their data if they are beyond the fork of an epoch."""
+    return Put(SYSTEM_NAMESPACE, REWIND_KEY, epoch.hex().encode())
+
+
+def edge_adoption(signing: SigningRow, replaces: Version, epoch: EpochId) -> tuple[Put, Put]:
+    """Return the atomic write with which a restored cluster takes over the original's edges."""
+    value = encode_value(structs.replace(signing, withheld=0))
+    shown = Put(SYSTEM_NAMESPACE, SIGNING_KEY, value, None, 0, Condition.VERSION_IS, replaces)
+    return shown._replace(is_atomic=True), edge_rewind(epoch)._replace(is_atomic=True)
 
 
 def stream_of(patterns: Iterable[str]) -> StreamId:

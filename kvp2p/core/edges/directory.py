@@ -110,6 +110,11 @@ class Directory:
             if edge.url:
                 insort(self._sites.setdefault((edge.site, known.stream), []), name)
 
+    def awaits_adoption(self, name: str) -> bool:
+        """Return whether an edge is from before a restore, and is not adopted yet [E8]."""
+        withheld = self.signing.withheld if self.signing else 0
+        return self.edges[name].row.generation < withheld
+
     def neighbours_of(self, name: str, random: Random) -> tuple[Address, ...]:
         """Return the next edges of the same site and stream by name, and some random ones."""
         known = self.edges[name]
@@ -120,4 +125,5 @@ class Directory:
             half = EDGE_NEIGHBOURS_MAX // 2
             steps[half:] = [int(random.random() * count) for _ in range(half)]
         chosen = dict.fromkeys(names[(start + step) % count] for step in steps)
-        return tuple(Address(one, self.edges[one].row.url) for one in chosen if one != name)
+        others = (one for one in chosen if one != name and not self.awaits_adoption(one))
+        return tuple(Address(one, self.edges[one].row.url) for one in others)

@@ -74,9 +74,15 @@ _ADDRESSES_NS: Final = 60_000 * MS  # a root that cannot reach a neighbour renew
 _DIALS_MAX: Final = 6  # to members, and again to neighbours
 _RELAYS_MAX: Final = 2  # the first one, which `--via` may have named, and the last that worked
 _NOT_MEMBER: Final = (
-    "it has not proved that it is a member: it may be behind, removed, or restored from a backup "
-    "that is older than this edge's signing key"
+    "it has not proved that it is a member: it may be behind or removed, or its cluster was "
+    "restored to a time before this edge's signing key. To follow such a cluster, join it with "
+    "`kvp2p init` and an empty directory"
 )
+_NOT_ADOPTED: Final = (
+    "it belongs to a cluster that was restored from an archive. This edge keeps its data, and "
+    "follows that cluster only after an administrator runs `kvp2p edge adopt` there"
+)
+_UNPROVEN: Final = (_NOT_MEMBER, _NOT_ADOPTED)
 
 
 class Way(NamedTuple):
@@ -318,7 +324,10 @@ class Links:
             state.upstream = None
             state.notice("upstream_lost", upstream=link.name, reason=reason)
         if link.is_member and not (link.is_open or link.is_race):
-            self._failures[link.is_tunnel] = f"{'via ' * link.is_tunnel}{link.url}: {reason}"
+            way, last = f"{'via ' * link.is_tunnel}{link.url}: ", self._failures[link.is_tunnel]
+            # After a restore, the addresses of the lost members must not hide the one that answers.
+            if last.startswith(way) or reason in _UNPROVEN or not last.endswith(_UNPROVEN):
+                self._failures[link.is_tunnel] = way + reason
         elif not link.is_member and link.number < 0:
             has_lasted = link.is_open and state.now_ns - link.began_ns > _NEIGHBOUR_BACKOFF_NS_MAX
             previous_ns = 0 if has_lasted else self._retries.get(link.name, (0, 0))[1]
@@ -400,7 +409,12 @@ class Links:
         if link.is_member:
             key = newest_key(state.cluster, state.enrolment.key, challenge.keys)
             if not is_signed(key.public_key, covered, challenge.proof):
-                raise RemoteProtocolError(_NOT_MEMBER)
+                if not challenge.withholds_keys:
+                    raise RemoteProtocolError(_NOT_MEMBER)
+                if _NOT_ADOPTED not in self.failure:
+                    state.notice("edge_not_adopted", "warning", peer=link.url, reason=_NOT_ADOPTED)
+                self.close(link, _NOT_ADOPTED)
+                return
             link.name = challenge.name
             if key != state.enrolment.key:
                 state.notice("signing_key_changed", generation=key.generation)

@@ -151,6 +151,7 @@ class Challenge(_EdgeMessage, frozen=True, tag=1):
 
     `proof` is its signature of its TLS key. A member signs with the cluster's key, and sends
     `keys`. An edge signs with its own key, and sends its `certificate`.
+    `withholds_keys` only explains a proof that the edge cannot verify [E8].
     """
 
     wire_version: _Count
@@ -160,6 +161,7 @@ class Challenge(_EdgeMessage, frozen=True, tag=1):
     proof: Signature
     keys: Successions = ()
     certificate: bytes = b""
+    withholds_keys: bool = False
 
 
 class EdgeProof(_EdgeMessage, frozen=True, tag=2):

@@ -328,7 +328,8 @@ class PublisherMachine:
             return
         proof = self._key.sign(listener_context(self._cluster, event.tls_key))
         head = (WIRE_VERSION, self._cluster, self._txn.identity.name, nonce, proof)
-        self._send(session, messages.Challenge(*head, self._signing.shown_keys))
+        keys, withholds = self._signing.shown_keys, self._signing.withheld > 0
+        self._send(session, messages.Challenge(*head, keys, withholds_keys=withholds))
 
     def _close(self, session: _Session, reason: str, code: str = "") -> None:
         self._send(session, messages.Goodbye(code, reason[:EXPLANATION_CHARS_MAX]))
@@ -390,8 +391,9 @@ class PublisherMachine:
         covered = dialler_context(self._cluster, session.tls_key, session.nonce)
         if known is None or not is_signed(known.row.public_key, covered, proof.proof):
             reason = (
-                f"the cluster has no edge {proof.name} with this key: it was removed or forgotten. "
-                "To use this machine again, run `kvp2p init` with an empty directory"
+                f"the cluster has no edge {proof.name} with this key: it was removed or forgotten, "
+                "or the cluster was restored to a time before it joined. To use this machine "
+                "again, run `kvp2p init` with an empty directory"
             )
             if self._lag_ms() or not self._is_covered:
                 self._close(session, "this member is behind, and does not know this edge")
@@ -400,6 +402,10 @@ class PublisherMachine:
             return
         if not self._is_covered:
             self._close(session, "this member is catching up")
+            return
+        if self.directory.awaits_adoption(proof.name):
+            # It has ignored a proof that it cannot verify. The original may have removed it [E8].
+            self._close(session, "this edge waits for `kvp2p edge adopt`")
             return
         del self._unproven[session.number]
         others = [one for one in self.sessions.values() if one.name == proof.name]

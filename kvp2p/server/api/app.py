@@ -20,6 +20,7 @@ reads the store.
     GET    /admin/v1/edges                    admin       the edges, with their last reports
     PUT    /admin/v1/edges/{edge}             admin       changes an edge; DELETE removes it
     POST   /admin/v1/rewind-edges             admin       lets edges drop writes of an old epoch
+    POST   /admin/v1/adopt-edges              admin       lets edges follow a restored cluster
     GET    /admin/v1/leader                   admin       the last leader that the node knows
     POST   /admin/v1/leader/move              admin       hands over; only the leader does it
     POST   /admin/v1/leader/force             admin       makes this node lead without a majority
@@ -153,6 +154,7 @@ class Api:
                 DELETE=(edges.remove, audit_log.REMOVE_EDGE),
             ),
             route("/admin/v1/rewind-edges", POST=(edges.rewind, audit_log.REWIND_EDGES)),
+            route("/admin/v1/adopt-edges", POST=(edges.adopt, audit_log.ADOPT_EDGES)),
             route("/admin/v1/leader", GET=(cluster.leader, SHOW_CLUSTER)),
             route("/admin/v1/leader/move", POST=(cluster.move_leader, audit_log.MOVE_LEADER)),
             route("/admin/v1/leader/force", POST=(cluster.force_leader, audit_log.FORCE_LEADER)),

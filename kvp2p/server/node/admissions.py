@@ -111,7 +111,7 @@ class Admissions:
         def row(txn: ReadTransaction, terms: JoinTerms) -> Put | None:
             if terms.edge is None:
                 raise RequestError("unauthorized", "the join token admits only members")
-            _enrolment(txn)  # it must not fail after the write
+            generation = _enrolment(txn).key.generation  # it must not fail after the write
             known = decode_row_value(txn.row(SYSTEM_NAMESPACE, edge_key(edge.name)), EdgeRow)
             if known is not None and known.public_key == edge.public_key:
                 return None
@@ -122,7 +122,7 @@ class Admissions:
                     f"the cluster has {'an edge' if known else 'a member'} with the name "
                     f"{edge.name} already. Choose another name with --name{hint}",
                 )
-            return edge_put(edge.name, terms.edge.row(edge.public_key, edge.site), None)
+            return edge_put(edge.name, terms.edge.row(edge.public_key, edge.site, generation), None)
 
         await self._admit(secret, row, remote, edge.name, is_edge=True)
         log.info("edge_admitted", edge=edge.name, remote=remote)

@@ -78,8 +78,8 @@ def test_write_that_admits_a_machine_counts_a_use_and_keeps_the_expiry() -> None
 
 
 def test_edge_gets_the_terms_of_its_join_token() -> None:
-    row = EdgeTerms(("a*",), is_writable=True, forget_after_s=60).row(bytes(32), "berlin")
-    assert row == EdgeRow(bytes(32), ("a*",), "berlin", is_writable=True, forget_after_s=60)
+    row = EdgeTerms(("a*",), is_writable=True, forget_after_s=60).row(bytes(32), "berlin", 3)
+    assert row == EdgeRow(bytes(32), ("a*",), "berlin", "", True, 60, generation=3)
 
 
 def test_join_token_holds_only_under_its_authority() -> None:

@@ -14,17 +14,20 @@ from msgspec import structs
 from kvp2p.core.data.edges import (
     REVOKED_PREFIX,
     REWIND_KEY,
+    SIGNING_KEY,
     EdgeRow,
+    SigningRow,
     decode_row_value,
     edge_key,
     edge_put,
 )
 from kvp2p.core.data.messages import Member
 from kvp2p.core.data.operations import Put
-from kvp2p.core.data.system_rows import LEADER_KEY, encode_leader
+from kvp2p.core.data.system_rows import LEADER_KEY, encode_leader, encode_value
 from kvp2p.core.edges.contacts import ROUND_MS, ContactPage, LastReport
 from kvp2p.core.edges.messages import BEYOND_FORK
-from kvp2p.core.ids import SYSTEM_NAMESPACE, EpochId, NodeId, Stamp, make_version
+from kvp2p.core.edges.signatures import next_signing_row
+from kvp2p.core.ids import SYSTEM_NAMESPACE, ClusterId, EpochId, NodeId, Stamp, make_version
 from kvp2p.core.transaction.apply import apply_batch
 from kvp2p.core.transaction.batches import NodeStateBatch
 from kvp2p.server.audit.audit_log import AuditLog
@@ -207,6 +210,41 @@ async def test_rewind_is_stored_only_for_the_epoch_that_the_operator_has_seen(
         assert (await client.post("/admin/v1/rewind-edges", json={"epoch": epoch})).is_success
         assert (mesh.row(REWIND_KEY) or b"").endswith(epoch.encode())
         assert (await logged(mesh.rest, 2))[1]["operation"] == "edge.rewind"
+
+
+async def test_edges_of_the_original_are_listed_as_waiting_and_kept_until_their_adoption(
+    short_tmp_path: Path,
+) -> None:
+    async with two_members(short_tmp_path) as mesh:
+        client, epoch = mesh.rest.client, (await mesh.listed())["epoch"]
+        not_restored = await client.post("/admin/v1/adopt-edges", json={"epoch": epoch})
+        assert (not_restored.status_code, mesh.row(REWIND_KEY)) == (400, None)
+        assert "was not restored" in not_restored.text
+        cluster, key = ClusterId(bytes(16)), bytes(32)
+        first = next_signing_row(cluster, key, key, None)
+        signing = next_signing_row(cluster, b"new", key, first, old_cluster_key=key)
+        mesh.add("old", forget_after_s=60)
+        mesh.rest.writer.write(Put(SYSTEM_NAMESPACE, SIGNING_KEY, encode_value(signing)))
+        mesh.rest.writer.write(edge_put("new", EdgeRow(key, ("*",), generation=1), None))
+        mesh.lead(mesh.n1)
+        with closing(AuditLog(AuditSettings(), short_tmp_path, "n1")) as audit:
+            for now_ms in range(0, 5 * ROUND_MS, ROUND_MS):
+                await mesh.rest.api.edges.forget_silent(audit, now_ms)
+        found = await mesh.listed()
+        assert [one["awaits_adoption"] for one in found["edges"]] == [False, True]
+        assert found["edges"][1]["problems"] == ["it waits for `kvp2p edge adopt`"]
+        assert found["summary"]["awaiting_adoption"] == 1
+
+        statuses = [
+            (await client.post("/admin/v1/adopt-edges", json={"epoch": one})).status_code
+            for one in ("ff" * 4, epoch, epoch)
+        ]
+        assert statuses == [400, 204, 400]
+        assert decode_row_value(mesh.row(SIGNING_KEY), SigningRow) == structs.replace(
+            signing, withheld=0
+        )
+        assert (await mesh.listed())["summary"]["awaiting_adoption"] == 0
+        assert (await logged(mesh.rest, 4))[2]["operation"] == "edge.adopt"
 
 
 async def test_only_the_leader_forgets_and_only_when_all_members_answer(

@@ -59,6 +59,7 @@ def test_restored_cluster_has_no_member_and_no_join_token_of_a_full_original(
     assert summary.voters.voter_ids() == {VoterId(node, summary.disk)}
     assert (summary.settings, summary.removed) == (ClusterSettings(replace_after_s=77), frozenset())
     assert summary.state.epoch.forks == (position,)
+    assert summary.state.log_start > position  # even an edge at the fork takes a snapshot
 
 
 def test_each_restore_has_new_keys_and_withholds_their_succession(tmp_path: Path) -> None:

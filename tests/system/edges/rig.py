@@ -117,10 +117,11 @@ class EdgeCluster:
         is_writable: bool = False,
         site: str | None = None,
         via: str | None = None,
+        admin: Client | None = None,
     ) -> Served:
-        """Join and start an edge, and wait until it is ready."""
+        """Join and start an edge, and wait until it is ready. `admin` names another cluster."""
         terms = {"edge": True, "namespaces": ["menu*"], "writable": is_writable}
-        join_token = self.admin.admin("POST", "/join-tokens", terms)["join_token"]
+        join_token = (admin or self.admin).admin("POST", "/join-tokens", terms)["join_token"]
         all_settings = {**_ports(), **(settings or {})}
         create_edge(self._directory / name, name, join_token, all_settings, site=site, via=via)
         edge = Served(self._directory / name, self.token)

@@ -1,5 +1,7 @@
 """A restored cluster runs within reach of the original, and of its edges."""
 
+from functools import partial
+from itertools import islice
 from pathlib import Path
 
 import pytest
@@ -7,6 +9,7 @@ import pytest
 from kvp2p import Client
 from kvp2p.core.errors import ConfigError
 from kvp2p.server.supervisor.data_directory import create_member
+from scripts.programs.cluster.ports import choose_ports
 from tests.system.edges.rig import Served, edge_cluster
 from tests.waiting import wait_until
 
@@ -15,6 +18,10 @@ pytestmark = [pytest.mark.slow, pytest.mark.long]
 
 def member_names(node: Served) -> list[str]:
     return sorted(one["name"] for one in node.status()["members"])
+
+
+def has_restored_data(edge: Served) -> bool:
+    return edge.ask("GET", "/v1/menu/soup").body == b"restored"
 
 
 def test_restored_node_at_the_address_of_a_lost_member_stays_apart(tmp_path: Path) -> None:
@@ -45,3 +52,38 @@ def test_restored_node_at_the_address_of_a_lost_member_stays_apart(tmp_path: Pat
         assert (member_names(original), cluster.admin.edges().epoch) == (["n1", "n2"], epoch)
         assert "other_epoch" not in original.log() + restored.log()
         assert restored.ask("GET", "/v1/menu/bread").status == 404
+
+
+def test_edges_follow_a_restored_cluster_only_after_their_adoption(tmp_path: Path) -> None:
+    with edge_cluster(tmp_path) as cluster:
+        (port,) = choose_ports(1)
+        cluster.admin.put("menu", "soup", "old")
+        relay = cluster.add_edge("relay", {"join": [f"wss://127.0.0.1:{port}"]}, site="shop")
+        till = cluster.add_edge("till", site="shop")  # it will need a tunnel through the relay
+        restored = cluster.restore("r1", port)
+        cluster.admin.put("menu", "later", "only the edges will have this")
+        restored.start()
+        restored.wait_until_ready()
+        with till.client() as reader, restored.client() as admin:
+            admin.put("menu", "soup", "restored")
+            new = cluster.add_edge("new", admin=admin)
+            assert new.ask("GET", "/v1/menu/soup").body == b"restored"
+            assert "Waiting for adoption: 2 edges" in restored.command("status").stderr
+            assert "use --yes" in restored.command("edge", "adopt").stderr
+            wait_until(lambda: till.ask("GET", "/v1/menu/later").status == 200)
+            watch = reader.watch("menu")
+            assert [one.key for one in islice(watch, 3)] == ["later", "soup", ""]
+
+            cluster.member.stop()
+            wait_until(lambda: "`kvp2p edge adopt`" in str(relay.status()))
+            for edge in (relay, till):
+                assert edge.ask("GET", "/readyz").status == 200
+                assert edge.ask("GET", "/v1/menu/soup").body == b"old"
+
+            assert "Adopted 2 edges" in restored.command("edge", "adopt", "--yes").stderr
+            for edge in (relay, till):
+                wait_until(partial(has_restored_data, edge))
+                assert edge.ask("GET", "/v1/menu/later").status == 404
+            changes = [(one.event, one.key) for one in islice(watch, 3)]
+            assert changes == [("reset", ""), ("put", "soup"), ("ready", "")]
+        assert "`kvp2p edge adopt`" in relay.log()

@@ -1,4 +1,4 @@
-"""The edges: list, change, remove and rewind them, and forget those that stay silent.
+"""The edges: list, change, remove, rewind and adopt them, and forget those that stay silent.
 
 Decides: the state of an edge, and when the members are asked for their contacts.
 Keeps true:
@@ -27,7 +27,18 @@ from starlette.responses import Response
 
 from kvp2p.client.admin_documents import EdgeInfo, EdgeList, EdgeSettings, EdgeTotals, SiteInfo
 from kvp2p.client.status.wording import shown_duration
-from kvp2p.core.data.edges import REWIND_KEY, EdgeRow, Patterns, edge_change, edge_put
+from kvp2p.core.data.edges import (
+    SIGNING_KEY,
+    EdgeRow,
+    Patterns,
+    SigningRow,
+    decode_row_value,
+    edge_adoption,
+    edge_change,
+    edge_put,
+    edge_rewind,
+)
+from kvp2p.core.data.entry import row_version
 from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.operations import Acknowledge, Condition, Delete, Ending, Outcome, Put
 from kvp2p.core.data.system_rows import Permission
@@ -42,7 +53,7 @@ from kvp2p.core.edges.contacts import (
 from kvp2p.core.edges.directory import Directory, KnownEdge
 from kvp2p.core.edges.messages import BEYOND_FORK
 from kvp2p.core.errors import RequestError, StoreError
-from kvp2p.core.ids import SYSTEM_NAMESPACE, NodeId
+from kvp2p.core.ids import SYSTEM_NAMESPACE, EpochId, NodeId
 from kvp2p.core.limits import (
     ATOMIC_OPERATIONS_MAX,
     EDGE_FORGET_SECONDS_MIN,
@@ -126,6 +137,9 @@ class EdgeSurvey:
             _describe(name, rows[name].row, reports.get(name), listened_ms, clock_ms, epoch)
             for name in sorted(rows)
         ]
+        for edge in edges:
+            if self._directory.awaits_adoption(edge.name):
+                edge.awaits_adoption, edge.problems = True, ["it waits for `kvp2p edge adopt`"]
         return edges, _summary(edges, unanswered)
 
     async def _ask_members(self) -> list[_MemberContacts]:
@@ -180,7 +194,9 @@ class EdgeSurvey:
 
     async def forget_silent(self, audit: AuditLog, now_ms: int) -> None:
         """Run one round. Every member follows the rows, so a new leader can go on at once."""
-        rows = dict(self.rows())
+        # An edge that waits for its adoption cannot report, so its silence means nothing.
+        is_waiting = self._directory.awaits_adoption
+        rows = {name: edge for name, edge in self.rows().items() if not is_waiting(name)}
         if not (self._forgetting.is_due(rows, now_ms) and self._leads()):
             return
         # A node that has been replaced as the leader may not know all members.
@@ -261,6 +277,7 @@ def _summary(edges: Sequence[EdgeInfo], unanswered: list[str]) -> EdgeTotals:
         copied_names=copied[:_NAMES_MAX],
         beyond_fork=len(beyond_fork),
         beyond_fork_names=beyond_fork[:_NAMES_MAX],
+        awaiting_adoption=sum(one.awaits_adoption for one in edges),
         unanswered=unanswered,
     )
 
@@ -297,7 +314,7 @@ def _urgency(edge: EdgeInfo) -> tuple[bool, bool, bool, int]:
 
 
 class AdminEdges:
-    """The routes under /admin/v1/edges, and /admin/v1/rewind-edges."""
+    """The routes under /admin/v1/edges, /admin/v1/rewind-edges and /admin/v1/adopt-edges."""
 
     def __init__(
         self, permissions: ClusterPermissions, node: NodeClient, survey: EdgeSurvey
@@ -364,18 +381,38 @@ class AdminEdges:
 
     async def rewind(self, request: Request) -> Response:
         """Let the edges that are beyond the fork of an epoch drop their data."""
+        epoch = await self._named_epoch(request)
+        return empty_response(await self._write(request, [edge_rewind(epoch)]))
+
+    async def adopt(self, request: Request) -> Response:
+        """Let the edges of the original follow this restored cluster."""
+        epoch = await self._named_epoch(request)
+        await self._node.read_index()  # this node may lack the latest signing key
+        with self._permissions.view(request, Permission.ADMIN) as (view, _):
+            row = view.stored_row(SYSTEM_NAMESPACE, SIGNING_KEY)
+        signing = decode_row_value(row, SigningRow)
+        if row is None or signing is None or not signing.withheld:
+            raise RequestError(
+                "bad_request",
+                "this cluster was not restored from an archive, or has adopted its edges already; "
+                "nothing was changed. See `kvp2p edge list`",
+            )
+        writes = edge_adoption(signing, row_version(row), epoch)
+        return empty_response(await self._write(request, writes))
+
+    async def _named_epoch(self, request: Request) -> EpochId:
+        """Return the present epoch. Raises RequestError unless the request names it."""
         self._permissions.require(request, Permission.ADMIN)  # check before reading the body
         wanted = (await read_object(request)).get("epoch")
         with self._permissions.view(request, Permission.ADMIN) as (view, _):
-            epoch = view.transaction.epoch.id.hex()
-        if wanted != epoch:
+            epoch = view.transaction.epoch.id
+        if wanted != epoch.hex():
             raise RequestError(
                 "bad_request",
-                f"epoch must be the present epoch of this node, {epoch}; nothing was changed",
+                f"epoch must be the present epoch of this node, {epoch.hex()}; nothing was changed",
             )
-        guarded(request).subject = epoch
-        put = Put(SYSTEM_NAMESPACE, REWIND_KEY, epoch.encode())
-        return empty_response(await self._write(request, [put]))
+        guarded(request).subject = epoch.hex()
+        return epoch
 
     async def _find(self, request: Request, name: str) -> KnownEdge:
         await self._node.read_index()  # this node may lack the edge, or its latest row

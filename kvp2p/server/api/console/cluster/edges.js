@@ -81,12 +81,14 @@ function sitePage(root, signal, site) {
 }
 
 // The numbers of all edges, or of those of a site.
-function stateSummary({ edges, sites, states, copied, beyond_fork: beyondFork, unanswered }) {
+function stateSummary({ edges, sites, states, copied, unanswered, ...totals }) {
+  const { beyond_fork: beyondFork, awaiting_adoption: waiting } = totals;
   const remarks = [
     copied > 0 && `Two processes use the name of ${count(copied, "edge")}.`,
     beyondFork > 0 &&
       `The cluster has lost writes that are still on ${count(beyondFork, "edge")}. Such edges ` +
         "get no new writes until you run `kvp2p edge rewind`.",
+    waiting > 0 && `Waiting for \`kvp2p edge adopt\`: ${count(waiting, "edge")}.`,
     unanswered.length > 0 && `The reports that reach ${unanswered.join(", ")} are missing.`,
   ].filter(Boolean);
   const counts = Object.entries(states)
