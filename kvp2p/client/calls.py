@@ -26,11 +26,13 @@ from kvp2p.client.documents import (
     KeyInfo,
     KeyPage,
     Namespace,
+    PageAt,
     PastVersion,
     UrlToken,
     WrittenVersion,
     key_page,
     operation_document,
+    page_at,
     past_version_of,
 )
 from kvp2p.client.errors import RequestFailed, Unavailable, failure_of
@@ -221,6 +223,23 @@ class Calls:
             if page["list_complete"]:
                 return
             cursor = page["cursor"]
+
+    def list_at(
+        self,
+        namespace: str,
+        at: int | str,
+        prefix: str = "",
+        *,
+        changed: bool = False,
+        cursor: str | None = None,
+    ) -> Plan[PageAt]:
+        """Return a page of the keys as they were at a time in unix milliseconds, or at a version.
+
+        With `changed`, it has only the keys that differ now. `find` reads a value by its version.
+        Raises RequestFailed `history_too_short` unless the node knows the exact state.
+        """
+        target = target_of(namespace, at=str(at), changed=changed, prefix=prefix, cursor=cursor)
+        return page_at(_document((yield from self._nodes.read(target))))
 
     def watch(
         self,

@@ -175,6 +175,48 @@ class PastVersion:
 
 
 @dataclass(frozen=True, slots=True)
+class ValueInfo:
+    """A value of a key. `has_value` is false if the node never got all of a large value."""
+
+    version: str
+    size: int
+    metadata: Any
+    expires_at: int | None
+    has_value: bool
+
+
+@dataclass(frozen=True, slots=True)
+class KeyAt:
+    """A key at an earlier time, and now. None means that it has no value."""
+
+    name: str
+    then: ValueInfo | None
+    now: ValueInfo | None
+
+
+@dataclass(frozen=True, slots=True)
+class PageAt:
+    """One page of the keys at an earlier time. `version` is that of the cluster's latest write."""
+
+    keys: tuple[KeyAt, ...]
+    cursor: str | None
+    version: str
+
+
+def page_at(document: dict[str, Any]) -> PageAt:
+    """Return the page in the response to `?at=`."""
+
+    def value(one: dict[str, Any] | None) -> ValueInfo | None:
+        if one is None:
+            return None
+        rest = (one.get("metadata"), one.get("expiration"), one.get("has_value", True))
+        return ValueInfo(one["version"], one["size"], *rest)
+
+    keys = (KeyAt(k["name"], value(k.get("then")), value(k.get("now"))) for k in document["keys"])
+    return PageAt(tuple(keys), document.get("cursor"), document["version"])
+
+
+@dataclass(frozen=True, slots=True)
 class UrlToken:
     """A token for the query parameter `token`, which can only read below one prefix."""
 

@@ -23,6 +23,7 @@ from kvp2p.core.data.log_entry import KeyedRow, RowKey, Tail
 from kvp2p.core.data.messages import Member
 from kvp2p.core.ids import ID_BYTES, AccountId, DiskId, NamespaceId, Stamp, Version, version_stamp
 from kvp2p.core.limits import CACHED_ROWS_MAX, HISTORY_TRIM_ROWS_MAX, KEY_BYTES_MAX
+from kvp2p.core.transaction.chunk_rows import ChunkRows
 from kvp2p.core.transaction.store_port import (
     ChunkState,
     Identity,
@@ -242,13 +243,31 @@ class StoreWriteTransaction(StoreReadTransaction):
 
     def keep_replaced(self, replacements: Sequence[Replacement]) -> None:
         if self._history_bytes_max:
-            self._set_history(history.add_replaced(self.tables, self.history_totals, replacements))
+            self._set_history(history.add_replaced(*self._history(), replacements))
+        else:
+            self.note_history_gap(max(row_version(new) for _, _, new in replacements))
 
-    def keep_loose(self, full_key: bytes, row: bytes) -> None:
+    def keep_late(self, full_key: bytes, row: bytes) -> None:
         if self._history_bytes_max:
-            stamp = version_stamp(max(self.position, self.uncovered, row_version(row)))
-            totals, stored = self.history_totals, self._row_at(full_key)
-            self._set_history(history.add_loose(self.tables, totals, full_key, stored, row, stamp))
+            stored, stamp = self._row_at(full_key), self._stamp_now(row)
+            self._set_history(history.add_loose(*self._history(), full_key, stored, row, stamp))
+
+    def keep_purged(self, full_key: bytes, row: bytes) -> None:
+        if self._history_bytes_max:
+            stamp = self._stamp_now(row)
+            self._set_history(history.add_purged(*self._history(), full_key, row, stamp))
+        else:
+            self.note_history_gap(row_version(row))
+
+    def _stamp_now(self, row: bytes) -> Stamp:
+        return version_stamp(max(self.position, self.uncovered, row_version(row)))
+
+    def _history(self) -> tuple[WritableTables, ChunkRows, history.HistoryTotals]:
+        return self.tables, ChunkRows(self), self.history_totals
+
+    def note_history_gap(self, upto: Version) -> None:
+        totals = self.history_totals
+        self._set_history(totals._replace(start=max(totals.start, version_stamp(upto))))
 
     def detach_history(self, full_key: bytes, row: bytes) -> None:
         totals = self.history_totals
@@ -258,8 +277,7 @@ class StoreWriteTransaction(StoreReadTransaction):
         return self._drop_history(self._history_bytes_max, older_than, HISTORY_TRIM_ROWS_MAX)
 
     def _drop_history(self, bytes_max: int, older_than: Stamp, rows_max: int) -> bool:
-        before = self.history_totals
-        totals, has_more = history.drop_oldest(self.tables, before, bytes_max, older_than, rows_max)
+        totals, has_more = history.drop_oldest(*self._history(), bytes_max, older_than, rows_max)
         self._set_history(totals)
         return has_more
 

@@ -121,13 +121,13 @@ class CommitLedger:
         """Look at the store of a node that begins to lead. Yield the violations."""
         log, term = self._logs[txn.epoch.id], txn.term_vote.term
         # A later term may have committed more while the votes were on their way.
-        last = next(one for one in self._branch(log.last) if version_term(one) < term)
+        last = next(one for one in self.branch(log.last) if version_term(one) < term)
         if not log.may_branch and not self.is_on_branch(last, txn.tail.last):
             yield Problem("I2", f"leads without {last.hex()}, which is committed")
 
     def is_on_branch(self, version: Version, position: Version) -> bool:
         """Return whether a version lies on the branch that ends at a position."""
-        return next((one for one in self._branch(position) if one <= version), None) == version
+        return next((one for one in self.branch(position) if one <= version), None) == version
 
     def abandoned(self, last: Version, stores: Sequence[MemoryStore]) -> Iterator[Abandoned]:
         """Yield the committed positions that are not on the branch to `last`.
@@ -135,7 +135,7 @@ class CommitLedger:
         `stores` are those that are left at the end.
         """
         committed = set[Version]().union(*(log.positions for log in self._logs.values()))
-        for version in sorted(committed.difference(self._branch(last), (VERSION_ZERO,))):
+        for version in sorted(committed.difference(self.branch(last), (VERSION_ZERO,))):
             one = self._positions[version]
             has_disk = any(store in one.holders for store in stores)
             is_kept = version in self.kept_at_fork
@@ -147,7 +147,7 @@ class CommitLedger:
 
     # --- the tree
 
-    def _branch(self, position: Version) -> Iterator[Version]:
+    def branch(self, position: Version) -> Iterator[Version]:
         """Iterate over a position and all before it, backwards."""
         while position in self._positions:
             yield position
@@ -175,14 +175,14 @@ class CommitLedger:
             if position not in self._positions:
                 self._positions[position] = _Position(after, row_key, voters_of(txn))
                 after = position
-        log = _Log({VERSION_ZERO, *self._branch(txn.position)}, txn.position)
+        log = _Log({VERSION_ZERO, *self.branch(txn.position)}, txn.position)
         self._logs[txn.epoch.id] = log
         self.kept_at_fork |= {row_version(row) for _, _, row in txn.all_rows()} - log.positions
         if txn.log_start > fork:  # the store had rows beyond the fork
             self.is_exact = False
 
     def _hold(self, last: Version, holder: Hashable) -> None:
-        for position in self._branch(last):
+        for position in self.branch(last):
             holders = self._positions[position].holders
             if holder in holders:
                 return
@@ -200,7 +200,7 @@ class CommitLedger:
         log, position = self._logs[txn.epoch.id], txn.position
         if position in log.positions:
             return
-        new = _until(self._branch(position), log.positions)
+        new = _until(self.branch(position), log.positions)
         if not new:
             yield Problem("I5", f"applied {position.hex()}, which no leader has written")
             return

@@ -44,6 +44,7 @@ from scripts.simulator.history import (
     content_of,
 )
 from scripts.simulator.host import Host
+from scripts.simulator.past_states import COMPARED, PastStates
 from scripts.simulator.virtual_time import MS, Schedule
 
 # Notices of a machine that report a broken rule, each with the number of the rule. They are
@@ -115,6 +116,7 @@ class Recorder:
         self._votes: dict[tuple[EpochId, int, VoterId], str] = {}  # the candidate of each vote
         self._may_ask: set[str] = set()  # nodes that have got a pre-vote or a TimeoutNow
         self._atomic_views = AtomicViews()
+        self._past_states = PastStates(self.ledger)
         self._positions = {"issued": 0, "delivered": 0}
 
     # --- clients
@@ -188,6 +190,8 @@ class Recorder:
             self.alarm(host, "I7", f"replaced {result.repaired.rows} rows that were not damaged")
         for text in self._atomic_views.on_applied(host, batch, result):
             self.alarm(host, "C17", text)
+        for text in self._past_states.on_applied(host, batch, is_damaged=host is self.damaged):
+            self.alarm(host, "C19", text)
         for entry in batch.entries if isinstance(batch, AppendBatch | ApplyBatch) else ():
             judged = self._judged.get(entry.position)
             if judged is not None and judged[0] == entry:
@@ -302,6 +306,7 @@ class Recorder:
             yield Measured(now_ns, "", f"positions {what}", count, 0)
         for what, count in self._atomic_views.counts.items():
             yield Measured(now_ns, "", what, count, 0)
+        yield Measured(now_ns, "", COMPARED, self._past_states.compared, 0)
 
 
 def _is_pre_vote(message: Message) -> bool:

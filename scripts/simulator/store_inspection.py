@@ -26,13 +26,14 @@ from kvp2p.core.data.entry import (
     row_version,
 )
 from kvp2p.core.ids import SYSTEM_NAMESPACE, NamespaceId, Version
+from kvp2p.core.limits import HISTORY_LINKS_MAX
 from kvp2p.core.transaction.chunk_rows import shown_row
 from kvp2p.core.transaction.garbage_collection import purge_at
 from kvp2p.core.transaction.row_join import state_hash_seed
 from kvp2p.core.transaction.store_port import ChunkState, ReadTransaction, system_rows_under
 from kvp2p.core.transaction.system_state import is_namespace_deleted
 from kvp2p.store.read_transaction import StoreReadTransaction
-from kvp2p.store.tables.layout import CHUNKS, STATE_MARK, decode_chunk_state
+from kvp2p.store.tables.layout import CHUNKS, HISTORY, STATE_MARK, decode_chunk_state
 from scripts.simulator.history import (
     ABSENT_CONTENT,
     StoredPosition,
@@ -159,10 +160,12 @@ def chunk_counts(
     rows = [row for _, _, row in txn.all_rows()]
     rows += [pending.shown for pending in txn.pending_rows() if pending.shown]
     needed = Counter(chunk for row in rows for chunk in row_chunks(row))
-    named = needed + Counter(chunk for _, _, row in txn.journal_rows() for chunk in row_chunks(row))
+    kept = [row for _, _, row in txn.journal_rows()]
+    kept += [entry[1:] for _, entry in txn.tables.scan(HISTORY) if entry[0] < HISTORY_LINKS_MAX]
+    named = needed + Counter(chunk for row in kept for chunk in row_chunks(row))
     counted = []
     for chunk, state, content in chunk_states(txn):
-        # A row that was still pending has entered the journal without its chunks.
+        # A row that was still pending has entered the journal or the history without its chunks.
         is_sound = chunk in named and chunk not in needed
         if state.is_stored:
             is_sound = content is not None and chunk_id(content) == chunk

@@ -151,7 +151,7 @@ def test_history_names_the_authors_that_other_nodes_know(
         ["current", "5", "eve", "", ""],
         ["deleted", "", "bob", "", ""],
         ["kept", "4", "ada", "", '{"a": "é"}'],
-        ["gone", "40000", "ada", "", ""],
+        ["kept", "40000", "ada", "", ""],
     ]
     assert (rows[1][0], result.err) == (newest, "")
     with monkeypatch.context() as terminal:
@@ -197,7 +197,6 @@ def test_restore_key_explains_versions_without_a_value(
 ) -> None:
     large, deleted = admin.put(space, "k", bytes(40_000)), admin.delete(space, "k")
     for version, status, message in (
-        (large, 1, "it had 40000 bytes, and large values are dropped"),
         (deleted, 3, "this version is a deletion"),
         ("0" * 40, 1, "does not know the version"),
         ("abc", 2, "VERSION must be a version"),
@@ -205,6 +204,8 @@ def test_restore_key_explains_versions_without_a_value(
         result = run_command("restore-key", space, "k", version)
         assert (result.status, message in result.err) == (status, True), result.err
     assert admin.get(space, "k") is None
+    assert run_command("restore-key", space, "k", large).status == 0
+    assert admin.get(space, "k") == bytes(40_000)
 
 
 @pytest.mark.long

@@ -8,7 +8,7 @@ z.
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 from itertools import combinations
 from random import Random
 from typing import Any, TypeVar
@@ -111,6 +111,8 @@ from kvp2p.core.transaction.row_join import state_hash_seed
 from kvp2p.core.transaction.row_runs import hash_runs
 from kvp2p.core.transaction.store_port import Identity
 from kvp2p.core.transaction.system_state import is_namespace_deleted
+from kvp2p.store.tables.history import chunked_row_in
+from kvp2p.store.tables.layout import HISTORY
 from scripts.simulator.memory_store import MemoryStore
 from scripts.simulator.store_inspection import chunk_states
 
@@ -324,7 +326,10 @@ def staged_in(store: MemoryStore) -> list[ChunkId]:
 
 
 def chunks_in(store: MemoryStore) -> list[ChunkId]:
-    """Return the ids of all stored chunks, and check the reference counts and hashes."""
+    """Return the ids of the stored chunks, without those that only the history needs.
+
+    Also check the reference counts and hashes.
+    """
     listed: dict[ChunkId, int] = {}
     with store.read() as txn:
         pending = {one.version: one.shown for one in txn.pending_rows()}
@@ -334,15 +339,18 @@ def chunks_in(store: MemoryStore) -> list[ChunkId]:
         for row in rows + [row for _, _, row in txn.journal_rows()]:
             for chunk in row_chunks(row):
                 listed[chunk] = listed.get(chunk, 0) + 1
+        replaced = (chunked_row_in(entry) for _, entry in txn.tables.scan(HISTORY))
+        kept = Counter(chunk for row in replaced if row for chunk in row_chunks(row))
         stored = []
         for chunk, state, content in chunk_states(txn):
-            assert state.references == listed.pop(chunk, 0)
+            needed = listed.pop(chunk, 0)
+            assert state.references == needed + kept.pop(chunk, 0)
             assert state.references or txn.is_staged(chunk)
             assert state.is_stored == (content is not None)
             assert content is None or chunk_id(content) == chunk
-            if content is not None:
+            if content is not None and (needed or txn.is_staged(chunk)):
                 stored.append(chunk)
-        assert listed == {}
+        assert (listed, kept) == ({}, Counter())
     return stored
 
 

@@ -47,7 +47,7 @@ def change_at_random(txn: StoreWriteTransaction, random: Random, kept: set[bytes
         case way if stored:
             rows.remove(*KEY, stored)
             if way == "purge":
-                rows.keep(*KEY, stored)
+                txn.keep_late(b"".join(KEY), stored)
                 kept.add(stored)
     rows.finish()
 
@@ -61,7 +61,8 @@ def test_history_finds_every_kept_row_from_every_version(monkeypatch: pytest.Mon
             with store.write() as txn:
                 change_at_random(txn, random, kept)
                 assert list(txn.replaced_rows(KEY, NEWEST)) == sorted(kept, reverse=True), seed
-                assert txn.history_bytes == len(kept) * (49 + history.ROW_OVERHEAD_BYTES), seed
+                entries = txn.tables.count(HISTORY)
+                assert txn.history_bytes == entries * (49 + history.ROW_OVERHEAD_BYTES), seed
         with store.write() as txn:
             expected = sorted(kept, reverse=True)
             for at, row in enumerate(expected):

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import json
 import sys
+import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, replace
 from itertools import islice, takewhile
@@ -46,7 +47,7 @@ def history(
     STATE is one of these:
       current  `kvp2p get` prints this version
       kept     `kvp2p restore-key` can bring it back
-      gone     the value has expired, or was large (over 32 KiB) and has been replaced
+      gone     the value has expired, or was replaced before this node had all of it
       deleted  the key was deleted at this time
 
     A node keeps old versions for a day, within 64 MiB: see [replica] log_age_ms and
@@ -173,7 +174,7 @@ def restore_key(
 
     This also brings back a deleted key. The token must be allowed to read and to write.
     An old version that had an expiry keeps that time, unless you use one of the options.
-    Expired values, and replaced values of over 32 KiB, are gone and cannot be restored.
+    Expired values cannot be restored. For many keys, use `kvp2p undo`.
 
     If another write arrives while the command runs, nothing is written (exit code 3).
     To protect all writes since you looked at the history, pass its current version as --if-match.
@@ -234,9 +235,11 @@ def _old_value(client: Client, namespace: str, key: str, version: str) -> Found:
     if known.event == "delete":
         advice = "Restore the version before it, or delete the key with `kvp2p delete`."
         raise Failure(REFUSED, "version_is_deletion", "this version is a deletion", advice)
-    if known.expires_at is not None and (known.size or 0) <= INLINE_VALUE_BYTES_MAX:
-        reason = f"it expired at {moment(known.expires_at)}"
+    is_small = (known.size or 0) <= INLINE_VALUE_BYTES_MAX
+    if known.expires_at is not None and (is_small or known.expires_at <= time.time()):
+        reason, advice = f"it expired at {moment(known.expires_at)}", ""
     else:
-        reason = f"it had {known.size} bytes, and large values are dropped when replaced or expired"
+        reason = "it was replaced before this node had received all of it"
+        advice = "Another member may have it: use --url."
     message = f"the value of this version is gone: {reason}"
-    raise Failure(NOT_FOUND, "version_not_found", message, "A backup may still have it.")
+    raise Failure(NOT_FOUND, "version_not_found", message, advice)

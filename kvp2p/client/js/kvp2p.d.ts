@@ -81,6 +81,20 @@ export interface KeyPage {
   cursor: string | null;
 }
 
+export interface ValueInfo {
+  version: string;
+  size: number;
+  metadata?: unknown;
+  expiration?: number;
+}
+
+/** A key at an earlier time, and now. Without a value, the field is missing. */
+export interface KeyAt {
+  name: string;
+  then?: ValueInfo & { has_value: boolean };
+  now?: ValueInfo;
+}
+
 export interface PastVersion {
   version: string;
   event: "put" | "delete";
@@ -216,6 +230,17 @@ export class Client {
     key: string,
     options?: PageOptions,
   ): Promise<{ versions: PastVersion[]; cursor: string | null }>;
+
+  /**
+   * Return a page of the keys as they were at a time in unix milliseconds, or at a version. With
+   * `changed`, it has only the keys that differ now. Fails with `history_too_short` unless the node
+   * knows the exact state.
+   */
+  listAt(
+    namespace: string,
+    at: number | string,
+    options?: PageOptions & { prefix?: string; changed?: boolean },
+  ): Promise<{ keys: KeyAt[]; version: string; cursor: string | null }>;
 
   /**
    * Yield the existing keys, `ready`, and then every change. After a break, the watch continues at

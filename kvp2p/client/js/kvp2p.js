@@ -120,6 +120,12 @@ export class Client {
     return { versions: page.versions, cursor: page.cursor ?? null };
   }
 
+  async listAt(namespace, at, { prefix, changed, limit, cursor, signal } = {}) {
+    const query = { at: String(at), changed, prefix, limit, cursor };
+    const page = await this.#json({ path: namespacePath(namespace), query }, signal);
+    return { keys: page.keys, version: page.version, cursor: page.cursor ?? null };
+  }
+
   async namespaces({ linearizable, signal } = {}) {
     return (await this.#json({ path: "/v1", linearizable }, signal)).namespaces;
   }

@@ -10,12 +10,14 @@ Keeps true
 * I5: applying never judges or refuses: the leader has done that (`judge.py`).
 * I6: a snapshot also removes rows, except in the ranges that it calls equal.
   The position rises only at its end.
+* Whenever the store skips states of the log, or leaves them, it notes a gap in its history.
 * I9: a part of a snapshot is compared with a limited number of stored rows in one transaction.
 In and out: a `Batch` in, a `BatchResult` out.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from itertools import islice, takewhile
 from typing import assert_never
@@ -220,6 +222,19 @@ def _rows_between(
     return takewhile(lambda one: upto is None or one[:2] <= upto, txn.all_rows(after=after))
 
 
+def _skipped_upto(written: Sequence[KeyedRow], position: Version) -> Version:
+    """Return the newest row of a client that a pull has brought in place of an earlier one.
+
+    Such a row is at its own position too, or that position follows after the entry.
+    """
+    versions = (
+        row_version(row)
+        for (namespace, _, row), count in Counter(written).items()
+        if namespace != SYSTEM_NAMESPACE and (count > 1 or row_version(row) > position)
+    )
+    return max(versions, default=VERSION_ZERO)
+
+
 class _BatchApplier:
     """Applies one batch to one transaction, and collects the result."""
 
@@ -278,6 +293,8 @@ class _BatchApplier:
             newest = Version(max([row[12:32] for _, _, row in rows]))
             if newest > entry.position:
                 txn.set_uncovered(max(txn.uncovered, newest))
+            if newest > entry.position or len(entry.positions) > len(rows):
+                txn.note_history_gap(_skipped_upto(written, entry.position))
         txn.set_tail(txn.tail.advanced(entry.position))
 
     def trim(self, batch: batches.LogTrim) -> None:
@@ -297,6 +314,7 @@ class _BatchApplier:
         txn, part = self.txn, batch.part
         txn.set_uncovered(max(txn.uncovered, part.position, part.uncovered))
         txn.set_gc_horizon(max(txn.gc_horizon, part.gc_horizon))
+        txn.note_history_gap(max(txn.position, txn.uncovered))
         has_rows_here = self._remove_absent_rows(batch) or bool(part.equal)
         if batch.compared_upto is None:
             # The first slice stores the rows. The next part may come before the next slice, and
@@ -385,6 +403,7 @@ class _BatchApplier:
         if newest > fork:
             # The rows beyond the fork are in no entry of the new log, so others need a snapshot.
             txn.set_log_start(position)
+            txn.note_history_gap(position)
 
     def _undo_pending_rows(self) -> Version:
         """Replace rows that lack chunks by those that readers see. Return the position up to which
@@ -419,6 +438,7 @@ class _BatchApplier:
         txn.set_disk(batch.disk)
         txn.set_term_vote(TermVote())
         if fork is not None:
+            txn.note_history_gap(max(position, txn.uncovered))
             if not txn.bootstrapped:
                 txn.set_rejoin_fork(min(txn.rejoin_fork, last_shared))
             elif txn.gc_horizon > fork:

@@ -6,7 +6,7 @@ Keeps true
 * I3: while chunks of a row are missing, the row is pending. The position and the state hash count
   it at once, but readers see the row that it replaced.
 * I4: reference counts change in the transaction that changes the rows. A chunk is kept while a
-  stored row or a shown row lists it, or a write in progress has staged it.
+  stored row, a shown row, the journal or the history lists it, or a write has staged it.
 * I9: a result lists a limited number of pending rows and missing chunks. The rest is listed when
   the listed chunks have arrived.
 In and out: changed rows and contents of chunks in; missing chunks out.
@@ -190,6 +190,7 @@ class ChunkRows:
         """
         kept = row_chunks(row) if row else ()
         if old and is_chunked(old) and self._txn.pending(row_version(old)):
+            self.add_references(row or b"\0")  # in place of those that `remove` drops
             self.remove(old)
         elif old and row_checksum_holds(old):
             for chunk in [chunk for chunk in row_chunks(old) if chunk not in kept]:

@@ -20,7 +20,7 @@ from collections.abc import Iterator
 from itertools import islice, takewhile
 from typing import Final
 
-from kvp2p.core.data.entry import is_tombstone, row_version
+from kvp2p.core.data.entry import row_version
 from kvp2p.core.data.log_entry import EXPIRY_KEY_BYTES, Purge, RowKey
 from kvp2p.core.ids import (
     SYSTEM_NAMESPACE,
@@ -76,9 +76,7 @@ def apply_purge(txn: WriteTransaction, rows: RowJoiner, purge: Purge, position: 
         row = txn.row(namespace, key)
         if row is None:  # damage; the state hash will differ, and a repair corrects the index
             continue
-        rows.remove(namespace, key, row)
-        if is_tombstone(row):
-            rows.keep(namespace, key, row)  # so that the history still shows the delete
+        rows.purge(namespace, key, row)
     expired_s = int.from_bytes(purge.expired_upto[:8], "big")
     txn.set_purged(Purged(position, max(txn.purged.expired_s, expired_s)))
     txn.put_positions([(position, (SYSTEM_NAMESPACE, PURGE_MARK + b"".join(purge)))])

@@ -394,9 +394,9 @@ def written_row(
 def row_to_send(txn: ReadTransaction, position: Version, row_key: RowKey, stored: bytes) -> bytes:
     """Return the row that peers get for a position: the written row, or else the stored one.
 
-    A large value that was replaced is not sent, because its chunks are gone.
+    The chunks of a replaced row may be gone. The peer needs them only until it gets the next row.
     """
     row = written_row(txn, position, row_key, stored)
-    if row is None or row is stored or is_chunked(row) or not row_checksum_holds(row):
+    if row is None or row is stored or not row_checksum_holds(row):
         return stored
     return row

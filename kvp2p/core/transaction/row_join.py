@@ -9,7 +9,8 @@ Keeps true
 * I7: rows exist only in a namespace whose system row has a value. Without it, the state hash no
   longer counts the namespace, even if its rows are not swept yet.
 * A change of a row that a recount has passed changes the recount too.
-* A row of a client that loses against another one is added to the history.
+* A row of a client that loses against another one is added to the history. If it is not, the
+  store notes a gap in its history.
 In and out: rows in; changed rows and totals out. The attributes of `RowJoiner` say what else the
 batch changed, such as the deleted namespaces.
 """
@@ -35,6 +36,7 @@ from kvp2p.core.data.entry import (
     is_value,
     join_rows,
     row_state_hash,
+    row_version,
 )
 from kvp2p.core.data.log_entry import KeyedRow
 from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, NamespaceId
@@ -135,18 +137,18 @@ class RowJoiner:
         state = self._states.get(namespace) or self._state_of(namespace)
         if not state.is_live:
             return
-        txn = self._txn
+        txn, is_of_client = self._txn, namespace != SYSTEM_NAMESPACE
         stored = txn.row(namespace, key)
         if stored is None:
             state.rows += 1
         else:
             if not wins and join_rows(stored, row) is stored:
-                if row[12:32] != stored[12:32]:
-                    self.keep(namespace, key, row)
+                if self._keeps_history and is_of_client and row[12:32] != stored[12:32]:
+                    txn.keep_late(namespace + key, row)
                 if is_chunked(stored):
                     self.chunks.show_if_newer(stored, row)
                 return
-            if namespace != SYSTEM_NAMESPACE and row[12:32] != stored[12:32]:
+            if is_of_client and row[12:32] != stored[12:32]:
                 self._keep_replaced([(namespace + key, stored, row)], is_lost=wins)
             state.state_hash -= row_state_hash(namespace, key, stored, self._seed)
             state.count(key, stored, -1)
@@ -220,13 +222,19 @@ class RowJoiner:
         if self._keeps_history and not is_lost:
             self._txn.keep_replaced(replaced)
         else:
-            for full_key, stored, _ in replaced:
+            for full_key, stored, row in replaced:
                 self._txn.detach_history(full_key, stored)
+                self._txn.note_history_gap(row_version(row))
 
-    def keep(self, namespace: NamespaceId, key: bytes, row: bytes) -> None:
-        """Add a row that is not stored to the history, unless it is a system row."""
-        if self._keeps_history and namespace != SYSTEM_NAMESPACE:
-            self._txn.keep_loose(namespace + key, row)
+    def purge(self, namespace: NamespaceId, key: bytes, row: bytes) -> None:
+        """Remove a tombstone or an expired row, and keep the history of its key."""
+        self.remove(namespace, key, row)
+        if namespace == SYSTEM_NAMESPACE:
+            return
+        if self._keeps_history:
+            self._txn.keep_purged(namespace + key, row)
+        else:
+            self._txn.note_history_gap(row_version(row))
 
     def remove(self, namespace: NamespaceId, key: bytes, row: bytes) -> None:
         """Remove the stored row of a key."""
@@ -256,6 +264,7 @@ class RowJoiner:
         else:
             txn.put_row(namespace, key, row)
         self.chunks.replace_damaged(old, row)
+        txn.note_history_gap(txn.position)
         for one, sign in ((old, -1), (row, 1)):
             if one:
                 self._add(state, namespace, key, one, sign)

@@ -51,7 +51,8 @@ class ChunkState:
     """How many rows list a chunk, and whether its content is stored.
 
     `references` counts the stored rows that list the chunk. It also counts the previous row of a
-    key while readers see that row instead of a pending one, and the rows of the journal.
+    key while readers see that row instead of a pending one, and the rows of the journal and of the
+    history.
     """
 
     references: int
@@ -339,8 +340,18 @@ class WriteTransaction(ReadTransaction, Protocol):
         The store limits the size of the history.
         """
 
-    def keep_loose(self, full_key: bytes, row: bytes) -> None:
-        """Add a row to the history that is not stored: a late one, or one that was removed."""
+    def keep_late(self, full_key: bytes, row: bytes) -> None:
+        """Add a row to the history that has arrived after a newer one."""
+
+    def keep_purged(self, full_key: bytes, row: bytes) -> None:
+        """Add a row to the history that a Purge has removed."""
+
+    def note_history_gap(self, upto: Version) -> None:
+        """Store that the history may lack states from before a version.
+
+        Call this whenever rows of clients change in another way than by the next write of the log,
+        or a replaced row is not kept. Rows that the store itself drops need no call.
+        """
 
     def detach_history(self, full_key: bytes, row: bytes) -> None:
         """Keep the history of a key readable, although its stored row goes and is not kept."""

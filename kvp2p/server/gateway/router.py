@@ -103,6 +103,7 @@ class Router:
             (Route.NAMESPACE, b"PUT", submit(writes.create), audit_log.CREATE_NAMESPACE),
             (Route.NAMESPACE, b"DELETE", submit(writes.remove), audit_log.DELETE_NAMESPACE),
             (Route.NAMESPACE, b"POST", submitter.atomic_handler(writes.atomic), PUT_KEY),
+            (Route.PAST, b"GET HEAD", reads.read_past, LIST_KEYS),
             (Route.WATCH, b"GET", watchers.watch, audit_log.WATCH_KEYS),
             (
                 Route.URL_TOKEN,

@@ -65,6 +65,7 @@ ERROR_STATUSES: Final[dict[str, ErrorStatus]] = {
     "request_timeout": ErrorStatus(408, "the request did not arrive in time", retryable=True),
     "last_admin_token": ErrorStatus(409, "the last admin token cannot be revoked"),
     "title_taken": ErrorStatus(409, "another namespace has this title"),
+    "history_too_short": ErrorStatus(410, "the history of this node does not reach back that far"),
     "precondition_failed": ErrorStatus(412, "a key does not meet its condition"),
     "value_too_large": ErrorStatus(413, "the value or the body is over its limit"),
     "metadata_too_large": ErrorStatus(413, "the metadata has over 1024 bytes"),

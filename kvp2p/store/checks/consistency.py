@@ -65,7 +65,7 @@ from kvp2p.store.checks.damaged_tail import check_tail
 from kvp2p.store.encryption.data_keys import NOT_DECRYPTED
 from kvp2p.store.encryption.encrypted_tables import UNREADABLE_POSITION, UNREADABLE_ROW
 from kvp2p.store.read_transaction import StoreReadTransaction
-from kvp2p.store.tables import layout
+from kvp2p.store.tables import history, layout
 from kvp2p.store.tables.layout import scan_rows, split_key
 from kvp2p.store.tables.meta import FIELDS
 
@@ -112,6 +112,7 @@ class StoreCheck:
                 ("tail", self._tail),
                 ("journal", self._journal),
                 ("pending", self._pending),
+                ("history", self._history),
                 ("chunks", self._chunks),
             ]
         )
@@ -328,6 +329,13 @@ class StoreCheck:
 
         return self._entries(view, layout.TOMBSTONES, check)
 
+    def _history(self, view: CheckedView) -> Iterator[int]:
+        def check(_place: bytes, entry: bytes) -> None:
+            if (row := history.chunked_row_in(entry)) is not None:
+                self._chunk_check.check_references(view.reader, None, row)
+
+        return self._entries(view, layout.HISTORY, check)
+
     def _pending(self, view: CheckedView) -> Iterator[int]:
         return self._entries(
             view, layout.PENDING, partial(self._chunk_check.check_pending, view.reader)
@@ -538,7 +546,8 @@ class ChunkCheck:
     * An entry of the table `pending` belongs to a stored row, which has the same version and refers
       to chunks. The row that readers see until all chunks have arrived has a valid checksum.
     * The chunks of a row of the tail are staged and stored. The tail does not count as a reference.
-    * A row of the journal counts as a reference to its chunks. Their contents may be missing.
+    * A row of the journal or the history counts as a reference to its chunks. Their contents may be
+      missing. A damaged chunk that only the history needs is not reported: nothing repairs it.
     * The content of a chunk matches the chunk's id. The chunk's state says correctly whether the
       content is stored. A row refers to the chunk, or the chunk is staged.
 
@@ -550,7 +559,7 @@ class ChunkCheck:
     def __init__(self, report: Callable[[str, bytes | None, str], None]) -> None:
         self._report = report  # `StoreCheck._found`
         # For each chunk: the first row that refers to it, and the number of all references.
-        self._references: dict[ChunkId, tuple[bytes, int]] = {}
+        self._references: dict[ChunkId, tuple[bytes | None, int]] = {}
 
     def check_row_chunks(self, reader: StoreReadTransaction, full_key: bytes, row: bytes) -> None:
         """Check the chunks of a row. The caller has already checked the row's checksum."""
@@ -562,7 +571,9 @@ class ChunkCheck:
                 "a chunk of the value is missing, and the row is not pending",
             )
 
-    def check_references(self, reader: StoreReadTransaction, full_key: bytes, row: bytes) -> bool:
+    def check_references(
+        self, reader: StoreReadTransaction, full_key: bytes | None, row: bytes
+    ) -> bool:
         """Count and check the references of a row. Return whether all its chunks are stored."""
         has_all_chunks = True
         for chunk in row_chunks(row):
@@ -612,12 +623,13 @@ class ChunkCheck:
         for chunk in row_chunks(shown):
             self._count_reference(chunk, full_key)
 
-    def _count_reference(self, chunk: ChunkId, full_key: bytes) -> None:
+    def _count_reference(self, chunk: ChunkId, full_key: bytes | None) -> None:
         first, count = self._references.get(chunk, (full_key, 0))
         self._references[chunk] = (first, count + 1)
 
     def check_content(self, reader: StoreReadTransaction, chunk: ChunkId, content: bytes) -> None:
-        if chunk_id(content) != chunk:
+        is_only_in_history = chunk in self._references and self._first_row_of(chunk) is None
+        if not is_only_in_history and chunk_id(content) != chunk:
             self._report(
                 "chunk", self._first_row_of(chunk), f"the chunk {chunk.hex()} does not match its id"
             )

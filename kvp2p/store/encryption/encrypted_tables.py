@@ -5,7 +5,7 @@ has both while it is being encrypted for the first time. Afterwards, a plain val
 
     table             the encrypted value
     rows, long_keys   begins with a byte from 0x80; a row begins with its kind, 0 to 2
-    history           begins with a byte from 0x80; a plain entry begins with a small count
+    history           begins with a byte from 0x80; a plain entry begins with a lower one
     tail              begins with a byte from 0x80; a plain entry begins with 0x00
     pending, journal  begins with a byte from 0x80; a plain entry begins with a length below 1 024
     log               begins with LOG_MARK, 8 bytes; a plain entry begins with a random namespace id
@@ -14,8 +14,8 @@ has both while it is being encrypted for the first time. Afterwards, a plain val
     meta              only values whose names begin with `secret_`; begins with a byte from 0x80
 
 Keeps true: keys stay readable, because they are an index. So do all values of the tables `expiry`,
-`graves`, `staging` and `history_index`, and the reference counts of chunks: they consist of keys
-and numbers.
+`graves`, `staging`, `history_index` and `history_keys`, and the reference counts of chunks: they
+consist of keys and numbers.
 In and out: like `LmdbTables`. A damaged value raises StoreCorrupt, or is replaced (`UNREADABLE`).
 """
 

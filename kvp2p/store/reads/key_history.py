@@ -1,24 +1,40 @@
-"""The versions of a key that a store still has.
+"""The versions of a key that a store still has, and the keys of a namespace at an earlier time.
 
 Keeps true
 * I3: a large value is listed only when readers see it.
 * I7: the content of an expired value is never returned.
-In and out: a read transaction and a key in, rows out.
+* An earlier state is exact, or it is refused. Values that have expired since are not part of it.
+* I9: the work for one key is limited.
+In and out: a read transaction and a key or a prefix in, rows out.
 """
 
 from __future__ import annotations
 
 import heapq
+import time
 from collections.abc import Iterator
-from itertools import groupby
+from itertools import groupby, takewhile
+from operator import itemgetter
 from typing import Final, NamedTuple
 
-from kvp2p.core.data.entry import is_chunked, row_version
+from kvp2p.core.data.entry import row_chunks, row_version
 from kvp2p.core.data.log_entry import RowKey
-from kvp2p.core.ids import VERSION_BYTES, Version
+from kvp2p.core.errors import RequestError
+from kvp2p.core.ids import (
+    ID_BYTES,
+    VERSION_BYTES,
+    VERSION_ZERO,
+    NamespaceId,
+    Stamp,
+    Version,
+    stamp_wall_ms,
+    version_stamp,
+)
 from kvp2p.core.transaction.chunk_rows import shown_row
 from kvp2p.core.transaction.store_port import ReadTransaction
+from kvp2p.store.read_transaction import StoreReadTransaction
 from kvp2p.store.reads.listing import is_hidden
+from kvp2p.store.tables import history
 
 NEWEST: Final = Version(b"\xff" * VERSION_BYTES)
 
@@ -26,7 +42,7 @@ NEWEST: Final = Version(b"\xff" * VERSION_BYTES)
 class KeyVersion(NamedTuple):
     """A row of a key. `is_current` means that a read returns it now.
 
-    `has_value` is False for a delete, an expired value, and a large value that was replaced.
+    `has_value` is False for a delete, an expired value, and a large value that lacks chunks.
     """
 
     row: bytes
@@ -45,4 +61,64 @@ def versions_of(
     for _, (row, *_) in groupby(rows, row_version):
         is_live = not is_hidden(row, lambda: now_s)
         is_current = is_live and row == shown
-        yield KeyVersion(row, is_current, is_current or (is_live and not is_chunked(row)))
+        yield KeyVersion(row, is_current, is_current or (is_live and has_chunks(txn, row)))
+
+
+def has_chunks(txn: ReadTransaction, row: bytes) -> bool:
+    """Return whether the store has all chunks of a row. A small value needs none."""
+    return all(state and state.is_stored for state in map(txn.chunk_state, row_chunks(row)))
+
+
+class PastKey(NamedTuple):
+    """The row of a key at an earlier time, and its stored row. None means that it has no value."""
+
+    key: bytes
+    then: bytes | None
+    now: bytes | None
+
+    @property
+    def is_changed(self) -> bool:
+        """Whether value, metadata or expiry differ. Versions do not count."""
+        then, now = (row and (row[:12], row[32:]) for row in (self.then, self.now))
+        return then != now
+
+
+def keys_at(
+    txn: StoreReadTransaction,
+    namespace: NamespaceId,
+    prefix: bytes,
+    after: bytes | None,
+    stamp: Stamp,
+    now_s: float,
+) -> Iterator[PastKey]:
+    """Iterate in byte order over the keys after `after` that may have had a value at a stamp, or
+    have one now. The stamp must not be beyond the position of a member.
+
+    Raises RequestError `not_caught_up` and `history_too_short`, and StoreCorrupt.
+    """
+    if not txn.bootstrapped or txn.uncovered != VERSION_ZERO:
+        raise RequestError("not_caught_up", "this node is still catching up with the log")
+    if stamp < (start := txn.history_totals.start):
+        seconds, ms = divmod(stamp_wall_ms(start), 1_000)
+        since = time.strftime(f"%Y-%m-%dT%H:%M:%S.{ms:03}Z", time.gmtime(seconds))
+        message = f"the history of this node reaches back only to {since}"
+        raise RequestError("history_too_short", message)
+    first = prefix if after is None else max(prefix, after + b"\0")
+    full_keys = history.purged_keys(txn.tables, namespace + first)
+    purged = takewhile(lambda full_key: full_key.startswith(namespace), full_keys)
+    # Of two items with the same key, the one with the stored row comes first.
+    rows = heapq.merge(
+        txn.rows(namespace, first), ((one[ID_BYTES:], None) for one in purged), key=itemgetter(0)
+    )
+    last = version_stamp(txn.position)
+
+    def if_live(row: bytes | None) -> bytes | None:
+        return None if row is None or is_hidden(row, lambda: now_s) else row
+
+    for key, ((_, stored), *_) in groupby(rows, itemgetter(0)):
+        if not key.startswith(prefix):
+            return
+        then = stored
+        if stored is None or version_stamp(row_version(stored)) > stamp:
+            then = history.row_before(txn.tables, namespace + key, stored, stamp, last)
+        yield PastKey(key, if_live(then), if_live(stored))

@@ -166,7 +166,7 @@ class View:
         return cached_field(meta.POSITION, raw, self._replica.store.decoded)
 
     @property
-    def transaction(self) -> ReadTransaction:
+    def transaction(self) -> StoreReadTransaction:
         """This view as a full `ReadTransaction`. It ends with the view."""
         store = self._replica.store
         return StoreReadTransaction(store.tables(self._transaction), store.decoded)

@@ -1,10 +1,13 @@
 """The history: rows that newer writes of their keys have replaced.
 
-Decides: the layout of its two tables, and that the rows that were replaced first are dropped first.
-In and out: replaced rows in; the earlier rows of a key out, the newest first.
+Decides: the layout of its tables, and that the rows that were replaced first are dropped first.
+In and out: replaced rows in; the earlier rows of a key out, or its row at an earlier stamp.
 
     history        place → links 1 ‖ row
+                   stamp 8 of a Purge ‖ hash → 0x7f ‖ namespace ‖ key
     history_index  hash ‖ version 20 of a row → its place, without the hash
+    history_keys   namespace ‖ key, with the hash in place of all after 495 bytes →
+                   stamp 8 of a Purge ‖ namespace ‖ key
 
     hash           blake2b-16(namespace ‖ key)
     place          version 20 that replaced the row, with its term moved to the end ‖ hash
@@ -13,7 +16,8 @@ In and out: replaced rows in; the earlier rows of a key out, the newest first.
 A place begins with the time of the replacement. So `history` grows at its end and shrinks at its
 start, and a transaction changes few of its pages. The rows of a key form a chain: the version of
 each row is a *link* to the place of the row before it. A *loose* row has no link that leads to it:
-it has arrived after a newer row, or it is a purged tombstone.
+it has arrived after a newer row, or a Purge has removed it. `history_keys` has the keys that a
+Purge has left with only a history. Each goes when its entry in `history` is dropped.
 
 Keeps true
 1. A row is in the index, or the next newer row of its key in the history links to it. For the
@@ -21,23 +25,38 @@ Keeps true
 2. I9. `links` is 0 for a row in the index. Otherwise it counts the rows since the last such row,
    and stays below HISTORY_LINKS_MAX. So a search follows at most that many links.
 3. I9. A transaction that adds rows also drops old ones, so the history keeps its size limit.
-
-Of a large value, only the row is kept, and not its chunks.
+4. Each row that was written after the stamp `start` is stored or in the history, and links to the
+   row that it has replaced. So a missing link means that the key had no row. The exception is a
+   purged row that has expired and has replaced nothing.
+5. Each row of the history counts as a reference to its chunks, and with its whole value for the
+   size limit. The chunks themselves are missing if the row was replaced before they had arrived.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from itertools import groupby
 from typing import Final, NamedTuple
 
-from kvp2p.core.data.entry import ROW_HEAD_BYTES, row_version
+from kvp2p.core.data.entry import (
+    ROW_HEAD_BYTES,
+    counted_bytes,
+    is_chunked,
+    is_tombstone,
+    row_checksum_holds,
+    row_version,
+)
+from kvp2p.core.errors import StoreCorrupt
 from kvp2p.core.ids import VERSION_ZERO, Stamp, Version, version_stamp
 from kvp2p.core.limits import HISTORY_LINKS_MAX
+from kvp2p.core.transaction.chunk_rows import ChunkRows
 from kvp2p.core.transaction.store_port import Replacement
 from kvp2p.store.tables.layout import (
     HASH_BYTES,
     HISTORY,
     HISTORY_INDEX,
+    HISTORY_KEYS,
+    TABLE_KEY_BYTES_MAX,
     ReadableTables,
     WritableTables,
     short_hash,
@@ -46,16 +65,20 @@ from kvp2p.store.tables.layout import (
 # A row counts as this many bytes more: 47 for its place and for LMDB, and a share of the index.
 ROW_OVERHEAD_BYTES: Final = 84
 _LINKS: Final = [bytes([links]) for links in range(HISTORY_LINKS_MAX)]
+_KEY_MARK: Final = b"\x7f"
+_ORDERED_BYTES: Final = TABLE_KEY_BYTES_MAX - HASH_BYTES
 
 
 class HistoryTotals(NamedTuple):
-    """The size of the history in bytes, and a bound for the rows that may be out of order.
+    """The size of the history in bytes, and two bounds.
 
-    A stored row with a version above `unordered_upto` is newer than the history of its key.
+    A stored row with a version above `unordered_upto` is newer than the history of its key. The
+    history has the state of every key at each stamp from `start` on.
     """
 
     kept: int = 0
     unordered_upto: Version = VERSION_ZERO
+    start: Stamp = Stamp(0)
 
 
 class _Kept(NamedTuple):
@@ -128,8 +151,63 @@ def replaced_rows(
     return (kept.row for kept in _walk(tables, short_hash(full_key), stored, newest))
 
 
+def row_before(
+    tables: ReadableTables, full_key: bytes, stored: bytes | None, stamp: Stamp, last: Stamp
+) -> bytes | None:
+    """Return the row that a key had at a stamp, which must not be below `start`. None is no row.
+
+    `stored` is missing or newer than `stamp`. `last` is the stamp of the store's position. Raises
+    StoreCorrupt if a row is damaged, or has a stamp from a leader whose clock was ignored later.
+    """
+    key_hash = short_hash(full_key)
+    version = _indexed_from(tables, key_hash, b"")
+    while version is not None and version_stamp(Version(version)) <= stamp:
+        # Stamps rise only within a term for certain: the history may have rows of another epoch.
+        version = _indexed_from(tables, key_hash, version[:4] + (stamp + 1).to_bytes(8, "big"))
+    version = version or (stored and row_version(stored))
+    while version:
+        if version_stamp(Version(version)) > last:
+            raise StoreCorrupt("a version of a key has a stamp beyond the position of the store")
+        if (entry := tables.get(HISTORY, _place(version, key_hash))) is None:
+            break
+        row = bytes(entry[1:])
+        if not row_checksum_holds(row) or row_version(row) >= version:
+            raise StoreCorrupt("an earlier version of a key is damaged")
+        version = row_version(row)
+        if version_stamp(version) <= stamp:
+            return row
+    return None
+
+
+def purged_keys(tables: ReadableTables, first: bytes) -> Iterator[bytes]:
+    """Iterate in byte order over the full keys from `first` on that may have only a history."""
+    entries = tables.scan(HISTORY_KEYS, first[:_ORDERED_BYTES])
+    for _, same_start in groupby(entries, lambda entry: entry[0][:_ORDERED_BYTES]):
+        full_keys = sorted(bytes(value[8:]) for _, value in same_start)
+        yield from (full_key for full_key in full_keys if full_key >= first)
+
+
+def chunked_row_in(entry: bytes) -> bytes | None:
+    """Return the row in an entry of `history` if it refers to chunks, and is not damaged."""
+    is_row = len(entry) > ROW_HEAD_BYTES and entry[:1] != _KEY_MARK
+    row = entry[1:] if is_row and is_chunked(entry[1:2]) else None
+    return row if row and row_checksum_holds(row) else None
+
+
+def _counted(chunks: ChunkRows, entry: bytes, *, is_added: bool) -> int:
+    """Add or drop the references of an entry to chunks, and return its size."""
+    row = chunked_row_in(entry)
+    if row is None:
+        return len(entry) - 1 + ROW_OVERHEAD_BYTES
+    (chunks.add_references if is_added else chunks.drop_references)(row)
+    return counted_bytes(b"", row) + ROW_OVERHEAD_BYTES
+
+
 def add_replaced(
-    tables: WritableTables, totals: HistoryTotals, replacements: Sequence[Replacement]
+    tables: WritableTables,
+    chunks: ChunkRows,
+    totals: HistoryTotals,
+    replacements: Sequence[Replacement],
 ) -> HistoryTotals:
     """Add stored rows that newer ones replace. Return the new totals."""
     hashes = [short_hash(one[0]) for one in replacements]
@@ -147,21 +225,30 @@ def add_replaced(
             _indexed_from(tables, key_hash, row[12:32]) or tables.get(HISTORY, place) is not None
         ):
             # The key has gone back to an older row, when this store changed its epoch.
-            totals = add_loose(tables, totals, full_key, row, row, version_stamp(row_version(new)))
-            continue
-        before = earlier.get(link)
-        count = (before[0] + 1) % HISTORY_LINKS_MAX if before else 1
+            stamp = version_stamp(row_version(new))
+            totals = add_loose(tables, chunks, totals, full_key, row, row, stamp)
+            if tables.get(HISTORY, place) is not None:
+                totals = totals._replace(start=max(totals.start, stamp))
+                continue
+            count = 1  # the index has the loose row; this copy is for the link
+        else:
+            before = earlier.get(link)
+            count = (before[0] + 1) % HISTORY_LINKS_MAX if before else 1
         if not count:
             tables.put(HISTORY_INDEX, key_hash + row[12:32], place[:-HASH_BYTES])
         entry = earlier[place] = _LINKS[count] + row
         entries.append((place, entry))
-        added += len(row) + ROW_OVERHEAD_BYTES
+        if is_chunked(row):
+            added += _counted(chunks, entry, is_added=True)
+        else:
+            added += len(row) + ROW_OVERHEAD_BYTES
     tables.append_many(HISTORY, entries)
-    return HistoryTotals(totals.kept + added, unordered_upto)
+    return HistoryTotals(totals.kept + added, unordered_upto, totals.start)
 
 
 def add_loose(
     tables: WritableTables,
+    chunks: ChunkRows,
     totals: HistoryTotals,
     full_key: bytes,
     stored: bytes | None,
@@ -177,8 +264,33 @@ def add_loose(
         _put_indexed(tables, before)  # the new row comes between this one and its link
     place = stamp.to_bytes(8, "big") + _place(version, key_hash)
     _put_indexed(tables, _Kept(version, place, row))
-    kept = totals.kept + len(row) + ROW_OVERHEAD_BYTES
-    return HistoryTotals(kept, max(totals.unordered_upto, version))
+    kept = totals.kept + _counted(chunks, _LINKS[0] + row, is_added=True)
+    return HistoryTotals(kept, max(totals.unordered_upto, version), totals.start)
+
+
+def add_purged(
+    tables: WritableTables,
+    chunks: ChunkRows,
+    totals: HistoryTotals,
+    full_key: bytes,
+    row: bytes,
+    stamp: Stamp,
+) -> HistoryTotals:
+    """Add a row that a Purge has removed at `stamp`, with its key. Return the new totals."""
+    key_hash, at = short_hash(full_key), stamp.to_bytes(8, "big")
+    has_link = tables.get(HISTORY, _place(row_version(row), key_hash)) is not None
+    if has_link and tables.get(HISTORY, at + key_hash) is None:
+        tables.put(HISTORY, at + key_hash, _KEY_MARK + full_key)
+        tables.put(HISTORY_KEYS, _listed_as(full_key), at + full_key)
+        totals = totals._replace(kept=totals.kept + len(full_key) + ROW_OVERHEAD_BYTES)
+    if has_link or is_tombstone(row):  # so that the history of the key still shows the delete
+        return add_loose(tables, chunks, totals, full_key, None, row, stamp)
+    return totals
+
+
+def _listed_as(full_key: bytes) -> bytes:
+    is_short = len(full_key) <= _ORDERED_BYTES
+    return full_key if is_short else full_key[:_ORDERED_BYTES] + short_hash(full_key)
 
 
 def detach(
@@ -189,7 +301,7 @@ def detach(
     if linked is None:
         return totals
     _put_indexed(tables, linked)
-    return HistoryTotals(totals.kept, max(totals.unordered_upto, version))
+    return totals._replace(unordered_upto=max(totals.unordered_upto, version))
 
 
 def _put_indexed(tables: WritableTables, kept: _Kept) -> None:
@@ -200,7 +312,12 @@ def _put_indexed(tables: WritableTables, kept: _Kept) -> None:
 
 
 def drop_oldest(
-    tables: WritableTables, totals: HistoryTotals, bytes_max: int, older_than: Stamp, rows_max: int
+    tables: WritableTables,
+    chunks: ChunkRows,
+    totals: HistoryTotals,
+    bytes_max: int,
+    older_than: Stamp,
+    rows_max: int,
 ) -> tuple[HistoryTotals, bool]:
     """Drop rows while the history has more than `bytes_max`, or they were replaced before a stamp.
 
@@ -214,10 +331,15 @@ def drop_oldest(
             has_more = is_due
             break
         places.append(place)
-        kept -= len(entry) - 1 + ROW_OVERHEAD_BYTES
+        kept -= _counted(chunks, entry, is_added=False)
         if entry[:1] == _LINKS[0]:
             tables.delete(HISTORY_INDEX, place[-HASH_BYTES:] + entry[13:33])
+        elif entry[:1] == _KEY_MARK:
+            listed = _listed_as(entry[1:])
+            if (tables.get(HISTORY_KEYS, listed) or b"")[:8] == place[:8]:  # no later Purge
+                tables.delete(HISTORY_KEYS, listed)
     else:
         kept = 0  # the size of a damaged entry is unknown
     tables.delete_many(HISTORY, places)
-    return HistoryTotals(max(0, kept), totals.unordered_upto), has_more
+    start = Stamp(int.from_bytes(places[-1][:8], "big") if places else 0)
+    return HistoryTotals(max(0, kept), totals.unordered_upto, max(totals.start, start)), has_more

@@ -18,7 +18,7 @@ length in bytes.
     graves   version 20 of a tombstone → namespace ‖ key
              version 20 ‖ blake2b-16(namespace ‖ key) → the same, if another tombstone of the same
              atomic write has the shorter key
-    history, history_index
+    history, history_index, history_keys
              rows that newer writes have replaced (`history.py`)
     hashes   namespace → state hash 16 ‖ number of rows 8 ‖ number of values among them 8 ‖
              bytes of the values 8 ‖ bytes of the tombstones 8
@@ -76,10 +76,11 @@ TOMBSTONES: Final = "graves"
 HASHES: Final = "hashes"
 HISTORY: Final = "history"
 HISTORY_INDEX: Final = "history_index"
+HISTORY_KEYS: Final = "history_keys"
 META: Final = "meta"
 TABLE_NAMES: Final = (
     *(ROWS, LONG_KEYS, LOG, EXPIRY, CHUNKS, PENDING, STAGING, TOMBSTONES),
-    *(TAIL, JOURNAL, HASHES, HISTORY, HISTORY_INDEX, META),
+    *(TAIL, JOURNAL, HASHES, HISTORY, HISTORY_INDEX, HISTORY_KEYS, META),
 )
 
 TABLE_KEY_BYTES_MAX: Final = 511

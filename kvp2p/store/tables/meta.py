@@ -28,7 +28,7 @@ from kvp2p.store.tables.layout import TOTALS_BYTES, decode_totals, encode_totals
 
 T = TypeVar("T")
 
-FORMAT_VERSION: Final = 10  # raise it with each change of the layout or of an encoding
+FORMAT_VERSION: Final = 11  # raise it with each change of the layout or of an encoding
 FORMAT_KEY: Final = b"format"
 
 SECRET_PREFIX: Final = b"secret_"
@@ -148,6 +148,15 @@ def _decode_recount(raw: bytes) -> Recount | None:
     return Recount(*split_key(full_key), decode_totals(totals))
 
 
+def _encode_history(totals: HistoryTotals) -> bytes:
+    return totals.kept.to_bytes(8, "big") + totals.start.to_bytes(8, "big") + totals.unordered_upto
+
+
+def _decode_history(raw: bytes) -> HistoryTotals:
+    kept, start = int.from_bytes(raw[:8], "big"), int.from_bytes(raw[8:16], "big")
+    return HistoryTotals(kept, _decode_version(raw[16:]), ids.Stamp(start))
+
+
 def _version_field(name: bytes) -> Field[Version]:
     return Field(name, bytes, _decode_version, VERSION_ZERO)
 
@@ -174,10 +183,7 @@ RECOUNT: Final[Field[Recount | None]] = Field(
     SECRET_PREFIX + b"recount", _encode_recount, _decode_recount, None
 )
 HISTORY_TOTALS: Final[Field[HistoryTotals]] = Field(
-    b"history",
-    lambda totals: totals.kept.to_bytes(8, "big") + totals.unordered_upto,
-    lambda raw: HistoryTotals(int.from_bytes(raw[:8], "big"), _decode_version(raw[8:])),
-    HistoryTotals(),
+    b"history", _encode_history, _decode_history, HistoryTotals()
 )
 BOOTSTRAPPED: Final[Field[bool]] = Field(
     b"bootstrapped", lambda flag: bytes([flag]), lambda raw: raw == b"\x01", False

@@ -17,13 +17,14 @@ from tests.core.harness import (
     SPACE,
     Cluster,
     apply,
+    chunks_in,
     entry_with,
     new_store,
     put,
     value_at,
     value_row,
 )
-from tests.core.logs import Log, receive, replaced_values, store_with_space
+from tests.core.logs import Log, chunk_batch, receive, replaced_values, store_with_space
 
 
 def history_entries(store: MemoryStore) -> int:
@@ -58,12 +59,32 @@ def test_followers_get_every_version_from_the_leader_and_from_pulls() -> None:
         assert replaced_values(follower, b"k") == [b"2", b"1", b"0"]
 
 
-def test_pull_has_the_newest_row_in_place_of_a_replaced_large_value() -> None:
+def test_pull_has_the_row_of_a_replaced_large_value_and_its_chunks_are_not_awaited() -> None:
     log = Log()
     log.put_large(b"k", bytes(range(250)))
     log.put(b"k", b"small")
     follower = receive(new_store("b"), *log.pulled())
-    assert (value_at(follower, b"k", SPACE), replaced_values(follower, b"k")) == (b"small", [])
+    assert replaced_values(follower, b"k") == replaced_values(log.store, b"k") != []
+    with follower.read() as txn:
+        assert list(txn.pending_rows()) == []
+
+
+def test_large_values_count_towards_the_limit_and_their_chunks_go_with_their_rows() -> None:
+    log = Log()
+    log.store.history_bytes_max = 2 * (ROW_OVERHEAD_BYTES + 48 + 1_000)
+    values = [bytes([number]) * 1_000 for number in range(4)]
+    for value in values:
+        log.put_large(b"k", value)
+    log.put_large(b"other", values[1])
+
+    def stored() -> list[bool]:
+        chunks_in(log.store)
+        with log.store.read() as txn:
+            return [txn.chunk(chunk_batch(value).stage[0]) is not None for value in values]
+
+    assert stored() == [False, True, True, True]
+    apply(log.store, log.trim_batch())
+    assert stored() == [False, True, False, True]
 
 
 def test_row_that_arrives_after_a_newer_one_is_in_the_history() -> None:

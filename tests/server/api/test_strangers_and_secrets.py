@@ -85,7 +85,7 @@ async def test_each_failed_attempt_of_a_stranger_or_a_reader_counts_as_a_refusal
             await example.send(rest, "reader")
         reads = {"key.get", "key.list", "key.history", "key.watch", "url_token.create"}
         assert {line["operation"] for line in await written(rest)} <= reads
-        assert not rest.node.submitted
+        assert not any(one.operations for one in rest.node.submitted)  # `?at=` asks the leader
         assert not rest.node.staged
         events = {json.loads(line)["event"] for line in own_log.getvalue().splitlines()}
         assert events <= {"readiness_changed"}

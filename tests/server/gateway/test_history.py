@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from kvp2p.core.data.operations import Delete
+from kvp2p.core.data.operations import Delete, Ending, Outcome
 from kvp2p.core.limits import AUDIT_SEARCHES_MAX
 from kvp2p.server.audit import authors
 from kvp2p.server.audit.settings import AuditSettings
@@ -50,20 +50,77 @@ async def test_earlier_version_is_read_like_the_present_one(short_tmp_path: Path
         assert (await r.ask("GET", f"/v1/words/other?version={first}")).status == 404
 
 
-async def test_expired_and_large_values_are_listed_but_not_returned(short_tmp_path: Path) -> None:
+async def test_large_value_is_returned_and_expired_one_is_not(
+    short_tmp_path: Path,
+) -> None:
     async with rig(short_tmp_path) as r:
         expired = r.writer.put(b"k", b"secret", expires_at=int(time.time()) - 1)
-        large = r.writer.put_large(b"k", bytes(40_000))
+        large = r.writer.put_large(b"k", bytes(400_000))
         deleted = hex_version(r.writer.stamp)
         r.writer.write(Delete(NAMESPACE, b"k"))
         listed = (await r.ask("GET", "/v1/words/k?history")).json["versions"]
         assert [(one.get("size"), one.get("has_value")) for one in listed] == [
-            *((None, None), (40_000, False), (6, False))
+            *((None, None), (400_000, True), (6, False))
         ]
-        for version in (expired, large, deleted):
+        assert (await r.ask("GET", f"/v1/words/k?version={large}")).body == bytes(400_000)
+        for version in (expired, deleted):
             assert (
                 await r.ask("GET", f"/v1/words/k?version={version}")
             ).code == "version_not_found"
+
+
+async def test_keys_at_a_version_are_listed_with_what_they_are_now(short_tmp_path: Path) -> None:
+    async with rig(short_tmp_path) as r:
+        r.node.answer = lambda _: Outcome(Ending.ACKED)
+        same, deleted = r.writer.put(b"same", b"1"), r.writer.put(b"deleted", b"22", b"[1]")
+        r.writer.write(Delete(NAMESPACE, b"deleted"))
+        created = r.writer.put(b"created", b"333")
+        target = f"/v1/words?at={deleted}"
+        changed = (await r.ask("GET", f"{target}&changed", token=READER)).json
+        unchanged = (await r.ask("GET", f"{target}&prefix=s")).json["keys"]
+    then = {"version": deleted, "size": 2, "metadata": [1], "has_value": True}
+    assert changed == {
+        "keys": [
+            {"name": "created", "now": {"version": created, "size": 3}},
+            {"name": "deleted", "then": then},
+        ],
+        "version": created,
+        "list_complete": True,
+    }
+    now = {"version": same, "size": 1}
+    assert unchanged == [{"name": "same", "then": {**now, "has_value": True}, "now": now}]
+
+
+async def test_all_pages_of_the_keys_at_a_time_show_one_state(short_tmp_path: Path) -> None:
+    async with rig(short_tmp_path) as r:
+        r.node.answer = lambda _: Outcome(Ending.ACKED)
+        _, old = r.writer.put(b"a", b"1"), r.writer.put(b"b", b"1")
+        target = f"/v1/words?at={int(time.time() * 1_000)}&limit=1"
+        first = (await r.ask("GET", target)).json
+        r.writer.put(b"b", b"2")  # its stamp is before that time, too
+        second = (await r.ask("GET", f"{target}&cursor={first['cursor']}")).json
+    assert [one["then"]["version"] for one in second["keys"]] == [old]
+
+
+async def test_keys_at_a_time_are_refused_unless_they_are_exact(short_tmp_path: Path) -> None:
+    async with rig(short_tmp_path) as r:
+        r.node.answer = lambda _: Outcome(Ending.ACKED)
+        r.writer.store.history_bytes_max = 0
+        first, last = r.writer.put(b"k", b"1"), r.writer.put(b"k", b"2")
+        for query, code in (
+            (first, "history_too_short"),
+            ("f" * 40, "version_not_found"),
+            ("yesterday", "bad_query"),
+            (str(int(time.time() + 60) * 1_000), "bad_query"),
+            (f"{last}&cursor=00", "bad_cursor"),
+        ):
+            assert (await r.ask("GET", f"/v1/words?at={query}")).code == code
+        r.writer.wall_ms = int(time.time() + 3_600) * 1_000
+        ahead = r.writer.put(b"other", b"1")
+        assert "a leader was ahead" in (await r.ask("GET", "/v1/words?at=5")).body.decode()
+        assert (await r.ask("GET", f"/v1/words?at={ahead}")).status == 200
+        r.node.answer = lambda _: Outcome(Ending.REFUSED, "no_leader", "there is no leader")
+        assert (await r.ask("GET", f"/v1/words?at={last}")).code == "no_leader"
 
 
 async def test_history_shows_the_authors_to_tokens_that_may_write(

@@ -135,6 +135,7 @@ async def test_slow_reader_gets_the_old_value_while_it_is_replaced(
     short_tmp_path: Path,
 ) -> None:
     async with rig(short_tmp_path) as r, await r.connect() as wire:
+        r.writer.store.history_bytes_max = 0
         old, new = os.urandom(20 * MIB), os.urandom(20 * MIB)
         r.writer.put_large(b"k", old)
         await wire.send(GET)

@@ -9,6 +9,7 @@ import trio
 
 from kvp2p.core.data.operations import Acknowledge, Ending, Outcome, Put, refused, unknown
 from kvp2p.core.data.system_rows import Permission
+from kvp2p.core.ids import Stamp
 from kvp2p.core.limits import (
     CHUNK_BYTES,
     HTTP_BODY_BYTES_HELD_MAX,
@@ -34,7 +35,9 @@ IMPATIENT = HttpSettings(head_timeout_seconds=0.8, body_timeout_seconds=0.8, idl
 
 
 async def no_upload_is_left(r: Rig, chunks: int = 0) -> None:
-    """Wait until all uploads have ended and the store has this many chunks."""
+    """Wait until all uploads have ended and the store has this many chunks without its history."""
+    with r.writer.store.write() as txn:
+        txn.trim_history(Stamp(1 << 62))
     await until(lambda: not r.node.uploads and len(r.writer.chunks()) == chunks)
     assert (r.gateway.context.body_memory.held_bytes, r.gateway.context.body_memory.buffers) == (
         0,

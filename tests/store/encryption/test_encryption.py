@@ -18,7 +18,8 @@ from kvp2p import Replica
 from kvp2p.core.data.entry import Kind, encode_row, row_checksum_holds
 from kvp2p.core.data.log_entry import KeyedRow
 from kvp2p.core.errors import StoreCorrupt, StoreFormatError
-from kvp2p.core.ids import SYSTEM_NAMESPACE
+from kvp2p.core.ids import SYSTEM_NAMESPACE, Stamp
+from kvp2p.core.limits import STAMP_MAX
 from kvp2p.core.transaction.apply import apply_batch
 from kvp2p.store.encryption import data_keys, master_key, whole_store
 from kvp2p.store.encryption.data_keys import (
@@ -305,6 +306,9 @@ def rows_of(store: LmdbStore) -> list[KeyedRow]:
 def test_damaged_and_swapped_values_are_errors_and_scrub_finds_them(
     store: LmdbStore, master: MasterKey, table: str
 ) -> None:
+    with store.write() as writer:  # a scrub ignores chunks that only the history needs
+        while writer.trim_history(Stamp(STAMP_MAX)):
+            pass
     encrypt_all(store, master)
     assert check_store(store.directory) == []
     entries = [
@@ -566,7 +570,13 @@ def test_any_value_is_decrypted_at_its_own_place_only(
 
 
 def test_all_tables_with_values_are_encrypted() -> None:
-    assert set(TABLE_NAMES) - set(CONTEXTS) == {"expiry", "staging", "graves", "history_index"}
+    assert set(TABLE_NAMES) - set(CONTEXTS) == {
+        "expiry",
+        "staging",
+        "graves",
+        "history_index",
+        "history_keys",
+    }
     assert len(set(CONTEXTS.values())) == len(CONTEXTS)
 
 

@@ -206,6 +206,7 @@ def test_chunk_of_an_unexpected_length_raises_store_corrupt(node: Follower) -> N
 
 
 def test_open_value_is_read_to_its_end_after_it_was_replaced(node: Follower) -> None:
+    node.store.history_bytes_max = 0
     node.receive(b"key", LARGE)
     node.pull(LARGE, 0, 1, 2)
     view = node.replica.view().__enter__()

@@ -1,11 +1,13 @@
-"""Answers requests for the history of a key, and for one of its earlier versions.
+"""Answers requests for the history of a key, for an earlier version, and for the keys at a time.
 
 Decides: who learns the author of a version: only tokens that may write the key themselves.
+Keeps true: all pages of the keys at a time show the same state, because the cursor has its stamp.
 The handlers raise RequestError and StoreError.
 """
 
 from __future__ import annotations
 
+import re
 from binascii import hexlify
 from dataclasses import dataclass, field
 from itertools import islice
@@ -18,25 +20,45 @@ from kvp2p.core.data.entry import is_tombstone, row_version
 from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.system_rows import Permission
 from kvp2p.core.errors import RequestError
-from kvp2p.core.ids import Version, stamp_wall_ms, version_stamp
-from kvp2p.core.limits import AUDIT_SEARCHES_MAX, HISTORY_PAGE_DEFAULT
+from kvp2p.core.ids import NamespaceId, Stamp, Version, first_stamp_at, stamp_wall_ms, version_stamp
+from kvp2p.core.limits import (
+    AUDIT_SEARCHES_MAX,
+    HISTORY_PAGE_DEFAULT,
+    LEADER_SKEW_MS_MAX,
+    LIST_KEYS_MAX,
+    LIST_ROWS_SCANNED_MAX,
+)
+from kvp2p.core.transaction.store_port import ReadTransaction
 from kvp2p.server.audit.authors import LoggedAuthor, find_authors
 from kvp2p.server.gateway.current_view import READ, CurrentView
 from kvp2p.server.gateway.native.get import NATIVE_FORMAT
 from kvp2p.server.gateway.request.exchange import Exchange, Response
 from kvp2p.server.gateway.request.headers import parse_version
 from kvp2p.server.gateway.request.query import (
+    flag_of,
     limit_of,
     parse_query,
+    prefix_of,
 )
 from kvp2p.server.gateway.response.responses import error_response, json_response, row_members
 from kvp2p.server.gateway.response.values import ValueResponses
 from kvp2p.server.http.json_text import ascii_json
 from kvp2p.server.http.path_decoding import decode_key
 from kvp2p.server.tokens.shares import Shares
-from kvp2p.store.reads.key_history import NEWEST, KeyVersion, versions_of
+from kvp2p.store.reads.key_history import (
+    NEWEST,
+    KeyVersion,
+    PastKey,
+    has_chunks,
+    keys_at,
+    versions_of,
+)
+from kvp2p.store.reads.listing import decode_cursor, encode_cursor
 
 _PARAMETERS: Final = frozenset({b"history", b"limit", b"cursor"})
+_PAST_PARAMETERS: Final = frozenset({b"at", b"changed", b"prefix", b"limit", b"cursor"})
+_PAST_CURSOR: Final = re.compile(rb"([0-9a-f]{16})([\w-]+)")  # a stamp, and the cursor of a list
+_BAD_CURSOR: Final = "the cursor is damaged; pass the cursor of the previous page unchanged"
 
 
 class _Page(NamedTuple):
@@ -92,10 +114,7 @@ class HistoryHandler:
         limit = limit_of(query, HISTORY_PAGE_DEFAULT)
         newest = parse_version(query[b"cursor"]) if query.get(b"cursor") else NEWEST
         if newest is None:
-            raise RequestError(
-                "bad_cursor",
-                "the cursor is damaged; pass the cursor of the previous page unchanged",
-            )
+            raise RequestError("bad_cursor", _BAD_CURSOR)
         found = versions_of(self.view.open().transaction, row_key, self.view.replica.now(), newest)
         members = {row_version(one.row): _members(one) for one in islice(found, limit)}
         following = next(found, None)
@@ -114,11 +133,75 @@ class HistoryHandler:
         elif is_tombstone(found.row):
             why = "it is a delete"
         elif not found.has_value:
-            why = "it has expired, or it was over 32 KiB, and such values are not kept"
+            why = "it has expired, or it was replaced before this node had received all of it"
         else:
             return self.values.respond(exchange, row_key, found.row, NATIVE_FORMAT)
         # Not raised: the version may still arrive while the read waits for its KV-Min-Version.
         return error_response("version_not_found", f"this node has no value of this version: {why}")
+
+    def keys_at(self, exchange: Exchange) -> Response:
+        """Answer `?at=`: a page of the keys as they were at a time, and as they are now."""
+        namespace = self.view.authorize(exchange.authorization, exchange.namespace, READ)
+        query, txn = parse_query(exchange.query, _PAST_PARAMETERS), self.view.open().transaction
+        limit, only_changed = limit_of(query, LIST_KEYS_MAX), flag_of(query, b"changed")
+        now_s = self.view.replica.now()
+        stamp, after = _stamp_of(txn, query[b"at"], int(now_s * 1_000)), None
+        if query.get(b"cursor"):
+            stamp, after = _continued(namespace, query[b"cursor"], stamp)
+        listed: list[bytes] = []
+        end = b"true"
+        for count, one in enumerate(keys_at(txn, namespace, prefix_of(query), after, stamp, now_s)):
+            if one.is_changed or (one.then and not only_changed):
+                listed.append(_past_key(txn, one))
+            if len(listed) == limit or count == LIST_ROWS_SCANNED_MAX:
+                cursor = encode_cursor(namespace, one.key).encode()
+                end = b'false,"cursor":"%016x%b"' % (stamp, cursor)
+                break
+        parts = (b",".join(listed), hexlify(txn.position), end)
+        body = b'{"keys":[%b],"version":"%b","list_complete":%b}' % parts
+        return self.values.document(exchange, json_response(body))
+
+
+def _stamp_of(txn: ReadTransaction, at: bytes, now_ms: int) -> Stamp:
+    """Return the stamp for the parameter `at`. It is not beyond the position of the store."""
+    last = version_stamp(txn.position)
+    if (version := parse_version(at)) is not None:
+        if version > txn.position or version_stamp(version) > last or txn.epoch.excludes(version):
+            raise RequestError("version_not_found", "the log of this cluster lacks this version")
+        return version_stamp(version)
+    if not (at.isdigit() and len(at) < 16):
+        raise RequestError("bad_query", "at must be a unix time in milliseconds, or a version")
+    if int(at) > now_ms + LEADER_SKEW_MS_MAX:
+        raise RequestError("bad_query", "the time is in the future, by the clock of the cluster")
+    if stamp_wall_ms(last) > now_ms + LEADER_SKEW_MS_MAX:
+        raise RequestError(
+            "bad_query",
+            "the times of the latest writes are unknown, because the clock of a leader was ahead; "
+            "use a version instead of a time",
+        )
+    return Stamp(min(first_stamp_at(int(at) + 1) - 1, last))
+
+
+def _continued(namespace: NamespaceId, cursor: bytes, stamp_max: Stamp) -> tuple[Stamp, bytes]:
+    """Return the stamp of the first page, and the key after which the list continues."""
+    found = _PAST_CURSOR.fullmatch(cursor)
+    if found is None or int(found[1], 16) > stamp_max:
+        raise RequestError("bad_cursor", _BAD_CURSOR)
+    return Stamp(int(found[1], 16)), decode_cursor(namespace, found[2].decode())
+
+
+def _past_key(txn: ReadTransaction, one: PastKey) -> bytes:
+    members = b'"name":' + ascii_json(one.key.decode("utf-8", "replace"))
+    if one.then is not None:
+        has_value = ascii_json(has_chunks(txn, one.then))
+        members += b',"then":{%b,"has_value":%b}' % (_value_members(one.then), has_value)
+    if one.now is not None:
+        members += b',"now":{%b}' % _value_members(one.now)
+    return b"{%b}" % members
+
+
+def _value_members(row: bytes) -> bytes:
+    return b'"version":"%b"%b' % (hexlify(row_version(row)), row_members(row))
 
 
 def _members(one: KeyVersion) -> bytes:

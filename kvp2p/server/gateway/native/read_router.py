@@ -82,6 +82,17 @@ class ReadRouter:
 
         self._wait(exchange, partial(history.check, exchange), answer)
 
+    def read_past(self, exchange: Exchange) -> None:
+        """Answer `?at=`. It is always linearizable: a node that lags would miss changes."""
+        if self.view.replica.is_edge:
+            self.view.token(exchange.authorization)
+            raise RequestError("member_required", "an edge has no earlier states; ask a member")
+
+        async def answer() -> Response:  # async is required by `_wait`
+            return self.delayed.timed(self.history.keys_at, exchange)
+
+        self._wait(exchange, partial(self.history.keys_at, exchange), answer)
+
     def _has_version(self, version: Version | None) -> bool:
         """Return whether readers see the write with this version, and all earlier writes [I3]."""
         return version is None or self.view.open().has_all_chunks(version)
@@ -99,7 +110,8 @@ class ReadRouter:
             raise RequestError("bad_request", "KV-Wait is for one key; for many keys, use ?watch")
         if wait is not None:
             fields.require_local("a read with KV-Wait")
-        is_linearizable, has_version = fields.is_linearizable(), self._has_version(version)
+        is_linearizable = fields.is_linearizable() or exchange.route is Route.PAST
+        has_version = self._has_version(version)
         try:
             if is_linearizable:
                 self.view.token(exchange.authorization)

@@ -38,6 +38,7 @@ class Route(Enum):
     HISTORY = auto()  # a key with `?history`
     VERSION = auto()  # a key with `?version=`
     NAMESPACE = auto()
+    PAST = auto()  # a namespace with `?at=`
     WATCH = auto()  # a namespace with `?watch`
     URL_TOKEN = auto()  # a namespace with `?url_token`
     NAMESPACES = auto()

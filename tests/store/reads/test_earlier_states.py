@@ -1,0 +1,308 @@
+"""The keys at an earlier time: the answer is exact, or it is refused."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import replace
+from random import Random
+
+import pytest
+
+from kvp2p.core.data.entry import encode_plain_row, is_tombstone, row_expires_at, row_version
+from kvp2p.core.data.messages import PullResult
+from kvp2p.core.data.operations import Delete, Put
+from kvp2p.core.errors import RequestError, StoreCorrupt
+from kvp2p.core.ids import FIRST_DISK, EpochId, Stamp, Version, version_stamp
+from kvp2p.core.limits import STAMP_MAX
+from kvp2p.core.transaction.apply import apply_batch
+from kvp2p.core.transaction.batches import (
+    ApplyBatch,
+    EpochBatch,
+    ForkBatch,
+    JournalBatch,
+    PurgeLimits,
+    SnapshotBatch,
+)
+from kvp2p.core.transaction.row_join import RowJoiner
+from kvp2p.store.reads.key_history import PastKey, has_chunks, keys_at
+from kvp2p.store.tables import history
+from kvp2p.store.tables.layout import HISTORY, HISTORY_KEYS
+from scripts.simulator.memory_store import MemoryStore
+from tests.core.harness import SPACE, apply, chunks_in, new_store, put, version
+from tests.core.logs import Log, apply_all, atomic, pull, receive, snapshot, state
+
+KEYS = (b"a", b"b", b"c", b"d", b"l" * 500, b"l" * 500 + b"a", b"l" * 500 + b"b")
+LARGE = bytes(range(250))
+
+
+def past(store: MemoryStore, at: Version, now_s: float = 0) -> list[PastKey]:
+    with store.read() as txn:
+        return list(keys_at(txn, SPACE, b"", None, version_stamp(at), now_s))
+
+
+def values_at(store: MemoryStore, at: Version, now_s: float = 0) -> dict[bytes, bytes]:
+    return {one.key: one.then[48:] for one in past(store, at, now_s) if one.then}
+
+
+def reaches(store: MemoryStore, at: Version) -> bool:
+    try:
+        past(store, at)
+    except RequestError:
+        return False
+    return True
+
+
+def copy_all(source: MemoryStore, store: MemoryStore) -> None:
+    *parts, last = snapshot(source)
+    for part in parts:
+        apply_all(store, SnapshotBatch(part, None))
+    apply_all(store, SnapshotBatch(last, last.position))
+
+
+def fork(store: MemoryStore, number: int, clock_ms: int) -> Log:
+    """Return the leader of a new epoch, which begins with a copy of a store."""
+    forked = store.copy()
+    apply(forked, ForkBatch(EpochId(number.to_bytes(4, "big")), FIRST_DISK, clock_ms))
+    with forked.read() as txn:
+        log = Log(forked, txn.term_vote.term)
+    log.clock_ms = clock_ms
+    return log
+
+
+def rejoin(store: MemoryStore, winner: MemoryStore, shared: Version) -> None:
+    apply_all(store, JournalBatch(shared))
+    apply(store, EpochBatch(state(winner).epoch, FIRST_DISK, shared))
+    copy_all(winner, store)
+
+
+class World:
+    """A leader and a follower, and the rows that the leader had after each of its writes."""
+
+    def __init__(self, random: Random) -> None:
+        self.random = random
+        self.log, self.follower = Log(), new_store("b")
+        self.states: dict[Version, dict[bytes, bytes]] = {}
+
+    def write(self, log: Log) -> None:
+        random, key = self.random, self.random.choice(KEYS)
+        value = random.randbytes(2)
+        log.clock_ms += random.choice((0, 1, 20_000))
+        match random.choice(("put", "put", "hot", "delete", "expiring", "atomic", "large")):
+            case "put":
+                log.put(key, value)
+            case "hot":
+                log.write(*(put(key, bytes([number]), SPACE) for number in range(6)))
+            case "delete":
+                log.delete(key)
+            case "expiring":
+                log.write(Put(SPACE, key, value, metadata=b"1", expires_in=60))
+            case "atomic":
+                log.write(*atomic(a=value, b=None, c=value))
+            case _:
+                log.put_large(key, LARGE + value)
+
+    def step(self) -> None:
+        random, log = self.random, self.log
+        store = random.choice((log.store, self.follower))
+        match random.choices(
+            ("write", "follow", "purge", "trim", "limit", "full", "repair", "rejoin"),
+            (40, 12, 8, 2, 2, 1, 1, 2),
+        )[0]:
+            case "write":
+                self.write(log)
+                with log.store.read() as txn:
+                    self.states[log.position] = dict(txn.rows(SPACE))
+            case "follow":
+                self.follow()
+            case "purge":
+                log.group(purge=PurgeLimits(Stamp(STAMP_MAX), log.clock_ms // 1_000, 100))
+            case "trim":
+                older_than = version_stamp(random.choice([*self.states, log.position]))
+                apply_all(store, replace(log.trim_batch(older_than), removable=version(0)))
+            case "limit":
+                store.history_bytes_max = random.choice((0, 2_000, 10**6, 10**6))
+            case "full":
+                self.follow(is_full=True)
+            case "repair":
+                self.lose_and_repair(random.choice(KEYS))
+            case _:
+                self.follow()
+                self.leave_and_rejoin()
+
+    def follow(self, *, is_full: bool = False) -> None:
+        entries, end = pull(self.log.store, state(self.follower).tail.position)
+        for entry in entries:
+            with self.follower.write() as txn:
+                apply_batch(txn, ApplyBatch((entry,), may_use_reserve=True), is_full=is_full)
+        if end.result is not PullResult.SERVED:
+            copy_all(self.log.store, self.follower)
+
+    def lose_and_repair(self, key: bytes) -> None:
+        with self.follower.write() as txn:
+            row, rows = txn.row(SPACE, key), RowJoiner(txn)
+            rows.replace_damaged(SPACE, key, row, row)
+            rows.finish()
+
+    def leave_and_rejoin(self) -> None:
+        """The follower leads an epoch of its own, with a greater term, and then gives it up."""
+        shared = self.log.position
+        alone = fork(self.follower, self.random.randrange(1, 2**32), self.log.clock_ms)
+        for _ in range(8):
+            self.write(alone)
+        self.follower = alone.store
+        rejoin(self.follower, self.log.store, shared)
+
+    def compare(self, counts: Counter[bool]) -> None:
+        now_s = self.log.clock_ms // 1_000
+        for store in (self.log.store, self.follower):
+            position = state(store).tail.position
+            for at, rows in self.states.items():
+                if at <= position:
+                    counts[is_known := reaches(store, at)] += 1
+                    found = past(store, at, now_s) if is_known else []
+                    assert [one.key for one in found] == sorted({one.key for one in found})
+                    assert not is_known or {one.key: one.then for one in found if one.then} == {
+                        key: row
+                        for key, row in rows.items()
+                        if not is_tombstone(row) and not 0 < row_expires_at(row) <= now_s
+                    }
+
+
+def test_earlier_state_is_exact_or_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(history, "HISTORY_LINKS_MAX", 4)
+    counts: Counter[bool] = Counter()
+    for seed in range(12):
+        world = World(Random(seed))
+        for step in range(1, 91):
+            world.step()
+            if step % 15 == 0:
+                world.compare(counts)
+        for store in (world.log.store, world.follower):
+            chunks_in(store)
+            with store.write() as txn:
+                while txn.trim_history(Stamp(STAMP_MAX)):
+                    pass
+                assert txn.tables.count(HISTORY_KEYS) == 0
+            chunks_in(store)
+    assert min(counts[True], counts[False]) > 1_000
+
+
+def test_purges_do_not_shorten_the_history() -> None:
+    log = Log()
+    log.put(b"deleted", b"1")
+    before = log.put(b"expired", b"2")
+    log.delete(b"deleted")
+    expires_at = log.clock_ms // 1_000 + 60
+    between = log.put(b"expired", b"3", expires_at)
+    log.purge(before_s=expires_at)
+    assert values_at(log.store, before, expires_at) == {b"deleted": b"1", b"expired": b"2"}
+    assert values_at(log.store, between, expires_at) == {}
+
+
+@pytest.mark.parametrize("is_full", [False, True])
+def test_purge_shortens_a_history_that_is_switched_off_or_has_no_room(is_full: bool) -> None:
+    log = Log()
+    before, deleted = log.put(b"k"), log.delete(b"k")
+    store = log.store.copy()
+    if not is_full:
+        store.history_bytes_max = 0
+    log.purge()
+    with store.write() as txn:
+        apply_batch(txn, ApplyBatch((log.entries[-1],), may_use_reserve=True), is_full=is_full)
+    assert (reaches(store, before), reaches(store, deleted)) == (False, True)
+
+
+def test_repair_of_a_lost_row_shortens_the_history() -> None:
+    log = Log()
+    before, last = log.put(b"k", b"1"), log.put(b"k", b"2")
+    with log.store.write() as txn:
+        RowJoiner(txn).replace_damaged(SPACE, b"lost", None, encode_plain_row(b"v", last))
+    assert (reaches(log.store, before), reaches(log.store, last)) == (False, True)
+
+
+def test_fork_that_takes_back_a_large_value_shortens_the_history() -> None:
+    log = Log()
+    large = log.put_large(b"k", LARGE)
+    alone = fork(receive(new_store("b"), *log.entries), 7, log.clock_ms)
+    assert (reaches(alone.store, large), reaches(alone.store, alone.position)) == (False, True)
+
+
+def test_key_that_was_written_again_with_the_same_content_is_not_changed() -> None:
+    log = Log()
+    log.write(put(b"same", b"1", SPACE), put(b"value", b"1", SPACE), put(b"metadata", b"1", SPACE))
+    before = log.position
+    log.write(put(b"same", b"1", SPACE), put(b"value", b"2", SPACE), Delete(SPACE, b"never"))
+    log.write(Put(SPACE, b"metadata", b"1", metadata=b"1"))
+    changed = [one.key for one in past(log.store, before) if one.is_changed]
+    assert changed == [b"metadata", b"value"]
+
+
+def test_history_reaches_back_to_the_last_row_that_it_has_dropped() -> None:
+    log = Log()
+    log.store.history_bytes_max = 2 * (history.ROW_OVERHEAD_BYTES + 49)
+    versions = [log.put(b"k", b"%d" % number) for number in range(4)]
+    assert values_at(log.store, versions[1]) == {b"k": b"1"}
+    with pytest.raises(RequestError, match=r"reaches back only to \d{4}-.*\.\d{3}Z"):
+        past(log.store, versions[0])
+
+
+def test_pull_shortens_the_history_only_if_it_skips_a_row_of_a_client() -> None:
+    log = Log()
+    first = log.put(b"k", b"1")
+    for value in (b"1", b"2"):
+        log.write(put(b"system row", value))
+    log.write(*atomic(k=b"2", other=b"2"))
+    log.put_large(b"k", LARGE)
+    last = log.put(b"k", b"3")
+    assert values_at(receive(new_store("b"), *log.pulled()), first) == {b"k": b"1"}
+    apply_all(log.store, replace(log.trim_batch(), removable=version(0)))
+    follower = receive(new_store("b"), *log.pulled())
+    assert (reaches(follower, first), reaches(follower, last)) == (False, True)
+
+
+def test_member_that_never_got_the_chunks_knows_the_row_but_lacks_the_value() -> None:
+    log = Log()
+    large = log.put_large(b"k", LARGE)
+    log.put(b"k", b"small")
+    for store, has_value in ((log.store, True), (receive(new_store("b"), *log.entries), False)):
+        (one,) = past(store, large)
+        assert one.then is not None
+        with store.read() as txn:
+            assert (row_version(one.then), has_chunks(txn, one.then)) == (large, has_value)
+
+
+def test_history_after_a_rejoin_has_the_writes_since_then() -> None:
+    log = Log()
+    shared = log.put(b"k", b"shared")
+    alone = fork(log.store, 7, log.clock_ms)
+    for value in (b"lost", b"lost too"):
+        alone.put(b"k", value)
+    rejoin(alone.store, log.store, shared)
+    log.clock_ms += 1
+    count, before = len(log.entries), log.put(b"other")
+    for value in (b"1", b"2"):
+        log.put(b"k", value)
+    receive(alone.store, *log.entries[count:])
+    assert not reaches(alone.store, shared)
+    assert values_at(alone.store, before) == {b"k": b"shared", b"other": b"v"}
+
+
+@pytest.mark.parametrize("damaged", [b"", b"\x01" + encode_plain_row(b"v", version(1))[:-1] + b"w"])
+def test_damaged_row_is_not_taken_for_a_missing_key(damaged: bytes) -> None:
+    log = Log()
+    before = log.put(b"k", b"1")
+    log.put(b"k", b"2")
+    with log.store.write() as txn:
+        ((place, _),) = txn.tables.scan(HISTORY)
+        txn.tables.put(HISTORY, place, damaged)
+    with pytest.raises(StoreCorrupt):
+        past(log.store, before)
+
+
+def test_row_from_a_clock_that_a_later_leader_has_ignored_has_no_known_time() -> None:
+    log = Log()
+    clock_ms, log.clock_ms = log.clock_ms, (STAMP_MAX >> 16) - 1
+    log.put(b"k", b"1")
+    log.term, log.clock_ms = 2, clock_ms
+    with pytest.raises(StoreCorrupt, match="beyond the position"):
+        past(log.store, log.put(b"other"))
