@@ -34,6 +34,7 @@ from kvp2p.cli.commands import (
     local_node,
     namespaces,
     tokens,
+    undo,
     watch,
 )
 from kvp2p.cli.failures import NOT_PRINTED, REFUSED, USAGE, Failure
@@ -101,6 +102,7 @@ _add_command(app, "list", keys.list_keys, only_reads=True)
 _add_command(app, "watch", watch.watch, only_reads=True)
 _add_command(app, "history", history.history, only_reads=True)
 _add_command(app, "restore-key", history.restore_key)
+_add_command(app, "undo", undo.undo)
 _add_command(app, "import", import_export.import_file)
 _add_command(app, "export", import_export.export, only_reads=True)
 _add_command(app, "status", cluster.status, only_reads=True)

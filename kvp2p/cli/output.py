@@ -109,9 +109,11 @@ def byte_progress(word: str, *, is_long: bool = True) -> Iterator[OnProgress]:
 
 
 @contextmanager
-def count_progress(word: str, total: int, *, is_shown: bool = True) -> Iterator[Callable[[], None]]:
+def count_progress(
+    word: str, total: int | None, *, is_shown: bool = True
+) -> Iterator[Callable[[], None]]:
     """Show a progress bar if stderr is a terminal and the bar `is_shown`. Yields the function to
-    call after each of `total` steps.
+    call after each of `total` steps. None is an unknown number.
     """
     if not is_shown or not sys.stderr.isatty():
         yield lambda: None

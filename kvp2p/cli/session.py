@@ -50,6 +50,8 @@ Url = Annotated[
 Token = Annotated[str | None, typer.Option("--token", help="Token to use. [env: KVP2P_TOKEN]")]
 Json = Annotated[bool, typer.Option("--json", help="Print one JSON document, for programs.")]
 Yes = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask.")]
+DryRun = Annotated[bool, typer.Option("--dry-run", help="Only show what would change.")]
+DRY_RUN_REMARK: Final = "This was a dry run: nothing was written."
 
 T = TypeVar("T")
 

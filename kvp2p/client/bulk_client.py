@@ -1,4 +1,4 @@
-"""`AsyncClient` over pipelined connections, for `kvp2p import` and `export`. It needs trio.
+"""`AsyncClient` over pipelined connections, for commands with many keys. It needs trio.
 
 Decides: which connection sends a request. Failover and errors are those of `AsyncClient`.
 """
@@ -19,6 +19,7 @@ from kvp2p.client.steps import ConnectionLost, NotSent, Response, SendRequest, U
 
 # After a failed connect, the tasks that waited for it do not each try again. Guess.
 _REST_S = 1.0
+_READS_MAX = 64  # values requested at a time; they arrive one after the other
 
 
 class BulkClient(AsyncClient):
@@ -73,15 +74,22 @@ class BulkClient(AsyncClient):
             return lost
 
     async def find_each(
-        self, namespace: str, keys: Sequence[KeyInfo], take: Callable[[str, Found], None]
+        self,
+        namespace: str,
+        keys: Sequence[KeyInfo],
+        take: Callable[[str, Found], None],
+        *,
+        by_version: bool = False,
     ) -> None:
         """Call `take` for each listed key that still exists, in order.
 
-        One value is in memory at a time [I9].
+        With `by_version`, do so for each listed version that the node still has. One value is in
+        memory at a time [I9].
         """
-        requests = [
-            PipelinedRequest(b"GET", target_of(namespace, key.name).encode()) for key in keys
-        ]
+
+        def version_of(key: KeyInfo) -> str | None:
+            return key.version if by_version else None
+
         done = 0
 
         def take_result(_index: int, result: Response | ConnectionLost) -> None:
@@ -92,13 +100,19 @@ class BulkClient(AsyncClient):
             done += 1
 
         while done < len(keys):
+            batch = keys[done : done + _READS_MAX]
+            targets = (target_of(namespace, key.name, version=version_of(key)) for key in batch)
+            requests = [PipelinedRequest(b"GET", target.encode()) for target in targets]
             try:
-                await (await self._connection(self.url)).request_each(requests[done:], take_result)
+                await (await self._connection(self.url)).request_each(requests, take_result)
             except ConnectionLost:
                 # `find` knows what the failure means, and moves to the next node if it must.
                 # With the version, a node that lags does not report the key as deleted.
                 key = keys[done]
-                if found := await self.find(namespace, key.name, min_version=key.version):
+                found = await self.find(
+                    namespace, key.name, version=version_of(key), min_version=key.version
+                )
+                if found:
                     take(key.name, found)
                 done += 1
 

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import trio
 
-from kvp2p.cli.commands import import_export
+from kvp2p.cli import bulk_writes
 from kvp2p.core.limits import VALUE_BYTES_MAX
 from tests.cli.conftest import CLOCK
 
@@ -307,8 +307,8 @@ def test_large_values_can_be_exported_and_imported_up_to_the_limit(
 async def test_bytes_of_all_writes_in_flight_are_limited(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(import_export, "UNDERWAY_BYTES_MAX", 100)
-    room = import_export._Room()
+    monkeypatch.setattr(bulk_writes, "UNDERWAY_BYTES_MAX", 100)
+    room = bulk_writes._Room()
     underway = most = done = 0
 
     async def write(count: int) -> None:

@@ -1,12 +1,8 @@
 """`kvp2p import` and `export`: copy a namespace from or to a file in Cloudflare's bulk format.
 
-Decides: how many writes an import has in flight, and after which errors it stops.
+Decides: what `import --replace` deletes: the keys with the prefix that the file lacks.
 Keeps true:
 * An import checks the whole file before the first write (`import_formats.py`).
-* An entry that expires too soon to be stored is skipped and counted.
-* No write that may be stored is sent again. The final report counts acknowledged, refused, unknown
-  and unsent writes, even after Ctrl-C [I10].
-* An import limits the number and the total size of the writes in flight [I9].
 * An export gives the same text for the same keys, whether they come from a node or from a backup.
 * An export holds one value in memory at a time [I9].
 * An export replaces an existing file only when the new one is complete.
@@ -21,69 +17,54 @@ import json
 import signal
 import sys
 import time
-from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, contextmanager
-from dataclasses import dataclass, field
-from itertools import islice
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final, TextIO
 
 import typer
 
+from kvp2p.cli.bulk_writes import (
+    PARALLEL_DEFAULT,
+    KeyWrite,
+    existing_keys,
+    report_tally,
+    say_first_keys,
+    write_all,
+)
 from kvp2p.cli.commands.backups import open_backup_file
-from kvp2p.cli.commands.import_formats import DumpFormat, Item, read_items
+from kvp2p.cli.commands.import_formats import DumpFormat, read_items
 from kvp2p.cli.commands.keys import Namespace, Prefix, value_fields
 from kvp2p.cli.commands.local_node import MasterKey, absolute_key_file
-from kvp2p.cli.failures import NOT_FOUND, REFUSED, UNKNOWN, Failure, not_written, usage
+from kvp2p.cli.commands.undo import find_earlier, keys_at, point_of
+from kvp2p.cli.failures import NOT_FOUND, Failure, not_written, usage
 from kvp2p.cli.file_arguments import DASH, Output, file_or_dash
-from kvp2p.cli.output import byte_progress, count_progress, say, shown, without_none
-from kvp2p.cli.session import Session, Token, Url, failure_for, print_json, session_of, with_session
+from kvp2p.cli.output import byte_progress, confirm, count_progress, say, shown, without_none
+from kvp2p.cli.session import (
+    DRY_RUN_REMARK,
+    DryRun,
+    Session,
+    Token,
+    Url,
+    Yes,
+    report,
+    session_of,
+    with_session,
+)
 from kvp2p.cli.standard_streams import utf8_text
-from kvp2p.client import Found, OutcomeUnknown, RequestFailed
+from kvp2p.client import Found
 from kvp2p.client.status.wording import counted, listed
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import NamespaceId
-from kvp2p.core.limits import LIST_KEYS_MAX, TTL_SECONDS_MIN
+from kvp2p.core.limits import LIST_KEYS_MAX
 from kvp2p.store.atomic_file import replace_atomically
 
 if TYPE_CHECKING:
     from kvp2p.client.bulk_client import BulkClient
     from kvp2p.store.reads.replica import Replica
 
-# An import stops after this many failed writes, because the others would probably fail too, for
-# example when there is no leader. With several nodes, it allows more unknown outcomes: when a node
-# fails, all writes in flight are unknown, but the next node can store the remaining keys.
-FAILURES_MAX: Final = 10
-# The limit for the total size of the values that an import has in flight. A guess: two values of
-# the greatest allowed size fit.
-UNDERWAY_BYTES_MAX: Final = 64 * 1024 * 1024
-_HOPELESS_CODES: Final = frozenset({"namespace_not_found"})
-EXPORT_BATCH: Final = 64  # values requested at a time; they arrive one after the other
 _NAMESPACES_SHOWN_MAX: Final = 20
-
-
-@dataclass(slots=True)
-class Tally:
-    """The outcomes of the writes of an import.
-
-    `last_key` is the key of the write that was started last. Once `is_over` is true, the workers
-    start no more writes. `hopeless` is an error that every other write would get, too, such as a
-    missing namespace. An entry that is `expiring` does not count as `begun`.
-    """
-
-    begun: int = 0
-    acked: int = 0
-    refused: int = 0
-    unknown: int = 0
-    expiring: int = 0
-    last_key: str | None = None
-    failures: list[str] = field(default_factory=list)
-    is_over: bool = False
-    hopeless: Failure | None = None
-
-    @property
-    def failed(self) -> int:
-        return self.refused + self.unknown
 
 
 @with_session
@@ -105,7 +86,15 @@ def import_file(
         str | None,
         typer.Option(metavar="skip|keep|SECONDS", help="What to do with etcd's keys with a lease."),
     ] = None,
-    parallel: Annotated[int, typer.Option(help="Writes in flight.", min=1, max=1024)] = 128,
+    parallel: Annotated[
+        int, typer.Option(help="Writes in flight.", min=1, max=1024)
+    ] = PARALLEL_DEFAULT,
+    prefix: Prefix = "",
+    replaces: Annotated[
+        bool, typer.Option("--replace", help="Also delete the keys that the file lacks.")
+    ] = False,
+    is_dry_run: DryRun = False,
+    yes: Yes = False,
 ) -> None:
     """Store the entries of a JSON file.
 
@@ -123,150 +112,43 @@ def import_file(
     The format etcd is the output of `etcdctl get -w json`. It does not say when a lease ends. So
     keys with a lease need --leases: skip them, keep them for ever, or let them expire in SECONDS.
 
+    With --replace, the namespace then equals the file, or its keys with --prefix do. The command
+    asks before it deletes keys.
+
     Examples:
       kvp2p import settings dump.json
+      kvp2p import settings dump.json --replace --dry-run
       kvp2p export settings | kvp2p import copy -
       consul kv export app/ | kvp2p import settings - --format consul
       etcdctl get --prefix /app/ -w json | kvp2p import settings - --format etcd
     """
     items = read_items(file, dump_format, leases, time.time())
-    tally = Tally()
-    failed_max = FAILURES_MAX + parallel * (len(session.urls) - 1)
-
-    with count_progress("writing", len(items)) as advance:
-
-        async def load(client: BulkClient) -> None:
-            import trio
-
-            waiting = iter(items)
-            room = _Room()
-
-            async def work(count: int) -> None:
-                for item in islice(waiting, count):
-                    async with room.held(len(item.value)):
-                        if tally.is_over:
-                            return
-                        await _write(client, namespace, item, tally)
-                    if tally.refused >= FAILURES_MAX or tally.failed >= failed_max:
-                        tally.is_over = True
-                    advance()
-
-            async def stop_on_interrupt(signals: AsyncIterator[int]) -> None:
-                async for _ in signals:
-                    # Set this before raising. The exception reaches the workers later, and until
-                    # then they would start more writes.
-                    tally.is_over = True
-                    raise KeyboardInterrupt
-
-            with trio.open_signal_receiver(signal.SIGINT) as signals:
-                async with trio.open_nursery() as nursery:
-                    nursery.start_soon(stop_on_interrupt, signals)
-                    # Send the first write alone, so that only one write fails if the namespace or
-                    # the token is wrong.
-                    await work(1)
-                    async with trio.open_nursery() as workers:
-                        for _ in range(min(parallel, len(items))):
-                            workers.start_soon(work, len(items))
-                    nursery.cancel_scope.cancel()
-
-        cut_short: Failure | None = None
-        if items:
-            try:
-                session.run_bulk(load, connections=min(4, parallel))
-            except Failure as failure:
-                cut_short = failure
-    tally.unknown = tally.begun - tally.acked - tally.refused  # includes writes without an answer
-    if tally.expiring:
-        say(f"Skipped, because they expire within {TTL_SECONDS_MIN} seconds: {tally.expiring}")
-    _report(
-        tally, len(items) - tally.expiring, cut_short or tally.hopeless, as_json=session.as_json
-    )
-
-
-class _Room:
-    """Limits the bytes of all writes in flight. A value above the limit is sent alone."""
-
-    def __init__(self) -> None:
-        import trio
-
-        self._waiting = trio.lowlevel.ParkingLot()
-        self._bytes = 0
-
-    @asynccontextmanager
-    async def held(self, count: int) -> AsyncIterator[None]:
-        """Wait until there is room for a value, and reserve this room until the block ends."""
-        while self._bytes and self._bytes + count > UNDERWAY_BYTES_MAX:
-            await self._waiting.park()
-        self._bytes += count
-        try:
-            yield
-        finally:
-            self._bytes -= count
-            self._waiting.unpark_all()
-
-
-async def _write(client: BulkClient, namespace: str, item: Item, tally: Tally) -> None:
-    tally.begun += 1
-    tally.last_key = item.key
-    try:
-        await client.put(
-            namespace,
-            item.key,
-            item.value,
-            metadata=item.metadata,
-            expires_in_s=item.expires_in_s,
-            expires_at=item.expires_at,
+    writes = [one for one in items if one.key.startswith(prefix)]
+    if len(writes) < len(items):
+        say(f"Skipped, because they lack the prefix: {len(items) - len(writes)}")
+    counts: dict[str, object] = {}
+    if replaces or is_dry_run:
+        existing = set(existing_keys(session, namespace, prefix))
+        extra = sorted(existing - {one.key for one in writes}) if replaces else []
+        kept = sum(one.key in existing for one in writes)
+        counts = {"create": len(writes) - kept, "overwrite": kept, "delete": len(extra)}
+        say(
+            f"The import creates {counted(len(writes) - kept, 'key')}, overwrites {kept}, "
+            f"and deletes {len(extra)}{':' if extra else '.'}"
         )
-        tally.acked += 1
-    except RequestFailed as error:
-        if error.code == "bad_expiry" and item.expires_in_s is None:
-            tally.begun -= 1
-            tally.expiring += 1
+        say_first_keys(extra)
+        if is_dry_run:
+            report(session, counts, DRY_RUN_REMARK)
             return
-        tally.refused += 1
-        is_unreachable = error.code == "not_sent" and not tally.acked
-        if is_unreachable or error.code in _HOPELESS_CODES or error.status in (401, 403):
-            tally.is_over = True
-            tally.hopeless = failure_for(error)
-        tally.failures.append(f"{shown(item.key)}: refused, {error.code}: {error.message}")
-    except OutcomeUnknown as error:
-        tally.unknown += 1
-        tally.failures.append(f"{shown(item.key)}: unknown, {error.reason}")
-
-
-def _report(tally: Tally, total: int, cut_short: Failure | None, *, as_json: bool) -> None:
-    """Print the result. Raises Failure unless every write was acknowledged. `cut_short` is the
-    error that ended the import early, or None.
-    """
-    document: dict[str, object] = {
-        "total": total,
-        "acked": tally.acked,
-        "refused": tally.refused,
-        "unknown": tally.unknown,
-        "not_begun": total - tally.begun,
-        "last_key": tally.last_key,
-    }
-    say(
-        f"{tally.acked} of {total} written, {tally.refused} refused, {tally.unknown} unknown, "
-        f"{total - tally.begun} not sent"
+        if extra and not yes:
+            confirm("Import the file, and delete these keys?", "nothing was imported")
+        # The deletes come first, because they make room within a quota.
+        puts = [replace(one, replaces=one.key in existing) for one in writes]
+        writes = [*map(KeyWrite, extra), *puts]
+    tally = write_all(session, namespace, writes, parallel)
+    report_tally(
+        session, tally, "import", "Importing the file again writes all keys again.", counts
     )
-    if cut_short is None and not tally.failed:
-        if as_json:
-            print_json(document)
-        return
-    if tally.last_key is not None:
-        say(f"The last key that was sent, in the order of the file: {shown(tally.last_key)}")
-    for one in tally.failures[:FAILURES_MAX]:
-        say(f"  {one}")
-    status, code, message = REFUSED, "incomplete", "the import is not complete"
-    advice = "Importing the file again writes all keys again."
-    if cut_short is not None:
-        status, code = cut_short.status, cut_short.code
-        if not tally.begun:
-            raise Failure(status, code, cut_short.message, cut_short.advice, document)
-        message = f"{message}: {cut_short.message}"
-        advice = f"{cut_short.advice} {advice}" if cut_short.advice else advice
-    raise Failure(UNKNOWN if tally.unknown else status, code, message, advice, document)
 
 
 class _BulkFile:
@@ -287,6 +169,9 @@ class _BulkFile:
         self.stream.write((",\n" if self.count else "[\n") + text)
         self.count += 1
 
+    def add_found(self, key: str, found: Found) -> None:
+        self.add(key, found.value, found.metadata, found.expires_at)
+
     def end(self) -> None:
         self.stream.write("\n]\n" if self.count else "[]\n")
 
@@ -296,6 +181,10 @@ def export(
     namespace: Namespace,
     prefix: Prefix = "",
     output: Output = None,
+    at: Annotated[
+        str | None,
+        typer.Option(metavar="TIME", help="Print the keys as they were at a time or a version."),
+    ] = None,
     from_backup: Annotated[
         Path | None,
         typer.Option(
@@ -313,6 +202,9 @@ def export(
     Values that are not UTF-8 are encoded in base64. Keys of a node are read one after the
     other, so the result does not show one moment.
 
+    --at shows exactly one moment, from the history of the node, or fails. It takes what
+    `kvp2p undo --to` takes. Values that have expired since then are left out.
+
     --from-backup prints the keys as of the time of a backup, and needs no node and no token.
     It unpacks the backup into TMPDIR. An encrypted backup needs its --master-key, unless the
     key is still at the place that the node used.
@@ -320,12 +212,15 @@ def export(
     Examples:
       kvp2p export settings > dump.json
       kvp2p export logs --prefix 2026-11- --output november.json
+      kvp2p export settings --at '10 minutes ago' > before.json
       kvp2p export settings --from-backup n1-monday.backup --master-key file:master.key
     """
     output = None if output == DASH else output
     if from_backup is not None:
         if url is not None or token is not None:
             usage("--from-backup asks no node; remove --url and --token")
+        if at is not None:
+            usage("a backup has only one state; remove --at")
         if output is not None and output.resolve() == from_backup.resolve():
             usage(f"--output would replace the backup {from_backup}; choose another file")
         with _exiting_on_signals(), _bulk_file(output) as bulk:
@@ -335,7 +230,14 @@ def export(
         usage("--master-key is only for --from-backup; a running node already has its key")
     session = session_of(context, url, token, as_json=False)
     with _bulk_file(output) as bulk:
-        session.run_bulk(lambda client: _copy_node(client, namespace, prefix, bulk))
+        if at is None:
+            session.run_bulk(lambda client: _copy_node(client, namespace, prefix, bulk))
+        else:
+            point = point_of(at)
+            keys, _ = keys_at(session, namespace, point, prefix, changed=False)
+            # On the same terminal, the bar would overwrite the entries.
+            is_shown = not bulk.stream.isatty()
+            find_earlier(session, namespace, point, prefix, keys, bulk.add_found, is_shown=is_shown)
 
 
 @contextmanager
@@ -373,15 +275,10 @@ def _bulk_file(output: Path | None) -> Iterator[_BulkFile]:
 
 
 async def _copy_node(client: BulkClient, namespace: str, prefix: str, bulk: _BulkFile) -> None:
-    def add(key: str, found: Found) -> None:
-        bulk.add(key, found.value, found.metadata, found.expires_at)
-
     cursor = None
     while True:
         page = await client.list_page(namespace, prefix, limit=LIST_KEYS_MAX, cursor=cursor)
-        for start in range(0, len(page.keys), EXPORT_BATCH):
-            batch = page.keys[start : start + EXPORT_BATCH]
-            await client.find_each(namespace, batch, add)
+        await client.find_each(namespace, page.keys, bulk.add_found)
         cursor = page.cursor
         if cursor is None:
             return

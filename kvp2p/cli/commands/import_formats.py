@@ -16,11 +16,11 @@ from __future__ import annotations
 import json
 from collections import Counter
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path
 from typing import Any, Final
 
+from kvp2p.cli.bulk_writes import KeyWrite
 from kvp2p.cli.failures import usage
 from kvp2p.cli.file_arguments import open_input
 from kvp2p.cli.output import say, shown
@@ -50,18 +50,9 @@ _YEAR_10000: Final = 253_402_300_800  # in unix seconds; today's time in millise
 Entry = Mapping[str, Any]
 
 
-@dataclass(frozen=True, slots=True)
-class Item:
-    """One valid item of a file."""
-
-    key: str
-    value: bytes
-    metadata: Any
-    expires_at: int | None
-    expires_in_s: int | None
-
-
-def read_items(file: Path, dump_format: DumpFormat, leases: str | None, now: float) -> list[Item]:
+def read_items(
+    file: Path, dump_format: DumpFormat, leases: str | None, now: float
+) -> list[KeyWrite]:
     """Check a whole file and return its items, without those that expire before `now`.
 
     If a key occurs twice, the last item wins, as at Cloudflare. `leases` is the option `--leases`.
@@ -192,7 +183,7 @@ def _from_etcd(document: object, leases: str | None) -> Iterator[tuple[str, Entr
         yield where, {"key": key, **value, "expiration_ttl": ttl if where in leased else None}
 
 
-def _parse_item(where: str, entry: Entry) -> Item:
+def _parse_item(where: str, entry: Entry) -> KeyWrite:
     key, value, metadata = entry.get("key"), entry.get("value"), entry.get("metadata")
     if not isinstance(key, str) or not key or not isinstance(value, str):
         usage(f"{where} must have a key and a value; both are strings, and the key is not empty")
@@ -209,7 +200,7 @@ def _parse_item(where: str, entry: Entry) -> Item:
         usage(f"{where}: {error.message}")
     except ValueError as error:
         usage(f"{where}: the metadata is not valid JSON: {error}")
-    return Item(
+    return KeyWrite(
         key,
         raw,
         metadata,

@@ -29,12 +29,14 @@ from urllib.parse import unquote_to_bytes
 
 import typer
 
+from kvp2p.cli.bulk_writes import KeyWrite, existing_keys, report_tally, say_first_keys, write_all
 from kvp2p.cli.failures import not_written, refused, usage
 from kvp2p.cli.file_arguments import DASH, Output, file_or_dash, open_file
-from kvp2p.cli.output import byte_progress, print_table, say, shown, without_none
-from kvp2p.cli.session import Session, print_json, with_session
+from kvp2p.cli.output import byte_progress, confirm, print_table, say, shown, without_none
+from kvp2p.cli.session import DRY_RUN_REMARK, DryRun, Session, Yes, print_json, report, with_session
 from kvp2p.cli.standard_streams import parts_of
 from kvp2p.client import FileChanged, KeyInfo, WrittenVersion
+from kvp2p.client.status.wording import counted
 from kvp2p.client.steps import OnProgress
 from kvp2p.core.limits import EXPIRES_AT_MAX, EXPIRES_IN_MAX, TTL_SECONDS_MIN, VALUE_BYTES_MAX
 from kvp2p.store.atomic_file import replace_atomically
@@ -43,7 +45,8 @@ LARGE_BYTES: Final = 1024 * 1024  # a guess: smaller values need no progress bar
 _BAD_ENCODING: Final = re.compile("%(?![0-9A-Fa-f]{2})")
 
 Namespace = Annotated[str, typer.Argument(help="Title or id of the namespace.")]
-Key = Annotated[str, typer.Argument(help="Key: 1 to 512 bytes of UTF-8, not encoded.")]
+_KEY_HELP: Final = "Key: 1 to 512 bytes of UTF-8, not encoded."
+Key = Annotated[str, typer.Argument(help=_KEY_HELP)]
 Encoded = Annotated[
     bool, typer.Option("--encoded", help="KEY is percent-encoded, as in a URL: a%20b.")
 ]
@@ -195,21 +198,57 @@ def put(
 def delete(
     session: Session,
     namespace: Namespace,
-    key: Key,
+    key: Annotated[str | None, typer.Argument(help=_KEY_HELP)] = None,
     if_match: IfMatch = None,
     encoded: Encoded = False,
+    prefix: Annotated[
+        str | None, typer.Option(help="Delete all keys with this prefix, in place of KEY.")
+    ] = None,
+    is_dry_run: DryRun = False,
+    yes: Yes = False,
 ) -> None:
     """Delete a key, and print the version of the deletion. A missing key is not an error.
+
+    With --prefix, the command first says how many keys it has found, and asks.
 
     Examples:
       kvp2p delete settings theme
       kvp2p delete settings theme --if-match 000000010193...
+      kvp2p delete logs --prefix 2025- --dry-run
     """
+    if prefix is not None:
+        if key is not None or if_match is not None or encoded:
+            usage("--prefix works without KEY, --if-match and --encoded")
+        _delete_prefix(session, namespace, prefix, is_dry_run=is_dry_run, yes=yes)
+        return
+    if key is None:
+        usage("name a KEY, or use --prefix")
+    if is_dry_run:
+        usage("--dry-run is only for --prefix")
     check_version("--if-match", if_match)
     name = key_of(key, encoded=encoded)
     with session.client() as client:
         version = client.delete(namespace, name, if_version=if_match)
     _print_version(session, version)
+
+
+def _delete_prefix(
+    session: Session, namespace: str, prefix: str, *, is_dry_run: bool, yes: bool
+) -> None:
+    if not prefix:  # probably a variable of the shell that is not set
+        usage("--prefix must not be empty; to delete all keys, `kvp2p import --replace` a file []")
+    names = existing_keys(session, namespace, prefix)
+    found = counted(len(names), "key")
+    say(f"Found {found} with the prefix {shown(prefix)!r}{':' if names else '.'}")
+    say_first_keys(names)
+    counts: dict[str, object] = {"delete": len(names)}
+    if is_dry_run:
+        report(session, counts, DRY_RUN_REMARK)
+        return
+    if names and not yes:
+        confirm(f"Delete {found}?", "nothing was deleted")
+    tally = write_all(session, namespace, [KeyWrite(name) for name in names])
+    report_tally(session, tally, "deletion", "Run the command again for the other keys.", counts)
 
 
 @with_session
@@ -328,9 +367,14 @@ def _parse_metadata(text: str | None) -> Any:
         usage(f"--metadata is not valid JSON: {error}")
 
 
+def is_version(text: str) -> bool:
+    """Return whether a text has the form of a version."""
+    return len(text) == 40 and set(text) <= set("0123456789abcdef")
+
+
 def check_version(option: str, version: str | None) -> None:
     """Raise Failure if an option is set, but not to a version."""
-    if version is not None and (len(version) != 40 or set(version) - set("0123456789abcdef")):
+    if version is not None and not is_version(version):
         usage(f"{option} must be a version: 40 lower-case hex digits, as `put` prints it")
 
 

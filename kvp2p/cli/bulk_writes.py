@@ -1,0 +1,269 @@
+"""Sends many writes to one namespace: for `kvp2p import`, `undo` and `delete --prefix`.
+
+Decides: how many writes are in flight, and after which errors no more are sent.
+Keeps true:
+* No write that may be stored is sent again. The report counts acknowledged, refused, unknown and
+  unsent writes, even after Ctrl-C [I10].
+* A value that expires too soon to be stored counts as expired.
+* The number and the total size of the writes in flight are limited [I9].
+In and out: writes in; a `Tally` out, which `report_tally` prints.
+"""
+
+from __future__ import annotations
+
+import signal
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Final
+
+from kvp2p.cli.failures import REFUSED, UNKNOWN, Failure
+from kvp2p.cli.output import count_progress, say, shown
+from kvp2p.cli.session import Session, failure_for, print_json
+from kvp2p.client import ConditionFailed, OutcomeUnknown, RequestFailed
+from kvp2p.client.status.wording import counted
+from kvp2p.core.limits import TTL_SECONDS_MIN
+
+if TYPE_CHECKING:
+    from kvp2p.client.bulk_client import BulkClient
+
+PARALLEL_DEFAULT: Final = 128
+KEYS_SHOWN_MAX: Final = 10  # before a command asks
+# A command stops after this many failed writes, because the others would probably fail too, for
+# example when there is no leader. With several nodes, it allows more unknown outcomes: when a node
+# fails, all writes in flight are unknown, but the next node can store the remaining keys.
+FAILURES_MAX: Final = 10
+# The limit for the total size of the values that a command has in flight. A guess: two values of
+# the greatest allowed size fit.
+UNDERWAY_BYTES_MAX: Final = 64 * 1024 * 1024
+_HOPELESS_CODES: Final = frozenset({"namespace_not_found"})
+
+
+@dataclass(frozen=True, slots=True)
+class KeyWrite:
+    """A put, or without a `value` a delete. The other fields work as in `Client.put`.
+
+    With `replaces`, the key is deleted if the value expires too soon to be stored.
+    """
+
+    key: str
+    value: bytes | None = None
+    metadata: Any = None
+    expires_at: int | None = None
+    expires_in_s: int | None = None
+    if_version: str | None = None
+    if_exists: bool | None = None
+    replaces: bool = False
+
+
+@dataclass(slots=True)
+class Tally:
+    """The outcomes of the writes.
+
+    `last_key` is the key of the write that was started last. Once `is_over` is true, the workers
+    start no more writes. `cut_short` is an error that every other write would get, too, such as a
+    missing namespace. `left_alone` has the keys that did not meet their conditions. A write that is
+    skipped because it is `expiring` counts neither in `total` nor as `begun`.
+    """
+
+    total: int
+    begun: int = 0
+    acked: int = 0
+    refused: int = 0
+    unknown: int = 0
+    expiring: int = 0
+    last_key: str | None = None
+    left_alone: list[str] = field(default_factory=list)
+    failures: list[str] = field(default_factory=list)
+    is_over: bool = False
+    cut_short: Failure | None = None
+
+    @property
+    def failed(self) -> int:
+        return self.refused + self.unknown
+
+
+def write_all(
+    session: Session, namespace: str, writes: Sequence[KeyWrite], parallel: int = PARALLEL_DEFAULT
+) -> Tally:
+    """Send the writes in their order, and show the progress."""
+    tally = Tally(len(writes))
+    failed_max = FAILURES_MAX + parallel * (len(session.urls) - 1)
+
+    async def send(client: BulkClient, advance: Callable[[], None]) -> None:
+        import trio
+
+        waiting = iter(writes)
+        room = _Room()
+
+        async def work(count: int) -> None:
+            for write in islice(waiting, count):
+                async with room.held(len(write.value or b"")):
+                    if tally.is_over:
+                        return
+                    await _write(client, namespace, write, tally)
+                if tally.refused >= FAILURES_MAX or tally.failed >= failed_max:
+                    tally.is_over = True
+                advance()
+
+        async def stop_on_interrupt(signals: AsyncIterator[int]) -> None:
+            async for _ in signals:
+                # Set this before raising. The exception reaches the workers later, and until then
+                # they would start more writes.
+                tally.is_over = True
+                raise KeyboardInterrupt
+
+        with trio.open_signal_receiver(signal.SIGINT) as signals:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(stop_on_interrupt, signals)
+                # Send the first write alone, so that only one write fails if the namespace or the
+                # token is wrong.
+                await work(1)
+                async with trio.open_nursery() as workers:
+                    for _ in range(min(parallel, len(writes))):
+                        workers.start_soon(work, len(writes))
+                nursery.cancel_scope.cancel()
+
+    with count_progress("writing", len(writes)) as advance:
+        try:
+            if writes:
+                session.run_bulk(lambda client: send(client, advance), min(4, parallel))
+        except Failure as failure:
+            tally.cut_short = failure
+    # This includes the writes without an answer.
+    tally.unknown = tally.begun - tally.acked - tally.refused - len(tally.left_alone)
+    return tally
+
+
+class _Room:
+    """Limits the bytes of all writes in flight. A value above the limit is sent alone."""
+
+    def __init__(self) -> None:
+        import trio
+
+        self._waiting = trio.lowlevel.ParkingLot()
+        self._bytes = 0
+
+    @asynccontextmanager
+    async def held(self, count: int) -> AsyncIterator[None]:
+        """Wait until there is room for a value, and reserve this room until the block ends."""
+        while self._bytes and self._bytes + count > UNDERWAY_BYTES_MAX:
+            await self._waiting.park()
+        self._bytes += count
+        try:
+            yield
+        finally:
+            self._bytes -= count
+            self._waiting.unpark_all()
+
+
+async def _write(client: BulkClient, namespace: str, write: KeyWrite, tally: Tally) -> None:
+    tally.begun += 1
+    tally.last_key = write.key
+    try:
+        if write.value is not None and await _put(client, namespace, write, write.value):
+            tally.acked += 1
+            return
+        tally.expiring += write.value is not None
+        if write.value is None or write.replaces:
+            await client.delete(namespace, write.key, if_version=write.if_version)
+            tally.acked += 1
+        else:
+            tally.begun -= 1
+            tally.total -= 1
+    except ConditionFailed:
+        tally.left_alone.append(write.key)
+    except RequestFailed as error:
+        tally.refused += 1
+        is_unreachable = error.code == "not_sent" and not tally.acked
+        if is_unreachable or error.code in _HOPELESS_CODES or error.status in (401, 403):
+            tally.is_over = True
+            tally.cut_short = failure_for(error)
+        tally.failures.append(f"{shown(write.key)}: refused, {error.code}: {error.message}")
+    except OutcomeUnknown as error:
+        tally.unknown += 1
+        tally.failures.append(f"{shown(write.key)}: unknown, {error.reason}")
+
+
+async def _put(client: BulkClient, namespace: str, write: KeyWrite, value: bytes) -> bool:
+    """Store a value. Return False if it expires too soon for that."""
+    try:
+        await client.put(
+            namespace,
+            write.key,
+            value,
+            metadata=write.metadata,
+            expires_in_s=write.expires_in_s,
+            expires_at=write.expires_at,
+            if_version=write.if_version,
+            if_exists=write.if_exists,
+        )
+    except RequestFailed as error:
+        if error.code == "bad_expiry" and write.expires_in_s is None:
+            return False
+        raise
+    return True
+
+
+def report_tally(
+    session: Session, tally: Tally, what: str, advice: str, document: dict[str, object]
+) -> None:
+    """Print the result, with the fields of `document` for --json. Raises Failure unless every write
+    was acknowledged. `what` names the work, and `advice` says how to complete it.
+    """
+    total, cut_short = tally.total, tally.cut_short
+    document = document | {
+        "total": total,
+        "acked": tally.acked,
+        "refused": tally.refused,
+        "unknown": tally.unknown,
+        "not_begun": total - tally.begun,
+        "last_key": tally.last_key,
+    }
+    if tally.expiring:
+        say(f"Skipped, because they expire within {TTL_SECONDS_MIN} seconds: {tally.expiring}")
+    say(
+        f"{tally.acked} of {total} written, {tally.refused} refused, {tally.unknown} unknown, "
+        f"{total - tally.begun} not sent"
+    )
+    for key in sorted(tally.left_alone):
+        say(f"  {shown(key)}: changed meanwhile, and left alone")
+    if cut_short is None and not tally.failed:
+        if tally.left_alone:
+            message = f"the {what} has left {counted(len(tally.left_alone), 'key')} alone"
+            advice = "`kvp2p history` shows the newer writes. All other keys are done."
+            raise Failure(REFUSED, "changed_meanwhile", message, advice, document)
+        if session.as_json:
+            print_json(document)
+        return
+    if tally.last_key is not None:
+        say(f"The last key that was sent: {shown(tally.last_key)}")
+    for one in tally.failures[:FAILURES_MAX]:
+        say(f"  {one}")
+    status, code, message = REFUSED, "incomplete", f"the {what} is not complete"
+    if cut_short is not None:
+        status, code = cut_short.status, cut_short.code
+        if not tally.begun:
+            raise Failure(status, code, cut_short.message, cut_short.advice, document)
+        message = f"{message}: {cut_short.message}"
+        advice = f"{cut_short.advice} {advice}" if cut_short.advice else advice
+    raise Failure(UNKNOWN if tally.unknown else status, code, message, advice, document)
+
+
+def existing_keys(session: Session, namespace: str, prefix: str) -> list[str]:
+    """Return all keys with a prefix, also those that the asked node does not show yet."""
+    names = []
+    with session.client() as client, count_progress("listing", None) as advance:
+        for one in client.list(namespace, prefix, linearizable=True):
+            names.append(one.name)
+            advance()
+    return names
+
+
+def say_first_keys(names: Sequence[str]) -> None:
+    """Print the first of the keys that a command is about to delete."""
+    for name in names[:KEYS_SHOWN_MAX]:
+        say(f"  {shown(name)}")
+    if len(names) > KEYS_SHOWN_MAX:
+        say(f"  and {len(names) - KEYS_SHOWN_MAX} more")

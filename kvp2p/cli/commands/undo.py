@@ -1,0 +1,258 @@
+"""`kvp2p undo`, and the keys at an earlier time, which `kvp2p export --at` needs too.
+
+Decides: what the preview shows, and the writes that bring keys back.
+Keeps true:
+* The earlier state is exact, or the command fails before it writes. The node decides that.
+* All earlier values are read before the first write. The writes of an undo fill the history, and
+  could push out the values that it still needs. So they take at most the size of the history.
+* Each write is conditional: the key must still be as the preview has shown it.
+"""
+
+from __future__ import annotations
+
+import json
+import shlex
+import time
+from collections import Counter
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Annotated, Final
+
+import typer
+
+from kvp2p.cli.bulk_writes import KEYS_SHOWN_MAX, KeyWrite, report_tally, write_all
+from kvp2p.cli.commands.keys import Namespace, Prefix, is_version, moment
+from kvp2p.cli.failures import REFUSED, Failure, usage
+from kvp2p.cli.output import confirm, count_progress, print_table, say
+from kvp2p.cli.session import DRY_RUN_REMARK, DryRun, Session, Yes, report, with_session
+from kvp2p.cli.times import format_time, parse_time
+from kvp2p.client import Found, KeyAt, KeyInfo, ValueInfo
+from kvp2p.client.status.wording import counted, shown_size
+from kvp2p.core.ids import Version, stamp_wall_ms, version_stamp
+from kvp2p.core.limits import INLINE_VALUE_BYTES_MAX, TTL_SECONDS_MIN
+
+if TYPE_CHECKING:
+    from kvp2p import Client
+
+Point = int | str  # a time in unix milliseconds, or a version
+_VALUE_CHARS_MAX: Final = 24  # in the preview
+
+
+@with_session
+def undo(
+    session: Session,
+    namespace: Namespace,
+    to: Annotated[
+        str,
+        typer.Option(
+            metavar="TIME",
+            help="'10 minutes ago', a time such as 2026-03-01T12:30:00Z, or a version.",
+        ),
+    ],
+    prefix: Prefix = "",
+    is_dry_run: DryRun = False,
+    yes: Yes = False,
+) -> None:
+    """Bring keys back to their state at a time or a version.
+
+    Changed and deleted keys return, with their metadata and expiry. Created keys are deleted.
+    The command first shows the counts and the first differences, and asks.
+
+    It makes new writes, so an undo can be undone. A key that changes while the command runs is
+    reported and left alone (exit code 3). A value that has expired since does not return.
+
+    It uses the history of the node: a day, within 64 MiB. If that does not reach back far
+    enough, nothing is written. A time without a zone is in UTC.
+
+    Examples:
+      kvp2p undo settings --to '10 minutes ago'
+      kvp2p undo settings --to 2026-03-01T12:30:00Z --prefix flags/ --dry-run
+      kvp2p undo settings --to 000000010193... --yes
+    """
+    point = point_of(to)
+    keys, version = keys_at(session, namespace, point, prefix, changed=True)
+    counts = Counter(map(_since, keys))
+    document: dict[str, object] = {
+        "to": _shown(point),
+        **{since: counts[since] for since in ("changed", "deleted", "created")},
+        "first": [{"key": one.name, "since": _since(one)} for one in keys[:KEYS_SHOWN_MAX]],
+        "version_before": version,
+    }
+    if not keys:
+        report(session, document, f"Nothing to undo: the keys are as they were at {_shown(point)}.")
+        return
+    say(
+        f"Since {_shown(point)}: {counted(counts['changed'], 'key')} changed, "
+        f"{counts['deleted']} deleted, {counts['created']} created."
+    )
+    if not session.as_json:
+        _print_first(session, namespace, keys)
+    if is_dry_run:
+        report(session, document, DRY_RUN_REMARK)
+        return
+    if not yes:
+        back, gone = counted(counts["changed"] + counts["deleted"], "key"), counts["created"]
+        confirm(f"Bring {back} back, and delete {gone}?", "nothing was undone")
+    values: dict[str, Found] = {}
+    find_earlier(session, namespace, point, prefix, keys, values.__setitem__)
+    writes = [_write_of(one, values.get(one.name)) for one in keys if one.now or one.name in values]
+    # The deletes come first, because they make room within a quota.
+    tally = write_all(session, namespace, sorted(writes, key=lambda one: one.value is not None))
+    command = f"kvp2p undo {_arguments(namespace, prefix)} --to"
+    if tally.acked or tally.unknown:
+        say(f"To undo this undo: {command} {version}")
+    document["left_alone"] = sorted(tally.left_alone)
+    report_tally(session, tally, "undo", f"To complete it: {command} {_shown(point)}", document)
+
+
+def point_of(text: str) -> Point:
+    """Return the version or the time in an option. Raises Failure for a time in the future."""
+    if is_version(text):
+        return text
+    now_ms = time.time_ns() // 1_000_000
+    time_ms = parse_time(text, now_ms)
+    if time_ms > now_ms:
+        usage(f"{format_time(time_ms)} is in the future; it is now {format_time(now_ms)}")
+    return time_ms
+
+
+def keys_at(
+    session: Session, namespace: str, point: Point, prefix: str, *, changed: bool
+) -> tuple[list[KeyAt], str]:
+    """Return the keys that had a value at a point, or with `changed` those that differ now.
+
+    Also return the version of the latest write before that. Raises Failure unless the node has
+    each of these values.
+    """
+    try:
+        with session.client() as client, count_progress("comparing", None) as advance:
+            keys: list[KeyAt] = []
+            first = page = client.list_at(namespace, point, prefix, changed=changed)
+            while True:
+                for one in page.keys:
+                    keys.append(one)
+                    advance()
+                if page.cursor is None:
+                    break
+                page = client.list_at(namespace, point, prefix, changed=changed, cursor=page.cursor)
+    except Failure as failure:
+        if failure.code == "history_too_short":
+            failure.advice = _other_ways(namespace, point, prefix)
+        raise
+    lacking = [one.name for one in keys if one.then and not one.then.has_value]
+    if lacking:
+        raise _lacks(lacking, namespace, point, prefix)
+    return [one for one in keys if changed or one.then], first.version
+
+
+def find_earlier(
+    session: Session,
+    namespace: str,
+    point: Point,
+    prefix: str,
+    keys: Sequence[KeyAt],
+    take: Callable[[str, Found], None],
+    *,
+    is_shown: bool = True,
+) -> None:
+    """Call `take` with each earlier value, in order. Raises Failure if the history has dropped one.
+
+    A value that has expired meanwhile is left out.
+    """
+    wanted = [KeyInfo(k.name, k.then.version, None, k.then.expires_at) for k in keys if k.then]
+    taken: set[str] = set()
+    with count_progress("reading", len(wanted), is_shown=is_shown) as advance:
+
+        def note(key: str, found: Found) -> None:
+            taken.add(key)
+            take(key, found)
+            advance()
+
+        session.run_bulk(lambda client: client.find_each(namespace, wanted, note, by_version=True))
+    soon = time.time() + TTL_SECONDS_MIN  # the clock of the node may be ahead
+    lacking = [k.name for k in wanted if k.name not in taken and (k.expires_at or soon) >= soon]
+    if lacking:
+        raise _lacks(lacking, namespace, point, prefix)
+
+
+def _lacks(names: list[str], namespace: str, point: Point, prefix: str) -> Failure:
+    message = (
+        f"the history of this node lacks the earlier value of {counted(len(names), 'key')}, "
+        f"such as {names[0]!r}"
+    )
+    return Failure(REFUSED, "history_too_short", message, _other_ways(namespace, point, prefix))
+
+
+def _other_ways(namespace: str, point: Point, prefix: str) -> str:
+    if isinstance(point, str):
+        point = stamp_wall_ms(version_stamp(Version(bytes.fromhex(point))))
+    keys = _arguments(namespace, prefix)
+    return (
+        "Nothing was changed. Another member may have more history (--url). Or use the archive:\n"
+        f"  kvp2p export {keys} --at {format_time(point)} --archive URL --key file:archive.key"
+        " > before.json\n"
+        f"  kvp2p import {keys} before.json --replace"
+    )
+
+
+def _arguments(namespace: str, prefix: str) -> str:
+    return shlex.join([namespace, f"--prefix={prefix}"] if prefix else [namespace])
+
+
+def _shown(point: Point) -> str:
+    return point if isinstance(point, str) else format_time(point)
+
+
+def _since(one: KeyAt) -> str:
+    """Return what has happened to a key since the earlier time."""
+    return "created" if one.then is None else "deleted" if one.now is None else "changed"
+
+
+def _write_of(one: KeyAt, then: Found | None) -> KeyWrite:
+    version = None if one.now is None else one.now.version
+    if then is None:
+        return KeyWrite(one.name, if_version=version)
+    exists = version is not None
+    return KeyWrite(
+        one.name,
+        then.value,
+        then.metadata,
+        then.expires_at,
+        if_version=version,
+        if_exists=exists,
+        replaces=exists,
+    )
+
+
+def _print_first(session: Session, namespace: str, keys: Sequence[KeyAt]) -> None:
+    with session.client() as client:
+        rows = [
+            (
+                k.name,
+                _since(k),
+                *(_described(client, namespace, k.name, v) for v in (k.now, k.then)),
+            )
+            for k in keys[:KEYS_SHOWN_MAX]
+        ]
+    print_table(("KEY", "SINCE", "NOW", "AFTER THE UNDO"), rows, folds="AFTER THE UNDO")
+    if len(keys) > KEYS_SHOWN_MAX:
+        say(f"and {len(keys) - KEYS_SHOWN_MAX} more")
+
+
+def _described(client: Client, namespace: str, key: str, value: ValueInfo | None) -> str:
+    """Return the start of a text or else the size of the value, with its metadata and expiry."""
+    if value is None:
+        return "-"
+    is_small = value.size <= INLINE_VALUE_BYTES_MAX
+    found = client.find(namespace, key, version=value.version) if is_small else None
+    text = "\ufffd" if found is None else found.value.decode("utf-8", "replace")
+    parts = [shown_size(value.size) if "\ufffd" in text else _brief(text)]
+    if value.metadata is not None:
+        parts.append(f"metadata {_brief(value.metadata)}")
+    if value.expires_at is not None:
+        parts.append(f"expires {moment(value.expires_at)}")
+    return ", ".join(parts)
+
+
+def _brief(document: object) -> str:
+    text = json.dumps(document, ensure_ascii=False)
+    return text if len(text) <= _VALUE_CHARS_MAX else text[: _VALUE_CHARS_MAX - 3] + "..."

@@ -1,0 +1,186 @@
+"""`undo`, `export --at`, `import --replace` and `delete --prefix` against a real node."""
+
+import itertools
+import json
+import os
+import re
+import shlex
+import time
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import pytest
+
+from kvp2p import Client
+from kvp2p.cli.commands import undo
+from kvp2p.cli.times import format_time
+from kvp2p.core.ids import Version, stamp_wall_ms, version_stamp
+from tests.system.cluster.rig import Cluster, running_cluster
+
+pytestmark = pytest.mark.slow
+
+Run = Callable[..., Any]
+HISTORY_BYTES = 1_000_000
+_numbers = itertools.count()
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[Cluster]:
+    with running_cluster(1, settings={"store.history_bytes_max": HISTORY_BYTES}) as running:
+        yield running
+
+
+@pytest.fixture
+def kv(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[Client]:
+    """A client. Commands use the same node."""
+    monkeypatch.setenv("KVP2P_URL", cluster.node("n1").data_url)
+    monkeypatch.setenv("KVP2P_TOKEN", cluster.state.admin_token)
+    with Client() as client:
+        yield client
+
+
+@pytest.fixture
+def space(kv: Client) -> str:
+    title = f"space{next(_numbers)}"
+    kv.create_namespace(title)
+    return title
+
+
+def time_of(version: str) -> str:
+    return format_time(stamp_wall_ms(version_stamp(Version(bytes.fromhex(version)))))
+
+
+def as_file(**values: str) -> bytes:
+    return json.dumps([{"key": key, "value": value} for key, value in values.items()]).encode()
+
+
+def test_undo_brings_everything_back_and_can_be_undone(
+    run_command: Run, kv: Client, space: str
+) -> None:
+    kv.put(space, "large", os.urandom(300_000))
+    kv.put(space, "deleted", "back", metadata={"by": "ada"}, expires_in_s=3_600)
+    kv.put(space, "same", "same")
+    to = time_of(kv.put(space, "changed", "good"))
+    good = run_command("export", space).out
+    kv.put(space, "large", "small")
+    kv.delete(space, "deleted")
+    run_command("import", space, "-", stdin=as_file(changed="wrong", created="new", same="same"))
+    wrong = run_command("export", space).out
+    assert run_command("export", space, "--at", to).out == good
+
+    preview = run_command("undo", space, "--to", to, "--dry-run")
+    assert f"Since {to}: 2 keys changed, 1 deleted, 1 created." in preview.err
+    assert b'changed\tchanged\t"wrong"\t"good"\n' in preview.out
+    assert b'large\tchanged\t"small"\t293 KiB\n' in preview.out
+    unasked = run_command("undo", space, "--to", to)
+    assert (preview.status, unasked.status, "use --yes" in unasked.err) == (0, 2, True)
+    assert run_command("export", space).out == wrong
+
+    done = run_command("undo", space, "--to", to, "--yes")
+    assert (done.status, run_command("export", space).out) == (0, good)
+    assert "Nothing to undo" in run_command("undo", space, "--to", to).err
+    (command,) = re.findall("To undo this undo: kvp2p (.*)", done.err)
+    assert run_command(*shlex.split(command), "--yes").status == 0
+    assert run_command("export", space).out == wrong
+
+
+def test_undo_leaves_keys_alone_that_change_meanwhile_or_lack_the_prefix(
+    run_command: Run, kv: Client, space: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    before = [kv.put(space, key, "good") for key in ("f/changed", "f/deleted", "f/quiet", "g")][-1]
+    for key in ("f/changed", "f/created", "f/quiet", "g"):
+        kv.put(space, key, "wrong")
+    kv.delete(space, "f/deleted")
+    contested = ["f/changed", "f/created", "f/deleted"]
+    monkeypatch.setattr(undo, "confirm", lambda *_: [kv.put(space, k, "newer") for k in contested])
+    done = run_command("undo", space, "--to", before, "--prefix", "f/", "--json")
+    assert (done.status, done.document["left_alone"], done.document["acked"]) == (3, contested, 1)
+    values = [kv.get(space, key) for key in (*contested, "f/quiet", "g")]
+    assert values == [b"newer", b"newer", b"newer", b"good", b"wrong"]
+
+
+def test_undo_is_complete_although_its_writes_push_its_values_out_of_the_history(
+    run_command: Run, kv: Client, space: str
+) -> None:
+    values = {f"k{number}": os.urandom(HISTORY_BYTES // 4) for number in range(3)}
+    before = [kv.put(space, key, value) for key, value in values.items()][-1]
+    for key in reversed(values):
+        kv.put(space, key, os.urandom(HISTORY_BYTES // 2))
+    assert run_command("undo", space, "--to", before, "--yes").status == 0
+    assert {key: kv.get(space, key) for key in values} == values
+
+
+def test_undo_beyond_the_history_changes_nothing_and_names_the_archive(
+    run_command: Run, kv: Client, space: str
+) -> None:
+    before = kv.put(space, "k", bytes(HISTORY_BYTES))
+    last = kv.put(space, "k", "wrong")
+    for command in (("undo", space, "--yes", "--to"), ("export", space, "--at")):
+        refused = run_command(*command, before, "--prefix", "k")
+        assert (refused.status, refused.out) == (3, b"")
+        assert f"reaches back only to {time_of(last)}" in refused.err
+        assert f"export {space} --prefix=k --at {time_of(before)} --archive URL" in refused.err
+        assert f"import {space} --prefix=k before.json --replace" in refused.err
+    assert kv.get(space, "k") == b"wrong"
+    assert run_command("undo", space, "--to", time_of(last)).status == 0
+
+
+def test_undo_writes_nothing_if_the_history_drops_a_value_while_it_asks(
+    run_command: Run, kv: Client, space: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    before = kv.put(space, "k", "good")
+    for key in ("k", "created"):
+        kv.put(space, key, "wrong")
+    flood = (bytes(HISTORY_BYTES), b"")
+    monkeypatch.setattr(undo, "confirm", lambda *_: [kv.put(space, "x", one) for one in flood])
+    refused = run_command("undo", space, "--to", before)
+    assert (refused.status, "lacks the earlier value of 1 key" in refused.err) == (3, True)
+    assert kv.get(space, "k") == kv.get(space, "created") == b"wrong"
+
+
+def test_import_with_replace_makes_the_keys_equal_to_the_file(
+    run_command: Run, kv: Client, space: str
+) -> None:
+    for key in ("a_kept", "a_extra", "a_expiring", "b"):
+        kv.put(space, key, "old")
+    entries = json.loads(as_file(a_kept="new", a_new="new", c="new"))
+    entries.append({"key": "a_expiring", "value": "new", "expiration": int(time.time()) + 50})
+    file, command = json.dumps(entries).encode(), ("import", space, "-", "--prefix", "a")
+    before = run_command("export", space).out
+    preview = run_command(*command, "--replace", "--dry-run", "--json", stdin=file)
+    assert preview.document == {"create": 1, "overwrite": 2, "delete": 1}
+    assert "and deletes 0." in run_command(*command, "--dry-run", stdin=file).err
+    assert run_command(*command, "--replace", stdin=file).status == 2
+    assert run_command("export", space).out == before
+    assert run_command(*command, "--replace", "--yes", stdin=file).status == 0
+    expected = as_file(a_kept="new", a_new="new", b="old")
+    assert run_command("export", space).document == json.loads(expected)
+
+
+def test_delete_with_a_prefix_counts_the_keys_and_asks(
+    run_command: Run, kv: Client, space: str
+) -> None:
+    run_command("import", space, "-", stdin=as_file(b="", **{f"a{n}": "" for n in range(12)}))
+    command = ("delete", space, "--prefix", "a")
+    preview = run_command(*command, "--dry-run").err
+    assert ("Found 12 keys" in preview, "and 2 more" in preview) == (True, True)
+    assert (run_command(*command).status, len(list(kv.list(space)))) == (2, 13)
+    assert run_command(*command, "--yes").status == 0
+    assert [one.name for one in kv.list(space)] == ["b"]
+
+
+@pytest.mark.parametrize(
+    ("command", "message"),
+    [
+        ("undo s --to 2999-01-01", "is in the future"),
+        ("undo s --to soon", "invalid time"),
+        ("export s --at now --from-backup file", "remove --at"),
+        ("delete s --prefix '' --yes", "must not be empty"),
+        ("delete s key --prefix k", "without KEY"),
+        ("delete s key --dry-run", "only for --prefix"),
+        ("delete s", "name a KEY"),
+    ],
+)
+def test_wrong_arguments_get_the_next_step(run_command: Run, command: str, message: str) -> None:
+    result = run_command(*shlex.split(command))
+    assert (result.status, message in result.err) == (2, True)
