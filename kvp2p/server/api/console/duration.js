@@ -1,10 +1,10 @@
-// The form field for the time after which a key or a token expires.
+// The form field for the time after which a key or a token expires, and its units.
 
 import { el } from "./dom.js";
 import { dateTime } from "./format.js";
 import { field, input, select } from "./widgets.js";
 
-const UNITS = [[60, "minutes"], [3_600, "hours"], [86_400, "days"]];
+export const UNITS = [[60, "minutes"], [3_600, "hours"], [86_400, "days"]];
 
 // `kept` is a present expiry in unix seconds, which the person may keep.
 export function expiryField({ kept = null, chosen = kept ? "kept" : "never" } = {}) {

@@ -339,3 +339,33 @@ def test_console_and_command_line_read_each_others_files(
         button(page, "Export all").click()
     finish_job(page, None, "The file is imported.json.")
     assert json.loads(download.value.path().read_bytes()) == json.loads(exported)
+
+
+def test_undo_shows_the_differences_and_leaves_a_key_alone_that_changes_meanwhile(
+    page: Page, node: Node, namespace: str
+) -> None:
+    node.put(namespace, "deleted", "back", metadata=EXACT)
+    for key in ("changed", "contested"):
+        node.put(namespace, key, "good")
+    before = node.get(namespace, "contested").headers["KV-Version"]
+    node.delete(namespace, "deleted")
+    for key in ("changed", "contested", "created"):
+        node.put(namespace, key, "wrong")
+    open_keys(page, node, namespace)
+    button(page, "Undo").click()
+    button(page, "Preview").click()
+    expect(dialog(page)).to_contain_text("0 keys changed, 0 deleted, 3 created")
+    confirm(page, "Cancel")
+    button(page, "Undo").click()
+    page.get_by_label("Or go back to a version").fill("f" * 40)
+    button(page, "Preview").click()
+    expect(dialog(page)).to_contain_text("lacks this version")
+    page.get_by_label("Or go back to a version").fill(before)
+    button(page, "Preview").click()
+    expect(dialog(page)).to_contain_text("2 keys changed, 1 deleted, 1 created")
+    expect(row_with(page, "contested").last).to_contain_text('"wrong""good"')
+    node.put(namespace, "contested", "newer")
+    finish_job(page, "Undo", "contested has changed meanwhile, and was left alone")
+    assert [node.get(namespace, key).text for key in ("changed", "contested")] == ["good", "newer"]
+    assert node.get(namespace, "deleted").headers["KV-Metadata"] == EXACT
+    assert node.get(namespace, "created").status_code == 404

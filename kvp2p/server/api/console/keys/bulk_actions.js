@@ -31,7 +31,7 @@ function listOf(namespace, selection) {
 }
 
 export async function deleteKeys(namespace, selection) {
-  const body = [listOf(namespace, selection), note("Values over 32 KiB cannot be restored.")];
+  const body = listOf(namespace, selection);
   if (!(await ask({ title: "Delete these keys?", body, action: "Delete", isDangerous: true }))) {
     return false;
   }

@@ -11,12 +11,10 @@ import { session } from "../session.js";
 import { button, choice, field, input, note, toast } from "../widgets.js";
 import { valueView } from "./value_view.js";
 import {
-  HISTORY_BYTES_MAX, formatJson, jsonProblem, looksLikeJson, metadataText, parseExact, textOf,
-  unchangedSince,
+  formatJson, jsonProblem, looksLikeJson, metadataText, parseExact, textOf, unchangedSince,
 } from "./values.js";
 
 const EDITED_BYTES_MAX = 1024 * 1024; // typing in a longer text is slow
-const NOT_KEPT = "The present value is over 32 KiB. Once it is replaced, it cannot be restored.";
 
 // With `key`, edit it; `present` is its value or null. Otherwise ask for a key, beginning with
 // `prefix`. Without a `namespace`, ask for that too. Resolves to the key, or to false.
@@ -70,7 +68,6 @@ export async function editKey(namespace, { key, prefix = "", present = null }) {
     body: [
       !namespace && field("Namespace", input({ name: "namespace", required: true })),
       key === undefined && field("Key", keyInput),
-      present?.bytes.length > HISTORY_BYTES_MAX && note(NOT_KEPT),
       value.element,
       field("Metadata", metadata, "Any JSON, up to 1024 bytes."),
       expiryField({ kept: present?.expiration }),

@@ -6,11 +6,10 @@ import { shown } from "../format.js";
 import { refresher, watch } from "../live.js";
 import { problemArea } from "../problems.js";
 import { session } from "../session.js";
-import { button, empty, heading, note, toast } from "../widgets.js";
+import { button, empty, heading, toast } from "../widgets.js";
 import { historyView } from "./history.js";
 import { editKey } from "./key_editor.js";
 import { valueView } from "./value_view.js";
-import { HISTORY_BYTES_MAX } from "./values.js";
 
 const LONG_KEY_CHARS = 80;
 
@@ -54,10 +53,7 @@ export function keyView(namespace, key, signal) {
     const ifVersion = value.version;
     const isDeleted = await ask({
       title: "Delete this key?",
-      body: [
-        el("p.mono", {}, shown(key)),
-        value.bytes.length > HISTORY_BYTES_MAX && note("A value over 32 KiB cannot be restored."),
-      ],
+      body: el("p.mono", {}, shown(key)),
       action: "Delete",
       isDangerous: true,
       submit: () =>

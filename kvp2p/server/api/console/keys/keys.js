@@ -12,6 +12,7 @@ import { exportKeys, importKeys } from "./import_export.js";
 import { editKey } from "./key_editor.js";
 import { KeyList } from "./key_list.js";
 import { keyView } from "./key_view.js";
+import { undoKeys } from "./undo.js";
 
 const COUNT_POLL_MS = 5_000;
 const TYPING_PAUSE_MS = 120;
@@ -92,6 +93,7 @@ function browse(namespace, { actions, content, onChange }, signal) {
     actions,
     button("Export all", () => exportKeys(namespace, [{ name: "", isPrefix: true }])),
     may.write && button("Import", () => importKeys(namespace)),
+    may.write && button("Undo", () => undoKeys(namespace, list.prefix)),
     may.write && button("New key", create, { kind: "primary" }),
   );
   addEventListener("hashchange", follow, { signal });

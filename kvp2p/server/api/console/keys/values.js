@@ -80,9 +80,6 @@ export function parseExact(text) {
   });
 }
 
-// The history does not keep values over this size.
-export const HISTORY_BYTES_MAX = 32 * 1024;
-
 // Return the options with which `put` keeps the metadata and the expiry of a value.
 export function keptOf(value) {
   return {

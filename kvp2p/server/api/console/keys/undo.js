@@ -1,0 +1,150 @@
+// `kvp2p undo`: brings keys back to their state at a time or a version.
+//
+// Keeps true: all earlier values are read before the first write, because the writes fill the
+// history. Each write is conditional: the key must still be as the preview has shown it.
+
+import { ask, inform } from "../dialogs.js";
+import { el } from "../dom.js";
+import { UNITS } from "../duration.js";
+import { count, dateTime, number, shown, size } from "../format.js";
+import { session } from "../session.js";
+import { clamped, field, input, note, select, table } from "../widgets.js";
+import { oneByOne, runJob } from "./job.js";
+import { keptOf, metadataText, textOf, unchangedSince } from "./values.js";
+
+const KEYS_SHOWN_MAX = 10;
+const TEXT_BYTES_MAX = 1024; // of a longer value, the preview shows only the size
+const EXPIRES_SOON_MS = 60_000; // a node stores no value that expires sooner
+const OTHER_WAYS =
+  "Nothing was changed. Another member may have more history. Or use the archive: " +
+  "`kvp2p export --at` with `--archive`, then `kvp2p import --replace`";
+
+export async function undoKeys(namespace, prefix) {
+  const amount = input({ type: "number", name: "amount", min: 1, value: 10, required: true });
+  const unit = select({ name: "unit", "aria-label": "Unit of time" }, UNITS, 60);
+  const version = input({ name: "version", class: "mono", pattern: "[0-9a-f]{40}" });
+  const plan = await ask({
+    title: "Undo changes",
+    body: [
+      el("div.joined", {}, field("Undo the last", amount), unit),
+      field("Or go back to a version", version, "40 hex digits."),
+      field("Only keys that begin with", input({ name: "prefix", value: prefix, class: "mono" })),
+    ],
+    action: "Preview",
+    submit(form) {
+      const time = Date.now() - form.get("amount") * form.get("unit") * 1000;
+      return planOf(namespace, form.get("version") || Math.max(0, time), form.get("prefix"));
+    },
+  });
+  if (!plan) return;
+  const { at, keys, first } = plan;
+  const since = typeof at === "string" ? "this version" : dateTime(at);
+  if (keys.length === 0) return inform("Nothing to undo", note(`No key differs from ${since}.`));
+  const total = (what) => keys.filter((one) => sinceOf(one) === what).length;
+  const counts = [
+    `${count(total("changed"), "key")} changed`,
+    `${number(total("deleted"))} deleted`,
+    `${number(total("created"))} created`,
+  ];
+  const body = [
+    el("p", {}, el("strong", {}, `Since ${since}: ${counts.join(", ")}.`)),
+    table("First differences", first, {
+      Key: (one) => clamped(shown(one.name)),
+      Since: (one) => one.since,
+      Now: (one) => clamped(one.now),
+      "After the undo": (one) => clamped(one.then),
+    }),
+    keys.length > first.length && note(`And ${number(keys.length - first.length)} more.`),
+  ];
+  const question = { title: "Undo these changes?", action: "Undo", isDangerous: true };
+  if (!(await ask({ ...question, body, isWide: true }))) return;
+  await runJob("Undo", "undone", async (job) => {
+    const writes = [];
+    for (const one of keys) {
+      if (job.stopped.aborted) return;
+      job.showFound(writes.push({ key: one.name, ...one, old: await earlier(namespace, one) }));
+    }
+    job.notes.push(`To undo this undo, go back to the version ${plan.version}.`);
+    // The deletes come first, because they make room within a quota.
+    writes.sort((a, b) => Boolean(a.old) - Boolean(b.old));
+    await job.each(oneByOne(writes), ([write]) => bringBack(namespace, write));
+  });
+}
+
+// Return the keys that differ, texts for the first ones, and the version of the latest write.
+async function planOf(namespace, at, prefix) {
+  const keys = [];
+  let [cursor, version] = [null, null];
+  do {
+    const options = { prefix, changed: true, cursor };
+    const page = await session.client.listAt(namespace.id, at, options).catch((error) => {
+      throw error.code === "history_too_short" ? tooShort(error.message) : error;
+    });
+    keys.push(...page.keys);
+    version ??= page.version;
+    cursor = page.cursor;
+  } while (cursor);
+  const lacking = keys.find((one) => one.then && !one.then.has_value);
+  if (lacking) throw lacks(lacking);
+  const first = keys.slice(0, KEYS_SHOWN_MAX).map(async (one) => ({
+    name: one.name,
+    since: sinceOf(one),
+    now: await described(namespace, one.name, one.now),
+    then: await described(namespace, one.name, one.then),
+  }));
+  return { at, keys, version, first: await Promise.all(first) };
+}
+
+function sinceOf({ then, now }) {
+  if (!then) return "created";
+  return now ? "changed" : "deleted";
+}
+
+function tooShort(message) {
+  return new Error(`${message}. ${OTHER_WAYS}`);
+}
+
+function lacks({ name }) {
+  return tooShort(`the history of this node lacks the earlier value of ${shown(name)}`);
+}
+
+async function described(namespace, key, info) {
+  if (!info) return "-";
+  const { version, expiration } = info;
+  const isShort = info.size <= TEXT_BYTES_MAX;
+  const value = isShort && (await session.client.get(namespace.id, key, { version }));
+  const text = value ? textOf(value.bytes) : null;
+  const metadata = value ? metadataText(value) : JSON.stringify(info.metadata);
+  const parts = [
+    text === null ? size(info.size) : `"${shown(text)}"`,
+    metadata && `metadata ${shown(metadata)}`,
+    expiration && `expires ${dateTime(expiration * 1000)}`,
+  ];
+  return parts.filter(Boolean).join(", ");
+}
+
+// Return the earlier value of a key, or null if it had none, or if it has expired meanwhile.
+async function earlier(namespace, one) {
+  if (!one.then) return null;
+  const { version, expiration } = one.then;
+  const value = await session.client.get(namespace.id, one.name, { version });
+  if (value || expiration * 1000 < Date.now() + EXPIRES_SOON_MS) return value;
+  throw lacks(one);
+}
+
+async function bringBack(namespace, { key, old, now }) {
+  const { client } = session;
+  const condition = unchangedSince(now);
+  const remove = () => now && client.delete(namespace.id, key, condition);
+  const put = () =>
+    client
+      .put(namespace.id, key, old.bytes, { ...keptOf(old), ...condition })
+      .catch((error) => (error.code === "bad_expiry" ? remove() : Promise.reject(error)));
+  try {
+    await (old ? put() : remove());
+    return null;
+  } catch (error) {
+    if (error.code !== "precondition_failed") throw error;
+    return `${shown(key)} has changed meanwhile, and was left alone.`;
+  }
+}
