@@ -202,6 +202,22 @@ def test_requests_of_the_http_document_work(five_minutes: FiveMinutes, tmp_path:
     assert '"name":"coffee/large"' in printed
 
 
+@pytest.mark.long
+def test_mistakes_are_undone_as_documented(five_minutes: FiveMinutes, tmp_path: Path) -> None:
+    def run(*blocks: str) -> str:
+        return run_shell("".join(blocks), tmp_path, five_minutes.environment)
+
+    assert run(*code_blocks(ROOT / "README.md", "Undo a mistake")).endswith("\nblack")
+    document = ROOT / "kvp2p/docs/undo.md"
+    printed = run(
+        *code_blocks(document, "Undo"), *code_blocks(document, "Look at an earlier state")
+    )
+    assert 'prices/tea\tchanged\t"310"\t"3.10"' in printed
+    assert run("kvp2p export menu") == (tmp_path / "before.json").read_text()
+    (request,) = code_blocks(ROOT / "kvp2p/docs/http-api.md", "Keys at an earlier time")
+    assert "colours/text" in [one["name"] for one in json.loads(run(request))["keys"]]
+
+
 @contextmanager
 def running(commands: str, environment: dict[str, str]) -> Iterator[Callable[[str], None]]:
     """Run commands that do not end. Yield a function that waits until they print a text."""
