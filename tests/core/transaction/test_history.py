@@ -162,3 +162,16 @@ def test_history_shows_a_delete_after_its_tombstone_was_purged() -> None:
     log.delete(b"k")
     log.purge()
     assert replaced_values(log.store, b"k") == [b"", b"1"]
+
+
+@pytest.mark.parametrize("is_full", [False, True])
+def test_purge_shortens_a_history_that_is_switched_off_or_has_no_room(is_full: bool) -> None:
+    log = Log()
+    log.put(b"k")
+    deleted, store = log.delete(b"k"), log.store.copy()
+    if not is_full:
+        store.history_bytes_max = 0
+    log.purge()
+    with store.write() as txn:
+        apply_batch(txn, ApplyBatch((log.entries[-1],), may_use_reserve=True), is_full=is_full)
+        assert txn.history_totals.start == version_stamp(deleted)

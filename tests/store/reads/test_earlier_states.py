@@ -168,6 +168,7 @@ class World:
                     }
 
 
+@pytest.mark.slow
 def test_earlier_state_is_exact_or_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(history, "HISTORY_LINKS_MAX", 4)
     counts: Counter[bool] = Counter()
@@ -197,19 +198,6 @@ def test_purges_do_not_shorten_the_history() -> None:
     log.purge(before_s=expires_at)
     assert values_at(log.store, before, expires_at) == {b"deleted": b"1", b"expired": b"2"}
     assert values_at(log.store, between, expires_at) == {}
-
-
-@pytest.mark.parametrize("is_full", [False, True])
-def test_purge_shortens_a_history_that_is_switched_off_or_has_no_room(is_full: bool) -> None:
-    log = Log()
-    before, deleted = log.put(b"k"), log.delete(b"k")
-    store = log.store.copy()
-    if not is_full:
-        store.history_bytes_max = 0
-    log.purge()
-    with store.write() as txn:
-        apply_batch(txn, ApplyBatch((log.entries[-1],), may_use_reserve=True), is_full=is_full)
-    assert (reaches(store, before), reaches(store, deleted)) == (False, True)
 
 
 def test_repair_of_a_lost_row_shortens_the_history() -> None:
