@@ -270,6 +270,28 @@ class SettingsInfo(Struct, kw_only=True):
     voters: int | list[str]
     acknowledge: str
     replace_after_s: int
+    keep_deleted_s: int
+
+
+class DeletedNamespace(Struct, kw_only=True):
+    """A namespace that can be undeleted. `version` is that of its delete.
+
+    Times are unix seconds.
+    """
+
+    id: str
+    title: str
+    keys: int
+    bytes: int
+    version: str
+    deleted_at: int
+    kept_until: int
+
+
+class DeletedNamespaceList(Struct, kw_only=True):
+    """The deleted namespaces that a token may undelete, the last deleted first."""
+
+    namespaces: list[DeletedNamespace]
 
 
 class AuthorityInfo(Struct, kw_only=True):

@@ -24,6 +24,9 @@ EXPIRES_IN_MAX: Final = EXPIRES_AT_MAX // 2
 CACHE_TTL_SECONDS_MIN: Final = 30
 NAMESPACE_TITLE_CHARS_MAX: Final = 512
 NAMESPACES_PER_ACCOUNT_MAX: Final = 1_000
+# A deleted namespace is hidden for this long. Guess: a mistake is noticed within a week.
+KEEP_DELETED_S: Final = 7 * 86_400
+KEEP_DELETED_S_MAX: Final = 365 * 86_400  # guess: longer than any useful setting
 ACCOUNTS_MAX: Final = 1_000  # guess: one response lists all accounts
 ACCOUNT_NAME_CHARS_MAX: Final = 128  # guess
 TOKENS_MAX: Final = 10_000  # guess

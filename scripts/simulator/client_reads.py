@@ -29,7 +29,6 @@ from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NamespaceId, Version,
 from kvp2p.core.limits import WRITE_DEADLINE_MS
 from kvp2p.core.machine.events import Await, Write
 from kvp2p.core.transaction.store_port import ReadTransaction, system_rows_under
-from kvp2p.core.transaction.system_state import is_namespace_deleted
 from scripts.simulator.history import (
     ABSENT_CONTENT,
     NAMESPACES,
@@ -40,7 +39,12 @@ from scripts.simulator.history import (
 )
 from scripts.simulator.host import Host
 from scripts.simulator.recorder import Recorder
-from scripts.simulator.store_inspection import content_of_row, has_all_chunks, shows
+from scripts.simulator.store_inspection import (
+    content_of_row,
+    has_all_chunks,
+    is_namespace_shown,
+    shows,
+)
 from scripts.simulator.virtual_time import MS, Schedule
 
 # When a version becomes visible at a node, the node must answer the readers that wait for it within
@@ -332,7 +336,7 @@ class Readers:
             with host.disk.store.read() as txn:
                 if txn.uncovered != VERSION_ZERO or host.disk.generation != disk:
                     read = None
-                elif is_namespace_deleted(txn, NamespaceId(bytes.fromhex(asked.namespace))):
+                elif not is_namespace_shown(txn, NamespaceId(bytes.fromhex(asked.namespace))):
                     read = replace(read, has_namespace=False)
                 else:
                     read = answer(txn, read)
@@ -354,7 +358,7 @@ class Readers:
         found: dict[str, list[FoundKey]] = {NAMESPACES: [], SYSTEM_NAMESPACE.hex(): []}
         with host.disk.store.read() as txn:
             for key, row in system_rows_under(txn, system_rows.NAMESPACE_PREFIX):
-                if not is_tombstone(row):
+                if system_rows.shows_namespace(row):
                     entry = decode_row(SYSTEM_NAMESPACE, key, row)
                     one = system_rows.decode_namespace(key, entry.value)
                     listed = FoundKey(one.namespace.hex(), entry.version.hex(), one.title)

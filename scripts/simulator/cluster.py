@@ -31,7 +31,12 @@ from kvp2p.core.ids import (
     stamp_wall_ms,
     version_stamp,
 )
-from kvp2p.core.limits import HISTORY_BYTES_DEFAULT, REPLACE_VOTER_S, WRITE_DEADLINE_MS
+from kvp2p.core.limits import (
+    HISTORY_BYTES_DEFAULT,
+    KEEP_DELETED_S,
+    REPLACE_VOTER_S,
+    WRITE_DEADLINE_MS,
+)
 from kvp2p.core.machine.events import ForceLeader, MoveLeader, Rejoin, Write
 from kvp2p.core.machine.settings import ReplicaSettings
 from kvp2p.core.transaction.apply import write_alone
@@ -59,13 +64,15 @@ class ClusterPlan:
     """What a simulated cluster consists of. `nodes` is the number of all nodes. The first
     `voters` of them are the first voters, and the cluster keeps this number. If
     `are_named` is set, it keeps these nodes instead. The last `joining` nodes do not start with the
-    others: the fault `join` starts them later.
+    others: the fault `join` starts them later. A deleted namespace stays hidden for `hidden_s`.
+    With 0 it does so for the default time, which is longer than a run.
     """
 
     nodes: int = 3
     voters: int = 1
     are_named: bool = False
     replace_after_s: int = REPLACE_VOTER_S
+    hidden_s: int = 0
     joining: int = 0
     sync_ms: float = 2.0
     history_bytes_max: int = HISTORY_BYTES_DEFAULT
@@ -93,7 +100,7 @@ class Cluster:
         self.network = host_type.network_type(
             self.schedule, seeds.random("network"), plan.network, self.note
         )
-        self.recorder = Recorder(self.schedule)
+        self.recorder = Recorder(self.schedule, plan.hidden_s)
         self.history = self.recorder.history
         self.readers = Readers(self.schedule, self.recorder, self)
         self.hosts: list[Host] = []
@@ -142,6 +149,7 @@ class Cluster:
         settings = ClusterSettings(
             voters if self.plan.are_named else self.plan.voters,
             replace_after_s=self.plan.replace_after_s,
+            keep_deleted_s=self.plan.hidden_s or KEEP_DELETED_S,
         )
         puts: tuple[Put, ...] = (
             Put(SYSTEM_NAMESPACE, system_rows.SETTINGS_KEY, system_rows.encode_settings(settings)),

@@ -36,11 +36,12 @@ class Requested:
     the value never expires. `condition` is "absent", "present", the version that the key must have,
     or "" for no condition. A value that `is_large` is stored in chunks.
 
-    Only `create` and `rename` have a `title`. A `create` has no `namespace` if its client does not
-    know which id the node has drawn.
+    Only `create`, `rename` and `undelete` have a `title`. A `create` has no `namespace` if its
+    client does not know which id the node has drawn. `drop` deletes a namespace forever, and `hide`
+    so that it can be undeleted. A `hide` has `expires_in_s` if that may end during the run.
     """
 
-    kind: Literal["put", "delete", "create", "rename", "drop"]
+    kind: Literal["put", "delete", "create", "rename", "drop", "hide", "undelete"]
     namespace: str
     key: str
     content: str

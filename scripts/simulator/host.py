@@ -51,12 +51,12 @@ from kvp2p.core.transaction.chunk_rows import shown_row
 from kvp2p.core.transaction.judge import Judgement, WriteGroup, judge
 from kvp2p.core.transaction.pull_and_snapshot_sender import next_snapshot_request, serve
 from kvp2p.core.transaction.store_port import ReadTransaction
-from kvp2p.core.transaction.system_state import is_namespace_deleted
 from kvp2p.store.reads.listing import Page, page_of
 from kvp2p.store.reads.watch import EventGroup, Watch
 from scripts.simulator.clocks import Oscillator
 from scripts.simulator.disk import Disk
 from scripts.simulator.network import Network
+from scripts.simulator.store_inspection import is_namespace_shown
 from scripts.simulator.trace import Trace, show_batch, show_event, show_outcome
 from scripts.simulator.virtual_time import MS, Schedule
 
@@ -399,7 +399,7 @@ class Host:
 
     def read_row(self, txn: ReadTransaction, namespace: NamespaceId, key: bytes) -> bytes | None:
         """Return the row that readers see at a key. It may be a tombstone or an expired value."""
-        return None if is_namespace_deleted(txn, namespace) else shown_row(txn, namespace, key)
+        return shown_row(txn, namespace, key) if is_namespace_shown(txn, namespace) else None
 
     def list_page(
         self,

@@ -21,6 +21,7 @@ from kvp2p.core.data.operations import (
     Outcome,
     Put,
     RenameNamespace,
+    UndeleteNamespace,
     is_atomic,
 )
 from kvp2p.core.data.voters import VoterId
@@ -62,8 +63,8 @@ def _condition_of(operation: Put | Delete) -> str:
     ]
 
 
-def to_requested(operation: Operation) -> Requested:
-    """Return an operation as the history records it."""
+def to_requested(operation: Operation, hidden_s: int = 0) -> Requested:
+    """Return an operation as the history records it. `hidden_s` is that of `ClusterPlan`."""
     match operation:
         case Put(
             namespace=namespace, key=key, value=value, metadata=metadata, expires_in=expires_in_s
@@ -79,7 +80,11 @@ def to_requested(operation: Operation) -> Requested:
         case RenameNamespace(namespace=namespace, title=title):
             return Requested("rename", namespace.hex(), "", ABSENT_CONTENT, title=title)
         case DeleteNamespace(namespace=namespace):
+            if operation.is_undoable:
+                return Requested("hide", namespace.hex(), "", ABSENT_CONTENT, hidden_s)
             return Requested("drop", namespace.hex(), "", ABSENT_CONTENT)
+        case UndeleteNamespace(namespace=namespace, title=title):
+            return Requested("undelete", namespace.hex(), "", ABSENT_CONTENT, title=title)
 
 
 def operation_versions(last: Version, operations: tuple[Operation, ...]) -> tuple[Version, ...]:
@@ -97,8 +102,9 @@ def operation_versions(last: Version, operations: tuple[Operation, ...]) -> tupl
 class Recorder:
     """Records a run. Hosts report to it as their `Observer`."""
 
-    def __init__(self, schedule: Schedule) -> None:
+    def __init__(self, schedule: Schedule, hidden_s: int = 0) -> None:
         self.history: list[Record] = []
+        self._hidden_s = hidden_s
         self.acked = 0  # number of acknowledged writes
         self.leader_clocks = LeaderClocks()
         # called when a node asks for votes, has voted or begins to lead, so that a fault can strike
@@ -130,7 +136,7 @@ class Recorder:
         deadline_ms: int,
     ) -> None:
         """Record that a client sends a write."""
-        requested = tuple(map(to_requested, operations))
+        requested = tuple(to_requested(one, self._hidden_s) for one in operations)
         now_ns = self._schedule.now_ns
         self.history.append(Invoked(now_ns, write, session, host.name, requested, deadline_ms))
 
@@ -231,7 +237,7 @@ class Recorder:
     def _on_judged(self, host: Host, event: Judged) -> None:
         group, (outcomes, entries) = event.group, event.judgement
         accepted = [
-            (version, to_requested(operation))
+            (version, to_requested(operation, self._hidden_s))
             for write, outcome in zip(group.writes, outcomes, strict=True)
             if write and outcome.ending is Ending.ACKED and outcome.version is not None
             if outcome.created or not isinstance(write[0], CreateNamespace)

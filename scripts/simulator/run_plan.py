@@ -107,6 +107,7 @@ def _draw_swarm(seeds: Seeds, nodes: int, kinds_max: int) -> RunPlan:
             nodes=nodes,
             voters=random.choice([size for size in VOTERS if size <= nodes]),
             replace_after_s=random.choice((2, 3_600)),
+            hidden_s=seeds.random("hidden namespaces").choice((0, 1)),
             joining=int("join" in kinds),
             sync_ms=random.choice((0.3, 2.0, 10.0, 60.0)),
             history_bytes_max=seeds.random("history").choice(HISTORY_BYTES),
@@ -123,7 +124,10 @@ def _draw_swarm(seeds: Seeds, nodes: int, kinds_max: int) -> RunPlan:
                 leader_skew_ms_max=seeds.random("jumps").choice((LEADER_SKEW_MS_MAX, 3_600_000)),
             ),
         ),
-        workload=_draw_workload(seeds.random("clients"))
+        workload=replace(
+            _draw_workload(seeds.random("clients")),
+            hide_share=seeds.random("undoable deletes").choice((0.0, 0.0, 0.04)),
+        )
         if nodes in NODES
         else CLIENTS_OF_MANY_NODES,
         faults=faults,

@@ -134,6 +134,12 @@ def content_of_row(txn: ReadTransaction, namespace: NamespaceId, key: bytes, row
     return content_of(value, entry.metadata)
 
 
+def is_namespace_shown(txn: ReadTransaction, namespace: NamespaceId) -> bool:
+    """Return whether readers find a namespace: it is neither deleted nor hidden."""
+    row = txn.row(SYSTEM_NAMESPACE, system_rows.namespace_key(namespace))
+    return namespace == SYSTEM_NAMESPACE or system_rows.shows_namespace(row)
+
+
 def shows(txn: ReadTransaction, namespace: NamespaceId, key: bytes, version: Version) -> bool:
     """Return whether readers see this version of a key, or a newer version.
 

@@ -22,6 +22,7 @@ from kvp2p.core.data.operations import (
     Outcome,
     Put,
     RenameNamespace,
+    UndeleteNamespace,
     is_large,
     operation_bytes,
 )
@@ -42,6 +43,7 @@ RACED_KEYS = 3  # keys of each namespace that conditional writes use
 PAGE_KEYS_MAX = 8  # few, so that a list has several pages
 WAIT_MS = 2_000  # timeout of a read that waits for a version
 HURRIED_MS = 300
+UNDELETE_CHANCE = 0.1  # that an action concerns a hidden namespace, if there may be one
 # Observers read a value this many seconds after its expiry. A node may show an expired value for up
 # to a second [C7], so by then every node must hide it.
 READ_AFTER_EXPIRY_S = (2.5, 4.0)
@@ -63,6 +65,7 @@ class WorkloadPlan:
     bulk_share: float = 0.05
     atomic_share: float = 0.7  # share of those writes of several operations that may be atomic
     namespace_share: float = 0.02
+    hide_share: float = 0.0  # deletes of namespaces that can be undone
     rename_share: float = 0.005
     expiry_share: float = 0.0
     expires_in_s_max: int = 75
@@ -101,6 +104,7 @@ class Workload:
         self.cluster = cluster
         self.plan = plan
         self.namespaces: list[NamespaceId] = []
+        self.hidden: list[NamespaceId] = []  # a client has tried to hide these
         self.is_stopped = False
         self.only = only
         self.acted: list[Act] = []  # in the order of time
@@ -218,6 +222,8 @@ class _Session:
         operations = self._operations()
         if self.workload.namespaces and self._renames.random() < self.workload.plan.rename_share:
             operations = (self._rename(),)
+        undeletes = self._seeds.random(f"hidden namespaces of act {self._acts}")
+        operations = self._with_hidden_namespaces(operations, undeletes)
         if len(operations) > 1:
             chance = self._seeds.random(f"atomicity of act {self._acts}").random()
             if chance < self.workload.plan.atomic_share:
@@ -265,6 +271,9 @@ class _Session:
         ):
             # the refusal reports the version that the key has
             self._remember(last.namespace, last.key, outcome.version)
+        if isinstance(first, UndeleteNamespace):
+            self._on_undelete(first.namespace, outcome)
+            return
         if outcome is None or outcome.ending is not Ending.ACKED:
             if outcome is not None and outcome.code == "namespace_not_found":
                 self._forget(first)
@@ -283,6 +292,16 @@ class _Session:
             if alive:
                 self._read_from(self.random.choice(alive), outcome.version, operations)
         self.act_later()
+
+    def _on_undelete(self, namespace: NamespaceId, outcome: Outcome | None) -> None:
+        workload = self.workload
+        is_acked = outcome is not None and outcome.ending is Ending.ACKED
+        is_over = is_acked or (outcome is not None and outcome.code == "namespace_not_found")
+        if is_over and namespace in workload.hidden:
+            workload.hidden.remove(namespace)
+        if is_acked and namespace not in workload.namespaces:
+            workload.namespaces.append(namespace)
+        self.act_later(0.0 if is_acked else BACK_OFF_MS)
 
     def _remember(self, namespace: NamespaceId, key: bytes, version: Version | None) -> None:
         """Remember the version of a key for the next conditional write of this session."""
@@ -308,6 +327,21 @@ class _Session:
         if random.random() < plan.bulk_share:
             return self._bulk([self._operation() for _ in range(random.randint(2, 8))])
         return (self._operation(),)
+
+    def _with_hidden_namespaces(
+        self, operations: tuple[Operation, ...], random: Random
+    ) -> tuple[Operation, ...]:
+        """Sometimes hide a namespace instead, undelete one, or delete a hidden one forever."""
+        workload = self.workload
+        if workload.namespaces and random.random() < workload.plan.hide_share:
+            workload.hidden.append(random.choice(workload.namespaces))
+            return (DeleteNamespace(workload.hidden[-1], is_undoable=True),)
+        if not workload.hidden or random.random() >= UNDELETE_CHANCE:
+            return operations
+        namespace = random.choice(workload.hidden)
+        if random.random() < 0.1:
+            return (DeleteNamespace(namespace),)
+        return (UndeleteNamespace(namespace, f"title {random.randrange(TITLES)}"),)
 
     def _bulk(self, operations: list[Operation]) -> tuple[Operation, ...]:
         """Return a write of several operations.

@@ -53,6 +53,7 @@ class FakeNode:
             "voters": 3,
             "acknowledge": "majority",
             "replace_after_s": 3_600,
+            "keep_deleted_s": 604_800,
         }
     )
     says: dict[str, Any] = field(default_factory=dict)  # more fields for its status document

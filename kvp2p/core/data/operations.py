@@ -110,12 +110,24 @@ class RenameNamespace(NamedTuple):
 
 
 class DeleteNamespace(NamedTuple):
-    """Delete a namespace with all its entries, by writing one tombstone [I7]."""
+    """Delete a namespace with all its entries, by writing one tombstone [I7].
+
+    With `is_undoable`, hide it instead, for as long as the settings of the cluster say. That must
+    be the only operation of its write. Without it, the namespace may be a hidden one.
+    """
 
     namespace: NamespaceId
+    is_undoable: bool = False
 
 
-Operation = Put | Delete | CreateNamespace | RenameNamespace | DeleteNamespace
+class UndeleteNamespace(NamedTuple):
+    """Show a hidden namespace again, under a title. It must be the only operation of its write."""
+
+    namespace: NamespaceId
+    title: str
+
+
+Operation = Put | Delete | CreateNamespace | RenameNamespace | DeleteNamespace | UndeleteNamespace
 
 # The hashes of the tokens that must not be revoked when a write is applied. The first is that of
 # its caller, which the caller's node has checked against a store that may be behind. A write that
@@ -135,14 +147,17 @@ _TITLE_BYTES_PER_CHAR_MAX: Final = 12  # JSON writes a character as up to two es
 
 
 def operation_bytes(operation: Operation) -> int:
-    """Return an upper bound of the size of an operation in a queue, a message or a log entry."""
+    """Return an upper bound of the size of an operation in a queue, a message or a log entry.
+
+    It leaves out the tombstones of the older namespaces that an undoable delete may remove.
+    """
     if type(operation) is Put:  # this takes half the time of a `match`
         size = OPERATION_OVERHEAD_BYTES + len(operation.key) + len(operation.value)
         return size if operation.metadata is None else size + len(operation.metadata)
     match operation:
         case Delete():
             return OPERATION_OVERHEAD_BYTES + len(operation.key)
-        case CreateNamespace() | RenameNamespace():
+        case CreateNamespace() | RenameNamespace() | UndeleteNamespace():
             return _NAMESPACE_ROW_BYTES + _TITLE_BYTES_PER_CHAR_MAX * len(operation.title)
         case _:
             return _NAMESPACE_ROW_BYTES

@@ -3,12 +3,14 @@ and the settings of the cluster. They are stored in the system namespace, and re
 other rows.
 
 Decides: the keys and values of system rows, and what a token permits.
-Keeps true: I7: a namespace is deleted by replacing its system row with a tombstone. The id of a
-deleted namespace is never used again. Only the hash of a token is stored, not the token itself.
+Keeps true: I7: a namespace is deleted when a tombstone replaces its system row, or a Purge removes
+that row. The id of a deleted namespace is never used again. Only the hash of a token is stored, not
+the token itself.
 In and out: converts typed values to (key, compact JSON), and back.
 
     namespace/{32 hex}   {"account", "title", "created_ms", "jurisdiction"?, "mode"?}
                          Without this value, the rows of the namespace count as deleted.
+                         If the row has an expiry, the namespace is hidden.
     token/{64 hex}       {"id", "name", "account", "permissions", "namespaces", "expires_at",
                           "created_ms", "requests_per_second"?, "bytes_per_second"?, "addresses"?,
                           "ancestors"?: [[id, requests a second, bytes a second], ...]}
@@ -20,7 +22,8 @@ In and out: converts typed values to (key, compact JSON), and back.
                          replaced, "/" and the disk in 16 hex digits follow. `next` exists while the
                          voters change.
     removed/{32 hex}     {"name", "removed_ms"}: a member that an operator has removed.
-    settings             {"voters": number or [32 hex, ...], "acknowledge", "replace_after_s"}
+    settings             {"voters": number or [32 hex, ...], "acknowledge", "replace_after_s",
+                          "keep_deleted_s"}
                          Fields that are missing have their defaults.
 """
 
@@ -31,10 +34,11 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import StrEnum
 from hashlib import sha256
-from typing import Annotated, Any, Final, Literal, NamedTuple, TypeVar
+from typing import Annotated, Any, Final, Literal, NamedTuple, TypeGuard, TypeVar
 
 from msgspec import Meta, Struct, convert, to_builtins
 
+from kvp2p.core.data.entry import is_value, row_expires_at
 from kvp2p.core.data.operations import ACKNOWLEDGE_NAMES, Acknowledge
 from kvp2p.core.data.voters import VoterId, Voters
 from kvp2p.core.errors import RemoteProtocolError
@@ -49,6 +53,8 @@ from kvp2p.core.ids import (
     Version,
 )
 from kvp2p.core.limits import (
+    KEEP_DELETED_S,
+    KEEP_DELETED_S_MAX,
     NAMESPACES_PER_ACCOUNT_MAX,
     REPLACE_VOTER_S,
     TOKENS_PER_ACCOUNT_DEFAULT,
@@ -189,11 +195,13 @@ class ClusterSettings:
     voters           how many voters the cluster should have, or which nodes
     acknowledge      when a write is acknowledged, if the write itself does not say
     replace_after_s  a voter that is gone for this long is replaced by another node
+    keep_deleted_s   a namespace that a client deletes is hidden for this long. 0: it goes at once
     """
 
     voters: int | tuple[NodeId, ...] = VOTERS_DEFAULT
     acknowledge: Acknowledge = Acknowledge.MAJORITY
     replace_after_s: int = REPLACE_VOTER_S
+    keep_deleted_s: int = KEEP_DELETED_S
 
 
 class _NamespaceValue(Struct, omit_defaults=True):
@@ -243,6 +251,7 @@ class _SettingsValue(Struct):
     )
     acknowledge: Literal["majority", "all"] = "majority"
     replace_after_s: Annotated[int, Meta(ge=1)] = REPLACE_VOTER_S
+    keep_deleted_s: Annotated[int, Meta(ge=0, le=KEEP_DELETED_S_MAX)] = KEEP_DELETED_S
 
 
 def encode_value(value: object) -> bytes:
@@ -278,6 +287,19 @@ def namespace_of_key(key: bytes) -> NamespaceId | None:
     if namespace == SYSTEM_NAMESPACE:
         return None  # The system namespace has no system row, so no tombstone can delete it.
     return NamespaceId(namespace)
+
+
+def shows_namespace(row: bytes | None) -> TypeGuard[bytes]:
+    """Return whether clients see the namespace that has this system row."""
+    return row is not None and is_value(row) and not row_expires_at(row)
+
+
+def hides_namespace(row: bytes | None) -> TypeGuard[bytes]:
+    """Return whether the namespace that has this system row is hidden.
+
+    Clients find it deleted, but it keeps its rows until a Purge removes the expired system row.
+    """
+    return row is not None and is_value(row) and row_expires_at(row) > 0
 
 
 def encode_namespace(namespace: StoredNamespace) -> tuple[bytes, bytes]:
@@ -450,6 +472,7 @@ def settings_as_json(settings: ClusterSettings) -> dict[str, Any]:
         "voters": wanted if isinstance(wanted, int) else [node.hex() for node in wanted],
         "acknowledge": settings.acknowledge.name.lower(),
         "replace_after_s": settings.replace_after_s,
+        "keep_deleted_s": settings.keep_deleted_s,
     }
 
 
@@ -466,4 +489,5 @@ def decode_settings(value: bytes) -> ClusterSettings:
         wanted if isinstance(wanted, int) else tuple(NodeId(bytes.fromhex(one)) for one in wanted),
         ACKNOWLEDGE_NAMES[row.acknowledge],
         row.replace_after_s,
+        row.keep_deleted_s,
     )

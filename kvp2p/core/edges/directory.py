@@ -22,12 +22,13 @@ from kvp2p.core.data.edges import (
     decode_row_value,
     stream_of,
 )
-from kvp2p.core.data.entry import ROW_HEAD_BYTES, is_value, row_version
+from kvp2p.core.data.entry import ROW_HEAD_BYTES, row_version
 from kvp2p.core.data.system_rows import (
     NAMESPACE_PREFIX,
     TOKEN_PREFIX,
     StoredNamespace,
     decode_namespace,
+    shows_namespace,
 )
 from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, Version
@@ -88,7 +89,7 @@ class Directory:
             self._read_edge(key.removeprefix(EDGE_PREFIX).decode("ascii", "replace"), row)
         elif key.startswith(NAMESPACE_PREFIX):
             try:
-                value = row[ROW_HEAD_BYTES:] if row is not None and is_value(row) else b""
+                value = row[ROW_HEAD_BYTES:] if shows_namespace(row) else b""
                 self.namespaces[key] = decode_namespace(key, value)
             except RemoteProtocolError:
                 self.namespaces.pop(key, None)

@@ -7,12 +7,13 @@ Keeps true
 * A write is accepted completely or not at all, and all its rows are in one entry.
 * The rows of an atomic write all have the version of its last position.
 * I7: a row that has expired by the leader's clock counts as absent, as it does for readers.
+* A hidden namespace counts as deleted, except for an undelete and for a delete that is final.
 In and out: a read transaction and a `WriteGroup` in; outcomes and entries out. Nothing is stored.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from itertools import starmap
 from typing import Final, NamedTuple, assert_never, cast
@@ -21,10 +22,9 @@ from kvp2p.core.data import system_rows
 from kvp2p.core.data.admission import ADMITTED_PREFIX, admitted_node
 from kvp2p.core.data.edges import EDGE_PREFIX
 from kvp2p.core.data.entry import (
-    Entry,
+    ROW_HEAD_BYTES,
     Kind,
     decode_chunk_list,
-    decode_row,
     encode_plain_row,
     encode_row,
     is_tombstone,
@@ -44,6 +44,7 @@ from kvp2p.core.data.operations import (
     Put,
     RenameNamespace,
     Tokens,
+    UndeleteNamespace,
     is_atomic,
     is_large,
     not_applied,
@@ -97,6 +98,7 @@ _TOO_MANY_EDGES: Final = refused(
 )
 # The last fields of a Put without expiry, condition and chunks. No other operation has as many.
 _SIMPLE_REST: Final = Put(SYSTEM_NAMESPACE, b"", b"")[4:]
+_NEEDS_NO_ROOM: Final = (Delete, DeleteNamespace, UndeleteNamespace)
 
 
 class WriteGroup(NamedTuple):
@@ -132,11 +134,6 @@ class Judgement(NamedTuple):
 def judge(txn: ReadTransaction, group: WriteGroup) -> Judgement:
     """Judge a group. The store may have applied a part of the group's tail meanwhile."""
     return _Judge(txn, group).judge()
-
-
-def only_deletes(operations: tuple[Operation, ...]) -> bool:
-    """Return whether all operations of a write are deletes, which free space."""
-    return all(isinstance(operation, Delete | DeleteNamespace) for operation in operations)
 
 
 class _Judge:
@@ -199,10 +196,11 @@ class _Judge:
                 if current is not None:
                     greatest = max(greatest, current[1])
                     continue
-            greatest = self._version(len(operations) - 1 if is_atomic(operation) else len(rows))
-            rows.append(self._row_of(operation, greatest, group.wall_ms))
-            self._rows[rows[-1][:2]] = rows[-1][2]
-            self._quotas.on_row(*rows[-1][:2])
+            for one in (*self._displaced_by(operation), operation):
+                greatest = self._version(len(operations) - 1 if is_atomic(one) else len(rows))
+                rows.append(self._row_of(one, greatest, group.wall_ms))
+                self._rows[rows[-1][:2]] = rows[-1][2]
+                self._quotas.on_row(*rows[-1][:2])
         if rows:
             self._add(rows)
         return Outcome(Ending.ACKED, version=greatest, namespace=namespace, created=created)
@@ -259,7 +257,7 @@ class _Judge:
         prefixes = (system_rows.TOKEN_PREFIX, system_rows.ACCOUNT_PREFIX)
         if all(is_system_put(one, *prefixes) for one in operations):
             return self._quotas.is_of_cluster(tokens)
-        if not only_deletes(operations):
+        if not all(isinstance(one, _NEEDS_NO_ROOM) for one in operations):
             return False
         keys = [
             (one.namespace, one.key)
@@ -323,10 +321,16 @@ class _Judge:
         return self._rows.get((namespace, key)) or self._txn.row(namespace, key)
 
     def _is_live(self, namespace: NamespaceId) -> bool:
-        if namespace == SYSTEM_NAMESPACE:
-            return True
+        return namespace == SYSTEM_NAMESPACE or system_rows.shows_namespace(
+            self._row(SYSTEM_NAMESPACE, system_rows.namespace_key(namespace))
+        )
+
+    def _is_hidden(self, namespace: NamespaceId) -> bool:
         row = self._row(SYSTEM_NAMESPACE, system_rows.namespace_key(namespace))
-        return row is not None and is_value(row)
+        # A Purge in the tail may remove the row, and with it all keys, before this write applies.
+        purged = [one.purge.expired_upto[:8] for one in self._group.tail.entries if one.purge]
+        purged_s = int.from_bytes(max(purged, default=b""), "big")
+        return system_rows.hides_namespace(row) and row_expires_at(row) > purged_s
 
     def _refusal(self, operation: Operation, group: WriteGroup) -> Outcome | None:
         match operation:
@@ -346,17 +350,18 @@ class _Judge:
                     refusal = self._rate_refusal(operation, group)
                 return refusal
             case DeleteNamespace(namespace=namespace):
-                if namespace == SYSTEM_NAMESPACE or not self._is_live(namespace):
+                is_found = self._is_live(namespace) or (
+                    not operation.is_undoable and self._is_hidden(namespace)
+                )
+                if namespace == SYSTEM_NAMESPACE or not is_found:
                     return _no_namespace(namespace)
                 return None
             case CreateNamespace(namespace=namespace, account=account, title=title):
                 titles = self._namespaces_of(account)
                 if title in titles:
                     return None
-                limit = min(self._quotas.quota(account).namespaces, NAMESPACES_PER_ACCOUNT_MAX)
-                if len(titles) >= limit:
-                    count = f"the account has {len(titles)} namespaces"
-                    return refused("namespace_limit", f"{count}; the limit is {limit}")
+                if (refusal := self._count_refusal(account, len(titles))) is not None:
+                    return refusal
                 row = self._row(SYSTEM_NAMESPACE, system_rows.namespace_key(namespace))
                 if row is not None or namespace == SYSTEM_NAMESPACE:
                     return refused(
@@ -365,19 +370,59 @@ class _Judge:
                 return None
             case RenameNamespace():
                 return self._rename_refusal(operation)
+            case UndeleteNamespace():
+                return self._undelete_refusal(operation)
             case _:
                 assert_never(operation)
 
+    def _count_refusal(self, account: AccountId, count: int) -> Outcome | None:
+        """Refuse one more namespace if an account that has `count` of them is at its limit."""
+        limit = min(self._quotas.quota(account).namespaces, NAMESPACES_PER_ACCOUNT_MAX)
+        if count < limit:
+            return None
+        return refused(
+            "namespace_limit", f"the account has {count} namespaces; the limit is {limit}"
+        )
+
     def _rename_refusal(self, operation: RenameNamespace) -> Outcome | None:
         current = self._namespace(operation.namespace)
-        if current is None:
+        if current is None or not self._is_live(operation.namespace):
             return _no_namespace(operation.namespace)
         holder = self._namespaces_of(current.account).get(operation.title)
         if holder is None or holder[0] == operation.namespace:
             return None
-        return refused(
-            "title_taken", f"the namespace {holder[0].hex()} of this account has this title"
-        )
+        return _title_taken(holder[0])
+
+    def _undelete_refusal(self, operation: UndeleteNamespace) -> Outcome | None:
+        namespace, current = operation.namespace, self._namespace(operation.namespace)
+        if current is None or not self._is_hidden(namespace):
+            message = f"there is no deleted namespace {namespace.hex()}"
+            return refused("namespace_not_found", message)
+        titles = self._namespaces_of(current.account)
+        if operation.title in titles:
+            return _title_taken(titles[operation.title][0])
+        refusal = self._count_refusal(current.account, len(titles))
+        return refusal or self._quotas.undelete_refusal(current.account, namespace)
+
+    def _hidden_until_s(self, operation: DeleteNamespace) -> int:
+        """Return until when a delete hides its namespace, or 0 if it removes it at once."""
+        if not operation.is_undoable or self._namespace(operation.namespace) is None:
+            return 0
+        row = self._row(SYSTEM_NAMESPACE, system_rows.SETTINGS_KEY) or b""
+        keep_s = system_rows.decode_settings(row[ROW_HEAD_BYTES:]).keep_deleted_s
+        return keep_s and _seconds_after(self._group.wall_ms, keep_s)
+
+    def _displaced_by(self, operation: Operation) -> list[DeleteNamespace]:
+        """Return the deletes of the oldest hidden namespaces that make room for a new one [I9]."""
+        if not isinstance(operation, DeleteNamespace) or not self._hidden_until_s(operation):
+            return []
+        current = self._namespace(operation.namespace)
+        assert current is not None, "only a valid namespace is hidden"
+        owned = self._owned_by(current.account, system_rows.hides_namespace)
+        older = sorted([(version, one.namespace) for version, one in owned], reverse=True)
+        hidden = [operation.namespace, *(namespace for _, namespace in older)]
+        kept = max(1, self._quotas.count_kept(current.account, hidden))
+        return [DeleteNamespace(one) for one in hidden[kept:][:NAMESPACES_PER_ACCOUNT_MAX]]
 
     def _chunks_refusal(self, operation: Put) -> Outcome | None:
         if not operation.is_chunked:
@@ -432,8 +477,7 @@ class _Judge:
             case Put():
                 namespace, key = operation.namespace, operation.key
                 kind = Kind.CHUNKED if operation.is_chunked else Kind.VALUE
-                # The current time is rounded up to seconds, so that the value never expires early.
-                in_s = -(-wall_ms // 1000) + operation.expires_in
+                in_s = _seconds_after(wall_ms, operation.expires_in)
                 expires_at = in_s if operation.expires_in else operation.expires_at
                 row = encode_row(kind, operation.value, operation.metadata, expires_at, version)
             case Delete():
@@ -442,6 +486,9 @@ class _Judge:
             case DeleteNamespace():
                 key = system_rows.namespace_key(operation.namespace)
                 row = encode_row(Kind.TOMBSTONE, b"", None, 0, version)
+                if until_s := self._hidden_until_s(operation):
+                    text = (self._row(namespace, key) or b"")[ROW_HEAD_BYTES:]
+                    row = encode_row(Kind.VALUE, text, None, until_s, version)
             case CreateNamespace():
                 made = system_rows.StoredNamespace(
                     operation.namespace,
@@ -453,11 +500,9 @@ class _Judge:
                 )
                 key, text = system_rows.encode_namespace(made)
                 row = encode_row(Kind.VALUE, text, None, 0, version)
-            case RenameNamespace():
+            case RenameNamespace() | UndeleteNamespace():
                 current = self._namespace(operation.namespace)
-                assert current is not None, (
-                    "the rename was checked, and no other operation ran since"
-                )
+                assert current is not None, "it was checked, and no other operation ran since"
                 key, text = system_rows.encode_namespace(replace(current, title=operation.title))
                 row = encode_row(Kind.VALUE, text, None, 0, version)
             case _:
@@ -465,31 +510,42 @@ class _Judge:
         return namespace, key, row
 
     def _namespace(self, namespace: NamespaceId) -> system_rows.StoredNamespace | None:
-        """Return a namespace if it exists and its system row is valid."""
-        if namespace == SYSTEM_NAMESPACE or not self._is_live(namespace):
-            return None
+        """Return a namespace, also a hidden one, if it exists and its system row is valid."""
         key = system_rows.namespace_key(namespace)
-        row = self._row(SYSTEM_NAMESPACE, key)
-        assert row is not None, "a live namespace has a row"
-        return _decode_if_valid(decode_row(SYSTEM_NAMESPACE, key, row))
+        return _decode_if_valid(key, self._row(SYSTEM_NAMESPACE, key) or b"")
+
+    def _owned_by(
+        self, account: AccountId, selects: Callable[[bytes], bool]
+    ) -> Iterator[tuple[Version, system_rows.StoredNamespace]]:
+        """Yield the namespaces of an account whose system rows are selected, with the versions."""
+        for key, row in self._system_rows(system_rows.NAMESPACE_PREFIX).items():
+            namespace = _decode_if_valid(key, row) if selects(row) else None
+            if namespace is not None and namespace.account == account:
+                yield row_version(row), namespace
 
     def _namespaces_of(self, account: AccountId) -> dict[str, tuple[NamespaceId, Version]]:
-        titles = {}
-        for key, row in self._system_rows(system_rows.NAMESPACE_PREFIX).items():
-            entry = decode_row(SYSTEM_NAMESPACE, key, row)
-            namespace = _decode_if_valid(entry) if entry.kind == Kind.VALUE else None
-            if namespace is not None and namespace.account == account:
-                titles[namespace.title] = (namespace.namespace, entry.version)
-        return titles
+        shown = self._owned_by(account, system_rows.shows_namespace)
+        return {one.title: (one.namespace, version) for version, one in shown}
+
+
+def _must_be_alone(operation: Operation) -> bool:
+    """Return whether an operation must be the only one of its write.
+
+    All operations are checked before the first one takes effect. So the check would not notice
+    that another operation of the same write takes the title, or deletes the namespace.
+    """
+    if isinstance(operation, DeleteNamespace):
+        return operation.is_undoable
+    return isinstance(operation, RenameNamespace | UndeleteNamespace)
 
 
 def _shape_refusal(operations: tuple[Operation, ...]) -> Outcome | None:
     """Return a refusal if the operations may not be in one write, or else None."""
-    if len(operations) > 1 and any(isinstance(one, RenameNamespace) for one in operations):
-        # All operations are checked before the first one takes effect. So the check of a rename
-        # would not notice that another operation of the same write takes the new title, or deletes
-        # the namespace.
-        return not_applied("bad_request", "a rename must be the only operation of its write")
+    if len(operations) > 1 and any(map(_must_be_alone, operations)):
+        return not_applied(
+            "bad_request",
+            "a rename, an undoable delete or an undelete must be the only operation of its write",
+        )
     keys = {one[:2] for one in operations if is_atomic(one)}
     if keys and (not len(keys) == len(operations) <= ATOMIC_OPERATIONS_MAX or is_large(operations)):
         return not_applied(
@@ -504,13 +560,22 @@ def _no_namespace(namespace: NamespaceId) -> Outcome:
     return refused("namespace_not_found", f"there is no namespace {namespace.hex()}")
 
 
-def _decode_if_valid(entry: Entry) -> system_rows.StoredNamespace | None:
-    """Return the namespace that a system row describes, or None if the row is invalid.
+def _title_taken(holder: NamespaceId) -> Outcome:
+    return refused("title_taken", f"the namespace {holder.hex()} of this account has this title")
+
+
+def _seconds_after(wall_ms: int, seconds: int) -> int:
+    """Return a later time in unix seconds. It is rounded up, so that no row expires early."""
+    return -(-wall_ms // 1000) + seconds
+
+
+def _decode_if_valid(key: bytes, row: bytes) -> system_rows.StoredNamespace | None:
+    """Return the namespace that a system row describes; None for a tombstone or an invalid row.
 
     Operators can write system rows directly, so a row may be invalid.
     """
     try:
-        return system_rows.decode_namespace(entry.key, entry.value)
+        return system_rows.decode_namespace(key, row[ROW_HEAD_BYTES:])
     except RemoteProtocolError:
         return None
 

@@ -8,6 +8,8 @@ Keeps true
 * A write is refused only for a number that it raises. So keys can always be deleted or shortened.
 * I9: the tombstones of an account with a quota of bytes are limited too. Otherwise it could fill
   the disk with deletes.
+* I9: hidden namespaces do not count for the usage. Together they may have as much again as the
+  quota. So an account that deletes all its namespaces can get all of them back.
 In and out: a read transaction and the operations of a write in; a refusal or None out.
 
 An exact answer needs the stored row of each key, which the leader otherwise does not read. So it
@@ -35,6 +37,7 @@ from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, NamespaceId
 from kvp2p.core.limits import (
     ACCOUNTS_MAX,
     KEY_BYTES_MAX,
+    NAMESPACES_PER_ACCOUNT_MAX,
     QUOTA_DELETED_BYTES_MIN,
     TOKENS_MAX,
     TOKENS_RESERVED,
@@ -60,7 +63,12 @@ def owner_in(row: bytes | None) -> AccountId | None:
 
 
 # Each group and each batch needs the rows of its namespaces and accounts, which seldom change.
-namespace_owner_in: Final = lru_cache(ACCOUNTS_MAX)(owner_in)
+@lru_cache(ACCOUNTS_MAX)
+def namespace_owner_in(row: bytes | None) -> AccountId | None:
+    """Return the account for whose usage a namespace counts. A hidden one counts for none."""
+    return owner_in(row) if system_rows.shows_namespace(row) else None
+
+
 _decode_quota: Final = lru_cache(ACCOUNTS_MAX)(system_rows.decode_quota)
 
 
@@ -79,14 +87,15 @@ def owner_changes(
     The stored totals of a namespace come and go with it.
     """
     if key.startswith(TOKEN_PREFIX):
-        usage = Usage(tokens=1)
+        usage, old, new = Usage(tokens=1), owner_in(before), owner_in(row)
     elif (namespace := system_rows.namespace_of_key(key)) is not None:
         usage = usage_of_totals(txn.totals(namespace))._replace(namespaces=1)
+        old, new = namespace_owner_in(before), namespace_owner_in(row)
     else:
         return
-    if (old := owner_in(before)) is not None:
+    if old is not None:
         yield old, _NOTHING.minus(usage)
-    if (new := owner_in(row)) is not None:
+    if new is not None:
         yield new, usage
 
 
@@ -144,7 +153,7 @@ class QuotaJudge:
         self._tail = tail
         self._ahead = ahead
         self._tail_bound: Usage | None = None
-        self._has_changed = False  # whether this group has changed a namespace or an account
+        self._has_changed = False  # whether a row ahead may have changed a namespace or an account
         self._namespaces: dict[NamespaceId, _LimitedAccount | None] = {}
         self._accounts: dict[AccountId, _LimitedAccount | None] = {}
 
@@ -205,10 +214,14 @@ class QuotaJudge:
         if namespace not in self._namespaces:
             row = self._row(SYSTEM_NAMESPACE, system_rows.namespace_key(namespace))
             account = namespace_owner_in(row)
-            if account is not None and account not in self._accounts:
-                self._accounts[account] = self._load(account)
-            self._namespaces[namespace] = None if account is None else self._accounts[account]
+            limited = None if account is None else self._limited_account(account)
+            self._namespaces[namespace] = limited
         return self._namespaces[namespace]
+
+    def _limited_account(self, account: AccountId) -> _LimitedAccount | None:
+        if account not in self._accounts:
+            self._accounts[account] = self._load(account)
+        return self._accounts[account]
 
     def _load(self, account: AccountId) -> _LimitedAccount | None:
         quota = self.quota(account)
@@ -218,6 +231,12 @@ class QuotaJudge:
             entries = self._tail.entries
             sizes = [counted_bytes(key, row) for entry in entries for _, key, row in entry.rows]
             self._tail_bound = _bound(sizes)
+            # An undelete in the tail adds more than its own row.
+            self._has_changed |= any(
+                namespace == SYSTEM_NAMESPACE and key.startswith(NAMESPACE_PREFIX)
+                for entry in entries
+                for namespace, key, _ in entry.rows
+            )
         return _LimitedAccount(account, quota, self._txn.usage(account).plus(self._tail_bound))
 
     def _change(
@@ -258,6 +277,39 @@ class QuotaJudge:
         for (namespace, key), row in self._ahead.items():
             if namespace == SYSTEM_NAMESPACE:
                 yield from owner_changes(self._txn, key, self._txn.row(namespace, key), row)
+
+    # --- hidden namespaces
+
+    def count_kept(self, account: AccountId, hidden: Sequence[NamespaceId]) -> int:
+        """Return how many of these namespaces, from the first on, fit into the account's quota."""
+        quota = self.quota(account)
+        kept = _LimitedAccount(account, quota, _NOTHING)
+        usages = self._usage_of_each(hidden[: min(quota.namespaces, NAMESPACES_PER_ACCOUNT_MAX)])
+        for count, usage in enumerate(usages):
+            if kept.excess(usage, adds_row=True):
+                return count
+            kept.usage = kept.usage.plus(usage)
+        return len(usages)
+
+    def undelete_refusal(self, account: AccountId, namespace: NamespaceId) -> Outcome | None:
+        """Return a refusal if the keys of a hidden namespace would exceed the account's quota."""
+        limited = self._limited_account(account)
+        if limited is None:
+            return None
+        limited.usage, limited.is_exact = self._exact_usage(limited), True
+        (usage,) = self._usage_of_each([namespace])
+        reason = limited.excess(usage, adds_row=False)
+        return refused("quota_exceeded", reason) if reason else None
+
+    def _usage_of_each(self, namespaces: Sequence[NamespaceId]) -> list[Usage]:
+        """Return what the rows of each namespace count, with the rows ahead."""
+        txn = self._txn
+        usages = {one: usage_of_totals(txn.totals(one)) for one in namespaces}
+        for (namespace, key), row in self._ahead.items():
+            if namespace in usages:
+                before = _usage_of_row(key, txn.row(namespace, key))
+                usages[namespace] = usages[namespace].plus(_usage_of_row(key, row)).minus(before)
+        return list(usages.values())
 
     # --- tokens
 

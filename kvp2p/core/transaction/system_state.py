@@ -22,7 +22,7 @@ from kvp2p.core.transaction.store_port import ReadTransaction, system_rows_under
 
 
 def is_namespace_deleted(txn: ReadTransaction, namespace: NamespaceId) -> bool:
-    """Return whether a namespace is deleted, or does not exist yet."""
+    """Return whether a namespace is deleted, or does not exist yet. A hidden one is not."""
     if namespace == SYSTEM_NAMESPACE:
         return False
     row = txn.row(SYSTEM_NAMESPACE, system_rows.namespace_key(namespace))

@@ -10,8 +10,9 @@ kind. A number behind the name of a field is the length of the field in bytes.
     atomic Delete    [9, …]  the fields of a Delete
     CreateNamespace  [2, namespace 16, account 16, title]
                      [6, namespace 16, account 16, title, jurisdiction, mode]  one may be ""
-    DeleteNamespace  [3, namespace 16]
+    DeleteNamespace  [3, namespace 16, undoable]
     RenameNamespace  [5, namespace 16, title]
+    UndeleteNamespace  [10, namespace 16, title]
     several Puts     [7, namespace 16, key, value, key, value, …]  in one namespace, without
                      metadata, expiry and condition
     Outcome          [ending, code, message, version 20 | null, namespace 16 | null, created,
@@ -46,6 +47,7 @@ from kvp2p.core.data.operations import (
     Put,
     RenameNamespace,
     Tokens,
+    UndeleteNamespace,
     is_plain_put,
     operation_bytes,
     plain_put,
@@ -79,12 +81,13 @@ _CHUNKED_PUT = 4
 _PLAIN_PUTS = 7
 _ATOMIC_PUT = 8
 _ATOMIC_DELETE = 9
+_UNDELETE = 10
 _PUT = ("kind", "namespace", "key", "value", "metadata", "expiry", "condition")
 _DELETE = ("kind", "namespace", "key", "condition")
 _CREATE = ("kind", "namespace", "account", "title")
 _CREATE_IN = (*_CREATE, "jurisdiction", "mode")
 _RENAME = ("kind", "namespace", "title")
-_DROP = ("kind", "namespace")
+_DROP = ("kind", "namespace", "undoable")
 _OUTCOME = ("ending", "code", "message", "version", "namespace", "created", "visible")
 _ENDINGS = tuple(Ending)  # by number: indexing is faster than calling the Enum
 _ACKNOWLEDGE = tuple(Acknowledge)
@@ -222,8 +225,10 @@ def _encode_operation(operation: Operation) -> list[CborValue]:
             return [2, namespace, account, title]
         case RenameNamespace(namespace, title):
             return [5, namespace, title]
-        case DeleteNamespace(namespace):
-            return [3, namespace]
+        case DeleteNamespace(namespace, is_undoable):
+            return [3, namespace, is_undoable]
+        case UndeleteNamespace(namespace, title):
+            return [_UNDELETE, namespace, title]
         case _:
             assert_never(operation)
 
@@ -255,8 +260,11 @@ def _decode_operation(value: CborValue) -> Operation:
         _, namespace, account, title = record(value, "a CreateNamespace", _CREATE)
         return _creation(namespace, account, title)
     if kind == 3:
-        _, namespace = record(value, "a DeleteNamespace", _DROP)
-        return DeleteNamespace(_namespace(namespace))
+        _, namespace, is_undoable = record(value, "a DeleteNamespace", _DROP)
+        return DeleteNamespace(_namespace(namespace), flag(is_undoable, "undoable"))
+    if kind == _UNDELETE:
+        _, namespace, title = record(value, "an UndeleteNamespace", _RENAME)
+        return UndeleteNamespace(_namespace(namespace), _title(title))
     if kind == 5:
         _, namespace, title = record(value, "a RenameNamespace", _RENAME)
         return RenameNamespace(_namespace(namespace), _title(title))

@@ -35,6 +35,7 @@ from kvp2p.core.data.system_rows import (
     decode_quota,
     decode_token,
     hash_token,
+    shows_namespace,
     token_key,
 )
 from kvp2p.core.errors import RemoteProtocolError, RequestError, StoreCorrupt
@@ -314,7 +315,7 @@ class TokenChecker:
             self._titles.clear()
             self._unreadable_rows = 0
             for key, row in system_rows_under(view.transaction, NAMESPACE_PREFIX):
-                if not is_value(row):
+                if not shows_namespace(row):
                     continue
                 try:
                     namespace = known.get(key + row) or decode_namespace(key, row[ROW_HEAD_BYTES:])

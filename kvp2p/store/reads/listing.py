@@ -29,9 +29,8 @@ from kvp2p.core.data.entry import (
     ROW_HEAD_BYTES,
     is_chunked,
     is_tombstone,
-    is_value,
 )
-from kvp2p.core.data.system_rows import namespace_key
+from kvp2p.core.data.system_rows import namespace_key, shows_namespace
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import ID_BYTES, SYSTEM_NAMESPACE, NamespaceId, Version
 from kvp2p.core.limits import KEY_BYTES_MAX, LIST_ROWS_SCANNED_MAX
@@ -91,8 +90,7 @@ def metadata_of(row: bytes) -> bytes | None:
 
 def require_namespace(transaction: ReadTransaction, namespace: NamespaceId) -> None:
     """Raise RequestError if a namespace was deleted since it was found, or has left this edge."""
-    row = transaction.row(SYSTEM_NAMESPACE, namespace_key(namespace))
-    if row is None or not is_value(row):
+    if not shows_namespace(transaction.row(SYSTEM_NAMESPACE, namespace_key(namespace))):
         raise missing_namespace(namespace.hex(), is_edge=transaction.enrolment is not None)
     if namespace in transaction.edge_progress.loading:
         raise still_loading(namespace.hex())

@@ -2,7 +2,7 @@
 
 Decides: what readers see of a key and of a `Watch`, and which namespace a name means.
 Keeps true
-* I7: tombstones, expired rows and rows of deleted namespaces are never visible.
+* I7: tombstones, expired rows and rows of deleted or hidden namespaces are never visible.
 * I3: while chunks of a new row are missing, readers see the previous row of the key, with the
   previous version and metadata.
 * A read never waits for the node, for other nodes or for a writer.
@@ -37,12 +37,16 @@ from kvp2p.core.data.entry import (
     ChunkList,
     Kind,
     is_chunked,
-    is_value,
     row_checksum_holds,
     row_expires_at,
     row_version,
 )
-from kvp2p.core.data.system_rows import NAMESPACE_PREFIX, StoredNamespace, decode_namespace
+from kvp2p.core.data.system_rows import (
+    NAMESPACE_PREFIX,
+    StoredNamespace,
+    decode_namespace,
+    shows_namespace,
+)
 from kvp2p.core.errors import RequestError, StoreCorrupt, StoreError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, AccountId, NamespaceId, Version
 from kvp2p.core.limits import KEY_BYTES_MAX, LIST_KEYS_MAX, WATCH_POLL_SECONDS
@@ -588,7 +592,7 @@ class KnownNamespaces:
         namespaces = tuple(
             decode_namespace(key, row[ROW_HEAD_BYTES:])
             for key, row in system_rows_under(transaction, NAMESPACE_PREFIX)
-            if is_value(row)
+            if shows_namespace(row)
         )
         ids: dict[str | bytes, NamespaceId] = {
             one.title: one.namespace for one in namespaces if one.account == account

@@ -22,6 +22,7 @@ from kvp2p.core.data.operations import (
     Operation,
     Put,
     RenameNamespace,
+    UndeleteNamespace,
 )
 from kvp2p.core.data.voters import VoterId
 from kvp2p.core.ids import (
@@ -245,7 +246,13 @@ class ValueGenerator:
         )
         if_version = self.version() if condition is Condition.VERSION_IS else None
         if self.chance(0.05):
-            return DeleteNamespace(self.one_of(SYSTEM_NAMESPACE, *SPACES))
+            namespace = self.one_of(SYSTEM_NAMESPACE, *SPACES)
+            choices: tuple[Operation, ...] = (
+                DeleteNamespace(namespace),
+                DeleteNamespace(namespace, is_undoable=True),
+                UndeleteNamespace(namespace, "t"),
+            )
+            return self.one_of(*choices)
         if self.chance(0.1):
             return CreateNamespace(
                 self.one_of(SYSTEM_NAMESPACE, *SPACES), ACCOUNT, self.one_of("s", "t")

@@ -74,7 +74,10 @@ def keys_maybe_gone(history: Sequence[Record]) -> set[Key]:
 
 
 def namespaces_maybe_deleted(history: Sequence[Record]) -> set[str]:
-    """Return the namespaces that a client wanted to delete, unless the deletion was refused."""
+    """Return the namespaces that a client wanted to delete, unless the deletion was refused.
+
+    A hidden namespace must keep its keys, unless its time may end during the run.
+    """
     refused = {
         record.write
         for record in history
@@ -85,7 +88,7 @@ def namespaces_maybe_deleted(history: Sequence[Record]) -> set[str]:
         for record in history
         if isinstance(record, Invoked) and record.write not in refused
         for operation in record.operations
-        if operation.kind == "drop"
+        if operation.kind == "drop" or (operation.kind == "hide" and operation.expires_in_s)
     }
 
 

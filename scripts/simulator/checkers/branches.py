@@ -30,6 +30,7 @@ from scripts.simulator.history import (
     Ended,
     Forked,
     Invoked,
+    Issued,
     LinearizableRead,
     Read,
     Record,
@@ -116,6 +117,7 @@ def check_nothing_vanishes_in_silence(history: Sequence[Record]) -> Iterator[Vio
         following.setdefault(one.after, []).append(one)
     states = list(states_of(history))
     journal = {(one.version, (one.namespace, one.key)) for state in states for one in state.journal}
+    hides = {one.version for one in history if isinstance(one, Issued) and _ends(one.operation)}
     rows = {(one.namespace, one.key): one for state in states for one in state.rows}
     invoked = {record.write: record for record in history if isinstance(record, Invoked)}
     for end in history:
@@ -128,11 +130,24 @@ def check_nothing_vanishes_in_silence(history: Sequence[Record]) -> Iterator[Vio
             later, row = list(_later(version, following)), rows.get(key)
             if position.is_kept or any(map(_replaces(operation), later)):
                 continue
+            if _has_purged_namespace(operation, later, hides):
+                continue
             is_purged = _is_garbage(operation) and any(one.horizon >= version for one in later)
             is_back = row and not row.is_tombstone and _is_before(row.version, position, abandoned)
             if not is_purged or (row and is_back and (row.version, key) not in journal):
                 text = f"write {end.write} of {show_key(key)} was acknowledged as {version}"
                 yield Violation("I11", f"{text}, but is neither in the log nor in a journal")
+
+
+def _ends(operation: Requested) -> bool:
+    return operation.kind == "hide" and operation.expires_in_s > 0
+
+
+def _has_purged_namespace(operation: Requested, later: list[Abandoned], hides: set[str]) -> bool:
+    """Return whether later positions have hidden the namespace of an operation, and purged it."""
+    own = [one for one in later if (one.namespace, one.key) == _namespace_row(operation)]
+    last = max((one.version for one in own), default="")
+    return last in hides and any(one.horizon >= last for one in later)
 
 
 def _is_before(version: str, position: Abandoned, abandoned: dict[str, Abandoned]) -> bool:

@@ -16,6 +16,8 @@ from collections.abc import Callable, Iterator, Sequence
 from scripts.simulator.checkers.violations import Key
 from scripts.simulator.history import Ended, Invoked, Listing, Read, Record, Requested
 
+_DELETES_NAMESPACE = ("drop", "hide")
+
 
 def may_remove(operation: Requested) -> bool:
     """Return whether an operation removes its key, at once or when the stored value expires."""
@@ -32,7 +34,7 @@ class PossibleChanges:
     this sort.
 
     The deletion of a namespace counts for every sort, because it changes all keys of the namespace.
-    Unless it was refused, it stays possible for ever.
+    Unless it was refused, it stays possible for ever: a node may not have applied an undelete yet.
     """
 
     def __init__(self, counts: Callable[[Requested], bool]) -> None:
@@ -47,7 +49,9 @@ class PossibleChanges:
     def add(self, record: Record) -> None:
         """Add the next record of the history."""
         if isinstance(record, Invoked):
-            if any(one.kind == "drop" or self._counts(one) for one in record.operations):
+            if any(
+                one.kind in _DELETES_NAMESPACE or self._counts(one) for one in record.operations
+            ):
                 self._open[record.write] = record
                 self._count(record, 1)
         elif isinstance(record, Ended) and record.ending in ("acked", "refused"):
@@ -57,7 +61,7 @@ class PossibleChanges:
             self._count(invoked, -1)
             # A refused write has no versions.
             for operation, version in zip(invoked.operations, record.versions, strict=False):
-                if operation.kind == "drop":
+                if operation.kind in _DELETES_NAMESPACE:
                     self._deleted_namespaces[operation.namespace] += 1
                 elif self._counts(operation):
                     key = (operation.namespace, operation.key)
@@ -65,7 +69,7 @@ class PossibleChanges:
 
     def _count(self, invoked: Invoked, count: int) -> None:
         for operation in invoked.operations:
-            if operation.kind == "drop":
+            if operation.kind in _DELETES_NAMESPACE:
                 self._deleted_namespaces[operation.namespace] += count
             elif self._counts(operation):
                 self._unknown[operation.namespace, operation.key] += count

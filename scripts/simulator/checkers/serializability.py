@@ -14,7 +14,7 @@ dictionary, in which a namespace is a key with its title as the value. The rules
 2. The operations of a write are next to each other in the order.
 3. A write that was settled before another one was sent has the smaller version.
 4. At the position of an applied write, its conditions hold, its namespace exists, and no other
-   namespace has its title.
+   namespace has its title. An undelete needs a hidden namespace instead, and a drop takes either.
 5. A refusal by the leader, and a linearizable read, is true at one position that real time allows.
 
 Two things make the dictionary uncertain. A value with an expiry may be absent at any time; C7
@@ -57,18 +57,22 @@ class _Fact:
     """The statement that a key has a value, or with `is_true` False, the opposite statement.
 
     If `version` or `value` is set, the statement is about a value with this version or content.
+    With `is_hidden`, it says that a namespace can be undeleted.
     """
 
     key: Key
     version: str = ""
     value: str = ""
     is_true: bool = True
+    is_hidden: bool = False
 
     def negated(self) -> _Fact:
         return replace(self, is_true=not self.is_true)
 
     def __str__(self) -> str:
-        if self.version:
+        if self.is_hidden:
+            what = f"is {'' if self.is_true else 'not '}hidden"
+        elif self.version:
             what = f"has {'' if self.is_true else 'not '}version {self.version}"
         elif self.value:
             what = f"is {'' if self.is_true else 'not '}{self.value!r}"
@@ -152,8 +156,19 @@ def _condition_of(operation: Requested) -> _Fact:
 
 
 def _namespaces_exist(operations: Sequence[Requested]) -> list[_Fact]:
-    namespaces = dict.fromkeys(one.namespace for one in operations if one.kind != "create")
-    return [_Fact((NAMESPACES, namespace)) for namespace in namespaces]
+    facts = (
+        _Fact((NAMESPACES, one.namespace), is_hidden=one.kind == "undelete")
+        for one in operations
+        if one.kind != "create"
+    )
+    return list(dict.fromkeys(facts))
+
+
+def _may_be_dropped(operations: Sequence[Requested]) -> list[_Fact]:
+    """For a write that only drops a namespace, return the two states of which it needs one."""
+    if [one.kind for one in operations] != ["drop"]:
+        return []
+    return [_Fact(key_of(operations[0]), is_hidden=is_hidden) for is_hidden in (False, True)]
 
 
 class _Replay:
@@ -207,10 +222,12 @@ class _Replay:
     def _as_applied(self, write: Write, positions: range) -> _Answer:
         """Return what must be true if a write is applied at one of these positions."""
         operations = write.invoked.operations
-        facts = _namespaces_exist(operations)
+        reasons = _may_be_dropped(operations)
+        facts = [] if reasons else _namespaces_exist(operations)
         facts += [_condition_of(one) for one in operations if one.condition]
         facts += [fact.negated() for one in operations for fact in self._title_is_taken(one)]
-        return _Answer(str(write), write.invoked.at_ns, write.settled_ns, positions, facts)
+        times = (write.invoked.at_ns, write.settled_ns)
+        return _Answer(str(write), *times, positions, facts, reasons)
 
     def _as_not_applied(self, invoked: Invoked, end: Ended) -> _Answer:
         """Return what a write has found that changed nothing. Most refusals say nothing."""
@@ -227,6 +244,7 @@ class _Replay:
             if end.current and (key := reported_key(invoked)) is not None:
                 facts.append(_Fact(key, end.current))
         elif end.code == "namespace_not_found":
+            facts = [fact.negated() for fact in _may_be_dropped(operations)]
             reasons = [fact.negated() for fact in _namespaces_exist(operations)]
         elif end.code == "title_taken":
             reasons = self._title_is_taken(operations[0])
@@ -311,6 +329,10 @@ class _Replay:
 
     def _fits(self, fact: _Fact, last: _Change | None) -> bool:
         """Return whether a fact may hold if `last` is the last change of its key."""
+        if fact.is_hidden:
+            if last is None or last.operation.kind != "hide":
+                return not fact.is_true
+            return fact.is_true or last.operation.expires_in_s > 0
         if last is None and self._order.exists_at_first(fact.key):
             return fact.is_true or bool(fact.value)  # its title is unknown
         value = None if last is None else value_of(last.operation)

@@ -53,7 +53,8 @@ def key_of(operation: Requested) -> Key:
 
 def value_of(operation: Requested) -> str | None:
     """Return the content or the title that an operation stores, or None if it removes its key."""
-    return None if operation.kind in ("delete", "drop") else operation.content or operation.title
+    is_removal = operation.kind in ("delete", "drop", "hide")
+    return None if is_removal else operation.content or operation.title
 
 
 def show_place(key: Key) -> str:

@@ -11,7 +11,7 @@ import re
 from dataclasses import dataclass, field
 
 from kvp2p.core.data.edges import EDGE_PREFIX, EdgeRow, decode_row_value
-from kvp2p.core.data.entry import ROW_HEAD_BYTES, is_value
+from kvp2p.core.data.entry import ROW_HEAD_BYTES, is_value, row_expires_at
 from kvp2p.core.data.log_entry import KeyedRow, LogEntry, RowKey
 from kvp2p.core.data.system_rows import NAMESPACE_PREFIX, decode_namespace
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NamespaceId, Version, with_stamp
@@ -127,7 +127,7 @@ def _read_system_row(state: State, key: bytes, row: bytes) -> None:
     if key.startswith(NAMESPACE_PREFIX):
         namespace = NamespaceId(bytes.fromhex(key.removeprefix(NAMESPACE_PREFIX).decode()))
         state.titles.pop(namespace, None)
-        if is_value(row):
+        if is_value(row) and not row_expires_at(row):  # with an expiry, it is hidden
             state.titles[namespace] = decode_namespace(key, row[ROW_HEAD_BYTES:]).title
     elif key.startswith(EDGE_PREFIX):
         name = key.removeprefix(EDGE_PREFIX).decode()

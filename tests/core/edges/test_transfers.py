@@ -12,6 +12,7 @@ from kvp2p.core.data.operations import (
     DeleteNamespace,
     Put,
     RenameNamespace,
+    UndeleteNamespace,
 )
 from kvp2p.core.edges import events
 from kvp2p.core.edges.edge_store import DeltaBatch, PartBatch, apply_edge_batch
@@ -33,6 +34,7 @@ from kvp2p.core.limits import RUN_DIGEST_BYTES, RUNS_MAX, STAMP_MAX
 from kvp2p.core.transaction.apply import write_alone
 from kvp2p.core.transaction.batches import LogTrim
 from kvp2p.core.transaction.row_runs import hash_runs
+from kvp2p.store.reads.listing import require_namespace
 from tests.core.edges.test_links import pose_as
 from tests.core.edges.world import ACCOUNT, CLUSTER, MENU, SECRETS, START_MS, EdgeNode, Node, World
 
@@ -121,6 +123,27 @@ def test_new_namespace_under_a_pattern_arrives_and_a_deleted_one_goes(
     world.run(1)
     with edge.store.read() as txn:
         assert {namespace for namespace, _, _ in txn.all_rows()} == {SYSTEM_NAMESPACE, other}
+
+
+@pytest.mark.parametrize("hidden_s", [0, 0.01, 0.05, 2])
+def test_undeleted_namespace_comes_back_with_all_its_keys(hidden_s: float) -> None:
+    world = World()
+    fill(world, 300)
+    edge = world.add_edge("till")
+    world.run(2)
+    with edge.store.read() as txn:
+        before = list(txn.rows(MENU))
+    world.write(DeleteNamespace(MENU, is_undoable=True))
+    world.run(hidden_s)
+    with edge.store.read() as txn:
+        assert hidden_s < 1 or {one[0] for one in txn.all_rows()} == {SYSTEM_NAMESPACE}
+    world.write(UndeleteNamespace(MENU, "menu"))
+    world.put(b"later")
+    world.run(2)
+    with edge.store.read() as txn:
+        require_namespace(txn, MENU)
+        assert (len(before), list(txn.rows(MENU))[:-1]) == (300, before)
+    assert edge.value(b"later")
 
 
 def test_snapshot_starts_over_when_the_namespaces_change_or_the_edge_restarts() -> None:

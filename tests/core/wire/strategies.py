@@ -50,6 +50,7 @@ from kvp2p.core.data.operations import (
     Outcome,
     Put,
     RenameNamespace,
+    UndeleteNamespace,
 )
 from kvp2p.core.ids import (
     AccountId,
@@ -226,8 +227,10 @@ creates = st.builds(
     st.sampled_from(MODES),
 )
 renames = st.builds(RenameNamespace, namespaces, titles)
+drops = st.builds(DeleteNamespace, namespaces, st.booleans())
+undeletes = st.builds(UndeleteNamespace, namespaces, titles)
 operations: st.SearchStrategy[tuple[Operation, ...]] = st.lists(
-    st.one_of(puts(), deletes, creates, renames, st.builds(DeleteNamespace, namespaces)),
+    st.one_of(puts(), deletes, creates, renames, drops, undeletes),
     max_size=5,
 ).map(tuple)
 outcomes = st.builds(

@@ -48,6 +48,7 @@ from kvp2p.core.data.operations import (
     Outcome,
     Put,
     RenameNamespace,
+    UndeleteNamespace,
 )
 from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.ids import AccountId, NodeId, Stamp
@@ -90,6 +91,8 @@ OPERATIONS: list[Operation] = [
     CreateNamespace(NAMESPACE, ACCOUNT, "title", JURISDICTIONS[1]),
     RenameNamespace(NAMESPACE, "title"),
     DeleteNamespace(NAMESPACE),
+    DeleteNamespace(NAMESPACE, is_undoable=True),
+    UndeleteNamespace(NAMESPACE, "other title"),
 ]
 LOCAL_MESSAGES: list[LocalMessage] = [
     Hello("gateway", 7),

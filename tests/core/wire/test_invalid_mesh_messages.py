@@ -181,7 +181,7 @@ INVALID: dict[str, tuple[list[Any], str]] = {
         "before its start",
     ),
     "forward with too many operations": (
-        forward(*[[3, NAMESPACE]] * 10_001),
+        forward(*[[3, NAMESPACE, False]] * 10_001),
         f"0 to {OPS_PER_WRITE_MAX}",
     ),
     "forward with too many bytes": (
@@ -189,15 +189,15 @@ INVALID: dict[str, tuple[list[Any], str]] = {
         "the limit is 229376",
     ),
     "forward with a deadline of 64 bits": (
-        [7, 1, 1, 1 << 63, [[3, NAMESPACE]], 0, [], 0],
+        [7, 1, 1, 1 << 63, [[3, NAMESPACE, False]], 0, [], 0],
         "deadline_ns",
     ),
     "forward with an unknown acknowledgement": (
-        [7, 1, 1, 1_000, [[3, NAMESPACE]], max(Acknowledge) + 1, [], 0],
+        [7, 1, 1, 1_000, [[3, NAMESPACE, False]], max(Acknowledge) + 1, [], 0],
         "acknowledge must be a number from 0 to 2",
     ),
     "forward with a boolean as its acknowledgement": (
-        [7, 1, 1, 1_000, [[3, NAMESPACE]], True, [], 0],
+        [7, 1, 1, 1_000, [[3, NAMESPACE, False]], True, [], 0],
         "acknowledge must be a number",
     ),
     "pong with a clock of 64 bits": ([33, 1, 1 << 63], "clock_ns"),
@@ -240,7 +240,7 @@ INVALID: dict[str, tuple[list[Any], str]] = {
     "empty equal range": (equal(ROW_KEY, ROW_KEY), "do not ascend within"),
     "equal ranges that overlap": (equal(None, ROW_KEY, None, ROW_KEY), "do not ascend within"),
     "equal range beyond its part": (equal(None, [NAMESPACE, b"zz"]), "do not ascend within"),
-    "operation of an unknown kind": (forward([10, NAMESPACE]), "unknown kind"),
+    "operation of an unknown kind": (forward([11, NAMESPACE]), "unknown kind"),
     "unknown jurisdiction": (
         forward([6, NAMESPACE, bytes(16), "t", "moon", ""]),
         "unknown jurisdiction",
@@ -314,7 +314,7 @@ INVALID: dict[str, tuple[list[Any], str]] = {
     "namespace with an empty title": (forward([2, NAMESPACE, bytes(16), ""]), "title must be"),
     "namespace with a long title": (forward([2, NAMESPACE, bytes(16), "t" * 513]), "title must be"),
     "namespace with a short account": (forward([2, NAMESPACE, bytes(8), "t"]), "account must be"),
-    "deletion of a namespace with a short id": (forward([3, bytes(8)]), "namespace must be"),
+    "deletion of a namespace with a short id": (forward([3, bytes(8), False]), "namespace must be"),
     "unknown ending": ([8, 1, [3, *OUTCOME[1:]]], "ending must be"),
     "outcome with a long code": ([8, 1, [1, "c" * 65, *OUTCOME[2:]]], "code must be"),
     "outcome with a long message": ([8, 1, [1, "c", "m" * 1_025, *OUTCOME[3:]]], "message must be"),

@@ -87,6 +87,7 @@ async def test_settings_can_be_changed_one_by_one(short_tmp_path: Path) -> None:
         add_members(served, leader=N2)
         path = "/admin/v1/settings"
         settings = {"voters": 3, "acknowledge": "majority", "replace_after_s": 3_600}
+        settings["keep_deleted_s"] = 604_800
         assert (await served.client.get(path)).json() == settings
         assert (await served.client.head(path)).status_code == 200
         changes: tuple[dict[str, Any], ...] = (
@@ -136,6 +137,7 @@ async def test_member_that_the_settings_name_as_a_voter_is_not_removed(
         ({"acknowledge": "leader"}, "must be one of majority, all"),
         ({"acknowledge": ["all"]}, "must be one of majority, all"),
         ({"replace_after_s": 0}, "must be a whole number from 1"),
+        ({"keep_deleted_s": -1}, "must be a whole number from 0"),
         ({"replace_after_s": 1.5}, "must be a whole number from 1"),
         ({"replace_after_s": 365 * 86_400 + 1}, "must be a whole number from 1"),
     ],

@@ -235,10 +235,13 @@ async def test_rename_is_merged(opening: Opening) -> None:
         assert (await journal.merge(), journal.titles()) == ([(None, "merged")], {"renamed"})
 
 
-async def test_merge_neither_deletes_nor_revives_a_namespace(opening: Opening) -> None:
+@pytest.mark.parametrize("is_undoable", [False, True])
+async def test_merge_neither_deletes_nor_revives_a_namespace(
+    opening: Opening, is_undoable: bool
+) -> None:
     async with opening as journal:
         journal.apply((CreateNamespace(OTHER, journal.served.identity.account, "other"),))
-        journal.apply((DeleteNamespace(OTHER),))
+        journal.apply((DeleteNamespace(OTHER, is_undoable),))
         journal.add(OTHER, b"k", b"v")
         journal.add_namespace(OTHER, "renamed")
         journal.add(SYSTEM_NAMESPACE, system_rows.namespace_key(NAMESPACE), None)

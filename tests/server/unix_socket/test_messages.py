@@ -22,7 +22,7 @@ from kvp2p.server.unix_socket.messages import (
 )
 from tests.core.wire.strategies import local_messages
 
-WRITE = [[3, bytes(16)]]
+WRITE = [[3, bytes(16), False]]
 
 
 def packet(value: object) -> bytes:

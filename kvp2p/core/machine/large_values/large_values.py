@@ -40,7 +40,9 @@ _OUTCOMES = {
         "bad_request", "the chunk's content does not match its id; it was not stored"
     ),
     ChunkResult.NO_ROOM: refused(
-        "disk_full", "this node's disk is full, or its store has reached map_bytes"
+        "disk_full",
+        "this node's disk is full, or its store has reached map_bytes. To free space, delete keys, "
+        "or a namespace with `kvp2p namespace delete --forever`",
     ),
     ChunkResult.CANCELLED: refused("bad_request", "the upload has ended; the chunk was not stored"),
 }

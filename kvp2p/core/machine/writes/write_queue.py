@@ -49,10 +49,11 @@ from kvp2p.core.transaction.batches import PurgeLimits
 from kvp2p.core.transaction.judge import WriteGroup
 
 _LATE: Final = not_applied("deadline_passed", "the write's deadline passed at the leader")
-_VOTERS_FULL: Final = refused(
-    "disk_full",
-    "too many voters have a full disk; nothing was applied. Delete something to free space",
+_MAKE_ROOM: Final = (
+    "nothing was applied. To free space, delete keys, or a namespace with "
+    "`kvp2p namespace delete --forever`"
 )
+_VOTERS_FULL: Final = refused("disk_full", f"too many voters have a full disk; {_MAKE_ROOM}")
 
 
 @fast_dataclass
@@ -145,7 +146,7 @@ class WriteQueue:
             return None  # it finds out by trying
         if self.shared.decides_alone or reason:
             why = f" ({reason})" if reason else ""
-            return not_applied("disk_full", f"the leader's disk is full{why}")
+            return refused("disk_full", f"the leader's disk is full{why}; {_MAKE_ROOM}")
         return None if self.replication.has_majority_room() else _VOTERS_FULL
 
     def _needs_all(self, write: SubmittedWrite) -> bool:

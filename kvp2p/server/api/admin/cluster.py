@@ -33,7 +33,7 @@ from kvp2p.core.data.operations import (
 from kvp2p.core.data.system_rows import SETTINGS_KEY, ClusterSettings, Permission
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import ID_BYTES, SYSTEM_NAMESPACE, NodeId, version_term
-from kvp2p.core.limits import VOTERS_MAX, WRITE_DEADLINE_MS
+from kvp2p.core.limits import KEEP_DELETED_S_MAX, VOTERS_MAX, WRITE_DEADLINE_MS
 from kvp2p.core.transaction.store_port import ReadTransaction
 from kvp2p.core.transaction.system_state import no_vote_members_of, settings_of
 from kvp2p.server.api.admin.permissions import ClusterPermissions
@@ -44,6 +44,11 @@ from kvp2p.server.unix_socket.node_client import AdminCommand, NodeClient
 from kvp2p.store.reads.replica import View
 
 _REPLACE_AFTER_S_MAX: Final = 365 * 86_400  # guess: a year is longer than any useful setting
+# The settings in seconds, with their least and their greatest values.
+_SECONDS: Final = {
+    "replace_after_s": (1, _REPLACE_AFTER_S_MAX),
+    "keep_deleted_s": (0, KEEP_DELETED_S_MAX),
+}
 
 
 class AdminCluster:
@@ -172,7 +177,7 @@ def parse_settings(
     fields: Mapping[str, object], settings: ClusterSettings, members: set[NodeId]
 ) -> ClusterSettings:
     """Return the settings with the changes of a request. Raises RequestError for a wrong field."""
-    names = ("acknowledge", "voters", "replace_after_s")
+    names = ("acknowledge", "voters", *_SECONDS)
     unknown = sorted(set(fields) - set(names))
     if unknown or not fields:
         wrong = f"unknown setting {unknown[0][:80]!r}" if unknown else "the request has no setting"
@@ -186,15 +191,18 @@ def parse_settings(
                 "bad_request", f"acknowledge must be one of {', '.join(ACKNOWLEDGE_NAMES)}"
             )
         settings = replace(settings, acknowledge=ACKNOWLEDGE_NAMES[wanted])
-    if "replace_after_s" in fields:
-        seconds = fields["replace_after_s"]
-        if type(seconds) is not int or not 1 <= seconds <= _REPLACE_AFTER_S_MAX:
-            raise RequestError(
-                "bad_request",
-                f"replace_after_s must be a whole number from 1 to {_REPLACE_AFTER_S_MAX}",
-            )
-        settings = replace(settings, replace_after_s=seconds)
-    return settings
+    return replace(
+        settings,
+        replace_after_s=_parse_seconds(fields, "replace_after_s", settings.replace_after_s),
+        keep_deleted_s=_parse_seconds(fields, "keep_deleted_s", settings.keep_deleted_s),
+    )
+
+
+def _parse_seconds(fields: Mapping[str, object], name: str, present: int) -> int:
+    seconds, (least, most) = fields.get(name, present), _SECONDS[name]
+    if type(seconds) is not int or not least <= seconds <= most:
+        raise RequestError("bad_request", f"{name} must be a whole number from {least} to {most}")
+    return seconds
 
 
 def _parse_voters(value: object, members: set[NodeId]) -> int | tuple[NodeId, ...]:

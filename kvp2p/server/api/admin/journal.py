@@ -69,7 +69,6 @@ from kvp2p.core.limits import (
     WRITE_DEADLINE_MS,
 )
 from kvp2p.core.transaction.store_port import ReadTransaction, system_rows_under
-from kvp2p.core.transaction.system_state import is_namespace_deleted
 from kvp2p.server.api.admin.cluster import empty_response, parse_hex
 from kvp2p.server.api.admin.permissions import ClusterPermissions
 from kvp2p.server.api.guard import guarded
@@ -110,8 +109,8 @@ _PURGED: Final = Verdict(Result.TOO_OLD, "the old epoch has probably deleted thi
 
 
 def namespace_in(namespace: NamespaceId, row: bytes | None) -> StoredNamespace | None:
-    """Return the namespace that a system row describes. None for a tombstone or an invalid row."""
-    if row is None or is_tombstone(row):
+    """Return the namespace that a system row describes, unless it is deleted, hidden or invalid."""
+    if not system_rows.shows_namespace(row):
         return None
     try:
         key = system_rows.namespace_key(namespace)
@@ -165,7 +164,8 @@ class RowJudge:
         """Return None if a namespace exists. Otherwise return the verdict that creates it, or the
         verdict for all its rows.
         """
-        if not is_namespace_deleted(self._txn, namespace):
+        stored = self._txn.row(SYSTEM_NAMESPACE, system_rows.namespace_key(namespace))
+        if namespace == SYSTEM_NAMESPACE or system_rows.shows_namespace(stored):
             return None
         if namespace not in self._absent:
             row = self._index.namespaces.get(namespace)
@@ -192,7 +192,7 @@ class RowJudge:
         if missing := sum(state is None or not state.is_stored for state in states):
             return Verdict(Result.INCOMPLETE, f"this node lacks {missing} of the value's chunks")
         if current is not None and is_beaten:
-            return _lost_to(current)
+            return _lost_to(current, is_deleted=is_tombstone(current))
         if 0 < row_expires_at(row) < self._now_s + _LIFE_SECONDS_MIN:
             return Verdict(Result.EXPIRED, "it has expired, or will within about a minute")
         if current is None and stamp_of(row) <= self._horizon:
@@ -225,7 +225,7 @@ class RowJudge:
             return Verdict(Result.PRESENT, "" if present.title == wanted.title else renamed)
         # The id of a deleted namespace is never used again, whatever the stamps are [I7].
         if current is not None and (present is None or stamp_of(current) >= stamp_of(row)):
-            return _lost_to(current)
+            return _lost_to(current, is_deleted=present is None)
         if current is None and stamp_of(row) <= self._horizon:
             return _TOO_OLD
         title, reason = (other_title, renamed) if self._is_taken(wanted) else (wanted.title, "")
@@ -259,8 +259,8 @@ def _checksum(row: bytes) -> bytes:
     return row[32:ROW_HEAD_BYTES]
 
 
-def _lost_to(current: bytes) -> Verdict:
-    verb = "deleted" if is_tombstone(current) else "replaced"
+def _lost_to(current: bytes, *, is_deleted: bool) -> Verdict:
+    verb = "deleted" if is_deleted else "replaced"
     return Verdict(Result.LOST, f"{verb} by {row_version(current).hex()}")
 
 
@@ -398,7 +398,7 @@ def _shown_row(
         namespace_id=None if kind == "system" else namespace.hex(),
         namespace=_title_of(txn, index, namespace),
         key=None if kind == "namespace" else key.decode("utf-8", "replace"),
-        deleted=is_tombstone(row),
+        deleted=not system_rows.shows_namespace(row) if kind == "namespace" else is_tombstone(row),
         version=row_version(row).hex(),
         result=verdict.result,
         reason=verdict.reason,

@@ -76,6 +76,7 @@ def adapt_plan(
         keys=60,
         delete_share=0.3,
         namespace_share=0.0,
+        hide_share=0.0,
         chunked_share=0.0,
         contend_ms=workload.contend_ms if name in WITH_THREE_NODES else 0.0,
     )

@@ -109,6 +109,9 @@ def titled(at: int, *namespaces: str) -> LinearizableRead:
 
 TWO_PUTS = [*ONE_PUT, *done(2, 6, put(BLUE))]
 SHOP = done(1, 5, create(NAMESPACE))
+HIDE, UNDELETE = replace(drop(), kind="hide"), replace(create(NAMESPACE), kind="undelete")
+HIDDEN = [*ONE_PUT, *done(2, 6, HIDE)]
+NOT_FOUND = "namespace_not_found"
 UNKNOWN_DELETE = [*ONE_PUT, *unknown(2, delete())]
 UNKNOWN_PAIR = [*ONE_PUT, *unknown(2, *atomic(put(BLUE), put(GREEN, OTHER)))]
 UNKNOWN_BULK = [*ONE_PUT, *unknown(2, put(BLUE), put(GREEN, OTHER))]
@@ -233,6 +236,17 @@ BAD: dict[str, tuple[str, list[Record]]] = {
         ],
     ),
     "a deleted namespace takes a write": ("the drop of", [*PUT_AND_DROP, *done(3, 7, put(BLUE))]),
+    "a hidden namespace takes a write": ("the hide of", [*HIDDEN, *done(3, 7, put(BLUE))]),
+    "an undelete loses a key": ("the put of", [*HIDDEN, *done(3, 7, UNDELETE), got(4)]),
+    "an undelete follows a drop": ("is hidden", [*PUT_AND_DROP, *done(3, 7, UNDELETE)]),
+    "a hidden namespace goes early": (
+        "is not hidden",
+        [*HIDDEN, *refused(3, UNDELETE, code=NOT_FOUND)],
+    ),
+    "a hidden namespace cannot be dropped": (
+        "is not hidden",
+        [*HIDDEN, *refused(3, drop(), code=NOT_FOUND)],
+    ),
     "the leader denies a namespace": (
         "`namespace_not_found`",
         [*SHOP, *refused(2, put(RED), code="namespace_not_found")],
@@ -253,6 +267,12 @@ BAD: dict[str, tuple[str, list[Record]]] = {
 }
 
 HARMLESS: dict[str, list[Record]] = {
+    "an undelete brings the keys back": [*HIDDEN, *done(3, 7, UNDELETE), got(4, found(RED, 5))],
+    "a hidden namespace is dropped": [*HIDDEN, *done(3, 7, drop())],
+    "the time of a hidden namespace ends": [
+        *done(1, 5, replace(HIDE, expires_in_s=1)),
+        *refused(2, UNDELETE, code=NOT_FOUND),
+    ],
     "an unknown write is never applied": [*UNKNOWN_PAIR, listed(3, found(RED, 5))],
     "an unknown write is applied": [
         *UNKNOWN_PAIR,

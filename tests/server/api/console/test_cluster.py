@@ -57,6 +57,7 @@ def test_operator_moves_the_leadership_and_changes_settings(
     confirm(page, "Save")
     expect(page.get_by_text("gone for 600 s")).to_be_visible()
     settings = {"acknowledge": "all", "voters": 3, "replace_after_s": 600}
+    settings["keep_deleted_s"] = 604_800
     assert node.admin("GET", "settings") == settings
     node.admin("PUT", "settings", {"acknowledge": "majority"})
     button(page, "Journal").click()
