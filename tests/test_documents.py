@@ -214,6 +214,7 @@ def test_mistakes_are_undone_as_documented(five_minutes: FiveMinutes, tmp_path: 
     )
     assert 'prices/tea\tchanged\t"310"\t"3.10"' in printed
     assert run("kvp2p export menu") == (tmp_path / "before.json").read_text()
+    assert run(*code_blocks(document, "Deleted namespaces")).endswith("\n3.10")
     (request,) = code_blocks(ROOT / "kvp2p/docs/http-api.md", "Keys at an earlier time")
     assert "colours/text" in [one["name"] for one in json.loads(run(request))["keys"]]
 

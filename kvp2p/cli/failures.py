@@ -35,9 +35,14 @@ _ADVICE: Final = {
     "admin_address_required": "Run the command on a machine that this setting allows.",
     "audit_log_unavailable": "`kvp2p status` and the log of the node say more.",
     "deadline_passed": "Nothing was written. Retry.",
-    "disk_full": "Nothing was written. Free some space on the leader's disk.",
+    "disk_full": (
+        "Nothing was written. Free some space on the leader's disk. Deleted namespaces "
+        "(`kvp2p namespace list --deleted`) take space until you delete them with --forever."
+    ),
     "not_sent": "Nothing was sent. Start the node, or use another one (--url or KVP2P_URL).",
-    "namespace_not_found": "`kvp2p namespace list` shows the existing namespaces.",
+    "namespace_not_found": (
+        "`kvp2p namespace list` shows the existing namespaces, and with --deleted the deleted ones."
+    ),
     "namespace_not_held": "`kvp2p namespace list` shows the namespaces of this edge.",
     "member_required": "Nothing was changed. Name a member with --url or KVP2P_URL.",
     "precondition_failed": "Nothing was written. Read the key again before you retry.",

@@ -107,10 +107,12 @@ _add_command(app, "import", import_export.import_file)
 _add_command(app, "export", import_export.export, only_reads=True)
 _add_command(app, "status", cluster.status, only_reads=True)
 
-group = _add_group("namespace", "Create, list and delete namespaces.")
+group = _add_group("namespace", "Create, list, delete and undelete namespaces.")
 _add_command(group, "create", namespaces.create)
 _add_command(group, "list", namespaces.list_namespaces, only_reads=True)
 _add_command(group, "delete", namespaces.delete)
+_add_command(group, "undelete", namespaces.undelete)
+_add_command(group, "keep-deleted", namespaces.keep_deleted)
 
 group = _add_group("account", "Create and list accounts, and set their quotas.")
 _add_command(group, "create", namespaces.create_account)

@@ -27,7 +27,7 @@ _UNIT_MS: Final = {
     )
     for name in names.split()
 }
-_AGO: Final = re.compile(r"([0-9]{1,12}(?:\.[0-9]{1,6})?) *([a-z]+) +ago")
+_DURATION: Final = re.compile(r"([0-9]{1,12}(?:\.[0-9]{1,6})?) *([a-z]+) *")
 # `fromisoformat` would also read a plain number as a date.
 _DATE: Final = re.compile(r"[0-9]{4}-[0-9]{2}-[0-9]{2}")
 
@@ -49,11 +49,24 @@ def parse_time(text: str, now_ms: int) -> int:
     return time_ms
 
 
+def parse_duration_s(text: str) -> int:
+    """Return '0' or a text like '7 days' in whole seconds, rounded up. Raises Failure."""
+    duration_ms = 0 if text == "0" else _duration_ms(text.strip().lower())
+    if duration_ms is None:
+        usage(f"invalid duration {text!r}; write it like '7 days', 12h or 90s")
+    return -(-duration_ms // 1_000)
+
+
+def _duration_ms(text: str) -> int | None:
+    match = _DURATION.fullmatch(text)
+    return int(Fraction(match[1]) * _UNIT_MS[match[2]]) if match and match[2] in _UNIT_MS else None
+
+
 def _parsed(text: str, now_ms: int) -> int | None:
     if text == "now":
         return now_ms
-    if (ago := _AGO.fullmatch(text)) and ago[2] in _UNIT_MS:
-        return now_ms - int(Fraction(ago[1]) * _UNIT_MS[ago[2]])
+    if text.endswith(" ago") and (ago_ms := _duration_ms(text.removesuffix(" ago"))) is not None:
+        return now_ms - ago_ms
     if not _DATE.match(text):
         return None
     try:

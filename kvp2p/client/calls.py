@@ -299,7 +299,10 @@ class Calls:
         return Namespace(found.id, found.title, response.status == 201, version)
 
     def delete_namespace(self, namespace: str) -> Plan[WrittenVersion]:
-        """Delete a namespace with all its keys, and return the version of the deletion."""
+        """Delete a namespace with all its keys, and return the version of the deletion.
+
+        `kvp2p namespace undelete` can bring it back, by default for seven days.
+        """
         return _version((yield from self._write("DELETE", target_of(namespace))))
 
     def health(self) -> Plan[Health]:

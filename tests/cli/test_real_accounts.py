@@ -208,3 +208,36 @@ def test_admin_revokes_and_creates_tokens_when_an_account_has_filled_the_store(
         for node in cluster.state.nodes:
             ask = partial(cli, "namespace", "list", token=token, node=node.name)
             wait_until(lambda: "revoked" in ask().err)  # noqa: B023  it is called at once
+
+
+def test_deleted_namespaces_are_told_apart_and_undeleted_or_removed(cli: Cli) -> None:
+    _, token, first = new_account(cli, "careless")
+    own = partial(cli, token=token)
+    printed(own("put", "goods", "k", "first"))
+    assert f"kvp2p namespace undelete {first}" in own("namespace", "delete", "goods", "--yes").err
+    second = printed(own("namespace", "create", "goods"))
+    assert f"undelete {first} --title NEW" in own("namespace", "undelete", "goods").err
+    refusal = own("namespace", "delete", "goods", "--forever", "--yes").err
+    assert f"{second}  in use\n  {first}  deleted 2" in refusal
+    printed(own("namespace", "delete", "goods", "--yes"))
+    assert "2 deleted namespaces have the title" in own("namespace", "undelete", "goods").err
+    rows = printed(own("namespace", "list", "--deleted")).splitlines()[1:]
+    assert [row.split("\t")[:3] for row in rows] == [[second, "goods", "0"], [first, "goods", "1"]]
+
+    printed(own("namespace", "delete", second, "--forever", "--yes"))
+    assert own("namespace", "undelete", "goods", "--title", "old").err == (
+        "'old' is back, with 1 key.\n"
+    )
+    assert printed(own("get", "old", "k")) == "first"
+    printed(own("namespace", "delete", "old", "--forever", "--yes"))
+    assert "there is no deleted namespace" in own("namespace", "undelete", "old").err
+
+
+def test_time_for_which_deleted_namespaces_are_kept_is_a_setting(cli: Cli) -> None:
+    assert printed(cli("namespace", "keep-deleted")) == "7 days"
+    assert "write it like '7 days'" in cli("namespace", "keep-deleted", "7").err
+    assert "the limit is 365 days" in cli("namespace", "keep-deleted", "400d").err
+    assert printed(cli("namespace", "keep-deleted", "0")) == "0"
+    printed(cli("namespace", "create", "brief"))
+    assert cli("namespace", "delete", "brief", "--yes").err == "Deleted.\n"
+    assert printed(cli("namespace", "keep-deleted", "1 week")) == "7 days"

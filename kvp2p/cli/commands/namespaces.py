@@ -7,16 +7,30 @@ from __future__ import annotations
 
 import re
 import sys
-from typing import Annotated, Final
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Annotated, Final, TypeVar
 
 import typer
 
-from kvp2p.cli.failures import refused, usage
+from kvp2p.cli.failures import REFUSED, Failure, refused, usage
 from kvp2p.cli.output import confirm, print_table, say
 from kvp2p.cli.session import Session, Yes, print_json, report, with_session
-from kvp2p.client.admin_documents import AccountInfo, AccountList
+from kvp2p.cli.times import parse_duration_s
+from kvp2p.client.admin_documents import (
+    AccountInfo,
+    AccountList,
+    DeletedNamespace,
+    DeletedNamespaceList,
+    SettingsInfo,
+)
+from kvp2p.client.documents import Namespace
 from kvp2p.client.status.quotas import used_of_quota
+from kvp2p.client.status.wording import counted, shown_duration, shown_size
+from kvp2p.core.limits import KEEP_DELETED_S_MAX
 
+_Named = TypeVar("_Named", bound=Namespace | DeletedNamespace)
 _QUOTAS: Final = ("bytes", "keys", "tokens", "namespaces")
 _AMOUNT: Final = re.compile(r"([0-9]{1,16}) ?(?:([KMGT])(i?)B)?", re.IGNORECASE | re.ASCII)
 
@@ -42,12 +56,21 @@ def create(
 
 
 @with_session
-def list_namespaces(session: Session) -> None:
+def list_namespaces(
+    session: Session,
+    deleted: Annotated[
+        bool, typer.Option("--deleted", help="List those that can be undeleted instead.")
+    ] = False,
+) -> None:
     """List the namespaces that the token may see.
 
-    Example:
+    Examples:
       kvp2p namespace list
+      kvp2p namespace list --deleted
     """
+    if deleted:
+        _list_deleted(session)
+        return
     with session.client() as client:
         found = client.namespaces()
     if session.as_json:
@@ -56,22 +79,144 @@ def list_namespaces(session: Session) -> None:
         print_table(("ID", "TITLE"), [(one.id, one.title) for one in found], folds="TITLE")
 
 
+def _list_deleted(session: Session) -> None:
+    found = _deleted(session)
+    if session.as_json:
+        print_json({"namespaces": found})
+        return
+    rows = [
+        (one.id, one.title, str(one.keys), shown_size(one.bytes), _minute(one.kept_until))
+        for one in found
+    ]
+    print_table(("ID", "TITLE", "KEYS", "SIZE", "KEPT UNTIL"), rows, folds="TITLE")
+
+
 @with_session
 def delete(
     session: Session,
     namespace: Annotated[str, typer.Argument(help="Title or id.")],
+    forever: Annotated[
+        bool,
+        typer.Option("--forever", help="Free its space at once. It may be a deleted namespace."),
+    ] = False,
     yes: Yes = False,
 ) -> None:
-    """Delete a namespace with all its keys. This cannot be undone.
+    """Delete a namespace with all its keys.
 
-    Example:
+    Its title is free at once. `kvp2p namespace undelete` can bring it back, by default for seven
+    days, and for that time it takes space on the disks. With --forever, this cannot be undone.
+
+    Examples:
       kvp2p namespace delete settings --yes
+      kvp2p namespace delete settings --forever
     """
+    if forever:
+        _delete_forever(session, namespace, is_confirmed=yes)
+        return
     if not yes:
         confirm(f"Delete {namespace!r} with all its keys?", "nothing was deleted")
     with session.client() as client:
         version = client.delete_namespace(namespace)
-    report(session, {"version": version}, "Deleted.")
+    kept = None
+    with suppress(Failure):  # the delete has worked, even if this client may not administer
+        kept = next((one for one in _deleted(session) if one.version == version), None)
+    text = "Deleted."
+    if kept is not None:
+        until = _minute(kept.kept_until)
+        text += f" To undo this until {until}: kvp2p namespace undelete {kept.id}"
+    report(session, {"version": version}, text)
+
+
+def _delete_forever(session: Session, name: str, *, is_confirmed: bool) -> None:
+    with session.client() as client:
+        known: list[Namespace | DeletedNamespace] = [*client.namespaces(linearizable=True)]
+    known += _deleted(session)
+    found = _choose(name, known, "namespace")
+    if not is_confirmed:
+        question = f"Delete {found.title!r} ({_state(found)}) forever? This cannot be undone."
+        confirm(question, "nothing was deleted")
+    report(session, session.api("DELETE", f"/namespaces/{found.id}"), "Deleted forever.")
+
+
+@with_session
+def undelete(
+    session: Session,
+    namespace: Annotated[str, typer.Argument(help="Title or id of a deleted namespace.")],
+    title: Annotated[
+        str | None, typer.Option(metavar="TEXT", help="Another title, if the old one is taken.")
+    ] = None,
+) -> None:
+    """Bring a deleted namespace back, with its id and its keys. Its tokens work again.
+
+    `kvp2p namespace list --deleted` shows the namespaces that can be undeleted.
+
+    Examples:
+      kvp2p namespace undelete settings
+      kvp2p namespace undelete settings --title old-settings
+    """
+    found = _choose(namespace, _deleted(session), "deleted namespace")
+    fields = {} if title is None else {"title": title}
+    try:
+        document = session.api("POST", f"/namespaces/{found.id}/undelete", fields)
+    except Failure as failure:
+        if failure.code == "title_taken":
+            failure.advice = f"Choose another one: kvp2p namespace undelete {found.id} --title NEW"
+        raise
+    report(session, document, f"{document['title']!r} is back, with {counted(found.keys, 'key')}.")
+
+
+@with_session
+def keep_deleted(
+    session: Session,
+    duration: Annotated[
+        str | None, typer.Argument(metavar="DURATION", help="Such as 12h or '7 days'; 0 to a year.")
+    ] = None,
+) -> None:
+    """Show or choose for how long a deleted namespace can be undeleted. Default: seven days.
+
+    This is a setting of the cluster. It holds for later deletes. With 0, each delete is forever.
+
+    Examples:
+      kvp2p namespace keep-deleted
+      kvp2p namespace keep-deleted '30 days'
+    """
+    change = None if duration is None else {"keep_deleted_s": parse_duration_s(duration)}
+    if change and change["keep_deleted_s"] > KEEP_DELETED_S_MAX:
+        usage(
+            f"{duration!r} is too long; the limit is {shown_duration(1_000 * KEEP_DELETED_S_MAX)}"
+        )
+    settings = session.ask(SettingsInfo, "PUT" if change else "GET", "/settings", change)
+    if session.as_json:
+        print_json(settings)
+    else:
+        seconds = settings.keep_deleted_s
+        sys.stdout.write(f"{shown_duration(1_000 * seconds) if seconds else 0}\n")
+
+
+def _deleted(session: Session) -> list[DeletedNamespace]:
+    return session.ask(DeletedNamespaceList, "GET", "/deleted-namespaces").namespaces
+
+
+def _choose(name: str, namespaces: Sequence[_Named], kind: str) -> _Named:
+    """Return the only namespace with this id or title. Deleted ones may share a title."""
+    found = [one for one in namespaces if name.lower() == one.id or name == one.title]
+    if not found:
+        raise refused("namespace_not_found", f"there is no {kind} with the id or title {name!r}")
+    if len(found) > 1:
+        choices = "".join(f"\n  {one.id}  {_state(one)}" for one in found)
+        message = f"{len(found)} {kind}s have the title {name!r}; nothing was changed"
+        raise Failure(REFUSED, "ambiguous_title", message, f"Use one of these ids:{choices}")
+    return found[0]
+
+
+def _state(namespace: Namespace | DeletedNamespace) -> str:
+    if isinstance(namespace, Namespace):
+        return "in use"
+    return f"deleted {_minute(namespace.deleted_at)}, {counted(namespace.keys, 'key')}"
+
+
+def _minute(seconds: int) -> str:
+    return time.strftime("%Y-%m-%d %H:%MZ", time.gmtime(seconds))
 
 
 @with_session

@@ -31,6 +31,9 @@ reads the store.
     GET    /admin/v1/settings                 admin       settings of the cluster; PUT changes them
     GET    /admin/v1/accounts                 admin       all accounts; POST creates one
     PUT    /admin/v1/accounts/{id}/quota      admin       changes the quota of an account
+    GET    /admin/v1/deleted-namespaces       admin       the namespaces that can be undeleted
+    POST   /admin/v1/namespaces/{id}/undelete admin       brings a deleted namespace back
+    DELETE /admin/v1/namespaces/{id}          admin       deletes a namespace forever
     GET    /admin/v1/tokens                   admin       all tokens; POST creates one
     DELETE /admin/v1/tokens/{token_id}        admin       revokes a token
     POST   /admin/v1/join-tokens              admin       creates a join token
@@ -55,7 +58,12 @@ from kvp2p.core.data.system_rows import Permission
 from kvp2p.core.errors import NodeUnavailable, RemoteProtocolError, RequestError
 from kvp2p.net.addresses import CONSOLE_PATH
 from kvp2p.server.api import console_files
-from kvp2p.server.api.admin.accounts import AdminAccounts, account_info, all_accounts
+from kvp2p.server.api.admin.accounts import (
+    AdminAccounts,
+    AdminNamespaces,
+    account_info,
+    all_accounts,
+)
 from kvp2p.server.api.admin.authority import AdminAuthority
 from kvp2p.server.api.admin.cluster import AdminCluster
 from kvp2p.server.api.admin.edges import AdminEdges, EdgeSurvey
@@ -118,6 +126,7 @@ class Api:
         accounts, tokens = AdminAccounts(permissions, node), AdminTokens(permissions, node)
         cluster, journal = AdminCluster(permissions, node), JournalRoutes(permissions, node)
         authority = AdminAuthority(permissions, node)
+        namespaces = AdminNamespaces(permissions, node)
         join_tokens = AdminJoinTokens(permissions, node)
         nodes = AdminNodes(
             permissions,
@@ -177,6 +186,18 @@ class Api:
             route(
                 "/admin/v1/accounts/{account_id}/quota",
                 PUT=(accounts.change_quota, audit_log.CHANGE_QUOTA),
+            ),
+            route(
+                "/admin/v1/deleted-namespaces",
+                GET=(namespaces.list_deleted, audit_log.LIST_NAMESPACES),
+            ),
+            route(
+                "/admin/v1/namespaces/{namespace_id}",
+                DELETE=(namespaces.delete_forever, audit_log.DELETE_NAMESPACE_FOREVER),
+            ),
+            route(
+                "/admin/v1/namespaces/{namespace_id}/undelete",
+                POST=(namespaces.undelete, audit_log.UNDELETE_NAMESPACE),
             ),
             route(
                 "/admin/v1/tokens",

@@ -374,6 +374,8 @@ DELETE_KEY: Final = Operation("key.delete", Permission.WRITE)
 CREATE_NAMESPACE: Final = Operation("namespace.create")
 RENAME_NAMESPACE: Final = Operation("namespace.rename")
 DELETE_NAMESPACE: Final = Operation("namespace.delete")
+UNDELETE_NAMESPACE: Final = Operation("namespace.undelete")
+DELETE_NAMESPACE_FOREVER: Final = Operation("namespace.delete_forever")
 LIST_NAMESPACES: Final = Operation("namespace.list", only_reads=True)
 
 CREATE_TOKEN: Final = Operation("token.create")

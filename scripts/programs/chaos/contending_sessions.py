@@ -126,7 +126,7 @@ class ContendingSession(Session):
         for index in range(3):
             await self.put(f"key/{index}", namespace=namespace)
         if self._random.random() < 0.6:
-            requested = Requested("drop", namespace, "", ABSENT_CONTENT)
+            requested = Requested("hide", namespace, "", ABSENT_CONTENT)
             await self._write((requested,), 0, lambda client: client.delete_namespace(namespace))
 
     async def _create(self, title: str) -> str:

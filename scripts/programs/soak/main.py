@@ -32,6 +32,7 @@ from typing import Any, Final
 
 import trio
 
+from kvp2p import Client
 from kvp2p.cli.standard_streams import run_program
 from scripts.programs.cluster.node_status import wait_until_equal
 from scripts.programs.cluster.start_nodes import start_cluster
@@ -86,12 +87,20 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
     return parsed
 
 
+def _keep_deleted_namespaces_briefly(directory: Path) -> None:
+    """With the default time, the deleted namespaces would grow for a week."""
+    state = read_state(directory)
+    with Client([node.data_url for node in state.nodes], state.admin_token) as client:
+        client.admin("PUT", "/settings", {"keep_deleted_s": 1})
+
+
 async def soak(arguments: argparse.Namespace, seed: int, directory: Path) -> dict[str, Any]:
     """Run a soak on a new cluster in `directory`, write samples.jsonl beside it, and return the
     results.
     """
     start = partial(start_cluster, directory, arguments.nodes, gateways=1, settings=SETTINGS)
     await trio.to_thread.run_sync(start)
+    await trio.to_thread.run_sync(_keep_deleted_namespaces_briefly, directory)
     seconds = arguments.minutes * 60
     samples = Samples()
     use = SteadyUse(directory, arguments.rate, random.Random(seed))

@@ -94,6 +94,19 @@ async def test_requests_of_cloudflare_clients_are_logged(short_tmp_path: Path) -
     assert "my value" not in json.dumps(lines)
 
 
+async def test_undelete_and_final_delete_are_logged(short_tmp_path: Path) -> None:
+    async with serving_rest(short_tmp_path) as rest:
+        path = f"/admin/v1/namespaces/{NAMESPACE.hex()}"
+        await rest.result("DELETE", rest.here)
+        await rest.client.post(f"{path}/undelete", json={"title": "back"})
+        await rest.client.delete(path)
+        lines = (await logged(rest, 3))[1:]
+    assert [(one["operation"], one["namespace"], one["subject"]) for one in lines] == [
+        ("namespace.undelete", NAMESPACE.hex(), "back"),
+        ("namespace.delete_forever", NAMESPACE.hex(), "back"),
+    ]
+
+
 async def test_unknown_outcome_of_a_bulk_write_is_logged(short_tmp_path: Path) -> None:
     async with serving_rest(short_tmp_path, {"audit.keys": "writes"}) as rest:
         rest.node.answer = lambda _: unknown("no answer came")

@@ -73,7 +73,8 @@ async def clients(cluster: Cluster, namespace: str) -> AsyncIterator[dict[str, O
         cluster, namespace, ClientConfig(reconnects=True, read_attempts_max=3)
     ) as nodes:
         yield nodes
-        assert isinstance(await nodes["n2"].delete_namespace(namespace), Acked)
+        delete = ("namespace", "delete", namespace, "--forever", "--yes")
+        await in_thread(cluster.kvp2p, *delete, node="n2")
 
 
 async def advance(cluster: Cluster, milliseconds: int) -> int:

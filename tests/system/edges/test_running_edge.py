@@ -240,3 +240,33 @@ def test_disk_of_a_stolen_edge_has_nothing_but_its_own_namespaces(
 
 def forms_of(secret: bytes) -> list[bytes]:
     return [secret, secret.hex().encode(), base64.b64encode(secret)]
+
+
+def test_edge_stops_serving_a_deleted_namespace_and_serves_it_again_after_an_undelete(
+    cluster: EdgeCluster, edge: Served
+) -> None:
+    namespace = cluster.admin.create_namespace("menu-old").id
+    cluster.admin.put(namespace, "tea", "2.00")
+    own = cluster.new_token("read", namespaces=[namespace])
+    with Client(edge.url, own) as limited, edge.client() as client:
+
+        def is_served() -> bool:
+            return request("GET", f"{edge.url}/v1/menu-old/tea", own).status == 200
+
+        wait_until(is_served)
+        watch = client.watch(namespace)
+        _, ready = islice(watch, 2)
+        cluster.admin.delete_namespace(namespace)
+        with pytest.raises(RequestFailed, match="does not hold the namespace"):
+            list(watch)
+        assert not is_served()
+        cluster.admin.admin("POST", f"/namespaces/{namespace}/undelete", {})
+        wait_until(is_served)
+        events = islice(limited.watch(namespace, after=ready.position), 3)
+        assert [(one.event, one.key) for one in events] == [
+            ("reset", ""),
+            ("put", "tea"),
+            ("ready", ""),
+        ]
+    cluster.admin.delete_namespace(namespace)
+    wait_until(lambda: not is_served())

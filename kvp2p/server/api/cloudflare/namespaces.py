@@ -63,7 +63,7 @@ class Namespaces:
         with self._credentials.replica.view() as view:
             # Check again, because the token may have been revoked while the body arrived.
             token = self._credentials.account(view, call, Permission.ADMIN)
-        title = _title_of(fields)
+        title = title_of(fields)
         labels = _label_of(fields, "jurisdiction", JURISDICTIONS), _label_of(fields, "mode", MODES)
         new_id = NamespaceId(secrets.token_bytes(ID_BYTES))
         entry = guarded(call.request)
@@ -78,7 +78,7 @@ class Namespaces:
     async def rename(self, call: Call) -> Response:
         with self._credentials.replica.view() as view:
             self._credentials.namespace(view, call, Permission.ADMIN)
-        title = guarded(call.request).subject = _title_of(await call.read_object())
+        title = guarded(call.request).subject = title_of(await call.read_object())
         with self._credentials.replica.view() as view:
             namespace = self._credentials.namespace(view, call, Permission.ADMIN)
         await call.write(
@@ -90,11 +90,12 @@ class Namespaces:
         """Delete a namespace and all its keys."""
         with self._credentials.replica.view() as view:
             namespace = self._credentials.namespace(view, call, Permission.ADMIN).namespace
-        await call.write(self._node, [DeleteNamespace(namespace)])
+        await call.write(self._node, [DeleteNamespace(namespace, is_undoable=True)])
         return result_response({})
 
 
-def _title_of(fields: Mapping[str, object]) -> str:
+def title_of(fields: Mapping[str, object]) -> str:
+    """Return the field `title` of a request. Raises RequestError `bad_namespace`."""
     title = fields.get("title")
     if not isinstance(title, str) or not title:
         raise RequestError("bad_namespace", "title must be a non-empty string")

@@ -115,10 +115,8 @@ class WriteHandler:
     def remove(self, exchange: Exchange) -> DeleteNamespace:
         """Return the operation of DELETE of a namespace."""
         self._token_for_namespace(exchange)
-        admin = Permission.ADMIN
-        return DeleteNamespace(
-            self.view.authorize(exchange.authorization, exchange.namespace, admin)
-        )
+        found = self.view.authorize(exchange.authorization, exchange.namespace, Permission.ADMIN)
+        return DeleteNamespace(found, is_undoable=True)
 
 
 def _condition(fields: HeaderFields) -> tuple[Condition, Version | None]:
