@@ -62,6 +62,33 @@ def test_new_user_creates_a_namespace_and_a_key_and_deletes_both(page: Page, nod
     assert node.get("my shop/ü?", "flags/new").json()["error"]["code"] == "namespace_not_found"
 
 
+def test_admin_undeletes_a_namespace_under_another_title_and_deletes_it_forever(
+    page: Page, node: Node
+) -> None:
+    def delete(action: str, title: str) -> None:
+        button(page, f"{action} {title}").click()
+        page.get_by_label("Type the title").fill(title)
+        confirm(page, action)
+
+    node.create_namespace("mistake")
+    node.put("mistake", "k", "kept")
+    sign_in(page, node.data_url, node.token)
+    delete("Delete", "mistake")
+    expect(page.get_by_role("table", name="Deleted namespaces")).to_contain_text("mistake")
+    node.create_namespace("mistake")
+    button(page, "Undelete mistake").click()
+    button(dialog(page), "Undelete").click()
+    expect(dialog(page).get_by_role("alert")).to_contain_text("has this title")
+    page.get_by_label("Title", exact=True).fill("rescued")
+    confirm(page, "Undelete")
+    expect(link(page, "rescued")).to_be_visible()
+    assert node.get("rescued", "k").text == "kept"
+
+    delete("Delete", "rescued")
+    delete("Delete forever", "rescued")
+    expect(page.get_by_role("cell", name="rescued")).to_have_count(0)
+
+
 def test_tree_and_open_key_follow_the_writes_of_others(
     page: Page, node: Node, namespace: str
 ) -> None:

@@ -1,13 +1,13 @@
-// `kvp2p namespace list`, `create` and `delete`.
+// `kvp2p namespace list`, `create`, `delete` and `undelete`.
 
 import { ask } from "../dialogs.js";
 import { el, fill, patch } from "../dom.js";
-import { count, number, shown } from "../format.js";
+import { count, dateTime, number, shown, size } from "../format.js";
 import { poll } from "../live.js";
 import { problemArea } from "../problems.js";
 import { admin, session } from "../session.js";
 import {
-  button, clamped, empty, field, heading, input, rowButton, table, toast,
+  button, clamped, empty, field, heading, input, note, rowButton, table, toast,
 } from "../widgets.js";
 import { editKey } from "./key_editor.js";
 
@@ -18,24 +18,30 @@ export function namespacesPage(root, signal) {
   const { client, may } = session;
   if (!may.read) return writeOnlyPage(root);
   let namespaces = [];
+  let deleted = [];
   const problem = problemArea();
   const list = el("div");
+  const deletedList = el("section");
   const words = { "aria-label": "Filter", placeholder: "Filter" };
   const filter = input({ type: "search", ...words, hidden: true, oninput: draw });
   const add = may.create_namespaces && button("Create namespace", create, { kind: "primary" });
   const refresh = poll(load, POLL_MS, problem, signal);
-  fill(root, heading(1, "Namespaces", filter, add), problem.element, list);
+  fill(root, heading(1, "Namespaces", filter, add), problem.element, list, deletedList);
 
   async function load() {
     ({ namespaces } = await admin("GET", "self", { signal }));
     namespaces.sort((one, other) => one.title.localeCompare(other.title));
-    filter.hidden = namespaces.length <= ROWS_WITHOUT_FILTER_MAX && !filter.value;
+    if (may.delete_namespaces && !session.node.is_edge) {
+      ({ namespaces: deleted } = await admin("GET", "deleted-namespaces", { signal }));
+    }
+    filter.hidden = namespaces.length + deleted.length <= ROWS_WITHOUT_FILTER_MAX && !filter.value;
     draw();
   }
 
   function draw() {
     const wanted = filter.value.toLowerCase();
-    const rows = namespaces.filter(({ title }) => title.toLowerCase().includes(wanted));
+    const matches = ({ title }) => title.toLowerCase().includes(wanted);
+    const rows = namespaces.filter(matches);
     const removeButton = (one) => rowButton("Delete", shown(one.title), () => remove(one));
     const columns = {
       Title: ({ title }) => el("a", { href: hrefOf(title) }, clamped(shown(title))),
@@ -46,6 +52,26 @@ export function namespacesPage(root, signal) {
     const hint = may.create_namespaces && "Each key belongs to a namespace. Create the first one.";
     const none = wanted ? empty("No title matches") : empty("This token sees no namespaces", hint);
     patch(list, rows.length ? table("Namespaces", rows, columns) : none);
+    drawDeleted(deleted.filter(matches));
+  }
+
+  function drawDeleted(rows) {
+    const columns = {
+      Title: ({ title }) => clamped(shown(title)),
+      Keys: ({ keys }) => number(keys),
+      Size: ({ bytes }) => size(bytes),
+      Deleted: (one) => dateTime(one.deleted_at * 1000),
+      "Kept until": (one) => dateTime(one.kept_until * 1000),
+      "": (one) => [
+        rowButton("Undelete", shown(one.title), () => undelete(one)),
+        rowButton("Delete forever", shown(one.title), () => removeForever(one)),
+      ],
+    };
+    const section = [
+      heading(2, "Deleted namespaces", note("They take disk space while they are kept.")),
+      table("Deleted namespaces", rows, columns),
+    ];
+    patch(deletedList, rows.length ? section : []);
   }
 
   async function create() {
@@ -58,22 +84,50 @@ export function namespacesPage(root, signal) {
     if (created) location.hash = hrefOf(created.title);
   }
 
-  async function remove({ id, title, keys }) {
-    const name = shown(title);
+  function remove(one) {
+    const question = `Delete ${shown(one.title)} with all its keys?`;
+    const text = "By default, it can be undeleted for seven days.";
+    return confirmDelete(one, question, text, "Delete", () => client.deleteNamespace(one.id));
+  }
+
+  function removeForever(one) {
+    const question = `Delete ${shown(one.title)} forever?`;
+    const send = () => admin("DELETE", `namespaces/${one.id}`);
+    return confirmDelete(one, question, "This cannot be undone.", "Delete forever", send);
+  }
+
+  async function confirmDelete({ title, keys }, question, text, action, send) {
     const isDeleted = await ask({
-      title: `Delete ${name} with all its keys?`,
+      title: question,
       body: [
-        el("p", {}, `It has ${count(keys, "key")}. This cannot be undone.`),
+        el("p", {}, `It has ${count(keys, "key")}. ${text}`),
         field("Type the title to confirm", input({ name: "title", required: true })),
       ],
-      action: "Delete",
+      action,
       isDangerous: true,
       submit(form) {
-        if (form.get("title") === name) return client.deleteNamespace(id);
+        if (form.get("title") === shown(title)) return send();
         throw new Error("this is not the title. Nothing was deleted");
       },
     });
     if (isDeleted) toast("Deleted.");
+    refresh();
+  }
+
+  async function undelete({ id, title, keys }) {
+    const isTaken = namespaces.some((one) => one.title === title);
+    const hint = isTaken && "Another namespace has this title now. Choose a new one.";
+    const isBack = await ask({
+      title: `Undelete ${shown(title)}?`,
+      body: [
+        el("p", {}, `It comes back with ${count(keys, "key")}, and its tokens work again.`),
+        field("Title", input({ name: "title", required: true, value: title }), hint),
+      ],
+      action: "Undelete",
+      submit: (form) =>
+        admin("POST", `namespaces/${id}/undelete`, { body: { title: form.get("title") } }),
+    });
+    if (isBack) toast("Undeleted.");
     refresh();
   }
 }
