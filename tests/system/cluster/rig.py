@@ -13,6 +13,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from functools import partial
@@ -23,11 +24,13 @@ import trio
 
 from kvp2p import Replica
 from kvp2p.client import Namespace
-from kvp2p.core.data.entry import ChunkId
+from kvp2p.core.data.entry import ChunkId, row_chunks
 from kvp2p.core.data.operations import Operation, Outcome
 from kvp2p.core.limits import WRITE_DEADLINE_MS
 from kvp2p.server.supervisor.process_group import group_members
 from kvp2p.server.unix_socket.messages import SubmitWrite
+from kvp2p.store.tables.history import chunked_row_in
+from kvp2p.store.tables.layout import HISTORY
 from scripts.programs.cluster.clock_fault import shift_clock
 from scripts.programs.cluster.members import move_leader
 from scripts.programs.cluster.node_socket import send_request
@@ -58,7 +61,7 @@ class Stored(NamedTuple):
     """What the data file of a node holds.
 
     `keys` are the keys of one namespace that have a row. All other fields describe the whole store.
-    `chunks` maps each chunk to whether its content is stored.
+    `chunks` maps each chunk to whether its content is stored, unless only the history needs it.
     """
 
     keys: set[bytes]
@@ -232,11 +235,18 @@ class Cluster:
     def stored(self, name: str, namespace: str) -> Stored:
         """Read the data file of a node; the node may run or not."""
         with Replica(self.node(name).directory) as replica, replica.store.read() as txn:
+            rows = (chunked_row_in(entry) for _, entry in txn.tables.scan(HISTORY))
+            kept = Counter(chunk for row in rows if row for chunk in row_chunks(row))
+            chunks = {
+                chunk: content is not None
+                for chunk, state, content in chunk_states(txn)
+                if not 0 < state.references == kept[chunk] or txn.is_staged(chunk)
+            }
             return Stored(
                 keys=set(dict(txn.rows(replica.resolve(namespace)))),
                 tombstones=txn.tombstones,
                 log_positions=txn.log_positions,
-                chunks={chunk: content is not None for chunk, _, content in chunk_states(txn)},
+                chunks=chunks,
                 staged=len(list(txn.staged())),
                 pending=len(list(txn.pending_rows())),
                 clock_offset_ms=txn.clock_offset_ms,
