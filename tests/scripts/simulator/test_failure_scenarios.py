@@ -8,6 +8,7 @@ from kvp2p.core.data.operations import Delete, DeleteNamespace, Ending, Outcome,
 from kvp2p.core.ids import DISK_BYTES, DiskId
 from kvp2p.core.machine.replica import ReplicaMachine
 from kvp2p.core.transaction.apply import mark_restored
+from kvp2p.store.tables import history
 from scripts.simulator.checkers import check
 from scripts.simulator.chunked_uploads import CHUNK_BYTES
 from scripts.simulator.host import Host
@@ -384,4 +385,16 @@ def test_replica_stops_pulling_a_value_that_was_replaced() -> None:
     sim.run(2)
     assert pulled(replica) < 12
     assert sim.cluster.has_all_chunks()
-    assert all(not state.chunks for state in sim.cluster.store_states())
+    assert all(len(state.chunks) == 20 for state in sim.cluster.store_states()), "the history"
+
+
+@pytest.mark.parametrize("has_bug", [False, True])
+def test_run_notices_a_history_that_takes_replaced_keys_for_new_ones(
+    has_bug: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if has_bug:
+        monkeypatch.setattr(history, "row_before", lambda *_: None)
+    sim = SimulatedCluster()
+    for number in range(60):
+        sim.put(sim.node(1), b"k", b"%d" % number)
+    assert {one.claim for one in sim.violations()} == ({"C19"} if has_bug else set())
