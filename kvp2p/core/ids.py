@@ -49,6 +49,7 @@ FIRST_EPOCH = EpochId(bytes(EPOCH_BYTES))  # the epoch in which each cluster beg
 _ID_FORM = re.compile(r"[0-9a-fA-F]{32}", re.ASCII)  # bytes.fromhex would also accept spaces
 
 VERSION_ZERO = Version(bytes(VERSION_BYTES))
+LAST_POSITION = Version(b"\xff" * VERSION_BYTES)  # beyond every version
 # Versions are made with this object, because int.to_bytes takes five times as long.
 _VERSION = struct.Struct(">IQ4s4s")
 
@@ -121,6 +122,11 @@ def moved_version(version: Version, by: int) -> Version:
 def stamp_wall_ms(stamp: Stamp) -> int:
     """Return the time of a stamp, in milliseconds since 1970."""
     return stamp >> _COUNTER_BITS
+
+
+def version_ms(version: Version) -> int:
+    """Return the time of a version, in milliseconds since 1970."""
+    return stamp_wall_ms(version_stamp(version))
 
 
 def first_stamp_at(wall_ms: int) -> Stamp:

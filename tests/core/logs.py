@@ -8,6 +8,7 @@ from kvp2p.core.data.log_entry import KeyedRow, LogEntry, entry_of
 from kvp2p.core.data.messages import Pull, PullEnd, SnapshotPart, SnapshotRequest
 from kvp2p.core.data.operations import CreateNamespace, Delete, Operation, Outcome, Put
 from kvp2p.core.ids import (
+    LAST_POSITION,
     SYSTEM_NAMESPACE,
     VERSION_ZERO,
     NamespaceId,
@@ -29,7 +30,6 @@ from kvp2p.core.transaction.batches import (
 )
 from kvp2p.core.transaction.judge import WriteGroup, judge
 from kvp2p.core.transaction.row_join import RowJoiner
-from kvp2p.store.reads.key_history import NEWEST
 from scripts.simulator.memory_store import MemoryStore
 from tests.core.harness import (
     ACCOUNT,
@@ -187,5 +187,5 @@ def snapshot(store: MemoryStore) -> list[SnapshotPart]:
 def replaced_values(store: MemoryStore, key: bytes) -> list[bytes]:
     """Return the values in the history of a key, the newest first. A delete is b""."""
     with store.read() as txn:
-        rows = txn.replaced_rows((SPACE, key), NEWEST)
+        rows = txn.replaced_rows((SPACE, key), LAST_POSITION)
         return [decode_row(SPACE, key, row).value for row in rows]

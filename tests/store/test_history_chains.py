@@ -8,12 +8,11 @@ from random import Random
 import pytest
 
 from kvp2p.core.data.entry import encode_plain_row, row_version
-from kvp2p.core.ids import Stamp
+from kvp2p.core.ids import LAST_POSITION, Stamp
 from kvp2p.core.limits import HISTORY_LINKS_MAX
 from kvp2p.core.transaction.row_join import RowJoiner
 from kvp2p.store.lmdb_environment import LmdbTables
 from kvp2p.store.lmdb_store import LmdbStore
-from kvp2p.store.reads.key_history import NEWEST
 from kvp2p.store.tables import history
 from kvp2p.store.tables.layout import HISTORY, HISTORY_INDEX, ROWS
 from kvp2p.store.write_transaction import StoreWriteTransaction
@@ -60,7 +59,9 @@ def test_history_finds_every_kept_row_from_every_version(monkeypatch: pytest.Mon
         for _ in range(15):
             with store.write() as txn:
                 change_at_random(txn, random, kept)
-                assert list(txn.replaced_rows(KEY, NEWEST)) == sorted(kept, reverse=True), seed
+                assert list(txn.replaced_rows(KEY, LAST_POSITION)) == sorted(kept, reverse=True), (
+                    seed
+                )
                 entries = txn.tables.count(HISTORY)
                 assert txn.history_bytes == entries * (49 + history.ROW_OVERHEAD_BYTES), seed
         with store.write() as txn:
@@ -102,8 +103,8 @@ def test_rows_of_a_left_epoch_are_dropped_first_although_their_term_is_greater()
         with store.write() as txn:
             RowJoiner(txn).join_all([(SPACE, key, row_at(stamp + one, term)) for one in (0, 1)])
     with store.read() as reader:
-        assert list(reader.replaced_rows(KEY, NEWEST)) == [row_at(5, 2)]
-        assert list(reader.replaced_rows((SPACE, b"left"), NEWEST)) == []
+        assert list(reader.replaced_rows(KEY, LAST_POSITION)) == [row_at(5, 2)]
+        assert list(reader.replaced_rows((SPACE, b"left"), LAST_POSITION)) == []
 
 
 @pytest.mark.parametrize("damaged", [b"", b"\x01" + row_at(3)])
@@ -114,6 +115,6 @@ def test_damaged_row_ends_its_chain_and_the_key_can_still_be_written(damaged: by
         *_, (place, _) = txn.tables.scan(HISTORY)
         txn.tables.put(HISTORY, place, damaged)
         rows.join(*KEY, row_at(4))
-        assert list(txn.replaced_rows(KEY, NEWEST)) == [row_at(3)]
+        assert list(txn.replaced_rows(KEY, LAST_POSITION)) == [row_at(3)]
         txn.trim_history(Stamp(1 << 60))
         assert txn.history_bytes == 0

@@ -9,11 +9,11 @@ Keeps true: I11. Nodes of different epochs exchange neither rows nor terms.
 
 from __future__ import annotations
 
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from kvp2p.core.ids import (
     FIRST_EPOCH,
-    VERSION_BYTES,
+    LAST_POSITION,
     VERSION_ZERO,
     EpochId,
     Version,
@@ -21,8 +21,6 @@ from kvp2p.core.ids import (
     version_epoch,
 )
 from kvp2p.core.limits import EPOCH_FORKS_MAX
-
-_NO_END: Final = Version(b"\xff" * VERSION_BYTES)
 
 
 class Epoch(NamedTuple):
@@ -68,11 +66,11 @@ class Epoch(NamedTuple):
         firsts = {version_epoch(fork): fork for fork in reversed(self.forks)}
         if len(self.forks) == EPOCH_FORKS_MAX:
             del firsts[version_epoch(self.forks[0])]  # its first fork may be forgotten
-        return firsts | {self.id: _NO_END}
+        return firsts | {self.id: LAST_POSITION}
 
     def _last_forks(self) -> dict[EpochId, Version]:
         """Return for each epoch the last of its positions that this log has."""
-        return {version_epoch(fork): fork for fork in self.forks} | {self.id: _NO_END}
+        return {version_epoch(fork): fork for fork in self.forks} | {self.id: LAST_POSITION}
 
 
 def _last_shared(own: dict[EpochId, Version], others: dict[EpochId, Version]) -> Version:

@@ -15,14 +15,14 @@ import time
 from collections.abc import Iterator
 from itertools import groupby, takewhile
 from operator import itemgetter
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from kvp2p.core.data.entry import row_chunks, row_version
 from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import (
     ID_BYTES,
-    VERSION_BYTES,
+    LAST_POSITION,
     VERSION_ZERO,
     NamespaceId,
     Stamp,
@@ -35,8 +35,6 @@ from kvp2p.core.transaction.store_port import ReadTransaction
 from kvp2p.store.read_transaction import StoreReadTransaction
 from kvp2p.store.reads.listing import is_hidden
 from kvp2p.store.tables import history
-
-NEWEST: Final = Version(b"\xff" * VERSION_BYTES)
 
 
 class KeyVersion(NamedTuple):
@@ -51,7 +49,7 @@ class KeyVersion(NamedTuple):
 
 
 def versions_of(
-    txn: ReadTransaction, row_key: RowKey, now_s: float, newest: Version = NEWEST
+    txn: ReadTransaction, row_key: RowKey, now_s: float, newest: Version = LAST_POSITION
 ) -> Iterator[KeyVersion]:
     """Iterate over the versions of a key, from the version `newest` to the oldest one."""
     shown = shown_row(txn, *row_key)

@@ -11,10 +11,9 @@ from hypothesis import strategies as st
 
 from kvp2p.core.data.entry import Kind, encode_row
 from kvp2p.core.data.log_entry import KeyedRow
-from kvp2p.core.ids import SYSTEM_NAMESPACE, NamespaceId
+from kvp2p.core.ids import LAST_POSITION, SYSTEM_NAMESPACE, NamespaceId
 from kvp2p.core.limits import CACHED_ROWS_MAX
 from kvp2p.core.transaction.row_join import RowJoiner
-from kvp2p.store.reads.key_history import NEWEST
 from kvp2p.store.tables.layout import HISTORY, HISTORY_INDEX, META, TABLE_NAMES
 from scripts.simulator.memory_store import MemoryStore
 from tests.core.harness import SPACE, all_rows, recounted_hash, version
@@ -65,7 +64,7 @@ def content(store: MemoryStore) -> dict[str, list[tuple[bytes, bytes]]]:
         tables[HISTORY] = [
             (key, row)
             for namespace, key in product(NAMESPACES, KEYS)
-            for row in txn.replaced_rows((namespace, key), NEWEST)
+            for row in txn.replaced_rows((namespace, key), LAST_POSITION)
         ]
     del tables[HISTORY_INDEX]
     tables[META] = [entry for entry in tables[META] if entry[0] != b"history"]

@@ -20,7 +20,15 @@ from kvp2p.core.data.entry import is_tombstone, row_version
 from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.system_rows import Permission
 from kvp2p.core.errors import RequestError
-from kvp2p.core.ids import NamespaceId, Stamp, Version, first_stamp_at, stamp_wall_ms, version_stamp
+from kvp2p.core.ids import (
+    LAST_POSITION,
+    NamespaceId,
+    Stamp,
+    Version,
+    first_stamp_at,
+    stamp_wall_ms,
+    version_stamp,
+)
 from kvp2p.core.limits import (
     AUDIT_SEARCHES_MAX,
     HISTORY_PAGE_DEFAULT,
@@ -46,7 +54,6 @@ from kvp2p.server.http.json_text import ascii_json
 from kvp2p.server.http.path_decoding import decode_key
 from kvp2p.server.tokens.shares import Shares
 from kvp2p.store.reads.key_history import (
-    NEWEST,
     KeyVersion,
     PastKey,
     has_chunks,
@@ -112,7 +119,7 @@ class HistoryHandler:
         row_key, may_write = self.check(exchange)
         query = parse_query(exchange.query, _PARAMETERS)
         limit = limit_of(query, HISTORY_PAGE_DEFAULT)
-        newest = parse_version(query[b"cursor"]) if query.get(b"cursor") else NEWEST
+        newest = parse_version(query[b"cursor"]) if query.get(b"cursor") else LAST_POSITION
         if newest is None:
             raise RequestError("bad_cursor", _BAD_CURSOR)
         found = versions_of(self.view.open().transaction, row_key, self.view.replica.now(), newest)
