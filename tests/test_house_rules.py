@@ -28,14 +28,14 @@ LONG_LINES_ALLOWED = (".json", ".jsonl", ".txt", ".py")
 PACKAGES = ("core", "store", "net", "client", "server", "cli")
 # Inside a package: the folders that a folder must not import.
 MAY_NOT_IMPORT = {
-    "core/data": ("core.transaction", "core.wire", "core.machine", "core.edges"),
-    "core/transaction": ("core.wire", "core.machine", "core.edges"),
-    "core/machine": ("core.wire", "core.edges"),
+    "core/data": ("core.transaction", "core.wire", "core.machine", "core.edges", "core.archive"),
+    "core/transaction": ("core.wire", "core.machine", "core.edges", "core.archive"),
+    "core/machine": ("core.wire", "core.edges", "core.archive"),
     "server/gateway": ("server.api", "server.node"),
     "server/api": ("server.gateway", "server.node"),
     "server/node": ("server.gateway", "server.api"),
 }
-MODULES_MAX = 290
+MODULES_MAX = 303
 
 # The core has no clock, no randomness, no I/O and no logging. So it must not import these modules.
 NOT_IN_CORE = {

@@ -500,6 +500,20 @@ ENCRYPTION_SLICE_BYTES: Final = 512 * 1024
 # Bytes that `kvp2p compact` holds in memory, and writes in one transaction. Guess.
 COMPACTION_SLICE_BYTES: Final = 4 * 1024 * 1024
 
+# --- The archive
+
+# The default of `backlog_bytes_max`. Guess: three days at 10 writes of 200 bytes a second.
+BACKLOG_BYTES_DEFAULT: Final = 1024 * 1024 * 1024
+BACKLOG_BYTES_MIN: Final = 4 * 1024 * 1024  # it may take this much of the reserve, too; guess
+BACKLOG_DROP_BYTES_MAX: Final = 8 * 1024 * 1024  # entries that one batch drops: a few ms
+# An object ends after this size, before compression. Guess: a PUT of it takes a second or less.
+ARCHIVE_OBJECT_BYTES: Final = 4 * 1024 * 1024
+ARCHIVE_GAPS_MAX: Final = 8  # that the status shows. It merges older ones. Guess.
+ARCHIVE_PROBLEM_CHARS_MAX: Final = 512
+ARCHIVE_RETENTION_SECONDS_DEFAULT: Final = 30 * 86_400
+ARCHIVE_RETENTION_SECONDS_MIN: Final = 3_600
+ARCHIVE_RETENTION_SECONDS_MAX: Final = 3_660 * 86_400
+
 # --- Edges. `core/edges/` has the timeouts of the protocol.
 
 EDGES_MAX: Final = 20_000  # twice the number that `scripts/simulate --edges` runs

@@ -47,7 +47,7 @@ from kvp2p.store.tables.meta import FORMAT_KEY, check_format
 COMPACTED_FILE: Final = "compacted.mdb"  # the new data file, until `kvp2p compact` renames it
 MAP_BYTES_DEFAULT: Final = 1 << 40
 _HALVED_MAP_BYTES_MIN: Final = 1 << 28  # if even this does not fit, memory is lacking; guess
-TABLES_MAX: Final = 16  # a store has fourteen
+TABLES_MAX: Final = 16  # as many as a store has
 LIB_VERSION: Final = 0  # the number for LMDB 0.9
 # With less free space than this, an I/O error means that the disk is full; guess.
 DISK_FULL_BYTES: Final = 16 * 1024 * 1024

@@ -24,7 +24,12 @@ from typing import Any, Self, cast
 import lmdb
 
 from kvp2p.core.errors import StoreError, StoreFull
-from kvp2p.core.limits import HISTORY_BYTES_DEFAULT, STORE_RESERVE_BYTES
+from kvp2p.core.limits import (
+    BACKLOG_BYTES_DEFAULT,
+    BACKLOG_BYTES_MIN,
+    HISTORY_BYTES_DEFAULT,
+    STORE_RESERVE_BYTES,
+)
 from kvp2p.core.transaction.store_port import Identity
 from kvp2p.store.atomic_file import sync_directory
 from kvp2p.store.encryption.data_keys import ENCRYPTED_START, RING_NAME, DataKeys, decode_ring
@@ -51,10 +56,11 @@ from kvp2p.store.write_transaction import StoreWriteTransaction, WriteCache, ini
 class LmdbStore:
     """An open store. Close it, or use it as a context manager.
 
-    A node sets `history_bytes_max` from its settings.
+    A node sets `history_bytes_max` and `backlog_bytes_max` from its settings.
     """
 
     history_bytes_max = HISTORY_BYTES_DEFAULT
+    backlog_bytes_max = BACKLOG_BYTES_DEFAULT
 
     def __init__(
         self, environment: Environment, free: Callable[[], int], *, replaces_damage: bool
@@ -233,7 +239,7 @@ class LmdbStore:
                 if isinstance(tables, EncryptedTables):
                     tables.begin_writing()
                 writer = StoreWriteTransaction(
-                    tables, cache or WriteCache(), self.history_bytes_max
+                    tables, cache or WriteCache(), self.history_bytes_max, self._backlog_limit
                 )
                 yield writer
                 cache = writer.flush()
@@ -245,6 +251,17 @@ class LmdbStore:
                     transaction.abort()
         except lmdb.Error as error:
             raise self.translated(error) from error
+
+    def _backlog_limit(self, kept: int) -> int:
+        """Return how large a backlog of `kept` bytes may be. It must not fill the disk, so it may
+        be only as large as the space that is left besides the reserve.
+        """
+        if kept <= BACKLOG_BYTES_MIN:
+            return self.backlog_bytes_max
+        room = self.free_bytes() - STORE_RESERVE_BYTES
+        if room < kept:  # counting the unused pages takes longer
+            room += self.used_bytes() - self.bytes_in_use()
+        return min(self.backlog_bytes_max, max(BACKLOG_BYTES_MIN, room))
 
     def _has_reserve_only(self) -> bool:
         """Return whether the free space of the disk and the file together is smaller than the

@@ -12,7 +12,7 @@ from kvp2p.core.data.admission import Credentials
 from kvp2p.core.data.edges import EdgeProgress, Enrolment
 from kvp2p.core.data.entry import ChunkId
 from kvp2p.core.data.epoch import Epoch
-from kvp2p.core.data.log_entry import KeyedRow, RowKey, Tail
+from kvp2p.core.data.log_entry import KeyedRow, LogEntry, RowKey, Tail
 from kvp2p.core.data.messages import Member
 from kvp2p.core.errors import StoreFormatError
 from kvp2p.core.ids import (
@@ -34,7 +34,7 @@ from kvp2p.core.transaction.store_port import (
     TermVote,
     Usage,
 )
-from kvp2p.store.tables import history, layout, meta
+from kvp2p.store.tables import backlog, history, layout, meta
 from kvp2p.store.tables.layout import MARKER_BYTES, META, ROWS, ReadableTables, scan_rows, split_key
 from kvp2p.store.tables.meta import Decoded, Field, cached_field
 
@@ -186,6 +186,13 @@ class StoreReadTransaction:
     @property
     def journal_size(self) -> int:
         return self.tables.count(layout.JOURNAL)
+
+    def backlog(self, after: Version) -> Iterator[LogEntry]:
+        return backlog.entries_after(self.tables, after)
+
+    @property
+    def backlog_bytes(self) -> int:
+        return self._fact(meta.BACKLOG_BYTES)
 
     @property
     def log_positions(self) -> int:

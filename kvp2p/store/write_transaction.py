@@ -19,7 +19,7 @@ from kvp2p.core.data.admission import Credentials
 from kvp2p.core.data.edges import EdgeProgress, Enrolment
 from kvp2p.core.data.entry import STATE_HASH_MASK, ChunkId, is_tombstone, row_version
 from kvp2p.core.data.epoch import Epoch
-from kvp2p.core.data.log_entry import KeyedRow, RowKey, Tail
+from kvp2p.core.data.log_entry import KeyedRow, LogEntry, RowKey, Tail
 from kvp2p.core.data.messages import Member
 from kvp2p.core.ids import ID_BYTES, AccountId, DiskId, NamespaceId, Stamp, Version, version_stamp
 from kvp2p.core.limits import CACHED_ROWS_MAX, HISTORY_TRIM_ROWS_MAX, KEY_BYTES_MAX
@@ -36,7 +36,7 @@ from kvp2p.core.transaction.store_port import (
     Usage,
 )
 from kvp2p.store.read_transaction import StoreReadTransaction
-from kvp2p.store.tables import history, layout, meta
+from kvp2p.store.tables import backlog, history, layout, meta
 from kvp2p.store.tables.layout import (
     LOG,
     MARKER_BYTES,
@@ -72,10 +72,12 @@ class WriteCache:
 class StoreWriteTransaction(StoreReadTransaction):
     """A WriteTransaction on the tables of a store. The store calls `flush` before it commits.
 
-    The history may take `history_bytes_max` bytes.
+    The history may take `history_bytes_max` bytes. `backlog_limit` gets the size of the backlog,
+    and returns how many bytes it may take.
     """
 
     __slots__ = (
+        "_backlog_limit",
         "_cache",
         "_changed_facts",
         "_changed_totals",
@@ -85,10 +87,17 @@ class StoreWriteTransaction(StoreReadTransaction):
         "_stored_tail",
     )
 
-    def __init__(self, tables: WritableTables, cache: WriteCache, history_bytes_max: int) -> None:
+    def __init__(
+        self,
+        tables: WritableTables,
+        cache: WriteCache,
+        history_bytes_max: int,
+        backlog_limit: Callable[[int], int],
+    ) -> None:
         super().__init__(tables, {})
         self.tables: WritableTables
         self._cache = cache
+        self._backlog_limit = backlog_limit
         self._history_bytes_max = history_bytes_max
         self._history_bytes_before = self.history_bytes
         self._changed_facts: dict[bytes, Field[Any]] = {}
@@ -311,6 +320,17 @@ class StoreWriteTransaction(StoreReadTransaction):
     def delete_journal_row(self, keyed_row: KeyedRow) -> None:
         self.tables.delete(layout.JOURNAL, layout.journal_key(keyed_row))
 
+    def add_to_backlog(self, entry: LogEntry, chunk_bytes: int) -> None:
+        added = backlog.add_entry(self.tables, entry, chunk_bytes)
+        self._set_fact(meta.BACKLOG_BYTES, self.backlog_bytes + added)
+
+    def drop_from_backlog(self, upto: Version) -> list[LogEntry]:
+        before = self.backlog_bytes
+        kept, large = backlog.drop_oldest(self.tables, before, upto, self._backlog_limit(before))
+        if kept != before:
+            self._set_fact(meta.BACKLOG_BYTES, kept)
+        return large
+
     def put_chunk(self, chunk: ChunkId, content: bytes) -> None:
         self.tables.put(layout.CHUNKS, chunk + layout.CONTENT_MARK, content)
 
@@ -473,7 +493,9 @@ class StoreWriteTransaction(StoreReadTransaction):
 def initialize_store(tables: WritableTables, identity: Identity, *, bootstrapped: bool) -> None:
     """Write the first values of the table `meta` into the empty tables of a new store."""
     tables.put(META, meta.FORMAT_KEY, meta.encode_format())
-    writer = StoreWriteTransaction(tables, WriteCache(), history_bytes_max=0)
+    writer = StoreWriteTransaction(
+        tables, WriteCache(), history_bytes_max=0, backlog_limit=lambda _: 0
+    )
     writer.set_identity(identity)
     writer.set_bootstrapped(bootstrapped)
     writer.flush()

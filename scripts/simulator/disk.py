@@ -153,6 +153,7 @@ class Disk:
         with self.store.read() as txn:
             store = MemoryStore(txn.identity, bootstrapped=False)
         store.history_bytes_max = self.store.history_bytes_max
+        store.backlog_bytes_max = self.store.backlog_bytes_max
         with store.write() as txn:
             txn.set_disk(disk)
         self.replace(store)

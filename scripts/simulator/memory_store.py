@@ -17,7 +17,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 
 from kvp2p.core.errors import LocalProtocolError
-from kvp2p.core.limits import HISTORY_BYTES_DEFAULT
+from kvp2p.core.limits import BACKLOG_BYTES_DEFAULT, HISTORY_BYTES_DEFAULT
 from kvp2p.core.transaction.store_port import Identity
 from kvp2p.store.read_transaction import StoreReadTransaction
 from kvp2p.store.tables.layout import TABLE_KEY_BYTES_MAX, TABLE_NAMES
@@ -160,6 +160,7 @@ class MemoryStore:
     """A store in memory. Several threads may use it, with one write transaction at a time."""
 
     history_bytes_max = HISTORY_BYTES_DEFAULT
+    backlog_bytes_max = BACKLOG_BYTES_DEFAULT
 
     def __init__(
         self,
@@ -186,6 +187,7 @@ class MemoryStore:
         """
         other = MemoryStore.__new__(MemoryStore)
         other.history_bytes_max = self.history_bytes_max
+        other.backlog_bytes_max = self.backlog_bytes_max
         with self._lock:
             for table in self._tables.values():
                 table.is_shared = True
@@ -219,7 +221,9 @@ class MemoryStore:
         cache, self._cache = self._cache or WriteCache(), None
         try:
             changes = _Changes(self._tables)
-            writer = StoreWriteTransaction(changes, cache, self.history_bytes_max)
+            writer = StoreWriteTransaction(
+                changes, cache, self.history_bytes_max, lambda _: self.backlog_bytes_max
+            )
             yield writer
             cache = writer.flush()
             self._commit(changes)

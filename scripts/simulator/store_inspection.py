@@ -25,7 +25,7 @@ from kvp2p.core.data.entry import (
     row_state_hash,
     row_version,
 )
-from kvp2p.core.ids import SYSTEM_NAMESPACE, NamespaceId, Version
+from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NamespaceId, Version
 from kvp2p.core.limits import HISTORY_LINKS_MAX
 from kvp2p.core.transaction.chunk_rows import shown_row
 from kvp2p.core.transaction.garbage_collection import purge_at
@@ -168,10 +168,11 @@ def chunk_counts(
     needed = Counter(chunk for row in rows for chunk in row_chunks(row))
     kept = [row for _, _, row in txn.journal_rows()]
     kept += [entry[1:] for _, entry in txn.tables.scan(HISTORY) if entry[0] < HISTORY_LINKS_MAX]
+    kept += [row for entry in txn.backlog(VERSION_ZERO) for _, _, row in entry.rows]
     named = needed + Counter(chunk for row in kept for chunk in row_chunks(row))
     counted = []
     for chunk, state, content in chunk_states(txn):
-        # A row that was still pending has entered the journal or the history without its chunks.
+        # A row that was still pending has entered one of these without its chunks.
         is_sound = chunk in named and chunk not in needed
         if state.is_stored:
             is_sound = content is not None and chunk_id(content) == chunk

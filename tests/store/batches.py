@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 from random import Random
 
+from kvp2p.core.data.archive_row import ARCHIVE_KEY, ArchiveRow
 from kvp2p.core.data.entry import ChunkId, ChunkList, Kind, chunk_id, encode_chunk_list, encode_row
 from kvp2p.core.data.log_entry import LogEntry, Tail, entry_of
 from kvp2p.core.data.messages import Member
@@ -14,9 +15,11 @@ from kvp2p.core.data.operations import (
     Operation,
     Put,
 )
+from kvp2p.core.data.system_rows import encode_value
 from kvp2p.core.ids import (
     FIRST_DISK,
     FIRST_EPOCH,
+    SYSTEM_NAMESPACE,
     VERSION_ZERO,
     AccountId,
     ClusterId,
@@ -153,7 +156,8 @@ class _Generator:
             return [one for one in NAMESPACES if not is_namespace_deleted(txn, one)]
 
     def batches(self) -> Iterator[Batch]:
-        yield from self.appended([CreateNamespace(NAMESPACES[0], IDENTITY.account, "0")])
+        archive = Put(SYSTEM_NAMESPACE, ARCHIVE_KEY, encode_value(ArchiveRow("file:///a", "", 60)))
+        yield from self.appended([CreateNamespace(NAMESPACES[0], IDENTITY.account, "0"), archive])
         yield from self.committed()
         while True:
             self.number += 1

@@ -71,6 +71,15 @@ class LogEntry:
         stamp = version_stamp(position)
         return with_stamp(self.position, stamp) == position and stamp in dict(self.positions)
 
+    def part(self, after: Version, upto: Version) -> LogEntry:
+        """Return the entry with the positions in (after, upto]. It must have at least one."""
+        first = version_stamp(after) if after > self.after else -1
+        kept = [one for one in self.positions if first < one[0] <= version_stamp(upto)]
+        indexes = {old: new for new, old in enumerate(dict.fromkeys(old for _, old in kept))}
+        positions = tuple((stamp, indexes[old]) for stamp, old in kept)
+        last = with_stamp(self.position, kept[-1][0])
+        return LogEntry(after, last, positions, tuple(self.rows[old] for old in indexes))
+
     def size(self) -> int:
         """Return the approximate size in bytes."""
         return sum([len(key) + len(row) + ROW_OVERHEAD_BYTES for _, key, row in self.rows])

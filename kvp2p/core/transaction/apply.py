@@ -60,6 +60,12 @@ from kvp2p.core.limits import (
     STAMP_MAX,
 )
 from kvp2p.core.transaction import batches
+from kvp2p.core.transaction.backlog import (
+    ARCHIVE_ROW,
+    clear_backlog,
+    keep_for_archive,
+    trim_backlog,
+)
 from kvp2p.core.transaction.chunk_rows import pending_of
 from kvp2p.core.transaction.garbage_collection import apply_purge, trim_log
 from kvp2p.core.transaction.judge import WriteGroup, judge
@@ -76,10 +82,11 @@ from kvp2p.core.transaction.system_state import (
     voters_of,
 )
 
-# Each epoch has its own leader and voters, so these rows are not worth saving in the journal.
+# Each epoch has its own leader, voters and archive, so these rows are not saved in the journal.
 _NOT_JOURNALED = (
     (SYSTEM_NAMESPACE, system_rows.LEADER_KEY),
     (SYSTEM_NAMESPACE, system_rows.VOTERS_KEY),
+    ARCHIVE_ROW,
 )
 
 
@@ -248,6 +255,7 @@ class _BatchApplier:
 
     def result(self) -> batches.BatchResult:
         txn, rows = self.txn, self.rows
+        trim_backlog(txn, rows.chunks)
         rows.chunks.show_rows_with_all_chunks()
         rows.finish()
         changed = rows.changed_settings
@@ -281,6 +289,7 @@ class _BatchApplier:
 
     def _apply_entry(self, entry: LogEntry) -> None:
         txn, rows, positions = self.txn, entry.rows, entry.positions
+        keep_for_archive(txn, self.rows.chunks, entry)
         if entry.after < txn.position:  # the first part of the entry is applied already
             positions = tuple(one for one in positions if one[0] > version_stamp(txn.position))
         if entry.purge is not None:
@@ -400,6 +409,7 @@ class _BatchApplier:
         self._apply_entry(
             entry_of(fork, position, {stamp: (SYSTEM_NAMESPACE, system_rows.VOTERS_KEY, row)})
         )
+        clear_backlog(txn, self.rows.chunks)
         if newest > fork:
             # The rows beyond the fork are in no entry of the new log, so others need a snapshot.
             txn.set_log_start(position)
@@ -437,6 +447,7 @@ class _BatchApplier:
         txn.set_epoch(epoch)
         txn.set_disk(batch.disk)
         txn.set_term_vote(TermVote())
+        clear_backlog(txn, self.rows.chunks)
         if fork is not None:
             txn.note_history_gap(max(position, txn.uncovered))
             if not txn.bootstrapped:

@@ -20,6 +20,7 @@ from typing import Final, NamedTuple, assert_never, cast
 
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.admission import ADMITTED_PREFIX, admitted_node
+from kvp2p.core.data.archive_row import ARCHIVE_KEY
 from kvp2p.core.data.edges import EDGE_PREFIX
 from kvp2p.core.data.entry import (
     ROW_HEAD_BYTES,
@@ -106,9 +107,9 @@ class WriteGroup(NamedTuple):
 
     A write without operations is a linearizable read. `wall_ms` is the leader's clock, by which
     values expire [I7]. A write to a key that was written less than `key_interval_ms` ago is
-    refused. With `no_room`, so is every write that frees no space, except for changes of tokens and
-    accounts by the cluster's admin. With `purge`, a Purge follows the writes if there is old
-    garbage. `tokens` has those of each write, or is empty.
+    refused. With `no_room`, so is every write that frees no space, except for changes of tokens,
+    accounts and the archive by the cluster's admin. With `purge`, a Purge follows the writes
+    if there is old garbage. `tokens` has those of each write, or is empty.
     """
 
     term: int
@@ -254,7 +255,7 @@ class _Judge:
         A delete of a missing key only adds a tombstone. A client could use up the reserve with such
         deletes, and then no token could be revoked. So at least half of the keys must exist.
         """
-        prefixes = (system_rows.TOKEN_PREFIX, system_rows.ACCOUNT_PREFIX)
+        prefixes = (system_rows.TOKEN_PREFIX, system_rows.ACCOUNT_PREFIX, ARCHIVE_KEY)
         if all(is_system_put(one, *prefixes) for one in operations):
             return self._quotas.is_of_cluster(tokens)
         if not all(isinstance(one, _NEEDS_NO_ROOM) for one in operations):

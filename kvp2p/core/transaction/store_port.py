@@ -19,7 +19,7 @@ from kvp2p.core.data.admission import Credentials
 from kvp2p.core.data.edges import EdgeProgress, Enrolment
 from kvp2p.core.data.entry import ChunkId
 from kvp2p.core.data.epoch import Epoch
-from kvp2p.core.data.log_entry import KeyedRow, RowKey, Tail
+from kvp2p.core.data.log_entry import KeyedRow, LogEntry, RowKey, Tail
 from kvp2p.core.data.messages import Member
 from kvp2p.core.ids import (
     SYSTEM_NAMESPACE,
@@ -255,6 +255,13 @@ class ReadTransaction(Protocol):
     def journal_size(self) -> int:
         """The number of rows in the journal."""
 
+    def backlog(self, after: Version) -> Iterator[LogEntry]:
+        """Iterate over the entries of the backlog that end after a position. It may have holes."""
+
+    @property
+    def backlog_bytes(self) -> int:
+        """The size of the backlog, with the large values that it keeps."""
+
     @property
     def tombstones(self) -> int:
         """The number of tombstones, including those in deleted namespaces."""
@@ -370,6 +377,15 @@ class WriteTransaction(ReadTransaction, Protocol):
         """Add a row to the journal. Return False if the journal has it already."""
 
     def delete_journal_row(self, keyed_row: KeyedRow) -> None: ...
+
+    def add_to_backlog(self, entry: LogEntry, chunk_bytes: int) -> None:
+        """Add an entry at the end of the backlog. Its large values have `chunk_bytes`."""
+
+    def drop_from_backlog(self, upto: Version) -> list[LogEntry]:
+        """Drop some of the entries that end by a position, or that exceed the size limit.
+
+        Return the dropped entries that have large values.
+        """
 
     def put_chunk(self, chunk: ChunkId, content: bytes) -> None:
         """Store the content of a chunk, but do not change its state."""

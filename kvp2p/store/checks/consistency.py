@@ -17,6 +17,7 @@ What each entry must satisfy:
   cannot serve the position: up to the log start, or during a snapshot.
 * The entries of the tail match their checksums, and follow the position of the store without a gap.
 * A row of the journal has a valid format and checksum, and is stored under its version and key.
+* An entry of the backlog matches its checksum, and its rows count as references to their chunks.
 * An entry of the expiry index or of the table of tombstones has a matching row.
 * The totals of a namespace are the count and hash of its rows. Deleted namespaces have none.
 * `ChunkCheck` says what the entries of large values must satisfy.
@@ -65,7 +66,7 @@ from kvp2p.store.checks.damaged_tail import check_tail
 from kvp2p.store.encryption.data_keys import NOT_DECRYPTED
 from kvp2p.store.encryption.encrypted_tables import UNREADABLE_POSITION, UNREADABLE_ROW
 from kvp2p.store.read_transaction import StoreReadTransaction
-from kvp2p.store.tables import history, layout
+from kvp2p.store.tables import backlog, history, layout
 from kvp2p.store.tables.layout import scan_rows, split_key
 from kvp2p.store.tables.meta import FIELDS
 
@@ -111,6 +112,7 @@ class StoreCheck:
                 ("log", self._log),
                 ("tail", self._tail),
                 ("journal", self._journal),
+                ("backlog", self._backlog),
                 ("pending", self._pending),
                 ("history", self._history),
                 ("chunks", self._chunks),
@@ -432,6 +434,16 @@ class StoreCheck:
             self._chunk_check.check_references(view.reader, namespace + key, row)
 
         return self._entries(view, layout.JOURNAL, check)
+
+    def _backlog(self, view: CheckedView) -> Iterator[int]:
+        def check(position: bytes, raw: bytes) -> None:
+            entry = backlog.decode_entry(position, raw)
+            if entry is None:
+                self._found("backlog", None, f"the entry {position.hex()} cannot be read")
+            for namespace, key, row in () if entry is None else entry.rows:
+                self._chunk_check.check_references(view.reader, namespace + key, row)
+
+        return self._entries(view, layout.BACKLOG, check)
 
 
 @dataclass(slots=True)

@@ -6,7 +6,7 @@ has both while it is being encrypted for the first time. Afterwards, a plain val
     table             the encrypted value
     rows, long_keys   begins with a byte from 0x80; a row begins with its kind, 0 to 2
     history           begins with a byte from 0x80; a plain entry begins with a lower one
-    tail              begins with a byte from 0x80; a plain entry begins with 0x00
+    tail, backlog     begins with a byte from 0x80; a plain entry begins with 0x00
     pending, journal  begins with a byte from 0x80; a plain entry begins with a length below 1 024
     log               begins with LOG_MARK, 8 bytes; a plain entry begins with a random namespace id
     hashes            has more than 32 bytes
@@ -32,6 +32,7 @@ from kvp2p.core.ids import ID_BYTES, SYSTEM_NAMESPACE
 from kvp2p.store.encryption.data_keys import ENCRYPTED, NOT_DECRYPTED, DataKeys, KeyRing
 from kvp2p.store.lmdb_environment import LmdbTables
 from kvp2p.store.tables.layout import (
+    BACKLOG,
     CHUNKS,
     CONTENT_MARK,
     HASHES,
@@ -62,13 +63,14 @@ CONTEXTS: Final = {
     JOURNAL: b"j",
     HASHES: b"h",
     HISTORY: b"y",
+    BACKLOG: b"b",
     META: b"m",
 }
 
 # What a node gets in place of a damaged value. A node must not stop at such a value: it must still
 # be able to replace it, and to tell its peers that it is damaged. So it gets a row with an invalid
 # checksum, and at a damaged position of the log the key of a row that cannot exist.
-# In the tail and the journal it gets an empty entry, which is invalid.
+# In the tail, the journal and the backlog it gets an empty entry, which is invalid.
 UNREADABLE_ROW: Final = bytes([Kind.VALUE]) + bytes(47)
 UNREADABLE_POSITION: Final = SYSTEM_NAMESPACE + b"\xff"
 UNREADABLE: Final[dict[str, bytes | None]] = {
@@ -81,6 +83,7 @@ UNREADABLE: Final[dict[str, bytes | None]] = {
     JOURNAL: b"",
     HASHES: bytes(TOTALS_BYTES),
     HISTORY: b"",
+    BACKLOG: b"",
 }
 
 

@@ -20,6 +20,7 @@ length in bytes.
              atomic write has the shorter key
     history, history_index, history_keys
              rows that newer writes have replaced (`history.py`)
+    backlog  applied entries that wait for the archive (`backlog.py`)
     hashes   namespace → state hash 16 ‖ number of rows 8 ‖ number of values among them 8 ‖
              bytes of the values 8 ‖ bytes of the tombstones 8
     meta     name → value that describes the whole store (`meta.py`)
@@ -77,10 +78,11 @@ HASHES: Final = "hashes"
 HISTORY: Final = "history"
 HISTORY_INDEX: Final = "history_index"
 HISTORY_KEYS: Final = "history_keys"
+BACKLOG: Final = "backlog"
 META: Final = "meta"
 TABLE_NAMES: Final = (
     *(ROWS, LONG_KEYS, LOG, EXPIRY, CHUNKS, PENDING, STAGING, TOMBSTONES),
-    *(TAIL, JOURNAL, HASHES, HISTORY, HISTORY_INDEX, HISTORY_KEYS, META),
+    *(TAIL, JOURNAL, HASHES, HISTORY, HISTORY_INDEX, HISTORY_KEYS, BACKLOG, META),
 )
 
 TABLE_KEY_BYTES_MAX: Final = 511

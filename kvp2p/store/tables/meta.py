@@ -28,7 +28,7 @@ from kvp2p.store.tables.layout import TOTALS_BYTES, decode_totals, encode_totals
 
 T = TypeVar("T")
 
-FORMAT_VERSION: Final = 11  # raise it with each change of the layout or of an encoding
+FORMAT_VERSION: Final = 12  # raise it with each change of the layout or of an encoding
 FORMAT_KEY: Final = b"format"
 
 SECRET_PREFIX: Final = b"secret_"
@@ -161,6 +161,12 @@ def _version_field(name: bytes) -> Field[Version]:
     return Field(name, bytes, _decode_version, VERSION_ZERO)
 
 
+def _count_field(name: bytes) -> Field[int]:
+    return Field(
+        name, lambda one: one.to_bytes(8, "big"), lambda raw: int.from_bytes(raw, "big"), 0
+    )
+
+
 IDENTITY: Final[Field[Identity | None]] = Field(
     b"identity", lambda one: _encode_identity(one) if one else b"", _decode_identity, None
 )
@@ -185,6 +191,7 @@ RECOUNT: Final[Field[Recount | None]] = Field(
 HISTORY_TOTALS: Final[Field[HistoryTotals]] = Field(
     b"history", _encode_history, _decode_history, HistoryTotals()
 )
+BACKLOG_BYTES: Final = _count_field(b"backlog_bytes")
 BOOTSTRAPPED: Final[Field[bool]] = Field(
     b"bootstrapped", lambda flag: bytes([flag]), lambda raw: raw == b"\x01", False
 )
@@ -194,12 +201,7 @@ CLOCK_OFFSET: Final[Field[int]] = Field(
     lambda raw: int.from_bytes(raw, "big", signed=True),
     0,
 )
-CURRENT_AT: Final[Field[int]] = Field(
-    b"current_at_ms",
-    lambda at_ms: at_ms.to_bytes(8, "big"),
-    lambda raw: int.from_bytes(raw, "big"),
-    0,
-)
+CURRENT_AT: Final = _count_field(b"current_at_ms")
 TERM_VOTE: Final[Field[TermVote]] = Field(
     b"term_vote",
     lambda vote: vote.term.to_bytes(4, "big") + (vote.voted_for or b""),
@@ -232,6 +234,7 @@ FIELDS: Final[dict[str, Field[Any]]] = {
     "rejoin_fork": REJOIN_FORK,
     "recount": RECOUNT,
     "history_totals": HISTORY_TOTALS,
+    "backlog_bytes": BACKLOG_BYTES,
     "bootstrapped": BOOTSTRAPPED,
     "clock_offset_ms": CLOCK_OFFSET,
     "current_at_ms": CURRENT_AT,

@@ -73,6 +73,8 @@ SECTIONS: Final = {
         "RELAYS_MAX": "relays between a member and the leader",
         "MEMBERS_MAX": "members",
         "VOTERS_MAX": "voters",
+        "ARCHIVE_RETENTION_SECONDS_MIN": "the shortest retention of the archive",
+        "ARCHIVE_RETENTION_SECONDS_MAX": "the longest retention of the archive",
         "EDGES_MAX": "edges",
         "EDGE_NAME_CHARS_MAX": "the name of an edge or a site",
         "EDGE_PATTERNS_MAX": "patterns of namespaces that an edge has",
