@@ -16,6 +16,10 @@
     │   ├── MasterKeyError       the master key of an encrypted store is wrong or not configured
     │   │   └── MasterKeyUnavailable  the master key cannot be read at this moment
     │   └── StoreFull            the disk is full; nothing was applied
+    ├── ArchiveError             the archive cannot be used, or cannot give this state
+    │   ├── BucketError          a request to the object store has failed
+    │   │   └── BucketRefused    the credentials, the region or the bucket are wrong
+    │   └── ObjectDamaged        an object of the archive is missing, truncated, changed or swapped
     └── NodeUnavailable          the node process did not answer a query, or the answer is invalid
 
 Each class answers three questions: `retryable` (can the same call succeed later?), `applied` (did
@@ -164,6 +168,29 @@ class StoreFull(StoreError):
     """The disk is full. The transaction was not applied."""
 
     retryable = True
+
+
+class ArchiveError(KvError):
+    """The archive cannot be used, or cannot give the state that was asked for."""
+
+    blame = "world"
+
+
+class BucketError(ArchiveError):
+    """A request to the object store has failed."""
+
+    retryable: ClassVar[bool] = True
+    applied = "unknown"
+
+
+class BucketRefused(BucketError):
+    """The credentials, the region or the bucket are wrong, or the bucket is full."""
+
+    retryable = False
+
+
+class ObjectDamaged(ArchiveError):
+    """An object of the archive is missing, truncated, changed or swapped."""
 
 
 class NodeUnavailable(KvError):

@@ -1,0 +1,155 @@
+"""Choose the objects for a restore, and apply them to a new store.
+
+Decides: which snapshot and segments lead to a time, and at which position the replay ends.
+Keeps true: A7. The store gets the state at one position of the log, or an error is raised. Rows
+enter it through `apply_batch`, as they do from a peer.
+In and out: listings in, a `RestorePlan` out. Then the contents of its objects in, in order.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Sequence
+from itertools import takewhile
+from typing import Final, NamedTuple
+
+from kvp2p.core.archive.objects import RowPart, Segment, SnapshotManifest, StoredObject, data_hash
+from kvp2p.core.data.entry import row_version
+from kvp2p.core.data.log_entry import LogEntry
+from kvp2p.core.data.messages import SnapshotPart
+from kvp2p.core.errors import ObjectDamaged, StoreCorrupt
+from kvp2p.core.ids import Version, version_ms, with_stamp
+from kvp2p.core.limits import NAMESPACE_SWEEP_ROWS_MAX
+from kvp2p.core.transaction.apply import apply_batch
+from kvp2p.core.transaction.backlog import ARCHIVE_ROW
+from kvp2p.core.transaction.batches import ApplyBatch, ChunkBatch, NamespaceSweep, SnapshotBatch
+from kvp2p.core.transaction.store_port import WriteTransaction
+from kvp2p.core.transaction.system_state import deleted_namespaces_with_rows
+
+# Behind a break in the log, this many segments are searched for one that bridges it. Guess.
+_BRIDGE_SEGMENTS_MAX: Final = 10_000
+_SWEPT_ROWS_MAX: Final = 16 * NAMESPACE_SWEEP_ROWS_MAX  # no client waits for these transactions
+
+
+class RestorePlan(NamedTuple):
+    """A snapshot, and the segments that follow its start."""
+
+    snapshot: StoredObject
+    segments: list[StoredObject]
+
+
+class MissingTimes(NamedTuple):
+    """The archive has no state between two times, in unix milliseconds.
+
+    `before_ms` is 0 if it has no earlier state. `after_ms` is 0 if it has no later one.
+    """
+
+    before_ms: int
+    after_ms: int
+
+
+def plan_restore(
+    snapshots: Sequence[StoredObject],
+    segments_from: Callable[[Version], Iterable[StoredObject]],
+    at_ms: int,
+    damaged: Collection[str] = (),
+) -> RestorePlan | MissingTimes:
+    """Return the plan for the state at a time, without the objects named in `damaged`.
+
+    `segments_from` lists the segments in order. It may leave out those that end by a position.
+    """
+    usable = [one for one in snapshots if one.name not in damaged]
+    earlier = [one for one in usable if version_ms(one.position) <= at_ms]
+    next_ms = min((version_ms(one.position) for one in usable[len(earlier) :]), default=0)
+    if not earlier:
+        return MissingTimes(0, next_ms)
+    plan, reached, passed = RestorePlan(earlier[-1], []), earlier[-1].after, 0
+    for segment in segments_from(reached):
+        if segment.position <= reached:
+            continue
+        passed += 1
+        if segment.after <= reached and segment.name not in damaged:
+            plan.segments.append(segment)
+            reached, passed = segment.position, 0
+            if version_ms(reached) > at_ms:
+                return plan
+        elif passed == _BRIDGE_SEGMENTS_MAX:
+            break
+    is_last = not passed and snapshots[-1].position <= reached
+    if is_last or (version_ms(reached) == at_ms and reached >= plan.snapshot.position):
+        return plan
+    return MissingTimes(version_ms(reached), next_ms)
+
+
+class Replay:
+    """Applies a snapshot and its segments up to a time. Applying an object again changes nothing.
+
+    It compares state hashes at the end of the snapshot, which shows that no row is missing, and at
+    the end of each later segment. Only the last comparison of a segment counts, because a member
+    with a damaged store uploads the right entries with a wrong hash.
+    """
+
+    def __init__(self, snapshot: StoredObject, manifest: SnapshotManifest, at_ms: int) -> None:
+        self._snapshot = snapshot
+        self._manifest = manifest
+        self._at_ms = at_ms
+        self._is_log_wrong = False
+
+    def apply_part(self, txn: WriteTransaction, part: RowPart) -> None:
+        """Apply the next part of the snapshot. The last one bootstraps the store."""
+        origin, after = self._manifest.origin, self._snapshot.after
+        keys, rows = (part.after, part.upto), (*part.rows,)
+        sent = SnapshotPart(0, *keys, rows, after, gc_horizon=origin.gc_horizon)
+        apply_batch(txn, SnapshotBatch(sent, after if part.upto is None else None))
+        apply_batch(txn, ChunkBatch(contents=(*part.chunks,)))
+        txn.set_epoch(origin.epoch)
+        txn.set_purged(origin.purged)
+        self._compare_with_snapshot(txn)
+
+    def apply_segment(self, txn: WriteTransaction, segment: Segment) -> None:
+        """Apply the next segment. Raises ObjectDamaged if it belongs to another log."""
+        end = self._snapshot.position
+        if txn.position < end:
+            _apply_until(txn, segment.entries, lambda version: version <= end)
+            self._compare_with_snapshot(txn)
+        _apply_until(txn, segment.entries, lambda version: version_ms(version) <= self._at_ms)
+        apply_batch(txn, ChunkBatch(contents=(*segment.chunks,)))
+        if segment.data_hash and end < txn.position == segment.entries[-1].position:
+            self._is_log_wrong = segment.data_hash != data_hash(txn)
+
+    def _compare_with_snapshot(self, txn: WriteTransaction) -> None:
+        if txn.position == self._snapshot.position and data_hash(txn) != self._manifest.data_hash:
+            raise StoreCorrupt("the snapshot lacks rows, or has damaged ones")
+
+    def finish(self, txn: WriteTransaction) -> bool:
+        """Remove some rows of deleted namespaces. Return True when none is left.
+
+        Raises StoreCorrupt if the store is not exact.
+        """
+        for namespace in deleted_namespaces_with_rows(txn):
+            apply_batch(txn, NamespaceSweep(namespace, _SWEPT_ROWS_MAX))
+            return False
+        is_whole = txn.position >= self._snapshot.position and not any(txn.pending_rows())
+        if self._is_log_wrong or not is_whole:
+            raise StoreCorrupt("the snapshot and its log lead to another state hash")
+        return True
+
+
+def _apply_until(
+    txn: WriteTransaction, entries: Sequence[LogEntry], is_wanted: Callable[[Version], bool]
+) -> None:
+    """Apply the first writes of some entries, as long as their versions are wanted."""
+    wanted = list(takewhile(lambda entry: is_wanted(entry.position), entries))
+    for entry in entries[len(wanted) :][:1]:
+        last = entry.after
+        for stamp, index in entry.positions:
+            # The rows of an atomic write have the version of its last position.
+            position, keyed_row = with_stamp(entry.position, stamp), entry.rows[index]
+            if not is_wanted(
+                position if keyed_row[:2] == ARCHIVE_ROW else row_version(keyed_row[2])
+            ):
+                break
+            last = position
+        wanted += [entry.part(entry.after, last)] if last > entry.after else []
+    apply_batch(txn, ApplyBatch((*wanted,), may_use_reserve=False))
+    if wanted and txn.position < wanted[-1].position:
+        raise ObjectDamaged("does not continue the log")

@@ -1,0 +1,503 @@
+"""The machine with which a member uploads the archive, or waits to take that role over.
+
+Decides: which member uploads, when a segment or a snapshot is due, and what retention removes.
+Keeps true (`DESIGN.md` has the rules)
+* A1: a PUT that has failed is repeated under a new name.
+* A3: the manifest of a snapshot follows its parts, and the log up to its end.
+* A4: progress is recorded only after the PUT has succeeded.
+* A6: objects are removed only below a floor that the leader has committed.
+In and out: `handle(event, now, txn)` returns effects. The host sends `UploaderTick` several times a
+second. It answers each request exactly once, in any order and within a time limit.
+
+The work is written as generators, called *tasks*. A task yields a request and gets its result, or
+yields None to wait for the next event. It must not keep anything that belongs to a transaction.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator, Hashable
+from dataclasses import dataclass
+from itertools import islice
+from typing import Any, Final, NamedTuple, Protocol, TypeVar
+
+from msgspec.structs import replace
+
+from kvp2p.core.archive import objects
+from kvp2p.core.archive.objects import (
+    LOG,
+    PARTS,
+    SNAPSHOTS,
+    FolderListing,
+    ObjectContent,
+    SnapshotManifest,
+    StoredObject,
+    StoreOrigin,
+    data_hash,
+    hour_folder,
+    objects_in,
+    read_segment,
+)
+from kvp2p.core.data import system_rows
+from kvp2p.core.data.archive_row import ArchiveProgress, ArchiveRow, archive_put
+from kvp2p.core.data.entry import row_value_at, row_version
+from kvp2p.core.data.operations import Ending, Outcome, Put
+from kvp2p.core.errors import BucketError, StoreCorrupt
+from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, Now, Version, version_ms
+from kvp2p.core.limits import ARCHIVE_GAPS_MAX, ARCHIVE_OBJECT_BYTES, ARCHIVE_PROBLEM_CHARS_MAX
+from kvp2p.core.machine.events import Notice
+from kvp2p.core.transaction.backlog import ARCHIVE_ROW, archive_of
+from kvp2p.core.transaction.store_port import ReadTransaction
+
+_MS: Final = 1_000_000
+# The age of the archive is that of the first write among this many entries of the backlog.
+_AGE_ENTRIES_MAX: Final = 64
+_T = TypeVar("_T")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class UploaderSettings:
+    """The times and sizes of the uploader. Only the simulator and tests change them."""
+
+    upload_ms: int = 1_000  # between two segments. A loss of all machines loses about as much
+    # Members take over when writes wait this long and the row does not change. Longer than an
+    # election, in which the uploader cannot change the row.
+    takeover_ms: int = 4_000
+    resign_ms: int = 30_000  # an uploader that fails for this long lets another one try; guess
+    check_ms: int = 900_000  # between two checks of the bucket, which take three requests; guess
+    removal_delay_ms: int = 3_600_000  # added to the retention, for restores that are running
+    object_bytes: int = ARCHIVE_OBJECT_BYTES
+    # A restore reads this many bytes in the time of one more request: 16 at once, 30 ms each.
+    request_cost_bytes: int = 64 * 1024
+    replay_bytes_min: int = 64 * 1024 * 1024  # less takes a few seconds, and needs no snapshot
+
+
+class PutObject(NamedTuple):
+    """Compress, encrypt and store an object. The result is its stored size."""
+
+    name: str
+    content: ObjectContent
+
+
+class ListFolder(NamedTuple):
+    """List a folder. The result is a `FolderListing`."""
+
+    folder: str
+
+
+class DeleteObjects(NamedTuple):
+    """Remove objects, if they exist."""
+
+    names: list[str]
+
+
+BucketAction = PutObject | ListFolder | DeleteObjects
+
+
+class UploaderRequest(NamedTuple):
+    """A request to the bucket of `archive`, or a write whose result is its `Outcome`."""
+
+    number: int
+    archive: ArchiveRow
+    action: BucketAction | Put
+
+
+class UploaderTick(NamedTuple):
+    """Time has passed. With `is_stopping`, the last writes are uploaded at once."""
+
+    is_stopping: bool = False
+
+
+class UploaderResult(NamedTuple):
+    """The result of a request. A request to the bucket may end with a BucketError."""
+
+    number: int
+    result: int | FolderListing | Outcome | BucketError | None
+
+
+class UploaderRandomness(Protocol):
+    """The part of `random.Random` that the uploader uses."""
+
+    def random(self) -> float: ...
+
+    def randbytes(self, n: int) -> bytes: ...
+
+
+_Task = Generator[BucketAction | Put | None, Any, _T]
+
+
+def progress_of(txn: ReadTransaction, archive: ArchiveRow) -> ArchiveProgress:
+    """Return the recorded progress. A new epoch has none, and needs a snapshot."""
+    if archive.progress.epoch == txn.epoch.id.hex():
+        return archive.progress
+    return ArchiveProgress(txn.epoch.id.hex(), gap_since_ms=version_ms(_row_version(txn)))
+
+
+def waiting_since_ms(txn: ReadTransaction, progress: ArchiveProgress) -> int:
+    """Return the time of the oldest write that a restore would lack, or 0 if there is none."""
+    if progress.gap_since_ms or progress.data_hash == data_hash(txn):
+        return progress.gap_since_ms
+    oldest = _row_version(txn)
+    for entry in islice(txn.backlog(progress.uploaded), _AGE_ENTRIES_MAX):
+        oldest = entry.position
+        if [row[:2] for row in entry.rows] != [ARCHIVE_ROW]:
+            break
+    return version_ms(oldest)
+
+
+def _row_version(txn: ReadTransaction) -> Version:
+    row = txn.row(*ARCHIVE_ROW)
+    assert row is not None, "the cluster has an archive"
+    return row_version(row)
+
+
+class ArchiveUploader:
+    """The uploader of one member. `progress` is what it knows, and may be ahead of the row."""
+
+    # These three are valid during `handle`.
+    _txn: ReadTransaction
+    _now: Now
+    _archive: ArchiveRow
+
+    def __init__(
+        self, settings: UploaderSettings, cluster_key: bytes, random: UploaderRandomness
+    ) -> None:
+        self.settings = settings
+        self.progress = ArchiveProgress()
+        self.is_uploader = False
+        self._cluster_key = cluster_key
+        self._random = random
+        self._tasks: dict[_Task[None], int] = {}  # with the number of its open request, or 0
+        self._tasks_are_for: Hashable = None
+        self._requests = 0
+        self._effects: list[UploaderRequest | Notice] = []
+        self._is_stopping = False
+        self._seen = VERSION_ZERO  # the version of the row
+        self._seen_at_ms = 0
+        self._stalled_since_ms = 0  # writes wait since then, and the row has not changed
+        self._failures: dict[str, tuple[int, str]] = {}  # by kind of object: since when, and why
+        self._has_resigned = False
+        self._must_resign = False
+        self._has_no_leader = False
+        self._needed = VERSION_ZERO  # a snapshot waits for the log up to here
+
+    def handle(
+        self, event: UploaderTick | UploaderResult, now: Now, txn: ReadTransaction
+    ) -> list[UploaderRequest | Notice]:
+        """Handle an event. `txn` is a new read transaction of the member's store."""
+        archive = archive_of(txn) if txn.bootstrapped else None
+        if archive is None:
+            self._tasks, self._tasks_are_for, self.is_uploader = {}, None, False
+            return []
+        self._txn, self._now, self._archive, self._effects = txn, now, archive, []
+        self._follow_row()
+        if isinstance(event, UploaderTick):
+            self._is_stopping = event.is_stopping
+        else:
+            for task in [task for task, number in self._tasks.items() if number == event.number]:
+                self._step(task, event.result)
+        for task in [task for task, number in self._tasks.items() if not number]:
+            self._step(task, None)
+        return self._effects
+
+    def _step(self, task: _Task[None], result: object) -> None:
+        action = task.send(result)
+        self._tasks[task] = 0
+        if action is not None:
+            self._tasks[task] = self._requests = self._requests + 1
+            self._effects.append(UploaderRequest(self._requests, self._archive, action))
+
+    def _follow_row(self) -> None:
+        """Start the tasks of this member's role anew if the role or the settings have changed."""
+        txn, archive = self._txn, self._archive
+        version, recorded = _row_version(txn), progress_of(txn, archive)
+        if version != self._seen:
+            self._seen = version
+            self._seen_at_ms = self._stalled_since_ms = self._mono_ms
+        if archive.uploader and not recorded.gap_since_ms and recorded.data_hash == data_hash(txn):
+            self._stalled_since_ms = self._mono_ms
+        if archive.uploader and not recorded.problem:
+            self._has_resigned = False
+        is_uploader = archive.uploader == txn.identity.node.hex() and recorded is archive.progress
+        settings = (archive.url, archive.sealed_key, archive.retention_s)
+        purpose = (txn.epoch.id, settings if is_uploader else version)
+        if purpose == self._tasks_are_for:
+            return
+        if is_uploader != self.is_uploader:
+            self._notice("archive_upload_began" if is_uploader else "archive_upload_ended")
+        self._tasks_are_for, self.is_uploader, self.progress = purpose, is_uploader, recorded
+        self._failures, self._needed = {}, VERSION_ZERO
+        self._must_resign = self._has_no_leader = False
+        tasks = [self._stand_by(), self._upload_log()]
+        if is_uploader:
+            tasks = [self._take_snapshots(), self._upload_log(), self._check(), self._record()]
+        self._tasks = dict.fromkeys(tasks, 0)
+
+    # --- who uploads
+
+    def _stand_by(self) -> _Task[None]:
+        """Claim the role when the uploader has resigned or is silent."""
+        takeover_ms = self.settings.takeover_ms
+        while True:
+            # The leader comes first, because it has all chunks. Chance orders the others.
+            jitter_ms = takeover_ms * (1 + self._random.random()) / 4
+            while not self._is_time_to_claim(jitter_ms):
+                yield None
+            progress = self.progress
+            if not progress.position or self._has_hole():
+                since_ms = progress.gap_since_ms or version_ms(progress.uploaded)
+                position = self._txn.position.hex()
+                progress = replace(progress, position=position, data_hash="", gap_since_ms=since_ms)
+            outcome = yield from self._write(self._txn.identity.node.hex(), progress)
+            # Without a leader, no member can claim the role. Each then uploads what it has.
+            self._has_no_leader = outcome.code not in ("", "precondition_failed")
+            yield from self._sleep(takeover_ms / 4)
+
+    def _is_time_to_claim(self, jitter_ms: float) -> bool:
+        row = self._txn.row(SYSTEM_NAMESPACE, system_rows.LEADER_KEY)
+        leader = row and system_rows.decode_leader(row[row_value_at(row) :])
+        is_first = leader == self._txn.identity.node and not self._has_resigned
+        settings, is_vacant = self.settings, not (self._archive.uploader and self.progress.position)
+        waited_ms = self._mono_ms - self._stalled_since_ms
+        is_idle = self._mono_ms - self._seen_at_ms > settings.check_ms
+        if is_first and is_idle and not self._has_hole():
+            return True  # nothing shows whether an idle uploader still lives, and checks the bucket
+        waited_ms -= (0 if is_vacant else settings.takeover_ms) + (
+            0 if is_first else int(jitter_ms)
+        )
+        if self._is_stopping or waited_ms < 0:
+            return False
+        # A member that has failed, or that would leave a gap, comes last.
+        return waited_ms >= 2 * settings.takeover_ms or not (self._has_resigned or self._has_hole())
+
+    def _has_hole(self) -> bool:
+        """Return whether this member lacks the entries that the bucket needs next."""
+        uploaded = self.progress.uploaded
+        is_behind = VERSION_ZERO < uploaded < self._txn.position
+        return is_behind and not read_segment(self._txn, uploaded, 1)[0].entries
+
+    def _record(self) -> _Task[None]:
+        """Write the progress into the row. While writes wait, also write it unchanged."""
+        settings = self.settings
+        while True:
+            since_ms, problem = min(self._failures.values(), default=(self._mono_ms, ""))
+            failed_ms, has_peers = self._mono_ms - since_ms, len(self._txn.members) > 1
+            resigns = self._must_resign or (has_peers and failed_ms >= settings.resign_ms)
+            if failed_ms >= settings.upload_ms:  # most failures pass sooner
+                self._advance(problem=problem[:ARCHIVE_PROBLEM_CHARS_MAX])
+            is_silent = self._mono_ms - self._stalled_since_ms >= settings.takeover_ms / 2
+            if resigns or is_silent or self.progress != self._archive.progress:
+                self._has_resigned |= resigns
+                outcome = yield from self._write("" if resigns else self._archive.uploader)
+                if outcome.ending is not Ending.ACKED:
+                    yield from self._sleep(settings.upload_ms / 4)
+            else:
+                yield None
+
+    def _write(self, uploader: str, progress: ArchiveProgress | None = None) -> _Task[Outcome]:
+        """Write the row. If that is acknowledged, wait until this member's store shows it."""
+        archive = replace(self._archive, uploader=uploader, progress=progress or self.progress)
+        replaced = self._seen
+        outcome: Outcome = yield archive_put(archive, replaced)
+        yield from self._wait(lambda: outcome.ending is not Ending.ACKED or self._seen != replaced)
+        return outcome
+
+    # --- the log
+
+    def has_log_to_upload(self, txn: ReadTransaction) -> bool:
+        """Return whether this member must upload a segment. The row `archive` alone needs none."""
+        progress = self.progress
+        return (
+            (self.is_uploader or self._has_no_leader)
+            and VERSION_ZERO < progress.uploaded < txn.position
+            and (progress.data_hash != data_hash(txn) or progress.uploaded < self._needed)
+        )
+
+    def _upload_log(self) -> _Task[None]:
+        settings = self.settings
+        while True:
+            yield from self._wait(lambda: self.has_log_to_upload(self._txn))
+            after, began_ms = self.progress.uploaded, self._mono_ms
+            segment, size = read_segment(self._txn, after, settings.object_bytes)
+            self._must_resign = not segment.entries
+            if segment.entries:
+                position = segment.entries[-1].position
+                yield from self._put(LOG, after, position, segment)
+                cost = self.progress.replay_bytes + size + settings.request_cost_bytes
+                self._advance(
+                    position=position.hex(), data_hash=segment.data_hash, replay_bytes=cost
+                )
+            del segment
+            if size < settings.object_bytes:
+                yield from self._sleep(began_ms + settings.upload_ms - self._mono_ms)
+
+    # --- snapshots
+
+    def _is_snapshot_due(self) -> bool:
+        progress = self.progress
+        worthwhile = max(progress.snapshot_bytes, self.settings.replay_bytes_min)
+        return bool(progress.gap_since_ms) or progress.replay_bytes > worthwhile
+
+    def _take_snapshots(self) -> _Task[None]:
+        while True:
+            yield from self._wait(self._is_snapshot_due)
+            yield from self._take_snapshot()
+
+    def _take_snapshot(self) -> _Task[None]:
+        """Upload all rows, each part from another transaction. The log completes them."""
+        txn, replayed = self._txn, self.progress.replay_bytes
+        identity, after = txn.identity, txn.position
+        state = (txn.epoch, txn.gc_horizon, txn.purged)
+        origin = StoreOrigin(identity.cluster, identity.account, self._cluster_key, *state)
+        manifest, total, key, end = SnapshotManifest(origin, []), 0, None, after
+        while key is not None or not manifest.parts:
+            try:
+                part, size = objects.read_part(self._txn, key, self.settings.object_bytes)
+            except StoreCorrupt as error:
+                yield from self._fail(PARTS, str(error))
+                continue
+            key, total, end = part.upto, total + size, self._txn.position
+            manifest.data_hash = data_hash(self._txn)
+            manifest.parts.append((yield from self._put(PARTS, after, after, part)))
+            del part
+        self._needed = end
+        yield from self._wait(lambda: self.progress.uploaded >= end)
+        yield from self._put(SNAPSHOTS, after, end, manifest)
+        progress, gaps = self.progress, self.progress.gaps
+        if progress.gap_since_ms and progress.earliest_ms:
+            gaps = (*gaps, (progress.gap_since_ms, version_ms(end)))
+        if len(gaps) > ARCHIVE_GAPS_MAX:
+            gaps = ((gaps[0][0], gaps[1][1]), *gaps[2:])
+        self._advance(
+            gap_since_ms=0,
+            gaps=gaps,
+            earliest_ms=progress.earliest_ms or version_ms(end),
+            snapshot=after.hex(),
+            snapshot_bytes=total,
+            replay_bytes=progress.replay_bytes - replayed,
+        )
+        self._notice("archive_snapshot_uploaded", parts=len(manifest.parts), bytes=total)
+
+    # --- retention
+
+    def _check(self) -> _Task[None]:
+        """Check that the newest snapshot is there, and remove what is older than the retention."""
+        while True:
+            newest = self.progress.snapshot
+            snapshots = objects_in((yield from self._list(self._folder + SNAPSHOTS)))
+            if newest and not any(one.after.hex() >= newest for one in snapshots):
+                self._notice("archive_snapshot_missing", "warning", url=self._archive.url)
+                since_ms = self.progress.gap_since_ms or version_ms(self.progress.uploaded)
+                self._advance(gap_since_ms=since_ms, gaps=(), earliest_ms=0, snapshot="")
+            elif newest:
+                yield from self._raise_floor(snapshots)
+            if floor := self._archive.progress.floor:  # only a committed floor counts [A6]
+                yield from self._remove_before(Version(bytes.fromhex(floor)), snapshots)
+            yield from self._sleep(self.settings.check_ms, is_hurried=False)
+
+    def _raise_floor(self, snapshots: list[StoredObject]) -> _Task[None]:
+        """Commit the start of the newest snapshot that is older than the retention as the floor."""
+
+        def floor_at(now_ms: int) -> str:
+            cutoff_ms = now_ms - 1_000 * self._archive.retention_s - self.settings.removal_delay_ms
+            old = [one.after.hex() for one in snapshots if version_ms(one.position) <= cutoff_ms]
+            return max([self.progress.floor, *old])
+
+        floor = self.progress.floor
+        if floor_at(self._now.wall_ms) != floor:
+            # The leader's clock must agree. A write of the row shows it.
+            yield from self._write(self._archive.uploader)
+            floor = floor_at(min(self._now.wall_ms, version_ms(self._seen)))
+        kept = [version_ms(one.position) for one in snapshots if one.after.hex() >= floor]
+        earliest_ms = max(min(kept, default=0), self.progress.earliest_ms)
+        gaps = tuple(gap for gap in self.progress.gaps if gap[1] > earliest_ms)
+        self._advance(floor=floor, earliest_ms=earliest_ms, gaps=gaps)
+        yield from self._wait(lambda: self._archive.progress.floor == floor)
+
+    def _remove_before(self, floor: Version, snapshots: list[StoredObject]) -> _Task[None]:
+        # Manifests go first, so that no restore chooses a snapshot that lacks parts.
+        yield from self._delete([one for one in snapshots if one.after < floor])
+        for kind in (LOG, PARTS):
+            last = self._folder + hour_folder(kind, floor)
+            for folder in sorted((yield from self._list(self._folder + kind)).folders):
+                if folder <= last:
+                    found = objects_in((yield from self._list(folder)))
+                    yield from self._delete([one for one in found if one.position < floor])
+
+    # --- requests to the bucket
+
+    @property
+    def _folder(self) -> str:
+        return objects.epoch_folder(self._txn.identity.cluster, self._txn.epoch.id)
+
+    def _put(
+        self, kind: str, after: Version, position: Version, content: ObjectContent
+    ) -> _Task[tuple[str, int]]:
+        """Store an object. Return its name and its stored size."""
+        folder, name = kind if kind == SNAPSHOTS else hour_folder(kind, position), ""
+
+        def attempt() -> PutObject:
+            # A PUT that has failed may be stored all the same, so each one has a new name [A1].
+            nonlocal name
+            random = self._random.randbytes(objects.RANDOM_BYTES)
+            name = objects.object_name(self._folder + folder, after, position, random)
+            return PutObject(name, content)
+
+        size = yield from self._request(kind, attempt)
+        self._advance(stored_bytes=self.progress.stored_bytes + size)
+        return name, size
+
+    def _list(self, folder: str) -> _Task[FolderListing]:
+        listing: FolderListing = yield from self._request("list", lambda: ListFolder(folder))
+        return listing
+
+    def _delete(self, old: list[StoredObject]) -> _Task[None]:
+        if old:
+            yield from self._request("delete", lambda: DeleteObjects([one.name for one in old]))
+            left = self.progress.stored_bytes - sum(one.size for one in old)
+            self._advance(stored_bytes=max(0, left))
+
+    def _request(self, kind: str, attempt: Callable[[], BucketAction]) -> _Task[Any]:
+        """Repeat a request until it succeeds. Return its result."""
+        while isinstance(result := (yield attempt()), BucketError):
+            yield from self._fail(kind, str(result))
+        if self._failures.pop(kind, None):
+            self._notice("archive_request_works_again")
+        # A bucket may allow lists, and still refuse the writes that wait.
+        is_proof = kind != "list" or not waiting_since_ms(self._txn, self.progress)
+        if is_proof and not self._failures:
+            self._advance(problem="")
+        return result
+
+    def _fail(self, kind: str, reason: str) -> _Task[None]:
+        """Note a failure. Then wait for as long as such requests have failed, within limits."""
+        since_ms, _ = self._failures.get(kind, (self._mono_ms, ""))
+        if kind not in self._failures:
+            self._notice("archive_request_failed", "warning", reason=reason)
+        self._failures[kind] = since_ms, f"{self._txn.identity.name}: {reason}"
+        settings = self.settings
+        pause_ms = min(max(self._mono_ms - since_ms, settings.upload_ms / 8), settings.takeover_ms)
+        yield from self._sleep(pause_ms, is_hurried=False)
+
+    # --- small steps
+
+    @property
+    def _mono_ms(self) -> int:
+        return self._now.mono_ns // _MS
+
+    def _advance(self, **changes: object) -> None:
+        self.progress = replace(self.progress, **changes)
+
+    def _notice(self, kind: str, level: str = "info", **fields: object) -> None:
+        self._effects.append(Notice(kind, level, fields))
+
+    def _wait(self, is_over: Callable[[], bool]) -> _Task[None]:
+        while not is_over():
+            yield None
+
+    def _sleep(self, duration_ms: float, *, is_hurried: bool = True) -> _Task[None]:
+        """Wait for at least one event. With `is_hurried`, a stop of the process ends the wait."""
+        until_ms = self._mono_ms + duration_ms
+        yield None
+        yield from self._wait(
+            lambda: self._mono_ms >= until_ms or (is_hurried and self._is_stopping)
+        )
