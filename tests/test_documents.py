@@ -20,6 +20,7 @@ from typing import Final, NamedTuple
 import httpx
 import pytest
 
+from kvp2p.client.status.wording import shown_time
 from scripts.programs.cluster.ports import choose_ports
 from scripts.programs.cluster.state_file import read_state
 from tests.test_house_rules import project_files
@@ -377,6 +378,37 @@ def test_second_machine_joins_as_the_readme_says(tmp_path: Path) -> None:
             terminal = terminal.replace("kvp2p join-token create", "kvp2p status")
             table = run_shell(terminal, tmp_path, shell_environment()).splitlines()
             assert [line.split()[0] for line in table] == ["NODE", "n1", "n2"]
+
+
+@pytest.mark.slow
+@pytest.mark.long
+def test_readme_restores_a_cluster_whose_machines_are_all_lost(short_tmp_path: Path) -> None:
+    folder, url = short_tmp_path, "http://127.0.0.1:8787"
+    before, after, one_namespace = (
+        block.replace("s3://bucket/kv", (folder / "bucket").as_uri())
+        for block in (
+            *code_blocks(ROOT / "README.md", "All machines are lost"),
+            *code_blocks(ROOT / "kvp2p/docs/archive.md", "Get back one namespace"),
+        )
+    )
+    restore, serve = after.splitlines()
+    printed = run_shell("kvp2p init --dir ./n1", folder, shell_environment())
+    environment = shell_environment(KVP2P_TOKEN=re.findall(r"kv_[\w-]+", printed)[0])
+    write = "kvp2p namespace create settings; kvp2p put settings theme"
+    with serving(serve, folder, url):
+        run_shell(f"{write} dark\n{before}", folder, environment)
+        then = json.loads(run_shell("kvp2p archive status --json", folder, environment))[
+            "latest_ms"
+        ]
+        run_shell(f"{write} light", folder, environment)
+    run_shell(f"rm -r n1\n{restore}", folder, environment)
+    with serving(serve, folder, url):
+        assert run_shell("kvp2p get settings theme", folder, environment) == "light"
+        one_namespace = one_namespace.replace("3 days ago", shown_time(then))
+        commands = (
+            one_namespace.replace("--replace", "--replace --yes") + "kvp2p get settings theme"
+        )
+        assert run_shell(commands, folder, environment).endswith("dark")
 
 
 @pytest.mark.slow

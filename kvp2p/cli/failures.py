@@ -10,8 +10,8 @@ from __future__ import annotations
 from typing import Final, NoReturn
 
 NOT_FOUND: Final = 1
-DAMAGED: Final = 1  # only for `scrub` and `encrypt`
-NOT_WELL: Final = 1  # only for `status`: writes are possible, but a node has a problem
+DAMAGED: Final = 1  # only for `scrub`, `encrypt` and `archive verify`
+NOT_WELL: Final = 1  # only for `status`: writes are possible, but there is a problem
 USAGE: Final = 2
 REFUSED: Final = 3
 UNKNOWN: Final = 4

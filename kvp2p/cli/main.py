@@ -22,6 +22,7 @@ import typer
 from typer.core import TyperCommand
 
 from kvp2p.cli.commands import (
+    archive,
     backups,
     cluster,
     dev,
@@ -52,10 +53,11 @@ app = typer.Typer(
     rich_markup_mode=None,
     help="A self-hosted key-value store: write to any node, read from the local disk.\n\n"
     "Programs written for Cloudflare Workers KV run against it unchanged.",
-    epilog="Exit codes: 0 done, 1 not found (scrub, encrypt: damage found; status: a node has a "
-    "problem), 2 wrong usage, 3 refused (nothing was written), 4 unknown (a write was sent but not "
-    "confirmed), 5 done, but the output could not be written, 6 no node accepts writes (status), "
-    "7 the command of --exec failed (watch), 130 interrupted before a write was sent.",
+    epilog="Exit codes: 0 done, 1 not found (scrub, encrypt, verify: damage found; status: "
+    "there is a problem), 2 wrong usage, 3 refused (nothing was written), 4 unknown (a write was "
+    "sent but not confirmed), 5 done, but the output could not be written, 6 no node accepts "
+    "writes (status), 7 the command of --exec failed (watch), 130 interrupted before a write was "
+    "sent.",
 )
 
 
@@ -106,6 +108,12 @@ _add_command(app, "undo", undo.undo)
 _add_command(app, "import", import_export.import_file)
 _add_command(app, "export", import_export.export, only_reads=True)
 _add_command(app, "status", cluster.status, only_reads=True)
+
+group = _add_group("archive", "Keep all data in an object store, to restore it as of any time.")
+_add_command(group, "start", archive.start)
+_add_command(group, "status", archive.status, only_reads=True)
+_add_command(group, "verify", archive.verify, only_reads=True)
+_add_command(group, "stop", archive.stop)
 
 group = _add_group("namespace", "Create, list, delete and undelete namespaces.")
 _add_command(group, "create", namespaces.create)

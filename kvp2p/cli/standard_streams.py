@@ -18,6 +18,7 @@ from __future__ import annotations
 import errno
 import os
 import select
+import signal
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -148,3 +149,19 @@ def _open_closed_descriptors() -> None:
         except OSError:
             os.set_inheritable(os.open(os.devnull, mode), True)
     sys.stdin = sys.stdin or os.fdopen(0, closefd=False)
+
+
+@contextmanager
+def exiting_on_signals() -> Iterator[None]:
+    """Turn SIGTERM and SIGHUP into an exception, so that the block removes its temporary files."""
+    # A signal that is ignored, as under nohup, must stay ignored.
+    deadly = [
+        one for one in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(one) is signal.SIG_DFL
+    ]
+    for one in deadly:
+        signal.signal(one, lambda number, _: sys.exit(128 + number))
+    try:
+        yield
+    finally:
+        for one in deadly:
+            signal.signal(one, signal.SIG_DFL)

@@ -1,18 +1,20 @@
-"""Times that a user types, such as '10 minutes ago', and times that a command prints.
+"""Times that a user types, such as '10 minutes ago'.
 
 Decides: a time without a zone is in UTC, as all times that the commands print.
-Keeps true: `parse_time` accepts what `format_time` returns, and loses no millisecond.
-In and out: text in, unix milliseconds out, and the reverse.
+Keeps true: `parse_time` accepts what `shown_time` returns, and loses no millisecond.
+In and out: text in, unix milliseconds out.
 """
 
 from __future__ import annotations
 
 import re
+import time
 from datetime import UTC, datetime, timedelta
 from fractions import Fraction
 from typing import Final
 
 from kvp2p.cli.failures import usage
+from kvp2p.client.status.wording import shown_time
 
 _START: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _MILLISECOND: Final = timedelta(milliseconds=1)
@@ -42,10 +44,22 @@ def parse_time(text: str, now_ms: int) -> int:
     if time_ms is None:
         usage(
             f"invalid time {text!r}; write it like '10 minutes ago', '2 hours ago' or "
-            f"{format_time(now_ms // 1_000 * 1_000).replace('.000', '')} (without a zone it is UTC)"
+            f"{shown_time(now_ms // 1_000 * 1_000).replace('.000', '')} (without a zone it is UTC)"
         )
     if time_ms < 0:
         usage(f"the time {text!r} is before 1970; use a later one")
+    return time_ms
+
+
+def parse_past_time(text: str) -> int:
+    """Return a time like `parse_time`. Raises Failure also if it is in the future."""
+    now_ms = time.time_ns() // 1_000_000
+    time_ms = parse_time(text, now_ms)
+    if time_ms > now_ms:
+        usage(
+            f"{shown_time(time_ms)} is in the future; it is {shown_time(now_ms)} now. A time "
+            "without a zone is UTC. Use an earlier time"
+        )
     return time_ms
 
 
@@ -74,9 +88,3 @@ def _parsed(text: str, now_ms: int) -> int | None:
     except ValueError:
         return None
     return (moment.replace(tzinfo=moment.tzinfo or UTC) - _START) // _MILLISECOND
-
-
-def format_time(time_ms: int) -> str:
-    """Return unix milliseconds as text in UTC, such as 2026-03-01T12:30:05.250Z."""
-    moment = _START + time_ms * _MILLISECOND
-    return moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")

@@ -109,6 +109,30 @@ class AccountInfo(Struct, kw_only=True):
     quota: dict[str, int | None] = {}
 
 
+class ArchiveStatus(Struct, kw_only=True):
+    """The archive of a cluster. Times are unix milliseconds, and 0 before the first snapshot.
+
+    A restore can reach each time from `earliest_ms` to `latest_ms`, except between the two times of
+    each of the `gaps`. `age_ms` is the age of the oldest write that it would lack, or 0.
+    """
+
+    url: str = ""
+    epoch: str = ""
+    key_place: str = ""
+    retention_s: int = 0
+    uploader: str = ""  # the name of a member
+    earliest_ms: int = 0
+    latest_ms: int = 0
+    gaps: list[tuple[int, int]] = []
+    needs_snapshot: bool = False  # `latest_ms` stands still until a snapshot is uploaded
+    age_ms: int = 0
+    position: str = ""  # the log is uploaded up to here
+    data_hash: str = ""  # the state hash there without the archive's own row, if it is known
+    stored_bytes: int = 0
+    backlog_bytes: int = 0  # what the node that answers keeps for the archive
+    problem: str = ""
+
+
 class NodeStatus(Struct, kw_only=True):
     """The state of one node: `/admin/v1/status`. A text that names a problem is "" without one."""
 
@@ -165,6 +189,7 @@ class NodeStatus(Struct, kw_only=True):
     store_bytes: int = 0
     disk_free_bytes: int = 0
     encryption: EncryptionStatus = field(default_factory=EncryptionStatus)
+    archive: ArchiveStatus | None = None
     # Other nodes
     peers: list[PeerStatus] = []
     members: list[LinkedMember] = []

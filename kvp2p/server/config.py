@@ -26,6 +26,8 @@ from typing import Any, Final, NamedTuple, Union, get_args, get_origin, get_type
 
 from kvp2p.core.errors import ConfigError
 from kvp2p.core.limits import (
+    BACKLOG_BYTES_DEFAULT,
+    BACKLOG_BYTES_MIN,
     CLOCK_OFFSET_MS_MAX,
     HISTORY_BYTES_DEFAULT,
     HTTP_BODY_TIMEOUT_SECONDS,
@@ -76,10 +78,16 @@ class StoreSettings:
     map_bytes: int = 1 << 40
     #: Room for the earlier versions of keys. 0 keeps none.
     history_bytes_max: int = HISTORY_BYTES_DEFAULT
+    #: Room for writes that wait for the archive, but at most half of the free disk space. Beyond
+    #: it, the archive gets a gap.
+    backlog_bytes_max: int = BACKLOG_BYTES_DEFAULT
 
     def __post_init__(self) -> None:
         _require_range("map_bytes", self.map_bytes, MAP_BYTES_MIN, MAP_BYTES_MAX)
         _require_range("history_bytes_max", self.history_bytes_max, 0, MAP_BYTES_MAX)
+        _require_range(
+            "backlog_bytes_max", self.backlog_bytes_max, BACKLOG_BYTES_MIN, MAP_BYTES_MAX
+        )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 from kvp2p.cli.failures import USAGE, Failure
-from kvp2p.cli.times import format_time, parse_time
+from kvp2p.cli.times import parse_time
+from kvp2p.client.status.wording import shown_time
 
 NOON_MS = 1_772_366_400_000  # 2026-03-01T12:00:00Z
 
@@ -46,5 +47,5 @@ def test_time_before_1970_is_refused(text: str) -> None:
 
 
 def test_printed_time_is_parsed_to_the_same_millisecond() -> None:
-    assert format_time(NOON_MS + 1) == "2026-03-01T12:00:00.001Z"
-    assert parse_time(format_time(NOON_MS + 1), 0) == NOON_MS + 1
+    assert shown_time(NOON_MS + 1) == "2026-03-01T12:00:00.001Z"
+    assert parse_time(shown_time(NOON_MS + 1), 0) == NOON_MS + 1

@@ -13,7 +13,7 @@ import pytest
 
 from kvp2p import Client
 from kvp2p.cli.commands import undo
-from kvp2p.cli.times import format_time
+from kvp2p.client.status.wording import shown_time
 from kvp2p.core.ids import Version, stamp_wall_ms, version_stamp
 from tests.system.cluster.rig import Cluster, running_cluster
 
@@ -47,7 +47,7 @@ def space(kv: Client) -> str:
 
 
 def time_of(version: str) -> str:
-    return format_time(stamp_wall_ms(version_stamp(Version(bytes.fromhex(version)))))
+    return shown_time(stamp_wall_ms(version_stamp(Version(bytes.fromhex(version)))))
 
 
 def as_file(**values: str) -> bytes:
@@ -119,7 +119,7 @@ def test_undo_beyond_the_history_changes_nothing_and_names_the_archive(
         refused = run_command(*command, before, "--prefix", "k")
         assert (refused.status, refused.out) == (3, b"")
         assert f"reaches back only to {time_of(last)}" in refused.err
-        assert f"export {space} --prefix=k --at {time_of(before)} --archive URL" in refused.err
+        assert f"export {space} --prefix=k --at {time_of(before)} --from-archive URL" in refused.err
         assert f"import {space} --prefix=k before.json --replace" in refused.err
     assert kv.get(space, "k") == b"wrong"
     assert run_command("undo", space, "--to", time_of(last)).status == 0

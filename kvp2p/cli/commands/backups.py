@@ -18,7 +18,15 @@ from typing import IO, Annotated, Any, Final
 
 import typer
 
-from kvp2p.cli.commands.local_node import MasterKey, absolute_key_file
+from kvp2p.cli.commands.archive import ArchiveEpoch, ArchiveKey, restore_from_archive
+from kvp2p.cli.commands.local_node import (
+    Advertise,
+    DataPort,
+    Host,
+    MasterKey,
+    MeshPort,
+    absolute_key_file,
+)
 from kvp2p.cli.failures import DAMAGED, REFUSED, Failure, usage
 from kvp2p.cli.file_arguments import DASH, file_or_dash, open_input, path_only
 from kvp2p.cli.output import byte_progress, exit_code_kept, say, shown
@@ -97,15 +105,28 @@ def backup(
 
 
 def restore(
-    file: Annotated[
-        Path,
+    source: Annotated[
+        str,
         typer.Argument(
-            parser=file_or_dash, metavar="FILE", help="File that `kvp2p backup` made; - is stdin."
+            metavar="URL|FILE", help="An archive, or a file that `kvp2p backup` made; - is stdin."
         ),
     ],
     directory: Annotated[
         Path, typer.Argument(parser=path_only, metavar="DIR", help="New or empty directory.")
     ],
+    key: ArchiveKey = None,
+    at: Annotated[
+        str | None,
+        typer.Option(metavar="TIME", help="Such as '2 hours ago'. [default: the last write]"),
+    ] = None,
+    epoch: ArchiveEpoch = None,
+    name: Annotated[
+        str | None, typer.Option(help="Name of the node. [default: name of the directory]")
+    ] = None,
+    host: Host = None,
+    advertise: Advertise = None,
+    data_port: DataPort = None,
+    mesh_port: MeshPort = None,
     lead_alone: Annotated[
         bool,
         typer.Option(
@@ -116,19 +137,46 @@ def restore(
     master_key: MasterKey = None,
     as_json: Json = False,
 ) -> None:
-    """Create a data directory from a backup. The restored node has the id of the original node.
+    """Create a data directory from an archive, or from a backup file.
 
-    The original node must not run any more. The restored node cannot lead until it has copied the
-    newer writes of another node. Otherwise these writes would be lost.
+    From an archive, the node is the first member of a new epoch, with the tokens and namespaces
+    of the original. It cannot disturb the original if that still runs. Other members join it
+    with new join tokens, and edges follow after `kvp2p edge adopt`. The credentials of the bucket
+    come from the environment. If the restore is interrupted, the same command continues it.
+
+    From a backup, the node has the id and the settings of the original node, so only
+    --lead-alone and --master-key apply. The original node must not run any more. The restored
+    node cannot lead until it has copied the newer writes of another node.
 
     WARNING: with --lead-alone, the node starts a new epoch and leads at once. It gets no newer
     writes from other nodes. Use it only if there is no other node.
 
     Examples:
+      kvp2p restore s3://bucket/kv ./n1 --key file:archive.key --host 10.0.0.1
+      kvp2p restore s3://bucket/kv ./n1 --key file:archive.key --at 2026-03-01T12:30
       kvp2p restore n1-monday.backup ./n1
       kvp2p restore --lead-alone n1-monday.backup ./n1
       gunzip < n1.backup.gz | kvp2p restore - ./n1
     """
+    places = {"host": host, "advertise": advertise, "data_port": data_port, "mesh_port": mesh_port}
+    master_key = absolute_key_file(master_key)
+    if "://" in source:
+        if lead_alone:
+            usage("a node that is restored from an archive always leads; remove --lead-alone")
+        settings = {**places, "master_key": master_key}
+        name = name or directory.absolute().name
+        restore_from_archive(source, key, at, epoch, directory, name, settings, as_json=as_json)
+        return
+    for option, given in {"key": key, "at": at, "epoch": epoch, "name": name, **places}.items():
+        if given is not None:
+            flag = "--" + option.replace("_", "-")
+            usage(f"{flag} is only for an archive, whose URL begins like s3:// or file://")
+    _restore_backup(file_or_dash(source), directory, master_key, lead_alone, as_json)
+
+
+def _restore_backup(
+    file: Path, directory: Path, master_key: str | None, lead_alone: bool, as_json: bool
+) -> None:
     from kvp2p.server.supervisor.restore import restore_backup
 
     with open_backup_file(file) as source, byte_progress("restoring") as on_progress:
@@ -136,7 +184,7 @@ def restore(
             source,
             directory,
             leads_alone=lead_alone,
-            master_key=absolute_key_file(master_key),
+            master_key=master_key,
             on_progress=on_progress,
         )
     manifest = made.manifest

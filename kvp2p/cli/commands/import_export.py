@@ -3,7 +3,7 @@
 Decides: what `import --replace` deletes: the keys with the prefix that the file lacks.
 Keeps true:
 * An import checks the whole file before the first write (`import_formats.py`).
-* An export gives the same text for the same keys, whether they come from a node or from a backup.
+* An export gives the same text for the same keys, whether from a node, a backup or an archive.
 * An export holds one value in memory at a time [I9].
 * An export replaces an existing file only when the new one is complete.
 * An export prints nothing if the namespace is missing.
@@ -14,7 +14,6 @@ The format is a JSON array of {"key", "value", "metadata"?, "expiration"?, "base
 from __future__ import annotations
 
 import json
-import signal
 import sys
 import time
 from collections.abc import Iterator
@@ -33,6 +32,7 @@ from kvp2p.cli.bulk_writes import (
     say_first_keys,
     write_all,
 )
+from kvp2p.cli.commands.archive import ArchiveEpoch, ArchiveKey, read_archive
 from kvp2p.cli.commands.backups import open_backup_file
 from kvp2p.cli.commands.import_formats import DumpFormat, read_items
 from kvp2p.cli.commands.keys import Namespace, Prefix, value_fields
@@ -52,7 +52,7 @@ from kvp2p.cli.session import (
     session_of,
     with_session,
 )
-from kvp2p.cli.standard_streams import utf8_text
+from kvp2p.cli.standard_streams import exiting_on_signals, utf8_text
 from kvp2p.client import Found
 from kvp2p.client.status.wording import counted, listed
 from kvp2p.core.errors import RequestError
@@ -194,6 +194,11 @@ def export(
         ),
     ] = None,
     master_key: MasterKey = None,
+    from_archive: Annotated[
+        str | None, typer.Option(metavar="URL", help="Read an archive, instead of a node.")
+    ] = None,
+    key: ArchiveKey = None,
+    epoch: ArchiveEpoch = None,
     url: Url = None,
     token: Token = None,
 ) -> None:
@@ -209,25 +214,42 @@ def export(
     It unpacks the backup into TMPDIR. An encrypted backup needs its --master-key, unless the
     key is still at the place that the node used.
 
+    --from-archive needs no node either, but the credentials of the bucket and its --key. It
+    restores the last state, or that --at a time, into TMPDIR.
+
     Examples:
       kvp2p export settings > dump.json
       kvp2p export logs --prefix 2026-11- --output november.json
       kvp2p export settings --at '10 minutes ago' > before.json
       kvp2p export settings --from-backup n1-monday.backup --master-key file:master.key
+      kvp2p export settings --at '3 days ago' --from-archive s3://bucket/kv --key file:archive.key
     """
     output = None if output == DASH else output
+    if from_backup is not None and from_archive is not None:
+        usage("give only one of --from-backup and --from-archive")
+    if (from_backup, from_archive) != (None, None) and (url, token) != (None, None):
+        source = "--from-backup" if from_archive is None else "--from-archive"
+        usage(f"{source} asks no node; remove --url and --token")
+    if from_backup is None and master_key is not None:
+        usage("--master-key is only for --from-backup; a running node already has its key")
+    if from_archive is None and (key, epoch) != (None, None):
+        usage("--key and --epoch are only for --from-archive")
+    if from_archive is not None:
+        with (
+            exiting_on_signals(),
+            _bulk_file(output) as bulk,
+            read_archive(from_archive, key, at, epoch) as replica,
+        ):
+            _copy_replica(replica, from_archive, namespace, prefix, bulk)
+        return
     if from_backup is not None:
-        if url is not None or token is not None:
-            usage("--from-backup asks no node; remove --url and --token")
         if at is not None:
             usage("a backup has only one state; remove --at")
         if output is not None and output.resolve() == from_backup.resolve():
             usage(f"--output would replace the backup {from_backup}; choose another file")
-        with _exiting_on_signals(), _bulk_file(output) as bulk:
+        with exiting_on_signals(), _bulk_file(output) as bulk:
             _copy_backup(from_backup, absolute_key_file(master_key), namespace, prefix, bulk)
         return
-    if master_key is not None:
-        usage("--master-key is only for --from-backup; a running node already has its key")
     session = session_of(context, url, token, as_json=False)
     with _bulk_file(output) as bulk:
         if at is None:
@@ -238,22 +260,6 @@ def export(
             # On the same terminal, the bar would overwrite the entries.
             is_shown = not bulk.stream.isatty()
             find_earlier(session, namespace, point, prefix, keys, bulk.add_found, is_shown=is_shown)
-
-
-@contextmanager
-def _exiting_on_signals() -> Iterator[None]:
-    """Turn SIGTERM and SIGHUP into an exception, so that the block removes its temporary files."""
-    # A signal that is ignored, as under nohup, must stay ignored.
-    deadly = [
-        one for one in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(one) is signal.SIG_DFL
-    ]
-    for one in deadly:
-        signal.signal(one, lambda number, _: sys.exit(128 + number))
-    try:
-        yield
-    finally:
-        for one in deadly:
-            signal.signal(one, signal.SIG_DFL)
 
 
 @contextmanager
@@ -292,17 +298,23 @@ def _copy_backup(
     with open_backup_file(file) as source, byte_progress("unpacking") as on_progress:
         replica, manifest = open_backup(source, master_key=master_key, on_progress=on_progress)
     with replica:
-        chosen = _find_namespace(replica, namespace, source.name)
         say(f"Backup of node {manifest.name}, as of {manifest.made_at}")
-        total = sum(1 for _ in _keys(replica, chosen, prefix)) if sys.stderr.isatty() else 0
-        # On the same terminal, the bar would overwrite the entries.
-        with count_progress("exporting", total, is_shown=not bulk.stream.isatty()) as advance:
-            for key in _keys(replica, chosen, prefix):
-                found = replica.find(chosen, key, verify=True)
-                assert found is not None, "neither the store nor its clock changes"
-                metadata = None if found.metadata is None else json.loads(found.metadata)
-                bulk.add(key, found.value, metadata, found.expires_at or None)
-                advance()
+        _copy_replica(replica, source.name, namespace, prefix, bulk)
+
+
+def _copy_replica(
+    replica: Replica, source: str, namespace: str, prefix: str, bulk: _BulkFile
+) -> None:
+    chosen = _find_namespace(replica, namespace, source)
+    total = sum(1 for _ in _keys(replica, chosen, prefix)) if sys.stderr.isatty() else 0
+    # On the same terminal, the bar would overwrite the entries.
+    with count_progress("exporting", total, is_shown=not bulk.stream.isatty()) as advance:
+        for key in _keys(replica, chosen, prefix):
+            found = replica.find(chosen, key, verify=True)
+            assert found is not None, "neither the store nor its clock changes"
+            metadata = None if found.metadata is None else json.loads(found.metadata)
+            bulk.add(key, found.value, metadata, found.expires_at or None)
+            advance()
 
 
 def _keys(replica: Replica, namespace: NamespaceId, prefix: str) -> Iterator[str]:
@@ -315,8 +327,8 @@ def _keys(replica: Replica, namespace: NamespaceId, prefix: str) -> Iterator[str
             return
 
 
-def _find_namespace(replica: Replica, namespace: str, file: str) -> NamespaceId:
-    """Return the id of a namespace. Raises Failure with the namespaces that the backup has."""
+def _find_namespace(replica: Replica, namespace: str, source: str) -> NamespaceId:
+    """Return the id of a namespace. Raises Failure with the namespaces that the replica has."""
     try:
         return replica.resolve(namespace)
     except RequestError as error:
@@ -329,4 +341,4 @@ def _find_namespace(replica: Replica, namespace: str, file: str) -> NamespaceId:
             advice = f"It has {listed(known[:_NAMESPACES_SHOWN_MAX])}"
             advice += f", and {left_out} more." if left_out > 0 else "."
             advice += " Titles work only for the first account; for others, use the id."
-        raise Failure(NOT_FOUND, error.code, f"{error.message} in {file}", advice) from error
+        raise Failure(NOT_FOUND, error.code, f"{error.message} in {source}", advice) from error

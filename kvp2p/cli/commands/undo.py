@@ -21,13 +21,13 @@ import typer
 
 from kvp2p.cli.bulk_writes import KEYS_SHOWN_MAX, KeyWrite, report_tally, write_all
 from kvp2p.cli.commands.keys import Namespace, Prefix, is_version, moment
-from kvp2p.cli.failures import REFUSED, Failure, usage
+from kvp2p.cli.failures import REFUSED, Failure
 from kvp2p.cli.output import confirm, count_progress, print_table, say
 from kvp2p.cli.session import DRY_RUN_REMARK, DryRun, Session, Yes, report, with_session
-from kvp2p.cli.times import format_time, parse_time
+from kvp2p.cli.times import parse_past_time
 from kvp2p.client import Found, KeyAt, KeyInfo, ValueInfo
-from kvp2p.client.status.wording import counted, shown_size
-from kvp2p.core.ids import Version, stamp_wall_ms, version_stamp
+from kvp2p.client.status.wording import counted, shown_size, shown_time
+from kvp2p.core.ids import Version, version_ms
 from kvp2p.core.limits import INLINE_VALUE_BYTES_MAX, TTL_SECONDS_MIN
 
 if TYPE_CHECKING:
@@ -106,13 +106,7 @@ def undo(
 
 def point_of(text: str) -> Point:
     """Return the version or the time in an option. Raises Failure for a time in the future."""
-    if is_version(text):
-        return text
-    now_ms = time.time_ns() // 1_000_000
-    time_ms = parse_time(text, now_ms)
-    if time_ms > now_ms:
-        usage(f"{format_time(time_ms)} is in the future; it is now {format_time(now_ms)}")
-    return time_ms
+    return text if is_version(text) else parse_past_time(text)
 
 
 def keys_at(
@@ -184,12 +178,12 @@ def _lacks(names: list[str], namespace: str, point: Point, prefix: str) -> Failu
 
 def _other_ways(namespace: str, point: Point, prefix: str) -> str:
     if isinstance(point, str):
-        point = stamp_wall_ms(version_stamp(Version(bytes.fromhex(point))))
+        point = version_ms(Version(bytes.fromhex(point)))
     keys = _arguments(namespace, prefix)
     return (
         "Nothing was changed. Another member may have more history (--url). Or use the archive:\n"
-        f"  kvp2p export {keys} --at {format_time(point)} --archive URL --key file:archive.key"
-        " > before.json\n"
+        f"  kvp2p export {keys} --at {shown_time(point)} --from-archive URL "
+        "--key file:archive.key > before.json\n"
         f"  kvp2p import {keys} before.json --replace"
     )
 
@@ -199,7 +193,7 @@ def _arguments(namespace: str, prefix: str) -> str:
 
 
 def _shown(point: Point) -> str:
-    return point if isinstance(point, str) else format_time(point)
+    return point if isinstance(point, str) else shown_time(point)
 
 
 def _since(one: KeyAt) -> str:

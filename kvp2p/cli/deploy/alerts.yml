@@ -110,6 +110,26 @@ groups:
             `kvp2p leader journal` lists them. Write them again with `--merge`, or drop them with
             `--discard`. Merge soon: later, deletes are forgotten, and rows are too old to judge.
 
+      - alert: Kvp2pArchiveBehind
+        expr: min by (job) (kvp2p_archive_age_seconds) > 60
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "The archive of {{ $labels.job }} lacks the writes of over a minute"
+          description: >-
+            If all machines are lost now, these writes are lost too. `kvp2p archive status` gives
+            the reason: the bucket fails or is slow, or a large snapshot is still being uploaded.
+
+      - alert: Kvp2pArchiveFails
+        expr: max by (job) (kvp2p_archive_failing) == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Requests to the archive of {{ $labels.job }} fail"
+          description: >-
+            `kvp2p archive status` shows the error and the next step. Snapshots or retention may
+            have stopped, even if new writes are uploaded.
+
       - alert: Kvp2pNotScraped
         expr: absent(up{job=~"kvp2p.*"})
         for: 5m

@@ -15,6 +15,7 @@ from urllib.parse import urlsplit
 
 from kvp2p.client.admin_documents import EdgeTotals, MemberReport, NodeStatus
 from kvp2p.client.status import leadership
+from kvp2p.client.status.archive import archive_problem
 from kvp2p.client.status.edges import describe_edges
 from kvp2p.client.status.leadership import are_writes_possible, epochs_of, has_moved
 from kvp2p.client.status.members import (
@@ -28,7 +29,7 @@ from kvp2p.client.status.members import (
     unlinked_pairs,
 )
 from kvp2p.client.status.quotas import describe_quotas
-from kvp2p.client.status.wording import counted, listed
+from kvp2p.client.status.wording import counted, listed, shown_duration
 from kvp2p.net.addresses import is_loopback
 
 # A node renews its certificate when 7 days are left. With fewer days, something is wrong.
@@ -112,6 +113,10 @@ def remarks_about(
     yield from map(Remark, leadership.describe_journals(answered))
     for one in sorted(answered, key=lambda one: one.status.position)[-1:]:
         yield from (Remark(*line) for line in describe_quotas(one.status.accounts))
+        if (archive := one.status.archive) is not None:
+            problem = archive_problem(archive)
+            age = f"is {shown_duration(archive.age_ms)} behind" if archive.age_ms else "is current"
+            yield Remark(problem or f"The archive in {archive.url} {age}.", bool(problem))
     yield from _disk_encryption(answered)
     yield from map(_fact, _next_expiry(answered))
     if answered and not are_writes_possible(answered):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from datetime import UTC, datetime, timedelta
 from typing import Final
 
 _UNITS: Final = ("bytes", "KiB", "MiB", "GiB", "TiB")
@@ -23,6 +24,12 @@ def shown_size(count: int) -> str:
     """Return a number of bytes with its unit, such as "12 bytes" or "1.5 MiB"."""
     power = min(max(count.bit_length() - 1, 0) // 10, len(_UNITS) - 1)
     return f"{count / 1024**power:.1f}".removesuffix(".0") + f" {_UNITS[power]}"
+
+
+def shown_time(time_ms: int) -> str:
+    """Return unix milliseconds as text in UTC, such as 2026-03-01T12:30:05.250Z."""
+    moment = datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=time_ms)
+    return moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
 def shown_duration(milliseconds: int) -> str:

@@ -39,6 +39,7 @@ reads the store.
     POST   /admin/v1/join-tokens              admin       creates a join token
     GET    /admin/v1/authority                admin       the certificates that clients must trust
     POST   /admin/v1/authority/rotate         admin       replaces the certificate authority
+    PUT    /admin/v1/archive                  admin       starts the archive; DELETE stops it
     any    /client/v4/...                     varies      see `cloudflare/route_table.py`
 """
 
@@ -64,6 +65,7 @@ from kvp2p.server.api.admin.accounts import (
     account_info,
     all_accounts,
 )
+from kvp2p.server.api.admin.archive import AdminArchive, archive_samples, archive_status
 from kvp2p.server.api.admin.authority import AdminAuthority
 from kvp2p.server.api.admin.cluster import AdminCluster
 from kvp2p.server.api.admin.edges import AdminEdges, EdgeSurvey
@@ -125,7 +127,7 @@ class Api:
         edges = AdminEdges(permissions, node, self.edges)
         accounts, tokens = AdminAccounts(permissions, node), AdminTokens(permissions, node)
         cluster, journal = AdminCluster(permissions, node), JournalRoutes(permissions, node)
-        authority = AdminAuthority(permissions, node)
+        authority, archive = AdminAuthority(permissions, node), AdminArchive(permissions, node)
         namespaces = AdminNamespaces(permissions, node)
         join_tokens = AdminJoinTokens(permissions, node)
         nodes = AdminNodes(
@@ -218,6 +220,11 @@ class Api:
             route(
                 "/admin/v1/authority/rotate", POST=(authority.rotate, audit_log.ROTATE_AUTHORITY)
             ),
+            route(
+                "/admin/v1/archive",
+                PUT=(archive.start, audit_log.START_ARCHIVE),
+                DELETE=(archive.stop, audit_log.STOP_ARCHIVE),
+            ),
             cloudflare_routes(self._replica, node, self.endpoints),
         ]
         handlers: dict[Any, Any] = {
@@ -247,6 +254,8 @@ class Api:
         self._permissions.require_for_node(request, Permission.READ)
         samples = await self._query_node("metrics", dict[str, Any])
         samples |= await self.edges.samples()
+        with self._replica.view() as view:
+            samples |= {} if view.is_edge else archive_samples(view.transaction)
         samples[CERTIFICATE_EXPIRY] = self._earliest_expiry(samples.get(CERTIFICATE_EXPIRY)) or 0
         try:
             return Response(exposition(samples), media_type=CONTENT_TYPE_LATEST)
@@ -271,6 +280,7 @@ class Api:
         status = await self._query_node("status", NodeStatus)
         known = self._replica.namespaces()
         with self._replica.view() as view:
+            status.archive = archive_status(view.transaction)
             status.accounts = [account_info(view, one) for one in all_accounts(view)]
             for one in known:
                 totals = view.transaction.totals(one.namespace)

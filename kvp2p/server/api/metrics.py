@@ -311,6 +311,18 @@ METRIC_HELP: Final = {
         "On the leader: edges that have writes which the cluster has lost with a new epoch."
     ),
     "kvp2p_api_forgotten_edges_total": "Silent edges that this node has removed as the leader.",
+    # --- the archive
+    "kvp2p_archive_enabled": "1 if the cluster has an archive.",
+    "kvp2p_archive_age_seconds": (
+        "The age of the oldest write that a restore would lack. 0 if the archive has all writes."
+    ),
+    "kvp2p_archive_failing": "1 while requests to the bucket fail. `kvp2p status` says why.",
+    "kvp2p_archive_earliest_timestamp_seconds": "The earliest time that a restore can reach.",
+    "kvp2p_archive_gaps": "Periods within the retention that a restore cannot reach.",
+    "kvp2p_archive_stored_bytes": "About how much this epoch has in the bucket.",
+    "kvp2p_archive_backlog_bytes": (
+        "What this node keeps until it is uploaded. At `backlog_bytes_max`, a gap follows."
+    ),
     # --- tokens and the audit log
     "kvp2p_token_refused_requests_total": (
         "Requests that were refused because their token was over its limit, or used from an address"

@@ -42,6 +42,7 @@ ERROR_STATUSES: Final[dict[str, ErrorStatus]] = {
     "bad_query": ErrorStatus(400, "a query parameter is unknown or invalid"),
     "bad_namespace": ErrorStatus(400, "the title or id of a namespace is invalid"),
     "bad_request": ErrorStatus(400, "a header or the body is invalid"),
+    "bad_archive": ErrorStatus(400, "the member cannot use this bucket or key for the archive"),
     "malformed_request": ErrorStatus(400, "the request is not valid HTTP"),
     "bad_expiry": ErrorStatus(400, "the expiry is invalid, or less than 60 s away"),
     "namespace_limit": ErrorStatus(400, "no more namespaces can be created"),

@@ -11,6 +11,7 @@ NODE_DRAIN_SECONDS.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 
 import structlog
@@ -19,6 +20,7 @@ from msgspec import structs
 
 from kvp2p.client.admin_documents import NodeStatus
 from kvp2p.core.data.messages import Member
+from kvp2p.core.transaction.backlog import archive_of
 from kvp2p.net.link_security import EdgeHandover
 from kvp2p.net.mesh import Mesh
 from kvp2p.server.audit.audit_log import BEGIN_TO_LEAD, STOP_LEADING, AuditLog
@@ -32,12 +34,16 @@ from kvp2p.server.node.token_recovery import TokenRecovery
 from kvp2p.server.node.write_tracing import WriteTracer
 from kvp2p.server.unix_socket.node_server import MemberServer
 from kvp2p.store.checks.damaged_tail import drop_damaged_tail
+from kvp2p.store.lmdb_store import LmdbStore
 
 log = structlog.get_logger("kvp2p.node")
 
 
-def run(config: NodeConfig, process: ChildProcess, edges: EdgeHandover) -> None:
-    """Run the node until SIGTERM. The working directory must be the node's data directory."""
+def run(config: NodeConfig, process: ChildProcess, edges: EdgeHandover, archive: int) -> None:
+    """Run the node until SIGTERM. The working directory must be the node's data directory.
+
+    `archive` is the eventfd that starts the archiver.
+    """
     with node_process(config, process) as facts:
         if damage := drop_damaged_tail(facts.store):
             log.error(
@@ -46,10 +52,12 @@ def run(config: NodeConfig, process: ChildProcess, edges: EdgeHandover) -> None:
                 advice="this node has dropped the rest of its tail, and does not count as a voter "
                 "until it has caught up; run `kvp2p scrub`, and check the disk",
             )
-        trio.run(_serve, process, facts, edges)
+        trio.run(_serve, process, facts, edges, archive)
 
 
-async def _serve(process: ChildProcess, facts: ProcessFacts, edges: EdgeHandover) -> None:
+async def _serve(
+    process: ChildProcess, facts: ProcessFacts, edges: EdgeHandover, archive: int
+) -> None:
     config, store, clock, audit = facts.config, facts.store, facts.clock, facts.audit
     with store.read() as txn:
         identity = txn.identity
@@ -117,12 +125,21 @@ async def _serve(process: ChildProcess, facts: ProcessFacts, edges: EdgeHandover
         await nursery.start(server.run, SOCKET_FILE)
         nursery.start_soon(certificates.run, mesh)
         nursery.start_soon(facts.run)
+        nursery.start_soon(_start_archiver_when_needed, store, archive)
         log.info("node_serving", node_id=identity.node.hex(), mesh_url=config.mesh_url)
         process.announce_ready()
         await drain.requested.wait()
         await driver.stop(NODE_DRAIN_SECONDS)
         leadership.end()
         nursery.cancel_scope.cancel()
+
+
+async def _start_archiver_when_needed(store: LmdbStore, archive: int) -> None:
+    while True:
+        with store.read() as txn:
+            if archive_of(txn) is not None:
+                os.eventfd_write(archive, 1)
+        await trio.sleep(status.CHECK_SECONDS)
 
 
 class LeadershipRecord:

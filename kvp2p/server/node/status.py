@@ -351,6 +351,7 @@ def node_process(
     with LmdbStore.open(STORE_DIRECTORY, map_bytes=config.store.map_bytes) as store:
         store.reader_check()
         store.history_bytes_max = config.store.history_bytes_max
+        store.backlog_bytes_max = config.store.backlog_bytes_max
         with store.read() as txn:
             name = txn.identity.name
             if is_edge != (txn.enrolment is not None):

@@ -54,6 +54,7 @@ from kvp2p.server.config import (
     CA_FILE,
     CONFIG_FILE,
     STORE_DIRECTORY,
+    NodeConfig,
     build_config,
     put_setting,
     toml_value,
@@ -182,6 +183,21 @@ def _join_as_edge(name: str, edge: NewEdge) -> tuple[Welcome, Enrolment]:
     )
 
 
+def checked_settings(
+    directory: Path, name: str, settings: Mapping[str, object]
+) -> tuple[NodeConfig, dict[str, object]]:
+    """Return the configuration of a new node, and the settings that are not None.
+
+    Raises ConfigError if the name or a setting is invalid.
+    """
+    _require_name("node", name)
+    given = {key: value for key, value in settings.items() if value is not None}
+    document: dict[str, object] = {}
+    for key, value in given.items():
+        put_setting(document, key, value, f"node {name}")
+    return with_address(build_config(directory, document, f"node {name}")), given
+
+
 def _create(
     directory: Path,
     name: str,
@@ -189,15 +205,10 @@ def _create(
     cluster: NewCluster | JoinToken | NewEdge,
 ) -> Created:
     directory = directory.absolute()
-    _require_name("node", name)
-    given = {key: value for key, value in settings.items() if value is not None}
-    document: dict[str, object] = {}
-    for key, value in given.items():
-        put_setting(document, key, value, f"node {name}")
-    config = with_address(build_config(directory, document, f"node {name}"))
+    config, given = checked_settings(directory, name, settings)
     node, private_key = NodeId(secrets.token_bytes(ID_BYTES)), create_private_key()
     with new_directory(directory) as new:
-        _write_settings(new / CONFIG_FILE, name, given)
+        write_settings(new / CONFIG_FILE, name, given)
         master = None if config.master_key is None else read_master_key(config.master_key, new)
         # Join after all checks, because that uses the token.
         enrolment = None
@@ -245,7 +256,7 @@ def new_directory(directory: Path) -> Iterator[Path]:
     removed after every error.
     """
     directory = directory.absolute()
-    _require_unused(directory)
+    require_unused(directory)
     new = directory.with_name(f".{directory.name}.new-{secrets.token_hex(4)}")
     try:
         new.mkdir(parents=True, mode=0o700)
@@ -260,7 +271,8 @@ def new_directory(directory: Path) -> Iterator[Path]:
         shutil.rmtree(new, ignore_errors=True)
 
 
-def _require_unused(directory: Path) -> None:
+def require_unused(directory: Path) -> None:
+    """Raise ConfigError unless a directory is missing or empty."""
     if not directory.exists():
         return
     if not directory.is_dir():
@@ -287,7 +299,8 @@ def settings_text(name: str, given: Mapping[str, object]) -> str:
     return "\n".join(lines) + "\n"
 
 
-def _write_settings(path: Path, name: str, given: Mapping[str, object]) -> None:
+def write_settings(path: Path, name: str, given: Mapping[str, object]) -> None:
+    """Write `kvp2p.toml` durably."""
     with path.open("w", encoding="utf-8") as file:
         file.write(settings_text(name, given))
         file.flush()

@@ -40,13 +40,15 @@ from kvp2p.store.encryption.master_key import read_master_key
 # because writes need it. The supervisor imports each module before it forks. So the children share
 # the memory of the imported code, and a restarted child is ready in milliseconds. Only the api
 # process imports large libraries after its fork, while the other children already work. The
-# publisher starts only when an edge connects, and imports its modules itself.
+# publisher starts only when an edge connects, and the archiver only if there is an archive. They
+# import their modules themselves.
 CHILD_MODULES = {
     "node": "kvp2p.server.node.main",
     "edge": "kvp2p.server.node.edge_main",
     "gateway": "kvp2p.server.gateway.main",
     "api": "kvp2p.server.api.main",
     "publisher": "kvp2p.server.publisher.main",
+    "archiver": "kvp2p.server.archiver.main",
 }
 
 
@@ -107,21 +109,28 @@ def _run_at(config: NodeConfig, *, follows_address: bool) -> int | None:
             specs = edge_specs(config, stack.enter_context(api), follows_address=follows_address)
         else:
             edges = stack.enter_context(closing(EdgeHandover()))
-            specs = child_specs(config, edges, follows_address=follows_address)
+            archive = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+            stack.callback(os.close, archive)
+            specs = child_specs(config, edges, archive, follows_address=follows_address)
         supervisor = Supervisor(specs, Path(PIDS_FILE))
         status = supervisor.run()
     return None if supervisor.must_start_again else status
 
 
 def child_specs(
-    config: NodeConfig, edges: EdgeHandover, *, follows_address: bool = False
+    config: NodeConfig, edges: EdgeHandover, archive: int, *, follows_address: bool = False
 ) -> list[ChildSpec]:
-    """Return the child processes of a node: node process, gateways, api process, publisher."""
+    """Return the child processes of a member. The node process starts the publisher through
+    `edges`, and the archiver through the eventfd `archive`.
+    """
     rates = SharedRates()  # a limit of a token holds for all processes together
     api = _spec(config, "api", "api", rates, follows_address)
     publisher = _spec(config, "publisher", "publisher", rates, edges)
     publisher = replace(publisher, prepare=lambda: None, starts_on=edges.fileno())
-    return [_spec(config, "node", "node", edges), *_gateways(config, rates), api, publisher]
+    archiver = _spec(config, "archiver", "archiver", archive)
+    archiver = replace(archiver, prepare=lambda: None, starts_on=archive)
+    node = _spec(config, "node", "node", edges, archive)
+    return [node, *_gateways(config, rates), api, publisher, archiver]
 
 
 def edge_specs(

@@ -14,7 +14,6 @@ from kvp2p.server.config import CONFIG_FILE, load_config
 from kvp2p.server.listeners import with_address
 from kvp2p.server.supervisor.data_directory import create_cluster, create_edge, create_member
 from scripts.programs.cluster.ports import choose_ports
-from tests.server.supervisor.restored_copy import restored_copy
 from tests.system.disks.nodes import ROOT, Answer, request
 from tests.waiting import WAIT_S, wait_until
 
@@ -143,9 +142,16 @@ class EdgeCluster:
         return member
 
     def restore(self, name: str, mesh_port: int) -> Served:
-        """Return a node that is restored with the present data. It does not run yet."""
-        settings = {**_ports(), "mesh_port": mesh_port, "gateways": 1}
-        restored_copy(self.member.directory, self._directory / name, settings)
+        """Return a node that is restored from an archive of the present data. It does not run."""
+        url, key = (self._directory / f"{name}-bucket").as_uri(), f"file:{self._directory}/key"
+        ports = ("--data-port", str(choose_ports(1)[0]), "--mesh-port", str(mesh_port))
+        for command in (
+            ("archive", "start", url, "--key", key),
+            ("archive", "stop", "--yes"),
+            ("restore", url, str(self._directory / name), "--key", key, *ports),
+        ):
+            done = self.member.command(*command)
+            assert done.returncode == 0, done.stderr
         restored = Served(self._directory / name, self.member.token)
         self._stack.callback(restored.stop)
         return restored

@@ -17,7 +17,7 @@ const TEXT_BYTES_MAX = 1024; // of a longer value, the preview shows only the si
 const EXPIRES_SOON_MS = 60_000; // a node stores no value that expires sooner
 const OTHER_WAYS =
   "Nothing was changed. Another member may have more history. Or use the archive: " +
-  "`kvp2p export --at` with `--archive`, then `kvp2p import --replace`";
+  "`kvp2p export --at` with `--from-archive`, then `kvp2p import --replace`";
 
 export async function undoKeys(namespace, prefix) {
   const amount = input({ type: "number", name: "amount", min: 1, value: 10, required: true });

@@ -1,0 +1,324 @@
+"""`kvp2p archive`: start, check and stop the archive. Also what other commands need to read it.
+
+Decides: `archive start` creates a key file that does not exist. No other command does.
+Keeps true: only `archive start` sends the key to a node. `archive verify` reads the bucket from
+this machine, with the operator's key, as a restore would.
+"""
+
+from __future__ import annotations
+
+import os
+import secrets
+import shlex
+import sys
+import time
+from collections.abc import Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Final
+
+import typer
+
+from kvp2p.cli.commands.local_node import absolute_key_file
+from kvp2p.cli.failures import DAMAGED, NOT_FOUND, NOT_WELL, Failure, usage
+from kvp2p.cli.output import byte_progress, confirm, exit_code_kept, say
+from kvp2p.cli.session import Session, Yes, print_json, report, with_session
+from kvp2p.cli.standard_streams import exiting_on_signals
+from kvp2p.cli.times import parse_past_time
+from kvp2p.client.admin_documents import ArchiveStatus
+from kvp2p.client.status.archive import archive_problem, describe_archive
+from kvp2p.client.status.wording import counted, shown_size, shown_time
+from kvp2p.core.errors import ArchiveError, BucketError, ConfigError, MasterKeyError
+from kvp2p.core.ids import Version, version_ms
+from kvp2p.core.limits import ARCHIVE_RETENTION_SECONDS_MAX
+
+if TYPE_CHECKING:
+    from kvp2p.server.archiver.reader import ArchiveReader, RestoredState
+    from kvp2p.store.reads.replica import Replica
+
+_DAY_SECONDS: Final = 86_400
+_START_SECONDS_MAX: Final = 60.0  # for the check of the bucket, and again for the first snapshot
+_KEY_FORMS: Final = "file:PATH|environment:NAME|command:TEXT"
+_RENEW: Final = "For a new snapshot, run `kvp2p archive stop`, and then `kvp2p archive start`."
+_KEY_HELP: Final = "Where the key of the archive is: 64 hex digits."
+
+ArchiveKey = Annotated[str | None, typer.Option("--key", metavar=_KEY_FORMS, help=_KEY_HELP)]
+ArchiveEpoch = Annotated[
+    str | None,
+    typer.Option("--epoch", metavar="ID", help="Which epoch to read, if the archive has several."),
+]
+
+
+@with_session
+def start(
+    session: Session,
+    bucket: Annotated[
+        str,
+        typer.Argument(metavar="URL", help="s3://, gs:// or az://BUCKET/PREFIX, or file:///PATH."),
+    ],
+    key: Annotated[str, typer.Option("--key", metavar=_KEY_FORMS, help=_KEY_HELP)],
+    retention_days: Annotated[
+        int | None,
+        typer.Option(
+            min=1,
+            max=ARCHIVE_RETENTION_SECONDS_MAX // _DAY_SECONDS,
+            metavar="DAYS",
+            help="How far back a restore can go. [default: 30, or unchanged]",
+        ),
+    ] = None,
+) -> None:
+    """Upload all data to an object store, and then each write within about a second.
+
+    Everything is encrypted with the key. If its file does not exist, this command creates it.
+    Keep a copy away from the cluster: without it, the archive cannot be read.
+
+    Each member takes the credentials from its own environment: for S3, AWS_ACCESS_KEY_ID,
+    AWS_SECRET_ACCESS_KEY, AWS_REGION and AWS_ENDPOINT_URL. A directory must be the same one at
+    all members, for example on a network disk. Run the command again to change the retention.
+
+    Examples:
+      kvp2p archive start s3://bucket/kv --key file:archive.key
+      kvp2p archive start file:///mnt/nas/kv --key file:archive.key --retention-days 7
+    """
+    from kvp2p.server.archiver.bucket import checked_url
+
+    try:
+        bucket = checked_url(bucket)
+    except ArchiveError as error:
+        usage(str(error))
+    if session.status().archive is None:
+        _create_key_file(key)
+    asked = {
+        "url": bucket,
+        "key": _read_key(key).hex(),
+        "key_place": key_place(key),
+        "retention_s": retention_days and retention_days * _DAY_SECONDS,
+    }
+    replace(session, timeout_s=_START_SECONDS_MAX).api("PUT", "/archive", asked)
+    found, until = _status(session), time.monotonic() + _START_SECONDS_MAX
+    with byte_progress("uploading") as on_progress:
+        total = session.status().store_bytes  # compression makes the snapshot smaller
+        while found.needs_snapshot and not found.problem and time.monotonic() < until:
+            on_progress(found.stored_bytes, max(total, found.stored_bytes))
+            time.sleep(0.2)
+            found = _status(session)
+    _show(session, found)
+
+
+@with_session
+def status(session: Session) -> None:
+    """Show how far back the archive reaches, how current it is, and how large.
+
+    Exit codes: 0 it is current; 1 there is none, it fails, or it is over 10 s behind.
+
+    Example:
+      kvp2p archive status
+    """
+    found = _status(session)
+    code = NOT_WELL if archive_problem(found) else 0
+    with exit_code_kept(code, "the status of the archive could not be printed"):
+        _show(session, found)
+    raise typer.Exit(code)
+
+
+@with_session
+def verify(session: Session, key: ArchiveKey = None) -> None:
+    """Restore the archive into a temporary directory, and compare its state hash.
+
+    This machine needs the credentials of the bucket, the key, and room in TMPDIR for all data.
+    By default, the key is read from the place that `archive start` was given.
+
+    Exit codes: 0 equal; 1 objects are missing or damaged, or the hashes differ; 3 the bucket or
+    the cluster cannot be reached.
+
+    Example:
+      kvp2p archive verify
+    """
+    from kvp2p.server.archiver.reader import NEWEST_MS
+    from kvp2p.server.archiver.restore import open_archive
+
+    found = _status(session)
+    if found.needs_snapshot:
+        raise Failure(DAMAGED, "incomplete", archive_problem(found), "Try again later.")
+    # Never run a command that a node has named.
+    stored = None if found.key_place.startswith("command:") else found.key_place
+    reader = _open_reader(found.url, key or stored)
+    upto = Version(bytes.fromhex(found.position))
+    folder = f"{session.health.cluster_id}-{found.epoch}/"
+    try:
+        with exiting_on_signals(), byte_progress("restoring") as on_progress:
+            replica, state = open_archive(reader, folder, NEWEST_MS, on_progress, upto)
+    except BucketError:
+        raise
+    except ArchiveError as error:
+        raise Failure(DAMAGED, "damaged", str(error), _RENEW) from error
+    replica.close()
+    # A member that is still catching up records no hash. The restore has then compared the last one
+    # that the log has.
+    if state.position != upto or found.data_hash not in ("", state.data_hash):
+        raise Failure(
+            DAMAGED,
+            "damaged",
+            f"the archive leads to the state hash {state.data_hash} at "
+            f"{shown_time(version_ms(state.position))}, but the cluster had {found.data_hash} at "
+            f"{shown_time(found.latest_ms)}",
+            _RENEW,
+        )
+    if state.detours:
+        message = f"{state.detours[0]}. Other objects lead to the right state"
+        raise Failure(DAMAGED, "damaged", message, _RENEW)
+    report(
+        session,
+        {"at_ms": found.latest_ms, "keys": state.keys, "state_hash": state.data_hash},
+        f"Restored {counted(state.keys, 'key')} as of {shown_time(found.latest_ms)}. The state "
+        f"hash, {state.data_hash[:8]}, is the one that the cluster had.",
+    )
+
+
+@with_session
+def stop(session: Session, yes: Yes = False) -> None:
+    """Stop the archive. Its objects stay in the bucket, and can still be restored.
+
+    Example:
+      kvp2p archive stop
+    """
+    found = _status(session)
+    if not yes:
+        confirm(f"Stop uploading to {found.url}?", "the archive goes on")
+    session.api("DELETE", "/archive")
+    text = f"Stopped. {found.url} keeps its {shown_size(found.stored_bytes)} until you delete them."
+    report(session, {"url": found.url}, text)
+
+
+def _status(session: Session) -> ArchiveStatus:
+    node = session.status()
+    if node.role == "edge":
+        raise Failure(NOT_FOUND, "member_required", "an edge does not know the archive")
+    if node.archive is None:
+        advice = "To start one: kvp2p archive start --help"
+        raise Failure(NOT_FOUND, "no_archive", "the cluster has no archive", advice)
+    return node.archive
+
+
+def _show(session: Session, found: ArchiveStatus) -> None:
+    if session.as_json:
+        print_json(found)
+        return
+    sys.stdout.writelines(f"{name:<10} {text}\n" for name, text in describe_archive(found))
+    if problem := archive_problem(found):
+        say(problem)
+
+
+def restore_from_archive(
+    url: str,
+    key: str | None,
+    at: str | None,
+    epoch: str | None,
+    directory: Path,
+    name: str,
+    settings: Mapping[str, object],
+    *,
+    as_json: bool,
+) -> None:
+    """Do the work of `kvp2p restore` for an archive."""
+    from kvp2p.server.archiver.restore import restore_archive
+
+    reader, at_ms = _open_reader(url, key), _time_to_restore(at)
+    folder = reader.choose_epoch(epoch, at_ms)
+    if at is not None and not as_json:
+        say(f"Restoring the state at {shown_time(at_ms)}. To continue later, give --at this time.")
+    with byte_progress("restoring") as on_progress:
+        state = restore_archive(
+            reader, folder, at_ms, directory, name, settings, key_place(key or ""), on_progress
+        )
+    _say_detours(state)
+    last_ms = version_ms(state.position)
+    if as_json:
+        found = {"at_ms": last_ms, "position": state.position.hex(), "keys": state.keys}
+        print_json({"directory": str(directory.absolute()), **found})
+        return
+    say(
+        f"Restored {directory.absolute()}: {counted(state.keys, 'key')}, with the writes up to "
+        f"{shown_time(last_ms)}. The node leads a new epoch, with its own folder in the bucket."
+    )
+    say(f"Next: kvp2p serve --dir {shlex.quote(str(directory))}")
+    say(
+        "Then add members with `kvp2p join-token create`. If the cluster has edges, run "
+        "`kvp2p edge adopt`. Tokens that were revoked after the restored time work again."
+    )
+
+
+def read_archive(url: str, key: str | None, at: str | None, epoch: str | None) -> Replica:
+    """Return a reader of the keys that an archive has at a time. The caller closes it."""
+    from kvp2p.server.archiver.restore import open_archive
+
+    reader, at_ms = _open_reader(url, key), _time_to_restore(at)
+    folder = reader.choose_epoch(epoch, at_ms)
+    with byte_progress("restoring") as on_progress:
+        replica, state = open_archive(reader, folder, at_ms, on_progress)
+    _say_detours(state)
+    say(f"The archive, with the writes up to {shown_time(version_ms(state.position))}")
+    return replica
+
+
+# --- for all commands that read an archive
+
+
+def key_place(key: str) -> str:
+    """Return where a key is, for the row of the archive. A command may contain a password."""
+    return "" if key.startswith("command:") else absolute_key_file(key) or ""
+
+
+def _create_key_file(key: str) -> None:
+    kind, _, path = key.partition(":")
+    if kind != "file" or path in ("", "-") or os.path.lexists(path):
+        return
+    from kvp2p.store.atomic_file import replace_atomically, sync_directory
+
+    try:
+        with replace_atomically(Path(path), is_secret=True) as file:
+            file.write(secrets.token_hex(32).encode() + b"\n")
+        sync_directory(Path(path).absolute().parent)
+    except OSError as error:
+        usage(f"the key file {path} cannot be created: {error.strerror}")
+    say(f"Created the key {path}. Keep a copy away from the cluster: a restore needs it.")
+
+
+def _read_key(key: str | None) -> bytes:
+    """Return the key of an archive from the place that --key names. Raises Failure."""
+    from kvp2p.store.encryption.master_key import read_master_key
+
+    forms = "file:PATH, environment:NAME or command:TEXT"
+    if not key:
+        usage(f"say with --key where the key of the archive is: {forms}")
+    try:
+        return read_master_key(absolute_key_file(key) or "", Path()).key
+    except ConfigError:
+        usage(f"--key must be {forms}; it cannot be the key itself")
+    except MasterKeyError as error:
+        text = str(error).replace("master key", "archive key")
+        usage(text.replace("the setting master_key", "--key").replace(" in kvp2p.toml", ""))
+
+
+def _open_reader(url: str, key: str | None) -> ArchiveReader:
+    """Return a reader of the archive at a URL. Raises Failure."""
+    from kvp2p.server.archiver.bucket import ObjectStoreBucket
+    from kvp2p.server.archiver.reader import ArchiveReader
+
+    try:
+        return ArchiveReader(ObjectStoreBucket(url), _read_key(key))
+    except ArchiveError as error:
+        usage(str(error))
+
+
+def _time_to_restore(at: str | None) -> int:
+    """Return the time that --at names, or one after all writes. Raises Failure."""
+    from kvp2p.server.archiver.reader import NEWEST_MS
+
+    return NEWEST_MS if at is None else parse_past_time(at)
+
+
+def _say_detours(state: RestoredState) -> None:
+    """Report the damaged objects that a restore has done without."""
+    for detour in state.detours:
+        say(f"Warning: {detour}. Other objects have led to the same state.")

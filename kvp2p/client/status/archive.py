@@ -1,0 +1,41 @@
+"""What is to say about the archive of a cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from kvp2p.client.admin_documents import ArchiveStatus
+from kvp2p.client.status.wording import shown_duration, shown_size, shown_time
+
+AGE_WARNING_MS: Final = 10_000  # longer than another member needs to take over
+
+
+def archive_problem(archive: ArchiveStatus) -> str:
+    """Return the sentences about an archive that fails or is behind, or "" if it works."""
+    age = shown_duration(archive.age_ms)
+    if archive.problem:
+        behind = f", and is {age} behind" if archive.age_ms else ""
+        return f"The archive fails{behind}. At {archive.problem}."
+    if archive.needs_snapshot:
+        what = f"lacks the last {age}" if archive.earliest_ms else "cannot be restored"
+        return f"The archive {what} until its snapshot is uploaded."
+    if archive.age_ms > AGE_WARNING_MS:
+        return (
+            f"The archive is {age} behind. The bucket is slow, or the cluster has no leader. See "
+            f"the log of {archive.uploader or 'the leader'}."
+        )
+    return ""
+
+
+def describe_archive(archive: ArchiveStatus) -> Iterator[tuple[str, str]]:
+    """Yield the lines of `kvp2p archive status`: a name and a text."""
+    yield "archive", f"{archive.url}, epoch {archive.epoch}"
+    retention = f"(retention: {shown_duration(1_000 * archive.retention_s)})"
+    yield "from", f"{shown_time(archive.earliest_ms) if archive.earliest_ms else '-'}  {retention}"
+    age = f"{shown_duration(archive.age_ms)} behind" if archive.age_ms else "it has all writes"
+    yield "to", f"{shown_time(archive.latest_ms)}  ({age})" if archive.latest_ms else "-"
+    for before_ms, after_ms in archive.gaps:
+        yield "gap", f"between {shown_time(before_ms)} and {shown_time(after_ms)}"
+    yield "size", f"about {shown_size(archive.stored_bytes)}"
+    yield "uploader", archive.uploader or "-"

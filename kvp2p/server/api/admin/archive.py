@@ -1,0 +1,197 @@
+"""The archive of the cluster: its routes, its status and its metrics.
+
+Decides: which buckets and keys `archive start` accepts.
+Keeps true
+* An archive starts only after this member has listed, written, read and deleted an object.
+* Status and metrics come from the store. So they show the age even if no member uploads.
+* The key of the archive is in no response and in no log.
+"""
+
+from __future__ import annotations
+
+import secrets
+import time
+from collections.abc import Callable
+from typing import Annotated, Final
+
+import msgspec
+import trio
+from msgspec import Meta, Struct, structs
+from starlette.requests import Request
+from starlette.responses import Response
+
+from kvp2p.client.admin_documents import ArchiveStatus
+from kvp2p.core.archive.uploader import progress_of, waiting_since_ms
+from kvp2p.core.data.archive_row import ARCHIVE_KEY, ArchiveRow, archive_put
+from kvp2p.core.data.entry import is_value, row_version
+from kvp2p.core.data.operations import Acknowledge, Delete, Operation, Put
+from kvp2p.core.data.system_rows import Permission
+from kvp2p.core.errors import ArchiveError, RequestError
+from kvp2p.core.ids import SYSTEM_NAMESPACE, ClusterId, version_ms
+from kvp2p.core.limits import (
+    ARCHIVE_RETENTION_SECONDS_DEFAULT,
+    ARCHIVE_RETENTION_SECONDS_MAX,
+    ARCHIVE_RETENTION_SECONDS_MIN,
+    URL_CHARS_MAX,
+)
+from kvp2p.core.transaction.backlog import archive_of
+from kvp2p.core.transaction.store_port import ReadTransaction
+from kvp2p.server.api.admin.permissions import ClusterPermissions
+from kvp2p.server.api.guard import guarded, submit_write
+from kvp2p.server.api.json_responses import json_response, read_object, require_acked
+from kvp2p.server.unix_socket.node_client import NodeClient
+
+_PROBE_SECONDS_MAX: Final = 40.0  # the first PUT to a new SeaweedFS takes 15 s
+_ATTEMPTS_MAX: Final = 4  # the uploader changes the row once a second
+_Retention = Annotated[
+    int, Meta(ge=ARCHIVE_RETENTION_SECONDS_MIN, le=ARCHIVE_RETENTION_SECONDS_MAX)
+]
+
+
+class _ArchiveRequest(Struct, forbid_unknown_fields=True):
+    url: str
+    key: Annotated[str, Meta(pattern=r"^[0-9a-fA-F]{64}\Z")]
+    retention_s: _Retention | None = None
+    key_place: Annotated[str, Meta(max_length=URL_CHARS_MAX)] = ""
+
+
+class AdminArchive:
+    """The route /admin/v1/archive."""
+
+    def __init__(self, permissions: ClusterPermissions, node: NodeClient) -> None:
+        self._permissions = permissions
+        self._node = node
+
+    async def start(self, request: Request) -> Response:
+        """Start the archive, or change its retention. Return its status."""
+        from kvp2p.server.archiver.bucket import archive_key_of, checked_url, sealed_archive_key
+
+        with self._permissions.view(request, Permission.ADMIN) as (view, _):
+            cluster, credentials = view.transaction.identity.cluster, view.transaction.credentials
+        assert credentials is not None, "`kvp2p init` has created them"
+
+        def changed(txn: ReadTransaction) -> Put:
+            row, archive = txn.row(SYSTEM_NAMESPACE, ARCHIVE_KEY), archive_of(txn)
+            if archive is None:
+                sealed = sealed_archive_key(credentials.cluster_key, key)
+                archive = ArchiveRow(url, sealed, ARCHIVE_RETENTION_SECONDS_DEFAULT)
+            elif archive.url != url or archive_key_of(credentials.cluster_key, archive) != key:
+                other = "with another key" if archive.url == url else f"in {archive.url}"
+                raise ArchiveError(
+                    f"the cluster already has an archive {other}. To replace it, run "
+                    "`kvp2p archive stop` first, and use a new prefix"
+                )
+            retention_s = asked.retention_s or archive.retention_s
+            archive = structs.replace(archive, retention_s=retention_s, key_place=asked.key_place)
+            return archive_put(archive, row_version(row) if row and is_value(row) else None)
+
+        try:
+            asked = msgspec.convert(await read_object(request), _ArchiveRequest)
+            url, key = checked_url(asked.url), bytes.fromhex(asked.key)
+            guarded(request).subject = url
+            with self._permissions.replica.view() as view:
+                changed(view.transaction)  # refuse before a request reaches the bucket
+            with trio.fail_after(_PROBE_SECONDS_MAX):
+                await trio.to_thread.run_sync(_probe, url, key, cluster, abandon_on_cancel=True)
+            await self._write(request, changed)
+        except msgspec.ValidationError as error:
+            message = f"invalid settings of an archive: {error}; see docs/http-api.md"
+            raise RequestError("bad_request", message) from error
+        except trio.TooSlowError as error:
+            message = "the bucket answers too slowly. Check the object store, and try again"
+            raise RequestError("bad_archive", message) from error
+        except ArchiveError as error:
+            raise RequestError("bad_archive", str(error)) from error
+        with self._permissions.replica.view() as view:
+            return json_response({"archive": archive_status(view.transaction)})
+
+    async def stop(self, request: Request) -> Response:
+        """Stop the archive. Its objects stay in the bucket."""
+        self._permissions.require(request, Permission.ADMIN)
+        await self._write(request, lambda _: Delete(SYSTEM_NAMESPACE, ARCHIVE_KEY))
+        return Response(status_code=204)
+
+    async def _write(self, request: Request, make: Callable[[ReadTransaction], Operation]) -> None:
+        for attempts_left in reversed(range(_ATTEMPTS_MAX)):
+            with self._permissions.replica.view() as view:
+                operation = make(view.transaction)
+            outcome = await submit_write(
+                request, self._node, [operation], acknowledge=Acknowledge.MAJORITY
+            )
+            if outcome.code != "precondition_failed" or not attempts_left:
+                require_acked(outcome)
+                return
+            await self._node.read_index()
+
+
+def _probe(url: str, key: bytes, cluster: ClusterId) -> None:
+    """Raise ArchiveError unless this cluster can keep its archive in a bucket."""
+    from kvp2p.server.archiver.bucket import ObjectStoreBucket, directory_of
+    from kvp2p.server.archiver.reader import ArchiveReader
+
+    if (directory := directory_of(url)) is not None:
+        try:
+            directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        except OSError as error:
+            message = f"{directory} cannot be created: {error.strerror}. Choose another directory"
+            raise ArchiveError(message) from error
+    bucket = ObjectStoreBucket(url)
+    reader = ArchiveReader(bucket, key, pauses_s=(0.2, 0.5))
+    for folder, (owner, _) in reader.epochs().items():
+        if owner != cluster.hex():
+            raise ArchiveError(
+                f"{url} has the archive of another cluster, {owner}. Choose another prefix. To get "
+                "its data back, use `kvp2p restore`"
+            )
+        reader.check_key(folder)
+
+    def put() -> str:
+        bucket.put(name := f"probe-{secrets.token_hex(8)}", name.encode())
+        return name
+
+    name = reader.repeated(put)
+    is_stored = bucket.get(name, 0) == name.encode()
+    bucket.delete([name])
+    if not is_stored:
+        raise ArchiveError(f"{url} does not return what was stored. Use another object store")
+
+
+def archive_status(txn: ReadTransaction) -> ArchiveStatus | None:
+    """Return the status of the archive as this member knows it, or None if there is none."""
+    archive = archive_of(txn)
+    if archive is None:
+        return None
+    progress = progress_of(txn, archive)
+    since_ms, now_ms = waiting_since_ms(txn, progress), time.time_ns() // 1_000_000
+    names = {one.node.hex(): one.name for one in txn.members}
+    return ArchiveStatus(
+        url=archive.url,
+        epoch=progress.epoch,
+        key_place=archive.key_place,
+        retention_s=archive.retention_s,
+        uploader=names.get(archive.uploader, ""),
+        earliest_ms=progress.earliest_ms,
+        latest_ms=progress.earliest_ms and (progress.gap_since_ms or version_ms(progress.uploaded)),
+        needs_snapshot=bool(progress.gap_since_ms),
+        gaps=list(progress.gaps),
+        age_ms=since_ms and max(1, now_ms + txn.clock_offset_ms - since_ms),
+        position=progress.position,
+        data_hash=progress.data_hash,
+        stored_bytes=progress.stored_bytes,
+        backlog_bytes=txn.backlog_bytes,
+        problem=progress.problem,
+    )
+
+
+def archive_samples(txn: ReadTransaction) -> dict[str, float]:
+    """Return the metrics of the archive. All are 0 without one."""
+    status = archive_status(txn) or ArchiveStatus()
+    return {
+        "kvp2p_archive_enabled": int(bool(status.url)),
+        "kvp2p_archive_age_seconds": status.age_ms / 1_000,
+        "kvp2p_archive_failing": int(bool(status.problem)),
+        "kvp2p_archive_earliest_timestamp_seconds": status.earliest_ms / 1_000,
+        "kvp2p_archive_gaps": len(status.gaps),
+        "kvp2p_archive_stored_bytes": status.stored_bytes,
+        "kvp2p_archive_backlog_bytes": status.backlog_bytes,
+    }

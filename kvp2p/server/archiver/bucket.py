@@ -1,0 +1,262 @@
+"""A bucket in an object store, and the encryption of its objects.
+
+Decides: which URLs name a bucket, how long a request may take, and the next step after each error.
+Keeps true
+* Nothing leaves unencrypted. An object can be read only under its own name, so swapped objects are
+  noticed like changed ones.
+* No request is repeated here, and none is conditional.
+In and out: all calls block, so an event loop makes them from threads. Errors are BucketError and
+ObjectDamaged. obstore is imported only when a bucket is opened.
+
+An object: format (1) ‖ fingerprint of the key (8) ‖ salt (24) ‖ AES-256-GCM of its MessagePack,
+compressed with Zstandard. Its key is BLAKE2b of the salt, keyed with the archive's key. So each key
+encrypts one object, and the nonce can be 0. Head and name are authenticated.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from datetime import timedelta
+from hashlib import blake2b
+from pathlib import Path
+from typing import Any, Final, Protocol, TypeVar
+from urllib.parse import unquote, urlsplit
+
+import msgspec
+import zstandard
+from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
+from kvp2p.core.archive.objects import FolderListing
+from kvp2p.core.data.archive_row import ArchiveRow
+from kvp2p.core.errors import ArchiveError, BucketError, BucketRefused, ObjectDamaged
+from kvp2p.core.limits import URL_CHARS_MAX
+from kvp2p.store.atomic_file import sync_directory
+
+# A request may take this long, and a second more for each _SLOWEST_BYTES_PER_SECOND. Guesses.
+REQUEST_SECONDS: Final = 10
+_SLOWEST_BYTES_PER_SECOND: Final = 50_000
+_FORMAT: Final = b"\x01"
+_HEAD_BYTES: Final = 33
+_NONCE: Final = bytes(12)
+_URL: Final = re.compile(r"(s3|gs|az)://[\w.-]+(/[\w.=+-]+)*|file://(/[^/?#]+)+", re.ASCII)
+_CREDENTIALS: Final = (
+    "Check the credentials in the environment, such as AWS_ACCESS_KEY_ID and "
+    "AWS_SECRET_ACCESS_KEY. They need the rights to list, read, write and delete objects"
+)
+# Errors that do not pass by themselves: a pattern in the text of obstore, and the next step.
+_REFUSALS: Final = (
+    ("NoSuchBucket|InvalidBucketName|ContainerNotFound", "Create the bucket, or correct the URL"),
+    (
+        "AuthorizationHeaderMalformed|PermanentRedirect|Received redirect|IllegalLocation",
+        "Set AWS_REGION to the region of the bucket",
+    ),
+    ("RequestTimeTooSkewed", "Correct the clock of this machine"),
+    (
+        "[Qq]uota ?([Ee]xceeded|is reached)|No space|StorageFull|code: 507",
+        "Make room in the bucket, or raise its quota",
+    ),
+    ("code: 40[13]|latest/api/token|token request", _CREDENTIALS),
+    ("Permission denied|Read-only", "Let the user of kvp2p write to this directory"),
+)
+_T = TypeVar("_T")
+
+
+class Bucket(Protocol):
+    """The objects below a URL. Each call may raise BucketError."""
+
+    @property
+    def url(self) -> str: ...
+
+    def put(self, name: str, content: bytes) -> None:
+        """Store an object durably. After an error, it may be stored or not."""
+
+    def get(self, name: str, size: int) -> bytes | None:
+        """Return an object of about `size` bytes, or None if it does not exist."""
+
+    def list(self, folder: str) -> FolderListing:
+        """List a folder: "", or a name that ends with "/". A missing folder is empty."""
+
+    def delete(self, names: Sequence[str]) -> None:
+        """Remove objects, if they exist."""
+
+
+def checked_url(url: str) -> str:
+    """Return the URL of a bucket without a slash at its end. Raises ArchiveError."""
+    url = url.rstrip("/")
+    has_dots = not {".", ".."}.isdisjoint(url.split("/"))
+    if not _URL.fullmatch(url) or has_dots or not url.isprintable() or len(url) > URL_CHARS_MAX:
+        # Do not show the URL: it could have a password.
+        raise ArchiveError(
+            "invalid URL of an archive; use s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, "
+            f"az://CONTAINER/PREFIX or file:///ABSOLUTE/PATH, with at most {URL_CHARS_MAX} "
+            "characters. Credentials and the address of the server belong in the environment"
+        )
+    return url
+
+
+def directory_of(url: str) -> Path | None:
+    """Return the directory that a `file://` URL names, or None for any other URL."""
+    return Path(unquote(urlsplit(url).path)) if url.startswith("file:") else None
+
+
+def request_seconds(size: int) -> int:
+    """Return how long a request with `size` bytes may take. Few different numbers are returned."""
+    return REQUEST_SECONDS << (size // (_SLOWEST_BYTES_PER_SECOND * REQUEST_SECONDS)).bit_length()
+
+
+class ObjectStoreBucket:
+    """A `Bucket` in S3 or a relative, GCS, Azure or a directory. Threads may share it."""
+
+    def __init__(self, url: str) -> None:
+        self.url = checked_url(url)
+        self._directory = directory_of(self.url)
+        self._stores: dict[int, Any] = {}  # by timeout
+
+    def put(self, name: str, content: bytes) -> None:
+        with self._store("write to", len(content)) as store:
+            store.put(name, content, use_multipart=False)
+            if self._directory is not None:  # obstore does not sync files
+                with (self._directory / name).open("rb") as file:
+                    os.fsync(file.fileno())
+                for folder in Path(name).parents:
+                    sync_directory(self._directory / folder)
+
+    def get(self, name: str, size: int) -> bytes | None:
+        with self._store("read from", size) as store, suppress(FileNotFoundError):
+            return bytes(store.get(name).bytes())
+        return None
+
+    def list(self, folder: str) -> FolderListing:
+        with self._store("list") as store:
+            found = store.list_with_delimiter(folder or None)
+        sizes = {one["path"]: one["size"] for one in found["objects"]}
+        return FolderListing([f"{one}/" for one in found["common_prefixes"]], sizes)
+
+    def delete(self, names: Sequence[str]) -> None:
+        with self._store("delete from") as store:
+            try:
+                store.delete(list(names))
+            except FileNotFoundError:  # some stores end at the first missing object
+                for name in names:
+                    with suppress(FileNotFoundError):
+                        store.delete(name)
+        if self._directory is not None:
+            for folder in {Path(name).parent for name in names} - {Path()}:
+                with suppress(OSError):  # it is not empty
+                    (self._directory / folder).rmdir()
+
+    @contextmanager
+    def _store(self, verb: str, size: int = 0) -> Iterator[Any]:
+        """Yield obstore's client. Turn the errors of the block into BucketError."""
+        from obstore.exceptions import BaseError
+
+        # obstore would create the directory again, for example below an empty mount point.
+        if self._directory is not None and not os.path.isdir(self._directory):  # noqa: PTH112
+            raise BucketRefused(
+                f"the directory {self._directory} is missing or cannot be reached. All members "
+                "need the same one: mount it, or correct the URL"
+            )
+        seconds = request_seconds(size)
+        try:
+            if seconds not in self._stores:
+                self._stores[seconds] = self._open(seconds)
+            yield self._stores[seconds]
+        except BaseException as error:
+            # obstore panics at an invalid address, and that exception has no importable class.
+            is_panic = type(error).__name__ == "PanicException"
+            if not (is_panic or isinstance(error, BaseError | OSError | ValueError)):
+                raise
+            raise _explained(f"cannot {verb} {self.url}", str(error)) from error
+
+    def _open(self, seconds: int) -> Any:
+        from obstore.store import LocalStore, from_url
+
+        if self._directory is not None:
+            return LocalStore(self._directory)
+        # Objects are encrypted and requests are signed, so an endpoint may use plain HTTP.
+        options: Any = {"allow_http": True, "timeout": timedelta(seconds=seconds)}
+        return from_url(self.url, client_options=options, retry_config={"max_retries": 0})
+
+
+def _explained(what: str, text: str) -> BucketError:
+    """Return the error for a text of obstore: the cause in a few words, and the next step."""
+    head = text.partition("\n\nDebug source")[0]
+    status = re.search(r"status code: (\d+ [\w ]+)", head)
+    code = re.search(r"<Code>(\w+)</Code>", head)
+    system = re.search(r'\bmessage: "([^"\n]+)"', text)
+    if status:
+        cause = f"the answer is {status[1]}" + (f" ({code[1]})" if code else "")
+    elif "latest/api/token" in head:
+        cause = "no credentials were found"
+    elif "kind: Timeout" in text:
+        cause = "the request has timed out"
+    else:
+        cause = system[1] if system else " ".join(head.split())[:200]
+    for pattern, advice in _REFUSALS:
+        if re.search(pattern, f"{head} {cause}"):
+            return BucketRefused(f"{what}: {cause}. {advice}")
+    if status:
+        return BucketError(f"{what}: {cause}. The object store has a fault, or is overloaded")
+    return BucketError(f"{what}: {cause}. Check the network and the endpoint (AWS_ENDPOINT_URL)")
+
+
+# --- encryption
+
+
+def key_fingerprint(key: bytes) -> bytes:
+    """Return 8 bytes that identify a key, and do not reveal it."""
+    return blake2b(key, digest_size=8, person=b"kvp2p archive").digest()
+
+
+def seal(key: bytes, name: str, content: object) -> bytes:
+    """Return the bytes of an object: its content, encoded, compressed and encrypted."""
+    head = _FORMAT + key_fingerprint(key) + os.urandom(24)
+    compressed = zstandard.compress(msgspec.msgpack.encode(content), 1)
+    return head + _cipher(key, head).encrypt(_NONCE, compressed, head + name.encode())
+
+
+def unseal(key: bytes, name: str, sealed: bytes | None, kind: type[_T]) -> _T:
+    """Return the content of an object. `sealed` is None if the bucket lacks it.
+
+    Raises ObjectDamaged, whose message lacks the subject: "is missing".
+    """
+    if sealed is None:
+        raise ObjectDamaged("is missing")
+    head = sealed[:_HEAD_BYTES]
+    try:
+        body = memoryview(sealed)[_HEAD_BYTES:]
+        compressed = _cipher(key, head).decrypt(_NONCE, body, head + name.encode())
+        return msgspec.msgpack.decode(zstandard.decompress(compressed), type=kind)
+    except InvalidTag as error:
+        raise ObjectDamaged("is truncated, was changed, or is a copy of another one") from error
+    except msgspec.DecodeError as error:
+        raise ObjectDamaged("is from another release of kvp2p") from error
+
+
+def has_other_key(key: bytes, sealed: bytes) -> bool:
+    """Return whether the head of an object names another key."""
+    return (
+        len(sealed) > _HEAD_BYTES and sealed[:1] == _FORMAT and sealed[1:9] != key_fingerprint(key)
+    )
+
+
+def _cipher(key: bytes, head: bytes) -> AESGCM:
+    return AESGCM(blake2b(head, key=key, digest_size=32, person=b"kvp2p object").digest())
+
+
+def sealed_archive_key(cluster_key: bytes, key: bytes) -> str:
+    """Return the key of an archive in the form that its row has."""
+    return seal(cluster_key, "archive key", key).hex()
+
+
+def archive_key_of(cluster_key: bytes, archive: ArchiveRow) -> bytes:
+    """Return the key of an archive. Raises BucketError if its row is damaged."""
+    try:
+        return unseal(cluster_key, "archive key", bytes.fromhex(archive.sealed_key), bytes)
+    except ObjectDamaged as error:
+        message = "the stored key of the archive is damaged; stop the archive, and start it again"
+        raise BucketError(message) from error

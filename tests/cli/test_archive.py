@@ -1,0 +1,292 @@
+"""`kvp2p archive`, `restore` and `export --from-archive` with a real node and a directory."""
+
+from __future__ import annotations
+
+import json
+import random
+import shutil
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import pytest
+
+from kvp2p import Replica
+from kvp2p.client.status.wording import shown_time
+from kvp2p.core.errors import BucketError
+from kvp2p.server.archiver.bucket import ObjectStoreBucket
+from kvp2p.server.supervisor.data_directory import create_cluster
+from kvp2p.store import lmdb_store
+from kvp2p.store.checks.consistency import StoreCheck
+from kvp2p.store.encryption.whole_store import encryption_state
+from scripts.programs.cluster.ports import choose_ports
+from tests.cli.conftest import Result
+from tests.system.edges.rig import Served
+from tests.waiting import wait_until
+
+pytestmark = pytest.mark.slow
+
+LARGE = random.Random(1).randbytes(5_000_000)  # more than one object holds
+Run = Callable[..., Result]
+
+
+class Archived(NamedTuple):
+    """A node with an archive. At `before_ms`, `theme` was dark and `logo` was LARGE."""
+
+    node: Served
+    folder: Path
+    before_ms: int
+
+    @property
+    def url(self) -> str:
+        return (self.folder / "bucket").as_uri()
+
+    @property
+    def key(self) -> tuple[str, str]:
+        return "--key", f"file:{self.folder}/archive.key"
+
+    def status(self) -> Any:
+        return self.node.status()["archive"]
+
+    def copy(self, to: Path) -> str:
+        """Return the URL of a copy of the bucket."""
+        wait_until(lambda: not self.status()["age_ms"])
+        return shutil.copytree(self.folder / "bucket", to / "copy").as_uri()
+
+
+@pytest.fixture(scope="module")
+def archived() -> Iterator[Archived]:
+    with tempfile.TemporaryDirectory(prefix="kvp2p-") as folder:
+        ports = dict(zip(("data_port", "mesh_port"), choose_ports(2), strict=True))
+        created = create_cluster(Path(folder, "n1"), "n1", {**ports, "gateways": 1})
+        node = Served(created.directory, created.admin_token)
+        node.start()
+        try:
+            made = Archived(node, Path(folder), 0)
+            with node.client() as client:
+                client.create_namespace("settings")
+                client.put("settings", "logo", LARGE)
+                client.put("settings", "theme", b"dark")
+                assert node.pids()["archiver"] is None, "it runs only with an archive"
+                started = node.command("archive", "start", made.url, *made.key)
+                assert "Created the key" in started.stderr
+                before_ms = made.status()["latest_ms"]
+                client.put("settings", "theme", b"light")
+                client.delete("settings", "logo")
+            wait_until(lambda: not made.status()["age_ms"])
+            yield made._replace(before_ms=before_ms)
+        finally:
+            node.stop()
+
+
+@pytest.fixture
+def kvp2p(archived: Archived, run_command: Run, monkeypatch: pytest.MonkeyPatch) -> Run:
+    monkeypatch.setenv("KVP2P_URL", archived.node.url)
+    monkeypatch.setenv("KVP2P_TOKEN", archived.node.token)
+    return run_command
+
+
+def values_in(directory: Path) -> tuple[bytes | None, bytes | None]:
+    with Replica(directory) as replica:
+        with replica.store.read() as txn:
+            assert StoreCheck().go_on(txn).damage == []
+        return replica.get("settings", "theme"), replica.get("settings", "logo")
+
+
+def test_status_metrics_and_verify_show_a_current_archive(kvp2p: Run, archived: Archived) -> None:
+    shown = kvp2p("archive", "status")
+    assert shown.status == 0
+    assert b"(retention: 30 days)" in shown.out
+    assert b"(it has all writes)" in shown.out
+    assert f"The archive in {archived.url} is current." in kvp2p("status").err
+    assert b"\nkvp2p_archive_age_seconds 0.0\n" in archived.node.ask("GET", "/metrics").body
+    verified = kvp2p("archive", "verify")
+    assert verified.status == 0
+    assert "Restored 1 key as of" in verified.err
+
+
+def test_key_is_private_and_in_no_log_or_status(archived: Archived) -> None:
+    file = archived.folder / "archive.key"
+    assert file.stat().st_mode & 0o777 == 0o600
+    audit = (archived.node.directory / "audit.log").read_text()
+    assert "archive.start" in audit
+    assert file.read_text().strip() not in audit + archived.node.log() + str(archived.status())
+
+
+def test_restore_gives_the_last_state_or_that_of_a_time(
+    kvp2p: Run, archived: Archived, tmp_path: Path
+) -> None:
+    assert kvp2p("restore", archived.url, f"{tmp_path}/last", *archived.key).status == 0
+    assert values_in(tmp_path / "last") == (b"light", None)
+    master = ("--master-key", archived.key[1])
+    at = ("--at", shown_time(archived.before_ms))
+    done = kvp2p("restore", archived.url, f"{tmp_path}/then", *archived.key, *at, *master)
+    assert "2 keys, with the writes up to" in done.err
+    assert values_in(tmp_path / "then") == (b"dark", LARGE)
+    with Replica(tmp_path / "then") as replica, replica.store.read() as txn:
+        assert encryption_state(txn).is_encrypted
+    assert sorted(one.name for one in tmp_path.iterdir()) == ["last", "then"]
+
+
+def test_export_reads_a_time_from_the_archive_without_a_node(
+    run_command: Run, archived: Archived
+) -> None:
+    options = (
+        "--from-archive",
+        archived.url,
+        *archived.key,
+        "--at",
+        shown_time(archived.before_ms),
+    )
+    done = run_command("export", "settings", "--prefix", "th", *options)
+    assert json.loads(done.out) == [{"key": "theme", "value": "dark"}]
+
+
+@pytest.mark.parametrize(
+    ("options", "status", "message"),
+    [
+        (("--at", "1 day ago"), 3, "the archive begins later. The nearest times are: --at 20"),
+        (("--at", "2200-01-01"), 2, "is in the future"),
+        (("--epoch", "12345678"), 3, "has no epoch '12345678'"),
+        (("--key", "environment:OTHER_KEY"), 3, "Name the key that `kvp2p archive start` was"),
+        (("--key", "file:/missing"), 2, "the archive key file /missing cannot be read"),
+        (("--key", "0" * 64), 2, "it cannot be the key itself"),
+        (("--lead-alone",), 2, "remove --lead-alone"),
+    ],
+)
+def test_wrong_restore_says_what_to_do_and_leaves_nothing(
+    kvp2p: Run,
+    archived: Archived,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    options: tuple[str, ...],
+    status: int,
+    message: str,
+) -> None:
+    monkeypatch.setenv("OTHER_KEY", "1" * 64)
+    done = kvp2p("restore", archived.url, f"{tmp_path}/n1", *archived.key, *options)
+    assert (done.status, message in done.err) == (status, True), done.err
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_restore_asks_which_of_two_epochs_is_meant(
+    kvp2p: Run, archived: Archived, short_tmp_path: Path
+) -> None:
+    url, (data, mesh) = archived.copy(short_tmp_path), map(str, choose_ports(2))
+    ports = ("--data-port", data, "--mesh-port", mesh)
+    kvp2p("restore", url, f"{short_tmp_path}/drill", *archived.key, *ports)
+    drill = Served(short_tmp_path / "drill", archived.node.token)
+    drill.start()
+    try:
+        wait_until(lambda: not drill.status()["archive"]["age_ms"])
+        epoch = drill.status()["epoch"]
+        with drill.client() as client:
+            client.put("settings", "theme", b"of the drill")
+    finally:
+        drill.stop()  # the last write is uploaded now
+    asked = kvp2p("restore", url, f"{short_tmp_path}/a", *archived.key)
+    assert asked.status == 3
+    for one, theme in (("00000000", b"light"), (epoch, b"of the drill")):
+        assert f"\n  --epoch {one}  from 20" in asked.err
+        kvp2p("restore", url, f"{short_tmp_path}/{one}", *archived.key, "--epoch", one)
+        assert values_in(short_tmp_path / one) == (theme, None)
+
+
+@pytest.mark.parametrize("fault", ["bucket", "disk"])
+def test_restore_continues_after_a_fault(
+    kvp2p: Run, archived: Archived, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str
+) -> None:
+    get, read = ObjectStoreBucket.get, list[str]()
+    has_fault = True
+
+    def get_or_fail(bucket: ObjectStoreBucket, name: str, size: int) -> bytes | None:
+        if has_fault and fault == "bucket" and "/log/" in name:
+            raise BucketError("the network is down")
+        read.append(name)
+        return get(bucket, name, size)
+
+    def free_bytes(directory: Path) -> int:
+        is_full = has_fault and fault == "disk" and (directory / "data.mdb").stat().st_size > 1e6
+        return 0 if is_full else 1 << 40
+
+    monkeypatch.setattr(ObjectStoreBucket, "get", get_or_fail)
+    monkeypatch.setattr(lmdb_store, "free_bytes", free_bytes)
+    monkeypatch.setattr(time, "sleep", lambda _: None)
+    command = ("restore", archived.url, f"{tmp_path}/n1", *archived.key)
+    failed = kvp2p(*command)
+    assert (failed.status, "The same command continues the restore" in failed.err) == (3, True)
+    assert not (tmp_path / "n1").exists()
+    has_fault, parts = False, len(list((archived.folder / "bucket").glob("*/parts/*/*")))
+    read.clear()
+    assert kvp2p(*command).status == 0
+    assert sum("/parts/" in name for name in read) < parts
+    assert values_in(tmp_path / "n1") == (b"light", None)
+
+
+def test_verify_finds_that_the_last_object_is_missing(kvp2p: Run, archived: Archived) -> None:
+    last = max((archived.folder / "bucket").glob("*/log/*/*"))
+    content = last.read_bytes()
+    last.unlink()
+    try:
+        done = kvp2p("archive", "verify")
+    finally:
+        last.write_bytes(content)
+    assert done.status == 1
+    assert "For a new snapshot, run `kvp2p archive stop`" in done.err
+
+
+def test_running_archive_takes_a_new_retention_but_no_other_url_or_key(
+    kvp2p: Run, archived: Archived, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("OTHER_KEY", "1" * 64)
+    for arguments, message in (
+        ((f"{archived.url}2", *archived.key), f"already has an archive in {archived.url}."),
+        ((archived.url, "--key", "environment:OTHER_KEY"), "an archive with another key"),
+    ):
+        done = kvp2p("archive", "start", *arguments)
+        assert (done.status, message in done.err) == (3, True)
+    before = archived.status()
+    for days in (7, 30):
+        options = ("--retention-days", str(days), "--json")
+        found = kvp2p("archive", "start", archived.url, *archived.key, *options).document
+        assert (found["retention_s"], found["earliest_ms"]) == (
+            days * 86_400,
+            before["earliest_ms"],
+        )
+    invalid = archived.node.ask("PUT", "/admin/v1/archive", b'{"url": "s3://b", "key": "short"}')
+    assert invalid.status == 400
+
+
+@pytest.mark.long
+def test_archive_refuses_a_foreign_prefix_reports_a_lost_bucket_and_stops(
+    archived: Archived, short_tmp_path: Path
+) -> None:
+    ports = dict(zip(("data_port", "mesh_port"), choose_ports(2), strict=True))
+    created = create_cluster(short_tmp_path / "n1", "n1", {**ports, "gateways": 1})
+    node, bucket = Served(created.directory, created.admin_token), short_tmp_path / "bucket"
+    node.start()
+    try:
+        refused = node.command("archive", "start", archived.url, *archived.key)
+        assert "has the archive of another cluster" in refused.stderr
+        assert "the cluster has no archive" in node.command("archive", "status").stderr
+        assert node.command("archive", "start", bucket.as_uri(), *archived.key).returncode == 0
+        bucket.rename(short_tmp_path / "away")
+        with node.client() as client:
+            client.create_namespace("written without a bucket")
+        wait_until(lambda: node.status()["archive"]["problem"])
+        shown = node.command("archive", "status")
+        assert shown.returncode == 1
+        assert f"behind. At n1: the directory {bucket} is missing" in shown.stderr
+        assert b"\nkvp2p_archive_failing 1.0\n" in node.ask("GET", "/metrics").body
+        (short_tmp_path / "away").rename(bucket)
+        wait_until(lambda: node.command("archive", "status").returncode == 0)
+        assert node.command("archive", "stop", "--yes").returncode == 0
+        wait_until(lambda: node.pids()["archiver"] is None)
+        (short_tmp_path / "other.key").write_text("1" * 64)
+        (short_tmp_path / "other.key").chmod(0o600)
+        other = ("--key", f"file:{short_tmp_path}/other.key")
+        assert "Name the key" in node.command("archive", "start", bucket.as_uri(), *other).stderr
+    finally:
+        node.stop()

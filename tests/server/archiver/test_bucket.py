@@ -1,0 +1,132 @@
+"""Buckets through obstore: a directory, and the errors of an S3 server."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+
+import pytest
+
+from kvp2p.core.errors import ArchiveError, BucketError, BucketRefused, ObjectDamaged
+from kvp2p.server.archiver import bucket as bucket_module
+from kvp2p.server.archiver.bucket import ObjectStoreBucket, checked_url, seal, unseal
+from scripts.programs.cluster.ports import choose_ports
+
+KEY = bytes(32)
+
+
+def test_directory_stores_lists_and_deletes_objects(tmp_path: Path) -> None:
+    bucket = ObjectStoreBucket(f"{(tmp_path / 'my kv').as_uri()}/")
+    with pytest.raises(BucketRefused, match=r"is missing or cannot be reached. All members need"):
+        bucket.put("a/b", b"")
+    (tmp_path / "my kv").mkdir()
+    for name in ("a/b", "a/c/d"):
+        bucket.put(name, b"abc")
+    assert bucket.list("a/") == (["a/c/"], {"a/b": 3})
+    assert (bucket.get("a/b", 3), bucket.get("a/x", 3)) == (b"abc", None)
+    bucket.delete(["a/c/x", "a/c/d"])
+    assert bucket.list("a/") == ([], {"a/b": 3})
+    assert bucket.list("a/c/") == ([], {})
+
+
+@pytest.mark.parametrize(
+    "url",
+    [
+        "bucket/kv",
+        "file://kv",
+        "file:///",
+        "http://host/kv",
+        "s3://user:password@bucket",
+        "s3://b/../x",
+    ],
+)
+def test_invalid_url_is_refused_without_being_shown(url: str) -> None:
+    with pytest.raises(ArchiveError, match="use s3://BUCKET/PREFIX") as raised:
+        checked_url(url)
+    assert "password" not in str(raised.value)
+
+
+def test_object_is_compressed_and_can_be_read_only_with_its_key_and_name() -> None:
+    sealed = seal(KEY, "name", bytes(100_000))
+    assert len(sealed) < 1_000
+    assert sealed != seal(KEY, "name", bytes(100_000))
+    assert unseal(KEY, "name", sealed, bytes) == bytes(100_000)
+    for key, name in ((b"1" * 32, "name"), (KEY, "other")):
+        with pytest.raises(ObjectDamaged, match="was changed"):
+            unseal(key, name, sealed, bytes)
+
+
+class Failing(BaseHTTPRequestHandler):
+    """Answers with the status and the code that name the bucket, such as `403-AccessDenied`."""
+
+    released = threading.Event()
+
+    def do_PUT(self) -> None:
+        status, code = self.path.split("/")[1].split("-")
+        self.rfile.read(int(self.headers["Content-Length"]))
+        if code == "hangs":
+            self.released.wait()
+            return
+        body = f"<Error><Code>{code}</Code></Error>".encode()
+        self.send_response(int(status))
+        self.send_header("Content-Length", str(len(body)))
+        self.end_headers()
+        self.wfile.write(body)
+
+    def log_message(self, *_: object) -> None:
+        pass
+
+
+@pytest.fixture
+def failing_server(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    with ThreadingHTTPServer(("127.0.0.1", 0), Failing) as server:
+        monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://127.0.0.1:{server.server_port}")
+        monkeypatch.setenv("AWS_ACCESS_KEY_ID", "id")
+        monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "secret")
+        Failing.released.clear()
+        threading.Thread(target=server.serve_forever, args=(0.01,)).start()
+        yield
+        Failing.released.set()
+        server.shutdown()
+
+
+@pytest.mark.usefixtures("failing_server")
+@pytest.mark.parametrize(
+    ("name", "advice", "may_pass"),
+    [
+        ("403-SignatureDoesNotMatch", "Check the credentials in the environment", False),
+        ("404-NoSuchBucket", "Create the bucket", False),
+        ("400-AuthorizationHeaderMalformed", "Set AWS_REGION", False),
+        ("301-PermanentRedirect", "Set AWS_REGION", False),
+        ("403-QuotaExceeded", "Make room in the bucket", False),
+        ("403-RequestTimeTooSkewed", "Correct the clock", False),
+        ("500-InternalError", r"500 Internal Server Error \(InternalError\). The object", True),
+        ("503-SlowDown", "is overloaded", True),
+    ],
+)
+def test_error_of_the_server_names_the_next_step(name: str, advice: str, may_pass: bool) -> None:
+    with pytest.raises(BucketError, match=f"cannot write to s3://{name}: .*{advice}") as raised:
+        ObjectStoreBucket(f"s3://{name}").put("name", b"content")
+    assert raised.value.retryable == may_pass
+    assert "\n" not in str(raised.value)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("failing_server")
+def test_put_that_hangs_ends_at_its_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(bucket_module, "REQUEST_SECONDS", 1)
+    with pytest.raises(BucketError, match=r"the request has timed out. Check the network"):
+        ObjectStoreBucket("s3://0-hangs").put("name", b"content")
+
+
+@pytest.mark.usefixtures("failing_server")
+@pytest.mark.parametrize("is_valid", [True, False])
+def test_wrong_endpoint_is_an_error_that_names_its_variable(
+    is_valid: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    endpoint = f"http://127.0.0.1:{choose_ports(1)[0]}" if is_valid else "no address"
+    monkeypatch.setenv("AWS_ENDPOINT_URL", endpoint)
+    with pytest.raises(BucketError, match="AWS_ENDPOINT_URL"):
+        ObjectStoreBucket("s3://bucket").put("name", b"content")
