@@ -90,6 +90,7 @@ class Report:
     history: tuple[Record, ...] = field(repr=False)
     edges: int = 0
     edge_acked: int = 0  # writes through edges
+    archive: dict[str, int] = field(default_factory=dict)  # counts of restores and the like
 
     @property
     def is_good(self) -> bool:

@@ -43,7 +43,7 @@ from scripts.programs.simulate.shrink_failure import read_part, shrink
 from scripts.programs.simulate.simulation_report import show_failure, show_totals
 from scripts.simulator.edges.figures import EDGES, SITE_EDGES
 from scripts.simulator.history import to_line
-from scripts.simulator.planted_bugs import PLANTED_BUGS, PLANTED_EDGE_BUGS
+from scripts.simulator.planted_bugs import ALL_PLANTED_BUGS, PLANTED_ARCHIVE_BUGS, PLANTED_EDGE_BUGS
 from scripts.simulator.real_nodes.planted_driver_bugs import PLANTED_DRIVER_BUGS
 from scripts.simulator.real_nodes.traffic import show_traffic
 from scripts.simulator.shrinking import failed_claim
@@ -115,7 +115,7 @@ def parse() -> argparse.Namespace:
     )
     parser.add_argument(
         "--planted",
-        choices=sorted(PLANTED_BUGS | PLANTED_EDGE_BUGS | PLANTED_DRIVER_BUGS),
+        choices=sorted([*ALL_PLANTED_BUGS, *PLANTED_DRIVER_BUGS]),
         metavar="BUG",
         help="plant this bug in the code; an unknown name prints the names of all bugs (some bugs "
         "need --real)",
@@ -171,7 +171,7 @@ def _find_wrong_usage(options: argparse.Namespace) -> str:
         if other or options.trace or any(unfit):
             return "--edges can be combined only with --seed"
         return "" if 1 <= options.edges <= EDGES_MAX else f"--edges must be from 1 to {EDGES_MAX}"
-    if options.planted in PLANTED_EDGE_BUGS and options.weeks:
+    if options.planted in {*PLANTED_EDGE_BUGS, *PLANTED_ARCHIVE_BUGS} and options.weeks:
         return f"the bug {options.planted!r} does not go with --weeks"
     if options.real and other:
         return "--real cannot be combined with --shrink, --twice or --grade"
@@ -184,7 +184,7 @@ def _find_wrong_usage(options: argparse.Namespace) -> str:
     if options.planted and options.twice:
         return "--planted cannot be combined with --twice, which plants no bug"
     if options.planted and options.planted not in (
-        PLANTED_DRIVER_BUGS if options.real else PLANTED_BUGS | PLANTED_EDGE_BUGS
+        PLANTED_DRIVER_BUGS if options.real else ALL_PLANTED_BUGS
     ):
         need = "does not go with" if options.real else "needs"
         return f"the bug {options.planted!r} {need} --real"
@@ -224,7 +224,7 @@ def grade_all(options: argparse.Namespace, jobs: int) -> int:
     """Grade the simulator, and return the exit status."""
     first = options.first or 0
     firsts = range(first, first + options.ranges * RANGE_STEP, RANGE_STEP)
-    names = [options.planted] if options.planted else [*PLANTED_BUGS, *PLANTED_EDGE_BUGS]
+    names = [options.planted] if options.planted else ALL_PLANTED_BUGS
     return grade(
         names, [range(one, one + GRADE_SEEDS) for one in firsts], jobs, by_checkers=options.checkers
     )

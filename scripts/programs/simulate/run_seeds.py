@@ -16,10 +16,12 @@ from multiprocessing import get_context
 from typing import Protocol, TypeVar
 
 from scripts.programs.progress import elapsed, progress
+from scripts.simulator.archive.hosts import ArchiverHost
+from scripts.simulator.archive.simulation import ArchiveSimulation, has_archive
 from scripts.simulator.checkers import Violation
 from scripts.simulator.edges.simulation import EdgeSimulation, has_edges
 from scripts.simulator.host import Host
-from scripts.simulator.planted_bugs import PLANTED_BUGS, PLANTED_EDGE_BUGS
+from scripts.simulator.planted_bugs import PLANTED_ARCHIVE_BUGS, PLANTED_BUGS, PLANTED_EDGE_BUGS
 from scripts.simulator.real_nodes.planted_driver_bugs import PLANTED_DRIVER_BUGS
 from scripts.simulator.real_nodes.real_host import RealHost
 from scripts.simulator.real_nodes.real_simulation import simulate
@@ -87,6 +89,9 @@ def run_seed(
         return EdgeSimulation(
             seed, part=part, bug=PLANTED_EDGE_BUGS[planted], printer=printer
         ).run()
+    if planted in PLANTED_ARCHIVE_BUGS or (has_archive(seed) and not planted):
+        bug = PLANTED_ARCHIVE_BUGS[planted] if planted else ArchiverHost
+        return ArchiveSimulation(seed, part=part, bug=bug, printer=printer).run()
     if has_edges(seed) and not planted:
         return EdgeSimulation(seed, part=part, printer=printer).run()
     return Simulation(

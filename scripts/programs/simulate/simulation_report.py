@@ -67,6 +67,7 @@ def show_totals(reports: Sequence[Report], seconds: float) -> None:
     node_hours = sum(report.virtual_s * report.nodes for report in reports) / 3600
     bad = [report.seed for report in reports if not report.is_good]
     sizes = sorted({report.nodes for report in reports})
+    archive = sum((Counter(report.archive) for report in reports), Counter[str]())
     recoveries_s = sorted(report.recovery_s for report in reports)
     lines = {
         "seeds": f"{len(reports)} ({reports[0].seed} to {reports[-1].seed}), {len(bad)} with "
@@ -82,6 +83,8 @@ def show_totals(reports: Sequence[Report], seconds: float) -> None:
         "edges": f"{sum(one.edges for one in reports)} in "
         f"{sum(bool(one.edges) for one in reports)} runs; "
         f"{sum(one.edge_acked for one in reports)} writes through them acked",
+        "archive": f"in {sum(bool(one.archive) for one in reports)} runs"
+        + "".join(f", {what} {count}" for what, count in sorted(archive.items())),
         "faults": f"{faults.total()}: "
         f"{', '.join(f'{kind} {count}' for kind, count in sorted(faults.items()))}",
         "recovery": f"until all nodes were equal: median {median(recoveries_s):.1f} s, "

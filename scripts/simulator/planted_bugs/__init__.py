@@ -10,9 +10,11 @@ docstring says what the bug does, and which rule it breaks.
 
 from __future__ import annotations
 
+from scripts.simulator.archive.hosts import ArchiverHost
 from scripts.simulator.edges.simulation import EdgeBug
 from scripts.simulator.host import Host
 from scripts.simulator.planted_bugs import (
+    archive_bugs,
     chunk_bugs,
     commit_bugs,
     condition_bugs,
@@ -104,3 +106,15 @@ PLANTED_EDGE_BUGS: dict[str, EdgeBug] = {
     "lag counts from the restart": edge_bugs.LagFromStart,
     "write judged by another token": edge_bugs.TokenOfEarlierWrite,
 }
+
+# With one of these, every seed has an archive.
+PLANTED_ARCHIVE_BUGS: dict[str, type[ArchiverHost]] = {
+    "failed PUT repeated under its name": archive_bugs.NameRepeated,
+    "segment lacks a chunk": archive_bugs.ChunkLeftOut,
+    "segment has the newest row of a key": archive_bugs.NewestRowUploaded,
+    "failed PUT counts as stored": archive_bugs.FailureIgnored,
+    "retention removes the log of the floor": archive_bugs.FloorLogRemoved,
+    "retention ignores the setting": archive_bugs.RetentionShortened,
+}
+
+ALL_PLANTED_BUGS = [*PLANTED_BUGS, *PLANTED_EDGE_BUGS, *PLANTED_ARCHIVE_BUGS]

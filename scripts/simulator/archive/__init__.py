@@ -1,0 +1,1 @@
+"""Runs with an archive: a bucket with faults, an archiver at each member, and restores."""

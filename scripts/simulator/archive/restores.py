@@ -1,0 +1,174 @@
+"""Restores the archive of a run, and judges the result by `kvp2p/docs/archive.md`.
+
+Keeps true: it reports a violation unless all of this holds.
+* A7: a restored store has the state at one committed position, with all its large values. That is
+  the last position up to the time that was asked for, unless the archive ends there.
+* A4: a restore succeeds for each time that the status of the archive has promised.
+* A6: the earliest time of the status moves only as far as the retention allows.
+In and out: the batches that disks have stored in; violations and counts out. The expected state is
+computed here, from the entries that leaders have written.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import nullcontext
+from typing import NamedTuple
+
+from kvp2p.core.archive.objects import StoreOrigin, epoch_folder
+from kvp2p.core.data.archive_row import ArchiveProgress
+from kvp2p.core.data.entry import (
+    chunk_id,
+    is_tombstone,
+    row_chunks,
+    row_expires_at,
+    row_version,
+)
+from kvp2p.core.data.log_entry import KeyedRow, RowKey
+from kvp2p.core.data.system_rows import namespace_key
+from kvp2p.core.errors import ArchiveError
+from kvp2p.core.ids import (
+    SYSTEM_NAMESPACE,
+    ClusterId,
+    EpochId,
+    NodeId,
+    Version,
+    version_ms,
+    with_stamp,
+)
+from kvp2p.core.transaction.backlog import ARCHIVE_ROW, archive_of
+from kvp2p.core.transaction.batches import AppendBatch, ApplyBatch, Batch
+from kvp2p.core.transaction.store_port import Identity, ReadTransaction
+from kvp2p.server.archiver.reader import ArchiveReader
+from kvp2p.store.checks.consistency import StoreCheck
+from scripts.simulator.archive.bucket import MemoryBucket
+from scripts.simulator.archive.hosts import KEY
+from scripts.simulator.commit_ledger import CommitLedger, Problem
+from scripts.simulator.memory_store import MemoryStore
+
+
+class _Beginning(NamedTuple):
+    """The first store that had an epoch: its position then, and its rows."""
+
+    position: Version
+    rows: list[KeyedRow]
+
+
+def restore(bucket: MemoryBucket, folder: str, at_ms: int) -> MemoryStore:
+    """Restore an archive into a new store. Raises ArchiveError."""
+    stores: dict[str, MemoryStore] = {}
+
+    def open_store(origin: StoreOrigin, snapshot: str) -> nullcontext[MemoryStore]:
+        identity = Identity(origin.cluster, origin.account, NodeId(bytes(16)), "restored")
+        store = stores.pop(snapshot, None) or MemoryStore(identity, bootstrapped=False)
+        store.history_bytes_max = store.backlog_bytes_max = 0
+        stores[snapshot] = store
+        return nullcontext(store)
+
+    ArchiveReader(bucket, KEY, pauses_s=(), downloads_max=1).restore(folder, at_ms, open_store)
+    return list(stores.values())[-1]
+
+
+class RestoreChecker:
+    """Knows what was committed in each epoch, and what the archive has promised."""
+
+    def __init__(self, cluster: ClusterId, ledger: CommitLedger) -> None:
+        self.counts = Counter[str]()
+        # the newest progress that any member has shown, with the version of its row
+        self.promises: dict[EpochId, tuple[Version, ArchiveProgress]] = {}
+        self._cluster = cluster
+        self._ledger = ledger
+        self._written: dict[Version, KeyedRow] = {}
+        self._beginnings: dict[EpochId, _Beginning] = {}
+        self._lasts: dict[EpochId, Version] = {}
+
+    def on_applied(self, txn: ReadTransaction, batch: Batch | None) -> Iterator[Problem]:
+        """Look at a store that has applied a batch. Yield the violations."""
+        for entry in batch.entries if isinstance(batch, AppendBatch | ApplyBatch) else ():
+            for stamp, index in entry.positions:  # the first disk has it from the leader
+                self._written.setdefault(with_stamp(entry.position, stamp), entry.rows[index])
+        epoch, archive = txn.epoch.id, archive_of(txn)
+        if epoch not in self._beginnings:
+            rows = [one for one in txn.all_rows() if txn.totals(one[0]) is not None]
+            self._beginnings[epoch] = _Beginning(txn.position, rows)
+        self._lasts[epoch] = max(self._lasts.get(epoch, txn.position), txn.position)
+        if archive is None or archive.progress.epoch != epoch.hex():
+            return
+        version, progress = row_version(txn.row(*ARCHIVE_ROW) or b""), archive.progress
+        seen, before = self.promises.get(epoch, (b"", progress))
+        if version <= seen:
+            return
+        self.promises[epoch] = version, progress
+        self.counts["gaps"] += bool(progress.gap_since_ms and not before.gap_since_ms)
+        has_moved = 0 != before.earliest_ms != progress.earliest_ms
+        self.counts["removals"] += has_moved
+        allowed_ms = version_ms(version) - 1_000 * archive.retention_s
+        is_allowed = 0 < progress.earliest_ms <= allowed_ms or self._ledger.may_branch(epoch)
+        if has_moved and not is_allowed:
+            yield Problem("A6", f"shows {progress.earliest_ms} as the earliest time")
+
+    def check(
+        self, bucket: MemoryBucket, epoch: EpochId, at_ms: int, *, is_damaged: bool = False
+    ) -> Iterator[Problem]:
+        """Restore an epoch at a time. If objects are damaged, the restore may fail or end early."""
+        if self._ledger.may_branch(epoch):  # a disk was put back by hand, so nothing is promised
+            return
+        _, progress = self.promises.get(epoch, (b"", ArchiveProgress()))
+        try:
+            store = restore(bucket, epoch_folder(self._cluster, epoch), at_ms)
+        except ArchiveError as error:
+            self.counts["refused restores"] += 1
+            if _is_promised(progress, at_ms) and not is_damaged:
+                yield Problem("A4", f"cannot restore {at_ms} although {progress}: {error}")
+            return
+        self.counts["restores"] += 1
+        log = list(self._ledger.branch(self._lasts[epoch]))
+        with store.read() as txn:
+            position = txn.position
+            if position not in log or version_ms(position) > at_ms:
+                yield Problem("A7", f"restored {position.hex()} for {at_ms}, which it cannot be")
+                return
+            following = log[max(0, log.index(position) - 1)]
+            is_early = position < following and version_ms(following) <= at_ms
+            is_end = position >= progress.uploaded or version_ms(position) == at_ms
+            if is_early and not is_end and not is_damaged and _is_promised(progress, at_ms):
+                yield Problem("A7", f"restored {position.hex()} for {at_ms}, without later writes")
+            yield from self._compare(txn, epoch, log[log.index(position) :])
+            for damage in StoreCheck().go_on(txn).damage[:1]:
+                yield Problem("A7", f"restored a damaged store: {damage}")
+
+    def _compare(
+        self, txn: ReadTransaction, epoch: EpochId, log: list[Version]
+    ) -> Iterator[Problem]:
+        """Compare a store with a log, which has the newest position first."""
+        beginning = self._beginnings[epoch]
+        written = [self._written.get(at) for at in reversed(log) if at > beginning.position]
+        rows: dict[RowKey, bytes] = {one[:2]: one[2] for one in (*beginning.rows, *written) if one}
+        found = {one[:2]: one[2] for one in txn.all_rows()}
+        now_s = version_ms(txn.position) // 1_000
+
+        def is_garbage(row_key: RowKey) -> bool:
+            """Return whether a Purge may have removed a row."""
+            row = rows.get(row_key)
+            return row is None or is_tombstone(row) or 0 < row_expires_at(row) <= now_s
+
+        for row_key in sorted((rows.keys() | found.keys()) - {ARCHIVE_ROW}):
+            expected, row = rows.get(row_key), found.get(row_key)
+            if row_key[0] != SYSTEM_NAMESPACE:
+                own = (SYSTEM_NAMESPACE, namespace_key(row_key[0]))
+                if own not in found or is_tombstone(found[own]):  # compared as a row itself
+                    expected = None
+            is_whole = all(
+                chunk_id(txn.chunk(one) or b"") == one for one in row_chunks(row or b"\0")
+            )
+            if not is_whole or (row != expected and not (row is None and is_garbage(row_key))):
+                yield Problem("A7", f"restored {row_key[1][:24]!r} wrongly at {txn.position.hex()}")
+                return
+
+
+def _is_promised(progress: ArchiveProgress, at_ms: int) -> bool:
+    """Return whether `kvp2p archive status` says that a restore can reach a time."""
+    is_in_gap = any(before < at_ms < after for before, after in progress.gaps)
+    is_too_late = 0 < progress.gap_since_ms < at_ms
+    return 0 < progress.earliest_ms <= at_ms and not is_in_gap and not is_too_late
