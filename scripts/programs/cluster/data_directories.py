@@ -71,7 +71,7 @@ def make_cluster(
     ]
     state = State("", "", "", gateways, nodes, has_faults, settings=dict(given))
     try:
-        first = create_cluster(nodes[0].directory, nodes[0].name, _settings_of(nodes[0], state))
+        first = create_cluster(nodes[0].directory, nodes[0].name, settings_of(nodes[0], state))
     except KvError as error:
         raise CannotError(str(error)) from error
     return state._replace(
@@ -88,7 +88,7 @@ def join(node: Node, member: Node, state: State) -> None:
 
     try:
         create_member(
-            node.directory, node.name, _join_token(member, state), _settings_of(node, state)
+            node.directory, node.name, _join_token(member, state), settings_of(node, state)
         )
     except KvError as error:
         raise CannotError(str(error)) from error
@@ -121,7 +121,7 @@ def join_edge(
         write_state(directory, state._replace(edges_max=number))
     edge = _new_node(directory, f"e{number}", _more_ports(state), state.settings or {})
     try:
-        create_edge(edge.directory, edge.name, token, _settings_of(edge, state), site=site)
+        create_edge(edge.directory, edge.name, token, settings_of(edge, state), site=site)
     except KvError as error:
         raise CannotError(str(error)) from error
     with changing(directory):
@@ -218,6 +218,7 @@ def _new_node(
     return node._replace(proxy_port=more[0], address=address, clock_offset_ms=0)
 
 
-def _settings_of(node: Node, state: State) -> dict[str, object]:
+def settings_of(node: Node, state: State) -> dict[str, object]:
+    """Return the settings of a node for its kvp2p.toml. None leaves a setting out."""
     own = {name: getattr(node, field) for name, field in _OWN_SETTINGS.items()}
     return {"host": HOST, "gateways": state.gateways, **(state.settings or {}), **own}

@@ -43,6 +43,10 @@ def start(arguments: argparse.Namespace) -> None:
         has_faults=arguments.faults,
         settings=dict(arguments.settings),
     )
+    if arguments.archive is not None:
+        from scripts.programs.cluster.archive import start_archive
+
+        start_archive(arguments.dir, arguments.archive)
     print_document(describe_all(arguments.dir, state, fully=False), as_json=arguments.json)
 
 
@@ -239,6 +243,12 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
         "--faults",
         action="store_true",
         help="run all links of a new cluster through the fault proxy",
+    )
+    starting.add_argument(
+        "--archive",
+        metavar="URL",
+        help="keep an archive in s3://BUCKET/PREFIX or file:///PATH, with the key DIR/archive.key; "
+        "the nodes take the credentials from the environment of this program",
     )
     command(status, "show the state of each node", json_form=True)
     command(stop, "stop all nodes and keep their data")

@@ -27,6 +27,8 @@ CLIENTS = HERE.parents[2] / ".clients"
 NPM = "npm"
 AXE = "axe"  # checks the accessibility of the console
 STORES = "stores"  # Consul and etcd, whose dumps `kvp2p import` reads
+SEAWEEDFS = "seaweedfs"  # an S3 server
+CONDA_FILES = {STORES: "conda-stores.txt", SEAWEEDFS: "conda-seaweedfs.txt"}
 SSE_NPM, SSE_PYTHON = "sse-npm", "sse-python"  # libraries that read server-sent events
 NPM_FOLDERS = {
     NPM: HERE,
@@ -50,7 +52,7 @@ def installed(client: str) -> Path:
     """Return the folder of a client, after installing it if needed."""
     folder = CLIENTS / client
     source = NPM_FOLDERS.get(client, HERE)
-    names = NPM_FILES if client in NPM_FOLDERS else (REQUIREMENTS.get(client, "conda-stores.txt"),)
+    names = NPM_FILES if client in NPM_FOLDERS else ({**REQUIREMENTS, **CONDA_FILES}[client],)
     # The hash includes the path of the folder, because a virtual environment works only where it
     # was created. So a client is installed again after its folder was moved.
     made_from = hashlib.sha256(
@@ -63,7 +65,7 @@ def installed(client: str) -> Path:
             folder.mkdir()
             if client in NPM_FOLDERS:
                 _install_npm(folder, source)
-            elif client == STORES:
+            elif client in CONDA_FILES:
                 create = ("create", "--quiet", "--yes", "--override-channels", "-c", "conda-forge")
                 place = ("--prefix", str(folder / "environment"))
                 _run("micromamba", *create, *place, "--file", names[0], cwd=HERE)
