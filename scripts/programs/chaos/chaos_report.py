@@ -17,6 +17,7 @@ from scripts.programs.chaos.fault_plan import ALL_KINDS
 from scripts.programs.chaos.final_state import EDGE_ROWS, EQUAL_AFTER
 from scripts.programs.chaos.impossible_faults import NEVER_MADE
 from scripts.programs.chaos.journal import Journal
+from scripts.programs.chaos.lost_machines import ARCHIVE_FIGURES
 from scripts.programs.chaos.steady_load import load_lines
 from scripts.programs.chaos.target_cluster import LEADER_LOST
 from scripts.programs.cluster_trial import print_lines
@@ -76,6 +77,7 @@ def describe(history: Sequence[Record], violations: Sequence[Violation]) -> dict
         "equal_after_s": next(iter(_seconds(measured, EQUAL_AFTER)), None),
         "rows_compared": sum(len(one.rows) for one in history if isinstance(one, StoreState)),
         "edges": _describe_edges(history, measured),
+        "archive": {one.what: one.value for one in measured if one.what in ARCHIVE_FIGURES},
         "violations": [str(violation) for violation in violations],
     }
 
@@ -157,6 +159,7 @@ def print_table(document: Mapping[str, Any]) -> None:
         ("linearizable reads", document["linearizable_reads"]),
         *([("watchers", describe_watching(document["watching"]))] if document["watching"] else []),
         *([("at edges", _show(document["edges"]))] if document["edges"] else []),
+        *([("archive", _show(document["archive"]))] if document["archive"] else []),
         *load_lines(document.get("load")),
         ("faults with an effect", _show(document["faults"])),
         ("without an effect", _show(document["without_effect"])),

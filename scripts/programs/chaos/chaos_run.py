@@ -22,6 +22,7 @@ from scripts.programs.chaos.final_reads import read_everything
 from scripts.programs.chaos.final_state import compare_edges, wait_for_final_state
 from scripts.programs.chaos.impossible_faults import find_impossible_faults
 from scripts.programs.chaos.journal import Journal, journal_at
+from scripts.programs.chaos.lost_machines import bucket_of, disturb_bucket, lose_all_machines
 from scripts.programs.chaos.presets import Preset
 from scripts.programs.chaos.steady_load import (
     PREFIX,
@@ -32,6 +33,7 @@ from scripts.programs.chaos.steady_load import (
 )
 from scripts.programs.chaos.target_cluster import NAMESPACE, TargetCluster
 from scripts.programs.chaos.watching_clients import WatchingClient
+from scripts.programs.cluster.archive import start_archive
 from scripts.programs.cluster.start_nodes import start_cluster
 from scripts.programs.cluster_clients import create_namespace, open_clients
 from scripts.programs.progress import Progress, elapsed, progress
@@ -72,6 +74,8 @@ async def run(preset: Preset, seed: int, directory: Path) -> dict[str, Any]:
         start_cluster, directory, preset.nodes, gateways=2, has_faults=True, settings=purging
     )
     state = await trio.to_thread.run_sync(start)
+    if preset.has_archive:
+        await trio.to_thread.run_sync(start_archive, directory, bucket_of(directory).as_uri())
     seconds = 60 * preset.minutes
     path = directory.parent / "history.jsonl"
     with (
@@ -108,7 +112,14 @@ async def run(preset: Preset, seed: int, directory: Path) -> dict[str, Any]:
             strikes = plan(target.names, seconds, seed, kinds, fired_min, edges=target.edges)
             if preset.writes_per_s and "cut" in kinds:
                 strikes.append(last_partition(target.names, seconds, seed))
-            inject = partial(inject_faults, target, strikes, probes.write_through)
+
+            async def inject() -> None:
+                async with trio.open_nursery() as nursery:
+                    if preset.has_archive:
+                        randomness = random.Random(f"{seed}/bucket")
+                        nursery.start_soon(disturb_bucket, target, seconds, randomness)
+                    await inject_faults(target, strikes, probes.write_through)
+
             passed = elapsed(seconds)
             shown.begin(lambda: f"seed {seed}, {passed()}, {show_counts(journal)}")
             if preset.writes_per_s:
@@ -125,6 +136,9 @@ async def run(preset: Preset, seed: int, directory: Path) -> dict[str, Any]:
                 finish = partial(_finish, target, probes, preset, shown)
                 await _run_sessions(target, make_session, watchers, inject, finish)
             await read_everything(journal, state, clients, namespace)
+        if preset.has_archive:
+            shown.begin(lambda: "losing all machines, and restoring the cluster")
+            await lose_all_machines(target)
         shown.begin(lambda: f"judging {show_counts(journal)}")
         return {**figures, **describe(journal.records, check(journal.records))}
 

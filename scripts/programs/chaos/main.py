@@ -7,6 +7,9 @@ edges. These are killed, paused and cut off, and liars join them. Then everythin
 All nodes must become equal, and the checkers of the simulator judge the whole history (see
 kvp2p/docs/guarantees.md). DIR/history.jsonl keeps the history; --check judges it again.
 
+The preset mixed also keeps an archive in a directory, which is taken away now and then. At the end,
+all members are killed and deleted, and the cluster is restored from the archive.
+
 presets:
 {presets}
 

@@ -30,6 +30,7 @@ class Preset:
     writes_per_s: float = 0.0
     nodes: int = 5
     edges: int = 0  # of one site; only sessions use them, not a steady load
+    has_archive: bool = False  # then all machines are lost at the end, and restored
     # How long the nodes may take to become equal after the last fault. This is long, because a node
     # may still be copying all data then, and large values may be on their way.
     equal_seconds_max: float = 60.0
@@ -45,6 +46,7 @@ PRESETS: Final[dict[str, Preset]] = {
         minutes=10,
         kinds=ALL_KINDS,
         edges=3,
+        has_archive=True,
     ),
     "kill-leader": Preset(
         question="how many writes fail while the leader and other nodes are killed?",

@@ -83,6 +83,17 @@ async def test_promises_hold_at_edges_that_are_killed_cut_off_and_lied_to(direct
 
 
 @pytest.mark.long
+async def test_cluster_is_restored_with_its_edge_after_all_machines_are_lost(
+    directory: Path,
+) -> None:
+    kinds = {"kill": Kind(60, (0.3, 0.3), leader)}
+    document = await run(replace(SMALL, kinds=kinds, edges=1, has_archive=True), 1, directory)
+    assert document["violations"] == []
+    assert document["archive"]["bucket outages"] > 0
+    assert document["archive"]["rows restored"] > 10
+
+
+@pytest.mark.long
 async def test_nodes_become_equal_when_a_partition_outlasts_the_load(directory: Path) -> None:
     kinds = {"cut": Kind(60, (0.5, 0.5), one_side)}
     preset = replace(SMALL, kinds=kinds, minutes=12 / 60, writes_per_s=100)
