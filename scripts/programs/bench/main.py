@@ -14,6 +14,7 @@ figures:
     watch           1000 watchers: from a write until the last one has it, and what each one costs
     edges           1000 edges at one member: the time of a write; reads and memory of an edge
     history         overwrites with the history of keys, against a node that keeps none
+    archive         against SeaweedFS: the writes that a loss takes, PUT, GET, restore, requests
     bootstrap       an empty node joins: MB/s, against a plain websocket
     catch-up        a node restarts and fetches what it missed: entries/s
     catch-up-bytes  a node was cut off: the bytes that it receives, against the bytes that it missed
@@ -47,6 +48,7 @@ from scripts.programs.bench.bench_report import text_of
 from scripts.programs.bench.effort import Effort
 from scripts.programs.bench.figures import (
     acknowledge,
+    archive,
     bootstrap,
     catch_up,
     catch_up_bytes,
@@ -81,6 +83,7 @@ FIGURES: dict[str, Measure] = {
     "watch": watch.measure,
     "edges": edges.measure,
     "history": history.measure,
+    "archive": archive.measure,
     "bootstrap": bootstrap.measure,
     "catch-up": catch_up.measure,
     "catch-up-bytes": catch_up_bytes.measure,

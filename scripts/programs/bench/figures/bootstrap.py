@@ -64,7 +64,7 @@ def _measure_joining(
             websocket.append(mb_per_s(port, effort.pick(30, 200)))
             name = f"n{number}"
             join = partial(add_node, running.directory)
-            seconds = measure_arrival(join, running.directory / name, "snapshot_started", _has_all)
+            seconds = measure_arrival(join, running.directory / name, "snapshot_started", has_all)
             # End this node, so that it takes no processor time from the next node.
             signal_node(read_state(running.directory).node(name), signal.SIGKILL)
             rates.append(megabytes / seconds)
@@ -77,7 +77,7 @@ def _measure_joining(
     )
 
 
-def _has_all(transaction: ReadTransaction) -> bool:
+def has_all(transaction: ReadTransaction) -> bool:
     """Return whether the node has finished its first snapshot and no value lacks chunks."""
     return transaction.bootstrapped and next(transaction.pending_rows(), None) is None
 
