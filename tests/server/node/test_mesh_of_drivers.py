@@ -319,6 +319,8 @@ async def test_large_value_reaches_all_nodes_and_its_chunks_are_removed_when_rep
         assert large_value(follower.store, b"k") == value
         await until(lambda: all(large_value(node.store, b"k") == value for node in nodes))
         assert are_equal(nodes)
+        for node in nodes:
+            node.store.history_bytes_max = 0
         await write(leader.driver, a_put(b"k"))
         await until(lambda: all(chunks_kept(node.store) == 0 for node in nodes))
 
