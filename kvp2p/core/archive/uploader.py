@@ -51,6 +51,7 @@ from kvp2p.core.transaction.store_port import ReadTransaction
 _MS: Final = 1_000_000
 # The age of the archive is that of the first write among this many entries of the backlog.
 _AGE_ENTRIES_MAX: Final = 64
+_PUTS: Final = (LOG, PARTS, SNAPSHOTS)
 _T = TypeVar("_T")
 
 
@@ -266,8 +267,13 @@ class ArchiveUploader:
         )
         if self._is_stopping or waited_ms < 0:
             return False
-        # A member that has failed, or that would leave a gap, comes last.
-        return waited_ms >= 2 * settings.takeover_ms or not (self._has_resigned or self._has_hole())
+        # A member that has failed comes later. One that would leave a gap comes after all of them,
+        # because its claim makes the others drop their backlogs.
+        if waited_ms >= 4 * settings.takeover_ms:
+            return True
+        return (waited_ms >= 2 * settings.takeover_ms or not self._has_resigned) and (
+            not self._has_hole()
+        )
 
     def _has_hole(self) -> bool:
         """Return whether this member lacks the entries that the bucket needs next."""
@@ -280,9 +286,12 @@ class ArchiveUploader:
         settings = self.settings
         while True:
             since_ms, problem = min(self._failures.values(), default=(self._mono_ms, ""))
-            failed_ms, has_peers = self._mono_ms - since_ms, len(self._txn.members) > 1
+            # The next member would begin the snapshot again, so only failed PUTs are a reason.
+            puts = [self._failures[kind][0] for kind in _PUTS if kind in self._failures]
+            failed_ms = self._mono_ms - min(puts, default=self._mono_ms)
+            has_peers = len(self._txn.members) > 1
             resigns = self._must_resign or (has_peers and failed_ms >= settings.resign_ms)
-            if failed_ms >= settings.upload_ms:  # most failures pass sooner
+            if self._mono_ms - since_ms >= settings.upload_ms:  # most failures pass sooner
                 self._advance(problem=problem[:ARCHIVE_PROBLEM_CHARS_MAX])
             is_silent = self._mono_ms - self._stalled_since_ms >= settings.takeover_ms / 2
             if resigns or is_silent or self.progress != self._archive.progress:
@@ -313,12 +322,14 @@ class ArchiveUploader:
         )
 
     def _upload_log(self) -> _Task[None]:
-        settings = self.settings
+        settings, lacked = self.settings, 0
         while True:
             yield from self._wait(lambda: self.has_log_to_upload(self._txn))
             after, began_ms = self.progress.uploaded, self._mono_ms
             segment, size = read_segment(self._txn, after, settings.object_bytes)
-            self._must_resign = not segment.entries
+            # The chunks of a large value may still be on their way to this member.
+            lacked = 0 if segment.entries else lacked + 1
+            self._must_resign = lacked * settings.upload_ms >= settings.takeover_ms / 2
             if segment.entries:
                 position = segment.entries[-1].position
                 yield from self._put(LOG, after, position, segment)

@@ -359,3 +359,23 @@ def test_nothing_is_removed_unless_the_leader_commits_it(fault: str) -> None:
     world.has_leader = True
     world.run(200 * HOUR_S, tick_ms=1_000 * HOUR_S)
     assert len(world.objects("snapshots")) == 1
+
+
+def test_member_with_a_hole_does_not_take_over_while_the_bucket_fails_for_all() -> None:
+    world = started("cab", resign_ms=2_000)  # c leads, so it would be the first to claim
+    world.fails = is_put
+    lost_ms, rows = overflow(world, "c"), world.rows()
+    world.run(200, tick_ms=500)
+    world.fails = never
+    world.settle()
+    assert (world.progress.gaps, world.restored(lost_ms)) == ((), rows)
+
+
+def test_uploader_keeps_its_role_and_reports_it_if_only_deletes_fail() -> None:
+    world = started("ab", 5, removal_delay_ms=0, check_ms=5_000, replay_bytes_min=200_000)
+    world.fails = lambda _, action: isinstance(action, DeleteObjects)
+    for number in range(70):
+        world.log.put(b"k", b"%d" % number)
+        world.run(1, tick_ms=250)
+        assert world.uploader == "a"
+    assert world.progress.problem
