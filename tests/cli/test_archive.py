@@ -15,9 +15,12 @@ import pytest
 
 from kvp2p import Replica
 from kvp2p.client.status.wording import shown_time
-from kvp2p.core.errors import BucketError
+from kvp2p.core.errors import BucketError, StoreFull
+from kvp2p.core.transaction.backlog import archive_of
+from kvp2p.server.archiver import restore
 from kvp2p.server.archiver.bucket import ObjectStoreBucket
 from kvp2p.server.supervisor.data_directory import create_cluster
+from kvp2p.server.supervisor.restored_cluster import found_restored_cluster
 from kvp2p.store import lmdb_store
 from kvp2p.store.checks.consistency import StoreCheck
 from kvp2p.store.encryption.whole_store import encryption_state
@@ -122,11 +125,12 @@ def test_restore_gives_the_last_state_or_that_of_a_time(
     assert values_in(tmp_path / "last") == (b"light", None)
     master = ("--master-key", archived.key[1])
     at = ("--at", shown_time(archived.before_ms))
-    done = kvp2p("restore", archived.url, f"{tmp_path}/then", *archived.key, *at, *master)
+    options = (*archived.key, *at, *master, "--no-archive")
+    done = kvp2p("restore", archived.url, f"{tmp_path}/then", *options)
     assert "2 keys, with the writes up to" in done.err
     assert values_in(tmp_path / "then") == (b"dark", LARGE)
     with Replica(tmp_path / "then") as replica, replica.store.read() as txn:
-        assert encryption_state(txn).is_encrypted
+        assert (encryption_state(txn).is_encrypted, archive_of(txn)) == (True, None)
     assert sorted(one.name for one in tmp_path.iterdir()) == ["last", "then"]
 
 
@@ -194,7 +198,7 @@ def test_restore_asks_which_of_two_epochs_is_meant(
         assert values_in(short_tmp_path / one) == (theme, None)
 
 
-@pytest.mark.parametrize("fault", ["bucket", "disk"])
+@pytest.mark.parametrize("fault", ["bucket", "disk", "last step"])
 def test_restore_continues_after_a_fault(
     kvp2p: Run, archived: Archived, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str
 ) -> None:
@@ -211,11 +215,19 @@ def test_restore_continues_after_a_fault(
         is_full = has_fault and fault == "disk" and (directory / "data.mdb").stat().st_size > 1e6
         return 0 if is_full else 1 << 40
 
+    def found_or_fail(*arguments: Any) -> str:
+        authority = found_restored_cluster(*arguments)
+        if has_fault:
+            raise StoreFull("the disk is full")
+        return authority
+
+    monkeypatch.setattr(restore, "found_restored_cluster", found_or_fail)
     monkeypatch.setattr(ObjectStoreBucket, "get", get_or_fail)
     monkeypatch.setattr(lmdb_store, "free_bytes", free_bytes)
     monkeypatch.setattr(time, "sleep", lambda _: None)
     command = ("restore", archived.url, f"{tmp_path}/n1", *archived.key)
-    failed = kvp2p(*command)
+    # The first attempt is for an earlier time, as with '2 hours ago'.
+    failed = kvp2p(*command, "--at", shown_time(archived.status()["latest_ms"] - 1))
     assert (failed.status, "The same command continues the restore" in failed.err) == (3, True)
     assert not (tmp_path / "n1").exists()
     has_fault, parts = False, len(list((archived.folder / "bucket").glob("*/parts/*/*")))

@@ -38,6 +38,7 @@ if TYPE_CHECKING:
 
 _DAY_SECONDS: Final = 86_400
 _START_SECONDS_MAX: Final = 60.0  # for the check of the bucket, and again for the first snapshot
+_CLOCK_ERROR_MS_MAX: Final = 60_000  # between a leader and this machine; guess
 _KEY_FORMS: Final = "file:PATH|environment:NAME|command:TEXT"
 _RENEW: Final = "For a new snapshot, run `kvp2p archive stop`, and then `kvp2p archive start`."
 _KEY_HELP: Final = "Where the key of the archive is: 64 hex digits."
@@ -76,6 +77,8 @@ def start(
     AWS_SECRET_ACCESS_KEY, AWS_REGION and AWS_ENDPOINT_URL. A directory must be the same one at
     all members, for example on a network disk. Run the command again to change the retention.
 
+    The exit code is 1 if the archive is set up, but its uploads fail.
+
     Examples:
       kvp2p archive start s3://bucket/kv --key file:archive.key
       kvp2p archive start file:///mnt/nas/kv --key file:archive.key --retention-days 7
@@ -103,6 +106,8 @@ def start(
             time.sleep(0.2)
             found = _status(session)
     _show(session, found)
+    if found.problem:
+        raise typer.Exit(NOT_WELL)
 
 
 @with_session
@@ -134,7 +139,7 @@ def verify(session: Session, key: ArchiveKey = None) -> None:
     Example:
       kvp2p archive verify
     """
-    from kvp2p.server.archiver.reader import NEWEST_MS
+    from kvp2p.core.archive.replay import NEWEST_MS
     from kvp2p.server.archiver.restore import open_archive
 
     found = _status(session)
@@ -218,6 +223,7 @@ def restore_from_archive(
     name: str,
     settings: Mapping[str, object],
     *,
+    archives: bool,
     as_json: bool,
 ) -> None:
     """Do the work of `kvp2p restore` for an archive."""
@@ -226,10 +232,11 @@ def restore_from_archive(
     reader, at_ms = _open_reader(url, key), _time_to_restore(at)
     folder = reader.choose_epoch(epoch, at_ms)
     if at is not None and not as_json:
-        say(f"Restoring the state at {shown_time(at_ms)}. To continue later, give --at this time.")
+        say(f"Restoring the state at {shown_time(at_ms)}.")
     with byte_progress("restoring") as on_progress:
+        place = key_place(key or "") if archives else None
         state = restore_archive(
-            reader, folder, at_ms, directory, name, settings, key_place(key or ""), on_progress
+            reader, folder, at_ms, directory, name, settings, place, on_progress
         )
     _say_detours(state)
     last_ms = version_ms(state.position)
@@ -239,7 +246,8 @@ def restore_from_archive(
         return
     say(
         f"Restored {directory.absolute()}: {counted(state.keys, 'key')}, with the writes up to "
-        f"{shown_time(last_ms)}. The node leads a new epoch, with its own folder in the bucket."
+        f"{shown_time(last_ms)}. The node leads a new epoch, "
+        + ("with its own folder in the bucket." if archives else "and has no archive.")
     )
     say(f"Next: kvp2p serve --dir {shlex.quote(str(directory))}")
     say(
@@ -305,15 +313,16 @@ def _open_reader(url: str, key: str | None) -> ArchiveReader:
     from kvp2p.server.archiver.bucket import ObjectStoreBucket
     from kvp2p.server.archiver.reader import ArchiveReader
 
+    present_ms = time.time_ns() // 1_000_000 + _CLOCK_ERROR_MS_MAX
     try:
-        return ArchiveReader(ObjectStoreBucket(url), _read_key(key))
+        return ArchiveReader(ObjectStoreBucket(url), _read_key(key), present_ms=present_ms)
     except ArchiveError as error:
         usage(str(error))
 
 
 def _time_to_restore(at: str | None) -> int:
     """Return the time that --at names, or one after all writes. Raises Failure."""
-    from kvp2p.server.archiver.reader import NEWEST_MS
+    from kvp2p.core.archive.replay import NEWEST_MS
 
     return NEWEST_MS if at is None else parse_past_time(at)
 

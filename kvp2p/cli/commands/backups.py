@@ -120,6 +120,9 @@ def restore(
         typer.Option(metavar="TIME", help="Such as '2 hours ago'. [default: the last write]"),
     ] = None,
     epoch: ArchiveEpoch = None,
+    no_archive: Annotated[
+        bool, typer.Option("--no-archive", help="The new cluster uploads nothing: for a rehearsal.")
+    ] = False,
     name: Annotated[
         str | None, typer.Option(help="Name of the node. [default: name of the directory]")
     ] = None,
@@ -165,9 +168,20 @@ def restore(
             usage("a node that is restored from an archive always leads; remove --lead-alone")
         settings = {**places, "master_key": master_key}
         name = name or directory.absolute().name
-        restore_from_archive(source, key, at, epoch, directory, name, settings, as_json=as_json)
+        restore_from_archive(
+            source,
+            key,
+            at,
+            epoch,
+            directory,
+            name,
+            settings,
+            archives=not no_archive,
+            as_json=as_json,
+        )
         return
-    for option, given in {"key": key, "at": at, "epoch": epoch, "name": name, **places}.items():
+    options = {"key": key, "at": at, "epoch": epoch, "no_archive": no_archive or None, "name": name}
+    for option, given in (options | places).items():
         if given is not None:
             flag = "--" + option.replace("_", "-")
             usage(f"{flag} is only for an archive, whose URL begins like s3:// or file://")

@@ -25,6 +25,7 @@ from kvp2p.core.transaction.batches import ApplyBatch, ChunkBatch, NamespaceSwee
 from kvp2p.core.transaction.store_port import WriteTransaction
 from kvp2p.core.transaction.system_state import deleted_namespaces_with_rows
 
+NEWEST_MS: Final = 1 << 48  # later than every stamp; it asks for the last state
 # Behind a break in the log, this many segments are searched for one that bridges it. Guess.
 _BRIDGE_SEGMENTS_MAX: Final = 10_000
 _SWEPT_ROWS_MAX: Final = 16 * NAMESPACE_SWEEP_ROWS_MAX  # no client waits for these transactions
@@ -74,7 +75,8 @@ def plan_restore(
                 return plan
         elif passed == _BRIDGE_SEGMENTS_MAX:
             break
-    is_last = not passed and snapshots[-1].position <= reached
+    # No object shows whether the cluster has written after the last one. So a later time fails.
+    is_last = at_ms == NEWEST_MS and not passed and snapshots[-1].position <= reached
     if is_last or (version_ms(reached) == at_ms and reached >= plan.snapshot.position):
         return plan
     return MissingTimes(version_ms(reached), next_ms)

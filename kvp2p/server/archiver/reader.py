@@ -34,7 +34,7 @@ from kvp2p.core.archive.objects import (
     hour_folder,
     objects_in,
 )
-from kvp2p.core.archive.replay import MissingTimes, Replay, RestorePlan, plan_restore
+from kvp2p.core.archive.replay import NEWEST_MS, MissingTimes, Replay, RestorePlan, plan_restore
 from kvp2p.core.errors import ArchiveError, BucketError, ObjectDamaged, StoreCorrupt
 from kvp2p.core.ids import LAST_POSITION, Version, version_ms
 from kvp2p.core.limits import ARCHIVE_OBJECT_BYTES
@@ -42,7 +42,6 @@ from kvp2p.server.archiver.bucket import Bucket, has_other_key, key_fingerprint,
 from kvp2p.store.tables.layout import META
 from kvp2p.store.write_transaction import StoreWriteTransaction
 
-NEWEST_MS: Final = 1 << 48  # later than every stamp
 _PARTS_DONE: Final = b"restored_parts"  # in the table `meta`, until the snapshot is complete
 _DOWNLOADS_MAX: Final = 16
 _DOWNLOAD_BYTES_MAX: Final = 4 * ARCHIVE_OBJECT_BYTES
@@ -61,7 +60,7 @@ OpenStore = Callable[[StoreOrigin, str], AbstractContextManager[WritableStore]]
 
 
 class RestoredState(NamedTuple):
-    """The state that a store has got. `detours` describes the damage that was no obstacle."""
+    """The state that a store has got. `detours` describes damaged objects that were avoided."""
 
     origin: StoreOrigin
     position: Version
@@ -79,7 +78,10 @@ class _Damage(Exception):
 
 
 class ArchiveReader:
-    """The archive in a bucket. A request is repeated after each of `pauses_s` if it fails."""
+    """The archive in a bucket. A request is repeated after each of `pauses_s` if it fails.
+
+    A version after `present_ms` comes from a wrong clock, and does not show the time of its write.
+    """
 
     def __init__(
         self,
@@ -88,11 +90,13 @@ class ArchiveReader:
         *,
         pauses_s: tuple[float, ...] = (0.1, 0.4, 1.5, 3.0),
         downloads_max: int = _DOWNLOADS_MAX,
+        present_ms: int = NEWEST_MS,
     ) -> None:
         self.bucket = bucket
         self.key = key
         self._pauses_s = pauses_s
         self._downloads_max = downloads_max
+        self._present_ms = present_ms
 
     # --- epochs
 
@@ -102,7 +106,7 @@ class ArchiveReader:
 
     def check_key(self, folder: str) -> None:
         """Raise ArchiveError if the snapshots of an epoch were encrypted with another key."""
-        # One changed byte can name another key, so ask for a second opinion.
+        # One changed byte can name another key, so look at two snapshots.
         heads = [self._get(one.name, one.size) or b"" for one in self._snapshots(folder)[-2:]]
         if heads and all(has_other_key(self.key, head) for head in heads):
             raise ArchiveError(
@@ -132,7 +136,9 @@ class ArchiveReader:
             fitting = [one for one in ordered if begun[one] <= at_ms] or ordered[:1]
         else:
             fitting = [one for one in ordered if epoch in (found[one][1], one.rstrip("/"))]
-        if len(fitting) == 1:
+        # An epoch without a snapshot may have replaced the others. The operator must know that.
+        unfinished = sorted(found.keys() - begun.keys())
+        if len(fitting) == 1 and not (unfinished and epoch is None):
             return fitting[0]
         is_one_cluster = len({cluster for cluster, _ in found.values()}) == 1
         lines = "".join(
@@ -140,6 +146,7 @@ class ArchiveReader:
             f"{shown_time(begun[one])} to {shown_time(self._newest_ms(one))}"
             for one in ordered
         )
+        lines += "".join(f"\n  {found[one][1]} has no complete snapshot" for one in unfinished)
         problem = "several epochs" if fitting else f"no epoch {epoch!r}"
         raise ArchiveError(
             f"{url} has {problem}. A restored cluster and a forced leader each begin one. "
@@ -174,13 +181,20 @@ class ArchiveReader:
             plan = plan_restore(snapshots, partial(self._segments, folder, upto), at_ms, damaged)
             if isinstance(plan, MissingTimes):
                 raise self._missing(plan, at_ms, list(damaged.values()))
+            end = max(one.position for one in (plan.snapshot, *plan.segments))
+            if at_ms < self._present_ms < version_ms(end):
+                raise ArchiveError(
+                    f"{self.bucket.url} cannot give the state at {shown_time(at_ms)}: the next "
+                    f"writes have the time {shown_time(version_ms(end))}, because a leader's clock "
+                    "was ahead, or this one is behind. Leave out --at, or name an earlier time"
+                )
             try:
                 state = self._follow(plan, at_ms, open_store, on_progress)
             except _Damage as damage:
                 damaged[damage.name] = str(damage)
                 if len(damaged) > _DAMAGED_OBJECTS_MAX:
                     raise self._missing(MissingTimes(0, 0), at_ms, [str(damage)]) from damage
-                reach = reach or max(one.position for one in (plan.snapshot, *plan.segments))
+                reach = reach or end
                 continue
             if reach is not None and version_ms(reach) <= at_ms and state.position < reach:
                 # The damaged object has been removed since, so the plan took it for the end.
@@ -193,6 +207,11 @@ class ArchiveReader:
         if damage:
             is_gone = damage[0].endswith("is missing")
             cause = damage[0] + (". Retention may have removed it just now" if is_gone else "")
+        elif missing.before_ms and not missing.after_ms and at_ms != NEWEST_MS:
+            cause = (
+                f"it ends at {shown_time(missing.before_ms)}, and cannot show whether the cluster "
+                "has written since"
+            )
         elif missing.before_ms:
             cause = (
                 f"the log breaks off at {shown_time(missing.before_ms)}. The archive has a gap "

@@ -1,6 +1,6 @@
 """Creates a data directory from an archive, or reads the keys in an archive without a node.
 
-Decides: where an unfinished restore is kept. The restored cluster archives to the same URL.
+Decides: where an unfinished restore is kept. A restored cluster archives to the same URL.
 Keeps true
 * The new directory is complete or does not exist, as after `kvp2p init`.
 * An unfinished restore stays beside it, in `.NAME.restoring`. The same command continues it.
@@ -24,10 +24,10 @@ from pathlib import Path
 from kvp2p.client.steps import OnProgress
 from kvp2p.core.archive.objects import StoreOrigin
 from kvp2p.core.data.archive_row import ARCHIVE_KEY, ArchiveRow
-from kvp2p.core.data.operations import Put
+from kvp2p.core.data.operations import Delete, Operation, Put
 from kvp2p.core.data.system_rows import encode_value
 from kvp2p.core.errors import ArchiveError, BucketError, ConfigError, StoreError, StoreFull
-from kvp2p.core.ids import ID_BYTES, LAST_POSITION, SYSTEM_NAMESPACE, NodeId, Version
+from kvp2p.core.ids import ID_BYTES, LAST_POSITION, SYSTEM_NAMESPACE, NodeId, Version, version_ms
 from kvp2p.core.limits import ARCHIVE_RETENTION_SECONDS_DEFAULT
 from kvp2p.core.transaction.backlog import archive_of
 from kvp2p.core.transaction.store_port import Identity
@@ -54,11 +54,18 @@ class _Workplace:
 
     @contextmanager
     def open(self, origin: StoreOrigin, snapshot: str) -> Iterator[LmdbStore]:
-        purpose = f"{snapshot} {self._at_ms} {self._master and self._master.fingerprint}"
+        purpose = f"{snapshot} {self._master and self._master.fingerprint}"
         path = self.store_path = self._directory / blake2b(purpose.encode()).hexdigest()[:32]
         for other in self._directory.iterdir():
             if other.is_dir() and other != path:
                 shutil.rmtree(other)
+        if path.exists():
+            # An attempt for an earlier time is continued too: '2 hours ago' moves with the clock.
+            with LmdbStore.open(path, map_bytes=MAP_BYTES_DEFAULT) as store, store.read() as txn:
+                has_forked = txn.bootstrapped and txn.epoch != origin.epoch
+                is_beyond = has_forked or version_ms(txn.position) > self._at_ms
+            if is_beyond:
+                shutil.rmtree(path)
         if not path.exists():
             new, node = self._directory / "new", NodeId(secrets.token_bytes(ID_BYTES))
             identity = Identity(origin.cluster, origin.account, node, "restored")
@@ -78,11 +85,12 @@ def restore_archive(
     directory: Path,
     name: str,
     settings: Mapping[str, object],
-    key_place: str,
+    key_place: str | None,
     on_progress: OnProgress | None = None,
 ) -> RestoredState:
     """Create the first node of a restored cluster, as `create_cluster` does for a new one.
 
+    `key_place` says where the key is. With None, the restored cluster has no archive.
     Raises ConfigError, ArchiveError and StoreError. After a BucketError, a full disk or an
     interruption, the same call continues the work.
     """
@@ -95,15 +103,16 @@ def restore_archive(
         state = reader.restore(folder, at_ms, workplace.open, on_progress)
         with data_directory.new_directory(directory) as new:
             data_directory.write_settings(new / CONFIG_FILE, name, given)
-            workplace.store_path.rename(new / STORE_DIRECTORY)
             with (
-                LmdbStore.open(new / STORE_DIRECTORY, map_bytes=config.store.map_bytes) as store,
+                LmdbStore.open(workplace.store_path, map_bytes=config.store.map_bytes) as store,
                 store.write(may_use_reserve=True) as txn,
             ):
                 old = archive_of(txn)
                 retention_s = ARCHIVE_RETENTION_SECONDS_DEFAULT if old is None else old.retention_s
 
-                def archive_row(cluster_key: bytes) -> list[Put]:
+                def archive_row(cluster_key: bytes) -> list[Operation]:
+                    if key_place is None:
+                        return [Delete(SYSTEM_NAMESPACE, ARCHIVE_KEY)]
                     sealed = sealed_archive_key(cluster_key, reader.key)
                     row = ArchiveRow(reader.bucket.url, sealed, retention_s, key_place)
                     return [Put(SYSTEM_NAMESPACE, ARCHIVE_KEY, encode_value(row))]
@@ -111,7 +120,8 @@ def restore_archive(
                 txn.set_identity(replace(txn.identity, name=name))
                 old_key = state.origin.cluster_key
                 authority = found_restored_cluster(txn, old_key, config.names, archive_row)
-            (new / CA_FILE).write_text(authority, encoding="ascii")
+                (new / CA_FILE).write_text(authority, encoding="ascii")
+            workplace.store_path.rename(new / STORE_DIRECTORY)
     return state
 
 

@@ -2,7 +2,7 @@
 
 Keeps true: it reports a violation unless all of this holds.
 * A7: a restored store has the state at one committed position, with all its large values. That is
-  the last position up to the time that was asked for, unless the archive ends there.
+  the last position up to the time that was asked for.
 * A4: a restore succeeds for each time that the status of the archive has promised.
 * A6: the earliest time of the status moves only as far as the retention allows.
 In and out: the batches that disks have stored in; violations and counts out. The expected state is
@@ -17,6 +17,7 @@ from contextlib import nullcontext
 from typing import NamedTuple
 
 from kvp2p.core.archive.objects import StoreOrigin, epoch_folder
+from kvp2p.core.archive.replay import NEWEST_MS
 from kvp2p.core.data.archive_row import ArchiveProgress
 from kvp2p.core.data.entry import (
     chunk_id,
@@ -111,7 +112,7 @@ class RestoreChecker:
     def check(
         self, bucket: MemoryBucket, epoch: EpochId, at_ms: int, *, is_damaged: bool = False
     ) -> Iterator[Problem]:
-        """Restore an epoch at a time. If objects are damaged, the restore may fail or end early."""
+        """Restore an epoch at a time. If objects are damaged, it may fail, or miss the end."""
         if self._ledger.may_branch(epoch):  # a disk was put back by hand, so nothing is promised
             return
         _, progress = self.promises.get(epoch, (b"", ArchiveProgress()))
@@ -131,8 +132,10 @@ class RestoreChecker:
                 return
             following = log[max(0, log.index(position) - 1)]
             is_early = position < following and version_ms(following) <= at_ms
-            is_end = position >= progress.uploaded or version_ms(position) == at_ms
-            if is_early and not is_end and not is_damaged and _is_promised(progress, at_ms):
+            may_end = version_ms(position) == at_ms
+            if at_ms == NEWEST_MS:
+                may_end = position >= progress.uploaded or is_damaged or bool(progress.gap_since_ms)
+            if is_early and not may_end:
                 yield Problem("A7", f"restored {position.hex()} for {at_ms}, without later writes")
             yield from self._compare(txn, epoch, log[log.index(position) :])
             for damage in StoreCheck().go_on(txn).damage[:1]:
@@ -170,5 +173,6 @@ class RestoreChecker:
 def _is_promised(progress: ArchiveProgress, at_ms: int) -> bool:
     """Return whether `kvp2p archive status` says that a restore can reach a time."""
     is_in_gap = any(before < at_ms < after for before, after in progress.gaps)
-    is_too_late = 0 < progress.gap_since_ms < at_ms
+    latest_ms = progress.gap_since_ms or version_ms(progress.uploaded)
+    is_too_late = latest_ms < at_ms and (at_ms != NEWEST_MS or bool(progress.gap_since_ms))
     return 0 < progress.earliest_ms <= at_ms and not is_in_gap and not is_too_late

@@ -12,13 +12,13 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from typing import Final
 
+from kvp2p.core.archive.replay import NEWEST_MS
 from kvp2p.core.archive.uploader import UploaderSettings, progress_of, waiting_since_ms
 from kvp2p.core.data.archive_row import ArchiveRow, archive_put
 from kvp2p.core.ids import version_ms
 from kvp2p.core.limits import BACKLOG_BYTES_DEFAULT
 from kvp2p.core.transaction.backlog import archive_of
 from kvp2p.core.transaction.batches import Batch, BatchResult
-from kvp2p.server.archiver.reader import NEWEST_MS
 from scripts.simulator.archive.bucket import MemoryBucket
 from scripts.simulator.archive.hosts import FAILURES, TIMEOUT_S, ArchiverHost, BucketWeather
 from scripts.simulator.archive.restores import RestoreChecker

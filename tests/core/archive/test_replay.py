@@ -9,12 +9,13 @@ import pytest
 
 from kvp2p.core.archive import replay
 from kvp2p.core.archive.objects import Segment, StoreOrigin, epoch_folders
+from kvp2p.core.archive.replay import NEWEST_MS
 from kvp2p.core.data.operations import CreateNamespace, DeleteNamespace, Put
 from kvp2p.core.errors import ArchiveError, BucketError
 from kvp2p.core.ids import NamespaceId, version_ms
 from kvp2p.core.transaction.batches import ChunkBatch
 from kvp2p.server.archiver.bucket import seal, unseal
-from kvp2p.server.archiver.reader import NEWEST_MS, ArchiveReader
+from kvp2p.server.archiver.reader import ArchiveReader
 from scripts.simulator.archive.hosts import KEY
 from scripts.simulator.archive.restores import restore
 from scripts.simulator.memory_store import MemoryStore
@@ -263,3 +264,33 @@ def test_no_key_or_value_can_be_read_in_the_bucket() -> None:
     world.settle()
     everything = b"".join(name.encode() + one for name, one in world.bucket.objects.items())
     assert not any(text in everything for text in (b"secret", b"the cluster key", SPACE))
+
+
+def test_time_after_the_last_object_is_refused_because_writes_may_be_missing() -> None:
+    world = started()
+    last_ms, rows = version_ms(world.progress.uploaded), world.rows()
+    world.down = {"a"}
+    later_ms = version_ms(world.log.put(b"not uploaded"))
+    with pytest.raises(ArchiveError, match=r"it ends at .* The nearest times are: --at "):
+        world.restored(later_ms)
+    assert world.restored(last_ms) == world.restored() == rows
+
+
+def test_time_before_writes_whose_versions_lie_in_the_future_is_refused() -> None:
+    world = started()
+    present_ms = world.log.clock_ms
+    world.log.clock_ms += 86_400_000
+    world.log.put(b"of a clock that is ahead")
+    world.settle()
+    reader = ArchiveReader(world.bucket, KEY, present_ms=present_ms + 60_000)
+    with pytest.raises(ArchiveError, match="a leader's clock was ahead"):
+        reader.restore(world.folder, present_ms, lambda *_: pytest.fail("it has begun"))
+
+
+def test_epoch_without_a_snapshot_is_not_passed_over_in_silence() -> None:
+    world = started()
+    world.bucket.put(f"{world.folder[:-9]}12345678/parts/unfinished", b"")
+    reader = ArchiveReader(world.bucket, KEY)
+    with pytest.raises(ArchiveError, match="12345678 has no complete snapshot"):
+        reader.choose_epoch(None, NEWEST_MS)
+    assert reader.choose_epoch(world.folder[-9:-1], NEWEST_MS) == world.folder

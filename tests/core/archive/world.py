@@ -7,6 +7,7 @@ from dataclasses import replace
 from random import Random
 
 from kvp2p.core.archive.objects import StoredObject, epoch_folder, objects_in
+from kvp2p.core.archive.replay import NEWEST_MS
 from kvp2p.core.archive.uploader import (
     ArchiveUploader,
     BucketAction,
@@ -28,7 +29,6 @@ from kvp2p.core.machine.events import Notice
 from kvp2p.core.transaction.backlog import archive_of
 from kvp2p.core.transaction.batches import ChunkBatch
 from kvp2p.server.archiver.main import perform
-from kvp2p.server.archiver.reader import NEWEST_MS
 from scripts.simulator.archive.bucket import MemoryBucket
 from scripts.simulator.archive.hosts import KEY
 from scripts.simulator.archive.restores import restore
