@@ -290,7 +290,7 @@ def test_archive_refuses_a_foreign_prefix_reports_a_lost_bucket_and_stops(
         wait_until(lambda: node.status()["archive"]["problem"])
         shown = node.command("archive", "status")
         assert shown.returncode == 1
-        assert f"behind. At n1: the directory {bucket} is missing" in shown.stderr
+        assert f"behind. Reported by n1: the directory {bucket} is missing" in shown.stderr
         assert b"\nkvp2p_archive_failing 1.0\n" in node.ask("GET", "/metrics").body
         (short_tmp_path / "away").rename(bucket)
         wait_until(lambda: node.command("archive", "status").returncode == 0)

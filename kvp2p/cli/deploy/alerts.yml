@@ -111,7 +111,8 @@ groups:
             `--discard`. Merge soon: later, deletes are forgotten, and rows are too old to judge.
 
       - alert: Kvp2pArchiveBehind
-        expr: min by (job) (kvp2p_archive_age_seconds) > 60
+        # A member that is cut off knows neither the newest writes nor the newest uploads.
+        expr: max by (job) (kvp2p_archive_age_seconds and kvp2p_node_takes_writes == 1) > 60
         for: 2m
         labels: {severity: critical}
         annotations:

@@ -1,4 +1,4 @@
-"""What is to say about the archive of a cluster."""
+"""The texts that `status` and `archive status` print about the archive."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def archive_problem(archive: ArchiveStatus) -> str:
     age = shown_duration(archive.age_ms)
     if archive.problem:
         behind = f", and is {age} behind" if archive.age_ms else ""
-        return f"The archive fails{behind}. At {archive.problem}."
+        return f"The archive fails{behind}. Reported by {archive.problem}."
     if archive.needs_snapshot:
         what = f"lacks the last {age}" if archive.earliest_ms else "cannot be restored"
         return f"The archive {what} until its snapshot is uploaded."

@@ -81,7 +81,10 @@ CASES = {
     "copied edge": Case("EdgesStuck", {"kvp2p_cluster_copied_edges": 1}, ("n1",)),
     "edges beyond a fork": Case("EdgesStuck", {"kvp2p_cluster_edges_beyond_fork": 9}, ("n1",)),
     "edge behind": Case("EdgesBehind", {"kvp2p_cluster_edge_lag_seconds": "0+60"}, ("n1",)),
-    "archive behind": Case("ArchiveBehind", {"kvp2p_archive_age_seconds": "0+60"}, NODES),
+    "archive behind": Case("ArchiveBehind", {"kvp2p_archive_age_seconds": "0+60"}),
+    "cut off with a backlog": Case(
+        "NodeRefusesWrites NodeLags", NO_WRITES | {"kvp2p_archive_age_seconds": "0+60"}
+    ),
     "archive fails": Case("ArchiveFails", {"kvp2p_archive_failing": 1}, NODES),
     "two epochs": Case("EpochsDiffer", {"kvp2p_node_other_epoch_peers": 1}, NODES),
     "forced leader": Case("", {"kvp2p_node_other_epoch_peers": "0 1 0+0"}, NODES, 2),

@@ -12,6 +12,7 @@ from __future__ import annotations
 import secrets
 import time
 from collections.abc import Callable
+from functools import lru_cache
 from typing import Annotated, Final
 
 import msgspec
@@ -163,6 +164,9 @@ def archive_status(txn: ReadTransaction) -> ArchiveStatus | None:
         return None
     progress = progress_of(txn, archive)
     since_ms, now_ms = waiting_since_ms(txn, progress), time.time_ns() // 1_000_000
+    age_ms = now_ms + txn.clock_offset_ms - since_ms
+    if since_ms and age_ms <= 0:  # versions are ahead of the clock, and do not show the age
+        age_ms = now_ms - _first_seen_ms(progress.gap_since_ms or progress.position)
     names = {one.node.hex(): one.name for one in txn.members}
     return ArchiveStatus(
         url=archive.url,
@@ -174,13 +178,19 @@ def archive_status(txn: ReadTransaction) -> ArchiveStatus | None:
         latest_ms=progress.earliest_ms and (progress.gap_since_ms or version_ms(progress.uploaded)),
         needs_snapshot=bool(progress.gap_since_ms),
         gaps=list(progress.gaps),
-        age_ms=since_ms and max(1, now_ms + txn.clock_offset_ms - since_ms),
+        age_ms=since_ms and max(1, age_ms),
         position=progress.position,
         data_hash=progress.data_hash,
         stored_bytes=progress.stored_bytes,
         backlog_bytes=txn.backlog_bytes,
         problem=progress.problem,
     )
+
+
+@lru_cache(maxsize=1)
+def _first_seen_ms(_progress: object) -> int:
+    """Return when this process first saw that writes wait at this progress."""
+    return time.time_ns() // 1_000_000
 
 
 def archive_samples(txn: ReadTransaction) -> dict[str, float]:
