@@ -59,12 +59,7 @@ from kvp2p.core.data.system_rows import Permission
 from kvp2p.core.errors import NodeUnavailable, RemoteProtocolError, RequestError
 from kvp2p.net.addresses import CONSOLE_PATH
 from kvp2p.server.api import console_files
-from kvp2p.server.api.admin.accounts import (
-    AdminAccounts,
-    AdminNamespaces,
-    account_info,
-    all_accounts,
-)
+from kvp2p.server.api.admin.accounts import AdminAccounts, account_info, all_accounts
 from kvp2p.server.api.admin.archive import AdminArchive, archive_samples, archive_status
 from kvp2p.server.api.admin.authority import AdminAuthority
 from kvp2p.server.api.admin.cluster import AdminCluster
@@ -72,6 +67,7 @@ from kvp2p.server.api.admin.edges import AdminEdges, EdgeSurvey
 from kvp2p.server.api.admin.join_tokens import AdminJoinTokens
 from kvp2p.server.api.admin.journal import JournalRoutes
 from kvp2p.server.api.admin.member_documents import MemberDocuments
+from kvp2p.server.api.admin.namespaces import AdminNamespaces
 from kvp2p.server.api.admin.other_nodes import AdminNodes, OwnNodeMiddleware
 from kvp2p.server.api.admin.permissions import ClusterPermissions
 from kvp2p.server.api.admin.tokens import AdminTokens, describe_token

@@ -1,0 +1,137 @@
+"""Deleted namespaces: list them, undelete them, or delete them forever.
+
+Decides: each token that may delete a namespace may also undelete it, or delete it forever.
+Keeps true: a deleted namespace is listed until a Purge has removed it [I7].
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+
+from starlette.requests import Request
+from starlette.responses import Response
+
+from kvp2p.client.admin_documents import (
+    DeletedNamespace,
+    DeletedNamespaceList,
+)
+from kvp2p.core.data import system_rows
+from kvp2p.core.data.entry import ROW_HEAD_BYTES, row_expires_at, row_version
+from kvp2p.core.data.operations import DeleteNamespace, Operation, UndeleteNamespace
+from kvp2p.core.data.system_rows import (
+    Permission,
+    StoredNamespace,
+    Token,
+)
+from kvp2p.core.errors import RemoteProtocolError, RequestError
+from kvp2p.core.ids import (
+    ID_BYTES,
+    SYSTEM_NAMESPACE,
+    NamespaceId,
+    stamp_wall_ms,
+    version_stamp,
+)
+from kvp2p.core.transaction.store_port import NO_TOTALS, system_rows_under
+from kvp2p.server.api.admin.cluster import parse_hex
+from kvp2p.server.api.admin.permissions import ClusterPermissions
+from kvp2p.server.api.cloudflare.namespaces import title_of
+from kvp2p.server.api.guard import guarded, submit_write
+from kvp2p.server.api.json_responses import (
+    json_response,
+    parse_object,
+    read_body,
+    require_acked,
+)
+from kvp2p.server.unix_socket.node_client import NodeClient
+from kvp2p.store.reads.replica import View
+
+
+class AdminNamespaces:
+    """The routes /admin/v1/deleted-namespaces, and those under /admin/v1/namespaces."""
+
+    def __init__(self, permissions: ClusterPermissions, node: NodeClient) -> None:
+        self._permissions = permissions
+        self._node = node
+
+    async def list_deleted(self, request: Request) -> Response:  # async is required by Endpoints
+        """Return the deleted namespaces that the token may undelete, the last deleted first."""
+        with self._permissions.view_for_any_token(request) as (view, token):
+            _require_admin(token)
+            found = sorted(_deleted(view, token), key=lambda one: one.version, reverse=True)
+        return json_response(DeletedNamespaceList(namespaces=found))
+
+    async def undelete(self, request: Request) -> Response:
+        """Show a deleted namespace again. The body may give it another `title`."""
+        self._require_admin(request)  # check before reading the body
+        fields = parse_object(await read_body(request) or b"{}")
+        if unknown := sorted(fields.keys() - {"title"}):
+            message = f"unknown field {unknown[0][:80]!r}; the only field is title"
+            raise RequestError("bad_request", message)
+        new_title = title_of(fields) if fields else None
+        found = await self._find(request)
+        title = guarded(request).subject = new_title or found.title
+        return await self._write(request, UndeleteNamespace(found.namespace, title), title)
+
+    async def delete_forever(self, request: Request) -> Response:
+        """Remove a namespace with all its keys at once. It may be a deleted one."""
+        self._require_admin(request)
+        found = await self._find(request)
+        guarded(request).subject = found.title
+        return await self._write(request, DeleteNamespace(found.namespace), found.title)
+
+    def _require_admin(self, request: Request) -> None:
+        with self._permissions.view_for_any_token(request) as (_, token):
+            _require_admin(token)
+
+    async def _find(self, request: Request) -> StoredNamespace:
+        """Return the namespace of the path, deleted or not. The leader checks which it is."""
+        text = request.path_params["namespace_id"]
+        namespace = NamespaceId(parse_hex(text, ID_BYTES, "namespace id"))
+        guarded(request).namespace = namespace.hex()
+        await self._node.read_index()  # this node may lack the namespace, or its latest title
+        key = system_rows.namespace_key(namespace)
+        with self._permissions.view_for_any_token(request) as (view, token):
+            found = _administered(token, key, view.stored_row(SYSTEM_NAMESPACE, key) or b"")
+        if found is None:
+            message = f"there is no namespace {namespace.hex()}, also not among the deleted ones"
+            raise RequestError("namespace_not_found", message)
+        return found
+
+    async def _write(self, request: Request, operation: Operation, title: str) -> Response:
+        outcome = await submit_write(request, self._node, [operation])
+        require_acked(outcome)
+        assert outcome.version is not None, "an acknowledged write has a version"
+        guarded(request).version = outcome.version
+        document = {"id": operation.namespace.hex(), "title": title}
+        return json_response(document | {"version": outcome.version.hex()})
+
+
+def _require_admin(token: Token) -> None:
+    if Permission.ADMIN not in token.permissions:
+        raise RequestError("forbidden", f"the token {token.name!r} needs the permission admin")
+
+
+def _administered(token: Token, key: bytes, row: bytes) -> StoredNamespace | None:
+    """Return the namespace of a system row, if the row is valid and the token may delete it."""
+    with suppress(RemoteProtocolError):
+        found = system_rows.decode_namespace(key, row[ROW_HEAD_BYTES:])
+        if token.allows(Permission.ADMIN, found.namespace, found.account):
+            return found
+    return None
+
+
+def _deleted(view: View, token: Token) -> Iterator[DeletedNamespace]:
+    txn = view.transaction
+    for key, row in system_rows_under(txn, system_rows.NAMESPACE_PREFIX):
+        if system_rows.hides_namespace(row) and (found := _administered(token, key, row)):
+            totals, version = txn.totals(found.namespace) or NO_TOTALS, row_version(row)
+            yield DeletedNamespace(
+                id=found.namespace.hex(),
+                title=found.title,
+                keys=totals.live,
+                bytes=totals.live_bytes,
+                version=version.hex(),
+                deleted_at=stamp_wall_ms(version_stamp(version)) // 1_000,
+                kept_until=row_expires_at(row),
+            )
