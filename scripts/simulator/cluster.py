@@ -28,8 +28,7 @@ from kvp2p.core.ids import (
     NamespaceId,
     NodeId,
     Version,
-    stamp_wall_ms,
-    version_stamp,
+    version_ms,
 )
 from kvp2p.core.limits import (
     HISTORY_BYTES_DEFAULT,
@@ -369,7 +368,7 @@ class Cluster:
         The result is negative if the stamp is behind.
         """
         with self.hosts[0].disk.store.read() as txn:
-            return stamp_wall_ms(version_stamp(txn.position)) - self.estimated_clock_ms(
+            return version_ms(txn.position) - self.estimated_clock_ms(
                 self.leader() or self.hosts[0]
             )
 

@@ -14,7 +14,7 @@ import pytest
 from kvp2p import Client
 from kvp2p.cli.commands import undo
 from kvp2p.client.status.wording import shown_time
-from kvp2p.core.ids import Version, stamp_wall_ms, version_stamp
+from kvp2p.core.ids import Version, version_ms
 from tests.system.cluster.rig import Cluster, running_cluster
 
 pytestmark = pytest.mark.slow
@@ -47,7 +47,7 @@ def space(kv: Client) -> str:
 
 
 def time_of(version: str) -> str:
-    return shown_time(stamp_wall_ms(version_stamp(Version(bytes.fromhex(version)))))
+    return shown_time(version_ms(Version(bytes.fromhex(version))))
 
 
 def as_file(**values: str) -> bytes:

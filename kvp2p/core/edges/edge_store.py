@@ -38,8 +38,7 @@ from kvp2p.core.ids import (
     VERSION_ZERO,
     Stamp,
     Version,
-    stamp_wall_ms,
-    version_stamp,
+    version_ms,
 )
 from kvp2p.core.limits import (
     LOG_TRIM_MAX,
@@ -306,7 +305,7 @@ def _note_current(txn: WriteTransaction, current_ms: int) -> None:
     """
     progress, pending = txn.edge_progress, next(txn.pending_rows(), None)
     if pending is not None:
-        written_ms = stamp_wall_ms(version_stamp(pending.version))
+        written_ms = version_ms(pending.version)
         current_ms = progress.current_ms or min(current_ms, written_ms)
     if current_ms > progress.current_ms:
         txn.set_edge_progress(structs.replace(progress, current_ms=current_ms))
@@ -367,7 +366,7 @@ def _end_snapshot(txn: WriteTransaction, rows: RowJoiner, end: SnapshotEnd) -> N
     txn.set_bootstrapped(True)
     txn.set_edge_progress(structs.replace(progress, is_complete=True, purge=None))
     is_reached = head >= end.head  # the disk may have been too full for a delta [E5]
-    written_ms = min(end.current_ms, stamp_wall_ms(version_stamp(head)))
+    written_ms = min(end.current_ms, version_ms(head))
     _note_current(txn, end.current_ms if is_reached else written_ms)
 
 

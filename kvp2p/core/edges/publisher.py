@@ -65,8 +65,7 @@ from kvp2p.core.ids import (
     NodeId,
     Now,
     Version,
-    stamp_wall_ms,
-    version_stamp,
+    version_ms,
 )
 from kvp2p.core.limits import (
     EXPLANATION_CHARS_MAX,
@@ -302,7 +301,7 @@ class PublisherMachine:
         )
         if not (is_at_end and self._is_covered):
             # A stamp that is ahead of the clock does not say when its write was made.
-            written_ms = stamp_wall_ms(version_stamp(upto))
+            written_ms = version_ms(upto)
             lag_ms = max(lag_ms, clock_ms - written_ms if written_ms <= clock_ms else clock_ms)
         start = None if after == upto else after
         head = (txn.epoch.id, stream.holding.digest, start, upto, clock_ms, lag_ms)

@@ -33,7 +33,12 @@ from kvp2p.core.edges.signatures import Purpose, context, is_signed
 from kvp2p.core.edges.streams import sent_bytes
 from kvp2p.core.edges.tree import Tree
 from kvp2p.core.errors import RemoteProtocolError
-from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, Version, stamp_wall_ms, version_stamp
+from kvp2p.core.ids import (
+    SYSTEM_NAMESPACE,
+    VERSION_ZERO,
+    Version,
+    version_ms,
+)
 from kvp2p.core.limits import CHUNK_PART_BYTES, DELTA_BYTES, EDGE_PARTS_BYTES_MAX
 from kvp2p.core.transaction.batches import ChunkBatch, HashBatch
 
@@ -212,7 +217,7 @@ class Snapshots:
             state.notice("snapshot_finished", position=state.head.hex())
             # The member may be behind, so only the time of the last write is certain. The clock may
             # have jumped, so only an edge that knows no other time uses even that [E5].
-            written_ms = min(part.clock_ms, stamp_wall_ms(version_stamp(part.position)))
+            written_ms = min(part.clock_ms, version_ms(part.position))
             current_ms = tree.head_current_ms or state.current_ms or written_ms
             state.persist(SnapshotEnd(state.head, min(current_ms, state.clock_ms())))
 

@@ -47,8 +47,8 @@ from kvp2p.core.ids import (
     Version,
     make_version,
     next_stamp,
-    stamp_wall_ms,
     version_epoch,
+    version_ms,
     version_stamp,
     version_term,
     with_stamps,
@@ -159,7 +159,7 @@ def current_ms_of(txn: ReadTransaction) -> int:
     """Return the last known time of the leader's clock at which a store had all writes, or 0."""
     if txn.enrolment is not None:
         return txn.edge_progress.current_ms
-    written_ms = stamp_wall_ms(version_stamp(txn.position))
+    written_ms = version_ms(txn.position)
     return max(txn.current_at_ms, written_ms) if txn.bootstrapped else 0
 
 

@@ -62,9 +62,8 @@ from kvp2p.core.ids import (
     Version,
     make_version,
     next_stamp,
-    stamp_wall_ms,
+    version_ms,
     version_nonce,
-    version_stamp,
     with_stamps,
 )
 from kvp2p.core.limits import (
@@ -466,7 +465,7 @@ class _Judge:
         row = None if is_system else self._row(operation.namespace, operation.key)
         if row is None:
             return None
-        age_ms = group.wall_ms - stamp_wall_ms(version_stamp(row_version(row)))
+        age_ms = group.wall_ms - version_ms(row_version(row))
         if not 0 <= age_ms < group.key_interval_ms:
             return None
         limit = f"the limit is one write in {group.key_interval_ms} ms"

@@ -22,7 +22,7 @@ import kvp2p
 from kvp2p.client.admin_documents import NodeStatus, PurgeStatus
 from kvp2p.core.data.operations import Ending, Outcome, refused
 from kvp2p.core.edges.events import Resync, Wake
-from kvp2p.core.ids import VERSION_ZERO, stamp_wall_ms, version_stamp
+from kvp2p.core.ids import VERSION_ZERO, version_ms
 from kvp2p.core.limits import LAG_REPORT_MS_MIN
 from kvp2p.core.transaction.apply import state_of
 from kvp2p.core.wire.mesh_format import WIRE_VERSION
@@ -233,7 +233,7 @@ class Reports:
             fork=store.epoch.forks[-1].hex() if store.epoch.forks else None,
             purge=PurgeStatus(
                 gc_horizon=store.gc_horizon.hex(),
-                gc_horizon_ms=stamp_wall_ms(version_stamp(store.gc_horizon)),
+                gc_horizon_ms=version_ms(store.gc_horizon),
                 tombstones=store.garbage.tombstones,
                 deleted_keys=status.deleted_keys(self._driver.store),
                 log_positions=store.garbage.log_positions,

@@ -30,7 +30,12 @@ from kvp2p.core.data.admission import Credentials
 from kvp2p.core.data.messages import Lane
 from kvp2p.core.data.operations import Acknowledge
 from kvp2p.core.errors import ConfigError, KvError
-from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NodeId, stamp_wall_ms, version_stamp
+from kvp2p.core.ids import (
+    SYSTEM_NAMESPACE,
+    VERSION_ZERO,
+    NodeId,
+    version_ms,
+)
 from kvp2p.core.limits import CLOCK_JUMP_WAIT_MS
 from kvp2p.core.machine.replica import ReplicaMachine
 from kvp2p.core.machine.replication.repair import RepairState
@@ -316,7 +321,7 @@ def status_document(
         spare_voters=spare_voters(shared),
         purge=PurgeStatus(
             gc_horizon=store.gc_horizon.hex(),
-            gc_horizon_ms=stamp_wall_ms(version_stamp(store.gc_horizon)),
+            gc_horizon_ms=version_ms(store.gc_horizon),
             tombstones=store.garbage.tombstones,
             deleted_keys=deleted_keys(driver.store),
             log_positions=store.garbage.log_positions,

@@ -13,7 +13,7 @@ In and out: digests and positions in; results for `status` and `/readyz`, and lo
 from __future__ import annotations
 
 from kvp2p.core.data.messages import Digest
-from kvp2p.core.ids import VERSION_ZERO, NodeId, Version, stamp_wall_ms, version_stamp
+from kvp2p.core.ids import VERSION_ZERO, NodeId, Version, version_ms
 from kvp2p.core.limits import STAMP_AHEAD_WARNING_MS
 from kvp2p.core.machine.membership.peer_selection import Membership
 from kvp2p.core.machine.shared_state import MS, SharedState
@@ -146,7 +146,7 @@ class Readiness:
         if not (shared.clock.is_known and shared.store.bootstrapped):
             return
         current_ms = shared.clock_ms() - self.lag_ms()
-        known_ms = max(self._current_ms, stamp_wall_ms(version_stamp(shared.position)))
+        known_ms = max(self._current_ms, version_ms(shared.position))
         if current_ms >= known_ms + _STORE_CURRENT_MS:
             self._current_ms = current_ms
             shared.persist(NodeStateBatch(current_at_ms=current_ms))  # no retry on a full disk
@@ -175,7 +175,7 @@ class Readiness:
     def _report_stamps_ahead(self, peer: NodeId, digest: Digest) -> None:
         """Log stamps that are far in the future. They count all the same: they are committed."""
         shared, state = self.shared, self.shared.peers[peer]
-        ahead_ms = stamp_wall_ms(version_stamp(digest.position)) - shared.now.wall_ms
+        ahead_ms = version_ms(digest.position) - shared.now.wall_ms
         if ahead_ms > STAMP_AHEAD_WARNING_MS and not state.is_ahead_reported:
             state.is_ahead_reported = True
             fields = {"ahead_ms": ahead_ms, "limit_ms": STAMP_AHEAD_WARNING_MS}

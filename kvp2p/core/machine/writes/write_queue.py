@@ -33,7 +33,7 @@ from kvp2p.core.data.operations import (
     write_bytes,
 )
 from kvp2p.core.fast_dataclass import fast_dataclass
-from kvp2p.core.ids import NodeId, Version, stamp_wall_ms, version_stamp
+from kvp2p.core.ids import NodeId, Version, version_ms
 from kvp2p.core.limits import (
     GROUP_BYTES_MAX,
     GROUP_OPS_MAX,
@@ -188,7 +188,7 @@ class WriteQueue:
         """
         if not tail.entries:
             return False
-        age_ms = self.shared.clock_ms() - stamp_wall_ms(version_stamp(tail.entries[0].position))
+        age_ms = self.shared.clock_ms() - version_ms(tail.entries[0].position)
         is_full = tail.size >= TAIL_BYTES_MAX or len(tail.entries) >= TAIL_ENTRIES_MAX
         return is_full or age_ms > self.shared.settings.check_quorum_ms
 

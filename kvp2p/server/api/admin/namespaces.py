@@ -29,8 +29,7 @@ from kvp2p.core.ids import (
     ID_BYTES,
     SYSTEM_NAMESPACE,
     NamespaceId,
-    stamp_wall_ms,
-    version_stamp,
+    version_ms,
 )
 from kvp2p.core.transaction.store_port import NO_TOTALS, system_rows_under
 from kvp2p.server.api.admin.cluster import parse_hex
@@ -132,6 +131,6 @@ def _deleted(view: View, token: Token) -> Iterator[DeletedNamespace]:
                 keys=totals.live,
                 bytes=totals.live_bytes,
                 version=version.hex(),
-                deleted_at=stamp_wall_ms(version_stamp(version)) // 1_000,
+                deleted_at=version_ms(version) // 1_000,
                 kept_until=row_expires_at(row),
             )

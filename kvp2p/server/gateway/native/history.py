@@ -27,6 +27,7 @@ from kvp2p.core.ids import (
     Version,
     first_stamp_at,
     stamp_wall_ms,
+    version_ms,
     version_stamp,
 )
 from kvp2p.core.limits import (
@@ -216,7 +217,7 @@ def _members(one: KeyVersion) -> bytes:
     members = b'"version":"%b","event":"%b","time_ms":%d,"current":%b' % (
         hexlify(version),
         b"delete" if is_tombstone(one.row) else b"put",
-        stamp_wall_ms(version_stamp(version)),
+        version_ms(version),
         ascii_json(one.is_current),
     )
     if is_tombstone(one.row):

@@ -22,7 +22,7 @@ from kvp2p.core.data.operations import (
     Outcome,
     Put,
 )
-from kvp2p.core.ids import SYSTEM_NAMESPACE, Version, stamp_wall_ms, version_stamp
+from kvp2p.core.ids import SYSTEM_NAMESPACE, Version, version_ms, version_stamp
 from kvp2p.core.limits import TTL_SECONDS_MIN
 from kvp2p.core.machine.settings import ReplicaSettings
 from tests.core.harness import (
@@ -278,7 +278,7 @@ def test_jump_of_the_leaders_clock_is_reported_and_changes_neither_expiry_nor_st
     ahead_ms = a.machine.shared.leader_clock_ahead_ms()
     assert ahead_ms is not None
     assert abs(ahead_ms + HOUR_MS) < 10
-    latest_ms = stamp_wall_ms(version_stamp(a.position))
+    latest_ms = version_ms(a.position)
     assert abs(latest_ms - true_ms) < 10_000
 
 
