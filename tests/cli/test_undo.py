@@ -5,8 +5,10 @@ import json
 import os
 import re
 import shlex
+import tempfile
 import time
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -184,3 +186,23 @@ def test_delete_with_a_prefix_counts_the_keys_and_asks(
 def test_wrong_arguments_get_the_next_step(run_command: Run, command: str, message: str) -> None:
     result = run_command(*shlex.split(command))
     assert (result.status, message in result.err) == (2, True)
+
+
+def test_undo_that_stops_halfway_leaves_the_earlier_values_in_a_file(
+    run_command: Run, kv: Client, space: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    before = kv.put(space, "k", "good" * 100)
+    kv.delete(space, "k")
+    kv.put(space, "created", os.urandom(HISTORY_BYTES))  # its delete empties the history
+    quota = f"/accounts/{kv.admin('GET', '/accounts')['accounts'][0]['id']}/quota"
+    kv.admin("PUT", quota, {"bytes": 100})
+    failed = run_command("undo", space, "--to", before, "--yes")
+    kv.admin("PUT", quota, {"bytes": None})
+    assert (failed.status, run_command("undo", space, "--to", before, "--yes").status) == (3, 3)
+    (command,) = re.findall("values back: kvp2p (.*)", failed.err)
+    assert run_command(*shlex.split(command)).status == 0
+    assert kv.get(space, "k") == b"good" * 100
+    first, _ = (kv.put(space, "a", value) for value in "12")
+    assert run_command("undo", space, "--to", first, "--yes").status == 0
+    assert len(list(tmp_path.iterdir())) == 1, "a complete undo leaves no file"

@@ -20,7 +20,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Final, TextIO
+from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
@@ -34,13 +34,13 @@ from kvp2p.cli.bulk_writes import (
 )
 from kvp2p.cli.commands.archive import ArchiveEpoch, ArchiveKey, read_archive
 from kvp2p.cli.commands.backups import open_backup_file
-from kvp2p.cli.commands.import_formats import DumpFormat, read_items
-from kvp2p.cli.commands.keys import Namespace, Prefix, value_fields
+from kvp2p.cli.commands.import_formats import BulkFile, DumpFormat, read_items
+from kvp2p.cli.commands.keys import Namespace, Prefix
 from kvp2p.cli.commands.local_node import MasterKey, absolute_key_file
 from kvp2p.cli.commands.undo import find_earlier, keys_at, point_of
 from kvp2p.cli.failures import NOT_FOUND, Failure, not_written, usage
 from kvp2p.cli.file_arguments import DASH, Output, file_or_dash
-from kvp2p.cli.output import byte_progress, confirm, count_progress, say, shown, without_none
+from kvp2p.cli.output import byte_progress, confirm, count_progress, say, shown
 from kvp2p.cli.session import (
     DRY_RUN_REMARK,
     DryRun,
@@ -53,7 +53,6 @@ from kvp2p.cli.session import (
     with_session,
 )
 from kvp2p.cli.standard_streams import exiting_on_signals, utf8_text
-from kvp2p.client import Found
 from kvp2p.client.status.wording import counted, listed
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import NamespaceId
@@ -151,31 +150,6 @@ def import_file(
     )
 
 
-class _BulkFile:
-    """Writes the entries of a bulk file to a stream, one in each line."""
-
-    def __init__(self, stream: TextIO) -> None:
-        self.stream = stream
-        self.count = 0
-
-    def add(self, key: str, value: bytes, metadata: Any, expires_at: int | None) -> None:
-        document = {
-            "key": key,
-            **value_fields(value),
-            "metadata": metadata,
-            "expiration": expires_at,
-        }
-        text = json.dumps(without_none(document), ensure_ascii=False)
-        self.stream.write((",\n" if self.count else "[\n") + text)
-        self.count += 1
-
-    def add_found(self, key: str, found: Found) -> None:
-        self.add(key, found.value, found.metadata, found.expires_at)
-
-    def end(self) -> None:
-        self.stream.write("\n]\n" if self.count else "[]\n")
-
-
 def export(
     context: typer.Context,
     namespace: Namespace,
@@ -263,16 +237,16 @@ def export(
 
 
 @contextmanager
-def _bulk_file(output: Path | None) -> Iterator[_BulkFile]:
+def _bulk_file(output: Path | None) -> Iterator[BulkFile]:
     """Yield the bulk file at `output` or on stdout. Complete it if the block succeeds."""
     try:
         if output is None:
-            yield (bulk := _BulkFile(sys.stdout))
+            yield (bulk := BulkFile(sys.stdout))
             bulk.end()
         else:
             with replace_atomically(output) as raw:
                 stream = utf8_text(raw)
-                yield (bulk := _BulkFile(stream))
+                yield (bulk := BulkFile(stream))
                 bulk.end()
                 stream.detach()
     except OSError as error:
@@ -280,7 +254,7 @@ def _bulk_file(output: Path | None) -> Iterator[_BulkFile]:
     say(counted(bulk.count, "key"))
 
 
-async def _copy_node(client: BulkClient, namespace: str, prefix: str, bulk: _BulkFile) -> None:
+async def _copy_node(client: BulkClient, namespace: str, prefix: str, bulk: BulkFile) -> None:
     cursor = None
     while True:
         page = await client.list_page(namespace, prefix, limit=LIST_KEYS_MAX, cursor=cursor)
@@ -291,7 +265,7 @@ async def _copy_node(client: BulkClient, namespace: str, prefix: str, bulk: _Bul
 
 
 def _copy_backup(
-    file: Path, master_key: str | None, namespace: str, prefix: str, bulk: _BulkFile
+    file: Path, master_key: str | None, namespace: str, prefix: str, bulk: BulkFile
 ) -> None:
     from kvp2p.server.supervisor.restore import open_backup
 
@@ -303,7 +277,7 @@ def _copy_backup(
 
 
 def _copy_replica(
-    replica: Replica, source: str, namespace: str, prefix: str, bulk: _BulkFile
+    replica: Replica, source: str, namespace: str, prefix: str, bulk: BulkFile
 ) -> None:
     chosen = _find_namespace(replica, namespace, source)
     total = sum(1 for _ in _keys(replica, chosen, prefix)) if sys.stderr.isatty() else 0

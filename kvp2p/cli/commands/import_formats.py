@@ -4,6 +4,7 @@ Decides: which files are valid. The dumps are first translated to entries of our
 Keeps true: no key, value or expiry is changed or dropped in silence. A field that the format does
 not have may change what an entry means, so it makes the file invalid.
 In and out: `read_items` returns the items, reports what it skips, and raises Failure.
+`BulkFile` writes our own format.
 
     kvp2p   [{"key", "value", "base64"?, "metadata"?, "expiration"?, "expiration_ttl"?}, ...]
     consul  [{"key", "flags", "value": base64}, ...]
@@ -18,12 +19,14 @@ from collections import Counter
 from collections.abc import Iterator, Mapping
 from enum import StrEnum
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, TextIO
 
 from kvp2p.cli.bulk_writes import KeyWrite
+from kvp2p.cli.commands.keys import value_fields
 from kvp2p.cli.failures import usage
 from kvp2p.cli.file_arguments import open_input
-from kvp2p.cli.output import say, shown
+from kvp2p.cli.output import say, shown, without_none
+from kvp2p.client import Found
 from kvp2p.client.status.wording import counted
 from kvp2p.core.errors import RequestError
 from kvp2p.core.limits import EXPIRES_AT_MAX, EXPIRES_IN_MAX, TTL_SECONDS_MIN
@@ -217,3 +220,28 @@ def _seconds_of(entry: Entry, name: str, least: int, most: int, where: str) -> i
     if type(seconds) not in (int, float) or not least <= seconds <= most:
         usage(f"{where}: {name} must be a number of seconds from {least} to {most}")
     return int(seconds)
+
+
+class BulkFile:
+    """Writes the entries of a bulk file to a stream, one in each line."""
+
+    def __init__(self, stream: TextIO) -> None:
+        self.stream = stream
+        self.count = 0
+
+    def add(self, key: str, value: bytes, metadata: Any, expires_at: int | None) -> None:
+        document = {
+            "key": key,
+            **value_fields(value),
+            "metadata": metadata,
+            "expiration": expires_at,
+        }
+        text = json.dumps(without_none(document), ensure_ascii=False)
+        self.stream.write((",\n" if self.count else "[\n") + text)
+        self.count += 1
+
+    def add_found(self, key: str, found: Found) -> None:
+        self.add(key, found.value, found.metadata, found.expires_at)
+
+    def end(self) -> None:
+        self.stream.write("\n]\n" if self.count else "[]\n")

@@ -5,30 +5,37 @@ Keeps true:
 * The earlier state is exact, or the command fails before it writes. The node decides that.
 * All earlier values are read before the first write. The writes of an undo fill the history, and
   could push out the values that it still needs. So they take at most the size of the history.
+* These values are also in a file until the undo is complete, because no node may have them.
 * Each write is conditional: the key must still be as the preview has shown it.
 """
 
 from __future__ import annotations
 
 import json
+import secrets
 import shlex
+import tempfile
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
 from kvp2p.cli.bulk_writes import KEYS_SHOWN_MAX, KeyWrite, report_tally, write_all
+from kvp2p.cli.commands.import_formats import BulkFile
 from kvp2p.cli.commands.keys import Namespace, Prefix, is_version, moment
-from kvp2p.cli.failures import REFUSED, Failure
+from kvp2p.cli.failures import REFUSED, Failure, not_written
 from kvp2p.cli.output import confirm, count_progress, print_table, say
 from kvp2p.cli.session import DRY_RUN_REMARK, DryRun, Session, Yes, report, with_session
+from kvp2p.cli.standard_streams import utf8_text
 from kvp2p.cli.times import parse_past_time
 from kvp2p.client import Found, KeyAt, KeyInfo, ValueInfo
 from kvp2p.client.status.wording import counted, shown_size, shown_time
 from kvp2p.core.ids import Version, version_ms
-from kvp2p.core.limits import INLINE_VALUE_BYTES_MAX, TTL_SECONDS_MIN
+from kvp2p.core.limits import HISTORY_BYTES_DEFAULT, INLINE_VALUE_BYTES_MAX, TTL_SECONDS_MIN
+from kvp2p.store.atomic_file import replace_atomically
 
 if TYPE_CHECKING:
     from kvp2p import Client
@@ -86,6 +93,11 @@ def undo(
     )
     if not session.as_json:
         _print_first(session, namespace, keys)
+    if (replaced := sum(one.now.size for one in keys if one.now)) > HISTORY_BYTES_DEFAULT // 2:
+        say(
+            f"The undo replaces {shown_size(replaced)}. The history may not keep that, and then "
+            "the undo cannot be undone. To be safe, run `kvp2p export` first."
+        )
     if is_dry_run:
         report(session, document, DRY_RUN_REMARK)
         return
@@ -96,12 +108,39 @@ def undo(
     find_earlier(session, namespace, point, prefix, keys, values.__setitem__)
     writes = [_write_of(one, values.get(one.name)) for one in keys if one.now or one.name in values]
     # The deletes come first, because they make room within a quota.
-    tally = write_all(session, namespace, sorted(writes, key=lambda one: one.value is not None))
+    writes.sort(key=lambda one: one.value is not None)
+    saved = _save(values)
+    tally = write_all(session, namespace, writes)
     command = f"kvp2p undo {_arguments(namespace, prefix)} --to"
-    if tally.acked or tally.unknown:
+    advice = f"To complete it: {command} {_shown(point)}"
+    has_written = tally.acked or tally.unknown
+    if has_written:
         say(f"To undo this undo: {command} {version}")
+    if has_written and (tally.failed or tally.cut_short):
+        document["earlier_values"] = str(saved)
+        advice += (
+            "\nIf the history no longer reaches that far, this brings the earlier values back: "
+            f"kvp2p import {shlex.join([namespace, str(saved)])}"
+        )
+    else:
+        saved.unlink()
     document["left_alone"] = sorted(tally.left_alone)
-    report_tally(session, tally, "undo", f"To complete it: {command} {_shown(point)}", document)
+    report_tally(session, tally, "undo", advice, document)
+
+
+def _save(values: dict[str, Found]) -> Path:
+    """Write values into a new file in TMPDIR that only this user can read. Raises Failure."""
+    path = Path(tempfile.gettempdir(), f"kvp2p-undo-{secrets.token_hex(4)}.json")
+    try:
+        with replace_atomically(path, is_secret=True) as raw:
+            bulk = BulkFile(stream := utf8_text(raw))
+            for key, found in values.items():
+                bulk.add_found(key, found)
+            bulk.end()
+            stream.detach()
+    except OSError as error:
+        raise not_written(path, error) from error
+    return path
 
 
 def point_of(text: str) -> Point:

@@ -37,9 +37,12 @@ export function exportKeys(namespace, selection) {
     const name = `${namespace.title}.json`;
     job.notes.push(job.isComplete ? `The file is ${shown(name)}.` : "No file was saved.");
     if (!job.isComplete) return;
-    const found = keys.map((key) => lines.get(key)).filter(Boolean);
-    download(name, ["[", ...found.map((line, at) => (at ? ",\n" : "\n") + line), "\n]\n"]);
+    saveLines(name, keys.map((key) => lines.get(key)).filter(Boolean));
   });
+}
+
+export function saveLines(name, lines) {
+  download(name, ["[", ...lines.map((line, at) => (at ? ",\n" : "\n") + line), "\n]\n"]);
 }
 
 // A watch sends all small values in one response, which is much faster than a request for each.
@@ -66,7 +69,7 @@ function mayBeRounded(value) {
   return typeof value === "object" && Object.values(value ?? {}).some(mayBeRounded);
 }
 
-function lineOf(key, bytes, metadata, expiration) {
+export function lineOf(key, bytes, metadata, expiration) {
   const text = textOf(bytes);
   const content = text === null ? { value: base64Of(bytes), base64: true } : { value: text };
   const more = { metadata: metadata ?? undefined, expiration: expiration ?? undefined };

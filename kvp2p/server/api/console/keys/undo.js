@@ -1,7 +1,8 @@
 // `kvp2p undo`: brings keys back to their state at a time or a version.
 //
 // Keeps true: all earlier values are read before the first write, because the writes fill the
-// history. Each write is conditional: the key must still be as the preview has shown it.
+// history. If the undo stops halfway, they are saved in a file. Each write is conditional: the key
+// must still be as the preview has shown it.
 
 import { ask, inform } from "../dialogs.js";
 import { el } from "../dom.js";
@@ -9,6 +10,7 @@ import { UNITS } from "../duration.js";
 import { count, dateTime, number, shown, size } from "../format.js";
 import { session } from "../session.js";
 import { clamped, field, input, note, select, table } from "../widgets.js";
+import { lineOf, saveLines } from "./import_export.js";
 import { oneByOne, runJob } from "./job.js";
 import { keptOf, metadataText, textOf, unchangedSince } from "./values.js";
 
@@ -68,6 +70,11 @@ export async function undoKeys(namespace, prefix) {
     // The deletes come first, because they make room within a quota.
     writes.sort((a, b) => Boolean(a.old) - Boolean(b.old));
     await job.each(oneByOne(writes), ([write]) => bringBack(namespace, write));
+    if (job.isComplete) return;
+    const name = `${namespace.title}-earlier.json`;
+    const line = ({ key, old }) => lineOf(key, old.bytes, keptOf(old).metadata, old.expiration);
+    saveLines(name, writes.filter((one) => one.old).map(line));
+    job.notes.push(`If the history no longer has the earlier values, import ${shown(name)}.`);
   });
 }
 
