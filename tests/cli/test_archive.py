@@ -105,7 +105,7 @@ def test_status_metrics_and_verify_show_a_current_archive(kvp2p: Run, archived: 
     assert b"(it has all writes)" in shown.out
     assert f"The archive in {archived.url} is current." in kvp2p("status").err
     assert b"\nkvp2p_archive_age_seconds 0.0\n" in archived.node.ask("GET", "/metrics").body
-    verified = kvp2p("archive", "verify")
+    verified = kvp2p("archive", "verify", "--all")
     assert verified.status == 0
     assert "Restored 1 key as of" in verified.err
 
@@ -296,9 +296,10 @@ def test_archive_refuses_a_foreign_prefix_reports_a_lost_bucket_and_stops(
         wait_until(lambda: node.command("archive", "status").returncode == 0)
         assert node.command("archive", "stop", "--yes").returncode == 0
         wait_until(lambda: node.pids()["archiver"] is None)
-        (short_tmp_path / "other.key").write_text("1" * 64)
-        (short_tmp_path / "other.key").chmod(0o600)
+        again = node.command("archive", "start", bucket.as_uri(), *archived.key)
+        assert "Say with --retention-days" in again.stderr
         other = ("--key", f"file:{short_tmp_path}/other.key")
         assert "Name the key" in node.command("archive", "start", bucket.as_uri(), *other).stderr
+        assert not (short_tmp_path / "other.key").exists()
     finally:
         node.stop()

@@ -21,13 +21,13 @@ import typer
 
 from kvp2p.cli.commands.local_node import absolute_key_file
 from kvp2p.cli.failures import DAMAGED, NOT_FOUND, NOT_WELL, Failure, usage
-from kvp2p.cli.output import byte_progress, confirm, exit_code_kept, say
+from kvp2p.cli.output import byte_progress, confirm, count_progress, exit_code_kept, say
 from kvp2p.cli.session import Session, Yes, print_json, report, with_session
 from kvp2p.cli.standard_streams import exiting_on_signals
 from kvp2p.cli.times import parse_past_time
 from kvp2p.client.admin_documents import ArchiveStatus
 from kvp2p.client.status.archive import archive_problem, describe_archive
-from kvp2p.client.status.wording import counted, shown_size, shown_time
+from kvp2p.client.status.wording import counted, shown_duration, shown_size, shown_time
 from kvp2p.core.errors import ArchiveError, BucketError, ConfigError, MasterKeyError
 from kvp2p.core.ids import Version, version_ms
 from kvp2p.core.limits import ARCHIVE_RETENTION_SECONDS_MAX
@@ -38,9 +38,10 @@ if TYPE_CHECKING:
 
 _DAY_SECONDS: Final = 86_400
 _START_SECONDS_MAX: Final = 60.0  # for the check of the bucket, and again for the first snapshot
+_STOP_SECONDS_MAX: Final = 3.0  # for the upload of the last writes
 _CLOCK_ERROR_MS_MAX: Final = 60_000  # between a leader and this machine; guess
 _KEY_FORMS: Final = "file:PATH|environment:NAME|command:TEXT"
-_RENEW: Final = "For a new snapshot, run `kvp2p archive stop`, and then `kvp2p archive start`."
+_RENEW: Final = "For a new snapshot, run `kvp2p archive stop`, and `start` with --retention-days."
 _KEY_HELP: Final = "Where the key of the archive is: 64 hex digits."
 
 ArchiveKey = Annotated[str | None, typer.Option("--key", metavar=_KEY_FORMS, help=_KEY_HELP)]
@@ -64,7 +65,7 @@ def start(
             min=1,
             max=ARCHIVE_RETENTION_SECONDS_MAX // _DAY_SECONDS,
             metavar="DAYS",
-            help="How far back a restore can go. [default: 30, or unchanged]",
+            help="How far back a restore can go. [default: 30 for a new archive, or unchanged]",
         ),
     ] = None,
 ) -> None:
@@ -89,15 +90,20 @@ def start(
         bucket = checked_url(bucket)
     except ArchiveError as error:
         usage(str(error))
-    if session.status().archive is None:
-        _create_key_file(key)
+    created = _create_key_file(key) if session.status().archive is None else None
     asked = {
         "url": bucket,
         "key": _read_key(key).hex(),
         "key_place": key_place(key),
         "retention_s": retention_days and retention_days * _DAY_SECONDS,
     }
-    replace(session, timeout_s=_START_SECONDS_MAX).api("PUT", "/archive", asked)
+    try:
+        replace(session, timeout_s=_START_SECONDS_MAX).api("PUT", "/archive", asked)
+    except Failure as failure:
+        if created is not None and failure.code == "bad_archive":  # no archive has this key
+            created.unlink()
+            say(f"Removed {created} again.")
+        raise
     found, until = _status(session), time.monotonic() + _START_SECONDS_MAX
     with byte_progress("uploading") as on_progress:
         total = session.status().store_bytes  # compression makes the snapshot smaller
@@ -114,12 +120,13 @@ def start(
 def status(session: Session) -> None:
     """Show how far back the archive reaches, how current it is, and how large.
 
-    Exit codes: 0 it is current; 1 there is none, it fails, or it is over 10 s behind.
+    Exit codes: 0 it is current; 1 there is none, it fails, it is over 10 s behind, or this member
+    is cut off.
 
     Example:
       kvp2p archive status
     """
-    found = _status(session)
+    found = _status(session, needs_leader=True)
     code = NOT_WELL if archive_problem(found) else 0
     with exit_code_kept(code, "the status of the archive could not be printed"):
         _show(session, found)
@@ -127,14 +134,23 @@ def status(session: Session) -> None:
 
 
 @with_session
-def verify(session: Session, key: ArchiveKey = None) -> None:
+def verify(
+    session: Session,
+    key: ArchiveKey = None,
+    reads_all: Annotated[
+        bool, typer.Option("--all", help="Also download and decrypt all older objects.")
+    ] = False,
+) -> None:
     """Restore the archive into a temporary directory, and compare its state hash.
+
+    For the earlier times that the status shows, it checks that the bucket lists their snapshots
+    and their log.
 
     This machine needs the credentials of the bucket, the key, and room in TMPDIR for all data.
     By default, the key is read from the place that `archive start` was given.
 
-    Exit codes: 0 equal; 1 objects are missing or damaged, or the hashes differ; 3 the bucket or
-    the cluster cannot be reached.
+    Exit codes: 0 equal; 1 objects are missing or damaged, the hashes differ, or uploads fail;
+    3 the bucket or the cluster cannot be reached.
 
     Example:
       kvp2p archive verify
@@ -142,7 +158,7 @@ def verify(session: Session, key: ArchiveKey = None) -> None:
     from kvp2p.core.archive.replay import NEWEST_MS
     from kvp2p.server.archiver.restore import open_archive
 
-    found = _status(session)
+    found = _status(session, needs_leader=True)
     if found.needs_snapshot:
         raise Failure(DAMAGED, "incomplete", archive_problem(found), "Try again later.")
     # Never run a command that a node has named.
@@ -150,7 +166,12 @@ def verify(session: Session, key: ArchiveKey = None) -> None:
     reader = _open_reader(found.url, key or stored)
     upto = Version(bytes.fromhex(found.position))
     folder = f"{session.health.cluster_id}-{found.epoch}/"
+    ends = [found.earliest_ms, *(end for gap in found.gaps for end in gap), found.latest_ms]
+    spans = zip(ends[::2], ends[1::2], strict=True)
     try:
+        reader.check_key(folder)
+        with count_progress("checking", None) as advance:
+            reader.check_times(folder, spans, reads_all=reads_all, advance=advance)
         with exiting_on_signals(), byte_progress("restoring") as on_progress:
             replica, state = open_archive(reader, folder, NEWEST_MS, on_progress, upto)
     except BucketError:
@@ -172,6 +193,9 @@ def verify(session: Session, key: ArchiveKey = None) -> None:
     if state.detours:
         message = f"{state.detours[0]}. Other objects lead to the right state"
         raise Failure(DAMAGED, "damaged", message, _RENEW)
+    if problem := archive_problem(found):
+        message = f"the archive is right up to {shown_time(found.latest_ms)}, but not current"
+        raise Failure(NOT_WELL, "behind", message, problem)
     report(
         session,
         {"at_ms": found.latest_ms, "keys": state.keys, "state_hash": state.data_hash},
@@ -187,7 +211,12 @@ def stop(session: Session, yes: Yes = False) -> None:
     Example:
       kvp2p archive stop
     """
-    found = _status(session)
+    found, until = _status(session), time.monotonic() + _STOP_SECONDS_MAX
+    while found.age_ms and time.monotonic() < until:
+        time.sleep(0.2)
+        found = _status(session)
+    if found.age_ms:
+        say(f"The writes of the last {shown_duration(found.age_ms)} will not be uploaded.")
     if not yes:
         confirm(f"Stop uploading to {found.url}?", "the archive goes on")
     session.api("DELETE", "/archive")
@@ -195,13 +224,17 @@ def stop(session: Session, yes: Yes = False) -> None:
     report(session, {"url": found.url}, text)
 
 
-def _status(session: Session) -> ArchiveStatus:
+def _status(session: Session, *, needs_leader: bool = False) -> ArchiveStatus:
     node = session.status()
     if node.role == "edge":
         raise Failure(NOT_FOUND, "member_required", "an edge does not know the archive")
     if node.archive is None:
         advice = "To start one: kvp2p archive start --help"
         raise Failure(NOT_FOUND, "no_archive", "the cluster has no archive", advice)
+    if needs_leader and not node.takes_writes and not archive_problem(node.archive):
+        message = f"{node.name} takes no writes, so it cannot tell whether the archive is current"
+        advice = "Ask another member with --url, or see `kvp2p status`."
+        raise Failure(NOT_WELL, "not_current", message, advice)
     return node.archive
 
 
@@ -277,10 +310,11 @@ def key_place(key: str) -> str:
     return "" if key.startswith("command:") else absolute_key_file(key) or ""
 
 
-def _create_key_file(key: str) -> None:
+def _create_key_file(key: str) -> Path | None:
+    """Create the file that --key names, if it is missing. Return its path in that case."""
     kind, _, path = key.partition(":")
     if kind != "file" or path in ("", "-") or os.path.lexists(path):
-        return
+        return None
     from kvp2p.store.atomic_file import replace_atomically, sync_directory
 
     try:
@@ -290,6 +324,7 @@ def _create_key_file(key: str) -> None:
     except OSError as error:
         usage(f"the key file {path} cannot be created: {error.strerror}")
     say(f"Created the key {path}. Keep a copy away from the cluster: a restore needs it.")
+    return Path(path)
 
 
 def _read_key(key: str | None) -> bytes:

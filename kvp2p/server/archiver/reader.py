@@ -226,10 +226,7 @@ class ArchiveReader:
     def _follow(
         self, plan: RestorePlan, at_ms: int, open_store: OpenStore, on_progress: OnProgress | None
     ) -> RestoredState:
-        snapshot = plan.snapshot
-        with _blaming(snapshot.name, snapshot.name):
-            sealed = self._get(snapshot.name, snapshot.size)
-            manifest = unseal(self.key, snapshot.name, sealed, SnapshotManifest)
+        snapshot, manifest = plan.snapshot, self._manifest(plan.snapshot)
         parts, replay = manifest.parts, Replay(snapshot, manifest, at_ms)
         total = sum(size for _, size in parts) + sum(one.size for one in plan.segments)
 
@@ -264,7 +261,53 @@ class ArchiveReader:
                     if on_progress is not None:
                         on_progress(min(done, total), total)
 
+    # --- checking
+
+    def check_times(
+        self,
+        folder: str,
+        spans_ms: Iterable[tuple[int, int]],
+        *,
+        reads_all: bool = False,
+        advance: Callable[[], object] = lambda: None,
+    ) -> None:
+        """Raise ArchiveError unless a restore would find its objects for each time in some spans.
+
+        With `reads_all`, also download and decrypt these objects.
+        """
+        snapshots = self._snapshots(folder)
+        # The time just before a snapshot needs the whole log since the previous one.
+        lasts = [version_ms(one.position) - 1 for one in snapshots]
+        times = sorted(
+            {at for span in spans_ms for at in (*span, *lasts) if span[0] <= at <= span[1]}
+        )
+        segments, checked = partial(self._segments, folder, LAST_POSITION), None
+        for at_ms in times:
+            plan = plan_restore(snapshots, segments, at_ms)
+            if isinstance(plan, MissingTimes):
+                raise self._missing(plan, at_ms, [])
+            try:
+                if reads_all:
+                    self._decrypt([one[2:] for one in plan.segments], Segment)
+                if reads_all and plan.snapshot != checked:
+                    checked = plan.snapshot
+                    self._decrypt(self._manifest(checked).parts, RowPart)
+            except _Damage as damage:
+                raise ArchiveError(f"in {self.bucket.url}, {damage}") from damage
+            advance()
+
+    def _decrypt(self, wanted: Iterable[tuple[str, int]], kind: type[Segment | RowPart]) -> None:
+        with closing(self._downloads(wanted)) as downloads:
+            for name, sealed in downloads:
+                with _blaming(name, name):
+                    unseal(self.key, name, sealed, kind)
+
     # --- requests
+
+    def _manifest(self, snapshot: StoredObject) -> SnapshotManifest:
+        with _blaming(snapshot.name, snapshot.name):
+            sealed = self._get(snapshot.name, snapshot.size)
+            return unseal(self.key, snapshot.name, sealed, SnapshotManifest)
 
     def _snapshots(self, folder: str) -> list[StoredObject]:
         return objects_in(self._list(folder + SNAPSHOTS))

@@ -294,3 +294,24 @@ def test_epoch_without_a_snapshot_is_not_passed_over_in_silence() -> None:
     with pytest.raises(ArchiveError, match="12345678 has no complete snapshot"):
         reader.choose_epoch(None, NEWEST_MS)
     assert reader.choose_epoch(world.folder[-9:-1], NEWEST_MS) == world.folder
+
+
+@pytest.mark.parametrize(
+    ("kind", "is_removed"), [("snapshots", True), ("log", True), ("log", False), ("parts", False)]
+)
+def test_check_finds_damage_that_the_last_state_does_not_need(kind: str, is_removed: bool) -> None:
+    world = started(replay_bytes_min=200_000)
+    for number in range(12):
+        world.log.put(b"k", b"%d" % number)
+        world.run(1)
+    world.settle()
+    spans = [(world.progress.earliest_ms, version_ms(world.progress.uploaded))]
+    # The first segment ends where the first snapshot begins.
+    reader, oldest = ArchiveReader(world.bucket, KEY), world.objects(kind)[kind == "log"].name
+    reader.check_times(world.folder, spans, reads_all=True)
+    world.bucket.objects[oldest] = world.bucket.objects[oldest][:-1]
+    if is_removed:
+        del world.bucket.objects[oldest]
+    assert world.restored() == world.rows()
+    with pytest.raises(ArchiveError):
+        reader.check_times(world.folder, spans, reads_all=not is_removed)

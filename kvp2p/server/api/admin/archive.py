@@ -12,7 +12,7 @@ from __future__ import annotations
 import secrets
 import time
 from collections.abc import Callable
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Annotated, Final
 
 import msgspec
@@ -92,8 +92,10 @@ class AdminArchive:
             guarded(request).subject = url
             with self._permissions.replica.view() as view:
                 changed(view.transaction)  # refuse before a request reaches the bucket
+                takes_default = asked.retention_s is None and not archive_of(view.transaction)
             with trio.fail_after(_PROBE_SECONDS_MAX):
-                await trio.to_thread.run_sync(_probe, url, key, cluster, abandon_on_cancel=True)
+                probe = partial(_probe, url, key, cluster, must_be_new=takes_default)
+                await trio.to_thread.run_sync(probe, abandon_on_cancel=True)
             await self._write(request, changed)
         except msgspec.ValidationError as error:
             message = f"invalid settings of an archive: {error}; see docs/http-api.md"
@@ -125,7 +127,7 @@ class AdminArchive:
             await self._node.read_index()
 
 
-def _probe(url: str, key: bytes, cluster: ClusterId) -> None:
+def _probe(url: str, key: bytes, cluster: ClusterId, *, must_be_new: bool) -> None:
     """Raise ArchiveError unless this cluster can keep its archive in a bucket."""
     from kvp2p.server.archiver.bucket import ObjectStoreBucket, directory_of
     from kvp2p.server.archiver.reader import ArchiveReader
@@ -145,6 +147,11 @@ def _probe(url: str, key: bytes, cluster: ClusterId) -> None:
                 "its data back, use `kvp2p restore`"
             )
         reader.check_key(folder)
+        if must_be_new:
+            raise ArchiveError(
+                f"{url} has an earlier archive of this cluster, and the default retention might "
+                "remove objects that you need. Say with --retention-days how long they are kept"
+            )
 
     def put() -> str:
         bucket.put(name := f"probe-{secrets.token_hex(8)}", name.encode())
