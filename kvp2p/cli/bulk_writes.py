@@ -3,7 +3,7 @@
 Decides: how many writes are in flight, and after which errors no more are sent.
 Keeps true:
 * No write that may be stored is sent again. The report counts acknowledged, refused, unknown and
-  unsent writes, even after Ctrl-C [I10].
+  unsent writes, even after Ctrl-C or SIGTERM [I10].
 * A value that expires too soon to be stored counts as expired.
 * The number and the total size of the writes in flight are limited [I9].
 In and out: writes in; a `Tally` out, which `report_tally` prints.
@@ -114,7 +114,7 @@ def write_all(
                 tally.is_over = True
                 raise KeyboardInterrupt
 
-        with trio.open_signal_receiver(signal.SIGINT) as signals:
+        with trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM) as signals:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(stop_on_interrupt, signals)
                 # Send the first write alone, so that only one write fails if the namespace or the

@@ -189,7 +189,7 @@ def export(
     key is still at the place that the node used.
 
     --from-archive needs no node either, but the credentials of the bucket and its --key. It
-    restores the last state, or that --at a time, into TMPDIR.
+    restores the last state into TMPDIR. With it, --at takes a time, and no version.
 
     Examples:
       kvp2p export settings > dump.json
@@ -315,4 +315,5 @@ def _find_namespace(replica: Replica, namespace: str, source: str) -> NamespaceI
             advice = f"It has {listed(known[:_NAMESPACES_SHOWN_MAX])}"
             advice += f", and {left_out} more." if left_out > 0 else "."
             advice += " Titles work only for the first account; for others, use the id."
+        advice += " A deleted namespace is only in the states from before its delete."
         raise Failure(NOT_FOUND, error.code, f"{error.message} in {source}", advice) from error

@@ -91,6 +91,8 @@ def undo(
         f"Since {_shown(point)}: {counted(counts['changed'], 'key')} changed, "
         f"{counts['deleted']} deleted, {counts['created']} created."
     )
+    if counts["created"] == len(keys):
+        say("If the namespace was deleted and created again, see `kvp2p namespace undelete`.")
     if not session.as_json:
         _print_first(session, namespace, keys)
     if (replaced := sum(one.now.size for one in keys if one.now)) > HISTORY_BYTES_DEFAULT // 2:
@@ -153,13 +155,13 @@ def keys_at(
 ) -> tuple[list[KeyAt], str]:
     """Return the keys that had a value at a point, or with `changed` those that differ now.
 
-    Also return the version of the latest write before that. Raises Failure unless the node has
-    each of these values.
+    Also return the version of the latest write when the last page was read. Raises Failure unless
+    the node has each of these values.
     """
     try:
         with session.client() as client, count_progress("comparing", None) as advance:
             keys: list[KeyAt] = []
-            first = page = client.list_at(namespace, point, prefix, changed=changed)
+            page = client.list_at(namespace, point, prefix, changed=changed)
             while True:
                 for one in page.keys:
                     keys.append(one)
@@ -174,7 +176,7 @@ def keys_at(
     lacking = [one.name for one in keys if one.then and not one.then.has_value]
     if lacking:
         raise _lacks(lacking, namespace, point, prefix)
-    return [one for one in keys if changed or one.then], first.version
+    return [one for one in keys if changed or one.then], page.version
 
 
 def find_earlier(

@@ -88,7 +88,7 @@ async function planOf(namespace, at, prefix) {
       throw error.code === "history_too_short" ? tooShort(error.message) : error;
     });
     keys.push(...page.keys);
-    version ??= page.version;
+    version = page.version;
     cursor = page.cursor;
   } while (cursor);
   const lacking = keys.find((one) => one.then && !one.then.has_value);
