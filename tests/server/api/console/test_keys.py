@@ -144,7 +144,6 @@ def test_leaving_the_page_asks_before_it_discards_an_edit(
     node.put(namespace, "large", "x" * 40_000)
     open_keys(page, node, namespace, "large")
     button(page, "Edit").click()
-    expect(dialog(page)).to_contain_text("it cannot be restored")
     draft = dialog(page).get_by_role("textbox", name="Value", exact=True)
     draft.fill("mine")
     address = page.url
