@@ -7,6 +7,7 @@ differ.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -68,8 +69,9 @@ async def wait_for_final_state(
     with trio.move_on_after(WAIT_SECONDS_MAX):
         # A Purge may change some stores while they are read. Then read all of them again.
         while len({(one.position, one.gc_horizon) for one in states}) != 1:
+            at_ns = time.monotonic_ns()
             states = [
-                replace(await in_thread(_read_store, target, name), leads=name == leader)
+                replace(await in_thread(_read_store, target, name, at_ns), leads=name == leader)
                 for name in target.names
             ]
     for state in states:
@@ -86,8 +88,9 @@ async def compare_edges(target: TargetCluster) -> None:
                 await trio.sleep(POLL_SECONDS)
                 status = await target.status(name)
                 if status.get("ready") and not status["pending_values"]:
-                    edge = await in_thread(_read_store, target, name)
-                    member = await in_thread(_read_store, target, target.names[0])
+                    at_ns = time.monotonic_ns()
+                    edge = await in_thread(_read_store, target, name, at_ns)
+                    member = await in_thread(_read_store, target, target.names[0], at_ns)
         if scope.cancelled_caught or edge is None or member is None:
             text = f"it lacks writes or is not ready {WAIT_SECONDS_MAX:.0f} s after the last repair"
             journal.add_alarm(name, "L", text)
@@ -140,9 +143,12 @@ def _is_purged(status: Mapping[str, Any]) -> bool:
     return not status["purge"]["tombstones"]
 
 
-def _read_store(target: TargetCluster, name: str) -> StoreState:
-    """Read the store of a running node from its file."""
+def _read_store(target: TargetCluster, name: str, at_ns: int) -> StoreState:
+    """Read the store of a running node from its file, and its clock as of a monotonic time.
+
+    Stores are read one after the other, but their clocks must be compared at one moment.
+    """
     node = target.node(name)
     with Replica(node.directory) as replica, replica.store.read() as txn:
-        state = state_of(txn, name, read_leader_clock_ms(node))
+        state = state_of(txn, name, read_leader_clock_ms(node, at_ns))
     return replace(state, is_purged=True)

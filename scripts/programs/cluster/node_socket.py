@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import time
 from collections.abc import Iterator
 
 from kvp2p.core.data.operations import Outcome
@@ -28,14 +27,14 @@ def send_request(node: Node, message: LocalMessage) -> Outcome:
     )
 
 
-def read_leader_clock_ms(node: Node) -> int:
-    """Return the present time of the leader's clock, as this node estimates it. The node uses this
-    time to decide which values have expired. Raises CannotError.
+def read_leader_clock_ms(node: Node, at_ns: int) -> int:
+    """Return the leader's clock at a monotonic time, as this node estimates it. The node uses this
+    estimate to decide which values have expired. Raises CannotError.
     """
     readiness = next(
         one for one in _answers(node) if isinstance(one, ReadinessReport) and one.clock_ahead_ms
     )
-    return time.monotonic_ns() // 1_000_000 + readiness.clock_ahead_ms
+    return at_ns // 1_000_000 + readiness.clock_ahead_ms
 
 
 def _answers(node: Node, *messages: LocalMessage) -> Iterator[LocalMessage]:
