@@ -15,7 +15,7 @@ In and out: all times are readings of CLOCK_MONOTONIC, which all processes of a 
 
 from __future__ import annotations
 
-from bisect import bisect_left
+from bisect import bisect_left, insort
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
@@ -86,8 +86,8 @@ class NodeMarks:
     def __init__(self, marks: Iterable[Sequence[str | int]]) -> None:
         self.writes: dict[str | int, tuple[int, int]] = {}  # request → time, deadline
         self.outcomes: dict[str | int, int] = {}
-        self.replies: dict[str | int, tuple[str | int, int]] = {}  # version → request, time
         self.forwards: dict[tuple[str | int, str | int], int] = {}  # peer, request → time
+        self._replies: list[tuple[str, str | int, int]] = []  # version, request, time; sorted
         self._logs = {kind: _Log() for kind in ("judged", "entry", "stored")}
         for mark in marks:
             self._add(mark)
@@ -99,16 +99,22 @@ class NodeMarks:
                 self.writes[mark[2]] = (at_ns, int(mark[3]))
             case "outcome":
                 self.outcomes[mark[2]] = at_ns
-            case "reply":
-                # Keep the first reply, which goes to the writer. Later replies with this version go
-                # to readers that waited for it.
-                self.replies.setdefault(mark[3], (mark[2], at_ns))
+            case "reply" if mark[2] in self.writes:  # other replies go to waiting readers
+                insort(self._replies, (str(mark[3]), mark[2], at_ns))
             case "forward":
                 self.forwards[mark[2], mark[3]] = at_ns
             case "judged" | "entry" | "stored":
                 self._logs[str(kind)].add(str(mark[2]), mark)
             case _:
                 pass
+
+    def reply(self, version: str) -> tuple[str | int | None, int]:
+        """Return the request that contained the put with this version, and the time of its reply.
+
+        A gateway merges puts into one request, whose reply has the version of the last put.
+        """
+        index = bisect_left(self._replies, (version,))
+        return self._replies[index][1:] if index < len(self._replies) else (None, 0)
 
     def first(self, kind: str, version: str) -> Sequence[str | int] | None:
         """Return the mark of the piece of log that contains the write with this version.
@@ -186,7 +192,7 @@ def digest_gaps_ms(marks: Iterable[Iterable[Sequence[str | int]]]) -> list[float
 def _way_to_the_client(
     trace: Trace, via: NodeMarks, leader: NodeMarks, via_id: str
 ) -> list[int] | None:
-    request, replied_ns = via.replies.get(trace.version, (None, 0))
+    request, replied_ns = via.reply(trace.version)
     judged, stored = leader.first("judged", trace.version), leader.first("stored", trace.version)
     if request is None or judged is None or stored is None:
         return None

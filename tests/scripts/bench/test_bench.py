@@ -108,8 +108,7 @@ def test_hops_of_a_write_add_up_to_the_time_that_its_client_waited() -> None:
     assert all(ms >= 0 for ms in hops)
     assert statistics.median(hops) > 0.01
     whole = mean_ms["with marks: sent → acknowledged"]
-    # The hops leave out writes that lack a mark, and a busy machine may have some.
-    assert sum(hops[: len(TO_THE_CLIENT)]) == pytest.approx(whole, rel=0.1)
+    assert sum(hops[: len(TO_THE_CLIENT)]) == pytest.approx(whole)
     assert mean_ms["acknowledged → visible at every peer"] > 0
 
 

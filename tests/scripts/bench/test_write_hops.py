@@ -73,6 +73,12 @@ def test_hops_add_up_to_the_time_that_the_client_waited() -> None:
     assert [hops[name] for name in TO_A_PEER] == [[2.0], [3.0], [4.0]]
 
 
+def test_put_that_was_merged_with_later_ones_has_the_hops_of_their_request() -> None:
+    marks = marks_of_a_write()
+    marks["n2"][2] = ("reply", REPLIED, 5, LATER)
+    assert hops_of(marks, seen_ns=ACKED) == hops_of(marks_of_a_write(), seen_ns=ACKED)
+
+
 def test_read_hop_begins_when_the_peer_has_stored_the_write() -> None:
     marks = marks_of_a_write()
     marks["n3"][3] = ("stored", ACKED + 10 * MS, LATER, SYNCED + 3 * MS)
