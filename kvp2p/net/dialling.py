@@ -177,6 +177,7 @@ class Dialler:
                 if target.node is not None:
                     await self._registry.until_unlinked(target.node)
                 opening: Opening = await self._nursery.start(self._dial_once, target)
+                await trio.lowlevel.checkpoint_if_cancelled()  # `stop` may have come after the dial
                 self._note_failure(target, opening)
                 if target.node is None and opening.reason == Refusal.SELF:
                     self.targets.remove(target.url)

@@ -419,6 +419,22 @@ async def test_failed_dial_is_kept_until_its_node_has_a_link_or_is_removed() -> 
         assert failed.keys() == {C, a.url}
 
 
+async def test_dial_that_fails_just_as_its_node_is_removed_is_not_kept() -> None:
+    a, removed = Node("a"), trio.Event()
+
+    async def remove(_opening: object) -> None:
+        a.mesh.stop_dialling(B)
+        removed.set()
+        await trio.lowlevel.checkpoint()
+
+    a.mesh._dialler._serve = remove  # it runs right after each dial
+    async with running(a):
+        a.mesh.connect(B, "ws://127.0.0.1:1")
+        await removed.wait()
+        await trio.testing.wait_all_tasks_blocked()
+        assert a.mesh.failed_dials == {}
+
+
 async def test_wire_version_of_a_peer_counts_only_with_the_certificate_of_the_member() -> None:
     """Node b answers at the address of c, with a certificate of the cluster."""
     a, b = Node("a", security=Members(node_id("a"))), Node("b", security=Members(B))
