@@ -42,16 +42,22 @@ from kvp2p.core.data.archive_row import ArchiveProgress, ArchiveRow, archive_put
 from kvp2p.core.data.entry import row_value_at, row_version
 from kvp2p.core.data.operations import Ending, Outcome, Put
 from kvp2p.core.errors import BucketError, StoreCorrupt
-from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, Now, Version, version_ms
+from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, Now, Version, version_ms, version_stamp
 from kvp2p.core.limits import ARCHIVE_GAPS_MAX, ARCHIVE_OBJECT_BYTES, ARCHIVE_PROBLEM_CHARS_MAX
 from kvp2p.core.machine.events import Notice
 from kvp2p.core.transaction.backlog import ARCHIVE_ROW, archive_of
+from kvp2p.core.transaction.pull_and_snapshot_sender import is_in_log
 from kvp2p.core.transaction.store_port import ReadTransaction
 
 _MS: Final = 1_000_000
 # The age of the archive is that of the first write among this many entries of the backlog.
 _AGE_ENTRIES_MAX: Final = 64
 _PUTS: Final = (LOG, PARTS, SNAPSHOTS)
+_CHECKS_PER_LOG_CHECK: Final = 96  # once a day, because it takes a request for each hour of log
+_OTHER_LOG: Final = (
+    "the bucket has writes that this cluster lacks, so a data directory was replaced by an older "
+    "copy. Run `kvp2p archive stop`, and start the archive with a new prefix"
+)
 _T = TypeVar("_T")
 
 
@@ -137,8 +143,10 @@ def waiting_since_ms(txn: ReadTransaction, progress: ArchiveProgress) -> int:
     """Return the time of the oldest write that a restore would lack, or 0 if there is none."""
     if progress.gap_since_ms or progress.data_hash == data_hash(txn):
         return progress.gap_since_ms
-    oldest = _row_version(txn)
-    for entry in islice(txn.backlog(progress.uploaded), _AGE_ENTRIES_MAX):
+    oldest = progress.uploaded
+    for entry in islice(txn.backlog(oldest), _AGE_ENTRIES_MAX):
+        if not entry.continues(oldest):
+            break  # the writes in the hole may be as old as this
         oldest = entry.position
         if [row[:2] for row in entry.rows] != [ARCHIVE_ROW]:
             break
@@ -174,6 +182,8 @@ class ArchiveUploader:
         self._is_stopping = False
         self._seen = VERSION_ZERO  # the version of the row
         self._seen_at_ms = 0
+        # For retention: the time of the first row that this process has seen, and when it saw it.
+        self._first_seen_ms: tuple[int, int] | None = None
         self._stalled_since_ms = 0  # writes wait since then, and the row has not changed
         self._failures: dict[str, tuple[int, str]] = {}  # by kind of object: since when, and why
         self._has_resigned = False
@@ -211,6 +221,7 @@ class ArchiveUploader:
         """Start the tasks of this member's role anew if the role or the settings have changed."""
         txn, archive = self._txn, self._archive
         version, recorded = _row_version(txn), progress_of(txn, archive)
+        self._first_seen_ms = self._first_seen_ms or (version_ms(version), self._mono_ms)
         if version != self._seen:
             self._seen = version
             self._seen_at_ms = self._stalled_since_ms = self._mono_ms
@@ -230,7 +241,8 @@ class ArchiveUploader:
         self._must_resign = self._has_no_leader = False
         tasks = [self._stand_by(), self._upload_log()]
         if is_uploader:
-            tasks = [self._take_snapshots(), self._upload_log(), self._check(), self._record()]
+            tasks = [self._take_snapshots(), self._upload_log()]
+            tasks += [self._check(), self._check_log(), self._record()]
         self._tasks = dict.fromkeys(tasks, 0)
 
     # --- who uploads
@@ -316,7 +328,7 @@ class ArchiveUploader:
         """Return whether this member must upload a segment. The row `archive` alone needs none."""
         progress = self.progress
         return (
-            (self.is_uploader or self._has_no_leader)
+            (self.is_uploader or self._has_no_leader or self._is_stopping)
             and VERSION_ZERO < progress.uploaded < txn.position
             and (progress.data_hash != data_hash(txn) or progress.uploaded < self._needed)
         )
@@ -340,6 +352,35 @@ class ArchiveUploader:
             del segment
             if size < settings.object_bytes:
                 yield from self._sleep(began_ms + settings.upload_ms - self._mono_ms)
+
+    def _check_log(self) -> _Task[None]:
+        """Check that the bucket lists this cluster's log from the newest snapshot on."""
+        while True:
+            before = self.progress
+            if not before.gap_since_ms:
+                start = Version(bytes.fromhex(max(before.snapshot, before.floor)))
+                reached = yield from self._follow_log(start)
+                # After a newer snapshot, this log is not needed, and retention may remove it.
+                after = self.progress
+                is_needed = (after.snapshot, after.floor) == (before.snapshot, before.floor)
+                if is_needed and reached < before.uploaded:
+                    self._notice("archive_segment_missing", "warning", url=self._archive.url)
+                    self._advance(gap_since_ms=version_ms(reached))
+            yield from self._sleep(_CHECKS_PER_LOG_CHECK * self.settings.check_ms, is_hurried=False)
+
+    def _follow_log(self, start: Version) -> _Task[Version]:
+        """Return how far the listed segments lead from a position. Report those of another log."""
+        reached, first = start, self._folder + hour_folder(LOG, start)
+        hours = (yield from self._list(self._folder + LOG)).folders
+        for hour in sorted(one for one in hours if one >= first):
+            for position, after, _, _ in objects_in((yield from self._list(hour))):
+                while version_stamp(self._txn.position) < version_stamp(position):
+                    yield None  # another member may be ahead of this one
+                if position > self._txn.log_start and not is_in_log(self._txn, position):
+                    yield from self._fail("other log", _OTHER_LOG)
+                elif after <= reached < position:
+                    reached = position
+        return reached
 
     # --- snapshots
 
@@ -413,11 +454,15 @@ class ArchiveUploader:
             old = [one.after.hex() for one in snapshots if version_ms(one.position) <= cutoff_ms]
             return max([self.progress.floor, *old])
 
+        # All clocks may jump ahead together. So this one runs at most twice as fast as real time.
+        assert self._first_seen_ms is not None
+        row_ms, seen_at_ms = self._first_seen_ms
+        now_ms = min(self._now.wall_ms, row_ms + 2 * (self._mono_ms - seen_at_ms))
         floor = self.progress.floor
-        if floor_at(self._now.wall_ms) != floor:
+        if floor_at(now_ms) != floor:
             # The leader's clock must agree. A write of the row shows it.
             yield from self._write(self._archive.uploader)
-            floor = floor_at(min(self._now.wall_ms, version_ms(self._seen)))
+            floor = floor_at(min(now_ms, version_ms(self._seen)))
         kept = [version_ms(one.position) for one in snapshots if one.after.hex() >= floor]
         earliest_ms = max(min(kept, default=0), self.progress.earliest_ms)
         gaps = tuple(gap for gap in self.progress.gaps if gap[1] > earliest_ms)

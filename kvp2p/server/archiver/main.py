@@ -86,9 +86,8 @@ async def _serve(process: ChildProcess, store: LmdbStore) -> None:
             host.handle(UploaderTick())
             await trio.sleep(TICK_SECONDS)
         began = trio.current_time()
-        while (
-            host.machine.is_uploader and (waited := trio.current_time() - began) < _STOP_SECONDS_MAX
-        ):
+        # Each member does this, because the uploader may have stopped a moment ago.
+        while host.has_archive and (waited := trio.current_time() - began) < _STOP_SECONDS_MAX:
             host.handle(UploaderTick(is_stopping=True))
             if waited > _STOP_SECONDS_MIN and not host.has_log_to_upload:
                 break

@@ -102,6 +102,8 @@ class RestoreChecker:
             return
         self.promises[epoch] = version, progress
         self.counts["gaps"] += bool(progress.gap_since_ms and not before.gap_since_ms)
+        if "older copy" in progress.problem and not self._ledger.may_branch(epoch):
+            yield Problem("A4", "reports another log in the bucket, although no disk was put back")
         has_moved = 0 != before.earliest_ms != progress.earliest_ms
         self.counts["removals"] += has_moved
         allowed_ms = version_ms(version) - 1_000 * archive.retention_s

@@ -72,6 +72,16 @@ def test_stopping_member_uploads_without_waiting_for_the_next_second() -> None:
     assert world.restored() == world.rows()
 
 
+def test_stopping_member_uploads_what_the_stopped_uploader_has_left() -> None:
+    world = started("abc")
+    world.down = {"a"}
+    world.log.put(b"k")
+    world.run(3)
+    world.is_stopping = True
+    world.run(0.2)
+    assert world.restored() == world.rows()
+
+
 def test_large_backlog_is_uploaded_in_segments_without_pauses() -> None:
     world = started(object_bytes=1_000)
     for number in range(8):
@@ -273,6 +283,43 @@ def test_emptied_bucket_is_noticed_and_filled_again() -> None:
     assert world.progress.earliest_ms == version_ms(world.objects("snapshots")[0].position)
 
 
+@pytest.mark.parametrize("index", [-3, -1])
+def test_lost_segment_leads_to_a_snapshot_and_a_gap_within_a_day(index: int) -> None:
+    world = started()
+    live_for(world, 2)
+    lost = world.objects("log")[index]
+    del world.bucket.objects[lost.name]
+    world.run(24 * HOUR_S, tick_ms=120_000)
+    assert world.restored() == world.rows()
+    assert [start_ms for start_ms, _ in world.progress.gaps] == [version_ms(lost.after)]
+
+
+def test_whole_log_passes_its_daily_check() -> None:
+    world = started(replay_bytes_min=300_000)
+    live_for(world, 4)
+    before = dict(world.bucket.objects)
+    world.run(21 * HOUR_S, tick_ms=120_000)
+    assert (world.bucket.objects, world.progress.problem) == (before, "")
+
+
+@pytest.mark.parametrize("lost_terms", [0, 3])
+def test_directory_that_was_replaced_by_an_older_copy_is_reported(lost_terms: int) -> None:
+    world = started()
+    copy, term = world.log.store.copy(), world.log.term
+    world.log.term += lost_terms
+    world.log.put(b"lost")
+    world.run(3)
+    world.log.store = world.stores["a"] = copy
+    world.log.term = term + 1
+    world.restart("a")
+    for key in (b"one", b"two"):
+        world.run(3)
+        world.log.put(key)
+    for _ in range(50):
+        world.run(HOUR_S / 2, tick_ms=300_000)
+        assert "replaced by an older copy" in world.progress.problem
+
+
 def test_new_epoch_archives_in_a_folder_of_its_own() -> None:
     world = started()
     old = dict(world.bucket.objects)
@@ -300,6 +347,16 @@ def test_age_of_a_write_that_the_backlog_lacks_counts_from_the_last_progress() -
     world.down = {"a"}
     lost_ms = overflow(world)
     assert 0 < world.waiting_since_ms <= lost_ms
+
+
+def test_age_goes_on_rising_when_the_backlog_drops_its_oldest_writes() -> None:
+    world = started()
+    world.fails = is_put
+    first_ms = version_ms(world.log.put(b"first"))
+    world.run(30)
+    overflow(world)
+    world.log.put(b"last")
+    assert 0 < world.waiting_since_ms <= first_ms
 
 
 # --- retention
@@ -359,6 +416,18 @@ def test_nothing_is_removed_unless_the_leader_commits_it(fault: str) -> None:
     world.has_leader = True
     world.run(200 * HOUR_S, tick_ms=1_000 * HOUR_S)
     assert len(world.objects("snapshots")) == 1
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_jump_of_all_clocks_removes_nothing(restarts: bool) -> None:
+    world = started(retention_s=24 * HOUR_S, replay_bytes_min=1)
+    states = live_for(world, 1)
+    world.log.clock_ms += 1_000 * 365 * 24 * HOUR_S
+    if restarts:
+        world.restart("a")
+    world.run(1)
+    live_for(world, 4)
+    assert all(world.restored(at_ms) == rows for at_ms, rows in states)
 
 
 def test_member_with_a_hole_does_not_take_over_while_the_bucket_fails_for_all() -> None:

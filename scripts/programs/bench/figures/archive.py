@@ -53,6 +53,7 @@ WRITES_PER_S: Final = 100  # beside the reads, and before the loss
 MONTH_S: Final = 30 * 86_400
 DOLLARS_PER_REQUEST: Final = 0.005 / 1_000  # PUT and LIST of S3 Standard in us-east-1
 _LISTS_PER_CHECK: Final = 3
+_LISTS_PER_LOG_CHECK: Final = 2  # with one hour of log since the newest snapshot
 _prefixes = (f"{BUCKET}/bench-{number}" for number in itertools.count())
 
 
@@ -76,7 +77,7 @@ def measure(effort: Effort) -> Figure:
         f"runs beside {WRITES_PER_S} writes a second. Restore: the whole command `kvp2p restore`, "
         "against a new member from the start of its copy until it has all data; `peak_mb` is "
         f"anonymous memory. Requests: the objects that appear in {seconds:g} s, and the lists of "
-        f"the regular check, for 30 days at ${1_000 * DOLLARS_PER_REQUEST:g} for 1000. Snapshots "
+        f"the regular checks, for 30 days at ${1_000 * DOLLARS_PER_REQUEST:g} for 1000. Snapshots "
         "add less than 2 %."
     )
     return Figure("archive", method, effort.repetitions, tuple(rows))
@@ -204,6 +205,7 @@ def _timed(command: list[str]) -> tuple[float, float]:
 
 def _measure_requests(effort: Effort, seconds: float) -> Iterator[Row]:
     lists = _LISTS_PER_CHECK * MONTH_S / (UploaderSettings().check_ms / 1_000)
+    lists += _LISTS_PER_LOG_CHECK * MONTH_S / 86_400
     with cluster(3) as running:
         bucket = ObjectStoreBucket(next(_prefixes))
         start_archive(running.directory, bucket.url)
