@@ -12,6 +12,7 @@ In and out: writes in; a `Tally` out, which `report_tally` prints.
 from __future__ import annotations
 
 import signal
+import time
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
@@ -64,7 +65,8 @@ class Tally:
     `last_key` is the key of the write that was started last. Once `is_over` is true, the workers
     start no more writes. `cut_short` is an error that every other write would get, too, such as a
     missing namespace. `left_alone` has the keys that did not meet their conditions. A write that is
-    skipped because it is `expiring` counts neither in `total` nor as `begun`.
+    skipped because it is `expiring` counts neither in `total` nor as `begun`. If it `replaces` a
+    value, its key is `deleted_instead`.
     """
 
     total: int
@@ -73,6 +75,7 @@ class Tally:
     refused: int = 0
     unknown: int = 0
     expiring: int = 0
+    deleted_instead: int = 0
     last_key: str | None = None
     left_alone: list[str] = field(default_factory=list)
     failures: list[str] = field(default_factory=list)
@@ -82,6 +85,11 @@ class Tally:
     @property
     def failed(self) -> int:
         return self.refused + self.unknown
+
+
+def expires_too_soon(expires_at: int | None) -> bool:
+    """Return whether a node will probably refuse this expiry. Its own clock decides."""
+    return expires_at is not None and expires_at < time.time() + TTL_SECONDS_MIN
 
 
 def write_all(
@@ -165,11 +173,12 @@ async def _write(client: BulkClient, namespace: str, write: KeyWrite, tally: Tal
         if write.value is not None and await _put(client, namespace, write, write.value):
             tally.acked += 1
             return
-        tally.expiring += write.value is not None
         if write.value is None or write.replaces:
             await client.delete(namespace, write.key, if_version=write.if_version)
             tally.acked += 1
+            tally.deleted_instead += write.value is not None
         else:
+            tally.expiring += 1
             tally.begun -= 1
             tally.total -= 1
     except ConditionFailed:
@@ -223,6 +232,8 @@ def report_tally(
     }
     if tally.expiring:
         say(f"Skipped, because they expire within {TTL_SECONDS_MIN} seconds: {tally.expiring}")
+    if deleted := tally.deleted_instead:
+        say(f"Deleted, because they would expire within {TTL_SECONDS_MIN} seconds: {deleted}")
     say(
         f"{tally.acked} of {total} written, {tally.refused} refused, {tally.unknown} unknown, "
         f"{total - tally.begun} not sent"

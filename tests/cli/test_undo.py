@@ -8,6 +8,7 @@ import shlex
 import tempfile
 import time
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -33,8 +34,9 @@ def cluster() -> Iterator[Cluster]:
 
 
 @pytest.fixture
-def kv(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[Client]:
-    """A client. Commands use the same node."""
+def kv(cluster: Cluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[Client]:
+    """A client. Commands use the same node, and leave their files in `tmp_path`."""
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     monkeypatch.setenv("KVP2P_URL", cluster.node("n1").data_url)
     monkeypatch.setenv("KVP2P_TOKEN", cluster.state.admin_token)
     with Client() as client:
@@ -112,6 +114,45 @@ def test_undo_is_complete_although_its_writes_push_its_values_out_of_the_history
     assert {key: kv.get(space, key) for key in values} == values
 
 
+def test_undo_leaves_replaced_values_in_a_file_if_they_exceed_the_history(
+    run_command: Run, kv: Client, space: str
+) -> None:
+    before = kv.put(space, "a", "good")
+    for key in "abc":
+        kv.put(space, key, os.urandom(HISTORY_BYTES // 2), metadata=key, expires_in_s=3_600)
+    exported = run_command("export", space).out
+    done = run_command("undo", space, "--to", before, "--yes")
+    assert (done.status, kv.get(space, "b"), "To undo this" in done.err) == (0, None, False)
+    (command,) = re.findall("them back: kvp2p (.*)", done.err)
+    assert run_command(*shlex.split(command)).status == 0
+    assert run_command("export", space).out == exported
+
+
+def test_undo_announces_the_delete_of_a_key_whose_earlier_value_is_about_to_expire(
+    run_command: Run, kv: Client, space: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    before = kv.put(space, "session", "old", expires_in_s=60)
+    kv.put(space, "session", "renewed")
+    time.sleep(2)  # an expiry is rounded to seconds
+    questions: list[str] = []
+    monkeypatch.setattr(undo, "confirm", lambda question, _: questions.append(question))
+    done = run_command("undo", space, "--to", before)
+    assert b'session\tchanged\t"renewed"\t-\n' in done.out
+    assert questions == ["Bring 0 keys back, and delete 1?"]
+    assert ("Deleted, because" in done.err, kv.get(space, "session")) == (True, None)
+
+
+def test_watcher_follows_an_undo(run_command: Run, kv: Client, space: str) -> None:
+    before = kv.put(space, "changed", "good")
+    for key in ("changed", "created"):
+        kv.put(space, key, "wrong")
+    with closing(kv.watch(space, values=True)) as changes:
+        assert any(one.event == "ready" for one in changes)
+        assert run_command("undo", space, "--to", before, "--yes").status == 0
+        seen = [(one.key, one.value) for one in itertools.islice(changes, 2)]
+    assert seen == [("created", None), ("changed", b"good")]
+
+
 def test_undo_beyond_the_history_changes_nothing_and_names_the_archive(
     run_command: Run, kv: Client, space: str
 ) -> None:
@@ -150,7 +191,7 @@ def test_import_with_replace_makes_the_keys_equal_to_the_file(
     file, command = json.dumps(entries).encode(), ("import", space, "-", "--prefix", "a")
     before = run_command("export", space).out
     preview = run_command(*command, "--replace", "--dry-run", "--json", stdin=file)
-    assert preview.document == {"create": 1, "overwrite": 2, "delete": 1}
+    assert preview.document == {"create": 1, "overwrite": 1, "delete": 2}
     assert "and deletes 0." in run_command(*command, "--dry-run", stdin=file).err
     assert run_command(*command, "--replace", stdin=file).status == 2
     assert run_command("export", space).out == before
@@ -189,9 +230,8 @@ def test_wrong_arguments_get_the_next_step(run_command: Run, command: str, messa
 
 
 def test_undo_that_stops_halfway_leaves_the_earlier_values_in_a_file(
-    run_command: Run, kv: Client, space: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+    run_command: Run, kv: Client, space: str, tmp_path: Path
 ) -> None:
-    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     before = kv.put(space, "k", "good" * 100)
     kv.delete(space, "k")
     kv.put(space, "created", os.urandom(HISTORY_BYTES))  # its delete empties the history
@@ -203,6 +243,7 @@ def test_undo_that_stops_halfway_leaves_the_earlier_values_in_a_file(
     (command,) = re.findall("values back: kvp2p (.*)", failed.err)
     assert run_command(*shlex.split(command)).status == 0
     assert kv.get(space, "k") == b"good" * 100
+    files = set(tmp_path.iterdir())
     first, _ = (kv.put(space, "a", value) for value in "12")
     assert run_command("undo", space, "--to", first, "--yes").status == 0
-    assert len(list(tmp_path.iterdir())) == 1, "a complete undo leaves no file"
+    assert set(tmp_path.iterdir()) == files, "a complete undo leaves no file"

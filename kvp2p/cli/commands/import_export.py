@@ -28,6 +28,7 @@ from kvp2p.cli.bulk_writes import (
     PARALLEL_DEFAULT,
     KeyWrite,
     existing_keys,
+    expires_too_soon,
     report_tally,
     say_first_keys,
     write_all,
@@ -129,17 +130,18 @@ def import_file(
     if replaces or is_dry_run:
         existing = set(existing_keys(session, namespace, prefix))
         extra = sorted(existing - {one.key for one in writes}) if replaces else []
-        kept = sum(one.key in existing for one in writes)
-        counts = {"create": len(writes) - kept, "overwrite": kept, "delete": len(extra)}
+        stored = {k.key for k in writes if k.expires_in_s or not expires_too_soon(k.expires_at)}
+        gone, kept = sorted(existing - stored) if replaces else [], len(existing & stored)
+        counts = {"create": len(stored) - kept, "overwrite": kept, "delete": len(gone)}
         say(
-            f"The import creates {counted(len(writes) - kept, 'key')}, overwrites {kept}, "
-            f"and deletes {len(extra)}{':' if extra else '.'}"
+            f"The import creates {counted(len(stored) - kept, 'key')}, overwrites {kept}, "
+            f"and deletes {len(gone)}{':' if gone else '.'}"
         )
-        say_first_keys(extra)
+        say_first_keys(gone)
         if is_dry_run:
             report(session, counts, DRY_RUN_REMARK)
             return
-        if extra and not yes:
+        if gone and not yes:
             confirm("Import the file, and delete these keys?", "nothing was imported")
         # The deletes come first, because they make room within a quota.
         puts = [replace(one, replaces=one.key in existing) for one in writes]

@@ -6,6 +6,7 @@ Keeps true:
 * All earlier values are read before the first write. The writes of an undo fill the history, and
   could push out the values that it still needs. So they take at most the size of the history.
 * These values are also in a file until the undo is complete, because no node may have them.
+* The replaced values are in a second file. It stays if the history has not kept them.
 * Each write is conditional: the key must still be as the preview has shown it.
 """
 
@@ -15,15 +16,21 @@ import json
 import secrets
 import shlex
 import tempfile
-import time
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from kvp2p.cli.bulk_writes import KEYS_SHOWN_MAX, KeyWrite, report_tally, write_all
+from kvp2p.cli.bulk_writes import (
+    KEYS_SHOWN_MAX,
+    KeyWrite,
+    expires_too_soon,
+    report_tally,
+    write_all,
+)
 from kvp2p.cli.commands.import_formats import BulkFile
 from kvp2p.cli.commands.keys import Namespace, Prefix, is_version, moment
 from kvp2p.cli.failures import REFUSED, Failure, not_written
@@ -34,7 +41,7 @@ from kvp2p.cli.times import parse_past_time
 from kvp2p.client import Found, KeyAt, KeyInfo, ValueInfo
 from kvp2p.client.status.wording import counted, shown_size, shown_time
 from kvp2p.core.ids import Version, version_ms
-from kvp2p.core.limits import HISTORY_BYTES_DEFAULT, INLINE_VALUE_BYTES_MAX, TTL_SECONDS_MIN
+from kvp2p.core.limits import INLINE_VALUE_BYTES_MAX
 from kvp2p.store.atomic_file import replace_atomically
 
 if TYPE_CHECKING:
@@ -95,29 +102,41 @@ def undo(
         say("If the namespace was deleted and created again, see `kvp2p namespace undelete`.")
     if not session.as_json:
         _print_first(session, namespace, keys)
-    if (replaced := sum(one.now.size for one in keys if one.now)) > HISTORY_BYTES_DEFAULT // 2:
-        say(
-            f"The undo replaces {shown_size(replaced)}. The history may not keep that, and then "
-            "the undo cannot be undone. To be safe, run `kvp2p export` first."
-        )
+    if expiring := sum(1 for one in keys if one.then and not _after(one)):
+        say(f"Earlier values that expire within a minute, and do not return: {expiring}")
     if is_dry_run:
         report(session, document, DRY_RUN_REMARK)
         return
     if not yes:
-        back, gone = counted(counts["changed"] + counts["deleted"], "key"), counts["created"]
+        back = counted(sum(1 for one in keys if _after(one)), "key")
+        gone = sum(1 for one in keys if one.now and not _after(one))
         confirm(f"Bring {back} back, and delete {gone}?", "nothing was undone")
     values: dict[str, Found] = {}
     find_earlier(session, namespace, point, prefix, keys, values.__setitem__)
     writes = [_write_of(one, values.get(one.name)) for one in keys if one.now or one.name in values]
     # The deletes come first, because they make room within a quota.
     writes.sort(key=lambda one: one.value is not None)
-    saved = _save(values)
+    saved = Path(tempfile.gettempdir(), f"kvp2p-undo-{secrets.token_hex(4)}.json")
+    replaced = saved.with_suffix(".replaced.json")
+    with _saving(saved) as earlier_file, _saving(replaced) as replaced_file:
+        for key, found in values.items():
+            earlier_file.add_found(key, found)
+        present = [KeyInfo(k.name, k.now.version, None, None) for k in keys if k.now]
+        _find_versions(session, namespace, present, replaced_file.add_found)
     tally = write_all(session, namespace, writes)
     command = f"kvp2p undo {_arguments(namespace, prefix)} --to"
     advice = f"To complete it: {command} {_shown(point)}"
     has_written = tally.acked or tally.unknown
-    if has_written:
-        say(f"To undo this undo: {command} {version}")
+    if has_written and not _history_reaches(session, namespace, version, prefix):
+        document["replaced_values"] = str(replaced)
+        say(
+            "The history may lack the values that this undo has replaced or deleted. This brings "
+            f"them back: kvp2p import {shlex.join([namespace, str(replaced)])}"
+        )
+    else:
+        replaced.unlink()
+        if has_written:
+            say(f"To undo this undo: {command} {version}")
     if has_written and (tally.failed or tally.cut_short):
         document["earlier_values"] = str(saved)
         advice += (
@@ -130,19 +149,25 @@ def undo(
     report_tally(session, tally, "undo", advice, document)
 
 
-def _save(values: dict[str, Found]) -> Path:
-    """Write values into a new file in TMPDIR that only this user can read. Raises Failure."""
-    path = Path(tempfile.gettempdir(), f"kvp2p-undo-{secrets.token_hex(4)}.json")
+def _history_reaches(session: Session, namespace: str, version: str, prefix: str) -> bool:
+    """Return whether the node confirms that it knows the state at a version."""
+    with suppress(Failure), session.client() as client:
+        client.list_at(namespace, version, prefix)
+        return True
+    return False
+
+
+@contextmanager
+def _saving(path: Path) -> Iterator[BulkFile]:
+    """Yield a new file for `kvp2p import` that only this user can read. Raises Failure."""
     try:
         with replace_atomically(path, is_secret=True) as raw:
             bulk = BulkFile(stream := utf8_text(raw))
-            for key, found in values.items():
-                bulk.add_found(key, found)
+            yield bulk
             bulk.end()
             stream.detach()
     except OSError as error:
         raise not_written(path, error) from error
-    return path
 
 
 def point_of(text: str) -> Point:
@@ -194,6 +219,20 @@ def find_earlier(
     A value that has expired meanwhile is left out.
     """
     wanted = [KeyInfo(k.name, k.then.version, None, k.then.expires_at) for k in keys if k.then]
+    missing = _find_versions(session, namespace, wanted, take, is_shown=is_shown)
+    if lacking := [one.name for one in missing if not expires_too_soon(one.expires_at)]:
+        raise _lacks(lacking, namespace, point, prefix)
+
+
+def _find_versions(
+    session: Session,
+    namespace: str,
+    wanted: Sequence[KeyInfo],
+    take: Callable[[str, Found], None],
+    *,
+    is_shown: bool = True,
+) -> list[KeyInfo]:
+    """Call `take` with the value of each version that the node has. Return the other versions."""
     taken: set[str] = set()
     with count_progress("reading", len(wanted), is_shown=is_shown) as advance:
 
@@ -203,10 +242,7 @@ def find_earlier(
             advance()
 
         session.run_bulk(lambda client: client.find_each(namespace, wanted, note, by_version=True))
-    soon = time.time() + TTL_SECONDS_MIN  # the clock of the node may be ahead
-    lacking = [k.name for k in wanted if k.name not in taken and (k.expires_at or soon) >= soon]
-    if lacking:
-        raise _lacks(lacking, namespace, point, prefix)
+    return [one for one in wanted if one.name not in taken]
 
 
 def _lacks(names: list[str], namespace: str, point: Point, prefix: str) -> Failure:
@@ -242,6 +278,11 @@ def _since(one: KeyAt) -> str:
     return "created" if one.then is None else "deleted" if one.now is None else "changed"
 
 
+def _after(one: KeyAt) -> ValueInfo | None:
+    """Return the value that a key will have after the undo."""
+    return None if one.then is None or expires_too_soon(one.then.expires_at) else one.then
+
+
 def _write_of(one: KeyAt, then: Found | None) -> KeyWrite:
     version = None if one.now is None else one.now.version
     if then is None:
@@ -264,7 +305,7 @@ def _print_first(session: Session, namespace: str, keys: Sequence[KeyAt]) -> Non
             (
                 k.name,
                 _since(k),
-                *(_described(client, namespace, k.name, v) for v in (k.now, k.then)),
+                *(_described(client, namespace, k.name, v) for v in (k.now, _after(k))),
             )
             for k in keys[:KEYS_SHOWN_MAX]
         ]

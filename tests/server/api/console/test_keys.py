@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import time
 from pathlib import Path
 from urllib.parse import quote
@@ -395,3 +396,18 @@ def test_undo_shows_the_differences_and_leaves_a_key_alone_that_changes_meanwhil
     assert [node.get(namespace, key).text for key in ("changed", "contested")] == ["good", "newer"]
     assert node.get(namespace, "deleted").headers["KV-Metadata"] == EXACT
     assert node.get(namespace, "created").status_code == 404
+
+
+def test_undo_offers_the_replaced_values_as_a_file_unless_the_history_has_them(
+    page: Page, node: Node, namespace: str
+) -> None:
+    node.put(namespace, "created", "precious")
+    open_keys(page, node, namespace)
+    button(page, "Undo").click()
+    button(page, "Preview").click()
+    expect(dialog(page)).to_contain_text("1 created")
+    page.route(re.compile(r"[?&]at="), lambda route: route.fulfill(status=410))
+    with page.expect_download() as download:
+        finish_job(page, "Undo", "The history may lack the replaced values")
+    saved = json.loads(download.value.path().read_bytes())
+    assert saved == [{"key": "created", "value": "precious"}]

@@ -1,8 +1,8 @@
 // `kvp2p undo`: brings keys back to their state at a time or a version.
 //
 // Keeps true: all earlier values are read before the first write, because the writes fill the
-// history. If the undo stops halfway, they are saved in a file. Each write is conditional: the key
-// must still be as the preview has shown it.
+// history. If the undo stops halfway, they are saved in a file. So are the replaced values, if the
+// history has not kept them. Each write is conditional: the key must still be as in the preview.
 
 import { ask, inform } from "../dialogs.js";
 import { el } from "../dom.js";
@@ -48,6 +48,7 @@ export async function undoKeys(namespace, prefix) {
     `${number(total("deleted"))} deleted`,
     `${number(total("created"))} created`,
   ];
+  const expiring = keys.filter((one) => expiresSoon(one.then)).length;
   const body = [
     el("p", {}, el("strong", {}, `Since ${since}: ${counts.join(", ")}.`)),
     table("First differences", first, {
@@ -57,6 +58,8 @@ export async function undoKeys(namespace, prefix) {
       "After the undo": (one) => clamped(one.then),
     }),
     keys.length > first.length && note(`And ${number(keys.length - first.length)} more.`),
+    expiring > 0 &&
+      note(`Earlier values that expire within a minute, and do not return: ${number(expiring)}.`),
   ];
   const question = { title: "Undo these changes?", action: "Undo", isDangerous: true };
   if (!(await ask({ ...question, body, isWide: true }))) return;
@@ -64,17 +67,27 @@ export async function undoKeys(namespace, prefix) {
     const writes = [];
     for (const one of keys) {
       if (job.stopped.aborted) return;
-      job.showFound(writes.push({ key: one.name, ...one, old: await earlier(namespace, one) }));
+      const { name: key, now } = one;
+      const [old, replaced] = await Promise.all([
+        earlier(namespace, one),
+        now && session.client.get(namespace.id, key, { version: now.version }),
+      ]);
+      job.showFound(writes.push({ key, now, old, replaced }));
     }
-    job.notes.push(`To undo this undo, go back to the version ${plan.version}.`);
     // The deletes come first, because they make room within a quota.
     writes.sort((a, b) => Boolean(a.old) - Boolean(b.old));
     await job.each(oneByOne(writes), ([write]) => bringBack(namespace, write));
-    if (job.isComplete) return;
-    const name = `${namespace.title}-earlier.json`;
-    const line = ({ key, old }) => lineOf(key, old.bytes, keptOf(old).metadata, old.expiration);
-    saveLines(name, writes.filter((one) => one.old).map(line));
-    job.notes.push(`If the history no longer has the earlier values, import ${shown(name)}.`);
+    const save = (which, valueOf) => {
+      const name = `${namespace.title}-${which}.json`;
+      const line = (key, it) => lineOf(key, it.bytes, keptOf(it).metadata, it.expiration);
+      saveLines(name, writes.filter(valueOf).map((one) => line(one.key, valueOf(one))));
+      job.notes.push(`The history may lack the ${which} values. They are in ${shown(name)}.`);
+    };
+    if (!job.isComplete) save("earlier", (one) => one.old);
+    await session.client.listAt(namespace.id, plan.version, { prefix: keys[0].name }).then(
+      () => job.notes.push(`To undo this undo, go back to the version ${plan.version}.`),
+      () => save("replaced", (one) => one.replaced),
+    );
   });
 }
 
@@ -97,7 +110,7 @@ async function planOf(namespace, at, prefix) {
     name: one.name,
     since: sinceOf(one),
     now: await described(namespace, one.name, one.now),
-    then: await described(namespace, one.name, one.then),
+    then: expiresSoon(one.then) ? "-" : await described(namespace, one.name, one.then),
   }));
   return { at, keys, version, first: await Promise.all(first) };
 }
@@ -105,6 +118,10 @@ async function planOf(namespace, at, prefix) {
 function sinceOf({ then, now }) {
   if (!then) return "created";
   return now ? "changed" : "deleted";
+}
+
+function expiresSoon(value) {
+  return Boolean(value?.expiration) && value.expiration * 1000 < Date.now() + EXPIRES_SOON_MS;
 }
 
 function tooShort(message) {
@@ -133,9 +150,9 @@ async function described(namespace, key, info) {
 // Return the earlier value of a key, or null if it had none, or if it has expired meanwhile.
 async function earlier(namespace, one) {
   if (!one.then) return null;
-  const { version, expiration } = one.then;
+  const { version } = one.then;
   const value = await session.client.get(namespace.id, one.name, { version });
-  if (value || expiration * 1000 < Date.now() + EXPIRES_SOON_MS) return value;
+  if (value || expiresSoon(one.then)) return value;
   throw lacks(one);
 }
 
