@@ -188,8 +188,9 @@ def test_restore_asks_which_of_two_epochs_is_meant(
         epoch = drill.status()["epoch"]
         with drill.client() as client:
             client.put("settings", "theme", b"of the drill")
+        wait_until(lambda: not drill.status()["archive"]["age_ms"])
     finally:
-        drill.stop()  # the last write is uploaded now
+        drill.stop()
     asked = kvp2p("restore", url, f"{short_tmp_path}/a", *archived.key)
     assert asked.status == 3
     for one, theme in (("00000000", b"light"), (epoch, b"of the drill")):
@@ -230,11 +231,25 @@ def test_restore_continues_after_a_fault(
     failed = kvp2p(*command, "--at", shown_time(archived.status()["latest_ms"] - 1))
     assert (failed.status, "The same command continues the restore" in failed.err) == (3, True)
     assert not (tmp_path / "n1").exists()
+    monkeypatch.setenv("OTHER_KEY", "1" * 64)
+    for typo in (("--key", "environment:OTHER_KEY"), ("--at", "1 day ago")):
+        assert kvp2p(*command, *typo).status == 3
     has_fault, parts = False, len(list((archived.folder / "bucket").glob("*/parts/*/*")))
     read.clear()
     assert kvp2p(*command).status == 0
     assert sum("/parts/" in name for name in read) < parts
     assert values_in(tmp_path / "n1") == (b"light", None)
+
+
+def test_backup_that_leads_alone_does_not_continue_the_archive_and_says_so(
+    kvp2p: Run, archived: Archived, tmp_path: Path
+) -> None:
+    assert kvp2p("backup", str(archived.node.directory), f"{tmp_path}/backup").status == 0
+    done = kvp2p("restore", f"{tmp_path}/backup", f"{tmp_path}/n1", "--lead-alone")
+    assert f"does not continue the archive in {archived.url}" in done.err
+    assert values_in(tmp_path / "n1") == (b"light", None)
+    with Replica(tmp_path / "n1") as replica, replica.store.read() as txn:
+        assert archive_of(txn) is None
 
 
 def test_verify_finds_that_the_last_object_is_missing(kvp2p: Run, archived: Archived) -> None:

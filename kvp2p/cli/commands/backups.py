@@ -202,6 +202,11 @@ def _restore_backup(
             on_progress=on_progress,
         )
     manifest = made.manifest
+    if made.stopped_archive:
+        say(
+            f"The node does not continue the archive in {made.stopped_archive}, which may have "
+            "newer writes than this backup. For an archive of its own, run `kvp2p archive start`."
+        )
     if as_json:
         print_json(
             {

@@ -98,8 +98,8 @@ def restore_archive(
     config, given = data_directory.checked_settings(directory, name, settings)
     data_directory.require_unused(directory)
     master = None if config.master_key is None else read_master_key(config.master_key, directory)
-    with _unfinished(directory.with_name(f".{directory.name}.restoring")) as place:
-        workplace = _Workplace(place, at_ms, master)
+    place = directory.with_name(f".{directory.name}.restoring")
+    with _unfinished(place, at_ms, master) as workplace:
         state = reader.restore(folder, at_ms, workplace.open, on_progress)
         with data_directory.new_directory(directory) as new:
             data_directory.write_settings(new / CONFIG_FILE, name, given)
@@ -126,21 +126,24 @@ def restore_archive(
 
 
 @contextmanager
-def _unfinished(place: Path) -> Iterator[Path]:
+def _unfinished(place: Path, at_ms: int, master: MasterKey | None) -> Iterator[_Workplace]:
     """Yield the locked directory of a restore. Remove it unless the restore can be continued."""
     advice = f"The same command continues the restore; or remove {place}"
+    workplace = _Workplace(place, at_ms, master)
     try:
         place.mkdir(mode=0o700, parents=True, exist_ok=True)
         with (place / "lock").open("w") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             try:
-                yield place
+                yield workplace
             except BucketError as error:
                 raise BucketError(f"{error}. {advice}") from error
             except StoreFull as error:
                 raise StoreFull(f"the disk of {place} is full. Make room. {advice}") from error
             except (ArchiveError, StoreError):
-                shutil.rmtree(place)
+                # A wrong key or time fails before a store is opened, and keeps the earlier work.
+                if workplace.store_path != place or not any(map(Path.is_dir, place.iterdir())):
+                    shutil.rmtree(place)
                 raise
             shutil.rmtree(place)
     except BlockingIOError as error:

@@ -9,6 +9,8 @@ Keeps true:
   other nodes may have newer acknowledged writes. With `leads_alone` the operator confirms that no
   other node has newer writes, and the node leads without asking any.
 * I2. The store gets a new disk id, because it has forgotten the votes of its node since the backup.
+* A node that leads alone has no archive. The archive in the backup may have been stopped since,
+  because its key has leaked. And a rehearsal must not write to the bucket of the original.
 * I7. The offset to the leader's clock is removed from the store, because it was measured at another
   time, and perhaps on another machine.
 """
@@ -30,6 +32,7 @@ from pathlib import Path
 from typing import IO
 
 from kvp2p.client.steps import OnProgress
+from kvp2p.core.data.operations import Delete
 from kvp2p.core.errors import (
     ConfigError,
     MasterKeyError,
@@ -38,7 +41,8 @@ from kvp2p.core.errors import (
     StoreFormatError,
 )
 from kvp2p.core.ids import DISK_BYTES, EPOCH_BYTES, DiskId, EpochId
-from kvp2p.core.transaction.apply import apply_batch, mark_restored
+from kvp2p.core.transaction.apply import apply_batch, mark_restored, write_alone
+from kvp2p.core.transaction.backlog import ARCHIVE_ROW, archive_of
 from kvp2p.core.transaction.batches import ForkBatch
 from kvp2p.server.config import CONFIG_FILE, STORE_DIRECTORY, load_config
 from kvp2p.server.supervisor import backup
@@ -60,13 +64,15 @@ _PLACES = {CONFIG_FILE: CONFIG_FILE, STORE_FILE: f"{STORE_DIRECTORY}/{DATA_FILE}
 @dataclass(frozen=True, slots=True)
 class Restored:
     """A restored data directory. If `is_marked`, the node leads only after it has reached a
-    peer. An edge never leads.
+    peer. An edge never leads. `stopped_archive` is the URL of the archive that a node which leads
+    alone does not continue, or "".
     """
 
     directory: Path
     manifest: Manifest
     is_marked: bool
     is_edge: bool
+    stopped_archive: str
 
 
 def restore_backup(
@@ -101,13 +107,13 @@ def restore_backup(
                     f" --master-key {shlex.quote(setting)}"
                 )
             try:
-                is_edge = _mark(new, file, manifest, leads_alone=leads_alone)
+                is_edge, url = _mark(new, file, manifest, leads_alone=leads_alone)
             except MasterKeyError as error:
                 reason = str(error).replace(f"the store in {new}", "this backup").partition(". ")[0]
                 raise MasterKeyError(
                     f"{file} is encrypted: {reason}. Say with --master-key where the right key is"
                 ) from error
-    return Restored(directory.absolute(), manifest, not (leads_alone or is_edge), is_edge)
+    return Restored(directory.absolute(), manifest, not (leads_alone or is_edge), is_edge, url)
 
 
 def _name_of(source: Path | IO[bytes]) -> str:
@@ -219,8 +225,9 @@ def _chunks(content: IO[bytes], file: str, name: str) -> Iterator[bytes]:
         yield chunk
 
 
-def _mark(new: Path, file: str, manifest: Manifest, *, leads_alone: bool) -> bool:
-    """Mark the store as restored. Return whether it is that of an edge."""
+def _mark(new: Path, file: str, manifest: Manifest, *, leads_alone: bool) -> tuple[bool, str]:
+    """Mark the store as restored. Return `is_edge` and `stopped_archive` of `Restored`."""
+    url, clock_ms = "", time.time_ns() // 1_000_000
     config = load_config(new / CONFIG_FILE)
     with LmdbStore.open(new / STORE_DIRECTORY, map_bytes=config.store.map_bytes) as store:
         drop_damaged_tail(store)  # `mark_restored` reads the tail to drop it
@@ -236,9 +243,12 @@ def _mark(new: Path, file: str, manifest: Manifest, *, leads_alone: bool) -> boo
             mark_restored(writer, disk)
             if leads_alone:
                 epoch = EpochId(secrets.token_bytes(EPOCH_BYTES))
-                apply_batch(writer, ForkBatch(epoch, disk, time.time_ns() // 1_000_000))
+                apply_batch(writer, ForkBatch(epoch, disk, clock_ms))
+                if (archive := archive_of(writer)) is not None:
+                    url = archive.url
+                    write_alone(writer, [Delete(*ARCHIVE_ROW)], clock_ms)
     sync_directory(new / STORE_DIRECTORY)
-    return is_edge
+    return is_edge, url
 
 
 def _compare(file: str, manifest: Manifest, txn: StoreReadTransaction) -> None:
