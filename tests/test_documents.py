@@ -395,15 +395,16 @@ def test_readme_restores_a_cluster_whose_machines_are_all_lost(short_tmp_path: P
     printed = run_shell("kvp2p init --dir ./n1", folder, shell_environment())
     environment = shell_environment(KVP2P_TOKEN=re.findall(r"kv_[\w-]+", printed)[0])
     write = "kvp2p namespace create settings; kvp2p put settings theme"
+    wait = "until [[ $(kvp2p archive status) == *'it has all writes'* ]]; do sleep 0.1; done"
     with serving(serve, folder, url):
         run_shell(f"{write} dark\n{before}", folder, environment)
         then = json.loads(run_shell("kvp2p archive status --json", folder, environment))[
             "latest_ms"
         ]
-        run_shell(f"{write} light", folder, environment)
+        run_shell(f"{write} light\n{wait}", folder, environment)
     run_shell(f"rm -r n1\n{restore}", folder, environment)
     with serving(serve, folder, url):
-        assert run_shell("kvp2p get settings theme", folder, environment) == "light"
+        assert run_shell(f"{wait}\nkvp2p get settings theme", folder, environment) == "light"
         one_namespace = one_namespace.replace("3 days ago", shown_time(then))
         commands = (
             one_namespace.replace("--replace", "--replace --yes") + "kvp2p get settings theme"

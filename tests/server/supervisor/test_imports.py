@@ -26,7 +26,7 @@ before = sorted(sys.modules)
 import asyncio, rich.console
 print(json.dumps([before, asyncio.__file__ is not None, hasattr(rich.console, "Console")]))
 """
-# Only the command line, coloured logs or the api process need these modules.
+# Only the command line, coloured logs, the api process or the archiver need these modules.
 UNWANTED = {
     "typer",
     "click",
@@ -37,6 +37,7 @@ UNWANTED = {
     "starlette",
     "hypercorn",
     "h2",
+    "obstore",
     "prometheus_client",
 }
 

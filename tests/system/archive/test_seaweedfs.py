@@ -16,6 +16,7 @@ from typing import ClassVar
 import pytest
 
 from kvp2p import Client, Replica
+from kvp2p.server.archiver.bucket import ObjectStoreBucket
 from scripts.programs.cluster import archive
 from scripts.programs.cluster.seaweedfs import BUCKET, seaweedfs
 from scripts.programs.cluster.signals import signal_node, stop_cluster
@@ -27,6 +28,7 @@ from tests.waiting import wait_until
 pytestmark = [pytest.mark.slow, pytest.mark.long]
 
 URL = f"{BUCKET}/kv"
+HANGS = 100
 LARGE = os.urandom(6_000_000)
 
 
@@ -97,6 +99,17 @@ def test_cluster_is_restored_from_s3_after_faults_of_the_bucket_and_of_its_uploa
     assert max(FaultyProxy.puts.values()) == 1, "no name is written twice"
 
 
+def test_folder_with_more_objects_than_one_page_is_listed_and_deleted() -> None:
+    names = [f"log/1/{number}" for number in range(1_010)]  # S3 takes 1 000 in one request
+    with seaweedfs():
+        bucket = ObjectStoreBucket(URL)
+        for name in names:
+            bucket.put(name, b"x")
+        assert bucket.list("log/1/").sizes == dict.fromkeys(names, 1)
+        bucket.delete(["log/1/missing", *names[1:]])
+        assert bucket.list("log/1/").sizes == {names[0]: 1}
+
+
 def lose_uploader_and_then_all(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     state = read_state(directory)
     with Client([node.data_url for node in state.nodes], state.admin_token) as client:
@@ -104,11 +117,12 @@ def lose_uploader_and_then_all(directory: Path, monkeypatch: pytest.MonkeyPatch)
         FaultyProxy.faults += ("500", "503", "stored")
         client.put("settings", "logo", LARGE)
         uploader = archive.wait_until_archived(directory)["uploader"]
-        FaultyProxy.faults += ("hangs",)
+        FaultyProxy.faults += ["hangs"] * HANGS  # the uploader repeats a PUT that has timed out
         client.put("settings", "logo", b"replaced")
-        wait_until(lambda: not FaultyProxy.faults)
+        wait_until(lambda: len(FaultyProxy.faults) < HANGS)
         client.put("settings", "while a PUT hangs", b"1")
     signal_node(state.node(uploader), signal.SIGKILL)
+    FaultyProxy.faults.clear()
     others = [node for node in state.nodes if node.name != uploader]
     with Client([node.data_url for node in others], state.admin_token) as client:
         wait_until(lambda: (found := client.status().archive) and not found.age_ms)
@@ -116,6 +130,8 @@ def lose_uploader_and_then_all(directory: Path, monkeypatch: pytest.MonkeyPatch)
     status = archive.wait_until_archived(directory)
     assert status["uploader"] != uploader
     assert status["gaps"] == []
+    with Client(state.nodes[0].data_url, state.admin_token) as client:
+        wait_until(lambda: client.status().takes_writes)
     assert archive.run_kvp2p(directory, "archive", "verify")["keys"] == 2
 
     for node in read_state(directory).nodes:
