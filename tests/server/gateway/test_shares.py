@@ -20,6 +20,7 @@ from kvp2p.core.limits import CHUNK_BYTES, VALUE_BYTES_MAX
 from kvp2p.server.api.cloudflare.call import BulkBodyMemory
 from kvp2p.server.config import HttpSettings
 from kvp2p.server.gateway import server
+from kvp2p.server.gateway.response import delayed
 from kvp2p.server.http import json_text, uploads
 from kvp2p.server.http.uploads import LargeWriteQueue
 from kvp2p.server.tokens.shares import Holder, Shares, StepQueue
@@ -291,8 +292,10 @@ async def test_bulk_get_as_json_takes_little_memory_and_lets_other_reads_pass(
 @pytest.mark.parametrize("protocol", ["native", "workers"])
 @pytest.mark.long
 async def test_many_long_lists_let_other_reads_pass_and_count_as_downloads(
-    short_tmp_path: Path, protocol: str
+    short_tmp_path: Path, protocol: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """The machine is so busy that the gateway gets a third of a processor."""
+    monkeypatch.setattr(delayed, "monotonic", lambda: 3 * time.thread_time())
     metadata = json.dumps("m" * 1_000).encode()
     puts = [Put(NAMESPACE, b"\x01" * 500 + b"%d" % at, b"", metadata) for at in range(1_000)]
     ask = request("GET", "/v1/words") if protocol == "native" else binding("GET", "/")

@@ -65,12 +65,15 @@ class DelayedResponses:
         return self._paid_at - monotonic() > HTTP_LISTS_AHEAD_SECONDS_MAX
 
     def timed(self, work: Callable[[T], R], argument: T) -> R:
-        """Do the work of a costly request, and count its processor time for `must_wait`."""
-        began_at, used_s = monotonic(), thread_time()
+        """Do the work of a costly request, and count its processor time for `must_wait`.
+
+        The time that passes meanwhile pays nothing, even if other processes get most of it.
+        """
+        owed_s, used_s = max(0.0, self._paid_at - monotonic()), thread_time()
         try:
             return work(argument)
         finally:
-            self._paid_at = max(self._paid_at, began_at) + 2 * (thread_time() - used_s)
+            self._paid_at = monotonic() + owed_s + thread_time() - used_s
 
     def costly(
         self, handler: Callable[[Exchange], Response | None]
