@@ -4,7 +4,7 @@ Decides: how a log, the rows of the store and a chunk are split into messages, a
 to a position of the log.
 Keeps true
 * I3: an entry has all positions in (after, position]. It ends before the first position that cannot
-  be served. Only the store is read, so all that is sent is committed [I5].
+  be served, or before its atomic write. Only the store is read, so all is committed [I5].
 * An atomic write is not split between two entries, so readers never see a part of it.
 * I6: a part of a snapshot is sent with the position of the transaction that read its rows.
 * I9: a part compares at most RUNS_MAX runs, and reads no more of each than a run can have.
@@ -205,6 +205,8 @@ def _serve_pull(txn: ReadTransaction, pull: Pull) -> Iterator[Message]:
             row = txn.row(*key)
             if row is None or not row_checksum_holds(row) or row_version(row) < position:
                 result = PullResult.TRIMMED  # the row was removed or is damaged
+                if builder.placed:
+                    del builder.placed[_whole_writes(builder.placed) :]
                 break
             keyed_row = (*key, row_to_send(txn, position, key, row))
             while not builder.has_room_for(position, keyed_row):

@@ -135,6 +135,18 @@ def test_entry_ends_before_a_missing_or_damaged_row() -> None:
     assert pull(store)[1] == PullEnd(version(1), PullResult.TRIMMED)
 
 
+def test_entry_ends_before_an_atomic_write_whose_last_row_is_damaged() -> None:
+    rows = tuple((SYSTEM_NAMESPACE, key, value_row(3)) for key in (b"key2", b"key3"))
+    atomic = LogEntry(version(1), version(3), ((Stamp(2), 0), (Stamp(3), 1)), rows)
+    store = receive(new_store(), log_entry(0, 1), atomic)
+    damage(store, b"key3")
+    end = PullEnd(version(1), PullResult.TRIMMED)
+    assert pull(store) == ([log_entry(0, 1)], end)
+    assert pull(store, version(1)) == ([], end)
+    damage(store, b"key1")
+    assert pull(store) == ([], PullEnd(VERSION_ZERO, PullResult.TRIMMED))
+
+
 def test_peers_get_the_tombstone_instead_of_a_deleted_namespace() -> None:
     deletion = (SYSTEM_NAMESPACE, system_rows.namespace_key(SPACE), tombstone_row(3))
     store = receive(store_with_space(), log_entry(0, 1, 2, namespace=SPACE), entry_at(2, deletion))
