@@ -188,9 +188,8 @@ def test_restore_asks_which_of_two_epochs_is_meant(
         epoch = drill.status()["epoch"]
         with drill.client() as client:
             client.put("settings", "theme", b"of the drill")
-        wait_until(lambda: not drill.status()["archive"]["age_ms"])
     finally:
-        drill.stop()
+        drill.stop()  # the last write is uploaded now
     asked = kvp2p("restore", url, f"{short_tmp_path}/a", *archived.key)
     assert asked.status == 3
     for one, theme in (("00000000", b"light"), (epoch, b"of the drill")):
