@@ -103,7 +103,7 @@ def import_file(
       value           required; a string
       base64          true if the value is encoded in base64
       metadata        any JSON
-      expiration      unix time in seconds; expired entries are skipped
+      expiration      unix time in seconds; with less than 60 s left, the entry counts as absent
       expiration_ttl  seconds, at least 60; overrides expiration
 
     The format consul is the output of `consul kv export`. Flags other than 0 become the metadata

@@ -236,7 +236,7 @@ def _delete_prefix(
     session: Session, namespace: str, prefix: str, *, is_dry_run: bool, yes: bool
 ) -> None:
     if not prefix:  # probably a variable of the shell that is not set
-        usage("--prefix must not be empty; to delete all keys, `kvp2p import --replace` a file []")
+        usage("--prefix must not be empty; to delete all keys, import an empty list with --replace")
     names = existing_keys(session, namespace, prefix)
     found = counted(len(names), "key")
     say(f"Found {found} with the prefix {shown(prefix)!r}{':' if names else '.'}")
