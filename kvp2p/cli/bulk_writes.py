@@ -235,7 +235,7 @@ def report_tally(
     if deleted := tally.deleted_instead:
         say(f"Deleted, because they would expire within {TTL_SECONDS_MIN} seconds: {deleted}")
     say(
-        f"{tally.acked} of {total} written, {tally.refused} refused, {tally.unknown} unknown, "
+        f"{tally.acked} of {total} done, {tally.refused} refused, {tally.unknown} unknown, "
         f"{total - tally.begun} not sent"
     )
     for key in sorted(tally.left_alone):

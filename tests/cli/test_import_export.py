@@ -45,7 +45,7 @@ def test_import_of_an_export_restores_the_same_data(kvp2p: Run, node: Node, tmp_
     node.values = {}
     result = kvp2p("import", "settings", str(exported))
     assert result.status == 0
-    assert result.err == "303 of 303 written, 0 refused, 0 unknown, 0 not sent\n"
+    assert result.err == "303 of 303 done, 0 refused, 0 unknown, 0 not sent\n"
     assert node.values == before
 
 
@@ -256,7 +256,7 @@ def test_expiry_is_kept_by_export_and_import(kvp2p: Run, node: Node, tmp_path: P
     ]
     result = kvp2p("import", "settings", bulk_file(tmp_path, entries))
     assert result.status == 0
-    assert result.err.startswith("1 expired entry was skipped\n5 of 5 written")
+    assert result.err.startswith("1 expired entry was skipped\n5 of 5 done")
     assert node.expiries == {
         b"at": CLOCK,
         b"both": CLOCK + 99,

@@ -149,7 +149,7 @@ def test_interrupted_import_reports_its_progress(node: Node, tmp_path: Path, par
     assert told["not_begun"] == 100 - begun
     assert told["last_key"] == f"k{begun - 1:03}"
     assert told["error"]["code"] == "interrupted"
-    assert f"{told['acked']} of 100 written, 0 refused, {told['unknown']} unknown" in err
+    assert f"{told['acked']} of 100 done, 0 refused, {told['unknown']} unknown" in err
     assert f"The last key that was sent: {told['last_key']}" in err
 
 
