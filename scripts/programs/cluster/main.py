@@ -227,7 +227,8 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
         type=int,
         metavar="P",
         help="the first port of a new cluster, which uses 2 successive ports for each node, or 3 "
-        "with --faults, all within 20000–32000 (default: `start` looks for free ports)",
+        "with --faults, all within 20000–32000 (default: `start` looks for free ports, as `add` "
+        "always does)",
     )
     starting.add_argument(
         "--set",
