@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 import pytest
 
 from kvp2p import Replica
+from kvp2p.cli.standard_streams import Stderr
 from kvp2p.client.status.wording import shown_time
 from kvp2p.core.errors import BucketError, StoreFull
 from kvp2p.core.transaction.backlog import archive_of
@@ -132,6 +133,14 @@ def test_restore_gives_the_last_state_or_that_of_a_time(
     with Replica(tmp_path / "then") as replica, replica.store.read() as txn:
         assert (encryption_state(txn).is_encrypted, archive_of(txn)) == (True, None)
     assert sorted(one.name for one in tmp_path.iterdir()) == ["last", "then"]
+
+
+def test_restore_shows_progress_on_a_terminal(
+    kvp2p: Run, archived: Archived, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Stderr, "isatty", lambda _: True)
+    done = kvp2p("restore", archived.url, f"{tmp_path}/n1", *archived.key)
+    assert (done.status, "restoring" in done.err) == (0, True)
 
 
 def test_export_reads_a_time_from_the_archive_without_a_node(

@@ -270,3 +270,17 @@ def test_edge_stops_serving_a_deleted_namespace_and_serves_it_again_after_an_und
         ]
     cluster.admin.delete_namespace(namespace)
     wait_until(lambda: not is_served())
+
+
+def test_watcher_at_an_edge_follows_an_undo(cluster: EdgeCluster, edge: Served) -> None:
+    good = cluster.admin.put("menu", "undo/changed", "good")
+    cluster.admin.put("menu", "undo/changed", "wrong")
+    last = cluster.admin.put("menu", "undo/created", "wrong")
+    assert edge.ask("GET", "/v1/menu/undo/created", KV_Min_Version=last).status == 200
+    with edge.client() as client:
+        watch = client.watch("menu", "undo/")
+        assert [one.event for one in islice(watch, 3)] == ["put", "put", "ready"]
+        assert cluster.member.command("undo", "menu", "--to", good, "--yes").returncode == 0
+        changes = {(one.event, one.key) for one in islice(watch, 2)}
+        assert changes == {("put", "undo/changed"), ("delete", "undo/created")}
+        assert client.get("menu", "undo/changed") == b"good"
