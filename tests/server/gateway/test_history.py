@@ -123,6 +123,15 @@ async def test_keys_at_a_time_are_refused_unless_they_are_exact(short_tmp_path: 
         assert (await r.ask("GET", f"/v1/words?at={last}")).code == "no_leader"
 
 
+async def test_times_are_refused_while_the_clusters_clock_is_ahead(short_tmp_path: Path) -> None:
+    async with rig(short_tmp_path) as r:
+        r.node.answer = lambda _: Outcome(Ending.ACKED)
+        version, now_ms = r.writer.put(b"k", b"1"), int(time.time() * 1_000)
+        r.node_port.readiness.clock_ahead_ms = now_ms + 3_600_000 - int(time.monotonic() * 1_000)
+        assert "a leader was ahead" in (await r.ask("GET", f"/v1/words?at={now_ms}")).body.decode()
+        assert (await r.ask("GET", f"/v1/words?at={version}")).status == 200
+
+
 async def test_history_shows_the_authors_to_tokens_that_may_write(
     short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -8,6 +8,7 @@ The handlers raise RequestError and StoreError.
 from __future__ import annotations
 
 import re
+import time
 from binascii import hexlify
 from dataclasses import dataclass, field
 from itertools import islice
@@ -181,11 +182,12 @@ def _stamp_of(txn: ReadTransaction, at: bytes, now_ms: int) -> Stamp:
         raise RequestError("bad_query", "at must be a unix time in milliseconds, or a version")
     if int(at) > now_ms + LEADER_SKEW_MS_MAX:
         raise RequestError("bad_query", "the time is in the future, by the clock of the cluster")
-    if stamp_wall_ms(last) > now_ms + LEADER_SKEW_MS_MAX:
+    # The cluster's clock stays ahead after the clocks of its machines were corrected.
+    if max(stamp_wall_ms(last), now_ms) > min(now_ms, time.time() * 1_000) + LEADER_SKEW_MS_MAX:
         raise RequestError(
             "bad_query",
-            "the times of the latest writes are unknown, because the clock of a leader was ahead; "
-            "use a version instead of a time",
+            "the times of the latest writes are unknown, because the clock of a leader was ahead, "
+            "or that of this node is behind; use a version instead of a time",
         )
     return Stamp(min(first_stamp_at(int(at) + 1) - 1, last))
 
