@@ -5,6 +5,7 @@ Keeps true:
 * No write that may be stored is sent again. The report counts acknowledged, refused, unknown and
   unsent writes, even after Ctrl-C or SIGTERM [I10].
 * A value that expires too soon to be stored counts as expired.
+* If the state after an undo or a replacing import fits a quota, the order of keys does not matter.
 * The number and the total size of the writes in flight are limited [I9].
 In and out: writes in; a `Tally` out, which `report_tally` prints.
 """
@@ -13,7 +14,7 @@ from __future__ import annotations
 
 import signal
 import time
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from itertools import islice
@@ -95,25 +96,38 @@ def expires_too_soon(expires_at: int | None) -> bool:
 def write_all(
     session: Session, namespace: str, writes: Sequence[KeyWrite], parallel: int = PARALLEL_DEFAULT
 ) -> Tally:
-    """Send the writes in their order, and show the progress."""
+    """Send the writes in their order, and show the progress.
+
+    Writes that delete or replace values may make room within a quota. If there are any, each write
+    that the quota refuses is sent once more at the end.
+    """
+    may_make_room = any(one.value is None or one.replaces for one in writes)
     tally = Tally(len(writes))
     failed_max = FAILURES_MAX + parallel * (len(session.urls) - 1)
 
     async def send(client: BulkClient, advance: Callable[[], None]) -> None:
         import trio
 
-        waiting = iter(writes)
         room = _Room()
+        postponed: list[KeyWrite] | None = [] if may_make_room else None
 
-        async def work(count: int) -> None:
-            for write in islice(waiting, count):
+        async def work(waiting: Iterator[KeyWrite], postponed: list[KeyWrite] | None) -> None:
+            for write in waiting:
                 async with room.held(len(write.value or b"")):
                     if tally.is_over:
                         return
-                    await _write(client, namespace, write, tally)
+                    if not await _write(client, namespace, write, tally, postponed):
+                        continue
                 if tally.refused >= FAILURES_MAX or tally.failed >= failed_max:
                     tally.is_over = True
                 advance()
+
+        async def work_in_parallel(
+            waiting: Iterator[KeyWrite], postponed: list[KeyWrite] | None
+        ) -> None:
+            async with trio.open_nursery() as workers:
+                for _ in range(min(parallel, len(writes))):
+                    workers.start_soon(work, waiting, postponed)
 
         async def stop_on_interrupt(signals: AsyncIterator[int]) -> None:
             async for _ in signals:
@@ -127,10 +141,10 @@ def write_all(
                 nursery.start_soon(stop_on_interrupt, signals)
                 # Send the first write alone, so that only one write fails if the namespace or the
                 # token is wrong.
-                await work(1)
-                async with trio.open_nursery() as workers:
-                    for _ in range(min(parallel, len(writes))):
-                        workers.start_soon(work, len(writes))
+                waiting = iter(writes)
+                await work(islice(waiting, 1), postponed)
+                await work_in_parallel(waiting, postponed)
+                await work_in_parallel(iter(postponed or ()), None)
                 nursery.cancel_scope.cancel()
 
     with count_progress("writing", len(writes)) as advance:
@@ -166,14 +180,20 @@ class _Room:
             self._waiting.unpark_all()
 
 
-async def _write(client: BulkClient, namespace: str, write: KeyWrite, tally: Tally) -> None:
+async def _write(
+    client: BulkClient,
+    namespace: str,
+    write: KeyWrite,
+    tally: Tally,
+    postponed: list[KeyWrite] | None,
+) -> bool:
+    """Send a write, and count its outcome. Return False if it was added to `postponed` instead."""
     tally.begun += 1
     tally.last_key = write.key
     try:
         if write.value is not None and await _put(client, namespace, write, write.value):
             tally.acked += 1
-            return
-        if write.value is None or write.replaces:
+        elif write.value is None or write.replaces:
             await client.delete(namespace, write.key, if_version=write.if_version)
             tally.acked += 1
             tally.deleted_instead += write.value is not None
@@ -184,6 +204,10 @@ async def _write(client: BulkClient, namespace: str, write: KeyWrite, tally: Tal
     except ConditionFailed:
         tally.left_alone.append(write.key)
     except RequestFailed as error:
+        if postponed is not None and error.code == "quota_exceeded":
+            postponed.append(write)
+            tally.begun -= 1
+            return False
         tally.refused += 1
         is_unreachable = error.code == "not_sent" and not tally.acked
         if is_unreachable or error.code in _HOPELESS_CODES or error.status in (401, 403):
@@ -193,6 +217,7 @@ async def _write(client: BulkClient, namespace: str, write: KeyWrite, tally: Tal
     except OutcomeUnknown as error:
         tally.unknown += 1
         tally.failures.append(f"{shown(write.key)}: unknown, {error.reason}")
+    return True
 
 
 async def _put(client: BulkClient, namespace: str, write: KeyWrite, value: bytes) -> bool:

@@ -247,3 +247,23 @@ def test_undo_that_stops_halfway_leaves_the_earlier_values_in_a_file(
     first, _ = (kv.put(space, "a", value) for value in "12")
     assert run_command("undo", space, "--to", first, "--yes").status == 0
     assert set(tmp_path.iterdir()) == files, "a complete undo leaves no file"
+
+
+@pytest.mark.parametrize("command", ["undo", "import"])
+def test_value_that_needs_the_room_of_a_later_key_fits_the_quota(
+    run_command: Run, kv: Client, space: str, tmp_path: Path, command: str
+) -> None:
+    large, file = b"x" * 5_000, str(tmp_path / "good.json")
+    kv.put(space, "a", large)
+    good = kv.put(space, "z", "small")
+    run_command("export", space, "--output", file)
+    kv.put(space, "a", "small")
+    kv.put(space, "z", large)
+    account = kv.admin("GET", "/accounts")["accounts"][0]
+    quota = f"/accounts/{account['id']}/quota"
+    kv.admin("PUT", quota, {"bytes": account["usage"]["bytes"] + 100})
+    options = ("--to", good) if command == "undo" else (file, "--replace")
+    done = run_command(command, space, *options, "--yes")
+    kv.admin("PUT", quota, {"bytes": None})
+    assert "2 of 2 done, 0 refused, 0 unknown, 0 not sent" in done.err
+    assert (kv.get(space, "a"), kv.get(space, "z")) == (large, b"small")

@@ -74,8 +74,9 @@ export async function undoKeys(namespace, prefix) {
       ]);
       job.showFound(writes.push({ key, now, old, replaced }));
     }
-    // The deletes come first, because they make room within a quota.
-    writes.sort((a, b) => Boolean(a.old) - Boolean(b.old));
+    // Deletes and shrinking values come first, because they make room within a quota.
+    const growth = ({ old, now }) => (old?.bytes.length ?? 0) - (now?.size ?? 0);
+    writes.sort((a, b) => Boolean(a.old) - Boolean(b.old) || growth(a) - growth(b));
     await job.each(oneByOne(writes), ([write]) => bringBack(namespace, write));
     const save = (which, valueOf) => {
       const name = `${namespace.title}-${which}.json`;
