@@ -299,7 +299,8 @@ class QuotaJudge:
         limited.usage, limited.is_exact = self._exact_usage(limited), True
         (usage,) = self._usage_of_each([namespace])
         reason = limited.excess(usage, adds_row=False)
-        return refused("quota_exceeded", reason) if reason else None
+        warning = "If you delete a namespace for this, use --forever, or it may push this one out"
+        return refused("quota_exceeded", f"{reason}. {warning}") if reason else None
 
     def _usage_of_each(self, namespaces: Sequence[NamespaceId]) -> list[Usage]:
         """Return what the rows of each namespace count, with the rows ahead."""
