@@ -10,10 +10,12 @@ import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
+from unittest.mock import Mock
 
 import pytest
 
 from kvp2p import Replica
+from kvp2p.cli.failures import refused
 from kvp2p.cli.standard_streams import Stderr
 from kvp2p.client.status.wording import shown_time
 from kvp2p.core.errors import BucketError, StoreFull
@@ -135,6 +137,24 @@ def test_restore_gives_the_last_state_or_that_of_a_time(
     assert sorted(one.name for one in tmp_path.iterdir()) == ["last", "then"]
 
 
+def test_restore_reaches_a_time_of_a_clock_that_was_ahead(
+    kvp2p: Run, archived: Archived, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    at = ("--at", shown_time(archived.before_ms))
+    monkeypatch.setattr(time, "time_ns", lambda: (archived.before_ms - 3_600_000) * 1_000_000)
+    assert kvp2p("restore", archived.url, f"{tmp_path}/n1", *archived.key, *at).status == 0
+    assert values_in(tmp_path / "n1") == (b"dark", LARGE)
+
+
+def test_start_that_loses_its_node_says_that_the_archive_is_set_up(
+    kvp2p: Run, archived: Archived, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lost = Mock(side_effect=refused("not_sent", "connection refused"))
+    monkeypatch.setattr("kvp2p.cli.commands.archive._status", lost)
+    done = kvp2p("archive", "start", archived.url, *archived.key)
+    assert (done.status, "the archive is set up" in done.err) == (1, True)
+
+
 def test_restore_shows_progress_on_a_terminal(
     kvp2p: Run, archived: Archived, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -161,7 +181,7 @@ def test_export_reads_a_time_from_the_archive_without_a_node(
     ("options", "status", "message"),
     [
         (("--at", "1 day ago"), 3, "the archive begins later. The nearest times are: --at 20"),
-        (("--at", "2200-01-01"), 2, "is in the future"),
+        (("--at", "2200-01-01"), 3, "is in the future"),
         (("--epoch", "12345678"), 3, "has no epoch '12345678'"),
         (("--key", "environment:OTHER_KEY"), 3, "Name the key that `kvp2p archive start` was"),
         (("--key", "file:/missing"), 2, "the archive key file /missing cannot be read"),

@@ -24,7 +24,7 @@ from kvp2p.cli.failures import DAMAGED, NOT_FOUND, NOT_WELL, Failure, usage
 from kvp2p.cli.output import byte_progress, confirm, count_progress, exit_code_kept, say
 from kvp2p.cli.session import Session, Yes, print_json, report, with_session
 from kvp2p.cli.standard_streams import exiting_on_signals
-from kvp2p.cli.times import parse_past_time
+from kvp2p.cli.times import parse_time
 from kvp2p.client.admin_documents import ArchiveStatus
 from kvp2p.client.status.archive import archive_problem, describe_archive
 from kvp2p.client.status.wording import counted, shown_duration, shown_size, shown_time
@@ -78,7 +78,7 @@ def start(
     AWS_SECRET_ACCESS_KEY, AWS_REGION and AWS_ENDPOINT_URL. A directory must be the same one at
     all members, for example on a network disk. Run the command again to change the retention.
 
-    The exit code is 1 if the archive is set up, but its uploads fail.
+    The exit code is 1 if the archive is set up, but its uploads fail or its state is unknown.
 
     Examples:
       kvp2p archive start s3://bucket/kv --key file:archive.key
@@ -104,6 +104,18 @@ def start(
             created.unlink()
             say(f"Removed {created} again.")
         raise
+    try:
+        found = _wait_for_snapshot(session)
+    except Failure as failure:
+        message = f"the archive is set up, but its state is unknown: {failure.message}"
+        advice = "Run `kvp2p archive status`, at another member with --url."
+        raise Failure(NOT_WELL, failure.code, message, advice) from failure
+    _show(session, found)
+    if found.problem:
+        raise typer.Exit(NOT_WELL)
+
+
+def _wait_for_snapshot(session: Session) -> ArchiveStatus:
     found, until = _status(session), time.monotonic() + _START_SECONDS_MAX
     with byte_progress("uploading") as on_progress:
         total = session.status().store_bytes  # compression makes the snapshot smaller
@@ -111,9 +123,7 @@ def start(
             on_progress(found.stored_bytes, max(total, found.stored_bytes))
             time.sleep(0.2)
             found = _status(session)
-    _show(session, found)
-    if found.problem:
-        raise typer.Exit(NOT_WELL)
+    return found
 
 
 @with_session
@@ -177,7 +187,7 @@ def verify(
     except BucketError:
         raise
     except ArchiveError as error:
-        raise Failure(DAMAGED, "damaged", str(error), _RENEW) from error
+        raise Failure(DAMAGED, "damaged", str(error), archive_problem(found) or _RENEW) from error
     replica.close()
     # A member that is still catching up records no hash. The restore has then compared the last one
     # that the log has.
@@ -359,7 +369,8 @@ def _time_to_restore(at: str | None) -> int:
     """Return the time that --at names, or one after all writes. Raises Failure."""
     from kvp2p.core.archive.replay import NEWEST_MS
 
-    return NEWEST_MS if at is None else parse_past_time(at)
+    # The archive has times in the future if a leader's clock was ahead.
+    return NEWEST_MS if at is None else min(parse_time(at, int(time.time() * 1_000)), NEWEST_MS - 1)
 
 
 def _say_detours(state: RestoredState) -> None:

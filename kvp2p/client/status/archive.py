@@ -33,7 +33,8 @@ def describe_archive(archive: ArchiveStatus) -> Iterator[tuple[str, str]]:
     yield "archive", f"{archive.url}, epoch {archive.epoch}"
     retention = f"(retention: {shown_duration(1_000 * archive.retention_s)})"
     yield "from", f"{shown_time(archive.earliest_ms) if archive.earliest_ms else '-'}  {retention}"
-    age = f"{shown_duration(archive.age_ms)} behind" if archive.age_ms else "it has all writes"
+    state = "it fails" if archive.problem else "it has all writes"
+    age = f"{shown_duration(archive.age_ms)} behind" if archive.age_ms else state
     yield "to", f"{shown_time(archive.latest_ms)}  ({age})" if archive.latest_ms else "-"
     for before_ms, after_ms in archive.gaps:
         yield "gap", f"between {shown_time(before_ms)} and {shown_time(after_ms)}"

@@ -60,6 +60,8 @@ _REFUSALS: Final = (
         "Make room in the bucket, or raise its quota",
     ),
     ("code: 40[13]|latest/api/token|token request", _CREDENTIALS),
+    ("InvalidUri", "Set AWS_ENDPOINT_URL to a URL such as https://HOST:PORT"),
+    ("InvalidHeaderValue", "Remove the line breaks from the credentials in the environment"),
     ("Permission denied|Read-only", "Let the user of kvp2p write to this directory"),
 )
 _T = TypeVar("_T")

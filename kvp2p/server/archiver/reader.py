@@ -186,7 +186,8 @@ class ArchiveReader:
                 raise ArchiveError(
                     f"{self.bucket.url} cannot give the state at {shown_time(at_ms)}: the next "
                     f"writes have the time {shown_time(version_ms(end))}, because a leader's clock "
-                    "was ahead, or this one is behind. Leave out --at, or name an earlier time"
+                    "was ahead, or this one is behind. Leave out --at, or name a time by that "
+                    "clock, as `kvp2p history` shows them"
                 )
             try:
                 state = self._follow(plan, at_ms, open_store, on_progress)
@@ -207,6 +208,8 @@ class ArchiveReader:
         if damage:
             is_gone = damage[0].endswith("is missing")
             cause = damage[0] + (". Retention may have removed it just now" if is_gone else "")
+        elif not missing.after_ms and self._present_ms < at_ms < NEWEST_MS:
+            cause = "this time is in the future. A time without a zone is UTC"
         elif missing.before_ms and not missing.after_ms and at_ms != NEWEST_MS:
             cause = (
                 f"it ends at {shown_time(missing.before_ms)}, and cannot show whether the cluster "
