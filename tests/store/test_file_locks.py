@@ -20,6 +20,7 @@ import os, sys
 from kvp2p.client import StoreError
 from kvp2p.store.reads.replica import Replica
 if sys.argv[2:] and os.geteuid() == 0:
+    Replica(sys.argv[1]).close()  # lmdb imports a module now, which that user may be unable to read
     os.setuid(65534)
 for _ in sys.stdin:
     try:
