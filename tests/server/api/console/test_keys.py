@@ -398,6 +398,27 @@ def test_undo_shows_the_differences_and_leaves_a_key_alone_that_changes_meanwhil
     assert node.get(namespace, "created").status_code == 404
 
 
+def test_undo_makes_room_within_a_quota_before_it_writes_larger_values(
+    page: Page, node: Node, namespace: str
+) -> None:
+    node.put(namespace, "grows", "large" * 100)
+    node.put(namespace, "shrinks", "small")
+    before = node.get(namespace, "shrinks").headers["KV-Version"]
+    node.put(namespace, "grows", "small")
+    node.put(namespace, "shrinks", "large" * 100)
+    open_keys(page, node, namespace)
+    button(page, "Undo").click()
+    page.get_by_label("Or go back to a version").fill(before)
+    button(page, "Preview").click()
+    expect(dialog(page)).to_contain_text("2 keys changed")
+    events = []  # each request twice: when it is sent, and when it is answered
+    page.on("request", lambda one: events.append((one.method, one.url)))
+    page.on("response", lambda one: events.append((one.request.method, one.url)))
+    finish_job(page, "Undo", "To undo this undo")
+    keys = [url.rpartition("/")[2] for method, url in events if method == "PUT"]
+    assert keys == ["shrinks", "shrinks", "grows", "grows"]
+
+
 def test_undo_offers_the_replaced_values_as_a_file_unless_the_history_has_them(
     page: Page, node: Node, namespace: str
 ) -> None:

@@ -74,10 +74,16 @@ export async function undoKeys(namespace, prefix) {
       ]);
       job.showFound(writes.push({ key, now, old, replaced }));
     }
-    // Deletes and shrinking values come first, because they make room within a quota.
-    const growth = ({ old, now }) => (old?.bytes.length ?? 0) - (now?.size ?? 0);
-    writes.sort((a, b) => Boolean(a.old) - Boolean(b.old) || growth(a) - growth(b));
-    await job.each(oneByOne(writes), ([write]) => bringBack(namespace, write));
+    // New keys and larger values wait for the other writes, which make room within a quota.
+    const grows = ({ old, now }) => Boolean(old) && (!now || old.bytes.length > now.size);
+    writes.sort((a, b) => grows(a) - grows(b));
+    let room = Promise.resolve();
+    await job.each(oneByOne(writes), ([write]) => {
+      if (grows(write)) return room.then(() => bringBack(namespace, write));
+      const sent = bringBack(namespace, write);
+      room = Promise.allSettled([room, sent]);
+      return sent;
+    });
     const save = (which, valueOf) => {
       const name = `${namespace.title}-${which}.json`;
       const line = (key, it) => lineOf(key, it.bytes, keptOf(it).metadata, it.expiration);
