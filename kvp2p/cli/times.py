@@ -18,6 +18,7 @@ from kvp2p.client.status.wording import shown_time
 
 _START: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _MILLISECOND: Final = timedelta(milliseconds=1)
+_TIME_MS_MAX: Final = (datetime.max.replace(tzinfo=UTC) - _START) // _MILLISECOND
 _UNIT_MS: Final = {
     name: length_ms
     for length_ms, names in (
@@ -38,7 +39,7 @@ def parse_time(text: str, now_ms: int) -> int:
     """Return a time in unix milliseconds. It may be in the future.
 
     `text` is 'now', like '10 minutes ago', or in ISO 8601. Raises Failure for any other text, and
-    for a time before 1970.
+    for a time before 1970 or after 9999.
     """
     time_ms = _parsed(text.strip().lower(), now_ms)
     if time_ms is None:
@@ -48,6 +49,8 @@ def parse_time(text: str, now_ms: int) -> int:
         )
     if time_ms < 0:
         usage(f"the time {text!r} is before 1970; use a later one")
+    if time_ms > _TIME_MS_MAX:
+        usage(f"the time {text!r} is after the year 9999; use an earlier one")
     return time_ms
 
 

@@ -370,7 +370,7 @@ def _time_to_restore(at: str | None) -> int:
     from kvp2p.core.archive.replay import NEWEST_MS
 
     # The archive has times in the future if a leader's clock was ahead.
-    return NEWEST_MS if at is None else min(parse_time(at, int(time.time() * 1_000)), NEWEST_MS - 1)
+    return NEWEST_MS if at is None else parse_time(at, time.time_ns() // 1_000_000)
 
 
 def _say_detours(state: RestoredState) -> None:
