@@ -15,8 +15,9 @@ from unittest.mock import Mock
 import pytest
 
 from kvp2p import Replica
-from kvp2p.cli.failures import refused
+from kvp2p.cli.failures import REFUSED, Failure
 from kvp2p.cli.standard_streams import Stderr
+from kvp2p.client.admin_documents import ArchiveStatus
 from kvp2p.client.status.wording import shown_time
 from kvp2p.core.errors import BucketError, StoreFull
 from kvp2p.core.transaction.backlog import archive_of
@@ -149,7 +150,7 @@ def test_restore_reaches_a_time_of_a_clock_that_was_ahead(
 def test_start_that_loses_its_node_says_that_the_archive_is_set_up(
     kvp2p: Run, archived: Archived, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    lost = Mock(side_effect=refused("not_sent", "connection refused"))
+    lost = Mock(side_effect=Failure(REFUSED, "not_sent", "connection refused"))
     monkeypatch.setattr("kvp2p.cli.commands.archive._status", lost)
     done = kvp2p("archive", "start", archived.url, *archived.key)
     assert (done.status, "the archive is set up" in done.err) == (1, True)
@@ -182,6 +183,8 @@ def test_export_reads_a_time_from_the_archive_without_a_node(
     [
         (("--at", "1 day ago"), 3, "the archive begins later. The nearest times are: --at 20"),
         (("--at", "2200-01-01"), 3, "is in the future"),
+        (("--at", "9999-12-31T23:59:59.999"), 3, "is in the future"),
+        (("--at", "9999-12-31T23:59:59-01:00"), 2, "is after the year 9999"),
         (("--epoch", "12345678"), 3, "has no epoch '12345678'"),
         (("--key", "environment:OTHER_KEY"), 3, "Name the key that `kvp2p archive start` was"),
         (("--key", "file:/missing"), 2, "the archive key file /missing cannot be read"),
@@ -290,6 +293,18 @@ def test_verify_finds_that_the_last_object_is_missing(kvp2p: Run, archived: Arch
         last.write_bytes(content)
     assert done.status == 1
     assert "For a new snapshot, run `kvp2p archive stop`" in done.err
+
+
+def test_status_and_verify_give_the_advice_of_an_uploader_that_fails(
+    kvp2p: Run, archived: Archived, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    changes = {"url": archived.copy(tmp_path), "problem": "n1: use a new prefix"}
+    max(tmp_path.glob("copy/*/log/*/*")).write_bytes(b"damaged")
+    found = ArchiveStatus(**archived.status() | changes)
+    monkeypatch.setattr("kvp2p.cli.commands.archive._status", Mock(return_value=found))
+    shown, verified = kvp2p("archive", "status"), kvp2p("archive", "verify")
+    assert (shown.status, b"(it fails)" in shown.out) == (1, True)
+    assert (verified.status, "use a new prefix" in verified.err) == (1, True)
 
 
 def test_running_archive_takes_a_new_retention_but_no_other_url_or_key(

@@ -178,6 +178,7 @@ def test_hidden_namespace_counts_for_no_quota_until_it_is_undeleted() -> None:
     assert log.outcome(back).code == "namespace_limit"
     log.write(DeleteNamespace(OTHER))
     assert log.outcome(back).code == OVER
+    assert "use --forever, or it may push this one out" in log.outcome(back).message
     log.write(Delete(MORE, b"a"))
     log.write(back)
     assert (usage(log).keys, usage(log).namespaces) == (2, 2)

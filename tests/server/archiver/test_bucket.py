@@ -130,3 +130,19 @@ def test_wrong_endpoint_is_an_error_that_names_its_variable(
     monkeypatch.setenv("AWS_ENDPOINT_URL", endpoint)
     with pytest.raises(BucketError, match="AWS_ENDPOINT_URL"):
         ObjectStoreBucket("s3://bucket").put("name", b"content")
+
+
+@pytest.mark.usefixtures("failing_server")
+@pytest.mark.parametrize(
+    ("variable", "value", "advice"),
+    [
+        ("AWS_ENDPOINT_URL", "127.0.0.1:1", "to a URL such as https://HOST:PORT"),
+        ("AWS_ACCESS_KEY_ID", "id\r", "Remove the line breaks from the credentials"),
+    ],
+)
+def test_malformed_variable_is_an_error_with_the_next_step(
+    variable: str, value: str, advice: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv(variable, value)
+    with pytest.raises(BucketError, match=advice):
+        ObjectStoreBucket("s3://bucket").put("name", b"content")
